@@ -9,7 +9,7 @@ use std::time::Duration;
 fn main() -> ringmq::Result<()> {
     let address = std::env::args().nth(1).or_else(|| std::env::var("NAMESRV_ADDR").ok());
     let client = Client::connect(address.as_deref().unwrap_or("127.0.0.1:9876"))?;
-    client.admin().create_topic(TopicSpec::new("letters"))?;
+    client.admin().ensure_topic(TopicSpec::new("letters"))?;
     let consumer = client.simple_consumer("reader").subscribe("letters", Filter::all()).build()?;
 
     let producer = client.producer("writer").build()?;

@@ -10,7 +10,7 @@ async fn main() -> ringmq::Result<()> {
     let address = std::env::args().nth(1).or_else(|| std::env::var("NAMESRV_ADDR").ok());
     let client = Client::connect(address.as_deref().unwrap_or("127.0.0.1:9876")).await?;
     let reminders = TopicSpec::new("reminders").message_type(MessageType::Delay);
-    client.admin().create_topic(reminders).await?;
+    client.admin().ensure_topic(reminders).await?;
     let consumer = client.simple_consumer("mailer").subscribe("reminders", Filter::all());
     let consumer = consumer.build().await?;
 

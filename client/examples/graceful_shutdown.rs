@@ -18,7 +18,7 @@ async fn work(task: Record) -> Result<(), Infallible> {
 async fn main() -> Result<(), Box<dyn Error>> {
     let address = std::env::args().nth(1).or_else(|| std::env::var("NAMESRV_ADDR").ok());
     let client = Client::connect(address.as_deref().unwrap_or("127.0.0.1:9876")).await?;
-    client.admin().create_topic(TopicSpec::new("tasks")).await?;
+    client.admin().ensure_topic(TopicSpec::new("tasks")).await?;
     let workers = client.push_consumer("workers").subscribe("tasks", Filter::all());
     let _consumer = workers.concurrency(2).listen(work).await?;
 

@@ -22,7 +22,7 @@ async fn collect(order: Record, paid: mpsc::UnboundedSender<String>) -> Result<(
 async fn main() -> ringmq::Result<()> {
     let address = std::env::args().nth(1).or_else(|| std::env::var("NAMESRV_ADDR").ok());
     let client = Client::connect(address.as_deref().unwrap_or("127.0.0.1:9876")).await?;
-    client.admin().create_topic(TopicSpec::new("orders")).await?;
+    client.admin().ensure_topic(TopicSpec::new("orders")).await?;
 
     // The second attempt follows after 1 s and the third after 10 s. After that, the order goes to
     // the dead letters: `ringmq dlq show payments`.

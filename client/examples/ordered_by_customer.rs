@@ -11,7 +11,7 @@ async fn main() -> ringmq::Result<()> {
     let address = std::env::args().nth(1).or_else(|| std::env::var("NAMESRV_ADDR").ok());
     let client = Client::connect(address.as_deref().unwrap_or("127.0.0.1:9876")).await?;
     let events = TopicSpec::new("customer-events").message_type(MessageType::Fifo);
-    client.admin().create_topic(events).await?;
+    client.admin().ensure_topic(events).await?;
 
     let (handled, mut all_handled) = mpsc::unbounded_channel();
     let _consumer = client

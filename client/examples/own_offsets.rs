@@ -14,7 +14,7 @@ const FILE: &str = "own-offsets.txt";
 async fn main() -> Result<(), Box<dyn Error>> {
     let address = std::env::args().nth(1).or_else(|| std::env::var("NAMESRV_ADDR").ok());
     let client = Client::connect(address.as_deref().unwrap_or("127.0.0.1:9876")).await?;
-    client.admin().create_topic(TopicSpec::new("payments").queues(1)).await?;
+    client.admin().ensure_topic(TopicSpec::new("payments").queues(1)).await?;
     let producer = client.producer("bank").build().await?;
     for amount in ["10", "20", "30"] {
         let _receipt = producer.send(Message::new("payments", amount)).await?;

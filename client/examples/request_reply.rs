@@ -9,7 +9,7 @@ use std::time::Duration;
 async fn main() -> ringmq::Result<()> {
     let address = std::env::args().nth(1).or_else(|| std::env::var("NAMESRV_ADDR").ok());
     let client = Client::connect(address.as_deref().unwrap_or("127.0.0.1:9876")).await?;
-    client.admin().create_topic(TopicSpec::new("prices")).await?;
+    client.admin().ensure_topic(TopicSpec::new("prices")).await?;
     let shop = client.push_consumer("shop").subscribe("prices", Filter::all());
     let _shop =
         shop.listen(|question: Record| async move { question.reply("12 EUR").await }).await?;

@@ -10,7 +10,7 @@ use std::time::Duration;
 async fn main() -> ringmq::Result<()> {
     let address = std::env::args().nth(1).or_else(|| std::env::var("NAMESRV_ADDR").ok());
     let client = Client::connect(address.as_deref().unwrap_or("127.0.0.1:9876")).await?;
-    client.admin().create_topic(TopicSpec::new("sales")).await?;
+    client.admin().ensure_topic(TopicSpec::new("sales")).await?;
     let large = Filter::sql("region = 'eu' AND amount > 100");
     let consumer = client.simple_consumer("tax-office").subscribe("sales", large).build().await?;
 

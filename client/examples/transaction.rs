@@ -23,7 +23,7 @@ async fn main() -> ringmq::Result<()> {
     let address = std::env::args().nth(1).or_else(|| std::env::var("NAMESRV_ADDR").ok());
     let client = Client::connect(address.as_deref().unwrap_or("127.0.0.1:9876")).await?;
     let orders = TopicSpec::new("paid-orders").message_type(MessageType::Transaction);
-    client.admin().create_topic(orders).await?;
+    client.admin().ensure_topic(orders).await?;
     let consumer = client.simple_consumer("shipping").subscribe("paid-orders", Filter::all());
     let consumer = consumer.build().await?;
 

@@ -207,7 +207,7 @@ impl Client {
     /// Returns the first failure. That includes failed messages as for
     /// [`Producer::close`](crate::Producer::close), also those of producers that were dropped.
     ///
-    /// If a listener calls this, its own message is not committed, and is delivered again.
+    /// If a listener calls this, it fails: that listener's message is not committed, and is delivered again.
     pub async fn shutdown(&self, timeout: Duration) -> Result<()> {
         self.close(timeout, CloseMode::Graceful).await
     }

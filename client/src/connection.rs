@@ -400,6 +400,11 @@ impl PipelinedSocket {
         self.features.load(Ordering::Relaxed) & frame::FEATURE_CREATE_TOPICS != 0
     }
 
+    /// Whether the broker can filter a retry topic by the topics that its messages came from.
+    pub(crate) fn can_pop_retries(&self) -> bool {
+        self.features.load(Ordering::Relaxed) & frame::FEATURE_POP_RETRIES != 0
+    }
+
     /// Whether the broker can end pending pop long polls on request.
     pub(crate) fn can_end_pop_long_polls(&self) -> bool {
         self.features.load(Ordering::Relaxed) & frame::FEATURE_END_POPS != 0

@@ -178,9 +178,9 @@ pub use client::Client;
 pub use compression::Compression;
 pub use connect::ClientBuilder;
 pub use consumer::{
-    Companions, ConsumeFrom, GroupAccess, Messages, Missed, MissedCause, PullConsumer,
-    PullConsumerBuilder, PushConsumer, PushConsumerBuilder, ReceiptHandle, Received, Sharers,
-    SimpleConsumer, SimpleConsumerBuilder,
+    Companions, ConsumeFrom, GroupAccess, ListenerError, Messages, Missed, MissedCause,
+    PullConsumer, PullConsumerBuilder, PushConsumer, PushConsumerBuilder, ReceiptHandle, Received,
+    Sharers, SimpleConsumer, SimpleConsumerBuilder,
 };
 pub use error::{Error, ErrorKind, Result};
 pub use filter::Filter;

@@ -22,6 +22,7 @@ use ringmq_schema::zerocopy::FromBytes;
 use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::SystemTime;
 
 /// A message of a queue. Clones share its bytes. A record keeps the bytes of its whole fetch in
@@ -43,7 +44,14 @@ pub struct Record {
     /// For a half message in a check-back: the number of check-backs so far.
     pub(crate) check_backs: u8,
     /// Used to send a reply. Set only in request messages that a consumer received.
-    reply_rpc: Option<Arc<BrokerRpc>>,
+    reply_route: Option<Arc<ReplyRoute>>,
+}
+
+/// What the clones of a request share.
+pub(crate) struct ReplyRoute {
+    pub(crate) rpc: BrokerRpc,
+    /// A reply has failed because nobody waits for it.
+    pub(crate) is_requester_gone: AtomicBool,
 }
 
 /// Where a message was stored before it first failed and went to another topic.
@@ -114,7 +122,7 @@ impl Record {
                     attempt,
                     wants_reply,
                     check_backs: 0,
-                    reply_rpc: None,
+                    reply_route: None,
                 })
             }
             Err(reason) => Err((reason, bytes)),
@@ -124,14 +132,20 @@ impl Record {
     /// Attaches the means to send a reply, if the record expects one.
     #[inline]
     pub(crate) fn with_reply_rpc(mut self, rpc: &BrokerRpc) -> Record {
-        if self.wants_reply && self.reply_rpc.is_none() {
-            self.reply_rpc = Some(Arc::new(rpc.clone()));
+        if self.wants_reply && self.reply_route.is_none() {
+            let route = ReplyRoute { rpc: rpc.clone(), is_requester_gone: AtomicBool::new(false) };
+            self.reply_route = Some(Arc::new(route));
         }
         self
     }
 
-    pub(crate) fn reply_rpc(&self) -> Option<&BrokerRpc> {
-        self.reply_rpc.as_deref()
+    pub(crate) fn reply_route(&self) -> Option<&ReplyRoute> {
+        self.reply_route.as_deref()
+    }
+
+    /// Whether a reply to this delivery has failed because nobody waits for it.
+    pub(crate) fn is_requester_gone(&self) -> bool {
+        self.reply_route().is_some_and(|route| route.is_requester_gone.load(Ordering::Relaxed))
     }
 
     /// Where a reply goes.

@@ -62,6 +62,8 @@ pub const FEATURE_MOVES: u64 = 1 << 13;
 /// Feature in `HelloAnswer`, and in a broker's `Hello` to a name server: the server merges definitions per
 /// field. A broker also keeps a trash, checks the moves that it receives, and grows fixed topics.
 pub const FEATURE_METADATA: u64 = 1 << 14;
+/// Feature in `HelloAnswer`: filters know the topic that a retry came from, so pops can read a retry topic.
+pub const FEATURE_POP_RETRIES: u64 = 1 << 20;
 /// Length of the frame header.
 pub const HEADER_BYTES: usize = 32;
 /// The frame is a response.

@@ -49,6 +49,8 @@ pub const LIST_TRANSACTIONS_MAX: usize = 1_000;
 pub const POP_RECORDS_MAX: usize = 32;
 /// Highest number of receipts in one `Ack` or `ChangeInvisible`.
 pub const RECEIPTS_MAX: usize = 4_096;
+/// Highest number of unfinished messages that one commit names.
+pub const UNFINISHED_MAX: usize = 8_192;
 /// Highest number of further transactions that one `EndTransaction` commits.
 pub const FOLLOWING_COMMITS_MAX: usize = 255;
 /// How long a queue lock from before a broker's restart stays valid without a renewal, ms.

@@ -731,6 +731,8 @@ pub struct ShardMetrics {
     /// Popped messages withheld because their attempts are exhausted and there is no dead-letter
     /// topic.
     pub popped_withheld: u64,
+    /// Messages that were left for another filter of their group, and discarded after it ended.
+    pub popped_unmatched_discarded: u64,
     /// Histogram of how late delayed messages were delivered: a bucket for each of
     /// [`LATENESS_BOUNDS_MS`], and one for the rest.
     pub timers_late: [u64; LATENESS_BOUNDS_MS.len() + 1],

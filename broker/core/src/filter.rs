@@ -17,7 +17,8 @@ use crate::reads::record_slices::{LogBlock, is_expected_record};
 use crate::reads::windows::LogWindowCache;
 use crate::request::{RequestError, request_error};
 use ringmq_filter::{
-    Error, FilterExpression, FunctionCall, KEYS, MESSAGE_GROUP, MessageProperties, TAGS, evaluate,
+    Error, FilterExpression, FunctionCall, KEYS, MESSAGE_GROUP, MessageProperties, ORIGIN_TOPIC,
+    TAGS, evaluate,
 };
 use ringmq_function::FunctionFaultKind;
 use ringmq_schema::error::Status;
@@ -238,6 +239,7 @@ impl MessageProperties for FilterMessageView<'_> {
             // An empty tag counts as none, as in the client.
             TAGS => self.message.tag().filter(|tag| !tag.is_empty()),
             MESSAGE_GROUP => self.message.group().filter(|group| !group.is_empty()),
+            ORIGIN_TOPIC => self.message.origin_topic(),
             KEYS => Some(self.keys()).filter(|keys| !keys.is_empty()),
             _ => self.properties.into_iter().flatten().find_map(|property| {
                 work += 1;

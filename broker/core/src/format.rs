@@ -35,8 +35,8 @@ impl DataFormat {
     /// Adds orderly groups, and the staging ring, whose acknowledged messages an older broker would
     /// ignore.
     pub const STAGING: DataFormat = DataFormat(9);
-    /// Adds what 0.5.0 stores: growths of topics, queues that are being restored, and the settings of topics and the
-    /// reports of lost messages in the trash.
+    /// Adds what 0.5.0 stores: growths of topics, queues that are being restored, the settings of topics and the
+    /// reports of lost messages in the trash, the gaps of commits, and the differing filters of pops.
     pub const V0_5: DataFormat = DataFormat(10);
     /// The newest format that this version reads.
     pub const NEWEST: DataFormat = DataFormat::V0_5;

@@ -532,6 +532,15 @@ pub enum Action<B> {
         /// The topic name.
         topic: String,
     },
+    /// Log that a group's other filters have expired, while messages still waited for them.
+    FilterExpired {
+        /// Name of the consumer group.
+        group: String,
+        /// Name of the topic.
+        topic: String,
+        /// How many messages were left. Those that the remaining filter rejects are discarded.
+        messages: usize,
+    },
     /// Log that a member is no longer in its group.
     MemberLeft {
         /// Name of the group.

@@ -451,6 +451,8 @@ pub enum PeerMessage {
     /// From a group's shard to a queue's shard: make this ownership durable, then respond with
     /// `Assigned`.
     Assign(QueueOwnership),
+    /// From a group's shard to a queue's shard: this owner has vanished without releasing the queue.
+    OwnerVanished(QueueOwnership),
     /// From a queue's shard to the group's shard: `ownership` is durable. If the queue already had
     /// this generation or a newer one, `accepted` is false and `ownership` is what the queue had.
     Assigned {

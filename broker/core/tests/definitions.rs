@@ -144,7 +144,7 @@ fn groups(shard: &mut TestShard) -> Vec<(String, u16)> {
     table.groups().unwrap().iter().map(group).collect()
 }
 
-fn create_group(shard: &mut TestShard, name: &str, max_attempts: Option<u16>) {
+pub(crate) fn create_group(shard: &mut TestShard, name: &str, max_attempts: Option<u16>) -> u32 {
     let response = shard.call(Opcode::CreateGroup, &[], |fbb| {
         let settings = max_attempts.map(|max_attempts| {
             let args = GroupSettingsArgs { max_attempts, ..GroupSettingsArgs::default() };
@@ -154,6 +154,7 @@ fn create_group(shard: &mut TestShard, name: &str, max_attempts: Option<u16>) {
         CreateGroup::create(fbb, &CreateGroupArgs { name, settings })
     });
     assert_eq!(response.status, Status::Ok);
+    read_table::<GroupAnswer<'_>>(&response.table).unwrap().group().unwrap().id()
 }
 
 fn delete_group(shard: &mut TestShard, name: &str) {

@@ -6,7 +6,7 @@ use crate::pop::{
     PopSpec, ack, attempts, committed_offset, create_group, parse_popped, produce, receipts,
     release,
 };
-use ringmq_core::Input;
+use ringmq_core::{Input, ShardConfig};
 use ringmq_schema::consume::*;
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::read_table;
@@ -90,11 +90,12 @@ fn queues_go_to_the_filter_that_covers_the_others_whoever_came_first() {
                 expected,
                 "{filters:?}"
             );
-            // The other member's session ends.
-            (0..5).for_each(|_| {
-                _ = settled_queues_per_member(&mut shard, &mut members[first..=first])
-            });
-            assert_eq!(settled_queues_per_member(&mut shard, &mut members[first..=first]), [4]);
+            // The other member's session ends. Its filter counts for 30 s more, as it may be restarting.
+            for (rounds, has_all) in [(6, expected[first] > 0), (15, true)] {
+                let stays = &mut members[first..=first];
+                let last = (0..rounds).map(|_| settled_queues_per_member(&mut shard, stays)).last();
+                assert_eq!(last, Some(vec![if has_all { 4 } else { 0 }]), "{filters:?}");
+            }
         }
     }
 }
@@ -124,8 +125,8 @@ fn after_a_restart_the_first_member_to_return_skips_nothing() {
 }
 
 #[test]
-fn pops_leave_messages_to_another_filter_until_its_consumers_are_gone() {
-    for closes in [true, false] {
+fn pops_leave_messages_to_another_filter_until_it_has_long_been_idle() {
+    for restarts in [true, false] {
         let mut shard = TestShard::open(config(), MemoryFiles::default());
         let topic = shard.create_topic("t", 1);
         let group = create_group(&mut shard, "g");
@@ -149,12 +150,34 @@ fn pops_leave_messages_to_another_filter_until_its_consumers_are_gone() {
         let got = new.pop(&mut shard);
         ack(&mut shard, group, &receipts(topic, &got));
         assert_eq!(committed_offset(&mut shard, group, topic), 3);
-        if closes {
-            shard.handle(Input::ConnectionClosed { connection: 1 });
-        } else {
-            shard.advance(36_000);
+        shard.handle(Input::ConnectionClosed { connection: 1 });
+        if restarts {
+            // Time in which the broker does not run ends no filter.
+            shard.now.wall_ms += 3_600_000;
+            shard = shard.reopen();
         }
-        assert!(new.pop(&mut shard).is_empty());
-        assert_eq!(committed_offset(&mut shard, group, topic), 4);
+        for (idle_ms, committed) in [(590_000, 3), (70_000, 4)] {
+            shard.advance(idle_ms);
+            assert!(new.pop(&mut shard).is_empty());
+            assert_eq!(committed_offset(&mut shard, group, topic), committed);
+        }
+        assert_eq!(shard.core.metrics().popped_unmatched_discarded, 1);
     }
+}
+
+#[test]
+fn an_idle_filter_ends_when_its_messages_would_stall_the_others() {
+    let config = ShardConfig { pop_unmatched: 5, ..config() };
+    let mut shard = TestShard::open(config, MemoryFiles::default());
+    let topic = shard.create_topic("t", 1);
+    let group = create_group(&mut shard, "g");
+    let wide = PopSpec::new(group, topic);
+    let narrow = PopSpec { sql: Some("TAGS = 'even'"), ..wide };
+    assert!(wide.pop(&mut shard).is_empty());
+    produce(&mut shard, topic, 0, 40);
+    let before = narrow.pop(&mut shard);
+    ack(&mut shard, group, &receipts(topic, &before));
+    assert!(narrow.pop(&mut shard).is_empty(), "the other consumer may still be at work");
+    shard.advance(31_000);
+    assert_eq!(before.len() + narrow.pop(&mut shard).len(), 20);
 }

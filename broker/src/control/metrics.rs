@@ -244,6 +244,11 @@ pub const METRICS: &[BrokerMetric] = &[
         "Postponed moves of popped messages to the dead-letter topic after their last attempt.",
         |p| p.stats.popped_withheld,
     ),
+    counter(
+        "ringmq_popped_unmatched_discarded_total",
+        "Messages that waited for another filter of their consumer group until it expired.",
+        |p| p.stats.popped_unmatched_discarded,
+    ),
     gauge("ringmq_registered_clients", "Registered clients.", |p| p.stats.clients),
     BrokerMetric {
         name: "ringmq_group_members_left_total",

@@ -373,7 +373,8 @@ fn supported_features(state: &BrokerState) -> u64 {
     let topics = FEATURE_FIXED_TOPICS
         | frame::FEATURE_FLOW_CONTROL
         | frame::FEATURE_MOVES
-        | frame::FEATURE_METADATA;
+        | frame::FEATURE_METADATA
+        | frame::FEATURE_POP_RETRIES;
     users | topics | consumers | creates | checks
 }
 

@@ -364,6 +364,12 @@ impl Executor {
                 Action::Settings(settings) => self.adopt_replica_set_settings(settings),
                 Action::WatchRoute { topic } => self.state.control.watch_routes(topic, slot.number),
                 Action::Discarded(event) => log_discard(self.slots[slot_index].number, &event),
+                Action::FilterExpired { group, topic, messages } => tracing::warn!(
+                    group,
+                    topic,
+                    messages,
+                    "a filter has expired: the group skips the messages that only it selected"
+                ),
                 Action::MemberLeft { group, member, client, reason: why } => {
                     let member = format_args!("{member:032x}");
                     let why = why.name();

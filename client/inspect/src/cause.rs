@@ -120,11 +120,11 @@ fn members_path(evidence: &LagEvidence<'_>) -> String {
 
 /// The first cause that fits.
 fn find_cause(evidence: &LagEvidence<'_>) -> LagCause {
-    if evidence.group.is_failing()
-        && evidence.group.oldest <= evidence.lag_threshold
-        && let Some(cause) = check_failure_rate(evidence)
-    {
-        return cause;
+    if evidence.group.oldest <= evidence.lag_threshold {
+        let failing = || check_failure_rate(evidence).filter(|_| evidence.group.is_failing());
+        if let Some(cause) = check_unread_retries(evidence.group).or_else(failing) {
+            return cause;
+        }
     }
     check_unmatched_backlog(evidence.group)
         .or_else(|| check_no_consumer(evidence))
@@ -164,6 +164,19 @@ pub(crate) fn check_unmatched_backlog(group: &GroupRow) -> Option<LagCause> {
         format!("is blocked by messages of {topic} that match no filter"),
         detail,
     ))
+}
+
+/// Detects retries that wait while the group's consumers read only its topics.
+fn check_unread_retries(group: &GroupRow) -> Option<LagCause> {
+    group.has_unread_retries().then(|| {
+        let title = format!("No consumer reads {RETRY_PREFIX}{}", group.name);
+        let detail = format!(
+            "It has {} due. Pull consumers do not read retries: also run a push or simple consumer \
+             until none is left.",
+            text::pluralize(group.overdue_retries, "message")
+        );
+        LagCause::new(title, "has retries that no consumer reads", detail)
+    })
 }
 
 fn check_no_consumer(evidence: &LagEvidence<'_>) -> Option<LagCause> {
@@ -537,7 +550,12 @@ pub async fn explain_group_lag(
             add_clients(&mut found, &admin.clients().await.unwrap_or_default());
         }
         let Some(row) = found.pop().filter(|row| {
-            row.oldest > lag_threshold || row.is_failing() || row.blocked_topic.is_some()
+            let has_overdue_retries =
+                if is_last { row.has_unread_retries() } else { row.overdue_retries > 0 };
+            row.oldest > lag_threshold
+                || row.is_failing()
+                || row.blocked_topic.is_some()
+                || has_overdue_retries
         }) else {
             return Ok(None);
         };

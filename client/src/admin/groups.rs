@@ -259,6 +259,14 @@ impl Admin {
         Ok(())
     }
 
+    /// Like [`Admin::create_group`], but a group that exists stays as it is, whatever its settings.
+    pub async fn ensure_group(&self, group: impl Into<GroupSpec>) -> Result<()> {
+        match self.create_group(group).await {
+            Err(error) if error.kind() == ErrorKind::Exists => Ok(()),
+            created => created,
+        }
+    }
+
     /// Like [`Admin::update_group`], but replaces all settings: those that you do not name get their
     /// defaults, except for the rate limit.
     pub async fn alter_group(&self, group: impl Into<GroupSpec>) -> Result<()> {

@@ -221,13 +221,15 @@ impl Admin {
         clock: ServerClock,
     ) -> QueueLag {
         let GroupQueueOffsets { reported, .. } = &found;
+        // The gaps of a member's commit are reported like popped messages.
         let has_popped = reported.popped() >= 0;
+        let has_pop_filter = has_popped && found.filter.is_all();
         let query = CountQuery {
             broker: found.queue.host(),
             shard: found.shard,
             topic_id: reported.topic(),
             queue_id: reported.queue(),
-            filter: if has_popped {
+            filter: if has_pop_filter {
                 CountFilter::LastPopFilterOfGroup(found.group_id)
             } else {
                 CountFilter::Filter(&found.filter)
@@ -262,7 +264,7 @@ impl Admin {
         lag.ready = lag.messages - lag.in_flight;
         lag.unreadable = undelivered.unreadable + delivered.unreadable;
         lag.at_least = undelivered.is_lower_bound || delivered.is_lower_bound;
-        lag.filter = if has_popped {
+        lag.filter = if has_pop_filter {
             undelivered.pop_filter_text
         } else {
             (!found.filter.is_all()).then(|| found.filter.expression())

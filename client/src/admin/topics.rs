@@ -45,6 +45,15 @@ impl Admin {
         self.create_everywhere(spec, None).await
     }
 
+    /// Like [`Admin::create_topic`], but a topic that exists stays as it is, whatever its settings. Use
+    /// this when an application starts, so that operators can still alter the topic.
+    pub async fn ensure_topic(&self, spec: TopicSpec) -> Result<()> {
+        match self.create_topic(spec).await {
+            Err(error) if error.kind() == ErrorKind::Exists => Ok(()),
+            created => created,
+        }
+    }
+
     /// Creates a topic. With an `only_queue_host`, the topic is fixed and only that broker has queues. The
     /// others learn of it, so that it is not taken for missing while the owner is offline.
     fn create_everywhere<'a>(

@@ -64,6 +64,7 @@ waiting! { Admin {
     fn clients_of(self: &Self, broker: &str) -> Result<Vec<ConnectedClient>>;
 
     fn create_topic(self: &Self, spec: TopicSpec) -> Result<()>;
+    fn ensure_topic(self: &Self, spec: TopicSpec) -> Result<()>;
     fn alter_topic(self: &Self, spec: TopicSpec) -> Result<()>;
     fn update_topic(self: &Self, spec: TopicSpec) -> Result<()>;
     fn fix_topic(self: &Self, topic: &str) -> Result<()>;
@@ -85,6 +86,7 @@ waiting! { Admin {
     fn topic_stats(self: &Self, topic: &str) -> Result<Vec<QueueStats>>;
 
     fn create_group(self: &Self, group: impl Into<GroupSpec>) -> Result<()>;
+    fn ensure_group(self: &Self, group: impl Into<GroupSpec>) -> Result<()>;
     fn alter_group(self: &Self, group: impl Into<GroupSpec>) -> Result<()>;
     fn update_group(self: &Self, group: impl Into<GroupSpec>) -> Result<()>;
     fn delete_group(self: &Self, group: &str) -> Result<()>;
@@ -115,6 +117,7 @@ waiting! { Admin {
     fn retry_dead_letter(self: &Self, letter: &Record) -> Result<bool>;
     fn discard_dead_letters(self: &Self, queue: &Queue, offsets: &[Range<u64>]) -> Result<u64>;
     fn purge(self: &Self, queue: &Queue, before: u64) -> Result<u64>;
+    fn purge_topic(self: &Self, topic: &str) -> Result<u64>;
     fn recall(self: &Self, handle: &RecallHandle) -> Result<()>;
     fn pending_messages(self: &Self, topic: Option<&str>, max: usize) -> Result<PendingMessages>;
 

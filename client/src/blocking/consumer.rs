@@ -75,6 +75,9 @@ settings! { PushConsumerBuilder {
     fn instance(name: impl Into<String>);
     fn offsets_file(path: impl Into<PathBuf>);
     fn on_missed(listener: impl Fn(&Missed) + Send + Sync + 'static);
+    fn release_timeout(timeout: Duration);
+    fn on_assigned(callback: impl Fn(&Queue) + Send + Sync + 'static);
+    fn on_revoked(callback: impl Fn(&Queue) + Send + Sync + 'static);
 } }
 
 impl PushConsumerBuilder {
@@ -82,7 +85,7 @@ impl PushConsumerBuilder {
     /// use the client. A call that takes longer than [`PushConsumerBuilder::listener_timeout`] has
     /// failed, but counts towards the concurrency and blocks its message group until it returns. At
     /// most 512 calls of a client run at the same time. Closing waits for a call that has timed out
-    /// only if it is orderly.
+    /// only if it is orderly, and otherwise fails while that call runs.
     /// See [`ringmq::PushConsumerBuilder::listen`](crate::PushConsumerBuilder::listen).
     pub fn listen<L, E>(self, listener: L) -> Result<PushConsumer>
     where
@@ -177,6 +180,9 @@ settings! { PullConsumerBuilder {
     fn commit_before_release();
     fn require_same_subscriptions();
     fn on_missed(listener: impl Fn(&Missed) + Send + Sync + 'static);
+    fn release_timeout(timeout: Duration);
+    fn on_assigned(callback: impl Fn(&Queue) + Send + Sync + 'static);
+    fn on_revoked(callback: impl Fn(&Queue) + Send + Sync + 'static);
 } }
 
 impl PullConsumerBuilder {
@@ -194,6 +200,7 @@ waiting! { PullConsumer {
     fn pull(self: &Self, queue: &Queue, offset: u64, max: usize) -> Result<Pulled>;
     fn seek(self: &mut Self, queue: &Queue, to: SeekTo) -> Result<()>;
     fn commit(self: &mut Self) -> Result<()>;
+    fn commit_up_to(self: &mut Self, record: &Record) -> Result<()>;
     fn close(self: Self, timeout: Duration) -> Result<()>;
 } }
 

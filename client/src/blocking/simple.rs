@@ -2,7 +2,7 @@
 //! acknowledgement.
 
 use super::macros::{immediate, settings, waiting};
-use super::runtime::BlockingRuntime;
+use super::runtime::{BlockingRuntime, run_blocking};
 use crate::error::Result;
 use crate::{ConsumeFrom, Filter, Missed, Record};
 use std::fmt;
@@ -65,6 +65,20 @@ impl SimpleConsumer {
         Ok(received.into_iter().map(with_runtime).collect())
     }
 
+    /// Calls the listener on threads of the client. See
+    /// [`ringmq::SimpleConsumer::listen`](crate::SimpleConsumer::listen).
+    pub fn listen<L, E>(&self, concurrency: usize, listener: L) -> Result<()>
+    where
+        L: Fn(Record) -> Result<(), E> + Send + Sync + 'static,
+        E: fmt::Display + Send + 'static,
+    {
+        let listener = Arc::new(listener);
+        self.runtime.wait(self.inner.listen(concurrency, move |record| {
+            let listener = Arc::clone(&listener);
+            run_blocking(move || listener(record))
+        }))
+    }
+
     /// The messages as an iterator. See
     /// [`ringmq::SimpleConsumer::messages`](crate::SimpleConsumer::messages).
     pub fn messages(&self) -> Messages {
@@ -108,6 +122,7 @@ waiting! { Received {
     fn ack(self: Self) -> Result<()>;
     fn extend(self: &mut Self, time: Duration) -> Result<()>;
     fn retry_after(self: Self, time: Duration) -> Result<()>;
+    fn dead_letter(self: Self, reason: &str) -> Result<()>;
     fn give_back(self: Self) -> Result<()>;
 } }
 

@@ -156,6 +156,11 @@ impl Connection {
         self.socket.auto_creates_topics()
     }
 
+    /// Whether the broker can filter a retry topic by the topics that its messages came from.
+    pub(crate) fn can_pop_retries(&self) -> bool {
+        self.socket.can_pop_retries()
+    }
+
     /// Whether the broker can end pending pop long polls on request.
     pub(crate) fn can_end_pop_long_polls(&self) -> bool {
         self.socket.can_end_pop_long_polls()

@@ -273,22 +273,20 @@ impl GroupAccess {
                 self.route_if_queues_moved(handle)
                     .filter(|route| route.master(&handle.broker).is_none_or(is_same))
             };
-            let topic =
-                match handle.topic_if_moved.clone().or_else(|| Some(Arc::clone(&retired()?.topic)))
-                {
-                    Some(topic) => topic,
-                    None => {
-                        let target = |group| (Arc::clone(&handle.broker), handle.shard, group);
-                        let sent = self.call_broker_with_group_id(rpc, &handle.broker, |group| {
-                            self.ack_sender.settle(target(group), receipt, action)
-                        });
-                        let sent = sent.await.map_err(with_target);
-                        match self.topic_if_failed_by_move(handle, &sent).await {
-                            Some(topic) => topic,
-                            None => return sent,
-                        }
+            let topic = match handle.topic.clone().or_else(|| Some(Arc::clone(&retired()?.topic))) {
+                Some(topic) => topic,
+                None => {
+                    let target = |group| (Arc::clone(&handle.broker), handle.shard, group);
+                    let sent = self.call_broker_with_group_id(rpc, &handle.broker, |group| {
+                        self.ack_sender.settle(target(group), receipt, action)
+                    });
+                    let sent = sent.await.map_err(with_target);
+                    match self.topic_if_failed_by_move(handle, &sent).await {
+                        Some(topic) => topic,
+                        None => return sent,
                     }
-                };
+                }
+            };
             let queue = Queue::new(topic, Arc::clone(&handle.broker), receipt.queue());
             let sent = self.call_queue_host_with_group_id(rpc, &queue, |at, group| {
                 self.ack_sender.settle_at(at, group, receipt, action)
@@ -380,7 +378,8 @@ async fn commit(
         let CommittingMember { id, may_rewind: rewinds } = by.unwrap_or_default();
         let follows_resets = by.is_some();
         let member = Some(&id);
-        let args = wire::CommitOffsetsArgs { group, member, entries, follows_resets, rewinds };
+        let args =
+            wire::CommitOffsetsArgs { group, member, entries, follows_resets, rewinds, gaps: None };
         wire::CommitOffsets::create(fbb, &args)
     });
     let response = response.await?;

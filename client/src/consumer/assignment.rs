@@ -7,7 +7,7 @@
 //! - one task for each session acquires and releases queues, so the two never overlap.
 
 use super::feed::{AssignmentId, QueueAssignment};
-use super::lease::{QueueLease, RECONNECT_GRACE};
+use super::lease::{QueueLease, SessionTimeout};
 use super::reader::{MemberSession, QueueConsumer};
 use crate::boxed::BoxFuture;
 use crate::connection::{Connection, RequestHeader};
@@ -34,6 +34,7 @@ struct MemberAssignment {
     version: u64,
     generation_by_owned_queue: HashMap<(u32, u32), u32>,
     lease: QueueLease,
+    timeout: SessionTimeout,
     connection: Arc<Connection>,
     /// A member with another filter may still skip messages.
     awaits_other_filter_revocation: bool,
@@ -228,6 +229,8 @@ impl QueueConsumer {
             .await?;
         let table = response.read::<wire::GroupHeartbeatAnswer<'_>>("join group")?;
         self.set_max_attempts(table.max_attempts());
+        self.set_backoff(table.backoff_ms().into_iter().flatten().collect());
+        let timeout = timeout.at_broker(table.session_timeout_max_ms(), table.reconnect_ms());
         let owned = table.queues().into_iter().flatten();
         let owned = match self.settings.local_offsets {
             Some(_) => self.all_subscribed_queues(broker),
@@ -241,6 +244,7 @@ impl QueueConsumer {
             version: table.version(),
             generation_by_owned_queue: owned,
             lease,
+            timeout,
             connection,
             awaits_other_filter_revocation: table.awaits_revocation(),
         })
@@ -284,7 +288,7 @@ impl QueueConsumer {
                 // The queue is being released, and was assigned again. The release ends first.
                 _ if revoked => {
                     held.insert(key, (id, assignment.generation));
-                    self.extend_revoked_lease(id, &assignment, assigned.lease);
+                    self.extend_revoked_lease(id, &assignment, assigned);
                 }
                 Some(generation) if *generation == assignment.generation => {
                     held.insert(key, (id, *generation));
@@ -325,7 +329,10 @@ impl QueueConsumer {
         }
         for opened in futures_util::future::join_all(openings).await {
             if let Err(error) = opened {
-                tracing::warn!(%error, "cannot take over a queue yet");
+                match error.kind() {
+                    ErrorKind::Busy => tracing::debug!(%error, "cannot take over a queue yet"),
+                    _ => tracing::warn!(%error, "cannot take over a queue yet"),
+                }
                 needs_retry = true;
             }
         }
@@ -338,11 +345,11 @@ impl QueueConsumer {
         &self,
         id: AssignmentId,
         assignment: &QueueAssignment,
-        session: QueueLease,
+        assigned: &MemberAssignment,
     ) {
         if assignment.lease.is_none_or(|lease| lease.is_valid(Instant::now())) {
             self.buffer.update_lease(id, |lease| {
-                self.settings.session_timeout.prolong_revoked_lease(lease, session)
+                assigned.timeout.prolong_revoked_lease(lease, assigned.lease)
             });
         } else {
             self.buffer.stop_delivering(Some(id));
@@ -371,6 +378,7 @@ impl QueueConsumer {
                 lease: self.settings.local_offsets.is_none().then_some(assigned.lease),
                 generation,
                 filter: Arc::clone(&subscription.filter),
+                inherited: Arc::default(),
             })
         })
     }
@@ -386,9 +394,10 @@ async fn run_session(reader: Arc<QueueConsumer>, name: Arc<str>, heartbeat_now: 
     let mut version = 0;
     // Leases have missed a renewal, so the broker must not hold the next heartbeat.
     let mut is_renewal_due = false;
-    let mut master_failed = |connection: &mut Option<Arc<Connection>>| {
+    let mut timeout = reader.settings.session_timeout;
+    let mut master_failed = |connection: &mut Option<Arc<Connection>>, timeout: SessionTimeout| {
         if connection.take_if(|connection| connection.is_closed()).is_some() {
-            let until = Instant::now() + RECONNECT_GRACE;
+            let until = Instant::now() + timeout.reconnect_grace();
             reader
                 .buffer
                 .assignments_with_revoked_flag(&name)
@@ -404,7 +413,7 @@ async fn run_session(reader: Arc<QueueConsumer>, name: Arc<str>, heartbeat_now: 
             reader.subscribed_brokers().into_iter().find(|broker| broker.broker == name)
         else {
             // The broker is not in the routes: it restarts, or its topics were deleted.
-            master_failed(&mut connection);
+            master_failed(&mut connection, timeout);
             tokio::time::sleep(HEARTBEAT_BACKOFF).await;
             version = 0;
             continue;
@@ -414,7 +423,7 @@ async fn run_session(reader: Arc<QueueConsumer>, name: Arc<str>, heartbeat_now: 
             version = 0;
             continue;
         }
-        let interval = reader.settings.session_timeout.heartbeat_interval();
+        let interval = timeout.heartbeat_interval();
         let wait = if version == 0 || is_renewal_due { Duration::ZERO } else { interval };
         let assigned = tokio::select! {
             assigned = reader.send_heartbeat(&broker, version, wait) => assigned,
@@ -434,7 +443,7 @@ async fn run_session(reader: Arc<QueueConsumer>, name: Arc<str>, heartbeat_now: 
                 let needs_retry =
                     reader.apply_assignment_needs_retry(&broker, &assigned, &mut releases).await;
                 let same = assigned.version == version;
-                version = assigned.version;
+                (version, timeout) = (assigned.version, assigned.timeout);
                 // The response that revokes a queue does not renew its lease.
                 is_renewal_due = !same && !releases.is_empty();
                 connection = Some(assigned.connection);
@@ -457,7 +466,7 @@ async fn run_session(reader: Arc<QueueConsumer>, name: Arc<str>, heartbeat_now: 
                 } else {
                     tracing::error!(%error, broker = %name, "the group refuses this member");
                 }
-                master_failed(&mut connection);
+                master_failed(&mut connection, timeout);
                 version = 0;
                 tokio::time::sleep(error.retry_after().unwrap_or(HEARTBEAT_BACKOFF)).await;
             }

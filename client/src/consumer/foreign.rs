@@ -7,7 +7,7 @@ use super::ConsumeFrom;
 use super::access::{CommittingMember, GroupAccess};
 use super::group_start::GroupStartTracker;
 use super::retry::{SendBackContent, SendBackRequest};
-use super::simple::{ReceiptHandle, SettleAction};
+use super::simple::{ReceiptHandle, SettleAction, check_invisible_time};
 use crate::boxed::BoxFuture;
 use crate::client::Client;
 use crate::connection::{RequestHeader, TableBuilder};
@@ -72,12 +72,19 @@ pub struct Return<'a> {
 pub struct Foreign {
     access: GroupAccess,
     holder: Holder,
+    skips_finished: bool,
 }
 
 impl Foreign {
     /// The consumer that locks as this holder.
     pub fn new(access: GroupAccess, holder: Holder) -> Foreign {
-        Foreign { access, holder }
+        Foreign { access, holder, skips_finished: false }
+    }
+
+    /// Whether its pulls leave out what other kinds of consumer have finished for the group. That is
+    /// wrong for a consumer that can seek, or that broadcasts.
+    pub fn skipping_finished(self, skips_finished: bool) -> Foreign {
+        Foreign { skips_finished, ..self }
     }
 
     /// Whether a broker holds locks and resets, and lets commits rewind.
@@ -143,6 +150,7 @@ impl Foreign {
                     wait,
                     requires_unowned_queue: true,
                     lock_holder: holder,
+                    skips_finished: self.skips_finished,
                     ..pull
                 })
                 .await?;
@@ -377,6 +385,21 @@ impl Foreign {
 /// messages that are released do not overtake this one.
 pub async fn nack(access: &GroupAccess, handle: &ReceiptHandle) -> Result<()> {
     access.settle(handle, SettleAction::Nack).await.map(drop)
+}
+
+/// As [`GroupAccess::hide`], for a message whose call is known to have failed.
+pub async fn retry_after(
+    access: &GroupAccess,
+    handle: &ReceiptHandle,
+    time: Duration,
+) -> Result<ReceiptHandle> {
+    let action = SettleAction::RetryAfterMs(check_invisible_time("hide", time, 0)?);
+    Ok(ReceiptHandle { receipt: access.settle(handle, action).await?, ..handle.clone() })
+}
+
+/// The topic that stores a handle's message, if the handle names it, as it does for a retry.
+pub fn stored_topic(handle: &ReceiptHandle) -> Option<&Arc<str>> {
+    handle.topic.as_ref()
 }
 
 /// The backlog of a pop consumer group in a queue.

@@ -6,8 +6,8 @@
 //! - one session timeout after it revoked the queue. The timeout of the latest heartbeat applies,
 //!   so a member keeps a revoked queue by asking for more, up to `max_session_timeout`.
 //!
-//! Invariant: a lease expires before each of these (promise: one-owner). Brokers do not report the
-//! two settings, so that holds for their defaults and above.
+//! Invariant: a lease expires before each of these (promise: one-owner). Heartbeat responses have the
+//! two settings. Brokers older than 0.5.0 are taken to have the defaults.
 
 use std::time::{Duration, Instant};
 
@@ -15,8 +15,8 @@ use std::time::{Duration, Instant};
 const SESSION_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 /// The default of a broker's `max_session_timeout`.
 pub(super) const SESSION_TIMEOUT_MAX: Duration = Duration::from_secs(300);
-/// What is left of a lease when its connection closes. A broker's `reconnect_time` is 2 s.
-pub(super) const RECONNECT_GRACE: Duration = Duration::from_millis(1500);
+/// The default of a broker's `reconnect_time`.
+const RECONNECT_TIME: Duration = Duration::from_secs(2);
 /// Longest time for which a broker holds a heartbeat if nothing changes.
 const HEARTBEAT_INTERVAL_MAX: Duration = Duration::from_secs(3);
 
@@ -28,9 +28,13 @@ pub(super) struct QueueLease {
     pub(super) expires_at: Instant,
 }
 
-/// A session timeout that brokers accept.
+/// A session timeout that brokers accept, with a broker's limits.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct SessionTimeout(Duration);
+pub(super) struct SessionTimeout {
+    requested: Duration,
+    broker_max: Duration,
+    reconnect_time: Duration,
+}
 
 impl QueueLease {
     pub(super) fn is_valid(&self, now: Instant) -> bool {
@@ -39,25 +43,54 @@ impl QueueLease {
 }
 
 impl SessionTimeout {
-    pub(super) const DEFAULT: SessionTimeout = SessionTimeout(Duration::from_secs(10));
+    pub(super) const DEFAULT: SessionTimeout = SessionTimeout {
+        requested: Duration::from_secs(10),
+        broker_max: SESSION_TIMEOUT_MAX,
+        reconnect_time: RECONNECT_TIME,
+    };
 
     pub(super) fn new(timeout: Duration) -> SessionTimeout {
-        SessionTimeout(timeout.clamp(SESSION_TIMEOUT_MIN, Duration::from_millis(u32::MAX.into())))
+        let requested = timeout.clamp(SESSION_TIMEOUT_MIN, Duration::from_millis(u32::MAX.into()));
+        SessionTimeout { requested, ..SessionTimeout::DEFAULT }
+    }
+
+    /// The same timeout at a broker that has reported these settings. Higher ones than the defaults
+    /// do not count, because the next master may not have them.
+    pub(super) fn at_broker(
+        self,
+        max_ms: Option<u64>,
+        reconnect_ms: Option<u64>,
+    ) -> SessionTimeout {
+        let reported = |ms: Option<u64>| ms.map_or(Duration::MAX, Duration::from_millis);
+        SessionTimeout {
+            broker_max: reported(max_ms).clamp(SESSION_TIMEOUT_MIN, SESSION_TIMEOUT_MAX),
+            reconnect_time: reported(reconnect_ms).min(RECONNECT_TIME),
+            ..self
+        }
+    }
+
+    fn granted(self) -> Duration {
+        self.requested.min(self.broker_max)
     }
 
     pub(super) fn heartbeat_interval(self) -> Duration {
-        (self.0 / 3).min(HEARTBEAT_INTERVAL_MAX)
+        (self.granted() / 3).min(HEARTBEAT_INTERVAL_MAX)
+    }
+
+    /// What is left of a lease when its connection closes.
+    pub(super) fn reconnect_grace(self) -> Duration {
+        self.reconnect_time * 3 / 4
     }
 
     /// The timeout to ask for, to keep a queue that was revoked at most `revoked_for` ago.
     pub(super) fn timeout_to_request_ms(self, revoked_for: Option<Duration>) -> u32 {
         let extra = revoked_for.map_or(Duration::ZERO, |time| time + self.heartbeat_interval());
-        u32::try_from((self.0 + extra).as_millis()).unwrap_or(u32::MAX)
+        u32::try_from((self.requested + extra).as_millis()).unwrap_or(u32::MAX)
     }
 
     /// The lease of a queue that a broker confirmed at this time or later.
     pub(super) fn lease(self, confirmed_at: Instant) -> QueueLease {
-        let length = self.0.min(SESSION_TIMEOUT_MAX) - self.margin();
+        let length = self.granted() - self.margin();
         QueueLease { confirmed_at, expires_at: confirmed_at + length }
     }
 
@@ -67,13 +100,13 @@ impl SessionTimeout {
         revoked: QueueLease,
         session: QueueLease,
     ) -> QueueLease {
-        let last = revoked.confirmed_at + SESSION_TIMEOUT_MAX - self.margin();
+        let last = revoked.confirmed_at + self.broker_max - self.margin();
         QueueLease { expires_at: session.expires_at.min(last), ..revoked }
     }
 
     /// Time to cancel a call before the next owner starts.
     fn margin(self) -> Duration {
-        self.0.min(SESSION_TIMEOUT_MAX) / 10
+        self.granted() / 10
     }
 }
 

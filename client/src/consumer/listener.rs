@@ -8,12 +8,13 @@
 //! - a call that cannot be cancelled keeps its worker, and its message groups, until it returns.
 
 use super::feed::AssignmentId;
+use super::listener_error::ListenerError;
 use super::queue_buffer::{BufferedPayload, DecodedRecord, DeliveryTicket, UnreadableRecord};
 use super::reader::QueueConsumer;
 use super::retry::FailedDelivery;
+use crate::drop_guard::DropGuard;
 use crate::pacing::{YieldPacer, consume_coop_budget_unit};
 use crate::record::Record;
-use crate::replies::REQUESTER_GONE;
 use crate::telemetry;
 use crate::trace::{self, DeliveryTrace, TraceResult};
 use futures_util::FutureExt;
@@ -24,6 +25,7 @@ use std::fmt::Display;
 use std::panic::AssertUnwindSafe;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use tokio::task::{JoinSet, coop};
 use tracing::Instrument;
@@ -47,15 +49,18 @@ struct ListenerContext {
 pub(super) struct ListenerSettings {
     pub(super) records_max: usize,
     pub(super) timeout: Duration,
-    pub(super) backoff: Duration,
+    /// The pause before each local retry; `None`: [`QueueConsumer::doubling_pause`].
+    pub(super) backoff: Option<Duration>,
     /// The call runs on a thread, so dropping its future does not stop it.
     pub(super) is_blocking: bool,
 }
 
 /// A record in a listener call.
 pub(super) struct ListenerDelivery {
-    ticket: DeliveryTicket,
+    pub(super) ticket: DeliveryTicket,
     pub(super) record: Record,
+    /// It has had calls at an earlier owner, and none here.
+    pub(super) is_resumed: bool,
 }
 
 /// The tasks that own a consumer's listener.
@@ -131,7 +136,7 @@ impl ListenerWorker {
     where
         L: Fn(&[ListenerDelivery]) -> F,
         F: Future<Output = Result<(), E>>,
-        E: Display,
+        E: Display + 'static,
     {
         let mut pacer = YieldPacer::new();
         // Between calls it holds the consumed records, which the feed has not finished yet.
@@ -149,6 +154,10 @@ impl ListenerWorker {
             if !self.finish_and_take_next_batch(&mut batch, now) {
                 self.reader.buffer.records_ready.notified().await;
                 pacer = YieldPacer::new();
+            } else if !batch.is_empty() && self.reader.buffer.has_suspects() {
+                let call = async { self.call_listener(&*listener, &batch, Instant::now()).await };
+                Box::pin(self.reader.call_counted_ahead(&batch, call)).await;
+                batch.clear();
             } else if !batch.is_empty() && !self.call_listener(&*listener, &batch, now).await {
                 batch.clear();
             }
@@ -168,7 +177,10 @@ impl ListenerWorker {
         }
         self.finish(batch);
         let bytes_max = feed.limits.budget_bytes / self.reader.settings.concurrency;
-        let taken = feed.take_batch_of_one_queue(now, self.settings.records_max, bytes_max);
+        // A suspect's last attempt runs alone, also if it is the first.
+        let is_alone = feed.has_suspects() && self.reader.max_attempts() == 1;
+        let records_max = if is_alone { 1 } else { self.settings.records_max };
+        let taken = feed.take_batch_of_one_queue(now, records_max, bytes_max);
         let has_taken = taken.len() > 0;
         taken.for_each(|taken| self.add_to_batch(batch, taken));
         CALLER.with(|caller| caller.record_count.set(batch.len()));
@@ -182,12 +194,13 @@ impl ListenerWorker {
 
     #[inline]
     fn add_to_batch(&self, batch: &mut Vec<ListenerDelivery>, taken: DecodedRecord) {
-        let DecodedRecord { ticket, record, matches_filter } = taken;
+        let DecodedRecord { ticket, record, matches_filter, is_resumed } = taken;
         match record {
             Ok(record) if matches_filter => {
                 batch.push(ListenerDelivery {
                     ticket,
                     record: record.with_reply_rpc(&self.reader.rpc),
+                    is_resumed,
                 });
             }
             Ok(_) => self.reader.buffer.finish_delivery(ticket),
@@ -222,13 +235,14 @@ impl ListenerWorker {
     where
         L: Fn(&[ListenerDelivery]) -> F,
         F: Future<Output = Result<(), E>>,
-        E: Display,
+        E: Display + 'static,
     {
-        let ListenerDelivery { ticket, record } = &batch[0];
+        let ListenerDelivery { ticket, record, .. } = &batch[0];
         let span = tracing::debug_span!("process", queue = %record.queue(), offset = ticket.offset);
         let _running = self.reader.running_calls.begin(self.index, ticket);
         let traces = self.reader.trace.is_some().then(|| self.begin_traces(batch));
         let mut interrupt = None;
+        let mut is_final = false;
         // The call's future is dropped with this block, before its message groups can continue.
         let result = {
             // The listener may also panic before it returns its future.
@@ -244,7 +258,10 @@ impl ListenerWorker {
                     )
                     .await
                     {
-                        Either::Left((Ok(result), _)) => result.map_err(|error| error.to_string()),
+                        Either::Left((Ok(result), _)) => result.map_err(|error| {
+                            is_final = is_final_failure(batch, &error);
+                            error.to_string()
+                        }),
                         Either::Left((Err(_panic), _)) => Err("the listener panicked".to_owned()),
                         Either::Right((reason, _)) => Err(self.describe(*interrupt.insert(reason))),
                     }
@@ -253,14 +270,17 @@ impl ListenerWorker {
                 telemetry::process(record, group, watched.instrument(span)).await
             };
             if let Some(traces) = traces {
-                self.end_traces(batch, traces, &result, interrupt);
+                self.end_traces(batch, traces, &result, interrupt, is_final);
             }
             if let Err(error) = &result
                 && interrupt.is_some()
                 && self.settings.is_blocking
             {
                 if !self.reader.buffer.orderly {
-                    self.retry_all(batch, error, interrupt);
+                    let overdue = &self.reader.overdue_calls;
+                    overdue.fetch_add(1, Ordering::Relaxed);
+                    let _counted = DropGuard::new(|| _ = overdue.fetch_sub(1, Ordering::Relaxed));
+                    self.retry_all(batch, error, interrupt, false);
                     drop(calling.await);
                     return false;
                 }
@@ -268,7 +288,7 @@ impl ListenerWorker {
             }
             result
         };
-        result.map_err(|error| self.retry_all(batch, &error, interrupt)).is_ok()
+        result.map_err(|error| self.retry_all(batch, &error, interrupt, is_final)).is_ok()
     }
 
     async fn wait_for_interrupt(&self, id: AssignmentId, started_at: Instant) -> InterruptReason {
@@ -304,10 +324,10 @@ impl ListenerWorker {
         batch: &[ListenerDelivery],
         error: &str,
         interrupt: Option<InterruptReason>,
+        is_final: bool,
     ) {
         let feed = &self.reader.buffer;
-        let is_final = is_requester_gone(batch, error);
-        for ListenerDelivery { ticket, record } in batch {
+        for ListenerDelivery { ticket, record, .. } in batch {
             if interrupt == Some(InterruptReason::LeaseExpired) {
                 let queue = record.queue();
                 tracing::warn!(%queue, offset = ticket.offset, error, "a call is cancelled");
@@ -332,7 +352,9 @@ impl ListenerWorker {
         let is_local = self.reader.settings.local_offsets.is_some();
         let payload = BufferedPayload::Retry(Box::new(record));
         if (feed.orderly || is_local) && !is_final && attempt < self.reader.max_attempts() {
-            return feed.schedule_retry(ticket, payload.next_attempt(), self.settings.backoff);
+            let pause =
+                self.settings.backoff.unwrap_or_else(|| self.reader.doubling_pause(attempt));
+            return feed.schedule_retry(ticket, payload.next_attempt(), pause);
         }
         if is_local {
             // It must not go to the retry topic: the other members already have it.
@@ -361,27 +383,28 @@ impl ListenerWorker {
         traces: Vec<Option<DeliveryTrace>>,
         result: &Result<(), String>,
         interrupt: Option<InterruptReason>,
+        is_final: bool,
     ) {
         let is_local = self.reader.settings.local_offsets.is_some();
         let last = if is_local { TraceResult::LeftOut } else { TraceResult::DeadLetter };
         for (delivery, trace) in batch.iter().zip(traces) {
             let Some(trace) = trace else { continue };
             let is_last = delivery.record.delivery_attempt() >= self.reader.max_attempts();
-            let failure = match (interrupt, result) {
-                (Some(InterruptReason::Timeout), _) => Some(TraceResult::TimedOut),
-                (Some(InterruptReason::LeaseExpired), _) => Some(TraceResult::Dropped),
-                (_, Err(error)) if is_requester_gone(batch, error) => Some(last),
-                _ => is_last.then_some(last),
+            let failure = match interrupt {
+                Some(InterruptReason::Timeout) => Some(TraceResult::TimedOut),
+                Some(InterruptReason::LeaseExpired) => Some(TraceResult::Dropped),
+                None => (is_last || is_final).then_some(last),
             };
             trace.end_after_listener(result, self.settings.timeout, failure);
         }
     }
 }
 
-/// Whether a call failed because nobody waits for its reply, which no retry can change. Listeners
-/// wrap errors in types of their own, so only the text is known.
-fn is_requester_gone(batch: &[ListenerDelivery], error: &str) -> bool {
-    matches!(batch, [only] if only.record.wants_reply()) && error.contains(REQUESTER_GONE)
+/// Whether no retry can change a failure: the listener says so, or nobody waits for its reply.
+fn is_final_failure<E: Display + 'static>(batch: &[ListenerDelivery], error: &E) -> bool {
+    let [only] = batch else { return false };
+    only.record.is_requester_gone()
+        || matches!(ListenerError::of(error), ListenerError::DeadLetter(_))
 }
 
 /// Redelivers failed records when their backoff is over.

@@ -154,6 +154,7 @@ impl QueueConsumer {
             group => self.rpc.group_id_with_retry(&place.broker, group).await?,
         };
         Ok(QueueAssignment {
+            inherited: Arc::default(),
             queue: Arc::new(queue),
             topic_id,
             group_id,

@@ -2,15 +2,18 @@
 
 use super::ConsumeFrom;
 use super::feed::OffsetCommit;
+use super::progress::InheritedAttempts;
 use super::queue_buffer::ConsumePosition;
 use crate::boxed::BoxFuture;
 use crate::clock::to_ms_or_encoded_instant;
-use crate::connection::{Connection, RequestHeader};
+use crate::connection::{Connection, RequestHeader, TableBuilder};
 use crate::error::{Error, Result};
 use crate::queues::{AT_FIRST, AT_LAST, BrokerShard};
 use crate::rpc::BrokerRpc;
 use ringmq_schema::consume as wire;
 use ringmq_schema::error::Status;
+use ringmq_schema::flatbuffers::WIPOffset;
+use ringmq_schema::limits::UNFINISHED_MAX;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement::is_lock_holder;
 
@@ -36,6 +39,16 @@ pub(super) struct GroupQueueOffsets {
     /// The readable offsets: from `min` to before `max`.
     pub(super) min: u64,
     pub(super) max: u64,
+    pub(super) inherited: InheritedAttempts,
+    /// Simple consumers still process messages of the queue.
+    pub(super) awaits_pops: bool,
+}
+
+/// A broker's response to the commit of one queue.
+#[derive(Clone, Copy)]
+pub(super) struct CommitOutcome {
+    pub(super) status: Status,
+    pub(super) keeps_gaps: bool,
 }
 
 impl BrokerRpc {
@@ -63,6 +76,7 @@ impl BrokerRpc {
             let committed = u64::try_from(found.committed()).ok();
             let owner = u128::from(found.owner().high()) << 64 | u128::from(found.owner().low());
             let start = table.starts().and_then(|starts| starts.into_iter().next());
+            let attempted = table.attempted().into_iter().flatten();
             Ok(GroupQueueOffsets {
                 committed: committed
                     .map(|offset| ConsumePosition { offset, failed_attempts: found.attempts() }),
@@ -71,18 +85,43 @@ impl BrokerRpc {
                 is_owned: owner != 0 && !is_lock_holder(owner),
                 min: found.min_offset(),
                 max: found.max_offset(),
+                inherited: InheritedAttempts {
+                    by_offset: attempted.map(|it| (it.offset(), it.attempts())).collect(),
+                    suspect_end: table.suspect_end(),
+                },
+                awaits_pops: table.awaits_pops(),
             })
         })
     }
 
-    /// Commits positions in queues of one shard. Returns the statuses in the order of `commits`.
+    /// Commits positions in queues of one shard. Returns the outcomes in the order of `commits`.
     pub(super) async fn commit(
         &self,
         connection: &Connection,
         member: wire::MemberId,
+        mut commits: &[OffsetCommit],
+    ) -> Result<Vec<CommitOutcome>> {
+        let mut outcomes = Vec::with_capacity(commits.len());
+        while !commits.is_empty() {
+            let mut unfinished = 0;
+            let fitting = commits.iter().take_while(|commit| {
+                unfinished += commit.gaps.as_ref().map_or(0, |gaps| gaps.unfinished.len());
+                unfinished <= UNFINISHED_MAX
+            });
+            let (part, rest) = commits.split_at(fitting.count().max(1));
+            outcomes.extend(self.send_commit(connection, member, part).await?);
+            commits = rest;
+        }
+        Ok(outcomes)
+    }
+
+    async fn send_commit(
+        &self,
+        connection: &Connection,
+        member: wire::MemberId,
         commits: &[OffsetCommit],
-    ) -> Result<Vec<Status>> {
-        let Some(first) = commits.first() else { return Ok(Vec::new()) };
+    ) -> Result<Vec<CommitOutcome>> {
+        let first = &commits[0];
         let request =
             RequestHeader::new(Opcode::CommitOffsets, "commit").shard(first.assignment.place.shard);
         let group = first.assignment.group_id;
@@ -98,7 +137,9 @@ impl BrokerRpc {
         let response = connection
             .call(request, self.timeout, |fbb| {
                 let entries = Some(fbb.create_vector(&entries));
+                let gaps = write_gaps(fbb, commits);
                 let args = wire::CommitOffsetsArgs {
+                    gaps: (!gaps.is_empty()).then(|| fbb.create_vector(&gaps)),
                     group,
                     member: Some(&member),
                     entries,
@@ -109,11 +150,29 @@ impl BrokerRpc {
             .await?;
         let table = response.read::<wire::CommitOffsetsAnswer<'_>>("commit")?;
         let results: Vec<_> = table.entries().into_iter().flatten().copied().collect();
-        let status_of = |commit: &OffsetCommit| {
+        let outcome_of = |commit: &OffsetCommit| {
             let key = (commit.assignment.topic_id, commit.assignment.queue.number_on_host());
             let result = results.iter().find(|result| (result.topic(), result.queue()) == key);
-            result.map_or(Status::Internal, |result| Status::from_code(result.status()))
+            CommitOutcome {
+                status: result
+                    .map_or(Status::Internal, |result| Status::from_code(result.status())),
+                keeps_gaps: result.is_some_and(|result| result.keeps_gaps() != 0),
+            }
         };
-        Ok(commits.iter().map(status_of).collect())
+        Ok(commits.iter().map(outcome_of).collect())
     }
+}
+
+fn write_gaps(
+    fbb: &mut TableBuilder,
+    commits: &[OffsetCommit],
+) -> Vec<WIPOffset<wire::CommitGaps<'static>>> {
+    let tables = commits.iter().zip(0..).filter_map(|(commit, entry)| {
+        let gaps = commit.gaps.as_ref()?;
+        let unfinished = gaps.unfinished.iter().map(|it| wire::Unfinished::new(it.0, it.1, 0, 0));
+        let unfinished = Some(fbb.create_vector_from_iter(unfinished));
+        let args = wire::CommitGapsArgs { entry, finished_to: gaps.finished_to, unfinished };
+        Some(wire::CommitGaps::create(fbb, &args))
+    });
+    tables.collect()
 }

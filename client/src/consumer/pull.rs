@@ -7,7 +7,8 @@ use super::lease::SessionTimeout;
 use super::listener::ListenerWorkers;
 use super::missed::{Missed, MissedListener};
 use super::push::validate_subscriptions;
-use super::reader::{QueueConsumer, QueueConsumerSettings};
+use super::queue_callbacks::QueueCallbacks;
+use super::reader::{QueueConsumer, QueueConsumerSettings, RELEASE_TIMEOUT};
 use crate::boxed::BoxFuture;
 use crate::client::Client;
 use crate::deadline;
@@ -17,6 +18,7 @@ use crate::filter::Filter;
 use crate::pacing::YieldPacer;
 use crate::queues::{PullRequest, Pulled, SeekTo};
 use crate::record::Record;
+use crate::retry::RetryDeadline;
 use crate::trace::{self, TraceResult};
 use crate::types::Queue;
 use std::collections::HashMap;
@@ -46,6 +48,8 @@ pub struct PullConsumerBuilder {
     commit_before_release: bool,
     requires_same_subscriptions: bool,
     on_missed: MissedListener,
+    callbacks: QueueCallbacks,
+    release_timeout: Duration,
 }
 
 /// A pull consumer. You poll it for records, and decide when it commits its position. When it is
@@ -98,6 +102,8 @@ impl PullConsumerBuilder {
             commit_before_release: false,
             requires_same_subscriptions: false,
             on_missed: MissedListener::default(),
+            callbacks: QueueCallbacks::default(),
+            release_timeout: RELEASE_TIMEOUT,
         }
     }
 
@@ -180,7 +186,7 @@ impl PullConsumerBuilder {
 
     /// Gives a queue to another member only after a commit of everything that polls returned, so
     /// that the other member does not get the same messages. [`PullConsumer::is_commit_due`] says
-    /// whether a queue waits for this, at most 8 s. Default: the next poll also ends the wait.
+    /// whether a queue waits for this, at most its [`release_timeout`](Self::release_timeout). Default: the next poll also ends the wait.
     pub fn commit_before_release(mut self) -> PullConsumerBuilder {
         self.commit_before_release = true;
         self
@@ -203,6 +209,34 @@ impl PullConsumerBuilder {
         listener: impl Fn(&Missed) + Send + Sync + 'static,
     ) -> PullConsumerBuilder {
         self.on_missed = MissedListener::new(listener);
+        self
+    }
+
+    /// How long a queue that goes to another member waits for a commit or the next poll.
+    /// After that, the new owner repeats what is not committed. Brokers allow at most their
+    /// `max_session_timeout`, 5 min by default. Default: 8 s.
+    pub fn release_timeout(mut self, timeout: Duration) -> PullConsumerBuilder {
+        self.release_timeout = deadline::capped(timeout);
+        self
+    }
+
+    /// Calls this for each queue that the consumer gets, before it delivers a message of that queue.
+    /// The callback may run on the client's thread, and must not block.
+    pub fn on_assigned(
+        mut self,
+        callback: impl Fn(&Queue) + Send + Sync + 'static,
+    ) -> PullConsumerBuilder {
+        self.callbacks.on_assigned = Some(Arc::new(callback));
+        self
+    }
+
+    /// Calls this for each queue that the consumer has released or lost, and for all when it closes.
+    /// Nothing more can be committed there. The callback may run on the client's thread, and must not block.
+    pub fn on_revoked(
+        mut self,
+        callback: impl Fn(&Queue) + Send + Sync + 'static,
+    ) -> PullConsumerBuilder {
+        self.callbacks.on_revoked = Some(Arc::new(callback));
         self
     }
 
@@ -235,12 +269,14 @@ impl PullConsumerBuilder {
                 poll_interval_max: self.poll_interval_max,
                 commit_before_release: self.commit_before_release,
                 requires_same_subscriptions: self.requires_same_subscriptions,
+                release_timeout: self.release_timeout,
                 session_timeout: SessionTimeout::DEFAULT,
                 concurrency: 0,
                 retry_topic: None,
                 local_offsets: None,
             };
-            let feed = FetchBuffer::new(self.limits, false, self.on_missed);
+            let feed =
+                FetchBuffer::new(self.limits, false, self.on_missed).with_callbacks(self.callbacks);
             let reader = QueueConsumer::new(&self.client, settings, feed)?;
             reader.spawn_lifecycle_tasks(ListenerWorkers::default());
             let assigned = self
@@ -471,7 +507,8 @@ impl PullConsumer {
     ///
     /// An error of kind [`Fenced`](ErrorKind::Fenced) names queues that were revoked before their
     /// records were committed. Their next owners get these records again, and you can continue to
-    /// poll. A revoked queue waits for a commit until the next poll, for at most 8 s.
+    /// poll. A revoked queue waits for a commit until the next poll, for at most its
+    /// [`release_timeout`](PullConsumerBuilder::release_timeout).
     ///
     /// # Cancel safety
     ///
@@ -502,6 +539,34 @@ impl PullConsumer {
         // This commit covers the earlier ones, so their failures no longer matter.
         self.async_commits = JoinSet::new();
         self.reader.buffer.check_and_clear_lost_queues().and(committed)
+    }
+
+    /// Commits a record that `poll` has returned, and those before it in its queue. Later records
+    /// and other queues stay uncommitted, unless [`auto_commit`](PullConsumerBuilder::auto_commit) is on.
+    ///
+    /// An error of kind [`Fenced`](ErrorKind::Fenced) means that the queue was revoked meanwhile.
+    pub async fn commit_up_to(&mut self, record: &Record) -> Result<()> {
+        self.check_has_group()?;
+        let queue = record.queue();
+        let mut retry = RetryDeadline::new(self.reader.rpc.timeout);
+        loop {
+            let Some(commit) = self.reader.buffer.commit_before(queue, record.offset() + 1) else {
+                let text = "the consumer has not polled this record, or has lost its queue since";
+                return Err(Error::new(ErrorKind::Fenced, "commit", text).on(queue.to_string()));
+            };
+            let id = commit.id;
+            match self.reader.commit_positions(vec![commit]).await {
+                // A broker that has lost messages of the queue voids its assignment, and the commit with it.
+                Ok(())
+                    if self.reader.buffer.is_assigned(id)
+                        || self.reader.buffer.find(queue).is_none() =>
+                {
+                    return Ok(());
+                }
+                Ok(()) => {}
+                Err(error) => retry.back_off(error).await?,
+            }
+        }
     }
 
     /// Like `commit`, but returns at once. If it fails, the next call of `commit_async`, `poll` or

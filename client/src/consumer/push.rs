@@ -7,7 +7,8 @@ use super::lease::SessionTimeout;
 use super::listener::{ListenerDelivery, ListenerSettings, ListenerWorkers};
 use super::local_offsets::{self, LocalOffsetStore};
 use super::missed::{Missed, MissedListener};
-use super::reader::{QueueConsumer, QueueConsumerSettings, TopicSubscription};
+use super::queue_callbacks::QueueCallbacks;
+use super::reader::{QueueConsumer, QueueConsumerSettings, RELEASE_TIMEOUT, TopicSubscription};
 use crate::boxed::BoxFuture;
 use crate::client::Client;
 use crate::deadline;
@@ -15,6 +16,7 @@ use crate::error::{Error, Result};
 use crate::filter::Filter;
 use crate::record::Record;
 use crate::types::Queue;
+use ringmq_schema::admin::MessageType;
 use ringmq_schema::names;
 use std::fmt::Display;
 use std::path::PathBuf;
@@ -38,6 +40,8 @@ pub struct PushConsumerBuilder {
     instance: String,
     offsets_file: Option<PathBuf>,
     on_missed: MissedListener,
+    callbacks: QueueCallbacks,
+    release_timeout: Duration,
 }
 
 /// A running push consumer. Clones share it. When the last clone is dropped, it stops, and its
@@ -76,7 +80,7 @@ impl PushConsumerBuilder {
             listener_settings: ListenerSettings {
                 records_max: 32,
                 timeout: Duration::from_secs(15 * 60),
-                backoff: Duration::from_secs(1),
+                backoff: None,
                 is_blocking: false,
             },
             commit_interval: Duration::from_secs(5),
@@ -85,6 +89,8 @@ impl PushConsumerBuilder {
             instance: "default".to_owned(),
             offsets_file: None,
             on_missed: MissedListener::default(),
+            callbacks: QueueCallbacks::default(),
+            release_timeout: RELEASE_TIMEOUT,
         }
     }
 
@@ -141,11 +147,11 @@ impl PushConsumerBuilder {
         self
     }
 
-    /// Backoff before an orderly listener gets a failed message again. Default: 1 s. For concurrent
-    /// listeners, the backoff is a setting of the group
-    /// ([`GroupSettings::retry`](crate::GroupSettings::retry)).
+    /// A constant pause before an orderly or broadcasting listener gets a failed message again. By
+    /// default, the pause doubles from 1 s up to the group's backoff
+    /// ([`GroupSettings::retry`](crate::GroupSettings::retry)), which concurrent listeners use.
     pub fn orderly_pause(mut self, backoff: Duration) -> PushConsumerBuilder {
-        self.listener_settings.backoff = backoff;
+        self.listener_settings.backoff = Some(backoff);
         self
     }
 
@@ -206,10 +212,39 @@ impl PushConsumerBuilder {
         self
     }
 
+    /// How long a queue that goes to another member waits for running calls of a concurrent listener.
+    /// After that, the new owner repeats what is not committed. Brokers allow at most their
+    /// `max_session_timeout`, 5 min by default. Default: 8 s.
+    pub fn release_timeout(mut self, timeout: Duration) -> PushConsumerBuilder {
+        self.release_timeout = deadline::capped(timeout);
+        self
+    }
+
+    /// Calls this for each queue that the consumer gets, before it delivers a message of that queue.
+    /// The callback may run on the client's thread, and must not block.
+    pub fn on_assigned(
+        mut self,
+        callback: impl Fn(&Queue) + Send + Sync + 'static,
+    ) -> PushConsumerBuilder {
+        self.callbacks.on_assigned = Some(Arc::new(callback));
+        self
+    }
+
+    /// Calls this for each queue that the consumer has released or lost, and for all when it closes.
+    /// Nothing more can be committed there. The callback may run on the client's thread, and must not block.
+    pub fn on_revoked(
+        mut self,
+        callback: impl Fn(&Queue) + Send + Sync + 'static,
+    ) -> PushConsumerBuilder {
+        self.callbacks.on_revoked = Some(Arc::new(callback));
+        self
+    }
+
     /// Starts the consumer. The listener handles messages in parallel. `Ok` means that a message is
     /// consumed. After an `Err` or a panic, the message goes to the group's retry topic, and is
     /// delivered again after a backoff, to any member. After the group's maximum number of attempts
-    /// it goes to the dead-letter topic `%DLQ%group`.
+    /// it goes to the dead-letter topic `%DLQ%group`, and at once with
+    /// [`ListenerError::dead_letter`](crate::ListenerError::dead_letter).
     pub async fn listen<L, F, E>(self, listener: L) -> Result<PushConsumer>
     where
         L: Fn(Record) -> F + Send + Sync + 'static,
@@ -292,12 +327,14 @@ impl PushConsumerBuilder {
             poll_interval_max: Duration::MAX,
             commit_before_release: false,
             requires_same_subscriptions: false,
+            release_timeout: self.release_timeout,
             session_timeout: self.session_timeout,
             concurrency: self.concurrency,
             retry_topic: local.is_none().then_some(retry_topic),
             local_offsets: local,
         };
-        let feed = FetchBuffer::new(self.limits, orderly, self.on_missed);
+        let feed =
+            FetchBuffer::new(self.limits, orderly, self.on_missed).with_callbacks(self.callbacks);
         let reader = QueueConsumer::new(&self.client, settings, feed)?;
         reader.spawn_lifecycle_tasks(ListenerWorkers::start(
             &reader,
@@ -311,6 +348,9 @@ impl PushConsumerBuilder {
             // The join error is the one to report, so the result of closing is ignored.
             let _ = consumer.close(Duration::from_secs(1)).await;
             return Err(error);
+        }
+        if !orderly {
+            warn_of_fifo_topics(&consumer.inner.reader);
         }
         Ok(consumer)
     }
@@ -326,6 +366,18 @@ impl PushConsumerBuilder {
             };
             LocalOffsetStore::open(path, &self.group).await.map(Some)
         })
+    }
+}
+
+fn warn_of_fifo_topics(reader: &QueueConsumer) {
+    for TopicSubscription { topic, .. } in &reader.settings.subscriptions {
+        let route = reader.routes.cached_if_online(topic);
+        if route
+            .is_some_and(|route| route.masters().any(|it| it.message_type == MessageType::Fifo.0))
+        {
+            let group = &reader.settings.group;
+            tracing::warn!(group, %topic, "a concurrent listener does not keep the order of this FIFO topic: use listen_orderly");
+        }
     }
 }
 

@@ -6,6 +6,7 @@ use super::budget::BufferLimits;
 use super::feed::{AssignmentId, QueueAssignment};
 use super::lanes::{BufferedRecord, MessageGroupLaneId, MessageGroupLanes};
 use super::missed::{Missed, MissedCause};
+use super::progress::QueueGaps;
 use crate::filter::Filter;
 use crate::queues::MOVE_BACKOFF;
 use crate::record::Record;
@@ -13,6 +14,7 @@ use crate::types::Queue;
 use bytes::Bytes;
 use ringmq_schema::consume::FetchedQueue;
 use ringmq_schema::error::Status;
+use ringmq_schema::limits::UNFINISHED_MAX;
 use ringmq_schema::record as wire;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -57,6 +59,10 @@ pub(super) struct QueueBuffer {
     pub(super) start_position: ConsumePosition,
     /// Messages that wait for another attempt here, and how often they failed.
     pub(super) failed_attempts: BTreeMap<u64, u16>,
+    /// Attempts that are committed before their calls; see `suspects`.
+    pub(super) attempts_ahead: BTreeMap<u64, u16>,
+    /// After a seek, the application also gets what its group has finished.
+    pub(super) is_replaying: bool,
     pub(super) next_fetch_offset: u64,
     pub(super) in_flight_fetch_token: Option<u64>,
     pub(super) lanes: MessageGroupLanes,
@@ -69,6 +75,8 @@ pub(super) struct QueueBuffer {
     /// for them.
     pub(super) calls_of_earlier_assignments: usize,
     pub(super) committed: Option<ConsumePosition>,
+    /// The gaps of the last commit, and whether the broker has kept them.
+    pub(super) committed_gaps: Option<(Arc<QueueGaps>, bool)>,
     /// The highest offset that was committed, or at which the assignment began.
     pub(super) committed_to: u64,
     /// The offset after the last delivered record, or the target of a later seek.
@@ -123,15 +131,14 @@ pub(super) struct DecodedRecord {
     pub(super) record: Result<Record, UnreadableRecord>,
     /// Whether the filter selects its tag.
     pub(super) matches_filter: bool,
+    /// Whether it has had calls at an earlier owner, and none here.
+    pub(super) is_resumed: bool,
 }
 
 impl DecodedRecord {
     /// Continues the count of attempts of a message that failed at the queue's previous owner.
-    pub(super) fn resume_attempts(&mut self, resumed: ConsumePosition) {
-        if self.ticket.offset != resumed.offset || resumed.failed_attempts == 0 {
-            return;
-        }
-        let attempt = u32::from(resumed.failed_attempts) + 1;
+    pub(super) fn resume_attempts(&mut self, attempts: u16) {
+        let attempt = u32::from(attempts) + 1;
         if let Ok(record) = &mut self.record
             && record.delivery_attempt() < attempt
         {
@@ -156,6 +163,62 @@ impl QueueBuffer {
             (offset == self.start_position.offset).then_some(self.start_position.failed_attempts);
         let attempts = self.failed_attempts.get(&offset).copied().or(before).unwrap_or(0);
         ConsumePosition { offset, failed_attempts: attempts }
+    }
+
+    /// The calls that a message has had at earlier owners.
+    fn inherited_attempts(&self, offset: u64) -> u16 {
+        let ConsumePosition { offset: first, failed_attempts } = self.start_position;
+        let listed = self.assignment.inherited.by_offset.get(&offset).copied().unwrap_or(0);
+        if offset == first { listed.max(failed_attempts) } else { listed }
+    }
+
+    /// Whether a message at this offset or a later one has had calls at earlier owners.
+    pub(super) fn has_inherited_attempts_from(&self, offset: u64) -> bool {
+        let last = self.assignment.inherited.by_offset.last_key_value();
+        last.is_some_and(|(last, _)| offset <= *last) || self.inherited_attempts(offset) > 0
+    }
+
+    /// Whether messages that an owner had when it vanished are yet to be called.
+    pub(super) fn has_suspects(&self) -> bool {
+        let end = self.assignment.inherited.suspect_end;
+        let is_called = self.next_fetch_offset >= end && !self.lanes.may_deliver();
+        let is_resumed = |offset: &u64| self.inherited_attempts(*offset) > 0;
+        self.position().offset < end
+            && (self.delivered_to < end && !is_called
+                || self.in_process > 0 && self.unfinished_offsets().any(|it| is_resumed(&it)))
+    }
+
+    fn unfinished_offsets(&self) -> impl Iterator<Item = u64> {
+        self.offsets_with_done_flag.iter().filter(|(_, done)| !done).map(|(offset, _)| *offset)
+    }
+
+    /// What a commit must say beyond the position, if anything.
+    pub(super) fn gaps(&self) -> Option<QueueGaps> {
+        let last_counted = self.attempts_ahead.last_key_value().map_or(0, |(last, _)| last + 1);
+        let last_failed = self.failed_attempts.last_key_value().map_or(0, |(last, _)| last + 1);
+        // The position has the attempts of its own message.
+        let last_failed = if last_failed > self.position().offset + 1 { last_failed } else { 0 };
+        let end = self.consumed_out_of_order_to.max(last_counted).max(last_failed);
+        let attempts = |offset: u64| {
+            let counted = self.attempts_ahead.get(&offset).max(self.failed_attempts.get(&offset));
+            (offset, counted.copied().unwrap_or(0).max(self.inherited_attempts(offset)))
+        };
+        let mut offsets = self.unfinished_offsets().take_while(|offset| *offset < end);
+        let unfinished: Vec<_> = offsets.by_ref().take(UNFINISHED_MAX).map(attempts).collect();
+        let finished_to = offsets.next().unwrap_or(end);
+        (!unfinished.is_empty()).then_some(QueueGaps { finished_to, unfinished })
+    }
+
+    /// The offset below which the broker knows of every finished record.
+    pub(super) fn finished_and_committed_to(&self) -> u64 {
+        let kept = self.committed_gaps.as_ref().filter(|(_, is_kept)| *is_kept);
+        let current = kept.filter(|(gaps, _)| self.gaps().as_ref() == Some(gaps));
+        current.map_or(0, |(gaps, _)| gaps.finished_to).max(self.committed_to)
+    }
+
+    /// Whether records that the group has finished are left out: the consumer continues for its group.
+    pub(super) fn skips_finished(&self) -> bool {
+        self.assignment.generation != 0 && !self.is_replaying
     }
 
     /// Records the failed attempts of a message that waits for a local retry.
@@ -241,7 +304,7 @@ impl QueueBuffer {
             queue: Arc::clone(&self.assignment.queue),
             shard: self.assignment.place.shard,
             filter: Some(&self.assignment.filter).filter(|filter| !filter.is_all()).cloned(),
-            start_position: self.start_position,
+            inherited_attempts: self.inherited_attempts(offset),
         }
     }
 
@@ -262,6 +325,9 @@ impl QueueBuffer {
         }
         if !self.failed_attempts.is_empty() {
             self.failed_attempts.remove(&offset);
+        }
+        if !self.attempts_ahead.is_empty() {
+            self.attempts_ahead.remove(&offset);
         }
         self.unconsumed_records -= 1;
         self.unconsumed_bytes -= bytes as usize;
@@ -371,31 +437,34 @@ pub(super) struct UnverifiedRecord {
     pub(super) shard: u16,
     /// `None` if the filter selects every message.
     pub(super) filter: Option<Arc<Filter>>,
-    pub(super) start_position: ConsumePosition,
+    pub(super) inherited_attempts: u16,
 }
 
 impl UnverifiedRecord {
     /// Verifies and decodes the record, and applies the tag filter.
     pub(super) fn decode(self) -> DecodedRecord {
-        let UnverifiedRecord { ticket, payload, queue, shard, filter, start_position: resumed } =
-            self;
+        let UnverifiedRecord { ticket, payload, queue, shard, filter, inherited_attempts } = self;
+        let is_resumed = inherited_attempts > 0 && matches!(payload, BufferedPayload::Raw(_));
         let mut taken = match payload {
             BufferedPayload::Retry(record) => {
-                DecodedRecord { ticket, record: Ok(*record), matches_filter: true }
+                DecodedRecord { ticket, record: Ok(*record), matches_filter: true, is_resumed }
             }
             BufferedPayload::Raw(raw) => match Record::verify_payload(queue, shard, raw) {
                 Ok(record) => {
                     let matches_filter = filter.is_none_or(|filter| filter.matches(record.tag()));
-                    DecodedRecord { ticket, record: Ok(record), matches_filter }
+                    DecodedRecord { ticket, record: Ok(record), matches_filter, is_resumed }
                 }
                 Err((reason, raw)) => DecodedRecord {
                     ticket,
                     record: Err(UnreadableRecord { reason, raw }),
                     matches_filter: false,
+                    is_resumed,
                 },
             },
         };
-        taken.resume_attempts(resumed);
+        if is_resumed {
+            taken.resume_attempts(inherited_attempts);
+        }
         taken
     }
 }

@@ -14,11 +14,13 @@ use super::group_start::GroupStartTracker;
 use super::growth_gate::GrowthGate;
 use super::lease::SessionTimeout;
 use super::local_offsets::LocalOffsetStore;
+use super::offsets::CommitOutcome;
 use super::polls::PollTracker;
 use super::queue_buffer::ConsumePosition;
 use super::running_calls::RunningListenerCalls;
 use super::shutdown::ConsumerPhase;
 use super::slaves::SlaveReadHints;
+use super::suspects::SuspectCalls;
 use crate::boxed::BoxFuture;
 use crate::client::Client;
 use crate::connection::RequestHeader;
@@ -35,7 +37,7 @@ use crate::trace::MessageTracer;
 use crate::types::Queue;
 use ringmq_schema::consume::{GroupLeave, GroupLeaveArgs, LeaveReason, MemberId};
 use ringmq_schema::error::Status;
-use ringmq_schema::limits::ATTEMPTS_MAX_DEFAULT;
+use ringmq_schema::limits::{ATTEMPTS_MAX_DEFAULT, RETRY_DELAYS_MS};
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement;
 use std::collections::{HashMap, HashSet};
@@ -47,10 +49,9 @@ use tokio::runtime::Handle;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 
-/// How long a revoked queue waits for concurrent calls, or for the user's next poll or commit.
-const RELEASE_TIMEOUT: Duration = Duration::from_secs(8);
-/// How long a revoked orderly queue starts calls for message groups that are behind others. A
-/// failing message uses up its default attempts in half of this.
+/// How long a revoked queue waits by default for concurrent calls, or for the user's next poll or commit.
+pub(super) const RELEASE_TIMEOUT: Duration = Duration::from_secs(8);
+/// How long a revoked orderly queue starts calls for message groups that are behind others.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A topic that the consumer subscribes to.
@@ -67,8 +68,9 @@ pub(super) struct QueueConsumerSettings {
     /// How often offsets are committed, besides on release and close; `None`: only by the user.
     pub(super) commit_interval: Option<Duration>,
     /// A queue is released only after the user has committed its position, or after
-    /// [`RELEASE_TIMEOUT`].
+    /// `release_timeout`.
     pub(super) commit_before_release: bool,
+    pub(super) release_timeout: Duration,
     pub(super) requires_same_subscriptions: bool,
     pub(super) session_timeout: SessionTimeout,
     /// A member leaves its group while the user does not poll for this long.
@@ -108,6 +110,9 @@ pub(crate) struct QueueConsumer {
     pub(super) named_queues: OnceLock<HashSet<Queue>>,
     pub(super) growth_gate: GrowthGate,
     pub(super) running_calls: RunningListenerCalls,
+    pub(super) suspect_calls: SuspectCalls,
+    /// Blocking calls that have timed out, and still run.
+    pub(super) overdue_calls: AtomicUsize,
     pub(super) slaves: SlaveReadHints,
     /// The registration that makes the consumer visible to operators.
     role_registration: Mutex<Option<ProducerOrConsumerRegistration>>,
@@ -115,6 +120,8 @@ pub(crate) struct QueueConsumer {
     has_failed: AtomicBool,
     /// The group's maximum number of delivery attempts, as a broker last reported.
     max_attempts: AtomicU32,
+    /// The group's backoff after each failure, ms, likewise. The last one repeats.
+    backoff_ms: Mutex<Vec<u64>>,
     /// Sessions of the member, by broker.
     sessions: Mutex<HashMap<Arc<str>, MemberSession>>,
     /// Wake the fetch loops, by shard.
@@ -160,6 +167,9 @@ impl QueueConsumer {
                 background_rpc.clone(),
             ),
             running_calls: RunningListenerCalls::new(settings.concurrency),
+            suspect_calls: SuspectCalls::default(),
+            overdue_calls: AtomicUsize::new(0),
+            backoff_ms: Mutex::new(RETRY_DELAYS_MS.to_vec()),
             slaves: SlaveReadHints::default(),
             role_registration: Mutex::default(),
             has_failed: AtomicBool::new(false),
@@ -220,6 +230,21 @@ impl QueueConsumer {
         }
     }
 
+    pub(super) fn set_backoff(&self, backoff_ms: Vec<u64>) {
+        if !backoff_ms.is_empty() {
+            *self.backoff_ms.lock().expect("nothing panics with it locked") = backoff_ms;
+        }
+    }
+
+    /// The pause before a local retry. It doubles from 1 s, up to the group's backoff: the first retries come
+    /// soon, because later messages wait, and all together outlast an outage as a concurrent listener does.
+    pub(super) fn doubling_pause(&self, attempt: u32) -> Duration {
+        let backoff_ms = self.backoff_ms.lock().expect("nothing panics with it locked");
+        let earlier = attempt.saturating_sub(1);
+        let max_ms = backoff_ms[(earlier as usize).min(backoff_ms.len() - 1)];
+        Duration::from_millis(2u64.saturating_pow(earlier).saturating_mul(1000).min(max_ms))
+    }
+
     pub(super) fn is_retry_topic(&self, topic: &str) -> bool {
         self.settings.retry_topic.as_deref() == Some(topic)
     }
@@ -248,7 +273,7 @@ impl QueueConsumer {
     /// there.
     pub(super) fn acquire_queue(
         self: &Arc<Self>,
-        assignment: QueueAssignment,
+        mut assignment: QueueAssignment,
     ) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             let broker = Arc::clone(&assignment.place.broker);
@@ -259,7 +284,7 @@ impl QueueConsumer {
                 let start = self.broadcast_start_position(local, &assignment).await?;
                 return self.start_fetching(assignment, incarnation, start, Some(start));
             }
-            let (start, mut committed) = self.start_and_committed_position(&assignment).await?;
+            let (start, mut committed) = self.start_and_committed_position(&mut assignment).await?;
             // Commits the start offset, so that it stays even if nothing is ever consumed. The user
             // of a pull consumer decides about commits.
             if committed.is_none() && self.settings.commit_interval.is_some() {
@@ -268,13 +293,13 @@ impl QueueConsumer {
                     incarnation,
                     assignment: assignment.clone(),
                     position: start,
+                    gaps: None,
                 };
-                let statuses =
+                let outcomes =
                     self.background_rpc.commit(&connection, self.member, &[commit]).await?;
-                if let Some(status) = statuses.first().filter(|status| **status != Status::Ok) {
-                    return Err(
-                        Error::from_status("commit", *status).on(assignment.queue.to_string())
-                    );
+                if let Some(failed) = outcomes.first().filter(|it| it.status != Status::Ok) {
+                    return Err(Error::from_status("commit", failed.status)
+                        .on(assignment.queue.to_string()));
                 }
                 committed = Some(start);
             }
@@ -319,7 +344,7 @@ impl QueueConsumer {
     /// Releases a revoked queue: drains it, commits, and forgets it.
     pub(super) async fn release_queue(&self, id: AssignmentId) {
         let feed = &self.buffer;
-        let mut until = deadline::after(RELEASE_TIMEOUT);
+        let mut until = deadline::after(self.settings.release_timeout);
         if feed.orderly {
             let last_call = deadline::after(CATCH_UP_TIMEOUT);
             feed.wait_until(last_call, || feed.is_drained(Some(id), 0, last_call)).await;
@@ -366,7 +391,7 @@ impl QueueConsumer {
                 if !commits.is_empty() {
                     local.save(&commits).await?;
                 }
-                commits.iter().for_each(|commit| self.buffer.mark_committed(commit));
+                commits.iter().for_each(|commit| self.buffer.mark_committed(commit, false));
                 return Ok(());
             }
             let mut by_shard: HashMap<BrokerShardKey, Vec<OffsetCommit>> = HashMap::new();
@@ -380,9 +405,9 @@ impl QueueConsumer {
             let mut failed = Ok(());
             for (commits, result) in shards.iter().zip(results) {
                 match result {
-                    Ok(statuses) => {
-                        for (commit, status) in commits.iter().zip(statuses) {
-                            if let Err(error) = self.handle_commit_status(commit, status) {
+                    Ok(outcomes) => {
+                        for (commit, outcome) in commits.iter().zip(outcomes) {
+                            if let Err(error) = self.handle_commit_outcome(commit, outcome) {
                                 failed = Err(error);
                             }
                         }
@@ -398,9 +423,9 @@ impl QueueConsumer {
         })
     }
 
-    /// Commits positions in queues of one shard, and returns the status of each. Removes those that
+    /// Commits positions in queues of one shard, and returns the outcome of each. Removes those that
     /// a broker restart has invalidated.
-    async fn commit_shard(&self, commits: &mut Vec<OffsetCommit>) -> Result<Vec<Status>> {
+    async fn commit_shard(&self, commits: &mut Vec<OffsetCommit>) -> Result<Vec<CommitOutcome>> {
         let Some(first) = commits.first() else { return Ok(Vec::new()) };
         let broker = Arc::clone(&first.assignment.place.broker);
         let connection = self.background_rpc.control_connection(&broker).await?;
@@ -414,11 +439,12 @@ impl QueueConsumer {
         self.background_rpc.commit(&connection, self.member, commits).await
     }
 
-    fn handle_commit_status(&self, commit: &OffsetCommit, status: Status) -> Result<()> {
+    fn handle_commit_outcome(&self, commit: &OffsetCommit, outcome: CommitOutcome) -> Result<()> {
+        let CommitOutcome { status, keeps_gaps } = outcome;
         let queue = &commit.assignment.queue;
         match status {
             Status::Ok => {
-                self.buffer.mark_committed(commit);
+                self.buffer.mark_committed(commit, keeps_gaps);
                 return Ok(());
             }
             Status::Fenced | Status::UnknownMember => {

@@ -127,6 +127,7 @@ impl QueueConsumer {
 
     fn mark_closed(&self, result: Result<()>) {
         self.unregister_role();
+        self.buffer.notifier.notify_all_revoked();
         self.advance_phase(|phase| {
             (!matches!(phase, ConsumerPhase::Closed(_))).then_some(ConsumerPhase::Closed(result))
         });
@@ -227,6 +228,7 @@ impl QueueConsumer {
                 () = replaced => {}
             }
         };
+        let has_overdue_calls = self.overdue_calls.load(Ordering::Relaxed) > 0;
         workers.cancel(is_idle);
         let mut keeps_queues = false;
         if !is_idle {
@@ -238,7 +240,7 @@ impl QueueConsumer {
         if let Some(local) = &self.settings.local_offsets {
             local.close();
         }
-        let result = if is_idle {
+        let result = if is_idle && !has_overdue_calls {
             // The workers own the listener, and with it whatever the listener holds.
             let _ = timeout_at(until.into(), workers.join()).await;
             committed
@@ -363,5 +365,14 @@ impl Closeable for QueueConsumer {
 
     fn close_within(self: Arc<Self>, close_timeout: Duration) -> BoxFuture<'static, Result<()>> {
         Box::pin(async move { self.close(close_timeout).await })
+    }
+
+    fn report_failures(&self) -> Result<()> {
+        if listener::current_call_record_count(self) == 0 {
+            return Ok(());
+        }
+        let text = "a listener has shut its client down, so its own message cannot be committed, and is \
+                    delivered again: shut down from another task";
+        Err(Error::invalid(CLOSE, text).on(self.settings.group.as_str()))
     }
 }

@@ -52,12 +52,14 @@ impl QueueConsumer {
         local.save_start_offsets(starts).await
     }
 
-    /// Returns where to start in a queue, and what the group has committed there.
+    /// Returns where to start in a queue, and what the group has committed there. Adds what earlier
+    /// owners have left to the assignment.
     pub(super) async fn start_and_committed_position(
         &self,
-        assignment: &QueueAssignment,
+        assignment: &mut QueueAssignment,
     ) -> Result<(ConsumePosition, Option<ConsumePosition>)> {
-        let QueueAssignment { queue, place, topic_id, group_id, .. } = assignment;
+        let QueueAssignment { queue, place, topic_id, group_id, generation, inherited, .. } =
+            assignment;
         // All messages in the retry topic are still to be consumed.
         let from =
             if self.is_retry_topic(&queue.topic) { ConsumeFrom::First } else { self.settings.from };
@@ -72,6 +74,15 @@ impl QueueConsumer {
             .group_queue_offsets(place, *group_id, *topic_id, queue.number_on_host())
             .await;
         let offsets = offsets.map_err(|error| error.on(queue.to_string()))?;
+        if *generation != 0 {
+            if offsets.awaits_pops {
+                let text = "simple consumers of the group still process its messages";
+                return Err(
+                    Error::new(ErrorKind::Busy, "take over queue", text).on(queue.to_string())
+                );
+            }
+            *inherited = Arc::new(offsets.inherited);
+        }
         if let Some(committed) = offsets.committed {
             return Ok((committed, Some(committed)));
         }

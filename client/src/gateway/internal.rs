@@ -99,6 +99,30 @@ pub async fn drain(consumer: &SimpleConsumer, max: usize) -> Result<Vec<Received
     consumer.drain(max).await
 }
 
+/// Like [`SimpleConsumer::receive`], but a [suspect](is_suspect) is returned before its attempt has begun.
+pub async fn receive_with_suspects(
+    consumer: &SimpleConsumer,
+    max: usize,
+    wait: Duration,
+) -> Result<Vec<Received>> {
+    consumer.receive_with_suspects(max, wait).await
+}
+
+/// Whether a message must be processed alone, after [`begin_last_attempt`].
+pub fn is_suspect(message: &Received) -> bool {
+    message.is_suspect()
+}
+
+/// Makes the last attempt of a suspect count. `None`: another consumer has the message.
+pub async fn begin_last_attempt(suspect: Received) -> Result<Option<Received>> {
+    suspect.begin_last_attempt().await
+}
+
+/// Whether the last responses said that push or pull consumers own all queues.
+pub fn is_owned_by_members(consumer: &SimpleConsumer) -> bool {
+    consumer.is_owned_by_members()
+}
+
 /// After an empty [`drain`], the brokers that did not respond and may have messages, sorted.
 pub fn silent_brokers(consumer: &SimpleConsumer) -> Vec<Arc<str>> {
     consumer.unresponsive_brokers()

@@ -29,7 +29,8 @@ pub use crate::admin::ChangedUsers;
 pub use crate::admin::restore::{QueueRestore, TopicRestore, send_restore_run};
 #[doc(hidden)]
 pub use crate::consumer::foreign::{
-    Fetched, Foreign, Holder, PopBacklog, Return, has_moves, nack, pop_backlog,
+    Fetched, Foreign, Holder, PopBacklog, Return, has_moves, nack, pop_backlog, retry_after,
+    stored_topic,
 };
 #[doc(hidden)]
 pub use crate::fence::Fence;
@@ -45,8 +46,9 @@ pub use crate::wakeups::{IdleTimer, WakeFilter};
 pub use internal::{COMPRESSED_BYTES_MIN, ID_PROPERTY, needs_id_property};
 #[doc(hidden)]
 pub use internal::{
-    acting_for_mqtt, any_type, binds_by, by_name, changed_users, checks, clock_ahead_ms,
-    commit_all, delayed_half, drain, end_transaction, estimated_bytes, fenced, group_ids,
-    grow_topic, known_queues, lenient, ordered_topics, ping, placed_by, pull_limited, raise,
-    routed_topic_id, shutdown, silent_brokers, stored_record, topic_id, topic_ids, unattended,
+    acting_for_mqtt, any_type, begin_last_attempt, binds_by, by_name, changed_users, checks,
+    clock_ahead_ms, commit_all, delayed_half, drain, end_transaction, estimated_bytes, fenced,
+    group_ids, grow_topic, is_owned_by_members, is_suspect, known_queues, lenient, ordered_topics,
+    ping, placed_by, pull_limited, raise, receive_with_suspects, routed_topic_id, shutdown,
+    silent_brokers, stored_record, topic_id, topic_ids, unattended,
 };

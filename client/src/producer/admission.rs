@@ -1,8 +1,8 @@
-//! Slows `enqueue` down to the rate at which brokers acknowledge. Otherwise a loop fills the window
+//! Slows `enqueue` and concurrent sends down to the rate at which brokers acknowledge. Otherwise a loop fills the window
 //! at once, and flushing its 64 MiB takes a minute at 10 Mbit/s.
 //!
 //! Invariants:
-//! - admission only delays a message, and at most until all earlier ones have their results;
+//! - admission only delays a message, and an enqueued one at most until all earlier ones have their results;
 //! - during an outage the whole window is available, so one broker does not hold up the others;
 //! - a waiting call holds nothing that others wait for.
 

@@ -164,8 +164,9 @@ impl ProducerBuilder {
         self
     }
 
-    /// Stores each message once, even when it must be sent again. Default off. Delayed messages are
-    /// always sent this way, because a second copy could not be recalled.
+    /// Stores each message once, even when it must be sent again. Default off. Messages with a
+    /// message group or a chosen queue are always sent this way, because a second copy could be
+    /// stored after later ones. So are delayed messages, because it could not be recalled.
     ///
     /// A broker recognises batches that arrive again, over restarts too. So a message whose outcome
     /// is unknown is sent again only to its own queue, until the timeout; then the error is of kind

@@ -503,7 +503,10 @@ impl ProducerEngine {
                 batch.set_clock_offset(connection.clock().ahead_ms());
             }
             // Nobody would get the handle to recall a second copy of a delayed message.
-            let is_idempotent = self.settings.idempotent || (batch.delayed && !one_way);
+            // A second copy in an ordered lane could be stored after later messages.
+            let is_idempotent = self.settings.idempotent
+                || at.class == LaneClass::Ordered
+                || (batch.delayed && !one_way);
             if is_idempotent && batch.idempotence_lane != Some(lane) {
                 let (producer, number) = at.next_producer_id_and_sequence();
                 batch.set_idempotence_sequence(lane, producer, number);

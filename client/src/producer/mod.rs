@@ -178,6 +178,16 @@ impl Producer {
         if mode == SendMode::Enqueued && engine.is_congested() && !engine.settings.fail_fast {
             engine.wait_for_admission().await;
         }
+        // Concurrent sends are admitted one by one, or they would flood the link together. An ordered
+        // lane cannot flood it, because it has one batch in flight.
+        while mode == SendMode::Awaited
+            && engine.is_congested()
+            && !engine.settings.fail_fast
+            && message.group.is_none()
+            && message.queue.is_none()
+        {
+            engine.wait_for_admission().await;
+        }
         let mut deadline =
             (mode == SendMode::Awaited).then(|| Instant::now() + engine.settings.timeout);
         engine.settings.compression.compress_body(message);

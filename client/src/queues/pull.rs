@@ -5,6 +5,7 @@ use crate::connection::{RequestHeader, ResponseFrame};
 use crate::error::{Error, ErrorKind, Result};
 use crate::filter::Filter;
 use crate::pool::{ConnectionKey, ConnectionPurpose};
+use crate::queues::FinishedOffsets;
 use crate::record::Record;
 use crate::route::{BrokerRoute, RouteCache, no_master_message};
 use crate::rpc::BrokerRpc;
@@ -58,6 +59,8 @@ pub(crate) struct PullRequest<'a> {
     /// With `unowned`: the consumer of a gateway, which may have locked the queue and is notified
     /// of resets.
     pub(crate) lock_holder: Option<wire::MemberId>,
+    /// Records that the group has finished after its committed offset are left out.
+    pub(crate) skips_finished: bool,
 }
 
 impl<'a> PullRequest<'a> {
@@ -78,6 +81,7 @@ impl<'a> PullRequest<'a> {
             wait,
             requires_unowned_queue: false,
             lock_holder: None,
+            skips_finished: false,
         }
     }
 }
@@ -181,6 +185,12 @@ impl BrokerRpc {
             .await
             .map_err(|error| error.on(queue.to_string()))?;
         let mut pulled = parse_pull_response(queue, place.shard, filter, offset, &response)?;
+        if pull.skips_finished {
+            let finished = FinishedOffsets::of(&response.read::<wire::FetchAnswer<'_>>("pull")?);
+            let end_of = |offset| finished.end_of((topic_id, queue.number_on_host()), offset);
+            pulled.records.retain(|record| end_of(record.offset()).is_none());
+            pulled.next_offset = end_of(pulled.next_offset).unwrap_or(pulled.next_offset);
+        }
         let records = pulled.records.into_iter();
         pulled.records = records.map(|record| record.with_reply_rpc(self)).collect();
         Ok(pulled)

@@ -11,7 +11,7 @@ mod reply;
 
 pub(crate) use inbox::AwaitedReply;
 pub use reply::Reply;
-pub(crate) use reply::{REQUESTER_GONE, parse_inbox, send_reply_to};
+pub(crate) use reply::{parse_inbox, send_reply_to};
 
 use crate::error::Result;
 use crate::pool::ConnectionPool;

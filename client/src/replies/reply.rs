@@ -15,11 +15,11 @@ use ringmq_schema::error::Status;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::reply as wire;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::SystemTime;
 
 const REPLY: &str = "reply";
-/// The text by which a push consumer recognises this error in a listener's error.
-pub(crate) const REQUESTER_GONE: &str = "no requester is waiting for replies: it has disconnected";
+const REQUESTER_GONE: &str = "no requester is waiting for replies: it has disconnected";
 
 /// What a consumer replied to a request.
 #[derive(Debug, Clone)]
@@ -100,11 +100,15 @@ impl Record {
             let text = "the message is not a request: its producer does not expect a reply";
             return Err(Error::invalid(REPLY, text).on(self.topic()));
         };
-        let Some(rpc) = self.reply_rpc() else {
+        let Some(route) = self.reply_route() else {
             let text = "the record was not received by a consumer";
             return Err(Error::invalid(REPLY, text).on(self.topic()));
         };
-        send_reply_to(rpc, &address, self.topic(), message).await
+        let sent = send_reply_to(&route.rpc, &address, self.topic(), message).await;
+        if sent.as_ref().is_err_and(|error| error.status() == Some(Status::NotFound)) {
+            route.is_requester_gone.store(true, Ordering::Relaxed);
+        }
+        sent
     }
 }
 

@@ -413,7 +413,7 @@ impl FakeServer {
         });
         responder.respond(&[], |fbb| {
             let queues = Some(fbb.create_vector(&queues));
-            let args = QueryOffsetsAnswerArgs { queues, starts: None, opened: None };
+            let args = QueryOffsetsAnswerArgs { queues, ..Default::default() };
             QueryOffsetsAnswer::create(fbb, &args)
         });
     }
@@ -477,12 +477,12 @@ impl FakeServer {
                     let queues = Some(fbb.create_vector(&owned));
                     let max_attempts = self.with_broker(|broker| broker.max_attempts);
                     let args = GroupHeartbeatAnswerArgs {
-                        awaits_revocation: false,
                         group: id,
                         version,
                         queues,
                         members,
                         max_attempts,
+                        ..Default::default()
                     };
                     GroupHeartbeatAnswer::create(fbb, &args)
                 });

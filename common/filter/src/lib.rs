@@ -139,6 +139,8 @@ pub const TAGS: &str = "TAGS";
 pub const KEYS: &str = "RMQ_SYS_KEYS";
 /// The name of the message's message group in expressions.
 pub const MESSAGE_GROUP: &str = "RMQ_SYS_MESSAGE_GROUP";
+/// The name, in expressions, of the topic that a retry or a dead letter came from.
+pub const ORIGIN_TOPIC: &str = "RMQ_SYS_ORIGIN_TOPIC";
 
 /// The properties and the tag of a message.
 pub trait MessageProperties {

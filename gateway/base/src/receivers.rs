@@ -76,9 +76,31 @@ impl Drop for ReceiveCallGuard<'_> {
 impl SharedConsumer {
     /// Returns the next messages, or none after `wait`.
     pub async fn receive(&self, max_messages: usize, wait: Duration) -> Result<Vec<Received>> {
+        self.count_call(self.consumer.receive(max_messages, wait)).await
+    }
+
+    /// See [`receive_with_suspects`](ringmq::gateway::receive_with_suspects).
+    pub async fn receive_with_suspects(
+        &self,
+        max_messages: usize,
+        wait: Duration,
+    ) -> Result<Vec<Received>> {
+        self.count_call(ringmq::gateway::receive_with_suspects(&self.consumer, max_messages, wait))
+            .await
+    }
+
+    /// Whether push or pull consumers of the group own all queues, so that no message can come.
+    pub fn is_owned_by_members(&self) -> bool {
+        ringmq::gateway::is_owned_by_members(&self.consumer)
+    }
+
+    async fn count_call(
+        &self,
+        receive: impl Future<Output = Result<Vec<Received>>>,
+    ) -> Result<Vec<Received>> {
         self.receives_in_flight.send_modify(|calls| *calls += 1);
         let _guard = ReceiveCallGuard(&self.receives_in_flight);
-        match self.consumer.receive(max_messages, wait).await {
+        match receive.await {
             // The last client of the group has left. The next request creates a new consumer.
             Err(error) if error.kind() == ErrorKind::Closed => Ok(Vec::new()),
             received => received,

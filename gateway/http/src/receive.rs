@@ -142,6 +142,12 @@ impl ReceiveRequest {
             }
             received => received?,
         };
+        if received.is_empty() && consumer.is_owned_by_members() {
+            let text = format!(
+                "push or pull consumers of group {group} own the queues of {topic}: stop them, or use another group"
+            );
+            return Err(HttpProblem::new(StatusCode::CONFLICT, text));
+        }
         if received.is_empty()
             && known_queues(&user_client.client, &topic.as_str().into()).is_empty()
         {

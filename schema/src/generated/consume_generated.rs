@@ -973,6 +973,198 @@ impl<'a> FetchedQueue {
 
 }
 
+/// Offsets of a queue from `from` up to, but without, `to`.
+// struct OffsetRange, aligned to 8
+#[repr(transparent)]
+#[derive(Clone, Copy, PartialEq)]
+pub struct OffsetRange(pub [u8; 24]);
+impl Default for OffsetRange { 
+  fn default() -> Self { 
+    Self([0; 24])
+  }
+}
+impl ::core::fmt::Debug for OffsetRange {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter) -> ::core::fmt::Result {
+    f.debug_struct("OffsetRange")
+      .field("topic", &self.topic())
+      .field("queue", &self.queue())
+      .field("from", &self.from())
+      .field("to", &self.to())
+      .finish()
+  }
+}
+
+impl ::flatbuffers::SimpleToVerifyInSlice for OffsetRange {}
+impl<'a> ::flatbuffers::Follow<'a> for OffsetRange {
+  type Inner = &'a OffsetRange;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    unsafe { <&'a OffsetRange>::follow(buf, loc) }
+  }
+}
+impl<'a> ::flatbuffers::Follow<'a> for &'a OffsetRange {
+  type Inner = &'a OffsetRange;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    unsafe { ::flatbuffers::follow_cast_ref::<OffsetRange>(buf, loc) }
+  }
+}
+impl<'b> ::flatbuffers::Push for OffsetRange {
+    type Output = OffsetRange;
+    #[inline]
+    unsafe fn push(&self, dst: &mut [u8], _written_len: usize) {
+        let src = unsafe { ::core::slice::from_raw_parts(self as *const OffsetRange as *const u8, <Self as ::flatbuffers::Push>::size()) };
+        dst.copy_from_slice(src);
+    }
+    #[inline]
+    fn alignment() -> ::flatbuffers::PushAlignment {
+        ::flatbuffers::PushAlignment::new(8)
+    }
+}
+
+impl<'a> ::flatbuffers::Verifiable for OffsetRange {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.in_buffer::<Self>(pos)
+  }
+}
+
+impl<'a> OffsetRange {
+  #[allow(clippy::too_many_arguments)]
+  pub fn new(
+    topic: u32,
+    queue: u32,
+    from: u64,
+    to: u64,
+  ) -> Self {
+    let mut s = Self([0; 24]);
+    s.set_topic(topic);
+    s.set_queue(queue);
+    s.set_from(from);
+    s.set_to(to);
+    s
+  }
+
+  pub fn topic(&self) -> u32 {
+    let mut mem = ::core::mem::MaybeUninit::<<u32 as ::flatbuffers::EndianScalar>::Scalar>::uninit();
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    ::flatbuffers::EndianScalar::from_little_endian(unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        self.0[0..].as_ptr(),
+        mem.as_mut_ptr() as *mut u8,
+        ::core::mem::size_of::<<u32 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+      mem.assume_init()
+    })
+  }
+
+  pub fn set_topic(&mut self, x: u32) {
+    let x_le = ::flatbuffers::EndianScalar::to_little_endian(x);
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        &x_le as *const _ as *const u8,
+        self.0[0..].as_mut_ptr(),
+        ::core::mem::size_of::<<u32 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+    }
+  }
+
+  pub fn queue(&self) -> u32 {
+    let mut mem = ::core::mem::MaybeUninit::<<u32 as ::flatbuffers::EndianScalar>::Scalar>::uninit();
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    ::flatbuffers::EndianScalar::from_little_endian(unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        self.0[4..].as_ptr(),
+        mem.as_mut_ptr() as *mut u8,
+        ::core::mem::size_of::<<u32 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+      mem.assume_init()
+    })
+  }
+
+  pub fn set_queue(&mut self, x: u32) {
+    let x_le = ::flatbuffers::EndianScalar::to_little_endian(x);
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        &x_le as *const _ as *const u8,
+        self.0[4..].as_mut_ptr(),
+        ::core::mem::size_of::<<u32 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+    }
+  }
+
+  pub fn from(&self) -> u64 {
+    let mut mem = ::core::mem::MaybeUninit::<<u64 as ::flatbuffers::EndianScalar>::Scalar>::uninit();
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    ::flatbuffers::EndianScalar::from_little_endian(unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        self.0[8..].as_ptr(),
+        mem.as_mut_ptr() as *mut u8,
+        ::core::mem::size_of::<<u64 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+      mem.assume_init()
+    })
+  }
+
+  pub fn set_from(&mut self, x: u64) {
+    let x_le = ::flatbuffers::EndianScalar::to_little_endian(x);
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        &x_le as *const _ as *const u8,
+        self.0[8..].as_mut_ptr(),
+        ::core::mem::size_of::<<u64 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+    }
+  }
+
+  pub fn to(&self) -> u64 {
+    let mut mem = ::core::mem::MaybeUninit::<<u64 as ::flatbuffers::EndianScalar>::Scalar>::uninit();
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    ::flatbuffers::EndianScalar::from_little_endian(unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        self.0[16..].as_ptr(),
+        mem.as_mut_ptr() as *mut u8,
+        ::core::mem::size_of::<<u64 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+      mem.assume_init()
+    })
+  }
+
+  pub fn set_to(&mut self, x: u64) {
+    let x_le = ::flatbuffers::EndianScalar::to_little_endian(x);
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        &x_le as *const _ as *const u8,
+        self.0[16..].as_mut_ptr(),
+        ::core::mem::size_of::<<u64 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+    }
+  }
+
+}
+
 // struct QueueRef, aligned to 4
 #[repr(transparent)]
 #[derive(Clone, Copy, PartialEq)]
@@ -1358,6 +1550,199 @@ impl<'a> CommitEntry {
 
 }
 
+/// A message that is not finished, and how many calls it has had.
+// struct Unfinished, aligned to 8
+#[repr(transparent)]
+#[derive(Clone, Copy, PartialEq)]
+pub struct Unfinished(pub [u8; 16]);
+impl Default for Unfinished { 
+  fn default() -> Self { 
+    Self([0; 16])
+  }
+}
+impl ::core::fmt::Debug for Unfinished {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter) -> ::core::fmt::Result {
+    f.debug_struct("Unfinished")
+      .field("offset", &self.offset())
+      .field("attempts", &self.attempts())
+      .field("reserved", &self.reserved())
+      .field("reserved2", &self.reserved2())
+      .finish()
+  }
+}
+
+impl ::flatbuffers::SimpleToVerifyInSlice for Unfinished {}
+impl<'a> ::flatbuffers::Follow<'a> for Unfinished {
+  type Inner = &'a Unfinished;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    unsafe { <&'a Unfinished>::follow(buf, loc) }
+  }
+}
+impl<'a> ::flatbuffers::Follow<'a> for &'a Unfinished {
+  type Inner = &'a Unfinished;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    unsafe { ::flatbuffers::follow_cast_ref::<Unfinished>(buf, loc) }
+  }
+}
+impl<'b> ::flatbuffers::Push for Unfinished {
+    type Output = Unfinished;
+    #[inline]
+    unsafe fn push(&self, dst: &mut [u8], _written_len: usize) {
+        let src = unsafe { ::core::slice::from_raw_parts(self as *const Unfinished as *const u8, <Self as ::flatbuffers::Push>::size()) };
+        dst.copy_from_slice(src);
+    }
+    #[inline]
+    fn alignment() -> ::flatbuffers::PushAlignment {
+        ::flatbuffers::PushAlignment::new(8)
+    }
+}
+
+impl<'a> ::flatbuffers::Verifiable for Unfinished {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.in_buffer::<Self>(pos)
+  }
+}
+
+impl<'a> Unfinished {
+  #[allow(clippy::too_many_arguments)]
+  pub fn new(
+    offset: u64,
+    attempts: u16,
+    reserved: u16,
+    reserved2: u32,
+  ) -> Self {
+    let mut s = Self([0; 16]);
+    s.set_offset(offset);
+    s.set_attempts(attempts);
+    s.set_reserved(reserved);
+    s.set_reserved2(reserved2);
+    s
+  }
+
+  pub fn offset(&self) -> u64 {
+    let mut mem = ::core::mem::MaybeUninit::<<u64 as ::flatbuffers::EndianScalar>::Scalar>::uninit();
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    ::flatbuffers::EndianScalar::from_little_endian(unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        self.0[0..].as_ptr(),
+        mem.as_mut_ptr() as *mut u8,
+        ::core::mem::size_of::<<u64 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+      mem.assume_init()
+    })
+  }
+
+  pub fn set_offset(&mut self, x: u64) {
+    let x_le = ::flatbuffers::EndianScalar::to_little_endian(x);
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        &x_le as *const _ as *const u8,
+        self.0[0..].as_mut_ptr(),
+        ::core::mem::size_of::<<u64 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+    }
+  }
+
+  pub fn attempts(&self) -> u16 {
+    let mut mem = ::core::mem::MaybeUninit::<<u16 as ::flatbuffers::EndianScalar>::Scalar>::uninit();
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    ::flatbuffers::EndianScalar::from_little_endian(unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        self.0[8..].as_ptr(),
+        mem.as_mut_ptr() as *mut u8,
+        ::core::mem::size_of::<<u16 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+      mem.assume_init()
+    })
+  }
+
+  pub fn set_attempts(&mut self, x: u16) {
+    let x_le = ::flatbuffers::EndianScalar::to_little_endian(x);
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        &x_le as *const _ as *const u8,
+        self.0[8..].as_mut_ptr(),
+        ::core::mem::size_of::<<u16 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+    }
+  }
+
+  pub fn reserved(&self) -> u16 {
+    let mut mem = ::core::mem::MaybeUninit::<<u16 as ::flatbuffers::EndianScalar>::Scalar>::uninit();
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    ::flatbuffers::EndianScalar::from_little_endian(unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        self.0[10..].as_ptr(),
+        mem.as_mut_ptr() as *mut u8,
+        ::core::mem::size_of::<<u16 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+      mem.assume_init()
+    })
+  }
+
+  pub fn set_reserved(&mut self, x: u16) {
+    let x_le = ::flatbuffers::EndianScalar::to_little_endian(x);
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        &x_le as *const _ as *const u8,
+        self.0[10..].as_mut_ptr(),
+        ::core::mem::size_of::<<u16 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+    }
+  }
+
+  pub fn reserved2(&self) -> u32 {
+    let mut mem = ::core::mem::MaybeUninit::<<u32 as ::flatbuffers::EndianScalar>::Scalar>::uninit();
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    ::flatbuffers::EndianScalar::from_little_endian(unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        self.0[12..].as_ptr(),
+        mem.as_mut_ptr() as *mut u8,
+        ::core::mem::size_of::<<u32 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+      mem.assume_init()
+    })
+  }
+
+  pub fn set_reserved2(&mut self, x: u32) {
+    let x_le = ::flatbuffers::EndianScalar::to_little_endian(x);
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        &x_le as *const _ as *const u8,
+        self.0[12..].as_mut_ptr(),
+        ::core::mem::size_of::<<u32 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+    }
+  }
+
+}
+
+/// `keeps_gaps` is 1 if the entry's `CommitGaps` are stored. Otherwise its offset alone counts.
 // struct CommitResult, aligned to 4
 #[repr(transparent)]
 #[derive(Clone, Copy, PartialEq)]
@@ -1373,7 +1758,7 @@ impl ::core::fmt::Debug for CommitResult {
       .field("topic", &self.topic())
       .field("queue", &self.queue())
       .field("status", &self.status())
-      .field("reserved", &self.reserved())
+      .field("keeps_gaps", &self.keeps_gaps())
       .finish()
   }
 }
@@ -1421,13 +1806,13 @@ impl<'a> CommitResult {
     topic: u32,
     queue: u32,
     status: u16,
-    reserved: u16,
+    keeps_gaps: u16,
   ) -> Self {
     let mut s = Self([0; 12]);
     s.set_topic(topic);
     s.set_queue(queue);
     s.set_status(status);
-    s.set_reserved(reserved);
+    s.set_keeps_gaps(keeps_gaps);
     s
   }
 
@@ -1518,7 +1903,7 @@ impl<'a> CommitResult {
     }
   }
 
-  pub fn reserved(&self) -> u16 {
+  pub fn keeps_gaps(&self) -> u16 {
     let mut mem = ::core::mem::MaybeUninit::<<u16 as ::flatbuffers::EndianScalar>::Scalar>::uninit();
     // Safety:
     // Created from a valid Table for this object
@@ -1533,7 +1918,7 @@ impl<'a> CommitResult {
     })
   }
 
-  pub fn set_reserved(&mut self, x: u16) {
+  pub fn set_keeps_gaps(&mut self, x: u16) {
     let x_le = ::flatbuffers::EndianScalar::to_little_endian(x);
     // Safety:
     // Created from a valid Table for this object
@@ -3810,6 +4195,7 @@ impl<'a> FetchAnswer<'a> {
   pub const VT_SLAVE: ::flatbuffers::VOffsetT = 6;
   pub const VT_EPOCH: ::flatbuffers::VOffsetT = 8;
   pub const VT_VERIFY_PAYLOADS: ::flatbuffers::VOffsetT = 10;
+  pub const VT_FINISHED: ::flatbuffers::VOffsetT = 12;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -3821,6 +4207,7 @@ impl<'a> FetchAnswer<'a> {
     args: &'args FetchAnswerArgs<'args>
   ) -> ::flatbuffers::WIPOffset<FetchAnswer<'bldr>> {
     let mut builder = FetchAnswerBuilder::new(_fbb);
+    if let Some(x) = args.finished { builder.add_finished(x); }
     builder.add_epoch(args.epoch);
     builder.add_slave(args.slave);
     if let Some(x) = args.queues { builder.add_queues(x); }
@@ -3863,6 +4250,15 @@ impl<'a> FetchAnswer<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<bool>(FetchAnswer::VT_VERIFY_PAYLOADS, Some(false)).unwrap()}
   }
+  /// What the group has finished after its committed offset, through pops or `CommitGaps`; of each queue in order. A
+  /// consumer that continues for the group leaves these records out. A range can end after the queue's `next_offset`.
+  #[inline]
+  pub fn finished(&self) -> Option<::flatbuffers::Vector<'a, OffsetRange>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, OffsetRange>>>(FetchAnswer::VT_FINISHED, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for FetchAnswer<'_> {
@@ -3875,6 +4271,7 @@ impl ::flatbuffers::Verifiable for FetchAnswer<'_> {
      .visit_field::<u32>("slave", Self::VT_SLAVE, false)?
      .visit_field::<u32>("epoch", Self::VT_EPOCH, false)?
      .visit_field::<bool>("verify_payloads", Self::VT_VERIFY_PAYLOADS, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, OffsetRange>>>("finished", Self::VT_FINISHED, false)?
      .finish();
     Ok(())
   }
@@ -3884,6 +4281,7 @@ pub struct FetchAnswerArgs<'a> {
     pub slave: u32,
     pub epoch: u32,
     pub verify_payloads: bool,
+    pub finished: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, OffsetRange>>>,
 }
 impl<'a> Default for FetchAnswerArgs<'a> {
   #[inline]
@@ -3893,6 +4291,7 @@ impl<'a> Default for FetchAnswerArgs<'a> {
       slave: 0,
       epoch: 0,
       verify_payloads: false,
+      finished: None,
     }
   }
 }
@@ -3919,6 +4318,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> FetchAnswerBuilder<'a, 'b, A>
     self.fbb_.push_slot::<bool>(FetchAnswer::VT_VERIFY_PAYLOADS, verify_payloads, false);
   }
   #[inline]
+  pub fn add_finished(&mut self, finished: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , OffsetRange>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(FetchAnswer::VT_FINISHED, finished);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> FetchAnswerBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     FetchAnswerBuilder {
@@ -3940,6 +4343,139 @@ impl ::core::fmt::Debug for FetchAnswer<'_> {
       ds.field("slave", &self.slave());
       ds.field("epoch", &self.epoch());
       ds.field("verify_payloads", &self.verify_payloads());
+      ds.field("finished", &self.finished());
+      ds.finish()
+  }
+}
+pub enum CommitGapsOffset {}
+#[derive(Copy, Clone, PartialEq)]
+
+/// Everything below `finished_to` is finished, except these messages. They are in order, and the first is at the entry's offset.
+pub struct CommitGaps<'a> {
+  pub _tab: ::flatbuffers::Table<'a>,
+}
+
+impl<'a> ::flatbuffers::Follow<'a> for CommitGaps<'a> {
+  type Inner = CommitGaps<'a>;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
+  }
+}
+
+impl<'a> CommitGaps<'a> {
+  pub const VT_ENTRY: ::flatbuffers::VOffsetT = 4;
+  pub const VT_FINISHED_TO: ::flatbuffers::VOffsetT = 6;
+  pub const VT_UNFINISHED: ::flatbuffers::VOffsetT = 8;
+
+  #[inline]
+  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
+    CommitGaps { _tab: table }
+  }
+  #[allow(unused_mut)]
+  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
+    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
+    args: &'args CommitGapsArgs<'args>
+  ) -> ::flatbuffers::WIPOffset<CommitGaps<'bldr>> {
+    let mut builder = CommitGapsBuilder::new(_fbb);
+    builder.add_finished_to(args.finished_to);
+    if let Some(x) = args.unfinished { builder.add_unfinished(x); }
+    builder.add_entry(args.entry);
+    builder.finish()
+  }
+
+
+  /// Index in `entries`.
+  #[inline]
+  pub fn entry(&self) -> u32 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u32>(CommitGaps::VT_ENTRY, Some(0)).unwrap()}
+  }
+  #[inline]
+  pub fn finished_to(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(CommitGaps::VT_FINISHED_TO, Some(0)).unwrap()}
+  }
+  #[inline]
+  pub fn unfinished(&self) -> Option<::flatbuffers::Vector<'a, Unfinished>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, Unfinished>>>(CommitGaps::VT_UNFINISHED, None)}
+  }
+}
+
+impl ::flatbuffers::Verifiable for CommitGaps<'_> {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.visit_table(pos)?
+     .visit_field::<u32>("entry", Self::VT_ENTRY, false)?
+     .visit_field::<u64>("finished_to", Self::VT_FINISHED_TO, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, Unfinished>>>("unfinished", Self::VT_UNFINISHED, false)?
+     .finish();
+    Ok(())
+  }
+}
+pub struct CommitGapsArgs<'a> {
+    pub entry: u32,
+    pub finished_to: u64,
+    pub unfinished: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, Unfinished>>>,
+}
+impl<'a> Default for CommitGapsArgs<'a> {
+  #[inline]
+  fn default() -> Self {
+    CommitGapsArgs {
+      entry: 0,
+      finished_to: 0,
+      unfinished: None,
+    }
+  }
+}
+
+pub struct CommitGapsBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
+}
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> CommitGapsBuilder<'a, 'b, A> {
+  #[inline]
+  pub fn add_entry(&mut self, entry: u32) {
+    self.fbb_.push_slot::<u32>(CommitGaps::VT_ENTRY, entry, 0);
+  }
+  #[inline]
+  pub fn add_finished_to(&mut self, finished_to: u64) {
+    self.fbb_.push_slot::<u64>(CommitGaps::VT_FINISHED_TO, finished_to, 0);
+  }
+  #[inline]
+  pub fn add_unfinished(&mut self, unfinished: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , Unfinished>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(CommitGaps::VT_UNFINISHED, unfinished);
+  }
+  #[inline]
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> CommitGapsBuilder<'a, 'b, A> {
+    let start = _fbb.start_table();
+    CommitGapsBuilder {
+      fbb_: _fbb,
+      start_: start,
+    }
+  }
+  #[inline]
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<CommitGaps<'a>> {
+    let o = self.fbb_.end_table(self.start_);
+    ::flatbuffers::WIPOffset::new(o.value())
+  }
+}
+
+impl ::core::fmt::Debug for CommitGaps<'_> {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+    let mut ds = f.debug_struct("CommitGaps");
+      ds.field("entry", &self.entry());
+      ds.field("finished_to", &self.finished_to());
+      ds.field("unfinished", &self.unfinished());
       ds.finish()
   }
 }
@@ -3964,6 +4500,7 @@ impl<'a> CommitOffsets<'a> {
   pub const VT_ENTRIES: ::flatbuffers::VOffsetT = 8;
   pub const VT_FOLLOWS_RESETS: ::flatbuffers::VOffsetT = 10;
   pub const VT_REWINDS: ::flatbuffers::VOffsetT = 12;
+  pub const VT_GAPS: ::flatbuffers::VOffsetT = 14;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -3975,6 +4512,7 @@ impl<'a> CommitOffsets<'a> {
     args: &'args CommitOffsetsArgs<'args>
   ) -> ::flatbuffers::WIPOffset<CommitOffsets<'bldr>> {
     let mut builder = CommitOffsetsBuilder::new(_fbb);
+    if let Some(x) = args.gaps { builder.add_gaps(x); }
     if let Some(x) = args.entries { builder.add_entries(x); }
     if let Some(x) = args.member { builder.add_member(x); }
     builder.add_group(args.group);
@@ -4021,6 +4559,14 @@ impl<'a> CommitOffsets<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<bool>(CommitOffsets::VT_REWINDS, Some(false)).unwrap()}
   }
+  /// With at most `UNFINISHED_MAX` messages in all.
+  #[inline]
+  pub fn gaps(&self) -> Option<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<CommitGaps<'a>>>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<CommitGaps>>>>(CommitOffsets::VT_GAPS, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for CommitOffsets<'_> {
@@ -4034,6 +4580,7 @@ impl ::flatbuffers::Verifiable for CommitOffsets<'_> {
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, CommitEntry>>>("entries", Self::VT_ENTRIES, false)?
      .visit_field::<bool>("follows_resets", Self::VT_FOLLOWS_RESETS, false)?
      .visit_field::<bool>("rewinds", Self::VT_REWINDS, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<CommitGaps>>>>("gaps", Self::VT_GAPS, false)?
      .finish();
     Ok(())
   }
@@ -4044,6 +4591,7 @@ pub struct CommitOffsetsArgs<'a> {
     pub entries: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, CommitEntry>>>,
     pub follows_resets: bool,
     pub rewinds: bool,
+    pub gaps: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<CommitGaps<'a>>>>>,
 }
 impl<'a> Default for CommitOffsetsArgs<'a> {
   #[inline]
@@ -4054,6 +4602,7 @@ impl<'a> Default for CommitOffsetsArgs<'a> {
       entries: None,
       follows_resets: false,
       rewinds: false,
+      gaps: None,
     }
   }
 }
@@ -4084,6 +4633,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> CommitOffsetsBuilder<'a, 'b, 
     self.fbb_.push_slot::<bool>(CommitOffsets::VT_REWINDS, rewinds, false);
   }
   #[inline]
+  pub fn add_gaps(&mut self, gaps: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , ::flatbuffers::ForwardsUOffset<CommitGaps<'b >>>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(CommitOffsets::VT_GAPS, gaps);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> CommitOffsetsBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     CommitOffsetsBuilder {
@@ -4106,6 +4659,7 @@ impl ::core::fmt::Debug for CommitOffsets<'_> {
       ds.field("entries", &self.entries());
       ds.field("follows_resets", &self.follows_resets());
       ds.field("rewinds", &self.rewinds());
+      ds.field("gaps", &self.gaps());
       ds.finish()
   }
 }
@@ -4357,6 +4911,9 @@ impl<'a> QueryOffsetsAnswer<'a> {
   pub const VT_QUEUES: ::flatbuffers::VOffsetT = 4;
   pub const VT_STARTS: ::flatbuffers::VOffsetT = 6;
   pub const VT_OPENED: ::flatbuffers::VOffsetT = 8;
+  pub const VT_ATTEMPTED: ::flatbuffers::VOffsetT = 10;
+  pub const VT_SUSPECT_END: ::flatbuffers::VOffsetT = 12;
+  pub const VT_AWAITS_POPS: ::flatbuffers::VOffsetT = 14;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -4368,9 +4925,12 @@ impl<'a> QueryOffsetsAnswer<'a> {
     args: &'args QueryOffsetsAnswerArgs<'args>
   ) -> ::flatbuffers::WIPOffset<QueryOffsetsAnswer<'bldr>> {
     let mut builder = QueryOffsetsAnswerBuilder::new(_fbb);
+    builder.add_suspect_end(args.suspect_end);
+    if let Some(x) = args.attempted { builder.add_attempted(x); }
     if let Some(x) = args.opened { builder.add_opened(x); }
     if let Some(x) = args.starts { builder.add_starts(x); }
     if let Some(x) = args.queues { builder.add_queues(x); }
+    builder.add_awaits_pops(args.awaits_pops);
     builder.finish()
   }
 
@@ -4400,6 +4960,30 @@ impl<'a> QueryOffsetsAnswer<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u64>>>(QueryOffsetsAnswer::VT_OPENED, None)}
   }
+  /// The rest is for a member that takes over the only queue of the request. Unfinished messages that have had calls.
+  #[inline]
+  pub fn attempted(&self) -> Option<::flatbuffers::Vector<'a, Unfinished>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, Unfinished>>>(QueryOffsetsAnswer::VT_ATTEMPTED, None)}
+  }
+  /// An owner has vanished with the messages below this offset, so one of them may end the process that handles it.
+  #[inline]
+  pub fn suspect_end(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(QueryOffsetsAnswer::VT_SUSPECT_END, Some(0)).unwrap()}
+  }
+  /// Simple consumers still process messages of the queue: ask again.
+  #[inline]
+  pub fn awaits_pops(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(QueryOffsetsAnswer::VT_AWAITS_POPS, Some(false)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for QueryOffsetsAnswer<'_> {
@@ -4411,6 +4995,9 @@ impl ::flatbuffers::Verifiable for QueryOffsetsAnswer<'_> {
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, QueueOffsets>>>("queues", Self::VT_QUEUES, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, i64>>>("starts", Self::VT_STARTS, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u64>>>("opened", Self::VT_OPENED, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, Unfinished>>>("attempted", Self::VT_ATTEMPTED, false)?
+     .visit_field::<u64>("suspect_end", Self::VT_SUSPECT_END, false)?
+     .visit_field::<bool>("awaits_pops", Self::VT_AWAITS_POPS, false)?
      .finish();
     Ok(())
   }
@@ -4419,6 +5006,9 @@ pub struct QueryOffsetsAnswerArgs<'a> {
     pub queues: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, QueueOffsets>>>,
     pub starts: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, i64>>>,
     pub opened: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u64>>>,
+    pub attempted: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, Unfinished>>>,
+    pub suspect_end: u64,
+    pub awaits_pops: bool,
 }
 impl<'a> Default for QueryOffsetsAnswerArgs<'a> {
   #[inline]
@@ -4427,6 +5017,9 @@ impl<'a> Default for QueryOffsetsAnswerArgs<'a> {
       queues: None,
       starts: None,
       opened: None,
+      attempted: None,
+      suspect_end: 0,
+      awaits_pops: false,
     }
   }
 }
@@ -4449,6 +5042,18 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> QueryOffsetsAnswerBuilder<'a,
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(QueryOffsetsAnswer::VT_OPENED, opened);
   }
   #[inline]
+  pub fn add_attempted(&mut self, attempted: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , Unfinished>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(QueryOffsetsAnswer::VT_ATTEMPTED, attempted);
+  }
+  #[inline]
+  pub fn add_suspect_end(&mut self, suspect_end: u64) {
+    self.fbb_.push_slot::<u64>(QueryOffsetsAnswer::VT_SUSPECT_END, suspect_end, 0);
+  }
+  #[inline]
+  pub fn add_awaits_pops(&mut self, awaits_pops: bool) {
+    self.fbb_.push_slot::<bool>(QueryOffsetsAnswer::VT_AWAITS_POPS, awaits_pops, false);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> QueryOffsetsAnswerBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     QueryOffsetsAnswerBuilder {
@@ -4469,6 +5074,9 @@ impl ::core::fmt::Debug for QueryOffsetsAnswer<'_> {
       ds.field("queues", &self.queues());
       ds.field("starts", &self.starts());
       ds.field("opened", &self.opened());
+      ds.field("attempted", &self.attempted());
+      ds.field("suspect_end", &self.suspect_end());
+      ds.field("awaits_pops", &self.awaits_pops());
       ds.finish()
   }
 }
@@ -6892,6 +7500,9 @@ impl<'a> GroupHeartbeatAnswer<'a> {
   pub const VT_MEMBERS: ::flatbuffers::VOffsetT = 10;
   pub const VT_MAX_ATTEMPTS: ::flatbuffers::VOffsetT = 12;
   pub const VT_AWAITS_REVOCATION: ::flatbuffers::VOffsetT = 14;
+  pub const VT_BACKOFF_MS: ::flatbuffers::VOffsetT = 16;
+  pub const VT_RECONNECT_MS: ::flatbuffers::VOffsetT = 18;
+  pub const VT_SESSION_TIMEOUT_MAX_MS: ::flatbuffers::VOffsetT = 20;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -6903,7 +7514,10 @@ impl<'a> GroupHeartbeatAnswer<'a> {
     args: &'args GroupHeartbeatAnswerArgs<'args>
   ) -> ::flatbuffers::WIPOffset<GroupHeartbeatAnswer<'bldr>> {
     let mut builder = GroupHeartbeatAnswerBuilder::new(_fbb);
+    if let Some(x) = args.session_timeout_max_ms { builder.add_session_timeout_max_ms(x); }
+    if let Some(x) = args.reconnect_ms { builder.add_reconnect_ms(x); }
     builder.add_version(args.version);
+    if let Some(x) = args.backoff_ms { builder.add_backoff_ms(x); }
     builder.add_members(args.members);
     if let Some(x) = args.queues { builder.add_queues(x); }
     builder.add_group(args.group);
@@ -6961,6 +7575,29 @@ impl<'a> GroupHeartbeatAnswer<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<bool>(GroupHeartbeatAnswer::VT_AWAITS_REVOCATION, Some(false)).unwrap()}
   }
+  /// The group's backoff after the first, second, ... failure, ms. The last one repeats.
+  #[inline]
+  pub fn backoff_ms(&self) -> Option<::flatbuffers::Vector<'a, u64>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u64>>>(GroupHeartbeatAnswer::VT_BACKOFF_MS, None)}
+  }
+  /// The broker's `reconnect_time` and `max_session_timeout`, ms; absent: their defaults.
+  #[inline]
+  pub fn reconnect_ms(&self) -> Option<u64> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(GroupHeartbeatAnswer::VT_RECONNECT_MS, None)}
+  }
+  #[inline]
+  pub fn session_timeout_max_ms(&self) -> Option<u64> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(GroupHeartbeatAnswer::VT_SESSION_TIMEOUT_MAX_MS, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for GroupHeartbeatAnswer<'_> {
@@ -6975,6 +7612,9 @@ impl ::flatbuffers::Verifiable for GroupHeartbeatAnswer<'_> {
      .visit_field::<u32>("members", Self::VT_MEMBERS, false)?
      .visit_field::<u16>("max_attempts", Self::VT_MAX_ATTEMPTS, false)?
      .visit_field::<bool>("awaits_revocation", Self::VT_AWAITS_REVOCATION, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u64>>>("backoff_ms", Self::VT_BACKOFF_MS, false)?
+     .visit_field::<u64>("reconnect_ms", Self::VT_RECONNECT_MS, false)?
+     .visit_field::<u64>("session_timeout_max_ms", Self::VT_SESSION_TIMEOUT_MAX_MS, false)?
      .finish();
     Ok(())
   }
@@ -6986,6 +7626,9 @@ pub struct GroupHeartbeatAnswerArgs<'a> {
     pub members: u32,
     pub max_attempts: u16,
     pub awaits_revocation: bool,
+    pub backoff_ms: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u64>>>,
+    pub reconnect_ms: Option<u64>,
+    pub session_timeout_max_ms: Option<u64>,
 }
 impl<'a> Default for GroupHeartbeatAnswerArgs<'a> {
   #[inline]
@@ -6997,6 +7640,9 @@ impl<'a> Default for GroupHeartbeatAnswerArgs<'a> {
       members: 0,
       max_attempts: 16,
       awaits_revocation: false,
+      backoff_ms: None,
+      reconnect_ms: None,
+      session_timeout_max_ms: None,
     }
   }
 }
@@ -7031,6 +7677,18 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> GroupHeartbeatAnswerBuilder<'
     self.fbb_.push_slot::<bool>(GroupHeartbeatAnswer::VT_AWAITS_REVOCATION, awaits_revocation, false);
   }
   #[inline]
+  pub fn add_backoff_ms(&mut self, backoff_ms: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , u64>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(GroupHeartbeatAnswer::VT_BACKOFF_MS, backoff_ms);
+  }
+  #[inline]
+  pub fn add_reconnect_ms(&mut self, reconnect_ms: u64) {
+    self.fbb_.push_slot_always::<u64>(GroupHeartbeatAnswer::VT_RECONNECT_MS, reconnect_ms);
+  }
+  #[inline]
+  pub fn add_session_timeout_max_ms(&mut self, session_timeout_max_ms: u64) {
+    self.fbb_.push_slot_always::<u64>(GroupHeartbeatAnswer::VT_SESSION_TIMEOUT_MAX_MS, session_timeout_max_ms);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> GroupHeartbeatAnswerBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     GroupHeartbeatAnswerBuilder {
@@ -7054,6 +7712,9 @@ impl ::core::fmt::Debug for GroupHeartbeatAnswer<'_> {
       ds.field("members", &self.members());
       ds.field("max_attempts", &self.max_attempts());
       ds.field("awaits_revocation", &self.awaits_revocation());
+      ds.field("backoff_ms", &self.backoff_ms());
+      ds.field("reconnect_ms", &self.reconnect_ms());
+      ds.field("session_timeout_max_ms", &self.session_timeout_max_ms());
       ds.finish()
   }
 }

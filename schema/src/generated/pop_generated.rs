@@ -186,7 +186,7 @@ impl ::core::fmt::Debug for Popped {
       .field("until_ms", &self.until_ms())
       .field("queue", &self.queue())
       .field("attempt", &self.attempt())
-      .field("reserved", &self.reserved())
+      .field("is_suspect", &self.is_suspect())
       .finish()
   }
 }
@@ -236,7 +236,7 @@ impl<'a> Popped {
     until_ms: i64,
     queue: u32,
     attempt: u16,
-    reserved: u16,
+    is_suspect: u16,
   ) -> Self {
     let mut s = Self([0; 32]);
     s.set_offset(offset);
@@ -244,7 +244,7 @@ impl<'a> Popped {
     s.set_until_ms(until_ms);
     s.set_queue(queue);
     s.set_attempt(attempt);
-    s.set_reserved(reserved);
+    s.set_is_suspect(is_suspect);
     s
   }
 
@@ -396,7 +396,9 @@ impl<'a> Popped {
     }
   }
 
-  pub fn reserved(&self) -> u16 {
+  /// 1: this is the last attempt, and the one before it ended without a response, perhaps because another message ended the
+  /// process. It counts only after a `ChangeInvisible`, which the consumer sends when it can process the message alone.
+  pub fn is_suspect(&self) -> u16 {
     let mut mem = ::core::mem::MaybeUninit::<<u16 as ::flatbuffers::EndianScalar>::Scalar>::uninit();
     // Safety:
     // Created from a valid Table for this object
@@ -411,7 +413,7 @@ impl<'a> Popped {
     })
   }
 
-  pub fn set_reserved(&mut self, x: u16) {
+  pub fn set_is_suspect(&mut self, x: u16) {
     let x_le = ::flatbuffers::EndianScalar::to_little_endian(x);
     // Safety:
     // Created from a valid Table for this object
@@ -1073,7 +1075,7 @@ pub enum PopOffset {}
 /// Long poll over queues of one topic on one shard, answered as soon as there is a message or `wait_ms` is over.
 /// What is handed out is invisible to the group until it is acknowledged or its time is over; then it is handed out
 /// again with the next attempt. Of a FIFO topic the next message of a message group is handed out only when the one
-/// before it is acknowledged.
+/// before it is acknowledged. Nothing is handed out from a queue that a member of the group owns.
 pub struct Pop<'a> {
   pub _tab: ::flatbuffers::Table<'a>,
 }
@@ -1100,6 +1102,7 @@ impl<'a> Pop<'a> {
   pub const VT_KEEP_UNWANTED: ::flatbuffers::VOffsetT = 24;
   pub const VT_END_WAITING: ::flatbuffers::VOffsetT = 26;
   pub const VT_BINDS_BY: ::flatbuffers::VOffsetT = 28;
+  pub const VT_ISOLATES_SUSPECTS: ::flatbuffers::VOffsetT = 30;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -1122,6 +1125,7 @@ impl<'a> Pop<'a> {
     if let Some(x) = args.queues { builder.add_queues(x); }
     builder.add_topic(args.topic);
     builder.add_group(args.group);
+    builder.add_isolates_suspects(args.isolates_suspects);
     builder.add_end_waiting(args.end_waiting);
     builder.add_keep_unwanted(args.keep_unwanted);
     builder.finish()
@@ -1230,6 +1234,14 @@ impl<'a> Pop<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(Pop::VT_BINDS_BY, None)}
   }
+  /// The consumer knows `Popped.is_suspect`.
+  #[inline]
+  pub fn isolates_suspects(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(Pop::VT_ISOLATES_SUSPECTS, Some(false)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for Pop<'_> {
@@ -1251,6 +1263,7 @@ impl ::flatbuffers::Verifiable for Pop<'_> {
      .visit_field::<bool>("keep_unwanted", Self::VT_KEEP_UNWANTED, false)?
      .visit_field::<bool>("end_waiting", Self::VT_END_WAITING, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("binds_by", Self::VT_BINDS_BY, false)?
+     .visit_field::<bool>("isolates_suspects", Self::VT_ISOLATES_SUSPECTS, false)?
      .finish();
     Ok(())
   }
@@ -1269,6 +1282,7 @@ pub struct PopArgs<'a> {
     pub keep_unwanted: bool,
     pub end_waiting: bool,
     pub binds_by: Option<::flatbuffers::WIPOffset<&'a str>>,
+    pub isolates_suspects: bool,
 }
 impl<'a> Default for PopArgs<'a> {
   #[inline]
@@ -1287,6 +1301,7 @@ impl<'a> Default for PopArgs<'a> {
       keep_unwanted: false,
       end_waiting: false,
       binds_by: None,
+      isolates_suspects: false,
     }
   }
 }
@@ -1349,6 +1364,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> PopBuilder<'a, 'b, A> {
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(Pop::VT_BINDS_BY, binds_by);
   }
   #[inline]
+  pub fn add_isolates_suspects(&mut self, isolates_suspects: bool) {
+    self.fbb_.push_slot::<bool>(Pop::VT_ISOLATES_SUSPECTS, isolates_suspects, false);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> PopBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     PopBuilder {
@@ -1379,6 +1398,7 @@ impl ::core::fmt::Debug for Pop<'_> {
       ds.field("keep_unwanted", &self.keep_unwanted());
       ds.field("end_waiting", &self.end_waiting());
       ds.field("binds_by", &self.binds_by());
+      ds.field("isolates_suspects", &self.isolates_suspects());
       ds.finish()
   }
 }
@@ -1401,6 +1421,7 @@ impl<'a> PopAnswer<'a> {
   pub const VT_RECORDS: ::flatbuffers::VOffsetT = 4;
   pub const VT_MISSED: ::flatbuffers::VOffsetT = 6;
   pub const VT_THROTTLED_MS: ::flatbuffers::VOffsetT = 8;
+  pub const VT_IS_OWNED: ::flatbuffers::VOffsetT = 10;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -1415,6 +1436,7 @@ impl<'a> PopAnswer<'a> {
     builder.add_throttled_ms(args.throttled_ms);
     if let Some(x) = args.missed { builder.add_missed(x); }
     if let Some(x) = args.records { builder.add_records(x); }
+    builder.add_is_owned(args.is_owned);
     builder.finish()
   }
 
@@ -1443,6 +1465,14 @@ impl<'a> PopAnswer<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u32>(PopAnswer::VT_THROTTLED_MS, Some(0)).unwrap()}
   }
+  /// Members of the group own all queues of the request.
+  #[inline]
+  pub fn is_owned(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(PopAnswer::VT_IS_OWNED, Some(false)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for PopAnswer<'_> {
@@ -1454,6 +1484,7 @@ impl ::flatbuffers::Verifiable for PopAnswer<'_> {
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, Popped>>>("records", Self::VT_RECORDS, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, PopMissed>>>("missed", Self::VT_MISSED, false)?
      .visit_field::<u32>("throttled_ms", Self::VT_THROTTLED_MS, false)?
+     .visit_field::<bool>("is_owned", Self::VT_IS_OWNED, false)?
      .finish();
     Ok(())
   }
@@ -1462,6 +1493,7 @@ pub struct PopAnswerArgs<'a> {
     pub records: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, Popped>>>,
     pub missed: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, PopMissed>>>,
     pub throttled_ms: u32,
+    pub is_owned: bool,
 }
 impl<'a> Default for PopAnswerArgs<'a> {
   #[inline]
@@ -1470,6 +1502,7 @@ impl<'a> Default for PopAnswerArgs<'a> {
       records: None,
       missed: None,
       throttled_ms: 0,
+      is_owned: false,
     }
   }
 }
@@ -1492,6 +1525,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> PopAnswerBuilder<'a, 'b, A> {
     self.fbb_.push_slot::<u32>(PopAnswer::VT_THROTTLED_MS, throttled_ms, 0);
   }
   #[inline]
+  pub fn add_is_owned(&mut self, is_owned: bool) {
+    self.fbb_.push_slot::<bool>(PopAnswer::VT_IS_OWNED, is_owned, false);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> PopAnswerBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     PopAnswerBuilder {
@@ -1512,6 +1549,7 @@ impl ::core::fmt::Debug for PopAnswer<'_> {
       ds.field("records", &self.records());
       ds.field("missed", &self.missed());
       ds.field("throttled_ms", &self.throttled_ms());
+      ds.field("is_owned", &self.is_owned());
       ds.finish()
   }
 }
@@ -1749,6 +1787,8 @@ impl<'a> ChangeInvisible<'a> {
   pub const VT_UNCOUNTED: ::flatbuffers::VOffsetT = 10;
   pub const VT_KEEPS_RECEIPT: ::flatbuffers::VOffsetT = 12;
   pub const VT_IN_ORDER: ::flatbuffers::VOffsetT = 14;
+  pub const VT_FAILED: ::flatbuffers::VOffsetT = 16;
+  pub const VT_USES_BACKOFF: ::flatbuffers::VOffsetT = 18;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -1763,6 +1803,8 @@ impl<'a> ChangeInvisible<'a> {
     builder.add_invisible_ms(args.invisible_ms);
     if let Some(x) = args.receipts { builder.add_receipts(x); }
     builder.add_group(args.group);
+    builder.add_uses_backoff(args.uses_backoff);
+    builder.add_failed(args.failed);
     builder.add_in_order(args.in_order);
     builder.add_keeps_receipt(args.keeps_receipt);
     builder.add_uncounted(args.uncounted);
@@ -1816,6 +1858,22 @@ impl<'a> ChangeInvisible<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<bool>(ChangeInvisible::VT_IN_ORDER, Some(false)).unwrap()}
   }
+  /// The application has processed the messages, and failed.
+  #[inline]
+  pub fn failed(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(ChangeInvisible::VT_FAILED, Some(false)).unwrap()}
+  }
+  /// The group's backoff for each message's attempt applies, instead of `invisible_ms`.
+  #[inline]
+  pub fn uses_backoff(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(ChangeInvisible::VT_USES_BACKOFF, Some(false)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for ChangeInvisible<'_> {
@@ -1830,6 +1888,8 @@ impl ::flatbuffers::Verifiable for ChangeInvisible<'_> {
      .visit_field::<bool>("uncounted", Self::VT_UNCOUNTED, false)?
      .visit_field::<bool>("keeps_receipt", Self::VT_KEEPS_RECEIPT, false)?
      .visit_field::<bool>("in_order", Self::VT_IN_ORDER, false)?
+     .visit_field::<bool>("failed", Self::VT_FAILED, false)?
+     .visit_field::<bool>("uses_backoff", Self::VT_USES_BACKOFF, false)?
      .finish();
     Ok(())
   }
@@ -1841,6 +1901,8 @@ pub struct ChangeInvisibleArgs<'a> {
     pub uncounted: bool,
     pub keeps_receipt: bool,
     pub in_order: bool,
+    pub failed: bool,
+    pub uses_backoff: bool,
 }
 impl<'a> Default for ChangeInvisibleArgs<'a> {
   #[inline]
@@ -1852,6 +1914,8 @@ impl<'a> Default for ChangeInvisibleArgs<'a> {
       uncounted: false,
       keeps_receipt: false,
       in_order: false,
+      failed: false,
+      uses_backoff: false,
     }
   }
 }
@@ -1886,6 +1950,14 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> ChangeInvisibleBuilder<'a, 'b
     self.fbb_.push_slot::<bool>(ChangeInvisible::VT_IN_ORDER, in_order, false);
   }
   #[inline]
+  pub fn add_failed(&mut self, failed: bool) {
+    self.fbb_.push_slot::<bool>(ChangeInvisible::VT_FAILED, failed, false);
+  }
+  #[inline]
+  pub fn add_uses_backoff(&mut self, uses_backoff: bool) {
+    self.fbb_.push_slot::<bool>(ChangeInvisible::VT_USES_BACKOFF, uses_backoff, false);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> ChangeInvisibleBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     ChangeInvisibleBuilder {
@@ -1909,6 +1981,8 @@ impl ::core::fmt::Debug for ChangeInvisible<'_> {
       ds.field("uncounted", &self.uncounted());
       ds.field("keeps_receipt", &self.keeps_receipt());
       ds.field("in_order", &self.in_order());
+      ds.field("failed", &self.failed());
+      ds.field("uses_backoff", &self.uses_backoff());
       ds.finish()
   }
 }

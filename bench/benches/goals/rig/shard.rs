@@ -229,6 +229,7 @@ impl InProcessShard {
                     | Action::Discarded(_)
                     | Action::Settings(_)
                     | Action::WatchRoute { .. }
+                    | Action::FilterExpired { .. }
                     | Action::MemberLeft { .. }
                     | Action::WritePage { .. }
                     | Action::ToMaster { .. }

@@ -10,7 +10,7 @@ use crate::peer::QueueId;
 use crate::queue::locate::{LocateResult, locate, record_position};
 use crate::reads::record_slices::{is_intact, slice_record};
 use crate::state::ShardState;
-use ringmq_schema::consume::{FetchAnswer, FetchAnswerArgs, FetchedQueue};
+use ringmq_schema::consume::{FetchAnswer, FetchAnswerArgs, FetchedQueue, OffsetRange};
 use ringmq_schema::error::Status;
 use ringmq_schema::opcode::Opcode;
 use std::ops::Range;
@@ -442,7 +442,9 @@ pub(super) fn encode_fetch_response<M: Memory>(
         }
     }
     cx.metrics.bytes_out += run_bytes;
-    let slave = if pending.was_on_disk { cx.role.read_replica() } else { 0 };
+    let finished = finished_ranges(cx, pending, fetched);
+    // A slave would not say what is finished.
+    let slave = if pending.was_on_disk && finished.is_empty() { cx.role.read_replica() } else { 0 };
     let verify_payloads = is_transfer && cx.repairs.has_replicas;
     let start = out.response_heads.len();
     let opcode = Opcode::Fetch.code();
@@ -450,7 +452,47 @@ pub(super) fn encode_fetch_response<M: Memory>(
     let epoch = cx.log.epoch();
     cx.frames.response(&mut out.response_heads, opcode, correlation, run_bytes as usize, |fbb| {
         let queues = Some(fbb.create_vector(fetched));
-        FetchAnswer::create(fbb, &FetchAnswerArgs { queues, slave, epoch, verify_payloads })
+        let finished = (!finished.is_empty()).then(|| fbb.create_vector(&finished));
+        let args = FetchAnswerArgs { queues, slave, epoch, verify_payloads, finished };
+        FetchAnswer::create(fbb, &args)
     });
     start..out.response_heads.len()
+}
+
+/// What the fetch's group has finished among the offsets of a response, and directly after them.
+fn finished_ranges<M: Memory>(
+    cx: &ShardContext<M>,
+    pending: &PendingFetch,
+    fetched: &[FetchedQueue],
+) -> Vec<OffsetRange> {
+    let group = pending.group;
+    let mut finished = Vec::new();
+    let first = cx.state.pops.iter_from((group, QueueId { topic: 0, queue: 0 })).next();
+    // A slave may not know of a reset yet.
+    if first.is_none_or(|(found, ..)| found != group) || cx.role.is_slave() {
+        return finished;
+    }
+    for cursor in &pending.queues {
+        let QueueId { topic, queue } = cursor.id;
+        let Some(state) = cx.state.pops.get(group, cursor.id) else { continue };
+        // A group that began with a pop has finished nothing before its start.
+        let committed = cx.state.offsets.get(group, cursor.id).committed;
+        let floor = committed.unwrap_or_else(|| state.first_unacked_offset());
+        let mut from = cursor.requested_offset.max(floor);
+        if from >= state.next_offset() {
+            continue;
+        }
+        let found = fetched.iter().find(|it| (it.topic(), it.queue()) == (topic, queue));
+        let Some(found) = found.filter(|it| it.status() == Status::Ok.code()) else { continue };
+        let unfinished = state.iter_after(from.checked_sub(1)).map(|(offset, _)| offset);
+        let end = state.next_offset().min(found.high_watermark());
+        for to in unfinished.take_while(|offset| *offset < end).chain([end]) {
+            if from > found.next_offset() {
+                break;
+            }
+            finished.extend((from < to).then(|| OffsetRange::new(topic, queue, from, to)));
+            from = to + 1;
+        }
+    }
+    finished
 }

@@ -3,11 +3,13 @@
 
 use crate::context::ShardContext;
 use crate::context::deferred::DeferredStep;
+use crate::groups::gaps::{QueueTakeover, check_gaps};
 use crate::interface::{Memory, Outbox};
 use crate::lookup::{ActiveLookups, QueueTimeSearch};
 use crate::peer::{QueueId, QueueOwnership, decode_member_id, encode_member_id};
 use crate::request::{ReplyTo, RequestResult, check_queue_count, no_queues_error, parse_table};
 use crate::state::in_flight::QueuePopState;
+use crate::state::pop_ops::PopOpWriter;
 use crate::state::records as state;
 use crate::state::records::CommittedOffset;
 use ringmq_schema::consume::{
@@ -52,10 +54,13 @@ pub(crate) fn commit_offsets<M: Memory>(
     cx.check_can_write_cleanup()?;
     let entries = request.entries().ok_or_else(no_queues_error)?;
     check_queue_count(entries.len())?;
+    check_gaps(&request)?;
     let member = decode_member_id(request.member());
     let mut results = Vec::with_capacity(entries.len());
     let mut commits = Vec::new();
-    for entry in entries {
+    let mut all_gaps = request.gaps().into_iter().flatten().peekable();
+    let mut ops = PopOpWriter::new(group, cx.state.pops.now_ms(now));
+    for (index, entry) in entries.iter().enumerate() {
         let queue = QueueId { topic: entry.topic(), queue: entry.queue() };
         let status = match commit_status(cx, group, queue, entry, member) {
             Status::Ok
@@ -83,10 +88,15 @@ pub(crate) fn commit_offsets<M: Memory>(
             cx.state.set_committed(commit, now.wall_ms);
             commits.push(commit);
         }
-        results.push(CommitResult::new(queue.topic, queue.queue, status.code(), 0));
+        let gaps = all_gaps.next_if(|gaps| gaps.entry() as usize == index);
+        let keeps_gaps =
+            status == Status::Ok && cx.settle_commit((group, queue), offset, gaps, &mut ops, out);
+        results.push(CommitResult::new(queue.topic, queue.queue, status.code(), keeps_gaps.into()));
     }
     // Recorded before the offsets, so the response to the commit covers both.
-    cx.advance_pops_to_committed(group, &commits, out);
+    if !ops.is_empty() {
+        cx.log.append_state(RecordKind::Pop, &ops.finish(), false, now, out);
+    }
     log_commits_and_respond(cx, &commits, &results, false, reply_to, out);
     Ok(())
 }
@@ -306,8 +316,16 @@ pub(crate) fn query_offsets<M: Memory>(
             cx.metrics.queues_rewound += 1;
         }
     }
+    let takeover = match found[..] {
+        [only] => cx.queue_takeover(group, QueueId { topic: only.topic(), queue: only.queue() }),
+        _ => QueueTakeover::default(),
+    };
+    let QueueTakeover { attempted, suspect_end, awaits_pops } = takeover;
     cx.respond(reply_to, out, |fbb| {
         let args = QueryOffsetsAnswerArgs {
+            attempted: (!attempted.is_empty()).then(|| fbb.create_vector(&attempted)),
+            suspect_end,
+            awaits_pops,
             queues: Some(fbb.create_vector(&found)),
             starts: Some(fbb.create_vector(&ends)),
             opened: Some(fbb.create_vector(&opened)),

@@ -1,8 +1,8 @@
 //! Operator requests that redeliver dead letters to their group, or discard them.
 //!
-//! A group of queue-based consumers gets the dead letter through its retry topic. A group that pops
-//! does not read that topic, so the original message is made available to it again. Both lie on the
-//! shard of the dead letter.
+//! A dead letter returns through the group's retry topic, which push and simple consumers read. Where
+//! only pops are at work, the original message is made available again instead, which every release
+//! of the simple consumer gets. Both lie on the shard of the dead letter.
 //!
 //! Invariants:
 //! - no other group gets anything;
@@ -24,6 +24,7 @@ use crate::request::{
 };
 use crate::state::in_flight::InFlightMessage;
 use crate::state::pop_ops::{PopOp, PopOpWriter};
+use crate::state::records::{CommittedOffset, write_offsets};
 use crate::state::removals::MessageRemoval;
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::Frame;
@@ -207,17 +208,20 @@ fn redelivery_route<M: Memory>(
     }
     let origin = QueueId { topic, queue };
     let progress = cx.state.offsets.get(group, origin);
-    if !has_moved && progress.owner == 0 && cx.state.pops.get(group, origin).is_some() {
-        return Ok(RedeliveryRoute::PopOriginalAgain(origin, offset));
-    }
     let retries = registry.group(group).map(|group| names::retry_topic(&group.name));
-    let reads_retries = progress.generation > 0
-        || cx.state.offsets.has_committed(group, topic)
+    let had_members = progress.generation > 0
         || retries.is_some_and(|retries| {
             registry.topic_named(&retries).is_some()
                 || registry.group_starts().started_at_ms(group, &retries).is_some()
         });
-    if reads_retries {
+    // A consumer that fetches would commit past the original without reading it.
+    let is_fetched = progress.owner != 0 || progress.next_fetch_offset.is_some();
+    if let Some(state) = cx.state.pops.get(group, origin).filter(|_| !has_moved && !is_fetched)
+        && (!had_members
+            || (progress.committed.unwrap_or(0)..state.next_offset()).contains(&offset))
+    {
+        Ok(RedeliveryRoute::PopOriginalAgain(origin, offset))
+    } else if had_members || is_fetched || cx.state.offsets.has_committed(group, topic) {
         Ok(RedeliveryRoute::RetryTopic)
     } else {
         Err(undeliverable("the group does not consume"))
@@ -253,6 +257,11 @@ pub(super) fn requeue_for_pop<M: Memory>(
              allowed: the group's consumers must acknowledge some first"
         );
         return Err(RequestError { retry_after_ms: 200, ..request_error(Status::Busy, text) });
+    }
+    if cx.state.offsets.get(group, id).committed > Some(offset) {
+        let to = CommittedOffset { group, queue: id, offset, failed_attempts: 0 };
+        cx.state.set_committed(to, cx.now.wall_ms);
+        cx.log.append_state(RecordKind::Offsets, &write_offsets(&[to]), true, cx.now, out);
     }
     let op = PopOp::InFlight { offset, message: flight };
     let mut ops = PopOpWriter::new(group, cx.state.pops.now_ms(cx.now));

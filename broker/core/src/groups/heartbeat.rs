@@ -14,7 +14,9 @@ use crate::groups::subscriptions::TopicSubscription;
 use crate::id_base;
 use crate::interface::{Action, Memory, Now, Outbox};
 use crate::leave_reason::MemberLeaveReason;
-use crate::peer::{GroupMemberId, PeerMessage, QueueId, QueueOwnership, decode_member_id};
+use crate::peer::{
+    GroupMemberId, GroupSettings, PeerMessage, QueueId, QueueOwnership, decode_member_id,
+};
 use crate::request::{ReplyTo, RequestError, RequestResult, parse_table, request_error};
 use crate::route::TopicRoutes;
 use ringmq_schema::consume::{
@@ -262,7 +264,7 @@ impl GroupCoordinator {
         let id = cx.state.registry.group_named(name).map(|group| group.id);
         if let Some(id) = id
             && let Some(state) = self.groups.get_mut(&id)
-            && let Some(gone) = state.remove_member(member)
+            && let Some(gone) = state.remove_member(member, cx.now.mono_us)
         {
             if let Some(poll) = gone.pending {
                 reject_heartbeat(cx, poll, &error, out);
@@ -412,8 +414,11 @@ impl GroupCoordinator {
         let version = found.version;
         let members = state.members.len() as u32;
         let awaits_revocation = found.known_version == 0 && state.awaits_revocation(member);
-        let max_attempts =
-            cx.state.registry.group(id).map_or(0, |group| group.settings.max_attempts);
+        let settings = cx.state.registry.group(id).map(|group| &group.settings);
+        let max_attempts = settings.map_or(0, |settings| settings.max_attempts);
+        let backoff_ms = settings.map(GroupSettings::backoff_schedule_ms).unwrap_or_default();
+        let reconnect_ms = Some(cx.config.reconnect_ms);
+        let session_timeout_max_ms = Some(cx.config.session_timeout_ms);
         let reply_to = heartbeat_reply_to(poll.connection, poll.correlation);
         cx.respond(reply_to, out, |fbb| {
             let queues = Some(fbb.create_vector(&queues));
@@ -424,6 +429,9 @@ impl GroupCoordinator {
                 members,
                 max_attempts,
                 awaits_revocation,
+                backoff_ms: Some(fbb.create_vector(&backoff_ms)),
+                reconnect_ms,
+                session_timeout_max_ms,
             };
             GroupHeartbeatAnswer::create(fbb, &args)
         });
@@ -568,11 +576,18 @@ impl GroupCoordinator {
             let Some(state) = self.groups.get_mut(&id) else { continue };
             let expired = state.expired_members(now.mono_us, cx.config.reconnect_ms * 1000);
             for member in &expired {
-                if let Some(gone) = state.remove_member(*member) {
+                for owned in state.ownerships_of(*member) {
+                    let shard =
+                        shard_of_queue(owned.queue.topic, owned.queue.queue, cx.config.shards);
+                    cx.send_to_shard(shard, PeerMessage::OwnerVanished(owned), out);
+                }
+                if let Some(gone) = state.remove_member(*member, now.mono_us) {
                     record_departure(cx, id, *member, &gone, MemberLeaveReason::Lost, out);
                 }
             }
-            let has_changed = state.join_window.close_if_due(now.mono_us) || !expired.is_empty();
+            let has_changed = state.join_window.close_if_due(now.mono_us)
+                | state.subscribers.forget_absent(now.mono_us)
+                | !expired.is_empty();
             if state.leases.expire(now.mono_us) || has_changed || state.is_rebalancing() {
                 self.schedule_rebalance(id, has_changed);
                 continue;

@@ -312,11 +312,29 @@ impl ConsumerGroupState {
         Ok(())
     }
 
+    /// The queues that a member owns, also those that it is releasing.
+    pub(super) fn ownerships_of(&self, member: GroupMemberId) -> Vec<QueueOwnership> {
+        let owned = self.owners.iter().filter(|(_, owner)| owner.member == member);
+        let group = self.id;
+        owned
+            .map(|(queue, it)| QueueOwnership {
+                group,
+                queue: *queue,
+                member,
+                generation: it.generation,
+            })
+            .collect()
+    }
+
     /// Removes a member and returns its state.
-    pub(crate) fn remove_member(&mut self, member: GroupMemberId) -> Option<GroupMemberState> {
+    pub(crate) fn remove_member(
+        &mut self,
+        member: GroupMemberId,
+        now_us: u64,
+    ) -> Option<GroupMemberState> {
         self.departed.insert(member);
         self.join_window.close();
-        self.subscribers.remove(member);
+        self.subscribers.remove(member, now_us);
         self.members.remove(&member)
     }
 
@@ -603,6 +621,7 @@ impl ConsumerGroupState {
     /// Whether this state can be dropped: the group has no members and nothing is in flight.
     pub(crate) fn is_idle(&self, now_us: u64) -> bool {
         self.members.is_empty()
+            && self.subscribers.is_empty()
             && self.leases.is_empty()
             && now_us >= self.grace_end_us
             && self.owners.values().all(|o| o.member == 0 && o.phase == OwnershipPhase::Settled)

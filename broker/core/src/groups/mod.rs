@@ -7,6 +7,7 @@ mod backlog;
 mod client_rebalance;
 pub(crate) mod commit;
 pub(crate) mod dead_letters;
+mod gaps;
 mod gateways;
 pub(crate) mod heartbeat;
 mod join_window;

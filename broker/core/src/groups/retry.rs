@@ -117,6 +117,12 @@ fn retry_by_pop_redelivery<M: Memory>(
     from: QueueId,
     out: &mut Outbox<M::Block>,
 ) -> RequestResult {
+    let progress = cx.state.offsets.get(request.group(), from);
+    // A dead letter, which has no attempts, can take the retry topic instead.
+    if request.attempts() == 0 && progress.next_fetch_offset.is_some() {
+        let text = "a consumer of the group fetches from the queue, and would skip the message";
+        return Err(request_error(Status::Fenced, text));
+    }
     let deliver_ms = checked_redelivery_time_ms(cx, request.delay_ms())?;
     let until_ms = cx.state.pops.now_ms(cx.now).saturating_add_unsigned(request.delay_ms());
     let flight = InFlightMessage {

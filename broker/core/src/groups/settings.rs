@@ -137,6 +137,11 @@ impl GroupSettings {
         admin::GroupSettings::create(fbb, &args)
     }
 
+    /// The backoff after each failure but the last, ms, up to [`RETRY_DELAYS_MAX`] of them.
+    pub(crate) fn backoff_schedule_ms(&self) -> Vec<u64> {
+        (1..self.max_attempts).take(RETRY_DELAYS_MAX).map(|it| self.backoff_ms(it)).collect()
+    }
+
     /// Backoff after the `attempts`-th failed attempt of a message, ms.
     pub(crate) fn backoff_ms(&self, attempts: u16) -> u64 {
         let failed_before = usize::from(attempts.max(1)) - 1;

@@ -6,8 +6,9 @@
 //! Invariants:
 //! - promise: at-least-once. A topic's readers have a filter that covers those of all its
 //!   subscribers. Retries come from any topic, so their readers cover every subscription;
-//! - the readers depend only on who is a member, not on who came first. So brokers agree, and a
-//!   rollback or a restart is no special case.
+//! - the readers depend only on which variants count, not on who came first, so brokers agree;
+//! - the newest variant counts for [`ABSENCE_US`] after its last member has left beside others: that
+//!   member may only be restarting. An older variant that leaves ends a deploy, which must not pause.
 
 use crate::peer::GroupMemberId;
 use ringmq_schema::consume::FilterKind;
@@ -17,6 +18,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of subscription variants in a group. Each is compared with all others.
 pub(super) const VARIANTS_MAX: usize = 4;
+
+/// How long the newest variant counts without members.
+const ABSENCE_US: u64 = 30_000_000;
 
 /// A subscription of a member, as its heartbeat has it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -28,24 +32,62 @@ pub(crate) struct TopicSubscription {
 
 /// A group's members, by their list of subscriptions. Each list is sorted by topic.
 #[derive(Debug, Default)]
-pub(super) struct MembersBySubscriptions(BTreeMap<Vec<TopicSubscription>, BTreeSet<GroupMemberId>>);
+pub(super) struct MembersBySubscriptions(BTreeMap<Vec<TopicSubscription>, VariantMembers>);
+
+#[derive(Debug, Default)]
+struct VariantMembers {
+    members: BTreeSet<GroupMemberId>,
+    /// Higher for variants that joined later.
+    join_order: u64,
+    /// Without members, the variant counts until then.
+    kept_until_us: u64,
+}
 
 /// For each variant of [`MembersBySubscriptions`], whether it may read a topic.
 pub(super) type MayReadTopicByVariant = Vec<bool>;
 
 impl MembersBySubscriptions {
     pub(super) fn is_within_variant_limit(&self, variant: &[TopicSubscription]) -> bool {
-        self.0.len() < VARIANTS_MAX || self.0.contains_key(variant)
+        let present = self.0.values().filter(|it| !it.members.is_empty());
+        present.count() < VARIANTS_MAX || self.0.contains_key(variant)
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
     }
 
     pub(super) fn set(&mut self, member: GroupMemberId, variant: &[TopicSubscription]) {
-        self.remove(member);
-        self.0.entry(variant.to_vec()).or_default().insert(member);
+        self.0.retain(|_, it| !it.members.remove(&member) || !it.members.is_empty());
+        if self.0.len() == VARIANTS_MAX && !self.0.contains_key(variant) {
+            self.forget_absent(u64::MAX);
+        }
+        let join_order = self.newest_join_order() + 1;
+        let new = || VariantMembers { join_order, ..VariantMembers::default() };
+        self.0.entry(variant.to_vec()).or_insert_with(new).members.insert(member);
         assert!(self.0.len() <= VARIANTS_MAX, "a further variant is refused");
     }
 
-    pub(super) fn remove(&mut self, member: GroupMemberId) {
-        self.0.retain(|_, members| !members.remove(&member) || !members.is_empty());
+    pub(super) fn remove(&mut self, member: GroupMemberId, now_us: u64) {
+        let newest = self.newest_join_order();
+        let has_others = self.0.values().any(|it| it.members.iter().any(|other| *other != member));
+        self.0.retain(|_, it| {
+            if !it.members.remove(&member) || !it.members.is_empty() {
+                return true;
+            }
+            it.kept_until_us = now_us + ABSENCE_US;
+            has_others && it.join_order == newest
+        });
+    }
+
+    /// Forgets the variants whose members have not returned in time. Returns whether there were any.
+    pub(super) fn forget_absent(&mut self, now_us: u64) -> bool {
+        let before = self.0.len();
+        self.0.retain(|_, it| !it.members.is_empty() || now_us < it.kept_until_us);
+        self.0.len() < before
+    }
+
+    fn newest_join_order(&self) -> u64 {
+        self.0.values().map(|it| it.join_order).max().unwrap_or(0)
     }
 
     pub(super) fn subscriptions_differ(&self) -> bool {
@@ -80,7 +122,7 @@ impl MembersBySubscriptions {
     pub(super) fn eligible_members(&self, eligible: &MayReadTopicByVariant) -> Vec<GroupMemberId> {
         let variants = self.0.values().zip(eligible).filter(|(_, reads)| **reads);
         let mut readers: Vec<GroupMemberId> =
-            variants.flat_map(|(members, _)| members).copied().collect();
+            variants.flat_map(|(variant, _)| &variant.members).copied().collect();
         readers.sort_unstable();
         if readers.is_empty() { vec![PAUSED_OWNER] } else { readers }
     }

@@ -32,7 +32,7 @@ impl<B: Block> ActiveLookups<B> {
             (0, Some(filter)) => Some(cx.decode_filter(filter)?),
             (group, None) => {
                 cx.check_group_exists(group)?;
-                pops.lag_filter(group, id.topic)
+                pops.lag_filter(cx, group, id.topic)
             }
             (_, Some(_)) => {
                 let text = "give a filter, or a group whose filter is used, not both";

@@ -484,6 +484,11 @@ fn pop_state_slice<M: Memory>(
         let after = after.take().filter(|_| (group, queue) == first);
         if after.is_none() {
             ops.add(queue, PopOp::StartAt { next: pop_state.next_offset() });
+            for filter in cx.state.pops.filters.get(group, queue.topic) {
+                if let Some(idle_after_ms) = filter.logged_ms {
+                    ops.add(queue, PopOp::Filter { hash: filter.hash, idle_after_ms });
+                }
+            }
         }
         for (offset, message) in pop_state.iter_after(after) {
             ops.add(queue, PopOp::InFlight { offset, message });

@@ -18,10 +18,13 @@ use crate::pop::receipts::wake_if_held_back;
 use crate::queue::locate::{IndexPageRange, LocateResult, locate, record_position};
 use crate::reads::record_slices::{LogBlock, is_intact, slice_from_cached};
 use crate::state::ShardState;
-use crate::state::in_flight::{InFlightMessage, QueuePopState};
+use crate::state::in_flight::{DeliveryNote, InFlightMessage, QueuePopState};
 use crate::state::pop_ops::{PopOp, PopOpWriter};
 use ringmq_schema::admin::MessageType;
+use ringmq_schema::names::RETRY_PREFIX;
 use ringmq_schema::pop::Popped;
+use ringmq_schema::record::RecordHeader;
+use ringmq_schema::zerocopy::FromBytes;
 
 /// Maximum messages that one step moves to the dead letters.
 pub(super) const DEAD_LETTERS_PER_STEP: usize = 64;
@@ -62,6 +65,8 @@ pub(crate) struct PopCollector<'a, B> {
     pub(crate) is_fifo: bool,
     /// The ordering lane is the whole queue, and not the message group.
     pub(super) is_queue_ordered: bool,
+    /// The messages are retries, whose headers have their earlier attempts.
+    is_retry_topic: bool,
     receipt_nonce: u64,
     bytes: u64,
     is_full: bool,
@@ -110,6 +115,7 @@ impl<'a, B> PopCollector<'a, B> {
             now_ms,
             is_fifo,
             is_queue_ordered: false,
+            is_retry_topic: false,
             receipt_nonce: nonce,
             bytes: 0,
             is_full: false,
@@ -163,6 +169,7 @@ impl<B: Block> PendingPops<B> {
         let settings = cx.state.registry.topic(pending.topic).map(|topic| &topic.settings);
         let is_fifo = settings.is_some_and(|s| s.message_type == MessageType::Fifo.0);
         let mut is_limited = settings.is_some_and(|s| s.consume_rate > 0);
+        let is_retry_topic = settings.is_some_and(|s| s.name.starts_with(RETRY_PREFIX));
         let order = self.queue_order(cx, pending);
         let now_ms = cx.state.pops.now_ms(now);
         let nonce = cx.state.pops.new_nonce();
@@ -173,6 +180,7 @@ impl<B: Block> PendingPops<B> {
         let group = cx.state.registry.group(collector.pending.group);
         collector.is_queue_ordered = !is_fifo && group.is_some_and(|group| group.settings.orderly);
         collector.is_fifo |= collector.is_queue_ordered;
+        collector.is_retry_topic = is_retry_topic;
         let may_consume = group.is_some_and(|group| group.settings.consume_enabled);
         is_limited |= group.is_some_and(|group| group.settings.consume_rate > 0);
         (collector.pending.throttled_until_us, collector.pending.is_throttled) = (None, false);
@@ -184,6 +192,10 @@ impl<B: Block> PendingPops<B> {
             let pop_queue = collector.queue(queue_index);
             if collector.remaining_capacity() == 0 {
                 break;
+            }
+            // promise: one-owner
+            if cx.state.offsets.is_owned(collector.pending.group, pop_queue.id) {
+                continue;
             }
             let queue = cx.state.queues.at(pop_queue.slot);
             if queue.visible_end < queue.next {
@@ -360,11 +372,23 @@ impl<B: Block> PendingPops<B> {
         );
         let until_ms = collector.now_ms.saturating_add(collector.pending.invisible_ms);
         let nonce = collector.receipt_nonce;
-        let attempt = flight.attempt.saturating_add(1);
+        let (group, id) = (collector.pending.group, collector.queue(queue_index).id);
+        let earlier_attempts = match &piece {
+            PoppedBytes::Ready(slice) if collector.is_retry_topic && flight.attempt == 0 => {
+                RecordHeader::ref_from_prefix(slice.bytes()).map_or(0, |it| it.0.attempts.get())
+            }
+            _ => flight.attempt,
+        };
+        let attempt = earlier_attempts.saturating_add(1);
+        let is_suspect = flight.attempt > 0
+            && collector.pending.isolates_suspects
+            && attempt >= cx.max_attempts(group)
+            && cx.state.pops.get(group, id).and_then(|it| it.note(offset))
+                != Some(DeliveryNote::Failed);
         let flight = InFlightMessage {
             invisible_until_ms: until_ms,
             receipt_nonce: nonce,
-            attempt,
+            attempt: if is_suspect { earlier_attempts } else { attempt },
             ordering_key_hash: flight.ordering_key_hash,
         };
         if attempt > 1 {
@@ -374,6 +398,9 @@ impl<B: Block> PendingPops<B> {
                 .record_failures(1, cx.now.mono_us);
         }
         apply_op(cx, queue_index, PopOp::InFlight { offset, message: flight }, collector);
+        if is_suspect {
+            cx.state.pops.set_note(group, id, offset, DeliveryNote::Uncounted);
+        }
         self.schedule_redelivery(until_ms);
         if flight.ordering_key_hash != 0 {
             self.update_binding(
@@ -384,8 +411,8 @@ impl<B: Block> PendingPops<B> {
                 collector,
             );
         }
-        let queue = collector.queue(queue_index).id.queue;
-        collector.collected.records.push(Popped::new(offset, nonce, until_ms, queue, attempt, 0));
+        let popped = Popped::new(offset, nonce, until_ms, id.queue, attempt, is_suspect.into());
+        collector.collected.records.push(popped);
         collector.collected.record_bytes.push(piece);
         true
     }
@@ -403,6 +430,7 @@ impl<B: Block> PendingPops<B> {
         let id = collector.queue(queue_index).id;
         if collector.pending.keep_unmatched_filter_id.is_none() {
             wake_if_held_back(cx, group, id);
+            cx.metrics.popped_unmatched_discarded += 1;
             return apply_op(cx, queue_index, PopOp::Done { offset }, collector);
         }
         if flight.ordering_key_hash != 0 {

@@ -48,11 +48,7 @@ impl<B: Block> PendingPops<B> {
         cx: &ShardContext<M>,
     ) -> Option<u64> {
         let sweeper = &self.sweeper;
-        let (due_ms, _) = cx
-            .state
-            .pops
-            .next_dead_letter_due(|id| cx.state.registry.is_queue_closed_by_move(id))
-            .filter(|_| !sweeper.is_dead_lettering)?;
+        let (due_ms, _) = next_dead_letter_due(cx).filter(|_| !sweeper.is_dead_lettering)?;
         let left_ms = due_ms.saturating_sub(cx.state.pops.now_ms(cx.now)).clamp(0, 3_600_000);
         Some((cx.now.mono_us + left_ms as u64 * 1000).max(sweeper.backoff_until_us))
     }
@@ -68,8 +64,7 @@ impl<B: Block> PendingPops<B> {
         if sweeper.is_dead_lettering || now.mono_us < sweeper.backoff_until_us {
             return;
         }
-        let next =
-            cx.state.pops.next_dead_letter_due(|id| cx.state.registry.is_queue_closed_by_move(id));
+        let next = next_dead_letter_due(cx);
         let Some((_, (group, id))) = next.filter(|(ms, _)| *ms <= cx.state.pops.now_ms(now)) else {
             return;
         };
@@ -93,6 +88,7 @@ impl<B: Block> PendingPops<B> {
             filter: None,
             keep_unmatched_filter_id: None,
             sticky_property: None,
+            isolates_suspects: false,
             max_records: 0,
             max_bytes: 0,
             invisible_ms: 0,
@@ -125,7 +121,10 @@ impl<B: Block> PendingPops<B> {
     ) {
         let now = cx.now;
         let id = pending.queues[0].id;
-        if cx.stopping || pending.queues[0].has_read_failed || revalidate_pop(cx, &pending).is_err()
+        if cx.stopping
+            || pending.queues[0].has_read_failed
+            || revalidate_pop(cx, &pending).is_err()
+            || cx.state.offsets.is_owned(pending.group, id)
         {
             return self.finish_dead_lettering(cx, true);
         }
@@ -198,6 +197,14 @@ impl<B: Block> PendingPops<B> {
         }
         cx.log.append_state(RecordKind::Pop, &ops.finish(), false, now, out);
     }
+}
+
+/// When, for which group and in which queue the next message becomes a dead letter. The owner of a
+/// queue decides that itself, because the last attempt may be its running call.
+fn next_dead_letter_due<M: Memory>(cx: &ShardContext<M>) -> Option<(i64, (u32, QueueId))> {
+    cx.state.pops.next_dead_letter_due(|group, id| {
+        cx.state.registry.is_queue_closed_by_move(id) || cx.state.offsets.is_owned(group, id)
+    })
 }
 
 /// Moves one batch of exhausted messages to the dead letters. Returns whether it stopped at a

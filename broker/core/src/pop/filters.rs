@@ -1,101 +1,135 @@
-//! The filters with which the consumers of a group pop from a topic.
+//! Decides whether a pop leaves the messages that its filter rejects to other consumers of its group.
 //!
 //! Invariants:
-//! - promise: at-least-once. While the filters differ, a pop leaves unmatched messages to the
-//!   others;
-//! - a filter stays active until its connections have closed, use another one, or time out;
-//! - a group that never filters has no entry. Nothing of this is logged.
+//! - promise: at-least-once. While a group's filters differ (`state/pop_filters.rs`), a pop leaves
+//!   unmatched messages to the others;
+//! - an idle filter stalls nobody: it ends when the messages that are left reach their limit.
 
+use crate::context::ShardContext;
 use crate::filter::MessageFilter;
-use crate::interface::ConnectionId;
-use crate::pop::pending::PendingPop;
-use std::collections::{BTreeMap, BTreeSet};
+use crate::format::DataFormat;
+use crate::interface::{Action, Block, Memory, Outbox};
+use crate::pop::pending::{PendingPop, PendingPops};
+use crate::state::in_flight::QueuePopState;
+use crate::state::pop_ops::{PopOp, PopOpWriter};
+use ringmq_schema::placement::{fnv1a, mix_bits};
 
-/// Maximum filters that are kept for a group and topic. Two are enough to know that they differ.
-const FILTERS_MAX: usize = 4;
-/// A consumer that works on its messages sends no pops. Its filter stays active for their invisible
+/// A consumer that works on its messages sends no pops. Its filter is in use for their invisible
 /// time, and at least this long.
-const FILTER_TIMEOUT_MS_MIN: i64 = 30_000;
+const IDLE_AFTER_MS_MIN: i64 = 30_000;
+/// The log has a filter's time this far ahead, so that few pops have to write it.
+const LOGGED_AHEAD_MS: i64 = 15_000;
 
-#[derive(Debug)]
-struct ActivePopFilter {
-    /// `None`: its consumers skip no message.
-    filter: Option<MessageFilter>,
-    connections: BTreeSet<ConnectionId>,
-    expires_us: u64,
-}
-
-/// The active filters of pop consumers, by group and topic.
-#[derive(Debug, Default)]
-pub(crate) struct PopFiltersByGroupTopic(BTreeMap<(u32, u32), Vec<ActivePopFilter>>);
-
-/// How the filters of a group and topic compare after a pop.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum GroupFilterAgreement {
-    Uniform,
-    /// The filters differ, and the pop's filter is new.
-    MixedWithNewFilter,
-    Mixed,
-}
-
-impl PopFiltersByGroupTopic {
-    pub(super) fn register<B>(&mut self, pop: &PendingPop<B>, now_us: u64) -> GroupFilterAgreement {
-        let key = (pop.group, pop.topic);
-        let filter = pop.filter.as_ref().filter(|_| pop.keep_unmatched_filter_id.is_none());
-        if filter.is_none() && !self.0.contains_key(&key) {
-            return GroupFilterAgreement::Uniform;
+/// Identifies the messages that a pop would discard. The functions of an expression may have other versions.
+fn discarding_filter_hash<B>(pop: &PendingPop<B>) -> u64 {
+    match pop.filter.as_ref().filter(|_| pop.keep_unmatched_filter_id.is_none()) {
+        None => 0,
+        Some(MessageFilter::Sql(sql)) => fnv1a(sql.text().as_bytes()),
+        Some(MessageFilter::Tags(tags)) => {
+            tags.iter().fold(1, |hash, tag| hash.wrapping_add(mix_bits(u64::from(*tag))))
         }
-        let connection = pop.reply_to.connection;
-        let until_us = pop.deadline_us + pop.invisible_ms.max(FILTER_TIMEOUT_MS_MIN) as u64 * 1000;
-        let uses = self.0.entry(key).or_default();
-        let mut mix = GroupFilterAgreement::MixedWithNewFilter;
-        uses.retain_mut(|known| {
-            match (&mut known.filter, filter) {
-                (None, None) => {}
-                (Some(MessageFilter::Tags(tags)), Some(MessageFilter::Tags(new)))
-                    if tags == new => {}
-                // The expression's functions may have other versions.
-                (Some(MessageFilter::Sql(sql)), Some(MessageFilter::Sql(new)))
-                    if sql.text() == new.text() =>
-                {
-                    sql.clone_from(new);
-                }
-                _ => {
-                    known.connections.remove(&connection);
-                    return !known.connections.is_empty() && now_us < known.expires_us;
+    }
+}
+
+impl<B: Block> PendingPops<B> {
+    /// Makes the pops of a group leave messages to each other while their filters differ.
+    pub(super) fn register_filter<M: Memory<Block = B>>(
+        &mut self,
+        cx: &mut ShardContext<M>,
+        pop: &mut PendingPop<B>,
+        out: &mut Outbox<B>,
+    ) {
+        let (group, topic) = (pop.group, pop.topic);
+        let hash = discarding_filter_hash(pop);
+        let now_ms = cx.state.pops.now_ms(cx.now);
+        let wait_ms = (pop.deadline_us - cx.now.mono_us) as i64 / 1000;
+        let idle_after_ms = now_ms + wait_ms + pop.invisible_ms.max(IDLE_AFTER_MS_MIN);
+        let filters = &mut cx.state.pops.filters;
+        let is_new = filters.get(group, topic).iter().all(|known| known.hash != hash);
+        filters.record_use((group, topic), hash, idle_after_ms);
+        match &pop.filter {
+            Some(filter) if hash != 0 => {
+                _ = self.last_filters.insert((group, topic), filter.clone())
+            }
+            _ => _ = self.last_filters.remove(&(group, topic)),
+        }
+        if filters.get(group, topic).len() == 1 || !expire_other_filters(cx, pop, now_ms, out) {
+            return;
+        }
+        pop.keep_unmatched_filter_id = pop.filter.as_ref().map(MessageFilter::identity);
+        if is_new {
+            for waiting in self.pops_by_id.values_mut() {
+                if waiting.group == group && waiting.topic == topic {
+                    waiting.keep_unmatched_filter_id =
+                        waiting.filter.as_ref().map(MessageFilter::identity);
                 }
             }
-            known.connections.insert(connection);
-            known.expires_us = known.expires_us.max(until_us);
-            mix = GroupFilterAgreement::Mixed;
-            true
-        });
-        if mix == GroupFilterAgreement::MixedWithNewFilter {
-            uses.truncate(FILTERS_MAX - 1);
-            let connections = [connection].into();
-            uses.push(ActivePopFilter {
-                filter: filter.cloned(),
-                connections,
-                expires_us: until_us,
-            });
         }
-        if uses.len() > 1 { mix } else { GroupFilterAgreement::Uniform }
     }
 
     /// The filter by which the group's lag is counted. `None`: all messages count.
-    pub(crate) fn lag_filter(&self, group: u32, topic: u32) -> Option<MessageFilter> {
-        match self.0.get(&(group, topic))?.as_slice() {
-            [only] => only.filter.clone(),
-            _ => None,
-        }
+    pub(crate) fn lag_filter<M: Memory<Block = B>>(
+        &self,
+        cx: &ShardContext<M>,
+        group: u32,
+        topic: u32,
+    ) -> Option<MessageFilter> {
+        let is_uniform = cx.state.pops.filters.get(group, topic).len() == 1;
+        self.last_filters.get(&(group, topic)).filter(|_| is_uniform).cloned()
     }
+}
 
-    pub(super) fn close_connection(&mut self, connection: ConnectionId) {
-        self.0.values_mut().flatten().for_each(|known| _ = known.connections.remove(&connection));
+/// Ends the filters that no longer count. Returns whether the pop's own is still one of several.
+fn expire_other_filters<M: Memory>(
+    cx: &mut ShardContext<M>,
+    pop: &PendingPop<M::Block>,
+    now_ms: i64,
+    out: &mut Outbox<M::Block>,
+) -> bool {
+    let (group, topic) = (pop.group, pop.topic);
+    let is_blocked = pop.queues.iter().any(|it| cx.is_blocked_by_unmatched(group, it.id));
+    cx.state.pops.filters.expire((group, topic), now_ms, is_blocked);
+    if cx.state.pops.filters.get(group, topic).len() > 1 {
+        return true;
     }
+    let states = pop.queues.iter().filter_map(|it| cx.state.pops.get(group, it.id));
+    let messages: usize = states.map(QueuePopState::unclaimed_count).sum();
+    let registry = &cx.state.registry;
+    if let Some((group, topic)) = registry.group(group).zip(registry.topic(topic))
+        && messages > 0
+        && pop.keep_unmatched_filter_id.is_none()
+        && pop.filter.is_some()
+    {
+        let (group, topic) = (group.name.clone(), topic.settings.name.clone());
+        out.actions.push(Action::FilterExpired { group, topic, messages });
+    }
+    false
+}
 
-    /// Forgets the groups and topics for which `is_gone` holds.
-    pub(super) fn forget(&mut self, is_gone: impl Fn(u32, u32) -> bool) {
-        self.0.retain(|(group, topic), _| !is_gone(*group, *topic));
+/// Logs the filters of a pop's group while they differ, so that a restart knows them.
+pub(super) fn log_differing_filters<M: Memory>(
+    cx: &mut ShardContext<M>,
+    pop: &PendingPop<M::Block>,
+    ops: &mut PopOpWriter,
+    out: &mut Outbox<M::Block>,
+) {
+    let filters = cx.state.pops.filters.get(pop.group, pop.topic);
+    if filters.len() < 2 || !cx.may_write_format(DataFormat::V0_5) {
+        return;
+    }
+    // A record that names a queue begins a pop state there, so only one that has a state will do.
+    let mut queues = pop.queues.iter().map(|it| it.id);
+    let Some(id) = queues.find(|id| cx.state.pops.get(pop.group, *id).is_some()) else { return };
+    let outdated = filters.iter().filter(|it| it.logged_ms < Some(it.idle_after_ms));
+    let changes: Vec<PopOp> = outdated
+        .map(|it| PopOp::Filter {
+            hash: it.hash,
+            idle_after_ms: it.idle_after_ms + LOGGED_AHEAD_MS,
+        })
+        .collect();
+    for op in changes {
+        cx.raise_format(DataFormat::V0_5, out);
+        cx.state.pops.apply(pop.group, id, op);
+        ops.add(id, op);
     }
 }

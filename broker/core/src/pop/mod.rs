@@ -6,6 +6,7 @@
 //!   known which messages are in flight, and until when;
 //! - a message is redelivered only when its invisible time has expired, and its old receipt then
 //!   becomes invalid;
+//! - nothing is delivered from a queue that a member of the group owns (promise: one-owner);
 //! - nothing above a queue's high watermark is delivered (promise: prefix);
 //! - the number of messages in flight is limited per group and queue, and in total
 //!   (promise: bounded).
@@ -38,6 +39,7 @@ use crate::interface::{Action, Block, BlockSlice, Memory, Outbox};
 use crate::peer::QueueId;
 use crate::pop::before_flush::resolve_response_bytes;
 use crate::pop::collect::{CollectedMessages, RequiredRead};
+use crate::pop::filters::log_differing_filters;
 use crate::pop::missed::ExpiredOrLostRanges;
 use crate::pop::pending::{PendingPop, PendingPops, PopConsumer, PopRequestQueue};
 use crate::queue::ConsumerWaiter;
@@ -72,6 +74,7 @@ pub(crate) struct PendingPopResponse<B> {
     records: Vec<Popped>,
     record_bytes: Vec<PoppedBytes<B>>,
     throttled_ms: u32,
+    is_owned: bool,
 }
 
 /// The bytes of a popped message, or where they will be.
@@ -175,6 +178,7 @@ impl<B: Block> PendingPops<B> {
             filter,
             keep_unmatched_filter_id: sharing_filter,
             sticky_property: binds_by.map(Box::from),
+            isolates_suspects: request.isolates_suspects(),
             max_records: request.max_records() as usize,
             max_bytes: u64::from(request.max_bytes())
                 .min(cx.config.fetch_bytes.min(FETCH_BYTES_MAX) as u64),
@@ -192,7 +196,7 @@ impl<B: Block> PendingPops<B> {
             awaits_filter_function: false,
             is_dead_lettering: false,
         };
-        self.register_filter(&mut pending, now.mono_us);
+        self.register_filter(cx, &mut pending, out);
         let pop = self.next_id();
         self.serve(cx, pop, pending, out);
         Ok(())
@@ -217,6 +221,7 @@ impl<B: Block> PendingPops<B> {
         }
         let mut ops = PopOpWriter::new(pending.group, cx.state.pops.now_ms(now));
         init_start_offsets(cx, &mut pending, &mut ops, out);
+        log_differing_filters(cx, &pending, &mut ops, out);
         let CollectedMessages {
             records,
             record_bytes: pieces,
@@ -264,6 +269,11 @@ impl<B: Block> PendingPops<B> {
                 let throttled_ms =
                     resume_us.map_or(0, |at| (at.saturating_sub(now.mono_us) / 1000 + 1) as u32);
                 let all_failed = failed > 0 && failed == pending.queues.len();
+                let is_owned = !pending.queues.is_empty()
+                    && pending
+                        .queues
+                        .iter()
+                        .all(|it| cx.state.offsets.is_owned(pending.group, it.id));
                 self.unregister(cx, pop, pending);
                 if records.is_empty() && all_failed {
                     let text = "the next messages of these queues cannot be read from disk";
@@ -275,6 +285,7 @@ impl<B: Block> PendingPops<B> {
                     records,
                     record_bytes: pieces,
                     throttled_ms,
+                    is_owned,
                 };
                 if has_unflushed {
                     if !durable {
@@ -417,7 +428,9 @@ fn init_start_offsets<M: Memory>(
     out: &mut Outbox<M::Block>,
 ) {
     for pop_queue in &pending.queues {
-        if cx.state.pops.get(pending.group, pop_queue.id).is_some() {
+        if cx.state.pops.get(pending.group, pop_queue.id).is_some()
+            || cx.state.offsets.is_owned(pending.group, pop_queue.id)
+        {
             continue;
         }
         let queue = cx.state.queues.at(pop_queue.slot);
@@ -459,7 +472,7 @@ fn send_pop_response<M: Memory>(
     out: &mut Outbox<M::Block>,
 ) {
     let reply_to = response.reply_to;
-    let throttled_ms = response.throttled_ms;
+    let PendingPopResponse { throttled_ms, is_owned, .. } = response;
     let missed = std::mem::take(&mut response.missed);
     let (records, slices) = resolve_response_bytes(cx, response);
     let run_bytes: usize = slices.iter().map(|slice| slice.range.len()).sum();
@@ -471,7 +484,7 @@ fn send_pop_response<M: Memory>(
     cx.frames.response(&mut out.response_heads, opcode, correlation, run_bytes, |fbb| {
         let records = Some(fbb.create_vector(&records));
         let missed = (!missed.is_empty()).then(|| fbb.create_vector(&missed));
-        PopAnswer::create(fbb, &PopAnswerArgs { records, missed, throttled_ms })
+        PopAnswer::create(fbb, &PopAnswerArgs { records, missed, throttled_ms, is_owned })
     });
     let first = out.record_slices.len();
     slices.into_iter().for_each(|slice| push_slice(slice, first, out));

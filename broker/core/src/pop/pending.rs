@@ -8,13 +8,12 @@ use crate::peer::QueueId;
 use crate::pop::PendingPopResponse;
 use crate::pop::bindings::OrderingLaneBindings;
 use crate::pop::expiry::InFlightSweeper;
-use crate::pop::filters::{GroupFilterAgreement, PopFiltersByGroupTopic};
 use crate::pop::missed::ExpiredOrLostRanges;
 use crate::queue::ConsumerWaiter;
 use crate::reads::record_slices::LogBlock;
 use crate::request::ReplyTo;
 use crate::state::in_flight::QueuePopState;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 /// Backoff after an available message could not be delivered.
@@ -52,6 +51,8 @@ pub(crate) struct PendingPop<B> {
     pub(super) keep_unmatched_filter_id: Option<Rc<str>>,
     /// Name of the property whose value binds messages to the connection.
     pub(super) sticky_property: Option<Box<str>>,
+    /// The consumer processes a suspect alone, and says when it begins.
+    pub(super) isolates_suspects: bool,
     pub(crate) max_records: usize,
     pub(crate) max_bytes: u64,
     pub(super) invisible_ms: i64,
@@ -101,7 +102,8 @@ pub(crate) struct PendingPops<B> {
     redelivery_check_ms: Option<i64>,
     pub(crate) responses: IntMap<u64, PendingPopResponse<B>>,
     pub(crate) round_robin_counter: usize,
-    filters: PopFiltersByGroupTopic,
+    /// The filter of each group's last pop from a topic, if it discards messages.
+    pub(super) last_filters: BTreeMap<(u32, u32), MessageFilter>,
     pub(super) sweeper: InFlightSweeper,
     pub(super) bindings: OrderingLaneBindings,
     last_id: u64,
@@ -116,7 +118,7 @@ impl<B> Default for PendingPops<B> {
             redelivery_check_ms: None,
             responses: IntMap::default(),
             round_robin_counter: 0,
-            filters: PopFiltersByGroupTopic::default(),
+            last_filters: BTreeMap::new(),
             sweeper: InFlightSweeper::default(),
             bindings: OrderingLaneBindings::default(),
             last_id: 0,
@@ -141,33 +143,12 @@ impl<B> PendingPops<B> {
         self.last_id
     }
 
-    /// Makes the pops of a group leave messages to each other while their filters differ.
-    pub(super) fn register_filter(&mut self, pop: &mut PendingPop<B>, now_us: u64) {
-        let mix = self.filters.register(pop, now_us);
-        if mix != GroupFilterAgreement::Uniform {
-            pop.keep_unmatched_filter_id = pop.filter.as_ref().map(MessageFilter::identity);
-        }
-        if mix == GroupFilterAgreement::MixedWithNewFilter {
-            for waiting in self.pops_by_id.values_mut() {
-                if waiting.group == pop.group && waiting.topic == pop.topic {
-                    waiting.keep_unmatched_filter_id =
-                        waiting.filter.as_ref().map(MessageFilter::identity);
-                }
-            }
-        }
-    }
-
-    /// The filter by which the group's lag is counted. `None`: all messages count.
-    pub(crate) fn lag_filter(&self, group: u32, topic: u32) -> Option<MessageFilter> {
-        self.filters.lag_filter(group, topic)
-    }
-
     pub(crate) fn forget_topic(&mut self, topic: u32) {
-        self.filters.forget(|_, id| id == topic);
+        self.last_filters.retain(|(_, id), _| *id != topic);
     }
 
     pub(crate) fn forget_group(&mut self, group: u32) {
-        self.filters.forget(|id, _| id == group);
+        self.last_filters.retain(|(id, _), _| *id != group);
     }
 
     /// When the next step is due, in `Now::mono_us`. `now` is the time of the last step, and
@@ -380,7 +361,6 @@ impl<B: Block> PendingPops<B> {
                 self.unregister(cx, pop, pending);
             }
         }
-        self.filters.close_connection(connection);
         if self.bindings.close_connection(connection) {
             self.schedule_redelivery(cx.state.pops.now_ms(cx.now));
         }

@@ -11,9 +11,8 @@ use crate::peer::QueueId;
 use crate::pop::bindings::OrderingLane;
 use crate::pop::pending::PendingPops;
 use crate::request::{ReplyTo, RequestResult, parse_table, request_error};
-use crate::state::in_flight::{InFlightMessage, QueuePopState};
+use crate::state::in_flight::{DeliveryNote, InFlightMessage, QueuePopState};
 use crate::state::pop_ops::{PopOp, PopOpWriter};
-use crate::state::records::CommittedOffset;
 use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
 use ringmq_schema::limits::{INVISIBLE_MS_MAX, RECEIPTS_MAX};
@@ -52,7 +51,8 @@ impl<B: Block> PendingPops<B> {
             );
             return Err(request_error(Status::BadRequest, text));
         }
-        let until_ms = cx.state.pops.now_ms(now).saturating_add(i64::from(request.invisible_ms()));
+        let now_ms = cx.state.pops.now_ms(now);
+        let until_ms = now_ms.saturating_add(i64::from(request.invisible_ms()));
         let nonce = if is_release { 0 } else { cx.state.pops.new_nonce() };
         let mut ops = PopOpWriter::new(group, cx.state.pops.now_ms(now));
         let keeps_receipt = request.keeps_receipt() && !is_release;
@@ -68,11 +68,23 @@ impl<B: Block> PendingPops<B> {
                     Changed::new(0, 0, Status::BadReceipt.code(), 0, 0)
                 }
                 Ok(flight) => {
+                    let offset = receipt.offset();
                     let nonce = if keeps_receipt { flight.receipt_nonce } else { nonce };
+                    let note = cx.state.pops.get(group, id).and_then(|state| state.note(offset));
+                    let was_uncounted = note == Some(DeliveryNote::Uncounted);
+                    let attempt = flight.attempt.saturating_add(was_uncounted.into());
+                    let flight = InFlightMessage { attempt, ..flight };
+                    let until_ms = match cx.state.registry.group(group) {
+                        Some(group) if request.uses_backoff() => {
+                            let backoff_ms = group.settings.backoff_ms(attempt);
+                            now_ms.saturating_add_unsigned(backoff_ms.min(INVISIBLE_MS_MAX.into()))
+                        }
+                        _ => until_ms,
+                    };
                     let flight = if request.uncounted() {
                         flight.to_released()
                     } else if is_release {
-                        InFlightMessage { attempt: flight.attempt, ..flight.to_released() }
+                        InFlightMessage { attempt, ..flight.to_released() }
                     } else {
                         InFlightMessage {
                             invisible_until_ms: until_ms,
@@ -80,9 +92,12 @@ impl<B: Block> PendingPops<B> {
                             ..flight
                         }
                     };
-                    let op = PopOp::InFlight { offset: receipt.offset(), message: flight };
+                    let op = PopOp::InFlight { offset, message: flight };
                     cx.state.pops.apply(group, id, op);
                     ops.add(id, op);
+                    if request.failed() {
+                        cx.state.pops.set_note(group, id, offset, DeliveryNote::Failed);
+                    }
                     self.schedule_redelivery(until_ms);
                     let lane = OrderingLane {
                         group,
@@ -136,33 +151,6 @@ impl<M: Memory> ShardContext<M> {
         if let Some(slot) = self.state.queues.slot(id) {
             let waiting = std::mem::take(&mut self.state.queues.at_mut(slot).waiters);
             self.wake(waiting);
-        }
-    }
-
-    /// Skips new messages that a member of the group has read and committed. Messages that were
-    /// delivered to a pop stay in flight: only a receipt settles them.
-    pub(crate) fn advance_pops_to_committed(
-        &mut self,
-        group: u32,
-        moved: &[CommittedOffset],
-        out: &mut Outbox<M::Block>,
-    ) {
-        let now = self.now;
-        let mut ops = PopOpWriter::new(group, self.state.pops.now_ms(now));
-        for CommittedOffset { queue, offset, .. } in moved {
-            if self
-                .state
-                .pops
-                .get(group, *queue)
-                .is_some_and(|flights| flights.next_offset() < *offset)
-            {
-                let op = PopOp::AdvanceTo { next: *offset };
-                self.state.pops.apply(group, *queue, op);
-                ops.add(*queue, op);
-            }
-        }
-        if !ops.is_empty() {
-            self.log.append_state(RecordKind::Pop, &ops.finish(), false, now, out);
         }
     }
 }

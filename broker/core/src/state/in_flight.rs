@@ -1,4 +1,5 @@
-//! Pop state of a shard's queues: each group's in-flight messages and their invisible times.
+//! Pop state of a shard's queues: each group's in-flight messages and their invisible times. A commit
+//! with gaps is kept here too: its unfinished messages are in flight, and available at once.
 //!
 //! This is plain data that only [`PopOp`]s change. The shard applies them as it appends them to its
 //! log, and replay applies them again. An op sets a state, so applying it twice changes nothing
@@ -17,6 +18,7 @@ use crate::interface::Now;
 use crate::peer::QueueId;
 use crate::state::filter_cursors::PopFilterCursors;
 use crate::state::offset_maps::{BitmaskOffsetMap, OffsetsByVisibleTime};
+use crate::state::pop_filters::PopFilterTable;
 use crate::state::pop_ops::PopOp;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -61,6 +63,16 @@ impl InFlightMessage {
     }
 }
 
+/// What is known of a message's latest delivery. It is not logged: without it, a message is only
+/// isolated needlessly, or gets one more attempt.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum DeliveryNote {
+    /// The consumer has reported a failure, so the message did not end its process.
+    Failed,
+    /// The delivery is not among the message's attempts until its consumer says that it begins.
+    Uncounted,
+}
+
 /// The pop state of one group in one queue.
 #[derive(Debug, Default, Clone)]
 pub(crate) struct QueuePopState {
@@ -80,6 +92,7 @@ pub(crate) struct QueuePopState {
     /// Number of [unclaimed](InFlightMessage::is_unclaimed) messages.
     left_for_other_filters: usize,
     filter_cursors: PopFilterCursors,
+    notes: BTreeMap<u64, DeliveryNote>,
 }
 
 impl PartialEq for QueuePopState {
@@ -212,6 +225,15 @@ impl QueuePopState {
         self.by_visible_time.len() < self.messages.len()
     }
 
+    /// The message at this offset, if it is in flight.
+    pub(crate) fn message(&self, offset: u64) -> Option<InFlightMessage> {
+        self.messages.get(&offset).copied()
+    }
+
+    pub(crate) fn note(&self, offset: u64) -> Option<DeliveryNote> {
+        self.notes.get(&offset).copied()
+    }
+
     /// The message that a receipt names, if the receipt is still valid.
     pub(crate) fn find_by_receipt(&self, offset: u64, nonce: u64) -> Option<InFlightMessage> {
         self.messages
@@ -245,6 +267,8 @@ impl QueuePopState {
             PopOp::InFlight { offset, message } => self.insert(offset, message),
             PopOp::Done { offset } => self.remove(offset),
             PopOp::LastUsed { at_ms } => self.last_used_ms = self.last_used_ms.max(at_ms),
+            // These concern the table.
+            PopOp::End | PopOp::Filter { .. } => {}
         }
     }
 
@@ -270,6 +294,9 @@ impl QueuePopState {
     fn remove(&mut self, offset: u64) {
         let Some(message) = self.messages.remove(&offset) else { return };
         self.left_for_other_filters -= usize::from(message.is_unclaimed());
+        if !self.notes.is_empty() {
+            self.notes.remove(&offset);
+        }
         self.unschedule(offset, &message);
         let Some(lane) = self.offsets_by_ordering_key.get_mut(&message.ordering_key_hash) else {
             return;
@@ -312,6 +339,7 @@ impl QueuePopState {
 #[derive(Debug, Default)]
 pub(crate) struct PopTable {
     queues: BTreeMap<(u32, QueueId), QueuePopState>,
+    pub(crate) filters: PopFilterTable,
     /// Each group's maximum deliveries of one message. It comes from the registry, not from pop
     /// records.
     attempts_max: BTreeMap<u32, u16>,
@@ -336,6 +364,7 @@ impl PopTable {
         self.opened_us = now.mono_us;
         self.opened_ms = now.wall_ms.max(self.latest_logged_ms);
         self.last_receipt_nonce = id_base::first_receipt_and_version(epoch, self.opened_ms);
+        self.filters.resume(self.latest_logged_ms, self.opened_ms);
     }
 
     /// The time for pops, ms since epoch: it begins with the wall clock when the shard is opened,
@@ -383,6 +412,13 @@ impl PopTable {
         }
     }
 
+    /// Attaches a note to a message in flight, until its state changes.
+    pub(crate) fn set_note(&mut self, group: u32, queue: QueueId, offset: u64, note: DeliveryNote) {
+        if let Some(state) = self.queues.get_mut(&(group, queue)) {
+            state.notes.insert(offset, note);
+        }
+    }
+
     /// Number of messages in flight, of all groups and queues.
     pub(crate) fn in_flight(&self) -> usize {
         self.in_flight
@@ -394,6 +430,20 @@ impl PopTable {
 
     /// Applies an operation to a group's pop state in a queue.
     pub(crate) fn apply(&mut self, group: u32, queue: QueueId, op: PopOp) {
+        match op {
+            PopOp::End => {
+                // This also takes its messages out of the table's counts.
+                self.apply(group, queue, PopOp::StartAt { next: 0 });
+                self.queues.remove(&(group, queue));
+                return;
+            }
+            PopOp::Filter { hash, idle_after_ms } => {
+                let known = self.filters.record_use((group, queue.topic), hash, idle_after_ms);
+                known.logged_ms = known.logged_ms.max(Some(idle_after_ms));
+                return;
+            }
+            _ => {}
+        }
         let state = self.queues.entry((group, queue)).or_insert_with(|| {
             let attempts_max = self.attempts_max.get(&group).copied().unwrap_or(0);
             QueuePopState { attempts_max, ..QueuePopState::default() }
@@ -438,9 +488,12 @@ impl PopTable {
     /// queue.
     pub(crate) fn next_dead_letter_due(
         &self,
-        is_closed: impl Fn(QueueId) -> bool,
+        is_exempt: impl Fn(u32, QueueId) -> bool,
     ) -> Option<(i64, (u32, QueueId))> {
-        self.dead_letter_schedule.iter().find(|(_, (_, queue))| !is_closed(*queue)).copied()
+        self.dead_letter_schedule
+            .iter()
+            .find(|(_, (group, queue))| !is_exempt(*group, *queue))
+            .copied()
     }
 
     /// Records the log position of the last new message that was delivered.
@@ -467,11 +520,13 @@ impl PopTable {
     }
 
     pub(crate) fn forget_topic(&mut self, topic: u32) {
+        self.filters.retain(|_, id| id != topic);
         self.forget_if(|_, queue| queue.topic == topic);
     }
 
     pub(crate) fn forget_group(&mut self, group: u32) {
         self.attempts_max.remove(&group);
+        self.filters.retain(|id, _| id != group);
         self.forget_if(|id, _| id == group);
     }
 

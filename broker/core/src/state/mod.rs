@@ -17,6 +17,7 @@ mod incomplete_indexes;
 mod moved_queues;
 mod offset_maps;
 pub(crate) mod offsets;
+pub(crate) mod pop_filters;
 pub(crate) mod pop_ops;
 pub(crate) mod quota_usage;
 pub(crate) mod records;
@@ -554,6 +555,9 @@ impl ShardState {
             };
             self.offsets.forget_unowned(is_cleared);
             self.pops.forget_if(is_cleared);
+            self.pops
+                .filters
+                .retain(|group, topic| !is_cleared(group, QueueId { topic, queue: 0 }));
             self.start_offsets.forget_start(start);
         }
     }

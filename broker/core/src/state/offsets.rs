@@ -26,6 +26,8 @@ pub(crate) struct ConsumerProgress {
     pub(crate) next_fetch_offset: Option<u64>,
     /// No consumer has continued at the offset of the last reset yet. It is not in the log.
     pub(crate) is_reset_pending: bool,
+    /// An owner has vanished with the messages below this offset. It is not in the log.
+    pub(crate) suspect_end: u64,
 }
 
 /// Committed offsets and queue owners, by group and queue.
@@ -37,6 +39,21 @@ pub(crate) struct ConsumerOffsets {
 impl ConsumerOffsets {
     pub(crate) fn get(&self, group: u32, queue: QueueId) -> ConsumerProgress {
         self.entries.get(&(group, queue)).copied().unwrap_or_default()
+    }
+
+    /// Whether a member, or the holder of a lock, has the queue.
+    pub(crate) fn is_owned(&self, group: u32, queue: QueueId) -> bool {
+        self.entries.get(&(group, queue)).is_some_and(|progress| progress.owner != 0)
+    }
+
+    /// Marks what was sent to an owner that has vanished: one of these messages may have ended its process.
+    pub(crate) fn mark_suspects(&mut self, group: u32, queue: QueueId, member: GroupMemberId) {
+        if let Some(progress) = self.entries.get_mut(&(group, queue))
+            && progress.owner == member
+        {
+            progress.suspect_end =
+                progress.suspect_end.max(progress.next_fetch_offset.unwrap_or(0));
+        }
     }
 
     /// Whether `member` may fetch from and commit to the queue under `generation`.
@@ -117,7 +134,7 @@ impl ConsumerOffsets {
         let progress = self.entries.entry((to.group, to.queue)).or_default();
         (progress.committed, progress.failed_attempts) = (Some(to.offset), to.failed_attempts);
         progress.committed_ms = now_ms;
-        progress.next_fetch_offset = None;
+        (progress.next_fetch_offset, progress.suspect_end) = (None, 0);
     }
 
     /// Sets whether non-member consumers have yet to pick up an offset reset.

@@ -9,6 +9,8 @@
 //! 4 Out    u64 first offset, u32 count, i64 until, u64 nonce, u16 attempt
 //! 5 Lane   u64 offset, i64 until, u64 nonce, u16 attempt, u64 lane: as Out, in a lane
 //! 6 Done   u64 first offset, u32 count
+//! 8 End    the committed offset alone has the group's progress (format 10)
+//! 9 Filter u64 hash, i64 idle after: the group pops from the queue's topic with this filter (format 10)
 //! ```
 
 use crate::peer::QueueId;
@@ -33,6 +35,10 @@ pub(crate) enum PopOp {
     /// The group used the queue at this time. A reader gets it before the queue's other ops. Only a copy of
     /// older state writes it: otherwise it is the time of the record.
     LastUsed { at_ms: i64 },
+    /// The committed offset covers everything, so the pop state is dropped.
+    End,
+    /// A consumer uses this filter in the queue's topic, at least until this time.
+    Filter { hash: u64, idle_after_ms: i64 },
 }
 
 /// Consecutive offsets with the same change, to which more may be added.
@@ -105,6 +111,14 @@ impl PopOpWriter {
             PopOp::InFlight { offset, message } => self.extend_run(offset, Some(message)),
             PopOp::Done { offset } => self.extend_run(offset, None),
             PopOp::LastUsed { .. } => {}
+            PopOp::End => {
+                self.flush_run();
+                self.bytes.push(8);
+            }
+            PopOp::Filter { hash, idle_after_ms } => {
+                self.put_tagged(9, hash);
+                self.put_u64(idle_after_ms as u64);
+            }
         }
     }
 
@@ -218,6 +232,11 @@ pub(crate) fn read_pop_ops(
                 let message = read_in_flight(&mut reader)?;
                 let message = InFlightMessage { ordering_key_hash: reader.u64()?, ..message };
                 visit(group, queue, PopOp::InFlight { offset, message });
+            }
+            8 => visit(group, queue, PopOp::End),
+            9 => {
+                let op = PopOp::Filter { hash: reader.u64()?, idle_after_ms: reader.u64()? as i64 };
+                visit(group, queue, op);
             }
             _ => return None,
         }

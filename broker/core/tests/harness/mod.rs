@@ -487,6 +487,7 @@ impl TestShard {
                     }
                     Action::Stopped => self.stopped = true,
                     Action::Peer { to, message } => self.peer_messages.push((to, message)),
+                    Action::FilterExpired { .. } => {}
                     Action::MemberLeft { reason, .. } => self.leave_reasons.push(reason),
                     Action::WritePage { block, bytes } => {
                         let result = self.files.write_replica_page(block, &bytes);

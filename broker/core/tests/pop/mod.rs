@@ -2,9 +2,11 @@
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 mod bindings;
+mod gaps;
 mod random;
 mod receipts;
 mod selection;
+mod suspects;
 mod unacknowledged;
 mod waiting;
 
@@ -67,6 +69,7 @@ pub(crate) struct PopSpec<'a> {
     pub(crate) sql: Option<&'a str>,
     pub(crate) keeps_unmatched: bool,
     pub(crate) sticky_property: Option<&'a str>,
+    pub(crate) isolates_suspects: bool,
 }
 
 impl PopSpec<'_> {
@@ -88,6 +91,7 @@ impl PopSpec<'_> {
             sql,
             keeps_unmatched: keep_unwanted,
             sticky_property: None,
+            isolates_suspects: false,
         }
     }
 
@@ -107,6 +111,7 @@ impl PopSpec<'_> {
                 invisible_ms: self.invisible_ms,
                 wait_ms: self.wait_ms,
                 keep_unwanted: self.keeps_unmatched,
+                isolates_suspects: self.isolates_suspects,
                 ..PopArgs::default()
             };
             Pop::create(fbb, &args)

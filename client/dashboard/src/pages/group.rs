@@ -77,7 +77,7 @@ pub(super) async fn show(context: &PageContext<'_>, name: &str) -> Result<PageRe
     };
     let description = description.ok();
     let lag_threshold = context.app.config.lag_threshold;
-    let needs_attention = group.is_lagging() || group.is_failing();
+    let needs_attention = group.is_lagging() || group.is_failing() || group.has_unread_retries();
     // The snapshot has the causes of only a few groups.
     let cause = match group.cause.clone() {
         None if needs_attention => Some(

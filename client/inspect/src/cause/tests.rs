@@ -180,3 +180,11 @@ fn a_missing_function_is_the_cause() {
         LagEvidence { functions: vec![("big_order".to_owned(), None)], ..evidence_for(&group) };
     assert_eq!(find_cause(&evidence).title, "The function big_order is not deployed");
 }
+
+#[test]
+fn retries_that_no_connected_consumer_reads_are_named() {
+    let group = GroupRow { oldest: Duration::ZERO, overdue_retries: 3, ..lagging_group() };
+    let text = diagnosis_text(&evidence_for(&group));
+    assert!(text.starts_with("No consumer reads %RETRY%") && text.contains("3 messages"), "{text}");
+    assert!(!GroupRow { has_retry_reader: true, ..group }.has_unread_retries());
+}

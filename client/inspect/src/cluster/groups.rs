@@ -74,6 +74,10 @@ pub struct GroupRow {
     pub consumers: BTreeSet<String>,
     /// Failed messages that wait for another attempt.
     pub retrying: u64,
+    /// Retries that have been due for longer than the lag threshold, in queues where none is processed.
+    pub overdue_retries: u64,
+    /// Whether a connected push consumer subscribes to the retry topic.
+    pub has_retry_reader: bool,
     /// Failed attempts a second.
     pub failure_rate: f64,
     /// Number of recent delivery attempts, reported by brokers from 0.4.0 on.
@@ -135,6 +139,11 @@ impl GroupRow {
     pub fn is_failing(&self) -> bool {
         self.recent_failures >= FAILING_GROUP_MIN_FAILURES
             && self.recent_failures * 2 > self.recent_attempts
+    }
+
+    /// Whether retries are overdue, although consumers are connected.
+    pub fn has_unread_retries(&self) -> bool {
+        self.overdue_retries > 0 && !self.has_retry_reader && !self.consumers.is_empty()
     }
 
     /// Age of the oldest waiting message of each queue.
@@ -202,6 +211,10 @@ impl GroupTracker {
             let consume_rate = rates.consumed.sample(report.max_offset - report.messages, now);
             if report.queue.topic.strip_prefix("%RETRY%") == Some(&*report.group) {
                 row.retrying += report.messages + report.delayed;
+                if report.age > Some(lag_threshold) && report.in_flight == 0 && consume_rate == 0.0
+                {
+                    row.overdue_retries += report.messages;
+                }
                 row.failure_rate += in_rate;
                 if report.max_offset > 0 {
                     row.last_failed = Some((report.queue.clone(), report.max_offset));
@@ -303,7 +316,9 @@ pub(crate) fn add_clients(rows: &mut [GroupRow], clients: &[ConnectedClient]) {
     for row in rows {
         for (client, topic, filter) in by_group.remove(&*row.name).unwrap_or_default() {
             row.consumers.insert(client.id.as_ref().unwrap_or(&client.name).clone());
-            if topic.strip_prefix("%RETRY%") != Some(&*row.name) {
+            if topic.strip_prefix("%RETRY%") == Some(&*row.name) {
+                row.has_retry_reader = true;
+            } else {
                 row.consumer_filters_by_topic
                     .entry(topic.to_owned())
                     .or_default()

@@ -1,6 +1,7 @@
 //! The consume positions of the assigned queues, and which of them are committed.
 
 use super::{AssignmentId, FetchBuffer, FetchBufferState, QueueAssignment};
+use crate::consumer::progress::QueueGaps;
 use crate::consumer::queue_buffer::{ConsumePosition, QueueBuffer};
 use crate::error::{Error, ErrorKind, Result};
 use crate::types::Queue;
@@ -14,6 +15,7 @@ pub(in crate::consumer) struct OffsetCommit {
     pub(in crate::consumer) incarnation: u64,
     pub(in crate::consumer) assignment: QueueAssignment,
     pub(in crate::consumer) position: ConsumePosition,
+    pub(in crate::consumer) gaps: Option<Arc<QueueGaps>>,
 }
 
 /// A queue that the member lost before it had committed what the application processed.
@@ -27,7 +29,7 @@ impl FetchBufferState {
     pub(super) fn record_lost_ownership(&mut self, held: &QueueBuffer, is_fenced: bool) {
         let QueueAssignment { queue, lease: Some(_), .. } = &held.assignment else { return };
         let processed_to = held.processed_to();
-        if processed_to > held.committed_to {
+        if processed_to > held.finished_and_committed_to() {
             // A close does not fail for a queue that the member no longer owned when it began.
             let was_draining = self.stopped && !(is_fenced && held.was_revoked_before_close);
             let lost = LostQueueOwnership { processed_to, was_draining };
@@ -36,6 +38,29 @@ impl FetchBufferState {
             self.queues_lost_during_replay.push(Arc::clone(queue));
         }
     }
+
+    fn commit_of(
+        &self,
+        id: AssignmentId,
+        held: &QueueBuffer,
+        position: ConsumePosition,
+    ) -> OffsetCommit {
+        let incarnation = self.incarnation_by_broker.get(&held.assignment.place.broker);
+        let incarnation = incarnation.copied().unwrap_or(0);
+        OffsetCommit { id, incarnation, assignment: held.assignment.clone(), position, gaps: None }
+    }
+}
+
+/// The gaps of a queue, if they are worth a record. A queue that advances always has some, for a moment.
+fn gaps_to_commit(held: &QueueBuffer) -> Option<QueueGaps> {
+    let is_stuck = held.committed.is_some_and(|it| it.offset == held.position().offset);
+    let had_attempts =
+        |(gaps, _): &(Arc<QueueGaps>, bool)| gaps.unfinished.iter().any(|it| it.1 > 0);
+    let is_wanted = is_stuck
+        || held.drain_to.is_some()
+        || !held.attempts_ahead.is_empty()
+        || held.committed_gaps.as_ref().is_some_and(had_attempts);
+    (is_wanted && held.assignment.generation != 0).then(|| held.gaps())?
 }
 
 fn check_none_lost<'a>(lost: impl Iterator<Item = &'a Arc<Queue>>) -> Result<()> {
@@ -115,19 +140,28 @@ impl FetchBuffer {
         let state = self.lock();
         let chosen =
             state.assigned_queues.iter().filter(|(id, _)| only.is_none_or(|only| only == **id));
-        let changed = chosen.filter(|(_, held)| held.committed != Some(held.position()));
-        changed
-            .map(|(id, held)| OffsetCommit {
-                id: *id,
-                incarnation: state
-                    .incarnation_by_broker
-                    .get(&held.assignment.place.broker)
-                    .copied()
-                    .unwrap_or(0),
-                assignment: held.assignment.clone(),
-                position: held.position(),
-            })
-            .collect()
+        let changed = chosen.filter_map(|(id, held)| {
+            let position = held.position();
+            let gaps = gaps_to_commit(held).map(Arc::new);
+            let known = held.committed_gaps.as_ref().map(|(gaps, _)| gaps);
+            let is_changed =
+                held.committed != Some(position) || gaps.is_some() && gaps.as_ref() != known;
+            is_changed.then(|| OffsetCommit { gaps, ..state.commit_of(*id, held, position) })
+        });
+        changed.collect()
+    }
+
+    /// The commit of everything before an offset, if the queue is held and has delivered that far.
+    pub(in crate::consumer) fn commit_before(
+        &self,
+        queue: &Queue,
+        offset: u64,
+    ) -> Option<OffsetCommit> {
+        let state = self.lock();
+        let mut held = state.assigned_queues.iter();
+        let (id, held) = held.find(|(_, held)| *held.assignment.queue == *queue)?;
+        let is_delivered = offset <= held.delivered_to.max(held.committed_to);
+        is_delivered.then(|| state.commit_of(*id, held, ConsumePosition::new(offset)))
     }
 
     /// Replaces the commits that the application has requested without waiting for them.
@@ -139,12 +173,13 @@ impl FetchBuffer {
         self.lock().pending_commits.values().cloned().collect()
     }
 
-    pub(in crate::consumer) fn mark_committed(&self, commit: &OffsetCommit) {
+    pub(in crate::consumer) fn mark_committed(&self, commit: &OffsetCommit, keeps_gaps: bool) {
         let OffsetCommit { id, position: at, assignment: QueueAssignment { queue, .. }, .. } =
             commit;
         let mut state = self.lock();
         if let Some(held) = state.assigned_queues.get_mut(id) {
             held.committed = Some(*at);
+            held.committed_gaps = commit.gaps.clone().map(|gaps| (gaps, keeps_gaps));
             held.committed_to = held.committed_to.max(at.offset);
         }
         if state.pending_commits.get(id).is_some_and(|pending| pending.position.offset <= at.offset)

@@ -57,10 +57,10 @@ impl FetchBufferState {
         bytes_max: usize,
     ) -> Vec<UnverifiedRecord> {
         let DeliveryTicket { assignment_id: id, offset, bytes, lane } = first.ticket;
+        let held = self.assigned_queues.get_mut(&id).expect("a record was just taken from it");
         let is_retry = matches!(first.payload, BufferedPayload::Retry(_))
             || first.queue.topic.starts_with(RETRY_PREFIX)
-            || (first.start_position.offset == offset && first.start_position.failed_attempts > 0);
-        let held = self.assigned_queues.get_mut(&id).expect("a record was just taken from it");
+            || held.has_inherited_attempts_from(offset);
         let mut bytes = bytes as usize;
         let mut lanes = vec![lane];
         let mut batch = vec![first];

@@ -6,6 +6,7 @@ use crate::consumer::budget::decoded_bytes;
 use crate::consumer::queue_buffer::{ParentWait, QueueBuffer, is_intact};
 use crate::error::{Error, Result};
 use crate::filter::Filter;
+use crate::queues::FinishedOffsets;
 use crate::types::Queue;
 use ringmq_schema::consume::FetchAnswer;
 use ringmq_schema::error::Status;
@@ -196,6 +197,7 @@ impl FetchBuffer {
             ..
         } = &mut *state;
         let payloads = table.verify_payloads();
+        let finished = FinishedOffsets::of(&table);
         // Only runs from a file have control records, so only they are counted.
         let is_complete = LazyCell::new(|| has_all_announced_records(&table, &records));
         while at < records.len() {
@@ -219,7 +221,10 @@ impl FetchBuffer {
                         target.filter(|held| held.in_flight_fetch_token == Some(plan.token)),
                     ));
                 }
-                if let Some((_, Some(held))) = &mut last {
+                if let Some((_, Some(held))) = &mut last
+                    && !(finished.end_of(key, header.offset.get()).is_some()
+                        && held.skips_finished())
+                {
                     *bytes += held.add(
                         header.offset.get(),
                         decoded_bytes(&found),
@@ -243,6 +248,10 @@ impl FetchBuffer {
                 }
                 if held.apply_status_and_check_fenced(fetched, &mut missed) {
                     fenced.push(*id);
+                } else if held.skips_finished() {
+                    let end =
+                        finished.end_of((fetched.topic(), fetched.queue()), held.next_fetch_offset);
+                    held.next_fetch_offset = end.unwrap_or(held.next_fetch_offset);
                 }
             }
         }

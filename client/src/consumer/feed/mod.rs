@@ -23,6 +23,7 @@ mod commits;
 mod deliveries;
 mod fetches;
 mod ownership;
+mod suspects;
 #[cfg(test)]
 mod tests;
 
@@ -34,7 +35,9 @@ use super::budget::{BufferLimits, BufferUsage};
 use super::lanes::MessageGroupLanes;
 use super::lease::QueueLease;
 use super::missed::{Missed, MissedCause, MissedListener};
+use super::progress::InheritedAttempts;
 use super::queue_buffer::{ConsumePosition, ParentWait, QueueBuffer};
+use super::queue_callbacks::{QueueCallbacks, QueueNotifier};
 use crate::error::Error;
 use crate::filter::Filter;
 use crate::queues::BrokerShard;
@@ -42,6 +45,7 @@ use crate::types::Queue;
 use deliveries::DelayedRetry;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, HashMap, HashSet, VecDeque};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Instant;
 use tokio::sync::Notify;
@@ -65,6 +69,7 @@ pub(super) struct QueueAssignment {
     pub(super) filter: Arc<Filter>,
     /// `None` if no group assigned the queue.
     pub(super) lease: Option<QueueLease>,
+    pub(super) inherited: Arc<InheritedAttempts>,
 }
 
 impl QueueAssignment {
@@ -143,6 +148,9 @@ impl FetchBufferState {
             next_fetch_offset: start.offset,
             start_position: start,
             failed_attempts: BTreeMap::new(),
+            attempts_ahead: BTreeMap::new(),
+            is_replaying: false,
+            committed_gaps: None,
             in_flight_fetch_token: None,
             lanes: MessageGroupLanes::new(orderly),
             offsets_with_done_flag: VecDeque::new(),
@@ -194,6 +202,9 @@ pub(super) struct FetchBuffer {
     pub(super) orderly: bool,
     /// Called with the state unlocked.
     pub(super) on_missed: MissedListener,
+    pub(super) notifier: QueueNotifier,
+    /// Some queue has suspects. Changed with the state locked.
+    has_suspects: AtomicBool,
     /// Notified when records can be taken. A taker that leaves some wakes the next one.
     pub(super) records_ready: Notify,
     /// Notified when a failed record must wait for its next attempt.
@@ -216,11 +227,17 @@ impl FetchBuffer {
             limits,
             orderly,
             on_missed,
+            notifier: QueueNotifier::default(),
+            has_suspects: AtomicBool::new(false),
             records_ready: Notify::new(),
             retry_scheduled: Notify::new(),
             queues_changed: Notify::new(),
             queue_maybe_moved: Notify::new(),
         }
+    }
+
+    pub(super) fn with_callbacks(self, callbacks: QueueCallbacks) -> FetchBuffer {
+        FetchBuffer { notifier: QueueNotifier::new(callbacks), ..self }
     }
 
     fn lock(&self) -> MutexGuard<'_, FetchBufferState> {
@@ -252,14 +269,22 @@ impl FetchBuffer {
         committed: Option<ConsumePosition>,
         fetcher: Arc<Notify>,
     ) -> bool {
+        // Before the queue is added, so that no record comes first.
+        self.notifier.notify_assigned(&assignment.queue);
         let mut state = self.lock();
         let is_current =
             state.incarnation_by_broker.get(&assignment.place.broker) == Some(&incarnation);
-        if is_current && !state.stopped {
-            state.add_queue(self.orderly, assignment, start, committed, fetcher);
-            self.queues_changed.notify_waiters();
+        if !is_current || state.stopped {
+            let is_stopped = state.stopped;
+            drop(state);
+            self.notifier.notify_revoked(&assignment.queue);
+            return is_stopped;
         }
-        is_current || state.stopped
+        self.has_suspects
+            .fetch_or(assignment.inherited.suspect_end > start.offset, Ordering::Relaxed);
+        state.add_queue(self.orderly, assignment, start, committed, fetcher);
+        self.queues_changed.notify_waiters();
+        true
     }
 
     /// The incarnation of a broker in which the positions in its queues are valid.
@@ -320,6 +345,7 @@ impl FetchBuffer {
         };
         let lost: Vec<AssignmentId> =
             state.assigned_queues.iter().filter(is_lost).map(|(id, _)| *id).collect();
+        let mut revoked = Vec::new();
         for id in lost {
             let (Some(end), Some(mut held)) =
                 (end_offsets_at_start.get(&id), state.remove_queue(id))
@@ -330,11 +356,15 @@ impl FetchBuffer {
             missed.push(held.missed(*end..held.next_fetch_offset, MissedCause::Lost));
             let start = ConsumePosition::new(held.position().offset.min(*end));
             // A revoked queue goes to another member, which starts at the committed offset.
-            if !held.revoked {
-                state.add_queue(self.orderly, held.assignment, start, None, held.fetch_waker);
+            if held.revoked {
+                revoked.push(held.assignment.queue);
+            } else {
+                let assignment = QueueAssignment { inherited: Arc::default(), ..held.assignment };
+                state.add_queue(self.orderly, assignment, start, None, held.fetch_waker);
             }
         }
         drop(guard);
+        revoked.iter().for_each(|queue| self.notifier.notify_revoked(queue));
         self.queues_changed.notify_waiters();
         missed
     }
@@ -412,6 +442,7 @@ impl FetchBuffer {
         state.record_lost_ownership(&held, is_fenced);
         drop(state);
         self.on_missed.notify(held.take_corrupt());
+        self.notifier.notify_revoked(&held.assignment.queue);
         self.queues_changed.notify_waiters();
         // A poll may have to report the loss.
         self.records_ready.notify_one();
@@ -461,6 +492,8 @@ impl FetchBuffer {
             held.lanes = MessageGroupLanes::new(self.orderly);
             held.offsets_with_done_flag.clear();
             held.failed_attempts.clear();
+            held.assignment.inherited = Arc::default();
+            held.is_replaying = true;
             held.start_position = ConsumePosition::new(offset);
             (held.unconsumed_records, held.unconsumed_bytes) = (0, 0);
             held.next_fetch_offset = offset;

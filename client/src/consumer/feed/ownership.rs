@@ -1,8 +1,8 @@
 //! Renews the leases of the assigned queues, and drains queues before they are released.
 //!
 //! An orderly queue has a *gap* while one message group is ahead of another: the position is then
-//! before consumed records, which the next owner would repeat. So a draining queue still delivers
-//! what lies before the last record that was started.
+//! before consumed records. Older brokers and clients know only the position, and would repeat
+//! these. So a draining queue still delivers what lies before the last record that was started.
 
 use super::{AssignmentId, FetchBuffer, FetchBufferState};
 use crate::consumer::lease::QueueLease;
@@ -144,7 +144,10 @@ impl FetchBuffer {
 
     /// Whether the next owner of an orderly queue would repeat consumed records.
     pub(in crate::consumer) fn has_gaps_in_orderly_queues(&self) -> bool {
-        self.orderly
-            && self.lock().assigned_queues.values().any(QueueBuffer::has_consumed_out_of_order)
+        let repeats = |held: &QueueBuffer| {
+            held.has_consumed_out_of_order()
+                && held.finished_and_committed_to() < held.consumed_out_of_order_to
+        };
+        self.orderly && self.lock().assigned_queues.values().any(repeats)
     }
 }

@@ -27,6 +27,7 @@ const TOPIC: u32 = 7;
 fn assignment() -> QueueAssignment {
     let broker: Arc<str> = "broker-a".into();
     QueueAssignment {
+        inherited: Arc::default(),
         queue: Arc::new(Queue::new("orders", Arc::clone(&broker), 0)),
         place: BrokerShard { broker, shard: 0 },
         topic_id: TOPIC,
@@ -195,7 +196,7 @@ fn the_next_owner_of_a_queue_continues_the_count_of_failed_attempts() {
     let commits = feed.uncommitted_positions(None);
     let [commit] = &commits[..] else { panic!("{} commits", commits.len()) };
     assert_eq!(commit.position, ConsumePosition { offset: 0, failed_attempts: 3 });
-    feed.mark_committed(commit);
+    feed.mark_committed(commit, false);
     assert!(feed.uncommitted_positions(None).is_empty());
     feed.begin_revoking_queue(commit.id);
     feed.unassign(commit.id);
@@ -203,9 +204,13 @@ fn the_next_owner_of_a_queue_continues_the_count_of_failed_attempts() {
     let start = ConsumePosition { offset: 0, failed_attempts: 3 };
     feed.add_queue(assignment(), 0, start, Some(start), Arc::new(Notify::new()));
     assert!(feed.uncommitted_positions(None).is_empty(), "as it was committed");
-    let mut taken =
-        DecodedRecord { ticket: taken.ticket, record: Ok(first_record()), matches_filter: true };
-    taken.resume_attempts(start);
+    let mut taken = DecodedRecord {
+        ticket: taken.ticket,
+        record: Ok(first_record()),
+        matches_filter: true,
+        is_resumed: true,
+    };
+    taken.resume_attempts(start.failed_attempts);
     assert_eq!(taken.record.ok().map(|record| record.delivery_attempt()), Some(4));
 }
 
@@ -286,7 +291,7 @@ fn a_close_is_fenced_only_if_the_next_owner_repeats_records_that_may_be_consumed
             let (feed, id) = closing_buffer(&outcomes);
             let mut next_owner_starts_at = 0;
             for commit in feed.uncommitted_positions(None).iter().filter(|_| is_committed) {
-                feed.mark_committed(commit);
+                feed.mark_committed(commit, false);
                 next_owner_starts_at = commit.position.offset as usize;
             }
             feed.unassign(id);

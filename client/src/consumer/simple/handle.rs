@@ -14,9 +14,9 @@ pub struct ReceiptHandle {
     pub(crate) broker: Arc<str>,
     pub(crate) shard: u16,
     pub(crate) receipt: Receipt,
-    /// Set if the queue has moved. Broker and queue id are then its original name, and the route
-    /// says which broker hosts it.
-    pub(crate) topic_if_moved: Option<Arc<str>>,
+    /// Set for a retry, and if the queue has moved. Broker and queue id are the queue's original
+    /// name, and the topic's route says which broker hosts it.
+    pub(crate) topic: Option<Arc<str>>,
 }
 
 impl ReceiptHandle {
@@ -37,12 +37,12 @@ impl Received {
         let queue = self.record().queue();
         let mut receipt = self.receipt;
         receipt.set_queue(queue.id);
-        let topic = queue.has_moved().then(|| Arc::clone(&queue.topic));
+        let topic = (queue.has_moved() || self.target.is_retries).then(|| Arc::clone(&queue.topic));
         ReceiptHandle {
             broker: Arc::clone(&queue.broker),
             shard: self.target.shard,
             receipt,
-            topic_if_moved: topic,
+            topic,
         }
     }
 }
@@ -50,7 +50,7 @@ impl Received {
 impl fmt::Display for ReceiptHandle {
     /// Broker, shard, id of the topic, queue, offset and nonce with slashes between.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let ReceiptHandle { broker, shard, receipt, topic_if_moved: name } = self;
+        let ReceiptHandle { broker, shard, receipt, topic: name } = self;
         let topic = receipt.topic();
         let queue = receipt.queue();
         write!(f, "{broker}/{shard}/{topic}/{queue}/{}/{:x}", receipt.offset(), receipt.nonce())?;
@@ -76,7 +76,7 @@ impl FromStr for ReceiptHandle {
                 broker,
                 shard,
                 receipt: Receipt::new(topic, queue, offset, nonce),
-                topic_if_moved: last.next().map(Arc::from),
+                topic: last.next().map(Arc::from),
             })
         };
         parts().ok_or_else(|| {
@@ -93,8 +93,7 @@ mod tests {
     #[test]
     fn handles_are_read_as_they_are_written() {
         let receipt = Receipt::new(7, 3, 1 << 40, u64::MAX);
-        let handle =
-            ReceiptHandle { topic_if_moved: None, broker: "broker/a".into(), shard: 2, receipt };
+        let handle = ReceiptHandle { topic: None, broker: "broker/a".into(), shard: 2, receipt };
         assert_eq!(handle.to_string().parse::<ReceiptHandle>().unwrap(), handle);
         for text in ["", "broker", "/1/2/3/4/5", "b/1/2/3/4/x", "b/65536/2/3/4/5", "b/1/2/3/-4/5"] {
             assert!(text.parse::<ReceiptHandle>().is_err(), "{text}");

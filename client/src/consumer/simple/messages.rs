@@ -100,7 +100,7 @@ impl Stream for Messages {
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         loop {
-            if let Some(message) = self.consumer.shared.engine.take_prefetched(1).pop() {
+            if let Some(message) = self.consumer.shared.engine.take_prefetched_for_stream() {
                 self.demand.taken_in_window += 1;
                 return Poll::Ready(Some(Ok(message)));
             }

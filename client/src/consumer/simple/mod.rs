@@ -6,6 +6,7 @@
 
 mod engine;
 mod handle;
+mod listener;
 mod messages;
 mod receipts;
 mod received;
@@ -20,13 +21,16 @@ pub use received::Received;
 use super::ConsumeFrom;
 use super::missed::{Missed, MissedListener};
 use super::push::validate_subscriptions;
+use super::reader::TopicSubscription;
 use crate::boxed::BoxFuture;
 use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::filter::Filter;
 use crate::registration::ProducerOrConsumerRegistration;
 use engine::PopEngine;
+use ringmq_filter::ORIGIN_TOPIC;
 use ringmq_schema::limits::{GROUP_INVISIBLE_MS_MIN, INVISIBLE_MS_MAX, POP_RECORDS_MAX};
+use ringmq_schema::names;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -67,7 +71,9 @@ impl Drop for SimpleConsumerInner {
 /// Settings of a running consumer.
 struct SimpleConsumerSettings {
     group: String,
-    subscriptions: Vec<super::reader::TopicSubscription>,
+    subscriptions: Vec<TopicSubscription>,
+    /// The group's retry topic, with a filter for the retries that the subscriptions select.
+    retries: Option<TopicSubscription>,
     from: ConsumeFrom,
     invisible_time: Duration,
     keep_unmatched: bool,
@@ -163,6 +169,8 @@ impl SimpleConsumerBuilder {
             let keep_unmatched = self.keep_unmatched;
             let binds_by = self.sticky_property;
             let mut settings = SimpleConsumerSettings {
+                // The groups of JMS consumers, which bind messages, never have push consumers.
+                retries: retry_subscription(&group, &subscriptions).filter(|_| binds_by.is_none()),
                 group,
                 subscriptions,
                 from,
@@ -195,7 +203,9 @@ impl SimpleConsumer {
     /// message, and returns none after `wait`.
     ///
     /// Calls that follow each other get the messages of a queue in order, except for redeliveries.
-    /// Concurrent calls have no order.
+    /// Concurrent calls have no order. A message whose last attempt follows one that got no response
+    /// is returned alone, because it may end your process. For jobs that take long, use
+    /// [`listen`](SimpleConsumer::listen).
     ///
     /// # Cancel safety
     ///
@@ -227,6 +237,21 @@ impl SimpleConsumer {
     pub async fn receive(&self, max: usize, wait: Duration) -> Result<Vec<Received>> {
         let max = max.clamp(1, POP_RECORDS_MAX);
         self.shared.engine.receive(max, max, wait).await
+    }
+
+    /// See [`crate::gateway::receive_with_suspects`].
+    pub(crate) async fn receive_with_suspects(
+        &self,
+        max: usize,
+        wait: Duration,
+    ) -> Result<Vec<Received>> {
+        let max = max.clamp(1, POP_RECORDS_MAX);
+        self.shared.engine.receive_with_suspects(max, max, wait).await
+    }
+
+    /// See [`crate::gateway::is_owned_by_members`].
+    pub(crate) fn is_owned_by_members(&self) -> bool {
+        self.shared.engine.is_owned_by_members()
     }
 
     /// See [`crate::gateway::drain`].
@@ -276,6 +301,27 @@ impl SimpleConsumer {
     pub async fn close(self, timeout: Duration) -> Result<()> {
         self.shared.engine.close(timeout).await
     }
+}
+
+/// The subscription to the retries that these subscriptions select. Where their filters together
+/// exceed the limits of an expression, it has all retries of their topics.
+fn retry_subscription(
+    group: &str,
+    subscriptions: &[TopicSubscription],
+) -> Option<TopicSubscription> {
+    let topic = names::retry_topic(group);
+    if subscriptions.iter().any(|it| *it.topic == topic) {
+        return None;
+    }
+    let term = |it: &TopicSubscription| match it.filter.tags_as_sql().sql_text() {
+        Some(filter) => format!("({ORIGIN_TOPIC} = '{}' AND ({filter}))", it.topic),
+        None => format!("{ORIGIN_TOPIC} = '{}'", it.topic),
+    };
+    let exact = subscriptions.iter().map(term).collect::<Vec<_>>().join(" OR ");
+    let topics = subscriptions.iter().map(|it| &*it.topic).collect::<Vec<_>>().join("','");
+    let candidates = [exact, format!("{ORIGIN_TOPIC} IN ('{topics}')")];
+    let filter = candidates.into_iter().map(Filter::sql).find(|filter| filter.check().is_ok())?;
+    Some(TopicSubscription { topic: topic.into(), filter: Arc::new(filter) })
 }
 
 /// Validates an invisible time, and returns it in milliseconds.

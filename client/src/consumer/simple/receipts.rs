@@ -56,6 +56,10 @@ pub(crate) enum SettleAction {
     HideForMs(&'static str, u32),
     /// Sets the invisible time, in ms, and keeps the receipt valid.
     RenewForMs(u32),
+    /// The call has failed, and the next attempt follows after this many ms.
+    RetryAfterMs(u32),
+    /// Like `RetryAfterMs`, with the group's backoff. An older broker takes the given time.
+    RetryAfterBackoff(u32),
 }
 
 impl AckSender {
@@ -127,6 +131,11 @@ impl AckSender {
                 return self
                     .change_visibility(RELEASE, &target, receipt, VisibilityChange::Nack)
                     .await;
+            }
+            SettleAction::RetryAfterMs(ms) | SettleAction::RetryAfterBackoff(ms) => {
+                let uses_backoff = matches!(action, SettleAction::RetryAfterBackoff(_));
+                let change = VisibilityChange::Failed { invisible_ms: ms, uses_backoff };
+                return self.change_visibility("retry", &target, receipt, change).await;
             }
             SettleAction::RenewForMs(ms) => {
                 return self
@@ -234,6 +243,7 @@ impl AckSender {
             .await?;
         let (invisible_ms, uncounted) = match change {
             VisibilityChange::HideForMs(invisible_ms)
+            | VisibilityChange::Failed { invisible_ms, .. }
             | VisibilityChange::RenewForMs(invisible_ms) => (invisible_ms, false),
             VisibilityChange::Release => (0, true),
             VisibilityChange::Nack => (0, false),
@@ -248,6 +258,11 @@ impl AckSender {
                     uncounted,
                     keeps_receipt: matches!(change, VisibilityChange::RenewForMs(_)),
                     in_order: matches!(change, VisibilityChange::Nack),
+                    failed: matches!(change, VisibilityChange::Failed { .. }),
+                    uses_backoff: matches!(
+                        change,
+                        VisibilityChange::Failed { uses_backoff: true, .. }
+                    ),
                 };
                 ChangeInvisible::create(fbb, &args)
             })
@@ -262,6 +277,8 @@ enum VisibilityChange {
     HideForMs(u32),
     /// Like `HideForMs`, but the receipts stay valid.
     RenewForMs(u32),
+    /// Like `HideForMs`, after the application has failed to process the messages.
+    Failed { invisible_ms: u32, uses_backoff: bool },
     /// Makes the messages available at once. The delivery does not count as an attempt.
     Release,
     /// Makes the messages available at once. The delivery counts as an attempt.

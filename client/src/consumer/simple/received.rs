@@ -5,11 +5,14 @@ use super::engine::PopEngine;
 use super::receipts::{AckSender, AckTarget, SettleAction};
 use super::targets::PopTarget;
 use crate::boxed::BoxFuture;
-use crate::error::{Error, Result};
+use crate::consumer::retry::{SendBackContent, SendBackRequest, send_back_to_broker};
+use crate::error::{Error, ErrorKind, Result};
 use crate::queues::may_be_moving;
 use crate::record::Record;
 use crate::trace::{self, DeliveryTrace, TraceResult};
+use ringmq_schema::limits::RETRY_DELAYS_MS;
 use ringmq_schema::pop::Receipt;
+use ringmq_schema::retry::RetryLaterArgs;
 use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;
@@ -31,6 +34,10 @@ pub struct Received {
     traced: Option<Box<DeliveryTrace>>,
     /// Makes a shutdown wait while the application has the message.
     _in_process: Option<watch::Receiver<()>>,
+    /// Its last attempt is due, and does not count yet; see `engine::suspects`.
+    pub(super) is_suspect: bool,
+    /// While this lives, the consumer begins no other suspect's last attempt.
+    pub(super) isolation: Option<Arc<()>>,
 }
 
 impl Received {
@@ -51,6 +58,8 @@ impl Received {
             engine,
             traced: None,
             _in_process: None,
+            is_suspect: false,
+            isolation: None,
         }
     }
 
@@ -61,6 +70,44 @@ impl Received {
             trace::begin_delivery(trace.as_ref(), &self.record, &settings.group).map(Box::new);
         self._in_process = Some(in_process.subscribe());
         self
+    }
+
+    pub(crate) fn is_suspect(&self) -> bool {
+        self.is_suspect
+    }
+
+    /// Hides the message for the consumer's invisible time again. Its receipt stays valid.
+    pub(super) async fn renew(&mut self) -> Result<()> {
+        let time = self.engine.settings.invisible_time;
+        let begun = Instant::now();
+        self.receipt = self.settle(SettleAction::RenewForMs(time.as_millis() as u32)).await?;
+        self.invisible_until = begun + time;
+        Ok(())
+    }
+
+    /// Makes the last attempt of a suspect count. Returns `false` if another consumer has the message.
+    pub(super) async fn count_last_attempt(&mut self) -> Result<bool> {
+        match self.renew().await {
+            Err(error) if error.kind() == ErrorKind::BadReceipt => Ok(false),
+            renewed => renewed.map(|()| true),
+        }
+    }
+
+    /// See [`crate::gateway::begin_last_attempt`].
+    pub(crate) async fn begin_last_attempt(mut self) -> Result<Option<Received>> {
+        Ok(self.count_last_attempt().await?.then(|| self.begin_delivery()))
+    }
+
+    /// Like [`Received::retry_after`], with the group's backoff.
+    pub(super) async fn retry_after_backoff(self) -> Result<()> {
+        let earlier = (self.record.delivery_attempt() as usize).clamp(1, RETRY_DELAYS_MS.len()) - 1;
+        self.retry(SettleAction::RetryAfterBackoff(RETRY_DELAYS_MS[earlier] as u32)).await
+    }
+
+    async fn retry(self, action: SettleAction) -> Result<()> {
+        let done = self.settle(action).await.map(drop);
+        self.end_trace(&done, TraceResult::RetriedLater);
+        done
     }
 
     /// Reports how its delivery ended, if it is traced.
@@ -109,9 +156,26 @@ impl Received {
     /// Rejects (nacks) the message. The group gets it again after this time, as the next attempt:
     /// up to 12 h.
     pub async fn retry_after(self, time: Duration) -> Result<()> {
-        let invisible_ms = check_invisible_time("retry", time, 0)?;
-        let done = self.settle(SettleAction::HideForMs("retry", invisible_ms)).await.map(drop);
-        self.end_trace(&done, TraceResult::RetriedLater);
+        self.retry(SettleAction::RetryAfterMs(check_invisible_time("retry", time, 0)?)).await
+    }
+
+    /// Makes the message a dead letter at once, which keeps the reason. If this fails, the message
+    /// is delivered again after its invisible time, and may be a dead letter too.
+    pub async fn dead_letter(self, reason: &str) -> Result<()> {
+        let PopEngine { rpc, routes, settings, .. } = &*self.engine;
+        let args = &RetryLaterArgs { dead_letter: true, ..RetryLaterArgs::default() };
+        let content = SendBackContent::Record(&self.record);
+        let request = SendBackRequest { content, delay: None, error: reason, args };
+        let stored: BoxFuture<'_, Result<bool>> =
+            Box::pin(rpc.call_following_moves(routes, self.record.queue(), move |at| async move {
+                let group = rpc.get_or_create_group_id(&at.place.broker, &settings.group).await?;
+                send_back_to_broker(rpc, at, group, request).await
+            }));
+        let done = match stored.await {
+            Ok(_) => self.settle(SettleAction::Ack).await.map(drop),
+            Err(error) => Err(error.on(self.name())),
+        };
+        self.end_trace(&done, TraceResult::DeadLetter);
         done
     }
 

@@ -21,6 +21,8 @@ pub(super) struct PopTarget {
     pub(super) topic: Arc<str>,
     pub(super) topic_id: u32,
     pub(super) filter: Arc<Filter>,
+    /// The topic is the group's retry topic, which has what push consumers have failed.
+    pub(super) is_retries: bool,
     /// In a priority topic: the number of its only queue.
     pub(super) priority: Option<u32>,
     /// The target's queues, by number.
@@ -62,9 +64,12 @@ impl PopTargetCache {
         let mut cache = self.route_epoch_and_targets.lock().expect("nothing panics with it locked");
         if cache.0 != epoch {
             let mut targets = Vec::new();
-            for subscription in &settings.subscriptions {
+            let own = settings.subscriptions.iter().map(|it| (it, false));
+            for (subscription, is_retries) in
+                own.chain(settings.retries.iter().map(|it| (it, true)))
+            {
                 if let Some(route) = routes.cached_if_online(&subscription.topic) {
-                    add_targets(&route, &subscription.filter, &mut targets);
+                    add_targets(&route, &subscription.filter, is_retries, &mut targets);
                 }
             }
             *cache = (epoch, Arc::new(targets));
@@ -95,7 +100,12 @@ pub(super) fn order_by_priority(targets: &[Arc<PopTarget>], first: usize) -> Vec
     order
 }
 
-fn add_targets(route: &TopicRoute, filter: &Arc<Filter>, targets: &mut Vec<Arc<PopTarget>>) {
+fn add_targets(
+    route: &TopicRoute,
+    filter: &Arc<Filter>,
+    is_retries: bool,
+    targets: &mut Vec<Arc<PopTarget>>,
+) {
     for broker in route.masters().filter(|broker| broker.is_readable()) {
         let has_priorities = broker.message_type == MessageType::Priority.0;
         let mut shards: BTreeMap<_, BTreeMap<u32, Arc<Queue>>> = BTreeMap::new();
@@ -112,6 +122,7 @@ fn add_targets(route: &TopicRoute, filter: &Arc<Filter>, targets: &mut Vec<Arc<P
                 topic: Arc::clone(&route.topic),
                 topic_id: broker.topic_id,
                 filter: Arc::clone(filter),
+                is_retries,
                 priority,
                 queues,
             })

@@ -5,7 +5,15 @@
 //! stays valid, so the client can acknowledge at any gateway. Only a broker of 0.2.0 gives a new
 //! one, which is then kept here.
 //!
-//! Invariant: an invisible time is not renewed once the acknowledgement is in flight.
+//! A written response may still be lost. It has arrived when the client sends its next request for
+//! the same queue over the same connection, with another attempt id.
+//!
+//! Invariants:
+//! - an invisible time is not renewed once the acknowledgement is in flight;
+//! - the messages of a response that may be lost are released when the client repeats its request,
+//!   or when the connection closes;
+//! - a suspect, whose last attempt follows one without a response, goes only to a client that works
+//!   on nothing else. Otherwise it could wait in that client's cache until the client is killed.
 
 use super::error::{GrpcError, combined_status, ok, status};
 use super::message::{resource_name, to_duration};
@@ -19,10 +27,11 @@ use super::wire::{
 use crate::RocketMqGateway;
 use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt};
-use ringmq::gateway::{Foreign, Holder};
+use ringmq::gateway::{Foreign, Holder, retry_after, stored_topic};
 use ringmq::{Error, ErrorKind, Queue, ReceiptHandle, Received};
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::atomic::AtomicUsize;
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::{Duration, Instant};
 
 /// How often leases are checked for renewal.
@@ -30,6 +39,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// A client without a command stream here is gone after this time without a request. Behind a load
 /// balancer, its stream may be at another gateway.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(20);
+/// If a client settles none of its messages for this long, they hold up no suspect any more.
+const STUCK_AFTER: Duration = Duration::from_secs(60);
 /// Maximum number of concurrent changes of invisible time.
 const CONCURRENCY_MAX: usize = 64;
 /// What the last error of a dead letter says.
@@ -62,16 +73,58 @@ struct LeasedMessage {
     delivered_at: Instant,
     invisible_until: Instant,
     receipt: CurrentReceipt,
+    /// Nothing will show whether the client has got it.
+    may_be_lost: bool,
+}
+
+/// The requests of a push consumer for one queue, which follow each other.
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub(super) struct ReceiveLoop {
+    pub(super) client: LeaseOwner,
+    pub(super) group: String,
+    /// The queue's topic, broker and id.
+    pub(super) queue: (String, String, i32),
+}
+
+/// A response that its client may not have got.
+struct UnconfirmedResponse {
+    attempt_id: Option<String>,
+    /// Lives as long as the connection.
+    connection: Weak<AtomicUsize>,
+    receipts: Vec<String>,
+}
+
+/// How a push consumer gets on with its messages.
+struct ClientActivity {
+    /// When it last got or settled a message.
+    active_at: Instant,
+    /// Messages that it got before this time are stuck.
+    stuck_before: Option<Instant>,
+    /// Held while a response is prepared, so that a suspect's wait holds up the other responses.
+    turn: Arc<tokio::sync::Mutex<()>>,
 }
 
 #[derive(Default)]
 struct LeaseTable {
+    unconfirmed: HashMap<ReceiveLoop, UnconfirmedResponse>,
+    activity: HashMap<LeaseOwner, ClientActivity>,
     /// Keyed by the receipt handles that clients have.
     leases_by_receipt: HashMap<String, LeasedMessage>,
     /// The time of each client's last request.
     last_seen: HashMap<LeaseOwner, Instant>,
     /// The limit of attempts that each connected push consumer was told.
     attempts_max: HashMap<LeaseOwner, u32>,
+}
+
+impl LeaseTable {
+    fn activity_of(&mut self, client: &LeaseOwner) -> &mut ClientActivity {
+        let new = || ClientActivity {
+            active_at: Instant::now(),
+            stuck_before: None,
+            turn: Arc::default(),
+        };
+        self.activity.entry(client.clone()).or_insert_with(new)
+    }
 }
 
 /// The unacknowledged messages of gRPC push consumers, whose invisible time the gateway renews.
@@ -94,6 +147,65 @@ impl PushConsumerLeases {
         if let Some(seen) = self.lock().last_seen.get_mut(client) {
             *seen = Instant::now();
         }
+    }
+
+    /// Takes a request as news of the response before it. Returns the receipts of that response if it was lost.
+    pub(super) fn begin_request(
+        &self,
+        call: &GrpcCall,
+        receive_loop: &ReceiveLoop,
+        attempt_id: Option<&str>,
+    ) -> Vec<String> {
+        let unconfirmed = &mut self.lock().unconfirmed;
+        let Some(last) = unconfirmed.get(receive_loop) else { return Vec::new() };
+        let is_repeated = attempt_id.is_some() && last.attempt_id.as_deref() == attempt_id;
+        if !is_repeated && !last.connection.ptr_eq(&Arc::downgrade(&call.unsent_bytes)) {
+            return Vec::new();
+        }
+        let last = unconfirmed.remove(receive_loop).filter(|_| is_repeated);
+        last.map(|last| last.receipts).unwrap_or_default()
+    }
+
+    /// Remembers a response until its client is known to have it.
+    pub(super) fn end_request(
+        &self,
+        call: &GrpcCall,
+        receive_loop: ReceiveLoop,
+        attempt_id: Option<String>,
+        receipts: Vec<String>,
+    ) {
+        let table = &mut *self.lock();
+        table.activity_of(&receive_loop.client).active_at = Instant::now();
+        // The response before it went over another connection, and is still in doubt.
+        let earlier =
+            table.unconfirmed.remove(&receive_loop).map(|it| it.receipts).unwrap_or_default();
+        let is_unsettled = earlier.iter().all(|it| table.leases_by_receipt.contains_key(it));
+        for receipt in earlier.into_iter().filter(|_| is_unsettled) {
+            if let Some(message) = table.leases_by_receipt.get_mut(&receipt) {
+                message.may_be_lost = true;
+            }
+        }
+        let connection = Arc::downgrade(&call.unsent_bytes);
+        table
+            .unconfirmed
+            .insert(receive_loop, UnconfirmedResponse { attempt_id, connection, receipts });
+    }
+
+    /// The lock that is held while a response for this client is prepared.
+    pub(super) fn turn_of(&self, client: &LeaseOwner) -> Arc<tokio::sync::Mutex<()>> {
+        Arc::clone(&self.lock().activity_of(client).turn)
+    }
+
+    /// Whether a client has no message, or only stuck ones.
+    pub(super) fn is_idle(&self, client: &LeaseOwner) -> bool {
+        let table = &mut *self.lock();
+        let activity = table.activity_of(client);
+        if activity.active_at.elapsed() >= STUCK_AFTER {
+            activity.stuck_before = Some(Instant::now());
+        }
+        let stuck_before = activity.stuck_before;
+        let mut held = table.leases_by_receipt.values().filter(|it| it.client == *client);
+        held.all(|it| Some(it.delivered_at) < stuck_before)
     }
 
     pub(super) fn set_attempts_max(&self, client: &LeaseOwner, attempts: u32) {
@@ -127,6 +239,7 @@ impl PushConsumerLeases {
             delivered_at: Instant::now(),
             invisible_until: Instant::now() + received.time_left(),
             receipt: Arc::new(tokio::sync::Mutex::new(Some(handle))),
+            may_be_lost: false,
         };
         let mut table = self.lock();
         table.leases_by_receipt.insert(receipt_text, message);
@@ -140,6 +253,7 @@ impl PushConsumerLeases {
     ) -> Result<ReceiptInUse, GrpcError> {
         let message = self.lock().leases_by_receipt.remove(receipt_text);
         if let Some(message) = message {
+            self.lock().activity_of(&message.client).active_at = Instant::now();
             let receipt = message.receipt.lock().await.take();
             if let Some(handle) = receipt {
                 return Ok(ReceiptInUse { handle, lease_to_restore: Some(message) });
@@ -194,7 +308,27 @@ impl PushConsumerLeases {
     ) -> Vec<(String, CurrentReceipt, Duration)> {
         let mut due = Vec::new();
         let config = &rocketmq.config;
-        let LeaseTable { leases_by_receipt: messages, last_seen, attempts_max } = &mut *self.lock();
+        let LeaseTable {
+            leases_by_receipt: messages,
+            last_seen,
+            attempts_max,
+            unconfirmed,
+            activity,
+        } = &mut *self.lock();
+        unconfirmed.retain(|_, response| {
+            // A client that has settled a message of a response has got all of it.
+            let is_unsettled = response.receipts.iter().all(|it| messages.contains_key(it));
+            let is_closed = response.connection.strong_count() == 0;
+            for receipt in response.receipts.iter().filter(|_| is_unsettled && is_closed) {
+                messages.get_mut(receipt).into_iter().for_each(|it| it.may_be_lost = true);
+            }
+            is_unsettled && !is_closed
+        });
+        activity.retain(|client, it| {
+            Arc::strong_count(&it.turn) > 1
+                || last_seen.contains_key(client)
+                || attempts_max.contains_key(client)
+        });
         attempts_max.retain(|client, _| {
             last_seen.contains_key(client)
                 || rocketmq.clients.is_connected(&client.client_id, &client.user)
@@ -214,6 +348,7 @@ impl PushConsumerLeases {
                 );
             }
             let is_lost = is_timed_out
+                || message.may_be_lost
                 || !last_seen.contains_key(client)
                     && !rocketmq.clients.is_connected(&client.client_id, &client.user);
             let left = message.invisible_until.saturating_duration_since(Instant::now());
@@ -233,7 +368,7 @@ impl PushConsumerLeases {
     }
 }
 
-/// Releases messages that never reached their client.
+/// Releases messages that never reached their client. They lose no attempt.
 pub(super) async fn release_undelivered(
     rocketmq: Arc<RocketMqGateway>,
     group: String,
@@ -244,7 +379,7 @@ pub(super) async fn release_undelivered(
     let hide = |receipt_text: String| async move {
         if let Ok(ReceiptInUse { handle, .. }) =
             leases.stop_renewal_take_receipt(&receipt_text).await
-            && let Err(error) = group.hide(&handle, Duration::ZERO).await
+            && let Err(error) = group.give_back(&handle).await
         {
             tracing::debug!(%error, "a message will be redelivered after its invisible time");
         }
@@ -327,7 +462,13 @@ pub(super) async fn change_invisible_duration(
     // A backoff before the dead letter would only hold up the messages behind it.
     let is_last = call.rocketmq.leases.is_last_attempt(&request.receipt_handle);
     let time = if is_last { Duration::ZERO } else { time };
-    let hidden = async |handle: &ReceiptHandle| group.hide(handle, time).await;
+    // A push consumer reports a failure this way. A simple consumer may also be extending the time.
+    let has_failed =
+        call.rocketmq.leases.lock().leases_by_receipt.contains_key(&request.receipt_handle);
+    let hidden = async |handle: &ReceiptHandle| match has_failed {
+        true => retry_after(&group, handle, time).await,
+        false => group.hide(handle, time).await,
+    };
     let handle = with_receipt(call, &request.receipt_handle, hidden).await?;
     Ok(ChangeInvisibleDurationResponse { status: Some(ok()), receipt_handle: handle.to_string() })
 }
@@ -343,6 +484,7 @@ pub(super) async fn forward_to_dead_letters(
     let group = call.group_access(&group);
     let forward = async |handle: &ReceiptHandle| {
         let (queue, offset) = handle.place();
+        let topic = stored_topic(handle).cloned().unwrap_or(topic.into());
         let queue = Queue::new(topic, Arc::clone(handle.broker()), queue);
         let found = call.user_client().admin.pull(&queue, offset, 1).await?;
         if let Some(record) = found.records.first().filter(|record| record.offset() == offset) {

@@ -1,7 +1,7 @@
 //! Messages for consumers, with long polls.
 
 use super::error::{GrpcError, ok};
-use super::leases;
+use super::leases::{self, LeaseOwner, ReceiveLoop};
 use super::message::{self, resource_name, timestamp, to_duration};
 use super::service::GrpcCall;
 use super::wire::receive_message_response::Content;
@@ -12,8 +12,9 @@ use crate::RocketMqGateway;
 use crate::filters;
 use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
+use ringmq::gateway::{begin_last_attempt, is_suspect};
 use ringmq::{Filter, Received};
-use ringmq_gateway_base::receivers::ReceiveSubscription;
+use ringmq_gateway_base::receivers::{ReceiveSubscription, SharedConsumer};
 use ringmq_gateway_base::stalls::OFFLOAD_THRESHOLD_BYTES;
 use ringmq_schema::limits::{INVISIBLE_MS_MAX, INVISIBLE_MS_MIN, POP_RECORDS_MAX};
 use std::mem;
@@ -22,6 +23,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::{Duration, SystemTime};
 use tokio::runtime::Handle;
+use tokio::sync::OwnedMutexGuard;
+use tokio::time::{Instant, timeout_at};
 
 /// The invisible time of a message that the gateway renews until its client acknowledges it.
 pub(super) const AUTO_RENEW_INVISIBLE_TIME: Duration = Duration::from_secs(60);
@@ -109,7 +112,8 @@ async fn receive(
 ) -> Result<ReceiveResponseParts, GrpcError> {
     let rocketmq = &call.rocketmq;
     let config = &call.rocketmq.config;
-    let topic = request.message_queue.and_then(|queue| queue.topic).unwrap_or_default();
+    let queue = request.message_queue.unwrap_or_default();
+    let topic = queue.topic.unwrap_or_default();
     let invisible = if request.auto_renew {
         AUTO_RENEW_INVISIBLE_TIME
     } else {
@@ -125,8 +129,25 @@ async fn receive(
     let left = call.timeout.map_or(Duration::MAX, |limit| limit.saturating_sub(DEADLINE_MARGIN));
     let requested = request.long_polling_timeout.map_or(Duration::MAX, |time| to_duration(&time));
     let wait = requested.min(left).min(config.poll_max);
-    if request.auto_renew {
-        rocketmq.leases.touch(&call.lease_owner()?);
+    let push_loop = match request.auto_renew {
+        true => Some(ReceiveLoop {
+            client: call.lease_owner()?,
+            group: subscription.group.clone(),
+            queue: (subscription.topic.clone(), queue.broker.unwrap_or_default().name, queue.id),
+        }),
+        false => None,
+    };
+    if let Some(push_loop) = &push_loop {
+        rocketmq.leases.touch(&push_loop.client);
+        let lost = rocketmq.leases.begin_request(call, push_loop, request.attempt_id.as_deref());
+        if !lost.is_empty() {
+            // In a task, because this request may be cancelled too.
+            tokio::spawn(leases::release_undelivered(
+                Arc::clone(rocketmq),
+                push_loop.group.clone(),
+                lost,
+            ));
+        }
         if rocketmq.leases.is_full(config.held_max) {
             let text = format!("consumers have {} messages, which is the limit", config.held_max);
             return Err(GrpcError::new(Code::TooManyRequests, text));
@@ -138,7 +159,12 @@ async fn receive(
     let consumer =
         rocketmq.consumer_pool.consumer_for(rocketmq, call.user_client(), &subscription).await?;
     let max = (request.batch_size.max(1) as usize).min(POP_RECORDS_MAX);
-    let received: Vec<Received> = consumer.receive(max, wait).await?;
+    let (received, _turn) = match &push_loop {
+        Some(push_loop) => {
+            receive_for_push(rocketmq, &consumer, &push_loop.client, max, wait).await?
+        }
+        None => (consumer.receive(max, wait).await?, None),
+    };
     if received.is_empty() {
         return Err(GrpcError::new(Code::MessageNotFound, "no message came"));
     }
@@ -158,12 +184,15 @@ async fn receive(
                 nanos: invisible.subsec_nanos() as i32,
             });
         }
-        if request.auto_renew {
-            rocketmq.leases.add(&call.lease_owner()?, &subscription.group, handle, &one);
+        if let Some(push_loop) = &push_loop {
+            rocketmq.leases.add(&push_loop.client, &subscription.group, handle, &one);
         }
         receipts.push(text);
         bytes += message.body.len();
         parts.push(Content::Message(message));
+    }
+    if let Some(push_loop) = push_loop {
+        rocketmq.leases.end_request(call, push_loop, request.attempt_id, receipts.clone());
     }
     parts.push(Content::DeliveryTimestamp(timestamp(SystemTime::now())));
     call.unsent_bytes.fetch_add(bytes, Relaxed);
@@ -176,6 +205,35 @@ async fn receive(
         parts: parts.into_iter(),
         is_sent: false,
     })
+}
+
+/// Receives for a push consumer, which gets a suspect only when it works on nothing else. Its other
+/// responses wait until the returned guard is dropped.
+async fn receive_for_push(
+    rocketmq: &RocketMqGateway,
+    consumer: &SharedConsumer,
+    client: &LeaseOwner,
+    max: usize,
+    wait: Duration,
+) -> Result<(Vec<Received>, Option<OwnedMutexGuard<()>>), GrpcError> {
+    let deadline = Instant::now() + wait;
+    let mut received = consumer.receive_with_suspects(max, wait).await?;
+    let Some(has_suspect) = received.first().map(is_suspect) else { return Ok((received, None)) };
+    let turn = async {
+        let turn = rocketmq.leases.turn_of(client).lock_owned().await;
+        while has_suspect && !rocketmq.leases.is_idle(client) {
+            tokio::time::sleep(SLOW_CLIENT_POLL_INTERVAL).await;
+        }
+        turn
+    };
+    let Ok(turn) = timeout_at(deadline, turn).await else {
+        consumer.release(received).await;
+        return Ok((Vec::new(), None));
+    };
+    if let Some(suspect) = received.pop_if(|_| has_suspect) {
+        received.extend(begin_last_attempt(suspect).await?);
+    }
+    Ok((received, Some(turn)))
 }
 
 fn check_invisible_time(requested: Option<prost_types::Duration>) -> Result<Duration, GrpcError> {

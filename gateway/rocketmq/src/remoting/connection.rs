@@ -11,7 +11,7 @@
 use crate::RocketMqGateway;
 use crate::authentication::{ConnectionAuthenticator, RequestAuthError, RequestPrincipal};
 use crate::clients::ClientChannel;
-use crate::codec::codes::response;
+use crate::codec::codes::{request as code, response};
 use crate::codec::error::RemotingError;
 use crate::codec::fields::HeaderFields;
 use crate::codec::frame::{self, FrameLimits, RemotingFrame, RemotingHeader};
@@ -500,6 +500,14 @@ async fn authenticate(
     found.map_err(|error| log_auth_error(link, error))
 }
 
+/// Whether a client ignores the code of this response. `rocketmq-client-go` 2.1.2 would count a message
+/// as sent back, or the group as empty. Without a response, as from a dead broker, it tries again.
+fn is_error_taken_for_success(request: &RemotingHeader, response_code: i32) -> bool {
+    response_code != response::SUCCESS
+        && matches!(request.code, code::CONSUMER_SEND_MSG_BACK | code::GET_CONSUMER_LIST_BY_GROUP)
+        && request.language == *"GO"
+}
+
 fn log_auth_error(link: &RemotingConnection, error: RequestAuthError) -> RemotingError {
     tracing::info!(peer = %link.peer, %error, "a request is refused");
     error.into()
@@ -555,7 +563,10 @@ async fn handle_request(
         }
     };
     let RemotingResponse { code, remark, fields, body } = response;
-    if !request_header.is_one_way() {
+    if is_error_taken_for_success(&request_header, code) {
+        let request = request_header.code;
+        tracing::warn!(request, ?remark, peer = %link.peer, "no response: this client would take the error for success");
+    } else if !request_header.is_one_way() {
         link.send(&request_header.to_response(code, remark, fields), body);
     } else if is_send(request_header.code) && remark.is_some() {
         rocketmq.metrics.drops.record(Protocol::Remoting, DropReason::Rejected, 1, &link.peer);

@@ -192,6 +192,7 @@ impl ReplicaSimulation {
             | Action::RaiseFormat(_)
             | Action::Discarded(_)
             | Action::WatchRoute { .. }
+            | Action::FilterExpired { .. }
             | Action::MemberLeft { .. } => Ok(()),
             Action::Stopped | Action::Reopen { .. } | Action::Settings(_) => Ok(()),
         }

@@ -174,7 +174,10 @@ impl SingleBrokerSimulation {
                 self.route_watches.insert((shard, topic));
                 Ok(())
             }
-            Action::MemberLeft { .. } | Action::Report(_) | Action::User(_) => Ok(()),
+            Action::MemberLeft { .. }
+            | Action::FilterExpired { .. }
+            | Action::Report(_)
+            | Action::User(_) => Ok(()),
             Action::RaiseFormat(_) | Action::Discarded(_) | Action::Settings(_) => Ok(()),
             // This broker is not replicated.
             Action::WritePage { .. }

@@ -160,7 +160,7 @@ impl RebalanceSimulation {
             1 if !self.members.is_empty() => {
                 let member = *self.members.keys().nth(pick % self.members.len()).unwrap();
                 self.members.remove(&member);
-                self.group.remove_member(member);
+                self.group.remove_member(member, 0);
             }
             2 if self.gateways[gateway].consumers.len() < 3 => {
                 self.joined += 1;

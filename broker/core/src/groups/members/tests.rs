@@ -97,7 +97,7 @@ fn a_silent_owner_loses_its_queues_after_the_session_timeout() {
     assert!(group.members[&2].assigned_queues.is_empty());
     group.on_connection_closed(1, 0);
     assert_eq!(group.expired_members(10_000_002, GRACE_US), [1, 2]);
-    group.remove_member(1);
+    group.remove_member(1, 0);
     group.compute_target_assignment(&placements(), "a", None);
     settle(&mut group, 10_000_002);
     assert_eq!(group.members[&2].assigned_queues.len(), 8);
@@ -122,7 +122,7 @@ fn a_member_whose_connection_closed_returns_soon_or_is_removed() {
     assert!(group.expired_members(GRACE_US * 2, GRACE_US).is_empty());
     group.on_connection_closed(1, 40);
     assert_eq!(group.expired_members(GRACE_US + 41, GRACE_US), [1]);
-    group.remove_member(1);
+    group.remove_member(1, 0);
     group.apply_heartbeat(&other, GRACE_US + 41, 10, GRACE_US).unwrap();
 }
 
@@ -138,7 +138,7 @@ fn owners_from_before_a_restart_keep_their_queues() {
     send_heartbeat(&mut group, 7, 1);
     assert_eq!(group.members[&7].assigned_queues.len(), 4);
     assert!(group.members[&7].assigned_queues.iter().all(|(_, generation)| *generation == 5));
-    group.remove_member(7);
+    group.remove_member(7, 0);
     group.compute_target_assignment(&placements(), "a", None);
     settle(&mut group, 2);
     assert_eq!(
@@ -223,7 +223,7 @@ fn members_and_their_variants_are_limited() {
         );
         assert_eq!(is_rejected, member > VARIANTS_MAX);
     }
-    group.remove_member(1);
+    group.remove_member(1, 0);
     assert_eq!(
         group.apply_heartbeat(&heartbeat(9, 0, &[]), 0, 1, GRACE_US),
         Err(HeartbeatRejection::TooManyMembers(1))

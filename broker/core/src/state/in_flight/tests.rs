@@ -103,7 +103,7 @@ fn random_operations_agree_with_a_naive_model() {
                     model.messages.push((offset, message));
                     model.next = model.next.max(offset + 1);
                 }
-                PopOp::LastUsed { .. } => {}
+                PopOp::LastUsed { .. } | PopOp::End | PopOp::Filter { .. } => {}
                 PopOp::Done { offset } => model.messages.retain(|(other, _)| *other != offset),
             }
             state.apply(op);
@@ -133,7 +133,7 @@ fn random_operations_agree_with_a_naive_model() {
                 assert_eq!(replayed.in_flight(), state.len(), "{context}");
                 replayed.set_attempts_max(7, 2);
                 let next = state.next_exhausted_ms().map(|ms| (ms, (7, QUEUE)));
-                assert_eq!(replayed.next_dead_letter_due(|_| false), next, "{context}");
+                assert_eq!(replayed.next_dead_letter_due(|_, _| false), next, "{context}");
             }
         }
         for end in 0..logged.len() {

@@ -17,22 +17,22 @@
 mod growth;
 mod prefetch;
 mod shutdown;
+mod start;
+mod suspects;
 
 use super::SimpleConsumerSettings;
-use super::receipts::AckSender;
+use super::receipts::{AckSender, SettleAction};
 use super::received::{Received, release_all};
 use super::requests::{InFlightPops, PopOutcome, PopRequestKind};
 use super::targets::{PopTarget, PopTargetCache, PopTargetKey, order_by_priority};
-use crate::boxed::BoxFuture;
 use crate::client::Client;
 use crate::connection::{Connection, RequestHeader, ResponseFrame};
-use crate::consumer::group_start::{GroupStartTracker, STRAGGLER_TIMEOUT};
+use crate::consumer::group_start::GroupStartTracker;
 use crate::consumer::growth_gate::GrowthGate;
-use crate::consumer::{ConsumeFrom, Missed, MissedCause};
+use crate::consumer::{Missed, MissedCause};
 use crate::error::{Error, ErrorKind, Result};
 use crate::pool::ConnectionPool;
-use crate::queues::{AT_FIRST, AT_LAST};
-use crate::race::{HEAD_START, join_with_grace};
+use crate::race::HEAD_START;
 use crate::record::Record;
 use crate::retry::RetryDeadline;
 use crate::route::{RouteCache, TopicRoute};
@@ -44,7 +44,7 @@ use ringmq_schema::opcode::Opcode;
 use ringmq_schema::pop::{Pop, PopAnswer, PopArgs, PopQueue, Receipt};
 use ringmq_schema::record;
 use std::collections::{HashMap, HashSet, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot, watch};
@@ -54,8 +54,8 @@ use tokio::task::JoinSet;
 const LONG_POLL_WAIT: Duration = Duration::from_secs(15);
 /// Size limit of a pop response.
 const RESPONSE_BYTES_MAX: u32 = 4 << 20;
-/// Value of `start` in a `Pop` that selects the group's recorded start offsets.
-const AT_GROUP_START: i64 = -3;
+/// A retry topic that was empty is asked again after this time, or by a long poll: it rarely has messages.
+const RETRIES_RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Backoff before retrying a shard that was not ready.
 const NOT_READY_BACKOFF: Duration = Duration::from_millis(20);
 /// Backoff after a failed long poll, and while a topic has no queues.
@@ -110,6 +110,12 @@ struct PopEngineState {
     throttled_until_by_topic: HashMap<(Arc<str>, u32), Instant>,
     /// Targets whose last request got no response.
     unresponsive: HashSet<PopTargetKey>,
+    /// Targets whose last response said that push or pull consumers own their queues.
+    owned_by_members: HashSet<PopTargetKey>,
+    /// When each target of the retry topic was last found empty.
+    retries_drained_at: HashMap<PopTargetKey, Instant>,
+    /// The suspect that the application has, and since when.
+    isolated: Option<(Weak<()>, Instant)>,
     round_robin_counter: usize,
     tasks: JoinSet<()>,
     /// No `receive` has begun since the last `suspend`.
@@ -179,108 +185,6 @@ impl PopEngine {
         self.targets.get(&self.settings, &self.routes)
     }
 
-    /// Starts the group at every target where it has not started yet.
-    pub(super) fn start_group_on_all(&self) -> BoxFuture<'_, Result<()>> {
-        Box::pin(async move {
-            for subscription in &self.settings.subscriptions {
-                self.routes.get(&subscription.topic).await?;
-            }
-            let topics = self.settings.subscriptions.iter().map(|subscription| &subscription.topic);
-            self.group_starts.record_start_on_all_brokers(&self.routes, topics).await?;
-            self.targets.invalidate();
-            let targets = self.targets();
-            let mut starts = Vec::new();
-            for target in targets.iter() {
-                starts.push(self.start_group_with_retry(target));
-            }
-            let mut any = false;
-            let mut first = None;
-            let started = join_with_grace(starts, STRAGGLER_TIMEOUT, |started| {
-                any |= started.is_ok();
-                if let Err(error) = started {
-                    first.get_or_insert(error);
-                }
-                any
-            });
-            // On an offline or unresponsive broker, the group starts with the next request to it.
-            started.await;
-            match first {
-                Some(error) if !any || !error.is_retryable() => Err(error),
-                _ => Ok(()),
-            }
-        })
-    }
-
-    /// Starts the group at a target, and retries while the shard does not know the topic or the
-    /// group yet.
-    async fn start_group_with_retry(&self, target: &PopTarget) -> Result<GroupStartAtTarget> {
-        let deadline = Instant::now() + self.rpc.timeout;
-        loop {
-            match self.start_group(target).await {
-                Err(error)
-                    if error.is_retryable()
-                        && error.kind() != ErrorKind::Unreachable
-                        && Instant::now() < deadline =>
-                {
-                    tokio::time::sleep(error.retry_after().unwrap_or(NOT_READY_BACKOFF)).await;
-                }
-                ended => return ended,
-            }
-        }
-    }
-
-    /// Starts the group at a target, unless that was done in this incarnation of the broker.
-    async fn start_group(&self, target: &PopTarget) -> Result<GroupStartAtTarget> {
-        if let Some(started) = self.lock().group_start_by_target.get(&target.key())
-            && started.broker_incarnation == target.broker_incarnation
-        {
-            return Ok(*started);
-        }
-        let group_id =
-            self.rpc.get_or_create_group_id(&target.broker, &self.settings.group).await?;
-        let has_start_offsets = self.record_start_offsets(target, group_id).await?;
-        let mut queues = Vec::new();
-        if let ConsumeFrom::Time(_) = self.settings.from {
-            let at_ms = self.settings.from.search_timestamp_ms();
-            let searches: Vec<_> =
-                target.queues.keys().map(|q| (target.topic_id, *q, at_ms)).collect();
-            for found in self.rpc.search_offsets(&target.broker, target.shard, &searches).await? {
-                match Status::from_code(found.status()) {
-                    Status::Ok => {
-                        queues.push(PopQueue::new(found.queue(), 0, found.offset() as i64));
-                    }
-                    status => return Err(Error::from_status("search offsets", status)),
-                }
-            }
-        }
-        let started = GroupStartAtTarget {
-            group_id,
-            broker_incarnation: target.broker_incarnation,
-            has_start_offsets,
-        };
-        self.send_pop(target, started, &queues, 0, Duration::ZERO).await?;
-        self.lock().group_start_by_target.insert(target.key(), started);
-        Ok(started)
-    }
-
-    /// Has the broker record the group's start offsets, if it starts at the last message. Returns
-    /// whether the broker has them.
-    async fn record_start_offsets(&self, target: &PopTarget, group_id: u32) -> Result<bool> {
-        if self.settings.from != ConsumeFrom::Last {
-            return Ok(false);
-        }
-        let route = self.routes.cached_if_online(&target.topic);
-        match route.as_ref().and_then(|route| route.master(&target.broker)) {
-            Some(broker) => {
-                self.group_starts.record_start_on_broker(broker, &target.topic, group_id).await
-            }
-            None => {
-                let text = "the topic's route does not name the broker at the moment";
-                Err(Error::new(ErrorKind::Unreachable, "receive", text).on(target.name()))
-            }
-        }
-    }
-
     /// Returns a connection of this consumer only.
     async fn connection(&self, target: &PopTarget) -> Result<Arc<Connection>> {
         let slot = {
@@ -330,16 +234,6 @@ impl PopEngine {
         }
     }
 
-    /// Where the group starts in a queue from which it has not popped.
-    fn start_of(&self, started: GroupStartAtTarget) -> i64 {
-        match self.settings.from {
-            ConsumeFrom::Last if started.has_start_offsets => AT_GROUP_START,
-            ConsumeFrom::Last => AT_LAST,
-            // Queues that are added later have no earlier messages.
-            ConsumeFrom::First | ConsumeFrom::Time(_) => AT_FIRST,
-        }
-    }
-
     /// Sends a pop on this connection. A pop for 0 messages ends the connection's long polls.
     async fn send_pop_on(
         &self,
@@ -350,13 +244,14 @@ impl PopEngine {
         max_records: u32,
         wait: Duration,
     ) -> Result<ResponseFrame> {
-        let keep_unwanted = self.settings.keep_unmatched && !target.filter.is_all();
+        let keep_unwanted =
+            target.is_retries || self.settings.keep_unmatched && !target.filter.is_all();
         if keep_unwanted && !connection.can_keep_unmatched_messages() {
             let text = "the broker is too old to keep messages for other filters: upgrade it to 0.2.0 or later";
             return Err(Error::new(ErrorKind::Unsupported, "receive", text).on(target.name()));
         }
         let request = RequestHeader::new(Opcode::Pop, "receive").shard(target.shard);
-        let start = self.start_of(started);
+        let start = self.start_of(target, started);
         let own = target.priority.filter(|_| queues.is_empty()).map(|_| {
             target.queues.keys().map(|id| PopQueue::new(*id, 0, start)).collect::<Vec<_>>()
         });
@@ -379,6 +274,7 @@ impl PopEngine {
                 keep_unwanted,
                 end_waiting: max_records == 0,
                 binds_by,
+                isolates_suspects: true,
             };
             Pop::create(fbb, &args)
         });
@@ -489,6 +385,7 @@ impl PopEngine {
                 .throttled_until_by_topic
                 .insert((Arc::clone(&target.broker), target.topic_id), resume);
         }
+        self.record_ownership(target, table.is_owned());
         let record_bytes = response.records();
         let is_full = table.records().is_some_and(|records| records.len() >= max.max(1))
             || record_bytes.len() >= RESPONSE_BYTES_MAX as usize / 2;
@@ -515,7 +412,10 @@ impl PopEngine {
                     let record = record.with_reply_rpc(&self.rpc);
                     let target = Arc::clone(target);
                     let engine = Arc::clone(self);
-                    received.push(Received::new(record, receipt, group_id, target, until, engine));
+                    let mut message =
+                        Received::new(record, receipt, group_id, target, until, engine);
+                    message.is_suspect = popped.is_suspect() != 0;
+                    received.push(message);
                 }
                 // Another tag with the same hash: the group's filter does not select it.
                 Ok(_) => self.ack_sender.ack_in_background(target.ack_target(group_id), receipt),
@@ -523,10 +423,38 @@ impl PopEngine {
                 Err(error) => {
                     let offset = popped.offset();
                     tracing::error!(%queue, offset, %error, "a message cannot be read");
+                    // Otherwise its last attempt would never count. If this fails, the next delivery repeats it.
+                    if popped.is_suspect() != 0 {
+                        let count = self.ack_sender.settle(
+                            target.ack_target(group_id),
+                            receipt,
+                            SettleAction::Nack,
+                        );
+                        let _ = Box::pin(count).await;
+                    }
                 }
             }
         }
         Ok((received, if is_full { PopOutcome::Full } else { PopOutcome::Drained }))
+    }
+
+    fn record_ownership(&self, target: &PopTarget, is_owned: bool) {
+        let owned = &mut self.lock().owned_by_members;
+        if is_owned && !target.is_retries {
+            if owned.insert(target.key()) && owned.len() == 1 {
+                let (group, topic) = (&self.settings.group, &target.topic);
+                tracing::warn!(group, %topic, "push or pull consumers of the group own these queues: waiting until they leave");
+            }
+        } else if !owned.is_empty() {
+            owned.remove(&target.key());
+        }
+    }
+
+    /// Whether the last responses said that push or pull consumers own all queues.
+    pub(super) fn is_owned_by_members(&self) -> bool {
+        let targets = self.targets();
+        let owned = &self.lock().owned_by_members;
+        !owned.is_empty() && targets.iter().all(|it| it.is_retries || owned.contains(&it.key()))
     }
 
     /// Waits for the route of a queue that has moved to the shard since the pop was sent.
@@ -551,6 +479,9 @@ impl PopEngine {
             let mut state = self.lock();
             state.requests.end(&target.key(), kind, outcome);
             state.unresponsive.remove(&target.key());
+            if target.is_retries && outcome == PopOutcome::Drained {
+                state.retries_drained_at.insert(target.key(), Instant::now());
+            }
             if !state.is_closed {
                 let count = received.len();
                 state.prefetched.extend(received);
@@ -568,18 +499,33 @@ impl PopEngine {
         Err(self.closed_error())
     }
 
-    pub(super) fn take_prefetched(self: &Arc<Self>, max: usize) -> Vec<Received> {
+    /// Takes the next messages. A suspect comes alone, and its delivery has not begun.
+    fn take_prefetched(self: &Arc<Self>, max: usize) -> Vec<Received> {
+        self.take_prefetched_if(max, true)
+    }
+
+    /// Takes the next message, unless it is a suspect.
+    pub(super) fn take_prefetched_for_stream(self: &Arc<Self>) -> Option<Received> {
+        self.take_prefetched_if(1, false).pop()
+    }
+
+    fn take_prefetched_if(self: &Arc<Self>, max: usize, takes_suspect: bool) -> Vec<Received> {
         let mut state = self.lock();
         let mut stale = Vec::new();
         let mut taken = Vec::with_capacity(max.min(state.prefetched.len()));
         let half_over = Instant::now() + self.settings.invisible_time / 2;
         while taken.len() < max
-            && let Some(message) = state.prefetched.pop_front()
+            && let Some(message) = state
+                .prefetched
+                .pop_front_if(|it| !it.is_suspect || takes_suspect && taken.is_empty())
         {
-            if message.invisible_until() >= half_over {
-                taken.push(message.begin_delivery());
-            } else {
+            if message.invisible_until() < half_over {
                 stale.push(message);
+            } else if message.is_suspect {
+                taken.push(message);
+                break;
+            } else {
+                taken.push(message.begin_delivery());
             }
         }
         self.spawn_release(&mut state, stale);
@@ -603,8 +549,18 @@ impl PopEngine {
         state.round_robin_counter
     }
 
-    /// Returns at most `max` messages. Each request asks for `max_per_pop`.
-    pub(super) async fn receive(
+    /// Whether a call that may wait leaves this target to a long poll.
+    fn was_just_drained(&self, target: &PopTarget) -> bool {
+        let is_recent = |at: &Instant| at.elapsed() < RETRIES_RECHECK_INTERVAL;
+        target.is_retries && {
+            let state = self.lock();
+            !state.requests.has_more(&target.key())
+                && state.retries_drained_at.get(&target.key()).is_some_and(is_recent)
+        }
+    }
+
+    /// Like `receive`, but a suspect is returned before its last attempt has begun.
+    pub(super) async fn receive_with_suspects(
         self: &Arc<Self>,
         max: usize,
         max_per_pop: usize,
@@ -643,6 +599,7 @@ impl PopEngine {
                     continue;
                 }
                 if self.throttled_until(target).is_some()
+                    || !wait.is_zero() && self.was_just_drained(target)
                     || !self.lock().requests.may_short_poll(&key)
                 {
                     continue;
@@ -652,6 +609,10 @@ impl PopEngine {
                 let timeout = if is_ranked { PRIORITY_TIMEOUT } else { HEAD_START };
                 match tokio::time::timeout(timeout, popping).await {
                     Ok(Ok(Ok(count))) => popped += count,
+                    // The subscribed topics decide whether the call fails.
+                    Ok(Ok(Err(error))) if target.is_retries => {
+                        tracing::debug!(%error, "cannot receive retries")
+                    }
                     Ok(Ok(Err(error))) => failed.push(error),
                     Ok(Err(_)) => return Err(self.closed_error()),
                     // Pops from the other targets meanwhile.
@@ -664,8 +625,9 @@ impl PopEngine {
             }
             self.check_open()?;
             let left = deadline.saturating_duration_since(Instant::now());
+            let subscribed = || targets.iter().filter(|target| !target.is_retries).count();
             match failed.pop() {
-                Some(error) if failed.len() + 1 == targets.len() || !error.is_retryable() => {
+                Some(error) if failed.len() + 1 == subscribed() || !error.is_retryable() => {
                     retry.back_off(error).await?;
                     continue;
                 }

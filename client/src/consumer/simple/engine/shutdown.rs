@@ -82,6 +82,9 @@ impl PopEngine {
         if taken.is_empty() {
             let _ = tokio::time::timeout_at(deadline, self.finish_requests()).await;
             taken = self.take_prefetched(max);
+            if let Some(suspect) = taken.pop_if(|it| it.is_suspect) {
+                taken.extend(self.isolate(suspect, Instant::now()).await?);
+            }
         }
         Ok(taken)
     }

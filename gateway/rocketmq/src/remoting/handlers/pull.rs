@@ -67,6 +67,11 @@ pub(super) async fn handle_pull(call: &RemotingCall) -> HandlerResult {
     let broadcasts = || {
         rocketmq.clients.consume_mode(group).is_some_and(|mode| mode.message_model == BROADCASTING)
     };
+    // Only a push consumer continues where its group stands: the others can seek.
+    let mode = rocketmq.clients.consume_mode(group);
+    let is_push =
+        mode.is_some_and(|it| it.consume_type != PULL_CONSUMER && it.message_model != BROADCASTING);
+    let member = consumer.external_member.clone().skipping_finished(is_push);
     let pulled = loop {
         let left = deadline.saturating_duration_since(Instant::now());
         let pulling = async {
@@ -76,7 +81,7 @@ pub(super) async fn handle_pull(call: &RemotingCall) -> HandlerResult {
             if is_broadcasting {
                 consumer.access.pull(queue, filter, offset, max, left).await.map(Fetched::Records)
             } else {
-                consumer.external_member.pull((queue, filter), offset, max, left).await
+                member.pull((queue, filter), offset, max, left).await
             }
         };
         let pulled = tokio::select! {

@@ -1,0 +1,142 @@
+//! Starts the group of a simple consumer at its targets, so that it gets every later message.
+
+use super::super::targets::PopTarget;
+use super::{GroupStartAtTarget, NOT_READY_BACKOFF, PopEngine};
+use crate::boxed::BoxFuture;
+use crate::consumer::ConsumeFrom;
+use crate::consumer::group_start::STRAGGLER_TIMEOUT;
+use crate::error::{Error, ErrorKind, Result};
+use crate::queues::{AT_FIRST, AT_LAST};
+use crate::race::join_with_grace;
+use ringmq_schema::error::Status;
+use ringmq_schema::pop::PopQueue;
+use std::time::{Duration, Instant};
+
+/// Value of `start` in a `Pop` that selects the group's recorded start offsets.
+const AT_GROUP_START: i64 = -3;
+
+impl PopEngine {
+    /// Starts the group at every target where it has not started yet.
+    pub(in super::super) fn start_group_on_all(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            for subscription in &self.settings.subscriptions {
+                self.routes.get(&subscription.topic).await?;
+            }
+            if let Some(retries) = &self.settings.retries {
+                // Most groups have no retry topic. Its route is followed from here on, should it appear.
+                let _ = self
+                    .routes
+                    .get_until(&retries.topic, Instant::now() + self.rpc.timeout, |_| true)
+                    .await;
+            }
+            let topics = self.settings.subscriptions.iter().map(|subscription| &subscription.topic);
+            self.group_starts.record_start_on_all_brokers(&self.routes, topics).await?;
+            self.targets.invalidate();
+            let targets = self.targets();
+            let mut starts = Vec::new();
+            for target in targets.iter().filter(|target| !target.is_retries) {
+                starts.push(self.start_group_with_retry(target));
+            }
+            let mut any = false;
+            let mut first = None;
+            let started = join_with_grace(starts, STRAGGLER_TIMEOUT, |started| {
+                any |= started.is_ok();
+                if let Err(error) = started {
+                    first.get_or_insert(error);
+                }
+                any
+            });
+            // On an offline or unresponsive broker, the group starts with the next request to it.
+            started.await;
+            match first {
+                Some(error) if !any || !error.is_retryable() => Err(error),
+                _ => Ok(()),
+            }
+        })
+    }
+
+    /// Starts the group at a target, and retries while the shard does not know the topic or the
+    /// group yet.
+    async fn start_group_with_retry(&self, target: &PopTarget) -> Result<GroupStartAtTarget> {
+        let deadline = Instant::now() + self.rpc.timeout;
+        loop {
+            match self.start_group(target).await {
+                Err(error)
+                    if error.is_retryable()
+                        && error.kind() != ErrorKind::Unreachable
+                        && Instant::now() < deadline =>
+                {
+                    tokio::time::sleep(error.retry_after().unwrap_or(NOT_READY_BACKOFF)).await;
+                }
+                ended => return ended,
+            }
+        }
+    }
+
+    /// Starts the group at a target, unless that was done in this incarnation of the broker.
+    pub(super) async fn start_group(&self, target: &PopTarget) -> Result<GroupStartAtTarget> {
+        if let Some(started) = self.lock().group_start_by_target.get(&target.key())
+            && started.broker_incarnation == target.broker_incarnation
+        {
+            return Ok(*started);
+        }
+        let group_id =
+            self.rpc.get_or_create_group_id(&target.broker, &self.settings.group).await?;
+        let has_start_offsets = self.record_start_offsets(target, group_id).await?;
+        let mut queues = Vec::new();
+        if let ConsumeFrom::Time(_) = self.consume_from(target) {
+            let at_ms = self.settings.from.search_timestamp_ms();
+            let searches: Vec<_> =
+                target.queues.keys().map(|q| (target.topic_id, *q, at_ms)).collect();
+            for found in self.rpc.search_offsets(&target.broker, target.shard, &searches).await? {
+                match Status::from_code(found.status()) {
+                    Status::Ok => {
+                        queues.push(PopQueue::new(found.queue(), 0, found.offset() as i64));
+                    }
+                    status => return Err(Error::from_status("search offsets", status)),
+                }
+            }
+        }
+        let started = GroupStartAtTarget {
+            group_id,
+            broker_incarnation: target.broker_incarnation,
+            has_start_offsets,
+        };
+        self.send_pop(target, started, &queues, 0, Duration::ZERO).await?;
+        self.lock().group_start_by_target.insert(target.key(), started);
+        Ok(started)
+    }
+
+    /// Has the broker record the group's start offsets, if it starts at the last message. Returns
+    /// whether the broker has them.
+    async fn record_start_offsets(&self, target: &PopTarget, group_id: u32) -> Result<bool> {
+        if self.consume_from(target) != ConsumeFrom::Last {
+            return Ok(false);
+        }
+        let route = self.routes.cached_if_online(&target.topic);
+        match route.as_ref().and_then(|route| route.master(&target.broker)) {
+            Some(broker) => {
+                self.group_starts.record_start_on_broker(broker, &target.topic, group_id).await
+            }
+            None => {
+                let text = "the topic's route does not name the broker at the moment";
+                Err(Error::new(ErrorKind::Unreachable, "receive", text).on(target.name()))
+            }
+        }
+    }
+
+    fn consume_from(&self, target: &PopTarget) -> ConsumeFrom {
+        // All messages in the retry topic are still to be consumed.
+        if target.is_retries { ConsumeFrom::First } else { self.settings.from }
+    }
+
+    /// Where the group starts in a queue from which it has not popped.
+    pub(super) fn start_of(&self, target: &PopTarget, started: GroupStartAtTarget) -> i64 {
+        match self.consume_from(target) {
+            ConsumeFrom::Last if started.has_start_offsets => AT_GROUP_START,
+            ConsumeFrom::Last => AT_LAST,
+            // Queues that are added later have no earlier messages.
+            ConsumeFrom::First | ConsumeFrom::Time(_) => AT_FIRST,
+        }
+    }
+}

@@ -1,0 +1,101 @@
+//! Finds a message that ends the process of its listener.
+//!
+//! After the owner of a queue has vanished, the messages that it had fetched are *suspects*. Until
+//! the next owner has passed them, it commits each attempt before its call, so a crash counts too.
+//!
+//! Invariants:
+//! - a call that was running in an earlier crash, or is a last attempt, runs alone. So only the
+//!   message that crashes uses up its attempts;
+//! - no call holds up others for longer than [`ISOLATION_TIMEOUT`];
+//! - an attempt that was committed for a call that then does not begin is taken back.
+
+use super::listener::ListenerDelivery;
+use super::queue_buffer::BufferedPayload;
+use super::reader::QueueConsumer;
+use super::retry::FailedDelivery;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::sync::{Mutex, RwLock};
+
+/// How long a suspect's call keeps other calls from starting.
+pub(super) const ISOLATION_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Orders the calls of a consumer that has suspects.
+#[derive(Default)]
+pub(super) struct SuspectCalls {
+    turn: RwLock<()>,
+    /// The calls that wait for a commit share the next one.
+    committing: Mutex<()>,
+}
+
+impl QueueConsumer {
+    /// Runs the call of a batch with its attempt committed first, and finishes its records if `call` returns `true`.
+    pub(super) async fn call_counted_ahead(
+        self: &Arc<Self>,
+        batch: &[ListenerDelivery],
+        call: impl Future<Output = bool>,
+    ) {
+        let feed = &self.buffer;
+        let attempt = batch[0].record.delivery_attempt();
+        let was_running = batch[0].is_resumed;
+        if was_running && attempt > self.max_attempts() {
+            return self.dead_letter_suspect(&batch[0]);
+        }
+        let is_alone = was_running || attempt >= self.max_attempts();
+        let turn = match is_alone {
+            true => (Some(self.suspect_calls.turn.write().await), None),
+            false => (None, Some(self.suspect_calls.turn.read().await)),
+        };
+        let may_begin = || batch.iter().all(|it| feed.may_begin_call(&it.ticket, Instant::now()));
+        if may_begin() {
+            batch.iter().for_each(|it| feed.count_ahead(&it.ticket, it.record.delivery_attempt()));
+            self.commit_attempts().await;
+        }
+        if !may_begin() {
+            for ListenerDelivery { ticket, record, .. } in batch {
+                feed.count_ahead(ticket, record.delivery_attempt() - 1);
+                let payload = BufferedPayload::Retry(Box::new(record.clone()));
+                feed.schedule_retry(*ticket, payload, Duration::ZERO);
+            }
+            return;
+        }
+        let mut call = pin!(async {
+            if call.await {
+                feed.finish_deliveries(batch.iter().map(|it| it.ticket));
+                if is_alone {
+                    // Otherwise a later crash could make a dead letter of a finished message.
+                    self.commit_attempts().await;
+                }
+            }
+        });
+        let has_ended = tokio::time::timeout(ISOLATION_TIMEOUT, &mut call).await.is_ok();
+        drop(turn);
+        if !has_ended {
+            call.await;
+        }
+        feed.end_suspicion_if_passed();
+    }
+
+    async fn commit_attempts(&self) {
+        let _committing = self.suspect_calls.committing.lock().await;
+        if self.buffer.has_suspects()
+            && let Err(error) = self.commit(None).await
+        {
+            // Calls continue while a master is offline, and must not each wait for it.
+            tracing::warn!(%error, "cannot commit attempts: a further crash will not be counted");
+            self.buffer.end_suspicion();
+        }
+    }
+
+    fn dead_letter_suspect(self: &Arc<Self>, delivery: &ListenerDelivery) {
+        let attempts = delivery.record.delivery_attempt() - 1;
+        let record = delivery.record.clone().with_attempt(attempts);
+        self.send_back(FailedDelivery {
+            ticket: delivery.ticket,
+            payload: BufferedPayload::Retry(Box::new(record)),
+            dead_letter: true,
+            error: "its consumer ended during the last attempt".to_owned(),
+        });
+    }
+}

@@ -1,0 +1,189 @@
+//! What an application can choose about its calls, commits and queues.
+#![allow(clippy::unwrap_used)] // A panic here fails the test.
+
+use super::progress::{
+    CallLog, GROUP, SHORT_WAIT, dead_letters, one_queue, push, simple, wait_for_no_lag,
+};
+use ringmq::{ConsumeFrom, ErrorKind, Filter, GroupSpec, ListenerError, Queue, Record, TopicSpec};
+use ringmq_test_kit::Cluster;
+use ringmq_test_kit::numbered::number_of;
+use ringmq_test_kit::wait::{WAIT_TIMEOUT, until};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+use tokio::sync::{Semaphore, mpsc};
+
+#[test]
+fn each_kind_of_consumer_makes_a_dead_letter_at_once() {
+    for kind in ["concurrent", "orderly", "simple listener", "receive"] {
+        let cluster = one_queue(GroupSpec::new(GROUP));
+        cluster.send_numbered("orders", 1);
+        cluster.run(async |client| {
+            let calls = CallLog::default();
+            let log = calls.clone();
+            let listener = move |record: Record| {
+                log.record(&record);
+                std::future::ready(Err(ListenerError::dead_letter("no such product")))
+            };
+            let consume = async {
+                let _member = match kind {
+                    "concurrent" => Some(push(client).listen(listener).await.unwrap()),
+                    "orderly" => Some(push(client).listen_orderly(listener).await.unwrap()),
+                    "simple listener" => {
+                        simple(client).build().await.unwrap().listen(1, listener).await.unwrap();
+                        None
+                    }
+                    _ => {
+                        let consumer = simple(client).build().await.unwrap();
+                        let message = consumer.receive(1, WAIT_TIMEOUT).await.unwrap().remove(0);
+                        calls.record(&message);
+                        message.dead_letter("no such product").await.unwrap();
+                        None
+                    }
+                };
+                std::future::pending().await
+            };
+            let finished = async {
+                let letters = dead_letters(client, 1).await;
+                wait_for_no_lag(client).await;
+                letters
+            };
+            let letters =
+                tokio::select! { letters = finished => letters, never = consume => never };
+            assert_eq!(letters[0].last_error(), Some("no such product"), "{kind}");
+            assert_eq!(calls.sorted(), [0], "{kind}");
+        });
+    }
+}
+
+#[test]
+fn a_simple_listener_keeps_its_long_jobs_and_leaves_the_others() {
+    let cluster = one_queue(GroupSpec::new(GROUP));
+    cluster.send_numbered("orders", 10);
+    cluster.run(async |client| {
+        let invisible = Duration::from_secs(6);
+        let slow = simple(client).invisible_for(invisible).build().await.unwrap();
+        let (calls, may_end) = (CallLog::default(), Arc::new(Semaphore::new(0)));
+        let (log, gate) = (calls.clone(), Arc::clone(&may_end));
+        let listening = slow.listen(2, move |record| {
+            log.record(&record);
+            let gate = Arc::clone(&gate);
+            async move { gate.acquire().await.map(drop) }
+        });
+        let other = async {
+            calls.wait_for(2).await;
+            let (other, begun) = (simple(client).build().await.unwrap(), Instant::now());
+            until("the other consumer has the rest", async || {
+                for message in other.receive(32, SHORT_WAIT).await.unwrap() {
+                    calls.record(&message);
+                    message.ack().await.unwrap();
+                }
+                calls.sorted().len() >= 10 && begun.elapsed() > invisible + SHORT_WAIT
+            })
+            .await;
+            may_end.add_permits(1);
+            wait_for_no_lag(client).await;
+            slow.clone().close(WAIT_TIMEOUT).await.unwrap();
+        };
+        tokio::join!(listening, other).0.unwrap();
+        assert_eq!(calls.sorted(), Vec::from_iter(0..10));
+    });
+}
+
+#[test]
+fn a_pull_consumer_commits_up_to_a_record() {
+    let cluster = one_queue(GroupSpec::new(GROUP));
+    cluster.send_numbered("orders", 10);
+    cluster.run(async |client| {
+        for first in [0, 1] {
+            let consumer = client.pull_consumer(GROUP).subscribe("orders", Filter::all());
+            let mut consumer = consumer.from(ConsumeFrom::First).build().await.unwrap();
+            let records = consumer.poll(10, WAIT_TIMEOUT).await.unwrap();
+            assert_eq!(number_of(&records[0]), Some(first));
+            consumer.commit_up_to(&records[0]).await.unwrap();
+            consumer.close(WAIT_TIMEOUT).await.unwrap();
+        }
+    });
+}
+
+#[test]
+fn a_queue_is_revoked_only_after_its_calls_within_the_release_timeout() {
+    let cluster = Cluster::builder().broker("a").topic("orders", 2).start();
+    cluster.send_numbered("orders", 8);
+    cluster.run(async |client| {
+        let events = Arc::new(Mutex::new(Vec::new()));
+        let event = |name: &'static str| {
+            let events = Arc::clone(&events);
+            move |queue: &Queue| events.lock().unwrap().push((queue.id, name))
+        };
+        let (calls, may_end) = (CallLog::default(), Arc::new(Semaphore::new(0)));
+        let start = async |member: ringmq::PushConsumerBuilder| {
+            let (log, gate) = (calls.clone(), Arc::clone(&may_end));
+            let member = member.release_timeout(2 * WAIT_TIMEOUT).listen(move |record| {
+                log.record(&record);
+                let gate = Arc::clone(&gate);
+                async move { gate.acquire().await.map(drop) }
+            });
+            member.await.unwrap()
+        };
+        let first = start(push(client).on_assigned(event("+")).on_revoked(event("-"))).await;
+        calls.wait_for(8).await;
+        let second = start(push(client)).await;
+        // Longer than the default.
+        tokio::time::sleep(Duration::from_secs(11)).await;
+        assert_eq!(events.lock().unwrap().len(), 2);
+        may_end.add_permits(1);
+        until("a queue is released", async || events.lock().unwrap().len() == 3).await;
+        first.close(WAIT_TIMEOUT).await.unwrap();
+        second.close(WAIT_TIMEOUT).await.unwrap();
+        assert_eq!(calls.sorted(), Vec::from_iter(0..8));
+        let mut events = events.lock().unwrap().clone();
+        events.sort_by_key(|event| event.0);
+        assert_eq!(events, [(0, "+"), (0, "-"), (1, "+"), (1, "-")]);
+    });
+}
+
+#[test]
+fn the_pause_of_an_orderly_listener_doubles() {
+    let cluster = one_queue(GroupSpec::new(GROUP).max_attempts(4));
+    cluster.send_numbered("orders", 1);
+    cluster.run(async |client| {
+        let (sender, mut called_at) = mpsc::unbounded_channel();
+        let member = push(client).listen_orderly(move |_| {
+            sender.send(Instant::now()).unwrap();
+            std::future::ready(Err("the database is down"))
+        });
+        let _member = member.await.unwrap();
+        let mut last = called_at.recv().await.unwrap();
+        for seconds in [1, 2, 4] {
+            let at = called_at.recv().await.unwrap();
+            assert!(at - last >= Duration::from_secs(seconds));
+            last = at;
+        }
+        dead_letters(client, 1).await;
+    });
+}
+
+#[test]
+fn ensuring_leaves_a_topic_and_a_group_as_they_are() {
+    let cluster = one_queue(GroupSpec::new(GROUP).max_attempts(3));
+    cluster.run(async |client| {
+        let admin = client.admin();
+        let other = || TopicSpec::new("orders").queues(8);
+        assert_eq!(admin.create_topic(other()).await.unwrap_err().kind(), ErrorKind::Exists);
+        admin.ensure_topic(other()).await.unwrap();
+        admin.ensure_topic(TopicSpec::new("refunds").queues(2)).await.unwrap();
+        admin.ensure_group(GroupSpec::new(GROUP).max_attempts(9)).await.unwrap();
+        assert_eq!(admin.topic_stats("orders").await.unwrap().len(), 1);
+        assert_eq!(admin.topic_stats("refunds").await.unwrap().len(), 2);
+        assert_eq!(admin.group_settings(GROUP).await.unwrap()[GROUP].max_attempts, 3);
+        assert!(admin.ensure_topic(TopicSpec::new("no spaces")).await.is_err());
+    });
+}
+
+#[test]
+fn purging_a_topic_removes_the_messages_of_all_brokers() {
+    let cluster = Cluster::builder().broker("a").broker("b").topic("orders", 2).start();
+    cluster.send_numbered("orders", 40);
+    assert_eq!(cluster.run(async |client| client.admin().purge_topic("orders").await.unwrap()), 40);
+    assert!(cluster.read_topic("orders").unwrap().is_empty());
+}

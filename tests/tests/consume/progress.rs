@@ -1,0 +1,259 @@
+//! A group has one record of its progress, whichever kinds of consumer it uses.
+#![allow(clippy::unwrap_used)] // A panic here fails the test.
+
+use ringmq::{
+    Client, ConsumeFrom, Filter, GroupSpec, Message, MessageType, PushConsumer,
+    PushConsumerBuilder, Record, SimpleConsumer, SimpleConsumerBuilder, TopicSpec,
+};
+use ringmq_test_kit::numbered::{MESSAGE_GROUPS, number_of};
+use ringmq_test_kit::wait::{WAIT_TIMEOUT, until};
+use ringmq_test_kit::{Cluster, read_topic};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+pub(super) const GROUP: &str = "billing";
+pub(super) const SHORT_WAIT: Duration = Duration::from_millis(200);
+
+/// The numbers for which a listener was called.
+#[derive(Clone, Default)]
+pub(super) struct CallLog(Arc<Mutex<Vec<u64>>>);
+
+impl CallLog {
+    pub(super) fn record(&self, record: &Record) -> u64 {
+        let number = number_of(record).unwrap();
+        self.0.lock().unwrap().push(number);
+        number
+    }
+
+    pub(super) fn sorted(&self) -> Vec<u64> {
+        let mut numbers = self.0.lock().unwrap().clone();
+        numbers.sort_unstable();
+        numbers
+    }
+
+    pub(super) async fn wait_for(&self, calls: usize) {
+        until("the listener is called", async || self.sorted().len() >= calls).await;
+    }
+}
+
+pub(super) fn one_queue(group: GroupSpec) -> Cluster {
+    let cluster = Cluster::builder().broker("a").topic("orders", 1).start();
+    cluster.run(async |client| client.admin().create_group(group).await.unwrap());
+    cluster
+}
+
+pub(super) fn push(client: &Client) -> PushConsumerBuilder {
+    client.push_consumer(GROUP).subscribe("orders", Filter::all()).from(ConsumeFrom::First)
+}
+
+pub(super) fn simple(client: &Client) -> SimpleConsumerBuilder {
+    client.simple_consumer(GROUP).subscribe("orders", Filter::all()).from(ConsumeFrom::First)
+}
+
+async fn listen(client: &Client, result: Result<(), &'static str>) -> (PushConsumer, CallLog) {
+    let calls = CallLog::default();
+    let log = calls.clone();
+    let consumer = push(client).listen(move |record| {
+        log.record(&record);
+        std::future::ready(result)
+    });
+    (consumer.await.unwrap(), calls)
+}
+
+async fn receive_and_ack(consumer: &SimpleConsumer, count: usize) -> Vec<Record> {
+    let mut records = Vec::new();
+    until("the messages are received", async || {
+        for message in consumer.receive(32, SHORT_WAIT).await.unwrap_or_default() {
+            let record = message.record().clone();
+            records.extend(message.ack().await.map(|()| record));
+        }
+        records.len() >= count
+    })
+    .await;
+    records
+}
+
+pub(super) async fn dead_letters(client: &Client, count: usize) -> Vec<Record> {
+    let mut letters = Vec::new();
+    until("the dead letters are stored", async || {
+        letters = read_topic(client, &format!("%DLQ%{GROUP}")).await.unwrap_or_default();
+        letters.len() >= count
+    })
+    .await;
+    letters
+}
+
+pub(super) async fn wait_for_no_lag(client: &Client) {
+    until("the lag is 0", async || {
+        let lag = client.admin().lag(GROUP).await;
+        lag.is_ok_and(|queues| queues.iter().all(|it| it.messages + it.delayed == 0))
+    })
+    .await;
+}
+
+#[test]
+fn messages_that_finished_behind_a_failing_one_are_not_repeated() {
+    let topic = TopicSpec::new("orders").queues(1).message_type(MessageType::Fifo);
+    let cluster = Cluster::builder().broker("a").topic_with(topic).start();
+    cluster.send_numbered("orders", 400);
+    let first_group = Vec::from_iter((0..400).step_by(MESSAGE_GROUPS as usize));
+    cluster.run(async |client| {
+        let calls = CallLog::default();
+        let log = calls.clone();
+        let consumer = push(client).orderly_pause(WAIT_TIMEOUT).listen_orderly(move |record| {
+            std::future::ready(if log.record(&record) == 0 { Err("not now") } else { Ok(()) })
+        });
+        let consumer = consumer.await.unwrap();
+        calls.wait_for(400 - first_group.len() + 1).await;
+        consumer.close(Duration::from_secs(5)).await.unwrap();
+    });
+    cluster.replicas("a")[0].kill();
+    cluster.replicas("a")[0].start();
+    cluster.cli("topic stats orders").eventually_succeeds();
+    cluster.run(async |client| {
+        let (consumer, calls) = listen(client, Ok(())).await;
+        wait_for_no_lag(client).await;
+        consumer.close(WAIT_TIMEOUT).await.unwrap();
+        assert_eq!(calls.sorted(), first_group);
+    });
+}
+
+#[test]
+fn a_simple_consumer_gets_the_retries_of_a_push_consumer() {
+    let cluster = one_queue(GroupSpec::new(GROUP).retry_pauses([Duration::from_secs(2)]));
+    let sent = cluster.send_numbered("orders", 20);
+    cluster.run(async |client| {
+        let (consumer, calls) = listen(client, Err("the database is down")).await;
+        calls.wait_for(20).await;
+        consumer.close(WAIT_TIMEOUT).await.unwrap();
+        let records = receive_and_ack(&simple(client).build().await.unwrap(), 20).await;
+        assert_eq!(sent.check(records.iter().filter_map(number_of)).lost, []);
+        assert!(records.iter().all(|it| it.delivery_attempt() > 1 && it.topic() == "orders"));
+        wait_for_no_lag(client).await;
+    });
+}
+
+#[test]
+fn retried_dead_letters_arrive_whichever_kinds_have_read_the_queue() {
+    for continues_with_push in [true, false] {
+        let cluster = one_queue(GroupSpec::new(GROUP).max_attempts(1));
+        cluster.run(async |client| {
+            let stray = simple(client).build().await.unwrap();
+            assert!(stray.receive(1, Duration::ZERO).await.unwrap().is_empty());
+            stray.close(WAIT_TIMEOUT).await.unwrap();
+        });
+        cluster.send_numbered("orders", 20);
+        cluster.run(async |client| {
+            let (consumer, _) = listen(client, Err("the database is down")).await;
+            let letters = dead_letters(client, 20).await;
+            consumer.close(WAIT_TIMEOUT).await.unwrap();
+            for letter in &letters {
+                assert!(client.admin().retry_dead_letter(letter).await.unwrap());
+            }
+            if continues_with_push {
+                let (_consumer, calls) = listen(client, Ok(())).await;
+                calls.wait_for(20).await;
+                assert_eq!(calls.sorted(), Vec::from_iter(0..20));
+            } else {
+                receive_and_ack(&simple(client).build().await.unwrap(), 20).await;
+            }
+        });
+    }
+}
+
+/// promise: one-owner
+#[test]
+fn a_simple_consumer_waits_while_a_member_owns_the_queue() {
+    let cluster = one_queue(GroupSpec::new(GROUP));
+    let message = |number: u64| Message::new("orders", number.to_string());
+    cluster.run(async |client| {
+        let producer = client.producer("shop").build().await.unwrap();
+        let (member, calls) = listen(client, Ok(())).await;
+        producer.send(message(0)).await.unwrap();
+        calls.wait_for(1).await;
+        let beside = simple(client).build().await.unwrap();
+        producer.send(message(1)).await.unwrap();
+        assert!(beside.receive(32, SHORT_WAIT).await.unwrap().is_empty());
+        calls.wait_for(2).await;
+        member.close(WAIT_TIMEOUT).await.unwrap();
+        producer.send(message(2)).await.unwrap();
+        assert_eq!(number_of(&receive_and_ack(&beside, 1).await[0]), Some(2));
+    });
+}
+
+#[test]
+fn a_push_consumer_gets_only_what_a_simple_consumer_has_left() {
+    let cluster = one_queue(GroupSpec::new(GROUP));
+    cluster.send_numbered("orders", 1_000);
+    cluster.run(async |client| {
+        let consumer = simple(client).invisible_for(WAIT_TIMEOUT).build().await.unwrap();
+        let first = consumer.receive(1, WAIT_TIMEOUT).await.unwrap().remove(0);
+        receive_and_ack(&consumer, 999).await;
+        first.give_back().await.unwrap();
+        consumer.close(WAIT_TIMEOUT).await.unwrap();
+        let (_consumer, calls) = listen(client, Ok(())).await;
+        wait_for_no_lag(client).await;
+        assert_eq!(calls.sorted(), [0]);
+    });
+}
+
+/// promise: at-least-once
+#[test]
+fn a_wider_filter_keeps_its_messages_while_its_consumer_and_the_broker_restart() {
+    let cluster = one_queue(GroupSpec::new(GROUP));
+    let with_filter = async |client: &Client, tags: &str| {
+        let consumer = client.simple_consumer(GROUP).subscribe("orders", Filter::tags(tags));
+        consumer.from(ConsumeFrom::First).build().await.unwrap()
+    };
+    cluster.run(async |client| {
+        for tags in ["paid", "paid || refunded"] {
+            let consumer = with_filter(client, tags).await;
+            assert!(consumer.receive(1, Duration::ZERO).await.unwrap().is_empty());
+            consumer.close(WAIT_TIMEOUT).await.unwrap();
+        }
+    });
+    cluster.replicas("a")[0].stop();
+    cluster.replicas("a")[0].start();
+    cluster.cli("topic stats orders").eventually_succeeds();
+    cluster.run(async |client| {
+        let producer = client.producer("shop").build().await.unwrap();
+        for tag in ["refunded", "refunded", "paid"] {
+            producer.send(Message::new("orders", "0").tag(tag)).await.unwrap();
+        }
+        let paid = receive_and_ack(&with_filter(client, "paid").await, 1).await;
+        assert_eq!(paid[0].tag(), Some("paid"));
+        receive_and_ack(&with_filter(client, "paid || refunded").await, 2).await;
+    });
+}
+
+#[test]
+fn only_the_message_that_ends_its_simple_consumers_becomes_a_dead_letter() {
+    let cluster = one_queue(GroupSpec::new(GROUP).max_attempts(3));
+    cluster.send_numbered("orders", 20);
+    let calls = CallLog::default();
+    cluster.run(async |client| {
+        let is_done = async || {
+            let consumer = simple(client).invisible_for(Duration::from_secs(2));
+            let consumer = consumer.build().await.unwrap();
+            // Dropped messages are not released, as in a crash.
+            'process: while let Ok(messages) = consumer.receive(32, SHORT_WAIT).await
+                && !messages.is_empty()
+            {
+                for message in messages {
+                    if calls.record(&message) == 5 {
+                        break 'process;
+                    }
+                    let _ = message.ack().await;
+                }
+            }
+            let lag = client.admin().lag(GROUP).await.unwrap();
+            lag.iter().all(|it| it.messages == 0)
+        };
+        until("all messages are finished", is_done).await;
+        let letters = dead_letters(client, 1).await;
+        assert_eq!(Vec::from_iter(letters.iter().filter_map(number_of)), [5]);
+    });
+    let mut called = calls.sorted();
+    called.dedup();
+    assert_eq!(called, Vec::from_iter(0..20));
+}
