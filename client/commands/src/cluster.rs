@@ -99,7 +99,7 @@ pub(super) async fn run(verb: &ClusterVerb, global: &GlobalOptions) -> Result<()
 }
 
 async fn finalize_upgrade(admin: &Admin, global: &GlobalOptions) -> Result<(), CommandError> {
-    let effect = "makes the data directories of all brokers unreadable for 0.3.0";
+    let effect = "makes the data directories of all brokers unreadable for earlier releases";
     ringmq_terminal::confirm::require_confirmation(effect, global.yes)?;
     admin.finalize_upgrade().await?;
     if !global.quiet {

@@ -97,7 +97,7 @@ fn a_pull_consumer_commits_up_to_a_record() {
         for first in [0, 1] {
             let consumer = client.pull_consumer(GROUP).subscribe("orders", Filter::all());
             let mut consumer = consumer.from(ConsumeFrom::First).build().await.unwrap();
-            let records = consumer.poll(10, WAIT_TIMEOUT).await.unwrap();
+            let records = consumer.poll(WAIT_TIMEOUT).await.unwrap();
             assert_eq!(number_of(&records[0]), Some(first));
             consumer.commit_up_to(&records[0]).await.unwrap();
             consumer.close(WAIT_TIMEOUT).await.unwrap();

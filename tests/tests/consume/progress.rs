@@ -127,7 +127,7 @@ fn a_simple_consumer_gets_the_retries_of_a_push_consumer() {
         calls.wait_for(20).await;
         consumer.close(WAIT_TIMEOUT).await.unwrap();
         let records = receive_and_ack(&simple(client).build().await.unwrap(), 20).await;
-        assert_eq!(sent.check(records.iter().filter_map(number_of)).lost, []);
+        assert!(sent.check(records.iter().filter_map(number_of)).lost.is_empty());
         assert!(records.iter().all(|it| it.delivery_attempt() > 1 && it.topic() == "orders"));
         wait_for_no_lag(client).await;
     });
@@ -169,14 +169,14 @@ fn a_simple_consumer_waits_while_a_member_owns_the_queue() {
     cluster.run(async |client| {
         let producer = client.producer("shop").build().await.unwrap();
         let (member, calls) = listen(client, Ok(())).await;
-        producer.send(message(0)).await.unwrap();
+        let _ = producer.send(message(0)).await.unwrap();
         calls.wait_for(1).await;
         let beside = simple(client).build().await.unwrap();
-        producer.send(message(1)).await.unwrap();
+        let _ = producer.send(message(1)).await.unwrap();
         assert!(beside.receive(32, SHORT_WAIT).await.unwrap().is_empty());
         calls.wait_for(2).await;
         member.close(WAIT_TIMEOUT).await.unwrap();
-        producer.send(message(2)).await.unwrap();
+        let _ = producer.send(message(2)).await.unwrap();
         assert_eq!(number_of(&receive_and_ack(&beside, 1).await[0]), Some(2));
     });
 }
@@ -218,7 +218,7 @@ fn a_wider_filter_keeps_its_messages_while_its_consumer_and_the_broker_restart()
     cluster.run(async |client| {
         let producer = client.producer("shop").build().await.unwrap();
         for tag in ["refunded", "refunded", "paid"] {
-            producer.send(Message::new("orders", "0").tag(tag)).await.unwrap();
+            let _ = producer.send(Message::new("orders", "0").tag(tag)).await.unwrap();
         }
         let paid = receive_and_ack(&with_filter(client, "paid").await, 1).await;
         assert_eq!(paid[0].tag(), Some("paid"));
