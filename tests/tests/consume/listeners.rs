@@ -4,7 +4,7 @@
 use super::progress::{
     CallLog, GROUP, SHORT_WAIT, dead_letters, one_queue, push, simple, wait_for_no_lag,
 };
-use ringmq::{ConsumeFrom, ErrorKind, Filter, GroupSpec, ListenerError, Queue, Record, TopicSpec};
+use ringmq::{ConsumeFrom, ErrorKind, Filter, GroupSpec, ListenerError, Message, Queue, Record, TopicSpec};
 use ringmq_test_kit::Cluster;
 use ringmq_test_kit::numbered::number_of;
 use ringmq_test_kit::wait::{WAIT_TIMEOUT, until};
@@ -57,10 +57,10 @@ fn each_kind_of_consumer_makes_a_dead_letter_at_once() {
 
 #[test]
 fn a_simple_listener_keeps_its_long_jobs_and_leaves_the_others() {
-    let cluster = one_queue(GroupSpec::new(GROUP));
+    let invisible = Duration::from_secs(6);
+    let cluster = one_queue(GroupSpec::new(GROUP).shortest_invisible(invisible));
     cluster.send_numbered("orders", 10);
     cluster.run(async |client| {
-        let invisible = Duration::from_secs(6);
         let slow = simple(client).invisible_for(invisible).build().await.unwrap();
         let (calls, may_end) = (CallLog::default(), Arc::new(Semaphore::new(0)));
         let (log, gate) = (calls.clone(), Arc::clone(&may_end));
@@ -107,9 +107,13 @@ fn a_pull_consumer_commits_up_to_a_record() {
 
 #[test]
 fn a_queue_is_revoked_only_after_its_calls_within_the_release_timeout() {
-    let cluster = Cluster::builder().broker("a").topic("orders", 2).start();
-    cluster.send_numbered("orders", 8);
+    let cluster = Cluster::builder().broker("a").topic("orders", 8).start();
     cluster.run(async |client| {
+        let producer = client.producer("shop").build().await.unwrap();
+        for stats in client.admin().topic_stats("orders").await.unwrap() {
+            let message = Message::new("orders", stats.queue.id.to_string());
+            let _ = producer.send(message.queue(stats.queue)).await.unwrap();
+        }
         let events = Arc::new(Mutex::new(Vec::new()));
         let event = |name: &'static str| {
             let events = Arc::clone(&events);
@@ -130,15 +134,15 @@ fn a_queue_is_revoked_only_after_its_calls_within_the_release_timeout() {
         let second = start(push(client)).await;
         // Longer than the default.
         tokio::time::sleep(Duration::from_secs(11)).await;
-        assert_eq!(events.lock().unwrap().len(), 2);
+        assert_eq!(events.lock().unwrap().len(), 8);
         may_end.add_permits(1);
-        until("a queue is released", async || events.lock().unwrap().len() == 3).await;
+        until("a queue is released", async || events.lock().unwrap().len() > 8).await;
         first.close(WAIT_TIMEOUT).await.unwrap();
         second.close(WAIT_TIMEOUT).await.unwrap();
         assert_eq!(calls.sorted(), Vec::from_iter(0..8));
         let mut events = events.lock().unwrap().clone();
         events.sort_by_key(|event| event.0);
-        assert_eq!(events, [(0, "+"), (0, "-"), (1, "+"), (1, "-")]);
+        assert_eq!(events, Vec::from_iter((0..8).flat_map(|id| [(id, "+"), (id, "-")])));
     });
 }
 

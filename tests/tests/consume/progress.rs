@@ -228,12 +228,13 @@ fn a_wider_filter_keeps_its_messages_while_its_consumer_and_the_broker_restart()
 
 #[test]
 fn only_the_message_that_ends_its_simple_consumers_becomes_a_dead_letter() {
-    let cluster = one_queue(GroupSpec::new(GROUP).max_attempts(3));
+    let invisible = Duration::from_secs(2);
+let cluster = one_queue(GroupSpec::new(GROUP).max_attempts(3).shortest_invisible(invisible));
     cluster.send_numbered("orders", 20);
     let calls = CallLog::default();
     cluster.run(async |client| {
         let is_done = async || {
-            let consumer = simple(client).invisible_for(Duration::from_secs(2));
+            let consumer = simple(client).invisible_for(invisible);
             let consumer = consumer.build().await.unwrap();
             // Dropped messages are not released, as in a crash.
             'process: while let Ok(messages) = consumer.receive(32, SHORT_WAIT).await

@@ -65,9 +65,9 @@ fn a_group_does_not_pop_again_what_a_member_committed() {
     commit(&mut shard, 5);
     let mut shard = TestShard::open(config(), shard.files.deep_copy());
     assert_eq!(attempts(&spec.pop(&mut shard)), [(7, 1), (8, 1)]);
-    // Message 1 was popped, but not acknowledged.
+    // Message 1 was not acknowledged, but the commit has finished it.
     pass_time(&mut shard, u64::from(spec.invisible_ms));
-    assert_eq!(attempts(&spec.pop(&mut shard)), [(1, 2), (7, 2)]);
+    assert_eq!(attempts(&spec.pop(&mut shard)), [(7, 2), (8, 2)]);
 }
 
 #[test]
