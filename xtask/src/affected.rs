@@ -13,7 +13,8 @@ const ALL_STEPS: &str = "clippy tests portable faults interop compare";
 /// the tests of the core and of single servers.
 const CLIENT_STEPS: &str = "clippy unit test:client test:memory test:bench test:cli test:live \
                       test:elections test:applications test:operators faults interop compare";
-const GATEWAY_STEPS: &str = "clippy unit test:cli test:live faults interop compare";
+const GATEWAY_STEPS: &str =
+    "clippy unit test:cli test:live test:applications faults interop compare";
 const TOOL_STEPS: &str = "clippy unit test:cli test:live test:elections test:applications:manual:: \
                      test:operators faults interop";
 
@@ -47,7 +48,7 @@ const STEPS_BY_PATH_PREFIX: &[(&str, &str)] = &[
     ("client/terminal/", TOOL_STEPS),
     ("client/", CLIENT_STEPS),
     ("gateway/", GATEWAY_STEPS),
-    ("tests/applications/", "clippy test:applications"),
+    ("tests/applications/", "clippy test:applications interop"),
     ("tests/interop/", "faults interop compare"),
     ("tests/kubernetes/", "faults"),
     ("tests/operators/", "clippy test:operators test:sim"),

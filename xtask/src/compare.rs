@@ -174,6 +174,10 @@ fn lint() -> anyhow::Result<()> {
     let mut vet = interop::go_command("vet", "tests/interop/go");
     vet.args(["./compare", "./amqp"]);
     crate::run(vet)?;
+    let mut vet = interop::go_command("vet", interop::GO_APPLICATION);
+    vet.arg(".");
+    crate::run(vet)?;
+    interop::build_java_application()?;
     lint_load_generators()?;
     ["java-5.3.3", "grpc-5.2.2", "spring-2.3.3", "amqp-jms-2.10.0", "amqp-spring-7.0.11"]
         .into_iter()

@@ -20,6 +20,11 @@ const BENCHMARK: [&str; 3] = ["benchmark", "5.5.0", "benchmark-5.5.0"];
 const PRIORITY: [&str; 3] = ["priority", "5.4.0", "priority-5.4.0"];
 /// Apache Qpid JMS, which speaks AMQP 1.0.
 const JMS: [&str; 3] = ["jms", "2.10.0", "jms-2.10.0"];
+/// The instance of generated applications for `rocketmq-client-go`. It has a module of its own,
+/// because it needs the release that users install.
+pub(crate) const GO_APPLICATION: &str = "tests/interop/applications/go";
+/// The filter that selects or skips the generated applications with the clients for Java and Go.
+const APPLICATIONS: &str = "applications::";
 /// The client for Python, which speaks gRPC.
 pub(crate) const PYTHON_CLIENT: &str = "rocketmq-python-client==5.1.2";
 /// Eclipse's client for MQTT.
@@ -34,6 +39,9 @@ const BROWSER_CLIENT: &str = "mqtt@5.17.0";
 pub(crate) const NODE_CLIENT: &str = "rocketmq-client-nodejs@1.0.8";
 
 pub(crate) fn run(args: &[String]) -> anyhow::Result<()> {
+    if args == [APPLICATIONS] {
+        return run_applications();
+    }
     let tools = [
         ("mvn", "maven"),
         ("javac", "default-jdk-headless"),
@@ -102,7 +110,45 @@ pub(crate) fn run(args: &[String]) -> anyhow::Result<()> {
         command.env("INTEROP_SCHEMATHESIS", python.with_file_name("schemathesis"));
     }
     command.envs(rust.map(|rust| ("INTEROP_RUST", rust)));
-    crate::run(command)
+    let tested = crate::run(command);
+    let has_filter = args.chunks(2).any(|pair| pair[0] != "--skip");
+    if has_filter || skips(APPLICATIONS) { tested } else { tested.and(run_applications()) }
+}
+
+/// Runs the families of generated applications that have instances in Java or Go.
+fn run_applications() -> anyhow::Result<()> {
+    let java = build_java_application()?;
+    let go = build_dir("go").join("application");
+    let mut build = go_command("build", GO_APPLICATION);
+    build.arg("-o").arg(&go).arg(".");
+    crate::run(build)?;
+    let mut test = cargo(&[
+        "test",
+        "--workspace",
+        "--test",
+        "applications",
+        "generated_applications_are_clean",
+    ]);
+    test.env("INTEROP_APPLICATIONS_JAVA", java).env("INTEROP_APPLICATIONS_GO", go);
+    if std::env::var_os("RINGMQ_APP_FAMILY").is_none() {
+        test.env("RINGMQ_APP_FAMILY", "go,java,grpc");
+    }
+    crate::run(test)
+}
+
+/// Builds the instance of generated applications for both Java clients. Returns its directory.
+pub(crate) fn build_java_application() -> anyhow::Result<PathBuf> {
+    let dir = build_dir("applications");
+    let mut maven = compile_java(&root().join("tests/interop/applications/java"), &dir);
+    maven.args(["jar:jar", "dependency:copy-dependencies"]);
+    crate::run(maven)?;
+    // The test archives the classes again: an archive is valid for only one jar.
+    let archives = dir.join("archives");
+    if archives.exists() {
+        std::fs::remove_dir_all(&archives)
+            .with_context(|| format!("removing {}", archives.display()))?;
+    }
+    Ok(dir)
 }
 
 /// The command that runs the tests with clients.

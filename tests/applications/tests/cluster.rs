@@ -1,29 +1,43 @@
-//! The servers that applications share: a name server and two brokers, each behind a proxy.
+//! The servers of applications: a name server and two brokers, each behind a proxy, and a gateway
+//! once one is needed. Plans share them, unless their fault hits a server.
 //!
 //! A probe sends to every shard through the proxies. If it is slow, the machine has stalled, which
 //! is a fault that no plan has asked for.
 
 use crate::instance::{message_number, numbered_message, output_topic, second_topic};
 use crate::oracle::InputPosition;
-use crate::plan::{AppKind, AppPlan, HandlerSendMode, SubscriptionRollout};
-use ringmq::{Client, Filter, GroupSpec, Message, MessageType, Producer, Queue, TopicSpec};
+use crate::plan::{AppKind, AppPlan, HandlerSendMode, InstanceFault, SubscriptionRollout};
+use ringmq::{
+    Client, ErrorKind, Filter, GroupSpec, Message, MessageType, Producer, Queue, TopicSpec,
+};
+use ringmq_test_kit::is_replicated;
+use ringmq_test_kit::proxy::TcpProxy;
+use ringmq_tests::cli::{CommandOutput, ringmq};
 use ringmq_tests::proxy::{BrokerProxy, SimulatedNetworkLink};
+use ringmq_tests::remoting::start_gateway;
 use ringmq_tests::runtime::TestRuntime;
+use ringmq_tests::server::{BrokerOptions, ServerProcess, unshared_address};
 use ringmq_tests::test_cluster::{TestCluster, send_all};
 use ringmq_tests::wait::{WAIT_TIMEOUT, until_ok};
-use std::sync::{Arc, Mutex};
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 /// A delay that counts as a stall. Every timeout of a plan leaves time for several shorter ones.
 pub(crate) const STALL_THRESHOLD: Duration = Duration::from_millis(600);
 const PROBE_INTERVAL: Duration = Duration::from_millis(150);
 const BROKERS: [&str; 2] = ["a", "b"];
+/// A property of each input message of a deployment, by which a link knows a response with one.
+pub(crate) const INPUT_MARKER: &str = "generated-input";
 
 pub(crate) struct ProxiedCluster {
     client: Client,
     producer: Producer,
-    /// The proxies of the brokers, then that of the name server.
-    proxies: [BrokerProxy; 3],
+    /// The proxies of the brokers, that of the name server, and that of the first broker's slave.
+    proxies: [BrokerProxy; 4],
+    /// The gateway's addresses for remoting, gRPC and HTTP, which it keeps when it is restarted.
+    gateway_addresses: OnceLock<[SocketAddr; 3]>,
     probe: Arc<Mutex<LatencyProbe>>,
     runtime: TestRuntime,
     servers: Mutex<TestCluster>,
@@ -46,18 +60,41 @@ pub(crate) struct InputTopics {
     pub(crate) unsent_for_second_instance: Vec<Message>,
 }
 
+/// How far a group has consumed its input.
+pub(crate) struct GroupProgress {
+    /// The committed offset of each queue.
+    pub(crate) offsets: Vec<u64>,
+    /// Its lag and its retries together. `None`: a queue was not reported.
+    pub(crate) lag: Option<u64>,
+}
+
 impl ProxiedCluster {
-    pub(crate) fn start(brokers: usize) -> ProxiedCluster {
+    /// Starts the servers that a plan with this fault needs.
+    pub(crate) fn start(brokers: usize, fault: InstanceFault) -> ProxiedCluster {
         let directory = tempfile::tempdir().unwrap();
-        let mut servers =
-            TestCluster::without_brokers(directory.path(), &["names"]).with_temp_dir(directory);
+        let servers = if fault.needs_replica_set() {
+            let controller = start_controller(directory.path(), fault);
+            TestCluster::from_name_servers(directory.path(), vec![controller])
+        } else {
+            TestCluster::without_brokers(directory.path(), &["names"])
+        };
+        let mut servers = servers.with_temp_dir(directory);
         let runtime = TestRuntime::new();
-        let proxies = [(); 3].map(|()| BrokerProxy::without_target(&runtime));
+        let proxies = [(); 4].map(|()| BrokerProxy::without_target(&runtime));
         proxies[2].set_target(Some(servers.namesrv_addresses[0]));
+        let mut add_broker = |name: &str, proxy: &BrokerProxy, flags: &[&str]| {
+            let advertise = format!("--advertise={}", proxy.address);
+            let flags = [&[advertise.as_str(), "--busy-poll-us=0"], flags].concat();
+            let data_dir = servers.directory().join(format!("{name}-{}", servers.brokers.len()));
+            servers.add_broker(BrokerOptions { data_dir, ..servers.broker_options(name, &flags) });
+            proxy.set_target(Some(servers.broker_at(servers.brokers.len() - 1).address()));
+        };
         for (index, name) in BROKERS[..brokers].iter().enumerate() {
-            let advertise = format!("--advertise={}", proxies[index].address);
-            servers.add_broker(servers.broker_options(name, &[&advertise, "--busy-poll-us=0"]));
-            proxies[index].set_target(Some(servers.broker_at(index).address()));
+            let is_sync = index == 0 && fault == InstanceFault::Failover;
+            add_broker(name, &proxies[index], is_sync.then_some("--role=sync_master").as_slice());
+        }
+        if fault.needs_replica_set() {
+            add_broker(BROKERS[0], &proxies[3], &["--role=slave", "--broker-id=1"]);
         }
         let client = runtime.block_on(servers.client());
         let producer = client.producer("test").timeout(WAIT_TIMEOUT).idempotent(true);
@@ -67,13 +104,27 @@ impl ProxiedCluster {
             stalled_at: None,
             decaying_peak_latency: Duration::ZERO,
         }));
-        ProxiedCluster { client, producer, proxies, probe, runtime, servers: Mutex::new(servers) }
+        let (gateway_addresses, servers) = (OnceLock::new(), Mutex::new(servers));
+        let cluster = ProxiedCluster {
+            client,
+            producer,
+            proxies,
+            gateway_addresses,
+            probe,
+            runtime,
+            servers,
+        };
+        if fault.needs_replica_set() {
+            cluster.wait_until_in_sync();
+        }
+        cluster
     }
 
     /// Starts the cluster that plans share, with both brokers and the latency probe.
     pub(crate) fn start_shared() -> ProxiedCluster {
-        let cluster = ProxiedCluster::start(BROKERS.len());
-        let queues = cluster.runtime.block_on(cluster.create_topic("probe", BROKERS.len(), 2));
+        let cluster = ProxiedCluster::start(BROKERS.len(), InstanceFault::None);
+        let queues =
+            cluster.runtime.block_on(cluster.create_topic("probe", BROKERS.len(), 2, false));
         let producer = cluster.producer.clone();
         let probe = Arc::clone(&cluster.probe);
         cluster.runtime.spawn(async move {
@@ -104,6 +155,58 @@ impl ProxiedCluster {
         self.proxies[2].address.to_string()
     }
 
+    /// The gateway's address for this kind, and the link to it. Remoting clients are told the
+    /// gateway's own ports, so they have no link.
+    pub(crate) fn gateway_for(&self, kind: AppKind) -> (String, Option<Arc<SimulatedNetworkLink>>) {
+        let [remoting, grpc, http] = *self.gateway_addresses.get_or_init(|| {
+            let mut servers = self.servers.lock().unwrap();
+            let listen = format!("--listen={}", unshared_address());
+            let gateway = start_gateway(&servers.namesrv(), &[&listen, "--http-api-port=any"]);
+            let addresses = ["listen", "grpc", "http_api"]
+                .map(|it| gateway.ready_line_value(it).parse().unwrap());
+            servers.gateways.push(gateway);
+            addresses
+        });
+        if kind.is_remoting() {
+            return (remoting.to_string(), None);
+        }
+        let proxy = TcpProxy::start(&self.runtime, if kind.is_grpc() { grpc } else { http });
+        (proxy.address().to_string(), Some(Arc::clone(proxy.link())))
+    }
+
+    pub(crate) fn kill_gateway(&self) {
+        self.gateway_for(AppKind::GoConcurrent);
+        self.servers.lock().unwrap().gateways.clear();
+    }
+
+    pub(crate) fn restart_gateway(&self) {
+        let [remoting, grpc, http] = self.gateway_addresses.get().unwrap();
+        let mut servers = self.servers.lock().unwrap();
+        let flags = [
+            format!("--listen={remoting}"),
+            format!("--grpc-port={}", grpc.port()),
+            format!("--http-api-port={}", http.port()),
+        ];
+        let gateway = start_gateway(&servers.namesrv(), &flags.each_ref().map(String::as_str));
+        servers.gateways.push(gateway);
+    }
+
+    /// Runs a command of `ringmq`, whose arguments are separated by spaces.
+    pub(crate) fn command(&self, line: &str) -> CommandOutput {
+        let namesrv = self.servers.lock().unwrap().namesrv();
+        ringmq(&namesrv, line)
+    }
+
+    /// Waits until the first broker's replica set has a master, and a slave that has all of its log.
+    pub(crate) fn wait_until_in_sync(&self) {
+        self.runtime.block_on(until_ok("the slave is in sync", async || {
+            match self.client.admin().shards(BROKERS[0]).await {
+                Ok(shards) if is_replicated(&shards, 1) => Ok(()),
+                other => Err(format!("{other:?}")),
+            }
+        }));
+    }
+
     pub(crate) fn kill_broker(&self) {
         self.proxies[0].set_target(None);
         self.servers.lock().unwrap().kill_broker(0);
@@ -115,7 +218,8 @@ impl ProxiedCluster {
         self.proxies[0].set_target(Some(servers.broker().address()));
     }
 
-    /// Creates an application's consumer group, and its input topics with the first messages.
+    /// Creates an application's consumer group, and its input topics. Those of a pair get the
+    /// first messages.
     pub(crate) fn create_group_and_input_topics(&self, name: &str, plan: &AppPlan) -> InputTopics {
         if plan.kind == AppKind::Sender {
             return InputTopics::default();
@@ -128,15 +232,23 @@ impl ProxiedCluster {
             } else {
                 group.retry_pauses([second]).shortest_invisible(second)
             };
+            let group = match plan.deployment.filter(|_| !plan.has_defaults) {
+                Some(deployment) => group.max_attempts(deployment.attempts),
+                None => group,
+            };
             until_ok(name, async || self.client.admin().create_group(group.clone()).await).await;
-            let mut queues = self.create_topic(name, plan.brokers, plan.queues).await;
+            let is_fifo = plan.deployment.is_some() && plan.message_groups > 0;
+            let mut queues = self.create_topic(name, plan.brokers, plan.queues, is_fifo).await;
+            if plan.deployment.is_some() {
+                return InputTopics { queues, ..InputTopics::default() };
+            }
             let count = queues.len();
             if matches!(
                 plan.rollout,
                 SubscriptionRollout::AddTopic | SubscriptionRollout::DropTopic
             ) {
                 queues.extend(
-                    self.create_topic(&second_topic(name), plan.brokers, plan.queues).await,
+                    self.create_topic(&second_topic(name), plan.brokers, plan.queues, false).await,
                 );
             }
             let mut input = InputTopics { queues, ..InputTopics::default() };
@@ -165,6 +277,22 @@ impl ProxiedCluster {
         self.runtime.block_on(self.send_input(input, count));
     }
 
+    /// Sends the next messages of a deployment, of which those in `new` have the tag `new`.
+    pub(crate) fn send_wave(&self, input: &mut InputTopics, plan: &AppPlan, end: u64, new: &[u64]) {
+        let messages = (input.positions.len() as u64..end).map(|number| {
+            let queue = &input.queues[number as usize % input.queues.len()];
+            let group = plan.message_group(number);
+            let message = numbered_message(&queue.topic, number, 8, group)
+                .tag(if new.contains(&number) { "new" } else { "both" })
+                .property("origin", INPUT_MARKER);
+            if group.is_some() { message } else { message.queue(queue.clone()) }
+        });
+        for receipt in self.runtime.block_on(send_all(&self.producer, messages)) {
+            let queue = input.queues.iter().position(|it| *it == *receipt.queue).unwrap();
+            input.positions.push(InputPosition { queue, offset: receipt.offset });
+        }
+    }
+
     async fn send_input(&self, input: &mut InputTopics, count: usize) {
         let first = input.positions.len() - input.unsent_for_second_instance.len();
         let receipts =
@@ -178,11 +306,19 @@ impl ProxiedCluster {
         if plan.output == HandlerSendMode::None {
             return Vec::new();
         }
-        self.runtime.block_on(self.create_topic(&output_topic(name), plan.brokers, plan.queues))
+        let (topic, is_fifo) = (output_topic(name), plan.is_output_fifo());
+        self.runtime.block_on(self.create_topic(&topic, plan.brokers, plan.queues, is_fifo))
     }
 
-    async fn create_topic(&self, name: &str, brokers: usize, queues: u32) -> Vec<Queue> {
-        let spec = TopicSpec::new(name).queues(queues).message_type(MessageType::Unspecified);
+    async fn create_topic(
+        &self,
+        name: &str,
+        brokers: usize,
+        queues: u32,
+        is_fifo: bool,
+    ) -> Vec<Queue> {
+        let kind = if is_fifo { MessageType::Fifo } else { MessageType::Unspecified };
+        let spec = TopicSpec::new(name).queues(queues).message_type(kind);
         let spec = if brokers == 1 { spec.on_broker(BROKERS[0]) } else { spec };
         until_ok(name, async || self.client.admin().create_topic(spec.clone()).await).await;
         until_ok(name, async || match self.producer.queues(name).await {
@@ -192,12 +328,33 @@ impl ProxiedCluster {
         .await
     }
 
-    /// The committed offset of each queue.
-    pub(crate) fn committed_offsets(&self, group: &str, queues: &[Queue]) -> Vec<u64> {
+    pub(crate) fn progress(&self, group: &str, queues: &[Queue]) -> GroupProgress {
         let query = until_ok(group, async || self.client.admin().lag(group).await);
         let lags = self.runtime.block_on(query);
-        let committed = |queue| lags.iter().find(|it| &it.queue == queue)?.committed;
-        queues.iter().map(|queue| committed(queue).unwrap_or(0)).collect()
+        let find = |queue: &Queue| lags.iter().find(|it| it.queue == *queue);
+        let offsets =
+            queues.iter().map(|queue| find(queue).and_then(|it| it.committed).unwrap_or(0));
+        let is_complete = queues.iter().all(|queue| find(queue).is_some());
+        let lag = is_complete.then(|| lags.iter().map(|it| it.messages + it.delayed).sum());
+        GroupProgress { offsets: offsets.collect(), lag }
+    }
+
+    /// The numbers of the group's dead letters that are not handled.
+    pub(crate) fn dead_letters(&self, group: &str) -> Vec<u64> {
+        let admin = self.client.admin();
+        self.runtime.block_on(until_ok("dead letters", async || {
+            let queues = match admin.dead_letters(group).await {
+                Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+                queues => queues?,
+            };
+            let mut numbers = Vec::new();
+            for letters in queues {
+                let records = ringmq_test_kit::read_queue(&admin, &letters.stats).await?;
+                let unhandled = records.iter().filter(|it| letters.is_unhandled(it.offset()));
+                numbers.extend(unhandled.map(message_number));
+            }
+            Ok::<_, ringmq::Error>(numbers)
+        }))
     }
 
     /// The numbers of the messages in each queue.
@@ -218,6 +375,22 @@ impl ProxiedCluster {
         let stored = |queue| self.runtime.block_on(until_ok("output", async || read(queue).await));
         queues.iter().map(stored).collect()
     }
+}
+
+/// Starts a name server that is the whole controller.
+fn start_controller(directory: &Path, fault: InstanceFault) -> ServerProcess {
+    let address = unshared_address();
+    // If a stall replaced an `async_master`, acknowledged messages could be lost.
+    let silence = if fault == InstanceFault::Failover { "2s" } else { "1m" };
+    let args = [
+        format!("--listen={address}"),
+        "--controller=1".to_owned(),
+        format!("--peers=1={address}"),
+        format!("--data-dir={}", directory.join("names").display()),
+        format!("--replica-silence={silence}"),
+        "--http-listen=off".to_owned(),
+    ];
+    ServerProcess::start("names", "ringmq-namesrv", &args)
 }
 
 impl LatencyProbe {

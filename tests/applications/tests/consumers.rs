@@ -16,6 +16,8 @@ const COMMIT_INTERVAL: Duration = Duration::from_millis(500);
 const POLL_TIMEOUT: Duration = Duration::from_millis(500);
 /// The wait after a seek. An automatic commit and a query of the offsets both fit into it.
 const SEEK_BACKOFF: Duration = Duration::from_secs(3);
+/// The same in a deployment, where an outage makes it seek in every queue of a poll.
+const SHORT_SEEK_BACKOFF: Duration = Duration::from_millis(500);
 /// The records of one poll take about this long at most, which a rebalance waits for.
 const MAX_POLL_WORK_MS: u64 = 2500;
 
@@ -63,6 +65,7 @@ pub(crate) async fn run(
         AppKind::SimpleReceive | AppKind::SimpleStream => {
             AppConsumer::Simple(run_simple_consumer(app, client, producer).await?)
         }
+        kind => unreachable!("{kind:?} does not use the Rust client"),
     })
 }
 
@@ -194,7 +197,8 @@ async fn process_poll(
         let to = SeekTo::Offset(record.offset());
         app.ok_or_journal_error(wait!(&mut *consumer, |it| it.seek(record.queue(), to)));
         rewound.push(record.queue());
-        app.sleep(SEEK_BACKOFF).await;
+        app.sleep(if app.plan.deployment.is_some() { SHORT_SEEK_BACKOFF } else { SEEK_BACKOFF })
+            .await;
     }
     Some(processed)
 }
@@ -221,9 +225,9 @@ async fn run_simple_consumer(
         let Some(message) = app.ok_or_journal_error(received).flatten() else { return };
         let number = immediate!(&message, |it| message_number(it));
         if app.handle(producer, &[number]).await.is_err() {
-            // The shortest time that the group allows.
-            let backoff = Duration::from_secs(if app.plan.has_defaults { 10 } else { 1 });
-            app.ok_or_journal_error(wait!(message, |it| it.retry_after(backoff)));
+            if !app.hangs_at(number) {
+                app.ok_or_journal_error(wait!(message, |it| it.retry_after(app.backoff())));
+            }
         } else if app.ok_or_journal_error(wait!(message, |it| it.ack())).is_some() {
             app.record(AppEvent::Acked(number));
         }
@@ -253,10 +257,16 @@ async fn run_simple_consumer(
         (Either::Async(consumer), _) => {
             for round in rounds {
                 let polls = app.plan.cancel_at.filter(|_| round % 2 == 0);
-                if let Some(received) =
-                    cancel_after_polls(polls, consumer.receive(1, POLL_TIMEOUT)).await
-                {
-                    process(received.map(|mut it| it.pop().map(Either::Async))).await;
+                let receiving = consumer.receive(app.member.receive_max, POLL_TIMEOUT);
+                let received = cancel_after_polls(polls, receiving).await;
+                let messages = received.and_then(|it| app.ok_or_journal_error(it));
+                for message in messages.unwrap_or_default() {
+                    let hangs = app.hangs_at(message_number(&message));
+                    process(Ok(Some(Either::Async(message)))).await;
+                    if hangs {
+                        // The invisible time of the others may be over.
+                        break;
+                    }
                 }
             }
         }

@@ -6,6 +6,7 @@
 use crate::api::{Either, EitherClient, EitherDelivery, EitherProducer, open, wait};
 use crate::cluster::STALL_THRESHOLD;
 use crate::consumers::{self, AppConsumer};
+use crate::deployment::{Member, PoisonEffect};
 use crate::journal::{AppEvent, FIRST_INSTANCE, HandlerOutcome, SECOND_INSTANCE, describe_error};
 use crate::plan::{
     AppKind, AppPlan, AppThreadingModel, ExitMode, HandlerFault, HandlerSendMode,
@@ -13,7 +14,9 @@ use crate::plan::{
 };
 use futures_util::FutureExt;
 use ringmq::{Compression, Filter, Message, Result, blocking};
+use rustix::process::{Signal, getpid, kill_process};
 use serde::{Deserialize, Serialize};
+use std::path::PathBuf;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::Poll;
@@ -28,6 +31,8 @@ const TICK: Duration = Duration::from_millis(100);
 const OUTPUT_IDS_PER_INSTANCE: u64 = 1_000_000;
 /// The handler call that has the plan's `mishap`, counted from 0.
 const FAULTY_HANDLER_CALL_INDEX: u64 = 1;
+/// A call that has hung for this long may outlast the 8 s that a rebalance waits.
+const LINGERS_AFTER: Duration = Duration::from_secs(6);
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct AppInstance {
@@ -35,7 +40,11 @@ pub(crate) struct AppInstance {
     /// The name of the application, its consumer group and its input topic.
     pub(crate) name: String,
     pub(crate) index: usize,
-    pub(crate) namesrv: String,
+    pub(crate) member: Member,
+    /// The name server, or the gateway's port for its protocol.
+    pub(crate) address: String,
+    /// Every call fails while this file exists.
+    pub(crate) outage_file: PathBuf,
     #[serde(skip)]
     pub(crate) state: InstanceState,
 }
@@ -71,7 +80,7 @@ pub(crate) fn main(json: &str) -> ! {
     let instance: &AppInstance = Box::leak(serde_json::from_str(json).unwrap());
     // A frozen process would not notice the end of its input.
     #[cfg(target_os = "linux")]
-    rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL)).unwrap();
+    rustix::process::set_parent_process_death_signal(Some(Signal::KILL)).unwrap();
     std::panic::set_hook(Box::new(|panic| instance.record(AppEvent::Panicked(panic.to_string()))));
     if let Ok(filter) = std::env::var("RINGMQ_APP_LOG") {
         let log = tracing_subscriber::fmt().with_env_filter(filter).with_ansi(false);
@@ -153,6 +162,7 @@ impl AppInstance {
     /// Adds the subscriptions of this version to a consumer's builder.
     pub(crate) fn subscribe<B>(&self, mut builder: B, add: impl Fn(B, &str, Filter) -> B) -> B {
         let tags = match (self.plan.rollout, self.index) {
+            _ if self.plan.deployment.is_some() => self.member.filter.tags(),
             (SubscriptionRollout::AddTopic, SECOND_INSTANCE)
             | (SubscriptionRollout::DropTopic, FIRST_INSTANCE) => {
                 builder = add(builder, &second_topic(&self.name), Filter::all());
@@ -173,6 +183,17 @@ impl AppInstance {
             _ => "both",
         };
         add(builder, &self.name, Filter::tags(tags))
+    }
+
+    /// How long a consumer that pops lets a failed message wait: the shortest time that the group
+    /// allows.
+    pub(crate) fn backoff(&self) -> Duration {
+        Duration::from_secs(if self.plan.has_defaults { 10 } else { 1 })
+    }
+
+    /// Whether the call with this message hangs.
+    pub(crate) fn hangs_at(&self, number: u64) -> bool {
+        self.member.poison.is_some_and(|it| it.number == number && it.effect == PoisonEffect::Hangs)
     }
 
     pub(crate) fn close_timeout(&self) -> Duration {
@@ -216,11 +237,15 @@ impl AppInstance {
     }
 
     async fn run(&'static self) -> Result<()> {
+        if self.plan.kind == AppKind::Http {
+            crate::http::run(self).await;
+            return Ok(());
+        }
         let builder = match self.plan.api {
             AppThreadingModel::Blocking => Either::Blocking(
-                blocking::Client::builder(&self.namesrv).drop_timeout(self.close_timeout()),
+                blocking::Client::builder(&self.address).drop_timeout(self.close_timeout()),
             ),
-            _ => Either::Async(ringmq::Client::builder(&self.namesrv)),
+            _ => Either::Async(ringmq::Client::builder(&self.address)),
         };
         let client = open!(builder, |it| it.name(self.client_name()).connect())?;
         let producer =
@@ -229,6 +254,11 @@ impl AppInstance {
             // An instance that starts during a fault tries again, as its supervisor would.
             match self.ok_or_journal_error(consumers::run(self, &client, &producer).await) {
                 Some(consumer) => break consumer,
+                None if self.plan.deployment.is_some()
+                    && self.has_reached(InstanceStage::Stopping) =>
+                {
+                    break AppConsumer::None;
+                }
                 None => self.sleep(5 * TICK).await,
             }
         };
@@ -275,6 +305,15 @@ impl AppInstance {
         producer: &EitherProducer,
         numbers: &[u64],
     ) -> Result<(), String> {
+        self.handle_with(Some(producer), numbers).await
+    }
+
+    /// Like `handle`, also for an instance that has no producer.
+    pub(crate) async fn handle_with(
+        &self,
+        producer: Option<&EitherProducer>,
+        numbers: &[u64],
+    ) -> Result<(), String> {
         if self.plan.planted == Some(PlantedLoss::Input) && numbers == [0] {
             return Ok(());
         }
@@ -300,10 +339,18 @@ impl AppInstance {
         } else {
             tokio::time::sleep(time).await;
         }
+        let poison = self.member.poison.filter(|it| numbers.contains(&it.number));
+        if let Some(poison) = poison {
+            self.suffer(poison.effect, numbers).await?;
+        }
+        let is_failing = matches!(mishap, HandlerFault::Fails | HandlerFault::Panics)
+            || poison.is_some()
+            || self.plan.kind != AppKind::Sender && self.outage_file.exists();
         let id = self.index as u64 * OUTPUT_IDS_PER_INSTANCE + count;
-        let result = match mishap {
-            HandlerFault::Fails | HandlerFault::Panics => Err("as planned".to_owned()),
-            _ => self.send_output(producer, id).await.map_err(|error| {
+        let result = match producer {
+            _ if is_failing => Err("as planned".to_owned()),
+            None => Ok(()),
+            Some(producer) => self.send_output(producer, id).await.map_err(|error| {
                 self.record(AppEvent::send_failed(id, &error));
                 error.to_string()
             }),
@@ -317,10 +364,27 @@ impl AppInstance {
         result
     }
 
+    /// Ends the process, or hangs. The error is that of a call that the application has abandoned.
+    async fn suffer(&self, effect: PoisonEffect, numbers: &[u64]) -> Result<(), String> {
+        match effect {
+            PoisonEffect::Fails => return Ok(()),
+            PoisonEffect::Kills => {
+                self.record(AppEvent::Crashing);
+                kill_process(getpid(), Signal::KILL).unwrap();
+            }
+            PoisonEffect::Hangs if self.plan.kind.is_push() => {
+                self.sleep(LINGERS_AFTER).await;
+                self.record(AppEvent::Lingers(numbers.to_vec()));
+                std::future::pending::<()>().await;
+            }
+            PoisonEffect::Hangs => self.wait_for_stage(InstanceStage::Stopping).await,
+        }
+        Err("abandoned".to_owned())
+    }
+
     async fn send_output(&self, producer: &EitherProducer, id: u64) -> Result<()> {
         let plan = &self.plan;
-        let is_ordered = plan.kind == AppKind::Sender && plan.output != HandlerSendMode::Recall;
-        let group = plan.message_group(id).filter(|_| is_ordered);
+        let group = plan.message_group(id).filter(|_| plan.is_output_fifo());
         let message = numbered_message(&output_topic(&self.name), id, plan.output_bytes, group);
         match plan.output {
             HandlerSendMode::None => {}

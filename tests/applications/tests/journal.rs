@@ -2,7 +2,9 @@
 //!
 //! Each line is one write, so the file orders the events of all processes, and survives SIGKILL.
 //! Timestamps and the client's log lines are for people; the oracle uses only the order.
+//! The programs in `tests/interop/applications` write the same lines.
 
+use crate::deployment::Member;
 use ringmq::ErrorKind;
 use serde::{Deserialize, Serialize};
 use std::fs::File;
@@ -10,7 +12,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::time::UNIX_EPOCH;
 
-/// The instance that has the plan's `mishap`, `fault` and `ending`.
+/// The instance of a pair that has the plan's `mishap`, `fault` and `ending`.
 pub(crate) const FIRST_INSTANCE: usize = 0;
 /// The instance that joins it or succeeds it.
 pub(crate) const SECOND_INSTANCE: usize = 1;
@@ -24,6 +26,8 @@ pub(crate) type JournalEntry = (usize, AppEvent);
 pub(crate) enum AppEvent {
     /// `listen` or `build` has returned.
     Subscribed,
+    /// The same for a client whose filter may not have reached the brokers yet.
+    Listening,
     /// A call of the handler, with one message or a batch.
     Began(Vec<u64>),
     /// The call with these messages will outlast a rebalance or the listener timeout.
@@ -49,12 +53,23 @@ pub(crate) enum AppEvent {
     /// Any other call of the client failed.
     Failed(String),
     Panicked(String),
+    /// The poison message ends the process.
+    Crashing,
     Closing,
     Closed(Result<(), String>),
     /// A thread that only sleeps woke up late.
     Stalled,
 
     // The test writes the remaining events.
+    Started(Member),
+    /// These messages are about to be sent with a tag that narrow filters reject.
+    TaggedNew(Vec<u64>),
+    /// Every call fails from here on, or no longer.
+    Outage(bool),
+    /// What `ringmq` has printed for a command of an operator.
+    Command(String),
+    /// `ringmq dlq retry` is about to run for these dead letters.
+    Retrying(Vec<u64>),
     FaultBegan,
     FaultEnding,
     Killing,
@@ -63,6 +78,10 @@ pub(crate) enum AppEvent {
     Querying,
     /// The committed offset of each queue.
     Offsets(Vec<u64>),
+    /// The dead letters that are not handled.
+    DeadLetters(Vec<u64>),
+    /// All messages are sent, and the group has no lag and no retries.
+    Drained,
     /// The ids in each queue of the output topic.
     Stored(Vec<Vec<u64>>),
     GaveUp(String),

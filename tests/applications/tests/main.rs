@@ -1,32 +1,40 @@
-//! Ordinary, imperfect applications of the Rust client, generated from seeds.
+//! Ordinary, imperfect applications, generated from seeds.
 //!
-//! A seed gives a `plan`. A `scenario` runs it as one or two processes, each an `instance`, against
-//! a `cluster`. The `oracle` checks their `journal`, and `search` shrinks a plan that fails.
+//! A seed of a `family` gives a `plan`, which is a pair or a `deployment`. A `scenario` runs it as
+//! processes, each an `instance`, against a `cluster`. The `oracle` checks their `journal`, and
+//! `search` shrinks a plan that fails.
 //!
 //! | variable | |
 //! |---|---|
-//! | `RINGMQ_APP_FIRST`, `RINGMQ_APP_SEEDS` | the first seed, and how many |
+//! | `RINGMQ_APP_FAMILY` | these families, separated by commas; default: `pair,group,http` |
+//! | `RINGMQ_APP_FIRST`, `RINGMQ_APP_SEEDS` | the first seed of each family, and how many |
 //! | `RINGMQ_APP_SEED` | only these seeds, separated by commas |
 //! | `RINGMQ_APP_PLAN` | only this plan, as a failure prints it |
 //! | `RINGMQ_APP_SHRINK` | how many failures are shrunk; default: 1 |
+//! | `RINGMQ_APP_RERUN` | 0: the first run of a plan decides, even if the machine has stalled |
+//! | `RINGMQ_APP_PARALLEL` | how many plans run at once; default: 100 |
+//! | `RINGMQ_APP_LIST` | prints the plans, and runs none |
 //! | `RINGMQ_APP_LOG` | adds the client's log to the journal, at a level such as `debug` |
 #![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 mod api;
 mod cluster;
 mod consumers;
+mod deployment;
+mod family;
+mod http;
 mod instance;
 mod journal;
 mod manual;
 mod oracle;
 mod plan;
+mod programs;
 mod scenario;
 mod search;
 
 use oracle::AppViolationKind;
-use plan::{AppKind, AppPlan, HandlerSendMode, PlantedLoss, SubscriptionRollout};
+use plan::{AppKind, AppPlan, HandlerSendMode, PlantedLoss};
 use ringmq_test_support::safety::ExcuseCounts;
-use ringmq_test_support::settings::SeedSettings;
 use ringmq_tests::{print_uncaptured, rounds};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use scenario::ScenarioResult;
@@ -36,12 +44,6 @@ use std::path::Path;
 const TEST_NAME: &str = "generated_applications_are_clean";
 /// Bounds the topics and the disk space of a cluster.
 const PLANS_PER_CLUSTER: usize = 500;
-/// Seeds beyond those of the short run that have found bugs. Each runs with both settings. To keep their plans, add new choices
-/// at the end of `AppPlan::from_seed`.
-const REGRESSION_SEEDS: [u64; 21] = [
-    1765, 1440, 1347, 905, 836, 602, 486, 291, 288, 274, 255, 222, 193, 189, 165, 128, 125, 123,
-    112, 100, 92,
-];
 
 #[test]
 fn generated_applications_are_clean() {
@@ -51,7 +53,14 @@ fn generated_applications_are_clean() {
     // The proxies have two sockets for each connection of each application.
     let files = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files }).unwrap();
-    let cases = selected_plans();
+    let cases = family::selected_plans();
+    if std::env::var_os("RINGMQ_APP_LIST").is_some() {
+        for (name, plan) in &cases {
+            print_uncaptured(format!("{name}: {}", serde_json::to_string(plan).unwrap()));
+        }
+        return;
+    }
+    archive_java_classes(&cases);
     let mut failures = Vec::new();
     let mut excused = ExcuseCounts::default();
     let mut alone = 0;
@@ -86,15 +95,18 @@ fn generated_applications_are_clean() {
 fn one_lost_message_fails_an_application() {
     let plain = search::shrink(AppPlan::from_seed(1), |plans| vec![true; plans.len()]);
     let plain = AppPlan { output: HandlerSendMode::Send, ends_at_percent: 100, ..plain };
+    let pair = |kind| AppPlan { kind, ..plain };
+    let deployment = |kind| AppPlan::replacement(kind, kind);
     let cases = [
-        (AppKind::Sender, PlantedLoss::Output, AppViolationKind::Lost),
-        (AppKind::Concurrent, PlantedLoss::Input, AppViolationKind::Skipped),
-        (AppKind::PullCommit, PlantedLoss::Input, AppViolationKind::Skipped),
-        (AppKind::SimpleReceive, PlantedLoss::Input, AppViolationKind::Skipped),
+        (pair(AppKind::Sender), PlantedLoss::Output, AppViolationKind::Lost),
+        (pair(AppKind::Concurrent), PlantedLoss::Input, AppViolationKind::Skipped),
+        (pair(AppKind::PullCommit), PlantedLoss::Input, AppViolationKind::Skipped),
+        (pair(AppKind::SimpleReceive), PlantedLoss::Input, AppViolationKind::Skipped),
+        (deployment(AppKind::Concurrent), PlantedLoss::Input, AppViolationKind::Missing),
+        (deployment(AppKind::Http), PlantedLoss::Input, AppViolationKind::Missing),
     ];
-    let plans =
-        cases.map(|(kind, loss, _)| AppPlan { kind, planted: Some(loss), ..plain }.normalized());
-    let mut found = [None; 4];
+    let plans = cases.map(|(plan, loss, _)| AppPlan { planted: Some(loss), ..plan }.normalized());
+    let mut found = [None; 6];
     search::run_all(&plans, |index, verdict| {
         if let PlanVerdict::Failed(result) = verdict {
             found[index] = Some(result.violations[0].rule);
@@ -103,33 +115,21 @@ fn one_lost_message_fails_an_application() {
     assert_eq!(found, cases.map(|(_, _, rule)| Some(rule)));
 }
 
-/// The plans that the environment asks for, each with a name.
-fn selected_plans() -> Vec<(String, AppPlan)> {
-    if let Ok(json) = std::env::var("RINGMQ_APP_PLAN") {
-        let plan: AppPlan = serde_json::from_str(&json).expect("RINGMQ_APP_PLAN is a plan");
-        return vec![("plan".to_owned(), plan.normalized())];
-    }
-    let first = rounds("RINGMQ_APP_FIRST", 1, 1);
-    let seeds: Vec<u64> = match std::env::var("RINGMQ_APP_SEED") {
-        Ok(list) => list.split(',').map(|it| it.parse().expect("a seed is a number")).collect(),
-        Err(_) => match rounds("RINGMQ_APP_SEEDS", 0, 2000) {
-            0 => REGRESSION_SEEDS.into_iter().chain(first..first + 80).collect(),
-            count => (first..first + count).collect(),
-        },
-    };
-    let plans = |seed: u64| {
-        if !REGRESSION_SEEDS.contains(&seed) {
-            return vec![(format!("seed {seed}"), AppPlan::from_seed(seed))];
+/// Runs one JVM alone for each Java client of the plans, which archives its classes for the others.
+fn archive_java_classes(cases: &[(String, AppPlan)]) {
+    let mut plans = Vec::new();
+    for kind in [AppKind::JavaConcurrent, AppKind::GrpcPush] {
+        let is_same_client = |it: AppKind| it.is_java() && it.is_grpc() == kind.is_grpc();
+        if cases.iter().any(|(_, plan)| plan.has_kind(is_same_client))
+            && !programs::class_archive(kind).exists()
+        {
+            plans.push(AppPlan::replacement(kind, AppKind::Concurrent));
         }
-        let with = |settings| {
-            let plan = AppPlan::with_settings(seed, settings);
-            let name =
-                format!("seed {seed}{}", if plan.has_defaults { " with defaults" } else { "" });
-            (name, AppPlan { rollout: SubscriptionRollout::None, ..plan })
-        };
-        SeedSettings::ALL.map(with).to_vec()
-    };
-    seeds.into_iter().flat_map(plans).collect()
+    }
+    if !plans.is_empty() {
+        // What fails here fails in the seeds too, which report it.
+        search::run_all(&plans, |_, _| {});
+    }
 }
 
 /// Prints a failure and saves its journal, because a replay may take another course.
@@ -140,13 +140,17 @@ fn report_failure(name: &str, plan: &AppPlan, verdict: &ScenarioResult) {
     std::fs::write(&path, &verdict.journal).unwrap();
     let violations = verdict.violations.iter().map(|it| format!("{:?}: {}", it.rule, it.detail));
     print_uncaptured(format!(
-        "applications: {name}: {}",
-        violations.collect::<Vec<_>>().join(" | ")
+        "applications: {name}: {}{}",
+        violations.collect::<Vec<_>>().join(" | "),
+        if verdict.has_host_stalled { " (the machine has stalled)" } else { "" }
     ));
     print_uncaptured(format!("  journal: {}\n  replay: {}", path.display(), replay_command(plan)));
 }
 
 fn replay_command(plan: &AppPlan) -> String {
     let json = serde_json::to_string(plan).unwrap();
+    if plan.has_kind(AppKind::is_foreign) {
+        return format!("RINGMQ_APP_PLAN='{json}' cargo xtask interop applications::");
+    }
     format!("RINGMQ_APP_PLAN='{json}' cargo test --workspace --test applications {TEST_NAME}")
 }

@@ -5,6 +5,8 @@
 //! - durations lie well on either side of the client's timeouts: 3 s for a send, 5 s for a request,
 //!   the session timeout and the invisible time.
 
+use crate::deployment::Deployment;
+use crate::journal::FIRST_INSTANCE;
 use ringmq_test_support::settings::SeedSettings;
 use ringmq_tests::random::SeededRng;
 use serde::{Deserialize, Serialize};
@@ -12,10 +14,10 @@ use serde::{Deserialize, Serialize};
 /// A close timeout in which all work of any plan fits.
 pub(crate) const AMPLE_CLOSE_TIMEOUT_MS: u64 = 40_000;
 /// The client's default session timeout.
-const DEFAULT_SESSION_MS: u64 = 10_000;
+pub(crate) const DEFAULT_SESSION_MS: u64 = 10_000;
 pub(crate) const INVISIBLE_MS: u64 = 5000;
 pub(crate) const LISTENER_TIMEOUT_MS: u64 = 2500;
-const AMPLE_BUDGET_BYTES: usize = 128 << 20;
+pub(crate) const AMPLE_BUDGET_BYTES: usize = 128 << 20;
 const MAX_WORK_MS: u64 = 500;
 
 /// A generated test case: an application, its network, and its faults.
@@ -61,6 +63,9 @@ pub(crate) struct AppPlan {
     pub(crate) ends_at_percent: u64,
     pub(crate) limit_ms: u64,
     pub(crate) planted: Option<PlantedLoss>,
+    /// `None`: the application is a pair, that is one instance and perhaps a second.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) deployment: Option<Deployment>,
 }
 
 /// A bug that the application imitates, to prove that a run would notice it. No seed has one.
@@ -90,6 +95,14 @@ pub(crate) enum AppKind {
     PullAutoCommit,
     SimpleReceive,
     SimpleStream,
+
+    // These use a gateway, and are only in deployments.
+    Http,
+    JavaConcurrent,
+    JavaOrderly,
+    GrpcPush,
+    GrpcSimple,
+    GoConcurrent,
 }
 
 /// What goes wrong in one call of the handler.
@@ -138,7 +151,7 @@ pub(crate) enum SubscriptionRollout {
     ReplaceTag,
 }
 
-/// What happens to the first instance once it works.
+/// What happens to the first instance of a pair once it works, or to all instances of a deployment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum InstanceFault {
     None,
@@ -150,6 +163,18 @@ pub(crate) enum InstanceFault {
     Freeze,
     /// A broker is killed, and started again.
     Restart,
+
+    // These are only in deployments.
+    /// The gateway is killed, and started again.
+    GatewayRestart,
+    /// `ringmq cluster failover`.
+    Handover,
+    /// A `sync_master` is killed, and returns as a slave.
+    Failover,
+    /// Open connections deliver only when the fault ends, while new ones work.
+    LateConnection,
+    /// The connections are closed while a response with a message is in flight.
+    LostResponse,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -165,7 +190,14 @@ pub(crate) enum ExitMode {
 }
 
 /// The steps of shrinking. Each moves towards the plainest application, so shrinking ends.
-pub(crate) const SIMPLIFICATIONS: [fn(&mut AppPlan); 20] = [
+pub(crate) const SIMPLIFICATIONS: [fn(&mut AppPlan); 27] = [
+    |plan| plan.deployment.iter_mut().for_each(|it| it.poison = None),
+    |plan| plan.deployment.iter_mut().for_each(|it| it.outage_ms = 0),
+    |plan| plan.deployment.iter_mut().for_each(|it| it.stray_pop_wave = None),
+    |plan| plan.deployment.iter_mut().for_each(|it| it.dlq_retry = None),
+    |plan| plan.deployment.iter_mut().for_each(|it| it.is_old_narrow = Default::default()),
+    |plan| plan.deployment.iter_mut().for_each(|it| it.new_kinds = it.old_kinds),
+    |plan| plan.deployment.iter_mut().for_each(|it| it.slots = it.slots.div_ceil(2)),
     |plan| plan.fault = InstanceFault::None,
     |plan| plan.rollout = SubscriptionRollout::None,
     |plan| plan.joins = false,
@@ -196,6 +228,49 @@ impl AppKind {
     pub(crate) fn is_pull(self) -> bool {
         matches!(self, AppKind::PullCommit | AppKind::PullAutoCommit)
     }
+
+    pub(crate) fn pops(self) -> bool {
+        matches!(self, AppKind::SimpleReceive | AppKind::SimpleStream | AppKind::Http)
+            || self.is_grpc()
+    }
+
+    pub(crate) fn is_grpc(self) -> bool {
+        matches!(self, AppKind::GrpcPush | AppKind::GrpcSimple)
+    }
+
+    pub(crate) fn is_remoting(self) -> bool {
+        matches!(self, AppKind::JavaConcurrent | AppKind::JavaOrderly | AppKind::GoConcurrent)
+    }
+
+    pub(crate) fn is_java(self) -> bool {
+        self.is_grpc() || matches!(self, AppKind::JavaConcurrent | AppKind::JavaOrderly)
+    }
+
+    /// Whether a client of RocketMQ runs it, in a program of its own.
+    pub(crate) fn is_foreign(self) -> bool {
+        self.is_grpc() || self.is_remoting()
+    }
+
+    pub(crate) fn uses_gateway(self) -> bool {
+        self.is_foreign() || self == AppKind::Http
+    }
+
+    /// Whether it sends a failed message to the retry topic.
+    pub(crate) fn sends_back(self) -> bool {
+        matches!(self, AppKind::Concurrent | AppKind::JavaConcurrent | AppKind::GoConcurrent)
+    }
+}
+
+impl InstanceFault {
+    pub(crate) fn needs_replica_set(self) -> bool {
+        matches!(self, InstanceFault::Handover | InstanceFault::Failover)
+    }
+
+    /// Such a fault needs a cluster that no other plan uses.
+    pub(crate) fn hits_server(self) -> bool {
+        matches!(self, InstanceFault::Restart | InstanceFault::GatewayRestart)
+            || self.needs_replica_set()
+    }
 }
 
 impl AppPlan {
@@ -208,6 +283,7 @@ impl AppPlan {
         let mut plan = AppPlan {
             has_defaults: settings.is_default(),
             planted: None,
+            deployment: None,
             api: *random.pick(&[
                 AppThreadingModel::TwoThreads,
                 AppThreadingModel::CurrentThread,
@@ -321,6 +397,9 @@ impl AppPlan {
 
     /// Resets what does not apply, so that equal applications have equal plans.
     pub(crate) fn normalized(mut self) -> AppPlan {
+        if let Some(deployment) = self.deployment {
+            return deployment.normalize(self);
+        }
         if self.api == AppThreadingModel::Blocking {
             self.blocks = true;
             self.cancel_at = None;
@@ -390,6 +469,24 @@ impl AppPlan {
         }
     }
 
+    /// Whether the fault hits this instance. In a pair, only a broker's restart hits the second.
+    pub(crate) fn has_fault(&self, instance: usize) -> bool {
+        self.fault != InstanceFault::None
+            && (instance == FIRST_INSTANCE || self.fault.hits_server() || self.deployment.is_some())
+    }
+
+    /// Whether a sender's messages have message groups, and go to a FIFO topic.
+    pub(crate) fn is_output_fifo(&self) -> bool {
+        (self.kind == AppKind::Sender || self.deployment.is_some())
+            && self.message_groups > 0
+            && self.output != HandlerSendMode::Recall
+    }
+
+    /// Whether any of its instances has such a kind.
+    pub(crate) fn has_kind(&self, is_wanted: impl Fn(AppKind) -> bool) -> bool {
+        self.deployment.map_or(is_wanted(self.kind), |it| it.kinds().any(&is_wanted))
+    }
+
     /// Maximum number of handler calls that the client may run at once.
     pub(crate) fn max_concurrent_calls(&self) -> u64 {
         self.concurrency.min(match (self.kind, self.message_groups) {
@@ -413,7 +510,7 @@ impl AppPlan {
     }
 }
 
-fn pick_weighted<T: Copy>(random: &mut SeededRng, choices: &[(usize, T)]) -> T {
+pub(crate) fn pick_weighted<T: Copy>(random: &mut SeededRng, choices: &[(usize, T)]) -> T {
     let lots = choices.iter().flat_map(|&(weight, choice)| std::iter::repeat_n(choice, weight));
     *random.pick(&lots.collect::<Vec<T>>())
 }

@@ -1,13 +1,17 @@
 //! Runs one plan: starts its instances, injects its fault, ends them, and journals what the brokers
 //! hold. It stops at the first violation, and no process outlives it.
 
-use crate::cluster::{InputTopics, ProxiedCluster};
-use crate::instance::{self, AppInstance, DELIVERY_DELAY, InstanceStage, InstanceState};
+mod deploy;
+
+use crate::cluster::{INPUT_MARKER, InputTopics, ProxiedCluster};
+use crate::deployment::Member;
+use crate::instance::{AppInstance, DELIVERY_DELAY, InstanceStage, InstanceState};
 use crate::journal::{AppEvent, AppJournal, FIRST_INSTANCE, HandlerOutcome, SECOND_INSTANCE};
 use crate::oracle::{self, AppViolation};
 use crate::plan::{
     AppKind, AppPlan, ExitMode, HandlerSendMode, InstanceFault, NetworkProfile, SubscriptionRollout,
 };
+use crate::programs::instance_command;
 use ringmq_test_support::safety::ExcuseCounts;
 use ringmq_tests::proxy::{SimulatedLinkState, SimulatedNetworkLink};
 use ringmq_tests::wait::{WAIT_TIMEOUT, freeze};
@@ -15,13 +19,17 @@ use rustix::process::{Pid, Signal, kill_process};
 use std::collections::BTreeSet;
 use std::io::Write;
 use std::ops::ControlFlow;
-use std::process::{Child, Command, Stdio};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 const TICK: Duration = Duration::from_millis(100);
 const QUERY_INTERVAL: Duration = Duration::from_secs(2);
+/// A query of the lag is no snapshot, and a new topic of dead letters has no route at once. So a
+/// message counts as missing only if this many queries in a row have found no lag.
+const QUERIES_UNTIL_DRAINED: u32 = 3;
 
 pub(crate) struct ScenarioResult {
     pub(crate) violations: Vec<AppViolation>,
@@ -35,17 +43,27 @@ struct AppScenario<'a> {
     plan: AppPlan,
     name: String,
     cluster: &'a ProxiedCluster,
+    directory: &'a Path,
     input: InputTopics,
     journal: AppJournal,
     /// The process of each instance.
     processes: Vec<InstanceProcess>,
     fault_until: Option<Instant>,
+    outage_until: Option<Instant>,
     queried_at: Instant,
+    /// All messages are sent, and the running instances want all of them.
+    is_draining: bool,
+    /// How many queries in a row have found no lag.
+    queries_without_lag: u32,
+    lag: Option<u64>,
+    dead_letters: Vec<u64>,
 }
 
 struct InstanceProcess {
     child: Child,
     link: Arc<SimulatedNetworkLink>,
+    /// Only the instances of a deployment have one.
+    supervision: Option<deploy::Supervision>,
 }
 
 impl Drop for InstanceProcess {
@@ -59,7 +77,7 @@ impl Drop for InstanceProcess {
 pub(crate) fn run(shared: &ProxiedCluster, plan: AppPlan) -> ScenarioResult {
     static RUNS: AtomicU64 = AtomicU64::new(0);
     let name = format!("app-{}", RUNS.fetch_add(1, Ordering::Relaxed));
-    let own = (plan.fault == InstanceFault::Restart).then(|| ProxiedCluster::start(plan.brokers));
+    let own = plan.fault.hits_server().then(|| ProxiedCluster::start(plan.brokers, plan.fault));
     let cluster = own.as_ref().unwrap_or(shared);
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("journal");
@@ -70,13 +88,23 @@ pub(crate) fn run(shared: &ProxiedCluster, plan: AppPlan) -> ScenarioResult {
         plan,
         name,
         cluster,
+        directory: directory.path(),
         input,
         journal: AppJournal::create(&path),
         processes: Vec::new(),
         fault_until: None,
+        outage_until: None,
         queried_at: started,
+        is_draining: false,
+        queries_without_lag: 0,
+        lag: None,
+        dead_letters: Vec::new(),
     };
-    if scenario.run_steps().is_continue() && plan.output == HandlerSendMode::Recall {
+    let ended = match plan.deployment {
+        Some(deployment) => scenario.run_deployment(&deployment),
+        None => scenario.run_pair(),
+    };
+    if ended.is_continue() && plan.output == HandlerSendMode::Recall {
         // Too short a wait could only hide a violation.
         std::thread::sleep(DELIVERY_DELAY + Duration::from_secs(1));
     }
@@ -95,16 +123,17 @@ pub(crate) fn run(shared: &ProxiedCluster, plan: AppPlan) -> ScenarioResult {
 }
 
 impl AppScenario<'_> {
-    fn run_steps(&mut self) -> ControlFlow<()> {
+    fn run_pair(&mut self) -> ControlFlow<()> {
         let plan = self.plan;
-        self.start_instance(plan);
+        let member = Member::plain(plan.kind);
+        self.start_instance(plan, member);
         self.wait_until("the first call", |it| {
             it.journal.events().any(|it| matches!(it, AppEvent::Began(_)))
         })?;
         self.begin_fault();
         self.advance_stage(FIRST_INSTANCE, InstanceStage::Working);
         if plan.joins {
-            self.start_instance(plan.for_second_instance());
+            self.start_instance(plan.for_second_instance(), member);
         }
         if plan.rollout != SubscriptionRollout::None {
             self.wait_until("the new version", |it| {
@@ -123,19 +152,21 @@ impl AppScenario<'_> {
         }
         self.stop_instance(FIRST_INSTANCE, plan.ending)?;
         if !plan.joins && self.finished_messages() < plan.messages {
-            self.start_instance(plan.for_second_instance());
+            self.start_instance(plan.for_second_instance(), member);
         }
         if self.processes.len() > SECOND_INSTANCE {
+            self.is_draining = plan.kind != AppKind::Sender;
             self.wait_until("the remaining messages", |it| {
                 it.finished_messages() == plan.messages
             })?;
+            self.is_draining = false;
             self.stop_instance(SECOND_INSTANCE, ExitMode::Close)?;
         }
         ControlFlow::Continue(())
     }
 
-    fn start_instance(&mut self, plan: AppPlan) {
-        let link = match plan.network {
+    fn start_instance(&mut self, plan: AppPlan, member: Member) {
+        let mut link = match plan.network {
             NetworkProfile::Fast => SimulatedNetworkLink::new(Duration::ZERO, None),
             NetworkProfile::Slow => SimulatedNetworkLink::new(Duration::ZERO, Some(10_000_000)),
             NetworkProfile::Distant => SimulatedNetworkLink::new(Duration::from_millis(100), None),
@@ -144,23 +175,35 @@ impl AppScenario<'_> {
             plan,
             name: self.name.clone(),
             index: self.processes.len(),
-            namesrv: String::new(),
+            member,
+            address: String::new(),
+            outage_file: self.outage_file(),
             state: InstanceState::default(),
         };
-        instance.namesrv = self.cluster.attach_link(&instance.client_name(), &link);
-        let child = Command::new(std::env::current_exe().unwrap())
-            .args([crate::TEST_NAME, "--exact", "--nocapture"])
-            .env(instance::INSTANCE_ENV_VAR, serde_json::to_string(&instance).unwrap())
+        if member.kind.uses_gateway() {
+            let (address, own_link) = self.cluster.gateway_for(member.kind);
+            (instance.address, link) = (address, own_link.unwrap_or(link));
+        } else {
+            instance.address = self.cluster.attach_link(&instance.client_name(), &link);
+        }
+        self.journal.record(instance.index, AppEvent::Started(member));
+        let child = instance_command(&instance, self.directory)
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(self.journal.file.try_clone().unwrap())
             .spawn();
-        self.processes.push(InstanceProcess { child: child.unwrap(), link });
+        self.processes.push(InstanceProcess { child: child.unwrap(), link, supervision: None });
+    }
+
+    fn outage_file(&self) -> PathBuf {
+        self.directory.join("outage")
     }
 
     fn advance_stage(&mut self, instance: usize, stage: InstanceStage) {
         // An instance that has exited early has said why in the journal.
-        let _ = writeln!(self.processes[instance].child.stdin.as_ref().unwrap(), "{}", stage as u8);
+        if let Some(mut stdin) = self.processes[instance].child.stdin.as_ref() {
+            let _ = writeln!(stdin, "{}", stage as u8);
+        }
     }
 
     fn stop_instance(&mut self, instance: usize, ending: ExitMode) -> ControlFlow<()> {
@@ -188,34 +231,73 @@ impl AppScenario<'_> {
     }
 
     fn begin_fault(&mut self) {
-        let InstanceProcess { child, link } = &self.processes[FIRST_INSTANCE];
-        match self.plan.fault {
-            InstanceFault::None => return,
-            InstanceFault::Partition => link.set_state(SimulatedLinkState::Partitioned),
-            InstanceFault::Disconnect => link.set_state(SimulatedLinkState::Down),
-            InstanceFault::Freeze => freeze(child),
-            InstanceFault::Restart => self.cluster.kill_broker(),
+        if self.plan.fault == InstanceFault::None {
+            return;
         }
-        self.journal.record(FIRST_INSTANCE, AppEvent::FaultBegan);
+        // The rules of a pair rely on a fault from its entry on. The others excuse from there on.
+        if self.plan.deployment.is_some() {
+            self.journal.record(FIRST_INSTANCE, AppEvent::FaultBegan);
+            self.set_fault(true);
+        } else {
+            self.set_fault(true);
+            self.journal.record(FIRST_INSTANCE, AppEvent::FaultBegan);
+        }
         self.fault_until = Some(Instant::now() + Duration::from_millis(self.plan.fault_ms));
     }
 
     fn end_fault(&mut self) {
-        if self.fault_until.take().is_none() {
-            return;
+        if self.fault_until.take().is_some() {
+            self.journal.record(FIRST_INSTANCE, AppEvent::FaultEnding);
+            self.set_fault(false);
         }
-        self.journal.record(FIRST_INSTANCE, AppEvent::FaultEnding);
-        let InstanceProcess { child, link } = &self.processes[FIRST_INSTANCE];
-        match self.plan.fault {
-            InstanceFault::Freeze => kill_process(Pid::from_child(child), Signal::CONT).unwrap(),
-            InstanceFault::Restart => self.cluster.restart_broker(),
-            _ => link.set_state(SimulatedLinkState::Up),
+    }
+
+    fn set_fault(&mut self, is_on: bool) {
+        let links = self.processes.iter().map(|it| &it.link);
+        let first = || &self.processes[FIRST_INSTANCE];
+        match (self.plan.fault, is_on) {
+            (InstanceFault::None, _) => {}
+            (InstanceFault::Partition, true) => {
+                first().link.set_state(SimulatedLinkState::Partitioned)
+            }
+            (InstanceFault::Disconnect, true) => first().link.set_state(SimulatedLinkState::Down),
+            (InstanceFault::Partition | InstanceFault::Disconnect, false) => {
+                first().link.set_state(SimulatedLinkState::Up)
+            }
+            (InstanceFault::Freeze, true) => freeze(&first().child),
+            (InstanceFault::Freeze, false) => {
+                kill_process(Pid::from_child(&first().child), Signal::CONT).unwrap()
+            }
+            (InstanceFault::Restart | InstanceFault::Failover, true) => self.cluster.kill_broker(),
+            (InstanceFault::Restart | InstanceFault::Failover, false) => {
+                self.cluster.restart_broker()
+            }
+            (InstanceFault::GatewayRestart, true) => self.cluster.kill_gateway(),
+            (InstanceFault::GatewayRestart, false) => self.cluster.restart_gateway(),
+            (InstanceFault::Handover, true) => _ = self.run_command("cluster failover a --yes"),
+            (InstanceFault::Handover, false) => {}
+            (InstanceFault::LateConnection, _) => {
+                links.for_each(|it| it.hold_open_connections(is_on))
+            }
+            (InstanceFault::LostResponse, _) => {
+                links.for_each(|it| it.cut_at_response(is_on.then_some(INPUT_MARKER.as_bytes())))
+            }
         }
+        if self.plan.fault.needs_replica_set() && !is_on {
+            self.cluster.wait_until_in_sync();
+        }
+    }
+
+    /// Runs a command of `ringmq`, and returns whether it has succeeded.
+    fn run_command(&mut self, line: &str) -> bool {
+        let output = self.cluster.command(line);
+        self.journal.record(FIRST_INSTANCE, AppEvent::Command(format!("{line}: {output:?}")));
+        output.code == Some(0)
     }
 
     /// Keeps the scenario going until `condition` holds. Only a lack of progress times out.
     fn wait_until(&mut self, what: &str, condition: impl Fn(&mut Self) -> bool) -> ControlFlow<()> {
-        let mut finished = self.finished_messages();
+        let mut progress = self.progress();
         let mut progress_at = Instant::now();
         while !condition(self) {
             std::thread::sleep(TICK);
@@ -223,15 +305,16 @@ impl AppScenario<'_> {
             if self.fault_until.is_some_and(|until| until <= Instant::now()) {
                 self.end_fault();
             }
+            self.supervise();
             if self.queried_at.elapsed() < QUERY_INTERVAL {
                 continue;
             }
             self.query_offsets();
-            if self.fault_until.is_some() || self.finished_messages() > finished {
-                finished = self.finished_messages();
+            if self.fault_until.or(self.outage_until).is_some() || self.progress() > progress {
+                progress = self.progress();
                 progress_at = Instant::now();
             } else if progress_at.elapsed() > self.longest_pause() {
-                self.journal.record(FIRST_INSTANCE, AppEvent::GaveUp(what.to_owned()));
+                self.give_up(what);
             }
             if !self.check().0.is_empty() {
                 return ControlFlow::Break(());
@@ -240,19 +323,59 @@ impl AppScenario<'_> {
         ControlFlow::Continue(())
     }
 
-    /// How long a run may make no progress. The default backoff before a third retry is a minute.
+    fn give_up(&mut self, what: &str) {
+        let mut what = what.to_owned();
+        if self.is_draining {
+            let outstanding = oracle::outstanding_messages(&self.plan, &self.journal.entries);
+            what += &format!(": the lag is {:?}, and {outstanding:?} are left", self.lag);
+        }
+        self.journal.record(FIRST_INSTANCE, AppEvent::GaveUp(what));
+    }
+
+    /// How long a run may make no progress. The default backoff before a third retry is a minute,
+    /// and so are the locks and the invisible time of RocketMQ's clients.
     fn longest_pause(&self) -> Duration {
-        if self.plan.has_defaults { 2 * WAIT_TIMEOUT } else { WAIT_TIMEOUT }
+        let is_slow = self.plan.has_defaults || self.plan.has_kind(AppKind::is_foreign);
+        if is_slow { 2 * WAIT_TIMEOUT } else { WAIT_TIMEOUT }
     }
 
     fn query_offsets(&mut self) {
-        let is_offline = self.plan.fault == InstanceFault::Restart && self.fault_until.is_some();
-        if !is_offline && (self.plan.kind.is_push() || self.plan.kind.is_pull()) {
+        let is_offline = self.plan.fault.hits_server() && self.fault_until.is_some();
+        let commits = self.plan.has_kind(|it| it.is_push() || it.is_pull());
+        if !is_offline && (commits || self.is_draining) {
             self.journal.record(FIRST_INSTANCE, AppEvent::Querying);
-            let offsets = self.cluster.committed_offsets(&self.name, &self.input.queues);
-            self.journal.record(FIRST_INSTANCE, AppEvent::Offsets(offsets));
+            let progress = self.cluster.progress(&self.name, &self.input.queues);
+            self.lag = progress.lag;
+            if commits {
+                self.journal.record(FIRST_INSTANCE, AppEvent::Offsets(progress.offsets));
+            }
+            if self.is_draining {
+                self.check_drained();
+            }
         }
         self.queried_at = Instant::now();
+    }
+
+    fn check_drained(&mut self) {
+        self.dead_letters = self.cluster.dead_letters(&self.name);
+        self.journal.record(FIRST_INSTANCE, AppEvent::DeadLetters(self.dead_letters.clone()));
+        self.queries_without_lag =
+            if self.lag == Some(0) { self.queries_without_lag + 1 } else { 0 };
+        let is_complete =
+            || oracle::outstanding_messages(&self.plan, &self.journal.entries).is_empty();
+        if self.queries_without_lag >= QUERIES_UNTIL_DRAINED || self.lag == Some(0) && is_complete()
+        {
+            self.journal.record(FIRST_INSTANCE, AppEvent::Drained);
+            self.is_draining = false;
+        }
+    }
+
+    /// A number that rises while the application gets on. In a deployment, failed calls count too.
+    fn progress(&self) -> u64 {
+        if self.plan.deployment.is_none() {
+            return self.finished_messages();
+        }
+        self.journal.events().filter(|it| matches!(it, AppEvent::Began(_))).count() as u64
     }
 
     /// How many messages need no further call.

@@ -5,14 +5,17 @@
 
 use crate::cluster::ProxiedCluster;
 use crate::oracle::AppViolationKind;
-use crate::plan::{AppPlan, SIMPLIFICATIONS};
+use crate::plan::{AppKind, AppPlan, SIMPLIFICATIONS};
 use crate::scenario::{self, ScenarioResult};
 use ringmq_test_support::safety::ExcuseCounts;
+use ringmq_tests::rounds;
 use std::sync::Mutex;
 use std::time::Duration;
 
 /// Many plans can run at once, because applications mostly wait.
-const MAX_PARALLEL_PLANS: usize = 100;
+const MAX_PARALLEL_PLANS: u64 = 100;
+/// Each of these can have four JVMs.
+const MAX_PARALLEL_JAVA_PLANS: usize = 16;
 /// Starts are this many of the cluster's latencies apart, so that the test does not stall a busy
 /// machine by itself. At a fixed rate, half a core left a tenth of the seeds inconclusive.
 const START_INTERVAL_IN_LATENCIES: u32 = 4;
@@ -43,23 +46,34 @@ pub(crate) fn run_all(
     on_verdict: impl FnMut(usize, PlanVerdict) + Send,
 ) -> usize {
     let cluster = ProxiedCluster::start_shared();
-    let waiting = Mutex::new(plans.iter().enumerate());
+    let waiting = Mutex::new(0..plans.len());
     let on_verdict = Mutex::new(on_verdict);
     let next = || waiting.lock().unwrap().next();
     let inconclusive = Mutex::new(Vec::new());
     let starts = Mutex::new(());
-    let run = |plan| {
+    let java_turns = [const { Mutex::new(()) }; MAX_PARALLEL_JAVA_PLANS];
+    let run = |index: usize| {
+        let plan = plans[index];
+        let java_turn = &java_turns[index % MAX_PARALLEL_JAVA_PLANS];
+        let _java_turn = plan.has_kind(AppKind::is_java).then(|| java_turn.lock().unwrap());
         let start_lock = starts.lock().unwrap();
         let interval = START_INTERVAL_IN_LATENCIES * cluster.latency();
         std::thread::sleep(interval.clamp(MIN_START_INTERVAL, MAX_START_INTERVAL));
         drop(start_lock);
         scenario::run(&cluster, plan)
     };
+    let parallel = rounds("RINGMQ_APP_PARALLEL", MAX_PARALLEL_PLANS, MAX_PARALLEL_PLANS) as usize;
+    let reruns = rounds("RINGMQ_APP_RERUN", 1, 1) > 0;
     std::thread::scope(|scope| {
-        for _ in 0..MAX_PARALLEL_PLANS.min(plans.len()) {
+        for _ in 0..parallel.min(plans.len()) {
             scope.spawn(|| {
-                while let Some((index, plan)) = next() {
-                    match run_until_conclusive(|| run(*plan)) {
+                while let Some(index) = next() {
+                    let verdict = if reruns {
+                        run_until_conclusive(|| run(index))
+                    } else {
+                        Some(run(index).into())
+                    };
+                    match verdict {
                         Some(verdict) => on_verdict.lock().unwrap()(index, verdict),
                         None => inconclusive.lock().unwrap().push(index),
                     }
@@ -69,7 +83,7 @@ pub(crate) fn run_all(
     });
     let inconclusive = inconclusive.into_inner().unwrap();
     for index in &inconclusive {
-        on_verdict.lock().unwrap()(*index, run(plans[*index]).into());
+        on_verdict.lock().unwrap()(*index, run(*index).into());
     }
     inconclusive.len()
 }

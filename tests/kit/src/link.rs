@@ -26,6 +26,12 @@ pub struct SimulatedNetworkLink {
     state: watch::Sender<SimulatedLinkState>,
     /// Changes each time the link goes down, so that no connection misses a short outage.
     outages: watch::Sender<()>,
+    /// How many connections it has carried, which also numbers them.
+    connections: AtomicU64,
+    /// The connections with a lower number deliver nothing.
+    held_below: watch::Sender<u64>,
+    /// The next response that contains these bytes is lost.
+    cut_marker: Mutex<Option<&'static [u8]>>,
     /// Until when each direction is transmitting.
     busy_until: [Mutex<Instant>; 2],
 }
@@ -50,6 +56,9 @@ impl SimulatedNetworkLink {
             response_bytes_per_second: AtomicU64::default(),
             state: watch::Sender::new(SimulatedLinkState::Up),
             outages: watch::Sender::new(()),
+            connections: AtomicU64::default(),
+            held_below: watch::Sender::new(0),
+            cut_marker: Mutex::default(),
             busy_until: [Instant::now(); 2].map(Mutex::new),
         };
         link.set_round_trip(round_trip);
@@ -79,10 +88,11 @@ impl SimulatedNetworkLink {
         let (from_caller, to_caller) = caller.split();
         let (from_server, to_server) = server.split();
         let mut outages = self.outages.subscribe();
+        let connection = self.connections.fetch_add(1, Ordering::Relaxed);
         let both = async {
             tokio::join!(
-                self.forward(0, from_caller, to_server),
-                self.forward(1, from_server, to_caller)
+                self.forward(connection, 0, from_caller, to_server),
+                self.forward(connection, 1, from_server, to_caller)
             );
         };
         tokio::select! {
@@ -102,6 +112,29 @@ impl SimulatedNetworkLink {
         }
     }
 
+    /// Holds back what the open connections carry, while new ones work. With `false`, they deliver
+    /// it, even if its sender has closed them since.
+    pub fn hold_open_connections(&self, is_held: bool) {
+        let opened = self.connections.load(Ordering::Relaxed);
+        self.held_below.send_replace(if is_held { opened } else { 0 });
+    }
+
+    /// Closes the open connections, once, instead of delivering a response that contains `marker`.
+    pub fn cut_at_response(&self, marker: Option<&'static [u8]>) {
+        *self.cut_marker.lock().expect("not poisoned") = marker;
+    }
+
+    fn take_cut(&self, response: &[u8]) -> bool {
+        let is_marked = |it: &mut &[u8]| response.windows(it.len()).any(|bytes| bytes == *it);
+        self.cut_marker.lock().expect("not poisoned").take_if(is_marked).is_some()
+    }
+
+    async fn wait_until_forwarding(&self, connection: u64) {
+        let mut held_below = self.held_below.subscribe();
+        held_below.wait_for(|it| connection >= *it).await.expect("the link has the sender");
+        self.wait_for_state(SimulatedLinkState::Up).await;
+    }
+
     async fn wait_for_state(&self, state: SimulatedLinkState) {
         self.state.subscribe().wait_for(|it| *it == state).await.expect("the link has the sender");
     }
@@ -118,11 +151,21 @@ impl SimulatedNetworkLink {
         sleep_until(until).await;
     }
 
-    async fn forward(&self, direction: usize, mut from: ReadHalf<'_>, mut to: WriteHalf<'_>) {
+    async fn forward(
+        &self,
+        connection: u64,
+        direction: usize,
+        mut from: ReadHalf<'_>,
+        mut to: WriteHalf<'_>,
+    ) {
         let (sender, mut in_flight) = mpsc::channel(MAX_PACKETS_IN_FLIGHT);
         let reading = async move {
             let mut buffer = vec![0; PACKET_BYTES];
             while let Ok(bytes @ 1..) = from.read(&mut buffer).await {
+                if direction == 1 && self.take_cut(&buffer[..bytes]) {
+                    self.outages.send_replace(());
+                    break;
+                }
                 self.wait_for_bandwidth(direction, bytes).await;
                 if let (1, rate @ 1..) =
                     (direction, self.response_bytes_per_second.load(Ordering::Relaxed))
@@ -141,13 +184,13 @@ impl SimulatedNetworkLink {
                 if arrival > Instant::now() {
                     sleep_until(arrival).await;
                 }
-                self.wait_for_state(SimulatedLinkState::Up).await;
+                self.wait_until_forwarding(connection).await;
                 if to.write_all(&packet).await.is_err() {
                     break;
                 }
             }
             // The end of a connection does not cross a partition either.
-            self.wait_for_state(SimulatedLinkState::Up).await;
+            self.wait_until_forwarding(connection).await;
             // It fails if the other side has gone too.
             let _ = to.shutdown().await;
         };

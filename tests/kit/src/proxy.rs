@@ -39,6 +39,11 @@ impl TcpProxy {
         self.address
     }
 
+    /// The network between its clients and the server, for faults that have no method here.
+    pub fn link(&self) -> &Arc<SimulatedNetworkLink> {
+        &self.link
+    }
+
     /// Adds this time to each round trip.
     pub fn delay(&self, round_trip: Duration) {
         self.link.set_round_trip(round_trip);

@@ -252,6 +252,9 @@ pub fn gateway_arguments(namesrv: &str, flags: &[&str]) -> Vec<String> {
     if !flags.iter().any(|flag| flag.starts_with("--listen")) {
         defaults.push("--listen=127.0.0.1:0");
     }
+    if flags.iter().any(|flag| flag.starts_with("--grpc-port")) {
+        defaults.retain(|flag| !flag.starts_with("--grpc-port"));
+    }
     defaults.iter().chain(flags).map(|arg| (*arg).to_owned()).collect()
 }
 

@@ -1,6 +1,7 @@
 //! Short journals, each of which breaks one rule or just keeps it.
 
 use super::*;
+use crate::oracle::check_journal;
 use AppEvent::*;
 
 fn began_event(number: u64) -> AppEvent {

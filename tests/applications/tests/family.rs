@@ -1,0 +1,118 @@
+//! The families of seeds. Each has its own plans, its own regression seeds, and its own number of
+//! seeds in a short and in a whole run.
+
+use crate::plan::{AppKind, AppPlan, SubscriptionRollout};
+use ringmq_test_support::settings::SeedSettings;
+use ringmq_tests::rounds;
+
+/// The families that need no other compiler.
+const DEFAULT_FAMILIES: &str = "pair,group,http";
+
+struct SeedFamily {
+    name: &'static str,
+    /// The kinds beside those of the Rust client in its deployments. `None`: its plans are pairs.
+    guests: Option<&'static [AppKind]>,
+    short_run: u64,
+    whole_run: u64,
+    /// Seeds that have found bugs. To keep their plans, add new choices after the last draw.
+    regression_seeds: &'static [u64],
+}
+
+const FAMILIES: [SeedFamily; 6] = [
+    SeedFamily {
+        name: "pair",
+        guests: None,
+        short_run: 80,
+        whole_run: 2000,
+        regression_seeds: &[
+            1765, 1440, 1347, 905, 836, 602, 486, 291, 288, 274, 255, 222, 193, 189, 165, 128, 125,
+            123, 112, 100, 92,
+        ],
+    },
+    SeedFamily {
+        name: "group",
+        guests: Some(&[]),
+        short_run: 30,
+        whole_run: 2000,
+        regression_seeds: &[],
+    },
+    SeedFamily {
+        name: "http",
+        guests: Some(&[AppKind::Http]),
+        short_run: 6,
+        whole_run: 200,
+        regression_seeds: &[],
+    },
+    SeedFamily {
+        name: "java",
+        guests: Some(&[AppKind::JavaConcurrent, AppKind::JavaConcurrent, AppKind::JavaOrderly]),
+        short_run: 3,
+        whole_run: 200,
+        regression_seeds: &[],
+    },
+    SeedFamily {
+        name: "grpc",
+        guests: Some(&[AppKind::GrpcPush, AppKind::GrpcPush, AppKind::GrpcSimple]),
+        short_run: 3,
+        whole_run: 200,
+        regression_seeds: &[],
+    },
+    SeedFamily {
+        name: "go",
+        guests: Some(&[AppKind::GoConcurrent]),
+        short_run: 6,
+        whole_run: 200,
+        regression_seeds: &[],
+    },
+];
+
+/// The plans that the environment asks for, each with a name.
+pub(crate) fn selected_plans() -> Vec<(String, AppPlan)> {
+    if let Ok(json) = std::env::var("RINGMQ_APP_PLAN") {
+        let plan: AppPlan = serde_json::from_str(&json).expect("RINGMQ_APP_PLAN is a plan");
+        return vec![("plan".to_owned(), plan.normalized())];
+    }
+    let names = std::env::var("RINGMQ_APP_FAMILY").unwrap_or(DEFAULT_FAMILIES.to_owned());
+    let mut plans = Vec::new();
+    for name in names.split(',') {
+        let family = FAMILIES.iter().find(|it| it.name == name).unwrap_or_else(|| {
+            panic!("RINGMQ_APP_FAMILY has {name}, and not one of {:?}", FAMILIES.map(|it| it.name))
+        });
+        plans.extend(family.selected_seeds().into_iter().flat_map(|seed| family.plans(seed)));
+    }
+    plans
+}
+
+impl SeedFamily {
+    fn selected_seeds(&self) -> Vec<u64> {
+        if let Ok(list) = std::env::var("RINGMQ_APP_SEED") {
+            return list.split(',').map(|it| it.parse().expect("a seed is a number")).collect();
+        }
+        let first = rounds("RINGMQ_APP_FIRST", 1, 1);
+        match rounds("RINGMQ_APP_SEEDS", 0, self.whole_run) {
+            0 => {
+                let short = first..first + self.short_run;
+                let others = self.regression_seeds.iter().copied().filter(|it| !short.contains(it));
+                others.chain(short.clone()).collect()
+            }
+            count => (first..first + count).collect(),
+        }
+    }
+
+    /// A regression seed of a pair runs with both settings.
+    fn plans(&self, seed: u64) -> Vec<(String, AppPlan)> {
+        let name = format!("seed {seed} of {}", self.name);
+        if let Some(guests) = self.guests {
+            return vec![(name, AppPlan::deployment_from_seed(seed, guests))];
+        }
+        if !self.regression_seeds.contains(&seed) {
+            return vec![(name, AppPlan::from_seed(seed))];
+        }
+        let with = |settings| {
+            let plan = AppPlan::with_settings(seed, settings);
+            let name = format!("{name}{}", if plan.has_defaults { " with defaults" } else { "" });
+            (name, AppPlan { rollout: SubscriptionRollout::None, ..plan })
+        };
+        SeedSettings::ALL.map(with).to_vec()
+    }
+}
