@@ -276,7 +276,7 @@ impl Deployment {
         let poison = Poison { number: random.below(10), effect };
         let outage_wave = random.index(slots + 1);
         // Enough for all attempts of a tuned group, or for 16 attempts that are a second apart.
-        let outage_ms = if has_defaults { *random.pick(&[1000, 18_000]) } else { 4000 };
+        let outage_ms = if has_defaults { *random.pick(&[1000, 24_000]) } else { 4000 };
         Deployment {
             slots,
             old_kinds,

@@ -34,7 +34,7 @@ const FAMILIES: [SeedFamily; 6] = [
         guests: Some(&[]),
         short_run: 30,
         whole_run: 2000,
-        regression_seeds: &[],
+        regression_seeds: &[15, 35, 60, 92, 119, 172, 215, 230, 238, 364, 411, 582, 592],
     },
     SeedFamily {
         name: "http",
@@ -55,14 +55,14 @@ const FAMILIES: [SeedFamily; 6] = [
         guests: Some(&[AppKind::GrpcPush, AppKind::GrpcPush, AppKind::GrpcSimple]),
         short_run: 3,
         whole_run: 200,
-        regression_seeds: &[],
+        regression_seeds: &[46, 193, 285],
     },
     SeedFamily {
         name: "go",
         guests: Some(&[AppKind::GoConcurrent]),
         short_run: 6,
         whole_run: 200,
-        regression_seeds: &[],
+        regression_seeds: &[150],
     },
 ];
 

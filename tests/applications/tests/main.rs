@@ -40,6 +40,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use scenario::ScenarioResult;
 use search::PlanVerdict;
 use std::path::Path;
+use std::sync::atomic::Ordering;
 
 const TEST_NAME: &str = "generated_applications_are_clean";
 /// Bounds the topics and the disk space of a cluster.
@@ -128,7 +129,9 @@ fn archive_java_classes(cases: &[(String, AppPlan)]) {
     }
     if !plans.is_empty() {
         // What fails here fails in the seeds too, which report it.
+        programs::IS_ARCHIVING.store(true, Ordering::Relaxed);
         search::run_all(&plans, |_, _| {});
+        programs::IS_ARCHIVING.store(false, Ordering::Relaxed);
     }
 }
 

@@ -5,6 +5,10 @@ use crate::instance::{AppInstance, INSTANCE_ENV_VAR};
 use crate::plan::AppKind;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+/// While it is set, a JVM writes its client's archive of classes when it exits.
+pub(crate) static IS_ARCHIVING: AtomicBool = AtomicBool::new(false);
 
 /// `home` is a directory for the logs and offsets of RocketMQ's clients.
 pub(crate) fn instance_command(instance: &AppInstance, home: &Path) -> Command {
@@ -39,8 +43,7 @@ pub(crate) fn instance_command(instance: &AppInstance, home: &Path) -> Command {
     command
 }
 
-/// The file with the classes that the Java client of this kind loads. It makes a start
-/// cheaper. A JVM that does not find it writes it when it exits.
+/// The file with the classes that the Java client of this kind loads, which makes a start cheaper.
 pub(crate) fn class_archive(kind: AppKind) -> PathBuf {
     let name = if kind.is_grpc() { "grpc.jsa" } else { "remoting.jsa" };
     let directory = built_path("INTEROP_APPLICATIONS_JAVA").join("archives");
@@ -52,9 +55,10 @@ fn java_command(kind: AppKind, home: &Path) -> Command {
     let mut java = Command::new("java");
     java.args(["user.home", "java.io.tmpdir"].map(|key| format!("-D{key}={}", home.display())));
     java.args(["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-XX:-UsePerfData", "-Xmx96m"]);
-    let archive = class_archive(kind);
-    let option = if archive.exists() { "SharedArchiveFile" } else { "ArchiveClassesAtExit" };
-    java.args(["-Xshare:auto", &format!("-XX:{option}={}", archive.display())]);
+    // A JVM starts without an archive that is missing or incomplete.
+    let is_archiving = IS_ARCHIVING.load(Ordering::Relaxed);
+    let option = if is_archiving { "ArchiveClassesAtExit" } else { "SharedArchiveFile" };
+    java.args(["-Xshare:auto", &format!("-XX:{option}={}", class_archive(kind).display())]);
     let directory = built_path("INTEROP_APPLICATIONS_JAVA");
     java.arg("-cp").arg(format!("{0}/applications.jar:{0}/lib/*", directory.display()));
     java.arg("Instance");

@@ -10,7 +10,7 @@ use crate::scenario::{self, ScenarioResult};
 use ringmq_test_support::safety::ExcuseCounts;
 use ringmq_tests::rounds;
 use std::sync::Mutex;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// Many plans can run at once, because applications mostly wait.
 const MAX_PARALLEL_PLANS: u64 = 100;
@@ -21,6 +21,9 @@ const MAX_PARALLEL_JAVA_PLANS: usize = 16;
 const START_INTERVAL_IN_LATENCIES: u32 = 4;
 const MIN_START_INTERVAL: Duration = Duration::from_millis(150);
 const MAX_START_INTERVAL: Duration = Duration::from_secs(2);
+/// A deployment starts only when the machine has not stalled for this long.
+const CALM_BEFORE_DEPLOYMENT: Duration = Duration::from_secs(1);
+const MAX_WAIT_FOR_CALM: Duration = Duration::from_secs(10);
 const MAX_ATTEMPTS: usize = 3;
 const MAX_SHRINK_ROUNDS: usize = 2;
 
@@ -59,6 +62,9 @@ pub(crate) fn run_all(
         let start_lock = starts.lock().unwrap();
         let interval = START_INTERVAL_IN_LATENCIES * cluster.latency();
         std::thread::sleep(interval.clamp(MIN_START_INTERVAL, MAX_START_INTERVAL));
+        if plan.deployment.is_some() {
+            wait_for_calm(&cluster);
+        }
         drop(start_lock);
         scenario::run(&cluster, plan)
     };
@@ -86,6 +92,17 @@ pub(crate) fn run_all(
         on_verdict.lock().unwrap()(*index, run(*index).into());
     }
     inconclusive.len()
+}
+
+/// A deployment starts several processes, with which a stalled broker would fall ever further behind.
+fn wait_for_calm(cluster: &ProxiedCluster) {
+    let until = Instant::now() + MAX_WAIT_FOR_CALM;
+    std::thread::sleep(MIN_START_INTERVAL);
+    while cluster.has_stalled_since(Instant::now() - CALM_BEFORE_DEPLOYMENT)
+        && Instant::now() < until
+    {
+        std::thread::sleep(MIN_START_INTERVAL);
+    }
 }
 
 /// Returns `None` if each attempt has broken only rules that assume no stall, during a stall.

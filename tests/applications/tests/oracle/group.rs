@@ -369,12 +369,16 @@ impl GroupOracle<'_> {
         });
         let calls = counted().count() as u64 + 1;
         let queues = self.plan.brokers as u64 * u64::from(self.plan.queues) + 1;
+        let hangs = |instance: &usize| {
+            let Member { kind, poison, .. } = self.consumers[instance].member;
+            !kind.pops() && poison.is_some_and(|it| it.effect == PoisonEffect::Hangs)
+        };
         let unrelated = self.faults
             + match self.poison_effect(number) {
                 Some(PoisonEffect::Kills) if !self.plan.has_kind(AppKind::is_push) => 0,
                 Some(PoisonEffect::Kills) => CRASHES_BEFORE_ISOLATION * queues,
-                // The call ends only with its instance, and the next one starts again.
-                Some(PoisonEffect::Hangs) => deployment.slots as u64,
+                // A listener that hangs reports nothing, so the queue's next owner starts again.
+                Some(PoisonEffect::Hangs) => counted().filter(|(it, _)| hangs(it)).count() as u64,
                 _ => self.crashes,
             }
             + if self.has_had_remoting { 2 * self.consumers.len() as u64 } else { 0 };

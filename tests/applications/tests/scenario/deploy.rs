@@ -116,7 +116,9 @@ impl AppScenario<'_> {
         let counts =
             |it: &Supervision| is_wide(it) && !(has_narrow && it.member.kind.is_remoting());
         !narrow.any(|(_, it)| it.member.kind.is_remoting())
-            && self.supervised().any(|(index, it)| counts(it) && self.has_subscribed(index))
+            && self
+                .supervised()
+                .any(|(index, it)| counts(it) && self.has_subscribed_everywhere(index))
     }
 
     /// Starts an instance that sends to the output topic, and ends when it is done.
@@ -148,7 +150,8 @@ impl AppScenario<'_> {
 
     fn drain(&mut self) -> ControlFlow<()> {
         (self.is_draining, self.queries_without_lag) = (true, 0);
-        self.wait_at_most(DRAIN_TIMEOUT, |it| !it.is_draining)?;
+        let until = Instant::now() + DRAIN_TIMEOUT;
+        self.wait_until("a lag of 0", |it| !it.is_draining || until <= Instant::now())?;
         if self.is_draining {
             self.give_up("the end of the calls");
         }
@@ -247,6 +250,23 @@ impl AppScenario<'_> {
 
     fn has_subscribed(&self, index: usize) -> bool {
         self.journal.entries.contains(&(index, AppEvent::Subscribed))
+    }
+
+    /// An offline broker cannot know of a subscription.
+    fn has_subscribed_everywhere(&self, index: usize) -> bool {
+        let (mut is_offline, mut has_missed_it) = (false, false);
+        for (instance, event) in &self.journal.entries {
+            match event {
+                AppEvent::FaultBegan if self.plan.fault.hits_server() => {
+                    (is_offline, has_missed_it) = (true, true)
+                }
+                AppEvent::FaultEnding => is_offline = false,
+                AppEvent::Started(_) if *instance == index => has_missed_it = is_offline,
+                AppEvent::Subscribed if *instance == index => return !has_missed_it,
+                _ => {}
+            }
+        }
+        false
     }
 
     fn is_any_stopping(&self) -> bool {
