@@ -160,10 +160,11 @@ pub fn check_with_excuses(
         let lost = at_risk[at].difference(&expected[at]).count();
         let stored_copies = copies(&stored[at]);
         verdict.excused.add(SafetyException::AsyncFailover, lost as u64);
-        let is_ordered = at == TrafficKind::Ordered as usize;
-        let late_copies = if is_ordered { count_late_copies(&stored[at]) } else { 0 };
-        verdict.excused.add(SafetyException::LateRetry, late_copies);
-        verdict.excused.add(SafetyException::SendRetry, stored_copies - late_copies);
+        if at == TrafficKind::Ordered as usize {
+            let late = find_late_copies(&stored[at]).map(|number| (TrafficKind::Ordered, number));
+            verdict.out_of_order.extend(late);
+        }
+        verdict.excused.add(SafetyException::SendRetry, stored_copies);
         let repeats = copies(&delivered[at]).saturating_sub(stored_copies);
         verdict.excused.add(SafetyException::ConsumerFailure, repeats);
     }
@@ -182,13 +183,13 @@ fn find_out_of_order(expected: &BTreeSet<u64>, observed: &[ObservedMessage]) -> 
     late.into_iter().filter(|number| expected.contains(number)).collect()
 }
 
-/// The number of copies that are stored after a later message of their message group.
-fn count_late_copies(stored: &[ObservedMessage]) -> u64 {
-    let is_late_copy = |at: &usize| {
+/// The messages of which a copy is stored after a later message of their message group.
+fn find_late_copies(stored: &[ObservedMessage]) -> impl Iterator<Item = u64> {
+    let is_late_copy = move |at: &usize| {
         let (number, before) = (stored[*at].number, &stored[..*at]);
         let mut group =
             before.iter().rev().filter(|it| it.number % MESSAGE_GROUPS == number % MESSAGE_GROUPS);
         group.next().is_some_and(|last| last.number > number) && group.any(|it| it.number == number)
     };
-    (0..stored.len()).filter(is_late_copy).count() as u64
+    (0..stored.len()).filter(is_late_copy).map(|at| stored[at].number)
 }

@@ -180,7 +180,9 @@ impl ChaosTraffic {
     async fn start_clients(&self, client: &Client, kind: TrafficKind) -> ringmq::Result<()> {
         let name = kind.topic();
         let admin = client.admin();
-        let topic = TopicSpec::new(name).queues(2).message_type(MessageType::Unspecified);
+        let is_fifo = kind == TrafficKind::Ordered;
+        let message_type = if is_fifo { MessageType::Fifo } else { MessageType::Unspecified };
+        let topic = TopicSpec::new(name).queues(2).message_type(message_type);
         let is_tuned = !self.ledger().settings.is_default();
         let mut group = GroupSpec::new(name);
         if is_tuned {
