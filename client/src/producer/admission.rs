@@ -20,6 +20,8 @@ pub(super) const BACKLOG_BYTES_MIN: usize = 512 << 10;
 const DRAIN_TIME: Duration = Duration::from_millis(500);
 /// A broker without progress for this long has an outage.
 const OUTAGE_THRESHOLD: Duration = Duration::from_secs(2);
+/// A waiting send looks again after this time: a cancelled call frees its bytes without waking it.
+const RECHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The measured throughput that limits the backlog of a producer.
 #[derive(Default)]
@@ -29,6 +31,7 @@ pub(super) struct AdmissionControl {
     has_outage: bool,
     /// The last entry of the ledger when the first call began to wait.
     waiting_behind_sequence: Option<u64>,
+    has_waiting_send: bool,
 }
 
 impl AdmissionControl {
@@ -79,6 +82,20 @@ impl ProducerEngine {
         admitted.await;
     }
 
+    /// Waits until the backlog has room, after the calls that began to wait earlier.
+    pub(super) async fn wait_for_turn(&self) {
+        let _turn = self.send_turn.lock().await;
+        while self.is_congested() {
+            let admitted = self.send_admitted.notified();
+            {
+                let state = &mut *self.lock();
+                state.admission.has_waiting_send = true;
+                self.end_linger(state);
+            }
+            let _ = tokio::time::timeout(RECHECK_INTERVAL, admitted).await;
+        }
+    }
+
     /// Publishes the limit, and wakes the waiting calls if they may proceed.
     pub(super) fn publish_limit_and_wake(&self, state: &mut ProducerState) {
         self.backlog_bytes_max.store(state.admission.backlog_bytes_max(), Ordering::Relaxed);
@@ -87,6 +104,10 @@ impl ProducerEngine {
         {
             state.admission.waiting_behind_sequence = None;
             self.admitted.notify_waiters();
+        }
+        if state.admission.has_waiting_send && !self.is_congested() {
+            state.admission.has_waiting_send = false;
+            self.send_admitted.notify_waiters();
         }
     }
 

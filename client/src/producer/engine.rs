@@ -78,6 +78,9 @@ pub(crate) struct ProducerEngine {
     pub(super) ledger_entry_settled: Notify,
     /// Wakes the calls that wait for admission.
     pub(super) admitted: Notify,
+    /// Held by the one awaited send that waits for `send_admitted`.
+    pub(super) send_turn: tokio::sync::Mutex<()>,
+    pub(super) send_admitted: Notify,
     /// The limit of admission, readable without the lock.
     pub(super) backlog_bytes_max: AtomicUsize,
     pub(super) failures: Arc<SendFailures>,
@@ -101,6 +104,8 @@ impl ProducerEngine {
             driver_done: watch::Sender::new(false),
             ledger_entry_settled: Notify::new(),
             admitted: Notify::new(),
+            send_turn: tokio::sync::Mutex::new(()),
+            send_admitted: Notify::new(),
             backlog_bytes_max: AtomicUsize::new(BACKLOG_BYTES_MIN),
             failures: client.send_failures.child(),
             one_way_failures: Mutex::default(),

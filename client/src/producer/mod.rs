@@ -180,13 +180,13 @@ impl Producer {
         }
         // Concurrent sends are admitted one by one, or they would flood the link together. An ordered
         // lane cannot flood it, because it has one batch in flight.
-        while mode == SendMode::Awaited
+        if mode == SendMode::Awaited
             && engine.is_congested()
             && !engine.settings.fail_fast
             && message.group.is_none()
             && message.queue.is_none()
         {
-            engine.wait_for_admission().await;
+            Box::pin(engine.wait_for_turn()).await;
         }
         let mut deadline =
             (mode == SendMode::Awaited).then(|| Instant::now() + engine.settings.timeout);

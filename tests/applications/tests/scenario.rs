@@ -16,7 +16,7 @@ use ringmq_test_support::safety::ExcuseCounts;
 use ringmq_tests::proxy::{SimulatedLinkState, SimulatedNetworkLink};
 use ringmq_tests::wait::{WAIT_TIMEOUT, freeze};
 use rustix::process::{Pid, Signal, kill_process};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
@@ -313,7 +313,9 @@ impl AppScenario<'_> {
             if self.fault_until.or(self.outage_until).is_some() || self.progress() > progress {
                 progress = self.progress();
                 progress_at = Instant::now();
-            } else if progress_at.elapsed() > self.longest_pause() {
+            } else if progress_at.elapsed() > WAIT_TIMEOUT
+                && progress_at.elapsed() > self.longest_pause()
+            {
                 self.give_up(what);
             }
             if !self.check().0.is_empty() {
@@ -336,7 +338,18 @@ impl AppScenario<'_> {
     /// and so are the locks and the invisible time of RocketMQ's clients.
     fn longest_pause(&self) -> Duration {
         let is_slow = self.plan.has_defaults || self.plan.has_kind(AppKind::is_foreign);
-        if is_slow { 2 * WAIT_TIMEOUT } else { WAIT_TIMEOUT }
+        if !is_slow {
+            return WAIT_TIMEOUT;
+        }
+        // The pause of an orderly listener doubles with each failure, whichever instance has had it.
+        let mut failures: BTreeMap<u64, u32> = BTreeMap::new();
+        for event in self.journal.events() {
+            if let AppEvent::Ended(numbers, HandlerOutcome::Failed) = event {
+                numbers.iter().for_each(|it| *failures.entry(*it).or_default() += 1);
+            }
+        }
+        let doublings = failures.into_values().max().unwrap_or(1).min(10) - 1;
+        2 * WAIT_TIMEOUT + Duration::from_secs(1 << doublings)
     }
 
     fn query_offsets(&mut self) {

@@ -46,7 +46,6 @@ safety_exceptions! {
     StaleRetention = "stale-retention",
     GroupStart = "group-start",
     FailedSend = "failed-send",
-    LateRetry = "late-retry",
     BlockedCall = "blocked-call",
     Redelivery = "redelivery",
     SendRetry = "send-retry",

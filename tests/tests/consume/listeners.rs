@@ -4,7 +4,9 @@
 use super::progress::{
     CallLog, GROUP, SHORT_WAIT, dead_letters, one_queue, push, simple, wait_for_no_lag,
 };
-use ringmq::{ConsumeFrom, ErrorKind, Filter, GroupSpec, ListenerError, Message, Queue, Record, TopicSpec};
+use ringmq::{
+    ConsumeFrom, ErrorKind, Filter, GroupSpec, ListenerError, Message, Queue, Record, TopicSpec,
+};
 use ringmq_test_kit::Cluster;
 use ringmq_test_kit::numbered::number_of;
 use ringmq_test_kit::wait::{WAIT_TIMEOUT, until};

@@ -229,7 +229,7 @@ fn a_wider_filter_keeps_its_messages_while_its_consumer_and_the_broker_restart()
 #[test]
 fn only_the_message_that_ends_its_simple_consumers_becomes_a_dead_letter() {
     let invisible = Duration::from_secs(2);
-let cluster = one_queue(GroupSpec::new(GROUP).max_attempts(3).shortest_invisible(invisible));
+    let cluster = one_queue(GroupSpec::new(GROUP).max_attempts(3).shortest_invisible(invisible));
     cluster.send_numbered("orders", 20);
     let calls = CallLog::default();
     cluster.run(async |client| {

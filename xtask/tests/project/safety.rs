@@ -12,8 +12,8 @@ const ADMITTED: &str = "retention deletion \
     forced-election \
     restore restored-move restored-master stale-retention missed-deletion trash-freed \
     wrong-cluster rejected-publish \
-    group-start filter-change stale-function mixed-kinds dlq-retry unseen-dead-letter last-attempt dropped-retry \
-    grpc-lost-response undeliverable reused-offsets old-release \
+    group-start filter-change stale-function unseen-dead-letter last-attempt dropped-retry \
+    undeliverable reused-offsets old-release \
     queue-change replay-after-growth failed-send late-retry dead-letter blocked-call redelivery \
     send-retry consumer-failure unfinished-close slow-call listener-timeout two-kinds";
 
