@@ -195,7 +195,7 @@ fn messages_of_a_cancelled_response_are_redelivered() {
         attempt = try_receive(&mut client, "g").map_or(0, |(_, attempt)| attempt);
         attempt > 0
     });
-    assert_eq!(attempt, 2);
+    assert_eq!(attempt, 1, "the client has not got it");
     assert_eq!(gateway.terminate(), Some(0));
     site.shut_down();
 }

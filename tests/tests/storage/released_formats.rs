@@ -55,6 +55,10 @@
 //! 36 500 days) and 4 messages. The queue of `orders` came from `first` with 10 messages, which are
 //! reported as lost, and has one more. The queue of `half-restored` is closed for a restore.
 //!
+//! `log-format-10-progress` is from 0.5.0, too. `orders` has two messages with the tag `refunded`, and one
+//! with `paid`. `billing` pops with the filters `paid` and `paid||refunded`, and has acknowledged the last
+//! message. `audit` has popped the first, and then committed all three, which ended its pop state.
+//!
 //! `log-format-10-growths` is from 0.5.0, too. The FIFO topic `orders` grew from 1 queue to 2 after the
 //! messages 0 to 99 of one message group. 100 to 109 of that group are in the new queue.
 //!
@@ -417,6 +421,20 @@ fn a_directory_with_restores_opens_intact() {
         assert_eq!(read_topic(client, "gone").await[&0].len(), 4);
         let retention = admin.describe_topic("gone").await.unwrap()[0].retention;
         assert_eq!(retention, Some(Duration::from_secs(36_500 * 86_400)));
+    });
+}
+
+#[test]
+fn a_directory_with_differing_filters_and_an_ended_pop_state_opens() {
+    assert_sample_opens("log-format-10-progress", async |client| {
+        wait_for_topic(client, "orders").await;
+        let cases = [("audit", "*", 0), ("billing", "paid", 0), ("billing", "paid||refunded", 2)];
+        for (group, tags, left) in cases {
+            let consumer = client.simple_consumer(group).subscribe("orders", Filter::tags(tags));
+            let consumer = consumer.from(ConsumeFrom::First).build().await.unwrap();
+            let wait = if left == 0 { Duration::ZERO } else { WAIT_TIMEOUT };
+            assert_eq!(consumer.receive(32, wait).await.unwrap().len(), left, "{group}: {tags}");
+        }
     });
 }
 
