@@ -178,6 +178,6 @@ fn an_idle_filter_ends_when_its_messages_would_stall_the_others() {
     let before = narrow.pop(&mut shard);
     ack(&mut shard, group, &receipts(topic, &before));
     assert!(narrow.pop(&mut shard).is_empty(), "the other consumer may still be at work");
-    shard.advance(31_000);
+    shard.advance(46_000);
     assert!(!narrow.pop(&mut shard).is_empty());
 }

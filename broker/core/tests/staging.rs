@@ -11,8 +11,12 @@ use ringmq_core::{
     DataFormat, DiskError, Input, LogFiles, Outbox, RecoveredRingUnits, ReplicationConfig, Shard,
     ShardConfig, SlaveShard,
 };
-use ringmq_schema::consume::FetchQueue;
+use ringmq_schema::consume::{
+    FetchQueue, OffsetAt, SearchOffsets, SearchOffsetsAnswer, SearchOffsetsArgs,
+};
 use ringmq_schema::error::Status;
+use ringmq_schema::frame::read_table;
+use ringmq_schema::opcode::Opcode;
 use ringmq_schema::produce::Flush;
 use ringmq_schema::record::{UNIT_HEADER_BYTES, UnitHeader, write_padding};
 use ringmq_sim::memory::SimMemory;
@@ -407,4 +411,50 @@ fn the_ring_keeps_no_message_whose_log_space_was_reclaimed() {
         assert!(!has_body(&fixture), "with a hole: {has_hole}");
         assert!(fixture.send_is_acked_before_write());
     }
+}
+
+impl StagingRingFixture {
+    /// Asks for the end of the queue, `count` times in one request.
+    fn ask_for_end(&mut self, count: usize) -> u64 {
+        let queues = vec![OffsetAt::new(self.topic, 0, -2); count];
+        let request = self.shard.send(Opcode::SearchOffsets, &[], |fbb| {
+            let queues = Some(fbb.create_vector(&queues));
+            SearchOffsets::create(fbb, &SearchOffsetsArgs { queues })
+        });
+        self.shard.handle(Input::TurnEnd);
+        request
+    }
+
+    fn reported_end(&mut self, request: u64) -> Option<u64> {
+        let response = self.shard.take_response(request)?;
+        let table = read_table::<SearchOffsetsAnswer<'_>>(&response.table).unwrap();
+        Some(table.queues().unwrap().get(0).offset())
+    }
+}
+
+#[test]
+fn a_read_of_the_end_waits_for_acknowledged_messages_and_for_a_hanging_disk_only_once() {
+    let mut fixture = StagingRingFixture::new(config());
+    assert!(fixture.async_send_is_acked_at_once(10));
+    let request = fixture.ask_for_end(1);
+    assert_eq!(fixture.reported_end(request), Some(2));
+
+    fixture.shard.hold_writes = true;
+    assert!(fixture.async_send_is_acked_at_once(10));
+    let request = fixture.ask_for_end(1);
+    assert_eq!(fixture.reported_end(request), None);
+    fixture.shard.advance(2_000);
+    assert_eq!(fixture.reported_end(request), Some(2));
+    let request = fixture.ask_for_end(1);
+    assert_eq!(fixture.reported_end(request), Some(2));
+}
+
+#[test]
+fn reads_that_wait_for_acknowledged_messages_are_bounded() {
+    let mut fixture = StagingRingFixture::new(config());
+    fixture.shard.hold_writes = true;
+    assert!(fixture.async_send_is_acked_at_once(10));
+    let requests = [(); 300].map(|()| fixture.ask_for_end(1024));
+    assert_eq!(fixture.reported_end(requests[0]), None);
+    assert_eq!(fixture.reported_end(requests[299]), Some(1));
 }

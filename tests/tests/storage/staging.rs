@@ -2,8 +2,10 @@
 //! a move.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
+use ringmq::{Message, TopicSpec};
 use ringmq_schema::error::Status;
 use ringmq_schema::produce::Flush;
+use ringmq_test_kit::Cluster;
 use ringmq_tests::cli::ringmq;
 use ringmq_tests::durability::restart_broker_when_unlocked;
 use ringmq_tests::server::{BrokerOptions, ServerProcess, binary, start_namesrv};
@@ -193,4 +195,34 @@ fn an_upgraded_directory_gets_a_ring_when_it_is_finalized() {
         assert!(!ring_path(data).exists(), "a clean stop needs none");
         assert_eq!(sender.restart_and_count_messages(&options), sender.acknowledged);
     }
+}
+
+#[test]
+fn every_read_sees_the_async_messages_that_were_acknowledged_before_it() {
+    let topic = TopicSpec::new("orders").queues(1).flush(ringmq::Flush::Async);
+    let cluster = Cluster::builder().broker("a").broker_flags(&["--async-flush=60s"]);
+    let cluster = cluster.topic_with(topic).start();
+    let send = |body: &str| {
+        let message = Message::new("orders", body.to_owned()).key(body);
+        cluster.run(async |client| {
+            client.producer("shop").build().await.unwrap().send(message).await.unwrap()
+        })
+    };
+    // The first one opens the staging ring.
+    let _ = send("first");
+    for (body, line) in [
+        ("consumed", "topic consume orders"),
+        ("consumed-by-group", "topic consume orders --group audit"),
+        ("found", "message find --topic orders --key found"),
+        ("popped", "group pop billing --topic orders --count 32 --wait 0s"),
+    ] {
+        let _ = send(body);
+        assert!(cluster.cli(line).succeeds().contains(body), "{line}");
+    }
+    let sent = send("pulled");
+    let pulled = cluster.run(async |client| client.admin().pull(&sent.queue, sent.offset, 1).await);
+    assert_eq!(pulled.unwrap().records.len(), 1);
+    let sent = send("counted");
+    let stats = cluster.run(async |client| client.admin().topic_stats("orders").await).unwrap();
+    assert_eq!(stats[0].max_offset, sent.offset + 1);
 }

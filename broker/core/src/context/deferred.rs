@@ -82,6 +82,8 @@ struct StepsByLogPosition {
     ack_entry_count: usize,
     /// Batches acknowledged with another status than `SendOk`.
     degraded_acks: u64,
+    /// Where the last batch ends that was acknowledged in its turn.
+    acknowledged_end: u64,
 }
 
 impl StepsByLogPosition {
@@ -102,9 +104,12 @@ impl StepsByLogPosition {
         status: SendStatus,
         out: &mut Outbox<B>,
     ) -> Option<DeferredStep> {
-        while let Some((_, step)) = self.steps.pop_front_if(|(end, _)| *end <= reached_position) {
+        while let Some((end, step)) = self.steps.pop_front_if(|(end, _)| *end <= reached_position) {
             match step {
-                DeferredEntry::Acknowledge(batches) => self.acknowledge(batches, status, out),
+                DeferredEntry::Acknowledge(batches) => {
+                    self.acknowledged_end = end;
+                    self.acknowledge(batches, status, out)
+                }
                 DeferredEntry::AckedWithTimeout => {}
                 DeferredEntry::Step(deferred) => return Some(deferred),
             }
@@ -171,6 +176,11 @@ impl DeferredSteps {
     /// Batches acknowledged with another status than `SendOk`.
     pub(crate) fn degraded_acks(&self) -> u64 {
         self.sync_acks.degraded_acks + self.awaiting_staging.degraded_acks
+    }
+
+    /// The log position up to which producers have their acknowledgements.
+    pub(crate) fn acknowledged_end(&self) -> u64 {
+        self.sync_acks.acknowledged_end.max(self.awaiting_staging.acknowledged_end)
     }
 
     /// Whether an ASYNC message or a pop waits. Commits alone are not worth a staging ring.

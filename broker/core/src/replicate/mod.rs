@@ -223,7 +223,10 @@ impl MasterReplication {
     #[inline]
     pub(crate) fn write_obstacle<M: Memory>(&self, cx: &ShardContext<M>) -> Option<&'static str> {
         if self.pause.is_some() {
-            return Some("the master is handing over, and waits for its slaves to catch up");
+            return Some(match self.was_ever_replicated() {
+                true => "the master is handing over, and waits for its slaves to catch up",
+                false => "the broker is stopping",
+            });
         }
         (!self.has_lease(&cx.config.replication, cx.now)).then_some(
             "the master's lease has expired: an in-sync slave is offline or more than 1 s behind, \

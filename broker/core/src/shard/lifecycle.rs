@@ -77,3 +77,23 @@ impl<M: Memory> Shard<M> {
         Ok(())
     }
 }
+
+/// Whether a master that may have been replaced still serves this opcode. Consumers see only what
+/// all in-sync replicas have, so every master returns the same.
+pub(super) fn is_read_only(opcode: Opcode) -> bool {
+    matches!(
+        opcode,
+        Opcode::Fetch
+            | Opcode::QueryOffsets
+            | Opcode::SearchOffsets
+            | Opcode::GetMessage
+            | Opcode::FindMessages
+            | Opcode::QueryShard
+            | Opcode::QueryLag
+            | Opcode::ListProgress
+            | Opcode::ListStored
+            | Opcode::ListHandled
+            | Opcode::ListTrash
+            | Opcode::ListFunctions
+    )
+}

@@ -14,6 +14,7 @@ mod function_calls;
 mod lifecycle;
 mod metrics;
 pub(crate) mod open;
+mod own_writes;
 mod peer_messages;
 mod queued_requests;
 mod read_completion;
@@ -57,6 +58,8 @@ use crate::replicate::MasterReplication;
 use crate::replies::ReplyRouter;
 use crate::request::{ReplyTo, RequestError, RequestResult, request_error};
 use crate::scrub::Scrubber;
+use crate::shard::lifecycle::is_read_only;
+use crate::shard::own_writes::HeldReads;
 use crate::timers::TimerScheduler;
 use crate::topics::admin::query_queues;
 use crate::topics::changes::{HomeShardRegistrySync, RegistryCoordinator};
@@ -82,6 +85,7 @@ pub struct Shard<M: Memory> {
     groups: GroupCoordinator,
     changes: RegistryCoordinator,
     lags: LagTracker,
+    held_reads: HeldReads,
     move_reports: MoveReports,
     pub(crate) replicas: MasterReplication,
     pub(crate) maintenance: LogMaintenance,
@@ -258,6 +262,7 @@ impl<M: Memory> Shard<M> {
             .chain(timers)
             .chain(self.transactions.next_wake(&self.cx))
             .chain(self.replies.next_wake())
+            .chain(self.held_reads.next_wake())
             .chain(self.scrubber.next_wake(&self.cx))
             .chain(self.replicas.next_wake(&self.cx.config.replication, self.cx.now));
         log.into_iter().chain(fetches).chain(groups).chain(others).min()
@@ -309,6 +314,17 @@ impl<M: Memory> Shard<M> {
     }
 
     fn handle_request(
+        &mut self,
+        connection: ConnectionId,
+        frame: Frame<'_>,
+        out: &mut Outbox<M::Block>,
+    ) {
+        if !self.hold_read(connection, &frame) {
+            self.serve_request(connection, frame, out);
+        }
+    }
+
+    fn serve_request(
         &mut self,
         connection: ConnectionId,
         frame: Frame<'_>,
@@ -602,6 +618,7 @@ impl<M: Memory> Shard<M> {
         self.fetches.close_connection(&mut self.cx, connection);
         self.pending_pops.close_connection(&mut self.cx, connection);
         self.lookups.close_connection(connection);
+        self.held_reads.close_connection(connection);
         self.timers.close_connection(connection);
         self.transactions.close_connection(connection);
         self.replies.close_connection(&self.cx, connection);
@@ -667,6 +684,7 @@ impl<M: Memory> Shard<M> {
         self.cx.open_staging_ring_if_needed(out);
         self.run_deferred_steps(out);
         let appended = self.cx.log.appended();
+        self.release_held_reads(out);
         loop {
             self.handle_own_messages(out);
             for (purpose, ends) in self.lookups.take_found_offsets() {
@@ -762,24 +780,4 @@ impl<M: Memory> Shard<M> {
             self.finish_stop(out);
         }
     }
-}
-
-/// Whether a master that may have been replaced still serves this opcode. Consumers see only what
-/// all in-sync replicas have, so every master returns the same.
-fn is_read_only(opcode: Opcode) -> bool {
-    matches!(
-        opcode,
-        Opcode::Fetch
-            | Opcode::QueryOffsets
-            | Opcode::SearchOffsets
-            | Opcode::GetMessage
-            | Opcode::FindMessages
-            | Opcode::QueryShard
-            | Opcode::QueryLag
-            | Opcode::ListProgress
-            | Opcode::ListStored
-            | Opcode::ListHandled
-            | Opcode::ListTrash
-            | Opcode::ListFunctions
-    )
 }

@@ -339,6 +339,7 @@ impl<M: Memory> Shard<M> {
             replicas,
             scrubber: Scrubber::new(&corrupt_ranges),
             corrupt_ranges,
+            held_reads: Default::default(),
             stopped: false,
             cx: ShardContext {
                 function_runner: Rc::new(RefCell::new(FunctionRunner::new(config.functions))),
