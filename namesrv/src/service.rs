@@ -232,6 +232,7 @@ impl NamesrvService {
         if header.is_one_way() {
             out.truncate(start);
         }
+        self.announce_changed_logs();
     }
 
     /// Returns the sessions with route changes to push: see [`NamesrvService::push_routes`].
@@ -240,10 +241,10 @@ impl NamesrvService {
     }
 
     /// Appends at most one frame of changed routes for the session. Returns false if there were
-    /// none.
+    /// none. A frame without routes tells a broker that the known logs have changed.
     pub fn push_routes(&mut self, peer: &PeerSession, out: &mut Vec<u8>) -> bool {
         let due = self.subscriptions.take_topics_to_push(peer.session, ROUTES_PER_PUSH);
-        if due.is_empty() {
+        if due.is_empty() && !self.logs.untold.remove(&peer.session) {
             return false;
         }
         self.counters.pushed_routes += due.len() as u64;

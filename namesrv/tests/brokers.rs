@@ -57,6 +57,20 @@ fn registration_changes_and_heartbeats() {
 }
 
 #[test]
+fn brokers_are_told_at_once_that_the_known_logs_have_changed() {
+    let server = start(config());
+    let mut witness = NamesrvTestClient::new(&server);
+    witness.register("a", 1, &[]);
+    for data_dir_id in [1 << 32, 2 << 32] {
+        let mut other = NamesrvTestClient::new(&server);
+        other.data_dir_id = data_dir_id;
+        other.register("b", data_dir_id, &[]);
+        assert_eq!(witness.next_push(), []);
+    }
+    server.stop().unwrap();
+}
+
+#[test]
 fn a_silent_broker_expires_and_may_come_back_on_the_same_connection() {
     let server = start(NamesrvConfig { expiry: Duration::from_secs(1), ..config() });
     let mut broker = NamesrvTestClient::new(&server);

@@ -14,6 +14,14 @@ pub const KNOWN_LOGS_MAX: usize = 1_024;
 /// A longer name is not that of a registered broker.
 const NAME_BYTES_MAX: usize = 260;
 
+/// The bits of a log's ID that a salvage changes. The others identify the broker's directory.
+pub const SALVAGED_BITS: u64 = u32::MAX as u64;
+
+/// The log that a master with this `RegisterBroker.data` is known by, if it has told one.
+pub fn log_of_data_dir(data_dir_id: u64) -> Option<u64> {
+    (data_dir_id != 0).then_some(data_dir_id | SALVAGED_BITS)
+}
+
 /// What is known of the logs under one name. The fields are those of [`wire::KnownLog`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct KnownLog {
@@ -68,6 +76,14 @@ impl KnownLogs {
             (1..=NAME_BYTES_MAX).contains(&name.len()) && !name.contains(char::is_whitespace);
         let fits = is_name && self.0.len() < KNOWN_LOGS_MAX;
         fits && self.0.insert(name.to_owned(), theirs).is_none()
+    }
+
+    /// Records that a master with this log runs under the name. Returns whether that was new.
+    pub fn observe(&mut self, name: &str, log: u64, wall_ms: i64) -> bool {
+        let known = self.get(name).unwrap_or_default();
+        // A wrong clock must not make this log seem older than the known one.
+        let seen_ms = wall_ms.unsigned_abs().max(known.seen_ms.saturating_add(1));
+        self.merge(name, KnownLog { log, seen_ms, other_log: 0, ..known })
     }
 
     /// Merges all names. Returns whether anything was new.

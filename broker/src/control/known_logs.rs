@@ -4,8 +4,9 @@
 //! It only guards against a mistake, so a broker starts and runs even if it cannot use the file.
 
 use super::shared::lock;
+use super::wall_ms;
 use crate::directory::replace_file;
-use ringmq_schema::known_logs::{KnownLog, KnownLogs};
+use ringmq_schema::known_logs::{KnownLog, KnownLogs, log_of_data_dir};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, OnceLock};
 
@@ -13,7 +14,7 @@ const FILE: &str = "peers.logs";
 
 /// The known logs, and their file.
 #[derive(Debug, Default)]
-pub(super) struct KnownLogStore {
+pub(crate) struct KnownLogStore {
     logs: Mutex<KnownLogs>,
     path: OnceLock<PathBuf>,
     /// What the file has, and whether the last write failed. The lock is held during a write.
@@ -47,24 +48,36 @@ impl KnownLogStore {
         logs.unknown_to(theirs)
     }
 
+    /// Stores the directory with which a master has introduced itself. This blocks the thread.
+    pub(crate) fn store_introduced(&self, name: &str, data_dir_id: u64) {
+        if let Some(log) = log_of_data_dir(data_dir_id) {
+            lock(&self.logs).observe(name, log, wall_ms());
+            self.store();
+        }
+    }
+
     /// Whether the file is outdated, and no write is in flight.
     pub(super) fn needs_write(&self) -> bool {
         self.stored.try_lock().is_ok_and(|stored| stored.0 != *lock(&self.logs))
     }
 
-    /// Writes the file. This blocks the thread.
+    /// Writes the file, also with what changes meanwhile. This blocks the thread.
     pub(super) fn store(&self) {
         let Some(path) = self.path.get() else { return };
         let (stored, has_failed) = &mut *lock(&self.stored);
-        let logs = lock(&self.logs).clone();
-        if logs == *stored {
-            return;
-        }
-        let result = replace_file(path, &logs.iter().map(format_line).collect::<String>());
-        match (std::mem::replace(has_failed, result.is_err()), result) {
-            (_, Ok(())) => *stored = logs,
-            (false, Err(error)) => tracing::warn!("the brokers' logs are not stored: {error:#}"),
-            (true, Err(_)) => {}
+        loop {
+            let logs = lock(&self.logs).clone();
+            if logs == *stored {
+                return;
+            }
+            let result = replace_file(path, &logs.iter().map(format_line).collect::<String>());
+            match (std::mem::replace(has_failed, result.is_err()), result) {
+                (_, Ok(())) => *stored = logs,
+                (false, Err(error)) => {
+                    return tracing::warn!("the brokers' logs are not stored: {error:#}");
+                }
+                (true, Err(_)) => return,
+            }
         }
     }
 }

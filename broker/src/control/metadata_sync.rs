@@ -3,7 +3,8 @@
 //!
 //! Invariants:
 //! - a master that starts reads all peers before it registers at a name server or accepts messages,
-//!   within [`INITIAL_SYNC_TIMEOUT`]. So clients find no topic there that was deleted meanwhile;
+//!   within [`INITIAL_SYNC_TIMEOUT`]. So clients find no topic there that was deleted meanwhile, and
+//!   the peers have stored which data directory it has;
 //! - it queries the name servers for newer users too, then and whenever one lists it again;
 //! - nothing is read from a broker of another cluster;
 //! - a slave reads nothing, and only keeps the names for its promotion.
@@ -280,5 +281,10 @@ impl MoverTransport for PeerConnections<'_> {
 impl MetadataSyncRuntime for PeerConnections<'_> {
     fn peers(&self) -> impl DerefMut<Target = PeerBrokers> {
         self.shared.peer_store.peers()
+    }
+
+    fn data_dir_id(&self) -> u64 {
+        // The name servers refuse a second broker with this name, so it stores no message.
+        if self.shared.has_rival_master() { 0 } else { self.config.data_dir_id }
     }
 }

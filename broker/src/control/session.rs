@@ -243,6 +243,12 @@ impl NamesrvSession {
             Opcode::QueryRoute | Opcode::RouteChanged => {
                 let response =
                     frame::read_large_table::<RouteAnswer>(frame.table).map_err(malformed)?;
+                if opcode == Opcode::RouteChanged
+                    && response.topics().is_none_or(|it| it.is_empty())
+                {
+                    // The known logs have changed, and the list of brokers has them.
+                    self.broker_query_countdown = 0;
+                }
                 let topics = response.topics().into_iter().flatten();
                 Ok(NamesrvEvent::Routes(topics.map(|topic| decode_route(&topic)).collect()))
             }

@@ -104,7 +104,7 @@ pub struct ControlPlaneState {
     has_rival_master: AtomicBool,
     pub(super) elections: SharedElectionState,
     pub(crate) peer_store: PeerBrokerStore,
-    pub(super) known_logs: KnownLogStore,
+    pub(crate) known_logs: KnownLogStore,
 }
 
 impl ControlPlaneState {

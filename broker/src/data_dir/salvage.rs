@@ -2,7 +2,8 @@
 //!
 //! Invariants:
 //! - no log is changed or deleted;
-//! - a lost shard gets a new log ID, so its old files are rejected if the disk returns;
+//! - a lost shard gets a new log ID, so its old files are rejected if the disk returns. The part
+//!   by which the cluster knows the broker stays;
 //! - the broker refuses the directory until the last step, and an interrupted run can be repeated.
 
 use super::{
@@ -14,6 +15,7 @@ use crate::disk::names::STAGING_RING;
 use crate::shard_dirs::{self, COMPLETE, IDENTITY_COPY, has_files, shard_dir_name, shard_dirs_in};
 use anyhow::{Context, bail, ensure};
 use ringmq_core::DataFormat;
+use ringmq_schema::known_logs::SALVAGED_BITS;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::ErrorKind;
@@ -105,12 +107,14 @@ impl SalvagePlan {
             locks.push(shard_dirs::lock(&dir)?);
         }
         let mut lost_shards = Vec::new();
+        let log_ids = parse_log_ids(&identity, &path.join(IDENTITY))?;
         for shard in 0..identity.shards {
             if has_log(&path.join(shard_dir_name(shard)))? {
                 unlinked.remove(&shard);
             } else if !unlinked.contains_key(&shard) {
                 lost_shards.push(shard);
-                identity.log_ids[usize::from(shard)] = format!("{:016x}", random_id());
+                let log_id = log_ids[usize::from(shard)] ^ (random_id() & SALVAGED_BITS).max(1);
+                identity.log_ids[usize::from(shard)] = format!("{log_id:016x}");
             }
         }
         ensure!(

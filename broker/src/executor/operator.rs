@@ -142,13 +142,15 @@ fn query_broker(
 }
 
 fn add_peer(state: &BrokerState, correlation: u64, table: &[u8]) -> Result<AdminOutcome, String> {
-    let name = read_request::<PeerName<'_>>(table)?.broker();
+    let peer = read_request::<PeerName<'_>>(table)?;
+    let name = peer.broker();
     if !is_valid_broker_name(name) || name == state.config.broker {
         return Err("this is not the name of another broker".to_owned());
     }
     if !state.control.peer_store.with_peers(|peers, now_us| peers.try_add_peer(name, now_us)) {
         return Err(format!("broker {} has too many peers", state.config.broker));
     }
+    state.control.known_logs.store_introduced(name, peer.data());
     state.control.peer_store.store().map_err(|error| format!("{error:#}"))?;
     Ok(AdminOutcome::Response(add_peer_response(&state.control.peer_store.peers(), correlation)))
 }

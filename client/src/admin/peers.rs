@@ -42,7 +42,7 @@ impl Admin {
         let connection = self.connect_to_replica(at).await?;
         let response = connection.call(request, self.request_timeout(), |fbb| {
             let broker = Some(fbb.create_string(peer));
-            wire::PeerName::create(fbb, &wire::PeerNameArgs { broker })
+            wire::PeerName::create(fbb, &wire::PeerNameArgs { broker, data: 0 })
         });
         let response = response.await.map_err(|error| error.on(&*at.broker));
         connection.close(Error::closed(operation));

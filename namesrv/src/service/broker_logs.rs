@@ -3,14 +3,15 @@
 //! A master with another log, as after a start without its disk, is *unconfirmed*: what it stores is
 //! gone when the right disk returns. It still registers, because its disk may be lost for good.
 //!
-//! Invariant: the standing of every connected master follows from the known logs, after each change
-//! of either.
+//! Invariants:
+//! - the standing of every connected master follows from the known logs, after each change of either;
+//! - every registered broker is told of each change, because only brokers store the logs.
 
 use super::{ClockReading, NamesrvRequestError, NamesrvService, reject};
-use crate::route::LogStanding;
+use crate::route::{LogStanding, SessionId};
 use ringmq_schema::error::Status;
-use ringmq_schema::known_logs::{KnownLog, KnownLogs};
-use std::collections::BTreeMap;
+use ringmq_schema::known_logs::{KnownLog, KnownLogs, log_of_data_dir};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// An unconfirmed master is confirmed after this time: nobody has brought the other disk back.
 const CONFIRM_AFTER_MS: u64 = 24 * 60 * 60 * 1000;
@@ -21,15 +22,16 @@ pub(super) struct BrokerLogs {
     pub(super) known: KnownLogs,
     /// By name: the log of its unconfirmed master, and since when this name server has seen it.
     unconfirmed_since_ms: BTreeMap<String, (u64, u64)>,
+    /// Whether `known` has changed during this request.
+    has_changed: bool,
+    /// The brokers that are yet to be told of a change.
+    pub(super) untold: BTreeSet<SessionId>,
 }
 
 impl BrokerLogs {
     /// Records that a master with this log is connected.
     fn observe(&mut self, name: &str, log: u64, now: ClockReading) -> LogStanding {
-        let known = self.known.get(name).unwrap_or_default();
-        // A wrong clock must not make this log seem older than the known one.
-        let seen_ms = now.wall_ms.unsigned_abs().max(known.seen_ms.saturating_add(1));
-        self.known.merge(name, KnownLog { log, seen_ms, other_log: 0, ..known });
+        self.has_changed |= self.known.observe(name, log, now.wall_ms);
         let Some(known) = self.known.get(name) else { return LogStanding::Known };
         if known.log == log {
             self.unconfirmed_since_ms.remove(name);
@@ -51,7 +53,8 @@ impl BrokerLogs {
         let Some(known) = self.known.get(name) else { return };
         let seen_ms = now.wall_ms.unsigned_abs();
         let decided_ms = seen_ms.max(known.decided_ms.saturating_add(1));
-        self.known.merge(name, KnownLog { log, decided_ms, seen_ms, other_log: 0 });
+        self.has_changed |=
+            self.known.merge(name, KnownLog { log, decided_ms, seen_ms, other_log: 0 });
         self.unconfirmed_since_ms.remove(name);
     }
 }
@@ -60,7 +63,16 @@ impl NamesrvService {
     /// Adds what a broker has stored, and updates the standing of the masters that it names.
     pub(super) fn merge_known_logs(&mut self, theirs: &KnownLogs, now: ClockReading) {
         if self.logs.known.merge_all(theirs) {
+            self.logs.has_changed = true;
             theirs.iter().for_each(|(name, _)| self.review_master_log(name, now));
+        }
+    }
+
+    /// Wakes the connections of all brokers if the known logs have changed.
+    pub(super) fn announce_changed_logs(&mut self) {
+        if std::mem::take(&mut self.logs.has_changed) {
+            self.logs.untold = self.table.brokers().map(|(_, session)| session).collect();
+            self.sessions_to_wake.extend(&self.logs.untold);
         }
     }
 
@@ -96,7 +108,7 @@ impl NamesrvService {
 
     fn connected_master_log(&self, name: &str) -> Option<u64> {
         let (_, master) = self.table.online_broker(name, 0)?;
-        Some(master.data_dir_id).filter(|log| *log != 0)
+        log_of_data_dir(master.data_dir_id)
     }
 }
 

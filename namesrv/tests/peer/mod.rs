@@ -72,6 +72,8 @@ pub struct NamesrvTestClient {
     pub stream: TcpStream,
     /// The address that its broker registers.
     pub advertised_address: String,
+    /// The data directory that its broker registers; 0: none.
+    pub data_dir_id: u64,
     builder: FrameBuilder,
     correlation: u64,
 }
@@ -93,6 +95,7 @@ impl NamesrvTestClient {
         NamesrvTestClient {
             stream,
             advertised_address: address,
+            data_dir_id: 0,
             builder: FrameBuilder::new(),
             correlation: 0,
         }
@@ -172,7 +175,7 @@ impl NamesrvTestClient {
         hash: u64,
         topics: &[TestTopic],
     ) -> ReceivedFrame {
-        let address = self.advertised_address.clone();
+        let (address, data) = (self.advertised_address.clone(), self.data_dir_id);
         self.call(Opcode::RegisterBroker, |fbb| {
             let cluster = Some(fbb.create_string("test"));
             let broker = Some(fbb.create_string(broker));
@@ -190,7 +193,7 @@ impl NamesrvTestClient {
                 version,
                 hash,
                 topics,
-                data: 0,
+                data,
                 logs: None,
             };
             RegisterBroker::create(fbb, &args)

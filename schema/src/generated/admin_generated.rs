@@ -5616,6 +5616,7 @@ impl<'a> ::flatbuffers::Follow<'a> for PeerName<'a> {
 
 impl<'a> PeerName<'a> {
   pub const VT_BROKER: ::flatbuffers::VOffsetT = 4;
+  pub const VT_DATA: ::flatbuffers::VOffsetT = 6;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -5627,6 +5628,7 @@ impl<'a> PeerName<'a> {
     args: &'args PeerNameArgs<'args>
   ) -> ::flatbuffers::WIPOffset<PeerName<'bldr>> {
     let mut builder = PeerNameBuilder::new(_fbb);
+    builder.add_data(args.data);
     if let Some(x) = args.broker { builder.add_broker(x); }
     builder.finish()
   }
@@ -5639,6 +5641,14 @@ impl<'a> PeerName<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(PeerName::VT_BROKER, None).unwrap()}
   }
+  /// In `AddPeer`: as `RegisterBroker.data`. The peer stores it among its known logs before it responds.
+  #[inline]
+  pub fn data(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(PeerName::VT_DATA, Some(0)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for PeerName<'_> {
@@ -5648,18 +5658,21 @@ impl ::flatbuffers::Verifiable for PeerName<'_> {
   ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
     v.visit_table(pos)?
      .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("broker", Self::VT_BROKER, true)?
+     .visit_field::<u64>("data", Self::VT_DATA, false)?
      .finish();
     Ok(())
   }
 }
 pub struct PeerNameArgs<'a> {
     pub broker: Option<::flatbuffers::WIPOffset<&'a str>>,
+    pub data: u64,
 }
 impl<'a> Default for PeerNameArgs<'a> {
   #[inline]
   fn default() -> Self {
     PeerNameArgs {
       broker: None, // required field
+      data: 0,
     }
   }
 }
@@ -5672,6 +5685,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> PeerNameBuilder<'a, 'b, A> {
   #[inline]
   pub fn add_broker(&mut self, broker: ::flatbuffers::WIPOffset<&'b  str>) {
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(PeerName::VT_BROKER, broker);
+  }
+  #[inline]
+  pub fn add_data(&mut self, data: u64) {
+    self.fbb_.push_slot::<u64>(PeerName::VT_DATA, data, 0);
   }
   #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> PeerNameBuilder<'a, 'b, A> {
@@ -5693,6 +5710,7 @@ impl ::core::fmt::Debug for PeerName<'_> {
   fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
     let mut ds = f.debug_struct("PeerName");
       ds.field("broker", &self.broker());
+      ds.field("data", &self.data());
       ds.finish()
   }
 }

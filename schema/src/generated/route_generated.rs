@@ -344,7 +344,7 @@ impl<'a> KnownLog<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(KnownLog::VT_BROKER, None).unwrap()}
   }
-  /// `RegisterBroker.data` of that log; 0: the name is free.
+  /// `RegisterBroker.data` of that log, with its low 32 bits set; 0: the name is free.
   #[inline]
   pub fn log(&self) -> u64 {
     // Safety:

@@ -8,7 +8,7 @@ use ringmq_test_kit::wait::{eventually, eventually_ok};
 use ringmq_test_kit::{Cluster, ClusterServer};
 
 /// Stops a broker, and exchanges its data directory with a spare one, which is missing at first.
-fn exchange_directory(broker: &ClusterServer) {
+pub(super) fn exchange_directory(broker: &ClusterServer) {
     assert_eq!(broker.stop(), Some(0));
     let own = broker.directory();
     let (spare, moving) = (own.with_extension("spare"), own.with_extension("moving"));
@@ -83,6 +83,26 @@ fn a_broker_with_an_empty_directory_gets_only_what_no_other_can_take_and_is_repo
     cluster.assert_stored(&plain);
     cluster.cli("cluster forget b --force").succeeds();
     cluster.cli("cluster status").eventually_succeeds();
+}
+
+#[test]
+fn a_peer_has_stored_an_empty_directory_before_that_gets_a_message() {
+    let cluster = Cluster::builder().broker("a").broker("b").topic("plain", 4).start();
+    let (a, b) = (&cluster.replicas("a")[0], &cluster.replicas("b")[0]);
+    wait_until_stored(a, "b");
+    let stored = || std::fs::read_to_string(a.directory().join("peers.logs")).unwrap();
+    let before = stored();
+    exchange_directory(b);
+    b.start();
+    wait_for_writable(&cluster, "plain", &["a"]);
+    a.kill();
+    assert_ne!(stored(), before);
+
+    exchange_directory(b);
+    restart_name_server(&cluster);
+    a.start();
+    b.start();
+    wait_for_doctor(&cluster, "has run with another one meanwhile");
 }
 
 #[test]

@@ -57,10 +57,6 @@ fn lose_disk_and_salvage(lost_disk: &str, lost_shards: &str) {
     cluster.restart(0);
     cluster.add_broker(cluster.broker_options("b", &[]));
     cluster.run(async |_| ());
-    if lost_disk == "first" {
-        let output = ringmq(&namesrv, "cluster forget a --force");
-        assert_eq!(output.code, Some(0), "{output:?}");
-    }
     let output = ringmq(&namesrv, "cluster retire a --yes");
     assert_eq!(output.code, Some(0), "{output:?}");
     cluster.stop_broker(0);

@@ -42,6 +42,11 @@ const RETRY_US: u64 = 10_000_000;
 pub trait MetadataSyncRuntime: MoverTransport {
     /// Locks the peers. The lock is never held across a wait.
     fn peers(&self) -> impl DerefMut<Target = PeerBrokers>;
+
+    /// The data directory that the peers are to store under this broker's name; 0: none.
+    fn data_dir_id(&self) -> u64 {
+        0
+    }
 }
 
 /// The frame that responds to `AddPeer`.
@@ -201,13 +206,13 @@ impl<L: MetadataSyncRuntime> MetadataSync<L> {
         Ok(())
     }
 
-    /// Makes a peer store this broker's name, so that it waits for it even if it stops at once. The
-    /// response names the brokers that were removed from the cluster.
+    /// Makes a peer store this broker's name and directory, so that it knows of both even if the broker
+    /// stops at once. The response names the brokers that were removed from the cluster.
     async fn register_with_peer(&self, peer: &str) -> Result<(), String> {
         let mut request = Vec::new();
         FrameBuilder::new().request(&mut request, Opcode::AddPeer, ANY_SHARD, 1, &[], |fbb| {
             let broker = Some(fbb.create_string(&self.broker));
-            PeerName::create(fbb, &PeerNameArgs { broker })
+            PeerName::create(fbb, &PeerNameArgs { broker, data: self.link.data_dir_id() })
         });
         let Some(table) = self.call(peer, &request).await? else { return Ok(()) };
         let response =
