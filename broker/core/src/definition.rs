@@ -4,6 +4,7 @@
 //! Invariants:
 //! - an alter writes strong entries, only for the fields that it names. A create writes weak ones;
 //! - of several values of a field, the safest applies, and otherwise the newest;
+//! - a create that names no retention leaves an earlier one alone, and its default counts against a later one;
 //! - a definition without entries is a *whole object*, whose origin and settings imply them. That is what a
 //!   create makes, what older formats store, and what older brokers send;
 //! - `origin.changed` rises whenever the cluster's settings change, because older brokers compare nothing else.
@@ -17,6 +18,8 @@ use ringmq_schema::field_ids::FieldSet;
 pub(crate) trait MergeableSettings: Clone {
     /// The fields of which a wrong value can lose messages.
     const DATA_LOSS_FIELDS: &[u8] = &[];
+    /// Those of them that a create names only by another value than the default.
+    const RETENTION_FIELDS: &[u8] = &[];
 
     /// The fields that merge, with their encoded values.
     fn encoded_fields(&self) -> Vec<(u8, Vec<u8>)>;
@@ -189,12 +192,14 @@ impl<S: MergeableSettings> TopicOrGroupDefinition<S> {
         values.map(|(field, value)| strong_entry(field, value, scope, changed)).collect()
     }
 
-    /// The entries of a create. Its user relies on critical fields even without naming them.
+    /// The entries of a create. Its user relies on the flush mode even without naming it.
     fn creation_entries(&self, stamp: u64) -> FieldEntries {
         let values = self.settings.encoded_fields().into_iter();
         values
             .map(|(field, value)| {
-                let yields = !S::DATA_LOSS_FIELDS.contains(&field) && S::is_default(field, &value);
+                let may_yield =
+                    !S::DATA_LOSS_FIELDS.contains(&field) || S::RETENTION_FIELDS.contains(&field);
+                let yields = may_yield && S::is_default(field, &value);
                 weak_entry(
                     field,
                     value,
@@ -203,6 +208,21 @@ impl<S: MergeableSettings> TopicOrGroupDefinition<S> {
                 )
             })
             .collect()
+    }
+
+    /// The entries that keep the default retention of a create against a later create, whose user did
+    /// not know the messages that rely on it.
+    fn default_retention_against(&self, other: &TopicOrGroupDefinition<S>) -> Vec<FieldEntry> {
+        let (life, others) = (self.origin.created_stamp, other.all_entries().cluster_scoped());
+        let is_contested = |own: &&FieldEntry| {
+            own.stamp == DEFAULT_STAMP
+                && S::RETENTION_FIELDS.iter().any(|field| own.key == [*field])
+                && others
+                    .iter()
+                    .any(|it| it.key == own.key && it.value != own.value && it.stamp >= life)
+        };
+        let own = self.all_entries();
+        own.iter().filter(is_contested).map(|it| FieldEntry { stamp: life, ..it.clone() }).collect()
     }
 
     /// Whether an older broker would replace this definition by the other.
@@ -225,6 +245,8 @@ impl<S: MergeableSettings> TopicOrGroupDefinition<S> {
         let mut incoming = Vec::new();
         if is_exact || is_tie {
             incoming.extend(theirs.all_entries().cluster_scoped().iter().cloned());
+            incoming.extend(self.default_retention_against(theirs));
+            incoming.extend(theirs.default_retention_against(self));
         } else if self.is_older_than(theirs) {
             incoming = self.infer_entries(
                 theirs.settings.encoded_fields(),

@@ -279,7 +279,9 @@ fn topics_and_settings_for_one_broker_stay_there() {
 #[test]
 fn a_topic_that_is_created_twice_keeps_the_longer_retention_until_it_is_altered() {
     const MONTH: u64 = 30 * 86_400_000;
-    for (first, second, kept) in [(MONTH, 0, MONTH), (0, 5, 0), (5, MONTH, MONTH)] {
+    for (first, second, kept) in
+        [(MONTH, 0, MONTH), (0, 5, 0), (5, MONTH, MONTH), (MONTH, 5, MONTH)]
+    {
         let open = |log_id| ShardConfig { log_id, retention_ms: MONTH / 10, ..config() };
         let [mut a, mut b] =
             [1, 2].map(|number| TestShard::open(open(number), MemoryFiles::default()));

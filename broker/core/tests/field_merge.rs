@@ -229,6 +229,51 @@ fn a_full_update_on_a_stale_broker_keeps_the_longer_retention() {
 }
 
 #[test]
+fn a_full_update_shortens_the_retention_only_if_it_changes_nothing_else() {
+    let mut shard = open_home_shard(1, DataFormat::NEWEST);
+    assert_eq!(upsert_topic(&mut shard, CREATE, &full_update(1, MONTH)), Status::Ok);
+    let with_rate = |step, retention_ms| TopicArgs {
+        max_send_rate: Some(step as u32),
+        ..full_update(step, retention_ms)
+    };
+    for (request, status, retention_and_rate) in [
+        // The client has filled in the default.
+        (with_rate(2, 0), Status::Ok, [MONTH, 2]),
+        // It has read the retention before that was lengthened.
+        (with_rate(3, 10), Status::BadRequest, [MONTH, 2]),
+        (full_update(4, 10), Status::Ok, [10, 2]),
+        (with_rate(5, MONTH), Status::Ok, [MONTH, 5]),
+    ] {
+        assert_eq!(upsert_topic(&mut shard, ALTER, &request), status);
+        assert_eq!(field_values(&mut shard)[..2], retention_and_rate);
+    }
+}
+
+#[test]
+fn a_second_create_that_names_no_retention_keeps_it() {
+    // The default is longer, so it would win, and apply after it was shortened.
+    for is_altered in [false, true] {
+        let mut brokers = [1, 2, 3].map(|log_id| {
+            let config = ShardConfig { log_id, retention_ms: 2 * MONTH, ..config() };
+            TestShard::open(config, MemoryFiles::default())
+        });
+        let created = retention_update(1, if is_altered { 0 } else { MONTH });
+        assert_eq!(upsert_topic(&mut brokers[2], CREATE, &created), Status::Ok);
+        if is_altered {
+            assert_eq!(
+                upsert_topic(&mut brokers[2], ALTER, &retention_update(2, MONTH)),
+                Status::Ok
+            );
+        }
+        let unnamed = TopicArgs { named: Some(0), ..full_update(3, 0) };
+        assert_eq!(upsert_topic(&mut brokers[0], CREATE, &unnamed), Status::Ok);
+        assert_eq!(upsert_topic(&mut brokers[1], CREATE, &full_update(4, 0)), Status::Ok);
+        sync_until_converged(&mut brokers);
+        assert_eq!(brokers.each_mut().map(|it| field_values(it)[0]), [MONTH; 3]);
+    }
+}
+
+#[test]
 fn a_request_that_names_an_unknown_field_is_rejected() {
     let mut shard = open_home_shard(1, DataFormat::NEWEST);
     let named = Some(1 << 15);

@@ -253,7 +253,10 @@ impl RegistryCoordinator {
             return self.set_fixed_layout(cx, reply_to, &settings.name, layout, out);
         }
         let topic = find_topic(cx, &settings.name)?;
-        let settings = topic.settings.with_request(&request, Status::BadRequest)?;
+        let mut settings = topic.settings.with_request(&request, Status::BadRequest)?;
+        if request.named().is_none() {
+            settings = topic.settings.with_retention_kept(settings, &cx.config)?;
+        }
         check_group_topic_change(&topic.settings, &settings)?;
         if settings.latest_per_key && !topic.settings.latest_per_key {
             let text = format!(

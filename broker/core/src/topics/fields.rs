@@ -22,6 +22,7 @@ use ringmq_schema::produce::Flush;
 
 impl MergeableSettings for TopicSettings {
     const DATA_LOSS_FIELDS: &[u8] = &[field::RETENTION, field::RETENTION_BYTES, field::FLUSH];
+    const RETENTION_FIELDS: &[u8] = &[field::RETENTION, field::RETENTION_BYTES];
 
     fn encoded_fields(&self) -> Vec<(u8, Vec<u8>)> {
         let merges = |field| match field {
@@ -137,6 +138,39 @@ impl TopicSettings {
         }
         if requested.write_queues > requested.first_closing_queue {
             requested.first_closing_queue = 0;
+        }
+        Ok(requested)
+    }
+
+    /// The settings after an alter by a client before 0.4.0, which sends all of them. If it shortens
+    /// a retention that the topic has, the client may have filled in the default, or have read the
+    /// value before a change. Only a value that comes alone is surely meant.
+    pub(super) fn with_retention_kept(
+        &self,
+        mut requested: TopicSettings,
+        config: &ShardConfig,
+    ) -> Result<TopicSettings, RequestError> {
+        let rank = |field, number: u64| Self::safety_rank(field, &number.to_le_bytes(), config);
+        let mut shortens = false;
+        for (field, present, given) in [
+            (field::RETENTION, self.retention_ms, &mut requested.retention_ms),
+            (field::RETENTION_BYTES, self.retention_bytes, &mut requested.retention_bytes),
+        ] {
+            match (present > 0 && rank(field, *given) < rank(field, present), *given) {
+                (true, 0) => *given = present,
+                (is_shorter, _) => shortens |= is_shorter,
+            }
+        }
+        let TopicSettings { retention_ms, retention_bytes, .. } = requested;
+        if shortens
+            && requested != (TopicSettings { retention_ms, retention_bytes, ..self.clone() })
+        {
+            let text = format!(
+                "topic {}: the change would also shorten the retention, and a client before 0.4.0 \
+                 does not say whether that is meant. Repeat it, and change the retention separately",
+                self.name
+            );
+            return Err(request_error(Status::BadRequest, text));
         }
         Ok(requested)
     }
