@@ -53,6 +53,8 @@ pub struct QueueArrival {
     pub end_offset: u64,
     /// Whether it had delayed messages.
     pub has_timers: bool,
+    /// What its host has got from the source since.
+    pub forwarded: wire::Forwarded,
     /// Rises when the host finds messages missing, and again when it has them back.
     pub repairs: u8,
 }
@@ -61,6 +63,12 @@ impl QueueArrival {
     /// Whether the host is missing messages, so that only the source's trash may have them.
     pub fn is_incomplete(&self) -> bool {
         self.repairs % 2 == 1
+    }
+
+    /// Whether both are of the same move.
+    pub fn is_same_move(&self, other: &QueueArrival) -> bool {
+        (&self.source, self.number_on_source, self.end_offset)
+            == (&other.source, other.number_on_source, other.end_offset)
     }
 
     /// The arrival after its host has found that it is incomplete, or no longer is.
@@ -275,6 +283,7 @@ impl QueuePlaces {
                 first_offset: arrival.first(),
                 end_offset: arrival.end(),
                 has_timers: arrival.has_timers() != 0,
+                forwarded: arrival.forwarded().min(wire::Forwarded::All),
                 repairs: arrival.repairs(),
             };
             arrivals.insert(arrival.place(), read);
@@ -348,6 +357,7 @@ impl PlaceTable {
                 at(&it.source),
                 it.repairs,
                 it.has_timers.into(),
+                it.forwarded,
             ))
         });
         let arrivals: Vec<_> = arrivals.collect();
@@ -386,6 +396,7 @@ mod tests {
             first_offset: 3,
             end_offset: 9,
             has_timers: true,
+            forwarded: wire::Forwarded::Timers,
             repairs: 0,
         });
         from.with_place(

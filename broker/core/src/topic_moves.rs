@@ -5,15 +5,17 @@
 //! - a local queue number is open only while the places map a queue name to it and no move has
 //!   frozen it. So a target opens a queue only when it learns that the source has handed it over,
 //!   never on a timeout;
-//! - a queue that arrives without a complete copy stays closed while it is restored;
+//! - a queue that arrives without a complete copy stays closed while it is restored. So does one
+//!   whose host has lost what the source forwarded after the switch;
+//! - only this log says whether a queue here is incomplete: others may have heard another directory;
 //! - queue numbers only rise, so data stored under one is never mistaken for another queue's.
 
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
 use ringmq_schema::frame::read_large_table;
 use ringmq_schema::limits::QUEUES_PER_TOPIC_MAX;
-use ringmq_schema::moves::{self as wire, MoveTerms, Stage};
+use ringmq_schema::moves::{self as wire, Forwarded, MoveTerms, Stage};
 use ringmq_schema::places::{OriginalQueueId, QueueArrival, QueuePlace, QueuePlaces};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// The move of one queue from or to this broker. `Move` in `moves.fbs` explains the fields.
@@ -43,6 +45,8 @@ pub struct TopicMoves {
     /// The local queue number that the next incoming queue gets.
     pub(crate) next_local_queue_number: u32,
     pub(crate) list: Vec<Arc<QueueMove>>,
+    /// By queue number, the id of the move that brought the queue here. It finds the move's cursor.
+    pub(crate) arrived_by: BTreeMap<u32, u64>,
     /// Queue numbers that are closed to clients; derived from the other fields.
     closed_queue_numbers: BTreeSet<u32>,
 }
@@ -85,6 +89,18 @@ impl QueueMove {
     /// Whether the queue is closed for a restore.
     pub(crate) fn is_restore(&self) -> bool {
         matches!(self.stage, Stage::Restoring | Stage::Importing)
+    }
+
+    /// What the queue has, if its restore only fetches the rest of what its source has forwarded.
+    pub(crate) fn forwarded_before_restore(&self) -> Option<Forwarded> {
+        let level = self.round.checked_sub(1).filter(|_| self.stage == Stage::Restoring)?;
+        Some(Forwarded(u8::try_from(level).ok()?))
+    }
+
+    /// The id of the cursor for the delayed messages of such a restore. It reads them in another order
+    /// than the move, whose cursor it continues.
+    pub(crate) fn timer_cursor_id(&self) -> u64 {
+        !self.id
     }
 
     pub(crate) fn read(table: &wire::Move<'_>) -> Option<QueueMove> {
@@ -136,6 +152,7 @@ impl TopicMoves {
             places,
             next_local_queue_number: 0,
             list,
+            arrived_by: BTreeMap::new(),
             closed_queue_numbers: closed,
         }
     }
@@ -152,6 +169,7 @@ impl TopicMoves {
                 false => !is_open || place.generation < it.generation,
             }
         });
+        self.arrived_by.retain(|number, _| places.original_queue_id(broker, 0, *number).is_some());
         let hosted = places.hosted_queues(broker, 0).last().map_or(0, |(number, _)| number + 1);
         self.next_local_queue_number = self
             .next_local_queue_number
@@ -165,8 +183,8 @@ impl TopicMoves {
         self
     }
 
-    /// Merges the places that another broker knows. A queue that arrives by them without a complete
-    /// copy, as after a restore of this broker, is restored if `restore_id` has an id for that.
+    /// Merges the places that another broker knows. A queue that has less here than they say, as after
+    /// a restore of this broker, is restored if `restore_id` has an id for that.
     pub(crate) fn merge_places(
         &mut self,
         theirs: &QueuePlaces,
@@ -178,25 +196,51 @@ impl TopicMoves {
         for (name, place) in merged.moved().filter(|(_, place)| place.host == host) {
             let number = place.number_on_host;
             let known = before.place(&name.0, name.1);
-            let is_new = (&known.host, known.number_on_host) != (&place.host, number);
-            let Some(arrival) = place.arrival.as_ref().filter(|_| is_new) else { continue };
-            let copy = self.move_by_queue(number).filter(|it| it.stage == Stage::Incoming);
-            let is_empty = arrival.first_offset == arrival.end_offset && !arrival.has_timers;
-            if is_empty || copy.is_some_and(|it| it.round > 0 && it.end == arrival.end_offset) {
+            let Some(arrival) = place.arrival.as_ref().filter(|_| known != *place) else {
                 continue;
-            }
-            // The id of the copy finds its cursor.
-            let id = restore_id(number).map(|new| copy.map_or(new, |it| it.id));
+            };
+            let is_new = (&known.host, known.number_on_host) != (&place.host, number);
+            let entry = self.move_by_queue(number);
+            let copy = entry.filter(|it| it.stage == Stage::Incoming);
+            let is_empty = arrival.first_offset == arrival.end_offset && !arrival.has_timers;
+            let is_copied =
+                is_empty || copy.is_some_and(|it| it.round > 0 && it.end == arrival.end_offset);
+            // `None`: not even the messages from before the switch are here.
+            let (forwarded, was_incomplete) = match known.arrival {
+                _ if is_new => (is_copied.then_some(Forwarded::Nothing), false),
+                Some(own) => (Some(own.forwarded), own.is_incomplete()),
+                None => continue,
+            };
+            let is_behind = forwarded < Some(arrival.forwarded);
+            // The id of the move finds its cursor.
+            let move_id = copy.map(|it| it.id).or(self.arrived_by.get(&number).copied());
+            let id = restore_id(number).filter(|_| is_behind && (is_new || entry.is_none()));
             self.list.extend(id.map(|id| {
+                let (id, source) = (move_id.unwrap_or(id), Arc::clone(&arrival.source));
                 Arc::new(QueueMove {
                     stage: Stage::Restoring,
+                    round: forwarded.map_or(0, |it| 1 + u32::from(it.0)),
                     end: arrival.end_offset,
                     source_number: arrival.number_on_source,
-                    ..QueueMove::new(id, name.clone(), number, Arc::clone(&arrival.source))
+                    ..QueueMove::new(id, name.clone(), number, source)
                 })
             }));
-            self.set_incomplete(number, true);
+            self.set_incomplete(number, was_incomplete || is_behind);
         }
+    }
+
+    /// Records what the source of a move has forwarded; `entry` is that of the source. Returns false
+    /// if the queue has moved on.
+    pub(crate) fn record_forwarded(&mut self, entry: &QueueMove, forwarded: Forwarded) -> bool {
+        let mut place = self.places.place(&entry.name.0, entry.name.1);
+        let is_of_entry = |it: &&mut QueueArrival| {
+            (it.number_on_source, it.end_offset) == (entry.local_queue_number, entry.end)
+        };
+        let arrival = place.arrival.as_mut().filter(|_| place.host == entry.peer_broker);
+        let Some(arrival) = arrival.filter(is_of_entry) else { return false };
+        arrival.forwarded = forwarded.min(Forwarded::All).max(arrival.forwarded);
+        self.places = self.places.with_place(&entry.name, &place);
+        true
     }
 
     /// What the queue with this number had when it moved here.
@@ -320,7 +364,11 @@ impl TopicMoves {
     pub(crate) fn to_bytes(&self) -> Vec<u8> {
         let mut fbb = FlatBufferBuilder::new();
         let moves: Vec<_> = self.list.iter().map(|it| it.write(&mut fbb)).collect();
+        let arrived =
+            self.arrived_by.iter().map(|(number, id)| wire::ArrivedMove::new(*id, *number));
+        let arrived: Vec<_> = arrived.collect();
         let args = wire::TopicMovesArgs {
+            arrived: (!arrived.is_empty()).then(|| fbb.create_vector(&arrived)),
             broker: Some(fbb.create_string(&self.broker)),
             places: self.places.write(&mut fbb),
             next_number: self.next_local_queue_number,
@@ -338,6 +386,12 @@ impl TopicMoves {
             places: QueuePlaces::read(table.places()).ok()?,
             next_local_queue_number: table.next_number().min(QUEUES_PER_TOPIC_MAX),
             list: list.collect::<Option<_>>()?,
+            arrived_by: table
+                .arrived()
+                .into_iter()
+                .flatten()
+                .map(|it| (it.number(), it.id()))
+                .collect(),
             ..TopicMoves::new(table.broker())
         };
         Some(read.normalize())

@@ -759,7 +759,10 @@ fn a_source_that_is_caught_up_cancels_a_move_that_only_its_target_knows() {
         let [topic, broker, peer] = ["t", "a", "b"].map(|name| Some(fbb.create_string(name)));
         let args = MoveArgs { id: 7, broker, peer, generation: 1, ..Default::default() };
         let entry = Some(Move::create(fbb, &args));
-        AcceptMove::create(fbb, &AcceptMoveArgs { topic, life: incarnation, places, entry })
+        AcceptMove::create(
+            fbb,
+            &AcceptMoveArgs { topic, life: incarnation, places, entry, ..Default::default() },
+        )
     });
     assert_eq!(response.status, Status::Ok);
     for lease_us in [0, u64::MAX] {

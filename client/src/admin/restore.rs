@@ -16,7 +16,7 @@ use ringmq_schema::frame::read_large_table;
 use ringmq_schema::moves::{self as wire, Cursor, Import, Stage};
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement::{mix_bits, shard_of_queue};
-use ringmq_schema::places::RESTORED_POSITION;
+use ringmq_schema::places::{QueueArrival, RESTORED_POSITION};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
@@ -72,6 +72,8 @@ pub struct QueueRestore {
     pub is_complete: bool,
     /// The first offset that its host has.
     pub min_offset: u64,
+    /// What the queue had when it moved to its host.
+    pub(super) live_arrival: Option<QueueArrival>,
 }
 
 impl QueueRestore {
@@ -94,6 +96,17 @@ impl QueueRestore {
             shards: 1,
             is_complete: false,
             min_offset: 0,
+            live_arrival: None,
+        }
+    }
+
+    /// Leaves out the messages that a move has brought to the saved queue, if the live queue has them
+    /// from the same move. Call it after [`TopicRestore::begin`].
+    pub fn leave_out_moved_messages(&mut self, saved: &QueueArrival) {
+        let offsets = &mut self.restored.offsets;
+        let live = self.live_arrival.as_ref().filter(|it| !it.is_incomplete());
+        if live.is_some_and(|it| it.is_same_move(saved)) && self.min_offset <= offsets.start {
+            offsets.start = saved.end_offset.min(offsets.end).max(offsets.start);
         }
     }
 }
@@ -170,15 +183,20 @@ impl TopicRestore {
         let user = admin.impersonated_user();
         let route = admin.routes().query_route_once(user.as_ref(), &self.topic).await?;
         let mut sources = BTreeMap::new();
-        for QueueRestore { restored: RestoredQueue { queue, host, .. }, source, .. } in
-            &mut self.queues
+        for QueueRestore {
+            restored: RestoredQueue { queue, host, .. },
+            source,
+            live_arrival,
+            ..
+        } in &mut self.queues
         {
             if let Some(other) = sources.insert(queue.clone(), source.clone()) {
                 let text = format!("both {other} and {source} have saved it: choose one of them");
                 return Err(Error::invalid(RESTORE, text).on(queue.to_string()));
             }
             if let Some(route) = &route {
-                *host = route.places.place(&queue.broker, queue.id).host.to_string();
+                let place = route.places.place(&queue.broker, queue.id);
+                (*host, *live_arrival) = (place.host.to_string(), place.arrival);
             }
         }
         let masters = admin.masters(RESTORE).await?;

@@ -8,6 +8,97 @@ pub mod moves {
 
 
 #[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
+pub const ENUM_MIN_FORWARDED: u8 = 0;
+#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
+pub const ENUM_MAX_FORWARDED: u8 = 2;
+#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
+#[allow(non_camel_case_types)]
+pub const ENUM_VALUES_FORWARDED: [Forwarded; 3] = [
+  Forwarded::Nothing,
+  Forwarded::Timers,
+  Forwarded::All,
+];
+
+/// What the source of a move has sent to the target after the switch.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[repr(transparent)]
+pub struct Forwarded(pub u8);
+#[allow(non_upper_case_globals)]
+impl Forwarded {
+  pub const Nothing: Self = Self(0);
+  /// The delayed messages that are due after the cutoff.
+  pub const Timers: Self = Self(1);
+  /// Also the messages that the source has delivered or committed since.
+  pub const All: Self = Self(2);
+
+  pub const ENUM_MIN: u8 = 0;
+  pub const ENUM_MAX: u8 = 2;
+  pub const ENUM_VALUES: &'static [Self] = &[
+    Self::Nothing,
+    Self::Timers,
+    Self::All,
+  ];
+  /// Returns the variant's name or "" if unknown.
+  pub fn variant_name(self) -> Option<&'static str> {
+    match self {
+      Self::Nothing => Some("Nothing"),
+      Self::Timers => Some("Timers"),
+      Self::All => Some("All"),
+      _ => None,
+    }
+  }
+}
+impl ::core::fmt::Debug for Forwarded {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter) -> ::core::fmt::Result {
+    if let Some(name) = self.variant_name() {
+      f.write_str(name)
+    } else {
+      f.write_fmt(format_args!("<UNKNOWN {:?}>", self.0))
+    }
+  }
+}
+impl<'a> ::flatbuffers::Follow<'a> for Forwarded {
+  type Inner = Self;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    let b = unsafe { ::flatbuffers::read_scalar_at::<u8>(buf, loc) };
+    Self(b)
+  }
+}
+
+impl ::flatbuffers::Push for Forwarded {
+    type Output = Forwarded;
+    #[inline]
+    unsafe fn push(&self, dst: &mut [u8], _written_len: usize) {
+        unsafe { ::flatbuffers::emplace_scalar::<u8>(dst, self.0) };
+    }
+}
+
+impl ::flatbuffers::EndianScalar for Forwarded {
+  type Scalar = u8;
+  #[inline]
+  fn to_little_endian(self) -> u8 {
+    self.0.to_le()
+  }
+  #[inline]
+  #[allow(clippy::wrong_self_convention)]
+  fn from_little_endian(v: u8) -> Self {
+    let b = u8::from_le(v);
+    Self(b)
+  }
+}
+
+impl<'a> ::flatbuffers::Verifiable for Forwarded {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    u8::run_verifier(v, pos)
+  }
+}
+
+impl ::flatbuffers::SimpleToVerifyInSlice for Forwarded {}
+#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
 pub const ENUM_MIN_STAGE: u8 = 0;
 #[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
 pub const ENUM_MAX_STAGE: u8 = 9;
@@ -485,6 +576,7 @@ impl ::core::fmt::Debug for Arrival {
       .field("source", &self.source())
       .field("repairs", &self.repairs())
       .field("has_timers", &self.has_timers())
+      .field("forwarded", &self.forwarded())
       .finish()
   }
 }
@@ -536,6 +628,7 @@ impl<'a> Arrival {
     source: u16,
     repairs: u8,
     has_timers: u8,
+    forwarded: Forwarded,
   ) -> Self {
     let mut s = Self([0; 32]);
     s.set_first(first);
@@ -545,6 +638,7 @@ impl<'a> Arrival {
     s.set_source(source);
     s.set_repairs(repairs);
     s.set_has_timers(has_timers);
+    s.set_forwarded(forwarded);
     s
   }
 
@@ -753,6 +847,36 @@ impl<'a> Arrival {
     }
   }
 
+  /// The host raises it first, and then the source. So a host that learns of more has lost that.
+  pub fn forwarded(&self) -> Forwarded {
+    let mut mem = ::core::mem::MaybeUninit::<<Forwarded as ::flatbuffers::EndianScalar>::Scalar>::uninit();
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    ::flatbuffers::EndianScalar::from_little_endian(unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        self.0[28..].as_ptr(),
+        mem.as_mut_ptr() as *mut u8,
+        ::core::mem::size_of::<<Forwarded as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+      mem.assume_init()
+    })
+  }
+
+  pub fn set_forwarded(&mut self, x: Forwarded) {
+    let x_le = ::flatbuffers::EndianScalar::to_little_endian(x);
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        &x_le as *const _ as *const u8,
+        self.0[28..].as_mut_ptr(),
+        ::core::mem::size_of::<<Forwarded as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+    }
+  }
+
 }
 
 /// What a move requires of its target, and what the operator has accepted.
@@ -878,6 +1002,134 @@ impl<'a> MoveTerms {
       ::core::ptr::copy_nonoverlapping(
         &x_le as *const _ as *const u8,
         self.0[4..].as_mut_ptr(),
+        ::core::mem::size_of::<<u32 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+    }
+  }
+
+}
+
+/// The move by which the queue with this number has come here.
+// struct ArrivedMove, aligned to 8
+#[repr(transparent)]
+#[derive(Clone, Copy, PartialEq)]
+pub struct ArrivedMove(pub [u8; 16]);
+impl Default for ArrivedMove { 
+  fn default() -> Self { 
+    Self([0; 16])
+  }
+}
+impl ::core::fmt::Debug for ArrivedMove {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter) -> ::core::fmt::Result {
+    f.debug_struct("ArrivedMove")
+      .field("id", &self.id())
+      .field("number", &self.number())
+      .finish()
+  }
+}
+
+impl ::flatbuffers::SimpleToVerifyInSlice for ArrivedMove {}
+impl<'a> ::flatbuffers::Follow<'a> for ArrivedMove {
+  type Inner = &'a ArrivedMove;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    unsafe { <&'a ArrivedMove>::follow(buf, loc) }
+  }
+}
+impl<'a> ::flatbuffers::Follow<'a> for &'a ArrivedMove {
+  type Inner = &'a ArrivedMove;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    unsafe { ::flatbuffers::follow_cast_ref::<ArrivedMove>(buf, loc) }
+  }
+}
+impl<'b> ::flatbuffers::Push for ArrivedMove {
+    type Output = ArrivedMove;
+    #[inline]
+    unsafe fn push(&self, dst: &mut [u8], _written_len: usize) {
+        let src = unsafe { ::core::slice::from_raw_parts(self as *const ArrivedMove as *const u8, <Self as ::flatbuffers::Push>::size()) };
+        dst.copy_from_slice(src);
+    }
+    #[inline]
+    fn alignment() -> ::flatbuffers::PushAlignment {
+        ::flatbuffers::PushAlignment::new(8)
+    }
+}
+
+impl<'a> ::flatbuffers::Verifiable for ArrivedMove {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.in_buffer::<Self>(pos)
+  }
+}
+
+impl<'a> ArrivedMove {
+  #[allow(clippy::too_many_arguments)]
+  pub fn new(
+    id: u64,
+    number: u32,
+  ) -> Self {
+    let mut s = Self([0; 16]);
+    s.set_id(id);
+    s.set_number(number);
+    s
+  }
+
+  pub fn id(&self) -> u64 {
+    let mut mem = ::core::mem::MaybeUninit::<<u64 as ::flatbuffers::EndianScalar>::Scalar>::uninit();
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    ::flatbuffers::EndianScalar::from_little_endian(unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        self.0[0..].as_ptr(),
+        mem.as_mut_ptr() as *mut u8,
+        ::core::mem::size_of::<<u64 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+      mem.assume_init()
+    })
+  }
+
+  pub fn set_id(&mut self, x: u64) {
+    let x_le = ::flatbuffers::EndianScalar::to_little_endian(x);
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        &x_le as *const _ as *const u8,
+        self.0[0..].as_mut_ptr(),
+        ::core::mem::size_of::<<u64 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+    }
+  }
+
+  pub fn number(&self) -> u32 {
+    let mut mem = ::core::mem::MaybeUninit::<<u32 as ::flatbuffers::EndianScalar>::Scalar>::uninit();
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    ::flatbuffers::EndianScalar::from_little_endian(unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        self.0[8..].as_ptr(),
+        mem.as_mut_ptr() as *mut u8,
+        ::core::mem::size_of::<<u32 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+      mem.assume_init()
+    })
+  }
+
+  pub fn set_number(&mut self, x: u32) {
+    let x_le = ::flatbuffers::EndianScalar::to_little_endian(x);
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        &x_le as *const _ as *const u8,
+        self.0[8..].as_mut_ptr(),
         ::core::mem::size_of::<<u32 as ::flatbuffers::EndianScalar>::Scalar>(),
       );
     }
@@ -1715,6 +1967,7 @@ impl<'a> Move<'a> {
     unsafe { self._tab.get::<Stage>(Move::VT_STAGE, Some(Stage::Copying)).unwrap()}
   }
   /// How often it was frozen. `Incoming`: 1 once the copy is complete up to `end`.
+  /// `Restoring`: 0, or if only what was forwarded is missing, 1 + the `Forwarded` that the queue has.
   #[inline]
   pub fn round(&self) -> u32 {
     // Safety:
@@ -1951,6 +2204,7 @@ impl<'a> TopicMoves<'a> {
   pub const VT_PLACES: ::flatbuffers::VOffsetT = 6;
   pub const VT_NEXT_NUMBER: ::flatbuffers::VOffsetT = 8;
   pub const VT_MOVES: ::flatbuffers::VOffsetT = 10;
+  pub const VT_ARRIVED: ::flatbuffers::VOffsetT = 12;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -1962,6 +2216,7 @@ impl<'a> TopicMoves<'a> {
     args: &'args TopicMovesArgs<'args>
   ) -> ::flatbuffers::WIPOffset<TopicMoves<'bldr>> {
     let mut builder = TopicMovesBuilder::new(_fbb);
+    if let Some(x) = args.arrived { builder.add_arrived(x); }
     if let Some(x) = args.moves { builder.add_moves(x); }
     builder.add_next_number(args.next_number);
     if let Some(x) = args.places { builder.add_places(x); }
@@ -1998,6 +2253,14 @@ impl<'a> TopicMoves<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<Move>>>>(TopicMoves::VT_MOVES, None)}
   }
+  /// Only after an upgrade to format 10 is finalized.
+  #[inline]
+  pub fn arrived(&self) -> Option<::flatbuffers::Vector<'a, ArrivedMove>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, ArrivedMove>>>(TopicMoves::VT_ARRIVED, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for TopicMoves<'_> {
@@ -2010,6 +2273,7 @@ impl ::flatbuffers::Verifiable for TopicMoves<'_> {
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("places", Self::VT_PLACES, false)?
      .visit_field::<u32>("next_number", Self::VT_NEXT_NUMBER, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<Move>>>>("moves", Self::VT_MOVES, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ArrivedMove>>>("arrived", Self::VT_ARRIVED, false)?
      .finish();
     Ok(())
   }
@@ -2019,6 +2283,7 @@ pub struct TopicMovesArgs<'a> {
     pub places: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
     pub next_number: u32,
     pub moves: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<Move<'a>>>>>,
+    pub arrived: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ArrivedMove>>>,
 }
 impl<'a> Default for TopicMovesArgs<'a> {
   #[inline]
@@ -2028,6 +2293,7 @@ impl<'a> Default for TopicMovesArgs<'a> {
       places: None,
       next_number: 0,
       moves: None,
+      arrived: None,
     }
   }
 }
@@ -2054,6 +2320,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> TopicMovesBuilder<'a, 'b, A> 
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(TopicMoves::VT_MOVES, moves);
   }
   #[inline]
+  pub fn add_arrived(&mut self, arrived: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , ArrivedMove>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(TopicMoves::VT_ARRIVED, arrived);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> TopicMovesBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     TopicMovesBuilder {
@@ -2076,6 +2346,7 @@ impl ::core::fmt::Debug for TopicMoves<'_> {
       ds.field("places", &self.places());
       ds.field("next_number", &self.next_number());
       ds.field("moves", &self.moves());
+      ds.field("arrived", &self.arrived());
       ds.finish()
   }
 }
@@ -3263,6 +3534,7 @@ impl<'a> StepMove<'a> {
   pub const VT_PEER_NUMBER: ::flatbuffers::VOffsetT = 16;
   pub const VT_FIRST: ::flatbuffers::VOffsetT = 18;
   pub const VT_HAS_TIMERS: ::flatbuffers::VOffsetT = 20;
+  pub const VT_FORWARDED: ::flatbuffers::VOffsetT = 22;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -3280,6 +3552,7 @@ impl<'a> StepMove<'a> {
     builder.add_peer_number(args.peer_number);
     builder.add_round(args.round);
     if let Some(x) = args.topic { builder.add_topic(x); }
+    builder.add_forwarded(args.forwarded);
     builder.add_has_timers(args.has_timers);
     builder.add_next(args.next);
     builder.add_stage(args.stage);
@@ -3352,6 +3625,14 @@ impl<'a> StepMove<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<bool>(StepMove::VT_HAS_TIMERS, Some(false)).unwrap()}
   }
+  /// What the target has confirmed.
+  #[inline]
+  pub fn forwarded(&self) -> Forwarded {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<Forwarded>(StepMove::VT_FORWARDED, Some(Forwarded::Nothing)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for StepMove<'_> {
@@ -3369,6 +3650,7 @@ impl ::flatbuffers::Verifiable for StepMove<'_> {
      .visit_field::<u32>("peer_number", Self::VT_PEER_NUMBER, false)?
      .visit_field::<u64>("first", Self::VT_FIRST, false)?
      .visit_field::<bool>("has_timers", Self::VT_HAS_TIMERS, false)?
+     .visit_field::<Forwarded>("forwarded", Self::VT_FORWARDED, false)?
      .finish();
     Ok(())
   }
@@ -3383,6 +3665,7 @@ pub struct StepMoveArgs<'a> {
     pub peer_number: u32,
     pub first: u64,
     pub has_timers: bool,
+    pub forwarded: Forwarded,
 }
 impl<'a> Default for StepMoveArgs<'a> {
   #[inline]
@@ -3397,6 +3680,7 @@ impl<'a> Default for StepMoveArgs<'a> {
       peer_number: 0,
       first: 0,
       has_timers: false,
+      forwarded: Forwarded::Nothing,
     }
   }
 }
@@ -3443,6 +3727,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> StepMoveBuilder<'a, 'b, A> {
     self.fbb_.push_slot::<bool>(StepMove::VT_HAS_TIMERS, has_timers, false);
   }
   #[inline]
+  pub fn add_forwarded(&mut self, forwarded: Forwarded) {
+    self.fbb_.push_slot::<Forwarded>(StepMove::VT_FORWARDED, forwarded, Forwarded::Nothing);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> StepMoveBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     StepMoveBuilder {
@@ -3470,6 +3758,7 @@ impl ::core::fmt::Debug for StepMove<'_> {
       ds.field("peer_number", &self.peer_number());
       ds.field("first", &self.first());
       ds.field("has_timers", &self.has_timers());
+      ds.field("forwarded", &self.forwarded());
       ds.finish()
   }
 }
@@ -3494,6 +3783,7 @@ impl<'a> AcceptMove<'a> {
   pub const VT_LIFE: ::flatbuffers::VOffsetT = 6;
   pub const VT_PLACES: ::flatbuffers::VOffsetT = 8;
   pub const VT_ENTRY: ::flatbuffers::VOffsetT = 10;
+  pub const VT_FORWARDED: ::flatbuffers::VOffsetT = 12;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -3509,6 +3799,7 @@ impl<'a> AcceptMove<'a> {
     if let Some(x) = args.entry { builder.add_entry(x); }
     if let Some(x) = args.places { builder.add_places(x); }
     if let Some(x) = args.topic { builder.add_topic(x); }
+    builder.add_forwarded(args.forwarded);
     builder.finish()
   }
 
@@ -3541,6 +3832,13 @@ impl<'a> AcceptMove<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<Move>>(AcceptMove::VT_ENTRY, None).unwrap()}
   }
+  #[inline]
+  pub fn forwarded(&self) -> Forwarded {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<Forwarded>(AcceptMove::VT_FORWARDED, Some(Forwarded::Nothing)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for AcceptMove<'_> {
@@ -3553,6 +3851,7 @@ impl ::flatbuffers::Verifiable for AcceptMove<'_> {
      .visit_field::<u64>("life", Self::VT_LIFE, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("places", Self::VT_PLACES, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<Move>>("entry", Self::VT_ENTRY, true)?
+     .visit_field::<Forwarded>("forwarded", Self::VT_FORWARDED, false)?
      .finish();
     Ok(())
   }
@@ -3562,6 +3861,7 @@ pub struct AcceptMoveArgs<'a> {
     pub life: u64,
     pub places: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
     pub entry: Option<::flatbuffers::WIPOffset<Move<'a>>>,
+    pub forwarded: Forwarded,
 }
 impl<'a> Default for AcceptMoveArgs<'a> {
   #[inline]
@@ -3571,6 +3871,7 @@ impl<'a> Default for AcceptMoveArgs<'a> {
       life: 0,
       places: None,
       entry: None, // required field
+      forwarded: Forwarded::Nothing,
     }
   }
 }
@@ -3597,6 +3898,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> AcceptMoveBuilder<'a, 'b, A> 
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<Move>>(AcceptMove::VT_ENTRY, entry);
   }
   #[inline]
+  pub fn add_forwarded(&mut self, forwarded: Forwarded) {
+    self.fbb_.push_slot::<Forwarded>(AcceptMove::VT_FORWARDED, forwarded, Forwarded::Nothing);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> AcceptMoveBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     AcceptMoveBuilder {
@@ -3620,6 +3925,7 @@ impl ::core::fmt::Debug for AcceptMove<'_> {
       ds.field("life", &self.life());
       ds.field("places", &self.places());
       ds.field("entry", &self.entry());
+      ds.field("forwarded", &self.forwarded());
       ds.finish()
   }
 }

@@ -2,14 +2,17 @@
 //! back from the source's trash, or reports the loss. It never gives the queue's offsets again.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
+use super::data_directories::exchange_directory;
 use super::topic_restore::{
     any_type, back_up, commit_all_but, committed, pending_count, send_delayed, trash,
 };
-use ringmq::{ErrorKind, MessageType, Queue, TopicSpec};
+use ringmq::{ErrorKind, Message, MessageType, MoveStage, Queue, Resolution, TopicSpec};
 use ringmq_test_kit::Cluster;
+use ringmq_test_kit::server::{BrokerOptions, wait_until_unlocked};
 use ringmq_test_kit::wait::{eventually, eventually_ok};
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 const TOPIC: &str = "orders";
 
@@ -90,6 +93,112 @@ fn a_target_from_during_the_copy_gets_the_rest() {
     cluster.assert_stored(&sent);
     cluster.assert_stored(&cluster.send_numbered(TOPIC, 100));
     assert_eq!(end_offsets(&cluster), Ok(6_100));
+}
+
+/// Moves both queues to b, and returns a backup of b from between the switch and the forwarding of 6
+/// delayed messages and 2 committed ones.
+fn move_with_backup_after_the_switch(cluster: &Cluster) -> PathBuf {
+    send_delayed(cluster, TOPIC, 4);
+    // Delayed messages are not copied while a transaction has one.
+    cluster.run(async |client| {
+        let producer = client.producer("shop").transactional(|_| async { Resolution::Unknown });
+        let producer = producer.build().await.unwrap();
+        for id in 0..2 {
+            let message = || Message::new(TOPIC, "open").queue(Queue::new(TOPIC, "a", id));
+            let delayed = message().deliver_after(Duration::from_secs(86_400));
+            _ = producer.begin(ringmq::gateway::delayed_half(delayed)).await.unwrap();
+            _ = producer.begin(message()).await.unwrap();
+        }
+    });
+    cluster.cli("cluster retire a --yes --no-wait").succeeds();
+    eventually("both queues have switched", || {
+        let moves = cluster.run(async |client| client.admin().moves().await).unwrap_or_default();
+        moves.iter().filter(|it| it.stage == MoveStage::Forwarding).count() == 2
+    });
+    cluster.send_numbered(TOPIC, 100);
+    let backup = back_up(cluster, "b");
+    cluster.run(async |client| {
+        for open in client.admin().open_transactions(10).await.unwrap() {
+            client.admin().commit_transaction(&open.id).await.unwrap();
+        }
+    });
+    cluster.cli("cluster retire a --yes").succeeds();
+    assert_eq!((pending_count(cluster, TOPIC), end_offsets(cluster)), (6, Ok(102)));
+    backup
+}
+
+fn await_end_of_restores(cluster: &Cluster) {
+    eventually("no queue is closed", || {
+        let moves = cluster.run(async |client| client.admin().moves_of("b").await);
+        moves.is_ok_and(|it| it.is_empty())
+    });
+}
+
+#[test]
+fn a_target_from_just_after_the_switch_gets_what_was_forwarded_later() {
+    let cluster = start_with_topic_on_a(&["--move-timer-lead=1s"]);
+    let backup = move_with_backup_after_the_switch(&cluster);
+    restore(&cluster, "b", &backup);
+
+    eventually("the committed messages are back", || end_offsets(&cluster) == Ok(102));
+    await_end_of_restores(&cluster);
+    assert_eq!((pending_count(&cluster, TOPIC), end_offsets(&cluster)), (6, Ok(102)));
+    assert_eq!(trash(&cluster, "b", "lost"), 0);
+    eventually("the trash is a spare copy", || trash(&cluster, "a", "conflict") == 0);
+}
+
+#[test]
+fn a_target_from_just_after_the_switch_reports_what_the_source_no_longer_has() {
+    let cluster = start_with_topic_on_a(&["--move-timer-lead=1s"]);
+    let backup = move_with_backup_after_the_switch(&cluster);
+    cluster.cli("trash rm orders --yes").succeeds();
+    restore(&cluster, "b", &backup);
+
+    await_finding(&cluster, "b", "messages_lost");
+    await_end_of_restores(&cluster);
+    assert_eq!((pending_count(&cluster, TOPIC), end_offsets(&cluster)), (0, Ok(100)));
+}
+
+#[test]
+fn a_target_that_returns_to_its_own_directory_ends_the_conflict() {
+    let cluster = start_with_topic_on_a(&[]);
+    let sent = cluster.send_numbered(TOPIC, 500);
+    cluster.cli("cluster retire a --yes").succeeds();
+    let b = &cluster.replicas("b")[0];
+    exchange_directory(b);
+    // An upgrade that is not finalized fetches nothing, so the queues stay incomplete there.
+    assert_eq!(BrokerOptions::new("b", b.directory()).start().terminate(), Some(0));
+    wait_until_unlocked(b.directory());
+    fs::write(b.directory().join("format-max"), "9\n").unwrap();
+    b.start();
+    eventually("the source's copy is a conflict", || trash(&cluster, "a", "conflict") == 500);
+    exchange_directory(b);
+    b.start();
+
+    cluster.assert_stored(&sent);
+    eventually("the trash is a spare copy", || trash(&cluster, "a", "moved") == 500);
+}
+
+#[test]
+fn an_append_from_an_empty_directory_leaves_out_the_moved_messages() {
+    let cluster = start_with_topic_on_a(&[]);
+    let moved = cluster.send_numbered(TOPIC, 500);
+    cluster.cli("cluster retire a --yes").succeeds();
+    let b = &cluster.replicas("b")[0];
+    exchange_directory(b);
+    b.start();
+    cluster.assert_stored(&moved);
+    let meanwhile = cluster.send_numbered(TOPIC, 100);
+    exchange_directory(b);
+    b.start();
+    eventually("its own directory is back", || end_offsets(&cluster) == Ok(500));
+
+    let other = b.directory().with_extension("spare");
+    let append = format!("topic restore orders --from {} --append --yes", other.display());
+    cluster.cli(&append).eventually_succeeds();
+    assert_eq!(end_offsets(&cluster), Ok(600));
+    cluster.assert_stored(&moved);
+    cluster.assert_stored(&meanwhile);
 }
 
 #[test]

@@ -236,6 +236,7 @@ impl ShardState {
         let mut settings = topic.settings.clone();
         if let Some(moves) = settings.moves.as_mut().map(Arc::make_mut) {
             moves.list.clear();
+            moves.arrived_by.clear();
             moves.places = moves.places.without_arrivals();
         }
         let change = RegistryOp::Topic { id, settings };

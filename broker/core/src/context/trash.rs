@@ -80,13 +80,36 @@ impl<M: Memory> ShardContext<M> {
         offsets: Range<u64>,
         out: &mut Outbox<M::Block>,
     ) {
-        if offsets.is_empty() {
-            return;
+        if !offsets.is_empty() {
+            let lost = DiscardedQueue { queue: id.queue, offsets, delayed_and_half_messages: 0 };
+            self.store_loss(id.topic, lost, out);
         }
-        let (object, reason) = (ObjectId::Topic(id.topic), DiscardReason::Lost);
-        let key = TrashKey { object, deletion_or_move_stamp: offsets.start, part: id.queue };
+    }
+
+    /// Reports that a queue is missing delayed or committed messages, unless it has a report. Nobody
+    /// knows their number, so they count as one.
+    pub(crate) fn report_lost_without_offsets(
+        &mut self,
+        id: QueueId,
+        end: u64,
+        out: &mut Outbox<M::Block>,
+    ) {
+        let is_report = |it: &TrashEntry| {
+            (it.contents.reason, it.key.object, it.key.part)
+                == (DiscardReason::Lost, ObjectId::Topic(id.topic), id.queue)
+        };
+        if !self.state.trash.iter_after(None).any(is_report) {
+            let lost =
+                DiscardedQueue { queue: id.queue, offsets: end..end, delayed_and_half_messages: 1 };
+            self.store_loss(id.topic, lost, out);
+        }
+    }
+
+    fn store_loss(&mut self, topic: u32, lost: DiscardedQueue, out: &mut Outbox<M::Block>) {
+        let (object, reason) = (ObjectId::Topic(topic), DiscardReason::Lost);
+        let key = TrashKey { object, deletion_or_move_stamp: lost.offsets.start, part: lost.queue };
         let mut data = self.state.empty_discarded_data(object, reason);
-        data.queues.push(DiscardedQueue { queue: id.queue, offsets, delayed_and_half_messages: 0 });
+        data.queues.push(lost);
         self.metrics.discarded.permit(reason).count_discarded(data.message_count());
         let entry = TrashEntry {
             key,

@@ -21,7 +21,7 @@ use crate::state::records::{self, CommittedOffset, StartOffsetEntry};
 use crate::state::sequences::{ProducerHistory, StoredBatch};
 use crate::state::snapshot::{self, SnapshotItem, SnapshotSlice};
 use crate::timers::TimerScheduler;
-use crate::topic_moves::TopicMoves;
+use crate::topic_moves::{QueueMove, TopicMoves};
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::Frame;
 use ringmq_schema::moves::{self as wire, Cursor, Import, Stage};
@@ -180,7 +180,8 @@ fn check_restore<M: Memory>(
     cursor: &Cursor,
 ) -> RequestResult {
     let entry = settings.moves().find(|it| it.local_queue_number == id.queue);
-    let is_closed_for_it = entry.is_some_and(|it| it.is_restore() && it.id == request.id());
+    let is_closed_for_it = entry
+        .is_some_and(|it| it.is_restore() && [it.id, it.timer_cursor_id()].contains(&request.id()));
     if !is_closed_for_it {
         check_restorable_name(&settings.name)?;
     }
@@ -189,8 +190,7 @@ fn check_restore<M: Memory>(
     let is_next = request.step() == cursor.step();
     let is_expected = match request.kind() {
         Import::Probe => is_closed_for_it || is_open,
-        Import::Tail => is_open && is_next,
-        Import::Timers => (is_closed_for_it || is_open) && is_next,
+        Import::Tail | Import::Timers => (is_closed_for_it || is_open) && is_next,
         _ => is_closed_for_it && is_next,
     };
     if !is_expected {
@@ -226,7 +226,8 @@ pub(super) fn check_restorable_name(topic: &str) -> RequestResult {
 
 /// Lets each queue of this shard that opens shorter than it arrived skip the missing offsets, and
 /// reports their loss. `before` has the moves by which some were open already: these may have new
-/// messages, and replay accepts a gap after those only in a new epoch.
+/// messages, and replay accepts a gap after those only in a new epoch. A queue that is left without
+/// what its source has forwarded is reported too.
 pub(crate) fn skip_missing_offsets<M: Memory>(
     cx: &mut ShardContext<M>,
     topic: u32,
@@ -241,15 +242,21 @@ pub(crate) fn skip_missing_offsets<M: Memory>(
         let was_open = |it: &TopicMoves| {
             !it.is_closed(id.queue) && it.queue_name(id.queue).as_ref() == Some(name)
         };
-        if next < arrival.end_offset
-            && !moves.is_closed(id.queue)
-            && !before.is_some_and(was_open)
-            && cx.check_queue_shard(id).is_ok()
-            && cx.log.failure().is_none()
+        if cx.check_queue_shard(id).is_err() || cx.log.failure().is_some() {
+            continue;
+        }
+        let stays_incomplete = |it: &TopicMoves| {
+            it.arrival_of(id.queue).is_some_and(|arrival| arrival.is_incomplete())
+                && !it.move_by_queue(id.queue).is_some_and(QueueMove::is_restore)
+        };
+        if next < arrival.end_offset && !moves.is_closed(id.queue) && !before.is_some_and(was_open)
         {
             // promise: moved-offsets
             cx.report_lost(id, next.max(arrival.first_offset)..arrival.end_offset, out);
             set_queue_offset_bounds(cx, id, arrival.first_offset..arrival.end_offset, out);
+        }
+        if stays_incomplete(&moves) && before.is_some_and(|it| !stays_incomplete(it)) {
+            cx.report_lost_without_offsets(id, arrival.end_offset, out);
         }
     }
 }

@@ -5,7 +5,7 @@
 
 use super::refill::{SilentSources, refill_from_trash};
 use super::requests::{
-    ExportedBatch, Handover, MoveError, MoveResult, MoveRpc, MoveTargetQueue, MoverTransport,
+    ExportedBatch, MoveError, MoveResult, MoveRpc, MoveTargetQueue, MoverTransport,
     SourceMoveState, fail_on_objections, move_error,
 };
 use crate::state::timer_key::TimerKey;
@@ -14,7 +14,8 @@ use ringmq_schema::move_terms::{
     BrokerStorageProfile, MessageVolume, MoveObjection, MoveRisk, objections,
 };
 use ringmq_schema::moves::{
-    ExportStateAnswer, Import, InspectMoveAnswerArgs, MoveTerms, ReportMoveArgs, Stage, StateKey,
+    ExportStateAnswer, Forwarded, Import, InspectMoveAnswerArgs, MoveTerms, ReportMoveArgs, Stage,
+    StateKey, StepMoveArgs,
 };
 use ringmq_schema::names;
 use ringmq_schema::placement::fnv1a;
@@ -148,7 +149,15 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
             let terms = self.resolve_terms(&target).await?;
             fail_on_objections(self.profile_of(&target).await?.replica_objection(terms))?;
         }
-        self.rpc.request_next_stage(self.topic, &self.listed.entry, Stage::Done, None).await
+        let mut facts = None;
+        if target.cursor.next() > self.listed.entry.end
+            && !names::has_one_queue_per_shard(self.topic)
+        {
+            let all = Forwarded::All;
+            facts =
+                Some(self.rpc.confirm_forwarded(self.topic, &self.listed, &mut target, all).await?);
+        }
+        self.rpc.request_next_stage(self.topic, &self.listed.entry, Stage::Done, facts).await
     }
 
     async fn profile_of(&self, target: &MoveTargetQueue) -> MoveResult<BrokerStorageProfile> {
@@ -287,8 +296,13 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
         self.check_target_meets_terms(&source, &target, uncopied).await?;
         self.rpc.deadline_us = None;
         // promise: one-place
-        let has_timers = queue.delayed + queue.delayed_transactions > 0;
-        let handover = Handover { target: &target, first_offset: queue.min, has_timers };
+        let handover = StepMoveArgs {
+            first: queue.min,
+            end: target.cursor.next(),
+            peer_number: target.number,
+            has_timers: queue.delayed + queue.delayed_transactions > 0,
+            ..Default::default()
+        };
         self.enter_stage(Stage::Given, Some(handover)).await
     }
 
@@ -464,7 +478,9 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
             self.forward_late_messages(target).await?;
             self.report_progress_if_due(0, "delayed messages that are being copied").await?;
         }
-        self.enter_stage(Stage::Waiting, None).await
+        let facts = self.rpc.confirm_forwarded(self.topic, &self.listed, target, Forwarded::Timers);
+        let facts = facts.await?;
+        self.enter_stage(Stage::Waiting, Some(facts)).await
     }
 
     async fn await_timers(&mut self, target: &mut MoveTargetQueue) -> MoveResult<()> {
@@ -494,8 +510,12 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
         self.enter_stage(Stage::Forwarding, None).await
     }
 
-    async fn enter_stage(&mut self, next: Stage, handover: Option<Handover<'_>>) -> MoveResult<()> {
-        self.rpc.request_next_stage(self.topic, &self.listed.entry, next, handover).await?;
+    async fn enter_stage(
+        &mut self,
+        next: Stage,
+        facts: Option<StepMoveArgs<'static>>,
+    ) -> MoveResult<()> {
+        self.rpc.request_next_stage(self.topic, &self.listed.entry, next, facts).await?;
         self.listed.entry.stage = next;
         self.listed.entry.round += u32::from(next == Stage::Frozen);
         self.report_due_us = 0;

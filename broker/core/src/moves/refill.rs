@@ -7,12 +7,14 @@ use super::requests::{MoveResponse, MoveResult, MoveRpc, MoverTransport, SourceM
 use super::restorer::{QueueRestore, QueueRestores, RestoreTarget, SourceLog};
 use crate::offline::TrashScan;
 use crate::peer::QueueId;
+use crate::state::timer_key::TimerKey;
 use crate::topic_moves::QueueMove;
 use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, Vector};
-use ringmq_schema::moves::{self as wire, LogRange, ReportMoveArgs, Stage};
+use ringmq_schema::moves::{self as wire, Forwarded, LogRange, ReportMoveArgs, Stage};
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement::HOME_SHARD;
+use ringmq_schema::places::QueueArrival;
 use ringmq_schema::record::{RecordKind, RecordRef, records};
 use ringmq_schema::replicate::{ReplicateRead, ReplicateReadArgs};
 use std::cell::RefCell;
@@ -79,19 +81,6 @@ async fn refill<L: MoverTransport>(
         queue: QueueId { topic: listed.topic, queue: entry.local_queue_number },
         id: entry.id,
     };
-    // A row without messages may be all that is left, and does not say that the others have expired.
-    let first = match &arrival {
-        Some(arrival) if trashed.first() >= trashed.end() => arrival.first_offset,
-        _ => trashed.first(),
-    };
-    let end = trashed.end().max(entry.end);
-    let offsets = first.min(end)..end;
-    let id = QueueId { topic: trashed.topic(), queue: trashed.number() };
-    let restore = QueueRestore::resume(rpc, &target, offsets, false).await?;
-    if restore.is_complete() {
-        return Ok(true);
-    }
-    let mut queues = QueueRestores::from([(id, restore)]);
     let read = async |position, bytes| {
         let args = ReplicateReadArgs { position, bytes };
         let request = rpc.call(&entry.peer_broker, shard, Opcode::ReplicateRead, &[], |fbb| {
@@ -107,37 +96,117 @@ async fn refill<L: MoverTransport>(
             response => Ok(response?.records),
         }
     };
-    let mut log = SourceLog { log_id: answer.log_id(), shard, read };
-    log.import_messages(rpc, &to_ranges(trashed.ranges()), &mut queues).await?;
-    for slice in trashed.state().and_then(|it| it.slices()).into_iter().flatten() {
-        for queue in queues.values_mut() {
-            queue.import_state(rpc, &page_of(&slice)).await?;
-        }
-    }
+    let log = SourceLog { log_id: answer.log_id(), shard, read };
     let has_timers = trashed.delayed() > 0 || arrival.as_ref().is_some_and(|it| it.has_timers);
-    if has_timers && trashed.cutoff_ms() < i64::MAX {
-        // Only the whole log tells which of them were delivered or recalled.
-        let ranges = to_ranges(answer.ranges());
-        let mut pending = TrashScan::default();
-        let mut scan = log.scan(&ranges);
-        let is_own = |it: &RecordRef<'_>| {
-            it.header.prefix.kind == RecordKind::TimerEnd as u8 || it.header.topic.get() == id.topic
+    let whole_log = if has_timers { to_ranges(answer.ranges()) } else { Vec::new() };
+    let mut source = TrashedSource { rpc, log, trashed, whole_log };
+    match (entry.forwarded_before_restore(), arrival) {
+        (Some(had), Some(arrival)) => source.import_forwarded(target, entry, had, &arrival).await,
+        (_, arrival) => source.import_queue(&target, entry, arrival.as_ref()).await,
+    }
+}
+
+/// One queue in the trash of its source.
+struct TrashedSource<'a, L, R> {
+    rpc: &'a MoveRpc<'a, L>,
+    log: SourceLog<R>,
+    trashed: wire::TrashedQueue<'a>,
+    /// Empty if the queue had no delayed messages.
+    whole_log: Vec<Range<u64>>,
+}
+
+impl<L: MoverTransport, R: AsyncFnMut(u64, u32) -> MoveResult<Vec<u8>>> TrashedSource<'_, L, R> {
+    fn queue_id(&self) -> QueueId {
+        QueueId { topic: self.trashed.topic(), queue: self.trashed.number() }
+    }
+
+    /// Imports all of the queue. Returns whether nothing is missing.
+    async fn import_queue(
+        &mut self,
+        target: &RestoreTarget,
+        entry: &QueueMove,
+        arrival: Option<&QueueArrival>,
+    ) -> MoveResult<bool> {
+        let (rpc, trashed) = (self.rpc, self.trashed);
+        // A row without messages may be all that is left, and does not say that the others have expired.
+        let first = match arrival {
+            Some(arrival) if trashed.first() >= trashed.end() => arrival.first_offset,
+            _ => trashed.first(),
         };
-        while let Some(run) = log.next_records(&mut scan, is_own).await? {
+        let end = trashed.end().max(entry.end);
+        let restore = QueueRestore::resume(rpc, target, first.min(end)..end, false).await?;
+        if restore.is_complete() {
+            return Ok(true);
+        }
+        let mut queues = QueueRestores::from([(self.queue_id(), restore)]);
+        self.log.import_messages(rpc, &to_ranges(trashed.ranges()), &mut queues).await?;
+        for slice in trashed.state().and_then(|it| it.slices()).into_iter().flatten() {
+            for queue in queues.values_mut() {
+                queue.import_state(rpc, &page_of(&slice)).await?;
+            }
+        }
+        self.import_timers_after(TimerKey::MIN, &mut queues).await?;
+        let Some((_, mut queue)) = queues.pop_first() else { return Ok(false) };
+        let missing = trashed.delayed().saturating_sub(queue.timers);
+        // The source of a move may still use the cursor.
+        if entry.source_topic != 0 {
+            queue.complete(rpc, missing).await?;
+        }
+        Ok(queue.target.cursor.skipped() == 0 && missing == 0)
+    }
+
+    /// Continues a move's imports after the switch, from where its cursor is. The queue may have
+    /// newer messages. Returns whether nothing is missing.
+    async fn import_forwarded(
+        &mut self,
+        target: RestoreTarget,
+        entry: &QueueMove,
+        had: Forwarded,
+        arrival: &QueueArrival,
+    ) -> MoveResult<bool> {
+        let (rpc, trashed, id) = (self.rpc, self.trashed, self.queue_id());
+        let late = trashed.first().max(entry.end)..trashed.end().max(entry.end);
+        let restore = QueueRestore::resume(rpc, &target, late.clone(), true).await?;
+        let before = restore.target.cursor;
+        let mut queues = QueueRestores::from([(id, restore)]);
+        self.log.import_messages(rpc, &to_ranges(trashed.ranges()), &mut queues).await?;
+        let after = queues.get(&id).map_or(before, |it| it.target.cursor);
+        if had < Forwarded::Timers {
+            let target = RestoreTarget { id: entry.timer_cursor_id(), ..target };
+            queues.insert(id, QueueRestore::resume(rpc, &target, 0..0, true).await?);
+            let copied = TimerKey { due_ms: before.due_ms(), position: before.position() };
+            self.import_timers_after(copied, &mut queues).await?;
+        }
+        let has_late = late.is_empty() || after.next() >= late.end;
+        let is_trash_whole = arrival.forwarded < Forwarded::All || late.end > entry.end;
+        Ok(has_late && is_trash_whole && after.skipped() == before.skipped())
+    }
+
+    /// Imports the pending delayed messages that the source does not deliver itself.
+    async fn import_timers_after(
+        &mut self,
+        copied: TimerKey,
+        queues: &mut QueueRestores,
+    ) -> MoveResult<()> {
+        let (topic, cutoff_ms) = (self.trashed.topic(), self.trashed.cutoff_ms());
+        if self.whole_log.is_empty() || cutoff_ms == i64::MAX {
+            return Ok(());
+        }
+        // Only the whole log tells which of them were delivered or recalled.
+        let mut pending = TrashScan::default();
+        let mut scan = self.log.scan(&self.whole_log);
+        let is_own = |it: &RecordRef<'_>| {
+            it.header.prefix.kind == RecordKind::TimerEnd as u8 || it.header.topic.get() == topic
+        };
+        while let Some(run) = self.log.next_records(&mut scan, is_own).await? {
             records(&run).flatten().for_each(|it| pending.add_record(&it));
         }
-        let is_pending = |it: &RecordRef<'_>| {
-            it.header.deliver_ms.get() > trashed.cutoff_ms() && pending.is_pending(it)
+        let is_wanted = |it: &RecordRef<'_>| {
+            let (due_ms, position) = (it.header.deliver_ms.get(), it.header.position.get());
+            due_ms > cutoff_ms && TimerKey { due_ms, position } > copied && pending.is_pending(it)
         };
-        log.import_timers(rpc, &ranges, &mut queues, is_pending).await?;
+        self.log.import_timers(self.rpc, &self.whole_log, queues, is_wanted).await
     }
-    let Some((_, mut queue)) = queues.pop_first() else { return Ok(false) };
-    let missing = trashed.delayed().saturating_sub(queue.timers);
-    // The source of a move may still use the cursor.
-    if entry.source_topic != 0 {
-        queue.complete(rpc, missing).await?;
-    }
-    Ok(queue.target.cursor.skipped() == 0 && missing == 0)
 }
 
 /// The shard of the source that has the queue, and its response. `None`: there is none.

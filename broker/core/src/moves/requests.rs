@@ -9,7 +9,7 @@ use ringmq_schema::consume::{Fetch, FetchAnswer, FetchArgs, FetchQueue};
 use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, Follow, Verifiable, WIPOffset};
 use ringmq_schema::move_terms::{BrokerStorageProfile, MoveObjection};
-use ringmq_schema::moves::{self as wire, Cursor, Import, MoveTerms, Stage, StateKey};
+use ringmq_schema::moves::{self as wire, Cursor, Forwarded, Import, MoveTerms, Stage, StateKey};
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement::{HOME_SHARD, shard_of_queue};
 use ringmq_schema::places::QueuePlaces;
@@ -159,13 +159,6 @@ impl MoveTargetQueue {
     fn limit_batches(&mut self, run_bytes_max: u32) {
         self.batch_bytes = BATCH_BYTES_MAX.min(run_bytes_max / 4);
     }
-}
-
-/// What the source hands over with a queue.
-pub(super) struct Handover<'a> {
-    pub(super) target: &'a MoveTargetQueue,
-    pub(super) first_offset: u64,
-    pub(super) has_timers: bool,
 }
 
 /// Exponential backoff between the attempts of a request, and its deadline.
@@ -324,19 +317,16 @@ impl<L: MoverTransport> MoveRpc<'_, L> {
         sent.await.map(drop)
     }
 
+    /// `facts` has the fields that only some steps have.
     pub(super) async fn request_next_stage(
         &self,
         topic: &str,
         entry: &QueueMove,
         next: Stage,
-        handover: Option<Handover<'_>>,
+        facts: Option<wire::StepMoveArgs<'static>>,
     ) -> MoveResult<()> {
         let QueueMove { id, stage, round, .. } = *entry;
-        let mut args = wire::StepMoveArgs { id, stage, round, next, ..Default::default() };
-        if let Some(Handover { target, first_offset, has_timers }) = handover {
-            (args.end, args.peer_number) = (target.cursor.next(), target.number);
-            (args.first, args.has_timers) = (first_offset, has_timers);
-        }
+        let args = wire::StepMoveArgs { id, stage, round, next, ..facts.unwrap_or_default() };
         let sent = self.call(self.source, HOME_SHARD, Opcode::StepMove, &[], |fbb| {
             let topic = Some(fbb.create_string(topic));
             wire::StepMove::create(fbb, &wire::StepMoveArgs { topic, ..args })
@@ -356,7 +346,7 @@ impl<L: MoverTransport> MoveRpc<'_, L> {
             true => Arc::clone(&entry.peer_broker),
             false => places.place(&entry.name.0, entry.name.1).host,
         };
-        let response = self.accept_move(&broker, topic, listed, entry).await?;
+        let response = self.accept_move(&broker, topic, listed, entry, Forwarded::Nothing).await?;
         let accepted = response.read::<wire::AcceptMoveAnswer<'_>>()?;
         let queue = QueueId { topic: accepted.topic(), queue: accepted.number() };
         let mut target =
@@ -375,7 +365,25 @@ impl<L: MoverTransport> MoveRpc<'_, L> {
         target: &MoveTargetQueue,
     ) -> MoveResult<()> {
         let entry = QueueMove { end: target.cursor.next(), ..listed.entry.clone() };
-        self.accept_move(&target.broker, topic, listed, &entry).await.map(drop)
+        self.accept_move(&target.broker, topic, listed, &entry, Forwarded::Nothing).await.map(drop)
+    }
+
+    /// Lets the target record what it has got since the switch. A copy of it without that record
+    /// fetches the rest from the source's trash.
+    pub(super) async fn confirm_forwarded(
+        &self,
+        topic: &str,
+        listed: &SourceMoveState,
+        target: &mut MoveTargetQueue,
+        forwarded: Forwarded,
+    ) -> MoveResult<wire::StepMoveArgs<'static>> {
+        self.accept_move(&target.broker, topic, listed, &listed.entry, forwarded).await?;
+        let step = target.cursor.step();
+        self.import(target, Import::Probe, &[], 0..0).await?;
+        if target.cursor.step() != step {
+            return Err(move_error(Status::Fenced, "the target has lost forwarded messages"));
+        }
+        Ok(wire::StepMoveArgs { forwarded, ..Default::default() })
     }
 
     async fn accept_move(
@@ -384,6 +392,7 @@ impl<L: MoverTransport> MoveRpc<'_, L> {
         topic: &str,
         listed: &SourceMoveState,
         entry: &QueueMove,
+        forwarded: Forwarded,
     ) -> MoveResult<MoveResponse> {
         let response = self.call(broker, HOME_SHARD, Opcode::AcceptMove, &[], |fbb| {
             let args = wire::AcceptMoveArgs {
@@ -391,6 +400,7 @@ impl<L: MoverTransport> MoveRpc<'_, L> {
                 life: listed.topic_incarnation,
                 places: listed.places.write(fbb),
                 entry: Some(entry.write(fbb)),
+                forwarded,
             };
             wire::AcceptMove::create(fbb, &args)
         });

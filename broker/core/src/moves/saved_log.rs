@@ -18,7 +18,7 @@ use crate::state::timer_key::TimerKey;
 use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::FlatBufferBuilder;
 use ringmq_schema::placement::{HOME_SHARD, mix_bits, shard_of_queue};
-use ringmq_schema::places::OriginalQueueId;
+use ringmq_schema::places::{OriginalQueueId, QueueArrival};
 use ringmq_schema::record::{RecordKind, RecordRef, records};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -62,6 +62,8 @@ pub struct SavedQueue {
     /// The same in each copy that has the same messages in this queue. Two directories that continue
     /// one backup share their log's id, so that is not enough.
     pub fingerprint: u64,
+    /// What it had when it moved to this broker.
+    pub arrival: Option<QueueArrival>,
     id: QueueId,
     shard: u16,
 }
@@ -130,7 +132,17 @@ impl SavedTopic {
             let parts = [*log_id, queue, last_store_ms as u64, log_end];
             let fingerprint = parts.into_iter().fold(0, |all, part| mix_bits(all ^ part));
             if offsets.end > 0 || delayed > 0 || half > 0 {
-                queues.push(SavedQueue { name, offsets, delayed, half, fingerprint, id, shard });
+                let arrival = places.place(&name.0, name.1).arrival;
+                queues.push(SavedQueue {
+                    name,
+                    offsets,
+                    delayed,
+                    half,
+                    fingerprint,
+                    arrival,
+                    id,
+                    shard,
+                });
             }
         }
         let named = topic.settings.layout.iter().flat_map(|it| it.brokers());

@@ -152,6 +152,7 @@ impl RegistryCoordinator {
                         first_offset: request.first().min(entry.end),
                         end_offset: entry.end,
                         has_timers: request.has_timers(),
+                        forwarded: wire::Forwarded::Nothing,
                         repairs: 0,
                     };
                     let place = QueuePlace {
@@ -164,10 +165,12 @@ impl RegistryCoordinator {
                 }
             }
             (Stage::Copying, Stage::Releasing)
-            | (Stage::Releasing | Stage::Frozen, Stage::Copying)
-            | (Stage::Given, Stage::Waiting | Stage::Forwarding)
+            | (Stage::Releasing | Stage::Frozen, Stage::Copying) => {}
+            (Stage::Given, Stage::Waiting | Stage::Forwarding)
             | (Stage::Waiting, Stage::Forwarding)
-            | (Stage::Forwarding, Stage::Done) => {}
+            | (Stage::Forwarding, Stage::Done) => {
+                moves.record_forwarded(&entry, request.forwarded());
+            }
             (from, to) => {
                 let text = format!("a move cannot go from {from:?} to {to:?}");
                 return Err(request_error(Status::BadRequest, text));
@@ -282,6 +285,11 @@ fn reserve_queue_number<M: Memory>(
     *moves = moves.clone().normalize();
     let place = moves.places.place(&entry.name.0, entry.name.1);
     if !entry.is_cancellable() && place.host == moves.broker {
+        if moves.record_forwarded(&entry, request.forwarded())
+            && cx.may_write_format(DataFormat::V0_5)
+        {
+            moves.arrived_by.insert(place.number_on_host, entry.id);
+        }
         return Ok(place.number_on_host);
     }
     if !entry.is_cancellable() || place.generation >= entry.generation {

@@ -83,7 +83,9 @@ impl TrashScan {
     /// Whether a record is one of the messages of an entry.
     pub fn entry_contains(&self, entry: &TrashEntry, record: &RecordRef<'_>) -> bool {
         let header = record.header;
-        if entry.contents.object != ObjectId::Topic(header.topic.get()) {
+        if entry.contents.object != ObjectId::Topic(header.topic.get())
+            || entry.contents.reason == DiscardReason::Lost
+        {
             return false;
         }
         let queue = entry.contents.queues.iter().find(|it| it.queue == header.queue.get());

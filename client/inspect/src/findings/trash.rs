@@ -29,7 +29,7 @@ pub(super) fn check_trashed_messages(health: &ClusterHealth, findings: &mut Vec<
         }
         if report.lost_messages > 0 {
             let text = format!(
-                "it is missing {} of moved or restored queues, whose offsets consumers skip",
+                "it is missing at least {} of moved or restored queues, which consumers skip",
                 pluralize(report.lost_messages, "message")
             );
             let advice = "`ringmq trash ls` names the topics. Recover the messages from the trash or \

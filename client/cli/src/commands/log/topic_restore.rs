@@ -73,7 +73,7 @@ pub(crate) fn run(mut args: TopicRestoreArgs, global: &GlobalOptions) -> Result<
         }
         copies.push(copy);
     }
-    block_on_command(restore(&args, &copies, global))
+    block_on_command(restore(&args, &mut copies, global))
 }
 
 fn read_copy(path: &Path, topic: &str) -> Result<BrokerCopy, CommandError> {
@@ -115,13 +115,13 @@ fn read_copy(path: &Path, topic: &str) -> Result<BrokerCopy, CommandError> {
 
 async fn restore(
     args: &TopicRestoreArgs,
-    copies: &[BrokerCopy],
+    copies: &mut [BrokerCopy],
     global: &GlobalOptions,
 ) -> Result<(), CommandError> {
     let admin = connect_admin(global).await?;
     let mut restore =
         TopicRestore { topic: args.topic.clone(), appends: args.append, ..TopicRestore::default() };
-    for copy in copies {
+    for copy in &*copies {
         check_complete(copy, args.accept_loss).await?;
         restore.definitions.insert(copy.broker.clone(), copy.topic.definition.clone());
         restore.queues.extend(copy.topic.queues.iter().map(|it| {
@@ -141,8 +141,14 @@ async fn restore(
         confirm::require_confirmation(&effect, global.yes)?;
     }
     restore.begin(&admin).await.map_err(|error| explain(args, error))?;
+    // A broker that starts empty fetches its moved queues again, and its own directory has them too.
+    let saved = copies.iter_mut().flat_map(|it| &mut it.topic.queues).filter(|_| args.append);
+    for (saved, queue) in saved.zip(&mut restore.queues) {
+        saved.arrival.iter().for_each(|it| queue.leave_out_moved_messages(it));
+        saved.offsets = queue.restored.offsets.clone();
+    }
     let link = AdminTransport { admin: &admin, started: Instant::now() };
-    for copy in copies {
+    for copy in &*copies {
         let own = restore.queues.iter().filter(|it| it.source == copy.broker);
         let targets = own.map(|it| {
             (!it.is_complete).then(|| RestoreTarget {

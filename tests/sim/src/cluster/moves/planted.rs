@@ -170,6 +170,7 @@ impl QueueMoveSimulation {
                     life: super::CREATION_STAMP,
                     places: places.write(fbb),
                     entry,
+                    ..Default::default()
                 };
                 wire::AcceptMove::create(fbb, &args)
             })?;

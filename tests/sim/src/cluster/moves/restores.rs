@@ -1,4 +1,5 @@
-//! Restores the target of a move from a backup that was made before or during the copy.
+//! Restores the target of a move from a backup that was made before or during the copy, or just after
+//! the switch.
 //!
 //! Clients pause meanwhile, so the backup lacks nothing but the moved queue, and the target must get
 //! all of that back from the source.
@@ -69,6 +70,10 @@ impl QueueMoveSimulation {
         }
         if self.place(topic, id).host != name {
             return Ok(false);
+        }
+        if self.random.once_in(3) {
+            (0..self.random.below(4)).try_for_each(|_| self.advance(5_000))?;
+            backup = (self.sets[target].back_up(), self.sets[target].master_id());
         }
         // The source may still forward, or have the queue in its trash.
         (0..self.random.below(20)).try_for_each(|_| self.advance(200_000))?;
