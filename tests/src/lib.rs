@@ -12,6 +12,7 @@ pub mod consume;
 pub mod corruption;
 pub mod durability;
 pub mod elections;
+pub mod fake_s3;
 #[cfg(all(feature = "faults", target_os = "linux"))]
 pub mod faulty;
 pub mod grpc;

@@ -45,6 +45,9 @@ pub struct ClusterSetup {
     pub has_traffic: bool,
     /// The retention in the brokers' settings files is short. Otherwise it outlasts the history.
     pub has_short_default_retention: bool,
+    /// Backups go to an object store that fails, from a host whose clock may be wrong. The driver
+    /// draws both from this seed.
+    pub backup_fault_seed: Option<u64>,
     /// The hosts' clocks differ. The generator never sets this; a driver that skews them does.
     pub clock_skew: bool,
 }

@@ -90,6 +90,8 @@ impl HistoryGenerator {
             replica_set,
             controller: replica_set.is_some() && random.percent(50),
             access_control: random.percent(12),
+            // A draw from `random` would change the histories of the seeds that tests name.
+            backup_fault_seed: SeededRng::new(!seed).percent(40).then_some(seed),
             ..ClusterSetup::default()
         };
         let count = if random.percent(25) { 2 } else { 1 };

@@ -25,7 +25,13 @@ impl HistoryStep {
             | HistoryStep::Wait { .. }
             | HistoryStep::Send(_)
             | HistoryStep::Consume { .. } => return Vec::new(),
-            // Incremental, also across restores and salvages.
+            // Both are incremental, also across restores and salvages.
+            HistoryStep::Backup(broker) if setup.backup_fault_seed.is_some() => {
+                return vec![
+                    format!("log copy {broker} s3://b/{broker} --keep 0s --take-over"),
+                    format!("log copy s3://b/{broker} {broker}-backup"),
+                ];
+            }
             HistoryStep::Backup(broker) if setup.shards.iter().sum::<u16>().is_multiple_of(2) => {
                 return vec![
                     format!("log copy {broker} file://./{broker}-store --keep 0s --take-over"),

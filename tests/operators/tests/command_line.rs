@@ -23,8 +23,6 @@ impl RunningCommand {
         line: &str,
         use_last_release: bool,
     ) -> RunningCommand {
-        let stdout = tempfile::tempfile().unwrap();
-        let stderr = tempfile::tempfile().unwrap();
         let mut command = Command::new(program_path("ringmq", use_last_release));
         command.env_clear().env("HOME", servers.path("")).current_dir(servers.path(""));
         command.arg(format!("--namesrv={}", servers.namesrv_address)).arg("--yes");
@@ -33,7 +31,13 @@ impl RunningCommand {
                 .env("RINGMQ_USER", ringmq_access::SERVER_USER)
                 .env("RINGMQ_PASSWORD_FILE", "key");
         }
-        command.args(line.split_whitespace()).stdin(Stdio::null());
+        RunningCommand::spawn(command.args(line.split_whitespace()))
+    }
+
+    pub(crate) fn spawn(command: &mut Command) -> RunningCommand {
+        let stdout = tempfile::tempfile().unwrap();
+        let stderr = tempfile::tempfile().unwrap();
+        command.stdin(Stdio::null());
         command.stdout(stdout.try_clone().unwrap()).stderr(stderr.try_clone().unwrap());
         RunningCommand { child: command.spawn().unwrap(), stdout, stderr }
     }

@@ -4,6 +4,7 @@ mod replica_set;
 
 use crate::background::BackgroundApplication;
 use crate::command_line::RunningCommand;
+use crate::faulty_backups::FaultyBackups;
 use crate::observer;
 use crate::servers::{DriverResult, HistoryServers};
 use crate::traffic::{ApplicationRun, message_number, scan_message_numbers};
@@ -28,6 +29,7 @@ const MAX_LISTED: usize = 1000;
 pub(crate) struct ProcessDriver {
     background: Option<BackgroundApplication>,
     pub(crate) servers: HistoryServers,
+    faulty_backups: Option<FaultyBackups>,
     number_by_message_id: HashMap<MessageId, MessageNumber>,
     /// The topics that messages were sent to.
     topics: BTreeSet<HistoryTopic>,
@@ -126,6 +128,9 @@ impl ProcessDriver {
         servers.write_private_file("password", b"the-password-of-shop");
         ProcessDriver {
             background: None,
+            faulty_backups: setup
+                .backup_fault_seed
+                .map(|it| FaultyBackups::new(it, servers.path(""))),
             servers,
             number_by_message_id: HashMap::new(),
             topics: BTreeSet::new(),
@@ -152,6 +157,13 @@ impl ProcessDriver {
             HistoryStep::Decommission(broker) => {
                 self.servers.stop(broker, false)?;
                 self.servers.stopped.remove(&broker);
+            }
+            HistoryStep::Backup(_) if self.faulty_backups.is_some() => {
+                self.command_count += 1;
+                self.prepare_files(step)?;
+                let lines = step.commands(&self.servers.setup);
+                let backups = self.faulty_backups.as_mut().expect("the guard has checked it");
+                backups.upload_and_download(&lines[0], &lines[1])?;
             }
             HistoryStep::Restore(broker) => self.servers.restore(broker)?,
             HistoryStep::Salvage { broker, lost_shard } => {

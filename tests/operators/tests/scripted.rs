@@ -102,13 +102,15 @@ fn groups() -> OperatorHistory {
 }
 
 fn restored_topic() -> OperatorHistory {
-    history(&[
+    let mut history = history(&[
         create_topic(NORMAL),
         send(NORMAL, 0),
         Backup(A),
         delete(MetadataObject::Topic(NORMAL)),
         RestoreTopic { topic: NORMAL, from: vec![A] },
-    ])
+    ]);
+    history.setup.backup_fault_seed = Some(1);
+    history
 }
 
 fn pending_messages_and_files() -> OperatorHistory {

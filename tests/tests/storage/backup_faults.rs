@@ -2,12 +2,12 @@
 //! faults.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use super::fake_s3::{FakeS3, StoreFaults, StoreOutage};
 use super::object_store::{BACKUP_COMMAND, BackupFixture, URL, read_restored};
 use ringmq::{Message, TopicSpec};
 use ringmq_test_kit::Cluster;
 use ringmq_tests::backup::BackupCommandRunner;
 use ringmq_tests::cli::CommandOutput;
+use ringmq_tests::fake_s3::{FakeS3, StoreFaults, StoreOutage};
 use ringmq_tests::server::{BrokerOptions, ServerProcess, binary};
 use ringmq_tests::test_cluster::send_all;
 use ringmq_tests::wait::eventually;

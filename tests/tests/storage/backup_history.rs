@@ -4,9 +4,9 @@
 //! It reads no object.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use super::fake_s3::{StoreFaults, StoreOutage};
 use super::object_store::{BackupFixture, URL, read_restored};
 use ringmq_tests::cli::CommandOutput;
+use ringmq_tests::fake_s3::StoreFaults;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::{Duration, Instant, SystemTime};
@@ -139,20 +139,10 @@ impl BackupHistory {
             return StoreFaults::default();
         }
         let random = &mut self.fixture.random;
-        let (after, failures) = (random.between(1, 5), random.between(4, 6));
-        let outage = match random.below(4) {
-            0 => Some(StoreOutage::unavailable(request, after, failures)),
-            1 => Some(StoreOutage {
-                status: 400,
-                error: ("RequestTimeout", ""),
-                ..StoreOutage::unavailable(request, after, 1)
-            }),
-            _ => None,
-        };
-        let cut_after_bytes = random.once_in(3).then(|| random.between(50_000, 200_000) as usize);
-        let stalls = random.once_in(4) && cut_after_bytes.is_some();
-        let cut_after_bytes = if stalls { Some(700_000) } else { cut_after_bytes };
-        StoreFaults { outage, cut_after_bytes, stalls, ..StoreFaults::default() }
+        let faults = StoreFaults::draw_transient(random, request);
+        let stalls = random.once_in(4) && faults.cut_after_bytes.is_some();
+        let cut_after_bytes = if stalls { Some(700_000) } else { faults.cut_after_bytes };
+        StoreFaults { cut_after_bytes, stalls, ..faults }
     }
 
     fn corrupt_the_newest_round_once(&mut self) {

@@ -5,7 +5,6 @@ mod backup_faults;
 mod backup_history;
 mod cores;
 mod corrupt_files;
-mod fake_s3;
 mod kill_nine;
 mod lost_files;
 mod object_store;

@@ -3,10 +3,10 @@
 
 use super::backup_faults::backup_metric;
 use super::backup_history;
-use super::fake_s3::FakeS3;
 use ringmq::{Message, TopicSpec};
 use ringmq_tests::backup::BackupCommandRunner;
 use ringmq_tests::cli::{CommandOutput, ringmq};
+use ringmq_tests::fake_s3::FakeS3;
 use ringmq_tests::random::SeededRng;
 use ringmq_tests::server::ServerProcess;
 use ringmq_tests::test_cluster::{TestCluster, read_topic, send_all, wait_for_topic};

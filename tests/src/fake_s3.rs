@@ -1,61 +1,64 @@
 //! The four requests of S3 that a backup makes, served from memory, with seeded failures.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
+#![allow(clippy::unwrap_used, clippy::missing_panics_doc)] // A failure here is the test's.
+#![allow(missing_docs)] // The other fields say it with their names.
 
-use ringmq_tests::random::SeededRng;
+use crate::random::SeededRng;
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 /// An in-memory S3 server with the single bucket `b`.
-pub(super) struct FakeS3 {
-    pub(super) address: SocketAddr,
+#[derive(Debug)]
+pub struct FakeS3 {
+    pub address: SocketAddr,
     bucket: Arc<Mutex<FakeBucket>>,
 }
 
-pub(super) struct FakeBucket {
-    pub(super) objects: BTreeMap<String, Vec<u8>>,
-    pub(super) requests: u64,
+#[derive(Debug)]
+pub struct FakeBucket {
+    pub objects: BTreeMap<String, Vec<u8>>,
+    pub requests: u64,
     /// Bytes of objects that were sent.
-    pub(super) downloaded_bytes: usize,
-    pub(super) is_full: bool,
-    pub(super) faults: StoreFaults,
-    pub(super) listing: StoreListing,
+    pub downloaded_bytes: usize,
+    pub is_full: bool,
+    pub faults: StoreFaults,
+    pub listing: StoreListing,
     random: SeededRng,
 }
 
 /// How requests fail. The default is that none does.
 #[derive(Debug, Clone, Default)]
-pub(super) struct StoreFaults {
+pub struct StoreFaults {
     /// Percentage of requests that fail, most of them for good. Half of those still take effect.
-    pub(super) failing_percent: u64,
-    pub(super) outage: Option<StoreOutage>,
+    pub failing_percent: u64,
+    pub outage: Option<StoreOutage>,
     /// Each download ends after this many bytes.
-    pub(super) cut_after_bytes: Option<usize>,
+    pub cut_after_bytes: Option<usize>,
     /// A download that has ended early keeps its connection, until the client gives it up.
-    pub(super) stalls: bool,
-    pub(super) ignores_ranges: bool,
+    pub stalls: bool,
+    pub ignores_ranges: bool,
 }
 
 /// An error response to a series of requests.
 #[derive(Debug, Clone)]
-pub(super) struct StoreOutage {
+pub struct StoreOutage {
     /// Only requests whose first line begins with this count, and fail.
-    pub(super) request: &'static str,
+    pub request: &'static str,
     /// The requests that succeed before it.
-    pub(super) after: u64,
-    pub(super) failures: u64,
-    pub(super) status: u16,
+    pub after: u64,
+    pub failures: u64,
+    pub status: u16,
     /// S3's error code and message.
-    pub(super) error: (&'static str, &'static str),
+    pub error: (&'static str, &'static str),
 }
 
 #[derive(Debug, Clone, Copy)]
-pub(super) struct StoreListing {
-    pub(super) page_keys: usize,
+pub struct StoreListing {
+    pub page_keys: usize,
     /// Without it, a page has no continuation token, and `start-after` is ignored.
-    pub(super) has_v2: bool,
-    pub(super) ignores_prefix: bool,
+    pub has_v2: bool,
+    pub ignores_prefix: bool,
 }
 
 #[derive(Default)]
@@ -67,8 +70,26 @@ struct Response {
     stalls: bool,
 }
 
+impl StoreFaults {
+    /// Faults that every command must outlast. An outage hits the requests that begin with `request`.
+    pub fn draw_transient(random: &mut SeededRng, request: &'static str) -> StoreFaults {
+        let (after, failures) = (random.between(1, 5), random.between(4, 6));
+        let outage = match random.below(4) {
+            0 => Some(StoreOutage::unavailable(request, after, failures)),
+            1 => Some(StoreOutage {
+                status: 400,
+                error: ("RequestTimeout", ""),
+                ..StoreOutage::unavailable(request, after, 1)
+            }),
+            _ => None,
+        };
+        let cut_after_bytes = random.once_in(3).then(|| random.between(50_000, 200_000) as usize);
+        StoreFaults { outage, cut_after_bytes, ..StoreFaults::default() }
+    }
+}
+
 impl StoreOutage {
-    pub(super) fn unavailable(request: &'static str, after: u64, failures: u64) -> StoreOutage {
+    pub fn unavailable(request: &'static str, after: u64, failures: u64) -> StoreOutage {
         StoreOutage { request, after, failures, status: 503, error: ("ServiceUnavailable", "") }
     }
 
@@ -83,7 +104,7 @@ impl StoreOutage {
 }
 
 impl FakeS3 {
-    pub(super) fn start(seed: u64) -> FakeS3 {
+    pub fn start(seed: u64) -> FakeS3 {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let bucket = Arc::new(Mutex::new(FakeBucket {
             objects: BTreeMap::new(),
@@ -106,7 +127,7 @@ impl FakeS3 {
     }
 
     /// Locks the bucket. Requests hang while the guard is held.
-    pub(super) fn bucket(&self) -> MutexGuard<'_, FakeBucket> {
+    pub fn bucket(&self) -> MutexGuard<'_, FakeBucket> {
         self.bucket.lock().unwrap()
     }
 }
