@@ -53,6 +53,11 @@ static ARENAS: [Mutex<SlabArena>; 64] = [const { Mutex::new(SlabArena::new()) };
 /// Signalled when too few or too many empty chunks are ready.
 static NEEDS_MAINTENANCE: Condvar = Condvar::new();
 
+thread_local! {
+    /// Set during [`without_huge_pages`]. It has no destructor, because an allocator may not allocate.
+    static AVOIDS_HUGE_PAGES: Cell<bool> = const { Cell::new(false) };
+}
+
 /// A global allocator that serves 4 KiB-aligned blocks from huge pages, and everything else from
 /// the system's allocator.
 #[derive(Debug, Clone, Copy, Default)]
@@ -130,6 +135,35 @@ fn with_pool<T>(change: impl FnOnce(&mut HugePagePool) -> T) -> T {
     result
 }
 
+/// Puts the blocks that this thread allocates during `work` into ordinary pages.
+///
+/// Why: memory that is registered with io_uring counts as locked with its whole huge page.
+pub fn without_huge_pages<T>(work: impl FnOnce() -> T) -> T {
+    let before = AVOIDS_HUGE_PAGES.replace(true);
+    let result = work();
+    AVOIDS_HUGE_PAGES.set(before);
+    result
+}
+
+/// Takes a block from the system's allocator, which may have huge pages too.
+///
+/// # Safety
+///
+/// As for [`GlobalAlloc::alloc`].
+unsafe fn allocate_in_ordinary_pages(layout: Layout) -> *mut u8 {
+    // SAFETY: the caller's promise about `layout`.
+    let block = unsafe { System.alloc(layout) };
+    // SAFETY: it only reads a constant of the system.
+    let page_bytes = unsafe { libc::sysconf(libc::_SC_PAGESIZE) }.max(1) as usize;
+    let bytes = if block.is_null() { 0 } else { layout.size() / page_bytes * page_bytes };
+    for advice in [libc::MADV_NOHUGEPAGE, libc::MADV_DONTNEED] {
+        // SAFETY: these whole pages belong to the block, which has no content yet. The system refuses
+        // a block that does not begin with a page.
+        unsafe { libc::madvise(block.cast(), bytes, advice) };
+    }
+    block
+}
+
 /// Whether enough is [kept ready](keep_memory_prefaulted) for a cache to grow. If caches grow only then, they
 /// never make an executor wait for memory.
 pub fn has_ready_memory_reserve() -> bool {
@@ -183,6 +217,10 @@ fn maintain_reserve() {
 // aligned to be blocks, so they never ask for one.
 unsafe impl GlobalAlloc for BlockAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        if is_block(layout) && AVOIDS_HUGE_PAGES.get() {
+            // SAFETY: the caller's promise about `layout`.
+            return unsafe { allocate_in_ordinary_pages(layout) };
+        }
         let block = is_block(layout).then(|| allocate_block(layout.size())).flatten();
         // SAFETY: the caller's promise about `layout`.
         block.unwrap_or_else(|| unsafe { System.alloc(layout) })

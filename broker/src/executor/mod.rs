@@ -40,6 +40,7 @@ use crate::disk::recovery::{RecoveryFiles, read_replica_page};
 use crate::disk::{DiskLimits, ShardDisk, truncated};
 use crate::sys::runtime::{IoRuntime, PanicExitGuard, RuntimeKind};
 use anyhow::{Context, anyhow};
+use ringmq_core::config::FlushMode;
 use ringmq_core::{CorruptRange, Outbox, ShardReplica};
 use state::BrokerState;
 use std::os::unix::net::UnixStream;
@@ -134,6 +135,15 @@ async fn run_executor(start: ExecutorParams, runtime: IoRuntime) {
     shut_down(executor).await;
 }
 
+fn report_no_staging_ring(flush: FlushMode) {
+    let text = "the shards are on several disks, so there is no staging ring: ASYNC messages, pops \
+                and commits wait for the device. `staging_bytes = 0` ends this message";
+    match flush {
+        FlushMode::Async => tracing::warn!("{text}"),
+        FlushMode::Sync => tracing::info!("{text}"),
+    }
+}
+
 /// Recovers the shards of an executor, one after the other. This blocks the thread: nothing is
 /// served yet.
 fn open_shards(
@@ -153,6 +163,9 @@ fn open_shards(
         config.format_max = state.data_dir.max_format_before_finalize();
         if state.disk_spaces.all().len() > 1 {
             // See `disk/staging.rs`.
+            if number == 0 && config.staging_bytes > 0 {
+                report_no_staging_ring(config.flush);
+            }
             config.staging_bytes = 0;
         }
         config.replication.epoch_id = random_id();

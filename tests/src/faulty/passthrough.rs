@@ -365,7 +365,7 @@ impl Filesystem for PassthroughFs {
             Ok(found) => found,
             Err(error) => return reply.error(error.into()),
         };
-        let is_durable = to_oflags(flags.0).contains(OFlags::DSYNC);
+        let is_durable = flags.0 & libc::O_DSYNC != 0;
         let operations = [DiskOperation::Write, DiskOperation::Sync];
         let operations = if is_durable { &operations[..] } else { &operations[..1] };
         let touched = offset..offset + bytes.len() as u64;

@@ -111,6 +111,28 @@ fn the_executor_count_is_reduced_to_fit_the_memlock_limit() {
     assert!(stderr.contains("executors instead of 48"), "{stderr}");
 }
 
+#[test]
+fn a_memlock_limit_costs_no_memory() {
+    let resident_kib = |limit: u64| {
+        let dir = tempfile::tempdir().unwrap();
+        let mut options = BrokerOptions::new("broker-a", dir.path());
+        (options.shards, options.cores) = (8, 8);
+        let options = options.with_flag("--runtime", "io_uring");
+        let mut command = Command::new("setpriv");
+        command.args(["--bounding-set=-ipc_lock,-sys_resource", "--", "prlimit"]);
+        command.args([format!("--memlock={limit}:{limit}"), "--".to_owned()]);
+        command.arg(binary("ringmq-broker")).args(options.args()).arg("--ready-memory-bytes=0");
+        let broker = ServerProcess::try_run("broker-a", command).unwrap();
+        assert!(!broker.log().contains("executors instead of"), "{}", broker.log());
+        let status = std::fs::read_to_string(format!("/proc/{}/status", broker.pid())).unwrap();
+        let peak = status.lines().find_map(|it| it.strip_prefix("VmHWM:")).unwrap();
+        peak.trim_end_matches("kB").trim().parse::<u64>().unwrap()
+    };
+    // If each executor took as much as the limit, they would differ by 32 MiB.
+    let (low, high) = (resident_kib(4 << 20), resident_kib(8 << 20));
+    assert!(high < low + (16 << 10), "{low} KiB with the lower limit, and {high} KiB");
+}
+
 /// A name server that has just joined the others behind a DNS name knows no broker yet.
 #[test]
 fn a_topic_is_found_whichever_address_of_a_dns_name_responds_first() {

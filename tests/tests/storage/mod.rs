@@ -5,6 +5,7 @@ mod backup_faults;
 mod backup_history;
 mod cores;
 mod corrupt_files;
+mod host_costs;
 mod kill_nine;
 mod lost_files;
 mod object_store;

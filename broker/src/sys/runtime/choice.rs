@@ -17,15 +17,13 @@ use std::time::Duration;
 pub const KERNEL_MIN: (u32, u32) = (5, 8);
 /// glommio does not start with less lockable memory.
 const MEMLOCK_BYTES_MIN: u64 = 512 << 10;
-/// Memory that an executor registers on its rings. Only reads of the end of a segment and small
-/// buffers of glommio use it. Blocks of the log come from the heap.
-const RING_MEMORY_BYTES: usize = 256 << 10;
-/// Lockable memory that registered memory uses: it counts on each of glommio's three rings, with
-/// its whole huge page.
-const REGISTERED_BYTES: u64 = 3 * (2 << 20);
+/// The least memory that glommio registers on its rings. Blocks of the log come from the heap.
+pub(super) const REGISTERED_BYTES: usize = 64 << 10;
 /// Lockable memory of an executor's rings themselves, glommio's and ours. Only some kernels count
 /// it, such as 6.18.
 const RINGS_BYTES: u64 = 192 << 10;
+/// Lockable memory of an executor. Registered memory counts on each of glommio's three rings.
+const EXECUTOR_LOCKED_BYTES: u64 = RINGS_BYTES + 3 * REGISTERED_BYTES as u64;
 
 /// The value of the `runtime` setting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -223,22 +221,9 @@ fn raise_memlock_limit() -> u64 {
 }
 
 fn fit_to_memlock(limit: u64, wanted: usize) -> RuntimeChoice {
-    let choice = |executors, ring_memory| RuntimeChoice {
-        kind: RuntimeKind::IoUring { registered_bytes: ring_memory },
-        executors,
-        io_uring_denial: None,
-    };
-    // Half of the limit is left to other processes of the user.
-    if limit / 2 / (REGISTERED_BYTES + RINGS_BYTES) >= wanted as u64 {
-        return choice(wanted, RING_MEMORY_BYTES);
-    }
-    let max = usize::try_from(limit / RINGS_BYTES).unwrap_or(usize::MAX);
-    // glommio registers as much as it can, which leaves nothing for other rings. If more is asked
-    // for than may be locked, the system refuses and glommio continues without it. The attempt can
-    // leave that memory resident.
-    let ring_memory =
-        usize::try_from(limit).unwrap_or(usize::MAX / 4).next_multiple_of(4096) + 4096;
-    choice(wanted.min(max).max(1), ring_memory)
+    let max = usize::try_from(limit / EXECUTOR_LOCKED_BYTES).unwrap_or(usize::MAX);
+    let executors = wanted.min(max).max(1);
+    RuntimeChoice { kind: RuntimeKind::IoUring, executors, io_uring_denial: None }
 }
 
 #[cfg(test)]
@@ -247,16 +232,11 @@ mod tests {
 
     #[test]
     fn executors_fit_the_memory_that_may_be_locked() {
-        let fits = |limit, wanted| {
-            let RuntimeChoice { kind, executors, .. } = fit_to_memlock(limit, wanted);
-            (kind, executors)
-        };
-        let usual = RuntimeKind::IoUring { registered_bytes: RING_MEMORY_BYTES };
-        assert_eq!(fits(u64::MAX, 64), (usual, 64));
-        let unregistered = RuntimeKind::IoUring { registered_bytes: (8 << 20) + 4096 };
-        assert_eq!(fits(8 << 20, 16), (unregistered, 16));
-        assert_eq!(fits(8 << 20, 64).1, 42);
-        assert_eq!(fits(MEMLOCK_BYTES_MIN, 4).1, 2);
+        let fits = |limit, wanted| fit_to_memlock(limit, wanted).executors;
+        assert_eq!(fits(u64::MAX, 64), 64);
+        assert_eq!(fits(8 << 20, 16), 16);
+        assert_eq!(fits(8 << 20, 64), 21);
+        assert_eq!(fits(MEMLOCK_BYTES_MIN, 4), 1);
     }
 
     #[test]

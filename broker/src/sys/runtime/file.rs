@@ -4,7 +4,6 @@
 //! - the log's files are opened without the page cache if the file system can do that;
 //! - dropping a file or a socket closes it, and nothing watches its number afterwards.
 
-use rustix::fs::OFlags;
 use std::cell::OnceCell;
 use std::fs::OpenOptions;
 use std::io;
@@ -20,7 +19,7 @@ pub(crate) enum OpenMode {
     Read,
     /// Reads and writes. A write becomes durable with a sync.
     Write,
-    /// Writes that are each durable.
+    /// Writes that are each durable, with the extents and the size that a read of them needs.
     WriteDurably,
 }
 
@@ -32,15 +31,16 @@ impl DirectFile {
     /// Opens an existing file. This blocks.
     pub(crate) fn open(path: &Path, access: OpenMode) -> io::Result<DirectFile> {
         let flags = match access {
-            OpenMode::Read | OpenMode::Write => OFlags::empty(),
-            OpenMode::WriteDurably => OFlags::DSYNC,
+            OpenMode::Read | OpenMode::Write => 0,
+            // rustix's `OFlags::DSYNC` is O_SYNC, with which a write also commits its timestamps.
+            OpenMode::WriteDurably => libc::O_DSYNC,
         };
-        let open = |flags: OFlags| {
+        let open = |flags| {
             let mut options = OpenOptions::new();
             options.read(true).write(access != OpenMode::Read);
-            options.custom_flags(flags.bits() as i32).open(path)
+            options.custom_flags(flags).open(path)
         };
-        match open(flags | OFlags::DIRECT) {
+        match open(flags | libc::O_DIRECT) {
             // The file system has no O_DIRECT. Writes are as durable without it.
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => open(flags),
             opened => opened,
@@ -52,7 +52,7 @@ impl DirectFile {
 /// Whether the file system can read and write this file without the page cache. This blocks.
 pub(crate) fn supports_direct_io(path: &Path) -> io::Result<bool> {
     let mut options = OpenOptions::new();
-    match options.read(true).custom_flags(OFlags::DIRECT.bits() as i32).open(path) {
+    match options.read(true).custom_flags(libc::O_DIRECT).open(path) {
         Ok(_) => Ok(true),
         Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(false),
         Err(error) => Err(error),

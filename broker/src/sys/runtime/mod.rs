@@ -219,10 +219,7 @@ impl Future for RuntimeTimer {
 /// Which I/O runtime an executor uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RuntimeKind {
-    IoUring {
-        /// Bytes that each executor registers on its rings.
-        registered_bytes: usize,
-    },
+    IoUring,
     Portable,
 }
 
@@ -238,7 +235,7 @@ impl RuntimeKind {
     /// Returns the runtime's name in settings and metrics.
     pub(crate) fn name(self) -> &'static str {
         match self {
-            RuntimeKind::IoUring { .. } => "io_uring",
+            RuntimeKind::IoUring => "io_uring",
             RuntimeKind::Portable => "portable",
         }
     }
@@ -257,13 +254,13 @@ impl RuntimeKind {
             pin_to_cpu(cpu);
         }
         match self {
-            RuntimeKind::IoUring { registered_bytes: ring_memory } => {
-                let executor = LocalExecutorBuilder::new(Placement::Unbound)
+            RuntimeKind::IoUring => {
+                let builder = LocalExecutorBuilder::new(Placement::Unbound)
                     .name("ringmq")
-                    .io_memory(ring_memory)
-                    .preempt_timer(PREEMPT_INTERVAL)
-                    .make()
-                    .map_err(|error| {
+                    .io_memory(choice::REGISTERED_BYTES)
+                    .preempt_timer(PREEMPT_INTERVAL);
+                let executor =
+                    ringmq_blocks::without_huge_pages(|| builder.make()).map_err(|error| {
                         choice::ring_error("cannot make an executor", &error.into())
                     })?;
                 executor.run(async {
@@ -318,7 +315,7 @@ pub(crate) mod tests {
     pub(crate) fn on_runtime<T>(test: impl AsyncFnOnce(IoRuntime) -> T) -> T {
         let kind = match std::env::var("RINGMQ_RUNTIME").as_deref() {
             Ok("portable") => RuntimeKind::Portable,
-            _ => RuntimeKind::IoUring { registered_bytes: 64 << 10 },
+            _ => RuntimeKind::IoUring,
         };
         kind.run(None, Duration::ZERO, test).unwrap()
     }
@@ -332,7 +329,7 @@ pub(crate) mod tests {
             assert_eq!(cpus().count(), 1);
             assert_eq!(runtime.blocking(cpus).await, all);
         };
-        for kind in [RuntimeKind::Portable, RuntimeKind::IoUring { registered_bytes: 64 << 10 }] {
+        for kind in [RuntimeKind::Portable, RuntimeKind::IoUring] {
             let pinned = move || kind.run(first, Duration::ZERO, test).unwrap();
             std::thread::spawn(pinned).join().unwrap();
         }
