@@ -31,6 +31,19 @@ pub(crate) struct ControllerDirectives {
     pub(crate) handover: Option<u64>,
 }
 
+/// How far a master has come in giving up its role.
+#[derive(Debug, Default)]
+struct StepDownProgress {
+    /// The controller asks this master to hand over: to this replica, or to any.
+    requested_handover: Option<Option<u32>>,
+    /// The replica to which this master has handed over, if an operator named one.
+    successor: Option<u32>,
+    /// The shards of this master have stopped, so it asks for an election.
+    has_stopped: bool,
+    /// `None`: the controller has said nothing, so there is nothing to wait for.
+    succession: Option<Succession>,
+}
+
 /// Election state that the executors and the control plane share.
 #[derive(Debug)]
 pub(super) struct SharedElectionState {
@@ -47,13 +60,7 @@ pub(super) struct SharedElectionState {
     /// Incremented whenever the directives change.
     directives_version: AtomicU64,
     next_role: Mutex<Option<RestartRole>>,
-    /// The replica to which this master has handed over, if an operator named one.
-    successor: OnceLock<u32>,
-    /// The shards of this master have stopped, so it asks for an election.
-    is_stepping_down: AtomicBool,
-    succession: Mutex<Succession>,
-    /// The controller asks this master to hand over: to this replica, or to any.
-    requested_handover: Mutex<Option<Option<u32>>>,
+    step_down: Mutex<StepDownProgress>,
     /// Sockets that wake the executors.
     executor_wakers: OnceLock<Vec<UnixStream>>,
 }
@@ -69,10 +76,7 @@ impl SharedElectionState {
             directives: Mutex::default(),
             directives_version: AtomicU64::new(0),
             next_role: Mutex::default(),
-            successor: OnceLock::new(),
-            is_stepping_down: AtomicBool::new(false),
-            succession: Mutex::new(Succession::Settled),
-            requested_handover: Mutex::default(),
+            step_down: Mutex::default(),
             executor_wakers: OnceLock::new(),
         }
     }
@@ -165,12 +169,12 @@ impl ControlPlaneState {
     }
 
     pub(super) fn request_handover(&self, successor: Option<u32>) {
-        *lock(&self.elections.requested_handover) = Some(successor);
+        lock(&self.elections.step_down).requested_handover = Some(successor);
     }
 
     /// Takes the controller's request for a handover, which may name a successor.
     pub(crate) fn take_requested_handover(&self) -> Option<Option<u32>> {
-        lock(&self.elections.requested_handover).take()
+        lock(&self.elections.step_down).requested_handover.take()
     }
 
     /// Makes the shards reject writes, unless they do already. Returns whether it did. A handover
@@ -199,20 +203,21 @@ impl ControlPlaneState {
 
     /// Names the replica that the controller is to elect when this master steps down.
     pub(crate) fn name_successor(&self, replica: u32) {
-        self.elections.successor.get_or_init(|| replica);
+        lock(&self.elections.step_down).successor.get_or_insert(replica);
     }
 
     pub(super) fn successor(&self) -> Option<u32> {
-        self.elections.successor.get().copied()
+        lock(&self.elections.step_down).successor
     }
 
     /// Asks the controller for an election until it has come as far as `awaited`, or for `timeout`.
     /// This blocks the thread.
     pub(crate) fn step_down(&self, awaited: Succession, timeout: Duration) {
-        self.elections.is_stepping_down.store(true, Ordering::Relaxed);
+        lock(&self.elections.step_down).has_stopped = true;
         self.changed.notify_one();
         let started = Instant::now();
-        while *lock(&self.elections.succession) < awaited && self.namesrv_link_count() > 0 {
+        let succession = || lock(&self.elections.step_down).succession;
+        while succession().is_some_and(|it| it < awaited) && self.namesrv_link_count() > 0 {
             if started.elapsed() > timeout {
                 return tracing::warn!(
                     "the controller has elected no successor within {timeout:?}"
@@ -223,11 +228,11 @@ impl ControlPlaneState {
     }
 
     pub(super) fn is_stepping_down(&self) -> bool {
-        self.elections.is_stepping_down.load(Ordering::Relaxed)
+        lock(&self.elections.step_down).has_stopped
     }
 
     pub(super) fn set_succession(&self, succession: Succession) {
-        *lock(&self.elections.succession) = succession;
+        lock(&self.elections.step_down).succession = Some(succession);
     }
 
     /// Wakes the executors if `change` changes their directives.

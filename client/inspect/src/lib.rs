@@ -14,7 +14,7 @@
 //! | `lag_detector.rs`, `cause.rs` | when a group is lagging, and why |
 //! | `lists.rs`, `record_json.rs`, `record_format.rs` | the columns of lists; messages as JSON, and in a format of the user |
 //! | `message_json.rs` | reads such JSON, for `topic produce` and the HTTP API |
-//! | `metrics.rs`, `text.rs` | reads metrics; formats numbers, times and names |
+//! | `text.rs` | formats numbers, times and names |
 
 pub mod cause;
 pub mod cluster;
@@ -24,7 +24,6 @@ pub mod functions;
 mod lag_detector;
 pub mod lists;
 pub mod message_json;
-pub mod metrics;
 pub mod record_format;
 pub mod record_json;
 pub mod resend;

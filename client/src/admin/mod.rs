@@ -14,6 +14,7 @@ mod groups;
 mod growth;
 mod lag;
 mod messages;
+pub(crate) mod metrics;
 mod moves;
 mod offset_deletion;
 mod overview;

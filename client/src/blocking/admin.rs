@@ -41,6 +41,7 @@ waiting! { Admin {
     fn moves(self: &Self) -> Result<Vec<QueueMove>>;
     fn moves_of(self: &Self, broker: &str) -> Result<Vec<QueueMove>>;
     fn cancel_moves(self: &Self, topic: Option<&str>) -> Result<Vec<QueueMove>>;
+    fn cancel_listed_moves(self: &Self, moves: &[QueueMove]) -> Result<()>;
     fn forget_broker(self: &Self, broker: &str) -> Result<()>;
     fn forget_replica(self: &Self, set: &str, number: u32) -> Result<()>;
     fn confirm_broker(self: &Self, broker: &str) -> Result<()>;

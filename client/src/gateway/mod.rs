@@ -26,6 +26,8 @@ pub use crate::registration::{ClientInfo, RegisteredClient};
 #[doc(hidden)]
 pub use crate::admin::ChangedUsers;
 #[doc(hidden)]
+pub use crate::admin::metrics::{MetricSample, MetricsScrape};
+#[doc(hidden)]
 pub use crate::admin::restore::{QueueRestore, TopicRestore, send_restore_run};
 #[doc(hidden)]
 pub use crate::consumer::foreign::{

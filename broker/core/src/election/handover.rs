@@ -32,7 +32,7 @@ pub enum HandoverFailure {
     NeverReplicated,
     /// The named slave is not connected, or none is.
     NotConnected(Option<u32>),
-    /// The named slave, or the closest one, is still missing so many bytes.
+    /// The named slave, or the closest one, and its lag in bytes.
     Behind(u32, u64),
     /// A slave has the whole log, but the in-sync set lacks it, or has a replica that is behind.
     InSyncSetUnchanged,

@@ -187,11 +187,13 @@ pub(super) async fn list_or_cancel_moves(
     if let Some(topic) = topic {
         admin.route(topic).await?;
     }
-    if cancel {
-        confirm_incomplete_restores(topic, admin, global).await?;
+    let is_selected = |it: &QueueMove| topic.is_none_or(|name| *name == *it.queue.topic);
+    let mut moves = Vec::from_iter(admin.moves().await?.into_iter().filter(is_selected));
+    if cancel && !moves.is_empty() {
+        confirm_incomplete_restores(&moves, global)?;
+        admin.cancel_listed_moves(&moves).await?;
+        moves = admin.moves().await?.into_iter().filter(is_selected).collect();
     }
-    let mut moves = if cancel { admin.cancel_moves(topic).await? } else { admin.moves().await? };
-    moves.retain(|it| topic.is_none_or(|name| *name == *it.queue.topic));
     let offline = admin.brokers_away().await?.into_iter().filter(|it| it.broker_id == 0);
     let offline: Vec<String> = offline.map(|it| it.broker).collect();
     let row = |it: &QueueMove| QueueMoveRow {
@@ -225,19 +227,15 @@ pub(super) async fn list_or_cancel_moves(
 }
 
 /// A cancelled move loses nothing, but a cancelled restore leaves its queues without their last messages.
-async fn confirm_incomplete_restores(
-    topic: Option<&str>,
-    admin: &Admin,
+fn confirm_incomplete_restores(
+    moves: &[QueueMove],
     global: &GlobalOptions,
 ) -> Result<(), CommandError> {
-    let mut moves = admin.moves().await?;
-    moves.retain(|it| {
-        it.stage == MoveStage::Restoring && topic.is_none_or(|name| *name == *it.queue.topic)
-    });
-    if moves.is_empty() {
+    let restores = moves.iter().filter(|it| it.stage == MoveStage::Restoring);
+    let queues: Vec<String> = restores.map(|it| it.queue.to_string()).collect();
+    if queues.is_empty() {
         return Ok(());
     }
-    let queues: Vec<String> = moves.iter().map(|it| it.queue.to_string()).collect();
     eprintln!("warning: these queues are not restored yet: {}", queues.join(", "));
     let effect = "opens those that are restored from a directory without their missing messages";
     confirm::require_confirmation(effect, global.yes)

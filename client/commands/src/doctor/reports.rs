@@ -1,8 +1,8 @@
 //! The full reports of all brokers, for `top` and `bundle`.
 
 use futures_util::future::join_all;
+use ringmq::gateway::MetricsScrape;
 use ringmq::{Admin, BrokerReport, BrokerStatus};
-use ringmq_inspect::metrics::MetricsScrape;
 use ringmq_terminal::failure::{CommandError, error_chain};
 
 /// A connected broker, with its report and parsed metrics.

@@ -1,7 +1,7 @@
 //! What findings need of a broker's report: its settings, metrics and clock. Slaves report too.
 
-use crate::metrics::MetricsScrape;
 use ringmq::BrokerReport;
+use ringmq::gateway::MetricsScrape;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 const PEER_WAIT_METRIC: &str = "ringmq_peer_wait_seconds";

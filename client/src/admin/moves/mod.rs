@@ -200,23 +200,29 @@ impl Admin {
     /// Returns the moves that continue.
     pub async fn cancel_moves(&self, topic: Option<&str>) -> Result<Vec<QueueMove>> {
         let is_selected = |it: &QueueMove| topic.is_none_or(|name| *name == *it.queue.topic);
-        let moves = self.moves().await?.into_iter().filter(is_selected);
-        let driver = |it: QueueMove| match it.stage {
-            MoveStage::Restoring => (it.to, it.queue.topic),
-            _ => (it.from, it.queue.topic),
-        };
-        for (broker, topic) in moves.map(driver).collect::<BTreeSet<_>>() {
+        let moves = Vec::from_iter(self.moves().await?.into_iter().filter(is_selected));
+        self.cancel_listed_moves(&moves).await?;
+        Ok(self.moves().await?.into_iter().filter(is_selected).collect())
+    }
+
+    /// Like [`Admin::cancel_moves`], for the topics and brokers of moves that [`Admin::moves`] has listed.
+    pub async fn cancel_listed_moves(&self, moves: &[QueueMove]) -> Result<()> {
+        let drivers = moves.iter().map(|it| match it.stage {
+            MoveStage::Restoring => (&*it.to, &*it.queue.topic),
+            _ => (&*it.from, &*it.queue.topic),
+        });
+        for (broker, topic) in BTreeSet::from_iter(drivers) {
             let sent = self.call_broker(
-                &broker,
+                broker,
                 RequestHeader::new(Opcode::CancelMoves, "cancel moves"),
                 |fbb| {
-                    let topic = Some(fbb.create_string(&topic));
+                    let topic = Some(fbb.create_string(topic));
                     wire::CancelMoves::create(fbb, &wire::CancelMovesArgs { topic })
                 },
             );
             sent.await.map_err(|error| error.on(format!("{topic}/{broker}")))?;
         }
-        Ok(self.moves().await?.into_iter().filter(is_selected).collect())
+        Ok(())
     }
 
     fn moves_from<'a>(&'a self, broker: &'a str) -> BoxFuture<'a, Result<Vec<QueueMove>>> {

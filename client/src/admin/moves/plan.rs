@@ -4,6 +4,7 @@ use super::QueueMove;
 use super::balance::{MovableQueue, QueueBalancer};
 use super::terms::PlanTerms;
 use crate::admin::cluster::is_master;
+use crate::admin::metrics::MetricsScrape;
 use crate::admin::{Admin, QueueStats, TopicDescription, TrashEntry};
 use crate::boxed::BoxFuture;
 use crate::error::{Error, ErrorKind, Result};
@@ -85,8 +86,8 @@ pub(super) struct SurveyedBroker {
     pub(super) status: BrokerStatus,
     is_drained: bool,
     has_failed_shard: bool,
-    /// The data directory may have format 8, which also has the starts of groups.
-    is_trash_durable: bool,
+    /// The data directory may have format 8, which stores the trash and the starts of groups.
+    may_write_format_8: bool,
     /// Number of replicas including offline ones, and number of in-sync replicas.
     pub(super) total_and_in_sync_replicas: (usize, usize),
     /// Usable free space of the master.
@@ -181,7 +182,7 @@ impl Admin {
         };
         let is_finalized = hosts
             .iter()
-            .all(|it| it.is_trash_durable || it.status.cluster != source.status.cluster);
+            .all(|it| it.may_write_format_8 || it.status.cluster != source.status.cluster);
         // Offsets move with their queues. In other topics a group needs its start offset, which
         // needs format 8.
         let needs_start = |topic: &str| {
@@ -209,6 +210,10 @@ impl Admin {
         balancer.evacuate(at, |topic| {
             queues[topic].iter().any(|it| names::is_server_topic(&it.queue.topic))
         });
+        // An empty directory has nothing to move, but the broker's own may have.
+        if let Some(reason) = source.unconfirmed_obstacle() {
+            survey.add_obstacle(reason, false);
+        }
         if survey.running_moves.iter().any(|it| it.to == broker) {
             survey.add_obstacle(
                 format!("queues are moving to {broker}: wait for them, or cancel their moves"),
@@ -228,12 +233,6 @@ impl Admin {
                 progress.group, progress.queue.topic
             );
             plan.obstacles.push(Obstacle { reason, can_be_forced: true, is_loss: false });
-        }
-        // An empty directory has nothing to move, but the broker's own may have.
-        if let Some(reason) = survey.online_masters[at].unconfirmed_obstacle()
-            && plan.obstacles.iter().all(|it| it.reason != reason)
-        {
-            plan.obstacles.push(Obstacle { reason, can_be_forced: false, is_loss: false });
         }
         self.add_what_stays(&mut plan, &survey.online_masters[at]).await?;
         self.check_targets_and_set_terms(plan, &survey.online_masters).await
@@ -257,7 +256,8 @@ impl Admin {
         }
         for replica in [&broker.status].into_iter().chain(&broker.online_slaves) {
             let report = self.broker_report(replica).await.ok();
-            let files = report.map(|it| truncated_file_count(&it.metrics));
+            let metrics = report.map(|it| MetricsScrape::parse(&it.metrics));
+            let files = metrics.map(|it| it.sum("ringmq_truncated_files") as u64);
             if files != Some(0) {
                 plan.truncated.push(TruncatedFiles { replica: replica.address.clone(), files });
             }
@@ -368,7 +368,7 @@ impl Admin {
                 1 + slaves.max(in_sync.unwrap_or(0) + offline_replicas),
                 1 + in_sync.unwrap_or(0),
             ),
-            is_trash_durable: report.is_trash_durable,
+            may_write_format_8: report.is_trash_durable,
             free_bytes: report.free_bytes,
             online_slaves,
             name_server_features: report.name_server_features,
@@ -597,7 +597,7 @@ impl ClusterSurvey {
                 if !described.fixed && !names::has_one_queue_per_shard(&queue.topic) {
                     plan.fixes.push(described.name.clone());
                 }
-                if !from.is_trash_durable
+                if !from.may_write_format_8
                     && !plan.sources_without_trash.iter().any(|it| it == from.name())
                 {
                     plan.sources_without_trash.push(from.name().to_owned());
@@ -641,9 +641,4 @@ impl ClusterSurvey {
 
 fn format_size(bytes: u64) -> String {
     format_bytes(bytes, DisplayPrecision::Fixed)
-}
-
-fn truncated_file_count(metrics: &str) -> u64 {
-    let samples = metrics.lines().filter(|line| line.starts_with("ringmq_truncated_files"));
-    samples.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).sum::<f64>() as u64
 }
