@@ -62,6 +62,9 @@
 //! `log-format-10-growths` is from 0.5.0, too. The FIFO topic `orders` grew from 1 queue to 2 after the
 //! messages 0 to 99 of one message group. 100 to 109 of that group are in the new queue.
 //!
+//! `log-format-10-cluster-settings` is from 0.5.0, too. It has `retention=36500d` for the cluster, and 3
+//! messages in `orders`.
+//!
 //! Add a sample here whenever a release changes what is stored.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
@@ -454,6 +457,21 @@ fn a_directory_with_a_grown_topic_opens() {
         }
         assert_eq!(bodies, Vec::from_iter((0..110).map(|number| number.to_string())));
         replay.close(WAIT_TIMEOUT).await.unwrap();
+    });
+}
+
+#[test]
+fn a_directory_with_a_setting_of_the_cluster_opens_intact() {
+    assert_sample_opens("log-format-10-cluster-settings", async |client| {
+        wait_for_topic(client, "orders").await;
+        assert_eq!(read_topic(client, "orders").await[&0].len(), 3);
+        let admin = client.admin();
+        let report = admin.broker_report(&admin.brokers().await.unwrap()[0]).await.unwrap();
+        let retention = report.settings.iter().find(|it| it.key == "retention").unwrap();
+        assert!(
+            retention.value.contains("36500") && retention.source.contains("cluster"),
+            "{retention:?}"
+        );
     });
 }
 
