@@ -59,6 +59,11 @@ fn planted_bugs_of_functions_are_caught() {
 }
 
 #[test]
+fn a_restore_leaves_out_a_delayed_message_whose_recall_lies_in_a_hole() {
+    assert_eq!(moves::run(620, None).unwrap_or_else(|it| panic!("{it}")).restores, 1);
+}
+
+#[test]
 fn a_moved_queue_is_complete_in_one_place() {
     let only = env_number("RINGMQ_SIM_SEED");
     let seeds = seed_range(100, 100);

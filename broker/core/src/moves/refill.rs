@@ -4,7 +4,7 @@
 //! responded for a while. Its shard then skips what is missing, and reports the loss.
 
 use super::requests::{MoveResponse, MoveResult, MoveRpc, MoverTransport, SourceMoveState};
-use super::restorer::{QueueRestore, QueueRestores, RestoreTarget, SourceLog};
+use super::restorer::{QueueRestore, QueueRestores, RestoreTarget, SourceLog, is_kind};
 use crate::offline::TrashScan;
 use crate::peer::QueueId;
 use crate::state::timer_key::TimerKey;
@@ -196,7 +196,9 @@ impl<L: MoverTransport, R: AsyncFnMut(u64, u32) -> MoveResult<Vec<u8>>> TrashedS
         let mut pending = TrashScan::default();
         let mut scan = self.log.scan(&self.whole_log);
         let is_own = |it: &RecordRef<'_>| {
-            it.header.prefix.kind == RecordKind::TimerEnd as u8 || it.header.topic.get() == topic
+            is_kind(it, RecordKind::TimerEnd)
+                || is_kind(it, RecordKind::Snapshot)
+                || it.header.topic.get() == topic
         };
         while let Some(run) = self.log.next_records(&mut scan, is_own).await? {
             records(&run).flatten().for_each(|it| pending.add_record(&it));

@@ -64,6 +64,10 @@ impl TrashScan {
                 self.written_since_snapshot.insert(entry.key);
                 self.entries.insert(entry.key, entry);
             }
+            // The record of the recall may lie in a hole.
+            SnapshotItem::TimerRecalled(key) => {
+                self.delayed_and_half_positions.remove(&key.position);
+            }
             SnapshotItem::TrashFreed(key) => _ = self.entries.remove(&key),
             _ => {}
         }
