@@ -24,11 +24,8 @@ impl ServerSettings for BrokerConfig {
     ];
     /// Clients read this variable for name servers, too.
     const ENV_ALIASES: &'static [(&'static str, &'static str)] = &[("NAMESRV_ADDR", "namesrv")];
-    const SYNONYMS: &'static [(&'static str, &'static str)] = &[
-        ("connections_max", "max_connections"),
-        ("max_unacked_per_queue", "max_pop_in_flight"),
-        ("max_unacked_per_shard", "max_pops_in_flight"),
-    ];
+    const SYNONYMS: &'static [(&'static str, &'static str)] =
+        ringmq_service::settings::BROKER_SYNONYMS;
 
     fn check(&self) -> Result<(), ConfigError> {
         BrokerConfig::check(self)

@@ -6,6 +6,7 @@ use futures_util::future::join_all;
 use ringmq::{Admin, BrokerSetting, BrokerStatus};
 use ringmq_args::GlobalOptions;
 use ringmq_inspect::cluster::release_of;
+use ringmq_service::settings::BROKER_SYNONYMS;
 use ringmq_terminal::confirm;
 use ringmq_terminal::failure::{CommandError, error_chain};
 use ringmq_terminal::output::{self, ListColumn};
@@ -107,6 +108,13 @@ async fn replicas_named(admin: &Admin, name: &str) -> Result<Vec<BrokerStatus>, 
     }
 }
 
+/// The name under which brokers report a setting.
+fn setting_name(given: &str) -> String {
+    let name = given.replace('-', "_");
+    let synonym = BROKER_SYNONYMS.iter().find(|(synonym, _)| *synonym == name);
+    synonym.map_or(name, |(_, key)| (*key).to_owned())
+}
+
 async fn show(
     admin: &Admin,
     name: &str,
@@ -116,7 +124,7 @@ async fn show(
 ) -> Result<(), CommandError> {
     let broker = &replicas_named(admin, name).await?[0];
     let settings = admin.broker_report(broker).await?.settings;
-    let keys: Vec<String> = keys.iter().map(|key| key.replace('-', "_")).collect();
+    let keys: Vec<String> = keys.iter().map(|key| setting_name(key)).collect();
     if let Some(key) = keys.iter().find(|key| !settings.iter().any(|known| known.key == **key)) {
         let advice = format!("`ringmq config show {name}` lists all settings");
         return Err(CommandError::not_found(format!("there is no setting {key}"), advice));

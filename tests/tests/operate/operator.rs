@@ -153,3 +153,9 @@ fn a_gateway_that_waits_for_name_servers_stops_on_sigterm() {
     let _connection = silent.accept().unwrap();
     assert_eq!(gateway.terminate(), Some(0));
 }
+
+#[test]
+fn a_setting_of_a_broker_is_shown_by_its_synonym() {
+    let cluster = ringmq_test_kit::Cluster::builder().broker("a").start();
+    assert!(cluster.cli("config show a connections-max").succeeds().contains("max_connections"));
+}

@@ -131,6 +131,16 @@ pub enum ConfigError {
         /// The most similar existing key.
         suggestion: Option<&'static str>,
     },
+    /// One source has a setting under two of its names.
+    #[error("{at}: {first} and {second} are the same setting: remove one of them")]
+    Repeated {
+        /// Where the second was set.
+        at: SettingSource,
+        /// One name, as it was written.
+        first: String,
+        /// The other name.
+        second: String,
+    },
     /// A value that cannot be parsed.
     #[error("{at}: {key}{}: {reason}", value_suffix(value, reason))]
     Value {
@@ -206,9 +216,12 @@ impl<C: ServerSettings> SettingLayers<C> {
     pub fn load_toml(&mut self, path: &Path, text: &str) -> Result<(), ConfigError> {
         let syntax = |reason| ConfigError::Syntax { path: path.to_owned(), reason };
         let table: toml::Table = text.parse().map_err(|error| syntax(format!("{error}")))?;
+        let mut names = BTreeMap::new();
         for (name, value) in table {
             let text = toml_to_text(&value).map_err(|what| syntax(format!("{name}: {what}")))?;
-            self.put(&name, text, SettingSource::File(path.to_owned()))?;
+            let source = SettingSource::File(path.to_owned());
+            check_set_once::<C>(&mut names, &name, &source)?;
+            self.put(&name, text, source)?;
         }
         Ok(())
     }
@@ -233,6 +246,7 @@ impl<C: ServerSettings> SettingLayers<C> {
         variables: impl Iterator<Item = (T, T)>,
     ) -> Result<(), ConfigError> {
         let mut invalid = Vec::new();
+        let mut names = BTreeMap::new();
         for (name, value) in variables {
             let name = name.into().to_string_lossy().into_owned();
             let value = value.into().into_string().unwrap_or_else(|bytes| {
@@ -258,6 +272,7 @@ impl<C: ServerSettings> SettingLayers<C> {
                 continue;
             }
             let source = SettingSource::Environment(name.clone());
+            check_set_once::<C>(&mut names, &key.to_ascii_lowercase(), &source)?;
             match self.put(&key.to_ascii_lowercase(), value, source) {
                 Err(ConfigError::Unknown { suggestion: Some(near), .. }) => {
                     let near = near.to_ascii_uppercase();
@@ -419,6 +434,28 @@ fn toml_to_text(value: &toml::Value) -> Result<String, String> {
         }
         toml::Value::Table(_) => Err("a table is not a value for a setting".to_owned()),
         other => Ok(other.to_string()),
+    }
+}
+
+/// The brokers' synonyms, each with its setting. Commands need them, and do not link the broker.
+pub const BROKER_SYNONYMS: &[(&str, &str)] = &[
+    ("connections_max", "max_connections"),
+    ("max_unacked_per_queue", "max_pop_in_flight"),
+    ("max_unacked_per_shard", "max_pops_in_flight"),
+];
+
+/// Fails if a source has set the key under another name. `names` has its names so far, by key.
+fn check_set_once<C: ServerSettings>(
+    names: &mut BTreeMap<&'static str, String>,
+    name: &str,
+    source: &SettingSource,
+) -> Result<(), ConfigError> {
+    let Some(key) = find_key::<C>(&name.replace('-', "_")) else { return Ok(()) };
+    match names.insert(key.name, name.to_owned()).filter(|first| first != name) {
+        Some(first) => {
+            Err(ConfigError::Repeated { at: source.clone(), first, second: name.to_owned() })
+        }
+        None => Ok(()),
     }
 }
 
