@@ -7,6 +7,7 @@ use crate::operate::dashboard::{
     start_dashboard, wait_for_text,
 };
 use ringmq::{ConsumeFrom, Filter, GroupSpec, Message, MessageType, Resolution, TopicSpec};
+use ringmq_tests::corruption;
 use ringmq_tests::server::{ServerProcess, WAIT_TIMEOUT, binary};
 use ringmq_tests::test_cluster::TestCluster;
 use ringmq_tests::wait::eventually;
@@ -260,4 +261,32 @@ fn delayed_messages_are_recalled_and_open_transactions_are_resolved() {
     let html = fetch_page(&dashboard, "/messages?q=paid");
     assert!(html.contains(">kept<") && !html.contains(">dropped<"), "{html}");
     cluster.shut_down();
+}
+
+#[test]
+fn an_export_continues_after_a_corrupt_dead_letter_and_reports_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut cluster = TestCluster::new(dir.path(), &["--shards=1"]);
+    cluster.run(async |client| {
+        client.admin().create_topic(TopicSpec::new("orders").queues(1)).await.unwrap();
+        let producer = client.producer("shop").build().await.unwrap();
+        for number in 1..=3 {
+            let sent = producer.send(Message::new("orders", vec![number; 64])).await.unwrap();
+            let pulled = client.admin().pull(&sent.queue, sent.offset, 1).await.unwrap();
+            let group = client.group_access("billing");
+            group.return_message(&pulled.records[0], None, true, "failed").await.unwrap();
+        }
+    });
+    cluster.stop_broker(0);
+    let (segment, _) =
+        corruption::shard_files_with_used_len(&cluster.options[0].data_dir, 0, ".log").remove(0);
+    let body = std::fs::read(&segment).unwrap().windows(64).rposition(|bytes| bytes == [2; 64]);
+    corruption::flip_bit(&segment, (body.unwrap() as u64 + 32) * 8);
+    cluster.start(0);
+    let dashboard = start_dashboard(&cluster, &[]);
+    wait_for_text(&dashboard, "/dead-letters?group=billing", "failed");
+    let (_, _, body) = get(&dashboard, "/dead-letters/export?group=billing");
+    let lines: Vec<&str> = body.lines().filter(|line| line.starts_with('{')).collect();
+    assert!(lines.len() == 3 && lines[1].contains("\\u0003"), "{lines:?}");
+    assert_eq!(lines[2], r#"{"error":"the export lacks 1 corrupt dead letter"}"#);
 }

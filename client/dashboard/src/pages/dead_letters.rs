@@ -127,6 +127,24 @@ pub(super) async fn show(context: &PageContext<'_>) -> Result<PageResponse> {
     page_response(&page)
 }
 
+/// The dead letters from an offset on, or a range of corrupt ones.
+struct DeadLetterBatch {
+    records: Vec<Record>,
+    next_offset: u64,
+    is_corrupt: bool,
+}
+
+impl DeadLetterBatch {
+    async fn read(admin: &Admin, queue: &Queue, offset: u64) -> ringmq::Result<DeadLetterBatch> {
+        let (records, next_offset, is_corrupt) =
+            match admin.pull(queue, offset, PULL_BATCH_SIZE).await {
+                Ok(pulled) => (pulled.records, pulled.next_offset, false),
+                Err(error) => (Vec::new(), error.corrupt_offsets().ok_or(error)?.end, true),
+            };
+        Ok(DeadLetterBatch { records, next_offset, is_corrupt })
+    }
+}
+
 /// The newest unhandled dead letters of a group, the newest first.
 async fn newest_dead_letters(admin: &Admin, group: &str) -> Result<Vec<Record>> {
     let mut found: Vec<Record> = Vec::new();
@@ -135,16 +153,9 @@ async fn newest_dead_letters(admin: &Admin, group: &str) -> Result<Vec<Record>> 
         let newest: Vec<u64> = unhandled.take(MESSAGES_MAX).collect();
         let mut next = 0;
         while let Some(&offset) = newest.iter().rev().find(|offset| **offset >= next) {
-            match admin.pull(&dlq.stats.queue, offset, PULL_BATCH_SIZE).await {
-                Ok(pulled) => {
-                    next = pulled.next_offset;
-                    found.extend(
-                        pulled.records.into_iter().filter(|it| newest.contains(&it.offset())),
-                    );
-                }
-                Err(error) => next = error.corrupt_offsets().ok_or(error)?.end,
-            }
-            next = next.max(offset + 1);
+            let batch = DeadLetterBatch::read(admin, &dlq.stats.queue, offset).await?;
+            found.extend(batch.records.into_iter().filter(|it| newest.contains(&it.offset())));
+            next = batch.next_offset.max(offset + 1);
         }
         found.sort_by_key(|record| std::cmp::Reverse((record.stored_at(), record.offset())));
         found.truncate(MESSAGES_MAX);
@@ -233,21 +244,27 @@ pub(super) async fn export(context: &PageContext<'_>) -> Result<PageResponse> {
         let ranges = dlq.unhandled.iter().rev();
         queues.extend(ranges.map(|offsets| (dlq.stats.queue.clone(), offsets.start, offsets.end)));
     }
-    let lines = stream::try_unfold((admin, queues), async |(admin, mut queues)| {
+    let start = (admin, queues, 0);
+    let lines = stream::try_unfold(start, async |(admin, mut queues, mut corrupt)| {
         while let Some((queue, next, end)) = queues.last_mut() {
             if next >= end {
                 queues.pop();
                 continue;
             }
-            let pulled = admin.pull(queue, *next, PULL_BATCH_SIZE).await?;
             let mut lines = Vec::new();
-            let in_range = pulled.records.iter().filter(|record| record.offset() < *end);
+            let batch = DeadLetterBatch::read(&admin, queue, *next).await?;
+            let in_range = batch.records.iter().filter(|record| record.offset() < *end);
             in_range.for_each(|record| write_json(record, &mut lines));
             // Skip the range if the response made no progress, to avoid an endless loop.
-            *next = if pulled.next_offset > *next { pulled.next_offset } else { *end };
-            return Ok::<_, ringmq::Error>(Some((lines, (admin, queues))));
+            let after = if batch.next_offset > *next { batch.next_offset.min(*end) } else { *end };
+            corrupt += if batch.is_corrupt { after - *next } else { 0 };
+            *next = after;
+            return Ok::<_, ringmq::Error>(Some((lines, (admin, queues, corrupt))));
         }
-        Ok(None)
+        // A download has no other way to say that it is incomplete.
+        let missing = || text::pluralize(corrupt, "corrupt dead letter");
+        let report = || format!("{{\"error\":\"the export lacks {}\"}}\n", missing()).into_bytes();
+        Ok((corrupt > 0).then(|| (report(), (admin, queues, 0))))
     });
     // Group names have no quotes or line breaks, so they are safe in the header.
     let name = format!("dead-letters-{group}.jsonl");
