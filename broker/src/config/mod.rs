@@ -242,8 +242,8 @@ ringmq_service::settings! {
     max_latest_keys: usize = 5_000_000;
     /// How long compacted topics retain a tombstone (a message that deletes its key).
     keep_deleted_keys: Duration = Duration::from_secs(24 * 3600);
-    /// Maximum number of open transactions per shard.
-    max_open_transactions: usize = 100_000;
+    /// Maximum number of open transactions per shard. Each uses about 250 bytes of memory.
+    max_open_transactions: usize = 5_000_000;
     /// Maximum number of completed transactions per shard whose outcome is kept.
     max_ended_transactions: usize = 100_000;
     /// Maximum number of popped, unacknowledged messages per consumer group and queue. At the
