@@ -81,6 +81,24 @@ impl Admin {
         Ok(groups.into_iter().flatten().map(|it| (it.name().to_owned(), it.id())).collect())
     }
 
+    /// Fails only if the broker says that it has no such group. A user may be denied this request,
+    /// and allowed those that follow.
+    pub(crate) async fn check_group_not_missing(&self, broker: &str, group: &str) -> Result<()> {
+        let operation = "find group";
+        let masters = self.masters(operation).await.unwrap_or_default();
+        let Some(master) = masters.iter().find(|it| it.broker == broker) else { return Ok(()) };
+        let shard = ringmq_schema::placement::shard_of_group(group, master.shards);
+        let request = RequestHeader::new(Opcode::DescribeGroup, operation).shard(shard);
+        let response = self.call_broker(broker, request, |fbb| {
+            let name = Some(fbb.create_string(group));
+            wire::DescribeGroup::create(fbb, &wire::DescribeGroupArgs { name })
+        });
+        match response.await {
+            Err(error) if error.kind() == ErrorKind::NotFound => Err(error.on(group)),
+            _ => Ok(()),
+        }
+    }
+
     async fn check_online(&self, operation: &'static str, broker: &str) -> Result<()> {
         if self.masters(operation).await?.iter().any(|master| master.broker == broker) {
             return Ok(());

@@ -6,7 +6,7 @@ use super::groups::{GroupOnBroker, format_member_id};
 use super::types::{LagBounds, QueueLag};
 use crate::boxed::BoxFuture;
 use crate::clock::ServerClock;
-use crate::error::Result;
+use crate::error::{Error, ErrorKind, Result};
 use crate::filter::Filter;
 use crate::route::read_places;
 use crate::types::{Queue, from_unix_ms};
@@ -97,19 +97,47 @@ impl Admin {
         for (on, mut found) in brokers {
             // The group may not have read these topics here yet.
             found.retain(|found| topics.contains(&found.queue.topic));
-            let clock = self.rpc().clock(&on.broker.broker.as_str().into()).await?;
-            let lags = found
-                .into_iter()
-                .map(async |found| self.measure_queue_lag(found, counting_limits, clock).await);
-            all.extend(
-                stream::iter(lags)
-                    .buffer_unordered(CONCURRENT_COUNTS)
-                    .collect::<Vec<QueueLag>>()
-                    .await,
-            );
+            all.extend(self.measure_lags(&on, found, counting_limits).await?);
         }
         all.sort_by(|a, b| a.queue.cmp(&b.queue));
         Ok(all)
+    }
+
+    pub(crate) async fn lag_in_topic(
+        &self,
+        group: &str,
+        topic: &str,
+        counting_limits: LagBounds,
+    ) -> Result<Vec<QueueLag>> {
+        let operation = "query lag";
+        let route = self.route_with_online_queues(operation, topic).await?;
+        let retry_topic = names::retry_topic(group);
+        let mut all = Vec::new();
+        for on in self.group_on_brokers(operation, group).await? {
+            for name in BTreeSet::from([topic, &retry_topic]) {
+                let found = self.group_offsets_on(&on, &retry_topic, Some(name)).await?;
+                all.extend(self.measure_lags(&on, found, counting_limits).await?);
+            }
+        }
+        let counted: BTreeSet<_> = all.iter().map(|lag| &lag.queue).collect();
+        if let Some(queue) = route.queues().iter().find(|queue| !counted.contains(queue)) {
+            let text = "its broker is offline, or does not know the group yet";
+            return Err(Error::new(ErrorKind::Unreachable, operation, text).on(queue.to_string()));
+        }
+        Ok(all)
+    }
+
+    async fn measure_lags(
+        &self,
+        on: &GroupOnBroker,
+        found: Vec<GroupQueueOffsets>,
+        counting_limits: LagBounds,
+    ) -> Result<Vec<QueueLag>> {
+        let clock = self.rpc().clock(&on.broker.broker.as_str().into()).await?;
+        let lags = found
+            .into_iter()
+            .map(async |found| self.measure_queue_lag(found, counting_limits, clock).await);
+        Ok(stream::iter(lags).buffer_unordered(CONCURRENT_COUNTS).collect().await)
     }
 
     /// The topics that a group consumes.

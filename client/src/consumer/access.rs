@@ -45,6 +45,8 @@ pub struct GroupAccess {
     group_id_by_broker: Arc<Mutex<HashMap<Arc<str>, u32>>>,
     ack_sender: Arc<AckSender>,
     pub(super) growth_gate: Arc<GrowthGate>,
+    /// A request for a group that does not exist creates it.
+    pub(crate) creates_group: bool,
 }
 
 /// A gateway's consumer for which an offset is committed.
@@ -76,6 +78,7 @@ impl GroupAccess {
             group_id_by_broker: Arc::default(),
             ack_sender: receipts,
             growth_gate: Arc::new(gate),
+            creates_group: true,
         }
     }
 
@@ -335,6 +338,9 @@ impl GroupAccess {
             return Ok(ResolvedGroupId { broker, id, is_fresh_lookup: false });
         }
         self.client.admin().discover_broker(&broker).await?;
+        if !self.creates_group {
+            Box::pin(self.client.admin().check_group_not_missing(&broker, &self.group)).await?;
+        }
         let id = rpc.group_id_with_retry(&broker, &self.group).await?;
         self.lock().insert(Arc::clone(&broker), id);
         Ok(ResolvedGroupId { broker, id, is_fresh_lookup: true })

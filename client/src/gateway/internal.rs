@@ -88,6 +88,12 @@ pub fn placed_by(message: Message, text: impl Into<Arc<str>>) -> Message {
     Message { queue_selection_key: Some(text.into()), ..message }
 }
 
+/// Requests through this handle fail if the group does not exist, instead of creating it.
+pub fn without_group_creation(mut access: crate::GroupAccess) -> crate::GroupAccess {
+    access.creates_group = false;
+    access
+}
+
 /// Messages with the same value of this property stay with the consumer that got the first of them.
 pub fn binds_by(consumer: SimpleConsumerBuilder, property: &'static str) -> SimpleConsumerBuilder {
     consumer.sticky_by_property(property)
@@ -187,6 +193,27 @@ pub fn raise<'a>(
 pub fn known_queues(client: &Client, topic: &Arc<str>) -> BTreeSet<Queue> {
     let Some(route) = client.inner.routes().cached_or_empty(topic) else { return BTreeSet::new() };
     route.queues().into_iter().collect()
+}
+
+/// How many connections to one broker a simple consumer of this topic can need. 1 if the topic is
+/// unknown.
+pub fn most_shards_on_one_broker<'a>(client: &'a Client, topic: &'a str) -> BoxFuture<'a, usize> {
+    Box::pin(async move {
+        let Ok(route) = client.inner.routes().get(topic).await else { return 1 };
+        let shards = route.brokers.iter().map(|on| u32::from(on.shards).min(on.read_queues));
+        shards.max().unwrap_or(1).max(1) as usize
+    })
+}
+
+/// As [`Admin::lag_within`], for one topic and the group's retry topic, also if the group has never
+/// consumed the topic. Fails unless every queue of the topic is counted.
+pub fn lag_in_topic<'a>(
+    admin: &'a Admin,
+    group: &'a str,
+    topic: &'a str,
+    bounds: crate::LagBounds,
+) -> BoxFuture<'a, Result<Vec<crate::QueueLag>>> {
+    Box::pin(admin.lag_in_topic(group, topic, bounds))
 }
 
 /// As [`Admin::grow_topic`](crate::Admin::grow_topic), but returns the warning instead of logging it.

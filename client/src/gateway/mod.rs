@@ -15,6 +15,7 @@
 //! # Ok(()) }
 //! ```
 
+mod checks;
 mod internal;
 
 #[doc(inline)]
@@ -45,6 +46,10 @@ pub use crate::request::slot::{ReplySlot, send_reply};
 #[doc(hidden)]
 pub use crate::wakeups::{IdleTimer, WakeFilter};
 #[doc(hidden)]
+pub use checks::{
+    check_limits, check_send, has_message_group, may_share_batch, with_default_properties,
+};
+#[doc(hidden)]
 pub use internal::{COMPRESSED_BYTES_MIN, ID_PROPERTY, needs_id_property};
 #[doc(hidden)]
 pub use internal::{
@@ -54,3 +59,5 @@ pub use internal::{
     ping, placed_by, pull_limited, raise, receive_with_suspects, routed_topic_id, shutdown,
     silent_brokers, stored_record, topic_id, topic_ids, unattended,
 };
+#[doc(hidden)]
+pub use internal::{lag_in_topic, most_shards_on_one_broker, without_group_creation};

@@ -28,6 +28,7 @@ use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::registration::ProducerOrConsumerRegistration;
+use crate::route::TopicRoute;
 use crate::telemetry::SendSpan;
 use crate::types::{Queue, RecallHandle, SendReceipt};
 use crate::{closing, deadline, pacing};
@@ -386,6 +387,19 @@ impl Producer {
         .await
     }
 
+    /// The route that the next send to a topic uses.
+    pub(crate) async fn route_for_send(&self, topic: &str) -> Result<Arc<TopicRoute>> {
+        let engine = &self.inner.engine;
+        let known = || engine.routes.cached_or_empty(topic).filter(|route| !route.is_unknown());
+        let mut deadline = Instant::now() + engine.settings.timeout;
+        loop {
+            match known() {
+                Some(route) => return Ok(route),
+                None => self.resolve_topic(topic, &mut deadline).await?,
+            }
+        }
+    }
+
     pub(crate) fn client(&self) -> &Client {
         &self.inner.client
     }
@@ -460,4 +474,8 @@ fn check_batch_and_estimate_bytes(messages: &[Message]) -> Result<usize> {
         return Err(Error::invalid("send", text).on(first.topic()));
     }
     Ok(messages.iter().map(estimate_record_bytes).sum())
+}
+
+pub(crate) fn has_writable_queue(route: &TopicRoute) -> bool {
+    !select::writable_targets(route).is_empty()
 }
