@@ -38,6 +38,8 @@ impl ServerProgram for RunningGateway {
 
     async fn start(config: Config) -> anyhow::Result<RunningGateway> {
         raise_open_file_limit(config.connections_max);
+        #[cfg(all(target_os = "linux", target_env = "gnu"))]
+        ringmq_blocks::return_large_allocations();
         crate::start(config).await
     }
 

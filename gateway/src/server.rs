@@ -350,6 +350,8 @@ async fn run_maintenance(ProtocolStates { base, rocketmq, amqp, .. }: ProtocolSt
         tokio::time::sleep(MAINTENANCE_INTERVAL).await;
         base.user_clients.evict_idle(base.config.client_expiry).await;
         base.consumer_pool.close_idle(base.config.client_expiry);
+        base.consumer_shares.evict_idle();
+        base.budget.evict_idle();
         rocketmq::expire(&rocketmq).await;
         if base.config.amqp_port.is_some() {
             resolve_orphaned_transactions(&amqp).await;

@@ -40,6 +40,9 @@ pub enum AmqpValue {
 
 use AmqpValue::{Bool, Bytes, Described, List, Long, Map, Null, Symbol, Text, Uint, Uuid};
 
+/// The bytes of a message in one frame.
+const TRANSFER_BYTES_MAX: usize = 512 << 10;
+
 /// Creates an AMQP string.
 pub fn text(text: &str) -> AmqpValue {
     Text(text.to_owned())
@@ -484,7 +487,20 @@ impl RawAmqpClient {
         self.transfer(handle, &payload, transaction)
     }
 
-    fn transfer(
+    /// Sets how long each read waits.
+    pub fn set_read_timeout(&mut self, timeout: std::time::Duration) {
+        self.stream.set_read_timeout(Some(timeout)).expect("a time-out can be set");
+    }
+
+    /// Sends the beginning of a message, and never its end.
+    pub fn begin_transfer(&mut self, handle: u32, bytes: usize) {
+        let number = Uint(self.next_delivery_id);
+        let fields = [Uint(handle), number, Bytes(vec![0]), Uint(0), Bool(false), Bool(true)];
+        self.send_frame(described_list(0x14, &fields), &vec![0; bytes]);
+    }
+
+    /// Sends encoded sections, in several frames if they are large.
+    pub fn transfer(
         &mut self,
         handle: u32,
         payload: &[u8],
@@ -494,9 +510,13 @@ impl RawAmqpClient {
         self.next_delivery_id += 1;
         let state = transaction.map_or(Null, |id| described_list(0x34, &[Bytes(id.to_vec())]));
         let tag = Bytes(number.to_be_bytes().to_vec());
-        let fields =
+        let mut fields =
             [Uint(handle), Uint(number), tag, Uint(0), Bool(false), Bool(false), Null, state];
-        self.send_frame(described_list(0x14, &fields), payload);
+        let mut parts = payload.chunks(TRANSFER_BYTES_MAX).peekable();
+        while let Some(part) = parts.next() {
+            fields[5] = Bool(parts.peek().is_some());
+            self.send_frame(described_list(0x14, &fields), part);
+        }
         let (disposition, _) = self.try_expect_frame(0x15)?;
         assert_eq!(disposition.field(1), &Uint(number));
         Some(disposition.field(4).clone())

@@ -61,9 +61,28 @@ impl HttpTestClient {
     /// Posts without waiting for the response. `None`: the connection has failed.
     pub fn send_post(&mut self, path: &str, body: impl AsRef<[u8]>) -> Option<()> {
         let body = body.as_ref();
-        let mut head = format!("POST /v1/{path} HTTP/1.1\r\nContent-Length: {}\r\n", body.len());
+        self.write([self.head("POST", path, body.len()).as_bytes(), body].concat())
+    }
+
+    /// Gets a path below `/v1/`.
+    pub fn get(&mut self, path: &str) -> HttpResponse {
+        self.send_head("GET", path, 0).and_then(|()| self.read_response()).expect("a response")
+    }
+
+    /// Sends the head of a request whose body has this length.
+    pub fn send_head(&mut self, method: &str, path: &str, body_bytes: usize) -> Option<()> {
+        self.write(self.head(method, path, body_bytes))
+    }
+
+    fn head(&self, method: &str, path: &str, body_bytes: usize) -> String {
+        let mut head = format!("{method} /v1/{path} HTTP/1.1\r\nContent-Length: {body_bytes}\r\n");
         head.extend(self.headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")));
-        self.write([head.as_bytes(), b"\r\n", body].concat())
+        head + "\r\n"
+    }
+
+    /// Closes the sending side.
+    pub fn shutdown_write(&mut self) {
+        self.stream.get_ref().shutdown(std::net::Shutdown::Write).expect("it is open");
     }
 
     /// Sends raw bytes.

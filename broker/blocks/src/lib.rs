@@ -63,6 +63,22 @@ thread_local! {
 #[derive(Debug, Clone, Copy, Default)]
 pub struct BlockAllocator;
 
+/// Makes the system's allocator return each large allocation when it is freed. glibc otherwise
+/// learns to keep them, in a heap for each thread, so a process that has bounded the bytes of its
+/// requests still grows to several times that.
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+pub fn return_large_allocations() {
+    const LARGE_BYTES: libc::c_int = 1 << 20;
+    // The first setting also stops the second from adapting, and its default would make each batch
+    // shrink and grow the heap.
+    for (setting, bytes) in
+        [(libc::M_MMAP_THRESHOLD, LARGE_BYTES), (libc::M_TRIM_THRESHOLD, 8 * LARGE_BYTES)]
+    {
+        // SAFETY: mallopt sets numbers inside the allocator and touches no memory of ours.
+        unsafe { libc::mallopt(setting, bytes) };
+    }
+}
+
 /// Whether an allocation with this layout is served as a block.
 fn is_block(layout: Layout) -> bool {
     layout.align() == ALIGNMENT

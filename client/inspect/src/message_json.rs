@@ -4,15 +4,19 @@
 //! where and when the message was stored are not: it is stored again.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use ringmq::Message;
 use ringmq_schema::limits::{KEYS_MAX, PROPERTIES_MAX};
-use serde::Deserialize;
-use serde::de::IgnoredAny;
+use serde::de::{Error as _, IgnoredAny, MapAccess, Visitor};
+use serde::{Deserialize, Deserializer};
 
 use crate::record_json::SCHEMA_VERSION;
+
+/// What a sender may take for fields, because flags and URL parameters have these names.
+const PARAMETER_NAMES: [&str; 4] = ["delay", "key", "priority", "property"];
 
 /// Why a line is not a message.
 #[derive(Debug, thiserror::Error)]
@@ -41,13 +45,43 @@ struct MessageJsonLine {
     body_hex: Option<String>,
     tag: Option<String>,
     keys: Option<Vec<String>>,
-    properties: Option<BTreeMap<String, String>>,
+    properties: Option<UniqueProperties>,
     group: Option<String>,
     message_id: Option<String>,
     born_ms: Option<u64>,
     flag: Option<i32>,
     #[serde(flatten)]
     others: BTreeMap<String, IgnoredAny>,
+}
+
+/// Properties of which no two have one name. A plain map would keep only the last value.
+#[derive(Default)]
+struct UniqueProperties(BTreeMap<String, String>);
+
+impl<'de> Deserialize<'de> for UniqueProperties {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<UniqueProperties, D::Error> {
+        deserializer.deserialize_map(UniqueProperties::default())
+    }
+}
+
+impl<'de> Visitor<'de> for UniqueProperties {
+    type Value = UniqueProperties;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a map")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<UniqueProperties, A::Error> {
+        while let Some((name, value)) = map.next_entry::<String, String>()? {
+            if self.0.contains_key(&name) {
+                return Err(A::Error::custom(format!(
+                    "the property \"{name:.40}\" is given twice"
+                )));
+            }
+            self.0.insert(name, value);
+        }
+        Ok(self)
+    }
 }
 
 /// Parses a line of JSON into a message. `overridden_properties` are properties that the caller sets.
@@ -69,7 +103,7 @@ pub fn read_json(
         _ => return Err(MessageJsonError::Invalid("it needs either body or body_hex".to_owned())),
     };
     let keys = line.keys.unwrap_or_default();
-    let mut properties = line.properties.unwrap_or_default();
+    let mut properties = line.properties.unwrap_or_default().0;
     let ordered_by = line.group.as_ref().or(keys.first()).cloned();
     let mut message = Message::new(topic, body).tag(line.tag.unwrap_or_default());
     if keys.len() > KEYS_MAX || properties.len() > PROPERTIES_MAX {
@@ -100,8 +134,21 @@ pub fn read_json(
 /// A line with our schema may have further fields, also those of a later release. In any other, an
 /// unknown field is a mistake that would lose its value.
 fn check_fields(line: &MessageJsonLine) -> Result<(), MessageJsonError> {
+    let invalid = |text: &str| Err(MessageJsonError::Invalid(text.to_owned()));
+    if line.message_id.as_deref() == Some("") {
+        return invalid("message_id is empty");
+    }
+    // An export can have an empty message group.
+    if line.schema.is_none() && line.group.as_deref() == Some("") {
+        return invalid("group is empty");
+    }
     match (line.schema, line.others.keys().next()) {
-        (Some(SCHEMA_VERSION), _) | (None, None) => Ok(()),
+        (Some(SCHEMA_VERSION), _) | (None, None) => {
+            match PARAMETER_NAMES.iter().find(|name| line.others.contains_key(**name)) {
+                Some(name) => invalid(&format!("a line cannot have the field {name:?}")),
+                None => Ok(()),
+            }
+        }
         (Some(schema), _) => Err(MessageJsonError::UnsupportedSchemaVersion(schema)),
         (None, Some(field)) => {
             let shown = &field[..field.floor_char_boundary(40)];

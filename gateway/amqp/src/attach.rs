@@ -23,6 +23,7 @@ use super::unsettled::{self, UnsettledMessages};
 use ringmq::{ClientInfo, ConsumeFrom, ErrorKind, Filter, Message, SimpleConsumerBuilder};
 use ringmq_access::{AclResource as Guarded, Action, User, authorization};
 use ringmq_gateway_base::GATEWAY_NAME;
+use ringmq_gateway_base::consumer_shares::ConsumerSlot;
 use ringmq_gateway_base::invisible::INVISIBLE_TIME;
 use ringmq_gateway_base::time::now_ms;
 use ringmq_gateway_base::users::AuthenticatedClient;
@@ -122,6 +123,7 @@ pub(super) struct ConsumerResources {
     /// The group, the topic and the filter, for operators.
     group_topic_and_filter: Option<(String, String, Filter)>,
     _swept: Option<Arc<ExpirySweptQueue>>,
+    _slot: Option<ConsumerSlot>,
 }
 
 impl LinkResource {
@@ -224,6 +226,7 @@ pub(super) async fn attach_link(
         }
         let undo = |_: &AmqpError| temporary.iter().for_each(|(all, address)| all.remove(address));
         let filter = selectors::build_filter(&owner.container_id, &source).inspect_err(undo)?;
+        let slot = acquire_consumer_slot(&amqp, &owner, &source).await.inspect_err(undo)?;
         let found = open_consumer(&amqp, &owner, &attach.name, &source, filter.clone()).await;
         let found =
             found.map_err(|error| add_address_mapping_to_error(error, source.address.as_deref()));
@@ -264,6 +267,7 @@ pub(super) async fn attach_link(
             temporary,
             group_topic_and_filter: shown,
             _swept: swept,
+            _slot: slot,
         };
         return Ok((termini, LinkResource::Consumer(Box::new(outlet))));
     }
@@ -330,6 +334,26 @@ async fn ensure_topic(
         }
         found => Ok(found.map(drop)?),
     }
+}
+
+/// Counts a consumer that pops against its user's share.
+async fn acquire_consumer_slot(
+    amqp: &AmqpState,
+    owner: &ConnectionOwner,
+    source: &Terminus,
+) -> Result<Option<ConsumerSlot>, AmqpError> {
+    let topic = match source.kind {
+        DestinationKind::Queue if !source.is_browsing => source.topic_and_group().map(|it| it.0),
+        DestinationKind::Topic if source.is_durable || source.is_shared => source.topic(),
+        _ => return Ok(None),
+    };
+    // `open_consumer` reports an invalid address, and a topic that the user may not read.
+    let Ok(topic) = topic else { return Ok(None) };
+    if owner.authorize(amqp, Action::Subscribe, Guarded::for_topic(&topic)).await.is_err() {
+        return Ok(None);
+    }
+    let slot = amqp.acquire_consumer_slot(&owner.identity.user, &[&topic]).await;
+    slot.map(Some).map_err(|error| AmqpError::new(AmqpCondition::ResourceLimit, error.to_string()))
 }
 
 /// A new consumer's message source, its tracker of unsettled messages, and its subscription.

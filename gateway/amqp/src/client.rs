@@ -16,10 +16,13 @@ use futures_util::StreamExt;
 use futures_util::future::{BoxFuture, FutureExt, OptionFuture};
 use futures_util::stream::FuturesUnordered;
 use ringmq::{Delivery, Transaction};
+use ringmq_gateway_base::budget::StreamBudget;
 use ringmq_gateway_base::listing::ListedClient;
 use ringmq_gateway_base::login::UserLogin;
 use ringmq_gateway_base::passwords::LoginError;
-use ringmq_gateway_base::socket::{self, PeerIdentity, READ_BYTES_MIN, read, write_or_flush};
+use ringmq_gateway_base::socket::{
+    self, PeerIdentity, READ_BYTES_MAX, READ_BYTES_MIN, read, write_or_flush,
+};
 use ringmq_gateway_base::tls;
 use ringmq_gateway_base::users::AuthenticatedClient;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -42,8 +45,7 @@ pub(crate) async fn serve(
 ) -> io::Result<()> {
     let timeout = amqp.config.amqp_connect_timeout;
     let opened =
-        socket::accept_plain_or_tls(&amqp.tls, tls::ALPN_DEFAULT, stream, needs_tls, timeout)
-            .await?;
+        socket::accept_plain_or_tls(&amqp, tls::ALPN_DEFAULT, stream, needs_tls, timeout).await?;
     let Some((stream, peer_identity)) = opened else { return Ok(()) };
     run_connection(amqp, peer_identity, stream).await
 }
@@ -71,6 +73,7 @@ enum ConnectionEvent {
     Feeder(FeederEvent),
     Stopping,
     UserChanged,
+    BudgetGranted,
     HeartbeatDue,
     TimedOut,
 }
@@ -90,6 +93,7 @@ struct AmqpConnection {
     /// The user's login; set only if access control is on.
     login: Option<Box<UserLogin>>,
     protocol_machine: ConnectionMachine,
+    budget: StreamBudget,
     identity: Option<AuthenticatedClient>,
     owner: Option<ConnectionOwner>,
     client_id_reservation: Option<ClientIdGuard>,
@@ -119,6 +123,7 @@ async fn run_connection(
     let mut client = AmqpConnection {
         protocol_machine: ConnectionMachine::new(ConnectionLimits::from_config(&amqp.config))
             .with_certificate(peer_identity.certificate_user.is_some()),
+        budget: StreamBudget::new(amqp.budget.share("", "amqp")),
         stopping: amqp.shutdown_signal(),
         amqp,
         peer_identity,
@@ -163,10 +168,16 @@ impl AmqpConnection {
         let mut taken = Instant::now();
         let mut last_write = Instant::now();
         loop {
+            let buffered_bytes = input.len();
             self.process_ready(&mut input);
+            if buffered_bytes > READ_BYTES_MAX && input.len() < buffered_bytes {
+                // The rest would keep the memory of a large frame.
+                input = BytesMut::from(&input[..]);
+            }
             let AmqpConnection {
                 amqp,
                 protocol_machine: peer,
+                budget,
                 responses,
                 enqueuing,
                 feeder_rx: fed,
@@ -181,7 +192,9 @@ impl AmqpConnection {
                 return Ok(());
             }
             // A frame may be longer than what is usually read at a time.
-            let can_read = peer.can_read() && !is_closed;
+            let (storing_bytes, arriving_bytes) = peer.storing_and_arriving_bytes(&input);
+            let can_read =
+                budget.may_read(storing_bytes, arriving_bytes) && peer.can_read() && !is_closed;
             let deadline = match (has_output, peer.is_open()) {
                 (true, _) => Some(taken + config.write_timeout),
                 (false, _) if !can_read => None,
@@ -204,6 +217,7 @@ impl AmqpConnection {
                 Some(fed) = fed.recv(), if can_deliver => ConnectionEvent::Feeder(fed),
                 true = wait_for_shutdown(stopping), if !is_closed => ConnectionEvent::Stopping,
                 Some(()) = changed, if !is_closed => ConnectionEvent::UserChanged,
+                () = budget.granted() => ConnectionEvent::BudgetGranted,
                 Some(()) = heartbeat => ConnectionEvent::HeartbeatDue,
                 Some(()) = timeout => ConnectionEvent::TimedOut,
             };
@@ -241,6 +255,7 @@ impl AmqpConnection {
                         .close_with_error(AmqpError::new(AmqpCondition::Forced, text));
                 }
                 ConnectionEvent::UserChanged => self.reauthorize(),
+                ConnectionEvent::BudgetGranted => {}
                 ConnectionEvent::HeartbeatDue => {
                     last_write = Instant::now();
                     self.protocol_machine.send_heartbeat();
@@ -576,6 +591,9 @@ impl AmqpConnection {
     fn handle_response(&mut self, response: ClusterResponse) {
         match response {
             ClusterResponse::Authenticated(admitted) => {
+                if let Ok((identity, _)) = &admitted {
+                    self.budget = StreamBudget::new(self.amqp.budget.share(&identity.user, "amqp"));
+                }
                 let admitted = admitted
                     .map(|(identity, login)| (self.identity, self.login) = (Some(identity), login));
                 self.protocol_machine.complete_authentication(admitted);

@@ -19,6 +19,7 @@ use fe2o3_amqp_types::performatives::{self, Close, End, Performative};
 use fe2o3_amqp_types::primitives::{Array, Symbol};
 use fe2o3_amqp_types::sasl::{SaslCode, SaslInit, SaslMechanisms, SaslOutcome};
 use ringmq_gateway_base::Config;
+use ringmq_gateway_base::budget::UNRESERVED_BYTES;
 use serde::Serialize;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -235,6 +236,21 @@ impl ConnectionMachine {
                 | ConnectionState::Closing
                 | ConnectionState::Closed
         ) && self.shared.storing_bytes <= self.shared.limits.receive_bytes
+    }
+
+    /// The bytes of the messages that are being stored, and the most that those which have begun to
+    /// arrive can have. Transfers do not announce the size of their message.
+    pub(crate) fn storing_and_arriving_bytes(&self, input: &[u8]) -> (usize, usize) {
+        let ConnectionShared { limits, storing_bytes, partial_bytes, .. } = &self.shared;
+        let frame_bytes = input.first_chunk().map_or(0, |size| u32::from_be_bytes(*size) as usize);
+        let known = partial_bytes + frame_bytes.min(limits.frame_bytes);
+        let arriving = match known {
+            // The protocol header has no size, and nobody reserves before it has logged in.
+            _ if !self.is_open() => 0,
+            0..=UNRESERVED_BYTES => known,
+            _ => known.max(limits.message_bytes + UNRESERVED_BYTES),
+        };
+        (*storing_bytes, arriving)
     }
 
     /// Whether another message can be queued for the client.

@@ -1,6 +1,8 @@
 //! What all protocols share: the client of the cluster, and the signal to stop.
 
 use super::accounts::AccountCache;
+use super::budget::MemoryBudget;
+use super::consumer_shares::ConsumerShares;
 use super::listing::ClientListing;
 use super::metrics::GatewayMetrics;
 use super::passwords::PasswordVerifier;
@@ -9,7 +11,7 @@ use super::tls::GatewayTlsAcceptor;
 use super::users::{UserClient, UserClientPool};
 use crate::config::Config;
 use anyhow::Context;
-use ringmq::{Admin, Client, GroupAccess, NameServers, Result, Tls};
+use ringmq::{Admin, Client, ClientBuilder, GroupAccess, NameServers, Result, Tls};
 use ringmq_service::MetricsToken;
 use ringmq_tls::TlsConnector;
 use std::net::IpAddr;
@@ -58,6 +60,8 @@ pub struct GatewayBase {
     pub own_client: Arc<UserClient>,
     pub user_clients: UserClientPool,
     pub consumer_pool: ConsumerPool,
+    pub consumer_shares: ConsumerShares,
+    pub budget: MemoryBudget,
     pub passwords: PasswordVerifier,
     pub accounts: AccountCache,
     pub tls: GatewayTlsAcceptor,
@@ -80,15 +84,17 @@ impl GatewayBase {
             cluster_key: key,
             metrics_token,
         } = GatewaySecrets::read(&config)?;
-        let client = connect(&config.namesrv, cluster_tls, key.as_deref());
+        let client = connect(&config.namesrv, cluster_tls, key.as_deref(), |client| client);
         let client = client.await.context("connecting to the cluster")?;
         let own_client =
-            UserClient::new("", client.clone(), &config).await.context("making the producer")?;
+            UserClient::new(None, client.clone(), &config).await.context("making the producer")?;
         Ok(Arc::new(GatewayBase {
             admin: client.admin(),
             own_client,
             user_clients: UserClientPool::default(),
             consumer_pool: ConsumerPool::default(),
+            consumer_shares: ConsumerShares::default(),
+            budget: MemoryBudget::new(&config),
             passwords: PasswordVerifier::new()?,
             accounts: AccountCache::new(key.as_deref()),
             tls,
@@ -100,6 +106,13 @@ impl GatewayBase {
             config,
             client,
         }))
+    }
+
+    /// Connects another client, which sees the brokers of every cluster.
+    pub async fn connect_to_all_clusters(&self) -> anyhow::Result<Client> {
+        let config = &self.config;
+        let (tls, key) = (config.cluster_tls()?, config.cluster_key()?);
+        Ok(connect(&config.namesrv, tls, key.as_deref(), |client| client.cluster_name("")).await?)
     }
 
     /// Whether a name server may have this address.
@@ -140,7 +153,12 @@ impl GatewayBase {
 
 /// Connects to the name servers, or to those in this host's client configuration. Waits for them:
 /// they may start at the same time.
-async fn connect(namesrv: &str, tls: Option<Tls>, key: Option<&str>) -> Result<Client> {
+async fn connect(
+    namesrv: &str,
+    tls: Option<Tls>,
+    key: Option<&str>,
+    configure: fn(ClientBuilder) -> ClientBuilder,
+) -> Result<Client> {
     let namesrv = match namesrv {
         "" => NameServers::configured()?.map(|found| found.addresses),
         given => Some(given.to_owned()),
@@ -152,7 +170,7 @@ async fn connect(namesrv: &str, tls: Option<Tls>, key: Option<&str>) -> Result<C
         if let Some(key) = key {
             client = client.credentials(SERVER_USER, key);
         }
-        match client.connect().await {
+        match configure(client).connect().await {
             Err(error) if error.is_retryable() => {
                 tracing::warn!(%error, "waiting for the name servers");
                 tokio::time::sleep(CONNECT_BACKOFF).await;

@@ -10,6 +10,8 @@
 //! | `accounts.rs`, `login.rs` | the users of the cluster; a connection that ends with its user, and its quotas |
 //! | `owners.rs` | charges users for what a gateway stores for them, and detects deleted owners |
 //! | `socket.rs`, `tls.rs` | how connections are read and written; the certificate that clients see |
+//! | `proxies.rs` | the address of a client behind a proxy |
+//! | `budget.rs`, `consumer_shares.rs` | the memory of requests and the connections of consumers, with a share for each user |
 //! | `compacted.rs`, `table_locations.rs` | what must outlive a gateway, as compacted topics that all gateways read; their brokers |
 //! | `kv_config.rs` | a few values that all brokers have |
 //! | `receivers.rs` | consumers of the cluster, for clients that ask for messages and not for queues |
@@ -22,9 +24,11 @@
 #![allow(missing_docs)] // Items are public only for the protocols: a name often says enough.
 
 pub mod accounts;
+pub mod budget;
 mod cluster;
 pub mod compacted;
 mod config;
+pub mod consumer_shares;
 pub mod drops;
 pub mod expressions;
 pub mod invisible;
@@ -35,6 +39,7 @@ pub mod metrics;
 pub mod owners;
 pub mod passwords;
 pub mod prefetch;
+pub mod proxies;
 pub mod readiness;
 pub mod receivers;
 pub mod seek;

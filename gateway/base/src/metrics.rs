@@ -12,10 +12,11 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 use ringmq_service::http::{self, StatusReporter};
+use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -49,6 +50,10 @@ pub struct GatewayMetrics {
     pub amqp_out: AtomicU64,
     /// When the certificate expires, in seconds since 1970.
     certificate_expiry: AtomicU64,
+    /// The part of `buffer_bytes_max` that is in use.
+    reserved_bytes: AtomicU64,
+    /// Responses of the HTTP API, by route and status.
+    http_requests: Mutex<BTreeMap<(&'static str, u16), u64>>,
     pub drops: DroppedMessageCounters,
     pub stalls: RuntimeStallMonitor,
 }
@@ -63,6 +68,11 @@ impl Drop for ConnectionGaugeGuard {
 }
 
 impl GatewayMetrics {
+    pub fn count_http_request(&self, route: &'static str, status: u16) {
+        let mut counts = self.http_requests.lock().expect("nothing panics with it locked");
+        *counts.entry((route, status)).or_default() += 1;
+    }
+
     /// Counts a connection in one of the gauges.
     pub fn count_connection(
         self: &Arc<Self>,
@@ -74,7 +84,7 @@ impl GatewayMetrics {
 }
 
 /// The samples of a metric, each with its labels.
-type MetricSamples = Vec<(Vec<(&'static str, &'static str)>, u64)>;
+type MetricSamples = Vec<(Vec<(&'static str, String)>, u64)>;
 
 /// Describes one Prometheus metric of gateways.
 pub struct MetricDescriptor {
@@ -116,8 +126,10 @@ pub const METRICS: &[MetricDescriptor] = &[
                 ("amqp", amqp),
                 ("http", http),
             ];
-            all.map(|(protocol, count)| (vec![("protocol", protocol)], count.load(Relaxed)))
-                .to_vec()
+            all.map(|(protocol, count)| {
+                (vec![("protocol", protocol.to_owned())], count.load(Relaxed))
+            })
+            .to_vec()
         },
     },
     MetricDescriptor {
@@ -125,6 +137,25 @@ pub const METRICS: &[MetricDescriptor] = &[
         help: "Expiry time of tls_certificate as a Unix timestamp; 0 if there is none.",
         is_counter: false,
         values: |metrics| vec![(vec![], metrics.certificate_expiry.load(Relaxed))],
+    },
+    MetricDescriptor {
+        name: "ringmq_gateway_buffer_bytes",
+        help: "Bytes of buffer_bytes_max that requests and HTTP responses have reserved.",
+        is_counter: false,
+        values: |metrics| vec![(vec![], metrics.reserved_bytes.load(Relaxed))],
+    },
+    MetricDescriptor {
+        name: "ringmq_gateway_http_requests",
+        help: "Requests to the HTTP API, by status and route: messages, batch, receive, ack, release, \
+               extend, lag, openapi or other.",
+        is_counter: true,
+        values: |metrics| {
+            let counts = metrics.http_requests.lock().expect("nothing panics with it locked");
+            let labelled = |(&(route, status), &count): (&(&str, u16), &u64)| {
+                (vec![("route", route.to_owned()), ("status", status.to_string())], count)
+            };
+            counts.iter().map(labelled).collect()
+        },
     },
     MetricDescriptor {
         name: "ringmq_gateway_longest_stall_microseconds",
@@ -142,8 +173,8 @@ pub const METRICS: &[MetricDescriptor] = &[
                or no_member (MQTT with QoS 0), or rejected (and the producer cannot be told).",
         is_counter: true,
         values: |metrics| {
-            let labelled = |(protocol, reason, count)| {
-                (vec![("protocol", protocol), ("reason", reason)], count)
+            let labelled = |(protocol, reason, count): (&str, &str, u64)| {
+                (vec![("protocol", protocol.to_owned()), ("reason", reason.to_owned())], count)
             };
             metrics.drops.counts().map(labelled).collect()
         },
@@ -246,6 +277,7 @@ impl StatusReporter for GatewayStatusReporter {
         let expiry =
             self.base.tls.configured_certificate().map_or(0, |tls| tls.certificate_expiry_unix_s());
         metrics.certificate_expiry.store(expiry.unsigned_abs(), Relaxed);
+        metrics.reserved_bytes.store(self.base.budget.reserved_bytes() as u64, Relaxed);
         let mut registry = Registry::default();
         let mut text = String::new();
         registry.register_collector(Box::new(GatewayCollector(metrics)));

@@ -1,15 +1,19 @@
 //! The consumers that receive for clients: one for each user, group, topic and filter, which all
 //! its clients share. They hold no state that a restart would lose.
 //!
-//! Invariant: a consumer that no client polls holds no message. Its client may have moved to
-//! another gateway, filter or invisible time.
+//! Invariants:
+//! - a consumer that no client polls holds no message. Its client may have moved to another gateway,
+//!   filter or invisible time;
+//! - a user makes space only by closing its own idle consumers, unless the whole pool is full.
 
 use crate::GatewayBase;
+use crate::consumer_shares::{ConsumerShareExceeded, ConsumerSlot};
 use crate::prefetch::release_when_idle;
 use crate::users::UserClient;
 use ringmq::{
     ConsumeFrom, Error, ErrorKind, Filter, Queue, Received, Result, SeekTo, SimpleConsumer,
 };
+use ringmq_access::Action;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -17,6 +21,8 @@ use tokio::sync::{OnceCell, watch};
 
 /// How long a consumer may take to release its prefetched messages when it closes.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// A user gets one of this many equal parts of `receivers_max`.
+const USER_SHARES: usize = 4;
 
 /// The group, topic, filter and options with which a client receives.
 #[derive(Debug, Clone)]
@@ -34,10 +40,14 @@ pub struct ReceiveSubscription {
 #[derive(Debug, thiserror::Error)]
 pub enum ReceiverError {
     #[error(
-        "clients use {0} combinations of user, group, topic, filter and invisible time, which is the \
-         limit (receivers_max); unused ones expire after client_expiry"
+        "{0} combinations of user, group, topic, filter and invisible time are being polled, which is \
+         the limit (receivers_max, of which a user gets a quarter)"
     )]
     ConsumerLimitReached(usize),
+    #[error(transparent)]
+    ShareExceeded(#[from] ConsumerShareExceeded),
+    #[error("{0}")]
+    Denied(String),
     #[error(transparent)]
     Cluster(#[from] Error),
 }
@@ -62,6 +72,8 @@ pub struct SharedConsumer {
     consumer: SimpleConsumer,
     /// The number of receive calls in flight.
     receives_in_flight: watch::Sender<usize>,
+    /// Its reference count tells whether a request uses the consumer.
+    slot: Arc<ConsumerSlot>,
 }
 
 /// Counts a receive call until it completes or is cancelled.
@@ -115,17 +127,70 @@ impl SharedConsumer {
 
 struct PooledConsumer {
     consumer: Arc<OnceCell<SharedConsumer>>,
+    /// Without the address, unlike in the key.
+    user: Box<str>,
     last_used: Instant,
+}
+
+type PooledConsumers = HashMap<ConsumerKey, PooledConsumer>;
+
+impl PooledConsumer {
+    fn is_idle(&self) -> bool {
+        Arc::strong_count(&self.consumer) == 1
+            && self.consumer.get().is_none_or(|shared| Arc::strong_count(&shared.slot) == 1)
+    }
+
+    fn close(self) {
+        let Some(SharedConsumer { consumer, .. }) = self.consumer.get().cloned() else { return };
+        tokio::spawn(async move {
+            if let Err(error) = consumer.close(CLOSE_TIMEOUT).await {
+                tracing::debug!(%error, "messages will be redelivered after their invisible time");
+            }
+        });
+    }
+}
+
+/// Closes the idle consumer that was used longest ago, of one user or of any. Returns whether there
+/// was one.
+fn close_least_recently_used(all: &mut PooledConsumers, user: Option<&str>) -> bool {
+    let idle =
+        all.iter().filter(|(_, it)| user.is_none_or(|user| *it.user == *user) && it.is_idle());
+    let oldest = idle.min_by_key(|(_, it)| it.last_used).map(|(key, _)| key.clone());
+    oldest.and_then(|key| all.remove(&key)).map(PooledConsumer::close).is_some()
+}
+
+/// Makes space for one more consumer of a user.
+fn make_space(
+    all: &mut PooledConsumers,
+    base: &GatewayBase,
+    user: &str,
+) -> std::result::Result<(), ReceiverError> {
+    let max = base.config.receivers_max;
+    if !user.is_empty() {
+        let count = all.values().filter(|it| *it.user == *user).count();
+        let share = max.div_ceil(USER_SHARES);
+        // One connection of a client can poll many consumers, so this quota limits only idle ones.
+        let quota = base.accounts.user(user).map_or(0, |user| user.quotas.connections) as usize;
+        let idle = all.values().filter(|it| *it.user == *user && it.is_idle());
+        let is_crowded = count >= share || quota > 0 && idle.count() >= quota;
+        if is_crowded && !close_least_recently_used(all, Some(user)) && count >= share {
+            return Err(ReceiverError::ConsumerLimitReached(share));
+        }
+    }
+    if all.len() >= max && !close_least_recently_used(all, None) {
+        return Err(ReceiverError::ConsumerLimitReached(max));
+    }
+    Ok(())
 }
 
 /// The consumers that clients share: one for each user and subscription.
 #[derive(Default)]
 pub struct ConsumerPool {
-    consumers: Mutex<HashMap<ConsumerKey, PooledConsumer>>,
+    consumers: Mutex<PooledConsumers>,
 }
 
 impl ConsumerPool {
-    fn lock(&self) -> MutexGuard<'_, HashMap<ConsumerKey, PooledConsumer>> {
+    fn lock(&self) -> MutexGuard<'_, PooledConsumers> {
         self.consumers.lock().expect("nothing panics with it locked")
     }
 
@@ -157,11 +222,15 @@ impl ConsumerPool {
         };
         let cell = {
             let mut all = self.lock();
-            let max = base.config.receivers_max;
-            if all.len() >= max && !all.contains_key(&key) {
-                return Err(ReceiverError::ConsumerLimitReached(max));
+            let user = user_client.user();
+            if !all.contains_key(&key) {
+                make_space(&mut all, base, user)?;
             }
-            let new = || PooledConsumer { consumer: Arc::default(), last_used: Instant::now() };
+            let new = || PooledConsumer {
+                consumer: Arc::default(),
+                user: user.into(),
+                last_used: Instant::now(),
+            };
             let receiver = all.entry(key.clone()).or_insert_with(new);
             receiver.last_used = Instant::now();
             Arc::clone(&receiver.consumer)
@@ -179,7 +248,16 @@ impl ConsumerPool {
                 all.remove(&key);
             }
         }
-        Ok(built?)
+        if built.is_err()
+            && let Some(denial) = user_client.denial_if_hidden(base, Action::Subscribe, topic).await
+        {
+            return Err(ReceiverError::Denied(denial));
+        }
+        built
+    }
+
+    pub(crate) fn close_least_recently_used(&self, user: &str) -> bool {
+        close_least_recently_used(&mut self.lock(), Some(user))
     }
 
     /// Closes consumers from which nobody has received for this long.
@@ -194,15 +272,7 @@ impl ConsumerPool {
 
     fn close_matching(&self, should_close: impl Fn(&ConsumerKey, &PooledConsumer) -> bool) {
         for (_, receiver) in self.lock().extract_if(|key, receiver| should_close(key, receiver)) {
-            let Some(SharedConsumer { consumer, .. }) = receiver.consumer.get().cloned() else {
-                continue;
-            };
-            tokio::spawn(async move {
-                if let Err(error) = consumer.close(CLOSE_TIMEOUT).await {
-                    tracing::debug!(%error, "messages will be redelivered after their invisible \
-                                             time");
-                }
-            });
+            receiver.close();
         }
     }
 }
@@ -211,9 +281,10 @@ async fn build_consumer(
     base: &GatewayBase,
     user_client: &UserClient,
     subscription: &ReceiveSubscription,
-) -> Result<SharedConsumer> {
+) -> std::result::Result<SharedConsumer, ReceiverError> {
     let ReceiveSubscription { group, topic, filter, invisible_time: invisible, consume_from: from } =
         subscription;
+    let slot = Arc::new(base.acquire_consumer_slot(user_client.user(), &[topic]).await?);
     let from = match from {
         Some(from) => *from,
         None if new_group_reads_whole_topic(base, topic).await? => ConsumeFrom::First,
@@ -223,7 +294,7 @@ async fn build_consumer(
     let consumer = consumer.invisible_for(*invisible).from(from).build().await?;
     let (calls, watched) = watch::channel(0);
     tokio::spawn(release_when_idle(consumer.clone(), watched));
-    Ok(SharedConsumer { consumer, receives_in_flight: calls })
+    Ok(SharedConsumer { consumer, receives_in_flight: calls, slot })
 }
 
 /// Whether a new group gets all messages of a topic.

@@ -1,6 +1,7 @@
 //! Reading and writing on connections of clients that are idle most of the time.
 
-use super::tls::{AlpnProtocols, GatewayTlsAcceptor};
+use super::tls::AlpnProtocols;
+use super::{GatewayBase, proxies};
 use crate::config::Config;
 use bytes::BytesMut;
 use socket2::{SockRef, TcpKeepalive};
@@ -68,29 +69,39 @@ pub fn idle_error() -> io::Error {
     io::Error::new(io::ErrorKind::TimedOut, "the client exceeded the idle timeout")
 }
 
-/// Waits for the first byte of a client, and does the TLS handshake if that begins one.
-/// `needs_tls`: the port accepts only TLS. `None`: the client has left.
+/// Waits for the first byte of a client, after the PROXY header of a trusted proxy, and does the TLS
+/// handshake if that begins one. `needs_tls`: the port accepts only TLS. `None`: the client has left.
 pub async fn accept_plain_or_tls(
-    acceptor: &GatewayTlsAcceptor,
+    base: &GatewayBase,
     protocols: AlpnProtocols,
-    stream: TcpStream,
+    mut stream: TcpStream,
     needs_tls: bool,
     max_wait: Duration,
 ) -> io::Result<Option<(ClientStream, PeerIdentity)>> {
-    let address = stream.peer_addr()?.ip();
+    let mut address = stream.peer_addr()?.ip();
     stream.set_nodelay(true)?;
     let keep_alive = TcpKeepalive::new().with_time(TCP_KEEP_ALIVE);
     SockRef::from(&stream).set_tcp_keepalive(&keep_alive)?;
-    let mut first = [0];
-    if with_timeout(max_wait, stream.peek(&mut first)).await? == 0 {
-        return Ok(None);
+    let mut input = BytesMut::new();
+    if base.config.trusted_proxies.contains(address) {
+        let header = Box::pin(proxies::read_header(&mut stream, &mut input, max_wait)).await?;
+        address = header.map_or(address, |(client, _)| client.ip());
     }
-    if !acceptor.is_encrypted(first[0], needs_tls)? {
-        return Ok(Some((Box::new(stream), PeerIdentity { address, certificate_user: None })));
+    let mut first = [input.first().copied().unwrap_or(0)];
+    let stream: ClientStream = if !input.is_empty() {
+        let (reader, writer) = stream.into_split();
+        Box::new(tokio::io::join(io::Cursor::new(input).chain(reader), writer))
+    } else if with_timeout(max_wait, stream.peek(&mut first)).await? == 0 {
+        return Ok(None);
+    } else {
+        Box::new(stream)
+    };
+    if !base.tls.is_encrypted(first[0], needs_tls)? {
+        return Ok(Some((stream, PeerIdentity { address, certificate_user: None })));
     }
     // Boxed, so that the handshake takes no space in the futures of open connections.
     let (stream, certified) =
-        with_timeout(max_wait, Box::pin(acceptor.accept(stream, protocols))).await?;
+        with_timeout(max_wait, Box::pin(base.tls.accept(stream, protocols))).await?;
     Ok(Some((Box::new(stream), PeerIdentity { address, certificate_user: certified })))
 }
 

@@ -8,6 +8,8 @@ use super::{GATEWAY_NAME, GatewayBase};
 use crate::config::Config;
 use ringmq::gateway::{acting_for_mqtt, any_type};
 use ringmq::{Admin, Client, GroupAccess, Producer, ProducerBuilder, Result};
+use ringmq_access::authorization::require_permission;
+use ringmq_access::{AclResource, Action};
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
@@ -18,6 +20,8 @@ use tokio::sync::OnceCell;
 pub struct UserClient {
     /// The user and its address; empty for the gateway itself.
     pub name: Arc<str>,
+    /// The same, apart.
+    acts_for: Option<(Arc<str>, IpAddr)>,
     pub client: Client,
     pub admin: Admin,
     pub producer: Producer,
@@ -33,16 +37,21 @@ pub struct UserClient {
 }
 
 impl UserClient {
-    pub async fn new(name: &str, client: Client, config: &Config) -> Result<Arc<UserClient>> {
+    pub async fn new(
+        acts_for: Option<(Arc<str>, IpAddr)>,
+        client: Client,
+        config: &Config,
+    ) -> Result<Arc<UserClient>> {
         let producer =
             client.producer(GATEWAY_NAME).timeout(config.send_timeout).accept_weaker(true);
         let any_type_producer = any_type(producer.clone(), true).build().await?;
         let producer = producer.build().await?;
         let admin = client.admin();
         let (idempotent, transactional, groups) = Default::default();
-        let name = name.into();
+        let name = acts_for.as_ref().map(|(user, address)| format!("{user}@{address}"));
         Ok(Arc::new(UserClient {
-            name,
+            name: name.unwrap_or_default().into(),
+            acts_for,
             client,
             admin,
             producer,
@@ -52,6 +61,47 @@ impl UserClient {
             transactional_producer: transactional,
             groups,
         }))
+    }
+
+    /// The user's name; empty for the gateway itself.
+    pub fn user(&self) -> &str {
+        self.acts_for.as_ref().map_or("", |(user, _)| user)
+    }
+
+    /// Why the user may not do this, by the cached users. They are refreshed before a denial.
+    pub async fn denial(
+        &self,
+        base: &GatewayBase,
+        action: Action,
+        resource: AclResource<'_>,
+    ) -> Option<String> {
+        let (name, address) = self.acts_for.as_ref()?;
+        let check = || match base.accounts.user(name) {
+            Some(user) => {
+                require_permission(&user, action, resource, *address).err().map(|it| it.to_string())
+            }
+            None => Some(format!("user {name} was deleted")),
+        };
+        check()?;
+        // Without a broker, the cache decides.
+        let _ = Box::pin(base.accounts.refresh()).await;
+        check()
+    }
+
+    /// The denial that replaces any error of a request for a topic that the user may not see. Routes
+    /// are looked up with the gateway's rights, so the error would tell whether the topic exists.
+    pub async fn denial_if_hidden(
+        &self,
+        base: &GatewayBase,
+        action: Action,
+        topic: &str,
+    ) -> Option<String> {
+        let (name, address) = self.acts_for.as_ref()?;
+        let resource = AclResource::for_topic(topic);
+        if base.accounts.user(name)?.is_allowed(Action::Get, resource, *address) {
+            return None;
+        }
+        self.denial(base, action, resource).await
     }
 
     /// The producer for clients that do not retry sends themselves.
@@ -131,13 +181,12 @@ impl UserClientPool {
             *last_used = Instant::now();
             return Ok(Arc::clone(user_client));
         }
-        let name = format!("{user}@{address}");
         let client = if is_mqtt {
             acting_for_mqtt(own_client, user, address)
         } else {
             own_client.acting_for(user, address)
         };
-        let user_client = UserClient::new(&name, client, config).await?;
+        let user_client = UserClient::new(Some((user.into(), address)), client, config).await?;
         all.insert(key, (Arc::clone(&user_client), Instant::now()));
         Ok(user_client)
     }

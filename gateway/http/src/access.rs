@@ -3,7 +3,8 @@
 //! Invariants:
 //! - each request is authenticated by its own credentials, because a proxy shares connections
 //!   between users;
-//! - a connection counts against the quota of the user of its last request;
+//! - a connection counts against the quota of the user of its last request, and that of a trusted
+//!   proxy only during the request;
 //! - no web page is served, with or without access control: browsers add passwords and certificates
 //!   by themselves.
 

@@ -2,25 +2,32 @@
 //!
 //! Invariants:
 //! - a body is read only after its sender, URL and declared length are validated;
+//! - a send that has arrived is completed, also if its client leaves;
 //! - a gateway that stops responds to the requests that it has begun.
 
 use crate::access::{HttpCaller, reject_browser_requests};
-use crate::operation::{ApiOperation, OPENAPI_PATH};
+use crate::batch::CheckedBatch;
+use crate::headers::{HeaderProperties, body_coding};
+use crate::lag::LagCache;
+use crate::operation::{ApiOperation, OPENAPI_PATH, is_read_only, route_label};
 use crate::problem::{HttpProblem, Result};
-use crate::timeouts::{RequestPhase, TimedStream};
-use crate::{receive, send};
+use crate::timeouts::{RequestPhase, SharedStream, TimedStream};
+use crate::{body, receive, send};
 use futures_util::future::BoxFuture;
-use http_body_util::BodyExt as _;
-use hyper::body::{Body as _, Incoming};
+use http_body_util::Full;
+use hyper::body::{Body as _, Bytes, Incoming};
 use hyper::header::{CONNECTION, CONTENT_TYPE, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
-use hyper::{Method, Request, Response, StatusCode};
+use hyper::{HeaderMap, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use ringmq_gateway_base::socket::{self, ClientStream, PeerIdentity};
+use ringmq::gateway::without_group_creation;
+use ringmq_access::Action;
+use ringmq_gateway_base::budget::{BudgetShare, Reservation};
+use ringmq_gateway_base::socket::{self, PeerIdentity};
 use ringmq_gateway_base::stalls::OFFLOAD_THRESHOLD_BYTES;
-use ringmq_gateway_base::{Config, GatewayBase, tls};
+use ringmq_gateway_base::{GatewayBase, tls};
 use std::convert::Infallible;
 use std::error::Error as _;
 use std::io;
@@ -29,13 +36,13 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::timeout;
 
 const OPENAPI: &str = include_str!("../openapi.json");
 /// Maximum size of the request line and the headers.
 const HEAD_BYTES_MAX: usize = 64 << 10;
-/// For this many bytes of a body, a client gets one second beyond `http_api_read_timeout`.
-const BODY_BYTES_PER_SECOND_MIN: usize = 16 << 10;
+/// A connection keeps its read buffer, which hyper would let grow to 400 KiB.
+const READ_BUFFER_BYTES_MAX: usize = HEAD_BYTES_MAX + (8 << 10);
 
 /// The HTTP API of a gateway.
 #[derive(Clone)]
@@ -43,38 +50,57 @@ pub struct HttpApi {
     base: Arc<GatewayBase>,
     /// Has a receiver for each connection that may owe a response.
     active_connections: watch::Sender<()>,
+    lag_cache: Arc<LagCache>,
 }
 
 struct HttpConnection {
     base: Arc<GatewayBase>,
+    lag_cache: Arc<LagCache>,
     peer: PeerIdentity,
+    stream: Mutex<SharedStream>,
     phase: Mutex<RequestPhase>,
     caller: tokio::sync::Mutex<Option<HttpCaller>>,
+}
+
+/// A response body that counts against the budget until it is written.
+struct ReservedBody {
+    json: Vec<u8>,
+    _reservation: Reservation,
+}
+
+impl AsRef<[u8]> for ReservedBody {
+    fn as_ref(&self) -> &[u8] {
+        &self.json
+    }
 }
 
 impl HttpApi {
     /// Creates the API, without connections.
     pub fn new(base: Arc<GatewayBase>) -> HttpApi {
-        HttpApi { base, active_connections: watch::Sender::new(()) }
+        HttpApi { base, active_connections: watch::Sender::new(()), lag_cache: Arc::default() }
     }
 
     /// Serves a connection until it ends.
     pub fn serve(self, stream: TcpStream) -> BoxFuture<'static, io::Result<()>> {
         Box::pin(async move {
-            let HttpApi { base, active_connections: serving } = self;
+            let HttpApi { base, active_connections: serving, lag_cache } = self;
             let max_wait = base.config.http_api_read_timeout;
             let opened =
-                socket::accept_plain_or_tls(&base.tls, tls::ALPN_HTTP, stream, false, max_wait)
-                    .await?;
-            let Some((mut stream, peer)) = opened else { return Ok(()) };
+                socket::accept_plain_or_tls(&base, tls::ALPN_HTTP, stream, false, max_wait).await?;
+            let Some((stream, peer)) = opened else { return Ok(()) };
             let serving = serving.subscribe();
             let connection = HttpConnection {
                 base,
+                lag_cache,
                 peer,
+                stream: SharedStream::new(stream),
                 phase: Mutex::new(RequestPhase::Idle),
                 caller: Default::default(),
             };
-            let served = connection.serve(&mut stream).await;
+            let served = connection.serve().await;
+            let HttpConnection { stream, caller, .. } = connection;
+            let mut stream = SharedStream::into_inner(stream);
+            drop(caller);
             // hyper has responded to a request that it cannot parse.
             served.or_else(|error| if error.is_parse() { Ok(()) } else { Err(error) }).map_err(
                 |error| {
@@ -98,13 +124,15 @@ impl HttpApi {
 }
 
 impl HttpConnection {
-    async fn serve(self, stream: &mut ClientStream) -> hyper::Result<()> {
+    async fn serve(&self) -> hyper::Result<()> {
         let config = &self.base.config;
-        let stream = TokioIo::new(TimedStream::new(stream, config, &self.phase));
+        let stream = TokioIo::new(TimedStream::new(&self.stream, config, &self.phase));
         let served = http1::Builder::new()
             .timer(TokioTimer::new())
             .header_read_timeout(config.idle_timeout)
             .max_header_size(HEAD_BYTES_MAX)
+            .max_buf_size(READ_BUFFER_BYTES_MAX)
+            .half_close(true)
             .serve_connection(stream, service_fn(|request| self.respond(request)));
         let mut served = pin!(served);
         tokio::select! {
@@ -122,12 +150,12 @@ impl HttpConnection {
     fn respond(
         &self,
         request: Request<Incoming>,
-    ) -> BoxFuture<'_, std::result::Result<Response<String>, Infallible>> {
+    ) -> BoxFuture<'_, std::result::Result<Response<Full<Bytes>>, Infallible>> {
         self.set_phase(RequestPhase::Serving);
         Box::pin(async move {
             let (head, mut body) = request.into_parts();
             let response = self.handle(&head, &mut body).await.unwrap_or_else(|problem| {
-                let mut response = problem.into_response();
+                let mut response = problem.into_response().map(Bytes::from);
                 if !body.is_end_stream() {
                     // hyper would close the connection without notice, and the client's next
                     // request would fail.
@@ -135,95 +163,112 @@ impl HttpConnection {
                 }
                 response
             });
+            let route = route_label(head.uri.path());
+            self.base.metrics.count_http_request(route, response.status().as_u16());
             self.set_phase(RequestPhase::Idle);
-            Ok(response)
+            Ok(response.map(Full::new))
         })
     }
 
-    async fn handle(&self, head: &Parts, body: &mut Incoming) -> Result<Response<String>> {
+    async fn handle(&self, head: &Parts, body: &mut Incoming) -> Result<Response<Bytes>> {
         let base = &*self.base;
-        if head.method == Method::GET && head.uri.path() == OPENAPI_PATH {
-            return Ok(json_response(OPENAPI.to_owned()));
+        if is_read_only(&head.method) && head.uri.path() == OPENAPI_PATH {
+            return Ok(json_response(OPENAPI));
         }
         reject_browser_requests(&base.config, &head.headers)?;
+        let proxies = &base.config.trusted_proxies;
+        let forwarded = head.headers.get_all("x-forwarded-for");
+        let address =
+            proxies.forwarded_for(self.peer.address, forwarded.iter().map(HeaderValue::as_bytes));
+        let peer = PeerIdentity {
+            address: address.map_err(HttpProblem::bad_request)?,
+            ..self.peer.clone()
+        };
         let mut last = self.caller.lock().await;
-        let caller = HttpCaller::authenticate(base, &self.peer, &head.headers, last.take()).await?;
-        let caller = last.insert(caller);
+        let mut caller = HttpCaller::authenticate(base, &peer, &head.headers, last.take()).await?;
+        let response = self.handle_for(&mut caller, head, body).await;
+        // A proxy's idle connection belongs to no user, and its next request has another address.
+        *last = (!proxies.contains(self.peer.address)).then_some(caller);
+        response
+    }
+
+    async fn handle_for(
+        &self,
+        caller: &mut HttpCaller,
+        head: &Parts,
+        body: &mut Incoming,
+    ) -> Result<Response<Bytes>> {
+        let base = &*self.base;
         let operation = ApiOperation::parse(&head.method, &head.uri)?;
-        let body = read_body(body, &operation, &base.config).await?;
+        let share = base.budget.share(caller.user_client.user(), "http");
+        let limit = operation.body_limit(&base.config);
+        let coding = body_coding(&head.headers)?;
+        let (body, _reservation) = body::read(base, &share, body, coding, limit).await?;
         // Checked again, because an upload can take minutes.
         caller.check_not_revoked()?;
         let is_large = body.len() > OFFLOAD_THRESHOLD_BYTES;
-        base.metrics
-            .stalls
-            .offload_if(is_large, pin!(execute_operation(base, caller, operation, body)))
-            .await
-    }
-}
-
-async fn execute_operation(
-    base: &GatewayBase,
-    caller: &mut HttpCaller,
-    operation: ApiOperation,
-    body: Vec<u8>,
-) -> Result<Response<String>> {
-    let producer = &caller.user_client.producer;
-    match operation {
-        ApiOperation::Send(options) => {
-            send::send_one(producer, options.build_message(body)).await.map(json_response)
+        let result = {
+            let executing = pin!(self.execute(caller, &operation, &head.headers, body, &share));
+            base.metrics.stalls.offload_if(is_large, executing).await
+        };
+        if let (Err(problem), ApiOperation::Send(to) | ApiOperation::SendBatch(to)) =
+            (&result, &operation)
+            && !problem.may_have_stored()
+            && let Some(denial) =
+                caller.user_client.denial_if_hidden(base, Action::Publish, &to.topic).await
+        {
+            return Err(HttpProblem::new(StatusCode::FORBIDDEN, denial));
         }
-        ApiOperation::SendBatch(options) => {
-            send::send_batch(producer, options.parse_batch(&body)?, base.config.send_timeout)
+        result
+    }
+
+    async fn execute(
+        &self,
+        caller: &mut HttpCaller,
+        operation: &ApiOperation,
+        headers: &HeaderMap,
+        body: Vec<u8>,
+        share: &BudgetShare,
+    ) -> Result<Response<Bytes>> {
+        let base = &*self.base;
+        let producer = &caller.user_client.producer;
+        // The others are boxed, because every send would otherwise copy their size.
+        match operation {
+            ApiOperation::Send(options) => {
+                let message = options.build_message(body, &HeaderProperties::read(headers)?);
+                send::send_one(producer, message).await.map(json_response)
+            }
+            ApiOperation::SendBatch(options) => {
+                let headers = HeaderProperties::read(headers)?;
+                let batch = CheckedBatch::check(options, &headers, &body)?;
+                Box::pin(batch.send(base, producer)).await.map(json_response)
+            }
+            ApiOperation::Receive(_) if !matches!(body.trim_ascii(), b"" | b"{}") => {
+                Err(HttpProblem::bad_request("a receive has its parameters in the URL"))
+            }
+            ApiOperation::Receive(receive) => {
+                let client_left = SharedStream::wait_until_closed(&self.stream);
+                let (json, _reservation) =
+                    Box::pin(receive.run(base, caller, share, client_left)).await?;
+                Ok(json_response(Bytes::from_owner(ReservedBody { json, _reservation })))
+            }
+            ApiOperation::Settle { group, settlement } => {
+                let handles = receive::read_handles(&body)?;
+                let group = without_group_creation(base.group_access(&caller.user_client, group));
+                settlement.run(&group, &handles).await?;
+                let mut response = Response::default();
+                *response.status_mut() = StatusCode::NO_CONTENT;
+                Ok(response)
+            }
+            ApiOperation::Lag(lag) => Box::pin(lag.run(base, &self.lag_cache, &caller.user_client))
                 .await
-                .map(json_response)
-        }
-        // Boxed, because every send would otherwise copy its size.
-        ApiOperation::Receive(receive) => {
-            Box::pin(receive.run(base, caller)).await.map(json_response)
-        }
-        ApiOperation::Settle { group, settlement } => {
-            let handles = receive::read_handles(&body)?;
-            settlement.run(&base.group_access(&caller.user_client, &group), &handles).await?;
-            let mut response = Response::default();
-            *response.status_mut() = StatusCode::NO_CONTENT;
-            Ok(response)
+                .map(json_response),
         }
     }
 }
 
-fn json_response(json: String) -> Response<String> {
-    let mut response = Response::new(json);
+fn json_response(json: impl Into<Bytes>) -> Response<Bytes> {
+    let mut response = Response::new(json.into());
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     response
-}
-
-async fn read_body(
-    body: &mut Incoming,
-    operation: &ApiOperation,
-    config: &Config,
-) -> Result<Vec<u8>> {
-    let (bytes_max, advice) = operation.body_limit(config);
-    let started_at = Instant::now();
-    let mut bytes = Vec::new();
-    loop {
-        if body.size_hint().lower().saturating_add(bytes.len() as u64) > bytes_max as u64 {
-            let detail = format!("the body has more than {bytes_max} bytes: {advice}");
-            return Err(HttpProblem::new(StatusCode::PAYLOAD_TOO_LARGE, detail));
-        }
-        if body.is_end_stream() {
-            return Ok(bytes);
-        }
-        let max_wait = config.http_api_read_timeout;
-        let earned = Duration::from_secs((bytes.len() / BODY_BYTES_PER_SECOND_MIN) as u64);
-        let frame = timeout_at(Instant::now().min(started_at + earned) + max_wait, body.frame()).await.map_err(|_| {
-            let detail = format!("the body paused for {max_wait:?} (http_api_read_timeout), or is slower than {BODY_BYTES_PER_SECOND_MIN} bytes per second");
-            HttpProblem::new(StatusCode::REQUEST_TIMEOUT, detail)
-        })?;
-        let Some(frame) = frame.transpose().map_err(HttpProblem::bad_request)? else {
-            return Ok(bytes);
-        };
-        if let Some(data) = frame.data_ref() {
-            bytes.extend_from_slice(data);
-        }
-    }
 }

@@ -1,5 +1,6 @@
 //! The entry of the fuzz target `http`. hyper, which parses HTTP itself, has its own.
 
+use crate::batch::CheckedBatch;
 use crate::operation::ApiOperation;
 use crate::problem::HttpProblem;
 use crate::{access, receive};
@@ -13,11 +14,13 @@ pub fn parses_as_valid_request(bytes: &[u8]) -> bool {
     let Ok(uri) = Uri::try_from(url) else { return false };
     let read = ApiOperation::parse(&Method::POST, &uri).and_then(|operation| match operation {
         ApiOperation::Send(options) => {
-            drop(options.build_message(body.to_vec()));
+            drop(options.build_message(body.to_vec(), &Default::default()));
             Ok(())
         }
-        ApiOperation::SendBatch(options) => options.parse_batch(body).map(drop),
-        ApiOperation::Receive(_) => Ok(()),
+        ApiOperation::SendBatch(options) => {
+            CheckedBatch::check(&options, &Default::default(), body).map(drop)
+        }
+        ApiOperation::Receive(_) | ApiOperation::Lag(_) => Ok(()),
         ApiOperation::Settle { .. } => receive::read_handles(body).map(drop),
     });
     read.map_err(HttpProblem::into_response).is_ok()

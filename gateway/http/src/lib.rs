@@ -9,12 +9,17 @@
 //! | `connection.rs`, `timeouts.rs` | HTTP/1.1 connections, and timeouts for slow ones |
 //! | `access.rs` | authentication; keeps web pages out |
 //! | `operation.rs`, `query.rs` | what a method and a URL ask for, without I/O |
-//! | `send.rs`, `receive.rs` | the operations |
+//! | `headers.rs`, `body.rs` | what headers add to a message; reads and decodes a body within the budget |
+//! | `send.rs`, `batch.rs`, `receive.rs`, `lag.rs` | the operations |
 //! | `problem.rs` | errors |
 
 mod access;
+mod batch;
+mod body;
 mod connection;
 pub mod fuzzing;
+mod headers;
+mod lag;
 mod operation;
 mod problem;
 mod query;

@@ -1,7 +1,9 @@
 //! Parses a method and a URL into an API operation.
 //!
-//! Invariant: whatever reaches the cluster is a POST, with which every browser sends `Origin`.
+//! Invariant: whatever changes the cluster is a POST, with which every browser sends `Origin`.
 
+use crate::body::BodyLimit;
+use crate::lag::LagRequest;
 use crate::problem::{HttpProblem, Result};
 use crate::query::{QueryParams, percent_decode};
 use crate::receive::{ReceiveRequest, SettleAction};
@@ -14,6 +16,8 @@ use ringmq_schema::names::{NameError, check_group, check_topic};
 pub(crate) const OPENAPI_PATH: &str = "/v1/openapi.json";
 /// Enough for the maximum number of receipt handles in a request, each of the greatest length.
 const HANDLES_BYTES_MAX: usize = 512 << 10;
+/// Some clients cannot post without a body, and send `{}`.
+const RECEIVE_BYTES_MAX: usize = 4;
 
 /// A request to the cluster, without its body.
 pub(crate) enum ApiOperation {
@@ -21,6 +25,7 @@ pub(crate) enum ApiOperation {
     SendBatch(SendOptions),
     Receive(ReceiveRequest),
     Settle { group: String, settlement: SettleAction },
+    Lag(LagRequest),
 }
 
 impl ApiOperation {
@@ -63,7 +68,13 @@ impl ApiOperation {
                     &["invisible"],
                 )?)?),
             ),
-            _ if uri.path() == OPENAPI_PATH => Err(HttpProblem::wrong_method("GET")),
+            ["", "v1", "groups", group, "lag"] if is_read_only(method) => {
+                let query = QueryParams::parse(uri.query().unwrap_or_default(), &["topic"])?;
+                LagRequest::new(parse_name(group, check_group)?, &query).map(ApiOperation::Lag)
+            }
+            ["", "v1", "groups", _, "lag"] | ["", "v1", "openapi.json"] => {
+                Err(HttpProblem::wrong_method("GET, HEAD"))
+            }
             _ => Err(HttpProblem::new(
                 StatusCode::NOT_FOUND,
                 format!("there is no such path; {OPENAPI_PATH} lists all"),
@@ -71,17 +82,34 @@ impl ApiOperation {
         }
     }
 
-    /// The size limit of the request body, and advice for a client that exceeds it.
-    pub(crate) fn body_limit(&self, config: &Config) -> (usize, &'static str) {
-        match self {
+    pub(crate) fn body_limit(&self, config: &Config) -> BodyLimit {
+        let (bytes, advice) = match self {
             ApiOperation::Send(_) => (Message::BODY_BYTES_MAX, "no message can be larger"),
             ApiOperation::SendBatch(_) => {
                 (config.frame_bytes_max, "split the batch, or raise the gateway's frame_bytes_max")
             }
-            ApiOperation::Receive(_) => (0, "a receive has its parameters in the URL"),
+            ApiOperation::Receive(_) => {
+                (RECEIVE_BYTES_MAX, "a receive has its parameters in the URL")
+            }
             ApiOperation::Settle { .. } => (HANDLES_BYTES_MAX, "send fewer receipt handles"),
-        }
+            ApiOperation::Lag(_) => (0, "this request has its parameters in the URL"),
+        };
+        BodyLimit { bytes, advice }
     }
+}
+
+pub(crate) fn is_read_only(method: &Method) -> bool {
+    [Method::GET, Method::HEAD].contains(method)
+}
+
+/// The label of a path in metrics. Clients cannot add values.
+pub(crate) fn route_label(path: &str) -> &'static str {
+    if path == OPENAPI_PATH {
+        return "openapi";
+    }
+    let last = path.splitn(5, '/').nth(4);
+    let routes = ["messages", "batch", "receive", "ack", "release", "extend", "lag"];
+    routes.into_iter().find(|route| last == Some(route)).unwrap_or("other")
 }
 
 fn parse_name(

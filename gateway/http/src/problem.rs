@@ -1,14 +1,19 @@
 //! Errors, as the problem details of RFC 9457.
 //!
-//! Invariant: `maybe_stored` is false only if no message of the request is stored, or ever will be.
+//! Invariants:
+//! - `maybe_stored` is false only if no message of the request is stored, or ever will be;
+//! - 429 and 503 mean that nothing is stored.
 
 use crate::to_json;
-use hyper::header::{ALLOW, CONTENT_TYPE, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
+use hyper::header::{
+    ACCEPT_ENCODING, ALLOW, CONTENT_TYPE, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE,
+};
 use hyper::{Response, StatusCode};
 use ringmq::{Error, ErrorKind};
 use ringmq_gateway_base::passwords::LoginError;
 use ringmq_gateway_base::receivers::ReceiverError;
 use ringmq_schema::error::Status;
+use serde::Serialize;
 use serde_json::{Value, json};
 
 /// A detail can quote the request, and is cut after this length.
@@ -27,6 +32,8 @@ pub(crate) struct HttpProblem {
     allowed_method: Option<&'static str>,
     /// The parts that have failed, if each was tried by itself.
     failed_items: Vec<Value>,
+    /// For a batch that may be stored in part, the receipt of each line or null.
+    receipts: Option<Box<Value>>,
 }
 
 impl HttpProblem {
@@ -40,6 +47,7 @@ impl HttpProblem {
             retry_after_s: 1,
             allowed_method: None,
             failed_items: Vec::new(),
+            receipts: None,
         }
     }
 
@@ -65,6 +73,39 @@ impl HttpProblem {
 
     pub(crate) fn maybe_stored_if(self, maybe_stored: bool) -> HttpProblem {
         HttpProblem { maybe_stored: self.maybe_stored || maybe_stored, ..self }
+    }
+
+    pub(crate) fn may_have_stored(&self) -> bool {
+        self.maybe_stored
+    }
+
+    /// Whether nothing is stored, and the same request may succeed later.
+    pub(crate) fn is_temporary(&self) -> bool {
+        [StatusCode::TOO_MANY_REQUESTS, StatusCode::SERVICE_UNAVAILABLE].contains(&self.status)
+    }
+
+    /// As `collect`, for the lines of a batch. Clients and proxies act on the status alone, so if any
+    /// line may be stored, it is one that they do not repeat.
+    pub(crate) fn collect_batch<T: Serialize>(lines: Vec<Result<T>>) -> Result<Vec<T>> {
+        let may_be_stored = |line: &Result<T>| line.as_ref().err().is_none_or(|it| it.maybe_stored);
+        let is_partial = lines.iter().any(Result::is_err) && lines.iter().any(may_be_stored);
+        if !is_partial {
+            return HttpProblem::collect(lines);
+        }
+        let receipts = Vec::from_iter(lines.iter().map(|line| line.as_ref().ok()));
+        let (stored, count) = (receipts.iter().flatten().count(), lines.len());
+        let receipts = Some(Box::new(json!(receipts)));
+        HttpProblem::collect(lines).map_err(|first| HttpProblem {
+            status: StatusCode::FAILED_DEPENDENCY,
+            detail: format!(
+                "{stored} of {count} messages have a receipt: send only those in `failed` again. \
+                 The first of them: {}",
+                first.detail
+            ),
+            maybe_stored: true,
+            receipts,
+            ..first
+        })
     }
 
     /// Returns all values, or the first problem with a list of all.
@@ -101,6 +142,9 @@ impl HttpProblem {
         if !self.failed_items.is_empty() {
             document["failed"] = self.failed_items.into();
         }
+        if let Some(receipts) = self.receipts {
+            document["receipts"] = *receipts;
+        }
         let mut response = Response::new(to_json(&document));
         *response.status_mut() = self.status;
         let headers = response.headers_mut();
@@ -112,6 +156,9 @@ impl HttpProblem {
             )),
             StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE => {
                 Some((RETRY_AFTER, HeaderValue::from(self.retry_after_s)))
+            }
+            StatusCode::UNSUPPORTED_MEDIA_TYPE => {
+                Some((ACCEPT_ENCODING, HeaderValue::from_static("gzip, deflate")))
             }
             _ => self.allowed_method.map(|method| (ALLOW, HeaderValue::from_static(method))),
         });
@@ -166,7 +213,8 @@ impl From<LoginError> for HttpProblem {
 impl From<ReceiverError> for HttpProblem {
     fn from(error: ReceiverError) -> HttpProblem {
         match error {
-            ReceiverError::ConsumerLimitReached(_) => {
+            ReceiverError::Denied(text) => HttpProblem::new(StatusCode::FORBIDDEN, text),
+            ReceiverError::ConsumerLimitReached(_) | ReceiverError::ShareExceeded(_) => {
                 HttpProblem::new(StatusCode::TOO_MANY_REQUESTS, error)
             }
             ReceiverError::Cluster(error) => error.into(),

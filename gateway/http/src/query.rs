@@ -56,6 +56,10 @@ impl QueryParams {
         }
     }
 
+    pub(crate) fn required_topic(&self) -> Result<&str> {
+        self.text("topic")?.ok_or_else(|| HttpProblem::bad_request("the URL needs ?topic=NAME"))
+    }
+
     pub(crate) fn duration(&self, name: &'static str) -> Result<Option<Duration>> {
         self.get(name, ringmq_units::parse_duration)
     }

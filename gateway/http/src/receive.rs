@@ -6,12 +6,13 @@
 use crate::access::HttpCaller;
 use crate::problem::{HttpProblem, Result};
 use crate::query::QueryParams;
-use crate::{strip_byte_order_mark, to_json};
+use crate::{body, strip_byte_order_mark};
 use futures_util::future::join_all;
 use hyper::StatusCode;
 use ringmq::gateway::{Foreign, Holder, known_queues, nack};
 use ringmq::{ConsumeFrom, Filter, GroupAccess, ReceiptHandle, Received};
 use ringmq_gateway_base::GatewayBase;
+use ringmq_gateway_base::budget::{BudgetShare, Reservation, UNRESERVED_BYTES};
 use ringmq_gateway_base::invisible::INVISIBLE_TIME;
 use ringmq_gateway_base::receivers::{ReceiveSubscription, SharedConsumer};
 use ringmq_gateway_base::stalls::OFFLOAD_THRESHOLD_BYTES;
@@ -20,14 +21,16 @@ use ringmq_inspect::record_json::{JsonRecord, SCHEMA_VERSION};
 use ringmq_schema::error::Status;
 use ringmq_schema::limits::POP_RECORDS_MAX;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// The default long-poll time, the same as for `ringmq group pop`.
 const WAIT_DEFAULT: Duration = Duration::from_secs(1);
 const HANDLES_MAX: usize = 1_024;
+/// What surrounds the messages of a response.
+const JSON_START: &[u8] = b"{\"messages\":[";
+const JSON_END: &[u8] = b"]}\n";
 
 /// A request for messages.
 pub(crate) struct ReceiveRequest {
@@ -63,9 +66,7 @@ struct SettleBody {
 
 impl ReceiveRequest {
     pub(crate) fn new(group: String, query: &QueryParams) -> Result<ReceiveRequest> {
-        let topic = query
-            .text("topic")?
-            .ok_or_else(|| HttpProblem::bad_request("the URL needs ?topic=NAME"))?;
+        let topic = query.required_topic()?;
         let filter = match (query.text("tags")?, query.text("sql")?) {
             (tags, None) => Filter::tags(tags.unwrap_or("*")),
             (None, Some(sql)) => Filter::sql(sql),
@@ -102,24 +103,53 @@ impl ReceiveRequest {
         })
     }
 
-    pub(crate) async fn run(&self, base: &GatewayBase, caller: &mut HttpCaller) -> Result<String> {
+    /// Returns the response, and the reservation that must last until it is written. `client_left`
+    /// ends the poll.
+    pub(crate) async fn run(
+        &self,
+        base: &GatewayBase,
+        caller: &mut HttpCaller,
+        share: &BudgetShare,
+        client_left: impl Future<Output = ()>,
+    ) -> Result<(Vec<u8>, Reservation)> {
         let user_client = Arc::clone(&caller.user_client);
-        let (consumer, mut received) = tokio::select! {
-            biased;
-            problem = caller.wait_until_revoked() => return Err(problem),
-            () = base.wait_for_shutdown() => return Ok(messages_json(&[])),
-            polled = self.poll(base, &user_client) => polled?,
-        };
-        let mut bytes = 0;
-        let exceeding = received.iter().position(|message| {
-            bytes += message.body().len();
-            bytes > base.config.response_bytes_max
-        });
-        if let Some(index) = exceeding {
-            consumer.release(received.split_off(index.max(1))).await;
+        let mut client_left = pin!(client_left);
+        let mut reservation = Reservation::default();
+        let mut wait = self.long_poll_timeout.min(base.config.poll_max);
+        let started_at = Instant::now();
+        let empty = || Ok(([JSON_START, JSON_END].concat(), Reservation::default()));
+        loop {
+            let (consumer, mut received) = tokio::select! {
+                biased;
+                problem = caller.wait_until_revoked() => return Err(problem),
+                () = base.wait_for_shutdown() => return empty(),
+                () = &mut client_left => return empty(),
+                polled = self.poll(base, &user_client, wait) => polled?,
+            };
+            let bytes: usize = received.iter().map(|message| message.body().len()).sum();
+            let written = {
+                let writing = pin!(async { write_json(base, &received, share, &mut reservation) });
+                base.metrics.stalls.offload_if(bytes > OFFLOAD_THRESHOLD_BYTES, writing).await
+            };
+            let count = written.as_ref().map_or(0, |(_, count)| *count);
+            if count < received.len() {
+                consumer.release(received.split_off(count)).await;
+            }
+            let needed_bytes = match written {
+                Ok((json, _)) => {
+                    reservation.shrink_to(json.len());
+                    return Ok((json, reservation));
+                }
+                Err(needed_bytes) => needed_bytes,
+            };
+            // A request that waits holds neither messages nor bytes.
+            drop(reservation);
+            if started_at.elapsed() > base.config.poll_max {
+                return empty();
+            }
+            reservation = body::reserve(share, needed_bytes, &base.config).await?;
+            wait = wait.min(WAIT_DEFAULT);
         }
-        let writing = pin!(async move { messages_json(&received) });
-        Ok(base.metrics.stalls.offload_if(bytes > OFFLOAD_THRESHOLD_BYTES, writing).await)
     }
 
     /// Long-polls for messages. The result is the same whether or not its consumer has outlived a
@@ -128,9 +158,9 @@ impl ReceiveRequest {
         &self,
         base: &GatewayBase,
         user_client: &UserClient,
+        wait: Duration,
     ) -> Result<(SharedConsumer, Vec<Received>)> {
         let ReceiveSubscription { group, topic, .. } = &self.subscription;
-        let wait = self.long_poll_timeout.min(base.config.poll_max);
         let mut consumer =
             base.consumer_pool.consumer_for(base, user_client, &self.subscription).await?;
         let received = match consumer.receive(self.max_messages, wait).await {
@@ -157,14 +187,41 @@ impl ReceiveRequest {
     }
 }
 
-fn messages_json(received: &[Received]) -> String {
-    let messages = received.iter().map(|message| ReceivedJson {
-        schema: SCHEMA_VERSION,
-        receipt_handle: message.handle().to_string(),
-        invisible_ms: message.time_left().as_millis() as u64,
-        record: JsonRecord::new(message.record()),
-    });
-    to_json(&BTreeMap::from([("messages", messages.collect::<Vec<_>>())]))
+/// Writes as many messages as fit `response_bytes_max` and the budget, and returns their number. If
+/// the budget has no space for the first, the error is the size that it needs.
+fn write_json(
+    base: &GatewayBase,
+    received: &[Received],
+    share: &BudgetShare,
+    reservation: &mut Reservation,
+) -> std::result::Result<(Vec<u8>, usize), usize> {
+    let mut json = JSON_START.to_vec();
+    let mut count = 0;
+    for message in received {
+        let bytes_before = json.len();
+        json.extend((count > 0).then_some(b','));
+        let message = ReceivedJson {
+            schema: SCHEMA_VERSION,
+            receipt_handle: message.handle().to_string(),
+            invisible_ms: message.time_left().as_millis() as u64,
+            record: JsonRecord::new(message.record()),
+        };
+        serde_json::to_writer(&mut json, &message).expect("strings and numbers always serialise");
+        let fits = (count == 0 || json.len() <= base.config.response_bytes_max)
+            && (json.len() <= UNRESERVED_BYTES || share.try_grow(reservation, json.len()));
+        match (fits, count) {
+            (true, _) => count += 1,
+            // The next delivery has another handle, which may be longer.
+            (false, 0) => return Err(json.len() + UNRESERVED_BYTES),
+            (false, _) => {
+                json.truncate(bytes_before);
+                break;
+            }
+        }
+    }
+    json.extend_from_slice(JSON_END);
+    json.shrink_to_fit();
+    Ok((json, count))
 }
 
 pub(crate) fn read_handles(body: &[u8]) -> Result<Vec<ReceiptHandle>> {

@@ -1,28 +1,24 @@
-//! Sends messages.
+//! Builds messages, and sends a single one.
 //!
-//! Invariants:
-//! - only a message that is as durable as its topic requires gets a receipt
-//!   (promise: ack-is-durable);
-//! - nothing of a batch is sent unless all its lines can be read;
-//! - a line is sent only after the earlier ones of its message group have their receipts, so a retry of
-//!   the failed lines keeps their order (promise: fifo).
+//! Invariant: only a message that is as durable as its topic requires gets a receipt
+//! (promise: ack-is-durable).
 
+use crate::headers::HeaderProperties;
 use crate::problem::{HttpProblem, Result};
 use crate::query::QueryParams;
-use crate::{strip_byte_order_mark, to_json};
+use crate::to_json;
 use hyper::StatusCode;
+use ringmq::gateway::with_default_properties;
 use ringmq::{Message, Producer, SendReceipt, SendStatus};
-use ringmq_inspect::message_json::{ParsedMessageLine, read_json};
+use ringmq_inspect::message_json::{MessageJsonError, ParsedMessageLine, read_json};
 use serde::Serialize;
-use std::collections::{BTreeMap, HashSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-const BATCH_MESSAGES_MAX: usize = 10_000;
-
 /// The topic and message attributes from the URL of a send request.
 pub(crate) struct SendOptions {
-    topic: Arc<str>,
+    pub(crate) topic: Arc<str>,
     tag: Option<String>,
     keys: Vec<String>,
     message_group: Option<String>,
@@ -33,7 +29,7 @@ pub(crate) struct SendOptions {
 }
 
 #[derive(Serialize)]
-struct SendReceiptJson {
+pub(crate) struct SendReceiptJson {
     message_id: String,
     broker: String,
     queue: u32,
@@ -66,44 +62,21 @@ impl SendOptions {
         })
     }
 
-    pub(crate) fn build_message(&self, body: Vec<u8>) -> Message {
-        self.apply(Message::new(Arc::clone(&self.topic), body))
+    pub(crate) fn build_message(&self, body: Vec<u8>, headers: &HeaderProperties) -> Message {
+        let message = self.apply(Message::new(Arc::clone(&self.topic), body));
+        let message = with_default_properties(message, &headers.content_type);
+        with_default_properties(message, &headers.trace_context)
     }
 
-    /// Reads JSON Lines.
-    pub(crate) fn parse_batch(&self, body: &[u8]) -> Result<Vec<ParsedMessageLine>> {
-        let mut messages = Vec::new();
-        let lines = strip_byte_order_mark(body)?.split(|byte| *byte == b'\n').enumerate();
-        for (index, line) in lines.filter(|(_, line)| !line.trim_ascii().is_empty()) {
-            if messages.len() == BATCH_MESSAGES_MAX {
-                let detail =
-                    format!("the batch has more than {BATCH_MESSAGES_MAX} messages: split it");
-                return Err(HttpProblem::new(StatusCode::PAYLOAD_TOO_LARGE, detail));
-            }
-            let read = read_json(Arc::clone(&self.topic), line, &[]);
-            let ParsedMessageLine { message, ordering_key: ordered_by } =
-                read.map_err(|error| {
-                    let is_joined =
-                        line.len() == body.len() && line.windows(2).any(|pair| pair == b"}{");
-                    let advice = if is_joined {
-                        "; curl keeps line breaks only with --data-binary"
-                    } else {
-                        ""
-                    };
-                    HttpProblem::bad_request(format!("line {}: {error}{advice}", index + 1))
-                })?;
-            if message.body().len() > Message::BODY_BYTES_MAX {
-                let detail = format!(
-                    "line {}: the body has more than {} bytes",
-                    index + 1,
-                    Message::BODY_BYTES_MAX
-                );
-                return Err(HttpProblem::new(StatusCode::PAYLOAD_TOO_LARGE, detail));
-            }
-            messages
-                .push(ParsedMessageLine { message: self.apply(message), ordering_key: ordered_by });
-        }
-        Ok(messages)
+    /// Reads a line of a batch.
+    pub(crate) fn parse_line(
+        &self,
+        line: &[u8],
+        headers: &HeaderProperties,
+    ) -> std::result::Result<ParsedMessageLine, MessageJsonError> {
+        let parsed = read_json(Arc::clone(&self.topic), line, &[])?;
+        let message = with_default_properties(self.apply(parsed.message), &headers.trace_context);
+        Ok(ParsedMessageLine { message, ..parsed })
     }
 
     fn apply(&self, mut message: Message) -> Message {
@@ -138,76 +111,7 @@ pub(crate) async fn send_one(producer: &Producer, message: Message) -> Result<St
     Ok(to_json(&durable_receipt(producer.send(message).await)?))
 }
 
-/// Sends each message to its own queue: an export has many message groups, keys and priorities.
-pub(crate) async fn send_batch(
-    producer: &Producer,
-    lines: Vec<ParsedMessageLine>,
-    send_timeout: Duration,
-) -> Result<String> {
-    let count = lines.len();
-    let mut lines = lines.into_iter().peekable();
-    let mut results = Vec::with_capacity(count);
-    while lines.peek().is_some() {
-        let mut in_flight = HashSet::new();
-        let mut round = Vec::new();
-        while let Some(line) =
-            lines.next_if(|line| line.ordering_key.clone().is_none_or(|it| in_flight.insert(it)))
-        {
-            round.push(line.message);
-        }
-        let sent = send_pipelined(producer, round, send_timeout).await;
-        let has_failed = sent.iter().any(Result::is_err);
-        results.extend(sent);
-        if has_failed {
-            break;
-        }
-    }
-    results.resize_with(count, || {
-        Err(HttpProblem::new(
-            StatusCode::FAILED_DEPENDENCY,
-            "not sent, because an earlier message failed",
-        ))
-    });
-    let has_stored = results.iter().any(Result::is_ok);
-    let receipts =
-        HttpProblem::collect(results).map_err(|problem| problem.maybe_stored_if(has_stored))?;
-    Ok(to_json(&BTreeMap::from([("receipts", receipts)])))
-}
-
-/// Returns a result for each message, up to the first that the producer does not accept.
-async fn send_pipelined(
-    producer: &Producer,
-    messages: Vec<Message>,
-    send_timeout: Duration,
-) -> Vec<Result<SendReceiptJson>> {
-    let mut deliveries = Vec::new();
-    let mut rejection = None;
-    for message in messages {
-        // `enqueue` waits for buffer space without a timeout. Its other waits time out earlier,
-        // with a better error.
-        match tokio::time::timeout(2 * send_timeout, producer.enqueue(message)).await {
-            Ok(Ok(delivery)) => deliveries.push(delivery),
-            Ok(Err(error)) => rejection = Some(HttpProblem::from(error)),
-            Err(_) => {
-                rejection = Some(HttpProblem::new(
-                    StatusCode::SERVICE_UNAVAILABLE,
-                    "the gateway's send buffer is full",
-                ))
-            }
-        }
-        if rejection.is_some() {
-            break;
-        }
-    }
-    let mut results = Vec::new();
-    for delivery in deliveries {
-        results.push(durable_receipt(delivery.await));
-    }
-    results.extend(rejection.map(Err));
-    results
-}
-
-fn durable_receipt(sent: ringmq::Result<SendReceipt>) -> Result<SendReceiptJson> {
+pub(crate) fn durable_receipt(sent: ringmq::Result<SendReceipt>) -> Result<SendReceiptJson> {
     let sent = sent.map_err(HttpProblem::from_send_error)?;
     if sent.status != SendStatus::SendOk {
         let missing =

@@ -1,4 +1,5 @@
-//! Ends the connection of a client that is slow to send a request head, or stops reading.
+//! Ends the connection of a client that is slow to send a request head, or stops reading, and
+//! notices one that leaves during a long poll.
 //!
 //! hyper has no timeout for writes, and one for idle time and head together. That one must be long,
 //! because load balancers keep idle connections.
@@ -7,7 +8,7 @@ use ringmq_gateway_base::Config;
 use ringmq_gateway_base::socket::ClientStream;
 use std::io;
 use std::pin::Pin;
-use std::sync::Mutex;
+use std::sync::{Mutex, MutexGuard};
 use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep, sleep_until};
@@ -21,9 +22,59 @@ pub(crate) enum RequestPhase {
     Serving,
 }
 
+/// The socket, which hyper and the running request share. They run in one task.
+pub(crate) struct SharedStream {
+    stream: ClientStream,
+    /// The beginning of the next request, which [`SharedStream::wait_until_closed`] has read.
+    read_ahead: Option<u8>,
+}
+
+impl SharedStream {
+    pub(crate) fn new(stream: ClientStream) -> Mutex<SharedStream> {
+        Mutex::new(SharedStream { stream, read_ahead: None })
+    }
+
+    pub(crate) fn into_inner(shared: Mutex<SharedStream>) -> ClientStream {
+        shared.into_inner().expect("a panic ends the connection").stream
+    }
+
+    /// Waits until the client closes its sending side. Call it only after the request's body is read.
+    pub(crate) fn wait_until_closed(shared: &Mutex<SharedStream>) -> impl Future<Output = ()> {
+        std::future::poll_fn(move |context| {
+            let shared = &mut *lock(shared);
+            if shared.read_ahead.is_some() {
+                return Poll::Pending;
+            }
+            let mut byte = [0];
+            let mut buffer = ReadBuf::new(&mut byte);
+            let read = ready!(Pin::new(&mut shared.stream).poll_read(context, &mut buffer));
+            shared.read_ahead = read.ok().and(buffer.filled().first().copied());
+            if shared.read_ahead.is_some() { Poll::Pending } else { Poll::Ready(()) }
+        })
+    }
+
+    fn poll_read(
+        &mut self,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        match self.read_ahead.take_if(|_| buffer.remaining() > 0) {
+            Some(byte) => {
+                buffer.put_slice(&[byte]);
+                Poll::Ready(Ok(()))
+            }
+            None => Pin::new(&mut self.stream).poll_read(context, buffer),
+        }
+    }
+}
+
+fn lock(shared: &Mutex<SharedStream>) -> MutexGuard<'_, SharedStream> {
+    shared.lock().expect("a panic ends the connection")
+}
+
 /// A connection with timeouts for request heads and for writes.
 pub(crate) struct TimedStream<'a> {
-    stream: &'a mut ClientStream,
+    stream: &'a Mutex<SharedStream>,
     config: &'a Config,
     phase: &'a Mutex<RequestPhase>,
     read_timer: Option<Pin<Box<Sleep>>>,
@@ -32,7 +83,7 @@ pub(crate) struct TimedStream<'a> {
 
 impl<'a> TimedStream<'a> {
     pub(crate) fn new(
-        stream: &'a mut ClientStream,
+        stream: &'a Mutex<SharedStream>,
         config: &'a Config,
         phase: &'a Mutex<RequestPhase>,
     ) -> Self {
@@ -44,7 +95,7 @@ impl<'a> TimedStream<'a> {
         context: &mut Context<'_>,
         operation: impl FnOnce(Pin<&mut ClientStream>, &mut Context<'_>) -> Poll<io::Result<T>>,
     ) -> Poll<io::Result<T>> {
-        let written = operation(Pin::new(&mut *self.stream), context);
+        let written = operation(Pin::new(&mut lock(self.stream).stream), context);
         if written.is_ready() {
             self.write_timer = None;
             return written;
@@ -67,7 +118,7 @@ impl AsyncRead for TimedStream<'_> {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        let read = Pin::new(&mut *this.stream).poll_read(context, buffer);
+        let read = lock(this.stream).poll_read(context, buffer);
         let mut phase = this.phase.lock().expect("nothing panics with it locked");
         match *phase {
             RequestPhase::Idle if read.is_ready() => {

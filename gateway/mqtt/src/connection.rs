@@ -22,6 +22,7 @@ use futures_util::StreamExt;
 use futures_util::future::{BoxFuture, FutureExt, Join, OptionFuture, Ready, join, ready};
 use futures_util::stream::{FuturesOrdered, FuturesUnordered};
 use ringmq::ErrorKind;
+use ringmq_gateway_base::budget::StreamBudget;
 use ringmq_gateway_base::drops::{DropReason, Protocol};
 use ringmq_gateway_base::listing::ListedClient;
 use ringmq_gateway_base::login::UserLogin;
@@ -59,15 +60,15 @@ pub(crate) async fn serve(
 ) -> io::Result<()> {
     let timeout = mqtt.config.mqtt_connect_timeout;
     let opened =
-        socket::accept_plain_or_tls(&mqtt.tls, tls::ALPN_MQTT, stream, needs_tls, timeout).await?;
-    let Some((mut stream, peer)) = opened else { return Ok(()) };
+        socket::accept_plain_or_tls(&mqtt, tls::ALPN_MQTT, stream, needs_tls, timeout).await?;
+    let Some((mut stream, mut peer)) = opened else { return Ok(()) };
     let mut input = BytesMut::new();
     let first = socket::with_timeout(timeout, stream.read_u8()).await?;
     match first {
         // Boxed, so that the upgrade takes no space in the futures of other connections.
         websocket::FIRST_BYTE => {
-            stream = socket::with_timeout(timeout, websocket::accept(&mqtt.config, stream).boxed())
-                .await?
+            let upgrade = websocket::accept(&mqtt.config, stream, &mut peer.address).boxed();
+            stream = socket::with_timeout(timeout, upgrade).await?
         }
         first => input.extend([first]),
     }
@@ -96,7 +97,7 @@ enum ConnectionEvent {
     Response(ClusterResponse),
     PublishStored(u64, Result<(), MqttRejection>),
     SessionSaved(Option<Qos2Step>, Result<(), MqttRejection>),
-    /// The mailbox has messages or ends the connection, or a delivery delay is over.
+    /// The mailbox has messages or ends the connection, or a wait for a quota or the budget is over.
     Wakeup,
     CaughtUp,
     UserChanged,
@@ -112,6 +113,7 @@ struct MqttConnection {
     /// Suspended subscriptions are allowed again, and wait until no other request is in flight.
     must_reinstate_subscriptions: bool,
     session: MqttSession,
+    budget: StreamBudget,
     /// The cluster request in flight. The next packet is processed after it completes.
     pending_request: Option<BoxFuture<'static, ClusterResponse>>,
     publishes_in_flight: FuturesUnordered<Join<Ready<u64>, StoreFuture>>,
@@ -136,6 +138,7 @@ async fn run_connection(
     let (mut reader, mut writer) = tokio::io::split(stream);
     let limits = SessionLimits::from_config(&mqtt.config);
     let mut client = MqttConnection {
+        budget: StreamBudget::new(mqtt.budget.share("", "mqtt")),
         mqtt,
         peer,
         login: None,
@@ -227,6 +230,7 @@ impl MqttConnection {
             let MqttConnection {
                 mqtt,
                 session,
+                budget,
                 pending_request,
                 publishes_in_flight: storing,
                 session_saves_in_flight: saving_session,
@@ -245,7 +249,9 @@ impl MqttConnection {
             if is_done || is_over && !has_output {
                 return Ok(());
             }
-            let can_read = !is_eof && !is_over && input.len() < READ_BYTES_MAX;
+            let (storing_bytes, arriving_bytes) = session.storing_and_arriving_bytes();
+            let has_budget = budget.may_read(storing_bytes, arriving_bytes);
+            let can_read = has_budget && !is_eof && !is_over && input.len() < READ_BYTES_MAX;
             let deadline = match (has_output, admitted.is_some()) {
                 (true, _) => Some(last_write + config.write_timeout),
                 (false, _) if !can_read => None,
@@ -269,6 +275,7 @@ impl MqttConnection {
                 Some((sequence, stored)) = storing.next() => ConnectionEvent::PublishStored(sequence, stored),
                 Some((step, saved)) = saving_session.next() => ConnectionEvent::SessionSaved(step, saved),
                 Some(()) = OptionFuture::from(catching_up.as_mut()) => ConnectionEvent::CaughtUp,
+                () = budget.granted(), if !has_budget => ConnectionEvent::Wakeup,
                 Some(()) = notified => ConnectionEvent::Wakeup,
                 Some(()) = changed, if !is_over => ConnectionEvent::UserChanged,
                 Some(()) = timer => if until == deadline { ConnectionEvent::TimedOut } else { ConnectionEvent::Wakeup },
@@ -571,6 +578,7 @@ impl MqttConnection {
                     session: opened,
                     conn_ack,
                 } = *admitted;
+                self.budget = StreamBudget::new(self.mqtt.budget.share(&identity.user, "mqtt"));
                 (self.admitted, self.login) = (Some((identity, mailbox)), login);
                 (self.session_writer, self.client_id_claim, self.client_list_entry) =
                     (opened.writer, Some(presence), listed);

@@ -1,7 +1,8 @@
 //! Splits a client's bytes into packets, and prepares each for the decoder in `wire.rs`. That decoder knows
 //! only MQTT 3.1.1 and 5, and builds every property and filter before any limit applies.
 //!
-//! Invariant: a malformed packet is passed on, so that the decoder alone decides what is valid.
+//! Invariant: a malformed packet is passed on for the decoder to reject, unless only its reserved
+//! bits are wrong. The decoder does not check those.
 
 use super::packet::{MqttRejection, ReasonCode};
 use bytes::{Buf, BytesMut};
@@ -29,6 +30,10 @@ const WILL_FLAG: u8 = 0x04;
 /// Marks a bridge in the protocol level of a CONNECT. This is mosquitto's extension.
 const BRIDGE_FLAG: u8 = 0x80;
 const TOPIC_ALIAS: u8 = 0x23;
+/// The property Topic Alias Maximum with its default value, on which the decoder panics.
+const NO_TOPIC_ALIASES: &[u8] = b"\x22\0\0";
+/// The reserved bit in the flags of a CONNECT.
+const RESERVED_CONNECT_FLAG: u8 = 0x01;
 
 /// Splits the bytes of one connection into packets.
 #[derive(Default)]
@@ -52,6 +57,11 @@ impl PacketFramer {
     /// Whether the client is a broker that forwards messages with MQTT 3.1 or 3.1.1.
     pub(crate) fn is_bridge(&self) -> bool {
         self.protocol_level & BRIDGE_FLAG != 0
+    }
+
+    /// The whole size of the packet that has begun to arrive.
+    pub(crate) fn arriving_bytes(&self) -> usize {
+        self.needed_bytes(&self.partial)
     }
 
     /// Passes the next packet to `decode`. `None`: the input is used up.
@@ -111,6 +121,11 @@ impl PacketFramer {
     /// Returns a rewritten packet if the decoder must get that instead of the original.
     #[inline]
     fn rewrite_if_needed(&mut self, packet: &[u8]) -> Result<Option<Vec<u8>>, MqttRejection> {
+        // MQTT 3.1 has no rule for these bits.
+        let begins_3_1 = || self.protocol_level == 0 && packet.windows(6).any(|it| it == b"MQIsdp");
+        if !has_valid_flags(packet[0]) && !self.is_3_1() && !begins_3_1() {
+            return Err(reserved_bits_error());
+        }
         if matches!(self.protocol_level, 4 | 5) && packet.len() < SCREENING_MIN_BYTES {
             return Ok(None);
         }
@@ -129,6 +144,11 @@ impl PacketFramer {
         let kind = first >> 4;
         if self.protocol_level == 0 {
             match (kind, split_string(body)) {
+                (CONNECT, Some((b"MQTT", [4 | 5 | 0x84, flags, ..])))
+                    if flags & RESERVED_CONNECT_FLAG != 0 =>
+                {
+                    return Err(reserved_bits_error());
+                }
                 (CONNECT, Some((b"MQIsdp", [level @ (3 | 0x83), rest @ ..])))
                 | (CONNECT, Some((b"MQTT", [level @ 0x84, rest @ ..]))) => {
                     self.protocol_level = *level;
@@ -154,6 +174,12 @@ impl PacketFramer {
             {
                 check_property_count(list)?;
             }
+            if kind == CONNECT
+                && let Some(list) = without_property(list, NO_TOPIC_ALIASES)
+            {
+                let list = with_varint_length_prefix(&list);
+                return Ok(Some(assemble_packet(first, &[head, &list, payload])));
+            }
             rest = payload;
         }
         if matches!(kind, SUBSCRIBE | UNSUBSCRIBE) {
@@ -163,6 +189,27 @@ impl PacketFramer {
         let may_have_dup = self.is_3_1() && matches!(kind, PUBREL | SUBSCRIBE | UNSUBSCRIBE);
         Ok(may_have_dup.then(|| assemble_packet(first & !DUP_FLAG, &[body])))
     }
+}
+
+/// Whether the low bits of a packet's first byte are those that its type requires.
+fn has_valid_flags(first_byte: u8) -> bool {
+    match first_byte >> 4 {
+        PUBLISH => true,
+        PUBREL | SUBSCRIBE | UNSUBSCRIBE => first_byte & 0x0f == 2,
+        _ => first_byte & 0x0f == 0,
+    }
+}
+
+fn reserved_bits_error() -> MqttRejection {
+    MqttRejection::new(ReasonCode::Malformed, "the client broke the protocol: wrong reserved bits")
+}
+
+/// A list without a property, if it has that. A malformed rest stays.
+fn without_property(list: &[u8], unwanted: &[u8]) -> Option<Vec<u8>> {
+    properties(list).find(|property| *property == unwanted)?;
+    let mut kept: Vec<&[u8]> = properties(list).filter(|it| *it != unwanted).collect();
+    kept.push(&list[properties(list).map(<[u8]>::len).sum()..]);
+    Some(kept.concat())
 }
 
 /// A PUBLISH with just enough user properties to be rejected by a reason code. Later packets may use its topic alias.
@@ -261,6 +308,9 @@ fn with_varint_length_prefix(bytes: &[u8]) -> Vec<u8> {
 fn assemble_packet(first: u8, parts: &[&[u8]]) -> Vec<u8> {
     [vec![first], with_varint_length_prefix(&parts.concat())].concat()
 }
+
+#[cfg(test)]
+mod legal_packets;
 
 #[cfg(test)]
 mod tests {

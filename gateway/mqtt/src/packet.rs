@@ -13,6 +13,7 @@ use std::fmt;
 pub(crate) enum ReasonCode {
     Unspecified = 0x80,
     Malformed = 0x81,
+    ProtocolError = 0x82,
     BadClientId = 0x85,
     BadPassword = 0x86,
     NotAuthorized = 0x87,

@@ -167,10 +167,14 @@ pub(crate) async fn submit_publish(
         return Ok((storing, PublishOrderBarrier::default()));
     }
     let retaining = match copy {
-        Some(copy) => {
-            Some(RetainedWrite::begin(mqtt, &identity.user, client, *copy).boxed().await?)
-        }
-        None => None,
+        // An undo needs this gateway to survive, so what is sure to be rejected is never retained.
+        Some(copy) => match ringmq::gateway::check_send(producer, &message).await {
+            Ok(()) => {
+                Ok(Some(RetainedWrite::begin(mqtt, &identity.user, client, *copy).boxed().await?))
+            }
+            Err(error) => Err(error),
+        },
+        None => Ok(None),
     };
     let (passed, next) = oneshot::channel();
     let storing = send_in_order(producer.clone(), message, retaining, barrier, passed, outcome);
@@ -182,7 +186,7 @@ pub(crate) async fn submit_publish(
 async fn send_in_order(
     producer: Producer,
     message: Message,
-    retaining: Option<(RetainedWrite, ringmq::Result<WriteFuture>)>,
+    retaining: ringmq::Result<Option<(RetainedWrite, ringmq::Result<WriteFuture>)>>,
     barrier: PublishOrderBarrier,
     passed: oneshot::Sender<()>,
     outcome: impl FnOnce(ringmq::Result<()>) -> Result<(), MqttRejection>,
@@ -190,7 +194,7 @@ async fn send_in_order(
     barrier.wait().await;
     let mut retained = None;
     let sending = async {
-        if let Some((write, writing)) = retaining {
+        if let Some((write, writing)) = retaining? {
             retained = Some((write, writing?.await?));
         }
         let delivery = producer.enqueue(message).await?;

@@ -205,6 +205,11 @@ impl MqttSession {
             && self.pending_publish_bytes <= self.limits.receive_bytes
     }
 
+    /// The bytes of the messages that are being stored, and of the packet that has begun to arrive.
+    pub(crate) fn storing_and_arriving_bytes(&self) -> (usize, usize) {
+        (self.pending_publish_bytes, self.codec.arriving_bytes())
+    }
+
     /// Processes bytes from the client until they yield a request or are used up.
     pub(crate) fn handle_input(&mut self, input: &mut BytesMut) -> Option<ClusterRequest> {
         while self.can_read() {
@@ -248,6 +253,12 @@ impl MqttSession {
                     self.unacknowledged_bytes -= bytes;
                     shared::confirm_delivery(done);
                 }
+            }
+            InboundPacket::Subscribe { filters, .. }
+                if self.codec.is_v5() && filters.iter().any(is_shared_with_no_local) =>
+            {
+                let text = "a shared subscription cannot have the option No Local";
+                self.disconnect(MqttRejection::new(ReasonCode::ProtocolError, text));
             }
             InboundPacket::Subscribe { id, filters } => {
                 self.phase = SessionPhase::BlockedOnPacketId(id);
@@ -624,6 +635,10 @@ impl MqttSession {
     pub(crate) fn will_delay(&self) -> Option<u32> {
         self.will_delay_s
     }
+}
+
+fn is_shared_with_no_local(subscription: &MqttSubscription) -> bool {
+    subscription.no_local && shared::split_filter(&subscription.filter).is_some()
 }
 
 /// Takes the next packet if it is a PINGREQ or an acknowledgement, and is complete.

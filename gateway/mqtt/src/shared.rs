@@ -16,10 +16,11 @@ use super::topic_names;
 use futures_util::future::join_all;
 use ring::digest::{SHA256, digest};
 use ringmq::{
-    ConnectedClient, ConsumeFrom, Error, ErrorKind, Filter, GroupSpec, Queue, Received,
+    Admin, ConnectedClient, ConsumeFrom, Error, ErrorKind, Filter, GroupSpec, Queue, Received,
     SimpleConsumer,
 };
 use ringmq_gateway_base::GATEWAY_NAME;
+use ringmq_gateway_base::consumer_shares::ConsumerSlot;
 use ringmq_gateway_base::drops::{DropReason, Protocol};
 use ringmq_gateway_base::invisible::{INVISIBLE_TIME, renew_until_settled};
 use ringmq_gateway_base::prefetch::wait_releasing_prefetch;
@@ -116,12 +117,12 @@ impl GroupsWithLocalMembers {
 #[derive(Debug)]
 pub(crate) struct SubscriptionFeederTask {
     task: AbortHandle,
-    _membership: Option<Arc<()>>,
+    _membership_and_slot: Option<(Arc<()>, ConsumerSlot)>,
 }
 
 impl SubscriptionFeederTask {
     pub(crate) fn new(task: AbortHandle) -> SubscriptionFeederTask {
-        SubscriptionFeederTask { task, _membership: None }
+        SubscriptionFeederTask { task, _membership_and_slot: None }
     }
 }
 
@@ -158,6 +159,10 @@ pub(crate) async fn subscribe(
     let (name, filter) = split_filter(&subscription.filter).unwrap_or_default();
     let group = group_name(name, filter);
     let mappings = &mqtt.mappings;
+    let topics = mappings.topics_for_filter(filter);
+    let topics = Vec::from_iter(topics.iter().map(|topic| &**topic));
+    let slot = mqtt.acquire_consumer_slot(&identity.user, &topics).await;
+    let slot = slot.map_err(|it| MqttRejection::new(ReasonCode::QuotaExceeded, it.to_string()))?;
     create_group(mqtt, identity, &group, subscription.qos).await?;
     let start_offsets =
         join_group(mqtt, &group, &mappings.topics_for_filter(filter), subscription.qos)
@@ -181,13 +186,13 @@ pub(crate) async fn subscribe(
     }
     let consumer =
         ConsumerCloseGuard(consumer.from(ConsumeFrom::Last).build().await.map_err(reject)?);
-    let _membership = Some(mqtt.shared_group_members.add(group));
+    let _membership_and_slot = Some((mqtt.shared_group_members.add(group), slot));
     let mqtt = Arc::downgrade(mqtt);
     let mailbox = Arc::downgrade(mailbox);
     let task =
         tokio::spawn(feed_mailbox(mqtt, mailbox, consumer, subscription.clone(), start_offsets))
             .abort_handle();
-    Ok(SubscriptionFeederTask { task, _membership })
+    Ok(SubscriptionFeederTask { task, _membership_and_slot })
 }
 
 /// Resumes a shared subscription of a session. The session goes on without it while its brokers are
@@ -234,10 +239,15 @@ async fn create_group(
 ) -> Result<(), MqttRejection> {
     let mut created = identity.user_client.admin.create_group(group_spec(group, qos)).await;
     // Brokers of 0.2.0 deny it. They have no limits, and the gateway has checked the ACLs.
-    if created.as_ref().is_err_and(|error| error.status() == Some(Status::Denied)) {
+    if created.as_ref().is_err_and(|error| error.status() == Some(Status::Denied))
+        && has_broker_of_0_2_0(&mqtt.admin).await
+    {
         created = mqtt.admin.create_group(group_spec(group, qos)).await;
     }
     match created {
+        Err(error) if error.kind() == ErrorKind::Denied => {
+            Err(MqttRejection::new(ReasonCode::NotAuthorized, error.to_string()))
+        }
         Err(error) if error.status() == Some(Status::TooMany) => {
             Err(MqttRejection::new(ReasonCode::QuotaExceeded, error.to_string()))
         }
@@ -246,6 +256,14 @@ async fn create_group(
         }
         _ => Ok(()),
     }
+}
+
+async fn has_broker_of_0_2_0(admin: &Admin) -> bool {
+    let brokers = admin.brokers().await.unwrap_or_default();
+    let masters = brokers.iter().filter(|broker| broker.broker_id == 0);
+    let reports = join_all(masters.map(|master| admin.broker_report(master))).await;
+    // That release calls itself 0.1.0.
+    reports.iter().flatten().any(|report| report.version == "0.1.0")
 }
 
 /// Returns the offsets before which a new member gets nothing.

@@ -93,7 +93,7 @@ pub(crate) fn serve_over_websocket(bytes: &[u8], piece_bytes: usize) -> Result<(
     let reader = pieces(&bytes[..end]).chain(pieces(&bytes[end..]));
     let socket = Box::new(tokio::io::join(reader, tokio::io::sink()));
     let served = async {
-        let mut stream = websocket::accept(&config, socket).await?;
+        let mut stream = websocket::accept(&config, socket, &mut [127, 0, 0, 1].into()).await?;
         let mut connection = StubConnection::new(&config, &[]);
         let mut read = vec![0; READ_BYTES_MAX];
         while let count @ 1.. = stream.read(&mut read).await? {

@@ -5,6 +5,7 @@ use futures_util::{SinkExt as _, StreamExt as _};
 use ringmq_gateway_base::Config;
 use ringmq_gateway_base::socket::{ClientStream, READ_BYTES_MAX, READ_BYTES_MIN};
 use std::io;
+use std::net::IpAddr;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
@@ -27,11 +28,22 @@ const SUBPROTOCOL: &str = "mqtt";
 /// Longest request for an upgrade, with its cookies.
 const REQUEST_BYTES_MAX: usize = 64 << 10;
 
-/// Does the handshake on a connection from which [`FIRST_BYTE`] has been read.
-pub(crate) async fn accept(config: &Config, mut stream: ClientStream) -> io::Result<ClientStream> {
+/// Does the handshake on a connection from which [`FIRST_BYTE`] has been read. The address of a
+/// trusted proxy becomes that of its client.
+pub(crate) async fn accept(
+    config: &Config,
+    mut stream: ClientStream,
+    address: &mut IpAddr,
+) -> io::Result<ClientStream> {
     let request = read_request(&mut stream).await.map_err(bad_request);
-    let (response, rejection) = match request.and_then(|request| upgrade_response(config, &request))
-    {
+    let upgrade = |request: Request| {
+        let forwarded = request.headers().get_all("x-forwarded-for");
+        let forwarded = forwarded.iter().map(HeaderValue::as_bytes);
+        *address =
+            config.trusted_proxies.forwarded_for(*address, forwarded).map_err(bad_request)?;
+        upgrade_response(config, &request)
+    };
+    let (response, rejection) = match request.and_then(upgrade) {
         Ok(response) => (response, None),
         Err((status, text)) => {
             let mut response = Response::default();
@@ -201,7 +213,7 @@ mod tests {
         request.headers_mut().extend(origin.map(|origin| (ORIGIN, origin.parse().unwrap())));
         let accepting = async {
             assert_eq!(far.read_u8().await.unwrap(), FIRST_BYTE);
-            accept(config, Box::new(far)).await
+            accept(config, Box::new(far), &mut [127, 0, 0, 1].into()).await
         };
         match tokio::join!(tokio_tungstenite::client_async(request, near), accepting) {
             (Ok((client, _)), Ok(server)) => Ok((client, server)),

@@ -118,6 +118,11 @@ impl MqttCodec {
         self.keep_alive
     }
 
+    /// The whole size of the packet that has begun to arrive.
+    pub(crate) fn arriving_bytes(&self) -> usize {
+        self.framer.arriving_bytes()
+    }
+
     pub(crate) fn is_v5(&self) -> bool {
         self.connection.get_protocol_version() == Version::V5_0
     }
@@ -133,7 +138,8 @@ impl MqttCodec {
                 Ok(Some(events)) => events,
                 Ok(None) => break,
                 Err(rejection) => {
-                    if self.connection.get_protocol_version() == Version::Undetermined {
+                    let is_first = self.connection.get_protocol_version() == Version::Undetermined;
+                    if is_first && rejection.reason == ReasonCode::TooLarge {
                         self.out.extend_from_slice(&CONNACK_TOO_LARGE);
                     }
                     self.disconnect(&rejection);

@@ -15,6 +15,7 @@ use ringmq_access::quotas::UserConnectionPermit;
 use ringmq_access::{AccessError, AclResource, Action, User, authorization};
 use ringmq_gateway_base::GatewayBase;
 use ringmq_gateway_base::accounts::UsersUnavailable;
+use ringmq_gateway_base::budget::BudgetShare;
 use ringmq_gateway_base::socket::PeerIdentity;
 use ringmq_gateway_base::users::UserClient;
 use std::collections::BTreeMap;
@@ -262,6 +263,12 @@ impl ConnectionAuthenticator {
         );
         slots.insert(user.name.clone(), (slot.map_err(RequestAuthError::OverQuota)?, None));
         Ok(None)
+    }
+
+    /// The part of the gateway's budget for the connection's next request. A request is read before
+    /// its signature can be checked, so it counts for a user that has sent an earlier one.
+    pub(crate) fn budget_share(&self, base: &GatewayBase, protocol: &'static str) -> BudgetShare {
+        base.budget.share(self.quota_slots().keys().next().map_or("", String::as_str), protocol)
     }
 
     fn quota_slots(&self) -> MutexGuard<'_, QuotaSlotsByUser> {

@@ -6,7 +6,11 @@
 //! The gateway counts as alive while its connection is open. The name server responds to the first
 //! line with one of its own, and sends nothing more. The gateway then sends an empty line as its
 //! heartbeat.
+//!
+//! Invariant: a gateway that selects a cluster is not registered at name servers that have another
+//! one. RocketMQ's clients do not name their cluster, so it would get those of the other too.
 
+use ringmq::{Admin, Client};
 use ringmq_gateway_base::GatewayBase;
 use ringmq_tls::{MaybeTlsStream, TlsConnector};
 use std::collections::HashMap;
@@ -16,6 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream, UdpSocket, lookup_host};
+use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::timeout;
 
@@ -26,15 +31,59 @@ const REGISTER_TIMEOUT: Duration = Duration::from_secs(3);
 /// The response of a name server that registered the gateway.
 const OK_RESPONSE: &[u8] = b"OK\n";
 
-/// Keeps the gateway registered at all name servers, which may change.
+/// Keeps the gateway registered while every client of the name servers belongs to its cluster.
 pub(crate) async fn keep_registered(base: Arc<GatewayBase>, address: SocketAddr) {
+    let own = std::env::var("RINGMQ_CLUSTER_NAME").unwrap_or_default();
+    if own.is_empty() || base.config.register_among_clusters {
+        return keep_registered_through(&base, &base.client, address).await;
+    }
+    let client = match base.connect_to_all_clusters().await {
+        Ok(client) => client,
+        Err(error) => return tracing::warn!("the gateway cannot register: {error:#}"),
+    };
+    let (is_alone, mut was_checked) = watch::channel(false);
+    let find_other = async {
+        loop {
+            match other_cluster(&client.admin(), &own).await {
+                Ok(Some(other)) => return other,
+                Ok(None) => _ = is_alone.send_replace(true),
+                Err(error) => tracing::debug!(%error, "the clusters are listed later"),
+            }
+            tokio::time::sleep(HEARTBEAT_INTERVAL).await;
+        }
+    };
+    let registered = async {
+        // The sender outlives this future.
+        let _ = was_checked.changed().await;
+        keep_registered_through(&base, &client, address).await;
+    };
+    // This lasts: name servers that restart do not know an offline cluster.
+    tokio::select! {
+        other = find_other => tracing::warn!(
+            "the name servers also have the cluster {other}, so they pass no RocketMQ clients on to \
+             this gateway: give clients its address, or set register_among_clusters in one cluster"
+        ),
+        () = registered => {}
+    }
+    // A registration ends with its connection.
+    let _ = ringmq::gateway::shutdown(&client, REGISTER_TIMEOUT).await;
+}
+
+/// The name of another cluster that has a broker, online or not.
+async fn other_cluster(admin: &Admin, own: &str) -> ringmq::Result<Option<String>> {
+    let brokers = admin.brokers().await?.into_iter().chain(admin.brokers_away().await?);
+    Ok(brokers.map(|broker| broker.cluster).find(|name| !name.is_empty() && name != own))
+}
+
+/// Keeps the gateway registered at all name servers, which may change.
+async fn keep_registered_through(base: &GatewayBase, client: &Client, address: SocketAddr) {
     if !base.config.cluster_key_file.is_empty() {
-        return keep_registered_by_cluster_key(&base, address).await;
+        return keep_registered_by_cluster_key(client, address).await;
     }
     let mut tasks = JoinSet::new();
     let mut registrations: HashMap<Arc<str>, AbortHandle> = HashMap::new();
     loop {
-        let servers = base.client.name_servers();
+        let servers = client.name_servers();
         registrations.retain(|server, task| {
             let stays = servers.contains(server);
             if !stays {
@@ -53,12 +102,12 @@ pub(crate) async fn keep_registered(base: Arc<GatewayBase>, address: SocketAddr)
     }
 }
 
-async fn keep_registered_by_cluster_key(base: &GatewayBase, address: SocketAddr) {
+async fn keep_registered_by_cluster_key(client: &Client, address: SocketAddr) {
     let mut failed = false;
     loop {
         let registering = async {
-            check_source_ip(&base.client.name_servers(), address.ip()).await?;
-            base.admin.register_gateway(address.port()).await.map_err(io::Error::other)
+            check_source_ip(&client.name_servers(), address.ip()).await?;
+            client.admin().register_gateway(address.port()).await.map_err(io::Error::other)
         };
         match registering.await {
             Ok(()) => failed = false,

@@ -18,12 +18,12 @@ use ringmq_tests::wait::eventually;
 const GRPC_OK: u64 = 20_000;
 const GRPC_PRIORITY: u64 = 6;
 
-fn connect_amqp(site: &TestCluster) -> RawAmqpClient {
+pub(super) fn connect_amqp(site: &TestCluster) -> RawAmqpClient {
     RawAmqpClient::connect(site.gateway().ready_line_value("amqp").parse().unwrap(), "c")
 }
 
 /// The messages that a gRPC consumer gets with one request.
-fn grpc_receive(
+pub(super) fn grpc_receive(
     grpc: &mut GrpcTestClient,
     group: &str,
     topic: &str,

@@ -267,8 +267,8 @@ fn invalid_or_excess_grpc_requests_are_rejected_and_others_still_work() {
         .with_resource(1, "other")
         .with_nested(2, &ProtoMessage::new().with_resource(1, "t"));
     let simple = simple.with_nested(5, &ProtoMessage::new().with_varint(1, 10));
-    let rejected = good.call("ReceiveMessage", &simple).unwrap();
-    assert_eq!(rejected[0].nested_at(1).number_at(1), TOO_MANY_REQUESTS, "receivers_max");
+    let served = good.call("ReceiveMessage", &simple).unwrap();
+    assert_eq!(served[0].nested_at(1).number_at(1), 20_000, "an idle consumer makes space");
 
     // A malformed message, an oversized one, and an unknown method.
     let malformed = ProtoMessage::new().with_bytes(1, [0xff; 9]);

@@ -15,12 +15,12 @@ use ringmq_tests::wait::eventually;
 use serde_json::{Value, json};
 use std::process::Command;
 
-const API_FLAG: &str = "--http-api-port=any";
-const LONG_TIMEOUT: &str = "--send-timeout=30s";
-const SEND_PATH: &str = "topics/t/messages";
+pub(super) const API_FLAG: &str = "--http-api-port=any";
+pub(super) const LONG_TIMEOUT: &str = "--send-timeout=30s";
+pub(super) const SEND_PATH: &str = "topics/t/messages";
 
 /// Starts a cluster with the topic `t`, and connects to its gateway.
-fn start_cluster(flags: &[&str]) -> (TestCluster, HttpTestClient) {
+pub(super) fn start_cluster(flags: &[&str]) -> (TestCluster, HttpTestClient) {
     let site = gateway_cluster(&[&[API_FLAG], flags].concat());
     json(&site.namesrv(), "topic create t --queues 1");
     let http = HttpTestClient::connect(site.gateway());
@@ -28,14 +28,18 @@ fn start_cluster(flags: &[&str]) -> (TestCluster, HttpTestClient) {
 }
 
 #[track_caller]
-fn expect_ok(response: HttpResponse) -> Value {
+pub(super) fn expect_ok(response: HttpResponse) -> Value {
     assert!([200, 204].contains(&response.status), "{response:?}");
     response.json
 }
 
 /// Checks a `problem+json` error response, and returns its `maybe_stored`.
 #[track_caller]
-fn expect_problem_maybe_stored(response: &HttpResponse, status: u16, detail: &str) -> bool {
+pub(super) fn expect_problem_maybe_stored(
+    response: &HttpResponse,
+    status: u16,
+    detail: &str,
+) -> bool {
     assert!(
         response.status == status && response.json["status"] == status,
         "{detail}: {response:?}"
@@ -45,13 +49,13 @@ fn expect_problem_maybe_stored(response: &HttpResponse, status: u16, detail: &st
     response.json["maybe_stored"].as_bool().unwrap()
 }
 
-fn receive(http: &mut HttpTestClient, group: &str, query: &str) -> Vec<Value> {
+pub(super) fn receive(http: &mut HttpTestClient, group: &str, query: &str) -> Vec<Value> {
     http.post(&format!("groups/{group}/receive?wait=30s&invisible=1h&{query}"), "")
         .messages()
         .to_vec()
 }
 
-fn stored_bodies(site: &TestCluster, topic: &str) -> Vec<Vec<u8>> {
+pub(super) fn stored_bodies(site: &TestCluster, topic: &str) -> Vec<Vec<u8>> {
     let queues = site.run(async |client| read_topic(&client, topic).await);
     queues.values().flatten().map(|record| record.body().to_vec()).collect()
 }
@@ -208,7 +212,13 @@ fn bad_requests_and_browser_requests_are_rejected_and_store_nothing() {
     expect_problem_maybe_stored(&http.post("groups/g/ack", b"\xff\xfe{\0}\0"), 400, "UTF-16");
     assert!(stored_bodies(&site, "t").is_empty());
     expect_ok(http.post("groups/g/receive?topic=t&wait=0", ""));
-    expect_problem_maybe_stored(&http.post("groups/h/receive?topic=t", ""), 429, "receivers_max");
+    // An idle consumer makes space, and one that is polled does not.
+    expect_ok(http.post("groups/h/receive?topic=t&wait=0", ""));
+    eventually("the pool is full", || {
+        let mut polling = HttpTestClient::connect(site.gateway());
+        polling.send_post("groups/h/receive?topic=t&wait=30s", "").unwrap();
+        (0..3).any(|_| http.post("groups/i/receive?topic=t&wait=0", "").status == 429)
+    });
 }
 
 /// promise: bounded
@@ -276,25 +286,14 @@ fn oversized_requests_and_slow_clients_are_cut_off() {
 /// promise: ack-is-durable
 #[test]
 fn an_error_says_whether_the_message_may_be_stored() {
-    let (mut site, mut http) = start_cluster(&[LONG_TIMEOUT]);
-    let lines = [
-        json!({ "body": "a" }),
-        json!({ "body": "b", "properties": { "p": "x".repeat(40_000) } }),
-        json!({ "body": "c" }),
-    ];
-    let response = http.post("topics/t/batch", lines.map(|line| line.to_string()).join("\n"));
-    assert!(expect_problem_maybe_stored(&response, 400, "propert"));
-    let failed = response.json["failed"].as_array().unwrap().iter();
-    let failed: Value =
-        failed.map(|it| json!([it["index"], it["status"], it["maybe_stored"]])).collect();
-    assert_eq!(failed, json!([[1, 400, false], [2, 424, false]]));
-    assert_eq!(stored_bodies(&site, "t"), [b"a"]);
-
+    let (mut site, _) = start_cluster(&[LONG_TIMEOUT]);
     let short_timeout = start_gateway(&site.namesrv(), &[API_FLAG, "--send-timeout=300ms"]);
     let mut http = HttpTestClient::connect(&short_timeout);
     eventually("it is connected", || http.post(SEND_PATH, "x").status == 200);
     site.broker().freeze();
     assert!(expect_problem_maybe_stored(&http.post(SEND_PATH, "x"), 504, "stored"));
+    let batch = http.post("topics/t/batch", r#"{"body":"x"}"#);
+    assert_eq!(batch.status == 424, batch.json["maybe_stored"] == true, "{batch:?}");
     site.kill_broker(0);
     eventually("the broker is known to be offline", || http.post(SEND_PATH, "x").status != 504);
     let response = http.post(SEND_PATH, "x");
@@ -382,8 +381,13 @@ fn no_line_of_a_batch_overtakes_a_rejected_one_of_its_message_group_or_key() {
     for order in [r#""group":"g""#, r#""keys":["k"]"#] {
         let lines = ["1", "2", &*large, "4"].map(|body| format!(r#"{{{order},"body":"{body}"}}"#));
         let response = http.post("topics/t/batch", lines.join("\n"));
-        assert!(expect_problem_maybe_stored(&response, 413, "cannot send"));
-        assert_eq!(response.json["failed"][1]["status"], 424);
+        assert!(expect_problem_maybe_stored(&response, 424, "2 of 4 messages have a receipt"));
+        let failed = response.json["failed"].as_array().unwrap().iter();
+        let failed: Value =
+            failed.map(|it| json!([it["index"], it["status"], it["maybe_stored"]])).collect();
+        assert_eq!(failed, json!([[2, 413, false], [3, 424, false]]));
+        let receipts = response.json["receipts"].as_array().unwrap().iter();
+        assert_eq!(Vec::from_iter(receipts.map(Value::is_null)), [false, false, true, true]);
     }
     assert_eq!(stored_bodies(&site, "t"), [b"1", b"2", b"1", b"2"]);
 }

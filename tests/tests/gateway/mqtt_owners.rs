@@ -8,9 +8,12 @@ use super::mqtt_sessions::mqtt_address;
 use super::signatures::secured_gateway;
 use crate::access::teams::start_team_cluster;
 use crate::access::users::{SecuredCluster, password};
+use ringmq::access::{Action, Rule, UserSpec};
 use ringmq::{Client, MessageType, Permission, TopicSpec};
 use ringmq_schema::names::MQTT_RETAINED_TOPIC;
-use ringmq_tests::mqtt::packet::{Packet, Qos, SessionExpiryInterval, WillDelayInterval, v5_0};
+use ringmq_tests::mqtt::packet::{
+    Packet, Qos, SessionExpiryInterval, SubOpts, WillDelayInterval, v5_0,
+};
 use ringmq_tests::mqtt::{MqttTestClient, Version};
 use ringmq_tests::remoting::start_gateway;
 use ringmq_tests::server::ServerProcess;
@@ -280,4 +283,48 @@ fn retained_messages_survive_a_new_mapping_to_a_topic_that_was_once_deleted() {
     let remapped = start_gateway(&site.namesrv(), &["--mqtt-topics=#=again;z=mqtt"]);
     eventually("the deletion is known", || retained_messages(&remapped).len() < 2);
     assert_eq!(retained_messages(&remapped), [("a".to_owned(), 1)]);
+}
+
+/// A gateway that dies before it has undone a retained message would leave it there.
+#[test]
+fn a_publish_that_its_topic_cannot_accept_is_never_retained() {
+    let site = gateway_cluster(&["--mqtt-topics=z=mqtt;r=readable;d=delayed"]);
+    site.run(async |client| {
+        let readable = TopicSpec::new("readable").permission(Permission::Read);
+        for spec in [readable, TopicSpec::new("delayed").message_type(MessageType::Delay)] {
+            client.admin().create_topic(spec).await.unwrap();
+        }
+    });
+    let mut device = MqttTestClient::connect(mqtt_address(site.gateway()), Version::V5_0, "device");
+    for topic in ["r", "d"] {
+        assert!(publish_retained_reason_code(&mut device, topic, b"x") >= 0x80);
+    }
+    device.publish_retained("z", b"x");
+    let records = site.run(async |client| read_topic(&client, MQTT_RETAINED_TOPIC).await);
+    assert_eq!(Vec::from_iter(records.values().flatten().map(|it| it.keys().concat())), ["z"]);
+}
+
+#[test]
+fn a_shared_subscription_that_the_broker_denies_creates_no_group() {
+    let (gateway, _brokers, cluster) = start_cluster(&[]);
+    let runtime = cluster.servers.runtime();
+    let root = runtime.block_on(cluster.client("root")).unwrap().admin();
+    let own = || Rule::allow(Action::ALL).topics("mqtt");
+    let set_rules = |rules: Vec<Rule>| {
+        let spec = rules.into_iter().fold(UserSpec::new("dev"), UserSpec::rule);
+        runtime.block_on(root.alter_user(spec)).unwrap();
+    };
+    // The gateway learns of a change up to 400 ms later.
+    for round in 0..4 {
+        set_rules(vec![own(), Rule::allow(Action::ALL).groups("*")]);
+        let mut dev = login(&gateway, Version::V5_0, "dev");
+        assert_eq!(dev.subscribe("$share/allowed/dev/#", 1), 1);
+        let mut late = login(&gateway, Version::V5_0, "dev");
+        set_rules(vec![own()]);
+        // If it learns of this one meanwhile, it ends the connection.
+        let code = late.try_subscribe(&format!("$share/denied{round}/dev/#"), SubOpts::new());
+        assert!(matches!(code, Ok(0x87) | Err(_)), "{code:?}");
+    }
+    let groups = runtime.block_on(root.groups("")).unwrap();
+    assert!(groups.iter().all(|group| !group.contains("denied")), "{groups:?}");
 }

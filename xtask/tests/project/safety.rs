@@ -11,7 +11,7 @@ const ADMITTED: &str = "retention deletion \
     power-loss disk-loss corruption empty-directory async-failover under-replicated lost-tail \
     forced-election \
     restore restored-move restored-master stale-retention missed-deletion trash-freed \
-    wrong-cluster rejected-publish \
+    rejected-publish \
     group-start filter-change stale-function unseen-dead-letter last-attempt dropped-retry \
     undeliverable reused-offsets old-release \
     queue-change replay-after-growth failed-send late-retry dead-letter blocked-call redelivery \

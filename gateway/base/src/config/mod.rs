@@ -7,6 +7,7 @@ mod value;
 pub use delay_levels::DelayLevels;
 pub use value::MqttOrder;
 
+use crate::proxies::TrustedProxies;
 use ringmq::Tls;
 use ringmq_service::cluster_key;
 use ringmq_service::exposure::{self, PortProtection};
@@ -96,11 +97,17 @@ ringmq_service::settings! {
     certificate_users: bool as OnOffFormat = false;
     /// IP address advertised to clients; if not set, the address that the client connected to
     advertise: Option<IpAddr> = None;
+    /// Addresses or networks of the proxies whose PROXY header or X-Forwarded-For gives the client's
+    /// address, separated by semicolons
+    trusted_proxies: TrustedProxies = TrustedProxies::default();
     /// Allow listening on a non-loopback address without access = on, tls_required, tls_certificate
     /// and TLS to the cluster
     insecure: bool = false;
     /// Register with the name servers, so that they forward RocketMQ clients to this gateway
     register: bool = true;
+    /// Register even if RINGMQ_CLUSTER_NAME selects one of several clusters that share the name
+    /// servers. All their RocketMQ clients then use this cluster, so set it for only one
+    register_among_clusters: bool = false;
     /// Maximum number of connections
     connections_max: usize = 10_000;
     /// Maximum number of MQTT and AMQP clients shown in client listings
@@ -113,11 +120,14 @@ ringmq_service::settings! {
     requests_max: usize = 16_384;
     /// Maximum total size of in-flight requests per connection
     request_bytes_max: usize as Size = 64 << 20;
+    /// Maximum total size of the requests of all protocols, and of HTTP responses. A user gets a
+    /// quarter of it; without access control, a protocol gets half
+    buffer_bytes_max: usize as Size = 128 << 20;
     /// Maximum size of unsent responses per connection; above it, no more messages are fetched for
     /// that connection
     answer_bytes_max: usize as Size = 32 << 20;
-    /// Maximum uncompressed size of the messages in one response to a remoting or HTTP client; a
-    /// single message always fits
+    /// Maximum size of the messages in one response to a remoting or HTTP client, uncompressed or as
+    /// JSON; a single message always fits
     response_bytes_max: usize as Size = 8 << 20;
     /// HTTP/2 window of a gRPC request. Raise it for large messages over a long round trip; a
     /// connection can buffer up to 1 024 windows
@@ -128,8 +138,12 @@ ringmq_service::settings! {
     clients_max: usize = 100_000;
     /// Maximum number of producer groups that use transactions
     transaction_groups_max: usize = 1_000;
-    /// Maximum number of (group, topic, filter) combinations that gRPC and HTTP clients receive from
+    /// Maximum number of (group, topic, filter) combinations that gRPC and HTTP clients receive from.
+    /// A user gets a quarter of them
     receivers_max: usize = 10_000;
+    /// Maximum number of connections to one broker for the consumers of one user. A consumer needs
+    /// one for each shard that has queues of its topic
+    user_consumer_connections_max: usize = 2_500;
     /// Maximum number of unacknowledged messages across all gRPC push consumers
     held_max: usize = 1_000_000;
     /// Maximum number of queues locked by orderly consumers
@@ -237,6 +251,9 @@ ringmq_service::settings! {
     /// Time within which an HTTP client must send the head of a request, and the longest pause in its
     /// body
     http_api_read_timeout: Duration as SecondsFormat = Duration::from_secs(10);
+    /// Time after which the remaining lines of an HTTP batch fail. Keep it below the timeouts of
+    /// proxies and clients, which repeat a batch without a response
+    http_api_batch_timeout: Duration as SecondsFormat = Duration::from_secs(50);
 }
 
 impl Config {
@@ -308,6 +325,8 @@ impl settings::ServerSettings for Config {
         ("max_connections", "connections_max"),
         ("unsent_bytes_max", "answer_bytes_max"),
         ("fetch_bytes_max", "response_bytes_max"),
+        ("store_timeout", "mqtt_send_timeout"),
+        ("amqp_send_timeout", "mqtt_send_timeout"),
     ];
 
     fn check(&self) -> Result<(), ConfigError> {
@@ -395,6 +414,23 @@ mod tests {
             }
             assert!(Config { insecure: true, ..config }.check().is_ok());
         }
+    }
+
+    #[test]
+    fn a_setting_is_read_under_a_synonym_but_not_under_two_names() {
+        let from_file = |text| {
+            let mut layers = SettingLayers::<Config>::default();
+            layers.load_toml(Path::new("a.toml"), text).and_then(|()| layers.resolve())
+        };
+        let config = from_file("store_timeout = 7").unwrap();
+        assert_eq!(config.mqtt_send_timeout, Duration::from_secs(7));
+        assert_eq!(
+            from_file("max_connections = 100\nconnections_max = 200").unwrap_err().to_string(),
+            "a.toml: connections_max and max_connections are the same setting: remove one of them"
+        );
+        let variables = ["RINGMQ_GATEWAY_MAX_CONNECTIONS", "RINGMQ_GATEWAY_CONNECTIONS_MAX"];
+        let variables = variables.into_iter().map(|name| (name, "1"));
+        assert!(SettingLayers::<Config>::default().load_environment(variables).is_err());
     }
 
     #[test]

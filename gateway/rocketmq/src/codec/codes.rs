@@ -84,6 +84,7 @@ pub mod request {
     pub(crate) const GET_TOPIC_CONFIG: i32 = 351;
     pub(crate) const GET_GROUP: i32 = 352;
     pub(crate) const LITE_PULL_MESSAGE: i32 = 361;
+    pub(crate) const CREATE_STATIC_TOPIC: i32 = 513;
     pub(crate) const RECALL_MESSAGE: i32 = 370;
     pub(crate) const QUERY_ASSIGNMENT: i32 = 400;
     pub(crate) const SET_MESSAGE_REQUEST_MODE: i32 = 401;

@@ -17,6 +17,8 @@ pub const DELAY: &str = "DELAY";
 pub(crate) const DELAY_MS: &str = "TIMER_DELAY_MS";
 pub(crate) const DELAY_SEC: &str = "TIMER_DELAY_SEC";
 pub(crate) const DELIVER_MS: &str = "TIMER_DELIVER_MS";
+/// Marks a message whose timer has fired. A consumer that sends it on sets no new timer.
+pub(crate) const TIMER_FIRED_MS: &str = "TIMER_OUT_MS";
 pub const SHARDING_KEY: &str = "__SHARDINGKEY";
 pub const RETRY_TOPIC: &str = "RETRY_TOPIC";
 pub const ORIGIN_MESSAGE_ID: &str = "ORIGIN_MESSAGE_ID";
@@ -119,6 +121,7 @@ pub(crate) fn is_reserved(name: &str) -> bool {
         DELAY_MS,
         DELAY_SEC,
         DELIVER_MS,
+        TIMER_FIRED_MS,
         SHARDING_KEY,
         RETRY_TOPIC,
         ORIGIN_MESSAGE_ID,

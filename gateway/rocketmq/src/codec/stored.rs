@@ -121,6 +121,11 @@ fn put_properties(
         }
         let previous_len = out.len();
         write(out, key, value);
+        if matches!(key, properties::DELAY_SEC | properties::DELAY_MS | properties::DELIVER_MS)
+            && own.iter().all(|(key, _)| *key != properties::TIMER_FIRED_MS)
+        {
+            write(out, properties::TIMER_FIRED_MS, &unix_ms(record.stored_at()).to_string());
+        }
         if out.len() - begin > PROPERTIES_BYTES_MAX {
             out.truncate(previous_len);
             tracing::warn!(

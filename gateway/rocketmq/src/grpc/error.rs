@@ -44,7 +44,8 @@ impl From<Error> for GrpcError {
 impl From<ReceiverError> for GrpcError {
     fn from(error: ReceiverError) -> GrpcError {
         match error {
-            ReceiverError::ConsumerLimitReached(_) => {
+            ReceiverError::Denied(text) => GrpcError::new(Code::Forbidden, text),
+            ReceiverError::ConsumerLimitReached(_) | ReceiverError::ShareExceeded(_) => {
                 GrpcError::new(Code::TooManyRequests, error.to_string())
             }
             ReceiverError::Cluster(error) => error.into(),

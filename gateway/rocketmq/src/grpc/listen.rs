@@ -32,13 +32,14 @@ pub(crate) async fn serve(rocketmq: Arc<RocketMqGateway>, stream: TcpStream) -> 
         .map(|ip| SocketAddr::new(ip, rocketmq.config.grpc_port.unwrap_or(0)));
     let host = host.unwrap_or(stream.local_addr()?);
     let Some((stream, peer_identity)) =
-        socket::accept_plain_or_tls(&rocketmq.tls, tls::ALPN_DEFAULT, stream, false, idle).await?
+        socket::accept_plain_or_tls(&rocketmq, tls::ALPN_DEFAULT, stream, false, idle).await?
     else {
         return Ok(());
     };
+    let peer = SocketAddr::new(peer_identity.address, peer.port());
     let service = GrpcService {
         rocketmq: Arc::clone(&rocketmq),
-        authenticator: ConnectionAuthenticator::new(peer_identity),
+        authenticator: Arc::new(ConnectionAuthenticator::new(peer_identity)),
         peer,
         gateway_address: host,
         unsent_bytes: Arc::default(),
@@ -48,7 +49,7 @@ pub(crate) async fn serve(rocketmq: Arc<RocketMqGateway>, stream: TcpStream) -> 
 }
 
 async fn serve_http2(
-    rocketmq: &RocketMqGateway,
+    rocketmq: &Arc<RocketMqGateway>,
     stream: socket::ClientStream,
     service: GrpcService,
 ) -> io::Result<()> {
@@ -57,6 +58,8 @@ async fn serve_http2(
     let max_bytes = config.request_bytes_max;
     let budget = Arc::new(Semaphore::new(max_bytes));
     let has_request = Arc::new(AtomicBool::new(false));
+    let authenticator = Arc::clone(&service.authenticator);
+    let gateway = Arc::clone(rocketmq);
     let server = MessagingServiceServer::new(service);
     let server = server.max_decoding_message_size(config.frame_bytes_max);
     let saw_request = Arc::clone(&has_request);
@@ -66,7 +69,9 @@ async fn serve_http2(
         let mut server = server.clone();
         let permit = RequestPermitSlot::default();
         let metrics = Arc::clone(&metrics);
-        let request = request.map(|body| BudgetedBody::new(body, &budget, max_bytes, &permit));
+        let share = authenticator.budget_share(&gateway, "grpc");
+        let request =
+            request.map(|body| BudgetedBody::new(body, &budget, max_bytes, share, &permit));
         async move {
             let response = metrics.stalls.run_measuring_polls(server.call(request)).await;
             permit.lock().expect("nothing panics with it locked").take();

@@ -1,10 +1,12 @@
-//! Request bodies that are read only while the connection's byte budget allows it.
+//! Request bodies that are read only while the byte budgets of the connection and the gateway allow it.
 //!
 //! Invariant: a request reserves its whole message before more of it is read, so requests cannot
 //! deadlock. The HTTP/2 windows hold the first bytes of all that wait.
 
 use bytes::{Buf, Bytes};
+use futures_util::future::OptionFuture;
 use hyper::body::{Body, Frame, SizeHint};
+use ringmq_gateway_base::budget::{BudgetShare, Reservation, UNRESERVED_BYTES};
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
@@ -15,9 +17,11 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 const PREFIX_BYTES: usize = 5;
 
 /// A request's share of the byte budget, which it holds until its response.
-pub(super) type RequestPermitSlot = Arc<Mutex<Option<OwnedSemaphorePermit>>>;
+pub(super) type RequestPermitSlot = Arc<Mutex<Option<RequestPermit>>>;
 
-type PermitFuture = Pin<Box<dyn Future<Output = Option<OwnedSemaphorePermit>> + Send>>;
+type RequestPermit = (OwnedSemaphorePermit, Reservation);
+
+type PermitFuture = Pin<Box<dyn Future<Output = Option<RequestPermit>> + Send>>;
 
 /// A request body that reserves its size from the connection's budget before it is read.
 pub(super) struct BudgetedBody<B> {
@@ -25,6 +29,7 @@ pub(super) struct BudgetedBody<B> {
     budget: Arc<Semaphore>,
     /// The size of the whole budget.
     max_bytes: usize,
+    share: BudgetShare,
     permit: RequestPermitSlot,
     /// The beginning of the message, while it waits for its permit.
     chunk_awaiting_permit: Option<(Bytes, PermitFuture)>,
@@ -36,6 +41,7 @@ impl<B> BudgetedBody<B> {
         body: B,
         budget: &Arc<Semaphore>,
         max_bytes: usize,
+        share: BudgetShare,
         permit: &RequestPermitSlot,
     ) -> BudgetedBody<B> {
         let budget = Arc::clone(budget);
@@ -44,6 +50,7 @@ impl<B> BudgetedBody<B> {
             body,
             budget,
             max_bytes,
+            share,
             permit,
             chunk_awaiting_permit: None,
             has_begun: false,
@@ -85,7 +92,13 @@ impl<B: Body<Data = Bytes> + Unpin> Body for BudgetedBody<B> {
             self.has_begun = true;
             let budget = Arc::clone(&self.budget);
             let bytes = self.bytes_to_reserve(&data);
-            let acquiring = Box::pin(async move { budget.acquire_many_owned(bytes).await.ok() });
+            // A small request is already in the window of its stream.
+            let reserving =
+                (bytes as usize > UNRESERVED_BYTES).then(|| self.share.reserve(bytes as usize));
+            let acquiring = Box::pin(async move {
+                let permit = budget.acquire_many_owned(bytes).await.ok()?;
+                Some((permit, OptionFuture::from(reserving).await.unwrap_or_default()))
+            });
             self.chunk_awaiting_permit = Some((data, acquiring));
         }
     }

@@ -11,6 +11,7 @@ use super::wire::{
 use crate::clients::ClientIdentity;
 use crate::recall;
 use ringmq::{MessageId, SendReceipt, StoredMessageId};
+use ringmq_access::Action;
 use ringmq_gateway_base::stalls::OFFLOAD_THRESHOLD_BYTES;
 use std::pin::pin;
 
@@ -25,7 +26,19 @@ pub(super) async fn handle_send(
     };
     let bytes: usize = request.messages.iter().map(|one| one.body.len()).sum();
     let is_large = bytes > OFFLOAD_THRESHOLD_BYTES || request.messages.iter().any(is_compressed);
-    call.rocketmq.metrics.stalls.offload_if(is_large, pin!(store_messages(call, request))).await
+    let topic = request.messages.first().and_then(|first| first.topic.as_ref());
+    let topic = topic.filter(|_| call.rocketmq.config.access);
+    let topic =
+        topic.and_then(|topic| message::resource_name(Some(topic), Code::IllegalTopic).ok());
+    let storing = pin!(store_messages(call, request));
+    let stored = call.rocketmq.metrics.stalls.offload_if(is_large, storing).await;
+    if let (Err(_), Some(topic)) = (&stored, &topic) {
+        let denial = call.user_client().denial_if_hidden(&call.rocketmq, Action::Publish, topic);
+        if let Some(text) = denial.await {
+            return Err(GrpcError::new(Code::Forbidden, text));
+        }
+    }
+    stored
 }
 
 async fn store_messages(

@@ -20,7 +20,7 @@ use tonic::{Request, Response};
 /// The gRPC service of one connection.
 pub(super) struct GrpcService {
     pub(super) rocketmq: Arc<RocketMqGateway>,
-    pub(super) authenticator: ConnectionAuthenticator,
+    pub(super) authenticator: Arc<ConnectionAuthenticator>,
     /// The client's address.
     pub(super) peer: SocketAddr,
     /// Where the client reached the gateway.

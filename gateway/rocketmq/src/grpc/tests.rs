@@ -209,10 +209,15 @@ impl Body for FirstChunkBody {
 fn a_request_is_read_when_the_byte_budget_allows_it() {
     const BUDGET_BYTES: usize = 100;
     let budget = Arc::new(Semaphore::new(BUDGET_BYTES));
+    let gateway_budget = ringmq_gateway_base::budget::MemoryBudget::new(&Default::default());
+    let share = || gateway_budget.share("", "grpc");
     let request = |length: u8| {
         let permit = RequestPermitSlot::default();
         let data = Bytes::from(vec![0, 0, 0, 0, length, b'x']);
-        (BudgetedBody::new(FirstChunkBody(Some(data)), &budget, BUDGET_BYTES, &permit), permit)
+        (
+            BudgetedBody::new(FirstChunkBody(Some(data)), &budget, BUDGET_BYTES, share(), &permit),
+            permit,
+        )
     };
     let context = &mut Context::from_waker(Waker::noop());
     let is_read = |body: &mut BudgetedBody<FirstChunkBody>, context: &mut Context<'_>| matches!(Pin::new(body).poll_frame(context), Poll::Ready(Some(Ok(frame))) if frame.is_data());
@@ -230,6 +235,7 @@ fn a_request_is_read_when_the_byte_budget_allows_it() {
         FirstChunkBody(Some(data)),
         &budget,
         BUDGET_BYTES,
+        share(),
         &RequestPermitSlot::default(),
     );
     assert!(is_read(&mut longest, context));

@@ -3,8 +3,8 @@
 //! Invariants:
 //! - requests run concurrently, so that a long poll delays nothing. Plain sends need no task
 //!   (`handlers/fast_send.rs`), other short ones share one, and every other request has its own;
-//! - memory is bounded: no more is read while requests of `request_bytes_max` are in flight, and a
-//!   client that reads nothing is closed after `write_timeout`;
+//! - memory is bounded: no more is read while requests of `request_bytes_max` are in flight or
+//!   the gateway's budget is used up, and a client that reads nothing is closed after `write_timeout`;
 //! - one-way requests beyond `requests_max` wait unread, since nobody would see them rejected;
 //! - polls end with their connection. What a client sent before it left is still stored.
 
@@ -21,17 +21,17 @@ use crate::remoting::consumer_state::ConnectionConsumers;
 use crate::remoting::handlers::{
     FastSends, RemotingCall, RemotingResponse, is_poll, is_route, is_send, is_short_send, queue_key,
 };
-use crate::remoting::proxy_protocol;
 use crate::remoting::send_order::{PerQueueSendOrder, SendTicket};
 use crate::remoting::short_sends::SmallMessageSendTask;
 use bytes::{Bytes, BytesMut};
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use ringmq::gateway::{IdleTimer, WakeFilter};
+use ringmq_gateway_base::budget::{BudgetShare, Reservation, UNRESERVED_BYTES};
 use ringmq_gateway_base::drops::{DropReason, Protocol};
 use ringmq_gateway_base::socket::{PeerIdentity, idle_error, with_timeout};
 use ringmq_gateway_base::stalls::OFFLOAD_THRESHOLD_BYTES;
-use ringmq_gateway_base::tls;
+use ringmq_gateway_base::{proxies, tls};
 use std::collections::{HashMap, HashSet};
 use std::future::poll_fn;
 use std::io::{self, Cursor, IoSlice};
@@ -201,13 +201,16 @@ pub(crate) async fn serve(
     let mut peer = stream.peer_addr()?;
     let mut host = stream.local_addr()?.ip();
     let idle = rocketmq.config.idle_timeout;
-    if let Some((from, to)) = proxy_protocol::read_header(&mut stream, &mut input, idle).await? {
+    if let Some((from, to)) = proxies::read_header(&mut stream, &mut input, idle).await? {
         // The name server on this machine forwards a client, which reached it at this address.
         if host.is_loopback() {
             host = to.ip();
         }
-        // ACL rules can depend on the source address, so only name servers may override it.
-        if !rocketmq.config.access || rocketmq.is_name_server(peer.ip()).await {
+        // ACL rules can depend on the source address, so only these may override it.
+        if !rocketmq.config.access
+            || rocketmq.config.trusted_proxies.contains(peer.ip())
+            || rocketmq.is_name_server(peer.ip()).await
+        {
             peer = from;
         }
     }
@@ -357,10 +360,14 @@ async fn read_loop(
     let mut tasks = RequestTasks::new(rocketmq, link, budget);
     let mut idle = IdleTimer::new(config.idle_timeout);
     let mut bytes_since_yield = 0;
+    // Covers the large frame at the start of `input`.
+    let mut reserved: Option<Reservation> = None;
     loop {
         let invalid = |error| io::Error::new(io::ErrorKind::InvalidData, error);
         while let Some(raw) = frame::peek(&input, limits).map_err(invalid)? {
             let bytes = raw.wire_length();
+            let reservation = reserved.take();
+            let was_large = reservation.is_some();
             bytes_since_yield += bytes;
             let order = &tasks.send_order;
             let sent = poll_fn(|it| Poll::Ready(lock(fast).try_unparsed(&raw, order, it))).await;
@@ -372,12 +379,16 @@ async fn read_loop(
                     if let Some(waiter) = link.requests_to_client().remove(&frame.header.opaque) {
                         let _ = waiter.send(frame);
                     }
-                    continue;
+                } else {
+                    let sent = poll_fn(|it| Poll::Ready(lock(fast).try_parsed(&frame, order, it)));
+                    if !is_send(frame.header.code) || sent.await.is_none() {
+                        tasks.start(frame, reservation).await;
+                    }
                 }
-                let sent = poll_fn(|it| Poll::Ready(lock(fast).try_parsed(&frame, order, it)));
-                if !is_send(frame.header.code) || sent.await.is_none() {
-                    tasks.start(frame).await;
-                }
+            }
+            if was_large {
+                // The rest would keep the frame's memory.
+                input = BytesMut::from(&input[..]);
             }
             if bytes_since_yield >= YIELD_AFTER_BYTES {
                 bytes_since_yield = 0;
@@ -385,9 +396,21 @@ async fn read_loop(
             }
         }
         // A buffer that doubles until a batch fits would copy it, and take a read for each step.
-        let missing = frame::missing_bytes(&input).min(READ_AHEAD_FACTOR * input.len());
-        input.reserve(missing.max(READ_BYTES));
-        idle.restart(config.idle_timeout);
+        let missing = frame::missing_bytes(&input);
+        // A large frame must arrive within one timeout, because others may wait for its bytes.
+        if reserved.is_none() {
+            if input.len() + missing > UNRESERVED_BYTES {
+                reserved = Some(tasks.budget_share().reserve(input.len() + missing).await);
+            }
+            idle.restart(config.idle_timeout);
+        }
+        if reserved.is_none() {
+            input.reserve(missing.min(READ_AHEAD_FACTOR * input.len()).max(READ_BYTES));
+        } else if input.capacity() - input.len() < missing {
+            let mut whole = BytesMut::with_capacity(input.len() + missing);
+            whole.extend_from_slice(&input);
+            input = whole;
+        }
         let mut reading = pin!(reader.read_buf(&mut input));
         let read = poll_fn(|context| {
             let read = reading.as_mut().poll(context);
@@ -436,13 +459,25 @@ impl<'a> RequestTasks<'a> {
         }
     }
 
-    /// Starts a request as soon as the connection's limits allow it.
-    async fn start(&mut self, frame: RemotingFrame) {
-        let bytes = frame.body.len().min(self.rocketmq.config.request_bytes_max) as u32;
+    fn budget_share(&self) -> BudgetShare {
+        self.connection.authenticator.budget_share(self.rocketmq, "remoting")
+    }
+
+    /// Starts a request as soon as the limits of the connection and the gateway allow it.
+    async fn start(&mut self, frame: RemotingFrame, mut reservation: Option<Reservation>) {
+        let bytes_max = self.rocketmq.config.request_bytes_max;
+        let bytes = frame.body.len().min(bytes_max) as u32;
+        let in_flight_bytes = bytes_max - self.request_byte_budget.available_permits();
+        // Small requests count once there are many. A heartbeat or a pull must not wait for sends.
+        if reservation.is_none() && is_send(frame.header.code) && in_flight_bytes > UNRESERVED_BYTES
+        {
+            reservation = Some(self.budget_share().reserve(frame.body.len()).await);
+        }
         let Ok(permits) = Arc::clone(self.request_byte_budget).acquire_many_owned(bytes).await
         else {
             return;
         };
+        let permits = (permits, reservation);
         let permits = match frame.header.is_one_way() {
             true => (permits, Arc::clone(&self.one_way_permits).acquire_owned().await.ok()),
             false => (permits, None),

@@ -3,7 +3,6 @@
 //! | | |
 //! |---|---|
 //! | `connection.rs` | one connection: frames in, responses out, limits |
-//! | `proxy_protocol.rs` | the address of a client that a name server forwards |
 //! | `handlers/` | request handlers, one module for each subject |
 //! | `locks.rs`, `resets.rs` | caches of locks and commits; with brokers of 0.2.0, the locks and resets themselves |
 //! | `consumer_state.rs` | what a connection's requests have shown about its consumers |
@@ -16,7 +15,6 @@ pub(super) mod connection;
 mod consumer_state;
 mod handlers;
 pub(super) mod locks;
-mod proxy_protocol;
 pub(super) mod resets;
 pub(super) mod samples;
 mod send_order;

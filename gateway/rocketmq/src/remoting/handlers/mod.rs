@@ -76,7 +76,8 @@ type HandlerResult = Result<RemotingResponse, RemotingError>;
 impl From<ReceiverError> for RemotingError {
     fn from(error: ReceiverError) -> RemotingError {
         match error {
-            ReceiverError::ConsumerLimitReached(_) => {
+            ReceiverError::Denied(text) => RemotingError::new(response::NO_PERMISSION, text),
+            ReceiverError::ConsumerLimitReached(_) | ReceiverError::ShareExceeded(_) => {
                 RemotingError::new(response::SYSTEM_BUSY, error.to_string())
             }
             ReceiverError::Cluster(error) => error.into(),
@@ -177,7 +178,9 @@ impl RemotingCall {
             code if is_send(code) => {
                 (Action::Publish, send::SendHeader::from_call(self).topic().ok())
             }
-            code::CREATE_TOPIC | code::DELETE_TOPIC_IN_BROKER => return error,
+            code::CREATE_TOPIC | code::CREATE_STATIC_TOPIC | code::DELETE_TOPIC_IN_BROKER => {
+                return error;
+            }
             code if is_route(code) => return error,
             code if is_poll(code) => (Action::Subscribe, named()),
             _ => (Action::Get, named()),

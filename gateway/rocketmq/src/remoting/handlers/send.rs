@@ -251,7 +251,8 @@ fn unsupported(property: &str) -> RemotingError {
 }
 
 /// Delays a message by the first of these that it has, as RocketMQ does: a level above 0, seconds,
-/// milliseconds, a timestamp. The order on the wire is that of a hash table.
+/// milliseconds, a timestamp. The order on the wire is that of a hash table. Only a level delays a
+/// forwarded message again.
 fn apply_delay(
     call: &RemotingCall,
     message: Message,
@@ -268,6 +269,8 @@ fn apply_delay(
     let level = number(names::DELAY)?.unwrap_or(0);
     Ok(if let Some(delay) = call.rocketmq.config.delay_levels.delay(level) {
         message.deliver_after(delay)
+    } else if names::get(properties, names::TIMER_FIRED_MS).is_some() {
+        message
     } else if let Some(seconds) = number(names::DELAY_SEC)? {
         message.deliver_after(Duration::from_millis(seconds.saturating_mul(1000)))
     } else if let Some(ms) = number(names::DELAY_MS)? {

@@ -20,6 +20,7 @@ pub(super) async fn dispatch(call: &RemotingCall) -> HandlerResult {
     match call.header.code {
         code::CREATE_TOPIC => topics::create(call).await,
         code::CREATE_TOPICS => topics::create_all(call).await,
+        code::CREATE_STATIC_TOPIC => topics::create_static(call).await,
         code::DELETE_TOPIC_IN_BROKER => topics::delete(call).await,
         code::GET_ALL_TOPIC_LIST => topics::list(call).await,
         code::GET_TOPICS_BY_CLUSTER => topics::list_by_cluster(call).await,

@@ -126,6 +126,39 @@ pub(super) async fn create(call: &RemotingCall) -> HandlerResult {
     Ok(Default::default())
 }
 
+/// Creates a fixed topic for a static one: in both, the list of queues never changes, so a key keeps
+/// its queue. All brokers get the same number of queues, so the total may be rounded up.
+pub(super) async fn create_static(call: &RemotingCall) -> HandlerResult {
+    let admin = &call.user_client().admin;
+    let name = call.header.fields.required("topic")?;
+    let total = total_queues(&call.body)
+        .ok_or_else(|| RemotingError::invalid("the body has no totalQueues above 0"))?;
+    let mut current = topic_descriptions(call, name).await?;
+    if current.is_empty() {
+        let masters = admin.brokers().await?.iter().filter(|it| it.broker_id == 0).count();
+        let spec = TopicSpec::new(name).queues(total.div_ceil(masters.max(1) as u32));
+        match admin.create_topic(spec.message_type(MessageType::Unspecified)).await {
+            Err(error) if error.kind() == ErrorKind::Exists => {}
+            created => created?,
+        }
+        current = topic_descriptions(call, name).await?;
+    }
+    let queues: u32 = current.iter().map(|topic| topic.write_queues).sum();
+    if !(total..total.saturating_add(current.len() as u32)).contains(&queues) {
+        let text =
+            format!("topic {name} has {queues} queues, not {total}: use `ringmq topic grow`");
+        return Err(RemotingError::invalid(text));
+    }
+    admin.fix_topic(name).await?;
+    Ok(Default::default())
+}
+
+/// Reads one field of a queue mapping, which is not JSON: it has numbers as keys.
+fn total_queues(mapping: &[u8]) -> Option<u32> {
+    let (_, rest) = std::str::from_utf8(mapping).ok()?.split_once("\"totalQueues\":")?;
+    rest.split([',', '}']).next()?.trim().parse().ok().filter(|total| *total > 0)
+}
+
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct TopicConfigList {
