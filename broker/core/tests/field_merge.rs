@@ -229,23 +229,17 @@ fn a_full_update_on_a_stale_broker_keeps_the_longer_retention() {
 }
 
 #[test]
-fn a_full_update_shortens_the_retention_only_if_it_changes_nothing_else() {
+fn a_full_update_shortens_the_retention_only_with_a_value() {
     let mut shard = open_home_shard(1, DataFormat::NEWEST);
     assert_eq!(upsert_topic(&mut shard, CREATE, &full_update(1, MONTH)), Status::Ok);
     let with_rate = |step, retention_ms| TopicArgs {
         max_send_rate: Some(step as u32),
         ..full_update(step, retention_ms)
     };
-    for (request, status, retention_and_rate) in [
-        // The client has filled in the default.
-        (with_rate(2, 0), Status::Ok, [MONTH, 2]),
-        // It has read the retention before that was lengthened.
-        (with_rate(3, 10), Status::BadRequest, [MONTH, 2]),
-        (full_update(4, 10), Status::Ok, [10, 2]),
-        (with_rate(5, MONTH), Status::Ok, [MONTH, 5]),
-    ] {
-        assert_eq!(upsert_topic(&mut shard, ALTER, &request), status);
-        assert_eq!(field_values(&mut shard)[..2], retention_and_rate);
+    // For a retention that its user has not named, the client fills in 0.
+    for (step, requested, kept) in [(2, 0, MONTH), (3, 10, 10), (4, MONTH, MONTH)] {
+        assert_eq!(upsert_topic(&mut shard, ALTER, &with_rate(step, requested)), Status::Ok);
+        assert_eq!(field_values(&mut shard)[..2], [kept, step]);
     }
 }
 

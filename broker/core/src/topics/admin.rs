@@ -255,7 +255,7 @@ impl RegistryCoordinator {
         let topic = find_topic(cx, &settings.name)?;
         let mut settings = topic.settings.with_request(&request, Status::BadRequest)?;
         if request.named().is_none() {
-            settings = topic.settings.with_retention_kept(settings, &cx.config)?;
+            settings = topic.settings.with_retention_kept(settings, &cx.config);
         }
         check_group_topic_change(&topic.settings, &settings)?;
         if settings.latest_per_key && !topic.settings.latest_per_key {

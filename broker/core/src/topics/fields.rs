@@ -142,37 +142,23 @@ impl TopicSettings {
         Ok(requested)
     }
 
-    /// The settings after an alter by a client before 0.4.0, which sends all of them. If it shortens
-    /// a retention that the topic has, the client may have filled in the default, or have read the
-    /// value before a change. Only a value that comes alone is surely meant.
+    /// The settings after an alter by a client before 0.4.0, which sends all of them. It fills in the
+    /// default for a retention that its user has not named, so that shortens nothing.
     pub(super) fn with_retention_kept(
         &self,
         mut requested: TopicSettings,
         config: &ShardConfig,
-    ) -> Result<TopicSettings, RequestError> {
+    ) -> TopicSettings {
         let rank = |field, number: u64| Self::safety_rank(field, &number.to_le_bytes(), config);
-        let mut shortens = false;
         for (field, present, given) in [
             (field::RETENTION, self.retention_ms, &mut requested.retention_ms),
             (field::RETENTION_BYTES, self.retention_bytes, &mut requested.retention_bytes),
         ] {
-            match (present > 0 && rank(field, *given) < rank(field, present), *given) {
-                (true, 0) => *given = present,
-                (is_shorter, _) => shortens |= is_shorter,
+            if *given == 0 && rank(field, 0) < rank(field, present) {
+                *given = present;
             }
         }
-        let TopicSettings { retention_ms, retention_bytes, .. } = requested;
-        if shortens
-            && requested != (TopicSettings { retention_ms, retention_bytes, ..self.clone() })
-        {
-            let text = format!(
-                "topic {}: the change would also shorten the retention, and a client before 0.4.0 \
-                 does not say whether that is meant. Repeat it, and change the retention separately",
-                self.name
-            );
-            return Err(request_error(Status::BadRequest, text));
-        }
-        Ok(requested)
+        requested
     }
 
     /// Number of read queues that are not being closed.
