@@ -166,8 +166,8 @@ fn a_batch_has_one_sequence_and_producers_have_a_limit() {
         send(&mut shard, topic, &batch(topic, producer, 0, 0)).unwrap();
     }
     assert_eq!(send(&mut shard, topic, &batch(topic, 9, 0, 0)), Err(Status::Busy));
-    shard.now.wall_ms += 3_600_001;
-    shard.now.mono_us += 3_600_001_000;
+    shard.now.wall_ms += 300_001;
+    shard.now.mono_us += 300_001_000;
     send(&mut shard, topic, &batch(topic, 9, 0, 0)).unwrap();
 }
 

@@ -181,3 +181,17 @@ fn an_idle_filter_ends_when_its_messages_would_stall_the_others() {
     shard.advance(46_000);
     assert!(!narrow.pop(&mut shard).is_empty());
 }
+
+#[test]
+fn an_old_filter_that_restarts_does_not_displace_the_new_one() {
+    let mut shard = with_topic();
+    let mut members = [TestMember::new(1, "a"), TestMember::new(2, "a || b")];
+    settled_queues_per_member(&mut shard, &mut members[..1]);
+    assert_eq!(settled_queues_per_member(&mut shard, &mut members), [0, 4]);
+    (0..6).for_each(|_| _ = settled_queues_per_member(&mut shard, &mut members[1..]));
+    members[0] = TestMember::new(3, "a");
+    assert_eq!(settled_queues_per_member(&mut shard, &mut members), [0, 4]);
+    for _ in 0..8 {
+        assert_eq!(settled_queues_per_member(&mut shard, &mut members[..1]), [0]);
+    }
+}

@@ -182,10 +182,13 @@ impl QueueBuffer {
     pub(super) fn has_suspects(&self) -> bool {
         let end = self.assignment.inherited.suspect_end;
         let is_called = self.next_fetch_offset >= end && !self.lanes.may_deliver();
-        let is_resumed = |offset: &u64| self.inherited_attempts(*offset) > 0;
+        let is_resumed = |offset: &u64| {
+            let inherited = self.inherited_attempts(*offset);
+            inherited > 0 && self.failed_attempts.get(offset).is_none_or(|it| *it <= inherited)
+        };
         self.position().offset < end
             && (self.delivered_to < end && !is_called
-                || self.in_process > 0 && self.unfinished_offsets().any(|it| is_resumed(&it)))
+                || self.unfinished_offsets().any(|it| is_resumed(&it)))
     }
 
     fn unfinished_offsets(&self) -> impl Iterator<Item = u64> {
@@ -444,7 +447,13 @@ impl UnverifiedRecord {
     /// Verifies and decodes the record, and applies the tag filter.
     pub(super) fn decode(self) -> DecodedRecord {
         let UnverifiedRecord { ticket, payload, queue, shard, filter, inherited_attempts } = self;
-        let is_resumed = inherited_attempts > 0 && matches!(payload, BufferedPayload::Raw(_));
+        let is_resumed = inherited_attempts > 0
+            && match &payload {
+                BufferedPayload::Raw(_) => true,
+                BufferedPayload::Retry(it) => {
+                    it.delivery_attempt() <= u32::from(inherited_attempts) + 1
+                }
+            };
         let mut taken = match payload {
             BufferedPayload::Retry(record) => {
                 DecodedRecord { ticket, record: Ok(*record), matches_filter: true, is_resumed }

@@ -6,7 +6,7 @@
 //! Invariants:
 //! - a call that was running in an earlier crash, or is a last attempt, runs alone. So only the
 //!   message that crashes uses up its attempts;
-//! - no call holds up others for longer than [`ISOLATION_TIMEOUT`];
+//! - after [`ISOLATION_TIMEOUT`], other calls run beside it, but never a second one of these;
 //! - an attempt that was committed for a call that then does not begin is taken back.
 
 use super::listener::ListenerDelivery;
@@ -17,6 +17,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{Mutex, RwLock};
+use tokio::time::timeout;
 
 /// How long a suspect's call keeps other calls from starting.
 pub(super) const ISOLATION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -25,6 +26,8 @@ pub(super) const ISOLATION_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Default)]
 pub(super) struct SuspectCalls {
     turn: RwLock<()>,
+    /// Held for the whole of a call that is to run alone.
+    alone: Mutex<()>,
     /// The calls that wait for a commit share the next one.
     committing: Mutex<()>,
 }
@@ -43,6 +46,14 @@ impl QueueConsumer {
             return self.dead_letter_suspect(&batch[0]);
         }
         let is_alone = was_running || attempt >= self.max_attempts();
+        let _alone = match is_alone {
+            false => None,
+            true => match timeout(ISOLATION_TIMEOUT, self.suspect_calls.alone.lock()).await {
+                Ok(guard) => Some(guard),
+                // Its worker serves other messages meanwhile.
+                Err(_) => return self.postpone(batch, ISOLATION_TIMEOUT),
+            },
+        };
         let turn = match is_alone {
             true => (Some(self.suspect_calls.turn.write().await), None),
             false => (None, Some(self.suspect_calls.turn.read().await)),
@@ -53,12 +64,7 @@ impl QueueConsumer {
             self.commit_attempts().await;
         }
         if !may_begin() {
-            for ListenerDelivery { ticket, record, .. } in batch {
-                feed.count_ahead(ticket, record.delivery_attempt() - 1);
-                let payload = BufferedPayload::Retry(Box::new(record.clone()));
-                feed.schedule_retry(*ticket, payload, Duration::ZERO);
-            }
-            return;
+            return self.postpone(batch, Duration::ZERO);
         }
         let mut call = pin!(async {
             if call.await {
@@ -69,12 +75,21 @@ impl QueueConsumer {
                 }
             }
         });
-        let has_ended = tokio::time::timeout(ISOLATION_TIMEOUT, &mut call).await.is_ok();
+        let has_ended = timeout(ISOLATION_TIMEOUT, &mut call).await.is_ok();
         drop(turn);
         if !has_ended {
             call.await;
         }
         feed.end_suspicion_if_passed();
+    }
+
+    /// Puts back a batch whose call has not begun, with the attempts that it had.
+    fn postpone(&self, batch: &[ListenerDelivery], pause: Duration) {
+        for ListenerDelivery { ticket, record, .. } in batch {
+            self.buffer.count_ahead(ticket, record.delivery_attempt() - 1);
+            let payload = BufferedPayload::Retry(Box::new(record.clone()));
+            self.buffer.schedule_retry(*ticket, payload, pause);
+        }
     }
 
     async fn commit_attempts(&self) {

@@ -126,7 +126,9 @@ fn a_simple_consumer_gets_the_retries_of_a_push_consumer() {
         let (consumer, calls) = listen(client, Err("the database is down")).await;
         calls.wait_for(20).await;
         consumer.close(WAIT_TIMEOUT).await.unwrap();
-        let records = receive_and_ack(&simple(client).build().await.unwrap(), 20).await;
+        // Retries that its filter rejects would wait for ever.
+        let narrower = client.simple_consumer(GROUP).subscribe("orders", Filter::tags("paid"));
+        let records = receive_and_ack(&narrower.build().await.unwrap(), 20).await;
         assert!(sent.check(records.iter().filter_map(number_of)).lost.is_empty());
         assert!(records.iter().all(|it| it.delivery_attempt() > 1 && it.topic() == "orders"));
         wait_for_no_lag(client).await;
@@ -200,30 +202,37 @@ fn a_push_consumer_gets_only_what_a_simple_consumer_has_left() {
 /// promise: at-least-once
 #[test]
 fn a_wider_filter_keeps_its_messages_while_its_consumer_and_the_broker_restart() {
-    let cluster = one_queue(GroupSpec::new(GROUP));
-    let with_filter = async |client: &Client, tags: &str| {
-        let consumer = client.simple_consumer(GROUP).subscribe("orders", Filter::tags(tags));
-        consumer.from(ConsumeFrom::First).build().await.unwrap()
-    };
-    cluster.run(async |client| {
-        for tags in ["paid", "paid || refunded"] {
-            let consumer = with_filter(client, tags).await;
-            assert!(consumer.receive(1, Duration::ZERO).await.unwrap().is_empty());
-            consumer.close(WAIT_TIMEOUT).await.unwrap();
+    for retires in [false, true] {
+        let cluster = Cluster::builder().broker("a").broker("b").start();
+        cluster.cli("topic create orders --queues 1 --fixed --broker a").succeeds();
+        let with_filter = async |client: &Client, tags: &str| {
+            let consumer = client.simple_consumer(GROUP).subscribe("orders", Filter::tags(tags));
+            consumer.from(ConsumeFrom::First).build().await.unwrap()
+        };
+        cluster.run(async |client| {
+            for tags in ["paid", "paid || refunded"] {
+                let consumer = with_filter(client, tags).await;
+                assert!(consumer.receive(1, Duration::ZERO).await.unwrap().is_empty());
+                consumer.close(WAIT_TIMEOUT).await.unwrap();
+            }
+        });
+        if retires {
+            cluster.cli("cluster retire a --to b --yes").succeeds();
+        } else {
+            cluster.replicas("a")[0].stop();
+            cluster.replicas("a")[0].start();
+            cluster.cli("topic stats orders").eventually_succeeds();
         }
-    });
-    cluster.replicas("a")[0].stop();
-    cluster.replicas("a")[0].start();
-    cluster.cli("topic stats orders").eventually_succeeds();
-    cluster.run(async |client| {
-        let producer = client.producer("shop").build().await.unwrap();
-        for tag in ["refunded", "refunded", "paid"] {
-            let _ = producer.send(Message::new("orders", "0").tag(tag)).await.unwrap();
-        }
-        let paid = receive_and_ack(&with_filter(client, "paid").await, 1).await;
-        assert_eq!(paid[0].tag(), Some("paid"));
-        receive_and_ack(&with_filter(client, "paid || refunded").await, 2).await;
-    });
+        cluster.run(async |client| {
+            let producer = client.producer("shop").timeout(WAIT_TIMEOUT).build().await.unwrap();
+            for tag in ["refunded", "refunded", "paid"] {
+                let _ = producer.send(Message::new("orders", "0").tag(tag)).await.unwrap();
+            }
+            let paid = receive_and_ack(&with_filter(client, "paid").await, 1).await;
+            assert_eq!(paid[0].tag(), Some("paid"));
+            receive_and_ack(&with_filter(client, "paid || refunded").await, 2).await;
+        });
+    }
 }
 
 #[test]

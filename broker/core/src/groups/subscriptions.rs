@@ -32,7 +32,11 @@ pub(crate) struct TopicSubscription {
 
 /// A group's members, by their list of subscriptions. Each list is sorted by topic.
 #[derive(Debug, Default)]
-pub(super) struct MembersBySubscriptions(BTreeMap<Vec<TopicSubscription>, VariantMembers>);
+pub(super) struct MembersBySubscriptions {
+    variants: BTreeMap<Vec<TopicSubscription>, VariantMembers>,
+    /// Older variants that have just ended. One that returns does not become the newest.
+    ended: BTreeMap<Vec<TopicSubscription>, VariantMembers>,
+}
 
 #[derive(Debug, Default)]
 struct VariantMembers {
@@ -48,79 +52,91 @@ pub(super) type MayReadTopicByVariant = Vec<bool>;
 
 impl MembersBySubscriptions {
     pub(super) fn is_within_variant_limit(&self, variant: &[TopicSubscription]) -> bool {
-        let present = self.0.values().filter(|it| !it.members.is_empty());
-        present.count() < VARIANTS_MAX || self.0.contains_key(variant)
+        let present = self.variants.values().filter(|it| !it.members.is_empty());
+        present.count() < VARIANTS_MAX || self.variants.contains_key(variant)
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.variants.is_empty()
     }
 
     pub(super) fn set(&mut self, member: GroupMemberId, variant: &[TopicSubscription]) {
-        self.0.retain(|_, it| !it.members.remove(&member) || !it.members.is_empty());
-        if self.0.len() == VARIANTS_MAX && !self.0.contains_key(variant) {
+        self.variants.retain(|_, it| !it.members.remove(&member) || !it.members.is_empty());
+        if self.variants.len() == VARIANTS_MAX && !self.variants.contains_key(variant) {
             self.forget_absent(u64::MAX);
         }
-        let join_order = self.newest_join_order() + 1;
-        let new = || VariantMembers { join_order, ..VariantMembers::default() };
-        self.0.entry(variant.to_vec()).or_insert_with(new).members.insert(member);
-        assert!(self.0.len() <= VARIANTS_MAX, "a further variant is refused");
+        let known = self.variants.values().chain(self.ended.values());
+        let join_order = known.map(|it| it.join_order + 1).max().unwrap_or(0);
+        let new = || {
+            let returning = self.ended.remove(variant);
+            returning.unwrap_or(VariantMembers { join_order, ..VariantMembers::default() })
+        };
+        self.variants.entry(variant.to_vec()).or_insert_with(new).members.insert(member);
+        assert!(self.variants.len() <= VARIANTS_MAX, "a further variant is refused");
     }
 
     pub(super) fn remove(&mut self, member: GroupMemberId, now_us: u64) {
         let newest = self.newest_join_order();
-        let has_others = self.0.values().any(|it| it.members.iter().any(|other| *other != member));
-        self.0.retain(|_, it| {
+        let has_others =
+            self.variants.values().any(|it| it.members.iter().any(|other| *other != member));
+        let emptied = self.variants.extract_if(.., |_, it| {
             if !it.members.remove(&member) || !it.members.is_empty() {
-                return true;
+                return false;
             }
             it.kept_until_us = now_us + ABSENCE_US;
-            has_others && it.join_order == newest
+            !has_others || it.join_order != newest
         });
+        for (variant, state) in emptied {
+            if has_others && self.ended.len() < VARIANTS_MAX {
+                self.ended.insert(variant, state);
+            }
+        }
     }
 
     /// Forgets the variants whose members have not returned in time. Returns whether there were any.
     pub(super) fn forget_absent(&mut self, now_us: u64) -> bool {
-        let before = self.0.len();
-        self.0.retain(|_, it| !it.members.is_empty() || now_us < it.kept_until_us);
-        self.0.len() < before
+        self.ended.retain(|_, it| now_us < it.kept_until_us);
+        let before = self.variants.len();
+        self.variants.retain(|_, it| !it.members.is_empty() || now_us < it.kept_until_us);
+        self.variants.len() < before
     }
 
     fn newest_join_order(&self) -> u64 {
-        self.0.values().map(|it| it.join_order).max().unwrap_or(0)
+        self.variants.values().map(|it| it.join_order).max().unwrap_or(0)
     }
 
     pub(super) fn subscriptions_differ(&self) -> bool {
-        self.0.len() > 1
+        self.variants.len() > 1
     }
 
     pub(super) fn topics(&self) -> BTreeSet<String> {
-        self.0.keys().flatten().map(|subscription| subscription.topic.clone()).collect()
+        self.variants.keys().flatten().map(|subscription| subscription.topic.clone()).collect()
     }
 
     pub(super) fn has_topic(&self, topic: &str) -> bool {
-        self.0.keys().any(|variant| find_subscription(variant, topic).is_some())
+        self.variants.keys().any(|variant| find_subscription(variant, topic).is_some())
     }
 
     pub(super) fn eligible_variants(&self, topic: &str) -> MayReadTopicByVariant {
-        let needed: Vec<&TopicSubscription> =
-            if self.subscriptions_differ() && topic.starts_with(RETRY_PREFIX) {
-                self.0.keys().flatten().collect()
-            } else {
-                self.0.keys().filter_map(|variant| find_subscription(variant, topic)).collect()
-            };
+        let needed: Vec<&TopicSubscription> = if self.subscriptions_differ()
+            && topic.starts_with(RETRY_PREFIX)
+        {
+            self.variants.keys().flatten().collect()
+        } else {
+            self.variants.keys().filter_map(|variant| find_subscription(variant, topic)).collect()
+        };
         let covers_all = |variant: &Vec<TopicSubscription>| {
             needed
                 .iter()
                 .all(|it| find_subscription(variant, &it.topic).is_some_and(|own| own.covers(it)))
         };
-        self.0.keys().map(covers_all).collect()
+        self.variants.keys().map(covers_all).collect()
     }
 
     /// The members of these variants, sorted; [`PAUSED_OWNER`] if there are none. Unlike a missing
     /// owner, that one keeps its queues after a restart until the members have had time to return.
     pub(super) fn eligible_members(&self, eligible: &MayReadTopicByVariant) -> Vec<GroupMemberId> {
-        let variants = self.0.values().zip(eligible).filter(|(_, reads)| **reads);
+        let variants = self.variants.values().zip(eligible).filter(|(_, reads)| **reads);
         let mut readers: Vec<GroupMemberId> =
             variants.flat_map(|(variant, _)| &variant.members).copied().collect();
         readers.sort_unstable();

@@ -215,6 +215,11 @@ impl QueueStateExportPage {
         let mut ops = writer();
         if from == 0 {
             ops.add(queue, PopOp::StartAt { next: flights.next_offset() });
+            for filter in state.pops.filters.get(group.id, queue.topic) {
+                if let Some(idle_after_ms) = filter.logged_ms {
+                    ops.add(queue, PopOp::Filter { hash: filter.hash, idle_after_ms });
+                }
+            }
         }
         for (offset, flight) in flights.iter_after(from.checked_sub(1)) {
             if ops.len() >= SLICE_BYTES {

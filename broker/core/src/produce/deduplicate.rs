@@ -10,6 +10,10 @@ use ringmq_schema::error::Status;
 use ringmq_schema::record::{self, RecordHeader};
 use ringmq_schema::zerocopy::FromBytes;
 
+/// At `max_idempotent_producers`, producers that have been idle for this long make room. Most are
+/// short-lived processes that have ended, and retries stop long before.
+const CROWDED_MEMORY_MS: u64 = 300_000;
+
 /// The producer id and sequence number of a batch.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ProducerSequence {
@@ -74,7 +78,9 @@ impl<M: Memory> ShardContext<M> {
     pub(super) fn check_producer_limit(&mut self, queue: QueueId, producer: u64) -> RequestResult {
         let max = self.config.idempotent_producers;
         if self.state.sequences.len() >= max && !self.state.sequences.contains(queue, producer) {
-            self.forget_idle_producers();
+            self.forget_producers_idle_for(
+                self.config.idempotence_memory_ms.min(CROWDED_MEMORY_MS),
+            );
             if self.state.sequences.len() >= max {
                 let text = format!(
                     "shard {} of broker {} remembers {max} idempotent producers and queues, the most allowed (max_idempotent_producers)",
@@ -126,7 +132,10 @@ impl<M: Memory> ShardContext<M> {
 
     /// Forgets producers that have sent nothing for a while.
     pub(crate) fn forget_idle_producers(&mut self) {
-        let memory_ms = self.config.idempotence_memory_ms;
+        self.forget_producers_idle_for(self.config.idempotence_memory_ms);
+    }
+
+    fn forget_producers_idle_for(&mut self, memory_ms: u64) {
         // Uses the log's clock: after a jump of the wall clock, all producers would seem idle.
         let since_ms = self.log.clock_ms(self.now).saturating_sub_unsigned(memory_ms);
         self.state.sequences.expire_idle_producers(since_ms);

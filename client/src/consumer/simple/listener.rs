@@ -2,10 +2,12 @@
 //!
 //! Invariants:
 //! - the consumer keeps only messages whose calls run, so other members get the rest;
-//! - a message stays invisible for as long as its call runs.
+//! - a message stays invisible for as long as its call runs, and the consumer's filters count as long;
+//! - a suspect runs alone for up to [`ISOLATION_TIMEOUT`], and never beside another suspect.
 
 use super::{Received, SimpleConsumer};
 use crate::consumer::ListenerError;
+use crate::consumer::suspects::ISOLATION_TIMEOUT;
 use crate::error::{ErrorKind, Result};
 use crate::record::Record;
 use futures_util::FutureExt;
@@ -13,8 +15,9 @@ use std::fmt::Display;
 use std::panic::AssertUnwindSafe;
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
+use tokio::time::timeout;
 
 /// How long a request waits for messages.
 const LONG_POLL_WAIT: Duration = Duration::from_secs(15);
@@ -52,21 +55,29 @@ impl SimpleConsumer {
         E: Display + Send + 'static,
     {
         let concurrency = concurrency.max(1);
-        let renew_interval = self.shared.engine.settings.invisible_time / 3;
+        let engine = &self.shared.engine;
+        let renew_interval = engine.settings.invisible_time / 3;
         let listener = Arc::new(listener);
         let mut calls = JoinSet::new();
         let ended = loop {
-            if calls.len() == concurrency
-                && tokio::time::timeout(BUSY_TIMEOUT, calls.join_next()).await.is_err()
+            if calls.len() == concurrency && timeout(BUSY_TIMEOUT, calls.join_next()).await.is_err()
             {
                 self.rest().await;
-                calls.join_next().await;
+                while timeout(renew_interval, calls.join_next()).await.is_err() {
+                    engine.renew_filters().await;
+                }
             }
             while calls.try_join_next().is_some() {}
-            match self.receive(concurrency - calls.len(), LONG_POLL_WAIT).await {
-                Ok(messages) => messages.into_iter().for_each(|message| {
-                    calls.spawn(process(message, Arc::clone(&listener), renew_interval));
-                }),
+            match self.receive_for_calls(concurrency, &mut calls).await {
+                Ok(messages) => {
+                    let has_suspect = messages.iter().any(Received::is_suspect);
+                    for message in messages {
+                        calls.spawn(process(message, Arc::clone(&listener), renew_interval));
+                    }
+                    if has_suspect {
+                        wait_until_alone(&mut calls).await;
+                    }
+                }
                 Err(error) if error.kind() == ErrorKind::Closed => break Ok(()),
                 Err(error) if error.is_retryable() => {
                     tracing::warn!(%error, "cannot receive messages; trying again");
@@ -78,6 +89,27 @@ impl SimpleConsumer {
         while calls.join_next().await.is_some() {}
         ended
     }
+
+    async fn receive_for_calls(
+        &self,
+        concurrency: usize,
+        calls: &mut JoinSet<()>,
+    ) -> Result<Vec<Received>> {
+        let max = concurrency - calls.len();
+        let mut messages = self.receive_with_suspects(max, LONG_POLL_WAIT).await?;
+        let engine = &self.shared.engine;
+        // One that is dropped returns after its invisible time, and has lost no attempt.
+        let suspect = messages.pop_if(|it| it.is_suspect()).filter(|_| !engine.has_isolated());
+        if let Some(suspect) = suspect {
+            wait_until_alone(calls).await;
+            messages.extend(engine.isolate(suspect, Instant::now()).await?);
+        }
+        Ok(messages)
+    }
+}
+
+async fn wait_until_alone(calls: &mut JoinSet<()>) {
+    let _ = timeout(ISOLATION_TIMEOUT, async { while calls.join_next().await.is_some() {} }).await;
 }
 
 async fn process<L, F, E>(mut message: Received, listener: Arc<L>, renew_interval: Duration)

@@ -72,7 +72,7 @@ impl Drop for SimpleConsumerInner {
 struct SimpleConsumerSettings {
     group: String,
     subscriptions: Vec<TopicSubscription>,
-    /// The group's retry topic, with a filter for the retries that the subscriptions select.
+    /// The group's retry topic, with a filter for the retries of the subscribed topics.
     retries: Option<TopicSubscription>,
     from: ConsumeFrom,
     invisible_time: Duration,
@@ -170,7 +170,8 @@ impl SimpleConsumerBuilder {
             let binds_by = self.sticky_property;
             let mut settings = SimpleConsumerSettings {
                 // The groups of JMS consumers, which bind messages, never have push consumers.
-                retries: retry_subscription(&group, &subscriptions).filter(|_| binds_by.is_none()),
+                retries: retry_subscription(&group, &subscriptions, keep_unmatched)
+                    .filter(|_| binds_by.is_none()),
                 group,
                 subscriptions,
                 from,
@@ -303,11 +304,12 @@ impl SimpleConsumer {
     }
 }
 
-/// The subscription to the retries that these subscriptions select. Where their filters together
-/// exceed the limits of an expression, it has all retries of their topics.
+/// The subscription to all retries of these subscriptions' topics, because those that no filter selects
+/// would wait for ever. With `keeps_unmatched`, the filters apply if they fit into one expression.
 fn retry_subscription(
     group: &str,
     subscriptions: &[TopicSubscription],
+    keeps_unmatched: bool,
 ) -> Option<TopicSubscription> {
     let topic = names::retry_topic(group);
     if subscriptions.iter().any(|it| *it.topic == topic) {
@@ -320,7 +322,11 @@ fn retry_subscription(
     let exact = subscriptions.iter().map(term).collect::<Vec<_>>().join(" OR ");
     let topics = subscriptions.iter().map(|it| &*it.topic).collect::<Vec<_>>().join("','");
     let candidates = [exact, format!("{ORIGIN_TOPIC} IN ('{topics}')")];
-    let filter = candidates.into_iter().map(Filter::sql).find(|filter| filter.check().is_ok())?;
+    let filter = candidates
+        .into_iter()
+        .skip(usize::from(!keeps_unmatched))
+        .map(Filter::sql)
+        .find(|filter| filter.check().is_ok())?;
     Some(TopicSubscription { topic: topic.into(), filter: Arc::new(filter) })
 }
 

@@ -8,6 +8,7 @@ use crate::consumer::group_start::STRAGGLER_TIMEOUT;
 use crate::error::{Error, ErrorKind, Result};
 use crate::queues::{AT_FIRST, AT_LAST};
 use crate::race::join_with_grace;
+use futures_util::future::join_all;
 use ringmq_schema::error::Status;
 use ringmq_schema::pop::PopQueue;
 use std::time::{Duration, Instant};
@@ -53,6 +54,20 @@ impl PopEngine {
                 _ => Ok(()),
             }
         })
+    }
+
+    /// Tells the brokers that the consumer's filters are still in use, although it receives nothing.
+    pub(in super::super) async fn renew_filters(&self) {
+        let targets = self.targets();
+        let renew = async |target: &PopTarget| {
+            let started = self.start_group(target).await?;
+            self.send_pop(target, started, &[], 0, Duration::ZERO).await
+        };
+        let subscribed = targets.iter().filter(|target| !target.is_retries);
+        let renewals = join_all(subscribed.map(|target| renew(target))).await;
+        for error in renewals.into_iter().filter_map(Result::err) {
+            tracing::debug!(%error, "cannot renew a filter");
+        }
     }
 
     /// Starts the group at a target, and retries while the shard does not know the topic or the

@@ -56,7 +56,7 @@ impl PopEngine {
 
     /// Begins the last attempt of a suspect when the application has no other. `None`: that was not
     /// before the deadline, or another consumer has the message.
-    pub(super) async fn isolate(
+    pub(in super::super) async fn isolate(
         self: &Arc<Self>,
         suspect: Received,
         deadline: Instant,
@@ -75,6 +75,11 @@ impl PopEngine {
         }
         let is_counted = suspect.count_last_attempt().await?;
         Ok(waiting.message.take().filter(|_| is_counted).map(Received::begin_delivery))
+    }
+
+    /// Whether the application still has the last suspect that it got.
+    pub(in super::super) fn has_isolated(&self) -> bool {
+        self.lock().isolated.as_ref().is_some_and(|(token, _)| token.strong_count() > 0)
     }
 
     fn try_isolate(&self) -> Option<Arc<()>> {
