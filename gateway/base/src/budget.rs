@@ -3,7 +3,8 @@
 //! Invariants:
 //! - a request above [`UNRESERVED_BYTES`] is read only after its size is reserved, so small ones
 //!   never wait for large ones;
-//! - whoever waits holds only bytes that are freed without its help, so waits cannot deadlock;
+//! - whoever waits holds only bytes that are freed without its help, or waits for a limited time, so
+//!   waits cannot deadlock;
 //! - reservations are granted in the order of their requests.
 
 use crate::config::Config;
@@ -11,10 +12,13 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// What a connection may buffer without a reservation.
 pub const UNRESERVED_BYTES: usize = 64 << 10;
+/// A stream that pauses this long within a large message is closed, because others wait for its bytes.
+pub const PAUSE_MAX: Duration = Duration::from_secs(30);
 /// A user gets one of this many equal parts.
 const USER_SHARES: usize = 4;
 /// Without access control, a protocol gets one of this many equal parts.
@@ -93,6 +97,12 @@ impl BudgetShare {
             let total = total.acquire_many_owned(bytes).await.ok();
             Reservation(own.zip(total).map(Into::into))
         })
+    }
+
+    /// Waits until a reservation covers this many bytes. If it has some already, limit the wait.
+    pub async fn grow(&self, reservation: &mut Reservation, bytes: usize) {
+        let missing = bytes.min(self.bytes_max).saturating_sub(reservation.bytes());
+        reservation.merge(self.reserve(missing).await);
     }
 
     /// Makes a reservation cover this many bytes, if that needs no waiting.

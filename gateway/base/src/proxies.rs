@@ -78,7 +78,13 @@ pub async fn read_header(
             if let Some(end) = input.windows(2).position(|bytes| bytes == b"\r\n") {
                 let line = input.split_to(end);
                 input.advance(2);
-                return Ok(parse(&line));
+                return match parse(&line) {
+                    None if !line.starts_with(b"PROXY UNKNOWN") => Err(io::Error::new(
+                        io::ErrorKind::InvalidData,
+                        "the PROXY line is malformed",
+                    )),
+                    addresses => Ok(addresses),
+                };
             }
             if input.len() > LINE_BYTES_MAX {
                 let text = format!("the PROXY line has more than {LINE_BYTES_MAX} bytes");
@@ -181,6 +187,7 @@ mod tests {
         assert_eq!((read.unwrap(), &*rest), (None, &b"x"[..]));
         let (read, rest) = read_from_bytes(b"\0\0\x01\x02PROXY").await;
         assert_eq!((read.unwrap(), &*rest), (None, &b"\0\0\x01\x02PROXY"[..]));
+        assert!(read_from_bytes(b"PROXY TCP4 nonsense\r\nx").await.0.is_err());
         assert!(read_from_bytes(&[b"PROXY ".as_slice(), &[b'x'; 200]].concat()).await.0.is_err());
         assert_eq!(read_from_bytes(b"PRO").await.0.unwrap(), None);
     }

@@ -25,6 +25,8 @@ const ROUND_MESSAGES_MAX: usize = 1_000;
 const ROUND_BYTES_MAX: usize = 1 << 20;
 /// Lines of one message group are stored atomically up to this size, which any segment holds.
 const ATOMIC_BYTES_MAX: usize = 256 << 10;
+/// And up to this many: a rate limit admits an atomic round whole, and then makes other producers wait.
+const ATOMIC_MESSAGES_MAX: usize = 16;
 /// A gateway that stops continues a batch for this long, and still has time to respond.
 const STOPPING_TIME_MAX: Duration = Duration::from_secs(1);
 /// Backoff before lines are sent again. The producer has already waited for `send_timeout`.
@@ -128,7 +130,8 @@ impl<'a> CheckedBatch<'a> {
             let parsed = self.options.parse_line(line, self.headers);
             let ParsedMessageLine { message, ordering_key } =
                 parsed.map_err(HttpProblem::bad_request)?;
-            let joins = |first| bytes <= ATOMIC_BYTES_MAX && may_share_batch(first, &message);
+            let has_space = bytes <= ATOMIC_BYTES_MAX && round.messages.len() < ATOMIC_MESSAGES_MAX;
+            let joins = |first| has_space && may_share_batch(first, &message);
             match &round.messages[..] {
                 [only] if joins(only) => round.is_atomic = true,
                 [first, ..] if round.is_atomic && joins(first) => {}

@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - a body has the same size limit before and after decoding, which stops at that limit;
-//! - a large body reserves all that it may need at once, so no request waits with a reservation.
+//! - a body of unknown size reserves at most twice what has arrived, so a slow upload keeps no others waiting.
 
 use crate::headers::BodyCoding;
 use crate::problem::{HttpProblem, Result};
@@ -37,10 +37,11 @@ impl BodyLimit {
 /// Waits for a part of the gateway's budget, at most for `send_timeout`.
 pub(crate) async fn reserve(
     share: &BudgetShare,
+    reservation: &mut Reservation,
     bytes: usize,
     config: &Config,
-) -> Result<Reservation> {
-    timeout(config.send_timeout, share.reserve(bytes)).await.map_err(|_| {
+) -> Result<()> {
+    timeout(config.send_timeout, share.grow(reservation, bytes)).await.map_err(|_| {
         let detail = "other large requests use the gateway's buffer_bytes_max, or your share of it";
         HttpProblem::new(StatusCode::SERVICE_UNAVAILABLE, detail)
     })
@@ -54,16 +55,12 @@ pub(crate) async fn read(
     coding: Option<BodyCoding>,
     limit: BodyLimit,
 ) -> Result<(Vec<u8>, Reservation)> {
-    let decoded_bytes_max = if coding.is_some() { limit.bytes } else { 0 };
-    let (mut bytes, mut reserved) =
-        receive(&base.config, share, body, limit, decoded_bytes_max).await?;
-    if let Some(coding) = coding {
+    let (mut bytes, mut reservation) = receive(&base.config, share, body, limit).await?;
+    if let Some(coding) = coding.filter(|_| !bytes.is_empty()) {
         let encoded = bytes;
         bytes = decode(coding, &encoded, UNRESERVED_BYTES.min(limit.bytes))?;
         if bytes.len() > UNRESERVED_BYTES {
-            if reserved.is_none() {
-                reserved = Some(reserve(share, limit.bytes, &base.config).await?);
-            }
+            reserve(share, &mut reservation, encoded.len() + limit.bytes, &base.config).await?;
             let decoding = pin!(async { decode(coding, &encoded, limit.bytes) });
             bytes = base.metrics.stalls.offload_if(true, decoding).await?;
         }
@@ -71,34 +68,35 @@ pub(crate) async fn read(
             return Err(limit.exceeded("decoded body"));
         }
     }
-    let mut reservation = reserved.unwrap_or_default();
     bytes.shrink_to_fit();
     reservation.shrink_to(bytes.len());
     Ok((bytes, reservation))
 }
 
-/// Reads the bytes as they were sent. If they need a reservation, it has `spare_bytes` more.
+/// Reads the bytes as they were sent.
 async fn receive(
     config: &Config,
     share: &BudgetShare,
     body: &mut Incoming,
     limit: BodyLimit,
-    spare_bytes: usize,
-) -> Result<(Vec<u8>, Option<Reservation>)> {
+) -> Result<(Vec<u8>, Reservation)> {
     let mut started_at = Instant::now();
     let mut bytes = Vec::new();
-    let mut reserved = None;
+    let mut reserved = Reservation::default();
+    let mut allowed_bytes = UNRESERVED_BYTES;
     loop {
         let known_bytes = body.size_hint().lower().saturating_add(bytes.len() as u64);
         if known_bytes > limit.bytes as u64 {
             return Err(limit.exceeded("body"));
         }
-        if reserved.is_none() && known_bytes > UNRESERVED_BYTES as u64 {
-            let whole_bytes =
-                body.size_hint().exact().map_or(limit.bytes, |_| known_bytes as usize);
-            reserved = Some(reserve(share, whole_bytes + spare_bytes, config).await?);
-            bytes.reserve_exact(whole_bytes - bytes.len());
-            started_at = Instant::now();
+        let known_bytes = known_bytes as usize;
+        if known_bytes > allowed_bytes {
+            let is_exact = body.size_hint().exact().is_some();
+            allowed_bytes = if is_exact { known_bytes } else { limit.bytes.min(2 * known_bytes) };
+            let waiting_since = Instant::now();
+            reserve(share, &mut reserved, allowed_bytes, config).await?;
+            bytes.reserve_exact(allowed_bytes - bytes.len());
+            started_at += waiting_since.elapsed();
         }
         if body.is_end_stream() {
             return Ok((bytes, reserved));

@@ -22,12 +22,13 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{HeaderMap, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use ringmq::gateway::without_group_creation;
+use ringmq::gateway::{stored_topic, without_group_creation};
 use ringmq_access::Action;
 use ringmq_gateway_base::budget::{BudgetShare, Reservation};
 use ringmq_gateway_base::socket::{self, PeerIdentity};
 use ringmq_gateway_base::stalls::OFFLOAD_THRESHOLD_BYTES;
 use ringmq_gateway_base::{GatewayBase, tls};
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::error::Error as _;
 use std::io;
@@ -254,6 +255,14 @@ impl HttpConnection {
             }
             ApiOperation::Settle { group, settlement } => {
                 let handles = receive::read_handles(&body)?;
+                for topic in BTreeSet::from_iter(handles.iter().filter_map(stored_topic)) {
+                    let user = &caller.user_client;
+                    if let Some(denial) =
+                        user.denial_if_hidden(base, Action::Subscribe, topic).await
+                    {
+                        return Err(HttpProblem::new(StatusCode::FORBIDDEN, denial));
+                    }
+                }
                 let group = without_group_creation(base.group_access(&caller.user_client, group));
                 settlement.run(&group, &handles).await?;
                 let mut response = Response::default();

@@ -72,7 +72,9 @@ pub(crate) fn body_coding(headers: &HeaderMap) -> Result<Option<BodyCoding>> {
         for value in headers.get_all(header) {
             let list = String::from_utf8_lossy(value.as_bytes()).to_ascii_lowercase();
             let listed = list.split(',').map(str::trim);
-            names.extend(listed.filter(|name| !["", undone].contains(name)).map(str::to_owned));
+            // Many Java programs put their charset here.
+            let ignored = ["", "utf-8", "utf8", undone];
+            names.extend(listed.filter(|name| !ignored.contains(name)).map(str::to_owned));
         }
     }
     match &*names.join(", ") {

@@ -143,11 +143,11 @@ impl ReceiveRequest {
                 Err(needed_bytes) => needed_bytes,
             };
             // A request that waits holds neither messages nor bytes.
-            drop(reservation);
+            reservation = Reservation::default();
             if started_at.elapsed() > base.config.poll_max {
                 return empty();
             }
-            reservation = body::reserve(share, needed_bytes, &base.config).await?;
+            body::reserve(share, &mut reservation, needed_bytes, &base.config).await?;
             wait = wait.min(WAIT_DEFAULT);
         }
     }

@@ -22,7 +22,7 @@ use futures_util::StreamExt;
 use futures_util::future::{BoxFuture, FutureExt, Join, OptionFuture, Ready, join, ready};
 use futures_util::stream::{FuturesOrdered, FuturesUnordered};
 use ringmq::ErrorKind;
-use ringmq_gateway_base::budget::StreamBudget;
+use ringmq_gateway_base::budget::{PAUSE_MAX, StreamBudget, UNRESERVED_BYTES};
 use ringmq_gateway_base::drops::{DropReason, Protocol};
 use ringmq_gateway_base::listing::ListedClient;
 use ringmq_gateway_base::login::UserLogin;
@@ -257,7 +257,10 @@ impl MqttConnection {
                 (false, _) if !can_read => None,
                 // The client is waiting for the gateway, so it cannot time out.
                 (false, false) if pending_request.is_some() => None,
-                (false, true) => session.keep_alive().map(|time| last_read + time),
+                (false, true) => {
+                    let pause_max = (arriving_bytes > UNRESERVED_BYTES).then_some(PAUSE_MAX);
+                    session.keep_alive().into_iter().chain(pause_max).min().map(|it| last_read + it)
+                }
                 (false, false) => Some(started + config.mqtt_connect_timeout),
             };
             // One timer serves all, which keeps idle connections small.

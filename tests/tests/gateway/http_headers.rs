@@ -170,3 +170,20 @@ fn a_response_is_limited_by_its_size_as_json_and_waits_for_the_budget() {
     assert!(response.messages().len() == 1 && response.messages()[0]["delivery_attempt"] == 1);
     eventually("the response is written", || reserved() == 0.0);
 }
+
+#[test]
+fn a_paused_upload_of_unknown_size_reserves_only_about_what_has_arrived() {
+    let flags = ["--buffer-bytes-max=2MiB", "--http-api-read-timeout=1h", LONG_TIMEOUT];
+    let (site, mut http) = start_cluster(&[&flags[..], &[METRICS_FLAG]].concat());
+    let mut paused = HttpTestClient::connect(site.gateway());
+    let head = "POST /v1/topics/t/batch HTTP/1.1\r\nTransfer-Encoding: gzip, chunked\r\n\r\n";
+    paused.write([head.as_bytes(), b"20000\r\n", &[0; 100_000]].concat());
+    let reserved = || site.gateway().metric("ringmq_gateway_buffer_bytes");
+    eventually("the upload has a reservation", || reserved() > 0.0);
+    assert!(reserved() <= 200_000.0);
+    // A charset in this header is a common mistake.
+    http.headers.insert("Content-Encoding", "UTF-8".to_owned());
+    expect_ok(http.post(SEND_PATH, vec![0; 100_000]));
+    http.headers.insert("Content-Encoding", "gzip".to_owned());
+    expect_ok(http.post("groups/g/receive?topic=t", ""));
+}

@@ -313,6 +313,10 @@ fn http_and_grpc_deny_a_topic_of_another_team_like_one_that_does_not_exist() {
             http.post(&format!("groups/alpha-g/receive?topic={topic}"), ""),
             http.post(&format!("groups/omega-g/receive?topic={topic}"), ""),
             http.get(&format!("groups/alpha-g/lag?topic={topic}")),
+            http.post(
+                "groups/alpha-g/ack",
+                format!(r#"{{"receipt_handles":["a/0/1/0/0/1@{topic}"]}}"#),
+            ),
         ];
         assert!(http.iter().all(|response| response.status == 403), "{http:?}");
         let grpc = [

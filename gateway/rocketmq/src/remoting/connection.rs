@@ -27,7 +27,7 @@ use bytes::{Bytes, BytesMut};
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use ringmq::gateway::{IdleTimer, WakeFilter};
-use ringmq_gateway_base::budget::{BudgetShare, Reservation, UNRESERVED_BYTES};
+use ringmq_gateway_base::budget::{BudgetShare, PAUSE_MAX, Reservation, UNRESERVED_BYTES};
 use ringmq_gateway_base::drops::{DropReason, Protocol};
 use ringmq_gateway_base::socket::{PeerIdentity, idle_error, with_timeout};
 use ringmq_gateway_base::stalls::OFFLOAD_THRESHOLD_BYTES;
@@ -420,7 +420,13 @@ async fn read_loop(
             bytes_since_yield = 0;
             idle.poll_expired(context).map(|()| Err(idle_error()))
         });
-        if read.await? == 0 {
+        let read = match reserved {
+            None => read.await,
+            Some(_) => {
+                tokio::time::timeout(PAUSE_MAX, read).await.unwrap_or_else(|_| Err(idle_error()))
+            }
+        };
+        if read? == 0 {
             return Ok(());
         }
     }
