@@ -439,7 +439,7 @@ impl ShardConfig {
             idempotence_memory_ms: 3_600_000,
             compacted_keys_max: 5_000_000,
             tombstone_retention_ms: 24 * 3_600_000,
-            transactions: 100_000,
+            transactions: 5_000_000,
             transactions_resolved: 100_000,
             transaction_memory_ms: 24 * 3_600_000,
             transaction_check_ms: 6_000,
