@@ -85,7 +85,7 @@ fn sets_of_replicas_lose_nothing() {
         }
         return;
     }
-    let seeds = Vec::from_iter(seed_range(80, 400));
+    let seeds = Vec::from_iter(seed_range(120, 400));
     let count = seeds.len();
     let total = Mutex::new(ReplicaRunSummary::default());
     let failures = Mutex::new(Vec::new());
@@ -105,7 +105,7 @@ fn sets_of_replicas_lose_nothing() {
     ));
     assert!(failures.is_empty(), "{} of {count} seeds broke a promise", failures.len());
     assert!(
-        count < 80 || !total.masters_behind_slave.contains(&0),
+        count < 120 || !total.masters_behind_slave.contains(&0),
         "no slave was ahead of its master"
     );
     assert!(count < 80 || total.handovers > 0, "no master handed over");
