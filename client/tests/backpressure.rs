@@ -39,6 +39,17 @@ async fn a_send_loop_is_slowed_down_and_nothing_fails() {
 }
 
 #[tokio::test]
+async fn concurrent_sends_are_slowed_down_too() {
+    let (fake, producer) = slow_brokers(&["a"]).await;
+    let send = async |_| {
+        producer.send(message()).await.unwrap();
+        assert!(producer.in_flight().0 < 30, "more than 3 s of messages are buffered");
+    };
+    join_all((0..60).map(send)).await;
+    assert_eq!(fake.stored_count("t"), 60);
+}
+
+#[tokio::test]
 async fn sends_neither_time_out_nor_are_repeated_behind_others_that_succeed() {
     let burst = async |message: Message, count: usize| {
         let (fake, producer) = slow_brokers(&["a", "b"]).await;

@@ -115,6 +115,15 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_lease_shrinks_with_the_settings_of_its_broker() {
+        let start = Instant::now();
+        let timeout = SessionTimeout::DEFAULT.at_broker(Some(3_000), Some(400));
+        assert!(!timeout.lease(start).is_valid(start + Duration::from_secs(3)));
+        assert!(timeout.lease(start).is_valid(start + 2 * timeout.heartbeat_interval()));
+        assert!(timeout.reconnect_grace() < Duration::from_millis(400));
+    }
+
+    #[test]
     fn a_lease_outlasts_two_heartbeats_and_expires_before_the_broker_reassigns() {
         let start = Instant::now();
         for seconds in [0, 1, 10, 300, u64::MAX] {

@@ -323,11 +323,11 @@ impl Deployment {
             }
         }
         self.separate_push_and_pull();
-        self.avoid_filter_change_exception();
         let ends_with_pull = self.new_kinds[..self.slots].iter().all(|it| it.is_pull());
         if ends_with_pull && can_fail && !self.kinds().all(AppKind::is_pull) {
             self.new_kinds[0] = AppKind::SimpleReceive;
         }
+        self.avoid_filter_change_exception();
         self.poison.iter_mut().for_each(|it| it.number %= plan.messages);
         let effect = self.poison.map(|it| it.effect);
         let uses_attempts_of_others =

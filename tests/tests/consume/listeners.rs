@@ -5,7 +5,8 @@ use super::progress::{
     CallLog, GROUP, SHORT_WAIT, dead_letters, one_queue, push, simple, wait_for_no_lag,
 };
 use ringmq::{
-    ConsumeFrom, ErrorKind, Filter, GroupSpec, ListenerError, Message, Queue, Record, TopicSpec,
+    Client, ConsumeFrom, ErrorKind, Filter, GroupSpec, ListenerError, Message, Queue, Record,
+    TopicSpec,
 };
 use ringmq_test_kit::Cluster;
 use ringmq_test_kit::numbered::number_of;
@@ -192,4 +193,37 @@ fn purging_a_topic_removes_the_messages_of_all_brokers() {
     cluster.send_numbered("orders", 40);
     assert_eq!(cluster.run(async |client| client.admin().purge_topic("orders").await.unwrap()), 40);
     assert!(cluster.read_topic("orders").unwrap().is_empty());
+}
+
+#[test]
+fn a_shutdown_from_a_listener_fails() {
+    let cluster = one_queue(GroupSpec::new(GROUP));
+    cluster.send_numbered("orders", 1);
+    cluster.run(async |_| {
+        let client = Client::connect(cluster.namesrv()).await.unwrap();
+        let (sender, mut results) = mpsc::unbounded_channel();
+        let own = client.clone();
+        let member = push(&client).listen(move |_| {
+            let (client, sender) = (own.clone(), sender.clone());
+            async move { sender.send(client.shutdown(WAIT_TIMEOUT).await) }
+        });
+        let _member = member.await.unwrap();
+        let error = results.recv().await.unwrap().unwrap_err();
+        assert!(error.to_string().contains("delivered again"), "{error}");
+    });
+}
+
+#[test]
+fn a_close_fails_while_a_blocking_call_that_has_timed_out_still_runs() {
+    let cluster = one_queue(GroupSpec::new(GROUP).max_attempts(1));
+    cluster.send_numbered("orders", 1);
+    let client = ringmq::blocking::Client::connect(cluster.namesrv()).unwrap();
+    let (may_end, gate) = std::sync::mpsc::channel::<()>();
+    let gate = Mutex::new(gate);
+    let member = client.push_consumer(GROUP).subscribe("orders", Filter::all());
+    let member = member.from(ConsumeFrom::First).listener_timeout(SHORT_WAIT);
+    let member = member.listen(move |_| gate.lock().unwrap().recv()).unwrap();
+    cluster.run(async |client| dead_letters(client, 1).await);
+    assert_eq!(member.close(Duration::from_secs(2)).unwrap_err().kind(), ErrorKind::Timeout);
+    may_end.send(()).unwrap();
 }

@@ -30,7 +30,7 @@ fn a_request_whose_requester_has_gone_becomes_a_dead_letter_without_a_retry() {
 
         let shop = client.push_consumer("shop").subscribe("prices", Filter::all());
         let shop = shop.from(ConsumeFrom::First).listen(async |request: Record| {
-            request.reply("12 EUR").await.map_err(|error| format!("no price was sent: {error}"))
+            request.reply("12 EUR").await.map_err(|_| "no price was sent")
         });
         let shop = shop.await.unwrap();
         until("it is consumed", async || shop.positions().iter().any(|(_, at)| *at == 1)).await;

@@ -58,7 +58,7 @@ fn flood(gateway: &ServerProcess, name: &str, clients: usize, client: &FloodingC
     });
     let status = std::fs::read_to_string(format!("/proc/{}/status", gateway.pid())).unwrap();
     let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap().trim();
-    print_uncaptured(&format!("{name}: {served} of {clients} served; peak of the gateway {peak}"));
+    print_uncaptured(format!("{name}: {served} of {clients} served; peak of the gateway {peak}"));
     assert!(served > 0);
 }
 
