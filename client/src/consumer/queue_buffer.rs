@@ -61,7 +61,7 @@ pub(super) struct QueueBuffer {
     pub(super) failed_attempts: BTreeMap<u64, u16>,
     /// Attempts that are committed before their calls; see `suspects`.
     pub(super) attempts_ahead: BTreeMap<u64, u16>,
-    /// After a seek, the application also gets what its group has finished.
+    /// After a seek beyond its uncommitted records, the application also gets what its group has finished.
     pub(super) is_replaying: bool,
     pub(super) next_fetch_offset: u64,
     pub(super) in_flight_fetch_token: Option<u64>,

@@ -487,13 +487,14 @@ impl FetchBuffer {
         let state = &mut *self.lock();
         if let Some(held) = state.assigned_queues.get_mut(&id) {
             state.buffered_bytes -= held.unconsumed_bytes;
+            // Going back among the uncommitted records is how a pull consumer retries one.
+            held.is_replaying |= !(held.committed_to..=held.delivered_to).contains(&offset);
             held.delivered_to = offset;
             held.consumed_out_of_order_to = 0;
             held.lanes = MessageGroupLanes::new(self.orderly);
             held.offsets_with_done_flag.clear();
             held.failed_attempts.clear();
             held.assignment.inherited = Arc::default();
-            held.is_replaying = true;
             held.start_position = ConsumePosition::new(offset);
             (held.unconsumed_records, held.unconsumed_bytes) = (0, 0);
             held.next_fetch_offset = offset;
