@@ -341,15 +341,15 @@ impl AppScenario<'_> {
         if !is_slow {
             return WAIT_TIMEOUT;
         }
-        // The pause of an orderly listener doubles with each failure, whichever instance has had it.
+        // The backoff grows by a minute with each later failure, whichever instance has had it.
         let mut failures: BTreeMap<u64, u32> = BTreeMap::new();
         for event in self.journal.events() {
             if let AppEvent::Ended(numbers, HandlerOutcome::Failed) = event {
                 numbers.iter().for_each(|it| *failures.entry(*it).or_default() += 1);
             }
         }
-        let doublings = failures.into_values().max().unwrap_or(1).min(10) - 1;
-        2 * WAIT_TIMEOUT + Duration::from_secs(1 << doublings)
+        let most = failures.into_values().max().unwrap_or(0);
+        2 * WAIT_TIMEOUT + Duration::from_secs(60) * most.saturating_sub(2)
     }
 
     fn query_offsets(&mut self) {
