@@ -1,14 +1,16 @@
-//! The programs of `docs/start/first-program.md` install and run as printed, each against a new
-//! `ringmq dev`. Only the ports differ.
+//! The programs of `docs/start/first-program.md`, `docs/clients/python.md` and `docs/clients/go.md`
+//! install and run as printed, each against a new `ringmq dev`. Only the ports differ.
 
 use ringmq_tests::server::{ServerProcess, binary};
-use ringmq_tests::wait::eventually_ok;
+use ringmq_tests::wait::{eventually, eventually_ok};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use tempfile::TempDir;
 
-const PAGE_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/start/first-program.md");
+fn read_page(page: &str) -> String {
+    fs::read_to_string(format!("{}/../docs/{page}", env!("CARGO_MANIFEST_DIR"))).unwrap()
+}
 
 /// An empty directory for the program, and a `ringmq dev`.
 struct TutorialEnvironment {
@@ -40,40 +42,54 @@ impl TutorialEnvironment {
     /// Runs a command that must succeed, and returns what it prints.
     fn run(&self, line: &str) -> String {
         let mut command = shell_command(self.dir.path(), line);
+        // The client for Python logs into the home directory.
+        if line.starts_with("python3 send.py") {
+            command.env("HOME", self.dir.path());
+        }
         let output = command.env("NAMESRV_ADDR", &self.namesrv).output().unwrap();
         let printed = String::from_utf8_lossy(&output.stderr).into_owned();
         assert!(output.status.success(), "{line}: {printed}");
         printed
     }
 
-    /// Saves the files of a section and runs its commands. The last one starts the program.
+    /// Follows a section of the page of first programs, and starts its program.
     fn run_section(&self, heading: &str) -> ServerProcess {
-        let page = fs::read_to_string(PAGE_PATH).unwrap();
+        let page = read_page("start/first-program.md");
         let section = page.split("\n## ").find(|it| it.lines().next() == Some(heading)).unwrap();
-        let section = section.replace("127.0.0.1:9876", &self.namesrv);
-        let section = section.replace("127.0.0.1:8081", &self.grpc);
+        self.start(&self.prepare(section))
+    }
+
+    /// Saves the files of a text, and runs its commands except the last, which it returns.
+    fn prepare(&self, text: &str) -> String {
+        let text = text.replace("127.0.0.1:9876", &self.namesrv);
+        let text = text.replace("127.0.0.1:8081", &self.grpc);
         let mut commands = Vec::new();
-        let mut parts = section.split("```");
+        let mut parts = text.split("```");
         while let (Some(prose), Some(block)) = (parts.next(), parts.next()) {
             let (language, code) = block.split_once('\n').unwrap();
             if language == "sh" {
                 commands.extend(code.lines());
-            } else {
+            } else if language != "text" {
                 let name = prose.rsplit('`').nth(1).expect("a file name before the block");
                 let file = self.dir.path().join(name);
                 fs::create_dir_all(file.parent().unwrap()).unwrap();
                 fs::write(file, code).unwrap();
             }
         }
-        let home = self.dir.path();
-        let mut program = shell_command(home, commands.pop().unwrap());
+        let last = commands.pop().unwrap();
         for line in commands {
             self.run(line);
         }
+        last.to_owned()
+    }
+
+    fn start(&self, line: &str) -> ServerProcess {
+        let home = self.dir.path();
+        let mut program = shell_command(home, line);
         // Clients log into the home directory. Installers keep the real one, which has their caches.
         let java = format!("-Duser.home={} -XX:TieredStopAtLevel=1", home.display());
         program.env("HOME", home).env("JDK_JAVA_OPTIONS", java).env("PYTHONUNBUFFERED", "1");
-        ServerProcess::spawn(heading, program).unwrap()
+        ServerProcess::spawn(line, program).unwrap()
     }
 }
 
@@ -102,6 +118,60 @@ fn assert_sends_and_consumes(heading: &str) {
     let tutorial = TutorialEnvironment::new();
     let program = tutorial.run_section(heading);
     wait_for_output("received a book", 1, || program.log());
+}
+
+/// The events of a customer that a worker has recorded, in that order.
+fn recorded_events(output: &str, customer: &str) -> String {
+    let prefix = format!("recorded {customer} ");
+    Vec::from_iter(output.lines().filter_map(|line| line.strip_prefix(&prefix))).join(" ")
+}
+
+/// Follows the page of a language, whose worker records the events that `send` sends.
+fn assert_retries_in_order_and_repeats_nothing(page: &str, send: &str) {
+    let tutorial = TutorialEnvironment::new();
+    let page = read_page(page);
+    let start_worker = tutorial.prepare(&page);
+    let mut first = tutorial.start(&start_worker);
+    let shown = page.split("```text\n").nth(1).unwrap().split("```").next().unwrap();
+    shown.lines().for_each(|line| wait_for_output(line, 1, || first.log()));
+    assert_eq!(recorded_events(&first.log(), "alice"), "", "overtook a failed event");
+
+    // The signal comes during the call that has recorded the event.
+    tutorial.run("rm alice.locked");
+    wait_for_output("recorded alice ordered", 1, || first.log());
+    first.send_sigterm();
+    eventually("the worker ends", || first.has_exited());
+    let before = first.kill_and_read_log();
+
+    // Whatever comes again does so before the last events of its message group.
+    let second = tutorial.start(&start_worker);
+    for customer in ["alice", "bob"] {
+        tutorial.run(&format!("{send} {customer} left"));
+    }
+    // The topic decides, because on a busy machine a send can time out and be stored twice.
+    let stored = tutorial.run("ringmq -q topic consume customer-events -o json");
+    let stored = stored.lines().map(|line| serde_json::from_str(line).unwrap());
+    let stored: Vec<serde_json::Value> = stored.collect();
+    for customer in ["alice", "bob"] {
+        let events = stored.iter().filter(|message| message["group"] == customer);
+        let events = Vec::from_iter(events.map(|message| message["body"].as_str().unwrap()));
+        let last = format!("recorded {customer} left");
+        let copies = events.iter().filter(|event| **event == "left").count();
+        wait_for_output(&last, copies, || second.log());
+        assert!(events.len() >= 4, "{stored:?}");
+        assert_eq!(recorded_events(&(before.clone() + &second.log()), customer), events.join(" "));
+    }
+    assert_eq!(second.terminate(), Some(0));
+}
+
+#[test]
+fn python_retries_in_order_and_repeats_nothing_after_a_shutdown() {
+    assert_retries_in_order_and_repeats_nothing("clients/python.md", "python3 send.py");
+}
+
+#[test]
+fn go_retries_in_order_and_repeats_nothing_after_a_shutdown() {
+    assert_retries_in_order_and_repeats_nothing("clients/go.md", "./send");
 }
 
 #[test]
