@@ -16,6 +16,7 @@ mod network;
 mod packages;
 mod partitions;
 mod power_loss;
+mod restore_page;
 mod secure_cluster;
 mod several_disks;
 mod small_disk;

@@ -5,7 +5,7 @@
 
 mod clients;
 mod host;
-mod pages;
+pub(crate) mod pages;
 
 use crate::network::{VirtualNetwork, host_address, run_ip};
 use clients::ProtocolClients;

@@ -1,10 +1,10 @@
 //! Extracts commands and files from the pages of `docs/operating`.
 
 /// The text from a heading to the next one.
-pub(super) struct ManualSection(String);
+pub(crate) struct ManualSection(String);
 
 impl ManualSection {
-    pub(super) fn read(page: &str, heading: &str) -> ManualSection {
+    pub(crate) fn read(page: &str, heading: &str) -> ManualSection {
         let path = format!("{}/../docs/operating/{page}", env!("CARGO_MANIFEST_DIR"));
         let text = std::fs::read_to_string(path).unwrap();
         let rest = text.split(&format!("# {heading}\n")).nth(1);
@@ -14,7 +14,7 @@ impl ManualSection {
 
     /// Returns the code blocks. There must be exactly `N`, so that a new step cannot go untested.
     #[track_caller]
-    pub(super) fn code_blocks<const N: usize>(&self) -> [String; N] {
+    pub(crate) fn code_blocks<const N: usize>(&self) -> [String; N] {
         let fenced = self.0.split("```").skip(1).step_by(2);
         let blocks: Vec<_> = fenced.map(|it| it.split_once('\n').unwrap().1.to_owned()).collect();
         assert!(!blocks.concat().contains("insecure"), "{blocks:#?}");
