@@ -19,13 +19,13 @@ pub fn render_page(
 ) -> Result<String, fmt::Error> {
     let mut text = String::new();
     writeln!(text, "# What RingMQ reaches\n\n## Scoreboard\n")?;
-    writeln!(text, "![Every row of the scoreboard](results/scoreboard.svg)\n")?;
+    writeln!(text, "![The rows against other brokers](results/scoreboard.svg)\n")?;
     writeln!(
         text,
-        "Ratios with a lower target compare speed. Those with an upper one compare cost, and the \
-         chart inverts them. Bold ones miss their target. In rows 11 and 12, the other brokers \
-         deliver messages that are not on disk yet, and in row 23 they acknowledge such messages \
-         ([method](README.md#scoreboard)).\n"
+        "The chart has only the rows against other brokers. Ratios with a lower target compare \
+         speed. Those with an upper one compare cost, and the chart inverts them. Bold ones miss \
+         their target. In rows 11 and 12, the other brokers deliver messages that are not on disk \
+         yet, and in row 23 they acknowledge such messages ([method](README.md#scoreboard)).\n"
     )?;
     writeln!(text, "{}\n{}", board.table(), board.competitors_table())?;
     write_machines(&mut text, board.runs.iter())?;

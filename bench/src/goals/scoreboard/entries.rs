@@ -29,6 +29,9 @@ const THROUGHPUT: &[&str] = &["throughput", "--rounds=5"];
 const ACCESS: &[&str] = &["access", "--rounds=5"];
 const CONNECTIONS: &[&str] = &["connections", "--rounds=7"];
 
+/// The subject `peers` compares this row with the raw disk.
+const BYTES_WRITTEN: &str = "ASYNC, bytes of records written";
+
 const fn entry(
     number: u8,
     run: &'static [&'static str],
@@ -54,7 +57,7 @@ pub static ENTRIES: [ScoreboardEntry; 24] = [
     entry(12, ASYNC, "ASYNC, end to end, p99", AtLeast(0.28)),
     entry(13, ASYNC, "ASYNC, backlog of an existing group", AtLeast(1.7)),
     entry(13, ASYNC, "ASYNC, backlog of a new group", AtLeast(1.25)),
-    entry(14, ASYNC, "ASYNC, bytes of records written", AtLeast(0.75)),
+    entry(14, ASYNC, BYTES_WRITTEN, AtLeast(0.75)),
     ScoreboardEntry {
         result_name: "SYNC, in and out once",
         ..entry(15, CPU, "broker CPU per SYNC message", AtMost(1.2))
@@ -101,5 +104,12 @@ impl ScoreboardEntry {
     /// Whether the subject `peers` measures this row.
     pub fn compares_with_other_brokers(&self) -> bool {
         self.benchmark_args[0] == PEERS
+    }
+
+    /// Whether the row's baseline is another broker. In the chart, the cost of a feature such as
+    /// TLS would look like a loss to one.
+    pub fn is_charted(&self) -> bool {
+        self.benchmark_args == ROCKETMQ
+            || self.compares_with_other_brokers() && self.title != BYTES_WRITTEN
     }
 }

@@ -2,7 +2,8 @@
 //!
 //! Invariants:
 //! - all results of a row come from one run, whose commit and machine are kept with them;
-//! - chart and table have every row, whether it is won, lost or not measured.
+//! - the table has every row, and the chart every row against other brokers, whether it is won, lost
+//!   or not measured.
 
 mod entries;
 
@@ -23,7 +24,7 @@ use super::{GoalBound, Measurement, format_with_unit};
 /// Selects all rows in `reproduce`.
 pub const NAME: &str = "scoreboard";
 const FILE: &str = "scoreboard.json";
-const HEADING: &str = "RingMQ against the best other broker, or the baseline in parentheses";
+const HEADING: &str = "RingMQ against the best other broker, in parentheses";
 
 /// The latest results of each row.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -94,9 +95,10 @@ impl Scoreboard {
         })
     }
 
-    /// One bar for each row. Costs are inverted, so that more is always better.
+    /// One bar for each row against other brokers. Costs are inverted, so that more is always
+    /// better.
     pub fn chart(&self) -> askama::Result<String> {
-        let bars = ENTRIES.iter().map(|entry| {
+        let bars = ENTRIES.iter().filter(|entry| entry.is_charted()).map(|entry| {
             let name = format!("{}. {}", entry.number, entry.title);
             let Some(RowScore { comparisons: all, against_best_competitor: best, ratio, .. }) =
                 self.score(entry)
@@ -216,8 +218,11 @@ mod tests {
         let (lost, won) = chart.split_once(ENTRIES[1].title).unwrap();
         assert!(lost.contains("class=\"missed\"") && lost.contains(">0.50<"), "{chart}");
         assert!(won.contains("class=\"holds\"") && won.contains(">9.00<"), "{chart}");
-        for text in [table, chart] {
-            assert_eq!(text.matches("not measured").count(), ENTRIES.len() - 2);
+        assert_eq!(table.matches("not measured").count(), ENTRIES.len() - 2);
+        let charted = ENTRIES.iter().filter(|entry| entry.is_charted()).count();
+        assert_eq!(chart.matches("not measured").count(), charted - 2);
+        for baseline in ["bytes of records written", "broker CPU", "with TLS"] {
+            assert!(table.contains(baseline) && !chart.contains(baseline), "{baseline}");
         }
     }
 
