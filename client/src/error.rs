@@ -193,6 +193,12 @@ impl Error {
         self.inner.message = message.into();
     }
 
+    /// Adds a clause to the message.
+    pub(crate) fn adding(mut self, clause: &str) -> Error {
+        self.inner.message = format!("{}; {clause}", self.inner.message);
+        self
+    }
+
     pub(crate) fn with_receipt(mut self, receipt: SendReceipt) -> Error {
         self.inner.receipt = Some(receipt);
         self

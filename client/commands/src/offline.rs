@@ -72,6 +72,14 @@ impl OfflineBrokers {
         Ok(offline)
     }
 
+    async fn has_any_returned(&self, admin: &Admin) -> Result<bool, CommandError> {
+        if self.0.is_empty() {
+            return Ok(false);
+        }
+        let still_offline = OfflineBrokers::in_cluster(admin).await?;
+        Ok(self.0.iter().any(|name| !still_offline.0.contains(name)))
+    }
+
     /// Keeps only this broker.
     pub(super) fn retain_only(&mut self, broker: &str) {
         self.0.retain(|name| name == broker);
@@ -109,7 +117,8 @@ impl OfflineBrokers {
 }
 
 /// Runs a request that queries every connected broker. A silent broker would fail the whole
-/// request, so this waits until it responds or the name servers drop it, and then retries.
+/// request, so this waits until it responds or the name servers drop it, and then retries. It also
+/// retries if a broker has returned meanwhile, which would be neither in the result nor offline.
 pub(super) async fn query_waiting_out_silent_brokers<T>(
     admin: &Admin,
     global: &GlobalOptions,
@@ -121,8 +130,10 @@ pub(super) async fn query_waiting_out_silent_brokers<T>(
     let waited_for =
         || format!("responses from the brokers, each at most {} (--timeout)", age(global.timeout));
     loop {
+        let offline = OfflineBrokers::in_cluster(admin).await?;
         let error = match with_wait_notice(global, WAIT_NOTICE_DELAY, waited_for, request()).await {
             Err(error) if is_no_response(error.kind()) => error,
+            _ if Instant::now() < deadline && offline.has_any_returned(admin).await? => continue,
             result => return Ok(result?),
         };
         let mut silent = silent_masters(admin).await;

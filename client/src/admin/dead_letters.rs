@@ -1,4 +1,4 @@
-//! Retries and discards dead letters, and purges queues.
+//! Retries and discards dead letters.
 
 use super::{Admin, QueueStats};
 use crate::boxed::BoxFuture;
@@ -10,7 +10,6 @@ use crate::record::Record;
 use crate::retry::RetryDeadline;
 use crate::types::Queue;
 use bytes::Bytes;
-use futures_util::future::try_join_all;
 use ringmq_schema::build::{MessageOrigin, MessageSpec, RecordBuilder};
 use ringmq_schema::error::Status;
 use ringmq_schema::limits::QUEUES_PER_REQUEST_MAX;
@@ -130,53 +129,6 @@ impl Admin {
             discarded += response.read::<wire::RemovedAnswer<'_>>(DISCARD)?.messages();
         }
         Ok(discarded)
-    }
-
-    /// Removes the messages of a queue before an offset, permanently. Returns their number. Offsets
-    /// continue, and consumers that are behind skip to the first message that is left. The offset 0
-    /// changes nothing, and fails if another would. The [trash](Admin::trash) is not affected:
-    /// see [`Admin::purge_topic`].
-    pub async fn purge(&self, queue: &Queue, before: u64) -> Result<u64> {
-        let operation = "purge";
-        let rpc = self.rpc();
-        let routes = self.routes();
-        let response = rpc.call_following_moves(&routes, queue, |at| async move {
-            let request = RequestHeader::new(Opcode::PurgeQueue, operation).shard(at.place.shard);
-            let args = wire::PurgeQueueArgs {
-                topic: at.topic_id,
-                queue: at.queue.number_on_host(),
-                before,
-            };
-            self.call_broker(&at.place.broker, request, |fbb| wire::PurgeQueue::create(fbb, &args))
-                .await
-        });
-        let response =
-            response.await.map_err(|error| with_upgrade_hint(error).on(queue.to_string()))?;
-        Ok(response.read::<wire::RemovedAnswer<'_>>(operation)?.messages())
-    }
-
-    /// Removes all messages of a topic, and its entries in the [trash](Admin::trash), permanently, as
-    /// `ringmq topic purge` does. Returns the number of messages that the topic had. Nothing is removed
-    /// while one of its brokers is offline.
-    pub async fn purge_topic(&self, topic: &str) -> Result<u64> {
-        let route = self.route(topic).await?;
-        if let Some(offline) = route.away.iter().find(|it| route.master(&it.broker).is_none()) {
-            let text =
-                format!("it may have messages on offline {}; nothing was purged", offline.broker);
-            return Err(Error::new(ErrorKind::Unreachable, "purge", text).on(topic));
-        }
-        let queues = self.topic_stats(topic).await?;
-        let mut trashed = Vec::new();
-        for master in self.brokers().await?.iter().filter(|broker| broker.broker_id == 0) {
-            let entries = self.trash(master, Some(topic)).await?.entries;
-            trashed.extend(entries.into_iter().filter(|entry| !entry.is_group));
-        }
-        // A broker that rejects purges fails before the others have purged.
-        try_join_all(queues.iter().map(|it| self.purge(&it.queue, 0))).await?;
-        let purged =
-            try_join_all(queues.iter().map(|it| self.purge(&it.queue, it.max_offset))).await?;
-        try_join_all(trashed.iter().map(|entry| self.empty_trash(entry))).await?;
-        Ok(purged.into_iter().sum())
     }
 
     fn unhandled_ranges<'a>(
@@ -340,7 +292,7 @@ impl Admin {
 }
 
 /// Replaces the text of an unknown-opcode error by the advice to upgrade the broker.
-fn with_upgrade_hint(mut error: Error) -> Error {
+pub(super) fn with_upgrade_hint(mut error: Error) -> Error {
     if error.kind() == ErrorKind::Unsupported && error.status() == Some(Status::UnknownOpcode) {
         error.set_message("this needs RingMQ 0.3.0 on the broker: upgrade it first");
     }

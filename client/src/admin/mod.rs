@@ -21,6 +21,7 @@ mod overview;
 mod peers;
 mod positions;
 mod preview;
+mod purge;
 pub(crate) mod restore;
 mod roles;
 mod settings;

@@ -409,8 +409,17 @@ impl Admin {
 
     /// Returns statistics of each queue of a topic.
     pub async fn topic_stats(&self, topic: &str) -> Result<Vec<QueueStats>> {
+        let route = self.route_with_online_queues("query queues", topic).await?;
+        self.queue_stats(topic, &route).await
+    }
+
+    /// Statistics of the queues that are online in this route.
+    pub(super) async fn queue_stats(
+        &self,
+        topic: &str,
+        route: &TopicRoute,
+    ) -> Result<Vec<QueueStats>> {
         let operation = "query queues";
-        let route = self.route_with_online_queues(operation, topic).await?;
         let mut all = Vec::new();
         for master in route.masters() {
             let clock = self.rpc().clock(&master.broker).await?;

@@ -119,6 +119,8 @@ waiting! { Admin {
     fn discard_dead_letters(self: &Self, queue: &Queue, offsets: &[Range<u64>]) -> Result<u64>;
     fn purge(self: &Self, queue: &Queue, before: u64) -> Result<u64>;
     fn purge_topic(self: &Self, topic: &str) -> Result<u64>;
+    fn preview_purge(self: &Self, topic: &str) -> Result<Vec<QueueStats>>;
+    fn purge_queues(self: &Self, queues: &[QueueStats]) -> Result<u64>;
     fn recall(self: &Self, handle: &RecallHandle) -> Result<()>;
     fn pending_messages(self: &Self, topic: Option<&str>, max: usize) -> Result<PendingMessages>;
 
