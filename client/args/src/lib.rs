@@ -174,7 +174,7 @@ pub enum TopLevelCommand {
     #[cfg(target_os = "linux")]
     #[command(disable_help_flag = true)]
     Broker(PassThroughServerArgs),
-    /// Run a gateway for RocketMQ, MQTT and JMS: the same as ringmq-gateway, with its flags and exit codes
+    /// Run a gateway for RocketMQ, MQTT, JMS and HTTP: the same as ringmq-gateway, with its flags and exit codes
     #[cfg(target_os = "linux")]
     #[command(disable_help_flag = true)]
     Gateway(PassThroughServerArgs),
@@ -279,7 +279,7 @@ pub enum ClusterVerb {
     /// Show the controller: its name servers, and the master of each replica set
     #[command(
         after_help = "Exit codes: 0 the controller can elect masters, 5 it has no quorum of \
-                      name servers."
+                      name servers, or a replica set has no master."
     )]
     Controller,
     /// Fail over to another broker of a replica set
@@ -311,7 +311,7 @@ pub enum ClusterVerb {
         #[arg(long)]
         alone: bool,
     },
-    /// Take a broker out of service: it accepts no new messages or topics, and can still be read
+    /// Take a broker out of service: it gets no new topics, and messages only for fixed and compacted topics
     Drain {
         /// Name of the broker
         broker: String,
@@ -490,7 +490,7 @@ pub struct QueueMoveOptions {
     /// Accept older clients, fewer replicas, weaker flush or less retention
     #[arg(long)]
     pub force: bool,
-    /// Leave corrupt messages behind
+    /// Leave corrupt messages behind; for `retire`, also the conflicts in the broker's trash
     #[arg(long)]
     pub accept_loss: bool,
 }
