@@ -295,7 +295,7 @@ fn is_replay_complete(replayed: &ReplayedSlaveLog, tables: &LogReplayer) -> bool
 }
 
 /// Whether requests with this opcode write no record.
-fn is_read_only(opcode: Opcode) -> bool {
+fn is_served_by_slave(opcode: Opcode) -> bool {
     matches!(
         opcode,
         Opcode::Fetch
@@ -324,7 +324,8 @@ impl<M: Memory> ReadOnlyShard<M> {
         out: &mut Outbox<M::Block>,
     ) -> RequestResult {
         let reply_to = ReplyTo::from_frame(connection, &frame);
-        let Some(opcode) = frame.header.opcode().filter(|opcode| is_read_only(*opcode)) else {
+        let Some(opcode) = frame.header.opcode().filter(|opcode| is_served_by_slave(*opcode))
+        else {
             let text = format!(
                 "this broker is a read-only slave of replica set {}: ask the name server for its \
                  master",

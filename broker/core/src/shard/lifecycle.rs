@@ -80,7 +80,7 @@ impl<M: Memory> Shard<M> {
 
 /// Whether a master that may have been replaced still serves this opcode. Consumers see only what
 /// all in-sync replicas have, so every master returns the same.
-pub(super) fn is_read_only(opcode: Opcode) -> bool {
+pub(super) fn is_served_without_lease(opcode: Opcode) -> bool {
     matches!(
         opcode,
         Opcode::Fetch

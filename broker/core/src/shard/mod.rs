@@ -58,7 +58,7 @@ use crate::replicate::MasterReplication;
 use crate::replies::ReplyRouter;
 use crate::request::{ReplyTo, RequestError, RequestResult, request_error};
 use crate::scrub::Scrubber;
-use crate::shard::lifecycle::is_read_only;
+use crate::shard::lifecycle::is_served_without_lease;
 use crate::shard::own_writes::HeldReads;
 use crate::timers::TimerScheduler;
 use crate::topics::admin::query_queues;
@@ -393,7 +393,8 @@ impl<M: Memory> Shard<M> {
         if self.cx.stopping || !self.cx.catch_up.is_serving {
             self.check_started(opcode)?;
         }
-        if let Some(text) = self.replicas.write_obstacle(&self.cx).filter(|_| !is_read_only(opcode))
+        if let Some(text) =
+            self.replicas.write_obstacle(&self.cx).filter(|_| !is_served_without_lease(opcode))
         {
             let error = request_error(Status::NotReady, text);
             return Err(RequestError { retry_after_ms: 100, ..error });
