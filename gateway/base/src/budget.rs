@@ -3,8 +3,8 @@
 //! Invariants:
 //! - a request above [`UNRESERVED_BYTES`] is read only after its size is reserved, so small ones
 //!   never wait for large ones;
-//! - whoever waits holds only bytes that are freed without its help, or waits for a limited time, so
-//!   waits cannot deadlock;
+//! - reservations cannot deadlock: a request that waits for one either has a timeout, or holds only
+//!   bytes that another task releases;
 //! - reservations are granted in the order of their requests.
 
 use crate::config::Config;
