@@ -6,7 +6,8 @@
 
 use crate::error::{Error, ErrorKind, Result};
 use ringmq_filter::FilterExpression;
-use ringmq_schema::consume::FilterKind;
+use ringmq_schema::consume::{FilterKind, Subscription, SubscriptionArgs};
+use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
 use ringmq_schema::record;
 use std::fmt;
 
@@ -137,6 +138,16 @@ impl Filter {
             FilterSelector::Tags(_) => FilterKind::Tags,
             FilterSelector::Sql(_) | FilterSelector::Invalid(..) => FilterKind::Sql92,
         }
+    }
+
+    pub(crate) fn write_subscription<'a>(
+        &self,
+        fbb: &mut FlatBufferBuilder<'a>,
+        topic: &str,
+    ) -> WIPOffset<Subscription<'a>> {
+        let topic = Some(fbb.create_string(topic));
+        let expression = Some(fbb.create_string(&self.expression()));
+        Subscription::create(fbb, &SubscriptionArgs { topic, kind: self.kind(), expression })
     }
 
     /// Hashes of the tags, which the broker compares with its index; `None` for an expression.

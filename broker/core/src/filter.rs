@@ -16,6 +16,7 @@ use crate::peer::{FunctionModule, QueueId};
 use crate::reads::record_slices::{LogBlock, is_expected_record};
 use crate::reads::windows::LogWindowCache;
 use crate::request::{RequestError, request_error};
+use crate::selection::FilterSelection;
 use ringmq_filter::{
     Error, FilterExpression, FunctionCall, KEYS, MESSAGE_GROUP, MessageProperties, ORIGIN_TOPIC,
     TAGS, evaluate,
@@ -67,6 +68,15 @@ impl MessageFilter {
         match self {
             MessageFilter::Tags(tags) => format!("{tags:?}").into(),
             MessageFilter::Sql(sql) => sql.identity().into(),
+        }
+    }
+
+    /// What a filter selects; without one, every message.
+    pub(crate) fn selection(filter: Option<&MessageFilter>) -> FilterSelection {
+        match filter {
+            None => FilterSelection::All,
+            Some(MessageFilter::Tags(tags)) => FilterSelection::of_tag_hashes(tags.iter().copied()),
+            Some(MessageFilter::Sql(sql)) => FilterSelection::Sql(sql.text().into()),
         }
     }
 

@@ -57,6 +57,7 @@ mod report;
 mod request;
 pub mod route;
 mod scrub;
+mod selection;
 pub mod settings;
 mod shard;
 mod state;

@@ -3,6 +3,7 @@
 use crate::discard::InterShardDeletionMessage;
 use crate::format::DataFormat;
 pub use crate::group_start::GroupStartTime;
+pub use crate::selection::FilterSelection;
 use crate::settings::ReplicaSetSettings;
 use crate::topic_moves::{QueueMove, TopicMoves};
 use ringmq_access::User;
@@ -451,6 +452,16 @@ pub enum PeerMessage {
     /// From a group's shard to a queue's shard: make this ownership durable, then respond with
     /// `Assigned`.
     Assign(QueueOwnership),
+    /// From a group's shard to the shards of a topic's queues: the filters with which members and the
+    /// consumers of gateways subscribe to the topic.
+    SubscribedFilters {
+        /// The group's id.
+        group: u32,
+        /// The topic's id.
+        topic: u32,
+        /// Empty when the last of them has left.
+        filters: Arc<[FilterSelection]>,
+    },
     /// From a group's shard to a queue's shard: this owner has vanished without releasing the queue.
     OwnerVanished(QueueOwnership),
     /// From a queue's shard to the group's shard: `ownership` is durable. If the queue already had

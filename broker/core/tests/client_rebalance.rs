@@ -38,6 +38,7 @@ fn send_share_group_as_gateway(
             kept: Some(fbb.create_vector(&[locked])),
             known_version,
             wait_ms,
+            subscriptions: None,
         };
         ShareGroup::create(fbb, &args)
     });

@@ -39,6 +39,7 @@ mod salvage;
 mod scrub;
 mod segments;
 mod settings;
+mod skipped;
 mod slave_reads;
 mod staging;
 mod stale_replicas;

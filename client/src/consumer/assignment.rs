@@ -202,13 +202,7 @@ impl QueueConsumer {
                     .settings
                     .subscriptions
                     .iter()
-                    .map(|subscription| {
-                        let topic = Some(fbb.create_string(&subscription.topic));
-                        let expression = Some(fbb.create_string(&subscription.filter.expression()));
-                        let kind = subscription.filter.kind();
-                        let args = wire::SubscriptionArgs { topic, kind, expression };
-                        wire::Subscription::create(fbb, &args)
-                    })
+                    .map(|it| it.filter.write_subscription(fbb, &it.topic))
                     .collect();
                 let args = wire::GroupHeartbeatArgs {
                     group: Some(fbb.create_string(group)),

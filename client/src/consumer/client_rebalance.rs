@@ -4,14 +4,19 @@
 use super::access::GroupAccess;
 use crate::connection::RequestHeader;
 use crate::error::Result;
+use crate::filter::Filter;
 use crate::types::{BrokerStatus, Queue};
 use ringmq_schema::consume as wire;
+use ringmq_schema::limits::{TABLE_BYTES_MAX, VERIFIER_TABLES_MAX};
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement::shard_of_group;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 const OPERATION: &str = "share a group";
+/// Half of what a request may have. A request that is rejected would stop the group's rebalancing.
+const SUBSCRIPTIONS_MAX: usize = VERIFIER_TABLES_MAX / 2;
+const SUBSCRIPTION_BYTES_MAX: usize = TABLE_BYTES_MAX / 2;
 
 /// The consumers that an application represents. See [`GroupAccess::share`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -19,6 +24,9 @@ const OPERATION: &str = "share a group";
 pub struct Sharers {
     /// The consumers' ids. An empty set unregisters the application.
     pub consumers: BTreeSet<String>,
+    /// The consumers' topics and filters. While the filters of a group differ, brokers keep what one
+    /// consumer skips for the others. Only the first 2 048, with 512 KiB in all, are reported.
+    pub subscriptions: Vec<(String, Filter)>,
     /// Queues of the broker that the consumers have locked: no member gets one of them.
     pub kept: Vec<Queue>,
     /// [`Companions::version`] of the last response that the consumers have seen and had time to
@@ -30,6 +38,14 @@ impl Sharers {
     /// Consumers with these ids.
     pub fn new(consumers: BTreeSet<String>) -> Sharers {
         Sharers { consumers, ..Sharers::default() }
+    }
+
+    fn reported_subscriptions(&self) -> impl Iterator<Item = &(String, Filter)> {
+        let mut bytes = 0;
+        self.subscriptions.iter().take(SUBSCRIPTIONS_MAX).take_while(move |(topic, filter)| {
+            bytes += topic.len() + filter.expression().len();
+            bytes <= SUBSCRIPTION_BYTES_MAX
+        })
     }
 }
 
@@ -85,7 +101,12 @@ impl GroupAccess {
                         wire::KeptQueues::create(fbb, &wire::KeptQueuesArgs { topic, queues })
                     })
                     .collect();
+                let subscriptions = sharers.reported_subscriptions();
+                let subscriptions: Vec<_> = subscriptions
+                    .map(|(topic, filter)| filter.write_subscription(fbb, topic))
+                    .collect();
                 let args = wire::ShareGroupArgs {
+                    subscriptions: Some(fbb.create_vector(&subscriptions)),
                     group: Some(fbb.create_string(&self.group)),
                     gateway: Some(&self.id),
                     consumers: Some(fbb.create_vector(&ids)),
@@ -104,5 +125,19 @@ impl GroupAccess {
             members: table.members() as usize,
             returned: table.returned(),
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_more_subscriptions_are_reported_than_fit_a_request() {
+        for (tag_bytes, reported) in [(1, SUBSCRIPTIONS_MAX), (1023, 512)] {
+            let subscription = ("t".to_owned(), Filter::tags("a".repeat(tag_bytes)));
+            let sharers = Sharers { subscriptions: vec![subscription; 3000], ..Sharers::default() };
+            assert_eq!(sharers.reported_subscriptions().count(), reported);
+        }
     }
 }

@@ -480,6 +480,21 @@ impl ClientRegistry {
             .collect()
     }
 
+    /// The distinct topics and filters of these consumers in a group.
+    pub(crate) fn subscriptions_of(
+        &self,
+        group: &str,
+        ids: &BTreeSet<String>,
+    ) -> Vec<(String, Filter)> {
+        let table = self.lock();
+        let consumers = ids.iter().filter_map(|id| table.by_id.get(id));
+        let all =
+            consumers.filter_map(|it| it.heartbeat.subscriptions_by_group.get(group)).flatten();
+        let distinct: BTreeMap<_, _> =
+            all.map(|(topic, (filter, _))| ((topic, filter.expression()), filter)).collect();
+        distinct.into_iter().map(|((topic, _), filter)| (topic.clone(), filter.clone())).collect()
+    }
+
     /// The groups that have remoting consumers at this gateway.
     pub(crate) fn remoting_consumer_groups(&self) -> BTreeSet<String> {
         let table = self.lock();

@@ -219,6 +219,7 @@ async fn run_session(
         let is_woken = delay.is_zero() || timeout(delay, wake.notified()).await.is_ok();
         if is_woken {
             sharers.consumers = rocketmq.clients.clustering_consumers(&group);
+            sharers.subscriptions = rocketmq.clients.subscriptions_of(&group, &sharers.consumers);
         }
         if sharers.consumers.is_empty() && !is_registered {
             wake.notified().await;

@@ -8274,6 +8274,7 @@ impl<'a> ShareGroup<'a> {
   pub const VT_KEPT: ::flatbuffers::VOffsetT = 10;
   pub const VT_KNOWN_VERSION: ::flatbuffers::VOffsetT = 12;
   pub const VT_WAIT_MS: ::flatbuffers::VOffsetT = 14;
+  pub const VT_SUBSCRIPTIONS: ::flatbuffers::VOffsetT = 16;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -8286,6 +8287,7 @@ impl<'a> ShareGroup<'a> {
   ) -> ::flatbuffers::WIPOffset<ShareGroup<'bldr>> {
     let mut builder = ShareGroupBuilder::new(_fbb);
     builder.add_known_version(args.known_version);
+    if let Some(x) = args.subscriptions { builder.add_subscriptions(x); }
     builder.add_wait_ms(args.wait_ms);
     if let Some(x) = args.kept { builder.add_kept(x); }
     if let Some(x) = args.consumers { builder.add_consumers(x); }
@@ -8342,6 +8344,14 @@ impl<'a> ShareGroup<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u32>(ShareGroup::VT_WAIT_MS, Some(0)).unwrap()}
   }
+  /// The distinct subscriptions of these consumers. While the group's filters differ, what one skips stays for the others.
+  #[inline]
+  pub fn subscriptions(&self) -> Option<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<Subscription<'a>>>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<Subscription>>>>(ShareGroup::VT_SUBSCRIPTIONS, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for ShareGroup<'_> {
@@ -8356,6 +8366,7 @@ impl ::flatbuffers::Verifiable for ShareGroup<'_> {
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<KeptQueues>>>>("kept", Self::VT_KEPT, false)?
      .visit_field::<u64>("known_version", Self::VT_KNOWN_VERSION, false)?
      .visit_field::<u32>("wait_ms", Self::VT_WAIT_MS, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<Subscription>>>>("subscriptions", Self::VT_SUBSCRIPTIONS, false)?
      .finish();
     Ok(())
   }
@@ -8367,6 +8378,7 @@ pub struct ShareGroupArgs<'a> {
     pub kept: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<KeptQueues<'a>>>>>,
     pub known_version: u64,
     pub wait_ms: u32,
+    pub subscriptions: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<Subscription<'a>>>>>,
 }
 impl<'a> Default for ShareGroupArgs<'a> {
   #[inline]
@@ -8378,6 +8390,7 @@ impl<'a> Default for ShareGroupArgs<'a> {
       kept: None,
       known_version: 0,
       wait_ms: 0,
+      subscriptions: None,
     }
   }
 }
@@ -8412,6 +8425,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> ShareGroupBuilder<'a, 'b, A> 
     self.fbb_.push_slot::<u32>(ShareGroup::VT_WAIT_MS, wait_ms, 0);
   }
   #[inline]
+  pub fn add_subscriptions(&mut self, subscriptions: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , ::flatbuffers::ForwardsUOffset<Subscription<'b >>>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(ShareGroup::VT_SUBSCRIPTIONS, subscriptions);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> ShareGroupBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     ShareGroupBuilder {
@@ -8436,6 +8453,7 @@ impl ::core::fmt::Debug for ShareGroup<'_> {
       ds.field("kept", &self.kept());
       ds.field("known_version", &self.known_version());
       ds.field("wait_ms", &self.wait_ms());
+      ds.field("subscriptions", &self.subscriptions());
       ds.finish()
   }
 }

@@ -4,7 +4,6 @@
 //! Invariants, which keep each plan within what the manual promises:
 //! - the new version's filter covers all others, so that in the end every message is wanted;
 //! - a group in which messages fail does not end with pull consumers alone, which read no retries;
-//! - filters differ only in the ways that `filter-change` in `safety.md` does not list;
 //! - push and pull consumers never run together;
 //! - with the default attempts, which last for hours, the new version has no poison message;
 //! - faults cannot use up all attempts of a message that has done nothing wrong.
@@ -327,7 +326,6 @@ impl Deployment {
         if ends_with_pull && can_fail && !self.kinds().all(AppKind::is_pull) {
             self.new_kinds[0] = AppKind::SimpleReceive;
         }
-        self.avoid_filter_change_exception();
         self.poison.iter_mut().for_each(|it| it.number %= plan.messages);
         let effect = self.poison.map(|it| it.effect);
         let uses_attempts_of_others =
@@ -366,14 +364,6 @@ impl Deployment {
             limit_ms: if hangs { HANGING_CLOSE_TIMEOUT_MS } else { AMPLE_CLOSE_TIMEOUT_MS },
             deployment: Some(self),
             ..plan
-        }
-    }
-
-    /// A filter that is offline counts only among consumers that pop, or if it is the members' newest.
-    fn avoid_filter_change_exception(&mut self) {
-        if !self.kinds().all(AppKind::pops) {
-            let is_narrow = self.is_old_narrow[0] && !self.kinds().any(AppKind::pops);
-            self.is_old_narrow = [is_narrow; MAX_SLOTS];
         }
     }
 

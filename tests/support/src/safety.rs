@@ -53,6 +53,7 @@ safety_exceptions! {
     UnfinishedClose = "unfinished-close",
     SlowCall = "slow-call",
     ListenerTimeout = "listener-timeout",
+    UnownedQueues = "unowned-queues",
     Retention = "retention",
     Deletion = "deletion",
 }

@@ -59,6 +59,9 @@
 //! with `paid`. `billing` pops with the filters `paid` and `paid||refunded`, and has acknowledged the last
 //! message. `audit` has popped the first, and then committed all three, which ended its pop state.
 //!
+//! `log-format-10-filters` is from 0.5.0, too. `orders` has two messages with the tag `refunded`, and one with `paid`.
+//! `billing` had popped with `paid||refunded` before they came, and has then committed them with the filter `paid`.
+//!
 //! `log-format-10-growths` is from 0.5.0, too. The FIFO topic `orders` grew from 1 queue to 2 after the
 //! messages 0 to 99 of one message group. 100 to 109 of that group are in the new queue.
 //!
@@ -437,6 +440,20 @@ fn a_directory_with_differing_filters_and_an_ended_pop_state_opens() {
             let consumer = consumer.from(ConsumeFrom::First).build().await.unwrap();
             let wait = if left == 0 { Duration::ZERO } else { WAIT_TIMEOUT };
             assert_eq!(consumer.receive(32, wait).await.unwrap().len(), left, "{group}: {tags}");
+        }
+    });
+}
+
+#[test]
+fn a_directory_with_messages_that_a_member_has_skipped_opens() {
+    assert_sample_opens("log-format-10-filters", async |client| {
+        wait_for_topic(client, "orders").await;
+        for (tags, left) in [("paid", 0), ("paid||refunded", 2)] {
+            let consumer =
+                client.simple_consumer("billing").subscribe("orders", Filter::tags(tags));
+            let consumer = consumer.build().await.unwrap();
+            let wait = if left == 0 { Duration::ZERO } else { WAIT_TIMEOUT };
+            assert_eq!(consumer.receive(32, wait).await.unwrap().len(), left, "{tags}");
         }
     });
 }

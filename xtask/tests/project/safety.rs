@@ -12,10 +12,10 @@ const ADMITTED: &str = "retention deletion \
     forced-election \
     restore restored-move restored-master stale-retention missed-deletion trash-freed \
     rejected-publish \
-    group-start filter-change stale-function unseen-dead-letter last-attempt dropped-retry \
+    group-start ended-filter stale-function unseen-dead-letter last-attempt dropped-retry \
     undeliverable reused-offsets old-release \
     queue-change replay-after-growth failed-send late-retry dead-letter blocked-call redelivery \
-    send-retry consumer-failure unfinished-close slow-call listener-timeout two-kinds";
+    send-retry consumer-failure unfinished-close slow-call listener-timeout unowned-queues";
 
 /// The cells of each row that begins with a name.
 fn exception_rows() -> Vec<Vec<&'static str>> {

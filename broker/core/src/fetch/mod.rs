@@ -19,6 +19,7 @@ pub(crate) mod request;
 pub(crate) mod response;
 mod resume;
 pub(crate) mod serve;
+mod skipped;
 pub(crate) mod stalled;
 mod throttle;
 mod transfer;

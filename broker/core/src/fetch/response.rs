@@ -3,6 +3,7 @@
 use crate::context::ShardContext;
 use crate::fetch::FILTER_WORK_MAX;
 use crate::fetch::pending::{FetchDiskRead, FetchQueueCursor, PendingFetch};
+use crate::fetch::skipped::record_skipped;
 use crate::filter::MessageFilter;
 use crate::index::IndexEntry;
 use crate::interface::{Action, Block, BlockSlice, Memory, Outbox};
@@ -396,7 +397,7 @@ pub(super) fn send_fetch_response<M: Memory>(
     fetched: &[FetchedQueue],
     out: &mut Outbox<M::Block>,
 ) {
-    let head = encode_fetch_response(cx, pending, run_bytes, false, fetched, out);
+    let head = encode_fetch_response(cx, pending, run_bytes, Some(first_slice), fetched, out);
     out.actions.push(Action::Respond {
         connection: pending.connection,
         head,
@@ -404,13 +405,13 @@ pub(super) fn send_fetch_response<M: Memory>(
     });
 }
 
-/// Writes the header and the table of a fetch response to `out.heads`. `is_transfer`: the run goes
-/// from the file to the socket.
+/// Writes the header and the table of a fetch response to `out.heads`. Without a `first_slice`, the
+/// run goes from the file to the socket.
 pub(super) fn encode_fetch_response<M: Memory>(
     cx: &mut ShardContext<M>,
     pending: &PendingFetch,
     run_bytes: u64,
-    is_transfer: bool,
+    first_slice: Option<usize>,
     fetched: &[FetchedQueue],
     out: &mut Outbox<M::Block>,
 ) -> Range<usize> {
@@ -443,9 +444,15 @@ pub(super) fn encode_fetch_response<M: Memory>(
     }
     cx.metrics.bytes_out += run_bytes;
     let finished = finished_ranges(cx, pending, fetched);
-    // A slave would not say what is finished.
-    let slave = if pending.was_on_disk && finished.is_empty() { cx.role.read_replica() } else { 0 };
-    let verify_payloads = is_transfer && cx.repairs.has_replicas;
+    let filters_differ = cx.state.pops.filters.differ_for(pending.group);
+    if (filters_differ || cx.state.pops.skipped.has_group(pending.group)) && !cx.role.is_slave() {
+        let slices = first_slice.map_or(&[][..], |first| &out.record_slices[first..]);
+        record_skipped(cx, pending, fetched, slices);
+    }
+    // A slave would not say what is finished, nor keep what is skipped.
+    let may_redirect = pending.was_on_disk && finished.is_empty() && !filters_differ;
+    let slave = if may_redirect { cx.role.read_replica() } else { 0 };
+    let verify_payloads = first_slice.is_none() && cx.repairs.has_replicas;
     let start = out.response_heads.len();
     let opcode = Opcode::Fetch.code();
     let correlation = pending.correlation;

@@ -81,7 +81,7 @@ impl PendingFetches {
             cx,
             &pending,
             u64::from(run.bytes),
-            true,
+            None,
             &self.queue_results,
             out,
         );

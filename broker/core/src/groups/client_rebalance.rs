@@ -11,6 +11,7 @@
 //!   or has timed out, and none of them keeps the queue. So their offsets are committed first.
 
 use crate::groups::members::PendingHeartbeat;
+use crate::groups::subscriptions::TopicSubscription;
 use crate::interface::ConnectionId;
 use crate::peer::{GroupMemberId, QueueId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,6 +24,7 @@ pub(super) const GATEWAY_TIMEOUT_US: u64 = 10_000_000;
 #[derive(Debug)]
 pub(super) struct GatewayConsumers {
     pub(super) consumers: BTreeSet<String>,
+    pub(super) subscriptions: Vec<TopicSubscription>,
     /// Queues that these consumers have locked.
     pub(super) locked_queues: BTreeSet<QueueId>,
     /// The newest version that these consumers have had time to apply.
@@ -90,6 +92,10 @@ impl ClientRebalance {
     /// No gateway has consumers of the group any more.
     pub(super) fn is_empty(&self) -> bool {
         self.gateways.is_empty()
+    }
+
+    pub(super) fn subscriptions(&self) -> impl Iterator<Item = &TopicSubscription> {
+        self.gateways.values().flat_map(|gateway| &gateway.subscriptions)
     }
 
     pub(super) fn member_count(&self) -> usize {

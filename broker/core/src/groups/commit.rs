@@ -3,7 +3,7 @@
 
 use crate::context::ShardContext;
 use crate::context::deferred::DeferredStep;
-use crate::groups::gaps::{QueueTakeover, check_gaps};
+use crate::groups::gaps::{CommittedGaps, QueueTakeover, check_gaps};
 use crate::interface::{Memory, Outbox};
 use crate::lookup::{ActiveLookups, QueueTimeSearch};
 use crate::peer::{QueueId, QueueOwnership, decode_member_id, encode_member_id};
@@ -71,12 +71,19 @@ pub(crate) fn commit_offsets<M: Memory>(
             }
             status => status,
         };
-        let offset = entry.offset();
-        let attempts = entry.attempts();
-        let commit = CommittedOffset { group, queue, offset, failed_attempts: attempts };
+        let mut commit = CommittedOffset {
+            group,
+            queue,
+            offset: entry.offset(),
+            failed_attempts: entry.attempts(),
+        };
+        let mut gaps = all_gaps.next_if(|it| it.entry() as usize == index).map(CommittedGaps::read);
+        let mut keeps_gaps = gaps.is_some();
         if status == Status::Ok {
+            keeps_gaps &= cx.keep_skipped_unfinished(&mut commit, &mut gaps);
             count_attempts(cx, commit);
         }
+        let offset = commit.offset;
         let before = cx.state.offsets.get(group, queue).committed;
         if status == Status::Ok && cx.state.offsets.commit(commit, now.wall_ms) {
             if before.is_none() {
@@ -88,8 +95,7 @@ pub(crate) fn commit_offsets<M: Memory>(
             cx.state.set_committed(commit, now.wall_ms);
             commits.push(commit);
         }
-        let gaps = all_gaps.next_if(|gaps| gaps.entry() as usize == index);
-        let keeps_gaps =
+        keeps_gaps &=
             status == Status::Ok && cx.settle_commit((group, queue), offset, gaps, &mut ops, out);
         results.push(CommitResult::new(queue.topic, queue.queue, status.code(), keeps_gaps.into()));
     }
@@ -155,6 +161,7 @@ pub(crate) fn reset_offsets<M: Memory>(
         };
         if status == Status::Ok {
             fence_owner(cx, group, queue, out);
+            cx.state.pops.skipped.take(group, queue);
             let to = CommittedOffset { group, queue, offset: entry.offset(), failed_attempts: 0 };
             cx.state.set_committed(to, now.wall_ms);
             cx.state.offsets.set_reset_pending(group, queue, true);
@@ -172,7 +179,7 @@ pub(crate) fn reset_offsets<M: Memory>(
 /// Makes the owner of a queue start again under the next generation: what it read before no longer
 /// counts, nor do commits under the old generation. Its fetch completes, and the group's shard then
 /// reports the new generation to it.
-fn fence_owner<M: Memory>(
+pub(super) fn fence_owner<M: Memory>(
     cx: &mut ShardContext<M>,
     group: u32,
     queue: QueueId,

@@ -13,6 +13,7 @@ use crate::interface::{Memory, Outbox};
 use crate::peer::QueueId;
 use crate::request::{RequestResult, request_error};
 use crate::state::in_flight::{DeliveryNote, InFlightMessage};
+use crate::state::offsets::ConsumerProgress;
 use crate::state::pop_ops::{PopOp, PopOpWriter};
 use ringmq_schema::consume::{CommitGaps, CommitOffsets, Unfinished};
 use ringmq_schema::error::Status;
@@ -22,10 +23,18 @@ use ringmq_schema::limits::UNFINISHED_MAX;
 const POP_HANDOVER_MS: i64 = 8_000;
 
 /// What a commit says beyond its offset.
-struct CommittedGaps {
-    finished_to: u64,
-    /// Offsets in ascending order, with their attempts.
-    unfinished: Vec<(u64, u16)>,
+pub(super) struct CommittedGaps {
+    pub(super) finished_to: u64,
+    /// Offsets in ascending order, with their attempts. The first is the commit's offset.
+    pub(super) unfinished: Vec<(u64, u16)>,
+}
+
+impl CommittedGaps {
+    pub(super) fn read(gaps: CommitGaps<'_>) -> CommittedGaps {
+        let unfinished = gaps.unfinished().into_iter().flatten();
+        let unfinished = unfinished.map(|it| (it.offset(), it.attempts())).collect();
+        CommittedGaps { finished_to: gaps.finished_to(), unfinished }
+    }
 }
 
 /// What a member must know when it takes over a queue; see `QueryOffsetsAnswer`.
@@ -65,11 +74,11 @@ impl<M: Memory> ShardContext<M> {
         &mut self,
         (group, id): (u32, QueueId),
         offset: u64,
-        gaps: Option<CommitGaps<'_>>,
+        gaps: Option<CommittedGaps>,
         ops: &mut PopOpWriter,
         out: &mut Outbox<M::Block>,
     ) -> bool {
-        let kept = gaps.and_then(|gaps| self.storable_gaps(group, id, gaps));
+        let kept = gaps.filter(|gaps| self.can_store_gaps(group, id, gaps));
         let keeps_gaps = kept.is_some();
         let state = self.state.pops.get(group, id);
         if state.is_none() && !keeps_gaps {
@@ -107,32 +116,23 @@ impl<M: Memory> ShardContext<M> {
         keeps_gaps
     }
 
-    /// The gaps of a commit, unless the format or the limits of messages in flight forbid them.
-    fn storable_gaps(
-        &self,
-        group: u32,
-        id: QueueId,
-        gaps: CommitGaps<'_>,
-    ) -> Option<CommittedGaps> {
-        let unfinished = gaps.unfinished()?;
-        let state = self.state.pops.get(group, id);
-        let next = state.map_or(0, |state| state.next_offset());
-        let added = unfinished.iter().filter(|it| it.offset() >= next).count();
+    /// Whether the format and the limits of messages in flight allow the gaps of a commit.
+    fn can_store_gaps(&self, group: u32, id: QueueId, gaps: &CommittedGaps) -> bool {
+        let CommittedGaps { finished_to, unfinished } = gaps;
+        let next = self.state.pops.get(group, id).map_or(0, |state| state.next_offset());
+        let added = unfinished.iter().filter(|it| it.0 >= next).count();
         let fits = unfinished.len() < self.config.pop_unmatched
             && (added == 0 || self.state.pops.in_flight() + added <= self.config.pops_in_flight);
         // A late commit must not make messages unfinished that a later offset has covered.
         let is_current =
-            self.state.offsets.get(group, id).committed == Some(unfinished.get(0).offset());
-        let is_stored = gaps.finished_to() <= self.state.queues.get(id)?.next;
-        (fits && is_current && is_stored && self.may_write_format(DataFormat::V0_5)).then(|| {
-            let unfinished = unfinished.iter().map(|it| (it.offset(), it.attempts())).collect();
-            CommittedGaps { finished_to: gaps.finished_to(), unfinished }
-        })
+            self.state.offsets.get(group, id).committed == unfinished.first().map(|it| it.0);
+        let is_stored = self.state.queues.get(id).is_some_and(|queue| *finished_to <= queue.next);
+        fits && is_current && is_stored && self.may_write_format(DataFormat::V0_5)
     }
 
     /// What the new owner of a queue must know of the consumers before it.
     pub(super) fn queue_takeover(&self, group: u32, id: QueueId) -> QueueTakeover {
-        let suspect_end = self.state.offsets.get(group, id).suspect_end;
+        let ConsumerProgress { suspect_end, taken_over_ms, .. } = self.state.offsets.get(group, id);
         let Some(state) = self.state.pops.get(group, id) else {
             return QueueTakeover { suspect_end, ..QueueTakeover::default() };
         };
@@ -145,7 +145,8 @@ impl<M: Memory> ShardContext<M> {
         QueueTakeover {
             attempted: attempted.take(UNFINISHED_MAX).collect(),
             suspect_end,
-            awaits_pops: now_ms < state.last_used_ms().saturating_add(POP_HANDOVER_MS)
+            awaits_pops: now_ms
+                < state.last_used_ms().max(taken_over_ms).saturating_add(POP_HANDOVER_MS)
                 && state.iter_after(None).any(is_processed),
         }
     }

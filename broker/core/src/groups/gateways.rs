@@ -5,6 +5,7 @@ use crate::context::ShardContext;
 use crate::groups::client_rebalance::{ClientRebalance, GatewayConsumers};
 use crate::groups::heartbeat::GroupCoordinator;
 use crate::groups::members::PendingHeartbeat;
+use crate::groups::subscriptions::{TopicSubscription, read_subscription};
 use crate::id_base;
 use crate::interface::{ConnectionId, Memory, Outbox};
 use crate::peer::{QueueId, decode_member_id};
@@ -43,6 +44,7 @@ impl GroupCoordinator {
         let is_leaving = consumers.is_empty();
         let gateway = GatewayConsumers {
             consumers,
+            subscriptions: read_subscriptions(cx, &request),
             locked_queues: read_kept_queues(cx, &request)?,
             known_version: request.known_version(),
             pending_poll: Some(PendingHeartbeat { connection, correlation, due_us }),
@@ -112,6 +114,7 @@ impl GroupCoordinator {
     ) {
         if let Some(group) = cx.state.registry.group_named(name) {
             let id = group.id;
+            self.filter_updates.outdated_groups.insert(id);
             self.schedule_rebalance(id, retarget);
         }
     }
@@ -176,6 +179,16 @@ impl GroupCoordinator {
             }
         }
     }
+}
+
+/// Decodes the subscriptions of a gateway's consumers. One with an invalid filter fetches nothing, and
+/// must not keep the other consumers from their queues.
+fn read_subscriptions<M: Memory>(
+    cx: &mut ShardContext<M>,
+    request: &ShareGroup<'_>,
+) -> Vec<TopicSubscription> {
+    let all = request.subscriptions().into_iter().flatten();
+    all.filter_map(|it| read_subscription(cx, &it).ok()).collect()
 }
 
 /// Decodes the queues that a gateway's consumers keep, except those of topics that this broker does

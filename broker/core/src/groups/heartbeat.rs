@@ -4,13 +4,14 @@ use crate::context::ShardContext;
 use crate::context::checks::PERM_READ;
 use crate::groups::assignment::TopicQueuesOnBroker;
 use crate::groups::client_rebalance::ClientRebalance;
+use crate::groups::filter_updates::FilterUpdates;
 use crate::groups::leaving::record_departure;
 use crate::groups::locks::PendingLockRequest;
 use crate::groups::members::{
     ConsumerGroupState, GroupMemberState, HeartbeatRejection, MemberHeartbeat, PendingHeartbeat,
 };
 use crate::groups::start_offsets::PendingGroupStarts;
-use crate::groups::subscriptions::TopicSubscription;
+use crate::groups::subscriptions::read_subscription;
 use crate::id_base;
 use crate::interface::{Action, Memory, Now, Outbox};
 use crate::leave_reason::MemberLeaveReason;
@@ -20,8 +21,7 @@ use crate::peer::{
 use crate::request::{ReplyTo, RequestError, RequestResult, parse_table, request_error};
 use crate::route::TopicRoutes;
 use ringmq_schema::consume::{
-    FilterKind, GroupHeartbeat, GroupHeartbeatAnswer, GroupHeartbeatAnswerArgs, GroupLeave,
-    OwnedQueue,
+    GroupHeartbeat, GroupHeartbeatAnswer, GroupHeartbeatAnswerArgs, GroupLeave, OwnedQueue,
 };
 use ringmq_schema::error::Status;
 use ringmq_schema::limits::{LONG_POLL_MS_MAX, QUEUES_PER_REQUEST_MAX};
@@ -74,6 +74,7 @@ pub(crate) struct GroupCoordinator {
     routes: BTreeMap<String, TopicRoutes>,
     last_tick_us: u64,
     to_reconcile: BTreeSet<u32>,
+    pub(super) filter_updates: FilterUpdates,
     /// The `BeginGroup` requests in flight.
     pub(crate) pending_starts: PendingGroupStarts,
 }
@@ -158,6 +159,7 @@ impl GroupCoordinator {
         out: &mut Outbox<M::Block>,
     ) {
         cx.state.pops.set_attempts_max(id, cx.max_attempts(id));
+        self.filter_updates.outdated_groups.insert(id);
         let mut waiting = Vec::new();
         self.awaiting_group.retain(|(_, heartbeat)| {
             let keep = heartbeat.group != *name;
@@ -289,6 +291,7 @@ impl GroupCoordinator {
         if let Some(state) = self.groups.get_mut(&id) {
             state.is_target_stale |= retarget;
             self.to_reconcile.insert(id);
+            self.filter_updates.outdated_groups.extend(retarget.then_some(id));
         }
     }
 
@@ -444,6 +447,15 @@ impl GroupCoordinator {
         out: &mut Outbox<M::Block>,
     ) {
         let now = cx.now;
+        while let Some(id) = self.filter_updates.outdated_groups.pop_first() {
+            let Some(group) = cx.state.registry.group(id) else { continue };
+            let of_gateways = self.client_rebalances.get(&*group.name).into_iter();
+            // Broadcasting members commit nothing.
+            let state = self.groups.get(&id).filter(|it| it.clustering_members().next().is_some());
+            let of_members = state.into_iter().flat_map(|it| it.subscribers.present());
+            let all = of_members.chain(of_gateways.flat_map(ClientRebalance::subscriptions));
+            self.filter_updates.send(cx, id, all, out);
+        }
         let mut cooling_down = BTreeSet::new();
         while let Some(id) = self.to_reconcile.pop_first() {
             match self.groups.get(&id) {
@@ -530,6 +542,7 @@ impl GroupCoordinator {
         let error = request_error(Status::UnknownGroup, "the group was deleted");
         self.abort_group_starts(cx, Some(id), &error, out);
         self.abort_lock_requests(cx, Some(id), &error, out);
+        self.filter_updates.forget_group(id);
         let Some(mut state) = self.groups.remove(&id) else { return };
         for member in state.members.values_mut() {
             if let Some(poll) = member.pending.take() {
@@ -659,14 +672,8 @@ fn read_heartbeat<M: Memory>(
         );
         return Err(request_error(Status::TooMany, text));
     }
-    let mut listed = Vec::with_capacity(subscriptions.len());
-    for subscription in subscriptions {
-        let topic = subscription.topic();
-        names::check_topic(topic).map_err(|e| request_error(Status::BadName, e.to_string()))?;
-        let expression = read_expression(cx, &subscription)?;
-        let kind = subscription.kind().0;
-        listed.push(TopicSubscription { topic: topic.to_owned(), kind, expression });
-    }
+    let listed = subscriptions.iter().map(|it| read_subscription(cx, &it));
+    let mut listed = listed.collect::<Result<Vec<_>, _>>()?;
     listed.sort();
     let timeout = match u64::from(request.session_timeout_ms()) {
         0 => SESSION_TIMEOUT_MS,
@@ -694,32 +701,6 @@ fn read_heartbeat<M: Memory>(
     })
 }
 
-/// Returns the expression by which members are compared: for SQL its canonical text, so that
-/// spelling does not matter.
-fn read_expression<M: Memory>(
-    cx: &mut ShardContext<M>,
-    subscription: &ringmq_schema::consume::Subscription<'_>,
-) -> Result<String, RequestError> {
-    let expression = subscription.expression();
-    match subscription.kind() {
-        FilterKind::Tags => {
-            let tags = expression.unwrap_or("*");
-            cx.check_filter_tag_limit(tags.split("||").count())
-                .map_err(|error| with_topic_context(subscription.topic(), error))?;
-            Ok(tags.to_owned())
-        }
-        FilterKind::Sql92 => {
-            let filter = cx.sql_filter_cache.get_or_parse(expression.unwrap_or_default());
-            let filter = filter.map_err(|error| with_topic_context(subscription.topic(), error))?;
-            Ok(filter.text().to_owned())
-        }
-        other => {
-            let text = format!("there is no kind of filter with the number {}", other.0);
-            Err(request_error(Status::BadRequest, text))
-        }
-    }
-}
-
 fn reject_heartbeat<M: Memory>(
     cx: &mut ShardContext<M>,
     poll: PendingHeartbeat,
@@ -741,11 +722,6 @@ pub(super) fn check_subscription_limit(count: usize) -> RequestResult {
 fn group_not_ready_error() -> RequestError {
     let text = "the group is still being created";
     RequestError { retry_after_ms: 500, ..request_error(Status::NotReady, text) }
-}
-
-/// Adds to an error the topic that the filter is for.
-fn with_topic_context(topic: &str, error: RequestError) -> RequestError {
-    RequestError { message: format!("the filter of topic {topic}: {}", error.message), ..error }
 }
 
 fn heartbeat_reply_to(connection: u64, correlation: u64) -> ReplyTo {

@@ -7,6 +7,8 @@ mod backlog;
 mod client_rebalance;
 pub(crate) mod commit;
 pub(crate) mod dead_letters;
+mod filter_updates;
+mod filters;
 mod gaps;
 mod gateways;
 pub(crate) mod heartbeat;

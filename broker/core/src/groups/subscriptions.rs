@@ -10,10 +10,16 @@
 //! - the newest variant counts for [`ABSENCE_US`] after its last member has left beside others: that
 //!   member may only be restarting. An older variant that leaves ends a deploy, which must not pause.
 
+use crate::context::ShardContext;
+use crate::interface::Memory;
 use crate::peer::GroupMemberId;
-use ringmq_schema::consume::FilterKind;
-use ringmq_schema::names::RETRY_PREFIX;
+use crate::request::{RequestError, request_error};
+use crate::selection::FilterSelection;
+use ringmq_schema::consume::{FilterKind, Subscription};
+use ringmq_schema::error::Status;
+use ringmq_schema::names::{RETRY_PREFIX, check_topic};
 use ringmq_schema::placement::PAUSED_OWNER;
+use ringmq_schema::record::tag_hash;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of subscription variants in a group. Each is compared with all others.
@@ -113,6 +119,14 @@ impl MembersBySubscriptions {
         self.variants.keys().flatten().map(|subscription| subscription.topic.clone()).collect()
     }
 
+    /// The subscriptions that members have.
+    pub(super) fn present(&self) -> impl Iterator<Item = &TopicSubscription> {
+        self.variants
+            .iter()
+            .filter(|(_, it)| !it.members.is_empty())
+            .flat_map(|(variant, _)| variant)
+    }
+
     pub(super) fn has_topic(&self, topic: &str) -> bool {
         self.variants.keys().any(|variant| find_subscription(variant, topic).is_some())
     }
@@ -145,6 +159,14 @@ impl MembersBySubscriptions {
 }
 
 impl TopicSubscription {
+    pub(super) fn selection(&self) -> FilterSelection {
+        match self.tags() {
+            None => FilterSelection::Sql(self.expression.as_str().into()),
+            Some(tags) if tags.is_empty() => FilterSelection::All,
+            Some(tags) => FilterSelection::of_tag_hashes(tags.into_iter().map(tag_hash)),
+        }
+    }
+
     fn covers(&self, other: &TopicSubscription) -> bool {
         if self == other {
             return true;
@@ -186,4 +208,46 @@ fn find_subscription<'a>(
 ) -> Option<&'a TopicSubscription> {
     let index = variant.partition_point(|it| it.topic.as_str() < topic);
     variant.get(index).filter(|it| it.topic == topic)
+}
+
+/// Decodes and checks a subscription of a request.
+pub(super) fn read_subscription<M: Memory>(
+    cx: &mut ShardContext<M>,
+    subscription: &Subscription<'_>,
+) -> Result<TopicSubscription, RequestError> {
+    let topic = subscription.topic();
+    check_topic(topic).map_err(|e| request_error(Status::BadName, e.to_string()))?;
+    let expression = read_expression(cx, subscription)?;
+    Ok(TopicSubscription { topic: topic.to_owned(), kind: subscription.kind().0, expression })
+}
+
+/// Returns the expression by which members are compared: for SQL its canonical text, so that
+/// spelling does not matter.
+fn read_expression<M: Memory>(
+    cx: &mut ShardContext<M>,
+    subscription: &Subscription<'_>,
+) -> Result<String, RequestError> {
+    let expression = subscription.expression();
+    match subscription.kind() {
+        FilterKind::Tags => {
+            let tags = expression.unwrap_or("*");
+            cx.check_filter_tag_limit(tags.split("||").count())
+                .map_err(|error| with_topic_context(subscription.topic(), error))?;
+            Ok(tags.to_owned())
+        }
+        FilterKind::Sql92 => {
+            let filter = cx.sql_filter_cache.get_or_parse(expression.unwrap_or_default());
+            let filter = filter.map_err(|error| with_topic_context(subscription.topic(), error))?;
+            Ok(filter.text().to_owned())
+        }
+        other => {
+            let text = format!("there is no kind of filter with the number {}", other.0);
+            Err(request_error(Status::BadRequest, text))
+        }
+    }
+}
+
+/// Adds to an error the topic that the filter is for.
+fn with_topic_context(topic: &str, error: RequestError) -> RequestError {
+    RequestError { message: format!("the filter of topic {topic}: {}", error.message), ..error }
 }

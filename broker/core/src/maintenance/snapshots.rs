@@ -11,6 +11,7 @@ use crate::context::deferred::DeferredStep;
 use crate::interface::{Memory, Outbox};
 use crate::maintenance::early_roll::two_snapshots_bytes;
 use crate::peer::{QueueId, RegistryOp};
+use crate::state::group_filters::GroupAndTopic;
 use crate::state::pop_ops::{PopOp, PopOpWriter};
 use crate::state::records::StartOffsetEntry;
 use crate::state::removals::MessageRemoval;
@@ -63,6 +64,8 @@ enum SnapshotCursor {
     Stragglers(Option<TimerKey>),
     /// Counts of delayed messages, from this queue on.
     Delayed(QueueId),
+    /// Differing filters, from this group and topic on.
+    Filters(GroupAndTopic),
     /// Pop states from this group and queue on, after the offset if there is one.
     Pops((u32, QueueId), Option<u64>),
     End,
@@ -433,6 +436,7 @@ impl SnapshotWriter {
                 (slice, last.map_or(start, |(key, _)| SnapshotCursor::Stragglers(Some(key))))
             }
             SnapshotCursor::Delayed(first) => delayed_counts_slice(cx, first),
+            SnapshotCursor::Filters(first) => filters_slice(cx, first),
             SnapshotCursor::Pops(first, after) => pop_state_slice(cx, first, after),
             SnapshotCursor::End => {
                 let begin = self.begin;
@@ -463,12 +467,26 @@ fn delayed_counts_slice<M: Memory>(
     let mut slice = SnapshotSlice::delayed_counts(first, last);
     counts.iter().for_each(|(queue, count)| slice.add_delayed(*queue, *count));
     let next = QueueId { queue: last.queue.saturating_add(1), ..last };
-    let start = (0, QueueId { topic: 0, queue: 0 });
-    if counts.is_empty() && first == start.1 {
+    let following = SnapshotCursor::Filters((0, 0));
+    if counts.is_empty() && first == (QueueId { topic: 0, queue: 0 }) {
         // No slice is needed: replay never counts more than there are, so it has none either.
-        return (SnapshotSlice::queues(), SnapshotCursor::Pops(start, None));
+        return (SnapshotSlice::queues(), following);
     }
-    (slice, if is_full { SnapshotCursor::Delayed(next) } else { SnapshotCursor::Pops(start, None) })
+    (slice, if is_full { SnapshotCursor::Delayed(next) } else { following })
+}
+
+fn filters_slice<M: Memory>(
+    cx: &ShardContext<M>,
+    first: GroupAndTopic,
+) -> (SnapshotSlice, SnapshotCursor) {
+    let mut ops = PopOpWriter::new(first.0, cx.state.pops.now_ms(cx.now));
+    for key in cx.state.pops.filters.differing(first..) {
+        if ops.len() >= SLICE_BYTES {
+            return (SnapshotSlice::pops(ops), SnapshotCursor::Filters(key));
+        }
+        cx.state.pops.filters.write_logged(key, &mut ops);
+    }
+    (SnapshotSlice::pops(ops), SnapshotCursor::Pops((0, QueueId { topic: 0, queue: 0 }), None))
 }
 
 fn pop_state_slice<M: Memory>(
@@ -484,11 +502,6 @@ fn pop_state_slice<M: Memory>(
         let after = after.take().filter(|_| (group, queue) == first);
         if after.is_none() {
             ops.add(queue, PopOp::StartAt { next: pop_state.next_offset() });
-            for filter in cx.state.pops.filters.get(group, queue.topic) {
-                if let Some(idle_after_ms) = filter.logged_ms {
-                    ops.add(queue, PopOp::Filter { hash: filter.hash, idle_after_ms });
-                }
-            }
         }
         for (offset, message) in pop_state.iter_after(after) {
             ops.add(queue, PopOp::InFlight { offset, message });

@@ -205,8 +205,11 @@ impl QueueStateExportPage {
             });
             self.add(Some(group), slice);
         }
-        let Some(flights) = state.pops.get(group.id, queue) else { return Ok(()) };
         let pop_ms = self.pop_ms;
+        let mut filters = PopOpWriter::new(group.id, pop_ms);
+        state.pops.filters.write_logged((group.id, queue.topic), &mut filters);
+        self.add(Some(group), SnapshotSlice::pops(filters));
+        let Some(flights) = state.pops.get(group.id, queue) else { return Ok(()) };
         let writer = || {
             let mut ops = PopOpWriter::new(group.id, pop_ms);
             ops.add(queue, PopOp::LastUsed { at_ms: flights.last_used_ms() });
@@ -215,11 +218,6 @@ impl QueueStateExportPage {
         let mut ops = writer();
         if from == 0 {
             ops.add(queue, PopOp::StartAt { next: flights.next_offset() });
-            for filter in state.pops.filters.get(group.id, queue.topic) {
-                if let Some(idle_after_ms) = filter.logged_ms {
-                    ops.add(queue, PopOp::Filter { hash: filter.hash, idle_after_ms });
-                }
-            }
         }
         for (offset, flight) in flights.iter_after(from.checked_sub(1)) {
             if ops.len() >= SLICE_BYTES {

@@ -479,10 +479,11 @@ fn store_state_items<M: Memory>(
                 record(RecordKind::Begin, &records::write_start_entries(&[began]));
             }
             SnapshotItem::Pop(_, _, PopOp::InFlight { offset: OFFSET_MAX.., .. }) => {}
-            // The next pop logs it, if this broker's format allows that.
-            SnapshotItem::Pop(_, _, PopOp::Filter { hash, idle_after_ms }) => {
-                let idle_after_ms = idle_after_ms.saturating_add(ahead_ms);
-                state.pops.filters.record_use((group, queue.topic), hash, idle_after_ms);
+            // The filters of the target's other queues stay.
+            SnapshotItem::Pop(_, _, PopOp::ClearFilters) => {}
+            // The next sweep logs it, if this broker's format allows that.
+            SnapshotItem::Pop(_, _, PopOp::Filter { hash, .. }) => {
+                state.pops.filters.adopt((group, queue.topic), hash, now_ms);
             }
             SnapshotItem::Pop(_, _, mut op) => {
                 if let PopOp::InFlight { message: flight, .. } = &mut op

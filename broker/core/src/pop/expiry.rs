@@ -157,9 +157,9 @@ impl<B: Block> PendingPops<B> {
         sweeper.backoff_until_us = if is_stuck { now.mono_us + RETRY_BACKOFF_US } else { 0 };
     }
 
-    /// Drops in-flight messages that retention has removed. Where nobody pops any more, they would
-    /// count for ever.
-    pub(super) fn drop_removed_by_retention<M: Memory<Block = B>>(
+    /// Ends filters that no longer count, and drops in-flight messages that retention has removed.
+    /// Where nobody pops any more, they would count for ever.
+    pub(super) fn sweep<M: Memory<Block = B>>(
         &mut self,
         cx: &mut ShardContext<M>,
         out: &mut Outbox<M::Block>,
@@ -173,6 +173,9 @@ impl<B: Block> PendingPops<B> {
             return;
         }
         sweeper.last_sweep_us = now.mono_us;
+        for key in Vec::from_iter(cx.state.pops.filters.differing(..)) {
+            cx.settle_filters(key, false, out);
+        }
         let first = sweeper.sweep_from.unwrap_or((0, QueueId { topic: 0, queue: 0 }));
         let mut gone = Vec::new();
         sweeper.sweep_from = None;

@@ -39,7 +39,7 @@ use crate::interface::{Action, Block, BlockSlice, Memory, Outbox};
 use crate::peer::QueueId;
 use crate::pop::before_flush::resolve_response_bytes;
 use crate::pop::collect::{CollectedMessages, RequiredRead};
-use crate::pop::filters::log_differing_filters;
+use crate::pop::filters::keep_unmatched_for_wider_filters;
 use crate::pop::missed::ExpiredOrLostRanges;
 use crate::pop::pending::{PendingPop, PendingPops, PopConsumer, PopRequestQueue};
 use crate::queue::ConsumerWaiter;
@@ -169,7 +169,7 @@ impl<B: Block> PendingPops<B> {
                 has_read_failed: false,
             });
         }
-        let mut pending = PendingPop {
+        let pending = PendingPop {
             reply_to,
             group,
             topic,
@@ -196,7 +196,7 @@ impl<B: Block> PendingPops<B> {
             awaits_filter_function: false,
             is_dead_lettering: false,
         };
-        self.register_filter(cx, &mut pending, out);
+        self.register_filter(cx, &pending, out);
         let pop = self.next_id();
         self.serve(cx, pop, pending, out);
         Ok(())
@@ -221,7 +221,7 @@ impl<B: Block> PendingPops<B> {
         }
         let mut ops = PopOpWriter::new(pending.group, cx.state.pops.now_ms(now));
         init_start_offsets(cx, &mut pending, &mut ops, out);
-        log_differing_filters(cx, &pending, &mut ops, out);
+        keep_unmatched_for_wider_filters(cx, &mut pending);
         let CollectedMessages {
             records,
             record_bytes: pieces,

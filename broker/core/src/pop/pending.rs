@@ -310,7 +310,7 @@ impl<B: Block> PendingPops<B> {
             self.serve_parked(cx, pop, out);
         }
         self.step_dead_lettering(cx, out);
-        self.drop_removed_by_retention(cx, out);
+        self.sweep(cx, out);
         let now_ms = cx.state.pops.now_ms(now);
         if self.redelivery_check_ms.is_none_or(|alarm| alarm > now_ms) {
             return;

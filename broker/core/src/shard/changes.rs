@@ -171,6 +171,7 @@ impl<M: Memory> Shard<M> {
             return;
         }
         let QueueOwnership { group, queue, .. } = ownership;
+        let was_owned = self.cx.state.offsets.is_owned(group, queue);
         // The new generation takes effect as soon as it is appended: from here on commits of the
         // old owner fail.
         if !self.cx.state.offsets.set_owner_if_newer(&ownership) {
@@ -188,6 +189,10 @@ impl<M: Memory> Shard<M> {
             self.cx.deferred.push(self.cx.log.appended(), true, step);
             self.run_deferred_steps(out);
             return;
+        }
+        if !was_owned {
+            let now_ms = self.cx.state.pops.now_ms(self.cx.now);
+            self.cx.state.offsets.mark_taken_over(group, queue, now_ms);
         }
         append_ownership_record(&mut self.cx, ownership, from, out);
     }

@@ -413,6 +413,8 @@ impl<M: Memory> Shard<M> {
             let to = shard_of_group(&group.name, self.cx.config.shards);
             self.cx.send_to_shard(to, PeerMessage::RecoveredOwnership(ownership), out);
         }
+        self.cx.restart_readers_with_differing_filters(out);
+        self.cx.log.group_commit(now, out);
     }
 }
 

@@ -62,6 +62,9 @@ impl<M: Memory> Shard<M> {
                 self.changes.ensure_abandoned_txn_topic(&mut self.cx, out);
             }
             PeerMessage::Assign(ownership) => self.assign_queue(from, ownership, out),
+            PeerMessage::SubscribedFilters { group, topic, filters } => {
+                self.cx.set_subscribed_filters((group, topic), &filters, out)
+            }
             PeerMessage::OwnerVanished(owner) => {
                 self.cx.state.offsets.mark_suspects(owner.group, owner.queue, owner.member)
             }

@@ -17,9 +17,10 @@ use crate::id_base;
 use crate::interface::Now;
 use crate::peer::QueueId;
 use crate::state::filter_cursors::PopFilterCursors;
+use crate::state::group_filters::GroupFilterTable;
 use crate::state::offset_maps::{BitmaskOffsetMap, OffsetsByVisibleTime};
-use crate::state::pop_filters::PopFilterTable;
 use crate::state::pop_ops::PopOp;
+use crate::state::skipped::SkippedMessageTable;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
@@ -225,6 +226,10 @@ impl QueuePopState {
         self.by_visible_time.len() < self.messages.len()
     }
 
+    pub(crate) fn is_done(&self, offset: u64) -> bool {
+        offset < self.next && self.messages.get(&offset).is_none()
+    }
+
     /// The message at this offset, if it is in flight.
     pub(crate) fn message(&self, offset: u64) -> Option<InFlightMessage> {
         self.messages.get(&offset).copied()
@@ -268,7 +273,7 @@ impl QueuePopState {
             PopOp::Done { offset } => self.remove(offset),
             PopOp::LastUsed { at_ms } => self.last_used_ms = self.last_used_ms.max(at_ms),
             // These concern the table.
-            PopOp::End | PopOp::Filter { .. } => {}
+            PopOp::End | PopOp::ClearFilters | PopOp::Filter { .. } => {}
         }
     }
 
@@ -339,7 +344,8 @@ impl QueuePopState {
 #[derive(Debug, Default)]
 pub(crate) struct PopTable {
     queues: BTreeMap<(u32, QueueId), QueuePopState>,
-    pub(crate) filters: PopFilterTable,
+    pub(crate) filters: GroupFilterTable,
+    pub(crate) skipped: SkippedMessageTable,
     /// Each group's maximum deliveries of one message. It comes from the registry, not from pop
     /// records.
     attempts_max: BTreeMap<u32, u16>,
@@ -437,10 +443,9 @@ impl PopTable {
                 self.queues.remove(&(group, queue));
                 return;
             }
+            PopOp::ClearFilters => return self.filters.remove((group, queue.topic)),
             PopOp::Filter { hash, idle_after_ms } => {
-                let known = self.filters.record_use((group, queue.topic), hash, idle_after_ms);
-                known.logged_ms = known.logged_ms.max(Some(idle_after_ms));
-                return;
+                return self.filters.replay((group, queue.topic), hash, idle_after_ms);
             }
             _ => {}
         }
@@ -532,6 +537,7 @@ impl PopTable {
 
     pub(super) fn forget_if(&mut self, should_remove: impl Fn(u32, QueueId) -> bool) {
         self.dead_letter_schedule.retain(|(_, (group, queue))| !should_remove(*group, *queue));
+        self.skipped.forget_if(&should_remove);
         let in_flight = &mut self.in_flight;
         let unclaimed = &mut self.left_for_other_filters;
         self.queues.retain(|(group, queue), state| {

@@ -11,13 +11,13 @@ pub(crate) mod compacted;
 pub(crate) mod delayed;
 mod filter_cursors;
 pub(crate) mod functions;
+pub(crate) mod group_filters;
 pub(crate) mod group_starts;
 pub(crate) mod in_flight;
 mod incomplete_indexes;
 mod moved_queues;
 mod offset_maps;
 pub(crate) mod offsets;
-pub(crate) mod pop_filters;
 pub(crate) mod pop_ops;
 pub(crate) mod quota_usage;
 pub(crate) mod records;
@@ -28,6 +28,7 @@ pub(crate) mod sealing;
 pub(crate) mod segment_topics;
 pub(crate) mod sequences;
 mod settings;
+pub(crate) mod skipped;
 pub(crate) mod snapshot;
 pub(crate) mod start_offsets;
 pub(crate) mod timer_key;
@@ -555,9 +556,7 @@ impl ShardState {
             };
             self.offsets.forget_unowned(is_cleared);
             self.pops.forget_if(is_cleared);
-            self.pops
-                .filters
-                .retain(|group, topic| !is_cleared(group, QueueId { topic, queue: 0 }));
+            self.pops.filters.end_unsubscribed((start.group, start.offsets_cleared_topic));
             self.start_offsets.forget_start(start);
         }
     }

@@ -28,6 +28,8 @@ pub(crate) struct ConsumerProgress {
     pub(crate) is_reset_pending: bool,
     /// An owner has vanished with the messages below this offset. It is not in the log.
     pub(crate) suspect_end: u64,
+    /// When the queue last went from no owner to one, by the clock of pops. It is not in the log.
+    pub(crate) taken_over_ms: i64,
 }
 
 /// Committed offsets and queue owners, by group and queue.
@@ -115,6 +117,12 @@ impl ConsumerOffsets {
         of_topic.any(|(_, progress)| progress.committed.is_some())
     }
 
+    /// The queues of a topic in which the group has an offset or has had an owner.
+    pub(crate) fn queues_of(&self, group: u32, topic: u32) -> impl Iterator<Item = QueueId> {
+        let key = |queue| (group, QueueId { topic, queue });
+        self.entries.range(key(0)..=key(u32::MAX)).map(|((_, queue), _)| *queue)
+    }
+
     /// Moves a committed offset forwards, or records another attempt at the message there. Returns
     /// `false` if that was known already.
     pub(crate) fn commit(&mut self, commit: CommittedOffset, now_ms: i64) -> bool {
@@ -176,6 +184,11 @@ impl ConsumerOffsets {
         progress.generation = owner.generation;
         progress.next_fetch_offset = None;
         true
+    }
+
+    /// Records when an owner has taken the queue from consumers that own none.
+    pub(crate) fn mark_taken_over(&mut self, group: u32, queue: QueueId, at_ms: i64) {
+        self.entries.entry((group, queue)).or_default().taken_over_ms = at_ms;
     }
 
     /// Restores an entry from a snapshot.

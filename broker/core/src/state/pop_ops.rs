@@ -10,7 +10,8 @@
 //! 5 Lane   u64 offset, i64 until, u64 nonce, u16 attempt, u64 lane: as Out, in a lane
 //! 6 Done   u64 first offset, u32 count
 //! 8 End    the committed offset alone has the group's progress (format 10)
-//! 9 Filter u64 hash, i64 idle after: the group pops from the queue's topic with this filter (format 10)
+//! 9 Filter u64 hash, i64 idle after: the group reads the topic with this filter (format 10)
+//! 10 Filters u32 group, u32 topic: the filters that follow replace its known ones (format 10)
 //! ```
 
 use crate::peer::QueueId;
@@ -18,6 +19,8 @@ use crate::reader::ByteReader;
 use crate::state::in_flight::InFlightMessage;
 
 const VERSION: u8 = 1;
+/// The version and the first time.
+const HEADER_BYTES: usize = 10;
 /// Maximum number of offsets in one run: more than any record has.
 const RUN_LENGTH_MAX: u32 = 1 << 20;
 
@@ -37,7 +40,10 @@ pub(crate) enum PopOp {
     LastUsed { at_ms: i64 },
     /// The committed offset covers everything, so the pop state is dropped.
     End,
-    /// A consumer uses this filter in the queue's topic, at least until this time.
+    /// The group has no filters in the queue's topic but those that follow.
+    ClearFilters,
+    /// A consumer uses this filter in the queue's topic, at least until this time. It follows
+    /// [`PopOp::ClearFilters`].
     Filter { hash: u64, idle_after_ms: i64 },
 }
 
@@ -70,7 +76,7 @@ impl PopOpWriter {
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.queue.is_none()
+        self.bytes.len() == HEADER_BYTES
     }
 
     /// Sets the group of the following changes.
@@ -90,7 +96,8 @@ impl PopOpWriter {
         if let PopOp::LastUsed { at_ms } = op {
             self.set_time(at_ms);
         }
-        if self.queue != Some(queue) {
+        // A queue's header would begin a pop state there.
+        if self.queue != Some(queue) && !matches!(op, PopOp::ClearFilters | PopOp::Filter { .. }) {
             self.flush_run();
             self.queue = Some(queue);
             self.bytes.push(1);
@@ -114,6 +121,13 @@ impl PopOpWriter {
             PopOp::End => {
                 self.flush_run();
                 self.bytes.push(8);
+            }
+            PopOp::ClearFilters => {
+                self.flush_run();
+                self.queue = None;
+                self.bytes.push(10);
+                self.put_u32(self.group);
+                self.put_u32(queue.topic);
             }
             PopOp::Filter { hash, idle_after_ms } => {
                 self.put_tagged(9, hash);
@@ -202,6 +216,12 @@ pub(crate) fn read_pop_ops(
             let queue = QueueId { topic: reader.u32()?, queue: reader.u32()? };
             current_queue = Some((group, queue));
             visit(group, queue, PopOp::LastUsed { at_ms: written_ms });
+            continue;
+        }
+        if tag == 10 {
+            let (group, queue) = (reader.u32()?, QueueId { topic: reader.u32()?, queue: 0 });
+            current_queue = Some((group, queue));
+            visit(group, queue, PopOp::ClearFilters);
             continue;
         }
         if tag == 7 {

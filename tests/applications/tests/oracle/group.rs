@@ -34,15 +34,13 @@ struct GroupOracle<'a> {
     rebalanced_at: usize,
     /// Some consumer may have lost a queue before it had committed what it had done.
     may_have_lost_commits: bool,
-    /// A remoting consumer has started. It hands over no queue, and commits only an offset.
-    has_had_remoting: bool,
 }
 
 struct Consumer {
     member: Member,
     started_at: usize,
     closing_at: Option<usize>,
-    has_exited: bool,
+    exited_at: Option<usize>,
     /// It ran during the fault.
     has_had_fault: bool,
     /// It was killed, or has crashed.
@@ -102,7 +100,6 @@ pub(super) fn check(
         crashes: 0,
         rebalanced_at: 0,
         may_have_lost_commits: false,
-        has_had_remoting: false,
     };
     for (at, (instance, event)) in entries.iter().enumerate() {
         oracle.now = at;
@@ -137,13 +134,12 @@ impl GroupOracle<'_> {
     fn apply_to_group(&mut self, instance: usize, event: &AppEvent) {
         match event {
             AppEvent::Started(member) if member.kind != AppKind::Sender => {
-                self.has_had_remoting |= member.kind.is_remoting();
                 self.rebalanced_at = self.now;
                 let consumer = Consumer {
                     member: *member,
                     started_at: self.now,
                     closing_at: None,
-                    has_exited: false,
+                    exited_at: None,
                     has_had_fault: self.is_in_fault,
                     has_died: false,
                     is_interrupted: false,
@@ -159,7 +155,9 @@ impl GroupOracle<'_> {
                     (true, true, true);
                 self.faults += 1;
                 self.rebalanced_at = self.now;
-                self.consumers.values_mut().for_each(|it| it.has_had_fault = !it.has_exited);
+                self.consumers
+                    .values_mut()
+                    .for_each(|it| it.has_had_fault = it.exited_at.is_none());
             }
             AppEvent::FaultEnding => (self.is_in_fault, self.rebalanced_at) = (false, self.now),
             AppEvent::Offsets(offsets) => {
@@ -218,7 +216,9 @@ impl GroupOracle<'_> {
                 *if *event == AppEvent::Killing { &mut self.faults } else { &mut self.crashes } +=
                     1;
             }
-            AppEvent::Exited => (consumer.has_exited, self.rebalanced_at) = (true, self.now),
+            AppEvent::Exited => {
+                (consumer.exited_at, self.rebalanced_at) = (Some(self.now), self.now)
+            }
             _ => {}
         }
     }
@@ -280,6 +280,22 @@ impl GroupOracle<'_> {
         self.consumers[&instance].member.kind
     }
 
+    /// How many remoting consumers have run since the message's first call. They hand over no queue, and
+    /// commit only an offset.
+    fn remoting_consumers_since_first_call(&self, number: u64) -> u64 {
+        let since = self.messages[number as usize].calls.first().map_or(self.now, |it| it.1);
+        let remoting = self.consumers.values().filter(|it| it.member.kind.is_remoting());
+        remoting.filter(|it| it.exited_at.is_none_or(|at| at > since)).count() as u64
+    }
+
+    /// Whether a consumer that pops may have held a message for longer than a new owner waits.
+    fn may_outlast_takeover(&self, instance: usize) -> bool {
+        let Member { kind, poison, .. } = self.consumers[&instance].member;
+        // A gRPC push consumer prefetches without regard to the time that its calls take.
+        kind == AppKind::GrpcPush
+            || kind.pops() && poison.is_some_and(|it| it.effect == PoisonEffect::Hangs)
+    }
+
     /// Why a message may be in its queue and in the retry topic, each time with all its attempts.
     fn excuse_for_copy(&self, number: u64) -> Option<SafetyException> {
         let message = &self.messages[number as usize];
@@ -287,12 +303,11 @@ impl GroupOracle<'_> {
             Some(SafetyException::ConsumerFailure)
         } else if !message.was_sent_back {
             None
-        } else if self.has_had_remoting {
-            Some(SafetyException::UnfinishedClose)
+        } else if self.remoting_consumers_since_first_call(number) > 0 {
+            Some(SafetyException::UnownedQueues)
         } else {
-            // A member has taken over its queue while a consumer that pops had the message.
-            let was_popped = message.calls.iter().any(|(it, _)| self.kind(*it).pops());
-            was_popped.then_some(SafetyException::SlowCall)
+            let was_held = message.calls.iter().any(|(it, _)| self.may_outlast_takeover(*it));
+            was_held.then_some(SafetyException::SlowCall)
         }
     }
 
@@ -326,11 +341,13 @@ impl GroupOracle<'_> {
             None
         } else if repeater.has_had_fault && may_have_had_it {
             Some(SafetyException::ConsumerFailure)
-        } else if repeater.member.kind.pops() != kind.pops() && may_have_had_it {
-            // A member that takes over a queue does not wait for the messages that pops hold.
+        } else if repeater.member.kind.pops() != kind.pops()
+            && may_have_had_it
+            && (self.may_outlast_takeover(instance) || self.may_outlast_takeover(finish.instance))
+        {
             Some(SafetyException::SlowCall)
-        } else if self.has_had_remoting {
-            Some(SafetyException::UnfinishedClose)
+        } else if self.remoting_consumers_since_first_call(number) > 0 {
+            Some(SafetyException::UnownedQueues)
         } else if finish.stored_at.is_some() {
             None
         } else if finisher.has_died
@@ -381,7 +398,9 @@ impl GroupOracle<'_> {
                 Some(PoisonEffect::Hangs) => counted().filter(|(it, _)| hangs(it)).count() as u64,
                 _ => self.crashes,
             }
-            + if self.has_had_remoting { 2 * self.consumers.len() as u64 } else { 0 };
+            + self.remoting_consumers_since_first_call(number).min(1)
+                * 2
+                * self.consumers.len() as u64;
         let exception = self.excuse_for_copy(number);
         let message = &mut self.messages[number as usize];
         message.recounts += u64::from(is_recount);
@@ -410,7 +429,7 @@ impl GroupOracle<'_> {
             let is_other_kind =
                 |(it, _): &(usize, usize)| self.kind(*it).pops() != self.kind(instance).pops();
             let may_repeat = self.may_have_lost_commits
-                || self.has_had_remoting
+                || self.remoting_consumers_since_first_call(number) > 0
                 || message.calls.iter().any(is_other_kind);
             let may_be_dead =
                 !self.plan.has_defaults || self.poison_effect(number) == Some(PoisonEffect::Kills);

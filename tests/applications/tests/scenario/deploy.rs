@@ -105,20 +105,26 @@ impl AppScenario<'_> {
         ControlFlow::Continue(())
     }
 
-    /// Whether the manual promises that no instance skips a message with the tag `new`: a filter
-    /// that selects it has been used, and no remoting consumer rejects it.
+    /// Whether the manual promises that no instance skips a message with the tag `new`: the brokers
+    /// know a filter that selects it.
     fn is_new_tag_safe(&self) -> bool {
-        let is_narrow = |it: &Supervision| it.member.filter == TagFilter::Narrow;
-        let is_wide = |it: &Supervision| !is_narrow(it) && it.member.kind != AppKind::Sender;
-        let mut narrow = self.supervised().filter(|(_, it)| is_narrow(it) && !it.has_exited);
-        let has_narrow = narrow.clone().next().is_some();
-        // Nothing keeps the filter of a remoting consumer.
-        let counts =
-            |it: &Supervision| is_wide(it) && !(has_narrow && it.member.kind.is_remoting());
-        !narrow.any(|(_, it)| it.member.kind.is_remoting())
-            && self
-                .supervised()
-                .any(|(index, it)| counts(it) && self.has_subscribed_everywhere(index))
+        let has_narrow = self
+            .supervised()
+            .any(|(_, it)| it.member.filter == TagFilter::Narrow && !it.has_exited);
+        let has_called = |index| {
+            self.journal
+                .entries
+                .iter()
+                .any(|it| matches!(it, (of, AppEvent::Began(_)) if *of == index))
+        };
+        self.supervised().any(|(index, Supervision { member, .. })| {
+            // The gateway reports the filter of a remoting consumer a moment after its start.
+            let is_reported = !has_narrow || !member.kind.is_remoting() || has_called(index);
+            member.filter != TagFilter::Narrow
+                && member.kind != AppKind::Sender
+                && is_reported
+                && self.has_subscribed_everywhere(index)
+        })
     }
 
     /// Starts an instance that sends to the output topic, and ends when it is done.

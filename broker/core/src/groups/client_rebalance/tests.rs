@@ -89,6 +89,7 @@ impl RebalanceSimulation {
         let SimulatedGateway { consumers, known_version, .. } = &self.gateways[index];
         let gateway = GatewayConsumers {
             consumers: consumers.keys().cloned().collect(),
+            subscriptions: Vec::new(),
             locked_queues: BTreeSet::new(),
             known_version: *known_version,
             pending_poll: None,
@@ -237,6 +238,7 @@ fn a_slow_gateway_delays_members_until_its_timeout_and_a_lock_for_longer() {
     let queue = |queue| QueueId { topic: 1, queue };
     let gateway = |kept: &[QueueId], known_version| GatewayConsumers {
         consumers: BTreeSet::from(["c".to_owned()]),
+        subscriptions: Vec::new(),
         locked_queues: kept.iter().copied().collect(),
         known_version,
         pending_poll: None,
@@ -276,6 +278,7 @@ fn ids_are_sorted_as_java_does() {
     let ids = ["\u{FF21}", "\u{1F600}", "10.0.0.9@1", "z"].map(str::to_owned);
     let gateway = GatewayConsumers {
         consumers: ids.into(),
+        subscriptions: Vec::new(),
         locked_queues: BTreeSet::new(),
         known_version: 0,
         pending_poll: None,

@@ -103,7 +103,10 @@ fn random_operations_agree_with_a_naive_model() {
                     model.messages.push((offset, message));
                     model.next = model.next.max(offset + 1);
                 }
-                PopOp::LastUsed { .. } | PopOp::End | PopOp::Filter { .. } => {}
+                PopOp::LastUsed { .. }
+                | PopOp::End
+                | PopOp::ClearFilters
+                | PopOp::Filter { .. } => {}
                 PopOp::Done { offset } => model.messages.retain(|(other, _)| *other != offset),
             }
             state.apply(op);
