@@ -18,7 +18,7 @@ use ringmq_schema::replicate::{
 };
 
 /// Responses that the master may send ahead of their acknowledgement. Each has up to 1 MiB, and
-/// recovery wipes this much of a torn tail.
+/// recovery searches this much for a torn tail.
 pub(super) const CREDITS: usize = 8;
 
 impl<M: Memory> SlaveShard<M> {

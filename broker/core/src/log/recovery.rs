@@ -10,8 +10,8 @@
 //! higher: an index is written only of what is durable, and must never outlive its records. The
 //! first corruption at or above W is a torn tail, and the log is truncated there. Corruption below
 //! W lies inside the log: nothing is truncated, the log continues at the next valid unit, and the
-//! range between is marked corrupt; its intact records are replayed. After truncation, units that
-//! survive in the torn tail are wiped. Then everything is synced, and the log continues in an epoch
+//! range between is marked corrupt; its intact records are replayed. After truncation, units and
+//! records that survive in the torn tail are wiped. Then everything is synced, and the log continues in an epoch
 //! above every one seen. A unit of a lower epoch is never accepted after a higher one, so torn or
 //! recycled bytes never join the log (promise: prefix).
 

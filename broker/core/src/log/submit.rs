@@ -54,7 +54,7 @@ impl<M: Memory> Log<M> {
         if !(is_due && may_submit) {
             return None;
         }
-        // Recovery wipes `unit_bytes` for each write that can have been in flight.
+        // Recovery searches `unit_bytes` for each write that can have been in flight.
         let end = segment.end().min(first.position + self.limits.unit_bytes as u64);
         let units = self.units.range(self.submitted..).take(BATCH_UNITS_MAX);
         Some(units.take_while(|unit| unit.end() <= end).count().max(1))

@@ -7,7 +7,8 @@ use super::SimDisk;
 use crate::protocol::QueueKey;
 use ringmq_core::index::read_rows;
 use ringmq_core::interface::BLOCK_BYTES;
-use ringmq_schema::record::{self, RecordKind, UNIT_HEADER_BYTES, UnitHeader};
+use ringmq_schema::record::{self, RecordHeader, RecordKind, UNIT_HEADER_BYTES, UnitHeader};
+use ringmq_schema::zerocopy::FromBytes as _;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
@@ -25,6 +26,24 @@ pub struct StoredUnit {
 }
 
 impl SimDisk {
+    /// The first position in a range at which the medium has an intact header of a unit or record
+    /// that belongs there.
+    pub fn first_durable_header(&self, range: Range<u64>) -> Option<u64> {
+        self.segments.iter().find_map(|(base, segment)| {
+            let end = range.end.min(base + segment.durable_bytes.len() as u64);
+            (range.start.max(*base)..end).step_by(record::ALIGNMENT).find(|position| {
+                let bytes = &segment.durable_bytes[(position - base) as usize..];
+                let is_unit = position.is_multiple_of(BLOCK_BYTES as u64)
+                    && UnitHeader::read(bytes).is_some_and(|it| it.position.get() == *position);
+                is_unit
+                    || RecordHeader::ref_from_prefix(bytes).is_ok_and(|(it, _)| {
+                        it.position.get() == *position
+                            && it.header_checksum.get() == it.computed_checksum()
+                    })
+            })
+        })
+    }
+
     /// The units of a segment, as reads see them; blocks without a valid unit are skipped.
     pub fn units(&self, base: u64) -> Vec<StoredUnit> {
         let Some(segment) = self.segments.get(&base) else { return Vec::new() };

@@ -255,6 +255,14 @@ impl SingleBrokerSimulation {
             if slot.disk.ring_file().is_some() {
                 return violation(format!("shard {number} keeps the ring of an earlier life"));
             }
+            // Recovery wipes only what it finds. Anything that it overlooks could rejoin the log.
+            let end = slot.core.as_ref().map_or(0, |core| core.metrics().flushed);
+            let in_flight = (self.plan.config.units_in_flight * self.plan.config.unit_bytes) as u64;
+            if let Some(position) = slot.disk.first_durable_header(end..end + in_flight) {
+                return violation(format!(
+                    "shard {number} continues at {end}, and keeps a truncated header at {position}"
+                ));
+            }
         }
         Ok(true)
     }

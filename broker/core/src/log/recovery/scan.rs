@@ -7,9 +7,13 @@ use crate::log::error::OpenError;
 use crate::log::recovery::ReplayVisitor;
 use crate::log::salvage::{SalvageCursor, SalvageStep, intact_records};
 use crate::log::{Segment, check_unit, header_matches};
-use ringmq_schema::record::{self, RecordKind, RecordPrefix, UNIT_HEADER_BYTES, UnitHeader};
+use ringmq_schema::record::{
+    self, RecordHeader, RecordKind, RecordPrefix, UNIT_HEADER_BYTES, UnitHeader,
+};
 use ringmq_schema::zerocopy::{FromBytes, IntoBytes as _};
 use std::collections::VecDeque;
+use std::mem::offset_of;
+use std::ops::Range;
 
 /// Bytes read at once. Sequential reads of this size reach the speed of the disk.
 const WINDOW_BYTES: usize = 4 << 20;
@@ -74,9 +78,9 @@ pub(crate) struct UnitScanner {
     shard: u32,
     pub(crate) epoch: u32,
     pub(crate) records: u64,
-    /// At least this many bytes after a truncation point are wiped, even if they look empty: this
-    /// much can have been in flight.
-    wipe_bytes: u64,
+    /// This much can have been in flight. After a truncation point, it may hold records whose unit
+    /// has no header.
+    in_flight_bytes_max: u64,
     /// The log is known to be durable up to here. The units after it tell more if this replica
     /// wrote them (`was_written_as_master`): on a slave they describe the disk of its master.
     known_durable: u64,
@@ -92,7 +96,7 @@ impl UnitScanner {
             shard: u32::from(config.shard),
             epoch: 0,
             records: 0,
-            wipe_bytes: (config.units_in_flight * config.unit_bytes) as u64,
+            in_flight_bytes_max: (config.units_in_flight * config.unit_bytes) as u64,
             known_durable: durable,
             was_written_as_master: is_own,
             ahead: None,
@@ -366,7 +370,8 @@ impl UnitScanner {
         Ok(intact_records(end, bytes).next().is_some())
     }
 
-    /// Wipes the rest of a torn tail. Returns how many bytes of units were truncated.
+    /// Wipes the rest of a torn tail, if there is one. Returns how many bytes of units were
+    /// truncated. The caller must sync the files: what looks wiped may be so only in a cache.
     pub(crate) fn truncate_tail(
         &mut self,
         files: &mut dyn LogFiles,
@@ -375,14 +380,67 @@ impl UnitScanner {
     ) -> Result<u64, OpenError> {
         let ahead = self.scan_later_unit_headers(files, segments, end)?;
         let torn_end = ahead.last_unit_end.max(end);
-        let wipe_end = torn_end.max(end + self.wipe_bytes);
-        for segment in segments.iter().filter(|s| s.end() > end && s.base < wipe_end) {
-            let from = segment.base.max(end);
-            files.write_zeros(from, wipe_end.min(segment.end()) - from)?;
+        let mut wipe_end = torn_end;
+        for (segment, part) in parts_by_segment(segments, torn_end..end + self.in_flight_bytes_max)
+        {
+            wipe_end = self.end_of_remains(files, segment, part)?.unwrap_or(wipe_end);
+        }
+        for (_, part) in parts_by_segment(segments, end..wipe_end) {
+            files.write_zeros(part.start, part.end - part.start)?;
         }
         self.epoch = self.epoch.max(ahead.epoch);
         Ok(torn_end - end)
     }
+
+    /// The end of the last block in a part of a segment that is not empty. In a recycled file, only
+    /// blocks count in which a header names its own position: nothing else can ever be taken for a
+    /// part of the log (promise: prefix).
+    fn end_of_remains(
+        &mut self,
+        files: &mut dyn LogFiles,
+        segment: Segment,
+        part: Range<u64>,
+    ) -> Result<Option<u64>, DiskError> {
+        let block_bytes = BLOCK_BYTES as u64;
+        let (mut not_empty_end, mut headers_end, mut is_recycled) = (None, None, false);
+        for position in (part.start / block_bytes * block_bytes..part.end).step_by(BLOCK_BYTES) {
+            let block = self.window.get(files, segment, position, BLOCK_BYTES)?;
+            if block == [0; BLOCK_BYTES] {
+                continue;
+            }
+            not_empty_end = Some(position + block_bytes);
+            if names_own_position(position, block) {
+                headers_end = not_empty_end;
+            } else {
+                is_recycled |= UnitHeader::read(block).is_some();
+            }
+        }
+        Ok(if is_recycled { headers_end } else { not_empty_end })
+    }
+}
+
+/// The parts of a range that lie in segments. None is empty.
+fn parts_by_segment(
+    segments: &VecDeque<Segment>,
+    range: Range<u64>,
+) -> impl Iterator<Item = (Segment, Range<u64>)> {
+    let parts =
+        segments.iter().map(move |it| (*it, it.base.max(range.start)..it.end().min(range.end)));
+    parts.filter(|(_, part)| !part.is_empty())
+}
+
+/// Whether a block has the position field of a unit or record, intact or not, that belongs there.
+fn names_own_position(position: u64, block: &[u8]) -> bool {
+    const IN_UNIT: usize = offset_of!(UnitHeader, position);
+    const IN_RECORD: usize = offset_of!(RecordHeader, position);
+    const _: () = assert!(IN_UNIT.is_multiple_of(8) && IN_RECORD.is_multiple_of(8));
+    const _: () = assert!(record::ALIGNMENT.is_multiple_of(8));
+    let fields = block.as_chunks::<8>().0;
+    let is_record = |(at, field): (u64, &[u8; 8])| {
+        u64::from_le_bytes(*field).wrapping_add(IN_RECORD as u64) == at
+    };
+    u64::from_le_bytes(fields[IN_UNIT / 8]) == position
+        || (position..).step_by(8).zip(fields).any(is_record)
 }
 
 /// Whether a unit header's checksum matches this version, and not the one that it declares.
