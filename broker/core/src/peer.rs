@@ -34,7 +34,7 @@ pub struct QueueId {
     pub queue: u32,
 }
 
-/// What consumers can read of a topic in the sealed segments of one shard.
+/// What consumers can read of a topic on one shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TopicSizeOnShard {
     /// Topic id.
@@ -43,6 +43,17 @@ pub struct TopicSizeOnShard {
     pub version: u64,
     /// Bytes of records.
     pub bytes: u64,
+}
+
+/// What the topics of a user with limits hold on one shard.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct UserUsageOnShard {
+    /// Name of the user.
+    pub user: Arc<str>,
+    /// Stored bytes.
+    pub stored_bytes: u64,
+    /// Pending delayed messages.
+    pub delayed_messages: u64,
 }
 
 /// Which member may consume a queue for a group.
@@ -471,13 +482,6 @@ pub enum PeerMessage {
     ConsumedGroupTopics(Arc<[(u32, u32)]>),
     /// To the other shards of topics with a `retention_bytes`: what these hold on the sender.
     TopicSizes(Vec<TopicSizeOnShard>),
-    /// To all shards: what the topics of a user with limits hold on the sender.
-    QuotaUsage {
-        /// Name of the user.
-        user: Arc<str>,
-        /// Stored bytes.
-        bytes: u64,
-        /// Pending delayed messages.
-        delayed: u64,
-    },
+    /// To all shards: the users with limits whose usage on the sender has changed.
+    QuotaUsage(Arc<[UserUsageOnShard]>),
 }

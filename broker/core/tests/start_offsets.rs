@@ -30,7 +30,7 @@ pub(crate) struct MultiShardBroker {
     pub(crate) peer_deliveries_left: usize,
 }
 
-fn config(shard: u16) -> ShardConfig {
+pub(crate) fn config() -> ShardConfig {
     let segment_bytes = 256 << 10;
     let unit_bytes = 64 << 10;
     let tail_cache_bytes = 64 << 10;
@@ -43,21 +43,19 @@ fn config(shard: u16) -> ShardConfig {
         tail_cache_bytes,
         snapshot_bytes,
         snapshot_interval_ms: snapshot_pause_ms,
-        ..ShardConfig::new(shard, SHARDS, 77)
+        ..ShardConfig::new(0, SHARDS, 77)
     }
 }
 
 impl MultiShardBroker {
-    fn open(files: &[MemoryFiles], now: Now) -> MultiShardBroker {
-        let open = |shard: u16| {
-            TestShard::open_in_multi_shard_broker(
-                config(shard),
-                files[usize::from(shard)].clone(),
-                now,
-            )
+    /// Opens a shard for each of `files`, with these settings.
+    pub(crate) fn open(config: &ShardConfig, files: &[MemoryFiles], now: Now) -> MultiShardBroker {
+        let open = |(shard, its_files): (u16, &MemoryFiles)| {
+            let config = ShardConfig { shard, shards: files.len() as u16, ..config.clone() };
+            TestShard::open_in_multi_shard_broker(config, its_files.clone(), now)
         };
         let mut broker = MultiShardBroker {
-            shards: (0..SHARDS).map(open).collect(),
+            shards: (0..).zip(files).map(open).collect(),
             peer_deliveries_left: usize::MAX,
         };
         broker.deliver_messages();
@@ -66,15 +64,20 @@ impl MultiShardBroker {
     }
 
     pub(crate) fn new() -> MultiShardBroker {
-        MultiShardBroker::open(&[MemoryFiles::default(), MemoryFiles::default()], START)
+        MultiShardBroker::open(&config(), &[MemoryFiles::default(), MemoryFiles::default()], START)
     }
 
     /// Starts again from what is on the disks.
     pub(crate) fn restart(&self) -> MultiShardBroker {
+        self.restart_with(self.shards[0].core.config())
+    }
+
+    pub(crate) fn restart_with(&self, config: &ShardConfig) -> MultiShardBroker {
         let files: Vec<MemoryFiles> =
             self.shards.iter().map(|test_shard| test_shard.files.deep_copy()).collect();
         let Now { mono_us, wall_ms } = self.shards[0].now;
         MultiShardBroker::open(
+            config,
             &files,
             Now { mono_us: mono_us + 1_000_000, wall_ms: wall_ms + 1000 },
         )
@@ -126,7 +129,7 @@ impl MultiShardBroker {
         self.shards[usize::from(shard)].take_response(sent)
     }
 
-    fn call<T>(
+    pub(crate) fn call<T>(
         &mut self,
         shard: u16,
         opcode: Opcode,
@@ -153,7 +156,7 @@ impl MultiShardBroker {
         read_table::<TopicAnswer<'_>>(&response.table).unwrap().topic().unwrap().id()
     }
 
-    fn create_group(&mut self, name: &str) -> u32 {
+    pub(crate) fn create_group(&mut self, name: &str) -> u32 {
         let response = self.call(0, Opcode::CreateGroup, |fbb| {
             let name = Some(fbb.create_string(name));
             CreateGroup::create(fbb, &CreateGroupArgs { name, settings: None })

@@ -1,10 +1,11 @@
 //! Limits of a user on topics, groups, stored bytes and delayed messages.
 #![allow(clippy::unwrap_used)] // A panic here fails the test.
 
-use super::teams::{connect_as, start_team_cluster};
-use ringmq::{Client, ErrorKind, Filter, GroupSpec, Message, Queue, TopicSpec};
-use ringmq_tests::server::WAIT_TIMEOUT;
-use ringmq_tests::test_cluster::wait_for_topic;
+use super::teams::{connect_as, start_team_cluster, team_user};
+use super::users::SecuredCluster;
+use ringmq::{Client, Compression, ErrorKind, Filter, GroupSpec, Message, Queue, TopicSpec};
+use ringmq_tests::server::{BrokerOptions, WAIT_TIMEOUT};
+use ringmq_tests::test_cluster::{send_all, wait_for_topic};
 use ringmq_tests::wait::{eventually, until, until_ok};
 use std::time::Duration;
 
@@ -123,6 +124,45 @@ fn stored_bytes_are_limited_across_shards_and_restarts() {
     assert!(!sends("alpha", 0));
     cluster.run_ok(&["topic", "purge", "alpha-orders"]);
     eventually("purged messages do not count", || sends("alpha", 0));
+}
+
+/// The quota is reached long before any shard has filled a segment.
+#[test]
+fn a_size_limit_below_the_quota_lets_a_user_continue_with_many_shards() {
+    const SHARDS: u16 = 16;
+    const LIMIT_BYTES: u64 = 2 << 20;
+    let cluster = SecuredCluster::start();
+    let _broker = BrokerOptions { shards: SHARDS, ..cluster.broker_options("a") }.start();
+    cluster.create_first_user();
+    cluster.servers.runtime().block_on(async {
+        let root = connect_as(&cluster, "root").await;
+        root.admin().create_user(team_user("alpha")).await.unwrap();
+        let spec =
+            TopicSpec::new("alpha-orders").queues(SHARDS.into()).retention_bytes(LIMIT_BYTES);
+        root.admin().create_topic(spec).await.unwrap();
+    });
+    cluster.run_ok(&["user", "alter", "alpha", "--max-stored-bytes=2560KiB"]);
+    cluster.servers.runtime().block_on(async {
+        let root = connect_as(&cluster, "root").await;
+        let alpha = connect_as(&cluster, "alpha").await;
+        wait_for_topic(&alpha, "alpha-orders").await;
+        let producer = alpha.producer("p").timeout(WAIT_TIMEOUT).compression(Compression::None);
+        let producer = producer.build().await.unwrap();
+        for _ in 0..3 {
+            let message = |n: u32| {
+                let queue = Queue::new("alpha-orders", "a", n % u32::from(SHARDS));
+                Message::new("alpha-orders", vec![7; 4000]).queue(queue)
+            };
+            send_all(&producer, (0..640).map(message)).await;
+            until_ok("the user is below its quota", async || {
+                let queues = root.admin().topic_stats("alpha-orders").await.unwrap();
+                let bytes: u64 = queues.iter().map(|it| it.bytes).sum();
+                assert!(bytes >= LIMIT_BYTES, "only {bytes} bytes are kept");
+                if bytes < LIMIT_BYTES / 5 * 6 { Ok(()) } else { Err(format!("{bytes} bytes")) }
+            })
+            .await;
+        }
+    });
 }
 
 /// promise: bounded

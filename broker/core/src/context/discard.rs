@@ -57,8 +57,7 @@ impl<M: Memory> ShardContext<M> {
         self.caller.as_ref().map(|caller| Arc::clone(&caller.user))
     }
 
-    /// Expires a topic's messages up to and including this segment. The new first offsets are
-    /// logged, or a restart would bring back messages that groups have passed.
+    /// Expires a topic's messages up to and including this segment.
     pub(crate) fn expire_through_segment(
         &mut self,
         topic: u32,
@@ -71,15 +70,36 @@ impl<M: Memory> ShardContext<M> {
             slots.map(|slot| (*slot, queues.at(*slot).min_offset)).collect();
         let discarded = &mut self.metrics.discarded;
         self.state.expire_through(topic, segment, &mut discarded.permit(DiscardReason::Retention));
-        self.metrics.expired_messages = discarded.count(DiscardReason::Retention);
         min_offsets.retain(|(slot, min)| self.state.queues.at(*slot).min_offset > *min);
+        self.log_expiry(&Vec::from_iter(min_offsets.into_iter().map(|(slot, _)| slot)), out);
+    }
+
+    /// Expires the messages of queues before these offsets.
+    pub(crate) fn expire_before_offsets(
+        &mut self,
+        offsets_by_slot: &BTreeMap<u32, u64>,
+        out: &mut Outbox<M::Block>,
+    ) {
+        for (slot, offset) in offsets_by_slot {
+            let queue = self.state.queues.at_mut(*slot);
+            assert!(*offset <= queue.visible_end, "only visible messages expire");
+            queue
+                .drop_before(*offset, &mut self.metrics.discarded.permit(DiscardReason::Retention));
+        }
+        self.log_expiry(&Vec::from_iter(offsets_by_slot.keys().copied()), out);
+    }
+
+    /// Logs the new first offsets of queues, or a restart would bring back messages that groups have
+    /// passed.
+    fn log_expiry(&mut self, slots: &[u32], out: &mut Outbox<M::Block>) {
+        self.metrics.expired_messages = self.metrics.discarded.count(DiscardReason::Retention);
         // The reserve of a full log is for the next snapshot, which has the first offsets too.
-        if min_offsets.is_empty() || self.check_can_write().is_err() {
+        if slots.is_empty() || self.check_can_write().is_err() {
             return;
         }
-        for part in min_offsets.chunks(PART_ROWS_MAX) {
+        for part in slots.chunks(PART_ROWS_MAX) {
             let mut slice = SnapshotSlice::queues();
-            for (slot, _) in part {
+            for slot in part {
                 slice.add_queue(&self.state.queues.at(*slot).state());
             }
             self.log.append_state(RecordKind::Snapshot, slice.payload(), false, self.now, out);

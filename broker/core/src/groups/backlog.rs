@@ -221,7 +221,7 @@ pub(super) fn queue_keys_of<M: Memory>(
 
 /// The first pair of group and topic, at or after this one, for which this shard has an offset, an
 /// owner or a pop.
-pub(super) fn next_pair_with_consumer_state<M: Memory>(
+fn next_pair_with_consumer_state<M: Memory>(
     cx: &ShardContext<M>,
     (group, topic): (u32, u32),
 ) -> Option<(u32, u32)> {

@@ -11,9 +11,7 @@
 
 use crate::attempts::DeliveryAttemptCounts;
 use crate::context::ShardContext;
-use crate::groups::backlog::{
-    BacklogTracker, END_OF_TOPIC, GroupQueueKey, next_pair_with_consumer_state,
-};
+use crate::groups::backlog::{BacklogTracker, END_OF_TOPIC, GroupQueueKey};
 use crate::groups::start_offsets::has_consumed;
 use crate::interface::{Memory, Outbox};
 use crate::peer::{GroupStartTime, PeerMessage, QueueId, encode_member_id};
@@ -38,9 +36,6 @@ const TIMED_OUT_PER_OFFSET: usize = 16;
 /// This many groups and topics with the most messages are reported, as many with the oldest, and as
 /// many with failed attempts.
 const REPORTED_MAX: usize = 200;
-/// Other shards are told again what groups consume after this many rounds: one may have started
-/// later.
-const ROUNDS_TO_REPEAT: u64 = 10;
 /// Once a request has examined this many popped messages whose invisible time has expired (about
 /// 200 µs), its remaining queues get `Busy`, and the client retries.
 const TIMED_OUT_PER_REQUEST: usize = 20_000;
@@ -88,7 +83,6 @@ enum LagRoundCursor {
 pub(crate) struct LagTracker {
     pub(super) backlogs: BacklogTracker,
     begun_us: u64,
-    rounds: u64,
     next: LagRoundCursor,
     /// Dead letters that are not handled.
     dead_letters: u64,
@@ -144,7 +138,7 @@ impl LagTracker {
         match self.next {
             LagRoundCursor::Idle if now.mono_us < self.begun_us + ROUND_US => {}
             LagRoundCursor::Idle => {
-                (self.begun_us, self.rounds) = (now.mono_us, self.rounds + 1);
+                self.begun_us = now.mono_us;
                 // No topic has the id 0.
                 self.step_groups(cx, (0, QueueId { topic: 0, queue: 0 }), out);
             }
@@ -222,22 +216,22 @@ impl LagTracker {
         timed_out
     }
 
-    /// Whether the other shards must be told that a group consumes a topic.
+    /// Whether the other shards must be told that a group consumes a topic. They are told once.
     fn should_announce_to_shards<M: Memory>(
         &mut self,
         cx: &ShardContext<M>,
-        group_and_topic: (u32, u32),
+        (group, topic): (u32, u32),
     ) -> bool {
         let registry = &cx.state.registry;
-        if registry.group(group_and_topic.0).is_none()
-            || registry.topic(group_and_topic.1).is_none()
-        {
-            self.backlogs.untrack(group_and_topic);
-            return false;
+        if registry.group(group).is_some() && registry.topic(topic).is_some() {
+            return self.backlogs.track((group, topic));
         }
-        let is_due = self.rounds.is_multiple_of(ROUNDS_TO_REPEAT);
-        self.backlogs.track(group_and_topic)
-            || is_due && next_pair_with_consumer_state(cx, group_and_topic) == Some(group_and_topic)
+        // Another shard may know a new group or topic before this one.
+        let (_, last_topic, last_group) = registry.snapshot_header();
+        if group <= last_group && topic <= last_topic {
+            self.backlogs.untrack((group, topic));
+        }
+        false
     }
 
     /// Counts unhandled dead letters, topic by topic. Adds to `begun` the groups and topics whose

@@ -6,6 +6,7 @@
 //! | `seal` | writes the index of a segment that is full, from the rows in `state/sealing.rs` |
 //! | `retention` | hides expired messages, and deletes segments that nobody needs |
 //! | `size_limit` | divides a topic's `retention_bytes` between the shards |
+//! | `readable_bytes` | measures a topic for its size limit, and finds its oldest messages |
 //! | `compaction` | appends the newest messages of keys again before they expire |
 //! | `early_roll` | begins snapshots and segments early, so that expired segments can be deleted |
 //! | `hole_punching` | frees the space of expired messages in segments that others still need |
@@ -30,6 +31,7 @@ use std::rc::Rc;
 pub(crate) mod compaction;
 pub(crate) mod early_roll;
 pub(crate) mod hole_punching;
+mod readable_bytes;
 pub(crate) mod rebuild;
 pub(crate) mod retention;
 pub(crate) mod seal;
@@ -70,7 +72,8 @@ impl LogMaintenance {
     pub(crate) fn next_wake<M: Memory>(&self, cx: &ShardContext<M>) -> Option<u64> {
         let snapshot = self.snapshots.is_in_progress().then_some(0);
         let index_rebuild = self.index_rebuild.next_wake(&cx.indexes);
-        index_rebuild.into_iter().chain(snapshot).chain(self.compactor.next_wake(cx)).min()
+        let others = self.compactor.next_wake(cx).into_iter().chain(self.retention.next_wake(cx));
+        index_rebuild.into_iter().chain(snapshot).chain(others).min()
     }
 
     /// Runs one step of every maintenance task.

@@ -2,14 +2,14 @@
 //!
 //! A topic's messages expire by whole segments, the oldest first: when the newest message that a
 //! segment holds of it is older than the topic's retention time, or when the later segments alone
-//! hold as much as the shard's share of the topic's size limit, or when all of them were purged. A
-//! segment in which every topic has expired is deleted.
+//! hold as much as the shard's share of the topic's size limit, or when all of them were purged. Far
+//! above that share, single messages expire too. A segment in which every topic has expired is deleted.
 //!
 //! Invariants:
 //! - a message younger than its topic's retention time is kept, whatever the wall clock shows: its
 //!   age is the time that passed while the shard was open, and for the time before a [`JumpGuardedWallClock`]
 //!   decides;
-//! - the earliest readable offset moves for all queues of a topic at once, and never back;
+//! - the messages of a topic expire in the order of the log, and a first offset never moves back;
 //! - only the first segment of the log is deleted, and only below the second-newest snapshot that
 //!   units name: recovery always finds a complete one, even if the newest is corrupt;
 //! - the copy of an incoming queue does not expire, unless the disk is short of space;
@@ -24,7 +24,7 @@ use crate::log::Segment;
 use crate::maintenance::LogMaintenance;
 use crate::maintenance::compaction::CompactionTask;
 use crate::maintenance::early_roll::two_snapshots_bytes;
-use crate::maintenance::size_limit::TopicSizeReports;
+use crate::maintenance::size_limit::{ShardShare, TopicSizeLimits};
 use crate::peer::{QueueId, TopicSizeOnShard};
 use crate::queue::EntryLocation;
 use crate::state::ShardState;
@@ -45,9 +45,11 @@ const FULL_DISK_INTERVAL_US: u64 = 100_000;
 #[derive(Debug)]
 pub(crate) struct RetentionScanner {
     clock: JumpGuardedWallClock,
-    sizes: TopicSizeReports,
+    sizes: TopicSizeLimits,
     /// The active segment, and when its first record came; `None`: before the shard was opened.
     active_segment_since: (u32, Option<u64>),
+    /// A segment, and how many of its queues have their topic in the rounds.
+    tracked_queues: (u32, usize),
     /// When the first record came, for sealed segments that are not indexed yet.
     first_record_us_by_segment: BTreeMap<u32, u64>,
     opened_us: u64,
@@ -79,8 +81,9 @@ impl RetentionScanner {
         segment_topics.set_latest_store_times(now);
         RetentionScanner {
             clock: JumpGuardedWallClock::from_log_time(last_ms, now, hold_ms),
-            sizes: TopicSizeReports::default(),
+            sizes: TopicSizeLimits::default(),
             active_segment_since: (active, None),
+            tracked_queues: (active, 0),
             first_record_us_by_segment: BTreeMap::new(),
             opened_us: now.mono_us,
             last_topic: None,
@@ -95,6 +98,22 @@ impl RetentionScanner {
 
     pub(crate) fn clock(&self) -> JumpGuardedWallClock {
         self.clock.clone()
+    }
+
+    /// When a topic's size limit needs its next step, in `Now::mono_us`.
+    pub(super) fn next_wake<M: Memory>(&self, cx: &ShardContext<M>) -> Option<u64> {
+        self.sizes.next_wake().filter(|_| cx.log.failure().is_none() && !cx.stopping)
+    }
+
+    /// Adds the topics of the active segment to the rounds: a size limit counts their messages too.
+    fn track_active_topics<M: Memory>(&mut self, cx: &mut ShardContext<M>) {
+        let active = cx.log.active_segment();
+        let slots = cx.sealing.queue_slots_in_active(active);
+        let known = if self.tracked_queues.0 == active { self.tracked_queues.1 } else { 0 };
+        for slot in slots.iter().skip(known).filter(|slot| cx.state.queues.is_live(**slot)) {
+            cx.state.segment_topics.track_topic(cx.state.queues.at(*slot).id.topic);
+        }
+        self.tracked_queues = (active, slots.len());
     }
 
     /// Records which segment is active. `has_messages`: some were stored since the shard was
@@ -208,8 +227,8 @@ impl<M: Memory> ShardContext<M> {
         firsts.map(|(segment, ..)| segment).min()
     }
 
-    /// Expires the segments in which a topic has only purged messages.
-    fn expire_purged(&mut self, topic: u32, out: &mut Outbox<M::Block>) {
+    /// Expires the segments in which a topic has only messages before the first offsets.
+    fn expire_unreadable_segments(&mut self, topic: u32, out: &mut Outbox<M::Block>) {
         let purged_at = *self.state.removals.last_purge_log_end.get_or_insert(self.log.appended());
         if purged_at > self.log.watermark() {
             return;
@@ -247,31 +266,24 @@ impl RetentionScanner {
         out: &mut Outbox<M::Block>,
     ) {
         let Some(policy) = cx.retention_policy(topic, wall_ms) else { return };
+        if cx.state.removals.was_purged(topic) && !cx.is_compacted(topic) {
+            cx.expire_unreadable_segments(topic, out);
+        }
+        let share = self.sizes.share_of_limit(cx, topic, policy.retention_bytes, out);
+        // Sealed segments also hold messages that consumers cannot read.
+        let sealed_bytes = cx.state.segment_topics.topic_bytes(topic);
+        let retention_bytes = share.map_or(0, |it| {
+            it.share_bytes.saturating_add(sealed_bytes.saturating_sub(it.readable_bytes))
+        });
+        let limit = policy.retention_bytes;
+        let policy = RetentionPolicy { retention_bytes, ..policy };
         if cx.is_compacted(topic) {
-            let policy = RetentionPolicy {
-                retention_bytes: self.sizes.shard_share_of_byte_limit(
-                    cx,
-                    topic,
-                    policy.retention_bytes,
-                ),
-                ..policy
-            };
             return self.expire_compacted(cx, topic, policy, out);
         }
-        if cx.state.removals.was_purged(topic) {
-            cx.expire_purged(topic, out);
-        }
-        let policy = RetentionPolicy {
-            retention_bytes: self.sizes.shard_share_of_byte_limit(
-                cx,
-                topic,
-                policy.retention_bytes,
-            ),
-            ..policy
-        };
         if !cx.may_apply_retention(topic) {
             return;
         }
+        let expired_before = cx.metrics.expired_messages;
         // A source that stays offline must not fill this disk. Its mover copies the queue again.
         let kept_from =
             cx.first_segment_of_incoming_move(topic).filter(|_| !cx.is_any_replica_low_on_disk());
@@ -287,6 +299,16 @@ impl RetentionScanner {
         let expired = segment_topics.expire(topic, policy, may_expire, corrected_ms);
         if let Some(last) = expired {
             cx.expire_through_segment(topic, last, out);
+        }
+        if let Some(ShardShare { readable_bytes, share_bytes }) = share
+            && readable_bytes >= share_bytes
+        {
+            self.sizes.trim_to_share(cx, topic, share_bytes, out);
+            cx.expire_unreadable_segments(topic, out);
+        }
+        if cx.metrics.expired_messages != expired_before {
+            // The other shards must not count on what has just expired.
+            self.sizes.share_of_limit(cx, topic, limit, out);
         }
     }
 
@@ -413,10 +435,15 @@ impl LogMaintenance {
         log_clock_jump(cx, out);
         let has_messages = cx.has_stored_messages();
         self.retention.track_active_segment(cx.log.active_segment(), has_messages, now);
+        for topic in self.retention.sizes.begin_step(now.mono_us, TOPICS_PER_STEP) {
+            let wall_ms = self.retention.clock.trusted_wall_ms(now);
+            self.retention.expire_topic(cx, topic, wall_ms, out);
+        }
         let is_due = now.mono_us >= self.retention.next_round_us;
         if self.retention.last_topic.is_none() && !is_due && !self.retention.is_round_requested {
             return;
         }
+        self.retention.track_active_topics(cx);
         let topics = cx.state.segment_topics.topics_after(self.retention.last_topic);
         let topics: Vec<u32> = topics.take(TOPICS_PER_STEP).collect();
         let wall_ms = self.retention.clock.trusted_wall_ms(now);

@@ -1,93 +1,185 @@
 //! Enforces a topic's `retention_bytes` across the broker. Its shards report their sizes to each
-//! other; above the limit, the largest are trimmed to the same size.
+//! other; above the limit, the largest are trimmed to the same size, their *share*.
+//!
+//! Whole segments expire first, which is cheap. With many shards a share is less than a segment, so
+//! a shard that is still far above it expires single messages.
 //!
 //! Invariants:
 //! - only messages that consumers can read count: no purged ones, and no queue that has left or not arrived;
 //! - a report counts only for the version of the topic in which it was measured, so a queue that moves
-//!   never counts twice. A missing report counts as 0, which keeps more.
+//!   never counts twice. A missing report counts as 0, which keeps more;
+//! - only changes are reported: the shards of a broker start together, and lose no message.
 
 use crate::context::ShardContext;
 use crate::interface::{Memory, Outbox};
+use crate::maintenance::readable_bytes::{ReadableTopicSize, StepProgress};
 use crate::peer::{PeerMessage, TopicSizeOnShard};
-use crate::state::registry::RegisteredTopic;
 use ringmq_schema::placement::shard_of_queue;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-/// An unchanged size is reported again after this time, for shards that became masters later.
+/// Single messages expire once a shard exceeds its share by one part in this many. A share of a few
+/// segments never gets there, and so costs no reads of indexes.
+const EXCESS_DIVISOR: u64 = 2;
+/// A difference of one part in this many is not worth a report at once, nor further expiry.
+const TOLERANCE_DIVISOR: u64 = 16;
+/// Interval between reports of a size that has grown by less than the tolerance.
 const REPORT_INTERVAL_US: u64 = 10_000_000;
+/// Entries of queues that one step examines: about 100 µs.
+const ENTRIES_PER_STEP: usize = 32 << 10;
+/// Pause before unfinished topics continue, in which the pages of their indexes arrive.
+const RESUME_US: u64 = 5_000;
 
-/// The last reports about topics with a size limit. They are not in the log.
+/// The sizes of topics with a size limit. They are not in the log.
 #[derive(Debug, Default)]
-pub(super) struct TopicSizeReports {
-    /// The last report, by topic and shard.
-    sizes_by_topic_and_shard: BTreeMap<(u32, u16), TopicSizeOnShard>,
-    /// Reports to send, by receiving shard.
-    unsent: BTreeMap<u16, Vec<TopicSizeOnShard>>,
-    repeat_us: u64,
+pub(super) struct TopicSizeLimits {
+    own_by_topic: BTreeMap<u32, OwnTopicSize>,
+    /// The last reports of the other shards.
+    others_by_topic_and_shard: BTreeMap<(u32, u16), TopicSizeOnShard>,
+    /// Topics whose own report is not sent yet.
+    unsent: BTreeSet<u32>,
+    /// Topics that are being measured or trimmed, and when they continue.
+    unfinished: BTreeSet<u32>,
+    resume_us: u64,
+    /// Entries that this step may still examine.
+    work: usize,
+    cleanup_us: u64,
 }
 
-impl TopicSizeReports {
+#[derive(Debug, Default)]
+struct OwnTopicSize {
+    readable: ReadableTopicSize,
+    /// The topic's version and bytes in the last report, and its time.
+    reported: (u64, u64),
+    reported_us: u64,
+    is_trimming: bool,
+}
+
+/// What a shard has of a topic, and what it must keep.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ShardShare {
+    pub(super) readable_bytes: u64,
+    pub(super) share_bytes: u64,
+}
+
+impl TopicSizeLimits {
     pub(super) fn update(&mut self, shard: u16, sizes: &[TopicSizeOnShard]) {
-        self.sizes_by_topic_and_shard.extend(sizes.iter().map(|size| ((size.topic, shard), *size)));
+        self.others_by_topic_and_shard.extend(sizes.iter().map(|it| ((it.topic, shard), *it)));
     }
 
-    /// Returns the bytes of a topic that this shard's sealed segments may hold, if the broker's limit
-    /// is `limit`. For both, 0 is no limit.
-    pub(super) fn shard_share_of_byte_limit<M: Memory>(
-        &mut self,
-        cx: &ShardContext<M>,
-        id: u32,
-        limit: u64,
-    ) -> u64 {
-        let Some(topic) = cx.state.registry.topic(id).filter(|_| limit > 0) else { return 0 };
-        let own = cx.config.shard;
-        let size = TopicSizeOnShard {
-            topic: id,
-            version: topic.version,
-            bytes: readable_bytes(cx, topic),
-        };
-        if self.sizes_by_topic_and_shard.insert((id, own), size) != Some(size) {
-            let queues = topic.settings.read_queues.max(topic.settings.write_queues);
-            let shards = (0..queues).map(|queue| shard_of_queue(id, queue, cx.config.shards));
-            for shard in shards.take(cx.config.shards.into()).filter(|shard| *shard != own) {
-                self.unsent.entry(shard).or_default().push(size);
-            }
+    /// When unfinished topics continue, in `Now::mono_us`.
+    pub(super) fn next_wake(&self) -> Option<u64> {
+        (!self.unfinished.is_empty()).then_some(self.resume_us)
+    }
+
+    /// Begins a step. Returns at most `max` unfinished topics that are to be examined again.
+    pub(super) fn begin_step(&mut self, now_us: u64, max: usize) -> Vec<u32> {
+        self.work = ENTRIES_PER_STEP;
+        if self.unfinished.is_empty() || now_us < self.resume_us {
+            return Vec::new();
         }
-        let reports = self.sizes_by_topic_and_shard.range((id, 0)..=(id, u16::MAX));
-        let others = reports.filter(|((_, shard), it)| *shard != own && it.version == size.version);
-        let unreadable = cx.state.segment_topics.topic_bytes(id).saturating_sub(size.bytes);
-        fair_share(limit, others.map(|(_, it)| it.bytes).collect()).saturating_add(unreadable)
+        self.resume_us = now_us + RESUME_US;
+        std::iter::from_fn(|| self.unfinished.pop_first()).take(max).collect()
     }
 
-    /// Sends the sizes that have changed.
+    fn note_progress(&mut self, topic: u32, progress: StepProgress, now_us: u64) {
+        if progress == StepProgress::Unfinished {
+            self.resume_us = self.resume_us.max(now_us + 1);
+            self.unfinished.insert(topic);
+        }
+    }
+
+    /// Measures a topic, and divides the broker's `limit` for it. `None`: it has none.
+    pub(super) fn share_of_limit<M: Memory>(
+        &mut self,
+        cx: &mut ShardContext<M>,
+        topic: u32,
+        limit: u64,
+        out: &mut Outbox<M::Block>,
+    ) -> Option<ShardShare> {
+        if limit == 0 {
+            // The last report would be stale when the topic gets a limit again.
+            if self.own_by_topic.remove(&topic).is_some() {
+                self.unsent.insert(topic);
+            }
+            return None;
+        }
+        let version = cx.state.registry.topic(topic)?.version;
+        let now_us = cx.now.mono_us;
+        let own = self.own_by_topic.entry(topic).or_default();
+        let progress = own.readable.measure(cx, topic, &mut self.work, out);
+        let bytes = own.readable.bytes();
+        let (reported_version, reported) = own.reported;
+        let is_due = reported_version != version
+            || !(reported..=reported + reported / TOLERANCE_DIVISOR).contains(&bytes)
+            || bytes != reported && now_us >= own.reported_us + REPORT_INTERVAL_US;
+        if is_due {
+            (own.reported, own.reported_us) = ((version, bytes), now_us);
+            self.unsent.insert(topic);
+        }
+        self.note_progress(topic, progress, now_us);
+        let reports = self.others_by_topic_and_shard.range((topic, 0)..=(topic, u16::MAX));
+        let others = reports.filter(|(_, it)| it.version == version).map(|(_, it)| it.bytes);
+        Some(ShardShare { readable_bytes: bytes, share_bytes: fair_share(limit, others.collect()) })
+    }
+
+    /// Expires a topic's oldest messages, if the shard has far more than its share.
+    pub(super) fn trim_to_share<M: Memory>(
+        &mut self,
+        cx: &mut ShardContext<M>,
+        topic: u32,
+        share: u64,
+        out: &mut Outbox<M::Block>,
+    ) {
+        let Some(own) = self.own_by_topic.get_mut(&topic) else { return };
+        let tolerance = share / TOLERANCE_DIVISOR;
+        if own.readable.bytes().saturating_sub(share) <= tolerance {
+            own.is_trimming = false;
+            return;
+        }
+        // Whole segments may have expired since the share was computed.
+        let mut progress = own.readable.measure(cx, topic, &mut self.work, out);
+        let excess = own.readable.bytes().saturating_sub(share);
+        // A user who is blocked by its quota sends nothing, so its topics would not grow further.
+        own.is_trimming |= excess > share / EXCESS_DIVISOR || cx.is_near_stored_limit(Some(topic));
+        if own.is_trimming && progress == StepProgress::Finished {
+            let bytes = excess.saturating_sub(tolerance)..excess;
+            let oldest;
+            (oldest, progress) = own.readable.take_oldest(cx, bytes, &mut self.work, out);
+            own.is_trimming = progress == StepProgress::Unfinished;
+            cx.expire_before_offsets(&oldest.min_offsets_by_slot, out);
+        }
+        self.note_progress(topic, progress, cx.now.mono_us);
+    }
+
+    /// Sends the sizes that have changed, in one message to each shard that has their queues.
     pub(super) fn send_reports<M: Memory>(
         &mut self,
         cx: &mut ShardContext<M>,
         out: &mut Outbox<M::Block>,
     ) {
-        for (shard, sizes) in std::mem::take(&mut self.unsent) {
+        let registry = &cx.state.registry;
+        let mut by_shard = BTreeMap::<u16, Vec<TopicSizeOnShard>>::new();
+        for topic in
+            std::mem::take(&mut self.unsent).into_iter().filter_map(|id| registry.topic(id))
+        {
+            let own = self.own_by_topic.get(&topic.id);
+            let (version, bytes) = own.map_or((topic.version, 0), |it| it.reported);
+            let queues = topic.settings.read_queues.max(topic.settings.write_queues);
+            let shards = (0..queues).map(|queue| shard_of_queue(topic.id, queue, cx.config.shards));
+            for shard in shards.take(cx.config.shards.into()).filter(|it| *it != cx.config.shard) {
+                let size = TopicSizeOnShard { topic: topic.id, version, bytes };
+                by_shard.entry(shard).or_default().push(size);
+            }
+        }
+        if cx.now.mono_us >= self.cleanup_us {
+            self.cleanup_us = cx.now.mono_us + REPORT_INTERVAL_US;
+            self.own_by_topic.retain(|topic, _| !registry.is_deleted(*topic));
+            self.others_by_topic_and_shard.retain(|(topic, _), _| !registry.is_deleted(*topic));
+        }
+        for (shard, sizes) in by_shard {
             cx.send_to_shard(shard, PeerMessage::TopicSizes(sizes), out);
         }
-        if cx.now.mono_us >= self.repeat_us {
-            self.repeat_us = cx.now.mono_us + REPORT_INTERVAL_US;
-            self.sizes_by_topic_and_shard.retain(|(topic, shard), _| {
-                *shard != cx.config.shard && cx.state.registry.topic(*topic).is_some()
-            });
-        }
     }
-}
-
-fn readable_bytes<M: Memory>(cx: &ShardContext<M>, topic: &RegisteredTopic) -> u64 {
-    let state = &cx.state;
-    if topic.settings.moves.is_none() && !state.removals.was_purged(topic.id) {
-        return state.segment_topics.topic_bytes(topic.id);
-    }
-    let queues = state.queues.slots_of(topic.id).iter().map(|slot| state.queues.at(*slot));
-    let open = queues.filter(|queue| !topic.settings.is_queue_closed_by_move(queue.id.queue));
-    let readable = open.flat_map(|queue| {
-        queue.indexed_ranges.iter().filter(|it| it.first_offset >= queue.min_offset)
-    });
-    readable.map(|stretch| u64::from(stretch.bytes)).sum()
 }
 
 /// Divides a limit evenly, after the shards that need less than an even share have got what they need.

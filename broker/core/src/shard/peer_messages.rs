@@ -5,7 +5,6 @@ use crate::groups::start_offsets::handle_start_step;
 use crate::interface::{Memory, Outbox};
 use crate::peer::PeerMessage;
 use crate::shard::Shard;
-use crate::state::quota_usage::StorageQuotaUsage;
 use crate::topics::changes::{handle_full_registry, handle_registry_change};
 use crate::transactions::check_backs::PendingCheckBack;
 
@@ -87,13 +86,7 @@ impl<M: Memory> Shard<M> {
             }
             PeerMessage::ConsumedGroupTopics(pairs) => self.lags.add_consumed_topics(&pairs),
             PeerMessage::TopicSizes(sizes) => self.maintenance.update_topic_sizes(from, &sizes),
-            PeerMessage::QuotaUsage { user, bytes, delayed } => {
-                self.cx.quota_usage.update(
-                    user,
-                    from,
-                    StorageQuotaUsage { stored_bytes: bytes, delayed_messages: delayed },
-                );
-            }
+            PeerMessage::QuotaUsage(changes) => self.cx.quota_usage.apply_report(from, &changes),
             PeerMessage::QueueIncomplete(queue) => {
                 self.changes.mark_queue_incomplete(&mut self.cx, queue, out)
             }

@@ -137,6 +137,11 @@ impl SegmentRetentionTable {
         }
     }
 
+    /// Lists a topic that may have no sealed segment yet.
+    pub(crate) fn track_topic(&mut self, topic: u32) {
+        self.topics.entry(topic).or_default();
+    }
+
     /// The next topics after this one that own messages.
     pub(crate) fn topics_after(&self, last: Option<u32>) -> impl Iterator<Item = u32> + '_ {
         let from = last.map_or(0, |last| last.saturating_add(1));

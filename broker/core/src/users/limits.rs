@@ -1,8 +1,8 @@
 //! Enforces users' quotas on topics, groups, stored bytes and delayed messages.
 //!
 //! Invariants:
-//! - usage is not stored: each shard measures the topics of one user after another, and reports to
-//!   the other shards. Between two rounds, it adds what the user sends to it;
+//! - usage is not stored: each shard measures the topics of one user after another, and reports what
+//!   has changed to the other shards. Between two rounds, it adds what the user sends to it;
 //! - only new topics, new groups and sends are rejected. Retries, dead letters and commits never
 //!   are.
 
@@ -20,6 +20,9 @@ use std::sync::Arc;
 
 /// Time between the beginnings of two rounds.
 const ROUND_INTERVAL_US: u64 = 1_000_000;
+/// The same while a shard writes nothing. Its usage then changes only in rare cases, such as expiry
+/// on a full disk.
+const IDLE_ROUND_INTERVAL_US: u64 = 10_000_000;
 /// A step ends with the user that brings the examined topics to this number.
 const TOPICS_PER_STEP: usize = 2_000;
 /// A user is near its limit of stored bytes from this share of it on.
@@ -163,6 +166,7 @@ impl<M: Memory> ShardContext<M> {
                     stored_bytes: here.stored_bytes + added.stored_bytes,
                     delayed_messages: here.delayed_messages + added.delayed_messages,
                 };
+                self.quota_usage.scanned_state = None;
                 return Ok(());
             };
         Err(RequestError { retry_after_ms: 1000, ..request_error(Status::Busy, text) })
@@ -181,35 +185,39 @@ impl<M: Memory> ShardContext<M> {
         })
     }
 
-    /// Measures and reports the usage of the next users that have limits.
+    /// Measures the usage of the next users that have limits, and reports the changes.
     pub(crate) fn step_quota_scan(&mut self, out: &mut Outbox<M::Block>) {
-        let accounts = self.state.registry.accounts();
+        let own = self.config.shard;
+        let mut changes = Vec::new();
         if self.quota_usage.last_scanned_user.is_none() {
-            if self.now.mono_us < self.quota_usage.scan_started_us + ROUND_INTERVAL_US {
+            let state = Some((self.state.registry.version(), self.log.appended()));
+            let is_idle = self.quota_usage.scanned_state == state;
+            let interval_us = if is_idle { IDLE_ROUND_INTERVAL_US } else { ROUND_INTERVAL_US };
+            if self.now.mono_us < self.quota_usage.scan_started_us + interval_us {
                 return;
             }
             self.quota_usage.scan_started_us = self.now.mono_us;
-            self.quota_usage.by_user_and_shard.retain(|name, _| accounts.has_storage_quota(name));
+            self.quota_usage.scanned_state = state;
+            let has_quota = |user: &str| self.state.registry.accounts().has_storage_quota(user);
+            changes = self.quota_usage.forget_users_without_quota(own, has_quota);
         }
         let mut examined = 0;
         while examined < TOPICS_PER_STEP {
             let last = self.quota_usage.last_scanned_user.take();
             let Some(user) = self.state.registry.accounts().next_user_with_quota(last.as_deref())
             else {
-                return;
+                break;
             };
-            let (StorageQuotaUsage { stored_bytes: bytes, delayed_messages: delayed }, topics) =
-                self.measure_usage(&user);
-            let own = self.config.shard;
-            for shard in (0..self.config.shards).filter(|shard| *shard != own) {
-                self.send_to_shard(
-                    shard,
-                    PeerMessage::QuotaUsage { user: Arc::clone(&user), bytes, delayed },
-                    out,
-                );
-            }
-            examined += topics + usize::from(self.config.shards);
+            let (usage, topics) = self.measure_usage(&user);
+            changes.extend(self.quota_usage.report_if_changed(&user, usage));
+            examined += topics + 1;
             self.quota_usage.last_scanned_user = Some(user);
+        }
+        if !changes.is_empty() {
+            let message = PeerMessage::QuotaUsage(changes.into());
+            for shard in (0..self.config.shards).filter(|shard| *shard != own) {
+                self.send_to_shard(shard, message.clone(), out);
+            }
         }
     }
 

@@ -1,0 +1,59 @@
+//! Recovery wipes what could rejoin the log, and writes nothing where no write was torn.
+
+use crate::harness::{MemoryFiles, TestShard, build_batch};
+use crate::replicas::{TestSlave, fill, open_master};
+use ringmq_core::{BLOCK_BYTES, Input};
+use ringmq_schema::produce::Flush;
+use ringmq_schema::record::UNIT_HEADER_BYTES;
+
+const BLOCK: u64 = BLOCK_BYTES as u64;
+
+fn read_block(files: &MemoryFiles, position: u64) -> Vec<u8> {
+    let mut block = vec![0; BLOCK_BYTES];
+    files.read_at(position, &mut block);
+    block
+}
+
+#[test]
+fn a_start_without_a_torn_write_wipes_nothing_in_any_role() {
+    let mut master = open_master();
+    let topic = master.create_topic("t", 1);
+    fill(&mut master, topic, 0, 10);
+    let mut slave = TestSlave::open(MemoryFiles::default(), master.now);
+    slave.connect(&mut master);
+    slave.pass_time(&mut master, 1000);
+    // A recycled segment has valid units of other positions.
+    let stale = read_block(&master.files, 0);
+    let position = master.core.metrics().flushed + 8 * BLOCK;
+    for files in [&master.files, &slave.files] {
+        files.write(position, &stale);
+        let as_master = TestShard::open(master.core.config().clone(), files.deep_copy());
+        assert!(read_block(&as_master.files, position) == stale);
+        let as_slave = TestSlave::open(files.deep_copy(), master.now);
+        assert!(read_block(&as_slave.files, position) == stale);
+    }
+}
+
+#[test]
+fn records_of_a_torn_unit_are_wiped_although_its_header_never_landed() {
+    for is_recycled in [false, true] {
+        let mut master = open_master();
+        let topic = master.create_topic("t", 1);
+        master.produce(topic, 0, &build_batch(topic, 0, 0, 40, 1000), 40, Flush::Sync);
+        master.handle(Input::TurnEnd);
+        let (position, bytes, _) = *master.writes.last().unwrap();
+        assert!(bytes as u64 > 9 * BLOCK);
+        master.files.write(position, &[0; UNIT_HEADER_BYTES]);
+        master.files.write(position + BLOCK, &[0; 3 * BLOCK_BYTES]);
+        if is_recycled {
+            master.files.write(position + 2 * BLOCK, &read_block(&master.files, 0));
+        }
+        let reopened = master.reopen();
+        for block in 4..9 {
+            assert!(
+                read_block(&reopened.files, position + block * BLOCK) == [0; BLOCK_BYTES],
+                "{block}"
+            );
+        }
+    }
+}
