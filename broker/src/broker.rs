@@ -16,13 +16,12 @@ use crate::disk;
 use crate::disk::blocking_pool::{self, BlockingPool, FileJob};
 use crate::disk::recovery::{check_shard_dir, read_replica_page};
 use crate::disk::removal::{RemovalQueue, RemovalWorker};
-use crate::executor::accept::max_accepted_only_to_reject;
 use crate::executor::audit::AuditLog;
+use crate::executor::file_budget::FileDemand;
 use crate::executor::mesh::{ExecutorMesh, MeshMessage};
 use crate::executor::state::{
     AccessServices, BackgroundThreads, BrokerParts, BrokerState, HANDOVER_POLL_INTERVAL, RoleState,
 };
-use crate::executor::transfer_tracker::transfers_max;
 use crate::executor::{self, ExecutorParams};
 use crate::machine::{HostResources, available_memory};
 use crate::net::listen;
@@ -147,7 +146,7 @@ impl Broker {
         }
         let executors =
             config.cores.map_or(machine.cpu_quota, usize::from).min(usize::from(shards));
-        let files = required_fds(&config, usize::from(shards), executors);
+        let files = FileDemand::new(&config, shards, executors).wanted();
         let capabilities = preflight::check_host_and_choose_runtime(
             &data_dir.disk_probe_file(),
             config.runtime,
@@ -158,8 +157,8 @@ impl Broker {
         // Any earlier, the allocator would keep the ring memory of the preflight check's executor.
         sys::make_malloc_keep_freed_memory();
         let executors = capabilities.executors;
-        let max_connections =
-            max_connections_for_fd_limit(preflight::files_max(), usize::from(shards), executors);
+        let files = FileDemand::new(&config, shards, executors).divide(preflight::files_max())?;
+        let max_connections = files.connections;
         if max_connections < config.max_connections {
             tracing::warn!(
                 "at most {max_connections} connections are accepted: the log needs the other files that may be open"
@@ -243,6 +242,7 @@ impl Broker {
             access: AccessServices { authenticator: guard, audit },
             data_dir,
             disk_spaces,
+            files,
             executors,
             instance,
             control: shared,
@@ -594,32 +594,6 @@ fn warn_if_no_name_server(config: &BrokerConfig) {
     }
 }
 
-/// File descriptors reserved for the logs, plus 256 for rings, name servers, metrics requests and
-/// the process itself.
-fn reserved_fds(shards: usize) -> usize {
-    shards * disk::FILES_OPEN_MAX + 256
-}
-
-/// Returns the connection limit that leaves the log its file descriptors when only `files` may be
-/// open. If that is very few, the log gets two thirds.
-fn max_connections_for_fd_limit(files: usize, shards: usize, executors: usize) -> usize {
-    let rest = files - reserved_fds(shards).min(files / 3 * 2);
-    let rest = rest.saturating_sub(executors);
-    rest.saturating_sub(max_accepted_only_to_reject(rest)).max(1)
-}
-
-/// Returns the number of files and sockets that may be open at once with these settings.
-fn required_fds(config: &BrokerConfig, shards: usize, executors: usize) -> usize {
-    // A connection that moves to another executor has two descriptors for a moment.
-    let connections =
-        config.max_connections + max_accepted_only_to_reject(config.max_connections) + executors;
-    let transfers = match config.transfer_threads {
-        0 => 0,
-        _ => executors * transfers_max(config.transfer_bytes.as_usize()),
-    };
-    connections + transfers + reserved_fds(shards)
-}
-
 /// Returns an ID for this incarnation of the broker. Later starts have larger IDs, unless the clock
 /// goes back. When name servers disagree about a broker, clients trust the one with the newest ID.
 fn new_instance_id() -> u64 {
@@ -678,40 +652,4 @@ fn spawn_disk_monitor(state: Arc<BrokerState>) -> anyhow::Result<(Sender<()>, Jo
         }
     });
     Ok((stop, watch.context("cannot start a thread")?))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::config::ByteSize;
-
-    #[test]
-    fn the_files_that_may_be_open_follow_from_the_settings() {
-        let config = BrokerConfig::default();
-        let usual = required_fds(&config, 2, 2);
-        assert!((10_000..20_000).contains(&usual), "{usual} is what many systems allow");
-        let more = BrokerConfig { max_connections: 20_000, ..BrokerConfig::default() };
-        assert_eq!(required_fds(&more, 2, 2), usual + 10_000);
-        assert_eq!(required_fds(&config, 4, 2), usual + 2 * disk::FILES_OPEN_MAX);
-        let none = BrokerConfig { transfer_threads: 0, ..BrokerConfig::default() };
-        let few = BrokerConfig { transfer_bytes: ByteSize::mib(1), ..BrokerConfig::default() };
-        assert!(required_fds(&none, 2, 2) < required_fds(&few, 2, 2));
-        assert!(required_fds(&few, 2, 2) < usual - 1000);
-    }
-
-    #[test]
-    fn connections_leave_the_log_its_files() {
-        let log = reserved_fds(2);
-        for files in [4096, 20_000] {
-            let max_connections = max_connections_for_fd_limit(files, 2, 2);
-            assert!(
-                max_connections + max_accepted_only_to_reject(max_connections) + 2 + log <= files,
-                "{max_connections} of {files}"
-            );
-            assert!(max_connections > files - log - 100, "{max_connections} of {files}");
-        }
-        let max_connections = max_connections_for_fd_limit(128, 2, 2);
-        assert!((30..=42).contains(&max_connections), "{max_connections}");
-        assert_eq!(max_connections_for_fd_limit(3, 2, 2), 1);
-    }
 }

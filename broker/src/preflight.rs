@@ -85,8 +85,8 @@ fn ephemeral_warning(file_system: u64) -> Option<&'static str> {
     }
 }
 
-/// Raises the soft limit of open files as far as possible. A hard limit that is too low only
-/// reduces the number of connections.
+/// Raises the soft limit of open files as far as possible. A hard limit that is lower is divided
+/// by [`crate::executor::file_budget`].
 fn raise_file_limit(wanted: u64) {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let limit = getrlimit(Resource::Nofile);

@@ -5,11 +5,13 @@
 //!   one result;
 //! - no message waits for this: indexes are derived from the log, and retired segments are not
 //!   needed;
-//! - a job that fails reports a failure, whatever the reason.
+//! - a job that fails reports a failure, whatever the reason. But one that frees space waits for a
+//!   descriptor: a segment that stayed while later ones went would leave a gap in the log.
 
 use super::file_check::check_segments_exist;
 use super::markers;
 use super::names::{disk_error, file_name, index_name, spare_index_paths, spare_segment_name};
+use super::open_files::{SHORTAGE_BACKOFF, note_if_shortage};
 use super::recovery::IndexFileWriter;
 use super::removal::{
     FREE_CHUNK_BYTES, RemovalQueue, free_chunk, ignore_not_found, remove_if_exists,
@@ -126,6 +128,7 @@ pub(crate) fn run(
             }
             None => deferred.pop_front().unwrap_or(FileJob::Stop),
         };
+        let mut retry = None;
         match job {
             FileJob::WriteIndex { shard, dir, rows } => {
                 let started = Instant::now();
@@ -135,46 +138,64 @@ pub(crate) fn run(
                 drop(rows);
                 on_result(shard, FileJobResult::Index { base, result, elapsed: started.elapsed() });
             }
-            FileJob::PunchHole { shard, dir, base, at, bytes, freed_bytes: done } => {
-                let result = match punch_chunk(&dir.join(file_name(base)), at + done, bytes - done)
-                {
+            FileJob::PunchHole { shard, dir, base, at, bytes, freed_bytes } => {
+                let path = dir.join(file_name(base));
+                let rest =
+                    |freed_bytes| FileJob::PunchHole { shard, dir, base, at, bytes, freed_bytes };
+                let position = base + at;
+                match punch_chunk(&path, at + freed_bytes, bytes - freed_bytes) {
                     Ok((more, took)) => {
                         paused_until = Instant::now() + took;
-                        if done + more < bytes {
-                            let done = done + more;
-                            deferred.push_front(FileJob::PunchHole {
+                        match freed_bytes + more < bytes {
+                            true => deferred.push_front(rest(freed_bytes + more)),
+                            false => on_result(
                                 shard,
-                                dir,
-                                base,
-                                at,
-                                bytes,
-                                freed_bytes: done,
-                            });
-                            continue;
+                                FileJobResult::Punched { position, result: Ok(()) },
+                            ),
                         }
-                        Ok(())
                     }
-                    Err(error) => Err(error),
-                };
-                on_result(shard, FileJobResult::Punched { position: base + at, result });
+                    Err(error) if note_if_shortage(&error) => retry = Some(rest(freed_bytes)),
+                    Err(error) => {
+                        on_result(shard, FileJobResult::Punched { position, result: Err(error) })
+                    }
+                }
             }
             FileJob::CheckSegmentsExist { shard, dir, segments } => {
                 on_result(shard, FileJobResult::Checked(check_segments_exist(&dir, &segments)));
             }
-            FileJob::Retire { shard, dir, segment, keep_as_spare: keep } => {
-                let retired = remove_or_keep_as_spare(&dir, segment, keep, removals);
-                let is_spare = retired.unwrap_or_else(|error| {
-                    tracing::warn!(shard, "a retired segment stays until the next start: {error}");
-                    false
-                });
-                on_result(
-                    shard,
-                    FileJobResult::Retired { segment, is_spare, keep_requested: keep },
-                );
+            FileJob::Retire { shard, dir, segment, keep_as_spare } => {
+                match remove_or_keep_as_spare(&dir, segment, keep_as_spare, removals) {
+                    Err(error) if note_if_shortage(&error) => {
+                        retry = Some(FileJob::Retire { shard, dir, segment, keep_as_spare })
+                    }
+                    retired => {
+                        on_result(shard, retire_result(shard, segment, keep_as_spare, retired))
+                    }
+                }
             }
             FileJob::Stop => return,
         }
+        if let Some(job) = retry {
+            if deferred.iter().any(|job| matches!(job, FileJob::Stop)) {
+                return;
+            }
+            deferred.push_front(job);
+            paused_until = Instant::now() + SHORTAGE_BACKOFF;
+        }
     }
+}
+
+fn retire_result(
+    shard: u16,
+    segment: SegmentFile,
+    keep_requested: bool,
+    retired: Result<bool, DiskError>,
+) -> FileJobResult {
+    let is_spare = retired.unwrap_or_else(|error| {
+        tracing::warn!(shard, "a retired segment stays until the next start: {error}");
+        false
+    });
+    FileJobResult::Retired { segment, is_spare, keep_requested }
 }
 
 fn build_index(dir: &Path, rows: &SegmentIndexRows) -> Result<IndexSummary, DiskError> {
@@ -240,6 +261,8 @@ fn remove_or_keep_as_spare(
 ) -> Result<bool, DiskError> {
     let path = dir.join(file_name(segment.base));
     let retire = || -> std::io::Result<bool> {
+        // After the marker has moved, no step fails for lack of a descriptor.
+        let open_dir = File::open(dir)?;
         markers::move_log_start_marker(dir, segment.base, segment.base + segment.bytes)?;
         // The index goes first: it means nothing without its segment, and the name may be used
         // again.
@@ -262,13 +285,15 @@ fn remove_or_keep_as_spare(
         let unlinked = if is_reusable {
             // Otherwise each later write would have to drop what transfers left in the page cache.
             let advice = rustix::fs::Advice::DontNeed;
-            rustix::fs::fadvise(File::open(&path)?, 0, None, advice)?;
+            if let Ok(file) = File::open(&path) {
+                rustix::fs::fadvise(file, 0, None, advice)?;
+            }
             fs::rename(&path, dir.join(spare_segment_name(segment.base)))?;
             None
         } else {
             Some(rename_for_removal(&path)?)
         };
-        File::open(dir)?.sync_all()?;
+        open_dir.sync_all()?;
         removals.remove(unlinked);
         Ok(is_reusable)
     };

@@ -1,11 +1,12 @@
 //! Reads indexes of sealed segments, with aligned O_DIRECT reads like those of the log.
 //!
 //! Invariants:
-//! - at most [`OPEN_MAX`] indexes of a shard are open, not counting those that are being read;
+//! - at most `open_max` indexes of a shard are open, not counting those that are being read;
 //! - after an index was replaced and this is known here, its old file is not read any more.
 
 use super::memory::{LogBlock, new_buffer};
 use super::names::{disk_error, index_name};
+use super::open_files::retry_in_shortage;
 use crate::sys::runtime::IoRuntime;
 use crate::sys::runtime::file::{DirectFile, OpenMode};
 use ringmq_core::DiskError;
@@ -13,10 +14,6 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::rc::Rc;
-
-/// Maximum number of open indexes. A look-up by key reads all of them, and opening one takes longer
-/// than reading its page: with 16, each look-up in 10 GiB (40 segments) opened and closed 40.
-pub(super) const OPEN_MAX: usize = 96;
 
 #[derive(Debug)]
 struct OpenIndexFile {
@@ -29,6 +26,7 @@ struct OpenIndexFile {
 pub(crate) struct IndexFileCache {
     dir: PathBuf,
     runtime: IoRuntime,
+    open_max: usize,
     open: RefCell<BTreeMap<u64, OpenIndexFile>>,
     lru_clock: Cell<u64>,
     /// Number of indexes that were replaced or removed.
@@ -36,10 +34,11 @@ pub(crate) struct IndexFileCache {
 }
 
 impl IndexFileCache {
-    pub(crate) fn new(dir: PathBuf, runtime: IoRuntime) -> IndexFileCache {
+    pub(crate) fn new(dir: PathBuf, runtime: IoRuntime, open_max: usize) -> IndexFileCache {
         IndexFileCache {
             dir,
             runtime,
+            open_max,
             open: RefCell::default(),
             lru_clock: Cell::new(0),
             invalidations: Cell::new(0),
@@ -56,7 +55,7 @@ impl IndexFileCache {
         let file = self.file(base).await?;
         let read = self.runtime.read(&file, new_buffer(bytes), at).await;
         drop(file);
-        self.close_surplus_files();
+        self.close_idle_above(self.open_max);
         read.map(LogBlock::from).map_err(|error| {
             disk_error(format!("read {bytes} bytes at {at} of {}", index_name(base)), error)
         })
@@ -72,8 +71,9 @@ impl IndexFileCache {
         let changes = self.invalidations.get();
         let path = self.dir.join(index_name(base));
         let opening = path.clone();
-        let opened =
-            self.runtime.blocking(move || DirectFile::open(&opening, OpenMode::Read)).await;
+        self.close_idle_above(self.open_max - 1);
+        let open = move || DirectFile::open(&opening, OpenMode::Read);
+        let opened = retry_in_shortage(&self.runtime, || self.runtime.blocking(open.clone())).await;
         let opened =
             opened.map_err(|error| disk_error(format!("open {}", path.display()), error))?;
         let opened = Rc::new(opened);
@@ -93,9 +93,10 @@ impl IndexFileCache {
         self.open.borrow_mut().remove(&base);
     }
 
-    fn close_surplus_files(&self) {
+    /// Closes the least recently used indexes that are not being read, until `count` are open.
+    pub(super) fn close_idle_above(&self, count: usize) {
         let mut open = self.open.borrow_mut();
-        while open.len() > OPEN_MAX {
+        while open.len() > count {
             let idle = open.iter().filter(|(_, open)| Rc::strong_count(&open.file) == 1);
             let oldest = idle.min_by_key(|(_, open)| open.last_use).map(|(base, _)| *base);
             let Some(oldest) = oldest else { return };

@@ -3,7 +3,7 @@
 //! Invariants:
 //! - a durable write uses O_DSYNC. A plain one is durable only after a sync of its file;
 //! - work that blocks is done by another thread ([`blocking_pool`]), and only on files that nothing uses;
-//! - a failed operation is reported and never tried again;
+//! - a failed operation is reported and never tried again, unless it lacked a descriptor ([`open_files`]);
 //! - a write that a restart would not find is not reported as done;
 //! - the runtime owns the buffers until the operation ends.
 
@@ -16,6 +16,7 @@ mod lengths;
 mod markers;
 pub(crate) mod memory;
 pub(crate) mod names;
+pub(crate) mod open_files;
 pub(crate) mod recovery;
 pub(crate) mod removal;
 pub(crate) mod segment;
@@ -28,6 +29,7 @@ use file_check::ShardDirMonitor;
 use index::IndexFileCache;
 use memory::{LogBlock, new_buffer, total_bytes};
 use names::{SPARES_MAX, disk_error};
+use open_files::ShardFileLimits;
 use ringmq_core::{Block, DiskError, SegmentFile};
 use segment::{SegmentUseGuard, ShardSegments};
 use std::cell::{Cell, RefCell};
@@ -44,14 +46,13 @@ use crate::sys::runtime::IoRuntime;
 /// large numbers.
 const READ_WEIGHT: usize = 8;
 
-/// Most files that a shard has open: each segment up to three times (to write, to read, to send
-/// from), indexes, and the files that are being made or removed.
-pub(crate) const FILES_OPEN_MAX: usize = 3 * segment::OPEN_MAX + index::OPEN_MAX + 32;
-
 /// I/O limits and sizes for one shard's files.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct DiskLimits {
     pub(crate) zero_ahead_bytes: u64,
+    /// Limits `zero_ahead_bytes` until the shard gets messages.
+    pub(crate) zero_ahead_at_start_bytes: u64,
+    pub(crate) open_files: ShardFileLimits,
     /// Maximum number of log reads in flight.
     pub(crate) reads_in_flight_max: usize,
     /// Maximum number of log writes in flight.
@@ -92,10 +93,10 @@ impl ShardDisk {
         let runtime =
             runtime.with_own_thread_pool(limits.reads_in_flight_max + limits.writes_in_flight_max);
         Rc::new(ShardDisk {
-            indexes: IndexFileCache::new(dir.clone(), runtime.clone()),
+            indexes: IndexFileCache::new(dir.clone(), runtime.clone(), limits.open_files.indexes),
             dir_monitor: ShardDirMonitor::new(dir.clone()),
-            segments: ShardSegments::new(dir, files, spares),
-            zero_fill: ZeroFiller::new(limits.zero_ahead_bytes),
+            segments: ShardSegments::new(dir, files, spares, limits.open_files.segments),
+            zero_fill: ZeroFiller::new(limits.zero_ahead_bytes, limits.zero_ahead_at_start_bytes),
             staging_ring: RefCell::default(),
             limits,
             runtime,
@@ -105,6 +106,11 @@ impl ShardDisk {
             retire_waiters: TaskWaiters::default(),
             pending_spares: Cell::new(0),
         })
+    }
+
+    /// Opens the segments in which the log continues, while the process has descriptors. This blocks.
+    pub(crate) fn open_last_segments(&self) {
+        self.segments.open_last();
     }
 
     /// Announces a write, so that zero-filling avoids its range. Must be called in the order of the
@@ -120,7 +126,9 @@ impl ShardDisk {
         blocks: &[impl Deref<Target = LogBlock>],
         durable: bool,
     ) -> Result<(), DiskError> {
-        self.zero_fill.wait_for_overlapping_zeros(position, total_bytes(blocks) as u64).await;
+        let bytes = total_bytes(blocks) as u64;
+        self.segments.note_write(position, bytes, durable);
+        self.zero_fill.wait_for_overlapping_zeros(position, bytes).await;
         self.write_blocks(position, blocks, durable).await
     }
 
@@ -164,6 +172,7 @@ impl ShardDisk {
             let synced = self.runtime.sync(&file).await;
             synced.map_err(|error| disk_error(format!("sync positions {from} to {to}"), error))?;
         }
+        self.segments.note_sync(to);
         // promise: ack-is-durable. The kernel may have reported a failure to a sync concurrent with
         // this
         // one.
@@ -190,10 +199,15 @@ impl ShardDisk {
 
     /// Reads a range of one segment.
     pub(crate) async fn read(&self, position: u64, bytes: usize) -> Result<LogBlock, DiskError> {
-        let result =
-            self.with_read_limit(READ_WEIGHT, self.read_unthrottled(position, bytes)).await;
+        let weight = self.read_weight(READ_WEIGHT, self.limits.open_files.segments);
+        let result = self.with_read_limit(weight, self.read_unthrottled(position, bytes)).await;
         self.segments.close_surplus_files();
         result
+    }
+
+    /// The weight of a read. Each may need a file of its own, so only about `open_max` are in flight.
+    fn read_weight(&self, usual: usize, open_max: usize) -> usize {
+        usual.max(self.limits.reads_in_flight_max * READ_WEIGHT / open_max)
     }
 
     /// Runs `read` once the limit on reads in flight allows it.
@@ -214,6 +228,7 @@ impl ShardDisk {
         let Some(segment) = self.segments.containing(position) else {
             return Err(disk_error(operation(), "no segment has the position"));
         };
+        self.segments.close_surplus_files();
         let file = segment.file(&self.runtime, false).await?;
         let read = self.runtime.read(&file, new_buffer(bytes), position - segment.base).await;
         let block = LogBlock::from(read.map_err(|error| disk_error(operation(), error))?);
@@ -230,7 +245,8 @@ impl ShardDisk {
         at: u64,
         bytes: usize,
     ) -> Result<LogBlock, DiskError> {
-        let block = self.with_read_limit(1, self.indexes.read(base, at, bytes)).await?;
+        let weight = self.read_weight(1, self.limits.open_files.indexes);
+        let block = self.with_read_limit(weight, self.indexes.read(base, at, bytes)).await?;
         match block.bytes().len() {
             found if found == bytes => Ok(block),
             found => {
@@ -344,6 +360,12 @@ impl ShardDisk {
         self.segments.close_surplus_files();
     }
 
+    /// Closes all files that are only kept for later reads.
+    pub(crate) fn close_idle_files(&self) {
+        self.segments.close_idle_above(0);
+        self.indexes.close_idle_above(0);
+    }
+
     /// Keeps zeros ahead of the log until [`ShardDisk::stop_zero_fill`].
     pub(crate) async fn run_zero_fill(self: Rc<Self>) {
         self.zero_fill.run(&self.segments, &self.runtime).await;
@@ -380,6 +402,8 @@ mod tests {
 
     const LIMITS: DiskLimits = DiskLimits {
         zero_ahead_bytes: 0,
+        zero_ahead_at_start_bytes: u64::MAX,
+        open_files: ShardFileLimits::MAX,
         reads_in_flight_max: 2,
         writes_in_flight_max: 2,
         segment_bytes: SEGMENT,
@@ -605,6 +629,26 @@ mod tests {
             let error = disk.create_segment(SEGMENT, SEGMENT).await.unwrap_err();
             assert!(error.operation.starts_with("make segment"), "{error}");
             assert!(disk.write(0, &[&filled_block(4096, 1)], true).await.is_err());
+        });
+    }
+
+    #[test]
+    fn segments_that_will_be_written_or_synced_stay_open() {
+        on_disk(async |path, runtime| {
+            let disk = ShardDisk::new(path, &[], Vec::new(), LIMITS, runtime);
+            for base in 0..4 {
+                disk.create_segment(base * SEGMENT, SEGMENT).await.unwrap();
+            }
+            let block = filled_block(4096, 1);
+            for (position, durable) in [(0, true), (SEGMENT, false), (2 * SEGMENT, true)] {
+                disk.write(position, &[&block], durable).await.unwrap();
+            }
+            disk.close_idle_files();
+            assert_eq!(disk.segments.open_files(), 3);
+            disk.sync(SEGMENT, SEGMENT + 4096).await.unwrap();
+            disk.close_idle_files();
+            assert_eq!(disk.segments.open_files(), 2);
+            disk.close();
         });
     }
 

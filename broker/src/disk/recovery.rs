@@ -8,7 +8,7 @@
 
 use super::markers;
 use super::names::{
-    REPLICA_PAGE, SPARES_MAX, STAGING_RING, base_of, disk_error, file_name, index_name,
+    REPLICA_PAGE, REPLICATED, SPARES_MAX, STAGING_RING, base_of, disk_error, file_name, index_name,
     spare_base_of, spare_index_paths, spare_segment_name, start_marker_position,
 };
 use super::removal::{is_pending_removal, remove_if_exists};
@@ -153,7 +153,8 @@ pub(crate) fn write_replica_page(
 ) -> Result<(), DiskError> {
     let path = shard_dir.join(REPLICA_PAGE);
     let write = || -> std::io::Result<()> {
-        let is_new = !path.exists();
+        // An earlier attempt may have failed between creating the file and syncing its name.
+        let is_new = !path.exists() || !shard_dir.join(REPLICATED).exists();
         let file = OpenOptions::new().write(true).create(true).truncate(false).open(&path)?;
         // Retention moves the start from another thread.
         file.lock()?;
@@ -316,7 +317,11 @@ impl LogFiles for RecoveryFiles {
             }
             file.sync_data()
         };
-        write().map_err(|e| disk_error(format!("wipe {bytes} bytes at position {position}"), e))
+        write().map_err(|error| {
+            // The next start would read these zeros from the page cache, and find nothing to wipe.
+            let _ = rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed);
+            disk_error(format!("wipe {bytes} bytes at position {position}"), error)
+        })
     }
 
     fn write_repair(&mut self, position: u64, units: &[u8]) -> Result<(), DiskError> {

@@ -5,7 +5,8 @@
 //! - each file is opened up to three times: with O_DIRECT for plain writes and reads; with O_DIRECT
 //!   and O_DSYNC for durable writes, several of which may be in progress; and buffered, for
 //!   transfers;
-//! - at most [`OPEN_MAX`] segments of a shard have open files, not counting those in use;
+//! - at most `open_max` segments of a shard have open files, not counting those in use. Those that
+//!   will be written or synced are never closed;
 //! - every use of a segment holds a [`SegmentUseGuard`]. A segment is removed or recycled only when nothing
 //!   uses it;
 //! - each open file has a shared lock. The kernel keeps it until the last write on that descriptor
@@ -14,6 +15,7 @@
 
 use super::file_check::{CHECK_INTERVAL, check_same_file, missing_file_error};
 use super::names::{disk_error, file_name, spare_index_paths, spare_segment_name};
+use super::open_files::retry_in_shortage;
 use crate::signal::TaskWaiters;
 use crate::sys::runtime::IoRuntime;
 use crate::sys::runtime::file::{DirectFile, OpenMode};
@@ -30,9 +32,6 @@ use std::rc::Rc;
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
-/// Maximum number of segments of a shard with open files: those that are written and read. Opening
-/// one again costs two system calls.
-pub(super) const OPEN_MAX: usize = 32;
 /// Retired segments that are kept while the log is idle: one to become the next segment, and one
 /// for while that is being made.
 pub(crate) const IDLE_SPARES: usize = 2;
@@ -150,13 +149,30 @@ impl SegmentHandle {
         self.base + self.bytes
     }
 
+    fn file_slot(&self, durable: bool) -> &RefCell<Option<Rc<DirectFile>>> {
+        if durable { &self.durable_write_file } else { &self.plain_file }
+    }
+
     /// Returns the file for durable writes, or for everything else.
     pub(crate) async fn file(
         &self,
         runtime: &IoRuntime,
         durable: bool,
     ) -> Result<Rc<DirectFile>, DiskError> {
-        let slot = if durable { &self.durable_write_file } else { &self.plain_file };
+        if let Some(file) = self.file_slot(durable).borrow().as_ref() {
+            return Ok(Rc::clone(file));
+        }
+        // Boxed, so that the task of each write does not grow by this rare case.
+        Box::pin(retry_in_shortage(runtime, || self.try_file(runtime, durable))).await
+    }
+
+    /// Like [`SegmentHandle::file`], but fails if the process is out of open files.
+    async fn try_file(
+        &self,
+        runtime: &IoRuntime,
+        durable: bool,
+    ) -> Result<Rc<DirectFile>, DiskError> {
+        let slot = self.file_slot(durable);
         if let Some(file) = slot.borrow().as_ref() {
             return Ok(Rc::clone(file));
         }
@@ -231,7 +247,12 @@ pub(super) fn create_allocated(path: &Path, bytes: u64) -> io::Result<fs::File> 
 
 /// Creates the file of a segment, from a retired one if possible. Its whole length is allocated and
 /// its name is durable. This blocks.
-fn create_segment_file(dir: &Path, new: SegmentFile, spare: Option<SegmentFile>) -> io::Result<()> {
+fn create_segment_file(
+    dir: &Path,
+    open_dir: &fs::File,
+    new: SegmentFile,
+    spare: Option<SegmentFile>,
+) -> io::Result<()> {
     let path = dir.join(file_name(new.base));
     if let Some(spare) = spare {
         fs::rename(dir.join(spare_segment_name(spare.base)), &path)?;
@@ -242,7 +263,7 @@ fn create_segment_file(dir: &Path, new: SegmentFile, spare: Option<SegmentFile>)
         create_allocated(&temp_path, new.bytes)?.sync_data()?;
         fs::rename(&temp_path, &path)?;
     }
-    fs::File::open(dir)?.sync_all()
+    open_dir.sync_all()
 }
 
 /// The segments of one shard, and its spares.
@@ -252,6 +273,11 @@ pub(crate) struct ShardSegments {
     all: RefCell<BTreeMap<u64, Rc<SegmentHandle>>>,
     /// Segments that may have open files.
     with_open_files: RefCell<Vec<Rc<SegmentHandle>>>,
+    open_max: usize,
+    /// Position of the last write.
+    write_position: Cell<u64>,
+    /// Start and end of the plain writes that no sync has covered.
+    unsynced: Cell<Option<(u64, u64)>>,
     spares: RefCell<Vec<SegmentFile>>,
     /// The lowest number of spares since the last [`ShardSegments::take_idle_spare`].
     min_recent_spares: Cell<usize>,
@@ -263,6 +289,7 @@ impl ShardSegments {
         dir: PathBuf,
         files: &[SegmentFile],
         spares: Vec<SegmentFile>,
+        open_max: usize,
     ) -> ShardSegments {
         let segment = |file: &SegmentFile| (file.base, SegmentHandle::new(&dir, *file, false));
         let all = files.iter().map(segment).collect();
@@ -270,10 +297,40 @@ impl ShardSegments {
             dir,
             all: RefCell::new(all),
             with_open_files: RefCell::default(),
+            open_max,
+            write_position: Cell::new(u64::MAX),
+            unsynced: Cell::new(None),
             min_recent_spares: Cell::new(spares.len()),
             spares: RefCell::new(spares),
             lru_clock: Cell::new(0),
         }
+    }
+
+    /// Opens the last two segments, in which the log continues. This blocks.
+    pub(super) fn open_last(&self) {
+        for segment in self.all.borrow().values().rev().take(2) {
+            let segment = self.acquire(segment);
+            self.write_position.set(segment.base);
+            for durable in [false, true] {
+                // After a failure, the first use tries again and reports it.
+                segment.file_slot(durable).replace(open(&segment.path, durable).ok().map(Rc::new));
+            }
+        }
+    }
+
+    /// Records a write of the log, whose segment stays open until it is durable.
+    pub(super) fn note_write(&self, position: u64, bytes: u64, durable: bool) {
+        self.write_position.set(position);
+        if !durable {
+            let from = self.unsynced.get().map_or(position, |(from, _)| from);
+            self.unsynced.set(Some((from, position + bytes)));
+        }
+    }
+
+    /// Records that the log is synced up to a position.
+    pub(super) fn note_sync(&self, to: u64) {
+        let left = self.unsynced.get().map(|(from, end)| (from.max(to), end));
+        self.unsynced.set(left.filter(|(from, end)| from < end));
     }
 
     /// Returns the segment that holds this position.
@@ -326,22 +383,25 @@ impl ShardSegments {
     ) -> Result<bool, DiskError> {
         let existing = self.containing(base);
         if let Some(segment) = existing.filter(|s| s.base == base && s.bytes == bytes) {
-            return segment.file(runtime, true).await.map(|_| false);
+            return segment.try_file(runtime, true).await.map(|_| false);
         }
+        let describe = |error| {
+            let path = self.dir.join(file_name(base));
+            disk_error(format!("make segment {}", path.display()), error)
+        };
+        // This comes first, so that a lack of descriptors does not use up the spares.
+        let dir = self.dir.clone();
+        let open_dir = runtime.blocking(move || fs::File::open(dir)).await.map_err(describe)?;
         let spare = self.take_spare(bytes);
         let dir = self.dir.clone();
         let new = SegmentFile { base, bytes };
-        let created = runtime.blocking(move || create_segment_file(&dir, new, spare)).await;
-        created.map_err(|error| {
-            let path = self.dir.join(file_name(base));
-            disk_error(format!("make segment {}", path.display()), error)
-        })?;
+        let create = move || create_segment_file(&dir, &open_dir, new, spare);
+        runtime.blocking(create).await.map_err(describe)?;
         let is_recycled = spare.is_some();
         let segment = SegmentHandle::new(&self.dir, new, is_recycled);
-        let guard = self.acquire(&segment);
-        guard.file(runtime, false).await?;
-        guard.file(runtime, true).await?;
-        drop(guard);
+        segment.try_file(runtime, false).await?;
+        segment.try_file(runtime, true).await?;
+        drop(self.acquire(&segment));
         self.all.borrow_mut().insert(base, segment);
         self.close_surplus_files();
         Ok(is_recycled)
@@ -405,15 +465,22 @@ impl ShardSegments {
 
     /// If too many files are open, closes the least recently used ones.
     pub(crate) fn close_surplus_files(&self) {
+        self.close_idle_above(self.open_max);
+    }
+
+    /// Closes the least recently used segments that are idle, until `count` are open.
+    pub(super) fn close_idle_above(&self, count: usize) {
+        let unsynced = self.unsynced.get().map_or(u64::MAX, |(from, _)| from);
+        let needed_from = self.write_position.get().min(unsynced);
         let surplus: Vec<Rc<SegmentHandle>> = {
             let mut listed = self.with_open_files.borrow_mut();
-            if listed.len() <= OPEN_MAX {
+            if listed.len() <= count {
                 return;
             }
             listed.sort_by_key(|segment| segment.last_use.get());
-            let mut surplus = listed.len() - OPEN_MAX;
+            let mut surplus = listed.len() - count;
             let evict = |segment: &mut Rc<SegmentHandle>| {
-                let evict = surplus > 0 && !segment.is_used();
+                let evict = surplus > 0 && !segment.is_used() && segment.end() <= needed_from;
                 surplus -= usize::from(evict);
                 evict
             };

@@ -30,6 +30,8 @@ const SHORT_WRITE_BYTES: u64 = 8 << 10;
 const SHORT_DURABLE_BYTES: u64 = 32 << 10;
 /// Gap between the log's end and the first zeros, so that they rarely overlap.
 const GAP_BYTES: u64 = 128 << 10;
+/// A log that has grown by this since the start has more than the records of the start itself.
+const START_WRITES_BYTES: u64 = 64 << 10;
 /// Above this the log runs at the speed of the disk, and zeros are expensive.
 const LOG_BYTES_PER_SECOND_MAX: u64 = 48 << 20;
 /// The log's speed is measured over at least this time.
@@ -40,6 +42,10 @@ const RATE_WINDOW: Duration = Duration::from_millis(50);
 pub(crate) struct ZeroFiller {
     /// How far ahead zeros are written; 0 switches this off.
     ahead_bytes: u64,
+    /// The same until the log has grown by [`START_WRITES_BYTES`].
+    ahead_at_start_bytes: u64,
+    /// Bytes of all writes that have begun.
+    written_bytes: Cell<u64>,
     /// End of the highest write that has begun.
     log_write_end: Cell<u64>,
     /// End of the highest write that is short enough to benefit from zeros. `None` before the
@@ -57,9 +63,11 @@ pub(crate) struct ZeroFiller {
 }
 
 impl ZeroFiller {
-    pub(crate) fn new(bytes: u64) -> ZeroFiller {
+    pub(crate) fn new(bytes: u64, at_start_bytes: u64) -> ZeroFiller {
         ZeroFiller {
             ahead_bytes: bytes,
+            ahead_at_start_bytes: at_start_bytes.min(bytes),
+            written_bytes: Cell::new(0),
             log_write_end: Cell::new(0),
             short_write_end: Cell::new(None),
             zeroed_to: Cell::new(0),
@@ -75,12 +83,19 @@ impl ZeroFiller {
     pub(crate) fn announce_write(&self, position: u64, bytes: u64, durable: bool) {
         let end = (position + bytes).max(self.log_write_end.get());
         self.log_write_end.set(end);
+        self.written_bytes.set(self.written_bytes.get() + bytes);
         if bytes <= SHORT_WRITE_BYTES || durable && bytes <= SHORT_DURABLE_BYTES {
             self.short_write_end.set(Some(end));
-            if !self.stopped.get() && self.zeroed_to.get() < end + self.ahead_bytes {
+            if !self.stopped.get() && self.zeroed_to.get() < end + self.distance_bytes() {
                 self.signal.set();
             }
         }
+    }
+
+    /// How far ahead of the last short write the zeros are to reach.
+    fn distance_bytes(&self) -> u64 {
+        let is_starting = self.written_bytes.get() < START_WRITES_BYTES;
+        if is_starting { self.ahead_at_start_bytes } else { self.ahead_bytes }
     }
 
     /// Waits until no zero write in flight overlaps this range.
@@ -113,7 +128,7 @@ impl ZeroFiller {
 
     /// Returns the next range to be zeroed, if there is one within a segment.
     fn next_range(&self, segments: &ShardSegments) -> Option<Range<u64>> {
-        let target = self.short_write_end.get()? + self.ahead_bytes;
+        let target = self.short_write_end.get()? + self.distance_bytes();
         let end = self.log_write_end.get();
         let zeroed = self.zeroed_to.get();
         // The log has overtaken the zeros. They continue a little ahead of it.
@@ -219,8 +234,8 @@ mod tests {
     #[test]
     fn zeros_run_ahead_only_of_short_writes() {
         let file = SegmentFile { base: 0, bytes: 8 << 20 };
-        let segments = ShardSegments::new(PathBuf::new(), &[file], Vec::new());
-        let filler = ZeroFiller::new(2 << 20);
+        let segments = ShardSegments::new(PathBuf::new(), &[file], Vec::new(), 1);
+        let filler = ZeroFiller::new(2 << 20, 2 << 20);
         assert_eq!(filler.next_range(&segments), None, "nothing was written");
         filler.announce_write(0, 1 << 20, false);
         assert_eq!(filler.next_range(&segments), None, "a sync finds written blocks no faster");
@@ -240,6 +255,18 @@ mod tests {
             "the log came further than zeros were wanted"
         );
         filler.announce_write((3 << 20) + 4096, SHORT_WRITE_BYTES, false);
+        assert!(filler.next_range(&segments).is_some());
+    }
+
+    #[test]
+    fn a_start_gets_only_its_share_of_zeros() {
+        let file = SegmentFile { base: 0, bytes: 8 << 20 };
+        let segments = ShardSegments::new(PathBuf::new(), &[file], Vec::new(), 1);
+        let filler = ZeroFiller::new(2 << 20, CHUNK_BYTES);
+        for position in (0..START_WRITES_BYTES).step_by(4096) {
+            assert_eq!(filler.next_range(&segments), None, "at {position}");
+            filler.announce_write(position, 4096, true);
+        }
         assert!(filler.next_range(&segments).is_some());
     }
 }

@@ -5,6 +5,7 @@
 
 use super::executor::Executor;
 use super::serve;
+use crate::disk::open_files::note_if_shortage;
 use crate::net::listen;
 use crate::sys::runtime::file::AsyncSocket;
 use ringmq_tls::TlsSession;
@@ -73,7 +74,9 @@ async fn accept_loop(executor: Rc<Executor>, listener: Rc<AsyncSocket>) {
             Ok(stream) => stream,
             Err(error) if error.kind() == ErrorKind::WouldBlock => continue,
             Err(error) => {
-                report(format_args!("a connection could not be accepted: {error}"));
+                if !note_if_shortage(&error) {
+                    report(format_args!("a connection could not be accepted: {error}"));
+                }
                 executor.runtime.sleep(ACCEPT_BACKOFF).await;
                 continue;
             }

@@ -8,6 +8,7 @@ use super::mesh::MeshMessage;
 use crate::disk::blocking_pool::{FileJob, FileJobResult};
 use crate::disk::memory::{LogBlock, total_bytes};
 use crate::disk::names::disk_error;
+use crate::disk::open_files::{SHORTAGE_BACKOFF, note_if_shortage, retry_in_shortage};
 use crate::disk::recovery::write_replica_page;
 use ringmq_core::index::SegmentIndexRows;
 use ringmq_core::{BLOCK_BYTES, BlockSlice, ConnectionId, DataFormat, DiskError, Input};
@@ -60,12 +61,24 @@ impl Executor {
     /// Records a newer format in the data directory. Blocks the executor, so that no write
     /// overtakes it. That happens once for each format in the life of a directory.
     pub(super) fn raise_format(&self, slot_index: usize, format: DataFormat) {
-        if let Err(error) = self.state.data_dir.raise_format(format) {
+        let started = Instant::now();
+        while let Err(error) = self.state.data_dir.raise_format(format) {
+            if note_if_shortage(&error) && started.elapsed() < self.state.config.disk_timeout {
+                self.close_idle_files();
+                std::thread::sleep(SHORTAGE_BACKOFF);
+                continue;
+            }
             let operation = "recording the format of the data directory".to_owned();
             let _ = self.slots[slot_index]
                 .format_failure
                 .set(disk_error(operation, format!("{error:#}")));
+            return;
         }
+    }
+
+    /// Closes the files that this executor's shards only keep for later reads.
+    pub(super) fn close_idle_files(&self) {
+        self.slots.iter().for_each(|slot| slot.disk.close_idle_files());
     }
 
     pub(super) fn start_sync(self: &Rc<Self>, slot_index: usize, sync: u64, from: u64, to: u64) {
@@ -89,39 +102,57 @@ impl Executor {
 
     pub(super) fn create_segment(self: &Rc<Self>, slot_index: usize, base: u64, bytes: u64) {
         let executor = Rc::clone(self);
-        let ticket = self.slots[slot_index]
-            .disk_timeouts
-            .begin(Instant::now(), DiskOperation::Segment(base));
         self.tasks.spawn(async move {
-            let slot = &executor.slots[slot_index];
-            // A short segment is the reserve for work that frees space. It may use the minimum free
-            // space.
-            let is_full_size = bytes >= slot.shard.borrow().config().segment_bytes_at(base);
-            let space = executor.state.disk_spaces.for_shard(slot.number);
-            let reservation = if is_full_size && !slot.disk.has_spare_segment() { space.reserve_required(bytes).map(Some) } else { Ok(None) };
-            let created = match &reservation {
-                Ok(_) => slot.disk.create_segment(base, bytes).await,
-                Err(error) => Err(error.clone()),
-            };
-            drop(reservation);
-            match &created {
-                Ok(is_recycled) => {
-                    let recycled = u64::from(*is_recycled);
-                    executor.state.control.recycled_segments.fetch_add(recycled, Ordering::Relaxed);
-                    if is_full_size {
-                        slot.segment_failed.set(false);
-                        space.clear_shortage();
-                    }
+            let timeouts = &executor.slots[slot_index].disk_timeouts;
+            // Waiting for a descriptor is no hang of the disk, so each attempt has its own deadline.
+            loop {
+                let ticket = timeouts.begin(Instant::now(), DiskOperation::Segment(base));
+                let result = executor.try_create_segment(slot_index, base, bytes).await;
+                if !result.as_ref().is_err_and(note_if_shortage) {
+                    let input = Input::SegmentReady { base, result };
+                    return executor.finish_operation(slot_index, ticket, input);
                 }
-                Err(error) if !slot.segment_failed.replace(true) => tracing::error!(
-                    shard = slot.number,
-                    "cannot make a segment: {error}. The broker tries again each second; until it succeeds, messages \
-                     may be refused"
-                ),
-                Err(_) => {}
+                if !timeouts.end(ticket) {
+                    return;
+                }
+                executor.runtime.sleep(SHORTAGE_BACKOFF).await;
             }
-            executor.finish_operation(slot_index, ticket, Input::SegmentReady { base, result: created.map(drop) });
         });
+    }
+
+    async fn try_create_segment(
+        &self,
+        slot_index: usize,
+        base: u64,
+        bytes: u64,
+    ) -> Result<(), DiskError> {
+        let slot = &self.slots[slot_index];
+        // A short segment is the reserve for work that frees space. It may use the minimum free
+        // space.
+        let is_full_size = bytes >= slot.shard.borrow().config().segment_bytes_at(base);
+        let space = self.state.disk_spaces.for_shard(slot.number);
+        let needs_space = is_full_size && !slot.disk.has_spare_segment();
+        let created = match needs_space.then(|| space.reserve_required(bytes)).transpose() {
+            Ok(_reservation) => slot.disk.create_segment(base, bytes).await,
+            Err(error) => Err(error),
+        };
+        match &created {
+            Ok(is_recycled) => {
+                let recycled = u64::from(*is_recycled);
+                self.state.control.recycled_segments.fetch_add(recycled, Ordering::Relaxed);
+                if is_full_size {
+                    slot.segment_failed.set(false);
+                    space.clear_shortage();
+                }
+            }
+            Err(error) if note_if_shortage(error) || slot.segment_failed.replace(true) => {}
+            Err(error) => tracing::error!(
+                shard = slot.number,
+                "cannot make a segment: {error}. The broker tries again each second; until it \
+                 succeeds, messages may be refused"
+            ),
+        }
+        created.map(drop)
     }
 
     pub(super) fn start_read(
@@ -209,7 +240,8 @@ impl Executor {
         let dir = self.slots[slot_index].disk.dir();
         self.tasks.spawn(async move {
             let write = move || write_replica_page(&dir, block, &bytes);
-            let result = executor.runtime.blocking(write).await;
+            let runtime = &executor.runtime;
+            let result = retry_in_shortage(runtime, || runtime.blocking(write.clone())).await;
             executor.pass_completion_to_shard(slot_index, Input::PageWritten { result });
         });
     }
@@ -485,6 +517,7 @@ mod tests {
     use crate::disk::blocking_pool::{self, BlockingPool};
     use crate::disk::names::{file_name, index_name};
     use crate::disk::removal::RemovalQueue;
+    use crate::executor::file_budget::FileBudget;
     use crate::executor::inbox;
     use crate::executor::mesh::ExecutorMesh;
     use crate::executor::state::{BackgroundThreads, BrokerParts, BrokerState, RoleState};
@@ -534,6 +567,7 @@ mod tests {
             access: Default::default(),
             data_dir: data,
             disk_spaces,
+            files: FileBudget::UNLIMITED,
             executors: 2,
             instance: 1,
             control: shared,

@@ -4,6 +4,7 @@
 //! dropped.
 
 use super::executor::{Executor, RequestArrival};
+use super::file_budget::FileBudget;
 use super::mesh::{ExecutorMesh, MeshMessage};
 use super::state::{AccessServices, BackgroundThreads, BrokerParts, BrokerState, RoleState};
 use super::{inbox, open_shards, shut_down, tick};
@@ -123,6 +124,7 @@ pub fn run<T>(
         access: AccessServices::default(),
         data_dir: data,
         disk_spaces,
+        files: FileBudget::UNLIMITED,
         executors: 1,
         instance: 1,
         control: shared,

@@ -17,6 +17,7 @@ pub(crate) mod device;
 mod dispatch;
 #[expect(clippy::module_inception, reason = "the type that the folder is about")]
 pub(crate) mod executor;
+pub(crate) mod file_budget;
 mod inbox;
 pub mod log_bench;
 mod master_link;
@@ -57,6 +58,8 @@ use self::executor::{Executor, ShardSlot};
 const SHARED_BUSY_POLL: Duration = Duration::from_micros(25);
 /// Timeout for each step of an executor's shutdown, such as sending the last responses.
 const SHUTDOWN_STEP_TIMEOUT: Duration = Duration::from_secs(1);
+/// Zeros that all shards together write ahead of their logs before they get messages.
+const ZEROS_AT_START_BYTES: u64 = 32 << 20;
 
 /// What one executor needs to start.
 pub(crate) struct ExecutorParams {
@@ -174,6 +177,8 @@ fn open_shards(
         let mut files = RecoveryFiles::open(dir.clone())?;
         let limits = DiskLimits {
             zero_ahead_bytes: state.config.zero_ahead_bytes.0,
+            zero_ahead_at_start_bytes: ZEROS_AT_START_BYTES / u64::from(state.shards()),
+            open_files: state.files.each_shard,
             reads_in_flight_max: state.config.reads_in_flight,
             writes_in_flight_max: state.config.units_in_flight,
             segment_bytes: state.config.segment_bytes.0,
@@ -209,6 +214,7 @@ fn open_shards(
         files.write_markers();
         // A slave may have removed segments.
         let disk = ShardDisk::new(dir, files.segment_files(), spares, limits, runtime);
+        disk.open_last_segments();
         let stats = shard.metrics();
         if stats.unreplayed_bytes > 0 {
             tracing::warn!(

@@ -4,6 +4,7 @@
 //! Invariant: no request touches this. Executors poll the flags regularly.
 
 use super::audit::AuditLog;
+use super::file_budget::FileBudget;
 use super::mesh::ExecutorMesh;
 use crate::caught_up::CaughtUpWriter;
 use crate::clock::BrokerUptimeClock;
@@ -108,6 +109,7 @@ pub(crate) struct BrokerState {
     pub(crate) mesh: ExecutorMesh,
     pub(crate) threads: BackgroundThreads,
     pub(crate) disk_spaces: FreeSpaceByDisk,
+    pub(crate) files: FileBudget,
     pub(crate) clock: BrokerUptimeClock,
     /// Checks names and passwords.
     pub(crate) authenticator: Authenticator,
@@ -139,6 +141,7 @@ pub(crate) struct BrokerParts {
     pub(crate) access: AccessServices,
     pub(crate) data_dir: DataDir,
     pub(crate) disk_spaces: FreeSpaceByDisk,
+    pub(crate) files: FileBudget,
     pub(crate) executors: usize,
     pub(crate) instance: u64,
     pub(crate) control: Arc<control::ControlPlaneState>,
@@ -151,6 +154,7 @@ impl BrokerState {
     pub(crate) fn new(parts: BrokerParts) -> BrokerState {
         BrokerState {
             disk_spaces: parts.disk_spaces,
+            files: parts.files,
             certificates: parts.config.certificate_mapping(),
             live_config: Arc::new(parts.live),
             role_state: parts.role_state,

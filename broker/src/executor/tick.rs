@@ -5,6 +5,7 @@
 //! - flags that other threads set are seen within [`POLL_INTERVAL`]. An idle executor wakes no more often.
 
 use super::executor::{Executor, ShardSlot};
+use crate::disk::open_files::shortage_count;
 use hdrhistogram::Histogram;
 use ringmq_core::{HostStats, Input};
 use std::rc::Rc;
@@ -26,6 +27,7 @@ pub(crate) async fn run(executor: Rc<Executor>) {
     let mut had_space = vec![true; executor.slots.len()];
     let mut last_state = None;
     let mut faults_logged_us = None;
+    let mut file_shortages = shortage_count();
     while !executor.has_finished() {
         let now = executor.state.now();
         let is_second = now.mono_us >= next_second;
@@ -68,6 +70,10 @@ pub(crate) async fn run(executor: Rc<Executor>) {
             if space.has_shortage() && executor.slots[at].disk.has_spare_segment() {
                 executor.remove_spare_segments(at);
             }
+        }
+        let shortages = shortage_count();
+        if std::mem::replace(&mut file_shortages, shortages) != shortages {
+            executor.close_idle_files();
         }
         poll_shard_health(&executor);
         if executor.id == 0 {

@@ -6,6 +6,7 @@
 
 use super::executor::Executor;
 use super::transfer_tracker::FinishedTransfer;
+use crate::disk::open_files::note_if_shortage;
 use crate::net::connection::{Connection, OutputAtTransferThread};
 use crate::net::output::FileRange;
 use crate::net::transfer::{TRANSFER_JOB_BYTES_MAX, TransferJob, TransferResult};
@@ -18,7 +19,7 @@ impl Executor {
     /// Starts a transfer of the file range at the front of the connection's output, now or when
     /// there is capacity.
     pub(super) fn start_transfer(self: &Rc<Self>, connection: Rc<Connection>) {
-        if !self.transfers.has_capacity(self.transfer_bytes_in_flight_max()) {
+        if !self.has_transfer_capacity() {
             return self.transfers.push_waiting(connection);
         }
         let Some((head, range)) = connection.next_range_to_transfer(self.job_bytes_max()) else {
@@ -38,8 +39,7 @@ impl Executor {
         let has_stopped =
             connection.is_dead() || connection.transfer_stopped.load(Ordering::Relaxed);
         // Connections that wait for capacity go first.
-        let is_next = self.transfers.waiting_count() == 0
-            && self.transfers.has_capacity(self.transfer_bytes_in_flight_max());
+        let is_next = self.transfers.waiting_count() == 0 && self.has_transfer_capacity();
         if handoff.jobs != 1 || has_stopped || !is_next {
             return;
         }
@@ -49,6 +49,11 @@ impl Executor {
         {
             self.submit_transfer(connection, head, &range);
         }
+    }
+
+    fn has_transfer_capacity(&self) -> bool {
+        let count_max = self.state.files.transfers_per_executor;
+        self.transfers.has_capacity(self.transfer_bytes_in_flight_max(), count_max)
     }
 
     fn transfer_bytes_in_flight_max(&self) -> usize {
@@ -64,6 +69,7 @@ impl Executor {
         let socket = match connection.dup_socket_for_transfer() {
             Ok(socket) => socket,
             Err(error) => {
+                note_if_shortage(&error);
                 tracing::warn!(
                     connection = connection.id,
                     "closed: its socket cannot be given to a transfer thread: {error}"
@@ -110,6 +116,7 @@ impl Executor {
             .fetch_add(completion.file_bytes_sent as u64, Ordering::Relaxed);
         if let Some(connection) = self.connections.find(completion.connection) {
             if let Err(error) = &completion.result {
+                note_if_shortage(error);
                 tracing::info!(connection = connection.id, "closed: a transfer failed: {error}");
             }
             let next = connection.complete_transfer(&completion);

@@ -54,10 +54,11 @@ pub(crate) struct SendfileTransferTracker {
 }
 
 impl SendfileTransferTracker {
-    /// Whether one more transfer fits within `bytes_max` bytes in flight.
-    pub(super) fn has_capacity(&self, bytes_max: usize) -> bool {
+    /// Whether one more transfer fits within `bytes_max` bytes and `count_max` transfers in flight.
+    pub(super) fn has_capacity(&self, bytes_max: usize, count_max: usize) -> bool {
         let in_flight = self.bytes_in_flight.get();
-        in_flight == 0 || in_flight + TRANSFER_JOB_BYTES_MAX <= bytes_max
+        let fits = in_flight == 0 || in_flight + TRANSFER_JOB_BYTES_MAX <= bytes_max;
+        fits && self.in_flight.borrow().len() < count_max
     }
 
     /// Whether the slot's disk has an overdue transfer.

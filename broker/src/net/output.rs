@@ -234,7 +234,7 @@ mod tests {
     #[test]
     fn a_file_range_keeps_its_order_among_other_output() {
         let segment = SegmentFile { base: 4096, bytes: 8192 };
-        let segments = ShardSegments::new("unused".into(), &[segment], Vec::new());
+        let segments = ShardSegments::new("unused".into(), &[segment], Vec::new(), 1);
         let segment = Rc::new(segments.containing(5000).unwrap());
         let mut output = OutputQueue::default();
         output.push(b"head");

@@ -109,6 +109,7 @@ fn the_executor_count_is_reduced_to_fit_the_memlock_limit() {
     let stderr = String::from_utf8_lossy(&stderr);
     assert!(line.starts_with("ready"), "{stderr}");
     assert!(stderr.contains("executors instead of 48"), "{stderr}");
+    assert!(stderr.contains(&format!("ulimit -l {}", 48 * 384)), "{stderr}");
 }
 
 #[test]

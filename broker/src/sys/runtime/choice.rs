@@ -115,9 +115,10 @@ fn try_io_uring(wanted: usize) -> Result<RuntimeChoice, IoUringDenial> {
     if choice.executors < wanted {
         tracing::warn!(
             "{} KiB may be locked in memory: that is enough for {} executors instead of {wanted}; to have them all: \
-             `ulimit -l unlimited`",
+             `ulimit -l {needed}` or more, LimitMEMLOCK=infinity in the service file, or --ulimit memlock=-1 for a container",
             limit >> 10,
-            choice.executors
+            choice.executors,
+            needed = (wanted as u64 * EXECUTOR_LOCKED_BYTES) >> 10,
         );
     }
     Ok(choice)
