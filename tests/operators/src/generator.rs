@@ -23,6 +23,11 @@ const ACL_COUNT: u8 = 4;
 /// Seeds that are multiples of this have orderly groups. A random draw would change the histories
 /// of the seeds that tests name.
 const ORDERLY_SEED_INTERVAL: u64 = 9;
+/// Likewise, one broker has [`MANY_SHARDS`] in the seeds that leave this remainder.
+const MANY_SHARDS_SEED_REMAINDER: u64 = 12;
+const MANY_SHARDS_SEED_INTERVAL: u64 = 17;
+/// More than a topic has queues, so that some shards stay empty.
+const MANY_SHARDS: u16 = 16;
 
 type GeneratorAction = fn(&mut HistoryGenerator);
 
@@ -84,7 +89,7 @@ impl HistoryGenerator {
     fn new(seed: u64) -> HistoryGenerator {
         let mut random = SeededRng::new(seed);
         let replica_set = random.percent(10).then(|| HistoryBroker(random.below(2) as u8));
-        let setup = ClusterSetup {
+        let mut setup = ClusterSetup {
             shards: std::array::from_fn(|_| random.between(1, 2) as u16),
             settings: SeedSettings::of(seed),
             replica_set,
@@ -94,6 +99,9 @@ impl HistoryGenerator {
             backup_fault_seed: SeededRng::new(!seed).percent(40).then_some(seed),
             ..ClusterSetup::default()
         };
+        if seed % MANY_SHARDS_SEED_INTERVAL == MANY_SHARDS_SEED_REMAINDER {
+            setup.shards[(seed / MANY_SHARDS_SEED_INTERVAL % 2) as usize] = MANY_SHARDS;
+        }
         let count = if random.percent(25) { 2 } else { 1 };
         let mut topics: Vec<HistoryTopic> =
             (0..count).map(|_| *random.pick(&HistoryTopic::ALL)).collect();

@@ -41,11 +41,12 @@ const CLUSTERS_PER_CPU: u64 = 4;
 const SHRINK_ATTEMPTS: usize = 3;
 /// The seeds of the short run: those that have found bugs. A change of the generator needs new
 /// ones.
-const REGRESSION_SEEDS: [u64; 19] = [
+const REGRESSION_SEEDS: [u64; 20] = [
     1,   // An alter on a stale broker reverts a size limit.
     5,   // A repeated create of a priority topic compares the default number of queues.
     6,   // Parallel commands overwrite each other's ACLs.
     9,   // A broker with an empty directory takes messages that another could take.
+    12,  // Has found none, but a broker has 16 shards.
     19,  // The restored target of a move gives its offsets again.
     56,  // A salvage of the home shard forgets a deletion.
     58,  // A missed deletion removes newer messages of a topic that has moved.
