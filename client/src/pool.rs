@@ -37,6 +37,8 @@ pub(crate) enum ConnectionPurpose {
     Produce,
     Control,
     Fetch,
+    /// Fetches from a busy shard. It is open only while it has a [`ConnectionClaim`].
+    BusyFetch,
 }
 
 /// Identifies a connection in the pool.
@@ -102,6 +104,29 @@ pub(crate) struct BackgroundContext {
     pub(crate) pool: Arc<ConnectionPool>,
 }
 
+/// Keeps a connection open. It is closed when its last claim is dropped.
+pub(crate) struct ConnectionClaim {
+    key: ConnectionKey,
+    slot: Arc<ConnectionSlot>,
+}
+
+impl ConnectionClaim {
+    pub(crate) fn key(&self) -> &ConnectionKey {
+        &self.key
+    }
+}
+
+impl Drop for ConnectionClaim {
+    fn drop(&mut self) {
+        // Locked until the connection is gone, so that a new claim does not find it.
+        let mut claims = self.slot.claims.lock().expect("nothing panics with it locked");
+        *claims -= 1;
+        if *claims == 0 {
+            self.slot.close(Error::closed);
+        }
+    }
+}
+
 /// The connections, broker addresses and settings that all handles of a pool share.
 pub(crate) struct SharedPool {
     slots: Mutex<HashMap<ConnectionKey, Arc<ConnectionSlot>>>,
@@ -135,9 +160,17 @@ struct ConnectionSlot {
     /// When and how the last attempt to connect failed. Locked during an attempt, so that everyone
     /// who needs the connection waits for the same one.
     last_failure_connect_lock: tokio::sync::Mutex<Option<(Instant, Error)>>,
+    claims: Mutex<usize>,
 }
 
 impl ConnectionSlot {
+    fn close(&self, reason: ClosedErrorFactory) {
+        let current = self.current.lock().expect("nothing panics with it locked").take();
+        if let Some(connection) = current {
+            connection.close(reason("wait for an answer"));
+        }
+    }
+
     fn connection_if_open(&self) -> Option<Arc<Connection>> {
         let current = self.current.lock().expect("nothing panics with it locked");
         current.as_ref().filter(|connection| !connection.is_closed()).cloned()
@@ -260,6 +293,19 @@ impl ConnectionPool {
         let shared = Arc::clone(&self.shared);
         let key = self.key_for_own_runtime(key);
         self.connect(Box::pin(async move { shared.get(&key).await })).await
+    }
+
+    /// Claims the connection for fetches from a busy shard. [`ConnectionPool::get`] opens it.
+    pub(crate) fn claim_busy_fetch_connection(
+        &self,
+        broker: &Arc<str>,
+        shard: u16,
+    ) -> ConnectionClaim {
+        let key = ConnectionKey::broker(broker, shard, ConnectionPurpose::BusyFetch);
+        let key = self.key_for_own_runtime(&key);
+        let slot = Arc::clone(self.slots().entry(key.clone()).or_default());
+        *slot.claims.lock().expect("nothing panics with it locked") += 1;
+        ConnectionClaim { key, slot }
     }
 
     /// Opens a connection that the pool does not keep.
@@ -592,10 +638,7 @@ impl SharedPool {
         self.closing.notify_one();
         let slots = std::mem::take(&mut *self.slots());
         for slot in slots.into_values() {
-            let current = slot.current.lock().expect("nothing panics with it locked").take();
-            if let Some(connection) = current {
-                connection.close(reason("wait for an answer"));
-            }
+            slot.close(*reason);
         }
         self.thread.lock().expect("nothing panics with it locked").take();
     }

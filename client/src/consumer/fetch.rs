@@ -5,6 +5,7 @@
 //! the others.
 
 use super::feed::{AssignmentId, FetchPlan, QueueFetchEntry};
+use super::fetch_path::{FetchPath, SHARING_SHARDS_MIN, ShardTraffic};
 use super::reader::QueueConsumer;
 use super::slaves::FetchSource;
 use crate::connection::{Connection, RequestHeader, ResponseFrame};
@@ -15,7 +16,7 @@ use crate::types::Queue;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use ringmq_schema::consume as wire;
 use ringmq_schema::opcode::Opcode;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
@@ -31,12 +32,17 @@ const SHORT_POLL_THRESHOLD: usize = 4;
 const SHORT_POLL_WAIT: Duration = Duration::from_secs(1);
 /// Maximum number of pending long polls at a shard.
 const PENDING_POLLS_MAX: usize = 16;
-/// Size limit of a fetch response.
-const FETCH_BYTES: u32 = 1 << 20;
 /// Maximum number of records in a fetch response.
 const FETCH_RECORDS_MAX: usize = 16_384;
 /// Backoff after a fetch that failed.
 const RETRY_BACKOFF: Duration = Duration::from_millis(200);
+
+/// Where a fetch goes, and on which connection.
+pub(super) struct ShardFetch<'a> {
+    pub(super) broker: &'a Arc<str>,
+    pub(super) shard: u16,
+    pub(super) path: FetchPath,
+}
 
 /// Fetches from the held queues of a shard until the consumer stops.
 pub(super) async fn run_fetch_loop(
@@ -45,6 +51,9 @@ pub(super) async fn run_fetch_loop(
     shard: u16,
     wake: Arc<Notify>,
 ) {
+    let traffic = Mutex::new(ShardTraffic::new(Instant::now()));
+    let mut path = FetchPath::Direct;
+    let mut shards = None;
     let mut polls = FuturesUnordered::new();
     loop {
         let mut retry_at = None;
@@ -62,10 +71,22 @@ pub(super) async fn run_fetch_loop(
                     } else {
                         SHORT_POLL_WAIT
                     };
-                    polls.push(long_poll(&reader, &broker, shard, plan, wait));
+                    shards = shards.or_else(|| shard_count(&reader, &broker, &plan));
+                    path = match shards {
+                        Some(..SHARING_SHARDS_MIN) => FetchPath::Direct,
+                        _ => lock(&traffic).next_path(path, &reader.rpc.pool, &broker, shard),
+                    };
+                    let fetch = ShardFetch { broker: &broker, shard, path: path.clone() };
+                    polls.push(long_poll(&reader, fetch, &traffic, plan, wait));
                     continue;
                 }
-                Err(at) => retry_at = at,
+                Err(at) => {
+                    retry_at = at;
+                    // The queues may have gone to other members, and then no fetch follows.
+                    if polls.is_empty() && !reader.buffer.has_queues_on(&broker, shard) {
+                        path = FetchPath::Direct;
+                    }
+                }
             }
         }
         tokio::select! {
@@ -77,6 +98,16 @@ pub(super) async fn run_fetch_loop(
             () = reader.wait_stopping() => return,
         }
     }
+}
+
+/// The number of a broker's shards, if the routes have the broker.
+fn shard_count(reader: &QueueConsumer, broker: &str, plan: &FetchPlan) -> Option<u16> {
+    let route = reader.routes.cached_or_empty(&plan.queues.first()?.name.topic)?;
+    route.master(broker).map(|master| master.shards)
+}
+
+fn lock(traffic: &Mutex<ShardTraffic>) -> MutexGuard<'_, ShardTraffic> {
+    traffic.lock().expect("nothing panics with it locked")
 }
 
 async fn sleep_until(at: Option<Instant>) {
@@ -123,12 +154,15 @@ fn handle_fetch_result(
 
 async fn long_poll(
     reader: &Arc<QueueConsumer>,
-    broker: &Arc<str>,
-    shard: u16,
+    fetch: ShardFetch<'_>,
+    traffic: &Mutex<ShardTraffic>,
     plan: FetchPlan,
     wait: Duration,
 ) -> (FetchPlan, Result<ResponseFrame>) {
-    let response = fetch_from_replica(reader, broker, shard, &plan, wait).await;
+    let response = fetch_from_replica(reader, &fetch, traffic, &plan, wait).await;
+    if let Ok(response) = &response {
+        lock(traffic).count_response(response.records().len(), Instant::now());
+    }
     if let Err(error) = &response {
         let backoff_min =
             if error.kind() == ErrorKind::Denied { DENIED_BACKOFF } else { RETRY_BACKOFF };
@@ -139,17 +173,23 @@ async fn long_poll(
 
 async fn fetch_from_replica(
     reader: &QueueConsumer,
-    broker: &Arc<str>,
-    shard: u16,
+    fetch: &ShardFetch<'_>,
+    traffic: &Mutex<ShardTraffic>,
     plan: &FetchPlan,
     wait: Duration,
 ) -> Result<ResponseFrame> {
-    let connection = match reader.choose_master_or_fetch_slave(broker, shard, plan).await? {
+    let source = reader.choose_master_or_fetch_slave(fetch, plan).await;
+    let connection = match source.inspect_err(|_| lock(traffic).count_failure_to_connect())? {
         FetchSource::Master(connection) => connection,
         FetchSource::SlaveResponse(response) => return Ok(response),
     };
-    let response = send_fetch(reader, &connection, shard, plan, wait).await?;
-    reader.record_master_hint(broker, shard, &response);
+    let response =
+        send_fetch(reader, &connection, fetch, plan, wait).await.inspect_err(|error| {
+            if fetch.path.is_shared() {
+                lock(traffic).count_shared_failure(error, Instant::now());
+            }
+        })?;
+    reader.record_master_hint(fetch.broker, fetch.shard, &response);
     Ok(response)
 }
 
@@ -157,7 +197,7 @@ async fn fetch_from_replica(
 pub(super) async fn send_fetch(
     reader: &QueueConsumer,
     connection: &Connection,
-    shard: u16,
+    fetch: &ShardFetch<'_>,
     plan: &FetchPlan,
     wait: Duration,
 ) -> Result<ResponseFrame> {
@@ -173,7 +213,7 @@ pub(super) async fn send_fetch(
         })
         .collect();
     let group = plan.queues.first().map_or(0, |entry| entry.group_id);
-    let request = RequestHeader::new(Opcode::Fetch, "fetch").shard(shard);
+    let request = RequestHeader::new(Opcode::Fetch, "fetch").shard(fetch.shard);
     let timeout = wait + reader.rpc.timeout;
     connection
         .call(request, timeout, |fbb| {
@@ -190,11 +230,11 @@ pub(super) async fn send_fetch(
                 member: Some(&reader.member),
                 wait_ms: wait.as_millis() as u32,
                 min_bytes: 1,
-                max_bytes: FETCH_BYTES,
+                max_bytes: fetch.path.response_bytes_max(),
                 max_records: plan.max_records.clamp(1, FETCH_RECORDS_MAX) as u32,
                 queues: Some(fbb.create_vector(&queues)),
                 filters: Some(fbb.create_vector(&tables)),
-                checked: plan.verify_on_broker,
+                checked: plan.verify_on_broker || fetch.path.is_shared(),
                 unowned: false,
                 ..Default::default()
             };

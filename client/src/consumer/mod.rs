@@ -11,6 +11,7 @@ mod budget;
 mod client_rebalance;
 mod feed;
 mod fetch;
+mod fetch_path;
 pub(crate) mod foreign;
 mod group_start;
 mod growth_gate;

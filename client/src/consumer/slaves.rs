@@ -11,13 +11,14 @@
 //! `broker_restarts`), they would look like messages that the new master has lost.
 
 use super::feed::{AssignmentId, BrokerShardKey, FetchPlan, QueueAssignment};
-use super::fetch::send_fetch;
+use super::fetch::{ShardFetch, send_fetch};
 use super::reader::QueueConsumer;
 use crate::connection::{Connection, RequestHeader, ResponseFrame};
 use crate::error::{Error, Result};
-use crate::pool::{ConnectionKey, ConnectionPurpose};
+use crate::pool::ConnectionKey;
 use ringmq_schema::consume::{self as wire, FetchAnswer};
 use ringmq_schema::error::Status;
+use ringmq_schema::frame::ANY_SHARD;
 use ringmq_schema::opcode::Opcode;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -91,20 +92,20 @@ impl QueueConsumer {
     /// Finds out where to fetch: at the suggested slave, at the master, or at any slave.
     pub(super) async fn choose_master_or_fetch_slave(
         &self,
-        broker: &Arc<str>,
-        shard: u16,
+        fetch: &ShardFetch<'_>,
         plan: &FetchPlan,
     ) -> Result<FetchSource> {
+        let ShardFetch { broker, shard, .. } = *fetch;
         let shard_key = (Arc::clone(broker), shard);
         let suggested = self.slaves.lock().get(&shard_key).and_then(|hint| hint.suggested_slave);
         if let Some(slave) = suggested {
-            let response = self.fetch_from_slave(broker, slave, shard, plan, Duration::ZERO).await;
+            let response = self.fetch_from_slave(fetch, slave, plan, Duration::ZERO).await;
             if let Some(response) = response.filter(|response| !response.records().is_empty()) {
                 return Ok(FetchSource::SlaveResponse(response));
             }
             self.slaves.lock().entry(shard_key).or_default().suggested_slave = None;
         }
-        let key = ConnectionKey::broker(broker, shard, ConnectionPurpose::Fetch);
+        let key = fetch.path.master_key(broker, shard);
         let is_connected = self.rpc.pool.connected(&key).is_some();
         let connecting = async {
             let connection = self.rpc.pool.get(&key).await?;
@@ -115,7 +116,7 @@ impl QueueConsumer {
             return connecting.await;
         }
         tokio::pin!(connecting);
-        let pending = self.fetch_from_any_slave(broker, shard, plan);
+        let pending = self.fetch_from_any_slave(fetch, plan);
         tokio::pin!(pending);
         match tokio::time::timeout(MASTER_HEAD_START, &mut connecting).await {
             Ok(Ok(found)) => return Ok(found),
@@ -167,7 +168,7 @@ impl QueueConsumer {
             return Ok(());
         };
         let operation = "query offsets";
-        let key = ConnectionKey::slave(&place.broker, slave, place.shard);
+        let key = ConnectionKey::slave(&place.broker, slave, ANY_SHARD);
         let connection = self.background_rpc.pool.get(&key).await?;
         let request = RequestHeader::new(Opcode::QueryOffsets, operation).shard(place.shard);
         let refs = queues
@@ -193,18 +194,17 @@ impl QueueConsumer {
     /// Fetches from any slave, because the master does not respond.
     async fn fetch_from_any_slave(
         &self,
-        broker: &Arc<str>,
-        shard: u16,
+        fetch: &ShardFetch<'_>,
         plan: &FetchPlan,
     ) -> Option<ResponseFrame> {
+        let ShardFetch { broker, shard, .. } = *fetch;
         let slaves = self.rpc.pool.slaves_of(broker);
         if slaves.is_empty() {
             // The name servers may know slaves.
             self.rpc.pool.broker_not_at_address.notify_one();
         }
         for slave in slaves {
-            if let Some(response) =
-                self.fetch_from_slave(broker, slave, shard, plan, SLAVE_POLL_WAIT).await
+            if let Some(response) = self.fetch_from_slave(fetch, slave, plan, SLAVE_POLL_WAIT).await
             {
                 tracing::debug!(%broker, shard, slave, "reading from a slave: the master is \
                     offline");
@@ -218,15 +218,15 @@ impl QueueConsumer {
     /// better.
     async fn fetch_from_slave(
         &self,
-        broker: &Arc<str>,
+        fetch: &ShardFetch<'_>,
         slave: u32,
-        shard: u16,
         plan: &FetchPlan,
         wait: Duration,
     ) -> Option<ResponseFrame> {
-        let fetch = async {
-            let connection = self.rpc.pool.get(&ConnectionKey::slave(broker, slave, shard)).await?;
-            let response = send_fetch(self, &connection, shard, plan, wait).await?;
+        let ShardFetch { broker, shard, .. } = *fetch;
+        let fetching = async {
+            let connection = self.rpc.pool.get(&fetch.path.slave_key(broker, slave, shard)).await?;
+            let response = send_fetch(self, &connection, fetch, plan, wait).await?;
             let table = response.read::<FetchAnswer<'_>>("fetch")?;
             let is_usable = table.queues().into_iter().flatten().all(|queue| {
                 let status = Status::from_code(queue.status());
@@ -235,7 +235,7 @@ impl QueueConsumer {
             let same_epoch = self.slaves.matches_master_epoch(broker, shard, table.epoch());
             Result::Ok((is_usable && same_epoch).then_some(response))
         };
-        fetch.await.unwrap_or_else(|error: Error| {
+        fetching.await.unwrap_or_else(|error: Error| {
             tracing::debug!(%error, %broker, slave, "cannot read from a slave");
             None
         })

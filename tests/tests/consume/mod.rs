@@ -5,6 +5,7 @@ mod backlog;
 mod backoff;
 mod cancellation;
 mod chaos;
+mod connections;
 mod filters;
 mod functions;
 mod groups;

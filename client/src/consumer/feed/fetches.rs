@@ -114,6 +114,10 @@ impl FetchBuffer {
         }
     }
 
+    pub(in crate::consumer) fn has_queues_on(&self, broker: &Arc<str>, shard: u16) -> bool {
+        self.lock().by_shard.get(&(Arc::clone(broker), shard)).is_some_and(|ids| !ids.is_empty())
+    }
+
     /// The bytes of a broker's queues that fetch nothing, because stuck message groups fill the buffer.
     pub(in crate::consumer) fn bytes_of_stuck_full_queues(&self, broker: &str) -> u64 {
         let state = self.lock();

@@ -3,10 +3,12 @@
 
 use super::SimpleConsumerSettings;
 use super::receipts::AckTarget;
+use crate::consumer::fetch_path::SHARING_SHARDS_MIN;
 use crate::filter::Filter;
 use crate::route::{RouteCache, TopicRoute};
 use crate::types::Queue;
 use ringmq_schema::admin::MessageType;
+use ringmq_schema::frame::ANY_SHARD;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -18,6 +20,9 @@ pub(super) struct PopTarget {
     /// Identifies the broker's incarnation: it changes with each restart.
     pub(super) broker_incarnation: u64,
     pub(super) shard: u16,
+    /// The shard that its connection names. The retry topic has a queue on each shard, and rarely a
+    /// message, so its targets share a connection.
+    pub(super) connection_shard: u16,
     pub(super) topic: Arc<str>,
     pub(super) topic_id: u32,
     pub(super) filter: Arc<Filter>,
@@ -114,11 +119,13 @@ fn add_targets(
                 (broker.shard_of(queue.number_on_host()), has_priorities.then_some(queue.id));
             shards.entry(target).or_default().insert(queue.number_on_host(), Arc::new(queue));
         }
+        let is_shared = is_retries && broker.shards >= SHARING_SHARDS_MIN;
         targets.extend(shards.into_iter().map(|((shard, priority), queues)| {
             Arc::new(PopTarget {
                 broker: Arc::clone(&broker.broker),
                 broker_incarnation: broker.instance,
                 shard,
+                connection_shard: if is_shared { ANY_SHARD } else { shard },
                 topic: Arc::clone(&route.topic),
                 topic_id: broker.topic_id,
                 filter: Arc::clone(filter),

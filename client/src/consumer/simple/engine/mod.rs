@@ -189,7 +189,7 @@ impl PopEngine {
     async fn connection(&self, target: &PopTarget) -> Result<Arc<Connection>> {
         let slot = {
             let mut state = self.lock();
-            let key = (Arc::clone(&target.broker), target.shard);
+            let key = (Arc::clone(&target.broker), target.connection_shard);
             Arc::clone(state.connections.entry(key).or_default())
         };
         let mut slot = slot.lock().await;
@@ -200,7 +200,7 @@ impl PopEngine {
         {
             return Ok(Arc::clone(connection));
         }
-        let connection = pool.open_unpooled(&target.broker, target.shard).await?;
+        let connection = pool.open_unpooled(&target.broker, target.connection_shard).await?;
         // Checked after opening: either `stop` sees the connection, or this sees that the consumer
         // is closed.
         if let Some(earlier) = slot.replace(Arc::clone(&connection)) {

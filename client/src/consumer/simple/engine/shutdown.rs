@@ -59,7 +59,8 @@ impl PopEngine {
         let (started, slot) = {
             let state = self.lock();
             state.requests.has_long_polls(&target.key()).then_some(())?;
-            let slot = state.connections.get(&(Arc::clone(&target.broker), target.shard))?;
+            let slot =
+                state.connections.get(&(Arc::clone(&target.broker), target.connection_shard))?;
             (*state.group_start_by_target.get(&target.key())?, Arc::clone(slot))
         };
         let connection =

@@ -1,0 +1,176 @@
+//! `docs/internals/guarantees.md`, "connections": consumers do not pay for a broker's idle shards.
+#![allow(clippy::unwrap_used)] // A panic fails the test.
+
+use ringmq::{Client, Compression, ConsumeFrom, Filter, GroupSpec, Message, PushConsumer, Record};
+use ringmq_test_kit::wait::{WAIT_TIMEOUT, eventually, eventually_ok, eventually_within, until_ok};
+use ringmq_test_kit::{Cluster, ClusterBuilder, last_release_bin_dir};
+use ringmq_test_support::output::{print_uncaptured, report_skipped};
+use ringmq_test_support::random::SeededRng;
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+const GROUP: &str = "billing";
+
+/// The number in each delivered message, with its attempt.
+type Deliveries = Arc<Mutex<BTreeSet<(u32, u32)>>>;
+
+fn cluster(shards: u16, queues: u32, flags: &[&str]) -> Cluster {
+    builder(shards, flags).topic("orders", queues).start()
+}
+
+fn builder(shards: u16, flags: &[&str]) -> ClusterBuilder {
+    let shards = format!("--shards={shards}");
+    let builder = Cluster::builder().broker("a").broker_flags(&[&shards, "--cores=2"]);
+    builder.broker_flags(&["--first-segment-bytes=256 KiB"]).broker_flags(flags)
+}
+
+/// The broker's connections, without that of the cluster's own client.
+fn connections(cluster: &Cluster) -> u32 {
+    let open = cluster.replicas("a")[0].with_process(|broker| broker.metric("ringmq_connections"));
+    (open as u32).saturating_sub(1)
+}
+
+fn wait_for_connections(cluster: &Cluster, is_expected: impl Fn(u32) -> bool) -> u32 {
+    eventually_ok("the connections are as expected", || {
+        let open = connections(cluster);
+        if is_expected(open) { Ok(open) } else { Err(format!("{open} are open")) }
+    })
+}
+
+fn connect(cluster: &Cluster) -> Client {
+    cluster.run(async |_| Client::connect(cluster.namesrv()).await.unwrap())
+}
+
+/// Starts a push consumer whose listener fails the first attempt of message 0.
+fn listen(cluster: &Cluster, client: &Client) -> (PushConsumer, Deliveries) {
+    let deliveries = Deliveries::default();
+    let seen = Arc::clone(&deliveries);
+    let listener = move |record: Record| {
+        let number = u32::from_le_bytes(record.body()[..4].try_into().unwrap());
+        let delivery = (number, record.delivery_attempt());
+        seen.lock().unwrap().insert(delivery);
+        std::future::ready(if delivery == (0, 1) { Err("not yet") } else { Ok(()) })
+    };
+    let consumer = cluster.run(async |_| {
+        let group = GroupSpec::new(GROUP).retry_pauses([Duration::from_millis(10)]);
+        until_ok("the group exists", async || client.admin().create_group(group.clone()).await)
+            .await;
+        let consumer = client.push_consumer(GROUP).subscribe("orders", Filter::all());
+        consumer.from(ConsumeFrom::First).listen(listener).await.unwrap()
+    });
+    (consumer, deliveries)
+}
+
+/// Sends the messages with these numbers, which take turns on the queues.
+fn send(cluster: &Cluster, client: &Client, numbers: std::ops::Range<u32>, bytes: usize) {
+    cluster.run(async |_| {
+        let producer = client.producer("shop").compression(Compression::None);
+        let producer = producer.timeout(WAIT_TIMEOUT).build().await.unwrap();
+        let mut body = vec![0; bytes];
+        SeededRng::new(1).fill(&mut body);
+        for number in numbers {
+            body[..4].copy_from_slice(&number.to_le_bytes());
+            let _ = producer.send(Message::new("orders", body.clone())).await.unwrap();
+        }
+        producer.close(WAIT_TIMEOUT).await.unwrap();
+    });
+}
+
+/// Waits for the messages below `end`, and for the retry of the first.
+fn wait_for_deliveries(deliveries: &Deliveries, end: u32) {
+    eventually("all messages and the retry are delivered", || {
+        let deliveries = deliveries.lock().unwrap();
+        let has = |number| deliveries.range((number, 1)..(number + 1, 0)).next().is_some();
+        (0..end).all(has) && deliveries.range((0, 2)..(1, 0)).next().is_some()
+    });
+}
+
+fn assert_one_queue_takes_six_connections(cluster: &Cluster) {
+    let client = connect(cluster);
+    let (_consumer, deliveries) = listen(cluster, &client);
+    send(cluster, &client, 0..4, 64 << 10);
+    wait_for_deliveries(&deliveries, 4);
+    let open = wait_for_connections(cluster, |open| open <= 6);
+    print_uncaptured(format_args!("connections: {open} with 64 shards"));
+}
+
+#[test]
+fn a_consumer_and_a_producer_of_one_queue_hold_six_connections_to_64_shards() {
+    assert_one_queue_takes_six_connections(&cluster(64, 1, &[]));
+}
+
+#[test]
+fn idle_shards_of_the_last_release_share_a_connection_too() {
+    let Some(programs) = last_release_bin_dir() else {
+        return report_skipped("TEST_RELEASED_PROGRAMS is not set");
+    };
+    let cluster = builder(64, &[]).release(&programs).topic("orders", 1).start();
+    assert_one_queue_takes_six_connections(&cluster);
+}
+
+#[test]
+fn idle_queues_share_a_connection_and_busy_ones_get_their_own() {
+    let cluster = cluster(16, 16, &[]);
+    let send_and_disconnect = |numbers, bytes| {
+        let sender = connect(&cluster);
+        send(&cluster, &sender, numbers, bytes);
+        cluster.run(async |_| sender.shutdown(WAIT_TIMEOUT).await.unwrap());
+    };
+    send_and_disconnect(0..16, 10);
+    let (consumer, deliveries) = listen(&cluster, &connect(&cluster));
+    wait_for_deliveries(&deliveries, 16);
+    wait_for_connections(&cluster, |open| open <= 5);
+
+    // Each round makes every shard busy again, however slow the machine is.
+    let mut end = 16;
+    eventually("every shard has a connection", || {
+        send_and_disconnect(end..end + 16, 64 << 10);
+        end += 16;
+        wait_for_deliveries(&deliveries, end);
+        // Until the broker has seen that the sender is gone, that has as many.
+        wait_for_connections(&cluster, |open| open <= 16 + 5) > 16
+    });
+    if std::env::var_os("TEST_ROUNDS").is_some_and(|rounds| rounds == "all") {
+        eventually_within(3 * WAIT_TIMEOUT, "the shards are idle again", || {
+            let open = connections(&cluster);
+            if open <= 5 { Ok(()) } else { Err(format!("{open} are open")) }
+        });
+    }
+    cluster.run(async |_| consumer.close(WAIT_TIMEOUT).await.unwrap());
+    wait_for_connections(&cluster, |open| open <= 5);
+}
+
+#[test]
+fn shards_that_overload_the_shared_connection_still_deliver() {
+    let cluster = cluster(16, 16, &["--max-in-flight=8", "--max-output-bytes=128 KiB"]);
+    let client = connect(&cluster);
+    let (_consumer, deliveries) = listen(&cluster, &client);
+    // Half of the long polls do not fit on the shared connection.
+    wait_for_connections(&cluster, |open| open > 8);
+    send(&cluster, &client, 0..16, 256 << 10);
+    wait_for_deliveries(&deliveries, 16);
+}
+
+#[test]
+fn a_simple_consumer_reads_the_retry_topic_on_one_connection() {
+    let cluster = cluster(16, 1, &[]);
+    let pusher = connect(&cluster);
+    cluster.run(async |client| {
+        let retries = format!("%RETRY%{GROUP}");
+        let consumer = pusher.push_consumer(GROUP).subscribe("orders", Filter::all());
+        let consumer = consumer.listen(|_| async { Ok::<(), String>(()) }).await.unwrap();
+        until_ok("the retry topic exists", async || client.admin().topic_stats(&retries).await)
+            .await;
+        consumer.close(WAIT_TIMEOUT).await.unwrap();
+        pusher.shutdown(WAIT_TIMEOUT).await.unwrap();
+    });
+    let client = connect(&cluster);
+    let _consumer = cluster.run(async |_| {
+        let consumer = client.simple_consumer(GROUP).subscribe("orders", Filter::all());
+        let consumer = consumer.build().await.unwrap();
+        assert!(consumer.receive(1, Duration::from_secs(1)).await.unwrap().is_empty());
+        consumer
+    });
+    wait_for_connections(&cluster, |open| open <= 4);
+}
