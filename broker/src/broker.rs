@@ -27,6 +27,7 @@ use crate::executor::{self, ExecutorParams};
 use crate::machine::{HostResources, available_memory};
 use crate::net::listen;
 use crate::net::transfer::{TransferPool, TransferWorker};
+use crate::placement::ExecutorPlacement;
 use crate::sys::runtime::{PanicExitGuard, RuntimeKind};
 use crate::{preflight, sys};
 use anyhow::{Context, bail};
@@ -67,6 +68,7 @@ pub struct BrokerHandle {
     runtime: &'static str,
     state: Arc<BrokerState>,
     executors: Vec<JoinHandle<anyhow::Result<()>>>,
+    placement: ExecutorPlacement,
     /// Background threads that work for the executors, and exit after them.
     threads: Vec<JoinHandle<()>>,
     disk_monitor: Option<(Sender<()>, JoinHandle<()>)>,
@@ -191,6 +193,9 @@ impl Broker {
         let (listener, port) = listen::bind(SocketAddr::new(config.listen, config.port))?;
         let address = port.address;
         let shared = Arc::new(ControlPlaneState::new(shards));
+        shared.cpus.store(machine.cpu_quota as i64, Ordering::Relaxed);
+        shared.shard_threads.store(executors as i64, Ordering::Relaxed);
+        let pin = config.pin.as_deref().map(|pin| pin == "true");
         let instance = new_instance_id();
         let advertise = advertised_address(&config, address);
         warn_if_no_name_server(&config);
@@ -260,12 +265,13 @@ impl Broker {
             runtime: capabilities.kind.name(),
             state,
             executors: Vec::new(),
+            placement: ExecutorPlacement::choose(&machine, executors, pin),
             threads: Vec::new(),
             disk_monitor: None,
             control: Some(control),
         };
         handle.start_threads(jobs, remover, workers)?;
-        handle.start_executors(listener, wake_sockets, &machine, capabilities.kind)?;
+        handle.start_executors(listener, wake_sockets, capabilities.kind)?;
         handle.disk_monitor = Some(spawn_disk_monitor(Arc::clone(&handle.state))?);
         handle.wait_until_ready()?;
         if let Err(error) = handle.state.data_dir.mark_all_shard_logs_created() {
@@ -274,7 +280,7 @@ impl Broker {
         }
         handle.state.control.set_ready(handle.state.all_ready());
         // This comes last, because applications that wait for the broker need the CPU more.
-        ringmq_blocks::keep_memory_prefaulted(executors * ready_bytes);
+        handle.placement.keep_memory_prefaulted(executors, ready_bytes);
         Ok(handle)
     }
 }
@@ -483,15 +489,9 @@ impl BrokerHandle {
         &mut self,
         listener: socket2::Socket,
         wake_sockets: Vec<UnixStream>,
-        machine: &HostResources,
         kind: RuntimeKind,
     ) -> anyhow::Result<()> {
         let executors = self.state.executors;
-        let cpus = &machine.cpus;
-        let pinned = match self.state.config.pin.as_deref() {
-            Some(pin) => pin == "true",
-            None => machine.should_pin(executors),
-        };
         let (opened, open_results) = mpsc::channel();
         let mut listener = Some(listener);
         let mut start_senders = Vec::new();
@@ -503,7 +503,8 @@ impl BrokerHandle {
                 state: Arc::clone(&self.state),
                 wake_socket,
                 listener: listener.take(),
-                cpu: cpus.get(executor).copied().filter(|_| pinned),
+                cpu: self.placement.cpu_of(executor),
+                node: self.placement.node_of(executor),
                 runtime_kind: kind,
                 opened: opened.clone(),
                 start_signal: start_receiver,

@@ -31,6 +31,7 @@ mod executor;
 mod machine;
 mod net;
 mod peer_identity;
+mod placement;
 mod preflight;
 pub mod program;
 mod shard_dirs;

@@ -2,12 +2,17 @@
 //!
 //! Invariant: a [`HostResources`] is read once, at start. A limit that cannot be read counts as none.
 
+use ringmq_schema::limits::QUEUES_DEFAULT;
 use rustix::thread::CpuSet;
 use std::path::{Path, PathBuf};
 
 /// Memory that a shard with its connections should have. With less, there are fewer shards than
 /// CPUs.
 const MEMORY_PER_SHARD: u64 = 256 << 20;
+
+/// A topic with the default number of queues reaches no more shards. Each costs memory, files and
+/// connections, and a data directory keeps its shards for ever.
+const DEFAULT_SHARDS_MAX: usize = QUEUES_DEFAULT as usize;
 
 /// With fewer CPUs, executors share them with clients, and the scheduler does better than pinning.
 const PINNED_CPUS_MIN: usize = 4;
@@ -42,7 +47,7 @@ impl HostResources {
         }
     }
 
-    /// Whether this many executors each get a CPU of their own by default.
+    /// Whether this many executors each get a CPU of their own by default, if other brokers leave any.
     pub(crate) fn should_pin(&self, executors: usize) -> bool {
         let owns_cpus = !self.is_container && self.cpu_quota == self.cpus.len();
         owns_cpus && self.cpu_quota >= PINNED_CPUS_MIN && executors < self.cpu_quota
@@ -55,8 +60,11 @@ impl HostResources {
         // Pinned executors poll, so the kernel and the broker's other threads need a spare CPU.
         let has_spare = self.should_pin(self.cpu_quota - 1);
         let by_cpus = self.cpu_quota - usize::from(has_spare);
-        let shards = u16::try_from(by_memory.min(by_cpus)).unwrap_or(u16::MAX);
-        let reason = if by_memory < by_cpus {
+        let fitting = by_memory.min(by_cpus);
+        let shards = fitting.min(DEFAULT_SHARDS_MAX) as u16;
+        let reason = if fitting > DEFAULT_SHARDS_MAX {
+            "one for each queue of a default topic; `shards` allows more".to_owned()
+        } else if by_memory < by_cpus {
             format!("one for each {} MiB of memory", MEMORY_PER_SHARD >> 20)
         } else if has_spare {
             "one for each CPU but one".to_owned()
@@ -180,11 +188,16 @@ mod tests {
 
     #[test]
     fn shards_follow_the_quota_and_the_memory() {
-        assert_eq!(shards_for(16, 64 << 30), 16);
+        assert_eq!(shards_for(6, 64 << 30), 6);
         assert_eq!(shards_for(1, 64 << 30), 1);
         assert_eq!(shards_for(16, 512 << 20), 2);
         assert_eq!(shards_for(2, 100 << 20), 1);
         assert!(HostResources::detect().default_shards().0 >= 1);
+    }
+
+    #[test]
+    fn a_default_topic_reaches_every_default_shard() {
+        assert_eq!(u32::from(shards_for(16, 64 << 30)), QUEUES_DEFAULT);
     }
 
     #[test]

@@ -20,6 +20,8 @@
 //!   is several whole chunks;
 //! - blocks smaller than a chunk's slot are pages of larger ones, and each thread has its own of
 //!   those;
+//! - a thread that [stays on a NUMA node](allocate_on_node) takes its blocks from that node's pool,
+//!   and a block returns to the pool that it came from;
 //! - everything else comes from the system's allocator, also when no block can be had. The address
 //!   tells where memory comes from;
 //! - empty chunks beyond [`SPARE_CHUNKS_MAX`], or beyond what is [kept ready](keep_memory_prefaulted), are
@@ -44,18 +46,29 @@ const ALIGNMENT: usize = 4096;
 /// Backoff after the system ran out of memory.
 const OUT_OF_MEMORY_BACKOFF: Duration = Duration::from_secs(1);
 
-/// One pool for the process. Blocks come and go once for each write unit, some thousand times a
-/// second and core.
-static POOL: Mutex<HugePagePool> = Mutex::new(HugePagePool::new());
+/// Further NUMA nodes share the pools of these.
+const NODES_MAX: usize = 16;
+
+/// The first pool is for threads that may run anywhere, and each other one for a NUMA node. Blocks
+/// come and go once for each write unit, some thousand times a second and core.
+static POOLS: [SharedPool; 1 + NODES_MAX] = [const { SharedPool::new() }; 1 + NODES_MAX];
 /// Small blocks are allocated more often, so each of the first threads that use any has its own
 /// arena.
 static ARENAS: [Mutex<SlabArena>; 64] = [const { Mutex::new(SlabArena::new()) }; 64];
-/// Signalled when too few or too many empty chunks are ready.
-static NEEDS_MAINTENANCE: Condvar = Condvar::new();
 
 thread_local! {
     /// Set during [`without_huge_pages`]. It has no destructor, because an allocator may not allocate.
     static AVOIDS_HUGE_PAGES: Cell<bool> = const { Cell::new(false) };
+    /// The index of this thread's pool.
+    static OWN_POOL: Cell<usize> = const { Cell::new(0) };
+}
+
+/// A pool, and the means to wake the thread that keeps its chunks ready.
+struct SharedPool {
+    chunks: Mutex<HugePagePool>,
+    /// Signalled when too few or too many empty chunks are ready.
+    needs_maintenance: Condvar,
+    maintenance_started: Once,
 }
 
 /// A global allocator that serves 4 KiB-aligned blocks from huge pages, and everything else from
@@ -84,8 +97,18 @@ fn is_block(layout: Layout) -> bool {
     layout.align() == ALIGNMENT
 }
 
-fn lock_pool() -> MutexGuard<'static, HugePagePool> {
-    POOL.lock().unwrap_or_else(PoisonError::into_inner)
+fn own_pool() -> &'static SharedPool {
+    &POOLS[OWN_POOL.get()]
+}
+
+fn pool_index_of(node: usize) -> usize {
+    1 + node % NODES_MAX
+}
+
+/// Returns slots to the pool that has them, which is nearly always this thread's.
+fn free_slots(block: *mut u8, bytes: usize) -> bool {
+    let (before, from) = POOLS.split_at(OWN_POOL.get());
+    from.iter().chain(before).any(|pool| pool.change(|pool| pool.deallocate(block, bytes)))
 }
 
 /// Locks the arenas one at a time, this thread's first.
@@ -116,9 +139,9 @@ fn allocate_block(bytes: usize) -> Option<*mut u8> {
 /// Allocates a block of several chunks. The system's allocator would keep such a block after it is
 /// freed, and a mapping of its own would be fresh memory each time.
 fn allocate_multi_chunk_block(count: usize) -> Option<*mut u8> {
-    let empty = with_pool(|pool| pool.take_empty(count));
+    let empty = own_pool().change(|pool| pool.take_empty(count));
     let block = pool::remap_as_adjacent_chunks(&empty, count)?;
-    lock_pool().add_used(block, count);
+    own_pool().lock().add_used(block, count);
     Some(block)
 }
 
@@ -126,29 +149,26 @@ fn allocate_multi_chunk_block(count: usize) -> Option<*mut u8> {
 fn free_block(block: *mut u8, bytes: usize) -> bool {
     if bytes > CHUNK_BYTES {
         let mut chunks = (0..bytes).step_by(CHUNK_BYTES).map(|at| block.wrapping_add(at));
-        return with_pool(|pool| chunks.all(|chunk| pool.deallocate(chunk, CHUNK_BYTES)));
+        return chunks.all(|chunk| free_slots(chunk, CHUNK_BYTES));
     }
     if bytes >= SLOT_BYTES {
-        return with_pool(|pool| pool.deallocate(block, bytes));
+        return free_slots(block, bytes);
     }
     let release_slab = |slab| {
-        let is_known = with_pool(|pool| pool.deallocate(slab, SLAB_BYTES));
+        let is_known = free_slots(slab, SLAB_BYTES);
         debug_assert!(is_known, "slabs are the pool's");
     };
     lock_arenas().any(|mut arena| arena.deallocate(block, bytes, release_slab))
 }
 
 fn allocate_slots(bytes: usize) -> Option<*mut u8> {
-    with_pool(|pool| pool.allocate(bytes))
+    own_pool().change(|pool| pool.allocate(bytes))
 }
 
-fn with_pool<T>(change: impl FnOnce(&mut HugePagePool) -> T) -> T {
-    let mut pool = lock_pool();
-    let result = change(&mut pool);
-    if pool.should_wake_maintenance() {
-        NEEDS_MAINTENANCE.notify_one();
-    }
-    result
+/// Makes this thread, which must stay on this NUMA node, take its blocks from the node's own pool.
+/// Otherwise it would get blocks that a thread on another node has touched first.
+pub fn allocate_on_node(node: usize) {
+    OWN_POOL.set(pool_index_of(node));
 }
 
 /// Puts the blocks that this thread allocates during `work` into ordinary pages.
@@ -183,7 +203,7 @@ unsafe fn allocate_in_ordinary_pages(layout: Layout) -> *mut u8 {
 /// Whether enough is [kept ready](keep_memory_prefaulted) for a cache to grow. If caches grow only then, they
 /// never make an executor wait for memory.
 pub fn has_ready_memory_reserve() -> bool {
-    lock_pool().has_reserve()
+    own_pool().lock().has_reserve()
 }
 
 /// Keeps up to this many bytes of empty blocks ready, however many are in use: when half of them are
@@ -194,35 +214,75 @@ pub fn has_ready_memory_reserve() -> bool {
 /// machine until the host has found memory for it. An executor would serve nothing meanwhile.
 /// RocketMQ starts its JVM with `AlwaysPreTouch` for the same reason.
 pub fn keep_memory_prefaulted(bytes: usize) {
-    static STARTED: Once = Once::new();
-    let chunks = bytes.div_ceil(CHUNK_BYTES);
-    {
-        let mut pool = lock_pool();
-        pool.reserve_target = pool.reserve_target.max(chunks);
-    }
-    STARTED.call_once(|| {
-        let thread = std::thread::Builder::new().name("ringmq-memory".to_owned());
-        if thread.spawn(maintain_reserve).is_err() {
-            // Without the thread, executors wait for their memory themselves.
-            lock_pool().reserve_target = 0;
-        }
-    });
-    NEEDS_MAINTENANCE.notify_one();
+    POOLS[0].keep_prefaulted(bytes, || ());
 }
 
-/// The background thread's loop: pre-touches chunks when too few are ready, and unmaps them when
-/// there are too many.
-fn maintain_reserve() {
-    loop {
-        let waited = NEEDS_MAINTENANCE.wait_while(lock_pool(), |pool| !pool.needs_maintenance());
-        let surplus = waited.unwrap_or_else(PoisonError::into_inner).take_surplus_chunk();
-        if let Some(chunk) = surplus {
-            pool::unmap(chunk, CHUNK_BYTES);
-            continue;
+/// Like [`keep_memory_prefaulted`], for the threads that [stay on a NUMA node](allocate_on_node).
+/// The thread that touches the memory first calls `move_to_node`.
+pub fn keep_memory_prefaulted_on_node(
+    node: usize,
+    bytes: usize,
+    move_to_node: impl FnOnce() + Send + 'static,
+) {
+    POOLS[pool_index_of(node)].keep_prefaulted(bytes, move_to_node);
+}
+
+impl SharedPool {
+    const fn new() -> SharedPool {
+        SharedPool {
+            chunks: Mutex::new(HugePagePool::new()),
+            needs_maintenance: Condvar::new(),
+            maintenance_started: Once::new(),
         }
-        match pool::map_prefaulted_chunk() {
-            Some(chunk) => lock_pool().add_empty(chunk),
-            None => std::thread::sleep(OUT_OF_MEMORY_BACKOFF),
+    }
+
+    fn lock(&self) -> MutexGuard<'_, HugePagePool> {
+        self.chunks.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn change<T>(&self, change: impl FnOnce(&mut HugePagePool) -> T) -> T {
+        let mut pool = self.lock();
+        let result = change(&mut pool);
+        if pool.should_wake_maintenance() {
+            self.needs_maintenance.notify_one();
+        }
+        result
+    }
+
+    fn keep_prefaulted(&'static self, bytes: usize, prepare: impl FnOnce() + Send + 'static) {
+        {
+            let mut pool = self.lock();
+            pool.reserve_target = pool.reserve_target.max(bytes.div_ceil(CHUNK_BYTES));
+        }
+        self.maintenance_started.call_once(|| {
+            let thread = std::thread::Builder::new().name("ringmq-memory".to_owned());
+            let started = thread.spawn(move || {
+                prepare();
+                self.maintain_reserve();
+            });
+            if started.is_err() {
+                // Without the thread, executors wait for their memory themselves.
+                self.lock().reserve_target = 0;
+            }
+        });
+        self.needs_maintenance.notify_one();
+    }
+
+    /// The background thread's loop: pre-touches chunks when too few are ready, and unmaps them when
+    /// there are too many.
+    fn maintain_reserve(&self) {
+        loop {
+            let waited =
+                self.needs_maintenance.wait_while(self.lock(), |pool| !pool.needs_maintenance());
+            let surplus = waited.unwrap_or_else(PoisonError::into_inner).take_surplus_chunk();
+            if let Some(chunk) = surplus {
+                pool::unmap(chunk, CHUNK_BYTES);
+                continue;
+            }
+            match pool::map_prefaulted_chunk() {
+                Some(chunk) => self.lock().add_empty(chunk),
+                None => std::thread::sleep(OUT_OF_MEMORY_BACKOFF),
+            }
         }
     }
 }
@@ -357,6 +417,23 @@ mod tests {
             ALLOCATOR.dealloc(again, block);
             assert_eq!(again as usize, mine);
         }
+    }
+
+    #[test]
+    fn a_block_is_reused_only_on_its_node_wherever_it_is_freed() {
+        let block = layout(1 << 20);
+        let allocate_and_free = |node, freeing_node| {
+            allocate_on_node(node);
+            // SAFETY: the layout has a size.
+            let memory = unsafe { ALLOCATOR.alloc(block) };
+            allocate_on_node(freeing_node);
+            // SAFETY: made with this layout.
+            unsafe { ALLOCATOR.dealloc(memory, block) };
+            memory
+        };
+        let first = allocate_and_free(0, 1);
+        assert_ne!(allocate_and_free(1, 1), first);
+        assert_eq!(allocate_and_free(0, 0), first);
     }
 
     #[test]

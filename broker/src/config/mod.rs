@@ -138,13 +138,13 @@ ringmq_service::settings! {
     /// shards are spread over it and these. `ringmq log move` moves a shard later.
     extra_data_dirs: Vec<PathBuf> as ListSettingTextFormat = Vec::new();
     /// Number of shards, each with its own log. Fixed when the data directory is created (auto: one
-    /// per available CPU, less one if they are then pinned; at most one per 256 MiB of memory, and at
-    /// least one per directory).
+    /// per available CPU, less one if they are then pinned; at most 8, at most one per 256 MiB of
+    /// memory, and at least one per directory).
     shards: Option<u16> = None;
     /// Number of threads that run the shards (auto: one per shard, but at most one per CPU).
     cores: Option<u16> = None;
-    /// Whether each shard thread is pinned to one CPU (auto: with four or more CPUs of which one is
-    /// spare, and never in a container).
+    /// Whether each shard thread is pinned to one CPU (auto: with four or more CPUs, if other brokers
+    /// leave enough of them and one stays spare, and never in a container).
     pin: Option<String> = None;
     /// I/O runtime: `io_uring`, `portable`, or `auto`, which uses io_uring if the host allows it.
     runtime: RuntimePreference = RuntimePreference::Auto;

@@ -585,6 +585,12 @@ pub const METRICS: &[BrokerMetric] = &[
         "Requests rejected because their user exceeded a connection or byte rate quota.",
         |s| &s.over_quota,
     ),
+    broker_gauge("ringmq_cpus", "CPUs that the broker may use.", |s| {
+        s.cpus.load(Ordering::Relaxed)
+    }),
+    broker_gauge("ringmq_shard_threads", "Threads that run the shards.", |s| {
+        s.shard_threads.load(Ordering::Relaxed)
+    }),
     broker_gauge("ringmq_connections", "Connections open.", ControlPlaneState::connection_count),
     broker_gauge("ringmq_ready", "1 when the broker is ready to serve requests.", |s| {
         i64::from(s.unavailable_reason().is_none())

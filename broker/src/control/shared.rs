@@ -88,6 +88,10 @@ pub struct ControlPlaneState {
     pub(crate) disk_free_and_min_bytes: (AtomicI64, AtomicI64),
     /// Number of files with messages that shards have truncated.
     pub(crate) truncated_files: AtomicI64,
+    /// CPUs that the broker may use.
+    pub(crate) cpus: AtomicI64,
+    /// Number of executors.
+    pub(crate) shard_threads: AtomicI64,
     /// Bytes sent from file to socket.
     pub(crate) file_to_socket_bytes: AtomicU64,
     /// Number of retired segment files reused for new segments.
@@ -120,6 +124,8 @@ impl ControlPlaneState {
             namesrv_links: AtomicI64::new(0),
             disk_free_and_min_bytes: Default::default(),
             truncated_files: AtomicI64::new(0),
+            cpus: AtomicI64::new(0),
+            shard_threads: AtomicI64::new(0),
             file_to_socket_bytes: AtomicU64::new(0),
             recycled_segments: AtomicU64::new(0),
             over_quota: AtomicU64::new(0),

@@ -1,9 +1,11 @@
-//! Accepts connections, on the first executor.
+//! Accepts connections on the first executor, and deals them out to all: a TLS handshake takes as long
+//! as many requests, and a connection that names no shard stays where it is.
 //!
 //! Invariant: beyond `max_connections` a few more are accepted only to send them the reason for the
 //! rejection. The rest are closed at once.
 
 use super::executor::Executor;
+use super::mesh::MeshMessage;
 use super::serve;
 use crate::net::listen;
 use crate::sys::runtime::file::AsyncSocket;
@@ -61,6 +63,7 @@ async fn accept_loop(executor: Rc<Executor>, listener: Rc<AsyncSocket>) {
             tracing::warn!("{text} (reported once in {LOG_INTERVAL:?})");
         }
     };
+    let mut next_executor = 0;
     loop {
         let accepted = match executor.runtime.ready(&listener, PollFlags::IN).await {
             Ok(_) => accept_with(&*listener, SocketFlags::CLOEXEC).map_err(io::Error::from),
@@ -104,6 +107,14 @@ async fn accept_loop(executor: Rc<Executor>, listener: Rc<AsyncSocket>) {
                 continue;
             }
         };
+        let to = next_executor;
+        next_executor = (to + 1) % executor.state.executors;
+        if to != executor.id && before < max_connections {
+            let message =
+                MeshMessage::AdoptConnection { fd: stream, tls, already_received: Vec::new() };
+            executor.state.mesh.send(to, message);
+            continue;
+        }
         let connection =
             executor.connections.add(stream, tls, &executor.runtime, before >= max_connections);
         let serving = Rc::clone(&executor);

@@ -26,7 +26,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 /// A message to an executor from another thread.
 #[derive(Debug)]
 pub(crate) enum MeshMessage {
-    /// A connection that the receiver is to serve. `already_received` was already received; it begins with the
+    /// A connection that the receiver is to serve. `already_received` is empty, or begins with the
     /// `Hello`. Its TLS session may hold bytes that come after these.
     AdoptConnection { fd: OwnedFd, tls: Option<Box<TlsSession>>, already_received: Vec<u8> },
     /// A frame for one of the receiver's shards. With a `caller`, the shard authorizes the request.

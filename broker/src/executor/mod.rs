@@ -67,6 +67,8 @@ pub(crate) struct ExecutorParams {
     /// Only the first executor has the listener.
     pub(crate) listener: Option<socket2::Socket>,
     pub(crate) cpu: Option<usize>,
+    /// The NUMA node of `cpu`, if the broker may use several.
+    pub(crate) node: Option<usize>,
     pub(crate) runtime_kind: RuntimeKind,
     /// The executor reports here, once, whether its shards opened.
     pub(crate) opened: Sender<anyhow::Result<()>>,
@@ -80,6 +82,9 @@ pub(crate) fn spawn(start: ExecutorParams) -> anyhow::Result<JoinHandle<anyhow::
     let thread = std::thread::Builder::new().name(format!("ringmq-core-{}", start.executor));
     let thread = thread.spawn(move || {
         let _ends_process = PanicExitGuard;
+        if let Some(node) = start.node {
+            ringmq_blocks::allocate_on_node(node);
+        }
         // A sleeping CPU takes long to wake, some 50 µs on virtual machines. A client with one
         // message in flight pays that twice: when its request arrives and when its write has ended.
         // So executors poll for a while before they sleep.

@@ -81,9 +81,34 @@ async fn create(
             eprintln!("{} exists already, with these settings", args.topic);
         } else {
             eprintln!("created {}", args.topic);
+            // Whoever names a number has chosen it, and the queues of a priority topic are its levels.
+            if args.settings.queues.is_none()
+                && args.settings.kind != Some(ringmq_args::MessageTypeArg::Priority)
+            {
+                hint_at_idle_shards(&args.topic, admin).await;
+            }
         }
     }
     show_settings(&args.topic, admin, global).await
+}
+
+/// Names the largest broker if it has more shards than the topic has queues there. A user who may
+/// not see the brokers gets no hint.
+async fn hint_at_idle_shards(topic: &str, admin: &Admin) {
+    let (Ok(brokers), Ok(described)) = (admin.brokers().await, admin.describe_topic(topic).await)
+    else {
+        return;
+    };
+    let with_idle_shards = described.iter().filter_map(|on| {
+        let shards = brokers.iter().find(|it| it.broker == on.broker)?.shards;
+        (on.write_queues < u32::from(shards)).then_some((shards, on.write_queues, &on.broker))
+    });
+    if let Some((shards, queues, broker)) = with_idle_shards.max() {
+        eprintln!(
+            "its {queues} queues use {queues} of the {shards} shards of {broker}; with `--queues \
+             {shards}`, a busy topic uses all"
+        );
+    }
 }
 
 async fn alter(

@@ -43,6 +43,8 @@ pub struct BrokerReportSummary {
     pub(crate) is_trash_durable: bool,
     /// Moves of queues whose last attempt failed.
     pub(crate) failing_moves: u64,
+    /// `None` if the operator has chosen the number of threads.
+    pub(crate) cpus_and_shard_threads: Option<(u64, u64)>,
 }
 
 /// The release of a broker. Brokers of 0.2.0 call themselves 0.1.0, and those of 0.1.0 give no report.
@@ -92,6 +94,8 @@ impl BrokerReportSummary {
             lost_messages: trashed("lost"),
             is_trash_durable: report.is_trash_durable,
             failing_moves: sum("ringmq_moves_failing"),
+            cpus_and_shard_threads: (setting("cores") == "auto")
+                .then(|| (sum("ringmq_cpus"), sum("ringmq_shard_threads"))),
         }
     }
 

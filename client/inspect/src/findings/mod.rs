@@ -8,6 +8,7 @@
 //! - names in commands are quoted for a shell.
 
 mod brokers;
+mod capacity;
 mod functions;
 mod groups;
 mod peers;
@@ -21,6 +22,7 @@ use serde::Serialize;
 use std::time::Duration;
 
 pub use brokers::slave_disk_full_reason;
+pub use capacity::check_idle_capacity;
 
 /// How urgent a finding is. The most urgent sorts first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -100,6 +102,10 @@ pub enum FindingKind {
     SeveralClusters,
     /// One shard is much busier than the others.
     BusyShard,
+    /// CPUs of a broker run no shard.
+    IdleCpus,
+    /// Shards of a broker get no messages.
+    IdleShards,
     /// A group is lagging.
     GroupLag,
     /// Most delivery attempts of a group fail.
