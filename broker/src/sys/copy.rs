@@ -76,7 +76,8 @@ fn copy_non_temporal(to: &mut [u8], from: &[u8]) {
 pub(crate) fn copy_record(to: &mut [u8], record: &[u8], stamp: &AppendStamp) -> u32 {
     let (to_header, to_payload) =
         to.split_first_chunk_mut::<HEADER_BYTES>().expect("there is room for a header");
-    let (from, payload) = record.split_first_chunk().expect("a record begins with its header");
+    let (from, payload) =
+        record.split_first_chunk::<HEADER_BYTES>().expect("a record begins with its header");
     let header = RecordHeader::ref_from_bytes(from).expect("it is as long as one");
     #[cfg(target_arch = "x86_64")]
     let is_there = header::try_copy_stamped_header(to_header, from, stamp);
