@@ -8,7 +8,7 @@ use std::process::Command;
 
 /// Steps that read every file of the repository.
 const ALWAYS_STEPS: &str = "lint test:project";
-const ALL_STEPS: &str = "clippy tests portable faults interop compare";
+const ALL_STEPS: &str = "clippy tests portable faults interop compare vm";
 /// Steps that link the client, or run the program `ringmq`. That leaves out the simulations, and
 /// the tests of the core and of single servers.
 const CLIENT_STEPS: &str = "clippy unit test:client test:memory test:bench test:cli test:live \
@@ -34,7 +34,7 @@ const STEPS_BY_PATH_PREFIX: &[(&str, &str)] = &[
     ("docs/internals/", ""),
     ("docs/", "test:cli"),
     ("deploy/", "test:live:operate::containers:: faults"),
-    ("Dockerfile", "faults"),
+    ("Dockerfile", "faults vm"),
     ("bench/benches/", "clippy"),
     ("bench/quickstart/", TOOL_STEPS),
     ("bench/", "clippy unit test:bench test:cli test:live"),
@@ -53,6 +53,7 @@ const STEPS_BY_PATH_PREFIX: &[(&str, &str)] = &[
     ("tests/kubernetes/", "faults"),
     ("tests/operators/", "clippy test:operators test:sim"),
     ("tests/sim/tests/", "clippy test:sim"),
+    ("tests/vm/", "vm"),
     ("tests/tests/elections.rs", "clippy test:elections"),
     ("tests/tests/faults/", "clippy faults"),
     ("tests/tests/interop/", "clippy interop compare"),
@@ -104,7 +105,7 @@ mod tests {
 
     #[test]
     fn an_unknown_path_or_a_manifest_affects_every_step() {
-        let all = ["clippy", "compare", "faults", "interop", "lint", "portable", "tests"];
+        let all = ["clippy", "compare", "faults", "interop", "lint", "portable", "tests", "vm"];
         for path in ["new/file", ".ci/run", "broker/core/src/lib.rs", "gateway/mqtt/Cargo.toml"] {
             assert_eq!(affected_ci_steps([path, "README.md", "gateway/src/lib.rs"]), all, "{path}");
         }
