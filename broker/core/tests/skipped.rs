@@ -1,6 +1,6 @@
 //! What a reader skips while its group has a wider filter.
 
-use crate::harness::{MemoryFiles, TestShard, config};
+use crate::harness::{MemoryFiles, TestShard, config, numbered_body};
 use crate::pop::{PopSpec, attempts, committed_offset, create_group};
 use ringmq_core::{DataFormat, Input, ShardConfig};
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
@@ -17,6 +17,8 @@ struct GatewayGroup {
     shard: TestShard,
     group: u32,
     topic: u32,
+    /// The consumer that fetches and commits; 0 if the gateway does not know it.
+    reader: u64,
 }
 
 impl GatewayGroup {
@@ -24,7 +26,7 @@ impl GatewayGroup {
         let mut shard = TestShard::open(config, MemoryFiles::default());
         let topic = shard.create_topic("t", 1);
         let group = create_group(&mut shard, "g");
-        let mut new = GatewayGroup { shard, group, topic };
+        let mut new = GatewayGroup { shard, group, topic, reader: 1 };
         new.subscribe(filters);
         new.commit(0);
         new
@@ -66,8 +68,9 @@ impl GatewayGroup {
     fn send(&mut self, tags: &str) {
         let mut run = Vec::new();
         for at in 0..tags.len() {
+            let body = numbered_body(at as u64, 8);
             let spec =
-                MessageSpec { body: &[0; 8], tag: Some(&tags[at..=at]), ..MessageSpec::default() };
+                MessageSpec { body: &body, tag: Some(&tags[at..=at]), ..MessageSpec::default() };
             RecordBuilder::new().append(&mut run, self.topic, 0, &spec).unwrap();
         }
         let sent = self.shard.produce(self.topic, 0, &run, tags.len() as u32, Flush::Sync);
@@ -78,6 +81,7 @@ impl GatewayGroup {
     /// Returns the queue's result, and the ranges that the reader is told to leave out.
     fn fetch(&mut self, filter: &str, from: u64) -> (FetchedQueue, Vec<(u64, u64)>) {
         let (group, queue) = (self.group, FetchQueue::new(self.topic, 0, from, 0, 1, 0));
+        let member = MemberId::new(0, self.reader);
         let response = self.shard.call(Opcode::Fetch, &[], |fbb| {
             let hashes = Some(fbb.create_vector(&Vec::from_iter(filter.split("||").map(tag_hash))));
             let filter = TagFilter::create(fbb, &TagFilterArgs { hashes, sql: None });
@@ -85,6 +89,7 @@ impl GatewayGroup {
                 group,
                 queues: Some(fbb.create_vector(&[queue])),
                 filters: Some(fbb.create_vector(&[filter])),
+                member: Some(&member),
                 unowned: true,
                 follows_resets: true,
                 ..FetchArgs::default()
@@ -99,10 +104,16 @@ impl GatewayGroup {
     /// Commits, and returns the group's offset.
     fn commit(&mut self, offset: u64) -> i64 {
         let (group, entry) = (self.group, CommitEntry::new(self.topic, 0, offset, 0, 0, 0));
+        let member = MemberId::new(0, self.reader);
         self.shard.call(Opcode::CommitOffsets, &[], |fbb| {
             let entries = Some(fbb.create_vector(&[entry]));
-            let args =
-                CommitOffsetsArgs { group, entries, follows_resets: true, ..Default::default() };
+            let args = CommitOffsetsArgs {
+                group,
+                member: Some(&member),
+                entries,
+                follows_resets: true,
+                ..Default::default()
+            };
             CommitOffsets::create(fbb, &args)
         });
         self.committed()
@@ -131,6 +142,7 @@ fn the_wider_filter_gets_what_a_reader_has_skipped_for_it_and_nothing_else() {
     group.run(&["a"], 500);
     group.send("acbacb");
     assert_eq!(group.consume("a", 0), 2);
+    group.reader = 2;
     assert_eq!(group.fetch("a||b", 2).1, [(3, 5)]);
     assert_eq!(group.commit(6), 6);
     group.send("cc");
@@ -219,6 +231,42 @@ fn a_commit_that_arrives_after_the_unlock_finishes_nothing_that_was_skipped() {
         group.run(&["a", "a||b"], 5);
     }
     assert_eq!(group.commit(3), 1);
+}
+
+#[test]
+fn a_last_fetch_of_the_queues_former_reader_does_not_let_the_new_one_skip_a_message() {
+    let mut group = GatewayGroup::new(config(), &["a", "a||b"]);
+    group.send("aba");
+    group.fetch("a", 0);
+    group.reader = 2;
+    group.fetch("a||b", 0);
+    for reader in [1, 0] {
+        group.reader = reader;
+        assert_eq!(group.commit(3), 1);
+    }
+}
+
+#[test]
+fn what_an_unknown_reader_has_skipped_holds_back_everybody_until_it_is_fetched() {
+    let mut group = GatewayGroup::new(config(), &["a", "a||b"]);
+    group.send("aba");
+    group.reader = 0;
+    group.fetch("a", 0);
+    group.reader = 1;
+    assert_eq!(group.commit(3), 1);
+    group.reader = 2;
+    assert_eq!(group.consume("a||b", 1), 3);
+}
+
+#[test]
+fn a_reader_that_widens_its_filter_goes_back_to_what_it_has_skipped() {
+    let mut group = GatewayGroup::new(config(), &["a", "a||b"]);
+    group.send("aba");
+    assert_eq!(group.consume("a", 0), 1);
+    group.send("a");
+    assert_eq!(group.consume("a||b", 3), 1);
+    assert_eq!(group.fetch("a||b", 4).0.status(), Status::WasReset.code());
+    assert_eq!(group.consume("a||b", 1), 4);
 }
 
 #[test]

@@ -7,7 +7,7 @@ use crate::interface::{Block, BlockSlice, Memory};
 use crate::peer::QueueId;
 use crate::queue::locate::{LocateResult, locate};
 use crate::selection::FilterSelection;
-use crate::state::skipped::SkippedMessages;
+use crate::state::skipped::{SkippedMessages, UNKNOWN_READER};
 use ringmq_schema::consume::FetchedQueue;
 use ringmq_schema::error::Status;
 use ringmq_schema::record;
@@ -39,26 +39,27 @@ pub(super) fn record_skipped<M: Memory>(
         let Some(cursor) = cursors.get(&id).filter(|_| has_advanced) else { continue };
         let examined = cursor.requested_offset..found.next_offset();
         let filter = cursor.filter_number.checked_sub(1).map(|n| &pending.filters[usize::from(n)]);
-        let reader = MessageFilter::selection(filter);
-        let (filters, key) = (&cx.state.pops.filters, (group, id.topic));
-        let wider = filters.wider_than(key, &reader).filter(|_| filters.count(key) > 1);
+        let filter = MessageFilter::selection(filter);
+        let (pops, key) = (&mut cx.state.pops, (group, id.topic));
+        let wider = pops.filters.wider_than(key, &filter).filter(|_| pops.filters.count(key) > 1);
         let wider = Vec::from_iter(wider.cloned());
-        let known = cx.state.pops.skipped.take(group, id);
-        let mut skipped = known.unwrap_or_else(|| SkippedMessages::new(reader.clone()));
-        if skipped.reader != reader {
-            // A new reader began at the committed offset, so it has had what lies before its position.
-            skipped = SkippedMessages { offsets: skipped.offsets, ..SkippedMessages::new(reader) };
-            skipped.remove_range(0..examined.start);
+        if wider.is_empty() {
+            pops.skipped.remove_before((group, id, UNKNOWN_READER), examined.end);
         }
-        // No filter is left for what the widest reader has passed, even by a seek.
-        let is_widest = wider.is_empty() && !skipped.has_wider_filter;
-        skipped.remove_range(if is_widest { 0..examined.end } else { examined.clone() });
-        skipped.has_wider_filter |= !wider.is_empty();
+        let reader = (group, id, pending.member);
+        let known = pops.skipped.take(reader);
+        let mut skipped = known.unwrap_or_else(|| SkippedMessages::new(filter.clone()));
+        if skipped.filter != filter && pending.member != UNKNOWN_READER {
+            // The consumer has changed its subscription, and may want what it has skipped.
+            cx.state.offsets.restart_gateway_consumers(group, id);
+            continue;
+        }
+        skipped.remove_range(examined.clone());
         if !wider.is_empty() {
             let sent = sent.get_or_insert_with(|| offsets_in(slices));
             add_unsent(cx, (group, cursor), examined, sent, &wider, &mut skipped);
         }
-        cx.state.pops.skipped.put(group, id, skipped);
+        cx.state.pops.skipped.put(reader, skipped);
     }
 }
 

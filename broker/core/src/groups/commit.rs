@@ -20,6 +20,7 @@ use ringmq_schema::consume::{
 use ringmq_schema::error::Status;
 use ringmq_schema::placement::shard_of_group;
 use ringmq_schema::record::RecordKind;
+use std::collections::BTreeSet;
 
 /// The timestamp with which `SearchOffsets` requests the first readable offset.
 const SEARCH_EARLIEST: i64 = -1;
@@ -80,7 +81,7 @@ pub(crate) fn commit_offsets<M: Memory>(
         let mut gaps = all_gaps.next_if(|it| it.entry() as usize == index).map(CommittedGaps::read);
         let mut keeps_gaps = gaps.is_some();
         if status == Status::Ok {
-            keeps_gaps &= cx.keep_skipped_unfinished(&mut commit, &mut gaps);
+            keeps_gaps &= cx.keep_skipped_unfinished(member, &mut commit, &mut gaps);
             count_attempts(cx, commit);
         }
         let offset = commit.offset;
@@ -161,7 +162,6 @@ pub(crate) fn reset_offsets<M: Memory>(
         };
         if status == Status::Ok {
             fence_owner(cx, group, queue, out);
-            cx.state.pops.skipped.take(group, queue);
             let to = CommittedOffset { group, queue, offset: entry.offset(), failed_attempts: 0 };
             cx.state.set_committed(to, now.wall_ms);
             cx.state.offsets.set_reset_pending(group, queue, true);
@@ -172,6 +172,8 @@ pub(crate) fn reset_offsets<M: Memory>(
         }
         results.push(CommitResult::new(queue.topic, queue.queue, status.code(), 0));
     }
+    let reset = BTreeSet::from_iter(commits.iter().map(|it| (it.group, it.queue)));
+    cx.state.pops.skipped.forget_if(|group, queue| reset.contains(&(group, queue)));
     log_commits_and_respond(cx, &commits, &results, true, reply_to, out);
     Ok(())
 }

@@ -13,11 +13,12 @@ use crate::format::DataFormat;
 use crate::groups::commit::fence_owner;
 use crate::groups::gaps::CommittedGaps;
 use crate::interface::{Action, Memory, Outbox};
-use crate::peer::QueueId;
+use crate::peer::{GroupMemberId, QueueId};
 use crate::selection::FilterSelection;
 use crate::state::group_filters::GroupAndTopic;
 use crate::state::pop_ops::PopOpWriter;
 use crate::state::records::{CommittedOffset, write_offsets};
+use crate::state::skipped::{SkippedMessages, UNKNOWN_READER};
 use ringmq_schema::record::RecordKind;
 use std::collections::BTreeMap;
 
@@ -97,19 +98,21 @@ impl<M: Memory> ShardContext<M> {
         ops: &mut PopOpWriter,
         out: &mut Outbox<M::Block>,
     ) -> Vec<CommittedOffset> {
-        let pops = &self.state.pops;
-        let is_uniform = pops.filters.count(key) < 2;
-        let ended = pops.skipped.of_topic(key).filter_map(|(queue, it)| {
-            let is_released =
-                it.has_wider_filter && pops.filters.wider_than(key, &it.reader).next().is_none();
-            (is_released || is_uniform).then_some((queue, is_released))
-        });
-        let group = key.0;
+        let is_uniform = self.state.pops.filters.count(key) < 2;
         let mut commits = Vec::new();
-        for (queue, is_released) in Vec::from_iter(ended) {
-            // If the reader's own filter has ended, the messages stay gaps for the wider one.
-            let skipped = self.state.pops.skipped.take(group, queue);
-            let Some(skipped) = skipped.filter(|_| is_released) else { continue };
+        for reader in Vec::from_iter(self.state.pops.skipped.of_topic(key).map(|it| it.0)) {
+            let (group, queue, _) = reader;
+            // Another reader may have finished the messages.
+            self.state.pops.skipped.remove_before(reader, self.resume_offset(group, queue));
+            let pops = &mut self.state.pops;
+            let Some(skipped) = pops.skipped.take(reader) else { continue };
+            if pops.filters.wider_than(key, &skipped.filter).next().is_some() {
+                // If the reader's own filter has ended, the messages stay gaps for the wider one.
+                if !is_uniform {
+                    pops.skipped.put(reader, skipped);
+                }
+                continue;
+            }
             self.metrics.popped_unmatched_discarded += skipped.offsets.len() as u64;
             let offset = skipped.requested_commit;
             let commit = CommittedOffset { group, queue, offset, failed_attempts: 0 };
@@ -128,24 +131,33 @@ impl<M: Memory> ShardContext<M> {
     /// that the reader has finished is still in the commit.
     pub(super) fn keep_skipped_unfinished(
         &mut self,
+        member: GroupMemberId,
         commit: &mut CommittedOffset,
         gaps: &mut Option<CommittedGaps>,
     ) -> bool {
         let CommittedOffset { group, queue, offset, failed_attempts } = *commit;
-        let Some(mut skipped) = self.state.pops.skipped.take(group, queue) else { return true };
+        if !self.state.pops.skipped.has_group(group) {
+            return true;
+        }
+        if let Some(skipped) = self.state.pops.skipped.take((group, queue, member)) {
+            let skipped = SkippedMessages { requested_commit: offset, ..skipped };
+            self.state.pops.skipped.put((group, queue, member), skipped);
+        }
         let resume_offset = self.resume_offset(group, queue);
-        skipped.requested_commit = offset;
-        skipped.remove_range(0..resume_offset);
         let requested_end =
             gaps.as_ref().map_or(offset + u64::from(failed_attempts > 0), |it| it.finished_to);
-        let mut end =
-            requested_end.min(skipped.overflow_from.unwrap_or(u64::MAX).max(resume_offset));
+        let mut end = requested_end;
         let state = self.state.pops.get(group, queue);
         let attempts = |at| state.and_then(|it| it.message(at)).map_or(0, |it| it.attempt);
-        let kept =
-            skipped.offsets.range(..end).filter(|at| !state.is_some_and(|it| it.is_done(**at)));
-        let mut unfinished: BTreeMap<u64, u16> = kept.map(|at| (*at, attempts(*at))).collect();
-        self.state.pops.skipped.put(group, queue, skipped);
+        let mut unfinished: BTreeMap<u64, u16> = BTreeMap::new();
+        for ((.., reader), skipped) in self.state.pops.skipped.of_queues(group, queue..=queue) {
+            if reader == member || [reader, member].contains(&UNKNOWN_READER) {
+                end = end.min(skipped.overflow_from.unwrap_or(u64::MAX).max(resume_offset));
+                let kept = skipped.offsets.range(resume_offset..).take_while(|at| **at < end);
+                let kept = kept.filter(|at| !state.is_some_and(|it| it.is_done(**at)));
+                unfinished.extend(kept.map(|at| (*at, attempts(*at))));
+            }
+        }
         if unfinished.is_empty() && end == requested_end {
             return true;
         }
@@ -165,8 +177,7 @@ impl<M: Memory> ShardContext<M> {
         for (group, topic) in Vec::from_iter(self.state.pops.filters.differing(..)) {
             for queue in Vec::from_iter(self.state.offsets.queues_of(group, topic)) {
                 fence_owner(self, group, queue, out);
-                let has_offset = self.state.offsets.get(group, queue).committed.is_some();
-                self.state.offsets.set_reset_pending(group, queue, has_offset);
+                self.state.offsets.restart_gateway_consumers(group, queue);
             }
         }
     }
