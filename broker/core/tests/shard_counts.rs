@@ -14,6 +14,7 @@ use ringmq_schema::frame::read_table;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement::shard_of_queue;
 use ringmq_schema::produce::Flush;
+use ringmq_schema::retry::{PurgeQueue, PurgeQueueArgs};
 
 const QUEUES: u32 = 128;
 /// Four segments.
@@ -50,9 +51,13 @@ impl FilledBroker {
 
     /// Sends about this many bytes, in messages of all sizes, to random queues.
     fn send(&mut self, bytes: u64) {
+        self.send_to(0..QUEUES, bytes);
+    }
+
+    fn send_to(&mut self, queues: std::ops::Range<u32>, bytes: u64) {
         let mut left = bytes;
         while left > 0 {
-            let queue = self.random.below(QUEUES.into()) as u32;
+            let queue = queues.start + self.random.below(queues.len() as u64) as u32;
             let count = 1 + self.random.below(16);
             let (topic, body_bytes) = (self.topic, 8 << self.random.below(9));
             let batch = build_batch(topic, queue, 0, count, body_bytes);
@@ -67,6 +72,16 @@ impl FilledBroker {
             }
             left = left.saturating_sub(batch.len() as u64);
         }
+    }
+
+    fn purge(&mut self) {
+        for queue in 0..QUEUES {
+            let args =
+                PurgeQueueArgs { topic: self.topic, queue, before: self.ends[queue as usize] };
+            let shard = self.shard_number(queue) as u16;
+            self.broker.call(shard, Opcode::PurgeQueue, |fbb| PurgeQueue::create(fbb, &args));
+        }
+        self.sent.clear();
     }
 
     fn settle(&mut self, seconds: u64) {
@@ -162,6 +177,22 @@ fn a_new_limit_applies_within_sealed_segments_and_the_expired_ones_are_deleted()
     filled.settle(6);
     for shard in &filled.broker.shards {
         assert!(shard.files.0.borrow().len() <= 6, "{} segments", shard.files.0.borrow().len());
+    }
+}
+
+#[test]
+fn purged_messages_on_other_shards_do_not_count_against_new_ones() {
+    for queue in 0..8 {
+        let mut filled = FilledBroker::new(8, LIMIT);
+        filled.send(2 * LIMIT);
+        filled.settle(4);
+        filled.purge();
+        filled.send_to(queue..queue + 1, LIMIT / 2);
+        filled.settle(4);
+        assert_eq!(filled.kept_bytes(), filled.sent.iter().map(|it| it.2).sum::<u64>());
+        filled.send(4 * LIMIT);
+        filled.settle(4);
+        assert!(filled.kept_bytes() < 2 * LIMIT, "the limit still holds");
     }
 }
 

@@ -433,6 +433,7 @@ impl LogMaintenance {
             return;
         }
         log_clock_jump(cx, out);
+        self.retention.sizes.report_purges(cx, out);
         let has_messages = cx.has_stored_messages();
         self.retention.track_active_segment(cx.log.active_segment(), has_messages, now);
         for topic in self.retention.sizes.begin_step(now.mono_us, TOPICS_PER_STEP) {

@@ -8,6 +8,7 @@
 //! - only messages that consumers can read count: no purged ones, and no queue that has left or not arrived;
 //! - a report counts only for the version of the topic in which it was measured, so a queue that moves
 //!   never counts twice. A missing report counts as 0, which keeps more;
+//! - a shard withdraws its report in the step in which it purges, and so before the purge is acknowledged;
 //! - only changes are reported: the shards of a broker start together, and lose no message.
 
 use crate::context::ShardContext;
@@ -88,6 +89,27 @@ impl TopicSizeLimits {
         }
     }
 
+    /// Reports a size of 0, until the topic is measured again.
+    fn withdraw_report(&mut self, topic: u32) {
+        if self.own_by_topic.remove(&topic).is_some() {
+            self.unsent.insert(topic);
+        }
+    }
+
+    /// Withdraws the reports of purged topics at once. In the time until the next round, other shards
+    /// would expire new messages to make space for purged ones.
+    pub(super) fn report_purges<M: Memory>(
+        &mut self,
+        cx: &mut ShardContext<M>,
+        out: &mut Outbox<M::Block>,
+    ) {
+        if !cx.state.removals.newly_purged_topics.is_empty() {
+            let topics = std::mem::take(&mut cx.state.removals.newly_purged_topics);
+            topics.into_iter().for_each(|topic| self.withdraw_report(topic));
+            self.send_reports(cx, out);
+        }
+    }
+
     /// Measures a topic, and divides the broker's `limit` for it. `None`: it has none.
     pub(super) fn share_of_limit<M: Memory>(
         &mut self,
@@ -98,9 +120,7 @@ impl TopicSizeLimits {
     ) -> Option<ShardShare> {
         if limit == 0 {
             // The last report would be stale when the topic gets a limit again.
-            if self.own_by_topic.remove(&topic).is_some() {
-                self.unsent.insert(topic);
-            }
+            self.withdraw_report(topic);
             return None;
         }
         let version = cx.state.registry.topic(topic)?.version;

@@ -14,7 +14,7 @@
 use crate::peer::QueueId;
 use crate::queue::Queue;
 use crate::reader::ByteReader;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
 use std::ops::Range;
 
@@ -38,6 +38,8 @@ pub(crate) struct RemovalTable {
     /// End of the log after the last purge; `None`: not known yet. Space is freed only when the
     /// watermark has passed it, because a failover can undo the purge until then.
     pub(crate) last_purge_log_end: Option<u64>,
+    /// Topics that were purged since retention last looked.
+    pub(crate) newly_purged_topics: BTreeSet<u32>,
 }
 
 impl MessageRemoval {
@@ -99,6 +101,7 @@ impl RemovalTable {
                 let known = self.purged_before_offset.entry(queue).or_default();
                 *known = before.max(*known);
                 self.last_purge_log_end = None;
+                self.newly_purged_topics.insert(queue.topic);
             }
             MessageRemoval::DeadLettersHandled { queue, mut from, mut to } => {
                 while let Some((&(range_queue, end), &first)) =
