@@ -137,6 +137,15 @@ impl Broker {
             true => replica_set::wait_for_master_log_ids(&config, &dialer)?,
             false => random_log_ids(shards),
         };
+        let executors_for = |shards: u16| {
+            config.cores.map_or(machine.cpu_quota, usize::from).min(usize::from(shards))
+        };
+        if !DataDir::exists(&config.data_dir) {
+            // A new directory would fix a number of shards with which the broker cannot start.
+            let shards = u16::try_from(logs.ids.len()).unwrap_or(u16::MAX);
+            FileDemand::new(&config, shards, executors_for(shards))
+                .divide(preflight::files_hard_max())?;
+        }
         let extra = &config.extra_data_dirs;
         let data_dir = DataDir::open_with(&config.data_dir, extra, owner, logs, config.shards)?;
         let shards = data_dir.shards();
@@ -146,8 +155,7 @@ impl Broker {
             let shard_config = config.to_shard_config(shard, shards, data_dir.log_id(shard));
             check_shard_dir(&shard_config, &data_dir.shard_path(shard))?;
         }
-        let executors =
-            config.cores.map_or(machine.cpu_quota, usize::from).min(usize::from(shards));
+        let executors = executors_for(shards);
         let files = FileDemand::new(&config, shards, executors).wanted();
         let capabilities = preflight::check_host_and_choose_runtime(
             &data_dir.disk_probe_file(),

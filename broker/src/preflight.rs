@@ -90,7 +90,7 @@ fn ephemeral_warning(file_system: u64) -> Option<&'static str> {
 fn raise_file_limit(wanted: u64) {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let limit = getrlimit(Resource::Nofile);
-    let reachable = limit.maximum.map_or(wanted, |max| wanted.min(max));
+    let reachable = wanted.min(files_hard_max() as u64);
     if limit.current.is_some_and(|current| current < reachable) {
         let raised = Rlimit { current: Some(reachable), maximum: limit.maximum };
         if let Err(error) = setrlimit(Resource::Nofile, raised) {
@@ -103,6 +103,13 @@ fn raise_file_limit(wanted: u64) {
              `ulimit -n`, or lower max_connections or transfer_bytes"
         );
     }
+}
+
+/// Returns the number to which the limit of open files can be raised.
+pub(crate) fn files_hard_max() -> usize {
+    use rustix::process::{Resource, getrlimit};
+    let max = getrlimit(Resource::Nofile).maximum.unwrap_or(u64::MAX);
+    usize::try_from(max).unwrap_or(usize::MAX)
 }
 
 /// Returns the number of files that may be open.

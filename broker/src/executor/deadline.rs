@@ -4,7 +4,7 @@
 //! - each operation is reported once: when it ends, or when its deadline passes. In the second case
 //!   its end is ignored;
 //! - memory and file of an operation are held until it ends, however late that is;
-//! - a pause of the process or its host does not count against the disk.
+//! - a pause of the process or its host does not count against the disk, nor does waiting for a descriptor.
 
 use ringmq_core::ConnectionId;
 use std::cell::{Cell, RefCell};
@@ -30,11 +30,20 @@ pub(crate) enum DiskOperation {
     Response(ConnectionId),
 }
 
+impl DiskOperation {
+    /// The files that these use are always open.
+    fn is_write_or_sync(self) -> bool {
+        matches!(self, DiskOperation::Write(_) | DiskOperation::Sync(_))
+    }
+}
+
 /// Tracks one shard's disk operations in flight, to time them out.
 #[derive(Debug, Default)]
 pub(crate) struct DiskOperationTimeouts {
     next_ticket: Cell<u64>,
     last_check: Cell<Option<Instant>>,
+    /// When the process was last out of open files.
+    last_shortage: Cell<Option<Instant>>,
     /// Operations by ticket, and so in the order in which they began.
     in_flight: RefCell<BTreeMap<u64, (Instant, DiskOperation)>>,
 }
@@ -57,9 +66,12 @@ impl DiskOperationTimeouts {
     pub(crate) fn has_stalled_write(&self, now: Instant, timeout: Duration) -> bool {
         let in_flight = self.in_flight.borrow();
         let mut old = in_flight.values().take_while(|(started, _)| now - *started > timeout);
-        old.any(|(_, operation)| {
-            matches!(operation, DiskOperation::Write(_) | DiskOperation::Sync(_))
-        })
+        old.any(|(_, operation)| operation.is_write_or_sync())
+    }
+
+    /// Restarts the deadlines of the operations that may have waited for a descriptor.
+    pub(crate) fn note_shortage(&self, now: Instant) {
+        self.last_shortage.set(Some(now));
     }
 
     /// Removes and returns an operation that began longer ago than `timeout`.
@@ -69,9 +81,11 @@ impl DiskOperationTimeouts {
         if let Some(pause) = gap.and_then(|gap| gap.checked_sub(CHECK_GAP_MAX)) {
             in_flight.values_mut().for_each(|(started, _)| *started = now.min(*started + pause));
         }
-        let first = in_flight.first_entry()?;
-        let is_overdue = now.saturating_duration_since(first.get().0) > timeout;
-        is_overdue.then(|| first.remove().1)
+        let is_old = |since: Instant| now.saturating_duration_since(since) > timeout;
+        let had_descriptors = self.last_shortage.get().is_none_or(is_old);
+        let mut old = in_flight.iter().take_while(|(_, (started, _))| is_old(*started));
+        let (&ticket, _) = old.find(|(_, (_, it))| had_descriptors || it.is_write_or_sync())?;
+        in_flight.remove(&ticket).map(|(_, operation)| operation)
     }
 }
 
@@ -97,6 +111,19 @@ mod tests {
         assert_eq!(deadlines.pop_overdue(at(201), timeout), Some(DiskOperation::Write(7)));
         assert_eq!(deadlines.pop_overdue(at(201), timeout), None);
         assert!(!deadlines.end(slow) && deadlines.end(later) && !deadlines.end(later));
+    }
+
+    #[test]
+    fn a_shortage_of_descriptors_postpones_the_deadlines_of_reads_only() {
+        let deadlines = DiskOperationTimeouts::default();
+        let started = Instant::now();
+        let at = |ms| started + Duration::from_millis(ms);
+        let overdue = |ms| deadlines.pop_overdue(at(ms), Duration::from_millis(100));
+        deadlines.begin(at(0), DiskOperation::Read(1));
+        deadlines.begin(at(10), DiskOperation::Write(2));
+        deadlines.note_shortage(at(90));
+        assert_eq!([150, 190].map(overdue), [Some(DiskOperation::Write(2)), None]);
+        assert_eq!(overdue(191), Some(DiskOperation::Read(1)));
     }
 
     #[test]

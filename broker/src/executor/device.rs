@@ -61,10 +61,9 @@ impl Executor {
     /// Records a newer format in the data directory. Blocks the executor, so that no write
     /// overtakes it. That happens once for each format in the life of a directory.
     pub(super) fn raise_format(&self, slot_index: usize, format: DataFormat) {
-        let started = Instant::now();
         while let Err(error) = self.state.data_dir.raise_format(format) {
-            if note_if_shortage(&error) && started.elapsed() < self.state.config.disk_timeout {
-                self.close_idle_files();
+            if note_if_shortage(&error) {
+                self.handle_file_shortage();
                 std::thread::sleep(SHORTAGE_BACKOFF);
                 continue;
             }
@@ -76,9 +75,13 @@ impl Executor {
         }
     }
 
-    /// Closes the files that this executor's shards only keep for later reads.
-    pub(super) fn close_idle_files(&self) {
-        self.slots.iter().for_each(|slot| slot.disk.close_idle_files());
+    /// Closes the files that this executor's shards only keep for later reads, and lets their
+    /// operations wait for a descriptor.
+    pub(super) fn handle_file_shortage(&self) {
+        for slot in &self.slots {
+            slot.disk.close_idle_files();
+            slot.disk_timeouts.note_shortage(Instant::now());
+        }
     }
 
     pub(super) fn start_sync(self: &Rc<Self>, slot_index: usize, sync: u64, from: u64, to: u64) {
@@ -102,21 +105,12 @@ impl Executor {
 
     pub(super) fn create_segment(self: &Rc<Self>, slot_index: usize, base: u64, bytes: u64) {
         let executor = Rc::clone(self);
+        let timeouts = &self.slots[slot_index].disk_timeouts;
+        let ticket = timeouts.begin(Instant::now(), DiskOperation::Segment(base));
         self.tasks.spawn(async move {
-            let timeouts = &executor.slots[slot_index].disk_timeouts;
-            // Waiting for a descriptor is no hang of the disk, so each attempt has its own deadline.
-            loop {
-                let ticket = timeouts.begin(Instant::now(), DiskOperation::Segment(base));
-                let result = executor.try_create_segment(slot_index, base, bytes).await;
-                if !result.as_ref().is_err_and(note_if_shortage) {
-                    let input = Input::SegmentReady { base, result };
-                    return executor.finish_operation(slot_index, ticket, input);
-                }
-                if !timeouts.end(ticket) {
-                    return;
-                }
-                executor.runtime.sleep(SHORTAGE_BACKOFF).await;
-            }
+            let create = || executor.try_create_segment(slot_index, base, bytes);
+            let result = retry_in_shortage(&executor.runtime, create).await;
+            executor.finish_operation(slot_index, ticket, Input::SegmentReady { base, result });
         });
     }
 

@@ -3,7 +3,7 @@
 //! Invariants:
 //! - the parts add up to no more than the limit;
 //! - each part gets its minimum, or the broker does not start;
-//! - beyond that, the log comes first, but leaves a third of the limit to connections.
+//! - beyond that, the log comes first, but grows to no more than two thirds of the limit.
 
 use super::accept::max_accepted_only_to_reject;
 use super::transfer_tracker::transfers_max;
@@ -14,8 +14,8 @@ use anyhow::bail;
 /// Least and usual number of files for name servers, other brokers, metrics requests and the process
 /// itself. An idle broker has 21 of them open.
 const PROCESS_FILES: (usize, usize) = (32, 256);
-/// The rings and wake-up descriptors of an executor.
-const EXECUTOR_FILES: usize = 10;
+/// The rings and wake-up descriptors of an executor, and its claim of a CPU.
+const EXECUTOR_FILES: usize = 11;
 /// Transfers that an executor may always have in flight. Each has a second descriptor of its socket.
 const TRANSFERS_MIN: usize = 4;
 /// Connections that a broker needs beside one for each shard, which a single client opens.
@@ -155,7 +155,7 @@ mod tests {
     #[test]
     fn ordinary_limits_suffice() {
         assert!((10_000..20_000).contains(&demand(2, 2).wanted()), "many systems allow that");
-        for (limit, shards) in [(1024, 4), (1024, 31), (4096, 64), (4096, 127)] {
+        for (limit, shards) in [(1024, 4), (1024, 30), (4096, 64), (4096, 126)] {
             demand(shards, shards.into()).divide(limit).unwrap();
         }
         assert_eq!(demand(2, 2).divide(4096).unwrap().each_shard, ShardFileLimits::MAX);

@@ -73,7 +73,7 @@ pub(crate) async fn run(executor: Rc<Executor>) {
         }
         let shortages = shortage_count();
         if std::mem::replace(&mut file_shortages, shortages) != shortages {
-            executor.close_idle_files();
+            executor.handle_file_shortage();
         }
         poll_shard_health(&executor);
         if executor.id == 0 {

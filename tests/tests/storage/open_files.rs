@@ -109,6 +109,7 @@ fn a_limit_that_is_too_low_is_refused_with_one_that_suffices() {
     let options = BrokerOptions { shards: 16, ..BrokerOptions::new("a", dir.path()) };
     let error = start_with_limit(&options, 200).unwrap_err();
     assert!(error.contains("only 200 files may be open") && error.contains("ulimit -n"), "{error}");
+    assert!(!options.data_dir.join("ringmq.toml").exists(), "fewer shards can still be chosen");
     let minimum = error.split_once("need at least ").unwrap().1.split_once(':').unwrap().0;
     let broker = start_with_limit(&options, minimum.parse().unwrap()).unwrap();
     assert_eq!(broker.terminate(), Some(0));

@@ -134,7 +134,9 @@ fn costs_grow_with_the_shards_by_no_more_than_their_allowance() {
 #[test]
 fn a_slave_that_becomes_the_master_wipes_nothing() {
     let shards = rounds("TEST_FAILOVER_SHARDS", 4, MANY);
-    let flags = [&format!("--shards={shards}"), "--first-segment-bytes=16MiB"];
+    let count = format!("--shards={shards}");
+    // Zero-filling would count as written too.
+    let flags = [&count, "--first-segment-bytes=16MiB", "--zero-ahead-bytes=0"];
     let builder = Cluster::builder().controller().replica_set("a", 3).broker_flags(&flags);
     let cluster = builder.master_flags(&["--role=sync_master"]).topic("orders", 4).start();
     let sent = cluster.send_numbered("orders", 100);
