@@ -23,12 +23,17 @@ struct GatewayGroup {
 
 impl GatewayGroup {
     fn new(config: ShardConfig, filters: &[&str]) -> GatewayGroup {
+        let mut new = GatewayGroup::without_commit(config, filters);
+        new.commit(0);
+        new
+    }
+
+    fn without_commit(config: ShardConfig, filters: &[&str]) -> GatewayGroup {
         let mut shard = TestShard::open(config, MemoryFiles::default());
         let topic = shard.create_topic("t", 1);
         let group = create_group(&mut shard, "g");
         let mut new = GatewayGroup { shard, group, topic, reader: 1 };
         new.subscribe(filters);
-        new.commit(0);
         new
     }
 
@@ -189,6 +194,31 @@ fn after_a_restart_a_reader_begins_again_at_the_committed_offset() {
         let (found, _) = group.fetch("a", 3);
         assert_eq!((found.status(), found.next_offset()), (Status::WasReset.code(), 0));
         assert_eq!(group.consume("a", 0), 1);
+    }
+}
+
+#[test]
+fn after_a_restart_each_reader_commits_only_what_it_has_fetched_again() {
+    for new in [GatewayGroup::new, GatewayGroup::without_commit] {
+        let mut group = new(config(), &["a", "a||b"]);
+        group.send("aba");
+        group.fetch("a", 0);
+        group.shard.advance(1000);
+        let mut group = group.reopen();
+        group.run(&["a", "a||b"], 5);
+        let before = group.committed();
+        assert_eq!(group.commit(3), before);
+        group.reader = 2;
+        assert_eq!(group.fetch("a||b", 0).0.status(), Status::Ok.code());
+        group.reader = 1;
+        assert_eq!(group.commit(3), before, "another reader has begun again");
+        let (found, _) = group.fetch("a", 3);
+        assert_eq!((found.status(), found.next_offset()), (Status::WasReset.code(), 0));
+        group.reader = 2;
+        assert_eq!(group.commit(3), 3);
+        group.reader = 1;
+        group.send("a");
+        assert_eq!(group.consume("a", 3), 4);
     }
 }
 

@@ -62,7 +62,7 @@ const FAMILIES: [SeedFamily; 6] = [
         guests: Some(&[AppKind::GoConcurrent]),
         short_run: 6,
         whole_run: 200,
-        regression_seeds: &[150],
+        regression_seeds: &[71, 150],
     },
 ];
 

@@ -4,7 +4,7 @@ use crate::context::ShardContext;
 use crate::fetch::pending::{FetchQueueCursor, PendingFetch};
 use crate::fetch::throttle::throttle;
 use crate::interface::Memory;
-use crate::peer::QueueId;
+use crate::peer::{GroupMemberId, QueueId};
 use ringmq_schema::consume::FetchedQueue;
 use ringmq_schema::error::Status;
 
@@ -69,7 +69,7 @@ pub(super) fn collect_queue_errors<M: Memory>(
             {
                 Status::Fenced
             }
-            Ok(()) if *follows_resets && has_missed_offset_reset(cx, *group, cursor) => {
+            Ok(()) if *follows_resets && has_missed_offset_reset(cx, *group, *member, cursor) => {
                 Status::WasReset
             }
             Ok(()) if is_disabled => Status::NotReadable,
@@ -97,9 +97,10 @@ pub(super) fn collect_queue_errors<M: Memory>(
         if cursor.has_error {
             let QueueId { topic, queue } = cursor.id;
             let code = status.code();
-            let reset =
-                (status == Status::WasReset).then(|| cx.state.offsets.get(*group, cursor.id));
-            let next = reset.and_then(|progress| progress.committed).unwrap_or(cursor.offset);
+            let next = match status {
+                Status::WasReset => reset_offset(cx, *group, cursor.id),
+                _ => cursor.offset,
+            };
             let entry = FetchedQueue::new(topic, queue, next, max, min, 0, code, 0);
             fetched.push(entry);
         }
@@ -109,19 +110,30 @@ pub(super) fn collect_queue_errors<M: Memory>(
     }
 }
 
-/// Whether the group was reset to another offset than this one. Otherwise its consumer has applied
-/// the reset, which is then no longer pending.
+/// Whether the consumer has to go back to the group's offset: after a reset, or because the shard
+/// does not know what it has skipped. Otherwise it has applied a reset, which is then no longer pending.
 fn has_missed_offset_reset<M: Memory>(
     cx: &mut ShardContext<M>,
     group: u32,
+    member: GroupMemberId,
     cursor: &FetchQueueCursor,
 ) -> bool {
     let progress = cx.state.offsets.get(group, cursor.id);
-    let misses = progress.is_reset_pending && progress.committed != Some(cursor.offset);
-    if progress.is_reset_pending && !misses {
+    if progress.is_reset_pending {
+        if progress.committed != Some(cursor.offset) {
+            return true;
+        }
         cx.state.offsets.set_reset_pending(group, cursor.id, false);
     }
-    misses
+    cx.state.pops.skipped.has_restarts() && {
+        let committed = cx.resume_offset(group, cursor.id);
+        !cx.state.pops.skipped.admit_fetch((group, cursor.id, member), cursor.offset, committed)
+    }
+}
+
+/// Where a consumer continues after `WasReset`.
+fn reset_offset<M: Memory>(cx: &ShardContext<M>, group: u32, id: QueueId) -> u64 {
+    cx.state.offsets.get(group, id).committed.unwrap_or_else(|| cx.resume_offset(group, id))
 }
 
 /// Whether the master may have this topic or this owner of the queue already: then the fetch waits for it.

@@ -51,9 +51,11 @@ pub(super) fn record_skipped<M: Memory>(
         let mut skipped = known.unwrap_or_else(|| SkippedMessages::new(filter.clone()));
         if skipped.filter != filter && pending.member != UNKNOWN_READER {
             // The consumer has changed its subscription, and may want what it has skipped.
-            cx.state.offsets.restart_gateway_consumers(group, id);
+            let end = cx.state.queues.get(id).map_or(0, |queue| queue.next);
+            cx.state.pops.skipped.restart_readers(group, id, end);
             continue;
         }
+        cx.state.pops.skipped.note_reached(reader, examined.end);
         skipped.remove_range(examined.clone());
         if !wider.is_empty() {
             let sent = sent.get_or_insert_with(|| offsets_in(slices));

@@ -12,6 +12,7 @@ use crate::state::in_flight::QueuePopState;
 use crate::state::pop_ops::PopOpWriter;
 use crate::state::records as state;
 use crate::state::records::CommittedOffset;
+use crate::state::skipped::QueueReader;
 use ringmq_schema::consume::{
     CommitEntry, CommitOffsets, CommitOffsetsAnswer, CommitOffsetsAnswerArgs, CommitResult,
     QueryOffsets, QueryOffsetsAnswer, QueryOffsetsAnswerArgs, QueueOffsets, QueueRef, ResetOffsets,
@@ -66,7 +67,7 @@ pub(crate) fn commit_offsets<M: Memory>(
         let status = match commit_status(cx, group, queue, entry, member) {
             Status::Ok
                 if request.follows_resets()
-                    && cx.state.offsets.get(group, queue).is_reset_pending =>
+                    && is_from_before_reset(cx, (group, queue, member), entry.offset()) =>
             {
                 Status::WasReset
             }
@@ -106,6 +107,13 @@ pub(crate) fn commit_offsets<M: Memory>(
     }
     log_commits_and_respond(cx, &commits, &results, false, reply_to, out);
     Ok(())
+}
+
+/// Whether a gateway's consumer commits a position that it should have left.
+fn is_from_before_reset<M: Memory>(cx: &ShardContext<M>, reader: QueueReader, offset: u64) -> bool {
+    let (group, queue, _) = reader;
+    cx.state.offsets.get(group, queue).is_reset_pending
+        || !cx.state.pops.skipped.admits_commit(reader, offset, cx.resume_offset(group, queue))
 }
 
 /// Counts the attempts that a commit ends, before it is applied. An orderly consumer commits its failures.

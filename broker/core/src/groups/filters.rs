@@ -177,7 +177,10 @@ impl<M: Memory> ShardContext<M> {
         for (group, topic) in Vec::from_iter(self.state.pops.filters.differing(..)) {
             for queue in Vec::from_iter(self.state.offsets.queues_of(group, topic)) {
                 fence_owner(self, group, queue, out);
-                self.state.offsets.restart_gateway_consumers(group, queue);
+            }
+            for &slot in self.state.queues.slots_of(topic) {
+                let queue = self.state.queues.at(slot);
+                self.state.pops.skipped.restart_readers(group, queue.id, queue.next);
             }
         }
     }

@@ -152,13 +152,6 @@ impl ConsumerOffsets {
         }
     }
 
-    /// Makes non-member consumers go back to the committed offset, if there is one.
-    pub(crate) fn restart_gateway_consumers(&mut self, group: u32, queue: QueueId) {
-        if let Some(progress) = self.entries.get_mut(&(group, queue)) {
-            progress.is_reset_pending = progress.committed.is_some();
-        }
-    }
-
     /// Sets offsets beyond the end of their queue back to that end, because messages stored there
     /// will be new. Returns the changed ones.
     pub(crate) fn rewind_to_queue_ends(

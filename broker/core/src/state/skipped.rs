@@ -3,7 +3,7 @@
 //! A reader takes them for finished, so its commits are held back before them (`groups/filters.rs`).
 //! Each reader has its own entry, which outlasts its ownership: the consumers of gateways fetch and
 //! commit for a while after they have given up a queue. Entries are not in the log, so after a start,
-//! readers begin again at the committed offset.
+//! each reader begins again at the committed offset.
 
 use crate::peer::{GroupMemberId, QueueId};
 use crate::selection::FilterSelection;
@@ -27,11 +27,21 @@ pub(crate) struct SkippedMessages {
     pub(crate) requested_commit: u64,
 }
 
+/// A queue in which the shard does not know what the readers have skipped.
+#[derive(Debug)]
+struct UnrecordedSkips {
+    /// They lie before this offset.
+    end: u64,
+    /// The readers that have begun again, and how far each has come since.
+    reached_by_reader: BTreeMap<GroupMemberId, u64>,
+}
+
 /// Skipped messages, by reader.
 #[derive(Debug, Default)]
 pub(crate) struct SkippedMessageTable {
     readers: BTreeMap<QueueReader, SkippedMessages>,
     count: usize,
+    unrecorded: BTreeMap<(u32, QueueId), UnrecordedSkips>,
 }
 
 impl SkippedMessages {
@@ -103,7 +113,50 @@ impl SkippedMessageTable {
         }
     }
 
+    /// Makes each reader of a queue begin again, until the group has committed the offset `end`.
+    pub(crate) fn restart_readers(&mut self, group: u32, id: QueueId, end: u64) {
+        let skips = UnrecordedSkips { end, reached_by_reader: BTreeMap::new() };
+        self.unrecorded.insert((group, id), skips);
+    }
+
+    /// Whether the readers of some queue have to begin again.
+    #[inline]
+    pub(crate) fn has_restarts(&self) -> bool {
+        !self.unrecorded.is_empty()
+    }
+
+    /// Whether a reader may fetch from `offset`, or has to go back to the group's offset first.
+    pub(crate) fn admit_fetch(&mut self, reader: QueueReader, offset: u64, committed: u64) -> bool {
+        let (group, id, member) = reader;
+        let Some(skips) = self.unrecorded.get_mut(&(group, id)) else { return true };
+        if committed >= skips.end {
+            self.unrecorded.remove(&(group, id));
+            return true;
+        }
+        if offset <= committed {
+            skips.reached_by_reader.entry(member).or_default();
+        }
+        self.note_reached(reader, offset)
+    }
+
+    /// Records how far a reader has come. Returns whether it has had to begin again, and has.
+    pub(crate) fn note_reached(&mut self, (group, id, member): QueueReader, offset: u64) -> bool {
+        let skips = self.unrecorded.get_mut(&(group, id));
+        let reached = skips.and_then(|it| it.reached_by_reader.get_mut(&member));
+        reached.map(|reached| *reached = offset.max(*reached)).is_some()
+    }
+
+    /// Whether the shard knows all that a reader has skipped between the group's offset and `offset`.
+    pub(crate) fn admits_commit(&self, reader: QueueReader, offset: u64, committed: u64) -> bool {
+        let (group, id, member) = reader;
+        self.unrecorded.get(&(group, id)).is_none_or(|skips| {
+            let reached = skips.reached_by_reader.get(&member).copied().unwrap_or(0);
+            offset.min(skips.end) <= reached.max(committed)
+        })
+    }
+
     pub(crate) fn forget_if(&mut self, should_remove: impl Fn(u32, QueueId) -> bool) {
+        self.unrecorded.retain(|(group, id), _| !should_remove(*group, *id));
         self.readers.retain(|(group, id, _), _| !should_remove(*group, *id));
         self.count = self.readers.values().map(|it| it.offsets.len()).sum();
     }
