@@ -4,7 +4,9 @@
 
 use crate::client::producer::{DeliveryTime, build_batch};
 use crate::client::{ClientContext, WorkloadPhase};
-use crate::protocol::{FetchTarget, ParsedResponse, QueueFetchResult, QueueKey, RequestIntent};
+use crate::protocol::{
+    FetchTarget, ParsedResponse, QueueFetchResult, QueueKey, RequestIntent, SEARCH_LATEST,
+};
 use crate::{CheckResult, violation};
 use ringmq_schema::error::Status;
 use std::collections::BTreeMap;
@@ -124,7 +126,7 @@ impl RecoveryAuditor {
             let queues = known.flat_map(|(id, topic)| (0..topic.queues).map(move |q| (id, q)));
             let queues: Vec<QueueKey> = queues.collect();
             let queues = queues.into_iter().filter(|q| context.shard_of(*q) == shard).collect();
-            let request = context.requests.search_offsets(shard, -2, queues);
+            let request = context.requests.search_offsets(shard, SEARCH_LATEST, queues);
             return context.send(request);
         }
         let open: Vec<FetchTarget> = audit

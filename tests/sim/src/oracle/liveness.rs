@@ -5,7 +5,8 @@
 //!   a client;
 //! - a fetch gets its response soon after a message is readable, and at the latest after its wait
 //!   time;
-//! - so does every other request, even on a full disk.
+//! - so does every other request, even on a full disk;
+//! - a request for the end of a queue sees every message that was acknowledged before it arrived.
 //!
 //! These checks are off while the plan slows or fails the disk. Even then, some incarnations end
 //! only when every request has its response: see `SingleBrokerSimulation::await_responses`.
@@ -21,6 +22,8 @@ use std::collections::BTreeMap;
 pub struct LivenessOracle {
     /// By queue: ends up to which messages can be read, and since when this is known.
     readable_ends_since_us: BTreeMap<QueueKey, Vec<(u64, u64)>>,
+    /// By queue: acknowledged ends, and the events of their acknowledgements.
+    acknowledged_ends: BTreeMap<QueueKey, Vec<(u64, u64)>>,
     /// Maximum time between a cause and its response, µs; `None`: unchecked.
     max_latency_us: Option<u64>,
 }
@@ -28,7 +31,7 @@ pub struct LivenessOracle {
 impl LivenessOracle {
     /// Starts an incarnation with this bound on response latency.
     pub fn begin_incarnation(&mut self, max_latency_us: Option<u64>) {
-        *self = LivenessOracle { readable_ends_since_us: BTreeMap::new(), max_latency_us };
+        *self = LivenessOracle { max_latency_us, ..LivenessOracle::default() };
     }
 
     /// Records that a queue is readable up to `end`.
@@ -36,6 +39,28 @@ impl LivenessOracle {
         let ends = self.readable_ends_since_us.entry(queue).or_default();
         if ends.last().is_none_or(|(last, _)| *last < end) {
             ends.push((end, now_us));
+        }
+    }
+
+    /// Records that a queue's messages up to `end` are acknowledged.
+    pub fn mark_acknowledged(&mut self, queue: QueueKey, end: u64, event_number: u64) {
+        self.acknowledged_ends.entry(queue).or_default().push((end, event_number));
+    }
+
+    /// Checks that clients read their own writes: `end` is what a request was told about a queue.
+    pub fn check_end_covers_acks(
+        &self,
+        pending: &TrackedRequest,
+        queue: QueueKey,
+        end: u64,
+    ) -> CheckResult {
+        let acks = self.acknowledged_ends.get(&queue).filter(|_| self.max_latency_us.is_some());
+        let mut acks = acks.into_iter().flatten();
+        match acks.find(|(acked, event)| *acked > end && *event < pending.delivered_event) {
+            Some((acked, _)) => violation(format!(
+                "queue {queue:?} was acknowledged up to {acked}, and ends at {end} for {pending:?}"
+            )),
+            None => Ok(()),
         }
     }
 

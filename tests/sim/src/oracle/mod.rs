@@ -21,7 +21,7 @@ use crate::disk::{CrashKind, SimDisk};
 use crate::plan::SimulationPlan;
 use crate::protocol::{
     FetchTarget, ParsedResponse, PopParams, PoppedEntry, QueueFetchResult, QueueKey,
-    ReceivedRecord, ReportedOffsets, RequestIntent, SimFilter,
+    ReceivedRecord, ReportedOffsets, RequestIntent, SEARCH_LATEST, SimFilter,
 };
 use crate::{CheckResult, RunSummary, violation};
 use disk_space::DiskSpaceOracle;
@@ -175,9 +175,12 @@ impl Oracle {
                 ParsedResponse::Produced { base_offset: base, records, position },
             ) => {
                 self.disk_space.record_stored(pending.shard);
-                let messages = &self.messages;
-                if *base != NO_OFFSET && (*first..first + count).any(|m| messages.is_sync(m)) {
-                    self.liveness.mark_readable(*queue, base + u64::from(*records), when.at_us);
+                if *base != NO_OFFSET {
+                    let end = base + u64::from(*records);
+                    self.liveness.mark_acknowledged(*queue, end, when.event_number);
+                    if (*first..first + count).any(|m| self.messages.is_sync(m)) {
+                        self.liveness.mark_readable(*queue, end, when.at_us);
+                    }
                 }
                 let sent = *first..first + count;
                 let ack = ProduceAck { base_offset: *base, records: *records, position: *position };
@@ -187,8 +190,10 @@ impl Oracle {
                 RequestIntent::IdempotentProduce { queue, first, count, .. },
                 ParsedResponse::Produced { base_offset: base, records, position },
             ) => {
+                let end = base + u64::from(*records);
+                self.liveness.mark_acknowledged(*queue, end, when.event_number);
                 if self.messages.is_sync(*first) {
-                    self.liveness.mark_readable(*queue, base + u64::from(*records), when.at_us);
+                    self.liveness.mark_readable(*queue, end, when.at_us);
                 }
                 let sent = *first..first + count;
                 let ack = ProduceAck { base_offset: *base, records: *records, position: *position };
@@ -292,6 +297,7 @@ impl Oracle {
                     }
                     if reported.status == Status::Ok && !self.may_have_corrupt_queue_tail(*key) {
                         self.messages.check_high_watermark(*key, reported.max_offset)?;
+                        self.liveness.check_end_covers_acks(pending, *key, reported.max_offset)?;
                         self.liveness.mark_readable(*key, reported.max_offset, when.at_us);
                         self.groups.check_committed_offset(*group, reported, *floor)?;
                     } else if reported.status != Status::Ok {
@@ -300,6 +306,12 @@ impl Oracle {
                 }
                 Ok(())
             }
+            (
+                RequestIntent::SearchOffsets { at_ms: SEARCH_LATEST, .. },
+                ParsedResponse::OffsetsByTime(found),
+            ) => found.iter().filter(|it| it.2 == Status::Ok).try_for_each(|(queue, end, _)| {
+                self.liveness.check_end_covers_acks(pending, *queue, *end)
+            }),
             (RequestIntent::Pop(pop), ParsedResponse::Popped(popped)) => {
                 let delivered = EventTime {
                     at_us: pending.delivered_us,

@@ -13,6 +13,9 @@ pub use request::{HeartbeatParams, RequestBuilder, RetentionLimits, SendBackPara
 pub use response::parse_response;
 use ringmq_schema::error::Status;
 
+/// The time with which a search asks for the end of a queue.
+pub const SEARCH_LATEST: i64 = -2;
+
 /// A queue: topic id and number.
 pub type QueueKey = (u32, u32);
 
