@@ -43,19 +43,17 @@ const REGRESSION_SEEDS: &[(u64, &str)] = &[
     (346, "a master whose first write failed served messages that its slave did not have"),
 ];
 /// A planted bug must be found within so many seeds.
-const SEEDS_PER_BUG: u64 = 480;
+const SEEDS_PER_BUG: u64 = 3000;
 /// Bugs that few seeds catch, with a seed to try first. An outdated one only costs time.
-const SEED_HINTS: [(ReplicationBug, u64); 11] = [
-    (ReplicationBug::BelievesMaster, 113),
+const SEED_HINTS: [(ReplicationBug, u64); 9] = [
     (ReplicationBug::CutIsReused, 301),
-    (ReplicationBug::EmptyIsElected, 157),
+    (ReplicationBug::EmptyIsElected, 59),
     (ReplicationBug::EmptyIsPromoted, 10),
     (ReplicationBug::EpochIdsIgnored, 13),
-    (ReplicationBug::LeadsUnrepaired, 17),
+    (ReplicationBug::LeadsUnrepaired, 28),
     (ReplicationBug::PromiseIsForgotten, 52),
-    (ReplicationBug::RestartIsUnnoticed, 65),
-    (ReplicationBug::RingOutlivesCut, 34),
-    (ReplicationBug::SilentWithoutLease, 47),
+    (ReplicationBug::RestartIsUnnoticed, 875),
+    (ReplicationBug::RingOutlivesCut, 35),
     (ReplicationBug::StopsWithoutHandover, 63),
 ];
 

@@ -27,7 +27,7 @@ use crate::clock::SimClock;
 use crate::disk::SimDisk;
 use crate::memory::{SimBlock, SimMemory};
 use crate::oracle::{EventTime, Oracle, TrackedRequest};
-use crate::plan::{IncarnationPlan, SimulationPlan};
+use crate::plan::{IncarnationPlan, Scenario, SimulationPlan};
 use crate::planted::{RuntimeBug, RuntimeBugInjector};
 use crate::protocol::{ParsedResponse, RequestBuilder, RequestIntent, SimRequest};
 use crate::random::SeededRng;
@@ -138,6 +138,9 @@ impl SingleBrokerSimulation {
     ) -> SingleBrokerSimulation {
         let mut random = SeededRng::new(seed);
         let plan = SimulationPlan::generate(seed, settings, &mut random);
+        // No core can free the space of a small disk on which nothing is deleted.
+        let is_small = plan.scenario == Scenario::SmallDisk;
+        let bug = bug.filter(|bug| !(is_small && *bug == RuntimeBug::RetirementForgotten));
         let mut slots = Vec::new();
         for _ in 0..plan.shards {
             slots.push(SimulatedShard {
