@@ -6,7 +6,8 @@
 //! - no message waits for this: indexes are derived from the log, and retired segments are not
 //!   needed;
 //! - a job that fails reports a failure, whatever the reason. But one that frees space waits for a
-//!   descriptor: a segment that stayed while later ones went would leave a gap in the log.
+//!   descriptor;
+//! - if a segment cannot be retired, the later ones stay too: a log with a gap does not open.
 
 use super::file_check::check_segments_exist;
 use super::markers;
@@ -19,7 +20,7 @@ use super::removal::{
 };
 use ringmq_core::index::{IndexSummary, SegmentIndexRows};
 use ringmq_core::{BLOCK_BYTES, DiskError, SegmentFile};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::fs::{self, File, OpenOptions};
 use std::io::ErrorKind;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
@@ -112,6 +113,7 @@ pub(crate) fn run(
     // Jobs that are not urgent, and until when they wait because writes have priority.
     let mut deferred = VecDeque::new();
     let mut paused_until = Instant::now();
+    let mut unretired = UnretiredSegments::default();
     loop {
         let received = if deferred.is_empty() {
             jobs.recv().ok()
@@ -164,7 +166,8 @@ pub(crate) fn run(
                 on_result(shard, FileJobResult::Checked(check_segments_exist(&dir, &segments)));
             }
             FileJob::Retire { shard, dir, segment, keep_as_spare } => {
-                match remove_or_keep_as_spare(&dir, segment, keep_as_spare, removals) {
+                let retire = || remove_or_keep_as_spare(&dir, segment, keep_as_spare, removals);
+                match unretired.retire_in_order(shard, dir.join(file_name(segment.base)), retire) {
                     Err(error) if note_if_shortage(&error) => {
                         retry = Some(FileJob::Retire { shard, dir, segment, keep_as_spare })
                     }
@@ -182,6 +185,31 @@ pub(crate) fn run(
             deferred.push_front(job);
             paused_until = Instant::now() + SHORTAGE_BACKOFF;
         }
+    }
+}
+
+/// The segment of each shard whose retirement has failed.
+#[derive(Default)]
+struct UnretiredSegments(BTreeMap<u16, PathBuf>);
+
+impl UnretiredSegments {
+    /// Retires the segment at `path`, unless an earlier one is still there.
+    fn retire_in_order(
+        &mut self,
+        shard: u16,
+        path: PathBuf,
+        retire: impl FnOnce() -> Result<bool, DiskError>,
+    ) -> Result<bool, DiskError> {
+        if let Some(earlier) = self.0.get(&shard).filter(|it| **it != path && it.exists()) {
+            let reason = format!("{} could not be retired before it", earlier.display());
+            return Err(disk_error(format!("retire {}", path.display()), reason));
+        }
+        let retired = retire();
+        match retired {
+            Ok(_) => self.0.remove(&shard),
+            Err(_) => self.0.insert(shard, path),
+        };
+        retired
     }
 }
 
@@ -436,6 +464,18 @@ mod tests {
         // All chunks of the hole are freed, and nothing outside it.
         let left = fs::read(&path).unwrap().into_iter().filter(|byte| *byte == 7).count();
         assert_eq!(left, 8192);
+    }
+
+    #[test]
+    fn segments_after_one_that_cannot_be_retired_stay_too() {
+        let dir = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
+        let dir = dir.path().to_owned();
+        let segments = [0, BYTES, 2 * BYTES].map(|base| write_segment(&dir, base));
+        fs::create_dir(dir.join(index_name(BYTES))).unwrap();
+        let retire =
+            |segment| FileJob::Retire { shard: 0, dir: dir.clone(), segment, keep_as_spare: false };
+        assert_eq!(run_jobs(segments.map(retire).into()).len(), 3);
+        assert_eq!(segments.map(|it| dir.join(file_name(it.base)).exists()), [false, true, true]);
     }
 
     #[test]
