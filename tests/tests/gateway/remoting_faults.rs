@@ -169,6 +169,24 @@ fn an_orderly_consumer_dead_letters_at_another_gateway_and_without_a_name_server
 }
 
 #[test]
+fn a_concurrent_consumers_copy_is_retried_beside_an_orderly_consumer() {
+    let site = gateway_cluster(&[]);
+    let mut broker = create_topic_and_connect(&site, "t", 1);
+    let id = ("UNIQ_KEY", "7F00000100002A9F0000000000000001");
+    assert_eq!(send(&mut broker, "t", &[("i", &encode_properties(&[id]))], b"again").code, 0);
+    let queue = json!({ "brokerName": "broker-a", "queueId": 0, "topic": "t" });
+    let lock = json!({ "consumerGroup": "g", "clientId": "c", "mqSet": [queue] }).to_string();
+    eventually("it has the lock", || {
+        broker.call(LOCK, &[], lock.as_bytes()).json()["lockOKMQSet"] == json!([queue])
+    });
+    let copy = encode_properties(&[id, ("RETRY_TOPIC", "t"), ("DELAY", "1")]);
+    let sent = send(&mut broker, "%RETRY%g", &[("i", &copy), ("j", "1"), ("l", "16")], b"again");
+    assert_eq!(sent.code, 0, "{sent:?}");
+    site.run(async |client| wait_for_topic(&client, "%RETRY%g").await);
+    site.shut_down();
+}
+
+#[test]
 fn a_resent_message_within_its_retry_limit_is_retried_and_the_retry_topic_stays_writable() {
     let site = gateway_cluster(&[]);
     let mut broker = create_topic_and_connect(&site, "t", 1);

@@ -73,9 +73,9 @@ pub(crate) fn retry_later<M: Memory>(
     let is_default = max == ATTEMPTS_MAX_DEFAULT || max == ATTEMPTS_MAX_DEFAULT + 1;
     let has_limit = !request.own_limit() || !is_default;
     // An orderly consumer returns only messages that it gives up on, and its gateway may not know
-    // of its locks.
-    let is_orderly =
-        request.unplaced() && is_lock_holder(cx.state.offsets.get(request.group(), from).owner);
+    // of its locks. But a concurrent one may run beside it, and knows that it has attempts left.
+    let is_locked = is_lock_holder(cx.state.offsets.get(request.group(), from).owner);
+    let is_orderly = request.unplaced() && !request.own_limit() && is_locked;
     let dead_lettered = request.dead_letter() || is_orderly || has_limit && attempts >= max;
     let delay_ms = match request.delay_ms() {
         0 => group.settings.backoff_ms(attempts),

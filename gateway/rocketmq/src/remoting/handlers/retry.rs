@@ -131,10 +131,13 @@ pub(super) async fn handle_retry_send(
     // The offset of another message would mislead an operator who looks for the original.
     let offset = found.as_ref().filter(|it| it.body() == message.body()).map(|it| it.offset());
     let (attempts, max) = header.reconsume_times_and_max()?;
-    // As in RocketMQ: a group with locks is orderly, and its clients 4.x count one attempt less. Brokers
-    // know the locks that other gateways took.
-    let is_dead = attempts > max || !call.rocketmq.queue_locks.locked_queues(group).is_empty();
-    let is_dead = (is_dead || max < i32::MAX).then_some(is_dead);
+    // An orderly consumer gives up at its limit, and its clients 4.x count one attempt less. As in
+    // RocketMQ, a group with locks is orderly. Brokers know the locks that other gateways took.
+    let is_dead = if attempts == max || max == i32::MAX {
+        (!call.rocketmq.queue_locks.locked_queues(group).is_empty()).then_some(true)
+    } else {
+        Some(attempts > max)
+    };
     let level = property(names::DELAY).and_then(|level| level.parse().ok()).unwrap_or(0);
     let copy = (&message, u32::try_from(attempts).unwrap_or(0));
     let options = Return { pause: level_backoff(call, level), is_dead, error: SEND_BACK_REASON };
