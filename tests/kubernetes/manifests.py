@@ -88,6 +88,15 @@ def check_hook_time(chart: Path) -> None:
         assert f"seq {seconds}" in broker["lifecycle"]["postStart"]["exec"]["command"][-1]
 
 
+def check_dns_cache(chart: Path) -> None:
+    """A pod that is reached by its name holds up a rolling update until DNS caches have its new address."""
+    cases: list[tuple[Object, int]] = [({}, 30), ({"dnsCacheSeconds": 0}, 0), ({"dnsCacheSeconds": "60"}, 60)]
+    for values, seconds in cases:
+        templates = pods(render(chart, values, PRODUCTION))
+        for name in ["mq-names", "mq-brokers", "mq-broker-a"]:
+            assert templates[name]["spec"]["containers"][0]["readinessProbe"]["initialDelaySeconds"] == seconds, name
+
+
 def check_hook_network(objects: list[Object]) -> None:
     """A network policy admits a pod by its address, which only an init container publishes before postStart."""
     specs = [pod["spec"] for pod in pods(objects).values()]
@@ -200,6 +209,7 @@ def check(chart: Path) -> None:
     check_upgrade(chart)
     check_numbers(chart)
     check_hook_time(chart)
+    check_dns_cache(chart)
     check_rejections(chart)
     check_backup(chart)
     check_http_api(chart)

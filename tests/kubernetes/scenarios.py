@@ -58,7 +58,7 @@ def check_drain(cluster: Cluster, operator: Pod, broker: str) -> None:
 
 
 def make_secrets(cluster: Cluster) -> Path:
-    """As docs/operating/containers.md does. Returns the CA's file."""
+    """As docs/operating/kubernetes.md does. Returns the CA's file."""
     folder = cluster.node.folder
     hosts = ["*.mq-names", "*.mq-replicas", "*.mq-brokers", "mq-names", "mq-gateway", "mq-dashboard"]
     certificates = ["certificates", "tls", *(f"--host={host}.{SUFFIX}" for host in hosts)]
@@ -111,7 +111,7 @@ def check_readiness(cluster: Cluster, replica: Pod) -> None:
 
 
 def replace_name_server(cluster: Cluster, chart: Path, values: Object) -> None:
-    """After the loss of its volume, as docs/operating/containers.md says."""
+    """After the loss of its volume, as docs/operating/kubernetes.md says."""
     cluster.pods["mq-names-0"].stop()
     shutil.rmtree(cluster.node.folder / "claims/data-mq-names-0")
     cluster.create("mq-names", "mq-names-0")

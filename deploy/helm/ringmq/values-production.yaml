@@ -1,4 +1,4 @@
-# A secured cluster that survives the loss of any one of three nodes. docs/operating/containers.md creates its Secrets.
+# A secured cluster that survives the loss of any one of three nodes. docs/operating/kubernetes.md creates its Secrets.
 
 security:
   enabled: true

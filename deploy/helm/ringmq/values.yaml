@@ -1,5 +1,5 @@
 # The defaults are a cluster for trying things out: no replication, TLS or authentication.
-# values-production.yaml has all three. docs/operating/containers.md is the manual.
+# values-production.yaml has all three. docs/operating/kubernetes.md is the manual.
 
 # The image that `docker build -t ringmq .` makes.
 image: ringmq
@@ -8,6 +8,8 @@ imagePullSecrets: []
 
 # The DNS domain of the Kubernetes cluster. Servers advertise names that end with it.
 clusterDomain: cluster.local
+# How long the cluster's DNS caches a name. Name servers and brokers become ready only this long after they start.
+dnsCacheSeconds: 30
 
 security:
   # TLS, authentication and ACLs on every server. It needs the three Secrets.

@@ -12,6 +12,14 @@ Invariants, which `helm upgrade` from chart 0.1.0 needs:
 {{ .Release.Namespace }}.svc.{{ .Values.clusterDomain | default "cluster.local" }}
 {{- end -}}
 
+{{- /*
+The delay of the readiness probe of a pod that is reached by its name. A new pod has a new address, and DNS caches keep the
+old one. If it were ready at once, a rolling update or an eviction would stop the next pod while this one is unreachable.
+*/ -}}
+{{- define "ringmq.readinessDelay" -}}
+initialDelaySeconds: {{ hasKey .Values "dnsCacheSeconds" | ternary .Values.dnsCacheSeconds 30 | int }}
+{{- end -}}
+
 {{- /* The address of one name server. Takes the root and an ordinal. */ -}}
 {{- define "ringmq.nameServer" -}}
 {{- $root := first . -}}

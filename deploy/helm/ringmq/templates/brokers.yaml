@@ -76,7 +76,7 @@ spec:
                       sleep 1
                     done
                     exit 1
-          readinessProbe: { {{ include "ringmq.httpGet" (list . "/readyz") }}, periodSeconds: 2, timeoutSeconds: 2 }
+          readinessProbe: { {{ include "ringmq.httpGet" (list . "/readyz") }}, {{ include "ringmq.readinessDelay" . }}, periodSeconds: 2, timeoutSeconds: 2 }
           {{- include "ringmq.brokerContainer" . | nindent 10 }}
         {{- if ($.Values.backup).url }}
         {{- include "ringmq.backup" $ | nindent 8 }}

@@ -28,7 +28,7 @@ spec:
   # A pod whose node is lost must not keep the others from forming a quorum.
   podManagementPolicy: Parallel
   {{- end }}
-  # A name server is ready at once. Brokers need this time to find its new address and register.
+  # Once DNS has the new address of a name server, brokers need this time to find it and register.
   minReadySeconds: 10
   selector:
     matchLabels: { app: {{ $name }} }
@@ -62,7 +62,7 @@ spec:
             - { name: namesrv, containerPort: 9876 }
             - { name: http, containerPort: 5557 }
           livenessProbe: { {{ include "ringmq.httpGet" (list . "/healthz") }}, timeoutSeconds: 5 }
-          readinessProbe: { {{ include "ringmq.httpGet" (list . "/readyz") }}, periodSeconds: 2, timeoutSeconds: 2 }
+          readinessProbe: { {{ include "ringmq.httpGet" (list . "/readyz") }}, {{ include "ringmq.readinessDelay" . }}, periodSeconds: 2, timeoutSeconds: 2 }
           {{- if or $hasController $isSecured }}
           volumeMounts:
             {{- if $hasController }}

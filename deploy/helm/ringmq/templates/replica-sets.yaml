@@ -62,6 +62,7 @@ spec:
                 - |
                   ringmq -q --timeout 2s cluster controller -o json | grep -E '"(address|in_sync|offline)":' |
                     tr -d ' \n' | grep -qF "\"address\":\"$RINGMQ_ADVERTISE\",\"in_sync\":true,\"offline\":false"
+            {{ include "ringmq.readinessDelay" $ }}
             periodSeconds: 5
             timeoutSeconds: 10
           {{- include "ringmq.brokerContainer" $ | nindent 10 }}
