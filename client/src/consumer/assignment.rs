@@ -38,6 +38,7 @@ struct MemberAssignment {
     connection: Arc<Connection>,
     /// A member with another filter may still skip messages.
     awaits_other_filter_revocation: bool,
+    filters_differ: bool,
 }
 
 impl QueueConsumer {
@@ -63,11 +64,14 @@ impl QueueConsumer {
                 });
             }
             let mut rejection = None;
-            let mut awaits_revocation = false;
+            let mut awaits_all_brokers = false;
             let joined =
                 join_with_grace(joining, HEAD_START, |(broker, assigned)| match assigned {
-                    Ok(assigned) if assigned.awaits_other_filter_revocation => {
-                        awaits_revocation = true;
+                    // A slow broker would let the other filter skip messages until it knows this one.
+                    Ok(assigned)
+                        if assigned.awaits_other_filter_revocation || assigned.filters_differ =>
+                    {
+                        awaits_all_brokers = true;
                         true
                     }
                     // The session sends another heartbeat with version 0, and acquires the queues.
@@ -90,7 +94,7 @@ impl QueueConsumer {
             if let Some(error) = rejection {
                 return Err(error.during("subscribe").on(self.settings.group.as_str()));
             }
-            if awaits_revocation {
+            if awaits_all_brokers {
                 let waits =
                     brokers.iter().map(|broker| self.begin_session_after_revocation(broker));
                 futures_util::future::join_all(waits).await;
@@ -241,6 +245,7 @@ impl QueueConsumer {
             timeout,
             connection,
             awaits_other_filter_revocation: table.awaits_revocation(),
+            filters_differ: table.filters_differ(),
         })
     }
 

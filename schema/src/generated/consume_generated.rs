@@ -7503,6 +7503,7 @@ impl<'a> GroupHeartbeatAnswer<'a> {
   pub const VT_BACKOFF_MS: ::flatbuffers::VOffsetT = 16;
   pub const VT_RECONNECT_MS: ::flatbuffers::VOffsetT = 18;
   pub const VT_SESSION_TIMEOUT_MAX_MS: ::flatbuffers::VOffsetT = 20;
+  pub const VT_FILTERS_DIFFER: ::flatbuffers::VOffsetT = 22;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -7522,6 +7523,7 @@ impl<'a> GroupHeartbeatAnswer<'a> {
     if let Some(x) = args.queues { builder.add_queues(x); }
     builder.add_group(args.group);
     builder.add_max_attempts(args.max_attempts);
+    builder.add_filters_differ(args.filters_differ);
     builder.add_awaits_revocation(args.awaits_revocation);
     builder.finish()
   }
@@ -7598,6 +7600,14 @@ impl<'a> GroupHeartbeatAnswer<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u64>(GroupHeartbeatAnswer::VT_SESSION_TIMEOUT_MAX_MS, None)}
   }
+  /// As in `PopAnswer`.
+  #[inline]
+  pub fn filters_differ(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(GroupHeartbeatAnswer::VT_FILTERS_DIFFER, Some(false)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for GroupHeartbeatAnswer<'_> {
@@ -7615,6 +7625,7 @@ impl ::flatbuffers::Verifiable for GroupHeartbeatAnswer<'_> {
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u64>>>("backoff_ms", Self::VT_BACKOFF_MS, false)?
      .visit_field::<u64>("reconnect_ms", Self::VT_RECONNECT_MS, false)?
      .visit_field::<u64>("session_timeout_max_ms", Self::VT_SESSION_TIMEOUT_MAX_MS, false)?
+     .visit_field::<bool>("filters_differ", Self::VT_FILTERS_DIFFER, false)?
      .finish();
     Ok(())
   }
@@ -7629,6 +7640,7 @@ pub struct GroupHeartbeatAnswerArgs<'a> {
     pub backoff_ms: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u64>>>,
     pub reconnect_ms: Option<u64>,
     pub session_timeout_max_ms: Option<u64>,
+    pub filters_differ: bool,
 }
 impl<'a> Default for GroupHeartbeatAnswerArgs<'a> {
   #[inline]
@@ -7643,6 +7655,7 @@ impl<'a> Default for GroupHeartbeatAnswerArgs<'a> {
       backoff_ms: None,
       reconnect_ms: None,
       session_timeout_max_ms: None,
+      filters_differ: false,
     }
   }
 }
@@ -7689,6 +7702,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> GroupHeartbeatAnswerBuilder<'
     self.fbb_.push_slot_always::<u64>(GroupHeartbeatAnswer::VT_SESSION_TIMEOUT_MAX_MS, session_timeout_max_ms);
   }
   #[inline]
+  pub fn add_filters_differ(&mut self, filters_differ: bool) {
+    self.fbb_.push_slot::<bool>(GroupHeartbeatAnswer::VT_FILTERS_DIFFER, filters_differ, false);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> GroupHeartbeatAnswerBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     GroupHeartbeatAnswerBuilder {
@@ -7715,6 +7732,7 @@ impl ::core::fmt::Debug for GroupHeartbeatAnswer<'_> {
       ds.field("backoff_ms", &self.backoff_ms());
       ds.field("reconnect_ms", &self.reconnect_ms());
       ds.field("session_timeout_max_ms", &self.session_timeout_max_ms());
+      ds.field("filters_differ", &self.filters_differ());
       ds.finish()
   }
 }

@@ -1422,6 +1422,7 @@ impl<'a> PopAnswer<'a> {
   pub const VT_MISSED: ::flatbuffers::VOffsetT = 6;
   pub const VT_THROTTLED_MS: ::flatbuffers::VOffsetT = 8;
   pub const VT_IS_OWNED: ::flatbuffers::VOffsetT = 10;
+  pub const VT_FILTERS_DIFFER: ::flatbuffers::VOffsetT = 12;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -1436,6 +1437,7 @@ impl<'a> PopAnswer<'a> {
     builder.add_throttled_ms(args.throttled_ms);
     if let Some(x) = args.missed { builder.add_missed(x); }
     if let Some(x) = args.records { builder.add_records(x); }
+    builder.add_filters_differ(args.filters_differ);
     builder.add_is_owned(args.is_owned);
     builder.finish()
   }
@@ -1473,6 +1475,14 @@ impl<'a> PopAnswer<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<bool>(PopAnswer::VT_IS_OWNED, Some(false)).unwrap()}
   }
+  /// The group's consumers have different filters, so every broker should know this one before the consumer counts as started.
+  #[inline]
+  pub fn filters_differ(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(PopAnswer::VT_FILTERS_DIFFER, Some(false)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for PopAnswer<'_> {
@@ -1485,6 +1495,7 @@ impl ::flatbuffers::Verifiable for PopAnswer<'_> {
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, PopMissed>>>("missed", Self::VT_MISSED, false)?
      .visit_field::<u32>("throttled_ms", Self::VT_THROTTLED_MS, false)?
      .visit_field::<bool>("is_owned", Self::VT_IS_OWNED, false)?
+     .visit_field::<bool>("filters_differ", Self::VT_FILTERS_DIFFER, false)?
      .finish();
     Ok(())
   }
@@ -1494,6 +1505,7 @@ pub struct PopAnswerArgs<'a> {
     pub missed: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, PopMissed>>>,
     pub throttled_ms: u32,
     pub is_owned: bool,
+    pub filters_differ: bool,
 }
 impl<'a> Default for PopAnswerArgs<'a> {
   #[inline]
@@ -1503,6 +1515,7 @@ impl<'a> Default for PopAnswerArgs<'a> {
       missed: None,
       throttled_ms: 0,
       is_owned: false,
+      filters_differ: false,
     }
   }
 }
@@ -1529,6 +1542,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> PopAnswerBuilder<'a, 'b, A> {
     self.fbb_.push_slot::<bool>(PopAnswer::VT_IS_OWNED, is_owned, false);
   }
   #[inline]
+  pub fn add_filters_differ(&mut self, filters_differ: bool) {
+    self.fbb_.push_slot::<bool>(PopAnswer::VT_FILTERS_DIFFER, filters_differ, false);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> PopAnswerBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     PopAnswerBuilder {
@@ -1550,6 +1567,7 @@ impl ::core::fmt::Debug for PopAnswer<'_> {
       ds.field("missed", &self.missed());
       ds.field("throttled_ms", &self.throttled_ms());
       ds.field("is_owned", &self.is_owned());
+      ds.field("filters_differ", &self.filters_differ());
       ds.finish()
   }
 }

@@ -34,7 +34,7 @@ const FAMILIES: [SeedFamily; 6] = [
         guests: Some(&[]),
         short_run: 30,
         whole_run: 2000,
-        regression_seeds: &[15, 35, 60, 92, 105, 189, 215, 230, 238, 344, 364, 411, 582, 867],
+        regression_seeds: &[15, 35, 60, 92, 105, 189, 215, 230, 238, 344, 364, 411, 582, 754, 867],
     },
     SeedFamily {
         name: "http",

@@ -17,3 +17,4 @@ mod progress;
 pub(crate) mod rate_limits;
 mod responders;
 mod retry;
+mod slow_broker;

@@ -417,6 +417,8 @@ impl GroupCoordinator {
         let version = found.version;
         let members = state.members.len() as u32;
         let awaits_revocation = found.known_version == 0 && state.awaits_revocation(member);
+        let filters_differ =
+            state.subscribers.subscriptions_differ() || cx.state.pops.filters.differ_for(id);
         let settings = cx.state.registry.group(id).map(|group| &group.settings);
         let max_attempts = settings.map_or(0, |settings| settings.max_attempts);
         let backoff_ms = settings.map(GroupSettings::backoff_schedule_ms).unwrap_or_default();
@@ -435,6 +437,7 @@ impl GroupCoordinator {
                 backoff_ms: Some(fbb.create_vector(&backoff_ms)),
                 reconnect_ms,
                 session_timeout_max_ms,
+                filters_differ,
             };
             GroupHeartbeatAnswer::create(fbb, &args)
         });

@@ -75,6 +75,7 @@ pub(crate) struct PendingPopResponse<B> {
     record_bytes: Vec<PoppedBytes<B>>,
     throttled_ms: u32,
     is_owned: bool,
+    filters_differ: bool,
 }
 
 /// The bytes of a popped message, or where they will be.
@@ -222,6 +223,7 @@ impl<B: Block> PendingPops<B> {
         let mut ops = PopOpWriter::new(pending.group, cx.state.pops.now_ms(now));
         init_start_offsets(cx, &mut pending, &mut ops, out);
         keep_unmatched_for_wider_filters(cx, &mut pending);
+        let filters_differ = cx.state.pops.filters.differ_for(pending.group);
         let CollectedMessages {
             records,
             record_bytes: pieces,
@@ -286,6 +288,7 @@ impl<B: Block> PendingPops<B> {
                     record_bytes: pieces,
                     throttled_ms,
                     is_owned,
+                    filters_differ,
                 };
                 if has_unflushed {
                     if !durable {
@@ -472,7 +475,7 @@ fn send_pop_response<M: Memory>(
     out: &mut Outbox<M::Block>,
 ) {
     let reply_to = response.reply_to;
-    let PendingPopResponse { throttled_ms, is_owned, .. } = response;
+    let PendingPopResponse { throttled_ms, is_owned, filters_differ, .. } = response;
     let missed = std::mem::take(&mut response.missed);
     let (records, slices) = resolve_response_bytes(cx, response);
     let run_bytes: usize = slices.iter().map(|slice| slice.range.len()).sum();
@@ -484,7 +487,10 @@ fn send_pop_response<M: Memory>(
     cx.frames.response(&mut out.response_heads, opcode, correlation, run_bytes, |fbb| {
         let records = Some(fbb.create_vector(&records));
         let missed = (!missed.is_empty()).then(|| fbb.create_vector(&missed));
-        PopAnswer::create(fbb, &PopAnswerArgs { records, missed, throttled_ms, is_owned })
+        PopAnswer::create(
+            fbb,
+            &PopAnswerArgs { records, missed, throttled_ms, is_owned, filters_differ },
+        )
     });
     let first = out.record_slices.len();
     slices.into_iter().for_each(|slice| push_slice(slice, first, out));

@@ -3,6 +3,7 @@
 use super::super::targets::PopTarget;
 use super::{GroupStartAtTarget, NOT_READY_BACKOFF, PopEngine};
 use crate::boxed::BoxFuture;
+use crate::connection::ResponseFrame;
 use crate::consumer::ConsumeFrom;
 use crate::consumer::group_start::STRAGGLER_TIMEOUT;
 use crate::error::{Error, ErrorKind, Result};
@@ -10,7 +11,7 @@ use crate::queues::{AT_FIRST, AT_LAST};
 use crate::race::join_with_grace;
 use futures_util::future::join_all;
 use ringmq_schema::error::Status;
-use ringmq_schema::pop::PopQueue;
+use ringmq_schema::pop::{PopAnswer, PopQueue};
 use std::time::{Duration, Instant};
 
 /// Value of `start` in a `Pop` that selects the group's recorded start offsets.
@@ -48,23 +49,54 @@ impl PopEngine {
                 any
             });
             // On an offline or unresponsive broker, the group starts with the next request to it.
-            started.await;
+            let have_all_responded = started.await;
             match first {
-                Some(error) if !any || !error.is_retryable() => Err(error),
-                _ => Ok(()),
+                Some(error) if !any || !error.is_retryable() => return Err(error),
+                _ if !have_all_responded => self.await_slow_targets_if_filters_differ().await,
+                _ => {}
             }
+            Ok(())
         })
+    }
+
+    /// A slow broker lets other filters of the group skip messages until it knows this consumer's.
+    async fn await_slow_targets_if_filters_differ(&self) {
+        let targets = self.targets();
+        let subscribed = targets.iter().filter(|target| !target.is_retries);
+        let (started, slow): (Vec<_>, Vec<_>) =
+            subscribed.partition(|it| self.lock().group_start_by_target.contains_key(&it.key()));
+        // The other filter may have come during the wait.
+        let filters_differ = async |target: &PopTarget| {
+            let response = self.renew_filter(target).await?;
+            Ok::<_, Error>(response.read::<PopAnswer<'_>>("subscribe")?.filters_differ())
+        };
+        let waiting = async {
+            let results = join_all(started.iter().map(|target| filters_differ(target))).await;
+            if results.iter().all(|result| matches!(result, Ok(false))) {
+                return true;
+            }
+            let starts = join_all(slow.iter().map(|target| self.start_group_with_retry(target)));
+            starts.await.iter().all(Result::is_ok)
+        };
+        if tokio::time::timeout(self.rpc.timeout, waiting).await != Ok(true) {
+            tracing::warn!(
+                group = self.settings.group,
+                "a broker does not respond: until it does, consumers of this group with other \
+                 filters can skip messages there that this consumer wants"
+            );
+        }
+    }
+
+    async fn renew_filter(&self, target: &PopTarget) -> Result<ResponseFrame> {
+        let started = self.start_group(target).await?;
+        self.send_pop(target, started, &[], 0, Duration::ZERO).await
     }
 
     /// Tells the brokers that the consumer's filters are still in use, although it receives nothing.
     pub(in super::super) async fn renew_filters(&self) {
         let targets = self.targets();
-        let renew = async |target: &PopTarget| {
-            let started = self.start_group(target).await?;
-            self.send_pop(target, started, &[], 0, Duration::ZERO).await
-        };
         let subscribed = targets.iter().filter(|target| !target.is_retries);
-        let renewals = join_all(subscribed.map(|target| renew(target))).await;
+        let renewals = join_all(subscribed.map(|target| self.renew_filter(target))).await;
         for error in renewals.into_iter().filter_map(Result::err) {
             tracing::debug!(%error, "cannot renew a filter");
         }
