@@ -64,11 +64,9 @@ impl MessageJournal {
 
     /// Records a commit without an offset, which is valid only for a delayed half message.
     pub(super) fn record_delayed_commit(&mut self, index: u32) -> CheckResult {
-        let message = &mut self.messages[index as usize];
-        if message.sent.deliver_ms == 0 {
+        if self.mark_committed(index).sent.deliver_ms == 0 {
             return violation(format!("message {index} is committed, and not said where"));
         }
-        message.state = MessageState::Acknowledged;
         Ok(())
     }
 

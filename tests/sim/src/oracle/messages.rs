@@ -362,11 +362,19 @@ impl MessageJournal {
 
     /// Records that a half message was committed at `offset`.
     pub fn record_commit(&mut self, index: u32, offset: u64, now_us: u64) -> CheckResult {
-        let message = &mut self.messages[index as usize];
-        message.state = MessageState::Acknowledged;
+        let message = self.mark_committed(index);
         message.was_acknowledged = true;
         message.acknowledged_us = Some(now_us);
         self.bind_offset(index, offset)
+    }
+
+    /// A commit shows that the half message has survived all crashes so far.
+    pub(super) fn mark_committed(&mut self, index: u32) -> &mut MessageHistory {
+        let has_corruption = self.has_corruption(self.messages[index as usize].sent.shard);
+        let message = &mut self.messages[index as usize];
+        message.state = MessageState::Acknowledged;
+        message.may_be_lost &= has_corruption;
+        message
     }
 
     /// Checks that a rolled-back half message was never seen.
