@@ -11,7 +11,7 @@ use anyhow::{Context as _, Result};
 use bytes::Bytes;
 use iggy::prelude::*;
 use load::{QUEUES, TIMEOUT};
-use protocol::{CALLERS, GeneratorRequest, GeneratorResponse};
+use protocol::{CALLERS, GeneratorRequest};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -31,9 +31,7 @@ fn main() -> Result<()> {
         let (name, request) =
             GeneratorRequest::parse(&line).with_context(|| format!("parsing {line:?}"))?;
         let topic = IggyTopic { server: Arc::clone(&server), id: name.try_into()? };
-        let GeneratorResponse { messages, elapsed_ns, percentiles_ns: [p50, p99, p999] } =
-            runtime.block_on(load::execute(topic, request))?;
-        println!("RESULT {messages} {elapsed_ns} {p50} {p99} {p999}");
+        println!("{}", runtime.block_on(load::execute(topic, request))?.to_line());
     }
     Ok(())
 }

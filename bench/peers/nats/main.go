@@ -10,7 +10,6 @@ import (
 	"log"
 	"os"
 	"runtime/debug"
-	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -47,14 +46,11 @@ func main() {
 	d.connect(os.Args[1])
 	for requests := bufio.NewScanner(os.Stdin); requests.Scan(); {
 		done := execute(d, strings.Fields(requests.Text()))
-		slices.Sort(done.latencies)
-		at := func(permille int) int64 {
-			if len(done.latencies) == 0 {
-				return 0
-			}
-			return int64(done.latencies[(len(done.latencies)*permille+999)/1000-1])
+		line := fmt.Appendf(nil, "RESULT %d %d", done.messages, int64(done.elapsed))
+		for _, latency := range done.latencies {
+			line = fmt.Appendf(line, " %d", int64(latency))
 		}
-		fmt.Println("RESULT", done.messages, int64(done.elapsed), at(500), at(990), at(999))
+		fmt.Println(string(line))
 	}
 }
 

@@ -33,6 +33,9 @@ const CHECKED_MESSAGES: u64 = 500;
 const RAW_BYTES: u64 = 2 << 30;
 /// A pass of the warm-up is this many times shorter than a round.
 const WARMUP_DIVISOR: u64 = 4;
+/// A round of single messages is divided into this many turns of each broker, whose samples are
+/// pooled. A stall of the host then hits all brokers alike.
+const TURNS_PER_ROUND: u64 = 4;
 
 #[derive(Debug, clap::Args)]
 pub struct BrokerComparisonArgs {
@@ -48,10 +51,10 @@ pub struct BrokerComparisonArgs {
     /// Directory with iggy-server; adds Iggy to the peers
     #[arg(long, value_name = "DIR")]
     iggy: Option<PathBuf>,
-    /// Turns of each broker in each workload
+    /// Rounds of each workload, each with one result of each broker
     #[arg(long, default_value_t = 5, value_parser = value_parser!(u8).range(1..))]
     rounds: u8,
-    /// Seconds of a turn; twice as many with one message in flight
+    /// Seconds of each broker in a round; twice as many with one message in flight
     #[arg(long, default_value_t = 2, value_parser = value_parser!(u64).range(1..=60))]
     seconds: u64,
     /// Seconds of a turn of batches, which must outlast the caches; half as many if durable
@@ -118,11 +121,11 @@ impl ComparisonWorkload {
 
 impl ScoreboardMetric {
     fn extract(self, response: &GeneratorResponse) -> f64 {
-        let [p50, p99, p999] = response.percentiles_ns.map(|ns| ns as f64 / 1e3);
+        let percentile_us = |permille| response.percentile_ns(permille) as f64 / 1e3;
         match self {
-            ScoreboardMetric::P50 => p50,
-            ScoreboardMetric::P99 => p99,
-            ScoreboardMetric::P999 => p999,
+            ScoreboardMetric::P50 => percentile_us(500),
+            ScoreboardMetric::P99 => percentile_us(990),
+            ScoreboardMetric::P999 => percentile_us(999),
             ScoreboardMetric::Rate => response.rate(),
             ScoreboardMetric::MegabytesPerSecond => {
                 response.rate() * PrebuiltBatch::new(0, 0, 1, BODY_BYTES).bytes.len() as f64 / 1e6
@@ -135,9 +138,10 @@ pub fn run(env: &BenchEnv, options: &BrokerComparisonArgs) -> anyhow::Result<Goa
     let mut results = GoalBenchmarkResults::new(SUBJECT);
     let BrokerComparisonArgs { seconds, bulk_seconds, warmup, backlog, rate, .. } = options;
     results.add_note(format!(
-        "turns of {seconds} s, ASYNC batches for {bulk_seconds} s, JVMs warmed up for {warmup} s, \
+        "rounds of {seconds} s in {TURNS_PER_ROUND} pooled turns, ASYNC batches for {bulk_seconds} s, JVMs warmed up for {warmup} s, \
          a backlog of {backlog} messages, end to end at {rate} messages/s"
     ));
+    results.add_note(format!("file system: {}", durability::describe_file_system(&env.dir)?));
     let mut peers = options.peers.clone();
     let iggy = options.iggy.as_deref();
     if iggy.is_some() && !peers.contains(&ComparedBroker::Iggy) {
@@ -296,6 +300,13 @@ impl DurabilitySetupRun<'_> {
                     round + 1,
                     self.options.rounds
                 );
+                if !workload.is_bulk() {
+                    let pooled = self.run_short_turns(sides, workload, round)?;
+                    for (results, response) in samples.results_by_broker.iter_mut().zip(pooled) {
+                        results.push((workload, response));
+                    }
+                    continue;
+                }
                 for at in (0..count).map(|turn| (turn + round) % count) {
                     let has_group = at == 0 && workload == ComparisonWorkload::Backlog;
                     for workload in [workload]
@@ -308,7 +319,7 @@ impl DurabilitySetupRun<'_> {
                     }
                     // Restart the broker, or all rounds together would fill the disk. Not a JVM,
                     // which would need another warm-up.
-                    if workload.is_bulk() && !sides[at].peer.is_some_and(ComparedBroker::is_java) {
+                    if !sides[at].peer.is_some_and(ComparedBroker::is_java) {
                         sides[at] = self.start_and_warm_up_broker(at, &[workload])?;
                     }
                     if at == 0 && workload == ComparisonWorkload::Batches && has_raw_disk {
@@ -320,6 +331,25 @@ impl DurabilitySetupRun<'_> {
             }
         }
         Ok(samples)
+    }
+
+    /// Runs one round as short alternating turns. Returns the pooled turns of each side.
+    fn run_short_turns(
+        &self,
+        sides: &mut [BrokerUnderTest],
+        workload: ComparisonWorkload,
+        round: usize,
+    ) -> anyhow::Result<Vec<GeneratorResponse>> {
+        let count = sides.len();
+        let mut pooled = vec![GeneratorResponse::default(); count];
+        for turn in 0..TURNS_PER_ROUND as usize {
+            let name = format!("{round}-{turn}");
+            for at in (0..count).map(|side| (side + round + turn) % count) {
+                let side = &mut sides[at];
+                pooled[at].pool(self.run_workload(side, workload, &name, TURNS_PER_ROUND)?);
+            }
+        }
+        Ok(pooled)
     }
 
     /// Runs a workload, shortened by `divisor`. Consumers and batches get a new topic, named after `round`.

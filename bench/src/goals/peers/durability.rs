@@ -44,6 +44,31 @@ impl DiskFlushCounter {
     }
 }
 
+/// Names the file system of a directory, and says whether it has a journal. Without one, durable
+/// writes to fresh blocks cost less than on the disks of users.
+pub fn describe_file_system(directory: &Path) -> anyhow::Result<String> {
+    let device = fs::metadata(directory)?.dev();
+    let device = format!("{}:{}", libc::major(device), libc::minor(device));
+    let mounts = fs::read_to_string("/proc/self/mountinfo").context("reading the mounts")?;
+    // See proc_pid_mountinfo(5).
+    let mount = mounts.lines().find(|line| line.split(' ').nth(2) == Some(&device));
+    let kind = mount.and_then(|line| line.split(" - ").nth(1)?.split(' ').next());
+    let journal = fs::read_link(format!("/sys/dev/block/{device}")).ok().and_then(|disk| {
+        let settings = Path::new("/sys/fs/ext4").join(disk.file_name()?);
+        fs::read_to_string(settings.join("journal_task")).ok()
+    });
+    Ok(name_file_system(kind, journal.as_deref()))
+}
+
+fn name_file_system(kind: Option<&str>, ext4_journal_task: Option<&str>) -> String {
+    let kind = kind.unwrap_or("unknown");
+    match ext4_journal_task.map(str::trim) {
+        Some("<none>") => format!("{kind} WITHOUT A JOURNAL"),
+        Some(_) => format!("{kind} with a journal"),
+        None => kind.to_owned(),
+    }
+}
+
 /// Fails if the flushes during a series of single messages contradict the durability that is
 /// claimed.
 pub fn check_flushes_match_durability(
@@ -66,6 +91,13 @@ pub fn check_flushes_match_durability(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_file_system_is_named_with_its_journal() {
+        assert_eq!(name_file_system(Some("ext4"), Some("<none>\n")), "ext4 WITHOUT A JOURNAL");
+        assert_eq!(name_file_system(Some("ext4"), Some("412\n")), "ext4 with a journal");
+        assert_eq!(describe_file_system(Path::new("/proc")).unwrap(), "proc");
+    }
 
     #[test]
     fn no_count_passes_as_both_durable_and_not() {

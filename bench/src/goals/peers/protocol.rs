@@ -84,36 +84,51 @@ impl GeneratorRequest {
 }
 
 /// What a generator measured. What does not apply is 0.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct GeneratorResponse {
     /// Messages that were acknowledged, stored or received.
     pub messages: u64,
     /// How long the request took.
     pub elapsed_ns: u64,
-    /// p50, p99 and p99.9, by nearest rank.
-    pub percentiles_ns: [u64; 3],
+    /// All samples, so that percentiles can be pooled over turns.
+    pub latencies_ns: Vec<u64>,
 }
 
 impl GeneratorResponse {
-    /// Computes the percentiles from unsorted latencies.
-    pub fn new(messages: u64, elapsed_ns: u64, mut latencies_ns: Vec<u64>) -> GeneratorResponse {
-        latencies_ns.sort_unstable();
-        let percentiles_ns = [500, 990, 999].map(|permille| {
-            let rank = (latencies_ns.len() * permille).div_ceil(1000);
-            rank.checked_sub(1).map_or(0, |index| latencies_ns[index])
-        });
-        GeneratorResponse { messages, elapsed_ns, percentiles_ns }
+    /// The latencies may be in any order.
+    pub fn new(messages: u64, elapsed_ns: u64, latencies_ns: Vec<u64>) -> GeneratorResponse {
+        GeneratorResponse { messages, elapsed_ns, latencies_ns }
     }
 
-    /// Parses `RESULT MESSAGES ELAPSED P50 P99 P99.9`. `None` for other lines, which clients log.
+    /// The line of a generator: `RESULT MESSAGES ELAPSED LATENCY...`.
+    pub fn to_line(&self) -> String {
+        let numbers = [&self.messages, &self.elapsed_ns].into_iter().chain(&self.latencies_ns);
+        format!("RESULT {}", Vec::from_iter(numbers.map(u64::to_string)).join(" "))
+    }
+
+    /// Parses a [`GeneratorResponse::to_line`]. `None` for other lines, which clients log.
     pub fn parse(line: &str) -> anyhow::Result<Option<GeneratorResponse>> {
         let Some(words) = line.strip_prefix("RESULT ") else { return Ok(None) };
         let numbers: Result<Vec<u64>, _> = words.split_whitespace().map(str::parse).collect();
-        let numbers = numbers.with_context(|| format!("parsing {line:?}"))?;
-        let [messages, elapsed_ns, p50, p99, p999] = numbers[..] else {
-            bail!("expected five numbers in {line:?}");
+        let numbers = numbers.with_context(|| format!("parsing {line:.100}"))?;
+        let [messages, elapsed_ns, ref latencies_ns @ ..] = numbers[..] else {
+            bail!("expected at least two numbers in {line:?}");
         };
-        Ok(Some(GeneratorResponse { messages, elapsed_ns, percentiles_ns: [p50, p99, p999] }))
+        Ok(Some(GeneratorResponse::new(messages, elapsed_ns, latencies_ns.to_vec())))
+    }
+
+    /// Adds another turn of the same workload.
+    pub fn pool(&mut self, turn: GeneratorResponse) {
+        self.messages += turn.messages;
+        self.elapsed_ns += turn.elapsed_ns;
+        self.latencies_ns.extend(turn.latencies_ns);
+    }
+
+    /// A percentile of the latencies by nearest rank, given in thousandths; 0 without any.
+    pub fn percentile_ns(&self, permille: usize) -> u64 {
+        let rank = (self.latencies_ns.len() * permille).div_ceil(1000);
+        let mut latencies = self.latencies_ns.clone();
+        rank.checked_sub(1).map_or(0, |index| *latencies.select_nth_unstable(index).1)
     }
 
     /// Messages a second.
@@ -136,9 +151,10 @@ mod tests {
     #[test]
     fn responses_are_parsed_logs_skipped_and_malformed_lines_rejected() {
         let response = GeneratorResponse::parse("RESULT 300 2000000000 1 2 3").unwrap().unwrap();
-        assert_eq!((response.rate(), response.percentiles_ns), (150.0, [1, 2, 3]));
+        assert_eq!((response.rate(), &response.latencies_ns[..]), (150.0, &[1, 2, 3][..]));
+        assert_eq!(response.to_line(), "RESULT 300 2000000000 1 2 3");
         assert_eq!(GeneratorResponse::parse("WARN no logger").unwrap(), None);
-        for line in ["RESULT 1 2 3 4", "RESULT 1 2 3 4 5 6", "RESULT 1 2 -3 4 5"] {
+        for line in ["RESULT 1", "RESULT 1 2 -3 4 5"] {
             assert!(GeneratorResponse::parse(line).is_err(), "{line}");
         }
     }
@@ -163,8 +179,21 @@ mod tests {
 
     #[test]
     fn percentiles_are_by_nearest_rank() {
-        let percentiles = |latencies| GeneratorResponse::new(0, 0, latencies).percentiles_ns;
+        let percentiles = |latencies| {
+            let response = GeneratorResponse::new(0, 0, latencies);
+            [500, 990, 999].map(|permille| response.percentile_ns(permille))
+        };
         assert_eq!(percentiles((1..=1000).rev().collect()), [500, 990, 999]);
         assert_eq!((percentiles(vec![7]), percentiles(vec![])), ([7; 3], [0; 3]));
+    }
+
+    #[test]
+    fn one_stall_does_not_decide_the_percentile_of_pooled_turns() {
+        let turn =
+            |last| GeneratorResponse::new(500, 1_000_000_000, [vec![1; 499], vec![last]].concat());
+        let mut pooled = turn(9_000);
+        assert_eq!(pooled.percentile_ns(999), 9_000);
+        (0..3).for_each(|_| pooled.pool(turn(2)));
+        assert_eq!((pooled.percentile_ns(999), pooled.rate()), (2, 500.0));
     }
 }

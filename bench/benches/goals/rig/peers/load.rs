@@ -5,11 +5,13 @@ use anyhow::{Context as _, Result, bail, ensure};
 use bytes::{Buf as _, Bytes};
 use futures_util::future::{FutureExt as _, try_join, try_join_all};
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
+use rustix::time::{self, Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec};
+use std::io::ErrorKind;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
+use tokio::net::unix::pipe;
 use tokio::runtime::{Builder, Runtime};
-use tokio::sync::mpsc;
 
 /// Queues or partitions of a topic.
 pub const QUEUES: u32 = 8;
@@ -123,20 +125,15 @@ impl<T: Topic> TopicLoad<T> {
         let mut consumer = self.topic.consumer().await?;
         self.send(CALLERS, 1, TIMEOUT, CALLERS).await?;
         receive(&mut consumer, CALLERS, |_| Ok(())).await?;
-        let (due, mut bodies) = mpsc::channel(CALLERS as usize);
-        let body = self.body.clone();
+        let timer = PacingTimer::new()?;
         let begun = Instant::now();
-        // Tokio's timers can be a millisecond late.
-        let pacer = tokio::task::spawn_blocking(move || {
-            (0..messages).try_for_each(|number| {
+        let (timer, body) = (&timer, &self.body);
+        let sending = stream::iter(0..messages)
+            .then(|number| async move {
                 let due_ns = number * 1_000_000_000 / rate;
-                let stamped = [&due_ns.to_be_bytes(), &body[8..]].concat();
-                std::thread::sleep(Duration::from_nanos(due_ns).saturating_sub(begun.elapsed()));
-                due.blocking_send(Bytes::from(stamped))
+                let stamped = Bytes::from([&due_ns.to_be_bytes(), &body[8..]].concat());
+                timer.sleep_until(begun + Duration::from_nanos(due_ns)).await.map(|()| stamped)
             })
-        });
-        let sending = stream::poll_fn(|context| bodies.poll_recv(context))
-            .map(Ok)
             .try_for_each_concurrent(CALLERS as usize, |body| self.topic.publish(body, 1))
             .boxed();
         let mut latencies = Vec::new();
@@ -147,9 +144,38 @@ impl<T: Topic> TopicLoad<T> {
         });
         let ((), received) = try_join(sending, receiving).await?;
         let response = GeneratorResponse::new(received, elapsed_ns(begun), latencies);
-        pacer.await??;
         consumer.close().await?;
         Ok(response)
+    }
+}
+
+/// A timerfd in the client's own runtime, as in the generator for Go. Tokio's timers can be a
+/// millisecond late, and a thread that sleeps adds its timer slack and a second wake-up.
+struct PacingTimer(pipe::Receiver);
+
+impl PacingTimer {
+    fn new() -> Result<PacingTimer> {
+        let flags = TimerfdFlags::NONBLOCK | TimerfdFlags::CLOEXEC;
+        let timer = time::timerfd_create(TimerfdClockId::Monotonic, flags)?;
+        // Tokio only polls and reads the descriptor, so it need not be a pipe.
+        Ok(PacingTimer(pipe::Receiver::from_owned_fd_unchecked(timer)?))
+    }
+
+    async fn sleep_until(&self, due: Instant) -> Result<()> {
+        let left = due.saturating_duration_since(Instant::now());
+        // Zero would disarm the timer.
+        if !left.is_zero() {
+            let once = Itimerspec { it_interval: Timespec::default(), it_value: left.try_into()? };
+            time::timerfd_settime(&self.0, TimerfdTimerFlags::empty(), &once)?;
+            loop {
+                self.0.readable().await?;
+                match self.0.try_read(&mut [0; 8]) {
+                    Err(error) if error.kind() == ErrorKind::WouldBlock => {}
+                    result => return Ok(result.map(drop)?),
+                }
+            }
+        }
+        Ok(())
     }
 }
 

@@ -51,12 +51,8 @@ final class Generator {
             try {
                 latencies = LongStream.builder();
                 Done done = execute(requests.nextLine().split(" "));
-                long[] sorted = latencies.build().sorted().toArray();
-                String line = "RESULT " + done.messages + " " + done.nanos;
-                for (long permille : new long[] {500, 990, 999}) {
-                    int rank = (int) ((sorted.length * permille + 999) / 1000);
-                    line += " " + (rank == 0 ? 0 : sorted[rank - 1]);
-                }
+                StringBuilder line = new StringBuilder("RESULT " + done.messages + " " + done.nanos);
+                latencies.build().forEach(latency -> line.append(' ').append(latency));
                 System.out.println(line);
             } catch (Throwable error) {
                 fail(error);
