@@ -23,6 +23,7 @@ pub(crate) mod segment;
 mod staging;
 pub(crate) mod truncated;
 pub(crate) mod zero_fill;
+mod zero_fill_policy;
 
 use blocking_pool::FileJob;
 use file_check::ShardDirMonitor;
@@ -37,6 +38,7 @@ use std::collections::VecDeque;
 use std::ops::Deref;
 use std::path::PathBuf;
 use std::rc::Rc;
+use std::time::Instant;
 use zero_fill::ZeroFiller;
 
 use crate::signal::TaskWaiters;
@@ -128,8 +130,15 @@ impl ShardDisk {
     ) -> Result<(), DiskError> {
         let bytes = total_bytes(blocks) as u64;
         self.segments.note_write(position, bytes, durable);
+        let is_timed =
+            durable && self.segments.containing(position).is_some_and(|it| !it.is_recycled);
+        let started = is_timed.then(Instant::now);
         self.zero_fill.wait_for_overlapping_zeros(position, bytes).await;
-        self.write_blocks(position, blocks, durable).await
+        self.write_blocks(position, blocks, durable).await?;
+        if let Some(started) = started {
+            self.zero_fill.time_write(position, bytes, started);
+        }
+        Ok(())
     }
 
     /// Writes a whole block over a corrupt range, durably.

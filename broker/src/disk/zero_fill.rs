@@ -1,9 +1,8 @@
 //! Writes zeros ahead of the log's end, so that writes find blocks that were written before.
 //!
 //! On fresh blocks of a file each write also waits for a kernel thread to convert an extent, and a
-//! durable one for the file system's journal: 154–222 µs instead of 121 for 4 KiB (measured). While
-//! the log is slow, the zeros cost almost nothing. At the speed of the disk they would double the
-//! work, so then this stops.
+//! durable one for the file system's journal: 154–222 µs instead of 121 for 4 KiB (measured).
+//! `zero_fill_policy` decides when the zeros are worth their cost.
 //!
 //! Invariants:
 //! - zeros are never written at or below the highest position that a write was announced for;
@@ -12,6 +11,7 @@
 use super::memory::{LogBlockAllocator, new_buffer};
 use super::names::disk_error;
 use super::segment::ShardSegments;
+use super::zero_fill_policy::ZeroFillPolicy;
 use crate::signal::{TaskWaiters, WakeSignal};
 use crate::sys::runtime::IoRuntime;
 use glommio::io::DmaBuffer;
@@ -19,23 +19,14 @@ use ringmq_core::{DiskError, Memory};
 use std::cell::{Cell, RefCell};
 use std::ops::Range;
 use std::rc::Rc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 /// Zeros written at once. 128 appends of 4 KiB then share one conversion of an extent.
 const CHUNK_BYTES: u64 = 512 << 10;
-/// A non-durable write up to this size benefits from zero-filling. For a larger one, the extent
-/// conversion is negligible.
-const SHORT_WRITE_BYTES: u64 = 8 << 10;
-/// A durable write, which also waits for the journal, benefits from zero-filling up to this size.
-const SHORT_DURABLE_BYTES: u64 = 32 << 10;
 /// Gap between the log's end and the first zeros, so that they rarely overlap.
 const GAP_BYTES: u64 = 128 << 10;
 /// A log that has grown by this since the start has more than the records of the start itself.
 const START_WRITES_BYTES: u64 = 64 << 10;
-/// Above this the log runs at the speed of the disk, and zeros are expensive.
-const LOG_BYTES_PER_SECOND_MAX: u64 = 48 << 20;
-/// The log's speed is measured over at least this time.
-const RATE_WINDOW: Duration = Duration::from_millis(50);
 
 /// Pre-fills the space after the end of one shard's log with zeros.
 #[derive(Debug)]
@@ -48,8 +39,8 @@ pub(crate) struct ZeroFiller {
     written_bytes: Cell<u64>,
     /// End of the highest write that has begun.
     log_write_end: Cell<u64>,
-    /// End of the highest write that is short enough to benefit from zeros. `None` before the
-    /// first.
+    policy: RefCell<ZeroFillPolicy>,
+    /// End of the highest write that benefits from zeros. `None` before the first.
     short_write_end: Cell<Option<u64>>,
     zeroed_to: Cell<u64>,
     in_flight: RefCell<Option<Range<u64>>>,
@@ -69,6 +60,7 @@ impl ZeroFiller {
             ahead_at_start_bytes: at_start_bytes.min(bytes),
             written_bytes: Cell::new(0),
             log_write_end: Cell::new(0),
+            policy: RefCell::new(ZeroFillPolicy::new()),
             short_write_end: Cell::new(None),
             zeroed_to: Cell::new(0),
             in_flight: RefCell::new(None),
@@ -84,12 +76,20 @@ impl ZeroFiller {
         let end = (position + bytes).max(self.log_write_end.get());
         self.log_write_end.set(end);
         self.written_bytes.set(self.written_bytes.get() + bytes);
-        if bytes <= SHORT_WRITE_BYTES || durable && bytes <= SHORT_DURABLE_BYTES {
+        if self.policy.borrow_mut().begin_write(bytes, durable, Instant::now()) {
             self.short_write_end.set(Some(end));
-            if !self.stopped.get() && self.zeroed_to.get() < end + self.distance_bytes() {
+            if !self.stopped.get()
+                && self.zeroed_to.get() + CHUNK_BYTES <= end + self.distance_bytes()
+            {
                 self.signal.set();
             }
         }
+    }
+
+    /// Records how long a durable write to a segment that is not recycled has taken.
+    pub(crate) fn time_write(&self, position: u64, bytes: u64, started: Instant) {
+        let (now, was_zeroed) = (Instant::now(), position < self.zeroed_to.get());
+        self.policy.borrow_mut().end_write(bytes, was_zeroed, now - started, now);
     }
 
     /// How far ahead of the last short write the zeros are to reach.
@@ -148,28 +148,12 @@ impl ZeroFiller {
     /// Keeps the zeros ahead of the log until it is stopped.
     pub(crate) async fn run(&self, segments: &ShardSegments, runtime: &IoRuntime) {
         let mut zeros: Option<Rc<DmaBuffer>> = None;
-        let mut window_start = (Instant::now(), 0);
         while !self.stopped.get() {
             let Some(range) = self.next_range(segments) else {
                 zeros = None;
                 self.signal.wait().await;
-                // The existing zeros suffice until the log's write rate is known, so a burst gets
-                // the whole disk.
-                window_start = (Instant::now(), self.log_write_end.get());
-                runtime.sleep(RATE_WINDOW).await;
                 continue;
             };
-            let since = window_start.0.elapsed();
-            let end = self.log_write_end.get();
-            if since >= RATE_WINDOW {
-                let speed =
-                    (end - window_start.1).saturating_mul(1000) / since.as_millis().max(1) as u64;
-                window_start = (Instant::now(), end);
-                if speed > LOG_BYTES_PER_SECOND_MAX {
-                    runtime.sleep(RATE_WINDOW).await;
-                    continue;
-                }
-            }
             let buffer = zeros.get_or_insert_with(|| {
                 let mut block = LogBlockAllocator.allocate(CHUNK_BYTES as usize);
                 ringmq_core::Block::bytes_mut(&mut block).fill(0);
@@ -228,6 +212,7 @@ impl ZeroFiller {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::disk::zero_fill_policy::{SHORT_DURABLE_BYTES, SHORT_WRITE_BYTES};
     use ringmq_core::SegmentFile;
     use std::path::PathBuf;
 
@@ -254,6 +239,8 @@ mod tests {
             None,
             "the log came further than zeros were wanted"
         );
+        // The long writes so far may count as bulk, which has its own test.
+        filler.policy.replace(ZeroFillPolicy::new());
         filler.announce_write((3 << 20) + 4096, SHORT_WRITE_BYTES, false);
         assert!(filler.next_range(&segments).is_some());
     }
