@@ -239,6 +239,9 @@ pub struct ShardConfig {
     /// Records of a sealed segment are sent from file to socket in runs of at least this many
     /// bytes; 0: never. The benchmarks in `bench` show where it pays.
     pub transfer_bytes_min: usize,
+    /// The log is read ahead of a consumer that gets most of it in quick runs, by one more window
+    /// after each this many bytes; 0: never.
+    pub direct_read_step_bytes: usize,
     /// Longest delay of a message, ms.
     pub delay_ms_max: u64,
     /// Maximum number of delayed messages that are due before one that was already delivered. There
@@ -432,6 +435,7 @@ impl ShardConfig {
             read_cache_bytes: 16 << 20,
             fetch_bytes: 4 << 20,
             transfer_bytes_min: 64 << 10,
+            direct_read_step_bytes: 512 << 10,
             delay_ms_max: ringmq_schema::limits::DELAY_MS_MAX,
             timers_behind: 65_536,
             timers_recalled: 100_000,
@@ -646,6 +650,8 @@ pub struct ShardMetrics {
     pub transfers: u64,
     /// Bytes sent from file to socket.
     pub transfer_bytes: u64,
+    /// Bytes of runs that were sent from windows instead.
+    pub read_ahead_bytes: u64,
     /// Records that could not be read.
     pub failed_reads: u64,
     /// Records that were read but are corrupt.

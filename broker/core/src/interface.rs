@@ -341,6 +341,9 @@ pub enum Input<'a, B> {
     ChangeSettings(Box<SettingOverridesRequest>),
     /// Whether [`Action::Transfer`] can be carried out. Assumed to be true until this input comes.
     CanTransfer(bool),
+    /// Whether any shard keeps this shard's disk busy with durable writes, which long reads would
+    /// delay. Assumed to be false until this input comes.
+    DurableWritesOnDisk(bool),
     /// The connection to the master is open. This and the next two inputs are for shards that
     /// replicate the log of a master ([`SlaveShard`](crate::SlaveShard)).
     MasterConnected,

@@ -10,10 +10,8 @@ use ringmq_schema::frame::read_table;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::produce::Flush;
 
-const BATCH: u64 = 100;
+pub(crate) const BATCH: u64 = 100;
 
-/// A shard whose topic has this many batches in each queue. They alternate between the queues, and
-/// none is in memory.
 fn shard_with_backlog_on_disk(queues: u32, batches: u64, body_bytes: usize) -> (TestShard, u32) {
     let config = ShardConfig {
         segment_bytes: 4 << 20,
@@ -24,6 +22,17 @@ fn shard_with_backlog_on_disk(queues: u32, batches: u64, body_bytes: usize) -> (
         fetch_bytes: 256 << 10,
         ..ShardConfig::new(0, 1, 77)
     };
+    fill_backlog(config, queues, batches, body_bytes)
+}
+
+/// A shard whose topic has this many batches in each queue. They alternate between the queues, and
+/// none is in memory.
+pub(crate) fn fill_backlog(
+    config: ShardConfig,
+    queues: u32,
+    batches: u64,
+    body_bytes: usize,
+) -> (TestShard, u32) {
     let mut shard = TestShard::open(config, MemoryFiles::default());
     let topic = shard.create_topic("orders", queues);
     let other = shard.create_topic("other", 1);
@@ -42,13 +51,13 @@ fn shard_with_backlog_on_disk(queues: u32, batches: u64, body_bytes: usize) -> (
 }
 
 /// A consumer, with its next offset in each queue.
-struct CatchUpConsumer {
-    topic: u32,
-    next_offsets: Vec<u64>,
+pub(crate) struct CatchUpConsumer {
+    pub(crate) topic: u32,
+    pub(crate) next_offsets: Vec<u64>,
 }
 
 impl CatchUpConsumer {
-    fn send_fetch(&self, shard: &mut TestShard) -> u64 {
+    pub(crate) fn send_fetch(&self, shard: &mut TestShard) -> u64 {
         let at = |(queue, next): (usize, &u64)| {
             FetchQueue::new(self.topic, queue as u32, *next, 0, 0, 0)
         };
@@ -57,7 +66,7 @@ impl CatchUpConsumer {
     }
 
     /// Checks the response, if there is one. Each message must be the next of its queue.
-    fn take_and_verify_response(
+    pub(crate) fn take_and_verify_response(
         &mut self,
         shard: &mut TestShard,
         correlation: u64,

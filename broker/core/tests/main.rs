@@ -28,6 +28,7 @@ mod lookups;
 mod offline;
 mod offline_peers;
 mod pop;
+mod read_ahead;
 mod repairs;
 mod repeated_fetches;
 mod replicas;

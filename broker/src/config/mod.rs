@@ -271,8 +271,8 @@ ringmq_service::settings! {
     backlog_bytes: Option<ByteSize> = None;
     /// Maximum amount of log data in one fetch response.
     fetch_bytes: ByteSize = ByteSize::mib(4);
-    /// Amount of space after the end of the log that is pre-filled with zeros while the write rate
-    /// is low, which speeds up short writes; 0 disables this.
+    /// Amount of space after the end of the log that is pre-filled with zeros while that makes
+    /// short writes faster; 0 disables this.
     zero_ahead_bytes: ByteSize = ByteSize::mib(4);
     /// Maximum number of concurrent disk reads per shard.
     reads_in_flight: usize = 16;
@@ -301,6 +301,9 @@ ringmq_service::settings! {
     /// Minimum size of a contiguous range of messages that is sent by zero-copy transfer; 0
     /// disables such transfers.
     transfer_bytes_min: ByteSize = ByteSize(64 << 10);
+    /// Bytes of a backlog after which a fast consumer gets one more window of direct reads ahead of
+    /// it, instead of zero-copy transfers. Not beside durable writes; 0 disables such reads.
+    direct_read_step_bytes: ByteSize = ByteSize(512 << 10);
     /// Maximum amount of data that each shard thread has queued for the transfer threads, at least
     /// 1 MiB.
     transfer_bytes: ByteSize = ByteSize::mib(256);
@@ -705,6 +708,7 @@ impl BrokerConfig {
             read_cache_bytes: memory.read_cache,
             fetch_bytes: self.fetch_bytes.as_usize(),
             transfer_bytes_min: self.transfer_bytes_min.as_usize(),
+            direct_read_step_bytes: self.direct_read_step_bytes.as_usize(),
             delay_ms_max: ms(self.max_delay),
             timers_behind: self.max_timers_behind,
             timers_recalled: self.max_timers_recalled,

@@ -385,6 +385,11 @@ pub const METRICS: &[BrokerMetric] = &[
         "Bytes of records in zero-copy transfers.",
         |p| p.stats.transfer_bytes,
     ),
+    counter(
+        "ringmq_read_ahead_records_bytes_total",
+        "Bytes of records that were sent from direct reads ahead of a consumer, instead of zero-copy transfers.",
+        |p| p.stats.read_ahead_bytes,
+    ),
     counter("ringmq_segments_indexed_total", "Indexes of sealed segments written.", |p| {
         p.stats.segments_indexed
     }),

@@ -4,7 +4,8 @@
 //! the next ones: 100 KiB that take 0.6 ms alone took 8 ms beside one reader (measured). So a
 //! thread that reads pauses while durable writes are in progress, but not longer than it has been
 //! reading: at worst it keeps half of the disk. A thread that finds everything in the page cache
-//! does not pause.
+//! does not pause. Direct reads ahead of a consumer cannot pause like this, so shards use them only
+//! while their disk has hardly any durable writes.
 
 use crate::sys::blocks_read_by_thread;
 use std::sync::Arc;
@@ -13,6 +14,13 @@ use std::time::{Duration, Instant};
 
 /// Interval between checks for writes in flight.
 const POLL_INTERVAL: Duration = Duration::from_micros(100);
+
+/// A disk is busy with durable writes if it has this many in [`RATE_WINDOW_US`]. Commits and flush
+/// marks alone are fewer.
+const BUSY_WRITES_MIN: u32 = 5;
+const RATE_WINDOW_US: u64 = 250_000;
+/// It stays busy for this long, so that a stall or a pause of a producer does not start long reads.
+const BUSY_HOLD_US: u64 = 1_000_000;
 
 /// Counts the durable writes in flight, by shard.
 #[derive(Debug)]
@@ -24,7 +32,11 @@ pub(crate) struct DurableWritesInFlight {
 /// count each write here.
 #[derive(Debug, Default)]
 #[repr(align(128))]
-struct PaddedCounter(AtomicU32);
+struct PaddedCounter {
+    in_flight: AtomicU32,
+    /// Wraps around.
+    begun: AtomicU32,
+}
 
 /// Counts a durable write as in flight until it is dropped.
 #[derive(Debug)]
@@ -36,15 +48,45 @@ impl DurableWritesInFlight {
     }
 
     pub(crate) fn begin(&self, shard: u16) -> DurableWriteGuard<'_> {
-        let PaddedCounter(count) = &self.shards[usize::from(shard)];
-        count.fetch_add(1, Ordering::Relaxed);
-        DurableWriteGuard(count)
+        let PaddedCounter { in_flight, begun } = &self.shards[usize::from(shard)];
+        in_flight.fetch_add(1, Ordering::Relaxed);
+        begun.fetch_add(1, Ordering::Relaxed);
+        DurableWriteGuard(in_flight)
     }
 }
 
 impl Drop for DurableWriteGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// Finds out whether the shards of one disk keep it busy with durable writes.
+#[derive(Debug)]
+pub(crate) struct DurableWriteRate {
+    shards_on_disk: Vec<usize>,
+    /// When the current window began, and the count of writes then.
+    window_start: (u64, u32),
+    busy_until_us: u64,
+}
+
+impl DurableWriteRate {
+    pub(crate) fn new(shards_on_disk: Vec<usize>) -> DurableWriteRate {
+        DurableWriteRate { shards_on_disk, window_start: (0, 0), busy_until_us: 0 }
+    }
+
+    /// Takes a sample. Must be called several times a second.
+    pub(crate) fn is_busy(&mut self, writes: &DurableWritesInFlight, now_us: u64) -> bool {
+        let counts = self.shards_on_disk.iter().map(|shard| &writes.shards[*shard].begun);
+        let count = counts.map(|it| it.load(Ordering::Relaxed)).fold(0, u32::wrapping_add);
+        let (start_us, start_count) = self.window_start;
+        if count.wrapping_sub(start_count) >= BUSY_WRITES_MIN {
+            self.busy_until_us = now_us + BUSY_HOLD_US;
+        }
+        if now_us >= start_us + RATE_WINDOW_US {
+            self.window_start = (now_us, count);
+        }
+        now_us < self.busy_until_us
     }
 }
 
@@ -103,7 +145,7 @@ impl ReadThrottle {
     fn has_writes_in_flight(&self) -> bool {
         self.shards_on_disk
             .iter()
-            .any(|shard| self.writes.shards[*shard].0.load(Ordering::Relaxed) > 0)
+            .any(|shard| self.writes.shards[*shard].in_flight.load(Ordering::Relaxed) > 0)
     }
 
     fn update_budget(&mut self, blocks_read: u64) {
@@ -147,6 +189,25 @@ mod tests {
         reader.record_read(1000 * MS);
         reader.update_budget(16);
         assert_eq!(reader.pause_budget, 20 * MS);
+    }
+
+    #[test]
+    fn a_disk_is_busy_while_its_own_shards_write_often() {
+        let writes = DurableWritesInFlight::new(3);
+        let mut rate = DurableWriteRate::new(vec![0, 2]);
+        let mut now_us = 0;
+        let mut samples = |shard, writes_each_sample| {
+            Vec::from_iter((0..20).map(|_| {
+                (0..writes_each_sample).for_each(|_| drop(writes.begin(shard)));
+                now_us += 100_000;
+                rate.is_busy(&writes, now_us)
+            }))
+        };
+        assert_eq!(samples(0, 1), [false; 20], "a commit now and then");
+        assert_eq!(samples(1, 100), [false; 20], "another disk");
+        assert_eq!(samples(2, BUSY_WRITES_MIN), [true; 20]);
+        let pause = samples(2, 0);
+        assert_eq!((pause[5], pause[19]), (true, false));
     }
 
     #[test]

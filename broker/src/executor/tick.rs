@@ -5,9 +5,10 @@
 //! - flags that other threads set are seen within [`POLL_INTERVAL`]. An idle executor wakes no more often.
 
 use super::executor::{Executor, ShardSlot};
+use crate::disk::io_priority::DurableWriteRate;
 use crate::disk::open_files::shortage_count;
 use hdrhistogram::Histogram;
-use ringmq_core::{HostStats, Input};
+use ringmq_core::{HostStats, Input, Now};
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -28,6 +29,7 @@ pub(crate) async fn run(executor: Rc<Executor>) {
     let mut last_state = None;
     let mut faults_logged_us = None;
     let mut file_shortages = shortage_count();
+    let mut busy_disks = BusyDisks::new(&executor);
     while !executor.has_finished() {
         let now = executor.state.now();
         let is_second = now.mono_us >= next_second;
@@ -71,6 +73,7 @@ pub(crate) async fn run(executor: Rc<Executor>) {
                 executor.remove_spare_segments(at);
             }
         }
+        busy_disks.tell_shards(&executor, now, is_second);
         let shortages = shortage_count();
         if std::mem::replace(&mut file_shortages, shortages) != shortages {
             executor.handle_file_shortage();
@@ -112,6 +115,37 @@ pub(crate) async fn run(executor: Rc<Executor>) {
         executor.tick_timer.set(next_wake.map_or(poll_at, |at| at.clamp(now.mono_us + 1, poll_at)));
         let now_us = || executor.state.now().mono_us;
         executor.tick_timer.wait(&executor.runtime, now_us, || executor.has_finished()).await;
+    }
+}
+
+/// Whether the disk of each of an executor's shards is busy with durable writes.
+struct BusyDisks {
+    by_slot: Vec<(DurableWriteRate, bool)>,
+    sampled_us: u64,
+}
+
+impl BusyDisks {
+    /// Ticks come much more often under load, and a sample reads the counters of other executors.
+    const SAMPLE_INTERVAL_US: u64 = 50_000;
+
+    fn new(executor: &Executor) -> BusyDisks {
+        let transfers = &executor.state.threads.transfers;
+        let rate = |slot: &ShardSlot| (transfers.write_rate_on_disk_of(slot.number), false);
+        BusyDisks { by_slot: executor.slots.iter().map(rate).collect(), sampled_us: 0 }
+    }
+
+    /// A shard that was opened again has forgotten a busy disk, so it is reminded each second.
+    fn tell_shards(&mut self, executor: &Rc<Executor>, now: Now, is_second: bool) {
+        if !is_second && now.mono_us < self.sampled_us + Self::SAMPLE_INTERVAL_US {
+            return;
+        }
+        self.sampled_us = now.mono_us;
+        for (at, (rate, was_busy)) in self.by_slot.iter_mut().enumerate() {
+            let is_busy = rate.is_busy(&executor.state.threads.transfers.writes, now.mono_us);
+            if std::mem::replace(was_busy, is_busy) != is_busy || is_busy && is_second {
+                executor.drive_shard(at, now, Input::DurableWritesOnDisk(is_busy));
+            }
+        }
     }
 }
 

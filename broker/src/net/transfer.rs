@@ -15,7 +15,7 @@
 //! - a job's file stays unchanged while the job is in flight, because the executor pins the
 //!   segment.
 
-use crate::disk::io_priority::{DurableWritesInFlight, ReadThrottle};
+use crate::disk::io_priority::{DurableWriteRate, DurableWritesInFlight, ReadThrottle};
 use crate::disk::segment::LazySendfileSource;
 use ringmq_core::ConnectionId;
 use rustix::event::{PollFd, PollFlags, Timespec};
@@ -162,6 +162,13 @@ impl TransferPool {
             TransferPool { inboxes, threads_per_disk: threads, disk_index_by_shard: disks, writes },
             workers,
         ))
+    }
+
+    /// Returns a meter of the durable writes on a shard's disk.
+    pub(crate) fn write_rate_on_disk_of(&self, shard: u16) -> DurableWriteRate {
+        let disks = &self.disk_index_by_shard;
+        let is_here = |other: &usize| disks[*other] == disks[usize::from(shard)];
+        DurableWriteRate::new((0..disks.len()).filter(is_here).collect())
     }
 
     pub(crate) fn is_empty(&self) -> bool {

@@ -89,6 +89,8 @@ pub struct RunSummary {
     pub expired: u64,
     /// Transfers from file to socket.
     pub transfers: u64,
+    /// Bytes of runs that were read ahead instead.
+    pub read_ahead_bytes: u64,
     /// Segments retired.
     pub retired: u64,
     /// Holes punched.
@@ -137,6 +139,7 @@ impl std::ops::AddAssign for RunSummary {
         self.rotten += other.rotten;
         self.expired += other.expired;
         self.transfers += other.transfers;
+        self.read_ahead_bytes += other.read_ahead_bytes;
         self.retired += other.retired;
         self.holes += other.holes;
         self.left_out += other.left_out;

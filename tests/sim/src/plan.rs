@@ -338,6 +338,7 @@ impl SimulationPlan {
         config.index_cache_bytes = 64 << 10;
         config.transfer_bytes_min = *random.pick(&[1, 4 << 10, 32 << 10]);
         config.read_cache_bytes = *random.pick(&[0, 128 << 10]);
+        choose_direct_reads(config);
         // The newest segment is in memory, and a part of the one before.
         let extra_bytes = random.below(config.tail_cache_bytes as u64);
         self.log_bytes = config.segment_bytes + extra_bytes;
@@ -436,6 +437,7 @@ pub(crate) fn random_shard_config(shards: u16, random: &mut SeededRng) -> ShardC
     config.staging_bytes = [0, 32 << 10, 64 << 10, 256 << 10][config.units_in_flight % 4];
     // The scrubber's extra reads would change every seed's run.
     config.scrub_rate = 0;
+    choose_direct_reads(&mut config);
     config.idle_mark_ms = *random.pick(&[20, 100, 500]);
     // Lateness is measured by the wall clock, which jumps.
     config.delay_hold_ms = 0;
@@ -493,5 +495,14 @@ fn random_incarnation(has_disk_faults: bool, random: &mut SeededRng) -> Incarnat
             log_bit_rot_percent: *random.pick(&[0, 0, 0, 0, 0, 0, 20, 50]),
         },
         faults,
+    }
+}
+
+/// Lets some seeds read ahead of their consumers, with a cache that has space for several of them.
+fn choose_direct_reads(config: &mut ShardConfig) {
+    config.direct_read_step_bytes = 0;
+    if config.transfer_bytes_min == 4 << 10 {
+        config.direct_read_step_bytes = config.transfer_bytes_min;
+        config.read_cache_bytes = 16 * config.segment_bytes.min(1 << 20) as usize;
     }
 }

@@ -77,7 +77,7 @@ fn simulation_seeds_are_clean() {
     ringmq_sim::print_uncaptured(format_args!(
         "simulation: {} seeds clean, {} crashes ({} power losses), {} acknowledged messages checked, \
          {} records read back, {} commits, {} popped, {} of them acknowledged, {} in order, {} left out by filters, {} failed disk operations, {} units staged, {} segments, \
-         {} indexes, {} spoiled, {} units spoiled, {} transactions begun, {} ends, {} questions, {} tables read, {} transfers, {} expired, {} retired, {} holes, {} events; {}",
+         {} indexes, {} spoiled, {} units spoiled, {} transactions begun, {} ends, {} questions, {} tables read, {} transfers, {} bytes read ahead, {} expired, {} retired, {} holes, {} events; {}",
         count - failures.len() as u64,
         total.crashes,
         total.power_losses,
@@ -99,6 +99,7 @@ fn simulation_seeds_are_clean() {
         total.checks,
         total.tables,
         total.transfers,
+        total.read_ahead_bytes,
         total.expired,
         total.retired,
         total.holes,
@@ -106,6 +107,7 @@ fn simulation_seeds_are_clean() {
         total.excused,
     ));
     assert!(failures.is_empty(), "{} of {count} seeds broke a promise", failures.len());
+    assert!(count < 240 || total.read_ahead_bytes > 0, "nothing was read ahead");
 }
 
 /// The first of each kind of failure, and how many there are of it.

@@ -20,8 +20,8 @@ use ringmq::{
 };
 use ringmq_tests::runtime::TestRuntime;
 use ringmq_tests::server::WAIT_TIMEOUT;
-use ringmq_tests::test_cluster::{TestCluster, wait_for_topic};
-use ringmq_tests::wait::WaitDeadline;
+use ringmq_tests::test_cluster::{TestCluster, read_topic, wait_for_topic};
+use ringmq_tests::wait::{WaitDeadline, eventually};
 use std::collections::VecDeque;
 use std::collections::hash_map::RandomState;
 use std::hash::BuildHasher;
@@ -51,11 +51,15 @@ const GROUPS: [FilteredGroup; 4] = [
     FilteredGroup { name: "late", filter: Filter::all, matches: |_| true },
 ];
 
-fn message(n: u64) -> Message {
+fn body(n: u64) -> Vec<u8> {
     let mut body = n.to_le_bytes().to_vec();
     body.resize(BODY_BYTES, n as u8);
+    body
+}
+
+fn message(n: u64) -> Message {
     let tag = if n.is_multiple_of(7) { "rare" } else { "common" };
-    Message::new("orders", body).tag(tag).property("n", (n % 10).to_string())
+    Message::new("orders", body(n)).tag(tag).property("n", (n % 10).to_string())
 }
 
 /// The number of the message at each offset of each queue.
@@ -212,4 +216,30 @@ fn groups_far_behind_get_everything_in_order() {
             run_backlog_test(60_000, &[segment, caches].concat());
         }
     }
+}
+
+#[test]
+fn a_backlog_that_is_read_ahead_arrives_unchanged() {
+    const MESSAGES: u64 = 20_000;
+    // Short runs follow each other quickly enough even in a debug build.
+    let flags = ["--segment-bytes=8 MiB", "--fetch-bytes=128 KiB", "--direct-read-step-bytes=1"];
+    let directory = tempfile::tempdir().unwrap();
+    let cluster = TestCluster::from_brokers(directory.path(), &["backlog"], &flags);
+    cluster.run(async |client| {
+        client.admin().create_topic(TopicSpec::new("orders").queues(1)).await.unwrap();
+        let producer = client.producer("backlog").timeout(WAIT_TIMEOUT).build().await.unwrap();
+        let sent = watch::channel(0).0;
+        send(&producer, 0..MESSAGES, &mut NumbersByOffset::default(), &sent).await;
+    });
+    let cluster = cluster.stop_and_restart();
+    eventually("records were read ahead", || {
+        let records = cluster.run(async |client| {
+            wait_for_topic(&client, "orders").await;
+            read_topic(&client, "orders").await.remove(&0).unwrap()
+        });
+        assert_eq!(records.len() as u64, MESSAGES);
+        assert!((0..).zip(records).all(|(n, record)| record.body()[..] == body(n)));
+        cluster.broker().metric("ringmq_read_ahead_records_bytes_total") > 0.0
+    });
+    cluster.shut_down();
 }

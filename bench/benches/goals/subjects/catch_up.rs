@@ -90,6 +90,7 @@ fn measure_with_queues(
     let mut counted = Vec::new();
     let mut client = Vec::new();
     let mut transferred = Vec::new();
+    let mut read_ahead = Vec::new();
     let mut cpu = Vec::new();
     for _ in 0..options.rounds {
         let broker = start_cold_broker(&launch, &data)?;
@@ -101,6 +102,8 @@ fn measure_with_queues(
         cpu.push(round.broker_cpu_seconds / (round.read_bytes / 1e9));
         let sent = broker.metric_after_refresh("ringmq_transferred_records_bytes_total")?;
         transferred.push(sent / round.read_bytes);
+        let sent = broker.metric("ringmq_read_ahead_records_bytes_total")?;
+        read_ahead.push(sent / round.read_bytes);
         broker.stop()?;
 
         if !options.no_client {
@@ -134,6 +137,7 @@ fn measure_with_queues(
         median(&transferred),
         GoalBound::Shown,
     );
+    results.add_value(name("read ahead"), "of the bytes", median(&read_ahead), GoalBound::Shown);
     results.add_value(name("broker CPU"), "s/GB", median(&cpu), GoalBound::Shown);
     results.add_note(rounds_note(&name("sendfile GB/s"), &streamed));
     results.add_note(rounds_note(&name("bare answers GB/s"), &served));

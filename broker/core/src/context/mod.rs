@@ -95,6 +95,8 @@ pub(crate) struct ShardContext<M: Memory> {
     pub(crate) epoch_is_durable: bool,
     pub(crate) disk_has_space: bool,
     pub(crate) can_transfer: bool,
+    /// See [`Input::DurableWritesOnDisk`](crate::Input::DurableWritesOnDisk).
+    pub(crate) has_durable_writes_on_disk: bool,
     /// A consumer waits until the log is durable up to this position.
     pub(crate) sync_target: u64,
     pub(crate) stopping: bool,

@@ -95,6 +95,35 @@ pub(crate) fn prefetch_record<M: Memory>(
     true
 }
 
+/// Lets `waiter` wait for the window at `start`, unless it is cached up to `end`, which is durable.
+/// Returns whether it waits.
+pub(crate) fn wait_for_window<M: Memory>(
+    cx: &mut ShardContext<M>,
+    waiter: ConsumerWaiter,
+    segment: Segment,
+    start: u64,
+    end: u64,
+    out: &mut Outbox<M::Block>,
+) -> bool {
+    let waits = cx.reads.windows.get(start, end).is_none();
+    if waits && !cx.reads.windows.try_join_read_in_flight(waiter, start, end) {
+        read_range(cx, ReadRange::window(start), segment, vec![waiter], out);
+    }
+    waits
+}
+
+/// Reads a window that nothing waits for yet.
+pub(crate) fn prefetch_window<M: Memory>(
+    cx: &mut ShardContext<M>,
+    segment: Segment,
+    start: u64,
+    out: &mut Outbox<M::Block>,
+) {
+    if !cx.reads.windows.contains(start) && cx.reads.windows.may_read_ahead() {
+        read_range(cx, ReadRange::window(start), segment, Vec::new(), out);
+    }
+}
+
 /// The segment of a record, if the record is durable and lies in one segment.
 fn readable_segment<M: Memory>(cx: &ShardContext<M>, position: u64, end: u64) -> Option<Segment> {
     let end_of = |segment: &Segment| segment.end().min(cx.log.flushed());
@@ -140,11 +169,8 @@ fn read_ahead<M: Memory>(
     }
     let end = segment.end().min(cx.log.flushed());
     for next in (1..=READ_AHEAD_PER_READER).map(|n| start + n * WINDOW_BYTES) {
-        if next + WINDOW_BYTES <= end
-            && !cx.reads.windows.contains(next)
-            && cx.reads.windows.may_read_ahead()
-        {
-            read_range(cx, ReadRange::window(next), segment, Vec::new(), out);
+        if next + WINDOW_BYTES <= end {
+            prefetch_window(cx, segment, next, out);
         }
     }
 }

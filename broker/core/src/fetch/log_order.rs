@@ -24,13 +24,20 @@ use crate::queue::{CachedRecordLocation, EntryLocation, IndexedOffsetRange};
 use crate::state::ShardState;
 use std::collections::BTreeSet;
 
-/// Records that are contiguous in the log and are sent from file to socket.
+/// Records that are contiguous in the log and are sent as they lie in the file: from file to
+/// socket, or from windows that were read ahead.
 #[derive(Debug)]
 pub(crate) struct FileToSocketRun {
     pub(crate) position: u64,
     pub(crate) bytes: u32,
     /// The queues in it, by index in the fetch, and how many records each has.
     pub(crate) records_by_queue_index: Vec<(usize, u32)>,
+}
+
+impl FileToSocketRun {
+    pub(super) fn end(&self) -> u64 {
+        self.position + u64::from(self.bytes)
+    }
 }
 
 /// A queue whose records may be in a run.
@@ -419,8 +426,8 @@ fn seek_lowest_requested<M: Memory>(
     needed
 }
 
-/// Whether a hole was punched between two records.
-fn has_hole<M: Memory>(cx: &ShardContext<M>, from: u64, to: u64) -> bool {
+/// Whether a hole was punched in a range of the log.
+pub(super) fn has_hole<M: Memory>(cx: &ShardContext<M>, from: u64, to: u64) -> bool {
     let block = BLOCK_BYTES as u64;
     let mut blocks = (from.next_multiple_of(block)..to).step_by(BLOCK_BYTES);
     blocks.any(|at| cx.state.holes.contains(at))

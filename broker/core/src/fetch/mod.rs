@@ -14,6 +14,7 @@ mod log_order;
 pub(crate) mod pending;
 pub(crate) mod plan;
 mod queue_errors;
+mod read_ahead;
 pub(crate) mod read_slots;
 pub(crate) mod request;
 pub(crate) mod response;

@@ -2,6 +2,7 @@
 
 use crate::context::ShardContext;
 use crate::fetch::log_order::{LogOrderScan, TransferQueueCandidate};
+use crate::fetch::read_ahead::{AwaitedRun, BacklogReader};
 use crate::fetch::read_slots::{DiskReadSlotState, DiskReadSlots};
 use crate::fetch::resume::ResumableFetch;
 use crate::fetch::serve::FetchStep;
@@ -82,7 +83,8 @@ pub(crate) struct PendingFetch {
     pub(super) is_long_poll: bool,
     /// `None`: no rate limit applies.
     pub(super) throttle: Option<FetchThrottle>,
-    /// The client could not read the last run: records are read and checked before they are sent.
+    /// The client could not read the last run, or this one could not be sent: records are read and
+    /// checked before they are sent.
     pub(crate) verifies_records: bool,
     /// Queues are read only while no member owns them.
     pub(crate) only_unowned_queues: bool,
@@ -95,6 +97,9 @@ pub(crate) struct PendingFetch {
     pub(crate) encoded_queues: Vec<u8>,
     pub(crate) filters: Vec<MessageFilter>,
     pub(crate) reading: Option<FetchDiskRead>,
+    /// The run that the fetch waits for, and how many of its windows are being read.
+    pub(super) awaited_run: Option<AwaitedRun>,
+    pub(crate) window_reads: u32,
     /// Index reads in flight, and how many rounds of them were started.
     pub(crate) index_reads: u32,
     pub(crate) index_rounds: u32,
@@ -136,7 +141,7 @@ pub(crate) struct PendingFetch {
 
 impl PendingFetch {
     pub(crate) fn is_reading(&self) -> bool {
-        self.reading.is_some() || self.index_reads > 0
+        self.reading.is_some() || self.index_reads > 0 || self.window_reads > 0
     }
 
     /// When a rate limit allows the messages that it holds back.
@@ -173,6 +178,7 @@ pub(crate) struct PendingFetches {
     /// response.
     pub(super) queue_results: Vec<FetchedQueue>,
     pub(crate) candidates: Vec<TransferQueueCandidate>,
+    pub(super) backlog_readers: Vec<BacklogReader>,
     /// The last fetch of each connection.
     pub(crate) last_fetch_by_connection: IntMap<ConnectionId, ResumableFetch>,
 }

@@ -49,19 +49,25 @@ impl DiskReadSlots {
         pending: &mut PendingFetch,
         max: usize,
     ) -> bool {
-        if pending.read_slot == DiskReadSlotState::Held {
-            return true;
-        }
-        let slots = self.connections.entry(pending.connection).or_default();
-        let is_free = slots.in_use < max;
-        if is_free {
-            slots.in_use += 1;
-            pending.read_slot = DiskReadSlotState::Held;
-        } else {
-            slots.queued.push_back(fetch_id);
+        let may_read = self.try_acquire(pending, max);
+        if !may_read {
+            self.connections.entry(pending.connection).or_default().queued.push_back(fetch_id);
             pending.read_slot = DiskReadSlotState::Queued;
         }
-        is_free
+        may_read
+    }
+
+    /// Gives a fetch a read slot if one is free. Returns whether it may read.
+    pub(super) fn try_acquire(&mut self, pending: &mut PendingFetch, max: usize) -> bool {
+        if pending.read_slot != DiskReadSlotState::Held {
+            let slots = self.connections.entry(pending.connection).or_default();
+            if slots.in_use >= max {
+                return false;
+            }
+            slots.in_use += 1;
+            pending.read_slot = DiskReadSlotState::Held;
+        }
+        true
     }
 
     /// Releases the slot of a fetch, if it holds one, and grants it to the next.

@@ -406,7 +406,7 @@ pub(super) fn send_fetch_response<M: Memory>(
 }
 
 /// Writes the header and the table of a fetch response to `out.heads`. Without a `first_slice`, the
-/// run goes from the file to the socket.
+/// run is sent as it lies in the file, unverified.
 pub(super) fn encode_fetch_response<M: Memory>(
     cx: &mut ShardContext<M>,
     pending: &PendingFetch,

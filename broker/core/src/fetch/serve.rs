@@ -79,7 +79,7 @@ impl PendingFetches {
                         return self.read_pages(cx, fetch_id, pending, &pages, out);
                     }
                     FetchPlan::SendFileToSocket(run) => {
-                        return self.send_run(cx, fetch_id, pending, &run, out);
+                        return self.serve_run(cx, fetch_id, pending, run, out);
                     }
                 },
                 FetchStep::Read(reading) => {
@@ -320,6 +320,9 @@ impl PendingFetches {
         out: &mut Outbox<M::Block>,
     ) {
         let Some(mut pending) = self.pending.remove(&fetch_id) else { return };
+        if let Some(awaited) = pending.awaited_run.take() {
+            return self.on_window_read(cx, fetch_id, pending, awaited, result.is_err(), out);
+        }
         let Some(reading) = pending.reading.take() else {
             self.pending.insert(fetch_id, pending);
             return;

@@ -1,4 +1,5 @@
-//! Sends runs of records from the log file to the socket, without reading them into the core.
+//! Sends runs of records from the log file to the socket, without reading them into the core, or
+//! from the windows that `read_ahead` has cached.
 
 use crate::context::ShardContext;
 use crate::context::index_reads::{prefetch_pages, read_pages};
@@ -7,6 +8,7 @@ use crate::fetch::log_order::{
 };
 use crate::fetch::pending::{FetchDiskRead, PendingFetch, PendingFetches};
 use crate::fetch::plan::FetchPlan;
+use crate::fetch::read_ahead::slice_cached_run;
 use crate::fetch::response::encode_fetch_response;
 use crate::index::IndexSection;
 use crate::interface::{Action, Memory, Outbox};
@@ -47,7 +49,7 @@ impl PendingFetches {
         }
     }
 
-    /// Responds to a fetch with a run from the file, and reports the queues with errors.
+    /// Responds to a fetch with a run, and reports the queues with errors.
     pub(super) fn send_run<M: Memory>(
         &mut self,
         cx: &mut ShardContext<M>,
@@ -75,8 +77,6 @@ impl PendingFetches {
                 0,
             ));
         }
-        cx.metrics.transfers += 1;
-        cx.metrics.transfer_bytes += u64::from(run.bytes);
         let head = encode_fetch_response(
             cx,
             &pending,
@@ -85,12 +85,16 @@ impl PendingFetches {
             &self.queue_results,
             out,
         );
-        out.actions.push(Action::Transfer {
-            connection: pending.connection,
-            head,
-            position: run.position,
-            bytes: run.bytes,
-        });
+        let connection = pending.connection;
+        if let Some(slices) = slice_cached_run(cx, run, out) {
+            cx.metrics.read_ahead_bytes += u64::from(run.bytes);
+            out.actions.push(Action::Respond { connection, head, slices });
+        } else {
+            cx.metrics.transfers += 1;
+            cx.metrics.transfer_bytes += u64::from(run.bytes);
+            let FileToSocketRun { position, bytes, .. } = *run;
+            out.actions.push(Action::Transfer { connection, head, position, bytes });
+        }
         pending.advance_queue_offsets();
         read_index_ahead(cx, &mut pending, run, out);
         if is_error_free {

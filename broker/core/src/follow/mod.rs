@@ -209,6 +209,7 @@ impl<M: Memory> SlaveShard<M> {
             Input::RepairWritten { result } => self.readers.on_repair_written(result, out),
             Input::ConnectionClosed { connection } => self.readers.close_connection(connection),
             Input::CanTransfer(can) => self.readers.set_file_to_socket_enabled(can),
+            Input::DurableWritesOnDisk(has) => self.readers.set_durable_writes_on_disk(has),
             Input::Settings(new) => {
                 self.config.apply_live_settings(&new);
                 self.readers.apply_live_settings(&new);

@@ -502,6 +502,10 @@ impl<M: Memory> ReadOnlyShard<M> {
         self.shard.cx.can_transfer = can;
     }
 
+    pub(crate) fn set_durable_writes_on_disk(&mut self, has: bool) {
+        self.shard.cx.has_durable_writes_on_disk = has;
+    }
+
     /// Applies the settings that can change at run time.
     pub(crate) fn apply_live_settings(&mut self, new: &ShardConfig) {
         self.shard.cx.config.apply_live_settings(new);

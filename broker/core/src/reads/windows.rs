@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
 /// Bytes of one read of a window: reads of this size run at the speed of the disk.
-const READ_BYTES: u64 = 1 << 20;
+pub(crate) const READ_BYTES: u64 = 1 << 20;
 /// Bytes at the end of a window that the next one has too, so that a record that crosses the
 /// boundary is read completely.
 const OVERLAP_BYTES: u64 = 16 << 10;
@@ -42,10 +42,15 @@ impl ReadRange {
         ReadRange { start, bytes: READ_BYTES, record_only: false }
     }
 
+    /// The window that a position lies in, in a segment that begins at `base`.
+    pub(crate) fn window_of(base: u64, position: u64) -> ReadRange {
+        ReadRange::window(window_start(base, position))
+    }
+
     /// The window that holds the record from `position` to `end`, in a segment that begins at
     /// `base`. Only the record if no window holds all of it, or if `record_only` is set.
     pub(crate) fn for_record(base: u64, position: u64, end: u64, record_only: bool) -> ReadRange {
-        let window = ReadRange::window(window_start(base, position));
+        let window = ReadRange::window_of(base, position);
         if !record_only && end <= window.start + window.bytes {
             return window;
         }
@@ -192,17 +197,22 @@ impl<B: Block> LogWindowCache<B> {
         number: u64,
         result: &Result<Rc<B>, E>,
     ) -> Option<(u64, Vec<ConsumerWaiter>)> {
-        let PendingWindowRead { start, waiters, record_only, .. } = self.remove_read(number)?;
+        let start = self.reads_by_id.get(&number)?.start;
+        // Not if the window was invalidated meanwhile, or a longer read of it has begun.
+        let is_cached = self.read_ids_by_start.get(&start) == Some(&number);
+        let PendingWindowRead { waiters, .. } = self.remove_read(number)?;
         if let Ok(block) = result
-            && !record_only
+            && is_cached
         {
             self.insert(start, block);
         }
         Some((start, waiters))
     }
 
-    /// Drops the windows that overlap a range, because the log was repaired there.
+    /// Drops the windows that overlap a range, because the log was repaired there. Those that are
+    /// being read may have the old bytes, and will not be cached.
     pub(crate) fn invalidate(&mut self, from: u64, to: u64) {
+        self.read_ids_by_start.retain(|start, _| to <= *start || start + READ_BYTES <= from);
         self.cached.retain(|(start, block)| {
             let bytes = block.bytes().len();
             let is_disjoint = to <= *start || start + bytes as u64 <= from;
@@ -269,6 +279,21 @@ mod tests {
         );
         let record_only = ReadRange::for_record(base, base + 5000, base + 5100, true);
         assert_eq!(record_only, ReadRange { start: base + 4096, bytes: 4096, record_only: true });
+    }
+
+    #[test]
+    fn a_window_that_is_repaired_during_its_read_is_not_cached() {
+        let mut windows: LogWindowCache<HeapBlock> = LogWindowCache::new(4 << 20);
+        let starts = [0, WINDOW_BYTES, 2 * WINDOW_BYTES];
+        for start in starts {
+            let read = PendingWindowRead { start, bytes: 8, waiters: vec![], record_only: false };
+            windows.begin_read(start, read);
+        }
+        windows.invalidate(WINDOW_BYTES, WINDOW_BYTES + 4096);
+        for start in starts {
+            windows.complete_read(start, &Ok::<_, ()>(Rc::new(HeapBlock(vec![0; 8])))).unwrap();
+        }
+        assert_eq!(starts.map(|start| windows.contains(start)), [false, false, true]);
     }
 
     #[test]

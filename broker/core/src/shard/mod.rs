@@ -173,6 +173,7 @@ impl<M: Memory> Shard<M> {
             Input::FunctionsConfirmed(is_confirmed) => self.cx.set_deploys_confirmed(is_confirmed),
             Input::CatchUp(progress) => self.handle_metadata_sync_status(progress, out),
             Input::CanTransfer(can_transfer) => self.cx.can_transfer = can_transfer,
+            Input::DurableWritesOnDisk(has) => self.cx.has_durable_writes_on_disk = has,
             Input::Settings(settings) => {
                 self.cx.config.apply_live_settings(&settings);
                 self.scrubber.handle_rate_change(now.mono_us);

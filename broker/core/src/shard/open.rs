@@ -372,6 +372,7 @@ impl<M: Memory> Shard<M> {
                 epoch_is_durable: false,
                 disk_has_space: true,
                 can_transfer: true,
+                has_durable_writes_on_disk: false,
                 sync_target: 0,
                 stopping: false,
                 format: config.format,

@@ -21,7 +21,8 @@ impl<M: Memory> Shard<M> {
         let reads_of = |waiter: ConsumerWaiter| reads.get(&waiter).copied().unwrap_or_default();
         let mut stalled = Vec::new();
         for (&fetch, parked) in &self.fetches.pending {
-            let expected = parked.index_reads + u32::from(parked.reading.is_some());
+            let expected =
+                parked.index_reads + parked.window_reads + u32::from(parked.reading.is_some());
             if reads_of(ConsumerWaiter::Fetch(fetch)) < expected {
                 stalled.push(format!("fetch {fetch} waits for a read that nobody began"));
             } else if parked.read_slot == DiskReadSlotState::AwaitsFunctions

@@ -289,7 +289,7 @@ impl ReplicaSimulation {
                 u64::from(is_overtaken);
         }
         let replica = &mut self.brokers[broker];
-        replica.core = None;
+        self.read_ahead_bytes += replica.core.take().map_or(0, |it| it.metrics().read_ahead_bytes);
         replica.handover = None;
         replica.has_failed_write = false;
         replica.max_acked_position = 0;

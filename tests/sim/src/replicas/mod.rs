@@ -84,6 +84,8 @@ pub struct ReplicaRunSummary {
     pub excused: ExcuseCounts,
     /// Units that masters copied to their staging rings.
     pub staged_units: u64,
+    /// Bytes of runs that replicas had read ahead when they stopped.
+    pub read_ahead_bytes: u64,
     /// Masters that ended while a slave had more than their disk: without a controller, and with one.
     pub masters_behind_slave: [u64; 2],
     /// Units that were corrupted on one disk, and repaired.
@@ -109,6 +111,7 @@ impl std::ops::AddAssign for ReplicaRunSummary {
         self.seen += other.seen;
         self.excused += other.excused;
         self.staged_units += other.staged_units;
+        self.read_ahead_bytes += other.read_ahead_bytes;
         self.masters_behind_slave =
             [0, 1].map(|at| self.masters_behind_slave[at] + other.masters_behind_slave[at]);
         self.corrupted_units += other.corrupted_units;
@@ -155,6 +158,7 @@ pub struct ReplicaSimulation {
     oracle: ReplicationOracle,
     excused: ExcuseCounts,
     staged_units: u64,
+    read_ahead_bytes: u64,
     masters_behind_slave: [u64; 2],
     planted: ReplicationBugInjector,
     bit_rot: BitRotInjector,
@@ -259,6 +263,7 @@ impl ReplicaSimulation {
             oracle: ReplicationOracle::default(),
             excused: ExcuseCounts::default(),
             staged_units: 0,
+            read_ahead_bytes: 0,
             masters_behind_slave: [0; 2],
             planted: ReplicationBugInjector::new(bug, random.fork()),
             bit_rot: BitRotInjector::new(has_bit_rot, log_id),
@@ -325,6 +330,7 @@ impl ReplicaSimulation {
             seen,
             excused: self.excused,
             staged_units: self.staged_units,
+            read_ahead_bytes: self.read_ahead_bytes,
             masters_behind_slave: self.masters_behind_slave,
             corrupted_units: rotten,
             repaired_at_start: self.bit_rot.repaired_at_start,

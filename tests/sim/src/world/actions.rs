@@ -157,12 +157,17 @@ impl SingleBrokerSimulation {
                 if slice_range.is_empty() {
                     return self.emit_responses(shard, connection, &heads[head]);
                 }
-                let mut bytes = heads[head].to_vec();
+                let mut run = Vec::new();
                 for slice in &slices[slice_range] {
                     let range = slice.range.start as usize..slice.range.end as usize;
-                    bytes.extend_from_slice(&slice.block.bytes()[range]);
+                    run.extend_from_slice(&slice.block.bytes()[range]);
                 }
-                self.emit_response(shard, connection, &bytes)
+                // Like a transfer, a run that was read ahead is left to the client to verify.
+                let slot = &self.shards[usize::from(shard)];
+                let may_be_corrupt = self.plan.config.direct_read_step_bytes > 0
+                    && slot.core.as_ref().is_some_and(|core| core.metrics().read_ahead_bytes > 0)
+                    && slot.disk.is_corrupt(0..u64::MAX);
+                self.emit_records(shard, connection, heads[head].to_vec(), run, may_be_corrupt)
             }
             Action::Peer { to, message } => {
                 self.send_to_peer(shard, to, message);

@@ -279,7 +279,9 @@ impl SingleBrokerSimulation {
         self.oracle.record_crash(kind, self.clock.mono_us(), interval_us);
         self.up = false;
         for slot in &mut self.shards {
-            slot.core = None;
+            let core = slot.core.take();
+            self.oracle.summary.read_ahead_bytes +=
+                core.map_or(0, |core| core.metrics().read_ahead_bytes);
             slot.out = Outbox::default();
             slot.disk.crash(kind);
             slot.ops_reported_early.clear();

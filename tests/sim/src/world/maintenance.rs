@@ -105,15 +105,7 @@ impl SingleBrokerSimulation {
                 let slot = &self.shards[usize::from(shard)];
                 self.planted.tamper_transfer(&slot.disk, position, &mut run);
                 let has_bit_rot = slot.disk.is_corrupt(position..position + run.len() as u64);
-                let is_unreadable = has_bit_rot && record::records(&run).any(has_corrupt_header);
-                let head_bytes = head.len();
-                let mut bytes = head;
-                bytes.append(&mut run);
-                if is_unreadable || has_bit_rot && !self.is_consistent_response(&bytes) {
-                    self.fail_unreadable_fetch(connection, &bytes[..head_bytes]);
-                    return Ok(());
-                }
-                self.emit_response(shard, connection, &bytes)
+                self.emit_records(shard, connection, head, run, has_bit_rot)
             }
             DiskOp::RetireSegment { .. } | DiskOp::Write { .. } | DiskOp::Sync { .. } => Ok(()),
             DiskOp::CreateSegment { .. }
@@ -151,6 +143,26 @@ impl SingleBrokerSimulation {
             | DiskOp::WriteReplicaPage { .. }
             | DiskOp::Repair { .. } => Ok(()),
         }
+    }
+
+    /// Sends a response with records. If they `may_be_corrupt`, the broker has not verified them.
+    pub(super) fn emit_records(
+        &mut self,
+        shard: u16,
+        connection: u64,
+        head: Vec<u8>,
+        mut run: Vec<u8>,
+        may_be_corrupt: bool,
+    ) -> CheckResult {
+        let is_unreadable = may_be_corrupt && record::records(&run).any(has_corrupt_header);
+        let head_bytes = head.len();
+        let mut bytes = head;
+        bytes.append(&mut run);
+        if is_unreadable || may_be_corrupt && !self.is_consistent_response(&bytes) {
+            self.fail_unreadable_fetch(connection, &bytes[..head_bytes]);
+            return Ok(());
+        }
+        self.emit_response(shard, connection, &bytes)
     }
 
     /// Whether a response has the records that its table names.
