@@ -96,6 +96,7 @@ fn seeds_that_have_found_bugs_stay_clean() {
         (154, "an alter on a stale broker without queues"),
         (780, "the report of a restored target whose source is retired"),
         (2096, "a restored target of a move"),
+        (2102, "offsets that a restore has lost count as corruption"),
         (4651, "a topic that grows twice"),
         (7337, "a pop group on a broker that ran after its deletion"),
         (8209, "a repeated create right after an undrain"),

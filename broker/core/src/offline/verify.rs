@@ -7,6 +7,7 @@
 
 use crate::hole::{PunchedLogHoles, PunchedSegmentHoles};
 use crate::offline::walk::{LogCorruption, WalkEvent};
+use crate::queue::QueueSnapshot;
 use crate::state::snapshot::{self, SnapshotItem};
 use ringmq_schema::record::{FLAG_MOVED, RecordKind, RecordRef};
 use std::collections::{BTreeMap, BTreeSet};
@@ -147,7 +148,7 @@ impl LogVerifier {
                     found.loss.readable_records += 1;
                 }
                 if in_valid_unit {
-                    self.collect_holes(&record);
+                    self.apply_control_record(&record);
                 }
                 if message {
                     let queue = (header.topic.get(), header.queue.get());
@@ -202,8 +203,8 @@ impl LogVerifier {
         }
     }
 
-    /// Collects holes from hole records and snapshots.
-    fn collect_holes(&mut self, record: &RecordRef<'_>) {
+    /// Collects holes and the ends of queues.
+    fn apply_control_record(&mut self, record: &RecordRef<'_>) {
         let kind = record.header.prefix.kind;
         if kind == RecordKind::Hole as u8 {
             PunchedSegmentHoles::decode(record.payload)
@@ -213,14 +214,28 @@ impl LogVerifier {
             // A slice that does not parse is ignored here. Recovery rejects it.
             let _ = snapshot::read_slice(record.payload, |item| match item {
                 SnapshotItem::Hole(hole) => self.holes.insert(hole),
-                // A queue that was empty when it moved here.
-                SnapshotItem::Queue(queue) if queue.min_offset == queue.next_offset => {
-                    let fresh = ExpectedQueueOffset { next: queue.next_offset, defects_before: 0 };
-                    self.queues.entry((queue.id.topic, queue.id.queue)).or_insert(fresh);
-                }
+                SnapshotItem::Queue(queue) => self.skip_to_logged_end(&queue),
                 _ => {}
             });
         }
+    }
+
+    /// A queue continues where the log says: it may have moved here empty, or skipped offsets that
+    /// a restore has lost. After a defect, a gap is still attributed to that defect.
+    fn skip_to_logged_end(&mut self, queue: &QueueSnapshot) {
+        let (id, next) = ((queue.id.topic, queue.id.queue), queue.next_offset);
+        let is_all_known = self.has_log_start() && self.defects.is_empty();
+        if let Some(last) = self.queues.get_mut(&id) {
+            if last.defects_before == self.defects.len() {
+                last.next = last.next.max(next);
+            }
+        } else if queue.min_offset == next || is_all_known {
+            self.queues.insert(id, ExpectedQueueOffset { next, defects_before: 0 });
+        }
+    }
+
+    fn has_log_start(&self) -> bool {
+        self.segments.first().is_some_and(|first| first.base == 0)
     }
 
     fn begin_segment(&mut self, base: u64, bytes: u64) {
@@ -286,8 +301,7 @@ impl LogVerifier {
             return;
         }
         // The front of the log may have been deleted, and the first offsets of the queue with it.
-        let has_log_start = self.segments.first().is_some_and(|first| first.base == 0);
-        let start = if has_log_start { 0 } else { offset };
+        let start = if self.has_log_start() { 0 } else { offset };
         let fresh = ExpectedQueueOffset { next: start, defects_before: 0 };
         let last = self.queues.entry(queue).or_insert(fresh);
         let expected = last.next;

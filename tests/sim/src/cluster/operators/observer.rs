@@ -3,11 +3,11 @@
 use super::super::ShardAddress;
 use super::OperatorSimulation;
 use super::definitions::FLUSH_MODES;
-use super::requests::StepResult;
+use super::requests::{StepError, StepResult};
 use super::traffic::message_number;
 use crate::disk::SimDisk;
 use crate::modules::filter_wasm;
-use ringmq_core::offline::{LogWalker, TrashScan, VerifyLevel, WalkEvent};
+use ringmq_core::offline::{LogVerifier, LogWalker, TrashScan, VerifyLevel, WalkEvent};
 use ringmq_core::peer::TopicSettings;
 use ringmq_operators::{
     ClusterObservation, FieldValues, HistoryBroker, HistoryGroup, HistoryTopic, MessageNumber,
@@ -33,6 +33,7 @@ impl OperatorSimulation {
         // A move that its target rejects waits for the operator.
         seen.unfinished_moves.retain(|it| !it.contains("--force"));
         for at in self.online_masters() {
+            self.nodes[at].directory.disks.iter().try_for_each(verify_log)?;
             let all = [self.topics(at), self.groups(at)?, self.users(at)?, self.functions(at)?];
             for (object, fields) in all.concat() {
                 seen.definitions
@@ -196,7 +197,25 @@ pub(super) fn topic_fields(topic: &TopicSettings) -> FieldValues {
     ]
 }
 
+/// `log verify` and every restore must accept what a broker has written.
+fn verify_log(disk: &SimDisk) -> StepResult {
+    let mut verifier = LogVerifier::default();
+    let flushed = walk_log(disk, &mut |event| verifier.handle_event(event));
+    let report = verifier.finish(flushed);
+    let text = format!("a log counts as corrupt: {:?}", report.losses);
+    if report.is_corrupt() { Err(StepError { status: None, text }) } else { Ok(()) }
+}
+
 fn for_each_record(disk: &SimDisk, visit: &mut dyn FnMut(&RecordRef<'_>)) {
+    walk_log(disk, &mut |event| {
+        if let WalkEvent::Record { record, .. } = event {
+            visit(record);
+        }
+    });
+}
+
+/// Returns the durable end.
+fn walk_log(disk: &SimDisk, visit: &mut dyn FnMut(&WalkEvent<'_>)) -> u64 {
     let mut walk = LogWalker::new(None, VerifyLevel::Everything);
     let mut read = |position, out: &mut [u8]| {
         disk.read(position, out);
@@ -204,10 +223,9 @@ fn for_each_record(disk: &SimDisk, visit: &mut dyn FnMut(&RecordRef<'_>)) {
     };
     for segment in disk.segments() {
         let _ = walk.walk_segment(segment, &mut read, &mut |event| {
-            if let WalkEvent::Record { record, .. } = event {
-                visit(&record);
-            }
+            visit(&event);
             ControlFlow::Continue(())
         });
     }
+    walk.flushed()
 }
