@@ -4,7 +4,7 @@
 
 use crate::servers::{CLUSTER_KEY, DriverResult, list_masters};
 use crate::traffic::{message_number, parse_broker};
-use ringmq::{Admin, Client, Flush};
+use ringmq::{Admin, Client, Flush, QueueStats, Record};
 use ringmq_operators::{
     ClusterObservation, HistoryGroup, HistoryTopic, MetadataObject, ObjectField,
 };
@@ -52,9 +52,8 @@ pub(crate) async fn observe(
     {
         if let MetadataObject::Topic(topic) = object {
             for stats in admin.topic_stats(&topic.to_string()).await? {
-                observation.readable.extend(
-                    read_queue(&admin, &stats).await?.iter().map(|it| message_number(it.body())),
-                );
+                let records = read_past_lost_offsets(&admin, stats).await?;
+                observation.readable.extend(records.iter().map(|it| message_number(it.body())));
             }
         }
     }
@@ -68,6 +67,20 @@ pub(crate) async fn observe(
         }
     }
     Ok(observation)
+}
+
+/// Passes the offsets that a broker reports as lost, like a consumer. The oracle judges their loss.
+async fn read_past_lost_offsets(admin: &Admin, mut rest: QueueStats) -> DriverResult<Vec<Record>> {
+    let mut records = Vec::new();
+    loop {
+        let lost = match read_queue(admin, &rest).await {
+            Ok(last) => return Ok([records, last].concat()),
+            Err(error) => error.corrupt_offsets().ok_or(error)?,
+        };
+        let mut before = rest.clone();
+        (before.max_offset, rest.min_offset) = (lost.start, lost.end);
+        records.extend(read_queue(admin, &before).await?);
+    }
 }
 
 async fn list_topics(admin: &Admin, broker: &str) -> DriverResult<ObservedDefinitions> {
