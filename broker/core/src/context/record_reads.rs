@@ -40,14 +40,9 @@ pub(crate) fn find_cached_or_start_read<M: Memory>(
         read_range(cx, range, segment, vec![waiter], out);
         return RecordAvailability::Reading { start, is_record_only: is_single };
     }
-    let found = match cx.reads.windows.get(start, end) {
+    let found = match cached_window_or_wait(cx, waiter, segment, start, end, out) {
         Some(block) => RecordAvailability::Cached(start, block),
-        None => {
-            if !cx.reads.windows.try_join_read_in_flight(waiter, start, end) {
-                read_range(cx, range, segment, vec![waiter], out);
-            }
-            RecordAvailability::Reading { start, is_record_only: is_single }
-        }
+        None => RecordAvailability::Reading { start, is_record_only: false },
     };
     read_ahead(cx, start, segment, out);
     found
@@ -95,21 +90,21 @@ pub(crate) fn prefetch_record<M: Memory>(
     true
 }
 
-/// Lets `waiter` wait for the window at `start`, unless it is cached up to `end`, which is durable.
-/// Returns whether it waits.
-pub(crate) fn wait_for_window<M: Memory>(
+/// Returns the window at `start` if it is cached up to `end`, which is durable. Otherwise `waiter`
+/// waits for its read.
+pub(crate) fn cached_window_or_wait<M: Memory>(
     cx: &mut ShardContext<M>,
     waiter: ConsumerWaiter,
     segment: Segment,
     start: u64,
     end: u64,
     out: &mut Outbox<M::Block>,
-) -> bool {
-    let waits = cx.reads.windows.get(start, end).is_none();
-    if waits && !cx.reads.windows.try_join_read_in_flight(waiter, start, end) {
+) -> Option<Rc<M::Block>> {
+    let cached = cx.reads.windows.get(start, end);
+    if cached.is_none() && !cx.reads.windows.try_join_read_in_flight(waiter, start, end) {
         read_range(cx, ReadRange::window(start), segment, vec![waiter], out);
     }
-    waits
+    cached
 }
 
 /// Reads a window that nothing waits for yet.

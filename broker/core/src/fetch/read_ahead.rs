@@ -9,7 +9,7 @@
 //! - a run that has waited for windows is checked again before it is sent.
 
 use crate::context::ShardContext;
-use crate::context::record_reads::{prefetch_window, wait_for_window};
+use crate::context::record_reads::{cached_window_or_wait, prefetch_window};
 use crate::fetch::log_order::{FileToSocketRun, has_hole};
 use crate::fetch::pending::{PendingFetch, PendingFetches};
 use crate::fetch::serve::{FetchStep, must_respond_now};
@@ -89,8 +89,8 @@ impl PendingFetches {
         {
             for (start, part) in windows_of(segment, &run) {
                 let waiter = ConsumerWaiter::Fetch(fetch_id);
-                let waits = wait_for_window(cx, waiter, segment, start, part.end, out);
-                pending.window_reads += u32::from(waits);
+                let cached = cached_window_or_wait(cx, waiter, segment, start, part.end, out);
+                pending.window_reads += u32::from(cached.is_none());
             }
             let (last, _) = windows_of(segment, &run).last().unwrap_or_default();
             prefetch_after(cx, segment, last, ahead.min(WINDOWS_PER_READER - needed), out);
