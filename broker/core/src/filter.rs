@@ -10,10 +10,9 @@
 
 use crate::calls::runner::FunctionRunner;
 use crate::index::IndexEntry;
-use crate::interface::Block;
 use crate::log::tail_cache::TailCache;
 use crate::peer::{FunctionModule, QueueId};
-use crate::reads::record_slices::{LogBlock, is_expected_record};
+use crate::reads::record_slices::{ReadBlock, is_expected_record};
 use crate::reads::windows::LogWindowCache;
 use crate::request::{RequestError, request_error};
 use crate::selection::FilterSelection;
@@ -294,17 +293,17 @@ impl MessageProperties for FilterMessageView<'_> {
 }
 
 /// Evaluates SQL filters on cached records, before it is decided what must be read from disk.
-pub(crate) struct CachedRecordFilter<'a, B> {
-    tail: &'a TailCache<B>,
-    windows: &'a mut LogWindowCache<B>,
-    last_window: Option<LogBlock<B>>,
+pub(crate) struct CachedRecordFilter<'a> {
+    tail: &'a TailCache,
+    windows: &'a mut LogWindowCache,
+    last_window: Option<ReadBlock>,
 }
 
-impl<'a, B: Block> CachedRecordFilter<'a, B> {
+impl<'a> CachedRecordFilter<'a> {
     pub(crate) fn new(
-        tail: &'a TailCache<B>,
-        windows: &'a mut LogWindowCache<B>,
-    ) -> CachedRecordFilter<'a, B> {
+        tail: &'a TailCache,
+        windows: &'a mut LogWindowCache,
+    ) -> CachedRecordFilter<'a> {
         CachedRecordFilter { tail, windows, last_window: None }
     }
 

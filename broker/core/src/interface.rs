@@ -29,17 +29,12 @@ use crate::peer::{GroupMemberId, PeerMessage};
 use crate::route::{TopicChange, TopicRoutes, UserChange};
 use crate::settings::{ReplicaSetSettings, SettingOverridesRequest};
 use ringmq_access::Caller;
-use ringmq_schema::checksum::crc32;
 use ringmq_schema::frame::Frame;
-use ringmq_schema::record::{HEADER_BYTES, RecordHeader};
-use ringmq_schema::zerocopy::{FromBytes as _, IntoBytes as _};
 use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
 
-/// Alignment of device access: every write unit is a multiple of it. STATX_DIOALIGN is at most this
-/// on the disks measured.
-pub const BLOCK_BYTES: usize = 4096;
+pub use crate::memory::{AppendStamp, BLOCK_BYTES, Block, BlockSlice, LogBlock, Memory};
 
 /// The time, as the runtime gives it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
@@ -48,79 +43,6 @@ pub struct Now {
     pub mono_us: u64,
     /// Wall clock, ms since epoch; may jump.
     pub wall_ms: i64,
-}
-
-/// Memory that can be handed to the device: aligned to [`BLOCK_BYTES`].
-pub trait Block: 'static {
-    /// The block's content.
-    fn bytes(&self) -> &[u8];
-    /// The block's content, to be filled.
-    fn bytes_mut(&mut self) -> &mut [u8];
-    /// Copies bytes to `at`. Nothing is expected to read them soon, so pieces copied one after the
-    /// other may bypass the CPU's caches.
-    fn put(&mut self, at: usize, bytes: &[u8]) {
-        self.bytes_mut()[at..at + bytes.len()].copy_from_slice(bytes);
-    }
-    /// Copies a record to `at`, as [`Block::put`] does, with `stamp` filled into its header and a
-    /// new header checksum. Returns the CRC-32 of its payload.
-    ///
-    /// Panics if `record` is not one complete record.
-    fn put_record(&mut self, at: usize, record: &[u8], stamp: &AppendStamp) -> u32 {
-        let (mut header, payload) =
-            RecordHeader::read_from_prefix(record).expect("a record begins with its header");
-        stamp.fill_in(&mut header);
-        header.update_checksum();
-        self.put(at, header.as_bytes());
-        self.put(at + HEADER_BYTES, payload);
-        crc32(&payload[..header.payload_bytes.get() as usize])
-    }
-    /// Shortens the block to a multiple of [`BLOCK_BYTES`]. The rest may be lost.
-    fn truncate(&mut self, bytes: usize);
-}
-
-/// The fields of a message's header that the broker fills in when it appends the message.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct AppendStamp {
-    /// Epoch of the log.
-    pub epoch: u32,
-    /// Offset in the queue.
-    pub offset: u64,
-    /// Position in the shard's log.
-    pub position: u64,
-    /// When the message was stored, ms since epoch.
-    pub store_ms: i64,
-}
-
-impl AppendStamp {
-    /// Reads the fields from a header.
-    pub(crate) fn from_header(header: &RecordHeader) -> AppendStamp {
-        AppendStamp {
-            epoch: header.epoch.get(),
-            offset: header.offset.get(),
-            position: header.position.get(),
-            store_ms: header.store_ms.get(),
-        }
-    }
-
-    /// Writes the fields into a header, whose checksum is wrong from then on.
-    pub fn fill_in(&self, header: &mut RecordHeader) {
-        header.epoch = self.epoch.into();
-        header.offset = self.offset.into();
-        header.position = self.position.into();
-        header.store_ms = self.store_ms.into();
-    }
-}
-
-/// Allocates blocks.
-pub trait Memory {
-    /// Kind of block.
-    type Block: Block;
-    /// Returns a block of exactly `bytes`, a multiple of [`BLOCK_BYTES`], with any content.
-    fn allocate(&mut self, bytes: usize) -> Self::Block;
-    /// Whether the next blocks can be had without waiting for the system, even if none is freed.
-    fn has_preallocated_blocks(&self) -> bool {
-        true
-    }
 }
 
 /// What the tail cache of a master may use beyond `ShardConfig::tail_cache_bytes`.
@@ -159,30 +81,14 @@ pub struct ClientHello<'a> {
     pub features: u64,
 }
 
-/// Part of a block.
-#[derive(Debug)]
-pub struct BlockSlice<B> {
-    /// The block, held until the bytes are sent.
-    pub block: Rc<B>,
-    /// The byte range within the block.
-    pub range: Range<u32>,
-}
-
-impl<B: Block> BlockSlice<B> {
-    /// The bytes themselves.
-    pub fn bytes(&self) -> &[u8] {
-        &self.block.bytes()[self.range.start as usize..self.range.end as usize]
-    }
-}
-
 /// A write unit for the staging ring: see
 /// [`StagingRingLayout::write_unit`](crate::StagingRingLayout::write_unit).
 #[derive(Debug)]
-pub struct StagedUnit<B> {
+pub struct StagedUnit {
     /// Position in the shard's log.
     pub position: u64,
     /// The whole unit.
-    pub block: Rc<B>,
+    pub block: Rc<LogBlock>,
     /// The unit's length without the padding.
     pub unpadded_bytes: usize,
 }
@@ -199,7 +105,7 @@ pub struct DiskError {
 
 /// What the runtime reports to a shard.
 #[derive(Debug)]
-pub enum Input<'a, B> {
+pub enum Input<'a> {
     /// A request arrived. The runtime itself responds to `Hello` and `Ping`; all other requests
     /// come here.
     Request {
@@ -293,14 +199,14 @@ pub enum Input<'a, B> {
         /// The id from `Action::Read`.
         read: u64,
         /// The bytes, or the error.
-        result: Result<Rc<B>, DiskError>,
+        result: Result<Rc<LogBlock>, DiskError>,
     },
     /// A read of an index ended; the block has as many bytes as were requested.
     IndexRead {
         /// The id from `Action::ReadIndex`.
         read: u64,
         /// The bytes, or the error.
-        result: Result<Rc<B>, DiskError>,
+        result: Result<Rc<LogBlock>, DiskError>,
     },
     /// The index of a segment was written and has its name durably, or it could not be written.
     IndexWritten {
@@ -396,7 +302,7 @@ pub enum Input<'a, B> {
 
 /// What the runtime has to do.
 #[derive(Debug)]
-pub enum Action<B> {
+pub enum Action {
     /// Write the whole block.
     Write {
         /// Number for `Written`.
@@ -404,7 +310,7 @@ pub enum Action<B> {
         /// Position in the shard's log.
         position: u64,
         /// The content; shared with the shard's tail cache.
-        block: Rc<B>,
+        block: Rc<LogBlock>,
         /// Whether it must have reached the medium before `Written` is reported.
         durable: bool,
     },
@@ -415,7 +321,7 @@ pub enum Action<B> {
         /// Position of the first unit.
         position: u64,
         /// The units, in order.
-        blocks: Vec<Rc<B>>,
+        blocks: Vec<Rc<LogBlock>>,
         /// Whether the write must be durable, as in `Write`.
         durable: bool,
     },
@@ -429,7 +335,7 @@ pub enum Action<B> {
     },
     /// Copy a unit to the staging ring, where it survives `kill -9`. Completed by
     /// [`Input::Staged`].
-    Stage(StagedUnit<B>),
+    Stage(StagedUnit),
     /// Record durably that the data directory has at least this format, before any later action
     /// begins. There is no completion. If it fails, every later write must fail.
     RaiseFormat(DataFormat),
@@ -588,7 +494,7 @@ pub enum Action<B> {
         /// First position.
         position: u64,
         /// Complete write units.
-        block: Rc<B>,
+        block: Rc<LogBlock>,
     },
     /// Log that corruption was found, repaired or not repairable.
     Report(CorruptionEvent),
@@ -641,23 +547,17 @@ pub enum CorruptionEvent {
 }
 
 /// Actions and the bytes that belong to them. It is reused: nothing is allocated after warm-up.
-#[derive(Debug)]
-pub struct Outbox<B> {
+#[derive(Debug, Default)]
+pub struct Outbox {
     /// To be carried out in this order.
-    pub actions: Vec<Action<B>>,
+    pub actions: Vec<Action>,
     /// Headers and tables of responses.
     pub response_heads: Vec<u8>,
     /// Record bytes of responses.
-    pub record_slices: Vec<BlockSlice<B>>,
+    pub record_slices: Vec<BlockSlice>,
 }
 
-impl<B> Default for Outbox<B> {
-    fn default() -> Self {
-        Outbox { actions: Vec::new(), response_heads: Vec::new(), record_slices: Vec::new() }
-    }
-}
-
-impl<B> Outbox<B> {
+impl Outbox {
     /// Forgets what was carried out and keeps the memory.
     pub fn clear(&mut self) {
         self.actions.clear();
@@ -758,24 +658,4 @@ impl StartupRepairReplicas for NoReplicas {
         Ok(false)
     }
     fn report(&mut self, _: CorruptionEvent) {}
-}
-
-/// A block for unit tests.
-#[cfg(test)]
-pub(crate) mod heap {
-    use super::Block;
-
-    pub(crate) struct HeapBlock(pub(crate) Vec<u8>);
-
-    impl Block for HeapBlock {
-        fn bytes(&self) -> &[u8] {
-            &self.0
-        }
-        fn bytes_mut(&mut self) -> &mut [u8] {
-            &mut self.0
-        }
-        fn truncate(&mut self, bytes: usize) {
-            self.0.truncate(bytes);
-        }
-    }
 }

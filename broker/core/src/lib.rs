@@ -40,6 +40,7 @@ mod leave_reason;
 mod log;
 mod lookup;
 mod maintenance;
+mod memory;
 pub mod metadata_sync;
 pub mod moves;
 pub mod offline;
@@ -77,8 +78,8 @@ pub use follow::SlaveShard;
 pub use format::DataFormat;
 pub use interface::{
     Action, AppendStamp, BLOCK_BYTES, Block, BlockSlice, ClientHello, ConnectionId, CorruptRange,
-    CorruptionEvent, DiskError, Input, LogFiles, Memory, NoReplicas, Now, Outbox, SegmentFile,
-    StagedUnit, StartupRepairReplicas, TailCacheAllowance,
+    CorruptionEvent, DiskError, Input, LogBlock, LogFiles, Memory, NoReplicas, Now, Outbox,
+    SegmentFile, StagedUnit, StartupRepairReplicas, TailCacheAllowance,
 };
 pub use leave_reason::MemberLeaveReason;
 pub use log::error::OpenError;

@@ -19,24 +19,24 @@ use std::sync::Arc;
 
 /// A shard as master or as slave.
 #[derive(Debug)]
-pub enum ShardReplica<M: Memory> {
+pub enum ShardReplica {
     /// Serves clients.
-    Master(Box<Shard<M>>),
+    Master(Box<Shard>),
     /// Replicates the log of a master.
-    Slave(Box<SlaveShard<M>>),
+    Slave(Box<SlaveShard>),
 }
 
-impl<M: Memory> ShardReplica<M> {
+impl ShardReplica {
     /// Opens a shard; see [`Shard::open_in_replica_set`] and [`SlaveShard::open`].
     pub fn open(
         config: ShardConfig,
         is_slave: bool,
-        memory: M,
+        memory: Box<dyn Memory>,
         files: &mut dyn LogFiles,
         others: &mut dyn StartupRepairReplicas,
         now: Now,
-        out: &mut Outbox<M::Block>,
-    ) -> Result<ShardReplica<M>, OpenError> {
+        out: &mut Outbox,
+    ) -> Result<ShardReplica, OpenError> {
         Ok(match is_slave {
             true => ShardReplica::Slave(Box::new(SlaveShard::open(config, memory, files, now)?)),
             false => ShardReplica::Master(Box::new(Shard::open_in_replica_set(
@@ -47,7 +47,7 @@ impl<M: Memory> ShardReplica<M> {
 
     /// See [`Shard::handle`].
     #[inline]
-    pub fn handle(&mut self, now: Now, input: Input<'_, M::Block>, out: &mut Outbox<M::Block>) {
+    pub fn handle(&mut self, now: Now, input: Input<'_>, out: &mut Outbox) {
         match self {
             ShardReplica::Master(shard) => shard.handle(now, input, out),
             ShardReplica::Slave(follower) => follower.handle(now, input, out),

@@ -57,13 +57,13 @@ pub(crate) fn request_error(status: Status, message: impl Into<String>) -> Reque
 pub(crate) type RequestResult = Result<(), RequestError>;
 
 /// Adds a response whose head is all of `out.heads` from `start` on.
-pub(crate) fn push_response<B>(connection: ConnectionId, start: usize, out: &mut Outbox<B>) {
+pub(crate) fn push_response(connection: ConnectionId, start: usize, out: &mut Outbox) {
     let slices = out.record_slices.len()..out.record_slices.len();
     out.actions.push(Action::Respond { connection, head: start..out.response_heads.len(), slices });
 }
 
 /// Adds a response that is a complete frame already, unless that is empty.
-pub(crate) fn push_frame<B>(connection: ConnectionId, frame: &[u8], out: &mut Outbox<B>) {
+pub(crate) fn push_frame(connection: ConnectionId, frame: &[u8], out: &mut Outbox) {
     if !frame.is_empty() {
         let start = out.response_heads.len();
         out.response_heads.extend_from_slice(frame);

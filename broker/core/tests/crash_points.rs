@@ -7,7 +7,7 @@
 
 use crate::harness::CrashPoint;
 use crate::harness::{MemoryFiles, TestShard, build_batch};
-use ringmq_core::{Action, Block, Input, Now, Outbox, Shard, ShardConfig};
+use ringmq_core::{Action, Input, Now, Outbox, Shard, ShardConfig};
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
 use ringmq_schema::consume::{FetchAnswer, FetchQueue};
 use ringmq_schema::error::Status;
@@ -58,7 +58,7 @@ const CRASH_POINTS: [&str; 19] = [
 ];
 
 /// Names the step that the shard is about to take.
-fn step_name(action: &Action<ringmq_sim::memory::SimBlock>) -> &'static str {
+fn step_name(action: &Action) -> &'static str {
     let segment_bytes = config().segment_bytes;
     match action {
         Action::Write { position, block, .. } => {
@@ -375,7 +375,7 @@ fn recovery_may_stop_before_anything_it_writes() {
                 crate::harness::FailingFiles { files: files.clone(), changes_until_failure: calls };
             let opened = Shard::open(
                 config(),
-                ringmq_sim::memory::SimMemory,
+                Box::new(ringmq_sim::memory::SimMemory),
                 &mut limited,
                 Now { mono_us: 1, wall_ms: 1_700_000_000_000 },
                 &mut Outbox::default(),

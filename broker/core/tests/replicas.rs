@@ -6,7 +6,7 @@ use crate::harness::{
 use ringmq_core::config::{ElectedEpoch, InSyncMember, InSyncSet};
 use ringmq_core::replicate::page::ReplicaPage;
 use ringmq_core::{
-    Action, BLOCK_BYTES, Block, CorruptionEvent, DiskError, Input, LogFiles, LogPosition, Now,
+    Action, BLOCK_BYTES, CorruptionEvent, DiskError, Input, LogBlock, LogFiles, LogPosition, Now,
     Outbox, ReplicationConfig, ShardConfig, SlaveShard,
 };
 use ringmq_schema::admin::{QueryShard, QueryShardAnswer, QueryShardArgs};
@@ -16,16 +16,16 @@ use ringmq_schema::frame;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::produce::{Flush, ProduceAnswer, SendStatus};
 use ringmq_schema::record::UnitHeader;
-use ringmq_sim::memory::{SimBlock, SimMemory};
+use ringmq_sim::memory::SimMemory;
 use std::rc::Rc;
 
 /// The slave's connection at its master.
 pub(crate) const SLAVE_LINK: u64 = 70;
 
 pub(crate) struct TestSlave {
-    pub(crate) follower: SlaveShard<SimMemory>,
+    pub(crate) follower: SlaveShard,
     pub(crate) files: MemoryFiles,
-    out: Outbox<SimBlock>,
+    out: Outbox,
     /// Frames to and from the master are dropped.
     pub(crate) is_partitioned: bool,
     /// The disk has no space for new segments.
@@ -62,8 +62,8 @@ impl TestSlave {
     }
 
     pub(crate) fn open_with(config: ShardConfig, files: MemoryFiles, now: Now) -> TestSlave {
-        let follower =
-            SlaveShard::open(config, SimMemory, &mut files.clone(), now).expect("it opens");
+        let follower = SlaveShard::open(config, Box::new(SimMemory), &mut files.clone(), now)
+            .expect("it opens");
         let out = Outbox::default();
         let is_partitioned = false;
         let disk_full = false;
@@ -95,7 +95,7 @@ impl TestSlave {
     }
 
     /// Handles an input, and carries out the slave's actions until none is left.
-    pub(crate) fn handle(&mut self, master: &mut TestShard, input: Input<'_, SimBlock>) {
+    pub(crate) fn handle(&mut self, master: &mut TestShard, input: Input<'_>) {
         self.follower.handle(master.now, input, &mut self.out);
         while !self.out.actions.is_empty() {
             let mut out = std::mem::take(&mut self.out);
@@ -179,12 +179,12 @@ impl TestSlave {
                         self.reads += 1;
                         let mut block = vec![0; bytes as usize];
                         self.files.read_at(position, &mut block);
-                        Input::Read { read, result: Ok(Rc::new(SimBlock::from_bytes(block))) }
+                        Input::Read { read, result: Ok(Rc::new(LogBlock::from(block))) }
                     }
                     Action::ReadIndex { read, base, at, bytes } => {
                         let mut block = vec![0; bytes as usize];
                         self.files.read_index(base, at, &mut block).unwrap();
-                        Input::IndexRead { read, result: Ok(Rc::new(SimBlock::from_bytes(block))) }
+                        Input::IndexRead { read, result: Ok(Rc::new(LogBlock::from(block))) }
                     }
                     Action::Respond { connection, head, slices } => {
                         let mut bytes = out.response_heads[head].to_vec();

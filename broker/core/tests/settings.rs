@@ -207,7 +207,8 @@ fn an_intact_record_of_a_newer_version_is_neither_corruption_nor_a_torn_tail() {
             header.update_checksum();
         }
         let before = files.0.borrow().clone();
-        let opened = Shard::open(config(), SimMemory, &mut files, START, &mut Outbox::default());
+        let opened =
+            Shard::open(config(), Box::new(SimMemory), &mut files, START, &mut Outbox::default());
         let error = opened.unwrap_err();
         assert!(matches!(error, OpenError::WrittenByNewerVersion { .. }), "{error}");
         assert!(*files.0.borrow() == before, "nothing was changed");

@@ -242,11 +242,17 @@ fn a_replay_can_be_interrupted_and_a_slave_replays_too() {
     for calls in 0..4 {
         let mut files =
             FailingFiles { files: fixture.shard.files.deep_copy(), changes_until_failure: calls };
-        drop(Shard::open(small_config(), SimMemory, &mut files, START, &mut Outbox::default()));
+        drop(Shard::open(
+            small_config(),
+            Box::new(SimMemory),
+            &mut files,
+            START,
+            &mut Outbox::default(),
+        ));
         assert_eq!(fixture.count_recovered(files.files), 3);
     }
     let mut files = fixture.shard.files.deep_copy();
-    let slave = SlaveShard::open(small_config(), SimMemory, &mut files, START).unwrap();
+    let slave = SlaveShard::open(small_config(), Box::new(SimMemory), &mut files, START).unwrap();
     assert_eq!(slave.metrics().flushed, fixture.shard.core.metrics().appended);
     assert_eq!(files.read_staging_ring(), Ok(None), "a truncation may follow");
 }
@@ -346,8 +352,13 @@ fn a_corrupt_or_foreign_ring_is_rejected_and_kept() {
     let foreign = StagingRingFixture::new(ShardConfig { log_id: 5, ..small_config() }).ring_bytes();
     for ring in [flipped, foreign, fixture.ring_bytes()[..8192].to_vec(), Vec::new()] {
         let mut files = fixture.files_with_ring(ring);
-        let opened =
-            Shard::open(small_config(), SimMemory, &mut files, START, &mut Outbox::default());
+        let opened = Shard::open(
+            small_config(),
+            Box::new(SimMemory),
+            &mut files,
+            START,
+            &mut Outbox::default(),
+        );
         assert!(opened.unwrap_err().to_string().contains("staging.ring"));
         assert!(files.read_staging_ring().unwrap().is_some());
     }

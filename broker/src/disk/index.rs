@@ -4,12 +4,12 @@
 //! - at most `open_max` indexes of a shard are open, not counting those that are being read;
 //! - after an index was replaced and this is known here, its old file is not read any more.
 
-use super::memory::{LogBlock, new_buffer};
+use super::memory::{block_from, new_buffer};
 use super::names::{disk_error, index_name};
 use super::open_files::retry_in_shortage;
 use crate::sys::runtime::IoRuntime;
 use crate::sys::runtime::file::{DirectFile, OpenMode};
-use ringmq_core::DiskError;
+use ringmq_core::{DiskError, LogBlock};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -56,7 +56,7 @@ impl IndexFileCache {
         let read = self.runtime.read(&file, new_buffer(bytes), at).await;
         drop(file);
         self.close_idle_above(self.open_max);
-        read.map(LogBlock::from).map_err(|error| {
+        read.map(block_from).map_err(|error| {
             disk_error(format!("read {bytes} bytes at {at} of {}", index_name(base)), error)
         })
     }

@@ -4,23 +4,20 @@
 //! and a buffer that was trimmed cannot grow again.
 
 use glommio::io::DmaBuffer;
-use ringmq_core::{AppendStamp, BLOCK_BYTES, Block, BlockSlice, Memory};
+use ringmq_core::{AppendStamp, BLOCK_BYTES, Block, LogBlock, Memory};
 use std::rc::Rc;
 
 /// A block of the log in memory.
-#[derive(Debug)]
-pub(crate) struct LogBlock(Rc<DmaBuffer>);
+struct DmaBlock(Rc<DmaBuffer>);
 
 /// Allocates log blocks from the process's allocator, which recycles their memory.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct LogBlockAllocator;
 
 impl Memory for LogBlockAllocator {
-    type Block = LogBlock;
-
     fn allocate(&mut self, bytes: usize) -> LogBlock {
         assert!(bytes > 0 && bytes.is_multiple_of(BLOCK_BYTES), "blocks are whole device blocks");
-        LogBlock(Rc::new(new_buffer(bytes)))
+        block_from(new_buffer(bytes))
     }
 
     fn has_preallocated_blocks(&self) -> bool {
@@ -35,21 +32,19 @@ pub(crate) fn new_buffer(bytes: usize) -> DmaBuffer {
     buffer
 }
 
-impl LogBlock {
-    /// Returns the buffer for the device.
-    pub(crate) fn io_buffer(&self) -> Rc<DmaBuffer> {
-        crate::sys::end_copies_past_caches();
-        Rc::clone(&self.0)
-    }
+/// Makes a block of a buffer.
+pub(crate) fn block_from(buffer: DmaBuffer) -> LogBlock {
+    DmaBlock(Rc::new(buffer)).into()
 }
 
-impl From<DmaBuffer> for LogBlock {
-    fn from(buffer: DmaBuffer) -> LogBlock {
-        LogBlock(Rc::new(buffer))
-    }
+/// Returns a block's buffer for the device.
+pub(crate) fn io_buffer(block: &LogBlock) -> Rc<DmaBuffer> {
+    crate::sys::end_copies_past_caches();
+    let DmaBlock(buffer) = block.downcast_ref().expect("a shard has only the broker's blocks");
+    Rc::clone(buffer)
 }
 
-impl Block for LogBlock {
+impl Block for DmaBlock {
     fn bytes(&self) -> &[u8] {
         self.0.as_bytes()
     }
@@ -74,14 +69,14 @@ impl Block for LogBlock {
         if bytes <= length / 2 {
             let mut short = new_buffer(bytes);
             short.as_bytes_mut().copy_from_slice(&self.bytes()[..bytes]);
-            *self = short.into();
+            self.0 = Rc::new(short);
         } else {
             self.unique_buffer().trim_to_size(bytes)
         }
     }
 }
 
-impl LogBlock {
+impl DmaBlock {
     /// Returns the buffer of a block that nothing else uses.
     fn unique_buffer(&mut self) -> &mut DmaBuffer {
         Rc::get_mut(&mut self.0).expect("a block that was handed out is never written to again")
@@ -91,11 +86,6 @@ impl LogBlock {
 /// Returns the total length of these blocks.
 pub(crate) fn total_bytes(blocks: &[impl std::ops::Deref<Target = LogBlock>]) -> usize {
     blocks.iter().map(|block| block.bytes().len()).sum()
-}
-
-/// Returns the bytes of a slice.
-pub(crate) fn bytes_of(slice: &BlockSlice<LogBlock>) -> &[u8] {
-    &slice.block.bytes()[slice.range.start as usize..slice.range.end as usize]
 }
 
 #[cfg(test)]

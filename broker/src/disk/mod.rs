@@ -28,10 +28,10 @@ mod zero_fill_policy;
 use blocking_pool::FileJob;
 use file_check::ShardDirMonitor;
 use index::IndexFileCache;
-use memory::{LogBlock, new_buffer, total_bytes};
+use memory::{block_from, io_buffer, new_buffer, total_bytes};
 use names::{SPARES_MAX, disk_error};
 use open_files::ShardFileLimits;
-use ringmq_core::{Block, DiskError, SegmentFile};
+use ringmq_core::{DiskError, LogBlock, SegmentFile};
 use segment::{SegmentUseGuard, ShardSegments};
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -161,9 +161,9 @@ impl ShardDisk {
         let file = segment.file(&self.runtime, durable).await?;
         let at = position - segment.base;
         let written = match blocks {
-            [block] => self.runtime.write(&file, block.io_buffer(), at).await,
+            [block] => self.runtime.write(&file, io_buffer(block), at).await,
             _ => {
-                let buffers = blocks.iter().map(|block| block.io_buffer()).collect();
+                let buffers = blocks.iter().map(|block| io_buffer(block)).collect();
                 self.runtime.write_vectored(&file, buffers, at).await
             }
         };
@@ -240,7 +240,7 @@ impl ShardDisk {
         self.segments.close_surplus_files();
         let file = segment.file(&self.runtime, false).await?;
         let read = self.runtime.read(&file, new_buffer(bytes), position - segment.base).await;
-        let block = LogBlock::from(read.map_err(|error| disk_error(operation(), error))?);
+        let block = block_from(read.map_err(|error| disk_error(operation(), error))?);
         match block.bytes().len() {
             found if found == bytes => Ok(block),
             found => Err(disk_error(operation(), format!("only {found} exist"))),

@@ -8,7 +8,6 @@
 
 use super::ShardDisk;
 use super::file_check::{CHECK_INTERVAL, check_same_file};
-use super::memory::LogBlock;
 use super::names::{STAGING_RING, disk_error};
 use super::removal::remove_if_exists;
 use super::segment::create_allocated;
@@ -49,7 +48,7 @@ impl StagingRing {
         Ok(StagingRing { path, file, layout, checked_at: Instant::now() })
     }
 
-    fn write_unit(&mut self, unit: &StagedUnit<LogBlock>) -> Result<(), DiskError> {
+    fn write_unit(&mut self, unit: &StagedUnit) -> Result<(), DiskError> {
         let copied = self.layout.write_unit(unit, |at, pieces| -> io::Result<()> {
             let written = rustix::io::pwritev(&self.file, &pieces.map(IoSlice::new), at)?;
             match written == pieces[0].len() + pieces[1].len() {
@@ -86,10 +85,7 @@ impl ShardDisk {
     }
 
     /// Copies a unit to the ring.
-    pub(crate) fn copy_to_staging_ring(
-        &self,
-        unit: &StagedUnit<LogBlock>,
-    ) -> Result<(), DiskError> {
+    pub(crate) fn copy_to_staging_ring(&self, unit: &StagedUnit) -> Result<(), DiskError> {
         let (Some(mut ring), Some(segment)) =
             (self.staging_ring.take(), self.segments.containing(unit.position))
         else {

@@ -8,7 +8,7 @@
 //! - zeros are never written at or below the highest position that a write was announced for;
 //! - a log write that overlaps a zero write in flight waits for it.
 
-use super::memory::{LogBlockAllocator, new_buffer};
+use super::memory::{LogBlockAllocator, io_buffer, new_buffer};
 use super::names::disk_error;
 use super::segment::ShardSegments;
 use super::zero_fill_policy::ZeroFillPolicy;
@@ -156,8 +156,8 @@ impl ZeroFiller {
             };
             let buffer = zeros.get_or_insert_with(|| {
                 let mut block = LogBlockAllocator.allocate(CHUNK_BYTES as usize);
-                ringmq_core::Block::bytes_mut(&mut block).fill(0);
-                block.io_buffer()
+                block.bytes_mut().fill(0);
+                io_buffer(&block)
             });
             if let Err(error) = self.write_zeros(segments, runtime, Rc::clone(buffer), range).await
             {

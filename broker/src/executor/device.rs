@@ -6,12 +6,12 @@ use super::deadline::DiskOperation;
 use super::executor::{EXECUTOR_SHIFT, Executor};
 use super::mesh::MeshMessage;
 use crate::disk::blocking_pool::{FileJob, FileJobResult};
-use crate::disk::memory::{LogBlock, total_bytes};
+use crate::disk::memory::total_bytes;
 use crate::disk::names::disk_error;
 use crate::disk::open_files::{SHORTAGE_BACKOFF, note_if_shortage, retry_in_shortage};
 use crate::disk::recovery::write_replica_page;
 use ringmq_core::index::SegmentIndexRows;
-use ringmq_core::{BLOCK_BYTES, BlockSlice, ConnectionId, DataFormat, DiskError, Input};
+use ringmq_core::{BLOCK_BYTES, BlockSlice, ConnectionId, DataFormat, DiskError, Input, LogBlock};
 use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -445,7 +445,7 @@ impl Executor {
         self: &Rc<Self>,
         slot_index: usize,
         ticket: u64,
-        input: Input<'_, LogBlock>,
+        input: Input<'_>,
     ) {
         if self.slots[slot_index].disk_timeouts.end(ticket) {
             self.pass_completion_to_shard(slot_index, input);
@@ -453,11 +453,7 @@ impl Executor {
     }
 
     /// Passes a completion to the shard, and schedules the end of the turn.
-    pub(super) fn pass_completion_to_shard(
-        self: &Rc<Self>,
-        slot_index: usize,
-        input: Input<'_, LogBlock>,
-    ) {
+    pub(super) fn pass_completion_to_shard(self: &Rc<Self>, slot_index: usize, input: Input<'_>) {
         self.drive_shard(slot_index, self.state.now(), input);
         self.end_of_turn_signal.set();
     }
@@ -467,7 +463,7 @@ impl Executor {
 fn timeout_input(
     operation: DiskOperation,
     timeout: Duration,
-) -> Result<Input<'static, LogBlock>, ConnectionId> {
+) -> Result<Input<'static>, ConnectionId> {
     let error = |name: &str| -> DiskError {
         disk_error(
             name.to_owned(),

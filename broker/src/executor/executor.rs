@@ -16,7 +16,6 @@ use super::transfer_tracker::SendfileTransferTracker;
 use crate::config::BrokerConfig;
 use crate::control::{ControllerDirectives, ShardLatencies};
 use crate::disk::ShardDisk;
-use crate::disk::memory::{LogBlock, LogBlockAllocator, bytes_of};
 use crate::net::connection::{Connection, ConnectionTable, OutputAction};
 use crate::signal::{TaskWaiters, WakeSignal};
 use crate::sys::runtime::{IoRuntime, TaskGroup};
@@ -49,14 +48,14 @@ pub(super) const EXECUTOR_SHIFT: u32 = 48;
 /// A shard with its disk and the executor's state for it.
 pub(crate) struct ShardSlot {
     pub(crate) number: u16,
-    pub(crate) shard: RefCell<ShardReplica<LogBlockAllocator>>,
+    pub(crate) shard: RefCell<ShardReplica>,
     /// The connection to the master, if this broker is a slave.
     pub(super) master_link: MasterLink,
     pub(crate) disk: Rc<ShardDisk>,
     pub(super) staging_progress: UnreportedStagingCopies,
     pub(crate) latency: RefCell<ShardLatencies>,
     pub(crate) disk_timeouts: DiskOperationTimeouts,
-    outbox: RefCell<Outbox<LogBlock>>,
+    outbox: RefCell<Outbox>,
     has_requests: Cell<bool>,
     pub(crate) was_ready: Cell<bool>,
     /// The last attempt to create a full-size segment failed.
@@ -80,9 +79,9 @@ pub(crate) struct ShardSlot {
 impl ShardSlot {
     pub(crate) fn new(
         number: u16,
-        shard: ShardReplica<LogBlockAllocator>,
+        shard: ShardReplica,
         disk: Rc<ShardDisk>,
-        outbox: Outbox<LogBlock>,
+        outbox: Outbox,
     ) -> ShardSlot {
         ShardSlot {
             number,
@@ -279,12 +278,7 @@ impl Executor {
 
     /// Passes one input to a shard, executes its actions, and delivers the resulting messages
     /// between this executor's shards.
-    pub(crate) fn drive_shard(
-        self: &Rc<Self>,
-        slot_index: usize,
-        now: Now,
-        input: Input<'_, LogBlock>,
-    ) {
+    pub(crate) fn drive_shard(self: &Rc<Self>, slot_index: usize, now: Now, input: Input<'_>) {
         self.step_shard(slot_index, now, input);
         if self.is_delivering.replace(true) {
             return;
@@ -299,7 +293,7 @@ impl Executor {
         self.is_delivering.set(false);
     }
 
-    fn step_shard(self: &Rc<Self>, slot_index: usize, now: Now, input: Input<'_, LogBlock>) {
+    fn step_shard(self: &Rc<Self>, slot_index: usize, now: Now, input: Input<'_>) {
         let slot = &self.slots[slot_index];
         {
             let mut out = slot.outbox.borrow_mut();
@@ -408,7 +402,7 @@ impl Executor {
         slot: &ShardSlot,
         connection: ConnectionId,
         head: &[u8],
-        slices: &[BlockSlice<LogBlock>],
+        slices: &[BlockSlice],
     ) {
         let executor = (connection >> EXECUTOR_SHIFT) as usize;
         if executor != self.id {
@@ -416,7 +410,7 @@ impl Executor {
             let mut frame = Vec::with_capacity(head.len() + record_bytes);
             frame.extend_from_slice(head);
             for slice in slices {
-                frame.extend_from_slice(bytes_of(slice));
+                frame.extend_from_slice(slice.bytes());
             }
             self.state.mesh.send(executor, MeshMessage::Response { connection, frame });
             return;

@@ -202,7 +202,7 @@ fn open_shards(
         let opened = ShardReplica::open(
             config,
             state.is_slave(),
-            LogBlockAllocator,
+            Box::new(LogBlockAllocator),
             &mut files,
             others,
             now,

@@ -7,10 +7,9 @@ use super::master_link::{FRAME_BYTES_MAX, begin_handshake, check_same_replica_se
 use super::state::BrokerState;
 use crate::config::BrokerRole;
 use crate::control::replica_set::other_replicas;
-use crate::disk::memory::LogBlock;
 use anyhow::{Context as _, anyhow, bail};
 use ringmq_access::handshake::error_message;
-use ringmq_core::interface::StartupRepairNeed;
+use ringmq_core::interface::{LogBlock, StartupRepairNeed};
 use ringmq_core::{CorruptRange, CorruptionEvent, DiskError, Input, StartupRepairReplicas};
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::error::Status;

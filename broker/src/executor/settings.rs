@@ -3,18 +3,13 @@
 use super::executor::Executor;
 use super::state::BrokerState;
 use crate::config::BrokerConfig;
-use crate::disk::memory::LogBlock;
 use ringmq_core::Input;
 use ringmq_core::settings::ReplicaSetSettings;
 use std::sync::Arc;
 
 impl BrokerState {
     /// Returns the input that passes the effective settings to a shard.
-    pub(super) fn settings_input(
-        &self,
-        config: &BrokerConfig,
-        shard: u16,
-    ) -> Input<'static, LogBlock> {
+    pub(super) fn settings_input(&self, config: &BrokerConfig, shard: u16) -> Input<'static> {
         let mut settings =
             config.to_shard_config(shard, self.shards(), self.data_dir.log_id(shard));
         self.live_config.fill_shard_config(&mut settings);

@@ -5,8 +5,7 @@
 
 use super::executor::Executor;
 use crate::data_dir::random_id;
-use crate::disk::memory::LogBlock;
-use ringmq_core::{Block as _, DiskError, Input, Now, StagedUnit, StagingRingLayout};
+use ringmq_core::{DiskError, Input, Now, StagedUnit, StagingRingLayout};
 use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Instant;
@@ -48,7 +47,7 @@ impl Executor {
         });
     }
 
-    pub(super) fn copy_to_staging_ring(&self, slot_index: usize, unit: &StagedUnit<LogBlock>) {
+    pub(super) fn copy_to_staging_ring(&self, slot_index: usize, unit: &StagedUnit) {
         let slot = &self.slots[slot_index];
         let earlier = slot
             .staging_progress

@@ -16,7 +16,6 @@ use super::read_stall::SocketReadPause;
 use super::tls_io::{NonBlockingWriter, receive};
 use super::transfer::{TransferResult, TransferStatus};
 use crate::config::BrokerConfig;
-use crate::disk::memory::LogBlock;
 use crate::disk::segment::SegmentUseGuard;
 use crate::sys::runtime::file::AsyncSocket;
 use crate::sys::runtime::{IoRuntime, SocketReadiness};
@@ -335,7 +334,7 @@ impl Connection {
     }
 
     /// Adds a frame to the output.
-    pub(crate) fn push(&self, head: &[u8], slices: &[BlockSlice<LogBlock>]) {
+    pub(crate) fn push(&self, head: &[u8], slices: &[BlockSlice]) {
         if self.is_dead.get() {
             return;
         }

@@ -7,7 +7,6 @@
 //! - large ranges of log blocks are sent without a copy. Small ones are copied, because a reference
 //!   count and an entry in a system call's list cost more than 16 KiB of copying.
 
-use crate::disk::memory::{LogBlock, bytes_of};
 use crate::disk::segment::SegmentUseGuard;
 use ringmq_core::BlockSlice;
 use std::collections::VecDeque;
@@ -39,7 +38,7 @@ pub(crate) struct FileRange {
 enum OutputChunk {
     /// This many bytes of `copied`.
     CopiedBytes(usize),
-    Shared(BlockSlice<LogBlock>),
+    Shared(BlockSlice),
     File(FileRange),
 }
 
@@ -83,12 +82,12 @@ impl OutputQueue {
     }
 
     /// Adds a range of a block.
-    pub(crate) fn push_slice(&mut self, slice: &BlockSlice<LogBlock>) {
+    pub(crate) fn push_slice(&mut self, slice: &BlockSlice) {
         // A small part of a large block is copied too: otherwise it would hold the whole block
         // while it waits.
-        let pins = slice.range.len() * 4 < ringmq_core::Block::bytes(&*slice.block).len();
+        let pins = slice.range.len() * 4 < slice.block.bytes().len();
         if slice.range.len() < SHARED_BYTES_MIN || pins && slice.range.len() < PINNED_BYTES_MIN {
-            return self.push(bytes_of(slice));
+            return self.push(slice.bytes());
         }
         self.bytes += slice.range.len();
         let slice = BlockSlice { block: Rc::clone(&slice.block), range: slice.range.clone() };
@@ -145,7 +144,7 @@ impl OutputQueue {
                     into.push(IoSlice::new(now));
                     copied = later;
                 }
-                OutputChunk::Shared(slice) => into.push(IoSlice::new(bytes_of(slice))),
+                OutputChunk::Shared(slice) => into.push(IoSlice::new(slice.bytes())),
                 OutputChunk::File(_) => return true,
             }
         }
@@ -213,7 +212,7 @@ mod tests {
                 output.push(b"head");
                 expected.extend_from_slice(b"head");
                 let slice = BlockSlice { block: Rc::clone(&block), range };
-                expected.extend_from_slice(bytes_of(&slice));
+                expected.extend_from_slice(slice.bytes());
                 output.push_slice(&slice);
             }
             let mut got = Vec::new();

@@ -18,14 +18,13 @@ mod page;
 mod ring;
 mod units;
 
-use crate::memory::SimBlock;
 use crate::random::SeededRng;
 use crate::{CheckResult, violation};
 use maintenance::DiskMaintenanceState;
 pub use maintenance::IndexFault;
 pub use ring::StagingOutcome;
 use ringmq_core::index::SegmentIndexRows;
-use ringmq_core::interface::{BLOCK_BYTES, Block, DiskError, SegmentFile};
+use ringmq_core::interface::{BLOCK_BYTES, DiskError, LogBlock, SegmentFile};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -78,7 +77,7 @@ struct SimSegment {
 #[derive(Debug, Clone)]
 struct CachedWrite {
     position: u64,
-    bytes: Rc<SimBlock>,
+    bytes: Rc<LogBlock>,
     from: usize,
     to: usize,
     /// The write's position in completion order.
@@ -95,7 +94,7 @@ pub enum DiskOp {
     Write {
         write: u64,
         position: u64,
-        block: Rc<SimBlock>,
+        block: Rc<LogBlock>,
         durable: bool,
         writes_completed_before: u64,
     },
@@ -110,7 +109,7 @@ pub enum DiskOp {
     Read { read: u64, position: u64, bytes: u32, data_read_at_start: Option<Vec<u8>> },
     /// Overwrites a corrupt range with repaired units.
     #[allow(missing_docs)]
-    Repair { position: u64, block: Rc<SimBlock> },
+    Repair { position: u64, block: Rc<LogBlock> },
     /// See `Action::WriteIndex`.
     #[allow(missing_docs)]
     WriteIndex { rows: Arc<SegmentIndexRows> },
@@ -494,7 +493,7 @@ impl SimDisk {
         Rc::make_mut(&mut segment.durable_bytes)[at..at + bytes.len()].copy_from_slice(bytes);
     }
 
-    fn add_to_write_cache(&mut self, position: u64, block: &Rc<SimBlock>, from: usize, to: usize) {
+    fn add_to_write_cache(&mut self, position: u64, block: &Rc<LogBlock>, from: usize, to: usize) {
         self.completed_writes += 1;
         let order = self.completed_writes;
         let bytes = Rc::clone(block);
@@ -552,7 +551,7 @@ impl SimDisk {
     }
 
     /// Applies an unacknowledged write: completely, random sectors, a prefix, or not at all.
-    fn apply_torn_write(&mut self, position: u64, block: &Rc<SimBlock>) {
+    fn apply_torn_write(&mut self, position: u64, block: &Rc<LogBlock>) {
         let bytes = block.bytes().len();
         let sector = self.device.sector_bytes;
         let sectors = bytes / sector;

@@ -12,7 +12,6 @@ use crate::protocol::{
 use crate::random::SeededRng;
 pub(crate) use dropped::DroppedMessage;
 use idempotence::SeenBatches;
-use ringmq_core::Block;
 use ringmq_core::peer::PeerMessage;
 use ringmq_schema::error::Status;
 use ringmq_schema::record::NO_OFFSET;

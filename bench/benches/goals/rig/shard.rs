@@ -6,8 +6,8 @@
 use super::allocator::allocated_mib;
 use anyhow::{Context as _, ensure};
 use ringmq_core::{
-    Action, BLOCK_BYTES, Block, DiskError, Input, LogFiles, Memory, Now, Outbox, SegmentFile,
-    Shard, ShardConfig, ShardMetrics,
+    Action, BLOCK_BYTES, Block, DiskError, Input, LogBlock, LogFiles, Memory, Now, Outbox,
+    SegmentFile, Shard, ShardConfig, ShardMetrics,
 };
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::{self, FrameHeader};
@@ -48,10 +48,8 @@ impl Block for HeapBlock {
 struct HeapMemory;
 
 impl Memory for HeapMemory {
-    type Block = HeapBlock;
-
-    fn allocate(&mut self, bytes: usize) -> HeapBlock {
-        HeapBlock(vec![AlignedPage([0; BLOCK_BYTES]); bytes / BLOCK_BYTES])
+    fn allocate(&mut self, bytes: usize) -> LogBlock {
+        HeapBlock(vec![AlignedPage([0; BLOCK_BYTES]); bytes / BLOCK_BYTES]).into()
     }
 }
 
@@ -114,8 +112,8 @@ pub struct IndexEncodingStats {
 
 /// A shard with a minimal runtime that has no disk or sockets.
 pub struct InProcessShard {
-    shard: Shard<HeapMemory>,
-    out: Outbox<HeapBlock>,
+    shard: Shard,
+    out: Outbox,
     begun: Instant,
     pub index_stats: IndexEncodingStats,
     /// Header and table of the response that [`InProcessShard::call`] waits for.
@@ -127,7 +125,7 @@ impl InProcessShard {
     pub fn open(config: ShardConfig) -> anyhow::Result<InProcessShard> {
         let mut out = Outbox::default();
         let now = Now { mono_us: 1, wall_ms: STARTED_AT_MS };
-        let shard = Shard::open(config, HeapMemory, &mut EmptyDisk, now, &mut out)?;
+        let shard = Shard::open(config, Box::new(HeapMemory), &mut EmptyDisk, now, &mut out)?;
         let begun = Instant::now();
         let indexes = IndexEncodingStats::default();
         let mut this = InProcessShard {
@@ -181,7 +179,7 @@ impl InProcessShard {
         Now { mono_us: 2 + elapsed.as_micros() as u64, wall_ms }
     }
 
-    fn handle(&mut self, input: Input<'_, HeapBlock>) {
+    fn handle(&mut self, input: Input<'_>) {
         self.shard.handle(self.now(), input, &mut self.out);
         self.execute_actions();
     }

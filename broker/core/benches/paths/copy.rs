@@ -1,6 +1,6 @@
 //! A master, and a slave that replicates its log. The work of both is measured.
 
-use super::bare::{BlockPool, PooledBlock, create_topic_frame, produce_frame};
+use super::bare::{BlockPool, create_topic_frame, produce_frame};
 use ringmq_core::{
     Action, Input, LogFiles, Now, Outbox, ReplicationConfig, Shard, ShardConfig, SlaveShard,
 };
@@ -10,9 +10,9 @@ use ringmq_schema::frame;
 const SLAVE_CONNECTION: u64 = 7;
 
 struct ReplicaPair {
-    master: Shard<BlockPool>,
-    slave: SlaveShard<BlockPool>,
-    outboxes: [Outbox<PooledBlock>; 2],
+    master: Shard,
+    slave: SlaveShard,
+    outboxes: [Outbox; 2],
     now: Now,
 }
 
@@ -32,8 +32,10 @@ impl ReplicaPair {
             ShardConfig { replication, tail_cache_bytes, ..ShardConfig::new(0, 1, 1) }
         };
         let master =
-            Shard::open(config(0), BlockPool::default(), files, now, &mut outs[0]).unwrap();
-        let slave = SlaveShard::open(config(1), BlockPool::default(), files, now).unwrap();
+            Shard::open(config(0), Box::new(BlockPool::default()), files, now, &mut outs[0])
+                .unwrap();
+        let slave =
+            SlaveShard::open(config(1), Box::new(BlockPool::default()), files, now).unwrap();
         let mut set = ReplicaPair { master, slave, outboxes: outs, now };
         set.run_actions();
         set.request(&create_topic_frame());

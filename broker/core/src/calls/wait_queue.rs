@@ -6,7 +6,7 @@
 //!   times out. Its group keeps its position, so no group starves.
 
 use crate::interface::ConnectionId;
-use crate::reads::record_slices::LogBlock;
+use crate::reads::record_slices::ReadBlock;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 const WAIT_TIMEOUT_US: u64 = 1_000_000;
@@ -35,35 +35,25 @@ pub(crate) enum FairnessKey {
 
 /// A request in the wait queue. Its connection may have closed since.
 #[derive(Debug)]
-pub(crate) struct QueuedFilteringRequest<B> {
+pub(crate) struct QueuedFilteringRequest {
     pub(crate) caller: FilteringRequestId,
     pub(crate) since_us: u64,
     /// The log position and buffer of the data that was read for the request.
-    pub(crate) pinned_read_block: Option<LogBlock<B>>,
+    pub(crate) pinned_read_block: Option<ReadBlock>,
     key: FairnessKey,
 }
 
 /// The requests of one shard that wait to call filter functions.
-#[derive(Debug)]
-pub(crate) struct FunctionWaitQueue<B> {
+#[derive(Debug, Default)]
+pub(crate) struct FunctionWaitQueue {
     /// The requests by ticket number, oldest first.
-    requests_by_ticket: BTreeMap<u64, QueuedFilteringRequest<B>>,
+    requests_by_ticket: BTreeMap<u64, QueuedFilteringRequest>,
     /// The tickets of each key in `round_robin_order`.
     tickets_by_key: BTreeMap<FairnessKey, BTreeSet<u64>>,
     round_robin_order: VecDeque<FairnessKey>,
 }
 
-impl<B> Default for FunctionWaitQueue<B> {
-    fn default() -> FunctionWaitQueue<B> {
-        FunctionWaitQueue {
-            requests_by_ticket: BTreeMap::new(),
-            tickets_by_key: BTreeMap::new(),
-            round_robin_order: VecDeque::new(),
-        }
-    }
-}
-
-impl<B> FunctionWaitQueue<B> {
+impl FunctionWaitQueue {
     pub(crate) fn is_empty(&self) -> bool {
         self.requests_by_ticket.is_empty()
     }
@@ -76,7 +66,7 @@ impl<B> FunctionWaitQueue<B> {
         &mut self,
         key: FairnessKey,
         caller: FilteringRequestId,
-        block: Option<LogBlock<B>>,
+        block: Option<ReadBlock>,
         since_us: u64,
     ) {
         let ticket = self.requests_by_ticket.last_key_value().map_or(0, |(last, _)| last + 1);
@@ -92,7 +82,7 @@ impl<B> FunctionWaitQueue<B> {
     }
 
     /// Removes the request whose turn it is.
-    pub(crate) fn dequeue(&mut self) -> Option<QueuedFilteringRequest<B>> {
+    pub(crate) fn dequeue(&mut self) -> Option<QueuedFilteringRequest> {
         loop {
             let key = self.round_robin_order.pop_front()?;
             if let Some(ticket) = self.tickets_by_key.get_mut(&key).and_then(BTreeSet::pop_first) {
@@ -111,7 +101,7 @@ impl<B> FunctionWaitQueue<B> {
     }
 
     /// Removes the oldest request if its wait has timed out.
-    pub(crate) fn pop_overdue(&mut self, now_us: u64) -> Option<QueuedFilteringRequest<B>> {
+    pub(crate) fn pop_overdue(&mut self, now_us: u64) -> Option<QueuedFilteringRequest> {
         self.next_overdue_us().filter(|due_us| *due_us <= now_us)?;
         let (ticket, oldest) = self.requests_by_ticket.pop_first()?;
         self.tickets_by_key.get_mut(&oldest.key)?.remove(&ticket);

@@ -12,7 +12,7 @@
 pub(crate) mod list;
 
 use crate::context::ShardContext;
-use crate::interface::{ClientHello, ConnectionId, Memory, Outbox};
+use crate::interface::{ClientHello, ConnectionId, Outbox};
 use crate::request::{ReplyTo, RequestError, RequestResult, parse_table, request_error};
 use ringmq_schema::client::{RegisterClients, Registration};
 use ringmq_schema::error::Status;
@@ -154,12 +154,12 @@ impl ClientRegistry {
     }
 
     /// Serves `RegisterClients`.
-    pub(crate) fn register<M: Memory>(
+    pub(crate) fn register(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         reply_to: ReplyTo,
         table: &[u8],
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> RequestResult {
         let request = parse_table::<RegisterClients<'_>>(table)?;
         let mut new = BTreeMap::new();
@@ -191,9 +191,9 @@ impl ClientRegistry {
 
     /// Returns the values of `count` and `bytes` after a request, or rejects it if it exceeds a
     /// limit.
-    fn checked_count_and_bytes_after<M: Memory>(
+    fn checked_count_and_bytes_after(
         &self,
-        cx: &ShardContext<M>,
+        cx: &ShardContext,
         connection: ConnectionId,
         new: &BTreeMap<Box<str>, RegisteredClient>,
         gone: &BTreeSet<&str>,

@@ -4,14 +4,13 @@
 //! `maintenance/compaction.rs` appends it again before its segment is deleted.
 
 use crate::context::ShardContext;
-use crate::interface::Memory;
 use crate::peer::{QueueId, TopicSettings};
 use crate::request::{RequestError, RequestResult, request_error};
 use crate::state::compacted::{CompactionKey, LatestRecordOfKey, compaction_key};
 use ringmq_schema::error::Status;
 use ringmq_schema::record;
 
-impl<M: Memory> ShardContext<M> {
+impl ShardContext {
     /// Returns the keys of a batch for a compacted topic. Rejects a message without a key, and more
     /// keys than the shard may have.
     pub(crate) fn compaction_keys(

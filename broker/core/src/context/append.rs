@@ -5,7 +5,7 @@ use crate::context::ShardContext;
 use crate::discard::DiscardReason;
 use crate::format::DataFormat;
 use crate::index::IndexEntry;
-use crate::interface::{Action, Memory, Now, Outbox};
+use crate::interface::{Action, Now, Outbox};
 use crate::log::RecordPlacement;
 use crate::peer::TopicSettings;
 use crate::queue::{ConsumerWaiter, Queue};
@@ -13,9 +13,9 @@ use crate::state::removals::MessageRemoval;
 use ringmq_schema::produce::Flush;
 use ringmq_schema::record::{self, RecordHeader, RecordKind};
 
-impl<M: Memory> ShardContext<M> {
+impl ShardContext {
     /// Raises the log's data format if the next record needs a newer one.
-    pub(crate) fn raise_format(&mut self, needed: DataFormat, out: &mut Outbox<M::Block>) {
+    pub(crate) fn raise_format(&mut self, needed: DataFormat, out: &mut Outbox) {
         if needed > self.format {
             self.format = needed;
             out.actions.push(Action::RaiseFormat(needed));
@@ -24,7 +24,7 @@ impl<M: Memory> ShardContext<M> {
 
     /// Opens the staging ring once an ASYNC message or a pop waits for the device. A `sync_master`
     /// gains nothing from it, because it waits for the disks of its slaves.
-    pub(crate) fn open_staging_ring_if_needed(&mut self, out: &mut Outbox<M::Block>) {
+    pub(crate) fn open_staging_ring_if_needed(&mut self, out: &mut Outbox) {
         if (self.deferred.gains_from_staging() || self.log.has_stale_ring())
             && self.log.may_open_ring(self.now)
             && !self.config.replication.is_sync_master
@@ -37,11 +37,7 @@ impl<M: Memory> ShardContext<M> {
     }
 
     /// Records that messages were purged or handled. Returns the end of the record.
-    pub(crate) fn append_removals(
-        &mut self,
-        removals: &[MessageRemoval],
-        out: &mut Outbox<M::Block>,
-    ) -> u64 {
+    pub(crate) fn append_removals(&mut self, removals: &[MessageRemoval], out: &mut Outbox) -> u64 {
         self.raise_format(DataFormat::REMOVALS, out);
         let mut permit = self.metrics.discarded.permit(DiscardReason::Command);
         removals.iter().for_each(|removal| self.state.apply_removal(*removal, &mut permit));
@@ -62,7 +58,7 @@ impl<M: Memory> ShardContext<M> {
         run: &[u8],
         records: u32,
         durable: bool,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> (u64, u64) {
         let now = self.now;
         let queue = self.state.queues.at_mut(slot);

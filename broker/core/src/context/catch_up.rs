@@ -6,7 +6,7 @@
 //!   the disk or a user's limit is nearly exhausted.
 
 use crate::context::ShardContext;
-use crate::interface::{Memory, MetadataSyncStatus};
+use crate::interface::MetadataSyncStatus;
 use crate::settings::ReplicaSetSettings;
 
 /// Even a shard without space waits this long, so that it syncs with the brokers that are online.
@@ -28,7 +28,7 @@ pub(crate) struct MetadataCatchUpState {
     required_registry_version: u64,
 }
 
-impl<M: Memory> ShardContext<M> {
+impl ShardContext {
     pub(crate) fn apply_metadata_sync_status(&mut self, update: MetadataSyncStatus) {
         let now_us = self.now.mono_us;
         let state = &mut self.catch_up;

@@ -2,7 +2,6 @@
 
 use crate::context::ShardContext;
 use crate::format::DataFormat;
-use crate::interface::Memory;
 use crate::log::preallocate::DiskFullWritePriority;
 use crate::peer::{QueueId, TopicSettings};
 use crate::request::{RequestError, RequestResult, request_error};
@@ -15,7 +14,7 @@ pub(crate) const PERM_READ: u8 = 4;
 /// Write permission bit of a topic.
 pub(crate) const PERM_WRITE: u8 = 2;
 
-impl<M: Memory> ShardContext<M> {
+impl ShardContext {
     /// Checks that the shard can append records of its own state.
     pub(crate) fn check_can_write(&self) -> RequestResult {
         self.check_can_write_for(DiskFullWritePriority::Normal)
@@ -207,7 +206,7 @@ impl<M: Memory> ShardContext<M> {
 }
 
 /// Returns why the disk has no space for this many bytes of messages, or `None`.
-pub(crate) fn disk_full_reason<M: Memory>(cx: &ShardContext<M>, bytes: usize) -> Option<String> {
+pub(crate) fn disk_full_reason(cx: &ShardContext, bytes: usize) -> Option<String> {
     let broker = &cx.config.broker;
     if !cx.disk_has_space {
         return Some(format!(

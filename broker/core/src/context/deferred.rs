@@ -98,11 +98,11 @@ impl StepsByLogPosition {
     }
 
     /// Like [`DeferredSteps::ack_due_and_pop_step`], for a log that has reached `reached_position`.
-    fn ack_due_and_pop_step<B>(
+    fn ack_due_and_pop_step(
         &mut self,
         reached_position: u64,
         status: SendStatus,
-        out: &mut Outbox<B>,
+        out: &mut Outbox,
     ) -> Option<DeferredStep> {
         while let Some((end, step)) = self.steps.pop_front_if(|(end, _)| *end <= reached_position) {
             match step {
@@ -118,12 +118,7 @@ impl StepsByLogPosition {
     }
 
     /// Acknowledges all batches of a dequeued group, in one action.
-    fn acknowledge<B>(
-        &mut self,
-        batches: ConnectionAckBatch,
-        status: SendStatus,
-        out: &mut Outbox<B>,
-    ) {
+    fn acknowledge(&mut self, batches: ConnectionAckBatch, status: SendStatus, out: &mut Outbox) {
         self.ack_entry_count -= 1;
         if status != SendStatus::SendOk {
             self.degraded_acks += batches.ack_count as u64;
@@ -245,10 +240,10 @@ impl DeferredSteps {
 
     /// Acknowledges what is due, up to the next due step that is not an acknowledgement, and
     /// returns that step.
-    pub(crate) fn ack_due_and_pop_step<B>(
+    pub(crate) fn ack_due_and_pop_step(
         &mut self,
         reached: &AckPositions,
-        out: &mut Outbox<B>,
+        out: &mut Outbox,
     ) -> Option<DeferredStep> {
         let AckPositions { async_end, sync_end, watermark, status } = *reached;
         let next = self.sync_acks.ack_due_and_pop_step(sync_end, status, out);
@@ -259,13 +254,13 @@ impl DeferredSteps {
 
     /// Acknowledges batches that have waited for too long: for the disk, or for slaves if the batch
     /// is durable here, which ends at `flushed`.
-    pub(crate) fn ack_timed_out_batches<B>(
+    pub(crate) fn ack_timed_out_batches(
         &mut self,
         flushed: u64,
         disk_timeout_us: u64,
         slave_timeout_us: u64,
         now: Now,
-        out: &mut Outbox<B>,
+        out: &mut Outbox,
     ) {
         let mut expired = Vec::new();
         for (end, step) in &mut self.sync_acks.steps {

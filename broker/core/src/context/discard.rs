@@ -10,7 +10,7 @@ use crate::discard::{
     DiscardEvent, DiscardPermit, DiscardReason, DiscardedCommittedOffset, DiscardedMessages,
     DiscardedQueue, ObjectId,
 };
-use crate::interface::{Action, Memory, Outbox};
+use crate::interface::{Action, Outbox};
 use crate::peer::{GroupStartTime, QueueId, RegistryChange, RegistryOp};
 use crate::state::ShardState;
 use crate::state::records::write_change;
@@ -32,7 +32,7 @@ pub(crate) enum DeletionOrigin {
     PeerTombstone { number: u64, stamp: u64, reason: DiscardReason },
 }
 
-impl<M: Memory> ShardContext<M> {
+impl ShardContext {
     /// Logs that data is destroyed, and returns the tables with the permit for it. `trash_event` is the
     /// data's key in the trash; `None` bypasses the trash.
     pub(crate) fn begin_discard(
@@ -40,7 +40,7 @@ impl<M: Memory> ShardContext<M> {
         data: DiscardedMessages,
         trash_event: Option<u64>,
         user: Option<Arc<str>>,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> (&mut ShardState, DiscardPermit<'_>) {
         let reason = data.reason;
         let is_trashed =
@@ -58,12 +58,7 @@ impl<M: Memory> ShardContext<M> {
     }
 
     /// Expires a topic's messages up to and including this segment.
-    pub(crate) fn expire_through_segment(
-        &mut self,
-        topic: u32,
-        segment: u32,
-        out: &mut Outbox<M::Block>,
-    ) {
+    pub(crate) fn expire_through_segment(&mut self, topic: u32, segment: u32, out: &mut Outbox) {
         let queues = &self.state.queues;
         let slots = queues.slots_of(topic).iter();
         let mut min_offsets: Vec<_> =
@@ -78,7 +73,7 @@ impl<M: Memory> ShardContext<M> {
     pub(crate) fn expire_before_offsets(
         &mut self,
         offsets_by_slot: &BTreeMap<u32, u64>,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         for (slot, offset) in offsets_by_slot {
             let queue = self.state.queues.at_mut(*slot);
@@ -91,7 +86,7 @@ impl<M: Memory> ShardContext<M> {
 
     /// Logs the new first offsets of queues, or a restart would bring back messages that groups have
     /// passed.
-    fn log_expiry(&mut self, slots: &[u32], out: &mut Outbox<M::Block>) {
+    fn log_expiry(&mut self, slots: &[u32], out: &mut Outbox) {
         self.metrics.expired_messages = self.metrics.discarded.count(DiscardReason::Retention);
         // The reserve of a full log is for the next snapshot, which has the first offsets too.
         if slots.is_empty() || self.check_can_write().is_err() {
@@ -115,7 +110,7 @@ impl<M: Memory> ShardContext<M> {
         ends: &BTreeMap<u32, u64>,
         reason: DiscardReason,
         trash_event: Option<u64>,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> u64 {
         let mut data = self.state.empty_discarded_data(ObjectId::Topic(topic), reason);
         let mut removals = Vec::new();
@@ -139,11 +134,7 @@ impl<M: Memory> ShardContext<M> {
     }
 
     /// Deletes a group's offsets in a topic, if this change is a user's request for that.
-    pub(crate) fn clear_offsets_if_requested(
-        &mut self,
-        start: &GroupStartTime,
-        out: &mut Outbox<M::Block>,
-    ) {
+    pub(crate) fn clear_offsets_if_requested(&mut self, start: &GroupStartTime, out: &mut Outbox) {
         if start.offsets_cleared_topic == 0 {
             return;
         }
@@ -161,11 +152,7 @@ impl<M: Memory> ShardContext<M> {
 
     /// Moves the queues that leave this broker to the trash, before the record of the change is
     /// appended.
-    pub(crate) fn trash_departing_queues(
-        &mut self,
-        change: &RegistryChange,
-        out: &mut Outbox<M::Block>,
-    ) {
+    pub(crate) fn trash_departing_queues(&mut self, change: &RegistryChange, out: &mut Outbox) {
         if let Some(data) = self.state.departing_queues(change) {
             self.put_in_trash(&data, change.version, out);
         } else if let Some(data) = self.queues_handing_over_timers(change) {
@@ -195,7 +182,7 @@ impl<M: Memory> ShardContext<M> {
     }
 
     /// Moves an object's data to the trash before the home shard applies a peer's deletion.
-    pub(crate) fn trash_deleted_object(&mut self, object: ObjectId, out: &mut Outbox<M::Block>) {
+    pub(crate) fn trash_deleted_object(&mut self, object: ObjectId, out: &mut Outbox) {
         if let (data, Some(event)) = self.deleted_data_and_trash_event(object) {
             self.put_in_trash(&data, event, out);
         }
@@ -206,7 +193,7 @@ impl<M: Memory> ShardContext<M> {
     pub(crate) fn discard_for_change(
         &mut self,
         change: &RegistryChange,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> (&mut ShardState, DiscardPermit<'_>) {
         if let Some(data) = self.state.departing_queues(change) {
             return self.begin_discard(data, Some(change.version), None, out);

@@ -7,13 +7,12 @@ use crate::calls::runner::FilterFunctionStats;
 use crate::calls::wait_queue::ENQUEUES_MAX;
 use crate::context::ShardContext;
 use crate::filter::MessageFilter;
-use crate::interface::Memory;
 use crate::position::LogPosition;
 use crate::request::{RequestError, request_error};
 use ringmq_schema::error::Status;
 use std::rc::Rc;
 
-impl<M: Memory> ShardContext<M> {
+impl ShardContext {
     /// Records whether a master has confirmed with the other brokers that it missed no deploy.
     pub(crate) fn set_deploys_confirmed(&mut self, is_confirmed: bool) {
         self.functions_confirmed_from = match is_confirmed {

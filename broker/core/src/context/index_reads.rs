@@ -2,7 +2,7 @@
 
 use crate::context::ShardContext;
 use crate::index::PAGE_BYTES;
-use crate::interface::{Block, DiskError, Memory, Outbox};
+use crate::interface::{DiskError, LogBlock, Outbox};
 use crate::queue::ConsumerWaiter;
 use crate::queue::locate::IndexPageRange;
 use crate::reads::PendingIndexRead;
@@ -21,22 +21,18 @@ pub(crate) struct IndexPageReadOutcome {
 }
 
 /// Prefetches index pages, unless too many reads are in flight.
-pub(crate) fn prefetch_pages<M: Memory>(
-    cx: &mut ShardContext<M>,
-    pages: IndexPageRange,
-    out: &mut Outbox<M::Block>,
-) {
+pub(crate) fn prefetch_pages(cx: &mut ShardContext, pages: IndexPageRange, out: &mut Outbox) {
     if cx.reads.read_ids_by_pages.len() < PAGES_AHEAD_MAX {
         read_pages(cx, None, pages, out);
     }
 }
 
 /// Reads index pages for `waiter`, or as a prefetch if there is none.
-pub(crate) fn read_pages<M: Memory>(
-    cx: &mut ShardContext<M>,
+pub(crate) fn read_pages(
+    cx: &mut ShardContext,
     waiter: Option<ConsumerWaiter>,
     pages: IndexPageRange,
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) {
     if let Some(read) = covering_read(cx, &pages) {
         read.waiters.extend(waiter);
@@ -56,8 +52,8 @@ pub(crate) fn read_pages<M: Memory>(
 }
 
 /// Lets a fetch or a pop wait for a read of these pages, if one is in flight.
-pub(crate) fn join_page_read<M: Memory>(
-    cx: &mut ShardContext<M>,
+pub(crate) fn join_page_read(
+    cx: &mut ShardContext,
     waiter: ConsumerWaiter,
     pages: &IndexPageRange,
 ) -> bool {
@@ -66,8 +62,8 @@ pub(crate) fn join_page_read<M: Memory>(
 }
 
 /// The last read in flight that begins no later than these pages, if it covers the first of them.
-fn covering_read<'a, M: Memory>(
-    cx: &'a mut ShardContext<M>,
+fn covering_read<'a>(
+    cx: &'a mut ShardContext,
     pages: &IndexPageRange,
 ) -> Option<&'a mut PendingIndexRead> {
     let up_to = IndexPageRange { count: u32::MAX, ..*pages };
@@ -78,10 +74,10 @@ fn covering_read<'a, M: Memory>(
 }
 
 /// Completes a read and caches its pages. `None`: it was not a read of index pages.
-pub(crate) fn complete_page_read<M: Memory>(
-    cx: &mut ShardContext<M>,
+pub(crate) fn complete_page_read(
+    cx: &mut ShardContext,
     read: u64,
-    result: &Result<Rc<M::Block>, DiskError>,
+    result: &Result<Rc<LogBlock>, DiskError>,
 ) -> Option<IndexPageReadOutcome> {
     let PendingIndexRead { pages, waiters, index_generation: changes } =
         cx.reads.index_reads_by_id.remove(&read)?;

@@ -2,7 +2,7 @@
 //! rebuilt.
 
 use crate::context::ShardContext;
-use crate::interface::{Action, Memory, Outbox};
+use crate::interface::{Action, Outbox};
 use crate::log::Segment;
 use crate::reads::ReadId;
 use std::collections::BTreeSet;
@@ -109,7 +109,7 @@ impl IndexMaintenance {
     }
 }
 
-impl<M: Memory> ShardContext<M> {
+impl ShardContext {
     /// Schedules a rebuild of a sealed segment's index that is unreadable or corrupt.
     pub(crate) fn schedule_index_rebuild(&mut self, base: u64) {
         let is_sealed = self.log.sealed_segments().any(|segment| segment.base == base);
@@ -152,7 +152,7 @@ impl<M: Memory> ShardContext<M> {
         base: u64,
         at: u64,
         bytes: u32,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         if self.indexes.segment_being_replaced == Some(base) {
             self.indexes.held_reads.push(read);

@@ -37,7 +37,7 @@ use crate::discard::ObjectId;
 use crate::filter::SqlFilterCache;
 use crate::format::DataFormat;
 use crate::index::{IndexEntry, IndexPageCache};
-use crate::interface::{Memory, Now};
+use crate::interface::Now;
 use crate::leave_reason::LastDepartureByGroup;
 use crate::log::Log;
 use crate::peer::{PeerMessage, QueueId};
@@ -55,11 +55,11 @@ use std::rc::Rc;
 
 /// State shared by all subsystems of a shard: the log, its replayed tables, disk reads and deferred
 /// steps.
-pub(crate) struct ShardContext<M: Memory> {
+pub(crate) struct ShardContext {
     pub(crate) config: ShardConfig,
     /// Time of the current step.
     pub(crate) now: Now,
-    pub(crate) log: Log<M>,
+    pub(crate) log: Log,
     pub(crate) state: ShardState,
     pub(crate) indexes: IndexMaintenance,
     /// Recently used pages of indexes.
@@ -67,14 +67,14 @@ pub(crate) struct ShardContext<M: Memory> {
     /// Buffer for entries read from an index.
     pub(crate) index_entry_buffer: Vec<IndexEntry>,
     pub(crate) sealing: SegmentSealer,
-    pub(crate) reads: ConsumerDiskReads<M::Block>,
+    pub(crate) reads: ConsumerDiskReads,
     pub(crate) repairs: RepairWaits,
     /// Recently used filters.
     pub(crate) sql_filter_cache: SqlFilterCache,
     /// Calls functions, for the filters that share it.
     pub(crate) function_runner: Rc<RefCell<FunctionRunner>>,
     /// Requests that wait for a turn to call functions, and when the next turn is.
-    pub(crate) function_queue: FunctionWaitQueue<M::Block>,
+    pub(crate) function_queue: FunctionWaitQueue,
     pub(crate) function_share: FunctionTimeShare,
     /// From this position on, the log contains every function deploy. The maximum position while
     /// that is unknown.
@@ -122,7 +122,7 @@ pub(crate) struct ShardContext<M: Memory> {
     pub(crate) departures: LastDepartureByGroup,
 }
 
-impl<M: Memory> ShardContext<M> {
+impl ShardContext {
     /// Serves these fetches and pops again at the end of the current step.
     pub(crate) fn wake(&mut self, mut waiting: Vec<ConsumerWaiter>) {
         self.woken_waiters.append(&mut waiting);

@@ -5,7 +5,6 @@
 //! - a one-way send counts and is never rejected, because its producer would not learn of it.
 
 use crate::context::ShardContext;
-use crate::interface::Memory;
 use crate::request::{RequestError, RequestResult, request_error};
 use ringmq_access::rates::{MessageRateLimit, RateLimitTarget};
 use ringmq_schema::error::Status;
@@ -17,7 +16,7 @@ const SPREAD_US: u64 = 50_000;
 /// Longest wait before the limit is read again: it may be raised meanwhile.
 const WAIT_US_MAX: u64 = 1_000_000;
 
-impl<M: Memory> ShardContext<M> {
+impl ShardContext {
     /// The limits for delivering messages of a topic to a group.
     pub(crate) fn consume_limits(&self, group: u32, topic: u32) -> [MessageRateLimit; 2] {
         let registry = &self.state.registry;

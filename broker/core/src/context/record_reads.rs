@@ -2,17 +2,17 @@
 //! others may share.
 
 use crate::context::ShardContext;
-use crate::interface::{Action, BLOCK_BYTES, BlockSlice, Memory, Outbox};
+use crate::interface::{Action, BLOCK_BYTES, BlockSlice, LogBlock, Outbox};
 use crate::log::Segment;
 use crate::queue::ConsumerWaiter;
-use crate::reads::record_slices::LogBlock;
+use crate::reads::record_slices::ReadBlock;
 use crate::reads::windows::{PendingWindowRead, READ_AHEAD_PER_READER, ReadRange, WINDOW_BYTES};
 use std::rc::Rc;
 
 /// Where a record on disk was found.
-pub(crate) enum RecordAvailability<B> {
+pub(crate) enum RecordAvailability {
     /// In this cached window, which begins at this position.
-    Cached(u64, Rc<B>),
+    Cached(u64, Rc<LogBlock>),
     /// In a range that is being read, which begins at `start`. `is_record_only`: the range is not a
     /// window, and holds only this record.
     Reading { start: u64, is_record_only: bool },
@@ -22,14 +22,14 @@ pub(crate) enum RecordAvailability<B> {
 
 /// Finds a record, or begins to read it for a fetch or a pop. `is_single`: only the record is read,
 /// because a longer read failed.
-pub(crate) fn find_cached_or_start_read<M: Memory>(
-    cx: &mut ShardContext<M>,
+pub(crate) fn find_cached_or_start_read(
+    cx: &mut ShardContext,
     waiter: ConsumerWaiter,
     position: u64,
     bytes: u32,
     is_single: bool,
-    out: &mut Outbox<M::Block>,
-) -> RecordAvailability<M::Block> {
+    out: &mut Outbox,
+) -> RecordAvailability {
     let end = position + u64::from(bytes);
     let Some(segment) = readable_segment(cx, position, end) else {
         return RecordAvailability::Missing;
@@ -50,33 +50,29 @@ pub(crate) fn find_cached_or_start_read<M: Memory>(
 
 /// Returns a record if a cached window contains it. `last_window` is the window used last, with its
 /// position.
-pub(crate) fn cached_record<M: Memory>(
-    cx: &mut ShardContext<M>,
+pub(crate) fn cached_record(
+    cx: &mut ShardContext,
     position: u64,
     bytes: u32,
-    last_window: &mut Option<LogBlock<M::Block>>,
-) -> Option<BlockSlice<M::Block>> {
+    last_window: &mut Option<ReadBlock>,
+) -> Option<BlockSlice> {
     let segment = cx.log.segment_of(position)?;
     cx.reads.windows.cached_record(last_window, segment.base, position, bytes)
 }
 
 /// Reads ahead for a reader that has reached this window.
-pub(crate) fn read_ahead_from<M: Memory>(
-    cx: &mut ShardContext<M>,
-    start: u64,
-    out: &mut Outbox<M::Block>,
-) {
+pub(crate) fn read_ahead_from(cx: &mut ShardContext, start: u64, out: &mut Outbox) {
     if let Some(segment) = cx.log.segment_of(start) {
         read_ahead(cx, start, segment, out);
     }
 }
 
 /// Prefetches the window of a record. Returns `false` if the window would not be cached.
-pub(crate) fn prefetch_record<M: Memory>(
-    cx: &mut ShardContext<M>,
+pub(crate) fn prefetch_record(
+    cx: &mut ShardContext,
     position: u64,
     bytes: u32,
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) -> bool {
     let Some(segment) = cx.log.segment_of(position) else { return false };
     let range = ReadRange::for_record(segment.base, position, position + u64::from(bytes), false);
@@ -92,14 +88,14 @@ pub(crate) fn prefetch_record<M: Memory>(
 
 /// Returns the window at `start` if it is cached up to `end`, which is durable. Otherwise `waiter`
 /// waits for its read.
-pub(crate) fn cached_window_or_wait<M: Memory>(
-    cx: &mut ShardContext<M>,
+pub(crate) fn cached_window_or_wait(
+    cx: &mut ShardContext,
     waiter: ConsumerWaiter,
     segment: Segment,
     start: u64,
     end: u64,
-    out: &mut Outbox<M::Block>,
-) -> Option<Rc<M::Block>> {
+    out: &mut Outbox,
+) -> Option<Rc<LogBlock>> {
     let cached = cx.reads.windows.get(start, end);
     if cached.is_none() && !cx.reads.windows.try_join_read_in_flight(waiter, start, end) {
         read_range(cx, ReadRange::window(start), segment, vec![waiter], out);
@@ -108,11 +104,11 @@ pub(crate) fn cached_window_or_wait<M: Memory>(
 }
 
 /// Reads a window that nothing waits for yet.
-pub(crate) fn prefetch_window<M: Memory>(
-    cx: &mut ShardContext<M>,
+pub(crate) fn prefetch_window(
+    cx: &mut ShardContext,
     segment: Segment,
     start: u64,
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) {
     if !cx.reads.windows.contains(start) && cx.reads.windows.may_read_ahead() {
         read_range(cx, ReadRange::window(start), segment, Vec::new(), out);
@@ -120,19 +116,19 @@ pub(crate) fn prefetch_window<M: Memory>(
 }
 
 /// The segment of a record, if the record is durable and lies in one segment.
-fn readable_segment<M: Memory>(cx: &ShardContext<M>, position: u64, end: u64) -> Option<Segment> {
+fn readable_segment(cx: &ShardContext, position: u64, end: u64) -> Option<Segment> {
     let end_of = |segment: &Segment| segment.end().min(cx.log.flushed());
     cx.log.segment_of(position).filter(|segment| end <= end_of(segment))
 }
 
 /// Begins a read, unless nothing after `range.start` is durable, which can happen when reading
 /// ahead.
-fn read_range<M: Memory>(
-    cx: &mut ShardContext<M>,
+fn read_range(
+    cx: &mut ShardContext,
     range: ReadRange,
     segment: Segment,
     waiters: Vec<ConsumerWaiter>,
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) {
     let ReadRange { start, bytes, record_only: is_single } = range;
     let flushed = cx.log.flushed().next_multiple_of(BLOCK_BYTES as u64);
@@ -151,12 +147,7 @@ fn read_range<M: Memory>(
 
 /// Reads the next windows, if the one before this was read too: the reader probably goes through
 /// all of them.
-fn read_ahead<M: Memory>(
-    cx: &mut ShardContext<M>,
-    start: u64,
-    segment: Segment,
-    out: &mut Outbox<M::Block>,
-) {
+fn read_ahead(cx: &mut ShardContext, start: u64, segment: Segment, out: &mut Outbox) {
     let is_sequential =
         start >= segment.base + WINDOW_BYTES && cx.reads.windows.contains(start - WINDOW_BYTES);
     if !is_sequential {

@@ -2,7 +2,7 @@
 
 use crate::context::ShardContext;
 use crate::context::deferred::DeferredStep;
-use crate::interface::{Action, BlockSlice, Memory, Outbox};
+use crate::interface::{Action, BlockSlice, Outbox};
 use crate::peer::PeerMessage;
 use crate::request::{ReplyTo, RequestError, push_response};
 use ringmq_schema::connection::RefusalArgs;
@@ -13,12 +13,12 @@ use ringmq_schema::opcode::Opcode;
 /// (RocketMQ `syncFlushTimeout`, 5 s).
 const FLUSH_TIMEOUT_US: u64 = 5_000_000;
 
-impl<M: Memory> ShardContext<M> {
+impl ShardContext {
     /// Sends a response without messages.
     pub(crate) fn respond<T>(
         &mut self,
         reply_to: ReplyTo,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
         build: impl FnOnce(
             &mut ringmq_schema::flatbuffers::FlatBufferBuilder<'static>,
         ) -> ringmq_schema::flatbuffers::WIPOffset<T>,
@@ -42,7 +42,7 @@ impl<M: Memory> ShardContext<M> {
         &mut self,
         reply_to: ReplyTo,
         run: &[u8],
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
         build: impl FnOnce(&mut FlatBufferBuilder<'static>) -> WIPOffset<T>,
     ) {
         if reply_to.one_way || run.is_empty() {
@@ -59,7 +59,7 @@ impl<M: Memory> ShardContext<M> {
         out.actions.push(Action::Respond { connection, head, slices });
     }
 
-    pub(crate) fn respond_ok(&mut self, reply_to: ReplyTo, out: &mut Outbox<M::Block>) {
+    pub(crate) fn respond_ok(&mut self, reply_to: ReplyTo, out: &mut Outbox) {
         if reply_to.one_way {
             return;
         }
@@ -68,12 +68,7 @@ impl<M: Memory> ShardContext<M> {
         push_response(reply_to.connection, start, out);
     }
 
-    pub(crate) fn reject(
-        &mut self,
-        reply_to: ReplyTo,
-        error: &RequestError,
-        out: &mut Outbox<M::Block>,
-    ) {
+    pub(crate) fn reject(&mut self, reply_to: ReplyTo, error: &RequestError, out: &mut Outbox) {
         self.metrics.rejected += 1;
         self.metrics.produces_rejected += u64::from(reply_to.opcode == Opcode::Produce as u16);
         if reply_to.one_way {
@@ -135,7 +130,7 @@ impl<M: Memory> ShardContext<M> {
     }
 
     /// Responds to producers whose messages were not durable in time.
-    pub(crate) fn ack_timed_out_produces(&mut self, out: &mut Outbox<M::Block>) {
+    pub(crate) fn ack_timed_out_produces(&mut self, out: &mut Outbox) {
         let slaves_us = self.config.replication.slave_ack_timeout_ms * 1000;
         self.deferred.ack_timed_out_batches(
             self.log.flushed(),
@@ -148,12 +143,7 @@ impl<M: Memory> ShardContext<M> {
 
     /// Sends a message to a shard of this broker. This shard handles its own messages within the
     /// same step.
-    pub(crate) fn send_to_shard(
-        &mut self,
-        to: u16,
-        message: PeerMessage,
-        out: &mut Outbox<M::Block>,
-    ) {
+    pub(crate) fn send_to_shard(&mut self, to: u16, message: PeerMessage, out: &mut Outbox) {
         if to == self.config.shard {
             self.messages_to_self.push_back(message);
         } else {

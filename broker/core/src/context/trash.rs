@@ -12,7 +12,7 @@ use crate::discard::{
     ObjectId,
 };
 use crate::format::DataFormat;
-use crate::interface::{Action, Memory, Outbox};
+use crate::interface::{Action, Outbox};
 use crate::peer::{PeerMessage, QueueId};
 use crate::state::snapshot::SnapshotSlice;
 use crate::state::trash::{PART_ROWS_MAX, TrashEntry, TrashKey};
@@ -26,13 +26,13 @@ const ENTRIES_MAX: usize = 4096;
 /// Conflicts are freed when the free space is below this share of its minimum, just before sends fail.
 const LAST_RESORT_PERCENT: u64 = 125;
 
-impl<M: Memory> ShardContext<M> {
+impl ShardContext {
     /// Returns whether the data is in the trash.
     pub(super) fn put_in_trash(
         &mut self,
         data: &DiscardedMessages,
         event: u64,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> bool {
         let DiscardedMessages { object, reason, .. } = *data;
         let keep_ms = self.conflict_retention_ms(object, reason).unwrap_or(0);
@@ -74,12 +74,7 @@ impl<M: Memory> ShardContext<M> {
     }
 
     /// Reports that a queue will never have the messages with these offsets.
-    pub(crate) fn report_lost(
-        &mut self,
-        id: QueueId,
-        offsets: Range<u64>,
-        out: &mut Outbox<M::Block>,
-    ) {
+    pub(crate) fn report_lost(&mut self, id: QueueId, offsets: Range<u64>, out: &mut Outbox) {
         if !offsets.is_empty() {
             let lost = DiscardedQueue { queue: id.queue, offsets, delayed_and_half_messages: 0 };
             self.store_loss(id.topic, lost, out);
@@ -88,12 +83,7 @@ impl<M: Memory> ShardContext<M> {
 
     /// Reports that a queue is missing delayed or committed messages, unless it has a report. Nobody
     /// knows their number, so they count as one.
-    pub(crate) fn report_lost_without_offsets(
-        &mut self,
-        id: QueueId,
-        end: u64,
-        out: &mut Outbox<M::Block>,
-    ) {
+    pub(crate) fn report_lost_without_offsets(&mut self, id: QueueId, end: u64, out: &mut Outbox) {
         let is_report = |it: &TrashEntry| {
             (it.contents.reason, it.key.object, it.key.part)
                 == (DiscardReason::Lost, ObjectId::Topic(id.topic), id.queue)
@@ -105,7 +95,7 @@ impl<M: Memory> ShardContext<M> {
         }
     }
 
-    fn store_loss(&mut self, topic: u32, lost: DiscardedQueue, out: &mut Outbox<M::Block>) {
+    fn store_loss(&mut self, topic: u32, lost: DiscardedQueue, out: &mut Outbox) {
         let (object, reason) = (ObjectId::Topic(topic), DiscardReason::Lost);
         let key = TrashKey { object, deletion_or_move_stamp: lost.offsets.start, part: lost.queue };
         let mut data = self.state.empty_discarded_data(object, reason);
@@ -186,7 +176,7 @@ impl<M: Memory> ShardContext<M> {
         self.may_write_format(entry.required_format()) && self.check_can_write().is_ok()
     }
 
-    fn store_trash_entry(&mut self, mut entry: TrashEntry, out: &mut Outbox<M::Block>) {
+    fn store_trash_entry(&mut self, mut entry: TrashEntry, out: &mut Outbox) {
         if self.can_log_trash(&entry) {
             self.raise_format(entry.required_format(), out);
             let mut slice = SnapshotSlice::trash();
@@ -202,7 +192,7 @@ impl<M: Memory> ShardContext<M> {
         key: TrashKey,
         action: &'static str,
         user: Option<Arc<str>>,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         let Some(TrashEntry { contents: data, is_logged, .. }) = self.state.trash.remove(key)
         else {
@@ -226,7 +216,7 @@ impl<M: Memory> ShardContext<M> {
         &mut self,
         is_chosen: impl Fn(&TrashEntry) -> bool,
         user: Option<&Arc<str>>,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> u64 {
         let chosen = self.state.trash.iter_after(None).filter(|entry| is_chosen(entry));
         let chosen: Vec<_> =
@@ -238,7 +228,7 @@ impl<M: Memory> ShardContext<M> {
     }
 
     /// Frees the trash entries that have expired or must be evicted, once per retention pass.
-    pub(crate) fn expire_trash(&mut self, wall_ms: i64, out: &mut Outbox<M::Block>) {
+    pub(crate) fn expire_trash(&mut self, wall_ms: i64, out: &mut Outbox) {
         let appended = self.log.appended();
         // A broker that has missed changes may not know that it has the only copy of a moved queue.
         let is_current = |it: &TrashEntry| match (it.contents.object, it.contents.reason) {

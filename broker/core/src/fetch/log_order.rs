@@ -17,7 +17,7 @@ use crate::index::{
     IndexEntry, IndexLayout, IndexRow, IndexSection, LogOrderRow, PLACE_BYTES, decode_row,
     decode_rows,
 };
-use crate::interface::{BLOCK_BYTES, Memory};
+use crate::interface::BLOCK_BYTES;
 use crate::log::Segment;
 use crate::queue::locate::{IndexPageRange, LocateResult, PAGES_MAX, locate_one_cached};
 use crate::queue::{CachedRecordLocation, EntryLocation, IndexedOffsetRange};
@@ -130,9 +130,9 @@ enum LogOrderScanOutcome {
 impl PendingFetches {
     /// Begins a log-order scan in a segment, with the queues that `plan_all_queues` found to have
     /// their next record there. No record before `next_row` is requested.
-    pub(super) fn begin_scan<M: Memory>(
+    pub(super) fn begin_scan(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         segment: u32,
         next_row: u32,
     ) -> LogOrderScan {
@@ -153,9 +153,9 @@ impl PendingFetches {
 
     /// Finds the next run, or the pages that must be read to find it, and keeps the scan in the
     /// fetch. `None`: the scan finds no run.
-    pub(crate) fn continue_scan<M: Memory>(
+    pub(crate) fn continue_scan(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         pending: &mut PendingFetch,
         mut scan: LogOrderScan,
     ) -> Option<FetchPlan> {
@@ -201,8 +201,8 @@ impl PendingFetches {
     }
 }
 
-fn scan_run<M: Memory>(
-    cx: &mut ShardContext<M>,
+fn scan_run(
+    cx: &mut ShardContext,
     pending: &PendingFetch,
     segment: Segment,
     scan: &mut LogOrderScan,
@@ -316,8 +316,8 @@ fn scan_run<M: Memory>(
 
 /// If the last run ended before a record that is not requested, advances the scan as `seek_lowest_requested`
 /// does.
-pub(super) fn seek_after_run<M: Memory>(
-    cx: &mut ShardContext<M>,
+pub(super) fn seek_after_run(
+    cx: &mut ShardContext,
     pending: &mut PendingFetch,
 ) -> BTreeSet<IndexPageRange> {
     match &mut pending.scan {
@@ -330,7 +330,7 @@ pub(super) fn seek_after_run<M: Memory>(
 /// remembers where the record lies: the next fetch then needs none of the index's entries, which
 /// are twice as long as these rows. A record in memory is not remembered: it is sent from there,
 /// which needs the entries.
-pub(super) fn cache_next_location<M: Memory>(cx: &mut ShardContext<M>, pending: &PendingFetch) {
+pub(super) fn cache_next_location(cx: &mut ShardContext, pending: &PendingFetch) {
     let Some(LogOrderScan { segment: number, candidates, next_row, .. }) = &pending.scan else {
         return;
     };
@@ -372,8 +372,8 @@ pub(super) fn cache_next_location<M: Memory>(cx: &mut ShardContext<M>, pending: 
 
 /// Moves the scan to the lowest requested record of the segment. Returns the pages that must be
 /// read first.
-fn seek_lowest_requested<M: Memory>(
-    cx: &mut ShardContext<M>,
+fn seek_lowest_requested(
+    cx: &mut ShardContext,
     requested: &[FetchQueueCursor],
     scan: &mut LogOrderScan,
 ) -> BTreeSet<IndexPageRange> {
@@ -427,7 +427,7 @@ fn seek_lowest_requested<M: Memory>(
 }
 
 /// Whether a hole was punched in a range of the log.
-pub(super) fn has_hole<M: Memory>(cx: &ShardContext<M>, from: u64, to: u64) -> bool {
+pub(super) fn has_hole(cx: &ShardContext, from: u64, to: u64) -> bool {
     let block = BLOCK_BYTES as u64;
     let mut blocks = (from.next_multiple_of(block)..to).step_by(BLOCK_BYTES);
     blocks.any(|at| cx.state.holes.contains(at))

@@ -9,7 +9,7 @@ use crate::fetch::serve::FetchStep;
 use crate::filter::MessageFilter;
 use crate::hash_map::IntMap;
 use crate::index::IndexEntry;
-use crate::interface::{ConnectionId, Memory, Outbox};
+use crate::interface::{ConnectionId, Outbox};
 use crate::peer::{GroupMemberId, QueueId};
 use crate::queue::ConsumerWaiter;
 use crate::queue::locate::IndexPageRange;
@@ -204,12 +204,7 @@ impl PendingFetches {
     }
 
     /// Suspends a fetch, and adds it to the waiter lists of its queues.
-    pub(crate) fn park<M: Memory>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        fetch_id: u64,
-        mut pending: PendingFetch,
-    ) {
+    pub(crate) fn park(&mut self, cx: &mut ShardContext, fetch_id: u64, mut pending: PendingFetch) {
         for cursor in pending.queues.iter().filter(|cursor| cursor.slot != u32::MAX) {
             let waiting = &mut cx.state.queues.at_mut(cursor.slot).waiters;
             if !waiting.contains(&ConsumerWaiter::Fetch(fetch_id)) {
@@ -227,9 +222,9 @@ impl PendingFetches {
     }
 
     /// Ends a fetch and recycles its allocations.
-    pub(crate) fn finish<M: Memory>(
+    pub(crate) fn finish(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         fetch_id: u64,
         mut pending: PendingFetch,
     ) {
@@ -263,12 +258,12 @@ impl PendingFetches {
     }
 
     /// Serves a waiting fetch, unless it waits for the disk.
-    pub(crate) fn serve_pending<M: Memory>(
+    pub(crate) fn serve_pending(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         fetch_id: u64,
         expired: bool,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         let Some(pending) = self.pending.remove(&fetch_id) else { return };
         if pending.is_reading() || pending.awaits_read_or_function_turn() {
@@ -281,11 +276,7 @@ impl PendingFetches {
         }
     }
 
-    pub(crate) fn serve_due_fetches<M: Memory>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        out: &mut Outbox<M::Block>,
-    ) {
+    pub(crate) fn serve_due_fetches(&mut self, cx: &mut ShardContext, out: &mut Outbox) {
         let now = cx.now;
         while let Some(&(due, fetch_id)) = self.deadlines.first() {
             if due > now.mono_us {
@@ -303,22 +294,14 @@ impl PendingFetches {
     }
 
     /// Completes all waiting fetches with what is ready, because the shard stops.
-    pub(crate) fn complete_all<M: Memory>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        out: &mut Outbox<M::Block>,
-    ) {
+    pub(crate) fn complete_all(&mut self, cx: &mut ShardContext, out: &mut Outbox) {
         let waiting: Vec<u64> = self.deadlines.iter().map(|(_, fetch_id)| *fetch_id).collect();
         for fetch_id in waiting {
             self.serve_pending(cx, fetch_id, true, out);
         }
     }
 
-    pub(crate) fn close_connection<M: Memory>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        connection: ConnectionId,
-    ) {
+    pub(crate) fn close_connection(&mut self, cx: &mut ShardContext, connection: ConnectionId) {
         self.last_fetch_by_connection.remove(&connection);
         self.read_slots.close(connection);
         let on_connection = |(fetch_id, pending): (&u64, &PendingFetch)| {
@@ -340,21 +323,14 @@ impl PendingFetches {
 
 /// Whether none of a fetch's queues has too many waiting fetches. `read_queues` checks this too,
 /// but not for a fetch that resumes where the last response ended.
-pub(crate) fn is_within_waiter_limit<M: Memory>(
-    cx: &ShardContext<M>,
-    pending: &PendingFetch,
-) -> bool {
+pub(crate) fn is_within_waiter_limit(cx: &ShardContext, pending: &PendingFetch) -> bool {
     let mut named = pending.queues.iter().filter(|cursor| cursor.slot != u32::MAX);
     pending.has_waited
         || named.all(|queue| cx.state.queues.at(queue.slot).waiters.len() < cx.config.queue_fetches)
 }
 
 /// Removes a fetch from the waiter lists of its queues.
-pub(super) fn stop_waiting<M: Memory>(
-    cx: &mut ShardContext<M>,
-    fetch_id: u64,
-    pending: &mut PendingFetch,
-) {
+pub(super) fn stop_waiting(cx: &mut ShardContext, fetch_id: u64, pending: &mut PendingFetch) {
     let waited = if pending.has_waited { &pending.queues[..] } else { &[] };
     for cursor in waited.iter().filter(|cursor| cursor.slot != u32::MAX) {
         cx.state

@@ -13,7 +13,6 @@ use crate::fetch::queue_errors::collect_queue_errors;
 use crate::fetch::transfer::may_send_file_to_socket;
 use crate::filter::{CachedRecordFilter, MessageFilter};
 use crate::index::{IndexEntry, IndexPageCache};
-use crate::interface::{Block, Memory};
 use crate::log::Log;
 use crate::queue::locate::{
     IndexPageRange, LocateResult, locate, locate_one_cached, record_position,
@@ -72,12 +71,12 @@ enum NextRecordLocation {
 }
 
 /// Locates the next record of each queue of a fetch.
-struct FetchPlanner<'a, M: Memory> {
+struct FetchPlanner<'a> {
     queues: &'a mut QueueTable,
-    log: &'a Log<M>,
+    log: &'a Log,
     pages: &'a mut IndexPageCache,
     scratch: &'a mut Vec<IndexEntry>,
-    cached_evaluator: CachedRecordFilter<'a, M::Block>,
+    cached_evaluator: CachedRecordFilter<'a>,
     /// The index generation, as [`Found`](crate::queue::Found) has it.
     index_generation: u32,
     /// Records from this position on are in memory.
@@ -94,11 +93,7 @@ struct FetchPlanner<'a, M: Memory> {
 impl PendingFetches {
     /// Determines what a fetch needs next, and lists the errors of its queues in
     /// `self.queue_results`.
-    pub(crate) fn plan<M: Memory>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        pending: &mut PendingFetch,
-    ) -> FetchPlan {
+    pub(crate) fn plan(&mut self, cx: &mut ShardContext, pending: &mut PendingFetch) -> FetchPlan {
         if let Some(scan) = pending.scan.take() {
             match self.continue_scan(cx, pending, scan) {
                 Some(FetchPlan::SendFileToSocket(run)) if self.may_send_run(cx, pending, &run) => {
@@ -136,9 +131,9 @@ impl PendingFetches {
     }
 
     /// Plans a fetch by examining all its queues, beginning with the one at `rotation`.
-    fn plan_all_queues<M: Memory>(
+    fn plan_all_queues(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         pending: &mut PendingFetch,
         rotation: usize,
     ) -> FetchPlan {
@@ -178,9 +173,9 @@ impl PendingFetches {
     /// Finds what the queues need from disk, and advances each to its first matching record.
     /// `None`: respond from memory, because the first queue in turn that has records has them
     /// there, or because the filters' work is spent and nothing was found.
-    fn find_required_reads<M: Memory>(
+    fn find_required_reads(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         pending: &mut PendingFetch,
         rotation: usize,
     ) -> Option<RequiredReads> {
@@ -267,7 +262,7 @@ impl PendingFetches {
     }
 }
 
-impl<M: Memory> FetchPlanner<'_, M> {
+impl FetchPlanner<'_> {
     /// The stretch that begins with a queue's next record, if nothing of its segment is in memory.
     /// It says where the record lies, so no index must be read.
     fn stretch_starting_at_cursor(&self, cursor: &FetchQueueCursor) -> Option<IndexedOffsetRange> {
@@ -371,8 +366,8 @@ impl<M: Memory> FetchPlanner<'_, M> {
 
 /// Whether this row, the lowest first record of a queue in its segment, comes before everything
 /// else that is requested.
-fn is_earliest_requested_row<M: Memory>(
-    cx: &ShardContext<M>,
+fn is_earliest_requested_row(
+    cx: &ShardContext,
     segment: u32,
     row: u32,
     pages: &BTreeSet<IndexPageRange>,
@@ -389,13 +384,13 @@ fn is_earliest_requested_row<M: Memory>(
 
 /// Whether a filter skips the next record of a queue. `false` also if no work is left to find out,
 /// or if the record is not in memory: it is then read like a matching one.
-fn is_filtered_out<B: Block>(
+fn is_filtered_out(
     filter: &MessageFilter,
     cursor: &mut FetchQueueCursor,
     entry: &IndexEntry,
     base: u64,
     work: &mut u32,
-    memory: &mut CachedRecordFilter<'_, B>,
+    memory: &mut CachedRecordFilter<'_>,
 ) -> bool {
     if *work >= FILTER_WORK_MAX || cursor.matched_offset == Some(cursor.offset) {
         return false;

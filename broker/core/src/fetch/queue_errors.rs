@@ -3,15 +3,14 @@
 use crate::context::ShardContext;
 use crate::fetch::pending::{FetchQueueCursor, PendingFetch};
 use crate::fetch::throttle::throttle;
-use crate::interface::Memory;
 use crate::peer::{GroupMemberId, QueueId};
 use ringmq_schema::consume::FetchedQueue;
 use ringmq_schema::error::Status;
 
 /// Checks the queues at `indexes`, and adds each that cannot be served to `fetched`, with its error
 /// status.
-pub(super) fn collect_queue_errors<M: Memory>(
-    cx: &mut ShardContext<M>,
+pub(super) fn collect_queue_errors(
+    cx: &mut ShardContext,
     pending: &mut PendingFetch,
     indexes: impl IntoIterator<Item = usize>,
     fetched: &mut Vec<FetchedQueue>,
@@ -112,8 +111,8 @@ pub(super) fn collect_queue_errors<M: Memory>(
 
 /// Whether the consumer has to go back to the group's offset: after a reset, or because the shard
 /// does not know what it has skipped. Otherwise it has applied a reset, which is then no longer pending.
-fn has_missed_offset_reset<M: Memory>(
-    cx: &mut ShardContext<M>,
+fn has_missed_offset_reset(
+    cx: &mut ShardContext,
     group: u32,
     member: GroupMemberId,
     cursor: &FetchQueueCursor,
@@ -132,16 +131,12 @@ fn has_missed_offset_reset<M: Memory>(
 }
 
 /// Where a consumer continues after `WasReset`.
-fn reset_offset<M: Memory>(cx: &ShardContext<M>, group: u32, id: QueueId) -> u64 {
+fn reset_offset(cx: &ShardContext, group: u32, id: QueueId) -> u64 {
     cx.state.offsets.get(group, id).committed.unwrap_or_else(|| cx.resume_offset(group, id))
 }
 
 /// Whether the master may have this topic or this owner of the queue already: then the fetch waits for it.
-fn awaits_replication<M: Memory>(
-    cx: &ShardContext<M>,
-    group: u32,
-    cursor: &FetchQueueCursor,
-) -> bool {
+fn awaits_replication(cx: &ShardContext, group: u32, cursor: &FetchQueueCursor) -> bool {
     let topic = cursor.id.topic;
     let registry = &cx.state.registry;
     let is_new = registry.topic(topic).is_none() && !registry.is_deleted(topic);

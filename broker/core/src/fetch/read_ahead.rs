@@ -13,7 +13,7 @@ use crate::context::record_reads::{cached_window_or_wait, prefetch_window};
 use crate::fetch::log_order::{FileToSocketRun, has_hole};
 use crate::fetch::pending::{PendingFetch, PendingFetches};
 use crate::fetch::serve::{FetchStep, must_respond_now};
-use crate::interface::{BlockSlice, ConnectionId, Memory, Outbox};
+use crate::interface::{BlockSlice, ConnectionId, Outbox};
 use crate::log::Segment;
 use crate::queue::ConsumerWaiter;
 use crate::reads::windows::{READ_BYTES, ReadRange, WINDOW_BYTES};
@@ -69,13 +69,13 @@ pub(super) struct AwaitedRun {
 
 impl PendingFetches {
     /// Sends a run, at once or when its windows have been read.
-    pub(super) fn serve_run<M: Memory>(
+    pub(super) fn serve_run(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         fetch_id: u64,
         mut pending: PendingFetch,
         run: FileToSocketRun,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         let ahead = self.count_run(cx, pending.connection, &run);
         // After a wait, only the queues of the run are checked, and rate limits are not.
@@ -104,14 +104,14 @@ impl PendingFetches {
     }
 
     /// Continues a fetch after the read of one window of its run.
-    pub(super) fn on_window_read<M: Memory>(
+    pub(super) fn on_window_read(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         fetch_id: u64,
         mut pending: PendingFetch,
         mut awaited: AwaitedRun,
         has_failed: bool,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         awaited.has_failed |= has_failed;
         pending.window_reads -= 1;
@@ -146,9 +146,9 @@ impl PendingFetches {
     }
 
     /// Counts a run of a connection. Returns how many windows to read after it; 0 for a transfer.
-    fn count_run<M: Memory>(
+    fn count_run(
         &mut self,
-        cx: &ShardContext<M>,
+        cx: &ShardContext,
         connection: ConnectionId,
         run: &FileToSocketRun,
     ) -> u64 {
@@ -184,10 +184,10 @@ impl PendingFetches {
 }
 
 /// Appends a run to `out.record_slices`, if cached windows have all of it. Returns its slices.
-pub(super) fn slice_cached_run<M: Memory>(
-    cx: &mut ShardContext<M>,
+pub(super) fn slice_cached_run(
+    cx: &mut ShardContext,
     run: &FileToSocketRun,
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) -> Option<Range<usize>> {
     let segment =
         cx.log.segment_of(run.position).filter(|_| cx.config.direct_read_step_bytes > 0)?;
@@ -217,12 +217,12 @@ fn windows_of(
 }
 
 /// Reads up to `count` windows after the one at `start`, as far as runs can come from them.
-fn prefetch_after<M: Memory>(
-    cx: &mut ShardContext<M>,
+fn prefetch_after(
+    cx: &mut ShardContext,
     mut segment: Segment,
     mut start: u64,
     count: u64,
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) {
     for _ in 0..count {
         start += WINDOW_BYTES;

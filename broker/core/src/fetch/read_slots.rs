@@ -11,7 +11,7 @@ use crate::context::ShardContext;
 use crate::fetch::pending::{PendingFetch, PendingFetches};
 use crate::fetch::serve::{FetchStep, must_respond_now};
 use crate::hash_map::IntMap;
-use crate::interface::{ConnectionId, Memory, Outbox};
+use crate::interface::{ConnectionId, Outbox};
 use std::collections::VecDeque;
 
 /// Whether a fetch holds or awaits one of its connection's disk read slots.
@@ -99,11 +99,7 @@ impl DiskReadSlots {
 
 impl PendingFetches {
     /// Serves the queued fetches that were granted a read slot.
-    pub(crate) fn serve_granted<M: Memory>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        out: &mut Outbox<M::Block>,
-    ) {
+    pub(crate) fn serve_granted(&mut self, cx: &mut ShardContext, out: &mut Outbox) {
         while let Some(fetch_id) = self.read_slots.granted_fetches.pop_front() {
             let Some(mut pending) = self.pending.remove(&fetch_id) else { continue };
             pending.read_slot = DiskReadSlotState::Held;

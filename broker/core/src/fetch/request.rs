@@ -5,7 +5,7 @@ use crate::fetch::pending::{FetchQueueCursor, PendingFetch, PendingFetches};
 use crate::fetch::resume::save_encoded_queues;
 use crate::fetch::serve::FetchStep;
 use crate::filter::MessageFilter;
-use crate::interface::{Memory, Outbox};
+use crate::interface::Outbox;
 use crate::peer::{QueueId, decode_member_id};
 use crate::request::{
     ReplyTo, RequestError, RequestResult, check_queue_count, no_queues_error, parse_table,
@@ -17,12 +17,12 @@ use ringmq_schema::flatbuffers::Vector;
 use ringmq_schema::limits::{FETCH_BYTES_MAX, LONG_POLL_MS_MAX};
 
 impl PendingFetches {
-    pub(crate) fn handle_fetch<M: Memory>(
+    pub(crate) fn handle_fetch(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         reply_to: ReplyTo,
         table: &[u8],
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> RequestResult {
         let now = cx.now;
         let request = parse_table::<Fetch<'_>>(table)?;
@@ -69,7 +69,7 @@ impl PendingFetches {
     }
 }
 
-impl<M: Memory> ShardContext<M> {
+impl ShardContext {
     /// Rejects a filter with too many tags.
     pub(crate) fn check_filter_tag_limit(&self, tags: usize) -> RequestResult {
         let max = self.config.filter_tags;
@@ -100,8 +100,8 @@ impl<M: Memory> ShardContext<M> {
 }
 
 /// Decodes the queues of a request into the fetch's cursors.
-fn decode_queues<M: Memory>(
-    cx: &mut ShardContext<M>,
+fn decode_queues(
+    cx: &mut ShardContext,
     pending: &mut PendingFetch,
     queues: &Vector<'_, FetchQueue>,
 ) -> RequestResult {
@@ -149,8 +149,8 @@ fn decode_queues<M: Memory>(
     Ok(())
 }
 
-fn decode_filters<M: Memory>(
-    cx: &mut ShardContext<M>,
+fn decode_filters(
+    cx: &mut ShardContext,
     request: &Fetch<'_>,
     into: &mut Vec<MessageFilter>,
 ) -> RequestResult {

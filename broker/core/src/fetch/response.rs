@@ -6,7 +6,7 @@ use crate::fetch::pending::{FetchDiskRead, FetchQueueCursor, PendingFetch};
 use crate::fetch::skipped::record_skipped;
 use crate::filter::MessageFilter;
 use crate::index::IndexEntry;
-use crate::interface::{Action, Block, BlockSlice, Memory, Outbox};
+use crate::interface::{Action, BlockSlice, LogBlock, Outbox};
 use crate::peer::QueueId;
 use crate::queue::locate::{LocateResult, locate, record_position};
 use crate::reads::record_slices::{is_intact, slice_record};
@@ -21,13 +21,13 @@ use std::rc::Rc;
 const NEEDS_TURN: u32 = u32::MAX;
 
 /// Where the records of a fetch response come from.
-pub(crate) enum RecordSource<'a, B> {
+pub(crate) enum RecordSource<'a> {
     TailCache,
     /// A block that was read from disk.
-    Disk(&'a FetchDiskRead, &'a Rc<B>),
+    Disk(&'a FetchDiskRead, &'a Rc<LogBlock>),
 }
 
-impl<B: Block> RecordSource<'_, B> {
+impl RecordSource<'_> {
     /// The range of log positions that this source may contain.
     fn range(&self, tail_start: Option<u64>) -> Range<u64> {
         match self {
@@ -64,14 +64,14 @@ pub(crate) struct GatherOutcome {
 /// Collects records from `source` into `out.slices`, one queue after the other, except queues with
 /// an error. A queue that gets none moves past the records that filters skipped, so that they are
 /// not examined again.
-pub(crate) fn gather_records<M: Memory>(
-    cx: &mut ShardContext<M>,
+pub(crate) fn gather_records(
+    cx: &mut ShardContext,
     pending: &mut PendingFetch,
     rotation: usize,
-    source: &RecordSource<'_, M::Block>,
+    source: &RecordSource<'_>,
     first_slice: usize,
     fetched: &mut Vec<FetchedQueue>,
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) -> GatherOutcome {
     let max_bytes = pending.max_bytes;
     let max_records = pending.max_records;
@@ -283,8 +283,8 @@ pub(crate) fn gather_records<M: Memory>(
 
 /// Counts the corrupt records of a queue from `offset` on, as far as they were read. The response
 /// reports all of them together.
-fn count_corrupt<B: Block>(
-    source: &RecordSource<'_, B>,
+fn count_corrupt(
+    source: &RecordSource<'_>,
     id: QueueId,
     offset: u64,
     base: u64,
@@ -309,13 +309,13 @@ enum FilterDecision {
     Undecided,
 }
 
-fn apply_filter<B: Block>(
+fn apply_filter(
     filter: Option<&MessageFilter>,
     cursor: &FetchQueueCursor,
     index: usize,
     offset: u64,
-    source: &RecordSource<'_, B>,
-    slice: &BlockSlice<B>,
+    source: &RecordSource<'_>,
+    slice: &BlockSlice,
     work: &mut u32,
 ) -> FilterDecision {
     let Some(MessageFilter::Sql(sql)) = filter else { return FilterDecision::Deliver };
@@ -340,8 +340,8 @@ fn apply_filter<B: Block>(
 /// Extends the last slice, which ends at `from` in the log, by the matching records that follow it
 /// without a gap, up to `max_bytes`. Most records do, and finding each by itself would be most of
 /// the work. Returns their number and their bytes.
-fn extend_last_slice<B: Block>(
-    out: &mut Outbox<B>,
+fn extend_last_slice(
+    out: &mut Outbox,
     base: u64,
     entries: &[IndexEntry],
     from: u64,
@@ -376,7 +376,7 @@ fn extend_last_slice<B: Block>(
 }
 
 /// Adds a slice, or extends the last one if they adjoin.
-pub(crate) fn push_slice<B>(slice: BlockSlice<B>, first_slice: usize, out: &mut Outbox<B>) {
+pub(crate) fn push_slice(slice: BlockSlice, first_slice: usize, out: &mut Outbox) {
     if out.record_slices.len() > first_slice
         && let Some(last) = out.record_slices.last_mut()
         && Rc::ptr_eq(&last.block, &slice.block)
@@ -389,13 +389,13 @@ pub(crate) fn push_slice<B>(slice: BlockSlice<B>, first_slice: usize, out: &mut 
 }
 
 /// Sends a fetch response with the slices from `first_slice` on.
-pub(super) fn send_fetch_response<M: Memory>(
-    cx: &mut ShardContext<M>,
+pub(super) fn send_fetch_response(
+    cx: &mut ShardContext,
     pending: &PendingFetch,
     run_bytes: u64,
     first_slice: usize,
     fetched: &[FetchedQueue],
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) {
     let head = encode_fetch_response(cx, pending, run_bytes, Some(first_slice), fetched, out);
     out.actions.push(Action::Respond {
@@ -407,13 +407,13 @@ pub(super) fn send_fetch_response<M: Memory>(
 
 /// Writes the header and the table of a fetch response to `out.heads`. Without a `first_slice`, the
 /// run is sent as it lies in the file, unverified.
-pub(super) fn encode_fetch_response<M: Memory>(
-    cx: &mut ShardContext<M>,
+pub(super) fn encode_fetch_response(
+    cx: &mut ShardContext,
     pending: &PendingFetch,
     run_bytes: u64,
     first_slice: Option<usize>,
     fetched: &[FetchedQueue],
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) -> Range<usize> {
     let out_of_range = Status::OffsetOutOfRange.code();
     for found in fetched {
@@ -467,8 +467,8 @@ pub(super) fn encode_fetch_response<M: Memory>(
 }
 
 /// What the fetch's group has finished among the offsets of a response, and directly after them.
-fn finished_ranges<M: Memory>(
-    cx: &ShardContext<M>,
+fn finished_ranges(
+    cx: &ShardContext,
     pending: &PendingFetch,
     fetched: &[FetchedQueue],
 ) -> Vec<OffsetRange> {

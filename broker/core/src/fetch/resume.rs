@@ -12,7 +12,6 @@ use crate::context::ShardContext;
 use crate::fetch::log_order::{FileToSocketRun, LogOrderScan};
 use crate::fetch::pending::{FetchQueueCursor, PendingFetch, PendingFetches, stop_waiting};
 use crate::fetch::queue_errors::collect_queue_errors;
-use crate::interface::Memory;
 use crate::peer::GroupMemberId;
 use crate::queue::locate::record_position;
 use crate::queue::{CachedRecordLocation, EntryLocation};
@@ -67,9 +66,9 @@ impl PendingFetch {
 impl PendingFetches {
     /// Reuses the queues and the scan position from the last fetch of the connection if this
     /// request continues it. Returns whether it reused the queues.
-    pub(crate) fn try_reuse_last_fetch<M: Memory>(
+    pub(crate) fn try_reuse_last_fetch(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         pending: &mut PendingFetch,
         queues: &Vector<'_, FetchQueue>,
     ) -> bool {
@@ -106,11 +105,7 @@ impl PendingFetches {
     }
 
     /// Whether the first queue in turn that has records is known to have them on disk only.
-    fn is_next_on_disk<M: Memory>(
-        &self,
-        cx: &ShardContext<M>,
-        cursors: &[FetchQueueCursor],
-    ) -> bool {
+    fn is_next_on_disk(&self, cx: &ShardContext, cursors: &[FetchQueueCursor]) -> bool {
         let first = self.first_queue_index(cursors.len());
         let mut in_turn = cursors[first..].iter().chain(&cursors[..first]);
         let has_records = |cursor: &&FetchQueueCursor| {
@@ -128,9 +123,9 @@ impl PendingFetches {
     }
 
     /// Whether the queues of a run have no errors and no rate limit.
-    pub(super) fn may_send_run<M: Memory>(
+    pub(super) fn may_send_run(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         pending: &mut PendingFetch,
         run: &FileToSocketRun,
     ) -> bool {
@@ -145,9 +140,9 @@ impl PendingFetches {
     }
 
     /// Saves a completed fetch, in case the next one of the connection continues it.
-    pub(super) fn save_for_resume<M: Memory>(
+    pub(super) fn save_for_resume(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         fetch_id: u64,
         pending: &mut PendingFetch,
     ) {

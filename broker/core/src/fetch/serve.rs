@@ -9,27 +9,27 @@ use crate::fetch::plan::FetchPlan;
 use crate::fetch::queue_errors::collect_queue_errors;
 use crate::fetch::read_slots::DiskReadSlotState;
 use crate::fetch::response::{GatherOutcome, RecordSource, gather_records, send_fetch_response};
-use crate::interface::{DiskError, Memory, Outbox};
+use crate::interface::{DiskError, LogBlock, Outbox};
 use crate::queue::ConsumerWaiter;
 use crate::queue::locate::{IndexPageRange, merge_adjacent};
-use crate::reads::record_slices::LogBlock;
+use crate::reads::record_slices::ReadBlock;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
 /// The next step for a fetch.
-pub(crate) enum FetchStep<B> {
+pub(crate) enum FetchStep {
     /// Determine what the fetch needs.
     Plan,
     /// Read this record from disk, with its neighbours.
     Read(FetchDiskRead),
     /// Respond with the records that were read.
-    Respond(FetchDiskRead, Rc<B>),
+    Respond(FetchDiskRead, Rc<LogBlock>),
 }
 
 /// A disk read of a fetch, with its result.
-struct CompletedRead<B> {
+struct CompletedRead {
     reading: FetchDiskRead,
-    block: Rc<B>,
+    block: Rc<LogBlock>,
 }
 
 /// The outcome of an attempt to respond to a fetch.
@@ -46,14 +46,14 @@ enum ServeOutcome {
 impl PendingFetches {
     /// Continues a fetch until it completes, or waits for a read or for messages. If it has
     /// `expired`, it responds with what is ready.
-    pub(crate) fn serve<M: Memory>(
+    pub(crate) fn serve(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         fetch_id: u64,
         mut pending: PendingFetch,
-        mut step: FetchStep<M::Block>,
+        mut step: FetchStep,
         mut expired: bool,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         loop {
             let outcome = match step {
@@ -143,12 +143,12 @@ impl PendingFetches {
 
     /// Lets a fetch wait for a turn to call functions.
     #[cold]
-    fn queue_for_functions<M: Memory>(
+    fn queue_for_functions(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         fetch_id: u64,
         mut pending: PendingFetch,
-        read: Option<CompletedRead<M::Block>>,
+        read: Option<CompletedRead>,
     ) {
         self.read_slots.release(&mut pending);
         (pending.read_slot, pending.filter_work) = (DiskReadSlotState::AwaitsFunctions, 0);
@@ -159,18 +159,18 @@ impl PendingFetches {
             group => FairnessKey::Group(group),
         };
         let block =
-            read.map(|read| LogBlock { start_position: read.reading.start, block: read.block });
+            read.map(|read| ReadBlock { start_position: read.reading.start, block: read.block });
         cx.function_queue.enqueue(key, FilteringRequestId::Fetch(fetch_id), block, cx.now.mono_us);
         self.pending.insert(fetch_id, pending);
     }
 
     /// Continues a fetch that got its turn to call functions, or whose wait for it timed out.
-    pub(crate) fn resume_function_wait<M: Memory>(
+    pub(crate) fn resume_function_wait(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         fetch_id: u64,
-        block: Option<LogBlock<M::Block>>,
-        out: &mut Outbox<M::Block>,
+        block: Option<ReadBlock>,
+        out: &mut Outbox,
     ) {
         let Some(mut pending) = self.pending.remove(&fetch_id) else { return };
         pending.read_slot = DiskReadSlotState::None;
@@ -181,24 +181,20 @@ impl PendingFetches {
         self.serve(cx, fetch_id, pending, step, expired, out);
     }
 
-    fn plan_step<M: Memory>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        pending: &mut PendingFetch,
-    ) -> FetchPlan {
+    fn plan_step(&mut self, cx: &mut ShardContext, pending: &mut PendingFetch) -> FetchPlan {
         let plan = self.plan(cx, pending);
         pending.was_on_disk |= !matches!(plan, FetchPlan::FromMemory(_));
         plan
     }
 
-    fn respond_from_memory<M: Memory>(
+    fn respond_from_memory(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         fetch_id: u64,
         pending: &mut PendingFetch,
         first: usize,
         expired: bool,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> ServeOutcome {
         let slices = out.record_slices.len();
         let errors = self.queue_results.len();
@@ -237,13 +233,13 @@ impl PendingFetches {
         ServeOutcome::Responded
     }
 
-    fn respond_from_disk<M: Memory>(
+    fn respond_from_disk(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         pending: &mut PendingFetch,
         first: usize,
-        source: &RecordSource<'_, M::Block>,
-        out: &mut Outbox<M::Block>,
+        source: &RecordSource<'_>,
+        out: &mut Outbox,
     ) -> ServeOutcome {
         // A queue may have changed its owner during the read: nothing is taken from it then.
         self.queue_results.clear();
@@ -268,13 +264,13 @@ impl PendingFetches {
     }
 
     /// Reads all index pages that a fetch needs at the same time.
-    fn read_pages<M: Memory>(
+    fn read_pages(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         fetch_id: u64,
         mut pending: PendingFetch,
         pages: &BTreeSet<IndexPageRange>,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         let waiter = ConsumerWaiter::Fetch(fetch_id);
         // Reads of some of these pages may be in flight: read ahead, or for another waiter.
@@ -291,12 +287,12 @@ impl PendingFetches {
 
     /// Continues a fetch after a read of index pages. `failed_base`: the segment whose index could
     /// not be read.
-    pub(crate) fn on_pages_read<M: Memory>(
+    pub(crate) fn on_pages_read(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         fetch_id: u64,
         failed_base: Option<u64>,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         let Some(mut pending) = self.pending.remove(&fetch_id) else { return };
         pending.index_reads -= 1;
@@ -312,12 +308,12 @@ impl PendingFetches {
     }
 
     /// Continues a fetch after the read of its records has completed or failed.
-    pub(crate) fn on_records_read<M: Memory>(
+    pub(crate) fn on_records_read(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         fetch_id: u64,
-        result: Result<&Rc<M::Block>, &DiskError>,
-        out: &mut Outbox<M::Block>,
+        result: Result<&Rc<LogBlock>, &DiskError>,
+        out: &mut Outbox,
     ) {
         let Some(mut pending) = self.pending.remove(&fetch_id) else { return };
         if let Some(awaited) = pending.awaited_run.take() {
@@ -349,6 +345,6 @@ impl PendingFetches {
     }
 }
 
-pub(super) fn must_respond_now<M: Memory>(cx: &ShardContext<M>, pending: &PendingFetch) -> bool {
+pub(super) fn must_respond_now(cx: &ShardContext, pending: &PendingFetch) -> bool {
     cx.stopping || pending.due_us <= cx.now.mono_us
 }

@@ -3,7 +3,7 @@
 use crate::context::ShardContext;
 use crate::fetch::pending::{FetchQueueCursor, PendingFetch};
 use crate::filter::MessageFilter;
-use crate::interface::{Block, BlockSlice, Memory};
+use crate::interface::BlockSlice;
 use crate::peer::QueueId;
 use crate::queue::locate::{LocateResult, locate};
 use crate::selection::FilterSelection;
@@ -17,11 +17,11 @@ use std::ops::Range;
 /// Notes what a response passes over. `slices` has its records, at least those of filtered queues.
 #[cold]
 #[inline(never)]
-pub(super) fn record_skipped<M: Memory>(
-    cx: &mut ShardContext<M>,
+pub(super) fn record_skipped(
+    cx: &mut ShardContext,
     pending: &PendingFetch,
     fetched: &[FetchedQueue],
-    slices: &[BlockSlice<M::Block>],
+    slices: &[BlockSlice],
 ) {
     let group = pending.group;
     // Only the progress of the consumer that commits the queue matters.
@@ -66,7 +66,7 @@ pub(super) fn record_skipped<M: Memory>(
 }
 
 /// The queues and offsets of these records.
-fn offsets_in<B: Block>(slices: &[BlockSlice<B>]) -> BTreeSet<(QueueId, u64)> {
+fn offsets_in(slices: &[BlockSlice]) -> BTreeSet<(QueueId, u64)> {
     let mut offsets = BTreeSet::new();
     for run in slices.iter().map(BlockSlice::bytes) {
         let mut at = 0;
@@ -82,8 +82,8 @@ fn offsets_in<B: Block>(slices: &[BlockSlice<B>]) -> BTreeSet<(QueueId, u64)> {
 }
 
 /// Adds the examined messages that are neither sent nor finished, if a wider filter may select them.
-fn add_unsent<M: Memory>(
-    cx: &mut ShardContext<M>,
+fn add_unsent(
+    cx: &mut ShardContext,
     (group, cursor): (u32, &FetchQueueCursor),
     examined: Range<u64>,
     sent: &BTreeSet<(QueueId, u64)>,

@@ -7,7 +7,7 @@
 
 use crate::context::ShardContext;
 use crate::fetch::pending::{FetchQueueCursor, PendingFetch, PendingFetches};
-use crate::interface::{Memory, Outbox};
+use crate::interface::Outbox;
 use std::ops::Bound;
 
 /// Time between two checks of waiting fetches.
@@ -17,11 +17,7 @@ const QUEUES_PER_CHECK: usize = 4096;
 
 impl PendingFetches {
     /// Checks the next waiting fetches, and serves those that are stalled.
-    pub(crate) fn serve_stalled<M: Memory>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        out: &mut Outbox<M::Block>,
-    ) {
+    pub(crate) fn serve_stalled(&mut self, cx: &mut ShardContext, out: &mut Outbox) {
         let now = cx.now;
         if now.mono_us < self.stall_check_us {
             return;
@@ -50,7 +46,7 @@ impl PendingFetches {
 }
 
 /// Whether a fetch waits although records are ready for it.
-pub(crate) fn is_stalled<M: Memory>(cx: &ShardContext<M>, pending: &PendingFetch) -> bool {
+pub(crate) fn is_stalled(cx: &ShardContext, pending: &PendingFetch) -> bool {
     let is_ready = |queue: &FetchQueueCursor| {
         queue.is_served() && queue.offset < cx.state.queues.at(queue.slot).visible_end
     };

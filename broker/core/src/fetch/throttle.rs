@@ -2,13 +2,12 @@
 
 use crate::context::ShardContext;
 use crate::fetch::pending::{FetchThrottle, PendingFetch};
-use crate::interface::Memory;
 
 /// Skips the queues whose limit allows no message, and shortens the response to what the others
 /// allow.
 #[cold]
 #[inline(never)]
-pub(super) fn throttle<M: Memory>(cx: &mut ShardContext<M>, pending: &mut PendingFetch) {
+pub(super) fn throttle(cx: &mut ShardContext, pending: &mut PendingFetch) {
     // Operators' tools read without a group and without waiting. No message would mean an empty queue to them.
     if pending.group == 0 && !pending.is_long_poll {
         return;

@@ -11,7 +11,7 @@ use crate::fetch::plan::FetchPlan;
 use crate::fetch::read_ahead::slice_cached_run;
 use crate::fetch::response::encode_fetch_response;
 use crate::index::IndexSection;
-use crate::interface::{Action, Memory, Outbox};
+use crate::interface::{Action, Outbox};
 use crate::log::Segment;
 use crate::queue::EntryLocation;
 use crate::queue::locate::{
@@ -31,9 +31,9 @@ const QUEUES_AHEAD_MAX: usize = 64;
 impl PendingFetches {
     /// Decides how to send records on disk, of which this is the lowest: as a run, or by reading
     /// them.
-    pub(super) fn plan_transfer<M: Memory>(
+    pub(super) fn plan_transfer(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         pending: &mut PendingFetch,
         lowest: FetchDiskRead,
     ) -> FetchPlan {
@@ -50,13 +50,13 @@ impl PendingFetches {
     }
 
     /// Responds to a fetch with a run, and reports the queues with errors.
-    pub(super) fn send_run<M: Memory>(
+    pub(super) fn send_run(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         fetch_id: u64,
         mut pending: PendingFetch,
         run: &FileToSocketRun,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         let is_error_free = self.queue_results.is_empty() && pending.failed_reads == 0;
         pending.next_offsets.clear();
@@ -105,20 +105,17 @@ impl PendingFetches {
 }
 
 /// Whether records may be sent from the file.
-pub(super) fn may_send_file_to_socket<M: Memory>(
-    cx: &ShardContext<M>,
-    pending: &PendingFetch,
-) -> bool {
+pub(super) fn may_send_file_to_socket(cx: &ShardContext, pending: &PendingFetch) -> bool {
     !pending.verifies_records && cx.can_transfer && cx.config.transfer_bytes_min > 0
 }
 
 /// Reads the index of the records after a run before they are requested. The consumer will fetch
 /// them next, and one such read takes as long as sending a run (`goals catch-up`).
-fn read_index_ahead<M: Memory>(
-    cx: &mut ShardContext<M>,
+fn read_index_ahead(
+    cx: &mut ShardContext,
     pending: &mut PendingFetch,
     run: &FileToSocketRun,
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) {
     for pages in merge_adjacent(&std::mem::take(&mut pending.prefetch_pages))
         .into_iter()

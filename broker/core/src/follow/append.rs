@@ -2,7 +2,7 @@
 
 use crate::follow::{SEGMENT_RETRY_US, SlaveShard};
 use crate::format::WRITTEN_BY_NEWER_VERSION;
-use crate::interface::{Action, BLOCK_BYTES, Block, DiskError, Memory, Outbox};
+use crate::interface::{Action, BLOCK_BYTES, DiskError, LogBlock, Outbox};
 use crate::log::replica_page::PendingTruncation;
 use crate::log::{Segment, check_unit, header_matches};
 use crate::position::LogPosition;
@@ -13,11 +13,11 @@ use std::rc::Rc;
 
 /// One replication response whose data is not durable yet.
 #[derive(Debug)]
-struct ReplicatedWrite<B> {
+struct ReplicatedWrite {
     number: u64,
     position: LogPosition,
     /// The data, until it is submitted to the device.
-    block: Option<Rc<B>>,
+    block: Option<Rc<LogBlock>>,
     is_done: bool,
     /// There is nothing to write between `position` and `next`. After a crash that looks like a
     /// torn tail, so it is done when the replica page says that the log continues after the gap.
@@ -32,14 +32,14 @@ struct ReplicatedWrite<B> {
 
 /// The replication responses that are not durable yet, in log order.
 #[derive(Debug)]
-pub(super) struct ReplicatedWriteQueue<B> {
-    writes: VecDeque<ReplicatedWrite<B>>,
+pub(super) struct ReplicatedWriteQueue {
+    writes: VecDeque<ReplicatedWrite>,
     next_number: u64,
     flushed: LogPosition,
 }
 
-impl<B: Block> ReplicatedWriteQueue<B> {
-    pub(super) fn new(end: LogPosition) -> ReplicatedWriteQueue<B> {
+impl ReplicatedWriteQueue {
+    pub(super) fn new(end: LogPosition) -> ReplicatedWriteQueue {
         ReplicatedWriteQueue { writes: VecDeque::new(), next_number: 0, flushed: end }
     }
 
@@ -61,7 +61,7 @@ impl<B: Block> ReplicatedWriteQueue<B> {
     pub(super) fn push(
         &mut self,
         position: LogPosition,
-        block: Option<Rc<B>>,
+        block: Option<Rc<LogBlock>>,
         next: LogPosition,
         sent_us: u64,
     ) {
@@ -129,7 +129,7 @@ impl<B: Block> ReplicatedWriteQueue<B> {
     }
 
     /// Submits the writes whose segments are ready.
-    fn submit(&mut self, segments: &VecDeque<Segment>, out: &mut Vec<Action<B>>) {
+    fn submit(&mut self, segments: &VecDeque<Segment>, out: &mut Vec<Action>) {
         for write in self.writes.iter_mut().filter(|write| write.block.is_some()) {
             let within = |segment: &&Segment| segment.range().contains(&write.position);
             if !segments.iter().rev().find(within).is_some_and(|segment| segment.is_created) {
@@ -155,13 +155,13 @@ impl<B: Block> ReplicatedWriteQueue<B> {
     }
 }
 
-impl<M: Memory> SlaveShard<M> {
+impl SlaveShard {
     /// Appends a response with units, a gap, or nothing. On an error, none of it is appended.
     pub(super) fn append_response(
         &mut self,
         response: &ReplicateFetchAnswer<'_>,
         run: &[u8],
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> Result<(), String> {
         let position = LogPosition(response.position());
         let gap = response.gap_bytes();
@@ -215,7 +215,7 @@ impl<M: Memory> SlaveShard<M> {
     fn segment_for(
         &mut self,
         response: &ReplicateFetchAnswer<'_>,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> Result<Segment, String> {
         let base = response.segment();
         let bytes = response.segment_bytes();
@@ -311,13 +311,13 @@ impl<M: Memory> SlaveShard<M> {
     }
 
     /// Handles a completed write: acknowledges what is durable, so that the master may send more.
-    pub(super) fn on_write_complete(&mut self, write: u64, out: &mut Outbox<M::Block>) {
+    pub(super) fn on_write_complete(&mut self, write: u64, out: &mut Outbox) {
         self.writes.complete(write);
         self.ack_durable_to_master(out);
     }
 
     /// Acknowledges each response that is durable with everything before it.
-    pub(super) fn ack_durable_to_master(&mut self, out: &mut Outbox<M::Block>) {
+    pub(super) fn ack_durable_to_master(&mut self, out: &mut Outbox) {
         while let Some(sent_us) = self.writes.pop_durable_send_time() {
             // If its connection is closed, it frees a credit on the next one.
             self.ack_and_request_more(sent_us.unwrap_or(0), out);
@@ -331,7 +331,7 @@ impl<M: Memory> SlaveShard<M> {
         &mut self,
         base: u64,
         result: Result<(), DiskError>,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         match result {
             Ok(()) => {
@@ -350,14 +350,14 @@ impl<M: Memory> SlaveShard<M> {
         }
     }
 
-    fn create_next_segment(&mut self, out: &mut Outbox<M::Block>) {
+    fn create_next_segment(&mut self, out: &mut Outbox) {
         if let Some(segment) = self.segments.iter_mut().find(|segment| !segment.is_created) {
             segment.is_creation_requested = true;
             out.actions.push(Action::MakeSegment { base: segment.base, bytes: segment.bytes });
         }
     }
 
-    pub(super) fn retry_segment(&mut self, out: &mut Outbox<M::Block>) {
+    pub(super) fn retry_segment(&mut self, out: &mut Outbox) {
         if self.segment_retry_us.take_if(|due| self.now.mono_us >= *due).is_some() {
             self.create_next_segment(out);
         }

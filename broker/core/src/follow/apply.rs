@@ -5,7 +5,7 @@
 //! lies above the last known watermark when the shard is opened.
 
 use crate::follow::SlaveShard;
-use crate::interface::{Action, BLOCK_BYTES, Block, DiskError, Memory, Outbox};
+use crate::interface::{Action, BLOCK_BYTES, DiskError, LogBlock, Outbox};
 use crate::log::salvage::{SalvageCursor, SalvageStep};
 use crate::log::{Segment, check_unit, header_matches};
 use crate::position::LogPosition;
@@ -24,11 +24,11 @@ const READ_RETRY_US: u64 = 1_000_000;
 
 /// Write units that arrived in one response, or a hole.
 #[derive(Debug)]
-struct ReceivedUnits<B> {
+struct ReceivedUnits {
     position: LogPosition,
     next_position: LogPosition,
     /// `None`: a hole.
-    block: Option<Rc<B>>,
+    block: Option<Rc<LogBlock>>,
     /// Some of its units were already applied.
     is_partly_applied: bool,
 }
@@ -45,21 +45,21 @@ struct UnappliedUnitsRead {
 
 /// Units that wait for the high watermark before the tables for readers get them.
 #[derive(Debug)]
-pub(super) struct ApplyQueue<B> {
-    runs: VecDeque<ReceivedUnits<B>>,
+pub(super) struct ApplyQueue {
+    runs: VecDeque<ReceivedUnits>,
     bytes: usize,
     read: Option<UnappliedUnitsRead>,
     retry_us: u64,
 }
 
-impl<B: Block> ApplyQueue<B> {
-    pub(super) fn new() -> ApplyQueue<B> {
+impl ApplyQueue {
+    pub(super) fn new() -> ApplyQueue {
         ApplyQueue { runs: VecDeque::new(), bytes: 0, read: None, retry_us: 0 }
     }
 
     /// Queues units received from the master, if they fit in memory. Without a block the range is a
     /// hole.
-    pub(super) fn push(&mut self, range: Range<LogPosition>, block: Option<Rc<B>>) {
+    pub(super) fn push(&mut self, range: Range<LogPosition>, block: Option<Rc<LogBlock>>) {
         let Range { start: position, end: next } = range;
         let bytes = block.as_ref().map_or(0, |block| block.bytes().len());
         if self.bytes + bytes <= QUEUED_BYTES_MAX {
@@ -81,14 +81,14 @@ impl<B: Block> ApplyQueue<B> {
     }
 }
 
-impl<M: Memory> SlaveShard<M> {
+impl SlaveShard {
     /// Up to where all replicas have the log, as far as this one knows.
     pub(super) fn known_watermark(&self) -> LogPosition {
         self.master.watermark.max(self.page.page.watermark)
     }
 
     /// Applies all flushed units below the watermark.
-    pub(super) fn apply_to_watermark(&mut self, out: &mut Outbox<M::Block>) {
+    pub(super) fn apply_to_watermark(&mut self, out: &mut Outbox) {
         let end = self.writes.flushed().min(self.known_watermark());
         let first = self.segments.front().map(|first| first.range().start);
         if let Some(first) = first.filter(|first| *first > self.readers.applied_end()) {
@@ -154,13 +154,7 @@ impl<M: Memory> SlaveShard<M> {
         }
     }
 
-    fn reread_units(
-        &mut self,
-        segment: Segment,
-        at: LogPosition,
-        bytes: u64,
-        out: &mut Outbox<M::Block>,
-    ) {
+    fn reread_units(&mut self, segment: Segment, at: LogPosition, bytes: u64, out: &mut Outbox) {
         if self.now.mono_us < self.apply_queue.retry_us {
             return;
         }
@@ -179,8 +173,8 @@ impl<M: Memory> SlaveShard<M> {
     pub(super) fn on_apply_read(
         &mut self,
         number: u64,
-        result: &Result<Rc<M::Block>, DiskError>,
-        out: &mut Outbox<M::Block>,
+        result: &Result<Rc<LogBlock>, DiskError>,
+        out: &mut Outbox,
     ) -> bool {
         let Some(read) = self.apply_queue.read.take_if(|read| read.read_id == number) else {
             return false;

@@ -3,7 +3,7 @@
 
 use crate::follow::{MasterLinkState, MasterProgress, SlaveShard};
 use crate::format::DataFormat;
-use crate::interface::{Action, Memory, Outbox};
+use crate::interface::{Action, Outbox};
 use crate::log::epochs::EpochHistory;
 use crate::log::replica_page::PendingTruncation;
 use crate::position::LogPosition;
@@ -21,11 +21,11 @@ use ringmq_schema::replicate::{
 /// recovery searches this much for a torn tail.
 pub(super) const CREDITS: usize = 8;
 
-impl<M: Memory> SlaveShard<M> {
+impl SlaveShard {
     fn send_to_master<T>(
         &mut self,
         opcode: Opcode,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
         build: impl FnOnce(&mut FlatBufferBuilder<'static>) -> WIPOffset<T>,
     ) {
         self.correlation += 1;
@@ -36,7 +36,7 @@ impl<M: Memory> SlaveShard<M> {
     }
 
     /// Sends `ReplicateEpochs`, with this log's epochs and end.
-    pub(super) fn send_handshake(&mut self, out: &mut Outbox<M::Block>) {
+    pub(super) fn send_handshake(&mut self, out: &mut Outbox) {
         if self.link == MasterLinkState::Truncating || self.stopping || self.failed.is_some() {
             return;
         }
@@ -79,7 +79,7 @@ impl<M: Memory> SlaveShard<M> {
         }
     }
 
-    pub(super) fn ack_and_request_more(&mut self, sent_us: u64, out: &mut Outbox<M::Block>) {
+    pub(super) fn ack_and_request_more(&mut self, sent_us: u64, out: &mut Outbox) {
         if self.link == MasterLinkState::Replicating && !self.stopping {
             let flushed = self.writes.flushed();
             assert!(flushed <= self.received_end, "a slave reports only what is durable");
@@ -93,7 +93,7 @@ impl<M: Memory> SlaveShard<M> {
     }
 
     /// Handles a response of the master. An error closes the connection.
-    pub(super) fn handle_master_response(&mut self, frame: &Frame<'_>, out: &mut Outbox<M::Block>) {
+    pub(super) fn handle_master_response(&mut self, frame: &Frame<'_>, out: &mut Outbox) {
         self.master.last_heard_us = self.now.mono_us;
         let result = match (self.link, frame.header.opcode()) {
             _ if frame.header.status() != Status::Ok => Err(rejection_reason(frame)),
@@ -116,7 +116,7 @@ impl<M: Memory> SlaveShard<M> {
     fn handle_handshake_response(
         &mut self,
         frame: &Frame<'_>,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> Result<(), String> {
         let response = frame::read_table::<ReplicateEpochsAnswer<'_>>(frame.table)
             .map_err(|error| format!("its response is malformed: {error}"))?;
@@ -207,16 +207,12 @@ impl<M: Memory> SlaveShard<M> {
 
     /// Records a truncation in the replica page. Once that is durable, the shard reopens and
     /// carries it out.
-    pub(super) fn schedule_truncation(
-        &mut self,
-        task: PendingTruncation,
-        out: &mut Outbox<M::Block>,
-    ) {
+    pub(super) fn schedule_truncation(&mut self, task: PendingTruncation, out: &mut Outbox) {
         (self.page.page.truncation, self.link) = (task, MasterLinkState::Truncating);
         self.write_replica_page(out);
     }
 
-    pub(super) fn start_replicating(&mut self, out: &mut Outbox<M::Block>) {
+    pub(super) fn start_replicating(&mut self, out: &mut Outbox) {
         self.link = MasterLinkState::Replicating;
         // What came on an earlier connection may still wait for the disk, and is in memory.
         for _ in self.writes.len()..CREDITS {
@@ -224,11 +220,7 @@ impl<M: Memory> SlaveShard<M> {
         }
     }
 
-    fn handle_fetch_response(
-        &mut self,
-        frame: &Frame<'_>,
-        out: &mut Outbox<M::Block>,
-    ) -> Result<(), String> {
+    fn handle_fetch_response(&mut self, frame: &Frame<'_>, out: &mut Outbox) -> Result<(), String> {
         let response = frame::read_table::<ReplicateFetchAnswer<'_>>(frame.table)
             .map_err(|error| format!("its response is malformed: {error}"))?;
         self.transit.record_response(response.sent_us(), self.now.mono_us);

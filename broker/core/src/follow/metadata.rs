@@ -2,18 +2,18 @@
 
 use crate::follow::SlaveShard;
 use crate::format::{DataFormat, WRITTEN_BY_NEWER_VERSION};
-use crate::interface::{Action, Memory, Outbox};
+use crate::interface::{Action, Outbox};
 use crate::settings::ReplicaSetSettings;
 use ringmq_schema::replicate::ReplicateFetchAnswer;
 use std::sync::Arc;
 
-impl<M: Memory> SlaveShard<M> {
+impl SlaveShard {
     /// Applies the format and settings in a replication response. Call it before the response's
     /// units are written.
     pub(super) fn apply_master_metadata(
         &mut self,
         response: &ReplicateFetchAnswer<'_>,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> Result<(), String> {
         let format = DataFormat(response.format());
         if format > self.config.format {

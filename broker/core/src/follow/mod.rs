@@ -42,7 +42,7 @@ use crate::follow::promise::{EpochPromise, GrantedLease};
 use crate::follow::readers::ReadOnlyShard;
 use crate::follow::transit::TransitDelay;
 use crate::hole::PunchedSegmentHoles;
-use crate::interface::{Action, DiskError, Input, Memory, Now, Outbox};
+use crate::interface::{Action, DiskError, Input, Now, Outbox};
 use crate::log::Segment;
 use crate::log::replica_page::{PAGE_WRITE_INTERVAL_US, PendingTruncation, ReplicaPageFile};
 use crate::position::LogPosition;
@@ -83,7 +83,7 @@ struct MasterProgress {
 }
 
 /// One shard of a slave: it replicates its master's log, and serves reads from it.
-pub struct SlaveShard<M: Memory> {
+pub struct SlaveShard {
     config: ShardConfig,
     now: Now,
     opened_us: u64,
@@ -118,10 +118,10 @@ pub struct SlaveShard<M: Memory> {
     received_end: LogPosition,
     /// Epoch of the last unit before `received_end`.
     epoch: u32,
-    writes: ReplicatedWriteQueue<M::Block>,
-    apply_queue: ApplyQueue<M::Block>,
+    writes: ReplicatedWriteQueue,
+    apply_queue: ApplyQueue,
     /// The tables from which reads are served. They also write the indexes.
-    readers: ReadOnlyShard<M>,
+    readers: ReadOnlyShard,
     /// Holes of the master that are yet to be punched here, and the end of the record that says so.
     holes: VecDeque<(LogPosition, PunchedSegmentHoles)>,
     /// Ranges of holes that are to be punched.
@@ -151,7 +151,7 @@ pub struct SlaveShard<M: Memory> {
     stopped: bool,
 }
 
-impl<M: Memory> std::fmt::Debug for SlaveShard<M> {
+impl std::fmt::Debug for SlaveShard {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("SlaveShard")
             .field("shard", &self.config.shard)
@@ -161,10 +161,9 @@ impl<M: Memory> std::fmt::Debug for SlaveShard<M> {
     }
 }
 
-impl<M: Memory> SlaveShard<M> {
+impl SlaveShard {
     /// Handles one `input` at `now` and adds the resulting actions to `out`.
-    #[inline(never)] // So that crates share one instance.
-    pub fn handle(&mut self, now: Now, input: Input<'_, M::Block>, out: &mut Outbox<M::Block>) {
+    pub fn handle(&mut self, now: Now, input: Input<'_>, out: &mut Outbox) {
         let paused_us = now.mono_us.saturating_sub(self.last_step_us);
         if self.link == MasterLinkState::Replicating
             && paused_us > self.config.replication.slave_silence_ms_max * 1000
@@ -253,7 +252,7 @@ impl<M: Memory> SlaveShard<M> {
 
     /// Runs the pending work: applying units, retention, holes, the replica page, reads and
     /// timeouts.
-    fn step(&mut self, out: &mut Outbox<M::Block>) {
+    fn step(&mut self, out: &mut Outbox) {
         if self.failed.is_none() {
             self.retry_segment(out);
             self.apply_to_watermark(out);
@@ -303,7 +302,7 @@ impl<M: Memory> SlaveShard<M> {
         self.master.watermark.min(self.writes.flushed()).max(self.page.page.watermark)
     }
 
-    fn write_replica_page_if_due(&mut self, out: &mut Outbox<M::Block>) {
+    fn write_replica_page_if_due(&mut self, out: &mut Outbox) {
         let after_gap = self.writes.durable_end_after_gap();
         let durable = after_gap.unwrap_or(self.writes.flushed());
         let is_due = after_gap.is_some()
@@ -318,7 +317,7 @@ impl<M: Memory> SlaveShard<M> {
         self.write_replica_page(out);
     }
 
-    fn write_replica_page(&mut self, out: &mut Outbox<M::Block>) {
+    fn write_replica_page(&mut self, out: &mut Outbox) {
         if self.page_in_flight {
             self.page_dirty = true;
             return;
@@ -332,7 +331,7 @@ impl<M: Memory> SlaveShard<M> {
     }
 
     /// Continues after the replica page has become durable.
-    fn on_replica_page_written(&mut self, out: &mut Outbox<M::Block>) {
+    fn on_replica_page_written(&mut self, out: &mut Outbox) {
         self.page_in_flight = false;
         assert!(
             self.promises.epoch_being_written >= self.promises.durable_epoch,
@@ -368,7 +367,7 @@ impl<M: Memory> SlaveShard<M> {
     }
 
     /// Deletes the segments that the master has deleted.
-    fn delete_segments_master_deleted(&mut self, out: &mut Outbox<M::Block>) {
+    fn delete_segments_master_deleted(&mut self, out: &mut Outbox) {
         let Some((_, first)) = self.master_start.filter(|(end, _)| *end <= self.writes.flushed())
         else {
             return;
@@ -389,7 +388,7 @@ impl<M: Memory> SlaveShard<M> {
 
     /// Punches the holes of the master, whose records all replicas have. The next start must know that
     /// they are no torn tail, replay their records, and find the index of their segment.
-    fn punch_holes(&mut self, out: &mut Outbox<M::Block>) {
+    fn punch_holes(&mut self, out: &mut Outbox) {
         if !self.punches.is_empty() {
             return;
         }

@@ -18,17 +18,16 @@ use crate::shard::open::check_config;
 use ringmq_schema::build::FrameBuilder;
 use std::collections::VecDeque;
 
-impl<M: Memory> SlaveShard<M> {
+impl SlaveShard {
     /// Recovers the log from its files. Nothing is replicated before [`Input::MasterConnected`].
     ///
     /// [`Input::MasterConnected`]: crate::Input::MasterConnected
-    #[inline(never)] // So that crates share one instance.
     pub fn open(
         config: ShardConfig,
-        memory: M,
+        memory: Box<dyn Memory>,
         files: &mut dyn LogFiles,
         now: Now,
-    ) -> Result<SlaveShard<M>, OpenError> {
+    ) -> Result<SlaveShard, OpenError> {
         check_config(&config)?;
         let mut page = ReplicaPageFile::open(files, config.log_id, config.replication.replica_id)?;
         let unreplayed_bytes = replay_staging_ring(&config, files)?;

@@ -4,7 +4,7 @@
 //! So a master that was replaced can acknowledge no message that needs this slave.
 
 use crate::follow::{MasterLinkState, SlaveShard};
-use crate::interface::{Action, Memory, Outbox};
+use crate::interface::{Action, Outbox};
 use crate::log::epochs::EpochHistory;
 use crate::position::LogPosition;
 use crate::replicate::view::ShardReplicationView;
@@ -52,9 +52,9 @@ impl GrantedLease {
     }
 }
 
-impl<M: Memory> SlaveShard<M> {
+impl SlaveShard {
     /// Promises an epoch, if it is higher than the one before.
-    pub(super) fn promise_epoch(&mut self, epoch: u32, may_lose: bool, out: &mut Outbox<M::Block>) {
+    pub(super) fn promise_epoch(&mut self, epoch: u32, may_lose: bool, out: &mut Outbox) {
         self.promises.accepts_data_loss = may_lose;
         if epoch <= self.page.page.promised_epoch {
             return;

@@ -23,7 +23,9 @@ use crate::calls::runner::FilterFunctionStats;
 use crate::config::{ShardConfig, ShardMetrics};
 use crate::context::role::ReplicationRole;
 use crate::format::WRITTEN_BY_NEWER_VERSION;
-use crate::interface::{ConnectionId, CorruptRange, DiskError, LogFiles, Memory, Now, Outbox};
+use crate::interface::{
+    ConnectionId, CorruptRange, DiskError, LogBlock, LogFiles, Memory, Now, Outbox,
+};
 use crate::log::epochs::Epoch;
 use crate::log::error::OpenError;
 use crate::log::recovery::{ReplayedSlaveLog, replay_slave_log};
@@ -53,8 +55,8 @@ const TAIL_CACHE_IDLE_US: u64 = 60_000_000;
 const RETRY_AFTER_MS: u32 = 200;
 
 /// A shard that only serves reads, from the part of the log below the high watermark.
-pub(crate) struct ReadOnlyShard<M: Memory> {
-    shard: Shard<M>,
+pub(crate) struct ReadOnlyShard {
+    shard: Shard,
     /// State records are applied: the log is known from its beginning, or a snapshot has begun.
     applies_state_records: bool,
     /// The tables reflect all state in the log.
@@ -91,16 +93,16 @@ enum ReloadAfterRepair {
     Reopening,
 }
 
-impl<M: Memory> ReadOnlyShard<M> {
+impl ReadOnlyShard {
     /// Replays a replicated log up to `until`, the last known watermark.
     pub(crate) fn open(
         config: ShardConfig,
-        memory: M,
+        memory: Box<dyn Memory>,
         files: &mut dyn LogFiles,
         page: &ReplicaPage,
         until: LogPosition,
         now: Now,
-    ) -> Result<ReadOnlyShard<M>, OpenError> {
+    ) -> Result<ReadOnlyShard, OpenError> {
         let mut replay = |LogPosition(until)| {
             let mut tables = LogReplayer::new(&config, false, now);
             let mut replayed = replay_slave_log(&config, files, page, until, &mut tables)?;
@@ -209,7 +211,7 @@ impl<M: Memory> ReadOnlyShard<M> {
     }
 
     /// Allocates a block for incoming units.
-    pub(crate) fn allocate(&mut self, bytes: usize) -> M::Block {
+    pub(crate) fn allocate(&mut self, bytes: usize) -> LogBlock {
         self.shard.cx.log.allocate(bytes)
     }
 
@@ -259,7 +261,7 @@ impl<M: Memory> ReadOnlyShard<M> {
 
     /// Adds units that are about to be applied to the tail cache, if a consumer has fetched
     /// recently.
-    pub(crate) fn cache_units(&mut self, range: Range<LogPosition>, block: Option<&Rc<M::Block>>) {
+    pub(crate) fn cache_units(&mut self, range: Range<LogPosition>, block: Option<&Rc<LogBlock>>) {
         let cx = &mut self.shard.cx;
         let is_read =
             self.fetched_us.is_some_and(|at_us| cx.now.mono_us < at_us + TAIL_CACHE_IDLE_US);
@@ -313,7 +315,7 @@ fn is_served_by_slave(opcode: Opcode) -> bool {
     )
 }
 
-impl<M: Memory> ReadOnlyShard<M> {
+impl ReadOnlyShard {
     /// Serves a read-only request. `watermark` is the last known one.
     pub(crate) fn handle_request(
         &mut self,
@@ -321,7 +323,7 @@ impl<M: Memory> ReadOnlyShard<M> {
         frame: Frame<'_>,
         watermark: LogPosition,
         now: Now,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> RequestResult {
         let reply_to = ReplyTo::from_frame(connection, &frame);
         let Some(opcode) = frame.header.opcode().filter(|opcode| is_served_by_slave(*opcode))
@@ -414,8 +416,8 @@ impl<M: Memory> ReadOnlyShard<M> {
     pub(crate) fn on_read_complete(
         &mut self,
         read: ReadId,
-        result: Result<Rc<M::Block>, DiskError>,
-        out: &mut Outbox<M::Block>,
+        result: Result<Rc<LogBlock>, DiskError>,
+        out: &mut Outbox,
     ) {
         self.shard.complete_read(read, result, out);
     }
@@ -431,21 +433,13 @@ impl<M: Memory> ReadOnlyShard<M> {
     }
 
     /// Handles the master's response to a request for a corrupt range.
-    pub(crate) fn on_repair_response(
-        &mut self,
-        result: Result<&[u8], String>,
-        out: &mut Outbox<M::Block>,
-    ) {
+    pub(crate) fn on_repair_response(&mut self, result: Result<&[u8], String>, out: &mut Outbox) {
         let Shard { cx, scrubber, .. } = &mut self.shard;
         scrubber.handle_replica_response(cx, result, out);
     }
 
     /// Handles the result of overwriting a corrupt range.
-    pub(crate) fn on_repair_written(
-        &mut self,
-        result: Result<(), DiskError>,
-        out: &mut Outbox<M::Block>,
-    ) {
+    pub(crate) fn on_repair_written(&mut self, result: Result<(), DiskError>, out: &mut Outbox) {
         let Shard { cx, scrubber, .. } = &mut self.shard;
         let Some(repaired) = scrubber.complete_repair_write(cx, result, out) else { return };
         let overlaps =
@@ -514,7 +508,7 @@ impl<M: Memory> ReadOnlyShard<M> {
 
     /// Serves requests whose messages have arrived, writes indexes, and scrubs. `has_master`: the
     /// slave is replicating.
-    pub(crate) fn step(&mut self, now: Now, has_master: bool, out: &mut Outbox<M::Block>) {
+    pub(crate) fn step(&mut self, now: Now, has_master: bool, out: &mut Outbox) {
         let shard = &mut self.shard;
         shard.cx.now = now;
         shard.cx.role = ReplicationRole::Slave {
@@ -548,7 +542,7 @@ impl<M: Memory> ReadOnlyShard<M> {
     }
 
     /// Lets readers call functions. Only in a tick, so that the master's acknowledgements do not wait.
-    pub(crate) fn step_filter_functions(&mut self, out: &mut Outbox<M::Block>) {
+    pub(crate) fn step_filter_functions(&mut self, out: &mut Outbox) {
         self.shard.end_revoked_polls(out);
         self.shard.step_function_calls(out);
     }
@@ -559,7 +553,7 @@ impl<M: Memory> ReadOnlyShard<M> {
     }
 
     /// Completes all pending requests, because the shard stops.
-    pub(crate) fn stop(&mut self, out: &mut Outbox<M::Block>) {
+    pub(crate) fn stop(&mut self, out: &mut Outbox) {
         let Shard { cx, fetches, lookups, .. } = &mut self.shard;
         cx.stopping = true;
         fetches.complete_all(cx, out);

@@ -3,7 +3,7 @@
 use crate::calls::runner::FilterFunctionStats;
 use crate::config::ShardMetrics;
 use crate::follow::{MasterLinkState, SlaveShard};
-use crate::interface::{DiskError, Memory, Outbox};
+use crate::interface::{DiskError, LogBlock, Outbox};
 use crate::position::LogPosition;
 use crate::reads::{DiskReadOwner, ReadId};
 use crate::report::ShardStatusReport;
@@ -15,14 +15,9 @@ use ringmq_schema::frame::Frame;
 use ringmq_schema::opcode::Opcode;
 use std::rc::Rc;
 
-impl<M: Memory> SlaveShard<M> {
+impl SlaveShard {
     /// Serves a request, or lets it wait for data that is not replicated yet.
-    pub(super) fn serve(
-        &mut self,
-        reply_to: ReplyTo,
-        frame: Frame<'_>,
-        out: &mut Outbox<M::Block>,
-    ) {
+    pub(super) fn serve(&mut self, reply_to: ReplyTo, frame: Frame<'_>, out: &mut Outbox) {
         if reply_to.one_way {
             return;
         }
@@ -47,7 +42,7 @@ impl<M: Memory> SlaveShard<M> {
         reply_to: ReplyTo,
         frame: Frame<'_>,
         caller: &Caller,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         if let Err(error) = self.readers.check_caller(caller, &frame) {
             if !reply_to.one_way {
@@ -72,7 +67,7 @@ impl<M: Memory> SlaveShard<M> {
     }
 
     /// Serves `ReplicateRead`, with which another replica repairs its log.
-    fn serve_repair_read(&mut self, reply_to: ReplyTo, table: &[u8], out: &mut Outbox<M::Block>) {
+    fn serve_repair_read(&mut self, reply_to: ReplyTo, table: &[u8], out: &mut Outbox) {
         self.next_read += 1;
         let segments = &self.segments;
         let segment_at = |position: LogPosition| {
@@ -90,8 +85,8 @@ impl<M: Memory> SlaveShard<M> {
     pub(super) fn on_read_complete(
         &mut self,
         code: u64,
-        result: Result<Rc<M::Block>, DiskError>,
-        out: &mut Outbox<M::Block>,
+        result: Result<Rc<LogBlock>, DiskError>,
+        out: &mut Outbox,
     ) {
         let Some(read) = ReadId::decode(code) else { return };
         if read.owner != DiskReadOwner::Replication {
@@ -106,7 +101,7 @@ impl<M: Memory> SlaveShard<M> {
         }
     }
 
-    fn reject(&mut self, reply_to: ReplyTo, error: RequestError, out: &mut Outbox<M::Block>) {
+    fn reject(&mut self, reply_to: ReplyTo, error: RequestError, out: &mut Outbox) {
         let RequestError { status, message, retry_after_ms, shard, .. } = error;
         self.metrics.rejected += 1;
         let start = out.response_heads.len();
@@ -123,7 +118,7 @@ impl<M: Memory> SlaveShard<M> {
         push_response(connection, start, out);
     }
 
-    fn respond_with_metrics(&mut self, reply_to: ReplyTo, out: &mut Outbox<M::Block>) {
+    fn respond_with_metrics(&mut self, reply_to: ReplyTo, out: &mut Outbox) {
         let report = ShardStatusReport {
             shard: self.config.shard,
             metrics: self.metrics(),

@@ -4,7 +4,7 @@
 
 use crate::context::ShardContext;
 use crate::format::DataFormat;
-use crate::interface::{Memory, Outbox};
+use crate::interface::Outbox;
 use crate::peer::{DefinitionOrigin, FunctionModule, RegistryChange, RegistryOp};
 use crate::request::{ReplyTo, RequestError, RequestResult, parse_table, request_error};
 use crate::topics::changes::RegistryCoordinator;
@@ -20,12 +20,12 @@ impl RegistryCoordinator {
         change.zip(self.home.as_ref()).is_some_and(|(it, home)| !home.is_durable_on_all(it.version))
     }
 
-    pub(crate) fn change_function<M: Memory>(
+    pub(crate) fn change_function(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         reply_to: ReplyTo,
         table: &[u8],
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> RequestResult {
         let request = parse_table::<wire::ChangeFunction<'_>>(table)?;
         let name = request.name();
@@ -79,7 +79,7 @@ impl RegistryCoordinator {
     }
 }
 
-fn check_module<M: Memory>(cx: &ShardContext<M>, name: &str, wasm: &[u8]) -> RequestResult {
+fn check_module(cx: &ShardContext, name: &str, wasm: &[u8]) -> RequestResult {
     let config = &cx.config.functions;
     let functions = cx.state.registry.functions();
     if !config.is_enabled {
@@ -109,11 +109,11 @@ fn check_module<M: Memory>(cx: &ShardContext<M>, name: &str, wasm: &[u8]) -> Req
     })
 }
 
-pub(crate) fn list_functions<M: Memory>(
-    cx: &mut ShardContext<M>,
+pub(crate) fn list_functions(
+    cx: &mut ShardContext,
     reply_to: ReplyTo,
     table: &[u8],
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) -> RequestResult {
     let request = parse_table::<wire::ListFunctions<'_>>(table)?;
     let functions = cx.state.registry.functions();

@@ -5,7 +5,7 @@ use crate::context::checks::PERM_READ;
 use crate::definition::DefinitionUpdate;
 use crate::groups::heartbeat::GroupCoordinator;
 use crate::groups::settings::explicitly_set_fields;
-use crate::interface::{Memory, Outbox};
+use crate::interface::Outbox;
 use crate::peer::{
     DefinitionOrigin, GroupSettings, PeerMessage, RegistryOp, TopicSettings, encode_member_id,
 };
@@ -30,12 +30,12 @@ use ringmq_schema::placement::HOME_SHARD;
 use ringmq_schema::produce::Flush;
 
 impl RegistryCoordinator {
-    pub(crate) fn create_group<M: Memory>(
+    pub(crate) fn create_group(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         reply_to: ReplyTo,
         table: &[u8],
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> RequestResult {
         let request = parse_table::<CreateGroup<'_>>(table)?;
         let name = request.name();
@@ -69,12 +69,12 @@ impl RegistryCoordinator {
         Ok(())
     }
 
-    pub(crate) fn alter_group<M: Memory>(
+    pub(crate) fn alter_group(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         reply_to: ReplyTo,
         table: &[u8],
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> RequestResult {
         let request = parse_table::<AlterGroup<'_>>(table)?;
         let name = request.name();
@@ -97,12 +97,7 @@ impl RegistryCoordinator {
     }
 
     /// Creates a group that a shard needs, if it does not exist.
-    pub(crate) fn ensure_group<M: Memory>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        name: String,
-        out: &mut Outbox<M::Block>,
-    ) {
+    pub(crate) fn ensure_group(&mut self, cx: &mut ShardContext, name: String, out: &mut Outbox) {
         if let Some(home) = self.home.as_mut().filter(|home| !home.are_shards_synced()) {
             home.defer_group_creation(name, cx.config.groups);
         } else {
@@ -113,12 +108,12 @@ impl RegistryCoordinator {
 
     /// Creates a group with default settings, unless it exists or this incarnation of it was
     /// deleted.
-    pub(crate) fn create_group_unless_deleted<M: Memory>(
+    pub(crate) fn create_group_unless_deleted(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         name: String,
         incarnation: u64,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         let registry = &cx.state.registry;
         if !registry.is_change_in_progress(&name)
@@ -134,12 +129,12 @@ impl RegistryCoordinator {
 
     /// Creates a group's retry or dead-letter topic if it does not exist. If nothing happens here,
     /// the client that waits for it tries again.
-    pub(crate) fn ensure_retry_or_dlq_topic<M: Memory>(
+    pub(crate) fn ensure_retry_or_dlq_topic(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         group: u32,
         dead_letters: bool,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         let Some(group) = cx.state.registry.group(group) else { return };
         let settings = cx.retry_or_dlq_topic_settings(&group.name, dead_letters);
@@ -149,21 +144,17 @@ impl RegistryCoordinator {
     }
 
     /// Creates the topic for abandoned transactions, when this broker first abandons one.
-    pub(crate) fn ensure_abandoned_txn_topic<M: Memory>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        out: &mut Outbox<M::Block>,
-    ) {
+    pub(crate) fn ensure_abandoned_txn_topic(&mut self, cx: &mut ShardContext, out: &mut Outbox) {
         let name = names::ABANDONED_TRANSACTIONS_TOPIC.to_owned();
         let settings = TopicSettings { name, ..cx.retry_or_dlq_topic_settings("", false) };
         self.ensure_topic(cx, settings, out);
     }
 
-    pub(crate) fn ensure_topic<M: Memory>(
+    pub(crate) fn ensure_topic(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         settings: TopicSettings,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         if cx.state.registry.is_change_in_progress(&settings.name)
             || cx.state.registry.topic_named(&settings.name).is_some()
@@ -178,12 +169,12 @@ impl RegistryCoordinator {
         self.submit_change(cx, origin, RegistryOp::Topic { id, settings }, None, out);
     }
 
-    pub(crate) fn delete_group<M: Memory>(
+    pub(crate) fn delete_group(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         reply_to: ReplyTo,
         table: &[u8],
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> RequestResult {
         let request = parse_table::<DeleteGroup<'_>>(table)?;
         self.check_can_change_on_full_disk(cx)?;
@@ -203,7 +194,7 @@ impl RegistryCoordinator {
     }
 }
 
-impl<M: Memory> ShardContext<M> {
+impl ShardContext {
     /// Checks that the broker may have one more group. Those that are being created count.
     pub(crate) fn check_group_fits(&self, name: &str) -> RequestResult {
         let max = self.config.groups;
@@ -248,12 +239,7 @@ impl<M: Memory> ShardContext<M> {
     }
 
     /// Responds with a group, or without one if it was deleted meanwhile.
-    pub(crate) fn respond_with_group(
-        &mut self,
-        reply_to: ReplyTo,
-        name: &str,
-        out: &mut Outbox<M::Block>,
-    ) {
+    pub(crate) fn respond_with_group(&mut self, reply_to: ReplyTo, name: &str, out: &mut Outbox) {
         let Some(group) = self.state.registry.group_named(name).cloned() else {
             self.respond(reply_to, out, |fbb| {
                 GroupAnswer::create(fbb, &GroupAnswerArgs::default())
@@ -267,15 +253,15 @@ impl<M: Memory> ShardContext<M> {
     }
 
     /// Asks the home shard to create a group.
-    pub(super) fn request_group_creation(&mut self, name: &str, out: &mut Outbox<M::Block>) {
+    pub(super) fn request_group_creation(&mut self, name: &str, out: &mut Outbox) {
         let message = PeerMessage::EnsureGroup { name: name.to_owned() };
         self.send_to_shard(HOME_SHARD, message, out);
     }
 }
 
 /// The settings of a group, or the defaults, with the fields that a request names.
-fn read_settings<M: Memory>(
-    cx: &ShardContext<M>,
+fn read_settings(
+    cx: &ShardContext,
     name: &str,
     table: Option<admin::GroupSettings<'_>>,
 ) -> Result<GroupSettings, RequestError> {
@@ -286,8 +272,8 @@ fn read_settings<M: Memory>(
         .map_err(|reason| request_error(Status::BadRequest, format!("group {name}: {reason}")))
 }
 
-pub(super) fn find_group<'a, M: Memory>(
-    cx: &'a ShardContext<M>,
+pub(super) fn find_group<'a>(
+    cx: &'a ShardContext,
     name: &str,
 ) -> Result<&'a RegisteredGroup, RequestError> {
     names::check_group(name).map_err(|e| request_error(Status::BadName, e.to_string()))?;
@@ -297,11 +283,11 @@ pub(super) fn find_group<'a, M: Memory>(
     })
 }
 
-pub(crate) fn list_groups<M: Memory>(
-    cx: &mut ShardContext<M>,
+pub(crate) fn list_groups(
+    cx: &mut ShardContext,
     reply_to: ReplyTo,
     table: &[u8],
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) -> RequestResult {
     let request = parse_table::<ListGroups<'_>>(table)?;
     let prefix = request.prefix().unwrap_or_default();
@@ -322,12 +308,12 @@ pub(crate) fn list_groups<M: Memory>(
     Ok(())
 }
 
-pub(crate) fn describe_group<M: Memory>(
-    cx: &mut ShardContext<M>,
+pub(crate) fn describe_group(
+    cx: &mut ShardContext,
     groups: &mut GroupCoordinator,
     reply_to: ReplyTo,
     table: &[u8],
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) -> RequestResult {
     let now = cx.now;
     let request = parse_table::<DescribeGroup<'_>>(table)?;

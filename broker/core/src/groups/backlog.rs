@@ -10,7 +10,7 @@
 
 use crate::context::ShardContext;
 use crate::context::index_reads::prefetch_pages;
-use crate::interface::{Memory, Outbox};
+use crate::interface::Outbox;
 use crate::peer::QueueId;
 use crate::queue::locate::{IndexPageRange, LocateResult, locate};
 use crate::queue::{EntryLocation, Queue};
@@ -71,9 +71,9 @@ impl BacklogTracker {
 
     /// All queues of consumed topics after this one, in order. [`END_OF_TOPIC`] follows each topic,
     /// so that a caller who takes a bounded number does bounded work.
-    pub(super) fn group_queues_after<M: Memory>(
+    pub(super) fn group_queues_after(
         &self,
-        cx: &ShardContext<M>,
+        cx: &ShardContext,
         last: GroupQueueKey,
     ) -> impl Iterator<Item = GroupQueueKey> {
         let first = self.next_group_topic_pair(cx, (last.0, last.1.topic));
@@ -85,22 +85,14 @@ impl BacklogTracker {
         keys.filter(move |key| *key > last)
     }
 
-    fn next_group_topic_pair<M: Memory>(
-        &self,
-        cx: &ShardContext<M>,
-        first: (u32, u32),
-    ) -> Option<(u32, u32)> {
+    fn next_group_topic_pair(&self, cx: &ShardContext, first: (u32, u32)) -> Option<(u32, u32)> {
         let learned = self.group_topic_pairs.range(first..).next().copied();
         next_pair_with_consumer_state(cx, first).into_iter().chain(learned).min()
     }
 
     /// Returns a group's backlog in a queue, or `None` if the queue never had a message, or is
     /// closed by a move.
-    pub(super) fn backlog<M: Memory>(
-        &self,
-        cx: &ShardContext<M>,
-        key: GroupQueueKey,
-    ) -> Option<QueueBacklog> {
+    pub(super) fn backlog(&self, cx: &ShardContext, key: GroupQueueKey) -> Option<QueueBacklog> {
         let (group, id) = key;
         let queue =
             cx.state.queues.get(id).filter(|_| !cx.state.registry.is_queue_closed_by_move(id))?;
@@ -134,12 +126,12 @@ impl BacklogTracker {
     /// Keeps the time of a group's next message for when its entry has left the memory, and looks
     /// it up if only an old lower bound is known. Returns the time, as in
     /// [`QueueBacklog::oldest_store_ms`].
-    pub(super) fn update_oldest_time<M: Memory>(
+    pub(super) fn update_oldest_time(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         key: GroupQueueKey,
         backlog: QueueBacklog,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> i64 {
         let Some(slot) = cx.state.queues.slot(key.1) else { return backlog.oldest_store_ms };
         if backlog.oldest_store_ms <= 0 {
@@ -179,9 +171,9 @@ impl BacklogTracker {
     }
 
     /// Lower bound of the store time of the first readable message at or after this offset.
-    fn store_time_bound<M: Memory>(
+    fn store_time_bound(
         &self,
-        cx: &ShardContext<M>,
+        cx: &ShardContext,
         key: GroupQueueKey,
         queue: &Queue,
         from: u64,
@@ -207,10 +199,7 @@ impl BacklogTracker {
 }
 
 /// The queues that a topic has on this shard, in order, and then [`END_OF_TOPIC`].
-pub(super) fn queue_keys_of<M: Memory>(
-    cx: &ShardContext<M>,
-    (group, topic): (u32, u32),
-) -> Vec<GroupQueueKey> {
+pub(super) fn queue_keys_of(cx: &ShardContext, (group, topic): (u32, u32)) -> Vec<GroupQueueKey> {
     let queues = &cx.state.queues;
     let ids = queues.slots_of(topic).iter().map(|slot| queues.at(*slot).id);
     let ids = ids.chain([QueueId { topic, queue: END_OF_TOPIC }]);
@@ -221,8 +210,8 @@ pub(super) fn queue_keys_of<M: Memory>(
 
 /// The first pair of group and topic, at or after this one, for which this shard has an offset, an
 /// owner or a pop.
-fn next_pair_with_consumer_state<M: Memory>(
-    cx: &ShardContext<M>,
+fn next_pair_with_consumer_state(
+    cx: &ShardContext,
     (group, topic): (u32, u32),
 ) -> Option<(u32, u32)> {
     let first = (group, QueueId { topic, queue: 0 });

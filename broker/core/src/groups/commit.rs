@@ -4,7 +4,7 @@
 use crate::context::ShardContext;
 use crate::context::deferred::DeferredStep;
 use crate::groups::gaps::{CommittedGaps, QueueTakeover, check_gaps};
-use crate::interface::{Memory, Outbox};
+use crate::interface::Outbox;
 use crate::lookup::{ActiveLookups, QueueTimeSearch};
 use crate::peer::{QueueId, QueueOwnership, decode_member_id, encode_member_id};
 use crate::request::{ReplyTo, RequestResult, check_queue_count, no_queues_error, parse_table};
@@ -28,7 +28,7 @@ const SEARCH_EARLIEST: i64 = -1;
 /// The timestamp with which `SearchOffsets` requests the high watermark.
 const SEARCH_LATEST: i64 = -2;
 
-impl<M: Memory> ShardContext<M> {
+impl ShardContext {
     /// Returns the group's start offset in each queue; -1 if none is recorded.
     pub(super) fn start_offsets_of<'a>(
         &self,
@@ -43,11 +43,11 @@ impl<M: Memory> ShardContext<M> {
     }
 }
 
-pub(crate) fn commit_offsets<M: Memory>(
-    cx: &mut ShardContext<M>,
+pub(crate) fn commit_offsets(
+    cx: &mut ShardContext,
     reply_to: ReplyTo,
     table: &[u8],
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) -> RequestResult {
     let now = cx.now;
     let request = parse_table::<CommitOffsets<'_>>(table)?;
@@ -110,14 +110,14 @@ pub(crate) fn commit_offsets<M: Memory>(
 }
 
 /// Whether a gateway's consumer commits a position that it should have left.
-fn is_from_before_reset<M: Memory>(cx: &ShardContext<M>, reader: QueueReader, offset: u64) -> bool {
+fn is_from_before_reset(cx: &ShardContext, reader: QueueReader, offset: u64) -> bool {
     let (group, queue, _) = reader;
     cx.state.offsets.get(group, queue).is_reset_pending
         || !cx.state.pops.skipped.admits_commit(reader, offset, cx.resume_offset(group, queue))
 }
 
 /// Counts the attempts that a commit ends, before it is applied. An orderly consumer commits its failures.
-fn count_attempts<M: Memory>(cx: &mut ShardContext<M>, commit: CommittedOffset) {
+fn count_attempts(cx: &mut ShardContext, commit: CommittedOffset) {
     let CommittedOffset { group, queue, offset, failed_attempts: attempts } = commit;
     let from = cx.resume_offset(group, queue);
     let Some(advanced) = offset.checked_sub(from) else { return };
@@ -128,8 +128,8 @@ fn count_attempts<M: Memory>(cx: &mut ShardContext<M>, commit: CommittedOffset) 
     window.record_failures(attempts.saturating_sub(counted).into(), cx.now.mono_us);
 }
 
-fn commit_status<M: Memory>(
-    cx: &ShardContext<M>,
+fn commit_status(
+    cx: &ShardContext,
     group: u32,
     queue: QueueId,
     entry: &CommitEntry,
@@ -146,11 +146,11 @@ fn commit_status<M: Memory>(
     }
 }
 
-pub(crate) fn reset_offsets<M: Memory>(
-    cx: &mut ShardContext<M>,
+pub(crate) fn reset_offsets(
+    cx: &mut ShardContext,
     reply_to: ReplyTo,
     table: &[u8],
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) -> RequestResult {
     let now = cx.now;
     let request = parse_table::<ResetOffsets<'_>>(table)?;
@@ -189,12 +189,7 @@ pub(crate) fn reset_offsets<M: Memory>(
 /// Makes the owner of a queue start again under the next generation: what it read before no longer
 /// counts, nor do commits under the old generation. Its fetch completes, and the group's shard then
 /// reports the new generation to it.
-pub(super) fn fence_owner<M: Memory>(
-    cx: &mut ShardContext<M>,
-    group: u32,
-    queue: QueueId,
-    out: &mut Outbox<M::Block>,
-) {
+pub(super) fn fence_owner(cx: &mut ShardContext, group: u32, queue: QueueId, out: &mut Outbox) {
     let progress = cx.state.offsets.get(group, queue);
     let Some(name) = cx.state.registry.group(group).map(|group| group.name.as_str()) else {
         return;
@@ -214,11 +209,11 @@ pub(super) fn fence_owner<M: Memory>(
 /// Records an ownership, which takes effect at once. Fetches and pops that wait at the queue are
 /// served again, so those of the old owner end. The group's shard is notified when the record is
 /// durable.
-pub(crate) fn append_ownership_record<M: Memory>(
-    cx: &mut ShardContext<M>,
+pub(crate) fn append_ownership_record(
+    cx: &mut ShardContext,
     ownership: QueueOwnership,
     group_shard: u16,
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) {
     let now = cx.now;
     // promise: one-owner
@@ -239,7 +234,7 @@ pub(crate) fn append_ownership_record<M: Memory>(
 }
 
 /// Wakes the fetches and pops that wait on a queue.
-pub(crate) fn wake_queue<M: Memory>(cx: &mut ShardContext<M>, queue: QueueId) {
+pub(crate) fn wake_queue(cx: &mut ShardContext, queue: QueueId) {
     if let Some(slot) = cx.state.queues.slot(queue) {
         let waiting = std::mem::take(&mut cx.state.queues.at_mut(slot).waiters);
         cx.wake(waiting);
@@ -248,13 +243,13 @@ pub(crate) fn wake_queue<M: Memory>(cx: &mut ShardContext<M>, queue: QueueId) {
 
 /// Records the committed offsets. The response follows when the device has taken the record, or
 /// with `durable` when it is durable.
-fn log_commits_and_respond<M: Memory>(
-    cx: &mut ShardContext<M>,
+fn log_commits_and_respond(
+    cx: &mut ShardContext,
     commits: &[CommittedOffset],
     results: &[CommitResult],
     durable: bool,
     reply_to: ReplyTo,
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) {
     let now = cx.now;
     let build = |fbb: &mut ringmq_schema::flatbuffers::FlatBufferBuilder<'static>| {
@@ -280,11 +275,11 @@ fn log_commits_and_respond<M: Memory>(
     cx.respond_at_log_position(end, durable, reply_to, build);
 }
 
-pub(crate) fn query_offsets<M: Memory>(
-    cx: &mut ShardContext<M>,
+pub(crate) fn query_offsets(
+    cx: &mut ShardContext,
     reply_to: ReplyTo,
     table: &[u8],
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) -> RequestResult {
     let request = parse_table::<QueryOffsets<'_>>(table)?;
     let group = request.group();
@@ -352,12 +347,12 @@ pub(crate) fn query_offsets<M: Memory>(
     Ok(())
 }
 
-pub(crate) fn search_offsets<M: Memory>(
-    cx: &mut ShardContext<M>,
-    lookups: &mut ActiveLookups<M::Block>,
+pub(crate) fn search_offsets(
+    cx: &mut ShardContext,
+    lookups: &mut ActiveLookups,
     reply_to: ReplyTo,
     table: &[u8],
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) -> RequestResult {
     let request = parse_table::<SearchOffsets<'_>>(table)?;
     let queues = request.queues().ok_or_else(no_queues_error)?;

@@ -14,7 +14,7 @@ use crate::context::ShardContext;
 use crate::format::DataFormat;
 use crate::groups::admin::find_group;
 use crate::groups::retry::{copy_for_retry_or_dlq, retry_or_dlq_queue};
-use crate::interface::{Memory, Outbox};
+use crate::interface::Outbox;
 use crate::peer::QueueId;
 use crate::produce::check_payloads;
 use crate::queue::Queue;
@@ -45,11 +45,11 @@ enum RedeliveryRoute {
     OriginalMayHaveMoved,
 }
 
-pub(crate) fn retry_dead_letter<M: Memory>(
-    cx: &mut ShardContext<M>,
+pub(crate) fn retry_dead_letter(
+    cx: &mut ShardContext,
     reply_to: ReplyTo,
     frame: Frame<'_>,
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) -> RequestResult {
     let request = parse_table::<RetryLetter<'_>>(frame.table)?;
     let id = QueueId { topic: request.topic(), queue: request.queue() };
@@ -106,11 +106,11 @@ pub(crate) fn retry_dead_letter<M: Memory>(
     Ok(())
 }
 
-pub(crate) fn discard_dead_letters<M: Memory>(
-    cx: &mut ShardContext<M>,
+pub(crate) fn discard_dead_letters(
+    cx: &mut ShardContext,
     reply_to: ReplyTo,
     table: &[u8],
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) -> RequestResult {
     let request = parse_table::<DiscardLetters<'_>>(table)?;
     let id = QueueId { topic: request.topic(), queue: request.queue() };
@@ -140,11 +140,11 @@ pub(crate) fn discard_dead_letters<M: Memory>(
     Ok(())
 }
 
-pub(crate) fn list_handled_dead_letters<M: Memory>(
-    cx: &mut ShardContext<M>,
+pub(crate) fn list_handled_dead_letters(
+    cx: &mut ShardContext,
     reply_to: ReplyTo,
     table: &[u8],
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) -> RequestResult {
     let request = parse_table::<ListHandled<'_>>(table)?;
     let id = QueueId { topic: request.topic(), queue: request.queue() };
@@ -164,7 +164,7 @@ pub(crate) fn list_handled_dead_letters<M: Memory>(
 }
 
 /// The name of the group whose dead letters a queue has. They outlive the group.
-fn dead_letter_group<M: Memory>(cx: &ShardContext<M>, id: QueueId) -> Result<&str, RequestError> {
+fn dead_letter_group(cx: &ShardContext, id: QueueId) -> Result<&str, RequestError> {
     let name = &cx.topic_of_served_queue(id)?.settings.name;
     name.strip_prefix(names::DEAD_LETTER_PREFIX).ok_or_else(|| {
         request_error(Status::BadRequest, format!("{name} is not a dead-letter topic"))
@@ -172,8 +172,8 @@ fn dead_letter_group<M: Memory>(cx: &ShardContext<M>, id: QueueId) -> Result<&st
 }
 
 /// The queue, if it reaches this offset. A mark beyond its end would hide future dead letters.
-fn queue_if_offset_in_range<M: Memory>(
-    cx: &ShardContext<M>,
+fn queue_if_offset_in_range(
+    cx: &ShardContext,
     id: QueueId,
     end: u64,
 ) -> Result<&Queue, RequestError> {
@@ -184,8 +184,8 @@ fn queue_if_offset_in_range<M: Memory>(
 }
 
 /// Chooses how to redeliver a dead letter. Rejects one that no consumer of the group would get.
-fn redelivery_route<M: Memory>(
-    cx: &ShardContext<M>,
+fn redelivery_route(
+    cx: &ShardContext,
     group: u32,
     run: &[u8],
     to_retries: bool,
@@ -229,13 +229,13 @@ fn redelivery_route<M: Memory>(
 }
 
 /// Makes a message available to a group that pops, when and with the attempts that `flight` says.
-pub(super) fn requeue_for_pop<M: Memory>(
-    cx: &mut ShardContext<M>,
+pub(super) fn requeue_for_pop(
+    cx: &mut ShardContext,
     group: u32,
     id: QueueId,
     offset: u64,
     flight: InFlightMessage,
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) -> RequestResult {
     let is_readable = |slot: &u32| {
         let queue = cx.state.queues.at(*slot);

@@ -4,7 +4,7 @@
 
 use crate::context::ShardContext;
 use crate::groups::subscriptions::TopicSubscription;
-use crate::interface::{Memory, Outbox};
+use crate::interface::Outbox;
 use crate::peer::PeerMessage;
 use crate::selection::FilterSelection;
 use ringmq_schema::names::RETRY_PREFIX;
@@ -28,12 +28,12 @@ pub(super) struct FilterUpdates {
 
 impl FilterUpdates {
     /// Sends what has changed, given all subscriptions of a group.
-    pub(super) fn send<'a, M: Memory>(
+    pub(super) fn send<'a>(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         group: u32,
         subscriptions: impl Iterator<Item = &'a TopicSubscription>,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         let broker: Arc<str> = cx.config.broker.as_str().into();
         let mut current: BTreeMap<u32, SentFilters> = BTreeMap::new();

@@ -12,7 +12,7 @@ use crate::context::ShardContext;
 use crate::format::DataFormat;
 use crate::groups::commit::fence_owner;
 use crate::groups::gaps::CommittedGaps;
-use crate::interface::{Action, Memory, Outbox};
+use crate::interface::{Action, Outbox};
 use crate::peer::{GroupMemberId, QueueId};
 use crate::selection::FilterSelection;
 use crate::state::group_filters::GroupAndTopic;
@@ -22,13 +22,13 @@ use crate::state::skipped::{SkippedMessages, UNKNOWN_READER};
 use ringmq_schema::record::RecordKind;
 use std::collections::BTreeMap;
 
-impl<M: Memory> ShardContext<M> {
+impl ShardContext {
     /// Handles [`SubscribedFilters`](crate::peer::PeerMessage::SubscribedFilters).
     pub(crate) fn set_subscribed_filters(
         &mut self,
         key: GroupAndTopic,
         filters: &[FilterSelection],
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         // A filter that has long been idle must not seem to run beside these.
         self.settle_filters(key, false, out);
@@ -43,7 +43,7 @@ impl<M: Memory> ShardContext<M> {
         &mut self,
         key: GroupAndTopic,
         is_blocked: bool,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         if self.stopping || self.check_can_write_cleanup().is_err() {
             return;
@@ -76,7 +76,7 @@ impl<M: Memory> ShardContext<M> {
         }
     }
 
-    fn report_expired_filter(&self, (group, topic): GroupAndTopic, out: &mut Outbox<M::Block>) {
+    fn report_expired_filter(&self, (group, topic): GroupAndTopic, out: &mut Outbox) {
         let states = self.state.pops.iter_from((group, QueueId { topic, queue: 0 }));
         let states = states.take_while(|(of, id, _)| (*of, id.topic) == (group, topic));
         let left: usize = states.map(|(.., state)| state.unclaimed_count()).sum();
@@ -96,7 +96,7 @@ impl<M: Memory> ShardContext<M> {
         &mut self,
         key: GroupAndTopic,
         ops: &mut PopOpWriter,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> Vec<CommittedOffset> {
         let is_uniform = self.state.pops.filters.count(key) < 2;
         let mut commits = Vec::new();
@@ -173,7 +173,7 @@ impl<M: Memory> ShardContext<M> {
 
     /// Makes the readers of groups with differing filters begin again at the committed offset, because
     /// a shard that starts does not know what they have skipped.
-    pub(crate) fn restart_readers_with_differing_filters(&mut self, out: &mut Outbox<M::Block>) {
+    pub(crate) fn restart_readers_with_differing_filters(&mut self, out: &mut Outbox) {
         for (group, topic) in Vec::from_iter(self.state.pops.filters.differing(..)) {
             for queue in Vec::from_iter(self.state.offsets.queues_of(group, topic)) {
                 fence_owner(self, group, queue, out);

@@ -9,7 +9,7 @@
 
 use crate::context::ShardContext;
 use crate::format::DataFormat;
-use crate::interface::{Memory, Outbox};
+use crate::interface::Outbox;
 use crate::peer::QueueId;
 use crate::request::{RequestResult, request_error};
 use crate::state::in_flight::{DeliveryNote, InFlightMessage};
@@ -68,7 +68,7 @@ pub(super) fn check_gaps(request: &CommitOffsets<'_>) -> RequestResult {
     Err(request_error(Status::BadRequest, text))
 }
 
-impl<M: Memory> ShardContext<M> {
+impl ShardContext {
     /// Brings the pop state of a queue up to an accepted commit. Returns whether the commit's gaps are kept.
     pub(super) fn settle_commit(
         &mut self,
@@ -76,7 +76,7 @@ impl<M: Memory> ShardContext<M> {
         offset: u64,
         gaps: Option<CommittedGaps>,
         ops: &mut PopOpWriter,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> bool {
         let kept = gaps.filter(|gaps| self.can_store_gaps(group, id, gaps));
         let keeps_gaps = kept.is_some();

@@ -7,7 +7,7 @@ use crate::groups::heartbeat::GroupCoordinator;
 use crate::groups::members::PendingHeartbeat;
 use crate::groups::subscriptions::{TopicSubscription, read_subscription};
 use crate::id_base;
-use crate::interface::{ConnectionId, Memory, Outbox};
+use crate::interface::{ConnectionId, Outbox};
 use crate::peer::{QueueId, decode_member_id};
 use crate::request::{
     ReplyTo, RequestError, RequestResult, check_queue_count, parse_table, request_error,
@@ -21,12 +21,12 @@ use std::collections::BTreeSet;
 
 impl GroupCoordinator {
     /// Serves `ShareGroup`.
-    pub(crate) fn handle_share_group<M: Memory>(
+    pub(crate) fn handle_share_group(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         reply_to: ReplyTo,
         table: &[u8],
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> RequestResult {
         let request = parse_table::<ShareGroup<'_>>(table)?;
         let name = request.group();
@@ -67,9 +67,9 @@ impl GroupCoordinator {
         Ok(())
     }
 
-    fn read_consumers<M: Memory>(
+    fn read_consumers(
         &self,
-        cx: &ShardContext<M>,
+        cx: &ShardContext,
         request: &ShareGroup<'_>,
     ) -> Result<BTreeSet<String>, RequestError> {
         let named = request.consumers().unwrap_or_default();
@@ -106,12 +106,7 @@ impl GroupCoordinator {
     }
 
     /// Schedules a rebalance of the group with this name, if it has members.
-    fn schedule_rebalance_by_name<M: Memory>(
-        &mut self,
-        cx: &ShardContext<M>,
-        name: &str,
-        retarget: bool,
-    ) {
+    fn schedule_rebalance_by_name(&mut self, cx: &ShardContext, name: &str, retarget: bool) {
         if let Some(group) = cx.state.registry.group_named(name) {
             let id = group.id;
             self.filter_updates.outdated_groups.insert(id);
@@ -120,11 +115,11 @@ impl GroupCoordinator {
     }
 
     /// Completes the long polls of gateways that have an update or have timed out.
-    pub(super) fn respond_to_gateways<M: Memory>(
+    pub(super) fn respond_to_gateways(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         name: &str,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         let Some(rebalance) = self.client_rebalances.get_mut(name) else { return };
         for poll in rebalance.take_due_polls(cx.now.mono_us) {
@@ -143,11 +138,7 @@ impl GroupCoordinator {
     }
 
     /// Checks deadlines: silent gateways, and long polls that are due.
-    pub(super) fn tick_gateways<M: Memory>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        out: &mut Outbox<M::Block>,
-    ) {
+    pub(super) fn tick_gateways(&mut self, cx: &mut ShardContext, out: &mut Outbox) {
         let now_us = cx.now.mono_us;
         let grace_us = cx.config.reconnect_ms * 1000;
         let names: Vec<String> = self.client_rebalances.keys().cloned().collect();
@@ -167,11 +158,11 @@ impl GroupCoordinator {
     }
 
     /// Rejects the long polls of all gateways because the shard stops; they retry.
-    pub(super) fn abort_gateway_polls<M: Memory>(
+    pub(super) fn abort_gateway_polls(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         error: &RequestError,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         for mut rebalance in std::mem::take(&mut self.client_rebalances).into_values() {
             for poll in rebalance.take_all_polls() {
@@ -183,18 +174,15 @@ impl GroupCoordinator {
 
 /// Decodes the subscriptions of a gateway's consumers. One with an invalid filter fetches nothing, and
 /// must not keep the other consumers from their queues.
-fn read_subscriptions<M: Memory>(
-    cx: &mut ShardContext<M>,
-    request: &ShareGroup<'_>,
-) -> Vec<TopicSubscription> {
+fn read_subscriptions(cx: &mut ShardContext, request: &ShareGroup<'_>) -> Vec<TopicSubscription> {
     let all = request.subscriptions().into_iter().flatten();
     all.filter_map(|it| read_subscription(cx, &it).ok()).collect()
 }
 
 /// Decodes the queues that a gateway's consumers keep, except those of topics that this broker does
 /// not have.
-fn read_kept_queues<M: Memory>(
-    cx: &ShardContext<M>,
+fn read_kept_queues(
+    cx: &ShardContext,
     request: &ShareGroup<'_>,
 ) -> Result<BTreeSet<QueueId>, RequestError> {
     let kept = request.kept().unwrap_or_default();
@@ -210,11 +198,11 @@ fn read_kept_queues<M: Memory>(
     Ok(queues.flatten().collect())
 }
 
-fn respond_to_gateway<M: Memory>(
-    cx: &mut ShardContext<M>,
+fn respond_to_gateway(
+    cx: &mut ShardContext,
     rebalance: &ClientRebalance,
     poll: PendingHeartbeat,
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) {
     let ids = rebalance.sorted_consumer_ids();
     let version = rebalance.version;

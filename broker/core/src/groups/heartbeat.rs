@@ -13,7 +13,7 @@ use crate::groups::members::{
 use crate::groups::start_offsets::PendingGroupStarts;
 use crate::groups::subscriptions::read_subscription;
 use crate::id_base;
-use crate::interface::{Action, Memory, Now, Outbox};
+use crate::interface::{Action, Now, Outbox};
 use crate::leave_reason::MemberLeaveReason;
 use crate::peer::{
     GroupMemberId, GroupSettings, PeerMessage, QueueId, QueueOwnership, decode_member_id,
@@ -84,12 +84,12 @@ impl GroupCoordinator {
         GroupCoordinator { last_tick_us: now.mono_us, ..GroupCoordinator::default() }
     }
 
-    pub(crate) fn handle_heartbeat<M: Memory>(
+    pub(crate) fn handle_heartbeat(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         reply_to: ReplyTo,
         table: &[u8],
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> RequestResult {
         let request = parse_table::<GroupHeartbeat<'_>>(table)?;
         let heartbeat = read_heartbeat(cx, &request, reply_to)?;
@@ -115,11 +115,11 @@ impl GroupCoordinator {
     }
 
     /// Has an unknown group created on first use, or rejects the heartbeat.
-    fn create_group_and_wait<M: Memory>(
+    fn create_group_and_wait(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         heartbeat: MemberHeartbeat,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> RequestResult {
         let now = cx.now;
         let name = heartbeat.group.clone();
@@ -151,12 +151,12 @@ impl GroupCoordinator {
     }
 
     /// Lets the members that waited for a new group join it.
-    pub(crate) fn on_group_created<M: Memory>(
+    pub(crate) fn on_group_created(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         id: u32,
         name: &str,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         cx.state.pops.set_attempts_max(id, cx.max_attempts(id));
         self.filter_updates.outdated_groups.insert(id);
@@ -176,9 +176,9 @@ impl GroupCoordinator {
         }
     }
 
-    pub(super) fn group_state<M: Memory>(
+    pub(super) fn group_state(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         id: u32,
     ) -> &mut ConsumerGroupState {
         let first_version =
@@ -189,12 +189,12 @@ impl GroupCoordinator {
             .or_insert_with(|| ConsumerGroupState::new(id, first_version, grace_end_us))
     }
 
-    fn apply_heartbeat<M: Memory>(
+    fn apply_heartbeat(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         id: u32,
         heartbeat: &MemberHeartbeat,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> RequestResult {
         let now = cx.now;
         let members_max = cx.config.members;
@@ -245,12 +245,12 @@ impl GroupCoordinator {
         Ok(())
     }
 
-    pub(crate) fn handle_leave<M: Memory>(
+    pub(crate) fn handle_leave(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         reply_to: ReplyTo,
         table: &[u8],
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> RequestResult {
         let request = parse_table::<GroupLeave<'_>>(table)?;
         let name = request.group();
@@ -297,7 +297,7 @@ impl GroupCoordinator {
 
     /// Recomputes a group's target assignment if it is stale. While members are joining it waits.
     /// Returns the number of topics, counted on each broker.
-    fn update_target_assignment<M: Memory>(&mut self, cx: &mut ShardContext<M>, id: u32) -> usize {
+    fn update_target_assignment(&mut self, cx: &mut ShardContext, id: u32) -> usize {
         let Some(state) = self.groups.get_mut(&id) else { return 0 };
         if state.join_window.is_open() || !std::mem::take(&mut state.is_target_stale) {
             return 0;
@@ -332,9 +332,9 @@ impl GroupCoordinator {
 
     /// Adds the topic's placement on each broker that has it. For this broker the local registry is
     /// used, not the name servers.
-    fn collect_placements<M: Memory>(
+    fn collect_placements(
         &self,
-        cx: &ShardContext<M>,
+        cx: &ShardContext,
         topic: &str,
         placements: &mut Vec<TopicQueuesOnBroker>,
     ) {
@@ -372,12 +372,7 @@ impl GroupCoordinator {
 
     /// Moves a group towards its target assignment: asks the queues' shards to record new owners,
     /// and responds to members.
-    fn reconcile_assignment<M: Memory>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        id: u32,
-        out: &mut Outbox<M::Block>,
-    ) {
+    fn reconcile_assignment(&mut self, cx: &mut ShardContext, id: u32, out: &mut Outbox) {
         let now = cx.now;
         let topics = self.update_target_assignment(cx, id);
         let Some(state) = self.groups.get_mut(&id) else { return };
@@ -399,13 +394,13 @@ impl GroupCoordinator {
         self.respond_to_locks(cx, id, out);
     }
 
-    fn respond_to_heartbeat<M: Memory>(
+    fn respond_to_heartbeat(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         id: u32,
         member: GroupMemberId,
         poll: PendingHeartbeat,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         let Some(state) = self.groups.get(&id) else { return };
         let Some(found) = state.members.get(&member) else { return };
@@ -444,11 +439,7 @@ impl GroupCoordinator {
     }
 
     /// Reconciles all groups that have changed: once per step, however many changes there were.
-    pub(crate) fn reconcile_all<M: Memory>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        out: &mut Outbox<M::Block>,
-    ) {
+    pub(crate) fn reconcile_all(&mut self, cx: &mut ShardContext, out: &mut Outbox) {
         let now = cx.now;
         while let Some(id) = self.filter_updates.outdated_groups.pop_first() {
             let Some(group) = cx.state.registry.group(id) else { continue };
@@ -470,9 +461,9 @@ impl GroupCoordinator {
     }
 
     /// A queue's shard has recorded an ownership that was `accepted`, or reports the one that it has.
-    pub(crate) fn on_ownership_recorded<M: Memory>(
+    pub(crate) fn on_ownership_recorded(
         &mut self,
-        cx: &ShardContext<M>,
+        cx: &ShardContext,
         ownership: &QueueOwnership,
         accepted: bool,
     ) {
@@ -492,11 +483,7 @@ impl GroupCoordinator {
     }
 
     /// Restores the owner of a queue, which the queue's shard reports at startup.
-    pub(crate) fn restore_owner<M: Memory>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        ownership: &QueueOwnership,
-    ) {
+    pub(crate) fn restore_owner(&mut self, cx: &mut ShardContext, ownership: &QueueOwnership) {
         let state = self.group_state(cx, ownership.group);
         state.restore_lock_lease(ownership, cx.now.mono_us);
         state.restore_owner(ownership);
@@ -536,12 +523,7 @@ impl GroupCoordinator {
     }
 
     /// Drops a deleted group, and rejects its pending requests.
-    pub(crate) fn on_group_deleted<M: Memory>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        id: u32,
-        out: &mut Outbox<M::Block>,
-    ) {
+    pub(crate) fn on_group_deleted(&mut self, cx: &mut ShardContext, id: u32, out: &mut Outbox) {
         let error = request_error(Status::UnknownGroup, "the group was deleted");
         self.abort_group_starts(cx, Some(id), &error, out);
         self.abort_lock_requests(cx, Some(id), &error, out);
@@ -567,7 +549,7 @@ impl GroupCoordinator {
     }
 
     /// Checks deadlines: silent members, queues to revoke, heartbeats that are due.
-    pub(crate) fn tick<M: Memory>(&mut self, cx: &mut ShardContext<M>, out: &mut Outbox<M::Block>) {
+    pub(crate) fn tick(&mut self, cx: &mut ShardContext, out: &mut Outbox) {
         let now = cx.now;
         if now.mono_us < self.last_tick_us + GROUP_TICK_US {
             return;
@@ -620,11 +602,7 @@ impl GroupCoordinator {
     }
 
     /// Rejects all pending group requests because the shard stops; their clients retry.
-    pub(crate) fn abort_all<M: Memory>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        out: &mut Outbox<M::Block>,
-    ) {
+    pub(crate) fn abort_all(&mut self, cx: &mut ShardContext, out: &mut Outbox) {
         let text = format!("broker {} is stopping", cx.config.broker);
         let error = RequestError { retry_after_ms: 500, ..request_error(Status::NotReady, text) };
         self.abort_group_starts(cx, None, &error, out);
@@ -644,8 +622,8 @@ impl GroupCoordinator {
     }
 }
 
-fn read_heartbeat<M: Memory>(
-    cx: &mut ShardContext<M>,
+fn read_heartbeat(
+    cx: &mut ShardContext,
     request: &GroupHeartbeat<'_>,
     reply_to: ReplyTo,
 ) -> Result<MemberHeartbeat, RequestError> {
@@ -704,11 +682,11 @@ fn read_heartbeat<M: Memory>(
     })
 }
 
-fn reject_heartbeat<M: Memory>(
-    cx: &mut ShardContext<M>,
+fn reject_heartbeat(
+    cx: &mut ShardContext,
     poll: PendingHeartbeat,
     error: &RequestError,
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) {
     cx.reject(heartbeat_reply_to(poll.connection, poll.correlation), error, out);
 }

@@ -13,7 +13,7 @@ use crate::attempts::DeliveryAttemptCounts;
 use crate::context::ShardContext;
 use crate::groups::backlog::{BacklogTracker, END_OF_TOPIC, GroupQueueKey};
 use crate::groups::start_offsets::has_consumed;
-use crate::interface::{Memory, Outbox};
+use crate::interface::Outbox;
 use crate::peer::{GroupStartTime, PeerMessage, QueueId, encode_member_id};
 use crate::request::{ReplyTo, RequestResult, check_queue_count, no_queues_error, parse_table};
 use crate::state::in_flight::QueuePopState;
@@ -116,11 +116,7 @@ impl LagTracker {
     }
 
     /// Starts tracking a group's lag in a topic, or stops after its offsets were deleted.
-    pub(crate) fn on_group_start_changed<M: Memory>(
-        &mut self,
-        cx: &ShardContext<M>,
-        start: &GroupStartTime,
-    ) {
+    pub(crate) fn on_group_start_changed(&mut self, cx: &ShardContext, start: &GroupStartTime) {
         let Some(topic) = cx.state.registry.topic_named(&start.topic) else { return };
         match start.consume_from_ms {
             Some(_) => _ = self.backlogs.track((start.group, topic.id)),
@@ -128,11 +124,11 @@ impl LagTracker {
         }
     }
 
-    pub(crate) fn step<M: Memory>(
+    pub(crate) fn step(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         timers: &mut TimerScheduler,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         let now = cx.now;
         match self.next {
@@ -153,12 +149,7 @@ impl LagTracker {
         }
     }
 
-    fn step_groups<M: Memory>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        last: GroupQueueKey,
-        out: &mut Outbox<M::Block>,
-    ) {
+    fn step_groups(&mut self, cx: &mut ShardContext, last: GroupQueueKey, out: &mut Outbox) {
         let keys: Vec<GroupQueueKey> =
             self.backlogs.group_queues_after(cx, last).take(OFFSETS_PER_STEP).collect();
         let mut work = 0;
@@ -191,11 +182,11 @@ impl LagTracker {
 
     /// Adds a group's lag in one queue to the round. Returns how many of its popped messages are
     /// visible again.
-    fn add_queue_lag<M: Memory>(
+    fn add_queue_lag(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         key: GroupQueueKey,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> usize {
         let (group, queue) = key;
         let backlog = self.backlogs.backlog(cx, key);
@@ -217,11 +208,7 @@ impl LagTracker {
     }
 
     /// Whether the other shards must be told that a group consumes a topic. They are told once.
-    fn should_announce_to_shards<M: Memory>(
-        &mut self,
-        cx: &ShardContext<M>,
-        (group, topic): (u32, u32),
-    ) -> bool {
+    fn should_announce_to_shards(&mut self, cx: &ShardContext, (group, topic): (u32, u32)) -> bool {
         let registry = &cx.state.registry;
         if registry.group(group).is_some() && registry.topic(topic).is_some() {
             return self.backlogs.track((group, topic));
@@ -236,9 +223,9 @@ impl LagTracker {
 
     /// Counts unhandled dead letters, topic by topic. Adds to `begun` the groups and topics whose
     /// start is not recorded.
-    fn step_count_dead_letters<M: Memory>(
+    fn step_count_dead_letters(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         timers: &mut TimerScheduler,
         first: u32,
         mut dead_letters: u64,
@@ -281,7 +268,7 @@ impl LagTracker {
     /// Returns the number of messages left to consume. When a drained broker is decommissioned,
     /// messages that no group reads are lost too, so they count. Until a round has counted them,
     /// every message counts.
-    pub(crate) fn left_to_consume<M: Memory>(&self, cx: &ShardContext<M>) -> u64 {
+    pub(crate) fn left_to_consume(&self, cx: &ShardContext) -> u64 {
         if cx.state.registry.is_drained() {
             self.left_to_drain.unwrap_or_else(|| messages_in_other_queues(cx, &BTreeSet::new()))
         } else {
@@ -289,7 +276,7 @@ impl LagTracker {
         }
     }
 
-    fn end_round<M: Memory>(&mut self, cx: &mut ShardContext<M>, timers: &mut TimerScheduler) {
+    fn end_round(&mut self, cx: &mut ShardContext, timers: &mut TimerScheduler) {
         self.next = LagRoundCursor::Idle;
         if timers.is_empty(&cx.state.timer_marks) {
             // Delayed messages that were lost to corruption no longer count as waiting.
@@ -333,11 +320,11 @@ impl LagTracker {
     }
 }
 
-pub(crate) fn query_lag<M: Memory>(
-    cx: &mut ShardContext<M>,
+pub(crate) fn query_lag(
+    cx: &mut ShardContext,
     reply_to: ReplyTo,
     table: &[u8],
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) -> RequestResult {
     let now = cx.now;
     let request = parse_table::<QueryLag<'_>>(table)?;
@@ -399,8 +386,8 @@ fn next_unacked_range(flights: &QueuePopState, from: u64) -> Range<u64> {
     first..first + 1 + more as u64
 }
 
-fn lag_of<M: Memory>(
-    cx: &ShardContext<M>,
+fn lag_of(
+    cx: &ShardContext,
     group: u32,
     id: QueueId,
     flights: Option<&QueuePopState>,
@@ -432,7 +419,7 @@ fn lag_of<M: Memory>(
 }
 
 /// Number of messages in all queues except these, without handled dead letters.
-fn messages_in_other_queues<M: Memory>(cx: &ShardContext<M>, excluded: &BTreeSet<QueueId>) -> u64 {
+fn messages_in_other_queues(cx: &ShardContext, excluded: &BTreeSet<QueueId>) -> u64 {
     (0..cx.state.queues.slot_count())
         .filter(|slot| cx.state.queues.is_live(*slot))
         .map(|slot| cx.state.queues.at(slot))

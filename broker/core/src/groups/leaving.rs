@@ -2,18 +2,18 @@
 
 use crate::context::ShardContext;
 use crate::groups::members::GroupMemberState;
-use crate::interface::{Action, Memory, Outbox};
+use crate::interface::{Action, Outbox};
 use crate::leave_reason::{MemberDeparture, MemberLeaveReason};
 use crate::peer::GroupMemberId;
 
 /// Counts a member that left, remembers it, and has it logged.
-pub(super) fn record_departure<M: Memory>(
-    cx: &mut ShardContext<M>,
+pub(super) fn record_departure(
+    cx: &mut ShardContext,
     group: u32,
     member: GroupMemberId,
     state: &GroupMemberState,
     reason: MemberLeaveReason,
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) {
     cx.metrics.members_left[reason as usize] += 1;
     let departure =

@@ -8,7 +8,7 @@
 use crate::context::ShardContext;
 use crate::context::checks::{PERM_READ, check_queue_open};
 use crate::groups::heartbeat::GroupCoordinator;
-use crate::interface::{Memory, Outbox};
+use crate::interface::Outbox;
 use crate::peer::{GroupMemberId, QueueId, decode_member_id};
 use crate::request::{
     ReplyTo, RequestError, RequestResult, check_queue_count, no_queues_error, parse_table,
@@ -33,12 +33,12 @@ pub(super) struct PendingLockRequest {
 
 impl GroupCoordinator {
     /// Serves `LockQueues`.
-    pub(crate) fn handle_lock_queues<M: Memory>(
+    pub(crate) fn handle_lock_queues(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         reply_to: ReplyTo,
         table: &[u8],
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> RequestResult {
         let request = parse_table::<LockQueues<'_>>(table)?;
         let name = request.group();
@@ -93,12 +93,7 @@ impl GroupCoordinator {
     }
 
     /// Responds to the lock requests of a group that have nothing more to wait for.
-    pub(super) fn respond_to_locks<M: Memory>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        id: u32,
-        out: &mut Outbox<M::Block>,
-    ) {
+    pub(super) fn respond_to_locks(&mut self, cx: &mut ShardContext, id: u32, out: &mut Outbox) {
         let Some(waiting) = self.pending_locks.remove(&id) else { return };
         let mut has_changed = false;
         for mut pending in waiting {
@@ -132,12 +127,12 @@ impl GroupCoordinator {
     }
 
     /// Rejects the pending lock requests of one group, or of all.
-    pub(super) fn abort_lock_requests<M: Memory>(
+    pub(super) fn abort_lock_requests(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         group: Option<u32>,
         error: &RequestError,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         let ended =
             self.pending_locks.extract_if(.., |id, _| group.is_none_or(|group| group == *id));
@@ -147,7 +142,7 @@ impl GroupCoordinator {
     }
 }
 
-fn is_readable<M: Memory>(cx: &ShardContext<M>, id: QueueId) -> bool {
+fn is_readable(cx: &ShardContext, id: QueueId) -> bool {
     let settings = cx.state.registry.topic(id.topic).map(|topic| &topic.settings);
     settings.is_some_and(|it| it.permission & PERM_READ != 0 && id.queue < it.read_queues)
 }

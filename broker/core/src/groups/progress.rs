@@ -8,7 +8,7 @@ use crate::context::ShardContext;
 use crate::groups::admin::find_group;
 use crate::groups::backlog::{GroupQueueKey, QueueBacklog, queue_keys_of};
 use crate::groups::lag::LagTracker;
-use crate::interface::{Memory, Outbox};
+use crate::interface::Outbox;
 use crate::peer::QueueId;
 use crate::request::{ReplyTo, RequestResult, parse_table, request_error};
 use ringmq_access::AclResource;
@@ -34,12 +34,12 @@ struct GroupTopicProgress {
     is_blocked: bool,
 }
 
-pub(crate) fn list_progress<M: Memory>(
-    cx: &mut ShardContext<M>,
+pub(crate) fn list_progress(
+    cx: &mut ShardContext,
     lags: &LagTracker,
     reply_to: ReplyTo,
     table: &[u8],
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) -> RequestResult {
     let request = parse_table::<ListProgress<'_>>(table)?;
     let only = match request.group().map(|name| find_group(cx, name)) {
@@ -126,11 +126,7 @@ pub(crate) fn list_progress<M: Memory>(
 }
 
 /// Returns a group's progress in a queue, or `None` if the queue never had a message.
-fn progress_of<M: Memory>(
-    cx: &ShardContext<M>,
-    lags: &LagTracker,
-    key: GroupQueueKey,
-) -> Option<QueueProgress> {
+fn progress_of(cx: &ShardContext, lags: &LagTracker, key: GroupQueueKey) -> Option<QueueProgress> {
     let (group, id) = key;
     let queue = cx.state.queues.get(id)?;
     let progress = cx.state.offsets.get(group, id);

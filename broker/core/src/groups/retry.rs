@@ -11,7 +11,7 @@
 
 use crate::context::ShardContext;
 use crate::groups::dead_letters::requeue_for_pop;
-use crate::interface::{Memory, Outbox};
+use crate::interface::Outbox;
 use crate::peer::{PeerMessage, QueueId};
 use crate::produce::check_payloads;
 use crate::request::{ReplyTo, RequestError, RequestResult, parse_table, request_error};
@@ -31,13 +31,13 @@ use ringmq_schema::zerocopy::FromBytes;
 /// every shard.
 const TOPIC_CREATION_MS: u32 = 50;
 
-impl<M: Memory> ShardContext<M> {
+impl ShardContext {
     /// Creates the group's retry topic if a member subscribes to it and it does not exist.
     pub(super) fn ensure_retry_topic<'a>(
         &mut self,
         group: u32,
         mut topics: impl Iterator<Item = &'a str>,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         let Some(name) = self.state.registry.group(group).map(|group| &group.name) else { return };
         let is_own = |topic: &str| topic.strip_prefix(names::RETRY_PREFIX) == Some(name);
@@ -50,12 +50,12 @@ impl<M: Memory> ShardContext<M> {
     }
 }
 
-pub(crate) fn retry_later<M: Memory>(
-    cx: &mut ShardContext<M>,
+pub(crate) fn retry_later(
+    cx: &mut ShardContext,
     timers: &mut TimerScheduler,
     reply_to: ReplyTo,
     frame: Frame<'_>,
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) -> RequestResult {
     let request = parse_table::<RetryLater<'_>>(frame.table)?;
     let from = QueueId { topic: request.topic(), queue: request.queue() };
@@ -110,12 +110,12 @@ pub(crate) fn retry_later<M: Memory>(
 }
 
 /// Redelivers a message to a group that pops, as if its last attempt had failed here.
-fn retry_by_pop_redelivery<M: Memory>(
-    cx: &mut ShardContext<M>,
+fn retry_by_pop_redelivery(
+    cx: &mut ShardContext,
     reply_to: ReplyTo,
     request: &RetryLater<'_>,
     from: QueueId,
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) -> RequestResult {
     let progress = cx.state.offsets.get(request.group(), from);
     // A dead letter, which has no attempts, can take the retry topic instead.
@@ -140,11 +140,7 @@ fn retry_by_pop_redelivery<M: Memory>(
 }
 
 /// Checks that the message can come from this queue and that the member may return it.
-fn check_send_back<M: Memory>(
-    cx: &ShardContext<M>,
-    request: &RetryLater<'_>,
-    from: QueueId,
-) -> RequestResult {
+fn check_send_back(cx: &ShardContext, request: &RetryLater<'_>, from: QueueId) -> RequestResult {
     cx.check_group_exists(request.group())?;
     let next = cx.readable_next_offset(from)?;
     if request.unplaced() {
@@ -169,10 +165,7 @@ fn check_send_back<M: Memory>(
     Ok(())
 }
 
-fn checked_redelivery_time_ms<M: Memory>(
-    cx: &ShardContext<M>,
-    delay_ms: u64,
-) -> Result<i64, RequestError> {
+fn checked_redelivery_time_ms(cx: &ShardContext, delay_ms: u64) -> Result<i64, RequestError> {
     let now = cx.now;
     if delay_ms > cx.config.delay_ms_max {
         let max = cx.config.delay_ms_max;
@@ -185,11 +178,11 @@ fn checked_redelivery_time_ms<M: Memory>(
 
 /// Returns this shard's queue of the group's retry topic or dead-letter topic. If the topic does
 /// not exist it is requested from the home shard, and the consumer has to try again.
-pub(super) fn retry_or_dlq_queue<M: Memory>(
-    cx: &mut ShardContext<M>,
+pub(super) fn retry_or_dlq_queue(
+    cx: &mut ShardContext,
     group: u32,
     dead_letters: bool,
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) -> Result<QueueId, RequestError> {
     let name = &cx.state.registry.group(group).expect("checked a moment ago").name;
     let settings = cx.retry_or_dlq_topic_settings(name, dead_letters);

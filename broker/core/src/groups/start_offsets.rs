@@ -14,7 +14,7 @@
 use crate::context::ShardContext;
 use crate::context::deferred::{DeferredStep, PendingGroupStartReport};
 use crate::groups::heartbeat::{GroupCoordinator, check_subscription_limit};
-use crate::interface::{Memory, Outbox};
+use crate::interface::Outbox;
 use crate::lookup::{ActiveLookups, InternalTimeSearchPurpose, QueueTimeSearch};
 use crate::peer::{PeerMessage, QueueId};
 use crate::request::{ReplyTo, RequestError, RequestResult, parse_table, request_error};
@@ -94,12 +94,12 @@ impl PendingGroupStarts {
 }
 
 impl GroupCoordinator {
-    pub(crate) fn handle_begin_group<M: Memory>(
+    pub(crate) fn handle_begin_group(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         reply_to: ReplyTo,
         table: &[u8],
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> RequestResult {
         let request = parse_table::<BeginGroup<'_>>(table)?;
         let name = request.group();
@@ -129,11 +129,11 @@ impl GroupCoordinator {
         self.submit_group_start(cx, BeginGroupRequest { reply_to, group, topics, is_query }, out)
     }
 
-    fn submit_group_start<M: Memory>(
+    fn submit_group_start(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         request: BeginGroupRequest,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> RequestResult {
         let now = cx.now;
         let group = request.group;
@@ -176,11 +176,7 @@ impl GroupCoordinator {
     }
 
     /// Takes the next step for groups whose shards have all responded.
-    pub(crate) fn step_group_starts<M: Memory>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        out: &mut Outbox<M::Block>,
-    ) {
+    pub(crate) fn step_group_starts(&mut self, cx: &mut ShardContext, out: &mut Outbox) {
         for group in std::mem::take(&mut self.pending_starts.groups_ready_for_step) {
             if let Some(mut in_flight) = self.pending_starts.in_flight.remove(&group) {
                 match next_request_to_shards(cx, &mut in_flight, out) {
@@ -196,11 +192,11 @@ impl GroupCoordinator {
         }
     }
 
-    fn finish_group_start<M: Memory>(
+    fn finish_group_start(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         in_flight: InFlightGroupStart,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         let group = in_flight.request.group;
         if in_flight.has_appended_record && cx.log.failure().is_none() {
@@ -213,11 +209,11 @@ impl GroupCoordinator {
     }
 
     /// Responds to `BeginGroup` once the record of the group's start is durable.
-    pub(crate) fn on_group_start_durable<M: Memory>(
+    pub(crate) fn on_group_start_durable(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         group: u32,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         if let Some(in_flight) = self.pending_starts.in_flight.remove(&group) {
             respond_to_begin_group(cx, &in_flight.request, out);
@@ -225,11 +221,11 @@ impl GroupCoordinator {
         }
     }
 
-    fn submit_queued_starts<M: Memory>(
+    fn submit_queued_starts(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         queued: VecDeque<BeginGroupRequest>,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         for request in queued {
             let reply_to = request.reply_to;
@@ -260,11 +256,7 @@ impl GroupCoordinator {
     }
 
     /// Rejects `BeginGroup` requests whose wait for a shard has timed out.
-    pub(super) fn expire_group_starts<M: Memory>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        out: &mut Outbox<M::Block>,
-    ) {
+    pub(super) fn expire_group_starts(&mut self, cx: &mut ShardContext, out: &mut Outbox) {
         let now = cx.now;
         let expired = |_: &u32, in_flight: &mut InFlightGroupStart| {
             !in_flight.awaited_shards.is_empty() && now.mono_us > in_flight.since_us + TIMEOUT_US
@@ -282,12 +274,12 @@ impl GroupCoordinator {
 
     /// Rejects all `BeginGroup` requests of `group`, or of all groups: the group was deleted, or
     /// the shard stops.
-    pub(super) fn abort_group_starts<M: Memory>(
+    pub(super) fn abort_group_starts(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         group: Option<u32>,
         error: &RequestError,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         let ends = |id: &u32, _: &mut InFlightGroupStart| group.is_none_or(|group| group == *id);
         let ended = self.pending_starts.in_flight.extract_if(.., ends).map(|(_, ended)| ended);
@@ -296,12 +288,8 @@ impl GroupCoordinator {
     }
 }
 
-impl<M: Memory> ShardContext<M> {
-    pub(crate) fn send_start_report(
-        &mut self,
-        report: PendingGroupStartReport,
-        out: &mut Outbox<M::Block>,
-    ) {
+impl ShardContext {
+    pub(crate) fn send_start_report(&mut self, report: PendingGroupStartReport, out: &mut Outbox) {
         let PendingGroupStartReport { group_shard: to, number, group } = report;
         let message = PeerMessage::StartOffsetsDone {
             request_id: number,
@@ -314,11 +302,7 @@ impl<M: Memory> ShardContext<M> {
 
 /// Has an unknown group created on first use, if that is allowed. The request is rejected either
 /// way.
-fn request_group_and_reject<M: Memory>(
-    cx: &mut ShardContext<M>,
-    name: &str,
-    out: &mut Outbox<M::Block>,
-) -> RequestResult {
+fn request_group_and_reject(cx: &mut ShardContext, name: &str, out: &mut Outbox) -> RequestResult {
     if !cx.config.create_groups {
         let text = format!("there is no group {name} on broker {}", cx.config.broker);
         return Err(request_error(Status::UnknownGroup, text));
@@ -331,10 +315,10 @@ fn request_group_and_reject<M: Memory>(
 }
 
 /// Returns what all shards have to do next; `None` if nothing is left.
-fn next_request_to_shards<M: Memory>(
-    cx: &mut ShardContext<M>,
+fn next_request_to_shards(
+    cx: &mut ShardContext,
     in_flight: &mut InFlightGroupStart,
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) -> Option<PeerMessage> {
     let now = cx.now;
     assert!(
@@ -375,11 +359,11 @@ fn next_request_to_shards<M: Memory>(
 }
 
 /// Records that the group has begun in these topics.
-fn record_topic_starts<M: Memory>(
-    cx: &mut ShardContext<M>,
+fn record_topic_starts(
+    cx: &mut ShardContext,
     group: u32,
     topics: &[BeginGroupTopic],
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) {
     let now = cx.now;
     let now_ms = cx.state.pops.now_ms(now);
@@ -400,11 +384,7 @@ fn record_topic_starts<M: Memory>(
     cx.state.start_offsets.prune_deleted_topics(cx.config.topics, topics);
 }
 
-fn append_starts<M: Memory>(
-    cx: &mut ShardContext<M>,
-    starts: &[StartOffsetEntry],
-    out: &mut Outbox<M::Block>,
-) -> u64 {
+fn append_starts(cx: &mut ShardContext, starts: &[StartOffsetEntry], out: &mut Outbox) -> u64 {
     let now = cx.now;
     let mut end = cx.log.appended();
     for part in starts.chunks(STARTS_PER_RECORD) {
@@ -415,11 +395,7 @@ fn append_starts<M: Memory>(
     end
 }
 
-fn respond_to_begin_group<M: Memory>(
-    cx: &mut ShardContext<M>,
-    request: &BeginGroupRequest,
-    out: &mut Outbox<M::Block>,
-) {
+fn respond_to_begin_group(cx: &mut ShardContext, request: &BeginGroupRequest, out: &mut Outbox) {
     let now = cx.now;
     let now_ms = cx.state.pops.now_ms(now);
     let since = |topic: &BeginGroupTopic| {
@@ -433,12 +409,12 @@ fn respond_to_begin_group<M: Memory>(
     respond_with_start_ages(cx, request.reply_to, request.group, &since, out);
 }
 
-fn respond_with_start_ages<M: Memory>(
-    cx: &mut ShardContext<M>,
+fn respond_with_start_ages(
+    cx: &mut ShardContext,
     reply_to: ReplyTo,
     group: u32,
     since_ms: &[i64],
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) {
     cx.respond(reply_to, out, |fbb| {
         let since_ms = Some(fbb.create_vector(since_ms));
@@ -448,13 +424,13 @@ fn respond_with_start_ages<M: Memory>(
 
 /// Handles one step of a group's start on this shard: reports in which topics the group has
 /// consumed or, with `write`, records its start offsets.
-pub(crate) fn handle_start_step<M: Memory>(
-    cx: &mut ShardContext<M>,
-    lookups: &mut ActiveLookups<M::Block>,
+pub(crate) fn handle_start_step(
+    cx: &mut ShardContext,
+    lookups: &mut ActiveLookups,
     report: PendingGroupStartReport,
     topics: &[(u32, u64)],
     write: bool,
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) {
     let PendingGroupStartReport { group_shard: to, number, group } = report;
     let now = cx.now;
@@ -515,11 +491,11 @@ pub(crate) fn has_consumed(state: &ShardState, group: u32, topic: u32) -> bool {
 
 /// Logs the ends of queues at a group's start time as its start offsets, then reports to the
 /// group's shard.
-pub(crate) fn store_start_offsets<M: Memory>(
-    cx: &mut ShardContext<M>,
+pub(crate) fn store_start_offsets(
+    cx: &mut ShardContext,
     report: PendingGroupStartReport,
     ends: &[(QueueId, u64)],
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) {
     let group = report.group;
     // An end at 0 needs no record. A shard that cannot write can give its queues to no member, so
@@ -544,11 +520,11 @@ pub(crate) fn store_start_offsets<M: Memory>(
     }
 }
 
-fn reject_group_starts<M: Memory>(
-    cx: &mut ShardContext<M>,
+fn reject_group_starts(
+    cx: &mut ShardContext,
     ended: Vec<InFlightGroupStart>,
     error: &RequestError,
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) {
     for InFlightGroupStart { request, queued, .. } in ended {
         cx.reject(request.reply_to, error, out);

@@ -11,7 +11,7 @@
 use crate::context::ShardContext;
 use crate::format::DataFormat;
 use crate::groups::admin::find_group;
-use crate::interface::{Memory, Outbox};
+use crate::interface::Outbox;
 use crate::peer::{DefinitionOrigin, GroupSettings, GroupStartTime, PeerMessage, RegistryOp};
 use crate::request::{ReplyTo, RequestResult, parse_table, request_error};
 use crate::state::registry::{MetadataRegistry, RegisteredGroup};
@@ -32,7 +32,7 @@ const CLOCK_MARGIN_MS: u64 = 1000;
 /// Within this time, the rounds of `lag.rs` repeat a report.
 const REPEAT_US: u64 = 3_000_000;
 
-impl<M: Memory> ShardContext<M> {
+impl ShardContext {
     /// Notes that the next round reports starts that could not be recorded so far.
     pub(crate) fn await_repeated_start_reports(&mut self) {
         self.catch_up.start_offsets_due_us = self.now.mono_us + REPEAT_US;
@@ -67,12 +67,7 @@ impl<M: Memory> ShardContext<M> {
     /// Requests that a start time be recorded for a group that consumes this topic here, unless it
     /// has one.
     #[cold]
-    pub(crate) fn request_start_time_record(
-        &mut self,
-        group: u32,
-        topic: u32,
-        out: &mut Outbox<M::Block>,
-    ) {
+    pub(crate) fn request_start_time_record(&mut self, group: u32, topic: u32, out: &mut Outbox) {
         if !self.has_group_start_time(group, topic)
             && let Some(topic) = self.state.registry.topic(topic)
         {
@@ -81,12 +76,7 @@ impl<M: Memory> ShardContext<M> {
     }
 
     /// Like `request_start_time_record`, for a topic that may not exist yet.
-    pub(super) fn request_start_time_by_name(
-        &mut self,
-        group: u32,
-        topic: &str,
-        out: &mut Outbox<M::Block>,
-    ) {
+    pub(super) fn request_start_time_by_name(&mut self, group: u32, topic: &str, out: &mut Outbox) {
         let registry = &self.state.registry;
         let known = registry.group_starts().get(group, topic);
         if known.is_none_or(|known| known.consume_from_ms.is_none())
@@ -108,11 +98,11 @@ impl<M: Memory> ShardContext<M> {
 impl RegistryCoordinator {
     /// Handles the report of a group's start. It reaches the group's shard without a time, and then
     /// the home shard with it.
-    pub(crate) fn handle_group_started<M: Memory>(
+    pub(crate) fn handle_group_started(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         mut start: Box<GroupStartTime>,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         if start.consume_from_ms.is_some() {
             if self.merge_start_time(cx, *start, out) == MergeOutcome::Deferred {
@@ -130,12 +120,12 @@ impl RegistryCoordinator {
 
     /// Merges another broker's start time for this incarnation of a group. A missing group is
     /// created first.
-    pub(crate) fn merge_peer_start<M: Memory>(
+    pub(crate) fn merge_peer_start(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         theirs: &admin::GroupStart<'_>,
         life: u64,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> MergeOutcome {
         let name = theirs.group();
         let registry = &cx.state.registry;
@@ -166,11 +156,11 @@ impl RegistryCoordinator {
         self.merge_start_time(cx, start, out)
     }
 
-    fn merge_start_time<M: Memory>(
+    fn merge_start_time(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         start: GroupStartTime,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> MergeOutcome {
         assert_eq!(start.offsets_cleared_topic, 0, "only a user's request deletes offsets");
         let registry = &cx.state.registry;
@@ -201,12 +191,12 @@ impl RegistryCoordinator {
     }
 
     /// Serves `DeleteOffsets`.
-    pub(crate) fn delete_offsets<M: Memory>(
+    pub(crate) fn delete_offsets(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         reply_to: ReplyTo,
         table: &[u8],
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> RequestResult {
         let request = parse_table::<DeleteOffsets<'_>>(table)?;
         let topic = request.topic();

@@ -11,7 +11,6 @@
 //!   member may only be restarting. An older variant that leaves ends a deploy, which must not pause.
 
 use crate::context::ShardContext;
-use crate::interface::Memory;
 use crate::peer::GroupMemberId;
 use crate::request::{RequestError, request_error};
 use crate::selection::FilterSelection;
@@ -211,8 +210,8 @@ fn find_subscription<'a>(
 }
 
 /// Decodes and checks a subscription of a request.
-pub(super) fn read_subscription<M: Memory>(
-    cx: &mut ShardContext<M>,
+pub(super) fn read_subscription(
+    cx: &mut ShardContext,
     subscription: &Subscription<'_>,
 ) -> Result<TopicSubscription, RequestError> {
     let topic = subscription.topic();
@@ -223,8 +222,8 @@ pub(super) fn read_subscription<M: Memory>(
 
 /// Returns the expression by which members are compared: for SQL its canonical text, so that
 /// spelling does not matter.
-fn read_expression<M: Memory>(
-    cx: &mut ShardContext<M>,
+fn read_expression(
+    cx: &mut ShardContext,
     subscription: &Subscription<'_>,
 ) -> Result<String, RequestError> {
     let expression = subscription.expression();

@@ -1,12 +1,12 @@
 //! Tracks what is written and what is durable, and decides when to sync. The parent module has the
 //! invariants.
 
-use crate::interface::{Action, BLOCK_BYTES, Memory, Now, Outbox};
+use crate::interface::{Action, BLOCK_BYTES, Now, Outbox};
 use crate::log::Log;
 use crate::log::unit::{OpenUnit, UnitWriteState};
 use crate::position::LogPosition;
 
-impl<M: Memory> Log<M> {
+impl Log {
     /// Marks the units of a completed write as written.
     pub(crate) fn complete_write(&mut self, write: u64) {
         let Some(front) = self.units.front().map(|unit| unit.id) else { return };
@@ -96,7 +96,7 @@ impl<M: Memory> Log<M> {
     /// Begins a sync if anything needs one: durable records that follow plain ones, a waiting
     /// consumer (`is_awaited`), a full segment, or the time or bytes after which ASYNC messages
     /// must be durable.
-    pub(crate) fn sync_if_due(&mut self, is_awaited: bool, now: Now, out: &mut Outbox<M::Block>) {
+    pub(crate) fn sync_if_due(&mut self, is_awaited: bool, now: Now, out: &mut Outbox) {
         if is_awaited {
             self.staging.await_durable(self.progress.next().0, now);
             self.submit(now, out);
@@ -145,7 +145,7 @@ impl<M: Memory> Log<M> {
         &mut self,
         force: bool,
         now: Now,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> bool {
         if !self.needs_flush_mark() || !self.is_fully_flushed() || self.failed.is_some() {
             return false;
@@ -158,7 +158,7 @@ impl<M: Memory> Log<M> {
     }
 
     /// Writes a flush mark: a unit without records.
-    pub(super) fn write_flush_mark(&mut self, now: Now, out: &mut Outbox<M::Block>) {
+    pub(super) fn write_flush_mark(&mut self, now: Now, out: &mut Outbox) {
         self.ensure_segment_space(BLOCK_BYTES, now, out);
         let block = self.memory.allocate(BLOCK_BYTES);
         let touched = self.spare_touched.pop().unwrap_or_default();

@@ -33,7 +33,9 @@ pub(crate) use unit::{check_unit, header_matches};
 use crate::clock::JumpGuardedWallClock;
 use crate::config::ShardConfig;
 use crate::index::{IndexLayout, LogOrderRow, NO_QUEUE, PLACE_BYTES, SegmentIndexRows, TimerRow};
-use crate::interface::{AppendStamp, BLOCK_BYTES, Block, Memory, Now, Outbox, TailCacheAllowance};
+use crate::interface::{
+    AppendStamp, BLOCK_BYTES, LogBlock, Memory, Now, Outbox, TailCacheAllowance,
+};
 use crate::log::progress::LogProgress;
 use crate::log::staging::StagingTracker;
 use crate::log::tail_cache::TailCache;
@@ -194,8 +196,8 @@ pub(crate) struct ResumePoint {
 }
 
 #[derive(Debug)]
-pub(crate) struct Log<M: Memory> {
-    memory: M,
+pub(crate) struct Log {
+    memory: Box<dyn Memory>,
     shard: u16,
     log_id: u64,
     epoch: u32,
@@ -208,9 +210,9 @@ pub(crate) struct Log<M: Memory> {
     segment_failure: Option<String>,
     progress: LogProgress,
     staging: StagingTracker,
-    open: Option<OpenUnit<M::Block>>,
+    open: Option<OpenUnit>,
     /// Units that are closed but not flushed, by position. Their ids have no gaps.
-    units: VecDeque<ClosedUnit<M::Block>>,
+    units: VecDeque<ClosedUnit>,
     /// How many of `units`, from the front, were submitted to the device.
     submitted: usize,
     /// How many of `units`, from the front, the device has written.
@@ -255,19 +257,19 @@ pub(crate) struct Log<M: Memory> {
     failed: Option<String>,
     /// Timestamps the records of the shard's own state. The next start relies on it.
     clock: JumpGuardedWallClock,
-    pub(crate) tail: TailCache<M::Block>,
+    pub(crate) tail: TailCache,
     pub(crate) stats: LogStats,
 }
 
-impl<M: Memory> Log<M> {
+impl Log {
     /// Continues a log at `end`, in a new epoch.
     pub(crate) fn new(
         config: &ShardConfig,
-        memory: M,
+        memory: Box<dyn Memory>,
         epoch: u32,
         ResumePoint { segments, end, rows, snapshot, referenced_snapshot }: ResumePoint,
         now: Now,
-    ) -> Log<M> {
+    ) -> Log {
         assert!(
             config.segment_bytes.is_multiple_of(BLOCK_BYTES as u64),
             "segments are whole blocks"
@@ -424,10 +426,10 @@ impl<M: Memory> Log<M> {
         durable: bool,
         touched: Option<QueueSlotAndEndOffset>,
         now: Now,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
         patch: impl FnMut(&mut RecordHeader, u32, RecordPlacement),
     ) -> (u64, u64) {
-        let copy_record = |block: &mut M::Block, at, header: &mut RecordHeader, record: &[u8]| {
+        let copy_record = |block: &mut LogBlock, at, header: &mut RecordHeader, record: &[u8]| {
             header.update_checksum();
             block.put(at, header.as_bytes());
             block.put(at + HEADER_BYTES, &record[HEADER_BYTES..]);
@@ -446,10 +448,10 @@ impl<M: Memory> Log<M> {
         durable: bool,
         touched: Option<QueueSlotAndEndOffset>,
         now: Now,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
         patch: impl FnMut(&mut RecordHeader, u32, RecordPlacement),
     ) -> Result<(u64, u64), u32> {
-        let copy_verified = |block: &mut M::Block, at, header: &mut RecordHeader, record: &[u8]| {
+        let copy_verified = |block: &mut LogBlock, at, header: &mut RecordHeader, record: &[u8]| {
             block.put_record(at, record, &AppendStamp::from_header(header))
                 == header.payload_checksum.get()
         };
@@ -466,9 +468,9 @@ impl<M: Memory> Log<M> {
         durable: bool,
         touched: Option<QueueSlotAndEndOffset>,
         now: Now,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
         mut patch: impl FnMut(&mut RecordHeader, u32, RecordPlacement),
-        copy: impl Fn(&mut M::Block, usize, &mut RecordHeader, &[u8]) -> bool,
+        copy: impl Fn(&mut LogBlock, usize, &mut RecordHeader, &[u8]) -> bool,
     ) -> Result<(u64, u64), u32> {
         debug_assert!(records.len().is_multiple_of(record::ALIGNMENT) && !records.is_empty());
         self.ensure_unit_space(records.len(), now, out);
@@ -517,7 +519,7 @@ impl<M: Memory> Log<M> {
         payload: &[u8],
         durable: bool,
         now: Now,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> u64 {
         let mut header = RecordHeader::new(kind, payload.len());
         header.payload_checksum = crc32(payload).into();
@@ -541,14 +543,14 @@ impl<M: Memory> Log<M> {
     }
 
     /// Copies bytes into a new block, for a response.
-    pub(crate) fn copy_to_block(&mut self, bytes: &[u8]) -> Rc<M::Block> {
+    pub(crate) fn copy_to_block(&mut self, bytes: &[u8]) -> Rc<LogBlock> {
         let mut block = self.memory.allocate(bytes.len().next_multiple_of(BLOCK_BYTES));
         block.put(0, bytes);
         Rc::new(block)
     }
 
     /// Opens a unit in which this many bytes fit: the next appends become durable together.
-    pub(crate) fn ensure_unit_space(&mut self, bytes: usize, now: Now, out: &mut Outbox<M::Block>) {
+    pub(crate) fn ensure_unit_space(&mut self, bytes: usize, now: Now, out: &mut Outbox) {
         if let Some(open) = &mut self.open {
             let used = open.used + bytes;
             let capacity = open.block.bytes().len();
@@ -563,7 +565,7 @@ impl<M: Memory> Log<M> {
                 // While the unit is small, its block grows fourfold, so that little is copied
                 // again.
                 let new_capacity = if is_small { 4 * capacity } else { threshold + bytes };
-                open.grow(new_capacity.max(used), &mut self.memory);
+                open.grow(new_capacity.max(used), &mut *self.memory);
                 return;
             }
             self.close_unit(now);
@@ -607,7 +609,7 @@ impl<M: Memory> Log<M> {
         let has_records = open.used > UNIT_HEADER_BYTES;
         let is_seal = open.is_last_in_segment;
         self.unit_hint_bytes = open.used.next_multiple_of(BLOCK_BYTES);
-        let padding = open.finish(&self.header_fields(), &mut self.memory);
+        let padding = open.finish(&self.header_fields(), &mut *self.memory);
         let bytes = open.block.bytes().len();
         self.marked_flushed = self.marked_flushed.max(self.progress.flushed().0);
         let block = Rc::new(open.block);

@@ -11,7 +11,7 @@
 //! - segments are created one at a time, in order.
 
 use crate::config::segment_bytes_at;
-use crate::interface::{Action, BLOCK_BYTES, Block, Memory, Now, Outbox};
+use crate::interface::{Action, BLOCK_BYTES, Now, Outbox};
 use crate::log::{Log, LogLimits, SEGMENT_RETRY_US, Segment};
 use ringmq_schema::record::UNIT_HEADER_BYTES;
 
@@ -31,7 +31,7 @@ pub(crate) enum DiskFullWritePriority {
     FreesSpace,
 }
 
-impl<M: Memory> Log<M> {
+impl Log {
     /// Length of a full-size segment that begins at `base`.
     fn full_segment_bytes(&self, base: u64) -> u64 {
         let LogLimits { first_segment_bytes, segment_bytes, .. } = self.limits;
@@ -57,7 +57,7 @@ impl<M: Memory> Log<M> {
     }
 
     /// Plans a full-size segment after the current one, unless there is one.
-    pub(super) fn plan_next_segment(&mut self, out: &mut Outbox<M::Block>) {
+    pub(super) fn plan_next_segment(&mut self, out: &mut Outbox) {
         let next = self.progress.next().0;
         let mut ahead = self.segments.iter().rev().take_while(|segment| segment.base > next);
         if !ahead.any(|segment| self.is_full_size(segment))
@@ -67,7 +67,7 @@ impl<M: Memory> Log<M> {
         }
     }
 
-    pub(super) fn add_segment(&mut self, base: u64, out: &mut Outbox<M::Block>) {
+    pub(super) fn add_segment(&mut self, base: u64, out: &mut Outbox) {
         let bytes = self.full_segment_bytes(base);
         let number = self.segments.back().map_or(0, |segment| segment.number + 1);
         self.segments.push_back(Segment {
@@ -82,7 +82,7 @@ impl<M: Memory> Log<M> {
     }
 
     /// Requests the creation of the next segment, unless one is being created.
-    fn request_segment(&mut self, out: &mut Outbox<M::Block>) {
+    fn request_segment(&mut self, out: &mut Outbox) {
         if self.failed.is_some() || self.segment_retry_us.is_some() {
             return;
         }
@@ -101,7 +101,7 @@ impl<M: Memory> Log<M> {
         base: u64,
         reason: String,
         now: Now,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         let short = self.low_disk_segment_bytes();
         let next = self.progress.next().0;
@@ -124,7 +124,7 @@ impl<M: Memory> Log<M> {
         }
     }
 
-    pub(crate) fn handle_segment_ready(&mut self, base: u64, out: &mut Outbox<M::Block>) {
+    pub(crate) fn handle_segment_ready(&mut self, base: u64, out: &mut Outbox) {
         let full_size = self.full_segment_bytes(base);
         if let Some(segment) = self.segments.iter_mut().find(|s| s.base == base) {
             segment.is_created = true;
@@ -137,7 +137,7 @@ impl<M: Memory> Log<M> {
     }
 
     /// Retries the creation of a segment when the backoff has expired.
-    pub(crate) fn retry_segment(&mut self, now: Now, out: &mut Outbox<M::Block>) {
+    pub(crate) fn retry_segment(&mut self, now: Now, out: &mut Outbox) {
         if self.segment_retry_us.is_some_and(|due| now.mono_us >= due) {
             self.segment_retry_us = None;
             self.request_segment(out);

@@ -2,7 +2,7 @@
 //! already durable and below the watermark, so all progress positions are equal.
 
 use crate::index::{IndexCoverage, NO_QUEUE};
-use crate::interface::{Block, Memory};
+use crate::interface::LogBlock;
 use crate::log::progress::LogProgress;
 use crate::log::{Log, RecordPlacement, Segment, index_record};
 use crate::position::LogPosition;
@@ -10,9 +10,9 @@ use ringmq_schema::record::RecordRef;
 use std::ops::Range;
 use std::rc::Rc;
 
-impl<M: Memory> Log<M> {
+impl Log {
     /// Allocates a block for replicated units.
-    pub(crate) fn allocate(&mut self, bytes: usize) -> M::Block {
+    pub(crate) fn allocate(&mut self, bytes: usize) -> LogBlock {
         self.memory.allocate(bytes)
     }
 
@@ -51,7 +51,7 @@ impl<M: Memory> Log<M> {
     }
 
     /// Keeps units in memory for readers at the tail.
-    pub(crate) fn cache_replicated(&mut self, range: Range<LogPosition>, block: &Rc<M::Block>) {
+    pub(crate) fn cache_replicated(&mut self, range: Range<LogPosition>, block: &Rc<LogBlock>) {
         // A slave has no spare memory, so the cache stops growing at the usual size.
         self.tail.grow(block.bytes().len(), true, || false);
         self.tail.push(range.start.0..range.end.0, block, None, range.end.0, range.end.0);

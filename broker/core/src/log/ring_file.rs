@@ -10,7 +10,7 @@
 //! length without padding. The key keeps out the image of a unit in an old message body. The length
 //! keeps out a unit that old padding, which has no checksum, would end early.
 
-use crate::interface::{BLOCK_BYTES, Block, SegmentFile, StagedUnit};
+use crate::interface::{BLOCK_BYTES, SegmentFile, StagedUnit};
 use crate::log::error::OpenError;
 use crate::log::salvage::intact_records;
 use crate::log::{UNIT_BYTES_MAX, check_unit, header_matches};
@@ -49,9 +49,9 @@ impl StagingRingLayout {
 
     /// Calls `write` with each file offset that gets a part of the unit, and the two pieces of that
     /// part. Panics if the unit is longer than the ring.
-    pub fn write_unit<B: Block, E>(
+    pub fn write_unit<E>(
         &self,
-        unit: &StagedUnit<B>,
+        unit: &StagedUnit,
         mut write: impl FnMut(u64, [&[u8]; 2]) -> Result<(), E>,
     ) -> Result<(), E> {
         let bytes = unit.block.bytes();

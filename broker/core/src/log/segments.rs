@@ -9,12 +9,12 @@
 //!   it.
 
 use crate::index::{IndexLayout, SegmentIndexRows};
-use crate::interface::{BLOCK_BYTES, Memory, Now, Outbox};
+use crate::interface::{BLOCK_BYTES, Now, Outbox};
 use crate::log::unit::OpenUnit;
 use crate::log::{Log, SealedSegmentIndexRows, Segment};
 use crate::position::LogPosition;
 
-impl<M: Memory> Log<M> {
+impl Log {
     /// Records that the snapshot at `begin` is complete and durable. Later units reference it.
     pub(crate) fn set_durable_snapshot(&mut self, begin: u64) {
         self.snapshot = self.snapshot.max(begin);
@@ -193,7 +193,7 @@ impl<M: Memory> Log<M> {
 
     /// Continues in the next segment, even if this one has space. The first unit there references
     /// the newest snapshot.
-    pub(crate) fn roll_segment(&mut self, now: Now, out: &mut Outbox<M::Block>) {
+    pub(crate) fn roll_segment(&mut self, now: Now, out: &mut Outbox) {
         if self.failed.is_some() {
             return;
         }
@@ -219,7 +219,7 @@ impl<M: Memory> Log<M> {
         &mut self,
         need: usize,
         now: Now,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> usize {
         assert!(need as u64 <= self.limits.segment_bytes, "runs are limited to a segment");
         loop {
@@ -247,7 +247,7 @@ impl<M: Memory> Log<M> {
     }
 
     /// Writes a seal: one block that marks that the log continues in the next segment.
-    fn seal_segment(&mut self, now: Now, out: &mut Outbox<M::Block>) {
+    fn seal_segment(&mut self, now: Now, out: &mut Outbox) {
         let block = self.memory.allocate(BLOCK_BYTES);
         let mut open = OpenUnit::new(self.progress.next().0, block, BLOCK_BYTES, Vec::new());
         // After plain units, the seal waits for the sync that makes the whole segment durable. A

@@ -9,7 +9,7 @@
 //!   a flush is overdue. So the flush deadline counts from the acknowledgement, on a slow disk too.
 
 use crate::config::ShardConfig;
-use crate::interface::{Action, BLOCK_BYTES, Memory, Now, Outbox, StagedUnit};
+use crate::interface::{Action, BLOCK_BYTES, Now, Outbox, StagedUnit};
 use crate::log::Log;
 use crate::log::unit::{OpenUnit, UnitWriteState};
 use crate::position::LogPosition;
@@ -123,7 +123,7 @@ impl StagingTracker {
     }
 }
 
-impl<M: Memory> Log<M> {
+impl Log {
     /// Whether [`Log::open_ring`] may be called.
     pub(crate) fn may_open_ring(&self, now: Now) -> bool {
         let staging = &self.staging;
@@ -135,7 +135,7 @@ impl<M: Memory> Log<M> {
             && self.failed.is_none()
     }
 
-    pub(crate) fn open_ring(&mut self, out: &mut Outbox<M::Block>) {
+    pub(crate) fn open_ring(&mut self, out: &mut Outbox) {
         self.staging.state = StagingRingState::Opening;
         out.actions.push(Action::OpenRing { log_id: self.log_id, bytes: self.staging.ring_bytes });
     }
@@ -174,7 +174,7 @@ impl<M: Memory> Log<M> {
         end: u64,
         took_us: Option<u64>,
         now: Now,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         if self.staging.state != StagingRingState::Open {
             return;
@@ -192,7 +192,7 @@ impl<M: Memory> Log<M> {
     }
 
     /// Copies closed units to the ring, in order, up to the first that cannot be.
-    pub(super) fn stage_units(&mut self, now: Now, out: &mut Outbox<M::Block>) {
+    pub(super) fn stage_units(&mut self, now: Now, out: &mut Outbox) {
         if self.staging.state != StagingRingState::Open {
             return;
         }
@@ -226,7 +226,7 @@ impl<M: Memory> Log<M> {
     }
 
     /// Whether the ring would accept the open unit.
-    pub(super) fn can_stage_open_unit(&self, open: &OpenUnit<M::Block>, now: Now) -> bool {
+    pub(super) fn can_stage_open_unit(&self, open: &OpenUnit, now: Now) -> bool {
         self.staging.state == StagingRingState::Open
             && !open.needs_durable_write
             && self.first_unstaged() == self.units.len()

@@ -1,20 +1,20 @@
 //! Decides when units are submitted to the device: group commit, and batched writes of staged units
 //! that are already acknowledged. The parent module has the invariants.
 
-use crate::interface::{Action, Memory, Now, Outbox};
+use crate::interface::{Action, Now, Outbox};
 use crate::log::Log;
 use crate::log::unit::UnitWriteState;
 
 /// Maximum units per write. Linux accepts 1024 buffers.
 const BATCH_UNITS_MAX: usize = 256;
 
-impl<M: Memory> Log<M> {
+impl Log {
     /// Closes and submits the units that are ready. Only a few small units are in flight at a time.
     /// A larger unit is submitted when it is long enough for the number of units in flight: the
     /// more there are, the longer it must be. So a fast device gets records at once, and one that
     /// is behind gets a few full units instead of many small ones. Meanwhile records collect in the
     /// open unit, unless the staging ring takes it.
-    pub(crate) fn group_commit(&mut self, now: Now, out: &mut Outbox<M::Block>) {
+    pub(crate) fn group_commit(&mut self, now: Now, out: &mut Outbox) {
         self.submit(now, out);
         let Some(open) = &self.open else { return };
         let is_next = self.backlog_bytes == 0 && self.in_flight < self.limits.units_in_flight;
@@ -29,7 +29,7 @@ impl<M: Memory> Log<M> {
     }
 
     /// Stages and writes the closed units that are ready.
-    pub(super) fn submit(&mut self, now: Now, out: &mut Outbox<M::Block>) {
+    pub(super) fn submit(&mut self, now: Now, out: &mut Outbox) {
         self.stage_units(now, out);
         while let Some(count) = self.next_write_unit_count(now) {
             self.submit_batch(count, out);
@@ -60,7 +60,7 @@ impl<M: Memory> Log<M> {
         Some(units.take_while(|unit| unit.end() <= end).count().max(1))
     }
 
-    fn submit_batch(&mut self, count: usize, out: &mut Outbox<M::Block>) {
+    fn submit_batch(&mut self, count: usize, out: &mut Outbox) {
         let batch = self.submitted..self.submitted + count;
         let first = &self.units[batch.start];
         let write = first.id;

@@ -8,7 +8,7 @@
 //!   for bulk writes or for unread records, and beyond its base size for both together;
 //! - the latter takes only [`TailCacheAllowance`], and releases it again.
 
-use crate::interface::{Block, BlockSlice, TailCacheAllowance};
+use crate::interface::{BlockSlice, LogBlock, TailCacheAllowance};
 use crate::log::QueueSlotAndEndOffset;
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -25,9 +25,9 @@ const CHECK_AHEAD_BYTES: usize = 4 << 20;
 const CHECK_UNITS_MAX: usize = 16;
 
 #[derive(Debug)]
-struct CachedUnit<B> {
+struct CachedUnit {
     position: u64,
-    block: Rc<B>,
+    block: Rc<LogBlock>,
     /// Where the log continues: after the last unit of a segment, in the next one.
     next_position: u64,
     /// The time of the last [`TailCache::resize`] before the unit was added.
@@ -38,8 +38,8 @@ struct CachedUnit<B> {
 
 /// An in-memory cache of the newest write units.
 #[derive(Debug)]
-pub(crate) struct TailCache<B> {
-    units: VecDeque<CachedUnit<B>>,
+pub(crate) struct TailCache {
+    units: VecDeque<CachedUnit>,
     bytes: usize,
     /// Current capacity: at most `base_bytes` plus `spare_bytes`.
     limit: usize,
@@ -62,8 +62,8 @@ pub(crate) struct TailCache<B> {
     is_next_evicted_unread: bool,
 }
 
-impl<B: Block> TailCache<B> {
-    pub(crate) fn new(limit: usize) -> TailCache<B> {
+impl TailCache {
+    pub(crate) fn new(limit: usize) -> TailCache {
         TailCache {
             units: VecDeque::new(),
             bytes: 0,
@@ -161,7 +161,7 @@ impl<B: Block> TailCache<B> {
     pub(crate) fn push(
         &mut self,
         range: Range<u64>,
-        block: &Rc<B>,
+        block: &Rc<LogBlock>,
         sample: Option<QueueSlotAndEndOffset>,
         flushed: u64,
         written: u64,
@@ -210,13 +210,16 @@ impl<B: Block> TailCache<B> {
     }
 
     /// The units from the one at `position` on, each with its position and where the log continues.
-    pub(crate) fn units_from(&self, position: u64) -> impl Iterator<Item = (u64, &Rc<B>, u64)> {
+    pub(crate) fn units_from(
+        &self,
+        position: u64,
+    ) -> impl Iterator<Item = (u64, &Rc<LogBlock>, u64)> {
         let first = self.units.partition_point(|unit| unit.position < position);
         self.units.range(first..).map(|unit| (unit.position, &unit.block, unit.next_position))
     }
 
     /// The `bytes` from `position` on, if they are in memory. Records never span units.
-    pub(crate) fn slice(&self, position: u64, bytes: u32) -> Option<BlockSlice<B>> {
+    pub(crate) fn slice(&self, position: u64, bytes: u32) -> Option<BlockSlice> {
         let index = self.units.partition_point(|u| u.position <= position).checked_sub(1)?;
         let unit = &self.units[index];
         let start = (position - unit.position) as u32;
@@ -229,11 +232,10 @@ impl<B: Block> TailCache<B> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::interface::heap::HeapBlock;
 
     #[test]
     fn the_cache_does_not_grow_during_an_import() {
-        let mut tail = TailCache::<HeapBlock>::new(10);
+        let mut tail = TailCache::new(10);
         let spare = TailCacheAllowance { extra_bytes: 100, max_cached_age_us: 0 };
         tail.set_next_evicted_unread(true);
         tail.pause_growth(5);

@@ -5,7 +5,7 @@
 //! acknowledged byte is never written again.
 
 use crate::format::WRITTEN_BY_NEWER_VERSION;
-use crate::interface::{BLOCK_BYTES, Block, Memory};
+use crate::interface::{BLOCK_BYTES, LogBlock, Memory};
 use crate::log::QueueSlotAndEndOffset;
 use ringmq_schema::record::{
     self, RecordError, RecordHeader, RecordKind, UNIT_HEADER_BYTES, UnitHeader,
@@ -26,9 +26,9 @@ pub(crate) struct UnitHeaderFields {
 
 /// The unit that records are appended to.
 #[derive(Debug)]
-pub(crate) struct OpenUnit<B> {
+pub(crate) struct OpenUnit {
     pub(crate) position: u64,
-    pub(crate) block: B,
+    pub(crate) block: LogBlock,
     /// Bytes in use, the header included.
     pub(crate) used: usize,
     /// Maximum length of the unit.
@@ -40,13 +40,13 @@ pub(crate) struct OpenUnit<B> {
     pub(crate) touched_queues: Vec<QueueSlotAndEndOffset>,
 }
 
-impl<B: Block> OpenUnit<B> {
+impl OpenUnit {
     pub(crate) fn new(
         position: u64,
-        block: B,
+        block: LogBlock,
         limit: usize,
         touched: Vec<QueueSlotAndEndOffset>,
-    ) -> OpenUnit<B> {
+    ) -> OpenUnit {
         debug_assert!(touched.is_empty());
         OpenUnit {
             position,
@@ -60,22 +60,18 @@ impl<B: Block> OpenUnit<B> {
     }
 
     /// Moves to a block for `bytes` in all, but for at most `limit`.
-    pub(crate) fn grow<M: Memory<Block = B>>(&mut self, bytes: usize, memory: &mut M) {
+    pub(crate) fn grow(&mut self, bytes: usize, memory: &mut dyn Memory) {
         self.move_to(memory.allocate(bytes.next_power_of_two().min(self.limit)));
     }
 
-    fn move_to(&mut self, mut block: B) {
+    fn move_to(&mut self, mut block: LogBlock) {
         block.bytes_mut()[..self.used].copy_from_slice(&self.block.bytes()[..self.used]);
         self.block = block;
     }
 
     /// Pads the unit, writes its header, and truncates the block to whole device blocks. Returns
     /// the length of the padding.
-    pub(crate) fn finish<M: Memory<Block = B>>(
-        &mut self,
-        fields: &UnitHeaderFields,
-        memory: &mut M,
-    ) -> usize {
+    pub(crate) fn finish(&mut self, fields: &UnitHeaderFields, memory: &mut dyn Memory) -> usize {
         // A seal needs a record of its own, even if the unit fills its last block exactly.
         let bytes = (self.used + if self.is_last_in_segment { record::ALIGNMENT } else { 0 })
             .next_multiple_of(BLOCK_BYTES);
@@ -107,7 +103,7 @@ pub(crate) enum UnitWriteState {
 
 /// A write unit that accepts no more records and is not flushed yet.
 #[derive(Debug)]
-pub(crate) struct ClosedUnit<B> {
+pub(crate) struct ClosedUnit {
     pub(crate) id: u64,
     pub(crate) position: u64,
     pub(crate) bytes: usize,
@@ -118,7 +114,7 @@ pub(crate) struct ClosedUnit<B> {
     /// The unit was copied to the staging ring before it was submitted to the device.
     pub(crate) is_staged: bool,
     /// The block, until `written` has passed it.
-    pub(crate) block: Option<Rc<B>>,
+    pub(crate) block: Option<Rc<LogBlock>>,
     pub(crate) needs_durable_write: bool,
     /// Whether this is the first unit of a small write.
     pub(crate) small: bool,
@@ -130,9 +126,9 @@ pub(crate) struct ClosedUnit<B> {
     pub(crate) touched_queues: Vec<QueueSlotAndEndOffset>,
 }
 
-impl<B> ClosedUnit<B> {
+impl ClosedUnit {
     /// The unit's block, for the device or the staging ring.
-    pub(crate) fn shared_block(&self) -> Rc<B> {
+    pub(crate) fn shared_block(&self) -> Rc<LogBlock> {
         Rc::clone(self.block.as_ref().expect("a unit has its block until it is written"))
     }
 

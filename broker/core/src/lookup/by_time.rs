@@ -15,7 +15,7 @@ use crate::index::{
     IndexHeader, PageBody, QueueRangeDirectoryRow as Row, StoreTimeSearch, TimeSearchStep,
     decode_row,
 };
-use crate::interface::{Block, Memory, Outbox};
+use crate::interface::Outbox;
 use crate::lookup::{
     ActiveLookups, LoadedIndexPage, LookupJob, cached_page, parse_index_header, single_page,
 };
@@ -111,14 +111,14 @@ fn is_resolvable_in_memory(queue: &Queue, at_ms: i64) -> bool {
     queue.indexed_ranges.is_empty() || first.is_some_and(|entry| entry.max_store_ms < at_ms)
 }
 
-impl<B: Block> ActiveLookups<B> {
+impl ActiveLookups {
     /// Serves a search by time, immediately if the entries in memory are enough.
-    pub(crate) fn search_by_time<M: Memory<Block = B>>(
+    pub(crate) fn search_by_time(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         reply_to: ReplyTo,
         mut queues: Vec<QueueTimeSearch>,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> RequestResult {
         for time in queues.iter_mut().filter(|time| time.found.is_none()) {
             match cx.state.queues.get(time.id) {
@@ -150,12 +150,12 @@ impl<B: Block> ActiveLookups<B> {
     }
 
     /// Searches for the end offsets that queues had at an earlier time.
-    pub(crate) fn search_past_end_offsets<M: Memory<Block = B>>(
+    pub(crate) fn search_past_end_offsets(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         purpose: InternalTimeSearchPurpose,
         queues: Vec<QueueTimeSearch>,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         let purpose = Some(purpose);
         let times = OffsetsByTimeLookup {
@@ -169,12 +169,12 @@ impl<B: Block> ActiveLookups<B> {
     }
 
     /// Continues a search. Returns whether it ended.
-    pub(super) fn run_time_search<M: Memory<Block = B>>(
+    pub(super) fn run_time_search(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         lookup_id: u64,
         times: &mut OffsetsByTimeLookup,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> bool {
         let mut steps = 0;
         while times.waiting < CONCURRENT_QUEUES_MAX && times.started < times.queues.len() {
@@ -204,14 +204,14 @@ impl<B: Block> ActiveLookups<B> {
     }
 
     /// Continues the search in one queue with the result of its page read.
-    pub(super) fn resume_time_search<M: Memory<Block = B>>(
+    pub(super) fn resume_time_search(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         lookup_id: u64,
         times: &mut OffsetsByTimeLookup,
         part: usize,
         loaded: LoadedIndexPage,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         times.waiting -= 1;
         let time = &mut times.queues[part];
@@ -243,8 +243,8 @@ impl<B: Block> ActiveLookups<B> {
 }
 
 /// Continues until a page is needed, or the search ends.
-fn step_queue_search<M: Memory>(
-    cx: &mut ShardContext<M>,
+fn step_queue_search(
+    cx: &mut ShardContext,
     time: &mut QueueTimeSearch,
     loaded: Option<&LoadedIndexPage>,
 ) -> Option<IndexPageRange> {
@@ -300,11 +300,11 @@ fn step_queue_search<M: Memory>(
     }
 }
 
-fn respond_with_offsets<M: Memory>(
-    cx: &mut ShardContext<M>,
+fn respond_with_offsets(
+    cx: &mut ShardContext,
     reply_to: ReplyTo,
     queues: &[QueueTimeSearch],
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) {
     let found: Vec<FoundOffset> = queues
         .iter()

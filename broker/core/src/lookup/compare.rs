@@ -1,7 +1,7 @@
 //! Reads the candidate records that the probes found, and compares them with the query.
 
 use crate::context::ShardContext;
-use crate::interface::{BLOCK_BYTES, Block, BlockSlice, Memory, Outbox};
+use crate::interface::{BLOCK_BYTES, BlockSlice, LogBlock, Outbox};
 use crate::lookup::ActiveLookups;
 use crate::lookup::find::{MessageLookup, RESPONSE_BYTES_MAX};
 use crate::lookup::probe::LookupQuery;
@@ -17,17 +17,17 @@ const INITIAL_READ_BYTES: u64 = 8192;
 
 /// A record that may match the query.
 #[derive(Debug)]
-pub(crate) struct CandidateRecord<B> {
+pub(crate) struct CandidateRecord {
     position: u64,
-    state: CandidateState<B>,
+    state: CandidateState,
 }
 
 #[derive(Debug)]
-enum CandidateState<B> {
+enum CandidateState {
     /// Not read yet; with its length, if that is known.
     Unread(Option<u32>),
     Reading(Option<u32>),
-    Loaded(BlockSlice<B>),
+    Loaded(BlockSlice),
     Unreadable,
 }
 
@@ -37,9 +37,9 @@ enum CandidateMatch {
     Unreadable,
 }
 
-impl<B> CandidateRecord<B> {
+impl CandidateRecord {
     /// The record at a position, which must be read.
-    pub(crate) fn new(position: u64) -> CandidateRecord<B> {
+    pub(crate) fn new(position: u64) -> CandidateRecord {
         CandidateRecord { position, state: CandidateState::Unread(None) }
     }
 
@@ -48,9 +48,14 @@ impl<B> CandidateRecord<B> {
     }
 }
 
-impl<B: Block> MessageLookup<B> {
+impl MessageLookup {
     /// Stores the result of a candidate's read; `block` is `None` if it failed.
-    pub(super) fn complete_log_read(&mut self, part: usize, start: u64, block: Option<Rc<B>>) {
+    pub(super) fn complete_log_read(
+        &mut self,
+        part: usize,
+        start: u64,
+        block: Option<Rc<LogBlock>>,
+    ) {
         let Some(candidate) = self.candidates.get_mut(part) else { return };
         let CandidateState::Reading(known_length) = candidate.state else { return };
         candidate.state = match block {
@@ -61,12 +66,12 @@ impl<B: Block> MessageLookup<B> {
 }
 
 /// Finds the record at a position in a block that was read from `start` on.
-fn slice_record<B: Block>(
-    block: &Rc<B>,
+fn slice_record(
+    block: &Rc<LogBlock>,
     start: u64,
     position: u64,
     known_length: Option<u32>,
-) -> CandidateState<B> {
+) -> CandidateState {
     let from = (position - start) as usize;
     let Some(bytes) = block.bytes().get(from..) else { return CandidateState::Unreadable };
     let Some(length) = record_length(bytes) else { return CandidateState::Unreadable };
@@ -87,14 +92,14 @@ fn record_length(bytes: &[u8]) -> Option<u32> {
     (HEADER_BYTES..=RECORD_BYTES_MAX).contains(&(length as usize)).then_some(length)
 }
 
-impl<B: Block> ActiveLookups<B> {
+impl ActiveLookups {
     /// Reads and compares candidates. Returns whether the response is full or all were compared.
-    pub(super) fn compare_candidates<M: Memory<Block = B>>(
+    pub(super) fn compare_candidates(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         lookup_id: u64,
-        find: &mut MessageLookup<M::Block>,
-        out: &mut Outbox<M::Block>,
+        find: &mut MessageLookup,
+        out: &mut Outbox,
     ) -> bool {
         while find.compared < find.candidates.len() {
             if find.found.len() >= find.max_results || find.bytes >= RESPONSE_BYTES_MAX {
@@ -154,14 +159,14 @@ impl<B: Block> ActiveLookups<B> {
     }
 
     /// Takes a record from memory, or begins to read it.
-    fn load_candidate_record<M: Memory<Block = B>>(
+    fn load_candidate_record(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         lookup_id: u64,
-        find: &mut MessageLookup<M::Block>,
+        find: &mut MessageLookup,
         part: usize,
         known_length: Option<u32>,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         let candidate = &mut find.candidates[part];
         let position = candidate.position;
@@ -190,11 +195,11 @@ impl<B: Block> ActiveLookups<B> {
 }
 
 /// Whether a record matches the query and consumers can see it.
-fn match_record<M: Memory>(
-    cx: &ShardContext<M>,
-    find: &MessageLookup<M::Block>,
+fn match_record(
+    cx: &ShardContext,
+    find: &MessageLookup,
     position: u64,
-    slice: &BlockSlice<M::Block>,
+    slice: &BlockSlice,
 ) -> CandidateMatch {
     let bytes = &slice.block.bytes()[slice.range.start as usize..slice.range.end as usize];
     let Ok((_, Some(found))) = record::read_at(bytes, 0) else { return CandidateMatch::Unreadable };

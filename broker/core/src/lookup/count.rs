@@ -12,14 +12,14 @@ use crate::calls::wait_queue::{FairnessKey, FilteringRequestId};
 use crate::context::ShardContext;
 use crate::filter::MessageFilter;
 use crate::index::{IndexEntry, IndexSection, PAGE_BYTES, PageBody, check_page, decode_row};
-use crate::interface::{BLOCK_BYTES, Block, Memory, Outbox};
+use crate::interface::{BLOCK_BYTES, LogBlock, Outbox};
 use crate::log::{Log, Segment};
 use crate::lookup::ActiveLookups;
 use crate::lookup::count_requests::{reject_count, respond_to_count};
 use crate::peer::QueueId;
 use crate::queue::locate::{IndexPageRange, record_position};
 use crate::queue::{EntryLocation, IndexedOffsetRange};
-use crate::reads::record_slices::{LogBlock, is_expected_record, slice_record};
+use crate::reads::record_slices::{ReadBlock, is_expected_record, slice_record};
 use crate::request::ReplyTo;
 use crate::state::ShardState;
 use std::ops::Range;
@@ -42,7 +42,7 @@ const GAP_BYTES_MAX: u64 = 32 << 10;
 
 /// A request in progress that counts the matching messages of a queue.
 #[derive(Debug)]
-pub(crate) struct CountLookup<B> {
+pub(crate) struct CountLookup {
     pub(crate) reply_to: ReplyTo,
     pub(crate) id: QueueId,
     pub(crate) filter: Option<MessageFilter>,
@@ -57,7 +57,7 @@ pub(crate) struct CountLookup<B> {
     pub(super) is_complete: bool,
     is_index_unreadable: bool,
     pages: Option<EntryPages>,
-    block: Option<LogBlock<B>>,
+    block: Option<ReadBlock>,
     is_reading: bool,
     /// The offset of a record that is read by itself, because a longer read failed.
     isolated_offset: Option<u64>,
@@ -89,14 +89,14 @@ enum CountStopReason {
     Unreadable,
 }
 
-impl<B: Block> CountLookup<B> {
+impl CountLookup {
     pub(crate) fn new(
         reply_to: ReplyTo,
         id: QueueId,
         filter: Option<MessageFilter>,
         range: Range<u64>,
         begun_us: u64,
-    ) -> CountLookup<B> {
+    ) -> CountLookup {
         CountLookup {
             reply_to,
             id,
@@ -146,10 +146,10 @@ impl<B: Block> CountLookup<B> {
     }
 
     /// Stores a part of the log; `block` is `None` if the read failed.
-    pub(super) fn complete_log_read(&mut self, start: u64, block: Option<Rc<B>>) {
+    pub(super) fn complete_log_read(&mut self, start: u64, block: Option<Rc<LogBlock>>) {
         self.is_reading = false;
         match block {
-            Some(block) => self.block = Some(LogBlock { start_position: start, block }),
+            Some(block) => self.block = Some(ReadBlock { start_position: start, block }),
             None if self.isolated_offset == Some(self.next_offset) => self.skip_unreadable(),
             None => self.isolated_offset = Some(self.next_offset),
         }
@@ -176,14 +176,14 @@ impl<B: Block> CountLookup<B> {
     }
 }
 
-impl<B: Block> ActiveLookups<B> {
+impl ActiveLookups {
     /// Does one step of a count. Returns whether the count ended.
-    pub(super) fn run_count<M: Memory<Block = B>>(
+    pub(super) fn run_count(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         lookup_id: u64,
-        count: &mut CountLookup<M::Block>,
-        out: &mut Outbox<M::Block>,
+        count: &mut CountLookup,
+        out: &mut Outbox,
     ) -> bool {
         if count.is_reading {
             return false;
@@ -241,10 +241,7 @@ impl<B: Block> ActiveLookups<B> {
     }
 }
 
-fn step_count<M: Memory>(
-    cx: &mut ShardContext<M>,
-    count: &mut CountLookup<M::Block>,
-) -> CountStopReason {
+fn step_count(cx: &mut ShardContext, count: &mut CountLookup) -> CountStopReason {
     let changes = cx.indexes.generation();
     let mut work = 0;
     loop {
@@ -329,9 +326,9 @@ fn entries_from_index(
 
 /// Counts entries of one segment. Returns why it stopped before their end, and how many an
 /// expression filtered out.
-fn count_entries<M: Memory>(
-    count: &mut CountLookup<M::Block>,
-    log: &Log<M>,
+fn count_entries(
+    count: &mut CountLookup,
+    log: &Log,
     segment: &Segment,
     entries: &[IndexEntry],
     work: &mut u32,
@@ -358,7 +355,7 @@ fn count_entries<M: Memory>(
                 let at = record_position(segment.base, entry);
                 let tail = log.tail.slice(at, entry.bytes);
                 let from_block = || {
-                    let LogBlock { start_position: start, block } = count.block.as_ref()?;
+                    let ReadBlock { start_position: start, block } = count.block.as_ref()?;
                     slice_record(*start, block, at, entry.bytes)
                 };
                 let is_from_disk = tail.is_none();

@@ -3,7 +3,7 @@
 use crate::context::ShardContext;
 use crate::filter::MessageFilter;
 use crate::index::PAGE_BYTES;
-use crate::interface::{Block, DiskError, Memory, Outbox};
+use crate::interface::{DiskError, LogBlock, Outbox};
 use crate::lookup::count::{CountLookup, STEP_INTERVAL_US};
 use crate::lookup::{ActiveLookups, LookupJob, LookupRead, LookupReadTarget};
 use crate::peer::QueueId;
@@ -14,14 +14,14 @@ use ringmq_schema::consume::{CountMessages, CountMessagesAnswer, CountMessagesAn
 use ringmq_schema::error::Status;
 use std::rc::Rc;
 
-impl<B: Block> ActiveLookups<B> {
-    pub(crate) fn count_messages<M: Memory<Block = B>>(
+impl ActiveLookups {
+    pub(crate) fn count_messages(
         &mut self,
-        cx: &mut ShardContext<M>,
-        pops: &mut PendingPops<M::Block>,
+        cx: &mut ShardContext,
+        pops: &mut PendingPops,
         reply_to: ReplyTo,
         table: &[u8],
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> RequestResult {
         let now = cx.now;
         let request = parse_table::<CountMessages<'_>>(table)?;
@@ -51,11 +51,7 @@ impl<B: Block> ActiveLookups<B> {
     }
 
     /// Does a step of the next count, if it is time.
-    pub(super) fn step_counts<M: Memory<Block = B>>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        out: &mut Outbox<M::Block>,
-    ) {
+    pub(super) fn step_counts(&mut self, cx: &mut ShardContext, out: &mut Outbox) {
         let now = cx.now;
         if now.mono_us < self.count_due_us {
             return;
@@ -70,23 +66,18 @@ impl<B: Block> ActiveLookups<B> {
     }
 
     /// Continues a count that has its turn to call functions, or has waited for too long.
-    pub(crate) fn resume_count<M: Memory<Block = B>>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        lookup_id: u64,
-        out: &mut Outbox<M::Block>,
-    ) {
+    pub(crate) fn resume_count(&mut self, cx: &mut ShardContext, lookup_id: u64, out: &mut Outbox) {
         if let Some(job) = self.in_flight.remove(&lookup_id) {
             self.run(cx, lookup_id, job, out);
         }
     }
 
-    pub(super) fn read_count_pages<M: Memory<Block = B>>(
+    pub(super) fn read_count_pages(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         lookup: u64,
         name: IndexPageRange,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         let changes = cx.indexes.generation();
         let read = self.register_read(LookupRead {
@@ -102,12 +93,12 @@ impl<B: Block> ActiveLookups<B> {
     }
 
     /// Handles the result of a count's read, and schedules its next step.
-    pub(super) fn complete_count_read<M: Memory<Block = B>>(
+    pub(super) fn complete_count_read(
         &mut self,
-        cx: &mut ShardContext<M>,
-        count: &mut CountLookup<M::Block>,
+        cx: &mut ShardContext,
+        count: &mut CountLookup,
         reading: LookupRead,
-        result: Result<Rc<M::Block>, DiskError>,
+        result: Result<Rc<LogBlock>, DiskError>,
     ) {
         let LookupRead { lookup, target, index_generation: changes, .. } = reading;
         match target {
@@ -131,11 +122,7 @@ impl<B: Block> ActiveLookups<B> {
     }
 }
 
-pub(super) fn respond_to_count<M: Memory>(
-    cx: &mut ShardContext<M>,
-    count: &CountLookup<M::Block>,
-    out: &mut Outbox<M::Block>,
-) {
+pub(super) fn respond_to_count(cx: &mut ShardContext, count: &CountLookup, out: &mut Outbox) {
     let (sql, tags) = match &count.filter {
         None => (None, 0),
         Some(MessageFilter::Tags(tags)) => (None, tags.len() as u32),
@@ -156,11 +143,7 @@ pub(super) fn respond_to_count<M: Memory>(
     });
 }
 
-pub(super) fn reject_count<M: Memory>(
-    cx: &mut ShardContext<M>,
-    count: &CountLookup<M::Block>,
-    out: &mut Outbox<M::Block>,
-) {
+pub(super) fn reject_count(cx: &mut ShardContext, count: &CountLookup, out: &mut Outbox) {
     let text = format!(
         "the index of the segment with offset {} of queue {} is corrupt and is being rebuilt",
         count.next_offset, count.id.queue

@@ -12,7 +12,7 @@
 
 use crate::context::ShardContext;
 use crate::index::{PLACE_BYTES, SegmentIndexRows};
-use crate::interface::{Block, BlockSlice, Memory, Outbox};
+use crate::interface::{BlockSlice, Outbox};
 use crate::log::Segment;
 use crate::lookup::compare::CandidateRecord;
 use crate::lookup::probe::{LookupQuery, ProbeResult, SegmentIndexProbe};
@@ -33,7 +33,7 @@ pub(super) const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
 /// A look-up in progress of messages by key, unique id or position.
 #[derive(Debug)]
-pub(crate) struct MessageLookup<B> {
+pub(crate) struct MessageLookup {
     pub(crate) reply_to: ReplyTo,
     pub(crate) query: LookupQuery,
     /// Only messages of this topic; 0: of any.
@@ -47,12 +47,12 @@ pub(crate) struct MessageLookup<B> {
     stage: LookupStage,
     probes: Vec<SegmentIndexProbe>,
     pages_in_flight: usize,
-    pub(crate) candidates: Vec<CandidateRecord<B>>,
+    pub(crate) candidates: Vec<CandidateRecord>,
     /// Number of candidates that were compared.
     pub(super) compared: usize,
     /// When all candidates were compared, everything from this position on was examined.
     pub(crate) examined_from: u64,
-    pub(crate) found: Vec<BlockSlice<B>>,
+    pub(crate) found: Vec<BlockSlice>,
     pub(crate) bytes: usize,
     pub(crate) unreadable: u32,
     /// Nothing is left to be searched.
@@ -66,7 +66,7 @@ enum LookupStage {
     CompareRecords,
 }
 
-impl<B: Block> MessageLookup<B> {
+impl MessageLookup {
     pub(crate) fn new(
         reply_to: ReplyTo,
         query: LookupQuery,
@@ -74,7 +74,7 @@ impl<B: Block> MessageLookup<B> {
         max_results: usize,
         before: u64,
         segments: usize,
-    ) -> MessageLookup<B> {
+    ) -> MessageLookup {
         // Only the last segment that begins at or before a position can have its record.
         let (before, segments) = match query {
             LookupQuery::Position(position) => (position.saturating_add(1), 1),
@@ -131,14 +131,14 @@ impl<B: Block> MessageLookup<B> {
     }
 }
 
-impl<B: Block> ActiveLookups<B> {
+impl ActiveLookups {
     /// Runs a message look-up until it has to wait. Returns whether it finished.
-    pub(super) fn run_find<M: Memory<Block = B>>(
+    pub(super) fn run_find(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         lookup_id: u64,
-        find: &mut MessageLookup<M::Block>,
-        out: &mut Outbox<M::Block>,
+        find: &mut MessageLookup,
+        out: &mut Outbox,
     ) -> bool {
         let mut windows = 0;
         loop {
@@ -181,12 +181,12 @@ impl<B: Block> ActiveLookups<B> {
     }
 
     /// Begins to probe the next segments; returns whether there are any.
-    fn begin_probing_next_segments<M: Memory<Block = B>>(
+    fn begin_probing_next_segments(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         lookup_id: u64,
-        find: &mut MessageLookup<M::Block>,
-        out: &mut Outbox<M::Block>,
+        find: &mut MessageLookup,
+        out: &mut Outbox,
     ) -> bool {
         find.before = find.before.min(cx.log.watermark());
         if let LookupQuery::Position(position) = find.query
@@ -214,12 +214,12 @@ impl<B: Block> ActiveLookups<B> {
     }
 
     /// Examines some rows in memory. Returns whether all of them were examined.
-    fn scan_rows<M: Memory<Block = B>>(
+    fn scan_rows(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         lookup_id: u64,
-        find: &mut MessageLookup<M::Block>,
-        out: &mut Outbox<M::Block>,
+        find: &mut MessageLookup,
+        out: &mut Outbox,
     ) -> bool {
         let mut budget = ROWS_PER_STEP;
         for part in 0..find.probes.len() {
@@ -243,14 +243,14 @@ impl<B: Block> ActiveLookups<B> {
         true
     }
 
-    fn step_probe<M: Memory<Block = B>>(
+    fn step_probe(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         lookup_id: u64,
-        find: &mut MessageLookup<M::Block>,
+        find: &mut MessageLookup,
         part: usize,
         loaded: Option<&LoadedIndexPage>,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         let Some(probe) = find.probes.get_mut(part) else { return };
         let config = &cx.config;
@@ -262,14 +262,14 @@ impl<B: Block> ActiveLookups<B> {
     }
 
     /// Continues a probe with the result of its page read.
-    pub(super) fn resume_probe<M: Memory<Block = B>>(
+    pub(super) fn resume_probe(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         lookup_id: u64,
-        find: &mut MessageLookup<M::Block>,
+        find: &mut MessageLookup,
         part: usize,
         loaded: LoadedIndexPage,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         find.pages_in_flight -= 1;
         self.step_probe(cx, lookup_id, find, part, Some(&loaded), out);
@@ -277,6 +277,6 @@ impl<B: Block> ActiveLookups<B> {
 }
 
 /// Rows of a segment whose index is not on disk yet.
-fn index_rows_in_memory<M: Memory>(cx: &ShardContext<M>, base: u64) -> Option<&SegmentIndexRows> {
+fn index_rows_in_memory(cx: &ShardContext, base: u64) -> Option<&SegmentIndexRows> {
     cx.log.index_rows_in_memory(base).or_else(|| cx.sealing.rows_of(base))
 }

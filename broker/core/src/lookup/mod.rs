@@ -23,7 +23,7 @@ pub(crate) use by_time::{InternalTimeSearchPurpose, QueueTimeSearch};
 use crate::context::ShardContext;
 use crate::hash_map::IntMap;
 use crate::index::{IndexHeader, IndexPageCache, PAGE_BYTES, PageBody};
-use crate::interface::{Action, Block, ConnectionId, DiskError, Memory, Outbox};
+use crate::interface::{Action, ConnectionId, DiskError, LogBlock, Outbox};
 use crate::lookup::by_time::OffsetsByTimeLookup;
 use crate::lookup::count::CountLookup;
 use crate::lookup::find::MessageLookup;
@@ -37,8 +37,8 @@ use std::rc::Rc;
 
 /// The look-ups in flight, by id.
 #[derive(Debug)]
-pub(crate) struct ActiveLookups<B> {
-    in_flight: IntMap<u64, LookupJob<B>>,
+pub(crate) struct ActiveLookups {
+    in_flight: IntMap<u64, LookupJob>,
     reads: IntMap<u64, LookupRead>,
     /// Look-ups that have yielded after one step, and wait for no read.
     yielded: BTreeSet<u64>,
@@ -50,7 +50,7 @@ pub(crate) struct ActiveLookups<B> {
     last_id: u64,
 }
 
-impl<B> Default for ActiveLookups<B> {
+impl Default for ActiveLookups {
     fn default() -> Self {
         let in_flight = IntMap::default();
         let reads = IntMap::default();
@@ -70,13 +70,13 @@ impl<B> Default for ActiveLookups<B> {
 }
 
 #[derive(Debug)]
-pub(crate) enum LookupJob<B> {
+pub(crate) enum LookupJob {
     OffsetsByTime(OffsetsByTimeLookup),
-    FindMessages(Box<MessageLookup<B>>),
-    CountMessages(Box<CountLookup<B>>),
+    FindMessages(Box<MessageLookup>),
+    CountMessages(Box<CountLookup>),
 }
 
-impl<B> LookupJob<B> {
+impl LookupJob {
     fn reply_to(&self) -> ReplyTo {
         match self {
             LookupJob::OffsetsByTime(times) => times.reply_to,
@@ -114,7 +114,7 @@ pub(crate) struct LoadedIndexPage {
     payload: Option<PageBody>,
 }
 
-impl<B> ActiveLookups<B> {
+impl ActiveLookups {
     /// When look-ups continue without a read, in `Now::mono_us`.
     pub(crate) fn next_wake(&self) -> Option<u64> {
         if !self.yielded.is_empty() || !self.found_offsets.is_empty() {
@@ -154,9 +154,9 @@ impl<B> ActiveLookups<B> {
     }
 }
 
-impl<B: Block> ActiveLookups<B> {
+impl ActiveLookups {
     /// Whether one more look-up may begin.
-    fn check_capacity<M: Memory<Block = B>>(&self, cx: &ShardContext<M>) -> RequestResult {
+    fn check_capacity(&self, cx: &ShardContext) -> RequestResult {
         let max = cx.config.lookups;
         if self.in_flight.len() < max {
             return Ok(());
@@ -165,25 +165,14 @@ impl<B: Block> ActiveLookups<B> {
         Err(RequestError { retry_after_ms: 100, ..request_error(Status::Busy, text) })
     }
 
-    fn start_lookup<M: Memory<Block = B>>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        job: LookupJob<M::Block>,
-        out: &mut Outbox<M::Block>,
-    ) {
+    fn start_lookup(&mut self, cx: &mut ShardContext, job: LookupJob, out: &mut Outbox) {
         cx.metrics.lookups += 1;
         let lookup_id = self.next_id();
         self.run(cx, lookup_id, job, out);
     }
 
     /// Runs a look-up until it ends or has to wait.
-    fn run<M: Memory<Block = B>>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        lookup_id: u64,
-        mut job: LookupJob<M::Block>,
-        out: &mut Outbox<M::Block>,
-    ) {
+    fn run(&mut self, cx: &mut ShardContext, lookup_id: u64, mut job: LookupJob, out: &mut Outbox) {
         let ended = match &mut job {
             LookupJob::OffsetsByTime(times) => self.run_time_search(cx, lookup_id, times, out),
             LookupJob::FindMessages(find) => self.run_find(cx, lookup_id, find, out),
@@ -197,11 +186,7 @@ impl<B: Block> ActiveLookups<B> {
     }
 
     /// Continues look-ups that have yielded after one step.
-    pub(crate) fn step<M: Memory<Block = B>>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        out: &mut Outbox<M::Block>,
-    ) {
+    pub(crate) fn step(&mut self, cx: &mut ShardContext, out: &mut Outbox) {
         for lookup_id in std::mem::take(&mut self.yielded) {
             if let Some(job) = self.in_flight.remove(&lookup_id) {
                 self.run(cx, lookup_id, job, out);
@@ -211,13 +196,13 @@ impl<B: Block> ActiveLookups<B> {
     }
 
     /// Reads a page of an index for part of a look-up.
-    fn read_page<M: Memory<Block = B>>(
+    fn read_page(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         lookup: u64,
         part: usize,
         name: IndexPageRange,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         let changes = cx.indexes.generation();
         let read = self.register_read(LookupRead {
@@ -233,14 +218,14 @@ impl<B: Block> ActiveLookups<B> {
     }
 
     /// Reads from the log for part of a look-up.
-    fn read_log<M: Memory<Block = B>>(
+    fn read_log(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         lookup: u64,
         part: usize,
         position: u64,
         bytes: u32,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         let changes = cx.indexes.generation();
         let read = self.register_read(LookupRead {
@@ -254,12 +239,12 @@ impl<B: Block> ActiveLookups<B> {
     }
 
     /// Handles the result of an index or log read.
-    pub(crate) fn complete_read<M: Memory<Block = B>>(
+    pub(crate) fn complete_read(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         read: u64,
-        result: Result<Rc<M::Block>, DiskError>,
-        out: &mut Outbox<M::Block>,
+        result: Result<Rc<LogBlock>, DiskError>,
+        out: &mut Outbox,
     ) {
         let Some(reading) = self.reads.remove(&read) else { return };
         let LookupRead { lookup, part, target, index_generation: changes } = reading;
@@ -310,7 +295,7 @@ impl<B: Block> ActiveLookups<B> {
 
     /// Cancels the look-ups of a connection that closed.
     pub(crate) fn close_connection(&mut self, connection: ConnectionId) {
-        let is_gone = |job: &LookupJob<B>| job.reply_to().connection == connection;
+        let is_gone = |job: &LookupJob| job.reply_to().connection == connection;
         self.in_flight.retain(|_, job| !is_gone(job));
         let ActiveLookups { yielded: ready, counting, in_flight, .. } = self;
         ready.retain(|lookup_id| in_flight.contains_key(lookup_id));
@@ -318,11 +303,7 @@ impl<B: Block> ActiveLookups<B> {
     }
 
     /// Rejects all look-ups, because the shard stops.
-    pub(crate) fn reject_all<M: Memory<Block = B>>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        out: &mut Outbox<M::Block>,
-    ) {
+    pub(crate) fn reject_all(&mut self, cx: &mut ShardContext, out: &mut Outbox) {
         let mut left: Vec<_> = self.in_flight.drain().collect();
         left.sort_unstable_by_key(|(lookup_id, _)| *lookup_id);
         self.yielded.clear();

@@ -2,7 +2,7 @@
 
 use crate::context::ShardContext;
 use crate::context::checks::{PERM_READ, unknown_topic};
-use crate::interface::{Action, Block, Memory, Outbox};
+use crate::interface::{Action, Outbox};
 use crate::lookup::find::MessageLookup;
 use crate::lookup::probe::LookupQuery;
 use crate::lookup::{ActiveLookups, LookupJob};
@@ -16,13 +16,13 @@ use ringmq_schema::limits::FIND_RECORDS_MAX;
 use ringmq_schema::record;
 use ringmq_schema::stored_id::StoredId;
 
-impl<B: Block> ActiveLookups<B> {
-    pub(crate) fn get_message<M: Memory<Block = B>>(
+impl ActiveLookups {
+    pub(crate) fn get_message(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         reply_to: ReplyTo,
         table: &[u8],
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> RequestResult {
         let request = parse_table::<GetMessage<'_>>(table)?;
         if request.topic() != 0 {
@@ -43,12 +43,12 @@ impl<B: Block> ActiveLookups<B> {
         Ok(())
     }
 
-    pub(crate) fn find_messages<M: Memory<Block = B>>(
+    pub(crate) fn find_messages(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         reply_to: ReplyTo,
         table: &[u8],
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> RequestResult {
         let request = parse_table::<FindMessages<'_>>(table)?;
         check_topic_readable(cx, request.topic())?;
@@ -73,18 +73,13 @@ impl<B: Block> ActiveLookups<B> {
         Ok(())
     }
 
-    fn begin_find<M: Memory<Block = B>>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        mut find: MessageLookup<B>,
-        out: &mut Outbox<B>,
-    ) {
+    fn begin_find(&mut self, cx: &mut ShardContext, mut find: MessageLookup, out: &mut Outbox) {
         find.reader.clone_from(&cx.caller);
         self.start_lookup(cx, LookupJob::FindMessages(Box::new(find)), out);
     }
 }
 
-fn check_topic_readable<M: Memory>(cx: &ShardContext<M>, topic: u32) -> RequestResult {
+fn check_topic_readable(cx: &ShardContext, topic: u32) -> RequestResult {
     let settings = &cx.state.registry.topic(topic).ok_or_else(|| unknown_topic(topic))?.settings;
     if settings.permission & PERM_READ == 0 {
         let text = format!("topic {} cannot be read: its permission is write-only", settings.name);
@@ -93,11 +88,7 @@ fn check_topic_readable<M: Memory>(cx: &ShardContext<M>, topic: u32) -> RequestR
     Ok(())
 }
 
-pub(super) fn respond_to_find<M: Memory>(
-    cx: &mut ShardContext<M>,
-    find: &mut MessageLookup<M::Block>,
-    out: &mut Outbox<M::Block>,
-) {
+pub(super) fn respond_to_find(cx: &mut ShardContext, find: &mut MessageLookup, out: &mut Outbox) {
     let next = if find.is_complete { 0 } else { find.before };
     let unreadable = find.unreadable;
     if let LookupQuery::Key { .. } = find.query {
@@ -132,7 +123,7 @@ pub(super) fn respond_to_find<M: Memory>(
 }
 
 /// The error for a look-up without a result. A failed read is never reported as a missing message.
-fn not_found<M: Memory>(cx: &ShardContext<M>, find: &MessageLookup<M::Block>) -> RequestError {
+fn not_found(cx: &ShardContext, find: &MessageLookup) -> RequestError {
     let shard = cx.config.shard;
     if find.unreadable > 0 {
         let text = format!(
@@ -152,10 +143,10 @@ fn not_found<M: Memory>(cx: &ShardContext<M>, find: &MessageLookup<M::Block>) ->
     request_error(Status::NotFound, text)
 }
 
-fn respond_with_records<M: Memory, T>(
-    cx: &mut ShardContext<M>,
-    find: &mut MessageLookup<M::Block>,
-    out: &mut Outbox<M::Block>,
+fn respond_with_records<T>(
+    cx: &mut ShardContext,
+    find: &mut MessageLookup,
+    out: &mut Outbox,
     build: impl FnOnce(
         &mut ringmq_schema::flatbuffers::FlatBufferBuilder<'static>,
     ) -> ringmq_schema::flatbuffers::WIPOffset<T>,

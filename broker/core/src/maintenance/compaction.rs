@@ -14,7 +14,7 @@
 
 use crate::context::ShardContext;
 use crate::context::append::offset_assigner;
-use crate::interface::{Action, BLOCK_BYTES, Block, DiskError, Memory, Outbox};
+use crate::interface::{Action, BLOCK_BYTES, DiskError, LogBlock, Outbox};
 use crate::log::preallocate::DiskFullWritePriority;
 use crate::peer::QueueId;
 use crate::reads::{DiskReadOwner, ReadId};
@@ -62,7 +62,7 @@ pub(crate) struct CompactionTask {
 
 impl Compactor {
     /// When the next step is due, in `Now::mono_us`.
-    pub(crate) fn next_wake<M: Memory>(&self, cx: &ShardContext<M>) -> Option<u64> {
+    pub(crate) fn next_wake(&self, cx: &ShardContext) -> Option<u64> {
         let task = self.task.as_ref().filter(|_| self.reading.is_none() && can_step(cx))?;
         let is_done = cx
             .state
@@ -80,11 +80,7 @@ impl Compactor {
     }
 
     /// Advances the current task. Returns whether its messages may expire now.
-    pub(crate) fn step<M: Memory>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        out: &mut Outbox<M::Block>,
-    ) -> bool {
+    pub(crate) fn step(&mut self, cx: &mut ShardContext, out: &mut Outbox) -> bool {
         self.task.take_if(|task| cx.is_compaction_paused(task.topic));
         let Some(CompactionTask { topic, expiring_segment_range: range }) = self.task.clone()
         else {
@@ -149,12 +145,12 @@ impl Compactor {
     }
 
     /// Handles a completed or failed read, and re-appends the messages that it returned.
-    pub(crate) fn complete_read<M: Memory>(
+    pub(crate) fn complete_read(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         read: u64,
-        result: Result<Rc<M::Block>, DiskError>,
-        out: &mut Outbox<M::Block>,
+        result: Result<Rc<LogBlock>, DiskError>,
+        out: &mut Outbox,
     ) {
         let Some(range) = self.reading.take_if(|_| read == self.last_read_id) else { return };
         self.task.take_if(|task| cx.is_compaction_paused(task.topic));
@@ -183,7 +179,7 @@ impl Compactor {
 
     /// Schedules a retry for corrupt messages. Another replica may repair them; after a while they
     /// count as lost.
-    fn handle_corrupt<M: Memory>(&mut self, cx: &mut ShardContext<M>, topic: u32, corrupt: &[u64]) {
+    fn handle_corrupt(&mut self, cx: &mut ShardContext, topic: u32, corrupt: &[u64]) {
         let Some(first) = corrupt.first() else { return };
         let (last, tries) = self.corrupt_position_and_tries;
         self.corrupt_position_and_tries = (*first, if last == *first { tries + 1 } else { 1 });
@@ -201,12 +197,12 @@ impl Compactor {
 }
 
 /// Verifies and re-appends the message at this position. Returns whether it is intact.
-fn verify_and_reappend<M: Memory>(
-    cx: &mut ShardContext<M>,
+fn verify_and_reappend(
+    cx: &mut ShardContext,
     topic: u32,
     position: u64,
     record: &[u8],
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) -> bool {
     let found = verified_message(record, position);
     if let Some(found) = &found {
@@ -215,7 +211,7 @@ fn verify_and_reappend<M: Memory>(
     found.is_some()
 }
 
-fn can_step<M: Memory>(cx: &ShardContext<M>) -> bool {
+fn can_step(cx: &ShardContext) -> bool {
     cx.log.failure().is_none() && !cx.stopping && cx.epoch_is_durable
 }
 
@@ -235,12 +231,12 @@ fn is_tombstone(record: &RecordRef<'_>) -> bool {
     record.message().is_ok_and(|message| message.body().is_none_or(|body| body.is_empty()))
 }
 
-fn reappend<M: Memory>(
-    cx: &mut ShardContext<M>,
+fn reappend(
+    cx: &mut ShardContext,
     topic: u32,
     position: u64,
     record: &RecordRef<'_>,
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) {
     let Some(newest) = cx.state.compacted.at_position(topic, position) else { return };
     let header = record.header;

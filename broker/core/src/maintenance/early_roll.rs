@@ -9,7 +9,7 @@
 //! - recovery has two snapshots to choose from, however full the disk is.
 
 use crate::context::ShardContext;
-use crate::interface::{Memory, Outbox};
+use crate::interface::Outbox;
 use crate::log::Segment;
 use crate::maintenance::LogMaintenance;
 use crate::maintenance::retention::RetentionScanner;
@@ -30,7 +30,7 @@ const EXAMINED_QUEUES_MAX: usize = 10_000;
 /// A snapshot counts as taking at least this many bytes of the log.
 const SNAPSHOT_BYTES_MIN: u64 = 32 << 10;
 
-impl<M: Memory> ShardContext<M> {
+impl ShardContext {
     /// Whether the disk has too little space for messages.
     pub(crate) fn is_low_on_space(&self) -> bool {
         !self.disk_has_space || self.log.segment_failure().is_some()
@@ -39,9 +39,9 @@ impl<M: Memory> ShardContext<M> {
 
 impl RetentionScanner {
     /// Whether enough of the active segment has expired, and another can take its place.
-    fn is_active_worth_sealing<M: Memory>(
+    fn is_active_worth_sealing(
         &self,
-        cx: &ShardContext<M>,
+        cx: &ShardContext,
         snapshots: &SnapshotWriter,
         wall_ms: i64,
     ) -> bool {
@@ -64,7 +64,7 @@ impl RetentionScanner {
 
     /// Whether the active segment has messages and all of them expired a while ago. Only sealed
     /// segments can be deleted, and a topic that is hardly used might never fill one.
-    fn has_active_segment_expired<M: Memory>(&self, cx: &ShardContext<M>, wall_ms: i64) -> bool {
+    fn has_active_segment_expired(&self, cx: &ShardContext, wall_ms: i64) -> bool {
         let Some(active) = cx.log.segment_by_number(cx.log.active_segment()) else {
             return false;
         };
@@ -89,9 +89,9 @@ impl RetentionScanner {
 
     /// Whether all messages that the active segment holds of a queue expired at least `since_ms`
     /// ago; `None`: the queue was deleted.
-    fn has_queue_expired_in_segment<M: Memory>(
+    fn has_queue_expired_in_segment(
         &self,
-        cx: &ShardContext<M>,
+        cx: &ShardContext,
         active: Segment,
         slot: u32,
         since_ms: u64,
@@ -120,12 +120,12 @@ pub(crate) fn two_snapshots_bytes(snapshots: &SnapshotWriter) -> u64 {
 
 impl LogMaintenance {
     /// Takes the next step towards deleting expired segments, if one is needed.
-    pub(super) fn snapshot_or_roll_to_free_space<M: Memory>(
+    pub(super) fn snapshot_or_roll_to_free_space(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         timers: &mut TimerScheduler,
         wall_ms: i64,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         let now = cx.now;
         if self.snapshots.is_in_progress() || self.retention.wants_roll {

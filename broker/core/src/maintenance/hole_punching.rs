@@ -21,7 +21,7 @@ use crate::index::{
     IndexSection, LogOrderRow, NO_QUEUE, PAGE_BYTES, PLACE_BYTES, QueueRangeDirectoryRow,
     SegmentIndexRows, check_page, decode_rows,
 };
-use crate::interface::{Action, BLOCK_BYTES, Block, DiskError, Memory, Outbox};
+use crate::interface::{Action, BLOCK_BYTES, DiskError, LogBlock, Outbox};
 use crate::log::Segment;
 use crate::maintenance::retention::{is_unpinned, relocate_timers_and_halves};
 use crate::reads::{DiskReadOwner, ReadId};
@@ -191,11 +191,11 @@ impl HolePuncher {
     }
 
     /// Starts a round of punching, after retention has examined all topics.
-    pub(super) fn begin_round<M: Memory>(
+    pub(super) fn begin_round(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         timers: &mut TimerScheduler,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         self.round_budget = if cx.config.hole_bytes_min == 0 { 0 } else { SEGMENTS_PER_ROUND };
         match std::mem::take(&mut self.step) {
@@ -206,11 +206,11 @@ impl HolePuncher {
     }
 
     /// Begins with the next segment that is worth a hole, unless one is being handled.
-    pub(crate) fn punch_next<M: Memory>(
+    pub(crate) fn punch_next(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         timers: &mut TimerScheduler,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         let must_stop = cx.log.failure().is_some() || cx.stopping || self.round_budget == 0;
         if must_stop || !matches!(self.step, PunchStage::Idle) {
@@ -251,7 +251,7 @@ impl HolePuncher {
     }
 
     /// The next segment whose hole may not have been punched, if recovery does not need it.
-    fn take_maybe_unpunched_segment<M: Memory>(&mut self, cx: &mut ShardContext<M>) -> Option<u64> {
+    fn take_maybe_unpunched_segment(&mut self, cx: &mut ShardContext) -> Option<u64> {
         let base = *self.unconfirmed_holes.first()?;
         let segment = cx.log.segment_of(base);
         if segment.is_some_and(|segment| segment.end() > cx.log.retirable_end()) {
@@ -262,9 +262,9 @@ impl HolePuncher {
 
     /// The first segment that is worth a hole. If an earlier one would be, but has pending timers,
     /// that one is returned too.
-    fn punchable_and_timer_blocked<M: Memory>(
+    fn punchable_and_timer_blocked(
         &self,
-        cx: &ShardContext<M>,
+        cx: &ShardContext,
         timers: &TimerScheduler,
     ) -> (Option<Segment>, Option<Segment>) {
         let retirable = cx.log.retirable_end();
@@ -298,12 +298,12 @@ impl HolePuncher {
         (None, with_timers)
     }
 
-    fn continue_scan<M: Memory>(
+    fn continue_scan(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         timers: &mut TimerScheduler,
         scan: Box<PunchableRangeScan>,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         let Some(pages) = scan.segment.index else {
             self.step = PunchStage::Idle;
@@ -337,13 +337,13 @@ impl HolePuncher {
 
     /// Starts to scan the in-memory rows of an index that could not be written. The hole may free
     /// the space that the index needs.
-    fn begin_row_scan<M: Memory>(
+    fn begin_row_scan(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         timers: &mut TimerScheduler,
         mut scan: Box<PunchableRangeScan>,
         rows: Arc<SegmentIndexRows>,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         for queue in &rows.queues {
             let topic = queue.id.topic;
@@ -357,14 +357,14 @@ impl HolePuncher {
         self.scan_rows(cx, timers, scan, rows, 0, out);
     }
 
-    fn scan_rows<M: Memory>(
+    fn scan_rows(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         timers: &mut TimerScheduler,
         mut scan: Box<PunchableRangeScan>,
         rows: Arc<SegmentIndexRows>,
         at: usize,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         rows.log_order.iter_from(at).take(ROWS_PER_ROUND).for_each(|row| scan.add_row(row));
         let next = at + ROWS_PER_ROUND;
@@ -376,13 +376,13 @@ impl HolePuncher {
     }
 
     /// Handles a completed or failed read of index pages.
-    pub(crate) fn complete_read<M: Memory>(
+    pub(crate) fn complete_read(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         timers: &mut TimerScheduler,
         read: u64,
-        result: Result<Rc<M::Block>, DiskError>,
-        out: &mut Outbox<M::Block>,
+        result: Result<Rc<LogBlock>, DiskError>,
+        out: &mut Outbox,
     ) {
         if read != self.last_read_id || !matches!(self.step, PunchStage::ReadIndex(_)) {
             return;
@@ -423,12 +423,12 @@ impl HolePuncher {
 
     /// All records were examined: appends the record of the hole, if there is anything new to
     /// punch.
-    fn record_hole<M: Memory>(
+    fn record_hole(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         timers: &mut TimerScheduler,
         scan: PunchableRangeScan,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         let PunchableRangeScan { segment, expired_topics: topics, finder: units, .. } = scan;
         if cx.state.trash.is_segment_pinned(segment.base) {
@@ -467,12 +467,7 @@ impl HolePuncher {
     }
 
     /// Punches a segment's hole once its record is durable.
-    pub(crate) fn punch<M: Memory>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        base: u64,
-        out: &mut Outbox<M::Block>,
-    ) {
+    pub(crate) fn punch(&mut self, cx: &mut ShardContext, base: u64, out: &mut Outbox) {
         cx.pending_hole_segment = None;
         let PunchStage::AwaitDurableRecord(ranges) = std::mem::take(&mut self.step) else { return };
         // The segment may be deleted by now. Then its file has another name, or is gone.
@@ -488,7 +483,7 @@ impl HolePuncher {
     }
 
     /// Handles a completed punch. One that failed frees no space and has no other effect.
-    pub(crate) fn complete_punch<M: Memory>(&mut self, cx: &mut ShardContext<M>) {
+    pub(crate) fn complete_punch(&mut self, cx: &mut ShardContext) {
         self.step = match std::mem::take(&mut self.step) {
             PunchStage::Punch(base, left) if left > 1 => PunchStage::Punch(base, left - 1),
             PunchStage::Punch(base, _) => {
@@ -500,7 +495,7 @@ impl HolePuncher {
     }
 
     /// Drops the state of a deleted segment.
-    pub(crate) fn forget_segment<M: Memory>(&mut self, cx: &mut ShardContext<M>, base: u64) {
+    pub(crate) fn forget_segment(&mut self, cx: &mut ShardContext, base: u64) {
         cx.state.holes.remove(base);
         self.topic_count_at_last_scan.remove(&base);
         self.unconfirmed_holes.remove(&base);
@@ -508,7 +503,7 @@ impl HolePuncher {
     }
 }
 
-impl<M: Memory> ShardContext<M> {
+impl ShardContext {
     pub(super) fn is_worth_punching(&self, segment: &Segment) -> bool {
         let live = self.state.segment_topics.live_bytes(segment.number);
         let dead = segment.bytes.saturating_sub(live);

@@ -16,7 +16,7 @@
 
 use crate::context::ShardContext;
 use crate::index::IndexSummary;
-use crate::interface::{DiskError, Memory, Outbox};
+use crate::interface::{DiskError, LogBlock, Outbox};
 use crate::maintenance::compaction::Compactor;
 use crate::maintenance::hole_punching::HolePuncher;
 use crate::maintenance::rebuild::IndexRebuilder;
@@ -69,7 +69,7 @@ impl LogMaintenance {
     }
 
     /// When the next step is due, in `Now::mono_us`.
-    pub(crate) fn next_wake<M: Memory>(&self, cx: &ShardContext<M>) -> Option<u64> {
+    pub(crate) fn next_wake(&self, cx: &ShardContext) -> Option<u64> {
         let snapshot = self.snapshots.is_in_progress().then_some(0);
         let index_rebuild = self.index_rebuild.next_wake(&cx.indexes);
         let others = self.compactor.next_wake(cx).into_iter().chain(self.retention.next_wake(cx));
@@ -77,12 +77,12 @@ impl LogMaintenance {
     }
 
     /// Runs one step of every maintenance task.
-    pub(crate) fn step<M: Memory>(
+    pub(crate) fn step(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         timers: &mut TimerScheduler,
         changes: &RegistryCoordinator,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         self.advance_sealing(cx, timers, out);
         self.snapshots.step(cx, changes, out);
@@ -92,7 +92,7 @@ impl LogMaintenance {
     }
 
     /// Appends messages again that are about to expire and are the newest of their keys.
-    fn step_compaction<M: Memory>(&mut self, cx: &mut ShardContext<M>, out: &mut Outbox<M::Block>) {
+    fn step_compaction(&mut self, cx: &mut ShardContext, out: &mut Outbox) {
         if let Some(task) = self.retention.pending_compaction.take() {
             self.compactor.begin(task);
         }
@@ -102,23 +102,23 @@ impl LogMaintenance {
     }
 
     /// Handles a completed or failed read for compaction.
-    pub(crate) fn complete_compaction_read<M: Memory>(
+    pub(crate) fn complete_compaction_read(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         read: u64,
-        result: Result<Rc<M::Block>, DiskError>,
-        out: &mut Outbox<M::Block>,
+        result: Result<Rc<LogBlock>, DiskError>,
+        out: &mut Outbox,
     ) {
         self.compactor.complete_read(cx, read, result, out);
     }
 
     /// Writes the remaining indexes at shutdown, once everything is durable. Returns whether every
     /// index that can be written is written.
-    pub(crate) fn write_indexes_at_shutdown<M: Memory>(
+    pub(crate) fn write_indexes_at_shutdown(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         timers: &mut TimerScheduler,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> bool {
         while cx.sealing.has_work() || cx.log.has_sealed_rows() && cx.sealing.is_idle() {
             self.advance_sealing(cx, timers, out);
@@ -127,41 +127,36 @@ impl LogMaintenance {
     }
 
     /// Writes a complete snapshot at shutdown, if one can begin.
-    pub(crate) fn write_final_snapshot<M: Memory>(
+    pub(crate) fn write_final_snapshot(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         changes: &RegistryCoordinator,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         self.snapshots.write_at_shutdown(cx, changes, out);
     }
 
     /// Starts on the next hole, after a segment's timers were relocated or space was freed.
-    pub(crate) fn punch_next<M: Memory>(
+    pub(crate) fn punch_next(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         timers: &mut TimerScheduler,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         self.punching.punch_next(cx, timers, out);
     }
 
     /// Punches a segment's hole once its record is durable.
-    pub(crate) fn punch_hole<M: Memory>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        base: u64,
-        out: &mut Outbox<M::Block>,
-    ) {
+    pub(crate) fn punch_hole(&mut self, cx: &mut ShardContext, base: u64, out: &mut Outbox) {
         self.punching.punch(cx, base, out);
     }
 
     /// Handles a completed or failed hole punch.
-    pub(crate) fn complete_punch<M: Memory>(
+    pub(crate) fn complete_punch(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         timers: &mut TimerScheduler,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         self.punching.complete_punch(cx);
         // Retry the index before the next segment, which would take all the freed space.
@@ -171,9 +166,9 @@ impl LogMaintenance {
     }
 
     /// Handles a completed or failed index write.
-    pub(crate) fn complete_index_write<M: Memory>(
+    pub(crate) fn complete_index_write(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         base: u64,
         result: Result<IndexSummary, DiskError>,
     ) {
@@ -185,24 +180,24 @@ impl LogMaintenance {
     }
 
     /// Handles a completed or failed segment read for an index rebuild.
-    pub(crate) fn complete_rebuild_read<M: Memory>(
+    pub(crate) fn complete_rebuild_read(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         read: u64,
-        result: Result<Rc<M::Block>, DiskError>,
-        out: &mut Outbox<M::Block>,
+        result: Result<Rc<LogBlock>, DiskError>,
+        out: &mut Outbox,
     ) {
         self.index_rebuild.complete_read(cx, read, result, out);
     }
 
     /// Handles a completed or failed read of index pages for hole punching.
-    pub(crate) fn complete_punch_read<M: Memory>(
+    pub(crate) fn complete_punch_read(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         timers: &mut TimerScheduler,
         read: u64,
-        result: Result<Rc<M::Block>, DiskError>,
-        out: &mut Outbox<M::Block>,
+        result: Result<Rc<LogBlock>, DiskError>,
+        out: &mut Outbox,
     ) {
         self.punching.complete_read(cx, timers, read, result, out);
         self.punching.punch_next(cx, timers, out);

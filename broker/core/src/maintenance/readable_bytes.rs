@@ -8,7 +8,7 @@
 
 use crate::context::ShardContext;
 use crate::context::index_reads::prefetch_pages;
-use crate::interface::{Memory, Outbox};
+use crate::interface::Outbox;
 use crate::queue::EntryLocation;
 use crate::queue::locate::{LocateResult, locate, record_position};
 use std::collections::BTreeMap;
@@ -59,12 +59,12 @@ impl ReadableTopicSize {
     }
 
     /// Brings the size up to date. `work` is the number of entries that may still be examined.
-    pub(super) fn measure<M: Memory>(
+    pub(super) fn measure(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         topic: u32,
         work: &mut usize,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> StepProgress {
         let version = cx.state.registry.topic(topic).map_or(0, |it| it.version);
         let current = (version, cx.indexes.generation());
@@ -95,12 +95,12 @@ impl ReadableTopicSize {
 
     /// Selects the oldest messages, which have at most `bytes.end` together, and if possible
     /// `bytes.start`. The size must be up to date, and no longer includes them.
-    pub(super) fn take_oldest<M: Memory>(
+    pub(super) fn take_oldest(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         bytes: std::ops::Range<u64>,
         work: &mut usize,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> (OldestMessages, StepProgress) {
         let mut taken = OldestMessages::default();
         while taken.bytes < bytes.start {
@@ -139,14 +139,14 @@ impl QueueSize {
     }
 
     /// Takes the records that end at or before the position `horizon`.
-    fn take_before<M: Memory>(
+    fn take_before(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         slot: u32,
         horizon: u64,
         taken: &mut OldestMessages,
         work: &mut usize,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> StepProgress {
         for range in [&mut self.indexed, &mut self.in_memory] {
             let mut offset = range.from;
@@ -197,13 +197,13 @@ impl QueueSize {
 
 impl MeasuredOffsets {
     /// Measures these offsets. If they begin where they did before, only the new ones are examined.
-    fn extend<M: Memory>(
+    fn extend(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         slot: u32,
         offsets: std::ops::Range<u64>,
         work: &mut usize,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> StepProgress {
         if self.from != offsets.start {
             *self = MeasuredOffsets { from: offsets.start, to: offsets.start, bytes: 0 };
@@ -244,7 +244,7 @@ impl MeasuredOffsets {
     }
 }
 
-fn locate_entries<M: Memory>(cx: &mut ShardContext<M>, slot: u32, offset: u64) -> LocateResult<'_> {
+fn locate_entries(cx: &mut ShardContext, slot: u32, offset: u64) -> LocateResult<'_> {
     let ShardContext { state, log, index_pages, index_entry_buffer, .. } = cx;
     locate(&state.queues, log, index_pages, index_entry_buffer, slot, offset, u32::MAX)
 }

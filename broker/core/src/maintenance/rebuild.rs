@@ -17,7 +17,7 @@ use crate::context::ShardContext;
 use crate::context::indexes::IndexMaintenance;
 use crate::hole::PunchedSegmentHoles;
 use crate::index::{DirectoryRowSummary, IndexCoverage, IndexSummary};
-use crate::interface::{Action, BLOCK_BYTES, Block, DiskError, Memory, Now, Outbox};
+use crate::interface::{Action, BLOCK_BYTES, DiskError, LogBlock, Now, Outbox};
 use crate::log::rows_builder::SegmentRowsBuilder;
 use crate::log::salvage::{SalvageCursor, SalvageStep};
 use crate::log::{Segment, check_unit, header_matches};
@@ -135,11 +135,11 @@ impl IndexRebuilder {
 }
 
 impl IndexRebuilder {
-    pub(crate) fn step<M: Memory>(
+    pub(crate) fn step(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         timers: &mut TimerScheduler,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         let now = cx.now;
         match std::mem::take(&mut self.step) {
@@ -164,11 +164,7 @@ impl IndexRebuilder {
     }
 
     /// Begins with the next index that is much larger than it needs to be.
-    fn begin_shrinking_index<M: Memory>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        out: &mut Outbox<M::Block>,
-    ) {
+    fn begin_shrinking_index(&mut self, cx: &mut ShardContext, out: &mut Outbox) {
         for _ in 0..SEGMENTS_PER_STEP {
             let Some(base) = cx.indexes.take_shrinkable() else { return };
             let segment = cx.log.segment_of(base).filter(|segment| segment.base == base);
@@ -178,12 +174,12 @@ impl IndexRebuilder {
         }
     }
 
-    fn begin_rebuild<M: Memory>(
+    fn begin_rebuild(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         segment: Segment,
         is_shrinking: bool,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         let position = segment.base;
         let gathered = SegmentRowsBuilder::new(segment, &cx.config);
@@ -202,12 +198,12 @@ impl IndexRebuilder {
     }
 
     /// Reads the next part, or writes the index when all was read.
-    fn read_segment<M: Memory>(
+    fn read_segment(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         mut scan: Box<IndexRebuildScan>,
         bytes: u64,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         let hole = cx.state.holes.get(scan.segment.base);
         while let Some((from, bytes)) = hole.and_then(|hole| hole.range_at(scan.position)) {
@@ -228,12 +224,12 @@ impl IndexRebuilder {
     }
 
     /// Handles a completed or failed read of a part of the segment.
-    pub(crate) fn complete_read<M: Memory>(
+    pub(crate) fn complete_read(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         read: u64,
-        result: Result<Rc<M::Block>, DiskError>,
-        out: &mut Outbox<M::Block>,
+        result: Result<Rc<LogBlock>, DiskError>,
+        out: &mut Outbox,
     ) {
         let now = cx.now;
         if read != self.last_read_id || !matches!(self.step, RebuildStage::Read(_)) {
@@ -273,12 +269,7 @@ impl IndexRebuilder {
         self.read_segment(cx, scan, READ_BYTES, out);
     }
 
-    fn write_index<M: Memory>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        scan: IndexRebuildScan,
-        out: &mut Outbox<M::Block>,
-    ) {
+    fn write_index(&mut self, cx: &mut ShardContext, scan: IndexRebuildScan, out: &mut Outbox) {
         let IndexRebuildScan { segment, is_shrinking, epoch, rows: gathered, .. } = scan;
         if is_shrinking {
             let topics = &cx.state.segment_topics;
@@ -297,9 +288,9 @@ impl IndexRebuilder {
     }
 
     /// Handles the completed or failed write of the new index.
-    pub(crate) fn complete_write<M: Memory>(
+    pub(crate) fn complete_write(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         result: Result<IndexSummary, DiskError>,
     ) {
         let now = cx.now;
@@ -322,9 +313,9 @@ impl IndexRebuilder {
         self.step = RebuildStage::UpdateQueues { segment, stretches, indexed, slot: 0 };
     }
 
-    fn update_queues<M: Memory>(
+    fn update_queues(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         timers: &mut TimerScheduler,
         segment: Segment,
         mut stretches: BTreeMap<u32, Vec<DirectoryRowSummary>>,
@@ -356,20 +347,20 @@ impl IndexRebuilder {
 }
 
 /// Whether an index has more than twice as many rows as the segment can still have records.
-fn is_index_mostly_punched<M: Memory>(cx: &ShardContext<M>, segment: &Segment) -> bool {
+fn is_index_mostly_punched(cx: &ShardContext, segment: &Segment) -> bool {
     let rows = segment.index.map_or(0, |pages| u64::from(pages.record_count));
     let punched = punched_bytes(cx, segment.base);
     let records_max = segment.bytes.saturating_sub(punched) / HEADER_BYTES as u64;
     rows >= SHRINK_ROWS_MIN && rows > 2 * records_max
 }
 
-fn punched_bytes<M: Memory>(cx: &ShardContext<M>, base: u64) -> u64 {
+fn punched_bytes(cx: &ShardContext, base: u64) -> u64 {
     cx.state.holes.get(base).map_or(0, PunchedSegmentHoles::freed_bytes)
 }
 
 /// Length of the write unit at this position, if its header is plausible.
-fn unit_length_at<M: Memory>(
-    cx: &ShardContext<M>,
+fn unit_length_at(
+    cx: &ShardContext,
     position: u64,
     segment: Segment,
     bytes: &[u8],
@@ -387,8 +378,8 @@ fn unit_length_at<M: Memory>(
 /// No intact unit begins at the current position, so the new index may lack records. Indexes the
 /// intact ones that begin in the first `length` of `bytes`. The error is the length that must be
 /// read for that.
-fn salvage_records<M: Memory>(
-    cx: &mut ShardContext<M>,
+fn salvage_records(
+    cx: &mut ShardContext,
     scan: &mut IndexRebuildScan,
     bytes: &[u8],
     length: usize,
@@ -421,7 +412,7 @@ fn salvage_records<M: Memory>(
 }
 
 /// Indexes the records of the unit at the current position. Returns whether it is intact.
-fn index_unit<M: Memory>(cx: &ShardContext<M>, scan: &mut IndexRebuildScan, unit: &[u8]) -> bool {
+fn index_unit(cx: &ShardContext, scan: &mut IndexRebuildScan, unit: &[u8]) -> bool {
     let is_unit = unit_length_at(cx, scan.position, scan.segment, unit).is_some();
     let Some(header) = UnitHeader::read(unit).filter(|_| is_unit) else { return false };
     let epoch = header.epoch.get();
@@ -439,11 +430,7 @@ fn index_unit<M: Memory>(cx: &ShardContext<M>, scan: &mut IndexRebuildScan, unit
     true
 }
 
-fn index_record<M: Memory>(
-    cx: &ShardContext<M>,
-    scan: &mut IndexRebuildScan,
-    found: &RecordRef<'_>,
-) {
+fn index_record(cx: &ShardContext, scan: &mut IndexRebuildScan, found: &RecordRef<'_>) {
     let header = found.header;
     let is_message = header.prefix.kind == RecordKind::Message as u8;
     let id = QueueId { topic: header.topic.get(), queue: header.queue.get() };

@@ -19,7 +19,7 @@ use crate::clock::JumpGuardedWallClock;
 use crate::config::ShardMetrics;
 use crate::context::ShardContext;
 use crate::index::TopicTotalsRow;
-use crate::interface::{Action, Memory, Now, Outbox};
+use crate::interface::{Action, Now, Outbox};
 use crate::log::Segment;
 use crate::maintenance::LogMaintenance;
 use crate::maintenance::compaction::CompactionTask;
@@ -101,12 +101,12 @@ impl RetentionScanner {
     }
 
     /// When a topic's size limit needs its next step, in `Now::mono_us`.
-    pub(super) fn next_wake<M: Memory>(&self, cx: &ShardContext<M>) -> Option<u64> {
+    pub(super) fn next_wake(&self, cx: &ShardContext) -> Option<u64> {
         self.sizes.next_wake().filter(|_| cx.log.failure().is_none() && !cx.stopping)
     }
 
     /// Adds the topics of the active segment to the rounds: a size limit counts their messages too.
-    fn track_active_topics<M: Memory>(&mut self, cx: &mut ShardContext<M>) {
+    fn track_active_topics(&mut self, cx: &mut ShardContext) {
         let active = cx.log.active_segment();
         let slots = cx.sealing.queue_slots_in_active(active);
         let known = if self.tracked_queues.0 == active { self.tracked_queues.1 } else { 0 };
@@ -153,7 +153,7 @@ impl RetentionScanner {
     }
 }
 
-impl<M: Memory> ShardContext<M> {
+impl ShardContext {
     /// Whether any messages were stored since the shard was opened.
     pub(super) fn has_stored_messages(&self) -> bool {
         let ShardMetrics { messages_in, timers_fired, retries, dead_letters, .. } = self.metrics;
@@ -228,7 +228,7 @@ impl<M: Memory> ShardContext<M> {
     }
 
     /// Expires the segments in which a topic has only messages before the first offsets.
-    fn expire_unreadable_segments(&mut self, topic: u32, out: &mut Outbox<M::Block>) {
+    fn expire_unreadable_segments(&mut self, topic: u32, out: &mut Outbox) {
         let purged_at = *self.state.removals.last_purge_log_end.get_or_insert(self.log.appended());
         if purged_at > self.log.watermark() {
             return;
@@ -258,13 +258,7 @@ impl<M: Memory> ShardContext<M> {
 }
 
 impl RetentionScanner {
-    fn expire_topic<M: Memory>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        topic: u32,
-        wall_ms: i64,
-        out: &mut Outbox<M::Block>,
-    ) {
+    fn expire_topic(&mut self, cx: &mut ShardContext, topic: u32, wall_ms: i64, out: &mut Outbox) {
         let Some(policy) = cx.retention_policy(topic, wall_ms) else { return };
         if cx.state.removals.was_purged(topic) && !cx.is_compacted(topic) {
             cx.expire_unreadable_segments(topic, out);
@@ -314,12 +308,12 @@ impl RetentionScanner {
 
     /// Expires messages of a compacted topic. If a segment still has the newest message of a key,
     /// requests its compaction first.
-    fn expire_compacted<M: Memory>(
+    fn expire_compacted(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         topic: u32,
         policy: RetentionPolicy,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         if cx.is_compaction_paused(topic) || !cx.may_apply_retention(topic) {
             return;
@@ -351,7 +345,7 @@ impl RetentionScanner {
 }
 
 /// Detects a jump of the wall clock, and writes it to the log.
-fn log_clock_jump<M: Memory>(cx: &mut ShardContext<M>, out: &mut Outbox<M::Block>) {
+fn log_clock_jump(cx: &mut ShardContext, out: &mut Outbox) {
     let now = cx.now;
     let active = cx.log.segment_by_number(cx.log.active_segment());
     let base = active.map_or(0, |segment| segment.base);
@@ -363,19 +357,15 @@ fn log_clock_jump<M: Memory>(cx: &mut ShardContext<M>, out: &mut Outbox<M::Block
 }
 
 /// Whether no pending timer, open transaction or trash entry pins a segment.
-pub(super) fn is_unpinned<M: Memory>(
-    cx: &ShardContext<M>,
-    timers: &TimerScheduler,
-    segment: &Segment,
-) -> bool {
+pub(super) fn is_unpinned(cx: &ShardContext, timers: &TimerScheduler, segment: &Segment) -> bool {
     !cx.state.trash.is_segment_pinned(segment.base)
         && timers.is_segment_free_of_timers(cx, segment)
         && cx.is_free_of_half_messages(segment)
 }
 
 /// Requests the relocation of the timers and half messages that pin a segment.
-pub(super) fn relocate_timers_and_halves<M: Memory>(
-    cx: &mut ShardContext<M>,
+pub(super) fn relocate_timers_and_halves(
+    cx: &mut ShardContext,
     timers: &mut TimerScheduler,
     segment: Segment,
 ) {
@@ -394,9 +384,9 @@ impl LogMaintenance {
     }
 
     /// Records the topics of a segment, unless they are known.
-    pub(super) fn record_segment_topics<M: Memory>(
+    pub(super) fn record_segment_topics(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         segment: u32,
         topics: &[TopicTotalsRow],
     ) {
@@ -409,9 +399,9 @@ impl LogMaintenance {
     }
 
     /// Starts to use a segment's new index for retention and timers.
-    pub(crate) fn handle_segment_indexed<M: Memory>(
+    pub(crate) fn handle_segment_indexed(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         timers: &mut TimerScheduler,
         segment: u32,
         topics: &[TopicTotalsRow],
@@ -422,11 +412,11 @@ impl LogMaintenance {
     }
 
     /// Examines some topics, and then the first segments of the log.
-    pub(super) fn step_retention<M: Memory>(
+    pub(super) fn step_retention(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         timers: &mut TimerScheduler,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         let now = cx.now;
         if cx.log.failure().is_some() || cx.stopping {
@@ -475,11 +465,11 @@ impl LogMaintenance {
     }
 
     /// Deletes the first segments of the log while nobody needs them.
-    fn retire_segments<M: Memory>(
+    fn retire_segments(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         timers: &mut TimerScheduler,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         let now = cx.now;
         while let Some(first) = cx.log.first_sealed() {
@@ -519,11 +509,11 @@ impl LogMaintenance {
 
     /// Handles a snapshot that has become durable: later units name it, and the first unit of a
     /// segment does so forever.
-    pub(crate) fn complete_snapshot<M: Memory>(
+    pub(crate) fn complete_snapshot(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         begin: u64,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         let now = cx.now;
         cx.log.set_durable_snapshot(begin);

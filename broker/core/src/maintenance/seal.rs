@@ -2,7 +2,7 @@
 
 use crate::context::ShardContext;
 use crate::index::{IndexCoverage, IndexSummary, TopicTotalsRow};
-use crate::interface::{Action, DiskError, Memory, Outbox};
+use crate::interface::{Action, DiskError, Outbox};
 use crate::log::{SealedSegmentIndexRows, Segment};
 use crate::maintenance::LogMaintenance;
 use crate::state::sealing::SealStage;
@@ -17,10 +17,7 @@ const RETRY_BACKOFF_US: u64 = 5_000_000;
 
 /// Takes the next step of sealing. Returns a segment whose index is in use from here on, with the
 /// topics that it holds.
-fn step_sealing<M: Memory>(
-    cx: &mut ShardContext<M>,
-    out: &mut Outbox<M::Block>,
-) -> Option<(u32, Box<[TopicTotalsRow]>)> {
+fn step_sealing(cx: &mut ShardContext, out: &mut Outbox) -> Option<(u32, Box<[TopicTotalsRow]>)> {
     let now = cx.now;
     let mut completed = None;
     let step = std::mem::take(&mut cx.sealing.step);
@@ -88,10 +85,7 @@ fn step_sealing<M: Memory>(
 
 /// At shutdown, once everything is durable: writes the indexes that are still missing, and last
 /// that of the active segment. Returns whether all is done.
-pub(super) fn finish_sealing_at_shutdown<M: Memory>(
-    cx: &mut ShardContext<M>,
-    out: &mut Outbox<M::Block>,
-) -> bool {
+pub(super) fn finish_sealing_at_shutdown(cx: &mut ShardContext, out: &mut Outbox) -> bool {
     loop {
         match &cx.sealing.step {
             SealStage::Stopped => return true,
@@ -104,10 +98,7 @@ pub(super) fn finish_sealing_at_shutdown<M: Memory>(
     }
 }
 
-fn write_active_index<M: Memory>(
-    cx: &mut ShardContext<M>,
-    out: &mut Outbox<M::Block>,
-) -> SealStage {
+fn write_active_index(cx: &mut ShardContext, out: &mut Outbox) -> SealStage {
     let Some(SealedSegmentIndexRows { segment, mut rows }) = cx.log.take_active_rows() else {
         return SealStage::Stopped;
     };
@@ -124,9 +115,9 @@ fn write_active_index<M: Memory>(
 
 impl LogMaintenance {
     /// Handles the completed or failed index write of the segment being sealed.
-    pub(super) fn complete_seal_write<M: Memory>(
+    pub(super) fn complete_seal_write(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         base: u64,
         result: Result<IndexSummary, DiskError>,
     ) {
@@ -155,11 +146,11 @@ impl LogMaintenance {
     }
 
     /// Takes the next step of sealing.
-    pub(crate) fn advance_sealing<M: Memory>(
+    pub(crate) fn advance_sealing(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         timers: &mut TimerScheduler,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         if let Some((segment, topics)) = step_sealing(cx, out) {
             self.handle_segment_indexed(cx, timers, segment, &topics);

@@ -12,7 +12,7 @@
 //! - only changes are reported: the shards of a broker start together, and lose no message.
 
 use crate::context::ShardContext;
-use crate::interface::{Memory, Outbox};
+use crate::interface::Outbox;
 use crate::maintenance::readable_bytes::{ReadableTopicSize, StepProgress};
 use crate::peer::{PeerMessage, TopicSizeOnShard};
 use ringmq_schema::placement::shard_of_queue;
@@ -98,11 +98,7 @@ impl TopicSizeLimits {
 
     /// Withdraws the reports of purged topics at once. In the time until the next round, other shards
     /// would expire new messages to make space for purged ones.
-    pub(super) fn report_purges<M: Memory>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        out: &mut Outbox<M::Block>,
-    ) {
+    pub(super) fn report_purges(&mut self, cx: &mut ShardContext, out: &mut Outbox) {
         if !cx.state.removals.newly_purged_topics.is_empty() {
             let topics = std::mem::take(&mut cx.state.removals.newly_purged_topics);
             topics.into_iter().for_each(|topic| self.withdraw_report(topic));
@@ -111,12 +107,12 @@ impl TopicSizeLimits {
     }
 
     /// Measures a topic, and divides the broker's `limit` for it. `None`: it has none.
-    pub(super) fn share_of_limit<M: Memory>(
+    pub(super) fn share_of_limit(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         topic: u32,
         limit: u64,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> Option<ShardShare> {
         if limit == 0 {
             // The last report would be stale when the topic gets a limit again.
@@ -143,12 +139,12 @@ impl TopicSizeLimits {
     }
 
     /// Expires a topic's oldest messages, if the shard has far more than its share.
-    pub(super) fn trim_to_share<M: Memory>(
+    pub(super) fn trim_to_share(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         topic: u32,
         share: u64,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         let Some(own) = self.own_by_topic.get_mut(&topic) else { return };
         let tolerance = share / TOLERANCE_DIVISOR;
@@ -172,11 +168,7 @@ impl TopicSizeLimits {
     }
 
     /// Sends the sizes that have changed, in one message to each shard that has their queues.
-    pub(super) fn send_reports<M: Memory>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        out: &mut Outbox<M::Block>,
-    ) {
+    pub(super) fn send_reports(&mut self, cx: &mut ShardContext, out: &mut Outbox) {
         let registry = &cx.state.registry;
         let mut by_shard = BTreeMap::<u16, Vec<TopicSizeOnShard>>::new();
         for topic in

@@ -2,18 +2,18 @@
 
 use crate::context::ShardContext;
 use crate::discard::DiscardPermit;
-use crate::interface::{Memory, Outbox};
+use crate::interface::Outbox;
 use crate::log::Segment;
 use crate::maintenance::LogMaintenance;
 use crate::timers::TimerScheduler;
 
 impl LogMaintenance {
     /// Writes the indexes of full segments, and rebuilds corrupt ones.
-    pub(crate) fn step_as_slave<M: Memory>(
+    pub(crate) fn step_as_slave(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         timers: &mut TimerScheduler,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         self.advance_sealing(cx, timers, out);
         self.index_rebuild.step(cx, timers, out);
@@ -26,9 +26,9 @@ impl LogMaintenance {
 
     /// Retires the first segment after the master has deleted it. Returns `false` if it must wait
     /// because its index is being written.
-    pub(crate) fn retire_as_slave<M: Memory>(
+    pub(crate) fn retire_as_slave(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         timers: &mut TimerScheduler,
         segment: &Segment,
     ) -> bool {

@@ -8,7 +8,7 @@
 
 use crate::context::ShardContext;
 use crate::context::deferred::DeferredStep;
-use crate::interface::{Memory, Outbox};
+use crate::interface::Outbox;
 use crate::maintenance::early_roll::two_snapshots_bytes;
 use crate::peer::{QueueId, RegistryOp};
 use crate::state::group_filters::GroupAndTopic;
@@ -104,7 +104,7 @@ impl SnapshotWriter {
 
 impl SnapshotWriter {
     /// Whether a snapshot is to begin now.
-    fn is_due<M: Memory>(&self, cx: &ShardContext<M>, changes: &RegistryCoordinator) -> bool {
+    fn is_due(&self, cx: &ShardContext, changes: &RegistryCoordinator) -> bool {
         let now = cx.now;
         let grown = cx.log.appended() - self.log_end_at_begin;
         let settled = !cx.state.registry.has_staged()
@@ -126,11 +126,11 @@ impl SnapshotWriter {
     }
 
     /// Begins a snapshot when one is due, or writes the next slice of the current one.
-    pub(crate) fn step<M: Memory>(
+    pub(crate) fn step(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         changes: &RegistryCoordinator,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         if self.is_in_progress() {
             self.write_next_slice(cx, out);
@@ -140,11 +140,11 @@ impl SnapshotWriter {
     }
 
     /// Writes a complete snapshot at shutdown, if one can begin.
-    pub(crate) fn write_at_shutdown<M: Memory>(
+    pub(crate) fn write_at_shutdown(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         changes: &RegistryCoordinator,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         self.request();
         if !self.is_in_progress() && self.is_due(cx, changes) {
@@ -160,7 +160,7 @@ impl SnapshotWriter {
         self.is_requested = true;
     }
 
-    fn begin<M: Memory>(&mut self, cx: &mut ShardContext<M>, out: &mut Outbox<M::Block>) {
+    fn begin(&mut self, cx: &mut ShardContext, out: &mut Outbox) {
         let now = cx.now;
         cx.metrics.snapshots += 1;
         cx.expire_tombstones();
@@ -184,22 +184,18 @@ impl SnapshotWriter {
         };
     }
 
-    fn append_slice<M: Memory>(
+    fn append_slice(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         slice: &SnapshotSlice,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> u64 {
         let now = cx.now;
         self.bytes += slice.payload().len() as u64;
         cx.log.append_state(RecordKind::Snapshot, slice.payload(), cx.stopping, now, out)
     }
 
-    fn write_next_slice<M: Memory>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        out: &mut Outbox<M::Block>,
-    ) {
+    fn write_next_slice(&mut self, cx: &mut ShardContext, out: &mut Outbox) {
         let (slice, next) = match self.cursor {
             SnapshotCursor::Idle => return,
             SnapshotCursor::Topics(after) => {
@@ -454,10 +450,7 @@ impl SnapshotWriter {
 }
 
 /// The number of delayed messages of each queue in a range. Replay continues to count from there.
-fn delayed_counts_slice<M: Memory>(
-    cx: &ShardContext<M>,
-    first: QueueId,
-) -> (SnapshotSlice, SnapshotCursor) {
+fn delayed_counts_slice(cx: &ShardContext, first: QueueId) -> (SnapshotSlice, SnapshotCursor) {
     const ENTRY_BYTES: usize = 16;
     let max = SLICE_BYTES / ENTRY_BYTES;
     let counts: Vec<_> = cx.state.delayed.iter_from(first).take(max).collect();
@@ -475,10 +468,7 @@ fn delayed_counts_slice<M: Memory>(
     (slice, if is_full { SnapshotCursor::Delayed(next) } else { following })
 }
 
-fn filters_slice<M: Memory>(
-    cx: &ShardContext<M>,
-    first: GroupAndTopic,
-) -> (SnapshotSlice, SnapshotCursor) {
+fn filters_slice(cx: &ShardContext, first: GroupAndTopic) -> (SnapshotSlice, SnapshotCursor) {
     let mut ops = PopOpWriter::new(first.0, cx.state.pops.now_ms(cx.now));
     for key in cx.state.pops.filters.differing(first..) {
         if ops.len() >= SLICE_BYTES {
@@ -489,8 +479,8 @@ fn filters_slice<M: Memory>(
     (SnapshotSlice::pops(ops), SnapshotCursor::Pops((0, QueueId { topic: 0, queue: 0 }), None))
 }
 
-fn pop_state_slice<M: Memory>(
-    cx: &ShardContext<M>,
+fn pop_state_slice(
+    cx: &ShardContext,
     first: (u32, QueueId),
     mut after: Option<u64>,
 ) -> (SnapshotSlice, SnapshotCursor) {
@@ -526,7 +516,7 @@ fn pop_state_slice<M: Memory>(
     (SnapshotSlice::pops(ops), SnapshotCursor::End)
 }
 
-fn queue_slice<M: Memory>(cx: &ShardContext<M>, first: u32) -> (SnapshotSlice, SnapshotCursor) {
+fn queue_slice(cx: &ShardContext, first: u32) -> (SnapshotSlice, SnapshotCursor) {
     let mut slice = SnapshotSlice::queues();
     for slot in first..cx.state.queues.slot_count() {
         if slice.payload().len() >= SLICE_BYTES {

@@ -5,7 +5,7 @@ use super::steps::move_at_expected_stage;
 use crate::context::ShardContext;
 use crate::context::checks::unknown_topic;
 use crate::groups::start_offsets::has_consumed;
-use crate::interface::{Memory, Outbox};
+use crate::interface::Outbox;
 use crate::peer::QueueId;
 use crate::request::{ReplyTo, RequestResult, parse_table};
 use crate::state::ShardState;
@@ -28,11 +28,11 @@ pub(super) const SLICE_BYTES: usize = 8 << 10;
 const SECTION_GROUPS: u64 = 0;
 const SECTION_PRODUCERS: u64 = 1;
 
-pub(crate) fn inspect_move<M: Memory>(
-    cx: &mut ShardContext<M>,
+pub(crate) fn inspect_move(
+    cx: &mut ShardContext,
     reply_to: ReplyTo,
     table: &[u8],
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) -> RequestResult {
     let request = parse_table::<wire::InspectMove<'_>>(table)?;
     let state = &cx.state;
@@ -83,11 +83,11 @@ pub(crate) fn inspect_move<M: Memory>(
 
 /// Exports a page of a queue's group and producer state. Every shard is queried, the queue's own
 /// first: another one may know that a group has started.
-pub(crate) fn export_state<M: Memory>(
-    cx: &mut ShardContext<M>,
+pub(crate) fn export_state(
+    cx: &mut ShardContext,
     reply_to: ReplyTo,
     table: &[u8],
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) -> RequestResult {
     let request = parse_table::<wire::ExportState<'_>>(table)?;
     let id = QueueId { topic: request.topic(), queue: request.number() };

@@ -12,7 +12,7 @@ use super::steps::check_moved_queue_limit;
 use crate::context::ShardContext;
 use crate::context::checks::PERM_WRITE;
 use crate::format::DataFormat;
-use crate::interface::{Memory, Outbox};
+use crate::interface::Outbox;
 use crate::peer::{RegistryOp, TopicSettings};
 use crate::request::{ReplyTo, RequestError, RequestResult, parse_table, request_error};
 use crate::topic_moves::TopicMoves;
@@ -29,12 +29,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 impl RegistryCoordinator {
-    pub(crate) fn multiply_topic_queues<M: Memory>(
+    pub(crate) fn multiply_topic_queues(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         reply_to: ReplyTo,
         table: &[u8],
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> RequestResult {
         let request = parse_table::<GrowTopic<'_>>(table)?;
         self.check_can_change(cx)?;

@@ -11,7 +11,7 @@ use crate::context::append::offset_assigner;
 use crate::context::checks::unknown_topic;
 use crate::discard::DiscardPermit;
 use crate::format::DataFormat;
-use crate::interface::{Memory, Now, Outbox};
+use crate::interface::{Now, Outbox};
 use crate::peer::{PeerMessage, QueueId, QueueOwnership, TopicSettings};
 use crate::position::QueueOffset;
 use crate::queue::{Queue, QueueSnapshot};
@@ -38,12 +38,12 @@ const CURSOR_RETENTION_MS: i64 = 365 * 86_400_000;
 /// Upper bound of the length of a cursor record.
 const CURSOR_BYTES: usize = 512;
 
-pub(crate) fn import_moved_records<M: Memory>(
-    cx: &mut ShardContext<M>,
+pub(crate) fn import_moved_records(
+    cx: &mut ShardContext,
     timers: &mut TimerScheduler,
     reply_to: ReplyTo,
     frame: Frame<'_>,
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) -> RequestResult {
     let request = parse_table::<wire::ImportRun<'_>>(frame.table)?;
     let id = QueueId { topic: request.topic(), queue: request.number() };
@@ -127,8 +127,8 @@ pub(crate) fn import_moved_records<M: Memory>(
 }
 
 /// Checks that an import matches the state of its move, and returns the move's cursor.
-fn check_import<M: Memory>(
-    cx: &ShardContext<M>,
+fn check_import(
+    cx: &ShardContext,
     id: QueueId,
     request: &wire::ImportRun<'_>,
     is_restore: bool,
@@ -172,8 +172,8 @@ fn check_import<M: Memory>(
 
 /// Checks that an import of a restore neither overwrites other messages nor mixes with them. Only
 /// `Tail` adds messages to a queue that is in use, and a `Probe` with `end` 0 asks for that.
-fn check_restore<M: Memory>(
-    cx: &ShardContext<M>,
+fn check_restore(
+    cx: &ShardContext,
     id: QueueId,
     settings: &TopicSettings,
     request: &wire::ImportRun<'_>,
@@ -228,11 +228,11 @@ pub(super) fn check_restorable_name(topic: &str) -> RequestResult {
 /// reports their loss. `before` has the moves by which some were open already: these may have new
 /// messages, and replay accepts a gap after those only in a new epoch. A queue that is left without
 /// what its source has forwarded is reported too.
-pub(crate) fn skip_missing_offsets<M: Memory>(
-    cx: &mut ShardContext<M>,
+pub(crate) fn skip_missing_offsets(
+    cx: &mut ShardContext,
     topic: u32,
     before: Option<&TopicMoves>,
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) {
     let Some(moves) = cx.state.registry.moves(topic).cloned() else { return };
     for (name, place) in moves.places.moved().filter(|(_, place)| place.host == moves.broker) {
@@ -262,8 +262,8 @@ pub(crate) fn skip_missing_offsets<M: Memory>(
 }
 
 /// Verifies a batch, addresses its records to this queue, and advances the cursor past them.
-fn readdress_batch<M: Memory>(
-    cx: &ShardContext<M>,
+fn readdress_batch(
+    cx: &ShardContext,
     run: &[u8],
     id: QueueId,
     import: Import,
@@ -329,12 +329,12 @@ fn skip_queue_to_offset(queue: &mut Queue, offset: QueueOffset) {
 }
 
 /// Appends imported messages. With `is_copy`, they keep their offsets and store times.
-fn append_imported<M: Memory>(
-    cx: &mut ShardContext<M>,
+fn append_imported(
+    cx: &mut ShardContext,
     id: QueueId,
     run: &[u8],
     is_copy: bool,
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) {
     let slot = cx.state.queues.slot_or_new(id);
     let now = cx.now;
@@ -355,11 +355,11 @@ fn append_imported<M: Memory>(
     }
 }
 
-fn set_queue_offset_bounds<M: Memory>(
-    cx: &mut ShardContext<M>,
+fn set_queue_offset_bounds(
+    cx: &mut ShardContext,
     id: QueueId,
     bounds: Range<u64>,
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) {
     let Range { start: min, end } = bounds;
     let slot = cx.state.queues.slot_or_new(id);
@@ -384,10 +384,10 @@ fn set_queue_offset_bounds<M: Memory>(
 
 /// Returns the items of each slice, with the id of their group here. Missing groups are created.
 /// One that was deleted stays missing, and the mover exports the page again.
-fn decode_imported_queue_state<M: Memory>(
-    cx: &mut ShardContext<M>,
+fn decode_imported_queue_state(
+    cx: &mut ShardContext,
     state: &[u8],
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) -> Result<Vec<(u32, Vec<SnapshotItem>)>, RequestError> {
     let mut all = Vec::new();
     let mut missing = None;
@@ -430,12 +430,12 @@ fn decode_imported_queue_state<M: Memory>(
 }
 
 /// Records the items of one slice for this group and queue.
-fn store_state_items<M: Memory>(
-    cx: &mut ShardContext<M>,
+fn store_state_items(
+    cx: &mut ShardContext,
     group: u32,
     queue: QueueId,
     items: Vec<SnapshotItem>,
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) {
     let now = cx.now;
     let now_ms = cx.state.pops.now_ms(cx.now);

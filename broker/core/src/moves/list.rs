@@ -3,7 +3,7 @@
 
 use crate::context::ShardContext;
 use crate::format::DataFormat;
-use crate::interface::{Memory, Outbox};
+use crate::interface::Outbox;
 use crate::peer::QueueId;
 use crate::request::{ReplyTo, RequestResult, parse_table};
 use crate::state::registry::{MetadataRegistry, RegisteredTopic};
@@ -58,9 +58,9 @@ impl MoveReports {
         self.terms.remove(&QueueId { topic, queue: entry.local_queue_number });
     }
 
-    pub(super) fn relax_terms<M: Memory>(
+    pub(super) fn relax_terms(
         &mut self,
-        cx: &ShardContext<M>,
+        cx: &ShardContext,
         topic: u32,
         entry: &mut QueueMove,
         given: MoveTerms,
@@ -72,12 +72,12 @@ impl MoveReports {
         }
     }
 
-    pub(crate) fn handle_report<M: Memory>(
+    pub(crate) fn handle_report(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         reply_to: ReplyTo,
         table: &[u8],
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> RequestResult {
         let request = parse_table::<wire::ReportMove<'_>>(table)?;
         cx.respond_ok(reply_to, out);
@@ -131,12 +131,12 @@ impl MoveReports {
         })
     }
 
-    pub(crate) fn list_moves<M: Memory>(
+    pub(crate) fn list_moves(
         &self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         reply_to: ReplyTo,
         table: &[u8],
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> RequestResult {
         let request = parse_table::<wire::ListMoves<'_>>(table)?;
         let is_requested = |it: &&RegisteredTopic| {

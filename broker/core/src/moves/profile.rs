@@ -4,7 +4,7 @@
 
 use crate::config::FlushMode;
 use crate::context::ShardContext;
-use crate::interface::{Memory, Outbox};
+use crate::interface::Outbox;
 use crate::replicate::MasterReplication;
 use crate::request::{ReplyTo, RequestResult, parse_table, request_error};
 use ringmq_schema::error::Status;
@@ -12,12 +12,12 @@ use ringmq_schema::move_terms::PROFILE_TOPICS_MAX;
 use ringmq_schema::moves as wire;
 use ringmq_schema::names;
 
-pub(crate) fn query_profile<M: Memory>(
-    cx: &mut ShardContext<M>,
+pub(crate) fn query_profile(
+    cx: &mut ShardContext,
     replicas: &MasterReplication,
     reply_to: ReplyTo,
     table: &[u8],
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) -> RequestResult {
     let requested = parse_table::<wire::QueryProfile<'_>>(table)?.topics().unwrap_or_default();
     if requested.len() > PROFILE_TOPICS_MAX {
@@ -67,7 +67,7 @@ pub(crate) fn query_profile<M: Memory>(
     Ok(())
 }
 
-fn profile_of<M: Memory>(cx: &ShardContext<M>, name: &str) -> wire::ProfiledTopicArgs<'static> {
+fn profile_of(cx: &ShardContext, name: &str) -> wire::ProfiledTopicArgs<'static> {
     let Some(topic) = cx.state.registry.topic_named(name) else {
         // A move creates the topics of retries and dead letters with this broker's defaults.
         return wire::ProfiledTopicArgs {

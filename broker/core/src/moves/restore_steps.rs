@@ -7,7 +7,7 @@ use super::import::check_restorable_name;
 use super::steps::read_move;
 use crate::context::ShardContext;
 use crate::format::DataFormat;
-use crate::interface::{Memory, Outbox};
+use crate::interface::Outbox;
 use crate::peer::{DefinitionOrigin, QueueId, RegistryChange, RegistryOp, TopicSettings};
 use crate::request::{ReplyTo, RequestError, RequestResult, parse_table, request_error};
 use crate::state::records::read_change;
@@ -20,12 +20,12 @@ use ringmq_schema::moves::{self as wire, RestoreQueuesAnswer, RestoreQueuesAnswe
 use std::sync::Arc;
 
 impl RegistryCoordinator {
-    pub(crate) fn restore_queues<M: Memory>(
+    pub(crate) fn restore_queues(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         reply_to: ReplyTo,
         table: &[u8],
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> RequestResult {
         let request = parse_table::<wire::RestoreQueues<'_>>(table)?;
         let name = request.topic();
@@ -87,11 +87,11 @@ impl RegistryCoordinator {
 
     /// Tells the source of a queue that has lost messages to keep its trash. The queue's shard asks
     /// again if nothing can be changed at this moment.
-    pub(crate) fn mark_queue_incomplete<M: Memory>(
+    pub(crate) fn mark_queue_incomplete(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         queue: QueueId,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         let Some(topic) = cx.state.registry.topic(queue.topic) else { return };
         let Ok((topic, mut moves)) = self.changeable_topic_and_moves(cx, &topic.settings.name)
@@ -150,8 +150,8 @@ fn apply_step(
 }
 
 /// Reads the record of a topic that another log has stored.
-fn read_definition<M: Memory>(
-    cx: &ShardContext<M>,
+fn read_definition(
+    cx: &ShardContext,
     name: &str,
     bytes: &[u8],
 ) -> Result<(DefinitionOrigin, TopicSettings), RequestError> {
@@ -174,7 +174,7 @@ fn read_definition<M: Memory>(
     }
 }
 
-fn check_may_create<M: Memory>(cx: &ShardContext<M>, settings: &TopicSettings) -> RequestResult {
+fn check_may_create(cx: &ShardContext, settings: &TopicSettings) -> RequestResult {
     if cx.state.registry.is_drained() {
         let text = format!("broker {} is drained: it accepts no new topics", cx.config.broker);
         return Err(request_error(Status::NotWritable, text));

@@ -3,7 +3,7 @@
 use super::list::MoveReports;
 use crate::context::ShardContext;
 use crate::format::DataFormat;
-use crate::interface::{Memory, Outbox};
+use crate::interface::Outbox;
 use crate::peer::{DefinitionOrigin, RegistryOp, TopicSettings};
 use crate::request::{
     ReplyTo, RequestError, RequestResult, no_queues_error, parse_table, request_error,
@@ -20,13 +20,13 @@ use ringmq_schema::places::{OFFSET_MAX, QueueArrival, QueuePlace, QueuePlaces};
 use std::sync::Arc;
 
 impl RegistryCoordinator {
-    pub(crate) fn begin_moves<M: Memory>(
+    pub(crate) fn begin_moves(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         reports: &mut MoveReports,
         reply_to: ReplyTo,
         table: &[u8],
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> RequestResult {
         let request = parse_table::<wire::BeginMoves<'_>>(table)?;
         let (topic, mut moves) = self.changeable_topic_and_moves(cx, request.topic())?;
@@ -89,12 +89,12 @@ impl RegistryCoordinator {
         Ok(())
     }
 
-    pub(crate) fn cancel_moves<M: Memory>(
+    pub(crate) fn cancel_moves(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         reply_to: ReplyTo,
         table: &[u8],
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> RequestResult {
         let name = parse_table::<wire::CancelMoves<'_>>(table)?.topic();
         let (topic, mut moves) = self.changeable_topic_and_moves(cx, name)?;
@@ -113,12 +113,12 @@ impl RegistryCoordinator {
         Ok(())
     }
 
-    pub(crate) fn step_move<M: Memory>(
+    pub(crate) fn step_move(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         reply_to: ReplyTo,
         table: &[u8],
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> RequestResult {
         let request = parse_table::<wire::StepMove<'_>>(table)?;
         let (topic, mut moves) = self.changeable_topic_and_moves(cx, request.topic())?;
@@ -193,12 +193,12 @@ impl RegistryCoordinator {
         Ok(())
     }
 
-    pub(crate) fn accept_move<M: Memory>(
+    pub(crate) fn accept_move(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         reply_to: ReplyTo,
         table: &[u8],
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> RequestResult {
         let request = parse_table::<wire::AcceptMove<'_>>(table)?;
         let name = request.topic();
@@ -239,9 +239,9 @@ impl RegistryCoordinator {
     }
 
     /// A topic that can be changed at this moment. Moving queues away also works on a full disk.
-    pub(super) fn changeable_topic_and_moves<M: Memory>(
+    pub(super) fn changeable_topic_and_moves(
         &self,
-        cx: &ShardContext<M>,
+        cx: &ShardContext,
         name: &str,
     ) -> Result<(RegisteredTopic, TopicMoves), RequestError> {
         self.check_can_change_on_full_disk(cx)?;
@@ -251,13 +251,13 @@ impl RegistryCoordinator {
         Ok((topic.clone(), topic.settings.moves_or_new(&cx.config.broker)))
     }
 
-    fn persist_moves<M: Memory>(
+    fn persist_moves(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         topic: RegisteredTopic,
         moves: TopicMoves,
         reply_to: ReplyTo,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         let change = RegistryOp::Topic { id: topic.id, settings: topic.settings.with_moves(moves) };
         self.submit_change(cx, topic.origin, change, Some(reply_to), out);
@@ -265,8 +265,8 @@ impl RegistryCoordinator {
 }
 
 /// Returns the number that a queue has here, or reserves one.
-fn reserve_queue_number<M: Memory>(
-    cx: &ShardContext<M>,
+fn reserve_queue_number(
+    cx: &ShardContext,
     topic: &RegisteredTopic,
     moves: &mut TopicMoves,
     request: &wire::AcceptMove<'_>,
@@ -356,19 +356,13 @@ pub(super) fn read_move(table: &wire::Move<'_>) -> Result<QueueMove, RequestErro
     })
 }
 
-fn check_topic_has_fixed_layout<M: Memory>(
-    cx: &ShardContext<M>,
-    settings: &TopicSettings,
-) -> RequestResult {
+fn check_topic_has_fixed_layout(cx: &ShardContext, settings: &TopicSettings) -> RequestResult {
     let text = || format!("topic {} is not fixed on broker {}", settings.name, cx.config.broker);
     settings.layout.as_ref().map(drop).ok_or_else(|| request_error(Status::BadRequest, text()))
 }
 
 /// Retries and dead letters move last: other queues would need them.
-fn check_retry_or_dlq_may_move<M: Memory>(
-    cx: &ShardContext<M>,
-    settings: &TopicSettings,
-) -> RequestResult {
+fn check_retry_or_dlq_may_move(cx: &ShardContext, settings: &TopicSettings) -> RequestResult {
     let registry = &cx.state.registry;
     let has_queues = |it: &TopicSettings| it.read_queues > 0 || it.moves().next().is_some();
     let mut fixed = registry.topics().map(|it| &it.settings).filter(|it| it.layout.is_some());

@@ -5,7 +5,7 @@
 use super::export::{StateSlice, write_state_slices};
 use crate::context::ShardContext;
 use crate::discard::{DiscardReason, DiscardedMessages, ObjectId};
-use crate::interface::{Memory, Outbox};
+use crate::interface::Outbox;
 use crate::peer::{QueueId, RegistryOp, TopicSettings};
 use crate::request::{ReplyTo, RequestError, RequestResult, parse_table, request_error};
 use crate::state::offsets::ConsumerProgress;
@@ -30,11 +30,11 @@ struct TrashedQueue {
 
 type TrashedQueues = BTreeMap<QueueId, TrashedQueue>;
 
-pub(crate) fn query_trashed<M: Memory>(
-    cx: &mut ShardContext<M>,
+pub(crate) fn query_trashed(
+    cx: &mut ShardContext,
     reply_to: ReplyTo,
     table: &[u8],
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) -> RequestResult {
     let request = parse_table::<wire::QueryTrashed<'_>>(table)?;
     let live = cx.state.registry.topic_named(request.topic());
@@ -136,8 +136,8 @@ fn add_rows(found: &mut TrashedQueues, data: &DiscardedMessages, pinned: &Range<
 }
 
 /// Adds a queue that has switched to its target, up to the messages that are forwarded as new ones.
-fn add_moving_queue<M: Memory>(
-    cx: &ShardContext<M>,
+fn add_moving_queue(
+    cx: &ShardContext,
     found: &mut TrashedQueues,
     id: QueueId,
     settings: &TopicSettings,
@@ -171,11 +171,7 @@ fn add_moving_queue<M: Memory>(
 }
 
 /// The committed offsets of the groups that still exist.
-fn state_slices<M: Memory>(
-    cx: &ShardContext<M>,
-    id: QueueId,
-    queue: &TrashedQueue,
-) -> Vec<StateSlice> {
+fn state_slices(cx: &ShardContext, id: QueueId, queue: &TrashedQueue) -> Vec<StateSlice> {
     let slices = queue.committed.iter().filter_map(|(name, offset)| {
         let group = cx.state.registry.group_named(name)?;
         let progress = ConsumerProgress {
@@ -191,7 +187,7 @@ fn state_slices<M: Memory>(
 }
 
 /// The durable parts of the segments in a range of the log.
-fn segment_ranges<M: Memory>(cx: &ShardContext<M>, within: Range<u64>) -> Vec<LogRange> {
+fn segment_ranges(cx: &ShardContext, within: Range<u64>) -> Vec<LogRange> {
     let end = within.end.min(cx.log.flushed());
     let mut position = within.start.max(cx.log.start_position());
     let mut ranges = Vec::new();

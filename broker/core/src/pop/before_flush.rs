@@ -12,20 +12,16 @@
 
 use crate::context::ShardContext;
 use crate::filter::MessageFilter;
-use crate::interface::{Block, BlockSlice, Memory, Outbox};
+use crate::interface::{BlockSlice, Outbox};
 use crate::pop::collect::PopCollector;
 use crate::pop::pending::PendingPops;
 use crate::pop::{PendingPopResponse, PoppedBytes};
 use crate::queue::ConsumerWaiter;
 use ringmq_schema::pop::Popped;
 
-impl<B: Block> PendingPops<B> {
+impl PendingPops {
     /// Serves pops that wait for the messages just appended, before these are written.
-    pub(crate) fn pop_before_flush<M: Memory<Block = B>>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        out: &mut Outbox<M::Block>,
-    ) {
+    pub(crate) fn pop_before_flush(&mut self, cx: &mut ShardContext, out: &mut Outbox) {
         let mut appended = std::mem::take(&mut cx.appended_pop_slots);
         for slot in appended.drain(..) {
             let queue = cx.state.queues.at(slot);
@@ -49,10 +45,10 @@ impl<B: Block> PendingPops<B> {
 }
 
 /// The first offset of a queue that a pop cannot receive yet.
-pub(super) fn poppable_end<M: Memory>(
-    cx: &ShardContext<M>,
+pub(super) fn poppable_end(
+    cx: &ShardContext,
     queue_index: usize,
-    collector: &PopCollector<'_, M::Block>,
+    collector: &PopCollector<'_>,
 ) -> u64 {
     let queue = cx.state.queues.at(collector.queue(queue_index).slot);
     let is_sql = matches!(collector.pending.filter, Some(MessageFilter::Sql(_)));
@@ -64,10 +60,10 @@ pub(super) fn poppable_end<M: Memory>(
 
 /// The records of a response and their bytes. Records evicted from the tail cache are left out and
 /// redelivered later. This happens only with a cache smaller than the units in flight.
-pub(super) fn resolve_response_bytes<M: Memory>(
-    cx: &ShardContext<M>,
-    response: PendingPopResponse<M::Block>,
-) -> (Vec<Popped>, Vec<BlockSlice<M::Block>>) {
+pub(super) fn resolve_response_bytes(
+    cx: &ShardContext,
+    response: PendingPopResponse,
+) -> (Vec<Popped>, Vec<BlockSlice>) {
     let pairs = response.records.into_iter().zip(response.record_bytes);
     let found = pairs.filter_map(|(record, piece)| match piece {
         PoppedBytes::Ready(slice) => Some((record, slice)),

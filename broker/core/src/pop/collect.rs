@@ -9,14 +9,14 @@ use crate::context::ShardContext;
 use crate::context::index_reads::prefetch_pages;
 use crate::context::record_reads::{cached_record, prefetch_record, read_ahead_from};
 use crate::filter::{MessageFilter, SqlFilter};
-use crate::interface::{Block, BlockSlice, Memory, Outbox};
+use crate::interface::{BlockSlice, Outbox};
 use crate::pop::PoppedBytes;
 use crate::pop::dead_letters::move_to_dead_letters;
 use crate::pop::missed::record_expired_or_lost;
 use crate::pop::pending::{PendingPop, PendingPops, PopRequestQueue};
 use crate::pop::receipts::wake_if_held_back;
 use crate::queue::locate::{IndexPageRange, LocateResult, locate, record_position};
-use crate::reads::record_slices::{LogBlock, is_intact, slice_from_cached};
+use crate::reads::record_slices::{ReadBlock, is_intact, slice_from_cached};
 use crate::state::ShardState;
 use crate::state::in_flight::{DeliveryNote, InFlightMessage, QueuePopState};
 use crate::state::pop_ops::{PopOp, PopOpWriter};
@@ -44,9 +44,9 @@ pub(crate) enum RequiredRead {
 
 /// The messages collected for a pop in one step.
 #[derive(Debug)]
-pub(crate) struct CollectedMessages<B> {
+pub(crate) struct CollectedMessages {
     pub(crate) records: Vec<Popped>,
-    pub(crate) record_bytes: Vec<PoppedBytes<B>>,
+    pub(crate) record_bytes: Vec<PoppedBytes>,
     /// The first read that is needed, with the index of its queue.
     pub(crate) required_read: Option<(usize, RequiredRead)>,
     /// Stopped early because the step's budget is spent: there may be more messages.
@@ -56,8 +56,8 @@ pub(crate) struct CollectedMessages<B> {
 }
 
 /// The working state while messages are collected for one pop.
-pub(crate) struct PopCollector<'a, B> {
-    pub(crate) pending: &'a mut PendingPop<B>,
+pub(crate) struct PopCollector<'a> {
+    pub(crate) pending: &'a mut PendingPop,
     pub(crate) ops: &'a mut PopOpWriter,
     /// The current time, from [`crate::pop::PopTable::now_ms`].
     pub(crate) now_ms: i64,
@@ -76,16 +76,16 @@ pub(crate) struct PopCollector<'a, B> {
     pub(crate) filter_work: u32,
     pub(super) held_back: u32,
     pub(crate) dead_lettered: usize,
-    pub(super) collected: CollectedMessages<B>,
+    pub(super) collected: CollectedMessages,
     /// The window that had the last record from disk, with its position.
-    last_read_window: Option<LogBlock<B>>,
+    last_read_window: Option<ReadBlock>,
     /// The read that the last served queue needs.
     last_required_read: Option<RequiredRead>,
 }
 
 /// The outcome of looking for a record.
-pub(crate) enum RecordLookup<B> {
-    Found(BlockSlice<B>),
+pub(crate) enum RecordLookup {
+    Found(BlockSlice),
     /// The record expired, or is lost to corruption.
     ExpiredOrLost,
     /// The record must be read or repaired first, or cannot be read.
@@ -93,14 +93,14 @@ pub(crate) enum RecordLookup<B> {
     FilteredOut,
 }
 
-impl<'a, B> PopCollector<'a, B> {
+impl<'a> PopCollector<'a> {
     pub(crate) fn new(
-        pending: &'a mut PendingPop<B>,
+        pending: &'a mut PendingPop,
         ops: &'a mut PopOpWriter,
         now_ms: i64,
         nonce: u64,
         is_fifo: bool,
-    ) -> PopCollector<'a, B> {
+    ) -> PopCollector<'a> {
         let collected = CollectedMessages {
             records: Vec::new(),
             record_bytes: Vec::new(),
@@ -148,7 +148,7 @@ impl<'a, B> PopCollector<'a, B> {
 
     /// Reserves space for a message in the response, and returns whether it fits. The first one
     /// always does.
-    fn try_reserve_response_bytes(&mut self, piece: &PoppedBytes<B>) -> bool {
+    fn try_reserve_response_bytes(&mut self, piece: &PoppedBytes) -> bool {
         let bytes = piece.len();
         self.is_full |= self.bytes > 0 && self.bytes + bytes > self.pending.max_bytes;
         self.bytes += if self.is_full { 0 } else { bytes };
@@ -156,15 +156,15 @@ impl<'a, B> PopCollector<'a, B> {
     }
 }
 
-impl<B: Block> PendingPops<B> {
+impl PendingPops {
     /// Collects messages for a pop, and adds the state changes to be logged to `ops`.
-    pub(crate) fn collect<M: Memory<Block = B>>(
+    pub(crate) fn collect(
         &mut self,
-        cx: &mut ShardContext<M>,
-        pending: &mut PendingPop<M::Block>,
+        cx: &mut ShardContext,
+        pending: &mut PendingPop,
         ops: &mut PopOpWriter,
-        out: &mut Outbox<M::Block>,
-    ) -> CollectedMessages<M::Block> {
+        out: &mut Outbox,
+    ) -> CollectedMessages {
         let now = cx.now;
         let settings = cx.state.registry.topic(pending.topic).map(|topic| &topic.settings);
         let is_fifo = settings.is_some_and(|s| s.message_type == MessageType::Fifo.0);
@@ -215,7 +215,7 @@ impl<B: Block> PendingPops<B> {
                 break;
             }
         }
-        if let Some(LogBlock { start_position: start, .. }) = collector.last_read_window {
+        if let Some(ReadBlock { start_position: start, .. }) = collector.last_read_window {
             read_ahead_from(cx, start, out);
         }
         if is_limited {
@@ -228,11 +228,11 @@ impl<B: Block> PendingPops<B> {
     /// The order in which the queues of a pop are served. The queue for which something was just
     /// read comes first, then the one whose next message is furthest back in the log, so that one
     /// window serves several queues. Ties are served round-robin.
-    fn queue_order<M: Memory<Block = B>>(
+    fn queue_order(
         &mut self,
-        cx: &mut ShardContext<M>,
-        pending: &PendingPop<M::Block>,
-    ) -> impl Iterator<Item = usize> + use<M, B> {
+        cx: &mut ShardContext,
+        pending: &PendingPop,
+    ) -> impl Iterator<Item = usize> + use<> {
         let count = pending.queues.len();
         let rotation = self.round_robin_counter;
         self.round_robin_counter = rotation.wrapping_add(1);
@@ -251,12 +251,12 @@ impl<B: Block> PendingPops<B> {
 
     /// Delivers messages whose invisible time has expired, and those that other filters left.
     /// Returns whether new ones may follow.
-    fn collect_redeliveries<M: Memory<Block = B>>(
+    fn collect_redeliveries(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         queue_index: usize,
-        collector: &mut PopCollector<'_, M::Block>,
-        out: &mut Outbox<M::Block>,
+        collector: &mut PopCollector<'_>,
+        out: &mut Outbox,
     ) -> bool {
         let group = collector.pending.group;
         let id = collector.queue(queue_index).id;
@@ -354,14 +354,14 @@ impl<B: Block> PendingPops<B> {
 
     /// Adds a message to the response and marks it in flight. Returns `false` if the response is
     /// full.
-    pub(super) fn deliver<M: Memory<Block = B>>(
+    pub(super) fn deliver(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         queue_index: usize,
         offset: u64,
         flight: InFlightMessage,
-        piece: PoppedBytes<M::Block>,
-        collector: &mut PopCollector<'_, M::Block>,
+        piece: PoppedBytes,
+        collector: &mut PopCollector<'_>,
     ) -> bool {
         if collector.remaining_capacity() == 0 || !collector.try_reserve_response_bytes(&piece) {
             return false;
@@ -418,13 +418,13 @@ impl<B: Block> PendingPops<B> {
     }
 
     /// Leaves an available message to other filters, or marks it consumed if there are none.
-    pub(super) fn skip_unmatched<M: Memory<Block = B>>(
+    pub(super) fn skip_unmatched(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         queue_index: usize,
         offset: u64,
         flight: InFlightMessage,
-        collector: &mut PopCollector<'_, M::Block>,
+        collector: &mut PopCollector<'_>,
     ) {
         let group = collector.pending.group;
         let id = collector.queue(queue_index).id;
@@ -452,11 +452,7 @@ impl<B: Block> PendingPops<B> {
 
 /// How many messages the rate limits allow a pop. If none, it records when to resume.
 #[cold]
-fn messages_allowed_by_rate<M: Memory>(
-    cx: &mut ShardContext<M>,
-    pending: &mut PendingPop<M::Block>,
-    now_ms: i64,
-) -> usize {
+fn messages_allowed_by_rate(cx: &mut ShardContext, pending: &mut PendingPop, now_ms: i64) -> usize {
     let (limit, resume_us) = match cx.delivery_allowance(pending.group, pending.topic) {
         Ok(allowed) => return allowed as usize,
         Err(throttled) => throttled,
@@ -477,11 +473,7 @@ fn messages_allowed_by_rate<M: Memory>(
 
 /// Reads ahead what a queue needs. Returns `false` if nothing would be kept of it: then only a pop
 /// that waits can use the read.
-fn prefetch<M: Memory>(
-    cx: &mut ShardContext<M>,
-    need: RequiredRead,
-    out: &mut Outbox<M::Block>,
-) -> bool {
+fn prefetch(cx: &mut ShardContext, need: RequiredRead, out: &mut Outbox) -> bool {
     match need {
         RequiredRead::IndexPages(pages) => {
             prefetch_pages(cx, pages, out);
@@ -492,11 +484,11 @@ fn prefetch<M: Memory>(
 }
 
 /// Applies a change to the in-flight state, in memory and in the log.
-pub(super) fn apply_op<M: Memory>(
-    cx: &mut ShardContext<M>,
+pub(super) fn apply_op(
+    cx: &mut ShardContext,
     queue_index: usize,
     op: PopOp,
-    collector: &mut PopCollector<'_, M::Block>,
+    collector: &mut PopCollector<'_>,
 ) {
     let id = collector.queue(queue_index).id;
     cx.state.pops.apply(collector.pending.group, id, op);
@@ -504,23 +496,23 @@ pub(super) fn apply_op<M: Memory>(
 }
 
 /// Finds the record of an offset.
-pub(crate) fn find_record<M: Memory>(
-    cx: &mut ShardContext<M>,
+pub(crate) fn find_record(
+    cx: &mut ShardContext,
     queue_index: usize,
     offset: u64,
-    collector: &mut PopCollector<'_, M::Block>,
-) -> RecordLookup<M::Block> {
+    collector: &mut PopCollector<'_>,
+) -> RecordLookup {
     find_matching(cx, queue_index, offset, None, collector)
 }
 
 /// Finds the record of an offset if it matches the filter.
-pub(super) fn find_matching<M: Memory>(
-    cx: &mut ShardContext<M>,
+pub(super) fn find_matching(
+    cx: &mut ShardContext,
     queue_index: usize,
     offset: u64,
     filter: Option<&MessageFilter>,
-    collector: &mut PopCollector<'_, M::Block>,
-) -> RecordLookup<M::Block> {
+    collector: &mut PopCollector<'_>,
+) -> RecordLookup {
     if filter.is_some() && collector.filter_work >= FILTER_WORK_MAX {
         collector.collected.is_budget_spent = true;
         return RecordLookup::NotYetReadable;
@@ -574,13 +566,13 @@ pub(super) fn find_matching<M: Memory>(
 }
 
 /// Whether an expression selects a record. Counts the work. `None`: it needs a turn to call functions.
-pub(super) fn matches_sql<M: Memory>(
-    cx: &mut ShardContext<M>,
+pub(super) fn matches_sql(
+    cx: &mut ShardContext,
     sql: &SqlFilter,
-    slice: &BlockSlice<M::Block>,
+    slice: &BlockSlice,
     position: u64,
     bytes: u32,
-    collector: &mut PopCollector<'_, M::Block>,
+    collector: &mut PopCollector<'_>,
 ) -> Option<bool> {
     let is_from_disk = cx.log.tail.slice(position, bytes).is_none();
     let Some(verdict) = sql.try_evaluate(slice.bytes(), is_from_disk) else {
@@ -595,14 +587,14 @@ pub(super) fn matches_sql<M: Memory>(
 }
 
 /// Returns the record at this position from memory, or notes that it must be read.
-pub(super) fn load_record<M: Memory>(
-    cx: &mut ShardContext<M>,
+pub(super) fn load_record(
+    cx: &mut ShardContext,
     queue_index: usize,
     offset: u64,
     position: u64,
     bytes: u32,
-    collector: &mut PopCollector<'_, M::Block>,
-) -> RecordLookup<M::Block> {
+    collector: &mut PopCollector<'_>,
+) -> RecordLookup {
     if let Some(slice) = cx.log.tail.slice(position, bytes) {
         return RecordLookup::Found(slice);
     }

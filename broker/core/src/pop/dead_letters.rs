@@ -6,7 +6,7 @@
 
 use crate::context::ShardContext;
 use crate::dead_letter::build_dead_letter;
-use crate::interface::{BlockSlice, Memory, Outbox};
+use crate::interface::{BlockSlice, Outbox};
 use crate::peer::{PeerMessage, QueueId};
 use crate::pop::collect::{PopCollector, apply_op};
 use crate::state::in_flight::InFlightMessage;
@@ -22,7 +22,7 @@ const TOPIC_PENDING_BACKOFF_MS: i64 = 1_000;
 /// Backoff if the group cannot have a dead-letter topic.
 const NO_TOPIC_BACKOFF_MS: i64 = 3_600_000;
 
-impl<M: Memory> ShardContext<M> {
+impl ShardContext {
     /// Maximum deliveries of one message to a group. Nothing else decides this.
     pub(crate) fn max_attempts(&self, group: u32) -> u16 {
         let group = self.state.registry.group(group);
@@ -33,14 +33,14 @@ impl<M: Memory> ShardContext<M> {
 /// Moves a message to the dead letters. It is never lost: if the dead letter cannot be stored, the
 /// message stays in flight and is not delivered.
 #[allow(clippy::too_many_arguments)]
-pub(super) fn move_to_dead_letters<M: Memory>(
-    cx: &mut ShardContext<M>,
+pub(super) fn move_to_dead_letters(
+    cx: &mut ShardContext,
     queue_index: usize,
     offset: u64,
     flight: InFlightMessage,
-    record: &BlockSlice<M::Block>,
-    collector: &mut PopCollector<'_, M::Block>,
-    out: &mut Outbox<M::Block>,
+    record: &BlockSlice,
+    collector: &mut PopCollector<'_>,
+    out: &mut Outbox,
 ) {
     let group = collector.pending.group;
     let from = collector.queue(queue_index).id;
@@ -74,10 +74,10 @@ pub(super) fn move_to_dead_letters<M: Memory>(
 }
 
 /// The group's dead-letter queue on this shard, or how long to wait for one, ms.
-fn dead_letter_queue_or_backoff<M: Memory>(
-    cx: &mut ShardContext<M>,
+fn dead_letter_queue_or_backoff(
+    cx: &mut ShardContext,
     group: u32,
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) -> Result<QueueId, i64> {
     let Some(name) = cx.state.registry.group(group).map(|group| &group.name) else {
         return Err(NO_TOPIC_BACKOFF_MS);
@@ -102,8 +102,8 @@ fn dead_letter_queue_or_backoff<M: Memory>(
 }
 
 /// Builds the dead letter of a message, with its original queue and offset.
-fn dead_letter_record<M: Memory>(
-    cx: &ShardContext<M>,
+fn dead_letter_record(
+    cx: &ShardContext,
     bytes: &[u8],
     from: QueueId,
     offset: u64,

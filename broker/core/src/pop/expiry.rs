@@ -7,7 +7,7 @@
 //!   executor busy.
 
 use crate::context::ShardContext;
-use crate::interface::{Block, Memory, Outbox};
+use crate::interface::Outbox;
 use crate::peer::QueueId;
 use crate::pop::collect::{
     DEAD_LETTERS_PER_STEP, PopCollector, RecordLookup, apply_op, find_record,
@@ -41,12 +41,9 @@ pub(crate) struct InFlightSweeper {
     sweep_from: Option<(u32, QueueId)>,
 }
 
-impl<B: Block> PendingPops<B> {
+impl PendingPops {
     /// When the next message becomes a dead letter, in `Now::mono_us`.
-    pub(crate) fn next_dead_letter_wake<M: Memory<Block = B>>(
-        &self,
-        cx: &ShardContext<M>,
-    ) -> Option<u64> {
+    pub(crate) fn next_dead_letter_wake(&self, cx: &ShardContext) -> Option<u64> {
         let sweeper = &self.sweeper;
         let (due_ms, _) = next_dead_letter_due(cx).filter(|_| !sweeper.is_dead_lettering)?;
         let left_ms = due_ms.saturating_sub(cx.state.pops.now_ms(cx.now)).clamp(0, 3_600_000);
@@ -54,11 +51,7 @@ impl<B: Block> PendingPops<B> {
     }
 
     /// Handles the queue whose message has waited longest to become a dead letter.
-    pub(super) fn step_dead_lettering<M: Memory<Block = B>>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        out: &mut Outbox<M::Block>,
-    ) {
+    pub(super) fn step_dead_lettering(&mut self, cx: &mut ShardContext, out: &mut Outbox) {
         let now = cx.now;
         let sweeper = &self.sweeper;
         if sweeper.is_dead_lettering || now.mono_us < sweeper.backoff_until_us {
@@ -112,12 +105,12 @@ impl<B: Block> PendingPops<B> {
     }
 
     /// Moves messages of a queue to the dead letters, or begins to read them.
-    pub(super) fn dead_letter_exhausted<M: Memory<Block = B>>(
+    pub(super) fn dead_letter_exhausted(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         pop: u64,
-        mut pending: PendingPop<M::Block>,
-        out: &mut Outbox<M::Block>,
+        mut pending: PendingPop,
+        out: &mut Outbox,
     ) {
         let now = cx.now;
         let id = pending.queues[0].id;
@@ -146,11 +139,7 @@ impl<B: Block> PendingPops<B> {
         }
     }
 
-    fn finish_dead_lettering<M: Memory<Block = B>>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        is_stuck: bool,
-    ) {
+    fn finish_dead_lettering(&mut self, cx: &mut ShardContext, is_stuck: bool) {
         let now = cx.now;
         let sweeper = &mut self.sweeper;
         sweeper.is_dead_lettering = false;
@@ -159,11 +148,7 @@ impl<B: Block> PendingPops<B> {
 
     /// Ends filters that no longer count, and drops in-flight messages that retention has removed.
     /// Where nobody pops any more, they would count for ever.
-    pub(super) fn sweep<M: Memory<Block = B>>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        out: &mut Outbox<M::Block>,
-    ) {
+    pub(super) fn sweep(&mut self, cx: &mut ShardContext, out: &mut Outbox) {
         let now = cx.now;
         let sweeper = &mut self.sweeper;
         if now.mono_us < sweeper.last_sweep_us + SWEEP_INTERVAL_US
@@ -204,7 +189,7 @@ impl<B: Block> PendingPops<B> {
 
 /// When, for which group and in which queue the next message becomes a dead letter. The owner of a
 /// queue decides that itself, because the last attempt may be its running call.
-fn next_dead_letter_due<M: Memory>(cx: &ShardContext<M>) -> Option<(i64, (u32, QueueId))> {
+fn next_dead_letter_due(cx: &ShardContext) -> Option<(i64, (u32, QueueId))> {
     cx.state.pops.next_dead_letter_due(|group, id| {
         cx.state.registry.is_queue_closed_by_move(id) || cx.state.offsets.is_owned(group, id)
     })
@@ -212,11 +197,11 @@ fn next_dead_letter_due<M: Memory>(cx: &ShardContext<M>) -> Option<(i64, (u32, Q
 
 /// Moves one batch of exhausted messages to the dead letters. Returns whether it stopped at a
 /// message that it cannot move yet.
-fn dead_letter_batch<M: Memory>(
-    cx: &mut ShardContext<M>,
+fn dead_letter_batch(
+    cx: &mut ShardContext,
     id: QueueId,
-    collector: &mut PopCollector<'_, M::Block>,
-    out: &mut Outbox<M::Block>,
+    collector: &mut PopCollector<'_>,
+    out: &mut Outbox,
 ) -> bool {
     let group = collector.pending.group;
     let Some(flights) = cx.state.pops.get(group, id) else { return false };

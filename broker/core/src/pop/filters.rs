@@ -7,17 +7,17 @@
 
 use crate::context::ShardContext;
 use crate::filter::MessageFilter;
-use crate::interface::{Block, Memory, Outbox};
+use crate::interface::Outbox;
 use crate::pop::pending::{PendingPop, PendingPops};
 use crate::state::group_filters::IDLE_AFTER_MS;
 
-impl<B: Block> PendingPops<B> {
+impl PendingPops {
     /// Makes the filter of a new pop count for its group.
-    pub(super) fn register_filter<M: Memory<Block = B>>(
+    pub(super) fn register_filter(
         &mut self,
-        cx: &mut ShardContext<M>,
-        pop: &PendingPop<B>,
-        out: &mut Outbox<B>,
+        cx: &mut ShardContext,
+        pop: &PendingPop,
+        out: &mut Outbox,
     ) {
         let key = (pop.group, pop.topic);
         // A consumer that keeps unmatched messages does so for others, whose filters are unknown.
@@ -38,9 +38,9 @@ impl<B: Block> PendingPops<B> {
     }
 
     /// The filter by which the group's lag is counted. `None`: all messages count.
-    pub(crate) fn lag_filter<M: Memory<Block = B>>(
+    pub(crate) fn lag_filter(
         &self,
-        cx: &ShardContext<M>,
+        cx: &ShardContext,
         group: u32,
         topic: u32,
     ) -> Option<MessageFilter> {
@@ -50,10 +50,7 @@ impl<B: Block> PendingPops<B> {
 }
 
 /// Makes a pop leave unmatched messages if a wider filter counts. That one may have come while the pop waited.
-pub(super) fn keep_unmatched_for_wider_filters<M: Memory>(
-    cx: &ShardContext<M>,
-    pop: &mut PendingPop<M::Block>,
-) {
+pub(super) fn keep_unmatched_for_wider_filters(cx: &ShardContext, pop: &mut PendingPop) {
     let filters = &cx.state.pops.filters;
     if pop.keep_unmatched_filter_id.is_none() && filters.differ_for(pop.group) {
         let own = MessageFilter::selection(pop.filter.as_ref());

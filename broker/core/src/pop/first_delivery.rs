@@ -3,7 +3,6 @@
 
 use crate::context::ShardContext;
 use crate::filter::MessageFilter;
-use crate::interface::{Block, Memory};
 use crate::peer::QueueId;
 use crate::pop::PoppedBytes;
 use crate::pop::before_flush::poppable_end;
@@ -48,13 +47,13 @@ enum ScanStopReason {
     BudgetSpent,
 }
 
-impl<B: Block> PendingPops<B> {
+impl PendingPops {
     /// Delivers new messages of a queue.
-    pub(super) fn collect_new<M: Memory<Block = B>>(
+    pub(super) fn collect_new(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         queue_index: usize,
-        collector: &mut PopCollector<'_, M::Block>,
+        collector: &mut PopCollector<'_>,
     ) {
         let group = collector.pending.group;
         let id = collector.queue(queue_index).id;
@@ -74,11 +73,11 @@ impl<B: Block> PendingPops<B> {
     }
 
     /// Delivers new messages until a limit is reached. Returns the next offset to examine.
-    fn deliver_candidates<M: Memory<Block = B>>(
+    fn deliver_candidates(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         queue_index: usize,
-        collector: &mut PopCollector<'_, M::Block>,
+        collector: &mut PopCollector<'_>,
     ) -> u64 {
         let group = collector.pending.group;
         let id = collector.queue(queue_index).id;
@@ -192,12 +191,12 @@ impl<B: Block> PendingPops<B> {
     }
 
     /// Leaves a message to other filters.
-    fn leave_to_other_filters<M: Memory<Block = B>>(
+    fn leave_to_other_filters(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         queue_index: usize,
         offset: u64,
-        collector: &mut PopCollector<'_, M::Block>,
+        collector: &mut PopCollector<'_>,
     ) {
         let group = collector.pending.group;
         let id = collector.queue(queue_index).id;
@@ -216,19 +215,19 @@ impl<B: Block> PendingPops<B> {
 }
 
 /// How many more messages of a queue the filters of a group may leave to others.
-fn unmatched_capacity<M: Memory>(cx: &ShardContext<M>, group: u32, id: QueueId) -> usize {
+fn unmatched_capacity(cx: &ShardContext, group: u32, id: QueueId) -> usize {
     let unmatched = cx.state.pops.get(group, id).map_or(0, QueuePopState::unclaimed_count);
     let all = cx.config.pops_in_flight.saturating_sub(cx.state.pops.in_flight());
     cx.config.pop_unmatched.saturating_sub(unmatched).min(all)
 }
 
 /// Finds the next messages that may match the filter, at most `capacity`.
-fn scan_candidates<M: Memory>(
-    cx: &mut ShardContext<M>,
+fn scan_candidates(
+    cx: &mut ShardContext,
     queue_index: usize,
     from: u64,
     capacity: usize,
-    collector: &mut PopCollector<'_, M::Block>,
+    collector: &mut PopCollector<'_>,
 ) -> FilterCandidateBatch {
     let limit = poppable_end(cx, queue_index, collector);
     let keeps_unmatched = collector.pending.keep_unmatched_filter_id.is_some();

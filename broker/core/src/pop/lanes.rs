@@ -8,7 +8,7 @@
 //!   consumer that settles many messages at once does not wait for itself.
 
 use crate::context::ShardContext;
-use crate::interface::{Block, BlockSlice, Memory};
+use crate::interface::BlockSlice;
 use crate::pop::PoppedBytes;
 use crate::pop::bindings::OrderingLane;
 use crate::pop::collect::{PopCollector, RecordLookup, apply_op, find_matching};
@@ -25,14 +25,14 @@ use ringmq_schema::record;
 /// Messages of a FIFO topic that have no message group share this lane of their queue.
 const LANE_OF_QUEUE: u64 = 1;
 
-impl<B: Block> PopCollector<'_, B> {
+impl PopCollector<'_> {
     /// Whether the pop's messages may have ordering lanes, which only their records show.
     pub(super) fn may_have_ordering_lanes(&self) -> bool {
         self.is_fifo || self.pending.sticky_property.is_some()
     }
 
     /// The hash of a message's lane; 0: it has none. Two lanes with the same hash are one.
-    pub(super) fn ordering_key_hash_of(&self, slice: &BlockSlice<B>) -> u64 {
+    pub(super) fn ordering_key_hash_of(&self, slice: &BlockSlice) -> u64 {
         let hash = |name: &str| mix_bits(fnv1a(name.as_bytes())).max(LANE_OF_QUEUE + 1);
         if self.is_queue_ordered {
             return LANE_OF_QUEUE;
@@ -45,7 +45,7 @@ impl<B: Block> PopCollector<'_, B> {
     }
 
     /// The value of the property that binds a message.
-    fn sticky_property_value<'s>(&self, slice: &'s BlockSlice<B>) -> Option<&'s str> {
+    fn sticky_property_value<'s>(&self, slice: &'s BlockSlice) -> Option<&'s str> {
         let name = self.pending.sticky_property.as_deref()?;
         let mut properties = message_of(slice)?.properties()?.iter().take(LENIENT_COUNT_MAX);
         Some(properties.find(|property| property.key() == name)?.value())
@@ -61,17 +61,17 @@ impl<B: Block> PopCollector<'_, B> {
     }
 }
 
-fn message_of<B: Block>(slice: &BlockSlice<B>) -> Option<Message<'_>> {
+fn message_of(slice: &BlockSlice) -> Option<Message<'_>> {
     record::read_at(slice.bytes(), 0).ok()?.1?.message().ok()
 }
 
-impl<B: Block> PendingPops<B> {
+impl PendingPops {
     /// Whether a pop may receive the first message of a lane.
     pub(super) fn may_claim_lane(
         &self,
         queue_index: usize,
         hash: u64,
-        collector: &PopCollector<'_, B>,
+        collector: &PopCollector<'_>,
     ) -> bool {
         let connection = collector.pending.reply_to.connection;
         hash == 0
@@ -83,12 +83,12 @@ impl<B: Block> PendingPops<B> {
     }
 
     /// Whether a pop may receive a new message of a lane.
-    pub(super) fn may_deliver_in_lane<M: Memory<Block = B>>(
+    pub(super) fn may_deliver_in_lane(
         &self,
-        cx: &ShardContext<M>,
+        cx: &ShardContext,
         queue_index: usize,
         hash: u64,
-        collector: &PopCollector<'_, B>,
+        collector: &PopCollector<'_>,
     ) -> bool {
         let lane = collector.lane(queue_index, hash);
         let flights = cx.state.pops.get(lane.group, lane.queue);
@@ -100,22 +100,22 @@ impl<B: Block> PendingPops<B> {
     }
 
     /// Keeps a message in its lane until it is its turn, or for the holder of the lane.
-    pub(super) fn hold_back<M: Memory<Block = B>>(
+    pub(super) fn hold_back(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         queue_index: usize,
         offset: u64,
         flight: InFlightMessage,
-        collector: &mut PopCollector<'_, B>,
+        collector: &mut PopCollector<'_>,
     ) {
         apply_op(cx, queue_index, PopOp::InFlight { offset, message: flight }, collector);
         self.notify_lane_holder(cx, collector.lane(queue_index, flight.ordering_key_hash), offset);
     }
 
     /// Lets the holder of a lane know that the message at `offset` waits.
-    pub(super) fn notify_lane_holder<M: Memory<Block = B>>(
+    pub(super) fn notify_lane_holder(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         lane: OrderingLane,
         offset: u64,
     ) {
@@ -126,13 +126,13 @@ impl<B: Block> PendingPops<B> {
     }
 
     /// Updates the binding of a lane after a pop received one of its messages.
-    pub(super) fn update_binding<M: Memory<Block = B>>(
+    pub(super) fn update_binding(
         &mut self,
-        cx: &ShardContext<M>,
+        cx: &ShardContext,
         lane: OrderingLane,
         offset: u64,
-        piece: &PoppedBytes<B>,
-        collector: &PopCollector<'_, B>,
+        piece: &PoppedBytes,
+        collector: &PopCollector<'_>,
     ) {
         if !matches!(piece, PoppedBytes::Ready(slice) if collector.sticky_property_value(slice).is_some())
         {
@@ -151,11 +151,11 @@ impl<B: Block> PendingPops<B> {
 
     /// Delivers messages that wait behind others that the connection has in flight. Returns whether
     /// new ones may follow.
-    pub(super) fn collect_bound_lanes<M: Memory<Block = B>>(
+    pub(super) fn collect_bound_lanes(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         queue_index: usize,
-        collector: &mut PopCollector<'_, B>,
+        collector: &mut PopCollector<'_>,
     ) -> bool {
         let mut from =
             Some(0).filter(|_| !collector.is_fifo && collector.pending.sticky_property.is_some());
@@ -173,12 +173,12 @@ impl<B: Block> PendingPops<B> {
     }
 
     /// Delivers the waiting messages of one bound lane. Returns whether new ones may follow.
-    fn collect_lane<M: Memory<Block = B>>(
+    fn collect_lane(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         queue_index: usize,
         lane: OrderingLane,
-        collector: &mut PopCollector<'_, B>,
+        collector: &mut PopCollector<'_>,
     ) -> bool {
         let filter = collector
             .pending

@@ -1,7 +1,6 @@
 //! Messages that a pop skipped because they expired or are corrupt. Its response reports them.
 
 use crate::context::ShardContext;
-use crate::interface::Memory;
 use crate::pop::collect::PopCollector;
 use ringmq_schema::error::Status;
 use ringmq_schema::pop::PopMissed;
@@ -51,11 +50,11 @@ impl ExpiredOrLostRanges {
 }
 
 /// Records that a group misses these messages of a queue.
-pub(super) fn record_expired_or_lost<M: Memory>(
-    cx: &ShardContext<M>,
+pub(super) fn record_expired_or_lost(
+    cx: &ShardContext,
     queue_index: usize,
     offsets: Range<u64>,
-    collector: &mut PopCollector<'_, M::Block>,
+    collector: &mut PopCollector<'_>,
 ) {
     let pop_queue = collector.queue(queue_index);
     // Retention has removed those before `min`; the others are corrupt.

@@ -35,7 +35,7 @@ use crate::context::index_reads::read_pages;
 use crate::context::record_reads::{RecordAvailability, find_cached_or_start_read};
 use crate::fetch::response::push_slice;
 use crate::filter::MessageFilter;
-use crate::interface::{Action, Block, BlockSlice, Memory, Outbox};
+use crate::interface::{Action, BlockSlice, Outbox};
 use crate::peer::QueueId;
 use crate::pop::before_flush::resolve_response_bytes;
 use crate::pop::collect::{CollectedMessages, RequiredRead};
@@ -68,11 +68,11 @@ const START_RECORDED: i64 = -3;
 
 /// A pop response that waits until the record of its deliveries is written.
 #[derive(Debug)]
-pub(crate) struct PendingPopResponse<B> {
+pub(crate) struct PendingPopResponse {
     reply_to: ReplyTo,
     missed: Vec<PopMissed>,
     records: Vec<Popped>,
-    record_bytes: Vec<PoppedBytes<B>>,
+    record_bytes: Vec<PoppedBytes>,
     throttled_ms: u32,
     is_owned: bool,
     filters_differ: bool,
@@ -80,14 +80,14 @@ pub(crate) struct PendingPopResponse<B> {
 
 /// The bytes of a popped message, or where they will be.
 #[derive(Debug)]
-pub(crate) enum PoppedBytes<B> {
-    Ready(BlockSlice<B>),
+pub(crate) enum PoppedBytes {
+    Ready(BlockSlice),
     /// In a unit that is not closed yet: position and length. The bytes stay in memory until they
     /// are durable.
     Unflushed(u64, u32),
 }
 
-impl<B> PoppedBytes<B> {
+impl PoppedBytes {
     fn len(&self) -> u64 {
         match self {
             PoppedBytes::Ready(slice) => slice.range.len() as u64,
@@ -97,17 +97,17 @@ impl<B> PoppedBytes<B> {
 }
 
 /// Whether some of the bytes are not durable yet.
-fn any_unflushed<B>(pieces: &[PoppedBytes<B>]) -> bool {
+fn any_unflushed(pieces: &[PoppedBytes]) -> bool {
     pieces.iter().any(|piece| matches!(piece, PoppedBytes::Unflushed(..)))
 }
 
-impl<B: Block> PendingPops<B> {
-    pub(crate) fn pop<M: Memory<Block = B>>(
+impl PendingPops {
+    pub(crate) fn pop(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         reply_to: ReplyTo,
         table: &[u8],
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> RequestResult {
         let now = cx.now;
         let request = parse_table::<Pop<'_>>(table)?;
@@ -204,12 +204,12 @@ impl<B: Block> PendingPops<B> {
     }
 
     /// Responds to a pop, starts a read for it, or parks it.
-    fn serve<M: Memory<Block = B>>(
+    fn serve(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         pop: u64,
-        mut pending: PendingPop<M::Block>,
-        out: &mut Outbox<M::Block>,
+        mut pending: PendingPop,
+        out: &mut Outbox,
     ) {
         let now = cx.now;
         if pending.is_dead_lettering {
@@ -312,11 +312,11 @@ impl<B: Block> PendingPops<B> {
     }
 
     /// Sends a pending response, once the record of its deliveries survives `kill -9`.
-    pub(crate) fn complete_response<M: Memory<Block = B>>(
+    pub(crate) fn complete_response(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         number: u64,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         if let Some(response) = self.responses.remove(&number) {
             unpin_tail_cache(cx, &response);
@@ -325,12 +325,12 @@ impl<B: Block> PendingPops<B> {
     }
 
     /// Rejects a pop: the shard stopped writing, so nothing was delivered.
-    pub(crate) fn fail_response<M: Memory<Block = B>>(
+    pub(crate) fn fail_response(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         number: u64,
         error: &RequestError,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         if let Some(response) = self.responses.remove(&number) {
             unpin_tail_cache(cx, &response);
@@ -339,14 +339,14 @@ impl<B: Block> PendingPops<B> {
     }
 
     /// Begins to read what a pop needs.
-    fn read_for_pop<M: Memory<Block = B>>(
+    fn read_for_pop(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         pop: u64,
-        mut pending: PendingPop<M::Block>,
+        mut pending: PendingPop,
         queue_index: usize,
         need: RequiredRead,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         pending.read_rounds += 1;
         pending.reading_queue_index = Some(queue_index);
@@ -369,8 +369,8 @@ impl<B: Block> PendingPops<B> {
     }
 }
 
-fn pop_filter<M: Memory>(
-    cx: &mut ShardContext<M>,
+fn pop_filter(
+    cx: &mut ShardContext,
     request: &Pop<'_>,
 ) -> Result<Option<MessageFilter>, RequestError> {
     let tags: Vec<u32> = request.tags().into_iter().flatten().collect();
@@ -391,8 +391,8 @@ fn pop_filter<M: Memory>(
 
 /// The queues that a request names, or else all of its topic on this shard, and the group's start
 /// offset in each.
-fn requested_queues<M: Memory>(
-    cx: &ShardContext<M>,
+fn requested_queues(
+    cx: &ShardContext,
     request: &Pop<'_>,
 ) -> Result<Vec<(QueueId, i64)>, RequestError> {
     let topic = request.topic();
@@ -414,21 +414,18 @@ fn requested_queues<M: Memory>(
 }
 
 /// Checks again what was checked when the pop arrived.
-fn revalidate_pop<M: Memory>(
-    cx: &ShardContext<M>,
-    pending: &PendingPop<M::Block>,
-) -> RequestResult {
+fn revalidate_pop(cx: &ShardContext, pending: &PendingPop) -> RequestResult {
     cx.check_group_exists(pending.group)?;
     cx.check_can_write()?;
     pending.queues.iter().try_for_each(|pop_queue| cx.check_readable(pop_queue.id))
 }
 
 /// Sets the start offset in the queues from which the group has not popped before.
-fn init_start_offsets<M: Memory>(
-    cx: &mut ShardContext<M>,
-    pending: &mut PendingPop<M::Block>,
+fn init_start_offsets(
+    cx: &mut ShardContext,
+    pending: &mut PendingPop,
     ops: &mut PopOpWriter,
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) {
     for pop_queue in &pending.queues {
         if cx.state.pops.get(pending.group, pop_queue.id).is_some()
@@ -463,17 +460,13 @@ fn init_start_offsets<M: Memory>(
 }
 
 /// Lets the tail cache evict what a response pinned there.
-fn unpin_tail_cache<M: Memory>(cx: &mut ShardContext<M>, response: &PendingPopResponse<M::Block>) {
+fn unpin_tail_cache(cx: &mut ShardContext, response: &PendingPopResponse) {
     if any_unflushed(&response.record_bytes) {
         cx.log.tail.unpin();
     }
 }
 
-fn send_pop_response<M: Memory>(
-    cx: &mut ShardContext<M>,
-    mut response: PendingPopResponse<M::Block>,
-    out: &mut Outbox<M::Block>,
-) {
+fn send_pop_response(cx: &mut ShardContext, mut response: PendingPopResponse, out: &mut Outbox) {
     let reply_to = response.reply_to;
     let PendingPopResponse { throttled_ms, is_owned, filters_differ, .. } = response;
     let missed = std::mem::take(&mut response.missed);

@@ -3,14 +3,14 @@
 use crate::context::ShardContext;
 use crate::filter::MessageFilter;
 use crate::hash_map::IntMap;
-use crate::interface::{Block, ConnectionId, DiskError, Memory, Now, Outbox};
+use crate::interface::{ConnectionId, DiskError, LogBlock, Now, Outbox};
 use crate::peer::QueueId;
 use crate::pop::PendingPopResponse;
 use crate::pop::bindings::OrderingLaneBindings;
 use crate::pop::expiry::InFlightSweeper;
 use crate::pop::missed::ExpiredOrLostRanges;
 use crate::queue::ConsumerWaiter;
-use crate::reads::record_slices::LogBlock;
+use crate::reads::record_slices::ReadBlock;
 use crate::request::ReplyTo;
 use crate::state::in_flight::QueuePopState;
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,7 +39,7 @@ pub(crate) struct PopConsumer {
 
 /// A pop request that has no response yet.
 #[derive(Debug)]
-pub(crate) struct PendingPop<B> {
+pub(crate) struct PendingPop {
     pub(crate) reply_to: ReplyTo,
     pub(crate) group: u32,
     pub(crate) topic: u32,
@@ -64,7 +64,7 @@ pub(crate) struct PendingPop<B> {
     /// The pop's queues have messages that wait for `throttled_until_us`.
     pub(super) is_throttled: bool,
     /// The block that was read last for the pop, with its position.
-    pub(crate) last_read_block: Option<LogBlock<B>>,
+    pub(crate) last_read_block: Option<ReadBlock>,
     /// Index of the queue for which a read is in flight.
     pub(crate) reading_queue_index: Option<usize>,
     /// Index of the queue for which something was read last. It is served first, so that the read
@@ -81,7 +81,7 @@ pub(crate) struct PendingPop<B> {
     pub(super) is_dead_lettering: bool,
 }
 
-impl<B> PendingPop<B> {
+impl PendingPop {
     /// The earliest time at which a message of a queue can be redelivered to this pop.
     fn next_redelivery_ms(&self, flights: &QueuePopState) -> Option<i64> {
         match &self.keep_unmatched_filter_id {
@@ -92,15 +92,15 @@ impl<B> PendingPop<B> {
 }
 
 /// Pending pops, and responses that wait for their log record, by id.
-#[derive(Debug)]
-pub(crate) struct PendingPops<B> {
-    pub(crate) pops_by_id: IntMap<u64, PendingPop<B>>,
+#[derive(Debug, Default)]
+pub(crate) struct PendingPops {
+    pub(crate) pops_by_id: IntMap<u64, PendingPop>,
     deadlines: BTreeSet<(u64, u64)>,
     /// Pops that a rate limit holds back: when to serve them again, and their ids.
     throttle_deadlines: BTreeSet<(u64, u64)>,
     /// When to look for messages that are available again, ms since epoch.
     redelivery_check_ms: Option<i64>,
-    pub(crate) responses: IntMap<u64, PendingPopResponse<B>>,
+    pub(crate) responses: IntMap<u64, PendingPopResponse>,
     pub(crate) round_robin_counter: usize,
     /// The filter of each group's last pop from a topic, if it discards messages.
     pub(super) last_filters: BTreeMap<(u32, u32), MessageFilter>,
@@ -109,32 +109,14 @@ pub(crate) struct PendingPops<B> {
     last_id: u64,
 }
 
-impl<B> Default for PendingPops<B> {
-    fn default() -> PendingPops<B> {
-        PendingPops {
-            pops_by_id: IntMap::default(),
-            deadlines: BTreeSet::new(),
-            throttle_deadlines: BTreeSet::new(),
-            redelivery_check_ms: None,
-            responses: IntMap::default(),
-            round_robin_counter: 0,
-            last_filters: BTreeMap::new(),
-            sweeper: InFlightSweeper::default(),
-            bindings: OrderingLaneBindings::default(),
-            last_id: 0,
-        }
-    }
-}
-
-impl<B> PendingPops<B> {
+impl PendingPops {
     pub(crate) fn len(&self) -> usize {
         self.pops_by_id.len()
     }
 
     /// Pops that wait for a read.
     pub(crate) fn pops_awaiting_read(&self) -> impl Iterator<Item = u64> {
-        let reads =
-            |(pop, pending): (&u64, &PendingPop<B>)| pending.reading_queue_index.map(|_| *pop);
+        let reads = |(pop, pending): (&u64, &PendingPop)| pending.reading_queue_index.map(|_| *pop);
         self.pops_by_id.iter().filter_map(reads)
     }
 
@@ -171,14 +153,9 @@ impl<B> PendingPops<B> {
     }
 }
 
-impl<B: Block> PendingPops<B> {
+impl PendingPops {
     /// Parks a pop, and registers it as a waiter of its queues.
-    pub(crate) fn park<M: Memory<Block = B>>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        pop: u64,
-        mut pending: PendingPop<M::Block>,
-    ) {
+    pub(crate) fn park(&mut self, cx: &mut ShardContext, pop: u64, mut pending: PendingPop) {
         self.deadlines.insert((pending.deadline_us, pop));
         if let Some(resume_us) = pending.throttled_until_us {
             self.throttle_deadlines.insert((resume_us, pop));
@@ -213,12 +190,7 @@ impl<B: Block> PendingPops<B> {
     }
 
     /// Ends a pop, and removes it from the waiter lists of its queues.
-    pub(crate) fn unregister<M: Memory<Block = B>>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        pop: u64,
-        pending: PendingPop<M::Block>,
-    ) {
+    pub(crate) fn unregister(&mut self, cx: &mut ShardContext, pop: u64, pending: PendingPop) {
         self.deadlines.remove(&(pending.deadline_us, pop));
         for pop_queue in pending.queues {
             cx.state
@@ -230,12 +202,12 @@ impl<B: Block> PendingPops<B> {
     }
 
     /// Continues a pop that has its turn to call functions, or has waited for too long.
-    pub(crate) fn resume_after_function_wait<M: Memory<Block = B>>(
+    pub(crate) fn resume_after_function_wait(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         pop: u64,
-        block: Option<LogBlock<B>>,
-        out: &mut Outbox<M::Block>,
+        block: Option<ReadBlock>,
+        out: &mut Outbox,
     ) {
         let Some(mut pending) = self.pops_by_id.remove(&pop) else { return };
         (pending.awaits_filter_function, pending.last_read_block) = (false, block);
@@ -243,12 +215,7 @@ impl<B: Block> PendingPops<B> {
     }
 
     /// Serves a waiting pop, unless it waits for the disk or for its turn to call functions.
-    pub(crate) fn serve_parked<M: Memory<Block = B>>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        pop: u64,
-        out: &mut Outbox<M::Block>,
-    ) {
+    pub(crate) fn serve_parked(&mut self, cx: &mut ShardContext, pop: u64, out: &mut Outbox) {
         match self.pops_by_id.remove(&pop) {
             Some(pending)
                 if pending.reading_queue_index.is_some() || pending.awaits_filter_function =>
@@ -267,13 +234,13 @@ impl<B: Block> PendingPops<B> {
 
     /// Ends the wait of a connection's pops for a group, or of all. Those that wait for the disk
     /// respond after their read.
-    pub(crate) fn end_long_polls<M: Memory<Block = B>>(
+    pub(crate) fn end_long_polls(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         only: Option<PopConsumer>,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
-        let is_selected = |pending: &PendingPop<B>| {
+        let is_selected = |pending: &PendingPop| {
             !pending.is_dead_lettering
                 && only.is_none_or(|it| {
                     it.connection == pending.reply_to.connection && it.group == pending.group
@@ -290,11 +257,7 @@ impl<B: Block> PendingPops<B> {
 
     /// Responds to pops that have timed out, and serves those for which a message is available
     /// again.
-    pub(crate) fn tick<M: Memory<Block = B>>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        out: &mut Outbox<M::Block>,
-    ) {
+    pub(crate) fn tick(&mut self, cx: &mut ShardContext, out: &mut Outbox) {
         let now = cx.now;
         while let Some(&(due, pop)) = self.deadlines.first() {
             if due > now.mono_us {
@@ -329,7 +292,7 @@ impl<B: Block> PendingPops<B> {
         }
     }
 
-    fn sorted_pop_ids_where(&self, predicate: impl Fn(&PendingPop<B>) -> bool) -> Vec<u64> {
+    fn sorted_pop_ids_where(&self, predicate: impl Fn(&PendingPop) -> bool) -> Vec<u64> {
         let pending = self.pops_by_id.iter().filter(|(_, pending)| predicate(pending));
         let mut pops: Vec<u64> = pending.map(|(pop, _)| *pop).collect();
         pops.sort_unstable();
@@ -338,11 +301,11 @@ impl<B: Block> PendingPops<B> {
 
     /// Serves the waiting pops of a group that is gone, or all of them (`None`) because the shard
     /// stops: they get a response or an error.
-    pub(crate) fn finish_all<M: Memory<Block = B>>(
+    pub(crate) fn finish_all(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         group: Option<u32>,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         for pop in
             self.sorted_pop_ids_where(|pending| group.is_none_or(|group| pending.group == group))
@@ -351,11 +314,7 @@ impl<B: Block> PendingPops<B> {
         }
     }
 
-    pub(crate) fn close_connection<M: Memory<Block = B>>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        connection: ConnectionId,
-    ) {
+    pub(crate) fn close_connection(&mut self, cx: &mut ShardContext, connection: ConnectionId) {
         for pop in self.sorted_pop_ids_where(|pending| pending.reply_to.connection == connection) {
             if let Some(pending) = self.pops_by_id.remove(&pop) {
                 self.unregister(cx, pop, pending);
@@ -367,12 +326,12 @@ impl<B: Block> PendingPops<B> {
     }
 
     /// Continues a pop after its index read has completed or failed.
-    pub(crate) fn complete_index_read<M: Memory<Block = B>>(
+    pub(crate) fn complete_index_read(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         pop: u64,
         is_readable: bool,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         let now = cx.now;
         let Some(mut pending) = self.pops_by_id.remove(&pop) else { return };
@@ -386,13 +345,13 @@ impl<B: Block> PendingPops<B> {
     }
 
     /// Continues a pop after its log read has completed or failed.
-    pub(crate) fn complete_log_read<M: Memory<Block = B>>(
+    pub(crate) fn complete_log_read(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         pop: u64,
         start: u64,
-        result: Result<&Rc<M::Block>, &DiskError>,
-        out: &mut Outbox<M::Block>,
+        result: Result<&Rc<LogBlock>, &DiskError>,
+        out: &mut Outbox,
     ) {
         let now = cx.now;
         let Some(mut pending) = self.pops_by_id.remove(&pop) else { return };
@@ -402,7 +361,7 @@ impl<B: Block> PendingPops<B> {
         match (result, reading) {
             (Ok(block), _) => {
                 pending.last_read_block =
-                    Some(LogBlock { start_position: start, block: Rc::clone(block) })
+                    Some(ReadBlock { start_position: start, block: Rc::clone(block) })
             }
             // Another part of the range may be the corrupt one: read only the record.
             (Err(_), _) if !was_isolated => pending.reads_single_record = true,

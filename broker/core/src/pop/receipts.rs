@@ -6,7 +6,7 @@
 //! - a receipt is valid until the message is redelivered, or gets a new receipt.
 
 use crate::context::ShardContext;
-use crate::interface::{Block, Memory, Outbox};
+use crate::interface::Outbox;
 use crate::peer::QueueId;
 use crate::pop::bindings::OrderingLane;
 use crate::pop::pending::PendingPops;
@@ -22,13 +22,13 @@ use ringmq_schema::pop::{
 };
 use ringmq_schema::record::RecordKind;
 
-impl<B: Block> PendingPops<B> {
-    pub(crate) fn change_invisible<M: Memory<Block = B>>(
+impl PendingPops {
+    pub(crate) fn change_invisible(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         reply_to: ReplyTo,
         table: &[u8],
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> RequestResult {
         let now = cx.now;
         let request = parse_table::<ChangeInvisible<'_>>(table)?;
@@ -120,7 +120,7 @@ impl<B: Block> PendingPops<B> {
     }
 }
 
-impl<M: Memory> ShardContext<M> {
+impl ShardContext {
     /// Whether pops with filters get none of a queue's new messages, because too many match no filter.
     pub(crate) fn is_blocked_by_unmatched(&self, group: u32, id: QueueId) -> bool {
         let both = self.state.pops.get(group, id).zip(self.state.queues.get(id));
@@ -137,7 +137,7 @@ impl<M: Memory> ShardContext<M> {
         group: u32,
         id: QueueId,
         next: u64,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         let now = self.now;
         if self.state.pops.get(group, id).is_none() {
@@ -155,11 +155,11 @@ impl<M: Memory> ShardContext<M> {
     }
 }
 
-pub(crate) fn ack<M: Memory>(
-    cx: &mut ShardContext<M>,
+pub(crate) fn ack(
+    cx: &mut ShardContext,
     reply_to: ReplyTo,
     table: &[u8],
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) -> RequestResult {
     let now = cx.now;
     let request = parse_table::<Ack<'_>>(table)?;
@@ -198,7 +198,7 @@ pub(crate) fn ack<M: Memory>(
     Ok(())
 }
 
-fn check_receipts<M: Memory>(cx: &ShardContext<M>, group: u32, count: usize) -> RequestResult {
+fn check_receipts(cx: &ShardContext, group: u32, count: usize) -> RequestResult {
     cx.check_group_exists(group)?;
     cx.check_can_write_cleanup()?;
     if count == 0 {
@@ -212,8 +212,8 @@ fn check_receipts<M: Memory>(cx: &ShardContext<M>, group: u32, count: usize) -> 
 }
 
 /// The message in flight that a receipt names.
-fn resolve_receipt<M: Memory>(
-    cx: &ShardContext<M>,
+fn resolve_receipt(
+    cx: &ShardContext,
     group: u32,
     id: QueueId,
     receipt: &Receipt,
@@ -234,7 +234,7 @@ fn resolve_receipt<M: Memory>(
 }
 
 /// Wakes pops that are blocked by in-flight messages. Called when one of these is settled.
-pub(super) fn wake_if_held_back<M: Memory>(cx: &mut ShardContext<M>, group: u32, id: QueueId) {
+pub(super) fn wake_if_held_back(cx: &mut ShardContext, group: u32, id: QueueId) {
     let is_full = |flights: &QueuePopState| {
         flights.claimed_count() >= cx.config.pop_in_flight
             || flights.unclaimed_count() >= cx.config.pop_unmatched
@@ -249,11 +249,11 @@ pub(super) fn wake_if_held_back<M: Memory>(cx: &mut ShardContext<M>, group: u32,
 }
 
 /// Logs the changes, and responds when they are written.
-fn log_and_respond<M: Memory, T>(
-    cx: &mut ShardContext<M>,
+fn log_and_respond<T>(
+    cx: &mut ShardContext,
     ops: PopOpWriter,
     reply_to: ReplyTo,
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
     build: impl FnOnce(&mut FlatBufferBuilder<'static>) -> WIPOffset<T>,
 ) {
     let now = cx.now;

@@ -2,7 +2,6 @@
 
 use crate::context::ShardContext;
 use crate::context::deferred::PendingProduceAck;
-use crate::interface::Memory;
 use crate::peer::QueueId;
 use crate::request::{ReplyTo, RequestError, RequestResult, request_error};
 use crate::state::sequences::{DuplicateCheck, StoredBatch};
@@ -48,7 +47,7 @@ fn check_uniform_sequence(
     Ok(ProducerSequence { producer_id: producer, sequence_number: number })
 }
 
-impl<M: Memory> ShardContext<M> {
+impl ShardContext {
     /// Returns the stored copy of this batch, if there is one. Otherwise checks that it may be stored.
     #[cold]
     pub(super) fn find_duplicate(

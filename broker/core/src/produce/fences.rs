@@ -8,7 +8,7 @@
 //! will not be stored by this master or a later one.
 
 use crate::context::ShardContext;
-use crate::interface::{Memory, Outbox};
+use crate::interface::Outbox;
 use crate::peer::QueueId;
 use crate::request::{ReplyTo, RequestError, RequestResult, parse_table, request_error};
 use crate::state::sequences::{DuplicateCheck, ProducerHistory};
@@ -29,7 +29,7 @@ fn parse_fences(table: &[u8]) -> Result<impl Iterator<Item = &Fence>, RequestErr
     Ok(fences.iter())
 }
 
-impl<M: Memory> ShardContext<M> {
+impl ShardContext {
     /// Rejects a request that names an outdated epoch.
     #[cold]
     #[inline(never)]
@@ -60,7 +60,7 @@ impl<M: Memory> ShardContext<M> {
         reply_to: ReplyTo,
         queue: QueueId,
         table: &[u8],
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> RequestResult {
         self.check_fences(queue, table)?;
         let now = self.now;

@@ -11,7 +11,7 @@ use crate::context::checks::{PERM_WRITE, check_queue_open, unknown_topic};
 use crate::context::deferred::PendingProduceAck;
 use crate::context::discard::DeletionOrigin;
 use crate::discard::ObjectId;
-use crate::interface::{Memory, Outbox};
+use crate::interface::Outbox;
 use crate::peer::{QueueId, TopicSettings};
 use crate::produce::deduplicate::sequence_of;
 use crate::produce::message_types::check_message_type;
@@ -28,7 +28,7 @@ use ringmq_schema::produce::{Flush, Produce};
 use ringmq_schema::record::{self, RecordKind, RecordRef};
 use ringmq_schema::tables::{has_fences, has_produce_flag, read_produce};
 
-impl<M: Memory> ShardContext<M> {
+impl ShardContext {
     /// Checks a batch record by record: one invalid record rejects the whole batch. Payload
     /// checksums are verified later, when the payloads are copied. Returns whether any record
     /// requires durability, and a summary of their delivery times.
@@ -146,13 +146,13 @@ struct AppendedBatch {
     end_position: u64,
 }
 
-pub(crate) fn produce<M: Memory>(
-    cx: &mut ShardContext<M>,
+pub(crate) fn produce(
+    cx: &mut ShardContext,
     timers: &mut TimerScheduler,
     transactions: &mut TransactionCoordinator,
     reply_to: ReplyTo,
     frame: Frame<'_>,
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) -> RequestResult {
     let now = cx.now;
     let request = read_produce(frame.table).map_err(|e| {
@@ -267,14 +267,14 @@ pub(crate) fn produce<M: Memory>(
 /// and the end of the last.
 #[cold]
 #[inline(never)] // The path of other messages stays short.
-fn append_delayed_or_half<M: Memory>(
-    cx: &mut ShardContext<M>,
+fn append_delayed_or_half(
+    cx: &mut ShardContext,
     timers: &mut TimerScheduler,
     transacting: &mut TransactionCoordinator,
     batch: &[u8],
     durable: bool,
     delays: &BatchDelaySummary,
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) -> Result<(u64, u64), RequestError> {
     if delays.is_half() {
         check_payloads(batch)?;
@@ -288,8 +288,8 @@ fn append_delayed_or_half<M: Memory>(
 /// Counts a batch that was appended, and has it acknowledged as soon as it is as durable as
 /// requested.
 #[inline(always)] // Passed on the stack, these arguments would stall behind all the bytes that were just copied.
-fn finish_produce<M: Memory>(
-    cx: &mut ShardContext<M>,
+fn finish_produce(
+    cx: &mut ShardContext,
     reply_to: ReplyTo,
     stored: AppendedBatch,
     bytes: usize,
@@ -307,10 +307,7 @@ fn finish_produce<M: Memory>(
 }
 
 /// Checks that the queue accepts messages; returns its topic's settings.
-fn check_queue_writable<M: Memory>(
-    cx: &ShardContext<M>,
-    id: QueueId,
-) -> Result<&TopicSettings, RequestError> {
+fn check_queue_writable(cx: &ShardContext, id: QueueId) -> Result<&TopicSettings, RequestError> {
     let topic = cx.state.registry.topic(id.topic).ok_or_else(|| unknown_topic(id.topic))?;
     let settings = &topic.settings;
     if cx.restricts_sends {
@@ -333,8 +330,8 @@ fn check_queue_writable<M: Memory>(
 }
 
 #[cold]
-fn check_send_restrictions<M: Memory>(
-    cx: &ShardContext<M>,
+fn check_send_restrictions(
+    cx: &ShardContext,
     topic: u32,
     settings: &TopicSettings,
 ) -> RequestResult {

@@ -3,7 +3,6 @@
 use crate::index::{
     IndexEntry, IndexLayout, IndexPageCache, IndexSection, PLACE_BYTES, decode_row,
 };
-use crate::interface::Memory;
 use crate::log::{Log, Segment};
 use crate::queue::{CachedRecordLocation, EntryLocation, IndexedOffsetRange, QueueTable};
 
@@ -68,9 +67,9 @@ pub(crate) enum LocateResult<'a> {
 
 /// Finds the entries of a queue from an offset on, at least one if the queue has the offset. `max`
 /// limits the entries from an index, which are copied to `scratch`.
-pub(crate) fn locate<'a, M: Memory>(
+pub(crate) fn locate<'a>(
     queues: &'a QueueTable,
-    log: &Log<M>,
+    log: &Log,
     pages: &mut IndexPageCache,
     scratch: &'a mut Vec<IndexEntry>,
     slot: u32,
@@ -93,9 +92,9 @@ pub(crate) fn locate<'a, M: Memory>(
 
 /// Finds one visible record as [`locate`] does. The queue remembers it while the number of index
 /// `index_generation` stays the same.
-pub(crate) fn locate_one_cached<'a, M: Memory>(
+pub(crate) fn locate_one_cached<'a>(
     queues: &'a mut QueueTable,
-    log: &Log<M>,
+    log: &Log,
     pages: &mut IndexPageCache,
     scratch: &mut Vec<IndexEntry>,
     slot: u32,

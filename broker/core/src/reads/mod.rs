@@ -9,7 +9,6 @@ pub(crate) mod record_slices;
 pub(crate) mod windows;
 
 use crate::hash_map::IntMap;
-use crate::interface::Block;
 use crate::queue::ConsumerWaiter;
 use crate::queue::locate::IndexPageRange;
 use crate::reads::windows::LogWindowCache;
@@ -67,8 +66,8 @@ impl ReadId {
 
 /// Reads for fetches and pops, and the windows that they read recently.
 #[derive(Debug)]
-pub(crate) struct ConsumerDiskReads<B> {
-    pub(crate) windows: LogWindowCache<B>,
+pub(crate) struct ConsumerDiskReads {
+    pub(crate) windows: LogWindowCache,
     pub(crate) index_reads_by_id: IntMap<u64, PendingIndexRead>,
     pub(crate) read_ids_by_pages: BTreeMap<IndexPageRange, u64>,
     last_id: u64,
@@ -88,9 +87,9 @@ pub(crate) struct PendingIndexRead {
     pub(crate) index_generation: u64,
 }
 
-impl<B: Block> ConsumerDiskReads<B> {
+impl ConsumerDiskReads {
     /// `cache_bytes_max` is the capacity of the window cache, in bytes.
-    pub(crate) fn new(cache_bytes_max: usize) -> ConsumerDiskReads<B> {
+    pub(crate) fn new(cache_bytes_max: usize) -> ConsumerDiskReads {
         let pages = IntMap::default();
         let pages_in_flight = BTreeMap::new();
         let windows = LogWindowCache::new(cache_bytes_max);

@@ -1,25 +1,25 @@
 //! Finds records in blocks that were read.
 
-use crate::interface::{Block, BlockSlice};
+use crate::interface::{BlockSlice, LogBlock};
 use crate::peer::QueueId;
 use ringmq_schema::record;
 use std::rc::Rc;
 
 /// A range of the log that was read from disk.
 #[derive(Debug)]
-pub(crate) struct LogBlock<B> {
+pub(crate) struct ReadBlock {
     /// The log position of the first byte.
     pub(crate) start_position: u64,
-    pub(crate) block: Rc<B>,
+    pub(crate) block: Rc<LogBlock>,
 }
 
 /// The bytes of a record, if the block has all of them. `start` is the position of the block.
-pub(crate) fn slice_record<B: Block>(
+pub(crate) fn slice_record(
     start: u64,
-    block: &Rc<B>,
+    block: &Rc<LogBlock>,
     position: u64,
     bytes: u32,
-) -> Option<BlockSlice<B>> {
+) -> Option<BlockSlice> {
     let from = position.checked_sub(start)?;
     let end = from + u64::from(bytes);
     (end <= block.bytes().len() as u64)
@@ -27,23 +27,19 @@ pub(crate) fn slice_record<B: Block>(
 }
 
 /// Like [`slice_record`], for an optional block.
-pub(crate) fn slice_from_cached<B: Block>(
-    cached: Option<&LogBlock<B>>,
+pub(crate) fn slice_from_cached(
+    cached: Option<&ReadBlock>,
     position: u64,
     bytes: u32,
-) -> Option<BlockSlice<B>> {
-    cached.and_then(|LogBlock { start_position: start, block }| {
+) -> Option<BlockSlice> {
+    cached.and_then(|ReadBlock { start_position: start, block }| {
         slice_record(*start, block, position, bytes)
     })
 }
 
 /// Whether the bytes that were read are the record that the index names (promise: prefix). The
 /// checksum of the payload is left to the consumer.
-pub(crate) fn is_expected_record<B: Block>(
-    slice: &BlockSlice<B>,
-    id: QueueId,
-    offset: u64,
-) -> bool {
+pub(crate) fn is_expected_record(slice: &BlockSlice, id: QueueId, offset: u64) -> bool {
     let bytes = slice.bytes();
     let Ok((end, Some(found))) = record::read_at(bytes, 0) else { return false };
     end == bytes.len()
@@ -55,8 +51,8 @@ pub(crate) fn is_expected_record<B: Block>(
 
 /// Like [`is_expected_record`], but `verify_payload` also checks the payload checksum: a broker
 /// that can repair a record must find out that it is corrupt before a consumer skips it.
-pub(crate) fn is_intact<B: Block>(
-    slice: &BlockSlice<B>,
+pub(crate) fn is_intact(
+    slice: &BlockSlice,
     id: QueueId,
     offset: u64,
     verify_payload: bool,

@@ -8,9 +8,9 @@
 //!   repair changes bytes, and then its windows are invalidated.
 
 use crate::hash_map::IntMap;
-use crate::interface::{BLOCK_BYTES, Block, BlockSlice};
+use crate::interface::{BLOCK_BYTES, BlockSlice, LogBlock};
 use crate::queue::ConsumerWaiter;
-use crate::reads::record_slices::{LogBlock, slice_from_cached, slice_record};
+use crate::reads::record_slices::{ReadBlock, slice_from_cached, slice_record};
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
@@ -78,9 +78,9 @@ pub(crate) struct PendingWindowRead {
 
 /// An LRU cache of log windows, with the reads in flight that fill it.
 #[derive(Debug)]
-pub(crate) struct LogWindowCache<B> {
+pub(crate) struct LogWindowCache {
     /// Windows with their starts, the most recently used at the end.
-    cached: VecDeque<(u64, Rc<B>)>,
+    cached: VecDeque<(u64, Rc<LogBlock>)>,
     bytes: usize,
     capacity_bytes: usize,
     reads_by_id: IntMap<u64, PendingWindowRead>,
@@ -89,8 +89,8 @@ pub(crate) struct LogWindowCache<B> {
     read_aheads: usize,
 }
 
-impl<B: Block> LogWindowCache<B> {
-    pub(crate) fn new(limit: usize) -> LogWindowCache<B> {
+impl LogWindowCache {
+    pub(crate) fn new(limit: usize) -> LogWindowCache {
         LogWindowCache {
             cached: VecDeque::new(),
             bytes: 0,
@@ -102,7 +102,7 @@ impl<B: Block> LogWindowCache<B> {
     }
 
     /// The window that begins at `start`, if it is cached and reaches `end`.
-    pub(crate) fn get(&mut self, start: u64, end: u64) -> Option<Rc<B>> {
+    pub(crate) fn get(&mut self, start: u64, end: u64) -> Option<Rc<LogBlock>> {
         let at = self.cached.iter().rposition(|(cached_start, _)| *cached_start == start)?;
         let found = self.cached.remove(at)?;
         let block = Rc::clone(&found.1);
@@ -114,18 +114,18 @@ impl<B: Block> LogWindowCache<B> {
     /// used last, with its position.
     pub(crate) fn cached_record(
         &mut self,
-        last_used_window: &mut Option<LogBlock<B>>,
+        last_used_window: &mut Option<ReadBlock>,
         segment_base: u64,
         position: u64,
         bytes: u32,
-    ) -> Option<BlockSlice<B>> {
+    ) -> Option<BlockSlice> {
         if let Some(slice) = slice_from_cached(last_used_window.as_ref(), position, bytes) {
             return Some(slice);
         }
         let start = window_start(segment_base, position);
         let block = self.get(start, position + u64::from(bytes))?;
         let slice = slice_record(start, &block, position, bytes);
-        *last_used_window = Some(LogBlock { start_position: start, block });
+        *last_used_window = Some(ReadBlock { start_position: start, block });
         slice
     }
 
@@ -195,7 +195,7 @@ impl<B: Block> LogWindowCache<B> {
     pub(crate) fn complete_read<E>(
         &mut self,
         number: u64,
-        result: &Result<Rc<B>, E>,
+        result: &Result<Rc<LogBlock>, E>,
     ) -> Option<(u64, Vec<ConsumerWaiter>)> {
         let start = self.reads_by_id.get(&number)?.start;
         // Not if the window was invalidated meanwhile, or a longer read of it has begun.
@@ -222,7 +222,7 @@ impl<B: Block> LogWindowCache<B> {
     }
 
     /// Caches a window, and evicts the least recently used ones beyond the limit.
-    pub(crate) fn insert(&mut self, start: u64, block: &Rc<B>) {
+    pub(crate) fn insert(&mut self, start: u64, block: &Rc<LogBlock>) {
         if let Some(at) = self.cached.iter().position(|(cached_start, _)| *cached_start == start)
             && let Some((_, old)) = self.cached.remove(at)
         {
@@ -240,18 +240,17 @@ impl<B: Block> LogWindowCache<B> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::interface::heap::HeapBlock;
 
     #[test]
     fn the_least_recently_used_window_is_evicted_first() {
         let mut windows = LogWindowCache::new(3000);
         for start in [0, 1000, 2000] {
-            windows.insert(start, &Rc::new(HeapBlock(vec![0; 1000])));
+            windows.insert(start, &Rc::new(LogBlock::from(vec![0; 1000])));
         }
         assert!(windows.get(0, 1000).is_some() && windows.get(0, 1001).is_none());
-        windows.insert(3000, &Rc::new(HeapBlock(vec![0; 1000])));
+        windows.insert(3000, &Rc::new(LogBlock::from(vec![0; 1000])));
         assert!(windows.contains(0) && !windows.contains(1000) && windows.contains(2000));
-        windows.insert(4000, &Rc::new(HeapBlock(vec![0; 4000])));
+        windows.insert(4000, &Rc::new(LogBlock::from(vec![0; 4000])));
         assert_eq!(
             (windows.cached.len(), windows.bytes),
             (0, 0),
@@ -283,7 +282,7 @@ mod tests {
 
     #[test]
     fn a_window_that_is_repaired_during_its_read_is_not_cached() {
-        let mut windows: LogWindowCache<HeapBlock> = LogWindowCache::new(4 << 20);
+        let mut windows: LogWindowCache = LogWindowCache::new(4 << 20);
         let starts = [0, WINDOW_BYTES, 2 * WINDOW_BYTES];
         for start in starts {
             let read = PendingWindowRead { start, bytes: 8, waiters: vec![], record_only: false };
@@ -291,14 +290,16 @@ mod tests {
         }
         windows.invalidate(WINDOW_BYTES, WINDOW_BYTES + 4096);
         for start in starts {
-            windows.complete_read(start, &Ok::<_, ()>(Rc::new(HeapBlock(vec![0; 8])))).unwrap();
+            windows
+                .complete_read(start, &Ok::<_, ()>(Rc::new(LogBlock::from(vec![0; 8]))))
+                .unwrap();
         }
         assert_eq!(starts.map(|start| windows.contains(start)), [false, false, true]);
     }
 
     #[test]
     fn a_window_is_read_once_for_all_waiters() {
-        let mut windows: LogWindowCache<HeapBlock> = LogWindowCache::new(1 << 20);
+        let mut windows: LogWindowCache = LogWindowCache::new(1 << 20);
         let read =
             |waiters| PendingWindowRead { start: 4096, bytes: 8192, waiters, record_only: false };
         windows.begin_read(7, read(Vec::new()));

@@ -8,7 +8,6 @@ use super::send::replicable_log_end;
 use super::slave::SlaveSyncState;
 use super::view::HandoverView;
 use crate::context::ShardContext;
-use crate::interface::Memory;
 use crate::position::LogPosition;
 
 /// A handover for which a shard rejects writes.
@@ -20,11 +19,7 @@ pub(super) struct WritePause {
 
 impl MasterReplication {
     /// Begins the handover with this number, or resumes.
-    pub(crate) fn set_handover<M: Memory>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        number: Option<u64>,
-    ) {
+    pub(crate) fn set_handover(&mut self, cx: &mut ShardContext, number: Option<u64>) {
         if number != self.pause.map(|pause| pause.number) {
             let log_end = LogPosition(cx.log.appended());
             self.pause = number.map(|number| WritePause { number, log_end });
@@ -39,7 +34,7 @@ impl MasterReplication {
         self.pause.map(|pause| pause.log_end)
     }
 
-    pub(super) fn handover_view<M: Memory>(&self, cx: &ShardContext<M>) -> Option<HandoverView> {
+    pub(super) fn handover_view(&self, cx: &ShardContext) -> Option<HandoverView> {
         let WritePause { number, mut log_end } = self.pause?;
         if cx.log.failure().is_some() || cx.log.segment_failure().is_some() {
             // The rest was not acknowledged, and cannot be sent.

@@ -63,19 +63,19 @@ impl MasterReplicaPageWriter {
     }
 
     /// Writes the page.
-    pub(super) fn store<B>(&mut self, out: &mut Outbox<B>) {
+    pub(super) fn store(&mut self, out: &mut Outbox) {
         self.is_dirty = true;
         self.write(out);
     }
 
     /// Writes a high watermark that has risen, unless one was written a moment ago and it is not the
     /// last one.
-    pub(super) fn checkpoint_watermark<B>(
+    pub(super) fn checkpoint_watermark(
         &mut self,
         watermark: LogPosition,
         is_last: bool,
         now_us: u64,
-        out: &mut Outbox<B>,
+        out: &mut Outbox,
     ) {
         let is_due = is_last || now_us >= self.watermark_due_us;
         if is_due && watermark > self.file.page.watermark && !self.is_writing && self.is_durable() {
@@ -85,7 +85,7 @@ impl MasterReplicaPageWriter {
         }
     }
 
-    fn write<B>(&mut self, out: &mut Outbox<B>) {
+    fn write(&mut self, out: &mut Outbox) {
         self.needs_rewrite = std::mem::replace(&mut self.is_writing, true);
         if !self.needs_rewrite {
             let (block, bytes) = self.file.next_block_to_write();
@@ -110,10 +110,10 @@ impl MasterReplicaPageWriter {
     }
 
     /// Handles the end of a write. Returns the handshakes that waited for it.
-    pub(super) fn complete_write<B>(
+    pub(super) fn complete_write(
         &mut self,
         has_failed: bool,
-        out: &mut Outbox<B>,
+        out: &mut Outbox,
     ) -> Vec<(ReplyTo, Vec<u8>)> {
         self.is_writing = false;
         if has_failed {

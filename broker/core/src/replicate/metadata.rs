@@ -2,7 +2,6 @@
 
 use crate::context::ShardContext;
 use crate::format::DataFormat;
-use crate::interface::Memory;
 use crate::replicate::MasterReplication;
 use crate::replicate::slave::ConnectedSlave;
 use crate::request::{RequestError, request_error};
@@ -32,17 +31,14 @@ impl MasterReplication {
 
 impl ConnectedSlave {
     /// The format of the log, once after each change; otherwise 0.
-    pub(super) fn take_format_update<M: Memory>(&mut self, cx: &ShardContext<M>) -> u32 {
+    pub(super) fn take_format_update(&mut self, cx: &ShardContext) -> u32 {
         let sent = std::mem::replace(&mut self.sent_format, cx.format);
         if sent == cx.format { 0 } else { cx.format.0 }
     }
 
     /// The settings of the replica set, once after each change. A slave that has only a part of the log
     /// must know them too, because an operator may promote it.
-    pub(super) fn take_settings_update<M: Memory>(
-        &mut self,
-        cx: &ShardContext<M>,
-    ) -> Option<Vec<u8>> {
+    pub(super) fn take_settings_update(&mut self, cx: &ShardContext) -> Option<Vec<u8>> {
         let settings = &cx.config.replication.replica_set_settings;
         let sent = std::mem::replace(&mut self.sent_settings_version, settings.version);
         (sent != settings.version && cx.config.shard == HOME_SHARD).then(|| settings.to_bytes())
@@ -58,7 +54,7 @@ pub(super) fn parse_slave_settings(
 }
 
 /// The error for a slave that cannot read the log. That slave logs the text.
-pub(super) fn slave_too_old_error<M: Memory>(cx: &ShardContext<M>) -> RequestError {
+pub(super) fn slave_too_old_error(cx: &ShardContext) -> RequestError {
     let text = format!(
         "the log of {} was written by a newer version: upgrade this slave to RingMQ {} or later, \
          and keep its data directory",

@@ -32,7 +32,7 @@ use crate::context::ShardContext;
 use crate::context::checks::disk_full_reason;
 use crate::context::role::ReplicationRole;
 use crate::format::DataFormat;
-use crate::interface::{ConnectionId, DiskError, Memory, Now, Outbox};
+use crate::interface::{ConnectionId, DiskError, LogBlock, Now, Outbox};
 use crate::log::epochs::{Epoch, EpochHistory};
 use crate::log::replica_page::ReplicaPageFile;
 use crate::position::LogPosition;
@@ -176,11 +176,11 @@ impl MasterReplication {
     }
 
     /// Applies the in-sync set that the controller sent.
-    pub(crate) fn update_in_sync<M: Memory>(
+    pub(crate) fn update_in_sync(
         &mut self,
-        cx: &ShardContext<M>,
+        cx: &ShardContext,
         from_controller: &InSyncSet,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         let before = self.in_sync_count();
         let members = self
@@ -199,11 +199,11 @@ impl MasterReplication {
     }
 
     /// Persists the controller's list of replicas.
-    pub(crate) fn persist_replica_list<M: Memory>(
+    pub(crate) fn persist_replica_list(
         &mut self,
-        cx: &ShardContext<M>,
+        cx: &ShardContext,
         roster: &[u32],
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         if self.replica_page.get().replica_numbers != roster {
             self.replica_page.get_mut().replica_numbers = roster.to_vec();
@@ -221,7 +221,7 @@ impl MasterReplication {
 
     /// Why this master serves only reads, if it does.
     #[inline]
-    pub(crate) fn write_obstacle<M: Memory>(&self, cx: &ShardContext<M>) -> Option<&'static str> {
+    pub(crate) fn write_obstacle(&self, cx: &ShardContext) -> Option<&'static str> {
         if self.pause.is_some() {
             return Some(match self.was_ever_replicated() {
                 true => "the master is handing over, and waits for its slaves to catch up",
@@ -236,7 +236,7 @@ impl MasterReplication {
     }
 
     /// The master's state for the controller.
-    pub(crate) fn controller_view<M: Memory>(&self, cx: &ShardContext<M>) -> ShardReplicationView {
+    pub(crate) fn controller_view(&self, cx: &ShardContext) -> ShardReplicationView {
         // No slave joins the in-sync set before a restart of this broker would wait for its
         // election.
         let knows_controller = self.replica_page.is_durable();
@@ -270,15 +270,15 @@ impl MasterReplication {
     }
 
     /// A number that changes whenever the controller must be notified immediately.
-    pub(crate) fn view_version<M: Memory>(&self, cx: &ShardContext<M>) -> u64 {
+    pub(crate) fn view_version(&self, cx: &ShardContext) -> u64 {
         self.views_version << 1 | u64::from(self.is_epoch_durable(cx))
     }
 
-    fn is_epoch_durable<M: Memory>(&self, cx: &ShardContext<M>) -> bool {
+    fn is_epoch_durable(&self, cx: &ShardContext) -> bool {
         cx.log.progress().flushed() >= self.epoch_record_end
     }
 
-    fn store_replica_page<M: Memory>(&mut self, cx: &ShardContext<M>, out: &mut Outbox<M::Block>) {
+    fn store_replica_page(&mut self, cx: &ShardContext, out: &mut Outbox) {
         self.replica_page.get_mut().sync_replication = cx.config.replication.is_sync_master;
         self.replica_page.store(out);
     }
@@ -297,7 +297,7 @@ impl MasterReplication {
     }
 
     /// Up to where all in-sync replicas have the log. The watermark stops here.
-    pub(crate) fn watermark_limit<M: Memory>(&self, cx: &ShardContext<M>) -> LogPosition {
+    pub(crate) fn watermark_limit(&self, cx: &ShardContext) -> LogPosition {
         if self.slaves.is_empty()
             && self.grace_until_us == 0
             && self.controller_in_sync_set.is_none()
@@ -370,7 +370,7 @@ impl MasterReplication {
     }
 
     /// The replication status of each connected slave.
-    pub(crate) fn slave_states<M: Memory>(&self, cx: &ShardContext<M>) -> Vec<SlaveState> {
+    pub(crate) fn slave_states(&self, cx: &ShardContext) -> Vec<SlaveState> {
         let staged = cx.log.first_unstaged_position();
         let state = |(replica, slave): (&u32, &ConnectedSlave)| SlaveState {
             replica: *replica,
@@ -400,12 +400,12 @@ impl MasterReplication {
 
     /// Serves a slave's handshake: compares the epochs, and responds with the position from which
     /// it replicates.
-    pub(crate) fn handle_handshake<M: Memory>(
+    pub(crate) fn handle_handshake(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         reply_to: ReplyTo,
         table: &[u8],
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> RequestResult {
         let request = parse_table::<ReplicateEpochs<'_>>(table)?;
         let log_id = cx.config.log_id;
@@ -476,11 +476,11 @@ impl MasterReplication {
     }
 
     /// Continues or rejects the handshakes that waited for a write of the replica page.
-    pub(crate) fn complete_page_write<M: Memory>(
+    pub(crate) fn complete_page_write(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         result: Result<(), DiskError>,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         for (reply_to, table) in self.replica_page.complete_write(result.is_err(), out) {
             let handled = match &result {
@@ -500,9 +500,9 @@ impl MasterReplication {
     }
 
     /// Rejects a slave whose number is in use, or that exceeds the limit of slaves.
-    fn check_slave_admission<M: Memory>(
+    fn check_slave_admission(
         &self,
-        cx: &ShardContext<M>,
+        cx: &ShardContext,
         request: &ReplicateEpochs<'_>,
         connection: ConnectionId,
     ) -> RequestResult {
@@ -532,9 +532,9 @@ impl MasterReplication {
     }
 
     /// Records the slave's flushed position, and adds a credit for one response.
-    pub(crate) fn handle_fetch<M: Memory>(
+    pub(crate) fn handle_fetch(
         &mut self,
-        cx: &ShardContext<M>,
+        cx: &ShardContext,
         reply_to: ReplyTo,
         table: &[u8],
     ) -> RequestResult {
@@ -558,7 +558,7 @@ impl MasterReplication {
     }
 
     /// Decides which slaves the master waits for.
-    fn update_sync_states<M: Memory>(&mut self, cx: &ShardContext<M>) {
+    fn update_sync_states(&mut self, cx: &ShardContext) {
         let settings = &cx.config.replication;
         let watermark = cx.log.progress().watermark();
         let mut member_timed_out = false;
@@ -584,7 +584,7 @@ impl MasterReplication {
         }
     }
 
-    fn current_views<M: Memory>(&self, cx: &ShardContext<M>) -> Vec<SlaveView> {
+    fn current_views(&self, cx: &ShardContext) -> Vec<SlaveView> {
         let in_sync = self.slaves.iter().map(|(replica, slave)| SlaveView {
             replica: *replica,
             id: slave.replica_id,
@@ -602,11 +602,7 @@ impl MasterReplication {
     }
 
     /// Removes the slave of a closed connection.
-    pub(crate) fn close_connection<M: Memory>(
-        &mut self,
-        cx: &ShardContext<M>,
-        connection: ConnectionId,
-    ) {
+    pub(crate) fn close_connection(&mut self, cx: &ShardContext, connection: ConnectionId) {
         let before = self.in_sync_count();
         self.replica_page.drop_handshake(connection);
         let members = &mut self.controller_in_sync_set;
@@ -624,7 +620,7 @@ impl MasterReplication {
     }
 
     /// Sends slaves what is new.
-    pub(crate) fn step<M: Memory>(&mut self, cx: &mut ShardContext<M>, out: &mut Outbox<M::Block>) {
+    pub(crate) fn step(&mut self, cx: &mut ShardContext, out: &mut Outbox) {
         if self.slaves.is_empty() && self.controller_in_sync_set.is_none() {
             return;
         }
@@ -651,12 +647,12 @@ impl MasterReplication {
     }
 
     /// Handles the result of a log read for a slave or for another replica's repair.
-    pub(crate) fn complete_read<M: Memory>(
+    pub(crate) fn complete_read(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         read: u64,
-        result: Result<Rc<M::Block>, DiskError>,
-        out: &mut Outbox<M::Block>,
+        result: Result<Rc<LogBlock>, DiskError>,
+        out: &mut Outbox,
     ) {
         if let Some(ended) = self.repair_reads.complete_read(read, &result, &mut cx.frames, out) {
             if let Err((reply_to, error)) = ended {
@@ -673,12 +669,12 @@ impl MasterReplication {
     }
 
     /// Serves another replica's request for a range of the log as it is on the disk.
-    pub(crate) fn serve_repair_read<M: Memory>(
+    pub(crate) fn serve_repair_read(
         &mut self,
-        cx: &ShardContext<M>,
+        cx: &ShardContext,
         reply_to: ReplyTo,
         table: &[u8],
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> RequestResult {
         self.next_read_id += 1;
         let segment_at = |position: LogPosition| cx.log.segment_of(position.0);
@@ -688,7 +684,7 @@ impl MasterReplication {
 
     /// Whether a stopping shard should still wait for the replica page, or for in-sync slaves to get
     /// its last records. It would have to truncate those as a slave.
-    pub(crate) fn should_delay_stop<M: Memory>(&mut self, cx: &ShardContext<M>) -> bool {
+    pub(crate) fn should_delay_stop(&mut self, cx: &ShardContext) -> bool {
         let is_missing = cx.log.progress().watermark() < cx.log.progress().flushed();
         let since = *self.stopping_since_us.get_or_insert(cx.now.mono_us);
         let has_lease = self.has_lease(&cx.config.replication, cx.now);

@@ -1,6 +1,6 @@
 //! Serves ranges of the log that another replica requests, to repair its own.
 
-use crate::interface::{Action, BLOCK_BYTES, Block, BlockSlice, DiskError, Outbox};
+use crate::interface::{Action, BLOCK_BYTES, BlockSlice, DiskError, LogBlock, Outbox};
 use crate::log::Segment;
 use crate::position::LogPosition;
 use crate::reads::{DiskReadOwner, ReadId};
@@ -22,14 +22,14 @@ pub(crate) struct RepairReadsForReplicas(BTreeMap<u64, (ReplyTo, LogPosition)>);
 impl RepairReadsForReplicas {
     /// Validates a request, and starts the read with this number. `segment_at` finds the segment of
     /// a position, and the log ends at `end`.
-    pub(crate) fn start_read<B>(
+    pub(crate) fn start_read(
         &mut self,
         number: u64,
         reply_to: ReplyTo,
         table: &[u8],
         segment_at: impl Fn(LogPosition) -> Option<Segment>,
         end: LogPosition,
-        out: &mut Outbox<B>,
+        out: &mut Outbox,
     ) -> RequestResult {
         let request = parse_table::<ReplicateRead<'_>>(table)?;
         let position = LogPosition(request.position());
@@ -57,12 +57,12 @@ impl RepairReadsForReplicas {
 
     /// Responds with the result of a read. `None`: it was not a repair read. `Err`: the caller must
     /// reject the request.
-    pub(crate) fn complete_read<B: Block>(
+    pub(crate) fn complete_read(
         &mut self,
         number: u64,
-        result: &Result<Rc<B>, DiskError>,
+        result: &Result<Rc<LogBlock>, DiskError>,
         frames: &mut FrameBuilder,
-        out: &mut Outbox<B>,
+        out: &mut Outbox,
     ) -> Option<Result<(), (ReplyTo, RequestError)>> {
         let (reply_to, position) = self.0.remove(&number)?;
         let block = match result {

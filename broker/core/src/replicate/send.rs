@@ -1,7 +1,7 @@
 //! Sends write units to a slave: the newest from memory, older ones from the disk.
 
 use crate::context::ShardContext;
-use crate::interface::{Action, BLOCK_BYTES, Block, BlockSlice, DiskError, Memory, Outbox};
+use crate::interface::{Action, BLOCK_BYTES, BlockSlice, DiskError, LogBlock, Outbox};
 use crate::log::salvage::intact_records;
 use crate::log::{Segment, check_unit, header_matches};
 use crate::position::LogPosition;
@@ -19,22 +19,22 @@ const RESPONSE_BYTES_MAX: u64 = 1 << 20;
 const READ_BACKOFF_US: u64 = 1_000_000;
 
 /// The part of the log in one replication response.
-struct ReplicationChunk<B> {
-    slices: Vec<BlockSlice<B>>,
+struct ReplicationChunk {
+    slices: Vec<BlockSlice>,
     /// Length of a hole, or of a corrupt range. The slices have the latter if a part of it is intact.
     hole_or_corrupt_bytes: u64,
     /// Where the log continues after this chunk.
     next_position: LogPosition,
 }
 
-impl<B> ReplicationChunk<B> {
-    fn empty(at: LogPosition) -> ReplicationChunk<B> {
+impl ReplicationChunk {
+    fn empty(at: LogPosition) -> ReplicationChunk {
         ReplicationChunk { slices: Vec::new(), hole_or_corrupt_bytes: 0, next_position: at }
     }
 }
 
 /// Up to where slaves get the log. They write a unit while the master does.
-pub(super) fn replicable_log_end<M: Memory>(cx: &ShardContext<M>) -> LogPosition {
+pub(super) fn replicable_log_end(cx: &ShardContext) -> LogPosition {
     // A restart must find the epoch of whatever a slave has.
     match cx.epoch_is_durable && cx.log.failure().is_none() {
         true => cx.log.closed_units_end(),
@@ -44,12 +44,7 @@ pub(super) fn replicable_log_end<M: Memory>(cx: &ShardContext<M>) -> LogPosition
 
 impl ConnectedSlave {
     /// Sends new units while the slave has credits, and a heartbeat if there are none to send.
-    pub(super) fn send<M: Memory>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        next_read: &mut u64,
-        out: &mut Outbox<M::Block>,
-    ) {
+    pub(super) fn send(&mut self, cx: &mut ShardContext, next_read: &mut u64, out: &mut Outbox) {
         while !self.credits.is_empty()
             && self.pending_read_id.is_none()
             && self.send_position < replicable_log_end(cx)
@@ -68,12 +63,7 @@ impl ConnectedSlave {
         }
     }
 
-    fn send_chunk<M: Memory>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        chunk: ReplicationChunk<M::Block>,
-        out: &mut Outbox<M::Block>,
-    ) {
+    fn send_chunk(&mut self, cx: &mut ShardContext, chunk: ReplicationChunk, out: &mut Outbox) {
         let Some(reply_to) = self.credits.pop_front() else { return };
         if self.max_format < cx.format {
             return cx.reject(reply_to, &slave_too_old_error(cx), out);
@@ -120,12 +110,7 @@ impl ConnectedSlave {
         self.record_response(self.send_position >= cx.log.progress().staged(), cx.now);
     }
 
-    fn start_read<M: Memory>(
-        &mut self,
-        cx: &ShardContext<M>,
-        next_read: &mut u64,
-        out: &mut Outbox<M::Block>,
-    ) {
+    fn start_read(&mut self, cx: &ShardContext, next_read: &mut u64, out: &mut Outbox) {
         let Some(segment) = cx.log.segment_of(self.send_position.0) else { return };
         if cx.now.mono_us < self.read_retry_us || self.send_position >= cx.log.progress().written()
         {
@@ -144,12 +129,7 @@ impl ConnectedSlave {
     }
 
     /// Whether a unit must begin at the cursor, where these bytes were read.
-    fn must_unit_begin_at_cursor<M: Memory>(
-        &self,
-        cx: &ShardContext<M>,
-        segment: Segment,
-        bytes: &[u8],
-    ) -> bool {
+    fn must_unit_begin_at_cursor(&self, cx: &ShardContext, segment: Segment, bytes: &[u8]) -> bool {
         // Where a hole covers the last unit of a segment, the unused rest looks like corruption.
         let has_no_hole = cx.state.holes.get(segment.base).is_none();
         let follows_unit = self.is_after_unit || self.send_position.0 == segment.base;
@@ -160,11 +140,11 @@ impl ConnectedSlave {
     }
 
     /// Sends the units that were read, or schedules another read.
-    pub(super) fn complete_read<M: Memory>(
+    pub(super) fn complete_read(
         &mut self,
-        cx: &mut ShardContext<M>,
-        result: Result<Rc<M::Block>, DiskError>,
-        out: &mut Outbox<M::Block>,
+        cx: &mut ShardContext,
+        result: Result<Rc<LogBlock>, DiskError>,
+        out: &mut Outbox,
     ) {
         self.pending_read_id = None;
         let Some(segment) = cx.log.segment_of(self.send_position.0) else { return };
@@ -192,10 +172,7 @@ impl ConnectedSlave {
 }
 
 /// The units from `cursor` on that are in memory. Those that the device has not written always are.
-fn chunk_from_cache<M: Memory>(
-    cx: &ShardContext<M>,
-    cursor: LogPosition,
-) -> Option<ReplicationChunk<M::Block>> {
+fn chunk_from_cache(cx: &ShardContext, cursor: LogPosition) -> Option<ReplicationChunk> {
     let end = cx.log.segment_of(cursor.0)?.range().end.min(replicable_log_end(cx));
     let mut chunk = ReplicationChunk::empty(cursor);
     let mut bytes = 0;
@@ -214,10 +191,7 @@ fn chunk_from_cache<M: Memory>(
     (bytes > 0).then_some(chunk)
 }
 
-fn chunk_for_hole<M: Memory>(
-    cx: &ShardContext<M>,
-    cursor: LogPosition,
-) -> Option<ReplicationChunk<M::Block>> {
+fn chunk_for_hole(cx: &ShardContext, cursor: LogPosition) -> Option<ReplicationChunk> {
     let next = hole_end(cx, cursor)?;
     Some(ReplicationChunk {
         slices: Vec::new(),
@@ -227,7 +201,7 @@ fn chunk_for_hole<M: Memory>(
 }
 
 /// The end of the hole that has this position.
-fn hole_end<M: Memory>(cx: &ShardContext<M>, position: LogPosition) -> Option<LogPosition> {
+fn hole_end(cx: &ShardContext, position: LogPosition) -> Option<LogPosition> {
     // A slave that may not get the hole's record must get what is still there.
     let segment =
         cx.log.segment_of(position.0).filter(|s| cx.pending_hole_segment != Some(s.base))?;
@@ -236,11 +210,7 @@ fn hole_end<M: Memory>(cx: &ShardContext<M>, position: LogPosition) -> Option<Lo
 }
 
 /// The length of the unit whose header begins `bytes`, if it belongs at this position.
-fn unit_length_at<M: Memory>(
-    cx: &ShardContext<M>,
-    position: LogPosition,
-    bytes: &[u8],
-) -> Option<usize> {
+fn unit_length_at(cx: &ShardContext, position: LogPosition, bytes: &[u8]) -> Option<usize> {
     let header = UnitHeader::read(bytes)?;
     let is_ours = header_matches(header, cx.config.log_id, u32::from(cx.config.shard), position.0);
     Some(header.unit_bytes.get() as usize).filter(|length| is_ours && *length > 0)
@@ -248,12 +218,12 @@ fn unit_length_at<M: Memory>(
 
 /// The intact units at the beginning of what was read at `cursor`. If none begins there, the range
 /// is corrupt, and the log continues at the next one. The error is the length of a longer unit.
-fn chunk_from_block<M: Memory>(
-    cx: &ShardContext<M>,
+fn chunk_from_block(
+    cx: &ShardContext,
     segment: Segment,
     cursor: LogPosition,
-    block: Rc<M::Block>,
-) -> Result<ReplicationChunk<M::Block>, u64> {
+    block: Rc<LogBlock>,
+) -> Result<ReplicationChunk, u64> {
     let bytes = block.bytes();
     let unit_at = |at: usize| unit_length_at(cx, cursor + at as u64, &bytes[at..]);
     let mut at = 0;

@@ -12,7 +12,7 @@
 mod inboxes;
 
 use crate::context::ShardContext;
-use crate::interface::{ConnectionId, Memory, Outbox};
+use crate::interface::{ConnectionId, Outbox};
 use crate::peer::QueueId;
 use crate::produce::check_payloads;
 use crate::request::{
@@ -67,12 +67,12 @@ impl ReplyRouter {
     }
 
     /// Serves `AwaitReplies`.
-    pub(crate) fn await_replies<M: Memory>(
+    pub(crate) fn await_replies(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         reply_to: ReplyTo,
         table: &[u8],
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> RequestResult {
         let request = parse_table::<AwaitReplies<'_>>(table)?;
         let names: BTreeSet<&str> = request.inboxes().into_iter().flatten().collect();
@@ -112,12 +112,12 @@ impl ReplyRouter {
     }
 
     /// Serves `Reply`.
-    pub(crate) fn handle_reply<M: Memory>(
+    pub(crate) fn handle_reply(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         reply_to: ReplyTo,
         frame: Frame<'_>,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> RequestResult {
         let request = parse_table::<Reply<'_>>(frame.table)?;
         let name = request.inbox().unwrap_or_default();
@@ -157,7 +157,7 @@ impl ReplyRouter {
     }
 
     /// The error for an unknown inbox. It is retryable shortly after the start.
-    fn unknown_inbox_error<M: Memory>(&self, cx: &mut ShardContext<M>, name: &str) -> RequestError {
+    fn unknown_inbox_error(&self, cx: &mut ShardContext, name: &str) -> RequestError {
         if cx.now.mono_us < cx.opened_at.mono_us + STARTUP_GRACE_US {
             let text = "the broker started a moment ago: the requester may not be back yet";
             return RequestError { retry_after_ms: 100, ..request_error(Status::NotReady, text) };
@@ -169,12 +169,7 @@ impl ReplyRouter {
     }
 
     /// Responds to a poll with the available replies.
-    fn complete_poll<M: Memory>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        number: u64,
-        out: &mut Outbox<M::Block>,
-    ) {
+    fn complete_poll(&mut self, cx: &mut ShardContext, number: u64, out: &mut Outbox) {
         let Some(poll) = self.remove_poll(cx, number) else { return };
         let start = out.response_heads.len();
         let replies = self.inboxes.next_batch(&poll.inboxes, poll.max_bytes);
@@ -192,11 +187,7 @@ impl ReplyRouter {
     }
 
     /// Removes a poll. Its inboxes begin to expire, unless another poll has taken them over.
-    fn remove_poll<M: Memory>(
-        &mut self,
-        cx: &ShardContext<M>,
-        number: u64,
-    ) -> Option<PendingReplyPoll> {
+    fn remove_poll(&mut self, cx: &ShardContext, number: u64) -> Option<PendingReplyPoll> {
         let poll = self.polls.remove(&number)?;
         self.poll_deadlines.remove(&(poll.deadline_us, number));
         let expires_us = cx.now.mono_us + cx.config.inbox_expiry_ms * 1000;
@@ -205,7 +196,7 @@ impl ReplyRouter {
     }
 
     /// Responds to polls that have timed out, and removes expired inboxes.
-    pub(crate) fn tick<M: Memory>(&mut self, cx: &mut ShardContext<M>, out: &mut Outbox<M::Block>) {
+    pub(crate) fn tick(&mut self, cx: &mut ShardContext, out: &mut Outbox) {
         while let Some(&(due, number)) = self.poll_deadlines.first()
             && due <= cx.now.mono_us
         {
@@ -215,21 +206,13 @@ impl ReplyRouter {
     }
 
     /// Responds to all polls, because the shard stops.
-    pub(crate) fn complete_all<M: Memory>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        out: &mut Outbox<M::Block>,
-    ) {
+    pub(crate) fn complete_all(&mut self, cx: &mut ShardContext, out: &mut Outbox) {
         while let Some(&(_, number)) = self.poll_deadlines.first() {
             self.complete_poll(cx, number, out);
         }
     }
 
-    pub(crate) fn close_connection<M: Memory>(
-        &mut self,
-        cx: &ShardContext<M>,
-        connection: ConnectionId,
-    ) {
+    pub(crate) fn close_connection(&mut self, cx: &ShardContext, connection: ConnectionId) {
         let on_connection = |(number, poll): (&u64, &PendingReplyPoll)| {
             (poll.reply_to.connection == connection).then_some(*number)
         };

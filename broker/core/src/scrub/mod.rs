@@ -35,9 +35,7 @@ mod tests;
 
 use crate::config::ShardMetrics;
 use crate::context::ShardContext;
-use crate::interface::{
-    Action, Block as _, CorruptRange, CorruptionEvent, DiskError, Memory, Outbox,
-};
+use crate::interface::{Action, CorruptRange, CorruptionEvent, DiskError, LogBlock, Outbox};
 use crate::log::Segment;
 use crate::reads::{DiskReadOwner, ReadId};
 use crate::replicate::MasterReplication;
@@ -108,7 +106,7 @@ impl Scrubber {
     }
 
     /// Schedules urgent scans where readers hit corruption.
-    fn schedule_reported_scans<M: Memory>(&mut self, cx: &mut ShardContext<M>) {
+    fn schedule_reported_scans(&mut self, cx: &mut ShardContext) {
         let now_us = cx.now.mono_us;
         let delay_us = if cx.repairs.has_replicas {
             REPLICATED_RESCAN_INTERVAL_US
@@ -132,7 +130,7 @@ impl Scrubber {
     }
 
     /// When the next step is due, in `Now::mono_us`.
-    pub(crate) fn next_wake<M: Memory>(&self, cx: &ShardContext<M>) -> Option<u64> {
+    pub(crate) fn next_wake(&self, cx: &ShardContext) -> Option<u64> {
         if has_stopped_writing(cx) || cx.role.is_slave() && !cx.role.has_master() {
             return None;
         }
@@ -173,11 +171,11 @@ impl Scrubber {
     }
 
     /// Starts or continues the scan or repair that is due.
-    pub(crate) fn step<M: Memory>(
+    pub(crate) fn step(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         replicas: &MasterReplication,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         self.schedule_reported_scans(cx);
         let now = cx.now;
@@ -212,7 +210,7 @@ impl Scrubber {
     }
 
     /// Aborts a background scan for urgent work. The segment is scanned again later.
-    fn preempt_scan<M: Memory>(&mut self, cx: &ShardContext<M>, replicas: &MasterReplication) {
+    fn preempt_scan(&mut self, cx: &ShardContext, replicas: &MasterReplication) {
         let ScrubActivity::Scan(scan, false) = &self.activity else { return };
         let has_untried = self.corruptions.has_untried_repair_due(cx.now)
             && !repair_sources(cx, replicas).is_empty();
@@ -230,7 +228,7 @@ impl Scrubber {
     }
 
     /// Starts to scan the next segment, urgent ones first.
-    fn start_next_scan<M: Memory>(&mut self, cx: &ShardContext<M>) {
+    fn start_next_scan(&mut self, cx: &ShardContext) {
         let now_us = cx.now.mono_us;
         while let Some(position) = self.urgent_scan_positions.pop_first() {
             let Some(segment) = cx.log.segment_of(position) else { continue };
@@ -254,14 +252,14 @@ impl Scrubber {
         self.begin_scan(cx, segment, false);
     }
 
-    fn begin_scan<M: Memory>(&mut self, cx: &ShardContext<M>, segment: Segment, is_urgent: bool) {
+    fn begin_scan(&mut self, cx: &ShardContext, segment: Segment, is_urgent: bool) {
         self.is_urgent = is_urgent;
         let scan = SegmentScrub::new(log_identity(cx), segment, cx.log.flushed());
         self.activity = ScrubActivity::Scan(Box::new(scan), false);
     }
 
     /// Reads the next part of the segment.
-    fn continue_scan<M: Memory>(&mut self, cx: &mut ShardContext<M>, out: &mut Outbox<M::Block>) {
+    fn continue_scan(&mut self, cx: &mut ShardContext, out: &mut Outbox) {
         let now_us = cx.now.mono_us;
         let ScrubActivity::Scan(scan, is_reading) = &mut self.activity else { return };
         if !self.is_urgent && cx.config.scrub_rate == 0 {
@@ -296,7 +294,7 @@ impl Scrubber {
         self.due_us = now_us + delay_us;
     }
 
-    fn end_scan<M: Memory>(&mut self, cx: &mut ShardContext<M>, out: &mut Outbox<M::Block>) {
+    fn end_scan(&mut self, cx: &mut ShardContext, out: &mut Outbox) {
         let ScrubActivity::Scan(mut scan, _) = std::mem::take(&mut self.activity) else { return };
         let segment = scan.segment;
         let end = scan.end;
@@ -316,13 +314,13 @@ impl Scrubber {
     }
 
     /// Handles the result of a read for a scan or a repair.
-    pub(crate) fn complete_read<M: Memory>(
+    pub(crate) fn complete_read(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         replicas: &MasterReplication,
         read: u64,
-        result: Result<Rc<M::Block>, DiskError>,
-        out: &mut Outbox<M::Block>,
+        result: Result<Rc<LogBlock>, DiskError>,
+        out: &mut Outbox,
     ) {
         if read != self.current_read_id {
             return;
@@ -353,11 +351,11 @@ impl Scrubber {
     }
 
     /// Continues a repair with another replica's response, or its failure.
-    pub(crate) fn handle_replica_response<M: Memory>(
+    pub(crate) fn handle_replica_response(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         result: Result<&[u8], String>,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         if let ScrubActivity::Repair(repair) = &mut self.activity
             && !has_stopped_writing(cx)
@@ -368,11 +366,11 @@ impl Scrubber {
     }
 
     /// Handles the result of a repair write. Returns the range that was overwritten.
-    pub(crate) fn complete_repair_write<M: Memory>(
+    pub(crate) fn complete_repair_write(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         result: Result<(), DiskError>,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> Option<Range<u64>> {
         let ScrubActivity::Repair(repair) = &mut self.activity else { return None };
         if has_stopped_writing(cx) {
@@ -397,12 +395,7 @@ impl Scrubber {
         overwritten
     }
 
-    fn continue_repair<M: Memory>(
-        &mut self,
-        mut next: RepairAction,
-        cx: &mut ShardContext<M>,
-        out: &mut Outbox<M::Block>,
-    ) {
+    fn continue_repair(&mut self, mut next: RepairAction, cx: &mut ShardContext, out: &mut Outbox) {
         let ScrubActivity::Repair(repair) = &mut self.activity else { return };
         loop {
             let from = repair.corruption.range.from;
@@ -441,12 +434,7 @@ impl Scrubber {
         }
     }
 
-    fn end_repair<M: Memory>(
-        &mut self,
-        result: Result<(), String>,
-        cx: &ShardContext<M>,
-        out: &mut Outbox<M::Block>,
-    ) {
+    fn end_repair(&mut self, result: Result<(), String>, cx: &ShardContext, out: &mut Outbox) {
         let ScrubActivity::Repair(repair) = std::mem::take(&mut self.activity) else { return };
         let from = repair.original_start;
         let left = repair.corruption.range.from;
@@ -483,20 +471,20 @@ impl Scrubber {
 }
 
 /// Whether the shard is stopping or has failed.
-fn has_stopped_writing<M: Memory>(cx: &ShardContext<M>) -> bool {
+fn has_stopped_writing(cx: &ShardContext) -> bool {
     cx.stopping || cx.log.failure().is_some()
 }
 
-fn log_identity<M: Memory>(cx: &ShardContext<M>) -> ShardLogId {
+fn log_identity(cx: &ShardContext) -> ShardLogId {
     ShardLogId { id: cx.config.log_id, shard: u32::from(cx.config.shard) }
 }
 
-fn is_sealed<M: Memory>(cx: &ShardContext<M>, segment: &Segment) -> bool {
+fn is_sealed(cx: &ShardContext, segment: &Segment) -> bool {
     cx.log.sealed_segments().any(|sealed| sealed.base == segment.base)
 }
 
 /// Addresses of the replicas to repair from, the best one last. An empty one is the master's.
-fn repair_sources<M: Memory>(cx: &ShardContext<M>, replicas: &MasterReplication) -> Vec<String> {
+fn repair_sources(cx: &ShardContext, replicas: &MasterReplication) -> Vec<String> {
     if cx.role.is_slave() {
         return vec![String::new()];
     }
@@ -506,11 +494,7 @@ fn repair_sources<M: Memory>(cx: &ShardContext<M>, replicas: &MasterReplication)
 }
 
 /// End of the hole that has a position. `found`: holes that the tables may not have yet.
-fn hole_end_at<M: Memory>(
-    cx: &ShardContext<M>,
-    found: &BTreeMap<u64, u64>,
-    position: u64,
-) -> Option<u64> {
+fn hole_end_at(cx: &ShardContext, found: &BTreeMap<u64, u64>, position: u64) -> Option<u64> {
     let found = found.range(..=position).next_back().map(|(_, end)| *end);
     found.filter(|end| position < *end).or_else(|| {
         let segment = cx.log.segment_of(position)?;

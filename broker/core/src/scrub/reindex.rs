@@ -1,7 +1,6 @@
 //! Updates caches and indexes for the records that a repair has restored.
 
 use crate::context::ShardContext;
-use crate::interface::Memory;
 use crate::log::salvage::intact_records;
 use crate::peer::QueueId;
 use crate::queue::EntryLocation;
@@ -9,7 +8,7 @@ use ringmq_schema::record::{RecordHeader, RecordKind};
 
 /// Invalidates cached reads of a repaired range, and flags the segment's index if it is missing
 /// restored records.
-pub(super) fn reindex_repaired<M: Memory>(cx: &mut ShardContext<M>, position: u64, units: &[u8]) {
+pub(super) fn reindex_repaired(cx: &mut ShardContext, position: u64, units: &[u8]) {
     let end = position + units.len() as u64;
     cx.reads.windows.invalidate(position, end);
     let is_incomplete =
@@ -21,7 +20,7 @@ pub(super) fn reindex_repaired<M: Memory>(cx: &mut ShardContext<M>, position: u6
 }
 
 /// Whether the index of a segment may be missing a record that was just repaired.
-fn is_missing_from_index<M: Memory>(cx: &ShardContext<M>, header: &RecordHeader) -> bool {
+fn is_missing_from_index(cx: &ShardContext, header: &RecordHeader) -> bool {
     match RecordKind::from_code(header.prefix.kind) {
         Some(RecordKind::Message) => {
             let id = QueueId { topic: header.topic.get(), queue: header.queue.get() };

@@ -1,12 +1,11 @@
 //! The settings of a topic or group before and after a request, for the audit log.
 
 use super::Shard;
-use crate::interface::Memory;
 use crate::peer::{GroupSettings, TopicSettings};
 use ringmq_schema::admin::{AlterGroup, AlterTopic};
 use ringmq_schema::error::Status;
 
-impl<M: Memory> Shard<M> {
+impl Shard {
     /// Returns the current settings of a topic and those that the request asks for. `None`: there
     /// is no such topic, or the request is invalid.
     pub fn preview_alter_topic(&self, request: &AlterTopic<'_>) -> Option<[TopicSettings; 2]> {

@@ -3,7 +3,7 @@
 
 use crate::context::deferred::DeferredStep;
 use crate::groups::commit::{append_ownership_record, wake_queue};
-use crate::interface::{Action, Memory, Outbox};
+use crate::interface::{Action, Outbox};
 use crate::moves::import::skip_missing_offsets;
 use crate::peer::{FullRegistry, PeerMessage, QueueId, QueueOwnership, RegistryChange, RegistryOp};
 use crate::route::TopicRoutes;
@@ -15,14 +15,10 @@ use std::sync::Arc;
 
 type MovesOfTopic = Option<Arc<TopicMoves>>;
 
-impl<M: Memory> Shard<M> {
+impl Shard {
     /// Applies a topic or group change that has become durable on this shard, and notifies the home
     /// shard.
-    pub(crate) fn apply_durable_registry_change(
-        &mut self,
-        version: u64,
-        out: &mut Outbox<M::Block>,
-    ) {
+    pub(crate) fn apply_durable_registry_change(&mut self, version: u64, out: &mut Outbox) {
         let Some(change) = self.cx.state.registry.pop_durable_change() else { return };
         assert_eq!(change.version, version, "changes become durable in order");
         let moves = self.moves_before_change(&change);
@@ -72,7 +68,7 @@ impl<M: Memory> Shard<M> {
     }
 
     /// Wakes the waiters of this shard's queues that a move has closed or opened.
-    fn wake_moved_queues(&mut self, topic: u32, moves: &MovesOfTopic, out: &mut Outbox<M::Block>) {
+    fn wake_moved_queues(&mut self, topic: u32, moves: &MovesOfTopic, out: &mut Outbox) {
         let appended = self.cx.log.appended();
         skip_missing_offsets(&mut self.cx, topic, moves.as_deref(), out);
         if self.cx.log.appended() != appended {
@@ -111,7 +107,7 @@ impl<M: Memory> Shard<M> {
 
     /// Ends long polls after a user has lost a permission. They were authorized on arrival, and are
     /// authorized again when their clients retry.
-    pub(crate) fn end_revoked_polls(&mut self, out: &mut Outbox<M::Block>) {
+    pub(crate) fn end_revoked_polls(&mut self, out: &mut Outbox) {
         if self.cx.state.registry.take_permission_revoked() {
             self.fetches.complete_all(&mut self.cx, out);
             self.pending_pops.end_long_polls(&mut self.cx, None, out);
@@ -120,11 +116,7 @@ impl<M: Memory> Shard<M> {
 
     /// Applies missing topics and groups from the home shard once they are durable here, and
     /// notifies the home shard.
-    pub(super) fn restore_registry(
-        &mut self,
-        full_registry: &FullRegistry,
-        out: &mut Outbox<M::Block>,
-    ) {
+    pub(super) fn restore_registry(&mut self, full_registry: &FullRegistry, out: &mut Outbox) {
         let missing: Vec<RegistryChange> =
             self.cx.state.registry.missing_changes(full_registry).cloned().collect();
         let moves: Vec<_> =
@@ -161,12 +153,7 @@ impl<M: Memory> Shard<M> {
     }
 
     /// Assigns a queue of this shard to a member, as the group's shard proposes.
-    pub(crate) fn assign_queue(
-        &mut self,
-        from: u16,
-        ownership: QueueOwnership,
-        out: &mut Outbox<M::Block>,
-    ) {
+    pub(crate) fn assign_queue(&mut self, from: u16, ownership: QueueOwnership, out: &mut Outbox) {
         if self.cx.log.failure().is_some() {
             return;
         }
@@ -198,7 +185,7 @@ impl<M: Memory> Shard<M> {
     }
 
     /// Handles a change of a topic's route, reported by the name servers.
-    pub(super) fn update_routes(&mut self, routes: TopicRoutes, out: &mut Outbox<M::Block>) {
+    pub(super) fn update_routes(&mut self, routes: TopicRoutes, out: &mut Outbox) {
         let now = self.cx.now;
         if !self.groups.update_routes(routes) {
             return;
@@ -208,7 +195,7 @@ impl<M: Memory> Shard<M> {
     }
 
     /// The new epoch is durable: this shard starts to serve.
-    pub(super) fn handle_epoch_durable(&mut self, out: &mut Outbox<M::Block>) {
+    pub(super) fn handle_epoch_durable(&mut self, out: &mut Outbox) {
         self.cx.epoch_is_durable = true;
         self.replicas.start_grace_period(&self.cx.config.replication, self.cx.now);
         let version = self.cx.state.registry.version();

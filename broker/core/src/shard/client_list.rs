@@ -6,7 +6,7 @@ use crate::clients::list::{
 };
 use crate::groups::members::GroupMemberState;
 use crate::groups::subscriptions::TopicSubscription;
-use crate::interface::{Memory, Outbox};
+use crate::interface::Outbox;
 use crate::peer::{GroupMemberId, decode_member_id, encode_member_id};
 use crate::request::{ReplyTo, RequestResult, parse_table, push_response};
 use crate::shard::Shard;
@@ -41,13 +41,13 @@ impl ResponsePageBudget {
     }
 }
 
-impl<M: Memory> Shard<M> {
+impl Shard {
     /// Serves `ListClients`.
     pub(super) fn list_clients(
         &mut self,
         reply_to: ReplyTo,
         table: &[u8],
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> RequestResult {
         let Shard { cx, clients, groups, transactions: transacting, .. } = self;
         let request = parse_table::<ListClients<'_>>(table)?;

@@ -1,14 +1,14 @@
 //! Runs the steps that wait for the log to reach a position.
 
 use crate::context::deferred::{AbortedRequest, AckPositions, DeferredStep};
-use crate::interface::{Memory, Outbox};
+use crate::interface::Outbox;
 use crate::peer::PeerMessage;
 use crate::request::{RequestError, push_response};
 use crate::shard::Shard;
 
-impl<M: Memory> Shard<M> {
+impl Shard {
     /// Runs every step whose records are staged, or durable if the step needs that.
-    pub(super) fn run_deferred_steps(&mut self, out: &mut Outbox<M::Block>) {
+    pub(super) fn run_deferred_steps(&mut self, out: &mut Outbox) {
         if self.cx.log.failure().is_some() {
             return;
         }
@@ -73,7 +73,7 @@ impl<M: Memory> Shard<M> {
     }
 
     /// The shard failed: every request that waits for the log is rejected, none is acknowledged.
-    pub(super) fn reject_requests_awaiting_log(&mut self, out: &mut Outbox<M::Block>) {
+    pub(super) fn reject_requests_awaiting_log(&mut self, out: &mut Outbox) {
         let waiting = std::mem::take(&mut self.cx.deferred);
         let Err(rejection) = self.cx.check_can_write() else { return };
         // A request's record may have reached the disk or a slave.

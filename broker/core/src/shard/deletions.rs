@@ -6,7 +6,7 @@ use crate::context::ShardContext;
 use crate::context::deferred::DeferredStep;
 use crate::context::discard::DeletionOrigin;
 use crate::discard::{DiscardReason, InterShardDeletionMessage, ObjectId};
-use crate::interface::{Memory, Outbox};
+use crate::interface::Outbox;
 use crate::lookup::{InternalTimeSearchPurpose, QueueTimeSearch};
 use crate::peer::{PeerMessage, QueueId};
 use crate::shard::Shard;
@@ -16,11 +16,11 @@ use crate::state::trash::TrashEntry;
 use ringmq_schema::placement::HOME_SHARD;
 use std::collections::BTreeMap;
 
-impl<M: Memory> Shard<M> {
+impl Shard {
     pub(super) fn handle_deletion_step(
         &mut self,
         step: InterShardDeletionMessage,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         let cx = &mut self.cx;
         match step {
@@ -99,7 +99,7 @@ impl<M: Memory> Shard<M> {
     }
 }
 
-impl<M: Memory> ShardContext<M> {
+impl ShardContext {
     /// The objects of a peer's deletion, each with its stamp.
     fn objects_of_peer_deletion(&self, target_id: u64) -> Vec<(ObjectId, u64)> {
         let found = self.pending_deletions.iter().filter_map(|(object, deleter)| match *deleter {
@@ -119,7 +119,7 @@ impl<M: Memory> ShardContext<M> {
         &mut self,
         deletion_id: u64,
         ends: &[(QueueId, u64)],
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         let [(ObjectId::Topic(topic), stamp)] = self.objects_of_peer_deletion(deletion_id)[..]
         else {
@@ -145,19 +145,14 @@ impl<M: Memory> ShardContext<M> {
     }
 
     /// Reports to the home shard once the records appended after `since` are durable.
-    fn report_when_durable(&mut self, deletion_id: u64, since: u64, out: &mut Outbox<M::Block>) {
+    fn report_when_durable(&mut self, deletion_id: u64, since: u64, out: &mut Outbox) {
         match self.log.appended() {
             end if end == since => self.report_deletion(deletion_id, false, out),
             end => self.deferred.push(end, true, DeferredStep::TrashDurable(deletion_id)),
         }
     }
 
-    pub(super) fn report_deletion(
-        &mut self,
-        deletion_id: u64,
-        has_newer: bool,
-        out: &mut Outbox<M::Block>,
-    ) {
+    pub(super) fn report_deletion(&mut self, deletion_id: u64, has_newer: bool, out: &mut Outbox) {
         let done = InterShardDeletionMessage::Done { number: deletion_id, has_newer };
         self.send_to_shard(HOME_SHARD, PeerMessage::Deletion(Box::new(done)), out);
     }

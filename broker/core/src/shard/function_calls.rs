@@ -3,14 +3,14 @@
 use crate::calls::runner::{FilterFunctionStats, FilterFunctionTurn};
 use crate::calls::wait_queue::{FilteringRequestId, QueuedFilteringRequest};
 use crate::fetch::FILTER_WORK_MAX;
-use crate::interface::{Memory, Outbox};
+use crate::interface::Outbox;
 use crate::shard::Shard;
 
 /// A turn ends once it has done this much work, or served `TURN_REQUESTS_MAX` requests.
 const TURN_WORK_MAX: u32 = FILTER_WORK_MAX / 4;
 const TURN_REQUESTS_MAX: usize = 32;
 
-impl<M: Memory> Shard<M> {
+impl Shard {
     /// The counters of each function.
     pub fn function_usage(&self) -> Vec<FilterFunctionStats> {
         self.cx.function_usage()
@@ -24,7 +24,7 @@ impl<M: Memory> Shard<M> {
 
     /// Runs a turn of function calls if their CPU share allows it, and resumes requests that have
     /// waited too long.
-    pub(crate) fn step_function_calls(&mut self, out: &mut Outbox<M::Block>) {
+    pub(crate) fn step_function_calls(&mut self, out: &mut Outbox) {
         let now_us = self.cx.now.mono_us;
         let config = self.cx.config.functions;
         self.cx.metrics.function_busy_us +=
@@ -58,17 +58,13 @@ impl<M: Memory> Shard<M> {
 
     /// Responds to the requests in the wait queue when the shard stops. Counts must already have
     /// ended.
-    pub(crate) fn drain_call_queue(&mut self, out: &mut Outbox<M::Block>) {
+    pub(crate) fn drain_call_queue(&mut self, out: &mut Outbox) {
         while let Some(queued) = self.cx.function_queue.dequeue() {
             self.resume_caller(queued, out);
         }
     }
 
-    fn resume_caller(
-        &mut self,
-        queued: QueuedFilteringRequest<M::Block>,
-        out: &mut Outbox<M::Block>,
-    ) {
+    fn resume_caller(&mut self, queued: QueuedFilteringRequest, out: &mut Outbox) {
         let Shard { cx, fetches, pending_pops, lookups, .. } = self;
         cx.metrics.function_wait_us += cx.now.mono_us.saturating_sub(queued.since_us);
         match queued.caller {

@@ -4,7 +4,7 @@
 //! its topic may have been deleted, or its queue moved.
 
 use crate::format::DataFormat;
-use crate::interface::{Memory, MetadataSyncStatus, Outbox};
+use crate::interface::{MetadataSyncStatus, Outbox};
 use crate::peer::PeerMessage;
 use crate::request::{ReplyTo, RequestError, RequestResult, parse_table, request_error};
 use crate::shard::Shard;
@@ -12,13 +12,13 @@ use ringmq_schema::admin::FinalizeFormat;
 use ringmq_schema::error::Status;
 use ringmq_schema::opcode::Opcode;
 
-impl<M: Memory> Shard<M> {
+impl Shard {
     #[cold]
     #[inline(never)]
     pub(super) fn handle_metadata_sync_status(
         &mut self,
         progress: MetadataSyncStatus,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         let has_started = self.cx.catch_up.is_starting && !progress.is_starting;
         self.cx.apply_metadata_sync_status(progress);
@@ -63,7 +63,7 @@ impl<M: Memory> Shard<M> {
         &mut self,
         reply_to: ReplyTo,
         table: &[u8],
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> RequestResult {
         parse_table::<FinalizeFormat<'_>>(table)?;
         let cx = &mut self.cx;

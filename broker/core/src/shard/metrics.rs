@@ -3,14 +3,14 @@
 use crate::config::{HostStats, ShardMetrics};
 use crate::context::checks::disk_full_reason;
 use crate::groups::lag::GroupLag;
-use crate::interface::{Memory, Outbox};
+use crate::interface::Outbox;
 use crate::replicate::view::ShardReplicationView;
 use crate::report::ShardStatusReport;
 use crate::request::{ReplyTo, RequestResult};
 use crate::shard::Shard;
 use std::sync::Arc;
 
-impl<M: Memory> Shard<M> {
+impl Shard {
     /// Sets the host metrics, which only the runtime knows.
     pub fn set_host_stats(&mut self, host: HostStats) {
         self.cx.metrics.host = host;
@@ -93,11 +93,7 @@ impl<M: Memory> Shard<M> {
         metrics
     }
 
-    pub(super) fn query_shard(
-        &mut self,
-        reply_to: ReplyTo,
-        out: &mut Outbox<M::Block>,
-    ) -> RequestResult {
+    pub(super) fn query_shard(&mut self, reply_to: ReplyTo, out: &mut Outbox) -> RequestResult {
         let now = self.cx.now;
         let metrics = self.metrics();
         let report = ShardStatusReport {

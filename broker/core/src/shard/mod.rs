@@ -47,7 +47,7 @@ use crate::groups::lag::{LagTracker, query_lag};
 use crate::groups::progress::list_progress;
 use crate::groups::retry::retry_later;
 use crate::groups::start_offsets::store_start_offsets;
-use crate::interface::{Action, ConnectionId, CorruptRange, DiskError, Input, Memory, Now, Outbox};
+use crate::interface::{Action, ConnectionId, CorruptRange, DiskError, Input, Now, Outbox};
 use crate::lookup::{ActiveLookups, InternalTimeSearchPurpose};
 use crate::maintenance::LogMaintenance;
 use crate::pop::pending::PendingPops;
@@ -73,11 +73,11 @@ use ringmq_schema::frame::Frame;
 use ringmq_schema::opcode::Opcode;
 
 /// A fixed part of a broker with its own log, as a state machine without I/O.
-pub struct Shard<M: Memory> {
-    pub(crate) cx: ShardContext<M>,
+pub struct Shard {
+    pub(crate) cx: ShardContext,
     pub(crate) fetches: PendingFetches,
-    pending_pops: PendingPops<M::Block>,
-    pub(crate) lookups: ActiveLookups<M::Block>,
+    pending_pops: PendingPops,
+    pub(crate) lookups: ActiveLookups,
     pub(crate) timers: TimerScheduler,
     transactions: TransactionCoordinator,
     replies: ReplyRouter,
@@ -96,7 +96,7 @@ pub struct Shard<M: Memory> {
     stopped: bool,
 }
 
-impl<M: Memory> std::fmt::Debug for Shard<M> {
+impl std::fmt::Debug for Shard {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Shard")
             .field("shard", &self.cx.config.shard)
@@ -105,10 +105,9 @@ impl<M: Memory> std::fmt::Debug for Shard<M> {
     }
 }
 
-impl<M: Memory> Shard<M> {
+impl Shard {
     /// Handles one `input` at `now` and adds the resulting actions to `out`.
-    #[inline(never)] // So that crates share one instance.
-    pub fn handle(&mut self, now: Now, input: Input<'_, M::Block>, out: &mut Outbox<M::Block>) {
+    pub fn handle(&mut self, now: Now, input: Input<'_>, out: &mut Outbox) {
         self.cx.now = now;
         match input {
             Input::Request { connection, frame } => self.handle_request(connection, frame, out),
@@ -231,7 +230,7 @@ impl<M: Memory> Shard<M> {
         }
     }
 
-    fn step_timers(&mut self, out: &mut Outbox<M::Block>) {
+    fn step_timers(&mut self, out: &mut Outbox) {
         if self.timers.step(&mut self.cx, out) {
             self.maintenance.punch_next(&mut self.cx, &mut self.timers, out);
         }
@@ -239,7 +238,6 @@ impl<M: Memory> Shard<M> {
 
     /// Returns when the next `Tick` is due at the latest, in `Now::mono_us`. A time that has passed
     /// means at once.
-    #[inline(never)] // So that crates share one instance.
     pub fn next_wake(&self) -> Option<u64> {
         let log = self.cx.log.next_wake();
         let own_messages = (!self.cx.messages_to_self.is_empty()).then_some(0);
@@ -314,23 +312,13 @@ impl<M: Memory> Shard<M> {
         &self.cx.config
     }
 
-    fn handle_request(
-        &mut self,
-        connection: ConnectionId,
-        frame: Frame<'_>,
-        out: &mut Outbox<M::Block>,
-    ) {
+    fn handle_request(&mut self, connection: ConnectionId, frame: Frame<'_>, out: &mut Outbox) {
         if !self.hold_read(connection, &frame) {
             self.serve_request(connection, frame, out);
         }
     }
 
-    fn serve_request(
-        &mut self,
-        connection: ConnectionId,
-        frame: Frame<'_>,
-        out: &mut Outbox<M::Block>,
-    ) {
+    fn serve_request(&mut self, connection: ConnectionId, frame: Frame<'_>, out: &mut Outbox) {
         let reply_to = ReplyTo::from_frame(connection, &frame);
         if let Err(rejection) = self.dispatch(reply_to, frame, out) {
             self.cx.reject(reply_to, &rejection, out);
@@ -344,7 +332,7 @@ impl<M: Memory> Shard<M> {
         frame: Frame<'_>,
         waited_us: u64,
         caller: &Caller,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         if let Err(rejection) = self.cx.authorize(caller, &frame) {
             return self.cx.reject(ReplyTo::from_frame(connection, &frame), &rejection, out);
@@ -369,7 +357,7 @@ impl<M: Memory> Shard<M> {
         &mut self,
         reply_to: ReplyTo,
         frame: Frame<'_>,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> RequestResult {
         let Some(opcode) = frame.header.opcode() else {
             let text = format!("there is no opcode {}", reply_to.opcode);
@@ -634,7 +622,7 @@ impl<M: Memory> Shard<M> {
         self.groups.awaiting_group.retain(|(_, heartbeat)| heartbeat.connection != connection);
     }
 
-    fn tick(&mut self, out: &mut Outbox<M::Block>) {
+    fn tick(&mut self, out: &mut Outbox) {
         let now = self.cx.now;
         self.end_revoked_polls(out);
         self.step_function_calls(out);
@@ -664,7 +652,7 @@ impl<M: Memory> Shard<M> {
 
     /// Acts on progress of the log: responds to requests, wakes consumers, requests syncs, and
     /// completes a pending stop.
-    fn handle_log_progress(&mut self, out: &mut Outbox<M::Block>) {
+    fn handle_log_progress(&mut self, out: &mut Outbox) {
         let now = self.cx.now;
         let mut woken = self.cx.take_woken();
         let limit = self.replicas.watermark_limit(&self.cx);
@@ -729,7 +717,7 @@ impl<M: Memory> Shard<M> {
         }
     }
 
-    fn stop(&mut self, out: &mut Outbox<M::Block>) {
+    fn stop(&mut self, out: &mut Outbox) {
         let now = self.cx.now;
         if self.cx.stopping {
             return;
@@ -748,7 +736,7 @@ impl<M: Memory> Shard<M> {
         self.handle_log_progress(out);
     }
 
-    fn finish_stop(&mut self, out: &mut Outbox<M::Block>) {
+    fn finish_stop(&mut self, out: &mut Outbox) {
         let now = self.cx.now;
         let failed = self.cx.log.failure().is_some();
         if !failed {
@@ -774,7 +762,7 @@ impl<M: Memory> Shard<M> {
 
     /// A device operation failed: the shard writes no more. Requests that wait for the log are
     /// rejected, and all pops end.
-    fn fail(&mut self, error: &DiskError, out: &mut Outbox<M::Block>) {
+    fn fail(&mut self, error: &DiskError, out: &mut Outbox) {
         self.cx.log.fail(error.to_string());
         self.reject_requests_awaiting_log(out);
         self.pending_pops.finish_all(&mut self.cx, None, out);

@@ -161,31 +161,30 @@ fn replay_and_repair_log(
     Ok((tables, recovered, repaired_bytes))
 }
 
-impl<M: Memory> Shard<M> {
+impl Shard {
     /// Recovers the shard from its files and begins a new epoch. The first unit of the epoch and
     /// the messages to other shards are left in `out`. Requests are rejected with `NotReady` until
     /// the epoch is durable.
     pub fn open(
         config: ShardConfig,
-        memory: M,
+        memory: Box<dyn Memory>,
         files: &mut dyn LogFiles,
         now: Now,
-        out: &mut Outbox<M::Block>,
-    ) -> Result<Shard<M>, OpenError> {
+        out: &mut Outbox,
+    ) -> Result<Shard, OpenError> {
         Shard::open_in_replica_set(config, memory, files, &mut NoReplicas, now, out)
     }
 
     /// Like [`Shard::open`], for a master that has other replicas. Corruption that recovery finds
     /// is repaired from them first. That may take long, and `now` is the time before it.
-    #[inline(never)] // So that crates share one instance.
     pub fn open_in_replica_set(
         config: ShardConfig,
-        memory: M,
+        memory: Box<dyn Memory>,
         files: &mut dyn LogFiles,
         other_replicas: &mut dyn StartupRepairReplicas,
         now: Now,
-        out: &mut Outbox<M::Block>,
-    ) -> Result<Shard<M>, OpenError> {
+        out: &mut Outbox,
+    ) -> Result<Shard, OpenError> {
         check_config(&config)?;
         let mut page = ReplicaPageFile::open(files, config.log_id, config.replication.replica_id)?;
         let unreplayed_bytes = recovery::replay_staging_ring(&config, files)?;
@@ -290,13 +289,13 @@ impl<M: Memory> Shard<M> {
     /// Builds a shard from its replayed tables.
     pub(crate) fn assemble(
         config: ShardConfig,
-        memory: M,
+        memory: Box<dyn Memory>,
         epoch: u32,
         resume: ResumePoint,
         parts: RecoveredShardParts,
         home: Option<HomeShardRegistrySync>,
         now: Now,
-    ) -> Shard<M> {
+    ) -> Shard {
         let RecoveredShardParts {
             mut state,
             timers,
@@ -394,7 +393,7 @@ impl<M: Memory> Shard<M> {
         shard
     }
 
-    fn begin_epoch(&mut self, rewound_offsets: &[CommittedOffset], out: &mut Outbox<M::Block>) {
+    fn begin_epoch(&mut self, rewound_offsets: &[CommittedOffset], out: &mut Outbox) {
         let now = self.cx.now;
         let mut end = self.cx.log.append_state(RecordKind::Epoch, &[], true, now, out);
         for offsets in rewound_offsets.chunks(QUEUES_PER_REQUEST_MAX) {

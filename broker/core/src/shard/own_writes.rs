@@ -5,7 +5,7 @@
 //! - a request that asks for the end of a queue, or searches it, sees what was acknowledged before it;
 //! - promise: live. A disk or slave that hangs holds up requests once, for [`HOLD_US_MAX`].
 
-use crate::interface::{ConnectionId, Memory, Outbox};
+use crate::interface::{ConnectionId, Outbox};
 use crate::peer::QueueId;
 use crate::request::parse_table;
 use crate::shard::Shard;
@@ -56,7 +56,7 @@ impl HeldReads {
     }
 }
 
-impl<M: Memory> Shard<M> {
+impl Shard {
     /// Keeps a request for later if it could miss an acknowledged message. Returns whether it did.
     #[inline]
     pub(super) fn hold_read(&mut self, connection: ConnectionId, frame: &Frame<'_>) -> bool {
@@ -118,7 +118,7 @@ impl<M: Memory> Shard<M> {
     }
 
     /// Serves the requests whose wait is over.
-    pub(super) fn release_held_reads(&mut self, out: &mut Outbox<M::Block>) {
+    pub(super) fn release_held_reads(&mut self, out: &mut Outbox) {
         while let Some(read) = self.held_reads.reads.front() {
             if self.cx.log.watermark() < read.end && self.can_advance_watermark() {
                 if self.cx.now.mono_us < read.until_us {

@@ -2,18 +2,18 @@
 
 use crate::context::deferred::PendingGroupStartReport;
 use crate::groups::start_offsets::handle_start_step;
-use crate::interface::{Memory, Outbox};
+use crate::interface::Outbox;
 use crate::peer::PeerMessage;
 use crate::shard::Shard;
 use crate::topics::changes::{handle_full_registry, handle_registry_change};
 use crate::transactions::check_backs::PendingCheckBack;
 
-impl<M: Memory> Shard<M> {
+impl Shard {
     pub(super) fn handle_peer_message(
         &mut self,
         from: u16,
         message: PeerMessage,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         match message {
             PeerMessage::Registry(change) => handle_registry_change(&mut self.cx, change, out),
@@ -104,7 +104,7 @@ impl<M: Memory> Shard<M> {
     }
 
     /// Handles the peer messages that this shard has sent to itself.
-    pub(super) fn handle_own_messages(&mut self, out: &mut Outbox<M::Block>) {
+    pub(super) fn handle_own_messages(&mut self, out: &mut Outbox) {
         while let Some(message) = self.cx.messages_to_self.pop_front() {
             self.handle_peer_message(self.cx.config.shard, message, out);
         }

@@ -3,7 +3,7 @@
 //! Invariant: a request is handled or rejected, and never dropped.
 
 use crate::context::ShardContext;
-use crate::interface::{ConnectionId, Memory, Outbox};
+use crate::interface::{ConnectionId, Outbox};
 use crate::request::{ReplyTo, RequestError, RequestResult, request_error};
 use crate::shard::Shard;
 use ringmq_schema::error::Status;
@@ -14,7 +14,7 @@ use ringmq_schema::tables::read_produce;
 /// Backoff before a client resends a request that was queued for too long.
 const RETRY_AFTER_MS: u32 = 50;
 
-impl<M: Memory> Shard<M> {
+impl Shard {
     /// Handles a request, or rejects it if it was queued for too long.
     #[cold]
     pub(super) fn handle_or_shed_queued_request(
@@ -22,7 +22,7 @@ impl<M: Memory> Shard<M> {
         connection: ConnectionId,
         frame: Frame<'_>,
         waited_us: u64,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         match self.cx.check_queue_time(&frame, waited_us) {
             Err(rejection) => {
@@ -33,7 +33,7 @@ impl<M: Memory> Shard<M> {
     }
 }
 
-impl<M: Memory> ShardContext<M> {
+impl ShardContext {
     /// Rejects messages that were queued for longer than the sender's timeout or the configured
     /// limit. The sender may have resent them to another broker, so they would be stored twice.
     fn check_queue_time(&self, frame: &Frame<'_>, waited_us: u64) -> RequestResult {

@@ -2,19 +2,19 @@
 //! pops.
 
 use crate::context::index_reads::{self, IndexPageReadOutcome};
-use crate::interface::{DiskError, Memory, Outbox};
+use crate::interface::{DiskError, LogBlock, Outbox};
 use crate::queue::ConsumerWaiter;
 use crate::reads::{DiskReadOwner, ReadId};
 use crate::shard::Shard;
 use std::rc::Rc;
 
-impl<M: Memory> Shard<M> {
+impl Shard {
     /// Passes a completed read to the subsystem that started it.
     pub(crate) fn complete_read(
         &mut self,
         ReadId { owner, number }: ReadId,
-        result: Result<Rc<M::Block>, DiskError>,
-        out: &mut Outbox<M::Block>,
+        result: Result<Rc<LogBlock>, DiskError>,
+        out: &mut Outbox,
     ) {
         let Shard { cx, lookups, timers, transactions, maintenance, replicas, scrubber, .. } = self;
         match owner {
@@ -49,8 +49,8 @@ impl<M: Memory> Shard<M> {
     fn complete_consumer_read(
         &mut self,
         read: u64,
-        result: &Result<Rc<M::Block>, DiskError>,
-        out: &mut Outbox<M::Block>,
+        result: &Result<Rc<LogBlock>, DiskError>,
+        out: &mut Outbox,
     ) {
         let Shard { cx, fetches, pending_pops, .. } = self;
         if let Some(IndexPageReadOutcome { segment_base: base, waiters, has_failed: is_bad }) =
@@ -83,7 +83,7 @@ impl<M: Memory> Shard<M> {
 
     /// Serves fetches and pops again: more is visible, a queue has another owner, or a message is
     /// done.
-    pub(crate) fn serve_woken(&mut self, woken: Vec<ConsumerWaiter>, out: &mut Outbox<M::Block>) {
+    pub(crate) fn serve_woken(&mut self, woken: Vec<ConsumerWaiter>, out: &mut Outbox) {
         for &waiter in &woken {
             match waiter {
                 ConsumerWaiter::Fetch(fetch) => {
@@ -102,7 +102,7 @@ impl<M: Memory> Shard<M> {
 
     /// Fails the reads of an index that has been replaced. The index counts as changed, so the
     /// subsystem retries instead of treating it as corrupt.
-    pub(crate) fn fail_stale_index_reads(&mut self, out: &mut Outbox<M::Block>) {
+    pub(crate) fn fail_stale_index_reads(&mut self, out: &mut Outbox) {
         for read in self.cx.indexes.take_held_reads() {
             let operation = "read the index of a segment".to_owned();
             let error = DiskError { operation, reason: "another takes its place".to_owned() };

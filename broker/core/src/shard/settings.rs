@@ -7,7 +7,7 @@
 //! - when the runtime knows newer settings than the log, which was corrupt or only partly replicated.
 
 use crate::format::DataFormat;
-use crate::interface::{Memory, Outbox};
+use crate::interface::Outbox;
 use crate::peer::{DefinitionOrigin, RegistryOp};
 use crate::request::{ReplyTo, RequestError, RequestResult, push_frame, request_error};
 use crate::settings::{ReplicaSetSettings, SettingOverridesRequest};
@@ -16,18 +16,14 @@ use ringmq_schema::error::Status;
 use ringmq_schema::opcode::Opcode;
 use std::sync::Arc;
 
-impl<M: Memory> Shard<M> {
+impl Shard {
     /// The settings of the replica set that the log has, if any.
     pub fn replica_set_settings(&self) -> Option<Arc<ReplicaSetSettings>> {
         self.cx.state.registry.replica_set_settings().cloned()
     }
 
     /// Handles an operator's request to change setting overrides.
-    pub(super) fn change_settings(
-        &mut self,
-        change: SettingOverridesRequest,
-        out: &mut Outbox<M::Block>,
-    ) {
+    pub(super) fn change_settings(&mut self, change: SettingOverridesRequest, out: &mut Outbox) {
         let SettingOverridesRequest { connection, correlation, .. } = change;
         let opcode = Opcode::ChangeConfig.code();
         let one_way = change.success_frame.is_empty();
@@ -50,7 +46,7 @@ impl<M: Memory> Shard<M> {
     }
 
     /// Refreshes the slave status and compares settings, since a slave may have connected.
-    pub(super) fn handle_slaves_changed(&mut self, out: &mut Outbox<M::Block>) {
+    pub(super) fn handle_slaves_changed(&mut self, out: &mut Outbox) {
         self.refresh_slave_status();
         self.needs_settings_check = self.changes.home.is_some();
         self.reconcile_settings(out);
@@ -66,7 +62,7 @@ impl<M: Memory> Shard<M> {
     }
 
     /// Writes the settings if a failover would change them. If it cannot, the next tick tries again.
-    pub(super) fn reconcile_settings(&mut self, out: &mut Outbox<M::Block>) {
+    pub(super) fn reconcile_settings(&mut self, out: &mut Outbox) {
         if !self.needs_settings_check || self.check_can_change_settings().is_err() {
             return;
         }
@@ -112,7 +108,7 @@ impl<M: Memory> Shard<M> {
         &mut self,
         mut next: ReplicaSetSettings,
         reply_to: Option<ReplyTo>,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         next.version = next.version.saturating_add(1);
         let change = RegistryOp::ReplicaSetSettings(Arc::new(next));

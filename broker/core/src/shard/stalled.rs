@@ -3,16 +3,14 @@
 use crate::calls::wait_queue::FilteringRequestId;
 use crate::fetch::read_slots::DiskReadSlotState;
 use crate::fetch::stalled::is_stalled;
-use crate::interface::Memory;
 use crate::peer::QueueId;
 use crate::queue::ConsumerWaiter;
 use crate::shard::Shard;
 use std::collections::BTreeMap;
 
-impl<M: Memory> Shard<M> {
+impl Shard {
     /// Describes each request that waits although nothing will wake it. The list is empty unless
     /// this crate has a bug. It examines everything that waits, so it is for tests.
-    #[inline(never)] // So that crates share one instance.
     pub fn describe_lost_wake_ups(&self) -> Vec<String> {
         let mut reads = BTreeMap::<ConsumerWaiter, u32>::new();
         for waiter in self.cx.reads.waiters() {

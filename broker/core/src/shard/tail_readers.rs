@@ -2,14 +2,13 @@
 //!
 //! This is an estimate from one message. A wrong one costs memory or a disk read, never a message.
 
-use crate::interface::Memory;
 use crate::log::QueueSlotAndEndOffset;
 use crate::shard::Shard;
 
 /// Maximum number of a topic's consumer groups that one check examines.
 const GROUPS_MAX: usize = 64;
 
-impl<M: Memory> Shard<M> {
+impl Shard {
     #[inline(never)]
     pub(super) fn update_tail_cache_demand(&mut self) {
         let is_unread =

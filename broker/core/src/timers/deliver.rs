@@ -4,7 +4,7 @@ use crate::config::FlushMode;
 use crate::config::LATENESS_BOUNDS_MS;
 use crate::context::ShardContext;
 use crate::context::append::offset_assigner;
-use crate::interface::{Memory, Now, Outbox};
+use crate::interface::{Now, Outbox};
 use crate::peer::QueueId;
 use crate::state::timer_key::TimerKey;
 use crate::timers::read::{RecordAvailability, TimerReadPurpose, staged_record};
@@ -22,11 +22,7 @@ const STEP_BYTES_MAX: usize = 1 << 20;
 
 impl TimerScheduler {
     /// Stages the timers that are due soon, and begins to read them.
-    pub(crate) fn prefetch<M: Memory>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        out: &mut Outbox<M::Block>,
-    ) {
+    pub(crate) fn prefetch(&mut self, cx: &mut ShardContext, out: &mut Outbox) {
         let horizon = cx.delay_clock.wall_ms.saturating_add(PREFETCH_MS);
         self.read_pages(cx, TimerReadPurpose::Delivery, out);
         // A timer that is due before a staged one is staged even if the batch is full: it must be
@@ -67,11 +63,7 @@ impl TimerScheduler {
 
     /// Appends the due timers in order. Returns whether it stopped only because of the per-step
     /// limit.
-    pub(super) fn deliver_due<M: Memory>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        out: &mut Outbox<M::Block>,
-    ) -> bool {
+    pub(super) fn deliver_due(&mut self, cx: &mut ShardContext, out: &mut Outbox) -> bool {
         let mut count = 0;
         let mut bytes = 0;
         while let Some((key, staged)) = self.prefetched.first() {
@@ -124,7 +116,7 @@ impl TimerScheduler {
 
 /// Whether the shard has capacity for more deliveries. Otherwise timers wait, because memory and
 /// disk are limited.
-fn may_deliver<M: Memory>(cx: &ShardContext<M>) -> bool {
+fn may_deliver(cx: &ShardContext) -> bool {
     cx.disk_has_space
         && !cx.catch_up.is_starting
         && cx.log.no_space_reason(0).is_none()
@@ -134,11 +126,11 @@ fn may_deliver<M: Memory>(cx: &ShardContext<M>) -> bool {
 
 /// Appends a timer as a message. Returns where its record ends; `None`: its topic was deleted, or
 /// another broker delivers it.
-fn append_timer_as_message<M: Memory>(
-    cx: &mut ShardContext<M>,
+fn append_timer_as_message(
+    cx: &mut ShardContext,
     key: TimerKey,
     record: &[u8],
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) -> Option<u64> {
     assert!(key.due_ms <= cx.delay_clock.wall_ms, "no timer is delivered early");
     assert!(!cx.state.timer_marks.is_recalled(key), "no recalled timer is delivered");

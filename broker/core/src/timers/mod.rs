@@ -26,7 +26,7 @@ pub(crate) mod sources;
 use crate::context::ShardContext;
 use crate::hash_map::IntMap;
 use crate::index::{IndexLayout, PLACE_BYTES, TimerRow};
-use crate::interface::{Memory, Now, Outbox};
+use crate::interface::{Now, Outbox};
 use crate::log::Segment;
 use crate::state::timer_key::TimerKey;
 use crate::state::timer_marks::TimerDeliveryMarks;
@@ -109,7 +109,7 @@ impl TimerScheduler {
 
     /// Number of delayed messages that the log holds. [`TimerScheduler::pending_count`] subtracts a recalled
     /// timer twice once its time has passed, and the counts of the queues leave out deleted topics.
-    pub(crate) fn stored_count<M: Memory>(&self, cx: &ShardContext<M>) -> u64 {
+    pub(crate) fn stored_count(&self, cx: &ShardContext) -> u64 {
         self.pending_count(&cx.state.timer_marks).max(cx.state.delayed.total())
     }
 
@@ -136,7 +136,7 @@ impl TimerScheduler {
     }
 }
 
-impl<M: Memory> ShardContext<M> {
+impl ShardContext {
     /// The current time, with the wall-clock time used for delayed messages: see
     /// [`DelayedDeliveryClock`](crate::context::DelayedDeliveryClock).
     pub(crate) fn read_delay_clock(&mut self) -> Now {
@@ -148,11 +148,7 @@ impl<M: Memory> ShardContext<M> {
 impl TimerScheduler {
     /// Delivers due timers, continues work in progress, and sets the next wake-up. Returns whether
     /// the relocation of a segment's timers has ended.
-    pub(crate) fn step<M: Memory>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        out: &mut Outbox<M::Block>,
-    ) -> bool {
+    pub(crate) fn step(&mut self, cx: &mut ShardContext, out: &mut Outbox) -> bool {
         let now = cx.now;
         if cx.log.failure().is_some() || cx.stopping || !cx.epoch_is_durable {
             self.wake_us = None;
@@ -185,7 +181,7 @@ impl TimerScheduler {
     }
 
     /// When the next timer is to be read or delivered, if it waits for nothing but its time.
-    fn next_due<M: Memory>(&self, cx: &ShardContext<M>) -> Option<u64> {
+    fn next_due(&self, cx: &ShardContext) -> Option<u64> {
         let now = cx.now;
         let at = |ms: i64| {
             let left = ms.saturating_sub(cx.delay_clock.wall_ms).clamp(0, WAKE_MS_MAX);
@@ -212,7 +208,7 @@ impl TimerScheduler {
     }
 
     /// Starts to use the index of a segment.
-    pub(crate) fn attach_index<M: Memory>(&mut self, cx: &mut ShardContext<M>, number: u32) {
+    pub(crate) fn attach_index(&mut self, cx: &mut ShardContext, number: u32) {
         let Some(segment) = cx.log.segment_by_number(number) else { return };
         // A segment with a hole has no pending timers.
         let has_hole = cx.state.holes.get(segment.base).is_some();
@@ -223,11 +219,7 @@ impl TimerScheduler {
     }
 
     /// Whether a segment has no pending timers, and that is durable.
-    pub(crate) fn is_segment_free_of_timers<M: Memory>(
-        &self,
-        cx: &ShardContext<M>,
-        segment: &Segment,
-    ) -> bool {
+    pub(crate) fn is_segment_free_of_timers(&self, cx: &ShardContext, segment: &Segment) -> bool {
         let range = segment.base..segment.end();
         let is_in = |batch: &TimerReadBatch| batch.keys().any(|key| range.contains(&key.position));
         self.sources.is_segment_durably_empty(segment.base, cx.log.flushed())
@@ -237,11 +229,7 @@ impl TimerScheduler {
     }
 
     /// Drops a segment that the master deletes. It must have no pending timers.
-    pub(crate) fn retire_segment<M: Memory>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        segment: &Segment,
-    ) {
+    pub(crate) fn retire_segment(&mut self, cx: &mut ShardContext, segment: &Segment) {
         assert!(
             self.is_segment_free_of_timers(cx, segment),
             "no segment with a pending timer is deleted"
@@ -251,11 +239,7 @@ impl TimerScheduler {
 
     /// Drops the state of a deleted segment. A slave follows its master's deletions, regardless of
     /// its own timers.
-    pub(crate) fn forget_segment<M: Memory>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        segment: &Segment,
-    ) {
+    pub(crate) fn forget_segment(&mut self, cx: &mut ShardContext, segment: &Segment) {
         cx.state.timer_marks.forget_segment(segment.base, segment.end());
         self.sources.forget_segment(segment.base);
         self.declined_relocations.forget_segment(segment.base);

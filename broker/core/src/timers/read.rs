@@ -2,7 +2,7 @@
 
 use crate::context::ShardContext;
 use crate::index::PAGE_BYTES;
-use crate::interface::{Action, Block, BlockSlice, DiskError, Memory, Now, Outbox};
+use crate::interface::{Action, BlockSlice, DiskError, LogBlock, Now, Outbox};
 use crate::reads::{DiskReadOwner, ReadId};
 use crate::state::timer_key::TimerKey;
 use crate::timers::TimerScheduler;
@@ -39,12 +39,12 @@ pub(crate) enum PendingTimerRead {
 }
 
 /// The bytes of a timer's record, in the tail cache or read from disk.
-pub(crate) enum TimerRecordBytes<B> {
-    TailCache(BlockSlice<B>),
+pub(crate) enum TimerRecordBytes {
+    TailCache(BlockSlice),
     Disk(Rc<[u8]>),
 }
 
-impl<B: Block> TimerRecordBytes<B> {
+impl TimerRecordBytes {
     pub(crate) fn as_slice(&self) -> &[u8] {
         match self {
             TimerRecordBytes::TailCache(slice) => {
@@ -56,8 +56,8 @@ impl<B: Block> TimerRecordBytes<B> {
 }
 
 /// Whether the record of a staged timer is available.
-pub(crate) enum RecordAvailability<B> {
-    Ready(TimerRecordBytes<B>),
+pub(crate) enum RecordAvailability {
+    Ready(TimerRecordBytes),
     /// The record cannot be read.
     Lost,
     /// The record waits for a read, or for its write unit.
@@ -74,11 +74,7 @@ impl TimerScheduler {
 
     /// Whether a corrupt timer waits for repair. All later timers wait with it, because a timer is
     /// finished once the delivery mark has passed it.
-    pub(super) fn awaits_repair<M: Memory>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        key: TimerKey,
-    ) -> bool {
+    pub(super) fn awaits_repair(&mut self, cx: &mut ShardContext, key: TimerKey) -> bool {
         let waits =
             !cx.state.timer_marks.is_recalled(key) && cx.report_corrupt_should_wait(key.position);
         if waits {
@@ -120,11 +116,11 @@ impl TimerScheduler {
 
 impl TimerScheduler {
     /// Reads the index pages that are needed.
-    pub(crate) fn read_pages<M: Memory>(
+    pub(crate) fn read_pages(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         purpose: TimerReadPurpose,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         let Some(sources) = self.sources_for(purpose).filter(|sources| sources.needs_read()) else {
             return;
@@ -140,11 +136,11 @@ impl TimerScheduler {
     }
 
     /// Reads the records of a batch that are not in memory.
-    pub(super) fn read_records<M: Memory>(
+    pub(super) fn read_records(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         purpose: TimerReadPurpose,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         let now = cx.now;
         let log = &cx.log;
@@ -179,12 +175,12 @@ impl TimerScheduler {
     }
 
     /// Handles a completed or failed read. Returns whether the timers need another step.
-    pub(crate) fn complete_read<M: Memory>(
+    pub(crate) fn complete_read(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         read: u64,
-        result: Result<Rc<M::Block>, DiskError>,
-        out: &mut Outbox<M::Block>,
+        result: Result<Rc<LogBlock>, DiskError>,
+        out: &mut Outbox,
     ) -> bool {
         let now = cx.now;
         let bytes = result.as_ref().ok().map(|block| block.bytes());
@@ -218,11 +214,11 @@ impl TimerScheduler {
 }
 
 /// The bytes of a staged timer's record, from a completed read or the tail cache.
-pub(super) fn staged_record<M: Memory>(
-    cx: &ShardContext<M>,
+pub(super) fn staged_record(
+    cx: &ShardContext,
     key: TimerKey,
     staged: &super::batch::TimerRecordRead,
-) -> RecordAvailability<M::Block> {
+) -> RecordAvailability {
     match &staged.state {
         TimerReadState::Loaded(bytes) => {
             RecordAvailability::Ready(TimerRecordBytes::Disk(Rc::clone(bytes)))

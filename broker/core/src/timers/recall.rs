@@ -9,7 +9,7 @@
 use crate::context::ShardContext;
 use crate::context::checks::unknown_topic;
 use crate::context::deferred::DeferredStep;
-use crate::interface::{Memory, Outbox};
+use crate::interface::Outbox;
 use crate::peer::QueueId;
 use crate::request::{ReplyTo, RequestError, RequestResult, parse_table, request_error};
 use crate::state::records as state;
@@ -40,7 +40,7 @@ pub(crate) struct RecallTarget {
 }
 
 impl RecallTarget {
-    fn matches<M: Memory>(&self, cx: &ShardContext<M>, header: &RecordHeader) -> bool {
+    fn matches(&self, cx: &ShardContext, header: &RecordHeader) -> bool {
         header.topic.get() == self.queue.topic
             && (self.has_queue_moved || header.queue.get() == self.queue.queue)
             && cx.state.registry.should_deliver_timer(header)
@@ -72,12 +72,12 @@ fn search_limit_error() -> RequestError {
 }
 
 impl TimerScheduler {
-    pub(crate) fn recall<M: Memory>(
+    pub(crate) fn recall(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         reply_to: ReplyTo,
         table: &[u8],
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> RequestResult {
         let request = parse_table::<Recall<'_>>(table)?;
         let id = QueueId { topic: request.topic(), queue: request.queue() };
@@ -119,9 +119,9 @@ impl TimerScheduler {
 
     /// Begins to search for a message that is not pending where its handle says, if it can be
     /// elsewhere.
-    fn start_search<M: Memory>(
+    fn start_search(
         &self,
-        cx: &ShardContext<M>,
+        cx: &ShardContext,
         target: RecallTarget,
         key: TimerKey,
     ) -> Result<Box<RelocatedRecallSearch>, RequestError> {
@@ -150,11 +150,11 @@ impl TimerScheduler {
     }
 
     /// Continues a search. When the message is found, the job recalls it.
-    pub(super) fn run_search<M: Memory>(
+    pub(super) fn run_search(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         job_id: u64,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> TimerJobProgress {
         loop {
             self.read_pages(cx, TimerReadPurpose::ClientRequest(job_id), out);
@@ -185,9 +185,9 @@ impl TimerScheduler {
     }
 
     /// Pulls more timers with the target's due time. Returns whether there are no more.
-    fn pull_search_candidates<M: Memory>(
+    fn pull_search_candidates(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         job_id: u64,
     ) -> Result<bool, RequestError> {
         let Some(job) = self.jobs.get_mut(&job_id) else { return Ok(true) };
@@ -218,9 +218,9 @@ impl TimerScheduler {
     }
 
     /// Compares the headers that were read. Returns the message that was searched for.
-    fn find_recall_target<M: Memory>(
+    fn find_recall_target(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         job_id: u64,
     ) -> Option<(TimerKey, RecallTarget)> {
         loop {
@@ -243,12 +243,12 @@ impl TimerScheduler {
         }
     }
 
-    pub(super) fn run_recall<M: Memory>(
+    pub(super) fn run_recall(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         job_id: u64,
         target: &RecallTarget,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> TimerJobProgress {
         let now = cx.now;
         let Some(key) = self.jobs.get(&job_id).and_then(|job| Some(job.batch.first()?.0)) else {

@@ -11,7 +11,7 @@
 //!   many timers may be of deleted topics, the first records of the segment are sampled to decide.
 
 use crate::context::ShardContext;
-use crate::interface::{Memory, Outbox};
+use crate::interface::Outbox;
 use crate::log::Segment;
 use crate::log::preallocate::DiskFullWritePriority;
 use crate::peer::QueueId;
@@ -59,11 +59,7 @@ impl SegmentsNotWorthRelocating {
 impl TimerScheduler {
     /// Starts to relocate the pending timers that keep a segment from being deleted or punched, if
     /// that is worthwhile.
-    pub(crate) fn start_relocation<M: Memory>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        segment: Segment,
-    ) {
+    pub(crate) fn start_relocation(&mut self, cx: &mut ShardContext, segment: Segment) {
         if let Some(is_sampling) =
             self.plan_relocation(cx, &segment, self.pending_count(&cx.state.timer_marks))
         {
@@ -77,9 +73,9 @@ impl TimerScheduler {
 
     /// Whether a segment's timers are worth relocating; `None`: no, `Some(true)`: sampling must
     /// decide. The shard has `pending` timers.
-    pub(crate) fn plan_relocation<M: Memory>(
+    pub(crate) fn plan_relocation(
         &self,
-        cx: &ShardContext<M>,
+        cx: &ShardContext,
         segment: &Segment,
         pending: u64,
     ) -> Option<bool> {
@@ -95,12 +91,7 @@ impl TimerScheduler {
         self.is_worth_sampling(cx, segment, pending).then_some(true)
     }
 
-    fn is_worth_relocating<M: Memory>(
-        &self,
-        cx: &ShardContext<M>,
-        segment: &Segment,
-        pending: u64,
-    ) -> bool {
+    fn is_worth_relocating(&self, cx: &ShardContext, segment: &Segment, pending: u64) -> bool {
         let now = cx.now;
         let keep_ms = i64::try_from(cx.config.retention_ms).unwrap_or(i64::MAX);
         let newest_ms = segment.index.map_or(i64::MAX, |pages| pages.newest_timer_store_ms);
@@ -131,12 +122,7 @@ impl TimerScheduler {
     }
 
     /// Whether most timers of a segment may be of deleted topics, and it was not sampled before.
-    fn is_worth_sampling<M: Memory>(
-        &self,
-        cx: &ShardContext<M>,
-        segment: &Segment,
-        pending: u64,
-    ) -> bool {
+    fn is_worth_sampling(&self, cx: &ShardContext, segment: &Segment, pending: u64) -> bool {
         let orphaned = pending.saturating_sub(cx.state.delayed.total());
         let tried = self.declined_relocations.0.get(&segment.base);
         segment.index.is_some() && orphaned > 0 && tried != Some(&cx.state.delayed.discarded())
@@ -144,9 +130,9 @@ impl TimerScheduler {
 
     /// Whether most of the timers that were read are of deleted topics; `None`: they were not all
     /// read yet.
-    fn are_mostly_of_deleted_topics<M: Memory>(
+    fn are_mostly_of_deleted_topics(
         &self,
-        cx: &ShardContext<M>,
+        cx: &ShardContext,
         TimerRelocation { segment, batch, .. }: &TimerRelocation,
     ) -> Option<bool> {
         if batch.len() == 0 && self.sources.head_in(segment.base).is_some() {
@@ -170,7 +156,7 @@ impl TimerScheduler {
 
     /// Ends sampling once it can be decided, and cancels the relocation if too many timers are
     /// live. Returns whether the relocation proceeds.
-    fn finish_sampling<M: Memory>(&mut self, cx: &mut ShardContext<M>) -> bool {
+    fn finish_sampling(&mut self, cx: &mut ShardContext) -> bool {
         let Some(relocation) =
             self.relocation.take_if(|relocation| relocation.is_sampling_for_orphans)
         else {
@@ -193,11 +179,7 @@ impl TimerScheduler {
     }
 
     /// Copies some timers of the segment. Returns whether there is more to do.
-    pub(super) fn step_relocation<M: Memory>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        out: &mut Outbox<M::Block>,
-    ) -> bool {
+    pub(super) fn step_relocation(&mut self, cx: &mut ShardContext, out: &mut Outbox) -> bool {
         let Some(relocation) = &self.relocation else { return false };
         let segment = relocation.segment;
         if cx.log.segment_of(segment.base).is_none_or(|found| found.base != segment.base) {
@@ -250,7 +232,7 @@ impl TimerScheduler {
 
     /// Pulls timers that are to be copied. Those that are due soon are left to delivery, unless
     /// later ones of the segment are copied.
-    fn pull_for_relocation<M: Memory>(&mut self, cx: &mut ShardContext<M>, segment: Segment) {
+    fn pull_for_relocation(&mut self, cx: &mut ShardContext, segment: Segment) {
         let horizon = cx.delay_clock.wall_ms.saturating_add(PREFETCH_MS);
         let Some(mut relocation) = self.relocation.take() else { return };
         let batch = &mut relocation.batch;
@@ -291,13 +273,13 @@ impl TimerScheduler {
         self.relocation = Some(relocation);
     }
 
-    fn append_relocated_timer<M: Memory>(
+    fn append_relocated_timer(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         base: u64,
         key: TimerKey,
         record: &[u8],
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         let now = cx.now;
         let Ok((header, _)) = RecordHeader::ref_from_prefix(record) else { return };
@@ -316,8 +298,8 @@ impl TimerScheduler {
     }
 }
 
-fn stragglers_in<M: Memory>(
-    cx: &ShardContext<M>,
+fn stragglers_in(
+    cx: &ShardContext,
     segment: Segment,
 ) -> impl Iterator<Item = (TimerKey, u32)> + '_ {
     let range = segment.base..segment.end();
@@ -325,7 +307,7 @@ fn stragglers_in<M: Memory>(
 }
 
 /// Whether a queue move is scanning the timers. It could miss one that changes its position.
-fn is_move_scanning_timers<M: Memory>(cx: &ShardContext<M>) -> bool {
+fn is_move_scanning_timers(cx: &ShardContext) -> bool {
     cx.state.registry.moving_topics().any(|topic| {
         let mut scans =
             topic.settings.moves().filter(|it| matches!(it.stage, Stage::Given | Stage::Waiting));

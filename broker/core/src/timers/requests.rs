@@ -7,7 +7,7 @@
 use super::batch::TimerReadState;
 use crate::context::ShardContext;
 use crate::context::checks::unknown_topic;
-use crate::interface::{ConnectionId, Memory, Outbox};
+use crate::interface::{ConnectionId, Outbox};
 use crate::peer::QueueId;
 use crate::request::{ReplyTo, RequestError, RequestResult, parse_table, request_error};
 use crate::state::timer_key::TimerKey;
@@ -94,7 +94,7 @@ pub(crate) enum TimerJobProgress {
 }
 
 impl TimerScheduler {
-    pub(super) fn check_job_limit<M: Memory>(&self, cx: &ShardContext<M>) -> RequestResult {
+    pub(super) fn check_job_limit(&self, cx: &ShardContext) -> RequestResult {
         let max = cx.config.lookups;
         if self.jobs.len() < max {
             return Ok(());
@@ -103,12 +103,12 @@ impl TimerScheduler {
         Err(RequestError { retry_after_ms: 100, ..request_error(Status::Busy, text) })
     }
 
-    pub(crate) fn list_timers<M: Memory>(
+    pub(crate) fn list_timers(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         reply_to: ReplyTo,
         table: &[u8],
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> RequestResult {
         let request = parse_table::<ListTimers<'_>>(table)?;
         if request.topic() != 0 && cx.state.registry.topic(request.topic()).is_none() {
@@ -120,12 +120,12 @@ impl TimerScheduler {
         self.begin_list(cx, reply_to, query, None, out)
     }
 
-    pub(crate) fn export_timers<M: Memory>(
+    pub(crate) fn export_timers(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         reply_to: ReplyTo,
         table: &[u8],
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> RequestResult {
         let request = parse_table::<ExportTimers<'_>>(table)?;
         if self.is_relocating() || self.relocated_end > cx.log.watermark() {
@@ -143,13 +143,13 @@ impl TimerScheduler {
         self.begin_list(cx, reply_to, query, Some(export), out)
     }
 
-    fn begin_list<M: Memory>(
+    fn begin_list(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         reply_to: ReplyTo,
         query: TimerQuery,
         export: Option<TimerExportForMove>,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> RequestResult {
         let TimerQuery { topic, after, requested_count: requested } = query;
         self.check_job_limit(cx)?;
@@ -185,11 +185,11 @@ impl TimerScheduler {
         Ok(())
     }
 
-    pub(super) fn begin_job<M: Memory>(
+    pub(super) fn begin_job(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         job: TimerRequestJob,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         let job_id = self.next_id();
         self.jobs.insert(job_id, job);
@@ -197,12 +197,7 @@ impl TimerScheduler {
     }
 
     /// Continues a request until it ends or has to wait.
-    pub(super) fn run_job<M: Memory>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        job_id: u64,
-        out: &mut Outbox<M::Block>,
-    ) {
+    pub(super) fn run_job(&mut self, cx: &mut ShardContext, job_id: u64, out: &mut Outbox) {
         let Some(job) = self.jobs.get(&job_id) else { return };
         let progress = match &job.kind {
             TimerJobKind::Recall(wanted) => {
@@ -221,11 +216,11 @@ impl TimerScheduler {
         }
     }
 
-    fn run_list<M: Memory>(
+    fn run_list(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         job_id: u64,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> TimerJobProgress {
         loop {
             self.read_pages(cx, TimerReadPurpose::ClientRequest(job_id), out);
@@ -250,11 +245,7 @@ impl TimerScheduler {
     }
 
     /// Pulls more timers into a listing's batch. `Some`: the listing cannot continue.
-    fn pull_for_list<M: Memory>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        job_id: u64,
-    ) -> Option<TimerJobProgress> {
+    fn pull_for_list(&mut self, cx: &mut ShardContext, job_id: u64) -> Option<TimerJobProgress> {
         let Some(job) = self.jobs.get_mut(&job_id) else { return Some(TimerJobProgress::Done) };
         let TimerJobKind::List(list) = &mut job.kind else { return Some(TimerJobProgress::Done) };
         while list.pulled < LIST_TIMERS_MAX
@@ -291,11 +282,7 @@ impl TimerScheduler {
     }
 
     /// Examines the headers that were read. Returns whether the list is full.
-    fn list_read_timers_until_full<M: Memory>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        job_id: u64,
-    ) -> bool {
+    fn list_read_timers_until_full(&mut self, cx: &mut ShardContext, job_id: u64) -> bool {
         loop {
             let Some(job) = self.jobs.get(&job_id) else { return true };
             let Some((key, staged)) = job.batch.first() else { return false };
@@ -342,12 +329,12 @@ impl TimerScheduler {
         }
     }
 
-    fn send_list_response<M: Memory>(
+    fn send_list_response(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         job_id: u64,
         more: bool,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         let Some(job) = self.jobs.remove(&job_id) else { return };
         let TimerJobKind::List(mut list) = job.kind else { return };
@@ -409,11 +396,7 @@ impl TimerScheduler {
     }
 
     /// Rejects all pending requests when the shard stops.
-    pub(crate) fn reject_all<M: Memory>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        out: &mut Outbox<M::Block>,
-    ) {
+    pub(crate) fn reject_all(&mut self, cx: &mut ShardContext, out: &mut Outbox) {
         let mut remaining: Vec<_> = self.jobs.drain().collect();
         remaining.sort_unstable_by_key(|(job_id, _)| *job_id);
         for (_, job) in remaining {
@@ -425,7 +408,7 @@ impl TimerScheduler {
     }
 }
 
-fn is_handed_to_other_broker<M: Memory>(cx: &ShardContext<M>, timer: &RecordHeader) -> bool {
+fn is_handed_to_other_broker(cx: &ShardContext, timer: &RecordHeader) -> bool {
     cx.state.registry.topic(timer.topic.get()).is_some()
         && !cx.state.registry.should_deliver_timer(timer)
 }

@@ -1,7 +1,7 @@
 //! Validates and appends new delayed messages.
 
 use crate::context::ShardContext;
-use crate::interface::{Memory, Now, Outbox};
+use crate::interface::{Now, Outbox};
 use crate::peer::QueueId;
 use crate::request::{RequestError, RequestResult, request_error};
 use crate::state::timer_key::TimerKey;
@@ -85,7 +85,7 @@ impl BatchDelaySummary {
     }
 }
 
-impl<M: Memory> ShardContext<M> {
+impl ShardContext {
     /// Rejects a batch that may be due before timers that were already delivered, if too many of
     /// those are pending.
     pub(crate) fn check_straggler_limit(&self, delays: &BatchDelaySummary) -> RequestResult {
@@ -106,12 +106,12 @@ impl<M: Memory> ShardContext<M> {
 impl TimerScheduler {
     /// Appends a batch of delayed messages. Returns the position of the first and the end of the
     /// last.
-    pub(crate) fn append_timers<M: Memory>(
+    pub(crate) fn append_timers(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         batch: &[u8],
         durable: bool,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> (u64, u64) {
         let now = cx.now;
         let (first, end) = cx.log.append(batch, durable, None, now, out, |header, _, _| {
@@ -130,14 +130,14 @@ impl TimerScheduler {
 
     /// Appends the half message of a transaction as a delayed message, which commits it. Returns
     /// the end of the record.
-    pub(crate) fn commit_half_as_timer<M: Memory>(
+    pub(crate) fn commit_half_as_timer(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         transaction_id: u64,
         queue: QueueId,
         half: &[u8],
         due_ms: i64,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> u64 {
         let now = cx.now;
         let (position, end) = cx.log.append(half, true, None, now, out, |header, _, _| {
@@ -152,12 +152,7 @@ impl TimerScheduler {
     }
 
     /// Schedules a timer whose record was just appended.
-    pub(super) fn schedule_timer<M: Memory>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        key: TimerKey,
-        bytes: u32,
-    ) {
+    pub(super) fn schedule_timer(&mut self, cx: &mut ShardContext, key: TimerKey, bytes: u32) {
         if cx.state.timer_marks.register_if_straggler(key, bytes) {
             return;
         }

@@ -4,7 +4,7 @@ use crate::context::ShardContext;
 use crate::context::checks::unknown_topic;
 use crate::definition::DefinitionUpdate;
 use crate::format::DataFormat;
-use crate::interface::{Memory, Outbox};
+use crate::interface::Outbox;
 use crate::peer::{DefinitionOrigin, RegistryOp, TopicSettings};
 use crate::request::{ReplyTo, RequestError, RequestResult, parse_table, request_error};
 use crate::state::registry::{RegisteredGroup, RegisteredTopic};
@@ -174,12 +174,12 @@ fn describe_differences(found: &TopicSettings, requested: &TopicSettings) -> Str
 }
 
 impl RegistryCoordinator {
-    pub(crate) fn create_topic<M: Memory>(
+    pub(crate) fn create_topic(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         reply_to: ReplyTo,
         table: &[u8],
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> RequestResult {
         let request = parse_table::<CreateTopic<'_>>(table)?.topic();
         names::check_new_topic(request.name()).map_err(bad_name_error)?;
@@ -235,12 +235,12 @@ impl RegistryCoordinator {
         Ok(())
     }
 
-    pub(crate) fn alter_topic<M: Memory>(
+    pub(crate) fn alter_topic(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         reply_to: ReplyTo,
         table: &[u8],
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> RequestResult {
         let request = parse_table::<AlterTopic<'_>>(table)?.topic();
         names::check_altered_topic(request.name()).map_err(bad_name_error)?;
@@ -303,13 +303,13 @@ impl RegistryCoordinator {
 
     /// Makes a topic fixed, with this queue layout. The origin stays: other brokers adopt a layout
     /// whatever the stamps of their settings are.
-    fn set_fixed_layout<M: Memory>(
+    fn set_fixed_layout(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         reply_to: ReplyTo,
         name: &str,
         layout: TopicLayout,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> RequestResult {
         let RegisteredTopic { id, version, origin, settings: current, .. } =
             find_topic(cx, name)?.clone();
@@ -339,12 +339,12 @@ impl RegistryCoordinator {
         Ok(())
     }
 
-    pub(crate) fn delete_topic<M: Memory>(
+    pub(crate) fn delete_topic(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         reply_to: ReplyTo,
         table: &[u8],
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> RequestResult {
         let request = parse_table::<DeleteTopic<'_>>(table)?;
         self.check_can_change_on_full_disk(cx)?;
@@ -360,12 +360,12 @@ impl RegistryCoordinator {
         found
     }
 
-    pub(crate) fn describe_topic<M: Memory>(
+    pub(crate) fn describe_topic(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         reply_to: ReplyTo,
         table: &[u8],
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> RequestResult {
         let request = parse_table::<DescribeTopic<'_>>(table)?;
         self.check_shards_synced()?;
@@ -374,12 +374,12 @@ impl RegistryCoordinator {
         Ok(())
     }
 
-    pub(crate) fn list_topics<M: Memory>(
+    pub(crate) fn list_topics(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         reply_to: ReplyTo,
         table: &[u8],
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> RequestResult {
         let request = parse_table::<ListTopics<'_>>(table)?;
         self.check_shards_synced()?;
@@ -397,12 +397,12 @@ impl RegistryCoordinator {
         Ok(())
     }
 
-    pub(crate) fn drain_broker<M: Memory>(
+    pub(crate) fn drain_broker(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         reply_to: ReplyTo,
         table: &[u8],
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> RequestResult {
         let request = parse_table::<DrainBroker<'_>>(table)?;
         let drained = request.drained();
@@ -423,7 +423,7 @@ impl RegistryCoordinator {
     }
 }
 
-impl<M: Memory> ShardContext<M> {
+impl ShardContext {
     /// Checks that the broker may have one more topic, with its queues. Those that are being created count.
     pub(crate) fn check_topic_fits(&self, settings: &TopicSettings) -> RequestResult {
         let max = self.config.topics;
@@ -442,7 +442,7 @@ impl<M: Memory> ShardContext<M> {
         id: u32,
         version: u64,
         settings: &TopicSettings,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         self.respond(reply_to, out, |fbb| {
             let topic = Some(write_topic(fbb, id, version, settings));
@@ -452,10 +452,7 @@ impl<M: Memory> ShardContext<M> {
 }
 
 /// Checks that the broker may have this topic's queues in addition to all others.
-pub(crate) fn check_queue_limit<M: Memory>(
-    cx: &ShardContext<M>,
-    settings: &TopicSettings,
-) -> RequestResult {
+pub(crate) fn check_queue_limit(cx: &ShardContext, settings: &TopicSettings) -> RequestResult {
     let total = cx.state.registry.queue_count_with(settings);
     if total <= cx.config.queues {
         return Ok(());
@@ -464,8 +461,8 @@ pub(crate) fn check_queue_limit<M: Memory>(
     Err(request_error(Status::TooMany, text))
 }
 
-pub(crate) fn find_topic<'a, M: Memory>(
-    cx: &'a ShardContext<M>,
+pub(crate) fn find_topic<'a>(
+    cx: &'a ShardContext,
     name: &str,
 ) -> Result<&'a RegisteredTopic, RequestError> {
     names::check_topic(name).map_err(bad_name_error)?;
@@ -475,11 +472,11 @@ pub(crate) fn find_topic<'a, M: Memory>(
     })
 }
 
-pub(crate) fn query_queues<M: Memory>(
-    cx: &mut ShardContext<M>,
+pub(crate) fn query_queues(
+    cx: &mut ShardContext,
     reply_to: ReplyTo,
     table: &[u8],
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) -> RequestResult {
     let topic = parse_table::<QueryQueues<'_>>(table)?.topic();
     let settings = &cx.state.registry.topic(topic).ok_or_else(|| unknown_topic(topic))?.settings;

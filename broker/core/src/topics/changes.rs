@@ -16,7 +16,7 @@ use crate::context::checks::PERM_WRITE;
 use crate::context::deferred::DeferredStep;
 use crate::definition::TopicOrGroupDefinition;
 use crate::format::DataFormat;
-use crate::interface::{Action, Memory, Outbox};
+use crate::interface::{Action, Outbox};
 use crate::peer::{
     DefinitionOrigin, FullRegistry, GroupSettings, PeerMessage, RegistryChange,
     RegistryFieldEntries, RegistryOp, TopicSettings,
@@ -132,16 +132,13 @@ impl HomeShardRegistrySync {
 impl RegistryCoordinator {
     /// Checks that changes can be made: this is the home shard, it can write, and all shards are in
     /// sync.
-    pub(crate) fn check_can_change<M: Memory>(&self, cx: &ShardContext<M>) -> RequestResult {
+    pub(crate) fn check_can_change(&self, cx: &ShardContext) -> RequestResult {
         cx.check_can_write()?;
         self.check_shards_synced()
     }
 
     /// As [`RegistryCoordinator::check_can_change`], for changes that may free space on a full disk.
-    pub(crate) fn check_can_change_on_full_disk<M: Memory>(
-        &self,
-        cx: &ShardContext<M>,
-    ) -> RequestResult {
+    pub(crate) fn check_can_change_on_full_disk(&self, cx: &ShardContext) -> RequestResult {
         cx.check_can_write_cleanup()?;
         self.check_shards_synced()
     }
@@ -177,13 +174,13 @@ impl RegistryCoordinator {
 
     /// Makes a change on the home shard. `reply_to` gets its response when it is durable on all
     /// shards. A topic or group keeps its entries.
-    pub(crate) fn submit_change<M: Memory>(
+    pub(crate) fn submit_change(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         origin: DefinitionOrigin,
         change: RegistryOp,
         reply_to: Option<ReplyTo>,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         let entries = match &change {
             RegistryOp::Topic { id, .. } => cx.state.registry.topic(*id).map(|it| &it.entries),
@@ -195,13 +192,13 @@ impl RegistryCoordinator {
     }
 
     /// Creates or changes a topic, unless a slave could not read its settings.
-    pub(crate) fn define_topic<M: Memory>(
+    pub(crate) fn define_topic(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         id: u32,
         definition: TopicOrGroupDefinition<TopicSettings>,
         reply_to: Option<ReplyTo>,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> RequestResult {
         let TopicOrGroupDefinition { origin, settings, entries } = definition;
         let change = RegistryOp::Topic { id, settings };
@@ -211,14 +208,14 @@ impl RegistryCoordinator {
     }
 
     /// Creates or changes a group, unless a slave could not read its settings.
-    pub(crate) fn define_group<M: Memory>(
+    pub(crate) fn define_group(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         id: u32,
         name: &str,
         definition: TopicOrGroupDefinition<GroupSettings>,
         reply_to: Option<ReplyTo>,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> RequestResult {
         let TopicOrGroupDefinition { origin, settings, entries } = definition;
         let change = RegistryOp::Group { id, name: name.to_owned(), settings };
@@ -228,13 +225,13 @@ impl RegistryCoordinator {
     }
 
     /// Creates, changes or deletes a user, unless a slave could not read the record.
-    pub(crate) fn define_user<M: Memory>(
+    pub(crate) fn define_user(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         name: &str,
         definition: UserDefinition,
         reply_to: Option<ReplyTo>,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> RequestResult {
         let UserDefinition { change_stamp: changed, user, entries } = definition;
         let origin = DefinitionOrigin {
@@ -248,14 +245,14 @@ impl RegistryCoordinator {
         Ok(())
     }
 
-    fn submit_with_entries<M: Memory>(
+    fn submit_with_entries(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         mut origin: DefinitionOrigin,
         change: RegistryOp,
         mut entries: FieldEntries,
         reply_to: Option<ReplyTo>,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         let now = cx.now;
         if entries.to_bytes().len() > ENTRIES_BYTES_MAX {
@@ -296,13 +293,13 @@ impl RegistryCoordinator {
     }
 
     /// Handles a shard's startup report of its registry version and digest.
-    pub(crate) fn handle_registry_report<M: Memory>(
+    pub(crate) fn handle_registry_report(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         from: u16,
         version: u64,
         digest: u64,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         if let Some(reports) = self.home.as_mut().and_then(|home| home.startup_reports.as_mut()) {
             reports.insert(from, (version, digest));
@@ -331,11 +328,7 @@ impl RegistryCoordinator {
 
     /// Processes the deferred startup reports, once a home shard that began with an empty log has
     /// the newest registry of any shard.
-    pub(crate) fn process_deferred_reports<M: Memory>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        out: &mut Outbox<M::Block>,
-    ) {
+    pub(crate) fn process_deferred_reports(&mut self, cx: &mut ShardContext, out: &mut Outbox) {
         let Some(home) = &mut self.home else { return };
         let Some(reports) = home.startup_reports.take() else { return };
         home.startup_version = cx.state.registry.version();
@@ -350,12 +343,7 @@ impl RegistryCoordinator {
 
     /// Skips the changes that the home shard lost to corruption. Their versions and ids are not
     /// reused, or other shards would mistake a lost topic's data for another topic's.
-    fn skip_lost_changes<M: Memory>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        version: u64,
-        out: &mut Outbox<M::Block>,
-    ) {
+    fn skip_lost_changes(&mut self, cx: &mut ShardContext, version: u64, out: &mut Outbox) {
         let now = cx.now;
         if cx.log.failure().is_some() {
             return;
@@ -379,12 +367,12 @@ impl RegistryCoordinator {
 
     /// Records that a shard has all changes up to `version` durably. If it is the home shard, they
     /// can now be sent to the others.
-    pub(crate) fn handle_registry_ack<M: Memory>(
+    pub(crate) fn handle_registry_ack(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         from: u16,
         version: u64,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         let Some(home) = &mut self.home else { return };
         let Some(done) = home.durable_versions.get_mut(usize::from(from)) else { return };
@@ -412,7 +400,7 @@ impl RegistryCoordinator {
     }
 
     /// Sends the changes that are durable here to each shard that has reported and is behind.
-    fn send_changes<M: Memory>(&mut self, cx: &mut ShardContext<M>, out: &mut Outbox<M::Block>) {
+    fn send_changes(&mut self, cx: &mut ShardContext, out: &mut Outbox) {
         let Some(home) = &mut self.home else { return };
         let Some(durable) = home.durable_versions[usize::from(HOME_SHARD)] else { return };
         for shard in 0..home.durable_versions.len() {
@@ -429,11 +417,7 @@ impl RegistryCoordinator {
     }
 
     /// Sends every topic to the name servers.
-    pub(crate) fn announce_topics_to_namesrv<M: Memory>(
-        &self,
-        cx: &ShardContext<M>,
-        out: &mut Outbox<M::Block>,
-    ) {
+    pub(crate) fn announce_topics_to_namesrv(&self, cx: &ShardContext, out: &mut Outbox) {
         if !self.home.as_ref().is_some_and(HomeShardRegistrySync::are_shards_synced) {
             return;
         }
@@ -445,11 +429,7 @@ impl RegistryCoordinator {
         }
     }
 
-    fn complete_changes<M: Memory>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        out: &mut Outbox<M::Block>,
-    ) {
+    fn complete_changes(&mut self, cx: &mut ShardContext, out: &mut Outbox) {
         let Some(home) = &mut self.home else { return };
         let Some(min_version) = home.min_durable_version() else { return };
         if !home.is_synced && min_version >= home.startup_version {
@@ -491,11 +471,7 @@ impl RegistryCoordinator {
     }
 
     /// Fails requests whose change was not confirmed by all shards in time.
-    pub(crate) fn time_out_unconfirmed_changes<M: Memory>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        out: &mut Outbox<M::Block>,
-    ) {
+    pub(crate) fn time_out_unconfirmed_changes(&mut self, cx: &mut ShardContext, out: &mut Outbox) {
         self.expire_deletions(cx, out);
         let now = cx.now;
         let Some(home) = &mut self.home else { return };
@@ -516,7 +492,7 @@ impl RegistryCoordinator {
     }
 }
 
-impl<M: Memory> ShardContext<M> {
+impl ShardContext {
     /// Checks that no change of this topic or group is in progress.
     pub(crate) fn check_no_change_in_progress(&self, name: &str) -> RequestResult {
         if !self.state.registry.is_change_in_progress(name) {
@@ -532,7 +508,7 @@ fn change_in_progress_error(name: &str) -> RequestError {
 }
 
 /// Sends every user to the name servers.
-fn announce_users_to_namesrv<M: Memory>(cx: &ShardContext<M>, out: &mut Outbox<M::Block>) {
+fn announce_users_to_namesrv(cx: &ShardContext, out: &mut Outbox) {
     let changes = cx.state.registry.accounts().changes_after_name("");
     out.actions.extend(changes.filter_map(|change| user_change(&change)).map(Action::User));
 }
@@ -548,10 +524,7 @@ fn user_change(change: &RegistryChange) -> Option<UserChange> {
 }
 
 /// Returns what the name servers have to learn of a change before it is made.
-fn topic_change_for_namesrv<M: Memory>(
-    cx: &ShardContext<M>,
-    change: &RegistryChange,
-) -> Option<TopicChange> {
+fn topic_change_for_namesrv(cx: &ShardContext, change: &RegistryChange) -> Option<TopicChange> {
     let version = change.version;
     match &change.change {
         RegistryOp::Topic { id, settings } => Some(TopicChange {
@@ -569,11 +542,7 @@ fn topic_change_for_namesrv<M: Memory>(
 }
 
 /// Appends a change and stages it.
-fn append_change<M: Memory>(
-    cx: &mut ShardContext<M>,
-    change: RegistryChange,
-    out: &mut Outbox<M::Block>,
-) {
+fn append_change(cx: &mut ShardContext, change: RegistryChange, out: &mut Outbox) {
     let now = cx.now;
     cx.trash_departing_queues(&change, out);
     let kind = match change.change {
@@ -598,10 +567,10 @@ fn append_change<M: Memory>(
 }
 
 /// Handles a change from the home shard, where it is already durable.
-pub(crate) fn handle_registry_change<M: Memory>(
-    cx: &mut ShardContext<M>,
+pub(crate) fn handle_registry_change(
+    cx: &mut ShardContext,
     change: RegistryChange,
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) {
     if cx.log.failure().is_some() {
         return;
@@ -612,10 +581,10 @@ pub(crate) fn handle_registry_change<M: Memory>(
 }
 
 /// Handles another shard's full registry, by making the entries that are missing here durable.
-pub(crate) fn handle_full_registry<M: Memory>(
-    cx: &mut ShardContext<M>,
+pub(crate) fn handle_full_registry(
+    cx: &mut ShardContext,
     full_registry: Arc<FullRegistry>,
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) {
     let now = cx.now;
     let version = cx.state.registry.version();
@@ -665,7 +634,7 @@ pub(crate) fn handle_full_registry<M: Memory>(
 
 /// Settings as clients see them: a drained broker accepts only messages of fixed and compacted
 /// topics.
-fn advertised_settings<M: Memory>(cx: &ShardContext<M>, settings: &TopicSettings) -> TopicSettings {
+fn advertised_settings(cx: &ShardContext, settings: &TopicSettings) -> TopicSettings {
     let is_drained = cx.state.registry.is_drained() && !settings.ignores_drain();
     let permission =
         if is_drained { settings.permission & !PERM_WRITE } else { settings.permission };

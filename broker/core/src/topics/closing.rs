@@ -6,7 +6,7 @@
 //! shard closes the queues.
 
 use crate::context::ShardContext;
-use crate::interface::{Memory, Outbox};
+use crate::interface::Outbox;
 use crate::peer::{PeerMessage, QueueId, RegistryOp, TopicSettings};
 use crate::topics::changes::RegistryCoordinator;
 use ringmq_schema::placement::HOME_SHARD;
@@ -15,9 +15,9 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Shards whose part of the closing queues is empty, by topic and the version of its last change.
 pub(crate) type EmptyQueueReports = BTreeMap<(u32, u64), BTreeSet<u16>>;
 
-impl<M: Memory> ShardContext<M> {
+impl ShardContext {
     /// Reports the topics whose closing queues are empty on this shard.
-    pub(crate) fn report_empty_closing_queues(&mut self, out: &mut Outbox<M::Block>) {
+    pub(crate) fn report_empty_closing_queues(&mut self, out: &mut Outbox) {
         let empty: Vec<(u32, u64)> = self
             .state
             .registry
@@ -37,13 +37,13 @@ impl<M: Memory> ShardContext<M> {
 impl RegistryCoordinator {
     /// Handles a shard's report that a topic's closing queues are empty there, and closes them once
     /// all shards have reported.
-    pub(crate) fn handle_queues_emptied<M: Memory>(
+    pub(crate) fn handle_queues_emptied(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         from: u16,
         id: u32,
         version: u64,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         let Some(topic) = cx.state.registry.topic(id).filter(|topic| topic.version == version)
         else {
@@ -72,11 +72,7 @@ impl RegistryCoordinator {
 
 /// Whether a topic's closing queues are empty, with no delayed messages or open transactions still
 /// to be appended to them.
-fn are_closing_queues_empty<M: Memory>(
-    cx: &ShardContext<M>,
-    topic: u32,
-    settings: &TopicSettings,
-) -> bool {
+fn are_closing_queues_empty(cx: &ShardContext, topic: u32, settings: &TopicSettings) -> bool {
     let closing = settings.first_closing_queue..settings.read_queues;
     let mut queues =
         closing.clone().filter_map(|queue| cx.state.queues.get(QueueId { topic, queue }));

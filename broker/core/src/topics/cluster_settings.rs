@@ -5,7 +5,7 @@
 use super::changes::RegistryCoordinator;
 use super::definitions::MergeOutcome;
 use crate::context::ShardContext;
-use crate::interface::{Memory, Outbox};
+use crate::interface::Outbox;
 use crate::peer::{DefinitionOrigin, RegistryOp};
 use crate::settings::ReplicaSetSettings;
 use std::sync::Arc;
@@ -20,11 +20,11 @@ pub(super) fn encode_cluster_settings(settings: &ReplicaSetSettings) -> Option<V
 }
 
 impl RegistryCoordinator {
-    pub(super) fn merge_cluster_settings<M: Memory>(
+    pub(super) fn merge_cluster_settings(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         encoded: &[u8],
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> MergeOutcome {
         let Some(theirs) = ReplicaSetSettings::from_bytes(encoded) else {
             return MergeOutcome::Unchanged;

@@ -19,7 +19,7 @@
 use crate::context::ShardContext;
 use crate::definition::{MergeableSettings, TopicOrGroupDefinition};
 use crate::format::DataFormat;
-use crate::interface::{Memory, Outbox};
+use crate::interface::Outbox;
 use crate::peer::{
     DefinitionOrigin, FunctionModule, GroupSettings, RegistryChange, RegistryOp, TopicSettings,
 };
@@ -70,7 +70,7 @@ impl MergeOutcome {
     }
 }
 
-impl<M: Memory> ShardContext<M> {
+impl ShardContext {
     /// Returns the stamp of a change, above `must_exceed`: the one that the client gave if it is
     /// plausible, otherwise a new one.
     pub(crate) fn change_stamp(&mut self, client_stamp: u64, must_exceed: u64) -> u64 {
@@ -124,12 +124,12 @@ impl<M: Memory> ShardContext<M> {
 }
 
 impl RegistryCoordinator {
-    pub(crate) fn query_definitions<M: Memory>(
+    pub(crate) fn query_definitions(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         reply_to: ReplyTo,
         table: &[u8],
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> RequestResult {
         let after = parse_table::<QueryDefinitions<'_>>(table)?.after();
         self.check_shards_synced()?;
@@ -163,12 +163,12 @@ impl RegistryCoordinator {
         Ok(())
     }
 
-    pub(crate) fn merge_definitions<M: Memory>(
+    pub(crate) fn merge_definitions(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         reply_to: ReplyTo,
         table: &[u8],
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> RequestResult {
         let request = parse_table::<Definitions<'_>>(table)?;
         self.check_can_change_on_full_disk(cx)?;
@@ -201,11 +201,11 @@ impl RegistryCoordinator {
         Ok(())
     }
 
-    fn merge_definition<M: Memory>(
+    fn merge_definition(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         definition: &admin::Definition<'_>,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> MergeOutcome {
         let origin = DefinitionOrigin {
             created_stamp: definition.life(),
@@ -291,13 +291,13 @@ impl RegistryCoordinator {
         }
     }
 
-    fn merge_topic<M: Memory>(
+    fn merge_topic(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         mut theirs: TopicOrGroupDefinition<TopicSettings>,
         places: &QueuePlaces,
         incoming: &[Arc<QueueMove>],
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> MergeOutcome {
         // An alter after the deletion takes effect at once: retention must not run without it.
         while let Some(tombstone) = cx.state.registry.tombstones().find_covering(
@@ -359,12 +359,12 @@ impl RegistryCoordinator {
         MergeOutcome::from_result(self.define_topic(cx, id, merged, None, out))
     }
 
-    fn adopt_new_topic<M: Memory>(
+    fn adopt_new_topic(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         mut theirs: TopicOrGroupDefinition<TopicSettings>,
         places: &QueuePlaces,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> MergeOutcome {
         let has_shared = !theirs.origin.has_local_settings || !theirs.entries.is_empty();
         let belongs_here =
@@ -392,14 +392,14 @@ impl RegistryCoordinator {
         MergeOutcome::from_result(self.define_topic(cx, id, ours, None, out))
     }
 
-    fn merge_user<M: Memory>(
+    fn merge_user(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         name: &str,
         user: Option<Arc<User>>,
         changed: u64,
         entries: FieldEntries,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> MergeOutcome {
         if check_name(name).is_err() {
             return MergeOutcome::Unchanged;
@@ -429,13 +429,13 @@ impl RegistryCoordinator {
 
     /// Merges a peer's function; the newest change wins. This broker's limits for deploys do not
     /// apply: it would go on filtering with an older version.
-    fn merge_function<M: Memory>(
+    fn merge_function(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         name: &str,
         module: Option<Arc<FunctionModule>>,
         origin: DefinitionOrigin,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> MergeOutcome {
         let functions = cx.state.registry.functions();
         // Two deploys can get the same stamp on different brokers. Then the hash decides.
@@ -469,13 +469,13 @@ impl RegistryCoordinator {
     }
 
     /// Creates a missing group. Returns false at the limit of groups, or while nothing can be changed.
-    pub(crate) fn try_create_group<M: Memory>(
+    pub(crate) fn try_create_group(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         name: String,
         settings: GroupSettings,
         origin: DefinitionOrigin,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> bool {
         if cx.check_group_fits(&name).is_err() || self.check_can_change(cx).is_err() {
             return false;
@@ -485,12 +485,12 @@ impl RegistryCoordinator {
         true
     }
 
-    fn merge_group<M: Memory>(
+    fn merge_group(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         name: &str,
         theirs: TopicOrGroupDefinition<GroupSettings>,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> MergeOutcome {
         if cx.state.registry.tombstones().is_deleted(true, name, theirs.origin.created_stamp) {
             return MergeOutcome::Unchanged;
@@ -521,8 +521,8 @@ impl RegistryCoordinator {
     }
 }
 
-fn with_merged_places<M: Memory>(
-    cx: &ShardContext<M>,
+fn with_merged_places(
+    cx: &ShardContext,
     id: u32,
     settings: TopicSettings,
     theirs: &QueuePlaces,

@@ -15,7 +15,7 @@ use crate::context::ShardContext;
 use crate::definition::{MergeableSettings, TopicOrGroupDefinition};
 use crate::discard::{DiscardReason, InterShardDeletionMessage, ObjectId};
 use crate::format::DataFormat;
-use crate::interface::{Memory, Outbox};
+use crate::interface::Outbox;
 use crate::peer::{DefinitionOrigin, PeerMessage, RegistryOp, TopicSettings};
 use crate::request::ReplyTo;
 use crate::state::tombstones::{
@@ -67,7 +67,7 @@ struct DeletionTarget {
     origin: DefinitionOrigin,
 }
 
-impl<M: Memory> ShardContext<M> {
+impl ShardContext {
     /// Forgets deletions older than `remember_deletions_ms`.
     pub(crate) fn expire_tombstones(&mut self) {
         let oldest = self.tombstone_cutoff();
@@ -96,11 +96,7 @@ impl<M: Memory> ShardContext<M> {
         [group].into_iter().chain(topic(names::retry_topic(name))).collect()
     }
 
-    fn broadcast_deletion(
-        &mut self,
-        message: &InterShardDeletionMessage,
-        out: &mut Outbox<M::Block>,
-    ) {
+    fn broadcast_deletion(&mut self, message: &InterShardDeletionMessage, out: &mut Outbox) {
         for shard in 0..self.config.shards {
             self.send_to_shard(shard, PeerMessage::Deletion(Box::new(message.clone())), out);
         }
@@ -110,12 +106,12 @@ impl<M: Memory> ShardContext<M> {
 impl RegistryCoordinator {
     /// Deletes a topic or group for a user, and responds if it exists. Its trash is emptied in any
     /// case, because a peer's tombstone can outrun the request.
-    pub(crate) fn delete_on_user_request<M: Memory>(
+    pub(crate) fn delete_on_user_request(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         request: DeletionRequest<'_>,
         reply_to: ReplyTo,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         let DeletionRequest { is_group, name, no_trash, client_stamp } = request;
         let targets = cx.deletion_targets(is_group, name);
@@ -151,13 +147,13 @@ impl RegistryCoordinator {
         );
     }
 
-    fn delete_targets<M: Memory>(
+    fn delete_targets(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         targets: &[DeletionTarget],
         stamp: u64,
         reply_to: Option<ReplyTo>,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         for (count, target) in (1..).zip(targets) {
             let change = match target.object {
@@ -176,13 +172,13 @@ impl RegistryCoordinator {
     }
 
     /// Applies a peer's tombstone.
-    pub(super) fn merge_tombstone<M: Memory>(
+    pub(super) fn merge_tombstone(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         is_group: bool,
         name: &str,
         origin: DefinitionOrigin,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> MergeOutcome {
         let check_name = if is_group { names::check_group } else { names::check_topic };
         if check_name(name).is_err() || origin.changed_stamp <= cx.tombstone_cutoff() {
@@ -230,12 +226,12 @@ impl RegistryCoordinator {
         MergeOutcome::Changed
     }
 
-    fn begin_deletion<M: Memory>(
+    fn begin_deletion(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         targets: Vec<DeletionTarget>,
         tombstone: DefinitionOrigin,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         let Some(home) = &mut self.home else { return };
         home.deletions.last_id += 1;
@@ -264,12 +260,12 @@ impl RegistryCoordinator {
     }
 
     /// Records that a shard has finished the current step of a deletion.
-    pub(crate) fn handle_deletion_ack<M: Memory>(
+    pub(crate) fn handle_deletion_ack(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         deletion_id: u64,
         has_newer: bool,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         let Some(home) = &mut self.home else { return };
         let Some(deletion) = home.deletions.in_progress.get_mut(&deletion_id) else { return };
@@ -288,11 +284,7 @@ impl RegistryCoordinator {
     }
 
     /// Aborts the deletions for which a shard takes too long.
-    pub(super) fn expire_deletions<M: Memory>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        out: &mut Outbox<M::Block>,
-    ) {
+    pub(super) fn expire_deletions(&mut self, cx: &mut ShardContext, out: &mut Outbox) {
         while let Some(home) = &self.home
             && let Some((&deletion_id, oldest)) = home.deletions.in_progress.first_key_value()
             && cx.now.mono_us > oldest.since_us + CONFIRM_TIMEOUT_US
@@ -301,12 +293,7 @@ impl RegistryCoordinator {
         }
     }
 
-    fn finish_deletion<M: Memory>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        deletion_id: u64,
-        out: &mut Outbox<M::Block>,
-    ) {
+    fn finish_deletion(&mut self, cx: &mut ShardContext, deletion_id: u64, out: &mut Outbox) {
         let ended =
             self.home.as_mut().and_then(|home| home.deletions.in_progress.remove(&deletion_id));
         let Some(PeerBrokerDeletion {
@@ -334,12 +321,12 @@ impl RegistryCoordinator {
 
     /// Deletes the targets of a peer's tombstone. A compacted topic or one with moved queues is
     /// deleted entirely, but later alterations survive in a new, empty topic.
-    fn delete_on_peer_tombstone<M: Memory>(
+    fn delete_on_peer_tombstone(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         targets: &[DeletionTarget],
         tombstone: DefinitionOrigin,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         let topic = match targets[0].object {
             ObjectId::Topic(id) => cx.state.registry.topic(id).map(|topic| topic.definition()),
@@ -363,12 +350,12 @@ impl RegistryCoordinator {
         _ = self.define_topic(cx, id, next, None, out);
     }
 
-    fn keep_as_survivor<M: Memory>(
+    fn keep_as_survivor(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         target: &DeletionTarget,
         tombstone: DefinitionOrigin,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         let name = target.name.clone();
         let deletion = RegistryOp::DeletedElsewhere { is_group: target.object.is_group(), name };
@@ -391,9 +378,9 @@ impl RegistryCoordinator {
 impl PeerBrokerDeletion {
     /// Decides whether the object survives, once all shards have checked. Returns their next step,
     /// if any.
-    fn decide_survival<M: Memory>(
+    fn decide_survival(
         &mut self,
-        cx: &ShardContext<M>,
+        cx: &ShardContext,
         deletion_id: u64,
     ) -> Option<InterShardDeletionMessage> {
         let registry = &cx.state.registry;

@@ -4,17 +4,17 @@
 use crate::context::ShardContext;
 use crate::discard::DiscardReason;
 use crate::format::DataFormat;
-use crate::interface::{Memory, Outbox};
+use crate::interface::Outbox;
 use crate::peer::QueueId;
 use crate::request::{ReplyTo, RequestResult, parse_table, request_error};
 use ringmq_schema::error::Status;
 use ringmq_schema::retry::{PurgeQueue, RemovedAnswer, RemovedAnswerArgs};
 
-pub(crate) fn purge_queue<M: Memory>(
-    cx: &mut ShardContext<M>,
+pub(crate) fn purge_queue(
+    cx: &mut ShardContext,
     reply_to: ReplyTo,
     table: &[u8],
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) -> RequestResult {
     let request = parse_table::<PurgeQueue<'_>>(table)?;
     let id = QueueId { topic: request.topic(), queue: request.queue() };

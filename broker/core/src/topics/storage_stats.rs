@@ -4,7 +4,7 @@
 //! Invariant: a response examines a bounded number of queues, whatever the number of topics.
 
 use crate::context::ShardContext;
-use crate::interface::{Memory, Outbox};
+use crate::interface::Outbox;
 use crate::peer::QueueId;
 use crate::request::{ReplyTo, RequestResult, parse_table};
 use crate::state::registry::RegisteredTopic;
@@ -18,11 +18,11 @@ use std::collections::BTreeMap;
 /// topic without queues here counts as one.
 const QUEUES_MAX: usize = 4000;
 
-pub(crate) fn list_topic_storage_stats<M: Memory>(
-    cx: &mut ShardContext<M>,
+pub(crate) fn list_topic_storage_stats(
+    cx: &mut ShardContext,
     reply_to: ReplyTo,
     table: &[u8],
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) -> RequestResult {
     let mut half_counts = BTreeMap::new();
     for (_, half) in cx.state.transactions.open_after(None) {
@@ -56,8 +56,8 @@ pub(crate) fn list_topic_storage_stats<M: Memory>(
     Ok(())
 }
 
-fn topic_storage_stats<M: Memory>(
-    cx: &ShardContext<M>,
+fn topic_storage_stats(
+    cx: &ShardContext,
     topic: &RegisteredTopic,
     half_counts: &BTreeMap<u32, u64>,
 ) -> StoredTopicArgs<'static> {

@@ -2,7 +2,7 @@
 
 use crate::context::ShardContext;
 use crate::discard::DiscardReason;
-use crate::interface::{Memory, Outbox};
+use crate::interface::Outbox;
 use crate::request::{ReplyTo, RequestResult, parse_table};
 use crate::state::registry::RegisteredTopic;
 use crate::state::trash::TrashEntry;
@@ -16,11 +16,11 @@ const PAGE_ENTRIES: usize = 500;
 /// Maximum number of listed topics that survived a deletion.
 const SURVIVORS_MAX: usize = 100;
 
-pub(crate) fn list_trash<M: Memory>(
-    cx: &mut ShardContext<M>,
+pub(crate) fn list_trash(
+    cx: &mut ShardContext,
     reply_to: ReplyTo,
     table: &[u8],
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) -> RequestResult {
     let request = parse_table::<wire::ListTrash<'_>>(table)?;
     let is_listed = |is_group: bool, name: &str| {
@@ -61,11 +61,11 @@ pub(crate) fn list_trash<M: Memory>(
     Ok(())
 }
 
-pub(crate) fn empty_trash<M: Memory>(
-    cx: &mut ShardContext<M>,
+pub(crate) fn empty_trash(
+    cx: &mut ShardContext,
     reply_to: ReplyTo,
     table: &[u8],
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) -> RequestResult {
     let request = parse_table::<wire::EmptyTrash<'_>>(table)?;
     cx.check_can_write()?;
@@ -77,7 +77,7 @@ pub(crate) fn empty_trash<M: Memory>(
 }
 
 /// Whether a topic outlived a deletion, and nobody has created it again since.
-fn has_survived_deletion<M: Memory>(cx: &ShardContext<M>, topic: &RegisteredTopic) -> bool {
+fn has_survived_deletion(cx: &ShardContext, topic: &RegisteredTopic) -> bool {
     let name = &topic.settings.name;
     !topic.origin.is_cluster_wide
         && names::check_new_topic(name).is_ok()
@@ -85,8 +85,8 @@ fn has_survived_deletion<M: Memory>(cx: &ShardContext<M>, topic: &RegisteredTopi
 }
 
 /// The reason of an entry, and its fields that are not text.
-fn describe_entry<M: Memory>(
-    cx: &ShardContext<M>,
+fn describe_entry(
+    cx: &ShardContext,
     entry: &TrashEntry,
 ) -> (DiscardReason, wire::TrashEntryArgs<'static>) {
     let args = wire::TrashEntryArgs {

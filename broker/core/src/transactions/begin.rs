@@ -2,7 +2,7 @@
 
 use crate::context::ShardContext;
 use crate::format::DataFormat;
-use crate::interface::{Memory, Outbox};
+use crate::interface::Outbox;
 use crate::request::{ReplyTo, RequestError, RequestResult, request_error};
 use crate::state::transactions::HalfMessage;
 use crate::timers::schedule::BatchDelaySummary;
@@ -14,11 +14,11 @@ use ringmq_schema::record::{self, NO_OFFSET, RecordHeader, RecordKind};
 
 impl TransactionCoordinator {
     /// Validates and appends a half message; returns its position and its end.
-    pub(crate) fn begin<M: Memory>(
+    pub(crate) fn begin(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         batch: &[u8],
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> Result<(u64, u64), RequestError> {
         check_new_transaction(cx, batch)?;
         if let Some(due_ms) = half_delivery_time_ms(batch) {
@@ -62,7 +62,7 @@ impl TransactionCoordinator {
     }
 }
 
-impl<M: Memory> ShardContext<M> {
+impl ShardContext {
     /// Responds with the position of a half message once it is durable. Unlike for other messages,
     /// this wait has no timeout: after a crash, another transaction could get an id that was
     /// reported too early.
@@ -91,7 +91,7 @@ pub(crate) fn half_delivery_time_ms(half: &[u8]) -> Option<i64> {
     (found.header.flags.get() & record::FLAG_DELAYED != 0).then(|| read().unwrap_or(-1))
 }
 
-fn check_new_transaction<M: Memory>(cx: &ShardContext<M>, batch: &[u8]) -> RequestResult {
+fn check_new_transaction(cx: &ShardContext, batch: &[u8]) -> RequestResult {
     let max = cx.config.transactions;
     let open = cx.state.transactions.open_count();
     let given_up = cx.state.transactions.given_up_count();
@@ -122,12 +122,7 @@ fn check_new_transaction<M: Memory>(cx: &ShardContext<M>, batch: &[u8]) -> Reque
 }
 
 /// Re-appends a half message before its segment is deleted. The copy records the original position.
-pub(super) fn relocate_half<M: Memory>(
-    cx: &mut ShardContext<M>,
-    id: u64,
-    record: &[u8],
-    out: &mut Outbox<M::Block>,
-) {
+pub(super) fn relocate_half(cx: &mut ShardContext, id: u64, record: &[u8], out: &mut Outbox) {
     let Some(half) = cx.state.transactions.half_message(id) else { return };
     let base = cx.log.segment_of(half.position).map(|segment| segment.base);
     let patch = |header: &mut RecordHeader, _, _| header.offset = (id + 1).into();

@@ -6,7 +6,7 @@
 use crate::clients::ClientRegistry;
 use crate::context::ShardContext;
 use crate::dead_letter::build_dead_letter;
-use crate::interface::{ConnectionId, Memory, Now, Outbox};
+use crate::interface::{ConnectionId, Now, Outbox};
 use crate::peer::{PeerMessage, QueueId};
 use crate::request::{ReplyTo, RequestResult, parse_table, request_error};
 use crate::state::records;
@@ -150,11 +150,11 @@ impl CheckBackSchedule {
 impl TransactionCoordinator {
     /// Starts the check-backs that are due, and gives up on transactions that are over their
     /// limits.
-    pub(super) fn run_due_check_backs<M: Memory>(
+    pub(super) fn run_due_check_backs(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         timers: &mut TimerScheduler,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         let now = cx.now;
         // A wall clock that jumps ahead by days must not give up transactions or expire their
@@ -199,11 +199,7 @@ impl TransactionCoordinator {
     }
 
     /// Sends empty responses to the long polls that have timed out.
-    pub(super) fn expire_polls<M: Memory>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        out: &mut Outbox<M::Block>,
-    ) {
+    pub(super) fn expire_polls(&mut self, cx: &mut ShardContext, out: &mut Outbox) {
         let now_us = cx.now.mono_us;
         while let Some(expired) =
             self.check_backs.polls.iter().position(|p| p.deadline_us <= now_us)
@@ -215,12 +211,12 @@ impl TransactionCoordinator {
     }
 
     /// Sends a check-back to the home shard, and schedules the next one.
-    pub(super) fn send_check_back<M: Memory>(
+    pub(super) fn send_check_back(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         transaction_id: u64,
         record: &[u8],
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         let Some(half) = cx.state.transactions.half_message(transaction_id) else { return };
         let checks = self.check_backs.delivered_count(transaction_id) + 1;
@@ -240,12 +236,12 @@ impl TransactionCoordinator {
 
     /// On the home shard: queues a check-back, and delivers it if a producer of its group is
     /// polling.
-    pub(crate) fn enqueue_check_back<M: Memory>(
+    pub(crate) fn enqueue_check_back(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         clients: &ClientRegistry,
         check_back: PendingCheckBack,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         let schedule = &mut self.check_backs;
         schedule.undelivered.retain(|queued| queued.transaction != check_back.transaction);
@@ -272,12 +268,12 @@ impl TransactionCoordinator {
     }
 
     /// Delivers the pending check-backs that a connection's newly registered producers can handle.
-    pub(crate) fn handle_clients_registered<M: Memory>(
+    pub(crate) fn handle_clients_registered(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         clients: &ClientRegistry,
         connection: ConnectionId,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         let CheckBackSchedule { polls, undelivered: pending, .. } = &self.check_backs;
         let has_pending = |producer: &CheckBackPoll| {
@@ -301,13 +297,13 @@ impl TransactionCoordinator {
     }
 
     /// Serves `CheckBack`: a producer's long poll for check-backs.
-    pub(crate) fn poll_check_backs<M: Memory>(
+    pub(crate) fn poll_check_backs(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         clients: &ClientRegistry,
         reply_to: ReplyTo,
         table: &[u8],
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> RequestResult {
         let request = parse_table::<CheckBack<'_>>(table)?;
         if cx.config.shard != HOME_SHARD {
@@ -342,9 +338,9 @@ impl TransactionCoordinator {
 
     /// Counts a check-back that a producer received. Undelivered ones do not count, since all
     /// producers may be offline.
-    pub(crate) fn count_delivered_check_back<M: Memory>(
+    pub(crate) fn count_delivered_check_back(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         transaction_id: u64,
         checks: u32,
     ) {
@@ -355,11 +351,7 @@ impl TransactionCoordinator {
     }
 
     /// Ends all long polls with empty responses when the shard stops.
-    pub(crate) fn end_all_polls<M: Memory>(
-        &mut self,
-        cx: &mut ShardContext<M>,
-        out: &mut Outbox<M::Block>,
-    ) {
+    pub(crate) fn end_all_polls(&mut self, cx: &mut ShardContext, out: &mut Outbox) {
         for producer in std::mem::take(&mut self.check_backs.polls) {
             respond_with_check_backs(cx, producer.reply_to, &[], out);
         }
@@ -367,12 +359,12 @@ impl TransactionCoordinator {
 
     /// Stops checking back an unresolved transaction. Its message is copied to a topic for
     /// operators, and it stays open for them to resolve.
-    pub(super) fn give_up<M: Memory>(
+    pub(super) fn give_up(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         transaction_id: u64,
         record: &[u8],
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         let known = cx.state.registry.topic_named(names::ABANDONED_TRANSACTIONS_TOPIC);
         let Some(topic) = known.map(|RegisteredTopic { id, .. }| *id) else {
@@ -418,11 +410,11 @@ impl TransactionCoordinator {
 }
 
 /// Sends check-backs to a producer, and notifies their shards so that they count them.
-fn deliver_check_backs<M: Memory>(
-    cx: &mut ShardContext<M>,
+fn deliver_check_backs(
+    cx: &mut ShardContext,
     reply_to: ReplyTo,
     batch: &[(CheckBackRecipient, PendingCheckBack)],
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) {
     for (_, check_back) in batch {
         let stored_id = StoredId::from_number(check_back.transaction, cx.config.shards);
@@ -436,11 +428,11 @@ fn deliver_check_backs<M: Memory>(
 }
 
 /// Responds with half messages, as messages that a client can read.
-fn respond_with_check_backs<M: Memory>(
-    cx: &mut ShardContext<M>,
+fn respond_with_check_backs(
+    cx: &mut ShardContext,
     reply_to: ReplyTo,
     batch: &[(CheckBackRecipient, PendingCheckBack)],
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) {
     let transactions: Vec<CheckedTransaction> = batch
         .iter()

@@ -1,7 +1,7 @@
 //! Serves `ListTransactions`: lists open transactions, or returns one with its half message.
 
 use crate::context::ShardContext;
-use crate::interface::{Memory, Outbox};
+use crate::interface::Outbox;
 use crate::request::{ReplyTo, RequestResult, parse_table, request_error};
 use crate::state::transactions::HalfMessage;
 use crate::timers::TimerScheduler;
@@ -19,13 +19,13 @@ use ringmq_schema::transaction::{
 use std::sync::Arc;
 
 impl TransactionCoordinator {
-    pub(crate) fn list_transactions<M: Memory>(
+    pub(crate) fn list_transactions(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         timers: &mut TimerScheduler,
         reply_to: ReplyTo,
         table: &[u8],
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> RequestResult {
         let request = parse_table::<ListTransactions<'_>>(table)?;
         let shards = cx.config.shards;
@@ -67,13 +67,13 @@ impl TransactionCoordinator {
     }
 
     /// Responds with one open transaction and its half message.
-    pub(super) fn respond_with_half<M: Memory>(
+    pub(super) fn respond_with_half(
         &self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         transaction_id: u64,
         reply_to: ReplyTo,
         record: &[u8],
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         let Some(half) = cx.state.transactions.half_message(transaction_id) else { return };
         let row = self.listing_row(cx, transaction_id, half);
@@ -82,9 +82,9 @@ impl TransactionCoordinator {
         });
     }
 
-    fn listing_row<M: Memory>(
+    fn listing_row(
         &self,
-        cx: &ShardContext<M>,
+        cx: &ShardContext,
         transaction_id: u64,
         half: &HalfMessage,
     ) -> OpenTransactionRow {

@@ -20,7 +20,7 @@ mod resolve;
 
 use crate::context::ShardContext;
 use crate::hash_map::IntMap;
-use crate::interface::{Action, BLOCK_BYTES, Block, ConnectionId, DiskError, Memory, Outbox};
+use crate::interface::{Action, BLOCK_BYTES, ConnectionId, DiskError, LogBlock, Outbox};
 use crate::log::Segment;
 use crate::reads::{DiskReadOwner, ReadId};
 use crate::request::ReplyTo;
@@ -70,14 +70,14 @@ enum HalfReadPurpose {
 
 impl TransactionCoordinator {
     /// When the next check-back or long-poll timeout is due, in `Now::mono_us`.
-    pub(crate) fn next_wake<M: Memory>(&self, cx: &ShardContext<M>) -> Option<u64> {
+    pub(crate) fn next_wake(&self, cx: &ShardContext) -> Option<u64> {
         let check = self.check_backs.next_due_us().filter(|_| can_step(cx));
         check.into_iter().chain(self.check_backs.next_poll_timeout_us()).min()
     }
 
     /// Schedules check-backs for the transactions that are open at startup. Producers get the usual
     /// time to reconnect.
-    pub(crate) fn schedule_startup_check_backs<M: Memory>(&mut self, cx: &ShardContext<M>) {
+    pub(crate) fn schedule_startup_check_backs(&mut self, cx: &ShardContext) {
         for (id, half) in cx.state.transactions.open_after(None) {
             if !half.is_given_up {
                 // A message may ask for more time than usual. If the clock was set back since, it gets
@@ -92,11 +92,11 @@ impl TransactionCoordinator {
     }
 
     /// Runs due check-backs, and relocates half messages whose segment is to be deleted.
-    pub(crate) fn step<M: Memory>(
+    pub(crate) fn step(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         timers: &mut TimerScheduler,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         self.expire_polls(cx, out);
         if !can_step(cx) {
@@ -114,13 +114,13 @@ impl TransactionCoordinator {
     }
 
     /// Loads a half message from memory or disk, and then processes it for `purpose`.
-    fn load_half<M: Memory>(
+    fn load_half(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         timers: &mut TimerScheduler,
         id: u64,
         purpose: HalfReadPurpose,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         let Some(half) = cx.state.transactions.half_message(id) else { return };
         let position = half.position;
@@ -149,13 +149,13 @@ impl TransactionCoordinator {
     }
 
     /// Handles a completed or failed read of a half message.
-    pub(crate) fn complete_read<M: Memory>(
+    pub(crate) fn complete_read(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         timers: &mut TimerScheduler,
         read: u64,
-        result: Result<Rc<M::Block>, DiskError>,
-        out: &mut Outbox<M::Block>,
+        result: Result<Rc<LogBlock>, DiskError>,
+        out: &mut Outbox,
     ) {
         let Some(HalfMessageRead {
             transaction_id: id,
@@ -188,14 +188,14 @@ impl TransactionCoordinator {
         cx.log.group_commit(cx.now, out);
     }
 
-    fn process_half<M: Memory>(
+    fn process_half(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         timers: &mut TimerScheduler,
         id: u64,
         purpose: HalfReadPurpose,
         record: &[u8],
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         match purpose {
             HalfReadPurpose::ReturnToInspector(reply_to) => {
@@ -226,7 +226,7 @@ impl TransactionCoordinator {
     }
 }
 
-impl<M: Memory> ShardContext<M> {
+impl ShardContext {
     /// Name of a topic; empty: it was deleted.
     fn topic_name(&self, id: u32) -> Arc<str> {
         let topic = self.state.registry.topic(id);
@@ -240,7 +240,7 @@ impl<M: Memory> ShardContext<M> {
     }
 }
 
-fn can_step<M: Memory>(cx: &ShardContext<M>) -> bool {
+fn can_step(cx: &ShardContext) -> bool {
     cx.log.failure().is_none() && !cx.stopping && cx.epoch_is_durable
 }
 

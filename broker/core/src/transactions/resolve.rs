@@ -3,7 +3,7 @@
 use crate::context::ShardContext;
 use crate::context::append::offset_assigner;
 use crate::context::checks::unknown_topic;
-use crate::interface::{Memory, Outbox};
+use crate::interface::Outbox;
 use crate::peer::QueueId;
 use crate::request::{ReplyTo, RequestError, RequestResult, parse_table, request_error};
 use crate::state::records;
@@ -24,13 +24,13 @@ use ringmq_schema::transaction::{
 const COMMIT_BYTES_MAX: usize = 1 << 20;
 
 impl TransactionCoordinator {
-    pub(crate) fn end_transaction<M: Memory>(
+    pub(crate) fn end_transaction(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         timers: &mut TimerScheduler,
         reply_to: ReplyTo,
         table: &[u8],
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> RequestResult {
         let request = parse_table::<EndTransaction<'_>>(table)?;
         let transaction_id = local_transaction_id(cx, request.transaction())?;
@@ -80,12 +80,12 @@ impl TransactionCoordinator {
     }
 
     /// Responds to a request whose transaction was resolved while its half message was being read.
-    pub(super) fn handle_resolved_during_read<M: Memory>(
+    pub(super) fn handle_resolved_during_read(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         transaction_id: u64,
         purpose: HalfReadPurpose,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         if let HalfReadPurpose::ReturnToInspector(reply_to) = purpose {
             let error = request_error(Status::NotFound, "no such transaction is open");
@@ -101,10 +101,10 @@ impl TransactionCoordinator {
 
     /// Rejects a commit because the shard failed or began to stop while the half message was read.
     /// Nothing is appended.
-    pub(super) fn reject_commit_on_stop<M: Memory>(
-        cx: &mut ShardContext<M>,
+    pub(super) fn reject_commit_on_stop(
+        cx: &mut ShardContext,
         purpose: HalfReadPurpose,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         let HalfReadPurpose::Commit(reply_to, _) = purpose else { return };
         let text = format!("shard {} is stopping", cx.config.shard);
@@ -114,12 +114,12 @@ impl TransactionCoordinator {
     }
 
     /// Handles an unreadable half message. Its transaction stays open.
-    pub(super) fn handle_read_failure<M: Memory>(
+    pub(super) fn handle_read_failure(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         transaction_id: u64,
         purpose: HalfReadPurpose,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         cx.metrics.failed_reads += 1;
         let text = "the half message cannot be read from the disk: the transaction stays open";
@@ -129,25 +129,25 @@ impl TransactionCoordinator {
     }
 
     /// Handles a re-appended half message that is not yet readable from disk or memory.
-    pub(super) fn handle_unwritten_half<M: Memory>(
+    pub(super) fn handle_unwritten_half(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         transaction_id: u64,
         purpose: HalfReadPurpose,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         let text = "the half message is being moved in the log";
         let rejection = RequestError { retry_after_ms: 20, ..request_error(Status::Busy, text) };
         self.reject_or_retry(cx, transaction_id, purpose, &rejection, out);
     }
 
-    fn reject_or_retry<M: Memory>(
+    fn reject_or_retry(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         transaction_id: u64,
         purpose: HalfReadPurpose,
         rejection: &RequestError,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) {
         match purpose {
             HalfReadPurpose::Commit(reply_to, _) | HalfReadPurpose::ReturnToInspector(reply_to) => {
@@ -164,14 +164,14 @@ impl TransactionCoordinator {
 
 /// Rejects the request if the shard has failed: a response that waits for its log would never be
 /// sent.
-fn check_not_failed<M: Memory>(cx: &ShardContext<M>) -> RequestResult {
+fn check_not_failed(cx: &ShardContext) -> RequestResult {
     if cx.log.failure().is_some() { cx.check_can_write() } else { Ok(()) }
 }
 
 /// The original position of a transaction's half message. Fails if the transaction belongs to
 /// another shard.
-pub(super) fn local_transaction_id<M: Memory>(
-    cx: &ShardContext<M>,
+pub(super) fn local_transaction_id(
+    cx: &ShardContext,
     transaction: u64,
 ) -> Result<u64, RequestError> {
     let StoredId { shard, position } = StoredId::from_number(transaction, cx.config.shards);
@@ -186,10 +186,7 @@ pub(super) fn local_transaction_id<M: Memory>(
 }
 
 /// The shard-local id of a transaction, if it is open and has this message.
-fn find_open_transaction_id<M: Memory>(
-    cx: &ShardContext<M>,
-    reference: &TransactionRef,
-) -> Option<u64> {
+fn find_open_transaction_id(cx: &ShardContext, reference: &TransactionRef) -> Option<u64> {
     let transaction_id = local_transaction_id(cx, reference.transaction()).ok()?;
     let half = cx.state.transactions.half_message(transaction_id)?;
     let id = u128::from(reference.id_high()) << 64 | u128::from(reference.id_low());
@@ -201,7 +198,7 @@ fn not_found_error() -> RequestError {
     request_error(Status::NotFound, text)
 }
 
-fn resolution_of<M: Memory>(cx: &ShardContext<M>, transaction_id: u64) -> ResolvedTransaction {
+fn resolution_of(cx: &ShardContext, transaction_id: u64) -> ResolvedTransaction {
     let none = QueueId { topic: 0, queue: 0 };
     let fallback = ResolvedTransaction {
         outcome: TransactionOutcome::RolledBack,
@@ -213,8 +210,8 @@ fn resolution_of<M: Memory>(cx: &ShardContext<M>, transaction_id: u64) -> Resolv
 }
 
 /// Responds with an earlier outcome, whose record may not be durable yet.
-fn respond_with_known_outcome<M: Memory>(
-    cx: &mut ShardContext<M>,
+fn respond_with_known_outcome(
+    cx: &mut ShardContext,
     reply_to: ReplyTo,
     resolved: ResolvedTransaction,
 ) {
@@ -223,8 +220,8 @@ fn respond_with_known_outcome<M: Memory>(
     respond_with_outcome(cx, end, reply_to, resolved, &[]);
 }
 
-fn respond_with_outcome<M: Memory>(
-    cx: &mut ShardContext<M>,
+fn respond_with_outcome(
+    cx: &mut ShardContext,
     end: u64,
     reply_to: ReplyTo,
     resolved: ResolvedTransaction,
@@ -254,14 +251,14 @@ fn respond_with_outcome<M: Memory>(
 }
 
 /// Commits a transaction and as many of the following ones as need no waiting, with one response.
-pub(super) fn commit<M: Memory>(
-    cx: &mut ShardContext<M>,
+pub(super) fn commit(
+    cx: &mut ShardContext,
     timers: &mut TimerScheduler,
     transaction_id: u64,
     record: &[u8],
     following: &[u64],
     reply_to: ReplyTo,
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) {
     let Some(half) = cx.state.transactions.half_message(transaction_id).cloned() else { return };
     if cx.state.registry.topic(half.queue.topic).is_none() {
@@ -288,13 +285,13 @@ pub(super) fn commit<M: Memory>(
 
 /// Commits one transaction, by appending its message in a record that names it. Returns the
 /// record's end.
-fn commit_one<M: Memory>(
-    cx: &mut ShardContext<M>,
+fn commit_one(
+    cx: &mut ShardContext,
     timers: &mut TimerScheduler,
     transaction_id: u64,
     half: &HalfMessage,
     record: &[u8],
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) -> u64 {
     assert!(
         cx.state.transactions.resolution(transaction_id).is_none(),
@@ -316,13 +313,13 @@ fn commit_one<M: Memory>(
 }
 
 /// Appends a half message to its queue. Returns its offset and the end of its record.
-fn append_to_queue<M: Memory>(
-    cx: &mut ShardContext<M>,
+fn append_to_queue(
+    cx: &mut ShardContext,
     transaction_id: u64,
     id: QueueId,
     record: &[u8],
     due_ms: i64,
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) -> (u64, u64) {
     let slot = cx.state.queues.slot_or_new(id);
     let queue = cx.state.queues.at_mut(slot);
@@ -344,11 +341,11 @@ fn append_to_queue<M: Memory>(
     (offset, end)
 }
 
-fn roll_back<M: Memory>(
-    cx: &mut ShardContext<M>,
+fn roll_back(
+    cx: &mut ShardContext,
     transaction_id: u64,
     half: &HalfMessage,
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) -> u64 {
     assert!(
         cx.state.transactions.resolution(transaction_id).is_none(),
@@ -363,7 +360,7 @@ fn roll_back<M: Memory>(
 }
 
 /// Releases a half message: its segment may be deleted once the log is durable up to `end`.
-fn release_half_segment_pin<M: Memory>(cx: &mut ShardContext<M>, half: &HalfMessage, end: u64) {
+fn release_half_segment_pin(cx: &mut ShardContext, half: &HalfMessage, end: u64) {
     if let Some(segment) = cx.log.segment_of(half.position) {
         cx.state.transactions.record_half_released(segment.base, end);
     }

@@ -8,7 +8,7 @@
 
 use crate::context::ShardContext;
 use crate::format::DataFormat;
-use crate::interface::{Memory, Outbox};
+use crate::interface::Outbox;
 use crate::request::{ReplyTo, RequestError, RequestResult, parse_table, request_error};
 use crate::state::accounts::{ACCOUNTS_MAX, UserAccount, UserAccounts};
 use crate::topics::changes::RegistryCoordinator;
@@ -23,12 +23,12 @@ use ringmq_schema::error::Status;
 use std::sync::Arc;
 
 impl RegistryCoordinator {
-    pub(crate) fn serve_user_or_acl_change<M: Memory>(
+    pub(crate) fn serve_user_or_acl_change(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         reply_to: ReplyTo,
         table: &[u8],
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> RequestResult {
         let request = parse_table::<ChangeAccess<'_>>(table)?;
         self.check_can_change_on_full_disk(cx)?;
@@ -103,12 +103,12 @@ impl RegistryCoordinator {
         self.define_user(cx, name, next, Some(reply_to), out)
     }
 
-    fn change_password<M: Memory>(
+    fn change_password(
         &mut self,
-        cx: &mut ShardContext<M>,
+        cx: &mut ShardContext,
         reply_to: ReplyTo,
         keys: &access::Keys<'_>,
-        out: &mut Outbox<M::Block>,
+        out: &mut Outbox,
     ) -> RequestResult {
         let current = authenticated_user(cx)?;
         let name = current.name.clone();
@@ -137,7 +137,7 @@ impl RegistryCoordinator {
 }
 
 /// This broker's definition of a user. An unknown user counts as deleted before all changes.
-fn user_definition<M: Memory>(cx: &ShardContext<M>, name: &str) -> UserDefinition {
+fn user_definition(cx: &ShardContext, name: &str) -> UserDefinition {
     let account = cx.state.registry.accounts().get(name);
     account.map_or_else(|| UserDefinition::without_entries(None, 0), UserAccount::definition)
 }
@@ -150,7 +150,7 @@ fn apply_edit(
     definition.with_edit(edit, stamp).ok_or_else(|| bad_user_error(&UserError::Malformed))
 }
 
-fn authenticated_user<M: Memory>(cx: &ShardContext<M>) -> Result<&User, RequestError> {
+fn authenticated_user(cx: &ShardContext) -> Result<&User, RequestError> {
     cx.caller.as_ref().and_then(|caller| cx.user_of(caller)).ok_or_else(|| {
         let text =
             "this connection has no user of its own: access control is off, or it is a server's";
@@ -186,11 +186,11 @@ fn access_key_edit(
 }
 
 /// Tells a server which user has an access key.
-pub(crate) fn find_user_by_access_key<M: Memory>(
-    cx: &mut ShardContext<M>,
+pub(crate) fn find_user_by_access_key(
+    cx: &mut ShardContext,
     reply_to: ReplyTo,
     table: &[u8],
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) -> RequestResult {
     let request = parse_table::<FindAccessKey<'_>>(table)?;
     let found = cx.state.registry.accounts().by_access_key(request.access_key()).cloned();
@@ -212,11 +212,11 @@ fn bad_user_error(error: &UserError) -> RequestError {
     request_error(status, error.to_string())
 }
 
-pub(crate) fn list_users<M: Memory>(
-    cx: &mut ShardContext<M>,
+pub(crate) fn list_users(
+    cx: &mut ShardContext,
     reply_to: ReplyTo,
     table: &[u8],
-    out: &mut Outbox<M::Block>,
+    out: &mut Outbox,
 ) -> RequestResult {
     let request = parse_table::<ListUsers<'_>>(table)?;
     let prefix = request.prefix().unwrap_or_default();

@@ -7,7 +7,6 @@
 //!   built.
 
 use crate::context::ShardContext;
-use crate::interface::Memory;
 use crate::request::{RequestResult, request_error};
 use crate::state::accounts::UserAccount;
 use ringmq_access::{AclResource, Action, Caller, ResourceNames, User, authorization};
@@ -19,7 +18,7 @@ use ringmq_schema::record::RecordRef;
 use ringmq_schema::stored_id::StoredId;
 use ringmq_schema::trace;
 
-impl<M: Memory> ResourceNames for ShardContext<M> {
+impl ResourceNames for ShardContext {
     fn topic_name(&self, id: u32) -> Option<&str> {
         self.state.registry.topic(id).map(|topic| topic.settings.name.as_str())
     }
@@ -37,7 +36,7 @@ impl<M: Memory> ResourceNames for ShardContext<M> {
     }
 }
 
-impl<M: Memory> ShardContext<M> {
+impl ShardContext {
     /// Checks that the caller is authenticated and may send this request.
     pub(crate) fn authorize(&self, caller: &Caller, frame: &Frame<'_>) -> RequestResult {
         let Some(opcode) = frame.header.opcode() else { return Ok(()) };

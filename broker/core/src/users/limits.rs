@@ -7,7 +7,7 @@
 //!   are.
 
 use crate::context::ShardContext;
-use crate::interface::{Memory, Outbox};
+use crate::interface::Outbox;
 use crate::peer::{PeerMessage, QueueId};
 use crate::request::{RequestError, RequestResult, request_error};
 use crate::state::quota_usage::StorageQuotaUsage;
@@ -54,7 +54,7 @@ fn quota_exceeded_text(user: &User, limit: &str, option: &str, broker: &str) -> 
     )
 }
 
-impl<M: Memory> ShardContext<M> {
+impl ShardContext {
     fn calling_user(&self) -> Option<&User> {
         self.user_of(self.caller.as_ref()?)
     }
@@ -186,7 +186,7 @@ impl<M: Memory> ShardContext<M> {
     }
 
     /// Measures the usage of the next users that have limits, and reports the changes.
-    pub(crate) fn step_quota_scan(&mut self, out: &mut Outbox<M::Block>) {
+    pub(crate) fn step_quota_scan(&mut self, out: &mut Outbox) {
         let own = self.config.shard;
         let mut changes = Vec::new();
         if self.quota_usage.last_scanned_user.is_none() {

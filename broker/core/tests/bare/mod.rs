@@ -4,7 +4,7 @@
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq_core::{
-    Action, Block, Input, LogFiles, Memory, Now, Outbox, SegmentFile, Shard, ShardConfig,
+    Action, Block, Input, LogBlock, LogFiles, Memory, Now, Outbox, SegmentFile, Shard, ShardConfig,
 };
 use ringmq_schema::admin::{CreateTopic, CreateTopicArgs, Topic, TopicArgs};
 use ringmq_schema::build::{FrameBuilder, MessageSpec, RecordBuilder};
@@ -47,13 +47,12 @@ impl Block for PooledBlock {
 pub struct BlockPool(FreeList);
 
 impl Memory for BlockPool {
-    type Block = PooledBlock;
-    fn allocate(&mut self, bytes: usize) -> PooledBlock {
+    fn allocate(&mut self, bytes: usize) -> LogBlock {
         let mut memory = self.0.borrow_mut().pop().unwrap_or_default();
         if memory.len() < bytes {
             memory.resize(1 << 20, 0);
         }
-        PooledBlock { bytes: memory, used: bytes, free_list: Rc::clone(&self.0) }
+        PooledBlock { bytes: memory, used: bytes, free_list: Rc::clone(&self.0) }.into()
     }
 }
 
@@ -107,9 +106,9 @@ impl LogFiles for NoFiles {
 }
 
 pub struct NoIoShard {
-    pub shard: Shard<BlockPool>,
-    out: Outbox<PooledBlock>,
-    completions: Vec<Input<'static, PooledBlock>>,
+    pub shard: Shard,
+    out: Outbox,
+    completions: Vec<Input<'static>>,
     now: Now,
     pub responses: u64,
     pub response_record_bytes: u64,
@@ -118,7 +117,7 @@ pub struct NoIoShard {
 }
 
 impl NoIoShard {
-    pub fn handle(&mut self, input: Input<'_, PooledBlock>) {
+    pub fn handle(&mut self, input: Input<'_>) {
         self.shard.handle(self.now, input, &mut self.out);
         self.run_actions();
     }
@@ -178,7 +177,7 @@ pub fn open_shard() -> NoIoShard {
     let config = ShardConfig { tail_cache_bytes: 8 << 20, ..ShardConfig::new(0, 1, 1) };
     let mut out = Outbox::default();
     let now = Now { mono_us: 1, wall_ms: 1 };
-    let pool = BlockPool(Rc::default());
+    let pool = Box::new(BlockPool::default());
     let shard = Shard::open(config, pool, &mut NoFiles, now, &mut out).unwrap();
     let mut world = NoIoShard {
         shard,

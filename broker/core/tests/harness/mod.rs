@@ -9,8 +9,8 @@ use ringmq_core::index::SegmentIndexRows;
 use ringmq_core::offline::{self, VerificationReport};
 use ringmq_core::peer::PeerMessage;
 use ringmq_core::{
-    Action, Block, CorruptionEvent, DiskError, Input, LogFiles, MemberLeaveReason, NoReplicas, Now,
-    Outbox, SegmentFile, Shard, ShardConfig, StagingRingLayout, StartupRepairReplicas,
+    Action, CorruptionEvent, DiskError, Input, LogBlock, LogFiles, MemberLeaveReason, NoReplicas,
+    Now, Outbox, SegmentFile, Shard, ShardConfig, StagingRingLayout, StartupRepairReplicas,
 };
 use ringmq_schema::admin::{
     CreateTopic, CreateTopicArgs, DeleteTopic, DeleteTopicArgs, Topic, TopicAnswer, TopicArgs,
@@ -22,7 +22,7 @@ use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
 use ringmq_schema::frame;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::produce::{Flush, Produce, ProduceArgs};
-use ringmq_sim::memory::{SimBlock, SimMemory};
+use ringmq_sim::memory::{SimMemory, concat_blocks};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::rc::Rc;
@@ -31,7 +31,7 @@ use std::sync::Arc;
 /// Crashes the shard before action number `crash_before_action`. `name` labels each action until then.
 #[derive(Clone, Copy)]
 pub struct CrashPoint {
-    pub label_action: fn(&Action<SimBlock>) -> &'static str,
+    pub label_action: fn(&Action) -> &'static str,
     pub crash_before_action: usize,
 }
 
@@ -66,8 +66,8 @@ pub struct TestResponse {
 
 /// A shard with an in-memory disk, a manual clock, and switches that inject faults.
 pub struct TestShard {
-    pub core: Shard<SimMemory>,
-    pub out: Outbox<SimBlock>,
+    pub core: Shard,
+    pub out: Outbox,
     pub files: MemoryFiles,
     pub now: Now,
     /// The connection that requests are sent on.
@@ -109,13 +109,13 @@ pub struct TestShard {
     punched_blocks: BTreeSet<u64>,
     /// Segments are created only by `finish_segments`.
     pub hold_segments: bool,
-    held_segments: Vec<Action<SimBlock>>,
+    held_segments: Vec<Action>,
     /// Indexes are written only by `finish_indexes`.
     pub hold_indexes: bool,
     pub held_indexes: Vec<Arc<SegmentIndexRows>>,
     /// Reads are carried out by `finish_reads`.
     pub hold_reads: bool,
-    pub held_reads: Vec<Action<SimBlock>>,
+    pub held_reads: Vec<Action>,
     /// All reads fail.
     pub failing_reads: bool,
     /// Reads of the log that touch these ranges fail.
@@ -237,9 +237,15 @@ impl TestShard {
     ) -> TestShard {
         let mut out = Outbox::default();
         let mut log_files = files.clone();
-        let shard =
-            Shard::open_in_replica_set(config, SimMemory, &mut log_files, others, now, &mut out)
-                .expect("opens");
+        let shard = Shard::open_in_replica_set(
+            config,
+            Box::new(SimMemory),
+            &mut log_files,
+            others,
+            now,
+            &mut out,
+        )
+        .expect("opens");
         TestShard {
             core: shard,
             out,
@@ -288,7 +294,7 @@ impl TestShard {
         }
     }
 
-    pub fn handle(&mut self, input: Input<'_, SimBlock>) {
+    pub fn handle(&mut self, input: Input<'_>) {
         let is_tick = matches!(input, Input::Tick);
         self.core.handle(self.now, input, &mut self.out);
         let is_idle = is_tick && self.out.actions.is_empty();
@@ -349,7 +355,7 @@ impl TestShard {
                 }
                 let action = match action {
                     Action::WriteUnits { write, position, blocks, durable } => {
-                        Action::Write { write, position, block: SimBlock::concat(&blocks), durable }
+                        Action::Write { write, position, block: concat_blocks(&blocks), durable }
                     }
                     other => other,
                 };
@@ -421,7 +427,7 @@ impl TestShard {
                     }
                     Action::Read { read, position, bytes } => {
                         self.reads += 1;
-                        let mut block = SimBlock::from_bytes(vec![0; bytes as usize]);
+                        let mut block = LogBlock::from(vec![0; bytes as usize]);
                         self.files.read_at(position, block.bytes_mut());
                         next.push(Input::Read { read, result: Ok(Rc::new(block)) });
                     }
@@ -470,7 +476,7 @@ impl TestShard {
                     Action::ReadIndex { read, base, at, bytes } => {
                         self.index_reads += 1;
                         self.index_bytes += u64::from(bytes);
-                        let mut block = SimBlock::from_bytes(vec![0; bytes as usize]);
+                        let mut block = LogBlock::from(vec![0; bytes as usize]);
                         self.files.read_index(base, at, block.bytes_mut()).unwrap();
                         next.push(Input::IndexRead { read, result: Ok(Rc::new(block)) });
                     }
@@ -554,7 +560,7 @@ impl TestShard {
             return false;
         }
         self.reads += 1;
-        let block = |bytes: u32| SimBlock::from_bytes(vec![0; bytes as usize]);
+        let block = |bytes: u32| LogBlock::from(vec![0; bytes as usize]);
         match self.held_reads.remove(0) {
             Action::Read { read, position, bytes } => {
                 let mut block = block(bytes);

@@ -45,7 +45,10 @@ fn a_segment_truncated_after_a_clean_stop_is_corrupt_at_each_recovery_attempt() 
     for calls in 0..2 {
         let files = copy_files(&shard.files);
         let limited = &mut FailingFiles { files: files.clone(), changes_until_failure: calls };
-        assert!(Shard::open(config(), SimMemory, limited, START, &mut Outbox::default()).is_err());
+        assert!(
+            Shard::open(config(), Box::new(SimMemory), limited, START, &mut Outbox::default())
+                .is_err()
+        );
         let opened = TestShard::open(config(), files);
         let ranges: Vec<_> = opened.core.corrupt_ranges().iter().map(|r| (r.from, r.to)).collect();
         assert_eq!(ranges, [(end - 5 * 4096, end)], "after {calls} calls");

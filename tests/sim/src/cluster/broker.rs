@@ -3,11 +3,11 @@
 
 use crate::clock::SimClock;
 use crate::disk::{CrashKind, DeviceProfile, DiskOp, NewSegmentContent, SimDisk, StagingOutcome};
-use crate::memory::{SimBlock, SimMemory};
+use crate::memory::{SimMemory, concat_blocks};
 use crate::random::SeededRng;
 use crate::world::recovery::SimLogFiles;
 use crate::{CheckResult, Violation, violation};
-use ringmq_core::interface::{Action, Input, Outbox};
+use ringmq_core::interface::{Action, Input, LogBlock, Outbox};
 use ringmq_core::route::TopicChange;
 use ringmq_core::{Shard, ShardConfig};
 use ringmq_schema::frame::{self, Frame};
@@ -25,15 +25,15 @@ const CALL_CONNECTION: u64 = 1;
 pub(super) struct SingleShardBroker {
     pub(super) config: ShardConfig,
     /// `None` while the broker is offline.
-    running_shard: Option<Shard<SimMemory>>,
+    running_shard: Option<Shard>,
     disk: SimDisk,
     clock: SimClock,
-    out: Outbox<SimBlock>,
+    out: Outbox,
     call_response: Vec<u8>,
     /// Responses to [`SingleShardBroker::send`], with their connections.
     pub(super) responses: Vec<(u64, Vec<u8>)>,
     /// If set, read completions wait here until the next tick.
-    pub(super) deferred_read_completions: Option<Vec<Input<'static, SimBlock>>>,
+    pub(super) deferred_read_completions: Option<Vec<Input<'static>>>,
     /// The topic as the broker registers it with the name server.
     pub(super) registered_topic: Option<TopicChange>,
 }
@@ -85,7 +85,7 @@ impl SingleShardBroker {
         let config = self.config.clone();
         let now = self.clock.now();
         let mut files = SimLogFiles::new(&mut self.disk, None);
-        let opened = Shard::open(config, SimMemory, &mut files, now, &mut self.out);
+        let opened = Shard::open(config, Box::new(SimMemory), &mut files, now, &mut self.out);
         self.running_shard = Some(opened.map_err(|error| Violation(format!("no start: {error}")))?);
         self.tick_until("is not ready", |it| it.running_shard.as_ref().is_some_and(Shard::is_ready))
     }
@@ -155,7 +155,7 @@ impl SingleShardBroker {
         violation(format!("broker {} {failure}", self.config.broker))
     }
 
-    fn process_input(&mut self, input: Input<'_, SimBlock>) -> CheckResult {
+    fn process_input(&mut self, input: Input<'_>) -> CheckResult {
         let mut inputs = VecDeque::from([input]);
         while let (Some(input), Some(shard)) = (inputs.pop_front(), &mut self.running_shard) {
             shard.handle(self.clock.now(), input, &mut self.out);
@@ -200,11 +200,11 @@ pub(super) fn parse_frame(bytes: &[u8]) -> CheckResult<Frame<'_>> {
 /// Executes a disk action at once. Returns the completion for the shard, if there is one.
 pub(super) fn execute_disk_action<'a>(
     disk: &mut SimDisk,
-    action: Action<SimBlock>,
-) -> CheckResult<Option<Input<'a, SimBlock>>> {
-    let mut run = |op: DiskOp| -> CheckResult<Rc<SimBlock>> {
+    action: Action,
+) -> CheckResult<Option<Input<'a>>> {
+    let mut run = |op: DiskOp| -> CheckResult<Rc<LogBlock>> {
         let number = disk.start(op)?;
-        Ok(Rc::new(SimBlock::from_bytes(disk.finish(number).1.unwrap_or_default())))
+        Ok(Rc::new(LogBlock::from(disk.finish(number).1.unwrap_or_default())))
     };
     Ok(Some(match action {
         Action::Write { write, position, block, durable } => {
@@ -212,7 +212,7 @@ pub(super) fn execute_disk_action<'a>(
             Input::Written { write, result: Ok(()) }
         }
         Action::WriteUnits { write, position, blocks, durable } => {
-            let block = SimBlock::concat(&blocks);
+            let block = concat_blocks(&blocks);
             return execute_disk_action(disk, Action::Write { write, position, block, durable });
         }
         Action::OpenRing { log_id, bytes } => {

@@ -2,9 +2,8 @@
 //! its sectors is of any age, or the file is gone.
 
 use super::{CrashKind, SimDisk};
-use crate::memory::SimBlock;
 use crate::{CheckResult, violation};
-use ringmq_core::interface::{BLOCK_BYTES, Block as _, DiskError, Input};
+use ringmq_core::interface::{BLOCK_BYTES, DiskError, Input};
 use ringmq_core::{StagedUnit, StagingRingLayout};
 use std::collections::VecDeque;
 
@@ -78,7 +77,7 @@ impl SimDisk {
     }
 
     /// Executes `Action::Stage`: copies a unit to the ring, with the given outcome.
-    pub fn stage(&mut self, unit: &StagedUnit<SimBlock>, outcome: StagingOutcome) -> CheckResult {
+    pub fn stage(&mut self, unit: &StagedUnit, outcome: StagingOutcome) -> CheckResult {
         let bytes = unit.block.bytes().len() as u64;
         self.check_range("staging", unit.position, bytes)?;
         let Some(RingFile { layout, visible_bytes: view, durable_bytes: medium }) =
@@ -111,7 +110,7 @@ impl SimDisk {
     }
 
     /// Returns the oldest ring completion that the shard has not yet received.
-    pub fn next_ring_completion<'a>(&mut self) -> Option<Input<'a, SimBlock>> {
+    pub fn next_ring_completion<'a>(&mut self) -> Option<Input<'a>> {
         Some(match self.ring.completions.pop_front()? {
             RingCompletion::Ready(result) => Input::RingReady { result },
             RingCompletion::Staged(end, result) => Input::Staged { end, result },

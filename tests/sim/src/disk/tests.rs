@@ -1,6 +1,7 @@
 //! The simulated device keeps what it must, and nothing more.
 
 use super::*;
+use ringmq_core::LogBlock;
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
 
@@ -19,7 +20,7 @@ fn disk(fua: bool) -> SimDisk {
 }
 
 fn start_write(disk: &mut SimDisk, at: u64, byte: u8, durable: bool) -> u64 {
-    let block = Rc::new(SimBlock::from_bytes(vec![byte; BLOCK_BYTES]));
+    let block = Rc::new(LogBlock::from(vec![byte; BLOCK_BYTES]));
     let op = DiskOp::Write {
         write: at,
         position: at * BLOCK,
@@ -122,7 +123,7 @@ fn retrying_a_failed_sync_does_not_make_the_write_durable() {
 fn writing_twice_or_outside_is_a_violation() {
     let mut disk = disk(true);
     complete_write(&mut disk, 3, true);
-    let block = Rc::new(SimBlock::from_bytes(vec![1; 2 * BLOCK_BYTES]));
+    let block = Rc::new(LogBlock::from(vec![1; 2 * BLOCK_BYTES]));
     for at in [2, 3, 15, 40] {
         let block = Rc::clone(&block);
         let op = DiskOp::Write {

@@ -4,10 +4,10 @@ use super::ReplicaSimulation;
 use super::compare::has_stale_valid_units;
 use super::events::BrokerEvent;
 use crate::disk::{CrashKind, DiskOp, StagingOutcome};
-use crate::memory::SimBlock;
+use crate::memory::concat_blocks;
 use crate::world::actions::describe_op;
 use crate::{CheckResult, violation};
-use ringmq_core::interface::{Action, Block as _, BlockSlice, CorruptionEvent, Input};
+use ringmq_core::interface::{Action, BlockSlice, CorruptionEvent, Input, LogBlock};
 use ringmq_schema::error::Status;
 use ringmq_schema::frame;
 use ringmq_schema::opcode::Opcode;
@@ -74,9 +74,9 @@ impl ReplicaSimulation {
     fn execute_action(
         &mut self,
         broker: usize,
-        action: Action<SimBlock>,
+        action: Action,
         heads: &[u8],
-        slices: &[BlockSlice<SimBlock>],
+        slices: &[BlockSlice],
     ) -> CheckResult {
         match action {
             Action::Write { write, position, block, durable } => {
@@ -92,7 +92,7 @@ impl ReplicaSimulation {
                 )
             }
             Action::WriteUnits { write, position, blocks, durable } => {
-                let block = SimBlock::concat(&blocks);
+                let block = concat_blocks(&blocks);
                 self.execute_action(
                     broker,
                     Action::Write { write, position, block, durable },
@@ -234,9 +234,8 @@ impl ReplicaSimulation {
             return Ok(());
         }
         let (op, read) = self.brokers[broker].disk.finish(id);
-        let block = |bytes: Option<Vec<u8>>| {
-            Ok(Rc::new(SimBlock::from_bytes(bytes.expect("reads bring bytes"))))
-        };
+        let block =
+            |bytes: Option<Vec<u8>>| Ok(Rc::new(LogBlock::from(bytes.expect("reads bring bytes"))));
         let input = match op {
             DiskOp::Write { write, position, block, .. } => {
                 match self.brokers[broker].is_master() {

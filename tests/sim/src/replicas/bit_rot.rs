@@ -11,10 +11,10 @@ use super::handover::HandoverCause;
 use super::planted::ReplicationBug;
 use crate::CheckResult;
 use crate::disk::SimDisk;
-use crate::memory::SimBlock;
 use crate::random::SeededRng;
 use ringmq_core::interface::{
-    BLOCK_BYTES, CorruptionEvent, DiskError, Input, StartupRepairNeed, StartupRepairReplicas,
+    BLOCK_BYTES, CorruptionEvent, DiskError, Input, LogBlock, StartupRepairNeed,
+    StartupRepairReplicas,
 };
 use ringmq_core::replicate::page::ReplicaPage;
 use ringmq_schema::record::{HEADER_BYTES, RecordKind, UNIT_HEADER_BYTES, UnitHeader, records};
@@ -317,8 +317,7 @@ impl ReplicaSimulation {
     }
 
     /// The block that a repair writes, after the planted bug is applied.
-    pub(super) fn tamper_repair(&self, block: std::rc::Rc<SimBlock>) -> std::rc::Rc<SimBlock> {
-        use ringmq_core::interface::Block as _;
+    pub(super) fn tamper_repair(&self, block: std::rc::Rc<LogBlock>) -> std::rc::Rc<LogBlock> {
         if !self.planted.is(ReplicationBug::RepairsFromAnotherEpoch) {
             return block;
         }
@@ -340,6 +339,6 @@ impl ReplicaSimulation {
             bytes[at..at + UNIT_HEADER_BYTES].copy_from_slice(other.as_bytes());
             at += length as usize;
         }
-        std::rc::Rc::new(SimBlock::from_bytes(bytes))
+        std::rc::Rc::new(LogBlock::from(bytes))
     }
 }

@@ -6,7 +6,7 @@ use super::handover::HandoverCause;
 use super::planted::ReplicationBug;
 use crate::clock::SimClock;
 use crate::disk::{CrashKind, SimDisk};
-use crate::memory::{SimBlock, SimMemory};
+use crate::memory::SimMemory;
 use crate::random::SeededRng;
 use crate::world::recovery::SimLogFiles;
 use crate::{CheckResult, violation};
@@ -20,14 +20,14 @@ const CLOCK_START_US: u64 = 1_000_000;
 
 /// A simulated broker with one shard, as a master or a slave.
 pub(super) struct SimReplica {
-    pub(super) core: Option<ShardReplica<SimMemory>>,
+    pub(super) core: Option<ShardReplica>,
     pub(super) disk: SimDisk,
     /// An earlier snapshot of its disk.
     pub(super) disk_snapshot: Option<SimDisk>,
     /// The disk that an operator removed last.
     pub(super) removed_disk: Option<SimDisk>,
     pub(super) config: ShardConfig,
-    pub(super) out: Outbox<SimBlock>,
+    pub(super) out: Outbox,
     /// Unique for each start; 0 while the broker is down.
     pub(super) incarnation: u64,
     pub(super) tick_us: Option<u64>,
@@ -136,7 +136,7 @@ impl ReplicaSimulation {
         let opened = ShardReplica::open(
             replica.config.clone(),
             is_slave,
-            SimMemory,
+            Box::new(SimMemory),
             &mut files,
             &mut others,
             now,
@@ -226,11 +226,7 @@ impl ReplicaSimulation {
     }
 
     /// Passes an input to a broker, and executes the resulting actions.
-    pub(super) fn process_input(
-        &mut self,
-        broker: usize,
-        input: Input<'_, SimBlock>,
-    ) -> CheckResult {
+    pub(super) fn process_input(&mut self, broker: usize, input: Input<'_>) -> CheckResult {
         let now_us = self.now_us;
         let is_tick = matches!(input, Input::Tick);
         let replica = &mut self.brokers[broker];

@@ -3,11 +3,11 @@
 use super::events::SimEvent;
 use super::{SingleBrokerSimulation, trace};
 use crate::disk::{DiskOp, StagingOutcome};
-use crate::memory::SimBlock;
+use crate::memory::concat_blocks;
 use crate::oracle::EventTime;
 use crate::protocol::parse_response;
 use crate::{CheckResult, violation};
-use ringmq_core::interface::{Action, Block, BlockSlice, Input};
+use ringmq_core::interface::{Action, BlockSlice, Input, LogBlock};
 use ringmq_core::peer::PeerMessage;
 use ringmq_core::route::{BrokerRoute, TopicChange, TopicRoutes};
 use ringmq_schema::frame;
@@ -15,7 +15,7 @@ use std::rc::Rc;
 
 impl SingleBrokerSimulation {
     /// Passes an input to a shard, and executes the resulting actions unless they are batched.
-    pub(super) fn process_input(&mut self, shard: u16, input: Input<'_, SimBlock>) -> CheckResult {
+    pub(super) fn process_input(&mut self, shard: u16, input: Input<'_>) -> CheckResult {
         let mut now = self.clock.now();
         self.oracle.messages.observe_wall_clock(now.wall_ms);
         now.wall_ms += self.planted.wall_clock_lead_ms();
@@ -94,9 +94,9 @@ impl SingleBrokerSimulation {
     fn execute_action(
         &mut self,
         shard: u16,
-        action: Action<SimBlock>,
+        action: Action,
         heads: &[u8],
-        slices: &[BlockSlice<SimBlock>],
+        slices: &[BlockSlice],
     ) -> CheckResult {
         match action {
             Action::Write { write, position, block, durable } => {
@@ -112,7 +112,7 @@ impl SingleBrokerSimulation {
                 )
             }
             Action::WriteUnits { write, position, blocks, durable } => {
-                let block = SimBlock::concat(&blocks);
+                let block = concat_blocks(&blocks);
                 self.execute_action(
                     shard,
                     Action::Write { write, position, block, durable },
@@ -344,7 +344,7 @@ impl SingleBrokerSimulation {
                 let slot = &self.shards[usize::from(shard)];
                 self.planted.tamper_read(&slot.disk, position, &mut bytes);
                 self.planted.tamper_rewrite_read(id, &mut bytes);
-                let block = Rc::new(SimBlock::from_bytes(bytes));
+                let block = Rc::new(LogBlock::from(bytes));
                 self.process_input(shard, Input::Read { read: id, result: Ok(block) })
             }
             other => self.report_maintenance_op(shard, other, read),
@@ -359,7 +359,7 @@ impl SingleBrokerSimulation {
             matches!(op, DiskOp::Write { .. } | DiskOp::Sync { .. } | DiskOp::CreateSegment { .. });
         // promise: ack-is-durable. After a failed write or sync nothing is written any more.
         if !slot.must_not_write {
-            let is_write = |action: &&Action<SimBlock>| {
+            let is_write = |action: &&Action| {
                 matches!(action, Action::Write { .. } | Action::WriteUnits { .. })
             };
             slot.writes_issued_before_failure = slot.out.actions.iter().filter(is_write).count();

@@ -239,7 +239,7 @@ impl SingleBrokerSimulation {
             config.log_id = slot.log_id;
             self.planted.before_restart(&mut slot.disk);
             let mut files = SimLogFiles::new(&mut slot.disk, calls_until_crash);
-            match Shard::open(config, SimMemory, &mut files, now, &mut slot.out) {
+            match Shard::open(config, Box::new(SimMemory), &mut files, now, &mut slot.out) {
                 Ok(core) => slot.core = Some(core),
                 Err(_) if files.crashed => return Ok(false),
                 Err(error) => return violation(format!("shard {number} does not open: {error}")),

@@ -4,10 +4,9 @@
 use super::events::SimEvent;
 use super::{SingleBrokerSimulation, trace};
 use crate::disk::DiskOp;
-use crate::memory::SimBlock;
 use crate::protocol::{ParsedResponse, RequestIntent, parse_response};
 use crate::{CheckResult, Violation, violation};
-use ringmq_core::interface::{DiskError, Input};
+use ringmq_core::interface::{DiskError, Input, LogBlock};
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::{self, FrameHeader};
 use ringmq_schema::record;
@@ -94,7 +93,7 @@ impl SingleBrokerSimulation {
                     trace!(self, "shard {shard} gets a wrong bit with page {at} of index {base}");
                     page[bit / 8] ^= 1 << (bit % 8);
                 }
-                let block = Rc::new(SimBlock::from_bytes(page));
+                let block = Rc::new(LogBlock::from(page));
                 self.process_input(shard, Input::IndexRead { read: number, result: Ok(block) })
             }
             DiskOp::PunchHole { position, .. } => {

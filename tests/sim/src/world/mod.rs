@@ -25,7 +25,6 @@ use crate::client::transaction_producer::SimTransactionProducer;
 use crate::client::{ClientConnections, ClientContext, SimClient, WorkloadPhase};
 use crate::clock::SimClock;
 use crate::disk::SimDisk;
-use crate::memory::{SimBlock, SimMemory};
 use crate::oracle::{EventTime, Oracle, TrackedRequest};
 use crate::plan::{IncarnationPlan, Scenario, SimulationPlan};
 use crate::planted::{RuntimeBug, RuntimeBugInjector};
@@ -48,10 +47,10 @@ const DAY_MS: i64 = 86_400_000;
 const AUDITOR: usize = 0;
 
 struct SimulatedShard {
-    core: Option<Shard<SimMemory>>,
+    core: Option<Shard>,
     log_id: u64,
     disk: SimDisk,
-    out: Outbox<SimBlock>,
+    out: Outbox,
     turn_end_scheduled: bool,
     tick_us: Option<u64>,
     /// An operation has failed in this incarnation; `must_not_write`: one after which nothing may be

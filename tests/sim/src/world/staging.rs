@@ -129,7 +129,13 @@ impl SingleBrokerSimulation {
         let now = self.clock.now();
         let open = |mut disk: SimDisk| {
             let mut files = SimLogFiles::new(&mut disk, None);
-            match Shard::open(config.clone(), SimMemory, &mut files, now, &mut Outbox::default()) {
+            match Shard::open(
+                config.clone(),
+                Box::new(SimMemory),
+                &mut files,
+                now,
+                &mut Outbox::default(),
+            ) {
                 Ok(shard) => Ok((shard.corrupt_ranges().len(), shard.metrics().flushed)),
                 Err(error) => violation(format!("a file copy does not open: {error}")),
             }

@@ -5,7 +5,6 @@ use crate::discard::DiscardPermit;
 use crate::format::WRITTEN_BY_NEWER_VERSION;
 use crate::hole::PunchedSegmentHoles;
 use crate::index::IndexEntry;
-use crate::interface::Memory;
 use crate::log::Segment;
 use crate::peer::{QueueId, RegistryOp};
 use crate::position::{LogPosition, QueueOffset};
@@ -16,7 +15,7 @@ use ringmq_schema::record::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-impl<M: Memory> ReadOnlyShard<M> {
+impl ReadOnlyShard {
     /// Applies the records of a unit that was verified and is durable here and on all replicas.
     /// After it the log continues at `next`. Returns the holes that the master has punched.
     pub(crate) fn apply_unit(

@@ -6,8 +6,7 @@ use super::super::broker::parse_frame;
 use super::super::transport::PendingPeerCall;
 use super::{QueueMoveSimulation, encode_request};
 use crate::CheckResult;
-use crate::memory::SimBlock;
-use ringmq_core::Block;
+use ringmq_core::LogBlock;
 use ringmq_core::peer::{PeerMessage, TopicSizeOnShard};
 use ringmq_schema::frame::read_table;
 use ringmq_schema::moves::{self as wire, Stage};
@@ -53,7 +52,7 @@ impl MoveBug {
 }
 
 /// Clears `FLAG_MOVED` in the imported messages of a write unit.
-pub(super) fn clear_moved_flags(block: &mut Rc<SimBlock>) {
+pub(super) fn clear_moved_flags(block: &mut Rc<LogBlock>) {
     let mut bytes = block.bytes().to_vec();
     for found in records(block.bytes()).flatten() {
         let mut header = *found.header;
@@ -62,7 +61,7 @@ pub(super) fn clear_moved_flags(block: &mut Rc<SimBlock>) {
         bytes[found.byte_offset..found.byte_offset + HEADER_BYTES]
             .copy_from_slice(header.as_bytes());
     }
-    *block = Rc::new(SimBlock::from_bytes(bytes));
+    *block = Rc::new(LogBlock::from(bytes));
 }
 
 /// Responds to a shard's sizes as if the other shard needed its whole share.

@@ -6,7 +6,7 @@ use super::super::broker::{execute_disk_action, parse_frame};
 use super::planted::{self, MoveBug};
 use crate::clock::SimClock;
 use crate::disk::{CrashKind, DeviceProfile, NewSegmentContent, SimDisk};
-use crate::memory::{SimBlock, SimMemory};
+use crate::memory::SimMemory;
 use crate::random::SeededRng;
 use crate::world::recovery::SimLogFiles;
 use crate::{CheckResult, Violation};
@@ -23,11 +23,11 @@ const SLAVE_CONNECTION: u64 = 1;
 struct ReplicaShardWithDisk {
     config: ShardConfig,
     disk: SimDisk,
-    core: Option<ShardReplica<SimMemory>>,
+    core: Option<ShardReplica>,
 }
 
 enum ReplicaSetEvent {
-    Input(Input<'static, SimBlock>),
+    Input(Input<'static>),
     Request(u64, Vec<u8>),
     FromMaster(Vec<u8>),
 }
@@ -196,7 +196,7 @@ impl SimReplicaSet {
         let opened = ShardReplica::open(
             config.clone(),
             is_slave,
-            SimMemory,
+            Box::new(SimMemory),
             &mut files,
             &mut NoReplicas,
             now,
@@ -296,7 +296,7 @@ impl SimReplicaSet {
         Ok(())
     }
 
-    fn execute_actions(&mut self, at: usize, mut out: Outbox<SimBlock>) -> CheckResult {
+    fn execute_actions(&mut self, at: usize, mut out: Outbox) -> CheckResult {
         let shards = usize::from(self.shards);
         for mut action in out.actions.drain(..) {
             if self.actions_until_crash == Some(0) {

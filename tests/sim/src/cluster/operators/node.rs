@@ -7,7 +7,7 @@ use super::control_plane::SimControlPlane;
 use super::planted::{self, MetadataBug};
 use crate::clock::SimClock;
 use crate::disk::{CrashKind, DeviceProfile, NewSegmentContent, SimDisk};
-use crate::memory::{SimBlock, SimMemory};
+use crate::memory::SimMemory;
 use crate::random::SeededRng;
 use crate::world::recovery::SimLogFiles;
 use ringmq_core::interface::{Action, Input, Outbox};
@@ -36,7 +36,7 @@ pub(super) struct SimDataDirectory {
 }
 
 enum HostEvent {
-    Input(Input<'static, SimBlock>),
+    Input(Input<'static>),
     Request(u64, Vec<u8>),
 }
 
@@ -57,7 +57,7 @@ pub(super) struct BrokerHost {
 
     pub(super) started_us: u64,
     pub(super) control_plane: Option<SimControlPlane>,
-    pub(super) shards: Vec<Shard<SimMemory>>,
+    pub(super) shards: Vec<Shard>,
     pub(super) topics: TopicsByName,
     /// Pending events of each shard.
     events: Vec<VecDeque<HostEvent>>,
@@ -154,7 +154,8 @@ impl BrokerHost {
             config.replication.epoch_id = self.random.next_u64() | 1;
             let mut files = SimLogFiles::new(disk, None);
             let mut out = Outbox::default();
-            let shard = Shard::open(config, SimMemory, &mut files, self.clock.now(), &mut out);
+            let shard =
+                Shard::open(config, Box::new(SimMemory), &mut files, self.clock.now(), &mut out);
             self.shards.push(shard.expect("the broker starts"));
             self.events.push(VecDeque::new());
             opened.push(out);
@@ -270,7 +271,7 @@ impl BrokerHost {
         has_changed
     }
 
-    fn broadcast(&mut self, input: impl Fn() -> Input<'static, SimBlock>) {
+    fn broadcast(&mut self, input: impl Fn() -> Input<'static>) {
         self.events.iter_mut().for_each(|events| events.push_back(HostEvent::Input(input())));
     }
 
@@ -310,7 +311,7 @@ impl BrokerHost {
         }
     }
 
-    fn execute_actions(&mut self, at: usize, mut out: Outbox<SimBlock>) {
+    fn execute_actions(&mut self, at: usize, mut out: Outbox) {
         for action in out.actions.drain(..) {
             if self.actions_until_crash == Some(0) {
                 self.crashes += 1;

@@ -3,7 +3,7 @@
 use super::super::NewSegmentContent;
 use super::*;
 use crate::disk::DeviceProfile;
-use crate::memory::SimBlock;
+use ringmq_core::LogBlock;
 use ringmq_core::index::SegmentIndexRows;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ fn disk(seed: u64) -> SimDisk {
         run_op(&mut disk, DiskOp::CreateSegment { base, bytes: SEGMENT });
     }
     for base in [0, SEGMENT] {
-        let block = Rc::new(SimBlock::from_bytes(vec![7; SEGMENT as usize]));
+        let block = Rc::new(LogBlock::from(vec![7; SEGMENT as usize]));
         run_op(
             &mut disk,
             DiskOp::Write {
@@ -114,7 +114,7 @@ fn only_the_oldest_segment_is_retired_and_only_when_durable() {
     );
     disk.finish(op_id);
     assert!(disk.start(DiskOp::RetireSegment { base: 2 * SEGMENT }).is_err());
-    let block = Rc::new(SimBlock::from_bytes(vec![1; BLOCK_BYTES]));
+    let block = Rc::new(LogBlock::from(vec![1; BLOCK_BYTES]));
     let position = 2 * SEGMENT;
     run_op(
         &mut disk,
@@ -164,7 +164,7 @@ fn a_hole_reads_as_zeros_and_a_power_loss_may_undo_it() {
 #[test]
 fn only_what_is_durable_is_transferred() {
     let mut disk = disk(1);
-    let block = Rc::new(SimBlock::from_bytes(vec![1; BLOCK_BYTES]));
+    let block = Rc::new(LogBlock::from(vec![1; BLOCK_BYTES]));
     let position = 2 * SEGMENT;
     run_op(
         &mut disk,
