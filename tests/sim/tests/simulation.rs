@@ -28,6 +28,7 @@ fn an_index_may_list_messages_of_a_hole() {
 #[test]
 fn regression_seeds_stay_clean() {
     for (seed, fault) in [
+        (1523, "a shard that missed a deletion in a power loss kept the topic"),
         (3143, "a message group overtook a message that a filter had left to others"),
         (3275, "the oracle took a message for absent that had expired before the audit read it"),
         (4601, "random bytes finalized the upgrade"),

@@ -38,6 +38,8 @@ pub(crate) enum DeferredStep {
     RespondToPop(u64),
     /// A change of a topic or group is durable here.
     RegistryChangeDurable { version: u64 },
+    /// Apply a deletion that this shard had missed, and continue with the full registry.
+    MissedDeletionDurable { version: u64, full_registry: Arc<FullRegistry> },
     /// Topics and groups that this shard was missing are durable here.
     FullRegistryDurable(Arc<FullRegistry>),
     /// An ownership is durable here: report it to the group's shard.

@@ -57,7 +57,6 @@ impl Shard {
             | RegistryOp::Function { .. }
             | RegistryOp::User { .. } => {}
         }
-        self.cx.send_to_shard(HOME_SHARD, PeerMessage::RegistryDone { version }, out);
     }
 
     /// If a change affects a topic with moves, returns the topic and its moves before the change.

@@ -5,6 +5,8 @@ use crate::interface::Outbox;
 use crate::peer::PeerMessage;
 use crate::request::{RequestError, push_response};
 use crate::shard::Shard;
+use crate::topics::changes::handle_full_registry;
+use ringmq_schema::placement::HOME_SHARD;
 
 impl Shard {
     /// Runs every step whose records are staged, or durable if the step needs that.
@@ -24,7 +26,13 @@ impl Shard {
                     self.pending_pops.complete_response(&mut self.cx, number, out)
                 }
                 DeferredStep::RegistryChangeDurable { version } => {
-                    self.apply_durable_registry_change(version, out)
+                    self.apply_durable_registry_change(version, out);
+                    self.cx.send_to_shard(HOME_SHARD, PeerMessage::RegistryDone { version }, out);
+                }
+                DeferredStep::MissedDeletionDurable { version, full_registry } => {
+                    self.apply_durable_registry_change(version, out);
+                    handle_full_registry(&mut self.cx, full_registry, out);
+                    self.cx.log.group_commit(self.cx.now, out);
                 }
                 DeferredStep::FullRegistryDurable(registry) => {
                     self.restore_registry(&registry, out)

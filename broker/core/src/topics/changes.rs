@@ -7,8 +7,8 @@
 //! At startup each shard reports its registry version and digest. If they differ from the home
 //! shard's, because the shard missed changes or lost some to corruption, it receives the full
 //! registry. It makes the missing entries durable as snapshot slices, and only then does the home
-//! shard serve topic and group requests. Nothing is deleted this way, since the home shard may
-//! itself have lost entries. A home shard with an empty log, as after a lost disk, first copies the
+//! shard serve topic and group requests. Only a tombstone deletes something this way, since
+//! the home shard may itself have lost entries. A home shard with an empty log, as after a lost disk, first copies the
 //! registry of the shard with the newest version.
 
 use crate::context::ShardContext;
@@ -543,6 +543,16 @@ fn topic_change_for_namesrv(cx: &ShardContext, change: &RegistryChange) -> Optio
 
 /// Appends a change and stages it.
 fn append_change(cx: &mut ShardContext, change: RegistryChange, out: &mut Outbox) {
+    let step = DeferredStep::RegistryChangeDurable { version: change.version };
+    append_change_with_step(cx, change, step, out);
+}
+
+fn append_change_with_step(
+    cx: &mut ShardContext,
+    change: RegistryChange,
+    when_durable: DeferredStep,
+    out: &mut Outbox,
+) {
     let now = cx.now;
     cx.trash_departing_queues(&change, out);
     let kind = match change.change {
@@ -558,7 +568,7 @@ fn append_change(cx: &mut ShardContext, change: RegistryChange, out: &mut Outbox
     };
     cx.raise_format(change.required_format(), out);
     let end = cx.log.append_state(kind, &state::write_change(&change), true, now, out);
-    cx.deferred.push(end, true, DeferredStep::RegistryChangeDurable { version: change.version });
+    cx.deferred.push(end, true, when_durable);
     if let RegistryOp::GroupStart(start) = &change.change {
         // Offsets change in the order of the log, so replay gives the same.
         cx.clear_offsets_if_requested(start, out);
@@ -594,6 +604,17 @@ pub(crate) fn handle_full_registry(
     {
         return;
     }
+    if let Some(deletion) = cx.state.registry.first_missed_deletion(&full_registry) {
+        // Deletions come first, because a new topic may have the name. Each keeps its version,
+        // which names its entry in the trash on all shards.
+        let (_, last_topic, last_group) = cx.state.registry.snapshot_header();
+        let before = deletion.version - 1;
+        let head = SnapshotSlice::registry(before, last_topic, last_group);
+        cx.log.append_state(RecordKind::Snapshot, head.payload(), true, now, out);
+        cx.state.registry.restore_header(before, last_topic, last_group);
+        let step = DeferredStep::MissedDeletionDurable { version: deletion.version, full_registry };
+        return append_change_with_step(cx, deletion, step, out);
+    }
     let head = SnapshotSlice::registry(
         full_registry.version,
         full_registry.last_topic_id,
@@ -611,8 +632,7 @@ pub(crate) fn handle_full_registry(
         slices.push(slice);
     }
     if slices.len() == 1 && version == full_registry.version {
-        // Nothing is missing on this shard. It has more than the home shard, as it lost the record
-        // of a deletion.
+        // Nothing is missing on this shard.
         return cx.send_to_shard(HOME_SHARD, PeerMessage::RegistryDone { version }, out);
     }
     if cx.config.shard == HOME_SHARD {

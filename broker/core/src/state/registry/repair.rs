@@ -4,6 +4,7 @@
 use super::MetadataRegistry;
 use crate::peer::{FullRegistry, RegistryChange, RegistryOp};
 use crate::state::records as state;
+use std::collections::BTreeSet;
 
 impl MetadataRegistry {
     /// A digest of all topics and groups (FNV-1a): shards that have the same get the same digest.
@@ -64,6 +65,34 @@ impl MetadataRegistry {
                 RegistryOp::TopicDeleted { .. } | RegistryOp::GroupDeleted { .. } => None,
             };
             local_version.is_none_or(|version| version < change.version)
+        })
+    }
+
+    /// The earliest deletion that a full copy has a tombstone of, while its topic or group still
+    /// exists here. What the copy merely lacks is not deleted: its shard may have lost it.
+    pub(crate) fn first_missed_deletion(&self, full: &FullRegistry) -> Option<RegistryChange> {
+        let kept = full.changes.iter().filter_map(|change| match change.change {
+            RegistryOp::Topic { id, .. } => Some((false, id)),
+            RegistryOp::Group { id, .. } => Some((true, id)),
+            _ => None,
+        });
+        let kept = BTreeSet::from_iter(kept);
+        full.changes.iter().find_map(|tombstone| {
+            let RegistryOp::DeletedElsewhere { is_group, name } = &tombstone.change else {
+                return None;
+            };
+            let (id, version, origin) = match is_group {
+                true => self.group_named(name).map(|it| (it.id, it.version, it.origin))?,
+                false => self.topic_named(name).map(|it| (it.id, it.version, it.origin))?,
+            };
+            let deletion = match is_group {
+                true => RegistryOp::GroupDeleted { id },
+                false => RegistryOp::TopicDeleted { id },
+            };
+            let is_missed = version < tombstone.version
+                && origin.created_stamp == tombstone.origin.created_stamp
+                && !kept.contains(&(*is_group, id));
+            is_missed.then(|| RegistryChange::new(tombstone.version, tombstone.origin, deletion))
         })
     }
 
