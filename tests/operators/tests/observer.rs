@@ -69,7 +69,8 @@ pub(crate) async fn observe(
     Ok(observation)
 }
 
-/// Passes the offsets that a broker reports as lost, like a consumer. The oracle judges their loss.
+/// Passes the offsets that a broker reports as lost, like a consumer, unless its log is corrupt.
+/// The oracle judges their loss.
 async fn read_past_lost_offsets(admin: &Admin, mut rest: QueueStats) -> DriverResult<Vec<Record>> {
     let mut records = Vec::new();
     loop {
@@ -77,6 +78,10 @@ async fn read_past_lost_offsets(admin: &Admin, mut rest: QueueStats) -> DriverRe
             Ok(last) => return Ok([records, last].concat()),
             Err(error) => error.corrupt_offsets().ok_or(error)?,
         };
+        let shards = admin.shards(rest.queue.host()).await?;
+        if shards.iter().any(|shard| shard.damaged_bytes > 0) {
+            return Err(format!("{} has corrupt offsets {lost:?}", rest.queue).into());
+        }
         let mut before = rest.clone();
         (before.max_offset, rest.min_offset) = (lost.start, lost.end);
         records.extend(read_queue(admin, &before).await?);

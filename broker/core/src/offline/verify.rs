@@ -211,22 +211,25 @@ impl LogVerifier {
                 .into_iter()
                 .for_each(|hole| self.holes.insert(hole));
         } else if kind == RecordKind::Snapshot as u8 {
+            let mut queues = Vec::new();
             // A slice that does not parse is ignored here. Recovery rejects it.
             let _ = snapshot::read_slice(record.payload, |item| match item {
                 SnapshotItem::Hole(hole) => self.holes.insert(hole),
-                SnapshotItem::Queue(queue) => self.skip_to_logged_end(&queue),
+                SnapshotItem::Queue(queue) => queues.push(queue),
                 _ => {}
             });
+            queues.iter().for_each(|queue| self.skip_to_logged_end(queue, queues.len() == 1));
         }
     }
 
     /// A queue continues where the log says: it may have moved here empty, or skipped offsets that
-    /// a restore has lost. After a defect, a gap is still attributed to that defect.
-    fn skip_to_logged_end(&mut self, queue: &QueueSnapshot) {
+    /// a restore has lost, which it logs in a slice of its own. After a defect, a gap is still
+    /// attributed to that defect.
+    fn skip_to_logged_end(&mut self, queue: &QueueSnapshot, has_own_slice: bool) {
         let (id, next) = ((queue.id.topic, queue.id.queue), queue.next_offset);
         let is_all_known = self.has_log_start() && self.defects.is_empty();
         if let Some(last) = self.queues.get_mut(&id) {
-            if last.defects_before == self.defects.len() {
+            if has_own_slice && last.defects_before == self.defects.len() {
                 last.next = last.next.max(next);
             }
         } else if queue.min_offset == next || is_all_known {

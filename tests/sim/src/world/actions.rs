@@ -87,7 +87,8 @@ impl SingleBrokerSimulation {
             self.execute_action(shard, action, &out.response_heads, &out.record_slices)?;
         }
         out.clear();
-        self.shards[usize::from(shard)].out = out;
+        let slot = &mut self.shards[usize::from(shard)];
+        (slot.out, slot.read_ahead_bytes_sent) = (out, slot.read_ahead_bytes());
         Ok(())
     }
 
@@ -164,9 +165,9 @@ impl SingleBrokerSimulation {
                 }
                 // Like a transfer, a run that was read ahead is left to the client to verify.
                 let slot = &self.shards[usize::from(shard)];
-                let may_be_corrupt = self.plan.config.direct_read_step_bytes > 0
-                    && slot.core.as_ref().is_some_and(|core| core.metrics().read_ahead_bytes > 0)
-                    && slot.disk.is_corrupt(0..u64::MAX);
+                let run_bytes = slot.read_ahead_bytes().saturating_sub(slot.read_ahead_bytes_sent);
+                let may_be_corrupt =
+                    run_bytes >= run.len() as u64 && slot.disk.is_corrupt(0..u64::MAX);
                 self.emit_records(shard, connection, heads[head].to_vec(), run, may_be_corrupt)
             }
             Action::Peer { to, message } => {

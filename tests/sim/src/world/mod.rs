@@ -59,12 +59,20 @@ struct SimulatedShard {
     must_not_write: bool,
     /// Writes in the outbox that the shard had issued before that operation failed.
     writes_issued_before_failure: usize,
+    /// What had been sent from windows before the actions in the outbox.
+    read_ahead_bytes_sent: u64,
     stopped: bool,
     /// Whether the disk had enough free space at the last check.
     had_space: bool,
     /// Operations reported as complete before they were.
     ops_reported_early: BTreeSet<u64>,
     staging: staging::StagingHistory,
+}
+
+impl SimulatedShard {
+    fn read_ahead_bytes(&self) -> u64 {
+        self.core.as_ref().map_or(0, |core| core.metrics().read_ahead_bytes)
+    }
 }
 
 struct SimConnection {
@@ -152,6 +160,7 @@ impl SingleBrokerSimulation {
                 has_failed_disk_op: false,
                 must_not_write: false,
                 writes_issued_before_failure: 0,
+                read_ahead_bytes_sent: 0,
                 stopped: false,
                 had_space: true,
                 ops_reported_early: BTreeSet::new(),
