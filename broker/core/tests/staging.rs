@@ -12,7 +12,7 @@ use ringmq_core::{
     ShardConfig, SlaveShard,
 };
 use ringmq_schema::consume::{
-    FetchQueue, OffsetAt, SearchOffsets, SearchOffsetsAnswer, SearchOffsetsArgs,
+    Fetch, FetchArgs, FetchQueue, OffsetAt, SearchOffsets, SearchOffsetsAnswer, SearchOffsetsArgs,
 };
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::read_table;
@@ -468,4 +468,38 @@ fn reads_that_wait_for_acknowledged_messages_are_bounded() {
     let requests = [(); 300].map(|()| fixture.ask_for_end(1024));
     assert_eq!(fixture.reported_end(requests[0]), None);
     assert_eq!(fixture.reported_end(requests[299]), Some(1));
+}
+
+/// promise: unflushed
+#[test]
+fn only_async_messages_are_read_before_the_flush_and_only_by_fetches_that_ask() {
+    let mut fixture = StagingRingFixture::new(config());
+    let queues = |topic, offset| [FetchQueue::new(topic, 0, offset, 0, 0, 0)];
+    let fetch_unflushed = |fixture: &mut StagingRingFixture| {
+        let queues = queues(fixture.topic, fixture.sent_count);
+        fixture.shard.send(Opcode::Fetch, &[], |fbb| {
+            let queues = Some(fbb.create_vector(&queues));
+            let args = FetchArgs { wait_ms: 9000, queues, unflushed: true, ..Default::default() };
+            Fetch::create(fbb, &args)
+        })
+    };
+    let received = |fixture: &mut StagingRingFixture, fetch| {
+        fixture.shard.take_response(fetch).map(|response| body_numbers(&response.records))
+    };
+
+    let early = fetch_unflushed(&mut fixture);
+    assert!(fixture.async_send_is_acked_at_once(10));
+    assert_eq!(received(&mut fixture, early), Some(vec![1]));
+    let early = fetch_unflushed(&mut fixture);
+    assert_eq!((fixture.shard.writes.len(), fixture.shard.syncs), (0, 0), "nothing is flushed");
+
+    fixture.shard.hold_writes = true;
+    let plain = fixture.shard.fetch(&queues(fixture.topic, 1), 9000);
+    assert!(!fixture.send_is_acked_at_once(Flush::Sync, 10));
+    fixture.async_send_is_acked_at_once(10);
+    assert_eq!([early, plain].map(|fetch| received(&mut fixture, fetch)), [None, None]);
+    fixture.shard.hold_writes = false;
+    fixture.shard.finish_writes();
+    assert_eq!(received(&mut fixture, early).unwrap()[0], 2);
+    assert_eq!(received(&mut fixture, plain).unwrap()[0], 1);
 }

@@ -196,7 +196,7 @@ mod tests {
     use super::*;
     use crate::disk::memory::LogBlockAllocator;
     use crate::disk::segment::ShardSegments;
-    use ringmq_core::{Block, Memory, SegmentFile};
+    use ringmq_core::{Memory, SegmentFile};
 
     #[test]
     fn bytes_are_sent_in_order_however_the_writes_are_split() {

@@ -74,6 +74,7 @@ settings! { PushConsumerBuilder {
     fn broadcasting();
     fn instance(name: impl Into<String>);
     fn offsets_file(path: impl Into<PathBuf>);
+    fn read_unflushed();
     fn on_missed(listener: impl Fn(&Missed) + Send + Sync + 'static);
     fn release_timeout(timeout: Duration);
     fn on_assigned(callback: impl Fn(&Queue) + Send + Sync + 'static);
@@ -179,6 +180,7 @@ settings! { PullConsumerBuilder {
     fn auto_commit(interval: Duration);
     fn commit_before_release();
     fn require_same_subscriptions();
+    fn read_unflushed();
     fn on_missed(listener: impl Fn(&Missed) + Send + Sync + 'static);
     fn release_timeout(timeout: Duration);
     fn on_assigned(callback: impl Fn(&Queue) + Send + Sync + 'static);

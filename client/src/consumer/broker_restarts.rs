@@ -3,7 +3,7 @@
 //! A position is valid in the incarnation of the broker in which it was determined. Before the
 //! first fetch or commit in another incarnation, the consumer asks the broker where its queues
 //! ended when it started. Messages that were read beyond this end are lost. New messages get their
-//! offsets, so reading continues at the end.
+//! offsets, so reading continues at the end. `unflushed` finds what a power loss has truncated.
 
 use super::feed::AssignmentId;
 use super::reader::QueueConsumer;
@@ -46,7 +46,13 @@ impl QueueConsumer {
                 return Err(Error::new(ErrorKind::Unreachable, "fetch", text).on(&**broker));
             }
             let mut by_shard: BTreeMap<u16, Vec<FetchPosition>> = BTreeMap::new();
-            for queue in self.buffer.fetch_positions(broker) {
+            let unflushed = self.buffer.seal_unflushed_ranges(broker);
+            let truncated = unflushed.find_truncated(&control, self.background_rpc.timeout).await?;
+            for mut queue in self.buffer.fetch_positions(broker) {
+                // Only the loss of durable messages tells the broker that its log is an older copy.
+                if let Some(range) = unflushed.0.get(&(queue.topic_id, queue.queue)) {
+                    queue.offset = queue.offset.min(range.offsets.start);
+                }
                 by_shard.entry(queue.place.shard).or_default().push(queue);
             }
             let mut ends = HashMap::new();
@@ -59,7 +65,8 @@ impl QueueConsumer {
                     );
                 }
             }
-            let missed = self.buffer.apply_broker_incarnation(broker, known, incarnation, &ends);
+            let missed =
+                self.buffer.apply_broker_incarnation(broker, known, incarnation, &ends, &truncated);
             self.buffer.on_missed.notify(missed);
         }
         Ok(())

@@ -235,7 +235,7 @@ pub(super) async fn send_fetch(
                 queues: Some(fbb.create_vector(&queues)),
                 filters: Some(fbb.create_vector(&tables)),
                 checked: plan.verify_on_broker || fetch.path.is_shared(),
-                unowned: false,
+                unflushed: reader.buffer.reads_unflushed,
                 ..Default::default()
             };
             wire::Fetch::create(fbb, &args)

@@ -32,6 +32,9 @@ pub enum MissedCause {
     /// the first of these offsets on. This consumer had already read them. New messages get the
     /// same offsets, and are delivered.
     Lost,
+    /// This consumer had [read them before the flush](crate::PushConsumerBuilder::read_unflushed),
+    /// and the broker lost them with its power. New messages get the same offsets, and are delivered.
+    Truncated,
 }
 
 impl fmt::Display for Missed {
@@ -41,6 +44,7 @@ impl fmt::Display for Missed {
             MissedCause::Expired => "expired or were purged before they were read",
             MissedCause::Damaged => "are corrupt on the broker's disk",
             MissedCause::Lost => "are lost: the broker was started with older data",
+            MissedCause::Truncated => "were read before the flush, and the broker has lost them",
         };
         write!(f, "{queue}: offsets {start} to {} {reason}", end.saturating_sub(1))
     }
@@ -81,6 +85,10 @@ fn log(missed: &Missed) {
         MissedCause::Lost => tracing::error!(
             %queue, from, to,
             "the broker was started with older data and has lost these messages, and all after them"
+        ),
+        MissedCause::Truncated => tracing::error!(
+            %queue, from, to,
+            "these messages were read before the flush, and the broker has lost them"
         ),
         MissedCause::Damaged => tracing::error!(
             %queue, from, to,

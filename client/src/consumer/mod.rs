@@ -38,6 +38,7 @@ mod simple;
 mod slaves;
 mod start;
 mod suspects;
+mod unflushed;
 
 pub use access::GroupAccess;
 pub use client_rebalance::{Companions, Sharers};

@@ -47,6 +47,7 @@ pub struct PullConsumerBuilder {
     poll_interval_max: Duration,
     commit_before_release: bool,
     requires_same_subscriptions: bool,
+    reads_unflushed: bool,
     on_missed: MissedListener,
     callbacks: QueueCallbacks,
     release_timeout: Duration,
@@ -101,6 +102,7 @@ impl PullConsumerBuilder {
             poll_interval_max: Duration::MAX,
             commit_before_release: false,
             requires_same_subscriptions: false,
+            reads_unflushed: false,
             on_missed: MissedListener::default(),
             callbacks: QueueCallbacks::default(),
             release_timeout: RELEASE_TIMEOUT,
@@ -200,6 +202,19 @@ impl PullConsumerBuilder {
         self
     }
 
+    /// Receives ASYNC messages as soon as the broker has acknowledged them, without waiting for its
+    /// flush. If the broker then loses power, the consumer has seen messages that no longer exist:
+    /// `on_missed` gets their offsets with [`MissedCause::Truncated`](crate::MissedCause::Truncated),
+    /// and the new messages with these offsets are delivered. Offsets that you store yourself are
+    /// not corrected.
+    ///
+    /// SYNC, delayed and transactional messages, replica sets, rate limits and brokers before 0.5.0
+    /// still wait for the flush. Default: only durable messages are delivered.
+    pub fn read_unflushed(mut self) -> PullConsumerBuilder {
+        self.reads_unflushed = true;
+        self
+    }
+
     /// Calls this listener for messages that the consumer cannot get: they expired before they were
     /// read, or are corrupt on the broker's disk. The call comes as soon as they are to be fetched,
     /// before earlier messages are consumed, and comes again if their queue is read again. The
@@ -275,8 +290,9 @@ impl PullConsumerBuilder {
                 retry_topic: None,
                 local_offsets: None,
             };
-            let feed =
-                FetchBuffer::new(self.limits, false, self.on_missed).with_callbacks(self.callbacks);
+            let feed = FetchBuffer::new(self.limits, false, self.on_missed)
+                .with_callbacks(self.callbacks)
+                .with_unflushed_reads(self.reads_unflushed);
             let reader = QueueConsumer::new(&self.client, settings, feed)?;
             reader.spawn_lifecycle_tasks(ListenerWorkers::default());
             let assigned = self

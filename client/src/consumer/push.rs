@@ -12,7 +12,7 @@ use super::reader::{QueueConsumer, QueueConsumerSettings, RELEASE_TIMEOUT, Topic
 use crate::boxed::BoxFuture;
 use crate::client::Client;
 use crate::deadline;
-use crate::error::{Error, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::filter::Filter;
 use crate::record::Record;
 use crate::types::Queue;
@@ -39,6 +39,7 @@ pub struct PushConsumerBuilder {
     broadcasting: bool,
     instance: String,
     offsets_file: Option<PathBuf>,
+    reads_unflushed: bool,
     on_missed: MissedListener,
     callbacks: QueueCallbacks,
     release_timeout: Duration,
@@ -88,6 +89,7 @@ impl PushConsumerBuilder {
             broadcasting: false,
             instance: "default".to_owned(),
             offsets_file: None,
+            reads_unflushed: false,
             on_missed: MissedListener::default(),
             callbacks: QueueCallbacks::default(),
             release_timeout: RELEASE_TIMEOUT,
@@ -197,6 +199,20 @@ impl PushConsumerBuilder {
     /// (`XDG_STATE_HOME`, or `~/.local/state`).
     pub fn offsets_file(mut self, path: impl Into<PathBuf>) -> PushConsumerBuilder {
         self.offsets_file = Some(path.into());
+        self
+    }
+
+    /// Receives ASYNC messages as soon as the broker has acknowledged them, without waiting for its
+    /// flush. If the broker then loses power, the consumer has seen messages that no longer exist:
+    /// `on_missed` gets their offsets with [`MissedCause::Truncated`](crate::MissedCause::Truncated),
+    /// and the new messages with these offsets are delivered. Offsets that you store yourself are
+    /// not corrected.
+    ///
+    /// SYNC, delayed and transactional messages, replica sets, rate limits and brokers before 0.5.0
+    /// still wait for the flush. A broadcasting consumer cannot have this option.
+    /// Default: only durable messages are delivered.
+    pub fn read_unflushed(mut self) -> PushConsumerBuilder {
+        self.reads_unflushed = true;
         self
     }
 
@@ -333,8 +349,9 @@ impl PushConsumerBuilder {
             retry_topic: local.is_none().then_some(retry_topic),
             local_offsets: local,
         };
-        let feed =
-            FetchBuffer::new(self.limits, orderly, self.on_missed).with_callbacks(self.callbacks);
+        let feed = FetchBuffer::new(self.limits, orderly, self.on_missed)
+            .with_callbacks(self.callbacks)
+            .with_unflushed_reads(self.reads_unflushed);
         let reader = QueueConsumer::new(&self.client, settings, feed)?;
         reader.spawn_lifecycle_tasks(ListenerWorkers::start(
             &reader,
@@ -359,6 +376,11 @@ impl PushConsumerBuilder {
         Box::pin(async move {
             if !self.broadcasting {
                 return Ok(None);
+            }
+            if self.reads_unflushed {
+                let text = "a broadcasting consumer cannot read unflushed messages: after a power \
+                            loss at the broker, the offsets in its file would skip new ones";
+                return Err(Error::new(ErrorKind::Invalid, "start consumer", text));
             }
             let path = match &self.offsets_file {
                 Some(path) => path.clone(),

@@ -179,6 +179,7 @@ impl BrokerRpc {
                     unowned,
                     follows_resets: holder.is_some(),
                     moving: false,
+                    unflushed: false,
                 };
                 wire::Fetch::create(fbb, &args)
             })

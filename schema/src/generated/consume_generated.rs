@@ -3912,6 +3912,7 @@ impl<'a> Fetch<'a> {
   pub const VT_UNOWNED: ::flatbuffers::VOffsetT = 22;
   pub const VT_FOLLOWS_RESETS: ::flatbuffers::VOffsetT = 24;
   pub const VT_MOVING: ::flatbuffers::VOffsetT = 26;
+  pub const VT_UNFLUSHED: ::flatbuffers::VOffsetT = 28;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -3931,6 +3932,7 @@ impl<'a> Fetch<'a> {
     builder.add_wait_ms(args.wait_ms);
     if let Some(x) = args.member { builder.add_member(x); }
     builder.add_group(args.group);
+    builder.add_unflushed(args.unflushed);
     builder.add_moving(args.moving);
     builder.add_follows_resets(args.follows_resets);
     builder.add_unowned(args.unowned);
@@ -4030,6 +4032,15 @@ impl<'a> Fetch<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<bool>(Fetch::VT_MOVING, Some(false)).unwrap()}
   }
+  /// ASYNC messages may be sent when they are acknowledged, before the flush. Their offsets are at or above
+  /// `high_watermark`, and a power loss can give them to other messages. Replica sets and older brokers ignore it.
+  #[inline]
+  pub fn unflushed(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(Fetch::VT_UNFLUSHED, Some(false)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for Fetch<'_> {
@@ -4050,6 +4061,7 @@ impl ::flatbuffers::Verifiable for Fetch<'_> {
      .visit_field::<bool>("unowned", Self::VT_UNOWNED, false)?
      .visit_field::<bool>("follows_resets", Self::VT_FOLLOWS_RESETS, false)?
      .visit_field::<bool>("moving", Self::VT_MOVING, false)?
+     .visit_field::<bool>("unflushed", Self::VT_UNFLUSHED, false)?
      .finish();
     Ok(())
   }
@@ -4067,6 +4079,7 @@ pub struct FetchArgs<'a> {
     pub unowned: bool,
     pub follows_resets: bool,
     pub moving: bool,
+    pub unflushed: bool,
 }
 impl<'a> Default for FetchArgs<'a> {
   #[inline]
@@ -4084,6 +4097,7 @@ impl<'a> Default for FetchArgs<'a> {
       unowned: false,
       follows_resets: false,
       moving: false,
+      unflushed: false,
     }
   }
 }
@@ -4142,6 +4156,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> FetchBuilder<'a, 'b, A> {
     self.fbb_.push_slot::<bool>(Fetch::VT_MOVING, moving, false);
   }
   #[inline]
+  pub fn add_unflushed(&mut self, unflushed: bool) {
+    self.fbb_.push_slot::<bool>(Fetch::VT_UNFLUSHED, unflushed, false);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> FetchBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     FetchBuilder {
@@ -4171,6 +4189,7 @@ impl ::core::fmt::Debug for Fetch<'_> {
       ds.field("unowned", &self.unowned());
       ds.field("follows_resets", &self.follows_resets());
       ds.field("moving", &self.moving());
+      ds.field("unflushed", &self.unflushed());
       ds.finish()
   }
 }

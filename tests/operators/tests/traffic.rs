@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
+const OWN_WRITES_WAIT_MAX: Duration = Duration::from_secs(2);
 const POLL_TIMEOUT: Duration = Duration::from_millis(200);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 const NUMBER_DIGITS: usize = 8;
@@ -55,22 +56,35 @@ fn build_message(batch: &HistoryBatch, number: MessageNumber) -> Message {
     }
 }
 
-/// Sends one message. Returns its queue, or `None` if it is under-replicated or not flushed.
+/// Sends one message. Returns its queue, and its offset or `u64::MAX`. `None` if it is under-replicated or not flushed.
 async fn send_one(
     producer: Producer,
     batch: HistoryBatch,
     number: MessageNumber,
-) -> ringmq::Result<Option<Queue>> {
+) -> ringmq::Result<Option<(Queue, u64)>> {
     let receipt = if batch.topic == HistoryTopic::Transaction {
         let transaction = producer.begin(build_message(&batch, number)).await?;
         if batch.pending {
-            return Ok(Some(transaction.queue().clone()));
+            return Ok(Some((transaction.queue().clone(), u64::MAX)));
         }
         transaction.commit().await?
     } else {
         producer.send(build_message(&batch, number)).await?
     };
-    Ok((receipt.status == SendStatus::SendOk).then(|| Queue::clone(&receipt.queue)))
+    Ok((receipt.status == SendStatus::SendOk)
+        .then(|| (Queue::clone(&receipt.queue), receipt.offset)))
+}
+
+/// promise: own writes. A slave or a slow disk may hold up the flush for longer than a request waits.
+async fn check_own_writes(client: &Client, topic: &str, ends: &BTreeMap<Queue, u64>) {
+    let started = Instant::now();
+    let all_stats = client.admin().topic_stats(topic).await.unwrap_or_default();
+    let has_waited = started.elapsed() >= OWN_WRITES_WAIT_MAX;
+    for stats in all_stats.iter().filter(|it| ends.get(&it.queue) > Some(&it.max_offset)) {
+        let shards = client.admin().shards(stats.queue.host()).await;
+        let is_alone = shards.is_ok_and(|all| all.iter().all(|it| it.slaves.is_empty()));
+        assert!(has_waited || !is_alone, "{stats:?} lacks what was acknowledged: {ends:?}");
+    }
 }
 
 impl ApplicationRun {
@@ -89,14 +103,21 @@ impl ApplicationRun {
             sends.spawn(async move { (number, sent.await) });
         }
         let mut result = Ok(());
+        let mut ends = BTreeMap::new();
         for (number, sent) in sends.join_all().await {
             match sent {
-                Ok(Some(queue)) => {
+                Ok(Some((queue, offset))) => {
+                    let end = ends.entry(queue.clone()).or_default();
+                    *end = offset.checked_add(1).unwrap_or(0).max(*end);
                     self.sent_or_received.push((number, Some(parse_broker(queue.host()))))
                 }
                 Ok(None) => result = Err("a message is under-replicated".into()),
                 Err(error) => result = Err(error.into()),
             }
+        }
+        // The check flushes the log, and the next step should also meet unflushed messages.
+        if batch.numbers.start.is_multiple_of(3) {
+            check_own_writes(client, &batch.topic.to_string(), &ends).await;
         }
         result
     }

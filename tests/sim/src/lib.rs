@@ -65,6 +65,8 @@ pub struct RunSummary {
     pub acknowledged: u64,
     /// Records that consumers and auditors received and compared.
     pub seen: u64,
+    /// Those of them that were read before the flush.
+    pub seen_unflushed: u64,
     /// Acknowledged messages that are gone, by the exception that allows it.
     pub excused: ExcuseCounts,
     /// Commits of group members that were accepted.
@@ -127,6 +129,7 @@ impl std::ops::AddAssign for RunSummary {
         self.power_losses += other.power_losses;
         self.acknowledged += other.acknowledged;
         self.seen += other.seen;
+        self.seen_unflushed += other.seen_unflushed;
         self.excused += other.excused;
         self.commits += other.commits;
         self.popped += other.popped;

@@ -77,13 +77,14 @@ fn simulation_seeds_are_clean() {
     }
     ringmq_sim::print_uncaptured(format_args!(
         "simulation: {} seeds clean, {} crashes ({} power losses), {} acknowledged messages checked, \
-         {} records read back, {} commits, {} popped, {} of them acknowledged, {} in order, {} left out by filters, {} failed disk operations, {} units staged, {} segments, \
+         {} records read back ({} before the flush), {} commits, {} popped, {} of them acknowledged, {} in order, {} left out by filters, {} failed disk operations, {} units staged, {} segments, \
          {} indexes, {} spoiled, {} units spoiled, {} transactions begun, {} ends, {} questions, {} tables read, {} transfers, {} bytes read ahead, {} expired, {} retired, {} holes, {} events; {}",
         count - failures.len() as u64,
         total.crashes,
         total.power_losses,
         total.acknowledged,
         total.seen,
+        total.seen_unflushed,
         total.commits,
         total.popped,
         total.acked,
@@ -109,6 +110,7 @@ fn simulation_seeds_are_clean() {
     ));
     assert!(failures.is_empty(), "{} of {count} seeds broke a promise", failures.len());
     assert!(count < 240 || total.read_ahead_bytes > 0, "nothing was read ahead");
+    assert!(count < 240 || total.seen_unflushed > 0, "nothing was read before the flush");
 }
 
 /// The first of each kind of failure, and how many there are of it.

@@ -18,3 +18,4 @@ pub(crate) mod rate_limits;
 mod responders;
 mod retry;
 mod slow_broker;
+mod unflushed;

@@ -8,7 +8,7 @@ const SAFETY_PAGE: &str = include_str!("../../../docs/concepts/safety.md");
 /// The page's exceptions. A fix removes its name here. Add one only for a loss that the product
 /// has and that cannot be fixed, never to make a seed pass.
 const ADMITTED: &str = "retention deletion \
-    power-loss disk-loss corruption empty-directory async-failover under-replicated lost-tail \
+    power-loss unflushed-read disk-loss corruption empty-directory async-failover under-replicated lost-tail \
     forced-election \
     restore restored-move restored-master stale-retention missed-deletion trash-freed \
     rejected-publish \

@@ -16,6 +16,8 @@ pub struct BrokerLaunchOptions {
     pub namesrv: Option<SocketAddr>,
     /// Whether to run one shard on one core. Otherwise the broker chooses its shards and threads.
     pub has_one_shard: bool,
+    /// The directory of another release's programs.
+    pub release: Option<PathBuf>,
     pub flags: Vec<String>,
 }
 
@@ -26,6 +28,7 @@ impl BrokerLaunchOptions {
             data_dir: data_dir.to_owned(),
             namesrv: None,
             has_one_shard: true,
+            release: None,
             flags: Vec::new(),
         }
     }
@@ -42,7 +45,12 @@ impl BrokerLaunchOptions {
         }
         args.extend(self.namesrv.map(|address| format!("--namesrv={address}")));
         args.extend(self.flags.iter().cloned());
-        ServerProcess::start("ringmq-broker", &args)
+        match &self.release {
+            Some(directory) => {
+                ServerProcess::start_program(&directory.join("ringmq-broker"), &args)
+            }
+            None => ServerProcess::start("ringmq-broker", &args),
+        }
     }
 }
 
@@ -116,7 +124,12 @@ pub struct ServerProcess {
 
 impl ServerProcess {
     fn start(name: &str, args: &[String]) -> anyhow::Result<ServerProcess> {
-        let mut command = Command::new(build_and_locate_binary(name)?);
+        ServerProcess::start_program(&build_and_locate_binary(name)?, args)
+    }
+
+    fn start_program(program: &Path, args: &[String]) -> anyhow::Result<ServerProcess> {
+        let name = program.display();
+        let mut command = Command::new(program);
         for (key, _) in std::env::vars().filter(|(key, _)| key.starts_with("RINGMQ_")) {
             if key != "RINGMQ_LOG" && key != "RINGMQ_RUNTIME" {
                 command.env_remove(key);

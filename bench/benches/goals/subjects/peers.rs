@@ -51,6 +51,10 @@ pub struct BrokerComparisonArgs {
     /// Directory with iggy-server; adds Iggy to the peers
     #[arg(long, value_name = "DIR")]
     iggy: Option<PathBuf>,
+    /// Directory with the ringmq-broker of an earlier release, which also takes turns. The notes
+    /// have its rounds
+    #[arg(long, value_name = "DIR", env = "BENCH_EARLIER_RELEASE")]
+    earlier_release: Option<PathBuf>,
     /// Rounds of each workload, each with one result of each broker
     #[arg(long, default_value_t = 5, value_parser = value_parser!(u8).range(1..))]
     rounds: u8,
@@ -77,6 +81,8 @@ enum ComparisonWorkload {
     ConcurrentCallers,
     Batches,
     EndToEnd,
+    /// RingMQ's consumer reads before the flush, as those of the other brokers always do.
+    EndToEndUnflushed,
     Backlog,
     /// The consumer group exists before the backlog. That matters only to RingMQ.
     GroupBacklog,
@@ -93,11 +99,21 @@ enum ScoreboardMetric {
 }
 
 /// Batches come last, because a disk can stall for seconds after them.
-const ROWS: [(&str, ComparisonWorkload, ScoreboardMetric); 9] = [
+const ROWS: [(&str, ComparisonWorkload, ScoreboardMetric); 11] = [
     ("one in flight, p50", ComparisonWorkload::OneInFlight, ScoreboardMetric::P50),
     ("one in flight, p99.9", ComparisonWorkload::OneInFlight, ScoreboardMetric::P999),
     ("end to end, p50", ComparisonWorkload::EndToEnd, ScoreboardMetric::P50),
     ("end to end, p99", ComparisonWorkload::EndToEnd, ScoreboardMetric::P99),
+    (
+        "end to end before the flush, p50",
+        ComparisonWorkload::EndToEndUnflushed,
+        ScoreboardMetric::P50,
+    ),
+    (
+        "end to end before the flush, p99",
+        ComparisonWorkload::EndToEndUnflushed,
+        ScoreboardMetric::P99,
+    ),
     ("64 callers", ComparisonWorkload::ConcurrentCallers, ScoreboardMetric::Rate),
     ("backlog of an existing group", ComparisonWorkload::GroupBacklog, ScoreboardMetric::Rate),
     ("backlog of a new group", ComparisonWorkload::Backlog, ScoreboardMetric::Rate),
@@ -108,7 +124,11 @@ const ROWS: [(&str, ComparisonWorkload, ScoreboardMetric); 9] = [
 impl ComparisonWorkload {
     /// The equivalent workload that the other brokers run.
     fn equivalent_for_other_brokers(self) -> ComparisonWorkload {
-        if self == ComparisonWorkload::GroupBacklog { ComparisonWorkload::Backlog } else { self }
+        match self {
+            ComparisonWorkload::GroupBacklog => ComparisonWorkload::Backlog,
+            ComparisonWorkload::EndToEndUnflushed => ComparisonWorkload::EndToEnd,
+            _ => self,
+        }
     }
 
     fn is_bulk(self) -> bool {
@@ -162,7 +182,8 @@ pub fn run(env: &BenchEnv, options: &BrokerComparisonArgs) -> anyhow::Result<Goa
                 peers.map(|peer| peer.install(iggy)).collect::<Result<_, _>>()?;
         }
         let mut sides = Vec::new();
-        for at in 0..=phase.compared_brokers.len() {
+        for at in 0..=phase.compared_brokers.len() + usize::from(options.earlier_release.is_some())
+        {
             let mut side = phase.start_and_warm_up_broker(at, &phase.workloads())?;
             if setup != DurabilitySetup::Replicated {
                 let checked = phase.verify_disk_flush_count(&mut side)?;
@@ -244,8 +265,9 @@ impl DurabilitySetupRun<'_> {
         at: usize,
         workloads: &[ComparisonWorkload],
     ) -> anyhow::Result<BrokerUnderTest> {
-        let peer = at.checked_sub(1).map(|at| &self.compared_brokers[at]);
-        let mut side = BrokerUnderTest::start(self.env, peer, self.setup)?;
+        let peer = at.checked_sub(1).and_then(|at| self.compared_brokers.get(at));
+        let release = self.options.earlier_release.as_deref().filter(|_| at > 0);
+        let mut side = BrokerUnderTest::start(self.env, peer, release, self.setup)?;
         side.execute(TOPIC, GeneratorRequest::Create)?;
         let seconds =
             if side.peer.is_some_and(ComparedBroker::is_java) { self.options.warmup } else { 0 };
@@ -301,18 +323,13 @@ impl DurabilitySetupRun<'_> {
                     self.options.rounds
                 );
                 if !workload.is_bulk() {
-                    let pooled = self.run_short_turns(sides, workload, round)?;
-                    for (results, response) in samples.results_by_broker.iter_mut().zip(pooled) {
-                        results.push((workload, response));
+                    for (at, workload, pooled) in self.run_short_turns(sides, workload, round)? {
+                        samples.results_by_broker[at].push((workload, pooled));
                     }
                     continue;
                 }
                 for at in (0..count).map(|turn| (turn + round) % count) {
-                    let has_group = at == 0 && workload == ComparisonWorkload::Backlog;
-                    for workload in [workload]
-                        .into_iter()
-                        .chain(has_group.then_some(ComparisonWorkload::GroupBacklog))
-                    {
+                    for workload in self.variants(&sides[at], workload) {
                         let response =
                             self.run_workload(&mut sides[at], workload, &round.to_string(), 1)?;
                         samples.results_by_broker[at].push((workload, response));
@@ -333,20 +350,44 @@ impl DurabilitySetupRun<'_> {
         Ok(samples)
     }
 
-    /// Runs one round as short alternating turns. Returns the pooled turns of each side.
+    /// The workload, and for RingMQ also the selected ones that stand for it.
+    fn variants(
+        &self,
+        side: &BrokerUnderTest,
+        workload: ComparisonWorkload,
+    ) -> Vec<ComparisonWorkload> {
+        let selected = self.selected_scoreboard_rows().into_iter().map(|(_, it, _)| it);
+        let is_variant = |it: &ComparisonWorkload| {
+            side.peer.is_none() && *it != workload && it.equivalent_for_other_brokers() == workload
+        };
+        let mut all = Vec::from_iter([workload].into_iter().chain(selected.filter(is_variant)));
+        all.dedup();
+        all
+    }
+
+    /// Runs one round as short alternating turns. Returns the pooled turns of each side and variant.
     fn run_short_turns(
         &self,
         sides: &mut [BrokerUnderTest],
         workload: ComparisonWorkload,
         round: usize,
-    ) -> anyhow::Result<Vec<GeneratorResponse>> {
-        let count = sides.len();
-        let mut pooled = vec![GeneratorResponse::default(); count];
+    ) -> anyhow::Result<Vec<(usize, ComparisonWorkload, GeneratorResponse)>> {
+        let mut pooled = Vec::new();
+        for (at, side) in sides.iter().enumerate() {
+            let variants = self.variants(side, workload).into_iter();
+            pooled.extend(variants.map(|it| (at, it, GeneratorResponse::default())));
+        }
+        let count = pooled.len();
         for turn in 0..TURNS_PER_ROUND as usize {
             let name = format!("{round}-{turn}");
-            for at in (0..count).map(|side| (side + round + turn) % count) {
-                let side = &mut sides[at];
-                pooled[at].pool(self.run_workload(side, workload, &name, TURNS_PER_ROUND)?);
+            for next in 0..count {
+                let (at, workload, response) = &mut pooled[(next + round + turn) % count];
+                response.pool(self.run_workload(
+                    &mut sides[*at],
+                    *workload,
+                    &name,
+                    TURNS_PER_ROUND,
+                )?);
             }
         }
         Ok(pooled)
@@ -378,8 +419,11 @@ impl DurabilitySetupRun<'_> {
                 let millis = if divisor == 1 { full_millis } else { millis };
                 (&*new_topic, generator_send_command(BATCHES_IN_FLIGHT, BATCH, millis, UNLIMITED))
             }
-            ComparisonWorkload::EndToEnd => {
+            ComparisonWorkload::EndToEnd | ComparisonWorkload::EndToEndUnflushed => {
                 side.execute(&new_topic, GeneratorRequest::Create)?;
+                if workload == ComparisonWorkload::EndToEndUnflushed {
+                    side.execute(&new_topic, GeneratorRequest::ReadUnflushed)?;
+                }
                 (&*new_topic, GeneratorRequest::EndToEnd { rate, messages: rate * millis / 1000 })
             }
             ComparisonWorkload::Backlog | ComparisonWorkload::GroupBacklog => {
@@ -421,6 +465,11 @@ impl DurabilitySetupRun<'_> {
             }
             let unit = if metric == ScoreboardMetric::Rate { THROUGHPUT } else { LATENCY };
             for (at, side) in sides.iter().enumerate().skip(1) {
+                if side.peer.is_none() {
+                    let earlier = samples.values(at, workload, metric);
+                    results.add_note(rounds_note(&format!("{what}, {}", side.name), &earlier));
+                    continue;
+                }
                 let theirs = samples.values(at, workload.equivalent_for_other_brokers(), metric);
                 results.add_paired(
                     what,

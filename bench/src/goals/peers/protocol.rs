@@ -18,6 +18,8 @@ pub enum GeneratorRequest {
     Delete,
     /// Creates the consumer group that will read the topic. Used only for RingMQ.
     Subscribe,
+    /// Lets the topic's consumers read before the flush. Used only for RingMQ.
+    ReadUnflushed,
     /// Queries the broker for the number of messages in the topic.
     CountStored,
     /// Sends in a closed loop until either limit. Latencies are those of a single caller only.
@@ -50,6 +52,7 @@ impl GeneratorRequest {
             GeneratorRequest::Create => format!("create {topic}"),
             GeneratorRequest::Delete => format!("delete {topic}"),
             GeneratorRequest::Subscribe => format!("subscribe {topic}"),
+            GeneratorRequest::ReadUnflushed => format!("unflushed {topic}"),
             GeneratorRequest::CountStored => format!("stored {topic}"),
             GeneratorRequest::Send { callers, batch, millis, messages_max } => {
                 format!("send {topic} {callers} {batch} {millis} {messages_max}")
@@ -71,6 +74,7 @@ impl GeneratorRequest {
             ("create", []) => GeneratorRequest::Create,
             ("delete", []) => GeneratorRequest::Delete,
             ("subscribe", []) => GeneratorRequest::Subscribe,
+            ("unflushed", []) => GeneratorRequest::ReadUnflushed,
             ("stored", []) => GeneratorRequest::CountStored,
             ("send", &[callers, batch, millis, messages_max]) => {
                 GeneratorRequest::Send { callers, batch, millis, messages_max }
@@ -165,6 +169,7 @@ mod tests {
             "create t",
             "delete t",
             "subscribe t",
+            "unflushed t",
             "stored t",
             "send t 1 2 3 4",
             "read t 1",

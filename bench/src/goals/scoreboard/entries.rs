@@ -42,9 +42,9 @@ const fn entry(
 }
 
 /// All rows, in the order of the page. The rows of a run are adjacent.
-pub static ENTRIES: [ScoreboardEntry; 24] = [
+pub static ENTRIES: [ScoreboardEntry; 26] = [
     entry(1, DURABLE, "durable, one in flight, p50", AtLeast(1.8)),
-    entry(2, DURABLE, "durable, one in flight, p99.9", AtLeast(0.85)),
+    entry(2, DURABLE, "durable, one in flight, p99.9", AtLeast(1.0)),
     entry(3, DURABLE, "durable, 64 callers", AtLeast(8.0)),
     entry(4, DURABLE, "durable, 8 × batches of 100", AtLeast(2.9)),
     entry(5, DURABLE, "durable, end to end, p50", AtLeast(1.2)),
@@ -54,7 +54,9 @@ pub static ENTRIES: [ScoreboardEntry; 24] = [
     entry(9, ASYNC, "ASYNC, 64 callers", AtLeast(1.6)),
     entry(10, ASYNC, "ASYNC, 8 × batches of 100", AtLeast(1.0)),
     entry(11, ASYNC, "ASYNC, end to end, p50", AtLeast(0.53)),
+    entry(11, ASYNC, "ASYNC, end to end before the flush, p50", AtLeast(1.4)),
     entry(12, ASYNC, "ASYNC, end to end, p99", AtLeast(0.28)),
+    entry(12, ASYNC, "ASYNC, end to end before the flush, p99", AtLeast(1.0)),
     entry(13, ASYNC, "ASYNC, backlog of an existing group", AtLeast(1.7)),
     entry(13, ASYNC, "ASYNC, backlog of a new group", AtLeast(1.25)),
     entry(14, ASYNC, BYTES_WRITTEN, AtLeast(0.75)),
@@ -76,7 +78,7 @@ pub static ENTRIES: [ScoreboardEntry; 24] = [
     },
     ScoreboardEntry {
         result_name: "client crate, 1 queue",
-        ..entry(19, CATCH_UP, "reading from disk, Rust client", AtLeast(0.75))
+        ..entry(19, CATCH_UP, "reading from disk, Rust client", AtLeast(0.9))
     },
     ScoreboardEntry {
         result_name: "pop",

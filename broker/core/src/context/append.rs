@@ -81,6 +81,9 @@ impl ShardContext {
         if let Some(segment) = new_segment {
             self.sealing.note_queue_in_segment(segment, slot);
         }
+        if durable {
+            self.unflushed_readers.require_flush_until(end);
+        }
         self.notify_queue_waiters(slot, end, durable);
     }
 
@@ -99,7 +102,7 @@ impl ShardContext {
         if waiting.is_empty() {
             return;
         }
-        if !durable {
+        if !durable && !waiting.iter().all(|waiter| self.unflushed_readers.contains(waiter)) {
             self.sync_target = end;
         }
         let appended = &mut self.appended_pop_slots;

@@ -21,6 +21,7 @@ pub(crate) mod repairs;
 mod responses;
 pub(crate) mod role;
 mod trash;
+mod unflushed;
 
 use crate::attempts::AttemptWindowsByGroupTopic;
 use crate::calls::runner::FunctionRunner;
@@ -99,6 +100,7 @@ pub(crate) struct ShardContext {
     pub(crate) has_durable_writes_on_disk: bool,
     /// A consumer waits until the log is durable up to this position.
     pub(crate) sync_target: u64,
+    pub(crate) unflushed_readers: unflushed::UnflushedReaders,
     pub(crate) stopping: bool,
     /// The format that the log needs.
     pub(crate) format: DataFormat,

@@ -92,6 +92,8 @@ pub(crate) struct PendingFetch {
     pub(crate) is_for_queue_move: bool,
     /// With `only_unowned_queues`: its consumer is told of resets.
     pub(crate) follows_resets: bool,
+    /// It accepts ASYNC messages above the watermark.
+    pub(super) reads_unflushed: bool,
     pub(crate) queues: Vec<FetchQueueCursor>,
     /// The request's encoded queue list, if the next fetch may resume this one.
     pub(crate) encoded_queues: Vec<u8>,
@@ -142,6 +144,11 @@ pub(crate) struct PendingFetch {
 impl PendingFetch {
     pub(crate) fn is_reading(&self) -> bool {
         self.reading.is_some() || self.index_reads > 0 || self.window_reads > 0
+    }
+
+    /// Rate limits count only messages below the watermark.
+    pub(super) fn may_read_unflushed(&self) -> bool {
+        self.reads_unflushed && self.throttle.is_none()
     }
 
     /// When a rate limit allows the messages that it holds back.
@@ -210,6 +217,11 @@ impl PendingFetches {
             if !waiting.contains(&ConsumerWaiter::Fetch(fetch_id)) {
                 waiting.push(ConsumerWaiter::Fetch(fetch_id));
             }
+        }
+        if pending.may_read_unflushed() {
+            cx.unflushed_readers.insert(fetch_id);
+        } else if pending.reads_unflushed {
+            cx.unflushed_readers.remove(fetch_id);
         }
         (pending.filter_work, pending.has_waited, pending.bypasses_tail) = (0, true, false);
         pending.times_queued = 0;
@@ -338,6 +350,9 @@ pub(super) fn stop_waiting(cx: &mut ShardContext, fetch_id: u64, pending: &mut P
             .at_mut(cursor.slot)
             .waiters
             .retain(|waiting| *waiting != ConsumerWaiter::Fetch(fetch_id));
+    }
+    if pending.reads_unflushed {
+        cx.unflushed_readers.remove(fetch_id);
     }
     pending.has_waited = false;
 }

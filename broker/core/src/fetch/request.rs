@@ -57,6 +57,7 @@ impl PendingFetches {
         pending.verifies_records = request.checked();
         pending.only_unowned_queues = request.unowned();
         pending.is_for_queue_move = request.moving();
+        pending.reads_unflushed = request.unflushed() && !request.moving() && cx.is_unreplicated();
         pending.follows_resets = pending.only_unowned_queues && request.follows_resets();
         decode_filters(cx, &request, &mut pending.filters)?;
         if !self.try_reuse_last_fetch(cx, &mut pending, &queues) {

@@ -8,7 +8,7 @@ use crate::filter::MessageFilter;
 use crate::index::IndexEntry;
 use crate::interface::{Action, BlockSlice, LogBlock, Outbox};
 use crate::peer::QueueId;
-use crate::queue::locate::{LocateResult, locate, record_position};
+use crate::queue::locate::{LocateResult, end_offset_before, locate, record_position};
 use crate::reads::record_slices::{is_intact, slice_record};
 use crate::state::ShardState;
 use ringmq_schema::consume::{FetchAnswer, FetchAnswerArgs, FetchedQueue, OffsetRange};
@@ -86,6 +86,8 @@ pub(crate) fn gather_records(
     let source_range = source.range(cx.log.tail.start());
     let changes = cx.indexes.generation() as u32;
     let verify_payloads = cx.repairs.has_replicas | pending.is_for_queue_move;
+    let reads_unflushed = pending.may_read_unflushed() && matches!(source, RecordSource::TailCache);
+    let unflushed_end = if reads_unflushed { cx.unflushed_readable_end() } else { None };
     for index in (rotation..pending.queues.len()).chain(0..rotation) {
         let PendingFetch { queues: all, filters, filter_work: work, next_offsets: passed, .. } =
             &mut *pending;
@@ -101,8 +103,12 @@ pub(crate) fn gather_records(
             ..
         } = cx;
         let queue = queues.at(cursor.slot);
-        if queue.visible_end < queue.next {
-            cx.sync_target = log.appended();
+        let mut end = queue.visible_end;
+        if end < queue.next {
+            match unflushed_end {
+                Some(position) => end = end_offset_before(queue, log, position),
+                None => cx.sync_target = log.appended(),
+            }
         }
         let filter = cursor.filter_number.checked_sub(1).map(|n| &filters[usize::from(n)]);
         // Fast path: of thousands of queues most have nothing in `source`.
@@ -120,7 +126,7 @@ pub(crate) fn gather_records(
         let mut corrupt_at = None;
         let mut awaits_repair = false;
         let mut skipped = 0;
-        'queue: while offset < queue.visible_end {
+        'queue: while offset < end {
             let known;
             let located = locate(queues, log, index_pages, scratch, cursor.slot, offset, u32::MAX);
             let (base, entries) = match (located, source) {
@@ -151,7 +157,7 @@ pub(crate) fn gather_records(
                     break;
                 }
             };
-            let visible_count = usize::try_from(queue.visible_end - offset).unwrap_or(usize::MAX);
+            let visible_count = usize::try_from(end - offset).unwrap_or(usize::MAX);
             let mut entries = &entries[..entries.len().min(visible_count)];
             while let Some((entry, rest)) = entries.split_first() {
                 entries = rest;

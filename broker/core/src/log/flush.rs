@@ -5,6 +5,7 @@ use crate::interface::{Action, BLOCK_BYTES, Now, Outbox};
 use crate::log::Log;
 use crate::log::unit::{OpenUnit, UnitWriteState};
 use crate::position::LogPosition;
+use std::ops::Range;
 
 impl Log {
     /// Marks the units of a completed write as written.
@@ -91,6 +92,17 @@ impl Log {
             }
         }
         self.progress.advance_watermark(watermark);
+    }
+
+    /// The queues with records in the units that are not durable and end within `positions`, or at
+    /// their end.
+    pub(crate) fn queue_slots_of_unflushed_units(
+        &self,
+        positions: Range<u64>,
+    ) -> impl Iterator<Item = u32> {
+        let first = self.units.partition_point(|unit| unit.end() <= positions.start);
+        let units = self.units.range(first..).take_while(move |unit| unit.end() <= positions.end);
+        units.flat_map(|unit| unit.touched_queues.iter().map(|(slot, _)| *slot))
     }
 
     /// Begins a sync if anything needs one: durable records that follow plain ones, a waiting

@@ -34,7 +34,7 @@ use crate::clock::JumpGuardedWallClock;
 use crate::config::ShardConfig;
 use crate::index::{IndexLayout, LogOrderRow, NO_QUEUE, PLACE_BYTES, SegmentIndexRows, TimerRow};
 use crate::interface::{
-    AppendStamp, BLOCK_BYTES, LogBlock, Memory, Now, Outbox, TailCacheAllowance,
+    AppendStamp, BLOCK_BYTES, Block, LogBlock, Memory, Now, Outbox, TailCacheAllowance,
 };
 use crate::log::progress::LogProgress;
 use crate::log::staging::StagingTracker;
@@ -429,7 +429,7 @@ impl Log {
         out: &mut Outbox,
         patch: impl FnMut(&mut RecordHeader, u32, RecordPlacement),
     ) -> (u64, u64) {
-        let copy_record = |block: &mut LogBlock, at, header: &mut RecordHeader, record: &[u8]| {
+        let copy_record = |block: &mut dyn Block, at, header: &mut RecordHeader, record: &[u8]| {
             header.update_checksum();
             block.put(at, header.as_bytes());
             block.put(at + HEADER_BYTES, &record[HEADER_BYTES..]);
@@ -451,10 +451,11 @@ impl Log {
         out: &mut Outbox,
         patch: impl FnMut(&mut RecordHeader, u32, RecordPlacement),
     ) -> Result<(u64, u64), u32> {
-        let copy_verified = |block: &mut LogBlock, at, header: &mut RecordHeader, record: &[u8]| {
-            block.put_record(at, record, &AppendStamp::from_header(header))
-                == header.payload_checksum.get()
-        };
+        let copy_verified =
+            |block: &mut dyn Block, at, header: &mut RecordHeader, record: &[u8]| {
+                block.put_record(at, record, &AppendStamp::from_header(header))
+                    == header.payload_checksum.get()
+            };
         self.append_with(records, durable, touched, now, out, patch, copy_verified)
     }
 
@@ -470,7 +471,7 @@ impl Log {
         now: Now,
         out: &mut Outbox,
         mut patch: impl FnMut(&mut RecordHeader, u32, RecordPlacement),
-        copy: impl Fn(&mut LogBlock, usize, &mut RecordHeader, &[u8]) -> bool,
+        copy: impl Fn(&mut dyn Block, usize, &mut RecordHeader, &[u8]) -> bool,
     ) -> Result<(u64, u64), u32> {
         debug_assert!(records.len().is_multiple_of(record::ALIGNMENT) && !records.is_empty());
         self.ensure_unit_space(records.len(), now, out);
@@ -482,6 +483,7 @@ impl Log {
         let end = start + records.len();
         let first = open.position + start as u64;
         let before = self.rows.savepoint();
+        let block = &mut *open.block;
         let mut at = 0;
         let mut index = 0;
         while at < records.len() {
@@ -493,7 +495,7 @@ impl Log {
             let place = placement_of(&self.rows, &header);
             patch(&mut header, self.active, place);
             index_record(&mut self.rows, slot, &header, &records[at..next]);
-            if !copy(&mut open.block, start + at, &mut header, &records[at..next]) {
+            if !copy(block, start + at, &mut header, &records[at..next]) {
                 // The bytes that were copied lie after the used part, and are overwritten.
                 self.rows.roll_back(before);
                 return Err(index);

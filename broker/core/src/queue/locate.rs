@@ -175,3 +175,14 @@ pub(crate) fn entry_pages(
     let count = rows.div_ceil(IndexSection::Entries.rows_per_page()).min(max);
     IndexPageRange { segment_base: base, first_page: spot.page, count }
 }
+
+/// The offset after a queue's last record before a position at or above the watermark.
+pub(crate) fn end_offset_before(queue: &super::Queue, log: &Log, position: u64) -> u64 {
+    let unflushed = queue.memory_chunks.iter().rev();
+    let end = unflushed.take_while(|chunk| chunk.end() > queue.visible_end).find_map(|chunk| {
+        let base = log.segment_by_number(chunk.segment)?.base;
+        let count = chunk.entries().partition_point(|it| record_position(base, it) < position);
+        (count > 0).then_some(chunk.first_offset + count as u64)
+    });
+    end.unwrap_or(0).max(queue.visible_end)
+}

@@ -671,6 +671,7 @@ impl Shard {
             queue.visible_end = offset.min(queue.next).max(queue.visible_end);
             woken.append(&mut queue.waiters);
         });
+        self.cx.wake_unflushed_readers(&mut woken);
         self.cx.open_staging_ring_if_needed(out);
         self.run_deferred_steps(out);
         let appended = self.cx.log.appended();

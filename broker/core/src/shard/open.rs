@@ -373,6 +373,7 @@ impl Shard {
                 can_transfer: true,
                 has_durable_writes_on_disk: false,
                 sync_target: 0,
+                unflushed_readers: Default::default(),
                 stopping: false,
                 format: config.format,
                 lowest_slave_format: None,

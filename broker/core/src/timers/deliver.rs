@@ -158,6 +158,7 @@ fn append_timer_as_message(
             enter(header, segment, put);
         });
     cx.finish_append(slot, begun, end, durable);
+    cx.unflushed_readers.require_flush_until(end);
     cx.state.fire_timer(key, id);
     cx.track_compacted_key(position, record);
     let late_ms = cx.delay_clock.wall_ms.saturating_sub(key.due_ms).max(0) as u64;

@@ -1,6 +1,6 @@
 //! Plans a consumer's fetches, and adds the records of their responses.
 
-use super::{AssignmentId, FetchBuffer, FetchBufferState};
+use super::{AssignmentId, FetchBuffer, FetchBufferState, QueueAssignment};
 use crate::connection::ResponseFrame;
 use crate::consumer::budget::decoded_bytes;
 use crate::consumer::queue_buffer::{ParentWait, QueueBuffer, is_intact};
@@ -170,6 +170,9 @@ impl FetchBuffer {
         let mut fenced = Vec::new();
         let mut guard = self.lock();
         let state = &mut *guard;
+        if self.reads_unflushed {
+            state.note_unflushed_ranges(plan.token, &queues, &table);
+        }
         let live = |state: &FetchBufferState, id: &AssignmentId| {
             state
                 .assigned_queues
@@ -278,6 +281,26 @@ impl FetchBuffer {
             self.unassign(*id);
         }
         Ok(fenced)
+    }
+}
+
+impl FetchBufferState {
+    fn note_unflushed_ranges(
+        &mut self,
+        token: u64,
+        ids: &HashMap<(u32, u32), AssignmentId>,
+        table: &FetchAnswer<'_>,
+    ) {
+        for fetched in table.queues().into_iter().flatten().filter(|it| it.status() == 0) {
+            if let Some(id) = ids.get(&(fetched.topic(), fetched.queue()))
+                && let Some(held) = self.assigned_queues.get(id)
+                && held.in_flight_fetch_token == Some(token)
+            {
+                let QueueAssignment { queue, place, .. } = &held.assignment;
+                let ranges = self.unflushed_by_broker.entry(Arc::clone(&place.broker)).or_default();
+                ranges.update(queue, place.shard, table.epoch(), fetched);
+            }
+        }
     }
 }
 

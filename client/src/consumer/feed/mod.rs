@@ -38,6 +38,7 @@ use super::missed::{Missed, MissedCause, MissedListener};
 use super::progress::InheritedAttempts;
 use super::queue_buffer::{ConsumePosition, ParentWait, QueueBuffer};
 use super::queue_callbacks::{QueueCallbacks, QueueNotifier};
+use super::unflushed::{QueueOnBroker, UnflushedRanges};
 use crate::error::Error;
 use crate::filter::Filter;
 use crate::queues::BrokerShard;
@@ -107,6 +108,7 @@ struct FetchBufferState {
     /// For each broker, the incarnation in which the positions in its queues are valid; see
     /// `broker_restarts`.
     incarnation_by_broker: HashMap<Arc<str>, u64>,
+    unflushed_by_broker: HashMap<Arc<str>, UnflushedRanges>,
     /// Queues that were lost during a replay: a seek had moved them before their committed offset.
     queues_lost_during_replay: Vec<Arc<Queue>>,
     /// Why a broker permanently rejects a fetch: a filter with too many tags, for example. The next
@@ -198,6 +200,8 @@ impl FetchBufferState {
 pub(super) struct FetchBuffer {
     state: Mutex<FetchBufferState>,
     pub(super) limits: BufferLimits,
+    /// Fetches accept ASYNC messages that are not durable.
+    pub(super) reads_unflushed: bool,
     /// Records of a queue are delivered one at a time, or one for each message group.
     pub(super) orderly: bool,
     /// Called with the state unlocked.
@@ -225,6 +229,7 @@ impl FetchBuffer {
         FetchBuffer {
             state: Mutex::default(),
             limits,
+            reads_unflushed: false,
             orderly,
             on_missed,
             notifier: QueueNotifier::default(),
@@ -238,6 +243,22 @@ impl FetchBuffer {
 
     pub(super) fn with_callbacks(self, callbacks: QueueCallbacks) -> FetchBuffer {
         FetchBuffer { notifier: QueueNotifier::new(callbacks), ..self }
+    }
+
+    pub(super) fn with_unflushed_reads(self, reads_unflushed: bool) -> FetchBuffer {
+        FetchBuffer { reads_unflushed, ..self }
+    }
+
+    /// Returns what was read from a broker before the flush. That is final: responses that its last
+    /// incarnation has sent are ignored from here on.
+    pub(super) fn seal_unflushed_ranges(&self, broker: &str) -> UnflushedRanges {
+        let mut state = self.lock();
+        for held in state.assigned_queues.values_mut() {
+            if self.reads_unflushed && &*held.assignment.place.broker == broker {
+                held.in_flight_fetch_token = None;
+            }
+        }
+        state.unflushed_by_broker.get(broker).cloned().unwrap_or_default()
     }
 
     fn lock(&self) -> MutexGuard<'_, FetchBufferState> {
@@ -324,6 +345,7 @@ impl FetchBuffer {
         previous_incarnation: Option<u64>,
         incarnation: u64,
         end_offsets_at_start: &HashMap<AssignmentId, u64>,
+        truncated: &BTreeMap<QueueOnBroker, Missed>,
     ) -> Vec<Missed> {
         let mut guard = self.lock();
         let state = &mut *guard;
@@ -337,24 +359,26 @@ impl FetchBuffer {
             return Vec::new();
         }
         state.incarnation_by_broker.insert(Arc::clone(broker), incarnation);
-        let mut missed = Vec::new();
-        let is_lost = |(id, held): &(&AssignmentId, &QueueBuffer)| {
-            end_offsets_at_start
-                .get(id)
-                .is_some_and(|end| on_broker(held) && held.next_fetch_offset > *end)
-        };
-        let lost: Vec<AssignmentId> =
-            state.assigned_queues.iter().filter(is_lost).map(|(id, _)| *id).collect();
+        state.unflushed_by_broker.remove(broker);
+        let mut missed = Vec::from_iter(truncated.values().cloned());
+        let mut lost = Vec::new();
+        for (id, held) in state.assigned_queues.iter().filter(|(_, held)| on_broker(held)) {
+            held.fetch_waker.notify_one();
+            let key = (held.assignment.topic_id, held.assignment.queue.number_on_host());
+            let reported = truncated.get(&key).map_or(u64::MAX, |it| it.offsets.start);
+            let end = end_offsets_at_start[id].min(reported);
+            if held.next_fetch_offset > end {
+                lost.push((*id, end, held.next_fetch_offset.min(reported)));
+            }
+        }
         let mut revoked = Vec::new();
-        for id in lost {
-            let (Some(end), Some(mut held)) =
-                (end_offsets_at_start.get(&id), state.remove_queue(id))
-            else {
-                continue;
-            };
+        for (id, end, unreported_end) in lost {
+            let Some(mut held) = state.remove_queue(id) else { continue };
             missed.extend(held.take_corrupt());
-            missed.push(held.missed(*end..held.next_fetch_offset, MissedCause::Lost));
-            let start = ConsumePosition::new(held.position().offset.min(*end));
+            if end < unreported_end {
+                missed.push(held.missed(end..unreported_end, MissedCause::Lost));
+            }
+            let start = ConsumePosition::new(held.position().offset.min(end));
             // A revoked queue goes to another member, which starts at the committed offset.
             if held.revoked {
                 revoked.push(held.assignment.queue);

@@ -82,7 +82,13 @@ fn first_record() -> Record {
 fn buffer_with_queue(orderly: bool) -> FetchBuffer {
     let limits = BufferLimits { queue_records: 100, queue_bytes: 1 << 20, budget_bytes: 1 << 20 };
     let feed = FetchBuffer::new(limits, orderly, MissedListener::default());
-    feed.apply_broker_incarnation(&assignment().place.broker, None, 0, &HashMap::new());
+    feed.apply_broker_incarnation(
+        &assignment().place.broker,
+        None,
+        0,
+        &HashMap::new(),
+        &Default::default(),
+    );
     let start = ConsumePosition::new(0);
     feed.add_queue(assignment(), 0, start, Some(start), Arc::new(Notify::new()));
     feed

@@ -74,6 +74,8 @@ pub(super) struct MessageHistory {
     /// The message must survive any crash: a consumer saw it, or its acknowledgement is older than
     /// the flush interval.
     pub(super) is_durable: bool,
+    /// A consumer saw it before the flush, in this incarnation. It must survive `kill -9`.
+    was_read_unflushed: bool,
     /// The message may have been lost in a power failure although its offset is below the queue's
     /// end, which corruption may have moved.
     pub(super) may_be_lost: bool,
@@ -95,6 +97,7 @@ pub(super) struct MessageHistory {
 impl MessageHistory {
     pub(super) fn must_survive(&self, kind: CrashKind) -> bool {
         self.is_durable
+            || self.was_read_unflushed && kind == CrashKind::Kill
             || self.state == MessageState::Acknowledged
                 && (self.sent.sync || kind == CrashKind::Kill)
     }
@@ -203,6 +206,7 @@ impl MessageJournal {
             was_acknowledged: false,
             acknowledged_us: None,
             is_durable: false,
+            was_read_unflushed: false,
             may_be_lost: false,
             unaudited_below_offset: 0,
             timer_position: None,
@@ -353,6 +357,26 @@ impl MessageJournal {
             ));
         }
         Ok(())
+    }
+
+    /// Checks a record above the high watermark (promise: unflushed).
+    pub fn check_received_unflushed(&mut self, record: &ReceivedRecord) -> CheckResult {
+        let Some(index) = self.index_of(&record.message_id) else {
+            return violation(format!("an unflushed record that no producer sent: {record:?}"));
+        };
+        let message = &mut self.messages[index as usize];
+        let sent = &message.sent;
+        if record.is_corrupt
+            || (sent.queue, sent.payload_checksum) != (record.queue, record.payload_checksum)
+            || sent.sync
+            || sent.is_half
+            || message.timer_position.is_some()
+            || matches!(message.state, MessageState::Rejected | MessageState::LostInRestart)
+        {
+            return violation(format!("{record:?} is visible before the flush: {message:?}"));
+        }
+        message.was_read_unflushed = true;
+        self.bind_offset(index, record.offset)
     }
 
     /// Sets whether a half message must be invisible to consumers.
@@ -645,6 +669,8 @@ impl MessageJournal {
                 // A message stays in doubt until a consumer sees it.
                 let in_doubt =
                     message.may_be_lost && !message.is_durable || !message.must_survive(kind);
+                let must_survive = message.must_survive(kind);
+                message.was_read_unflushed = false;
                 if (offset as u64) < *end
                     && in_doubt
                     && may_grow
@@ -675,7 +701,7 @@ impl MessageJournal {
                     continue;
                 }
                 // promise: ack-is-durable
-                if message.must_survive(kind) {
+                if must_survive {
                     return violation(format!(
                         "after {kind:?} queue {key:?} ends at {end}; missing is message {index}, {message:?}"
                     ));

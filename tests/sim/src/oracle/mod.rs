@@ -240,7 +240,7 @@ impl Oracle {
                 violation(format!("garbage was taken: {:?}, {response:?}", pending.intent))
             }
             (
-                RequestIntent::Fetch { group, targets, max_bytes, max_records },
+                RequestIntent::Fetch { group, targets, max_bytes, max_records, reads_unflushed },
                 ParsedResponse::Fetched(queues),
             ) => {
                 let total: usize = queues.iter().map(|q| q.records.len()).sum();
@@ -258,7 +258,7 @@ impl Oracle {
                 self.liveness.check_fetch_progress(pending, targets, queues)?;
                 let known = pending.watermarks_at_response_start.as_ref();
                 for queue in queues {
-                    self.check_fetched(targets, queue, known, disk)?;
+                    self.check_fetched(targets, queue, known, *reads_unflushed, disk)?;
                     if queue.status == Status::Ok {
                         self.liveness.mark_readable(queue.queue, queue.high_watermark, when.at_us);
                     }
@@ -481,6 +481,7 @@ impl Oracle {
         targets: &[FetchTarget],
         fetched: &QueueFetchResult,
         known: Option<&BTreeMap<QueueKey, u64>>,
+        reads_unflushed: bool,
         disk: &SimDisk,
     ) -> CheckResult {
         let Some(requested) = targets.iter().find(|targets| targets.queue == fetched.queue) else {
@@ -512,20 +513,24 @@ impl Oracle {
         }
         let mut next = requested.offset;
         for record in &fetched.records {
-            if record.queue != fetched.queue || record.offset >= fetched.high_watermark {
+            let is_unflushed = record.offset >= fetched.high_watermark;
+            if record.queue != fetched.queue || is_unflushed && !reads_unflushed {
                 return violation(format!("{record:?} in an answer for {fetched:.200?}"));
             }
             self.check_skipped_by_filter(requested, next, record.offset)?;
             match self.retries.is_retry_id(&record.message_id) {
+                _ if is_unflushed => self.messages.check_received_unflushed(record)?,
                 true => self.retries.check_redelivery(record, disk)?,
                 false => self.messages.check_received(record, disk)?,
             }
+            self.summary.seen_unflushed += u64::from(is_unflushed);
             self.check_matches_filter(requested.filter, record)?;
             self.summary.seen += 1;
             next = record.offset + 1;
         }
         if fetched.next_offset < next
             || fetched.next_offset > fetched.high_watermark.max(requested.offset)
+                && !reads_unflushed
         {
             let reported = fetched.next_offset;
             let end = fetched.high_watermark;

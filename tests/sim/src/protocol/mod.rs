@@ -104,6 +104,7 @@ pub enum RequestIntent {
         targets: Vec<FetchTarget>,
         max_bytes: u32,
         max_records: u32,
+        reads_unflushed: bool,
     },
     Commit {
         group: u32,

@@ -21,9 +21,17 @@ use ringmq_schema::timer::{Recall, RecallArgs};
 pub struct RequestBuilder {
     frames: FrameBuilder,
     correlation: u64,
+    /// Of three fetches, this many accept messages that are not durable.
+    unflushed_in_three: u64,
 }
 
 impl RequestBuilder {
+    /// Depending on the seed, all fetches, a third or none accept messages that are not durable.
+    pub fn with_unflushed_reads(seed: u64) -> RequestBuilder {
+        let unflushed_in_three = [3, 1, 0][(seed % 3) as usize];
+        RequestBuilder { unflushed_in_three, ..RequestBuilder::default() }
+    }
+
     /// A request with the table that `build` makes and a copy of `run`.
     #[allow(clippy::too_many_arguments)]
     pub fn request<T>(
@@ -110,11 +118,17 @@ impl RequestBuilder {
         max_records: u32,
         targets: Vec<FetchTarget>,
     ) -> SimRequest {
-        let intent =
-            RequestIntent::Fetch { group, targets: targets.clone(), max_bytes, max_records };
         // Every fourth fetch is `checked`, so an unreadable batch is eventually fetched again with
         // the broker's verification.
         let correlation = self.correlation + 1;
+        let reads_unflushed = correlation % 3 < self.unflushed_in_three;
+        let intent = RequestIntent::Fetch {
+            group,
+            targets: targets.clone(),
+            max_bytes,
+            max_records,
+            reads_unflushed,
+        };
         let mut request = self.request(Opcode::Fetch, shard, false, &[], intent, |fbb| {
             let mut selectors = Vec::new();
             let mut queues = Vec::new();
@@ -149,7 +163,7 @@ impl RequestBuilder {
                 queues,
                 filters,
                 checked: correlation.is_multiple_of(4),
-                unowned: false,
+                unflushed: reads_unflushed,
                 ..Default::default()
             };
             consume::Fetch::create(fbb, &args)

@@ -183,7 +183,7 @@ impl SingleBrokerSimulation {
             connections: BTreeMap::new(),
             clients: create_clients(&plan, &mut random),
             oracle: Oracle::new(random.next_u64(), &plan),
-            requests: RequestBuilder::default(),
+            requests: RequestBuilder::with_unflushed_reads(seed),
             pending: BTreeMap::new(),
             peers: BTreeMap::new(),
             topics: BTreeMap::new(),

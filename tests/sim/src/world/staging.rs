@@ -88,7 +88,7 @@ impl SingleBrokerSimulation {
         };
         let waits = |fetch: &TrackedRequest| {
             (1..send.delivered_event).contains(&fetch.delivered_event)
-                && matches!(&fetch.intent, RequestIntent::Fetch { targets: wanted, .. }
+                && matches!(&fetch.intent, RequestIntent::Fetch { targets: wanted, reads_unflushed: false, .. }
                     if wanted.iter().any(|it| it.queue == *queue && it.offset == *base))
         };
         if *base != NO_OFFSET && self.pending.values().any(waits) {

@@ -53,7 +53,9 @@ pub async fn execute(topic: impl Topic, request: GeneratorRequest) -> Result<Gen
         GeneratorRequest::Create => {
             load.topic.create().await.map(|()| GeneratorResponse::default())
         }
-        GeneratorRequest::Delete | GeneratorRequest::Subscribe => {
+        GeneratorRequest::Delete
+        | GeneratorRequest::Subscribe
+        | GeneratorRequest::ReadUnflushed => {
             bail!("{request:?} is not for this broker")
         }
         GeneratorRequest::CountStored => {

@@ -16,6 +16,7 @@ use anyhow::{Context as _, ensure};
 use ringmq_bench::goals::peers::protocol::{self, CALLERS, GeneratorRequest, GeneratorResponse};
 use std::collections::HashMap;
 use std::fs::DirEntry;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 /// RocketMQ indexes messages after it has acknowledged them.
@@ -62,19 +63,24 @@ pub struct BrokerUnderTest {
 }
 
 impl BrokerUnderTest {
-    /// Starts a peer, or RingMQ.
+    /// Starts a peer. Without one, RingMQ: the servers in the directory `release`, or those of this build.
     pub fn start(
         env: &BenchEnv,
         peer: Option<&InstalledComparedBroker>,
+        release: Option<&Path>,
         setup: DurabilitySetup,
     ) -> anyhow::Result<BrokerUnderTest> {
         let dir = env.temp_dir()?;
         let home = dir.path().canonicalize()?;
         let driver: Box<dyn LoadDriver> = match peer {
             Some(peer) => Box::new(peer.start(&home, setup)?),
-            None => Box::new(native::RingmqDriver::start(&home, setup)?),
+            None => Box::new(native::RingmqDriver::start(&home, release, setup)?),
         };
-        let name = peer.map_or("RingMQ", |peer| &peer.name).to_owned();
+        let name = peer
+            .map_or(if release.is_some() { "the earlier release" } else { "RingMQ" }, |peer| {
+                &peer.name
+            })
+            .to_owned();
         let peer = peer.map(|installed| installed.peer);
         Ok(BrokerUnderTest { peer, name, driver, acked_count_by_topic: HashMap::new(), dir })
     }
@@ -123,6 +129,7 @@ impl BrokerUnderTest {
             GeneratorRequest::Create
             | GeneratorRequest::Delete
             | GeneratorRequest::Subscribe
+            | GeneratorRequest::ReadUnflushed
             | GeneratorRequest::CountStored
             | GeneratorRequest::Read(_) => return Ok(response),
         };

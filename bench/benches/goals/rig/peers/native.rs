@@ -8,6 +8,7 @@ use crate::rig::server::{self, ServerProcess};
 use anyhow::ensure;
 use bytes::Bytes;
 use ringmq::{Client, ConsumeFrom, Filter, Message, Producer, PullConsumer, TopicSpec};
+use std::collections::HashSet;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -17,12 +18,17 @@ use tokio::runtime::Runtime;
 pub struct RingmqDriver {
     producer: Producer,
     client: Client,
+    unflushed_topics: HashSet<String>,
     runtime: Runtime,
     _servers: Vec<ServerProcess>,
 }
 
 impl RingmqDriver {
-    pub fn start(home: &Path, setup: DurabilitySetup) -> anyhow::Result<RingmqDriver> {
+    pub fn start(
+        home: &Path,
+        release: Option<&Path>,
+        setup: DurabilitySetup,
+    ) -> anyhow::Result<RingmqDriver> {
         let namesrv = server::start_namesrv()?;
         let address = namesrv.address("listen")?;
         let mut servers: Vec<ServerProcess> = Vec::new();
@@ -30,6 +36,7 @@ impl RingmqDriver {
             let mut options = server::BrokerLaunchOptions::new(&home.join(format!("data-{id}")));
             options.namesrv = Some(address);
             options.has_one_shard = false;
+            options.release = release.map(Path::to_owned);
             options.flags = match (setup, servers.first()) {
                 (DurabilitySetup::Durable, _) => Vec::new(),
                 (DurabilitySetup::Async, _) => vec!["--flush=async".to_owned()],
@@ -66,7 +73,13 @@ impl RingmqDriver {
         // Slaves end first, so that they do not report the loss of their master.
         servers.reverse();
         servers.push(namesrv);
-        Ok(RingmqDriver { producer, client, runtime, _servers: servers })
+        Ok(RingmqDriver {
+            producer,
+            client,
+            unflushed_topics: HashSet::new(),
+            runtime,
+            _servers: servers,
+        })
     }
 }
 
@@ -80,9 +93,14 @@ impl LoadDriver for RingmqDriver {
             self.runtime.block_on(create_idle_group_at_start(&self.client, topic, topic))?;
             return Ok(GeneratorResponse::default());
         }
+        if request == GeneratorRequest::ReadUnflushed {
+            self.unflushed_topics.insert(topic.to_owned());
+            return Ok(GeneratorResponse::default());
+        }
+        let reads_unflushed = self.unflushed_topics.contains(topic);
         let client = self.client.clone();
         let producer = self.producer.clone();
-        let topic = RingmqTopic { client, producer, name: topic.into() };
+        let topic = RingmqTopic { client, producer, name: topic.into(), reads_unflushed };
         self.runtime.block_on(load::execute(topic, request))
     }
 }
@@ -92,6 +110,7 @@ struct RingmqTopic {
     client: Client,
     producer: Producer,
     name: Arc<str>,
+    reads_unflushed: bool,
 }
 
 impl Topic for RingmqTopic {
@@ -119,6 +138,7 @@ impl Topic for RingmqTopic {
 
     async fn consumer(&self) -> anyhow::Result<PullConsumer> {
         let builder = self.client.pull_consumer(&*self.name).from(ConsumeFrom::First);
+        let builder = if self.reads_unflushed { builder.read_unflushed() } else { builder };
         Ok(builder.subscribe(&*self.name, Filter::all()).build().await?)
     }
 }
