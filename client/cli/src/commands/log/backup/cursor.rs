@@ -15,6 +15,9 @@ use ringmq_terminal::failure::CommandError;
 use super::super::directory::{ShardDirectory, read_error};
 use super::super::segment_reader::SegmentReader;
 
+/// The longest read. A durable write of the broker waits on the disk behind it.
+const READ_BYTES_MAX: usize = 128 << 10;
+
 pub(super) struct SegmentCursor {
     file: DirectIoSegmentFile,
     walker: LogWalker,
@@ -42,7 +45,7 @@ impl SegmentCursor {
         // Not every file system has direct I/O.
         let _ = rustix::fs::fcntl_setfl(&reader.file, rustix::fs::OFlags::DIRECT);
         Ok(Some(SegmentCursor {
-            file: DirectIoSegmentFile { reader, buffer: Vec::new() },
+            file: DirectIoSegmentFile { reader, buffer: vec![0; READ_BYTES_MAX + BLOCK_BYTES] },
             walker: LogWalker::new(shard_dir.log_identity, VerifyLevel::Everything),
             base_position: segment.base,
             end_position: segment_range(segment).end,
@@ -109,12 +112,12 @@ impl SegmentCursor {
 
 impl DirectIoSegmentFile {
     fn read(&mut self, position: u64, out: &mut [u8]) -> bool {
-        if self.buffer.len() < out.len() + BLOCK_BYTES {
-            self.buffer = vec![0; out.len() + BLOCK_BYTES];
-        }
         let start = self.buffer.as_ptr().align_offset(BLOCK_BYTES);
-        let aligned = &mut self.buffer[start..][..out.len()];
-        self.reader.read(position, aligned).map(|()| out.copy_from_slice(aligned)).is_ok()
+        let positions = (position..).step_by(READ_BYTES_MAX);
+        out.chunks_mut(READ_BYTES_MAX).zip(positions).all(|(part, position)| {
+            let aligned = &mut self.buffer[start..][..part.len()];
+            self.reader.read(position, aligned).map(|()| part.copy_from_slice(aligned)).is_ok()
+        })
     }
 }
 

@@ -296,8 +296,14 @@ pub(super) fn unknown_format_error(store: &BackupStore) -> CommandError {
 }
 
 pub(super) fn sha256(content: &[u8]) -> String {
-    let digest = ring::digest::digest(&ring::digest::SHA256, content);
-    digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
+    /// A broker on the same CPU would otherwise wait for a whole time slice.
+    const BYTES_BETWEEN_YIELDS: usize = 128 << 10;
+    let mut digest = ring::digest::Context::new(&ring::digest::SHA256);
+    for part in content.chunks(BYTES_BETWEEN_YIELDS) {
+        digest.update(part);
+        std::thread::yield_now();
+    }
+    digest.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 pub(super) fn object_checksum(name: &str) -> &str {
