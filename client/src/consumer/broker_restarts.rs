@@ -46,9 +46,13 @@ impl QueueConsumer {
                 return Err(Error::new(ErrorKind::Unreachable, "fetch", text).on(&**broker));
             }
             let mut by_shard: BTreeMap<u16, Vec<FetchPosition>> = BTreeMap::new();
-            let unflushed = self.buffer.seal_unflushed_ranges(broker);
-            let truncated = unflushed.find_truncated(&control, self.background_rpc.timeout).await?;
-            for mut queue in self.buffer.fetch_positions(broker) {
+            let Some((positions, unflushed)) = self.buffer.final_positions(broker, known) else {
+                continue;
+            };
+            let is_held = |key| positions.iter().any(|it| (it.topic_id, it.queue) == key);
+            let timeout = self.background_rpc.timeout;
+            let truncated = unflushed.find_truncated(is_held, &control, timeout).await?;
+            for mut queue in positions {
                 // Only the loss of durable messages tells the broker that its log is an older copy.
                 if let Some(range) = unflushed.0.get(&(queue.topic_id, queue.queue)) {
                     queue.offset = queue.offset.min(range.offsets.start);
@@ -65,9 +69,7 @@ impl QueueConsumer {
                     );
                 }
             }
-            let missed =
-                self.buffer.apply_broker_incarnation(broker, known, incarnation, &ends, &truncated);
-            self.buffer.on_missed.notify(missed);
+            self.buffer.apply_broker_incarnation(broker, known, incarnation, &ends, &truncated);
         }
         Ok(())
     }

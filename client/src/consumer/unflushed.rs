@@ -4,11 +4,12 @@
 //! - an offset is remembered until a response shows that it is durable, or the broker has restarted.
 //!   That outlasts the queue's assignment, which a long outage ends;
 //! - a message that got a truncated offset has a later epoch than the response that had the old
-//!   one. So the search is exact, however often the broker has restarted.
+//!   one. So the search is exact, however often the broker has restarted;
+//! - if the broker cannot tell, a held queue counts as truncated and is read again. Nothing is skipped.
 
 use super::missed::{Missed, MissedCause};
-use crate::connection::{Connection, RequestHeader};
-use crate::error::{Error, ErrorKind, Result};
+use crate::connection::{Connection, RequestHeader, ResponseFrame};
+use crate::error::{ErrorKind, Result};
 use crate::types::Queue;
 use ringmq_schema::consume as wire;
 use ringmq_schema::error::Status;
@@ -59,23 +60,22 @@ impl UnflushedRanges {
     /// Asks a broker that has restarted which of the offsets it has truncated.
     pub(super) async fn find_truncated(
         &self,
+        is_held: impl Fn(QueueOnBroker) -> bool,
         connection: &Connection,
         timeout: Duration,
     ) -> Result<BTreeMap<QueueOnBroker, Missed>> {
         let mut truncated = BTreeMap::new();
         for (key, range) in &self.0 {
-            let Range { start: mut low, end: mut high } = range.offsets;
-            // The last offset comes first, because most restarts truncate nothing.
-            let mut probe = high - 1;
-            while low < high {
-                match range.has_survived(*key, probe, connection, timeout).await? {
-                    true => low = probe + 1,
-                    false => high = probe,
-                }
-                probe = low.midpoint(high);
-            }
-            let (queue, offsets) = (Queue::clone(&range.queue), low..range.offsets.end);
+            let search = TruncationSearch { key: *key, range, connection, timeout };
+            let found = match search.first_truncated_offset().await {
+                // The consumer's other queues on this broker must not wait for this one.
+                Err(error) if error.kind() == ErrorKind::Denied => None,
+                found => found?,
+            };
+            let Range { start, end } = range.offsets;
+            let offsets = found.unwrap_or(if is_held(*key) { start } else { end })..end;
             if !offsets.is_empty() {
+                let queue = Queue::clone(&range.queue);
                 truncated.insert(*key, Missed { queue, offsets, cause: MissedCause::Truncated });
             }
         }
@@ -83,39 +83,69 @@ impl UnflushedRanges {
     }
 }
 
-impl UnflushedRange {
-    /// Whether the offset has the message that was read, or can give no other message.
-    async fn has_survived(
-        &self,
-        (topic, queue): QueueOnBroker,
-        offset: u64,
-        connection: &Connection,
-        timeout: Duration,
-    ) -> Result<bool> {
-        let request = RequestHeader::new(Opcode::Fetch, OPERATION).shard(self.shard);
-        let call = connection.call(request, timeout, |fbb| {
-            let queues = [wire::FetchQueue::new(topic, queue, offset, 0, 0, 0)];
+/// The requests about one range.
+struct TruncationSearch<'a> {
+    key: QueueOnBroker,
+    range: &'a UnflushedRange,
+    connection: &'a Connection,
+    timeout: Duration,
+}
+
+impl TruncationSearch<'_> {
+    /// The end of the range if all of it has survived. `None`: the broker cannot tell.
+    async fn first_truncated_offset(&self) -> Result<Option<u64>> {
+        let Range { start: mut low, end: mut high } = self.range.offsets;
+        // The last offset comes first, because most restarts truncate nothing.
+        let mut probe = high - 1;
+        while low < high {
+            let response = self.fetch_one(probe).await?;
+            let table = response.read::<wire::FetchAnswer<'_>>(OPERATION)?;
+            let fetched = table.queues().into_iter().flatten().next();
+            let status = fetched.map_or(Status::Ok, |it| Status::from_code(it.status()));
+            let has_survived = match record::records(&response.records()).flatten().next() {
+                Some(found) => found.header.epoch.get() <= self.range.epoch,
+                None if status == Status::UnknownTopic => true,
+                None if status == Status::Ok => false,
+                None if status == Status::OffsetOutOfRange
+                    && fetched.is_some_and(|it| probe >= it.min_offset()) =>
+                {
+                    false
+                }
+                // The message has expired, is corrupt, or its queue is closed or has moved.
+                None if table.epoch().checked_sub(1) == Some(self.range.epoch) => {
+                    return Ok(self.end_at_broker_start().await?.filter(|end| *end >= low));
+                }
+                None => return Ok(None),
+            };
+            (low, high) = if has_survived { (probe + 1, high) } else { (low, probe) };
+            probe = low.midpoint(high);
+        }
+        Ok(Some(low))
+    }
+
+    async fn fetch_one(&self, offset: u64) -> Result<ResponseFrame> {
+        let request = RequestHeader::new(Opcode::Fetch, OPERATION).shard(self.range.shard);
+        let call = self.connection.call(request, self.timeout, |fbb| {
+            let queues = [wire::FetchQueue::new(self.key.0, self.key.1, offset, 0, 0, 0)];
             let queues = Some(fbb.create_vector(&queues));
             let args =
                 wire::FetchArgs { queues, max_records: 1, checked: true, ..Default::default() };
             wire::Fetch::create(fbb, &args)
         });
-        let response = match call.await {
-            // The consumer's other queues on this broker must not wait for this one.
-            Err(error) if error.kind() == ErrorKind::Denied => return Ok(true),
-            response => response?,
-        };
-        if let Some(found) = record::records(&response.records()).flatten().next() {
-            return Ok(found.header.epoch.get() <= self.epoch);
-        }
-        let table = response.read::<wire::FetchAnswer<'_>>(OPERATION)?;
-        let Some(fetched) = table.queues().into_iter().flatten().next() else { return Ok(false) };
-        match Status::from_code(fetched.status()) {
-            Status::OffsetOutOfRange => Ok(offset < fetched.min_offset()),
-            Status::Ok | Status::Corrupt => Ok(false),
-            status @ Status::ReadFailed => Err(Error::from_status(OPERATION, status)),
-            // The queue was deleted, closed or moved.
-            _ => Ok(true),
-        }
+        call.await
+    }
+
+    async fn end_at_broker_start(&self) -> Result<Option<u64>> {
+        let request = RequestHeader::new(Opcode::QueryOffsets, OPERATION).shard(self.range.shard);
+        let call = self.connection.call(request, self.timeout, |fbb| {
+            let queues = Some(fbb.create_vector(&[wire::QueueRef::new(self.key.0, self.key.1)]));
+            wire::QueryOffsets::create(
+                fbb,
+                &wire::QueryOffsetsArgs { queues, ..Default::default() },
+            )
+        });
+        let response = call.await?;
+        let table = response.read::<wire::QueryOffsetsAnswer<'_>>(OPERATION)?;
+        Ok(table.opened().into_iter().flatten().next())
     }
 }

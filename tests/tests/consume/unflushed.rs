@@ -154,6 +154,31 @@ fn a_consumer_that_misses_a_restart_is_told_the_truncated_offsets_and_gets_their
 }
 
 #[test]
+fn a_truncation_is_reported_although_the_queue_was_closed_or_purged_since() {
+    let close = "topic alter ticks --permission write";
+    for (command, restarts) in [(close, 1), (close, 2), ("topic purge ticks --yes", 1)] {
+        let mut broker = LazyBroker::start(1);
+        let mut consumer = SleepyConsumer::start(&broker);
+        broker.send(3);
+        broker.flush();
+        broker.send(4);
+        consumer.poll_number(&broker, 6);
+        broker.restart(true);
+        broker.send(9);
+        (1..restarts).for_each(|_| broker.restart(false));
+        broker.cluster.cli(command).eventually_succeeds();
+
+        consumer.poll_until(&broker, |view| !view.missed.is_empty());
+        let first = broker.take_missed().remove(0);
+        assert_eq!((first.offsets, first.cause), (3..7, MissedCause::Truncated), "{command}");
+        if command == close {
+            broker.cluster.cli("topic alter ticks --permission read-write").eventually_succeeds();
+            consumer.catch_up(&broker);
+        }
+    }
+}
+
+#[test]
 fn after_any_restarts_a_consumer_has_what_the_topic_has() {
     for seed in 0..ringmq_tests::rounds("RINGMQ_UNFLUSHED_SEEDS", 2, 20) {
         let mut random = SeededRng::new(seed);

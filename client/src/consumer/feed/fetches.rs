@@ -53,7 +53,7 @@ impl FetchBuffer {
     ) -> Result<FetchPlan, Option<Instant>> {
         let now = Instant::now();
         let mut state = self.lock();
-        if state.stopped {
+        if state.stopped || state.reports_in_progress > 0 {
             return Err(None);
         }
         state.last_assignment_id += 1;

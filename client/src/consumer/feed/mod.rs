@@ -108,6 +108,8 @@ struct FetchBufferState {
     /// For each broker, the incarnation in which the positions in its queues are valid; see
     /// `broker_restarts`.
     incarnation_by_broker: HashMap<Arc<str>, u64>,
+    /// While the user is told of lost offsets, their new messages are not fetched.
+    reports_in_progress: u32,
     unflushed_by_broker: HashMap<Arc<str>, UnflushedRanges>,
     /// Queues that were lost during a replay: a seek had moved them before their committed offset.
     queues_lost_during_replay: Vec<Arc<Queue>>,
@@ -249,18 +251,6 @@ impl FetchBuffer {
         FetchBuffer { reads_unflushed, ..self }
     }
 
-    /// Returns what was read from a broker before the flush. That is final: responses that its last
-    /// incarnation has sent are ignored from here on.
-    pub(super) fn seal_unflushed_ranges(&self, broker: &str) -> UnflushedRanges {
-        let mut state = self.lock();
-        for held in state.assigned_queues.values_mut() {
-            if self.reads_unflushed && &*held.assignment.place.broker == broker {
-                held.in_flight_fetch_token = None;
-            }
-        }
-        state.unflushed_by_broker.get(broker).cloned().unwrap_or_default()
-    }
-
     fn lock(&self) -> MutexGuard<'_, FetchBufferState> {
         self.state.lock().expect("no panic happens with the state locked")
     }
@@ -313,9 +303,23 @@ impl FetchBuffer {
         self.lock().incarnation_by_broker.get(broker).copied()
     }
 
-    /// Returns how far each queue of a broker was read.
-    pub(super) fn fetch_positions(&self, broker: &str) -> Vec<FetchPosition> {
-        let state = self.lock();
+    /// Returns how far each queue of a broker was read, and what of it before the flush. `None`:
+    /// another task has replaced this incarnation.
+    pub(super) fn final_positions(
+        &self,
+        broker: &str,
+        incarnation: Option<u64>,
+    ) -> Option<(Vec<FetchPosition>, UnflushedRanges)> {
+        let mut state = self.lock();
+        if state.incarnation_by_broker.get(broker).copied() != incarnation {
+            return None;
+        }
+        for held in state.assigned_queues.values_mut() {
+            // A response that waits to be processed could have truncated messages.
+            if self.reads_unflushed && &*held.assignment.place.broker == broker {
+                held.in_flight_fetch_token = None;
+            }
+        }
         let on_broker = state
             .assigned_queues
             .iter()
@@ -332,11 +336,12 @@ impl FetchBuffer {
                 offset: held.next_fetch_offset,
             }
         };
-        on_broker.map(read_to).collect()
+        let unflushed = state.unflushed_by_broker.get(broker).cloned().unwrap_or_default();
+        Some((on_broker.map(read_to).collect(), unflushed))
     }
 
     /// Switches to a new incarnation of a broker. `end_offsets_at_start` has the end offsets of its queues at its
-    /// start. Returns the messages that were read and that the broker has lost. Does nothing if
+    /// start. Reports the messages that were read and that the broker has lost. Does nothing if
     /// `end_offsets_at_start` misses a queue, which was acquired meanwhile, or if another task has replaced the
     /// incarnation `previous_incarnation`.
     pub(super) fn apply_broker_incarnation(
@@ -346,7 +351,7 @@ impl FetchBuffer {
         incarnation: u64,
         end_offsets_at_start: &HashMap<AssignmentId, u64>,
         truncated: &BTreeMap<QueueOnBroker, Missed>,
-    ) -> Vec<Missed> {
+    ) {
         let mut guard = self.lock();
         let state = &mut *guard;
         let on_broker = |held: &QueueBuffer| held.assignment.place.broker == *broker;
@@ -356,14 +361,13 @@ impl FetchBuffer {
                 .iter()
                 .any(|(id, held)| on_broker(held) && !end_offsets_at_start.contains_key(id))
         {
-            return Vec::new();
+            return;
         }
         state.incarnation_by_broker.insert(Arc::clone(broker), incarnation);
         state.unflushed_by_broker.remove(broker);
         let mut missed = Vec::from_iter(truncated.values().cloned());
         let mut lost = Vec::new();
         for (id, held) in state.assigned_queues.iter().filter(|(_, held)| on_broker(held)) {
-            held.fetch_waker.notify_one();
             let key = (held.assignment.topic_id, held.assignment.queue.number_on_host());
             let reported = truncated.get(&key).map_or(u64::MAX, |it| it.offsets.start);
             let end = end_offsets_at_start[id].min(reported);
@@ -387,10 +391,15 @@ impl FetchBuffer {
                 state.add_queue(self.orderly, assignment, start, None, held.fetch_waker);
             }
         }
+        state.reports_in_progress += 1;
         drop(guard);
+        self.on_missed.notify(missed);
+        let mut state = self.lock();
+        state.reports_in_progress -= 1;
+        state.assigned_queues.values().for_each(|held| held.fetch_waker.notify_one());
+        drop(state);
         revoked.iter().for_each(|queue| self.notifier.notify_revoked(queue));
         self.queues_changed.notify_waiters();
-        missed
     }
 
     /// Whether this assignment still exists.
