@@ -5,27 +5,16 @@
 //! ended when it started. Messages that were read beyond this end are lost. New messages get their
 //! offsets, so reading continues at the end. `unflushed` finds what a power loss has truncated.
 
-use super::feed::AssignmentId;
+use super::feed::{AssignmentId, FetchPosition};
 use super::reader::QueueConsumer;
 use crate::connection::{Connection, RequestHeader};
 use crate::error::{Error, ErrorKind, Result};
-use crate::queues::BrokerShard;
 use crate::rpc::BrokerRpc;
 use ringmq_schema::consume as wire;
 use ringmq_schema::limits::QUEUES_PER_REQUEST_MAX;
 use ringmq_schema::opcode::Opcode;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
-
-/// A held queue, and how far it was read.
-#[derive(Debug, Clone)]
-pub(super) struct FetchPosition {
-    pub(super) id: AssignmentId,
-    pub(super) place: BrokerShard,
-    pub(super) topic_id: u32,
-    pub(super) queue: u32,
-    pub(super) offset: u64,
-}
 
 impl QueueConsumer {
     /// Adjusts the positions in a broker's queues to the incarnation of the broker on this

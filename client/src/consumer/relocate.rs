@@ -1,5 +1,6 @@
 //! Follows a consumer's queues to their new brokers after a move.
 
+use super::feed::AssignmentId;
 use super::reader::QueueConsumer;
 use crate::error::Result;
 use crate::queues::MOVE_BACKOFF;
@@ -38,13 +39,32 @@ impl QueueConsumer {
                 self.buffer.unassign(id);
                 return Ok(());
             }
+            if self.buffer.reads_unflushed {
+                self.check_unflushed_before_move(id, &assignment.place.broker).await;
+            }
             let assignment = self.manual_assignment(&assignment.queue, &assignment.filter).await?;
             let connection = self.rpc.control_connection(&assignment.place.broker).await?;
             self.adjust_positions_after_restart(&assignment.place.broker, &connection).await?;
             let fetcher = self.fetch_waker(&assignment.place);
-            self.buffer.relocate(id, assignment, fetcher);
+            if !self.buffer.relocate(id, assignment, fetcher) {
+                // The queue may have been rewound, which gives it a new id.
+                self.buffer.queue_maybe_moved.notify_one();
+            }
             Ok(())
         });
         futures_util::future::join_all(moving.collect::<Vec<_>>()).await.into_iter().collect()
+    }
+
+    /// A queue's old broker may have lost its power before the move.
+    async fn check_unflushed_before_move(&self, id: AssignmentId, broker: &Arc<str>) {
+        let is_checked = match self.rpc.control_connection(broker).await {
+            Ok(connection) => {
+                self.adjust_positions_after_restart(broker, &connection).await.is_ok()
+            }
+            Err(_) => false,
+        };
+        if let Some(offsets) = self.buffer.take_unflushed_range(id).filter(|_| !is_checked) {
+            self.buffer.assume_truncated(id, offsets);
+        }
     }
 }

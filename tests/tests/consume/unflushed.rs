@@ -3,8 +3,8 @@
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq::{Client, ConsumeFrom, ErrorKind, Filter, Message, Missed, MissedCause, PullConsumer};
-use ringmq_test_kit::Cluster;
 use ringmq_test_kit::wait::{WAIT_TIMEOUT, eventually, until_ok};
+use ringmq_test_kit::{Cluster, ClusterBuilder};
 use ringmq_test_support::random::SeededRng;
 use ringmq_tests::corruption::copy_directory;
 use std::collections::BTreeMap;
@@ -29,7 +29,10 @@ struct LazyBroker {
 
 impl LazyBroker {
     fn start(queues: u32) -> LazyBroker {
-        let builder = Cluster::builder().broker("a").topic(TOPIC, queues);
+        LazyBroker::with_cluster(Cluster::builder().broker("a").topic(TOPIC, queues))
+    }
+
+    fn with_cluster(builder: ClusterBuilder) -> LazyBroker {
         let cluster = builder.broker_flags(&["--flush=async", "--async-flush=1h"]).start();
         LazyBroker { cluster, view: Arc::default(), sent: 0 }
     }
@@ -175,6 +178,34 @@ fn a_truncation_is_reported_although_the_queue_was_closed_or_purged_since() {
             broker.cluster.cli("topic alter ticks --permission read-write").eventually_succeeds();
             consumer.catch_up(&broker);
         }
+    }
+}
+
+#[test]
+fn no_new_message_is_skipped_in_a_queue_that_has_moved_since_the_power_loss() {
+    for is_source_gone in [false, true] {
+        let builder = Cluster::builder().broker("a").broker("b");
+        let mut broker = LazyBroker::with_cluster(builder);
+        broker
+            .cluster
+            .cli("topic create ticks --queues 1 --fixed --broker a")
+            .eventually_succeeds();
+        let mut consumer = SleepyConsumer::start(&broker);
+        broker.send(3);
+        broker.flush();
+        broker.send(4);
+        consumer.poll_number(&broker, 6);
+        broker.restart(true);
+        broker.send(9);
+        broker.cluster.cli("cluster retire a").eventually_succeeds();
+        if is_source_gone {
+            broker.cluster.replicas("a")[0].stop();
+        }
+
+        consumer.catch_up(&broker);
+        let missed =
+            Vec::from_iter(broker.take_missed().into_iter().map(|it| (it.offsets, it.cause)));
+        assert_eq!(missed, [(3..7, MissedCause::Truncated)]);
     }
 }
 

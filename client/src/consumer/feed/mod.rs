@@ -23,22 +23,23 @@ mod commits;
 mod deliveries;
 mod fetches;
 mod ownership;
+mod restarts;
 mod suspects;
 #[cfg(test)]
 mod tests;
 
 pub(super) use commits::OffsetCommit;
 pub(super) use fetches::{FetchPlan, QueueFetchEntry};
+pub(super) use restarts::FetchPosition;
 
-use super::broker_restarts::FetchPosition;
 use super::budget::{BufferLimits, BufferUsage};
 use super::lanes::MessageGroupLanes;
 use super::lease::QueueLease;
-use super::missed::{Missed, MissedCause, MissedListener};
+use super::missed::MissedListener;
 use super::progress::InheritedAttempts;
 use super::queue_buffer::{ConsumePosition, ParentWait, QueueBuffer};
 use super::queue_callbacks::{QueueCallbacks, QueueNotifier};
-use super::unflushed::{QueueOnBroker, UnflushedRanges};
+use super::unflushed::UnflushedRanges;
 use crate::error::Error;
 use crate::filter::Filter;
 use crate::queues::BrokerShard;
@@ -298,110 +299,6 @@ impl FetchBuffer {
         true
     }
 
-    /// The incarnation of a broker in which the positions in its queues are valid.
-    pub(super) fn incarnation_of(&self, broker: &str) -> Option<u64> {
-        self.lock().incarnation_by_broker.get(broker).copied()
-    }
-
-    /// Returns how far each queue of a broker was read, and what of it before the flush. `None`:
-    /// another task has replaced this incarnation.
-    pub(super) fn final_positions(
-        &self,
-        broker: &str,
-        incarnation: Option<u64>,
-    ) -> Option<(Vec<FetchPosition>, UnflushedRanges)> {
-        let mut state = self.lock();
-        if state.incarnation_by_broker.get(broker).copied() != incarnation {
-            return None;
-        }
-        for held in state.assigned_queues.values_mut() {
-            // A response that waits to be processed could have truncated messages.
-            if self.reads_unflushed && &*held.assignment.place.broker == broker {
-                held.in_flight_fetch_token = None;
-            }
-        }
-        let on_broker = state
-            .assigned_queues
-            .iter()
-            .filter(|(_, held)| &*held.assignment.place.broker == broker);
-        let read_to = |(id, held): (&AssignmentId, &QueueBuffer)| {
-            let QueueAssignment { queue, place, topic_id, .. } = &held.assignment;
-            let place = place.clone();
-            let queue = queue.number_on_host();
-            FetchPosition {
-                id: *id,
-                place,
-                topic_id: *topic_id,
-                queue,
-                offset: held.next_fetch_offset,
-            }
-        };
-        let unflushed = state.unflushed_by_broker.get(broker).cloned().unwrap_or_default();
-        Some((on_broker.map(read_to).collect(), unflushed))
-    }
-
-    /// Switches to a new incarnation of a broker. `end_offsets_at_start` has the end offsets of its queues at its
-    /// start. Reports the messages that were read and that the broker has lost. Does nothing if
-    /// `end_offsets_at_start` misses a queue, which was acquired meanwhile, or if another task has replaced the
-    /// incarnation `previous_incarnation`.
-    pub(super) fn apply_broker_incarnation(
-        &self,
-        broker: &Arc<str>,
-        previous_incarnation: Option<u64>,
-        incarnation: u64,
-        end_offsets_at_start: &HashMap<AssignmentId, u64>,
-        truncated: &BTreeMap<QueueOnBroker, Missed>,
-    ) {
-        let mut guard = self.lock();
-        let state = &mut *guard;
-        let on_broker = |held: &QueueBuffer| held.assignment.place.broker == *broker;
-        if state.incarnation_by_broker.get(broker).copied() != previous_incarnation
-            || state
-                .assigned_queues
-                .iter()
-                .any(|(id, held)| on_broker(held) && !end_offsets_at_start.contains_key(id))
-        {
-            return;
-        }
-        state.incarnation_by_broker.insert(Arc::clone(broker), incarnation);
-        state.unflushed_by_broker.remove(broker);
-        let mut missed = Vec::from_iter(truncated.values().cloned());
-        let mut lost = Vec::new();
-        for (id, held) in state.assigned_queues.iter().filter(|(_, held)| on_broker(held)) {
-            let key = (held.assignment.topic_id, held.assignment.queue.number_on_host());
-            let reported = truncated.get(&key).map_or(u64::MAX, |it| it.offsets.start);
-            let end = end_offsets_at_start[id].min(reported);
-            if held.next_fetch_offset > end {
-                lost.push((*id, end, held.next_fetch_offset.min(reported)));
-            }
-        }
-        let mut revoked = Vec::new();
-        for (id, end, unreported_end) in lost {
-            let Some(mut held) = state.remove_queue(id) else { continue };
-            missed.extend(held.take_corrupt());
-            if end < unreported_end {
-                missed.push(held.missed(end..unreported_end, MissedCause::Lost));
-            }
-            let start = ConsumePosition::new(held.position().offset.min(end));
-            // A revoked queue goes to another member, which starts at the committed offset.
-            if held.revoked {
-                revoked.push(held.assignment.queue);
-            } else {
-                let assignment = QueueAssignment { inherited: Arc::default(), ..held.assignment };
-                state.add_queue(self.orderly, assignment, start, None, held.fetch_waker);
-            }
-        }
-        state.reports_in_progress += 1;
-        drop(guard);
-        self.on_missed.notify(missed);
-        let mut state = self.lock();
-        state.reports_in_progress -= 1;
-        state.assigned_queues.values().for_each(|held| held.fetch_waker.notify_one());
-        drop(state);
-        revoked.iter().for_each(|queue| self.notifier.notify_revoked(queue));
-        self.queues_changed.notify_waiters();
-    }
-
     /// Whether this assignment still exists.
     pub(super) fn is_assigned(&self, id: AssignmentId) -> bool {
         self.lock().assigned_queues.contains_key(&id)
@@ -441,14 +338,15 @@ impl FetchBuffer {
     }
 
     /// Switches a moved queue to its new broker. It keeps its records and its position.
+    /// Returns `false` if the queue is no longer held under this id.
     pub(super) fn relocate(
         &self,
         id: AssignmentId,
         assignment: QueueAssignment,
         fetcher: Arc<Notify>,
-    ) {
+    ) -> bool {
         let FetchBufferState { assigned_queues: held, by_shard, .. } = &mut *self.lock();
-        let Some(held) = held.get_mut(&id) else { return };
+        let Some(held) = held.get_mut(&id) else { return false };
         by_shard.values_mut().for_each(|ids| ids.retain(|other| *other != id));
         by_shard
             .entry((Arc::clone(&assignment.place.broker), assignment.place.shard))
@@ -457,6 +355,7 @@ impl FetchBuffer {
         fetcher.notify_one();
         (held.assignment, held.fetch_waker, held.in_flight_fetch_token, held.fetch_backoff_until) =
             (assignment, fetcher, None, None);
+        true
     }
 
     /// Drops a queue at once, with its records.
