@@ -19,7 +19,6 @@ use glommio::io::DmaBuffer;
 use glommio::{LocalExecutorBuilder, Placement};
 use ring::UringDriver;
 use rustix::event::PollFlags;
-use std::cell::Cell;
 use std::io;
 use std::pin::Pin;
 use std::rc::Rc;
@@ -264,16 +263,13 @@ impl RuntimeKind {
                         choice::ring_error("cannot make an executor", &error.into())
                     })?;
                 executor.run(async {
-                    let is_running = Rc::new(Cell::new(true));
-                    let keep_running = Rc::clone(&is_running);
-                    let watchdog = glommio::spawn_local(async move {
-                        while keep_running.get() {
+                    let watchdog = glommio::spawn_local(async {
+                        loop {
                             glommio::timer::sleep(WATCHDOG_INTERVAL).await;
                         }
                     });
                     let result = with_ring(busy_poll, threads, work).await;
-                    is_running.set(false);
-                    watchdog.await;
+                    let _: Option<()> = watchdog.cancel().await;
                     result
                 })
             }
