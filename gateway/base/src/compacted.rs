@@ -11,6 +11,7 @@
 //! While that broker is offline, the keys stay as they were, and changes wait. If it loses the
 //! topic or is abandoned by an operator (`table_locations.rs`), the table continues in a new topic, empty.
 
+use super::key_changes::{KeyChanges, KeyWatchers};
 use super::owners::StorageOwner;
 use super::seek::{KeyScanDecision, scan_matching_keys};
 use super::table_locations::{self, CompactedTopicMasters};
@@ -137,6 +138,7 @@ pub struct CompactedTable<T = Bytes> {
     /// Signals that more records were applied.
     progress: watch::Sender<()>,
     changes: broadcast::Sender<TableChange<T>>,
+    key_watchers: KeyWatchers<Option<T>>,
     topic_replaced: watch::Sender<()>,
     observer: OnceLock<TableObserver<T>>,
     tailing_task: OnceLock<AbortHandle>,
@@ -187,6 +189,7 @@ impl<T: TableValue> CompactedTable<T> {
             state: Mutex::new(TableState::new(Vec::new())),
             progress: watch::Sender::new(()),
             changes: broadcast::Sender::new(CHANGE_CHANNEL_CAPACITY),
+            key_watchers: KeyWatchers::default(),
             topic_replaced: watch::Sender::new(()),
             observer: OnceLock::new(),
             tailing_task: OnceLock::new(),
@@ -399,6 +402,11 @@ impl<T: TableValue> CompactedTable<T> {
         self.changes.subscribe()
     }
 
+    /// The values of one key from now on; `None` for a deletion.
+    pub fn changes_of(&self, key: &str) -> KeyChanges<'_, Option<T>> {
+        self.key_watchers.watch(key)
+    }
+
     /// Calls a function with each record from now on, before anybody else learns of it. The function must not
     /// use the table. A table has one observer.
     pub fn set_observer(
@@ -442,9 +450,13 @@ impl<T: TableValue> CompactedTable<T> {
                 stored_at: record.stored_at(),
             };
             let has_subscribers = self.changes.receiver_count() > 0;
-            let notified_value = value.clone().filter(|_| has_subscribers);
+            let is_watched = self.key_watchers.is_watched(&key);
+            let notified_value = value.clone().filter(|_| has_subscribers || is_watched);
             let should_notify = is_fenced
                 || state.apply_unless_stale(&key, queue, record.stored_at(), value.map(entry));
+            if should_notify && is_watched {
+                self.key_watchers.notify(&key, &notified_value);
+            }
             if should_notify && has_subscribers {
                 let position = RecordPosition { queue: record.queue().clone(), offset };
                 // The subscribers may be gone by now.

@@ -32,6 +32,7 @@ pub mod consumer_shares;
 pub mod drops;
 pub mod expressions;
 pub mod invisible;
+pub mod key_changes;
 pub mod kv_config;
 pub mod listing;
 pub mod login;

@@ -21,7 +21,7 @@ use super::start::SubscriptionStart;
 use bytes::Bytes;
 use ring::rand::{SecureRandom, SystemRandom};
 use ringmq_gateway_base::Config;
-use ringmq_gateway_base::compacted::{CompactedTable, TableChange, TableRow};
+use ringmq_gateway_base::compacted::{CompactedTable, TableRow};
 use ringmq_gateway_base::owners::StorageOwner;
 use ringmq_gateway_base::time::now_ms;
 use ringmq_gateway_base::users::AuthenticatedClient;
@@ -32,8 +32,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::runtime::Handle;
-use tokio::sync::broadcast::Receiver;
-use tokio::sync::broadcast::error::{RecvError, TryRecvError};
+use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{Notify, OnceCell};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -309,12 +308,11 @@ impl SessionStore {
         }
         let table = self.table(mqtt).await.ok()?;
         table.refresh().await.ok()?;
-        let mut changes = table.changes();
+        let mut changes = table.changes_of(key);
         let is_elsewhere =
             |it: SessionRecord| it.is_connected && it.gateway() != self.gateway_incarnation;
         while table.get(key).as_ref().and_then(SessionRecord::decode).is_some_and(is_elsewhere) {
-            // Any change, and a lag too, is a reason to look again.
-            let _ = changes.recv().await;
+            changes.next().await;
         }
         Some(())
     }
@@ -373,7 +371,7 @@ async fn claim_session(
 ) -> Result<PreviousSession, MqttRejection> {
     let table = &writer.table;
     let key = &writer.key;
-    let mut changes = table.changes();
+    let mut changes = table.changes_of(key);
     let read = |value: Option<Bytes>| value.as_ref().and_then(SessionRecord::decode);
     let current = read(table.get(key));
     // Without a predecessor, the time ranks it above late records of a session that was deleted.
@@ -413,11 +411,8 @@ async fn claim_session(
     // Another gateway may have written between the read and the claim.
     let was_known = known.is_some();
     let mut last = known;
-    while let Some(change) = try_next_change(&mut changes).filter(|_| !is_new && !was_handed) {
-        if change.key != *key {
-            continue;
-        }
-        let stored = read(change.value);
+    while let Some(value) = changes.try_next().filter(|_| !is_new && !was_handed) {
+        let stored = read(value);
         if stored.as_ref().is_some_and(|stored| stored.holder == writer.connection_id) {
             break;
         }
@@ -432,20 +427,15 @@ async fn claim_session(
     if last.is_connected && after.is_some_and(|after| after == last.holder) {
         let released = async {
             loop {
-                let change = match changes.recv().await {
-                    Ok(change) if change.key == *key => change,
-                    Ok(_) | Err(RecvError::Lagged(_)) => continue,
-                    Err(RecvError::Closed) => return None,
-                };
-                let stored = read(change.value);
+                let stored = read(changes.next().await);
                 let is_release =
                     |stored: &SessionRecord| !stored.is_connected && stored.holder == last.holder;
                 if let Some(stored) = stored.filter(is_release) {
-                    return Some(stored);
+                    return stored;
                 }
             }
         };
-        if let Ok(Some(stored)) = timeout(HANDOVER_TIMEOUT, released).await {
+        if let Ok(stored) = timeout(HANDOVER_TIMEOUT, released).await {
             last = stored;
         }
     }
@@ -456,17 +446,6 @@ async fn claim_session(
     }
     let may_duplicate = last.is_connected;
     Ok(PreviousSession::Present { stored: Box::new(last), may_duplicate })
-}
-
-/// The next buffered change, without waiting.
-fn try_next_change(changes: &mut Receiver<TableChange>) -> Option<TableChange> {
-    loop {
-        match changes.try_recv() {
-            Ok(change) => return Some(change),
-            Err(TryRecvError::Lagged(_)) => {}
-            Err(TryRecvError::Empty | TryRecvError::Closed) => return None,
-        }
-    }
 }
 
 /// Resumes a session that was claimed.
