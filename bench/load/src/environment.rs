@@ -50,8 +50,8 @@ impl HostEnvironment {
         }
     }
 
-    /// Whether the disk is a RAM disk: a loop device, as `bench/README.md` makes one.
-    pub fn is_ram_disk(&self) -> bool {
+    /// Whether the disk is a loop device: a RAM disk, or a file system of its own on another disk.
+    pub fn is_loop_device(&self) -> bool {
         self.disk_device.starts_with("/dev/loop")
     }
 

@@ -39,15 +39,15 @@ pub fn render_page(
         let headline = headline.or_else(|| rows_with_goal(saved).next()).or(rows.first());
         let Some(row) = headline else { continue };
         let name = format!("[{}](results/{}.json): {}", subject.title, subject.name, row.what);
-        let mark = if saved.environment.is_ram_disk() { " ¹" } else { "" };
+        let mark = if saved.environment.is_loop_device() { " ¹" } else { "" };
         let shown = row.value_text();
         let compared = row.baseline_text();
         let goals = goal_summary(saved);
         writeln!(text, "| {name} | {shown}{mark} | {compared} | {goals} | {} |", saved.commit)?;
     }
     writeln!(text)?;
-    if all.iter().any(|(_, saved)| saved.environment.is_ram_disk()) {
-        writeln!(text, "¹ On a [RAM disk](README.md#ram-disk): the CPU is the limit.\n")?;
+    if all.iter().any(|(_, saved)| saved.environment.is_loop_device()) {
+        writeln!(text, "¹ On a loop device, such as a [RAM disk](README.md#ram-disk).\n")?;
     }
     write_machines(&mut text, all.iter().map(|(_, saved)| saved))?;
     writeln!(text)?;
@@ -115,7 +115,7 @@ fn write_machines<'a>(
     let mut machines: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     for saved in all.clone() {
         let host = &saved.environment;
-        let disk = if host.is_ram_disk() { " with a RAM disk" } else { "" };
+        let disk = if host.is_loop_device() { " with a loop device" } else { "" };
         let machine = format!("{} cores of {}{disk}", host.cores, host.cpu);
         machines.entry(machine).or_default().push(&saved.results.subject);
     }

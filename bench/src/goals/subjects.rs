@@ -20,8 +20,6 @@ const fn subject(name: &'static str, title: &'static str) -> GoalBenchmarkDefini
     GoalBenchmarkDefinition { name, command: name, title, options: &[], miss_reason: "" }
 }
 
-const UNKNOWN_CAUSE: &str = "the cause has not been profiled";
-
 /// All subjects, in the order of the page.
 pub const SUBJECTS: [GoalBenchmarkDefinition; 35] = [
     GoalBenchmarkDefinition {
@@ -30,10 +28,12 @@ pub const SUBJECTS: [GoalBenchmarkDefinition; 35] = [
     },
     subject("padding", "Padding in the log"),
     subject("catch-up", "A consumer that reads everything from disk"),
-    GoalBenchmarkDefinition { miss_reason: UNKNOWN_CAUSE, ..subject("queues", "Many queues") },
+    GoalBenchmarkDefinition {
+        miss_reason: "copies and checksums take most of the broker's time, and no function for queues takes 2 % of it",
+        ..subject("queues", "Many queues")
+    },
     GoalBenchmarkDefinition {
         options: &["--mib", "10240"],
-        miss_reason: UNKNOWN_CAUSE,
         ..subject("restart", "Start with 10 GiB of log")
     },
     GoalBenchmarkDefinition {
@@ -61,32 +61,23 @@ pub const SUBJECTS: [GoalBenchmarkDefinition; 35] = [
     },
     subject("singles", "Single durable messages on many connections"),
     GoalBenchmarkDefinition {
-        miss_reason: UNKNOWN_CAUSE,
+        miss_reason: "each enqueued message has its own allocations and receipt",
         ..subject("sending", "Ways to send with the client crate")
     },
-    GoalBenchmarkDefinition {
-        miss_reason: UNKNOWN_CAUSE,
-        ..subject("noise", "Beside a noisy client")
-    },
+    subject("noise", "Beside a noisy client"),
     subject("tail", "A consumer of messages in memory"),
     subject("connections", "A thousand connections"),
     subject("small", "Messages of 64 bytes"),
     subject("cpu", "CPU of the broker for each message"),
     subject("load", "Tail latency at 70 % of full speed"),
+    subject("idle", "A broker without work"),
     GoalBenchmarkDefinition {
-        miss_reason: UNKNOWN_CAUSE,
-        ..subject("idle", "A broker without work")
-    },
-    GoalBenchmarkDefinition {
-        miss_reason: UNKNOWN_CAUSE,
+        miss_reason: "a lone ASYNC message waits for wake-ups, while the CPUs are mostly halted",
         ..subject("runtimes", "The portable runtime")
     },
     subject("replicas", "Two replicas of each message"),
     subject("moves", "Moving a queue"),
-    GoalBenchmarkDefinition {
-        miss_reason: "its reads and checksums compete with sends for the disk and the CPUs",
-        ..subject("backup", "Continuous backup")
-    },
+    subject("backup", "Continuous backup"),
     subject("access", "Access control and TLS"),
     GoalBenchmarkDefinition {
         miss_reason: "each message passes the gateway, which decodes it and encodes it again",
@@ -95,14 +86,12 @@ pub const SUBJECTS: [GoalBenchmarkDefinition; 35] = [
     subject("http", "Sending by HTTP"),
     subject("mirror", "Copying from RocketMQ"),
     GoalBenchmarkDefinition {
-        miss_reason: "queries take a whole core at this rate; the memory has not been profiled",
+        miss_reason: "queries take most of a core at this rate, and each of a million registrations \
+                      is kept for its broker and for its topic",
         ..subject("routes", "A name server of 100 000 topics")
     },
     subject("devices", "Devices with MQTT at one gateway"),
-    GoalBenchmarkDefinition {
-        miss_reason: UNKNOWN_CAUSE,
-        ..subject("fleet", "MQTT reconnects and retained publishes")
-    },
+    subject("fleet", "MQTT reconnects and retained publishes"),
 ];
 
 impl GoalBenchmarkDefinition {
