@@ -32,6 +32,7 @@ fn regression_seeds_stay_clean() {
         (3143, "a message group overtook a message that a filter had left to others"),
         (3275, "the oracle took a message for absent that had expired before the audit read it"),
         (4601, "random bytes finalized the upgrade"),
+        (5261, "the oracle took a delayed message for lost whose first delivery was corrupt"),
         (5714, "random bytes exported delayed messages"),
         (6291, "the judge took a write from before a failure for a later one"),
         (7450, "idle clients used up the events while a request waited for its time limit"),

@@ -566,8 +566,9 @@ impl MessageJournal {
             queue.corrupt_offsets.insert(offset);
             let message = queue.message_index_by_offset.get(offset as usize).copied().flatten();
             let message = message.map(|index| &mut self.messages[index as usize]);
+            // A delayed message whose delivery is corrupt may be delivered again.
             if let Some(message) =
-                message.filter(|message| message.may_be_lost && !message.is_durable)
+                message.filter(|it| it.may_be_lost && !it.is_durable && it.sent.deliver_ms == 0)
             {
                 message.state = MessageState::LostInRestart;
             }
