@@ -75,7 +75,7 @@ async fn send_one(
         .then(|| (Queue::clone(&receipt.queue), receipt.offset)))
 }
 
-/// promise: own writes. A slave or a slow disk may hold up the flush for longer than a request waits.
+/// Clients read their own writes, unless a slave or a slow disk holds up the flush for too long.
 async fn check_own_writes(client: &Client, topic: &str, ends: &BTreeMap<Queue, u64>) {
     let started = Instant::now();
     let all_stats = client.admin().topic_stats(topic).await.unwrap_or_default();
