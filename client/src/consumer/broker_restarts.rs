@@ -7,12 +7,11 @@
 
 use super::feed::{AssignmentId, FetchPosition};
 use super::reader::QueueConsumer;
-use crate::connection::{Connection, RequestHeader};
+use crate::connection::Connection;
 use crate::error::{Error, ErrorKind, Result};
 use crate::rpc::BrokerRpc;
 use ringmq_schema::consume as wire;
 use ringmq_schema::limits::QUEUES_PER_REQUEST_MAX;
-use ringmq_schema::opcode::Opcode;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
@@ -73,18 +72,11 @@ impl BrokerRpc {
         queues: &[FetchPosition],
     ) -> Result<Vec<(AssignmentId, u64)>> {
         let operation = "query offsets";
-        let request = RequestHeader::new(Opcode::QueryOffsets, operation).shard(shard);
         let refs: Vec<_> =
             queues.iter().map(|queue| wire::QueueRef::new(queue.topic_id, queue.queue)).collect();
         let read_to: Vec<u64> = queues.iter().map(|queue| queue.offset).collect();
-        let call = connection.call(request, self.timeout, |fbb| {
-            let queues = fbb.create_vector(&refs);
-            let read_to = fbb.create_vector(&read_to);
-            let args =
-                wire::QueryOffsetsArgs { group: 0, queues: Some(queues), read_to: Some(read_to) };
-            wire::QueryOffsets::create(fbb, &args)
-        });
-        let response = call.await?;
+        let response =
+            connection.query_offsets(shard, 0, &refs, Some(&read_to), self.timeout).await?;
         let table = response.read::<wire::QueryOffsetsAnswer<'_>>(operation)?;
         let found: Vec<_> = table.queues().into_iter().flatten().collect();
         if found.len() != queues.len() {

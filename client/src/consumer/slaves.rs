@@ -13,13 +13,12 @@
 use super::feed::{AssignmentId, BrokerShardKey, FetchPlan, QueueAssignment};
 use super::fetch::{ShardFetch, send_fetch};
 use super::reader::QueueConsumer;
-use crate::connection::{Connection, RequestHeader, ResponseFrame};
+use crate::connection::{Connection, ResponseFrame};
 use crate::error::{Error, Result};
 use crate::pool::ConnectionKey;
 use ringmq_schema::consume::{self as wire, FetchAnswer};
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::ANY_SHARD;
-use ringmq_schema::opcode::Opcode;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -170,18 +169,14 @@ impl QueueConsumer {
         let operation = "query offsets";
         let key = ConnectionKey::slave(&place.broker, slave, ANY_SHARD);
         let connection = self.background_rpc.pool.get(&key).await?;
-        let request = RequestHeader::new(Opcode::QueryOffsets, operation).shard(place.shard);
         let refs = queues
             .iter()
             .map(|(_, it)| wire::QueueRef::new(it.topic_id, it.queue.number_on_host()));
         let refs: Vec<_> = refs.collect();
         let renewed = self.settings.session_timeout.lease(Instant::now());
-        let pending = connection.call(request, self.background_rpc.timeout, |fbb| {
-            let queues = Some(fbb.create_vector(&refs));
-            let args = wire::QueryOffsetsArgs { group: *group_id, queues, read_to: None };
-            wire::QueryOffsets::create(fbb, &args)
-        });
-        let response = pending.await?;
+        let timeout = self.background_rpc.timeout;
+        let response =
+            connection.query_offsets(place.shard, *group_id, &refs, None, timeout).await?;
         let table = response.read::<wire::QueryOffsetsAnswer<'_>>(operation)?;
         for ((id, assignment), found) in queues.iter().zip(table.queues().into_iter().flatten()) {
             if found.generation() == assignment.generation {

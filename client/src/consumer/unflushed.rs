@@ -11,6 +11,7 @@ use super::missed::{Missed, MissedCause};
 use crate::connection::{Connection, RequestHeader, ResponseFrame};
 use crate::error::{ErrorKind, Result};
 use crate::types::Queue;
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use ringmq_schema::consume as wire;
 use ringmq_schema::error::Status;
 use ringmq_schema::opcode::Opcode;
@@ -21,6 +22,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const OPERATION: &str = "check unflushed messages";
+/// Queues that are searched at the same time.
+const SEARCHES_MAX: usize = 16;
 
 /// A topic's id and a queue's number on one broker.
 pub(super) type QueueOnBroker = (u32, u32);
@@ -65,9 +68,15 @@ impl UnflushedRanges {
         timeout: Duration,
     ) -> Result<BTreeMap<QueueOnBroker, Missed>> {
         let mut truncated = BTreeMap::new();
-        for (key, range) in &self.0 {
-            let search = TruncationSearch { key: *key, range, connection, timeout };
-            let found = match search.first_truncated_offset().await {
+        let mut searches = FuturesUnordered::new();
+        let mut waiting = self.0.iter();
+        loop {
+            for (key, range) in waiting.by_ref().take(SEARCHES_MAX - searches.len()) {
+                let search = TruncationSearch { key: *key, range, connection, timeout };
+                searches.push(async move { (key, range, search.first_truncated_offset().await) });
+            }
+            let Some((key, range, found)) = searches.next().await else { return Ok(truncated) };
+            let found = match found {
                 // The consumer's other queues on this broker must not wait for this one.
                 Err(error) if error.kind() == ErrorKind::Denied => None,
                 found => found?,
@@ -79,7 +88,6 @@ impl UnflushedRanges {
                 truncated.insert(*key, Missed { queue, offsets, cause: MissedCause::Truncated });
             }
         }
-        Ok(truncated)
     }
 }
 
@@ -136,15 +144,8 @@ impl TruncationSearch<'_> {
     }
 
     async fn end_at_broker_start(&self) -> Result<Option<u64>> {
-        let request = RequestHeader::new(Opcode::QueryOffsets, OPERATION).shard(self.range.shard);
-        let call = self.connection.call(request, self.timeout, |fbb| {
-            let queues = Some(fbb.create_vector(&[wire::QueueRef::new(self.key.0, self.key.1)]));
-            wire::QueryOffsets::create(
-                fbb,
-                &wire::QueryOffsetsArgs { queues, ..Default::default() },
-            )
-        });
-        let response = call.await?;
+        let (shard, queues) = (self.range.shard, [wire::QueueRef::new(self.key.0, self.key.1)]);
+        let response = self.connection.query_offsets(shard, 0, &queues, None, self.timeout).await?;
         let table = response.read::<wire::QueryOffsetsAnswer<'_>>(OPERATION)?;
         Ok(table.opened().into_iter().flatten().next())
     }

@@ -3,7 +3,7 @@
 use super::BrokerShard;
 use crate::boxed::BoxFuture;
 use crate::clock;
-use crate::connection::{RequestHeader, ResponseFrame};
+use crate::connection::{Connection, RequestHeader, ResponseFrame};
 use crate::error::{Error, Result};
 use crate::rpc::BrokerRpc;
 use ringmq_schema::consume as wire;
@@ -11,7 +11,7 @@ use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, Vector, WIPOffset};
 use ringmq_schema::opcode::Opcode;
 use std::sync::Arc;
-use std::time::{Instant, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 /// `at_ms` of a search for the first readable offset. [`AT_LAST`] searches for the end of the
 /// queue.
@@ -50,6 +50,26 @@ impl SeekTo {
             SeekTo::Last => Err(AT_LAST),
             SeekTo::Time(at) => Err(clock::to_ms_or_encoded_instant(at)),
         }
+    }
+}
+
+impl Connection {
+    /// Queries offsets of one shard's queues, at exactly this incarnation of this replica.
+    pub(crate) async fn query_offsets(
+        &self,
+        shard: u16,
+        group: u32,
+        queues: &[wire::QueueRef],
+        read_to: Option<&[u64]>,
+        timeout: Duration,
+    ) -> Result<ResponseFrame> {
+        let request = RequestHeader::new(Opcode::QueryOffsets, "query offsets").shard(shard);
+        let call = self.call(request, timeout, |fbb| {
+            let queues = Some(fbb.create_vector(queues));
+            let read_to = read_to.map(|offsets| fbb.create_vector(offsets));
+            wire::QueryOffsets::create(fbb, &wire::QueryOffsetsArgs { group, queues, read_to })
+        });
+        call.await
     }
 }
 

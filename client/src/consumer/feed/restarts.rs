@@ -87,17 +87,19 @@ impl FetchBuffer {
         }
         state.incarnation_by_broker.insert(Arc::clone(broker), incarnation);
         state.unflushed_by_broker.remove(broker);
-        let missed = Vec::from_iter(truncated.values().cloned());
-        let mut lost = Vec::new();
+        let mut missed = Vec::from_iter(truncated.values().cloned());
+        let mut ends = Vec::new();
         for (id, held) in state.assigned_queues.iter().filter(|(_, held)| on_broker(held)) {
             let key = (held.assignment.topic_id, held.assignment.queue.number_on_host());
             let reported = truncated.get(&key).map_or(u64::MAX, |it| it.offsets.start);
             let end = end_offsets_at_start[id].min(reported);
             if held.next_fetch_offset > end {
-                lost.push((*id, end, held.next_fetch_offset.min(reported)));
+                ends.push((*id, end));
+                let lost = end..held.next_fetch_offset.min(reported);
+                missed.extend((!lost.is_empty()).then(|| held.missed(lost, MissedCause::Lost)));
             }
         }
-        self.rewind_and_report(guard, lost, missed);
+        self.rewind_and_report(guard, ends, missed);
     }
 
     /// Forgets what was read from a held queue before the flush, and returns it.
@@ -113,26 +115,22 @@ impl FetchBuffer {
     pub(in crate::consumer) fn assume_truncated(&self, id: AssignmentId, offsets: Range<u64>) {
         let state = self.lock();
         let Some(held) = state.assigned_queues.get(&id) else { return };
-        let lost = vec![(id, offsets.start, offsets.start)];
+        let ends = vec![(id, offsets.start)];
         let missed = vec![held.missed(offsets, MissedCause::Truncated)];
-        self.rewind_and_report(state, lost, missed);
+        self.rewind_and_report(state, ends, missed);
     }
 
-    /// Each of `lost` is a queue, the offset at which it continues at the latest, and the end of
-    /// the offsets that `missed` does not cover.
+    /// Lets each queue in `ends` continue at its offset there at the latest, after `missed` is reported.
     fn rewind_and_report(
         &self,
         mut state: MutexGuard<'_, FetchBufferState>,
-        lost: Vec<(AssignmentId, u64, u64)>,
+        ends: Vec<(AssignmentId, u64)>,
         mut missed: Vec<Missed>,
     ) {
         let mut revoked = Vec::new();
-        for (id, end, unreported_end) in lost {
+        for (id, end) in ends {
             let Some(mut held) = state.remove_queue(id) else { continue };
             missed.extend(held.take_corrupt());
-            if end < unreported_end {
-                missed.push(held.missed(end..unreported_end, MissedCause::Lost));
-            }
             let start = ConsumePosition::new(held.position().offset.min(end));
             // A revoked queue goes to another member, which starts at the committed offset.
             if held.revoked {
