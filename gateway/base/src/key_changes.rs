@@ -3,18 +3,21 @@
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};
-use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+use tokio::sync::mpsc::{Receiver, Sender, channel};
 
-type SendersByKey<V> = HashMap<Arc<str>, Vec<UnboundedSender<V>>>;
+/// Values that wait for one watcher. It misses later ones until it has taken some.
+const BUFFERED_VALUES_MAX: usize = 256;
+
+type SendersByKey<V> = HashMap<Arc<str>, Vec<Sender<V>>>;
 
 /// The watchers of a table's keys.
 pub(crate) struct KeyWatchers<V>(Mutex<SendersByKey<V>>);
 
-/// The new values of one key. They are buffered without a limit, so hold this only during a request.
+/// The new values of one key, in order.
 pub struct KeyChanges<'a, V> {
     watchers: &'a KeyWatchers<V>,
     key: Arc<str>,
-    values: UnboundedReceiver<V>,
+    values: Receiver<V>,
 }
 
 impl<V> Default for KeyWatchers<V> {
@@ -29,7 +32,7 @@ impl<V> KeyWatchers<V> {
     }
 
     pub(crate) fn watch(&self, key: &str) -> KeyChanges<'_, V> {
-        let (key, (sender, values)) = (Arc::from(key), unbounded_channel());
+        let (key, (sender, values)) = (Arc::from(key), channel(BUFFERED_VALUES_MAX));
         self.lock().entry(Arc::clone(&key)).or_default().push(sender);
         KeyChanges { watchers: self, key, values }
     }
@@ -43,8 +46,8 @@ impl<V> KeyWatchers<V> {
         V: Clone,
     {
         for sender in self.lock().get(key).into_iter().flatten() {
-            // Its watcher may be in the middle of its drop.
-            let _ = sender.send(value.clone());
+            // Its watcher may be full, or in the middle of its drop.
+            let _ = sender.try_send(value.clone());
         }
     }
 }
@@ -89,5 +92,13 @@ mod tests {
         assert_eq!([second.try_next(), second.try_next()], [Some(2), Some(3)]);
         drop(second);
         assert!(!watchers.is_watched("a"));
+    }
+
+    #[test]
+    fn a_full_watcher_keeps_the_oldest_values() {
+        let watchers = KeyWatchers::default();
+        let mut changes = watchers.watch("a");
+        (0..=BUFFERED_VALUES_MAX).for_each(|value| watchers.notify("a", &value));
+        assert!(std::iter::from_fn(|| changes.try_next()).eq(0..BUFFERED_VALUES_MAX));
     }
 }
