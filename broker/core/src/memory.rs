@@ -26,8 +26,8 @@ pub trait Block: Any {
     fn put(&mut self, at: usize, bytes: &[u8]) {
         self.bytes_mut()[at..at + bytes.len()].copy_from_slice(bytes);
     }
-    /// Copies a record to `at`, as [`Block::put`] does, with `stamp` filled into its header and a
-    /// new header checksum. Returns the CRC-32 of its payload.
+    /// Copies a record to `at`, with `stamp` filled into its header and a new header checksum.
+    /// It may bypass the caches, as [`Block::put`] does. Returns the CRC-32 of its payload.
     ///
     /// Panics if `record` is not one complete record.
     fn put_record(&mut self, at: usize, record: &[u8], stamp: &AppendStamp) -> u32 {
@@ -35,8 +35,10 @@ pub trait Block: Any {
             RecordHeader::read_from_prefix(record).expect("a record begins with its header");
         stamp.fill_in(&mut header);
         header.update_checksum();
-        self.put(at, header.as_bytes());
-        self.put(at + HEADER_BYTES, payload);
+        let copy = &mut self.bytes_mut()[at..at + record.len()];
+        let (header_copy, payload_copy) = copy.split_at_mut(HEADER_BYTES);
+        header_copy.copy_from_slice(header.as_bytes());
+        payload_copy.copy_from_slice(payload);
         crc32(&payload[..header.payload_bytes.get() as usize])
     }
     /// Shortens the block to a multiple of [`BLOCK_BYTES`]. The rest may be lost.

@@ -201,8 +201,9 @@ fn match_record(
     position: u64,
     slice: &BlockSlice,
 ) -> CandidateMatch {
-    let bytes = &slice.block.bytes()[slice.range.start as usize..slice.range.end as usize];
-    let Ok((_, Some(found))) = record::read_at(bytes, 0) else { return CandidateMatch::Unreadable };
+    let Ok((_, Some(found))) = record::read_at(slice.bytes(), 0) else {
+        return CandidateMatch::Unreadable;
+    };
     let header = found.header;
     if found.check_header().is_err() || header.position.get() != position {
         return CandidateMatch::Unreadable;

@@ -36,7 +36,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::rc::Rc;
 
 /// The look-ups in flight, by id.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct ActiveLookups {
     in_flight: IntMap<u64, LookupJob>,
     reads: IntMap<u64, LookupRead>,
@@ -48,25 +48,6 @@ pub(crate) struct ActiveLookups {
     /// Queue offsets that searches by time have found.
     found_offsets: Vec<(InternalTimeSearchPurpose, Vec<(QueueId, u64)>)>,
     last_id: u64,
-}
-
-impl Default for ActiveLookups {
-    fn default() -> Self {
-        let in_flight = IntMap::default();
-        let reads = IntMap::default();
-        let ready = BTreeSet::new();
-        let counting = VecDeque::new();
-        let ends = Vec::new();
-        ActiveLookups {
-            in_flight,
-            reads,
-            yielded: ready,
-            counting,
-            count_due_us: 0,
-            found_offsets: ends,
-            last_id: 0,
-        }
-    }
 }
 
 #[derive(Debug)]

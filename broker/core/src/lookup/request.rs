@@ -111,7 +111,7 @@ pub(super) fn respond_to_find(cx: &mut ShardContext, find: &mut MessageLookup, o
         }
         return;
     };
-    let bytes = &slice.block.bytes()[slice.range.start as usize..slice.range.end as usize];
+    let bytes = slice.bytes();
     let found = record::read_at(bytes, 0).ok().and_then(|(_, found)| found);
     let topic = found.and_then(|found| cx.state.registry.topic(found.header.topic.get()));
     let topic = topic.map(|topic| topic.settings.name.clone()).unwrap_or_default();

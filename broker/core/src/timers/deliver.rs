@@ -158,6 +158,7 @@ fn append_timer_as_message(
             enter(header, segment, put);
         });
     cx.finish_append(slot, begun, end, durable);
+    // A power loss would let the timer fire again, so nobody reads its message before the flush.
     cx.unflushed_readers.require_flush_until(end);
     cx.state.fire_timer(key, id);
     cx.track_compacted_key(position, record);

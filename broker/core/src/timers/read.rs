@@ -47,9 +47,7 @@ pub(crate) enum TimerRecordBytes {
 impl TimerRecordBytes {
     pub(crate) fn as_slice(&self) -> &[u8] {
         match self {
-            TimerRecordBytes::TailCache(slice) => {
-                &slice.block.bytes()[slice.range.start as usize..slice.range.end as usize]
-            }
+            TimerRecordBytes::TailCache(slice) => slice.bytes(),
             TimerRecordBytes::Disk(bytes) => bytes,
         }
     }

@@ -8,8 +8,8 @@
 //! shard's, because the shard missed changes or lost some to corruption, it receives the full
 //! registry. It makes the missing entries durable as snapshot slices, and only then does the home
 //! shard serve topic and group requests. Only a tombstone deletes something this way, since
-//! the home shard may itself have lost entries. A home shard with an empty log, as after a lost disk, first copies the
-//! registry of the shard with the newest version.
+//! the home shard may itself have lost entries. A home shard with an empty log, as after a lost
+//! disk, first copies the registry of the shard with the newest version.
 
 use crate::context::ShardContext;
 use crate::context::checks::PERM_WRITE;

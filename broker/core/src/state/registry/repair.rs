@@ -4,7 +4,6 @@
 use super::MetadataRegistry;
 use crate::peer::{FullRegistry, RegistryChange, RegistryOp};
 use crate::state::records as state;
-use std::collections::BTreeSet;
 
 impl MetadataRegistry {
     /// A digest of all topics and groups (FNV-1a): shards that have the same get the same digest.
@@ -71,12 +70,13 @@ impl MetadataRegistry {
     /// The earliest deletion that a full copy has a tombstone of, while its topic or group still
     /// exists here. What the copy merely lacks is not deleted: its shard may have lost it.
     pub(crate) fn first_missed_deletion(&self, full: &FullRegistry) -> Option<RegistryChange> {
-        let kept = full.changes.iter().filter_map(|change| match change.change {
-            RegistryOp::Topic { id, .. } => Some((false, id)),
-            RegistryOp::Group { id, .. } => Some((true, id)),
-            _ => None,
-        });
-        let kept = BTreeSet::from_iter(kept);
+        let is_kept = |is_group: bool, wanted: u32| {
+            full.changes.iter().any(|change| match change.change {
+                RegistryOp::Topic { id, .. } => !is_group && id == wanted,
+                RegistryOp::Group { id, .. } => is_group && id == wanted,
+                _ => false,
+            })
+        };
         full.changes.iter().find_map(|tombstone| {
             let RegistryOp::DeletedElsewhere { is_group, name } = &tombstone.change else {
                 return None;
@@ -91,7 +91,7 @@ impl MetadataRegistry {
             };
             let is_missed = version < tombstone.version
                 && origin.created_stamp == tombstone.origin.created_stamp
-                && !kept.contains(&(*is_group, id));
+                && !is_kept(*is_group, id);
             is_missed.then(|| RegistryChange::new(tombstone.version, tombstone.origin, deletion))
         })
     }
