@@ -329,7 +329,11 @@ impl DurabilitySetupRun<'_> {
                     continue;
                 }
                 for at in (0..count).map(|turn| (turn + round) % count) {
-                    for workload in self.variants(&sides[at], workload) {
+                    // The first one meets a broker whose memory is untouched, so they take turns.
+                    let mut variants = self.variants(&sides[at], workload);
+                    let first = round % variants.len();
+                    variants.rotate_left(first);
+                    for workload in variants {
                         let response =
                             self.run_workload(&mut sides[at], workload, &round.to_string(), 1)?;
                         samples.results_by_broker[at].push((workload, response));
