@@ -31,6 +31,11 @@ pub(super) struct BufferUsage {
 }
 
 impl BufferLimits {
+    /// Half of a queue's buffer must be free, so that fetches are large.
+    pub(super) fn has_space(&self, records: usize, bytes: usize) -> bool {
+        records <= self.queue_records / 2 && bytes <= self.queue_bytes / 2
+    }
+
     /// Whether the budget allows a fetch for a queue that has `queue_bytes`.
     pub(super) fn allows_fetch(&self, queue_bytes: usize, usage: BufferUsage) -> bool {
         let half = self.budget_bytes / 2;

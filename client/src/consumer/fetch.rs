@@ -1,8 +1,8 @@
 //! Long polls. Each shard with held queues has a loop for them.
 //!
-//! The next fetch is sent before the records of the last one are processed. Queues that need
-//! records while a poll waits at the broker get a poll of their own. When that returns, they join
-//! the others.
+//! The next fetch is sent before the records of the last one are processed, and in a backlog
+//! even before they are verified (`feed/early_fetch.rs`). Queues that need records while a poll
+//! waits at the broker get a poll of their own. When that returns, they join the others.
 
 use super::feed::{AssignmentId, FetchPlan, QueueFetchEntry};
 use super::fetch_path::{FetchPath, SHARING_SHARDS_MIN, ShardTraffic};
@@ -13,6 +13,7 @@ use crate::error::{ErrorKind, Result};
 use crate::filter::Filter;
 use crate::queues::BrokerShard;
 use crate::types::Queue;
+use futures_util::future::FutureExt as _;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use ringmq_schema::consume as wire;
 use ringmq_schema::opcode::Opcode;
@@ -55,8 +56,14 @@ pub(super) async fn run_fetch_loop(
     let mut path = FetchPath::Direct;
     let mut shards = None;
     let mut polls = FuturesUnordered::new();
+    let start_poll = |plan: &Arc<FetchPlan>, path: &FetchPath, wait| {
+        let fetch = ShardFetch { broker: &broker, shard, path: path.clone() };
+        Box::pin(long_poll(&reader, fetch, &traffic, Arc::clone(plan), wait))
+    };
+    let mut sent_early: Option<(Arc<FetchPlan>, _)> = None;
     loop {
         let mut retry_at = None;
+        let early = sent_early.take();
         if polls.len() < PENDING_POLLS_MAX {
             match reader.buffer.plan_fetch(&broker, shard) {
                 Ok(plan) => {
@@ -76,8 +83,12 @@ pub(super) async fn run_fetch_loop(
                         Some(..SHARING_SHARDS_MIN) => FetchPath::Direct,
                         _ => lock(&traffic).next_path(path, &reader.rpc.pool, &broker, shard),
                     };
-                    let fetch = ShardFetch { broker: &broker, shard, path: path.clone() };
-                    polls.push(long_poll(&reader, fetch, &traffic, plan, wait));
+                    let plan = Arc::new(plan);
+                    let poll = match early {
+                        Some((predicted, poll)) if plan.is_served_by(&predicted) => poll,
+                        _ => start_poll(&plan, &path, wait),
+                    };
+                    polls.push(poll.map(move |response| (plan, response)));
                     continue;
                 }
                 Err(at) => {
@@ -89,8 +100,17 @@ pub(super) async fn run_fetch_loop(
                 }
             }
         }
+        drop(early);
         tokio::select! {
             Some((plan, response)) = polls.next(), if !polls.is_empty() => {
+                if let Ok(response) = &response
+                    && let Some(next) = reader.buffer.predict_next_fetch(&broker, shard, &plan, response)
+                {
+                    let next = Arc::new(next);
+                    let mut poll = start_poll(&next, &path, SHORT_POLL_WAIT);
+                    // This writes the request.
+                    sent_early = poll.as_mut().now_or_never().is_none().then_some((next, poll));
+                }
                 handle_fetch_result(&reader, &broker, shard, &plan, response);
             }
             () = wake.notified() => {}
@@ -156,9 +176,9 @@ async fn long_poll(
     reader: &Arc<QueueConsumer>,
     fetch: ShardFetch<'_>,
     traffic: &Mutex<ShardTraffic>,
-    plan: FetchPlan,
+    plan: Arc<FetchPlan>,
     wait: Duration,
-) -> (FetchPlan, Result<ResponseFrame>) {
+) -> Result<ResponseFrame> {
     let response = fetch_from_replica(reader, &fetch, traffic, &plan, wait).await;
     if let Ok(response) = &response {
         lock(traffic).count_response(response.records().len(), Instant::now());
@@ -168,7 +188,7 @@ async fn long_poll(
             if error.kind() == ErrorKind::Denied { DENIED_BACKOFF } else { RETRY_BACKOFF };
         tokio::time::sleep(error.retry_after().unwrap_or(backoff_min).max(backoff_min)).await;
     }
-    (plan, response)
+    response
 }
 
 async fn fetch_from_replica(

@@ -246,10 +246,8 @@ impl QueueBuffer {
         self.unconsumed_records - self.lanes.stuck_record_count()
     }
 
-    /// Half of the queue's buffer must be free, so that fetches are large.
     pub(super) fn has_space(&self, limits: &BufferLimits) -> bool {
-        self.record_count_without_stuck() <= limits.queue_records / 2
-            && self.unconsumed_bytes <= limits.queue_bytes / 2
+        limits.has_space(self.record_count_without_stuck(), self.unconsumed_bytes)
     }
 
     pub(super) fn can_deliver(&self) -> bool {

@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 const RECHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// One queue's entry in a fetch request.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq)]
 pub(in crate::consumer) struct QueueFetchEntry {
     pub(in crate::consumer) id: AssignmentId,
     pub(in crate::consumer) name: Arc<Queue>,

@@ -21,6 +21,7 @@
 
 mod commits;
 mod deliveries;
+mod early_fetch;
 mod fetches;
 mod ownership;
 mod restarts;

@@ -1,5 +1,6 @@
 //! Tests of the fetch buffer with late responses and late listener calls.
 
+use super::early_fetch::RESPONSE_BYTES_MIN;
 use super::{AssignmentId, FetchBuffer, QueueAssignment};
 use crate::connection::ResponseFrame;
 use crate::consumer::budget::BufferLimits;
@@ -60,9 +61,18 @@ fn empty_messages(offsets: std::ops::Range<u64>) -> Vec<u8> {
 }
 
 fn response_with_run(offsets: std::ops::Range<u64>, status: Status, run: &[u8]) -> ResponseFrame {
+    response_in_backlog(offsets.clone(), offsets.end, status, run)
+}
+
+fn response_in_backlog(
+    offsets: std::ops::Range<u64>,
+    end: u64,
+    status: Status,
+    run: &[u8],
+) -> ResponseFrame {
     let mut fbb = FlatBufferBuilder::new();
     let count = offsets.clone().count() as u32;
-    let fetched = FetchedQueue::new(TOPIC, 0, offsets.end, offsets.end, 0, count, status.code(), 0);
+    let fetched = FetchedQueue::new(TOPIC, 0, offsets.end, end, 0, count, status.code(), 0);
     let queues = Some(fbb.create_vector(&[fetched]));
     let table = FetchAnswer::create(&mut fbb, &FetchAnswerArgs { queues, ..Default::default() });
     fbb.finish(table, None);
@@ -81,6 +91,10 @@ fn first_record() -> Record {
 
 fn buffer_with_queue(orderly: bool) -> FetchBuffer {
     let limits = BufferLimits { queue_records: 100, queue_bytes: 1 << 20, budget_bytes: 1 << 20 };
+    buffer_with_limits(limits, orderly)
+}
+
+fn buffer_with_limits(limits: BufferLimits, orderly: bool) -> FetchBuffer {
     let feed = FetchBuffer::new(limits, orderly, MissedListener::default());
     feed.apply_broker_incarnation(
         &assignment().place.broker,
@@ -310,5 +324,36 @@ fn a_close_is_fenced_only_if_the_next_owner_repeats_records_that_may_be_consumed
                 "{outcomes:?}, committed: {is_committed}"
             );
         }
+    }
+}
+
+#[test]
+fn an_early_fetch_is_used_only_if_the_next_plan_asks_for_the_same() {
+    const RECORDS: u64 = (RESPONSE_BYTES_MIN / size_of::<RecordHeader>() + 1) as u64;
+    let broker: Arc<str> = "broker-a".into();
+    // `None`: nothing is sent early.
+    let is_used = |limits, end, corrupt: bool, between: fn(&FetchBuffer, AssignmentId)| {
+        let feed = buffer_with_limits(limits, false);
+        let plan = feed.plan_fetch(&broker, 0).expect("there is a queue to fetch");
+        let mut run = empty_messages(0..RECORDS);
+        *run.last_mut().expect("it has records") ^= u8::from(corrupt);
+        let response = response_in_backlog(0..RECORDS, end, Status::Ok, &run);
+        let predicted = feed.predict_next_fetch(&broker, 0, &plan, &response)?;
+        feed.buffer_response_and_drop_fenced(&plan, &response, |_, _| false).expect("a table");
+        between(&feed, plan.queues[0].id);
+        Some(feed.plan_fetch(&broker, 0).is_ok_and(|next| next.is_served_by(&predicted)))
+    };
+    let wide = BufferLimits { queue_records: 1 << 20, queue_bytes: 1 << 30, budget_bytes: 1 << 30 };
+    assert_eq!(is_used(wide, 2 * RECORDS, false, |_, _| ()), Some(true));
+    assert_eq!(is_used(wide, 2 * RECORDS, true, |_, _| ()), Some(false));
+    assert_eq!(is_used(wide, 2 * RECORDS, false, |feed, id| feed.seek(id, 5)), Some(false));
+    assert_eq!(is_used(wide, 2 * RECORDS, false, |feed, id| feed.unassign(id)), Some(false));
+    assert_eq!(is_used(wide, RECORDS, false, |_, _| ()), None, "the backlog has ended");
+    for narrow in [
+        BufferLimits { queue_records: RECORDS as usize, ..wide },
+        BufferLimits { queue_bytes: RESPONSE_BYTES_MIN, ..wide },
+        BufferLimits { budget_bytes: RESPONSE_BYTES_MIN, ..wide },
+    ] {
+        assert_eq!(is_used(narrow, 2 * RECORDS, false, |_, _| ()), None, "{narrow:?}");
     }
 }
