@@ -31,7 +31,7 @@ pub struct HttpResponse {
 impl HttpTestClient {
     /// Connects without TLS.
     pub fn connect(gateway: &ServerProcess) -> HttpTestClient {
-        let address = gateway.ready_line_value("http_api").parse().expect("an address");
+        let address = gateway.address_of("http_api");
         HttpTestClient::try_connect(address, WAIT_TIMEOUT).expect("it listens")
     }
 

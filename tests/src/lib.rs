@@ -6,7 +6,6 @@
 pub mod amqp;
 pub mod backup;
 pub mod browser;
-pub mod certificates;
 pub mod chaos;
 pub mod consume;
 pub mod corruption;
@@ -32,7 +31,7 @@ pub mod transactions;
 pub mod tunnel;
 pub mod wire;
 
-pub use ringmq_test_kit::{cli, runtime, server, wait};
+pub use ringmq_test_kit::{certificates, cli, runtime, server, wait};
 pub use ringmq_test_support::output::print_uncaptured;
 pub use ringmq_test_support::random;
 

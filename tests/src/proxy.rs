@@ -133,7 +133,7 @@ async fn serve(mut caller: TcpStream, target: SocketAddr, proxy: BrokerProxy) ->
         .and_then(|it| proxy.links_by_client_name.lock().expect("not poisoned").get(it).cloned());
     let mut broker = TcpStream::connect(target).await?;
     if let Some(link) = link {
-        return link.carry(caller, broker).await;
+        return link.carry(caller, broker, None).await;
     }
     caller.set_nodelay(true)?;
     broker.set_nodelay(true)?;

@@ -304,11 +304,11 @@ impl SupervisedCluster {
     pub fn kill(&mut self, servers: &[ServerId]) {
         // All at once: a process can take long enough to end for the next one to be elected alone.
         for server in servers {
-            self.slots[server.index()].process.iter_mut().for_each(ServerProcess::send_kill);
+            self.slots[server.index()].process.iter().for_each(ServerProcess::send_kill);
         }
         for server in servers {
             let process = self.slots[server.index()].process.take();
-            self.exited_process_logs.extend(process.map(|mut process| process.kill_and_read_log()));
+            self.exited_process_logs.extend(process.map(|process| process.kill_and_read_log()));
         }
         servers.iter().for_each(|server| corruption::wait_until_unlocked(&self.directory(*server)));
     }
@@ -344,7 +344,7 @@ impl SupervisedCluster {
     pub fn restart_exited_servers(&mut self) {
         for server in self.servers() {
             let slot = &mut self.slots[server.index()];
-            if !slot.process.as_mut().is_some_and(ServerProcess::has_exited) {
+            if !slot.process.as_ref().is_some_and(ServerProcess::has_exited) {
                 continue;
             }
             self.kill(&[server]);
@@ -421,7 +421,8 @@ impl SupervisedCluster {
 
     /// All messages of a topic, queue by queue.
     pub fn read_topic(&self, topic: &str) -> Result<Vec<Record>, String> {
-        let read = self.runtime.block_on(ringmq_test_kit::read_topic(self.client(), topic));
+        let read =
+            self.runtime.block_on(ringmq_test_kit::messages::pull_topic(self.client(), topic));
         read.map_err(|error| error.to_string())
     }
 }

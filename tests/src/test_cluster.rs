@@ -5,17 +5,14 @@
 use crate::durability::restart_broker_when_unlocked;
 use crate::remoting::start_gateway;
 use crate::runtime::{BoxedFuture, TestRuntime};
-use crate::server::{BrokerOptions, ServerProcess, WAIT_TIMEOUT, start_namesrv, start_namesrv_at};
-use crate::wait::WaitDeadline;
-use ringmq::{Client, ConsumeFrom, Filter, Message, Producer, Queue, Record, SendReceipt};
-use std::collections::BTreeMap;
+use crate::server::{BrokerOptions, ServerProcess, start_namesrv, start_namesrv_at};
+use ringmq::Client;
 use std::fmt::Debug;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// How long a client may take to shut down.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -218,7 +215,7 @@ impl TestCluster {
 
     /// kill -9 of all name servers, and starts them again. They no longer know offline brokers.
     pub fn restart_name_servers(&mut self) {
-        self.name_servers.drain(..).for_each(ServerProcess::kill);
+        self.name_servers.drain(..).for_each(|it| it.kill());
         self.name_servers
             .extend(self.namesrv_addresses.iter().map(|at| start_namesrv_at("names", *at)));
     }
@@ -251,96 +248,6 @@ impl TestCluster {
     }
 }
 
-/// Waits until `count` brokers are registered.
-pub async fn wait_for_brokers(client: &Client, count: usize) {
-    let deadline = WaitDeadline::after(WAIT_TIMEOUT, "the brokers register");
-    while client.admin().brokers().await.map_or(0, |brokers| brokers.len()) < count {
-        deadline.back_off(&format!("({count} are expected)")).await;
-    }
-}
-
-/// Waits until a topic's route has a broker: one that has just started registers its topics only
-/// when it is ready.
-pub async fn wait_for_topic(client: &Client, topic: &str) {
-    let deadline = WaitDeadline::after(WAIT_TIMEOUT, "the topic is known");
-    let is_known = async || {
-        // The topic is known while its broker is offline too, so check for a broker.
-        client.admin().route(topic).await.is_ok_and(|route| !route.brokers.is_empty())
-    };
-    while !is_known().await {
-        deadline.back_off(&topic).await;
-    }
-}
-
-/// Sends these messages, and waits for all acknowledgements.
-pub async fn send_all(
-    producer: &Producer,
-    messages: impl IntoIterator<Item = Message>,
-) -> Vec<SendReceipt> {
-    let mut deliveries = Vec::new();
-    let mut receipts = Vec::new();
-    for message in messages {
-        deliveries.push(producer.enqueue(message).await.expect("it may be sent"));
-        if deliveries.len() == 500 {
-            for delivery in deliveries.drain(..) {
-                receipts.push(delivery.await.expect("it is stored"));
-            }
-        }
-    }
-    for delivery in deliveries {
-        receipts.push(delivery.await.expect("it is stored"));
-    }
-    receipts
-}
-
-/// The min and max offset of each queue of a topic. The max offset is the next to be assigned.
-pub async fn queue_bounds(client: &Client, topic: &str) -> BTreeMap<Queue, (u64, u64)> {
-    let stats = client.admin().topic_stats(topic).await.expect("the topic is there");
-    stats.into_iter().map(|stat| (stat.queue, (stat.min_offset, stat.max_offset))).collect()
-}
-
-/// Everything that a topic holds, queue by queue in the order in which a consumer gets it.
-pub async fn read_topic(client: &Client, topic: &str) -> BTreeMap<u32, Vec<Record>> {
-    let bounds = queue_bounds(client, topic).await;
-    read_queues(client, bounds.into_iter().map(|(queue, (_, end))| (queue, end))).await
-}
-
-/// Reads these queues from their first offsets up to the given ones.
-pub async fn read_queues(
-    client: &Client,
-    queues: impl IntoIterator<Item = (Queue, u64)>,
-) -> BTreeMap<u32, Vec<Record>> {
-    static READS: AtomicU64 = AtomicU64::new(0);
-    // A group of its own, so that it begins at the first offset.
-    let group = format!("reads-{}", READS.fetch_add(1, Ordering::Relaxed));
-    let queues: Vec<(Queue, u64)> = queues.into_iter().collect();
-    let deadline = WaitDeadline::after(WAIT_TIMEOUT, "the queues are online");
-    let mut consumer = loop {
-        let mut consumer = client.pull_consumer(&group).from(ConsumeFrom::First);
-        for (queue, _) in &queues {
-            consumer = consumer.assign(queue.clone(), Filter::all());
-        }
-        match consumer.build().await {
-            // The client's cached route learns of a broker's return later than a query does.
-            Err(error) if error.is_retryable() => deadline.back_off(&error).await,
-            built => break built.expect("the queues can be read"),
-        }
-    };
-    let mut read: BTreeMap<u32, Vec<Record>> = BTreeMap::new();
-    // Only a lack of progress times out: a long run leaves more than a busy machine reads in that
-    // time.
-    let mut last_read = Instant::now();
-    loop {
-        for record in consumer.poll(Duration::from_millis(50)).await.expect("it goes on") {
-            last_read = Instant::now();
-            read.entry(record.queue().id).or_default().push(record);
-        }
-        let at: BTreeMap<Queue, u64> = consumer.positions().into_iter().collect();
-        if queues.iter().all(|(queue, end)| at.get(queue).is_some_and(|at| at >= end)) {
-            break;
-        }
-        assert!(last_read.elapsed() < WAIT_TIMEOUT, "it stands at {at:?}, {queues:?} are there");
-    }
-    consumer.close(CLOSE_TIMEOUT).await.expect("it ends");
-    read
-}
+pub use ringmq_test_kit::messages::{
+    queue_bounds, read_queues, read_topic, send_all, wait_for_brokers, wait_for_topic,
+};

@@ -23,7 +23,7 @@ fn a_new_master_is_elected_when_the_master_is_killed_frozen_or_stopped() {
         if round % 4 == 1 {
             return cluster.broker(master).as_ref().expect("it is frozen").thaw();
         }
-        if let Some(mut broker) = cluster.broker(master).take() {
+        if let Some(broker) = cluster.broker(master).take() {
             eventually("the broker ends", || broker.has_exited());
         }
         cluster.start(master);

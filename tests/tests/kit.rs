@@ -27,12 +27,12 @@ fn a_replica_set_behind_proxies_fails_over_and_keeps_its_numbered_messages() {
     cluster.cli("topic stats orders").eventually_succeeds();
     cluster.assert_stored(&sent);
 
-    first.start();
+    first.spawn();
     cluster.wait_until_in_sync("a");
     cluster.assert_stored(&cluster.send_numbered("orders", 10));
     let gateway = &cluster.gateways()[0];
-    assert_eq!(gateway.with_process(|it| it.address()), gateway.address());
-    assert_eq!(gateway.stop(), Some(0));
+    assert_eq!(gateway.address(), gateway.address());
+    assert_eq!(gateway.terminate(), Some(0));
 }
 
 #[test]
@@ -42,7 +42,7 @@ fn a_message_that_is_gone_is_named() {
     cluster.cli("topic purge orders --yes").succeeds();
     let others = cluster.send_numbered("orders", 9);
     let all = NumberedMessages { numbers: first.numbers.start..others.numbers.end, ..first };
-    let findings = all.check(cluster.read_topic("orders").unwrap().iter().filter_map(number_of));
+    let findings = all.check(cluster.pull_topic("orders").unwrap().iter().filter_map(number_of));
     assert_eq!(findings.to_string(), "1 lost [0], 0 repeated [], 0 out of order []");
     assert_ne!(cluster.cli("topic describe absent").output().code, Some(0));
     assert!(cluster.cli("topic ls").json().to_string().contains("orders"));

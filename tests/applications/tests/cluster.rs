@@ -349,7 +349,7 @@ impl ProxiedCluster {
             };
             let mut numbers = Vec::new();
             for letters in queues {
-                let records = ringmq_test_kit::read_queue(&admin, &letters.stats).await?;
+                let records = ringmq_test_kit::messages::pull_queue(&admin, &letters.stats).await?;
                 let unhandled = records.iter().filter(|it| letters.is_unhandled(it.offset()));
                 numbers.extend(unhandled.map(message_number));
             }

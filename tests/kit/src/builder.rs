@@ -1,40 +1,51 @@
 //! Describes a cluster, and starts it.
-//!
-//! Role, flush, attempts and timeouts have the product's defaults unless a test gives flags. Only
-//! files and thread counts are smaller.
 
+use crate::certificates::TestCertificates;
+use crate::cli::CliCommand;
 use crate::cluster::Cluster;
-use crate::cluster_server::ClusterServer;
-use crate::proxy::TcpProxy;
-use crate::runtime::TestRuntime;
-use crate::server::{BrokerOptions, gateway_arguments, unshared_address};
-use crate::wait::until_ok;
-use ringmq::{Client, TopicSpec};
+use crate::test_server::{SMALL_SEGMENTS, TestServer, unshared_address};
+use ringmq::TopicSpec;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 
 /// The name servers of a cluster with the controller.
 const CONTROLLER_MEMBERS: usize = 3;
+/// The brokers and gateways for which a cluster's certificate has addresses.
+const CERTIFIED_SERVERS_MAX: usize = 12;
 
-/// The servers and topics of a [`Cluster`] that has yet to start.
+/// The servers and topics of a [`Cluster`] that has yet to start. Flags have the form of
+/// [`TestServer::set_flags`], and also apply to servers that are added later.
 #[derive(Debug, Default)]
 #[must_use]
 pub struct ClusterBuilder {
-    has_controller: bool,
-    has_proxies: bool,
+    name_servers: Option<usize>,
+    pub(crate) has_controller: bool,
+    pub(crate) has_proxies: bool,
+    has_access_control: bool,
+    pub(crate) has_administrator: bool,
+    cluster_key: Option<String>,
+    has_tls: bool,
     /// The name of each replica set, and its number of replicas.
     replica_sets: Vec<(String, usize)>,
     gateways: usize,
-    release: Option<PathBuf>,
-    name_server_flags: Vec<String>,
-    broker_flags: Vec<String>,
-    master_flags: Vec<String>,
-    gateway_flags: Vec<String>,
-    topics: Vec<TopicSpec>,
+    directory: Option<PathBuf>,
+    pub(crate) release: Option<PathBuf>,
+    pub(crate) name_server_flags: Vec<Vec<String>>,
+    pub(crate) broker_flags: Vec<Vec<String>>,
+    pub(crate) master_flags: Vec<Vec<String>>,
+    pub(crate) gateway_flags: Vec<Vec<String>>,
+    pub(crate) topics: Vec<TopicSpec>,
 }
 
 impl ClusterBuilder {
-    /// Runs three name servers with the controller, instead of one without.
+    /// Runs this many name servers, instead of one, or three with the controller.
+    pub fn name_servers(mut self, count: usize) -> ClusterBuilder {
+        self.name_servers = Some(count);
+        self
+    }
+
+    /// The name servers run the controller.
     pub fn controller(mut self) -> ClusterBuilder {
         self.has_controller = true;
         self
@@ -43,6 +54,11 @@ impl ClusterBuilder {
     /// Adds a broker without slaves.
     pub fn broker(self, name: &str) -> ClusterBuilder {
         self.replica_set(name, 1)
+    }
+
+    /// Adds brokers without slaves.
+    pub fn brokers(self, names: &[&str]) -> ClusterBuilder {
+        names.iter().fold(self, |builder, name| builder.broker(name))
     }
 
     /// Adds a replica set. Replica 0 is its first master.
@@ -57,9 +73,40 @@ impl ClusterBuilder {
         self
     }
 
-    /// Clients and slaves reach each broker through a [proxy](ClusterServer::proxy) of its own.
+    /// Clients and slaves reach each broker through a [proxy](TestServer::proxy) of its own.
     pub fn proxies(mut self) -> ClusterBuilder {
         self.has_proxies = true;
+        self
+    }
+
+    /// Turns access control on, without any user. The cluster's own clients use the cluster key.
+    pub fn access_control(mut self) -> ClusterBuilder {
+        self.has_access_control = true;
+        self
+    }
+
+    /// Turns access control on, and creates the [administrator](Cluster::create_administrator).
+    pub fn administrator(mut self) -> ClusterBuilder {
+        self.has_administrator = true;
+        self.access_control()
+    }
+
+    /// Turns access control on, with this cluster key instead of a new one.
+    pub fn cluster_key(mut self, key: &str) -> ClusterBuilder {
+        self.cluster_key = Some(key.to_owned());
+        self.access_control()
+    }
+
+    /// All servers use TLS, with [certificates](Cluster::certificates) that the cluster's own
+    /// clients and commands trust.
+    pub fn tls(mut self) -> ClusterBuilder {
+        self.has_tls = true;
+        self
+    }
+
+    /// Keeps all files in this directory, instead of a temporary one.
+    pub fn directory(mut self, directory: &Path) -> ClusterBuilder {
+        self.directory = Some(directory.to_owned());
         self
     }
 
@@ -69,27 +116,32 @@ impl ClusterBuilder {
         self
     }
 
-    /// Gives every name server more flags, each as `--name=value`.
+    /// Gives every name server more flags.
     pub fn name_server_flags(mut self, flags: &[&str]) -> ClusterBuilder {
-        self.name_server_flags.extend(flags.iter().map(|flag| (*flag).to_owned()));
+        self.name_server_flags.push(owned(flags));
         self
     }
 
-    /// Gives every broker more flags, each as `--name=value`.
+    /// Gives every broker more flags.
     pub fn broker_flags(mut self, flags: &[&str]) -> ClusterBuilder {
-        self.broker_flags.extend(flags.iter().map(|flag| (*flag).to_owned()));
+        self.broker_flags.push(owned(flags));
         self
+    }
+
+    /// A few messages fill a segment of each broker.
+    pub fn small_segments(self) -> ClusterBuilder {
+        self.broker_flags(&SMALL_SEGMENTS)
     }
 
     /// Gives the first master of each replica set more flags, such as its role.
     pub fn master_flags(mut self, flags: &[&str]) -> ClusterBuilder {
-        self.master_flags.extend(flags.iter().map(|flag| (*flag).to_owned()));
+        self.master_flags.push(owned(flags));
         self
     }
 
     /// Gives every gateway more flags.
     pub fn gateway_flags(mut self, flags: &[&str]) -> ClusterBuilder {
-        self.gateway_flags.extend(flags.iter().map(|flag| (*flag).to_owned()));
+        self.gateway_flags.push(owned(flags));
         self
     }
 
@@ -104,96 +156,72 @@ impl ClusterBuilder {
         self
     }
 
-    /// Starts the servers, waits until all replicas are in sync, and creates the topics.
+    /// [`ClusterBuilder::build`] and [`Cluster::start_all`].
     pub fn start(self) -> Cluster {
-        let root = tempfile::tempdir().expect("there is space");
-        let runtime = TestRuntime::new();
-        let count = if self.has_controller { CONTROLLER_MEMBERS } else { 1 };
-        let addresses: Vec<SocketAddr> = (0..count).map(|_| unshared_address()).collect();
-        let name_servers: Vec<_> =
-            (0..count).map(|number| self.name_server(root.path(), &addresses, number)).collect();
-        let start = |server: &ClusterServer| {
-            server.use_release(self.release.as_deref());
-            server.start();
-        };
-        name_servers.iter().for_each(start);
-        let replica_set = |(name, replicas): &(String, usize)| {
-            let replica = |number| self.replica(root.path(), &runtime, &addresses, name, number);
-            (name.clone(), (0..*replicas).map(replica).collect::<Vec<_>>())
-        };
-        let replica_sets: Vec<_> = self.replica_sets.iter().map(replica_set).collect();
-        replica_sets.iter().flat_map(|(_, replicas)| replicas).for_each(start);
-        let namesrv = addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(";");
-        let connect = until_ok("a name server responds", async || Client::connect(&namesrv).await);
-        let cluster = Cluster {
-            client: runtime.block_on(connect),
-            gateways: (0..self.gateways)
-                .map(|it| self.gateway_server(root.path(), &namesrv, it))
-                .collect(),
-            namesrv,
-            name_servers,
-            replica_sets: replica_sets.into_iter().collect(),
-            next_number: Default::default(),
-            runtime,
-            root,
-        };
-        self.replica_sets.iter().for_each(|(name, _)| cluster.wait_until_in_sync(name));
-        cluster.gateways.iter().for_each(start);
-        self.topics.into_iter().for_each(|spec| cluster.create_topic(spec));
+        let cluster = self.build();
+        cluster.start_all();
         cluster
     }
 
-    fn name_server(&self, root: &Path, addresses: &[SocketAddr], number: usize) -> ClusterServer {
-        let directory = root.join(format!("names-{}", number + 1));
-        let mut args = vec![format!("--listen={}", addresses[number])];
-        if self.has_controller {
-            let peers: Vec<_> = (1..).zip(addresses).map(|(id, at)| format!("{id}={at}")).collect();
-            args.extend([
-                format!("--controller={}", number + 1),
-                format!("--peers={}", peers.join(",")),
-                format!("--data-dir={}", directory.display()),
-            ]);
-        }
-        args.extend_from_slice(&self.name_server_flags);
-        ClusterServer::new("ringmq-namesrv", args, addresses[number], directory, None)
-    }
-
-    fn replica(
-        &self,
-        root: &Path,
-        runtime: &TestRuntime,
-        name_servers: &[SocketAddr],
-        name: &str,
-        number: usize,
-    ) -> ClusterServer {
-        let address = unshared_address();
-        let proxy = self.has_proxies.then(|| TcpProxy::start(runtime, address));
-        let mut options = BrokerOptions::new(name, &root.join(format!("{name}-{number}")));
-        options.port = address.port();
-        options.namesrv = name_servers.to_vec();
-        options.flags = vec![format!("--listen={}", address.ip()), format!("--broker-id={number}")];
-        options.flags.extend(proxy.iter().map(|it| format!("--advertise={}", it.address())));
-        options.flags.extend_from_slice(&self.broker_flags);
-        if number == 0 {
-            options.flags.extend_from_slice(&self.master_flags);
-        } else {
-            options.flags.push("--role=slave".to_owned());
-        }
-        ClusterServer::new("ringmq-broker", options.args(), address, options.data_dir, proxy)
-    }
-
-    fn gateway_server(&self, root: &Path, namesrv: &str, number: usize) -> ClusterServer {
-        let address = unshared_address();
-        let listen = format!("--listen={address}");
-        let flags: Vec<&str> =
-            [&listen].into_iter().chain(&self.gateway_flags).map(String::as_str).collect();
-        let directory = root.join(format!("gateway-{number}"));
-        ClusterServer::new(
-            "ringmq-gateway",
-            gateway_arguments(namesrv, &flags),
-            address,
+    /// Chooses addresses and directories, and starts nothing. The test can then change the flags
+    /// of single servers, and start them in any order.
+    pub fn build(mut self) -> Cluster {
+        let temporary =
+            self.directory.is_none().then(|| tempfile::tempdir().expect("there is space"));
+        let directory = temporary.as_ref().map(|it| it.path().to_owned()).or(self.directory.take());
+        let directory = directory.expect("it is given, or temporary");
+        let count =
+            self.name_servers.unwrap_or(if self.has_controller { CONTROLLER_MEMBERS } else { 1 });
+        let name_servers =
+            Vec::from_iter((1..=count).map(|it| TestServer::name_server(&format!("names-{it}"))));
+        let addresses = Vec::from_iter(name_servers.iter().map(TestServer::address));
+        let spare = if self.has_tls { CERTIFIED_SERVERS_MAX } else { 0 };
+        let certified_addresses: Vec<SocketAddr> = (0..spare).map(|_| unshared_address()).collect();
+        let certificates = self.has_tls.then(|| {
+            let hosts = [&addresses[..], &certified_addresses].concat();
+            TestCertificates::new(&directory.join("certificates"), &hosts)
+        });
+        let cluster_key = self.has_access_control.then(|| self.write_cluster_key(&directory));
+        let (replica_sets, gateways) = (std::mem::take(&mut self.replica_sets), self.gateways);
+        let mut cluster = Cluster {
+            client: OnceLock::new(),
+            gateways: Vec::new(),
+            replica_sets: Vec::new(),
+            name_servers,
+            namesrv: Vec::from_iter(addresses.iter().map(ToString::to_string)).join(";"),
+            settings: self,
+            cluster_key,
+            has_administrator: false.into(),
+            certificates,
+            certified_addresses,
+            next_number: 0.into(),
+            runtime: OnceLock::new(),
             directory,
-            None,
-        )
+            _temporary: temporary,
+        };
+        cluster.configure_name_servers();
+        for (name, replicas) in replica_sets {
+            for _ in 0..replicas {
+                cluster.define_replica(&name, &[]);
+            }
+        }
+        for _ in 0..gateways {
+            cluster.define_gateway(&[]);
+        }
+        cluster
     }
+
+    fn write_cluster_key(&self, directory: &Path) -> String {
+        let file = directory.join("key");
+        // This also makes the file private, as a secret must be.
+        CliCommand::new("generate cluster-key").arg(&file).succeeds();
+        if let Some(key) = &self.cluster_key {
+            std::fs::write(&file, key).expect("there is space");
+        }
+        std::fs::read_to_string(&file).expect("it was written").trim().to_owned()
+    }
+}
+
+fn owned(flags: &[&str]) -> Vec<String> {
+    flags.iter().map(|flag| (*flag).to_owned()).collect()
 }

@@ -1,29 +1,37 @@
-//! A running cluster: its servers, a client, the command line and numbered messages.
+//! A cluster's servers. Its clients are in `clients`, its users in `users`, and the state of its
+//! replica sets in `replica_sets`.
 //!
 //! Dropping it kills the servers and removes their directories. No server restarts by itself.
 
 use crate::builder::ClusterBuilder;
-use crate::cli::CliCommand;
-use crate::cluster_server::ClusterServer;
-use crate::numbered::{self, NumberedMessages};
+use crate::certificates::TestCertificates;
+use crate::proxy::TcpProxy;
 use crate::runtime::TestRuntime;
-use crate::wait::{WAIT_TIMEOUT, eventually_ok, until_ok};
-use ringmq::{Admin, Client, QueueStats, Record, ShardStatus, SlaveStatus, TopicSpec};
-use std::collections::BTreeMap;
-use std::path::Path;
-use std::sync::atomic::{AtomicU64, Ordering};
+use crate::test_server::TestServer;
+use ringmq::Client;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 
 /// Name servers, replica sets and gateways, as processes.
 pub struct Cluster {
     // Fields are dropped in this order: the client before its runtime, servers before their files.
-    pub(crate) client: Client,
-    pub(crate) gateways: Vec<ClusterServer>,
-    pub(crate) replica_sets: BTreeMap<String, Vec<ClusterServer>>,
-    pub(crate) name_servers: Vec<ClusterServer>,
+    pub(crate) client: OnceLock<Client>,
+    pub(crate) gateways: Vec<TestServer>,
+    pub(crate) replica_sets: Vec<(String, Vec<TestServer>)>,
+    pub(crate) name_servers: Vec<TestServer>,
     pub(crate) namesrv: String,
+    pub(crate) settings: ClusterBuilder,
+    pub(crate) cluster_key: Option<String>,
+    pub(crate) has_administrator: AtomicBool,
+    pub(crate) certificates: Option<TestCertificates>,
+    /// Addresses in the certificate that no server has yet.
+    pub(crate) certified_addresses: Vec<SocketAddr>,
     pub(crate) next_number: AtomicU64,
-    pub(crate) runtime: TestRuntime,
-    pub(crate) root: tempfile::TempDir,
+    pub(crate) runtime: OnceLock<TestRuntime>,
+    pub(crate) directory: PathBuf,
+    pub(crate) _temporary: Option<tempfile::TempDir>,
 }
 
 impl Cluster {
@@ -32,141 +40,187 @@ impl Cluster {
         ClusterBuilder::default()
     }
 
+    /// A cluster with one name server and `broker-a`, which has small segments.
+    pub fn single() -> ClusterBuilder {
+        Cluster::builder().broker("broker-a").small_segments()
+    }
+
     /// The name servers' addresses, in the form that clients take.
     pub fn namesrv(&self) -> &str {
         &self.namesrv
     }
 
-    /// A directory for the test's own files.
+    /// The parent of the data directories, and a place for the test's own files.
     pub fn directory(&self) -> &Path {
-        self.root.path()
+        &self.directory
+    }
+
+    /// The certificates of a cluster with [TLS](ClusterBuilder::tls).
+    pub fn certificates(&self) -> &TestCertificates {
+        self.certificates.as_ref().expect("the cluster was built with TLS")
     }
 
     /// The name servers.
-    pub fn name_servers(&self) -> &[ClusterServer] {
+    pub fn name_servers(&self) -> &[TestServer] {
         &self.name_servers
     }
 
     /// The replicas of a replica set, by their `broker_id`.
-    pub fn replicas(&self, set: &str) -> &[ClusterServer] {
-        &self.replica_sets[set]
+    pub fn replicas(&self, set: &str) -> &[TestServer] {
+        let found = self.replica_sets.iter().find(|(name, _)| name == set);
+        &found.unwrap_or_else(|| panic!("the cluster has no broker {set}")).1
+    }
+
+    /// A broker without slaves, or replica 0 of a replica set.
+    pub fn broker(&self, name: &str) -> &TestServer {
+        &self.replicas(name)[0]
+    }
+
+    /// The broker that was added first.
+    pub fn first_broker(&self) -> &TestServer {
+        &self.replica_sets[0].1[0]
+    }
+
+    /// The replicas of all replica sets.
+    pub fn brokers(&self) -> impl Iterator<Item = &TestServer> {
+        self.replica_sets.iter().flat_map(|(_, replicas)| replicas)
     }
 
     /// The gateways.
-    pub fn gateways(&self) -> &[ClusterServer] {
+    pub fn gateways(&self) -> &[TestServer] {
         &self.gateways
     }
 
-    /// Waits until the name servers list a running replica as the master, and returns it.
-    pub fn master(&self, set: &str) -> &ClusterServer {
-        eventually_ok("there is a master", || {
-            let brokers = self.run(async |client| client.admin().brokers().await);
-            let brokers = brokers.map_err(|error| error.to_string())?;
-            let master = brokers.iter().find(|it| it.broker == set && it.broker_id == 0);
-            let is_master = |replica: &&ClusterServer| {
-                master.is_some_and(|it| it.address == replica.advertised_address().to_string())
-            };
-            let mut running = self.replicas(set).iter().filter(|it| it.is_started());
-            running.find(is_master).ok_or_else(|| format!("{brokers:?}"))
-        })
+    /// The first gateway.
+    pub fn gateway(&self) -> &TestServer {
+        &self.gateways[0]
     }
 
-    /// Waits until the replica set has a master, and its running slaves have all that it has.
-    pub fn wait_until_in_sync(&self, set: &str) {
-        let running = self.replicas(set).iter().filter(|it| it.is_started()).count();
-        eventually_ok("the replicas are in sync", || {
-            let shards = self.run(async |client| client.admin().shards(set).await);
-            let shards = shards.map_err(|error| error.to_string())?;
-            let is_done = is_replicated(&shards, running.saturating_sub(1));
-            if is_done { Ok(()) } else { Err(format!("{shards:?}")) }
-        });
+    /// The name servers, then the brokers, then the gateways.
+    pub fn servers(&self) -> impl Iterator<Item = &TestServer> {
+        self.name_servers.iter().chain(self.brokers()).chain(&self.gateways)
     }
 
-    /// Runs `work` with the cluster's client. It must not be called from async code.
-    pub fn run<T>(&self, work: impl AsyncFnOnce(&Client) -> T) -> T {
-        self.runtime.block_on(work(&self.client))
+    /// All that the servers have ever logged.
+    pub fn logs(&self) -> String {
+        self.servers().map(|server| server.logs_of_all_runs()).collect()
     }
 
-    /// A command of `ringmq`, whose arguments are separated by spaces.
-    pub fn cli(&self, line: &str) -> CliCommand {
-        CliCommand::new(&self.namesrv, line)
-    }
-
-    /// Creates a topic.
-    pub fn create_topic(&self, spec: TopicSpec) {
-        self.run(async |client| {
-            until_ok("the topic is created", async || {
-                client.admin().create_topic(spec.clone()).await
-            })
-            .await;
-        });
-    }
-
-    /// Sends `count` messages, and returns when all are acknowledged. No two messages of a cluster
-    /// have the same number.
-    pub fn send_numbered(&self, topic: &str, count: u64) -> NumberedMessages {
-        let first = self.next_number.fetch_add(count, Ordering::Relaxed);
-        let sent = NumberedMessages { topic: topic.to_owned(), numbers: first..first + count };
-        self.run(async |client| {
-            // An idempotent producer repeats nothing, so each duplicate is the broker's.
-            let builder = || client.producer("numbered").topic(topic).idempotent(true);
-            let producer = until_ok("the topic has a route", async || {
-                builder().timeout(WAIT_TIMEOUT).build().await
-            })
-            .await;
-            for message in sent.messages() {
-                drop(producer.enqueue(message).await.expect("the producer takes the message"));
-            }
-            producer.close(WAIT_TIMEOUT).await.expect("all messages are acknowledged");
-        });
-        sent
-    }
-
-    /// All messages of a topic, queue by queue.
-    pub fn read_topic(&self, topic: &str) -> ringmq::Result<Vec<Record>> {
-        self.run(async |client| read_topic(client, topic).await)
-    }
-
-    /// Waits until the topic has each of these messages once and in order. Otherwise it panics with
-    /// the numbers that are lost, repeated or out of order.
-    pub fn assert_stored(&self, sent: &NumberedMessages) {
-        let findings = eventually_ok("all messages are stored", || {
-            let records = self.read_topic(&sent.topic).map_err(|error| error.to_string())?;
-            let findings = sent.check(records.iter().filter_map(numbered::number_of));
-            // A message becomes visible a moment after an ASYNC acknowledgement, or after a failover.
-            if findings.lost.is_empty() { Ok(findings) } else { Err(findings.to_string()) }
-        });
-        assert!(findings.is_clean(), "{}: {findings}", sent.topic);
-    }
-}
-
-/// All messages of a topic, queue by queue.
-pub async fn read_topic(client: &Client, topic: &str) -> ringmq::Result<Vec<Record>> {
-    let admin = client.admin();
-    let mut records = Vec::new();
-    for stats in admin.topic_stats(topic).await? {
-        records.extend(read_queue(&admin, &stats).await?);
-    }
-    Ok(records)
-}
-
-/// The messages of a queue, up to its end in `stats` or to the first that cannot be read.
-pub async fn read_queue(admin: &Admin, stats: &QueueStats) -> ringmq::Result<Vec<Record>> {
-    let mut records = Vec::new();
-    let mut offset = stats.min_offset;
-    while offset < stats.max_offset {
-        let pulled = admin.pull(&stats.queue, offset, 1000).await?;
-        records.extend(pulled.records);
-        if pulled.next_offset <= offset {
-            break;
+    /// Starts the name servers and brokers, and waits until these are registered and in sync. Then
+    /// it creates the administrator and the topics, and starts the gateways.
+    pub fn start_all(&self) {
+        start_together(self.name_servers.iter());
+        start_together(self.brokers());
+        if !self.name_servers.is_empty() && !self.replica_sets.is_empty() {
+            self.wait_for_registrations();
         }
-        offset = pulled.next_offset;
+        let replicated = self.replica_sets.iter().filter(|(_, replicas)| replicas.len() > 1);
+        replicated.for_each(|(name, _)| self.wait_until_in_sync(name));
+        if self.settings.has_administrator {
+            self.create_administrator();
+        }
+        self.settings.topics.iter().for_each(|spec| self.create_topic(spec.clone()));
+        start_together(self.gateways.iter());
     }
-    Ok(records)
+
+    /// kill -9 of all name servers, and starts them again. They no longer know offline brokers.
+    pub fn restart_name_servers(&self) {
+        self.name_servers.iter().for_each(TestServer::kill);
+        start_together(self.name_servers.iter());
+    }
+
+    /// Stops the gateways and then the brokers that run. Each must exit with 0.
+    pub fn shut_down(self) {
+        let servers = self.gateways.iter().chain(self.brokers());
+        servers.filter(|it| it.is_started()).for_each(TestServer::stop);
+    }
+
+    /// Starts a new broker, or the next slave of an existing one.
+    pub fn add_broker(&mut self, name: &str, flags: &[&str]) -> &TestServer {
+        let broker = self.define_replica(name, flags);
+        broker.start();
+        broker
+    }
+
+    /// Starts one more gateway.
+    pub fn add_gateway(&mut self, flags: &[&str]) -> &TestServer {
+        let gateway = self.define_gateway(flags);
+        gateway.start();
+        gateway
+    }
+
+    /// Like [`Cluster::add_broker`], without the start.
+    pub fn define_replica(&mut self, set: &str, flags: &[&str]) -> &TestServer {
+        let at = self.replica_sets.iter().position(|(name, _)| name == set).unwrap_or_else(|| {
+            self.replica_sets.push((set.to_owned(), Vec::new()));
+            self.replica_sets.len() - 1
+        });
+        let number = self.replica_sets[at].1.len();
+        let title = format!("{set}-{number}");
+        let mut replica = TestServer::replica(&title, set, &self.directory.join(&title));
+        self.certified_addresses.pop().inspect(|address| replica.set_address(*address));
+        replica.set_flag("--namesrv", &self.namesrv);
+        replica.set_flag("--broker-id", number);
+        if self.settings.has_proxies {
+            replica.proxy = Some(TcpProxy::start(self.runtime(), replica.address()));
+            replica.set_flag("--advertise", replica.advertised_address());
+        }
+        self.configure(&replica, &self.settings.broker_flags);
+        match number {
+            0 => self.configure(&replica, &self.settings.master_flags),
+            _ => replica.set_flag("--role", "slave"),
+        }
+        self.replica_sets[at].1.push(replica.with_flags(flags));
+        &self.replica_sets[at].1[number]
+    }
+
+    /// Like [`Cluster::add_gateway`], without the start.
+    pub fn define_gateway(&mut self, flags: &[&str]) -> &TestServer {
+        let gateway = TestServer::gateway(&self.namesrv);
+        self.certified_addresses.pop().inspect(|address| gateway.set_address(*address));
+        self.configure(&gateway, &self.settings.gateway_flags);
+        self.gateways.push(gateway.with_flags(flags));
+        &self.gateways[self.gateways.len() - 1]
+    }
+
+    /// From their next starts on, the name servers run the controller.
+    pub fn enable_controller(&mut self) {
+        self.settings.has_controller = true;
+        self.configure_name_servers();
+    }
+
+    pub(crate) fn configure_name_servers(&self) {
+        let numbered = || (1..).zip(&self.name_servers);
+        let peers = Vec::from_iter(numbered().map(|(id, it)| format!("{id}={}", it.address())));
+        for (id, server) in numbered() {
+            if self.settings.has_controller {
+                server.set_flag("--controller", id);
+                server.set_flag("--peers", peers.join(","));
+                server.set_flag("--data-dir", self.directory.join(server.name()).display());
+            }
+            self.configure(server, &self.settings.name_server_flags);
+        }
+    }
+
+    fn configure(&self, server: &TestServer, flags: &[Vec<String>]) {
+        server.use_release(self.settings.release.as_deref());
+        if self.cluster_key.is_some() {
+            server.set_flag("--access", "on");
+            server.set_flag("--cluster-key-file", self.directory.join("key").display());
+        }
+        let tls = self.certificates.as_ref().map(|it| it.server_flags(false));
+        for flags in tls.iter().chain(flags) {
+            server.set_flags(&Vec::from_iter(flags.iter().map(String::as_str)));
+        }
+    }
 }
 
-/// Whether this many slaves are in sync and have all that these shards of their master have.
-pub fn is_replicated(shards: &[ShardStatus], slaves: usize) -> bool {
-    let has_all = |slave: &&SlaveStatus| slave.is_in_sync && slave.lacks == 0;
-    shards.iter().all(|shard| shard.slaves.iter().filter(has_all).count() >= slaves)
+/// Starts those that do not run. A slave with an empty directory is ready only once it has a master.
+fn start_together<'a>(servers: impl Iterator<Item = &'a TestServer>) {
+    let stopped = Vec::from_iter(servers.filter(|it| !it.is_started()));
+    stopped.iter().for_each(|server| server.spawn());
+    for server in stopped {
+        let ready = server.wait_until_ready();
+        ready.unwrap_or_else(|error| panic!("{} does not start: {error}", server.name()));
+    }
 }

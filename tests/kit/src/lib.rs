@@ -18,18 +18,34 @@
 #![allow(clippy::missing_panics_doc)] // Test support reports failures by panicking.
 
 mod builder;
+pub mod certificates;
 pub mod cli;
+mod clients;
 mod cluster;
-mod cluster_server;
 pub mod link;
+pub mod messages;
 pub mod numbered;
+pub mod partition;
+mod process;
 mod programs;
 pub mod proxy;
+mod replica_sets;
 pub mod runtime;
-pub mod server;
+mod test_server;
+pub mod users;
 pub mod wait;
+// LEGACY
+#[doc(hidden)]
+pub mod server;
 
 pub use builder::ClusterBuilder;
-pub use cluster::{Cluster, is_replicated, read_queue, read_topic};
-pub use cluster_server::ClusterServer;
-pub use programs::last_release_bin_dir;
+pub use cli::{CliCommand, CommandOutput, run_checked};
+pub use clients::LOGIN_TIMEOUT;
+pub use cluster::Cluster;
+pub use process::{ServerProcess, sum_of_metric};
+pub use programs::{all_binaries, binary, example, last_release_bin_dir};
+pub use replica_sets::{is_replicated, kill_together};
+pub use runtime::{BoxedFuture, TestRuntime};
+pub use rustix::process::Signal;
+pub use test_server::{SMALL_SEGMENTS, TestServer, unshared_address, wait_until_unlocked};
+pub use wait::{WAIT_TIMEOUT, eventually, eventually_ok, until, until_ok};

@@ -1,5 +1,6 @@
 //! A simulated network between two sockets, with latency, a bandwidth and faults.
 
+use crate::partition::BrokerPartition;
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -82,7 +83,13 @@ impl SimulatedNetworkLink {
     }
 
     /// Forwards in both directions, until both sides have closed or the link goes down.
-    pub async fn carry(&self, mut caller: TcpStream, mut server: TcpStream) -> io::Result<()> {
+    /// `partition` applies if the caller is a broker, and has its name.
+    pub async fn carry(
+        &self,
+        mut caller: TcpStream,
+        mut server: TcpStream,
+        partition: Option<(&BrokerPartition, &str)>,
+    ) -> io::Result<()> {
         caller.set_nodelay(true)?;
         server.set_nodelay(true)?;
         let (from_caller, to_caller) = caller.split();
@@ -91,8 +98,8 @@ impl SimulatedNetworkLink {
         let connection = self.connections.fetch_add(1, Ordering::Relaxed);
         let both = async {
             tokio::join!(
-                self.forward(connection, 0, from_caller, to_server),
-                self.forward(connection, 1, from_server, to_caller)
+                self.forward(connection, 0, from_caller, to_server, partition),
+                self.forward(connection, 1, from_server, to_caller, partition)
             );
         };
         tokio::select! {
@@ -157,6 +164,7 @@ impl SimulatedNetworkLink {
         direction: usize,
         mut from: ReadHalf<'_>,
         mut to: WriteHalf<'_>,
+        partition: Option<(&BrokerPartition, &str)>,
     ) {
         let (sender, mut in_flight) = mpsc::channel(MAX_PACKETS_IN_FLIGHT);
         let reading = async move {
@@ -179,18 +187,24 @@ impl SimulatedNetworkLink {
                 }
             }
         };
+        let pass = move |packet: Vec<u8>| async move {
+            self.wait_until_forwarding(connection).await;
+            if let Some((partition, broker)) = partition {
+                partition.pass(broker, &packet).await;
+            }
+            packet
+        };
         let writing = async move {
             while let Some((arrival, packet)) = in_flight.recv().await {
                 if arrival > Instant::now() {
                     sleep_until(arrival).await;
                 }
-                self.wait_until_forwarding(connection).await;
-                if to.write_all(&packet).await.is_err() {
+                if to.write_all(&pass(packet).await).await.is_err() {
                     break;
                 }
             }
             // The end of a connection does not cross a partition either.
-            self.wait_until_forwarding(connection).await;
+            pass(Vec::new()).await;
             // It fails if the other side has gone too.
             let _ = to.shutdown().await;
         };

@@ -4,14 +4,15 @@
 //! its own. Here the generic functions only box, so tokio's are compiled once.
 
 use std::pin::Pin;
+use tokio::runtime::{Handle, Runtime};
 use tokio::task::JoinHandle;
 
 /// A boxed future that may move between threads.
 pub type BoxedFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
-/// A runtime with a thread for each core. It must not be dropped in async code.
+/// A runtime with a thread for each core.
 #[derive(Debug)]
-pub struct TestRuntime(tokio::runtime::Runtime);
+pub struct TestRuntime(Option<Runtime>);
 
 impl Default for TestRuntime {
     fn default() -> TestRuntime {
@@ -22,7 +23,11 @@ impl Default for TestRuntime {
 impl TestRuntime {
     /// Starts its threads.
     pub fn new() -> TestRuntime {
-        TestRuntime(tokio::runtime::Runtime::new().expect("threads can be made"))
+        TestRuntime(Some(Runtime::new().expect("threads can be made")))
+    }
+
+    fn tokio(&self) -> &Runtime {
+        self.0.as_ref().expect("only its drop takes it")
     }
 
     /// Runs `work` to its end on this thread.
@@ -34,7 +39,7 @@ impl TestRuntime {
     }
 
     fn block_on_boxed(&self, work: Pin<Box<dyn Future<Output = ()> + '_>>) {
-        self.0.block_on(work);
+        self.tokio().block_on(work);
     }
 
     /// Runs `work` as a task.
@@ -43,6 +48,15 @@ impl TestRuntime {
         work: impl Future<Output = T> + Send + 'static,
     ) -> JoinHandle<T> {
         let work: BoxedFuture<T> = Box::pin(work);
-        self.0.spawn(work)
+        self.tokio().spawn(work)
+    }
+}
+
+impl Drop for TestRuntime {
+    fn drop(&mut self) {
+        // Async code must not wait for the threads.
+        if let Some(runtime) = self.0.take_if(|_| Handle::try_current().is_ok()) {
+            runtime.shutdown_background();
+        }
     }
 }

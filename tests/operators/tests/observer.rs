@@ -12,7 +12,7 @@ use ringmq_schema::error::Status;
 use ringmq_schema::frame::read_table;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::{access, admin, function};
-use ringmq_test_kit::read_queue;
+use ringmq_test_kit::messages::pull_queue;
 use ringmq_tests::modules::filter_wasm;
 use ringmq_tests::wire::{WireClient, WireResponse};
 use std::collections::{BTreeMap, BTreeSet};
@@ -59,7 +59,7 @@ pub(crate) async fn observe(
     }
     if !admin.topics("%DLQ%").await?.is_empty() {
         for dead_letters in admin.dead_letters(&HistoryGroup::Pop.to_string()).await? {
-            let mut records = read_queue(&admin, &dead_letters.stats).await?;
+            let mut records = pull_queue(&admin, &dead_letters.stats).await?;
             records.retain(|record| dead_letters.is_unhandled(record.offset()));
             observation
                 .dead_letters
@@ -74,7 +74,7 @@ pub(crate) async fn observe(
 async fn read_past_lost_offsets(admin: &Admin, mut rest: QueueStats) -> DriverResult<Vec<Record>> {
     let mut records = Vec::new();
     loop {
-        let lost = match read_queue(admin, &rest).await {
+        let lost = match pull_queue(admin, &rest).await {
             Ok(last) => return Ok([records, last].concat()),
             Err(error) => error.corrupt_offsets().ok_or(error)?,
         };
@@ -84,7 +84,7 @@ async fn read_past_lost_offsets(admin: &Admin, mut rest: QueueStats) -> DriverRe
         }
         let mut before = rest.clone();
         (before.max_offset, rest.min_offset) = (lost.start, lost.end);
-        records.extend(read_queue(admin, &before).await?);
+        records.extend(pull_queue(admin, &before).await?);
     }
 }
 

@@ -5,14 +5,14 @@
 use ringmq::{MessageType, TopicSpec};
 use ringmq_test_kit::server::{BrokerOptions, ServerProcess};
 use ringmq_test_kit::wait::{eventually, eventually_ok};
-use ringmq_test_kit::{Cluster, ClusterServer};
+use ringmq_test_kit::{Cluster, TestServer};
 
 /// Stops a broker, and exchanges its data directory with a spare one, which is missing at first.
-pub(super) fn exchange_directory(broker: &ClusterServer) {
-    assert_eq!(broker.stop(), Some(0));
+pub(super) fn exchange_directory(broker: &TestServer) {
+    assert_eq!(broker.terminate(), Some(0));
     let own = broker.directory();
     let (spare, moving) = (own.with_extension("spare"), own.with_extension("moving"));
-    std::fs::rename(own, &moving).unwrap();
+    std::fs::rename(&own, &moving).unwrap();
     if spare.exists() {
         std::fs::rename(&spare, own).unwrap();
     }
@@ -21,10 +21,10 @@ pub(super) fn exchange_directory(broker: &ClusterServer) {
 
 fn restart_name_server(cluster: &Cluster) {
     cluster.name_servers()[0].kill();
-    cluster.name_servers()[0].start();
+    cluster.name_servers()[0].spawn();
 }
 
-fn wait_until_stored(broker: &ClusterServer, name: &str) {
+fn wait_until_stored(broker: &TestServer, name: &str) {
     eventually("the broker has stored the name's log", || {
         let text = std::fs::read_to_string(broker.directory().join("peers.logs"));
         text.is_ok_and(|text| text.lines().any(|line| line.starts_with(&format!("{name} "))))
@@ -42,7 +42,7 @@ fn wait_for_doctor(cluster: &Cluster, text: &str) -> String {
 
 fn wait_for_writable(cluster: &Cluster, topic: &str, expected: &[&str]) {
     eventually_ok("the route is as expected", || {
-        let route = cluster.run(async |client| client.admin().route(topic).await);
+        let route = cluster.with_client(async |client| client.admin().route(topic).await);
         let brokers = route.map_err(|error| error.to_string())?.brokers;
         let writable = brokers.iter().filter(|it| it.permission & 2 != 0).map(|it| &*it.broker);
         let is_expected = brokers.len() == 2 && writable.eq(expected.iter().copied());
@@ -62,7 +62,7 @@ fn a_broker_with_an_empty_directory_gets_only_what_no_other_can_take_and_is_repo
     exchange_directory(b);
     // Only the other broker remembers.
     restart_name_server(&cluster);
-    b.start();
+    b.spawn();
     wait_for_doctor(&cluster, "different data directory");
     wait_for_writable(&cluster, "plain", &["a"]);
     wait_for_writable(&cluster, "fifo", &["a", "b"]);
@@ -75,7 +75,7 @@ fn a_broker_with_an_empty_directory_gets_only_what_no_other_can_take_and_is_repo
     assert!(output.code == Some(1) && is_explained, "{output:?}");
 
     exchange_directory(b);
-    b.start();
+    b.spawn();
     let report = wait_for_doctor(&cluster, "has run with another one meanwhile");
     assert!(!report.contains("came back without"), "{report}");
     wait_for_writable(&cluster, "plain", &["a", "b"]);
@@ -93,15 +93,15 @@ fn a_peer_has_stored_an_empty_directory_before_that_gets_a_message() {
     let stored = || std::fs::read_to_string(a.directory().join("peers.logs")).unwrap();
     let before = stored();
     exchange_directory(b);
-    b.start();
+    b.spawn();
     wait_for_writable(&cluster, "plain", &["a"]);
     a.kill();
     assert_ne!(stored(), before);
 
     exchange_directory(b);
     restart_name_server(&cluster);
-    a.start();
-    b.start();
+    a.spawn();
+    b.spawn();
     wait_for_doctor(&cluster, "has run with another one meanwhile");
 }
 
@@ -111,16 +111,16 @@ fn a_confirmed_or_forgotten_name_takes_an_empty_directory() {
     let (a, b) = (&cluster.replicas("a")[0], &cluster.replicas("b")[0]);
     wait_until_stored(a, "b");
     exchange_directory(b);
-    b.start();
+    b.spawn();
     wait_for_writable(&cluster, "plain", &["a"]);
     cluster.cli("cluster forget b --force").succeeds();
     wait_for_writable(&cluster, "plain", &["a", "b"]);
     cluster.cli("cluster status").eventually_succeeds();
 
-    assert_eq!(b.stop(), Some(0));
+    assert_eq!(b.terminate(), Some(0));
     std::fs::remove_dir_all(b.directory()).unwrap();
     cluster.cli("cluster forget b").eventually_succeeds();
-    b.start();
+    b.spawn();
     wait_for_writable(&cluster, "plain", &["a", "b"]);
     cluster.cli("cluster status").eventually_succeeds();
 }
@@ -132,14 +132,14 @@ fn an_async_master_that_starts_empty_before_its_slave_is_reported() {
     let sent = cluster.send_numbered("plain", 100);
     wait_until_stored(slave, "a");
     exchange_directory(master);
-    assert_eq!(slave.stop(), Some(0));
+    assert_eq!(slave.terminate(), Some(0));
     restart_name_server(&cluster);
-    master.start();
+    master.spawn();
     cluster.master("a");
-    slave.start();
+    slave.spawn();
     wait_for_doctor(&cluster, "different data directory");
 
-    assert_eq!(master.stop(), Some(0));
+    assert_eq!(master.terminate(), Some(0));
     cluster.cli("cluster promote a --number 1 --force").eventually_succeeds();
     cluster.assert_stored(&sent);
     wait_for_doctor(&cluster, "has run with another one meanwhile");

@@ -42,7 +42,7 @@ fn grow(cluster: &Cluster, queue_count: usize) -> String {
     let grown = cluster.cli("topic grow t --yes").output();
     assert_eq!(grown.code, Some(0), "{grown:?}");
     cluster.cli("topic alter t --permission read-write").succeeds();
-    cluster.run(async |client| {
+    cluster.with_client(async |client| {
         let producer = client.producer("shop").build().await.unwrap();
         until("the route has all queues", async || {
             producer.queues(TOPIC).await.is_ok_and(|all| all.len() == queue_count)
@@ -65,7 +65,7 @@ fn fill_and_grow(cluster: &Cluster, growths: u32) -> NumberedMessages {
 }
 
 fn move_to_b(cluster: &Cluster, id: u32) {
-    cluster.run(async |client| {
+    cluster.with_client(async |client| {
         let admin = client.admin();
         admin.begin_moves(&admin.plan_moves(&[queue(id)], "b").await.unwrap()).await.unwrap();
         wait_for_moves(client).await;
@@ -73,7 +73,7 @@ fn move_to_b(cluster: &Cluster, id: u32) {
 }
 
 fn end_of(cluster: &Cluster, id: u32) -> usize {
-    cluster.run(async |client| {
+    cluster.with_client(async |client| {
         client.admin().find_offset(&queue(id), SeekTo::Last).await.unwrap() as usize
     })
 }
@@ -135,7 +135,7 @@ async fn take_all(numbers: &Numbers, sent: &NumberedMessages) -> Vec<u64> {
 
 fn replay_with_each_consumer(cluster: &Cluster, sent: &NumberedMessages, round: &str) {
     let group = |kind: &str| format!("{kind}-{round}");
-    cluster.run(async |client| {
+    cluster.with_client(async |client| {
         let pull = |group| client.pull_consumer(group).from(ConsumeFrom::First).max_waiting(BUFFER);
         for (who, builder) in [
             ("a member without commits", pull(group("pull")).subscribe(TOPIC, Filter::all())),
@@ -187,7 +187,7 @@ fn a_group_that_is_reset_while_its_consumers_run_replays_in_order() {
     let sent = fill_and_grow(&cluster, 1);
     // Without care, a reset reaches the child's broker first.
     move_to_b(&cluster, 0);
-    cluster.run(async |client| {
+    cluster.with_client(async |client| {
         let reset = async |group| {
             client.admin().reset_offsets(group, TOPIC, ResetTo::First).await.unwrap();
         };
@@ -240,7 +240,7 @@ fn a_child_does_not_wait_for_messages_that_the_consumer_never_gets() {
     let cluster = two_brokers().start();
     fill_and_grow(&cluster, 1);
     let in_child = end_of(&cluster, 1);
-    cluster.run(async |client| {
+    cluster.with_client(async |client| {
         let pull = |group| client.pull_consumer(group).from(ConsumeFrom::First);
         let mut alone = pull("alone").assign(queue(1), Filter::all()).build().await.unwrap();
         assert_eq!(poll(&mut alone, in_child).await.len(), in_child);
@@ -260,7 +260,7 @@ fn a_child_does_not_wait_for_messages_that_the_consumer_never_gets() {
     move_to_b(&cluster, 1);
     cluster.cli("topic purge t --yes").succeeds();
     let sent = cluster.send_numbered(TOPIC, BATCH);
-    cluster.run(async |client| {
+    cluster.with_client(async |client| {
         let purged = client.pull_consumer("purged").from(ConsumeFrom::First);
         let mut purged = purged.subscribe(TOPIC, Filter::all()).build().await.unwrap();
         assert_in_order(&sent, "pull", poll(&mut purged, length(&sent)).await);
@@ -274,7 +274,7 @@ fn an_offline_parent_holds_up_only_groups_that_have_not_begun_its_child() {
     let cluster = two_brokers().start();
     let sent = fill_and_grow(&cluster, 1);
     move_to_b(&cluster, 1);
-    cluster.run(async |client| {
+    cluster.with_client(async |client| {
         let numbers = Numbers::default();
         let consumer = listen(client.push_consumer("old"), &numbers).await;
         take_all(&numbers, &sent).await;
@@ -284,9 +284,9 @@ fn an_offline_parent_holds_up_only_groups_that_have_not_begun_its_child() {
         consumer.close(WAIT_TIMEOUT).await.unwrap();
     });
     let parent = &cluster.replicas("a")[0];
-    parent.stop();
+    parent.terminate();
     let numbers = Numbers::default();
-    let _new = cluster.run(async |client| {
+    let _new = cluster.with_client(async |client| {
         until("the parent is offline", async || {
             client.admin().route(TOPIC).await.is_ok_and(|route| route.brokers.len() == 1)
         })
@@ -304,8 +304,12 @@ fn an_offline_parent_holds_up_only_groups_that_have_not_begun_its_child() {
         assert!(new_pop.receive(1, POLL_TIMEOUT).await.unwrap().is_empty());
         new
     });
-    parent.start();
-    assert_in_order(&sent, "a new group", cluster.run(async |_| take_all(&numbers, &sent).await));
+    parent.spawn();
+    assert_in_order(
+        &sent,
+        "a new group",
+        cluster.with_client(async |_| take_all(&numbers, &sent).await),
+    );
 }
 
 #[test]
@@ -362,9 +366,9 @@ fn a_topic_is_created_again_with_a_count_that_it_has_grown_from() {
     let cluster = Cluster::builder().broker("a").topic_with(topic(2)).start();
     grow(&cluster, 4);
     grow(&cluster, 8);
-    cluster.replicas("a")[0].stop();
-    cluster.replicas("a")[0].start();
-    cluster.run(async |client| {
+    cluster.replicas("a")[0].terminate();
+    cluster.replicas("a")[0].spawn();
+    cluster.with_client(async |client| {
         let admin = client.admin();
         for queues in [8, 4, 2] {
             until_ok("the create is accepted", async || admin.create_topic(topic(queues)).await)
@@ -383,9 +387,9 @@ fn a_topic_is_created_again_with_a_count_that_it_has_grown_from() {
 fn before_an_upgrade_is_finalized_a_topic_grows_with_a_warning_and_keeps_the_format() {
     let cluster = Cluster::builder().broker("a").broker("b").start();
     let unfinalized = &cluster.replicas("b")[0];
-    unfinalized.stop();
+    unfinalized.terminate();
     std::fs::write(unfinalized.directory().join("format-max"), "9\n").unwrap();
-    unfinalized.start();
+    unfinalized.spawn();
     cluster.wait_until_in_sync("b");
     let fifo = |name: &str| TopicSpec::new(name).queues(1).message_type(MessageType::Fifo);
     cluster.create_topic(fifo(TOPIC).on_broker("b"));
@@ -398,7 +402,7 @@ fn before_an_upgrade_is_finalized_a_topic_grows_with_a_warning_and_keeps_the_for
     cluster.cli("topic alter other --permission read").succeeds();
     cluster.cli("topic grow other --yes").succeeds();
     cluster.cli("topic alter other --retention 9d --yes").succeeds();
-    cluster.run(async |client| {
+    cluster.with_client(async |client| {
         until("both brokers have the last change", async || {
             let all = client.admin().describe_topic("other").await.unwrap();
             all.len() == 2 && all.iter().all(|it| it.retention.is_some())

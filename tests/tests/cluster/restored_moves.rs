@@ -22,7 +22,7 @@ fn start_with_topic_on_a(flags: &[&str]) -> Cluster {
         Cluster::builder().broker("a").broker("b").broker_flags(flags).topic_with(topic).start();
     cluster.cli("topic alter orders --fixed").eventually_succeeds();
     eventually_ok("b knows the topic", || {
-        let topics = cluster.run(async |client| client.admin().topics_of("b").await);
+        let topics = cluster.with_client(async |client| client.admin().topics_of("b").await);
         let knows = topics.is_ok_and(|all| all.iter().any(|it| it.name == TOPIC && it.fixed));
         knows.then_some(()).ok_or_else(String::new)
     });
@@ -31,10 +31,10 @@ fn start_with_topic_on_a(flags: &[&str]) -> Cluster {
 
 fn restore(cluster: &Cluster, broker: &str, backup: &Path) {
     let server = &cluster.replicas(broker)[0];
-    server.stop();
+    server.terminate();
     fs::remove_dir_all(server.directory()).unwrap();
     fs::rename(backup, server.directory()).unwrap();
-    server.start();
+    server.spawn();
 }
 
 /// The kinds of the findings about a broker for which `doctor` fails.
@@ -51,7 +51,7 @@ fn await_finding(cluster: &Cluster, broker: &str, kind: &str) {
 }
 
 fn end_offsets(cluster: &Cluster) -> Result<u64, String> {
-    let stats = cluster.run(async |client| client.admin().topic_stats(TOPIC).await);
+    let stats = cluster.with_client(async |client| client.admin().topic_stats(TOPIC).await);
     Ok(stats.map_err(|error| error.to_string())?.iter().map(|it| it.max_offset).sum())
 }
 
@@ -82,8 +82,7 @@ fn a_target_from_during_the_copy_gets_the_rest() {
     // One batch of a queue takes minutes at this rate.
     cluster.cli("config set a move_rate=1KiB").succeeds();
     cluster.cli("cluster retire a --yes --no-wait").succeeds();
-    let copied =
-        || cluster.replicas("b")[0].with_process(|it| it.metric("ringmq_moved_in_bytes_total"));
+    let copied = || cluster.replicas("b")[0].metric("ringmq_moved_in_bytes_total");
     eventually("a part is copied", || copied() > 0.0);
     let backup = back_up(&cluster, "b");
     cluster.cli("config set a move_rate=default").succeeds();
@@ -100,7 +99,7 @@ fn a_target_from_during_the_copy_gets_the_rest() {
 fn move_with_backup_after_the_switch(cluster: &Cluster) -> PathBuf {
     send_delayed(cluster, TOPIC, 4);
     // Delayed messages are not copied while a transaction has one.
-    cluster.run(async |client| {
+    cluster.with_client(async |client| {
         let producer = client.producer("shop").transactional(|_| async { Resolution::Unknown });
         let producer = producer.build().await.unwrap();
         for id in 0..2 {
@@ -112,12 +111,13 @@ fn move_with_backup_after_the_switch(cluster: &Cluster) -> PathBuf {
     });
     cluster.cli("cluster retire a --yes --no-wait").succeeds();
     eventually("both queues have switched", || {
-        let moves = cluster.run(async |client| client.admin().moves().await).unwrap_or_default();
+        let moves =
+            cluster.with_client(async |client| client.admin().moves().await).unwrap_or_default();
         moves.iter().filter(|it| it.stage == MoveStage::Forwarding).count() == 2
     });
     cluster.send_numbered(TOPIC, 100);
     let backup = back_up(cluster, "b");
-    cluster.run(async |client| {
+    cluster.with_client(async |client| {
         for open in client.admin().open_transactions(10).await.unwrap() {
             client.admin().commit_transaction(&open.id).await.unwrap();
         }
@@ -129,7 +129,7 @@ fn move_with_backup_after_the_switch(cluster: &Cluster) -> PathBuf {
 
 fn await_end_of_restores(cluster: &Cluster) {
     eventually("no queue is closed", || {
-        let moves = cluster.run(async |client| client.admin().moves_of("b").await);
+        let moves = cluster.with_client(async |client| client.admin().moves_of("b").await);
         moves.is_ok_and(|it| it.is_empty())
     });
 }
@@ -167,13 +167,13 @@ fn a_target_that_returns_to_its_own_directory_ends_the_conflict() {
     let b = &cluster.replicas("b")[0];
     exchange_directory(b);
     // An upgrade that is not finalized fetches nothing, so the queues stay incomplete there.
-    assert_eq!(BrokerOptions::new("b", b.directory()).start().terminate(), Some(0));
-    wait_until_unlocked(b.directory());
+    assert_eq!(BrokerOptions::new("b", &b.directory()).start().terminate(), Some(0));
+    wait_until_unlocked(&b.directory());
     fs::write(b.directory().join("format-max"), "9\n").unwrap();
-    b.start();
+    b.spawn();
     eventually("the source's copy is a conflict", || trash(&cluster, "a", "conflict") == 500);
     exchange_directory(b);
-    b.start();
+    b.spawn();
 
     cluster.assert_stored(&sent);
     eventually("the trash is a spare copy", || trash(&cluster, "a", "moved") == 500);
@@ -186,11 +186,11 @@ fn an_append_from_an_empty_directory_leaves_out_the_moved_messages() {
     cluster.cli("cluster retire a --yes").succeeds();
     let b = &cluster.replicas("b")[0];
     exchange_directory(b);
-    b.start();
+    b.spawn();
     cluster.assert_stored(&moved);
     let meanwhile = cluster.send_numbered(TOPIC, 100);
     exchange_directory(b);
-    b.start();
+    b.spawn();
     eventually("its own directory is back", || end_offsets(&cluster) == Ok(500));
 
     let other = b.directory().with_extension("spare");
@@ -214,7 +214,7 @@ fn a_target_whose_source_has_no_trash_skips_the_offsets_and_reports_the_loss() {
     eventually("both queues are open", || trash(&cluster, "b", "lost") == 500);
     let queue = Queue::new(TOPIC, "a", 0);
     eventually_ok("a consumer learns of the loss", || {
-        match cluster.run(async |client| client.admin().pull(&queue, 0, 10).await) {
+        match cluster.with_client(async |client| client.admin().pull(&queue, 0, 10).await) {
             Err(error) if error.kind() == ErrorKind::Corrupt => Ok(()),
             other => Err(format!("{other:?}")),
         }
@@ -223,7 +223,7 @@ fn a_target_whose_source_has_no_trash_skips_the_offsets_and_reports_the_loss() {
     assert_eq!(end_offsets(&cluster), Ok(600));
 
     cluster.replicas("b")[0].kill();
-    cluster.replicas("b")[0].start();
+    cluster.replicas("b")[0].spawn();
     await_finding(&cluster, "b", "messages_lost");
     eventually("no offset is used again", || end_offsets(&cluster) == Ok(600));
     cluster.cli("trash rm orders --broker b --yes").eventually_succeeds();
@@ -259,9 +259,9 @@ fn a_move_says_that_an_unfinalized_source_keeps_no_trash() {
     let topic = TopicSpec::new(TOPIC).queues(1).message_type(MessageType::Fifo).on_broker("a");
     let cluster = Cluster::builder().broker("a").broker("b").start();
     let source = &cluster.replicas("a")[0];
-    source.stop();
+    source.terminate();
     fs::write(source.directory().join("format-max"), "7\n").unwrap();
-    source.start();
+    source.spawn();
     cluster.create_topic(topic);
     let notes = || {
         eventually_ok("there is a plan", || {

@@ -24,13 +24,13 @@ fn the_clusters_retention_reaches_offline_and_new_brokers_and_yields_to_an_overr
     cluster.cli("config set a retention=30d").succeeds();
     assert!(reports_difference(&cluster));
 
-    b.stop();
+    b.terminate();
     let set = eventually_ok("b is offline", || {
         let output = cluster.cli("config set --cluster retention=20d").output();
         if output.code == Some(0) { Ok(output) } else { Err(output.stderr) }
     });
     assert!(set.stderr.contains("a keeps retention = 30d"), "{set:?}");
-    b.start();
+    b.spawn();
     wait_for_retention(&cluster, "b", "20d");
     cluster.cli("config set a retention=default").succeeds();
     wait_for_retention(&cluster, "a", "20d");
@@ -38,7 +38,7 @@ fn the_clusters_retention_reaches_offline_and_new_brokers_and_yields_to_an_overr
 
     b.kill();
     std::fs::remove_dir_all(b.directory()).unwrap();
-    b.start();
+    b.spawn();
     wait_for_retention(&cluster, "b", "20d");
 
     cluster.cli("config set --cluster retention=default --yes").eventually_succeeds();
@@ -60,15 +60,15 @@ fn a_new_master_has_the_clusters_retention() {
 fn doctor_reports_a_topic_that_only_some_brokers_compact() {
     let cluster = Cluster::builder().broker("a").broker("b").topic("prices", 1).start();
     let [a, b] = ["a", "b"].map(|name| &cluster.replicas(name)[0]);
-    b.stop();
+    b.terminate();
     cluster.cli("topic rm prices --yes").eventually_succeeds();
-    a.stop();
-    b.start();
+    a.terminate();
+    b.spawn();
     cluster.cli("topic alter prices --retention 9d").eventually_succeeds();
-    b.stop();
-    a.start();
+    b.terminate();
+    a.spawn();
     cluster.cli("topic create prices --latest-per-key").eventually_succeeds();
-    b.start();
+    b.spawn();
     eventually_ok("doctor reports it", || {
         let output = cluster.cli("doctor -o json").output().stdout;
         if output.contains("compaction_differs") { Ok(()) } else { Err(output) }

@@ -24,7 +24,7 @@ pub(super) fn any_type(queues: u32) -> TopicSpec {
 /// Copies the data directory of a broker, and returns the copy.
 pub(super) fn back_up(cluster: &Cluster, broker: &str) -> PathBuf {
     let copy = cluster.directory().join(format!("copy-of-{broker}"));
-    let directory = cluster.replicas(broker)[0].directory().display();
+    let directory = cluster.replicas(broker)[0].directory().display().to_string();
     cluster.cli(&format!("log copy {directory} {}", copy.display())).succeeds();
     copy
 }
@@ -36,7 +36,7 @@ pub(super) fn commit_all_but(
     group: &str,
     left: u64,
 ) -> BTreeMap<Queue, u64> {
-    cluster.run(async |client| {
+    cluster.with_client(async |client| {
         let mut offsets = BTreeMap::new();
         for stats in client.admin().topic_stats(topic).await.unwrap() {
             let offset = stats.max_offset.saturating_sub(left);
@@ -50,7 +50,7 @@ pub(super) fn commit_all_but(
 }
 
 pub(super) fn committed(cluster: &Cluster, topic: &str, group: &str) -> BTreeMap<Queue, u64> {
-    cluster.run(async |client| {
+    cluster.with_client(async |client| {
         let mut offsets = BTreeMap::new();
         for stats in client.admin().topic_stats(topic).await.unwrap_or_default() {
             let offset = client.group_access(group).committed(&stats.queue).await;
@@ -62,7 +62,7 @@ pub(super) fn committed(cluster: &Cluster, topic: &str, group: &str) -> BTreeMap
 
 /// Sends messages that are due in a day, and one more that it recalls.
 pub(super) fn send_delayed(cluster: &Cluster, topic: &str, count: usize) {
-    cluster.run(async |client| {
+    cluster.with_client(async |client| {
         let producer =
             client.producer("delays").topic(topic).timeout(WAIT_TIMEOUT).build().await.unwrap();
         let message = || Message::new(topic, "later").deliver_after(Duration::from_secs(86_400));
@@ -76,8 +76,8 @@ pub(super) fn send_delayed(cluster: &Cluster, topic: &str, count: usize) {
 }
 
 pub(super) fn pending_count(cluster: &Cluster, topic: &str) -> usize {
-    let pending =
-        cluster.run(async |client| client.admin().pending_messages(Some(topic), 1_000).await);
+    let pending = cluster
+        .with_client(async |client| client.admin().pending_messages(Some(topic), 1_000).await);
     pending.unwrap().messages.len()
 }
 
@@ -93,7 +93,7 @@ pub(super) fn trash(cluster: &Cluster, broker: &str, reason: &str) -> u64 {
 /// Each message with its queue, offset and store time.
 fn contents(cluster: &Cluster) -> Vec<String> {
     let records =
-        eventually_ok("it is read", || cluster.read_topic(TOPIC).map_err(|it| it.to_string()));
+        eventually_ok("it is read", || cluster.pull_topic(TOPIC).map_err(|it| it.to_string()));
     let lines = records
         .iter()
         .map(|it| format!("{} {} {} {:?}", it.queue(), it.offset(), it.id(), it.stored_at()));
@@ -115,15 +115,16 @@ fn a_topic_returns_whole_from_the_copies_of_two_brokers() {
     let sent = cluster.send_numbered(TOPIC, 1_000);
     let offsets = commit_all_but(&cluster, TOPIC, "billing", 10);
     send_delayed(&cluster, TOPIC, 50);
-    let pending = cluster.run(async |client| client.admin().pending_messages(Some(TOPIC), 1).await);
+    let pending =
+        cluster.with_client(async |client| client.admin().pending_messages(Some(TOPIC), 1).await);
     let handle = pending.unwrap().messages.remove(0).handle;
     let before = contents(&cluster);
     // A stop makes the commits durable.
     for broker in ["a", "b"] {
-        cluster.replicas(broker)[0].stop();
+        cluster.replicas(broker)[0].terminate();
     }
     let (a, b) = (back_up(&cluster, "a"), back_up(&cluster, "b"));
-    ["a", "b"].iter().for_each(|it| cluster.replicas(it)[0].start());
+    ["a", "b"].iter().for_each(|it| cluster.replicas(it)[0].spawn());
     cluster.assert_stored(&sent);
     let restore = format!("topic restore orders --from {} --from {}", a.display(), b.display());
     assert_refused(&cluster.cli(&restore).output(), "has got other messages");
@@ -133,7 +134,8 @@ fn a_topic_returns_whole_from_the_copies_of_two_brokers() {
     assert_eq!(contents(&cluster), before);
     assert_eq!(committed(&cluster, TOPIC, "billing"), offsets);
     assert_eq!(pending_count(&cluster, TOPIC), 50);
-    let described = cluster.run(async |client| client.admin().describe_topic(TOPIC).await).unwrap();
+    let described =
+        cluster.with_client(async |client| client.admin().describe_topic(TOPIC).await).unwrap();
     assert!(described.iter().all(|it| it.retention == Some(Duration::from_secs(30 * 86_400))));
 
     // A repetition changes nothing, also after the topic was used.
@@ -142,11 +144,11 @@ fn a_topic_returns_whole_from_the_copies_of_two_brokers() {
     cluster.cli(&restore).succeeds();
     assert_eq!(committed(&cluster, TOPIC, "billing"), offsets);
     cluster.replicas("a")[0].kill();
-    cluster.replicas("a")[0].start();
+    cluster.replicas("a")[0].spawn();
     cluster.assert_stored(&sent);
     cluster.assert_stored(&later);
     assert_eq!(pending_count(&cluster, TOPIC), 50);
-    cluster.run(async |client| client.admin().recall(&handle).await).unwrap();
+    cluster.with_client(async |client| client.admin().recall(&handle).await).unwrap();
     assert_eq!(pending_count(&cluster, TOPIC), 49);
 
     cluster.cli("topic purge orders --yes").succeeds();
@@ -167,7 +169,7 @@ fn a_topic_with_moved_queues_returns_from_restore_points() {
         fs::create_dir(&store).unwrap();
         let url = format!("file://{}/points", store.display());
         fs::create_dir(store.join("points")).unwrap();
-        let directory = cluster.replicas(broker)[0].directory().display();
+        let directory = cluster.replicas(broker)[0].directory().display().to_string();
         cluster.cli(&format!("log copy {directory} {url}")).succeeds();
         restore += &format!(" --from {url}");
     }
@@ -195,14 +197,12 @@ fn an_interrupted_restore_keeps_its_queues_closed_and_continues() {
     let mut command = Command::new(binary("ringmq"));
     command.args(["--namesrv", cluster.namesrv()]).args(restore.split(' ')).stdout(Stdio::null());
     let mut running = command.spawn().unwrap();
-    eventually("a part is imported", || {
-        broker.with_process(|it| it.metric("ringmq_moved_in_bytes_total")) > 0.0
-    });
+    eventually("a part is imported", || broker.metric("ringmq_moved_in_bytes_total") > 0.0);
     running.kill().unwrap();
     running.wait().unwrap();
     broker.proxy().heal();
     broker.kill();
-    broker.start();
+    broker.spawn();
 
     let moves = cluster.cli("cluster moves").eventually_succeeds();
     assert!(moves.contains("restoring") && moves.contains("topic restore"), "{moves}");
@@ -215,7 +215,7 @@ fn an_interrupted_restore_keeps_its_queues_closed_and_continues() {
 #[test]
 fn a_topic_with_too_many_used_queues_is_refused() {
     let cluster = Cluster::builder().broker("a").topic(TOPIC, 1_025).start();
-    cluster.run(async |client| {
+    cluster.with_client(async |client| {
         let producer = client.producer("wide").timeout(WAIT_TIMEOUT).build().await.unwrap();
         for id in 0..1_025 {
             let message = Message::new(TOPIC, "one").queue(Queue::new(TOPIC, "a", id));
@@ -234,18 +234,18 @@ fn a_topic_with_too_many_used_queues_is_refused() {
 fn corrupt_messages_are_left_out_only_on_request() {
     let cluster =
         Cluster::builder().broker("a").broker_flags(&["--shards=1"]).topic(TOPIC, 1).start();
-    cluster.run(async |client| {
+    cluster.with_client(async |client| {
         let producer = client.producer("three").timeout(WAIT_TIMEOUT).build().await.unwrap();
         for body in ["first", "the-corrupt-one", "last"] {
             _ = producer.send(Message::new(TOPIC, body)).await.unwrap();
         }
     });
-    cluster.replicas("a")[0].stop();
+    cluster.replicas("a")[0].terminate();
     let copy = cluster.directory().join("copy");
     let copied =
         Command::new("cp").arg("-r").arg(cluster.replicas("a")[0].directory()).arg(&copy).status();
     assert!(copied.unwrap().success());
-    cluster.replicas("a")[0].start();
+    cluster.replicas("a")[0].spawn();
     for file in fs::read_dir(copy.join("shard-0000")).unwrap().map(|it| it.unwrap().path()) {
         let mut bytes = fs::read(&file).unwrap();
         let early = &bytes[..bytes.len().min(1 << 20)];
@@ -261,8 +261,8 @@ fn corrupt_messages_are_left_out_only_on_request() {
     assert!(!cluster.cli("topic ls").succeeds().contains(TOPIC));
     let restored = cluster.cli(&format!("{restore} --accept-loss")).json();
     assert_eq!(restored["restored"][0]["missing"], 1, "{restored}");
-    let last =
-        cluster.run(async |client| client.admin().pull(&Queue::new(TOPIC, "a", 0), 2, 9).await);
+    let last = cluster
+        .with_client(async |client| client.admin().pull(&Queue::new(TOPIC, "a", 0), 2, 9).await);
     assert_eq!(last.unwrap().records[0].body(), b"last");
     assert_eq!(trash(&cluster, "a", "lost"), 1);
 }
@@ -273,16 +273,16 @@ fn messages_of_another_directory_are_appended_once() {
     let first = cluster.send_numbered(TOPIC, 200);
     let broker = &cluster.replicas("a")[0];
     let (own, other) = (cluster.directory().join("own"), cluster.directory().join("other"));
-    broker.stop();
+    broker.terminate();
     fs::rename(broker.directory(), &own).unwrap();
-    broker.start();
+    broker.spawn();
     cluster.create_topic(any_type(2));
     let meanwhile = cluster.send_numbered(TOPIC, 100);
     send_delayed(&cluster, TOPIC, 3);
-    broker.stop();
+    broker.terminate();
     fs::rename(broker.directory(), &other).unwrap();
     fs::rename(&own, broker.directory()).unwrap();
-    broker.start();
+    broker.spawn();
     cluster.assert_stored(&first);
 
     let restore = format!("topic restore orders --from {}", other.display());
@@ -301,21 +301,21 @@ fn messages_of_another_directory_are_appended_once() {
 fn two_directories_that_continue_one_log_are_both_appended() {
     let cluster = Cluster::builder().broker("a").topic(TOPIC, 1).start();
     let broker = &cluster.replicas("a")[0];
-    broker.stop();
+    broker.terminate();
     let empty = back_up(&cluster, "a");
     let mut directories = Vec::new();
     let mut batches = Vec::new();
     for name in ["first", "second"] {
-        broker.start();
+        broker.spawn();
         batches.push(cluster.send_numbered(TOPIC, 100));
-        broker.stop();
+        broker.terminate();
         let aside = cluster.directory().join(name);
         fs::rename(broker.directory(), &aside).unwrap();
-        let own = broker.directory().display();
+        let own = broker.directory().display().to_string();
         cluster.cli(&format!("log copy {} {own}", empty.display())).succeeds();
         directories.push(aside);
     }
-    broker.start();
+    broker.spawn();
     cluster.cli("topic describe orders").eventually_succeeds();
 
     for directory in directories {
@@ -336,14 +336,14 @@ fn a_topic_returns_whole_from_the_trash_of_a_broker_that_missed_its_deletion() {
     send_delayed(&cluster, TOPIC, 20);
     let before = contents(&cluster);
     cluster.cli("topic create orders --type unspecified --queues 1 --broker a").succeeds();
-    cluster.replicas("b")[0].stop();
+    cluster.replicas("b")[0].terminate();
     cluster.cli("topic rm orders --yes").eventually_succeeds();
     assert_refused(&cluster.cli("topic restore orders").output(), "offline");
-    cluster.replicas("b")[0].start();
+    cluster.replicas("b")[0].spawn();
     eventually("it is in the trash", || trash(&cluster, "b", "deleted") == 1_020);
     // The settings come from the log.
     cluster.replicas("b")[0].kill();
-    cluster.replicas("b")[0].start();
+    cluster.replicas("b")[0].spawn();
 
     let plan = cluster.cli("cluster retire b --dry-run").eventually_succeeds();
     assert!(plan.contains("deleted") && plan.contains(TOPIC), "{plan}");
@@ -352,7 +352,8 @@ fn a_topic_returns_whole_from_the_trash_of_a_broker_that_missed_its_deletion() {
     assert_eq!(contents(&cluster), before);
     assert_eq!(committed(&cluster, TOPIC, "billing"), offsets);
     assert_eq!(pending_count(&cluster, TOPIC), 20);
-    let described = cluster.run(async |client| client.admin().describe_topic(TOPIC).await).unwrap();
+    let described =
+        cluster.with_client(async |client| client.admin().describe_topic(TOPIC).await).unwrap();
     assert_eq!(described[0].retention, Some(Duration::from_secs(30 * 86_400)));
     assert_eq!(trash(&cluster, "b", "deleted"), 0);
     assert_refused(&cluster.cli("topic restore orders").output(), "no deleted topic");
@@ -363,25 +364,25 @@ fn a_conflict_stops_a_retirement_until_it_is_restored_or_accepted() {
     let topic = TopicSpec::new(TOPIC).queues(1).latest_per_key();
     let cluster = Cluster::builder().broker("a").broker("b").topic_with(topic).start();
     let (a, b) = (&cluster.replicas("a")[0], &cluster.replicas("b")[0]);
-    b.stop();
+    b.terminate();
     cluster.cli("topic rm orders --yes").eventually_succeeds();
-    a.stop();
-    b.start();
+    a.terminate();
+    b.spawn();
     let queue = Queue::new(TOPIC, "b", 0);
-    _ = cluster.run(async |client| {
+    _ = cluster.with_client(async |client| {
         until_ok("b accepts a message", async || {
             let producer = client.producer("prices").topic(TOPIC).build().await?;
             producer.send(Message::new(TOPIC, "7").key("tea").queue(queue.clone())).await
         })
         .await
     });
-    a.start();
+    a.spawn();
     eventually("it is a conflict", || trash(&cluster, "b", "conflict") > 0);
     let truncated = b.directory().join("truncated");
     fs::create_dir_all(&truncated).unwrap();
     fs::write(truncated.join("shard-0000-0-1.records"), "saved").unwrap();
-    b.stop();
-    b.start();
+    b.terminate();
+    b.spawn();
 
     eventually_ok("the plan is refused", || {
         let output = cluster.cli("cluster retire b --yes").output();
@@ -392,9 +393,11 @@ fn a_conflict_stops_a_retirement_until_it_is_restored_or_accepted() {
     });
     cluster.cli("cluster retire b --dry-run --accept-loss").succeeds();
     cluster.cli("topic restore orders").succeeds();
-    let pulled = cluster.run(async |client| client.admin().pull(&queue, 0, 9).await).unwrap();
+    let pulled =
+        cluster.with_client(async |client| client.admin().pull(&queue, 0, 9).await).unwrap();
     assert_eq!(pulled.records[0].body(), b"7");
-    let described = cluster.run(async |client| client.admin().describe_topic(TOPIC).await).unwrap();
+    let described =
+        cluster.with_client(async |client| client.admin().describe_topic(TOPIC).await).unwrap();
     assert!(described.iter().all(|it| it.latest_per_key && it.fixed));
     cluster.cli("cluster retire b --dry-run").eventually_succeeds();
 }

@@ -27,7 +27,7 @@ fn builder(shards: u16, flags: &[&str]) -> ClusterBuilder {
 
 /// The broker's connections, without that of the cluster's own client.
 fn connections(cluster: &Cluster) -> u32 {
-    let open = cluster.replicas("a")[0].with_process(|broker| broker.metric("ringmq_connections"));
+    let open = cluster.replicas("a")[0].metric("ringmq_connections");
     (open as u32).saturating_sub(1)
 }
 
@@ -39,7 +39,7 @@ fn wait_for_connections(cluster: &Cluster, is_expected: impl Fn(u32) -> bool) ->
 }
 
 fn connect(cluster: &Cluster) -> Client {
-    cluster.run(async |_| Client::connect(cluster.namesrv()).await.unwrap())
+    cluster.with_client(async |_| Client::connect(cluster.namesrv()).await.unwrap())
 }
 
 /// Starts a push consumer whose listener fails the first attempt of message 0.
@@ -52,7 +52,7 @@ fn listen(cluster: &Cluster, client: &Client) -> (PushConsumer, Deliveries) {
         seen.lock().unwrap().insert(delivery);
         std::future::ready(if delivery == (0, 1) { Err("not yet") } else { Ok(()) })
     };
-    let consumer = cluster.run(async |_| {
+    let consumer = cluster.with_client(async |_| {
         let group = GroupSpec::new(GROUP).retry_pauses([Duration::from_millis(10)]);
         until_ok("the group exists", async || client.admin().create_group(group.clone()).await)
             .await;
@@ -64,7 +64,7 @@ fn listen(cluster: &Cluster, client: &Client) -> (PushConsumer, Deliveries) {
 
 /// Sends the messages with these numbers, which take turns on the queues.
 fn send(cluster: &Cluster, client: &Client, numbers: std::ops::Range<u32>, bytes: usize) {
-    cluster.run(async |_| {
+    cluster.with_client(async |_| {
         let producer = client.producer("shop").compression(Compression::None);
         let producer = producer.timeout(WAIT_TIMEOUT).build().await.unwrap();
         let mut body = vec![0; bytes];
@@ -115,7 +115,7 @@ fn idle_queues_share_a_connection_and_busy_ones_get_their_own() {
     let send_and_disconnect = |numbers, bytes| {
         let sender = connect(&cluster);
         send(&cluster, &sender, numbers, bytes);
-        cluster.run(async |_| sender.shutdown(WAIT_TIMEOUT).await.unwrap());
+        cluster.with_client(async |_| sender.shutdown(WAIT_TIMEOUT).await.unwrap());
     };
     send_and_disconnect(0..16, 10);
     let (consumer, deliveries) = listen(&cluster, &connect(&cluster));
@@ -137,7 +137,7 @@ fn idle_queues_share_a_connection_and_busy_ones_get_their_own() {
             if open <= 5 { Ok(()) } else { Err(format!("{open} are open")) }
         });
     }
-    cluster.run(async |_| consumer.close(WAIT_TIMEOUT).await.unwrap());
+    cluster.with_client(async |_| consumer.close(WAIT_TIMEOUT).await.unwrap());
     wait_for_connections(&cluster, |open| open <= 5);
 }
 
@@ -156,7 +156,7 @@ fn shards_that_overload_the_shared_connection_still_deliver() {
 fn a_simple_consumer_reads_the_retry_topic_on_one_connection() {
     let cluster = cluster(16, 1, &[]);
     let pusher = connect(&cluster);
-    cluster.run(async |client| {
+    cluster.with_client(async |client| {
         let retries = format!("%RETRY%{GROUP}");
         let consumer = pusher.push_consumer(GROUP).subscribe("orders", Filter::all());
         let consumer = consumer.listen(|_| async { Ok::<(), String>(()) }).await.unwrap();
@@ -166,7 +166,7 @@ fn a_simple_consumer_reads_the_retry_topic_on_one_connection() {
         pusher.shutdown(WAIT_TIMEOUT).await.unwrap();
     });
     let client = connect(&cluster);
-    let _consumer = cluster.run(async |_| {
+    let _consumer = cluster.with_client(async |_| {
         let consumer = client.simple_consumer(GROUP).subscribe("orders", Filter::all());
         let consumer = consumer.build().await.unwrap();
         assert!(consumer.receive(1, Duration::from_secs(1)).await.unwrap().is_empty());

@@ -20,7 +20,7 @@ fn each_kind_of_consumer_makes_a_dead_letter_at_once() {
     for kind in ["concurrent", "orderly", "simple listener", "receive"] {
         let cluster = one_queue(GroupSpec::new(GROUP));
         cluster.send_numbered("orders", 1);
-        cluster.run(async |client| {
+        cluster.with_client(async |client| {
             let calls = CallLog::default();
             let log = calls.clone();
             let listener = move |record: Record| {
@@ -63,7 +63,7 @@ fn a_simple_listener_keeps_its_long_jobs_and_leaves_the_others() {
     let invisible = Duration::from_secs(6);
     let cluster = one_queue(GroupSpec::new(GROUP).shortest_invisible(invisible));
     cluster.send_numbered("orders", 10);
-    cluster.run(async |client| {
+    cluster.with_client(async |client| {
         let slow = simple(client).invisible_for(invisible).build().await.unwrap();
         let (calls, may_end) = (CallLog::default(), Arc::new(Semaphore::new(0)));
         let (log, gate) = (calls.clone(), Arc::clone(&may_end));
@@ -96,7 +96,7 @@ fn a_simple_listener_keeps_its_long_jobs_and_leaves_the_others() {
 fn a_pull_consumer_commits_up_to_a_record() {
     let cluster = one_queue(GroupSpec::new(GROUP));
     cluster.send_numbered("orders", 10);
-    cluster.run(async |client| {
+    cluster.with_client(async |client| {
         for first in [0, 1] {
             let consumer = client.pull_consumer(GROUP).subscribe("orders", Filter::all());
             let mut consumer = consumer.from(ConsumeFrom::First).build().await.unwrap();
@@ -111,7 +111,7 @@ fn a_pull_consumer_commits_up_to_a_record() {
 #[test]
 fn a_queue_is_revoked_only_after_its_calls_within_the_release_timeout() {
     let cluster = Cluster::builder().broker("a").topic("orders", 8).start();
-    cluster.run(async |client| {
+    cluster.with_client(async |client| {
         let producer = client.producer("shop").build().await.unwrap();
         for stats in client.admin().topic_stats("orders").await.unwrap() {
             let message = Message::new("orders", stats.queue.id.to_string());
@@ -153,7 +153,7 @@ fn a_queue_is_revoked_only_after_its_calls_within_the_release_timeout() {
 fn the_pause_of_an_orderly_listener_doubles() {
     let cluster = one_queue(GroupSpec::new(GROUP).max_attempts(4));
     cluster.send_numbered("orders", 1);
-    cluster.run(async |client| {
+    cluster.with_client(async |client| {
         let (sender, mut called_at) = mpsc::unbounded_channel();
         let member = push(client).listen_orderly(move |_| {
             sender.send(Instant::now()).unwrap();
@@ -173,7 +173,7 @@ fn the_pause_of_an_orderly_listener_doubles() {
 #[test]
 fn ensuring_leaves_a_topic_and_a_group_as_they_are() {
     let cluster = one_queue(GroupSpec::new(GROUP).max_attempts(3));
-    cluster.run(async |client| {
+    cluster.with_client(async |client| {
         let admin = client.admin();
         let other = || TopicSpec::new("orders").queues(8);
         assert_eq!(admin.create_topic(other()).await.unwrap_err().kind(), ErrorKind::Exists);
@@ -191,15 +191,18 @@ fn ensuring_leaves_a_topic_and_a_group_as_they_are() {
 fn purging_a_topic_removes_the_messages_of_all_brokers() {
     let cluster = Cluster::builder().broker("a").broker("b").topic("orders", 2).start();
     cluster.send_numbered("orders", 40);
-    assert_eq!(cluster.run(async |client| client.admin().purge_topic("orders").await.unwrap()), 40);
-    assert!(cluster.read_topic("orders").unwrap().is_empty());
+    assert_eq!(
+        cluster.with_client(async |client| client.admin().purge_topic("orders").await.unwrap()),
+        40
+    );
+    assert!(cluster.pull_topic("orders").unwrap().is_empty());
 }
 
 #[test]
 fn a_shutdown_from_a_listener_fails() {
     let cluster = one_queue(GroupSpec::new(GROUP));
     cluster.send_numbered("orders", 1);
-    cluster.run(async |_| {
+    cluster.with_client(async |_| {
         let client = Client::connect(cluster.namesrv()).await.unwrap();
         let (sender, mut results) = mpsc::unbounded_channel();
         let own = client.clone();
@@ -223,7 +226,7 @@ fn a_close_fails_while_a_blocking_call_that_has_timed_out_still_runs() {
     let member = client.push_consumer(GROUP).subscribe("orders", Filter::all());
     let member = member.from(ConsumeFrom::First).listener_timeout(SHORT_WAIT);
     let member = member.listen(move |_| gate.lock().unwrap().recv()).unwrap();
-    cluster.run(async |client| dead_letters(client, 1).await);
+    cluster.with_client(async |client| dead_letters(client, 1).await);
     assert_eq!(member.close(Duration::from_secs(2)).unwrap_err().kind(), ErrorKind::Timeout);
     may_end.send(()).unwrap();
 }

@@ -7,7 +7,7 @@ use ringmq::{
 };
 use ringmq_test_kit::numbered::{MESSAGE_GROUPS, number_of};
 use ringmq_test_kit::wait::{WAIT_TIMEOUT, until};
-use ringmq_test_kit::{Cluster, read_topic};
+use ringmq_test_kit::{Cluster, messages::pull_topic};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -38,7 +38,7 @@ impl CallLog {
 
 pub(super) fn one_queue(group: GroupSpec) -> Cluster {
     let cluster = Cluster::builder().broker("a").topic("orders", 1).start();
-    cluster.run(async |client| client.admin().create_group(group).await.unwrap());
+    cluster.with_client(async |client| client.admin().create_group(group).await.unwrap());
     cluster
 }
 
@@ -76,7 +76,7 @@ async fn receive_and_ack(consumer: &SimpleConsumer, count: usize) -> Vec<Record>
 pub(super) async fn dead_letters(client: &Client, count: usize) -> Vec<Record> {
     let mut letters = Vec::new();
     until("the dead letters are stored", async || {
-        letters = read_topic(client, &format!("%DLQ%{GROUP}")).await.unwrap_or_default();
+        letters = pull_topic(client, &format!("%DLQ%{GROUP}")).await.unwrap_or_default();
         letters.len() >= count
     })
     .await;
@@ -97,7 +97,7 @@ fn messages_that_finished_behind_a_failing_one_are_not_repeated() {
     let cluster = Cluster::builder().broker("a").topic_with(topic).start();
     cluster.send_numbered("orders", 400);
     let first_group = Vec::from_iter((0..400).step_by(MESSAGE_GROUPS as usize));
-    cluster.run(async |client| {
+    cluster.with_client(async |client| {
         let calls = CallLog::default();
         let log = calls.clone();
         let consumer = push(client).orderly_pause(WAIT_TIMEOUT).listen_orderly(move |record| {
@@ -108,9 +108,9 @@ fn messages_that_finished_behind_a_failing_one_are_not_repeated() {
         consumer.close(Duration::from_secs(5)).await.unwrap();
     });
     cluster.replicas("a")[0].kill();
-    cluster.replicas("a")[0].start();
+    cluster.replicas("a")[0].spawn();
     cluster.cli("topic stats orders").eventually_succeeds();
-    cluster.run(async |client| {
+    cluster.with_client(async |client| {
         let (consumer, calls) = listen(client, Ok(())).await;
         wait_for_no_lag(client).await;
         consumer.close(WAIT_TIMEOUT).await.unwrap();
@@ -122,7 +122,7 @@ fn messages_that_finished_behind_a_failing_one_are_not_repeated() {
 fn a_simple_consumer_gets_the_retries_of_a_push_consumer() {
     let cluster = one_queue(GroupSpec::new(GROUP).retry_pauses([Duration::from_secs(2)]));
     let sent = cluster.send_numbered("orders", 20);
-    cluster.run(async |client| {
+    cluster.with_client(async |client| {
         let (consumer, calls) = listen(client, Err("the database is down")).await;
         calls.wait_for(20).await;
         consumer.close(WAIT_TIMEOUT).await.unwrap();
@@ -139,13 +139,13 @@ fn a_simple_consumer_gets_the_retries_of_a_push_consumer() {
 fn retried_dead_letters_arrive_whichever_kinds_have_read_the_queue() {
     for continues_with_push in [true, false] {
         let cluster = one_queue(GroupSpec::new(GROUP).max_attempts(1));
-        cluster.run(async |client| {
+        cluster.with_client(async |client| {
             let stray = simple(client).build().await.unwrap();
             assert!(stray.receive(1, Duration::ZERO).await.unwrap().is_empty());
             stray.close(WAIT_TIMEOUT).await.unwrap();
         });
         cluster.send_numbered("orders", 20);
-        cluster.run(async |client| {
+        cluster.with_client(async |client| {
             let (consumer, _) = listen(client, Err("the database is down")).await;
             let letters = dead_letters(client, 20).await;
             consumer.close(WAIT_TIMEOUT).await.unwrap();
@@ -168,7 +168,7 @@ fn retried_dead_letters_arrive_whichever_kinds_have_read_the_queue() {
 fn a_simple_consumer_waits_while_a_member_owns_the_queue() {
     let cluster = one_queue(GroupSpec::new(GROUP));
     let message = |number: u64| Message::new("orders", number.to_string());
-    cluster.run(async |client| {
+    cluster.with_client(async |client| {
         let producer = client.producer("shop").build().await.unwrap();
         let (member, calls) = listen(client, Ok(())).await;
         let _ = producer.send(message(0)).await.unwrap();
@@ -187,7 +187,7 @@ fn a_simple_consumer_waits_while_a_member_owns_the_queue() {
 fn a_push_consumer_gets_only_what_a_simple_consumer_has_left() {
     let cluster = one_queue(GroupSpec::new(GROUP));
     cluster.send_numbered("orders", 1_000);
-    cluster.run(async |client| {
+    cluster.with_client(async |client| {
         let consumer = simple(client).invisible_for(WAIT_TIMEOUT).build().await.unwrap();
         let first = consumer.receive(1, WAIT_TIMEOUT).await.unwrap().remove(0);
         receive_and_ack(&consumer, 999).await;
@@ -209,7 +209,7 @@ fn a_wider_filter_keeps_its_messages_while_its_consumer_and_the_broker_restart()
             let consumer = client.simple_consumer(GROUP).subscribe("orders", Filter::tags(tags));
             consumer.from(ConsumeFrom::First).build().await.unwrap()
         };
-        cluster.run(async |client| {
+        cluster.with_client(async |client| {
             for tags in ["paid", "paid || refunded"] {
                 let consumer = with_filter(client, tags).await;
                 assert!(consumer.receive(1, Duration::ZERO).await.unwrap().is_empty());
@@ -219,11 +219,11 @@ fn a_wider_filter_keeps_its_messages_while_its_consumer_and_the_broker_restart()
         if retires {
             cluster.cli("cluster retire a --to b --yes").succeeds();
         } else {
-            cluster.replicas("a")[0].stop();
-            cluster.replicas("a")[0].start();
+            cluster.replicas("a")[0].terminate();
+            cluster.replicas("a")[0].spawn();
             cluster.cli("topic stats orders").eventually_succeeds();
         }
-        cluster.run(async |client| {
+        cluster.with_client(async |client| {
             let producer = client.producer("shop").timeout(WAIT_TIMEOUT).build().await.unwrap();
             for tag in ["refunded", "refunded", "paid"] {
                 let _ = producer.send(Message::new("orders", "0").tag(tag)).await.unwrap();
@@ -241,7 +241,7 @@ fn only_the_message_that_ends_its_simple_consumers_becomes_a_dead_letter() {
     let cluster = one_queue(GroupSpec::new(GROUP).max_attempts(3).shortest_invisible(invisible));
     cluster.send_numbered("orders", 20);
     let calls = CallLog::default();
-    cluster.run(async |client| {
+    cluster.with_client(async |client| {
         let is_done = async || {
             let consumer = simple(client).invisible_for(invisible);
             let consumer = consumer.build().await.unwrap();

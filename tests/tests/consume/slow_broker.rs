@@ -26,7 +26,7 @@ async fn start_beside_stall<T>(cluster: &Cluster, start: impl Future<Output = T>
 #[test]
 fn a_simple_consumer_with_another_filter_waits_for_a_slow_broker() {
     let cluster = two_brokers();
-    cluster.run(async |client: &Client| {
+    cluster.with_client(async |client: &Client| {
         let build = |tags| {
             let builder = client.simple_consumer(GROUP).subscribe("orders", Filter::tags(tags));
             builder.from(ConsumeFrom::First).build()
@@ -40,7 +40,7 @@ fn a_simple_consumer_with_another_filter_waits_for_a_slow_broker() {
 #[test]
 fn a_member_with_another_filter_waits_for_a_slow_broker() {
     let cluster = two_brokers();
-    cluster.run(async |client: &Client| {
+    cluster.with_client(async |client: &Client| {
         let build = |tags| {
             let builder = client.pull_consumer(GROUP).subscribe("orders", Filter::tags(tags));
             builder.from(ConsumeFrom::First).build()

@@ -41,7 +41,7 @@ impl LazyBroker {
     fn send(&mut self, count: u64) {
         let numbers = self.sent..self.sent + count;
         self.sent += count;
-        self.cluster.run(async |client| {
+        self.cluster.with_client(async |client| {
             let producer = client.producer("feed").timeout(WAIT_TIMEOUT).build().await.unwrap();
             for number in numbers {
                 let tag = if number % 3 == 2 { "other" } else { "wanted" };
@@ -55,24 +55,25 @@ impl LazyBroker {
     fn flush(&self) {
         self.stored();
         let broker = &self.cluster.replicas("a")[0];
-        broker.with_process(|process| process.freeze());
-        copy_directory(broker.directory(), &self.cluster.directory().join("flushed"));
-        broker.with_process(|process| process.thaw());
+        broker.freeze();
+        copy_directory(&broker.directory(), &self.cluster.directory().join("flushed"));
+        broker.thaw();
     }
 
     fn restart(&self, loses_power: bool) {
         let broker = &self.cluster.replicas("a")[0];
         broker.kill();
         if loses_power {
-            copy_directory(&self.cluster.directory().join("flushed"), broker.directory());
+            copy_directory(&self.cluster.directory().join("flushed"), &broker.directory());
         }
-        broker.start();
+        broker.spawn();
         self.flush();
     }
 
     fn stored(&self) -> BTreeMap<(u32, u64), Vec<u8>> {
-        let records = self.cluster.run(async |client| {
-            until_ok("a read", async || ringmq_test_kit::read_topic(client, TOPIC).await).await
+        let records = self.cluster.with_client(async |client| {
+            until_ok("a read", async || ringmq_test_kit::messages::pull_topic(client, TOPIC).await)
+                .await
         });
         let wanted = records.iter().filter(|it| it.tag() == Some("wanted"));
         wanted.map(|it| ((it.queue().id, it.offset()), it.body().to_vec())).collect()
@@ -152,7 +153,8 @@ fn a_consumer_that_misses_a_restart_is_told_the_truncated_offsets_and_gets_their
     consumer.catch_up(&broker);
     let missed = Vec::from_iter(broker.take_missed().into_iter().map(|it| (it.offsets, it.cause)));
     assert_eq!(missed, [(3..7, MissedCause::Truncated)]);
-    let shards = broker.cluster.run(async |client| client.admin().shards("a").await).unwrap();
+    let shards =
+        broker.cluster.with_client(async |client| client.admin().shards("a").await).unwrap();
     assert!(shards.iter().all(|it| it.queues_set_back == 0), "the log is no older copy");
 }
 
@@ -199,7 +201,7 @@ fn no_new_message_is_skipped_in_a_queue_that_has_moved_since_the_power_loss() {
         broker.send(9);
         broker.cluster.cli("cluster retire a").eventually_succeeds();
         if is_source_gone {
-            broker.cluster.replicas("a")[0].stop();
+            broker.cluster.replicas("a")[0].terminate();
         }
 
         consumer.catch_up(&broker);
@@ -244,7 +246,7 @@ fn a_listener_continues_with_the_messages_that_reuse_truncated_offsets() {
         view.lock().unwrap().bodies.insert((it.queue().id, it.offset()), it.body().to_vec());
         async { Ok::<(), String>(()) }
     };
-    let consumer = broker.cluster.run(async |client| {
+    let consumer = broker.cluster.with_client(async |client| {
         let builder = client.push_consumer("prices").subscribe(TOPIC, Filter::tag("wanted"));
         let builder = builder.from(ConsumeFrom::First).on_missed(broker.on_missed());
         let builder = builder.commit_interval(Duration::from_millis(10));
@@ -264,12 +266,12 @@ fn a_listener_continues_with_the_messages_that_reuse_truncated_offsets() {
     let stored = broker.stored();
     eventually("the views agree", || broker.view.lock().unwrap().bodies == stored);
     assert_eq!(stored.len(), 24);
-    broker.cluster.run(async |_| consumer.close(WAIT_TIMEOUT).await).unwrap();
+    broker.cluster.with_client(async |_| consumer.close(WAIT_TIMEOUT).await).unwrap();
 }
 
 #[test]
 fn a_broadcasting_consumer_cannot_read_before_the_flush() {
-    let error = LazyBroker::start(1).cluster.run(async |client| {
+    let error = LazyBroker::start(1).cluster.with_client(async |client| {
         let builder = client.push_consumer("caches").subscribe(TOPIC, Filter::all());
         let listener = |_| async { Ok::<(), String>(()) };
         builder.broadcasting().read_unflushed().listen(listener).await.err().unwrap()

@@ -412,7 +412,7 @@ fn a_write_that_hangs_counts_as_failed_and_the_broker_can_be_stopped() {
     host.options.data_dir = dir.path().join("data");
     assert_eq!(host.options.start().terminate(), Some(0));
     let device = ShardLoopDevice::new(&host, dir.path());
-    let mut broker = host.options.start();
+    let broker = host.options.start();
     let load = JournaledLoad::new(&broker, QUEUES, false);
     let bad = load.queues_on(BAD_SHARD);
     let good = load.queues_on(0);
@@ -517,7 +517,7 @@ fn assert_hung_read_is_isolated(transfer_bytes_min: &str) {
     let (broker, load) = start_with_cold_segments(&host);
     fill_with_contiguous_records(&broker, &load);
     assert_eq!(broker.terminate(), Some(0));
-    let mut broker = restart_broker_when_unlocked(&host.options);
+    let broker = restart_broker_when_unlocked(&host.options);
     let bad = load.queues_on(BAD_SHARD);
     let good = load.queues_on(0);
     // Loads the indexes into memory, so that only reads of records hang.
@@ -580,7 +580,7 @@ fn a_hung_segment_creation_stops_its_shard_only() {
     let host = FaultyDiskHost::new_with_small_segments()
         .with_flag("--disk-timeout", "1s")
         .with_flag("--stop-timeout", "2s");
-    let mut broker = host.options.start();
+    let broker = host.options.start();
     let load = JournaledLoad::new(&broker, QUEUES, false);
     let bad = load.queues_on(BAD_SHARD);
     let good = load.queues_on(0);

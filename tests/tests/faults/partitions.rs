@@ -124,7 +124,7 @@ fn a_master_whose_disk_hangs_is_replaced_and_nothing_is_lost() {
         |cluster, _, master| {
             fault.take().unwrap().lift();
             // The broker may have exited already, because its disk prevented a clean stop.
-            let mut broker = cluster.broker(master).take().unwrap();
+            let broker = cluster.broker(master).take().unwrap();
             broker.send_sigterm();
             eventually("the broker ends", || broker.has_exited());
             cluster.start(master);

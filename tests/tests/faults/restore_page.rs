@@ -5,7 +5,7 @@
 
 use crate::secure_cluster::pages::ManualSection;
 use ringmq_test_kit::numbered::NumberedMessages;
-use ringmq_test_kit::{Cluster, ClusterBuilder, ClusterServer};
+use ringmq_test_kit::{Cluster, ClusterBuilder, TestServer};
 use ringmq_tests::wait::eventually_ok;
 use std::fs;
 
@@ -31,20 +31,20 @@ fn send_and_back_up(cluster: &Cluster, replicas: &[(&str, usize)]) -> NumberedMe
     for (set, id) in replicas {
         cluster.wait_until_in_sync(set);
         fs::create_dir_all(cluster.directory().join(format!("backups/{set}-{id}"))).unwrap();
-        let directory = cluster.replicas(set)[*id].directory().display();
+        let directory = cluster.replicas(set)[*id].directory().display().to_string();
         cluster.cli(&format!("log copy {directory} {}{set}-{id}", bucket(cluster))).succeeds();
     }
     sent
 }
 
-fn lose_data(servers: &[ClusterServer]) {
-    servers.iter().for_each(ClusterServer::kill);
+fn lose_data(servers: &[TestServer]) {
+    servers.iter().for_each(TestServer::kill);
     servers.iter().for_each(|server| fs::remove_dir_all(server.directory()).unwrap());
 }
 
 /// Runs the commands of a block on the host of a broker. A `console` block has one command, which
 /// must print what the block shows.
-fn run_block(cluster: &Cluster, broker: &ClusterServer, block: &str) {
+fn run_block(cluster: &Cluster, broker: &TestServer, block: &str) {
     let block = block
         .replace("s3://backups/", &bucket(cluster))
         .replace(DATA_DIRECTORY, broker.directory().to_str().unwrap())
@@ -62,8 +62,8 @@ fn run_block(cluster: &Cluster, broker: &ClusterServer, block: &str) {
     }
     for line in block.trim().lines().map(str::trim) {
         match line.split(' ').collect::<Vec<_>>()[..] {
-            ["systemctl", "stop", "ringmq-broker"] => assert_eq!(broker.stop(), Some(0)),
-            ["systemctl", "start", "ringmq-broker"] => broker.start(),
+            ["systemctl", "stop", "ringmq-broker"] => assert_eq!(broker.terminate(), Some(0)),
+            ["systemctl", "start", "ringmq-broker"] => broker.spawn(),
             ["mv", from, to] => fs::rename(from, to).unwrap(),
             // The reader confirms it, and is slower than the broker's start.
             ["ringmq", "cluster", "failover", ref arguments @ ..] => {
@@ -114,9 +114,9 @@ fn a_replica_set_is_restored_as_printed() {
     lose_data(replicas);
     run_block(&cluster, &replicas[0], &inspect);
     run_block(&cluster, &replicas[0], &restore);
-    replicas[0].start();
+    replicas[0].spawn();
     run_block(&cluster, &replicas[0], &accept_loss);
-    replicas[1..].iter().for_each(ClusterServer::start);
+    replicas[1..].iter().for_each(TestServer::spawn);
     run_block(&cluster, &replicas[0], &check);
     cluster.assert_stored(&sent);
     cluster.assert_stored(&cluster.send_numbered("orders", 20));
@@ -133,14 +133,14 @@ fn a_cluster_is_restored_as_printed() {
     let sent = send_and_back_up(&cluster, &[("broker-a", 1), ("broker-b", 0)]);
     let [a, b] = ["broker-a", "broker-b"].map(|set| cluster.replicas(set));
     [cluster.name_servers(), a, b].into_iter().for_each(lose_data);
-    cluster.name_servers().iter().for_each(ClusterServer::start);
+    cluster.name_servers().iter().for_each(TestServer::spawn);
     run_block(&cluster, &a[0], &restore_a);
     run_block(&cluster, &b[0], &restore_b);
-    a[0].start();
-    b[0].start();
+    a[0].spawn();
+    b[0].spawn();
     cluster.master("broker-a");
     cluster.master("broker-b");
-    a[1..].iter().for_each(ClusterServer::start);
+    a[1..].iter().for_each(TestServer::spawn);
     run_block(&cluster, &a[0], &check);
     cluster.assert_stored(&sent);
     cluster.assert_stored(&cluster.send_numbered("orders", 20));
@@ -154,7 +154,7 @@ fn one_topic_is_restored_and_appended_to_as_printed() {
     let cluster = cluster.topic("orders", 1).start();
     let broker = &cluster.replicas("broker-a")[0];
     let sent = send_and_back_up(&cluster, &[("broker-a", 0), ("broker-b", 0)]);
-    let records = cluster.read_topic("orders").unwrap();
+    let records = cluster.pull_topic("orders").unwrap();
     let on_a = records.iter().filter(|it| it.broker() == "broker-a").count();
     cluster.cli("topic rm orders --yes").succeeds();
     let now = "--at -0s --download-dir /var/lib/ringmq --timeout 30s";
@@ -170,5 +170,5 @@ fn one_topic_is_restored_and_appended_to_as_printed() {
         &append.replace("/mnt/other/ringmq-data", &format!("{other} --timeout 30s")),
     );
     assert!(on_a > 0);
-    assert_eq!(cluster.read_topic("orders").unwrap().len(), records.len() + on_a);
+    assert_eq!(cluster.pull_topic("orders").unwrap().len(), records.len() + on_a);
 }

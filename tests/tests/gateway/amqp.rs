@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub(super) fn connect(site: &TestCluster, client: &str) -> RawAmqpClient {
-    RawAmqpClient::connect(site.gateway().ready_line_value("amqp").parse().unwrap(), client)
+    RawAmqpClient::connect(site.gateway().address_of("amqp"), client)
 }
 
 pub(super) fn has_descriptor(state: &AmqpValue, descriptor: u64) -> bool {
@@ -92,7 +92,7 @@ fn a_message_group_stays_with_one_consumer_at_any_gateway_until_that_leaves() {
     let site = gateway_cluster(&[]).with_gateway(&[]);
     let mut listeners: Vec<_> = (0..4)
         .map(|number| {
-            let address = site.gateways[number % 2].ready_line_value("amqp").parse().unwrap();
+            let address = site.gateways[number % 2].address_of("amqp");
             let mut listener = RawAmqpClient::connect(address, &format!("listener-{number}"));
             let link = listener.attach_receiver("work", u32::from(number == 0));
             (listener, link)
@@ -130,10 +130,7 @@ fn a_dynamic_receiver_gets_its_replies_through_any_gateway() {
     let site = gateway_cluster(&[]).with_gateway(&[]);
     let mut requester = connect(&site, "requester");
     let address = requester.attach_dynamic_receiver(1);
-    let mut replier = RawAmqpClient::connect(
-        site.gateways[1].ready_line_value("amqp").parse().unwrap(),
-        "replier",
-    );
+    let mut replier = RawAmqpClient::connect(site.gateways[1].address_of("amqp"), "replier");
     assert!(
         replier.attach_filtered_receiver(&address, 1, AmqpValue::Null).is_err(),
         "it is the requester's own"
@@ -484,13 +481,8 @@ fn a_password_that_cannot_be_checked_gives_a_transient_sasl_error() {
     let key = format!("--cluster-key-file={}", cluster.servers.directory().join("key").display());
     let gateway =
         start_gateway(&cluster.servers.namesrv(), &["--access=on", &key, "--send-timeout=2s"]);
-    let code = |password: &str| {
-        RawAmqpClient::sasl_outcome(
-            gateway.ready_line_value("amqp").parse().unwrap(),
-            "root",
-            password,
-        )
-    };
+    let code =
+        |password: &str| RawAmqpClient::sasl_outcome(gateway.address_of("amqp"), "root", password);
     let [ok, auth, sys_temp] = [0, 1, 4].map(AmqpValue::Uint);
     eventually("it is admitted", || code(&password("root")) == ok);
     assert_eq!(code("wrong"), auth);

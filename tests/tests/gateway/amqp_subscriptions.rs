@@ -19,7 +19,7 @@ fn start_cluster() -> TestCluster {
 }
 
 fn connect(site: &TestCluster, gateway: usize) -> RawAmqpClient {
-    RawAmqpClient::connect(site.gateways[gateway].ready_line_value("amqp").parse().unwrap(), "shop")
+    RawAmqpClient::connect(site.gateways[gateway].address_of("amqp"), "shop")
 }
 
 fn subscribe(site: &TestCluster, gateway: usize, selector: &str) -> RawAmqpClient {

@@ -32,7 +32,7 @@ fn grant_recommended_acls(cluster: &SecuredCluster) {
 }
 
 fn login(gateway: &ServerProcess) -> RawAmqpClient {
-    let address = gateway.ready_line_value("amqp").parse().unwrap();
+    let address = gateway.address_of("amqp");
     eventually_ok("a login", || {
         RawAmqpClient::login(address, "shop", &password("shop")).ok_or("denied".to_owned())
     })
@@ -155,8 +155,7 @@ fn a_team_has_its_subscriptions_and_dead_letters_and_learns_no_other_topic() {
 
     cluster.run_ok(&["topic", "create", "mqtt"]);
     cluster.run_ok(&["acl", "create", "shop", "--allow", "subscribe", "--mqtt-topic", "shop/#"]);
-    let mut worker =
-        MqttTestClient::open(gateway.ready_line_value("mqtt").parse().unwrap(), Version::V5_0);
+    let mut worker = MqttTestClient::open(gateway.address_of("mqtt"), Version::V5_0);
     assert_eq!(worker.handshake_connack_code("worker", Some(("shop", &password("shop")))), 0);
     assert_eq!(worker.subscribe("$share/shop-w/shop/#", 1), 1);
 }

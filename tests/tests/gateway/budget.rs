@@ -43,7 +43,7 @@ type FloodingClient<'a> = dyn Fn(&dyn Fn()) -> bool + Sync + 'a;
 /// Runs the clients at once, while another one sends small messages.
 fn flood(gateway: &ServerProcess, name: &str, clients: usize, client: &FloodingClient<'_>) {
     let mut mqtt = MqttTestClient::connect(mqtt_address(gateway), Version::V5_0, "bystander");
-    let mut amqp = RawAmqpClient::connect(gateway.ready_line_value("amqp").parse().unwrap(), "c");
+    let mut amqp = RawAmqpClient::connect(gateway.address_of("amqp"), "c");
     let link = amqp.attach_sender("t");
     let connected = Barrier::new(clients);
     let served = std::thread::scope(|scope| {
@@ -113,7 +113,7 @@ fn clients_that_all_send_the_largest_request_are_served_or_told_to_retry() {
 
     let request = grpc_send_request("t", &body);
     flood(gateway, "grpc", clients, &|start| {
-        let mut grpc = GrpcTestClient::connect(gateway.ready_line_value("grpc"), "c");
+        let mut grpc = GrpcTestClient::connect(&gateway.ready_line_value("grpc"), "c");
         start();
         let response = grpc.try_call("SendMessage", &request, CLIENT_TIMEOUT).unwrap().unwrap();
         let code = response[0].nested_at(1).number_at(1);
@@ -136,8 +136,7 @@ fn clients_that_all_send_the_largest_request_are_served_or_told_to_retry() {
 
     let section = amqp_data_section(&body);
     flood(gateway, "amqp", clients, &|start| {
-        let mut amqp =
-            RawAmqpClient::connect(gateway.ready_line_value("amqp").parse().unwrap(), "c");
+        let mut amqp = RawAmqpClient::connect(gateway.address_of("amqp"), "c");
         let link = amqp.attach_sender("t");
         amqp.set_read_timeout(CLIENT_TIMEOUT);
         start();

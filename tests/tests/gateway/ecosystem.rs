@@ -53,7 +53,7 @@ fn a_shard_holds_the_open_transactions_of_a_checkpoint() {
     let cluster = Cluster::builder().broker("a").topic_with(spec).start();
     assert!(cluster.cli("config show a max_open_transactions").succeeds().contains("5000000"));
     let rounds = rounds("TEST_OPEN_TRANSACTIONS", 2_000, 150_000) / 500;
-    cluster.run(async |client| {
+    cluster.with_client(async |client| {
         let producer = client.producer("sink").timeout(WAIT_TIMEOUT);
         let producer =
             producer.transactional(|_| async { Resolution::Unknown }).build().await.unwrap();
@@ -99,8 +99,7 @@ fn a_forwarded_message_is_delayed_again_only_by_a_level() {
 #[test]
 fn a_static_topic_of_rocketmq_streams_is_a_fixed_topic() {
     let cluster = Cluster::builder().broker("a").broker("b").broker("c").gateway().start();
-    let mut admin =
-        RemotingTestClient::connect(cluster.gateways()[0].with_process(ServerProcess::address));
+    let mut admin = RemotingTestClient::connect(cluster.gateways()[0].address());
     let mut create = |total: &str| {
         let body = format!(r#"{{"hostedQueues":{{0:[{{"bname":"a"}}]}},"totalQueues":{total}}}"#);
         admin.call(513, &[("topic", "shuffle"), ("writeQueueNums", "3")], body.as_bytes())
@@ -112,7 +111,7 @@ fn a_static_topic_of_rocketmq_streams_is_a_fixed_topic() {
         assert_eq!(created.code, 0, "{created:?}");
     }
     assert!(create("16").remark.contains("topic grow"));
-    let route = cluster.run(async |client| client.admin().route("shuffle").await.unwrap());
+    let route = cluster.with_client(async |client| client.admin().route("shuffle").await.unwrap());
     assert_eq!(
         Vec::from_iter(route.layout().unwrap().iter().map(|(_, queues)| *queues)),
         [3, 3, 3]

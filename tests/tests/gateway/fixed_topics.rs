@@ -42,7 +42,7 @@ fn route_queues(route: &Value) -> Vec<String> {
 
 /// The queues of a gRPC route that accept messages.
 fn writable_grpc_queues(site: &TestCluster, topic: &str) -> Vec<(String, u64)> {
-    let mut client = GrpcTestClient::connect(site.gateway().ready_line_value("grpc"), "producer");
+    let mut client = GrpcTestClient::connect(&site.gateway().ready_line_value("grpc"), "producer");
     let mut queues = client
         .call_unary("QueryRoute", &ProtoMessage::new().with_resource(1, topic))
         .repeated_at(2);

@@ -19,7 +19,7 @@ const GRPC_OK: u64 = 20_000;
 const GRPC_PRIORITY: u64 = 6;
 
 pub(super) fn connect_amqp(site: &TestCluster) -> RawAmqpClient {
-    RawAmqpClient::connect(site.gateway().ready_line_value("amqp").parse().unwrap(), "c")
+    RawAmqpClient::connect(site.gateway().address_of("amqp"), "c")
 }
 
 /// The messages that a gRPC consumer gets with one request.
@@ -72,7 +72,7 @@ fn consumers_of_every_protocol_are_held_to_a_rate_limit() {
         });
         scope.spawn(|| {
             let mut rate_check = RateLimitCheck::new();
-            let mut grpc = GrpcTestClient::connect(site.gateway().ready_line_value("grpc"), "c");
+            let mut grpc = GrpcTestClient::connect(&site.gateway().ready_line_value("grpc"), "c");
             while rate_check.count < 70 {
                 rate_check
                     .add_and_assert_rate(grpc_receive(&mut grpc, "of-grpc", "grpc", 32).len());
@@ -95,7 +95,7 @@ fn consumers_of_every_protocol_are_held_to_a_rate_limit() {
                 );
             }
         });
-        let address = site.gateway().ready_line_value("mqtt").parse().unwrap();
+        let address = site.gateway().address_of("mqtt");
         let [mut from, mut to] =
             ["from", "to"].map(|id| MqttTestClient::connect(address, Version::V5_0, id));
         assert_eq!(to.subscribe("#", 1), 1);
@@ -115,7 +115,7 @@ fn an_mqtt_session_catches_up_within_the_limit_and_misses_nothing() {
     let mut device = connect_persistent(site.gateway(), Version::V5_0, "device", false);
     assert_eq!(device.subscribe("a", 1), 1);
     device.disconnect();
-    let address = site.gateway().ready_line_value("mqtt").parse().unwrap();
+    let address = site.gateway().address_of("mqtt");
     let mut from = MqttTestClient::connect(address, Version::V5_0, "from");
     (0..120).for_each(|number| from.publish("a", &[number]));
     // Resume at a new gateway, which has read nothing yet.
@@ -155,7 +155,7 @@ fn a_priority_from_any_protocol_applies_to_consumers_of_any_other() {
     let spec = TopicSpec::new("jobs").queues(10).message_type(MessageType::Priority);
     site.run(async |client| client.admin().create_topic(spec).await.unwrap());
     let mut remoting = connect(&site).connect_to_broker("jobs");
-    let mut grpc = GrpcTestClient::connect(site.gateway().ready_line_value("grpc"), "c");
+    let mut grpc = GrpcTestClient::connect(&site.gateway().ready_line_value("grpc"), "c");
     let mut jms = connect_amqp(&site);
     let producer = jms.attach_sender("jobs");
     for [first, second, third] in [[0, 4, 8], [12, 1, 5], [6, 7, 2]] {

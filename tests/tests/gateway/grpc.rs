@@ -69,7 +69,7 @@ fn wait_for_message(client: &mut GrpcTestClient, group: &str) -> Result<(String,
 }
 
 fn connect(gateway: &ServerProcess, id: &'static str) -> GrpcTestClient {
-    GrpcTestClient::connect(gateway.ready_line_value("grpc"), id)
+    GrpcTestClient::connect(&gateway.ready_line_value("grpc"), id)
 }
 
 #[test]
@@ -236,7 +236,7 @@ fn invalid_or_excess_grpc_requests_are_rejected_and_others_still_work() {
     let flags =
         ["--receivers-max=1", "--held-max=1", "--frame-bytes-max=64 KiB", "--idle-timeout=5 s"];
     let serving = start_gateway(&site.namesrv(), &flags);
-    let mut silent = TcpStream::connect(serving.ready_line_value("grpc")).unwrap();
+    let mut silent = TcpStream::connect(&serving.ready_line_value("grpc")).unwrap();
     let mut good = connect(&serving, "good");
     // The settings that a producer reports.
     let producer = ProtoMessage::new()

@@ -21,7 +21,7 @@ const PUSH_CONSUMER: u64 = 2;
 const LITE_PUSH_CONSUMER: u64 = 5;
 
 fn connect_grpc(site: &TestCluster) -> GrpcTestClient {
-    GrpcTestClient::connect(site.gateway().ready_line_value("grpc"), "client")
+    GrpcTestClient::connect(&site.gateway().ready_line_value("grpc"), "client")
 }
 
 fn status_code(response: &ProtoMessage) -> u64 {

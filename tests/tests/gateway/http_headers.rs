@@ -91,7 +91,7 @@ fn the_content_type_and_the_trace_context_become_properties_for_every_protocol()
     assert_eq!(remoting.call(34, &[], &heartbeat_body("c", "g", "t")).code, 0);
     let pulled = decode_messages(&pull(&mut remoting, "t", 0, 0, 5_000).body);
     assert_eq!(pulled[0].properties["traceparent"], TRACEPARENT);
-    let mut grpc = GrpcTestClient::connect(site.gateway().ready_line_value("grpc"), "c");
+    let mut grpc = GrpcTestClient::connect(&site.gateway().ready_line_value("grpc"), "c");
     let properties = grpc_receive(&mut grpc, "of-grpc", "t", 1)[0].repeated_at(2);
     assert!(
         properties.iter().any(|it| it.text_at(1) == "traceparent" && it.text_at(2) == TRACEPARENT)

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 fn a_group_scales_to_zero_and_back_and_an_offline_broker_gives_no_smaller_number() {
     let builder = Cluster::builder().broker("a").broker("b").topic("t", 2);
     let cluster = builder.gateway().gateway_flags(&[API_FLAG, LONG_TIMEOUT]).start();
-    let mut http = cluster.gateways()[0].with_process(HttpTestClient::connect);
+    let mut http = HttpTestClient::connect(cluster.gateway());
     let path = "groups/g/lag?topic=t";
     expect_problem_maybe_stored(&http.get(path), 404, "group");
     expect_problem_maybe_stored(&http.post(path, ""), 405, "GET");
@@ -33,7 +33,7 @@ fn a_group_scales_to_zero_and_back_and_an_offline_broker_gives_no_smaller_number
     // No consumer has ever run.
     cluster.send_numbered("t", 5);
     wait_for(json!([5, 0]));
-    let consumer = cluster.run(async |client| {
+    let consumer = cluster.with_client(async |client| {
         let consumer = client.simple_consumer("g").subscribe("t", Filter::all());
         let consumer = consumer.from(ConsumeFrom::First).build().await.unwrap();
         for _ in 0..5 {
@@ -42,7 +42,7 @@ fn a_group_scales_to_zero_and_back_and_an_offline_broker_gives_no_smaller_number
         consumer
     });
     assert_eq!(wait_for(json!([0, 1]))["seconds"], 0);
-    cluster.run(async |_| consumer.close(WAIT_TIMEOUT).await.unwrap());
+    cluster.with_client(async |_| consumer.close(WAIT_TIMEOUT).await.unwrap());
     cluster.send_numbered("t", 3);
     wait_for(json!([3, 0]));
 

@@ -17,8 +17,7 @@ const BAD_CREDENTIALS: u8 = 0x86;
 const THROTTLED: u8 = 0x89;
 
 fn mqtt_login_reason_code(gateway: &ServerProcess, user: &str, password: &str) -> u8 {
-    let mut client =
-        MqttTestClient::open(gateway.ready_line_value("mqtt").parse().unwrap(), Version::V5_0);
+    let mut client = MqttTestClient::open(gateway.address_of("mqtt"), Version::V5_0);
     client.handshake_connack_code("id", Some((user, password)))
 }
 

@@ -4,7 +4,6 @@
 
 use super::mqtt_gateways::two_brokers;
 use super::mqtt_sessions::{connect_persistent, mqtt_address};
-use crate::cluster::fixed_topics::ringmq;
 use ringmq::{ErrorKind, Queue, TopicSpec};
 use ringmq_schema::names::{KV_CONFIG_PREFIX, MQTT_RETAINED_TOPIC, MQTT_SESSION_TOPIC};
 use ringmq_tests::mqtt::packet::Packet;
@@ -73,16 +72,19 @@ fn gateways_recover_when_the_broker_with_their_state_is_forgotten_by_force() {
     let dir = tempfile::tempdir().unwrap();
     let mut site = two_brokers(&dir);
     let (gateways, device) = start_gateways_and_device(&site);
-    let (succeeded, _, warning) = ringmq(&site, "cluster drain a");
+    let output = ringmq_tests::cli::ringmq(&site.namesrv(), "cluster drain a");
+    let (succeeded, warning) = (output.code == Some(0), output.stderr);
     assert!(succeeded && warning.contains(MQTT_SESSION_TOPIC), "{warning}");
     site.stop_broker(0);
     wait_for_masters(&site, 1);
-    let (succeeded, _, error) = ringmq(&site, "cluster forget a");
+    let output = ringmq_tests::cli::ringmq(&site.namesrv(), "cluster forget a");
+    let (succeeded, error) = (output.code == Some(0), output.stderr);
     assert!(
         !succeeded && error.contains(MQTT_RETAINED_TOPIC) && error.contains("--force"),
         "{error}"
     );
-    let (succeeded, _, note) = ringmq(&site, "cluster forget a --force");
+    let output = ringmq_tests::cli::ringmq(&site.namesrv(), "cluster forget a --force");
+    let (succeeded, note) = (output.code == Some(0), output.stderr);
     assert!(succeeded, "{note}");
     assert_recovered(&gateways, device);
 }

@@ -21,7 +21,7 @@ fn mqtt_cluster(flags: &[&str]) -> TestCluster {
 }
 
 fn address(site: &TestCluster) -> SocketAddr {
-    site.gateway().ready_line_value("mqtt").parse().unwrap()
+    site.gateway().address_of("mqtt")
 }
 
 fn connect(site: &TestCluster, version: Version, client: &str) -> MqttTestClient {
@@ -138,7 +138,7 @@ fn order_wildcards_and_large_messages() {
 #[test]
 fn a_restart_of_the_broker_costs_no_acknowledged_message() {
     let mut site = mqtt_cluster(&[]);
-    let address = site.gateway().ready_line_value("mqtt").parse().unwrap();
+    let address = site.gateway().address_of("mqtt");
     let mut subscriber = MqttTestClient::connect(address, Version::V5_0, "subscriber");
     assert_eq!(subscriber.subscribe("t", 1), 1);
     let mut device = MqttTestClient::connect(address, Version::V3_1_1, "device");
@@ -253,7 +253,7 @@ fn a_topic_may_be_created_after_its_subscribers_came() {
     let site = TestCluster::new(dir.path(), &[]);
     site.run(async |_| {});
     let gateway = start_gateway(&site.namesrv(), &[]);
-    let address = gateway.ready_line_value("mqtt").parse().unwrap();
+    let address = gateway.address_of("mqtt");
     let mut subscriber = MqttTestClient::connect(address, Version::V5_0, "subscriber");
     assert_eq!(subscriber.subscribe("a", 1), 1);
     let mut device = MqttTestClient::connect(address, Version::V5_0, "device");
@@ -283,7 +283,7 @@ fn clients_have_the_rights_of_the_user_whose_password_they_send() {
     }
     let key = format!("--cluster-key-file={}", cluster.servers.directory().join("key").display());
     let gateway = start_gateway(&cluster.servers.namesrv(), &["--access=on", &key, TOPIC_MAPPING]);
-    let address = gateway.ready_line_value("mqtt").parse().unwrap();
+    let address = gateway.address_of("mqtt");
     let login = |version, user| {
         let mut client = MqttTestClient::open(address, version);
         (client.handshake_connack_code("c", user), client)

@@ -14,8 +14,7 @@ use ringmq_tests::wait::{WAIT_TIMEOUT, eventually};
 const DENIED: u8 = 0x87;
 
 fn connect_device(gateway: &ServerProcess, user: &str, id: &str) -> MqttTestClient {
-    let mut client =
-        MqttTestClient::open(gateway.ready_line_value("mqtt").parse().unwrap(), Version::V5_0);
+    let mut client = MqttTestClient::open(gateway.address_of("mqtt"), Version::V5_0);
     assert_eq!(client.handshake_connack_code(id, Some((user, &password(user)))), 0);
     client
 }
@@ -85,12 +84,8 @@ fn a_device_has_only_its_own_mqtt_topics_by_any_protocol() {
             async { client.producer("p").build().await?.send(Message::new("mqtt", "x")).await };
         assert_eq!(sent.await.unwrap_err().kind(), ErrorKind::Denied);
     });
-    let mut amqp = RawAmqpClient::login(
-        first.ready_line_value("amqp").parse().unwrap(),
-        "cars",
-        &password("cars"),
-    )
-    .unwrap();
+    let mut amqp =
+        RawAmqpClient::login(first.address_of("amqp"), "cars", &password("cars")).unwrap();
     let link = amqp.try_attach_sender(Some("mqtt"));
     let outcome = link.map(|link| amqp.send_in_group(link, "x", "g"));
     assert!(format!("{outcome:?}").contains("may not publish"), "{outcome:?}");
@@ -159,7 +154,7 @@ fn a_resumed_session_keeps_its_subscription_but_creates_no_group_beyond_the_limi
     cluster.run_ok(&["acl", "create", "cars", "--allow=subscribe", "--group=MQTT-cars-*"]);
     cluster.run_ok(&["user", "alter", "cars", "--max-groups=1"]);
     let session = |gateway: &ServerProcess, is_present| {
-        let address = gateway.ready_line_value("mqtt").parse().unwrap();
+        let address = gateway.address_of("mqtt");
         let mut socket =
             RawMqttClient::connect(address, Version::V5_0, "1", "cars", &password("cars")).unwrap();
         assert_eq!(

@@ -125,7 +125,7 @@ fn a_hub_may_have_thousands_of_subscriptions_and_one_log_line_reports_the_rest()
     let site = gateway_cluster(&[]);
     let mut command = Command::new(binary("ringmq-gateway"));
     command.args(gateway_arguments(&site.namesrv(), &[])).env("RINGMQ_LOG", "info");
-    let mut gateway = ServerProcess::try_run("gateway", command).unwrap();
+    let gateway = ServerProcess::try_run("gateway", command).unwrap();
     let mut hub = raw_socket(&gateway);
     // MQTT 5, without reason strings.
     send_and_expect(&mut hub, b"\x10\x10\0\x04MQTT\x05\x02\0\0\x02\x17\0\0\x01h", b"\x20\x15\0\0");

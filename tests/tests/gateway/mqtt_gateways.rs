@@ -264,7 +264,7 @@ fn other_gateways_publish_the_wills_of_one_that_was_killed() {
 fn after_a_restart_of_their_gateway_only_clients_that_stay_offline_leave_a_will() {
     let dir = tempfile::tempdir().unwrap();
     let site = start_mqtt_cluster(&dir);
-    let [mut stopped] = start_gateways(&site, &[]);
+    let [stopped] = start_gateways(&site, &[]);
     let _devices = ["back", "lost"].map(|client| connect_with_will(&stopped, client, 0));
     stopped.send_sigterm();
     eventually("it has stopped", || stopped.has_exited());
@@ -366,7 +366,7 @@ fn a_gateway_that_was_frozen_publishes_no_will_of_a_client_that_has_moved() {
 fn a_stopping_gateway_accepts_no_new_clients_and_disconnects_the_others() {
     let dir = tempfile::tempdir().unwrap();
     let site = start_mqtt_cluster(&dir);
-    let mut one = start_gateway(&site.namesrv(), &[]);
+    let one = start_gateway(&site.namesrv(), &[]);
     let at = mqtt_address(&one);
     let connect = |number| MqttTestClient::connect(at, Version::V5_0, &format!("device-{number}"));
     let mut devices: Vec<_> = (0..250).map(connect).collect();
@@ -400,7 +400,7 @@ fn operators_see_clients_of_mqtt_and_jms() {
     };
     let mut lamp = MqttTestClient::connect(mqtt_address(&one), Version::V3_1_1, "lamp");
     assert_eq!(lamp.subscribe("lamps/#", 1), 1);
-    let mut shop = RawAmqpClient::connect(one.ready_line_value("amqp").parse().unwrap(), "shop");
+    let mut shop = RawAmqpClient::connect(one.address_of("amqp"), "shop");
     shop.attach_receiver("orders", 1);
     // A client beyond `listed_max` is served, but not listed.
     MqttTestClient::connect(mqtt_address(&one), Version::V5_0, "third").publish("a", b"");

@@ -9,11 +9,7 @@ use ringmq_tests::test_cluster::TestCluster;
 use ringmq_tests::wait::{until, until_ok};
 
 fn connect(gateway: &ServerProcess, client: &str) -> MqttTestClient {
-    MqttTestClient::connect(
-        gateway.ready_line_value("mqtt").parse().unwrap(),
-        Version::V5_0,
-        client,
-    )
+    MqttTestClient::connect(gateway.address_of("mqtt"), Version::V5_0, client)
 }
 
 #[test]

@@ -15,11 +15,7 @@ fn two_gateways(flags: &[&str]) -> TestCluster {
 }
 
 fn connect(site: &TestCluster, gateway: usize, version: Version, client: &str) -> MqttTestClient {
-    MqttTestClient::connect(
-        site.gateways[gateway].ready_line_value("mqtt").parse().unwrap(),
-        version,
-        client,
-    )
+    MqttTestClient::connect(site.gateways[gateway].address_of("mqtt"), version, client)
 }
 
 /// Receives `count` messages, and returns the topic, body and retain flag of each, sorted by topic.
@@ -133,7 +129,7 @@ fn retained_messages_have_limits_and_can_be_disabled() {
     device.publish_retained("b", b"");
     device.publish_retained("c", b"1");
     let non_retaining = start_gateway(&site.namesrv(), &["--mqtt-forget-retained=true"]);
-    let address = non_retaining.ready_line_value("mqtt").parse().unwrap();
+    let address = non_retaining.address_of("mqtt");
     let mut device = MqttTestClient::connect(address, Version::V3_1_1, "device");
     let mut client = connect(&site, 0, Version::V3_1_1, "client");
     assert_eq!(client.subscribe("d", 1), 1);

@@ -19,7 +19,7 @@ pub(crate) fn start_mqtt_cluster(dir: &tempfile::TempDir) -> TestCluster {
 }
 
 pub(crate) fn mqtt_address(gateway: &ServerProcess) -> SocketAddr {
-    gateway.ready_line_value("mqtt").parse().unwrap()
+    gateway.address_of("mqtt")
 }
 
 /// Connects with a persistent session, and asserts that the CONNACK's session-present flag equals

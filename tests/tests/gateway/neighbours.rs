@@ -79,7 +79,7 @@ impl<'a> Team<'a> {
     }
 
     fn grpc(&self) -> GrpcTestClient {
-        let mut client = GrpcTestClient::connect(self.gateway.ready_line_value("grpc"), "c");
+        let mut client = GrpcTestClient::connect(&self.gateway.ready_line_value("grpc"), "c");
         client.headers = grpc_headers(&access_key(self.name));
         client.call_unary("QueryRoute", &ProtoMessage::new().with_resource(1, &self.topic));
         client
@@ -92,7 +92,7 @@ impl<'a> Team<'a> {
     }
 
     fn amqp(&self) -> RawAmqpClient {
-        let address = self.gateway.ready_line_value("amqp").parse().unwrap();
+        let address = self.gateway.address_of("amqp");
         RawAmqpClient::login(address, self.name, &password(self.name)).unwrap()
     }
 

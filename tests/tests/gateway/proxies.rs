@@ -67,7 +67,7 @@ fn behind_nginx_acls_login_limits_and_quotas_apply_to_the_client() {
     let gateway = secured_gateway(&cluster, &[API_FLAG, TRUST_FLAG, limit]);
     let direct = gateway.ready_line_value("http_api");
     let (directory, front) = (tempfile::tempdir().unwrap(), unshared_address());
-    let _nginx = start_nginx(directory.path(), front, direct);
+    let _nginx = start_nginx(directory.path(), front, &direct);
     let password = password("alpha");
     for to in [direct.parse().unwrap(), front, front] {
         assert_eq!(send_from(ALLOWED, to, &password), "200");

@@ -35,8 +35,7 @@ fn mqtt_login(
     user: &str,
     password: &str,
 ) -> (u8, MqttTestClient) {
-    let mut client =
-        MqttTestClient::open(gateway.ready_line_value("mqtt").parse().unwrap(), Version::V5_0);
+    let mut client = MqttTestClient::open(gateway.address_of("mqtt"), Version::V5_0);
     (client.handshake_connack_code(id, Some((user, password))), client)
 }
 
@@ -53,9 +52,7 @@ fn connections_of_all_protocols_count_against_one_quota() {
         let mut client = RemotingTestClient::connect(gateway.address());
         (call_signed(&mut client, &key, 105, &[("topic", "mqtt")], b""), client)
     };
-    let amqp = || {
-        RawAmqpClient::login(gateway.ready_line_value("amqp").parse().unwrap(), "shop", &correct)
-    };
+    let amqp = || RawAmqpClient::login(gateway.address_of("amqp"), "shop", &correct);
     let first = mqtt_login(&gateway, "a", "shop", &correct);
     let second = amqp();
     let third = remoting();

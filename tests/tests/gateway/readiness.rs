@@ -35,7 +35,7 @@ fn a_gateway_is_ready_while_a_master_responds() {
 #[test]
 fn a_client_of_a_gateway_is_listed_with_a_name() {
     let site = gateway_cluster(&[]);
-    let address = site.gateway().ready_line_value("mqtt").parse().unwrap();
+    let address = site.gateway().address_of("mqtt");
     let _lamp = MqttTestClient::connect(address, Version::V3_1_1, "lamp");
     site.run(async |client| {
         until("it is listed", async || {

@@ -164,7 +164,7 @@ impl RevocationCase {
     }
 
     fn open_grpc(&self, gateway: &ServerProcess) -> AccessProbe<'_> {
-        let mut client = GrpcTestClient::connect(gateway.ready_line_value("grpc"), "c");
+        let mut client = GrpcTestClient::connect(&gateway.ready_line_value("grpc"), "c");
         let name = &*self.name;
         client.headers = grpc_headers(&self.access_key());
         let (method, request) = if self.consumes {
@@ -209,8 +209,7 @@ impl RevocationCase {
     }
 
     fn open_mqtt(&self, gateway: &ServerProcess) -> Option<AccessProbe<'_>> {
-        let mut client =
-            MqttTestClient::open(gateway.ready_line_value("mqtt").parse().unwrap(), Version::V5_0);
+        let mut client = MqttTestClient::open(gateway.address_of("mqtt"), Version::V5_0);
         assert_eq!(
             client.handshake_connack_code("c", Some((&self.name, &password(&self.name)))),
             0,
@@ -233,7 +232,7 @@ impl RevocationCase {
     }
 
     fn open_amqp(&self, gateway: &ServerProcess) -> Option<AccessProbe<'_>> {
-        let address = gateway.ready_line_value("amqp").parse().unwrap();
+        let address = gateway.address_of("amqp");
         let mut client = RawAmqpClient::login(address, &self.name, &password(&self.name)).unwrap();
         if self.consumes {
             client.attach_filtered_receiver(&self.name, 1_000_000, AmqpValue::Null).ok()?;
@@ -332,8 +331,7 @@ fn a_gateway_learns_of_a_deleted_user_while_the_broker_that_it_queried_is_frozen
     cluster.create_first_user();
     assert_eq!(cluster.create_user("root", "shop", &[]).0, Some(0));
     let gateway = secured_gateway(&cluster, &[]);
-    let mut client =
-        MqttTestClient::open(gateway.ready_line_value("mqtt").parse().unwrap(), Version::V5_0);
+    let mut client = MqttTestClient::open(gateway.address_of("mqtt"), Version::V5_0);
     assert_eq!(client.handshake_connack_code("c", Some(("shop", &password("shop")))), 0);
     let _second = cluster.broker_options("b").start();
     eventually("there are two", || {
@@ -365,7 +363,7 @@ fn a_broker_that_missed_changes_of_users_does_not_undo_them_at_a_gateway() {
     assert_eq!(cluster.create_user("root", "new", &[]).0, Some(0));
     let gateway = secured_gateway(&cluster, &[]);
     let login = |user: &str| {
-        MqttTestClient::open(gateway.ready_line_value("mqtt").parse().unwrap(), Version::V5_0)
+        MqttTestClient::open(gateway.address_of("mqtt"), Version::V5_0)
             .handshake_connack_code("c", Some((user, &password(user))))
     };
     eventually("the gateway has the changes", || login("old") == 0x86);

@@ -204,7 +204,7 @@ fn both_paths_give_equal_records_and_responses() {
     let seeds = ringmq_tests::rounds("TEST_SEND_SEEDS", 400, 5_000);
     let cluster = SecuredCluster::start();
     let _broker = cluster.broker_options("a").start();
-    let (root, key, mut gateway) = set_up_user(&cluster, "30 s");
+    let (root, key, gateway) = set_up_user(&cluster, "30 s");
     let mut broker = RemotingTestClient::connect(gateway.address()).connect_to_broker("t");
     eventually("the user may send", || {
         call_signed(&mut broker, &key, SEND, &plain_send_fields(FAST_PATH), b"").code == 0
@@ -237,7 +237,7 @@ fn both_paths_agree_without_access_control() {
     let site = TestCluster::from_brokers(dir.path(), &["a"], &[]);
     let client = site.runtime().block_on(site.client());
     site.runtime().block_on(client.admin().create_topic(TopicSpec::new("t").queues(2))).unwrap();
-    let mut gateway = start_gateway_with_trace_log(&site, &["--send-timeout=30 s"]);
+    let gateway = start_gateway_with_trace_log(&site, &["--send-timeout=30 s"]);
     let mut broker = RemotingTestClient::connect(gateway.address()).connect_to_broker("t");
     assert_eq!(broker.call(SEND, &plain_send_fields(FAST_PATH), b"").code, 0);
     let both =
@@ -293,7 +293,7 @@ fn compare_paths_and_count_fast(
 fn a_users_quotas_apply_on_the_fast_path() {
     let cluster = SecuredCluster::start();
     let _broker = cluster.broker_options("a").start();
-    let (root, key, mut gateway) = set_up_user(&cluster, "2 s");
+    let (root, key, gateway) = set_up_user(&cluster, "2 s");
     let connect = || RemotingTestClient::connect(gateway.address()).connect_to_broker("t");
     let mut broker = connect();
     let mut sent = 0;

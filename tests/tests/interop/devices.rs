@@ -13,8 +13,8 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 /// The port of the listener `name`, from the gateway's ready line.
-fn listener_port<'a>(gateway: &'a ServerProcess, name: &str) -> &'a str {
-    gateway.ready_line_value(name).rsplit(':').next().unwrap()
+fn listener_port(gateway: &ServerProcess, name: &str) -> String {
+    gateway.address_of(name).port().to_string()
 }
 
 /// Runs scenarios with Eclipse Paho.
@@ -79,7 +79,7 @@ fn mosquittos_tools_use_tls_on_both_ports_and_the_tls_port_rejects_plaintext() {
             "-h",
             "localhost",
             "-p",
-            listener_port(&secured, name),
+            &listener_port(&secured, name),
             "-q",
             "1",
             "-t",
@@ -149,7 +149,7 @@ fn mosquitto_command(
     // Without `stdbuf`, the tool buffers its output when it writes to a pipe.
     let mut command = Command::new("stdbuf");
     command
-        .args(["-oL", tool, "-h", "127.0.0.1", "-p", port, "-V", version, "-q", "1"])
+        .args(["-oL", tool, "-h", "127.0.0.1", "-p", &port, "-V", version, "-q", "1"])
         .args(arguments);
     command.stdin(Stdio::piped()).stdout(Stdio::piped());
     command

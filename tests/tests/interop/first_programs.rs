@@ -131,7 +131,7 @@ fn assert_retries_in_order_and_repeats_nothing(page: &str, send: &str) {
     let tutorial = TutorialEnvironment::new();
     let page = read_page(page);
     let start_worker = tutorial.prepare(&page);
-    let mut first = tutorial.start(&start_worker);
+    let first = tutorial.start(&start_worker);
     let shown = page.split("```text\n").nth(1).unwrap().split("```").next().unwrap();
     shown.lines().for_each(|line| wait_for_output(line, 1, || first.log()));
     assert_eq!(recorded_events(&first.log(), "alice"), "", "overtook a failed event");

@@ -173,7 +173,7 @@ fn jms_uses_tls() {
     keytool.args(["-importcert", "-noprompt", "-storepass", "changeit", "-file"]);
     keytool.arg(certificates.path("ca.pem")).arg("-keystore").arg(&store);
     assert!(keytool.status().unwrap().success());
-    let port = cluster.gateway().ready_line_value("amqps").rsplit(':').next().unwrap();
+    let port = cluster.gateway().address_of("amqps").port();
     let trust = "transport.trustStorePassword=changeit&transport.trustStoreLocation";
     run_scenarios(&format!("amqps://localhost:{port}?{trust}={}", store.display()), &["tls"]);
     cluster.shut_down();

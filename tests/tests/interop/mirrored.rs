@@ -334,8 +334,7 @@ fn batches_hidden_queues_timers_with_equal_ids_and_recreated_topics_are_not_skip
         let before = retries();
         delete(kind);
         assert_output(&check("batches"), 1, "3 retries of group g are only in the source");
-        let mut running =
-            start_mirror(&cluster, &format!("{source} --topic batches --idle-group 1s"));
+        let running = start_mirror(&cluster, &format!("{source} --topic batches --idle-group 1s"));
         eventually("the retries are copied again", || retries() == before + 3);
         delete(kind);
         eventually("the mirror ends", || running.has_exited());

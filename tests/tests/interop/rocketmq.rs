@@ -103,7 +103,7 @@ impl RocketMqCluster {
                  maxHashSlotNum=5000\nmaxIndexNum=200000\ndiskMaxUsedSpaceRatio=99\nbrokerFastFailureEnable=false\n\
                  brokerIP2={ip}\nhaListenPort={ha}\nregisterNameServerPeriod=10000\n{extra}"
             );
-            let mut broker = self.launcher.start(name, "broker.BrokerStartup", &settings);
+            let broker = self.launcher.start(name, "broker.BrokerStartup", &settings);
             // On a busy machine, Java programs take minutes to start.
             eventually_within(4 * WAIT_TIMEOUT, "a broker of RocketMQ registers", || {
                 TcpStream::connect(namesrv).map_err(|error| error.to_string())?;

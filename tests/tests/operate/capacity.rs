@@ -28,7 +28,7 @@ fn topic_create_and_doctor_name_the_shards_that_a_topic_leaves_idle() {
         let is_named = report.contains("idle_shards") && report.contains("of its 10 shards have");
         if is_named { Ok(()) } else { Err(report) }
     });
-    let metric = |name| cluster.master("a").with_process(|broker| broker.metric(name));
+    let metric = |name| cluster.master("a").metric(name);
     assert_eq!(metric("ringmq_shard_threads"), 1.0);
     assert!(metric("ringmq_cpus") >= 1.0);
 }

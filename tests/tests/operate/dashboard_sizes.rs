@@ -179,13 +179,13 @@ fn paging_skips_and_repeats_no_row_when_the_ranking_changes() {
     let cluster = Cluster::builder().broker("a").topic("orders", QUEUES as u32).start();
     let queue = |id: usize| Queue::new("orders", "a", id as u32);
     let send_to = |ids: Range<usize>| {
-        cluster.run(async |client| {
+        cluster.with_client(async |client| {
             let producer = client.producer("shop").build().await.unwrap();
             send_all(&producer, ids.map(|id| Message::new("orders", "x").queue(queue(id)))).await;
         })
     };
     send_to(0..QUEUES);
-    cluster.run(async |client| {
+    cluster.with_client(async |client| {
         for id in 0..QUEUES {
             client.group_access("billing").commit(&queue(id), 1).await.unwrap();
         }

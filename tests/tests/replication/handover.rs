@@ -51,7 +51,7 @@ struct Traffic<'a> {
 
 impl Traffic<'_> {
     fn new(cluster: &Cluster) -> Traffic<'_> {
-        let producer = cluster.run(async |client| {
+        let producer = cluster.with_client(async |client| {
             // Even what a `sync_master` has acknowledged as under-replicated must survive.
             let builder = || client.producer("p").topic(TOPIC).accept_weaker(true);
             let build = || builder().compression(Compression::None).timeout(WAIT_TIMEOUT).build();
@@ -68,12 +68,12 @@ impl Traffic<'_> {
     fn enqueue(&self, body_bytes: usize) -> (u64, Delivery) {
         let number = self.next_number.fetch_add(1, Ordering::Relaxed);
         let message = Message::new(TOPIC, number.to_string() + &" ".repeat(body_bytes));
-        (number, self.cluster.run(async |_| self.producer.enqueue(message).await).unwrap())
+        (number, self.cluster.with_client(async |_| self.producer.enqueue(message).await).unwrap())
     }
 
     /// Waits for the outcome of a send. Returns whether it was acknowledged.
     fn finish(&self, (number, delivery): (u64, Delivery)) -> bool {
-        let is_acknowledged = self.cluster.run(async |_| delivery.await).is_ok();
+        let is_acknowledged = self.cluster.with_client(async |_| delivery.await).is_ok();
         is_acknowledged && self.acknowledged.lock().unwrap().insert(number)
     }
 
@@ -125,7 +125,7 @@ impl Traffic<'_> {
         self.cluster.wait_until_in_sync("a");
         eventually_ok("all acknowledged messages are stored", || {
             let mut lost = self.acknowledged.lock().unwrap().clone();
-            for record in self.cluster.read_topic(TOPIC).map_err(|error| error.to_string())? {
+            for record in self.cluster.pull_topic(TOPIC).map_err(|error| error.to_string())? {
                 lost.remove(&str::from_utf8(record.body()).unwrap().trim().parse().unwrap());
             }
             if lost.is_empty() { Ok(()) } else { Err(format!("{} are lost: {lost:?}", lost.len())) }
@@ -140,7 +140,7 @@ fn replica_set(replicas: usize, has_controller: bool) -> ClusterBuilder {
 }
 
 fn shard(cluster: &Cluster) -> Option<ShardStatus> {
-    cluster.run(async |client| client.admin().shards("a").await).ok()?.pop()
+    cluster.with_client(async |client| client.admin().shards("a").await).ok()?.pop()
 }
 
 fn epoch(cluster: &Cluster) -> u32 {
@@ -174,7 +174,7 @@ fn change_master(cluster: &Cluster, kind: Kind, names_successor: bool) {
             old.kill();
             cluster.cli("cluster promote a --force").succeeds();
         }
-        Kind::Signal => assert_eq!(old.stop(), Some(0)),
+        Kind::Signal => assert_eq!(old.terminate(), Some(0)),
     }
     if kind != Kind::Failover {
         // Its host may be turned off now, so what is still in transit never arrives.
@@ -185,7 +185,7 @@ fn change_master(cluster: &Cluster, kind: Kind, names_successor: bool) {
     assert_ne!(new, old.address());
     assert!(kind != Kind::Failover || !names_successor || new == replicas[successor].address());
     if kind != Kind::Failover {
-        old.start();
+        old.spawn();
     }
 }
 
@@ -273,7 +273,7 @@ fn a_command_that_finds_no_successor_fails_and_the_master_resumes() {
         let cluster = replica_set(2, has_controller).start();
         let before = epoch(&cluster);
         let slave = &cluster.replicas("a")[1];
-        slave.with_process(|it| it.freeze());
+        slave.freeze();
         let traffic = Traffic::new(&cluster);
         traffic.send_until_acknowledged();
         eventually_ok("the command names the slave", || {
@@ -282,7 +282,7 @@ fn a_command_that_finds_no_successor_fails_and_the_master_resumes() {
             let is_named = output.stderr.contains("replica 1 is still") && output.code == Some(1);
             if is_named { Ok(()) } else { Err(output.stderr) }
         });
-        slave.with_process(|it| it.thaw());
+        slave.thaw();
         traffic.assert_nothing_lost();
         assert_eq!(epoch(&cluster), before);
     }
@@ -308,7 +308,7 @@ fn a_master_without_a_connected_slave_is_demoted_only_by_force() {
 #[test]
 fn a_master_that_waits_for_a_slave_keeps_sending_heartbeats() {
     let cluster = replica_set(2, true).broker_flags(&["--replica-lag=1h"]).start();
-    cluster.replicas("a")[1].with_process(|it| it.freeze());
+    cluster.replicas("a")[1].freeze();
     let reason = eventually_ok("the lease expires", || {
         shard(&cluster).and_then(|it| it.refuses).ok_or_else(String::new)
     });
@@ -316,7 +316,7 @@ fn a_master_that_waits_for_a_slave_keeps_sending_heartbeats() {
     let expired = Instant::now();
     eventually("a later heartbeat arrives", || {
         let passed = expired.elapsed();
-        let status = cluster.run(async |client| client.admin().controller().await);
+        let status = cluster.with_client(async |client| client.admin().controller().await);
         let idle = status.ok().and_then(|status| status.sets.first()?.replicas[0].idle);
         idle.is_some_and(|idle| idle + Duration::from_millis(500) < passed)
     });
@@ -349,9 +349,9 @@ fn a_slave_that_is_far_behind_says_so_and_is_not_promoted() {
     let sends = Vec::from_iter((0..1_000).map(|_| traffic.enqueue(60_000)));
     assert!(sends.into_iter().all(|send| traffic.finish(send)));
     master.proxy().throttle(1 << 20);
-    slave.start();
+    slave.spawn();
     eventually_ok("it reports its lag", || {
-        let (_, text) = slave.with_process(|it| it.http_get("/readyz"));
+        let (_, text) = slave.http_get("/readyz");
         if text.contains("ready, but not in sync") { Ok(()) } else { Err(text) }
     });
     master.kill();

@@ -3,7 +3,7 @@
 
 use ringmq::{MessageType, TopicSpec};
 use ringmq_test_kit::numbered::NumberedMessages;
-use ringmq_test_kit::{Cluster, ClusterServer, last_release_bin_dir};
+use ringmq_test_kit::{Cluster, TestServer, last_release_bin_dir};
 use ringmq_test_support::output::report_skipped;
 use std::path::Path;
 
@@ -13,10 +13,10 @@ const PATIENCE: &str = "--replica-silence=20s";
 
 /// Restarts each server as the manual says: name servers, slaves, and then the master.
 fn roll(cluster: &Cluster, release: Option<&Path>) {
-    let restart = |server: &ClusterServer| {
-        assert_eq!(server.stop(), Some(0));
+    let restart = |server: &TestServer| {
+        assert_eq!(server.terminate(), Some(0));
         server.use_release(release);
-        server.start();
+        server.spawn();
         cluster.cli("cluster status").eventually_succeeds();
         cluster.wait_until_in_sync("a");
     };

@@ -84,7 +84,7 @@ fn the_data_time_advances_for_an_idle_slave_and_stands_while_it_is_cut_off_or_st
 
     master.proxy().stall();
     // The slave may still be reading what the proxy has passed on.
-    let reports_lag = || slave.with_process(|it| it.metric("ringmq_replica_lag_seconds")) > 3.0;
+    let reports_lag = || slave.metric("ringmq_replica_lag_seconds") > 3.0;
     eventually("the slave misses its master", reports_lag);
     advances("a-0");
     let cut_off_ms = now_ms();
@@ -139,7 +139,7 @@ fn a_corrupt_chunk_keeps_the_last_whole_point_and_is_uploaded_again() {
         let whole = fixture.host.restore_points(URL).remove(0);
         let corrupt = corrupt_newest_message(&fixture);
         let command = || fixture.host.command(&format!("{BACKUP_COMMAND} --keep 0s{flags}"));
-        let mut backup = ServerProcess::spawn("backup", command()).unwrap();
+        let backup = ServerProcess::spawn("backup", command()).unwrap();
         eventually("it warns", || backup.log().contains(&format!("{corrupt} is corrupt")));
         if flags.is_empty() {
             eventually("it ends", || backup.has_exited());
@@ -183,7 +183,7 @@ fn an_interrupted_restore_starts_no_broker_and_continues_when_it_is_repeated() {
     fixture.store.bucket().faults.outage = outage(4);
     fixture.assert_fails("copy s3://b/a new --retry-for 100ms", 1, "keeps what was downloaded");
     fixture.store.bucket().faults.outage = outage(5);
-    let mut killed =
+    let killed =
         ServerProcess::spawn("restore", fixture.host.command("copy s3://b/a new")).unwrap();
     eventually("it waits for the store", || killed.log().contains("retrying"));
     std::fs::create_dir(fixture.host.directory.join("store")).unwrap();

@@ -232,10 +232,7 @@ fn a_replica_set_with_users_a_compacted_topic_and_a_clock_jump_opens_intact() {
     });
 
     let cluster = cluster.with_gateway(&["--access=on", &key]);
-    let mut device = MqttTestClient::open(
-        cluster.gateway().ready_line_value("mqtt").parse().unwrap(),
-        Version::V5_0,
-    );
+    let mut device = MqttTestClient::open(cluster.gateway().address_of("mqtt"), Version::V5_0);
     assert_eq!(device.handshake_connack_code("device", Some(("ann", "password-of-ann"))), 0);
     assert_eq!(device.subscribe("hall/lamp", 1), 1);
     let retained = device.next_message().unwrap();

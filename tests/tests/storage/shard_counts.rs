@@ -44,7 +44,7 @@ fn written_kib(process: &ServerProcess) -> u64 {
 
 /// Sends to all queues of the topic with the size limit. Returns what it keeps afterwards.
 fn overfill(cluster: &Cluster, kib: u64) -> u64 {
-    cluster.run(async |client| {
+    cluster.with_client(async |client| {
         let producer = client.producer("p").timeout(WAIT_TIMEOUT).compression(Compression::None);
         let message = |n: u64| {
             let queue = Queue::new("limited", "a", (n % MANY) as u32);
@@ -53,7 +53,8 @@ fn overfill(cluster: &Cluster, kib: u64) -> u64 {
         send_all(&producer.build().await.unwrap(), (0..kib / BODY_KIB).map(message)).await;
     });
     eventually_ok("the topic has at most twice its limit and a segment", || {
-        let queues = cluster.run(async |client| client.admin().topic_stats("limited").await);
+        let queues =
+            cluster.with_client(async |client| client.admin().topic_stats("limited").await);
         let queues = queues.map_err(|error| error.to_string())?;
         let kept = queues.iter().map(|it| it.bytes).sum::<u64>() >> 10;
         assert!(kept >= LIMIT_KIB, "only {kept} KiB are kept");
@@ -65,7 +66,7 @@ fn measure(shards: u64) -> Vec<Cost> {
     let builder = Cluster::builder().broker("a").broker_flags(&SMALL_SEGMENTS);
     let cluster = builder.broker_flags(&[&format!("--shards={shards}")]).start();
     let broker = &cluster.replicas("a")[0];
-    let metric = |name| broker.with_process(|it| it.metric(name)) as u64;
+    let metric = |name| broker.metric(name) as u64;
     let mut costs = Vec::new();
     let mut add = |name, measured, growth_per_shard_max| {
         costs.push(Cost { name, measured, growth_per_shard_max })
@@ -73,7 +74,7 @@ fn measure(shards: u64) -> Vec<Cost> {
     // Shards publish their metrics once a second.
     let wait_for_topics = |count| {
         eventually("all shards report", || {
-            let (_, text) = broker.with_process(|it| it.http_get("/metrics"));
+            let (_, text) = broker.http_get("/metrics");
             let is_current =
                 |line: &&str| line.starts_with("ringmq_log_bytes{") && !line.ends_with(" 0");
             text.lines().filter(is_current).count() as u64 == shards
@@ -81,17 +82,15 @@ fn measure(shards: u64) -> Vec<Cost> {
         })
     };
     wait_for_topics(0);
-    broker.with_process(|it| {
-        add("resident KiB", proc_number(it, "status", "VmRSS:"), 2 << 10);
-        add("threads", proc_number(it, "status", "Threads:"), 6);
-        add(
-            "open files",
-            fs::read_dir(format!("/proc/{}/fd", it.pid())).unwrap().count() as u64,
-            7,
-        );
-        let (_, text) = it.http_get("/metrics");
-        add("series", text.lines().filter(|line| !line.starts_with('#')).count() as u64, 220);
-    });
+    add("resident KiB", proc_number(broker, "status", "VmRSS:"), 2 << 10);
+    add("threads", proc_number(broker, "status", "Threads:"), 6);
+    add(
+        "open files",
+        fs::read_dir(format!("/proc/{}/fd", broker.pid())).unwrap().count() as u64,
+        7,
+    );
+    let (_, text) = broker.http_get("/metrics");
+    add("series", text.lines().filter(|line| !line.starts_with('#')).count() as u64, 220);
     add("KiB of the empty log", metric("ringmq_log_bytes") >> 10, (3 << 10) + 64);
     let spec = TopicSpec::new("limited").queues(MANY as u32).retention_bytes(LIMIT_KIB << 10);
     cluster.create_topic(spec);
@@ -105,13 +104,10 @@ fn measure(shards: u64) -> Vec<Cost> {
     for (name, is_killed) in [("KiB written after a kill", true), ("after a stop", false)] {
         match is_killed {
             true => broker.kill(),
-            false => assert_eq!(broker.stop(), Some(0)),
+            false => assert_eq!(broker.terminate(), Some(0)),
         }
         broker.start();
-        broker.with_process(|it| {
-            it.address();
-            add(name, written_kib(it), 128);
-        });
+        add(name, written_kib(broker), 128);
         cluster.assert_stored(&sent);
     }
     costs
@@ -143,11 +139,11 @@ fn a_slave_that_becomes_the_master_wipes_nothing() {
     cluster.wait_until_in_sync("a");
     let old_master = cluster.master("a");
     let slaves = cluster.replicas("a").iter().filter(|it| it.address() != old_master.address());
-    let before = Vec::from_iter(slaves.map(|it| (it, it.with_process(written_kib))));
+    let before = Vec::from_iter(slaves.map(|it| (it, written_kib(it))));
     old_master.kill();
     cluster.assert_stored(&sent);
     for (replica, before) in before {
-        let written = replica.with_process(written_kib) - before;
+        let written = written_kib(replica) - before;
         println!("{written} KiB written with {shards} shards");
         // Wiping all that can have been in flight takes 8 MiB for each shard.
         assert!(written < shards * (2 << 10), "{written} KiB");

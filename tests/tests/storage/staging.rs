@@ -204,7 +204,7 @@ fn every_read_sees_the_async_messages_that_were_acknowledged_before_it() {
     let cluster = cluster.topic_with(topic).start();
     let send = |body: &str| {
         let message = Message::new("orders", body.to_owned()).key(body);
-        cluster.run(async |client| {
+        cluster.with_client(async |client| {
             client.producer("shop").build().await.unwrap().send(message).await.unwrap()
         })
     };
@@ -220,9 +220,11 @@ fn every_read_sees_the_async_messages_that_were_acknowledged_before_it() {
         assert!(cluster.cli(line).succeeds().contains(body), "{line}");
     }
     let sent = send("pulled");
-    let pulled = cluster.run(async |client| client.admin().pull(&sent.queue, sent.offset, 1).await);
+    let pulled =
+        cluster.with_client(async |client| client.admin().pull(&sent.queue, sent.offset, 1).await);
     assert_eq!(pulled.unwrap().records.len(), 1);
     let sent = send("counted");
-    let stats = cluster.run(async |client| client.admin().topic_stats("orders").await).unwrap();
+    let stats =
+        cluster.with_client(async |client| client.admin().topic_stats("orders").await).unwrap();
     assert_eq!(stats[0].max_offset, sent.offset + 1);
 }

@@ -1,5 +1,4 @@
 //! Certificates as `ringmq generate certificates` makes them, and servers that use them.
-#![allow(clippy::missing_panics_doc)] // Panicking is how a test says that a promise is broken.
 
 use crate::server::{BrokerOptions, ServerProcess, WAIT_TIMEOUT, binary};
 use ringmq::{Client, ErrorKind, Tls};
