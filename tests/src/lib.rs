@@ -35,7 +35,9 @@ pub use ringmq_test_kit::{certificates, cli, runtime, server, wait};
 pub use ringmq_test_support::output::print_uncaptured;
 pub use ringmq_test_support::random;
 
+use ringmq_test_kit::{Cluster, ClusterBuilder};
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 /// Waits until no other test of this program holds the guard. It is for tests that saturate a small
 /// machine, or whose servers appear unresponsive on a busy one.
@@ -52,4 +54,20 @@ pub fn rounds(variable: &str, short: u64, full: u64) -> u64 {
         Err(_) if std::env::var("TEST_ROUNDS").is_ok_and(|text| text == "all") => full,
         Err(_) => short,
     }
+}
+
+/// The name of the replica set of [`elected_set`].
+pub const FIRST_SET: &str = "broker-a";
+/// The `return_wait` of its name servers.
+pub const RETURN_WAIT: Duration = Duration::from_millis(500);
+
+/// Three name servers with the controller, and a `sync_master` with two slaves.
+pub fn elected_set() -> ClusterBuilder {
+    Cluster::builder()
+        .controller()
+        .name_server_flags(&[&format!("--return-wait={}ms", RETURN_WAIT.as_millis())])
+        .replica_set(FIRST_SET, 3)
+        .small_segments()
+        .broker_flags(&["--busy-poll-us=0", "--ready-memory-bytes=0"])
+        .master_flags(&["--role=sync_master"])
 }
