@@ -1,8 +1,7 @@
 //! Runs `ringmq log` against an S3 endpoint of the test.
 #![allow(clippy::missing_panics_doc)] // Panicking is how a test says that a promise is broken.
 
-use crate::cli::CommandOutput;
-use crate::server::binary;
+use ringmq_test_kit::{CommandOutput, binary, run_checked};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::Command;
@@ -52,9 +51,7 @@ impl BackupCommandRunner {
             let source = library.with_extension("c");
             std::fs::write(&source, WRONG_CLOCK_SOURCE).expect("there is space");
             let mut compiler = Command::new("cc");
-            compiler.args(["-shared", "-fPIC", "-o"]).args([&library, &source]);
-            let output = CommandOutput::capture(&mut compiler);
-            assert_eq!(output.code, Some(0), "{output:?}");
+            run_checked(compiler.args(["-shared", "-fPIC", "-o"]).args([&library, &source]));
         }
         let mut command = self.command(line);
         command.env("LD_PRELOAD", library).env("CLOCK_ERROR_SECONDS", seconds.to_string());
@@ -70,7 +67,7 @@ impl BackupCommandRunner {
     pub fn json(&self, line: &str) -> serde_json::Value {
         let output = self.run(&format!("{line} -o json"));
         assert_eq!(output.code, Some(0), "{line}: {output:?}");
-        serde_json::from_str(&output.stdout).expect("it is JSON")
+        output.json()
     }
 
     /// The times of a backup's restore points, as `--at` takes them.

@@ -1,7 +1,8 @@
 //! What a bad disk, or an operator with a backup, does to the data directory of a stopped broker.
 #![allow(clippy::missing_panics_doc)] // Test support reports failures by panicking.
 
-pub use crate::server::wait_until_unlocked;
+// LEGACY
+pub use ringmq_test_kit::wait_until_unlocked;
 use std::fs::{self, File, OpenOptions};
 use std::io::ErrorKind;
 use std::os::unix::fs::FileExt;
@@ -21,6 +22,12 @@ pub fn copy_directory(from: &Path, to: &Path) {
             assert_eq!(error.kind(), ErrorKind::NotFound, "{}: {error}", source.display());
         }
     }
+}
+
+/// Replaces `to` with `from`.
+pub fn move_directory(from: &Path, to: &Path) {
+    wipe(to);
+    fs::rename(from, to).expect("it is there");
 }
 
 /// Removes a directory, if it is there.
@@ -79,6 +86,13 @@ pub fn flip_bit(path: &Path, bit: u64) {
     let mut byte = [0];
     file.read_exact_at(&mut byte, bit / 8).expect("the file is that long");
     file.write_all_at(&[byte[0] ^ (1 << (bit % 8))], bit / 8).expect("it can be written");
+}
+
+/// Flips one bit in the middle of the first occurrence of these bytes.
+pub fn flip_bit_in(path: &Path, part: &[u8]) {
+    let bytes = fs::read(path).expect("the file is there");
+    let at = bytes.windows(part.len()).position(|it| it == part).expect("the file has the bytes");
+    flip_bit(path, 8 * (at + part.len() / 2) as u64);
 }
 
 fn open(path: &Path) -> File {

@@ -5,17 +5,18 @@
 //! else may, offsets have no gap, and what was read once is there for ever.
 #![allow(clippy::missing_panics_doc)] // Test support reports failures by panicking.
 
-use crate::server::{BrokerOptions, ServerProcess, WAIT_TIMEOUT};
-use crate::wait::eventually;
 use crate::wire::{
     QueueFetchResult, QueueTarget, WireClient, base_offset, encode_records, is_flush_timeout,
 };
 use ringmq_schema::error::Status;
 use ringmq_schema::placement::shard_of_queue;
 use ringmq_schema::produce::Flush;
+use ringmq_test_kit::server::BrokerOptions;
+use ringmq_test_kit::{ServerProcess, WAIT_TIMEOUT, eventually};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::ops::Range;
+use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -400,9 +401,14 @@ pub fn restart_broker_when_unlocked(options: &BrokerOptions) -> ServerProcess {
     }
 }
 
-/// Waits until the first shard has its staging ring.
+/// LEGACY
 pub fn wait_for_staging_ring(options: &BrokerOptions) {
-    let ring = options.data_dir.join("shard-0000/staging.ring");
+    wait_for_staging_ring_in(&options.data_dir);
+}
+
+/// Waits until the first shard of this data directory has its staging ring.
+pub fn wait_for_staging_ring_in(directory: &Path) {
+    let ring = directory.join("shard-0000/staging.ring");
     let deadline = Instant::now() + WAIT_TIMEOUT;
     while !ring.exists() {
         assert!(Instant::now() < deadline, "there is no staging ring");

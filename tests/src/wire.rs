@@ -9,6 +9,7 @@ use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
 use ringmq_schema::frame::{self, ANY_SHARD};
 use ringmq_schema::opcode::Opcode;
+use ringmq_schema::placement::shard_of_queue;
 use ringmq_schema::produce::{Flush, Produce, ProduceAnswer, ProduceArgs, SendStatus};
 use ringmq_schema::record;
 use std::collections::BTreeMap;
@@ -251,6 +252,23 @@ impl WireClient {
             };
             Produce::create(fbb, &args)
         })
+    }
+
+    /// Sends a batch, and waits for the next response.
+    pub fn call_produce(
+        &mut self,
+        target: QueueTarget,
+        batch: &[u8],
+        records: u32,
+        flush: Flush,
+    ) -> Result<WireResponse> {
+        self.produce(target, batch, records, flush)?;
+        self.receive()
+    }
+
+    /// A queue, with the shard that has it.
+    pub fn target(&self, topic: u32, queue: u32) -> QueueTarget {
+        QueueTarget { topic, queue, shard: shard_of_queue(topic, queue, self.shards) }
     }
 
     /// Reads a queue from `offset` on.
