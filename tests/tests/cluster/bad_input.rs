@@ -14,25 +14,22 @@ use ringmq_schema::limits;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement::shard_of_queue;
 use ringmq_schema::produce::Flush;
+use ringmq_schema::record::{RecordHeader, RecordKind, record_bytes};
 use ringmq_schema::zerocopy::IntoBytes;
-use ringmq_tests::server::{BrokerOptions, ServerProcess};
-use ringmq_tests::wait::eventually;
+use ringmq_test_kit::{TestServer, eventually};
 use ringmq_tests::wire::{QueueTarget, WireClient, WireResponse, encode_records};
 use std::io::{ErrorKind, Read, Write};
 use std::time::Duration;
 
 struct StandaloneBroker {
-    process: ServerProcess,
+    process: TestServer,
     data_dir: tempfile::TempDir,
 }
 
-fn start_broker(flags: &[(&str, &str)]) -> StandaloneBroker {
-    let directory = tempfile::tempdir().unwrap();
-    let mut options = BrokerOptions::new("broker-a", directory.path());
-    for (flag, value) in flags {
-        options = options.with_flag(flag, value);
-    }
-    StandaloneBroker { process: options.start(), data_dir: directory }
+fn start_broker(flags: &[&str]) -> StandaloneBroker {
+    let data_dir = tempfile::tempdir().unwrap();
+    let process = TestServer::broker("broker-a", data_dir.path()).with_flags(flags).started();
+    StandaloneBroker { process, data_dir }
 }
 
 impl StandaloneBroker {
@@ -40,35 +37,25 @@ impl StandaloneBroker {
         WireClient::connect(self.process.address(), ANY_SHARD).unwrap()
     }
 
+    fn connect_without_hello(&self) -> WireClient {
+        WireClient::connect_without_hello(self.process.address()).unwrap()
+    }
+
     /// Checks that the broker still creates a topic and stores a message.
     fn assert_serving(&self) {
         let mut connection = self.connect();
         let topic = connection.create_topic("goes-on", 2).unwrap();
-        let target =
-            QueueTarget { topic, queue: 1, shard: shard_of_queue(topic, 1, connection.shards) };
+        let target = connection.target(topic, 1);
         let records = encode_records(topic, 1, &[b"still here".to_vec()]);
         let id = connection.produce(target, &records, 1, Flush::Sync).unwrap();
         let response = connection.receive().unwrap();
-        assert_eq!(
-            (response.correlation, response.status),
-            (id, Status::Ok),
-            "{}",
-            response.error_message()
-        );
+        assert_eq!(response.correlation, id);
+        assert_eq!(response.status, Status::Ok, "{}", response.error_message());
     }
 }
 
 /// Sends raw bytes, and returns the broker's response. The broker must then close the connection.
-fn send_raw_expecting_close(
-    broker: &StandaloneBroker,
-    after_hello: bool,
-    bytes: &[u8],
-) -> WireResponse {
-    let mut connection = if after_hello {
-        broker.connect()
-    } else {
-        WireClient::connect_without_hello(broker.process.address()).unwrap()
-    };
+fn send_raw_expecting_close(mut connection: WireClient, bytes: &[u8]) -> WireResponse {
     connection.stream.write_all(bytes).unwrap();
     let response = connection.receive().expect("an answer before the connection closes");
     assert!(is_closed(&mut connection), "nothing more can be understood on this connection");
@@ -90,45 +77,39 @@ fn assert_rejected(response: &WireResponse, status: Status, words: &[&str]) {
     }
 }
 
+fn heartbeat(connection: &mut WireClient, shard: u16, group: &str, member: u64) -> WireResponse {
+    let response = connection.call(Opcode::GroupHeartbeat, shard, &[], |fbb| {
+        let (group, member) = (Some(fbb.create_string(group)), Some(&MemberId::new(1, member)));
+        GroupHeartbeat::create(fbb, &GroupHeartbeatArgs { group, member, ..Default::default() })
+    });
+    response.unwrap()
+}
+
 #[test]
 fn malformed_frames_are_rejected() {
     let broker = start_broker(&[]);
-    assert_rejected(
-        &send_raw_expecting_close(&broker, false, b"GET / HTTP/1.1\r\n\r\n"),
-        Status::BadFrame,
-        &["RMQ1"],
-    );
-    assert_rejected(
-        &send_raw_expecting_close(&broker, true, &[0xff; 64]),
-        Status::BadFrame,
-        &["not a RingMQ frame"],
-    );
+    let http = send_raw_expecting_close(broker.connect_without_hello(), b"GET / HTTP/1.1\r\n\r\n");
+    assert_rejected(&http, Status::BadFrame, &["RMQ1"]);
+    let send = |bytes: &[u8]| send_raw_expecting_close(broker.connect(), bytes);
+    assert_rejected(&send(&[0xff; 64]), Status::BadFrame, &["not a RingMQ frame"]);
     let good = FrameHeader::new(Opcode::Ping.code(), 0, ANY_SHARD, Status::Ok, 1, 0, 0);
     let mut corrupt = good;
     corrupt.correlation = 2.into();
-    assert_rejected(
-        &send_raw_expecting_close(&broker, true, corrupt.as_bytes()),
-        Status::BadFrame,
-        &["checksum"],
-    );
+    assert_rejected(&send(corrupt.as_bytes()), Status::BadFrame, &["checksum"]);
     let mut other = good.as_bytes().to_vec();
     other[8] = 9;
     let checksum = crc32fast::hash(&other[..28]);
     other[28..32].copy_from_slice(&checksum.to_le_bytes());
-    assert_rejected(
-        &send_raw_expecting_close(&broker, true, &other),
-        Status::VersionMismatch,
-        &["version 9"],
-    );
+    assert_rejected(&send(&other), Status::VersionMismatch, &["version 9"]);
     broker.assert_serving();
 }
 
 #[test]
 fn an_oversized_frame_is_rejected_by_its_header() {
-    let broker = start_broker(&[("--max-frame-bytes", "1 MiB")]);
+    let broker = start_broker(&["--max-frame-bytes=1 MiB"]);
     // The header alone: the broker must not wait for the rest.
     let header = FrameHeader::new(Opcode::Produce.code(), 0, ANY_SHARD, Status::Ok, 7, 8, 3 << 20);
-    let response = send_raw_expecting_close(&broker, true, header.as_bytes());
+    let response = send_raw_expecting_close(broker.connect(), header.as_bytes());
     assert_rejected(&response, Status::FrameTooLarge, &["1048576"]);
     broker.assert_serving();
 }
@@ -136,11 +117,11 @@ fn an_oversized_frame_is_rejected_by_its_header() {
 #[test]
 fn incomplete_frames_and_idle_connections_time_out() {
     let broker = start_broker(&[
-        ("--handshake-timeout", "300ms"),
-        ("--frame-timeout", "300ms"),
-        ("--idle-timeout", "600ms"),
+        "--handshake-timeout=300ms",
+        "--frame-timeout=300ms",
+        "--idle-timeout=600ms",
     ]);
-    let mut silent = WireClient::connect_without_hello(broker.process.address()).unwrap();
+    let mut silent = broker.connect_without_hello();
     let mut half = broker.connect();
     half.stream
         .write_all(&FrameHeader::new(10, 0, 0, Status::Ok, 1, 8, 80).as_bytes()[..20])
@@ -158,7 +139,7 @@ fn incomplete_frames_and_idle_connections_time_out() {
 #[test]
 fn requests_before_hello_and_unknown_opcodes_are_rejected() {
     let broker = start_broker(&[]);
-    let mut connection = WireClient::connect_without_hello(broker.process.address()).unwrap();
+    let mut connection = broker.connect_without_hello();
     let response = connection
         .call(Opcode::Ping, ANY_SHARD, &[], |fbb| Ping::create(fbb, &PingArgs::default()))
         .unwrap();
@@ -211,20 +192,16 @@ fn unknown_topics_queues_and_groups_are_rejected() {
     let topic = connection.create_topic("orders", 2).unwrap();
     let shards = connection.shards;
     let mut produce = |topic: u32, queue: u32| {
-        let shard = shard_of_queue(topic, queue, shards);
         let records = encode_records(topic, queue, &[vec![1]]);
-        connection.produce(QueueTarget { topic, queue, shard }, &records, 1, Flush::Sync).unwrap();
-        connection.receive().unwrap()
+        connection.call_produce(connection.target(topic, queue), &records, 1, Flush::Sync).unwrap()
     };
     assert_rejected(&produce(topic + 50, 0), Status::UnknownTopic, &["name server"]);
     assert_rejected(&produce(topic, 2), Status::UnknownQueue, &["2 write queues", "no queue 2"]);
     let shard = shard_of_queue(topic, 0, shards);
-    let wrong = 1 - shard;
+    let wrong = QueueTarget { topic, queue: 0, shard: 1 - shard };
     let records = encode_records(topic, 0, &[vec![1]]);
-    connection
-        .produce(QueueTarget { topic, queue: 0, shard: wrong }, &records, 1, Flush::Sync)
-        .unwrap();
-    assert_rejected(&connection.receive().unwrap(), Status::WrongShard, &["is on shard"]);
+    let response = connection.call_produce(wrong, &records, 1, Flush::Sync).unwrap();
+    assert_rejected(&response, Status::WrongShard, &["is on shard"]);
 
     let response = connection
         .call(Opcode::CommitOffsets, shard, &[], |fbb| {
@@ -276,27 +253,13 @@ fn invalid_names_and_messages_are_rejected() {
         })
         .unwrap();
     assert_rejected(&response, Status::BadRequest, &["permission"]);
-    let response = connection
-        .call(Opcode::GroupHeartbeat, ANY_SHARD, &[], |fbb| {
-            let group = Some(fbb.create_string("no such/name"));
-            let member = MemberId::new(1, 2);
-            let args = GroupHeartbeatArgs {
-                group,
-                member: Some(&member),
-                ..GroupHeartbeatArgs::default()
-            };
-            GroupHeartbeat::create(fbb, &args)
-        })
-        .unwrap();
+    let response = heartbeat(&mut connection, ANY_SHARD, "no such/name", 2);
     assert_rejected(&response, Status::BadName, &["' '"]);
 
     let topic = connection.create_topic("orders", 1).unwrap();
-    let shard = shard_of_queue(topic, 0, connection.shards);
-    let mut send = |records: &[u8], count: u32| {
-        connection
-            .produce(QueueTarget { topic, queue: 0, shard }, records, count, Flush::Sync)
-            .unwrap();
-        connection.receive().unwrap()
+    let target = connection.target(topic, 0);
+    let mut send = |records: &[u8], count| {
+        connection.call_produce(target, records, count, Flush::Sync).unwrap()
     };
     let good = encode_records(topic, 0, &[vec![7; 100]]);
     let mut corrupt = good.clone();
@@ -324,15 +287,14 @@ fn a_body_above_four_mebibytes_is_rejected() {
     let broker = start_broker(&[]);
     let mut connection = broker.connect();
     let topic = connection.create_topic("orders", 1).unwrap();
-    let shard = shard_of_queue(topic, 0, connection.shards);
+    let target = connection.target(topic, 0);
     // The builder rejects a larger body than this, so the oversized record below is encoded by
     // hand.
     let largest = vec![1; limits::BODY_BYTES_MAX];
     let records = encode_records(topic, 0, std::slice::from_ref(&largest));
-    connection.produce(QueueTarget { topic, queue: 0, shard }, &records, 1, Flush::Sync).unwrap();
-    let response = connection.receive().unwrap();
+    let response = connection.call_produce(target, &records, 1, Flush::Sync).unwrap();
     assert_eq!(response.status, Status::Ok, "{}", response.error_message());
-    let fetched = connection.fetch(QueueTarget { topic, queue: 0, shard }, 0, 1000).unwrap();
+    let fetched = connection.fetch(target, 0, 1000).unwrap();
     assert_eq!(fetched.bodies[0].1, largest);
     let body = vec![1u8; limits::BODY_BYTES_MAX + 100_000];
     let mut frame = Vec::new();
@@ -344,16 +306,13 @@ fn a_body_above_four_mebibytes_is_rejected() {
         fbb.finish_minimal(root);
         fbb.finished_data().to_vec()
     };
-    let mut header = ringmq_schema::record::RecordHeader::new(
-        ringmq_schema::record::RecordKind::Message,
-        payload.len(),
-    );
+    let mut header = RecordHeader::new(RecordKind::Message, payload.len());
     header.topic = topic.into();
     header.payload_checksum = crc32fast::hash(&payload).into();
     let mut record = header.as_bytes().to_vec();
     record.extend_from_slice(&payload);
-    record.resize(ringmq_schema::record::record_bytes(payload.len()), 0);
-    FrameBuilder::new().request(&mut frame, Opcode::Produce, shard, 9, &record, |fbb| {
+    record.resize(record_bytes(payload.len()), 0);
+    FrameBuilder::new().request(&mut frame, Opcode::Produce, target.shard, 9, &record, |fbb| {
         use ringmq_schema::produce::{Produce, ProduceArgs};
         Produce::create(fbb, &ProduceArgs { topic, records: 1, ..ProduceArgs::default() })
     });
@@ -365,7 +324,7 @@ fn a_body_above_four_mebibytes_is_rejected() {
 
 #[test]
 fn a_connection_beyond_the_limit_is_rejected() {
-    let broker = start_broker(&[("--max-connections", "3")]);
+    let broker = start_broker(&["--max-connections=3"]);
     let mut held = Vec::new();
     let rejection = loop {
         match WireClient::connect(broker.process.address(), ANY_SHARD) {
@@ -384,36 +343,30 @@ fn a_connection_beyond_the_limit_is_rejected() {
 #[test]
 fn a_broker_does_not_start_with_a_bad_directory_port_or_flag() {
     let first = start_broker(&[]);
-    let options = BrokerOptions::new("broker-b", first.data_dir.path());
-    let error = ServerProcess::try_start("second", "ringmq-broker", &options.args()).unwrap_err();
-    assert!(error.contains("another broker"), "{error}");
     let directory = tempfile::tempdir().unwrap();
-    let mut options = BrokerOptions::new("broker-b", directory.path());
-    options.port = first.process.address().port();
-    let error = ServerProcess::try_start("taken", "ringmq-broker", &options.args()).unwrap_err();
-    assert!(error.contains("in use"), "{error}");
-    let options = BrokerOptions::new("broker-b", std::path::Path::new("/proc/nowhere"));
-    let error = ServerProcess::try_start("nowhere", "ringmq-broker", &options.args()).unwrap_err();
-    assert!(error.contains("/proc/nowhere"), "{error}");
-    let options = BrokerOptions::new("b", directory.path()).with_flag("--segmnt-bytes", "1 MiB");
-    let error = ServerProcess::try_start("typo", "ringmq-broker", &options.args()).unwrap_err();
-    assert!(error.contains("segment-bytes"), "{error}");
-    let options = BrokerOptions::new("b", directory.path()).with_flag("--listen", "0.0.0.0");
-    let error = ServerProcess::try_start("open", "ringmq-broker", &options.args()).unwrap_err();
-    assert!(error.contains("insecure"), "{error}");
+    let address = first.process.address();
+    let taken = [&*format!("--listen={}", address.ip()), &format!("--port={}", address.port())];
+    for (data_dir, flags, reason) in [
+        (first.data_dir.path(), &[][..], "another broker"),
+        (directory.path(), &taken, "in use"),
+        ("/proc/nowhere".as_ref(), &[], "/proc/nowhere"),
+        (directory.path(), &["--segmnt-bytes=1 MiB"], "segment-bytes"),
+        (directory.path(), &["--listen=0.0.0.0"], "insecure"),
+    ] {
+        let second = TestServer::broker("broker-b", data_dir).with_flags(flags);
+        let error = second.try_start().unwrap_err();
+        assert!(error.contains(reason), "{error}");
+    }
     first.assert_serving();
 }
 
 #[test]
 fn a_broker_survives_random_bytes_on_many_connections() {
-    let broker = start_broker(&[("--frame-timeout", "500ms"), ("--handshake-timeout", "500ms")]);
+    let broker = start_broker(&["--frame-timeout=500ms", "--handshake-timeout=500ms"]);
     let mut seed = 7u64;
     for round in 0..100usize {
-        let mut connection = if round % 2 == 0 {
-            WireClient::connect_without_hello(broker.process.address()).unwrap()
-        } else {
-            broker.connect()
-        };
+        let mut connection =
+            if round % 2 == 0 { broker.connect_without_hello() } else { broker.connect() };
         let bytes: Vec<u8> = (0..round * 37)
             .map(|_| {
                 seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(3);
@@ -431,10 +384,10 @@ fn a_broker_survives_random_bytes_on_many_connections() {
 #[test]
 fn topics_queues_members_and_fetches_beyond_their_limits_are_rejected() {
     let broker = start_broker(&[
-        ("--max-topics", "3"),
-        ("--max-queues", "10"),
-        ("--max-members", "1"),
-        ("--max-waiting-fetches", "2"),
+        "--max-topics=3",
+        "--max-queues=10",
+        "--max-members=1",
+        "--max-waiting-fetches=2",
     ]);
     let mut connection = broker.connect();
     let topic = connection.create_topic("one", 4).unwrap();
@@ -446,19 +399,7 @@ fn topics_queues_members_and_fetches_beyond_their_limits_are_rejected() {
     assert!(error.contains("TooMany") && error.contains("3 topics"), "{error}");
 
     let group_shard = ringmq_schema::placement::shard_of_group("g", connection.shards);
-    let mut join = |member: u64| {
-        let response = connection.call(Opcode::GroupHeartbeat, group_shard, &[], |fbb| {
-            let group = Some(fbb.create_string("g"));
-            let member = MemberId::new(1, member);
-            let args = GroupHeartbeatArgs {
-                group,
-                member: Some(&member),
-                ..GroupHeartbeatArgs::default()
-            };
-            GroupHeartbeat::create(fbb, &args)
-        });
-        response.unwrap()
-    };
+    let mut join = |member| heartbeat(&mut connection, group_shard, "g", member);
     assert_eq!(join(1).status, Status::Ok);
     assert_rejected(&join(2), Status::TooMany, &["1 members"]);
 

@@ -8,12 +8,11 @@
 #![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use ringmq::{Client, ConsumeFrom, Filter, Message, MessageType, TopicSpec};
+use ringmq_test_kit::messages::{body_text, wait_for_topic};
 use ringmq_test_kit::numbered::check_none_lost;
+use ringmq_test_kit::wait::WaitDeadline;
+use ringmq_test_kit::{Cluster, TestServer, WAIT_TIMEOUT, unshared_address};
 use ringmq_tests::random::SmallRng;
-use ringmq_tests::runtime::TestRuntime;
-use ringmq_tests::server::{BrokerOptions, ServerProcess, WAIT_TIMEOUT};
-use ringmq_tests::test_cluster::{wait_for_brokers, wait_for_topic};
-use ringmq_tests::wait::{WaitDeadline, eventually};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -26,71 +25,27 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const MARGIN: Duration = Duration::from_secs(10);
 const MESSAGE_GROUPS: u64 = 6;
 
-/// A server, and how it is started again.
-struct RestartableServer {
-    name: String,
-    program: &'static str,
-    args: Vec<String>,
-    process: Option<ServerProcess>,
-}
-
-impl RestartableServer {
-    fn start(name: &str, program: &'static str, args: Vec<String>) -> RestartableServer {
-        let process = ServerProcess::start(name, program, &args);
-        let mut host = RestartableServer { name: name.to_owned(), program, args, process: None };
-        host.set_port(process.address().port());
-        host.process = Some(process);
-        host
+/// Takes a server offline for `time`: stopped, killed, frozen, or, if it is a broker, restarted at
+/// another address. Returns a description.
+fn inject_outage(server: &TestServer, random: &mut SmallRng, time: Duration) -> String {
+    let is_broker = server.flag("--broker").is_some();
+    let outage =
+        ["frozen", "ended", "killed", "moved"][random.below(if is_broker { 4 } else { 3 })];
+    match outage {
+        "frozen" => server.freeze(),
+        "ended" => server.stop(),
+        _ => server.kill(),
     }
-
-    fn address(&self) -> String {
-        self.process.as_ref().unwrap().address().to_string()
+    std::thread::sleep(time);
+    if outage == "moved" {
+        server.set_address(unshared_address());
     }
-
-    fn set_port(&mut self, port: u16) {
-        for arg in &mut self.args {
-            if arg.starts_with("--port=") {
-                *arg = format!("--port={port}");
-            } else if arg.starts_with("--listen=") {
-                *arg = format!("--listen=127.0.0.1:{port}");
-            }
-        }
+    if outage == "frozen" {
+        server.thaw()
+    } else {
+        server.start()
     }
-
-    /// Takes the server offline for `time`: stopped, killed, frozen, or restarted at another port.
-    /// Returns a description.
-    fn inject_outage(&mut self, random: &mut SmallRng, time: Duration) -> String {
-        let process = self.process.take().unwrap();
-        let moves = self.program == "ringmq-broker";
-        let (outage, restarts) = match random.below(if moves { 4 } else { 3 }) {
-            0 => ("frozen", false),
-            1 => ("ended", true),
-            2 => ("killed", true),
-            _ => ("moved", true),
-        };
-        if !restarts {
-            process.freeze();
-            std::thread::sleep(time);
-            process.thaw();
-            self.process = Some(process);
-            return format!("{} {outage}", self.name);
-        }
-        match outage {
-            "ended" => assert_eq!(process.terminate(), Some(0), "{}", self.name),
-            _ => process.kill(),
-        }
-        std::thread::sleep(time);
-        if outage == "moved" {
-            self.set_port(0);
-        }
-        eventually("a server starts again", || {
-            self.process = ServerProcess::try_start(&self.name, self.program, &self.args).ok();
-            self.process.is_some()
-        });
-        let port = self.process.as_ref().unwrap().address().port();
-        self.set_port(port);
-        format!("{} {outage}", self.name)
-    }
+    format!("{} {outage}", server.name())
 }
 
 /// What the tasks of the load share.
@@ -165,7 +120,7 @@ async fn consume(client: Client, load: Arc<SharedLoadState>, received: Locations
         let records = consumer.poll(Duration::from_millis(100)).await.unwrap();
         let mut received = received.lock().unwrap();
         for record in &records {
-            let body = String::from_utf8(record.body().to_vec()).unwrap();
+            let body = body_text(record);
             assert!(body.starts_with(record.topic()), "{body} is in {}", record.topic());
             let location = (record.broker().to_owned(), record.queue().id, record.offset());
             received.entry(body).or_insert(location);
@@ -258,30 +213,19 @@ fn check_order(received: &BTreeMap<String, (String, u32, u64)>, acknowledged: &B
 fn random_outages_lose_no_acknowledged_message() {
     let seconds = ringmq_tests::rounds("RINGMQ_LUCK_SECONDS", 20, 1800);
     let seed = ringmq_tests::rounds("RINGMQ_LUCK_SEED", 1, 1);
-    let directory = tempfile::tempdir().unwrap();
-    let mut hosts: Vec<RestartableServer> = (0..2)
-        .map(|number| {
-            let name = format!("names-{number}");
-            let args = ["--listen=127.0.0.1:0", "--http-listen=off", &format!("--name={name}")];
-            RestartableServer::start(&name, "ringmq-namesrv", args.map(str::to_owned).to_vec())
-        })
-        .collect();
-    let names = hosts.iter().map(RestartableServer::address).collect::<Vec<_>>().join(";");
+    let ordered = TopicSpec::new("ordered").queues(4).message_type(MessageType::Fifo);
+    let builder = Cluster::builder().name_servers(2).brokers(&BROKERS);
+    let cluster = builder.topic("plain", 4).topic_with(ordered).build();
     // A cluster may have both runtimes.
-    for (name, runtime) in BROKERS.into_iter().zip(["auto", "portable", "auto"]) {
-        let options = BrokerOptions::new(name, &directory.path().join(name));
-        let mut options = options.with_flag("--runtime", runtime);
-        options.namesrv = hosts[..2].iter().map(|host| host.address().parse().unwrap()).collect();
-        hosts.push(RestartableServer::start(name, "ringmq-broker", options.args()));
+    for (broker, runtime) in cluster.brokers().zip(["auto", "portable", "auto"]) {
+        broker.set_flag("--runtime", runtime);
     }
-    let runtime = TestRuntime::new();
+    cluster.start_all();
+    let hosts = Vec::from_iter(cluster.servers());
+    let runtime = cluster.runtime();
     let client = runtime.block_on(async {
-        let client =
-            Client::builder(names).request_timeout(REQUEST_TIMEOUT).connect().await.unwrap();
-        wait_for_brokers(&client, BROKERS.len()).await;
-        client.admin().create_topic(TopicSpec::new("plain").queues(4)).await.unwrap();
-        let ordered = TopicSpec::new("ordered").queues(4).message_type(MessageType::Fifo);
-        client.admin().create_topic(ordered).await.unwrap();
+        let client = cluster.client_builder().request_timeout(REQUEST_TIMEOUT);
+        let client = client.connect().await.unwrap();
         wait_for_topic(&client, "plain").await;
         wait_for_topic(&client, "ordered").await;
         client
@@ -307,7 +251,7 @@ fn random_outages_lose_no_acknowledged_message() {
         let time = between.mul_f64(0.6);
         let time = time.mul_f64(random.below(100) as f64 / 100.0);
         let host = random.below(hosts.len());
-        outages.push(hosts[host].inject_outage(&mut random, time));
+        outages.push(inject_outage(hosts[host], &mut random, time));
         std::thread::sleep(next.saturating_duration_since(Instant::now()));
     }
     load.stop.store(true, Ordering::Relaxed);
@@ -331,7 +275,5 @@ fn random_outages_lose_no_acknowledged_message() {
             outages.join(", "),
         ));
     });
-    for host in hosts {
-        assert_eq!(host.process.unwrap().terminate(), Some(0), "{}", host.name);
-    }
+    cluster.servers().for_each(TestServer::stop);
 }

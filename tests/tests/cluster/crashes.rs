@@ -5,19 +5,13 @@
 //! message reaches every group, at its offset, in order per queue, and nothing of another topic does.
 #![allow(clippy::unwrap_used)] // A panic here fails the test.
 
-use ringmq::{Client, Message, TopicSpec};
+use ringmq::{Client, Message};
+use ringmq_test_kit::{Cluster, TestServer, eventually, eventually_ok};
 use ringmq_tests::member::{BrokerQueueOffset, ConsumerProcess, ListenerCall};
-use ringmq_tests::server::{BrokerOptions, ServerProcess};
-use ringmq_tests::test_cluster::TestCluster;
-use ringmq_tests::wait::{eventually, eventually_ok};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-
-fn start_consumer(namesrv: &str, group: &str) -> ConsumerProcess {
-    ConsumerProcess::start(&[namesrv, group, "orders", "orderly", "0"])
-}
 
 #[derive(Default)]
 struct AckedSends {
@@ -98,25 +92,17 @@ fn check_order(group: &[ConsumerProcess]) {
 
 #[test]
 fn a_cluster_survives_the_death_of_one_of_each_kind() {
-    let directory = tempfile::tempdir().unwrap();
-    let mut cluster = TestCluster::without_brokers(directory.path(), &["namesrv-1", "namesrv-2"])
-        .with_brokers(&["broker-a"], &[])
-        // A cluster may have both runtimes.
-        .with_brokers(&["broker-b"], &["--runtime=portable"])
-        .with_fixed_ports();
-    let runtime =
-        tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-    let client = runtime.block_on(async {
-        let client = cluster.client().await;
-        for topic in ["orders", "foreign"] {
-            client.admin().create_topic(TopicSpec::new(topic).queues(8)).await.unwrap();
-        }
-        client
+    let builder = Cluster::builder().name_servers(2).brokers(&["broker-a", "broker-b"]);
+    let cluster = builder.topic("orders", 8).topic("foreign", 8).build();
+    // A cluster may have both runtimes.
+    cluster.broker("broker-b").set_flag("--runtime", "portable");
+    cluster.start_all();
+    let runtime = cluster.runtime();
+    let client = runtime.block_on(cluster.new_client());
+    let [mut billing, mut audit] = [("billing", 4), ("audit", 2)].map(|(group, members)| {
+        let args = [cluster.namesrv(), group, "orders", "orderly", "0"];
+        Vec::from_iter((0..members).map(|_| ConsumerProcess::start(&args)))
     });
-    let mut billing: Vec<ConsumerProcess> =
-        (0..4).map(|_| start_consumer(&cluster.namesrv(), "billing")).collect();
-    let mut audit: Vec<ConsumerProcess> =
-        (0..2).map(|_| start_consumer(&cluster.namesrv(), "audit")).collect();
     let sent = Arc::new(AckedSends::default());
     let producers: Vec<_> = (0..3)
         .map(|name| runtime.spawn(produce(client.clone(), name, Arc::clone(&sent))))
@@ -128,11 +114,11 @@ fn a_cluster_survives_the_death_of_one_of_each_kind() {
     });
     billing[0].kill();
     wait_for_more_acks(&sent, 2000);
-    cluster.name_servers.remove(0).kill();
+    cluster.name_servers()[0].kill();
     wait_for_more_acks(&sent, 2000);
-    cluster.kill_broker(1);
+    cluster.broker("broker-b").kill();
     wait_for_more_acks(&sent, 1000);
-    cluster.brokers[1] = Some(restart(&cluster.options[1]));
+    cluster.broker("broker-b").start();
     let on_b = || {
         let acknowledged = sent.body_by_location.lock().unwrap();
         acknowledged.keys().filter(|(broker, ..)| broker == "broker-b").count()
@@ -192,19 +178,5 @@ fn a_cluster_survives_the_death_of_one_of_each_kind() {
         queues.len()
     ));
     runtime.block_on(client.shutdown(Duration::from_secs(10))).unwrap();
-    for broker in cluster.brokers.into_iter().flatten() {
-        assert_eq!(broker.terminate(), Some(0));
-    }
-    for server in cluster.name_servers {
-        assert_eq!(server.terminate(), Some(0));
-    }
-}
-
-fn restart(options: &BrokerOptions) -> ServerProcess {
-    let mut started = None;
-    eventually("the broker starts again", || {
-        started = ServerProcess::try_start(&options.name, "ringmq-broker", &options.args()).ok();
-        started.is_some()
-    });
-    started.unwrap()
+    cluster.brokers().chain(&cluster.name_servers()[1..]).for_each(TestServer::stop);
 }

@@ -3,13 +3,11 @@
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use ringmq::{MessageType, TopicSpec};
-use ringmq_test_kit::server::{BrokerOptions, ServerProcess};
-use ringmq_test_kit::wait::{eventually, eventually_ok};
-use ringmq_test_kit::{Cluster, TestServer};
+use ringmq_test_kit::{Cluster, TestServer, eventually, eventually_ok};
 
 /// Stops a broker, and exchanges its data directory with a spare one, which is missing at first.
 pub(super) fn exchange_directory(broker: &TestServer) {
-    assert_eq!(broker.terminate(), Some(0));
+    broker.stop();
     let own = broker.directory();
     let (spare, moving) = (own.with_extension("spare"), own.with_extension("moving"));
     std::fs::rename(&own, &moving).unwrap();
@@ -19,9 +17,15 @@ pub(super) fn exchange_directory(broker: &TestServer) {
     std::fs::rename(&moving, &spare).unwrap();
 }
 
-fn restart_name_server(cluster: &Cluster) {
-    cluster.name_servers()[0].kill();
-    cluster.name_servers()[0].spawn();
+/// Restarts a broker as after an upgrade that is not finalized. Older releases wrote no format.
+pub(super) fn restart_unfinalized(broker: &TestServer, format_max: Option<u32>) {
+    broker.stop();
+    let file = broker.directory().join("format-max");
+    match format_max {
+        Some(format) => std::fs::write(file, format!("{format}\n")).unwrap(),
+        None => std::fs::remove_file(file).unwrap(),
+    }
+    broker.start();
 }
 
 fn wait_until_stored(broker: &TestServer, name: &str) {
@@ -33,16 +37,13 @@ fn wait_until_stored(broker: &TestServer, name: &str) {
 
 /// Waits until `doctor` fails with this text.
 fn wait_for_doctor(cluster: &Cluster, text: &str) -> String {
-    eventually_ok(text, || {
-        let output = cluster.cli("doctor -o json").output();
-        let is_found = output.code != Some(0) && output.stdout.contains(text);
-        if is_found { Ok(output.stdout) } else { Err(format!("{output:?}")) }
-    })
+    let doctor = cluster.cli("doctor -o json");
+    doctor.eventually(|output| output.code != Some(0) && output.stdout.contains(text)).stdout
 }
 
 fn wait_for_writable(cluster: &Cluster, topic: &str, expected: &[&str]) {
     eventually_ok("the route is as expected", || {
-        let route = cluster.with_client(async |client| client.admin().route(topic).await);
+        let route = cluster.block_on(cluster.client().admin().route(topic));
         let brokers = route.map_err(|error| error.to_string())?.brokers;
         let writable = brokers.iter().filter(|it| it.permission & 2 != 0).map(|it| &*it.broker);
         let is_expected = brokers.len() == 2 && writable.eq(expected.iter().copied());
@@ -55,27 +56,26 @@ fn wait_for_writable(cluster: &Cluster, topic: &str, expected: &[&str]) {
 fn a_broker_with_an_empty_directory_gets_only_what_no_other_can_take_and_is_reported() {
     let fifo = TopicSpec::new("fifo").queues(4).message_type(MessageType::Fifo);
     let cluster =
-        Cluster::builder().broker("a").broker("b").topic("plain", 4).topic_with(fifo).start();
-    let (a, b) = (&cluster.replicas("a")[0], &cluster.replicas("b")[0]);
+        Cluster::builder().brokers(&["a", "b"]).topic("plain", 4).topic_with(fifo).start();
+    let (a, b) = (cluster.broker("a"), cluster.broker("b"));
     let before = cluster.send_numbered("fifo", 100);
     wait_until_stored(a, "b");
     exchange_directory(b);
     // Only the other broker remembers.
-    restart_name_server(&cluster);
-    b.spawn();
+    cluster.restart_name_servers();
+    b.start();
     wait_for_doctor(&cluster, "different data directory");
     wait_for_writable(&cluster, "plain", &["a"]);
     wait_for_writable(&cluster, "fifo", &["a", "b"]);
     let plain = cluster.send_numbered("plain", 100);
     cluster.send_numbered("fifo", 100);
-    let output = cluster.cli("cluster forget b").output();
-    assert!(output.code == Some(1) && output.stderr.contains("--force"), "{output:?}");
-    let output = cluster.cli("cluster retire b --yes --force --accept-loss").output();
-    let is_explained = output.stderr.contains("different data directory");
-    assert!(output.code == Some(1) && is_explained, "{output:?}");
+    cluster.cli("cluster forget b").fails_with(1, "--force");
+    cluster
+        .cli("cluster retire b --yes --force --accept-loss")
+        .fails_with(1, "different data directory");
 
     exchange_directory(b);
-    b.spawn();
+    b.start();
     let report = wait_for_doctor(&cluster, "has run with another one meanwhile");
     assert!(!report.contains("came back without"), "{report}");
     wait_for_writable(&cluster, "plain", &["a", "b"]);
@@ -87,19 +87,19 @@ fn a_broker_with_an_empty_directory_gets_only_what_no_other_can_take_and_is_repo
 
 #[test]
 fn a_peer_has_stored_an_empty_directory_before_that_gets_a_message() {
-    let cluster = Cluster::builder().broker("a").broker("b").topic("plain", 4).start();
-    let (a, b) = (&cluster.replicas("a")[0], &cluster.replicas("b")[0]);
+    let cluster = Cluster::builder().brokers(&["a", "b"]).topic("plain", 4).start();
+    let (a, b) = (cluster.broker("a"), cluster.broker("b"));
     wait_until_stored(a, "b");
     let stored = || std::fs::read_to_string(a.directory().join("peers.logs")).unwrap();
     let before = stored();
     exchange_directory(b);
-    b.spawn();
+    b.start();
     wait_for_writable(&cluster, "plain", &["a"]);
     a.kill();
     assert_ne!(stored(), before);
 
     exchange_directory(b);
-    restart_name_server(&cluster);
+    cluster.restart_name_servers();
     a.spawn();
     b.spawn();
     wait_for_doctor(&cluster, "has run with another one meanwhile");
@@ -107,20 +107,20 @@ fn a_peer_has_stored_an_empty_directory_before_that_gets_a_message() {
 
 #[test]
 fn a_confirmed_or_forgotten_name_takes_an_empty_directory() {
-    let cluster = Cluster::builder().broker("a").broker("b").topic("plain", 4).start();
-    let (a, b) = (&cluster.replicas("a")[0], &cluster.replicas("b")[0]);
+    let cluster = Cluster::builder().brokers(&["a", "b"]).topic("plain", 4).start();
+    let (a, b) = (cluster.broker("a"), cluster.broker("b"));
     wait_until_stored(a, "b");
     exchange_directory(b);
-    b.spawn();
+    b.start();
     wait_for_writable(&cluster, "plain", &["a"]);
     cluster.cli("cluster forget b --force").succeeds();
     wait_for_writable(&cluster, "plain", &["a", "b"]);
     cluster.cli("cluster status").eventually_succeeds();
 
-    assert_eq!(b.terminate(), Some(0));
+    b.stop();
     std::fs::remove_dir_all(b.directory()).unwrap();
     cluster.cli("cluster forget b").eventually_succeeds();
-    b.spawn();
+    b.start();
     wait_for_writable(&cluster, "plain", &["a", "b"]);
     cluster.cli("cluster status").eventually_succeeds();
 }
@@ -132,14 +132,14 @@ fn an_async_master_that_starts_empty_before_its_slave_is_reported() {
     let sent = cluster.send_numbered("plain", 100);
     wait_until_stored(slave, "a");
     exchange_directory(master);
-    assert_eq!(slave.terminate(), Some(0));
-    restart_name_server(&cluster);
-    master.spawn();
+    slave.stop();
+    cluster.restart_name_servers();
+    master.start();
     cluster.master("a");
     slave.spawn();
     wait_for_doctor(&cluster, "different data directory");
 
-    assert_eq!(master.terminate(), Some(0));
+    master.stop();
     cluster.cli("cluster promote a --number 1 --force").eventually_succeeds();
     cluster.assert_stored(&sent);
     wait_for_doctor(&cluster, "has run with another one meanwhile");
@@ -148,12 +148,14 @@ fn an_async_master_that_starts_empty_before_its_slave_is_reported() {
 #[test]
 fn a_broker_that_may_not_create_its_data_directory_starts_only_with_one() {
     let root = tempfile::tempdir().unwrap();
-    let options = BrokerOptions::new("a", &root.path().join("data"));
-    let strict = options.clone().with_flag("--create-data-dir", "false");
-    let error = ServerProcess::try_start("a", "ringmq-broker", &strict.args()).unwrap_err();
+    let broker = TestServer::broker("a", &root.path().join("data"));
+    broker.set_flag("--create-data-dir", false);
+    let error = broker.try_start().unwrap_err();
     assert!(error.contains("`create_data_dir` is false"), "{error}");
-    assert!(!options.data_dir.exists());
-    assert_eq!(options.start().terminate(), Some(0));
-    ringmq_test_kit::server::wait_until_unlocked(&options.data_dir);
-    assert_eq!(strict.start().terminate(), Some(0));
+    assert!(!broker.directory().exists());
+    broker.remove_flag("--create-data-dir");
+    broker.start();
+    broker.set_flag("--create-data-dir", false);
+    broker.stop_and_restart();
+    broker.stop();
 }

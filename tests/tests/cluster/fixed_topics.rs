@@ -4,12 +4,9 @@
 use ringmq::{
     Client, ConsumeFrom, ErrorKind, Filter, Message, MessageType, Producer, Queue, TopicSpec,
 };
-use ringmq_tests::server::{WAIT_TIMEOUT, binary};
-use ringmq_tests::test_cluster::TestCluster;
-use ringmq_tests::wait::{until, until_ok};
-use serde_json::Value;
+use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, eventually, until, until_ok};
+use ringmq_tests::corruption::wipe;
 use std::collections::BTreeMap;
-use std::process::Command;
 use std::time::Duration;
 
 const MESSAGE_GROUPS: usize = 24;
@@ -20,16 +17,11 @@ const FIXED_TOPICS: [&str; 2] = ["orders", "prices"];
 type QueueByMessageGroup = Vec<Option<Queue>>;
 
 /// Brokers `a` and `b` with the topics [`FIXED_TOPICS`], and with `plain`, which is not fixed.
-fn start_cluster() -> TestCluster {
-    let directory = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::from_brokers(directory.path(), &["a", "b"], &[]).with_fixed_ports();
-    cluster.run(async |client| {
-        let [orders, prices, plain] = ["orders", "prices", "plain"].map(TopicSpec::new);
-        for spec in [orders.message_type(MessageType::Fifo), prices.latest_per_key(), plain] {
-            client.admin().create_topic(spec.queues(4)).await.unwrap();
-        }
-    });
-    cluster.with_temp_dir(directory)
+fn start_cluster() -> Cluster {
+    let [orders, prices] = FIXED_TOPICS.map(|name| TopicSpec::new(name).queues(4));
+    let builder = Cluster::builder().brokers(&["a", "b"]);
+    let builder = builder.topic_with(orders.message_type(MessageType::Fifo));
+    builder.topic_with(prices.latest_per_key()).topic("plain", 4).start()
 }
 
 fn message(topic: &str, group: usize, round: u8) -> Message {
@@ -67,7 +59,7 @@ async fn send_round_to_fixed_topics(producer: &Producer, round: u8) -> [QueueByM
 }
 
 /// The placement for a producer that starts now.
-fn current_placement(cluster: &TestCluster, topic: &str) -> QueueByMessageGroup {
+fn current_placement(cluster: &Cluster, topic: &str) -> QueueByMessageGroup {
     cluster.run(async |client| {
         send_to_each_message_group(&producer(&client, WAIT_TIMEOUT).await, topic, 0).await
     })
@@ -77,18 +69,22 @@ fn is_on(queue: Option<&Queue>, broker: &str) -> bool {
     queue.is_some_and(|queue| *queue.broker == *broker)
 }
 
-/// Runs `ringmq`. Returns whether it succeeded, its standard output and its standard error.
-pub(crate) fn ringmq(cluster: &TestCluster, line: &str) -> (bool, String, String) {
-    let mut command = Command::new(binary("ringmq"));
-    let output = command.args(["--namesrv", &cluster.namesrv()]).args(line.split(' ')).output();
-    let output = output.unwrap();
-    let text = |bytes| String::from_utf8(bytes).unwrap();
-    (output.status.success(), text(output.stdout), text(output.stderr))
+/// Waits until the name servers list this many brokers as offline.
+pub(super) fn wait_for_offline_brokers(cluster: &Cluster, count: usize) {
+    let offline = || cluster.block_on(cluster.client().admin().brokers_away()).unwrap().len();
+    eventually("the brokers are offline", || offline() == count);
+}
+
+/// Runs a command that must fail, and name this reason.
+#[track_caller]
+pub(super) fn assert_refused(cluster: &Cluster, line: &str, reason: &str) {
+    let output = cluster.cli(line).output();
+    assert!(output.code != Some(0) && output.stderr.contains(reason), "{line}: {output:?}");
 }
 
 /// Subjects of the findings of `doctor` that mention this.
-pub(super) fn doctor_findings(cluster: &TestCluster, text: &str) -> Vec<String> {
-    let document: Value = serde_json::from_str(&ringmq(cluster, "doctor -o json").1).unwrap();
+pub(super) fn doctor_findings(cluster: &Cluster, text: &str) -> Vec<String> {
+    let document = cluster.cli("doctor -o json").output().json();
     let all = document["doctor"]["findings"].as_array().unwrap().iter();
     let found = all.filter(|finding| finding["found"].as_str().unwrap().contains(text));
     found.map(|finding| finding["subject"].as_str().unwrap().to_owned()).collect()
@@ -96,11 +92,11 @@ pub(super) fn doctor_findings(cluster: &TestCluster, text: &str) -> Vec<String> 
 
 #[test]
 fn a_drain_and_a_restart_move_no_message_group() {
-    let mut cluster = start_cluster();
-    let client = cluster.runtime().block_on(cluster.client());
+    let cluster = start_cluster();
+    let client = cluster.block_on(cluster.new_client());
     let admin = client.admin();
-    let running = cluster.runtime().block_on(producer(&client, WAIT_TIMEOUT));
-    let before = cluster.runtime().block_on(async {
+    let running = cluster.block_on(producer(&client, WAIT_TIMEOUT));
+    let before = cluster.block_on(async {
         let before = send_round_to_fixed_topics(&running, 0).await;
         let plain = send_to_each_message_group(&running, "plain", 0).await;
         admin.drain("b").await.unwrap();
@@ -111,12 +107,11 @@ fn a_drain_and_a_restart_move_no_message_group() {
         assert_eq!(send_round_to_fixed_topics(&running, 1).await, before);
         before
     });
-    cluster.stop_broker(1);
+    cluster.broker("b").stop();
     let on_b = before[0].iter().position(|queue| is_on(queue.as_ref(), "b")).unwrap();
-    let is_offline = async || !admin.brokers_away().await.unwrap().is_empty();
-    cluster.runtime().block_on(until("b is offline", is_offline));
-    let waiting = cluster.runtime().block_on(running.enqueue(message("orders", on_b, 2))).unwrap();
-    cluster.restart(1);
+    wait_for_offline_brokers(&cluster, 1);
+    let waiting = cluster.block_on(running.enqueue(message("orders", on_b, 2))).unwrap();
+    cluster.broker("b").start();
     cluster.run(async |fresh| {
         assert_eq!(Some(&*waiting.await.unwrap().queue), before[0][on_b].as_ref());
         assert_eq!(
@@ -135,7 +130,7 @@ fn no_message_group_moves_to_a_new_broker_or_away_from_an_offline_one() {
     let mut cluster = start_cluster();
     let before = FIXED_TOPICS.map(|topic| current_placement(&cluster, topic));
     let plain = current_placement(&cluster, "plain");
-    cluster.add_broker(cluster.broker_options("c", &[]));
+    cluster.add_broker("c", &[]);
     cluster.run(async |client| {
         for topic in ["orders", "prices", "plain"] {
             let brokers = async || client.admin().route(topic).await.unwrap().brokers.len();
@@ -150,11 +145,11 @@ fn no_message_group_moves_to_a_new_broker_or_away_from_an_offline_one() {
         let error = client.admin().create_topic(spec.on_broker("c")).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Exists, "{error}");
     });
-    assert!(ringmq(&cluster, "topic alter orders --retention 7d").0);
-    cluster.kill_broker(1);
+    cluster.cli("topic alter orders --retention 7d").succeeds();
+    cluster.broker("b").kill();
     cluster.restart_name_servers();
-    let client = cluster.runtime().block_on(cluster.client());
-    let (on_b, waiting) = cluster.runtime().block_on(async {
+    let client = cluster.block_on(cluster.new_client());
+    let (on_b, waiting) = cluster.block_on(async {
         let short_timeout = producer(&client, Duration::from_secs(1)).await;
         for (topic, before) in FIXED_TOPICS.into_iter().zip(&before) {
             for (sent, before) in
@@ -174,7 +169,7 @@ fn no_message_group_moves_to_a_new_broker_or_away_from_an_offline_one() {
         (on_b, (long_timeout, waiting))
     });
     assert_eq!(doctor_findings(&cluster, "fixed topics fail: orders, prices"), ["b"]);
-    cluster.restart(1);
+    cluster.broker("b").start();
     cluster.run(async |fresh| {
         let (long_timeout, waiting) = waiting;
         assert_eq!(Some(&*waiting.await.unwrap().queue), before[0][on_b].as_ref());
@@ -203,41 +198,34 @@ async fn consume_in_order(client: &Client, last: u8) {
 
 #[test]
 fn an_existing_topic_becomes_fixed_without_moving_a_message_group() {
-    let mut cluster = start_cluster();
-    assert!(ringmq(&cluster, "topic alter plain --queues 6 --broker b").0);
-    assert!(ringmq(&cluster, "topic alter plain --type fifo").0);
+    let cluster = start_cluster();
+    cluster.cli("topic alter plain --queues 6 --broker b").succeeds();
+    cluster.cli("topic alter plain --type fifo").succeeds();
     let before = current_placement(&cluster, "plain");
     assert_eq!(doctor_findings(&cluster, "is not fixed"), ["plain"]);
-    let stop_b = |cluster: &mut TestCluster| {
-        cluster.stop_broker(1);
-        cluster.run(async |client| {
-            let offline = async || client.admin().brokers_away().await.unwrap().len();
-            until("b is offline", async || offline().await == 1).await;
-        });
-    };
-    stop_b(&mut cluster);
-    let (succeeded, _, stderr) = ringmq(&cluster, "topic alter plain --fixed");
-    assert!(!succeeded && stderr.contains("broker b has the topic and is offline"), "{stderr}");
-    cluster.restart(1);
-    cluster.run(async |_| {});
-    let (succeeded, shown, stderr) = ringmq(&cluster, "topic alter plain --fixed");
-    assert!(succeeded && shown.contains("4 fixed") && shown.contains("6 fixed"), "{shown}{stderr}");
+    cluster.broker("b").stop();
+    wait_for_offline_brokers(&cluster, 1);
+    assert_refused(&cluster, "topic alter plain --fixed", "broker b has the topic and is offline");
+    cluster.broker("b").start();
+    cluster.wait_for_registrations();
+    let shown = cluster.cli("topic alter plain --fixed").succeeds();
+    assert!(shown.contains("4 fixed") && shown.contains("6 fixed"), "{shown}");
     assert_eq!(doctor_findings(&cluster, "is not fixed"), [""; 0]);
-    let (succeeded, _, stderr) = ringmq(&cluster, "topic alter plain --queues 8");
-    assert!(!succeeded && stderr.contains("cannot change: 4 on a, 6 on b"), "{stderr}");
-    assert!(ringmq(&cluster, "topic create single --broker a").0);
-    let (succeeded, shown, stderr) = ringmq(&cluster, "topic create single --fixed");
-    assert!(succeeded && shown.matches("8 fixed").count() == 1, "{shown}{stderr}");
-    let (_, _, note) = ringmq(&cluster, "cluster drain b");
+    assert_refused(&cluster, "topic alter plain --queues 8", "cannot change: 4 on a, 6 on b");
+    cluster.cli("topic create single --broker a").succeeds();
+    let shown = cluster.cli("topic create single --fixed").succeeds();
+    assert!(shown.matches("8 fixed").count() == 1, "{shown}");
+    let note = cluster.cli("cluster drain b").output().stderr;
     assert!(note.contains("need this broker: orders, plain, prices"), "{note}");
     assert_eq!(current_placement(&cluster, "plain"), before);
 
     // A lost broker is replaced by an empty one with its name.
-    stop_b(&mut cluster);
-    let (_, _, note) = ringmq(&cluster, "cluster forget b");
+    cluster.broker("b").stop();
+    wait_for_offline_brokers(&cluster, 1);
+    let note = cluster.cli("cluster forget b").output().stderr;
     assert!(note.contains("still fail (orders, plain, prices)"), "{note}");
-    cluster.options[1].data_dir = cluster.directory().join("empty");
-    cluster.restart(1);
+    wipe(&cluster.broker("b").directory());
+    cluster.broker("b").start();
     assert_eq!(current_placement(&cluster, "plain"), before);
     cluster.shut_down();
 }

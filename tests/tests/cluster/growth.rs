@@ -1,11 +1,10 @@
 //! Fixed topics get more queues.
 #![allow(clippy::unwrap_used)] // A panic here fails the test.
 
-use super::move_safety::{assert_rejected, run_ok};
 use super::queue_moves::{move_to, queue_hosts, start_move_cluster, stored_records};
 use ringmq::{Client, ConsumeFrom, Filter, Message, Queue};
-use ringmq_tests::test_cluster::send_all;
-use ringmq_tests::wait::until;
+use ringmq_test_kit::messages::{send_all, send_messages};
+use ringmq_test_kit::{WAIT_TIMEOUT, until};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -19,11 +18,8 @@ async fn send_to_each_queue(client: &Client, topic: &str, queue_count: usize) ->
     })
     .await;
     let queues = BTreeSet::from_iter(producer.queues(topic).await.unwrap());
-    send_all(
-        &producer,
-        queues.iter().map(|it| Message::new(topic, it.to_string()).queue(it.clone())),
-    )
-    .await;
+    let message = |queue: &Queue| Message::new(topic, queue.to_string()).queue(queue.clone());
+    send_all(&producer, queues.iter().map(message)).await;
     queues
 }
 
@@ -31,21 +27,19 @@ async fn send_to_each_queue(client: &Client, topic: &str, queue_count: usize) ->
 fn a_topic_grows_after_a_retirement_and_its_groups_miss_nothing() {
     let mut cluster = start_move_cluster(&[]);
     // On `b`, the queues of `a` get the numbers that the new queues of `b` would have.
-    run_ok(&cluster, "topic create t --queues 2 --fixed");
-    let client = cluster.runtime().block_on(cluster.client());
+    cluster.cli("topic create t --queues 2 --fixed").succeeds();
+    let client = cluster.block_on(cluster.new_client());
     let join = async |group: &str| {
         let consumer = client.pull_consumer(group).subscribe("t", Filter::all());
         consumer.from(ConsumeFrom::Last).build().await.unwrap()
     };
-    cluster.runtime().block_on(async {
-        join("stopped").await.close(Duration::from_secs(60)).await.unwrap();
-    });
-    run_ok(&cluster, "cluster retire a --yes");
-    cluster.stop_broker(0);
-    let running = cluster.runtime().block_on(join("running"));
-    assert_rejected(&cluster, "topic alter t --queues 6", "topic grow");
-    run_ok(&cluster, "topic grow t --factor 3 --yes");
-    cluster.runtime().block_on(async {
+    cluster.block_on(async { join("stopped").await.close(WAIT_TIMEOUT).await.unwrap() });
+    cluster.cli("cluster retire a --yes").succeeds();
+    cluster.broker("a").stop();
+    let running = cluster.block_on(join("running"));
+    cluster.cli("topic alter t --queues 6").fails_with(1, "topic grow");
+    cluster.cli("topic grow t --factor 3 --yes").succeeds();
+    cluster.block_on(async {
         let queues = send_to_each_queue(&client, "t", 12).await;
         for mut consumer in [running, join("stopped").await] {
             let mut seen = BTreeSet::new();
@@ -58,10 +52,10 @@ fn a_topic_grows_after_a_retirement_and_its_groups_miss_nothing() {
             .await;
         }
     });
-    cluster.add_broker(cluster.broker_options("c", &[]));
-    cluster.run(async |_| ());
-    run_ok(&cluster, "cluster rebalance --yes");
-    run_ok(&cluster, "topic grow t --yes");
+    cluster.add_broker("c", &[]);
+    cluster.wait_for_registrations();
+    cluster.cli("cluster rebalance --yes").succeeds();
+    cluster.cli("topic grow t --yes").succeeds();
     cluster.run(async |client| {
         let queues = send_to_each_queue(&client, "t", 24).await;
         assert!(queues.iter().any(|it| &**it.host() == "c"));
@@ -73,12 +67,11 @@ fn a_topic_grows_after_a_retirement_and_its_groups_miss_nothing() {
 
 #[test]
 fn a_topic_does_not_grow_while_one_of_its_brokers_is_offline() {
-    let mut cluster = start_move_cluster(&[]);
+    let cluster = start_move_cluster(&[]);
     cluster.run(async |client| move_to(&client, "b").await);
-    cluster.stop_broker(1);
-    let output = ringmq_tests::cli::ringmq(&cluster.namesrv(), "topic grow orders --yes");
-    assert_eq!(output.code, Some(5), "{output:?}");
-    cluster.start(1);
+    cluster.broker("b").stop();
+    cluster.cli("topic grow orders --yes").exits_with(5);
+    cluster.broker("b").start();
     cluster.run(async |client| {
         until("it is back", async || queue_hosts(&client).await == ["b"; 2]).await
     });
@@ -87,19 +80,18 @@ fn a_topic_does_not_grow_while_one_of_its_brokers_is_offline() {
 #[test]
 fn a_fifo_topic_grows_only_while_it_is_read_only_and_consumed() {
     let cluster = start_move_cluster(&[]);
-    run_ok(&cluster, "topic create f --queues 1 --type fifo");
-    run_ok(&cluster, "group create g");
-    run_ok(&cluster, "group reset g -t f --to first --yes");
-    run_ok(&cluster, "topic produce f --count 3 --group customer");
-    assert_rejected(&cluster, "topic grow f --yes", "make it read-only first");
-    run_ok(&cluster, "topic alter f --permission read");
-    assert_rejected(&cluster, "topic grow f --yes", "group g must consume");
-    run_ok(&cluster, "group reset g -t f --to last --yes");
-    run_ok(&cluster, "topic grow f --yes");
-    run_ok(&cluster, "topic alter f --permission read-write");
+    cluster.cli("topic create f --queues 1 --type fifo").succeeds();
+    cluster.cli("group create g").succeeds();
+    cluster.cli("group reset g -t f --to first --yes").succeeds();
+    cluster.cli("topic produce f --count 3 --group customer").succeeds();
+    cluster.cli("topic grow f --yes").fails_with(1, "make it read-only first");
+    cluster.cli("topic alter f --permission read").succeeds();
+    cluster.cli("topic grow f --yes").fails_with(1, "group g must consume");
+    cluster.cli("group reset g -t f --to last --yes").succeeds();
+    cluster.cli("topic grow f --yes").succeeds();
+    cluster.cli("topic alter f --permission read-write").succeeds();
     cluster.run(async |client| {
-        let producer = client.producer("shop").build().await.unwrap();
-        send_all(&producer, (0..50).map(|n| Message::new("f", "x").group(n.to_string()))).await;
+        send_messages(&client, (0..50).map(|n| Message::new("f", "x").group(n.to_string()))).await;
         let records = stored_records(&client, "f").await;
         assert_eq!(BTreeSet::from_iter(records.iter().map(|it| it.queue())).len(), 4);
     });

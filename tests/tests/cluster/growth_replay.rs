@@ -1,17 +1,16 @@
 //! promise: growth. A FIFO topic keeps its order for consumers that read it from before it grew.
 #![allow(clippy::unwrap_used)] // A panic here fails the test.
 
-use super::queue_moves::wait_for_moves;
+use super::data_directories::restart_unfinalized;
+use super::queue_moves::move_queues;
 use ringmq::{
     Client, ConsumeFrom, ErrorKind, Filter, MessageType, PullConsumer, PushConsumer,
     PushConsumerBuilder, Queue, Record, ResetTo, SeekTo, SimpleConsumer, TopicSpec,
 };
 use ringmq_test_kit::numbered::{NumberedMessages, number_of};
-use ringmq_test_kit::wait::{eventually, until, until_ok};
-use ringmq_test_kit::{Cluster, ClusterBuilder};
+use ringmq_test_kit::{Cluster, ClusterBuilder, WAIT_TIMEOUT, eventually, until, until_ok};
 use ringmq_tests::remoting::{RemotingTestClient, decode_messages};
 use ringmq_tests::rounds;
-use ringmq_tests::server::WAIT_TIMEOUT;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -33,14 +32,13 @@ fn topic(queues: u32) -> TopicSpec {
 }
 
 fn two_brokers() -> ClusterBuilder {
-    Cluster::builder().broker("a").broker("b").topic_with(topic(1))
+    Cluster::builder().brokers(&["a", "b"]).topic_with(topic(1))
 }
 
 /// Doubles the queues as the manual says, and returns what the command has printed.
 fn grow(cluster: &Cluster, queue_count: usize) -> String {
     cluster.cli("topic alter t --permission read").succeeds();
-    let grown = cluster.cli("topic grow t --yes").output();
-    assert_eq!(grown.code, Some(0), "{grown:?}");
+    let grown = cluster.cli("topic grow t --yes").exits_with(0);
     cluster.cli("topic alter t --permission read-write").succeeds();
     cluster.with_client(async |client| {
         let producer = client.producer("shop").build().await.unwrap();
@@ -65,17 +63,7 @@ fn fill_and_grow(cluster: &Cluster, growths: u32) -> NumberedMessages {
 }
 
 fn move_to_b(cluster: &Cluster, id: u32) {
-    cluster.with_client(async |client| {
-        let admin = client.admin();
-        admin.begin_moves(&admin.plan_moves(&[queue(id)], "b").await.unwrap()).await.unwrap();
-        wait_for_moves(client).await;
-    });
-}
-
-fn end_of(cluster: &Cluster, id: u32) -> usize {
-    cluster.with_client(async |client| {
-        client.admin().find_offset(&queue(id), SeekTo::Last).await.unwrap() as usize
-    })
+    cluster.block_on(move_queues(cluster.client(), &[queue(id)], "b"));
 }
 
 #[track_caller]
@@ -239,7 +227,9 @@ fn a_group_that_is_reset_while_its_consumers_run_replays_in_order() {
 fn a_child_does_not_wait_for_messages_that_the_consumer_never_gets() {
     let cluster = two_brokers().start();
     fill_and_grow(&cluster, 1);
-    let in_child = end_of(&cluster, 1);
+    let in_child = cluster
+        .block_on(cluster.client().admin().find_offset(&queue(1), SeekTo::Last))
+        .unwrap() as usize;
     cluster.with_client(async |client| {
         let pull = |group| client.pull_consumer(group).from(ConsumeFrom::First);
         let mut alone = pull("alone").assign(queue(1), Filter::all()).build().await.unwrap();
@@ -283,8 +273,8 @@ fn an_offline_parent_holds_up_only_groups_that_have_not_begun_its_child() {
         pop(&consumer, length(&sent)).await;
         consumer.close(WAIT_TIMEOUT).await.unwrap();
     });
-    let parent = &cluster.replicas("a")[0];
-    parent.terminate();
+    let parent = cluster.broker("a");
+    parent.stop();
     let numbers = Numbers::default();
     let _new = cluster.with_client(async |client| {
         until("the parent is offline", async || {
@@ -304,12 +294,8 @@ fn an_offline_parent_holds_up_only_groups_that_have_not_begun_its_child() {
         assert!(new_pop.receive(1, POLL_TIMEOUT).await.unwrap().is_empty());
         new
     });
-    parent.spawn();
-    assert_in_order(
-        &sent,
-        "a new group",
-        cluster.with_client(async |_| take_all(&numbers, &sent).await),
-    );
+    parent.start();
+    assert_in_order(&sent, "a new group", cluster.block_on(take_all(&numbers, &sent)));
 }
 
 #[test]
@@ -323,7 +309,7 @@ fn clients_of_the_gateway_replay_in_order() {
     let sent = fill_and_grow(&cluster, 1);
     move_to_b(&cluster, 1);
     let mut broker =
-        RemotingTestClient::connect(cluster.gateways()[0].address()).connect_to_broker(TOPIC);
+        RemotingTestClient::connect(cluster.gateway().address()).connect_to_broker(TOPIC);
     let mut call = |code, group, more: &[(&str, &str)]| {
         broker.call(code, &[&[("consumerGroup", group), ("topic", TOPIC)], more].concat(), b"")
     };
@@ -366,8 +352,7 @@ fn a_topic_is_created_again_with_a_count_that_it_has_grown_from() {
     let cluster = Cluster::builder().broker("a").topic_with(topic(2)).start();
     grow(&cluster, 4);
     grow(&cluster, 8);
-    cluster.replicas("a")[0].terminate();
-    cluster.replicas("a")[0].spawn();
+    cluster.broker("a").stop_and_restart();
     cluster.with_client(async |client| {
         let admin = client.admin();
         for queues in [8, 4, 2] {
@@ -380,16 +365,14 @@ fn a_topic_is_created_again_with_a_count_that_it_has_grown_from() {
         }
         assert_eq!(admin.route(TOPIC).await.unwrap().queues().len(), 8);
     });
-    assert_eq!(cluster.cli("topic alter t --queues 2 --yes").output().code, Some(1));
+    cluster.cli("topic alter t --queues 2 --yes").exits_with(1);
 }
 
 #[test]
 fn before_an_upgrade_is_finalized_a_topic_grows_with_a_warning_and_keeps_the_format() {
-    let cluster = Cluster::builder().broker("a").broker("b").start();
-    let unfinalized = &cluster.replicas("b")[0];
-    unfinalized.terminate();
-    std::fs::write(unfinalized.directory().join("format-max"), "9\n").unwrap();
-    unfinalized.spawn();
+    let cluster = Cluster::builder().brokers(&["a", "b"]).start();
+    let unfinalized = cluster.broker("b");
+    restart_unfinalized(unfinalized, Some(9));
     cluster.wait_until_in_sync("b");
     let fifo = |name: &str| TopicSpec::new(name).queues(1).message_type(MessageType::Fifo);
     cluster.create_topic(fifo(TOPIC).on_broker("b"));

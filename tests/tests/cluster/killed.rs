@@ -2,11 +2,11 @@
 //! fixed rate.
 #![allow(clippy::unwrap_used)] // A panic here fails the test.
 
-use ringmq::{Client, ErrorKind, Message, Producer, Queue, SendReceipt, TopicSpec};
-use ringmq_tests::runtime::TestRuntime;
-use ringmq_tests::server::WAIT_TIMEOUT;
-use ringmq_tests::test_cluster::{TestCluster, read_topic, wait_for_brokers, wait_for_topic};
-use ringmq_tests::wait::{eventually, until_ok};
+use ringmq::{Client, ErrorKind, Message, Producer, Queue, SendReceipt};
+use ringmq_test_kit::messages::{
+    body_number, create_topic, read_topic, wait_for_brokers, wait_for_topic,
+};
+use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, eventually, until_ok};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -77,6 +77,11 @@ impl FixedRateSender {
     fn count(&self, predicate: impl Fn(&AckedSend) -> bool) -> usize {
         self.acked_sends.lock().unwrap().iter().filter(|stored| predicate(stored)).count()
     }
+
+    fn slowest(&self, predicate: impl Fn(&AckedSend) -> bool) -> Duration {
+        let acked = self.acked_sends.lock().unwrap();
+        acked.iter().filter(|it| predicate(it)).map(|it| it.latency).max().unwrap()
+    }
 }
 
 /// Checks that all messages of a stream are stored, and those of a message group in order. Returns
@@ -86,7 +91,7 @@ async fn verify_and_count_duplicates(client: &Client, topic: &str, sent: u64) ->
     for records in read_topic(client, topic).await.into_values() {
         let mut last: BTreeMap<(Arc<str>, String), u64> = BTreeMap::new();
         for record in records {
-            let number = std::str::from_utf8(record.body()).unwrap().parse().unwrap();
+            let number = body_number(&record);
             *found.entry(number).or_default() += 1;
             let Some(group) = record.group() else { continue };
             let key = (Arc::clone(&record.queue().broker), group.to_owned());
@@ -104,18 +109,16 @@ async fn verify_and_count_duplicates(client: &Client, topic: &str, sent: u64) ->
 #[test]
 fn a_killed_broker_loses_no_message_and_blocks_no_producer() {
     let rate = ringmq_tests::rounds("RINGMQ_KILLED_RATE", 1000, 10_000);
-    let directory = tempfile::tempdir().unwrap();
-    let mut cluster = TestCluster::from_brokers(directory.path(), &["broker-a", "broker-b"], &[])
-        .with_fixed_ports();
-    let runtime = TestRuntime::new();
+    let cluster = Cluster::builder().brokers(&["broker-a", "broker-b"]).start();
+    let runtime = cluster.runtime();
     let build = async |client: &Client, name: &str, timeout, idempotent| {
         let producer = client.producer(name).timeout(timeout).idempotent(idempotent);
         producer.build().await.unwrap()
     };
     let (client, plain, once, short_timeout) = runtime.block_on(async {
-        let client = cluster.client().await;
+        let client = cluster.new_client().await;
         for topic in ["plain", "once", "hasty"] {
-            client.admin().create_topic(TopicSpec::new(topic).queues(2)).await.unwrap();
+            create_topic(&client, topic, 2).await;
             wait_for_topic(&client, topic).await;
         }
         let plain = build(&client, "plain", WAIT_TIMEOUT, false).await;
@@ -144,7 +147,7 @@ fn a_killed_broker_loses_no_message_and_blocks_no_producer() {
     }
 
     // Freeze the broker first, so that these sends are certainly in flight when it is killed.
-    cluster.broker().freeze();
+    cluster.broker("broker-a").freeze();
     let in_flight = runtime.block_on(async {
         let queue = Queue::new("hasty", "broker-a", 0);
         let message = || Message::new("hasty", "lost").queue(queue.clone());
@@ -152,7 +155,7 @@ fn a_killed_broker_loses_no_message_and_blocks_no_producer() {
         let idempotent = idempotent.enqueue(message()).await.unwrap();
         [idempotent, ordered.enqueue(message()).await.unwrap()]
     });
-    cluster.kill_broker(0);
+    cluster.broker("broker-a").kill();
     let killed_at = Instant::now();
     // Both streams go on before the broker is back.
     for stream in &streams {
@@ -166,16 +169,8 @@ fn a_killed_broker_loses_no_message_and_blocks_no_producer() {
         let error = runtime.block_on(delivery).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Unknown, "{error}");
     }
-    let slowest = {
-        let stored = to_plain.acked_sends.lock().unwrap();
-        stored
-            .iter()
-            .filter(|stored| stored.sent_at > killed_at)
-            .map(|stored| stored.latency)
-            .max()
-            .unwrap()
-    };
-    cluster.restart(0);
+    let slowest = to_plain.slowest(|stored| stored.sent_at > killed_at);
+    cluster.broker("broker-a").start();
     streams.iter().for_each(|stream| stream.should_stop.store(true, Ordering::Relaxed));
     runtime.block_on(async {
         let [sent_plain, sent_once] = sending;
@@ -199,16 +194,10 @@ fn a_killed_broker_loses_no_message_and_blocks_no_producer() {
 /// is not.
 #[test]
 fn a_rolling_restart_loses_nothing_and_blocks_no_producer() {
-    let directory = tempfile::tempdir().unwrap();
-    let mut cluster = TestCluster::from_brokers(directory.path(), &["broker-a", "broker-b"], &[])
-        .with_fixed_ports();
-    let runtime = TestRuntime::new();
-    let (client, producer) = runtime.block_on(async {
-        let client = cluster.client().await;
-        client.admin().create_topic(TopicSpec::new("orders").queues(2)).await.unwrap();
-        let producer = client.producer("p").timeout(WAIT_TIMEOUT).build().await.unwrap();
-        (client, producer)
-    });
+    let cluster = Cluster::builder().brokers(&["broker-a", "broker-b"]).topic("orders", 2).start();
+    let runtime = cluster.runtime();
+    let client = runtime.block_on(cluster.new_client());
+    let producer = runtime.block_on(client.producer("p").timeout(WAIT_TIMEOUT).build()).unwrap();
     let stream = FixedRateSender::default();
     let admin = client.admin();
     let sending = runtime.spawn(stream.clone().send_until_stopped(producer, "orders", 1000, false));
@@ -219,13 +208,11 @@ fn a_rolling_restart_loses_nothing_and_blocks_no_producer() {
         });
     };
     wait_for_traffic("broker-a");
-    for (number, name) in ["broker-a", "broker-b"].into_iter().enumerate() {
-        let is_drained = number == 0;
+    for (name, is_drained) in [("broker-a", true), ("broker-b", false)] {
         if is_drained {
             runtime.block_on(admin.drain(name)).unwrap();
         }
-        cluster.stop_broker(number);
-        cluster.restart(number);
+        cluster.broker(name).stop_and_restart();
         if is_drained {
             runtime.block_on(until_ok("undrain", async || admin.undrain(name).await));
         }
@@ -233,8 +220,7 @@ fn a_rolling_restart_loses_nothing_and_blocks_no_producer() {
     }
     stream.should_stop.store(true, Ordering::Relaxed);
     let sent = runtime.block_on(sending).unwrap();
-    let slowest =
-        stream.acked_sends.lock().unwrap().iter().map(|stored| stored.latency).max().unwrap();
+    let slowest = stream.slowest(|_| true);
     let duplicates = runtime.block_on(verify_and_count_duplicates(&client, "orders", sent));
     runtime.block_on(client.shutdown(WAIT_TIMEOUT)).unwrap();
     ringmq_tests::print_uncaptured(format_args!(

@@ -5,7 +5,7 @@ mod bad_luck;
 mod crashes;
 mod data_directories;
 mod fields;
-pub(crate) mod fixed_topics;
+mod fixed_topics;
 mod frozen;
 mod groups;
 mod growth;

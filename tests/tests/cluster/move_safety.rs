@@ -2,15 +2,15 @@
 #![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use super::queue_moves::{
-    begin_move, move_to, queue_hosts, send_orders, start_move_cluster, stored_records,
+    add_slave, begin_move, move_to, queue_hosts, send_orders, start_move_cluster, stored_records,
     wait_for_moves,
 };
 use ringmq::{Client, Message, MessageType, Queue, TopicSpec};
-use ringmq_tests::cli::{json, ringmq};
+use ringmq_test_kit::messages::{
+    queue_bounds, read_topic, send_all, send_bodies, send_messages, wait_for_topic,
+};
+use ringmq_test_kit::{Cluster, eventually, eventually_ok, until};
 use ringmq_tests::corruption;
-use ringmq_tests::server::BrokerOptions;
-use ringmq_tests::test_cluster::{TestCluster, queue_bounds, read_topic, send_all};
-use ringmq_tests::wait::{eventually, eventually_ok, until};
 use std::collections::BTreeSet;
 
 const SMALL_SEGMENTS: [&str; 5] = [
@@ -22,32 +22,17 @@ const SMALL_SEGMENTS: [&str; 5] = [
 ];
 
 /// Starts two brokers with small segments: `a` has one shard and `b` has two.
-fn start_small_cluster() -> TestCluster {
-    let directory = tempfile::tempdir().unwrap();
-    let mut cluster =
-        TestCluster::without_brokers(directory.path(), &["names"]).with_temp_dir(directory);
-    for (name, shards) in [("a", 1), ("b", 2)] {
-        cluster
-            .add_broker(BrokerOptions { shards, ..cluster.broker_options(name, &SMALL_SEGMENTS) });
-    }
-    cluster.run(async |_| ());
+fn start_small_cluster() -> Cluster {
+    let cluster = Cluster::builder().brokers(&["a", "b"]).broker_flags(&SMALL_SEGMENTS).build();
+    cluster.broker("a").set_flag("--shards", 1);
+    cluster.start_all();
     cluster
-}
-
-pub(super) fn run_ok(cluster: &TestCluster, line: &str) {
-    let output = ringmq(&cluster.namesrv(), line);
-    assert_eq!(output.code, Some(0), "{line}: {output:?}");
-}
-
-pub(super) fn assert_rejected(cluster: &TestCluster, line: &str, reason: &str) {
-    let output = ringmq(&cluster.namesrv(), line);
-    assert!(output.code == Some(1) && output.stderr.contains(reason), "{line}: {output:?}");
 }
 
 /// Sends messages of about 4 KiB, which are too small to be compressed.
 async fn fill(client: &Client, queue: &Queue, count: usize) {
     let message = Message::new(&*queue.topic, vec![7; 3900]).key("filler").queue(queue.clone());
-    send_all(&client.producer("shop").build().await.unwrap(), vec![message; count]).await;
+    send_messages(client, vec![message; count]).await;
 }
 
 /// Writes to a queue until all that it holds at this moment has expired.
@@ -64,11 +49,11 @@ async fn fill_until_expired(client: &Client, queue: &Queue) {
 fn a_size_limit_applies_to_the_total_of_all_shards() {
     const LIMIT_MESSAGES: u64 = 1536;
     let cluster = start_small_cluster();
-    run_ok(&cluster, "topic create t --queues 2 --broker a --retention-bytes 6MiB");
-    run_ok(&cluster, "topic create brief --queues 2 --broker b --retention 1s");
+    cluster.cli("topic create t --queues 2 --broker a --retention-bytes 6MiB").succeeds();
+    cluster.cli("topic create brief --queues 2 --broker b --retention 1s").succeeds();
     let queues = [0, 1].map(|id| Queue::new("t", "a", id));
     cluster.run(async |client| fill(&client, &queues[0], 1400).await);
-    run_ok(&cluster, "cluster retire a --yes");
+    cluster.cli("cluster retire a --yes").succeeds();
     cluster.run(async |client| {
         let [first, second] = [0, 1].map(|id| Queue::new("brief", "b", id));
         let retention = async || {
@@ -90,27 +75,21 @@ fn a_size_limit_applies_to_the_total_of_all_shards() {
 #[test]
 fn a_switch_waits_for_the_replicas_of_its_target() {
     let mut cluster = start_move_cluster(&[]);
-    cluster.add_broker(cluster.broker_options("c", &["--role=sync_master"]));
-    let master = format!("--master={}", cluster.broker_at(2).address());
-    let slave = cluster.broker_options("c", &["--role=slave", "--broker-id=1", &master]);
-    cluster.add_broker(BrokerOptions { data_dir: cluster.directory().join("slave"), ..slave });
-    eventually("the slave is in sync", || {
-        ringmq(&cluster.namesrv(), "cluster retire a --to c --dry-run").code == Some(0)
-    });
-    run_ok(&cluster, "config set a move_rate=1");
-    let client = cluster.runtime().block_on(cluster.connect());
-    cluster.runtime().block_on(async {
+    cluster.add_broker("c", &["--role=sync_master"]);
+    add_slave(&mut cluster, "c", &[]);
+    // There is a plan once the slave is in sync.
+    cluster.cli("cluster retire a --to c --dry-run").eventually_succeeds();
+    cluster.cli("config set a move_rate=1").succeeds();
+    let client = cluster.block_on(cluster.connect());
+    cluster.block_on(async {
         send_orders(&client, 0..70).await;
         begin_move(&client, "c").await;
     });
-    cluster.kill_broker(3);
+    cluster.replicas("c")[1].kill();
     // The conditions of the move are in the source's log, so they survive its restart.
-    cluster.kill_broker(0);
-    cluster.restart(0);
-    eventually("the copy continues", || {
-        ringmq(&cluster.namesrv(), "config set a move_rate=0").code == Some(0)
-    });
-    cluster.runtime().block_on(async {
+    cluster.broker("a").kill_and_restart();
+    cluster.cli("config set a move_rate=0").eventually_succeeds();
+    cluster.block_on(async {
         until("both moves wait", async || {
             let moves = client.admin().moves().await.unwrap_or_default();
             let reasons = moves.into_iter().flat_map(|it| it.waits_for);
@@ -120,23 +99,22 @@ fn a_switch_waits_for_the_replicas_of_its_target() {
         send_orders(&client, 70..77).await;
         assert_eq!(queue_hosts(&client).await, ["a", "a"]);
     });
-    assert_rejected(&cluster, "cluster retire a --to c --yes", "--force accepts this");
-    run_ok(&cluster, "cluster retire a --to c --yes --force");
-    assert_eq!(cluster.runtime().block_on(stored_records(&client, "orders")).len(), 77);
+    cluster.cli("cluster retire a --to c --yes").fails_with(1, "--force accepts this");
+    cluster.cli("cluster retire a --to c --yes --force").succeeds();
+    assert_eq!(cluster.block_on(stored_records(&client, "orders")).len(), 77);
 }
 
 #[test]
 fn a_plan_names_a_weaker_flush_and_stays_in_its_cluster() {
     let mut cluster = start_move_cluster(&["--flush=async"]);
-    cluster.add_broker(cluster.broker_options("stranger", &["--cluster=other"]));
-    eventually_ok("the other cluster is named", || {
-        let output = ringmq(&cluster.namesrv(), "cluster retire a --to stranger --yes --force");
+    cluster.add_broker("stranger", &["--cluster=other"]);
+    cluster.cli("cluster retire a --to stranger --yes --force").eventually(|output| {
         assert_ne!(output.code, Some(0));
-        output.stderr.contains("queues stay in their cluster").then_some(()).ok_or(output.stderr)
+        output.stderr.contains("queues stay in their cluster")
     });
-    assert_rejected(&cluster, "cluster retire a --yes", "broker b flushes orders asynchronously");
+    cluster.cli("cluster retire a --yes").fails_with(1, "broker b flushes orders asynchronously");
     for line in ["retire a", "rebalance --topic orders"] {
-        let plan = json(&cluster.namesrv(), &format!("cluster {line} --dry-run --force"));
+        let plan = cluster.cli(&format!("cluster {line} --dry-run --force")).json();
         let moves = plan["plan"]["moves"].as_array().unwrap();
         assert!(!moves.is_empty() && moves.iter().all(|it| it["to"] == "b"), "{plan}");
     }
@@ -144,9 +122,9 @@ fn a_plan_names_a_weaker_flush_and_stays_in_its_cluster() {
 
 #[test]
 fn a_creation_can_be_repeated_after_its_broker_is_retired() {
-    let mut cluster = start_move_cluster(&[]);
-    run_ok(&cluster, "cluster retire a --yes");
-    cluster.stop_broker(0);
+    let cluster = start_move_cluster(&[]);
+    cluster.cli("cluster retire a --yes").succeeds();
+    cluster.broker("a").stop();
     cluster.run(async |client| {
         let spec = TopicSpec::new("orders").queues(2).message_type(MessageType::Unspecified);
         for spec in [spec.clone().on_broker("a"), spec] {
@@ -159,44 +137,37 @@ fn a_creation_can_be_repeated_after_its_broker_is_retired() {
 #[test]
 fn a_corrupt_message_is_left_behind_only_with_accept_loss() {
     const MARK: &str = "the corrupt one";
-    let mut cluster = start_small_cluster();
-    run_ok(&cluster, "topic create t --queues 1 --broker a");
+    let cluster = start_small_cluster();
+    cluster.cli("topic create t --queues 1 --broker a").succeeds();
     let queue = Queue::new("t", "a", 0);
     cluster.run(async |client| {
         fill(&client, &queue, 9).await;
-        send_all(&client.producer("shop").build().await.unwrap(), [Message::new("t", MARK)]).await;
+        send_bodies(&client, "t", [MARK]).await;
         fill(&client, &queue, 590).await;
     });
-    cluster.stop_broker(0);
-    let (segment, _) =
-        &corruption::shard_files_with_used_len(&cluster.directory().join("a"), 0, ".log")[0];
-    let at =
-        std::fs::read(segment).unwrap().windows(MARK.len()).position(|it| it == MARK.as_bytes());
-    corruption::flip_bit(segment, 8 * at.unwrap() as u64);
-    cluster.start(0);
-    cluster.run(async |client| ringmq_tests::test_cluster::wait_for_topic(&client, "t").await);
+    cluster.broker("a").stop();
+    let segments =
+        corruption::shard_files_with_used_len(&cluster.broker("a").directory(), 0, ".log");
+    corruption::flip_bit_in(&segments[0].0, MARK.as_bytes());
+    cluster.broker("a").start();
+    cluster.run(async |client| wait_for_topic(&client, "t").await);
     let loss = "broker a has corrupt messages in t/a/0: 1 from offset 9";
     for line in ["cluster retire a --yes", "cluster retire a --yes --force"] {
-        assert_rejected(&cluster, line, loss);
+        cluster.cli(line).fails_with(1, loss);
     }
-    run_ok(&cluster, "cluster retire a --yes --accept-loss");
-    assert!(
-        cluster
-            .take_broker(0)
-            .kill_and_read_log()
-            .contains(&format!("{loss}; the move skips them"))
-    );
-    cluster.kill_broker(1);
-    cluster.restart(1);
+    cluster.cli("cluster retire a --yes --accept-loss").succeeds();
+    let log = cluster.broker("a").kill_and_read_log();
+    assert!(log.contains(&format!("{loss}; the move skips them")), "{log}");
+    cluster.broker("b").kill_and_restart();
     let read = cluster.run(async |client| read_topic(&client, "t").await);
     assert!(read[&0].iter().map(|it| it.offset()).eq((0..9).chain(10..600)));
 }
 
 #[test]
 fn deleted_keys_stay_deleted_when_retention_overtakes_a_copy() {
-    let mut cluster = start_small_cluster();
-    run_ok(&cluster, "topic create t --queues 1 --broker a --latest-per-key --retention 1s");
-    run_ok(&cluster, "config set a move_rate=1");
+    let cluster = start_small_cluster();
+    cluster.cli("topic create t --queues 1 --broker a --latest-per-key --retention 1s").succeeds();
+    cluster.cli("config set a move_rate=1").succeeds();
     let queue = Queue::new("t", "a", 0);
     let keys = async |client: &Client| {
         let records = read_topic(client, "t").await.into_values().flatten();
@@ -205,8 +176,8 @@ fn deleted_keys_stay_deleted_when_retention_overtakes_a_copy() {
     cluster.run(async |client| {
         let producer = client.producer("shop").build().await.unwrap();
         send_all(&producer, ["kept", "deleted"].map(|key| Message::new("t", "1").key(key))).await;
-        run_ok(&cluster, "cluster retire a --no-wait --yes");
-        let copied = || cluster.broker_at(1).metric("ringmq_moved_in_bytes_total");
+        cluster.cli("cluster retire a --no-wait --yes").succeeds();
+        let copied = || cluster.broker("b").metric("ringmq_moved_in_bytes_total");
         until("both keys are copied", async || copied() > 0.0).await;
         send_all(&producer, [Message::new("t", "").key("deleted")]).await;
         until("the tombstone expires", async || {
@@ -215,10 +186,9 @@ fn deleted_keys_stay_deleted_when_retention_overtakes_a_copy() {
         })
         .await;
     });
-    run_ok(&cluster, "config set a move_rate=0");
+    cluster.cli("config set a move_rate=0").succeeds();
     cluster.run(async |client| wait_for_moves(&client).await);
-    cluster.kill_broker(1);
-    cluster.restart(1);
+    cluster.broker("b").kill_and_restart();
     cluster.run(async |client| {
         fill(&client, &queue, 1).await;
         fill_until_expired(&client, &queue).await;
@@ -233,10 +203,10 @@ fn deleted_keys_stay_deleted_when_retention_overtakes_a_copy() {
 #[test]
 fn delayed_messages_count_only_where_their_queue_is() {
     let cluster = start_move_cluster(&[]);
-    run_ok(&cluster, "topic produce orders --count 8 --delay 1h");
+    cluster.cli("topic produce orders --count 8 --delay 1h").succeeds();
     cluster.run(async |client| move_to(&client, "b").await);
     eventually("the metric follows them", || {
-        [0, 1].map(|at| cluster.broker_at(at).metric("ringmq_timers_pending") as u64) == [0, 8]
+        ["a", "b"].map(|it| cluster.broker(it).metric("ringmq_timers_pending") as u64) == [0, 8]
     });
 }
 
@@ -244,10 +214,10 @@ fn delayed_messages_count_only_where_their_queue_is() {
 fn a_retirement_with_a_failed_shard_advises_a_salvage() {
     let cluster = start_move_cluster(&[]);
     cluster.run(async |client| send_orders(&client, 0..7).await);
-    corruption::wipe(&cluster.directory().join("a/shard-0001"));
+    corruption::wipe(&cluster.broker("a").directory().join("shard-0001"));
     eventually_ok("the shard fails", || {
-        ringmq(&cluster.namesrv(), "topic produce orders --count 2 --timeout 1s");
-        let output = ringmq(&cluster.namesrv(), "cluster retire a --dry-run --force --accept-loss");
+        cluster.cli("topic produce orders --count 2 --timeout 1s").output();
+        let output = cluster.cli("cluster retire a --dry-run --force --accept-loss").output();
         (output.code == Some(1) && output.stderr.contains("log salvage"))
             .then_some(())
             .ok_or(output.stderr)

@@ -5,23 +5,19 @@
 use ringmq::{
     Client, ConsumeFrom, Filter, Message, MissedCause, Producer, PullConsumer, Queue, TopicSpec,
 };
-use ringmq_tests::durability::restart_broker_when_unlocked;
-use ringmq_tests::server::{BrokerOptions, WAIT_TIMEOUT, binary, start_namesrv, start_namesrv_at};
-use ringmq_tests::test_cluster::{queue_bounds, send_all, wait_for_brokers, wait_for_topic};
-use ringmq_tests::wait::{eventually, until_ok};
+use ringmq_test_kit::messages::{
+    body_text, create_topic, queue_bounds, send_all, wait_for_brokers, wait_for_topic,
+};
+use ringmq_test_kit::{Cluster, TestServer, WAIT_TIMEOUT, eventually, until, until_ok};
+use ringmq_tests::corruption::{copy_directory, move_directory};
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
-use std::path::Path;
-use std::process::Command;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
 const SHORT_TIMEOUT: Duration = Duration::from_millis(300);
 
-fn broker_options(name: &str, directory: &Path, namesrv: SocketAddr) -> BrokerOptions {
-    let mut options = BrokerOptions::new(name, &directory.join(name));
-    (options.namesrv, options.shards) = (vec![namesrv], 1);
-    options
+fn start_cluster(brokers: &[&str], shards: &str) -> Cluster {
+    Cluster::builder().brokers(brokers).broker_flags(&["--shards", shards]).start()
 }
 
 async fn start_consumer(client: &Client, group: &str, topic: &str) -> PullConsumer {
@@ -31,13 +27,12 @@ async fn start_consumer(client: &Client, group: &str, topic: &str) -> PullConsum
 
 /// Polls until `count` messages have arrived, and returns their bodies.
 async fn poll_bodies(consumer: &mut PullConsumer, count: usize) -> Vec<String> {
-    let started = Instant::now();
     let mut bodies = Vec::new();
-    while bodies.len() < count {
-        assert!(started.elapsed() < WAIT_TIMEOUT, "{} of {count} messages came", bodies.len());
-        let records = consumer.poll(SHORT_TIMEOUT).await.unwrap();
-        bodies.extend(records.iter().map(|r| String::from_utf8(r.body().to_vec()).unwrap()));
-    }
+    until(&format!("{count} messages come"), async || {
+        bodies.extend(consumer.poll(SHORT_TIMEOUT).await.unwrap().iter().map(body_text));
+        bodies.len() >= count
+    })
+    .await;
     bodies
 }
 
@@ -67,15 +62,10 @@ fn messages_for(topic: &str, broker: &str, count: u64) -> impl Iterator<Item = M
 
 #[tokio::test(flavor = "multi_thread")]
 async fn brokers_that_swap_addresses_get_none_of_each_others_requests() {
-    let directory = tempfile::tempdir().unwrap();
-    let name_server = start_namesrv("names");
-    let at = name_server.address();
-    let mut a = broker_options("broker-a", directory.path(), at);
-    let mut b = broker_options("broker-b", directory.path(), at);
-    let running_a = a.start();
-    let running_b = b.start();
-    let client = Client::connect(at.to_string()).await.unwrap();
-    wait_for_brokers(&client, 2).await;
+    let cluster = start_cluster(&["broker-a", "broker-b"], "1");
+    let (a, b) = (cluster.broker("broker-a"), cluster.broker("broker-b"));
+    let name_server = &cluster.name_servers()[0];
+    let client = cluster.new_client().await;
     // Create the topics in opposite orders, so that their ids are swapped between the brokers.
     for (broker, topic) in [
         ("broker-a", "orders"),
@@ -87,25 +77,26 @@ async fn brokers_that_swap_addresses_get_none_of_each_others_requests() {
         client.admin().create_topic(spec).await.unwrap();
     }
     let producer = client.producer("shop").timeout(SHORT_TIMEOUT).build().await.unwrap();
-    send_all(
-        &producer,
-        messages_for("orders", "broker-a", 50).chain(messages_for("orders", "broker-b", 5)),
-    )
-    .await;
+    let messages =
+        messages_for("orders", "broker-a", 50).chain(messages_for("orders", "broker-b", 5));
+    send_all(&producer, messages).await;
     let mut consumer = start_consumer(&client, "billing", "orders").await;
     poll_bodies(&mut consumer, 55).await;
 
     // The name server is offline, so the client does not learn of the new addresses.
     name_server.kill();
-    (a.port, b.port) = (running_b.address().port(), running_a.address().port());
-    assert_eq!((running_a.terminate(), running_b.terminate()), (Some(0), Some(0)));
-    let _running = (restart_broker_when_unlocked(&a), restart_broker_when_unlocked(&b));
+    let swapped = [b.address(), a.address()];
+    cluster.brokers().for_each(TestServer::stop);
+    for (broker, address) in cluster.brokers().zip(swapped) {
+        broker.set_address(address);
+        broker.start();
+    }
     let error = consumer.commit().await.unwrap_err();
     assert!(error.is_retryable(), "{error}");
     let mut sent = 55;
     sent += count_acked_of_four_sends(&producer).await;
 
-    let _names = start_namesrv_at("names", at);
+    name_server.start();
     retry_transient("commit", async || consumer.commit().await).await;
     let _more =
         retry_transient("send", async || producer.send(Message::new("orders", "more")).await).await;
@@ -137,15 +128,10 @@ async fn count_acked_of_four_sends(producer: &Producer) -> u64 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restored_broker_delivers_every_new_message_and_reuses_no_topic_id() {
-    let directory = tempfile::tempdir().unwrap();
-    let name_server = start_namesrv("names");
-    let mut a = broker_options("broker-a", directory.path(), name_server.address());
-    let backup = directory.path().join("copy");
-    let running = a.start();
-    a.port = running.address().port();
-    let client = Client::connect(name_server.address().to_string()).await.unwrap();
-    wait_for_brokers(&client, 1).await;
-    client.admin().create_topic(TopicSpec::new("orders").queues(1)).await.unwrap();
+    let cluster = start_cluster(&["broker-a"], "1");
+    let (broker, backup) = (cluster.first_broker(), cluster.directory().join("copy"));
+    let client = cluster.new_client().await;
+    create_topic(&client, "orders", 1).await;
     let producer = client.producer("shop").timeout(Duration::from_secs(30)).build().await.unwrap();
     send_all(&producer, messages_for("orders", "broker-a", 10)).await;
     let missed = Arc::new(Mutex::new(Vec::new()));
@@ -156,24 +142,23 @@ async fn a_restored_broker_delivers_every_new_message_and_reuses_no_topic_id() {
     poll_bodies(&mut consumer, 10).await;
     consumer.commit().await.unwrap();
 
-    assert_eq!(running.terminate(), Some(0));
-    copy_directory(&a.data_dir, &backup);
-    let running = restart_broker_when_unlocked(&a);
+    broker.stop();
+    copy_directory(&broker.directory(), &backup);
+    broker.start();
     let started = SystemTime::now();
     wait_for_topic(&client, "orders").await;
-    client.admin().create_topic(TopicSpec::new("invoices").queues(1)).await.unwrap();
+    create_topic(&client, "invoices", 1).await;
     let before = client.admin().route("invoices").await.unwrap();
     send_all(&producer, messages_for("orders", "broker-a", 30)).await;
     poll_bodies(&mut consumer, 30).await;
     consumer.commit().await.unwrap();
 
-    running.kill();
-    std::fs::remove_dir_all(&a.data_dir).unwrap();
-    std::fs::rename(&backup, &a.data_dir).unwrap();
+    broker.kill();
+    move_directory(&backup, &broker.directory());
     // Topic ids derive from the broker's start time in seconds, so let more seconds pass than
     // topics were created.
     tokio::time::sleep(Duration::from_secs(5).saturating_sub(started.elapsed().unwrap())).await;
-    let running = restart_broker_when_unlocked(&a);
+    broker.start();
     wait_for_topic(&client, "orders").await;
     let new = (0..25).map(|n| Message::new("orders", format!("new {n}")));
     send_all(&producer, new).await;
@@ -188,9 +173,9 @@ async fn a_restored_broker_delivers_every_new_message_and_reuses_no_topic_id() {
     let reports = missed.lock().unwrap().clone();
     assert_eq!(reports.len(), 1, "{reports:?}");
     assert_eq!((reports[0].offsets.clone(), reports[0].cause), (10..40, MissedCause::Lost));
-    let reported = || running.metric("ringmq_queues_set_back_total") >= 1.0;
+    let reported = || broker.metric("ringmq_queues_set_back_total") >= 1.0;
     eventually("the broker reports it", reported);
-    client.admin().create_topic(TopicSpec::new("refunds").queues(1)).await.unwrap();
+    create_topic(&client, "refunds", 1).await;
     let after = client.admin().route("refunds").await.unwrap();
     assert_ne!(after.brokers[0].topic_id, before.brokers[0].topic_id);
     consumer.close(SHORT_TIMEOUT).await.unwrap();
@@ -208,16 +193,10 @@ async fn wait_for_all_queues(consumer: &mut PullConsumer) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_queue_of_a_restored_backup_is_reported_at_its_first_start() {
-    let directory = tempfile::tempdir().unwrap();
-    let name_server = start_namesrv("names");
-    let mut a = broker_options("broker-a", directory.path(), name_server.address());
-    a.shards = 2;
-    let backup = directory.path().join("copy");
-    let running = a.start();
-    a.port = running.address().port();
-    let client = Client::connect(name_server.address().to_string()).await.unwrap();
-    wait_for_brokers(&client, 1).await;
-    client.admin().create_topic(TopicSpec::new("orders").queues(8)).await.unwrap();
+    let cluster = start_cluster(&["broker-a"], "2");
+    let (broker, backup) = (cluster.first_broker(), cluster.directory().join("copy"));
+    let client = cluster.new_client().await;
+    create_topic(&client, "orders", 8).await;
     let producer = client.producer("shop").timeout(Duration::from_secs(30)).build().await.unwrap();
     let to_each = || {
         let to = |n: u32| Message::new("orders", "one").queue(Queue::new("orders", "broker-a", n));
@@ -229,10 +208,10 @@ async fn every_queue_of_a_restored_backup_is_reported_at_its_first_start() {
         wait_for_all_queues(&mut consumer).await;
         consumers.push(consumer);
     }
-    assert_eq!(running.terminate(), Some(0));
-    copy_directory(&a.data_dir, &backup);
+    broker.stop();
+    copy_directory(&broker.directory(), &backup);
 
-    let running = restart_broker_when_unlocked(&a);
+    broker.start();
     wait_for_topic(&client, "orders").await;
     // The queues go to another member and come back: the backup knows nothing of that.
     let mut other = start_consumer(&client, "billing", "orders").await;
@@ -254,32 +233,16 @@ async fn every_queue_of_a_restored_backup_is_reported_at_its_first_start() {
             consumer.pause(&queue);
         }
     }
-    assert_eq!(running.terminate(), Some(0));
-    std::fs::remove_dir_all(&a.data_dir).unwrap();
-    std::fs::rename(&backup, &a.data_dir).unwrap();
+    broker.stop();
+    move_directory(&backup, &broker.directory());
 
-    let running = restart_broker_when_unlocked(&a);
-    let reported = || running.metric("ringmq_queues_set_back_total") >= 8.0;
+    broker.start();
+    let reported = || broker.metric("ringmq_queues_set_back_total") >= 8.0;
     eventually("each queue is reported", reported);
-    let mut status = Command::new(binary("ringmq"));
-    status.args(["cluster", "status", "--namesrv", &name_server.address().to_string()]);
-    let status = String::from_utf8(status.output().unwrap().stdout).unwrap();
+    let status = cluster.cli("cluster status").output().stdout;
     assert!(status.contains("lost the newest messages of 8 queues"), "{status}");
     for consumer in consumers {
         consumer.close(Duration::from_secs(5)).await.unwrap();
     }
     client.shutdown(Duration::from_secs(5)).await.unwrap();
-}
-
-fn copy_directory(from: &Path, to: &Path) {
-    std::fs::create_dir_all(to).unwrap();
-    for entry in std::fs::read_dir(from).unwrap() {
-        let entry = entry.unwrap();
-        let from = entry.path();
-        let to = to.join(entry.file_name());
-        match entry.file_type().unwrap().is_dir() {
-            true => copy_directory(&from, &to),
-            false => drop(std::fs::copy(&from, &to).unwrap()),
-        }
-    }
 }

@@ -1,18 +1,17 @@
 //! Where clients and brokers find their name servers, and how they follow the changes.
 #![allow(clippy::unwrap_used)] // A panic here fails the test.
 
-use ringmq::{Client, ErrorKind, Message, TopicSpec};
-use ringmq_test_kit::cli::ringmq;
-use ringmq_test_kit::server::unshared_address;
-use ringmq_tests::runtime::TestRuntime;
-use ringmq_tests::server::{BrokerOptions, ServerProcess, WAIT_TIMEOUT, binary, start_namesrv};
-use ringmq_tests::test_cluster::{read_topic, wait_for_brokers};
-use ringmq_tests::wait::{eventually, eventually_ok};
+use ringmq::{Client, ErrorKind, Message};
+use ringmq_test_kit::messages::{create_topic, send_bodies, stored_bodies, wait_for_brokers};
+use ringmq_test_kit::{
+    Cluster, CommandOutput, ServerProcess, TestRuntime, TestServer, WAIT_TIMEOUT, binary,
+    eventually, unshared_address, until,
+};
 use std::collections::BTreeSet;
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
-use std::process::{Child, Command, Output, Stdio};
+use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -46,8 +45,8 @@ impl DiscoveryServer {
         web
     }
 
-    fn start_with_name_servers(servers: &[&ServerProcess]) -> DiscoveryServer {
-        DiscoveryServer::start(&http_response("200 OK", &address_list(servers)))
+    fn start_with_name_server(server: &TestServer) -> DiscoveryServer {
+        DiscoveryServer::start(&response_naming(server))
     }
 
     fn set_response(&self, response: &str) {
@@ -64,11 +63,10 @@ impl DiscoveryServer {
         eventually("the web server is asked", || self.requests.load(Ordering::Relaxed) >= goal);
     }
 
-    /// Options for a broker that gets its name servers from this web server.
-    fn broker_options(&self, directory: &Path) -> BrokerOptions {
-        BrokerOptions::new("broker-a", directory)
-            .with_flag("--namesrv-url", &self.url())
-            .with_flag("--namesrv-poll", "50ms")
+    /// A broker that gets its name servers from this web server, and has yet to start.
+    fn broker(&self, directory: &Path) -> TestServer {
+        let flags = ["--namesrv-url", &self.url(), "--namesrv-poll=50ms"];
+        TestServer::broker("broker-a", directory).with_flags(&flags)
     }
 
     /// A client that gets its name servers from this web server.
@@ -87,43 +85,30 @@ fn serve(mut stream: TcpStream, response: &str) -> std::io::Result<()> {
     stream.write_all(response.as_bytes())
 }
 
+fn response_naming(name_server: &TestServer) -> String {
+    http_response("200 OK", &name_server.address().to_string())
+}
+
 fn http_response(status: &str, body: &str) -> String {
     format!("HTTP/1.1 {status}\r\nContent-Length: {}\r\n\r\n{body}", body.len())
 }
 
-fn address_list(servers: &[&ServerProcess]) -> String {
-    let addresses: Vec<String> = servers.iter().map(|s| s.address().to_string()).collect();
-    addresses.join(";")
-}
-
-/// Starts a name server that serves its metrics.
-fn namesrv_with_metrics(name: &str) -> ServerProcess {
-    let args = ["--listen=127.0.0.1:0", "--http-listen=127.0.0.1:0", "--name", name];
-    ServerProcess::start(name, "ringmq-namesrv", &args.map(str::to_owned))
-}
-
-/// A `topic consume --follow` process, which is killed when it is dropped.
-struct ConsumeFollowProcess(Child);
-
-impl Drop for ConsumeFollowProcess {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
+fn start_name_server(name: &str) -> TestServer {
+    TestServer::name_server(name).with_flags(&["--http-listen=127.0.0.1:0"]).started()
 }
 
 /// promise: ack-is-durable.
 #[test]
 fn clients_and_brokers_follow_a_web_server_to_other_name_servers_and_lose_nothing() {
     let directory = tempfile::tempdir().unwrap();
-    let [first, second] = ["first", "second"].map(namesrv_with_metrics);
-    let web = DiscoveryServer::start_with_name_servers(&[&first]);
-    let broker = web.broker_options(directory.path()).start();
+    let [first, second] = ["first", "second"].map(start_name_server);
+    let web = DiscoveryServer::start_with_name_server(&first);
+    let broker = web.broker(directory.path()).started();
     let runtime = TestRuntime::new();
     let client = runtime.block_on(async {
         let client = web.client().await;
         wait_for_brokers(&client, 1).await;
-        client.admin().create_topic(TopicSpec::new("t").queues(2)).await.unwrap();
+        create_topic(&client, "t", 2).await;
         client
     });
     let producer = runtime.block_on(client.producer("p").timeout(WAIT_TIMEOUT).build()).unwrap();
@@ -138,57 +123,47 @@ fn clients_and_brokers_follow_a_web_server_to_other_name_servers_and_lose_nothin
         }
         sent
     });
-    web.set_response(&http_response("200 OK", &address_list(&[&second])));
+    web.set_response(&response_naming(&second));
     let connections = |server: &ServerProcess| server.metric("ringmq_namesrv_connections");
     eventually("everybody has left the first", || connections(&first) == 0.0);
     assert_eq!(broker.metric("ringmq_namesrv_links"), 1.0);
     first.kill();
     runtime.block_on(async {
         // Only a name server can say where a new topic is.
-        client.admin().create_topic(TopicSpec::new("new").queues(1)).await.unwrap();
+        create_topic(&client, "new", 1).await;
         let producer = client.producer("new").timeout(WAIT_TIMEOUT).build().await.unwrap();
         let _ = producer.send(Message::new("new", "x")).await.unwrap();
         stop.store(true, Ordering::Relaxed);
         let sent = sending.await.unwrap();
-        let read = read_topic(&client, "t").await;
-        let bodies =
-            read.values().flatten().map(|r| String::from_utf8_lossy(r.body()).into_owned());
-        assert_eq!(bodies.collect::<BTreeSet<_>>(), sent);
+        assert_eq!(BTreeSet::from_iter(stored_bodies(&client, "t").await), sent);
         client.shutdown(WAIT_TIMEOUT).await.unwrap();
     });
-    assert_eq!(broker.terminate(), Some(0));
+    broker.stop();
 }
 
 #[test]
 fn a_web_server_without_a_usable_response_changes_nothing_and_is_logged_once() {
     let directory = tempfile::tempdir().unwrap();
-    let name_server = start_namesrv("names");
-    let web = DiscoveryServer::start_with_name_servers(&[&name_server]);
-    let broker = web.broker_options(directory.path()).start();
+    let name_server = start_name_server("names");
+    let web = DiscoveryServer::start_with_name_server(&name_server);
+    let broker = web.broker(directory.path()).started();
     let runtime = TestRuntime::new();
     let client = runtime.block_on(async {
         let client = web.client().await;
         wait_for_brokers(&client, 1).await;
-        client.admin().create_topic(TopicSpec::new("t").queues(1)).await.unwrap();
-        let producer = client.producer("p").build().await.unwrap();
-        let _ = producer.send(Message::new("t", "hello")).await.unwrap();
+        create_topic(&client, "t", 1).await;
+        send_bodies(&client, "t", ["hello"]).await;
         client
     });
-    let follower = Command::new(binary("ringmq"))
-        .args(["-v", "topic", "consume", "t", "--follow", "--from", "first"])
-        .env_remove("NAMESRV_ADDR")
-        .env("XDG_CONFIG_HOME", directory.path())
-        .env("RINGMQ_NAMESRV_URL", web.url())
-        .env("RINGMQ_NAMESRV_POLL", "50ms")
-        .env_remove("RINGMQ_LOG")
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn();
-    let mut follower = ConsumeFollowProcess(follower.unwrap());
-    let mut line = String::new();
-    let mut messages = BufReader::new(follower.0.stdout.take().unwrap());
-    assert!(messages.read_line(&mut line).unwrap() > 0, "it ended before it had a message");
-    let mut log = BufReader::new(follower.0.stderr.take().unwrap());
+    // The kit sets `RINGMQ_LOG`, with which `-v` would have no effect.
+    let mut command = Command::new("env");
+    command.args(["-u", "RINGMQ_LOG", "-u", "NAMESRV_ADDR"]).arg(binary("ringmq"));
+    command.args(["-v", "topic", "consume", "t", "--follow", "--from", "first"]);
+    command.env("XDG_CONFIG_HOME", directory.path());
+    command.env("RINGMQ_NAMESRV_URL", web.url()).env("RINGMQ_NAMESRV_POLL", "50ms");
+    let follower = ServerProcess::spawn("follower", command).unwrap();
+    follower.wait_for_output("hello");
+    let first_failure = "the known name servers stay in use: it returned 503";
     let useless = [
         http_response("503 Service Unavailable", "<html>Sorry</html>"),
         http_response("200 OK", "<html>Welcome</html>"),
@@ -199,32 +174,28 @@ fn a_web_server_without_a_usable_response_changes_nothing_and_is_logged_once() {
         web.set_response(response);
         // Wait until the `--follow` command has logged the first failure.
         if number == 0 {
-            while !line.contains("the known name servers stay in use: it returned 503") {
-                line.clear();
-                assert!(log.read_line(&mut line).unwrap() > 0, "it ended");
-            }
+            follower.wait_for_output(first_failure);
         }
         web.wait_for_requests(20);
         runtime.block_on(async {
             let topic = format!("t{number}");
-            client.admin().create_topic(TopicSpec::new(&topic).queues(1)).await.unwrap();
+            create_topic(&client, &topic, 1).await;
             assert!(client.admin().route(&topic).await.unwrap().brokers.len() == 1);
         });
         assert_eq!(broker.metric("ringmq_namesrv_links"), 1.0);
     }
-    follower.0.kill().unwrap();
-    let mut rest = String::new();
-    log.read_to_string(&mut rest).unwrap();
+    let log = follower.kill_and_read_log();
+    let (_, rest) = log.split_once(first_failure).unwrap();
     assert!(!rest.contains("stay in use"), "{rest}");
-    assert_eq!(broker.terminate(), Some(0));
+    broker.stop();
 }
 
 #[test]
 fn a_web_server_that_is_not_ready_is_waited_for_within_the_timeout() {
     let directory = tempfile::tempdir().unwrap();
-    let name_server = start_namesrv("names");
+    let name_server = start_name_server("names");
     let web = DiscoveryServer::start(&http_response("503 Service Unavailable", ""));
-    let broker = web.broker_options(directory.path()).start();
+    let broker = web.broker(directory.path()).started();
     let runtime = TestRuntime::new();
     let short_timeout = Client::builder(web.url()).connect_timeout(Duration::from_millis(500));
     let error = runtime.block_on(short_timeout.connect()).err().unwrap();
@@ -232,22 +203,16 @@ fn a_web_server_that_is_not_ready_is_waited_for_within_the_timeout() {
     let text = error.to_string();
     assert!(text.contains(&web.url()) && text.contains("503"), "{text}");
     runtime.block_on(async {
-        let connecting = web.client();
-        let waiting = tokio::task::spawn_blocking({
-            let requests = web.requests.clone();
-            move || {
-                let goal = requests.load(Ordering::Relaxed) + 5;
-                eventually("it is asked again", || requests.load(Ordering::Relaxed) >= goal);
-            }
-        });
         let ready = async {
-            waiting.await.unwrap();
-            web.set_response(&http_response("200 OK", &address_list(&[&name_server])));
+            let requests = || web.requests.load(Ordering::Relaxed);
+            let goal = requests() + 5;
+            until("it is asked again", async || requests() >= goal).await;
+            web.set_response(&response_naming(&name_server));
         };
-        let (client, ()) = tokio::join!(connecting, ready);
+        let (client, ()) = tokio::join!(web.client(), ready);
         wait_for_brokers(&client, 1).await;
     });
-    assert_eq!(broker.terminate(), Some(0));
+    broker.stop();
 }
 
 /// Runs a command with these optional sources of name servers: `NAMESRV_ADDR`, the client's file,
@@ -256,7 +221,7 @@ fn run_with_namesrv_sources(
     mut command: Command,
     directory: &Path,
     sources: [Option<&str>; 3],
-) -> Output {
+) -> CommandOutput {
     let [variable, file, url] = sources;
     command.env_remove("NAMESRV_ADDR").env_remove("RINGMQ_NAMESRV_URL");
     command.env("XDG_CONFIG_HOME", directory);
@@ -265,7 +230,7 @@ fn run_with_namesrv_sources(
     let path = directory.join("ringmq/client.toml");
     std::fs::create_dir_all(path.parent().unwrap()).unwrap();
     std::fs::write(path, file.map_or_else(String::new, |at| format!("namesrv = {at:?}"))).unwrap();
-    command.output().unwrap()
+    CommandOutput::capture(&mut command)
 }
 
 #[test]
@@ -273,13 +238,14 @@ fn the_command_line_takes_the_flag_then_the_environment_then_the_file_then_the_u
     let directory = tempfile::tempdir().unwrap();
     // Each name server has its own broker, whose name shows which source was used.
     let start = |name: &str| {
-        let names = start_namesrv(name);
-        let mut options = BrokerOptions::new(name, &directory.path().join(name));
-        (options.shards, options.namesrv) = (1, vec![names.address()]);
-        (names, options.start())
+        let names = start_name_server(name);
+        let broker = TestServer::broker(name, &directory.path().join(name));
+        broker.set_flag("--namesrv", names.address());
+        (names, broker.with_flags(&["--shards=1"]).started())
     };
     let servers = ["flag", "variable", "file", "url"].map(start);
-    let [flag, variable, file, url] = servers.each_ref().map(|(names, _)| address_list(&[names]));
+    let [flag, variable, file, url] =
+        servers.each_ref().map(|(names, _)| names.address().to_string());
     let web = DiscoveryServer::start(&http_response("200 OK", &url));
     let sources = [Some(variable.as_str()), Some(&file), Some(&web.url())];
     let source_used = |flag: Option<&str>, sources| {
@@ -287,8 +253,8 @@ fn the_command_line_takes_the_flag_then_the_environment_then_the_file_then_the_u
         command.args(flag.map(|flag| format!("--namesrv={flag}")));
         command.args(["--timeout=60s", "cluster", "brokers"]);
         let output = run_with_namesrv_sources(command, directory.path(), sources);
-        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-        let text = String::from_utf8(output.stdout).unwrap();
+        assert_eq!(output.code, Some(0), "{output:?}");
+        let text = output.stdout;
         let mut names = ["flag", "variable", "file", "url"].into_iter();
         names.find(|name| text.contains(&format!(" {name} "))).unwrap_or_else(|| panic!("{text}"))
     };
@@ -315,23 +281,22 @@ fn a_program_finds_its_name_servers_where_the_command_line_does() {
         return;
     }
     let directory = tempfile::tempdir().unwrap();
-    let name_server = start_namesrv("names");
-    let here = address_list(&[&name_server]);
-    let web = DiscoveryServer::start_with_name_servers(&[&name_server]);
+    let name_server = start_name_server("names");
+    let here = name_server.address().to_string();
+    let web = DiscoveryServer::start_with_name_server(&name_server);
     let output_with = |sources| {
         let mut command = Command::new(std::env::current_exe().unwrap());
         let test =
             "cluster::name_servers::a_program_finds_its_name_servers_where_the_command_line_does";
         command.args([test, "--exact", "--nocapture"]).env(CHILD_ENV_VAR, "1");
-        String::from_utf8(run_with_namesrv_sources(command, directory.path(), sources).stdout)
-            .unwrap()
+        run_with_namesrv_sources(command, directory.path(), sources).stdout
     };
     let wrong = Some("nowhere");
     for (sources, expected) in [
         ([Some(here.as_str()), wrong, wrong], "connected"),
         ([None, Some(&here), wrong], "connected"),
         ([Some(""), None, Some(&web.url())], "connected"),
-        ([None, None, Some("https://127.0.0.1/")], "TLS"),
+        ([None, None, Some(&format!("https://{}/", web.address))], "TLS"),
         ([None, None, wrong], "RINGMQ_NAMESRV_URL"),
         ([None, None, None], "NAMESRV_ADDR is not set"),
     ] {
@@ -353,8 +318,7 @@ fn a_broker_takes_the_flag_then_the_environment_then_the_file_then_the_url() {
             command.env_remove(key);
         }
         command.arg("--config").arg(&file).args(args).arg("--print-config");
-        let output = command.envs(variables.iter().copied()).output().unwrap();
-        let text = String::from_utf8(output.stdout).unwrap();
+        let text = CommandOutput::capture(command.envs(variables.iter().copied())).stdout;
         let line = text.lines().find(|line| line.starts_with("namesrv = ")).unwrap_or_default();
         line.split_whitespace().collect::<Vec<_>>().join(" ")
     };
@@ -367,14 +331,14 @@ fn a_broker_takes_the_flag_then_the_environment_then_the_file_then_the_url() {
     assert_eq!(shows(&[], &[]), from_file);
 
     // Explicit name servers take precedence over the URL.
-    let name_server = start_namesrv("names");
+    let name_server = start_name_server("names");
     let unused = DiscoveryServer::start("");
-    let mut options = unused.broker_options(&directory.path().join("data"));
-    options.namesrv = vec![name_server.address()];
-    let broker = options.start();
+    let broker = unused.broker(&directory.path().join("data"));
+    broker.set_flag("--namesrv", name_server.address());
+    broker.start();
     eventually("it is registered", || broker.metric("ringmq_namesrv_links") == 1.0);
     assert_eq!(unused.requests.load(Ordering::Relaxed), 0);
-    assert_eq!(broker.terminate(), Some(0));
+    broker.stop();
 }
 
 #[test]
@@ -383,11 +347,11 @@ fn name_servers_have_ipv6_addresses_and_names_with_several_addresses() {
         return ringmq_test_support::output::report_skipped("this host has no IPv6");
     }
     let directory = tempfile::tempdir().unwrap();
-    let ipv6 = ringmq_tests::server::start_namesrv_at("sixth", "[::1]:0".parse().unwrap());
-    let ipv4 = start_namesrv("fourth");
-    let mut options = BrokerOptions::new("broker-a", directory.path());
-    options.namesrv = vec![ipv6.address(), ipv4.address()];
-    let broker = options.start();
+    let [ipv6, ipv4] = [("sixth", "[::1]:0"), ("fourth", "127.0.0.1:0")]
+        .map(|(name, at)| TestServer::name_server(name).with_flags(&["--listen", at]).started());
+    let broker = TestServer::broker("broker-a", directory.path());
+    broker.set_flag("--namesrv", format!("{};{}", ipv6.address(), ipv4.address()));
+    broker.start();
     eventually("it is registered at both", || broker.metric("ringmq_namesrv_links") == 2.0);
     // On most hosts `localhost` has an IPv4 and an IPv6 address, and one of them does not respond
     // here.
@@ -399,27 +363,19 @@ fn name_servers_have_ipv6_addresses_and_names_with_several_addresses() {
             assert_eq!(client.admin().brokers().await.unwrap().len(), 1);
         });
     }
-    assert_eq!(broker.terminate(), Some(0));
+    broker.stop();
 }
 
 #[test]
 fn cluster_status_names_peers_that_differ_between_name_servers() {
-    let root = tempfile::tempdir().unwrap();
-    let [first, second, third, replaced] = [(); 4].map(|()| unshared_address());
-    let start = |number: u32, listen, last| {
-        let args = [
-            format!("--listen={listen}"),
-            format!("--controller={number}"),
-            format!("--peers=1={first},2={second},3={last}"),
-            format!("--data-dir={}", root.path().join(number.to_string()).display()),
-        ];
-        ServerProcess::start("names", "ringmq-namesrv", &args)
-    };
-    let _servers = [start(1, first, replaced), start(2, second, third), start(3, third, third)];
-    eventually_ok("the mismatch is named", || {
-        let output = ringmq(&format!("{first};{second};{third}"), "cluster status");
-        let is_named = output.stderr.contains("other --peers")
-            && output.stderr.contains(&replaced.to_string());
-        if is_named && output.code == Some(5) { Ok(()) } else { Err(format!("{output:?}")) }
+    let cluster = Cluster::builder().controller().build();
+    let [first, _, third] = cluster.name_servers() else { panic!("there are three name servers") };
+    let replaced = unshared_address().to_string();
+    let peers = first.flag("--peers").unwrap();
+    first.set_flag("--peers", peers.replace(&third.address().to_string(), &replaced));
+    cluster.start_all();
+    cluster.cli("cluster status").eventually(|output| {
+        let is_named = output.stderr.contains("other --peers") && output.stderr.contains(&replaced);
+        is_named && output.code == Some(5)
     });
 }

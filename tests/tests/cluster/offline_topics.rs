@@ -1,22 +1,15 @@
 //! `docs/internals/guarantees.md`, "fixed topic": a topic whose brokers are all offline still exists.
 #![allow(clippy::unwrap_used)] // A panic here fails the test.
 
-use super::fixed_topics::{doctor_findings, ringmq};
+use super::fixed_topics::doctor_findings;
 use ringmq::gateway::ordered_topics;
 use ringmq::{Client, ErrorKind, Filter, Message, Queue, TopicSpec};
-use ringmq_tests::server::WAIT_TIMEOUT;
-use ringmq_tests::test_cluster::{TestCluster, read_topic};
-use ringmq_tests::wait::{eventually, until};
+use ringmq_test_kit::messages::stored_bodies;
+use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, eventually, until};
 use std::time::Duration;
 
-const AUTO_CREATE: &str = "--auto-create-topics=true";
 /// A topic that an operator creates, and one that a send creates as for MQTT and AMQP clients.
 const TOPICS: [&str; 2] = ["created", "implicit"];
-
-fn run_ok(cluster: &TestCluster, line: &str) {
-    let (succeeded, _, stderr) = ringmq(cluster, line);
-    assert!(succeeded, "{line}: {stderr}");
-}
 
 /// Sends a message to each topic, and checks which broker stores it.
 async fn send_expecting_broker(client: &Client, body: &'static str, broker: &str) {
@@ -29,35 +22,33 @@ async fn send_expecting_broker(client: &Client, body: &'static str, broker: &str
 }
 
 /// Broker `a` with a message in each of [`TOPICS`].
-fn start_cluster() -> TestCluster {
-    let directory = tempfile::tempdir().unwrap();
+fn start_cluster() -> Cluster {
     let cluster =
-        TestCluster::from_brokers(directory.path(), &["a"], &[AUTO_CREATE]).with_fixed_ports();
-    cluster.run(async |_| {});
-    run_ok(&cluster, "topic create created --queues 1 --broker a --fixed");
+        Cluster::builder().broker("a").broker_flags(&["--auto-create-topics=true"]).start();
+    cluster.cli("topic create created --queues 1 --broker a --fixed").succeeds();
     cluster.run(async |client| send_expecting_broker(&client, "1", "a").await);
-    cluster.with_temp_dir(directory)
+    cluster
 }
 
 /// Starts a cluster in which broker `b` has synced with `a`, which is now offline and unknown to
 /// the name server.
-fn start_with_offline_broker() -> TestCluster {
+fn start_with_offline_broker() -> Cluster {
     let mut cluster = start_cluster();
-    cluster.add_broker(cluster.broker_options("b", &[AUTO_CREATE]));
+    cluster.add_broker("b", &[]);
     cluster.run(async |client| {
         // Brokers learn of topics in the order of their changes.
         let brokers = async || client.admin().route("implicit").await.unwrap().brokers.len();
         until("b knows the last topic", async || brokers().await == 2).await;
     });
-    cluster.kill_broker(0);
+    cluster.broker("a").kill();
     cluster.restart_name_servers();
-    cluster.run(async |_| {});
+    cluster.wait_for_registrations();
     cluster
 }
 
 #[test]
 fn an_offline_topic_is_not_created_again() {
-    let mut cluster = start_with_offline_broker();
+    let cluster = start_with_offline_broker();
     cluster.run(async |client| {
         let admin = client.admin();
         for topic in TOPICS {
@@ -82,12 +73,11 @@ fn an_offline_topic_is_not_created_again() {
         }
     });
     assert_eq!(doctor_findings(&cluster, "fixed topics fail: created, implicit"), ["a"]);
-    cluster.restart(0);
+    cluster.broker("a").start();
     cluster.run(async |client| {
         send_expecting_broker(&client, "2", "a").await;
         for topic in TOPICS {
-            let records = read_topic(&client, topic).await.into_values().flatten();
-            assert_eq!(records.map(|record| record.body()[0]).collect::<Vec<_>>(), b"12");
+            assert_eq!(stored_bodies(&client, topic).await, ["1", "2"]);
         }
     });
     assert_eq!(doctor_findings(&cluster, "conflicting layouts"), [""; 0]);
@@ -96,15 +86,23 @@ fn an_offline_topic_is_not_created_again() {
 
 #[test]
 fn an_offline_topic_that_is_given_up_can_be_created_again() {
-    let mut cluster = start_with_offline_broker();
-    run_ok(&cluster, "topic create other --fixed");
-    run_ok(&cluster, "topic rm implicit --yes");
-    assert!(!ringmq(&cluster, "cluster forget b --delete-topics --yes").0, "b is online");
-    assert!(!ringmq(&cluster, "cluster forget a --delete-topics").0, "it needs a confirmation");
-    run_ok(&cluster, "cluster forget a --delete-topics --yes");
-    run_ok(&cluster, "topic stats other");
+    let cluster = start_with_offline_broker();
+    cluster.cli("topic create other --fixed").succeeds();
+    cluster.cli("topic rm implicit --yes").succeeds();
+    assert_ne!(
+        cluster.cli("cluster forget b --delete-topics --yes").output().code,
+        Some(0),
+        "b is online"
+    );
+    assert_ne!(
+        cluster.cli("cluster forget a --delete-topics").output().code,
+        Some(0),
+        "it needs a confirmation"
+    );
+    cluster.cli("cluster forget a --delete-topics --yes").succeeds();
+    cluster.cli("topic stats other").succeeds();
     cluster.run(async |client| send_expecting_broker(&client, "2", "b").await);
-    cluster.restart(0);
+    cluster.broker("a").start();
     cluster.run(async |client| {
         for topic in TOPICS {
             let queues = async || client.admin().topic_stats(topic).await.map(|all| all.len());
@@ -118,11 +116,11 @@ fn an_offline_topic_that_is_given_up_can_be_created_again() {
 #[test]
 fn doctor_reports_a_topic_that_was_created_twice() {
     let mut cluster = start_cluster();
-    cluster.kill_broker(0);
+    cluster.broker("a").kill();
     cluster.restart_name_servers();
-    cluster.add_broker(cluster.broker_options("b", &[AUTO_CREATE]));
+    cluster.add_broker("b", &[]);
     cluster.run(async |client| send_expecting_broker(&client, "2", "b").await);
-    cluster.restart(0);
+    cluster.broker("a").start();
     eventually("doctor reports both", || {
         doctor_findings(&cluster, "conflicting layouts") == TOPICS
     });

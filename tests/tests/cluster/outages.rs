@@ -6,9 +6,7 @@ use ringmq::{
     Client, ConsumeFrom, Error, Filter, Message, Producer, PullConsumer, Received, SimpleConsumer,
     TopicSpec,
 };
-use ringmq_tests::runtime::TestRuntime;
-use ringmq_tests::server::start_namesrv_at;
-use ringmq_tests::test_cluster::{TestCluster, wait_for_brokers};
+use ringmq_test_kit::{Cluster, TestServer, unshared_address};
 use std::time::{Duration, Instant};
 
 /// Timeout of calls during an outage that does not end in time.
@@ -30,6 +28,17 @@ enum OutageKind {
     FirstNameServerFrozen,
 }
 
+impl OutageKind {
+    fn server(self, cluster: &Cluster) -> &TestServer {
+        match self {
+            OutageKind::NameServerKilled
+            | OutageKind::NameServerFrozen
+            | OutageKind::FirstNameServerFrozen => &cluster.name_servers()[0],
+            _ => cluster.first_broker(),
+        }
+    }
+}
+
 const OUTAGES: [OutageKind; 7] = [
     OutageKind::BrokerRestarts,
     OutageKind::BrokerKilled,
@@ -40,47 +49,31 @@ const OUTAGES: [OutageKind; 7] = [
     OutageKind::FirstNameServerFrozen,
 ];
 
-fn start_cluster(name_servers: usize) -> TestCluster {
-    let directory = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::without_brokers(directory.path(), &vec!["names"; name_servers])
-        .with_temp_dir(directory);
-    cluster.with_brokers(&["broker-a"], &["--shards=1"]).with_fixed_ports()
-}
-
 fn connect(
-    cluster: &TestCluster,
+    cluster: &Cluster,
     timeout: Duration,
 ) -> impl Future<Output = Result<Client, Error>> + use<> {
-    Client::builder(cluster.namesrv()).connect_timeout(timeout).request_timeout(timeout).connect()
+    cluster.client_builder().connect_timeout(timeout).request_timeout(timeout).connect()
 }
 
-fn begin_outage(cluster: &mut TestCluster, outage: OutageKind) {
+fn begin_outage(cluster: &Cluster, outage: OutageKind) {
+    let server = outage.server(cluster);
     match outage {
-        OutageKind::BrokerRestarts => drop(cluster.take_broker(0).terminate()),
-        OutageKind::BrokerKilled | OutageKind::BrokerMoves => cluster.kill_broker(0),
-        OutageKind::BrokerFrozen => cluster.broker().freeze(),
-        OutageKind::NameServerKilled => cluster.name_servers.remove(0).kill(),
-        OutageKind::NameServerFrozen | OutageKind::FirstNameServerFrozen => {
-            cluster.name_servers[0].freeze()
-        }
-    }
-}
-
-fn end_outage(cluster: &mut TestCluster, outage: OutageKind) {
-    match outage {
-        OutageKind::BrokerRestarts | OutageKind::BrokerKilled => cluster.restart(0),
+        OutageKind::BrokerRestarts => server.stop(),
+        OutageKind::BrokerKilled | OutageKind::NameServerKilled => server.kill(),
         OutageKind::BrokerMoves => {
-            cluster.options[0].port = 0;
-            cluster.restart(0);
+            server.kill();
+            server.set_address(unshared_address());
         }
-        OutageKind::BrokerFrozen => cluster.broker().thaw(),
-        OutageKind::NameServerKilled => {
-            cluster.name_servers.push(start_namesrv_at("names", cluster.namesrv_addresses[0]))
-        }
-        OutageKind::NameServerFrozen | OutageKind::FirstNameServerFrozen => {
-            cluster.name_servers[0].thaw()
-        }
+        OutageKind::BrokerFrozen
+        | OutageKind::NameServerFrozen
+        | OutageKind::FirstNameServerFrozen => server.freeze(),
     }
+}
+
+fn end_outage(cluster: &Cluster, outage: OutageKind) {
+    let server = outage.server(cluster);
+    if server.is_started() { server.thaw() } else { server.start() }
 }
 
 /// An application with a producer, consumers and a message to acknowledge.
@@ -154,24 +147,19 @@ impl OutageApplication {
 
 async fn check_calls_during(outage: OutageKind) {
     let name_servers = if outage == OutageKind::FirstNameServerFrozen { 2 } else { 1 };
-    let mut cluster =
-        tokio::task::spawn_blocking(move || start_cluster(name_servers)).await.unwrap();
+    let builder = Cluster::builder().name_servers(name_servers).broker("broker-a");
+    let builder = builder.broker_flags(&["--shards=1"]).topic("t", 1);
+    let cluster = tokio::task::spawn_blocking(|| builder.start()).await.unwrap();
     let client = connect(&cluster, LONG_TIMEOUT).await.unwrap();
-    wait_for_brokers(&client, 1).await;
-    client.admin().create_topic(TopicSpec::new("t").queues(1)).await.unwrap();
     let producer = client.producer("first").timeout(LONG_TIMEOUT).build().await.unwrap();
     for _ in 0..3 {
         let _ = producer.send(Message::new("t", "first")).await.unwrap();
     }
-    let hasty = OutageApplication::new(
-        connect(&cluster, SHORT_TIMEOUT).await.unwrap(),
-        "hasty",
-        SHORT_TIMEOUT,
-    )
-    .await;
+    let hasty = connect(&cluster, SHORT_TIMEOUT).await.unwrap();
+    let hasty = OutageApplication::new(hasty, "hasty", SHORT_TIMEOUT).await;
     let patient = OutageApplication::new(client, "patient", LONG_TIMEOUT).await;
 
-    begin_outage(&mut cluster, outage);
+    begin_outage(&cluster, outage);
     for (what, took, result) in hasty.call_all(SHORT_TIMEOUT).await {
         assert!(
             took < SHORT_TIMEOUT + TIMEOUT_MARGIN,
@@ -190,7 +178,7 @@ async fn check_calls_during(outage: OutageKind) {
     // Give the calls time to run into the outage.
     tokio::time::sleep(Duration::from_millis(200)).await;
     let ending = tokio::task::spawn_blocking(move || {
-        end_outage(&mut cluster, outage);
+        end_outage(&cluster, outage);
         cluster
     });
     let _site = ending.await.unwrap();
@@ -214,14 +202,11 @@ async fn every_call_ends_within_its_timeout_and_outlasts_a_shorter_outage() {
 
 #[test]
 fn requests_to_a_starting_cluster_succeed_once_it_has_a_broker() {
-    let directory = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::without_brokers(directory.path(), &["names"]);
-    let options = cluster.broker_options("broker-a", &[]);
-    let connect = async |timeout| {
-        let client = Client::builder(cluster.namesrv()).request_timeout(timeout);
-        client.connect().await.unwrap()
-    };
-    TestRuntime::new().block_on(async {
+    let cluster = Cluster::builder().broker("broker-a").build();
+    cluster.name_servers()[0].start();
+    let connect =
+        async |timeout| cluster.client_builder().request_timeout(timeout).connect().await.unwrap();
+    cluster.block_on(async {
         // No broker is there to create a group, or to report that it does not exist.
         let admin = connect(SHORT_TIMEOUT).await.admin();
         let rejected = [
@@ -234,15 +219,13 @@ fn requests_to_a_starting_cluster_succeed_once_it_has_a_broker() {
         }
 
         let admin = connect(LONG_TIMEOUT).await.admin();
-        let start = tokio::task::spawn_blocking(move || options.start());
-        let (topic, group, broker) = tokio::join!(
+        let (topic, group, ()) = tokio::join!(
             admin.create_topic(TopicSpec::new("orders")),
             admin.create_group("billing"),
-            start
+            async { cluster.first_broker().spawn() }
         );
         topic.unwrap();
         group.unwrap();
         assert_eq!(admin.groups("").await.unwrap(), ["billing"]);
-        drop(broker);
     });
 }

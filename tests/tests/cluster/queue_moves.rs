@@ -1,20 +1,21 @@
 //! Queues that move between brokers, as Rust clients and the command line see it.
 #![allow(clippy::unwrap_used)] // A panic here fails the test.
 
-use crate::operate::dashboard::{fetch_page, start_dashboard};
+use super::topic_restore::any_type;
+use crate::operate::dashboard::fetch_page;
 use ringmq::{
-    Client, ConsumeFrom, ErrorKind, Filter, GroupSpec, Message, MessageType, MoveStage, Queue,
-    Record, ResetTo, Resolution, TopicSpec,
+    Client, ConsumeFrom, ErrorKind, Filter, GroupSpec, Message, MoveStage, Queue, Received, Record,
+    ResetTo, Resolution, SimpleConsumer, TopicSpec,
 };
 use ringmq_schema::frame::read_table;
 use ringmq_schema::moves::{Import, ImportRun};
 use ringmq_schema::opcode::Opcode;
-use ringmq_tests::cli::{json, ringmq};
-use ringmq_tests::proxy::BrokerProxy;
-use ringmq_tests::remoting::{RemotingTestClient, start_gateway};
-use ringmq_tests::server::WAIT_TIMEOUT;
-use ringmq_tests::test_cluster::{TestCluster, send_all, wait_for_brokers};
-use ringmq_tests::wait::{eventually, until};
+use ringmq_test_kit::messages::{body_text, pull_topic, send_messages, wait_for_brokers};
+use ringmq_test_kit::proxy::TcpProxy;
+use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, eventually, until};
+use ringmq_tests::corruption::wipe;
+use ringmq_tests::remoting::RemotingTestClient;
+use ringmq_tests::wire::WireClient;
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -23,19 +24,18 @@ const HOUR: Duration = Duration::from_secs(3600);
 const SHORT_WAIT: Duration = Duration::from_millis(100);
 
 /// Starts brokers `a` and `b` with different numbers of shards. `orders` has two queues on `a`.
-pub(super) fn start_move_cluster(b_flags: &[&str]) -> TestCluster {
-    let directory = tempfile::tempdir().unwrap();
-    let mut cluster = TestCluster::from_brokers(directory.path(), &["a"], &["--busy-poll-us=0"])
-        .with_temp_dir(directory);
-    let mut options = cluster.broker_options("b", &[b_flags, &["--busy-poll-us=0"]].concat());
-    options.shards = 3;
-    cluster.add_broker(options);
-    cluster.run(async |client| {
-        wait_for_brokers(&client, 2).await;
-        let spec = TopicSpec::new("orders").queues(2).on_broker("a");
-        client.admin().create_topic(spec.message_type(MessageType::Unspecified)).await.unwrap();
-    });
+pub(super) fn start_move_cluster(b_flags: &[&str]) -> Cluster {
+    let builder = Cluster::builder().brokers(&["a", "b"]).broker_flags(&["--busy-poll-us=0"]);
+    let cluster = builder.topic_with(any_type(2).on_broker("a")).build();
+    cluster.broker("b").set_flags(&[b_flags, &["--shards=3"]].concat());
+    cluster.start_all();
     cluster
+}
+
+/// Starts a slave that is given the address of its master.
+pub(super) fn add_slave(cluster: &mut Cluster, set: &str, flags: &[&str]) {
+    let master = format!("--master={}", cluster.broker(set).address());
+    cluster.add_broker(set, &[flags, &[&master]].concat());
 }
 
 fn order_queues() -> [Queue; 2] {
@@ -43,13 +43,12 @@ fn order_queues() -> [Queue; 2] {
 }
 
 fn body(record: &Record) -> String {
-    String::from_utf8_lossy(record.body()).trim().to_owned()
+    body_text(record).trim().to_owned()
 }
 
 pub(super) async fn send_orders(client: &Client, numbers: std::ops::Range<u32>) {
-    let producer = client.producer("shop").build().await.unwrap();
     let message = |n: u32| Message::new("orders", format!("{n:1000}")).group((n % 7).to_string());
-    send_all(&producer, numbers.map(message)).await;
+    send_messages(client, numbers.map(message)).await;
 }
 
 pub(super) async fn begin_move(client: &Client, to: &str) {
@@ -62,32 +61,38 @@ pub(super) async fn wait_for_moves(client: &Client) {
         .await;
 }
 
-pub(super) async fn move_to(client: &Client, to: &str) {
-    begin_move(client, to).await;
+pub(super) async fn move_queues(client: &Client, queues: &[Queue], to: &str) {
+    let admin = client.admin();
+    admin.begin_moves(&admin.plan_moves(queues, to).await.unwrap()).await.unwrap();
     wait_for_moves(client).await;
+}
+
+pub(super) async fn move_to(client: &Client, to: &str) {
+    move_queues(client, &order_queues(), to).await;
     assert_eq!(queue_hosts(client).await, [to, to]);
 }
 
 pub(super) async fn queue_hosts(client: &Client) -> Vec<String> {
-    client
-        .admin()
-        .route("orders")
-        .await
-        .unwrap()
-        .queues()
-        .iter()
-        .map(|it| it.host().to_string())
-        .collect()
+    let route = client.admin().route("orders").await.unwrap();
+    route.queues().iter().map(|it| it.host().to_string()).collect()
 }
 
 pub(super) async fn stored_records(client: &Client, topic: &str) -> Vec<Record> {
-    let mut all = Vec::new();
-    for stats in client.admin().topic_stats(topic).await.unwrap() {
-        all.extend(
-            client.admin().pull(&stats.queue, stats.min_offset, 1000).await.unwrap().records,
-        );
-    }
-    all
+    pull_topic(client, topic).await.unwrap()
+}
+
+/// Sends this many orders, and pops them in the group `pops`. They stay invisible.
+async fn send_and_pop(client: &Client, count: usize) -> (SimpleConsumer, Vec<Received>) {
+    send_orders(client, 0..count as u32).await;
+    let popper = client.simple_consumer("pops").subscribe("orders", Filter::all());
+    let popper = popper.from(ConsumeFrom::First).invisible_for(HOUR).build().await.unwrap();
+    let mut popped = Vec::new();
+    until("all are popped", async || {
+        popped.extend(popper.receive(count, SHORT_WAIT).await.unwrap());
+        popped.len() == count
+    })
+    .await;
+    (popper, popped)
 }
 
 #[test]
@@ -143,15 +148,7 @@ fn every_kind_of_consumer_gets_each_message_once_and_in_order() {
 #[test]
 fn receipts_handles_and_transactions_from_before_a_move_are_valid_after_it() {
     start_move_cluster(&[]).run(async |client| {
-        send_orders(&client, 0..3).await;
-        let popper = client.simple_consumer("pops").subscribe("orders", Filter::all());
-        let popper = popper.from(ConsumeFrom::First).invisible_for(HOUR).build().await.unwrap();
-        let mut popped = Vec::new();
-        until("all are popped", async || {
-            popped.extend(popper.receive(3, SHORT_WAIT).await.unwrap());
-            popped.len() == 3
-        })
-        .await;
+        let (popper, mut popped) = send_and_pop(&client, 3).await;
         let producer = client.producer("shop").transactional(|_| async { Resolution::Unknown });
         let producer = producer.build().await.unwrap();
         let later =
@@ -197,7 +194,7 @@ fn receipts_handles_and_transactions_from_before_a_move_are_valid_after_it() {
 
 #[test]
 fn a_retirement_keeps_retries_dead_letters_and_the_start_offset_of_an_idle_group() {
-    let mut cluster = start_move_cluster(&[]);
+    let cluster = start_move_cluster(&[]);
     cluster.run(async |client| {
         let admin = client.admin();
         admin.create_group(GroupSpec::new("billing")).await.unwrap();
@@ -214,17 +211,16 @@ fn a_retirement_keeps_retries_dead_letters_and_the_start_offset_of_an_idle_group
         let dead_letter = &stored_records(&client, "%DLQ%billing").await[0];
         admin.discard_dead_letters(dead_letter.queue(), &[0..1; 1]).await.unwrap();
     });
-    let planned = json(&cluster.namesrv(), "cluster retire a --dry-run");
+    let planned = cluster.cli("cluster retire a --dry-run").json();
     assert_eq!(planned["plan"]["brokers"], serde_json::json!(["a", "b"]));
-    let unconfirmed = ringmq(&cluster.namesrv(), "cluster retire a");
+    let unconfirmed = cluster.cli("cluster retire a").output();
     assert!(unconfirmed.stderr.contains("fixes the number of queues of orders"), "{unconfirmed:?}");
     assert!(unconfirmed.stderr.contains("has the brokers a, b;"), "{unconfirmed:?}");
     assert!(unconfirmed.stderr.contains("one-way sends can be lost"), "{unconfirmed:?}");
-    let output = ringmq(&cluster.namesrv(), "cluster retire a --yes");
-    assert!(output.code == Some(0) && output.stderr.contains("a holds nothing"), "{output:?}");
-    cluster.stop_broker(0);
-    cluster.kill_broker(1);
-    cluster.restart(1);
+    let retired = cluster.cli("cluster retire a --yes").exits_with(0);
+    assert!(retired.stderr.contains("a holds nothing"), "{retired:?}");
+    cluster.broker("a").stop();
+    cluster.broker("b").kill_and_restart();
     cluster.run(async |client| {
         let admin = client.admin();
         until("a is forgotten", async || {
@@ -234,10 +230,8 @@ fn a_retirement_keeps_retries_dead_letters_and_the_start_offset_of_an_idle_group
         assert_eq!(stored_records(&client, "%DLQ%billing").await.len(), 1);
         let retries = stored_records(&client, "%RETRY%billing").await;
         assert_eq!(Vec::from_iter(retries.iter().map(Record::delivery_attempt)), [2]);
-        assert_eq!(
-            admin.pending_messages(Some("%RETRY%billing"), 9).await.unwrap().messages.len(),
-            1
-        );
+        let pending = admin.pending_messages(Some("%RETRY%billing"), 9).await.unwrap();
+        assert_eq!(pending.messages.len(), 1);
         let idle = client.pull_consumer("idle").subscribe("orders", Filter::all());
         let mut idle = idle.from(ConsumeFrom::Last).build().await.unwrap();
         let mut count = 0;
@@ -249,8 +243,8 @@ fn a_retirement_keeps_retries_dead_letters_and_the_start_offset_of_an_idle_group
         .await;
     });
     // A new broker with the old name gets none of the old queues.
-    ringmq_tests::corruption::wipe(&cluster.directory().join("a"));
-    cluster.start(0);
+    wipe(&cluster.broker("a").directory());
+    cluster.broker("a").start();
     cluster.run(async |client| {
         until("it has the topic", async || {
             client.admin().describe_topic("orders").await.is_ok_and(|all| all.len() == 2)
@@ -271,14 +265,8 @@ fn a_dead_letter_of_a_group_that_pops_is_retried_at_the_new_place() {
         let popper = client.simple_consumer("pops").subscribe("orders", Filter::all());
         let popper = popper.from(ConsumeFrom::First).build().await.unwrap();
         let timeout = Duration::from_secs(30);
-        popper
-            .receive(1, timeout)
-            .await
-            .unwrap()
-            .remove(0)
-            .retry_after(Duration::ZERO)
-            .await
-            .unwrap();
+        let first = popper.receive(1, timeout).await.unwrap().remove(0);
+        first.retry_after(Duration::ZERO).await.unwrap();
         until("it is dead", async || {
             admin.dead_letters("pops").await.is_ok_and(|all| all.iter().any(|it| it.count() == 1))
         })
@@ -295,28 +283,25 @@ fn a_dead_letter_of_a_group_that_pops_is_retried_at_the_new_place() {
 
 #[test]
 fn a_move_is_cancelled_while_its_target_is_offline_and_can_begin_again() {
-    let mut cluster = start_move_cluster(&[]);
-    let namesrv = cluster.namesrv();
-    assert_eq!(ringmq(&namesrv, "config set a move_rate=1KiB max_moves=1").code, Some(0));
+    let cluster = start_move_cluster(&[]);
+    cluster.cli("config set a move_rate=1KiB max_moves=1").succeeds();
     cluster.run(async |client| {
         send_orders(&client, 0..900).await;
         client.admin().purge(&order_queues()[0], 5).await.unwrap();
         begin_move(&client, "b").await;
     });
     eventually("the copy begins", || {
-        cluster.broker_at(1).metric("ringmq_moved_in_bytes_total") > 0.0
+        cluster.broker("b").metric("ringmq_moved_in_bytes_total") > 0.0
     });
     eventually("the other move is queued", || {
-        let moves = &json(&namesrv, "cluster moves")["moves"];
+        let moves = &cluster.cli("cluster moves").json()["moves"];
         (moves[0]["stage"] == "queued") != (moves[1]["stage"] == "queued")
     });
-    let board = start_dashboard(&cluster, &[]);
+    let board = cluster.cli("dashboard --port=0 --host=tests").spawn();
     eventually("the dashboard shows them", || fetch_page(&board, "/moves").contains("copying"));
-    cluster.kill_broker(1);
-    assert_eq!(ringmq(&namesrv, "config set a move_rate=0").code, Some(0));
-    eventually("doctor warns", || {
-        ringmq(&namesrv, "doctor").stdout.contains("retries the moves of 2 queues")
-    });
+    cluster.broker("b").kill();
+    cluster.cli("config set a move_rate=0").succeeds();
+    cluster.cli("doctor").eventually_prints("retries the moves of 2 queues");
     cluster.run(async |client| {
         let moves = client.admin().moves().await.unwrap();
         assert!(
@@ -324,10 +309,9 @@ fn a_move_is_cancelled_while_its_target_is_offline_and_can_begin_again() {
             "{moves:?}"
         );
     });
-    assert_eq!(json(&namesrv, "cluster moves --cancel")["moves"], serde_json::json!([]));
-    cluster.start(1);
+    assert_eq!(cluster.cli("cluster moves --cancel").json()["moves"], serde_json::json!([]));
+    cluster.broker("b").start();
     cluster.run(async |client| {
-        wait_for_brokers(&client, 2).await;
         assert_eq!(queue_hosts(&client).await, ["a", "a"]);
         let facts = |all: Vec<Record>| {
             Vec::from_iter(all.iter().map(|it| (it.offset(), it.message_id(), it.stored_at())))
@@ -336,11 +320,9 @@ fn a_move_is_cancelled_while_its_target_is_offline_and_can_begin_again() {
         move_to(&client, "b").await;
         assert!(before.len() == 895 && facts(stored_records(&client, "orders").await) == before);
     });
-    assert_eq!(ringmq(&namesrv, "topic alter orders --retention 9d").code, Some(0));
-    cluster.stop_broker(1);
-    let verified =
-        ringmq(&namesrv, &format!("log verify {}", cluster.directory().join("b").display()));
-    assert_eq!(verified.code, Some(0), "{verified:?}");
+    cluster.cli("topic alter orders --retention 9d").succeeds();
+    cluster.broker("b").stop();
+    cluster.cli("log verify").arg(cluster.broker("b").directory()).succeeds();
 }
 
 #[test]
@@ -351,11 +333,8 @@ fn a_reset_reaches_every_queue_while_they_move() {
         send_orders(&client, 0..70).await;
         let reset = async {
             for offset in (1..9).cycle() {
-                let all = admin
-                    .reset_offsets("billing", "orders", ResetTo::Offset(offset))
-                    .await
-                    .unwrap();
-                assert_eq!(all, order_queues().map(|queue| (queue, offset)));
+                let all = admin.reset_offsets("billing", "orders", ResetTo::Offset(offset)).await;
+                assert_eq!(all.unwrap(), order_queues().map(|queue| (queue, offset)));
             }
         };
         tokio::select! {
@@ -389,14 +368,13 @@ fn rocketmq_clients_commit_transactions_and_see_lag_after_a_retirement() {
     const SEND: i64 = 310;
     let mut cluster =
         start_move_cluster(&["--transaction-timeout=1s", "--transaction-check-interval=1s"]);
-    let namesrv = cluster.namesrv();
     for line in
         ["group create billing", "group reset billing -t orders --to first", "cluster retire a"]
     {
-        assert_eq!(ringmq(&namesrv, &format!("{line} --yes")).code, Some(0), "{line}");
+        cluster.cli(&format!("{line} --yes")).succeeds();
     }
-    cluster.stop_broker(0);
-    let gateway = start_gateway(&namesrv, &[]);
+    cluster.broker("a").stop();
+    let gateway = cluster.add_gateway(&[]);
     let mut routes = RemotingTestClient::connect(gateway.address());
     // The first producer never reads a check-back.
     let [_hanging, mut producer] = ["1", "2"].map(|id| {
@@ -420,18 +398,11 @@ fn rocketmq_clients_commit_transactions_and_see_lag_after_a_retirement() {
     let (_, check) = producer.read().unwrap();
     assert_eq!(check.code, CHECK_TRANSACTION);
     let number = check.numeric_field("commitLogOffset").to_string();
-    assert_eq!(
-        producer
-            .call(END_TRANSACTION, &[("commitLogOffset", &number), ("commitOrRollback", "8")], b"")
-            .code,
-        0
-    );
+    let commit = [("commitLogOffset", &*number), ("commitOrRollback", "8")];
+    assert_eq!(producer.call(END_TRANSACTION, &commit, b"").code, 0);
     eventually("the broker of the retry topic reports the lag", || {
-        let stats = routes.connect_to_broker("%RETRY%billing").call(
-            CONSUME_STATS,
-            &[("consumerGroup", "billing")],
-            b"",
-        );
+        let mut broker = routes.connect_to_broker("%RETRY%billing");
+        let stats = broker.call(CONSUME_STATS, &[("consumerGroup", "billing")], b"");
         String::from_utf8_lossy(&stats.body).contains(r#""brokerOffset":1"#)
     });
 }
@@ -459,40 +430,34 @@ fn a_move_that_exceeds_max_groups_names_that_limit() {
 
 #[test]
 fn a_retirement_without_a_target_names_the_offline_brokers() {
-    let mut cluster = start_move_cluster(&[]);
+    let cluster = start_move_cluster(&[]);
     cluster.run(async |client| move_to(&client, "b").await);
-    cluster.stop_broker(1);
-    ringmq_tests::wait::eventually_ok("the offline broker is named", || {
-        let output = ringmq(&cluster.namesrv(), "cluster retire a --yes");
+    cluster.broker("b").stop();
+    cluster.cli("cluster retire a --yes").eventually(|output| {
         assert_eq!(output.code, Some(1));
-        output.stderr.contains("(offline: b)").then_some(()).ok_or(output.stderr)
+        output.stderr.contains("(offline: b)")
     });
 }
 
 #[test]
 fn a_plan_that_cannot_work_changes_nothing() {
     let mut cluster = start_move_cluster(&["--retention=1h", "--disk-free-bytes=900TiB"]);
-    assert_eq!(ringmq(&cluster.namesrv(), "config set b disk_free_percent=100").code, Some(0));
-    let namesrv = cluster.namesrv();
-    let master = format!("--master={}", cluster.broker().address());
-    let mut slave = cluster.broker_options("a", &["--role=slave", "--broker-id=1", &master]);
-    slave.data_dir = cluster.directory().join("slave");
-    cluster.add_broker(slave);
+    cluster.cli("config set b disk_free_percent=100").succeeds();
+    add_slave(&mut cluster, "a", &[]);
     // This client's `Hello` has no features, like that of release 0.2.0.
-    let _older = ringmq_tests::wire::WireClient::connect(cluster.broker().address(), 0).unwrap();
+    let _older = WireClient::connect(cluster.broker("a").address(), 0).unwrap();
     let reasons = ["minimum free space", "shorter retention", "fewer replicas", "older than 0.3.0"];
-    ringmq_tests::wait::eventually_ok("all reasons are named", || {
-        let output = ringmq(&namesrv, "cluster retire a --yes");
+    cluster.cli("cluster retire a --yes").eventually(|output| {
         assert_eq!(output.code, Some(1));
-        reasons.iter().all(|it| output.stderr.contains(it)).then_some(()).ok_or(output.stderr)
+        reasons.iter().all(|it| output.stderr.contains(it))
     });
-    let forced = ringmq(&namesrv, "cluster rebalance --topic orders --yes --force");
+    let forced = cluster.cli("cluster rebalance --topic orders --yes --force").output();
     assert_eq!(
         reasons.map(|it| forced.stderr.contains(it)),
         [true, false, false, false],
         "{forced:?}"
     );
-    assert!(ringmq(&namesrv, "cluster retire a --to a").stderr.contains("no broker can take"));
+    assert!(cluster.cli("cluster retire a --to a").output().stderr.contains("no broker can take"));
     cluster.run(async |client| {
         assert!(client.admin().route("orders").await.unwrap().layout().is_none());
         assert!(!client.admin().shards("a").await.unwrap()[0].drained);
@@ -502,14 +467,9 @@ fn a_plan_that_cannot_work_changes_nothing() {
 #[test]
 fn a_plan_is_rejected_if_a_slave_of_the_target_has_too_little_space() {
     let mut cluster = start_move_cluster(&[]);
-    let master = format!("--master={}", cluster.broker_at(1).address());
-    let full = ["--disk-free-bytes=900TiB", "--disk-free-percent=100"];
-    let mut slave = cluster
-        .broker_options("b", &[&["--role=slave", "--broker-id=1", &master][..], &full].concat());
-    (slave.data_dir, slave.shards) = (cluster.directory().join("slave"), 3);
-    cluster.add_broker(slave);
-    eventually("the slave is named", || {
-        let output = ringmq(&cluster.namesrv(), "cluster retire a --dry-run --force");
+    let full = ["--shards=3", "--disk-free-bytes=900TiB", "--disk-free-percent=100"];
+    add_slave(&mut cluster, "b", &full);
+    cluster.cli("cluster retire a --dry-run --force").eventually(|output| {
         output.code == Some(1) && output.stderr.contains("slave 1 of broker b would get")
     });
 }
@@ -517,48 +477,28 @@ fn a_plan_is_rejected_if_a_slave_of_the_target_has_too_little_space() {
 #[test]
 fn a_plan_does_not_wait_for_a_frozen_slave_of_the_source() {
     let mut cluster = start_move_cluster(&[]);
-    let namesrv = cluster.namesrv();
-    let master = format!("--master={}", cluster.broker().address());
-    let mut slave = cluster.broker_options("a", &["--role=slave", "--broker-id=1", &master]);
-    slave.data_dir = cluster.directory().join("slave");
-    cluster.add_broker(slave);
-    cluster.runtime().block_on(async {
-        let patient = Client::builder(&namesrv).connect_timeout(HOUR).request_timeout(HOUR);
+    add_slave(&mut cluster, "a", &[]);
+    cluster.block_on(async {
+        let patient = cluster.client_builder().connect_timeout(HOUR).request_timeout(HOUR);
         let client = patient.connect().await.unwrap();
         let admin = client.admin();
-        until("the slave registers", async || {
-            admin.brokers().await.is_ok_and(|all| all.len() == 3)
-        })
-        .await;
-        cluster.broker_at(2).freeze();
+        wait_for_brokers(&client, 3).await;
+        cluster.replicas("a")[1].freeze();
         let plan = tokio::time::timeout(WAIT_TIMEOUT, admin.plan_moves(&order_queues(), "b")).await;
-        cluster.broker_at(2).thaw();
+        cluster.replicas("a")[1].thaw();
         assert_eq!(plan.unwrap().unwrap().moves.len(), 2);
     });
 }
 
 #[test]
 fn no_acknowledgement_waits_for_a_retired_broker_that_has_stopped() {
-    let mut cluster = start_move_cluster(&[]);
-    let namesrv = cluster.namesrv();
-    let retired = cluster.take_broker(0);
-    cluster.runtime().block_on(async {
-        let client = Client::builder(&namesrv).request_timeout(HOUR).connect().await.unwrap();
-        send_orders(&client, 0..4).await;
-        let popper = client.simple_consumer("pops").subscribe("orders", Filter::all());
-        let popper = popper.from(ConsumeFrom::First).invisible_for(HOUR).build().await.unwrap();
-        let mut popped = Vec::new();
-        until("all are popped", async || {
-            popped.extend(popper.receive(4, SHORT_WAIT).await.unwrap());
-            popped.len() == 4
-        })
-        .await;
+    let cluster = start_move_cluster(&[]);
+    cluster.block_on(async {
+        let client = cluster.client_builder().request_timeout(HOUR).connect().await.unwrap();
+        let (popper, mut popped) = send_and_pop(&client, 4).await;
         let handle = popped.pop().unwrap().handle().to_string().parse().unwrap();
-        let retiring = tokio::task::spawn_blocking(move || {
-            assert_eq!(ringmq(&namesrv, "cluster retire a --yes").code, Some(0));
-            assert_eq!(retired.terminate(), Some(0));
-        });
-        retiring.await.unwrap();
+        cluster.cli("cluster retire a --yes").succeeds();
+        cluster.broker("a").stop();
         let acknowledging = async {
             client.group_access("pops").ack(&handle).await.unwrap();
             popped.pop().unwrap().ack().await.unwrap();
@@ -572,14 +512,15 @@ fn no_acknowledgement_waits_for_a_retired_broker_that_has_stopped() {
 #[test]
 fn a_group_that_is_deleted_during_a_move_stays_deleted() {
     for kind in [Import::Probe, Import::State] {
-        let mut cluster = start_move_cluster(&[]).with_fixed_ports();
-        let proxy = BrokerProxy::new(cluster.runtime(), cluster.broker_at(1).address());
-        cluster.stop_broker(1);
-        cluster.options[1].flags.push(format!("--advertise={}", proxy.address));
-        cluster.restart(1);
+        let cluster = start_move_cluster(&[]);
+        let target = cluster.broker("b");
+        let proxy = TcpProxy::start(cluster.runtime(), target.address());
+        target.set_flag("--advertise", proxy.address());
+        target.stop_and_restart();
+        let partition = proxy.partition();
         // The move must not depend on this timeout, because senders wait while the queue is frozen.
-        assert_eq!(ringmq(&cluster.namesrv(), "config set a move_freeze=1h").code, Some(0));
-        proxy.partition_before_request(move |request| {
+        cluster.cli("config set a move_freeze=1h").succeeds();
+        partition.start_before_request(move |request| {
             request.header.opcode() == Some(Opcode::ImportRun)
                 && read_table::<ImportRun<'_>>(request.table)
                     .is_ok_and(|it| it.kind() == kind && it.state().is_some_and(|s| !s.is_empty()))
@@ -590,12 +531,10 @@ fn a_group_that_is_deleted_during_a_move_stays_deleted() {
             admin.create_group(GroupSpec::new("billing")).await.unwrap();
             admin.reset_offsets("billing", "orders", ResetTo::Last).await.unwrap();
             begin_move(&client, "b").await;
-            until("the group's offsets are sent", async || {
-                proxy.broker_that_fired_trigger().is_some()
-            })
-            .await;
+            until("the group's offsets are sent", async || partition.triggered_by().is_some())
+                .await;
             admin.delete_group("billing").await.unwrap();
-            proxy.set_partitioned(false);
+            partition.set(false);
             wait_for_moves(&client).await;
             assert_eq!(queue_hosts(&client).await, ["b", "b"]);
             let groups = admin.groups("").await.unwrap();

@@ -2,16 +2,14 @@
 //! back from the source's trash, or reports the loss. It never gives the queue's offsets again.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use super::data_directories::exchange_directory;
+use super::data_directories::{exchange_directory, restart_unfinalized};
 use super::topic_restore::{
-    any_type, back_up, commit_all_but, committed, pending_count, send_delayed, trash,
+    any_type, back_up, commit_all_but, committed, pending_count, restore, send_delayed, trash,
 };
 use ringmq::{ErrorKind, Message, MessageType, MoveStage, Queue, Resolution, TopicSpec};
-use ringmq_test_kit::Cluster;
-use ringmq_test_kit::server::{BrokerOptions, wait_until_unlocked};
-use ringmq_test_kit::wait::{eventually, eventually_ok};
+use ringmq_test_kit::{Cluster, TestServer, eventually, eventually_ok};
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 const TOPIC: &str = "orders";
@@ -19,39 +17,25 @@ const TOPIC: &str = "orders";
 fn start_with_topic_on_a(flags: &[&str]) -> Cluster {
     let topic = any_type(2).on_broker("a");
     let cluster =
-        Cluster::builder().broker("a").broker("b").broker_flags(flags).topic_with(topic).start();
+        Cluster::builder().brokers(&["a", "b"]).broker_flags(flags).topic_with(topic).start();
     cluster.cli("topic alter orders --fixed").eventually_succeeds();
-    eventually_ok("b knows the topic", || {
-        let topics = cluster.with_client(async |client| client.admin().topics_of("b").await);
-        let knows = topics.is_ok_and(|all| all.iter().any(|it| it.name == TOPIC && it.fixed));
-        knows.then_some(()).ok_or_else(String::new)
+    eventually("b knows the topic", || {
+        let topics = cluster.block_on(cluster.client().admin().topics_of("b"));
+        topics.is_ok_and(|all| all.iter().any(|it| it.name == TOPIC && it.fixed))
     });
     cluster
 }
 
-fn restore(cluster: &Cluster, broker: &str, backup: &Path) {
-    let server = &cluster.replicas(broker)[0];
-    server.terminate();
-    fs::remove_dir_all(server.directory()).unwrap();
-    fs::rename(backup, server.directory()).unwrap();
-    server.spawn();
-}
-
-/// The kinds of the findings about a broker for which `doctor` fails.
-fn urgent_findings(cluster: &Cluster, broker: &str) -> Vec<String> {
-    let output = cluster.cli("doctor -o json").output();
-    let report: serde_json::Value = serde_json::from_str(&output.stdout).unwrap_or_default();
-    let all = report["doctor"]["findings"].as_array().into_iter().flatten();
-    let urgent = all.filter(|it| it["subject"] == broker && it["urgency"] != "note");
-    urgent.map(|it| it["kind"].as_str().unwrap().to_owned()).collect()
-}
-
+/// Waits until `doctor` fails for a finding of this kind about a broker.
 fn await_finding(cluster: &Cluster, broker: &str, kind: &str) {
-    eventually(kind, || urgent_findings(cluster, broker).iter().any(|it| it == kind));
+    cluster.cli("doctor").eventually_json(|report| {
+        let mut all = report["doctor"]["findings"].as_array().into_iter().flatten();
+        all.any(|it| it["subject"] == broker && it["urgency"] != "note" && it["kind"] == kind)
+    });
 }
 
 fn end_offsets(cluster: &Cluster) -> Result<u64, String> {
-    let stats = cluster.with_client(async |client| client.admin().topic_stats(TOPIC).await);
+    let stats = cluster.block_on(cluster.client().admin().topic_stats(TOPIC));
     Ok(stats.map_err(|error| error.to_string())?.iter().map(|it| it.max_offset).sum())
 }
 
@@ -82,7 +66,7 @@ fn a_target_from_during_the_copy_gets_the_rest() {
     // One batch of a queue takes minutes at this rate.
     cluster.cli("config set a move_rate=1KiB").succeeds();
     cluster.cli("cluster retire a --yes --no-wait").succeeds();
-    let copied = || cluster.replicas("b")[0].metric("ringmq_moved_in_bytes_total");
+    let copied = || cluster.broker("b").metric("ringmq_moved_in_bytes_total");
     eventually("a part is copied", || copied() > 0.0);
     let backup = back_up(&cluster, "b");
     cluster.cli("config set a move_rate=default").succeeds();
@@ -111,8 +95,7 @@ fn move_with_backup_after_the_switch(cluster: &Cluster) -> PathBuf {
     });
     cluster.cli("cluster retire a --yes --no-wait").succeeds();
     eventually("both queues have switched", || {
-        let moves =
-            cluster.with_client(async |client| client.admin().moves().await).unwrap_or_default();
+        let moves = cluster.block_on(cluster.client().admin().moves()).unwrap_or_default();
         moves.iter().filter(|it| it.stage == MoveStage::Forwarding).count() == 2
     });
     cluster.send_numbered(TOPIC, 100);
@@ -129,7 +112,7 @@ fn move_with_backup_after_the_switch(cluster: &Cluster) -> PathBuf {
 
 fn await_end_of_restores(cluster: &Cluster) {
     eventually("no queue is closed", || {
-        let moves = cluster.with_client(async |client| client.admin().moves_of("b").await);
+        let moves = cluster.block_on(cluster.client().admin().moves_of("b"));
         moves.is_ok_and(|it| it.is_empty())
     });
 }
@@ -164,16 +147,15 @@ fn a_target_that_returns_to_its_own_directory_ends_the_conflict() {
     let cluster = start_with_topic_on_a(&[]);
     let sent = cluster.send_numbered(TOPIC, 500);
     cluster.cli("cluster retire a --yes").succeeds();
-    let b = &cluster.replicas("b")[0];
+    let b = cluster.broker("b");
     exchange_directory(b);
     // An upgrade that is not finalized fetches nothing, so the queues stay incomplete there.
-    assert_eq!(BrokerOptions::new("b", &b.directory()).start().terminate(), Some(0));
-    wait_until_unlocked(&b.directory());
+    TestServer::broker("b", &b.directory()).started().stop();
     fs::write(b.directory().join("format-max"), "9\n").unwrap();
-    b.spawn();
+    b.start();
     eventually("the source's copy is a conflict", || trash(&cluster, "a", "conflict") == 500);
     exchange_directory(b);
-    b.spawn();
+    b.start();
 
     cluster.assert_stored(&sent);
     eventually("the trash is a spare copy", || trash(&cluster, "a", "moved") == 500);
@@ -184,13 +166,13 @@ fn an_append_from_an_empty_directory_leaves_out_the_moved_messages() {
     let cluster = start_with_topic_on_a(&[]);
     let moved = cluster.send_numbered(TOPIC, 500);
     cluster.cli("cluster retire a --yes").succeeds();
-    let b = &cluster.replicas("b")[0];
+    let b = cluster.broker("b");
     exchange_directory(b);
-    b.spawn();
+    b.start();
     cluster.assert_stored(&moved);
     let meanwhile = cluster.send_numbered(TOPIC, 100);
     exchange_directory(b);
-    b.spawn();
+    b.start();
     eventually("its own directory is back", || end_offsets(&cluster) == Ok(500));
 
     let other = b.directory().with_extension("spare");
@@ -214,7 +196,7 @@ fn a_target_whose_source_has_no_trash_skips_the_offsets_and_reports_the_loss() {
     eventually("both queues are open", || trash(&cluster, "b", "lost") == 500);
     let queue = Queue::new(TOPIC, "a", 0);
     eventually_ok("a consumer learns of the loss", || {
-        match cluster.with_client(async |client| client.admin().pull(&queue, 0, 10).await) {
+        match cluster.block_on(cluster.client().admin().pull(&queue, 0, 10)) {
             Err(error) if error.kind() == ErrorKind::Corrupt => Ok(()),
             other => Err(format!("{other:?}")),
         }
@@ -222,8 +204,7 @@ fn a_target_whose_source_has_no_trash_skips_the_offsets_and_reports_the_loss() {
     cluster.send_numbered(TOPIC, 100);
     assert_eq!(end_offsets(&cluster), Ok(600));
 
-    cluster.replicas("b")[0].kill();
-    cluster.replicas("b")[0].spawn();
+    cluster.broker("b").kill_and_restart();
     await_finding(&cluster, "b", "messages_lost");
     eventually("no offset is used again", || end_offsets(&cluster) == Ok(600));
     cluster.cli("trash rm orders --broker b --yes").eventually_succeeds();
@@ -250,25 +231,18 @@ fn the_trash_is_a_conflict_while_it_has_the_only_copy() {
     assert!(refused.stderr.contains("500 messages of orders"), "{refused:?}");
     cluster.send_numbered(TOPIC, 100);
     assert_eq!(end_offsets(&cluster), Ok(600));
-    let identity = cluster.replicas("b")[0].directory().join("ringmq.toml");
+    let identity = cluster.broker("b").directory().join("ringmq.toml");
     assert!(!fs::read_to_string(identity).unwrap().contains("format = 10"));
 }
 
 #[test]
 fn a_move_says_that_an_unfinalized_source_keeps_no_trash() {
     let topic = TopicSpec::new(TOPIC).queues(1).message_type(MessageType::Fifo).on_broker("a");
-    let cluster = Cluster::builder().broker("a").broker("b").start();
-    let source = &cluster.replicas("a")[0];
-    source.terminate();
-    fs::write(source.directory().join("format-max"), "7\n").unwrap();
-    source.spawn();
+    let cluster = Cluster::builder().brokers(&["a", "b"]).start();
+    restart_unfinalized(cluster.broker("a"), Some(7));
     cluster.create_topic(topic);
-    let notes = || {
-        eventually_ok("there is a plan", || {
-            let output = cluster.cli("cluster retire a --dry-run").output();
-            if output.code == Some(0) { Ok(output.stderr) } else { Err(output.stderr) }
-        })
-    };
+    let plan = cluster.cli("cluster retire a --dry-run");
+    let notes = || plan.eventually(|output| output.code == Some(0)).stderr;
     assert!(notes().contains("a restart frees its copies of moved queues"));
     cluster.cli("cluster finalize --yes").eventually_succeeds();
     assert!(!notes().contains("a restart frees"));

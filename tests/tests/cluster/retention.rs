@@ -2,35 +2,27 @@
 #![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use ringmq_test_kit::Cluster;
-use ringmq_test_kit::wait::eventually_ok;
 
 fn wait_for_retention(cluster: &Cluster, broker: &str, expected: &str) {
-    eventually_ok("the broker has the retention", || {
-        let output = cluster.cli(&format!("config show {broker} retention -o json")).output();
-        let shown: serde_json::Value =
-            serde_json::from_str(&output.stdout).map_err(|_| output.stderr)?;
-        if shown["settings"][0]["value"] == expected { Ok(()) } else { Err(shown.to_string()) }
-    });
+    let show = cluster.cli(&format!("config show {broker} retention"));
+    show.eventually_json(|shown| shown["settings"][0]["value"] == expected);
 }
 
-fn reports_difference(cluster: &Cluster) -> bool {
+pub(super) fn reports_difference(cluster: &Cluster) -> bool {
     cluster.cli("doctor -o json").output().stdout.contains("retention_differs")
 }
 
 #[test]
 fn the_clusters_retention_reaches_offline_and_new_brokers_and_yields_to_an_override() {
-    let cluster = Cluster::builder().broker("a").broker("b").topic("orders", 1).start();
-    let b = &cluster.replicas("b")[0];
+    let cluster = Cluster::builder().brokers(&["a", "b"]).topic("orders", 1).start();
+    let b = cluster.broker("b");
     cluster.cli("config set a retention=30d").succeeds();
     assert!(reports_difference(&cluster));
 
-    b.terminate();
-    let set = eventually_ok("b is offline", || {
-        let output = cluster.cli("config set --cluster retention=20d").output();
-        if output.code == Some(0) { Ok(output) } else { Err(output.stderr) }
-    });
+    b.stop();
+    let set = cluster.cli("config set --cluster retention=20d").eventually(|it| it.code == Some(0));
     assert!(set.stderr.contains("a keeps retention = 30d"), "{set:?}");
-    b.spawn();
+    b.start();
     wait_for_retention(&cluster, "b", "20d");
     cluster.cli("config set a retention=default").succeeds();
     wait_for_retention(&cluster, "a", "20d");
@@ -38,12 +30,12 @@ fn the_clusters_retention_reaches_offline_and_new_brokers_and_yields_to_an_overr
 
     b.kill();
     std::fs::remove_dir_all(b.directory()).unwrap();
-    b.spawn();
+    b.start();
     wait_for_retention(&cluster, "b", "20d");
 
     cluster.cli("config set --cluster retention=default --yes").eventually_succeeds();
     ["a", "b"].iter().for_each(|broker| wait_for_retention(&cluster, broker, "3d"));
-    assert_eq!(cluster.cli("config set --cluster a retention=1d").output().code, Some(2));
+    cluster.cli("config set --cluster a retention=1d").exits_with(2);
     let refused = cluster.cli("config set --cluster max_topics=7").output();
     assert!(refused.stderr.contains("can be set for the cluster"), "{refused:?}");
 }
@@ -58,19 +50,16 @@ fn a_new_master_has_the_clusters_retention() {
 
 #[test]
 fn doctor_reports_a_topic_that_only_some_brokers_compact() {
-    let cluster = Cluster::builder().broker("a").broker("b").topic("prices", 1).start();
-    let [a, b] = ["a", "b"].map(|name| &cluster.replicas(name)[0]);
-    b.terminate();
+    let cluster = Cluster::builder().brokers(&["a", "b"]).topic("prices", 1).start();
+    let [a, b] = ["a", "b"].map(|name| cluster.broker(name));
+    b.stop();
     cluster.cli("topic rm prices --yes").eventually_succeeds();
-    a.terminate();
-    b.spawn();
+    a.stop();
+    b.start();
     cluster.cli("topic alter prices --retention 9d").eventually_succeeds();
-    b.terminate();
-    a.spawn();
+    b.stop();
+    a.start();
     cluster.cli("topic create prices --latest-per-key").eventually_succeeds();
-    b.spawn();
-    eventually_ok("doctor reports it", || {
-        let output = cluster.cli("doctor -o json").output().stdout;
-        if output.contains("compaction_differs") { Ok(()) } else { Err(output) }
-    });
+    b.start();
+    cluster.wait_for_finding("compaction_differs", true);
 }

@@ -2,16 +2,14 @@
 //! live messages or mixes with them.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
+use super::fixed_topics::assert_refused;
 use ringmq::{Message, MessageType, Queue, TopicSpec};
-use ringmq_test_kit::Cluster;
-use ringmq_test_kit::cli::CommandOutput;
 use ringmq_test_kit::numbered::NumberedMessages;
-use ringmq_test_kit::server::binary;
-use ringmq_test_kit::wait::{WAIT_TIMEOUT, eventually, eventually_ok, until_ok};
+use ringmq_test_kit::{Cluster, TestServer, WAIT_TIMEOUT, eventually, eventually_ok, until_ok};
+use ringmq_tests::corruption::{copy_directory, move_directory};
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::PathBuf;
-use std::process::{Command, Stdio};
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 const TOPIC: &str = "orders";
@@ -24,9 +22,16 @@ pub(super) fn any_type(queues: u32) -> TopicSpec {
 /// Copies the data directory of a broker, and returns the copy.
 pub(super) fn back_up(cluster: &Cluster, broker: &str) -> PathBuf {
     let copy = cluster.directory().join(format!("copy-of-{broker}"));
-    let directory = cluster.replicas(broker)[0].directory().display().to_string();
-    cluster.cli(&format!("log copy {directory} {}", copy.display())).succeeds();
+    cluster.cli("log copy").arg(cluster.broker(broker).directory()).arg(&copy).succeeds();
     copy
+}
+
+/// Restarts a broker with a backup in place of its data directory.
+pub(super) fn restore(cluster: &Cluster, broker: &str, backup: &Path) {
+    let server = cluster.broker(broker);
+    server.stop();
+    move_directory(backup, &server.directory());
+    server.start();
 }
 
 /// Commits all but the last messages of each queue, and returns the offsets when they are durable.
@@ -76,8 +81,7 @@ pub(super) fn send_delayed(cluster: &Cluster, topic: &str, count: usize) {
 }
 
 pub(super) fn pending_count(cluster: &Cluster, topic: &str) -> usize {
-    let pending = cluster
-        .with_client(async |client| client.admin().pending_messages(Some(topic), 1_000).await);
+    let pending = cluster.block_on(cluster.client().admin().pending_messages(Some(topic), 1_000));
     pending.unwrap().messages.len()
 }
 
@@ -102,40 +106,32 @@ fn contents(cluster: &Cluster) -> Vec<String> {
     lines
 }
 
-fn assert_refused(output: &CommandOutput, reason: &str) {
-    assert!(output.code != Some(0) && output.stderr.contains(reason), "{output:?}");
-}
-
 #[test]
 fn a_topic_returns_whole_from_the_copies_of_two_brokers() {
-    let cluster = Cluster::builder().broker("a").broker("b").start();
+    let cluster = Cluster::builder().brokers(&["a", "b"]).start();
     cluster
         .cli("topic create orders --type unspecified --queues 3 --retention 30d")
         .eventually_succeeds();
     let sent = cluster.send_numbered(TOPIC, 1_000);
     let offsets = commit_all_but(&cluster, TOPIC, "billing", 10);
     send_delayed(&cluster, TOPIC, 50);
-    let pending =
-        cluster.with_client(async |client| client.admin().pending_messages(Some(TOPIC), 1).await);
+    let pending = cluster.block_on(cluster.client().admin().pending_messages(Some(TOPIC), 1));
     let handle = pending.unwrap().messages.remove(0).handle;
     let before = contents(&cluster);
     // A stop makes the commits durable.
-    for broker in ["a", "b"] {
-        cluster.replicas(broker)[0].terminate();
-    }
+    cluster.brokers().for_each(TestServer::stop);
     let (a, b) = (back_up(&cluster, "a"), back_up(&cluster, "b"));
-    ["a", "b"].iter().for_each(|it| cluster.replicas(it)[0].spawn());
+    cluster.brokers().for_each(TestServer::start);
     cluster.assert_stored(&sent);
     let restore = format!("topic restore orders --from {} --from {}", a.display(), b.display());
-    assert_refused(&cluster.cli(&restore).output(), "has got other messages");
+    assert_refused(&cluster, &restore, "has got other messages");
     cluster.cli("topic rm orders --yes").eventually_succeeds();
 
     cluster.cli(&restore).succeeds();
     assert_eq!(contents(&cluster), before);
     assert_eq!(committed(&cluster, TOPIC, "billing"), offsets);
     assert_eq!(pending_count(&cluster, TOPIC), 50);
-    let described =
-        cluster.with_client(async |client| client.admin().describe_topic(TOPIC).await).unwrap();
+    let described = cluster.block_on(cluster.client().admin().describe_topic(TOPIC)).unwrap();
     assert!(described.iter().all(|it| it.retention == Some(Duration::from_secs(30 * 86_400))));
 
     // A repetition changes nothing, also after the topic was used.
@@ -143,22 +139,21 @@ fn a_topic_returns_whole_from_the_copies_of_two_brokers() {
     let offsets = commit_all_but(&cluster, TOPIC, "billing", 0);
     cluster.cli(&restore).succeeds();
     assert_eq!(committed(&cluster, TOPIC, "billing"), offsets);
-    cluster.replicas("a")[0].kill();
-    cluster.replicas("a")[0].spawn();
+    cluster.broker("a").kill_and_restart();
     cluster.assert_stored(&sent);
     cluster.assert_stored(&later);
     assert_eq!(pending_count(&cluster, TOPIC), 50);
-    cluster.with_client(async |client| client.admin().recall(&handle).await).unwrap();
+    cluster.block_on(cluster.client().admin().recall(&handle)).unwrap();
     assert_eq!(pending_count(&cluster, TOPIC), 49);
 
     cluster.cli("topic purge orders --yes").succeeds();
-    assert_refused(&cluster.cli(&restore).output(), "already restored");
+    assert_refused(&cluster, &restore, "already restored");
 }
 
 #[test]
 fn a_topic_with_moved_queues_returns_from_restore_points() {
     let topic = TopicSpec::new(TOPIC).queues(4).message_type(MessageType::Fifo).on_broker("a");
-    let cluster = Cluster::builder().broker("a").broker("b").topic_with(topic).start();
+    let cluster = Cluster::builder().brokers(&["a", "b"]).topic_with(topic).start();
     let sent = cluster.send_numbered(TOPIC, 500);
     cluster.cli("cluster rebalance --yes").eventually_succeeds();
     let before = contents(&cluster);
@@ -166,11 +161,9 @@ fn a_topic_with_moved_queues_returns_from_restore_points() {
         format!("topic restore orders --download-dir {}", cluster.directory().display());
     for broker in ["a", "b"] {
         let store = cluster.directory().join(format!("store-{broker}"));
-        fs::create_dir(&store).unwrap();
+        fs::create_dir_all(store.join("points")).unwrap();
         let url = format!("file://{}/points", store.display());
-        fs::create_dir(store.join("points")).unwrap();
-        let directory = cluster.replicas(broker)[0].directory().display().to_string();
-        cluster.cli(&format!("log copy {directory} {url}")).succeeds();
+        cluster.cli("log copy").arg(cluster.broker(broker).directory()).arg(&url).succeeds();
         restore += &format!(" --from {url}");
     }
     cluster.cli("topic rm orders --yes").succeeds();
@@ -192,21 +185,17 @@ fn an_interrupted_restore_keeps_its_queues_closed_and_continues() {
     let copy = back_up(&cluster, "a");
     cluster.cli("topic rm orders --yes").succeeds();
     let restore = format!("topic restore orders --from {}", copy.display());
-    let broker = &cluster.replicas("a")[0];
+    let broker = cluster.broker("a");
     broker.proxy().throttle(200 << 10);
-    let mut command = Command::new(binary("ringmq"));
-    command.args(["--namesrv", cluster.namesrv()]).args(restore.split(' ')).stdout(Stdio::null());
-    let mut running = command.spawn().unwrap();
+    let running = cluster.cli(&restore).spawn();
     eventually("a part is imported", || broker.metric("ringmq_moved_in_bytes_total") > 0.0);
-    running.kill().unwrap();
-    running.wait().unwrap();
+    running.kill();
     broker.proxy().heal();
-    broker.kill();
-    broker.spawn();
+    broker.kill_and_restart();
 
     let moves = cluster.cli("cluster moves").eventually_succeeds();
     assert!(moves.contains("restoring") && moves.contains("topic restore"), "{moves}");
-    assert_refused(&cluster.cli("cluster moves --cancel").output(), "not restored yet: orders/a/0");
+    assert_refused(&cluster, "cluster moves --cancel", "not restored yet: orders/a/0");
     cluster.cli(&restore).succeeds();
     cluster.assert_stored(&sent);
     assert!(!cluster.cli("cluster moves").succeeds().contains("restoring"));
@@ -226,7 +215,7 @@ fn a_topic_with_too_many_used_queues_is_refused() {
     let copy = back_up(&cluster, "a");
     cluster.cli("topic rm orders --yes").succeeds();
     let restore = format!("topic restore orders --from {}", copy.display());
-    assert_refused(&cluster.cli(&restore).output(), "at most 1024 queues");
+    assert_refused(&cluster, &restore, "at most 1024 queues");
     assert!(!cluster.cli("topic ls").succeeds().contains(TOPIC));
 }
 
@@ -240,12 +229,10 @@ fn corrupt_messages_are_left_out_only_on_request() {
             _ = producer.send(Message::new(TOPIC, body)).await.unwrap();
         }
     });
-    cluster.replicas("a")[0].terminate();
+    cluster.broker("a").stop();
     let copy = cluster.directory().join("copy");
-    let copied =
-        Command::new("cp").arg("-r").arg(cluster.replicas("a")[0].directory()).arg(&copy).status();
-    assert!(copied.unwrap().success());
-    cluster.replicas("a")[0].spawn();
+    copy_directory(&cluster.broker("a").directory(), &copy);
+    cluster.broker("a").start();
     for file in fs::read_dir(copy.join("shard-0000")).unwrap().map(|it| it.unwrap().path()) {
         let mut bytes = fs::read(&file).unwrap();
         let early = &bytes[..bytes.len().min(1 << 20)];
@@ -257,12 +244,11 @@ fn corrupt_messages_are_left_out_only_on_request() {
     cluster.cli("topic rm orders --yes").eventually_succeeds();
 
     let restore = format!("topic restore orders --from {}", copy.display());
-    assert_refused(&cluster.cli(&restore).output(), "1 corrupt or missing message");
+    assert_refused(&cluster, &restore, "1 corrupt or missing message");
     assert!(!cluster.cli("topic ls").succeeds().contains(TOPIC));
     let restored = cluster.cli(&format!("{restore} --accept-loss")).json();
     assert_eq!(restored["restored"][0]["missing"], 1, "{restored}");
-    let last = cluster
-        .with_client(async |client| client.admin().pull(&Queue::new(TOPIC, "a", 0), 2, 9).await);
+    let last = cluster.block_on(cluster.client().admin().pull(&Queue::new(TOPIC, "a", 0), 2, 9));
     assert_eq!(last.unwrap().records[0].body(), b"last");
     assert_eq!(trash(&cluster, "a", "lost"), 1);
 }
@@ -271,22 +257,22 @@ fn corrupt_messages_are_left_out_only_on_request() {
 fn messages_of_another_directory_are_appended_once() {
     let cluster = Cluster::builder().broker("a").topic_with(any_type(2)).start();
     let first = cluster.send_numbered(TOPIC, 200);
-    let broker = &cluster.replicas("a")[0];
+    let broker = cluster.broker("a");
     let (own, other) = (cluster.directory().join("own"), cluster.directory().join("other"));
-    broker.terminate();
+    broker.stop();
     fs::rename(broker.directory(), &own).unwrap();
-    broker.spawn();
+    broker.start();
     cluster.create_topic(any_type(2));
     let meanwhile = cluster.send_numbered(TOPIC, 100);
     send_delayed(&cluster, TOPIC, 3);
-    broker.terminate();
+    broker.stop();
     fs::rename(broker.directory(), &other).unwrap();
     fs::rename(&own, broker.directory()).unwrap();
-    broker.spawn();
+    broker.start();
     cluster.assert_stored(&first);
 
     let restore = format!("topic restore orders --from {}", other.display());
-    assert_refused(&cluster.cli(&restore).output(), "--append");
+    assert_refused(&cluster, &restore, "--append");
     for _ in 0..2 {
         cluster.cli(&format!("{restore} --append --yes")).succeeds();
         cluster.assert_stored(&NumberedMessages {
@@ -300,22 +286,21 @@ fn messages_of_another_directory_are_appended_once() {
 #[test]
 fn two_directories_that_continue_one_log_are_both_appended() {
     let cluster = Cluster::builder().broker("a").topic(TOPIC, 1).start();
-    let broker = &cluster.replicas("a")[0];
-    broker.terminate();
+    let broker = cluster.broker("a");
+    broker.stop();
     let empty = back_up(&cluster, "a");
     let mut directories = Vec::new();
     let mut batches = Vec::new();
     for name in ["first", "second"] {
-        broker.spawn();
+        broker.start();
         batches.push(cluster.send_numbered(TOPIC, 100));
-        broker.terminate();
+        broker.stop();
         let aside = cluster.directory().join(name);
         fs::rename(broker.directory(), &aside).unwrap();
-        let own = broker.directory().display().to_string();
-        cluster.cli(&format!("log copy {} {own}", empty.display())).succeeds();
+        cluster.cli("log copy").arg(&empty).arg(broker.directory()).succeeds();
         directories.push(aside);
     }
-    broker.spawn();
+    broker.start();
     cluster.cli("topic describe orders").eventually_succeeds();
 
     for directory in directories {
@@ -327,7 +312,7 @@ fn two_directories_that_continue_one_log_are_both_appended() {
 
 #[test]
 fn a_topic_returns_whole_from_the_trash_of_a_broker_that_missed_its_deletion() {
-    let cluster = Cluster::builder().broker("a").broker("b").start();
+    let cluster = Cluster::builder().brokers(&["a", "b"]).start();
     cluster
         .cli("topic create orders --type unspecified --queues 3 --retention 30d --broker b")
         .eventually_succeeds();
@@ -336,14 +321,13 @@ fn a_topic_returns_whole_from_the_trash_of_a_broker_that_missed_its_deletion() {
     send_delayed(&cluster, TOPIC, 20);
     let before = contents(&cluster);
     cluster.cli("topic create orders --type unspecified --queues 1 --broker a").succeeds();
-    cluster.replicas("b")[0].terminate();
+    cluster.broker("b").stop();
     cluster.cli("topic rm orders --yes").eventually_succeeds();
-    assert_refused(&cluster.cli("topic restore orders").output(), "offline");
-    cluster.replicas("b")[0].spawn();
+    assert_refused(&cluster, "topic restore orders", "offline");
+    cluster.broker("b").start();
     eventually("it is in the trash", || trash(&cluster, "b", "deleted") == 1_020);
     // The settings come from the log.
-    cluster.replicas("b")[0].kill();
-    cluster.replicas("b")[0].spawn();
+    cluster.broker("b").kill_and_restart();
 
     let plan = cluster.cli("cluster retire b --dry-run").eventually_succeeds();
     assert!(plan.contains("deleted") && plan.contains(TOPIC), "{plan}");
@@ -352,22 +336,21 @@ fn a_topic_returns_whole_from_the_trash_of_a_broker_that_missed_its_deletion() {
     assert_eq!(contents(&cluster), before);
     assert_eq!(committed(&cluster, TOPIC, "billing"), offsets);
     assert_eq!(pending_count(&cluster, TOPIC), 20);
-    let described =
-        cluster.with_client(async |client| client.admin().describe_topic(TOPIC).await).unwrap();
+    let described = cluster.block_on(cluster.client().admin().describe_topic(TOPIC)).unwrap();
     assert_eq!(described[0].retention, Some(Duration::from_secs(30 * 86_400)));
     assert_eq!(trash(&cluster, "b", "deleted"), 0);
-    assert_refused(&cluster.cli("topic restore orders").output(), "no deleted topic");
+    assert_refused(&cluster, "topic restore orders", "no deleted topic");
 }
 
 #[test]
 fn a_conflict_stops_a_retirement_until_it_is_restored_or_accepted() {
     let topic = TopicSpec::new(TOPIC).queues(1).latest_per_key();
-    let cluster = Cluster::builder().broker("a").broker("b").topic_with(topic).start();
-    let (a, b) = (&cluster.replicas("a")[0], &cluster.replicas("b")[0]);
-    b.terminate();
+    let cluster = Cluster::builder().brokers(&["a", "b"]).topic_with(topic).start();
+    let (a, b) = (cluster.broker("a"), cluster.broker("b"));
+    b.stop();
     cluster.cli("topic rm orders --yes").eventually_succeeds();
-    a.terminate();
-    b.spawn();
+    a.stop();
+    b.start();
     let queue = Queue::new(TOPIC, "b", 0);
     _ = cluster.with_client(async |client| {
         until_ok("b accepts a message", async || {
@@ -376,28 +359,24 @@ fn a_conflict_stops_a_retirement_until_it_is_restored_or_accepted() {
         })
         .await
     });
-    a.spawn();
+    a.start();
     eventually("it is a conflict", || trash(&cluster, "b", "conflict") > 0);
     let truncated = b.directory().join("truncated");
     fs::create_dir_all(&truncated).unwrap();
     fs::write(truncated.join("shard-0000-0-1.records"), "saved").unwrap();
-    b.terminate();
-    b.spawn();
+    b.stop_and_restart();
 
-    eventually_ok("the plan is refused", || {
-        let output = cluster.cli("cluster retire b --yes").output();
+    cluster.cli("cluster retire b --yes").eventually(|output| {
         assert_ne!(output.code, Some(0), "{output:?}");
         let parts = ["may exist nowhere else", "--accept-loss", "1 file of truncated messages"];
         let is_named = parts.iter().all(|it| output.stderr.contains(it));
-        (is_named && output.stdout.contains("conflict")).then_some(()).ok_or(format!("{output:?}"))
+        is_named && output.stdout.contains("conflict")
     });
     cluster.cli("cluster retire b --dry-run --accept-loss").succeeds();
     cluster.cli("topic restore orders").succeeds();
-    let pulled =
-        cluster.with_client(async |client| client.admin().pull(&queue, 0, 9).await).unwrap();
+    let pulled = cluster.block_on(cluster.client().admin().pull(&queue, 0, 9)).unwrap();
     assert_eq!(pulled.records[0].body(), b"7");
-    let described =
-        cluster.with_client(async |client| client.admin().describe_topic(TOPIC).await).unwrap();
+    let described = cluster.block_on(cluster.client().admin().describe_topic(TOPIC)).unwrap();
     assert!(described.iter().all(|it| it.latest_per_key && it.fixed));
     cluster.cli("cluster retire b --dry-run").eventually_succeeds();
 }
