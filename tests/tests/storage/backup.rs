@@ -2,12 +2,10 @@
 //! false corruption, and a copy opens as the data directory of another broker.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
+use super::support::{log_command, start_on};
 use ringmq::{Client, Message, TopicSpec};
-use ringmq_tests::server::binary;
-use ringmq_tests::test_cluster::{TestCluster, read_topic, send_all};
-use ringmq_tests::wait::eventually;
-use std::path::Path;
-use std::process::Command;
+use ringmq_test_kit::messages::{send_all, send_bodies, stored_bodies};
+use ringmq_test_kit::{Cluster, eventually};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -22,15 +20,6 @@ impl Drop for StopLoadGuard<'_> {
 
 const FLAGS: &[&str] =
     &["--snapshot-bytes=256 KiB", "--snapshot-pause=50ms", "--hole-bytes-min=64 KiB"];
-
-/// Runs a `ringmq log` subcommand. Returns its JSON output, and whether it succeeded.
-fn run_log_command(arguments: &[&Path]) -> (serde_json::Value, bool) {
-    let mut command = Command::new(binary("ringmq"));
-    let output = command.arg("log").args(arguments).args(["-o", "json"]).output().unwrap();
-    let stderr = String::from_utf8_lossy(&output.stderr);
-    let document = serde_json::from_slice(&output.stdout);
-    (document.unwrap_or_else(|_| panic!("{arguments:?}: {stderr}")), output.status.success())
-}
 
 /// Sends many short-lived messages and, while `sends_retained` is set, some long-lived ones, which
 /// it counts in `retained`.
@@ -54,18 +43,13 @@ async fn generate_load(
 
 #[test]
 fn a_log_in_use_is_verified_and_copied_without_false_corruption() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(dir.path(), FLAGS);
-    let data = dir.path().join("data");
-    let copy = dir.path().join("backup/data");
+    let short = TopicSpec::new("short").queues(2).retention(Duration::from_millis(300));
+    let cluster = Cluster::single().broker_flags(FLAGS).topic_with(short).topic("long", 1).start();
+    let data = cluster.first_broker().directory();
+    let copy = cluster.directory().join("backup/data");
     let retained = AtomicU64::new(0);
     let sends_retained = AtomicBool::new(false);
     let should_stop = AtomicBool::new(false);
-    cluster.run(async |client| {
-        let short = TopicSpec::new("short").queues(2).retention(Duration::from_millis(300));
-        client.admin().create_topic(short).await.unwrap();
-        client.admin().create_topic(TopicSpec::new("long").queues(1)).await.unwrap();
-    });
     let stored = std::thread::scope(|scope| {
         let _stop = StopLoadGuard(&should_stop);
         scope.spawn(|| {
@@ -73,47 +57,39 @@ fn a_log_in_use_is_verified_and_copied_without_false_corruption() {
                 generate_load(&client, &retained, &sends_retained, &should_stop).await
             })
         });
-        let metric = |name: &str| cluster.broker().metric(name);
+        let metric = |name: &str| cluster.first_broker().metric(name);
         eventually("segments go", || metric("ringmq_segments_retired_total") > 0.0);
         sends_retained.store(true, Ordering::SeqCst);
         eventually("holes are made", || metric("ringmq_punched_bytes_total") > 0.0);
         for _ in 0..5 {
-            let (verified, is_ok) = run_log_command(&["verify".as_ref(), &data]);
-            assert!(is_ok && verified["verify"]["in_use"] == true, "{verified}");
+            let verified = log_command("verify", &[&data]).json();
+            assert!(verified["verify"]["in_use"] == true, "{verified}");
         }
         let stored = retained.load(Ordering::SeqCst);
-        let mut set = Command::new(binary("ringmq"));
-        let set = set.args(["config", "set", "broker-a", "max_topics=77", "--namesrv"]);
-        assert!(set.arg(cluster.namesrv()).status().unwrap().success());
-        let (copied, is_ok) = run_log_command(&["copy".as_ref(), &data, &copy]);
-        assert!(is_ok && copied["copy"]["damages"].as_array().unwrap().is_empty(), "{copied}");
+        cluster.cli("config set broker-a max_topics=77").succeeds();
+        let copied = log_command("copy", &[&data, &copy]).json();
+        assert!(copied["copy"]["damages"].as_array().unwrap().is_empty(), "{copied}");
         stored
     });
-    cluster.shut_down();
+    cluster.first_broker().stop();
 
     // In a stopped broker's log, at most one segment per shard is active, regardless of holes.
-    let (inspected, is_ok) = run_log_command(&["inspect".as_ref(), &data]);
+    let inspected = log_command("inspect", &[&data]).json();
     let segments = inspected["log"]["segments"].as_array().unwrap();
     let active = segments.iter().filter(|segment| segment["state"] == "active").count();
-    assert!(is_ok && active <= 2, "{active} of {} segments are active", segments.len());
+    assert!(active <= 2, "{active} of {} segments are active", segments.len());
 
-    let (_, is_ok) = run_log_command(&["verify".as_ref(), &copy]);
-    assert!(is_ok);
+    log_command("verify", &[&copy]).json();
     let changes = std::fs::read_to_string(copy.join("config-set.toml")).unwrap();
     assert!(changes.contains("max_topics = \"77\""), "{changes}");
-    let second_copy =
-        Command::new(binary("ringmq")).args(["log", "copy"]).args([&data, &copy]).output();
-    assert_eq!(second_copy.unwrap().status.code(), Some(2), "never over something else");
-    let restored = TestCluster::new(copy.parent().unwrap(), FLAGS);
+    // A copy never goes over something else.
+    log_command("copy", &[&data, &copy]).exits_with(2);
+    let restored = start_on(Cluster::single().broker_flags(FLAGS), &copy);
     restored.run(async |client| {
-        let read = read_topic(&client, "long").await;
-        let bodies =
-            read[&0].iter().map(|record| String::from_utf8_lossy(record.body()).into_owned());
-        let bodies: Vec<String> = bodies.collect();
+        let bodies = stored_bodies(&client, "long").await;
         assert!(bodies.len() as u64 >= stored, "{} of {stored} are there", bodies.len());
         assert!(bodies.iter().enumerate().all(|(n, body)| *body == n.to_string()), "{bodies:?}");
-        let producer = client.producer("p").build().await.unwrap();
-        producer.send(Message::new("long", "more")).await.map(drop).unwrap();
+        send_bodies(&client, "long", ["more"]).await;
     });
     restored.shut_down();
 }

@@ -2,28 +2,25 @@
 //! faults.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use super::object_store::{BACKUP_COMMAND, BackupFixture, URL, read_restored};
-use ringmq::{Message, TopicSpec};
-use ringmq_test_kit::Cluster;
+use super::object_store::{
+    BACKUP_COMMAND, BackupFixture, URL, assert_says, read_restored, send_filler,
+};
+use ringmq_test_kit::messages::create_topic;
+use ringmq_test_kit::{Cluster, CommandOutput, ServerProcess, TestServer, eventually, run_checked};
 use ringmq_tests::backup::BackupCommandRunner;
-use ringmq_tests::cli::CommandOutput;
 use ringmq_tests::fake_s3::{FakeS3, StoreFaults, StoreOutage};
-use ringmq_tests::server::{BrokerOptions, ServerProcess, binary};
-use ringmq_tests::test_cluster::send_all;
-use ringmq_tests::wait::eventually;
 use std::io::Write as _;
-use std::process::Command;
 use std::time::SystemTime;
 
-const DAY_SECONDS: i64 = 86_400;
+pub(super) const DAY_SECONDS: i64 = 86_400;
 
-fn now_ms() -> u64 {
+pub(super) fn now_ms() -> u64 {
     SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64
 }
 
 /// A metric of a continuous backup.
 pub(super) fn backup_metric(backup: &ServerProcess, name: &str) -> f64 {
-    eventually("it listens", || backup.log().contains("/metrics"));
+    backup.wait_for_output("/metrics");
     let log = backup.log();
     let address = log.split_once("http://").unwrap().1.split('/').next().unwrap();
     let mut stream = std::net::TcpStream::connect(address).unwrap();
@@ -37,9 +34,8 @@ pub(super) fn backup_metric(backup: &ServerProcess, name: &str) -> f64 {
 fn backed_up_segments() -> BackupFixture {
     let mut fixture = BackupFixture::new(0);
     fixture.cluster.run(async |client| {
-        let producer = client.producer("p").build().await.unwrap();
-        client.admin().create_topic(TopicSpec::new("bulk").queues(2)).await.unwrap();
-        send_all(&producer, (0..2000).map(|_| Message::new("bulk", vec![7; 4000]))).await;
+        create_topic(&client, "bulk", 2).await;
+        send_filler(&client, "bulk", 2000).await;
     });
     fixture.send(0);
     fixture.host.json(BACKUP_COMMAND);
@@ -68,10 +64,8 @@ fn the_data_time_advances_for_an_idle_slave_and_stands_while_it_is_cut_off_or_st
         let printed = host.json(&format!("copy {replica} s3://b/{replica}"));
         let listed = &host.json(&format!("inspect s3://b/{replica}"))["backup"];
         let time = &printed["restore_point"]["data_time_ms"];
-        assert_eq!(
-            listed["restore_points"].as_array().unwrap().last().unwrap()["data_time_ms"],
-            *time
-        );
+        let points = listed["restore_points"].as_array().unwrap();
+        assert_eq!(points.last().unwrap()["data_time_ms"], *time);
         assert_eq!(listed["newest"]["data_time_ms"], *time);
         time.as_u64().unwrap()
     };
@@ -99,7 +93,7 @@ fn the_data_time_advances_for_an_idle_slave_and_stands_while_it_is_cut_off_or_st
     assert!(data_time_ms("a-1") <= stopped_ms);
     let line = "copy a-1 s3://b/a-1 --every 100ms --http-listen 127.0.0.1:0";
     let backup = ServerProcess::spawn("backup", host.command_with_clock_error(line, 60)).unwrap();
-    eventually("it warns", || backup.log().contains("stopped, cut off or lagging"));
+    backup.wait_for_output("stopped, cut off or lagging");
     assert!((60.0..f64::MAX).contains(&backup_metric(&backup, "data_age_seconds")));
     eventually("the points are young", || backup_metric(&backup, "age_seconds") < 60.0);
 }
@@ -110,9 +104,7 @@ fn a_wrong_clock_deletes_no_restore_point_and_does_not_stop_later_deletions() {
         let fixture = BackupFixture::new(0);
         let back_up = |keep: &str, error: i64| {
             let line = format!("{BACKUP_COMMAND} --keep {keep}");
-            let output =
-                CommandOutput::capture(&mut fixture.host.command_with_clock_error(&line, error));
-            assert_eq!(output.code, Some(0), "{output:?}");
+            run_checked(&mut fixture.host.command_with_clock_error(&line, error));
             fixture.host.restore_points(URL)
         };
         for (count, error) in (1..).zip([0, 0, error, error, error, 0, 0]) {
@@ -140,11 +132,11 @@ fn a_corrupt_chunk_keeps_the_last_whole_point_and_is_uploaded_again() {
         let corrupt = corrupt_newest_message(&fixture);
         let command = || fixture.host.command(&format!("{BACKUP_COMMAND} --keep 0s{flags}"));
         let backup = ServerProcess::spawn("backup", command()).unwrap();
-        eventually("it warns", || backup.log().contains(&format!("{corrupt} is corrupt")));
+        backup.wait_for_output(&format!("{corrupt} is corrupt"));
         if flags.is_empty() {
             eventually("it ends", || backup.has_exited());
             assert_eq!(fixture.restore_and_read(&whole), fixture.kept_topic_bodies[..1]);
-            assert_eq!(CommandOutput::capture(&mut command()).code, Some(0));
+            run_checked(&mut command());
         }
         eventually("the old points go", || !fixture.store.bucket().objects.contains_key(&corrupt));
         drop(backup);
@@ -165,8 +157,7 @@ fn a_restore_outlasts_an_outage_and_downloads_that_are_cut_or_stall() {
         let has_outage = faults.outage.is_some();
         fixture.store.bucket().faults = faults;
         let mut command = fixture.host.command("copy s3://b/a new");
-        let output = CommandOutput::capture(command.env("AWS_TIMEOUT", "300ms"));
-        assert!(output.code == Some(0) && output.stderr.contains("downloaded "), "{output:?}");
+        let output = assert_says(command.env("AWS_TIMEOUT", "300ms"), 0, "downloaded ");
         assert!(!has_outage || output.stderr.contains("retrying for up to"), "{output:?}");
         assert_eq!(read_restored(&fixture.host.directory.join("new")), fixture.kept_topic_bodies);
     }
@@ -185,15 +176,14 @@ fn an_interrupted_restore_starts_no_broker_and_continues_when_it_is_repeated() {
     fixture.store.bucket().faults.outage = outage(5);
     let killed =
         ServerProcess::spawn("restore", fixture.host.command("copy s3://b/a new")).unwrap();
-    eventually("it waits for the store", || killed.log().contains("retrying"));
+    killed.wait_for_output("retrying");
     std::fs::create_dir(fixture.host.directory.join("store")).unwrap();
     fixture.host.json("copy data file://./store");
     fixture.assert_fails("copy file://./store new", 1, "another process restores");
     killed.kill_and_read_log();
     fixture.store.bucket().faults.outage = None;
 
-    let mut broker = Command::new(binary("ringmq-broker"));
-    let refused = CommandOutput::capture(broker.args(BrokerOptions::new("broker-a", &new).args()));
+    let refused = CommandOutput::capture(&mut TestServer::broker("broker-a", &new).command());
     assert!(
         refused.code != Some(0) && refused.stderr.contains("incomplete restore"),
         "{refused:?}"
@@ -278,8 +268,7 @@ fn no_backup_begins_on_a_mount_point_that_is_not_mounted() {
         ("mnt/../plain", 0, "would be lost with it"),
     ] {
         let mut command = fixture.host.command(&format!("copy data file://./{destination}"));
-        let output = CommandOutput::capture(command.env("LIBMOUNT_FSTAB", "fstab"));
-        assert!(output.code == Some(code) && output.stderr.contains(text), "{output:?}");
+        assert_says(command.env("LIBMOUNT_FSTAB", "fstab"), code, text);
     }
     assert!(!directory.join("mnt/data").exists());
     assert_eq!(fixture.host.restore_points("file://./plain").len(), 1);

@@ -4,15 +4,16 @@
 //! It reads no object.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
+use super::backup_faults::{DAY_SECONDS, now_ms};
 use super::object_store::{BackupFixture, URL, read_restored};
-use ringmq_tests::cli::CommandOutput;
+use ringmq_test_kit::CommandOutput;
+use ringmq_tests::corruption::move_directory;
 use ringmq_tests::fake_s3::StoreFaults;
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 const STEPS: u64 = 8;
-const DAY_SECONDS: i64 = 86_400;
 
 /// What the user knows of a restore point.
 struct KnownPoint {
@@ -76,10 +77,6 @@ pub(super) fn run(seed: u64) -> Vec<String> {
     findings
 }
 
-fn now_ms() -> u64 {
-    SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64
-}
-
 impl BackupHistory {
     fn send(&mut self, count: u64) {
         self.fixture.send(count);
@@ -94,10 +91,9 @@ impl BackupHistory {
         self.send(200);
         self.back_up(step, "data", self.fixture.kept_topic_bodies.clone(), StoreFaults::default());
         self.fixture.kept_topic_bodies.pop();
-        self.fixture.cluster.kill_broker(0);
-        std::fs::remove_dir_all(&data).unwrap();
-        std::fs::rename(&older, &data).unwrap();
-        self.fixture.cluster.restart(0);
+        self.fixture.cluster.first_broker().kill();
+        move_directory(&older, &data);
+        self.fixture.cluster.first_broker().start();
     }
 
     fn run_step(&mut self, step: u64) {
@@ -112,7 +108,7 @@ impl BackupHistory {
         }
         let is_killed = self.fixture.random.once_in(4);
         if is_killed {
-            self.fixture.cluster.kill_broker(0);
+            self.fixture.cluster.first_broker().kill();
         }
         if self.fixture.random.once_in(3) {
             self.corrupt_the_newest_round_once();
@@ -129,7 +125,7 @@ impl BackupHistory {
             std::fs::remove_dir_all(self.fixture.host.directory.join("stale")).unwrap();
         }
         if is_killed {
-            self.fixture.cluster.restart(0);
+            self.fixture.cluster.first_broker().start();
         }
     }
 
@@ -198,7 +194,7 @@ impl BackupHistory {
             self.findings.push(format!("the new point is not listed: {:?}", self.listed));
         }
         // A point without a word on its data claims its own time.
-        let printed: serde_json::Value = serde_json::from_str(&output.stdout).unwrap();
+        let printed = output.json();
         let point = &printed["restore_point"];
         let claimed_ms = point.get("data_time_ms").unwrap_or(&point["time_ms"]).as_u64();
         let is_missing = |body: &&String| {

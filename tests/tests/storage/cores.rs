@@ -2,9 +2,8 @@
 //! shards stay the same.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use ringmq_tests::durability::{JournaledLoad, restart_broker_when_unlocked};
-use ringmq_tests::server::BrokerOptions;
-use ringmq_tests::wait::eventually;
+use ringmq_test_kit::{TestServer, eventually};
+use ringmq_tests::durability::JournaledLoad;
 
 const SHARDS: u16 = 4;
 const MESSAGES: u64 = 300;
@@ -12,9 +11,9 @@ const MESSAGES: u64 = 300;
 #[test]
 fn four_shards_move_between_cores_and_nothing_is_lost() {
     let dir = tempfile::tempdir().unwrap();
-    let mut options = BrokerOptions::new("broker-a", dir.path());
-    options.shards = SHARDS;
-    let mut broker = options.start();
+    let broker = TestServer::broker("broker-a", dir.path());
+    broker.set_flag("--shards", SHARDS);
+    broker.start();
     // Two queues per shard.
     let load = JournaledLoad::new(&broker, 2 * u32::from(SHARDS), true);
     for (round, cores) in [2, 4, 1, 3, 1].into_iter().enumerate() {
@@ -23,13 +22,12 @@ fn four_shards_move_between_cores_and_nothing_is_lost() {
         load.wait_for_acks(MESSAGES);
         if round % 2 == 0 {
             broker.kill();
-            producers.join();
         } else {
-            assert_eq!(broker.terminate(), Some(0));
-            producers.join();
+            broker.stop();
         }
-        options.cores = cores;
-        broker = restart_broker_when_unlocked(&options);
+        producers.join();
+        broker.set_flag("--cores", cores);
+        broker.start();
         load.verify(broker.address());
     }
     load.verify_all(broker.address());
@@ -39,5 +37,5 @@ fn four_shards_move_between_cores_and_nothing_is_lost() {
         "cores: {SHARDS} shards on 1, 2, 4, 1, 3 and 1 cores, {} messages acknowledged, 0 lost",
         load.acknowledged()
     ));
-    assert_eq!(broker.terminate(), Some(0));
+    broker.stop();
 }

@@ -6,25 +6,23 @@
 #![cfg(target_os = "linux")]
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
+use super::support::log_command;
 use ringmq::{Message, TopicSpec};
 use ringmq_schema::error::Status;
 use ringmq_schema::produce::Flush;
 use ringmq_schema::record::{RecordKind, RecordPrefix};
+use ringmq_test_kit::messages::{create_topic, read_queues, read_topic, send_all, send_bodies};
+use ringmq_test_kit::{Cluster, SMALL_SEGMENTS, TestServer, eventually};
 use ringmq_tests::consume::consume;
-use ringmq_tests::durability::{JournaledLoad, restart_broker_when_unlocked};
-use ringmq_tests::remoting::{RemotingTestClient, decode_messages, start_gateway};
-use ringmq_tests::server::{BrokerOptions, ServerProcess, binary};
-use ringmq_tests::test_cluster::{
-    TestCluster, read_queues, read_topic, send_all, wait_for_brokers,
-};
-use ringmq_tests::wait::eventually;
-use ringmq_tests::wire::{QueueTarget, WireClient, base_offset, encode_records};
+use ringmq_tests::corruption::{flip_bit_in, truncate};
+use ringmq_tests::durability::{JournaledLoad, QueueScan};
+use ringmq_tests::remoting::{RemotingTestClient, decode_messages};
+use ringmq_tests::wire::{WireClient, base_offset, encode_records};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, OpenOptions};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -32,33 +30,49 @@ const QUEUES: u32 = 4;
 
 /// A stopped broker with several sealed segments in each of its two shards.
 struct StoppedBroker {
-    options: BrokerOptions,
     load: JournaledLoad,
-    cluster: TestCluster,
+    cluster: Cluster,
+    _directory: tempfile::TempDir,
 }
 
 impl StoppedBroker {
     fn new() -> StoppedBroker {
         let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-        let mut cluster = TestCluster::new(dir.path(), &[]).with_temp_dir(dir);
-        let broker = cluster.broker();
+        let cluster = Cluster::single().directory(dir.path()).start();
+        let broker = cluster.first_broker();
         let load = JournaledLoad::new(broker, QUEUES, false);
         let producers = load.start(broker.address());
         load.wait_for_acks_in_queues(&[0, 1, 2, 3], 1200);
         eventually("indexes are there", || broker.metric("ringmq_segments_indexed_total") >= 6.0);
-        cluster.stop_broker(0);
+        broker.stop();
         producers.join();
-        StoppedBroker { options: cluster.options[0].clone(), load, cluster }
+        StoppedBroker { load, cluster, _directory: dir }
     }
 
-    fn shard_dir(&self, shard: u16) -> PathBuf {
-        self.options.data_dir.join(format!("shard-{shard:04}"))
+    fn broker(&self) -> &TestServer {
+        self.cluster.first_broker()
+    }
+
+    fn start(&self) -> &TestServer {
+        self.broker().start();
+        self.broker()
+    }
+
+    /// Reads a queue of the running broker.
+    fn scan(&self, queue: u32) -> QueueScan {
+        self.load.read_skipping_errors(self.broker().address(), queue, Status::Corrupt)
+    }
+
+    /// Asserts that the broker starts, has all messages, and stops.
+    fn assert_intact(&self) {
+        self.load.verify_all(self.start().address());
+        self.broker().stop();
     }
 
     /// A shard's files with this suffix, in log order.
     fn files(&self, shard: u16, suffix: &str) -> Vec<PathBuf> {
-        let entries =
-            fs::read_dir(self.shard_dir(shard)).unwrap().map(|entry| entry.unwrap().path());
+        let shard_dir = self.broker().directory().join(format!("shard-{shard:04}"));
+        let entries = fs::read_dir(shard_dir).unwrap().map(|entry| entry.unwrap().path());
         let has_suffix = |path: &PathBuf| path.to_string_lossy().ends_with(suffix);
         let mut files: Vec<_> = entries.filter(has_suffix).collect();
         files.sort();
@@ -68,12 +82,8 @@ impl StoppedBroker {
     /// Runs `ringmq log verify`. Returns its exit code, and the queue and offset of each message
     /// reported as corrupt.
     fn log_verify_corrupt_offsets(&self) -> (Option<i32>, BTreeSet<(u32, u64)>) {
-        let output = Command::new(binary("ringmq"))
-            .args(["log", "verify", "-o", "json"])
-            .arg(&self.options.data_dir)
-            .output()
-            .unwrap();
-        let report: Value = serde_json::from_slice(&output.stdout).unwrap();
+        let output = log_command("verify -o json", &[&self.broker().directory()]).output();
+        let report = output.json();
         let corrupt_ranges = report["verify"]["damages"].as_array().unwrap().iter();
         let covers =
             corrupt_ranges.flat_map(|corrupt_range| corrupt_range["covers"].as_array().unwrap());
@@ -83,7 +93,7 @@ impl StoppedBroker {
             let range = number(cover, "first_offset")..number(cover, "end_offset");
             range.map(move |offset| (queue, offset))
         });
-        (output.status.code(), offsets.collect())
+        (output.code, offsets.collect())
     }
 }
 
@@ -101,10 +111,10 @@ fn flip_bits(path: &Path, byte_offset: u64, mask: u8) {
 #[test]
 fn corruption_in_a_segment_loses_only_the_affected_messages_and_is_reported() {
     let fixture = StoppedBroker::new();
-    let broker = restart_broker_when_unlocked(&fixture.options);
+    let broker = fixture.start();
     let queue = fixture.load.queues_on(1)[0];
-    let intact = fixture.load.read_skipping_errors(broker.address(), queue, Status::Corrupt);
-    assert_eq!(broker.terminate(), Some(0));
+    let intact = fixture.scan(queue);
+    broker.stop();
     // Flips bits in sealed, indexed segments, far below what recovery replays: at arbitrary
     // positions, and in a record header, which the broker itself parses.
     let header = intact.log_ranges[&50].start + 40;
@@ -114,11 +124,11 @@ fn corruption_in_a_segment_loses_only_the_affected_messages_and_is_reported() {
     }
     let (code, reported) = fixture.log_verify_corrupt_offsets();
     assert_eq!(code, Some(1));
-    let broker = restart_broker_when_unlocked(&fixture.options);
+    let broker = fixture.start();
     let mut missing = BTreeSet::new();
     let mut readable = 0;
     for queue in 0..QUEUES {
-        let read = fixture.load.read_skipping_errors(broker.address(), queue, Status::Corrupt);
+        let read = fixture.scan(queue);
         if fixture.load.queues_on(0).contains(&queue) {
             assert_eq!(read.unreadable_offsets.len(), 0, "queue {queue} of another shard");
         }
@@ -132,26 +142,22 @@ fn corruption_in_a_segment_loses_only_the_affected_messages_and_is_reported() {
     assert!(reported.iter().all(|(queue, _)| fixture.load.queues_on(1).contains(queue)));
     // A consumer gets everything else, and logs what it skipped.
     assert_client_skips_and_logs(&fixture, &[(queue, intact.log_ranges.len() as u64)], 50);
+    let namesrv = fixture.cluster.name_servers()[0].address();
     let received =
-        consume(fixture.cluster.namesrv_addresses[0], "readers", "orders", move |received| {
-            received.len() >= readable
-        });
+        consume(namesrv, "readers", "orders", move |received| received.len() >= readable);
     assert!(missing.iter().all(|place| !received.contains_key(place)), "{missing:?}");
     assert_eq!(received.len(), readable);
-    assert!(
-        pull_through_gateway(&fixture)
-            .into_iter()
-            .eq(received.keys().copied().collect::<BTreeSet<_>>())
-    );
+    let offsets = BTreeSet::from_iter(received.keys().copied());
+    assert!(pull_through_gateway(&fixture).into_iter().eq(offsets));
     eventually("it is counted", || broker.metric("ringmq_corrupt_records_total") > 0.0);
-    assert_eq!(broker.terminate(), Some(0));
+    broker.stop();
 }
 
 /// Queue and offset of all messages that a pull consumer of RocketMQ gets, in their order.
 fn pull_through_gateway(fixture: &StoppedBroker) -> Vec<(u32, u64)> {
     const PULL: i64 = 11;
     const PULL_NOT_FOUND: i64 = 19;
-    let gateway = start_gateway(&fixture.cluster.namesrv(), &[]);
+    let gateway = TestServer::gateway(fixture.cluster.namesrv()).started();
     let mut broker = RemotingTestClient::connect(gateway.address()).connect_to_broker("orders");
     let mut offsets = Vec::new();
     for queue in (0..QUEUES).map(|queue| queue.to_string()) {
@@ -204,15 +210,13 @@ fn assert_client_skips_and_logs(fixture: &StoppedBroker, ends: &[(u32, u64)], of
     let log = tracing_subscriber::fmt().with_ansi(false).with_writer(move || writer.clone());
     // Single-threaded, so that the thread-local subscriber captures all of the client's events.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let namesrv = fixture.cluster.namesrv();
     let (corrupt_queue, _) = ends[0];
     // While only one subscriber exists, `tracing` lets the first thread that reaches an event decide
     // for all whether it is enabled. That may be a thread of another test, which has no subscriber.
     let _second_subscriber = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::new());
     tracing::subscriber::with_default(log.finish(), || {
         runtime.block_on(async {
-            let client = ringmq::Client::connect(namesrv).await.unwrap();
-            wait_for_brokers(&client, 1).await;
+            let client = fixture.cluster.new_client().await;
             let queue = |id| ringmq::Queue::new("orders", "broker-a", id);
             let read = read_queues(&client, ends.iter().map(|&(id, end)| (queue(id), end))).await;
             assert!(read[&corrupt_queue].iter().all(|record| record.offset() != offset));
@@ -229,22 +233,22 @@ fn assert_client_skips_and_logs(fixture: &StoppedBroker, ends: &[(u32, u64)], of
 #[test]
 fn a_message_that_looks_like_a_control_record_is_reported() {
     let fixture = StoppedBroker::new();
-    let broker = restart_broker_when_unlocked(&fixture.options);
-    let scan = |queue| fixture.load.read_skipping_errors(broker.address(), queue, Status::Corrupt);
+    let broker = fixture.start();
     let queues = fixture.load.queues_on(1);
-    let ends: Vec<_> = queues.iter().map(|&id| (id, scan(id).log_ranges.len() as u64)).collect();
-    let position = scan(queues[0]).log_ranges[&50].start;
+    let ends: Vec<_> =
+        queues.iter().map(|&id| (id, fixture.scan(id).log_ranges.len() as u64)).collect();
+    let position = fixture.scan(queues[0]).log_ranges[&50].start;
     assert!(position < 1 << 20, "it lies in the first segment");
-    assert_eq!(broker.terminate(), Some(0));
+    broker.stop();
     let kind = position + std::mem::offset_of!(RecordPrefix, kind) as u64;
     flip_bits(
         &fixture.files(1, ".log")[0],
         kind,
         RecordKind::Message as u8 ^ RecordKind::Unit as u8,
     );
-    let broker = restart_broker_when_unlocked(&fixture.options);
+    let broker = fixture.start();
     assert_client_skips_and_logs(&fixture, &ends, 50);
-    assert_eq!(broker.terminate(), Some(0));
+    broker.stop();
 }
 
 /// Only messages after the truncation point are lost, and their offsets are not reused.
@@ -252,13 +256,10 @@ fn a_message_that_looks_like_a_control_record_is_reported() {
 fn a_truncated_segment_loses_only_its_tail() {
     let fixture = StoppedBroker::new();
     let queues = fixture.load.queues_on(1);
-    let broker = restart_broker_when_unlocked(&fixture.options);
-    let read_queue = |broker: &ServerProcess, queue| {
-        fixture.load.read_skipping_errors(broker.address(), queue, Status::Corrupt)
-    };
+    let broker = fixture.start();
     let intact: BTreeMap<u32, _> =
-        queues.iter().map(|queue| (*queue, read_queue(&broker, *queue))).collect();
-    assert_eq!(broker.terminate(), Some(0));
+        queues.iter().map(|queue| (*queue, fixture.scan(*queue))).collect();
+    broker.stop();
     let logs = fixture.files(1, ".log");
     // The last non-empty segment keeps three quarters of its data.
     let positions = intact.values().flat_map(|read| read.log_ranges.values());
@@ -267,7 +268,7 @@ fn a_truncated_segment_loses_only_its_tail() {
     assert!(last >= 3, "there are several: {end}");
     let truncations = [(0, 300_001), (1, 512), (last, (end - ((last as u64) << 20)) / 4 * 3 + 1)];
     for (segment, bytes) in truncations {
-        OpenOptions::new().write(true).open(&logs[segment]).unwrap().set_len(bytes).unwrap();
+        truncate(&logs[segment], bytes);
     }
     let is_truncated = |position: &std::ops::Range<u64>| {
         truncations.iter().any(|(segment, bytes)| {
@@ -276,47 +277,35 @@ fn a_truncated_segment_loses_only_its_tail() {
         })
     };
     for round in 0..2 {
-        let broker = restart_broker_when_unlocked(&fixture.options);
+        let broker = fixture.start();
         for (queue, before) in &intact {
-            let read = read_queue(&broker, *queue);
+            let read = fixture.scan(*queue);
             for (offset, position) in &before.log_ranges {
                 // A partly truncated write unit is lost entirely.
                 let unit = 256 << 10;
                 let max_unit_end = (position.start..position.end + unit).end;
                 let must_survive = !is_truncated(&(position.start..max_unit_end));
                 let is_readable = read.log_ranges.contains_key(offset);
-                assert!(
-                    !must_survive || is_readable,
-                    "queue {queue}, offset {offset} at {position:?}"
-                );
-                assert!(
-                    !is_truncated(position) || !is_readable,
-                    "queue {queue}, offset {offset} at {position:?}"
-                );
+                let place = format!("queue {queue}, offset {offset} at {position:?}");
+                assert!(!must_survive || is_readable, "{place}");
+                assert!(!is_truncated(position) || !is_readable, "{place}");
             }
             let (last, _) = before.log_ranges.last_key_value().unwrap();
-            let QueueTarget { topic, shard, .. } = fixture.load.target(*queue);
-            let mut wire = WireClient::connect(broker.address(), shard).unwrap();
-            let records = encode_records(topic, *queue, &[fixture.load.next_body()]);
-            wire.produce(QueueTarget { topic, queue: *queue, shard }, &records, 1, Flush::Sync)
-                .unwrap();
-            let assigned = base_offset(&wire.receive().unwrap()).unwrap();
+            let target = fixture.load.target(*queue);
+            let mut wire = WireClient::connect(broker.address(), target.shard).unwrap();
+            let records = encode_records(target.topic, *queue, &[fixture.load.next_body()]);
+            let response = wire.call_produce(target, &records, 1, Flush::Sync).unwrap();
+            let assigned = base_offset(&response).unwrap();
             assert!(
                 assigned > *last,
                 "queue {queue}: {assigned} was given before, {last} was the last"
             );
         }
         for queue in fixture.load.queues_on(0) {
-            assert_eq!(
-                read_queue(&broker, queue).unreadable_offsets.len(),
-                0,
-                "queue {queue} of another shard"
-            );
+            let read = fixture.scan(queue);
+            assert_eq!(read.unreadable_offsets.len(), 0, "queue {queue} of another shard");
         }
-        match round {
-            0 => broker.kill(),
-            _ => assert_eq!(broker.terminate(), Some(0)),
-        }
+        if round == 0 { broker.kill() } else { broker.stop() }
     }
 }
 
@@ -326,18 +315,16 @@ fn a_missing_segment_fails_the_start_and_nothing_is_written() {
     let segments = fixture.files(1, ".log");
     let backup = fixture.cluster.directory().join("kept");
     // Without this setting, two segments together are shorter than a new one.
-    let mut args = fixture.options.args();
-    args.retain(|arg| !arg.starts_with("--segment-bytes"));
+    fixture.broker().remove_flag("--segment-bytes");
     for path in &segments[..2] {
         fs::rename(path, &backup).unwrap();
-        let error = ServerProcess::try_start("broker-a", "ringmq-broker", &args).unwrap_err();
+        let error = fixture.broker().try_start().unwrap_err();
         let missing = format!("{} failed: the segment is missing", path.display());
         assert!(error.contains(&missing), "{error}");
         fs::rename(&backup, path).unwrap();
     }
-    let broker = restart_broker_when_unlocked(&fixture.options);
-    fixture.load.verify_all(broker.address());
-    assert_eq!(broker.terminate(), Some(0));
+    fixture.broker().set_flags(&SMALL_SEGMENTS);
+    fixture.assert_intact();
 }
 
 #[test]
@@ -349,14 +336,12 @@ fn missing_first_segments_and_indexes_are_not_mistaken_for_expired() {
     for count in [1, usize::MAX] {
         let lost = || segments.iter().take(count).chain(indexes.iter().take(count));
         lost().for_each(|path| fs::rename(path, backup(path)).unwrap());
-        let error = ServerProcess::try_start("broker-a", "ringmq-broker", &fixture.options.args());
+        let error = fixture.broker().try_start();
         let missing = format!("{} failed: the segment is missing", segments[0].display());
         assert!(error.as_ref().is_err_and(|error| error.contains(&missing)), "{error:?}");
         lost().for_each(|path| fs::rename(backup(path), path).unwrap());
     }
-    let broker = restart_broker_when_unlocked(&fixture.options);
-    fixture.load.verify_all(broker.address());
-    assert_eq!(broker.terminate(), Some(0));
+    fixture.assert_intact();
 }
 
 #[test]
@@ -374,12 +359,10 @@ fn a_segment_of_a_newer_format_is_rejected_untouched() {
         (newer[5], newer[8]) = (header[5] + 1, !header[8]);
         file.write_all_at(&newer, 0).unwrap();
         let name = path.file_name().unwrap().to_string_lossy().into_owned();
-        assert_start_fails(&fixture.options, &["format is version 2", "newer version", &name]);
+        assert_start_fails(fixture.broker(), &["format is version 2", "newer version", &name]);
         file.write_all_at(&header, 0).unwrap();
     }
-    let broker = restart_broker_when_unlocked(&fixture.options);
-    fixture.load.verify_all(broker.address());
-    assert_eq!(broker.terminate(), Some(0));
+    fixture.assert_intact();
 }
 
 #[test]
@@ -388,19 +371,15 @@ fn corrupt_truncated_or_missing_indexes_are_rebuilt() {
     let indexes = fixture.files(0, ".index");
     assert!(indexes.len() >= 3, "{indexes:?}");
     fs::remove_file(&indexes[0]).unwrap();
-    OpenOptions::new().write(true).open(&indexes[1]).unwrap().set_len(4096).unwrap();
+    truncate(&indexes[1], 4096);
     // Corruption in the header page is detected at startup.
     flip_bit(&indexes[2], 100);
-    let broker = restart_broker_when_unlocked(&fixture.options);
-    fixture.load.verify_all(broker.address());
-    assert_eq!(broker.terminate(), Some(0));
+    fixture.assert_intact();
     // Removes all indexes of both shards.
     for shard in 0..2 {
         fixture.files(shard, ".index").iter().for_each(|index| fs::remove_file(index).unwrap());
     }
-    let broker = restart_broker_when_unlocked(&fixture.options);
-    fixture.load.verify_all(broker.address());
-    assert_eq!(broker.terminate(), Some(0));
+    fixture.assert_intact();
     assert_eq!(fixture.log_verify_corrupt_offsets(), (Some(0), BTreeSet::new()));
 }
 
@@ -420,12 +399,12 @@ fn read_all_files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 }
 
 /// Asserts that the broker fails to start with an error that contains `words`, and changes no file.
-fn assert_start_fails(options: &BrokerOptions, words: &[&str]) {
-    let before = read_all_files(&options.data_dir);
-    let error = ServerProcess::try_start("broker-a", "ringmq-broker", &options.args()).unwrap_err();
+fn assert_start_fails(broker: &TestServer, words: &[&str]) {
+    let before = read_all_files(&broker.directory());
+    let error = broker.try_start().unwrap_err();
     assert!(words.iter().all(|word| error.contains(word)), "{error}");
     assert!(!error.contains("panicked"), "{error}");
-    let after = read_all_files(&options.data_dir);
+    let after = read_all_files(&broker.directory());
     assert!(before == after, "files were written: {:?}", changed_files(&before, &after));
 }
 
@@ -440,14 +419,12 @@ fn changed_files<'a>(
 #[test]
 fn a_directory_of_a_newer_version_is_rejected_untouched() {
     let fixture = StoppedBroker::new();
-    let identity = fixture.options.data_dir.join("ringmq.toml");
+    let identity = fixture.broker().directory().join("ringmq.toml");
     let text = fs::read_to_string(&identity).unwrap();
     fs::write(&identity, text.replace("format = 1", "format = 99")).unwrap();
-    assert_start_fails(&fixture.options, &["format 99", "newer version"]);
+    assert_start_fails(fixture.broker(), &["format 99", "newer version"]);
     fs::write(&identity, &text).unwrap();
-    let broker = restart_broker_when_unlocked(&fixture.options);
-    fixture.load.verify_all(broker.address());
-    assert_eq!(broker.terminate(), Some(0));
+    fixture.assert_intact();
 }
 
 #[test]
@@ -458,18 +435,17 @@ fn a_segment_of_another_log_is_rejected_untouched() {
     let backup = fixture.cluster.directory().join("kept");
     fs::copy(&segments[1], &backup).unwrap();
     fs::copy(&foreign_segments[1], &segments[1]).unwrap();
-    assert_start_fails(&fixture.options, &["another log", "00000000000001048576.log"]);
+    assert_start_fails(fixture.broker(), &["another log", "00000000000001048576.log"]);
     fs::copy(&backup, &segments[1]).unwrap();
-    let broker = restart_broker_when_unlocked(&fixture.options);
-    fixture.load.verify_all(broker.address());
-    assert_eq!(broker.terminate(), Some(0));
+    fixture.assert_intact();
 }
 
 /// The home shard resends the topic definitions that another shard lost to corruption.
 #[test]
 fn a_topic_whose_record_is_corrupt_in_one_shard_is_served_by_all_again() {
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    let mut cluster = TestCluster::new(dir.path(), &["--shards=3"]);
+    let cluster = Cluster::single().broker_flags(&["--shards=3"]).directory(dir.path()).start();
+    let broker = cluster.first_broker();
     let topics = ["damaged-first", "whole", "damaged-last"];
     let send = async |client: ringmq::Client, range: std::ops::Range<u32>| {
         let producer = client.producer("sender").build().await.unwrap();
@@ -492,21 +468,18 @@ fn a_topic_whose_record_is_corrupt_in_one_shard_is_served_by_all_again() {
     };
     cluster.run(async |client| {
         for topic in topics {
-            client.admin().create_topic(TopicSpec::new(topic).queues(6)).await.unwrap();
+            create_topic(&client, topic, 6).await;
         }
         send(client, 0..60).await;
     });
     // Replay continues past corruption only in durable data. A clean stop records what is durable,
     // but also writes a snapshot.
-    let log = cluster.options[0].data_dir.join("shard-0001/00000000000000000000.log");
-    cluster = cluster.kill_corrupt_and_restart(|| {
-        let bytes = fs::read(&log).unwrap();
-        for name in ["damaged-first", "damaged-last"] {
-            let found = bytes.windows(name.len()).position(|part| part == name.as_bytes());
-            flip_bit(&log, found.expect("the topic's record") as u64);
-        }
-    });
-    let restored = || cluster.broker().metric("ringmq_restored_topics_total") >= 2.0;
+    let log = broker.directory().join("shard-0001/00000000000000000000.log");
+    broker.kill();
+    flip_bit_in(&log, b"damaged-first");
+    flip_bit_in(&log, b"damaged-last");
+    broker.start();
+    let restored = || broker.metric("ringmq_restored_topics_total") >= 2.0;
     eventually("both were sent again", restored);
     cluster.run(async |client| {
         check(client.clone(), 60).await;
@@ -514,16 +487,14 @@ fn a_topic_whose_record_is_corrupt_in_one_shard_is_served_by_all_again() {
         // Topics can still be created and altered.
         let admin = client.admin();
         admin.create_topic(TopicSpec::new("new").queues(6)).await.unwrap();
-        admin
-            .alter_topic(TopicSpec::new("whole").queues(6).retention_bytes(1 << 40))
-            .await
-            .unwrap();
+        let altered = TopicSpec::new("whole").queues(6).retention_bytes(1 << 40);
+        admin.alter_topic(altered).await.unwrap();
     });
     for _ in 0..2 {
-        cluster = cluster.kill_and_restart();
+        broker.kill_and_restart();
         cluster.run(async |client| check(client, 120).await);
-        assert_eq!(cluster.broker().metric("ringmq_restored_topics_total"), 0.0, "once is enough");
-        cluster = cluster.stop_and_restart();
+        assert_eq!(broker.metric("ringmq_restored_topics_total"), 0.0, "once is enough");
+        broker.stop_and_restart();
         cluster.run(async |client| check(client, 120).await);
     }
     cluster.shut_down();
@@ -534,23 +505,20 @@ fn a_topic_whose_record_is_corrupt_in_one_shard_is_served_by_all_again() {
 #[test]
 fn the_id_of_a_topic_lost_to_home_shard_corruption_is_not_reused() {
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    let mut cluster = TestCluster::new(dir.path(), &["--shards=3"]);
+    let cluster = Cluster::single().broker_flags(&["--shards=3"]).directory(dir.path()).start();
+    let broker = cluster.first_broker();
     let create_and_fill = async |client: &ringmq::Client, topic: &str, messages: u32| {
-        client.admin().create_topic(TopicSpec::new(topic).queues(6)).await.unwrap();
-        let producer = client.producer("sender").build().await.unwrap();
-        let message = |n: u32| Message::new(topic, format!("{topic} {n}"));
-        let _stored = send_all(&producer, (0..messages).map(message)).await;
+        create_topic(client, topic, 6).await;
+        send_bodies(client, topic, (0..messages).map(|n| format!("{topic} {n}"))).await;
         client.admin().describe_topic(topic).await.unwrap()[0].id
     };
     let ids = cluster.run(async |client| {
         [create_and_fill(&client, "stays", 60).await, create_and_fill(&client, "goes", 60).await]
     });
-    let log = cluster.options[0].data_dir.join("shard-0000/00000000000000000000.log");
-    cluster = cluster.kill_corrupt_and_restart(|| {
-        let bytes = fs::read(&log).unwrap();
-        let found = bytes.windows(4).position(|part| part == b"goes");
-        flip_bit(&log, found.expect("the topic's record") as u64);
-    });
+    let log = broker.directory().join("shard-0000/00000000000000000000.log");
+    broker.kill();
+    flip_bit_in(&log, b"goes");
+    broker.start();
     cluster.run(async |client| {
         assert_eq!(client.admin().topics("").await.unwrap(), ["stays"]);
         for topic in ["new", "goes"] {
@@ -565,7 +533,7 @@ fn the_id_of_a_topic_lost_to_home_shard_corruption_is_not_reused() {
                 assert_eq!(read.values().map(Vec::len).sum::<usize>(), count, "{topic}");
             }
         });
-        cluster = cluster.kill_and_restart();
+        broker.kill_and_restart();
     }
     cluster.shut_down();
 }

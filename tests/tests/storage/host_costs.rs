@@ -2,8 +2,7 @@
 #![cfg(target_os = "linux")]
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use ringmq_test_kit::server::{BrokerOptions, wait_until_unlocked};
-use ringmq_test_kit::wait::eventually;
+use ringmq_test_kit::TestServer;
 use ringmq_test_support::output::report_skipped;
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -25,12 +24,12 @@ fn sync_flags_of_segments(pid: u32) -> Vec<i32> {
 #[test]
 fn durable_writes_use_o_dsync_and_not_o_sync() {
     let dir = tempfile::tempdir().unwrap();
-    for options in BrokerOptions::new("a", dir.path()).on_each_runtime() {
-        let broker = options.start();
+    for runtime in ["auto", "portable"] {
+        let broker =
+            TestServer::broker("a", dir.path()).with_flags(&["--runtime", runtime]).started();
         let flags = sync_flags_of_segments(broker.pid());
         assert!(!flags.is_empty() && flags.iter().all(|it| *it == libc::O_DSYNC), "{flags:?}");
-        assert_eq!(broker.terminate(), Some(0));
-        wait_until_unlocked(dir.path());
+        broker.stop();
     }
 }
 
@@ -42,10 +41,8 @@ fn an_async_broker_on_several_disks_warns_that_it_has_no_staging_ring() {
     let Some(second) = others.into_iter().flatten().find(|it| device(it) != device(&first)) else {
         return report_skipped("there is no second file system");
     };
-    let broker = BrokerOptions::new("a", first.path())
-        .with_flag("--extra-data-dirs", second.path().to_str().unwrap())
-        .with_flag("--disk-free-bytes", "1 MiB")
-        .with_flag("--flush", "async")
-        .start();
-    eventually("the broker warns", || broker.log().contains("there is no staging ring"));
+    let broker = TestServer::broker("a", first.path());
+    broker.set_flag("--extra-data-dirs", second.path().display());
+    let broker = broker.with_flags(&["--disk-free-bytes=1 MiB", "--flush=async"]).started();
+    broker.wait_for_output("there is no staging ring");
 }

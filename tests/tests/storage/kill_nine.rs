@@ -4,17 +4,15 @@
 //! between the two runtimes, which read and write the same files.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use ringmq_tests::durability::{
-    JournaledLoad, restart_broker_when_unlocked, wait_for_staging_ring,
-};
-use ringmq_tests::server::BrokerOptions;
+use ringmq_test_kit::TestServer;
+use ringmq_tests::durability::{JournaledLoad, wait_for_staging_ring_in};
 
 #[test]
 fn kill_nine_loses_nothing_acknowledged() {
     let cycles = ringmq_tests::rounds("RINGMQ_KILLS", 60, 500);
     let dir = tempfile::tempdir().unwrap();
-    let options = BrokerOptions::new("broker-a", dir.path()).on_each_runtime();
-    let mut broker = options[0].start();
+    let broker =
+        TestServer::broker("broker-a", dir.path()).with_flags(&["--runtime=auto"]).started();
     let mut load = JournaledLoad::new(&broker, 4, true);
     let mut with_ring = 0;
     for cycle in 0..cycles {
@@ -22,14 +20,15 @@ fn kill_nine_loses_nothing_acknowledged() {
         load.async_batches_in_three = if cycle % 4 < 2 { 3 } else { 1 };
         let producers = load.start(broker.address());
         if load.async_batches_in_three == 3 {
-            wait_for_staging_ring(&options[0]);
+            wait_for_staging_ring_in(dir.path());
         }
         load.wait_for_acks(20 + cycle * 37 % 400);
         broker.kill();
         producers.join();
         let ring = std::fs::read(dir.path().join("shard-0000/staging.ring")).unwrap_or_default();
         with_ring += u64::from(ring.chunks(4096).skip(1).any(|block| block[0] != 0));
-        broker = restart_broker_when_unlocked(&options[(cycle as usize + 1) % 2]);
+        broker.set_flag("--runtime", if cycle % 2 == 0 { "portable" } else { "auto" });
+        broker.start();
         load.verify(broker.address());
     }
     load.verify_all(broker.address());
@@ -44,14 +43,13 @@ fn kill_nine_loses_nothing_acknowledged() {
 #[should_panic(expected = "queue 1: 1 acknowledged messages are lost")]
 fn one_lost_message_fails_the_journal() {
     let dir = tempfile::tempdir().unwrap();
-    let options = BrokerOptions::new("broker-a", dir.path());
-    let broker = options.start();
+    let broker = TestServer::broker("broker-a", dir.path()).started();
     let load = JournaledLoad::new(&broker, 2, false);
     let producers = load.start(broker.address());
     load.wait_for_acks_in_queues(&[0, 1], 10);
     broker.kill();
     producers.join();
-    let broker = restart_broker_when_unlocked(&options);
+    broker.start();
     load.verify(broker.address());
     load.plant_loss(1);
     load.verify(broker.address());

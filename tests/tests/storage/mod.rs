@@ -17,3 +17,4 @@ mod salvage;
 mod several_disks;
 mod shard_counts;
 mod staging;
+mod support;

@@ -3,21 +3,24 @@
 
 use super::backup_faults::backup_metric;
 use super::backup_history;
-use ringmq::{Message, TopicSpec};
+use super::support::{start_on, unpack_sample};
+use ringmq::{Client, Message, TopicSpec};
+use ringmq_test_kit::messages::{
+    create_topic, read_topic, send_bodies, send_messages, stored_bodies, wait_for_topic,
+};
+use ringmq_test_kit::{
+    Cluster, CommandOutput, SMALL_SEGMENTS, ServerProcess, TestServer, eventually, eventually_ok,
+};
 use ringmq_tests::backup::BackupCommandRunner;
-use ringmq_tests::cli::{CommandOutput, ringmq};
 use ringmq_tests::fake_s3::FakeS3;
 use ringmq_tests::random::SeededRng;
-use ringmq_tests::server::ServerProcess;
-use ringmq_tests::test_cluster::{TestCluster, read_topic, send_all, wait_for_topic};
-use ringmq_tests::wait::{eventually, eventually_ok};
 use ringmq_tests::{corruption, rounds};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-pub(super) const FLAGS: &[&str] = &[
+const FLAGS: &[&str] = &[
     "--snapshot-bytes=256 KiB",
     "--snapshot-pause=50ms",
     "--hole-bytes-min=64 KiB",
@@ -29,7 +32,7 @@ pub(super) const BACKUP_COMMAND: &str = "copy data s3://b/a";
 
 /// A broker with the topics `kept` and `expiring`, and a fake object store.
 pub(super) struct BackupFixture {
-    pub(super) cluster: TestCluster,
+    pub(super) cluster: Cluster,
     pub(super) store: FakeS3,
     pub(super) host: BackupCommandRunner,
     /// The bodies sent to the topic `kept`.
@@ -39,27 +42,25 @@ pub(super) struct BackupFixture {
 
 impl BackupFixture {
     pub(super) fn new(seed: u64) -> BackupFixture {
-        let dir = tempfile::tempdir().unwrap();
+        let expiring = TopicSpec::new("expiring").queues(2).retention(Duration::from_millis(300));
+        let builder = Cluster::builder().broker("broker-a").broker_flags(FLAGS);
+        let cluster = builder.topic_with(expiring).topic("kept", 1).build();
         let store = FakeS3::start(seed);
-        let host =
-            BackupCommandRunner { directory: dir.path().to_owned(), endpoint: store.address };
-        let disk = host.directory.join("disk");
-        std::fs::create_dir(&disk).unwrap();
-        let disk = format!("--extra-data-dirs={}", disk.display());
-        let flags = if seed % 4 == 3 { [FLAGS, &[disk.as_str()]].concat() } else { FLAGS.to_vec() };
-        let cluster = TestCluster::new(&host.directory, &flags).with_temp_dir(dir);
-        cluster.run(async |client| {
-            let topic = TopicSpec::new("expiring").queues(2).retention(Duration::from_millis(300));
-            client.admin().create_topic(topic).await.unwrap();
-            client.admin().create_topic(TopicSpec::new("kept").queues(1)).await.unwrap();
-        });
-        BackupFixture {
-            cluster,
-            store,
-            host,
-            kept_topic_bodies: Vec::new(),
-            random: SeededRng::new(seed),
+        let host = BackupCommandRunner {
+            directory: cluster.directory().to_owned(),
+            endpoint: store.address,
+        };
+        let broker = cluster.first_broker();
+        broker.set_flags(&SMALL_SEGMENTS);
+        broker.set_flag("--data-dir", host.directory.join("data").display());
+        if seed % 4 == 3 {
+            let disk = host.directory.join("disk");
+            std::fs::create_dir(&disk).unwrap();
+            broker.set_flag("--extra-data-dirs", disk.display());
         }
+        cluster.start_all();
+        let random = SeededRng::new(seed);
+        BackupFixture { cluster, store, host, kept_topic_bodies: Vec::new(), random }
     }
 
     /// Sends this many messages of 4 KB to `expiring`, and one to `kept`.
@@ -67,13 +68,8 @@ impl BackupFixture {
         let body = format!("body-{}", self.random.next_u64());
         self.cluster.run(async |client| {
             wait_for_topic(&client, "kept").await;
-            let producer = client.producer("p").build().await.unwrap();
-            send_all(
-                &producer,
-                (0..expiring_count).map(|_| Message::new("expiring", vec![7; 4000])),
-            )
-            .await;
-            send_all(&producer, [Message::new("kept", body.clone())]).await;
+            send_filler(&client, "expiring", expiring_count).await;
+            send_bodies(&client, "kept", [&body]).await;
         });
         self.kept_topic_bodies.push(body);
     }
@@ -91,22 +87,35 @@ impl BackupFixture {
     }
 
     pub(super) fn assert_fails(&self, line: &str, code: i32, text: &str) {
-        let output = self.host.run(line);
-        assert!(output.code == Some(code) && output.stderr.contains(text), "{line}: {output:?}");
+        assert_says(&mut self.host.command(line), code, text);
     }
+}
+
+/// Runs a command, and asserts its exit code and that its standard error has this text.
+#[track_caller]
+pub(super) fn assert_says(command: &mut Command, code: i32, text: &str) -> CommandOutput {
+    let output = CommandOutput::capture(command);
+    assert!(output.code == Some(code) && output.stderr.contains(text), "{command:?}: {output:?}");
+    output
+}
+
+/// Sends this many messages of 4 KB.
+pub(super) async fn send_filler(client: &Client, topic: &str, count: u64) {
+    send_messages(client, (0..count).map(|_| Message::new(topic, vec![7; 4000]))).await;
 }
 
 /// The bodies in `kept` of a broker that starts with this directory, which it uses up.
 pub(super) fn read_restored(data: &Path) -> Vec<String> {
     let dir = tempfile::tempdir().unwrap();
     std::fs::rename(data, dir.path().join("data")).unwrap();
-    let cluster = TestCluster::new(dir.path(), FLAGS);
-    let queues = cluster.run(async |client| {
+    let cluster = start_on(Cluster::single().broker_flags(FLAGS), &dir.path().join("data"));
+    let bodies = cluster.run(async |client| {
         wait_for_topic(&client, "kept").await;
-        read_topic(&client, "kept").await
+        stored_bodies(&client, "kept").await
     });
-    assert!(!cluster.broker().log().contains("corrupt"), "{}", cluster.broker().log());
-    queues.values().flatten().map(|it| String::from_utf8_lossy(it.body()).into()).collect()
+    let log = cluster.first_broker().log();
+    assert!(!log.contains("corrupt"), "{log}");
+    bodies
 }
 
 #[test]
@@ -121,9 +130,8 @@ fn units_that_an_older_log_has_in_place_of_holes_are_uploaded() {
     let mut it = BackupFixture::new(0);
     it.send(0);
     it.cluster.run(async |client| {
-        let producer = client.producer("p").build().await.unwrap();
-        client.admin().create_topic(TopicSpec::new("bulk").queues(2)).await.unwrap();
-        send_all(&producer, (0..1000).map(|_| Message::new("bulk", vec![7; 4000]))).await;
+        create_topic(&client, "bulk", 2).await;
+        send_filler(&client, "bulk", 1000).await;
         it.host.json("copy data older");
         client.admin().delete_topic("bulk").await.unwrap();
     });
@@ -144,14 +152,12 @@ fn units_that_an_older_log_has_in_place_of_holes_are_uploaded() {
 fn a_round_uploads_what_is_new_and_expired_data_leaves_the_store() {
     let mut fixture = BackupFixture::new(3);
     fixture.cluster.run(async |client| {
-        let producer = client.producer("p").build().await.unwrap();
-        client.admin().create_topic(TopicSpec::new("bulk").queues(2)).await.unwrap();
-        send_all(&producer, [Message::new("kept", "first")]).await;
+        create_topic(&client, "bulk", 2).await;
+        send_bodies(&client, "kept", ["first"]).await;
         for _ in 0..4 {
-            send_all(&producer, (0..1000).map(|_| Message::new("bulk", vec![7; 4000]))).await;
-            assert!(
-                (4_000_000..4_800_000).contains(&fixture.back_up_and_read_field("uploaded_bytes"))
-            );
+            send_filler(&client, "bulk", 1000).await;
+            let uploaded = fixture.back_up_and_read_field("uploaded_bytes");
+            assert!((4_000_000..4_800_000).contains(&uploaded));
         }
         client.admin().delete_topic("bulk").await.unwrap();
     });
@@ -199,7 +205,7 @@ fn a_bad_object_is_reported_with_the_newest_intact_point_and_uploaded_again() {
 fn corruption_is_reported_and_a_repair_is_uploaded() {
     let mut fixture = BackupFixture::new(0);
     fixture.send(0);
-    fixture.cluster.stop_broker(0);
+    fixture.cluster.first_broker().stop();
     let segment = fixture.host.directory.join("data/shard-0000/00000000000000000000.log");
     corruption::flip_bit(&segment, 8 * (4096 + 20));
     fixture.assert_fails(BACKUP_COMMAND, 1, "1 corrupt range");
@@ -264,7 +270,7 @@ fn a_directory_is_cleared_of_partial_uploads_and_not_refilled_while_unmounted() 
     std::fs::rename(&store, &unmounted).unwrap();
     // If the directory is the mount point itself, an empty one stays.
     std::fs::create_dir_all(&store).unwrap();
-    eventually("rounds fail", || backup.log().contains("has lost its restore points"));
+    backup.wait_for_output("has lost its restore points");
     assert_eq!(point_count(), 0);
     let remount = || {
         std::fs::rename(&unmounted, &store).unwrap();
@@ -278,7 +284,7 @@ fn a_directory_is_cleared_of_partial_uploads_and_not_refilled_while_unmounted() 
     drop(backup);
     std::fs::rename(&store, &unmounted).unwrap();
     let backup = start_backup();
-    eventually("the first round fails", || backup.log().contains("mount its file system"));
+    backup.wait_for_output("mount its file system");
     assert!(!store.exists());
     remount();
 }
@@ -290,16 +296,13 @@ fn bad_settings_and_the_prefix_of_another_log_are_rejected() {
     let metadata = format!("http://{}", fixture.store.address);
     let mut keyless = fixture.host.command(BACKUP_COMMAND);
     keyless.env("AWS_METADATA_ENDPOINT", metadata);
-    let output = CommandOutput::capture(
-        keyless.env_remove("AWS_ACCESS_KEY_ID").env_remove("AWS_SECRET_ACCESS_KEY"),
-    );
-    assert!(output.code == Some(2) && output.stderr.contains("no keys"), "{output:?}");
+    keyless.env_remove("AWS_ACCESS_KEY_ID").env_remove("AWS_SECRET_ACCESS_KEY");
+    assert_says(&mut keyless, 2, "no keys");
     let schemeless = fixture.store.address.to_string();
     for (name, value) in
         [("AWS_ACCESS_KEY_ID", "key\n"), ("AWS_REGION", "a b"), ("AWS_ENDPOINT_URL", &*schemeless)]
     {
-        let output = CommandOutput::capture(fixture.host.command(BACKUP_COMMAND).env(name, value));
-        assert!(output.code == Some(2) && output.stderr.contains(name), "{output:?}");
+        assert_says(fixture.host.command(BACKUP_COMMAND).env(name, value), 2, name);
     }
     fixture.assert_fails("copy data s3:///a", 2, "s3://BUCKET/PREFIX");
     fixture.assert_fails("copy data s3:/b/a", 2, "s3://BUCKET/PREFIX");
@@ -312,7 +315,7 @@ fn bad_settings_and_the_prefix_of_another_log_are_rejected() {
     fixture.send(0);
     fixture.host.json(BACKUP_COMMAND);
     fixture.assert_fails("copy older s3://b/a", 1, "behind its backup");
-    let _other = TestCluster::from_brokers(&fixture.host.directory, &["other"], &[]);
+    let _other = TestServer::broker("other", &fixture.host.directory.join("other")).started();
     fixture.assert_fails("copy other s3://b/a --keep 0s", 2, "--take-over");
     fixture.host.json("copy other s3://b/a --take-over");
     fixture.assert_fails(&format!("{BACKUP_COMMAND} --every 1s"), 2, "--take-over");
@@ -325,28 +328,22 @@ fn bad_settings_and_the_prefix_of_another_log_are_rejected() {
 fn a_restore_names_the_targets_of_moves_and_refuses_their_points_from_before() {
     let mut fixture = BackupFixture::new(0);
     fixture.send(0);
-    fixture.cluster = fixture.cluster.with_brokers(&["b"], FLAGS);
-    fixture.cluster.run(async |_| {});
+    fixture.cluster.add_broker("b", &[]);
+    fixture.cluster.wait_for_registrations();
     fixture.host.json(BACKUP_COMMAND);
-    fixture.host.json("copy b s3://b/b");
+    fixture.host.json("copy b-0 s3://b/b");
     assert!(!fixture.host.run("copy s3://b/a before").stderr.contains("moved"));
-    let retired = ringmq(&fixture.cluster.namesrv(), "cluster retire broker-a --yes");
-    assert_eq!(retired.code, Some(0), "{retired:?}");
+    fixture.cluster.cli("cluster retire broker-a --yes").succeeds();
     fixture.host.json(BACKUP_COMMAND);
-    let output = fixture.host.run("copy s3://b/a after -q");
-    assert!(
-        output.code == Some(0) && output.stderr.contains("a queue moved to b at 2"),
-        "{output:?}"
-    );
+    assert_says(&mut fixture.host.command("copy s3://b/a after -q"), 0, "a queue moved to b at 2");
 
     let restore = "copy s3://b/a fitting --with-backup s3://b/a --with-backup s3://b/b";
-    let refused = fixture.host.run(restore);
-    assert!(refused.code == Some(1) && refused.stderr.contains("neither broker"), "{refused:?}");
+    let refused = assert_says(&mut fixture.host.command(restore), 1, "neither broker");
     let at = refused.stderr.split_once("--at ").unwrap().1.split_once(';').unwrap().0;
     fixture.host.json(&format!("{restore} --at {at}"));
     assert_eq!(read_restored(&fixture.host.directory.join("fitting")), fixture.kept_topic_bodies);
     eventually("a later point of the target fits", || {
-        fixture.host.json("copy b s3://b/b");
+        fixture.host.json("copy b-0 s3://b/b");
         let output = fixture.host.run("copy s3://b/a newest --with-backup s3://b/b");
         output.code == Some(0) && !output.stderr.contains("moved")
     });
@@ -354,12 +351,7 @@ fn a_restore_names_the_targets_of_moves_and_refuses_their_points_from_before() {
 
 #[test]
 fn a_backup_of_format_1_is_restored() {
-    let dir = tempfile::tempdir().unwrap();
-    let sample = concat!(env!("CARGO_MANIFEST_DIR"), "/samples/backup-format-1.tar.gz");
-    assert_eq!(
-        CommandOutput::capture(Command::new("tar").current_dir(&dir).args(["xzf", sample])).code,
-        Some(0)
-    );
+    let dir = unpack_sample("backup-format-1");
     let host = BackupCommandRunner {
         directory: dir.path().to_owned(),
         endpoint: FakeS3::start(0).address,
@@ -367,7 +359,7 @@ fn a_backup_of_format_1_is_restored() {
     assert_eq!(host.restore_points("file://./store").len(), 2);
     assert!(host.run("verify store").stderr.contains("file:///"));
     host.json("copy file://./store data");
-    TestCluster::new(dir.path(), &[]).run(async |client| {
+    start_on(Cluster::single(), &dir.path().join("data")).run(async |client| {
         wait_for_topic(&client, "kept").await;
         assert_eq!(read_topic(&client, "kept").await[&0].len(), 6);
     });

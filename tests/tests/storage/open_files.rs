@@ -3,12 +3,12 @@
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq::{Client, Compression, Message, Producer, Queue, TopicSpec};
-use ringmq_test_kit::server::{BrokerOptions, ServerProcess, WAIT_TIMEOUT, binary};
-use ringmq_test_kit::wait::{eventually, until, until_ok};
+use ringmq_test_kit::messages::wait_for_topic;
+use ringmq_test_kit::{
+    Cluster, ClusterBuilder, ServerProcess, TestServer, WAIT_TIMEOUT, eventually, until, until_ok,
+};
 use ringmq_tests::rounds;
-use ringmq_tests::test_cluster::{TestCluster, wait_for_topic};
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
-use std::process::Command;
 
 const SMALL_SEGMENTS: [&str; 5] = [
     "--segment-bytes=1MiB",
@@ -20,11 +20,12 @@ const SMALL_SEGMENTS: [&str; 5] = [
 /// A segment has space for one such message.
 const BODY_BYTES: usize = 520 << 10;
 
-fn start_with_limit(options: &BrokerOptions, files: u64) -> Result<ServerProcess, String> {
-    let mut command = Command::new("prlimit");
-    command.args([format!("--nofile={files}:{files}"), "--".to_owned()]);
-    command.arg(binary("ringmq-broker")).args(options.args());
-    ServerProcess::try_run("a", command)
+fn limit_next_start(broker: &TestServer, files: u64) {
+    broker.set_wrapper(&["prlimit", &format!("--nofile={files}:{files}"), "--"]);
+}
+
+fn one_broker() -> ClusterBuilder {
+    Cluster::builder().broker("a").broker_flags(&SMALL_SEGMENTS)
 }
 
 /// Sets the soft limit of a running broker.
@@ -33,7 +34,7 @@ fn set_limit(broker: &ServerProcess, files: u64) {
     prlimit(Pid::from_raw(broker.pid() as i32), Resource::Nofile, limit).unwrap();
 }
 
-async fn create_topic(client: &Client, spec: TopicSpec) -> Producer {
+async fn create_with_producer(client: &Client, spec: TopicSpec) -> Producer {
     client.admin().create_topic(spec).await.unwrap();
     wait_for_topic(client, "t").await;
     // A message that waits long for its segment is reported as stored, but not flushed.
@@ -58,14 +59,9 @@ async fn send_round(producer: &Producer, queues: u32, offset: u64) {
 async fn read_round(client: &Client, queues: u32, offset: u64) {
     let read = async |queue| {
         // A transfer that gets no descriptor closes its connection.
-        let pull = async || client.admin().pull(&Queue::new("t", "a", queue), offset, 1).await;
         let first = async || {
-            pull()
-                .await
-                .map_err(|it| it.to_string())?
-                .records
-                .pop()
-                .ok_or("it is not visible".to_owned())
+            let pulled = client.admin().pull(&Queue::new("t", "a", queue), offset, 1).await;
+            pulled.map_err(|it| it.to_string())?.records.pop().ok_or("it is not visible".to_owned())
         };
         let record = until_ok("the message is read", first).await;
         assert!(record.body() == vec![offset as u8; BODY_BYTES], "{queue} at {offset}");
@@ -77,16 +73,14 @@ async fn read_round(client: &Client, queues: u32, offset: u64) {
 #[test]
 fn a_broker_serves_more_segments_than_it_may_open_files() {
     let is_long = rounds("TEST_OPEN_FILES_LONG", 0, 1) > 0;
-    let (shards, files, segments_each) = if is_long { (64, 4096, 79) } else { (6, 200, 36) };
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::without_brokers(dir.path(), &["names"]);
-    let options =
-        BrokerOptions { shards, cores: 2, ..cluster.broker_options("a", &SMALL_SEGMENTS) };
-    let broker = start_with_limit(&options, files).unwrap();
+    let (shards, files, segments_each) = if is_long { (64_u16, 4096, 79) } else { (6, 200, 36) };
+    let cluster = one_broker().broker_flags(&[&format!("--shards={shards}"), "--cores=2"]).build();
+    let broker = cluster.first_broker();
+    limit_next_start(broker, files);
+    cluster.start_all();
     let queues = u32::from(shards);
     cluster.run(async |client| {
-        ringmq_tests::test_cluster::wait_for_brokers(&client, 1).await;
-        let producer = create_topic(&client, TopicSpec::new("t").queues(queues)).await;
+        let producer = create_with_producer(&client, TopicSpec::new("t").queues(queues)).await;
         for offset in 0..segments_each {
             send_round(&producer, queues, offset).await;
         }
@@ -95,7 +89,7 @@ fn a_broker_serves_more_segments_than_it_may_open_files() {
         }
     });
     let open = std::fs::read_dir(format!("/proc/{}/fd", broker.pid())).unwrap().count();
-    let shard_dirs = (0..shards).map(|it| options.data_dir.join(format!("shard-{it:04}")));
+    let shard_dirs = (0..shards).map(|it| broker.directory().join(format!("shard-{it:04}")));
     let all_files = shard_dirs.flat_map(|dir| std::fs::read_dir(dir).unwrap().flatten());
     let segments = all_files.filter(|it| it.path().extension() == Some("log".as_ref())).count();
     println!("{segments} segments, {open} of {files} files open");
@@ -106,26 +100,27 @@ fn a_broker_serves_more_segments_than_it_may_open_files() {
 #[test]
 fn a_limit_that_is_too_low_is_refused_with_one_that_suffices() {
     let dir = tempfile::tempdir().unwrap();
-    let options = BrokerOptions { shards: 16, ..BrokerOptions::new("a", dir.path()) };
-    let error = start_with_limit(&options, 200).unwrap_err();
+    let broker = TestServer::broker("a", dir.path()).with_flags(&["--shards=16"]);
+    limit_next_start(&broker, 200);
+    let error = broker.try_start().unwrap_err();
     assert!(error.contains("only 200 files may be open") && error.contains("ulimit -n"), "{error}");
-    assert!(!options.data_dir.join("ringmq.toml").exists(), "fewer shards can still be chosen");
+    assert!(!broker.directory().join("ringmq.toml").exists(), "fewer shards can still be chosen");
     let minimum = error.split_once("need at least ").unwrap().1.split_once(':').unwrap().0;
-    let broker = start_with_limit(&options, minimum.parse().unwrap()).unwrap();
-    assert_eq!(broker.terminate(), Some(0));
+    limit_next_start(&broker, minimum.parse().unwrap());
+    broker.start();
+    broker.stop();
 }
 
 #[test]
 fn idle_files_are_closed_when_no_more_can_be_opened() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::from_brokers(dir.path(), &["a"], &SMALL_SEGMENTS);
+    let cluster = one_broker().start();
     cluster.run(async |client| {
-        let producer = create_topic(&client, TopicSpec::new("t").queues(2)).await;
+        let producer = create_with_producer(&client, TopicSpec::new("t").queues(2)).await;
         for offset in 0..24 {
             send_round(&producer, 2, offset).await;
         }
         // The broker believes that it has many more.
-        set_limit(cluster.broker(), 80);
+        set_limit(cluster.first_broker(), 80);
         for offset in 24..48 {
             send_round(&producer, 2, offset).await;
         }
@@ -133,18 +128,17 @@ fn idle_files_are_closed_when_no_more_can_be_opened() {
             read_round(&client, 2, offset).await;
         }
     });
-    eventually("it is logged", || cluster.broker().log().contains("out of open files"));
-    assert_eq!(cluster.broker().metric("ringmq_failed_reads_total"), 0.0);
+    cluster.first_broker().wait_for_output("out of open files");
+    assert_eq!(cluster.first_broker().metric("ringmq_failed_reads_total"), 0.0);
 }
 
 #[test]
 fn a_time_without_any_descriptor_only_delays_sends_and_retention() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::from_brokers(dir.path(), &["a"], &SMALL_SEGMENTS);
-    let broker = cluster.broker();
+    let cluster = one_broker().start();
+    let broker = cluster.first_broker();
     cluster.run(async |client| {
         let spec = TopicSpec::new("t").queues(2).retention_bytes(4 << 20);
-        let producer = create_topic(&client, spec).await;
+        let producer = create_with_producer(&client, spec).await;
         let send = async |offsets| {
             for offset in offsets {
                 send_round(&producer, 2, offset).await;
@@ -163,6 +157,6 @@ fn a_time_without_any_descriptor_only_delays_sends_and_retention() {
     let log = broker.log();
     assert!(!log.contains("stopped writing") && !log.contains("cannot make a segment"), "{log}");
     // A segment that stayed behind would be a gap, with which the log does not open.
-    let cluster = cluster.kill_and_restart();
+    broker.kill_and_restart();
     cluster.run(async |client| read_round(&client, 2, 23).await);
 }

@@ -71,22 +71,27 @@
 //! Add a sample here whenever a release changes what is stored.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
+use super::support::{log_command, start_on, unpack_sample};
 use ringmq::access::{Action, Rule};
-use ringmq::{Client, ConsumeFrom, ErrorKind, Filter, Message, Record, TopicSpec};
+use ringmq::{
+    Client, ConsumeFrom, ErrorKind, Filter, Message, MessageType, MoveStage, Queue, TopicSpec,
+};
+use ringmq_test_kit::messages::{
+    body_text, read_topic, send_bodies, stored_bodies, wait_for_topic,
+};
+use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, until, until_ok};
 use ringmq_tests::mqtt::{MqttTestClient, Version};
-use ringmq_tests::server::{BrokerOptions, ServerProcess, WAIT_TIMEOUT, binary, start_namesrv};
-use ringmq_tests::test_cluster::{TestCluster, read_topic, wait_for_topic};
-use ringmq_tests::wait::until_ok;
 use std::collections::BTreeMap;
-use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-fn body_text(record: &Record) -> String {
-    String::from_utf8(record.body().to_vec()).unwrap()
+async fn sorted_orders(client: &Client) -> Vec<String> {
+    let mut bodies = stored_bodies(client, "orders").await;
+    bodies.sort_unstable();
+    bodies
 }
 
 async fn check_format_1_sample(client: &Client) {
-    for topic in ["orders", "pieces", "later"] {
+    for topic in ["pieces", "later"] {
         wait_for_topic(client, topic).await;
     }
     assert!(!client.admin().topics("").await.unwrap().contains(&"gone".to_owned()));
@@ -104,44 +109,37 @@ async fn check_format_1_sample(client: &Client) {
     let billing = client.pull_consumer("billing").subscribe("orders", Filter::all());
     let mut billing = billing.from(ConsumeFrom::First).build().await.unwrap();
     let mut rest = Vec::new();
-    let started = Instant::now();
-    while rest.len() < 400 {
-        assert!(started.elapsed() < WAIT_TIMEOUT, "{} of 400 came", rest.len());
+    until("400 orders come", async || {
         rest.extend(billing.poll(Duration::from_millis(100)).await.unwrap());
-    }
+        rest.len() >= 400
+    })
+    .await;
     let mut first_offsets = BTreeMap::new();
     for record in &rest {
         first_offsets.entry(record.queue().id).or_insert(record.offset());
     }
-    assert_eq!(
-        first_offsets.values().sum::<u64>(),
-        100,
-        "where it had committed: {first_offsets:?}"
-    );
+    let committed: u64 = first_offsets.values().sum();
+    assert_eq!(committed, 100, "where it had committed: {first_offsets:?}");
     billing.close(WAIT_TIMEOUT).await.unwrap();
 
     let workers = client.simple_consumer("workers").subscribe("pieces", Filter::all());
     let workers = workers.from(ConsumeFrom::First).build().await.unwrap();
     let mut pieces = 0;
     let mut redelivered = 0;
-    let started = Instant::now();
-    while pieces < 20 {
-        assert!(started.elapsed() < WAIT_TIMEOUT, "{pieces} of 20 came");
+    until("20 pieces come", async || {
         for message in workers.receive(32, Duration::from_millis(100)).await.unwrap() {
             pieces += 1;
             redelivered += u32::from(message.delivery_attempt() == 2);
             message.ack().await.unwrap();
         }
-    }
+        pieces >= 20
+    })
+    .await;
     assert_eq!(redelivered, 5, "those that had been received before");
     workers.close(WAIT_TIMEOUT).await.unwrap();
 
-    let started = Instant::now();
-    while read_topic(client, "later").await.values().flatten().count() < 20 {
-        assert!(started.elapsed() < WAIT_TIMEOUT, "delayed messages do not come");
-    }
-    let producer = client.producer("after").build().await.unwrap();
-    let _receipt = producer.send(Message::new("orders", "one more")).await.unwrap();
+    until("delayed messages come", async || stored_bodies(client, "later").await.len() >= 20).await;
+    send_bodies(client, "orders", ["one more"]).await;
 }
 
 #[test]
@@ -158,18 +156,14 @@ fn a_directory_with_short_segments_opens_intact() {
 fn a_directory_with_transactions_opens_intact() {
     assert_sample_opens("log-format-1-transactions", async |client| {
         let open = client.admin().open_transactions(100).await.unwrap();
-        assert_eq!(
-            (open.len(), open.iter().filter(|transaction| transaction.is_given_up).count()),
-            (7, 1)
-        );
+        let given_up = open.iter().filter(|transaction| transaction.is_given_up).count();
+        assert_eq!((open.len(), given_up), (7, 1));
         for transaction in open {
             let (_, half) = client.admin().open_transaction(&transaction.id).await.unwrap();
             assert_eq!((&*transaction.producer_group, half.topic()), ("shop", "orders"));
             client.admin().commit_transaction(&transaction.id).await.unwrap();
         }
-        let orders = read_topic(client, "orders").await;
-        let mut bodies: Vec<String> = orders.values().flatten().map(body_text).collect();
-        bodies.sort_unstable();
+        let bodies = sorted_orders(client).await;
         let numbers = [0, 1, 2, 5, 7, 8, 9, 10, 11, 12].map(|number| format!("order {number:02}"));
         assert_eq!(bodies, [&["given up".to_owned()], &numbers[..]].concat());
     });
@@ -178,28 +172,15 @@ fn a_directory_with_transactions_opens_intact() {
 #[test]
 fn a_replica_set_with_users_a_compacted_topic_and_a_clock_jump_opens_intact() {
     let dir = unpack_sample("log-format-1-replica-set");
-    let ringmq = |arguments: &[&str]| {
-        let output = Command::new(binary("ringmq")).args(arguments).current_dir(&dir).output();
-        let output = output.unwrap();
-        assert!(output.status.success(), "{output:?}");
-        String::from_utf8(output.stdout).unwrap()
-    };
-    let records = ringmq(&["log", "dump", "replica-1/shard-0000/00000000000000000000.log"]);
+    let segment = dir.path().join("replica-1/shard-0000/00000000000000000000.log");
+    let records = log_command("dump", &[&segment]).succeeds();
     assert!(records.contains(" leap "), "{records}");
-    ringmq(&["generate", "cluster-key", "key"]);
-    let key = format!("--cluster-key-file={}", dir.path().join("key").display());
-    let controller = format!("--data-dir={}", dir.path().join("names").display());
-    let flags = ["--listen=127.0.0.1:0", "--http-listen=off", "--controller=1", &controller];
-    let flags: Vec<_> = flags.into_iter().chain(["--access=on", &key]).map(Into::into).collect();
-    let mut cluster = TestCluster::from_name_servers(
-        dir.path(),
-        vec![ServerProcess::start("names", "ringmq-namesrv", &flags)],
-    );
-    for (number, role) in ["--role=sync_master", "--role=slave"].into_iter().enumerate() {
-        let id = format!("--broker-id={number}");
-        let options = cluster.broker_options("sample", &["--access=on", &key, role, &id]);
-        let data_dir = dir.path().join(format!("replica-{number}"));
-        cluster.add_broker(BrokerOptions { data_dir, shards: 1, ..options });
+    let builder = Cluster::builder().access_control().replica_set("sample", 2);
+    let builder = builder.name_server_flags(&["--controller=1"]).broker_flags(&["--shards=1"]);
+    let mut cluster = builder.master_flags(&["--role=sync_master"]).build();
+    for (server, name) in cluster.servers().zip(["names", "replica-0", "replica-1"]) {
+        server.set_flag("--data-dir", dir.path().join(name).display());
+        server.start();
     }
 
     let connect = async |user: &str| {
@@ -207,14 +188,12 @@ fn a_replica_set_with_users_a_compacted_topic_and_a_clock_jump_opens_intact() {
             Client::builder(cluster.namesrv()).credentials(user, format!("password-of-{user}"));
         until_ok("the user is known", async || client.clone().connect().await).await
     };
-    cluster.runtime().block_on(async {
+    cluster.block_on(async {
         let ann = connect("ann").await;
         let shop = connect("shop").await;
         wait_for_topic(&ann, "orders").await;
         wait_for_topic(&ann, "prices").await;
-        let orders = read_topic(&ann, "orders").await;
-        let mut orders: Vec<String> = orders.values().flatten().map(body_text).collect();
-        orders.sort_unstable();
+        let orders = sorted_orders(&ann).await;
         assert_eq!(orders, (0..20).map(|number| format!("order {number:02}")).collect::<Vec<_>>());
         let prices = read_topic(&ann, "prices").await;
         let latest: BTreeMap<_, _> =
@@ -231,8 +210,8 @@ fn a_replica_set_with_users_a_compacted_topic_and_a_clock_jump_opens_intact() {
         assert_eq!(denied.unwrap_err().kind(), ErrorKind::Denied);
     });
 
-    let cluster = cluster.with_gateway(&["--access=on", &key]);
-    let mut device = MqttTestClient::open(cluster.gateway().address_of("mqtt"), Version::V5_0);
+    let gateway = cluster.add_gateway(&[]);
+    let mut device = MqttTestClient::open(gateway.address_of("mqtt"), Version::V5_0);
     assert_eq!(device.handshake_connack_code("device", Some(("ann", "password-of-ann"))), 0);
     assert_eq!(device.subscribe("hall/lamp", 1), 1);
     let retained = device.next_message().unwrap();
@@ -242,13 +221,13 @@ fn a_replica_set_with_users_a_compacted_topic_and_a_clock_jump_opens_intact() {
 #[test]
 fn a_directory_with_the_settings_of_its_replica_set_opens_intact() {
     let dir = unpack_sample("log-format-2-settings");
-    let mut cluster = TestCluster::without_brokers(dir.path(), &["names"]);
-    let options = cluster.broker_options("sample", &["--role=slave", "--broker-id=1"]);
-    cluster.add_broker(BrokerOptions { data_dir: dir.path().join("data"), shards: 1, ..options });
+    let flags = ["--role=slave", "--broker-id=1", "--shards=1"];
+    let builder = Cluster::builder().broker("sample").broker_flags(&flags);
+    let cluster = start_on(builder, &dir.path().join("data"));
     cluster.run(async |client| {
         client.admin().promote("sample", Some(1), true).await.unwrap();
         wait_for_topic(&client, "orders").await;
-        assert_eq!(read_topic(&client, "orders").await.values().flatten().count(), 3);
+        assert_eq!(stored_bodies(&client, "orders").await.len(), 3);
         let brokers = client.admin().brokers().await.unwrap();
         let settings = client.admin().broker_report(&brokers[0]).await.unwrap().settings;
         let value = |key| &*settings.iter().find(|setting| setting.key == key).unwrap().value;
@@ -261,10 +240,9 @@ fn a_directory_with_the_settings_of_its_replica_set_opens_intact() {
 #[test]
 fn a_directory_with_a_fixed_topic_opens_intact() {
     assert_sample_opens("log-format-2-fixed-topic", async |client| {
-        wait_for_topic(client, "orders").await;
         let route = client.admin().route("orders").await.unwrap();
         assert_eq!(route.layout().unwrap(), [("other".into(), 2), ("sample".into(), 2)]);
-        assert_eq!(read_topic(client, "orders").await.values().flatten().count(), 3);
+        assert_eq!(stored_bodies(client, "orders").await.len(), 3);
         let altered = client.admin().alter_topic(TopicSpec::new("orders").queues(3)).await;
         assert!(altered.unwrap_err().to_string().contains("is fixed"));
     });
@@ -275,9 +253,7 @@ fn a_directory_with_purged_messages_and_handled_dead_letters_opens_intact() {
     assert_sample_opens("log-format-3-removals", async |client| {
         wait_for_topic(client, "purged").await;
         wait_for_topic(client, "%DLQ%shipping").await;
-        let remaining: Vec<_> =
-            read_topic(client, "purged").await[&0].iter().map(body_text).collect();
-        assert_eq!(remaining, ["9"]);
+        assert_eq!(stored_bodies(client, "purged").await, ["9"]);
         let dead_letters = client.admin().dead_letters("shipping").await.unwrap();
         assert_eq!(dead_letters[0].unhandled, [1..2, 3..5]);
         let shipping = client.simple_consumer("shipping").subscribe("orders", Filter::all());
@@ -291,7 +267,6 @@ fn a_directory_with_purged_messages_and_handled_dead_letters_opens_intact() {
 #[test]
 fn a_directory_with_functions_opens_intact() {
     assert_sample_opens("log-format-4-functions", async |client| {
-        wait_for_topic(client, "orders").await;
         let functions = client.admin().functions().await.unwrap();
         assert_eq!(functions.iter().map(|it| &it.name).collect::<Vec<_>>(), ["other", "same"]);
         let filter = Filter::sql("same('b') AND other('a')");
@@ -306,7 +281,6 @@ fn a_directory_with_functions_opens_intact() {
 #[test]
 fn a_directory_with_limits_and_mqtt_acl_rules_opens_intact() {
     assert_sample_opens("log-format-5-limits", async |client| {
-        wait_for_topic(client, "orders").await;
         let [cars, _, shop] = &client.admin().users("").await.unwrap()[..] else { panic!() };
         let rule = Rule::allow([Action::Publish]).mqtt_topics("cars/${clientid}/#");
         assert_eq!(cars.rules, [rule]);
@@ -320,10 +294,8 @@ fn a_directory_with_priorities_and_rate_limits_opens_intact() {
     assert_sample_opens("log-format-6-flow-control", async |client| {
         let admin = client.admin();
         wait_for_topic(client, "jobs").await;
-        assert_eq!(
-            admin.describe_topic("jobs").await.unwrap()[0].message_type,
-            ringmq::MessageType::Priority
-        );
+        let jobs = &admin.describe_topic("jobs").await.unwrap()[0];
+        assert_eq!(jobs.message_type, MessageType::Priority);
         let jobs = read_topic(client, "jobs").await;
         assert_eq!([1, 2].map(|queue| jobs[&queue][0].priority()), [Some(1), Some(2)]);
         let orders = &admin.describe_topic("orders").await.unwrap()[0];
@@ -336,8 +308,7 @@ fn a_directory_with_priorities_and_rate_limits_opens_intact() {
 #[test]
 fn a_directory_with_moved_queues_opens_intact() {
     assert_sample_opens("log-format-7-moves", async |client| {
-        let queue = ringmq::Queue::new("orders", "first", 0);
-        wait_for_topic(client, "orders").await;
+        let queue = Queue::new("orders", "first", 0);
         let records = client.admin().pull(&queue, 0, 99).await.unwrap().records;
         assert_eq!(records.iter().map(body_text).collect::<String>(), "0123456789");
         assert_eq!(client.group_access("billing").committed(&queue).await.unwrap(), Some(4));
@@ -353,14 +324,13 @@ fn a_directory_with_moved_queues_opens_intact() {
 fn a_directory_with_a_trash_and_merged_definitions_opens_intact() {
     assert_sample_opens("log-format-8-metadata", async |client| {
         let admin = client.admin();
-        wait_for_topic(client, "orders").await;
         let trash = admin.trash(&admin.brokers().await.unwrap()[0], None).await.unwrap().entries;
         assert!(matches!(&trash[..], [it] if it.name == "gone" && it.messages == 4), "{trash:?}");
         let orders = &admin.describe_topic("orders").await.unwrap()[0];
         assert_eq!((orders.max_send_rate, orders.max_consume_rate), (Some(500), Some(600)));
         assert_eq!(admin.describe_group("billing").await.unwrap().settings.max_attempts, 4);
         assert_eq!(admin.users("shop").await.unwrap()[0].rules.len(), 2);
-        let queue = ringmq::Queue::new("orders", "sample", 0);
+        let queue = Queue::new("orders", "sample", 0);
         let records = admin.pull(&queue, 0, 99).await.unwrap().records;
         assert_eq!(records.iter().map(body_text).collect::<String>(), "0123456789");
         assert_eq!(client.group_access("billing").committed(&queue).await.unwrap(), Some(4));
@@ -372,9 +342,7 @@ fn a_directory_with_a_trash_and_merged_definitions_opens_intact() {
 #[test]
 fn a_directory_with_a_staging_ring_opens_intact() {
     assert_sample_opens("log-format-9-staging", async |client| {
-        wait_for_topic(client, "orders").await;
-        let bodies: Vec<String> =
-            read_topic(client, "orders").await[&0].iter().map(body_text).collect();
+        let bodies = stored_bodies(client, "orders").await;
         let sent =
             (0..7).map(|number| number.to_string().repeat(if number < 2 { 1 } else { 9000 }));
         assert!(bodies == Vec::from_iter(sent), "{} of 7 orders are there", bodies.len());
@@ -387,19 +355,14 @@ fn a_directory_with_a_staging_ring_opens_intact() {
 fn a_directory_with_delayed_half_messages_opens_intact() {
     assert_sample_opens("log-format-9-delayed-halves", async |client| {
         let admin = client.admin();
-        wait_for_topic(client, "orders").await;
         let open = admin.open_transactions(100).await.unwrap();
         assert_eq!(open.len(), 4);
         for transaction in open {
             admin.commit_transaction(&transaction.id).await.unwrap();
         }
-        let started = Instant::now();
-        while read_topic(client, "orders").await.values().flatten().count() < 3 {
-            assert!(started.elapsed() < WAIT_TIMEOUT, "delayed messages do not come");
-        }
-        let mut bodies: Vec<String> =
-            read_topic(client, "orders").await[&0].iter().map(body_text).collect();
-        bodies.sort_unstable();
+        until("delayed messages come", async || stored_bodies(client, "orders").await.len() >= 3)
+            .await;
+        let bodies = sorted_orders(client).await;
         assert_eq!(bodies, ["committed soon", "open soon", "snapshot soon"]);
         assert_eq!(admin.pending_messages(Some("orders"), 100).await.unwrap().messages.len(), 3);
     });
@@ -409,17 +372,13 @@ fn a_directory_with_delayed_half_messages_opens_intact() {
 fn a_directory_with_restores_opens_intact() {
     assert_sample_opens("log-format-10-restores", async |client| {
         let admin = client.admin();
-        wait_for_topic(client, "orders").await;
         let trash = admin.trash(&admin.brokers().await.unwrap()[0], Some("orders")).await.unwrap();
         let lost = &trash.entries[..];
         assert!(matches!(lost, [it] if it.reason == "lost" && it.messages == 10), "{lost:?}");
-        let queue = ringmq::Queue::new("orders", "first", 0);
+        let queue = Queue::new("orders", "first", 0);
         assert_eq!(body_text(&admin.pull(&queue, 10, 99).await.unwrap().records[0]), "later");
         let moves = admin.moves().await.unwrap();
-        assert!(
-            matches!(&moves[..], [it] if it.stage == ringmq::MoveStage::Restoring),
-            "{moves:?}"
-        );
+        assert!(matches!(&moves[..], [it] if it.stage == MoveStage::Restoring), "{moves:?}");
         admin.restore_topic_from_trash("gone", None).await.unwrap();
         assert_eq!(read_topic(client, "gone").await[&0].len(), 4);
         let retention = admin.describe_topic("gone").await.unwrap()[0].retention;
@@ -430,7 +389,6 @@ fn a_directory_with_restores_opens_intact() {
 #[test]
 fn a_directory_with_differing_filters_and_an_ended_pop_state_opens() {
     assert_sample_opens("log-format-10-progress", async |client| {
-        wait_for_topic(client, "orders").await;
         let cases = [("audit", "*", 0), ("billing", "paid", 0), ("billing", "paid||refunded", 2)];
         for (group, tags, left) in cases {
             let consumer = client.simple_consumer(group).subscribe("orders", Filter::tags(tags));
@@ -444,7 +402,6 @@ fn a_directory_with_differing_filters_and_an_ended_pop_state_opens() {
 #[test]
 fn a_directory_with_messages_that_a_member_has_skipped_opens() {
     assert_sample_opens("log-format-10-filters", async |client| {
-        wait_for_topic(client, "orders").await;
         for (tags, left) in [("paid", 0), ("paid||refunded", 2)] {
             let consumer =
                 client.simple_consumer("billing").subscribe("orders", Filter::tags(tags));
@@ -458,8 +415,7 @@ fn a_directory_with_messages_that_a_member_has_skipped_opens() {
 #[test]
 fn a_directory_with_a_grown_topic_opens() {
     assert_sample_opens("log-format-10-growths", async |client| {
-        wait_for_topic(client, "orders").await;
-        let spec = TopicSpec::new("orders").queues(1).message_type(ringmq::MessageType::Fifo);
+        let spec = TopicSpec::new("orders").queues(1).message_type(MessageType::Fifo);
         client.admin().create_topic(spec).await.unwrap();
         let replay = client.pull_consumer("").from(ConsumeFrom::First).max_waiting(4);
         let mut replay = replay.assign_topic("orders", Filter::all()).build().await.unwrap();
@@ -477,7 +433,6 @@ fn a_directory_with_a_grown_topic_opens() {
 #[test]
 fn a_directory_with_a_setting_of_the_cluster_opens_intact() {
     assert_sample_opens("log-format-10-cluster-settings", async |client| {
-        wait_for_topic(client, "orders").await;
         assert_eq!(read_topic(client, "orders").await[&0].len(), 3);
         let admin = client.admin();
         let report = admin.broker_report(&admin.brokers().await.unwrap()[0]).await.unwrap();
@@ -489,27 +444,16 @@ fn a_directory_with_a_setting_of_the_cluster_opens_intact() {
     });
 }
 
-fn unpack_sample(sample: &str) -> tempfile::TempDir {
-    let dir = tempfile::tempdir().unwrap();
-    let sample = format!("{}/samples/{sample}.tar.gz", env!("CARGO_MANIFEST_DIR"));
-    let unpacked = Command::new("tar").args(["xzf", &sample, "-C"]).arg(dir.path()).status();
-    assert!(unpacked.unwrap().success());
-    dir
-}
-
+/// Starts a broker on a sample, and calls `check` when the topic `orders` is known.
 fn assert_sample_opens(sample: &str, check: impl AsyncFn(&Client)) {
     let dir = unpack_sample(sample);
-    let name_server = start_namesrv("names");
-    let mut options = BrokerOptions::new("sample", &dir.path().join("data"));
-    options.namesrv = vec![name_server.address()];
-    options.shards = 1;
-    let broker = options.start();
-    let runtime = tokio::runtime::Runtime::new().unwrap();
-    runtime.block_on(async {
-        let client = Client::connect(name_server.address().to_string()).await.unwrap();
+    let builder = Cluster::builder().broker("sample").broker_flags(&["--shards=1"]);
+    let cluster = start_on(builder, &dir.path().join("data"));
+    cluster.run(async |client| {
+        wait_for_topic(&client, "orders").await;
         check(&client).await;
-        client.shutdown(WAIT_TIMEOUT).await.unwrap();
     });
-    assert_eq!(broker.terminate(), Some(0));
-    assert_eq!(options.start().terminate(), Some(0), "and once more");
+    // It opens once more.
+    cluster.first_broker().stop_and_restart();
+    cluster.shut_down();
 }

@@ -3,11 +3,13 @@
 //! there, and is counted.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use ringmq::{Client, ConsumeFrom, Filter, Message, Producer, Queue, SeekTo, TopicSpec};
+use ringmq::{Client, ConsumeFrom, Filter, Message, Queue, SeekTo, TopicSpec};
 use ringmq_schema::error::Status;
 use ringmq_schema::placement::shard_of_queue;
-use ringmq_tests::test_cluster::{TestCluster, queue_bounds, read_queues, read_topic, send_all};
-use ringmq_tests::wait::{eventually, until_ok};
+use ringmq_test_kit::messages::{
+    create_topic, queue_bounds, read_queues, read_topic, send_messages,
+};
+use ringmq_test_kit::{Cluster, eventually, until_ok};
 use ringmq_tests::wire::WireClient;
 use std::time::Duration;
 
@@ -17,9 +19,9 @@ const BODY_BYTES: usize = 4000;
 const MESSAGES_PER_MIB: usize = 270;
 
 /// Sends about `mib` MiB to a topic.
-async fn fill_topic(producer: &Producer, topic: &str, mib: usize) {
+async fn fill_topic(client: &Client, topic: &str, mib: usize) {
     let message = |n: usize| Message::new(topic, vec![n as u8; BODY_BYTES]);
-    send_all(producer, (0..mib * MESSAGES_PER_MIB).map(message)).await;
+    send_messages(client, (0..mib * MESSAGES_PER_MIB).map(message)).await;
 }
 
 /// The number of a topic's expired messages: the sum of its queues' minimum offsets.
@@ -29,12 +31,8 @@ async fn expired_count(client: &Client, topic: &str) -> u64 {
 
 async fn wait_for_expiry(client: &Client, topic: &str, more_than: u64) -> u64 {
     until_ok(topic, async || {
-        let expired_messages = expired_count(client, topic).await;
-        if expired_messages > more_than {
-            Ok(expired_messages)
-        } else {
-            Err(format!("only {expired_messages} messages expire"))
-        }
+        let expired = expired_count(client, topic).await;
+        if expired > more_than { Ok(expired) } else { Err(format!("only {expired} expire")) }
     })
     .await
 }
@@ -62,19 +60,17 @@ async fn verify_and_count_retained(client: &Client, topic: &str) -> u64 {
 
 #[test]
 fn each_topic_has_its_own_retention_time() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(dir.path(), &[]);
+    let cluster = Cluster::single().start();
     let sent = 2 * MESSAGES_PER_MIB as u64;
     let expired_messages = cluster.run(async |client| {
         let admin = client.admin();
         let short = TopicSpec::new("short").queues(4).retention(Duration::from_secs(1));
         admin.create_topic(short).await.unwrap();
         admin.create_topic(TopicSpec::new("long").queues(4)).await.unwrap();
-        let producer = client.producer("filler").build().await.unwrap();
         // The topics share segments, and fill more of them than the two newest snapshots retain.
         for _ in 0..2 {
-            fill_topic(&producer, "short", 3).await;
-            fill_topic(&producer, "long", 1).await;
+            fill_topic(&client, "short", 3).await;
+            fill_topic(&client, "long", 1).await;
         }
         let expired_messages = wait_for_expiry(&client, "short", 0).await;
         assert_eq!(expired_count(&client, "long").await, 0, "each topic for itself");
@@ -83,9 +79,11 @@ fn each_topic_has_its_own_retention_time() {
         verify_and_count_retained(&client, "short").await;
         expired_messages
     });
-    eventually("it is counted", || cluster.broker().metric("ringmq_expired_messages_total") > 0.0);
+    eventually("it is counted", || {
+        cluster.first_broker().metric("ringmq_expired_messages_total") > 0.0
+    });
     // After a kill, expired messages stay expired and the others stay readable.
-    let cluster = cluster.kill_and_restart();
+    cluster.first_broker().kill_and_restart();
     cluster.run(async |client| {
         wait_for_expiry(&client, "short", expired_messages - 1).await;
         assert_eq!(verify_and_count_retained(&client, "long").await, sent);
@@ -96,23 +94,19 @@ fn each_topic_has_its_own_retention_time() {
 
 #[test]
 fn size_retention_expires_only_what_exceeds_the_topics_limit() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(dir.path(), &[]);
+    let cluster = Cluster::single().start();
     cluster.run(async |client| {
         let admin = client.admin();
         let retention_bytes = 4 * MIB;
-        admin
-            .create_topic(TopicSpec::new("much").queues(4).retention_bytes(retention_bytes))
-            .await
-            .unwrap();
+        let much = TopicSpec::new("much").queues(4).retention_bytes(retention_bytes);
+        admin.create_topic(much).await.unwrap();
         admin.create_topic(TopicSpec::new("other").queues(4)).await.unwrap();
-        let producer = client.producer("filler").build().await.unwrap();
-        fill_topic(&producer, "other", 1).await;
-        fill_topic(&producer, "much", 3).await;
+        fill_topic(&client, "other", 1).await;
+        fill_topic(&client, "much", 3).await;
         assert_eq!(expired_count(&client, "much").await, 0, "less than may be kept is kept");
         let mut expired_messages = 0;
         for _ in 0..3 {
-            fill_topic(&producer, "much", 4).await;
+            fill_topic(&client, "much", 4).await;
             expired_messages = wait_for_expiry(&client, "much", expired_messages).await;
             verify_and_count_retained(&client, "much").await;
             let queues = admin.topic_stats("much").await.unwrap();
@@ -126,8 +120,7 @@ fn size_retention_expires_only_what_exceeds_the_topics_limit() {
 
 #[test]
 fn time_and_bytes_together_expire_by_what_comes_first() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(dir.path(), &[]);
+    let cluster = Cluster::single().start();
     cluster.run(async |client| {
         let admin = client.admin();
         let with_limits = |name: &str, time, bytes| {
@@ -137,9 +130,8 @@ fn time_and_bytes_together_expire_by_what_comes_first() {
         admin.create_topic(with_limits("by-bytes", hour, 2 * MIB)).await.unwrap();
         admin.create_topic(with_limits("by-time", Duration::from_secs(1), 1 << 40)).await.unwrap();
         admin.create_topic(with_limits("neither", hour, 1 << 40)).await.unwrap();
-        let producer = client.producer("filler").build().await.unwrap();
         for topic in ["neither", "by-bytes", "by-time"] {
-            fill_topic(&producer, topic, 6).await;
+            fill_topic(&client, topic, 6).await;
         }
         for topic in ["by-bytes", "by-time"] {
             wait_for_expiry(&client, topic, 0).await;
@@ -158,16 +150,15 @@ fn time_and_bytes_together_expire_by_what_comes_first() {
 
 #[test]
 fn a_topic_without_its_own_retention_uses_the_brokers_defaults() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(dir.path(), &["--retention=1s", "--retention-bytes=0"]);
+    let cluster =
+        Cluster::single().broker_flags(&["--retention=1s", "--retention-bytes=0"]).start();
     cluster.run(async |client| {
         let admin = client.admin();
         let hour = Duration::from_secs(3600);
         admin.create_topic(TopicSpec::new("own").queues(2).retention(hour)).await.unwrap();
         admin.create_topic(TopicSpec::new("default").queues(2)).await.unwrap();
-        let producer = client.producer("filler").build().await.unwrap();
-        fill_topic(&producer, "own", 1).await;
-        fill_topic(&producer, "default", 4).await;
+        fill_topic(&client, "own", 1).await;
+        fill_topic(&client, "default", 4).await;
         wait_for_expiry(&client, "default", 0).await;
         assert_eq!(verify_and_count_retained(&client, "own").await, MESSAGES_PER_MIB as u64);
     });
@@ -176,14 +167,12 @@ fn a_topic_without_its_own_retention_uses_the_brokers_defaults() {
 
 #[test]
 fn a_consumer_below_the_earliest_offset_is_notified_and_resumes_there() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(dir.path(), &[]);
+    let cluster = Cluster::single().start();
     let (first, second) = cluster.run(async |client| {
         let admin = client.admin();
         let spec = TopicSpec::new("orders").queues(1).retention_bytes(2 * MIB);
         admin.create_topic(spec).await.unwrap();
-        let producer = client.producer("filler").build().await.unwrap();
-        fill_topic(&producer, "orders", 1).await;
+        fill_topic(&client, "orders", 1).await;
         // A group commits an offset near the start, and goes offline.
         let lagging = || client.pull_consumer("late").from(ConsumeFrom::First).max_records(10);
         let mut consumer = lagging().subscribe("orders", Filter::all()).build().await.unwrap();
@@ -191,7 +180,7 @@ fn a_consumer_below_the_earliest_offset_is_notified_and_resumes_there() {
         assert_eq!(read[0].offset(), 0);
         consumer.commit().await.unwrap();
         consumer.close(Duration::from_secs(10)).await.unwrap();
-        fill_topic(&producer, "orders", 6).await;
+        fill_topic(&client, "orders", 6).await;
         wait_for_expiry(&client, "orders", 20).await;
         let mut consumer = lagging().subscribe("orders", Filter::all()).build().await.unwrap();
         let read = consumer.poll(Duration::from_secs(30)).await.unwrap();
@@ -209,9 +198,11 @@ fn a_consumer_below_the_earliest_offset_is_notified_and_resumes_there() {
         (first, second)
     });
     assert!(second >= first);
-    eventually("both are counted", || cluster.broker().metric("ringmq_out_of_range_total") >= 2.0);
+    eventually("both are counted", || {
+        cluster.first_broker().metric("ringmq_out_of_range_total") >= 2.0
+    });
     // On the wire, the fetch is rejected with the queue's offset range.
-    let mut wire = WireClient::connect(cluster.broker().address(), 0).unwrap();
+    let mut wire = WireClient::connect(cluster.first_broker().address(), 0).unwrap();
     let topic = wire.create_topic("orders", 1).err().map(|error| error.to_string());
     assert!(topic.is_some_and(|error| error.contains("TopicExists")));
     let id =
@@ -225,19 +216,17 @@ fn a_consumer_below_the_earliest_offset_is_notified_and_resumes_there() {
 
 #[test]
 fn what_is_stored_stays_readable_with_the_default_of_72_hours() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(dir.path(), &[]);
+    let cluster = Cluster::single().start();
     let sent = 6 * MESSAGES_PER_MIB as u64;
     cluster.run(async |client| {
-        client.admin().create_topic(TopicSpec::new("orders").queues(3)).await.unwrap();
-        let producer = client.producer("filler").build().await.unwrap();
-        fill_topic(&producer, "orders", 6).await;
+        create_topic(&client, "orders", 3).await;
+        fill_topic(&client, "orders", 6).await;
         let described = client.admin().describe_topic("orders").await.unwrap();
         assert_eq!((described[0].retention, described[0].retention_bytes), (None, 0));
     });
-    let indexed = || cluster.broker().metric("ringmq_segments_indexed_total") >= 4.0;
+    let indexed = || cluster.first_broker().metric("ringmq_segments_indexed_total") >= 4.0;
     eventually("most of it is sealed", indexed);
-    let cluster = cluster.stop_and_restart();
+    cluster.first_broker().stop_and_restart();
     cluster.run(async |client| {
         let read = read_topic(&client, "orders").await;
         assert_eq!(read.values().map(Vec::len).sum::<usize>() as u64, sent);

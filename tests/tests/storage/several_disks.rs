@@ -1,52 +1,55 @@
 //! promise: ack-is-durable. A broker with its shards in two directories. `faults/several_disks.rs` has real disks.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
+use super::support::log_command;
 use ringmq::{ErrorKind, Message, Queue, TopicSpec};
-use ringmq_tests::cli::{CommandOutput, ringmq};
+use ringmq_test_kit::messages::{create_topic, read_topic};
+use ringmq_test_kit::{CliCommand, Cluster, SMALL_SEGMENTS, TestServer, eventually, run_checked};
 use ringmq_tests::durability::JournaledLoad;
-use ringmq_tests::server::{BrokerOptions, ServerProcess};
-use ringmq_tests::test_cluster::{TestCluster, read_topic};
-use ringmq_tests::wait::eventually;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Duration;
 
 const QUEUES: [u32; 4] = [0, 1, 2, 3];
 
-/// Starts a broker with shard 0 in `data`, and shard 1 in the returned directory.
-fn start_with_two_disks(dir: &Path) -> (TestCluster, JournaledLoad, PathBuf) {
-    let extra = dir.canonicalize().unwrap().join("extra");
-    let cluster = TestCluster::new(dir, &[&format!("--extra-data-dirs={}", extra.display())]);
-    let load = JournaledLoad::new(cluster.broker(), QUEUES.len() as u32, true);
+/// Starts a broker with shard 0 in its data directory, and shard 1 in the returned directory.
+fn start_with_two_disks() -> (Cluster, JournaledLoad, PathBuf) {
+    let cluster = Cluster::single().build();
+    let extra = cluster.directory().canonicalize().unwrap().join("extra");
+    cluster.first_broker().set_flag("--extra-data-dirs", extra.display());
+    cluster.start_all();
+    let load = JournaledLoad::new(cluster.first_broker(), QUEUES.len() as u32, true);
     (cluster, load, extra)
 }
 
 /// Sends to every queue, and stops the broker with `kill -9`.
-fn send_and_kill(cluster: &mut TestCluster, load: &JournaledLoad) {
-    let producers = load.start(cluster.broker().address());
+fn send_and_kill(broker: &TestServer, load: &JournaledLoad) {
+    let producers = load.start(broker.address());
     load.wait_for_acks_in_queues(&QUEUES, 500);
-    cluster.kill_broker(0);
+    broker.kill();
     producers.join();
 }
 
-fn move_shard(cluster: &TestCluster, shard: u16, to: &Path) -> CommandOutput {
-    let data = cluster.options[0].data_dir.display();
-    ringmq(&cluster.namesrv(), &format!("log move {data} --shard {shard} --to {}", to.display()))
+fn move_shard(broker: &TestServer, shard: u16, to: &Path) -> CliCommand {
+    log_command(&format!("move --shard {shard} --to"), &[to, &broker.directory()])
 }
 
-fn startup_error(options: &BrokerOptions) -> String {
-    ServerProcess::try_start("refused", "ringmq-broker", &options.args()).unwrap_err()
+/// Why a broker does not start with these two directories.
+fn startup_error(data: &Path, extra: &Path) -> String {
+    let broker = TestServer::broker("broker-a", data).with_flags(&SMALL_SEGMENTS);
+    broker.set_flag("--extra-data-dirs", extra.display());
+    broker.try_start().unwrap_err()
 }
 
 #[test]
 fn a_lost_disk_stops_only_its_shards_and_is_not_mistaken_for_an_empty_one() {
-    let dir = tempfile::tempdir().unwrap();
-    let (mut cluster, load, extra) = start_with_two_disks(dir.path());
-    let payments = TopicSpec::new("payments").queues(4);
-    cluster.run(async |client| client.admin().create_topic(payments).await.unwrap());
-    let producers = load.start(cluster.broker().address());
+    let (cluster, load, extra) = start_with_two_disks();
+    let broker = cluster.first_broker();
+    cluster.create_topic(TopicSpec::new("payments").queues(4));
+    let producers = load.start(broker.address());
     load.wait_for_acks_in_queues(&QUEUES, 200);
-    let unmounted = dir.path().join("unmounted");
+    let unmounted = cluster.directory().join("unmounted");
     fs::rename(&extra, &unmounted).unwrap();
     fs::create_dir(&extra).unwrap();
     for queue in load.queues_on(1) {
@@ -59,42 +62,37 @@ fn a_lost_disk_stops_only_its_shards_and_is_not_mistaken_for_an_empty_one() {
             let _ = producer.send(Message::new("payments", "one")).await.unwrap();
         }
     });
-    cluster.stop_broker(0);
+    broker.stop();
     producers.join();
-    let text = startup_error(&cluster.options[0]);
+    let data = broker.directory();
+    let text = startup_error(&data, &extra);
     assert!(text.contains("shard 1 is in") && text.contains("Mount its disk"), "{text}");
     assert_eq!(fs::read_dir(&extra).unwrap().count(), 0);
-    let data = &cluster.options[0].data_dir;
-    let backup = dir.path().join("backup");
-    let output =
-        ringmq(&cluster.namesrv(), &format!("log copy {} {}", data.display(), backup.display()));
+    let backup = cluster.directory().join("backup");
+    let output = log_command("copy", &[&data, &backup]).output();
     assert!(output.stderr.contains("would lack its messages") && !backup.exists(), "{output:?}");
     fs::create_dir(extra.join("shard-0001")).unwrap();
-    assert!(startup_error(&cluster.options[0]).contains("shard 1 has lost its log"));
-    let output =
-        ringmq(&cluster.namesrv(), &format!("log copy {} {}", data.display(), backup.display()));
+    assert!(startup_error(&data, &extra).contains("shard 1 has lost its log"));
+    let output = log_command("copy", &[&data, &backup]).output();
     assert!(output.stderr.contains("would lack its messages"), "{output:?}");
     fs::remove_dir_all(&extra).unwrap();
     fs::rename(&unmounted, &extra).unwrap();
     // A lost first disk is not mistaken for an empty one either.
-    let empty = BrokerOptions { data_dir: dir.path().join("empty"), ..cluster.options[0].clone() };
-    let text = startup_error(&empty);
-    assert!(
-        text.contains("is a shard, but") && !empty.data_dir.join("ringmq.toml").exists(),
-        "{text}"
-    );
-    cluster.restart(0);
-    load.verify_all(cluster.broker().address());
+    let empty = cluster.directory().join("empty");
+    let text = startup_error(&empty, &extra);
+    assert!(text.contains("is a shard, but") && !empty.join("ringmq.toml").exists(), "{text}");
+    broker.start();
+    load.verify_all(broker.address());
     cluster.shut_down();
 }
 
 #[test]
 fn a_send_in_flight_when_its_disk_fails_has_an_unknown_outcome() {
-    let dir = tempfile::tempdir().unwrap();
-    let (mut cluster, _, extra) = start_with_two_disks(dir.path());
-    let unmounted = dir.path().join("unmounted");
+    let (cluster, _, extra) = start_with_two_disks();
+    let broker = cluster.first_broker();
+    let unmounted = cluster.directory().join("unmounted");
     let outcomes = cluster.run(async |client| {
-        client.admin().create_topic(TopicSpec::new("payments").queues(4)).await.unwrap();
+        create_topic(&client, "payments", 4).await;
         let producer = client.producer("p").idempotent(true).timeout(Duration::from_secs(2));
         let producer = producer.build().await.unwrap();
         let mut outcomes = Vec::new();
@@ -113,9 +111,9 @@ fn a_send_in_flight_when_its_disk_fails_has_an_unknown_outcome() {
         }
         outcomes
     });
-    cluster.stop_broker(0);
+    broker.stop();
     fs::rename(&unmounted, &extra).unwrap();
-    cluster.restart(0);
+    broker.start();
     let stored = cluster.run(async |client| read_topic(&client, "payments").await);
     for (number, outcome) in outcomes.iter().enumerate() {
         let body = number.to_string();
@@ -132,19 +130,18 @@ fn a_send_in_flight_when_its_disk_fails_has_an_unknown_outcome() {
 
 #[test]
 fn shards_move_between_all_directories_with_everything_acknowledged() {
-    let dir = tempfile::tempdir().unwrap();
-    let (mut cluster, load, extra) = start_with_two_disks(dir.path());
-    let data = extra.with_file_name("data");
+    let (cluster, load, extra) = start_with_two_disks();
+    let broker = cluster.first_broker();
+    let data = broker.directory().canonicalize().unwrap();
     let third = extra.with_file_name("third");
-    let output = move_shard(&cluster, 1, &third);
-    assert!(output.code == Some(1) && output.stderr.contains("stop the broker"), "{output:?}");
+    move_shard(broker, 1, &third).fails_with(1, "stop the broker");
     for (shard, to) in [(1, &third), (0, &extra), (1, &data), (1, &data), (0, &data)] {
-        send_and_kill(&mut cluster, &load);
-        eventually("the shard moves", || move_shard(&cluster, shard, to).code == Some(0));
+        send_and_kill(broker, &load);
+        move_shard(broker, shard, to).eventually_succeeds();
         let name = format!("shard-000{shard}");
         assert_eq!(data.join(&name).canonicalize().unwrap(), to.join(&name));
-        cluster.restart(0);
-        load.verify_all(cluster.broker().address());
+        broker.start();
+        load.verify_all(broker.address());
     }
     assert!([&extra, &third].iter().all(|vacated| fs::read_dir(vacated).unwrap().count() == 0));
     cluster.shut_down();
@@ -152,10 +149,10 @@ fn shards_move_between_all_directories_with_everything_acknowledged() {
 
 #[test]
 fn an_invalid_shard_move_changes_nothing() {
-    let dir = tempfile::tempdir().unwrap();
-    let (mut cluster, load, extra) = start_with_two_disks(dir.path());
-    cluster.stop_broker(0);
-    let data = extra.with_file_name("data");
+    let (cluster, load, extra) = start_with_two_disks();
+    let broker = cluster.first_broker();
+    broker.stop();
+    let data = broker.directory().canonicalize().unwrap();
     let other = extra.with_file_name("other");
     fs::create_dir_all(other.join("shard-0001")).unwrap();
     for (shard, to, reason) in [
@@ -165,33 +162,31 @@ fn an_invalid_shard_move_changes_nothing() {
         (1, extra.join("shard-0001"), "a part of a data directory"),
         (1, other.join("not/mounted"), "in no existing directory"),
     ] {
-        let output = move_shard(&cluster, shard, &to);
+        let output = move_shard(broker, shard, &to).output();
         assert!(output.code != Some(0) && output.stderr.contains(reason), "{output:?}");
     }
     assert_eq!(fs::read_link(data.join("shard-0001")).unwrap(), extra.join("shard-0001"));
-    cluster.start(0);
-    load.verify_all(cluster.broker().address());
+    broker.start();
+    load.verify_all(broker.address());
     cluster.shut_down();
 }
 
 #[test]
 fn a_backup_has_all_shards_and_a_copy_with_links_does_not_start_beside_the_original() {
-    let dir = tempfile::tempdir().unwrap();
-    let (mut cluster, load, _) = start_with_two_disks(dir.path());
-    send_and_kill(&mut cluster, &load);
-    cluster.restart(0);
-    let [data, backup, copy] = ["data", "backup", "copy"].map(|name| dir.path().join(name));
-    let output =
-        ringmq(&cluster.namesrv(), &format!("log copy {} {}", data.display(), backup.display()));
-    assert_eq!(output.code, Some(0), "{output:?}");
-    let copied = std::process::Command::new("cp").arg("-a").args([&data, &copy]).status();
-    assert!(copied.unwrap().success());
-    let text = startup_error(&BrokerOptions { data_dir: copy, ..cluster.options[0].clone() });
+    let (cluster, load, extra) = start_with_two_disks();
+    let broker = cluster.first_broker();
+    send_and_kill(broker, &load);
+    broker.start();
+    let data = broker.directory();
+    let [backup, copy] = ["backup", "copy"].map(|name| cluster.directory().join(name));
+    log_command("copy", &[&data, &backup]).succeeds();
+    run_checked(Command::new("cp").arg("-a").args([&data, &copy]));
+    let text = startup_error(&copy, &extra);
     assert!(text.contains("shard-0001 is in use by another broker"), "{text}");
-    cluster.stop_broker(0);
-    cluster.options[0].data_dir = backup;
-    cluster.start(0);
-    load.verify_all(cluster.broker().address());
-    assert!(cluster.broker().log().contains("extra/shard-0001 is not used"));
+    broker.stop();
+    broker.set_flag("--data-dir", backup.display());
+    broker.start();
+    load.verify_all(broker.address());
+    assert!(broker.log().contains("extra/shard-0001 is not used"));
     cluster.shut_down();
 }

@@ -3,10 +3,8 @@
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq::{Compression, Message, Queue, TopicSpec};
-use ringmq_test_kit::Cluster;
-use ringmq_test_kit::server::{ServerProcess, WAIT_TIMEOUT};
-use ringmq_test_kit::wait::{eventually, eventually_ok};
-use ringmq_tests::test_cluster::send_all;
+use ringmq_test_kit::messages::send_all;
+use ringmq_test_kit::{Cluster, ServerProcess, WAIT_TIMEOUT, eventually, eventually_ok};
 use ringmq_tests::{print_uncaptured, rounds};
 use std::fs;
 
@@ -53,8 +51,7 @@ fn overfill(cluster: &Cluster, kib: u64) -> u64 {
         send_all(&producer.build().await.unwrap(), (0..kib / BODY_KIB).map(message)).await;
     });
     eventually_ok("the topic has at most twice its limit and a segment", || {
-        let queues =
-            cluster.with_client(async |client| client.admin().topic_stats("limited").await);
+        let queues = cluster.block_on(cluster.client().admin().topic_stats("limited"));
         let queues = queues.map_err(|error| error.to_string())?;
         let kept = queues.iter().map(|it| it.bytes).sum::<u64>() >> 10;
         assert!(kept >= LIMIT_KIB, "only {kept} KiB are kept");
@@ -65,7 +62,7 @@ fn overfill(cluster: &Cluster, kib: u64) -> u64 {
 fn measure(shards: u64) -> Vec<Cost> {
     let builder = Cluster::builder().broker("a").broker_flags(&SMALL_SEGMENTS);
     let cluster = builder.broker_flags(&[&format!("--shards={shards}")]).start();
-    let broker = &cluster.replicas("a")[0];
+    let broker = cluster.broker("a");
     let metric = |name| broker.metric(name) as u64;
     let mut costs = Vec::new();
     let mut add = |name, measured, growth_per_shard_max| {
@@ -84,11 +81,8 @@ fn measure(shards: u64) -> Vec<Cost> {
     wait_for_topics(0);
     add("resident KiB", proc_number(broker, "status", "VmRSS:"), 2 << 10);
     add("threads", proc_number(broker, "status", "Threads:"), 6);
-    add(
-        "open files",
-        fs::read_dir(format!("/proc/{}/fd", broker.pid())).unwrap().count() as u64,
-        7,
-    );
+    let open_files = fs::read_dir(format!("/proc/{}/fd", broker.pid())).unwrap().count();
+    add("open files", open_files as u64, 7);
     let (_, text) = broker.http_get("/metrics");
     add("series", text.lines().filter(|line| !line.starts_with('#')).count() as u64, 220);
     add("KiB of the empty log", metric("ringmq_log_bytes") >> 10, (3 << 10) + 64);
@@ -102,11 +96,11 @@ fn measure(shards: u64) -> Vec<Cost> {
     add("KiB kept of a topic with a size limit", kept, LIMIT_KIB * 2 / MANY);
     cluster.assert_stored(&sent);
     for (name, is_killed) in [("KiB written after a kill", true), ("after a stop", false)] {
-        match is_killed {
-            true => broker.kill(),
-            false => assert_eq!(broker.terminate(), Some(0)),
+        if is_killed {
+            broker.kill_and_restart()
+        } else {
+            broker.stop_and_restart()
         }
-        broker.start();
         add(name, written_kib(broker), 128);
         cluster.assert_stored(&sent);
     }

@@ -2,24 +2,20 @@
 //! a move.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
+use super::support::log_command;
 use ringmq::{Message, TopicSpec};
 use ringmq_schema::error::Status;
 use ringmq_schema::produce::Flush;
-use ringmq_test_kit::Cluster;
-use ringmq_tests::cli::ringmq;
-use ringmq_tests::durability::restart_broker_when_unlocked;
-use ringmq_tests::server::{BrokerOptions, ServerProcess, binary, start_namesrv};
-use ringmq_tests::wait::eventually;
+use ringmq_test_kit::{Cluster, ServerProcess, TestServer, eventually};
 use ringmq_tests::wire::{QueueTarget, WireClient, encode_records};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Options for a one-shard broker whose write units stay staged for 12 s.
-fn staging_options(data: &Path) -> BrokerOptions {
-    let mut options = BrokerOptions::new("broker-a", data);
-    options.shards = 1;
-    options.flags.extend(["--async-flush=60s", "--idle-mark=60s"].map(str::to_owned));
-    options
+/// With these, a broker has one shard, whose write units stay staged for 12 s.
+const STAGING_FLAGS: [&str; 3] = ["--shards=1", "--async-flush=60s", "--idle-mark=60s"];
+
+fn staging_broker(data: &Path) -> TestServer {
+    TestServer::broker("broker-a", data).with_flags(&STAGING_FLAGS)
 }
 
 fn ring_path(data: &Path) -> PathBuf {
@@ -33,7 +29,7 @@ fn numbered_body(number: u64) -> Vec<u8> {
 /// Sends ASYNC messages to one queue.
 struct AsyncFlushSender {
     wire: WireClient,
-    topic: u32,
+    target: QueueTarget,
     acknowledged: u64,
 }
 
@@ -41,20 +37,12 @@ impl AsyncFlushSender {
     fn new(broker: &ServerProcess) -> AsyncFlushSender {
         let mut wire = WireClient::connect(broker.address(), 0).unwrap();
         let topic = wire.create_topic("orders", 1).unwrap();
-        AsyncFlushSender { wire, topic, acknowledged: 0 }
+        AsyncFlushSender { target: wire.target(topic, 0), wire, acknowledged: 0 }
     }
 
     fn send(&mut self) -> Status {
-        let records = encode_records(self.topic, 0, &[numbered_body(self.acknowledged)]);
-        self.wire
-            .produce(
-                QueueTarget { topic: self.topic, queue: 0, shard: 0 },
-                &records,
-                1,
-                Flush::Async,
-            )
-            .unwrap();
-        let status = self.wire.receive().unwrap().status;
+        let records = encode_records(self.target.topic, 0, &[numbered_body(self.acknowledged)]);
+        let status = self.wire.call_produce(self.target, &records, 1, Flush::Async).unwrap().status;
         self.acknowledged += u64::from(status == Status::Ok);
         status
     }
@@ -72,11 +60,10 @@ impl AsyncFlushSender {
     }
 
     /// Starts a broker, verifies the fetched bodies, and returns the queue's end offset.
-    fn restart_and_count_messages(&self, options: &BrokerOptions) -> u64 {
-        let broker = restart_broker_when_unlocked(options);
+    fn restart_and_count_messages(&self, data: &Path) -> u64 {
+        let broker = staging_broker(data).started();
         let mut wire = WireClient::connect(broker.address(), 0).unwrap();
-        let fetched =
-            wire.fetch(QueueTarget { topic: self.topic, queue: 0, shard: 0 }, 0, 0).unwrap();
+        let fetched = wire.fetch(self.target, 0, 0).unwrap();
         assert!(fetched.bodies.iter().all(|(offset, bytes)| *bytes == numbered_body(*offset)));
         fetched.high_watermark
     }
@@ -86,32 +73,25 @@ fn first_segment(data: &Path) -> PathBuf {
     data.join("shard-0000/00000000000000000000.log")
 }
 
-/// The output of `ringmq log`, if it succeeds.
-fn run_log_command(subcommand: &str, paths: &[&Path]) -> Option<String> {
-    let mut command = std::process::Command::new(binary("ringmq"));
-    let output = command.arg("log").args(subcommand.split(' ')).args(paths).output().unwrap();
-    output.status.success().then(|| String::from_utf8(output.stdout).unwrap())
-}
-
 #[test]
 fn tools_and_the_broker_ignore_a_ring_that_does_not_continue_the_log() {
     let dir = tempfile::tempdir().unwrap();
     let [data, older, continued] = ["data", "older", "continued"].map(|name| dir.path().join(name));
-    let broker = staging_options(&data).start();
+    let broker = staging_broker(&data).started();
     let mut sender = AsyncFlushSender::new(&broker);
-    run_log_command("copy", &[&data, &older]).unwrap();
+    log_command("copy", &[&data, &older]).succeeds();
     sender.wire.create_topic("durable", 1).unwrap();
-    run_log_command("copy", &[&data, &continued]).unwrap();
+    log_command("copy", &[&data, &continued]).succeeds();
     (0..5).for_each(|_| sender.send_until_only_in_ring(&data));
     broker.kill();
-    staging_options(&continued).start().kill();
+    staging_broker(&continued).started().kill();
     for backup in [older, continued] {
-        let dump = run_log_command("dump", &[&first_segment(&backup)]).unwrap();
+        let dump = log_command("dump", &[&first_segment(&backup)]).succeeds();
         fs::copy(ring_path(&data), ring_path(&backup)).unwrap();
-        assert_eq!(run_log_command("dump", &[&first_segment(&backup)]), Some(dump));
-        run_log_command("verify", &[&backup]).unwrap();
-        assert_eq!(sender.restart_and_count_messages(&staging_options(&backup)), 0);
-        run_log_command("verify", &[&backup]).unwrap();
+        assert_eq!(log_command("dump", &[&first_segment(&backup)]).succeeds(), dump);
+        log_command("verify", &[&backup]).succeeds();
+        assert_eq!(sender.restart_and_count_messages(&backup), 0);
+        log_command("verify", &[&backup]).succeeds();
     }
 }
 
@@ -119,27 +99,25 @@ fn tools_and_the_broker_ignore_a_ring_that_does_not_continue_the_log() {
 fn tools_backups_moves_and_salvage_include_the_ring() {
     let dir = tempfile::tempdir().unwrap();
     let [data, copy, disk] = ["data", "copy", "disk"].map(|name| dir.path().join(name));
-    let broker = staging_options(&data).start();
+    let broker = staging_broker(&data).started();
     let mut sender = AsyncFlushSender::new(&broker);
     sender.send_until_only_in_ring(&data);
-    run_log_command("copy", &[&data, &copy]).unwrap();
+    log_command("copy", &[&data, &copy]).succeeds();
     broker.kill();
 
-    run_log_command("verify", &[&data]).unwrap();
-    assert!(run_log_command("diff", &[&data, &copy]).unwrap().trim_end().ends_with("equal"));
-    let dump = run_log_command("dump", &[&first_segment(&data)]).unwrap();
+    log_command("verify", &[&data]).succeeds();
+    assert!(log_command("diff", &[&data, &copy]).succeeds().trim_end().ends_with("equal"));
+    let dump = log_command("dump", &[&first_segment(&data)]).succeeds();
     assert_eq!(dump.matches(" message ").count() as u64, sender.acknowledged);
-    assert_eq!(sender.restart_and_count_messages(&staging_options(&copy)), sender.acknowledged);
+    assert_eq!(sender.restart_and_count_messages(&copy), sender.acknowledged);
 
-    eventually("the lock is free", || {
-        run_log_command("move --shard 0 --to", &[&disk, &data]).is_some()
-    });
+    log_command("move --shard 0 --to", &[&disk, &data]).succeeds();
     assert!(ring_path(&disk).exists());
     // The broker would have written this copy of its identity file at its next start.
     fs::copy(data.join("ringmq.toml"), disk.join("shard-0000/identity.toml")).unwrap();
     fs::remove_dir_all(&data).unwrap();
-    run_log_command("salvage --accept-loss", &[&data, &disk]).unwrap();
-    assert_eq!(sender.restart_and_count_messages(&staging_options(&data)), sender.acknowledged);
+    log_command("salvage --accept-loss", &[&data, &disk]).succeeds();
+    assert_eq!(sender.restart_and_count_messages(&data), sender.acknowledged);
 }
 
 #[test]
@@ -147,7 +125,7 @@ fn no_acknowledgement_relies_on_a_ring_or_segment_that_was_moved_away() {
     let dir = tempfile::tempdir().unwrap();
     for (name, status) in [("ring", Status::Ok), ("segment", Status::ShardFailed)] {
         let data = dir.path().join(name);
-        let broker = staging_options(&data).start();
+        let broker = staging_broker(&data).started();
         let mut sender = AsyncFlushSender::new(&broker);
         sender.send_until_only_in_ring(&data);
         let file = if name == "ring" { ring_path(&data) } else { first_segment(&data) };
@@ -160,40 +138,35 @@ fn no_acknowledgement_relies_on_a_ring_or_segment_that_was_moved_away() {
         if name == "segment" {
             fs::rename(&moved, &file).unwrap();
         }
-        assert!(
-            sender.restart_and_count_messages(&staging_options(&data)) >= sender.acknowledged,
-            "{name}"
-        );
+        assert!(sender.restart_and_count_messages(&data) >= sender.acknowledged, "{name}");
     }
 }
 
 #[test]
 fn an_upgraded_directory_gets_a_ring_when_it_is_finalized() {
     for format in [7, 8] {
-        let dir = tempfile::tempdir().unwrap();
-        let data = dir.path();
-        let name_server = start_namesrv("names");
-        let mut options = staging_options(data);
-        assert_eq!(options.start().terminate(), Some(0));
+        let cluster = Cluster::builder().broker("broker-a").broker_flags(&STAGING_FLAGS).build();
+        let broker = cluster.first_broker();
+        let data = &broker.directory();
+        staging_broker(data).started().stop();
         let identity = || fs::read_to_string(data.join("ringmq.toml")).unwrap();
         let before = format!("format = {format}");
         fs::write(data.join("ringmq.toml"), identity().replace("format = 1", &before)).unwrap();
         fs::write(data.join("format-max"), format.to_string()).unwrap();
-        options.namesrv = vec![name_server.address()];
-        let broker = options.start();
-        let mut sender = AsyncFlushSender::new(&broker);
+        cluster.start_all();
+        let mut sender = AsyncFlushSender::new(broker);
         eventually("messages are stored", || {
             sender.send() == Status::Ok && sender.acknowledged > 2
         });
         assert!(identity().starts_with(&before) && !ring_path(data).exists());
         eventually("the upgrade is finalized", || {
-            ringmq(&name_server.address().to_string(), "cluster finalize --yes").code == Some(0)
+            cluster.cli("cluster finalize --yes").output().code == Some(0)
                 && identity().starts_with("format = 10")
         });
         sender.send_until_only_in_ring(data);
-        assert_eq!(broker.terminate(), Some(0));
+        broker.stop();
         assert!(!ring_path(data).exists(), "a clean stop needs none");
-        assert_eq!(sender.restart_and_count_messages(&options), sender.acknowledged);
+        assert_eq!(sender.restart_and_count_messages(data), sender.acknowledged);
     }
 }
 
@@ -220,11 +193,9 @@ fn every_read_sees_the_async_messages_that_were_acknowledged_before_it() {
         assert!(cluster.cli(line).succeeds().contains(body), "{line}");
     }
     let sent = send("pulled");
-    let pulled =
-        cluster.with_client(async |client| client.admin().pull(&sent.queue, sent.offset, 1).await);
+    let pulled = cluster.block_on(cluster.client().admin().pull(&sent.queue, sent.offset, 1));
     assert_eq!(pulled.unwrap().records.len(), 1);
     let sent = send("counted");
-    let stats =
-        cluster.with_client(async |client| client.admin().topic_stats("orders").await).unwrap();
+    let stats = cluster.block_on(cluster.client().admin().topic_stats("orders")).unwrap();
     assert_eq!(stats[0].max_offset, sent.offset + 1);
 }
