@@ -1,10 +1,9 @@
 //! A group's consumer, through the public client.
 #![allow(clippy::missing_panics_doc)] // Test support reports failures by panicking.
 
-use crate::runtime::TestRuntime;
-use crate::test_cluster::wait_for_topic;
-use crate::wait::eventually;
 use ringmq::{Client, ConsumeFrom, Filter};
+use ringmq_test_kit::messages::wait_for_topic;
+use ringmq_test_kit::{TestRuntime, eventually};
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::net::SocketAddr;

@@ -39,7 +39,7 @@ pub struct ConsumerProcess {
 impl ConsumerProcess {
     /// Starts `ringmq-test-consumer` with these arguments.
     pub fn start(args: &[&str]) -> ConsumerProcess {
-        let mut command = Command::new(crate::server::example("ringmq-test-consumer"));
+        let mut command = Command::new(ringmq_test_kit::example("ringmq-test-consumer"));
         command.args(args).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.spawn().expect("a process starts");
         let stdin = child.stdin.take();

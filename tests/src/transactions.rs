@@ -65,7 +65,7 @@ impl TransactionProducerProcess {
         tasks: u32,
         journal: &Arc<Mutex<TransactionJournal>>,
     ) -> Self {
-        let mut command = Command::new(crate::server::example("ringmq-test-transactions"));
+        let mut command = Command::new(ringmq_test_kit::example("ringmq-test-transactions"));
         command.args([namesrv, &first.to_string(), &tasks.to_string()]);
         let mut child =
             command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("a process starts");

@@ -1,37 +1,33 @@
 //! The introductory Rust examples behave as documented, both on a fresh cluster and without one.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use ringmq_tests::server::{binary, eventually, example};
-use ringmq_tests::test_cluster::TestCluster;
+use ringmq_test_kit::{
+    Cluster, CommandOutput, ServerProcess, Signal, binary, eventually, example, unshared_address,
+};
 use std::collections::BTreeSet;
-use std::io::{BufRead, BufReader};
 use std::path::Path;
-use std::process::{Command, Output, Stdio};
+use std::process::Command;
 
 const README_EXAMPLE: &str = "ringmq-test-readme";
 const CRATE_DOCS_EXAMPLE: &str = "ringmq-test-crate-docs";
 
-fn run_example(name: &str, namesrv: &str) -> (Option<i32>, String, String) {
-    let Output { status, stdout, stderr } =
-        Command::new(example(name)).arg(namesrv).output().unwrap();
-    (status.code(), String::from_utf8(stdout).unwrap(), String::from_utf8(stderr).unwrap())
+fn run_example(name: &str, namesrv: &str) -> CommandOutput {
+    CommandOutput::capture(Command::new(example(name)).arg(namesrv))
 }
 
 #[test]
 fn the_examples_print_what_they_send_and_end_cleanly() {
-    let dir = tempfile::tempdir().unwrap();
-    let site = TestCluster::new(dir.path(), &[]);
-    // Waits until the broker is registered.
-    site.run(async |_| {});
+    let cluster = Cluster::single().start();
     // Run twice: the second time, the topics and groups already exist.
     for _ in 0..2 {
-        let (code, stdout, stderr) = run_example(README_EXAMPLE, &site.namesrv());
+        let CommandOutput { code, stdout, stderr } = run_example(README_EXAMPLE, cluster.namesrv());
         assert_eq!((code, stderr.as_str()), (Some(0), ""));
         let lines: Vec<&str> = stdout.lines().collect();
         assert!(lines[0].starts_with("sent to queue "), "{stdout}");
         assert_eq!(lines[1..], ["received hello"]);
 
-        let (code, stdout, stderr) = run_example(CRATE_DOCS_EXAMPLE, &site.namesrv());
+        let CommandOutput { code, stdout, stderr } =
+            run_example(CRATE_DOCS_EXAMPLE, cluster.namesrv());
         assert_eq!((code, stderr.as_str()), (Some(0), ""));
         // The listener prints asynchronously, so the order of lines varies.
         let lines: BTreeSet<&str> = stdout.lines().collect();
@@ -41,13 +37,13 @@ fn the_examples_print_what_they_send_and_end_cleanly() {
         }
         assert_eq!(lines.len(), 4, "{stdout}");
     }
-    site.run(async |client| {
+    cluster.run(async |client| {
         for group in ["audit", "billing"] {
             let members = client.admin().describe_group(group).await.unwrap().members;
             assert!(members.is_empty(), "{group} was not left: {members:?}");
         }
     });
-    site.shut_down();
+    cluster.shut_down();
 }
 
 #[test]
@@ -56,8 +52,8 @@ fn the_quickstart_of_the_readme_checks_every_message_and_cleans_up() {
     let quickstart = |directory: &Path| {
         let mut command = Command::new(binary("ringmq-quickstart"));
         command.args(["--count", "2000", "--in-flight", "4", "--calm", "0", "--dir"]);
-        let Output { status, stdout, stderr } = command.arg(directory).output().unwrap();
-        (status.code(), String::from_utf8([stdout, stderr].concat()).unwrap())
+        let output = CommandOutput::capture(command.arg(directory));
+        (output.code, output.text())
     };
     let (code, text) = quickstart(dir.path());
     assert_eq!(code, Some(0), "{text}");
@@ -71,11 +67,12 @@ fn the_quickstart_of_the_readme_checks_every_message_and_cleans_up() {
 }
 
 /// Runs an example of `client/examples`, asserts that it succeeds, and returns its stdout lines.
-fn example_output(name: &str, namesrv: &str, dir: &Path) -> Vec<String> {
-    let output = Command::new(example(name)).arg(namesrv).current_dir(dir).output().unwrap();
-    let errors = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success() && errors.is_empty(), "{name}: {}, {errors}", output.status);
-    String::from_utf8(output.stdout).unwrap().lines().map(str::to_owned).collect()
+fn example_output(name: &str, cluster: &Cluster) -> Vec<String> {
+    let mut command = Command::new(example(name));
+    let output =
+        CommandOutput::capture(command.arg(cluster.namesrv()).current_dir(cluster.directory()));
+    assert!(output.code == Some(0) && output.stderr.is_empty(), "{name}: {output:?}");
+    output.stdout.lines().map(str::to_owned).collect()
 }
 
 /// Whether a process has a handler for SIGINT, which is signal 2.
@@ -87,12 +84,8 @@ fn has_sigint_handler(pid: u32) -> bool {
 
 #[test]
 fn the_client_examples_do_what_they_describe() {
-    let dir = tempfile::tempdir().unwrap();
-    let site = TestCluster::new(dir.path(), &[]);
-    // Waits until the broker is registered.
-    site.run(async |_| {});
-    let namesrv = site.namesrv();
-    let printed = |name| example_output(name, &namesrv, dir.path());
+    let cluster = Cluster::single().start();
+    let printed = |name| example_output(name, &cluster);
 
     let lines = printed("order_service");
     for line in [
@@ -127,19 +120,18 @@ fn the_client_examples_do_what_they_describe() {
     let lines = printed("blocking");
     assert_eq!(lines[1..], ["received: Dear reader"], "{lines:?}");
 
-    let mut service = Command::new(example("graceful_shutdown"));
-    let mut service = service.arg(&namesrv).stdout(Stdio::piped()).spawn().unwrap();
-    let mut lines = BufReader::new(service.stdout.take().unwrap()).lines().map(Result::unwrap);
-    let mut printed: Vec<String> = lines.by_ref().take(1).collect();
-    let pid = rustix::process::Pid::from_child(&service);
-    eventually("it waits for Ctrl-C", || has_sigint_handler(service.id()));
-    rustix::process::kill_process(pid, rustix::process::Signal::INT).unwrap();
-    printed.extend(lines);
-    assert!(service.wait().unwrap().success());
-    let count = |end| printed.iter().filter(|line| line.ends_with(end)).count();
-    assert_eq!(count(" begins"), count(" is done"), "{printed:?}");
-    assert_eq!(printed.last().unwrap(), "stopped");
-    site.shut_down();
+    let mut command = Command::new(example("graceful_shutdown"));
+    command.arg(cluster.namesrv());
+    let service = ServerProcess::spawn("graceful_shutdown", command).unwrap();
+    eventually("it prints", || !service.stdout().is_empty());
+    eventually("it waits for Ctrl-C", || has_sigint_handler(service.pid()));
+    service.signal(Signal::INT);
+    assert_eq!(service.wait_for_exit(), Some(0));
+    let printed = service.read_stdout_to_end();
+    let count = |end| printed.lines().filter(|line| line.ends_with(end)).count();
+    assert_eq!(count(" begins"), count(" is done"), "{printed}");
+    assert_eq!(printed.lines().last(), Some("stopped"));
+    cluster.shut_down();
 }
 
 #[test]
@@ -167,9 +159,9 @@ fn the_readme_states_the_minimum_rust_version() {
 #[test]
 fn without_a_cluster_the_examples_report_the_unreachable_address() {
     // At 127.0.0.1, a server of another test could take the port.
-    let closed_address = ringmq_test_kit::server::unshared_address().to_string();
+    let closed_address = unshared_address().to_string();
     for example in [README_EXAMPLE, CRATE_DOCS_EXAMPLE] {
-        let (code, stdout, stderr) = run_example(example, &closed_address);
+        let CommandOutput { code, stdout, stderr } = run_example(example, &closed_address);
         assert_eq!((code, stdout.as_str()), (Some(1), ""));
         let lines: Vec<&str> = stderr.lines().collect();
         let [line] = lines[..] else { panic!("{stderr}") };

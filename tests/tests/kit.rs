@@ -1,11 +1,9 @@
 //! The test kit does what tests rely on.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use ringmq_test_kit::Cluster;
 use ringmq_test_kit::numbered::{NumberFindings, NumberedMessages, number_of};
 use ringmq_test_kit::proxy::TcpProxy;
-use ringmq_test_kit::runtime::TestRuntime;
-use ringmq_test_kit::wait::WAIT_TIMEOUT;
+use ringmq_test_kit::{Cluster, TestRuntime, WAIT_TIMEOUT};
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::time::{Duration, Instant};
@@ -27,12 +25,12 @@ fn a_replica_set_behind_proxies_fails_over_and_keeps_its_numbered_messages() {
     cluster.cli("topic stats orders").eventually_succeeds();
     cluster.assert_stored(&sent);
 
-    first.spawn();
+    first.start();
     cluster.wait_until_in_sync("a");
     cluster.assert_stored(&cluster.send_numbered("orders", 10));
-    let gateway = &cluster.gateways()[0];
+    let gateway = cluster.gateway();
     assert_eq!(gateway.address(), gateway.address());
-    assert_eq!(gateway.terminate(), Some(0));
+    gateway.stop();
 }
 
 #[test]

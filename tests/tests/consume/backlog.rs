@@ -15,13 +15,11 @@
 //! ```
 #![allow(clippy::unwrap_used)] // A panic here fails the test.
 
-use ringmq::{
-    Client, ConsumeFrom, Filter, Message, Producer, PullConsumer, SendReceipt, TopicSpec,
-};
-use ringmq_tests::runtime::TestRuntime;
-use ringmq_tests::server::WAIT_TIMEOUT;
-use ringmq_tests::test_cluster::{TestCluster, read_topic, wait_for_topic};
-use ringmq_tests::wait::{WaitDeadline, eventually};
+use super::support::CLOSE_TIMEOUT;
+use ringmq::{Client, ConsumeFrom, Filter, Message, Producer, PullConsumer, SendReceipt};
+use ringmq_test_kit::messages::{read_topic, wait_for_topic};
+use ringmq_test_kit::wait::WaitDeadline;
+use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, eventually};
 use std::collections::VecDeque;
 use std::collections::hash_map::RandomState;
 use std::hash::BuildHasher;
@@ -30,7 +28,6 @@ use tokio::sync::watch;
 
 const QUEUES: usize = 4;
 const BODY_BYTES: usize = 1024;
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A consumer group, its filter, and the message numbers that the filter must match.
 #[derive(Debug, Clone, Copy)]
@@ -146,17 +143,11 @@ async fn consume(
 }
 
 fn run_backlog_test(messages: u64, flags: &[&str]) {
-    let directory = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::without_brokers(directory.path(), &["backlog-names"]);
-    let mut cluster = cluster.with_brokers(&["backlog"], flags).with_fixed_ports();
-    let runtime = TestRuntime::new();
+    let builder = Cluster::builder().broker("backlog").broker_flags(flags);
+    let cluster = builder.topic("orders", QUEUES as u32).start();
+    let client = cluster.client();
     let (sent, sent_so_far) = watch::channel(0);
     let (total, total_known) = watch::channel(None);
-    let client = runtime.block_on(async {
-        let client = cluster.client().await;
-        client.admin().create_topic(TopicSpec::new("orders").queues(QUEUES as u32)).await.unwrap();
-        client
-    });
     // After how many sent messages each group starts. The last starts when all are sent.
     let begins = [0, 1, 2].map(|n| RandomState::new().hash_one(n) % messages);
     let begins = [begins[0], begins[1], begins[2], messages];
@@ -166,39 +157,37 @@ fn run_backlog_test(messages: u64, flags: &[&str]) {
     let readers = GROUPS.into_iter().zip(begins).map(|(group, begin)| {
         let sent = sent_so_far.clone();
         let total = total_known.clone();
-        runtime.spawn(consume(client.clone(), group, begin, sent, total))
+        cluster.runtime().spawn(consume(client.clone(), group, begin, sent, total))
     });
     let readers: Vec<_> = readers.collect();
     let mut by_offset = NumbersByOffset::default();
     let parts = [0, messages / 3, messages / 3 * 2, messages];
     for part in parts.windows(2) {
-        runtime.block_on(async {
-            wait_for_topic(&client, "orders").await;
+        cluster.block_on(async {
+            wait_for_topic(client, "orders").await;
             let timeout = Duration::from_secs(30);
             let producer = client.producer("backlog").timeout(timeout).build().await.unwrap();
             send(&producer, part[0]..part[1], &mut by_offset, &sent).await;
             producer.close(CLOSE_TIMEOUT).await.unwrap();
         });
         if part[1] < messages {
-            cluster = cluster.stop_and_restart();
+            cluster.first_broker().stop_and_restart();
         }
     }
     let matching =
         |group: FilteredGroup| by_offset.iter().flatten().filter(|n| (group.matches)(**n)).count();
     total.send_replace(Some(GROUPS.map(|group| matching(group) as u64)));
     for (group, reader) in GROUPS.into_iter().zip(readers) {
-        let seen = runtime.block_on(reader).unwrap();
+        let seen = cluster.block_on(reader).unwrap();
         for (queue, (seen, by_offset)) in seen.iter().zip(&by_offset).enumerate() {
             let matching = by_offset.iter().enumerate().filter(|(_, n)| (group.matches)(**n));
             let matching = matching.map(|(offset, _)| offset as u32);
             assert!(matching.eq(seen.iter().copied()), "{}: queue {queue}", group.name);
         }
     }
-    assert!(
-        cluster.broker().metric("ringmq_stalled_fetches_total") == 0.0,
-        "a fetch was not woken"
-    );
-    runtime.block_on(client.shutdown(CLOSE_TIMEOUT)).unwrap();
+    let stalled = cluster.first_broker().metric("ringmq_stalled_fetches_total");
+    assert!(stalled == 0.0, "a fetch was not woken");
+    cluster.block_on(client.shutdown(CLOSE_TIMEOUT)).unwrap();
     cluster.shut_down();
 }
 
@@ -223,15 +212,14 @@ fn a_backlog_that_is_read_ahead_arrives_unchanged() {
     const MESSAGES: u64 = 20_000;
     // Short runs follow each other quickly enough even in a debug build.
     let flags = ["--segment-bytes=8 MiB", "--fetch-bytes=128 KiB", "--direct-read-step-bytes=1"];
-    let directory = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::from_brokers(directory.path(), &["backlog"], &flags);
+    let cluster =
+        Cluster::builder().broker("backlog").broker_flags(&flags).topic("orders", 1).start();
     cluster.run(async |client| {
-        client.admin().create_topic(TopicSpec::new("orders").queues(1)).await.unwrap();
         let producer = client.producer("backlog").timeout(WAIT_TIMEOUT).build().await.unwrap();
         let sent = watch::channel(0).0;
         send(&producer, 0..MESSAGES, &mut NumbersByOffset::default(), &sent).await;
     });
-    let cluster = cluster.stop_and_restart();
+    cluster.first_broker().stop_and_restart();
     eventually("records were read ahead", || {
         let records = cluster.run(async |client| {
             wait_for_topic(&client, "orders").await;
@@ -239,7 +227,7 @@ fn a_backlog_that_is_read_ahead_arrives_unchanged() {
         });
         assert_eq!(records.len() as u64, MESSAGES);
         assert!((0..).zip(records).all(|(n, record)| record.body()[..] == body(n)));
-        cluster.broker().metric("ringmq_read_ahead_records_bytes_total") > 0.0
+        cluster.first_broker().metric("ringmq_read_ahead_records_bytes_total") > 0.0
     });
     cluster.shut_down();
 }

@@ -1,16 +1,16 @@
 //! `docs/internals/guarantees.md`, "concurrent result": exponential backoff.
 #![allow(clippy::unwrap_used)] // A panic here fails the test.
 
-use ringmq::{ConsumeFrom, ErrorKind, Filter, GroupSpec, Message, RetryPauses, TopicSpec};
-use ringmq_tests::test_cluster::TestCluster;
-use ringmq_tests::wait::WAIT_TIMEOUT;
+use super::support::{push_from_first, with_cluster};
+use ringmq::{ErrorKind, GroupSpec, RetryPauses, TopicSpec};
+use ringmq_test_kit::messages::send_bodies;
+use ringmq_test_kit::{Cluster, WAIT_TIMEOUT};
+use std::future::ready;
 use std::time::{Duration, Instant};
 
 #[test]
 fn exponential_backoff_grows_by_its_factor_up_to_its_maximum() {
-    let directory = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(directory.path(), &[]);
-    cluster.run(async |client| {
+    with_cluster(Cluster::single(), async |_, client| {
         let admin = client.admin();
         let first = Duration::from_millis(10);
         let longest = Duration::from_millis(300);
@@ -21,13 +21,12 @@ fn exponential_backoff_grows_by_its_factor_up_to_its_maximum() {
         assert_eq!(admin.group_settings("billing").await.unwrap()["billing"].retry, growing);
 
         admin.create_topic(TopicSpec::new("orders").queues(1)).await.unwrap();
-        let producer = client.producer("sender").build().await.unwrap();
-        let _ = producer.send(Message::new("orders", "fails")).await.unwrap();
+        send_bodies(client, "orders", ["fails"]).await;
         let (called, mut calls) = tokio::sync::mpsc::unbounded_channel();
-        let consumer = client.push_consumer("billing").subscribe("orders", Filter::all());
-        let consumer = consumer.from(ConsumeFrom::First).listen(move |_| {
+        let consumer = push_from_first(client, "billing", "orders");
+        let consumer = consumer.listen(move |_| {
             let _ = called.send(Instant::now());
-            std::future::ready(Err::<(), _>("not now"))
+            ready(Err::<(), _>("not now"))
         });
         let consumer = consumer.await.unwrap();
         let mut next_call =
@@ -43,5 +42,4 @@ fn exponential_backoff_grows_by_its_factor_up_to_its_maximum() {
         }
         consumer.close(WAIT_TIMEOUT).await.unwrap();
     });
-    cluster.shut_down();
 }

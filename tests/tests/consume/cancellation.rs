@@ -3,39 +3,33 @@
 //! A call that needs a response is dropped while the broker is frozen, so it cannot have completed.
 #![allow(clippy::unwrap_used)] // A panic here fails the test.
 
+use super::support::{
+    GROUP, accept_all, pop_from_first, pull_from_first, push_from_first, with_cluster,
+};
 use futures_util::FutureExt;
 use ringmq::{
-    Client, ConsumeFrom, Filter, GroupSpec, Message, MessageType, Producer, PullConsumer,
-    PullConsumerBuilder, Received, Resolution, SimpleConsumer, TopicSpec,
+    Client, GroupSpec, Message, MessageType, Producer, PullConsumer, PullConsumerBuilder, Received,
+    Resolution, SimpleConsumer, TopicSpec,
 };
-use ringmq_tests::test_cluster::{TestCluster, read_topic};
-use ringmq_tests::wait::{WAIT_TIMEOUT, until};
-use std::convert::Infallible;
+use ringmq_test_kit::messages::{committed_total, stored_bodies};
+use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, until};
 use std::pin::pin;
 use std::time::Duration;
 
 const TOPIC: &str = "orders";
-const GROUP: &str = "billing";
 const SECOND: Duration = Duration::from_secs(1);
 /// Longer than any test.
 const HOUR: Duration = Duration::from_secs(3600);
 
 /// Runs a test with a topic of one queue, and a producer whose window holds one message.
-fn with_topic(test: impl AsyncFnOnce(&TestCluster, &Client, &Producer)) {
-    let directory = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(directory.path(), &[]);
-    cluster.run(async |client| {
-        client.admin().create_topic(TopicSpec::new(TOPIC).queues(1)).await.unwrap();
-        client
-            .admin()
-            .create_group(GroupSpec::new(GROUP).shortest_invisible(SECOND))
-            .await
-            .unwrap();
+fn with_topic(test: impl AsyncFnOnce(&Cluster, &Client, &Producer)) {
+    with_cluster(Cluster::single().topic(TOPIC, 1), async |cluster, client| {
+        let group = GroupSpec::new(GROUP).shortest_invisible(SECOND);
+        client.admin().create_group(group).await.unwrap();
         let producer =
             client.producer("sender").topic(TOPIC).max_in_flight(1).timeout(WAIT_TIMEOUT);
-        test(&cluster, &client, &producer.build().await.unwrap()).await;
+        test(cluster, client, &producer.build().await.unwrap()).await;
     });
-    cluster.shut_down();
 }
 
 /// Runs a call until it has to wait, and drops it.
@@ -46,10 +40,10 @@ fn poll_once_and_drop(call: impl Future) {
 }
 
 #[track_caller]
-fn cancel_before_response(cluster: &TestCluster, call: impl Future) {
-    cluster.broker().freeze();
+fn cancel_before_response(cluster: &Cluster, call: impl Future) {
+    cluster.first_broker().freeze();
     poll_once_and_drop(call);
-    cluster.broker().thaw();
+    cluster.first_broker().thaw();
 }
 
 fn message(body: &'static str) -> Message {
@@ -60,27 +54,16 @@ async fn send(producer: &Producer, body: &'static str) {
     let _ = producer.send(message(body)).await.unwrap();
 }
 
-async fn stored_bodies(client: &Client, topic: &str) -> Vec<String> {
-    let records = read_topic(client, topic).await.into_values().flatten();
-    records.map(|record| String::from_utf8(record.body().to_vec()).unwrap()).collect()
-}
-
 fn pull_consumer(client: &Client) -> PullConsumerBuilder {
-    let consumer = client.pull_consumer(GROUP).subscribe(TOPIC, Filter::all());
-    consumer.from(ConsumeFrom::First).max_records(1)
+    pull_from_first(client, GROUP, TOPIC).max_records(1)
 }
 
 async fn poll_offset(consumer: &mut PullConsumer) -> u64 {
     consumer.poll(WAIT_TIMEOUT).await.unwrap()[0].offset()
 }
 
-async fn committed_offset(client: &Client) -> u64 {
-    client.admin().lag(GROUP).await.unwrap().iter().filter_map(|queue| queue.committed).sum()
-}
-
 async fn simple_consumer(client: &Client, invisible: Duration) -> SimpleConsumer {
-    let consumer = client.simple_consumer(GROUP).subscribe(TOPIC, Filter::all());
-    consumer.from(ConsumeFrom::First).invisible_for(invisible).build().await.unwrap()
+    pop_from_first(client, GROUP, TOPIC).invisible_for(invisible).build().await.unwrap()
 }
 
 async fn receive(consumer: &SimpleConsumer) -> Received {
@@ -99,10 +82,10 @@ async fn wait_for_in_flight(client: &Client, count: u64) {
 #[test]
 fn a_dropped_send_is_stored_only_if_it_was_enqueued() {
     with_topic(async |cluster, client, producer| {
-        cluster.broker().freeze();
+        cluster.first_broker().freeze();
         poll_once_and_drop(producer.send(message("enqueued")));
         poll_once_and_drop(producer.send(message("waits for space")));
-        cluster.broker().thaw();
+        cluster.first_broker().thaw();
         producer.flush().await;
         assert_eq!(stored_bodies(client, TOPIC).await, ["enqueued"]);
         send(producer, "later").await;
@@ -114,15 +97,15 @@ fn a_dropped_send_is_stored_only_if_it_was_enqueued() {
 #[test]
 fn a_dropped_enqueue_sends_nothing_and_a_dropped_delivery_is_stored() {
     with_topic(async |cluster, client, producer| {
-        cluster.name_servers[0].freeze();
+        cluster.name_servers()[0].freeze();
         poll_once_and_drop(producer.enqueue(Message::new("unknown", "waits for a route")));
-        cluster.name_servers[0].thaw();
+        cluster.name_servers()[0].thaw();
         assert_eq!(producer.in_flight(), (0, 0));
 
-        cluster.broker().freeze();
+        cluster.first_broker().freeze();
         drop(producer.enqueue(message("enqueued")).await.unwrap());
         poll_once_and_drop(producer.enqueue(message("waits for space")));
-        cluster.broker().thaw();
+        cluster.first_broker().thaw();
         send(producer, "later").await;
         assert_eq!(stored_bodies(client, TOPIC).await, ["enqueued", "later"]);
         assert_eq!(producer.in_flight(), (0, 0));
@@ -139,7 +122,7 @@ fn a_dropped_poll_takes_no_record() {
             send(producer, "arrives during the poll").await;
         }
         consumer.commit().await.unwrap();
-        assert_eq!(committed_offset(client).await, 0);
+        assert_eq!(committed_total(client, GROUP).await, 0);
         assert_eq!(poll_offset(&mut consumer).await, 0);
     });
 }
@@ -151,7 +134,7 @@ fn a_dropped_poll_lets_auto_commit_cover_the_poll_before() {
         let mut consumer = pull_consumer(client).auto_commit(SECOND / 50).build().await.unwrap();
         assert_eq!(poll_offset(&mut consumer).await, 0);
         poll_once_and_drop(consumer.poll(HOUR));
-        until("it is committed", async || committed_offset(client).await == 1).await;
+        until("it is committed", async || committed_total(client, GROUP).await == 1).await;
     });
 }
 
@@ -166,7 +149,7 @@ fn a_dropped_commit_can_be_repeated_and_skips_nothing() {
         cancel_before_response(cluster, pull.commit());
         cancel_before_response(cluster, pull.commit());
         pull.commit().await.unwrap();
-        assert_eq!(committed_offset(client).await, 1);
+        assert_eq!(committed_total(client, GROUP).await, 1);
         assert_eq!(poll_offset(&mut pull).await, 1);
     });
 }
@@ -174,14 +157,13 @@ fn a_dropped_commit_can_be_repeated_and_skips_nothing() {
 #[test]
 fn a_dropped_commit_of_a_push_consumer_can_be_repeated() {
     with_topic(async |cluster, client, producer| {
-        let push = client.push_consumer(GROUP).subscribe(TOPIC, Filter::all());
-        let push = push.from(ConsumeFrom::First).commit_interval(HOUR);
-        let push = push.listen(|_| async { Ok::<(), Infallible>(()) }).await.unwrap();
+        let push = push_from_first(client, GROUP, TOPIC).commit_interval(HOUR);
+        let push = push.listen(accept_all).await.unwrap();
         send(producer, "first").await;
         until("it is consumed", async || push.positions().iter().any(|(_, at)| *at == 1)).await;
         cancel_before_response(cluster, push.commit());
         push.commit().await.unwrap();
-        assert_eq!(committed_offset(client).await, 1);
+        assert_eq!(committed_total(client, GROUP).await, 1);
     });
 }
 
@@ -243,7 +225,8 @@ fn the_messages_of_a_dropped_receive_are_redelivered_if_no_call_follows() {
         send(producer, "unseen").await;
         cancel_before_response(cluster, idle.receive(1, HOUR));
         // A counter, because a slow test could miss the second for which the message is in flight.
-        until("it is popped", async || cluster.broker().metric("ringmq_popped_total") > 0.0).await;
+        until("it is popped", async || cluster.first_broker().metric("ringmq_popped_total") > 0.0)
+            .await;
         let other = simple_consumer(client, HOUR).await;
         assert_eq!(receive(&other).await.delivery_attempt(), 2);
     });

@@ -8,14 +8,11 @@
 //! twice was with a member or a broker that failed.
 #![allow(clippy::unwrap_used)] // A panic here fails the test.
 
-use ringmq::{Client, Message, TopicSpec};
+use ringmq::{Client, Message};
 use ringmq_test_kit::numbered::check_none_lost;
+use ringmq_test_kit::{Cluster, TestServer, eventually_ok};
 use ringmq_tests::hand_over::{BrokerOutage, DeliveryOrder, MemberHistory, check_handovers};
 use ringmq_tests::member::{BrokerQueueOffset, ConsumerProcess};
-use ringmq_tests::runtime::TestRuntime;
-use ringmq_tests::server::ServerProcess;
-use ringmq_tests::test_cluster::TestCluster;
-use ringmq_tests::wait::{eventually, eventually_ok};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -40,14 +37,8 @@ struct ChurningGroup {
 
 impl ChurningGroup {
     fn new(name: &'static str, order: &'static str) -> ChurningGroup {
-        let (members, present, killed) = Default::default();
-        ChurningGroup {
-            name,
-            order,
-            members,
-            live_member_indexes: present,
-            killed_member_indexes: killed,
-        }
+        let (members, live_member_indexes, killed_member_indexes) = Default::default();
+        ChurningGroup { name, order, members, live_member_indexes, killed_member_indexes }
     }
 
     fn join(&mut self, namesrv: &str) {
@@ -109,16 +100,11 @@ async fn produce(client: Client, sent: AckedBodies, stop: Arc<AtomicBool>) {
 #[test]
 fn members_come_and_go_and_a_broker_crashes_and_nothing_is_lost_or_owned_twice() {
     let seconds = ringmq_tests::rounds("RINGMQ_CHAOS_SECONDS", 20, 120);
-    let directory = tempfile::tempdir().unwrap();
-    let mut cluster = TestCluster::without_brokers(directory.path(), &["namesrv"])
-        .with_brokers(&BROKERS[..1], &[])
-        // A cluster may have both runtimes.
-        .with_brokers(&BROKERS[1..2], &["--runtime=portable"])
-        .with_brokers(&BROKERS[2..], &[])
-        .with_fixed_ports();
-    let address = cluster.namesrv();
-    let runtime = TestRuntime::new();
-    let client = runtime.block_on(connect_and_create_topic(&cluster));
+    let cluster = Cluster::builder().brokers(&BROKERS).topic("orders", QUEUES).build();
+    // A cluster may have both runtimes.
+    cluster.broker(BROKERS[1]).set_flag("--runtime", "portable");
+    cluster.start_all();
+    let (client, runtime) = (cluster.client(), cluster.runtime());
     let sent = AckedBodies::default();
     let stop = Arc::<AtomicBool>::default();
     let producing = runtime.spawn(produce(client.clone(), Arc::clone(&sent), Arc::clone(&stop)));
@@ -126,11 +112,9 @@ fn members_come_and_go_and_a_broker_crashes_and_nothing_is_lost_or_owned_twice()
     let mut groups =
         [ChurningGroup::new("billing", "orderly"), ChurningGroup::new("audit", "concurrent")];
     for group in &mut groups {
-        (0..MEMBERS).for_each(|_| group.join(&address));
+        (0..MEMBERS).for_each(|_| group.join(cluster.namesrv()));
     }
-    let outage = churn_members(&mut groups, &address, seconds, &mut |broker| {
-        apply_broker_action(broker, &mut cluster)
-    });
+    let outage = churn_members(&mut groups, &cluster, seconds);
     stop.store(true, Ordering::Relaxed);
     runtime.block_on(producing).unwrap();
     let sent = sent.lock().unwrap().clone();
@@ -140,11 +124,8 @@ fn members_come_and_go_and_a_broker_crashes_and_nothing_is_lost_or_owned_twice()
             check_none_lost(sent.keys(), |it| received.contains(it))
                 .map_err(|lost| format!("{}: {lost}", group.name))
         });
-        group
-            .members
-            .iter_mut()
-            .filter(|member| member.is_alive())
-            .for_each(ConsumerProcess::close);
+        let alive = group.members.iter_mut().filter(|member| member.is_alive());
+        alive.for_each(ConsumerProcess::close);
         let order = if group.order == "orderly" {
             DeliveryOrder::Orderly
         } else {
@@ -174,27 +155,12 @@ fn members_come_and_go_and_a_broker_crashes_and_nothing_is_lost_or_owned_twice()
         ));
     }
     runtime.block_on(client.shutdown(Duration::from_secs(10))).unwrap();
-    for broker in cluster.brokers.into_iter().flatten() {
-        assert_eq!(broker.terminate(), Some(0));
-    }
-    assert_eq!(cluster.name_servers.remove(0).terminate(), Some(0));
-}
-
-/// A client, once all brokers are registered and have the topic.
-async fn connect_and_create_topic(cluster: &TestCluster) -> Client {
-    let client = cluster.client().await;
-    client.admin().create_topic(TopicSpec::new("orders").queues(QUEUES)).await.unwrap();
-    client
+    cluster.brokers().chain(cluster.name_servers()).for_each(TestServer::stop);
 }
 
 /// Replaces a member of each group every second. A broker is killed halfway, and restarted 3
 /// seconds later.
-fn churn_members(
-    groups: &mut [ChurningGroup],
-    address: &str,
-    seconds: u64,
-    on_broker: &mut dyn FnMut(BrokerAction),
-) -> BrokerOutage {
+fn churn_members(groups: &mut [ChurningGroup], cluster: &Cluster, seconds: u64) -> BrokerOutage {
     let started = Instant::now();
     let mut outage = BrokerOutage { broker: BROKERS[1].to_owned(), started_ns: u64::MAX };
     for second in 1..=seconds {
@@ -203,34 +169,15 @@ fn churn_members(
         std::thread::sleep(due.saturating_duration_since(Instant::now()));
         for group in &mut *groups {
             group.remove_oldest(second % 3 == 0);
-            group.join(address);
+            group.join(cluster.namesrv());
         }
         if second == seconds / 2 {
             outage.started_ns = ringmq_tests::member::monotonic_now_ns();
-            on_broker(BrokerAction::Kill);
+            cluster.broker(BROKERS[1]).kill();
         }
         if second == seconds / 2 + 3 {
-            on_broker(BrokerAction::Start);
+            cluster.broker(BROKERS[1]).start();
         }
     }
     outage
-}
-
-enum BrokerAction {
-    Kill,
-    Start,
-}
-
-fn apply_broker_action(action: BrokerAction, cluster: &mut TestCluster) {
-    match action {
-        BrokerAction::Kill => cluster.kill_broker(1),
-        BrokerAction::Start => {
-            let args = cluster.options[1].args();
-            eventually("the broker starts again", || {
-                cluster.brokers[1] =
-                    ServerProcess::try_start(BROKERS[1], "ringmq-broker", &args).ok();
-                cluster.brokers[1].is_some()
-            });
-        }
-    }
 }

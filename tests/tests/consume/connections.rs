@@ -1,16 +1,19 @@
 //! `docs/internals/guarantees.md`, "connections": consumers do not pay for a broker's idle shards.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use ringmq::{Client, Compression, ConsumeFrom, Filter, GroupSpec, Message, PushConsumer, Record};
-use ringmq_test_kit::wait::{WAIT_TIMEOUT, eventually, eventually_ok, eventually_within, until_ok};
-use ringmq_test_kit::{Cluster, ClusterBuilder, last_release_bin_dir};
+use super::support::{GROUP, accept_all, push_from_first};
+use ringmq::{Client, Compression, Filter, GroupSpec, Message, PushConsumer, Record};
+use ringmq_test_kit::wait::eventually_within;
+use ringmq_test_kit::{
+    Cluster, ClusterBuilder, WAIT_TIMEOUT, eventually, eventually_ok, last_release_bin_dir,
+    until_ok,
+};
 use ringmq_test_support::output::{print_uncaptured, report_skipped};
 use ringmq_test_support::random::SeededRng;
 use std::collections::BTreeSet;
+use std::future::ready;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-
-const GROUP: &str = "billing";
 
 /// The number in each delivered message, with its attempt.
 type Deliveries = Arc<Mutex<BTreeSet<(u32, u32)>>>;
@@ -25,10 +28,8 @@ fn builder(shards: u16, flags: &[&str]) -> ClusterBuilder {
     builder.broker_flags(&["--first-segment-bytes=256 KiB"]).broker_flags(flags)
 }
 
-/// The broker's connections, without that of the cluster's own client.
 fn connections(cluster: &Cluster) -> u32 {
-    let open = cluster.replicas("a")[0].metric("ringmq_connections");
-    (open as u32).saturating_sub(1)
+    cluster.broker("a").metric("ringmq_connections") as u32
 }
 
 fn wait_for_connections(cluster: &Cluster, is_expected: impl Fn(u32) -> bool) -> u32 {
@@ -39,7 +40,7 @@ fn wait_for_connections(cluster: &Cluster, is_expected: impl Fn(u32) -> bool) ->
 }
 
 fn connect(cluster: &Cluster) -> Client {
-    cluster.with_client(async |_| Client::connect(cluster.namesrv()).await.unwrap())
+    cluster.block_on(cluster.connect())
 }
 
 /// Starts a push consumer whose listener fails the first attempt of message 0.
@@ -50,21 +51,20 @@ fn listen(cluster: &Cluster, client: &Client) -> (PushConsumer, Deliveries) {
         let number = u32::from_le_bytes(record.body()[..4].try_into().unwrap());
         let delivery = (number, record.delivery_attempt());
         seen.lock().unwrap().insert(delivery);
-        std::future::ready(if delivery == (0, 1) { Err("not yet") } else { Ok(()) })
+        ready(if delivery == (0, 1) { Err("not yet") } else { Ok(()) })
     };
-    let consumer = cluster.with_client(async |_| {
+    let consumer = cluster.block_on(async {
         let group = GroupSpec::new(GROUP).retry_pauses([Duration::from_millis(10)]);
         until_ok("the group exists", async || client.admin().create_group(group.clone()).await)
             .await;
-        let consumer = client.push_consumer(GROUP).subscribe("orders", Filter::all());
-        consumer.from(ConsumeFrom::First).listen(listener).await.unwrap()
+        push_from_first(client, GROUP, "orders").listen(listener).await.unwrap()
     });
     (consumer, deliveries)
 }
 
 /// Sends the messages with these numbers, which take turns on the queues.
 fn send(cluster: &Cluster, client: &Client, numbers: std::ops::Range<u32>, bytes: usize) {
-    cluster.with_client(async |_| {
+    cluster.block_on(async {
         let producer = client.producer("shop").compression(Compression::None);
         let producer = producer.timeout(WAIT_TIMEOUT).build().await.unwrap();
         let mut body = vec![0; bytes];
@@ -115,7 +115,7 @@ fn idle_queues_share_a_connection_and_busy_ones_get_their_own() {
     let send_and_disconnect = |numbers, bytes| {
         let sender = connect(&cluster);
         send(&cluster, &sender, numbers, bytes);
-        cluster.with_client(async |_| sender.shutdown(WAIT_TIMEOUT).await.unwrap());
+        cluster.block_on(sender.shutdown(WAIT_TIMEOUT)).unwrap();
     };
     send_and_disconnect(0..16, 10);
     let (consumer, deliveries) = listen(&cluster, &connect(&cluster));
@@ -137,7 +137,7 @@ fn idle_queues_share_a_connection_and_busy_ones_get_their_own() {
             if open <= 5 { Ok(()) } else { Err(format!("{open} are open")) }
         });
     }
-    cluster.with_client(async |_| consumer.close(WAIT_TIMEOUT).await.unwrap());
+    cluster.block_on(consumer.close(WAIT_TIMEOUT)).unwrap();
     wait_for_connections(&cluster, |open| open <= 5);
 }
 
@@ -155,18 +155,16 @@ fn shards_that_overload_the_shared_connection_still_deliver() {
 #[test]
 fn a_simple_consumer_reads_the_retry_topic_on_one_connection() {
     let cluster = cluster(16, 1, &[]);
-    let pusher = connect(&cluster);
-    cluster.with_client(async |client| {
+    cluster.run(async |client| {
         let retries = format!("%RETRY%{GROUP}");
-        let consumer = pusher.push_consumer(GROUP).subscribe("orders", Filter::all());
-        let consumer = consumer.listen(|_| async { Ok::<(), String>(()) }).await.unwrap();
+        let consumer = client.push_consumer(GROUP).subscribe("orders", Filter::all());
+        let consumer = consumer.listen(accept_all).await.unwrap();
         until_ok("the retry topic exists", async || client.admin().topic_stats(&retries).await)
             .await;
         consumer.close(WAIT_TIMEOUT).await.unwrap();
-        pusher.shutdown(WAIT_TIMEOUT).await.unwrap();
     });
     let client = connect(&cluster);
-    let _consumer = cluster.with_client(async |_| {
+    let _consumer = cluster.block_on(async {
         let consumer = client.simple_consumer(GROUP).subscribe("orders", Filter::all());
         let consumer = consumer.build().await.unwrap();
         assert!(consumer.receive(1, Duration::from_secs(1)).await.unwrap().is_empty());

@@ -2,20 +2,16 @@
 //! memory and from disk.
 #![allow(clippy::unwrap_used)] // A panic here fails the test.
 
-use ringmq::{
-    Client, ConsumeFrom, ErrorKind, Filter, Message, PullConsumer, Queue, Record, TopicSpec,
-};
+use super::support::{DeliveryLog, accept_all, assign_all};
+use ringmq::{Client, ConsumeFrom, ErrorKind, Filter, Message, Queue, Record};
 use ringmq_schema::consume::{Fetch, FetchArgs, FetchQueue, TagFilter, TagFilterArgs};
 use ringmq_schema::error::Status;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement::shard_of_queue;
-use ringmq_tests::runtime::TestRuntime;
-use ringmq_tests::server::{ServerProcess, WAIT_TIMEOUT, binary};
-use ringmq_tests::test_cluster::{TestCluster, wait_for_topic};
-use ringmq_tests::wait::{eventually, until};
+use ringmq_test_kit::messages::{send_bodies, send_messages, wait_for_topic};
+use ringmq_test_kit::{Cluster, ServerProcess, WAIT_TIMEOUT, eventually, until};
 use ringmq_tests::wire::WireClient;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 const MESSAGES: u64 = 6_000;
@@ -72,32 +68,10 @@ const SQL_CASES: [(&str, NumberPredicate); 8] = [
     ("colour = 'red' AND colour <> 'red'", |_| false),
 ];
 
-async fn fill_topic(client: &Client) {
-    client.admin().create_topic(TopicSpec::new("orders").queues(4)).await.unwrap();
-    let producer = client.producer("filters").build().await.unwrap();
-    for first in (0..MESSAGES).step_by(500) {
-        let mut deliveries = Vec::new();
-        for n in first..first + 500 {
-            deliveries.push(producer.enqueue(message(n)).await.unwrap());
-        }
-        for delivery in deliveries {
-            let _receipt = delivery.await.unwrap();
-        }
-    }
-}
-
-async fn assigned_consumer(client: &Client, filter: &Filter) -> PullConsumer {
-    let mut builder = client.pull_consumer("filters").from(ConsumeFrom::First);
-    for stat in client.admin().topic_stats("orders").await.unwrap() {
-        builder = builder.assign(stat.queue, filter.clone());
-    }
-    builder.build().await.unwrap()
-}
-
 /// Checks that a pull consumer gets exactly the matching messages, each once and in queue order.
 async fn check_pull(client: &Client, filter: Filter, matches: NumberPredicate) {
     let expected: BTreeSet<u64> = (0..MESSAGES).filter(|n| matches(*n)).collect();
-    let mut consumer = assigned_consumer(client, &filter).await;
+    let mut consumer = assign_all(client, &["orders"], filter.clone()).await;
     let mut seen = BTreeSet::new();
     let mut last = BTreeMap::<Queue, u64>::new();
     let mut collect = |records: Vec<Record>| {
@@ -127,25 +101,14 @@ fn check_from_memory_and_disk(
     push_filter_count: usize,
     after: impl Fn(&ServerProcess),
 ) {
-    let directory = tempfile::tempdir().unwrap();
-    let runtime = TestRuntime::new();
-    let small = ["--segment-bytes", "1 MiB", "--unit-bytes", "256 KiB"];
-    let mut cluster = TestCluster::without_brokers(directory.path(), &["filters-names"])
-        .with_brokers(&["filters"], &small);
+    let cluster = Cluster::single().topic("orders", 4).start();
+    let broker = cluster.first_broker();
+    cluster.run(async |client| send_messages(&client, (0..MESSAGES).map(message)).await);
     for from_disk in [false, true] {
         if from_disk {
-            cluster.restart(0);
+            broker.start();
         }
-        let broker = cluster.broker();
-        runtime.block_on(async {
-            let client = cluster.connect().await;
-            until("the broker registers", async || {
-                !client.admin().brokers().await.unwrap().is_empty()
-            })
-            .await;
-            if !from_disk {
-                fill_topic(&client).await;
-            }
+        cluster.run(async |client| {
             for (filter, matches) in filters {
                 check_pull(&client, filter.clone(), *matches).await;
             }
@@ -153,7 +116,6 @@ fn check_from_memory_and_disk(
                 let group = format!("push-{from_disk}-{at}");
                 check_push(&client, &group, filter.clone(), *matches).await;
             }
-            client.shutdown(CLOSE_TIMEOUT).await.unwrap();
         });
         // Metrics are published once a second.
         after(broker);
@@ -162,31 +124,20 @@ fn check_from_memory_and_disk(
         } else {
             assert!(broker.metric("ringmq_read_bytes_total") == 0.0, "all was in memory");
         }
-        cluster.stop_broker(0);
+        broker.stop();
     }
 }
 
 /// Checks that the listener of a push consumer gets exactly the matching messages.
 async fn check_push(client: &Client, group: &str, filter: Filter, matches: NumberPredicate) {
-    let seen = Arc::new(Mutex::new(BTreeSet::new()));
-    let arrived = Arc::new(tokio::sync::Notify::new());
+    let seen = DeliveryLog::default();
+    let numbers = || BTreeSet::from_iter(seen.map(message_number));
     let expected: BTreeSet<u64> = (0..MESSAGES).filter(|n| matches(*n)).collect();
-    let sink = Arc::clone(&seen);
-    let wake = Arc::clone(&arrived);
     let builder = client.push_consumer(group).from(ConsumeFrom::First).subscribe("orders", filter);
-    let consumer = builder
-        .listen(move |record| {
-            sink.lock().unwrap().insert(message_number(&record));
-            wake.notify_one();
-            async { Ok::<_, String>(()) }
-        })
-        .await
-        .unwrap();
-    while seen.lock().unwrap().len() < expected.len() {
-        tokio::time::timeout(WAIT_TIMEOUT, arrived.notified()).await.expect("all come");
-    }
+    let consumer = builder.listen(seen.accepting()).await.unwrap();
+    until("all come", async || numbers().len() >= expected.len()).await;
     consumer.close(CLOSE_TIMEOUT).await.unwrap();
-    assert_eq!(*seen.lock().unwrap(), expected, "{group}");
+    assert_eq!(numbers(), expected, "{group}");
 }
 
 /// `docs/internals/guarantees.md`, "tags".
@@ -216,27 +167,18 @@ fn sql_selects_exactly() {
 /// `docs/internals/guarantees.md`, "SQL92".
 #[test]
 fn a_bad_expression_is_rejected_with_its_position() {
-    let directory = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::without_brokers(directory.path(), &["filters-names"])
-        .with_brokers(&["filters"], &[]);
-    let address = cluster.namesrv();
-    let broker = cluster.broker();
-    let mut connection = WireClient::connect(broker.address(), 0).unwrap();
+    let cluster = Cluster::builder().broker("filters").start();
+    let mut connection = WireClient::connect(cluster.first_broker().address(), 0).unwrap();
     let topic = connection.create_topic("orders", 1).unwrap();
     let bad = "region = 'eu' AND amount > 'x'";
     let caret = format!("\n{}^", " ".repeat(27));
 
     // The client rejects the expression before it sends a request.
-    let runtime = TestRuntime::new();
-    runtime.block_on(async {
-        let client = cluster.connect().await;
-        until("the topic is known", async || {
-            client.admin().topic_stats("orders").await.is_ok_and(|stats| !stats.is_empty())
-        })
-        .await;
+    cluster.run(async |client| {
+        wait_for_topic(&client, "orders").await;
         let queue = client.admin().topic_stats("orders").await.unwrap()[0].queue.clone();
         let push = client.push_consumer("g").subscribe("orders", Filter::sql(bad));
-        let push = push.listen(|_| async { Ok::<_, String>(()) }).await.err().unwrap();
+        let push = push.listen(accept_all).await.err().unwrap();
         let pull = client.pull_consumer("g");
         let subscribed = pull.clone().subscribe("orders", Filter::sql(bad)).build().await;
         let assigned = pull.assign(queue, Filter::sql(bad)).build().await;
@@ -246,7 +188,6 @@ fn a_bad_expression_is_rejected_with_its_position() {
             let text = error.to_string();
             assert!(text.contains("byte 27") && text.ends_with(&format!("{bad}{caret}")), "{text}");
         }
-        client.shutdown(CLOSE_TIMEOUT).await.unwrap();
     });
 
     // The broker rejects it too, for clients that do not check.
@@ -260,36 +201,26 @@ fn a_bad_expression_is_rejected_with_its_position() {
     });
     let response = response.unwrap();
     assert_eq!(response.status, Status::BadFilter);
-    assert!(
-        response.error_message().ends_with(&format!("{bad}{caret}")),
-        "{}",
-        response.error_message()
-    );
+    let text = response.error_message();
+    assert!(text.ends_with(&format!("{bad}{caret}")), "{text}");
 
     // The command line rejects it as a usage error.
-    let args = ["--namesrv", &address, "topic", "consume", "orders", "--sql", bad];
-    let output = std::process::Command::new(binary("ringmq")).args(args).output().unwrap();
-    let errors = String::from_utf8(output.stderr).unwrap();
-    assert_eq!(output.status.code(), Some(2), "{errors}");
-    assert!(errors.contains(&caret), "{errors}");
+    cluster.cli("topic consume orders --sql").arg(bad).fails_with(2, &caret);
 }
 
 /// The broker enforces `max_filter_tags`, and the error names it wherever a filter is given.
 #[test]
 fn too_many_tags_are_rejected_on_every_path() {
-    let directory = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(directory.path(), &["--max-filter-tags=3"]);
+    let cluster =
+        Cluster::single().broker_flags(&["--max-filter-tags=3"]).topic("orders", 1).start();
     let tags = "a || b || c || d";
     let words = "4 tags, at most 3 are allowed (max_filter_tags)";
     cluster.run(async |client| {
-        client.admin().create_topic(TopicSpec::new("orders").queues(1)).await.unwrap();
-        wait_for_topic(&client, "orders").await;
         // The command line reads an empty topic without a request.
-        let producer = client.producer("shop").build().await.unwrap();
-        let _receipt = producer.send(Message::new("orders", "hello")).await.unwrap();
+        send_bodies(&client, "orders", ["hello"]).await;
         let queue = client.admin().topic_stats("orders").await.unwrap()[0].queue.clone();
         let push = client.push_consumer("push").subscribe("orders", Filter::tags(tags));
-        let push = push.listen(|_| async { Ok::<_, String>(()) }).await.err().unwrap();
+        let push = push.listen(accept_all).await.err().unwrap();
         let pull = client.pull_consumer("pull").subscribe("orders", Filter::tags(tags));
         let pull = pull.build().await.err().unwrap();
         let simple = client.simple_consumer("simple").subscribe("orders", Filter::tags(tags));
@@ -304,15 +235,9 @@ fn too_many_tags_are_rejected_on_every_path() {
             assert!(error.to_string().contains(words), "{error}");
         }
     });
-    let namesrv = cluster.namesrv();
-    for command in
-        [&["topic", "consume", "orders"][..], &["group", "pop", "g", "--topic", "orders"]]
-    {
-        let mut ringmq = std::process::Command::new(binary("ringmq"));
-        let ringmq = ringmq.args(["--namesrv", &namesrv]).args(command).args(["--tags", tags]);
-        let output = ringmq.output().unwrap();
-        let errors = String::from_utf8(output.stderr).unwrap();
-        assert!(!output.status.success() && errors.contains(words), "{command:?}: {errors}");
+    for command in ["topic consume orders", "group pop g --topic orders"] {
+        let output = cluster.cli(command).args(["--tags", tags]).output();
+        assert!(output.code != Some(0) && output.stderr.contains(words), "{command}: {output:?}");
     }
     cluster.shut_down();
 }
@@ -320,21 +245,10 @@ fn too_many_tags_are_rejected_on_every_path() {
 /// `topic consume --sql` prints the matching messages, even after many that do not match.
 #[test]
 fn the_command_line_filters_by_sql() {
-    let directory = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::without_brokers(directory.path(), &["filters-names"])
-        .with_brokers(&["filters"], &[]);
-    let address = cluster.namesrv();
-    let broker = cluster.broker();
-    let ringmq = |args: &[&str]| {
-        let all = ["--namesrv", &address, "topic"].into_iter().chain(args.iter().copied());
-        std::process::Command::new(binary("ringmq")).args(all).output().unwrap()
-    };
-    let mut connection = WireClient::connect(broker.address(), 0).unwrap();
-    connection.create_topic("orders", 1).unwrap();
-    let route = || ringmq(&["produce", "orders", "--count", "20000", "-p", "kind=plain"]);
-    eventually("the topic is known", || route().status.success());
-    assert!(ringmq(&["produce", "orders", "--count", "3", "-p", "kind=rare"]).status.success());
-    let output = ringmq(&["consume", "orders", "--sql", "kind = 'rare'", "-f", "%o\\n"]);
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    assert_eq!(String::from_utf8(output.stdout).unwrap().lines().count(), 3);
+    let cluster = Cluster::builder().broker("filters").topic("orders", 1).start();
+    cluster.cli("topic produce orders --count 20000 -p kind=plain").eventually_succeeds();
+    cluster.cli("topic produce orders --count 3 -p kind=rare").succeeds();
+    let printed =
+        cluster.cli("topic consume orders -f %o\\n --sql").arg("kind = 'rare'").succeeds();
+    assert_eq!(printed.lines().count(), 3);
 }

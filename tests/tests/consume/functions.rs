@@ -1,19 +1,14 @@
 //! Filter functions with real processes: every kind of consumer, offline brokers, failovers, the commands.
 #![allow(clippy::unwrap_used)] // A panic here fails the test.
 
+use super::support::{DeliveryLog, assert_error};
 use ringmq::{
     Client, Compression, ConsumeFrom, ErrorKind, Filter, GroupLag, Message, PullConsumer, Queue,
-    TopicSpec,
 };
-use ringmq_tests::cli::{json, ringmq};
+use ringmq_test_kit::messages::{create_topic, send_all, send_bodies};
+use ringmq_test_kit::{Cluster, eventually, until, until_ok};
 use ringmq_tests::modules::{filter_wasm, filter_wat};
-use ringmq_tests::replica_set::{ServerId, SupervisedCluster};
-use ringmq_tests::runtime::TestRuntime;
-use ringmq_tests::server::{ServerProcess, binary};
-use ringmq_tests::test_cluster::{TestCluster, send_all};
-use ringmq_tests::wait::{eventually, eventually_ok, until, until_ok};
-use std::convert::Infallible;
-use std::process::Command;
+use ringmq_tests::{FIRST_SET, elected_set};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -25,14 +20,13 @@ fn function_filter() -> Filter {
 }
 
 async fn create_topic_and_function(client: &Client) {
-    client.admin().create_topic(TopicSpec::new("orders").queues(2)).await.unwrap();
+    create_topic(client, "orders", 2).await;
     client.admin().deploy_function("f", &filter_wasm(false, 0)).await.unwrap();
 }
 
 /// Sends one message for each character.
 async fn send(client: &Client, bodies: &str) {
-    let producer = client.producer("shop").build().await.unwrap();
-    send_all(&producer, bodies.chars().map(|body| Message::new("orders", body.to_string()))).await;
+    send_bodies(client, "orders", bodies.chars()).await;
 }
 
 async fn subscribe(client: &Client, group: &str) -> PullConsumer {
@@ -59,17 +53,9 @@ async fn expect_pulled(first_bytes: &str, consumer: &mut PullConsumer) {
     .await;
 }
 
-fn wait_for_doctor_finding(namesrv: &str, kind: &str) {
-    eventually_ok(kind, || {
-        let found = ringmq(namesrv, "doctor -o json").stdout;
-        if found.contains(kind) { Ok(()) } else { Err(found) }
-    });
-}
-
 #[test]
 fn a_function_filters_by_body_for_every_kind_of_consumer_and_its_lag() {
-    let directory = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::from_brokers(directory.path(), &BROKERS, &[]);
+    let cluster = Cluster::builder().brokers(&BROKERS).start();
     cluster.run(async |client| {
         create_topic_and_function(&client).await;
         send(&client, "ab?!@#$ba").await;
@@ -95,35 +81,27 @@ fn a_function_filters_by_body_for_every_kind_of_consumer_and_its_lag() {
         })
         .await;
 
-        let pushed = Arc::new(Mutex::new(Vec::new()));
-        let into = Arc::clone(&pushed);
+        let pushed = DeliveryLog::default();
         let push = client.push_consumer("push").subscribe("orders", function_filter());
-        let push = push.from(ConsumeFrom::First).listen(move |record| {
-            into.lock().unwrap().push(record.body()[0]);
-            async { Ok::<_, Infallible>(()) }
-        });
-        let _push = push.await.unwrap();
-        expect_messages(all, async || std::mem::take(&mut *pushed.lock().unwrap())).await;
+        let _push = push.from(ConsumeFrom::First).listen(pushed.accepting()).await.unwrap();
+        pushed.wait_for(all.len()).await;
+        expect_messages(all, async || pushed.map(|it| it.body()[0])).await;
 
         let typo = client.pull_consumer("typo").subscribe("orders", Filter::sql("f('a') OR g()"));
-        let error = typo.build().await.err().unwrap();
-        assert_eq!(error.kind(), ErrorKind::BadFilter);
-        assert!(error.to_string().contains("no function g; deployed functions: f"), "{error}");
+        let text = "no function g; deployed functions: f";
+        assert_error(typo.build().await, ErrorKind::BadFilter, text);
     });
-    wait_for_doctor_finding(&cluster.namesrv(), "function_faults");
+    cluster.wait_for_finding("function_faults", true);
     eventually("faults are counted and logged", || {
-        let brokers = [0, 1].map(|at| cluster.broker_at(at));
-        brokers.iter().map(|it| it.metric("ringmq_function_faults_total")).sum::<f64>() >= 12.0
-            && brokers.iter().any(|it| it.log().contains("a filter function failed"))
+        cluster.brokers().map(|it| it.metric("ringmq_function_faults_total")).sum::<f64>() >= 12.0
+            && cluster.brokers().any(|it| it.log().contains("a filter function failed"))
     });
 }
 
 /// promise: at-least-once
 #[test]
 fn consumers_wait_for_a_missing_function_and_skip_nothing() {
-    let directory = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::from_brokers(directory.path(), &BROKERS, &[]);
-    let namesrv = cluster.namesrv();
+    let cluster = Cluster::builder().brokers(&BROKERS).start();
     cluster.run(async |client| {
         let admin = client.admin();
         create_topic_and_function(&client).await;
@@ -131,29 +109,25 @@ fn consumers_wait_for_a_missing_function_and_skip_nothing() {
         let pop = client.simple_consumer("pop").subscribe("orders", function_filter());
         let pop = pop.from(ConsumeFrom::First).build().await.unwrap();
         eventually("it is in use", || {
-            json(&namesrv, "function ls")["functions"][0]["used_by"][1] == "pop"
+            cluster.cli("function ls").json()["functions"][0]["used_by"][1] == "pop"
         });
-        let rejected = ringmq(&namesrv, "function rm f --yes");
+        let rejected = cluster.cli("function rm f --yes").output();
         assert!(rejected.stderr.contains("in use by group billing, group pop"), "{rejected:?}");
         admin.delete_function("f", true).await.unwrap();
         send(&client, "abab").await;
-        wait_for_doctor_finding(&namesrv, "function_missing");
+        cluster.wait_for_finding("function_missing", true);
         until("they ask in vain", async || {
             assert!(pull.poll(POLL_TIMEOUT).await.unwrap().is_empty());
             assert!(pop.receive(32, POLL_TIMEOUT).await.unwrap_or_default().is_empty());
-            cluster.broker().metric("ringmq_function_missing_total") >= 4.0
+            cluster.first_broker().metric("ringmq_function_missing_total") >= 4.0
         })
         .await;
         assert_eq!(GroupLag::of("billing", &admin.lag("billing").await.unwrap()).messages, 4);
         admin.deploy_function("f", &filter_wasm(true, 0)).await.unwrap();
         expect_pulled("bb", &mut pull).await;
         expect_messages("bb", async || {
-            pop.receive(32, POLL_TIMEOUT)
-                .await
-                .unwrap_or_default()
-                .iter()
-                .map(|it| it.body()[0])
-                .collect()
+            let received = pop.receive(32, POLL_TIMEOUT).await.unwrap_or_default();
+            received.iter().map(|it| it.body()[0]).collect()
         })
         .await;
     });
@@ -161,14 +135,13 @@ fn consumers_wait_for_a_missing_function_and_skip_nothing() {
 
 #[test]
 fn offline_and_new_brokers_get_the_newest_version_and_one_rejection_stops_a_deploy() {
-    let directory = tempfile::tempdir().unwrap();
-    let mut cluster = TestCluster::from_brokers(directory.path(), &BROKERS, &[]);
+    let mut cluster = Cluster::builder().brokers(&BROKERS).start();
     cluster.run(async |client| {
         create_topic_and_function(&client).await;
         client.admin().deploy_function("gone", &filter_wasm(false, 0)).await.unwrap();
         send(&client, "aaaabbbb").await;
     });
-    cluster.kill_broker(1);
+    cluster.broker("broker-b").kill();
     cluster.run(async |client| {
         until("it is offline", async || client.admin().brokers_away().await.unwrap().len() == 1)
             .await
@@ -178,15 +151,20 @@ fn offline_and_new_brokers_get_the_newest_version_and_one_rejection_stops_a_depl
         client.admin().deploy_function("f", &largest).await.unwrap();
         client.admin().delete_function("gone", false).await.unwrap();
     });
-    cluster = cluster.stop_and_restart();
-    cluster.run(async |_| ());
-    cluster.restart(1);
-    cluster = cluster.with_brokers(&["broker-c"], &["--max-function-bytes=1 KiB"]);
+    cluster.first_broker().stop_and_restart();
+    cluster.wait_for_registrations();
+    cluster.broker("broker-b").start();
+    cluster.add_broker("broker-c", &["--max-function-bytes=1 KiB"]);
     cluster.run(async |client| {
         let admin = client.admin();
-        let error = admin.deploy_function("f", &filter_wasm(false, 2000)).await.unwrap_err().to_string();
+        let rejected = admin.deploy_function("f", &filter_wasm(false, 2000)).await;
+        let error = rejected.unwrap_err().to_string();
         assert!(error.contains("broker-c") && error.contains("max_function_bytes"), "{error}");
-        until("all agree", async || matches!(&admin.functions().await.unwrap()[..], [f] if f.missing_on.is_empty())).await;
+        until("all agree", async || {
+            let functions = admin.functions().await.unwrap();
+            functions.len() == 1 && functions[0].missing_on.is_empty()
+        })
+        .await;
         assert_eq!(admin.function_module("f").await.unwrap(), largest);
         expect_pulled("bbbb", &mut subscribe(&client, "billing").await).await;
     });
@@ -204,17 +182,16 @@ async fn send_to_b(client: &Client, bodies: &str) {
 
 /// Broker-b misses a deploy, and returns when the only broker that has it is gone.
 fn make_broker_miss_deploy(
-    cluster: &mut TestCluster,
-    leave: fn(&mut TestCluster),
-    come_back: fn(&mut TestCluster),
+    cluster: &Cluster,
+    leave: impl Fn(&Cluster),
+    come_back: impl Fn(&Cluster),
 ) {
     cluster.run(async |client| create_topic_and_function(&client).await);
-    eventually("it knows the other", || cluster.options[1].data_dir.join("peers").exists());
-    eventually("it keeps its name", || {
-        std::fs::read(cluster.options[1].data_dir.join("peers")).unwrap() == b"broker-a\n"
-    });
+    let peers = cluster.broker("broker-b").directory().join("peers");
+    eventually("it knows the other", || peers.exists());
+    eventually("it keeps its name", || std::fs::read(&peers).unwrap() == b"broker-a\n");
     leave(cluster);
-    TestRuntime::new().block_on(async {
+    cluster.block_on(async {
         let client = cluster.connect().await;
         until("it is offline", async || {
             client.admin().brokers().await.is_ok_and(|it| it.len() == 1)
@@ -222,44 +199,40 @@ fn make_broker_miss_deploy(
         .await;
         client.admin().deploy_function("f", &filter_wasm(true, 0)).await.unwrap();
     });
-    cluster.kill_broker(0);
+    cluster.broker("broker-a").kill();
     come_back(cluster);
 }
 
-async fn assert_stale_function_blocks(cluster: &TestCluster, client: &Client) -> PullConsumer {
+async fn assert_stale_function_blocks(cluster: &Cluster, client: &Client) -> PullConsumer {
+    let stale = cluster.broker("broker-b");
     send_to_b(client, "abab").await;
     let mut pull = subscribe(client, "billing").await;
     until("it asks in vain", async || {
         assert!(pull.poll(POLL_TIMEOUT).await.unwrap().is_empty(), "the old version is called");
-        cluster.broker_at(1).metric("ringmq_function_missing_total") >= 2.0
+        stale.metric("ringmq_function_missing_total") >= 2.0
     })
     .await;
-    eventually("it names the other", || {
-        cluster.broker_at(1).log().contains("unreached=\"broker-a\"")
-    });
+    eventually("it names the other", || stale.log().contains("unreached=\"broker-a\""));
     pull
 }
 
-fn check_wait_for_missed_deploy(leave: fn(&mut TestCluster), come_back: fn(&mut TestCluster)) {
-    let directory = tempfile::tempdir().unwrap();
-    let mut cluster = TestCluster::from_brokers(directory.path(), &BROKERS, &[]);
-    make_broker_miss_deploy(&mut cluster, leave, come_back);
-    let runtime = TestRuntime::new();
-    let client = runtime.block_on(cluster.connect());
-    let mut pull = runtime.block_on(assert_stale_function_blocks(&cluster, &client));
-    wait_for_doctor_finding(&cluster.namesrv(), "confirm_functions");
-    cluster.start(0);
-    runtime.block_on(expect_pulled("bb", &mut pull));
+fn check_wait_for_missed_deploy(leave: fn(&Cluster), come_back: fn(&Cluster)) {
+    let cluster = Cluster::builder().brokers(&BROKERS).start();
+    make_broker_miss_deploy(&cluster, leave, come_back);
+    let mut pull = cluster.block_on(assert_stale_function_blocks(&cluster, cluster.client()));
+    cluster.wait_for_finding("confirm_functions", true);
+    cluster.broker("broker-a").start();
+    cluster.block_on(expect_pulled("bb", &mut pull));
 }
 
 /// promise: at-least-once
 #[test]
 fn a_broker_that_missed_a_deploy_waits_although_the_name_servers_forgot_the_others() {
     check_wait_for_missed_deploy(
-        |cluster| cluster.kill_broker(1),
+        |cluster| cluster.broker("broker-b").kill(),
         |cluster| {
             cluster.restart_name_servers();
-            cluster.start(1);
+            cluster.broker("broker-b").start();
         },
     );
 }
@@ -268,60 +241,50 @@ fn a_broker_that_missed_a_deploy_waits_although_the_name_servers_forgot_the_othe
 #[test]
 fn a_broker_that_was_frozen_during_a_deploy_waits() {
     check_wait_for_missed_deploy(
-        |cluster| cluster.broker_at(1).freeze(),
-        |cluster| cluster.broker_at(1).thaw(),
+        |cluster| cluster.broker("broker-b").freeze(),
+        |cluster| cluster.broker("broker-b").thaw(),
     );
 }
 
 /// promise: at-least-once
 #[test]
 fn a_broker_that_was_frozen_briefly_while_the_name_servers_restarted_waits() {
-    let leave = |cluster: &mut TestCluster| {
-        cluster.broker_at(1).freeze();
+    let leave = |cluster: &Cluster| {
+        cluster.broker("broker-b").freeze();
         cluster.restart_name_servers();
     };
-    check_wait_for_missed_deploy(leave, |cluster| cluster.broker_at(1).thaw());
+    check_wait_for_missed_deploy(leave, |cluster| cluster.broker("broker-b").thaw());
 }
 
 #[test]
 fn an_operator_can_accept_the_version_that_a_broker_has() {
-    let directory = tempfile::tempdir().unwrap();
-    let mut cluster = TestCluster::from_brokers(directory.path(), &BROKERS, &[]);
-    make_broker_miss_deploy(
-        &mut cluster,
-        |cluster| cluster.kill_broker(1),
-        |cluster| cluster.start(1),
-    );
-    let runtime = TestRuntime::new();
-    let client = runtime.block_on(cluster.connect());
-    let mut pull = runtime.block_on(assert_stale_function_blocks(&cluster, &client));
-    let set = ringmq(&cluster.namesrv(), "config set broker-b confirm_functions=off");
-    assert_eq!(set.code, Some(0), "{set:?}");
-    runtime.block_on(expect_pulled("aa", &mut pull));
-    ringmq(&cluster.namesrv(), "config set broker-b confirm_functions=on");
-    wait_for_doctor_finding(&cluster.namesrv(), "confirm_functions");
-    runtime.block_on(send_to_b(&client, "a"));
-    let forgotten = ringmq(&cluster.namesrv(), "cluster forget broker-a --yes --force");
-    assert_eq!(forgotten.code, Some(0), "{forgotten:?}");
-    runtime.block_on(expect_pulled("a", &mut pull));
+    let cluster = Cluster::builder().brokers(&BROKERS).start();
+    let stale = cluster.broker("broker-b");
+    make_broker_miss_deploy(&cluster, |_| stale.kill(), |_| stale.start());
+    let mut pull = cluster.block_on(assert_stale_function_blocks(&cluster, cluster.client()));
+    cluster.cli("config set broker-b confirm_functions=off").succeeds();
+    cluster.block_on(expect_pulled("aa", &mut pull));
+    cluster.cli("config set broker-b confirm_functions=on").succeeds();
+    cluster.wait_for_finding("confirm_functions", true);
+    cluster.block_on(send_to_b(cluster.client(), "a"));
+    cluster.cli("cluster forget broker-a --yes --force").succeeds();
+    cluster.block_on(expect_pulled("a", &mut pull));
 }
 
 #[test]
 fn a_deploy_is_atomic_when_the_master_is_killed() {
-    let directory = tempfile::tempdir().unwrap();
-    let mut set = SupervisedCluster::new(directory.path());
-    set.start_all();
-    let client = set.client().clone();
-    let admin = set.client().admin();
-    set.runtime.block_on(async {
-        create_topic_and_function(&client).await;
-        send(&client, "abab").await;
+    let cluster = elected_set().start();
+    cluster.wait_until_healed(FIRST_SET);
+    let admin = cluster.client().admin();
+    cluster.with_client(async |client| {
+        create_topic_and_function(client).await;
+        send(client, "abab").await;
     });
-    let old = set.wait_until_in_sync();
+    let old = cluster.wait_until_healed(FIRST_SET);
     let deployed = Arc::new(Mutex::new(0));
     let count = Arc::clone(&deployed);
     let deployer = admin.clone();
-    let deploying = set.runtime.spawn(async move {
+    let deploying = cluster.runtime().spawn(async move {
         for version in 1.. {
             let wasm = filter_wasm(true, version);
             while deployer.deploy_function("f", &wasm).await.is_err() {
@@ -331,19 +294,19 @@ fn a_deploy_is_atomic_when_the_master_is_killed() {
         }
     });
     eventually("deploys are in flight", || *deployed.lock().unwrap() >= 3);
-    set.kill(&[ServerId::Replica(old)]);
+    cluster.replicas(FIRST_SET)[old].kill();
     deploying.abort();
-    set.runtime.block_on(deploying).unwrap_err();
-    set.wait_until("another replica is the master", |set| {
-        set.master().and_then(|new| if new == old { Err(String::new()) } else { Ok(()) })
+    cluster.block_on(deploying).unwrap_err();
+    cluster.supervise_until("another replica is the master", || {
+        let new = cluster.elected_master(FIRST_SET)?;
+        if new == old { Err(String::new()) } else { Ok(()) }
     });
     let acknowledged = *deployed.lock().unwrap();
-    set.runtime.block_on(async {
+    cluster.with_client(async |client| {
         let found = until_ok("it serves", async || admin.function_module("f").await).await;
-        assert!(
-            [filter_wasm(true, acknowledged), filter_wasm(true, acknowledged + 1)].contains(&found)
-        );
-        expect_pulled("bb", &mut subscribe(&client, "billing").await).await;
+        let versions = [acknowledged, acknowledged + 1].map(|it| filter_wasm(true, it));
+        assert!(versions.contains(&found));
+        expect_pulled("bb", &mut subscribe(client, "billing").await).await;
     });
 }
 
@@ -351,16 +314,12 @@ fn a_deploy_is_atomic_when_the_master_is_killed() {
 /// them.
 #[test]
 fn consume_with_follow_commits_what_its_filter_skips() {
-    let directory = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(directory.path(), &[]);
+    let cluster = Cluster::single().start();
     cluster.run(async |client| {
         create_topic_and_function(&client).await;
         send(&client, "bbbb").await;
-        let mut command = Command::new(binary("ringmq"));
-        command
-            .args("topic consume orders --group g --follow --from first --sql f('a')".split(' '));
-        command.args(["--namesrv", &cluster.namesrv()]);
-        let _consumer = ServerProcess::spawn("consumer", command).unwrap();
+        let command = "topic consume orders --group g --follow --from first --sql f('a')";
+        let _consumer = cluster.cli(command).spawn();
         until("all are committed", async || {
             let queues = client.admin().lag("g").await.unwrap_or_default();
             queues.iter().filter_map(|it| it.committed).sum::<u64>() == 4
@@ -371,66 +330,60 @@ fn consume_with_follow_commits_what_its_filter_skips() {
 
 #[test]
 fn the_commands_test_compare_and_reject_modules() {
-    let directory = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(directory.path(), &[]);
-    let namesrv = cluster.namesrv();
+    let cluster = Cluster::single().start();
     cluster.run(async |client| {
         create_topic_and_function(&client).await;
         send(&client, "aaab?!").await;
     });
     let file = |name: &str, bytes: &[u8]| {
-        std::fs::write(directory.path().join(name), bytes).unwrap();
-        directory.path().join(name).display().to_string()
+        let path = cluster.directory().join(name);
+        std::fs::write(&path, bytes).unwrap();
+        path.display().to_string()
     };
     // With a byte order mark and CRLF, as an editor on Windows saves the file.
     let inverse =
         file("f.wat", format!("\u{feff}{}", filter_wat(true).replace('\n', "\r\n")).as_bytes());
-    let tested = ringmq(&namesrv, &format!("function test f {inverse} --topic orders --arg a"));
-    assert!(tested.code == Some(1) && tested.stderr.contains("it panicked"), "{tested:?}");
+    let test = cluster.cli(&format!("function test f {inverse}"));
+    test.clone().args(["--topic", "orders", "--arg", "a"]).fails_with(1, "it panicked");
     file("samples.jsonl", br#"{"args": ["a"], "body": "b", "expect": true} {"body": "?"}"#);
-    let report = &json(&namesrv, &format!("function test f {inverse}"))["test"];
+    let report = &test.json()["test"];
     assert_eq!([&report["messages"], &report["matches"], &report["unknown"]], [2, 1, 1]);
 
     let plain = file("f.wasm", &filter_wasm(false, 0));
     let stateful = "(i32.load8_u (i32.const 999)) (i32.store8 (i32.const 999) (i32.const 98))";
-    let impure = file(
-        "g.wat",
-        filter_wat(true).replace("(i32.load8_u (i32.const 40))", stateful).as_bytes(),
-    );
+    let impure = filter_wat(true).replace("(i32.load8_u (i32.const 40))", stateful);
+    let impure = file("g.wat", impure.as_bytes());
+    let huge = file("huge.wasm", &filter_wasm(false, 800_000));
     let imports = file("h.wat", br#"(module (import "wasi" "clock" (func)))"#);
     for (command, words) in [
         (format!("test f {plain}"), "sample 1: it does not match"),
         (format!("test f {impure}"), "must be pure"),
         (format!("deploy f {imports}"), "imports `wasi.clock`"),
         (format!("deploy f {}", file("cut.wasm", &filter_wasm(false, 0)[..99])), "invalid"),
-        (
-            format!("deploy f {}", file("huge.wasm", &filter_wasm(false, 800_000))),
-            "max_function_bytes",
-        ),
+        (format!("deploy f {huge}"), "max_function_bytes"),
         (format!("deploy Big {plain}"), "a function name"),
         ("test f --topic orders".to_owned(), "the deployed module is tested"),
         (format!("deploy f {inverse} --topic orders --arg a --strict"), "with --yes"),
         ("rm other --yes".to_owned(), "no function other"),
     ] {
-        let output = ringmq(&namesrv, &format!("function {command}"));
+        let output = cluster.cli(&format!("function {command}")).output();
         assert!(output.code != Some(0) && output.stderr.contains(words), "{command}: {output:?}");
     }
 
-    let deployed = json(&namesrv, &format!("function deploy f {inverse} --topic orders --arg a"));
+    let deployed =
+        cluster.cli(&format!("function deploy f {inverse} --topic orders --arg a")).json();
     let compared = &deployed["deployed"]["comparisons"][0];
     let counts = ["messages", "old_matches", "new_matches", "new_faults"].map(|key| &compared[key]);
     assert_eq!(counts, [6, 3, 1, 1]);
-    assert_eq!(ringmq(&namesrv, "topic consume orders --sql f('a')").stdout.len(), "b\n!\n".len());
-    let bare = ringmq(&namesrv, "topic consume orders --group bare --sql f");
+    let matching = cluster.cli("topic consume orders --sql f('a')");
+    assert_eq!(matching.output().stdout.len(), "b\n!\n".len());
+    let bare = cluster.cli("topic consume orders --group bare --sql f").output();
     assert!(bare.code != Some(0) && bare.stderr.contains("write `f()`"), "{bare:?}");
     for property in ["f=TRUE", "other"] {
-        assert_eq!(
-            ringmq(&namesrv, &format!("topic consume orders --sql {property}")).code,
-            Some(0)
-        );
+        cluster.cli("topic consume orders --sql").arg(property).succeeds();
     }
-    let described = ringmq(&namesrv, "function describe f").stdout;
+    let described = cluster.cli("function describe f").output().stdout;
     assert!(described.contains("unreachable), on orders broker-a/"), "{described}");
-    assert_eq!(json(&namesrv, "function rm f --yes --force")["deleted"]["name"], "f");
-    assert_eq!(ringmq(&namesrv, "topic consume orders --sql f('a')").code, Some(3));
+    assert_eq!(cluster.cli("function rm f --yes --force").json()["deleted"]["name"], "f");
+    matching.exits_with(3);
 }

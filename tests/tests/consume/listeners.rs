@@ -1,16 +1,12 @@
 //! What an application can choose about its calls, commits and queues.
 #![allow(clippy::unwrap_used)] // A panic here fails the test.
 
-use super::progress::{
-    CallLog, GROUP, SHORT_WAIT, dead_letters, one_queue, push, simple, wait_for_no_lag,
-};
-use ringmq::{
-    Client, ConsumeFrom, ErrorKind, Filter, GroupSpec, ListenerError, Message, Queue, Record,
-    TopicSpec,
-};
-use ringmq_test_kit::Cluster;
+use super::progress::{SHORT_WAIT, one_queue, push, simple};
+use super::support::{DeliveryLog, GROUP, dead_letters, pull_from_first, wait_for_no_lag};
+use ringmq::{ConsumeFrom, ErrorKind, Filter, GroupSpec, ListenerError, Message, Queue, TopicSpec};
 use ringmq_test_kit::numbered::number_of;
-use ringmq_test_kit::wait::{WAIT_TIMEOUT, until};
+use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, until};
+use std::future::ready;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::sync::{Semaphore, mpsc};
@@ -21,12 +17,9 @@ fn each_kind_of_consumer_makes_a_dead_letter_at_once() {
         let cluster = one_queue(GroupSpec::new(GROUP));
         cluster.send_numbered("orders", 1);
         cluster.with_client(async |client| {
-            let calls = CallLog::default();
-            let log = calls.clone();
-            let listener = move |record: Record| {
-                log.record(&record);
-                std::future::ready(Err(ListenerError::dead_letter("no such product")))
-            };
+            let calls = DeliveryLog::default();
+            let listener =
+                calls.logging(|_| ready(Err(ListenerError::dead_letter("no such product"))));
             let consume = async {
                 let _member = match kind {
                     "concurrent" => Some(push(client).listen(listener).await.unwrap()),
@@ -38,7 +31,7 @@ fn each_kind_of_consumer_makes_a_dead_letter_at_once() {
                     _ => {
                         let consumer = simple(client).build().await.unwrap();
                         let message = consumer.receive(1, WAIT_TIMEOUT).await.unwrap().remove(0);
-                        calls.record(&message);
+                        calls.add(&message);
                         message.dead_letter("no such product").await.unwrap();
                         None
                     }
@@ -53,7 +46,7 @@ fn each_kind_of_consumer_makes_a_dead_letter_at_once() {
             let letters =
                 tokio::select! { letters = finished => letters, never = consume => never };
             assert_eq!(letters[0].last_error(), Some("no such product"), "{kind}");
-            assert_eq!(calls.sorted(), [0], "{kind}");
+            assert_eq!(calls.sorted_numbers(), [0], "{kind}");
         });
     }
 }
@@ -65,22 +58,17 @@ fn a_simple_listener_keeps_its_long_jobs_and_leaves_the_others() {
     cluster.send_numbered("orders", 10);
     cluster.with_client(async |client| {
         let slow = simple(client).invisible_for(invisible).build().await.unwrap();
-        let (calls, may_end) = (CallLog::default(), Arc::new(Semaphore::new(0)));
-        let (log, gate) = (calls.clone(), Arc::clone(&may_end));
-        let listening = slow.listen(2, move |record| {
-            log.record(&record);
-            let gate = Arc::clone(&gate);
-            async move { gate.acquire().await.map(drop) }
-        });
+        let (calls, may_end) = (DeliveryLog::default(), Arc::new(Semaphore::new(0)));
+        let listening = slow.listen(2, calls.waiting_for(&may_end));
         let other = async {
             calls.wait_for(2).await;
             let (other, begun) = (simple(client).build().await.unwrap(), Instant::now());
             until("the other consumer has the rest", async || {
                 for message in other.receive(32, SHORT_WAIT).await.unwrap() {
-                    calls.record(&message);
+                    calls.add(&message);
                     message.ack().await.unwrap();
                 }
-                calls.sorted().len() >= 10 && begun.elapsed() > invisible + SHORT_WAIT
+                calls.count() >= 10 && begun.elapsed() > invisible + SHORT_WAIT
             })
             .await;
             may_end.add_permits(1);
@@ -88,7 +76,7 @@ fn a_simple_listener_keeps_its_long_jobs_and_leaves_the_others() {
             slow.clone().close(WAIT_TIMEOUT).await.unwrap();
         };
         tokio::join!(listening, other).0.unwrap();
-        assert_eq!(calls.sorted(), Vec::from_iter(0..10));
+        assert_eq!(calls.sorted_numbers(), Vec::from_iter(0..10));
     });
 }
 
@@ -98,8 +86,7 @@ fn a_pull_consumer_commits_up_to_a_record() {
     cluster.send_numbered("orders", 10);
     cluster.with_client(async |client| {
         for first in [0, 1] {
-            let consumer = client.pull_consumer(GROUP).subscribe("orders", Filter::all());
-            let mut consumer = consumer.from(ConsumeFrom::First).build().await.unwrap();
+            let mut consumer = pull_from_first(client, GROUP, "orders").build().await.unwrap();
             let records = consumer.poll(WAIT_TIMEOUT).await.unwrap();
             assert_eq!(number_of(&records[0]), Some(first));
             consumer.commit_up_to(&records[0]).await.unwrap();
@@ -122,15 +109,10 @@ fn a_queue_is_revoked_only_after_its_calls_within_the_release_timeout() {
             let events = Arc::clone(&events);
             move |queue: &Queue| events.lock().unwrap().push((queue.id, name))
         };
-        let (calls, may_end) = (CallLog::default(), Arc::new(Semaphore::new(0)));
+        let (calls, may_end) = (DeliveryLog::default(), Arc::new(Semaphore::new(0)));
         let start = async |member: ringmq::PushConsumerBuilder| {
-            let (log, gate) = (calls.clone(), Arc::clone(&may_end));
-            let member = member.release_timeout(2 * WAIT_TIMEOUT).listen(move |record| {
-                log.record(&record);
-                let gate = Arc::clone(&gate);
-                async move { gate.acquire().await.map(drop) }
-            });
-            member.await.unwrap()
+            let member = member.release_timeout(2 * WAIT_TIMEOUT);
+            member.listen(calls.waiting_for(&may_end)).await.unwrap()
         };
         let first = start(push(client).on_assigned(event("+")).on_revoked(event("-"))).await;
         calls.wait_for(8).await;
@@ -142,7 +124,7 @@ fn a_queue_is_revoked_only_after_its_calls_within_the_release_timeout() {
         until("a queue is released", async || events.lock().unwrap().len() > 8).await;
         first.close(WAIT_TIMEOUT).await.unwrap();
         second.close(WAIT_TIMEOUT).await.unwrap();
-        assert_eq!(calls.sorted(), Vec::from_iter(0..8));
+        assert_eq!(calls.sorted_numbers(), Vec::from_iter(0..8));
         let mut events = events.lock().unwrap().clone();
         events.sort_by_key(|event| event.0);
         assert_eq!(events, Vec::from_iter((0..8).flat_map(|id| [(id, "+"), (id, "-")])));
@@ -157,7 +139,7 @@ fn the_pause_of_an_orderly_listener_doubles() {
         let (sender, mut called_at) = mpsc::unbounded_channel();
         let member = push(client).listen_orderly(move |_| {
             sender.send(Instant::now()).unwrap();
-            std::future::ready(Err("the database is down"))
+            ready(Err("the database is down"))
         });
         let _member = member.await.unwrap();
         let mut last = called_at.recv().await.unwrap();
@@ -189,12 +171,10 @@ fn ensuring_leaves_a_topic_and_a_group_as_they_are() {
 
 #[test]
 fn purging_a_topic_removes_the_messages_of_all_brokers() {
-    let cluster = Cluster::builder().broker("a").broker("b").topic("orders", 2).start();
+    let cluster = Cluster::builder().brokers(&["a", "b"]).topic("orders", 2).start();
     cluster.send_numbered("orders", 40);
-    assert_eq!(
-        cluster.with_client(async |client| client.admin().purge_topic("orders").await.unwrap()),
-        40
-    );
+    let purged = cluster.block_on(cluster.client().admin().purge_topic("orders"));
+    assert_eq!(purged.unwrap(), 40);
     assert!(cluster.pull_topic("orders").unwrap().is_empty());
 }
 
@@ -202,8 +182,8 @@ fn purging_a_topic_removes_the_messages_of_all_brokers() {
 fn a_shutdown_from_a_listener_fails() {
     let cluster = one_queue(GroupSpec::new(GROUP));
     cluster.send_numbered("orders", 1);
-    cluster.with_client(async |_| {
-        let client = Client::connect(cluster.namesrv()).await.unwrap();
+    cluster.block_on(async {
+        let client = cluster.connect().await;
         let (sender, mut results) = mpsc::unbounded_channel();
         let own = client.clone();
         let member = push(&client).listen(move |_| {

@@ -4,20 +4,19 @@
 //! 2 brokers with 2 shards each and small segments, so that most lookups hit sealed segments.
 #![allow(clippy::unwrap_used)] // A panic here fails the test.
 
-use ringmq::{
-    Client, ConsumeFrom, ErrorKind, Filter, KeyQuery, Message, MessageId, PullConsumer, Queue,
-    Record, SeekTo, TopicSpec,
-};
-use ringmq_tests::runtime::TestRuntime;
-use ringmq_tests::test_cluster::TestCluster;
-use ringmq_tests::wait::eventually;
+use super::support::{assign_all, poll_all};
+use ringmq::{Client, ErrorKind, Filter, KeyQuery, Message, MessageId, Queue, Record, SeekTo};
+use ringmq_test_kit::messages::{queue_bounds, send_messages};
+use ringmq_test_kit::{Cluster, TestServer, eventually};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 const MESSAGES: u64 = 8_000;
 /// The number of distinct keys that several messages share.
 const SHARED_KEYS: u64 = 400;
+
+const TOPICS: [&str; 2] = ["orders", "other"];
 
 struct LookupFixture {
     client: Client,
@@ -25,56 +24,27 @@ struct LookupFixture {
     records: Vec<Record>,
 }
 
+fn topic_of(n: u64) -> &'static str {
+    if n % 10 == 9 { "other" } else { "orders" }
+}
+
 fn message_number(record: &Record) -> u64 {
     let text = std::str::from_utf8(&record.body()[..8]).unwrap();
     text.parse().unwrap()
 }
 
-async fn assigned_consumer(client: &Client, queues: &[Queue]) -> PullConsumer {
-    let mut builder = client.pull_consumer("lookups").from(ConsumeFrom::First);
-    for queue in queues {
-        builder = builder.assign(queue.clone(), Filter::all());
-    }
-    builder.build().await.unwrap()
-}
-
 impl LookupFixture {
     async fn fill(client: Client) -> LookupFixture {
-        client.admin().create_topic(TopicSpec::new("orders").queues(4)).await.unwrap();
-        client.admin().create_topic(TopicSpec::new("other").queues(4)).await.unwrap();
-        let producer = client.producer("lookups").build().await.unwrap();
-        for first in (0..MESSAGES).step_by(500) {
-            let mut deliveries = Vec::new();
-            for n in first..first + 500 {
-                let body = format!("{n:08}{}", ".".repeat(2_000));
-                let topic = if n % 10 == 9 { "other" } else { "orders" };
-                let message = Message::new(topic, body).key(format!("n-{n}"));
-                let message = message.key(format!("shared-{}", n % SHARED_KEYS));
-                deliveries.push(producer.enqueue(message).await.unwrap());
-            }
-            for delivery in deliveries {
-                let _receipt = delivery.await.unwrap();
-            }
-        }
-        let queues = LookupFixture::queues(&client).await;
-        let mut consumer = assigned_consumer(&client, &queues).await;
-        let mut records: Vec<Record> = Vec::new();
-        let started = Instant::now();
-        while records.len() < MESSAGES as usize {
-            records.extend(consumer.poll(Duration::from_millis(200)).await.unwrap());
-            assert!(started.elapsed() < Duration::from_secs(60), "{} came", records.len());
-        }
+        let message = |n: u64| {
+            let body = format!("{n:08}{}", ".".repeat(2_000));
+            let message = Message::new(topic_of(n), body).key(format!("n-{n}"));
+            message.key(format!("shared-{}", n % SHARED_KEYS))
+        };
+        send_messages(&client, (0..MESSAGES).map(message)).await;
+        let mut consumer = assign_all(&client, &TOPICS, Filter::all()).await;
+        let records = poll_all(&mut consumer, MESSAGES as usize).await;
         consumer.close(Duration::from_secs(5)).await.unwrap();
         LookupFixture { client, records }
-    }
-
-    async fn queues(client: &Client) -> Vec<Queue> {
-        let mut queues = Vec::new();
-        for topic in ["orders", "other"] {
-            let stats = client.admin().topic_stats(topic).await.unwrap();
-            queues.extend(stats.into_iter().map(|stat| stat.queue));
-        }
-        queues
     }
 
     /// Checks that a query by key returns the newest `max` messages with that key, by descending
@@ -103,7 +73,7 @@ impl LookupFixture {
 
     async fn check_lookups(&self) {
         for n in (0..MESSAGES).step_by(411) {
-            let topic = if n % 10 == 9 { "other" } else { "orders" };
+            let topic = topic_of(n);
             let key = format!("n-{n}");
             self.check_key(topic, &key, KeyQuery::new(&key), 32).await;
             let key = format!("shared-{}", n % SHARED_KEYS);
@@ -132,8 +102,11 @@ impl LookupFixture {
     }
 
     async fn check_seek_by_time(&self) {
-        let queues = LookupFixture::queues(&self.client).await;
-        let mut consumer = assigned_consumer(&self.client, &queues).await;
+        let mut queues = Vec::new();
+        for topic in TOPICS {
+            queues.extend(queue_bounds(&self.client, topic).await.into_keys());
+        }
+        let mut consumer = assign_all(&self.client, &TOPICS, Filter::all()).await;
         for record in self.records.iter().step_by(997) {
             let time = record.stored_at();
             for queue in &queues {
@@ -171,27 +144,24 @@ fn index_files(directory: &Path) -> Vec<PathBuf> {
 
 #[test]
 fn messages_are_found_by_key_id_and_time_also_after_a_kill() {
-    let directory = tempfile::tempdir().unwrap();
-    let small = ["--segment-bytes=1 MiB", "--unit-bytes=256 KiB", "--tail-cache-bytes=1 MiB"];
-    let mut cluster = TestCluster::without_brokers(directory.path(), &["namesrv-a"])
-        .with_brokers(&["broker-a", "broker-b"], &small);
-    let runtime = TestRuntime::new();
-    let mut fixture = runtime.block_on(async { LookupFixture::fill(cluster.client().await).await });
+    let builder = Cluster::single().broker("broker-b").broker_flags(&["--tail-cache-bytes=1 MiB"]);
+    let cluster = builder.topic("orders", 4).topic("other", 4).start();
+    let mut fixture = cluster.block_on(LookupFixture::fill(cluster.client().clone()));
     // Indexes are written in the background.
-    eventually("most lies in sealed segments", || index_files(directory.path()).len() >= 8);
-    let sealed = index_files(directory.path());
-    runtime.block_on(fixture.check_lookups());
+    eventually("most lies in sealed segments", || index_files(cluster.directory()).len() >= 8);
+    let sealed = index_files(cluster.directory());
+    cluster.block_on(fixture.check_lookups());
     // Index files are derived from the log, so a deleted one is rebuilt.
-    (0..2).for_each(|number| cluster.kill_broker(number));
+    cluster.brokers().for_each(TestServer::kill);
     std::fs::remove_file(&sealed[0]).unwrap();
-    (0..2).for_each(|number| cluster.restart(number));
-    fixture.client = runtime.block_on(cluster.client());
-    runtime.block_on(fixture.check_lookups());
-    assert!(index_files(directory.path()).contains(&sealed[0]), "it was made again");
+    cluster.brokers().for_each(TestServer::start);
+    fixture.client = cluster.block_on(cluster.new_client());
+    cluster.block_on(fixture.check_lookups());
+    assert!(index_files(cluster.directory()).contains(&sealed[0]), "it was made again");
     // Lookups work after a clean stop too.
-    (0..2).for_each(|number| cluster.stop_broker(number));
-    (0..2).for_each(|number| cluster.start(number));
-    fixture.client = runtime.block_on(cluster.client());
-    runtime.block_on(fixture.check_lookups());
+    cluster.brokers().for_each(TestServer::stop);
+    cluster.brokers().for_each(TestServer::start);
+    fixture.client = cluster.block_on(cluster.new_client());
+    cluster.block_on(fixture.check_lookups());
     cluster.shut_down();
 }

@@ -18,4 +18,5 @@ pub(crate) mod rate_limits;
 mod responders;
 mod retry;
 mod slow_broker;
+pub(crate) mod support;
 mod unflushed;

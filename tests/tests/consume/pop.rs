@@ -1,13 +1,13 @@
 //! `docs/internals/guarantees.md`, "pop": through the public client and real processes.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
+use super::support::{pop_from_first, with_cluster};
 use ringmq::{
     Client, ConsumeFrom, ErrorKind, Filter, GroupSpec, Message, MessageType, ReceiptHandle,
     Received, SimpleConsumer, TopicSpec,
 };
-use ringmq_tests::server::WAIT_TIMEOUT;
-use ringmq_tests::test_cluster::{TestCluster, read_topic, send_all};
-use ringmq_tests::wait::until;
+use ringmq_test_kit::messages::{lag_total, read_topic, send_bodies, send_messages};
+use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, until};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
@@ -16,19 +16,7 @@ const NO_WAIT: Duration = Duration::ZERO;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 async fn consumer(client: &Client, group: &str) -> SimpleConsumer {
-    let builder = client.simple_consumer(group).subscribe("orders", Filter::all());
-    builder.from(ConsumeFrom::First).invisible_for(MIN_INVISIBLE).build().await.unwrap()
-}
-
-/// Sends one message for each number, with the number as its body.
-async fn send(client: &Client, numbers: std::ops::Range<u32>) {
-    let producer = client.producer("sender").build().await.unwrap();
-    let message = |n: u32| Message::new("orders", n.to_string());
-    assert_eq!(send_all(&producer, numbers.clone().map(message)).await.len(), numbers.len());
-}
-
-async fn create_topic(client: &Client, queues: u32) {
-    client.admin().create_topic(TopicSpec::new("orders").queues(queues)).await.unwrap();
+    pop_from_first(client, group, "orders").invisible_for(MIN_INVISIBLE).build().await.unwrap()
 }
 
 fn body_number(message: &Received) -> u32 {
@@ -44,14 +32,11 @@ async fn receive(consumer: &SimpleConsumer, max: usize) -> Vec<Received> {
 
 #[test]
 fn several_members_share_one_queue_and_each_message_goes_to_one_of_them() {
-    let dir = tempfile::tempdir().unwrap();
-    let site = TestCluster::new(dir.path(), &[]);
-    site.run(async |client| {
-        create_topic(&client, 1).await;
-        send(&client, 0..1000).await;
+    with_cluster(Cluster::single().topic("orders", 1), async |_, client| {
+        send_bodies(client, "orders", 0..1000).await;
         let mut members = Vec::new();
         for _ in 0..4 {
-            members.push(consumer(&client, "billing").await);
+            members.push(consumer(client, "billing").await);
         }
         let working = members.iter().map(|member| async move {
             let mut seen = Vec::new();
@@ -67,30 +52,23 @@ fn several_members_share_one_queue_and_each_message_goes_to_one_of_them() {
             }
         });
         let seen = futures_util::future::join_all(working).await;
-        assert!(
-            seen.iter().filter(|numbers| !numbers.is_empty()).count() > 1,
-            "one did all the work"
-        );
+        let busy = seen.iter().filter(|numbers| !numbers.is_empty()).count();
+        assert!(busy > 1, "one did all the work");
         let mut all: Vec<u32> = seen.into_iter().flatten().collect();
         all.sort_unstable();
         assert_eq!(all, (0..1000).collect::<Vec<u32>>(), "each once");
-        let lag = client.admin().lag("billing").await.unwrap();
-        assert!(lag.iter().all(|queue| queue.messages == 0), "{lag:?}");
+        assert_eq!(lag_total(client, "billing").await, 0);
         // Pop creates no extra topic.
         assert_eq!(client.admin().topics("").await.unwrap().len(), 1);
     });
-    site.shut_down();
 }
 
 #[test]
 fn an_unacked_message_is_redelivered_with_the_next_attempt_and_its_old_handle_is_rejected() {
-    let dir = tempfile::tempdir().unwrap();
-    let site = TestCluster::new(dir.path(), &[]);
-    site.run(async |client| {
-        create_topic(&client, 1).await;
-        send(&client, 0..3).await;
-        let one = consumer(&client, "billing").await;
-        let other = consumer(&client, "billing").await;
+    with_cluster(Cluster::single().topic("orders", 1), async |_, client| {
+        send_bodies(client, "orders", 0..3).await;
+        let one = consumer(client, "billing").await;
+        let other = consumer(client, "billing").await;
         let started = Instant::now();
         let mut held = receive(&one, 3).await;
         assert!(held.iter().all(|message| message.delivery_attempt() == 1));
@@ -112,19 +90,15 @@ fn an_unacked_message_is_redelivered_with_the_next_attempt_and_its_old_handle_is
         }
         assert!(other.ack_batch(again).await.iter().all(Result::is_ok));
     });
-    site.shut_down();
 }
 
 #[test]
 fn another_client_can_use_the_receipt_handle_of_a_message() {
-    let dir = tempfile::tempdir().unwrap();
-    let site = TestCluster::new(dir.path(), &[]);
-    site.run(async |client| {
-        create_topic(&client, 1).await;
-        send(&client, 0..2).await;
-        let held = receive(&consumer(&client, "billing").await, 2).await;
+    with_cluster(Cluster::single().topic("orders", 1), async |cluster, client| {
+        send_bodies(client, "orders", 0..2).await;
+        let held = receive(&consumer(client, "billing").await, 2).await;
         let texts: Vec<String> = held.iter().map(|message| message.handle().to_string()).collect();
-        let other = Client::connect(&site.namesrv()).await.unwrap();
+        let other = Client::connect(cluster.namesrv()).await.unwrap();
         let group = other.group_access("billing");
         let [done, later] = [0, 1].map(|at| texts[at].parse::<ReceiptHandle>().unwrap());
         group.ack(&done).await.unwrap();
@@ -137,17 +111,13 @@ fn another_client_can_use_the_receipt_handle_of_a_message() {
         assert_eq!(group.hide(&newer, NO_WAIT).await.unwrap_err().kind(), ErrorKind::BadReceipt);
         group.ack(&again[0].handle()).await.unwrap();
     });
-    site.shut_down();
 }
 
 #[test]
 fn an_invisible_time_can_be_extended_or_shortened_for_an_early_retry() {
-    let dir = tempfile::tempdir().unwrap();
-    let site = TestCluster::new(dir.path(), &[]);
-    site.run(async |client| {
-        create_topic(&client, 1).await;
-        send(&client, 0..2).await;
-        let consumer = consumer(&client, "billing").await;
+    with_cluster(Cluster::single().topic("orders", 1), async |_, client| {
+        send_bodies(client, "orders", 0..2).await;
+        let consumer = consumer(client, "billing").await;
         let mut held = receive(&consumer, 2).await;
         let started = Instant::now();
         let mut extended = held.remove(0);
@@ -156,18 +126,15 @@ fn an_invisible_time_can_be_extended_or_shortened_for_an_early_retry() {
         assert!(extended.time_left() > MIN_INVISIBLE);
         retried.retry_after(Duration::from_millis(300)).await.unwrap();
         let again = receive(&consumer, 2).await.remove(0);
-        assert!(
-            started.elapsed() >= Duration::from_millis(300) && started.elapsed() < MIN_INVISIBLE
-        );
+        assert!((Duration::from_millis(300)..MIN_INVISIBLE).contains(&started.elapsed()));
         assert_eq!((body_number(&again), again.delivery_attempt()), (1, 2));
         again.ack().await.unwrap();
         assert!(consumer.receive(2, MIN_INVISIBLE + MIN_INVISIBLE / 10).await.unwrap().is_empty());
         extended.ack().await.unwrap();
-        let error = invisible_time_error(&client, Duration::from_secs(9)).await;
+        let error = invisible_time_error(client, Duration::from_secs(9)).await;
         assert_eq!(error, Some(ErrorKind::Invalid), "shorter than may be");
-        assert_eq!(invisible_time_error(&client, Duration::from_secs(12 * 3600)).await, None);
+        assert_eq!(invisible_time_error(client, Duration::from_secs(12 * 3600)).await, None);
     });
-    site.shut_down();
 }
 
 async fn invisible_time_error(client: &Client, time: Duration) -> Option<ErrorKind> {
@@ -178,13 +145,10 @@ async fn invisible_time_error(client: &Client, time: Duration) -> Option<ErrorKi
 /// Runs 17 rounds, because the group allows 16 delivery attempts.
 #[test]
 fn prefetched_messages_lose_no_attempt_when_their_consumer_closes() {
-    let dir = tempfile::tempdir().unwrap();
-    let site = TestCluster::new(dir.path(), &[]);
-    site.run(async |client| {
-        create_topic(&client, 4).await;
-        send(&client, 0..1000).await;
+    with_cluster(Cluster::single().topic("orders", 4), async |_, client| {
+        send_bodies(client, "orders", 0..1000).await;
         for round in 0..17 {
-            let consumer = consumer(&client, "billing").await;
+            let consumer = consumer(client, "billing").await;
             let mut held = Vec::new();
             while held.len() < 1000 {
                 held.extend(receive(&consumer, 32).await);
@@ -213,34 +177,28 @@ fn prefetched_messages_lose_no_attempt_when_their_consumer_closes() {
         }
         assert!(client.admin().topic_stats("%DLQ%billing").await.is_err(), "no dead letters");
     });
-    site.shut_down();
 }
 
 #[test]
 fn in_flight_messages_and_acks_survive_sigkill() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut site = TestCluster::new(dir.path(), &[]);
-    site.run(async |client| {
-        create_topic(&client, 4).await;
-        send(&client, 0..200).await;
+    let cluster = Cluster::single().topic("orders", 4).start();
+    cluster.run(async |client| {
+        send_bodies(&client, "orders", 0..200).await;
     });
     let mut acked = BTreeSet::new();
     let mut attempts = BTreeMap::new();
     for round in 0..4u32 {
-        let (old, until) = site.run(async |client| {
+        let (old, until) = cluster.run(async |client| {
             let consumer = consumer(&client, "billing").await;
             let mut held = Vec::new();
             while held.len() < 40 {
                 held.extend(receive(&consumer, 32).await);
             }
             for message in &held {
-                let attempt = message.delivery_attempt();
-                let before = attempts.insert(body_number(message), attempt).unwrap_or(0);
-                assert_eq!(attempt, before + 1, "round {round}: {}", body_number(message));
-                assert!(
-                    !acked.contains(&body_number(message)),
-                    "round {round}: it was acknowledged"
-                );
+                let (number, attempt) = (body_number(message), message.delivery_attempt());
+                let before = attempts.insert(number, attempt).unwrap_or(0);
+                assert_eq!(attempt, before + 1, "round {round}: {number}");
+                assert!(!acked.contains(&number), "round {round}: it was acknowledged");
             }
             let rest = held.split_off(20);
             let left = rest.iter().map(|message| message.time_left()).min().unwrap_or_default();
@@ -248,8 +206,8 @@ fn in_flight_messages_and_acks_survive_sigkill() {
             assert!(consumer.ack_batch(held).await.iter().all(Result::is_ok));
             (rest.iter().map(body_number).collect::<Vec<u32>>(), Instant::now() + left)
         });
-        site = site.kill_and_restart();
-        site.run(async |client| {
+        cluster.first_broker().kill_and_restart();
+        cluster.run(async |client| {
             let consumer = consumer(&client, "billing").await;
             // Messages that were received but not acknowledged are still invisible.
             let started = Instant::now();
@@ -271,7 +229,7 @@ fn in_flight_messages_and_acks_survive_sigkill() {
             assert!(consumer.ack_batch(other).await.iter().all(Result::is_ok));
         });
     }
-    site.run(async |client| {
+    cluster.run(async |client| {
         let consumer = consumer(&client, "billing").await;
         while acked.len() < 200 {
             let received = receive(&consumer, 32).await;
@@ -281,21 +239,18 @@ fn in_flight_messages_and_acks_survive_sigkill() {
             assert!(consumer.ack_batch(received).await.iter().all(Result::is_ok));
         }
     });
-    site.shut_down();
+    cluster.shut_down();
 }
 
 /// promise: fifo
 #[test]
 fn a_fifo_topic_delivers_the_next_message_of_a_message_group_only_after_the_ack() {
-    let dir = tempfile::tempdir().unwrap();
-    let site = TestCluster::new(dir.path(), &[]);
-    site.run(async |client| {
+    with_cluster(Cluster::single(), async |_, client| {
         let spec = TopicSpec::new("orders").queues(2).message_type(MessageType::Fifo);
         client.admin().create_topic(spec).await.unwrap();
-        let producer = client.producer("sender").build().await.unwrap();
         let message = |n: u32| Message::new("orders", n.to_string()).group(format!("{}", n % 7));
-        send_all(&producer, (0..210).map(message)).await;
-        let members = [consumer(&client, "billing").await, consumer(&client, "billing").await];
+        send_messages(client, (0..210).map(message)).await;
+        let members = [consumer(client, "billing").await, consumer(client, "billing").await];
         let mut order: BTreeMap<u32, Vec<u32>> = BTreeMap::new();
         let mut round = 0;
         while order.values().map(Vec::len).sum::<usize>() < 210 {
@@ -316,31 +271,22 @@ fn a_fifo_topic_delivers_the_next_message_of_a_message_group_only_after_the_ack(
             assert_eq!(seen, (0..210).filter(|n| n % 7 == group).collect::<Vec<u32>>());
         }
     });
-    site.shut_down();
 }
 
 #[test]
 fn a_stream_receives_only_new_messages_that_match_its_filter() {
-    let dir = tempfile::tempdir().unwrap();
-    let site = TestCluster::new(dir.path(), &[]);
-    site.run(async |client| {
-        create_topic(&client, 4).await;
-        send(&client, 0..10).await;
+    with_cluster(Cluster::single().topic("orders", 4), async |_, client| {
+        send_bodies(client, "orders", 0..10).await;
         // The consumer gets no message that was sent before it was built.
-        let consumer = client
-            .simple_consumer("billing")
-            .subscribe("orders", Filter::tags("paid"))
-            .build()
-            .await
-            .unwrap();
+        let builder = client.simple_consumer("billing").subscribe("orders", Filter::tags("paid"));
+        let consumer = builder.build().await.unwrap();
         let mut messages = consumer.messages();
-        let producer = client.producer("sender").build().await.unwrap();
         let sending = async {
             let message = |n: u32| {
                 let tag = if n.is_multiple_of(2) { "paid" } else { "refunded" };
                 Message::new("orders", n.to_string()).tag(tag)
             };
-            send_all(&producer, (100..300).map(message)).await;
+            send_messages(client, (100..300).map(message)).await;
         };
         let receiving = async {
             let mut seen = BTreeSet::new();
@@ -356,13 +302,11 @@ fn a_stream_receives_only_new_messages_that_match_its_filter() {
         consumer.close(CLOSE_TIMEOUT).await.unwrap();
         assert!(messages.try_next().await.unwrap().is_none(), "it ends with its consumer");
     });
-    site.shut_down();
 }
 
 #[test]
 fn consumers_with_different_filters_leave_messages_to_each_other() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut site = TestCluster::new(dir.path(), &[]);
+    let cluster = Cluster::single().topic("orders", 1).start();
     let consumer = async |client: &Client, filter: Filter| {
         let builder = client.simple_consumer("billing").subscribe("orders", filter);
         builder.from(ConsumeFrom::First).keep_unwanted(true).build().await.unwrap()
@@ -378,15 +322,13 @@ fn consumers_with_different_filters_leave_messages_to_each_other() {
         assert!(consumer.receive(1, NO_WAIT).await.unwrap().is_empty());
         seen
     }
-    site.run(async |client| {
-        create_topic(&client, 1).await;
-        let producer = client.producer("sender").build().await.unwrap();
+    cluster.run(async |client| {
         let message = |n: u32| {
             let region = ["eu", "us", "asia"][n as usize % 3];
             let tag = if n.is_multiple_of(2) { "paid" } else { "refunded" };
             Message::new("orders", n.to_string()).tag(tag).property("region", region)
         };
-        send_all(&producer, (0..300).map(message)).await;
+        send_messages(&client, (0..300).map(message)).await;
         let eu = consumer(&client, Filter::sql("region LIKE 'e_'")).await;
         let us = consumer(&client, Filter::sql("region = 'us'")).await;
         let (eu, us) =
@@ -395,32 +337,27 @@ fn consumers_with_different_filters_leave_messages_to_each_other() {
         assert_eq!(us, (1..300).step_by(3).collect::<Vec<u32>>(), "in order");
     });
     // Messages that matched no filter are still there after a crash.
-    site = site.kill_and_restart();
-    site.run(async |client| {
+    cluster.first_broker().kill_and_restart();
+    cluster.run(async |client| {
         let paid = consumer(&client, Filter::tags("paid")).await;
         assert_eq!(consume_exactly(&paid, 50).await, (2..300).step_by(6).collect::<Vec<u32>>());
-        let lag = client.admin().lag("billing").await.unwrap();
-        assert_eq!(lag.iter().map(|queue| queue.messages).sum::<u64>(), 50);
+        assert_eq!(lag_total(&client, "billing").await, 50);
         let rest = consumer(&client, Filter::all()).await;
         assert_eq!(consume_exactly(&rest, 50).await, (5..300).step_by(6).collect::<Vec<u32>>());
-        let lag = client.admin().lag("billing").await.unwrap();
-        assert!(lag.iter().all(|queue| queue.messages == 0), "{lag:?}");
+        assert_eq!(lag_total(&client, "billing").await, 0);
     });
-    site.shut_down();
+    cluster.shut_down();
 }
 
 #[test]
 fn a_group_can_allow_a_shorter_invisible_time() {
-    let dir = tempfile::tempdir().unwrap();
-    let site = TestCluster::new(dir.path(), &[]);
-    site.run(async |client| {
-        create_topic(&client, 1).await;
+    with_cluster(Cluster::single().topic("orders", 1), async |_, client| {
         let short = Duration::from_secs(1);
         let spec = GroupSpec::new("billing").shortest_invisible(short);
         client.admin().create_group(spec).await.unwrap();
-        send(&client, 0..1).await;
-        let builder = client.simple_consumer("billing").subscribe("orders", Filter::all());
-        let consumer = builder.from(ConsumeFrom::First).invisible_for(short).build().await.unwrap();
+        send_bodies(client, "orders", 0..1).await;
+        let builder = pop_from_first(client, "billing", "orders");
+        let consumer = builder.invisible_for(short).build().await.unwrap();
         let started = Instant::now();
         let mut held = receive(&consumer, 1).await.remove(0);
         // The consumer extends the invisible time, so nobody else gets the message.
@@ -434,24 +371,17 @@ fn a_group_can_allow_a_shorter_invisible_time() {
         let spec = GroupSpec::new("other").shortest_invisible(Duration::from_millis(999));
         let error = client.admin().create_group(spec).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Invalid, "{error}");
-        assert_eq!(
-            invisible_time_error(&client, short).await,
-            Some(ErrorKind::Invalid),
-            "by default"
-        );
+        let error = invisible_time_error(client, short).await;
+        assert_eq!(error, Some(ErrorKind::Invalid), "by default");
     });
-    site.shut_down();
 }
 
 #[test]
 fn a_message_whose_attempts_are_used_up_goes_to_the_dead_letters() {
-    let dir = tempfile::tempdir().unwrap();
-    let site = TestCluster::new(dir.path(), &[]);
-    site.run(async |client| {
-        create_topic(&client, 1).await;
+    with_cluster(Cluster::single().topic("orders", 1), async |_, client| {
         client.admin().create_group(GroupSpec::new("billing").max_attempts(2)).await.unwrap();
-        send(&client, 0..2).await;
-        let consumer = consumer(&client, "billing").await;
+        send_bodies(client, "orders", 0..2).await;
+        let consumer = consumer(client, "billing").await;
         for attempt in 1..=2 {
             let message = receive(&consumer, 1).await.remove(0);
             assert_eq!((body_number(&message), message.delivery_attempt()), (0, attempt));
@@ -466,7 +396,7 @@ fn a_message_whose_attempts_are_used_up_goes_to_the_dead_letters() {
             assert!(consumer.receive(1, wait).await.unwrap().is_empty(), "it is dead");
             let stats = client.admin().topic_stats("%DLQ%billing").await.unwrap_or_default();
             if stats.iter().any(|queue| queue.max_offset > 0) {
-                break read_topic(&client, "%DLQ%billing").await;
+                break read_topic(client, "%DLQ%billing").await;
             }
             assert!(started.elapsed() < WAIT_TIMEOUT, "it is not in the dead letters: {stats:?}");
         };
@@ -476,22 +406,18 @@ fn a_message_whose_attempts_are_used_up_goes_to_the_dead_letters() {
         assert_eq!((&*origin.queue.topic, origin.queue.id, origin.offset), ("orders", 0, 0));
         assert_eq!(dead_letters[0].body(), b"0");
         assert!(dead_letters[0].last_error().unwrap().contains("2 times"));
-        let lag = client.admin().lag("billing").await.unwrap();
-        assert!(lag.iter().all(|queue| queue.messages == 0), "{lag:?}");
+        assert_eq!(lag_total(client, "billing").await, 0);
     });
-    site.shut_down();
 }
 
 #[test]
 fn a_consumer_that_closes_or_goes_idle_releases_the_messages_of_its_pending_polls() {
-    let dir = tempfile::tempdir().unwrap();
-    let site = TestCluster::new(dir.path(), &["--shards=2"]);
-    site.run(async |client| {
-        create_topic(&client, 4).await;
+    let builder = Cluster::single().broker_flags(&["--shards=2"]).topic("orders", 4);
+    with_cluster(builder, async |_, client| {
         let producer = client.producer("sender").build().await.unwrap();
         let mut resting = Vec::new();
         for round in 0..40 {
-            let first = consumer(&client, "g").await;
+            let first = consumer(client, "g").await;
             // The long polls stay pending at the broker after this call is cancelled.
             let waiting = first.receive(32, WAIT_TIMEOUT);
             assert!(tokio::time::timeout(Duration::from_millis(10), waiting).await.is_err());
@@ -505,69 +431,58 @@ fn a_consumer_that_closes_or_goes_idle_releases_the_messages_of_its_pending_poll
                 first.close(CLOSE_TIMEOUT).await.unwrap();
             }
             let _ = sent.await.unwrap();
-            let next = consumer(&client, "g").await;
+            let next = consumer(client, "g").await;
             let message = receive(&next, 32).await.remove(0);
             assert_eq!((u64::from(body_number(&message)), message.delivery_attempt()), (round, 1));
             message.ack().await.unwrap();
             next.close(CLOSE_TIMEOUT).await.unwrap();
         }
     });
-    site.shut_down();
 }
 
 #[test]
 fn an_idle_consumer_releases_what_a_slow_broker_sends_later() {
-    let dir = tempfile::tempdir().unwrap();
-    let site = TestCluster::new(dir.path(), &[]);
-    site.run(async |client| {
-        create_topic(&client, 1).await;
-        send(&client, 0..1).await;
-        let first = consumer(&client, "g").await;
-        site.broker().freeze();
+    with_cluster(Cluster::single().topic("orders", 1), async |cluster, client| {
+        send_bodies(client, "orders", 0..1).await;
+        let first = consumer(client, "g").await;
+        cluster.first_broker().freeze();
         assert!(first.receive(1, NO_WAIT).await.unwrap().is_empty());
         first.rest().await;
-        site.broker().thaw();
-        until("it is popped", async || site.broker().metric("ringmq_popped_total") > 0.0).await;
-        let next = consumer(&client, "g").await;
+        cluster.first_broker().thaw();
+        until("it is popped", async || cluster.first_broker().metric("ringmq_popped_total") > 0.0)
+            .await;
+        let next = consumer(client, "g").await;
         assert_eq!(receive(&next, 1).await[0].delivery_attempt(), 1);
     });
-    site.shut_down();
 }
 
 #[test]
 fn sequential_receives_share_one_pending_request_per_shard() {
-    let dir = tempfile::tempdir().unwrap();
-    let site = TestCluster::new(dir.path(), &[]);
-    site.run(async |client| {
-        create_topic(&client, 1).await;
-        send(&client, 0..100).await;
-        let one = consumer(&client, "billing").await;
-        let other = consumer(&client, "billing").await;
-        site.broker().freeze();
+    with_cluster(Cluster::single().topic("orders", 1), async |cluster, client| {
+        send_bodies(client, "orders", 0..100).await;
+        let one = consumer(client, "billing").await;
+        let other = consumer(client, "billing").await;
+        cluster.first_broker().freeze();
         for _ in 0..8 {
             let dropped =
                 tokio::time::timeout(Duration::from_millis(1), one.receive(1, WAIT_TIMEOUT));
             assert!(dropped.await.is_err());
         }
-        site.broker().thaw();
+        cluster.first_broker().thaw();
         assert_eq!(body_number(&receive(&one, 1).await[0]), 0);
         // Responses to further requests could have overtaken the first.
         assert_eq!(body_number(&receive(&other, 1).await[0]), 1, "more was requested");
     });
-    site.shut_down();
 }
 
 #[test]
 fn sequential_receives_keep_queue_order_during_concurrent_sends() {
     const COUNT: u32 = 1_000;
-    let dir = tempfile::tempdir().unwrap();
-    let site = TestCluster::new(dir.path(), &[]);
-    site.run(async |client| {
-        create_topic(&client, 1).await;
-        let member = consumer(&client, "billing").await;
+    with_cluster(Cluster::single().topic("orders", 1), async |_, client| {
+        let member = consumer(client, "billing").await;
         let sending = async {
             for first in (0..COUNT).step_by(4) {
-                send(&client, first..first + 4).await;
+                send_bodies(client, "orders", first..first + 4).await;
             }
         };
         let receiving = async {
@@ -588,26 +503,22 @@ fn sequential_receives_keep_queue_order_during_concurrent_sends() {
         };
         tokio::join!(sending, receiving);
     });
-    site.shut_down();
 }
 
 #[test]
 fn an_empty_drain_names_the_brokers_that_did_not_respond() {
     use ringmq::gateway::{drain, silent_brokers};
-    let dir = tempfile::tempdir().unwrap();
-    let site = TestCluster::from_brokers(dir.path(), &["a", "b"], &[]);
-    site.run(async |client| {
-        create_topic(&client, 1).await;
+    let builder = Cluster::builder().brokers(&["a", "b"]).topic("orders", 1);
+    with_cluster(builder, async |cluster, client| {
         let consumer = client.simple_consumer("billing").subscribe("orders", Filter::all());
         let consumer = consumer.build().await.unwrap();
-        site.broker_at(1).freeze();
+        cluster.broker("b").freeze();
         assert!(drain(&consumer, 1).await.unwrap().is_empty());
         assert_eq!(silent_brokers(&consumer), ["b".into()]);
-        site.broker_at(1).thaw();
+        cluster.broker("b").thaw();
         until("both respond", async || {
             drain(&consumer, 1).await.unwrap().is_empty() && silent_brokers(&consumer).is_empty()
         })
         .await;
     });
-    site.shut_down();
 }

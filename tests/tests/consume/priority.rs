@@ -1,16 +1,14 @@
 //! Priority topics, with simple consumers.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use ringmq::{
-    Client, ConsumeFrom, ErrorKind, Filter, Message, MessageType, SimpleConsumer, TopicSpec,
-};
-use ringmq_tests::server::WAIT_TIMEOUT;
-use ringmq_tests::test_cluster::{TestCluster, send_all};
+use super::support::pop_from_first;
+use ringmq::{Client, ErrorKind, Message, MessageType, SimpleConsumer, TopicSpec};
+use ringmq_test_kit::messages::{send_all, send_messages};
+use ringmq_test_kit::{Cluster, WAIT_TIMEOUT};
 use std::time::Duration;
 
 async fn consumer(client: &Client) -> SimpleConsumer {
-    let consumer = client.simple_consumer("g").subscribe("jobs", Filter::all());
-    consumer.from(ConsumeFrom::First).build().await.unwrap()
+    pop_from_first(client, "g", "jobs").build().await.unwrap()
 }
 
 /// Receives and acknowledges `count` messages, and returns their queue ids.
@@ -34,9 +32,8 @@ fn job_messages(priorities: impl IntoIterator<Item = u32>) -> impl Iterator<Item
 
 #[test]
 fn the_highest_priority_comes_first_from_all_shards_and_brokers() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut site = TestCluster::from_brokers(dir.path(), &["a", "b"], &["--shards=3"]);
-    site.run(async |client| {
+    let cluster = Cluster::builder().brokers(&["a", "b"]).broker_flags(&["--shards=3"]).start();
+    cluster.run(async |client| {
         let spec = TopicSpec::new("jobs").queues(5).message_type(MessageType::Priority);
         client.admin().create_topic(spec).await.unwrap();
         let producer = client.producer("p").build().await.unwrap();
@@ -45,10 +42,8 @@ fn the_highest_priority_comes_first_from_all_shards_and_brokers() {
         let receipts =
             send_all(&producer, job_messages((0..60).map(|at| at * 5 % 7)).chain(others)).await;
         assert!(["a", "b"].iter().all(|broker| receipts.iter().any(|it| it.broker() == *broker)));
-        assert_eq!(
-            producer.send_batch(job_messages([1, 2])).await.unwrap_err().kind(),
-            ErrorKind::Invalid
-        );
+        let mixed = producer.send_batch(job_messages([1, 2])).await;
+        assert_eq!(mixed.unwrap_err().kind(), ErrorKind::Invalid);
         let delayed = Message::new("jobs", "x").deliver_after(Duration::from_secs(1));
         assert!(producer.send(delayed).await.unwrap_err().to_string().contains("type priority"));
 
@@ -60,31 +55,24 @@ fn the_highest_priority_comes_first_from_all_shards_and_brokers() {
         let rest = receive_queue_ids(&consumer, 13).await;
         assert!(rest[0] == 3 && rest.is_sorted_by(|a, b| a >= b), "{rest:?}");
     });
-    site.kill_broker(0);
-    site.runtime().block_on(async {
-        let client = site.connect().await;
-        let producer = client.producer("p").build().await.unwrap();
-        send_all(&producer, job_messages([0, 4, 2, 4, 0])).await;
-        assert_eq!(receive_queue_ids(&consumer(&client).await, 5).await, [4, 4, 2, 0, 0]);
+    cluster.broker("a").kill();
+    cluster.with_client(async |client| {
+        send_messages(client, job_messages([0, 4, 2, 4, 0])).await;
+        assert_eq!(receive_queue_ids(&consumer(client).await, 5).await, [4, 4, 2, 0, 0]);
     });
 }
 
 #[test]
 fn a_rate_limit_goes_to_the_highest_priority() {
-    let dir = tempfile::tempdir().unwrap();
-    let site = TestCluster::from_brokers(dir.path(), &["a"], &["--shards=3"]);
-    site.run(async |client| {
+    let cluster = Cluster::builder().broker("a").broker_flags(&["--shards=3"]).start();
+    cluster.run(async |client| {
         let spec = TopicSpec::new("jobs").queues(5).message_type(MessageType::Priority);
         client.admin().create_topic(spec.max_consume_rate(20)).await.unwrap();
-        let producer = client.producer("p").build().await.unwrap();
-        send_all(&producer, job_messages((0..70).map(|at| at % 5))).await;
+        send_messages(&client, job_messages((0..70).map(|at| at % 5))).await;
         let queues = receive_queue_ids(&consumer(&client).await, 70).await;
         assert!(queues.is_sorted_by(|a, b| a >= b), "{queues:?}");
     });
     // The command keeps waiting while messages are merely throttled.
-    let output = ringmq_tests::cli::ringmq(
-        &site.namesrv(),
-        "group pop other --topic jobs -n 50 --ack -o json",
-    );
-    assert_eq!((output.code, output.stdout.lines().count()), (Some(0), 50), "{output:?}");
+    let printed = cluster.cli("group pop other --topic jobs -n 50 --ack -o json").succeeds();
+    assert_eq!(printed.lines().count(), 50, "{printed}");
 }

@@ -1,40 +1,19 @@
 //! A group has one record of its progress, whichever kinds of consumer it uses.
 #![allow(clippy::unwrap_used)] // A panic here fails the test.
 
+use super::support::{
+    DeliveryLog, GROUP, dead_letters, pop_from_first, push_from_first, wait_for_no_lag,
+};
 use ringmq::{
     Client, ConsumeFrom, Filter, GroupSpec, Message, MessageType, PushConsumer,
     PushConsumerBuilder, Record, SimpleConsumer, SimpleConsumerBuilder, TopicSpec,
 };
 use ringmq_test_kit::numbered::{MESSAGE_GROUPS, number_of};
-use ringmq_test_kit::wait::{WAIT_TIMEOUT, until};
-use ringmq_test_kit::{Cluster, messages::pull_topic};
-use std::sync::{Arc, Mutex};
+use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, until};
+use std::future::ready;
 use std::time::Duration;
 
-pub(super) const GROUP: &str = "billing";
 pub(super) const SHORT_WAIT: Duration = Duration::from_millis(200);
-
-/// The numbers for which a listener was called.
-#[derive(Clone, Default)]
-pub(super) struct CallLog(Arc<Mutex<Vec<u64>>>);
-
-impl CallLog {
-    pub(super) fn record(&self, record: &Record) -> u64 {
-        let number = number_of(record).unwrap();
-        self.0.lock().unwrap().push(number);
-        number
-    }
-
-    pub(super) fn sorted(&self) -> Vec<u64> {
-        let mut numbers = self.0.lock().unwrap().clone();
-        numbers.sort_unstable();
-        numbers
-    }
-
-    pub(super) async fn wait_for(&self, calls: usize) {
-        until("the listener is called", async || self.sorted().len() >= calls).await;
-    }
-}
 
 pub(super) fn one_queue(group: GroupSpec) -> Cluster {
     let cluster = Cluster::builder().broker("a").topic("orders", 1).start();
@@ -43,20 +22,16 @@ pub(super) fn one_queue(group: GroupSpec) -> Cluster {
 }
 
 pub(super) fn push(client: &Client) -> PushConsumerBuilder {
-    client.push_consumer(GROUP).subscribe("orders", Filter::all()).from(ConsumeFrom::First)
+    push_from_first(client, GROUP, "orders")
 }
 
 pub(super) fn simple(client: &Client) -> SimpleConsumerBuilder {
-    client.simple_consumer(GROUP).subscribe("orders", Filter::all()).from(ConsumeFrom::First)
+    pop_from_first(client, GROUP, "orders")
 }
 
-async fn listen(client: &Client, result: Result<(), &'static str>) -> (PushConsumer, CallLog) {
-    let calls = CallLog::default();
-    let log = calls.clone();
-    let consumer = push(client).listen(move |record| {
-        log.record(&record);
-        std::future::ready(result)
-    });
+async fn listen(client: &Client, result: Result<(), &'static str>) -> (PushConsumer, DeliveryLog) {
+    let calls = DeliveryLog::default();
+    let consumer = push(client).listen(calls.logging(move |_| ready(result)));
     (consumer.await.unwrap(), calls)
 }
 
@@ -73,24 +48,6 @@ async fn receive_and_ack(consumer: &SimpleConsumer, count: usize) -> Vec<Record>
     records
 }
 
-pub(super) async fn dead_letters(client: &Client, count: usize) -> Vec<Record> {
-    let mut letters = Vec::new();
-    until("the dead letters are stored", async || {
-        letters = pull_topic(client, &format!("%DLQ%{GROUP}")).await.unwrap_or_default();
-        letters.len() >= count
-    })
-    .await;
-    letters
-}
-
-pub(super) async fn wait_for_no_lag(client: &Client) {
-    until("the lag is 0", async || {
-        let lag = client.admin().lag(GROUP).await;
-        lag.is_ok_and(|queues| queues.iter().all(|it| it.messages + it.delayed == 0))
-    })
-    .await;
-}
-
 #[test]
 fn messages_that_finished_behind_a_failing_one_are_not_repeated() {
     let topic = TopicSpec::new("orders").queues(1).message_type(MessageType::Fifo);
@@ -98,23 +55,21 @@ fn messages_that_finished_behind_a_failing_one_are_not_repeated() {
     cluster.send_numbered("orders", 400);
     let first_group = Vec::from_iter((0..400).step_by(MESSAGE_GROUPS as usize));
     cluster.with_client(async |client| {
-        let calls = CallLog::default();
-        let log = calls.clone();
-        let consumer = push(client).orderly_pause(WAIT_TIMEOUT).listen_orderly(move |record| {
-            std::future::ready(if log.record(&record) == 0 { Err("not now") } else { Ok(()) })
-        });
-        let consumer = consumer.await.unwrap();
+        let calls = DeliveryLog::default();
+        let listener =
+            calls.logging(|it| ready(if it.body() == b"0" { Err("not now") } else { Ok(()) }));
+        let consumer = push(client).orderly_pause(WAIT_TIMEOUT);
+        let consumer = consumer.listen_orderly(listener).await.unwrap();
         calls.wait_for(400 - first_group.len() + 1).await;
         consumer.close(Duration::from_secs(5)).await.unwrap();
     });
-    cluster.replicas("a")[0].kill();
-    cluster.replicas("a")[0].spawn();
+    cluster.broker("a").kill_and_restart();
     cluster.cli("topic stats orders").eventually_succeeds();
     cluster.with_client(async |client| {
         let (consumer, calls) = listen(client, Ok(())).await;
         wait_for_no_lag(client).await;
         consumer.close(WAIT_TIMEOUT).await.unwrap();
-        assert_eq!(calls.sorted(), first_group);
+        assert_eq!(calls.sorted_numbers(), first_group);
     });
 }
 
@@ -155,7 +110,7 @@ fn retried_dead_letters_arrive_whichever_kinds_have_read_the_queue() {
             if continues_with_push {
                 let (_consumer, calls) = listen(client, Ok(())).await;
                 calls.wait_for(20).await;
-                assert_eq!(calls.sorted(), Vec::from_iter(0..20));
+                assert_eq!(calls.sorted_numbers(), Vec::from_iter(0..20));
             } else {
                 receive_and_ack(&simple(client).build().await.unwrap(), 20).await;
             }
@@ -195,7 +150,7 @@ fn a_push_consumer_gets_only_what_a_simple_consumer_has_left() {
         consumer.close(WAIT_TIMEOUT).await.unwrap();
         let (_consumer, calls) = listen(client, Ok(())).await;
         wait_for_no_lag(client).await;
-        assert_eq!(calls.sorted(), [0]);
+        assert_eq!(calls.sorted_numbers(), [0]);
     });
 }
 
@@ -203,7 +158,7 @@ fn a_push_consumer_gets_only_what_a_simple_consumer_has_left() {
 #[test]
 fn a_wider_filter_keeps_its_messages_while_its_consumer_and_the_broker_restart() {
     for retires in [false, true] {
-        let cluster = Cluster::builder().broker("a").broker("b").start();
+        let cluster = Cluster::builder().brokers(&["a", "b"]).start();
         cluster.cli("topic create orders --queues 1 --fixed --broker a").succeeds();
         let with_filter = async |client: &Client, tags: &str| {
             let consumer = client.simple_consumer(GROUP).subscribe("orders", Filter::tags(tags));
@@ -219,8 +174,7 @@ fn a_wider_filter_keeps_its_messages_while_its_consumer_and_the_broker_restart()
         if retires {
             cluster.cli("cluster retire a --to b --yes").succeeds();
         } else {
-            cluster.replicas("a")[0].terminate();
-            cluster.replicas("a")[0].spawn();
+            cluster.broker("a").stop_and_restart();
             cluster.cli("topic stats orders").eventually_succeeds();
         }
         cluster.with_client(async |client| {
@@ -240,7 +194,7 @@ fn only_the_message_that_ends_its_simple_consumers_becomes_a_dead_letter() {
     let invisible = Duration::from_secs(2);
     let cluster = one_queue(GroupSpec::new(GROUP).max_attempts(3).shortest_invisible(invisible));
     cluster.send_numbered("orders", 20);
-    let calls = CallLog::default();
+    let calls = DeliveryLog::default();
     cluster.with_client(async |client| {
         let is_done = async || {
             let consumer = simple(client).invisible_for(invisible);
@@ -250,7 +204,8 @@ fn only_the_message_that_ends_its_simple_consumers_becomes_a_dead_letter() {
                 && !messages.is_empty()
             {
                 for message in messages {
-                    if calls.record(&message) == 5 {
+                    calls.add(&message);
+                    if message.body() == b"5" {
                         break 'process;
                     }
                     let _ = message.ack().await;
@@ -263,7 +218,7 @@ fn only_the_message_that_ends_its_simple_consumers_becomes_a_dead_letter() {
         let letters = dead_letters(client, 1).await;
         assert_eq!(Vec::from_iter(letters.iter().filter_map(number_of)), [5]);
     });
-    let mut called = calls.sorted();
+    let mut called = calls.sorted_numbers();
     called.dedup();
     assert_eq!(called, Vec::from_iter(0..20));
 }

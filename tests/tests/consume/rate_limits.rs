@@ -1,11 +1,11 @@
 //! Rate limits of groups and topics. A slow machine only delivers less, so each test bounds a count from above.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
+use super::support::pop_from_first;
 use ringmq::{Client, ConsumeFrom, Filter, GroupSpec, Message, PullConsumer, Queue, TopicSpec};
-use ringmq_tests::cli::{json, ringmq};
-use ringmq_tests::server::WAIT_TIMEOUT;
-use ringmq_tests::test_cluster::{TestCluster, send_all};
-use ringmq_tests::wait::{WaitDeadline, eventually};
+use ringmq_test_kit::messages::send_all;
+use ringmq_test_kit::wait::WaitDeadline;
+use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, eventually};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
@@ -43,26 +43,21 @@ async fn create_filled_topic(client: &Client, spec: TopicSpec, topic: &str, coun
 
 async fn pull_consumer(client: &Client, group: &str, topics: &[&str]) -> PullConsumer {
     let consumer = client.pull_consumer(group).from(ConsumeFrom::First);
-    topics
-        .iter()
-        .fold(consumer, |it, topic| it.subscribe(*topic, Filter::all()))
-        .build()
-        .await
-        .unwrap()
+    let consumer = topics.iter().fold(consumer, |it, topic| it.subscribe(*topic, Filter::all()));
+    consumer.build().await.unwrap()
 }
 
 /// promise: bounded
 #[test]
 fn a_group_gets_its_rate_from_all_shards_and_misses_nothing() {
-    let dir = tempfile::tempdir().unwrap();
-    let site = TestCluster::new(dir.path(), &["--shards=2"]);
-    site.run(async |client| create_filled_topic(&client, TopicSpec::new("t"), "t", 2_000).await);
+    let cluster = Cluster::single().broker_flags(&["--shards=2"]).start();
+    cluster.run(async |client| create_filled_topic(&client, TopicSpec::new("t"), "t", 2_000).await);
     for group in ["pull", "pop"] {
-        json(&site.namesrv(), &format!("group create {group} --max-consume-rate {RATE}"));
+        cluster.cli(&format!("group create {group} --max-consume-rate {RATE}")).json();
     }
     // After a restart, the backlog is read from disk.
-    let site = site.stop_and_restart();
-    site.run(async |client| {
+    cluster.first_broker().stop_and_restart();
+    cluster.run(async |client| {
         let admin = client.admin();
         let mut next = BTreeMap::<Queue, u64>::new();
         // An application that sets its own settings does not remove an operator's limit.
@@ -97,8 +92,7 @@ fn a_group_gets_its_rate_from_all_shards_and_misses_nothing() {
         }
 
         let mut rate_check = RateLimitCheck::new();
-        let pop =
-            client.simple_consumer("pop").subscribe("t", Filter::all()).from(ConsumeFrom::First);
+        let pop = pop_from_first(&client, "pop", "t");
         let pop = pop.build().await.unwrap();
         while rate_check.count < 70 {
             let received = pop.receive(32, WAIT_TIMEOUT).await.unwrap();
@@ -107,14 +101,15 @@ fn a_group_gets_its_rate_from_all_shards_and_misses_nothing() {
         }
         assert!(admin.describe_group("pop").await.unwrap().throttled.is_some());
     });
-    eventually("it is counted", || site.broker().metric("ringmq_throttled_reads_total") > 0.0);
+    eventually("it is counted", || {
+        cluster.first_broker().metric("ringmq_throttled_reads_total") > 0.0
+    });
 }
 
 #[test]
 fn the_limit_of_a_topic_is_shared_by_its_groups_and_delays_no_other_topic() {
-    let dir = tempfile::tempdir().unwrap();
-    let site = TestCluster::new(dir.path(), &["--shards=2"]);
-    site.run(async |client| {
+    let cluster = Cluster::single().broker_flags(&["--shards=2"]).start();
+    cluster.run(async |client| {
         create_filled_topic(&client, TopicSpec::new("slow").max_consume_rate(RATE), "slow", 2_000)
             .await;
         create_filled_topic(&client, TopicSpec::new("fast"), "fast", 5_000).await;
@@ -134,35 +129,23 @@ fn the_limit_of_a_topic_is_shared_by_its_groups_and_delays_no_other_topic() {
             }
         }
         let queue = Queue::new("slow", "broker-a", 0);
-        assert!(
-            !client.admin().pull(&queue, 0, 500).await.unwrap().records.is_empty(),
-            "operators can read"
-        );
-        let namesrv = site.namesrv();
-        let describe = move || ringmq(&namesrv, "group describe one --late-after 1ms");
-        let output = tokio::task::spawn_blocking(describe).await.unwrap();
-        assert!(
-            output.stderr.contains("The rate limit of topic slow holds messages back"),
-            "{output:?}"
-        );
+        let pulled = client.admin().pull(&queue, 0, 500).await.unwrap();
+        assert!(!pulled.records.is_empty(), "operators can read");
+        let describe = cluster.cli("group describe one --late-after 1ms");
+        let stderr = tokio::task::spawn_blocking(move || describe.output()).await.unwrap().stderr;
+        assert!(stderr.contains("The rate limit of topic slow holds messages back"), "{stderr}");
     });
 }
 
 #[test]
 fn sends_wait_for_the_limit_of_their_topic_also_at_a_broker_that_was_offline() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut site = TestCluster::from_brokers(dir.path(), &["a", "b"], &["--shards=2"]);
-    site.run(async |client| {
-        client.admin().create_topic(TopicSpec::new("t").queues(2)).await.unwrap()
-    });
-    site.stop_broker(1);
-    let limit = format!("topic alter t --max-send-rate {RATE}");
-    eventually("the limit is set", || ringmq(&site.namesrv(), &limit).code == Some(0));
-    site.start(1);
-    eventually("another change is made", || {
-        ringmq(&site.namesrv(), "topic alter t --flush async").code == Some(0)
-    });
-    site.run(async |client| {
+    let builder = Cluster::builder().brokers(&["a", "b"]).broker_flags(&["--shards=2"]);
+    let cluster = builder.topic("t", 2).start();
+    cluster.broker("b").stop();
+    cluster.cli(&format!("topic alter t --max-send-rate {RATE}")).eventually_succeeds();
+    cluster.broker("b").start();
+    cluster.cli("topic alter t --flush async").eventually_succeeds();
+    cluster.run(async |client| {
         let described = client.admin().describe_topic("t").await.unwrap();
         assert_eq!(Vec::from_iter(described.iter().map(|on| on.max_send_rate)), [Some(RATE); 2]);
         let producer = client.producer("p").timeout(WAIT_TIMEOUT).build().await.unwrap();
@@ -183,17 +166,13 @@ fn sends_wait_for_the_limit_of_their_topic_also_at_a_broker_that_was_offline() {
 
 #[test]
 fn a_send_limit_keeps_the_order_of_a_message_group() {
-    let dir = tempfile::tempdir().unwrap();
-    TestCluster::new(dir.path(), &[]).run(async |client| {
+    Cluster::single().start().run(async |client| {
         client.admin().create_topic(TopicSpec::new("t").max_send_rate(100)).await.unwrap();
         let producer =
             client.producer("p").timeout(WAIT_TIMEOUT).batch_bytes(4_096).build().await.unwrap();
-        let receipts =
-            send_all(&producer, (0..300).map(|_| Message::new("t", vec![0; 2_000]).group("k")))
-                .await;
-        assert_eq!(
-            Vec::from_iter(receipts.iter().flat_map(|it| it.offset())),
-            Vec::from_iter(0..300)
-        );
+        let messages = (0..300).map(|_| Message::new("t", vec![0; 2_000]).group("k"));
+        let receipts = send_all(&producer, messages).await;
+        let offsets = Vec::from_iter(receipts.iter().flat_map(|it| it.offset()));
+        assert_eq!(offsets, Vec::from_iter(0..300));
     });
 }

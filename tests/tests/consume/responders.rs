@@ -1,22 +1,21 @@
 //! Listeners that reply to requests.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use ringmq::{ConsumeFrom, Filter, GroupSpec, Message, Record, TopicSpec};
-use ringmq_tests::test_cluster::TestCluster;
-use ringmq_tests::wait::{WAIT_TIMEOUT, until, until_ok};
+use super::support::{push_from_first, with_cluster};
+use ringmq::{ConsumeFrom, Filter, GroupSpec, Message, Record};
+use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, until, until_ok};
 use std::time::Duration;
 
 #[test]
 fn a_request_whose_requester_has_gone_becomes_a_dead_letter_without_a_retry() {
-    let dir = tempfile::tempdir().unwrap();
-    let site = TestCluster::new(dir.path(), &["--inbox-expiry=100ms", "--shards=1"]);
-    site.run(async |client| {
+    let builder =
+        Cluster::single().broker_flags(&["--inbox-expiry=100ms", "--shards=1"]).topic("prices", 1);
+    with_cluster(builder, async |cluster, client| {
         let admin = client.admin();
-        admin.create_topic(TopicSpec::new("prices").queues(1)).await.unwrap();
         admin.create_group(GroupSpec::new("shop").max_attempts(16)).await.unwrap();
         let reader = client.pull_consumer("").assign_topic("prices", Filter::all());
         let mut reader = reader.from(ConsumeFrom::First).build().await.unwrap();
-        let requester = site.client().await;
+        let requester = cluster.new_client().await;
         let producer = requester.producer("customer").build().await.unwrap();
         let request = tokio::select! {
             reply = producer.request(Message::new("prices", "?"), WAIT_TIMEOUT) => panic!("{reply:?}"),
@@ -28,8 +27,8 @@ fn a_request_whose_requester_has_gone_becomes_a_dead_letter_without_a_retry() {
         })
         .await;
 
-        let shop = client.push_consumer("shop").subscribe("prices", Filter::all());
-        let shop = shop.from(ConsumeFrom::First).listen(async |request: Record| {
+        let shop = push_from_first(client, "shop", "prices");
+        let shop = shop.listen(async |request: Record| {
             request.reply("12 EUR").await.map_err(|_| "no price was sent")
         });
         let shop = shop.await.unwrap();
@@ -38,5 +37,4 @@ fn a_request_whose_requester_has_gone_becomes_a_dead_letter_without_a_retry() {
         let queues = until_ok("a dead letter", async || admin.topic_stats("%DLQ%shop").await).await;
         assert_eq!(queues.iter().map(|queue| queue.max_offset).sum::<u64>(), 1);
     });
-    site.shut_down();
 }

@@ -1,7 +1,7 @@
 //! A consumer that joins a group with another filter waits until a slow broker knows its own.
 #![allow(clippy::unwrap_used)] // A panic here fails the test.
 
-use super::progress::GROUP;
+use super::support::GROUP;
 use ringmq::{Client, ConsumeFrom, Filter};
 use ringmq_test_kit::Cluster;
 use std::time::Duration;
@@ -10,16 +10,16 @@ use std::time::Duration;
 const STALL: Duration = Duration::from_millis(2_500);
 
 fn two_brokers() -> Cluster {
-    Cluster::builder().broker("a").broker("b").proxies().topic("orders", 2).start()
+    Cluster::builder().brokers(&["a", "b"]).proxies().topic("orders", 2).start()
 }
 
 /// Asserts that a consumer starts only after the stall of one broker has ended.
 async fn start_beside_stall<T>(cluster: &Cluster, start: impl Future<Output = T>) -> T {
     let mut start = std::pin::pin!(start);
-    cluster.replicas("b")[0].proxy().stall();
+    cluster.broker("b").proxy().stall();
     let early = tokio::time::timeout(STALL, &mut start).await;
     assert!(early.is_err(), "the old consumer can still skip what the new one wants");
-    cluster.replicas("b")[0].proxy().heal();
+    cluster.broker("b").proxy().heal();
     start.await
 }
 

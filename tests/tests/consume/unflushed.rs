@@ -2,9 +2,10 @@
 //! and skips no new message.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
+use super::support::accept_all;
 use ringmq::{Client, ConsumeFrom, ErrorKind, Filter, Message, Missed, MissedCause, PullConsumer};
-use ringmq_test_kit::wait::{WAIT_TIMEOUT, eventually, until_ok};
-use ringmq_test_kit::{Cluster, ClusterBuilder};
+use ringmq_test_kit::messages::pull_topic;
+use ringmq_test_kit::{Cluster, ClusterBuilder, WAIT_TIMEOUT, eventually, until_ok};
 use ringmq_test_support::random::SeededRng;
 use ringmq_tests::corruption::copy_directory;
 use std::collections::BTreeMap;
@@ -54,26 +55,25 @@ impl LazyBroker {
     /// Flushes the log, and keeps a copy of the disk.
     fn flush(&self) {
         self.stored();
-        let broker = &self.cluster.replicas("a")[0];
+        let broker = self.cluster.broker("a");
         broker.freeze();
         copy_directory(&broker.directory(), &self.cluster.directory().join("flushed"));
         broker.thaw();
     }
 
     fn restart(&self, loses_power: bool) {
-        let broker = &self.cluster.replicas("a")[0];
+        let broker = self.cluster.broker("a");
         broker.kill();
         if loses_power {
             copy_directory(&self.cluster.directory().join("flushed"), &broker.directory());
         }
-        broker.spawn();
+        broker.start();
         self.flush();
     }
 
     fn stored(&self) -> BTreeMap<(u32, u64), Vec<u8>> {
         let records = self.cluster.with_client(async |client| {
-            until_ok("a read", async || ringmq_test_kit::messages::pull_topic(client, TOPIC).await)
-                .await
+            until_ok("a read", async || pull_topic(client, TOPIC).await).await
         });
         let wanted = records.iter().filter(|it| it.tag() == Some("wanted"));
         wanted.map(|it| ((it.queue().id, it.offset()), it.body().to_vec())).collect()
@@ -158,18 +158,24 @@ fn a_consumer_that_misses_a_restart_is_told_the_truncated_offsets_and_gets_their
     assert!(shards.iter().all(|it| it.queues_set_back == 0), "the log is no older copy");
 }
 
+/// The consumer reads offsets 3 to 6 before their flush. After a power loss, they are reused.
+fn read_and_lose_offsets_3_to_6(broker: &mut LazyBroker) -> SleepyConsumer {
+    let mut consumer = SleepyConsumer::start(broker);
+    broker.send(3);
+    broker.flush();
+    broker.send(4);
+    consumer.poll_number(broker, 6);
+    broker.restart(true);
+    broker.send(9);
+    consumer
+}
+
 #[test]
 fn a_truncation_is_reported_although_the_queue_was_closed_or_purged_since() {
     let close = "topic alter ticks --permission write";
     for (command, restarts) in [(close, 1), (close, 2), ("topic purge ticks --yes", 1)] {
         let mut broker = LazyBroker::start(1);
-        let mut consumer = SleepyConsumer::start(&broker);
-        broker.send(3);
-        broker.flush();
-        broker.send(4);
-        consumer.poll_number(&broker, 6);
-        broker.restart(true);
-        broker.send(9);
+        let mut consumer = read_and_lose_offsets_3_to_6(&mut broker);
         (1..restarts).for_each(|_| broker.restart(false));
         broker.cluster.cli(command).eventually_succeeds();
 
@@ -186,22 +192,13 @@ fn a_truncation_is_reported_although_the_queue_was_closed_or_purged_since() {
 #[test]
 fn no_new_message_is_skipped_in_a_queue_that_has_moved_since_the_power_loss() {
     for is_source_gone in [false, true] {
-        let builder = Cluster::builder().broker("a").broker("b");
-        let mut broker = LazyBroker::with_cluster(builder);
-        broker
-            .cluster
-            .cli("topic create ticks --queues 1 --fixed --broker a")
-            .eventually_succeeds();
-        let mut consumer = SleepyConsumer::start(&broker);
-        broker.send(3);
-        broker.flush();
-        broker.send(4);
-        consumer.poll_number(&broker, 6);
-        broker.restart(true);
-        broker.send(9);
+        let mut broker = LazyBroker::with_cluster(Cluster::builder().brokers(&["a", "b"]));
+        let create = "topic create ticks --queues 1 --fixed --broker a";
+        broker.cluster.cli(create).eventually_succeeds();
+        let mut consumer = read_and_lose_offsets_3_to_6(&mut broker);
         broker.cluster.cli("cluster retire a").eventually_succeeds();
         if is_source_gone {
-            broker.cluster.replicas("a")[0].terminate();
+            broker.cluster.broker("a").stop();
         }
 
         consumer.catch_up(&broker);
@@ -266,15 +263,14 @@ fn a_listener_continues_with_the_messages_that_reuse_truncated_offsets() {
     let stored = broker.stored();
     eventually("the views agree", || broker.view.lock().unwrap().bodies == stored);
     assert_eq!(stored.len(), 24);
-    broker.cluster.with_client(async |_| consumer.close(WAIT_TIMEOUT).await).unwrap();
+    broker.cluster.block_on(consumer.close(WAIT_TIMEOUT)).unwrap();
 }
 
 #[test]
 fn a_broadcasting_consumer_cannot_read_before_the_flush() {
     let error = LazyBroker::start(1).cluster.with_client(async |client| {
         let builder = client.push_consumer("caches").subscribe(TOPIC, Filter::all());
-        let listener = |_| async { Ok::<(), String>(()) };
-        builder.broadcasting().read_unflushed().listen(listener).await.err().unwrap()
+        builder.broadcasting().read_unflushed().listen(accept_all).await.err().unwrap()
     });
     assert_eq!(error.kind(), ErrorKind::Invalid, "{error}");
 }

@@ -1,17 +1,14 @@
 //! The blocking client API.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
+use crate::consume::support::CLOSE_TIMEOUT;
 use ringmq::blocking::Client;
 use ringmq::{
     ConsumeFrom, ErrorKind, Filter, GroupSpec, Message, MessageType, Resolution, TopicSpec,
 };
-use ringmq_tests::server::WAIT_TIMEOUT;
-use ringmq_tests::test_cluster::TestCluster;
-use ringmq_tests::wait::eventually;
+use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, eventually};
 use std::sync::{Mutex, mpsc};
 use std::time::Duration;
-
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Counts this process's threads with this name. Only the tests in this file start such threads.
 fn count_threads(name: &str) -> usize {
@@ -22,9 +19,7 @@ fn count_threads(name: &str) -> usize {
 
 #[test]
 fn the_blocking_client_does_what_the_async_one_does() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(dir.path(), &[]);
-    cluster.run(async |_| {});
+    let cluster = Cluster::single().start();
     let client = Client::connect(cluster.namesrv()).unwrap();
     let admin = client.admin();
     admin.create_topic(TopicSpec::new("t").queues(1)).unwrap();
@@ -84,9 +79,7 @@ fn the_blocking_client_does_what_the_async_one_does() {
 
 #[test]
 fn listeners_use_the_blocking_client_and_do_not_prevent_its_shutdown() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(dir.path(), &[]);
-    cluster.run(async |_| {});
+    let cluster = Cluster::single().start();
     let client = Client::connect(cluster.namesrv()).unwrap();
     let admin = client.admin();
     for topic in ["questions", "answers"] {

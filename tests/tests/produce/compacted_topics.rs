@@ -1,9 +1,10 @@
 //! `docs/internals/guarantees.md`, "compacted topic": it keeps the latest message of each key.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
+use crate::consume::support::{assert_error, with_cluster};
 use ringmq::{Client, ErrorKind, Message, Producer, TopicSpec};
-use ringmq_tests::test_cluster::{TestCluster, read_topic, send_all};
-use ringmq_tests::wait::{eventually, until_ok};
+use ringmq_test_kit::messages::{body_text, create_topic, read_topic, send_all};
+use ringmq_test_kit::{Cluster, eventually, until_ok};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -16,12 +17,9 @@ async fn read_latest_values(client: &Client, topic: &str) -> BTreeMap<String, St
     for record in read_topic(client, topic).await.into_values().flatten() {
         let key = record.keys()[0].to_owned();
         let queue = record.queue().clone();
-        assert_eq!(
-            *queue_by_key.entry(key.clone()).or_insert_with(|| queue.clone()),
-            queue,
-            "{key}"
-        );
-        let value = String::from_utf8(record.body().to_vec()).unwrap();
+        let first_queue = queue_by_key.entry(key.clone()).or_insert_with(|| queue.clone());
+        assert_eq!(*first_queue, queue, "{key}");
+        let value = body_text(&record);
         if value.is_empty() {
             table.remove(&key)
         } else {
@@ -52,18 +50,17 @@ async fn send_expiring_filler(producer: &Producer, mib: usize) {
 
 #[test]
 fn every_key_survives_segment_deletion_and_a_broker_kill() {
-    let dir = tempfile::tempdir().unwrap();
     let flags = ["--retention=1s", "--snapshot-bytes=1 MiB", "--snapshot-pause=0s"];
-    let mut cluster = TestCluster::new(dir.path(), &flags);
+    let cluster = Cluster::single().broker_flags(&flags).start();
     cluster.run(async |client| {
         let topic = TopicSpec::new("prices").queues(4).latest_per_key();
         client.admin().create_topic(topic).await.unwrap();
-        client.admin().create_topic(TopicSpec::new("filler").queues(4)).await.unwrap();
+        create_topic(&client, "filler", 4).await;
         assert!(client.admin().describe_topic("prices").await.unwrap()[0].latest_per_key);
     });
     let mut written = BTreeMap::new();
     for round in 0..3 {
-        let renewed = cluster.broker().metric("ringmq_latest_renewed_total");
+        let renewed = cluster.first_broker().metric("ringmq_latest_renewed_total");
         cluster.run(async |client| {
             let producer = client.producer("shop").build().await.unwrap();
             // The first round writes all keys, later rounds a tenth.
@@ -91,11 +88,11 @@ fn every_key_survives_segment_deletion_and_a_broker_kill() {
             cluster.run(async |client| {
                 send_expiring_filler(&client.producer("more").build().await.unwrap(), 2).await;
             });
-            let retired = cluster.broker().metric("ringmq_segments_retired_total");
-            retired > 0.0 && cluster.broker().metric("ringmq_latest_renewed_total") > renewed
+            let retired = cluster.first_broker().metric("ringmq_segments_retired_total");
+            retired > 0.0 && cluster.first_broker().metric("ringmq_latest_renewed_total") > renewed
         };
         eventually("segments go, and their keys stay", has_compacted);
-        cluster = cluster.kill_and_restart();
+        cluster.first_broker().kill_and_restart();
         cluster.run(async |client| wait_for_values(&client, &written).await);
     }
     cluster.shut_down();
@@ -103,16 +100,15 @@ fn every_key_survives_segment_deletion_and_a_broker_kill() {
 
 #[test]
 fn a_message_without_a_key_is_rejected() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(dir.path(), &[]);
-    cluster.run(async |client| {
+    with_cluster(Cluster::single(), async |_, client| {
         client.admin().create_topic(TopicSpec::new("prices").latest_per_key()).await.unwrap();
         let producer = client.producer("shop").build().await.unwrap();
-        let error = producer.send(Message::new("prices", "5")).await.unwrap_err();
-        assert_eq!(error.kind(), ErrorKind::Invalid);
-        assert!(error.to_string().contains("has no key"), "{error}");
+        assert_error(
+            producer.send(Message::new("prices", "5")).await,
+            ErrorKind::Invalid,
+            "has no key",
+        );
         let _ = producer.send(Message::new("prices", "5").key("tea")).await.unwrap();
         producer.close(Duration::from_secs(10)).await.unwrap();
     });
-    cluster.shut_down();
 }

@@ -2,11 +2,9 @@
 //! too.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use ringmq::{ErrorKind, Message, TopicSpec};
-use ringmq_tests::runtime::TestRuntime;
-use ringmq_tests::server::WAIT_TIMEOUT;
-use ringmq_tests::test_cluster::{TestCluster, read_topic, wait_for_topic};
-use ringmq_tests::wait::eventually;
+use ringmq::{ErrorKind, Message};
+use ringmq_test_kit::messages::{body_number, read_topic};
+use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, eventually};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -16,15 +14,8 @@ use std::time::Duration;
 #[test]
 fn an_idempotent_producer_leaves_no_duplicates_across_kills() {
     let kills = ringmq_tests::rounds("RINGMQ_IDEMPOTENT_KILLS", 8, 100);
-    let dir = tempfile::tempdir().unwrap();
-    let mut cluster = TestCluster::from_brokers(dir.path(), &["broker-a"], &[]).with_fixed_ports();
-    let runtime = TestRuntime::new();
-    let client = runtime.block_on(async {
-        let client = cluster.client().await;
-        client.admin().create_topic(TopicSpec::new("orders").queues(4)).await.unwrap();
-        wait_for_topic(&client, "orders").await;
-        client
-    });
+    let cluster = Cluster::builder().broker("broker-a").topic("orders", 4).start();
+    let (client, runtime) = (cluster.client(), cluster.runtime());
     let producer = client.producer("shop").idempotent(true).timeout(WAIT_TIMEOUT);
     let producer = runtime.block_on(producer.build()).unwrap();
     let sent = Arc::new(AtomicU64::new(0));
@@ -52,10 +43,10 @@ fn an_idempotent_producer_leaves_no_duplicates_across_kills() {
     for kill in 0..kills {
         let target_count = sent.load(Ordering::Relaxed) + 100 + kill * 37 % 500;
         eventually("messages are stored", || sent.load(Ordering::Relaxed) >= target_count);
-        cluster = cluster.kill_and_restart();
+        cluster.first_broker().kill_and_restart();
     }
     should_stop.store(true, Ordering::Relaxed);
-    let duplicate_batches = cluster.broker().metric("ringmq_repeated_batches_total");
+    let duplicate_batches = cluster.first_broker().metric("ringmq_repeated_batches_total");
     runtime.block_on(async {
         let mut expected = BTreeSet::new();
         for task in tasks {
@@ -63,8 +54,8 @@ fn an_idempotent_producer_leaves_no_duplicates_across_kills() {
         }
         let mut found = BTreeSet::new();
         let mut count = 0;
-        for record in read_topic(&client, "orders").await.into_values().flatten() {
-            found.insert(std::str::from_utf8(record.body()).unwrap().parse::<u64>().unwrap());
+        for record in read_topic(client, "orders").await.into_values().flatten() {
+            found.insert(body_number(&record));
             count += 1;
         }
         assert_eq!((found.len(), count), (expected.len(), expected.len()), "none lost, none twice");
@@ -80,13 +71,8 @@ fn an_idempotent_producer_leaves_no_duplicates_across_kills() {
 
 #[test]
 fn the_outcome_of_an_idempotent_send_may_stay_unknown() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut cluster = TestCluster::from_brokers(dir.path(), &["broker-a", "broker-b"], &[]);
-    let runtime = TestRuntime::new();
-    runtime.block_on(async {
-        let client = cluster.client().await;
-        client.admin().create_topic(TopicSpec::new("orders").queues(2)).await.unwrap();
-        wait_for_topic(&client, "orders").await;
+    let cluster = Cluster::builder().brokers(&["broker-a", "broker-b"]).topic("orders", 2).start();
+    cluster.with_client(async |client| {
         let producer = client.producer("shop").idempotent(true).timeout(Duration::from_secs(2));
         let producer = producer.build().await.unwrap();
         let queues = producer.queues("orders").await.unwrap();
@@ -95,7 +81,7 @@ fn the_outcome_of_an_idempotent_send_may_stay_unknown() {
             let _stored = producer.send(message).await.unwrap();
         }
         // The request reaches the frozen broker, which is killed before it responds.
-        let frozen = cluster.take_broker(0);
+        let frozen = cluster.broker("broker-a");
         frozen.freeze();
         let queue = queues.iter().find(|queue| &*queue.broker == "broker-a").unwrap();
         let message = Message::new("orders", "lost").queue(queue.clone());

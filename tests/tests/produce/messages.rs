@@ -2,10 +2,8 @@
 //! and beyond.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use ringmq::{
-    Compression, ConsumeFrom, ErrorKind, Filter, Message, MessageId, MessageRef, MissedCause,
-    TopicSpec,
-};
+use crate::consume::support::{poll_all, pull_from_first, with_cluster};
+use ringmq::{Compression, ErrorKind, Message, MessageId, MessageRef, MissedCause};
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
 use ringmq_schema::error::{Retry, Status};
 use ringmq_schema::flatbuffers::FlatBufferBuilder;
@@ -15,9 +13,8 @@ use ringmq_schema::placement::shard_of_queue;
 use ringmq_schema::produce::Flush;
 use ringmq_schema::record::{FLAG_COMPRESSION_LZ4, RecordHeader, RecordKind, record_bytes};
 use ringmq_schema::zerocopy::IntoBytes;
-use ringmq_tests::server::WAIT_TIMEOUT;
-use ringmq_tests::test_cluster::{TestCluster, read_topic, send_all};
-use ringmq_tests::wait::eventually;
+use ringmq_test_kit::messages::{read_topic, send_all, send_messages};
+use ringmq_test_kit::{Cluster, eventually};
 use ringmq_tests::wire::{QueueTarget, WireClient, WireResponse};
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
@@ -29,8 +26,8 @@ struct RawProducer {
 }
 
 impl RawProducer {
-    fn new(cluster: &TestCluster) -> RawProducer {
-        let mut wire = WireClient::connect(cluster.broker().address(), 0).unwrap();
+    fn new(cluster: &Cluster) -> RawProducer {
+        let mut wire = WireClient::connect(cluster.first_broker().address(), 0).unwrap();
         let topic = wire.create_topic("raw", 1).unwrap();
         let target = QueueTarget { topic, queue: 0, shard: shard_of_queue(topic, 0, wire.shards) };
         RawProducer { wire, target }
@@ -79,13 +76,9 @@ fn assert_too_large(response: &WireResponse, limit: usize) {
 
 #[test]
 fn a_body_of_four_mebibytes_is_accepted_and_one_more_byte_is_not() {
-    let dir = tempfile::tempdir().unwrap();
     let flags = ["--segment-bytes=32 MiB", "--unit-bytes=1 MiB"];
-    let mut cluster = TestCluster::new(dir.path(), &[]);
-    cluster.options[0].flags = flags.map(str::to_owned).to_vec();
-    let cluster = cluster.stop_and_restart();
+    let cluster = Cluster::single().broker_flags(&flags).topic("orders", 1).start();
     cluster.run(async |client| {
-        client.admin().create_topic(TopicSpec::new("orders").queues(1)).await.unwrap();
         let producer =
             client.producer("sender").compression(Compression::None).build().await.unwrap();
         for bytes in [0, 1, BODY_BYTES_MAX] {
@@ -115,8 +108,7 @@ fn a_body_of_four_mebibytes_is_accepted_and_one_more_byte_is_not() {
 
 #[test]
 fn properties_are_accepted_up_to_their_count_and_size_limits() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(dir.path(), &[]);
+    let cluster = Cluster::single().topic("orders", 1).start();
     let many = |count: usize| {
         (0..count).fold(Message::new("orders", "many"), |message, n| {
             message.property(format!("key-{n}"), n.to_string())
@@ -125,7 +117,6 @@ fn properties_are_accepted_up_to_their_count_and_size_limits() {
     let long =
         |bytes: usize| Message::new("orders", "long").property("key", "ä".repeat((bytes - 3) / 2));
     cluster.run(async |client| {
-        client.admin().create_topic(TopicSpec::new("orders").queues(1)).await.unwrap();
         let producer = client.producer("sender").build().await.unwrap();
         let fit = [many(PROPERTIES_MAX), long(PROPERTIES_BYTES_MAX)];
         let _stored = send_all(&producer, fit).await;
@@ -159,11 +150,9 @@ fn properties_are_accepted_up_to_their_count_and_size_limits() {
 
 #[test]
 fn a_message_keeps_its_fields_and_timestamps() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(dir.path(), &[]);
+    let cluster = Cluster::single().topic("orders", 1).start();
     let started = SystemTime::now() - Duration::from_millis(1);
     let (receipt, ended) = cluster.run(async |client| {
-        client.admin().create_topic(TopicSpec::new("orders").queues(1)).await.unwrap();
         let producer = client.producer("sender").build().await.unwrap();
         let message = Message::new("orders", "body").tag("paid").keys(["42", "43"]);
         let message = message.property("region", "eu").property("", "ü").flag(-7).group("user-7");
@@ -171,7 +160,7 @@ fn a_message_keeps_its_fields_and_timestamps() {
         let _plain = producer.send(Message::new("orders", "")).await.unwrap();
         (receipt, SystemTime::now())
     });
-    let cluster = cluster.kill_and_restart();
+    cluster.first_broker().kill_and_restart();
     cluster.run(async |client| {
         let records = &read_topic(&client, "orders").await[&0];
         let full = &records[0];
@@ -191,11 +180,9 @@ fn a_message_keeps_its_fields_and_timestamps() {
 
 #[test]
 fn long_bodies_are_stored_compressed_and_read_back_unchanged() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(dir.path(), &[]);
+    let cluster = Cluster::single().topic("orders", 1).start();
     let text = "a line that repeats itself, as logs and JSON do\n".repeat(10_000);
     cluster.run(async |client| {
-        client.admin().create_topic(TopicSpec::new("orders").queues(1)).await.unwrap();
         let compressing = client.producer("smaller").build().await.unwrap();
         let uncompressed = client.producer("plain").compression(Compression::None);
         let uncompressed = uncompressed.build().await.unwrap();
@@ -219,8 +206,7 @@ fn long_bodies_are_stored_compressed_and_read_back_unchanged() {
 
 #[test]
 fn a_body_that_claims_to_be_huge_is_skipped_and_reported() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(dir.path(), &[]);
+    let cluster = Cluster::single().start();
     let mut raw = RawProducer::new(&cluster);
     // The body claims a decompressed size of 4 GiB.
     let oversized = raw.record_with_stored_body(&u32::MAX.to_le_bytes(), FLAG_COMPRESSION_LZ4);
@@ -229,16 +215,10 @@ fn a_body_that_claims_to_be_huge_is_skipped_and_reported() {
     assert_eq!(raw.send(&valid).status, Status::Ok);
     cluster.run(async |client| {
         let (missed_tx, missed) = std::sync::mpsc::channel();
-        let consumer = client.pull_consumer("reader").from(ConsumeFrom::First);
-        let consumer = consumer.subscribe("raw", Filter::all());
+        let consumer = pull_from_first(&client, "reader", "raw");
         let consumer = consumer.on_missed(move |missed| missed_tx.send(missed.clone()).unwrap());
         let mut consumer = consumer.build().await.unwrap();
-        let records = loop {
-            let records = consumer.poll(WAIT_TIMEOUT).await.unwrap();
-            if !records.is_empty() {
-                break records;
-            }
-        };
+        let records = poll_all(&mut consumer, 1).await;
         assert_eq!((records[0].offset(), records[0].body().len()), (1, 10));
         let missed: Vec<_> =
             missed.try_iter().map(|missed| (missed.offsets, missed.cause)).collect();
@@ -249,10 +229,7 @@ fn a_body_that_claims_to_be_huge_is_skipped_and_reported() {
 
 #[test]
 fn message_ids_are_unique_and_sort_by_time() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(dir.path(), &[]);
-    cluster.run(async |client| {
-        client.admin().create_topic(TopicSpec::new("orders").queues(4)).await.unwrap();
+    with_cluster(Cluster::single().topic("orders", 4), async |_, client| {
         let mut ids: Vec<MessageId> = Vec::new();
         for name in ["one", "two", "three"] {
             let producer = client.producer(name).build().await.unwrap();
@@ -268,17 +245,12 @@ fn message_ids_are_unique_and_sort_by_time() {
         assert_eq!(ids.iter().collect::<BTreeSet<_>>().len(), ids.len());
         assert!(ids.iter().all(|id| id.to_string().parse::<MessageId>().unwrap() == *id));
     });
-    cluster.shut_down();
 }
 
 #[test]
 fn a_message_keeps_the_id_and_born_timestamp_set_by_its_sender() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(dir.path(), &[]);
-    cluster.run(async |client| {
-        for topic in ["orders", "copies"] {
-            client.admin().create_topic(TopicSpec::new(topic).queues(1)).await.unwrap();
-        }
+    let builder = Cluster::single().topic("orders", 1).topic("copies", 1);
+    with_cluster(builder, async |_, client| {
         let producer = client.producer("gateway").build().await.unwrap();
         let born = SystemTime::UNIX_EPOCH + Duration::from_millis(1_234_567_890_123);
         // Ids from another system, from RocketMQ (a UUID in another format), and a UUID in our
@@ -298,7 +270,7 @@ fn a_message_keeps_the_id_and_born_timestamp_set_by_its_sender() {
             }
         }
         for topic in ["orders", "copies"] {
-            let records = &read_topic(&client, topic).await[&0];
+            let records = &read_topic(client, topic).await[&0];
             let repeated = if topic == "orders" { 2 } else { 1 };
             let ids: Vec<String> = records.iter().map(|record| record.id()).collect();
             let sent = [foreign, rocketmq, ours].map(|id| vec![id; repeated]).concat();
@@ -306,20 +278,17 @@ fn a_message_keeps_the_id_and_born_timestamp_set_by_its_sender() {
             assert!(records.iter().all(|record| record.born_at() == born));
         }
     });
-    cluster.shut_down();
 }
 
 /// Looks up both kinds of id in sealed segments and in the active one, also after a crash and after
 /// a clean restart.
 #[test]
 fn unique_and_stored_ids_are_looked_up_in_sealed_segments_and_after_restarts() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(dir.path(), &["--tail-cache-bytes=64 KiB"]);
+    let cluster =
+        Cluster::single().broker_flags(&["--tail-cache-bytes=64 KiB"]).topic("orders", 2).start();
     let ids = cluster.run(async |client| {
-        client.admin().create_topic(TopicSpec::new("orders").queues(2)).await.unwrap();
-        let producer = client.producer("sender").build().await.unwrap();
         let messages = (0..3000u32).map(|n| Message::new("orders", format!("{n:04000}")));
-        let receipts = send_all(&producer, messages).await;
+        let receipts = send_messages(&client, messages).await;
         let records = read_topic(&client, "orders").await;
         let ids = [0, 1, 500, 1500, 2998, 2999].map(|n: usize| {
             let receipt = &receipts[n];
@@ -331,7 +300,7 @@ fn unique_and_stored_ids_are_looked_up_in_sealed_segments_and_after_restarts() {
         ids
     });
     eventually("indexes are there", || {
-        cluster.broker().metric("ringmq_segments_indexed_total") >= 6.0
+        cluster.first_broker().metric("ringmq_segments_indexed_total") >= 6.0
     });
     let check = async |client: ringmq::Client| {
         for (n, message_id, stored_id) in &ids {
@@ -346,9 +315,9 @@ fn unique_and_stored_ids_are_looked_up_in_sealed_segments_and_after_restarts() {
         }
     };
     cluster.run(check);
-    let cluster = cluster.kill_and_restart();
+    cluster.first_broker().kill_and_restart();
     cluster.run(check);
-    let cluster = cluster.stop_and_restart();
+    cluster.first_broker().stop_and_restart();
     cluster.run(check);
     cluster.shut_down();
 }

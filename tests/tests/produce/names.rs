@@ -1,6 +1,7 @@
 //! `docs/internals/guarantees.md`, "names": invalid names are rejected before they reach the disk.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
+use crate::consume::support::{accept_all, pull_from_first};
 use ringmq::{ErrorKind, Filter, Message, TopicSpec};
 use ringmq_schema::admin::{CreateGroup, CreateGroupArgs};
 use ringmq_schema::consume::{GroupHeartbeat, GroupHeartbeatArgs, MemberId};
@@ -8,7 +9,7 @@ use ringmq_schema::error::Status;
 use ringmq_schema::frame::ANY_SHARD;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement::shard_of_group;
-use ringmq_tests::test_cluster::TestCluster;
+use ringmq_test_kit::Cluster;
 use ringmq_tests::wire::{WireClient, WireResponse};
 use std::path::Path;
 use std::time::Duration;
@@ -65,9 +66,8 @@ fn any_file_contains(dir: &Path, needle: &[u8]) -> bool {
 
 #[test]
 fn invalid_names_are_rejected_by_client_and_broker_before_they_reach_disk() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(dir.path(), &[]);
-    let mut wire = WireClient::connect(cluster.broker().address(), ANY_SHARD).unwrap();
+    let cluster = Cluster::single().start();
+    let mut wire = WireClient::connect(cluster.first_broker().address(), ANY_SHARD).unwrap();
     let mut names = invalid_names();
     let name_of_length =
         |length: usize| format!("{INVALID_MARKER}{}", "x".repeat(length - INVALID_MARKER.len()));
@@ -95,7 +95,7 @@ fn invalid_names_are_rejected_by_client_and_broker_before_they_reach_disk() {
             let group = name;
             assert_invalid(client.admin().create_group(group).await.unwrap_err());
             let push = client.push_consumer(group).subscribe("orders", Filter::all());
-            assert_invalid(push.listen(|_| async { Ok::<(), String>(()) }).await.err().unwrap());
+            assert_invalid(push.listen(accept_all).await.err().unwrap());
             let pull = client.pull_consumer(group).subscribe("orders", Filter::all());
             assert_invalid(pull.build().await.err().unwrap());
             let topic = if *error_text == "120" { name_of_length(128) } else { name.clone() };
@@ -105,16 +105,15 @@ fn invalid_names_are_rejected_by_client_and_broker_before_they_reach_disk() {
         assert!(client.admin().topics("").await.unwrap().is_empty());
         assert!(client.admin().groups("").await.unwrap().is_empty());
     });
-    let data = cluster.options[0].data_dir.clone();
-    cluster.shut_down();
+    let data = cluster.first_broker().directory();
+    cluster.first_broker().stop();
     assert!(!any_file_contains(&data, INVALID_MARKER.as_bytes()));
 }
 
 #[test]
 fn reserved_names_are_rejected() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(dir.path(), &[]);
-    let mut wire = WireClient::connect(cluster.broker().address(), ANY_SHARD).unwrap();
+    let cluster = Cluster::single().start();
+    let mut wire = WireClient::connect(cluster.first_broker().address(), ANY_SHARD).unwrap();
     for name in ["%RETRY%unfit", "%DLQ%unfit", "RMQ_SYS_unfit"] {
         let error = wire.create_topic(name, 1).unwrap_err().to_string();
         assert!(error.contains("BadName") && error.contains("reserved"), "{error}");
@@ -123,43 +122,40 @@ fn reserved_names_are_rejected() {
             assert!(response.status == Status::BadName && text.contains("reserved"), "{text}");
         }
         cluster.run(async |client| {
-            let error = client.admin().create_topic(TopicSpec::new(name)).await.unwrap_err();
-            assert!(error.kind() == ErrorKind::Invalid, "{error}");
-            let error = client.admin().create_group(name).await.unwrap_err();
-            assert!(error.kind() == ErrorKind::Invalid, "{error}");
             let push = client.push_consumer(name).subscribe("orders", Filter::all());
-            let error = push.listen(|_| async { Ok::<(), String>(()) }).await.err().unwrap();
-            assert!(error.kind() == ErrorKind::Invalid, "{error}");
+            for error in [
+                client.admin().create_topic(TopicSpec::new(name)).await.unwrap_err(),
+                client.admin().create_group(name).await.unwrap_err(),
+                push.listen(accept_all).await.err().unwrap(),
+            ] {
+                assert_eq!(error.kind(), ErrorKind::Invalid, "{error}");
+            }
         });
     }
-    let data = cluster.options[0].data_dir.clone();
-    cluster.shut_down();
+    let data = cluster.first_broker().directory();
+    cluster.first_broker().stop();
     assert!(!any_file_contains(&data, INVALID_MARKER.as_bytes()));
 }
 
 #[test]
 fn the_longest_names_with_every_allowed_character_work() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(dir.path(), &[]);
+    let cluster = Cluster::single().start();
     let name_of_length =
         |length: usize| -> String { "%aZ9_-|".chars().cycle().take(length).collect() };
     let topic = name_of_length(127);
     let group = name_of_length(120);
-    let cluster = {
-        cluster.run(async |client| {
-            client.admin().create_topic(TopicSpec::new(&topic).queues(1)).await.unwrap();
-            client.admin().create_group(&group).await.unwrap();
-            let producer = client.producer("namer").build().await.unwrap();
-            let receipt = producer.send(Message::new(topic.as_str(), "x")).await.unwrap();
-            assert_eq!((&*receipt.queue.topic, receipt.offset), (topic.as_str(), 0));
-        });
-        cluster.kill_and_restart()
-    };
+    cluster.run(async |client| {
+        client.admin().create_topic(TopicSpec::new(&topic).queues(1)).await.unwrap();
+        client.admin().create_group(&group).await.unwrap();
+        let producer = client.producer("namer").build().await.unwrap();
+        let receipt = producer.send(Message::new(topic.as_str(), "x")).await.unwrap();
+        assert_eq!((&*receipt.queue.topic, receipt.offset), (topic.as_str(), 0));
+    });
+    cluster.first_broker().kill_and_restart();
     cluster.run(async |client| {
         assert_eq!(client.admin().topics("").await.unwrap(), [topic.as_str()]);
         assert_eq!(client.admin().groups("").await.unwrap(), [group.as_str()]);
-        let pull = client.pull_consumer(&group).from(ringmq::ConsumeFrom::First);
-        let mut pull = pull.subscribe(&topic, Filter::all()).build().await.unwrap();
+        let mut pull = pull_from_first(&client, &group, &topic).build().await.unwrap();
         let records = pull.poll(Duration::from_secs(30)).await.unwrap();
         assert_eq!(records.iter().map(ringmq::Record::topic).collect::<Vec<_>>(), [&topic]);
         pull.close(Duration::from_secs(10)).await.unwrap();

@@ -1,18 +1,16 @@
 //! `docs/internals/guarantees.md`, "modes" and "batch": the ways to send a message.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use ringmq::{Compression, ErrorKind, Message, TopicSpec};
-use ringmq_tests::test_cluster::{TestCluster, queue_bounds, read_topic};
-use ringmq_tests::wait::{WAIT_TIMEOUT, until};
+use crate::consume::support::{assert_error, with_cluster};
+use ringmq::{Compression, ErrorKind, Message};
+use ringmq_test_kit::messages::{queue_bounds, read_topic};
+use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, until};
 use std::sync::mpsc;
 use std::time::Duration;
 
 #[test]
 fn a_send_is_awaited_or_has_a_callback_or_is_oneway() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(dir.path(), &[]);
-    cluster.run(async |client| {
-        client.admin().create_topic(TopicSpec::new("orders").queues(1)).await.unwrap();
+    with_cluster(Cluster::single().topic("orders", 1), async |_, client| {
         let producer = client.producer("sender").build().await.unwrap();
         let receipt = producer.send(Message::new("orders", "0")).await.unwrap();
         assert_eq!(receipt.offset, 0);
@@ -31,27 +29,20 @@ fn a_send_is_awaited_or_has_a_callback_or_is_oneway() {
         assert!(calls.into_iter().eq((1..100).map(|number| (number, number))));
         producer.send_oneway(Message::new("orders", "100")).unwrap();
         until("it is stored", async || {
-            queue_bounds(&client, "orders").await.values().next().unwrap().1 >= 101
+            queue_bounds(client, "orders").await.values().next().unwrap().1 >= 101
         })
         .await;
-        let records = &read_topic(&client, "orders").await[&0];
+        let records = &read_topic(client, "orders").await[&0];
         let bodies = records.iter().map(|record| record.body().to_vec());
         assert!(bodies.eq((0..=100).map(|number: u64| number.to_string().into_bytes())));
     });
-    cluster.shut_down();
 }
 
 #[test]
 fn a_batch_has_one_topic_and_at_most_four_mebibytes() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut cluster = TestCluster::new(dir.path(), &[]);
     let flags = ["--segment-bytes=32 MiB", "--unit-bytes=1 MiB"];
-    cluster.options[0].flags = flags.map(str::to_owned).to_vec();
-    let cluster = cluster.stop_and_restart();
-    cluster.run(async |client| {
-        for topic in ["orders", "others"] {
-            client.admin().create_topic(TopicSpec::new(topic).queues(4)).await.unwrap();
-        }
+    let builder = Cluster::single().broker_flags(&flags).topic("orders", 4).topic("others", 4);
+    with_cluster(builder, async |_, client| {
         let producer = client.producer("sender").compression(Compression::None);
         let producer = producer.build().await.unwrap();
         let large_messages =
@@ -65,27 +56,24 @@ fn a_batch_has_one_topic_and_at_most_four_mebibytes() {
             [(large_messages(5).collect(), "at most 4259840"), (mixed.collect(), "same topic")]
         {
             let messages: Vec<Message> = messages;
-            let error = producer.send_batch(messages).await.unwrap_err();
-            assert_eq!(error.kind(), ErrorKind::Invalid, "{error}");
-            assert!(error.to_string().contains(reason), "{error}");
+            assert_error(producer.send_batch(messages).await, ErrorKind::Invalid, reason);
         }
-        let stored = read_topic(&client, "orders").await;
+        let stored = read_topic(client, "orders").await;
         assert_eq!(stored.values().map(Vec::len).sum::<usize>(), 4, "all or none");
     });
-    cluster.shut_down();
 }
 
 #[test]
 fn no_setting_makes_a_batch_larger_than_brokers_accept() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::from_brokers(dir.path(), &["broker-a"], &["--segment-bytes=16 MiB"]);
-    cluster.run(async |client| {
-        client.admin().create_topic(TopicSpec::new("t").queues(1)).await.unwrap();
+    let builder = Cluster::builder()
+        .broker("broker-a")
+        .broker_flags(&["--segment-bytes=16 MiB"])
+        .topic("t", 1);
+    with_cluster(builder, async |_, client| {
         let builder = client.producer("p").topic("t").timeout(WAIT_TIMEOUT).batch_bytes(usize::MAX);
         let builder = builder.linger(Duration::from_millis(500)).compression(Compression::None);
         let producer = builder.build().await.unwrap();
         let send = || producer.send(Message::new("t", vec![0; 2_000_000]));
         let _receipts = tokio::try_join!(send(), send(), send()).unwrap();
     });
-    cluster.shut_down();
 }

@@ -1,39 +1,23 @@
 //! `docs/internals/guarantees.md`, "Requests and replies".
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use ringmq::{
-    Client, ConsumeFrom, ErrorKind, Filter, GroupSpec, Message, PullConsumer, Record, TopicSpec,
-};
-use ringmq_tests::durability::restart_broker_when_unlocked;
-use ringmq_tests::runtime::TestRuntime;
-use ringmq_tests::server::WAIT_TIMEOUT;
-use ringmq_tests::test_cluster::TestCluster;
-use ringmq_tests::wait::{eventually, eventually_ok, until_ok};
-use std::time::{Duration, Instant};
+use crate::consume::support::{poll_all, with_cluster};
+use ringmq::{Client, ConsumeFrom, ErrorKind, Filter, GroupSpec, Message, PullConsumer, Record};
+use ringmq_test_kit::messages::create_topic;
+use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, eventually, eventually_ok, until_ok};
+use std::time::Duration;
 
 /// Creates the topic `prices`, and a pull consumer for it without a group.
 async fn request_consumer(client: &Client) -> PullConsumer {
-    client.admin().create_topic(TopicSpec::new("prices").queues(1)).await.unwrap();
+    create_topic(client, "prices", 1).await;
     let consumer = client.pull_consumer("").from(ConsumeFrom::First);
     consumer.assign_topic("prices", Filter::all()).build().await.unwrap()
 }
 
-async fn next_record(consumer: &mut PullConsumer) -> Record {
-    let started = Instant::now();
-    loop {
-        if let Some(record) = consumer.poll(Duration::from_secs(1)).await.unwrap().pop() {
-            return record;
-        }
-        assert!(started.elapsed() < WAIT_TIMEOUT, "no request comes");
-    }
-}
-
 #[test]
 fn each_request_gets_the_first_reply_to_it() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(dir.path(), &["--shards=2"]);
-    cluster.run(async |client| {
-        client.admin().create_topic(TopicSpec::new("prices").queues(4)).await.unwrap();
+    let builder = Cluster::single().broker_flags(&["--shards=2"]).topic("prices", 4);
+    with_cluster(builder, async |_, client| {
         let consumer = client.push_consumer("shop").subscribe("prices", Filter::all());
         let responder = |request: Record| async move {
             let price = format!("{} EUR", String::from_utf8_lossy(request.body()));
@@ -55,14 +39,12 @@ fn each_request_gets_the_first_reply_to_it() {
             other => Err(format!("{other} are, of 100")),
         });
     });
-    cluster.shut_down();
 }
 
 #[test]
 fn a_request_without_a_reply_times_out_and_the_late_reply_is_counted() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(dir.path(), &["--inbox-expiry=100ms", "--shards=1"]);
-    let dropped = || cluster.broker().metric("ringmq_replies_dropped_total") as u64;
+    let cluster = Cluster::single().broker_flags(&["--inbox-expiry=100ms", "--shards=1"]).start();
+    let dropped = || cluster.first_broker().metric("ringmq_replies_dropped_total") as u64;
     cluster.run(async |client| {
         let mut consumer = request_consumer(&client).await;
         let producer = client.producer("customer").build().await.unwrap();
@@ -72,7 +54,7 @@ fn a_request_without_a_reply_times_out_and_the_late_reply_is_counted() {
         let id = error.receipt().expect("it is stored").message_id.to_string();
         let text = error.to_string();
         assert!(text.contains("300ms") && text.contains(&id) && text.contains("prices"), "{text}");
-        let record = next_record(&mut consumer).await;
+        let record = poll_all(&mut consumer, 1).await.pop().unwrap();
         assert!(record.wants_reply());
         record.reply("late").await.unwrap();
         eventually("the client counts it", || client.dropped_replies() == 1);
@@ -82,7 +64,7 @@ fn a_request_without_a_reply_times_out_and_the_late_reply_is_counted() {
         let requester = other.producer("gone").build().await.unwrap();
         let _no_reply = requester.request(Message::new("prices", "?"), timeout).await.unwrap_err();
         other.shutdown(WAIT_TIMEOUT).await.unwrap();
-        let record = next_record(&mut consumer).await;
+        let record = poll_all(&mut consumer, 1).await.pop().unwrap();
         let error = until_ok("the inbox expires", async || {
             record.reply("nobody listens").await.err().ok_or("it takes replies")
         })
@@ -90,7 +72,7 @@ fn a_request_without_a_reply_times_out_and_the_late_reply_is_counted() {
         assert_eq!(error.kind(), ErrorKind::NotFound, "{error}");
         let plain = producer.send(Message::new("prices", "no request")).await;
         drop(plain.unwrap());
-        let record = next_record(&mut consumer).await;
+        let record = poll_all(&mut consumer, 1).await.pop().unwrap();
         assert!(!record.wants_reply());
         assert_eq!(record.reply("?").await.unwrap_err().kind(), ErrorKind::Invalid);
     });
@@ -100,41 +82,28 @@ fn a_request_without_a_reply_times_out_and_the_late_reply_is_counted() {
 
 #[test]
 fn a_reply_arrives_although_the_broker_crashes_after_the_request() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut cluster = TestCluster::from_brokers(dir.path(), &["broker-a"], &[]);
-    let runtime = TestRuntime::new();
-    runtime.block_on(async {
-        let client = cluster.client().await;
+    // The broker returns at another port.
+    let cluster = Cluster::builder().broker("broker-a").broker_flags(&["--port=0"]).start();
+    cluster.run(async |client| {
         let mut consumer = request_consumer(&client).await;
         let producer = client.producer("customer").build().await.unwrap();
         let pending_reply = tokio::spawn(async move {
             producer.request(Message::new("prices", "?"), WAIT_TIMEOUT).await
         });
-        let record = next_record(&mut consumer).await;
-        let broker = cluster.take_broker(0);
-        let options = cluster.options[0].clone();
-        let broker = tokio::task::spawn_blocking(move || {
-            broker.kill();
-            restart_broker_when_unlocked(&options)
-        });
-        let broker = broker.await.unwrap();
+        let record = poll_all(&mut consumer, 1).await.pop().unwrap();
+        cluster.first_broker().kill_and_restart();
         until_ok("the reply", async || {
             let replied = record.reply("12 EUR").await;
             replied.inspect_err(|error| assert!(error.is_retryable(), "{error}"))
         })
         .await;
         assert_eq!(pending_reply.await.unwrap().unwrap().body(), b"12 EUR");
-        client.shutdown(WAIT_TIMEOUT).await.unwrap();
-        broker.kill();
     });
 }
 
 #[test]
 fn a_redelivered_request_can_still_be_replied_to() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(dir.path(), &[]);
-    cluster.run(async |client| {
-        client.admin().create_topic(TopicSpec::new("prices").queues(1)).await.unwrap();
+    with_cluster(Cluster::single().topic("prices", 1), async |_, client| {
         let group = GroupSpec::new("shop").retry_pauses([Duration::from_millis(10)]);
         client.admin().create_group(group).await.unwrap();
         let consumer = client.push_consumer("shop").subscribe("prices", Filter::all());
@@ -149,5 +118,4 @@ fn a_redelivered_request_can_still_be_replied_to() {
         let reply = producer.request(Message::new("prices", "?"), WAIT_TIMEOUT).await.unwrap();
         assert_eq!(reply.body(), b"12 EUR");
     });
-    cluster.shut_down();
 }

@@ -1,32 +1,25 @@
 //! `docs/internals/guarantees.md`, "closing": shutdown of a client whose listeners send messages.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use ringmq::{ConsumeFrom, Filter, Message, TopicSpec};
-use ringmq_tests::server::WAIT_TIMEOUT;
-use ringmq_tests::test_cluster::{TestCluster, read_topic};
+use crate::consume::support::push_from_first;
+use ringmq::{ConsumeFrom, Filter, Message};
+use ringmq_test_kit::messages::{committed_total, read_topic, send_bodies};
+use ringmq_test_kit::{Cluster, WAIT_TIMEOUT};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Barrier;
 
 /// A cluster with one message in `requests`, and none in `results`.
-fn cluster_with_request() -> TestCluster {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(dir.path(), &[]).with_temp_dir(dir);
-    cluster.run(async |client| {
-        for topic in ["requests", "results"] {
-            client.admin().create_topic(TopicSpec::new(topic).queues(1)).await.unwrap();
-        }
-        let producer = client.producer("p").timeout(WAIT_TIMEOUT).build().await.unwrap();
-        let _stored = producer.send(Message::new("requests", "x")).await.unwrap();
-    });
+fn cluster_with_request() -> Cluster {
+    let cluster = Cluster::single().topic("requests", 1).topic("results", 1).start();
+    cluster.run(async |client| send_bodies(&client, "requests", ["x"]).await);
     cluster
 }
 
-fn assert_committed_with_results(cluster: TestCluster, count: usize) {
+fn assert_committed_with_results(cluster: Cluster, count: usize) {
     cluster.run(async |client| {
         assert_eq!(read_topic(&client, "results").await.values().flatten().count(), count);
-        let lag = client.admin().lag("g").await.unwrap();
-        assert_eq!(lag.iter().filter_map(|queue| queue.committed).sum::<u64>(), 1);
+        assert_eq!(committed_total(&client, "g").await, 1);
     });
     cluster.shut_down();
 }
@@ -38,8 +31,8 @@ fn a_running_listener_can_send_during_shutdown() {
         let producer = client.producer("p").timeout(WAIT_TIMEOUT).build().await.unwrap();
         let barrier = Arc::new(Barrier::new(2));
         let listener_barrier = Arc::clone(&barrier);
-        let consumer = client.push_consumer("g").subscribe("requests", Filter::all());
-        let consumer = consumer.from(ConsumeFrom::First).listen(move |_| {
+        let consumer = push_from_first(&client, "g", "requests");
+        let consumer = consumer.listen(move |_| {
             let producer = producer.clone();
             let barrier = Arc::clone(&listener_barrier);
             async move {

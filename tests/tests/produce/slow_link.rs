@@ -2,36 +2,26 @@
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq::{Client, Compression, Message, MessageType, TopicSpec};
-use ringmq_tests::proxy::{BrokerProxy, SimulatedLinkState, SimulatedNetworkLink};
-use ringmq_tests::server::{BrokerOptions, WAIT_TIMEOUT};
-use ringmq_tests::test_cluster::{TestCluster, queue_bounds, wait_for_topic};
-use ringmq_tests::wait::until;
+use ringmq_test_kit::link::{SimulatedLinkState, SimulatedNetworkLink};
+use ringmq_test_kit::messages::{create_topic, queue_bounds, wait_for_topic};
+use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, until};
 use std::sync::Arc;
 use std::time::Duration;
 
 /// Two brokers, which a client named `remote` reaches through this link.
-fn cluster_behind_link(link: &Arc<SimulatedNetworkLink>) -> TestCluster {
-    let dir = tempfile::tempdir().unwrap();
-    let mut cluster = TestCluster::without_brokers(dir.path(), &["names"]).with_temp_dir(dir);
-    for (index, name) in ["broker-a", "broker-b"].into_iter().enumerate() {
-        let proxy = BrokerProxy::without_target(cluster.runtime());
-        let advertise = format!("--advertise={}", proxy.address);
-        cluster
-            .add_broker(BrokerOptions { shards: 8, ..cluster.broker_options(name, &[&advertise]) });
-        proxy.set_target(Some(cluster.broker_at(index).address()));
-        proxy.attach_link("remote", link);
-    }
+fn cluster_behind_link(link: &Arc<SimulatedNetworkLink>) -> Cluster {
+    let builder = Cluster::builder().brokers(&["broker-a", "broker-b"]).proxies();
+    let cluster = builder.broker_flags(&["--shards=8"]).start();
+    cluster.brokers().for_each(|broker| broker.proxy().attach_link("remote", link));
     cluster
 }
 
 /// Sends over 10 Mbit/s for three times the default timeout. Each message must be stored once.
 fn assert_stored_once_over_slow_link(body_bytes: usize) {
-    let cluster = cluster_behind_link(&SimulatedNetworkLink::new(
-        Duration::from_millis(100),
-        Some(10_000_000),
-    ));
+    let link = SimulatedNetworkLink::new(Duration::from_millis(100), Some(10_000_000));
+    let cluster = cluster_behind_link(&link);
     cluster.run(async |local| {
-        local.admin().create_topic(TopicSpec::new("t").queues(8)).await.unwrap();
+        create_topic(&local, "t", 8).await;
         wait_for_topic(&local, "t").await;
         let remote = Client::builder(cluster.namesrv()).name("remote").connect().await.unwrap();
         let producer = remote.producer("p").compression(Compression::None).build().await.unwrap();

@@ -1,6 +1,7 @@
 //! `docs/internals/guarantees.md`, "topic", "queue", "write permission": a topic keeps its settings.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
+use crate::consume::support::{assert_error, with_cluster};
 use futures_util::future::join_all;
 use ringmq::{
     Client, ErrorKind, Filter, Flush, GroupSpec, Message, MessageType, Permission, Queue, TopicSpec,
@@ -8,10 +9,10 @@ use ringmq::{
 use ringmq_schema::error::Status;
 use ringmq_schema::placement::shard_of_queue;
 use ringmq_schema::produce;
-use ringmq_tests::test_cluster::{
-    TestCluster, queue_bounds, read_queues, read_topic, send_all, wait_for_brokers,
+use ringmq_test_kit::messages::{
+    body_number, queue_bounds, read_queues, read_topic, send_all, send_bodies, send_messages,
 };
-use ringmq_tests::wait::{until, until_ok};
+use ringmq_test_kit::{Cluster, SMALL_SEGMENTS, until, until_ok};
 use ringmq_tests::wire::{QueueTarget, WireClient, encode_records};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -23,12 +24,11 @@ fn numbered_messages(topic: &str, numbers: std::ops::Range<u64>) -> impl Iterato
 
 /// Numbers by queue, in the order in which they were consumed.
 async fn read_numbers(client: &Client, topic: &str) -> BTreeMap<u32, Vec<u64>> {
-    let number = |record: &ringmq::Record| std::str::from_utf8(record.body()).unwrap().parse();
     let read = read_topic(client, topic).await;
     let queue_numbers = |(queue, records): (u32, Vec<ringmq::Record>)| {
         let offsets: Vec<u64> = records.iter().map(ringmq::Record::offset).collect();
         assert_eq!(offsets, (0..offsets.len() as u64).collect::<Vec<_>>(), "queue {queue}");
-        (queue, records.iter().map(|record| number(record).unwrap()).collect())
+        (queue, records.iter().map(body_number).collect())
     };
     read.into_iter().map(queue_numbers).collect()
 }
@@ -39,8 +39,7 @@ fn all_numbers(numbers: &BTreeMap<u32, Vec<u64>>) -> BTreeSet<u64> {
 
 #[test]
 fn a_topic_keeps_its_settings_also_after_a_kill() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(dir.path(), &[]);
+    let cluster = Cluster::single().start();
     let types = [
         MessageType::Normal,
         MessageType::Fifo,
@@ -84,29 +83,25 @@ fn a_topic_keeps_its_settings_also_after_a_kill() {
         }
         check(client).await;
     });
-    let cluster = cluster.kill_and_restart();
+    cluster.first_broker().kill_and_restart();
     cluster.run(check);
     cluster.shut_down();
 }
 
 #[test]
 fn sending_does_not_create_an_unknown_topic_by_default() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(dir.path(), &[]);
-    cluster.run(async |client| {
+    with_cluster(Cluster::single(), async |_, client| {
         let producer = client.producer("sender").build().await.unwrap();
         let error = producer.send(Message::new("nowhere", "x")).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::NotFound, "{error}");
         assert!(client.admin().topics("").await.unwrap().is_empty());
     });
-    cluster.shut_down();
 }
 
 #[test]
 fn sending_creates_a_topic_if_auto_creation_is_enabled() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(dir.path(), &["--auto-create-topics=true"]);
-    cluster.run(async |client| {
+    let builder = Cluster::single().broker_flags(&["--auto-create-topics=true"]);
+    with_cluster(builder, async |cluster, client| {
         let limited = Client::builder(cluster.namesrv()).request_timeout(Duration::from_secs(2));
         let consumer = limited.connect().await.unwrap();
         let reading = consumer.pull_consumer("").assign_topic("new", Filter::all()).build().await;
@@ -117,7 +112,7 @@ fn sending_creates_a_topic_if_auto_creation_is_enabled() {
         let send = async |n: u32| {
             // Half of the senders share a client, and so a connection.
             let own_client = Client::connect(cluster.namesrv()).await.unwrap();
-            let client = if n.is_multiple_of(2) { &own_client } else { &client };
+            let client = if n.is_multiple_of(2) { &own_client } else { client };
             let producer = client.producer("sender").build().await.unwrap();
             producer.send(Message::new("new", n.to_string())).await.unwrap().offset
         };
@@ -126,7 +121,7 @@ fn sending_creates_a_topic_if_auto_creation_is_enabled() {
         assert_eq!(created.len(), 1);
         assert_eq!((created[0].read_queues, created[0].write_queues), (8, 8));
         assert_eq!(created[0].message_type, MessageType::Unspecified);
-        let stored: usize = read_topic(&client, "new").await.values().map(Vec::len).sum();
+        let stored: usize = read_topic(client, "new").await.values().map(Vec::len).sum();
         assert_eq!(stored, 8);
         let producer = client.producer("sender").build().await.unwrap();
         producer.send_oneway(Message::new("another", "x")).unwrap();
@@ -135,23 +130,23 @@ fn sending_creates_a_topic_if_auto_creation_is_enabled() {
         let error = producer.send(Message::new("%DLQ%nobody", "x")).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::NotFound, "{error}");
     });
-    cluster.shut_down();
 }
 
 #[test]
 fn sending_creates_no_topic_while_a_broker_is_offline() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(dir.path(), &["--auto-create-topics=true"]);
-    let other = cluster.broker_options("broker-b", &["--auto-create-topics=true"]).start();
+    let mut cluster = Cluster::builder().broker_flags(&["--auto-create-topics=true"]).start();
+    cluster.add_broker("broker-a", &SMALL_SEGMENTS);
+    cluster.add_broker("broker-b", &[]);
     cluster.run(async |client| {
-        wait_for_brokers(&client, 2).await;
-        other.kill();
+        cluster.broker("broker-b").kill();
         let admin = client.admin();
         until("it is offline", async || !admin.brokers_away().await.unwrap().is_empty()).await;
         let producer = client.producer("sender").build().await.unwrap();
-        let error = producer.send(Message::new("new", "x")).await.unwrap_err();
-        assert_eq!(error.kind(), ErrorKind::Unreachable, "{error}");
-        assert!(error.to_string().contains("broker-b"), "{error}");
+        assert_error(
+            producer.send(Message::new("new", "x")).await,
+            ErrorKind::Unreachable,
+            "broker-b",
+        );
         assert!(admin.topics("").await.unwrap().is_empty());
         admin.forget_broker("broker-b").await.unwrap();
         let _stored = producer.send(Message::new("new", "x")).await.unwrap();
@@ -161,9 +156,8 @@ fn sending_creates_no_topic_while_a_broker_is_offline() {
 
 #[test]
 fn a_running_producer_does_not_recreate_a_deleted_topic() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(dir.path(), &["--auto-create-topics=true"]);
-    cluster.run(async |client| {
+    let builder = Cluster::single().broker_flags(&["--auto-create-topics=true"]);
+    with_cluster(builder, async |cluster, client| {
         let producer = client.producer("sender").build().await.unwrap();
         let send = || producer.send(Message::new("orders", "x"));
         let _created = send().await.unwrap();
@@ -183,21 +177,18 @@ fn a_running_producer_does_not_recreate_a_deleted_topic() {
         assert_eq!(starting.queues("orders").await.unwrap().len(), 8, "it is a new topic");
         let _stored = send().await.unwrap();
     });
-    cluster.shut_down();
 }
 
 #[test]
 fn topic_permissions_are_enforced() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(dir.path(), &[]);
+    let cluster = Cluster::single().start();
     let spec = || TopicSpec::new("orders").queues(2);
     let id = cluster.run(async |client| {
         client.admin().create_topic(spec()).await.unwrap();
-        let producer = client.producer("sender").build().await.unwrap();
-        let _stored = send_all(&producer, numbered_messages("orders", 0..100)).await;
+        send_bodies(&client, "orders", 0..100).await;
         client.admin().describe_topic("orders").await.unwrap()[0].id
     });
-    let mut wire = WireClient::connect(cluster.broker().address(), 0).unwrap();
+    let mut wire = WireClient::connect(cluster.first_broker().address(), 0).unwrap();
     let target = QueueTarget { topic: id, queue: 0, shard: shard_of_queue(id, 0, wire.shards) };
     let mut statuses_with = |permission| {
         cluster.run(async |client| {
@@ -226,41 +217,36 @@ fn topic_permissions_are_enforced() {
 
 #[test]
 fn a_topic_shrinks_and_grows_and_loses_nothing() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(dir.path(), &[]);
+    let cluster = Cluster::single().start();
     let spec = |read, write| TopicSpec::new("orders").read_queues(read).write_queues(write);
-    let cluster = {
-        cluster.run(async |client| {
-            let admin = client.admin();
-            admin.create_topic(spec(6, 6)).await.unwrap();
-            let producer = client.producer("sender").build().await.unwrap();
-            // Queues are chosen explicitly, because the producer might use fewer batches than there
-            // are queues.
-            let queues = producer.queues("orders").await.unwrap();
-            let messages = numbered_messages("orders", 0..600).zip(queues.iter().cycle());
-            let _stored = send_all(&producer, messages.map(|(m, q)| m.queue(q.clone()))).await;
-            assert_eq!(read_numbers(&client, "orders").await.len(), 6);
-            // Fewer write queues, while all queues stay readable.
-            admin.alter_topic(spec(6, 2)).await.unwrap();
-            let producer = client.producer("sender").build().await.unwrap();
-            let receipts = send_all(&producer, numbered_messages("orders", 600..800)).await;
-            assert!(receipts.iter().all(|receipt| receipt.queue.id < 2));
-            assert_eq!(all_numbers(&read_numbers(&client, "orders").await), (0..800).collect());
-            // Read queues are lowered last.
-            let error = admin.alter_topic(spec(1, 2)).await.unwrap_err();
-            assert!(error.to_string().contains("lowered last"), "{error}");
-            admin.alter_topic(spec(2, 2)).await.unwrap();
-            assert_eq!(read_numbers(&client, "orders").await.len(), 2);
-        });
-        cluster.kill_and_restart()
-    };
+    cluster.run(async |client| {
+        let admin = client.admin();
+        admin.create_topic(spec(6, 6)).await.unwrap();
+        let producer = client.producer("sender").build().await.unwrap();
+        // Queues are chosen explicitly, because the producer might use fewer batches than there
+        // are queues.
+        let queues = producer.queues("orders").await.unwrap();
+        let messages = numbered_messages("orders", 0..600).zip(queues.iter().cycle());
+        let _stored = send_all(&producer, messages.map(|(m, q)| m.queue(q.clone()))).await;
+        assert_eq!(read_numbers(&client, "orders").await.len(), 6);
+        // Fewer write queues, while all queues stay readable.
+        admin.alter_topic(spec(6, 2)).await.unwrap();
+        let receipts = send_bodies(&client, "orders", 600..800).await;
+        assert!(receipts.iter().all(|receipt| receipt.queue.id < 2));
+        assert_eq!(all_numbers(&read_numbers(&client, "orders").await), (0..800).collect());
+        // Read queues are lowered last.
+        let error = admin.alter_topic(spec(1, 2)).await.unwrap_err();
+        assert!(error.to_string().contains("lowered last"), "{error}");
+        admin.alter_topic(spec(2, 2)).await.unwrap();
+        assert_eq!(read_numbers(&client, "orders").await.len(), 2);
+    });
+    cluster.first_broker().kill_and_restart();
     cluster.run(async |client| {
         assert_eq!(read_numbers(&client, "orders").await.len(), 2);
         client.admin().alter_topic(spec(6, 6)).await.unwrap();
         let before = read_numbers(&client, "orders").await;
         assert_eq!(all_numbers(&before), (0..800).collect(), "what was stored before is there");
-        let producer = client.producer("sender").build().await.unwrap();
-        let _stored = send_all(&producer, numbered_messages("orders", 800..1400)).await;
+        send_bodies(&client, "orders", 800..1400).await;
         let after = read_numbers(&client, "orders").await;
         assert_eq!(all_numbers(&after), (0..1400).collect());
         // Each queue continues after its last offset.
@@ -271,16 +257,14 @@ fn a_topic_shrinks_and_grows_and_loses_nothing() {
 
 #[test]
 fn a_queue_is_strictly_in_order_with_offsets_from_0_without_a_gap() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(dir.path(), &[]);
+    let cluster = Cluster::single().topic("orders", 4).start();
     let sent = 3000;
     let send = async |client: &Client, range: std::ops::Range<u64>| {
         let producer = client.producer("sender").build().await.unwrap();
         let queues = producer.queues("orders").await.unwrap();
-        let with_queue = |message: Message, n: u64| message.queue(queues[n as usize % 4].clone());
-        let messages = range.clone().zip(numbered_messages("orders", range));
-        let messages = messages.map(|(n, message)| (n, with_queue(message, n)));
-        let receipts = send_all(&producer, messages.map(|(_, message)| message)).await;
+        let message =
+            |n: u64| Message::new("orders", n.to_string()).queue(queues[n as usize % 4].clone());
+        let receipts = send_all(&producer, range.map(message)).await;
         let mut next: BTreeMap<u32, u64> = BTreeMap::new();
         for receipt in receipts {
             let before = next.insert(receipt.queue.id, receipt.offset + 1);
@@ -295,12 +279,11 @@ fn a_queue_is_strictly_in_order_with_offsets_from_0_without_a_gap() {
         }
     };
     cluster.run(async |client| {
-        client.admin().create_topic(TopicSpec::new("orders").queues(4)).await.unwrap();
         let ends = send(&client, 0..sent).await;
         assert_eq!(ends, (0..4).map(|queue| (queue, sent / 4)).collect());
         check(&client, sent).await;
     });
-    let cluster = cluster.kill_and_restart();
+    cluster.first_broker().kill_and_restart();
     cluster.run(async |client| {
         check(&client, sent).await;
         let ends = send(&client, sent..2 * sent).await;
@@ -312,8 +295,7 @@ fn a_queue_is_strictly_in_order_with_offsets_from_0_without_a_gap() {
 
 #[test]
 fn a_recreated_topic_has_no_messages_of_its_predecessor() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut cluster = TestCluster::new(dir.path(), &[]);
+    let cluster = Cluster::single().start();
     let mut ids = BTreeSet::new();
     for round in 0..4u64 {
         let id = cluster.run(async |client| {
@@ -321,9 +303,8 @@ fn a_recreated_topic_has_no_messages_of_its_predecessor() {
             admin.create_topic(TopicSpec::new("orders").queues(3)).await.unwrap();
             let id = admin.describe_topic("orders").await.unwrap()[0].id;
             assert!(queue_bounds(&client, "orders").await.values().all(|bounds| *bounds == (0, 0)));
-            let producer = client.producer("sender").build().await.unwrap();
             let range = round * 1000..round * 1000 + 300;
-            let receipts = send_all(&producer, numbered_messages("orders", range.clone())).await;
+            let receipts = send_bodies(&client, "orders", range.clone()).await;
             let firsts = receipts.iter().filter(|receipt| receipt.offset == 0).count();
             let queues: BTreeSet<u32> = receipts.iter().map(|receipt| receipt.queue.id).collect();
             assert_eq!(firsts, queues.len(), "each queue begins with 0");
@@ -333,30 +314,25 @@ fn a_recreated_topic_has_no_messages_of_its_predecessor() {
         assert!(ids.insert(id), "the number {id} was given before");
         // The topic is deleted before or after a crash or clean restart. The last one is kept.
         match round {
-            1 => cluster = cluster.kill_and_restart(),
-            2 => cluster = cluster.stop_and_restart(),
+            1 => cluster.first_broker().kill_and_restart(),
+            2 => cluster.first_broker().stop_and_restart(),
             _ => {}
         }
         if round < 3 {
             cluster.run(async |client| client.admin().delete_topic("orders").await.unwrap());
         }
         if round == 0 {
-            cluster = cluster.kill_and_restart();
+            cluster.first_broker().kill_and_restart();
         }
         // A deleted topic cannot be reached by its id.
-        let mut wire = WireClient::connect(cluster.broker().address(), 0).unwrap();
+        let mut wire = WireClient::connect(cluster.first_broker().address(), 0).unwrap();
         for old in ids.iter().filter(|old| round < 3 || **old != id) {
             let shard = shard_of_queue(*old, 0, wire.shards);
             let found = wire.fetch_queues(*old, shard, &[(0, 0)], 0).unwrap().remove(&0).unwrap();
             assert_eq!((found.status, found.bodies.len()), (Status::UnknownTopic, 0));
             let records = encode_records(*old, 0, &[b"x".to_vec()]);
-            wire.produce(
-                QueueTarget { topic: *old, queue: 0, shard },
-                &records,
-                1,
-                produce::Flush::Sync,
-            )
-            .unwrap();
+            let target = QueueTarget { topic: *old, queue: 0, shard };
+            wire.produce(target, &records, 1, produce::Flush::Sync).unwrap();
             assert_eq!(wire.receive().unwrap().status, Status::UnknownTopic);
         }
     }
@@ -371,16 +347,14 @@ fn a_recreated_topic_has_no_messages_of_its_predecessor() {
 /// avoid.
 #[test]
 fn a_broker_without_write_permission_is_avoided_and_stays_readable() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::from_brokers(dir.path(), &["broker-a", "broker-b"], &[]);
-    cluster.run(async |client| {
+    let builder = Cluster::builder().brokers(&["broker-a", "broker-b"]);
+    with_cluster(builder, async |_, client| {
         let admin = client.admin();
         let spec = || TopicSpec::new("orders").queues(2);
         admin.create_topic(spec()).await.unwrap();
-        let producer = client.producer("sender").build().await.unwrap();
         let count = async |n: u64| -> BTreeMap<String, u64> {
             let mut count = BTreeMap::new();
-            for receipt in send_all(&producer, numbered_messages("orders", n..n + 200)).await {
+            for receipt in send_messages(client, numbered_messages("orders", n..n + 200)).await {
                 *count.entry(receipt.broker().to_owned()).or_default() += 1;
             }
             count
@@ -403,28 +377,25 @@ fn a_broker_without_write_permission_is_avoided_and_stays_readable() {
             }
         }
         assert_eq!(sent_to_a, 0, "it is avoided");
-        let queues: Vec<(Queue, u64)> = queue_bounds(&client, "orders")
+        let queues: Vec<(Queue, u64)> = queue_bounds(client, "orders")
             .await
             .into_iter()
             .filter(|(queue, _)| &*queue.broker == "broker-a")
             .map(|(queue, (_, end))| (queue, end))
             .collect();
         let stored_on_a: u64 = queues.iter().map(|(_, end)| end).sum();
-        let read = read_queues(&client, queues).await;
+        let read = read_queues(client, queues).await;
         assert_eq!(read.values().map(Vec::len).sum::<usize>() as u64, stored_on_a);
         admin.alter_topic(spec().on_broker("broker-a")).await.unwrap();
         // A broker that responded slowly is avoided for seconds, whatever the route says.
         until("it is used again", async || count(10_000).await.contains_key("broker-a")).await;
     });
-    cluster.shut_down();
 }
 
 /// Matches RocketMQ's proxy: see the table at `MessageType`.
 #[test]
 fn a_topic_accepts_messages_of_its_type_only() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(dir.path(), &[]);
-    cluster.run(async |client| {
+    with_cluster(Cluster::single(), async |_, client| {
         let producer = client.producer("sender").build().await.unwrap();
         let hour = Duration::from_secs(3600);
         // The columns are messages that are plain, have a message group, are delayed, or both.
@@ -456,19 +427,16 @@ fn a_topic_accepts_messages_of_its_type_only() {
         }
         producer.close(Duration::from_secs(10)).await.unwrap();
     });
-    cluster.shut_down();
 }
 
 #[test]
 fn concurrent_creations_stay_within_the_limits() {
-    let dir = tempfile::tempdir().unwrap();
-    TestCluster::from_brokers(dir.path(), &["a"], &["--max-topics=3", "--max-groups=3"]).run(
-        async |client| {
-            let admin = client.admin();
-            let names = || (0..20).map(|number| format!("name-{number}"));
-            let topics = join_all(names().map(|it| admin.create_topic(TopicSpec::new(it)))).await;
-            let groups = join_all(names().map(|it| admin.create_group(GroupSpec::new(it)))).await;
-            assert_eq!((topics.iter().flatten().count(), groups.iter().flatten().count()), (3, 3));
-        },
-    );
+    let flags = ["--max-topics=3", "--max-groups=3"];
+    Cluster::builder().broker("a").broker_flags(&flags).start().run(async |client| {
+        let admin = client.admin();
+        let names = || (0..20).map(|number| format!("name-{number}"));
+        let topics = join_all(names().map(|it| admin.create_topic(TopicSpec::new(it)))).await;
+        let groups = join_all(names().map(|it| admin.create_group(GroupSpec::new(it)))).await;
+        assert_eq!((topics.iter().flatten().count(), groups.iter().flatten().count()), (3, 3));
+    });
 }

@@ -2,24 +2,20 @@
 //! never loses a message.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
+use crate::consume::support::{
+    poll_all, pop_from_first, pull_from_first, push_from_first, with_cluster,
+};
 use ringmq::{
-    Client, ConsumeFrom, ErrorKind, Filter, GroupSpec, Message, MessageTrace, Permission, Record,
-    TopicSpec, TraceResult,
+    Client, ErrorKind, GroupSpec, Message, MessageTrace, Permission, Record, TopicSpec, TraceResult,
 };
 use ringmq_schema::checksum::crc32;
-use ringmq_tests::server::WAIT_TIMEOUT;
-use ringmq_tests::test_cluster::{TestCluster, read_topic, wait_for_topic};
-use ringmq_tests::wait::until_ok;
+use ringmq_test_kit::messages::{read_topic, stored_bodies, wait_for_topic};
+use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, until_ok};
 use std::time::Duration;
 
 const TRACE_TOPIC: &str = "RMQ_SYS_TRACE_TOPIC";
 
-async fn create_topic(client: &Client, spec: TopicSpec, topic: &str) {
-    client.admin().create_topic(spec).await.unwrap();
-    wait_for_topic(client, topic).await;
-}
-
-async fn tracing_client(cluster: &TestCluster, sample_rate: f64) -> Client {
+async fn tracing_client(cluster: &Cluster, sample_rate: f64) -> Client {
     Client::builder(cluster.namesrv()).name("shop").trace(sample_rate).connect().await.unwrap()
 }
 
@@ -39,25 +35,18 @@ async fn wait_for_trace(
 
 #[test]
 fn a_trace_has_the_send_and_every_delivery() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(dir.path(), &[]);
-    cluster.run(async |client| {
-        create_topic(&client, TopicSpec::new("orders").queues(2), "orders").await;
-        let traced = tracing_client(&cluster, 1.0).await;
+    with_cluster(Cluster::single().topic("orders", 2), async |cluster, client| {
+        let traced = tracing_client(cluster, 1.0).await;
         let producer = traced.producer("orders-in").build().await.unwrap();
         let receipt = producer.send(Message::new("orders", "a book")).await.unwrap();
 
-        let billing = traced
-            .push_consumer("billing")
-            .subscribe("orders", Filter::all())
-            .from(ConsumeFrom::First)
-            .orderly_pause(Duration::from_millis(1));
+        let billing = push_from_first(&traced, "billing", "orders");
+        let billing = billing.orderly_pause(Duration::from_millis(1));
         let listener = |record: Record| async move {
             if record.delivery_attempt() == 1 { Err("no stock") } else { Ok(()) }
         };
         let _billing = billing.listen_orderly(listener).await.unwrap();
-        let shipping = traced.simple_consumer("shipping").subscribe("orders", Filter::all());
-        let shipping = shipping.from(ConsumeFrom::First).build().await.unwrap();
+        let shipping = pop_from_first(&traced, "shipping", "orders").build().await.unwrap();
         let received = shipping.receive(1, WAIT_TIMEOUT).await.unwrap().pop().unwrap();
         received.ack().await.unwrap();
 
@@ -67,7 +56,7 @@ fn a_trace_has_the_send_and_every_delivery() {
             let _ = producer.send(other).await.unwrap();
         }
 
-        let trace = wait_for_trace(&client, receipt.message_id, 4).await;
+        let trace = wait_for_trace(client, receipt.message_id, 4).await;
         assert_eq!(trace.reports.len(), 4, "{:?}", trace.reports);
         let sent = &trace.reports[0];
         assert_eq!(
@@ -87,40 +76,32 @@ fn a_trace_has_the_send_and_every_delivery() {
         assert_eq!(traced.dropped_trace_reports(), 0);
         traced.shutdown(WAIT_TIMEOUT).await.unwrap();
     });
-    cluster.shut_down();
 }
 
 #[test]
 fn each_delivery_outcome_has_its_trace_result() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(dir.path(), &[]);
-    cluster.run(async |client| {
-        create_topic(&client, TopicSpec::new("orders").queues(1), "orders").await;
+    with_cluster(Cluster::single().topic("orders", 1), async |cluster, client| {
         for (group, attempts) in [("slow", 16), ("broken", 1)] {
             // One attempt is enough here.
             let backoff = Duration::from_secs(3600);
             let spec = GroupSpec::new(group).max_attempts(attempts).retry_pauses([backoff]);
             client.admin().create_group(spec).await.unwrap();
         }
-        let traced = tracing_client(&cluster, 1.0).await;
+        let traced = tracing_client(cluster, 1.0).await;
         let producer = traced.producer("orders-in").build().await.unwrap();
         let receipt = producer.send(Message::new("orders", "a book")).await.unwrap();
 
-        let simple = traced.simple_consumer("simple").subscribe("orders", Filter::all());
-        let simple = simple.from(ConsumeFrom::First).build().await.unwrap();
+        let simple = pop_from_first(&traced, "simple", "orders").build().await.unwrap();
         let received = simple.receive(1, WAIT_TIMEOUT).await.unwrap().pop().unwrap();
         received.retry_after(Duration::ZERO).await.unwrap();
         drop(simple.receive(1, WAIT_TIMEOUT).await.unwrap().pop().unwrap());
 
-        let push = |group: &str| {
-            let push = traced.push_consumer(group).subscribe("orders", Filter::all());
-            push.from(ConsumeFrom::First)
-        };
+        let push = |group| push_from_first(&traced, group, "orders");
         let slow = push("slow").listener_timeout(Duration::from_millis(1));
         let _slow = slow.listen(|_| std::future::pending::<Result<(), &str>>()).await.unwrap();
         let _broken = push("broken").listen(|_| async { Err("broken") }).await.unwrap();
 
-        let trace = wait_for_trace(&client, receipt.message_id, 5).await;
+        let trace = wait_for_trace(client, receipt.message_id, 5).await;
         let result_of = |group: &str, attempt: u32| {
             let mut reports = trace.reports.iter();
             let found = reports.find(|r| r.name == group && r.attempt == attempt);
@@ -131,16 +112,12 @@ fn each_delivery_outcome_has_its_trace_result() {
         assert_eq!(result_of("slow", 1), Some(TraceResult::TimedOut));
         assert_eq!(result_of("broken", 1), Some(TraceResult::DeadLetter));
     });
-    cluster.shut_down();
 }
 
 #[test]
 fn producers_and_consumers_trace_the_same_messages() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(dir.path(), &[]);
-    cluster.run(async |client| {
-        create_topic(&client, TopicSpec::new("orders").queues(2), "orders").await;
-        let traced = tracing_client(&cluster, 0.25).await;
+    with_cluster(Cluster::single().topic("orders", 2), async |cluster, client| {
+        let traced = tracing_client(cluster, 0.25).await;
         let Err(error) = Client::builder(cluster.namesrv()).trace(1.5).connect().await else {
             panic!("a share is at most 1")
         };
@@ -148,12 +125,8 @@ fn producers_and_consumers_trace_the_same_messages() {
         let producer = traced.producer("orders-in").build().await.unwrap();
         let orders = (0..400).map(|n| Message::new("orders", n.to_string()));
         let receipts = producer.send_batch(orders).await.unwrap();
-        let audit = traced.pull_consumer("audit").subscribe("orders", Filter::all());
-        let mut audit = audit.from(ConsumeFrom::First).build().await.unwrap();
-        let mut remaining = 400;
-        while remaining > 0 {
-            remaining -= audit.poll(WAIT_TIMEOUT).await.unwrap().len();
-        }
+        let mut audit = pull_from_first(&traced, "audit", "orders").build().await.unwrap();
+        assert_eq!(poll_all(&mut audit, 400).await.len(), 400);
         // Shutdown flushes all trace reports.
         traced.shutdown(WAIT_TIMEOUT).await.unwrap();
         assert_eq!(traced.dropped_trace_reports(), 0);
@@ -167,7 +140,7 @@ fn producers_and_consumers_trace_the_same_messages() {
         until_ok("all reports come", async || {
             let mut sent = Vec::new();
             let mut delivered = Vec::new();
-            for report in read_topic(&client, TRACE_TOPIC).await.into_values().flatten() {
+            for report in read_topic(client, TRACE_TOPIC).await.into_values().flatten() {
                 let target =
                     if report.tag() == Some("stored") { &mut sent } else { &mut delivered };
                 target.push(report.keys()[0].to_owned());
@@ -181,22 +154,15 @@ fn producers_and_consumers_trace_the_same_messages() {
         })
         .await;
     });
-    cluster.shut_down();
 }
 
 #[test]
 fn rejected_trace_reports_lose_no_message() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(dir.path(), &[]);
-    cluster.run(async |client| {
-        create_topic(&client, TopicSpec::new("orders").queues(1), "orders").await;
-        create_topic(
-            &client,
-            TopicSpec::new(TRACE_TOPIC).permission(Permission::Read),
-            TRACE_TOPIC,
-        )
-        .await;
-        let traced = tracing_client(&cluster, 1.0).await;
+    with_cluster(Cluster::single().topic("orders", 1), async |cluster, client| {
+        let read_only = TopicSpec::new(TRACE_TOPIC).permission(Permission::Read);
+        client.admin().create_topic(read_only).await.unwrap();
+        wait_for_topic(client, TRACE_TOPIC).await;
+        let traced = tracing_client(cluster, 1.0).await;
         let producer = traced.producer("orders-in").build().await.unwrap();
         let mut deliveries = Vec::new();
         // More trace reports than the client buffers.
@@ -210,16 +176,13 @@ fn rejected_trace_reports_lose_no_message() {
         traced.shutdown(WAIT_TIMEOUT).await.unwrap();
         assert_eq!(traced.dropped_trace_reports(), 10_000);
 
-        let second_client = tracing_client(&cluster, 1.0).await;
+        let second_client = tracing_client(cluster, 1.0).await;
         let producer = second_client.producer("orders-in").build().await.unwrap();
         let _ = producer.send(Message::new("orders", "10000")).await.unwrap();
         // The dropped report is counted whether or not the shutdown times out.
         let _ = second_client.shutdown(Duration::ZERO).await;
         assert_eq!(second_client.dropped_trace_reports(), 1);
-        let stored = read_topic(&client, "orders").await.into_values().flatten();
-        let bodies: Vec<_> =
-            stored.map(|r| String::from_utf8(r.body().to_vec()).unwrap()).collect();
+        let bodies = stored_bodies(client, "orders").await;
         assert_eq!(bodies, (0..=10_000).map(|n| n.to_string()).collect::<Vec<_>>());
     });
-    cluster.shut_down();
 }

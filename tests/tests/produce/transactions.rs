@@ -2,34 +2,27 @@
 //! acknowledged commit is lost, and brokers check back on unresolved transactions.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
+use crate::consume::support::{poll_all, with_cluster};
 use ringmq::{
     Client, ConsumeFrom, ErrorKind, Filter, Message, MessageType, OpenTransaction, Producer, Queue,
-    Record, Resolution, TopicSpec,
+    Resolution, TopicSpec,
 };
-use ringmq_tests::server::WAIT_TIMEOUT;
-use ringmq_tests::test_cluster::{TestCluster, read_topic, wait_for_topic};
+use ringmq_test_kit::messages::{body_number, read_topic, stored_bodies};
+use ringmq_test_kit::{Cluster, ClusterBuilder, WAIT_TIMEOUT, eventually, until, until_ok};
 use ringmq_tests::transactions::{
     LocalOutcome, TransactionJournal, TransactionProducerProcess, local_outcome,
 };
-use ringmq_tests::wait::{eventually, until, until_ok};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-async fn create_topic(client: &Client, message_type: MessageType) {
-    let spec = TopicSpec::new("orders").queues(4).message_type(message_type);
-    client.admin().create_topic(spec).await.unwrap();
-    wait_for_topic(client, "orders").await;
+fn cluster_with_topic(message_type: MessageType) -> ClusterBuilder {
+    Cluster::single().topic_with(TopicSpec::new("orders").queues(4).message_type(message_type))
 }
 
 async fn transactional_producer(client: &Client, resolution: Resolution) -> Producer {
     let producer = client.producer("shop").transactional(move |_| async move { resolution });
     producer.build().await.unwrap()
-}
-
-async fn read_bodies(client: &Client) -> Vec<String> {
-    let all = read_topic(client, "orders").await.into_values().flatten();
-    all.map(|record| String::from_utf8(record.body().to_vec()).unwrap()).collect()
 }
 
 async fn open_transactions(client: &Client) -> Vec<OpenTransaction> {
@@ -38,18 +31,15 @@ async fn open_transactions(client: &Client) -> Vec<OpenTransaction> {
 
 #[test]
 fn a_message_is_delivered_only_after_its_commit() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(dir.path(), &[]);
-    cluster.run(async |client| {
-        create_topic(&client, MessageType::Transaction).await;
-        let producer = transactional_producer(&client, Resolution::Unknown).await;
+    with_cluster(cluster_with_topic(MessageType::Transaction), async |_, client| {
+        let producer = transactional_producer(client, Resolution::Unknown).await;
         let message = |body: &str| {
             Message::new("orders", body.to_owned()).tag("paid").key("42").property("region", "eu")
         };
         let paid = producer.begin(message("paid").group("customer 7")).await.unwrap();
         let failed = producer.begin(message("failed")).await.unwrap();
         let unresolved = producer.begin(message("waits")).await.unwrap();
-        assert_eq!(read_bodies(&client).await, [""; 0]);
+        assert_eq!(stored_bodies(client, "orders").await, [""; 0]);
 
         let receipt = paid.commit().await.unwrap();
         assert_eq!(receipt.offset(), Some(0));
@@ -62,14 +52,7 @@ fn a_message_is_delivered_only_after_its_commit() {
         let sql = Filter::sql("region = 'eu'");
         let consumer = client.pull_consumer("audit").subscribe("orders", sql);
         let mut consumer = consumer.from(ConsumeFrom::First).build().await.unwrap();
-        let started = Instant::now();
-        let records: Vec<Record> = loop {
-            let records = consumer.poll(Duration::from_millis(100)).await.unwrap();
-            if !records.is_empty() {
-                break records.into_iter().collect();
-            }
-            assert!(started.elapsed() < WAIT_TIMEOUT, "nothing came");
-        };
+        let records = poll_all(&mut consumer, 1).await;
         let [record] = &records[..] else { panic!("{records:?}") };
         assert_eq!(
             (record.body(), record.tag(), record.keys()),
@@ -79,7 +62,7 @@ fn a_message_is_delivered_only_after_its_commit() {
         assert_eq!(record.deliver_at(), None);
         consumer.close(WAIT_TIMEOUT).await.unwrap();
 
-        let listed = open_transactions(&client).await;
+        let listed = open_transactions(client).await;
         assert_eq!(listed.len(), 1);
         assert_eq!((&listed[0].id, &*listed[0].producer_group), (&unresolved.id(), "shop"));
         let (_, half) = client.admin().open_transaction(&unresolved.id()).await.unwrap();
@@ -94,47 +77,37 @@ fn a_message_is_delivered_only_after_its_commit() {
         let topics = client.admin().topic_figures(&brokers[0]).await.unwrap();
         assert_eq!(topics.iter().find(|stats| stats.topic == "orders").unwrap().pending, 3);
     });
-    cluster.shut_down();
 }
 
 #[test]
 fn transactions_need_a_producer_that_handles_check_backs() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(dir.path(), &[]);
-    cluster.run(async |client| {
-        create_topic(&client, MessageType::Normal).await;
+    with_cluster(cluster_with_topic(MessageType::Normal), async |_, client| {
         let plain = client.producer("shop").build().await.unwrap();
         let error = plain.begin(Message::new("orders", "x")).await.unwrap_err();
         assert!(error.to_string().contains("transactional"), "{error}");
-        let producer = transactional_producer(&client, Resolution::Unknown).await;
+        let producer = transactional_producer(client, Resolution::Unknown).await;
         let delayed = Message::new("orders", "x").deliver_after(Duration::from_secs(9));
         assert_eq!(producer.begin(delayed).await.unwrap_err().kind(), ErrorKind::Invalid);
         let error = producer.begin(Message::new("orders", "x")).await.unwrap_err();
         assert!(error.to_string().contains("orders does not accept transactional"), "{error}");
     });
-    cluster.shut_down();
 }
 
 #[test]
 fn check_backs_reach_any_producer_of_the_group_and_an_operator_resolves_the_rest() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(
-        dir.path(),
-        &[
-            "--transaction-timeout=100ms",
-            "--transaction-check-interval=100ms",
-            "--max-transaction-checks=3",
-        ],
-    );
-    cluster.run(async |client| {
-        create_topic(&client, MessageType::Unspecified).await;
-        let first = transactional_producer(&client, Resolution::Unknown).await;
+    let builder = cluster_with_topic(MessageType::Unspecified).broker_flags(&[
+        "--transaction-timeout=100ms",
+        "--transaction-check-interval=100ms",
+        "--max-transaction-checks=3",
+    ]);
+    with_cluster(builder, async |cluster, client| {
+        let first = transactional_producer(client, Resolution::Unknown).await;
         // This transaction gets no check-back during the test.
         let later = Message::new("orders", "later").check_after(Duration::from_secs(3_600));
         let later = first.begin(later).await.unwrap();
         let given_up = first.begin(Message::new("orders", "given up")).await.unwrap();
         until("it is given up", async || {
-            open_transactions(&client).await.iter().any(|one| one.is_given_up)
+            open_transactions(client).await.iter().any(|one| one.is_given_up)
         })
         .await;
         let _never_resolved = first.begin(Message::new("orders", "left behind")).await.unwrap();
@@ -144,55 +117,56 @@ fn check_backs_reach_any_producer_of_the_group_and_an_operator_resolves_the_rest
         // Another process of the group, with a connection of its own.
         let other = Client::connect(cluster.namesrv()).await.unwrap();
         let _second = transactional_producer(&other, Resolution::Commit).await;
-        until("another producer is asked", async || read_bodies(&client).await == ["left behind"])
-            .await;
+        until("another producer is asked", async || {
+            stored_bodies(client, "orders").await == ["left behind"]
+        })
+        .await;
         let admin = client.admin();
-        let dead_letters = read_topic(&client, "RMQ_SYS_TRANS_CHECK_MAX_TIME_TOPIC").await;
+        let dead_letters = read_topic(client, "RMQ_SYS_TRANS_CHECK_MAX_TIME_TOPIC").await;
         assert_eq!(dead_letters.into_values().flatten().count(), 1);
-        let ids: Vec<_> = open_transactions(&client).await.into_iter().map(|one| one.id).collect();
+        let ids: Vec<_> = open_transactions(client).await.into_iter().map(|one| one.id).collect();
         assert_eq!(ids, [later.id(), given_up.id()]);
         admin.commit_transaction(&given_up.id()).await.unwrap();
         admin.rollback_transaction(&later.id()).await.unwrap();
         assert_eq!(later.commit().await.unwrap_err().kind(), ErrorKind::Exists);
-        assert_eq!(read_bodies(&client).await.len(), 2);
-        assert!(open_transactions(&client).await.is_empty());
+        assert_eq!(stored_bodies(client, "orders").await.len(), 2);
+        assert!(open_transactions(client).await.is_empty());
         other.shutdown(WAIT_TIMEOUT).await.unwrap();
     });
-    cluster.shut_down();
 }
 
 /// promise: prefix, ack-is-durable
 #[test]
 fn killing_brokers_and_producers_changes_no_transaction_outcome() {
     let kills = ringmq_tests::rounds("RINGMQ_TRANSACTION_KILLS", 25, 500);
-    let dir = tempfile::tempdir().unwrap();
     let flags = [
         "--transaction-timeout=500ms",
         "--transaction-check-interval=500ms",
         "--max-transaction-checks=1000",
+        // Producers must find the broker at another port after each kill.
+        "--port=0",
     ];
-    let mut cluster = TestCluster::new(dir.path(), &flags);
-    cluster.run(async |client| create_topic(&client, MessageType::Transaction).await);
+    let cluster = cluster_with_topic(MessageType::Transaction).broker_flags(&flags).start();
     let acknowledged: Arc<Mutex<TransactionJournal>> = Arc::default();
     let count = || acknowledged.lock().unwrap().count();
-    let start = |cluster: &TestCluster, first, tasks| {
-        TransactionProducerProcess::start(&cluster.namesrv(), first, tasks, &acknowledged)
+    let start = |first, tasks| {
+        TransactionProducerProcess::start(cluster.namesrv(), first, tasks, &acknowledged)
     };
-    let mut producer = start(&cluster, 0, 8);
+    let mut producer = start(0, 8);
     for kill in 0..kills {
         let target_count = count() + (kill as usize * 37) % 300 + 1;
         eventually("transactions go on", || count() >= target_count);
         // Two consecutive kills sometimes hit the same transaction.
         if kill % 3 != 0 {
-            cluster = cluster.kill_and_restart();
+            cluster.first_broker().kill_and_restart();
         }
         if kill % 3 != 1 {
             drop(producer);
-            producer = start(&cluster, (kill + 1) * 1_000_000, 8);
+            producer = start((kill + 1) * 1_000_000, 8);
         }
     }
     drop(producer);
-    let producer = start(&cluster, 0, 0);
+    let producer = start(0, 0);
     cluster.run(async |client| {
         until_ok("all transactions end", async || {
             let open = open_transactions(&client).await;
@@ -201,7 +175,7 @@ fn killing_brokers_and_producers_changes_no_transaction_outcome() {
         .await;
         let mut found: BTreeMap<u64, Vec<_>> = BTreeMap::new();
         for record in read_topic(&client, "orders").await.into_values().flatten() {
-            let number: u64 = std::str::from_utf8(record.body()).unwrap().parse().unwrap();
+            let number = body_number(&record);
             assert_eq!(local_outcome(number), LocalOutcome::Succeeds, "{number} was rolled back");
             found.entry(number).or_default().push(record.message_id());
         }

@@ -1,31 +1,27 @@
 //! Queue assignment: which member owns which queue, and how often a queue moves.
 
-use super::{CLOSE_TIMEOUT, DeliveryLog, create_test_topic, start_recording_member};
+use super::start_recording_member;
+use crate::consume::support::{CLOSE_TIMEOUT, DeliveryLog, accept_all, with_cluster};
 use ringmq::{Client, Filter};
-use ringmq_tests::runtime::TestRuntime;
-use ringmq_tests::test_cluster::TestCluster;
-use ringmq_tests::wait::until;
-use std::convert::Infallible;
+use ringmq_test_kit::{Cluster, until, until_ok};
+use ringmq_tests::member::ConsumerProcess;
 use std::time::{Duration, Instant};
 
 #[test]
 fn two_hundred_members_settle_and_few_queues_move() {
-    let directory = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(directory.path(), &[]);
-    cluster.run(async |client| {
-        for name in ["orders", "refunds"] {
-            create_test_topic(&client, name, 150).await;
-        }
+    let builder = Cluster::single().topic("orders", 150).topic("refunds", 150);
+    with_cluster(builder, async |_, client| {
         let joining = (0..200).map(|_| {
             let builder = client.push_consumer("billing").subscribe("orders", Filter::all());
-            builder.subscribe("refunds", Filter::all()).listen(|_| async { Ok::<(), Infallible>(()) })
+            builder.subscribe("refunds", Filter::all()).listen(accept_all)
         });
         let started = Instant::now();
         let members = futures_util::future::try_join_all(joining).await.unwrap();
         let joined = started.elapsed();
         let counts = || members.iter().map(|m| m.queues().len()).collect::<Vec<_>>();
         until("everybody has one queue or two", async || {
-            counts().iter().all(|count| (1..=2).contains(count)) && counts().iter().sum::<usize>() == 300
+            counts().iter().all(|count| (1..=2).contains(count))
+                && counts().iter().sum::<usize>() == 300
         })
         .await;
         let settled = started.elapsed();
@@ -41,15 +37,13 @@ fn two_hundred_members_settle_and_few_queues_move() {
             member.close(CLOSE_TIMEOUT).await.unwrap();
         }
     });
-    cluster.shut_down();
 }
 
 #[test]
 fn queues_stay_with_a_member_that_reconnects_and_move_from_one_that_leaves_or_crashes() {
-    let directory = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(directory.path(), &[]);
+    // The broker returns at another port.
+    let cluster = Cluster::single().broker_flags(&["--port=0"]).topic("orders", 4).start();
     cluster.run(async |client| {
-        create_test_topic(&client, "orders", 4).await;
         let seen = DeliveryLog::default();
         let first = start_recording_member(&client, "billing", "orders", &seen).await;
         until("it has all", async || first.queues().len() == 4).await;
@@ -69,16 +63,10 @@ fn queues_stay_with_a_member_that_reconnects_and_move_from_one_that_leaves_or_cr
 
         // A killed process does not leave its group, but its connection closes. It keeps its queues
         // for a moment, in case it reconnects.
-        let mut child =
-            std::process::Command::new(ringmq_tests::server::example("ringmq-test-consumer"))
-                .args([&cluster.namesrv(), "billing", "orders", "concurrent", "0"])
-                .stdin(std::process::Stdio::piped())
-                .stdout(std::process::Stdio::null())
-                .spawn()
-                .unwrap();
+        let mut member =
+            ConsumerProcess::start(&[cluster.namesrv(), "billing", "orders", "concurrent", "0"]);
         until("they share", async || shares()).await;
-        child.kill().unwrap();
-        child.wait().unwrap();
+        member.kill();
         let started = Instant::now();
         until("the first has all again", async || first.queues().len() == 4).await;
         let died = started.elapsed();
@@ -101,24 +89,18 @@ fn queues_stay_with_a_member_that_reconnects_and_move_from_one_that_leaves_or_cr
         all.sort();
         all
     };
-    let runtime = TestRuntime::new();
-    let client = runtime.block_on(Client::connect(cluster.namesrv())).unwrap();
-    let seen = DeliveryLog::default();
-    let consumer = runtime.block_on(start_recording_member(&client, "billing", "orders", &seen));
-    let before = runtime.block_on(async {
+    cluster.run(async |client| {
+        let seen = DeliveryLog::default();
+        let consumer = start_recording_member(&client, "billing", "orders", &seen).await;
         until("it has all", async || consumer.queues().len() == 4).await;
-        generations(&client).await
-    });
-    let cluster = cluster.kill_corrupt_and_restart(|| {});
-    runtime.block_on(async {
-        let mut after = Vec::new();
-        until("it is back", async || {
-            after = generations(&client).await;
-            after.len() == 4
+        let before = generations(&client).await;
+        cluster.first_broker().kill_and_restart();
+        let after = until_ok("it is back", async || {
+            let after = generations(&client).await;
+            if after.len() == 4 { Ok(after) } else { Err(format!("{after:?}")) }
         })
         .await;
         assert_eq!(after, before);
-        client.shutdown(CLOSE_TIMEOUT).await.unwrap();
     });
     cluster.shut_down();
 }

@@ -1,13 +1,13 @@
 //! Batch listeners, and the memory budget that limits batches, polls and prefetching.
 
-use super::leases::{create_filled_topic, push_builder, with_cluster};
-use super::{
-    CLOSE_TIMEOUT, committed_total, create_test_topic, let_time_pass, numbered_bodies, poll_all,
-};
+use super::leases::{create_filled_topic, push_builder};
+use super::{let_time_pass, numbered_bodies};
+use crate::consume::support::{CLOSE_TIMEOUT, poll_all, with_cluster};
 use ringmq::{Client, Compression, ConsumeFrom, Filter, GroupSpec, Message, Record};
-use ringmq_tests::test_cluster::{TestCluster, queue_bounds, send_all};
-use ringmq_tests::wait::{WAIT_TIMEOUT, until};
+use ringmq_test_kit::messages::{committed_total, queue_bounds, send_all, wait_for_topic};
+use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, until};
 use std::collections::{BTreeMap, BTreeSet};
+use std::future::ready;
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
@@ -15,8 +15,7 @@ const MIB: usize = 1 << 20;
 
 #[test]
 fn a_failed_batch_is_retried_one_message_at_a_time() {
-    let directory = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(directory.path(), &[]);
+    let cluster = Cluster::single().start();
     cluster.run(async |client| create_filled_topic(&client, 2, 40).await);
     let client = ringmq::blocking::Client::connect(cluster.namesrv()).unwrap();
     for group in ["orderly", "concurrent"] {
@@ -51,7 +50,7 @@ fn a_failed_batch_is_retried_one_message_at_a_time() {
         assert_eq!((largest, BTreeSet::from_iter(finished).len()), (size, 80));
         cluster.run(async |client| {
             let topic = format!("%DLQ%{group}");
-            ringmq_tests::test_cluster::wait_for_topic(&client, &topic).await;
+            wait_for_topic(&client, &topic).await;
             assert_eq!(queue_bounds(&client, &topic).await.values().map(|it| it.1).sum::<u64>(), 2);
         });
     }
@@ -68,8 +67,7 @@ struct OrderlyBatchJournal {
 
 #[test]
 fn orderly_batches_keep_each_message_group_in_order_through_failures() {
-    with_cluster(async |_, client| {
-        create_test_topic(client, "t", 1).await;
+    with_cluster(Cluster::single().topic("t", 1), async |_, client| {
         let producer = client.producer("p").timeout(WAIT_TIMEOUT).build().await.unwrap();
         let message = |n: u32| Message::new("t", "").group((n * n / 7 % 23).to_string());
         send_all(&producer, (0..600).map(message)).await;
@@ -121,15 +119,14 @@ async fn send_large(client: &Client, compression: Compression, bytes: usize) {
 
 #[test]
 fn polls_and_batches_count_bodies_as_decompressed() {
-    with_cluster(async |_, client| {
-        create_test_topic(client, "t", 1).await;
+    with_cluster(Cluster::single().topic("t", 1), async |_, client| {
         send_large(client, Compression::Lz4, MIB).await;
         send_large(client, Compression::Zstd, MIB).await;
         let builder = client.pull_consumer("").assign_topic("t", Filter::all());
         let builder = builder.from(ConsumeFrom::First).memory_budget(4 * MIB);
         let mut pull = builder.build().await.unwrap();
         let (report, mut reports) = tokio::sync::mpsc::unbounded_channel();
-        let listener = move |batch: Vec<Record>| std::future::ready(report.send(batch.len()));
+        let listener = move |batch: Vec<Record>| ready(report.send(batch.len()));
         let builder = push_builder(client).memory_budget(6 * MIB).concurrency(3);
         let _push = builder.listen_batch(listener).await.unwrap();
         for _ in 0..6 {
@@ -141,13 +138,12 @@ fn polls_and_batches_count_bodies_as_decompressed() {
 
 #[test]
 fn all_queues_share_one_budget_and_paused_ones_starve_no_other() {
-    with_cluster(async |cluster, client| {
-        create_test_topic(client, "t", 4).await;
+    with_cluster(Cluster::single().topic("t", 4), async |cluster, client| {
         send_large(client, Compression::None, MIB - 1024).await;
         let builder = client.pull_consumer("").assign_topic("t", Filter::all());
         let builder = builder.from(ConsumeFrom::First).memory_budget(2 * MIB);
         let mut consumer = builder.build().await.unwrap();
-        let fetched = || cluster.broker().metric("rocketmq_messages_out_total");
+        let fetched = || cluster.first_broker().metric("rocketmq_messages_out_total");
         until("the budget is used", async || fetched() >= 2.0).await;
         let_time_pass(Duration::from_secs(2)).await;
         assert!(fetched() <= 6.0, "{} MiB were fetched", fetched());

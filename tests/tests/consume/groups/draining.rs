@@ -1,15 +1,13 @@
 //! What close, shutdown and drop wait for, and what is committed then.
 
-use super::leases::{create_filled_topic, push_builder, with_cluster};
-use super::{
-    CLOSE_TIMEOUT, DeliveryLog, committed_total, create_test_topic, let_time_pass, numbered_bodies,
-    poll_all, start_polling_member,
+use super::leases::{create_filled_topic, push_builder};
+use super::{let_time_pass, numbered_bodies, start_polling_member};
+use crate::consume::support::{
+    CLOSE_TIMEOUT, DeliveryLog, poll_all, pop_from_first, pull_from_first, with_cluster,
 };
-use ringmq::{
-    Client, ConsumeFrom, ErrorKind, Filter, Message, PullConsumer, PushConsumer, Record, SeekTo,
-};
-use ringmq_tests::test_cluster::{TestCluster, send_all};
-use ringmq_tests::wait::{WAIT_TIMEOUT, eventually, until};
+use ringmq::{Client, ConsumeFrom, ErrorKind, Filter, Message, PullConsumer, PushConsumer, SeekTo};
+use ringmq_test_kit::messages::{committed_total, create_topic, send_all};
+use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, eventually, until};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,29 +22,27 @@ async fn start_with_blocked_message_group(
     count: u32,
     gate: &Arc<Semaphore>,
 ) -> PushConsumer {
-    create_test_topic(client, "t", 1).await;
+    create_topic(client, "t", 1).await;
     let producer = client.producer("p").timeout(WAIT_TIMEOUT).build().await.unwrap();
     for (group, count) in [("slow", count), ("fast", 10), ("slow", 5)] {
         let messages = numbered_bodies(0..count).map(|body| Message::new("t", body).group(group));
         send_all(&producer, messages).await;
     }
     let seen = DeliveryLog::default();
-    let sink = seen.clone();
     let gate = Arc::clone(gate);
-    let consumer = push_builder(client).listen_orderly(move |record| {
-        sink.add(&record);
+    let listener = seen.logging(move |record| {
         let gate = Arc::clone(&gate);
         let permits = u32::from(record.group() == Some("slow"));
         async move { gate.acquire_many(permits).await.map(drop) }
     });
-    let consumer = consumer.await.unwrap();
-    until("the fast message group is consumed", async || seen.all().len() == 11).await;
+    let consumer = push_builder(client).listen_orderly(listener).await.unwrap();
+    until("the fast message group is consumed", async || seen.count() == 11).await;
     consumer
 }
 
 #[test]
 fn closing_lets_slow_message_groups_catch_up_so_that_nothing_is_repeated() {
-    with_cluster(async |_, client| {
+    with_cluster(Cluster::single(), async |_, client| {
         let gate = Arc::new(Semaphore::new(0));
         let consumer = start_with_blocked_message_group(client, 20, &gate).await;
         let opening = async {
@@ -60,8 +56,8 @@ fn closing_lets_slow_message_groups_catch_up_so_that_nothing_is_repeated() {
 
 #[test]
 fn a_stuck_message_group_blocks_no_other_and_fails_the_close() {
-    with_cluster(async |cluster, _| {
-        let client = cluster.client().await;
+    with_cluster(Cluster::single(), async |cluster, _| {
+        let client = cluster.new_client().await;
         let consumer =
             start_with_blocked_message_group(&client, 2500, &Arc::new(Semaphore::new(0))).await;
         assert_eq!(consumer.close(SHORT_WAIT).await.unwrap_err().kind(), ErrorKind::Timeout);
@@ -70,15 +66,15 @@ fn a_stuck_message_group_blocks_no_other_and_fails_the_close() {
 }
 
 async fn auto_commit_consumer(client: &Client) -> PullConsumer {
-    let builder = client.pull_consumer("g").subscribe("t", Filter::all());
-    builder.from(ConsumeFrom::First).max_records(1).auto_commit(WAIT_TIMEOUT).build().await.unwrap()
+    let builder = pull_from_first(client, "g", "t").max_records(1);
+    builder.auto_commit(WAIT_TIMEOUT).build().await.unwrap()
 }
 
 #[test]
 fn a_shutdown_by_the_polling_task_reports_the_last_poll_and_commits_the_earlier_ones() {
-    with_cluster(async |cluster, observer| {
+    with_cluster(Cluster::single(), async |cluster, observer| {
         create_filled_topic(observer, 1, 5).await;
-        let client = cluster.client().await;
+        let client = cluster.new_client().await;
         let mut consumer = auto_commit_consumer(&client).await;
         poll_all(&mut consumer, 5).await;
         let error = client.shutdown(WAIT_TIMEOUT).await.unwrap_err();
@@ -90,9 +86,9 @@ fn a_shutdown_by_the_polling_task_reports_the_last_poll_and_commits_the_earlier_
 
 #[test]
 fn a_shutdown_by_another_task_waits_for_the_next_poll() {
-    with_cluster(async |cluster, observer| {
+    with_cluster(Cluster::single(), async |cluster, observer| {
         create_filled_topic(observer, 1, 5).await;
-        let client = cluster.client().await;
+        let client = cluster.new_client().await;
         let mut consumer = auto_commit_consumer(&client).await;
         poll_all(&mut consumer, 5).await;
         let shutdown = tokio::spawn(async move { client.shutdown(Duration::MAX).await });
@@ -106,8 +102,8 @@ fn a_shutdown_by_another_task_waits_for_the_next_poll() {
 
 #[test]
 fn the_timeout_of_a_shutdown_applies_to_a_consumer_that_was_just_dropped() {
-    with_cluster(async |cluster, observer| {
-        let client = cluster.client().await;
+    with_cluster(Cluster::single(), async |cluster, observer| {
+        let client = cluster.new_client().await;
         let gate = Arc::new(Semaphore::new(0));
         drop(start_with_blocked_message_group(&client, 1, &gate).await);
         let opening = async {
@@ -122,11 +118,11 @@ fn the_timeout_of_a_shutdown_applies_to_a_consumer_that_was_just_dropped() {
 
 #[test]
 fn a_shutdown_completes_the_last_asynchronous_commit_or_fails() {
-    with_cluster(async |cluster, observer| {
+    with_cluster(Cluster::single(), async |cluster, observer| {
         let queue = &create_filled_topic(observer, 1, 5).await[0];
         // The broker rejects an offset beyond the end of the queue.
         for (offset, is_valid) in [(3, true), (99, false)] {
-            let client = cluster.client().await;
+            let client = cluster.new_client().await;
             let mut consumer = start_polling_member(&client, "g", "t").await;
             consumer.pause(queue);
             consumer.seek(queue, SeekTo::Offset(offset)).await.unwrap();
@@ -143,12 +139,11 @@ fn a_shutdown_completes_the_last_asynchronous_commit_or_fails() {
 
 #[test]
 fn a_shutdown_waits_for_received_messages() {
-    with_cluster(async |cluster, observer| {
+    with_cluster(Cluster::single(), async |cluster, observer| {
         create_filled_topic(observer, 1, 2).await;
         for timeout in [WAIT_TIMEOUT, SHORT_WAIT] {
-            let client = cluster.client().await;
-            let builder = client.simple_consumer("g").subscribe("t", Filter::all());
-            let builder = builder.from(ConsumeFrom::First).invisible_for(WAIT_TIMEOUT);
+            let client = cluster.new_client().await;
+            let builder = pop_from_first(&client, "g", "t").invisible_for(WAIT_TIMEOUT);
             let consumer = builder.build().await.unwrap();
             let message = consumer.receive(1, WAIT_TIMEOUT).await.unwrap().remove(0);
             let shutdown = tokio::spawn(async move { client.shutdown(timeout).await });
@@ -165,7 +160,7 @@ fn a_shutdown_waits_for_received_messages() {
 
 #[test]
 fn a_listener_can_close_its_own_consumer() {
-    with_cluster(async |_, client| {
+    with_cluster(Cluster::single(), async |_, client| {
         create_filled_topic(client, 1, 3).await;
         let (share, shared) = watch::channel(None::<PushConsumer>);
         let (report, mut reports) = mpsc::unbounded_channel();
@@ -187,20 +182,17 @@ fn a_listener_can_close_its_own_consumer() {
 
 #[test]
 fn dropping_a_blocking_consumer_waits_for_its_call_and_commits() {
-    let directory = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(directory.path(), &[]);
+    let cluster = Cluster::single().start();
     cluster.run(async |client| create_filled_topic(&client, 1, 1).await);
     let client = ringmq::blocking::Client::builder(cluster.namesrv()).drop_timeout(WAIT_TIMEOUT);
     let client = client.connect().unwrap();
     let seen = DeliveryLog::default();
-    let sink = seen.clone();
     let builder = client.push_consumer("g").subscribe("t", Filter::all());
-    let consumer = builder.from(ConsumeFrom::First).listen(move |record: Record| {
-        sink.add(&record);
+    let consumer = builder.from(ConsumeFrom::First).listen(seen.logging(|_| {
         std::thread::sleep(SHORT_WAIT);
         Ok::<(), Infallible>(())
-    });
-    eventually("a call runs", || seen.all().len() == 1);
+    }));
+    eventually("a call runs", || seen.count() == 1);
     drop(consumer.unwrap());
     assert_eq!(Arc::strong_count(&seen.0), 1, "the listener is dropped");
     assert_eq!(cluster.run(async |client| committed_total(&client, "g").await), 1);
@@ -210,15 +202,14 @@ fn dropping_a_blocking_consumer_waits_for_its_call_and_commits() {
 
 #[test]
 fn the_maximum_duration_means_no_timeout() {
-    with_cluster(async |_, client| {
+    with_cluster(Cluster::single(), async |_, client| {
         create_filled_topic(client, 1, 1).await;
         let max = Duration::MAX;
-        let builder = client.simple_consumer("simple").subscribe("t", Filter::all());
-        let simple = builder.from(ConsumeFrom::First).build().await.unwrap();
+        let simple = pop_from_first(client, "simple", "t").build().await.unwrap();
         assert_eq!(simple.receive(1, max).await.unwrap().len(), 1);
         simple.close(max).await.unwrap();
-        let builder = client.pull_consumer("pull").subscribe("t", Filter::all());
-        let mut pull = builder.from(ConsumeFrom::First).auto_commit(max).build().await.unwrap();
+        let builder = pull_from_first(client, "pull", "t");
+        let mut pull = builder.auto_commit(max).build().await.unwrap();
         assert_eq!(pull.poll(max).await.unwrap().len(), 1);
         pull.close(max).await.unwrap();
         let (report, mut reports) = mpsc::unbounded_channel();
@@ -238,11 +229,10 @@ fn the_maximum_duration_means_no_timeout() {
 
 #[test]
 fn a_gateway_stops_without_waiting_for_received_messages() {
-    with_cluster(async |cluster, observer| {
+    with_cluster(Cluster::single(), async |cluster, observer| {
         create_filled_topic(observer, 1, 1).await;
-        let client = cluster.client().await;
-        let builder = client.simple_consumer("g").subscribe("t", Filter::all());
-        let builder = builder.from(ConsumeFrom::First).invisible_for(WAIT_TIMEOUT);
+        let client = cluster.new_client().await;
+        let builder = pop_from_first(&client, "g", "t").invisible_for(WAIT_TIMEOUT);
         let consumer = builder.build().await.unwrap();
         let _held = consumer.receive(1, WAIT_TIMEOUT).await.unwrap().remove(0);
         let stopping = ringmq::gateway::shutdown(&client, Duration::MAX);

@@ -1,26 +1,21 @@
 //! Consumer lag: how far a group is behind.
 
-use super::{CLOSE_TIMEOUT, create_test_topic, poll_all};
+use crate::consume::support::{CLOSE_TIMEOUT, poll_all, with_cluster};
 use ringmq::{
     Client, ConsumeFrom, Filter, GroupLag, GroupSpec, LagBounds, Message, MessageType, TopicSpec,
 };
-use ringmq_tests::server::WAIT_TIMEOUT;
-use ringmq_tests::test_cluster::{TestCluster, send_all};
-use ringmq_tests::wait::{eventually_ok, until, until_ok};
+use ringmq_test_kit::messages::{send_all, send_messages};
+use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, eventually_ok, until, until_ok};
 use std::time::Duration;
 
 #[test]
 fn lag_is_exact_with_filters_and_reports_owner_and_age() {
-    let directory = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(directory.path(), &[]);
-    cluster.run(async |client| {
-        create_test_topic(&client, "orders", 2).await;
-        let producer = client.producer("tests").build().await.unwrap();
+    with_cluster(Cluster::single().topic("orders", 2), async |_, client| {
         let tagged = |n: u32| {
             let tag = if n.is_multiple_of(5) { "paid" } else { "open" };
             Message::new("orders", vec![b'x'; 300]).tag(tag).property("n", n.to_string())
         };
-        send_all(&producer, (0..5000).map(tagged)).await;
+        send_messages(client, (0..5000).map(tagged)).await;
         for (group, filter, expected) in [
             ("by-tag", Filter::tags("paid"), 1000),
             ("by-sql", Filter::sql("n < 100"), 100),
@@ -50,7 +45,6 @@ fn lag_is_exact_with_filters_and_reports_owner_and_age() {
             consumer.close(CLOSE_TIMEOUT).await.unwrap();
         }
     });
-    cluster.shut_down();
 }
 
 /// How many messages the topic of the test below holds: many sealed segments, and some in memory.
@@ -91,8 +85,7 @@ pub(super) async fn wait_for_lag_totals(client: &Client, group: &str, expected: 
 /// messages, and after kill -9 or a clean stop.
 #[test]
 fn lag_is_counted_to_the_last_message() {
-    let directory = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(directory.path(), &[]);
+    let cluster = Cluster::single().start();
     let day = Duration::from_secs(86_400);
     let popped: u64 = cluster.run(async |client| {
         let spec = TopicSpec::new("orders").queues(2).message_type(MessageType::Unspecified);
@@ -160,13 +153,13 @@ fn lag_is_counted_to_the_last_message() {
         assert!(lag.iter().all(|lag| !lag.at_least), "by tag to the end: {lag:?}");
     };
     cluster.run(check_lag);
-    let cluster = cluster.kill_and_restart();
+    cluster.first_broker().kill_and_restart();
     cluster.run(check_lag);
-    let cluster = cluster.stop_and_restart();
+    cluster.first_broker().stop_and_restart();
     cluster.run(check_lag);
     // The metrics show the lag without filters, once the shards have computed it.
     eventually_ok("the metrics say it", || {
-        let (_, text) = cluster.broker().http_get("/metrics");
+        let (_, text) = cluster.first_broker().http_get("/metrics");
         let metric = |name: &str, group: &str| {
             let labels = format!("consumer_group=\"{group}\",topic=\"orders\"");
             let mut lines = text.lines().filter(|line| line.starts_with(name));

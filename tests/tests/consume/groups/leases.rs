@@ -1,15 +1,18 @@
 //! A member delivers only while it owns a queue, and keeps the queue while an orderly listener call
 //! runs.
 
-use super::{
-    CLOSE_TIMEOUT, DeliveryLog, committed_total, create_test_topic, let_time_pass, numbered_bodies,
-    poll_all, send, start_polling_member,
+use super::{let_time_pass, numbered_bodies, start_polling_member};
+use crate::consume::support::{
+    CLOSE_TIMEOUT, DeliveryLog, accept_all, poll_all, pop_from_first, pull_from_first,
+    push_from_first, with_cluster,
 };
 use ringmq::{
     Client, ConsumeFrom, ErrorKind, Filter, Message, PushConsumerBuilder, Queue, Record, SeekTo,
 };
-use ringmq_tests::test_cluster::{TestCluster, queue_bounds, send_all};
-use ringmq_tests::wait::{WAIT_TIMEOUT, eventually, until};
+use ringmq_test_kit::messages::{
+    committed_total, create_topic, queue_bounds, send_all, send_bodies,
+};
+use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, eventually, until};
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -18,15 +21,8 @@ use tokio::sync::Semaphore;
 const SECOND: Duration = Duration::from_secs(1);
 const SESSION_TIMEOUT: Duration = Duration::from_secs(3);
 
-pub(super) fn with_cluster(test: impl AsyncFnOnce(&TestCluster, &Client)) {
-    let directory = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(directory.path(), &[]);
-    cluster.run(async |client| test(&cluster, &client).await);
-    cluster.shut_down();
-}
-
 pub(super) fn push_builder(client: &Client) -> PushConsumerBuilder {
-    client.push_consumer("g").subscribe("t", Filter::all()).from(ConsumeFrom::First)
+    push_from_first(client, "g", "t")
 }
 
 /// Creates the topic `t` with `per_queue` messages in each queue.
@@ -35,7 +31,7 @@ pub(super) async fn create_filled_topic(
     queues: u32,
     per_queue: u32,
 ) -> Vec<Queue> {
-    create_test_topic(client, "t", queues).await;
+    create_topic(client, "t", queues).await;
     let queues: Vec<Queue> = queue_bounds(client, "t").await.into_keys().collect();
     let producer = client.producer("p").timeout(WAIT_TIMEOUT).build().await.unwrap();
     for queue in &queues {
@@ -47,52 +43,45 @@ pub(super) async fn create_filled_topic(
 
 #[test]
 fn a_queue_stays_with_its_member_until_the_orderly_call_ends() {
-    with_cluster(async |_, client| {
+    with_cluster(Cluster::single(), async |_, client| {
         create_filled_topic(client, 8, 2).await;
         let seen = DeliveryLog::default();
         let gate = Arc::new(Semaphore::new(0));
         let start = || {
-            let seen = seen.clone();
-            let gate = Arc::clone(&gate);
-            push_builder(client).session_timeout(SESSION_TIMEOUT).listen_orderly(move |record| {
-                seen.add(&record);
-                let gate = Arc::clone(&gate);
-                async move { gate.acquire().await.map(drop) }
-            })
+            let builder = push_builder(client).session_timeout(SESSION_TIMEOUT);
+            builder.listen_orderly(seen.waiting_for(&gate))
         };
         let first = start().await.unwrap();
-        until("each queue has a call", async || seen.all().len() == 8).await;
+        until("each queue has a call", async || seen.count() == 8).await;
         let second = start().await.unwrap();
         until("queues are revoked", async || first.queues().len() < 8).await;
         // Wait longer than the session timeout, and than a queue waits for concurrent calls.
         let_time_pass(9 * SECOND).await;
-        assert_eq!(seen.all().len(), 8);
+        assert_eq!(seen.count(), 8);
         gate.add_permits(1);
-        until("all are consumed", async || seen.all().len() >= 16).await;
+        until("all are consumed", async || seen.count() >= 16).await;
         first.close(CLOSE_TIMEOUT).await.unwrap();
         second.close(CLOSE_TIMEOUT).await.unwrap();
-        assert_eq!(seen.all().len(), 16);
+        assert_eq!(seen.count(), 16);
     });
 }
 
 #[test]
 fn releasing_queues_one_after_another_cancels_no_orderly_call() {
-    with_cluster(async |_, client| {
+    with_cluster(Cluster::single(), async |_, client| {
         let count = create_filled_topic(client, 32, 1).await.len();
         let seen = DeliveryLog::default();
         let gate = Arc::new(Semaphore::new(0));
         let start = || {
-            let seen = seen.clone();
             let gate = Arc::clone(&gate);
             let builder = push_builder(client).session_timeout(SESSION_TIMEOUT).concurrency(count);
-            builder.listen_orderly(move |record| {
-                seen.add(&record);
+            builder.listen_orderly(seen.logging(move |_| {
                 let gate = Arc::clone(&gate);
                 async move { gate.acquire().await.map(|permit| permit.forget()) }
-            })
+            }))
         };
         let first = start().await.unwrap();
-        until("each queue has a call", async || seen.all().len() == count).await;
+        until("each queue has a call", async || seen.count() == count).await;
         let second = start().await.unwrap();
         until("queues are revoked", async || first.queues().len() < count).await;
         // Releases are more frequent than heartbeats, for longer than a lease lasts.
@@ -100,7 +89,7 @@ fn releasing_queues_one_after_another_cancels_no_orderly_call() {
             let_time_pass(SECOND / 5).await;
             gate.add_permits(1);
         }
-        assert_eq!(seen.all().len(), count, "no call is repeated");
+        assert_eq!(seen.count(), count, "no call is repeated");
         first.close(CLOSE_TIMEOUT).await.unwrap();
         second.close(CLOSE_TIMEOUT).await.unwrap();
     });
@@ -108,62 +97,49 @@ fn releasing_queues_one_after_another_cancels_no_orderly_call() {
 
 #[test]
 fn an_expired_lease_cancels_the_orderly_call_and_starts_no_other() {
-    with_cluster(async |cluster, client| {
+    with_cluster(Cluster::single(), async |cluster, client| {
         create_filled_topic(client, 1, 3).await;
-        let calls = Arc::new(Mutex::new(Vec::new()));
+        let seen = DeliveryLog::default();
+        let calls = || seen.map(|record| (record.offset(), record.delivery_attempt()));
         let gate = Arc::new(Semaphore::new(0));
-        let listener = {
-            let calls = Arc::clone(&calls);
-            let gate = Arc::clone(&gate);
-            move |record: Record| {
-                let gate = Arc::clone(&gate);
-                calls.lock().unwrap().push((record.offset(), record.delivery_attempt()));
-                async move { gate.acquire().await.map(drop) }
-            }
-        };
-        let _member = push_builder(client)
-            .session_timeout(SESSION_TIMEOUT)
-            .listen_orderly(listener)
-            .await
-            .unwrap();
-        until("a call runs", async || calls.lock().unwrap().len() == 1).await;
-        cluster.broker().freeze();
+        let builder = push_builder(client).session_timeout(SESSION_TIMEOUT);
+        let _member = builder.listen_orderly(seen.waiting_for(&gate)).await.unwrap();
+        until("a call runs", async || seen.count() == 1).await;
+        cluster.first_broker().freeze();
         until("it is cancelled", async || Arc::strong_count(&gate) == 2).await;
         gate.add_permits(1);
         let_time_pass(SECOND / 2).await;
-        assert_eq!(calls.lock().unwrap().len(), 1);
-        cluster.broker().thaw();
-        until("it continues", async || calls.lock().unwrap().last() == Some(&(2, 1))).await;
-        assert_eq!(calls.lock().unwrap()[..3], [(0, 1), (0, 1), (1, 1)], "no attempt is lost");
+        assert_eq!(seen.count(), 1);
+        cluster.first_broker().thaw();
+        until("it continues", async || calls().last() == Some(&(2, 1))).await;
+        assert_eq!(calls()[..3], [(0, 1), (0, 1), (1, 1)], "no attempt is lost");
     });
 }
 
 #[test]
 fn a_listener_that_blocks_the_only_thread_keeps_its_session_and_commits() {
-    with_cluster(async |cluster, client| {
+    with_cluster(Cluster::single(), async |cluster, client| {
         create_filled_topic(client, 1, 3).await;
         let (release, released) = std::sync::mpsc::channel::<()>();
         let released = Mutex::new(released);
-        let namesrv = cluster.namesrv();
+        let connecting = cluster.connect();
         let application = async move {
-            let client = Client::connect(namesrv).await.unwrap();
+            let client = connecting.await;
             let seen = DeliveryLog::default();
-            let sink = seen.clone();
             let builder =
                 push_builder(&client).session_timeout(SESSION_TIMEOUT).commit_interval(SECOND / 10);
-            let listening = builder.listen(move |record| {
-                sink.add(&record);
+            let listening = builder.listen(seen.logging(move |record| {
                 if record.offset() == 1 {
                     released.lock().unwrap().recv().unwrap_err();
                 }
-                async { Ok::<(), Infallible>(()) }
-            });
+                accept_all(record)
+            }));
             let _consumer = listening.await.unwrap();
-            while seen.all().len() < 3 {
+            while seen.count() < 3 {
                 let_time_pass(SECOND / 100).await;
             }
             client.shutdown(CLOSE_TIMEOUT).await.unwrap();
-            seen.all().len()
+            seen.count()
         };
         let thread = std::thread::spawn(|| {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -181,8 +157,7 @@ fn a_listener_that_blocks_the_only_thread_keeps_its_session_and_commits() {
 
 #[test]
 fn a_blocking_call_that_timed_out_keeps_its_message_group_and_its_slot() {
-    let directory = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(directory.path(), &[]);
+    let cluster = Cluster::single().start();
     cluster.run(async |client| create_filled_topic(&client, 1, 2).await);
     let client = ringmq::blocking::Client::connect(cluster.namesrv()).unwrap();
     for orderly in [true, false] {
@@ -211,7 +186,7 @@ fn a_blocking_call_that_timed_out_keeps_its_message_group_and_its_slot() {
 
 #[test]
 fn a_revoked_queue_waits_for_the_commit_that_follows_a_poll() {
-    with_cluster(async |_, client| {
+    with_cluster(Cluster::single(), async |_, client| {
         create_filled_topic(client, 2, 5).await;
         let mut first = start_polling_member(client, "g", "t").await;
         poll_all(&mut first, 10).await;
@@ -226,7 +201,7 @@ fn a_revoked_queue_waits_for_the_commit_that_follows_a_poll() {
 
 #[test]
 fn a_commit_reports_records_of_a_revoked_queue_once() {
-    with_cluster(async |_, client| {
+    with_cluster(Cluster::single(), async |_, client| {
         create_filled_topic(client, 2, 5).await;
         let mut first = start_polling_member(client, "g", "t").await;
         poll_all(&mut first, 10).await;
@@ -241,7 +216,7 @@ fn a_commit_reports_records_of_a_revoked_queue_once() {
 
 #[test]
 fn a_poll_reports_a_replay_that_a_rebalance_ended() {
-    with_cluster(async |_, client| {
+    with_cluster(Cluster::single(), async |_, client| {
         let queues = create_filled_topic(client, 2, 5).await;
         let mut first = start_polling_member(client, "g", "t").await;
         poll_all(&mut first, 10).await;
@@ -258,7 +233,7 @@ fn a_poll_reports_a_replay_that_a_rebalance_ended() {
 
 #[test]
 fn a_commit_supersedes_an_earlier_one_that_failed() {
-    with_cluster(async |_, client| {
+    with_cluster(Cluster::single(), async |_, client| {
         let queue = &create_filled_topic(client, 1, 5).await[0];
         let mut consumer = start_polling_member(client, "g", "t").await;
         poll_all(&mut consumer, 5).await;
@@ -275,10 +250,9 @@ fn a_commit_supersedes_an_earlier_one_that_failed() {
 
 #[test]
 fn a_seek_commits_no_record_of_another_queue() {
-    with_cluster(async |_, client| {
+    with_cluster(Cluster::single(), async |_, client| {
         let queues = create_filled_topic(client, 2, 5).await;
-        let builder = client.pull_consumer("g").subscribe("t", Filter::all());
-        let builder = builder.from(ConsumeFrom::First).auto_commit(SECOND / 50);
+        let builder = pull_from_first(client, "g", "t").auto_commit(SECOND / 50);
         let mut consumer = builder.build().await.unwrap();
         until("it has both queues", async || consumer.positions().len() == 2).await;
         let records = consumer.poll(WAIT_TIMEOUT).await.unwrap();
@@ -293,7 +267,7 @@ fn a_seek_commits_no_record_of_another_queue() {
 
 #[test]
 fn a_seek_waits_for_the_first_assignment() {
-    with_cluster(async |_, client| {
+    with_cluster(Cluster::single(), async |_, client| {
         let queue = &create_filled_topic(client, 1, 5).await[0];
         let mut consumer = start_polling_member(client, "g", "t").await;
         consumer.seek(queue, SeekTo::Offset(3)).await.unwrap();
@@ -303,13 +277,11 @@ fn a_seek_waits_for_the_first_assignment() {
 
 #[test]
 fn messages_that_a_stream_prefetched_lose_no_attempt() {
-    with_cluster(async |_, client| {
-        create_test_topic(client, "t", 1).await;
-        send(client, "t", numbered_bodies(0..30)).await;
+    with_cluster(Cluster::single().topic("t", 1), async |_, client| {
+        send_bodies(client, "t", numbered_bodies(0..30)).await;
         let group = ringmq::GroupSpec::new("g").shortest_invisible(SECOND);
         client.admin().create_group(group).await.unwrap();
-        let builder = client.simple_consumer("g").subscribe("t", Filter::all());
-        let builder = builder.from(ConsumeFrom::First).invisible_for(4 * SECOND);
+        let builder = pop_from_first(client, "g", "t").invisible_for(4 * SECOND);
         let mut messages = builder.build().await.unwrap().messages();
         for count in 0..30 {
             let message = messages.try_next().await.unwrap().unwrap();
@@ -325,10 +297,9 @@ fn messages_that_a_stream_prefetched_lose_no_attempt() {
 
 #[test]
 fn a_member_that_stops_polling_leaves_until_its_next_poll() {
-    with_cluster(async |_, client| {
+    with_cluster(Cluster::single(), async |_, client| {
         create_filled_topic(client, 2, 5).await;
-        let builder = client.pull_consumer("g").subscribe("t", Filter::all());
-        let builder = builder.from(ConsumeFrom::First).max_poll_interval(SECOND);
+        let builder = pull_from_first(client, "g", "t").max_poll_interval(SECOND);
         let mut stalled = builder.build().await.unwrap();
         poll_all(&mut stalled, 1).await;
         let mut other = start_polling_member(client, "g", "t").await;
@@ -340,13 +311,12 @@ fn a_member_that_stops_polling_leaves_until_its_next_poll() {
 
 #[test]
 fn a_polling_loop_that_blocks_the_only_thread_commits() {
-    let directory = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(directory.path(), &[]);
+    let cluster = Cluster::single().start();
     cluster.run(async |client| create_filled_topic(&client, 1, 3).await);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let _consumer = runtime.block_on(async {
-        let builder = cluster.connect().await.pull_consumer("g").subscribe("t", Filter::all());
-        let builder = builder.from(ConsumeFrom::First).max_records(1).auto_commit(SECOND / 10);
+        let builder = pull_from_first(&cluster.connect().await, "g", "t");
+        let builder = builder.max_records(1).auto_commit(SECOND / 10);
         let mut consumer = builder.build().await.unwrap();
         poll_all(&mut consumer, 3).await;
         consumer
@@ -364,30 +334,25 @@ fn a_polling_loop_that_blocks_the_only_thread_commits() {
 
 #[test]
 fn a_closed_member_keeps_its_queue_during_a_blocking_orderly_call() {
-    let directory = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(directory.path(), &[]);
+    let cluster = Cluster::single().start();
     cluster.run(async |client| create_filled_topic(&client, 1, 2).await);
     let client = ringmq::blocking::Client::connect(cluster.namesrv()).unwrap();
     let seen = DeliveryLog::default();
     let gate = Arc::new(Mutex::new(()));
     let start = || {
-        let seen = seen.clone();
         let gate = Arc::clone(&gate);
         let builder = client.push_consumer("g").subscribe("t", Filter::all());
-        let listening = builder.from(ConsumeFrom::First).listen_orderly(move |record| {
-            seen.add(&record);
-            gate.lock().map(drop).map_err(|_| "poisoned")
-        });
-        listening.unwrap()
+        let listener = seen.logging(move |_| gate.lock().map(drop).map_err(|_| "poisoned"));
+        builder.from(ConsumeFrom::First).listen_orderly(listener).unwrap()
     };
     let closed = gate.lock().unwrap();
     let first = start();
-    eventually("a call runs", || seen.all().len() == 1);
+    eventually("a call runs", || seen.count() == 1);
     assert_eq!(first.close(SECOND / 2).unwrap_err().kind(), ErrorKind::Timeout);
     let second = start();
     std::thread::sleep(SECOND);
     drop(closed);
-    eventually("the queue moves", || seen.all().len() >= 2);
+    eventually("the queue moves", || seen.count() >= 2);
     assert_eq!(seen.sorted_bodies(), ["00000", "00001"]);
     drop((first, second, client));
     cluster.shut_down();

@@ -1,30 +1,24 @@
 //! Pull consumers: seek, pause, commit, prefetch limits, and cancelled polls.
 
-use super::{
-    CLOSE_TIMEOUT, committed_total, create_test_topic, let_time_pass, numbered_bodies, poll_all,
-    send, start_polling_member,
-};
-use ringmq::{ConsumeFrom, Filter, Queue, Record, SeekTo};
-use ringmq_tests::server::WAIT_TIMEOUT;
-use ringmq_tests::test_cluster::{TestCluster, queue_bounds};
-use ringmq_tests::wait::until;
+use super::{let_time_pass, numbered_bodies, start_polling_member};
+use crate::consume::support::{CLOSE_TIMEOUT, poll_all, pull_from_first, with_cluster};
+use ringmq::{Filter, Queue, Record, SeekTo};
+use ringmq_test_kit::messages::{committed_total, queue_bounds, send_bodies};
+use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, until};
 use std::collections::BTreeMap;
 use std::future::pending;
 use std::time::{Duration, Instant};
 
 #[test]
 fn pull_seeks_pauses_and_commits() {
-    let directory = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(directory.path(), &[]);
-    cluster.run(async |client| {
-        create_test_topic(&client, "orders", 1).await;
-        send(&client, "orders", numbered_bodies(0..100)).await;
+    with_cluster(Cluster::single().topic("orders", 1), async |_, client| {
+        send_bodies(client, "orders", numbered_bodies(0..100)).await;
         let_time_pass(Duration::from_millis(5)).await;
         let later = std::time::SystemTime::now();
-        send(&client, "orders", numbered_bodies(100..120)).await;
-        let queue = queue_bounds(&client, "orders").await.into_keys().next().unwrap();
+        send_bodies(client, "orders", numbered_bodies(100..120)).await;
+        let queue = queue_bounds(client, "orders").await.into_keys().next().unwrap();
 
-        let mut consumer = start_polling_member(&client, "audit", "orders").await;
+        let mut consumer = start_polling_member(client, "audit", "orders").await;
         assert_eq!(poll_all(&mut consumer, 120).await.len(), 120);
         for (to, first) in [
             (SeekTo::Offset(17), Some(17)),
@@ -50,10 +44,10 @@ fn pull_seeks_pauses_and_commits() {
         // one.
         consumer.seek(&queue, SeekTo::Offset(30)).await.unwrap();
         consumer.commit().await.unwrap();
-        assert_eq!(committed_total(&client, "audit").await, 30);
+        assert_eq!(committed_total(client, "audit").await, 30);
         consumer.seek(&queue, SeekTo::Offset(40)).await.unwrap();
         consumer.commit_async().unwrap();
-        until("it is committed", async || committed_total(&client, "audit").await == 40).await;
+        until("it is committed", async || committed_total(client, "audit").await == 40).await;
         // Pause first: a fetch from this offset would reset the position to the queue's end, maybe
         // before it is committed.
         consumer.pause(&queue);
@@ -76,19 +70,14 @@ fn pull_seeks_pauses_and_commits() {
         assert_eq!((beyond.records.len(), beyond.next_offset), (0, 120));
         consumer.close(CLOSE_TIMEOUT).await.unwrap();
     });
-    cluster.shut_down();
 }
 
 #[test]
 fn auto_commit_covers_only_the_records_of_earlier_polls() {
-    let directory = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(directory.path(), &[]);
-    cluster.run(async |client| {
-        create_test_topic(&client, "orders", 1).await;
-        send(&client, "orders", numbered_bodies(0..20)).await;
+    with_cluster(Cluster::single().topic("orders", 1), async |_, client| {
+        send_bodies(client, "orders", numbered_bodies(0..20)).await;
         let build = async || {
-            let builder = client.pull_consumer("audit").subscribe("orders", Filter::all());
-            let builder = builder.from(ConsumeFrom::First).max_records(10);
+            let builder = pull_from_first(client, "audit", "orders").max_records(10);
             builder.auto_commit(Duration::from_millis(20)).build().await.unwrap()
         };
         let mut consumer = build().await;
@@ -97,32 +86,28 @@ fn auto_commit_covers_only_the_records_of_earlier_polls() {
         // The records of the last poll are still being processed, so they are not committed, even
         // when the consumer is dropped.
         let_time_pass(Duration::from_millis(100)).await;
-        assert_eq!(committed_total(&client, "audit").await, 0);
+        assert_eq!(committed_total(client, "audit").await, 0);
         drop(consumer);
         let mut consumer = build().await;
         assert_eq!(poll_all(&mut consumer, 10).await[0].offset(), 0);
         assert_eq!(poll_all(&mut consumer, 10).await[0].offset(), 10);
-        until("the first ten are", async || committed_total(&client, "audit").await == 10).await;
+        until("the first ten are", async || committed_total(client, "audit").await == 10).await;
         consumer.close(CLOSE_TIMEOUT).await.unwrap();
-        assert_eq!(committed_total(&client, "audit").await, 20);
+        assert_eq!(committed_total(client, "audit").await, 20);
     });
-    cluster.shut_down();
 }
 
 #[test]
 fn pull_keeps_to_its_buffer_limits_and_a_dropped_poll_loses_nothing() {
-    let directory = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(directory.path(), &[]);
-    cluster.run(async |client| {
-        create_test_topic(&client, "orders", 3).await;
-        let builder = client.pull_consumer("audit").subscribe("orders", Filter::all());
-        let builder = builder.from(ConsumeFrom::First).max_records(7);
+    with_cluster(Cluster::single().topic("orders", 3), async |_, client| {
+        let builder = pull_from_first(client, "audit", "orders").max_records(7);
         let mut consumer = builder.max_waiting(20).max_waiting_bytes(4096).build().await.unwrap();
         let sending = {
             let client = client.clone();
             tokio::spawn(async move {
                 for part in 0..20 {
-                    send(&client, "orders", numbered_bodies(part * 100..part * 100 + 100)).await;
+                    send_bodies(&client, "orders", numbered_bodies(part * 100..part * 100 + 100))
+                        .await;
                 }
             })
         };
@@ -153,7 +138,6 @@ fn pull_keeps_to_its_buffer_limits_and_a_dropped_poll_loses_nothing() {
         assert!(dropped > 0);
         consumer.close(CLOSE_TIMEOUT).await.unwrap();
     });
-    cluster.shut_down();
 }
 
 /// Completes at a random point: after a few yields, after a short time, or never.

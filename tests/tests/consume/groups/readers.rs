@@ -1,22 +1,20 @@
 //! Killed members, consumers without a group, and new groups at the tail.
 
-use super::{CLOSE_TIMEOUT, create_test_topic, numbered_bodies, poll_all, send};
+use super::numbered_bodies;
+use crate::consume::support::{CLOSE_TIMEOUT, poll_all, with_cluster};
 use ringmq::{ConsumeFrom, ErrorKind, Filter, Message};
+use ringmq_test_kit::messages::{send_all, send_bodies};
+use ringmq_test_kit::{Cluster, until};
 use ringmq_tests::member::ConsumerProcess;
-use ringmq_tests::test_cluster::{TestCluster, send_all};
-use ringmq_tests::wait::until;
 
 #[test]
 fn a_killed_member_does_not_block_another_subscription() {
-    let directory = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(directory.path(), &[]);
-    cluster.run(async |client| {
-        create_test_topic(&client, "orders", 2).await;
+    with_cluster(Cluster::single().topic("orders", 2), async |cluster, client| {
         let producer = client.producer("tests").build().await.unwrap();
         let paid = |body: &str| Message::new("orders", body.to_owned()).tag("paid");
         send_all(&producer, [paid("one")]).await;
         let mut killed =
-            ConsumerProcess::start(&[&cluster.namesrv(), "billing", "orders", "orderly", "0"]);
+            ConsumerProcess::start(&[cluster.namesrv(), "billing", "orders", "orderly", "0"]);
         until("it has a queue", async || killed.has_deliveries()).await;
         killed.kill();
         // The killed member subscribed to everything, and never left the group.
@@ -27,20 +25,16 @@ fn a_killed_member_does_not_block_another_subscription() {
         assert!(received.iter().all(|record| record.tag() == Some("paid")));
         consumer.close(CLOSE_TIMEOUT).await.unwrap();
     });
-    cluster.shut_down();
 }
 
 #[test]
 fn a_consumer_without_a_group_creates_none() {
-    let directory = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(directory.path(), &[]);
-    cluster.run(async |client| {
-        create_test_topic(&client, "orders", 2).await;
-        send(&client, "orders", numbered_bodies(0..20)).await;
+    with_cluster(Cluster::single().topic("orders", 2), async |_, client| {
+        send_bodies(client, "orders", numbered_bodies(0..20)).await;
         let builder = client.pull_consumer("").assign_topic("orders", Filter::all());
         let mut all = builder.clone().from(ConsumeFrom::First).build().await.unwrap();
         let mut new = builder.build().await.unwrap();
-        send(&client, "orders", numbered_bodies(20..25)).await;
+        send_bodies(client, "orders", numbered_bodies(20..25)).await;
         assert_eq!(poll_all(&mut all, 25).await.len(), 25);
         assert_eq!(poll_all(&mut new, 5).await.len(), 5);
         assert_eq!(all.commit().await.unwrap_err().kind(), ErrorKind::Invalid);
@@ -50,16 +44,12 @@ fn a_consumer_without_a_group_creates_none() {
         drop(new);
         assert_eq!(client.admin().groups("").await.unwrap(), [""; 0]);
     });
-    cluster.shut_down();
 }
 
 #[test]
 fn a_new_group_at_the_tail_has_no_lag() {
-    let directory = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(directory.path(), &[]);
-    cluster.run(async |client| {
-        create_test_topic(&client, "orders", 2).await;
-        send(&client, "orders", numbered_bodies(0..100)).await;
+    with_cluster(Cluster::single().topic("orders", 2), async |_, client| {
+        send_bodies(client, "orders", numbered_bodies(0..100)).await;
         let consumer = client.pull_consumer("tail").subscribe("orders", Filter::all());
         let consumer = consumer.build().await.unwrap();
         until("it owns both", async || consumer.positions().len() == 2).await;
@@ -68,9 +58,8 @@ fn a_new_group_at_the_tail_has_no_lag() {
             (lag.iter().map(|l| l.messages).sum::<u64>(), lag.iter().map(|l| l.in_flight).sum())
         };
         assert_eq!(behind().await, (0, 0));
-        send(&client, "orders", numbered_bodies(100..103)).await;
+        send_bodies(client, "orders", numbered_bodies(100..103)).await;
         until("they are fetched", async || behind().await == (3, 3)).await;
         consumer.close(CLOSE_TIMEOUT).await.unwrap();
     });
-    cluster.shut_down();
 }

@@ -1,47 +1,36 @@
 //! Where a new group starts.
 
-use super::{
-    CLOSE_TIMEOUT, DeliveryLog, create_test_topic, let_time_pass, numbered_bodies, send,
-    start_recording_member,
-};
+use super::{let_time_pass, numbered_bodies, start_recording_member};
+use crate::consume::support::{CLOSE_TIMEOUT, DeliveryLog, with_cluster};
 use ringmq::{ConsumeFrom, Filter};
-use ringmq_tests::test_cluster::TestCluster;
-use ringmq_tests::wait::until;
-use std::convert::Infallible;
+use ringmq_test_kit::messages::send_bodies;
+use ringmq_test_kit::{Cluster, until};
 use std::time::Duration;
 
 #[test]
 fn a_new_group_starts_at_first_last_or_a_time_and_then_keeps_its_offsets() {
-    let directory = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(directory.path(), &[]);
-    cluster.run(async |client| {
-        create_test_topic(&client, "orders", 2).await;
-        send(&client, "orders", numbered_bodies(0..20)).await;
+    with_cluster(Cluster::single().topic("orders", 2), async |_, client| {
+        send_bodies(client, "orders", numbered_bodies(0..20)).await;
         let_time_pass(Duration::from_millis(5)).await;
         let later = std::time::SystemTime::now();
-        send(&client, "orders", numbered_bodies(20..30)).await;
+        send_bodies(client, "orders", numbered_bodies(20..30)).await;
         let starts = [ConsumeFrom::First, ConsumeFrom::Time(later), ConsumeFrom::Last];
         let mut consumers = Vec::new();
         let mut seen = Vec::new();
         for (number, start) in starts.into_iter().enumerate() {
             let received = DeliveryLog::default();
-            let sink = received.clone();
             let builder = client.push_consumer(format!("group-{number}"));
             let consumer = builder.subscribe("orders", Filter::all()).from(start);
-            let consumer = consumer.listen(move |record| {
-                sink.add(&record);
-                async { Ok::<(), Infallible>(()) }
-            });
-            consumers.push(consumer.await.unwrap());
+            consumers.push(consumer.listen(received.accepting()).await.unwrap());
             seen.push(received);
         }
         for consumer in &consumers {
             until("it has both queues", async || consumer.queues().len() == 2).await;
         }
-        send(&client, "orders", numbered_bodies(30..35)).await;
+        send_bodies(client, "orders", numbered_bodies(30..35)).await;
         for (number, first) in [0, 20, 30].into_iter().enumerate() {
             let expected: Vec<String> = numbered_bodies(first..35).collect();
-            until("all of them came", async || seen[number].all().len() >= expected.len()).await;
+            until("all of them came", async || seen[number].count() >= expected.len()).await;
             assert_eq!(seen[number].sorted_bodies(), expected);
         }
         for consumer in consumers {
@@ -49,12 +38,11 @@ fn a_new_group_starts_at_first_last_or_a_time_and_then_keeps_its_offsets() {
         }
         // Committed offsets take precedence over the `ConsumeFrom` of a later member.
         let again = DeliveryLog::default();
-        let consumer = start_recording_member(&client, "group-2", "orders", &again).await;
+        let consumer = start_recording_member(client, "group-2", "orders", &again).await;
         until("it has both queues", async || consumer.queues().len() == 2).await;
-        send(&client, "orders", numbered_bodies(35..36)).await;
-        until("it goes on", async || !again.all().is_empty()).await;
+        send_bodies(client, "orders", numbered_bodies(35..36)).await;
+        until("it goes on", async || again.count() > 0).await;
         assert_eq!(again.sorted_bodies(), ["00035"]);
         consumer.close(CLOSE_TIMEOUT).await.unwrap();
     });
-    cluster.shut_down();
 }

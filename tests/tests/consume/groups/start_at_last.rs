@@ -1,16 +1,17 @@
 //! A group that starts at the last offset gets every message that is sent after its first consumer
 //! was built, whatever happens later.
 
-use super::{CLOSE_TIMEOUT, DeliveryLog, create_test_topic, let_time_pass, numbered_bodies, send};
+use super::{let_time_pass, numbered_bodies};
+use crate::consume::support::{CLOSE_TIMEOUT, DeliveryLog, with_cluster};
 use ringmq::{
     Client, ConsumeFrom, Filter, Message, PullConsumer, PushConsumer, SimpleConsumer, TopicSpec,
 };
-use ringmq_tests::server::{BrokerOptions, WAIT_TIMEOUT};
-use ringmq_tests::test_cluster::{TestCluster, wait_for_brokers};
-use ringmq_tests::wait::until;
+use ringmq_test_kit::messages::{
+    body_text, create_topic, send_all, send_bodies, wait_for_brokers, wait_for_topic,
+};
+use ringmq_test_kit::{Cluster, SMALL_SEGMENTS, WAIT_TIMEOUT, until};
 use std::collections::HashSet;
-use std::convert::Infallible;
-use std::path::Path;
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 /// A pull, push or simple consumer.
@@ -27,10 +28,10 @@ impl AnyConsumer {
     /// does.
     async fn start(
         kind: &str,
+        cluster: &Cluster,
         client: &Client,
         group: &str,
         topic: &str,
-        directory: &Path,
     ) -> AnyConsumer {
         match kind {
             "pull" => {
@@ -43,15 +44,11 @@ impl AnyConsumer {
             }
             _ => {
                 let seen = DeliveryLog::default();
-                let sink = seen.clone();
                 let mut builder = client.push_consumer(group).subscribe(topic, Filter::all());
                 if kind == "broadcasting" {
-                    builder = builder.broadcasting().offsets_file(directory.join(group));
+                    builder = builder.broadcasting().offsets_file(cluster.directory().join(group));
                 }
-                let listening = builder.from(ConsumeFrom::Last).listen(move |record| {
-                    sink.add(&record);
-                    async { Ok::<(), Infallible>(()) }
-                });
+                let listening = builder.from(ConsumeFrom::Last).listen(seen.accepting());
                 AnyConsumer::Push(listening.await.unwrap(), seen)
             }
         }
@@ -61,26 +58,21 @@ impl AnyConsumer {
     async fn receive_bodies(&mut self, count: usize) -> Vec<String> {
         let mut bodies = Vec::new();
         let started = Instant::now();
-        let body = |body: &[u8]| String::from_utf8(body.to_vec()).unwrap();
         while bodies.len() < count {
-            assert!(
-                started.elapsed() < WAIT_TIMEOUT,
-                "{} of {count} came: {bodies:?}",
-                bodies.len()
-            );
+            assert!(started.elapsed() < WAIT_TIMEOUT, "only {bodies:?} of {count} came");
             match self {
                 AnyConsumer::Pull(consumer) => {
                     let records = consumer.poll(Duration::from_millis(100)).await.unwrap();
-                    bodies.extend(records.iter().map(|record| body(record.body())));
+                    bodies.extend(records.iter().map(body_text));
                 }
                 AnyConsumer::Push(_, seen) => {
-                    until("all of them came", async || seen.all().len() >= count).await;
+                    until("all of them came", async || seen.count() >= count).await;
                     bodies = seen.sorted_bodies();
                 }
                 AnyConsumer::Simple(consumer) => {
                     let received = consumer.receive(32, Duration::from_millis(100)).await.unwrap();
                     for message in received {
-                        bodies.push(body(message.body()));
+                        bodies.push(body_text(&message));
                         message.ack().await.unwrap();
                     }
                 }
@@ -88,6 +80,12 @@ impl AnyConsumer {
         }
         bodies.sort_unstable();
         bodies
+    }
+
+    /// Receives exactly the messages with these numbers.
+    async fn expect_numbers(&mut self, kind: &str, numbers: Range<u32>) {
+        let expected = Vec::from_iter(numbered_bodies(numbers));
+        assert_eq!(self.receive_bodies(expected.len()).await, expected, "{kind}");
     }
 
     /// Receives messages until all of these bodies have arrived.
@@ -112,58 +110,45 @@ impl AnyConsumer {
 
 #[test]
 fn messages_sent_after_a_consumer_is_built_are_delivered() {
-    let directory = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(directory.path(), &[]);
-    cluster.run(async |client| {
-        create_test_topic(&client, "orders", 8).await;
+    with_cluster(Cluster::single().topic("orders", 8), async |cluster, client| {
         let producer = client.producer("tests").build().await.unwrap();
         let mut sent = 0..40;
         for kind in CONSUMER_KINDS {
             for group in 0..3 {
                 let group = format!("{kind}-{group}");
                 let mut consumer =
-                    AnyConsumer::start(kind, &client, &group, "orders", directory.path()).await;
-                let messages =
-                    numbered_bodies(sent.clone()).map(|body| ringmq::Message::new("orders", body));
-                ringmq_tests::test_cluster::send_all(&producer, messages).await;
-                assert_eq!(
-                    consumer.receive_bodies(40).await,
-                    numbered_bodies(sent.clone()).collect::<Vec<_>>()
-                );
+                    AnyConsumer::start(kind, cluster, client, &group, "orders").await;
+                let messages = numbered_bodies(sent.clone()).map(|it| Message::new("orders", it));
+                send_all(&producer, messages).await;
+                consumer.expect_numbers(kind, sent.clone()).await;
                 consumer.close().await;
                 sent = sent.end..sent.end + 40;
             }
         }
         producer.close(CLOSE_TIMEOUT).await.unwrap();
     });
-    cluster.shut_down();
 }
 
 #[test]
 fn no_message_sent_while_a_group_was_offline_is_skipped() {
-    let directory = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(directory.path(), &[]);
+    let cluster = Cluster::single().start();
     let mut sent = 20;
     cluster.run(async |client| {
         for kind in CONSUMER_KINDS {
-            create_test_topic(&client, kind, 1).await;
-            send(&client, kind, numbered_bodies(0..10)).await;
+            create_topic(&client, kind, 1).await;
+            send_bodies(&client, kind, numbered_bodies(0..10)).await;
             // The consumer closes before it has received anything that it could commit.
-            AnyConsumer::start(kind, &client, kind, kind, directory.path()).await.close().await;
-            send(&client, kind, numbered_bodies(10..sent)).await;
+            AnyConsumer::start(kind, &cluster, &client, kind, kind).await.close().await;
+            send_bodies(&client, kind, numbered_bodies(10..sent)).await;
         }
     });
-    let cluster = cluster.kill_and_restart();
+    cluster.first_broker().kill_and_restart();
     cluster.run(async |client| {
         for kind in CONSUMER_KINDS {
-            ringmq_tests::test_cluster::wait_for_topic(&client, kind).await;
-            let mut consumer =
-                AnyConsumer::start(kind, &client, kind, kind, directory.path()).await;
-            assert_eq!(
-                consumer.receive_bodies(10).await,
-                numbered_bodies(10..20).collect::<Vec<_>>(),
-                "{kind}"
-            );
+            wait_for_topic(&client, kind).await;
+            let start = || AnyConsumer::start(kind, &cluster, &client, kind, kind);
+            let mut consumer = start().await;
+            consumer.expect_numbers(kind, 10..20).await;
             if let AnyConsumer::Pull(consumer) = &mut consumer {
                 consumer.commit().await.unwrap();
             }
@@ -171,20 +156,16 @@ fn no_message_sent_while_a_group_was_offline_is_skipped() {
             // Nothing is skipped either when the topic gets more queues, or is deleted and created
             // again.
             client.admin().alter_topic(TopicSpec::new(kind).queues(8)).await.unwrap();
-            send(&client, kind, numbered_bodies(sent..sent + 80)).await;
-            let mut consumer =
-                AnyConsumer::start(kind, &client, kind, kind, directory.path()).await;
-            let expected: Vec<String> = numbered_bodies(sent..sent + 80).collect();
-            assert_eq!(consumer.receive_bodies(80).await, expected, "{kind}");
+            send_bodies(&client, kind, numbered_bodies(sent..sent + 80)).await;
+            let mut consumer = start().await;
+            consumer.expect_numbers(kind, sent..sent + 80).await;
             consumer.close().await;
             client.admin().delete_topic(kind).await.unwrap();
-            create_test_topic(&client, kind, 4).await;
+            create_topic(&client, kind, 4).await;
             sent += 80;
-            send(&client, kind, numbered_bodies(sent..sent + 20)).await;
-            let mut consumer =
-                AnyConsumer::start(kind, &client, kind, kind, directory.path()).await;
-            let expected: Vec<String> = numbered_bodies(sent..sent + 20).collect();
-            assert_eq!(consumer.receive_bodies(20).await, expected, "{kind}");
+            send_bodies(&client, kind, numbered_bodies(sent..sent + 20)).await;
+            let mut consumer = start().await;
+            consumer.expect_numbers(kind, sent..sent + 20).await;
             consumer.close().await;
         }
     });
@@ -193,44 +174,37 @@ fn no_message_sent_while_a_group_was_offline_is_skipped() {
 
 #[test]
 fn a_broker_that_gets_the_topic_later_delivers_all_its_messages() {
-    let directory = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(directory.path(), &[]);
+    let mut cluster = Cluster::builder().start();
+    cluster.add_broker("broker-a", &SMALL_SEGMENTS);
+    cluster.define_replica("broker-b", &[]);
     cluster.run(async |client| {
-        create_test_topic(&client, "orders", 2).await;
-        send(&client, "orders", numbered_bodies(0..10)).await;
+        create_topic(&client, "orders", 2).await;
+        send_bodies(&client, "orders", numbered_bodies(0..10)).await;
         for kind in CONSUMER_KINDS {
-            AnyConsumer::start(kind, &client, kind, "orders", directory.path()).await.close().await;
+            AnyConsumer::start(kind, &cluster, &client, kind, "orders").await.close().await;
         }
-        let mut options = BrokerOptions::new("broker-b", &directory.path().join("second"));
-        options.namesrv = vec![cluster.namesrv().parse().unwrap()];
-        let second = options.start();
+        cluster.broker("broker-b").start();
         wait_for_brokers(&client, 2).await;
         let has_both = async || client.admin().route("orders").await.unwrap().brokers.len() == 2;
         until("the route has both brokers", has_both).await;
-        send(&client, "orders", numbered_bodies(10..110)).await;
+        send_bodies(&client, "orders", numbered_bodies(10..110)).await;
         let_time_pass(Duration::from_millis(2)).await;
         for kind in CONSUMER_KINDS {
-            let mut consumer =
-                AnyConsumer::start(kind, &client, kind, "orders", directory.path()).await;
-            let expected: Vec<String> = numbered_bodies(10..110).collect();
-            assert_eq!(consumer.receive_bodies(100).await, expected, "{kind}");
+            let mut consumer = AnyConsumer::start(kind, &cluster, &client, kind, "orders").await;
+            consumer.expect_numbers(kind, 10..110).await;
             consumer.close().await;
         }
-        assert_eq!(second.terminate(), Some(0));
     });
     cluster.shut_down();
 }
 
 #[test]
 fn a_new_group_starts_at_once_on_responsive_brokers_and_later_on_a_frozen_one() {
-    let directory = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(directory.path(), &[]);
-    let mut options = BrokerOptions::new("broker-b", &directory.path().join("second"));
-    options.namesrv = vec![cluster.namesrv().parse().unwrap()];
-    let second = options.start();
+    let mut cluster = Cluster::builder().start();
+    cluster.add_broker("broker-a", &SMALL_SEGMENTS);
+    cluster.add_broker("broker-b", &[]);
     cluster.run(async |client| {
-        wait_for_brokers(&client, 2).await;
-        create_test_topic(&client, "orders", 1).await;
+        create_topic(&client, "orders", 1).await;
         let producer = client.producer("tests").timeout(WAIT_TIMEOUT).build().await.unwrap();
         let queues = producer.queues("orders").await.unwrap();
         let enqueue_to = |queue: usize, body: String| {
@@ -240,19 +214,13 @@ fn a_new_group_starts_at_once_on_responsive_brokers_and_later_on_a_frozen_one() 
         for queue in 0..2 {
             let _ = enqueue_to(queue, "early".to_owned()).await.unwrap().await.unwrap();
         }
-        cluster.broker().freeze();
-        let mut building = Vec::new();
-        for kind in CONSUMER_KINDS {
-            let servers = cluster.namesrv();
-            let directory = directory.path();
-            building.push(async move {
-                let timeout = WAIT_TIMEOUT * 2;
-                let client =
-                    Client::builder(servers).connect_timeout(timeout).request_timeout(timeout);
-                let client = client.connect().await.unwrap();
-                AnyConsumer::start(kind, &client, kind, "orders", directory).await
-            });
-        }
+        cluster.first_broker().freeze();
+        let building = CONSUMER_KINDS.map(async |kind| {
+            let timeout = WAIT_TIMEOUT * 2;
+            let client = cluster.client_builder().connect_timeout(timeout).request_timeout(timeout);
+            AnyConsumer::start(kind, &cluster, &client.connect().await.unwrap(), kind, "orders")
+                .await
+        });
         let building = tokio::time::timeout(WAIT_TIMEOUT, futures_util::future::join_all(building));
         let mut consumers = building.await.expect("a frozen broker holds nobody up");
         let frozen = enqueue_to(0, "frozen".to_owned()).await.unwrap();
@@ -260,13 +228,12 @@ fn a_new_group_starts_at_once_on_responsive_brokers_and_later_on_a_frozen_one() 
         for consumer in &mut consumers {
             consumer.expect_bodies(&["working".to_owned()]).await;
         }
-        cluster.broker().thaw();
+        cluster.first_broker().thaw();
         let _ = frozen.await.unwrap();
         for mut consumer in consumers {
             consumer.expect_bodies(&["frozen".to_owned()]).await;
             consumer.close().await;
         }
     });
-    assert_eq!(second.terminate(), Some(0));
     cluster.shut_down();
 }
