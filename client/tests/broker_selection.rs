@@ -3,7 +3,8 @@
 
 #![allow(clippy::unwrap_used, unused_must_use)]
 
-use crate::fake::{FakeCluster, eventually};
+use crate::fake::eventually;
+use crate::support::{message, start, start_with_producer};
 use ringmq::{Message, Producer, Queue};
 use ringmq_schema::record::RecordHeader;
 use ringmq_schema::zerocopy::FromBytes as _;
@@ -13,14 +14,12 @@ use std::time::Duration;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 async fn broker_of_next_send(producer: &Producer) -> String {
-    producer.send(Message::new("t", "x")).await.unwrap().broker().to_owned()
+    producer.send(message()).await.unwrap().broker().to_owned()
 }
 
 #[tokio::test]
 async fn slow_brokers_are_avoided_only_if_the_producer_asks_for_that() {
-    let fake = FakeCluster::start(&["a", "b"]).await;
-    fake.create_topic("t", 1);
-    let client = fake.client().await;
+    let (fake, client) = start(&["a", "b"], 1).await;
     for (avoid, expected) in [(false, ["b", "a", "b", "a"]), (true, ["b"; 4])] {
         let producer = client.producer("p").timeout(TIMEOUT).avoid_slow_brokers(avoid);
         let producer = producer.build().await.unwrap();
@@ -38,9 +37,7 @@ async fn slow_brokers_are_avoided_only_if_the_producer_asks_for_that() {
 
 #[tokio::test]
 async fn messages_for_a_silent_broker_do_not_hold_up_the_others() {
-    let fake = FakeCluster::start(&["a", "b"]).await;
-    fake.create_topic("t", 1);
-    let client = fake.client().await;
+    let (fake, client) = start(&["a", "b"], 1).await;
     let build = |name| client.producer(name).max_in_flight(100).timeout(TIMEOUT);
     let producer = build("p").build().await.unwrap();
     let failing = build("f").fail_fast(true).build().await.unwrap();
@@ -48,7 +45,7 @@ async fn messages_for_a_silent_broker_do_not_hold_up_the_others() {
     while producer.queues("t").await.unwrap().len() > 1 {
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
-    let stuck = || Message::new("t", "x").queue(Queue::new("t", "a", 0));
+    let stuck = || message().queue(Queue::new("t", "a", 0));
     // Send twice as many messages as the in-flight window holds.
     let sending: Vec<_> = (0..200)
         .map(|_| {
@@ -76,9 +73,7 @@ async fn messages_for_a_silent_broker_do_not_hold_up_the_others() {
 
 #[tokio::test]
 async fn a_message_that_is_sent_again_elsewhere_keeps_its_id() {
-    let fake = FakeCluster::start(&["a", "b"]).await;
-    fake.create_topic("t", 1);
-    let client = fake.client().await;
+    let (fake, client) = start(&["a", "b"], 1).await;
     let producer = client.producer("p").timeout(TIMEOUT).build().await.unwrap();
     // Afterwards both brokers are connected, and broker a is next in the round robin.
     for broker in ["a", "b"] {
@@ -99,9 +94,7 @@ async fn a_message_that_is_sent_again_elsewhere_keeps_its_id() {
 
 #[tokio::test]
 async fn the_application_may_choose_the_queue() {
-    let fake = FakeCluster::start(&["a", "b"]).await;
-    fake.create_topic("t", 3);
-    let producer = fake.client().await.producer("p").build().await.unwrap();
+    let (_fake, producer) = start_with_producer(&["a", "b"], 3).await;
     let queues = producer.queues("t").await.unwrap();
     assert_eq!(queues.len(), 6);
     for order in 0..60 {

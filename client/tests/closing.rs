@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, unused_must_use)]
 
 use crate::fake::{FakeCluster, eventually};
+use crate::support::{enqueue_all, message, start};
 use futures_util::FutureExt as _;
 use ringmq::{Client, ErrorKind, Message, Producer, Status};
 use ringmq_schema::produce::SendStatus;
@@ -11,16 +12,10 @@ use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-async fn start() -> (FakeCluster, Client, Producer) {
-    let fake = FakeCluster::start(&["a"]).await;
-    fake.create_topic("t", 1);
-    let client = fake.client().await;
+async fn start_patient_producer() -> (FakeCluster, Client, Producer) {
+    let (fake, client) = start(&["a"], 1).await;
     let producer = client.producer("p").timeout(TIMEOUT).build().await.unwrap();
     (fake, client, producer)
-}
-
-fn message() -> Message {
-    Message::new("t", "x")
 }
 
 fn reject_all(fake: &FakeCluster) {
@@ -29,7 +24,7 @@ fn reject_all(fake: &FakeCluster) {
 
 #[tokio::test]
 async fn shutdown_reports_messages_that_time_out_while_it_waits() {
-    let (fake, client, _) = start().await;
+    let (fake, client, _) = start_patient_producer().await;
     fake.with_broker(0, |broker| broker.is_frozen = true);
     let producer = client.producer("p").topic("t").timeout(Duration::from_millis(200));
     let producer = producer.build().await.unwrap();
@@ -43,7 +38,7 @@ async fn shutdown_reports_messages_that_time_out_while_it_waits() {
 
 #[tokio::test]
 async fn a_gateway_stops_cleanly_after_failures_whose_senders_have_gone() {
-    let (fake, client, _) = start().await;
+    let (fake, client, _) = start_patient_producer().await;
     let producer = client.producer("gateway").timeout(TIMEOUT).build().await.unwrap();
     reject_all(&fake);
     assert!(producer.enqueue(message()).await.unwrap().await.is_err());
@@ -54,7 +49,7 @@ async fn a_gateway_stops_cleanly_after_failures_whose_senders_have_gone() {
 
 #[tokio::test]
 async fn shutdown_reports_earlier_failures_of_a_dropped_producer() {
-    let (fake, client, producer) = start().await;
+    let (fake, client, producer) = start_patient_producer().await;
     reject_all(&fake);
     producer.enqueue(message()).await.unwrap();
     producer.flush().await;
@@ -65,15 +60,12 @@ async fn shutdown_reports_earlier_failures_of_a_dropped_producer() {
 
 #[tokio::test]
 async fn a_failure_is_reported_once() {
-    let (fake, client, producer) = start().await;
+    let (fake, client, producer) = start_patient_producer().await;
     reject_all(&fake);
     producer.send(message()).await.unwrap_err();
     producer.send_batch([message()]).await.unwrap_err();
     producer.send_oneway(message().group("g")).unwrap();
-    let mut deliveries = Vec::new();
-    for _ in 0..10 {
-        deliveries.push(producer.enqueue(message()).await.unwrap());
-    }
+    let mut deliveries = enqueue_all(&producer, (0..10).map(|_| message())).await;
     for delivery in deliveries.drain(3..) {
         delivery.await.unwrap_err();
     }
@@ -85,7 +77,7 @@ async fn a_failure_is_reported_once() {
 
 #[tokio::test]
 async fn an_error_stands_for_the_deliveries_that_are_dropped_because_of_it() {
-    let (fake, _, producer) = start().await;
+    let (fake, _, producer) = start_patient_producer().await;
     reject_all(&fake);
     drop(producer.enqueue(message()).await.unwrap());
     let first = producer.enqueue(message()).await.unwrap();
@@ -101,7 +93,7 @@ async fn an_error_stands_for_the_deliveries_that_are_dropped_because_of_it() {
 
 #[tokio::test]
 async fn close_reports_a_message_that_is_not_flushed() {
-    let (fake, _, producer) = start().await;
+    let (fake, _, producer) = start_patient_producer().await;
     fake.with_broker(0, |broker| broker.send_status = SendStatus::FlushDiskTimeout);
     producer.enqueue(message()).await.unwrap();
     assert_eq!(producer.close(TIMEOUT).await.unwrap_err().kind(), ErrorKind::StoredWeaker);
@@ -109,7 +101,7 @@ async fn close_reports_a_message_that_is_not_flushed() {
 
 #[tokio::test]
 async fn close_reports_a_one_way_message_that_it_cannot_send() {
-    let (_fake, _, producer) = start().await;
+    let (_fake, _, producer) = start_patient_producer().await;
     producer.send_oneway(Message::new("nowhere", "x")).unwrap();
     producer.close(TIMEOUT).await.unwrap_err();
     assert_eq!(producer.in_flight(), (0, 0));
@@ -117,7 +109,7 @@ async fn close_reports_a_one_way_message_that_it_cannot_send() {
 
 #[tokio::test]
 async fn an_abandoned_message_that_may_be_stored_has_an_unknown_outcome() {
-    let (fake, _, producer) = start().await;
+    let (fake, _, producer) = start_patient_producer().await;
     producer.send(message()).await.unwrap();
     fake.with_broker(0, |broker| broker.is_frozen = true);
     let delivery = producer.enqueue(message()).await.unwrap();
@@ -148,7 +140,7 @@ async fn flush_neither_blocks_later_messages_nor_waits_for_them() {
 
 #[tokio::test]
 async fn flush_ends_the_linger_time_and_no_message_lingers_until_its_deadline() {
-    let (fake, client, _) = start().await;
+    let (fake, client, _) = start_patient_producer().await;
     let lingering = client.producer("p").linger(100 * TIMEOUT);
     lingering.clone().build().await.unwrap().send(message()).await.unwrap();
     let producer = lingering.linger(Duration::MAX).timeout(Duration::MAX).build().await.unwrap();
@@ -162,7 +154,7 @@ async fn flush_ends_the_linger_time_and_no_message_lingers_until_its_deadline() 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_way_messages_keep_their_order_while_their_route_is_queried() {
-    let (fake, _, producer) = start().await;
+    let (fake, _, producer) = start_patient_producer().await;
     let numbered = |number: u32| Message::new("t", format!("<{number:04}>")).group("g");
     for number in 0..2000 {
         producer.send_oneway(numbered(number)).unwrap();

@@ -2,14 +2,19 @@
 
 #![allow(clippy::unwrap_used, unused_must_use)]
 
-use crate::fake;
-use crate::fake::{FakeCluster, eventually};
-use ringmq::Status;
-use ringmq::{Client, ConsumeFrom, Filter, Message, Missed, MissedCause, Queue, Record, SeekTo};
+use crate::fake::{self, FakeCluster, eventually};
+use crate::support::{enqueue_all, start, wait_for_receipts};
+use futures_util::future::BoxFuture;
+use ringmq::{
+    Client, ConsumeFrom, Filter, Message, Missed, MissedCause, PushConsumerBuilder, Queue, Record,
+    SeekTo, Status,
+};
 use std::collections::HashMap;
+use std::future::{Ready, ready};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
+use tokio::sync::{AcquireError, Semaphore};
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -23,6 +28,15 @@ impl ListenerDeliveryLog {
         self.0.lock().unwrap().push(seen);
     }
 
+    /// A listener that logs each record, and succeeds.
+    fn accepting(&self) -> impl Fn(Record) -> Ready<Result<(), String>> + use<> {
+        let log = self.clone();
+        move |record| {
+            log.add(&record);
+            ready(Ok(()))
+        }
+    }
+
     fn all(&self) -> Vec<(Queue, u64, u32)> {
         self.0.lock().unwrap().clone()
     }
@@ -32,37 +46,71 @@ impl ListenerDeliveryLog {
     }
 }
 
-async fn send(client: &Client, topic: &str, count: usize) {
+/// Listener calls that wait until the test lets them end.
+struct CallGate {
+    may_end: Semaphore,
+    running: AtomicUsize,
+    peak: AtomicUsize,
+}
+
+impl CallGate {
+    fn closed() -> Arc<CallGate> {
+        Arc::new(CallGate { may_end: Semaphore::new(0), running: 0.into(), peak: 0.into() })
+    }
+
+    /// A listener that logs each record, and returns when the gate is open.
+    fn listener(
+        self: &Arc<Self>,
+        seen: &ListenerDeliveryLog,
+    ) -> impl Fn(Record) -> BoxFuture<'static, Result<(), AcquireError>> + use<> {
+        let shared = (Arc::clone(self), seen.clone());
+        move |record| {
+            let (gate, seen) = shared.clone();
+            Box::pin(async move {
+                gate.peak
+                    .fetch_max(gate.running.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
+                seen.add(&record);
+                let entered = gate.may_end.acquire().await.map(drop);
+                gate.running.fetch_sub(1, Ordering::SeqCst);
+                entered
+            })
+        }
+    }
+
+    fn open(&self) {
+        self.may_end.add_permits(1000);
+    }
+
+    /// The most calls that have run at the same time.
+    fn peak(&self) -> usize {
+        self.peak.load(Ordering::SeqCst)
+    }
+}
+
+/// A member of the group `g` that consumes `t` from its first message.
+fn push(client: &Client) -> PushConsumerBuilder {
+    client.push_consumer("g").subscribe("t", Filter::all()).from(ConsumeFrom::First)
+}
+
+/// What `g` has committed for the first queue of the first broker.
+fn committed_offset(fake: &FakeCluster) -> Option<u64> {
+    fake.with_broker(0, |broker| broker.groups["g"].committed.get(&(1, 0)).copied())
+}
+
+async fn send(client: &Client, count: usize) {
     let producer = client.producer("p").build().await.unwrap();
-    let mut deliveries = Vec::new();
-    for n in 0..count {
-        deliveries.push(producer.enqueue(Message::new(topic, n.to_string())).await.unwrap());
-    }
-    for delivery in deliveries {
-        delivery.await.unwrap();
-    }
+    let messages = (0..count).map(|n| Message::new("t", n.to_string()));
+    wait_for_receipts(enqueue_all(&producer, messages).await).await;
 }
 
 #[tokio::test]
 async fn a_group_gets_every_message_once_in_order_per_queue() {
-    let fake = FakeCluster::start(&["a", "b"]).await;
-    fake.create_topic("t", 4);
-    let client = fake.client().await;
-    send(&client, "t", 5000).await;
+    let (fake, client) = start(&["a", "b"], 4).await;
+    send(&client, 5000).await;
     let seen = ListenerDeliveryLog::default();
-    let listener = seen.clone();
-    let consumer = client
-        .push_consumer("g")
-        .subscribe("t", Filter::all())
-        .from(ConsumeFrom::First)
-        .listen_orderly(move |record| {
-            listener.add(&record);
-            async { Ok::<(), String>(()) }
-        })
-        .await
-        .unwrap();
+    let consumer = push(&client).listen_orderly(seen.accepting()).await.unwrap();
     eventually("5000 messages", || seen.count() == 5000).await;
-    send(&client, "t", 500).await;
+    send(&client, 500).await;
     eventually("500 more", || seen.count() == 5500).await;
     let mut next: HashMap<Queue, u64> = HashMap::new();
     for (queue, offset, attempt) in seen.all() {
@@ -86,29 +134,16 @@ async fn a_group_gets_every_message_once_in_order_per_queue() {
 
 #[tokio::test]
 async fn offsets_are_resumed_and_a_new_group_starts_at_the_tail() {
-    let fake = FakeCluster::start(&["a"]).await;
-    fake.create_topic("t", 1);
-    let client = fake.client().await;
-    send(&client, "t", 10).await;
+    let (fake, client) = start(&["a"], 1).await;
+    send(&client, 10).await;
     for round in 0..2u64 {
         let seen = ListenerDeliveryLog::default();
-        let listener = seen.clone();
-        let consumer = client
-            .push_consumer("g")
-            .subscribe("t", Filter::all())
-            .listen(move |record| {
-                listener.add(&record);
-                async { Ok::<(), String>(()) }
-            })
-            .await
-            .unwrap();
+        let builder = client.push_consumer("g").subscribe("t", Filter::all());
+        let consumer = builder.listen(seen.accepting()).await.unwrap();
         eventually("a queue", || consumer.queues().len() == 1).await;
         // The start offset is committed before anything was consumed.
-        assert_eq!(
-            fake.with_broker(0, |b| b.groups["g"].committed.clone())[&(1, 0)],
-            10 + round * 3
-        );
-        send(&client, "t", 3).await;
+        assert_eq!(committed_offset(&fake), Some(10 + round * 3));
+        send(&client, 3).await;
         eventually("3 messages", || seen.count() == 3).await;
         let offsets: Vec<u64> = seen.all().iter().map(|(_, offset, _)| *offset).collect();
         assert_eq!(offsets.iter().min(), Some(&(10 + round * 3)));
@@ -122,15 +157,12 @@ async fn a_failed_message_goes_to_the_retry_topic_and_is_committed_past_only_the
     fake.create_topic("t", 1);
     fake.with_broker(0, |b| b.send_back_errors.extend([Status::NotReady; 3]));
     let client = fake.client().await;
-    send(&client, "t", 10).await;
+    send(&client, 10).await;
     let seen = ListenerDeliveryLog::default();
     let cured = Arc::new(AtomicBool::new(false));
     let listener = seen.clone();
     let cure = Arc::clone(&cured);
-    let consumer = client
-        .push_consumer("g")
-        .subscribe("t", Filter::all())
-        .from(ConsumeFrom::First)
+    let consumer = push(&client)
         .commit_interval(Duration::from_millis(5))
         .listen(move |record| {
             listener.add(&record);
@@ -139,14 +171,13 @@ async fn a_failed_message_goes_to_the_retry_topic_and_is_committed_past_only_the
         })
         .await
         .unwrap();
-    let committed = || fake.with_broker(0, |b| b.groups["g"].committed.get(&(1, 0)).copied());
     // The brokers' retry topic is not there yet: nothing can be sent back.
     eventually("all others", || seen.count() == 10).await;
-    eventually("a commit up to it", || committed() == Some(3)).await;
+    eventually("a commit up to it", || committed_offset(&fake) == Some(3)).await;
     assert_eq!(consumer.positions()[0].1, 3);
     cured.store(true, Ordering::SeqCst);
     fake.create_topic("%RETRY%g", 1);
-    eventually("a commit past it", || committed() == Some(10)).await;
+    eventually("a commit past it", || committed_offset(&fake) == Some(10)).await;
     eventually("it comes again", || seen.count() == 11).await;
     let all = seen.all();
     let (queue, offset, attempt) = &all[10];
@@ -157,16 +188,11 @@ async fn a_failed_message_goes_to_the_retry_topic_and_is_committed_past_only_the
 
 #[tokio::test]
 async fn orderly_listeners_wait_for_a_failed_message() {
-    let fake = FakeCluster::start(&["a"]).await;
-    fake.create_topic("t", 1);
-    let client = fake.client().await;
-    send(&client, "t", 6).await;
+    let (_fake, client) = start(&["a"], 1).await;
+    send(&client, 6).await;
     let seen = ListenerDeliveryLog::default();
     let listener = seen.clone();
-    let consumer = client
-        .push_consumer("g")
-        .subscribe("t", Filter::all())
-        .from(ConsumeFrom::First)
+    let consumer = push(&client)
         .orderly_pause(Duration::from_millis(2))
         .listen_orderly(move |record| {
             listener.add(&record);
@@ -184,29 +210,20 @@ async fn orderly_listeners_wait_for_a_failed_message() {
 
 #[tokio::test]
 async fn queues_move_to_a_member_that_joins_and_back_when_it_leaves() {
-    let fake = FakeCluster::start(&["a"]).await;
-    fake.create_topic("t", 4);
-    let client = fake.client().await;
+    let (fake, client) = start(&["a"], 4).await;
     let first_seen = ListenerDeliveryLog::default();
     let second_seen = ListenerDeliveryLog::default();
-    let start = |seen: ListenerDeliveryLog| {
-        let consumer = client.push_consumer("g").subscribe("t", Filter::all());
-        consumer.from(ConsumeFrom::First).listen(move |record| {
-            seen.add(&record);
-            async { Ok::<(), String>(()) }
-        })
-    };
-    let first = start(first_seen.clone()).await.unwrap();
+    let first = push(&client).listen(first_seen.accepting()).await.unwrap();
     eventually("all queues", || first.queues().len() == 4).await;
-    send(&client, "t", 400).await;
+    send(&client, 400).await;
     eventually("400", || first_seen.count() == 400).await;
-    let second = start(second_seen.clone()).await.unwrap();
+    let second = push(&client).listen(second_seen.accepting()).await.unwrap();
     eventually("half", || first.queues().len() == 2 && second.queues().len() == 2).await;
-    send(&client, "t", 400).await;
+    send(&client, 400).await;
     eventually("800", || first_seen.count() + second_seen.count() == 800).await;
     second.close(TIMEOUT).await.unwrap();
     eventually("all again", || first.queues().len() == 4).await;
-    send(&client, "t", 400).await;
+    send(&client, 400).await;
     eventually("1200", || first_seen.count() + second_seen.count() == 1200).await;
     let mut all: Vec<_> = first_seen.all();
     all.extend(second_seen.all());
@@ -220,26 +237,12 @@ async fn queues_move_to_a_member_that_joins_and_back_when_it_leaves() {
 
 #[tokio::test]
 async fn a_fenced_queue_is_dropped_and_nothing_of_it_committed() {
-    let fake = FakeCluster::start(&["a"]).await;
-    fake.create_topic("t", 1);
-    let client = fake.client().await;
-    send(&client, "t", 5).await;
+    let (fake, client) = start(&["a"], 1).await;
+    send(&client, 5).await;
     let seen = ListenerDeliveryLog::default();
-    let gate = Arc::new(tokio::sync::Semaphore::new(0));
-    let listener = seen.clone();
-    let wait = Arc::clone(&gate);
-    let consumer = client
-        .push_consumer("g")
-        .subscribe("t", Filter::all())
-        .from(ConsumeFrom::First)
-        .commit_interval(Duration::from_millis(5))
-        .listen_orderly(move |record| {
-            listener.add(&record);
-            let wait = Arc::clone(&wait);
-            async move { wait.acquire().await.map(drop) }
-        })
-        .await
-        .unwrap();
+    let gate = CallGate::closed();
+    let builder = push(&client).commit_interval(Duration::from_millis(5));
+    let consumer = builder.listen_orderly(gate.listener(&seen)).await.unwrap();
     eventually("the first message", || seen.count() == 1).await;
     // Reassign the queue to another member, which commits an offset.
     fake.with_broker(0, |broker| {
@@ -252,18 +255,16 @@ async fn a_fenced_queue_is_dropped_and_nothing_of_it_committed() {
         group.members.insert((9, 9), fake::FakeGroupMember::default());
         group.committed.insert((1, 0), 2);
     });
-    gate.add_permits(100);
+    gate.open();
     eventually("the queue dropped", || consumer.queues().is_empty()).await;
-    assert_eq!(fake.with_broker(0, |b| b.groups["g"].committed[&(1, 0)]), 2);
+    assert_eq!(committed_offset(&fake), Some(2));
     consumer.close(TIMEOUT).await.unwrap();
-    assert_eq!(fake.with_broker(0, |b| b.groups["g"].committed[&(1, 0)]), 2);
+    assert_eq!(committed_offset(&fake), Some(2));
 }
 
 #[tokio::test]
 async fn tag_filters_are_exact() {
-    let fake = FakeCluster::start(&["a"]).await;
-    fake.create_topic("t", 1);
-    let client = fake.client().await;
+    let (_fake, client) = start(&["a"], 1).await;
     let producer = client.producer("p").build().await.unwrap();
     for tag in ["paid", "open", "refunded", "paid"] {
         producer.send(Message::new("t", tag).tag(tag)).await.map(drop).unwrap();
@@ -294,56 +295,25 @@ async fn tag_filters_are_exact() {
 
 #[tokio::test]
 async fn concurrent_listeners_run_in_parallel_up_to_the_limit() {
-    let fake = FakeCluster::start(&["a"]).await;
-    fake.create_topic("t", 1);
-    let client = fake.client().await;
-    send(&client, "t", 64).await;
-    let running = Arc::new(AtomicUsize::new(0));
-    let peak = Arc::new(AtomicUsize::new(0));
-    let gate = Arc::new(tokio::sync::Semaphore::new(0));
-    let shared = (Arc::clone(&running), Arc::clone(&peak), Arc::clone(&gate));
-    let consumer = client
-        .push_consumer("g")
-        .subscribe("t", Filter::all())
-        .from(ConsumeFrom::First)
-        .concurrency(8)
-        .listen(move |_| {
-            let (running, peak, gate) = shared.clone();
-            async move {
-                peak.fetch_max(running.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
-                let entered = gate.acquire().await.map(drop);
-                running.fetch_sub(1, Ordering::SeqCst);
-                entered
-            }
-        })
-        .await
-        .unwrap();
-    eventually("eight at a time", || running.load(Ordering::SeqCst) == 8).await;
-    gate.add_permits(1000);
+    let (_fake, client) = start(&["a"], 1).await;
+    send(&client, 64).await;
+    let gate = CallGate::closed();
+    let listener = gate.listener(&ListenerDeliveryLog::default());
+    let consumer = push(&client).concurrency(8).listen(listener).await.unwrap();
+    eventually("eight at a time", || gate.running.load(Ordering::SeqCst) == 8).await;
+    gate.open();
     eventually("all", || consumer.positions()[0].1 == 64).await;
-    assert_eq!(peak.load(Ordering::SeqCst), 8);
+    assert_eq!(gate.peak(), 8);
     consumer.close(TIMEOUT).await.unwrap();
 }
 
 #[tokio::test]
 async fn a_consumer_survives_broken_connections() {
-    let fake = FakeCluster::start(&["a"]).await;
-    fake.create_topic("t", 2);
-    let client = fake.client().await;
+    let (fake, client) = start(&["a"], 2).await;
     let seen = ListenerDeliveryLog::default();
-    let listener = seen.clone();
-    let consumer = client
-        .push_consumer("g")
-        .subscribe("t", Filter::all())
-        .from(ConsumeFrom::First)
-        .listen(move |record| {
-            listener.add(&record);
-            async { Ok::<(), String>(()) }
-        })
-        .await
-        .unwrap();
+    let consumer = push(&client).listen(seen.accepting()).await.unwrap();
     for round in 1..=3 {
-        send(&client, "t", 100).await;
+        send(&client, 100).await;
         eventually("a round", || seen.count() == 100 * round).await;
         fake.close_connections();
     }
@@ -352,25 +322,13 @@ async fn a_consumer_survives_broken_connections() {
 
 #[tokio::test]
 async fn a_long_poll_on_a_connection_that_a_firewall_dropped_is_retried() {
-    let fake = FakeCluster::start(&["a"]).await;
-    fake.create_topic("t", 1);
-    let client = fake.client().await;
+    let (fake, client) = start(&["a"], 1).await;
     let seen = ListenerDeliveryLog::default();
-    let listener = seen.clone();
-    let consumer = client
-        .push_consumer("g")
-        .subscribe("t", Filter::all())
-        .from(ConsumeFrom::First)
-        .listen(move |record| {
-            listener.add(&record);
-            async { Ok::<(), String>(()) }
-        })
-        .await
-        .unwrap();
-    send(&client, "t", 1).await;
+    let consumer = push(&client).listen(seen.accepting()).await.unwrap();
+    send(&client, 1).await;
     eventually("the first", || seen.count() == 1).await;
     fake.blackhole_connections();
-    send(&fake.client().await, "t", 1).await;
+    send(&fake.client().await, 1).await;
     eventually("the second", || seen.count() == 2).await;
     consumer.close(TIMEOUT).await.unwrap();
 }
@@ -384,30 +342,17 @@ async fn a_frozen_broker_blocks_no_consumer_while_another_rejects_a_heartbeat() 
     let hour = Duration::from_secs(3600);
     let client = Client::builder(fake.name_server.clone()).request_timeout(hour);
     let client = client.connect_timeout(hour).connect().await.unwrap();
-    let consumer = client.push_consumer("g").subscribe("t", Filter::all()).from(ConsumeFrom::First);
-    let listening = consumer.listen(async |_| Ok::<(), std::convert::Infallible>(()));
+    let listening = push(&client).listen(async |_| Ok::<(), std::convert::Infallible>(()));
     tokio::time::timeout(TIMEOUT * 12, listening).await.expect("it waits for a").unwrap();
 }
 
 #[tokio::test]
 async fn close_respects_its_timeout_while_a_commit_gets_no_response() {
-    let fake = FakeCluster::start(&["a"]).await;
-    fake.create_topic("t", 1);
-    let client = fake.client().await;
+    let (fake, client) = start(&["a"], 1).await;
     let seen = ListenerDeliveryLog::default();
-    let listener = seen.clone();
-    let consumer = client
-        .push_consumer("g")
-        .subscribe("t", Filter::all())
-        .from(ConsumeFrom::First)
-        .commit_interval(Duration::from_millis(200))
-        .listen(move |record| {
-            listener.add(&record);
-            async { Ok::<(), String>(()) }
-        })
-        .await
-        .unwrap();
-    send(&client, "t", 1).await;
+    let builder = push(&client).commit_interval(Duration::from_millis(200));
+    let consumer = builder.listen(seen.accepting()).await.unwrap();
+    send(&client, 1).await;
     eventually("a message", || seen.count() == 1).await;
     fake.with_broker(0, |broker| broker.is_frozen = true);
     // A commit is in flight by then.
@@ -421,10 +366,8 @@ async fn close_respects_its_timeout_while_a_commit_gets_no_response() {
 
 #[tokio::test]
 async fn polls_seek_commit_and_pause() {
-    let fake = FakeCluster::start(&["a"]).await;
-    fake.create_topic("t", 1);
-    let client = fake.client().await;
-    send(&client, "t", 20).await;
+    let (_fake, client) = start(&["a"], 1).await;
+    send(&client, 20).await;
     let queue = Queue::new("t", "a", 0);
     let builder = client.pull_consumer("audit").from(ConsumeFrom::First).max_records(8);
     let mut pull = builder.clone().assign(queue.clone(), Filter::all()).build().await.unwrap();
@@ -439,7 +382,7 @@ async fn polls_seek_commit_and_pause() {
     pull.seek(&queue, SeekTo::Last).await.unwrap();
     assert!(pull.poll(Duration::from_millis(20)).await.unwrap().is_empty());
     pull.pause(&queue);
-    send(&client, "t", 1).await;
+    send(&client, 1).await;
     assert!(pull.poll(Duration::from_millis(20)).await.unwrap().is_empty());
     pull.resume(&queue);
     assert_eq!(pull.poll(TIMEOUT).await.unwrap()[0].offset(), 20);
@@ -476,14 +419,12 @@ async fn a_minute_ago_is_calculated_by_each_brokers_own_clock() {
 
 #[tokio::test]
 async fn a_poll_that_is_dropped_loses_nothing() {
-    let fake = FakeCluster::start(&["a"]).await;
-    fake.create_topic("t", 1);
-    let client = fake.client().await;
+    let (_fake, client) = start(&["a"], 1).await;
     let pull = client.pull_consumer("audit").from(ConsumeFrom::First);
     let mut pull = pull.subscribe("t", Filter::all()).build().await.unwrap();
     let mut offsets = Vec::new();
     for n in 0..50 {
-        send(&client, "t", 4).await;
+        send(&client, 4).await;
         while offsets.len() < (n + 1) * 2 {
             let timeout = Duration::from_micros(50 * (n as u64 % 7));
             let polled = tokio::time::timeout(timeout, pull.poll(TIMEOUT)).await;
@@ -498,31 +439,11 @@ async fn a_poll_that_is_dropped_loses_nothing() {
 
 #[tokio::test]
 async fn an_orderly_listener_gets_one_message_at_a_time_even_across_an_offset_reset() {
-    let fake = FakeCluster::start(&["a"]).await;
-    fake.create_topic("t", 1);
-    let client = fake.client().await;
-    send(&client, "t", 5).await;
+    let (fake, client) = start(&["a"], 1).await;
+    send(&client, 5).await;
     let seen = ListenerDeliveryLog::default();
-    let gate = Arc::new(tokio::sync::Semaphore::new(0));
-    let running = Arc::new(AtomicUsize::new(0));
-    let peak = Arc::new(AtomicUsize::new(0));
-    let shared = (seen.clone(), Arc::clone(&gate), Arc::clone(&running), Arc::clone(&peak));
-    let consumer = client
-        .push_consumer("g")
-        .subscribe("t", Filter::all())
-        .from(ConsumeFrom::First)
-        .listen_orderly(move |record| {
-            let (seen, gate, running, peak) = shared.clone();
-            async move {
-                peak.fetch_max(running.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
-                seen.add(&record);
-                let entered = gate.acquire().await.map(drop);
-                running.fetch_sub(1, Ordering::SeqCst);
-                entered
-            }
-        })
-        .await
-        .unwrap();
+    let gate = CallGate::closed();
+    let consumer = push(&client).listen_orderly(gate.listener(&seen)).await.unwrap();
     eventually("the first message", || seen.count() == 1).await;
     // A reset: the same member has the queue under a new generation, from the first message on.
     let fetches = fake.with_broker(0, |broker| {
@@ -536,10 +457,10 @@ async fn an_orderly_listener_gets_one_message_at_a_time_even_across_an_offset_re
         fake.with_broker(0, |broker| broker.fetches) >= fetches + 2
     })
     .await;
-    assert_eq!((seen.count(), peak.load(Ordering::SeqCst)), (1, 1));
-    gate.add_permits(100);
+    assert_eq!((seen.count(), gate.peak()), (1, 1));
+    gate.open();
     eventually("all from the first on", || seen.count() == 6).await;
-    assert_eq!(peak.load(Ordering::SeqCst), 1);
+    assert_eq!(gate.peak(), 1);
     let offsets: Vec<u64> = seen.all().iter().map(|(_, offset, _)| *offset).collect();
     assert_eq!(offsets, [0, 0, 1, 2, 3, 4]);
     consumer.close(TIMEOUT).await.unwrap();
@@ -547,9 +468,7 @@ async fn an_orderly_listener_gets_one_message_at_a_time_even_across_an_offset_re
 
 #[tokio::test]
 async fn a_paused_queue_stays_paused_when_it_leaves_and_returns() {
-    let fake = FakeCluster::start(&["a"]).await;
-    fake.create_topic("t", 2);
-    let client = fake.client().await;
+    let (_fake, client) = start(&["a"], 2).await;
     let member =
         || client.pull_consumer("g").from(ConsumeFrom::First).subscribe("t", Filter::all());
     let mut first = member().build().await.unwrap();
@@ -560,7 +479,7 @@ async fn a_paused_queue_stays_paused_when_it_leaves_and_returns() {
     eventually("one each", || first.positions().len() == 1 && second.positions().len() == 1).await;
     second.close(TIMEOUT).await.unwrap();
     eventually("both again", || first.positions().len() == 2).await;
-    send(&client, "t", 40).await;
+    send(&client, 40).await;
     assert!(first.poll(Duration::from_millis(50)).await.unwrap().is_empty());
     queues.iter().for_each(|queue| first.resume(queue));
     let mut got = 0;
@@ -571,10 +490,8 @@ async fn a_paused_queue_stays_paused_when_it_leaves_and_returns() {
 
 /// A cluster with 100 messages, of which the first 20 have expired and 30 others are corrupt.
 async fn cluster_with_losses() -> (FakeCluster, Client) {
-    let fake = FakeCluster::start(&["a"]).await;
-    fake.create_topic("t", 1);
-    let client = fake.client().await;
-    send(&client, "t", 100).await;
+    let (fake, client) = start(&["a"], 1).await;
+    send(&client, 100).await;
     fake.with_broker(0, |broker| {
         // A group whose committed offset is 5.
         broker.groups.insert("g".to_owned(), fake::FakeGroup { id: 1, ..Default::default() });
@@ -620,17 +537,9 @@ async fn a_push_consumer_learns_once_of_each_missed_range() {
     let (_fake, client) = cluster_with_losses().await;
     let losses = MissedRanges::default();
     let seen = ListenerDeliveryLog::default();
-    let listener = seen.clone();
-    let consumer = client
-        .push_consumer("g")
-        .subscribe("t", Filter::all())
-        .on_missed(record_missed(&losses))
-        .listen(move |record| {
-            listener.add(&record);
-            async { Ok::<(), String>(()) }
-        })
-        .await
-        .unwrap();
+    let builder =
+        client.push_consumer("g").subscribe("t", Filter::all()).on_missed(record_missed(&losses));
+    let consumer = builder.listen(seen.accepting()).await.unwrap();
     eventually("what is there", || seen.count() == 50).await;
     assert_eq!(*losses.lock().unwrap(), EXPECTED_LOSSES);
     consumer.close(TIMEOUT).await.unwrap();

@@ -8,3 +8,4 @@ mod fake;
 mod firewall;
 mod produce;
 mod runtimes;
+mod support;

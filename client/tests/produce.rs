@@ -3,7 +3,8 @@
 #![allow(clippy::unwrap_used, unused_must_use)]
 
 use crate::fake::{FakeCluster, eventually};
-use ringmq::{Compression, Error, ErrorKind, Message, Producer, Queue, SendStatus, Status};
+use crate::support::{enqueue_all, message, start, start_with_producer, wait_for_receipts};
+use ringmq::{Compression, Error, ErrorKind, Message, Queue, SendStatus, Status};
 use ringmq_schema::produce as wire;
 use std::collections::HashMap;
 use std::future::{Future, poll_fn};
@@ -12,15 +13,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
-async fn producer(fake: &FakeCluster) -> Producer {
-    fake.client().await.producer("p").build().await.unwrap()
-}
-
 #[tokio::test]
 async fn receipts_have_the_queue_and_offset_of_each_message() {
-    let fake = FakeCluster::start(&["a", "b"]).await;
-    fake.create_topic("t", 2);
-    let producer = producer(&fake).await;
+    let (_fake, producer) = start_with_producer(&["a", "b"], 2).await;
     let mut offsets: HashMap<Queue, u64> = HashMap::new();
     for n in 0..20 {
         let receipt = producer.send(Message::new("t", format!("{n}")).key("k")).await.unwrap();
@@ -35,17 +30,11 @@ async fn receipts_have_the_queue_and_offset_of_each_message() {
 
 #[tokio::test]
 async fn waiting_messages_are_sent_together_and_in_order() {
-    let fake = FakeCluster::start(&["a"]).await;
-    fake.create_topic("t", 1);
-    let producer = producer(&fake).await;
-    let mut deliveries = Vec::new();
-    for n in 0..10_000u32 {
-        let message = Message::new("t", n.to_le_bytes().to_vec());
-        deliveries.push(producer.enqueue(message).await.unwrap());
-    }
+    let (fake, producer) = start_with_producer(&["a"], 1).await;
+    let messages = (0..10_000u32).map(|n| Message::new("t", n.to_le_bytes().to_vec()));
+    let receipts = wait_for_receipts(enqueue_all(&producer, messages).await).await;
     let mut ids = Vec::new();
-    for (n, delivery) in deliveries.into_iter().enumerate() {
-        let receipt = delivery.await.unwrap();
+    for (n, receipt) in receipts.into_iter().enumerate() {
         assert_eq!(receipt.offset, n as u64);
         ids.push(receipt.message_id);
     }
@@ -57,21 +46,19 @@ async fn waiting_messages_are_sent_together_and_in_order() {
 
 #[tokio::test]
 async fn a_full_window_waits_or_fails_fast() {
-    let fake = FakeCluster::start(&["a"]).await;
-    fake.create_topic("t", 1);
-    let client = fake.client().await;
+    let (fake, client) = start(&["a"], 1).await;
     let waiting = client.producer("w").max_in_flight(2).build().await.unwrap();
     let failing = client.producer("f").max_in_flight(2).fail_fast(true).build().await.unwrap();
     fake.with_broker(0, |broker| broker.stalls_produce = true);
     for producer in [&waiting, &failing] {
         for _ in 0..2 {
-            drop(producer.enqueue(Message::new("t", "x")).await.unwrap());
+            drop(producer.enqueue(message()).await.unwrap());
         }
     }
-    let rejected = failing.send(Message::new("t", "x")).await.unwrap_err();
+    let rejected = failing.send(message()).await.unwrap_err();
     assert_eq!(rejected.kind(), ErrorKind::WindowFull);
     assert!(rejected.is_retryable());
-    let mut third = std::pin::pin!(waiting.enqueue(Message::new("t", "x")));
+    let mut third = std::pin::pin!(waiting.enqueue(message()));
     let polled = poll_fn(|context| Poll::Ready(third.as_mut().poll(context).is_pending())).await;
     assert!(polled, "there is no room yet");
     assert_eq!(waiting.in_flight().0, 2);
@@ -83,12 +70,10 @@ async fn a_full_window_waits_or_fails_fast() {
 
 #[tokio::test]
 async fn retryable_errors_are_retried_on_another_broker() {
-    let fake = FakeCluster::start(&["a", "b"]).await;
-    fake.create_topic("t", 1);
-    let producer = producer(&fake).await;
+    let (fake, producer) = start_with_producer(&["a", "b"], 1).await;
     fake.with_broker(0, |broker| broker.produce_errors.extend([Status::DiskFull; 8]));
     for _ in 0..4 {
-        let receipt = producer.send(Message::new("t", "x")).await.unwrap();
+        let receipt = producer.send(message()).await.unwrap();
         assert_eq!(receipt.broker(), "b");
     }
     let tried = fake.with_broker(0, |broker| broker.produce_batch_sizes.len());
@@ -97,15 +82,13 @@ async fn retryable_errors_are_retried_on_another_broker() {
 
 #[tokio::test]
 async fn permanent_errors_are_returned_at_once() {
-    let fake = FakeCluster::start(&["a", "b"]).await;
-    fake.create_topic("t", 1);
-    let producer = producer(&fake).await;
+    let (fake, producer) = start_with_producer(&["a", "b"], 1).await;
     for broker in 0..2 {
         fake.with_broker(broker, |broker| {
             broker.produce_errors.push_back(Status::WrongMessageType)
         });
     }
-    let error = producer.send(Message::new("t", "x")).await.unwrap_err();
+    let error = producer.send(message()).await.unwrap_err();
     assert_eq!(
         (error.kind(), error.status()),
         (ErrorKind::Invalid, Some(Status::WrongMessageType))
@@ -120,9 +103,7 @@ async fn permanent_errors_are_returned_at_once() {
 
 #[tokio::test]
 async fn message_groups_keep_their_queue_and_order_across_retries() {
-    let fake = FakeCluster::start(&["a", "b"]).await;
-    fake.create_topic("t", 4);
-    let producer = producer(&fake).await;
+    let (fake, producer) = start_with_producer(&["a", "b"], 4).await;
     let mut deliveries = Vec::new();
     for n in 0..300u32 {
         for broker in 0..2 {
@@ -136,8 +117,7 @@ async fn message_groups_keep_their_queue_and_order_across_retries() {
         deliveries.push(producer.enqueue(message).await.unwrap());
     }
     let mut last = None;
-    for delivery in deliveries {
-        let receipt = delivery.await.unwrap();
+    for receipt in wait_for_receipts(deliveries).await {
         if let Some((queue, offset)) = last {
             assert_eq!((&queue, offset + 1), (&receipt.queue, receipt.offset));
         }
@@ -148,38 +128,32 @@ async fn message_groups_keep_their_queue_and_order_across_retries() {
 
 #[tokio::test]
 async fn a_broken_connection_is_survived() {
-    let fake = FakeCluster::start(&["a"]).await;
-    fake.create_topic("t", 2);
-    let producer = producer(&fake).await;
+    let (fake, producer) = start_with_producer(&["a"], 2).await;
     for n in 0..20 {
         if n % 5 == 0 {
             fake.close_connections();
         }
-        let sent = producer.send(Message::new("t", "x")).await;
+        let sent = producer.send(message()).await;
         assert!(sent.is_ok(), "{sent:?}");
     }
 }
 
 #[tokio::test]
 async fn the_deadline_covers_a_broker_that_never_responds() {
-    let fake = FakeCluster::start(&["a"]).await;
-    fake.create_topic("t", 1);
-    let client = fake.client().await;
+    let (fake, client) = start(&["a"], 1).await;
     let timeout = Duration::from_millis(150);
     let producer = client.producer("p").timeout(timeout).build().await.unwrap();
     fake.with_broker(0, |broker| broker.stalls_produce = true);
-    let error = producer.send(Message::new("t", "x")).await.unwrap_err();
+    let error = producer.send(message()).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unknown, "it may be stored: {error}");
     assert_eq!(producer.in_flight(), (0, 0));
 }
 
 #[tokio::test]
 async fn a_send_times_out_if_the_broker_froze_since_the_last_one() {
-    let fake = FakeCluster::start(&["a"]).await;
-    fake.create_topic("t", 1);
-    let client = fake.client().await;
+    let (fake, client) = start(&["a"], 1).await;
     let producer = client.producer("p").timeout(Duration::from_millis(150)).build().await.unwrap();
-    producer.send(Message::new("t", "x")).await.unwrap();
+    producer.send(message()).await.unwrap();
     // Let the producer become idle.
     tokio::time::sleep(Duration::from_millis(150)).await;
     fake.with_broker(0, |broker| broker.is_frozen = true);
@@ -190,11 +164,9 @@ async fn a_send_times_out_if_the_broker_froze_since_the_last_one() {
 
 #[tokio::test]
 async fn sends_fail_if_their_topic_is_deleted_while_they_wait_for_a_connection() {
-    let fake = FakeCluster::start(&["a"]).await;
-    fake.create_topic("t", 1);
-    let producer = producer(&fake).await;
+    let (fake, producer) = start_with_producer(&["a"], 1).await;
     fake.with_broker(0, |broker| broker.is_frozen = true);
-    let waiting = producer.enqueue(Message::new("t", "x")).await.unwrap();
+    let waiting = producer.enqueue(message()).await.unwrap();
     fake.with_broker(0, |broker| broker.topics.clear());
     // Wait until the producer learns of the deletion.
     while producer.enqueue(Message::new("t", "y")).await.is_ok() {
@@ -209,11 +181,9 @@ async fn sends_fail_if_their_topic_is_deleted_while_they_wait_for_a_connection()
 
 #[tokio::test]
 async fn a_connection_that_a_firewall_dropped_is_replaced() {
-    let fake = FakeCluster::start(&["a"]).await;
-    fake.create_topic("t", 1);
-    let client = fake.client().await;
+    let (fake, client) = start(&["a"], 1).await;
     let producer = client.producer("p").timeout(Duration::from_secs(10)).build().await.unwrap();
-    producer.send(Message::new("t", "x")).await.unwrap();
+    producer.send(message()).await.unwrap();
     fake.blackhole_connections();
     producer.send(Message::new("t", "y")).await.unwrap();
     assert_eq!(fake.stored_count("t"), 2);
@@ -221,10 +191,8 @@ async fn a_connection_that_a_firewall_dropped_is_replaced() {
 
 #[tokio::test]
 async fn a_dead_connection_is_found_while_nothing_is_sent() {
-    let fake = FakeCluster::start(&["a"]).await;
-    fake.create_topic("t", 1);
-    let producer = producer(&fake).await;
-    producer.send(Message::new("t", "x")).await.unwrap();
+    let (fake, producer) = start_with_producer(&["a"], 1).await;
+    producer.send(message()).await.unwrap();
     let connections = || fake.with_broker(0, |broker| broker.connections);
     let before = connections();
     fake.blackhole_connections();
@@ -239,11 +207,9 @@ async fn a_dead_connection_is_found_while_nothing_is_sent() {
 
 #[tokio::test]
 async fn a_frozen_broker_keeps_its_connections_and_gets_no_message_twice() {
-    let fake = FakeCluster::start(&["a"]).await;
-    fake.create_topic("t", 1);
-    let client = fake.client().await;
+    let (fake, client) = start(&["a"], 1).await;
     let producer = client.producer("p").timeout(Duration::from_secs(20)).build().await.unwrap();
-    producer.send(Message::new("t", "x")).await.unwrap();
+    producer.send(message()).await.unwrap();
     let before = fake.with_broker(0, |broker| {
         broker.is_frozen = true;
         broker.connections
@@ -267,11 +233,11 @@ async fn sends_wait_for_an_offline_broker() {
     let client = fake.client().await;
     let short_timeout =
         client.producer("h").timeout(Duration::from_millis(200)).build().await.unwrap();
-    let error = short_timeout.send(Message::new("t", "x")).await.unwrap_err();
+    let error = short_timeout.send(message()).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Timeout, "{error}");
     assert!(error.to_string().contains("broker a was offline"), "{error}");
     let patient = client.producer("p").timeout(Duration::from_secs(30)).build().await.unwrap();
-    let waiting = patient.enqueue(Message::new("t", "x")).await.unwrap();
+    let waiting = patient.enqueue(message()).await.unwrap();
     fake.with_broker(0, |broker| (broker.alive, broker.is_frozen) = (true, false));
     waiting.await.unwrap();
     let error = patient.send(Message::new("nowhere", "x")).await.unwrap_err();
@@ -280,11 +246,9 @@ async fn sends_wait_for_an_offline_broker() {
 
 #[tokio::test]
 async fn messages_do_not_wait_for_a_frozen_broker_while_others_respond() {
-    let fake = FakeCluster::start(&["a", "b", "c"]).await;
-    fake.create_topic("t", 1);
-    let producer = producer(&fake).await;
+    let (fake, producer) = start_with_producer(&["a", "b", "c"], 1).await;
     for _ in 0..6 {
-        producer.send(Message::new("t", "x")).await.unwrap();
+        producer.send(message()).await.unwrap();
     }
     fake.with_broker(1, |broker| broker.is_frozen = true);
     let mut deliveries = Vec::new();
@@ -292,9 +256,7 @@ async fn messages_do_not_wait_for_a_frozen_broker_while_others_respond() {
         deliveries.push(producer.enqueue(Message::new("t", "y")).await.unwrap());
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
-    for delivery in deliveries {
-        delivery.await.unwrap();
-    }
+    wait_for_receipts(deliveries).await;
 }
 
 #[tokio::test]
@@ -309,22 +271,20 @@ async fn an_unresponsive_name_server_does_not_block_the_client() {
     let sent = tokio::time::timeout(timeout / 2, async {
         let client = client.connect().await.unwrap();
         client.admin().route("t").await.unwrap();
-        client.producer("p").build().await.unwrap().send(Message::new("t", "x")).await.unwrap();
+        client.producer("p").build().await.unwrap().send(message()).await.unwrap();
     });
     sent.await.expect("the second name server answers");
 }
 
 #[tokio::test]
 async fn explicit_batches_stay_together() {
-    let fake = FakeCluster::start(&["a", "b"]).await;
-    fake.create_topic("t", 2);
-    let producer = producer(&fake).await;
+    let (fake, producer) = start_with_producer(&["a", "b"], 2).await;
     let messages = (0..100).map(|n| Message::new("t", n.to_string()));
     let receipts = producer.send_batch(messages).await.unwrap();
     assert_eq!(receipts.len(), 100);
     assert!(receipts.iter().all(|receipt| receipt.queue == receipts[0].queue));
     assert!(receipts.windows(2).all(|pair| pair[0].offset + 1 == pair[1].offset));
-    let mixed = [Message::new("t", "x"), Message::new("u", "x")];
+    let mixed = [message(), Message::new("u", "x")];
     assert_eq!(producer.send_batch(mixed).await.unwrap_err().kind(), ErrorKind::Invalid);
     let large = (0..5).map(|_| Message::new("t", vec![0; 1 << 20]));
     let uncompressed = fake.client().await.producer("q").compression(Compression::None);
@@ -335,9 +295,7 @@ async fn explicit_batches_stay_together() {
 
 #[tokio::test]
 async fn a_batch_waits_for_more_messages_for_the_linger_time_or_until_it_is_large() {
-    let fake = FakeCluster::start(&["a"]).await;
-    fake.create_topic("t", 1);
-    let client = fake.client().await;
+    let (fake, client) = start(&["a"], 1).await;
     let build = async |linger| {
         let producer = client.producer("p").timeout(2 * HOUR).linger(linger).batch_bytes(100_000);
         producer.compression(Compression::None).build().await.unwrap()
@@ -346,13 +304,11 @@ async fn a_batch_waits_for_more_messages_for_the_linger_time_or_until_it_is_larg
     let lingering = build(Duration::from_secs(2)).await;
     let mut deliveries = Vec::new();
     for _ in 0..50 {
-        deliveries.push(lingering.enqueue(Message::new("t", "x")).await.unwrap());
+        deliveries.push(lingering.enqueue(message()).await.unwrap());
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
     assert!(requests().is_empty(), "they wait for others");
-    for delivery in deliveries {
-        delivery.await.unwrap();
-    }
+    wait_for_receipts(deliveries).await;
     assert_eq!(requests(), [50]);
     let patient = build(HOUR).await;
     let first = patient.enqueue(Message::new("t", vec![0; 60_000])).await.unwrap();
@@ -366,10 +322,8 @@ async fn a_batch_waits_for_more_messages_for_the_linger_time_or_until_it_is_larg
 
 #[tokio::test]
 async fn reduced_durability_is_an_error_with_the_receipt_unless_it_is_accepted() {
-    let fake = FakeCluster::start(&["a"]).await;
-    fake.create_topic("t", 1);
-    let client = fake.client().await;
-    let strict = producer(&fake).await;
+    let (fake, client) = start(&["a"], 1).await;
+    let strict = fake.client().await.producer("p").build().await.unwrap();
     let lenient = client.producer("l").accept_weaker(true).build().await.unwrap();
     let weaker = [
         (wire::SendStatus::FlushDiskTimeout, SendStatus::FlushDiskTimeout),
@@ -378,11 +332,11 @@ async fn reduced_durability_is_an_error_with_the_receipt_unless_it_is_accepted()
     ];
     for (offset, (reported, status)) in weaker.into_iter().enumerate() {
         fake.with_broker(0, |broker| broker.send_status = reported);
-        let error = strict.send(Message::new("t", "x")).await.unwrap_err();
+        let error = strict.send(message()).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::StoredWeaker, "{error}");
         let receipt = error.receipt().unwrap();
         assert_eq!((receipt.offset, receipt.status), (2 * offset as u64, status));
-        let receipt = lenient.send(Message::new("t", "x")).await.unwrap();
+        let receipt = lenient.send(message()).await.unwrap();
         assert_eq!((receipt.offset, receipt.status), (2 * offset as u64 + 1, status));
     }
     assert_eq!(fake.stored_count("t"), 6, "none is sent again");
@@ -390,47 +344,36 @@ async fn reduced_durability_is_an_error_with_the_receipt_unless_it_is_accepted()
 
 #[tokio::test]
 async fn one_way_messages_and_chosen_queues_arrive() {
-    let fake = FakeCluster::start(&["a", "b"]).await;
-    fake.create_topic("t", 2);
-    let producer = producer(&fake).await;
+    let (fake, producer) = start_with_producer(&["a", "b"], 2).await;
     for _ in 0..10 {
-        producer.send_oneway(Message::new("t", "x")).unwrap();
+        producer.send_oneway(message()).unwrap();
     }
     eventually("one-way messages", || fake.stored_count("t") == 10).await;
     for queue in producer.queues("t").await.unwrap() {
-        let receipt = producer.send(Message::new("t", "x").queue(queue.clone())).await.unwrap();
+        let receipt = producer.send(message().queue(queue.clone())).await.unwrap();
         assert_eq!(*receipt.queue, queue);
     }
-    let nowhere = Message::new("t", "x").queue(Queue::new("t", "a", 9));
+    let nowhere = message().queue(Queue::new("t", "a", 9));
     assert_eq!(producer.send(nowhere).await.unwrap_err().kind(), ErrorKind::NotFound);
 }
 
 #[tokio::test]
 async fn shutdown_drains_and_then_rejects_sends() {
-    let fake = FakeCluster::start(&["a"]).await;
-    fake.create_topic("t", 4);
-    let client = fake.client().await;
+    let (fake, client) = start(&["a"], 4).await;
     let linger = Duration::from_secs(60);
     let producer = client.producer("p").linger(linger).build().await.unwrap();
-    let mut deliveries = Vec::new();
-    for _ in 0..50 {
-        deliveries.push(producer.enqueue(Message::new("t", "x")).await.unwrap());
-    }
+    let deliveries = enqueue_all(&producer, (0..50).map(|_| message())).await;
     client.shutdown(Duration::from_secs(5)).await.unwrap();
-    for delivery in deliveries {
-        delivery.await.unwrap();
-    }
+    wait_for_receipts(deliveries).await;
     assert_eq!(fake.stored_count("t"), 50);
-    let late: Error = producer.send(Message::new("t", "x")).await.unwrap_err();
+    let late: Error = producer.send(message()).await.unwrap_err();
     assert_eq!(late.kind(), ErrorKind::Closed);
 }
 
 #[tokio::test]
 async fn known_routes_outlive_the_name_servers() {
-    let fake = FakeCluster::start(&["a"]).await;
-    fake.create_topic("t", 1);
-    let producer = producer(&fake).await;
-    producer.send(Message::new("t", "x")).await.map(drop).unwrap();
+    let (fake, producer) = start_with_producer(&["a"], 1).await;
+    producer.send(message()).await.map(drop).unwrap();
     fake.stop_name_server();
     fake.close_connections();
     producer.send(Message::new("t", "y")).await.map(drop).unwrap();
@@ -449,41 +392,36 @@ async fn no_name_server_is_a_clear_error() {
 
 #[tokio::test]
 async fn a_transient_error_is_retried_until_the_timeout() {
-    let fake = FakeCluster::start(&["a", "b"]).await;
-    fake.create_topic("t", 1);
-    let client = fake.client().await;
+    let (fake, client) = start(&["a", "b"], 1).await;
     let patient = client.producer("p").timeout(Duration::from_secs(30)).build().await.unwrap();
     // Every broker rejects more requests than a send has retries.
     for broker in 0..2 {
         fake.with_broker(broker, |broker| broker.produce_errors.extend([Status::DiskFull; 5]));
     }
-    patient.send(Message::new("t", "x")).await.unwrap();
-    patient.send(Message::new("t", "x").group("g")).await.unwrap();
+    patient.send(message()).await.unwrap();
+    patient.send(message().group("g")).await.unwrap();
 
     let timeout = Duration::from_millis(200);
     let short_timeout = client.producer("h").timeout(timeout).build().await.unwrap();
     for broker in 0..2 {
         fake.with_broker(broker, |broker| broker.produce_errors.extend([Status::DiskFull; 1000]));
     }
-    let error = short_timeout.send(Message::new("t", "x")).await.unwrap_err();
+    let error = short_timeout.send(message()).await.unwrap_err();
     assert_eq!((error.kind(), error.status()), (ErrorKind::Busy, Some(Status::DiskFull)));
     let requests: usize =
         (0..2).map(|at| fake.with_broker(at, |broker| broker.produce_batch_sizes.len())).sum();
     assert!(requests < 40, "{requests} requests: it pauses between them");
     let once = client.producer("o").retries(0).build().await.unwrap();
-    let before = fake.with_broker(0, |a| a.produce_errors.len())
-        + fake.with_broker(1, |b| b.produce_errors.len());
-    assert_eq!(once.send(Message::new("t", "x")).await.unwrap_err().kind(), ErrorKind::Busy);
-    let after = fake.with_broker(0, |a| a.produce_errors.len())
-        + fake.with_broker(1, |b| b.produce_errors.len());
-    assert_eq!(before - after, 1, "without retries it is told at once");
+    let errors_left =
+        || fake.lock().brokers.iter().map(|it| it.produce_errors.len()).sum::<usize>();
+    let before = errors_left();
+    assert_eq!(once.send(message()).await.unwrap_err().kind(), ErrorKind::Busy);
+    assert_eq!(before - errors_left(), 1, "without retries it is told at once");
 }
 
 #[tokio::test]
 async fn interleaved_plain_and_delayed_messages_are_batched_separately() {
-    let fake = FakeCluster::start(&["a"]).await;
-    fake.create_topic("t", 1);
-    let producer = producer(&fake).await;
+    let (fake, producer) = start_with_producer(&["a"], 1).await;
     for group in [None, Some("g")] {
         let before = fake.with_broker(0, |broker| {
             // Later messages accumulate in batches until the first requests get responses.
@@ -515,9 +453,7 @@ async fn interleaved_plain_and_delayed_messages_are_batched_separately() {
 
 #[tokio::test]
 async fn messages_that_are_already_due_stay_in_order_with_plain_ones() {
-    let fake = FakeCluster::start(&["a"]).await;
-    fake.create_topic("t", 1);
-    let producer = producer(&fake).await;
+    let (_fake, producer) = start_with_producer(&["a"], 1).await;
     let mut deliveries = Vec::new();
     for n in 0..100u32 {
         let message = Message::new("t", n.to_le_bytes().to_vec()).group("g");
@@ -548,7 +484,7 @@ async fn one_way_messages_outlive_the_producer_that_took_them() {
         producer.build().await.unwrap()
     };
     // The producer is dropped before the topic's route arrives.
-    build().await.send_oneway(Message::new("t", "x")).unwrap();
+    build().await.send_oneway(message()).unwrap();
     eventually("the message of a dropped producer", || fake.stored_count("t") == 1).await;
     // More than the socket buffer holds: the rest waits in the client.
     let producer = build().await;
@@ -565,26 +501,16 @@ async fn a_delay_follows_the_brokers_clock_and_an_absolute_time_is_unchanged() {
         let fake = FakeCluster::start(&["a"]).await;
         fake.create_topic("t", 1);
         fake.with_broker(0, |broker| broker.clock_ahead_ms = ahead_ms);
-        let producer = producer(&fake).await;
+        let producer = fake.client().await.producer("p").build().await.unwrap();
         let delay = Duration::from_secs(5);
         let begun = SystemTime::now();
-        producer.send(Message::new("t", "x").deliver_after(delay)).await.unwrap();
+        producer.send(message().deliver_after(delay)).await.unwrap();
         let ended = SystemTime::now();
-        producer.send(Message::new("t", "x").deliver_at(begun + delay)).await.unwrap();
+        producer.send(message().deliver_at(begun + delay)).await.unwrap();
         let ms = |at: SystemTime| at.duration_since(UNIX_EPOCH).unwrap().as_millis() as i64;
-        let due: Vec<i64> = fake.with_broker(0, |broker| {
-            let records = broker.queues.values().flatten();
-            let due = |record: &Vec<u8>| {
-                ringmq_schema::record::records(record)
-                    .next()
-                    .unwrap()
-                    .unwrap()
-                    .header
-                    .deliver_ms
-                    .get()
-            };
-            records.map(due).collect()
-        });
+        let bytes = fake.with_broker(0, |broker| broker.queues.values().next().unwrap().concat());
+        let records = ringmq_schema::record::records(&bytes);
+        let due = Vec::from_iter(records.map(|it| it.unwrap().header.deliver_ms.get()));
         // Processing time and network latency may lengthen the delay, but never shorten it.
         let first = ms(begun) + 5_000 + ahead_ms;
         let last = ms(ended) + 6_000 + ahead_ms;
@@ -595,13 +521,11 @@ async fn a_delay_follows_the_brokers_clock_and_an_absolute_time_is_unchanged() {
 
 #[tokio::test]
 async fn the_broker_can_recognise_a_delayed_message_that_is_sent_again() {
-    let fake = FakeCluster::start(&["a"]).await;
-    fake.create_topic("t", 1);
-    let producer = producer(&fake).await;
-    let delayed = Message::new("t", "x").deliver_after(HOUR);
+    let (fake, producer) = start_with_producer(&["a"], 1).await;
+    let delayed = message().deliver_after(HOUR);
     producer.send(delayed.clone()).await.unwrap();
     producer.send_batch([delayed]).await.unwrap();
-    producer.send(Message::new("t", "x")).await.unwrap();
+    producer.send(message()).await.unwrap();
     let bytes = fake.with_broker(0, |broker| broker.queues.values().next().unwrap().concat());
     let records = ringmq_schema::record::records(&bytes);
     let numbered: Vec<_> = records.map(|it| it.unwrap().header.producer_id.get() != 0).collect();

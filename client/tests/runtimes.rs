@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, unused_must_use)]
 
 use crate::fake::{FakeCluster, eventually};
+use crate::support::message;
 use ringmq::{ErrorKind, Message};
 use std::time::Duration;
 use tokio::runtime::{Builder, Runtime};
@@ -22,10 +23,6 @@ fn start_servers() -> (Runtime, FakeCluster) {
 fn run_application<T>(application: impl Future<Output = T>) -> T {
     let runtime = Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async { tokio::time::timeout(TEST_TIMEOUT, application).await.unwrap() })
-}
-
-fn message() -> Message {
-    Message::new("t", "x")
 }
 
 #[test]
