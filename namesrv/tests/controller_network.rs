@@ -12,7 +12,7 @@ use std::time::Duration;
 fn the_controller_works_at_a_round_trip_of_100_ms_with_tls_and_passwords() {
     let mut servers = TestQuorum::prepare();
     servers.election_timeout = None;
-    let _proxies = servers.add_latency(Duration::from_millis(100));
+    servers.add_latency(Duration::from_millis(100));
     servers.require_tls_and_auth();
     servers.start_all();
     let commit = |servers: &TestQuorum, replica: u32| {
@@ -40,7 +40,7 @@ fn the_controller_works_at_a_round_trip_of_100_ms_with_tls_and_passwords() {
 fn a_master_is_replaced_at_a_round_trip_of_100_ms() {
     let mut servers = TestQuorum::prepare();
     servers.election_timeout = None;
-    let _proxies = servers.add_latency(Duration::from_millis(100));
+    servers.add_latency(Duration::from_millis(100));
     servers.start_all();
     let mut brokers = start_brokers(&servers, 2);
     let epoch = brokers[0].state().master_epoch;
@@ -55,7 +55,7 @@ fn a_leader_whose_entries_do_not_arrive_is_not_shown_as_working() {
     let proxies = servers.add_latency(Duration::ZERO);
     servers.start_all();
     // Heartbeats and votes still pass.
-    proxies.iter().for_each(|proxy| proxy.drop_matching("\"Normal\""));
+    proxies.iter().for_each(|proxy| proxy.link().drop_packets_with(b"\"Normal\""));
     let mut client = servers.client(1).unwrap();
     let status = wait_until("it says that it commits nothing", || {
         register_and_wait(&mut client, &broker_state(0)).unwrap_err();

@@ -4,16 +4,16 @@
 
 pub mod broker;
 pub mod client;
-pub mod proxy;
 
 use client::{ControllerTestClient, DecodedSetEntry};
-use proxy::LatencyProxy;
 use ringmq_access::handshake::Credentials;
 use ringmq_schema::controller::{
     FailOver, FailOverArgs, QueryController, QueryControllerAnswer, QueryControllerArgs,
 };
 use ringmq_schema::frame;
 use ringmq_schema::opcode::Opcode;
+use ringmq_test_kit::TestRuntime;
+use ringmq_test_kit::proxy::TcpProxy;
 use ringmq_tls::TlsConnector;
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -55,6 +55,7 @@ pub struct TestQuorum {
     pub election_timeout: Option<&'static str>,
     /// Proxy addresses through which the name servers reach each other, by node id.
     proxies: BTreeMap<u64, String>,
+    proxy_runtime: Option<TestRuntime>,
     flags: Vec<String>,
     client_auth: Option<(TlsConnector, Credentials)>,
     running: BTreeMap<u64, Child>,
@@ -80,6 +81,7 @@ impl TestQuorum {
             addresses: TestQuorum::choose_addresses(1),
             election_timeout: Some("2s"),
             proxies: BTreeMap::new(),
+            proxy_runtime: None,
             flags: Vec::new(),
             client_auth: None,
             running: BTreeMap::new(),
@@ -99,10 +101,13 @@ impl TestQuorum {
     }
 
     /// Routes traffic between the name servers through proxies that add this round-trip time.
-    pub fn add_latency(&mut self, round_trip: Duration) -> Vec<LatencyProxy> {
+    pub fn add_latency(&mut self, round_trip: Duration) -> Vec<TcpProxy> {
+        let runtime = self.proxy_runtime.get_or_insert_default();
         let start = |(number, address): (&u64, &String)| {
-            let proxy = LatencyProxy::start(address, round_trip);
-            self.proxies.insert(*number, proxy.address.clone());
+            let proxy = TcpProxy::start(runtime, address.parse().unwrap());
+            proxy.delay(round_trip);
+            proxy.link().delay_handshakes();
+            self.proxies.insert(*number, proxy.address().to_string());
             proxy
         };
         self.addresses.iter().map(start).collect()

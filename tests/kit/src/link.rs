@@ -1,8 +1,9 @@
 //! A simulated network between two sockets, with latency, a bandwidth and faults.
 
 use crate::partition::BrokerPartition;
+use crate::process::lock;
 use std::io;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -27,12 +28,16 @@ pub struct SimulatedNetworkLink {
     state: watch::Sender<SimulatedLinkState>,
     /// Changes each time the link goes down, so that no connection misses a short outage.
     outages: watch::Sender<()>,
-    /// How many connections it has carried, which also numbers them.
-    connections: AtomicU64,
+    /// Whether each connection is still open at its caller's end. The index is its number.
+    connections: Mutex<Vec<bool>>,
+    /// A new connection carries nothing for a round trip.
+    delays_handshakes: AtomicBool,
     /// The connections with a lower number deliver nothing.
-    held_below: watch::Sender<u64>,
+    held_below: watch::Sender<usize>,
     /// The next response that contains these bytes is lost.
     cut_marker: Mutex<Option<&'static [u8]>>,
+    /// Every packet that contains these bytes is dropped.
+    drop_marker: Mutex<Option<&'static [u8]>>,
     /// Until when each direction is transmitting.
     busy_until: [Mutex<Instant>; 2],
 }
@@ -57,9 +62,11 @@ impl SimulatedNetworkLink {
             response_bytes_per_second: AtomicU64::default(),
             state: watch::Sender::new(SimulatedLinkState::Up),
             outages: watch::Sender::new(()),
-            connections: AtomicU64::default(),
+            connections: Mutex::default(),
+            delays_handshakes: AtomicBool::default(),
             held_below: watch::Sender::new(0),
             cut_marker: Mutex::default(),
+            drop_marker: Mutex::default(),
             busy_until: [Instant::now(); 2].map(Mutex::new),
         };
         link.set_round_trip(round_trip);
@@ -70,6 +77,15 @@ impl SimulatedNetworkLink {
     /// Changes the latency.
     pub fn set_round_trip(&self, round_trip: Duration) {
         self.round_trip_us.store(round_trip.as_micros() as u64, Ordering::Relaxed);
+    }
+
+    /// From now on, TCP's handshake takes a round trip too.
+    pub fn delay_handshakes(&self) {
+        self.delays_handshakes.store(true, Ordering::Relaxed);
+    }
+
+    fn round_trip(&self) -> Duration {
+        Duration::from_micros(self.round_trip_us.load(Ordering::Relaxed))
     }
 
     /// Changes the bandwidth of each direction.
@@ -95,8 +111,11 @@ impl SimulatedNetworkLink {
         let (from_caller, to_caller) = caller.split();
         let (from_server, to_server) = server.split();
         let mut outages = self.outages.subscribe();
-        let connection = self.connections.fetch_add(1, Ordering::Relaxed);
+        let connection = self.add_connection();
         let both = async {
+            if self.delays_handshakes.load(Ordering::Relaxed) {
+                sleep(self.round_trip()).await;
+            }
             tokio::join!(
                 self.forward(connection, 0, from_caller, to_server, partition),
                 self.forward(connection, 1, from_server, to_caller, partition)
@@ -108,7 +127,23 @@ impl SimulatedNetworkLink {
             () = self.wait_for_state(SimulatedLinkState::Down) => {}
             () = both => {}
         }
+        self.mark_closed(connection);
         Ok(())
+    }
+
+    /// For each connection that it has carried, in their order: whether its caller has it open.
+    pub fn open_connections(&self) -> Vec<bool> {
+        lock(&self.connections).clone()
+    }
+
+    fn add_connection(&self) -> usize {
+        let mut connections = lock(&self.connections);
+        connections.push(true);
+        connections.len() - 1
+    }
+
+    fn mark_closed(&self, connection: usize) {
+        lock(&self.connections)[connection] = false;
     }
 
     /// Begins or ends a fault.
@@ -122,21 +157,25 @@ impl SimulatedNetworkLink {
     /// Holds back what the open connections carry, while new ones work. With `false`, they deliver
     /// it, even if its sender has closed them since.
     pub fn hold_open_connections(&self, is_held: bool) {
-        let opened = self.connections.load(Ordering::Relaxed);
+        let opened = lock(&self.connections).len();
         self.held_below.send_replace(if is_held { opened } else { 0 });
     }
 
     /// Closes the open connections, once, instead of delivering a response that contains `marker`.
     pub fn cut_at_response(&self, marker: Option<&'static [u8]>) {
-        *self.cut_marker.lock().expect("not poisoned") = marker;
+        *lock(&self.cut_marker) = marker;
+    }
+
+    /// Drops every packet that contains `marker`, in both directions. Connections stay open.
+    pub fn drop_packets_with(&self, marker: &'static [u8]) {
+        *lock(&self.drop_marker) = Some(marker);
     }
 
     fn take_cut(&self, response: &[u8]) -> bool {
-        let is_marked = |it: &mut &[u8]| response.windows(it.len()).any(|bytes| bytes == *it);
-        self.cut_marker.lock().expect("not poisoned").take_if(is_marked).is_some()
+        lock(&self.cut_marker).take_if(|marker| contains(response, marker)).is_some()
     }
 
-    async fn wait_until_forwarding(&self, connection: u64) {
+    async fn wait_until_forwarding(&self, connection: usize) {
         let mut held_below = self.held_below.subscribe();
         held_below.wait_for(|it| connection >= *it).await.expect("the link has the sender");
         self.wait_for_state(SimulatedLinkState::Up).await;
@@ -149,7 +188,7 @@ impl SimulatedNetworkLink {
     async fn wait_for_bandwidth(&self, direction: usize, bytes: usize) {
         let rate @ 1.. = self.bits_per_second.load(Ordering::Relaxed) else { return };
         let until = {
-            let mut until = self.busy_until[direction].lock().expect("not poisoned");
+            let mut until = lock(&self.busy_until[direction]);
             let time = Duration::from_micros(bytes as u64 * 8_000_000 / rate);
             // Catching up by one packet keeps late timers from lowering the rate.
             *until = (*until + time).max(Instant::now());
@@ -160,7 +199,7 @@ impl SimulatedNetworkLink {
 
     async fn forward(
         &self,
-        connection: u64,
+        connection: usize,
         direction: usize,
         mut from: ReadHalf<'_>,
         mut to: WriteHalf<'_>,
@@ -174,17 +213,22 @@ impl SimulatedNetworkLink {
                     self.outages.send_replace(());
                     break;
                 }
+                if lock(&self.drop_marker).is_some_and(|it| contains(&buffer[..bytes], it)) {
+                    continue;
+                }
                 self.wait_for_bandwidth(direction, bytes).await;
                 if let (1, rate @ 1..) =
                     (direction, self.response_bytes_per_second.load(Ordering::Relaxed))
                 {
                     sleep(Duration::from_micros(bytes as u64 * 1_000_000 / rate)).await;
                 }
-                let delay = Duration::from_micros(self.round_trip_us.load(Ordering::Relaxed) / 2);
-                let arrival = Instant::now() + delay;
+                let arrival = Instant::now() + self.round_trip() / 2;
                 if sender.send((arrival, buffer[..bytes].to_vec())).await.is_err() {
                     break;
                 }
+            }
+            if direction == 0 {
+                self.mark_closed(connection);
             }
         };
         let pass = move |packet: Vec<u8>| async move {
@@ -210,4 +254,8 @@ impl SimulatedNetworkLink {
         };
         tokio::join!(reading, writing);
     }
+}
+
+fn contains(packet: &[u8], marker: &[u8]) -> bool {
+    packet.windows(marker.len()).any(|bytes| bytes == marker)
 }

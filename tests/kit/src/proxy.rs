@@ -1,7 +1,8 @@
 //! A TCP proxy on loopback that can delay, throttle, stall and cut. Of RingMQ's protocol it reads
 //! only who connects, so that brokers and named clients can have faults of their own.
 //!
-//! A change applies to open connections too, and no byte is dropped unless its connection is cut.
+//! A change applies to open connections too. No byte is dropped unless its connection is cut, or
+//! the test asks for [that](SimulatedNetworkLink::drop_packets_with).
 
 use crate::link::{SimulatedLinkState, SimulatedNetworkLink};
 use crate::partition::BrokerPartition;
