@@ -5,7 +5,7 @@ use crate::cli::CliCommand;
 use crate::cluster::Cluster;
 use crate::test_server::{SMALL_SEGMENTS, TestServer, unshared_address};
 use ringmq::TopicSpec;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
@@ -26,6 +26,7 @@ pub struct ClusterBuilder {
     pub(crate) has_administrator: bool,
     cluster_key: Option<String>,
     has_tls: bool,
+    is_on_localhost: bool,
     /// The name of each replica set, and its number of replicas.
     replica_sets: Vec<(String, usize)>,
     gateways: usize,
@@ -104,6 +105,15 @@ impl ClusterBuilder {
         self
     }
 
+    /// All servers listen at 127.0.0.1, and a broker or gateway takes a new port at each start.
+    /// RocketMQ's clients need this if they reach a gateway through a name server: they are told the
+    /// name server's IP address with the gateway's ports.
+    pub fn localhost(mut self) -> ClusterBuilder {
+        self.is_on_localhost = true;
+        self.broker_flags(&["--listen=127.0.0.1", "--port=0"])
+            .gateway_flags(&["--listen=127.0.0.1:0"])
+    }
+
     /// Keeps all files in this directory, instead of a temporary one.
     pub fn directory(mut self, directory: &Path) -> ClusterBuilder {
         self.directory = Some(directory.to_owned());
@@ -174,6 +184,10 @@ impl ClusterBuilder {
             self.name_servers.unwrap_or(if self.has_controller { CONTROLLER_MEMBERS } else { 1 });
         let name_servers =
             Vec::from_iter((1..=count).map(|it| TestServer::name_server(&format!("names-{it}"))));
+        for server in name_servers.iter().filter(|_| self.is_on_localhost) {
+            let free = TcpListener::bind("127.0.0.1:0").and_then(|it| it.local_addr());
+            server.set_address(free.expect("loopback has free ports"));
+        }
         let addresses = Vec::from_iter(name_servers.iter().map(TestServer::address));
         let spare = if self.has_tls { CERTIFIED_SERVERS_MAX } else { 0 };
         let certified_addresses: Vec<SocketAddr> = (0..spare).map(|_| unshared_address()).collect();
