@@ -1,7 +1,7 @@
 //! Debian's chromium, driven by its chromedriver.
 #![allow(clippy::unwrap_used, clippy::missing_panics_doc)] // A failure here is the test's.
 
-use crate::wait::eventually;
+use ringmq_test_kit::eventually;
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;

@@ -26,7 +26,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
-use crate::server::eventually;
+use ringmq_test_kit::eventually;
 
 /// A kind of file operation into which a fault can be injected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

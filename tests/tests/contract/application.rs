@@ -2,8 +2,7 @@
 //! fail or hang, and every result of a message trace. Its scenario creates its topics and groups.
 
 use ringmq::{Client, ClientInfo, ConsumeFrom, Filter, Message, MessageId, Record, Resolution};
-use ringmq_tests::runtime::TestRuntime;
-use ringmq_tests::wait::{WAIT_TIMEOUT, until};
+use ringmq_test_kit::{TestRuntime, WAIT_TIMEOUT, until};
 use std::any::Any;
 use std::future::pending;
 use std::path::Path;

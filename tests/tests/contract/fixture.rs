@@ -4,23 +4,23 @@
 
 use super::application::ScenarioBackgroundClient;
 use super::{package_path, rocketmq, split_words};
-use ringmq_tests::durability::restart_broker_when_unlocked;
-use ringmq_tests::replica_set::{ServerId, SupervisedCluster};
-use ringmq_tests::runtime::TestRuntime;
-use ringmq_tests::server::{BrokerOptions, ServerProcess, binary};
-use ringmq_tests::{corruption, modules};
+use ringmq_test_kit::{
+    Cluster, SMALL_SEGMENTS, ServerProcess, TestRuntime, TestServer, binary, kill_together,
+    run_checked,
+};
+use ringmq_tests::{FIRST_SET, elected_set, modules};
 use std::collections::BTreeMap;
 use std::process::Command;
 use tempfile::TempDir;
 
-const SMALL_BROKER: [&str; 4] =
-    ["--segment-bytes=1 MiB", "--unit-bytes=256 KiB", "--busy-poll-us=0", "--ready-memory-bytes=0"];
+const SMALL_BROKER: [&str; 3] = ["--shards=1", "--busy-poll-us=0", "--ready-memory-bytes=0"];
 
 pub(super) struct ScenarioFixture {
     application: Option<ScenarioBackgroundClient>,
     mock_runtime: Option<TestRuntime>,
-    processes: BTreeMap<String, ServerProcess>,
-    replica_set: Option<SupervisedCluster>,
+    background_commands: BTreeMap<String, ServerProcess>,
+    servers: BTreeMap<String, TestServer>,
+    replica_set: Option<Cluster>,
     /// Variables that steps use as `$name`. Commands and new servers use the name servers in
     /// `namesrv`.
     variables: BTreeMap<String, String>,
@@ -38,7 +38,8 @@ impl ScenarioFixture {
         ScenarioFixture {
             application: None,
             mock_runtime: None,
-            processes: BTreeMap::new(),
+            background_commands: BTreeMap::new(),
+            servers: BTreeMap::new(),
             replica_set: None,
             variables: variables.into(),
             dir,
@@ -74,23 +75,18 @@ impl ScenarioFixture {
         match Vec::from_iter(arguments.iter().map(String::as_str))[..] {
             ["sh", ..] => {
                 let mut shell = Command::new("sh");
-                shell.args(["-ec", &action["sh ".len()..]]).current_dir(&self.dir);
-                let output = shell.output().unwrap();
-                assert!(output.status.success(), "{action}: {output:?}");
+                run_checked(shell.args(["-ec", &action["sh ".len()..]]).current_dir(&self.dir));
             }
-            ["namesrv", name, ..] => {
-                let mut flags = arguments[2..].to_vec();
-                flags.extend(["--listen=127.0.0.1:0", "--http-listen=off"].map(str::to_owned));
-                let server = ServerProcess::start(name, "ringmq-namesrv", &flags);
+            ["namesrv", name, ref flags @ ..] => {
+                let server = TestServer::name_server(name).with_flags(flags);
                 self.set_variable("namesrv", server.address());
-                self.add_server(name, server);
+                self.start_server(server);
             }
             ["broker", name, ref flags @ ..] => {
-                let mut options = BrokerOptions::new(name, &self.dir.path().join(name));
-                options.shards = 1;
-                options.namesrv = vec![self.variables["namesrv"].parse().unwrap()];
-                options.flags = SMALL_BROKER.iter().chain(flags).map(|&it| it.to_owned()).collect();
-                self.add_server(name, restart_broker_when_unlocked(&options));
+                let broker = TestServer::broker(name, &self.dir.path().join(name));
+                broker.set_flag("--namesrv", &self.variables["namesrv"]);
+                broker.set_flags(&[&SMALL_SEGMENTS[..], &SMALL_BROKER].concat());
+                self.start_server(broker.with_flags(flags));
             }
             ["rocketmq", name] => {
                 let runtime = self.mock_runtime.get_or_insert_default();
@@ -99,8 +95,8 @@ impl ScenarioFixture {
             }
             ["background", name, ..] => {
                 let command = self.ringmq(&split_words(action)[2..].join(" "));
-                self.processes
-                    .insert(name.to_owned(), ServerProcess::spawn(name, command).unwrap());
+                let process = ServerProcess::spawn(name, command).unwrap();
+                self.background_commands.insert(name.to_owned(), process);
             }
             ["application"] => {
                 self.application = Some(ScenarioBackgroundClient::start(
@@ -109,39 +105,34 @@ impl ScenarioFixture {
                 ));
                 self.set_variable("traced", ScenarioBackgroundClient::traced_id());
             }
-            ["freeze", name] => self.processes[name].freeze(),
-            ["stop", name] => assert_eq!(self.processes.remove(name).unwrap().terminate(), Some(0)),
-            ["kill", name] => {
-                self.processes.remove(name).unwrap().kill();
-                corruption::wait_until_unlocked(&self.dir.path().join(name));
-            }
+            ["freeze", name] => self.servers[name].freeze(),
+            ["stop", name] => self.servers[name].stop(),
+            ["kill", name] => self.background_commands[name].kill(),
             ["replica-set"] => {
-                let mut set = SupervisedCluster::new(self.dir.path());
-                set.start_all();
-                self.set_variable("namesrv", set.namesrv());
-                self.replica_set = Some(set);
+                let cluster = elected_set().directory(self.dir.path()).start();
+                cluster.wait_until_healed(FIRST_SET);
+                self.set_variable("namesrv", cluster.namesrv());
+                self.replica_set = Some(cluster);
             }
             ["replica-set", "kill-slave"] => {
-                let set = self.replica_set.as_mut().unwrap();
-                let master = set.wait_until_in_sync();
-                set.kill(&[ServerId::Replica(if master == 0 { 1 } else { 0 })]);
+                let cluster = self.replica_set.as_ref().unwrap();
+                let master = cluster.wait_until_healed(FIRST_SET);
+                cluster.replicas(FIRST_SET)[usize::from(master == 0)].kill();
             }
             ["replica-set", "isolate-master"] => {
-                let set = self.replica_set.as_mut().unwrap();
-                let mut others = set.servers();
-                others.iter().for_each(|server| set.start_or_resume(*server));
-                let survivors =
-                    [ServerId::NameServer(0), ServerId::Replica(set.wait_until_in_sync())];
-                others.retain(|server| !survivors.contains(server));
-                set.kill(&others);
+                let cluster = self.replica_set.as_ref().unwrap();
+                cluster.servers().for_each(TestServer::spawn_or_thaw);
+                let mut slaves = Vec::from_iter(cluster.replicas(FIRST_SET));
+                slaves.remove(cluster.wait_until_healed(FIRST_SET));
+                kill_together(cluster.name_servers()[1..].iter().chain(slaves));
             }
             _ => panic!("unknown action: {action}"),
         }
     }
 
-    fn add_server(&mut self, name: &str, server: ServerProcess) {
-        self.set_variable(name, server.address());
-        self.processes.insert(name.to_owned(), server);
+    fn start_server(&mut self, server: TestServer) {
+        self.set_variable(server.name(), server.address());
+        self.servers.insert(server.name().to_owned(), server.started());
     }
 }
 

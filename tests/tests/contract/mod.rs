@@ -18,12 +18,11 @@ mod rocketmq;
 mod scenario;
 
 use pinned::CliJsonContract;
-use ringmq_tests::server::binary;
+use ringmq_test_kit::CliCommand;
 use std::fs::{self, File};
 use std::io::Write;
 use std::panic::resume_unwind;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::thread;
 
 /// The commands that print no JSON, grouped by reason. Scenarios may still run them for their exit
@@ -85,7 +84,7 @@ fn runnable_commands(command: &str) -> Vec<String> {
     if command == "bench" {
         return vec![command.to_owned()];
     }
-    let help = stdout_of(&format!("{command} --help"));
+    let help = CliCommand::new(command).arg("--help").succeeds();
     let usage = help.lines().find(|line| line.starts_with("Usage:")).unwrap();
     let mut commands = Vec::from_iter((!usage.contains("<COMMAND>")).then(|| command.to_owned()));
     let section = help.lines().skip_while(|line| *line != "Commands:").skip(1);
@@ -98,16 +97,9 @@ fn runnable_commands(command: &str) -> Vec<String> {
     commands
 }
 
-fn stdout_of(arguments: &str) -> String {
-    let output =
-        Command::new(binary("ringmq")).args(arguments.split_whitespace()).output().unwrap();
-    assert!(output.status.success(), "ringmq {arguments}: {output:?}");
-    String::from_utf8(output.stdout).unwrap()
-}
-
 fn record_contract(observed: &CliJsonContract) {
     assert!(std::env::var_os("TEST_PROGRAMS").is_some(), "set TEST_PROGRAMS to a release");
-    let version = stdout_of("--version");
+    let version = CliCommand::new("--version").succeeds();
     let version = version.split_whitespace().nth(1).unwrap();
     let path = package_path(&format!("samples/cli-{version}.txt"));
     let mut file = File::create_new(&path)

@@ -2,7 +2,7 @@
 //!
 //! The body of a response is the file that is named after the code of the request.
 
-use ringmq_tests::runtime::TestRuntime;
+use ringmq_test_kit::TestRuntime;
 use serde_json::{Value, json};
 use std::io;
 use std::net::SocketAddr;

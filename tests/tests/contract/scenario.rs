@@ -19,7 +19,7 @@
 use super::fixture::ScenarioFixture;
 use super::pinned::{CliJsonContract, EXIT_CODE, flatten};
 use super::{is_without_json, split_words};
-use ringmq_tests::wait::eventually_ok;
+use ringmq_test_kit::eventually_ok;
 use serde_json::{Deserializer, Value};
 use std::path::Path;
 use std::process::Output;
