@@ -8,19 +8,13 @@ use crate::instance::{message_number, numbered_message, output_topic, second_top
 use crate::oracle::InputPosition;
 use crate::plan::{AppKind, AppPlan, HandlerSendMode, InstanceFault, SubscriptionRollout};
 use ringmq::{
-    Client, ErrorKind, Filter, GroupSpec, Message, MessageType, Producer, Queue, TopicSpec,
+    Admin, ErrorKind, Filter, GroupSpec, Message, MessageType, Producer, Queue, TopicSpec,
 };
-use ringmq_test_kit::is_replicated;
+use ringmq_test_kit::link::SimulatedNetworkLink;
+use ringmq_test_kit::messages::{pull_queue, send_all};
 use ringmq_test_kit::proxy::TcpProxy;
-use ringmq_tests::cli::{CommandOutput, ringmq};
-use ringmq_tests::proxy::{BrokerProxy, SimulatedNetworkLink};
-use ringmq_tests::remoting::start_gateway;
-use ringmq_tests::runtime::TestRuntime;
-use ringmq_tests::server::{BrokerOptions, ServerProcess, unshared_address};
-use ringmq_tests::test_cluster::{TestCluster, send_all};
-use ringmq_tests::wait::{WAIT_TIMEOUT, until_ok};
+use ringmq_test_kit::{Cluster, CommandOutput, TestServer, WAIT_TIMEOUT, until_ok};
 use std::net::SocketAddr;
-use std::path::Path;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -32,15 +26,12 @@ const BROKERS: [&str; 2] = ["a", "b"];
 pub(crate) const INPUT_MARKER: &str = "generated-input";
 
 pub(crate) struct ProxiedCluster {
-    client: Client,
     producer: Producer,
-    /// The proxies of the brokers, that of the name server, and that of the first broker's slave.
-    proxies: [BrokerProxy; 4],
+    namesrv_proxy: TcpProxy,
     /// The gateway's addresses for remoting, gRPC and HTTP, which it keeps when it is restarted.
     gateway_addresses: OnceLock<[SocketAddr; 3]>,
     probe: Arc<Mutex<LatencyProbe>>,
-    runtime: TestRuntime,
-    servers: Mutex<TestCluster>,
+    servers: Cluster,
 }
 
 struct LatencyProbe {
@@ -71,63 +62,32 @@ pub(crate) struct GroupProgress {
 impl ProxiedCluster {
     /// Starts the servers that a plan with this fault needs.
     pub(crate) fn start(brokers: usize, fault: InstanceFault) -> ProxiedCluster {
-        let directory = tempfile::tempdir().unwrap();
-        let servers = if fault.needs_replica_set() {
-            let controller = start_controller(directory.path(), fault);
-            TestCluster::from_name_servers(directory.path(), vec![controller])
-        } else {
-            TestCluster::without_brokers(directory.path(), &["names"])
-        };
-        let mut servers = servers.with_temp_dir(directory);
-        let runtime = TestRuntime::new();
-        let proxies = [(); 4].map(|()| BrokerProxy::without_target(&runtime));
-        proxies[2].set_target(Some(servers.namesrv_addresses[0]));
-        let mut add_broker = |name: &str, proxy: &BrokerProxy, flags: &[&str]| {
-            let advertise = format!("--advertise={}", proxy.address);
-            let flags = [&[advertise.as_str(), "--busy-poll-us=0"], flags].concat();
-            let data_dir = servers.directory().join(format!("{name}-{}", servers.brokers.len()));
-            servers.add_broker(BrokerOptions { data_dir, ..servers.broker_options(name, &flags) });
-            proxy.set_target(Some(servers.broker_at(servers.brokers.len() - 1).address()));
-        };
-        for (index, name) in BROKERS[..brokers].iter().enumerate() {
-            let is_sync = index == 0 && fault == InstanceFault::Failover;
-            add_broker(name, &proxies[index], is_sync.then_some("--role=sync_master").as_slice());
-        }
-        if fault.needs_replica_set() {
-            add_broker(BROKERS[0], &proxies[3], &["--role=slave", "--broker-id=1"]);
-        }
-        let client = runtime.block_on(servers.client());
-        let producer = client.producer("test").timeout(WAIT_TIMEOUT).idempotent(true);
-        let producer = runtime.block_on(producer.build()).unwrap();
+        let servers = start_servers(brokers, fault);
+        let namesrv_proxy = TcpProxy::start(servers.runtime(), servers.name_servers()[0].address());
+        let producer = servers.client().producer("test").timeout(WAIT_TIMEOUT).idempotent(true);
+        let producer = servers.block_on(producer.build()).unwrap();
         let probe = Arc::new(Mutex::new(LatencyProbe {
             responded_at: Instant::now(),
             stalled_at: None,
             decaying_peak_latency: Duration::ZERO,
         }));
-        let (gateway_addresses, servers) = (OnceLock::new(), Mutex::new(servers));
-        let cluster = ProxiedCluster {
-            client,
+        ProxiedCluster {
             producer,
-            proxies,
-            gateway_addresses,
+            namesrv_proxy,
+            gateway_addresses: OnceLock::new(),
             probe,
-            runtime,
             servers,
-        };
-        if fault.needs_replica_set() {
-            cluster.wait_until_in_sync();
         }
-        cluster
     }
 
     /// Starts the cluster that plans share, with both brokers and the latency probe.
     pub(crate) fn start_shared() -> ProxiedCluster {
         let cluster = ProxiedCluster::start(BROKERS.len(), InstanceFault::None);
         let queues =
-            cluster.runtime.block_on(cluster.create_topic("probe", BROKERS.len(), 2, false));
+            cluster.servers.block_on(cluster.create_topic("probe", BROKERS.len(), 2, false));
         let producer = cluster.producer.clone();
         let probe = Arc::clone(&cluster.probe);
-        cluster.runtime.spawn(async move {
+        cluster.servers.runtime().spawn(async move {
             loop {
                 let messages = queues.iter().map(|it| Message::new("probe", "?").queue(it.clone()));
                 send_all(&producer, messages.collect::<Vec<_>>()).await;
@@ -136,6 +96,10 @@ impl ProxiedCluster {
             }
         });
         cluster
+    }
+
+    fn admin(&self) -> Admin {
+        self.servers.client().admin()
     }
 
     /// How long a send has recently taken.
@@ -151,71 +115,59 @@ impl ProxiedCluster {
 
     /// Gives a client its link, and returns the address of the name server.
     pub(crate) fn attach_link(&self, client: &str, link: &Arc<SimulatedNetworkLink>) -> String {
-        self.proxies.iter().for_each(|proxy| proxy.attach_link(client, link));
-        self.proxies[2].address.to_string()
+        let proxies = self.servers.brokers().map(TestServer::proxy).chain([&self.namesrv_proxy]);
+        proxies.for_each(|proxy| proxy.attach_link(client, link));
+        self.namesrv_proxy.address().to_string()
     }
 
     /// The gateway's address for this kind, and the link to it. Remoting clients are told the
     /// gateway's own ports, so they have no link.
     pub(crate) fn gateway_for(&self, kind: AppKind) -> (String, Option<Arc<SimulatedNetworkLink>>) {
-        let [remoting, grpc, http] = *self.gateway_addresses.get_or_init(|| {
-            let mut servers = self.servers.lock().unwrap();
-            let listen = format!("--listen={}", unshared_address());
-            let gateway = start_gateway(&servers.namesrv(), &[&listen, "--http-api-port=any"]);
-            let addresses = ["listen", "grpc", "http_api"]
-                .map(|it| gateway.ready_line_value(it).parse().unwrap());
-            servers.gateways.push(gateway);
-            addresses
-        });
+        let [remoting, grpc, http] = self.start_gateway_once();
         if kind.is_remoting() {
             return (remoting.to_string(), None);
         }
-        let proxy = TcpProxy::start(&self.runtime, if kind.is_grpc() { grpc } else { http });
+        let proxy =
+            TcpProxy::start(self.servers.runtime(), if kind.is_grpc() { grpc } else { http });
         (proxy.address().to_string(), Some(Arc::clone(proxy.link())))
     }
 
+    fn start_gateway_once(&self) -> [SocketAddr; 3] {
+        *self.gateway_addresses.get_or_init(|| {
+            let gateway = self.servers.gateway();
+            gateway.start();
+            let [grpc, http] = ["grpc", "http_api"].map(|it| gateway.address_of(it));
+            gateway.set_flag("--grpc-port", grpc.port());
+            gateway.set_flag("--http-api-port", http.port());
+            [gateway.address(), grpc, http]
+        })
+    }
+
     pub(crate) fn kill_gateway(&self) {
-        self.gateway_for(AppKind::GoConcurrent);
-        self.servers.lock().unwrap().gateways.clear();
+        self.start_gateway_once();
+        self.servers.gateway().kill();
     }
 
     pub(crate) fn restart_gateway(&self) {
-        let [remoting, grpc, http] = self.gateway_addresses.get().unwrap();
-        let mut servers = self.servers.lock().unwrap();
-        let flags = [
-            format!("--listen={remoting}"),
-            format!("--grpc-port={}", grpc.port()),
-            format!("--http-api-port={}", http.port()),
-        ];
-        let gateway = start_gateway(&servers.namesrv(), &flags.each_ref().map(String::as_str));
-        servers.gateways.push(gateway);
+        self.servers.gateway().start();
     }
 
     /// Runs a command of `ringmq`, whose arguments are separated by spaces.
     pub(crate) fn command(&self, line: &str) -> CommandOutput {
-        let namesrv = self.servers.lock().unwrap().namesrv();
-        ringmq(&namesrv, line)
+        self.servers.cli(line).output()
     }
 
     /// Waits until the first broker's replica set has a master, and a slave that has all of its log.
     pub(crate) fn wait_until_in_sync(&self) {
-        self.runtime.block_on(until_ok("the slave is in sync", async || {
-            match self.client.admin().shards(BROKERS[0]).await {
-                Ok(shards) if is_replicated(&shards, 1) => Ok(()),
-                other => Err(format!("{other:?}")),
-            }
-        }));
+        self.servers.wait_until_in_sync(BROKERS[0]);
     }
 
     pub(crate) fn kill_broker(&self) {
-        self.proxies[0].set_target(None);
-        self.servers.lock().unwrap().kill_broker(0);
+        self.servers.first_broker().kill();
     }
 
     pub(crate) fn restart_broker(&self) {
-        let mut servers = self.servers.lock().unwrap();
-        servers.restart(0);
-        self.proxies[0].set_target(Some(servers.broker().address()));
+        self.servers.first_broker().start();
     }
 
     /// Creates an application's consumer group, and its input topics. Those of a pair get the
@@ -224,7 +176,7 @@ impl ProxiedCluster {
         if plan.kind == AppKind::Sender {
             return InputTopics::default();
         }
-        self.runtime.block_on(async {
+        self.servers.block_on(async {
             let second = Duration::from_secs(1);
             let group = GroupSpec::new(name);
             let group = if plan.has_defaults {
@@ -236,7 +188,7 @@ impl ProxiedCluster {
                 Some(deployment) => group.max_attempts(deployment.attempts),
                 None => group,
             };
-            until_ok(name, async || self.client.admin().create_group(group.clone()).await).await;
+            until_ok(name, async || self.admin().create_group(group.clone()).await).await;
             let is_fifo = plan.deployment.is_some() && plan.message_groups > 0;
             let mut queues = self.create_topic(name, plan.brokers, plan.queues, is_fifo).await;
             if plan.deployment.is_some() {
@@ -274,7 +226,7 @@ impl ProxiedCluster {
 
     pub(crate) fn send_remaining_input(&self, input: &mut InputTopics) {
         let count = input.unsent_for_second_instance.len();
-        self.runtime.block_on(self.send_input(input, count));
+        self.servers.block_on(self.send_input(input, count));
     }
 
     /// Sends the next messages of a deployment, of which those in `new` have the tag `new`.
@@ -287,7 +239,7 @@ impl ProxiedCluster {
                 .property("origin", INPUT_MARKER);
             if group.is_some() { message } else { message.queue(queue.clone()) }
         });
-        for receipt in self.runtime.block_on(send_all(&self.producer, messages)) {
+        for receipt in self.servers.block_on(send_all(&self.producer, messages)) {
             let queue = input.queues.iter().position(|it| *it == *receipt.queue).unwrap();
             input.positions.push(InputPosition { queue, offset: receipt.offset });
         }
@@ -307,7 +259,7 @@ impl ProxiedCluster {
             return Vec::new();
         }
         let (topic, is_fifo) = (output_topic(name), plan.is_output_fifo());
-        self.runtime.block_on(self.create_topic(&topic, plan.brokers, plan.queues, is_fifo))
+        self.servers.block_on(self.create_topic(&topic, plan.brokers, plan.queues, is_fifo))
     }
 
     async fn create_topic(
@@ -320,7 +272,7 @@ impl ProxiedCluster {
         let kind = if is_fifo { MessageType::Fifo } else { MessageType::Unspecified };
         let spec = TopicSpec::new(name).queues(queues).message_type(kind);
         let spec = if brokers == 1 { spec.on_broker(BROKERS[0]) } else { spec };
-        until_ok(name, async || self.client.admin().create_topic(spec.clone()).await).await;
+        until_ok(name, async || self.admin().create_topic(spec.clone()).await).await;
         until_ok(name, async || match self.producer.queues(name).await {
             Ok(found) if found.len() == brokers * queues as usize => Ok(found),
             other => Err(format!("{other:?}")),
@@ -329,8 +281,8 @@ impl ProxiedCluster {
     }
 
     pub(crate) fn progress(&self, group: &str, queues: &[Queue]) -> GroupProgress {
-        let query = until_ok(group, async || self.client.admin().lag(group).await);
-        let lags = self.runtime.block_on(query);
+        let query = until_ok(group, async || self.admin().lag(group).await);
+        let lags = self.servers.block_on(query);
         let find = |queue: &Queue| lags.iter().find(|it| it.queue == *queue);
         let offsets =
             queues.iter().map(|queue| find(queue).and_then(|it| it.committed).unwrap_or(0));
@@ -341,15 +293,15 @@ impl ProxiedCluster {
 
     /// The numbers of the group's dead letters that are not handled.
     pub(crate) fn dead_letters(&self, group: &str) -> Vec<u64> {
-        let admin = self.client.admin();
-        self.runtime.block_on(until_ok("dead letters", async || {
+        let admin = self.admin();
+        self.servers.block_on(until_ok("dead letters", async || {
             let queues = match admin.dead_letters(group).await {
                 Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
                 queues => queues?,
             };
             let mut numbers = Vec::new();
             for letters in queues {
-                let records = ringmq_test_kit::messages::pull_queue(&admin, &letters.stats).await?;
+                let records = pull_queue(&admin, &letters.stats).await?;
                 let unhandled = records.iter().filter(|it| letters.is_unhandled(it.offset()));
                 numbers.extend(unhandled.map(message_number));
             }
@@ -360,7 +312,7 @@ impl ProxiedCluster {
     /// The numbers of the messages in each queue.
     pub(crate) fn stored_numbers(&self, queues: &[Queue]) -> Vec<Vec<u64>> {
         let read = async |queue: &Queue| {
-            let reader = self.client.group_access("test");
+            let reader = self.servers.client().group_access("test");
             let mut numbers = Vec::new();
             loop {
                 let offset = numbers.len() as u64;
@@ -372,25 +324,29 @@ impl ProxiedCluster {
                 numbers.extend(pulled.records.iter().map(message_number));
             }
         };
-        let stored = |queue| self.runtime.block_on(until_ok("output", async || read(queue).await));
+        let stored = |queue| self.servers.block_on(until_ok("output", async || read(queue).await));
         queues.iter().map(stored).collect()
     }
 }
 
-/// Starts a name server that is the whole controller.
-fn start_controller(directory: &Path, fault: InstanceFault) -> ServerProcess {
-    let address = unshared_address();
-    // If a stall replaced an `async_master`, acknowledged messages could be lost.
-    let silence = if fault == InstanceFault::Failover { "2s" } else { "1m" };
-    let args = [
-        format!("--listen={address}"),
-        "--controller=1".to_owned(),
-        format!("--peers=1={address}"),
-        format!("--data-dir={}", directory.join("names").display()),
-        format!("--replica-silence={silence}"),
-        "--http-listen=off".to_owned(),
-    ];
-    ServerProcess::start("names", "ringmq-namesrv", &args)
+/// Starts all servers but the gateway. For a replica set, one name server is the whole controller.
+fn start_servers(brokers: usize, fault: InstanceFault) -> Cluster {
+    let mut builder = Cluster::builder().name_servers(1).proxies().brokers(&BROKERS[..brokers]);
+    if fault.needs_replica_set() {
+        // If a stall replaced an `async_master`, acknowledged messages could be lost.
+        let silence = if fault == InstanceFault::Failover { "2s" } else { "1m" };
+        builder = builder.controller().name_server_flags(&["--replica-silence", silence]);
+    }
+    let mut servers = builder.broker_flags(&["--busy-poll-us=0"]).build();
+    if fault.needs_replica_set() {
+        servers.define_replica(BROKERS[0], &[]);
+    }
+    if fault == InstanceFault::Failover {
+        servers.first_broker().set_flag("--role", "sync_master");
+    }
+    servers.start_all();
+    servers.define_gateway(&["--http-api-port=any"]);
+    servers
 }
 
 impl LatencyProbe {

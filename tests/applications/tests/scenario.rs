@@ -12,9 +12,9 @@ use crate::plan::{
     AppKind, AppPlan, ExitMode, HandlerSendMode, InstanceFault, NetworkProfile, SubscriptionRollout,
 };
 use crate::programs::instance_command;
+use ringmq_test_kit::link::{SimulatedLinkState, SimulatedNetworkLink};
+use ringmq_test_kit::wait::{WAIT_TIMEOUT, freeze};
 use ringmq_test_support::safety::ExcuseCounts;
-use ringmq_tests::proxy::{SimulatedLinkState, SimulatedNetworkLink};
-use ringmq_tests::wait::{WAIT_TIMEOUT, freeze};
 use rustix::process::{Pid, Signal, kill_process};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;

@@ -53,7 +53,6 @@ async fn an_order_is_billed(namesrv: &str) -> Result<()> {
 
 #[test]
 fn the_integration_test_passes() -> Result<()> {
-    let directory = tempfile::tempdir()?;
-    let cluster = ringmq_tests::test_cluster::TestCluster::new(directory.path(), &[]);
-    cluster.run(async |_| an_order_is_billed(&cluster.namesrv()).await)
+    let cluster = ringmq_test_kit::Cluster::single().start();
+    cluster.block_on(an_order_is_billed(cluster.namesrv()))
 }
