@@ -25,7 +25,7 @@ impl RunningCommand {
     ) -> RunningCommand {
         let mut command = Command::new(program_path("ringmq", use_last_release));
         command.env_clear().env("HOME", servers.path("")).current_dir(servers.path(""));
-        command.arg(format!("--namesrv={}", servers.namesrv_address)).arg("--yes");
+        command.arg(format!("--namesrv={}", servers.namesrv_address())).arg("--yes");
         if servers.setup.access_control {
             command
                 .env("RINGMQ_USER", ringmq_access::SERVER_USER)

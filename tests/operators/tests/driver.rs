@@ -177,7 +177,8 @@ impl ProcessDriver {
             {
                 self.run_commands(step)?;
                 self.topics.insert(TRAFFIC_TOPIC);
-                self.background = Some(BackgroundApplication::start(self.servers.namesrv_address)?);
+                self.background =
+                    Some(BackgroundApplication::start(self.servers.namesrv_address())?);
             }
             HistoryStep::GrowInOrder => return self.grow_in_order(step),
             HistoryStep::DisturbMaster { broker, slow_slave_ms, event } => {

@@ -1,20 +1,18 @@
-//! The processes and directories of one history's cluster.
+//! The servers and directories of one history's cluster.
 //!
-//! A cluster has a loopback address of its own, so that no server of another history takes the port
-//! of a stopped one. A start or a stop ends when the name server lists exactly the running brokers.
+//! Each server has a loopback address of its own, so that no server of another history takes the
+//! port of a stopped one. A start or a stop ends when the name server lists exactly the running
+//! brokers.
 
 use ringmq::{BrokerStatus, Client};
-use ringmq_operators::{ClusterSetup, HistoryBroker, SHORT_RETENTION_S};
+use ringmq_operators::{ClusterSetup, HistoryBroker, MAX_BROKERS, SHORT_RETENTION_S};
 use ringmq_test_kit::proxy::TcpProxy;
-use ringmq_test_kit::runtime::TestRuntime;
-use ringmq_test_kit::{is_replicated, last_release_bin_dir};
-use ringmq_tests::elections::free_address;
-use ringmq_tests::server::{ServerProcess, WAIT_TIMEOUT, binary};
+use ringmq_test_kit::{
+    Cluster, TestServer, WAIT_TIMEOUT, binary, is_replicated, kill_together, last_release_bin_dir,
+};
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::process::Command;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 pub(crate) const CLUSTER_KEY: &str = "a-cluster-key-for-generated-histories-0123456789";
@@ -36,24 +34,19 @@ pub(crate) type ReplicaKey = (HistoryBroker, u32);
 
 pub(crate) struct HistoryServers {
     pub(crate) setup: ClusterSetup,
-    pub(crate) namesrv_address: SocketAddr,
     pub(crate) stopped: BTreeSet<HistoryBroker>,
-    /// The brokers that last started with the last release.
-    brokers_on_last_release: BTreeSet<HistoryBroker>,
-    running: BTreeMap<ReplicaKey, ServerProcess>,
-    /// Under traffic, each replica of the replica set has a port of its own, behind a proxy.
-    proxies: BTreeMap<ReplicaKey, (u16, TcpProxy)>,
-    proxy_runtime: Option<TestRuntime>,
-    name_server: Option<ServerProcess>,
-    root: tempfile::TempDir,
+    /// Under traffic, each replica of the replica set keeps its port, behind a proxy.
+    proxies: BTreeMap<ReplicaKey, TcpProxy>,
+    /// It has every broker that a history can start.
+    cluster: Cluster,
+}
+
+fn release_dir(use_last_release: bool) -> Option<PathBuf> {
+    use_last_release.then(|| last_release_bin_dir().expect("a mixed history"))
 }
 
 pub(crate) fn program_path(name: &str, use_last_release: bool) -> PathBuf {
-    if use_last_release {
-        last_release_bin_dir().expect("a mixed history").join(name)
-    } else {
-        binary(name)
-    }
+    release_dir(use_last_release).map_or_else(|| binary(name), |dir| dir.join(name))
 }
 
 pub(crate) fn data_dir_name(replica: ReplicaKey) -> String {
@@ -65,149 +58,132 @@ pub(crate) fn data_dir_name(replica: ReplicaKey) -> String {
 
 impl HistoryServers {
     pub(crate) fn new(setup: &ClusterSetup) -> HistoryServers {
-        static HOSTS: AtomicU32 = AtomicU32::new(0);
+        let mut builder = Cluster::builder();
+        if setup.access_control {
+            builder = builder.cluster_key(CLUSTER_KEY);
+        }
         let mut servers = HistoryServers {
             setup: setup.clone(),
-            namesrv_address: free_address((2 + HOSTS.fetch_add(1, Ordering::Relaxed) % 250) as u8),
             stopped: BTreeSet::new(),
-            brokers_on_last_release: BTreeSet::new(),
-            running: BTreeMap::new(),
             proxies: BTreeMap::new(),
-            proxy_runtime: None,
-            name_server: None,
-            root: tempfile::tempdir().unwrap(),
+            cluster: builder.build(),
         };
-        servers.write_private_file("key", CLUSTER_KEY.as_bytes());
+        if setup.has_short_default_retention {
+            // A flag would outrank `config set`.
+            let settings = format!("retention = \"{SHORT_RETENTION_S}s\"");
+            servers.write_private_file("broker.toml", settings.as_bytes());
+        }
+        for replica in all_brokers().flat_map(|broker| replica_keys(setup, broker)) {
+            servers.define_replica(replica);
+        }
+        for server in servers.cluster.servers() {
+            // The logs of all histories together would be unreadable.
+            server.set_quiet();
+            server.set_env("RINGMQ_LOG", std::env::var_os("TEST_LOG").unwrap_or("info".into()));
+        }
         servers.start_name_server(setup.controller).unwrap();
         servers
     }
 
+    fn define_replica(&mut self, replica: ReplicaKey) {
+        let (broker, id) = replica;
+        let flags = Vec::from_iter(BROKER_FLAGS.split_whitespace());
+        self.cluster.define_replica(&broker.to_string(), &flags);
+        let server = self.replica(replica);
+        server.set_flag("--data-dir", self.path(&data_dir_name(replica)).display());
+        server.set_flag("--shards", self.setup.shards[usize::from(broker.0)]);
+        if self.setup.has_short_default_retention {
+            server.set_flag("--config", self.path("broker.toml").display());
+        }
+        let is_replicated = self.setup.replica_set == Some(broker);
+        if !self.setup.settings.is_default() {
+            server.set_flags(&Vec::from_iter(TUNED_BROKER_FLAGS.split_whitespace()));
+            if is_replicated && id == 0 {
+                server.set_flag("--role", "sync_master");
+            }
+        }
+        if is_replicated && self.setup.has_traffic {
+            let proxy = TcpProxy::start(self.cluster.runtime(), server.address());
+            server.set_flag("--advertise", proxy.address());
+            self.proxies.insert(replica, proxy);
+        } else {
+            server.set_flag("--port", 0);
+        }
+    }
+
+    fn replica(&self, (broker, id): ReplicaKey) -> &TestServer {
+        &self.cluster.replicas(&broker.to_string())[id as usize]
+    }
+
+    pub(crate) fn namesrv_address(&self) -> SocketAddr {
+        self.cluster.name_servers()[0].address()
+    }
+
     pub(crate) fn path(&self, name: &str) -> PathBuf {
-        self.root.path().join(name)
+        self.cluster.directory().join(name)
     }
 
     /// Writes a file that only its owner can read, as secrets must be.
     pub(crate) fn write_private_file(&self, name: &str, bytes: &[u8]) {
-        let file = tempfile::NamedTempFile::new_in(&self.root).unwrap();
+        let file = tempfile::NamedTempFile::new_in(self.cluster.directory()).unwrap();
         std::fs::write(&file, bytes).unwrap();
         file.persist(self.path(name)).unwrap();
     }
 
-    /// The command of a server that appends its log to a file: the logs of all histories together
-    /// would be unreadable.
-    fn server_command(&self, name: &str, log: &str, use_last_release: bool) -> Command {
-        let mut command = Command::new("sh");
-        command.arg("-c").arg(format!("exec \"$0\" \"$@\" 2>>{log}.log"));
-        command.arg(program_path(name, use_last_release)).current_dir(&self.root);
-        command.env("RINGMQ_LOG", std::env::var_os("TEST_LOG").unwrap_or_else(|| "info".into()));
-        if self.setup.access_control {
-            command.args(["--access=on", "--cluster-key-file=key"]);
-        }
-        command
-    }
-
     /// Starts or restarts the name server, with or without the controller.
     pub(crate) fn start_name_server(&mut self, has_controller: bool) -> DriverResult {
-        self.name_server = None;
-        let use_last_release = self.setup.released_name_server;
-        let mut command = self.server_command("ringmq-namesrv", "names", use_last_release);
-        command.arg(format!("--listen={}", self.namesrv_address));
+        kill_together(self.cluster.name_servers());
         if has_controller {
-            command.arg(format!("--peers=1={}", self.namesrv_address));
-            command.args(["--controller=1", "--data-dir=names"]);
-            command.args((!self.setup.settings.is_default()).then_some("--replica-silence=5s"));
+            self.cluster.enable_controller();
         }
-        self.name_server = Some(ServerProcess::try_run("names", command)?);
-        Ok(())
-    }
-
-    fn replicas(&self, broker: HistoryBroker) -> Vec<ReplicaKey> {
-        let count = if self.setup.replica_set == Some(broker) { 2 } else { 1 };
-        (0..count).map(|id| (broker, id)).collect()
+        let server = &self.cluster.name_servers()[0];
+        if !has_controller {
+            for flag in ["--controller", "--peers", "--data-dir", "--replica-silence"] {
+                server.remove_flag(flag);
+            }
+        } else if !self.setup.settings.is_default() {
+            server.set_flag("--replica-silence", "5s");
+        }
+        server.use_release(release_dir(self.setup.released_name_server).as_deref());
+        Ok(server.try_start()?)
     }
 
     pub(crate) fn start(&mut self, broker: HistoryBroker, use_last_release: bool) -> DriverResult {
         self.stopped.remove(&broker);
-        self.brokers_on_last_release.remove(&broker);
-        self.brokers_on_last_release.extend(use_last_release.then_some(broker));
-        for replica in self.replicas(broker) {
-            self.start_replica(replica)?;
+        for replica in self.cluster.replicas(&broker.to_string()) {
+            replica.use_release(release_dir(use_last_release).as_deref());
+            replica.spawn();
         }
         self.await_registrations()
     }
 
-    pub(crate) fn start_replica(&mut self, replica: ReplicaKey) -> DriverResult {
-        let (broker, id) = replica;
-        let name = data_dir_name(replica);
-        let mut command = self.server_command(
-            "ringmq-broker",
-            &name,
-            self.brokers_on_last_release.contains(&broker),
-        );
-        command.args(BROKER_FLAGS.split_whitespace()).args([
-            format!("--broker={broker}"),
-            format!("--broker-id={id}"),
-            format!("--data-dir={name}"),
-            format!("--shards={}", self.setup.shards[usize::from(broker.0)]),
-            format!("--listen={}", self.namesrv_address.ip()),
-            format!("--namesrv={}", self.namesrv_address),
-        ]);
-        if self.setup.has_traffic && self.setup.replica_set == Some(broker) {
-            let (port, proxy) = self.proxy(replica);
-            command.args([format!("--port={port}"), format!("--advertise={}", proxy.address())]);
-        } else {
-            command.arg("--port=0");
-        }
-        if self.setup.has_short_default_retention {
-            // A flag would outrank `config set`.
-            self.write_private_file(
-                "broker.toml",
-                format!("retention = \"{SHORT_RETENTION_S}s\"").as_bytes(),
-            );
-            command.arg("--config=broker.toml");
-        }
-        let is_tuned = !self.setup.settings.is_default();
-        if is_tuned {
-            command.args(TUNED_BROKER_FLAGS.split_whitespace());
-        }
-        if id > 0 {
-            command.arg("--role=slave");
-        } else if is_tuned && self.setup.replica_set == Some(broker) {
-            command.arg("--role=sync_master");
-        }
-        self.running.insert(replica, ServerProcess::spawn(&name, command)?);
-        Ok(())
+    /// Starts a replica again, with the release that it last had.
+    pub(crate) fn start_replica(&self, replica: ReplicaKey) {
+        self.replica(replica).spawn();
     }
 
-    /// The port of a replica, and the proxy in front of it.
-    pub(crate) fn proxy(&mut self, replica: ReplicaKey) -> &(u16, TcpProxy) {
-        let runtime = self.proxy_runtime.get_or_insert_default();
-        self.proxies.entry(replica).or_insert_with(|| {
-            // No other cluster has this host, and no port that is in use here is chosen again soon.
-            let free =
-                TcpListener::bind((self.namesrv_address.ip(), 0)).unwrap().local_addr().unwrap();
-            (free.port(), TcpProxy::start(runtime, free))
-        })
+    pub(crate) fn proxy(&self, replica: ReplicaKey) -> &TcpProxy {
+        &self.proxies[&replica]
     }
 
     pub(crate) fn heal_proxies(&self) {
-        self.proxies.values().for_each(|(_, proxy)| proxy.heal());
+        self.proxies.values().for_each(TcpProxy::heal);
     }
 
     pub(crate) fn stop(&mut self, broker: HistoryBroker, kill: bool) -> DriverResult {
         self.stopped.insert(broker);
-        for replica in self.replicas(broker).into_iter().rev() {
+        for replica in replica_keys(&self.setup, broker).into_iter().rev() {
             self.stop_replica(replica, kill)?;
         }
         self.await_registrations()
     }
 
-    pub(crate) fn stop_replica(&mut self, replica: ReplicaKey, kill: bool) -> DriverResult {
-        let process = self.running.remove(&replica).expect("it runs");
+    pub(crate) fn stop_replica(&self, replica: ReplicaKey, kill: bool) -> DriverResult {
+        let server = self.replica(replica);
         if kill {
-            process.kill();
-        } else if let code @ (None | Some(1..)) = process.terminate() {
-            return Err(format!("{} stops with {code:?}", data_dir_name(replica)).into());
+            server.kill();
+        } else if let code @ (None | Some(1..)) = server.terminate() {
+            return Err(format!("{} stops with {code:?}", server.name()).into());
         }
         Ok(())
     }
@@ -219,23 +195,20 @@ impl HistoryServers {
     }
 
     pub(crate) fn online(&self) -> BTreeSet<HistoryBroker> {
-        self.running.keys().map(|(broker, _)| *broker).collect()
+        let replicas = |broker: &HistoryBroker| self.cluster.replicas(&broker.to_string());
+        all_brokers().filter(|broker| replicas(broker).iter().any(|it| it.is_started())).collect()
     }
 
     /// Fails if a server has exited by itself.
-    pub(crate) fn check_running(&mut self) -> DriverResult {
-        let brokers = self.running.iter_mut().map(|(replica, it)| (data_dir_name(*replica), it));
-        for (name, process) in
-            brokers.chain(self.name_server.iter_mut().map(|it| ("names".into(), it)))
-        {
-            if process.has_exited() {
-                let log = std::fs::read_to_string(self.root.path().join(format!("{name}.log")))?;
-                let lines: Vec<&str> = log.lines().collect();
-                let last = lines[lines.len().saturating_sub(4)..].join(" ");
-                return Err(format!("{name} has ended: {last}").into());
-            }
-        }
-        Ok(())
+    pub(crate) fn check_running(&self) -> DriverResult {
+        let Some(server) = self.cluster.servers().find(|it| it.is_started() && it.has_exited())
+        else {
+            return Ok(());
+        };
+        let log = server.read_log_to_end();
+        let lines: Vec<&str> = log.lines().collect();
+        let last = lines[lines.len().saturating_sub(4)..].join(" ");
+        Err(format!("{} has ended: {last}", server.name()).into())
     }
 
     /// The replica set whose `async_master` the controller can replace at any time.
@@ -245,7 +218,7 @@ impl HistoryServers {
     }
 
     /// Waits until the replica set's slave has everything. Returns the master's epoch.
-    pub(crate) fn await_replication(&mut self, broker: HistoryBroker) -> DriverResult<u32> {
+    pub(crate) fn await_replication(&self, broker: HistoryBroker) -> DriverResult<u32> {
         let name = broker.to_string();
         self.poll("the slave does not catch up", async |client| {
             let shards = client.admin().shards(&name).await?;
@@ -254,7 +227,7 @@ impl HistoryServers {
     }
 
     /// Waits until exactly the running brokers are registered, and a slave is in sync.
-    pub(crate) fn await_registrations(&mut self) -> DriverResult {
+    pub(crate) fn await_registrations(&self) -> DriverResult {
         let online = self.online();
         let replica_set = self.setup.replica_set.filter(|it| online.contains(it));
         self.poll("the brokers do not register", async |client| {
@@ -270,12 +243,12 @@ impl HistoryServers {
 
     /// Repeats `attempt` until it has a result, or a server has exited.
     pub(crate) fn poll<T: std::fmt::Debug>(
-        &mut self,
+        &self,
         failure: &str,
         attempt: impl AsyncFn(&Client) -> DriverResult<Option<T>>,
     ) -> DriverResult<T> {
         let started = Instant::now();
-        with_client(self.namesrv_address, self.setup.access_control, async |client| {
+        self.with_client(async |client| {
             loop {
                 match attempt(client).await {
                     Ok(Some(result)) => return Ok(result),
@@ -294,21 +267,36 @@ impl HistoryServers {
         &self,
         work: impl AsyncFnOnce(&Client) -> DriverResult<T>,
     ) -> DriverResult<T> {
-        with_client(self.namesrv_address, self.setup.access_control, work)
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        runtime.block_on(async {
+            let builder = self.cluster.client_builder().connect_timeout(WAIT_TIMEOUT / 4);
+            let client = builder.connect().await?;
+            let result = Box::pin(work(&client)).await;
+            // Work that succeeded has closed what it used.
+            let _ = client.shutdown(Duration::from_secs(2)).await;
+            result
+        })
     }
 
-    /// Kills the servers, and returns their logs.
-    pub(crate) fn into_logs(mut self) -> String {
-        self.running.clear();
-        self.name_server = None;
-        let paths = std::fs::read_dir(&self.root).unwrap().map(|entry| entry.unwrap().path());
-        let logs: BTreeSet<PathBuf> =
-            paths.filter(|it| it.extension() == Some("log".as_ref())).collect();
-        let read = |path: &PathBuf| {
-            format!("\n== {}\n{}", path.display(), std::fs::read_to_string(path).unwrap())
-        };
-        logs.iter().map(read).collect()
+    /// Kills the servers, and returns their logs and the last report of `doctor`.
+    pub(crate) fn into_logs(self) -> String {
+        for server in self.cluster.servers().filter(|it| it.is_started()) {
+            server.kill_and_read_log();
+        }
+        let servers = self.cluster.servers().map(|it| (it.name(), it.logs_of_all_runs()));
+        let doctor = std::fs::read_to_string(self.path("doctor.log")).unwrap_or_default();
+        let logs = servers.chain([("doctor", doctor)]).filter(|(_, log)| !log.is_empty());
+        logs.map(|(name, log)| format!("\n== {name}\n{log}")).collect()
     }
+}
+
+fn all_brokers() -> impl Iterator<Item = HistoryBroker> {
+    (0..MAX_BROKERS as u8).map(HistoryBroker)
+}
+
+fn replica_keys(setup: &ClusterSetup, broker: HistoryBroker) -> Vec<ReplicaKey> {
+    let count = if setup.replica_set == Some(broker) { 2 } else { 1 };
+    (0..count).map(|id| (broker, id)).collect()
 }
 
 /// The time until the next check, which grows with the time already waited.
@@ -320,23 +308,4 @@ pub(crate) async fn list_masters(client: &Client) -> DriverResult<Vec<BrokerStat
     let mut brokers = client.admin().brokers().await?;
     brokers.retain(|broker| broker.broker_id == 0 && broker.shards > 0);
     Ok(brokers)
-}
-
-fn with_client<T>(
-    address: SocketAddr,
-    authenticates: bool,
-    work: impl AsyncFnOnce(&Client) -> DriverResult<T>,
-) -> DriverResult<T> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(async {
-        let mut builder = Client::builder(address.to_string()).connect_timeout(WAIT_TIMEOUT / 4);
-        if authenticates {
-            builder = builder.credentials(ringmq_access::SERVER_USER, CLUSTER_KEY);
-        }
-        let client = builder.connect().await?;
-        let result = Box::pin(work(&client)).await;
-        // Work that succeeded has closed what it used.
-        let _ = client.shutdown(Duration::from_secs(2)).await;
-        result
-    })
 }

@@ -59,7 +59,7 @@ impl ProcessDriver {
         };
         let master = (broker, 1 - slave_id);
         if slow_slave_ms > 0 {
-            self.servers.proxy(master).1.throttle_responses(SLOW_LINK_RATE);
+            self.servers.proxy(master).throttle_responses(SLOW_LINK_RATE);
             self.background.iter().for_each(|it| it.use_large_bodies(true));
             std::thread::sleep(Duration::from_millis(slow_slave_ms));
         }
@@ -88,7 +88,7 @@ impl ProcessDriver {
         if self.servers.setup.controller {
             std::thread::sleep(Duration::from_secs(2));
         }
-        self.servers.start_replica(master)?;
+        self.servers.start_replica(master);
         Ok(StepStatus::Done)
     }
 
@@ -131,7 +131,7 @@ impl ProcessDriver {
             self.servers.start_name_server(true)?;
         }
         if stops_slave {
-            self.servers.start_replica((broker, id))?;
+            self.servers.start_replica((broker, id));
         }
         // A slow slave would never be in sync again.
         self.servers.heal_proxies();
