@@ -1,31 +1,14 @@
-//! Results as files, and the subcommands that search, replay and compare: against real servers in
-//! this process.
+//! Results as files, and the subcommands that search, replay and compare: against real servers.
 #![cfg(target_os = "linux")]
 
 use std::fs;
 use std::path::Path;
 
-use crate::cluster::{BenchCluster, output_text};
+use crate::cluster::BenchCluster;
 use ringmq_bench::hlog::read_log;
 use ringmq_bench::outcome::RunResult;
 use ringmq_load::record::LatencyHistogram;
 use serde_json::Value;
-
-impl BenchCluster {
-    /// Runs a subcommand that must exit with one of `codes`. Returns its output.
-    fn expect_exit(&self, codes: &[i32], arguments: &str) -> String {
-        let output = self.run_bench(&arguments.split(' ').collect::<Vec<_>>());
-        let text = output_text(&output);
-        let code = output.status.code().expect("it ended by itself");
-        assert!(codes.contains(&code), "{arguments} ended with {code}: {text}");
-        text
-    }
-}
-
-fn read_json(path: &Path) -> Value {
-    let text = fs::read_to_string(path).expect("a file of JSON");
-    serde_json::from_str(&text).expect("JSON")
-}
 
 #[test]
 fn the_files_hold_what_the_report_says() {
@@ -33,7 +16,7 @@ fn the_files_hold_what_the_report_says() {
     // On a busy machine the generator may not keep the schedule. The files are complete
     // nevertheless.
     cluster.expect_exit(&[0, 3], "e2e --rate 400 --duration 3s --warmup 500ms --out out");
-    let report = read_json(&cluster.path("out/run.json"));
+    let report = cluster.read_json("out/run.json");
     let intervals = read_log(&cluster.path("out/run.hlog")).expect("an interval log");
     for direction in ["produce", "receive"] {
         let response = &report[direction]["response"];
@@ -80,7 +63,7 @@ fn a_sweep_tries_confirms_and_reports_every_step() {
                  --step-duration 500ms --warmup 100ms --out out";
     // On a machine that is too busy to keep the schedule, the search may end with 3.
     let text = cluster.expect_exit(&[0, 3], sweep);
-    let report = read_json(&cluster.path("out/run.json"));
+    let report = cluster.read_json("out/run.json");
     let steps = report["sweep"]["steps"].as_array().expect("steps");
     assert_eq!(report["verb"], "sweep");
     assert_eq!(steps[0]["messages_per_second"], 50);
@@ -99,10 +82,7 @@ fn a_sweep_tries_confirms_and_reports_every_step() {
     let impossible = "sweep --slo max<1us --min-rate 50 --max-rate 100 --step-duration 400ms \
                       --warmup 100ms --out out";
     cluster.expect_exit(&[1, 3], impossible);
-    assert_eq!(
-        read_json(&cluster.path("out/run.json"))["sweep"]["messages_per_second"],
-        Value::Null
-    );
+    assert_eq!(cluster.read_json("out/run.json")["sweep"]["messages_per_second"], Value::Null);
     let hopeless = "sweep --slo p50<1s --min-rate 1000000000 --max-rate 1000000000 \
                     --step-duration 200ms --warmup 10ms";
     let text = cluster.expect_exit(&[3], hopeless);
@@ -135,7 +115,7 @@ fn a_workload_file_runs_as_it_is() {
     fs::write(cluster.path("w.yaml"), WORKLOAD).expect("a file");
     // 15 min and 1 min times 0.002: 1.8 s and 0.12 s.
     cluster.expect_exit(&[0, 3], "workload w.yaml --duration-scale 0.002 --out out");
-    let report = read_json(&cluster.path("out/run.json"));
+    let report = cluster.read_json("out/run.json");
     let correctness = &report["correctness"];
     let acknowledged = correctness["acknowledged"].as_u64().expect("a number");
     assert!(acknowledged > 100, "{correctness}");
@@ -149,7 +129,7 @@ fn a_workload_file_runs_as_it_is() {
     let alone = alone.replace("producerRate: 400", "producerRate: 0");
     fs::write(cluster.path("w.yaml"), alone).expect("a file");
     cluster.expect_exit(&[0], "workload w.yaml --duration-scale 0.0005 --in-flight 8 --out out");
-    let correctness = &read_json(&cluster.path("out/run.json"))["correctness"];
+    let correctness = &cluster.read_json("out/run.json")["correctness"];
     assert_eq!(correctness["received"], correctness["acknowledged"]);
     assert!(correctness["received"].as_u64() > Some(0), "{correctness}");
 }
@@ -162,7 +142,7 @@ fn a_backlog_is_built_and_drained() {
     fs::write(cluster.path("w.yaml"), text).expect("a file");
     let output = cluster.expect_exit(&[0, 3], "workload w.yaml --duration-scale 0.002 --out out");
     assert!(output.contains("backlog: "), "{output}");
-    let report = read_json(&cluster.path("out/run.json"));
+    let report = cluster.read_json("out/run.json");
     let backlog = &report["backlog"];
     assert!(backlog["reached_bytes"].as_u64() >= backlog["wanted_bytes"].as_u64(), "{backlog}");
     assert!(backlog["drain_ms"].as_f64() > Some(0.0), "{backlog}");
@@ -208,7 +188,7 @@ fn results_are_compared_where_they_are_comparable() {
     let text = cluster.expect_exit(&[0], "compare a a/1,a/2,a/3 --out cmp");
     assert!(text.contains("no regression") && text.contains("produce p99"), "{text}");
     assert!(text.contains("resampled: whole runs"), "{text}");
-    let compared = read_json(&cluster.path("cmp/compare.json"));
+    let compared = cluster.read_json("cmp/compare.json");
     assert_eq!((&compared["before"], &compared["regression"]), (&compared["after"], &false.into()));
     for row in compared["rows"].as_array().expect("rows") {
         assert_eq!(row["ratio"], 1.0, "{row}");

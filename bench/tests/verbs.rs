@@ -1,37 +1,24 @@
-//! Every subcommand against real servers in this process: exit codes, `run.json`, and injected
-//! faults.
+//! Every subcommand against real servers: exit codes, `run.json`, and injected faults.
 #![cfg(target_os = "linux")]
 
-use std::process::Command;
-
-use crate::cluster::{BenchCluster, output_text};
-use ringmq::{Client, Message};
+use crate::cluster::{BenchCluster, bench_command};
+use ringmq::Message;
 use ringmq_load::payload::BodyGenerator;
+use ringmq_test_kit::CommandOutput;
 use serde_json::Value;
 
 impl BenchCluster {
     /// Runs a subcommand that must exit with one of `codes`. Returns its run.json.
-    fn run(&self, codes: &[i32], arguments: &[&str]) -> Value {
-        self.run_to("out", codes, arguments)
-    }
-
-    /// Like `run`, with the results in the directory `out`.
-    fn run_to(&self, out: &str, codes: &[i32], arguments: &[&str]) -> Value {
-        let output = self.run_bench(&[arguments, &["--out", out]].concat());
-        let code = output.status.code().expect("it ended by itself");
-        assert!(codes.contains(&code), "{arguments:?} ended with {code}: {}", output_text(&output));
-        let file = self.path(out).join("run.json");
-        let report = std::fs::read_to_string(file).expect("run.json");
-        let report: Value = serde_json::from_str(&report).expect("JSON");
+    fn run(&self, codes: &[i32], line: &str) -> Value {
+        self.expect_exit(codes, &format!("{line} --out out"));
+        let report = self.read_json("out/run.json");
         assert_eq!(report["schema"], 1);
         report
     }
 
     /// Sends bodies to one queue, in this order.
     fn send_bodies(&self, topic: &str, bodies: &[Vec<u8>]) {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        runtime.expect("a runtime").block_on(async {
-            let client = Client::connect(self.namesrv.address().to_string()).await.expect("up");
+        self.servers.run(async |client| {
             let producer = client.producer("planter").topic(topic).build().await.expect("a route");
             let queue = producer.queues(topic).await.expect("a route")[0].clone();
             for body in bodies {
@@ -45,7 +32,7 @@ impl BenchCluster {
 #[test]
 fn the_closed_loop_reads_back_what_it_stored() {
     let cluster = BenchCluster::start();
-    let report = cluster.run(&[0], &["produce", "--count", "2000", "--in-flight", "16"]);
+    let report = cluster.run(&[0], "produce --count 2000 --in-flight 16");
     assert_eq!(report["correctness"]["acknowledged"], 2_000);
     assert_eq!(report["correctness"]["received"], 2_000);
     assert_eq!(report["produce"]["response"]["samples"], 2_000);
@@ -54,7 +41,7 @@ fn the_closed_loop_reads_back_what_it_stored() {
     assert!(report["produce"]["seconds"].as_array().is_some_and(|series| !series.is_empty()));
 
     let batches = "produce --count 5050 --batch 100 --producers 3 --in-flight 7";
-    let report = cluster.run(&[0], &batches.split(' ').collect::<Vec<_>>());
+    let report = cluster.run(&[0], batches);
     assert_eq!(report["correctness"]["received"], 5_050, "the last batch is a smaller one");
 }
 
@@ -64,7 +51,7 @@ fn the_open_loop_sends_what_is_due() {
     let open = "produce --rate 200 --duration 1s --warmup 200ms";
     // On a machine that is busy with other tests, the generator may not keep the schedule, and
     // reports that.
-    let report = cluster.run(&[0, 3], &open.split(' ').collect::<Vec<_>>());
+    let report = cluster.run(&[0, 3], open);
     assert_eq!(report["generator"]["requests"], 200);
     assert!(report["correctness"]["received"].as_u64() <= Some(200));
     assert!(report["produce"]["messages"].as_u64() < Some(170), "the warm-up is in no figure");
@@ -73,8 +60,7 @@ fn the_open_loop_sends_what_is_due() {
 #[test]
 fn a_rate_out_of_reach_is_called_saturated() {
     let cluster = BenchCluster::start();
-    let arguments = "produce --rate 1000000000 --duration 100ms --warmup 0s";
-    let report = cluster.run(&[3], &arguments.split(' ').collect::<Vec<_>>());
+    let report = cluster.run(&[3], "produce --rate 1000000000 --duration 100ms --warmup 0s");
     assert_eq!(report["generator"]["saturated"], true);
     assert_eq!(report["correctness"]["lost"], 0);
 }
@@ -82,8 +68,7 @@ fn a_rate_out_of_reach_is_called_saturated() {
 #[test]
 fn load_and_raw_measurements_are_interleaved() {
     let cluster = BenchCluster::start();
-    let arguments = "produce --with-limits --duration 1s --warmup 0s";
-    let report = cluster.run(&[0], &arguments.split(' ').collect::<Vec<_>>());
+    let report = cluster.run(&[0], "produce --with-limits --duration 1s --warmup 0s");
     let raw = &report["raw"];
     assert!(raw["durable_write_4kib"]["p50_us"].as_f64() > Some(1.0), "{raw}");
     let ratio = &raw["service_p50_to_durable_write_and_round_trip_two_cpus_ratio"];
@@ -92,8 +77,7 @@ fn load_and_raw_measurements_are_interleaved() {
     let shares = report["shares"].as_array().expect("shares of every limit");
     let stream = shares.iter().find(|share| share["limit"] == "one bare loopback stream");
     assert!(stream.is_some_and(|share| share["ratio"].as_f64() > Some(0.0)), "{shares:?}");
-    let arguments = "e2e --with-limits --duration 2s --warmup 0s";
-    let report = cluster.run(&[0], &arguments.split(' ').collect::<Vec<_>>());
+    let report = cluster.run(&[0], "e2e --with-limits --duration 2s --warmup 0s");
     assert_eq!(report["limits"]["source"], "interleaved");
     assert_eq!(report["correctness"]["received"], report["correctness"]["acknowledged"]);
     // The last message arrives its latency after it was sent. Both times leave out the raw
@@ -106,11 +90,10 @@ fn load_and_raw_measurements_are_interleaved() {
 #[test]
 fn cached_limits_are_used_as_the_baseline() {
     let cluster = BenchCluster::start();
-    let produce: Vec<&str> = "produce --count 200".split(' ').collect();
-    assert_eq!(cluster.run(&[0], &produce)["limits"], Value::Null, "nothing was measured");
-    let output = cluster.run_bench(&["limits", "--duration", "40ms"]);
-    assert_eq!(output.status.code(), Some(0), "{}", output_text(&output));
-    let report = cluster.run(&[0], &produce);
+    let produce = "produce --count 200";
+    assert_eq!(cluster.run(&[0], produce)["limits"], Value::Null, "nothing was measured");
+    cluster.expect_exit(&[0], "limits --duration 40ms");
+    let report = cluster.run(&[0], produce);
     let source = report["limits"]["source"].as_str().unwrap_or_default();
     assert!(source.ends_with("ringmq-bench/limits.json"), "{}", report["limits"]);
     assert!(report["limits"]["measured_at_ms"].as_u64() > Some(0));
@@ -120,8 +103,7 @@ fn cached_limits_are_used_as_the_baseline() {
 #[test]
 fn end_to_end_receives_everything() {
     let cluster = BenchCluster::start();
-    let arguments = "e2e --count 2000 --in-flight 32 --consumers 2";
-    let report = cluster.run(&[0], &arguments.split(' ').collect::<Vec<_>>());
+    let report = cluster.run(&[0], "e2e --count 2000 --in-flight 32 --consumers 2");
     assert_eq!(report["correctness"]["received"], 2_000);
     assert_eq!(report["receive"]["response"]["samples"], 2_000);
 }
@@ -129,13 +111,12 @@ fn end_to_end_receives_everything() {
 #[test]
 fn consume_finds_duplicated_reordered_and_corrupt_messages() {
     let cluster = BenchCluster::start();
-    let produce = "produce --topic kept --queues 2 --count 3000 --batch 50";
-    cluster.run(&[0], &produce.split(' ').collect::<Vec<_>>());
+    cluster.run(&[0], "produce --topic kept --queues 2 --count 3000 --batch 50");
     for mode in ["push", "pull"] {
-        let report = cluster.run(&[0], &["consume", "--topic", "kept", "--mode", mode]);
+        let report = cluster.run(&[0], &format!("consume --topic kept --mode {mode}"));
         assert_eq!(report["correctness"]["received"], 3_000, "{mode}");
     }
-    let report = cluster.run(&[0], &["consume", "--topic=kept", "--mode=pull", "--count=1"]);
+    let report = cluster.run(&[0], "consume --topic=kept --mode=pull --count=1");
     assert_eq!(report["correctness"]["received"], 1);
 
     let mut template = BodyGenerator::new(1, 1, 100);
@@ -144,29 +125,27 @@ fn consume_finds_duplicated_reordered_and_corrupt_messages() {
     let mut corrupt = template.next(0).1;
     corrupt[70] ^= 1;
     cluster.send_bodies("kept", &[second.clone(), first, second, corrupt]);
-    let report = cluster.run(&[1], &["consume", "--topic", "kept", "--mode", "pull"]);
+    let report = cluster.run(&[1], "consume --topic kept --mode pull");
     let correctness = &report["correctness"];
     assert_eq!(correctness["duplicated"], 1, "{correctness}");
     assert_eq!(correctness["out_of_order"], 1, "{correctness}");
     assert_eq!(correctness["corrupt"], 1, "{correctness}");
-    let report = cluster.run(&[1], &["consume", "--topic", "kept", "--mode", "push"]);
+    let report = cluster.run(&[1], "consume --topic kept --mode push");
     assert_eq!(report["correctness"]["duplicated"], 1);
 }
 
 #[test]
 fn an_empty_measurement_or_an_offline_broker_is_reported() {
-    let cluster = BenchCluster::start();
-    let second = cluster.add_broker("second");
-    let output =
-        output_text(&cluster.run_bench(&["produce", "--topic=kept", "--count=5", "--warmup=1h"]));
+    let mut cluster = BenchCluster::start();
+    cluster.add_broker("second");
+    let output = cluster.run_bench("produce --topic=kept --count=5 --warmup=1h").text();
     assert!(output.contains("no send was measured"), "{output}");
-    second.stop().expect("a clean stop");
-    cluster.wait_for_brokers(1);
-    let rejected = cluster.run_bench(&["consume", "--topic=kept"]);
+    cluster.servers.broker("second").stop();
+    cluster.servers.wait_for_registrations();
+    let rejected = cluster.run_bench("consume --topic=kept");
     assert!(
-        !rejected.status.success() && output_text(&rejected).contains("broker second has queues"),
-        "{}",
-        output_text(&rejected)
+        rejected.code != Some(0) && rejected.text().contains("broker second has queues"),
+        "{rejected:?}"
     );
 }
 
@@ -178,10 +157,7 @@ fn invalid_options_are_usage_errors() {
         "produce --rate fast",
         "e2e --duration 3parsecs",
     ] {
-        let output = Command::new(env!("CARGO_BIN_EXE_ringmq-bench"))
-            .args(arguments.split(' '))
-            .output()
-            .expect("the binary runs");
-        assert_eq!(output.status.code(), Some(2), "{arguments}: {}", output_text(&output));
+        let output = CommandOutput::capture(&mut bench_command(arguments));
+        assert_eq!(output.code, Some(2), "{arguments}: {}", output.text());
     }
 }

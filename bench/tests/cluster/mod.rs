@@ -1,90 +1,71 @@
-//! A name server and a broker in this process, and the program that uses them.
+//! A name server and a broker with default settings, and the program that uses them.
 
-use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
-use std::process::{Command, Output};
-use std::time::{Duration, Instant};
+use std::process::Command;
 
-use ringmq::Client;
-use ringmq_broker::{Broker, BrokerConfig, BrokerHandle};
-use ringmq_namesrv::{NameServer, NameServerHandle, NamesrvConfig};
+use ringmq_test_kit::{Cluster, CommandOutput, TestServer};
 use tempfile::TempDir;
 
-/// A broker registers far sooner.
-const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(30);
-
 pub(crate) struct BenchCluster {
-    broker: Option<BrokerHandle>,
-    pub(crate) namesrv: NameServerHandle,
-    pub(crate) directory: TempDir,
+    pub(crate) servers: Cluster,
+    directory: TempDir,
 }
 
 impl BenchCluster {
     pub(crate) fn start() -> BenchCluster {
         let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("on a disk");
-        let listen = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-        let namesrv = NameServer::start(NamesrvConfig { listen, ..NamesrvConfig::default() })
-            .expect("the name server starts");
-        let mut cluster = BenchCluster { broker: None, namesrv, directory };
-        cluster.broker = Some(cluster.add_broker("broker-a"));
+        let servers = Cluster::builder().directory(directory.path()).start();
+        let mut cluster = BenchCluster { servers, directory };
+        cluster.add_broker("broker-a");
         cluster
     }
 
     /// Starts the first broker, or a second one.
-    pub(crate) fn add_broker(&self, name: &str) -> BrokerHandle {
-        let broker = Broker::start(BrokerConfig {
-            broker: name.to_owned(),
-            port: 0,
-            http_listen: None,
-            namesrv: vec![self.namesrv.address().to_string()],
-            data_dir: self.path(name),
-            shards: Some(2),
-            ..BrokerConfig::default()
-        });
-        let broker = broker.expect("the broker starts");
-        self.wait_for_brokers(1 + usize::from(self.broker.is_some()));
-        broker
-    }
-
-    pub(crate) fn wait_for_brokers(&self, count: usize) {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        runtime.expect("a runtime").block_on(async {
-            let client = Client::connect(self.namesrv.address().to_string()).await.expect("up");
-            let started = Instant::now();
-            while client.admin().brokers().await.expect("an answer").len() != count {
-                assert!(started.elapsed() < REGISTRATION_TIMEOUT, "the broker does not register");
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
-        });
+    pub(crate) fn add_broker(&mut self, name: &str) {
+        let broker = self.servers.define_replica(name, &[]);
+        for flag in ["--cores", "--segment-bytes", "--zero-ahead-bytes", "--disk-free-bytes"] {
+            broker.remove_flag(flag);
+        }
+        broker.start();
+        self.servers.wait_for_registrations();
     }
 
     pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.directory.path().join(name)
     }
 
-    /// Runs the binary in the cluster's directory.
-    pub(crate) fn run_bench(&self, arguments: &[&str]) -> Output {
-        Command::new(env!("CARGO_BIN_EXE_ringmq-bench"))
-            .args(arguments)
-            .env("NAMESRV_ADDR", self.namesrv.address().to_string())
-            // Without the limits that this host has measured earlier.
-            .env("XDG_CACHE_HOME", self.directory.path())
-            .current_dir(self.directory.path())
-            .output()
-            .expect("the binary runs")
+    /// Runs the binary in the cluster's directory. Its arguments are separated by spaces.
+    pub(crate) fn run_bench(&self, line: &str) -> CommandOutput {
+        let mut command = bench_command(line);
+        command.env("NAMESRV_ADDR", self.servers.namesrv()).current_dir(&self.directory);
+        // Without the limits that this host has measured earlier.
+        CommandOutput::capture(command.env("XDG_CACHE_HOME", self.directory.path()))
+    }
+
+    /// Runs a subcommand that must exit with one of `codes`. Returns its output.
+    pub(crate) fn expect_exit(&self, codes: &[i32], line: &str) -> String {
+        let output = self.run_bench(line);
+        let code = output.code.expect("it ended by itself");
+        assert!(codes.contains(&code), "{line} ended with {code}: {}", output.text());
+        output.text()
+    }
+
+    pub(crate) fn read_json(&self, name: &str) -> serde_json::Value {
+        let text = std::fs::read_to_string(self.path(name)).expect("a file of JSON");
+        serde_json::from_str(&text).expect("JSON")
     }
 }
 
 impl Drop for BenchCluster {
     fn drop(&mut self) {
-        if let Some(broker) = self.broker.take() {
-            broker.stop().expect("a clean stop");
+        if !std::thread::panicking() {
+            self.servers.brokers().filter(|it| it.is_started()).for_each(TestServer::stop);
         }
     }
 }
 
-/// The stdout and stderr of a process, concatenated.
-pub(crate) fn output_text(output: &Output) -> String {
-    let decode = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    decode(&output.stdout) + &decode(&output.stderr)
+pub(crate) fn bench_command(line: &str) -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_ringmq-bench"));
+    command.args(line.split(' '));
+    command
 }
