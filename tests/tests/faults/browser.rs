@@ -5,12 +5,10 @@
 
 use futures_util::StreamExt as _;
 use ringmq::{Client, ConsumeFrom, ErrorKind, Filter, Message, MessageType, Resolution, TopicSpec};
+use ringmq_test_kit::messages::send_all;
+use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, eventually, eventually_ok, until_ok};
 use ringmq_tests::browser::HeadlessBrowser;
-use ringmq_tests::server::{ServerProcess, WAIT_TIMEOUT, binary};
-use ringmq_tests::test_cluster::{TestCluster, send_all};
-use ringmq_tests::wait::{eventually, eventually_ok, until_ok};
 use serde_json::{Value, json};
-use std::process::Command;
 use std::time::{Duration, UNIX_EPOCH};
 
 const NAV_PAGES: [&str; 10] = [
@@ -56,11 +54,8 @@ async fn send_delayed_and_half_message(client: &Client) {
 
 #[test]
 fn every_page_of_the_dashboard_opens_in_both_themes_and_on_a_phone() {
-    let dir = tempfile::tempdir().unwrap();
-    let site = TestCluster::new(dir.path(), &[]);
-    let mut command = Command::new(binary("ringmq"));
-    command.args(["--namesrv", &site.namesrv(), "dashboard", "--port=0", "--writable"]);
-    let dashboard = ServerProcess::try_run("dashboard", command).unwrap();
+    let site = Cluster::single().localhost().start();
+    let dashboard = site.cli("dashboard --port=0 --writable").spawn();
     site.run(async |client| {
         client.admin().create_topic(TopicSpec::new("orders").queues(2)).await.unwrap();
         client.admin().create_group("billing").await.unwrap();
@@ -68,7 +63,7 @@ fn every_page_of_the_dashboard_opens_in_both_themes_and_on_a_phone() {
         let message = || Message::new("orders", r#"{"order":"4711"}"#).key("4711");
         let _ = producer.send(message()).await.unwrap();
         send_delayed_and_half_message(&client).await;
-        let browser = HeadlessBrowser::start(dir.path());
+        let browser = HeadlessBrowser::start(site.directory());
         let home = format!("http://{}/", dashboard.ready_line_value("http"));
         browser.open(&home);
         eventually("the topic is known", || {
@@ -158,11 +153,8 @@ fn tab_to(browser: &HeadlessBrowser, condition: &str) {
 #[test]
 fn among_10_000_topics_one_is_found_and_used_with_the_keyboard_alone() {
     const TOPICS: usize = 10_000;
-    let dir = tempfile::tempdir().unwrap();
-    let site = TestCluster::new(dir.path(), &[]);
-    let mut command = Command::new(binary("ringmq"));
-    command.args(["--namesrv", &site.namesrv(), "dashboard", "--port=0", "--writable"]);
-    let dashboard = ServerProcess::try_run("dashboard", command).unwrap();
+    let site = Cluster::single().localhost().start();
+    let dashboard = site.cli("dashboard --port=0 --writable").spawn();
     site.run(async |client| {
         let admin = client.admin();
         let names = (0..TOPICS).map(|number| format!("topic-{number:05}"));
@@ -178,7 +170,7 @@ fn among_10_000_topics_one_is_found_and_used_with_the_keyboard_alone() {
             until_ok("a topic is created", create).await.unwrap();
         });
         futures_util::stream::iter(creations).buffer_unordered(64).count().await;
-        let browser = HeadlessBrowser::start(dir.path());
+        let browser = HeadlessBrowser::start(site.directory());
         browser.resize(390, 900);
         let home = format!("http://{}/", dashboard.ready_line_value("http"));
         eventually("all topics are known", || {
@@ -234,11 +226,8 @@ fn number_strings(numbers: impl Iterator<Item = usize>) -> Vec<String> {
 
 #[test]
 fn the_message_browser_pages_follows_a_topic_and_uses_local_time() {
-    let dir = tempfile::tempdir().unwrap();
-    let site = TestCluster::new(dir.path(), &[]);
-    let mut command = Command::new(binary("ringmq"));
-    command.args(["--namesrv", &site.namesrv(), "dashboard", "--port=0"]);
-    let dashboard = ServerProcess::try_run("dashboard", command).unwrap();
+    let site = Cluster::single().localhost().start();
+    let dashboard = site.cli("dashboard --port=0").spawn();
     site.run(async |client| {
         let admin = client.admin();
         admin.create_topic(TopicSpec::new("orders").queues(1)).await.unwrap();
@@ -249,7 +238,7 @@ fn the_message_browser_pages_follows_a_topic_and_uses_local_time() {
         let receipts = send_all(&producer, (0..120).map(message)).await;
         let first = admin.message(None, receipts[0].message_id).await.unwrap().stored_at();
         let ms = first.duration_since(UNIX_EPOCH).unwrap().as_millis();
-        let browser = HeadlessBrowser::start(dir.path());
+        let browser = HeadlessBrowser::start(site.directory());
         browser.emulate("setTimezoneOverride", &json!({ "timezoneId": "Asia/Kathmandu" }));
         let home = format!("http://{}/", dashboard.ready_line_value("http"));
         browser.open(&format!("{home}messages?q=orders&from=first"));
@@ -306,19 +295,9 @@ fn the_message_browser_pages_follows_a_topic_and_uses_local_time() {
 
 #[test]
 fn no_page_scrolls_sideways_with_the_longest_names() {
-    let dir = tempfile::tempdir().unwrap();
     let broker = "b".repeat(60);
-    let site = TestCluster::from_brokers(dir.path(), &[&broker], &[]);
-    let mut command = Command::new(binary("ringmq"));
-    command.args([
-        "--namesrv",
-        &site.namesrv(),
-        "dashboard",
-        "--port=0",
-        "--writable",
-        "--late-after=1s",
-    ]);
-    let dashboard = ServerProcess::try_run("dashboard", command).unwrap();
+    let site = Cluster::builder().localhost().broker(&broker).start();
+    let dashboard = site.cli("dashboard --port=0 --writable --late-after=1s").spawn();
     site.run(async |client| {
         let admin = client.admin();
         let [topic, later, paid] = ["T", "L", "P"].map(|letter| letter.repeat(127));
@@ -345,7 +324,7 @@ fn no_page_scrolls_sideways_with_the_longest_names() {
         let consumer = client.push_consumer(&*group).from(ConsumeFrom::First);
         let consumer = consumer.subscribe(&*topic, Filter::tags(&long[..100]));
         let consumer = consumer.listen(|_| async { Ok::<(), String>(()) }).await.unwrap();
-        let browser = HeadlessBrowser::start(dir.path());
+        let browser = HeadlessBrowser::start(site.directory());
         let home = format!("http://{}/", dashboard.ready_line_value("http"));
         eventually("a group is lagging, and both have dead letters", || {
             browser.open(&format!("{home}dead-letters"));

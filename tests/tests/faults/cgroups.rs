@@ -1,10 +1,9 @@
 //! The broker under cgroup limits on CPU and memory, as in a container.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use ringmq_tests::server::{BrokerOptions, ServerProcess, binary};
+use ringmq_test_kit::TestServer;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 const CGROUP_ROOT: &str = "/sys/fs/cgroup";
 
@@ -49,12 +48,11 @@ fn a_broker_takes_no_more_than_its_cgroup_allows() {
     let group = TestCgroup::create();
     let enter: String =
         group.0.iter().map(|at| format!("echo $$ > {}/cgroup.procs; ", at.display())).collect();
-    let mut command = Command::new("/bin/sh");
-    command.args(["-ec", &format!("{enter}exec \"$@\""), "sh"]).arg(binary("ringmq-broker"));
-    let args = BrokerOptions::new("broker-a", dir.path()).args();
-    let is_kept = |arg: &String| !arg.starts_with("--shards") && !arg.starts_with("--cores");
-    command.args(args.into_iter().filter(is_kept));
-    let broker = ServerProcess::try_run("broker-a", command).unwrap();
+    let broker = TestServer::broker("broker-a", dir.path());
+    broker.set_wrapper(&["/bin/sh", "-ec", &format!("{enter}exec \"$@\""), "sh"]);
+    broker.remove_flag("--shards");
+    broker.remove_flag("--cores");
+    broker.start();
     let threads = std::fs::read_dir(format!("/proc/{}/task", broker.pid())).unwrap();
     let comm = |task: std::fs::DirEntry| std::fs::read_to_string(task.path().join("comm")).ok();
     // Helper threads share their executor's name, so count distinct names.
@@ -63,5 +61,5 @@ fn a_broker_takes_no_more_than_its_cgroup_allows() {
     assert_eq!(executors, 1, "{names:?}");
     let shards = ["shard-0000", "shard-0001"].map(|shard| dir.path().join(shard).exists());
     assert_eq!(shards, [true, false]);
-    assert_eq!(broker.terminate(), Some(0));
+    broker.stop();
 }

@@ -6,17 +6,17 @@
 //! working.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
+use crate::mount::MountGuard;
 use ringmq_schema::error::{Retry, Status};
 use ringmq_schema::produce::Flush;
+use ringmq_test_kit::{SMALL_SEGMENTS, ServerProcess, TestServer, eventually, run_checked};
 use ringmq_tests::consume::consume;
-use ringmq_tests::durability::{JournaledLoad, ProducerExit, restart_broker_when_unlocked};
+use ringmq_tests::durability::{JournaledLoad, ProducerExit, ProducerThreads};
 use ringmq_tests::faulty::{DiskFaultGuard, DiskOperation, FaultyDisk, OperationFilter};
-use ringmq_tests::server::{BrokerOptions, ServerProcess, start_namesrv};
-use ringmq_tests::wait::eventually;
 use ringmq_tests::wire::{QueueFetchResult, QueueTarget, WireClient, WireResponse, encode_records};
 use rustix::io::Errno;
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -25,37 +25,34 @@ use std::time::{Duration, Instant};
 const BAD_SHARD: u16 = 1;
 const BAD_SHARD_DIR: &str = "shard-0001/";
 const QUEUES: u32 = 4;
+const SHORT_TIMEOUTS: [&str; 2] = ["--disk-timeout=1s", "--stop-timeout=2s"];
 
-/// The options of a two-shard broker, and its disk, which fails on command. Drop the broker first.
+/// A two-shard broker, and its disk, which fails on command. The broker is dropped first.
 struct FaultyDiskHost {
-    options: BrokerOptions,
+    broker: TestServer,
     disk: FaultyDisk,
     _dir: tempfile::TempDir,
 }
 
 impl FaultyDiskHost {
-    fn new() -> FaultyDiskHost {
-        FaultyDiskHost::on_disk(FaultyDisk::new)
+    fn new(flags: &[&str]) -> FaultyDiskHost {
+        FaultyDiskHost::on_disk(FaultyDisk::new, flags)
     }
 
-    fn on_disk(disk: impl FnOnce(&Path) -> FaultyDisk) -> FaultyDiskHost {
+    fn on_disk(disk: impl FnOnce(&Path) -> FaultyDisk, flags: &[&str]) -> FaultyDiskHost {
         let dir = tempfile::tempdir().unwrap();
         let disk = disk(dir.path());
-        let options = BrokerOptions::new("broker-a", &disk.path().join("data"));
-        FaultyDiskHost { options, disk, _dir: dir }
+        let broker = TestServer::broker("broker-a", &disk.path().join("data")).with_flags(flags);
+        FaultyDiskHost { broker, disk, _dir: dir }
     }
 
-    fn new_with_small_segments() -> FaultyDiskHost {
-        FaultyDiskHost::new().with_small_segments()
-    }
-
-    fn with_small_segments(self) -> FaultyDiskHost {
-        self.with_flag("--segment-bytes", "1 MiB").with_flag("--unit-bytes", "256 KiB")
-    }
-
-    fn with_flag(mut self, flag: &str, value: &str) -> FaultyDiskHost {
-        self.options.flags.push(format!("{flag}={value}"));
-        self
+    /// Starts the broker and its producers, and waits until each queue has `acks` messages.
+    fn start_under_load(&self, acks: u64) -> (&TestServer, JournaledLoad, ProducerThreads) {
+        self.broker.start();
+        let load = JournaledLoad::new(&self.broker, QUEUES, false);
+        let producers = load.start(self.broker.address());
+        load.wait_for_acks_in_queues(&[0, 1, 2, 3], acks);
+        (&self.broker, load, producers)
     }
 }
 
@@ -73,13 +70,10 @@ fn assert_fault_stops_shard(
     fault: impl FnOnce(&FaultyDisk) -> DiskFaultGuard,
     expected_error: &str,
 ) {
-    let host = FaultyDiskHost::new();
-    let broker = host.options.start();
-    let load = JournaledLoad::new(&broker, QUEUES, false);
+    let host = FaultyDiskHost::new(&[]);
+    let (broker, load, producers) = host.start_under_load(50);
     let bad = load.queues_on(BAD_SHARD);
     let good = load.queues_on(0);
-    let producers = load.start(broker.address());
-    load.wait_for_acks_in_queues(&[0, 1, 2, 3], 50);
     assert_eq!(broker.http_get("/readyz"), (200, "ready\n".to_owned()));
     let fault = fault(&host.disk);
     eventually("producers are refused", || bad.iter().all(|queue| producers.has_ended(*queue)));
@@ -93,11 +87,11 @@ fn assert_fault_stops_shard(
     load.verify(broker.address());
     fault.lift();
     // The shard stays failed after the fault is gone: it does not retry the write.
-    let response = send(&broker, &load, bad[0]);
+    let response = send(broker, &load, bad[0]);
     assert_eq!(response.status, Status::ShardFailed, "{}", response.error_message());
     assert_eq!(response.status.retry(), Retry::Elsewhere);
     load.wait_for_acks_in_queues(&good, 50);
-    assert_eq!(broker.terminate(), Some(0));
+    broker.stop();
     for (queue, end) in producers.join().into_iter().enumerate() {
         if bad.contains(&(queue as u32)) {
             let ProducerExit::Rejected(Status::ShardFailed, text) = end else { panic!("{end:?}") };
@@ -109,16 +103,17 @@ fn assert_fault_stops_shard(
 
 /// Asserts that after a restart all acknowledged messages are there, and every queue accepts more.
 fn assert_recovers(host: &FaultyDiskHost, load: &JournaledLoad) {
-    let broker = restart_broker_when_unlocked(&host.options);
+    let broker = &host.broker;
+    broker.start();
     load.verify(broker.address());
     let producers = load.start(broker.address());
     load.wait_for_acks_in_queues(&[0, 1, 2, 3], 50);
     assert_eq!(broker.http_get("/readyz").0, 200);
-    assert_eq!(broker.terminate(), Some(0));
+    broker.stop();
     producers.join();
-    let broker = restart_broker_when_unlocked(&host.options);
+    broker.start();
     load.verify_all(broker.address());
-    assert_eq!(broker.terminate(), Some(0));
+    broker.stop();
 }
 
 #[test]
@@ -153,19 +148,16 @@ const NEW_SEGMENT_PREFIX: &str = "shard-0001/00000000000";
 
 #[test]
 fn enospc_on_segment_creation_rejects_sends_and_is_retried() {
-    let host = FaultyDiskHost::new_with_small_segments();
-    let broker = host.options.start();
-    let load = JournaledLoad::new(&broker, QUEUES, false);
+    let host = FaultyDiskHost::new(&SMALL_SEGMENTS);
+    let (broker, load, producers) = host.start_under_load(50);
     let bad = load.queues_on(BAD_SHARD);
     let good = load.queues_on(0);
-    let producers = load.start(broker.address());
-    load.wait_for_acks_in_queues(&[0, 1, 2, 3], 50);
     let fault = host
         .disk
         .fail(OperationFilter::new(DiskOperation::Allocate, NEW_SEGMENT_PREFIX), Errno::NOSPC);
     eventually("producers are refused", || load.disk_full_rejections() > 0);
     fault.wait_for_hit();
-    let response = send(&broker, &load, bad[0]);
+    let response = send(broker, &load, bad[0]);
     assert_eq!(response.status, Status::DiskFull, "{}", response.error_message());
     assert_eq!(response.status.retry(), Retry::Elsewhere);
     assert!(response.error_message().contains("No space left"), "{}", response.error_message());
@@ -175,39 +167,38 @@ fn enospc_on_segment_creation_rejects_sends_and_is_retried() {
     fault.lift();
     load.wait_for_acks_in_queues(&bad, 500);
     eventually("it is ready", || broker.http_get("/readyz").0 == 200);
-    assert_eq!(broker.terminate(), Some(0));
+    broker.stop();
     producers.join();
     assert_recovers(&host, &load);
 }
 
 /// Starts a broker whose shards have several sealed segments with indexes, and nothing of them in
 /// memory.
-fn start_with_cold_segments(host: &FaultyDiskHost) -> (ServerProcess, JournaledLoad) {
-    let broker = host.options.start();
-    let load = JournaledLoad::new(&broker, QUEUES, false);
-    let producers = load.start(broker.address());
-    load.wait_for_acks_in_queues(&[0, 1, 2, 3], 1200);
+fn start_with_cold_segments(host: &FaultyDiskHost) -> (&TestServer, JournaledLoad) {
+    let (broker, load, producers) = host.start_under_load(1200);
     eventually("indexes are there", || broker.metric("ringmq_segments_indexed_total") >= 6.0);
-    assert_eq!(broker.terminate(), Some(0));
+    broker.stop();
     producers.join();
-    (restart_broker_when_unlocked(&host.options), load)
+    broker.start();
+    (broker, load)
 }
 
 /// The page cache accepts the write, and the writeback to disk fails later.
 #[test]
 fn an_index_that_did_not_reach_the_disk_is_not_kept() {
-    let host = FaultyDiskHost::on_disk(FaultyDisk::with_page_cache).with_small_segments();
-    let broker = host.options.start();
-    let load = JournaledLoad::new(&broker, QUEUES, false);
+    let host = FaultyDiskHost::on_disk(FaultyDisk::with_page_cache, &SMALL_SEGMENTS);
+    let broker = &host.broker;
+    broker.start();
+    let load = JournaledLoad::new(broker, QUEUES, false);
     let fault = host.disk.fail(OperationFilter::new(DiskOperation::Write, ".index"), Errno::IO);
     let producers = load.start(broker.address());
     load.wait_for_acks_in_queues(&[0, 1, 2, 3], 1200);
     fault.wait_for_hit();
     // At shutdown, the broker tries to write the pending indexes.
-    assert_eq!(broker.terminate(), Some(0));
+    broker.stop();
     producers.join();
     for dir in ["shard-0000", BAD_SHARD_DIR] {
-        for file in std::fs::read_dir(host.options.data_dir.join(dir)).unwrap() {
+        for file in std::fs::read_dir(host.broker.directory().join(dir)).unwrap() {
             let name = file.unwrap().file_name().into_string().unwrap();
             assert!(!name.ends_with(".index"), "{dir}/{name} is there");
         }
@@ -219,24 +210,26 @@ fn an_index_that_did_not_reach_the_disk_is_not_kept() {
 /// If the directory entry were not synced, a power loss could drop all the data with it.
 #[test]
 fn a_data_directory_is_used_only_after_its_entry_is_synced() {
-    let mut host = FaultyDiskHost::new();
-    host.options.data_dir = host.disk.path().join("made/now/data");
-    let start = || ServerProcess::try_start("broker", "ringmq-broker", &host.options.args());
+    let host = FaultyDiskHost::new(&[]);
+    let broker = &host.broker;
+    broker.set_flag("--data-dir", host.disk.path().join("made/now/data").display());
     for dir in ["made.names", "now.names"] {
         let fault = host.disk.fail(OperationFilter::new(DiskOperation::Sync, dir), Errno::IO);
-        let error = start().unwrap_err();
+        let error = broker.try_start().unwrap_err();
         assert!(error.contains("cannot sync the directory"), "{error}");
         fault.lift();
+        broker.wait_for_exit();
     }
-    assert_eq!(start().unwrap().terminate(), Some(0));
+    broker.start();
+    broker.stop();
 }
 
 const SEGMENT_BYTES: u64 = 1 << 20;
 
 /// A host whose broker has small caches, and reads through the core instead of from file to socket.
 fn cold_read_host() -> FaultyDiskHost {
-    let host = FaultyDiskHost::new_with_small_segments().with_flag("--transfer-bytes-min", "0");
-    host.with_flag("--index-cache-bytes", "64 KiB").with_flag("--tail-cache-bytes", "64 KiB")
+    let caches = ["--index-cache-bytes=64 KiB", "--tail-cache-bytes=64 KiB"];
+    FaultyDiskHost::new(&[&SMALL_SEGMENTS[..], &["--transfer-bytes-min=0"], &caches].concat())
 }
 
 #[test]
@@ -308,7 +301,7 @@ fn an_unreadable_range_affects_only_the_messages_in_it() {
     });
     assert!(errors > 0, "and of the one that cannot be read it is told so");
     assert_eq!(&skipped, other_missing, "nothing else is left out");
-    assert!(broker.http_get("/readyz").0 == 200 && send(&broker, &load, *hit).status == Status::Ok);
+    assert!(broker.http_get("/readyz").0 == 200 && send(broker, &load, *hit).status == Status::Ok);
     eventually("it is counted", || broker.metric("ringmq_failed_reads_total") > 0.0);
     read_fault.lift();
     // Reads recover, and only records that overlap the range were missing.
@@ -322,7 +315,7 @@ fn an_unreadable_range_affects_only_the_messages_in_it() {
             assert!(touches, "queue {queue}, offset {offset} at {range:?} was readable");
         }
     }
-    assert_eq!(broker.terminate(), Some(0));
+    broker.stop();
 }
 
 #[test]
@@ -353,53 +346,43 @@ fn an_unreadable_index_affects_only_its_segment() {
     for queue in 0..QUEUES {
         assert_eq!(read(queue).unreadable_offsets.len(), 0, "queue {queue} is whole again");
     }
-    assert_eq!(broker.terminate(), Some(0));
-}
-
-/// Runs a system command, and asserts that it succeeds.
-fn run_command(program: &str, args: &[&str]) {
-    let output = Command::new(program).args(args).output().unwrap();
-    let errors = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{program} {args:?}: {errors}");
+    broker.stop();
 }
 
 /// A loop device for one shard, backed by a file on the faulty disk. io_uring submits FUSE reads
 /// and writes inline, so a hung one would block the executor; on a block device they hang as on a
 /// real disk.
-struct ShardLoopDevice(PathBuf);
+struct ShardLoopDevice {
+    mount: MountGuard,
+}
 
 impl ShardLoopDevice {
-    /// Moves the bad shard of a stopped broker to a new device.
+    /// Creates the broker's data directory in `dir`, and moves the bad shard to a new device.
     fn new(host: &FaultyDiskHost, dir: &Path) -> ShardLoopDevice {
+        host.broker.set_flag("--data-dir", dir.join("data").display());
+        host.broker.start();
+        host.broker.stop();
         let image = host.disk.path().join("image");
-        let shard = host.options.data_dir.join("shard-0001");
+        let shard = host.broker.directory().join("shard-0001");
         std::fs::File::create(&image).unwrap().set_len(256 << 20).unwrap();
         let moved = dir.join("moved");
         std::fs::rename(&shard, &moved).unwrap();
-        run_command("mkfs.ext4", &["-q", "-d", moved.to_str().unwrap(), image.to_str().unwrap()]);
-        std::fs::create_dir(&shard).unwrap();
-        run_command("mount", &["-o", "loop", image.to_str().unwrap(), shard.to_str().unwrap()]);
-        ShardLoopDevice(shard)
+        run_checked(Command::new("mkfs.ext4").args(["-q", "-d"]).args([&moved, &image]));
+        ShardLoopDevice { mount: MountGuard::new(&shard, &["-o", "loop", image.to_str().unwrap()]) }
     }
 
     /// Evicts the page cache, so that the next reads reach the faulty disk.
     fn drop_page_cache(&self, host: &FaultyDiskHost) {
         let advice = rustix::fs::Advice::DontNeed;
-        for path in [host.disk.path().join("image"), self.0.clone()] {
+        for path in [host.disk.path().join("image"), self.mount.0.clone()] {
             let file = std::fs::File::open(path).unwrap();
             rustix::fs::syncfs(&file).unwrap();
             rustix::fs::fadvise(&file, 0, None, advice).unwrap();
         }
-        for file in std::fs::read_dir(&self.0).unwrap() {
+        for file in std::fs::read_dir(&self.mount.0).unwrap() {
             let file = std::fs::File::open(file.unwrap().path()).unwrap();
             rustix::fs::fadvise(&file, 0, None, advice).unwrap();
         }
-    }
-}
-
-impl Drop for ShardLoopDevice {
-    fn drop(&mut self) {
-        let _ = Command::new("umount").arg("-l").arg(&self.0).output();
     }
 }
 
@@ -407,17 +390,11 @@ impl Drop for ShardLoopDevice {
 #[test]
 fn a_write_that_hangs_counts_as_failed_and_the_broker_can_be_stopped() {
     let dir = tempfile::tempdir().unwrap();
-    let mut host =
-        FaultyDiskHost::new().with_flag("--disk-timeout", "1s").with_flag("--stop-timeout", "2s");
-    host.options.data_dir = dir.path().join("data");
-    assert_eq!(host.options.start().terminate(), Some(0));
+    let host = FaultyDiskHost::new(&SHORT_TIMEOUTS);
     let device = ShardLoopDevice::new(&host, dir.path());
-    let broker = host.options.start();
-    let load = JournaledLoad::new(&broker, QUEUES, false);
+    let (broker, load, producers) = host.start_under_load(50);
     let bad = load.queues_on(BAD_SHARD);
     let good = load.queues_on(0);
-    let producers = load.start(broker.address());
-    load.wait_for_acks_in_queues(&[0, 1, 2, 3], 50);
     let fault = host.disk.hang(OperationFilter::new(DiskOperation::Sync, "image"));
     eventually("producers are refused", || bad.iter().all(|queue| producers.has_ended(*queue)));
     fault.wait_for_hit();
@@ -440,14 +417,9 @@ fn a_write_that_hangs_counts_as_failed_and_the_broker_can_be_stopped() {
 #[test]
 fn a_broker_that_is_paused_during_a_write_does_not_fail_its_disk() {
     let dir = tempfile::tempdir().unwrap();
-    let mut host = FaultyDiskHost::new().with_flag("--disk-timeout", "6s");
-    host.options.data_dir = dir.path().join("data");
-    assert_eq!(host.options.start().terminate(), Some(0));
+    let host = FaultyDiskHost::new(&["--disk-timeout=6s"]);
     let device = ShardLoopDevice::new(&host, dir.path());
-    let broker = host.options.start();
-    let load = JournaledLoad::new(&broker, QUEUES, false);
-    let producers = load.start(broker.address());
-    load.wait_for_acks_in_queues(&[0, 1, 2, 3], 50);
+    let (broker, load, producers) = host.start_under_load(50);
     let fault = host.disk.hang(OperationFilter::new(DiskOperation::Sync, "image"));
     fault.wait_for_hit();
     broker.freeze();
@@ -506,22 +478,17 @@ fn read_shard_unfiltered(broker: &ServerProcess, load: &JournaledLoad, shard: u1
 /// reads recover.
 fn assert_hung_read_is_isolated(transfer_bytes_min: &str) {
     let dir = tempfile::tempdir().unwrap();
-    let mut host = FaultyDiskHost::new_with_small_segments()
-        .with_flag("--transfer-bytes-min", transfer_bytes_min)
-        .with_flag("--send-timeout", "1s");
-    host = host.with_flag("--disk-timeout", "1s").with_flag("--stop-timeout", "2s");
-    host = host.with_flag("--read-cache-bytes", "64 KiB").with_flag("--tail-cache-bytes", "64 KiB");
-    host.options.data_dir = dir.path().join("data");
-    assert_eq!(host.options.start().terminate(), Some(0));
+    let host = FaultyDiskHost::new(&[SMALL_SEGMENTS, SHORT_TIMEOUTS].concat());
+    host.broker.set_flags(&["--transfer-bytes-min", transfer_bytes_min, "--send-timeout=1s"]);
+    host.broker.set_flags(&["--read-cache-bytes=64 KiB", "--tail-cache-bytes=64 KiB"]);
     let device = ShardLoopDevice::new(&host, dir.path());
     let (broker, load) = start_with_cold_segments(&host);
-    fill_with_contiguous_records(&broker, &load);
-    assert_eq!(broker.terminate(), Some(0));
-    let broker = restart_broker_when_unlocked(&host.options);
+    fill_with_contiguous_records(broker, &load);
+    broker.stop_and_restart();
     let bad = load.queues_on(BAD_SHARD);
     let good = load.queues_on(0);
     // Loads the indexes into memory, so that only reads of records hang.
-    read_shard_unfiltered(&broker, &load, BAD_SHARD);
+    read_shard_unfiltered(broker, &load, BAD_SHARD);
     if transfer_bytes_min == FILE_TO_SOCKET {
         eventually("transfers were made", || broker.metric("ringmq_transfers_total") > 0.0);
     }
@@ -545,12 +512,12 @@ fn assert_hung_read_is_isolated(transfer_bytes_min: &str) {
         let read = load.read_skipping_errors(broker.address(), *queue, Status::ReadFailed);
         assert!(read.unreadable_offsets.is_empty(), "queue {queue} of another shard");
     }
-    read_shard_unfiltered(&broker, &load, 0);
+    read_shard_unfiltered(broker, &load, 0);
     for fetcher in waiting {
         let error_status = fetcher.join().unwrap();
         assert!(matches!(error_status, None | Some(Status::ReadFailed)), "{error_status:?}");
     }
-    assert_eq!(send(&broker, &load, good[0]).status, Status::Ok);
+    assert_eq!(send(broker, &load, good[0]).status, Status::Ok);
     // This device queues writes behind reads, so the shard may have stopped writing.
     fault.lift();
     eventually("it is read again", || {
@@ -560,7 +527,7 @@ fn assert_hung_read_is_isolated(transfer_bytes_min: &str) {
     });
     broker.send_sigterm();
     eventually("the process ends", || broker.has_exited());
-    drop(broker);
+    broker.kill();
     assert_recovers(&host, &load);
     drop(device);
 }
@@ -577,15 +544,10 @@ fn a_hung_transfer_blocks_no_consumer_of_another_disk() {
 
 #[test]
 fn a_hung_segment_creation_stops_its_shard_only() {
-    let host = FaultyDiskHost::new_with_small_segments()
-        .with_flag("--disk-timeout", "1s")
-        .with_flag("--stop-timeout", "2s");
-    let broker = host.options.start();
-    let load = JournaledLoad::new(&broker, QUEUES, false);
+    let host = FaultyDiskHost::new(&[SMALL_SEGMENTS, SHORT_TIMEOUTS].concat());
+    let (broker, load, producers) = host.start_under_load(50);
     let bad = load.queues_on(BAD_SHARD);
     let good = load.queues_on(0);
-    let producers = load.start(broker.address());
-    load.wait_for_acks_in_queues(&[0, 1, 2, 3], 50);
     let fault = host.disk.hang(OperationFilter::new(DiskOperation::Allocate, NEW_SEGMENT_PREFIX));
     eventually("producers are refused", || bad.iter().all(|queue| producers.has_ended(*queue)));
     let readyz_contains = |text: &str| broker.http_get("/readyz").1.contains(text);
@@ -604,14 +566,14 @@ fn a_hung_segment_creation_stops_its_shard_only() {
 /// Consumers still get everything else, and the rest once it is readable again.
 #[test]
 fn consumers_get_past_an_unreadable_range_in_a_file_to_socket_transfer() {
-    let namesrv = start_namesrv("names");
-    let mut host = FaultyDiskHost::new_with_small_segments();
-    host.options.namesrv = vec![namesrv.address()];
-    let broker = host.options.start();
-    let load = JournaledLoad::new(&broker, QUEUES, false);
-    fill_with_contiguous_records(&broker, &load);
-    assert_eq!(broker.terminate(), Some(0));
-    let broker = restart_broker_when_unlocked(&host.options);
+    let namesrv = TestServer::name_server("names").started();
+    let host = FaultyDiskHost::new(&SMALL_SEGMENTS);
+    let broker = &host.broker;
+    broker.set_flag("--namesrv", namesrv.address());
+    broker.start();
+    let load = JournaledLoad::new(broker, QUEUES, false);
+    fill_with_contiguous_records(broker, &load);
+    broker.stop_and_restart();
     let in_file = 300 << 10..400 << 10;
     let matcher = OperationFilter::new(DiskOperation::Read, "shard-0001/00000000000001048576.log")
         .within(in_file);
@@ -630,5 +592,5 @@ fn consumers_get_past_an_unreadable_range_in_a_file_to_socket_transfer() {
     consume(namesrv.address(), "readers", "orders", move |got| {
         rest.iter().all(|position| got.contains_key(position))
     });
-    assert_eq!(broker.terminate(), Some(0));
+    broker.stop();
 }

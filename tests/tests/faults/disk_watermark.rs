@@ -3,79 +3,49 @@
 //! deletion has freed space.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
+use crate::mount::MountGuard;
 use ringmq::{Message, TopicSpec};
 use ringmq_schema::error::Status;
 use ringmq_schema::produce::Flush;
+use ringmq_test_kit::wait::WaitDeadline;
+use ringmq_test_kit::{Cluster, TestServer, eventually, until_ok};
 use ringmq_tests::consume::consume;
-use ringmq_tests::durability::{JournaledLoad, ProducerThreads, restart_broker_when_unlocked};
-use ringmq_tests::runtime::TestRuntime;
-use ringmq_tests::server::BrokerOptions;
-use ringmq_tests::test_cluster::TestCluster;
-use ringmq_tests::wait::{WaitDeadline, eventually, until_ok};
+use ringmq_tests::durability::{JournaledLoad, ProducerThreads};
 use ringmq_tests::wire::{QueueTarget, WireClient, encode_records};
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::path::PathBuf;
 use std::time::Duration;
 
 const QUEUES: u32 = 4;
-
-/// A small file system on a loop device, unmounted on drop.
-pub(crate) struct LoopMount(pub(crate) PathBuf);
-
-impl Drop for LoopMount {
-    fn drop(&mut self) {
-        let _ = Command::new("umount").arg("-l").arg(&self.0).output();
-    }
-}
 
 /// A broker whose disk is down to its minimum free space, with producers that keep retrying.
 struct FullDiskFixture {
     load: JournaledLoad,
     producers: ProducerThreads,
-    cluster: TestCluster,
-    _mount: LoopMount,
+    cluster: Cluster,
+    _mount: MountGuard,
     _dir: tempfile::TempDir,
-}
-
-impl LoopMount {
-    /// Mounts an ext4 file system of 96 MiB.
-    pub(crate) fn new(dir: &Path) -> LoopMount {
-        LoopMount::with_size(dir, 96)
-    }
-
-    /// Mounts an ext4 file system of `mib` MiB.
-    pub(crate) fn with_size(dir: &Path, mib: u64) -> LoopMount {
-        let image = dir.join("image");
-        let mount = dir.join("mount");
-        std::fs::File::create(&image).unwrap().set_len(mib << 20).unwrap();
-        std::fs::create_dir(&mount).unwrap();
-        let formatted = Command::new("mkfs.ext4").arg("-q").arg(&image).status().unwrap();
-        let mounted = Command::new("mount").args(["-o", "loop"]).arg(&image).arg(&mount).status();
-        assert!(formatted.success() && mounted.unwrap().success());
-        LoopMount(mount)
-    }
 }
 
 impl FullDiskFixture {
     fn new() -> FullDiskFixture {
         let dir = tempfile::tempdir().unwrap();
-        let mount = LoopMount::new(dir.path());
-        let site =
-            TestCluster::new(&mount.0, &["--disk-free-bytes=40 MiB", "--disk-free-percent=99"]);
-        let broker = site.broker();
+        let mount = MountGuard::ext4(dir.path(), 96);
+        let flags = ["--disk-free-bytes=40 MiB", "--disk-free-percent=99"];
+        let site = Cluster::single().directory(&mount.0).broker_flags(&flags).start();
+        let broker = site.first_broker();
         let load = JournaledLoad::new(broker, QUEUES, false);
         let producers = load.start(broker.address());
         load.wait_for_acks_in_queues(&[0, 1, 2, 3], 50);
         // Leaves the group's offsets near the start of the data that will be deleted.
-        consume(site.namesrv_addresses[0], "readers", "orders", |got| got.len() >= 40);
+        consume(site.name_servers()[0].address(), "readers", "orders", |got| got.len() >= 40);
         eventually("messages are refused", || load.disk_full_rejections() > 100);
         FullDiskFixture { load, producers, cluster: site, _mount: mount, _dir: dir }
     }
 
     /// Asserts that stored messages are readable, and that the broker is still ready.
     fn assert_readable(&self) {
-        self.load.verify(self.cluster.broker().address());
-        assert_eq!(self.cluster.broker().metric("ringmq_ready"), 1.0);
+        self.load.verify(self.cluster.first_broker().address());
+        assert_eq!(self.cluster.first_broker().metric("ringmq_ready"), 1.0);
     }
 
     fn shutdown(self) {
@@ -95,7 +65,7 @@ fn retention_frees_space_and_a_lagging_consumer_resumes_at_the_earliest_offset()
     full.load.wait_for_acks_in_queues(&[0, 1, 2, 3], 500);
     // Both a raw fetch and the client learn at which offset to resume.
     let QueueTarget { topic, queue, shard } = full.load.target(0);
-    let mut wire = WireClient::connect(full.cluster.broker().address(), shard).unwrap();
+    let mut wire = WireClient::connect(full.cluster.first_broker().address(), shard).unwrap();
     let mut earliest = 0;
     eventually("the earliest offset moves", || {
         let responses = wire.fetch_queues(topic, shard, &[(queue, 0)], 0).unwrap();
@@ -105,12 +75,14 @@ fn retention_frees_space_and_a_lagging_consumer_resumes_at_the_earliest_offset()
         earliest = out_of_range.map_or(0, |out_of_range| out_of_range.min_offset);
         earliest > 0
     });
-    let address = full.cluster.namesrv_addresses[0];
+    let address = full.cluster.name_servers()[0].address();
     consume(address, "readers", "orders", move |got| {
         got.keys().any(|position| position.1 >= earliest)
     });
-    eventually("it is counted", || full.cluster.broker().metric("ringmq_out_of_range_total") > 0.0);
-    assert!(full.cluster.broker().metric("ringmq_segments_retired_total") > 0.0);
+    eventually("it is counted", || {
+        full.cluster.first_broker().metric("ringmq_out_of_range_total") > 0.0
+    });
+    assert!(full.cluster.first_broker().metric("ringmq_segments_retired_total") > 0.0);
     full.shutdown();
 }
 
@@ -137,7 +109,7 @@ fn deleting_a_topic_frees_space() {
 #[test]
 fn sends_are_rejected_until_there_is_space_for_a_new_segment() {
     let dir = tempfile::tempdir().unwrap();
-    let mount = LoopMount::new(dir.path());
+    let mount = MountGuard::ext4(dir.path(), 96);
     let ballast = |name: &str, mib: u64| -> PathBuf {
         let path = mount.0.join(name);
         let file = std::fs::File::create(&path).unwrap();
@@ -146,13 +118,10 @@ fn sends_are_rejected_until_there_is_space_for_a_new_segment() {
     };
     let first = ballast("first", 24);
     let second = ballast("second", 20);
-    let mut options = BrokerOptions::new("broker-a", &mount.0.join("data"));
-    options.flags = ["--segment-bytes=4 MiB", "--unit-bytes=256 KiB", "--disk-free-bytes=0"]
-        .into_iter()
-        .chain(["--disk-free-percent=0"])
-        .map(str::to_owned)
-        .collect();
-    let broker = options.start();
+    let broker = TestServer::broker("broker-a", &mount.0.join("data"));
+    broker.set_flags(&["--segment-bytes=4 MiB", "--unit-bytes=256 KiB"]);
+    broker.set_flags(&["--disk-free-bytes=0", "--disk-free-percent=0"]);
+    broker.start();
     let load = JournaledLoad::new(&broker, QUEUES, false);
     let producers = load.start(broker.address());
     eventually("messages are refused", || load.disk_full_rejections() > 100);
@@ -181,19 +150,18 @@ fn sends_are_rejected_until_there_is_space_for_a_new_segment() {
     broker.kill();
     producers.join();
     std::fs::remove_file(&second).unwrap();
-    let broker = restart_broker_when_unlocked(&options);
+    broker.start();
     load.verify_all(broker.address());
-    assert_eq!(broker.terminate(), Some(0));
+    broker.stop();
 }
 
 /// A new user's setup: a small volume, and default settings.
 #[test]
 fn deletions_free_space_on_a_small_disk_with_default_settings() {
     let dir = tempfile::tempdir().unwrap();
-    let mount = LoopMount::with_size(dir.path(), 160);
-    let site = TestCluster::from_brokers(&mount.0, &["broker-a"], &[]);
-    TestRuntime::new().block_on(async {
-        let client = site.connect().await;
+    let mount = MountGuard::ext4(dir.path(), 160);
+    let site = Cluster::builder().directory(&mount.0).broker("broker-a").start();
+    site.run(async |client| {
         let producer = client.producer("sender").build().await.unwrap();
         let batch =
             |topic: &str| (0..500).map(|_| Message::new(topic, vec![7; 1000])).collect::<Vec<_>>();
@@ -213,7 +181,6 @@ fn deletions_free_space_on_a_small_disk_with_default_settings() {
             while producer.send_batch(batch(&topic)).await.is_ok() {}
             client.admin().delete_topic(&topic).await.unwrap();
         }
-        client.shutdown(Duration::from_secs(10)).await.unwrap();
     });
     site.shut_down();
 }

@@ -3,12 +3,11 @@
 //! workspace's binaries stand in for the build stage.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use ringmq_tests::server::binary;
-use ringmq_tests::wait::eventually_ok;
+use ringmq_test_kit::{binary, eventually_ok, example, run_checked};
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Child, Command, Stdio};
 
 /// Libraries of libc6 and libgcc-s1, which are in debian:bookworm-slim.
 const BASE_LIBRARIES: [&str; 4] = ["ld-linux", "libc.so.6", "libm.so.6", "libgcc_s.so.1"];
@@ -26,17 +25,9 @@ struct ChrootImage {
     command: Vec<String>,
 }
 
-fn run_checked(command: &mut Command) -> Output {
-    let output = command.output().unwrap();
-    let text = [&output.stdout[..], &output.stderr].concat();
-    assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&text));
-    output
-}
-
 /// Paths of the libraries that a program loads.
 fn shared_libraries(program: &Path) -> BTreeSet<String> {
-    let text = run_checked(Command::new("ldd").arg(program)).stdout;
-    let text = String::from_utf8(text).unwrap();
+    let text = run_checked(Command::new("ldd").arg(program));
     text.split_whitespace().filter(|word| word.starts_with('/')).map(str::to_owned).collect()
 }
 
@@ -115,7 +106,7 @@ impl ChrootImage {
              mount --rbind /sys {root}/sys; mount --rbind /dev {root}/dev; \
              exec env -i PATH=/usr/local/bin:/usr/sbin:/usr/bin:/bin \"$@\""
         );
-        let mut command = Command::new(ringmq_tests::server::example("ringmq-test-confined"));
+        let mut command = Command::new(example("ringmq-test-confined"));
         command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/samples/without-io-uring.json"));
         command.args([
             "unshare",

@@ -1,48 +1,40 @@
 //! The broker on restricted or unusual hosts: io_uring denied, no O_DIRECT, a disk that fills up.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
+use crate::mount::MountGuard;
 use ringmq_schema::error::Status;
 use ringmq_schema::placement::shard_of_queue;
 use ringmq_schema::produce::Flush;
-use ringmq_tests::durability::{JournaledLoad, restart_broker_when_unlocked};
-use ringmq_tests::server::{BrokerOptions, ServerProcess, binary, start_namesrv};
-use ringmq_tests::wait::eventually;
+use ringmq_test_kit::{CommandOutput, SMALL_SEGMENTS, TestServer, binary, eventually, run_checked};
+use ringmq_tests::durability::JournaledLoad;
 use ringmq_tests::wire::{QueueTarget, WireClient, encode_records};
-use std::io::{BufRead, BufReader};
-use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::path::Path;
+use std::process::Command;
 
-struct MountGuard(PathBuf);
-
-impl MountGuard {
-    fn new(mount_point: &Path, args: &[&str]) -> MountGuard {
-        std::fs::create_dir(mount_point).unwrap();
-        let output = Command::new("mount").args(args).arg(mount_point).output().unwrap();
-        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-        MountGuard(mount_point.to_owned())
-    }
+fn io_uring_broker(directory: &Path) -> TestServer {
+    TestServer::broker("broker-a", directory).with_flags(&["--runtime=io_uring"])
 }
 
-impl Drop for MountGuard {
-    fn drop(&mut self) {
-        let _ = Command::new("umount").arg("-l").arg(&self.0).output();
-    }
+/// A broker with an executor for each shard, which cannot raise its limit of locked memory.
+fn broker_with_memlock_limit(directory: &Path, shards: u16, limit_bytes: u64) -> TestServer {
+    let broker = io_uring_broker(directory);
+    broker.set_flag("--shards", shards);
+    broker.set_flag("--cores", shards);
+    let capabilities = "--bounding-set=-ipc_lock,-sys_resource";
+    let limit = format!("--memlock={limit_bytes}:{limit_bytes}");
+    broker.set_wrapper(&["setpriv", capabilities, "--", "prlimit", &limit, "--"]);
+    broker
 }
 
 /// Docker's default seccomp profile fails `io_uring_setup` with EPERM.
 #[test]
 fn denied_io_uring_is_reported_with_its_cause_and_remedy() {
     let dir = tempfile::tempdir().unwrap();
-    let options = BrokerOptions::new("broker-a", dir.path()).with_flag("--runtime", "io_uring");
-    let output = Command::new("strace")
-        .args(["-f", "-o", "/dev/null", "-e", "trace=io_uring_setup"])
-        .args(["-e", "inject=io_uring_setup:error=EPERM"])
-        .arg(binary("ringmq-broker"))
-        .args(options.args())
-        .output()
-        .unwrap();
-    let text = String::from_utf8_lossy(&output.stderr);
-    assert!(!output.status.success());
+    let broker = io_uring_broker(dir.path());
+    let [trace, inject] = ["trace=io_uring_setup", "inject=io_uring_setup:error=EPERM"];
+    broker.set_wrapper(&["strace", "-f", "-o", "/dev/null", "-e", trace, "-e", inject]);
+    let CommandOutput { code, stderr: text, .. } = CommandOutput::capture(&mut broker.command());
+    assert_ne!(code, Some(0));
     assert!(text.contains("io_uring") && text.contains("seccomp"), "{text}");
     assert!(!text.contains("panicked"), "{text}");
 }
@@ -51,10 +43,11 @@ fn denied_io_uring_is_reported_with_its_cause_and_remedy() {
 fn a_directory_without_direct_io_serves_on_both_runtimes() {
     let dir = tempfile::tempdir().unwrap();
     let mount = MountGuard::new(&dir.path().join("ram"), &["-t", "ramfs", "none"]);
+    let broker = TestServer::broker("broker-a", &mount.0.join("data"));
     let mut load = None;
     for runtime in ["io_uring", "portable", "io_uring"] {
-        let options = BrokerOptions::new("broker-a", &mount.0.join("data"));
-        let broker = restart_broker_when_unlocked(&options.with_flag("--runtime", runtime));
+        broker.set_flag("--runtime", runtime);
+        broker.start();
         assert_eq!(broker.ready_line_value("runtime"), runtime);
         let load = load.get_or_insert_with(|| JournaledLoad::new(&broker, 2, true));
         load.verify(broker.address());
@@ -73,14 +66,11 @@ fn a_pinned_broker_starts_on_cpus_without_a_package_id() {
     std::fs::write(&unknown, "-1\n").unwrap();
     let script = r#"for id in /sys/devices/system/cpu/cpu*/topology/physical_package_id; do
         mount --bind "$0" "$id"; done; exec "$@""#;
-    let options = BrokerOptions::new("broker-a", &dir.path().join("data"));
-    let options = options.with_flag("--runtime", "io_uring").with_flag("--pin", "true");
-    let mut command = Command::new("unshare");
-    command.args(["--mount", "sh", "-ec", script]).arg(unknown);
-    command.arg(binary("ringmq-broker")).args(options.args());
-    let broker = ServerProcess::try_run("broker-a", command).unwrap();
+    let broker = io_uring_broker(&dir.path().join("data")).with_flags(&["--pin=true"]);
+    broker.set_wrapper(&["unshare", "--mount", "sh", "-ec", script, unknown.to_str().unwrap()]);
+    broker.start();
     WireClient::connect(broker.address(), 0).unwrap();
-    assert_eq!(broker.terminate(), Some(0));
+    broker.stop();
 }
 
 /// An ordinary user can usually lock 8 MiB of memory. The user cannot raise that limit, and all
@@ -88,26 +78,8 @@ fn a_pinned_broker_starts_on_cpus_without_a_package_id() {
 #[test]
 fn the_executor_count_is_reduced_to_fit_the_memlock_limit() {
     let dir = tempfile::tempdir().unwrap();
-    let mut options = BrokerOptions::new("broker-a", dir.path());
-    (options.shards, options.cores) = (48, 48);
-    let options =
-        options.with_flag("--segment-bytes", "1 MiB").with_flag("--unit-bytes", "256 KiB");
-    let options = options.with_flag("--runtime", "io_uring");
-    let mut broker = Command::new("setpriv")
-        .args(["--bounding-set=-ipc_lock,-sys_resource", "--"])
-        .args(["prlimit", "--memlock=8388608:8388608", "--"])
-        .arg(binary("ringmq-broker"))
-        .args(options.args())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn()
-        .unwrap();
-    let mut line = String::new();
-    BufReader::new(broker.stdout.take().unwrap()).read_line(&mut line).unwrap();
-    broker.kill().unwrap();
-    let stderr = broker.wait_with_output().unwrap().stderr;
-    let stderr = String::from_utf8_lossy(&stderr);
-    assert!(line.starts_with("ready"), "{stderr}");
+    let broker = broker_with_memlock_limit(dir.path(), 48, 8 << 20);
+    let stderr = broker.with_flags(&SMALL_SEGMENTS).started().kill_and_read_log();
     assert!(stderr.contains("executors instead of 48"), "{stderr}");
     assert!(stderr.contains(&format!("ulimit -l {}", 48 * 384)), "{stderr}");
 }
@@ -116,14 +88,8 @@ fn the_executor_count_is_reduced_to_fit_the_memlock_limit() {
 fn a_memlock_limit_costs_no_memory() {
     let resident_kib = |limit: u64| {
         let dir = tempfile::tempdir().unwrap();
-        let mut options = BrokerOptions::new("broker-a", dir.path());
-        (options.shards, options.cores) = (8, 8);
-        let options = options.with_flag("--runtime", "io_uring");
-        let mut command = Command::new("setpriv");
-        command.args(["--bounding-set=-ipc_lock,-sys_resource", "--", "prlimit"]);
-        command.args([format!("--memlock={limit}:{limit}"), "--".to_owned()]);
-        command.arg(binary("ringmq-broker")).args(options.args()).arg("--ready-memory-bytes=0");
-        let broker = ServerProcess::try_run("broker-a", command).unwrap();
+        let broker = broker_with_memlock_limit(dir.path(), 8, limit);
+        let broker = broker.with_flags(&["--ready-memory-bytes=0"]).started();
         assert!(!broker.log().contains("executors instead of"), "{}", broker.log());
         let status = std::fs::read_to_string(format!("/proc/{}/status", broker.pid())).unwrap();
         let peak = status.lines().find_map(|it| it.strip_prefix("VmHWM:")).unwrap();
@@ -139,25 +105,19 @@ fn a_memlock_limit_costs_no_memory() {
 fn a_topic_is_found_whichever_address_of_a_dns_name_responds_first() {
     let dir = tempfile::tempdir().unwrap();
     // Addresses are tried in the system's order, where this one comes first.
-    let joined = start_namesrv("joined");
+    let joined = TestServer::name_server("joined").with_flags(&["--listen=127.0.0.1:0"]).started();
     let established = format!("127.0.0.2:{}", joined.address().port());
-    let args = [format!("--listen={established}"), "--http-listen=off".to_owned()];
-    let _established = ServerProcess::start("knows", "ringmq-namesrv", &args);
-    let mut options = BrokerOptions::new("broker-a", &dir.path().join("data"));
-    options.namesrv = vec![established.parse().unwrap()];
-    let _broker = options.start();
+    let _established =
+        TestServer::name_server("knows").with_flags(&["--listen", &established]).started();
+    let broker = TestServer::broker("broker-a", &dir.path().join("data"));
+    let _broker = broker.with_flags(&["--namesrv", &established]).started();
     let hosts = dir.path().join("hosts");
     std::fs::write(&hosts, "127.0.0.1 names.test\n127.0.0.2 names.test\n").unwrap();
     let ringmq = |name_server: &str, command: &[&str]| {
-        let output = Command::new("unshare")
-            .args(["--mount", "sh", "-c", "mount --bind \"$0\" /etc/hosts && exec \"$@\""])
-            .arg(&hosts)
-            .arg(binary("ringmq"))
-            .args(["--namesrv", name_server])
-            .args(command)
-            .output()
-            .unwrap();
-        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        let mut unshare = Command::new("unshare");
+        unshare.args(["--mount", "sh", "-c", "mount --bind \"$0\" /etc/hosts && exec \"$@\""]);
+        unshare.arg(&hosts).arg(binary("ringmq")).args(["--namesrv", name_server]);
+        run_checked(unshare.args(command));
     };
     ringmq(&established, &["topic", "create", "orders"]);
     let named = format!("names.test:{}", joined.address().port());
@@ -168,15 +128,9 @@ fn a_topic_is_found_whichever_address_of_a_dns_name_responds_first() {
 #[test]
 fn a_filling_disk_rejects_writes_until_space_is_freed() {
     let dir = tempfile::tempdir().unwrap();
-    let image = dir.path().join("image");
-    std::fs::File::create(&image).unwrap().set_len(512 << 20).unwrap();
-    let formatted = Command::new("mkfs.ext4").arg("-q").arg(&image).status().unwrap();
-    assert!(formatted.success());
-    let at = dir.path().join("mount");
-    let mount = MountGuard::new(&at, &["-o", "loop", image.to_str().unwrap()]);
-    let mut options = BrokerOptions::new("broker-a", &mount.0.join("data"));
-    options.flags = vec!["--disk-free-percent=20".to_owned()];
-    let broker = options.start();
+    let mount = MountGuard::ext4(dir.path(), 512);
+    let broker = TestServer::broker("broker-a", &mount.0.join("data"));
+    let broker = broker.with_flags(&["--disk-free-percent=20"]).started();
     let mut wire = WireClient::connect(broker.address(), 0).unwrap();
     let topic = wire.create_topic("orders", 1).unwrap();
     let target = QueueTarget { topic, queue: 0, shard: shard_of_queue(topic, 0, wire.shards) };
@@ -206,5 +160,5 @@ fn a_filling_disk_rejects_writes_until_space_is_freed() {
     drop(file);
     std::fs::remove_file(&ballast).unwrap();
     eventually("writes are taken again", || send().status == Status::Ok);
-    assert_eq!(broker.terminate(), Some(0));
+    broker.stop();
 }

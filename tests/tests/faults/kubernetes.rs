@@ -1,18 +1,12 @@
 //! The Helm chart, with its pods run as processes. `tests/kubernetes` has the runner and the scenarios.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use ringmq_tests::server::all_binaries;
+use ringmq_test_kit::{all_binaries, run_checked};
 use std::process::Command;
 
 fn run_scenario(test: &str) {
-    let output = Command::new("python3")
-        .args(["-B", concat!(env!("CARGO_MANIFEST_DIR"), "/kubernetes/run.py")])
-        .arg(all_binaries())
-        .arg(test)
-        .output()
-        .unwrap();
-    let text = [output.stdout, output.stderr].concat();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&text));
+    let runner = concat!(env!("CARGO_MANIFEST_DIR"), "/kubernetes/run.py");
+    run_checked(Command::new("python3").args(["-B", runner]).arg(all_binaries()).arg(test));
 }
 
 #[test]

@@ -12,6 +12,7 @@ mod hosts;
 mod kubernetes;
 mod lost_site;
 mod manual;
+mod mount;
 mod network;
 mod packages;
 mod partitions;

@@ -2,7 +2,7 @@
 //! default ports are free.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use ringmq_tests::server::all_binaries;
+use ringmq_test_kit::all_binaries;
 use std::process::Command;
 
 /// Concatenates the `sh` code blocks of a page.

@@ -1,13 +1,13 @@
 //! Virtual hosts with non-loopback addresses, on an isolated bridge.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
+use ringmq_test_kit::run_checked;
 use std::net::IpAddr;
 use std::os::fd::AsFd as _;
 use std::process::Command;
 
 pub(crate) fn run_ip(args: &str) {
-    let output = Command::new("ip").args(args.split(' ')).output().unwrap();
-    assert!(output.status.success(), "ip {args}: {}", String::from_utf8_lossy(&output.stderr));
+    run_checked(Command::new("ip").args(args.split(' ')));
 }
 
 /// Network namespaces for three hosts, and for a hub in which the test runs.

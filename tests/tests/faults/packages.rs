@@ -1,7 +1,7 @@
 //! Tests the files in `deploy/` for systemd, Debian, Compose and Kubernetes.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use ringmq_tests::server::binary;
+use ringmq_test_kit::{CliCommand, all_binaries, binary, run_checked};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -30,8 +30,7 @@ fn systemd_accepts_the_units() {
         ("backup", "ringmq"),
     ];
     for (server, program) in units {
-        let unit =
-            run_tool(binary("ringmq").to_str().unwrap(), "", &["generate", "systemd", server]);
+        let unit = CliCommand::new("generate systemd").arg(server).succeeds();
         let installed = format!("/usr/bin/{program}");
         assert!(unit.contains(&format!("ExecStart={installed} ")), "{unit}");
         // `systemd-analyze` checks that the executable exists.
@@ -61,11 +60,8 @@ chroot "$1/root" sh -ec '
 #[test]
 fn the_debian_package_installs_and_leaves_nothing() {
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    let programs = ringmq_tests::server::all_binaries();
     let mut build = Command::new(deploy_path("debian/build"));
-    let build = build.arg(programs).current_dir(&dir).env("DEB_COMPRESSION", "none").output();
-    let build = build.unwrap();
-    assert!(build.status.success(), "{}", String::from_utf8_lossy(&build.stderr));
+    run_checked(build.arg(all_binaries()).current_dir(&dir).env("DEB_COMPRESSION", "none"));
     let mut files = std::fs::read_dir(dir.path()).unwrap().map(|file| file.unwrap().path());
     let package = files.find(|file| file.extension().is_some_and(|end| end == "deb")).unwrap();
     let root = dir.path().join("root");
@@ -92,12 +88,8 @@ fn check_servers_accept_flags(text: &str, count: usize) {
     assert_eq!(commands.len(), count, "{commands:?}");
     for words in commands {
         let (server, args) = words.split_first().unwrap();
-        let check = Command::new(binary(&format!("ringmq-{server}")))
-            .args(args)
-            .arg("--print-config")
-            .output()
-            .unwrap();
-        assert!(check.status.success(), "{server}: {}", String::from_utf8_lossy(&check.stderr));
+        let program = binary(&format!("ringmq-{server}"));
+        run_checked(Command::new(program).args(args).arg("--print-config"));
     }
 }
 

@@ -5,8 +5,7 @@
 
 use crate::secure_cluster::pages::ManualSection;
 use ringmq_test_kit::numbered::NumberedMessages;
-use ringmq_test_kit::{Cluster, ClusterBuilder, TestServer};
-use ringmq_tests::wait::eventually_ok;
+use ringmq_test_kit::{Cluster, ClusterBuilder, TestServer, eventually_ok};
 use std::fs;
 
 const DATA_DIRECTORY: &str = "/var/lib/ringmq/ringmq-data";
@@ -54,7 +53,7 @@ fn run_block(cluster: &Cluster, broker: &TestServer, block: &str) {
         let is_read_only = !line.starts_with("topic restore");
         return eventually_ok(line, || {
             let output = cluster.cli(line).output();
-            let printed = output.stdout.clone() + &output.stderr;
+            let printed = output.text();
             let is_right = output.code == Some(0) && has_lines(&printed, shown);
             assert!(is_right || is_read_only, "{line}: {output:?}\nthe page shows:\n{shown}");
             if is_right { Ok(()) } else { Err(format!("{printed}\nthe page shows:\n{shown}")) }
@@ -98,7 +97,7 @@ fn one_broker_is_restored_as_printed() {
     let cluster = cluster.topic("orders", 1).start();
     let sent = send_and_back_up(&cluster, &[("broker-a", 0)]);
     for block in [stop, restore, start, accept_loss, check] {
-        run_block(&cluster, &cluster.replicas("broker-a")[0], &block);
+        run_block(&cluster, cluster.broker("broker-a"), &block);
     }
     cluster.assert_stored(&sent);
     cluster.assert_stored(&cluster.send_numbered("orders", 20));
@@ -152,7 +151,7 @@ fn one_topic_is_restored_and_appended_to_as_printed() {
     let [append] = code_blocks("Add messages to a topic that is in use");
     let cluster = Cluster::builder().broker("broker-a").broker("broker-b");
     let cluster = cluster.topic("orders", 1).start();
-    let broker = &cluster.replicas("broker-a")[0];
+    let broker = cluster.broker("broker-a");
     let sent = send_and_back_up(&cluster, &[("broker-a", 0), ("broker-b", 0)]);
     let records = cluster.pull_topic("orders").unwrap();
     let on_a = records.iter().filter(|it| it.broker() == "broker-a").count();

@@ -1,13 +1,10 @@
 //! A broker on two real disks, and shard moves between them that are killed midway.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use super::disk_watermark::LoopMount;
+use crate::mount::MountGuard;
 use ringmq::TopicSpec;
-use ringmq_tests::cli::ringmq;
+use ringmq_test_kit::{Cluster, binary, eventually, run_checked};
 use ringmq_tests::durability::JournaledLoad;
-use ringmq_tests::server::binary;
-use ringmq_tests::test_cluster::TestCluster;
-use ringmq_tests::wait::eventually;
 use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -19,16 +16,13 @@ const QUEUES: [u32; 4] = [0, 1, 2, 3];
 
 #[test]
 fn a_full_disk_stops_only_its_shards_and_is_the_one_that_tools_report() {
-    let dir = tempfile::tempdir().unwrap();
     let other = tempfile::tempdir().unwrap();
-    let small = LoopMount::new(other.path());
+    let small = MountGuard::ext4(other.path(), 96);
     let extra = format!("--extra-data-dirs={}", small.0.display());
-    let site = TestCluster::new(
-        dir.path(),
-        &[&extra, "--disk-free-bytes=70 MiB", "--disk-free-percent=99"],
-    );
-    let broker = site.broker();
-    let load = JournaledLoad::new(site.broker(), 4, false);
+    let flags = [&extra, "--disk-free-bytes=70 MiB", "--disk-free-percent=99"];
+    let site = Cluster::single().broker_flags(&flags).start();
+    let broker = site.first_broker();
+    let load = JournaledLoad::new(broker, 4, false);
     let producers = load.start(broker.address());
     eventually("messages are refused", || load.disk_full_rejections() > 100);
     load.wait_for_acks_in_queues(&load.queues_on(0), 500);
@@ -41,11 +35,8 @@ fn a_full_disk_stops_only_its_shards_and_is_the_one_that_tools_report() {
             && (1..=96 << 20).contains(&shards[1].disk_bytes)
             && shards[0].disk_bytes > shards[1].disk_bytes
     });
-    let doctor = ringmq(&site.namesrv(), "doctor");
-    assert!(
-        doctor.code == Some(1) && doctor.stdout.contains("rejects messages on shard 1"),
-        "{doctor:?}"
-    );
+    let doctor = site.cli("doctor").exits_with(1);
+    assert!(doctor.stdout.contains("rejects messages on shard 1"), "{doctor:?}");
     site.run(async |client| {
         let spec = TopicSpec::new("orders").queues(4).retention(Duration::from_secs(1));
         client.admin().alter_topic(spec).await.unwrap();
@@ -66,17 +57,17 @@ fn shard_files(shard: &Path) -> BTreeMap<std::ffi::OsString, (u32, Vec<u8>)> {
 /// promise: ack-is-durable
 #[test]
 fn a_move_that_is_killed_at_any_step_leaves_the_shard_intact_in_one_location() {
-    let dir = tempfile::tempdir().unwrap();
     let other = tempfile::tempdir().unwrap();
-    let disk = LoopMount::new(other.path());
-    let mut site = TestCluster::new(dir.path(), &[]);
-    let load = JournaledLoad::new(site.broker(), 4, false);
-    let producers = load.start(site.broker().address());
+    let disk = MountGuard::ext4(other.path(), 96);
+    let site = Cluster::single().start();
+    let broker = site.first_broker();
+    let load = JournaledLoad::new(broker, 4, false);
+    let producers = load.start(broker.address());
     load.wait_for_acks_in_queues(&QUEUES, 20);
-    site.stop_broker(0);
+    broker.stop();
     producers.join();
-    let data = site.options[0].data_dir.canonicalize().unwrap();
-    assert!(Command::new("chown").args(["-R", "65534"]).arg(&data).status().unwrap().success());
+    let data = broker.directory().canonicalize().unwrap();
+    run_checked(Command::new("chown").args(["-R", "65534"]).arg(&data));
     let entry = data.join("shard-0001");
     let targets = [disk.0.join("a"), disk.0.join("b"), data.clone()];
     let original = shard_files(&entry);
@@ -116,7 +107,7 @@ fn a_move_that_is_killed_at_any_step_leaves_the_shard_intact_in_one_location() {
         }
     }
     assert!(kills > 30, "{kills}");
-    site.start(0);
-    load.verify_all(site.broker().address());
+    broker.start();
+    load.verify_all(broker.address());
     site.shut_down();
 }

@@ -6,9 +6,10 @@
 //! there, and each delayed one was delivered once.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use crate::disk_watermark::LoopMount;
+use crate::mount::MountGuard;
 use ringmq::{Message, MessageType, Producer, TopicSpec};
-use ringmq_tests::test_cluster::{TestCluster, read_topic, wait_for_topic};
+use ringmq_test_kit::Cluster;
+use ringmq_test_kit::messages::{body_number, read_topic, wait_for_topic};
 use std::time::{Duration, Instant};
 
 const RETENTION: Duration = Duration::from_secs(3);
@@ -51,14 +52,10 @@ fn a_small_disk_accepts_messages_indefinitely() {
         ..=120 => (96, "2 MiB", Duration::from_millis(500)),
         _ => (768, "16 MiB", Duration::from_secs(5)),
     };
-    let mount = LoopMount::with_size(dir.path(), disk_mib);
-    let site = TestCluster::from_brokers(
-        &mount.0,
-        &["broker-a"],
-        &[&format!("--segment-bytes={segment}")],
-    );
-    site.runtime().block_on(async {
-        let client = site.connect().await;
+    let mount = MountGuard::ext4(dir.path(), disk_mib);
+    let site = Cluster::builder().directory(&mount.0).broker("broker-a");
+    let site = site.broker_flags(&["--segment-bytes", segment]).start();
+    site.run(async |client| {
         let admin = client.admin();
         admin.create_topic(TopicSpec::new("brief").queues(4).retention(RETENTION)).await.unwrap();
         admin.create_topic(TopicSpec::new("lasting").queues(1)).await.unwrap();
@@ -88,9 +85,7 @@ fn a_small_disk_accepts_messages_indefinitely() {
         let fast_producer = client.producer("hasty").build().await.unwrap();
         let ((accepted, longest), retained) = tokio::join!(flood_counting_acks_and_stall(&fast_producer, end), retained);
         let bodies = async |topic: &str| -> Vec<u64> {
-            let found = read_topic(&client, topic).await;
-            let bodies = found.values().flatten().map(|record| record.body().to_vec());
-            bodies.map(|body| String::from_utf8(body).unwrap().parse().unwrap()).collect()
+            read_topic(&client, topic).await.values().flatten().map(body_number).collect()
         };
         let all: Vec<u64> = (0..retained).collect();
         assert_eq!(bodies("lasting").await, all);
@@ -102,7 +97,6 @@ fn a_small_disk_accepts_messages_indefinitely() {
         let mut later = bodies("later").await;
         later.sort_unstable();
         assert_eq!(later, all);
-        client.shutdown(Duration::from_secs(10)).await.unwrap();
         ringmq_tests::print_uncaptured(format_args!(
             "small disk: {accepted} messages in {seconds} s, {retained} kept, none taken for at most {longest:?}"
         ));

@@ -1,8 +1,7 @@
 //! The templates of `ringmq function new`, with their real compilers and the commands of the manual.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use ringmq_tests::server::all_binaries;
-use ringmq_tests::test_cluster::TestCluster;
+use ringmq_test_kit::{Cluster, all_binaries, run_checked};
 use serde_json::json;
 use std::process::Command;
 
@@ -13,14 +12,11 @@ fn code_block(language: &str) -> &'static str {
     PAGE.split(&format!("```{language}\n")).nth(1).unwrap().split("```").next().unwrap()
 }
 
-fn run_script(site: &TestCluster, script: &str) -> String {
+fn run_script(site: &Cluster, script: &str) -> String {
     let path = format!("{}:{}", all_binaries().display(), std::env::var("PATH").unwrap());
     let mut bash = Command::new("bash");
     bash.args(["-ec", script]).current_dir(site.directory()).env_remove("CARGO_TARGET_DIR");
-    let output = bash.env("PATH", path).env("NAMESRV_ADDR", site.namesrv()).output().unwrap();
-    let [out, err] = [output.stdout, output.stderr].map(|it| String::from_utf8(it).unwrap());
-    assert!(output.status.success(), "{script}\n{out}{err}");
-    out
+    run_checked(bash.env("PATH", path).env("NAMESRV_ADDR", site.namesrv()))
 }
 
 /// Bodies that a careless search for a field gets wrong, or needs too much fuel for.
@@ -55,15 +51,13 @@ fn edge_case_samples() -> String {
 /// Runs the page's commands. Then replaces the filter in `source` with the page's example in
 /// `block_language`, and tests that.
 fn check_template(language: &str, lint: &str, source: &str, block_language: &str) {
-    let dir = tempfile::tempdir().unwrap();
-    let site = TestCluster::new(dir.path(), &[]);
-    site.run(async |_| ());
+    let site = Cluster::single().start();
     let commands =
         code_block("sh").replace("new big_order", &format!("new big_order --language {language}"));
     let printed = run_script(&site, &commands);
     let messages: Vec<&str> = printed.lines().filter(|line| line.starts_with('{')).collect();
     assert_eq!(messages, [r#"{"item": "bicycle", "amount": 700}"#], "{printed}");
-    let project = dir.path().join("big_order");
+    let project = site.directory().join("big_order");
     std::fs::write(project.join("samples.jsonl"), edge_case_samples()).unwrap();
     run_script(&site, &format!("cd big_order; ringmq function test big_order; {lint}"));
 

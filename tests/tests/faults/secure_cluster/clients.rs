@@ -2,14 +2,14 @@
 
 use super::host::VirtualHost;
 use super::pages::ManualSection;
+use ringmq_test_kit::certificates::TestCertificates;
+use ringmq_test_kit::{eventually, eventually_ok};
 use ringmq_tests::amqp::{ACCEPTED, AmqpValue, RawAmqpClient};
-use ringmq_tests::certificates::TestCertificates;
 use ringmq_tests::grpc::{GrpcTestClient, ProtoMessage};
 use ringmq_tests::mqtt::{MqttTestClient, Version};
 use ringmq_tests::remoting::{RemotingTestClient, decode_messages};
 use ringmq_tests::signatures::{AccessKeyPair, call_signed, grpc_headers, send_signed_body};
 use ringmq_tests::tunnel::TlsTunnel;
-use ringmq_tests::wait::{eventually, eventually_ok};
 use std::net::{IpAddr, SocketAddr};
 
 const GRPC_OK: u64 = 20_000;

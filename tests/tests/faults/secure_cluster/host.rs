@@ -1,6 +1,6 @@
 //! A host with the Debian package, made of namespaces. Only its home directory is on the real disk.
 
-use ringmq_tests::server::all_binaries;
+use ringmq_test_kit::all_binaries;
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};

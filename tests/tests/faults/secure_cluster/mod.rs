@@ -11,9 +11,8 @@ use crate::network::{VirtualNetwork, host_address, run_ip};
 use clients::ProtocolClients;
 use host::VirtualHost;
 use pages::{ManualSection, config_for_host, replace_required};
-use ringmq_tests::server::all_binaries;
+use ringmq_test_kit::{all_binaries, eventually_ok};
 use ringmq_tests::signatures::AccessKeyPair;
-use ringmq_tests::wait::eventually_ok;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use serde_json::Value;
 
