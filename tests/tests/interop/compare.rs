@@ -5,11 +5,10 @@
 mod fields;
 
 use super::reference::{ProtocolEndpoints, ReferenceServer};
+use ringmq_test_kit::{Cluster, eventually};
 use ringmq_test_support::output::report_skipped;
 use ringmq_tests::print_uncaptured;
 use ringmq_tests::remoting::RemotingTestClient;
-use ringmq_tests::test_cluster::TestCluster;
-use ringmq_tests::wait::eventually;
 use serde::Deserialize;
 use serde_json::json;
 use std::net::SocketAddr;
@@ -325,22 +324,22 @@ fn compare_with(reference: ReferenceServer) {
         "{reference:?} gives other lines than the committed ones:\n{}",
         changed.join("\n")
     );
-    let dir = tempfile::tempdir().unwrap();
-    let checks = ["--transaction-timeout=2s", "--transaction-check-interval=2s"];
-    let site = TestCluster::from_brokers(
-        dir.path(),
-        &["broker-a"],
-        &[&checks[..], &["--auto-create-topics=true"]].concat(),
-    );
-    site.run(async |_| {});
-    // Use long send timeouts, because the machine may be busy.
-    let site = site.with_gateway(&["--send-timeout=25 s"]).with_gateway(&["--send-timeout=25 s"]);
-    let both = |port| [0, 1].map(|at| site.gateways[at].ready_line_value(port).to_owned());
+    let site = Cluster::builder()
+        .localhost()
+        .broker("broker-a")
+        .broker_flags(&["--transaction-timeout=2s", "--transaction-check-interval=2s"])
+        .broker_flags(&["--auto-create-topics=true"])
+        .gateway()
+        .gateway()
+        // Use long send timeouts, because the machine may be busy.
+        .gateway_flags(&["--send-timeout=25 s"])
+        .start();
+    let both = |port| [0, 1].map(|at| site.gateways()[at].ready_line_value(port));
     let addresses = ProtocolEndpoints {
-        remoting: [0, 1].map(|at| site.gateways[at].address().to_string()),
+        remoting: both("listen"),
         grpc: both("grpc"),
         mqtt: both("mqtt"),
-        websocket: Some(site.gateway().ready_line_value("mqtt").to_owned()),
+        websocket: Some(site.gateway().ready_line_value("mqtt")),
         amqp: both("amqp"),
     };
     let differences = load_differences();

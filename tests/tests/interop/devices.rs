@@ -1,13 +1,11 @@
 //! Runs unmodified MQTT clients against the gateway: Eclipse Paho, MQTT.js and mosquitto's tools.
 //! The test program is in `tests/interop/mqtt`.
 
-use super::{InteropCluster, run_restart_scenario, wait_for_scenarios};
+use super::{InteropCluster, run_restart_scenario, run_take_over_scenario, wait_for_scenarios};
 use ringmq::{ConsumeFrom, Filter, Message, Record};
+use ringmq_test_kit::{ServerProcess, WAIT_TIMEOUT};
 use ringmq_tests::browser::HeadlessBrowser;
-use ringmq_tests::certificates::TestCertificates;
 use ringmq_tests::print_uncaptured;
-use ringmq_tests::remoting::start_gateway;
-use ringmq_tests::server::{ServerProcess, WAIT_TIMEOUT};
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -17,11 +15,12 @@ fn listener_port(gateway: &ServerProcess, name: &str) -> String {
     gateway.address_of(name).port().to_string()
 }
 
-/// Runs scenarios with Eclipse Paho.
-fn spawn_paho(gateways: &[&ServerProcess], scenarios: &[&str]) -> Child {
+/// Runs scenarios with Eclipse Paho, against all gateways.
+fn spawn_paho(rig: &InteropCluster, scenarios: &[&str]) -> Child {
     let python = std::env::var_os("INTEROP_PYTHON").expect("run this by cargo xtask interop");
     let program = Path::new(env!("CARGO_MANIFEST_DIR")).join("interop/mqtt/interop.py");
-    let ports: Vec<_> = gateways.iter().map(|gateway| listener_port(gateway, "mqtt")).collect();
+    let gateways = rig.cluster.gateways().iter();
+    let ports: Vec<_> = gateways.map(|gateway| listener_port(gateway, "mqtt")).collect();
     let mut command = Command::new(python);
     command.arg(program).arg(ports.join(",")).args(scenarios);
     command.stdout(Stdio::piped()).spawn().unwrap()
@@ -29,69 +28,39 @@ fn spawn_paho(gateways: &[&ServerProcess], scenarios: &[&str]) -> Child {
 
 #[test]
 fn paho_receives_what_it_publishes() {
-    let rig = InteropCluster::new();
-    let other = start_gateway(&rig.cluster.namesrv(), &[]);
-    wait_for_scenarios(
-        Path::new("paho"),
-        spawn_paho(&[rig.cluster.gateway(), &other], &[]),
-        |_| {},
-    );
-    assert_eq!(other.terminate(), Some(0));
+    let mut rig = InteropCluster::new();
+    rig.cluster.add_gateway(&[]);
+    wait_for_scenarios(Path::new("paho"), spawn_paho(&rig, &[]), |_| {});
     rig.shutdown();
 }
 
 #[test]
 fn paho_loses_nothing_in_a_broker_restart() {
-    run_restart_scenario(Path::new("paho"), |rig| {
-        spawn_paho(&[rig.cluster.gateway()], &["restart"])
-    });
+    run_restart_scenario(Path::new("paho"), |rig| spawn_paho(rig, &["restart"]));
 }
 
 #[test]
 fn paho_sessions_resume_when_their_gateway_is_killed() {
     for scenario in ["take_over:3.1.1", "take_over:5"] {
-        let mut cluster = InteropCluster::new().cluster.with_gateway(&[]);
-        let first = cluster.gateways.remove(0);
-        let second = cluster.gateway();
-        let program = spawn_paho(&[&first, second], &[scenario]);
-        let mut first = Some(first);
-        wait_for_scenarios(Path::new("paho"), program, |line| {
-            if line == "half" {
-                first.take().unwrap().kill();
-            }
-        });
-        cluster.shut_down();
+        run_take_over_scenario(Path::new("paho"), &[], |rig| spawn_paho(rig, &[scenario]));
     }
 }
 
 #[test]
 fn mosquittos_tools_use_tls_on_both_ports_and_the_tls_port_rejects_plaintext() {
-    let rig = InteropCluster::new();
-    let certificates = TestCertificates::new(&rig.cluster.directory().join("tls"), &[]);
-    let flag = |name: &str, file: &str| format!("--{name}={}", certificates.path(file).display());
-    let files = [flag("tls-certificate", "server.pem"), flag("tls-key", "server.key")];
-    let secured = start_gateway(&rig.cluster.namesrv(), &files.each_ref().map(String::as_str));
+    let mut rig = InteropCluster::new();
+    let certificates = rig.add_tls_gateway(&[]);
     for (name, has_tls, works) in
         [("mqtt", true, true), ("mqtts", true, true), ("mqtts", false, false)]
     {
         let mut publish = Command::new("mosquitto_pub");
-        publish.args([
-            "-h",
-            "localhost",
-            "-p",
-            &listener_port(&secured, name),
-            "-q",
-            "1",
-            "-t",
-            "a",
-            "-n",
-        ]);
+        let port = listener_port(rig.newest_gateway(), name);
+        publish.args(["-h", "localhost", "-p", &port, "-q", "1", "-t", "a", "-n"]);
         if has_tls {
             publish.arg("--cafile").arg(certificates.path("ca.pem"));
         }
         assert_eq!(publish.status().unwrap().success(), works, "{name} {has_tls}");
     }
-    assert_eq!(secured.terminate(), Some(0));
     rig.shutdown();
 }
 
@@ -108,24 +77,21 @@ fn a_browser_uses_websocket_with_and_without_tls_from_allowed_origins() {
         await client.endAsync();
         return got;
     })().catch(() => 'refused')";
-    let rig = InteropCluster::new();
-    let certificates = TestCertificates::new(&rig.cluster.directory().join("tls"), &[]);
-    let flag = |name: &str, file: &str| format!("--{name}={}", certificates.path(file).display());
-    let files = [flag("tls-certificate", "server.pem"), flag("tls-key", "server.key")];
-    let flags = [&files[0], &files[1], "--http-listen=127.0.0.1:0", "--mqtt-origins=127.0.0.1"];
-    let gateway = start_gateway(&rig.cluster.namesrv(), &flags);
+    let mut rig = InteropCluster::new();
+    rig.add_tls_gateway(&["--http-listen=127.0.0.1:0", "--mqtt-origins=127.0.0.1"]);
+    let gateway = rig.newest_gateway();
     let modules = std::env::var_os("INTEROP_BROWSER").expect("run this by cargo xtask interop");
     let library =
         std::fs::read_to_string(Path::new(&modules).join("mqtt/dist/mqtt.min.js")).unwrap();
     let browser = HeadlessBrowser::start(rig.cluster.directory());
     let all = serde_json::json!([[0, 1], [1, 500_001], [2, 1_000_001]]);
     for (host, expected) in [("127.0.0.1", all), ("localhost", "refused".into())] {
-        browser.open(&format!("http://{host}:{}/healthz", listener_port(&gateway, "http")));
+        browser.open(&format!("http://{host}:{}/healthz", listener_port(gateway, "http")));
         browser.run_script(&format!("{library}\n;window.mqtt = mqtt"));
         for (scheme, name, version) in
             [("ws", "mqtt", "4"), ("ws", "mqtt", "5"), ("wss", "mqtt", "4"), ("wss", "mqtts", "5")]
         {
-            let url = format!("'{scheme}://127.0.0.1:{}/mqtt'", listener_port(&gateway, name));
+            let url = format!("'{scheme}://127.0.0.1:{}/mqtt'", listener_port(gateway, name));
             assert_eq!(
                 browser.run_script(&SCRIPT.replace("URL", &url).replace("VERSION", version)),
                 expected,
@@ -134,7 +100,6 @@ fn a_browser_uses_websocket_with_and_without_tls_from_allowed_origins() {
         }
     }
     drop(browser);
-    assert_eq!(gateway.terminate(), Some(0));
     rig.shutdown();
 }
 
@@ -145,7 +110,7 @@ fn mosquitto_command(
     version: &str,
     arguments: &[&str],
 ) -> Command {
-    let port = listener_port(rig.cluster.gateway(), "mqtt");
+    let port = listener_port(rig.newest_gateway(), "mqtt");
     // Without `stdbuf`, the tool buffers its output when it writes to a pipe.
     let mut command = Command::new("stdbuf");
     command

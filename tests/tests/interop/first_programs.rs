@@ -1,8 +1,7 @@
 //! The programs of `docs/start/first-program.md`, `docs/clients/python.md` and `docs/clients/go.md`
 //! install and run as printed, each against a new `ringmq dev`. Only the ports differ.
 
-use ringmq_tests::server::{ServerProcess, binary};
-use ringmq_tests::wait::{eventually, eventually_ok};
+use ringmq_test_kit::{ServerProcess, binary, eventually, eventually_ok};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;

@@ -2,13 +2,12 @@
 //! `tests/interop/jms` and `amqp`.
 
 use super::{
-    InteropCluster, SecuredInteropCluster, is_grpc, java_client_dirs, run_restart_scenario,
-    wait_for_scenarios,
+    InteropCluster, LONG_SEND_TIMEOUT, SecuredInteropCluster, is_grpc, java_client_dirs,
+    run_restart_scenario, run_take_over_scenario, wait_for_scenarios,
 };
 use ringmq::{ConsumeFrom, Filter, Message, Record, TopicSpec};
-use ringmq_tests::certificates::TestCertificates;
-use ringmq_tests::remoting::start_gateway;
-use ringmq_tests::server::{ServerProcess, WAIT_TIMEOUT};
+use ringmq_test_kit::users::password;
+use ringmq_test_kit::{ServerProcess, WAIT_TIMEOUT};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -49,14 +48,13 @@ fn jms_applications_behave_as_with_other_brokers() {
 
 #[test]
 fn proton_gets_its_messages_unchanged_through_two_gateways() {
-    let rig = InteropCluster::new();
-    let other = start_gateway(&rig.cluster.namesrv(), &[]);
+    let mut rig = InteropCluster::new();
+    let other = amqp_url(rig.cluster.add_gateway(&[]));
     let python = std::env::var_os("INTEROP_PYTHON").expect("run this by cargo xtask interop");
     let mut command = Command::new(python);
     command.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("interop/amqp/proton_client.py"));
-    command.args([amqp_url(rig.cluster.gateway()), amqp_url(&other)]).stdout(Stdio::piped());
+    command.args([amqp_url(rig.cluster.gateway()), other]).stdout(Stdio::piped());
     wait_for_scenarios(Path::new("proton"), command.spawn().unwrap(), |_| {});
-    assert_eq!(other.terminate(), Some(0));
     rig.shutdown();
 }
 
@@ -119,22 +117,11 @@ fn jms_loses_nothing_in_a_broker_restart() {
 
 #[test]
 fn a_gateway_takes_over_from_one_that_was_killed() {
-    let mut cluster = InteropCluster::new().cluster.with_gateway(&["--send-timeout=30 s"]);
-    let first = cluster.gateways.remove(0);
-    let second = cluster.gateway();
-    let failover_url =
-        format!("failover:({},{})?failover.randomize=false", amqp_url(&first), amqp_url(second));
-    let mut first = Some(first);
-    wait_for_scenarios(
-        Path::new(CLIENT_NAME),
-        jms_command(&failover_url, &["take-over"]).spawn().unwrap(),
-        |line| {
-            if line == "half" {
-                first.take().unwrap().kill();
-            }
-        },
-    );
-    cluster.shut_down();
+    run_take_over_scenario(Path::new(CLIENT_NAME), &[LONG_SEND_TIMEOUT], |rig| {
+        let [first, second] = [0, 1].map(|at| amqp_url(&rig.cluster.gateways()[at]));
+        let url = format!("failover:({first},{second})?failover.randomize=false");
+        jms_command(&url, &["take-over"]).spawn().unwrap()
+    });
 }
 
 #[test]
@@ -154,27 +141,24 @@ fn messages_of_a_killed_jms_consumer_are_redelivered_to_the_next() {
 fn acls_apply_to_jms_users() {
     let cluster = SecuredInteropCluster::new();
     let mut program = jms_command(&amqp_url(cluster.cluster.gateway()), &["secured"]);
-    program.env("INTEROP_USER", "programs").env("INTEROP_PASSWORD", "a good password");
+    program.env("INTEROP_USER", "programs").env("INTEROP_PASSWORD", password("programs"));
     wait_for_scenarios(Path::new(CLIENT_NAME), program.spawn().unwrap(), |_| {});
     cluster.cluster.shut_down();
 }
 
 #[test]
 fn jms_uses_tls() {
-    let mut cluster = InteropCluster::new().cluster;
-    assert_eq!(cluster.gateways.remove(0).terminate(), Some(0));
-    let certificates = TestCertificates::new(&cluster.directory().join("tls"), &[]);
-    let flag = |name: &str, file: &str| format!("--{name}={}", certificates.path(file).display());
-    let files = [flag("tls-certificate", "server.pem"), flag("tls-key", "server.key")];
-    let cluster = cluster.with_gateway(&files.each_ref().map(String::as_str));
+    let mut rig = InteropCluster::new();
+    rig.cluster.gateway().stop();
+    let certificates = rig.add_tls_gateway(&[]);
     // Creates the trust store as described in docs/clients/jms.md.
-    let store = cluster.directory().join("trust.p12");
+    let store = rig.cluster.directory().join("trust.p12");
     let mut keytool = Command::new("keytool");
     keytool.args(["-importcert", "-noprompt", "-storepass", "changeit", "-file"]);
     keytool.arg(certificates.path("ca.pem")).arg("-keystore").arg(&store);
     assert!(keytool.status().unwrap().success());
-    let port = cluster.gateway().address_of("amqps").port();
+    let port = rig.newest_gateway().address_of("amqps").port();
     let trust = "transport.trustStorePassword=changeit&transport.trustStoreLocation";
     run_scenarios(&format!("amqps://localhost:{port}?{trust}={}", store.display()), &["tls"]);
-    cluster.shut_down();
+    rig.shutdown();
 }

@@ -17,11 +17,11 @@ mod sources;
 mod stock;
 
 use ringmq::{ConsumeFrom, Filter, GroupSpec, Message, MessageType, Record, TopicSpec};
+use ringmq_test_kit::certificates::TestCertificates;
+use ringmq_test_kit::messages::{read_topic, wait_for_topic};
+use ringmq_test_kit::{Cluster, TestServer, WAIT_TIMEOUT, eventually, until};
 use ringmq_tests::print_uncaptured;
-use ringmq_tests::remoting::{RemotingTestClient, start_gateway};
-use ringmq_tests::server::{ServerProcess, WAIT_TIMEOUT, binary};
-use ringmq_tests::test_cluster::{TestCluster, read_topic, wait_for_topic};
-use ringmq_tests::wait::{eventually, eventually_ok, until};
+use ringmq_tests::remoting::RemotingTestClient;
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Lines, Write};
 use std::path::{Path, PathBuf};
@@ -29,37 +29,50 @@ use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+/// The machine may be busy: a message whose response is late would be sent twice.
+const LONG_SEND_TIMEOUT: &str = "--send-timeout=30 s";
+
 /// A cluster with a gateway, for one test. Clients know only the name server.
 struct InteropCluster {
-    cluster: TestCluster,
+    cluster: Cluster,
 }
 
 impl InteropCluster {
     fn new() -> InteropCluster {
-        let dir = tempfile::tempdir().unwrap();
-        let site = TestCluster::new(dir.path(), &["--shards=2", "--auto-create-topics=true"]);
+        let cluster = Cluster::single().localhost().broker_flags(&["--auto-create-topics=true"]);
+        let mut cluster = cluster.start();
         let module = ringmq_tests::modules::filter_wasm(false, 0);
-        site.run(async |client| client.admin().deploy_function("ends_in", &module).await.unwrap());
-        // The machine may be busy: a message whose response is late would be sent twice.
-        let site = site.with_temp_dir(dir).with_gateway(&["--send-timeout=30 s"]);
-        eventually("the name server knows the gateway", || {
-            let mut client = RemotingTestClient::connect(site.namesrv().parse().unwrap());
-            client.send(106, &[], b"");
-            client.read_code() == Some(0)
-        });
-        InteropCluster { cluster: site }
+        cluster
+            .run(async |client| client.admin().deploy_function("ends_in", &module).await.unwrap());
+        cluster.add_gateway(&[LONG_SEND_TIMEOUT]);
+        eventually("the name server knows the gateway", || cluster_info_code(&cluster) == Some(0));
+        InteropCluster { cluster }
     }
 
-    /// Replaces the gateway with a new one.
+    fn newest_gateway(&self) -> &TestServer {
+        self.cluster.gateways().last().unwrap()
+    }
+
+    /// Replaces the newest gateway with another one.
     fn replace_gateway(&mut self) {
-        let next = start_gateway(&self.cluster.namesrv(), &[]);
-        assert_eq!(std::mem::replace(&mut self.cluster.gateways[0], next).terminate(), Some(0));
+        let old = self.cluster.gateways().len() - 1;
+        self.cluster.add_gateway(&[]);
+        self.cluster.gateways()[old].stop();
+    }
+
+    /// Starts one more gateway, with TLS. Returns its certificates.
+    fn add_tls_gateway(&mut self, flags: &[&str]) -> TestCertificates {
+        let certificates = TestCertificates::new(&self.cluster.directory().join("tls"), &[]);
+        let gateway = self.cluster.define_gateway(flags);
+        gateway.set_flag("--tls-certificate", certificates.path("server.pem").display());
+        gateway.set_flag("--tls-key", certificates.path("server.key").display());
+        gateway.start();
+        certificates
     }
 
     /// Creates a topic with four queues and this message type.
     fn create_topic(&self, name: &str, kind: MessageType) {
-        let spec = TopicSpec::new(name).queues(4).message_type(kind);
-        self.cluster.run(async |client| client.admin().create_topic(spec).await.unwrap());
+        self.cluster.create_topic(TopicSpec::new(name).queues(4).message_type(kind));
     }
 
     /// Creates the topics and groups of the gRPC scenarios.
@@ -110,16 +123,29 @@ impl InteropCluster {
 
     /// Starts scenarios with the Java client in this directory.
     fn spawn_java(&self, client: &Path, scenarios: &[&str]) -> Child {
-        let grpc = || self.cluster.gateway().ready_line_value("grpc").to_owned();
-        let address = if is_grpc(client) { grpc() } else { self.cluster.namesrv() };
-        let mut java = reference::java_command(client, self.cluster.directory());
-        java.args(["Interop", &address]);
+        let mut java = interop_java_command(&self.cluster, client);
         java.args(scenarios).stdout(Stdio::piped()).spawn().unwrap()
     }
 
     fn shutdown(self) {
         self.cluster.shut_down();
     }
+}
+
+/// The code of the response to a RocketMQ client that asks the name server for the brokers.
+fn cluster_info_code(cluster: &Cluster) -> Option<i64> {
+    let mut client = RemotingTestClient::connect(cluster.name_servers()[0].address());
+    client.send(106, &[], b"");
+    client.read_code()
+}
+
+/// The command of the Java client in this directory, without its scenarios.
+fn interop_java_command(cluster: &Cluster, client: &Path) -> Command {
+    let grpc = || cluster.gateway().ready_line_value("grpc");
+    let address = if is_grpc(client) { grpc() } else { cluster.namesrv().to_owned() };
+    let mut java = reference::java_command(client, cluster.directory());
+    java.args(["Interop", &address]);
+    java
 }
 
 /// The directories of the Java clients that `cargo xtask interop` built.
@@ -357,15 +383,29 @@ fn java_and_rust_consumers_are_in_one_group() {
 fn run_restart_scenario(client: &Path, start: impl FnOnce(&InteropCluster) -> Child) {
     let env = InteropCluster::new();
     env.create_topic("restart", MessageType::Normal);
-    let program = start(&env);
-    let mut site = env.cluster;
-    wait_for_scenarios(client, program, |line| {
+    wait_for_scenarios(client, start(&env), |line| {
         if line == "half" {
-            site.kill_broker(0);
-            site.restart(0);
+            env.cluster.first_broker().kill_and_restart();
         }
     });
-    site.shut_down();
+    env.shutdown();
+}
+
+/// Starts a second gateway with these flags, and kills the first one when the client program
+/// reports that it has sent half of its messages.
+fn run_take_over_scenario(
+    client: &Path,
+    flags: &[&str],
+    start: impl FnOnce(&InteropCluster) -> Child,
+) {
+    let mut env = InteropCluster::new();
+    env.cluster.add_gateway(flags);
+    wait_for_scenarios(client, start(&env), |line| {
+        if line == "half" {
+            env.cluster.gateway().kill();
+        }
+    });
+    env.shutdown();
 }
 
 #[test]
@@ -399,7 +439,7 @@ impl MqadminProcess {
         let namesrv = env.cluster.namesrv();
         let mut java = reference::java_command(&dir, env.cluster.directory());
         java.arg(format!("-Drocketmq.namesrv.addr={namesrv}"));
-        java.args(["Tools", &namesrv]);
+        java.args(["Tools", namesrv]);
         // Some commands write files to the working directory.
         java.current_dir(env.cluster.directory());
         let mut program = java.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
@@ -562,60 +602,31 @@ fn official_tools_show_and_change_the_cluster() {
 /// A cluster with access control and a gateway. The user "programs" may do everything but use the topic
 /// "secrets".
 struct SecuredInteropCluster {
-    cluster: TestCluster,
+    cluster: Cluster,
     access_key: String,
     secret: String,
 }
 
 impl SecuredInteropCluster {
     fn new() -> SecuredInteropCluster {
-        let dir = tempfile::tempdir().unwrap();
-        let file = |name: &str| dir.path().join(name).display().to_string();
-        std::fs::write(file("password"), "a good password\n").unwrap();
-        let mut make = Command::new(binary("ringmq"));
-        assert!(make.args(["generate", "cluster-key", &file("key")]).status().unwrap().success());
-        let access_flags =
-            ["--access=on".to_owned(), format!("--cluster-key-file={}", file("key"))];
-        let listen = ["--listen=127.0.0.1:0", "--http-listen=127.0.0.1:0"].map(str::to_owned);
-        let name_server =
-            ServerProcess::start("names", "ringmq-namesrv", &[&listen[..], &access_flags].concat());
-        let access_flags = access_flags.each_ref().map(String::as_str);
-        let site = TestCluster::from_name_servers(dir.path(), vec![name_server])
-            .with_brokers(&["a"], &[&access_flags[..], &["--auto-create-topics=true"]].concat())
-            .with_gateway(&[&access_flags[..], &["--send-timeout=30 s"]].concat());
-        let namesrv = site.namesrv();
-
-        let password = file("password");
-        let run = |user: &[&str], arguments: &[&str]| {
-            let mut command = Command::new(binary("ringmq"));
-            command.args(["--namesrv", &namesrv, "--yes"]).args(user).args(arguments);
-            let output = command.env_remove("RINGMQ_USER").output().unwrap();
-            let text = |bytes| String::from_utf8(bytes).unwrap();
-            if output.status.success() { Ok(text(output.stdout)) } else { Err(text(output.stderr)) }
-        };
-        let root = ["--user", "root", "--password-file", &password];
-        let new = ["--new-password-file", &password];
-        let first = ["user", "create", "root", "--administrator", "yes"];
-        eventually_ok("the first user", || run(&[], &[&first[..], &new].concat()).map(drop));
-        let create = ["user", "create", "programs"];
-        eventually_ok("a user", || run(&root, &[&create[..], &new].concat()).map(drop));
-        for rule in [
-            ["--allow", "all", "--topic", "*"],
-            ["--allow", "all", "--group", "*"],
-            ["--deny", "all", "--topic", "secrets"],
+        let cluster = Cluster::builder().localhost().administrator();
+        let cluster = cluster.broker("a").broker_flags(&["--auto-create-topics=true"]);
+        let cluster = cluster.gateway().gateway_flags(&[LONG_SEND_TIMEOUT]).start();
+        let create = cluster.cli("user create programs --yes --new-password-file");
+        create.arg(cluster.password_file("programs")).eventually_succeeds();
+        for line in [
+            "acl create programs --allow all --topic *",
+            "acl create programs --allow all --group *",
+            "acl create programs --deny all --topic secrets",
+            "topic create secrets",
+            "topic create push",
+            "topic create simple",
         ] {
-            let _ = run(&root, &[&["acl", "create", "programs"][..], &rule].concat()).unwrap();
+            cluster.cli(line).arg("--yes").succeeds();
         }
-        let _ = run(&root, &["topic", "create", "secrets"]).unwrap();
-        for topic in ["push", "simple"] {
-            let _ = run(&root, &["topic", "create", topic]).unwrap();
-        }
-        let key = run(&root, &["user", "key", "create", "programs", "-o", "json"]).unwrap();
-        let key: serde_json::Value = serde_json::from_str(&key).unwrap();
+        let key = cluster.cli("user key create programs --yes").json();
         let text = |field: &str| key["access_keys"][0][field].as_str().unwrap().to_owned();
-        let access_key = text("access_key");
-        let secret = text("secret");
-        SecuredInteropCluster { cluster: site.with_temp_dir(dir), access_key, secret }
+        SecuredInteropCluster { cluster, access_key: text("access_key"), secret: text("secret") }
     }
 
     /// Runs scenarios of a program, which signs with the access key.
@@ -624,12 +635,6 @@ impl SecuredInteropCluster {
         command.env("HOME", self.cluster.directory()).args(scenarios).stdout(Stdio::piped());
         wait_for_scenarios(name, command.spawn().unwrap(), |_| {});
     }
-
-    fn java_command(&self, client: &Path, address: &str) -> Command {
-        let mut java = reference::java_command(client, self.cluster.directory());
-        java.args(["Interop", address]);
-        java
-    }
 }
 
 #[test]
@@ -637,37 +642,23 @@ fn official_clients_sign_what_they_send() {
     let cluster = SecuredInteropCluster::new();
     let namesrv = cluster.cluster.namesrv();
     eventually("the name server knows the gateway", || {
-        let mut client = RemotingTestClient::connect(cluster.cluster.namesrv_addresses[0]);
-        client.send(106, &[], b"");
-        client.read_code().is_some()
+        cluster_info_code(&cluster.cluster).is_some()
     });
-    let grpc = cluster.cluster.gateway().ready_line_value("grpc").to_owned();
+    let grpc = cluster.cluster.gateway().ready_line_value("grpc");
     // The clients share the cluster, so each runs a scenario with its own topics.
     let mut scenario = ["tags", "orderly"].into_iter();
     std::thread::scope(|scope| {
         for client in java_client_dirs() {
             let cluster = &cluster;
-            let namesrv = &namesrv;
-            let grpc = &grpc;
-            let scenario = if is_grpc(&client) { "push" } else { scenario.next().unwrap() };
-            scope.spawn(move || {
-                if is_grpc(&client) {
-                    cluster.run_scenarios(
-                        &client,
-                        &mut cluster.java_command(&client, grpc),
-                        &[scenario, "secrets"],
-                    );
-                } else {
-                    cluster.run_scenarios(
-                        &client,
-                        &mut cluster.java_command(&client, namesrv),
-                        &[scenario, "refused"],
-                    );
-                }
-            });
+            let scenarios = match is_grpc(&client) {
+                true => ["push", "secrets"],
+                false => [scenario.next().unwrap(), "refused"],
+            };
+            let mut java = interop_java_command(&cluster.cluster, &client);
+            scope.spawn(move || cluster.run_scenarios(&client, &mut java, &scenarios));
         }
         let mut go = Command::new(std::env::var_os("INTEROP_GO").unwrap());
-        cluster.run_scenarios(Path::new("go"), go.arg(&namesrv), &["retry"]);
+        cluster.run_scenarios(Path::new("go"), go.arg(namesrv), &["retry"]);
         let program = Path::new(env!("CARGO_MANIFEST_DIR")).join("interop/python/interop.py");
         let mut python = Command::new(std::env::var_os("INTEROP_PYTHON").unwrap());
         cluster.run_scenarios(Path::new("python"), python.arg(program).arg(&grpc), &["simple"]);

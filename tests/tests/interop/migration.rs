@@ -2,13 +2,12 @@
 //! The applications are in `tests/interop/tools/src/main/java/Traffic.java`.
 
 use super::mirrored::{assert_output, start_mirror};
+use super::reference::reference_address;
 use super::rocketmq::{RocketMqCluster, StdinDrivenJavaProcess, build_dir_from_env};
 use ringmq::MessageType;
-use ringmq_tests::certificates::TestCertificates;
-use ringmq_tests::cli::ringmq;
-use ringmq_tests::elections::free_address;
-use ringmq_tests::test_cluster::{TestCluster, queue_bounds};
-use ringmq_tests::wait::eventually;
+use ringmq_test_kit::certificates::TestCertificates;
+use ringmq_test_kit::messages::queue_bounds;
+use ringmq_test_kit::{Cluster, eventually};
 use ringmq_tests::{print_uncaptured, rounds};
 use std::path::PathBuf;
 
@@ -45,12 +44,12 @@ pub(super) fn migrate(release: &str, servers: PathBuf) {
     let kills = rounds("MIGRATION_KILLS", 4, 10);
     let dir = tempfile::tempdir().unwrap();
     let tools = build_dir_from_env("INTEROP_TOOLS");
-    let tls = TestCertificates::new(&dir.path().join("tls"), &[free_address(54)]);
+    let tls = TestCertificates::new(&dir.path().join("tls"), &[reference_address()]);
     let mut old = RocketMqCluster::start(servers, &dir.path().join("old"), Some(&tls));
     let mut traffic = StdinDrivenJavaProcess::start(&tools, dir.path(), "Traffic");
     traffic.call(&format!("release {release}"));
-    let cluster = TestCluster::from_brokers(&dir.path().join("new"), &["a", "b"], &["--shards=2"])
-        .with_gateway(&["--send-timeout=30 s"]);
+    let cluster = Cluster::builder().localhost().brokers(&["a", "b"]);
+    let cluster = cluster.gateway().gateway_flags(&["--send-timeout=30 s"]).start();
     for number in 0..brokers {
         let name = format!("old-{number}");
         old.start_broker(&name, BROKER_SETTINGS);
@@ -63,7 +62,7 @@ pub(super) fn migrate(release: &str, servers: PathBuf) {
         format!("--source-key-file {}", dir.path().join(file).display())
     });
     let source = format!("{} --source-tls-ca {}", old.namesrv, tls.path("ca.pem").display());
-    let run = |line: String| ringmq(&cluster.namesrv(), &line);
+    let run = |line: String| cluster.cli(&line).output();
     if has_users {
         assert_output(&run(format!("mirror {source} {wrong}")), 1, "--source-key-file");
     }
@@ -78,9 +77,7 @@ pub(super) fn migrate(release: &str, servers: PathBuf) {
     traffic.call(&format!("consume {}", old.namesrv));
 
     let mut mirror = start_mirror(&cluster, &source);
-    eventually("the mirror creates the topic", || {
-        run("topic describe events".to_owned()).code == Some(0)
-    });
+    cluster.cli("topic describe events").eventually_succeeds();
     let copied = || {
         cluster.run(async |client| {
             queue_bounds(&client, "events").await.values().map(|it| it.1).sum::<u64>()

@@ -1,14 +1,13 @@
 //! `ringmq mirror` and `mirror check` against a real RocketMQ, with faults and edge cases.
 
 use super::rocketmq::{RocketMqCluster, build_dir_from_env};
-use ringmq::{Message, Queue, Record};
-use ringmq_tests::cli::{CommandOutput, ringmq};
-use ringmq_tests::elections::free_address;
+use ringmq::{Message, Queue};
+use ringmq_test_kit::messages::{body_number, queue_bounds, read_topic};
+use ringmq_test_kit::{
+    Cluster, CommandOutput, ServerProcess, eventually, eventually_ok, run_checked, unshared_address,
+};
 use ringmq_tests::mirror::encode_batch;
 use ringmq_tests::remoting::RemotingTestClient;
-use ringmq_tests::server::{ServerProcess, binary};
-use ringmq_tests::test_cluster::{TestCluster, queue_bounds, read_topic};
-use ringmq_tests::wait::{eventually, eventually_ok};
 use std::io::{Read, Write};
 use std::net::SocketAddr;
 use std::ops::Range;
@@ -19,21 +18,14 @@ const QUEUES: u64 = 4;
 const BROKER_SETTINGS: &str = "autoCreateSubscriptionGroup=false\n";
 
 /// Starts `ringmq mirror` with these arguments.
-pub(super) fn start_mirror(cluster: &TestCluster, line: &str) -> ServerProcess {
-    let mut command = Command::new(binary("ringmq"));
-    command.args(["--namesrv", &cluster.namesrv(), "mirror"]).args(line.split(' '));
-    ServerProcess::spawn("mirror", command).unwrap()
+pub(super) fn start_mirror(cluster: &Cluster, line: &str) -> ServerProcess {
+    cluster.cli(&format!("mirror {line}")).spawn()
 }
 
 #[track_caller]
 pub(super) fn assert_output(output: &CommandOutput, code: i32, expected: &str) {
-    assert!(
-        output.code == Some(code)
-            && (output.stdout.contains(expected) || output.stderr.contains(expected)),
-        "{expected}:\n{}{}",
-        output.stdout,
-        output.stderr
-    );
+    let text = output.text();
+    assert!(output.code == Some(code) && text.contains(expected), "{expected}:\n{text}");
 }
 
 /// Sends the messages `numbers` to a RocketMQ broker. Message `n` goes to queue `n % QUEUES`.
@@ -74,20 +66,16 @@ fn commit_offset(broker: SocketAddr, queue: &str, offset: &str) {
     assert_eq!(RemotingTestClient::connect(broker).call(15, &fields, b"").code, 0);
 }
 
-fn message_number(record: &Record) -> u64 {
-    String::from_utf8_lossy(record.body()).parse().unwrap()
-}
-
 #[test]
 fn a_mirror_copies_each_message_once_through_kills_and_a_failover_that_loses_some() {
     let dir = tempfile::tempdir().unwrap();
     let mut old =
         RocketMqCluster::start(build_dir_from_env("INTEROP_TOOLS"), &dir.path().join("old"), None);
     old.start_broker("old", BROKER_SETTINGS);
-    let cluster = TestCluster::new(&dir.path().join("new"), &["--shards=2"]);
+    let cluster = Cluster::single().start();
     let source = format!("{} --topic {TOPIC}", old.namesrv);
     let broker = old.brokers["old"].0;
-    let run = |line: &str| ringmq(&cluster.namesrv(), &line.replace("SOURCE", &source));
+    let run = |line: &str| cluster.cli(&line.replace("SOURCE", &source)).output();
     let copied = || {
         cluster.run(async |client| {
             queue_bounds(&client, TOPIC).await.values().map(|it| it.1).sum::<u64>()
@@ -98,14 +86,7 @@ fn a_mirror_copies_each_message_once_through_kills_and_a_failover_that_loses_som
         cluster.run(async |client| {
             let queue = Queue::new(TOPIC, "broker-a", id);
             let offset = client.group_access("g").committed(&queue).await.unwrap()?;
-            client
-                .admin()
-                .pull(&queue, offset, 1)
-                .await
-                .unwrap()
-                .records
-                .first()
-                .map(message_number)
+            client.admin().pull(&queue, offset, 1).await.unwrap().records.first().map(body_number)
         })
     };
     send_numbered(broker, 0..1000, "0");
@@ -154,7 +135,7 @@ fn a_mirror_copies_each_message_once_through_kills_and_a_failover_that_loses_som
         "may go to another queue",
     );
 
-    let http = free_address(55);
+    let http = unshared_address();
     let running = start_mirror(&cluster, &format!("{source} --http-listen {http}"));
     commit_offset(broker, "1", "10");
     eventually("a reset in the source arrives", || next_message(1) == Some(41));
@@ -187,14 +168,7 @@ fn a_mirror_copies_each_message_once_through_kills_and_a_failover_that_loses_som
         text.contains("ringmq_mirror_offline_brokers 1")
             && text.contains("ringmq_mirror_unknown_queues{topic=\"orders\"} 4")
     });
-    assert!(
-        Command::new("cp")
-            .args(["-a", "--sparse=always"])
-            .args([&store, &slave])
-            .status()
-            .unwrap()
-            .success()
-    );
+    run_checked(Command::new("cp").args(["-a", "--sparse=always"]).args([&store, &slave]));
     old.start_broker("old", BROKER_SETTINGS);
     send_numbered(old.brokers["old"].0, 3020..3040, "0");
     eventually("the mirror follows", || copied() == 3041);
@@ -209,18 +183,18 @@ fn a_mirror_copies_each_message_once_through_kills_and_a_failover_that_loses_som
             && output
                 .stdout
                 .contains("20 messages of topic orders are here, and the source has lost them");
-        if is_safe { Ok(()) } else { Err(output.stdout + &output.stderr) }
+        if is_safe { Ok(()) } else { Err(output.text()) }
     });
     assert_eq!(running.terminate(), Some(0));
 
     let mut all = Vec::new();
     for records in cluster.run(async |client| read_topic(&client, TOPIC).await).values() {
         let numbers: Vec<u64> =
-            records.iter().map(message_number).filter(|number| *number != 9000).collect();
+            records.iter().map(body_number).filter(|number| *number != 9000).collect();
         assert!(numbers.is_sorted(), "each queue keeps its order");
         let first = &records[0];
-        assert_eq!(first.id(), format!("{:032X}", message_number(first)));
-        assert_eq!(first.keys(), [format!("k{}", message_number(first))]);
+        assert_eq!(first.id(), format!("{:032X}", body_number(first)));
+        assert_eq!(first.keys(), [format!("k{}", body_number(first))]);
         assert_eq!(first.property("region"), Some("eu"));
         all.extend(numbers);
     }
@@ -267,18 +241,14 @@ fn batches_hidden_queues_timers_with_equal_ids_and_recreated_topics_are_not_skip
     let mut old =
         RocketMqCluster::start(build_dir_from_env("INTEROP_TOOLS"), &dir.path().join("old"), None);
     old.start_broker("old", "");
-    let mut cluster = TestCluster::from_brokers(dir.path(), &["a", "b"], &[]).with_fixed_ports();
+    let cluster = Cluster::builder().brokers(&["a", "b"]).start();
     let source = old.namesrv;
     let broker = old.brokers["old"].0;
-    let target = cluster.namesrv();
-    let mirror = |topic: &str| {
-        ringmq(&target, &format!("mirror {source} --topic {topic} --until-end --max-outage 3s"))
-    };
-    let check =
-        |topic: &str| ringmq(&target, &format!("mirror check {source} --topic {topic} --wait 1ms"));
-    let stored = |cluster: &TestCluster, topic: &str| {
-        cluster.run(async |client| read_topic(&client, topic).await)
-    };
+    let run = |line: String| cluster.cli(&line).output();
+    let mirror =
+        |topic: &str| run(format!("mirror {source} --topic {topic} --until-end --max-outage 3s"));
+    let check = |topic: &str| run(format!("mirror check {source} --topic {topic} --wait 1ms"));
+    let stored = |topic: &str| cluster.run(async |client| read_topic(&client, topic).await);
     let id = |id: &str| format!("UNIQ_KEY\u{1}{id}\u{2}");
     create_group(broker, "g");
 
@@ -313,15 +283,15 @@ fn batches_hidden_queues_timers_with_equal_ids_and_recreated_topics_are_not_skip
     assert!(!running.log().contains("was replaced"));
     running.kill();
     (0..2).for_each(|_| assert_output(&mirror("batches"), 0, "batches"));
-    assert_eq!(stored(&cluster, "batches").into_values().flatten().count(), 3);
+    assert_eq!(stored("batches").into_values().flatten().count(), 3);
     let positions =
         cluster.run(async |client| client.admin().positions("g", Some("batches")).await.unwrap());
     let retries = || {
-        let ledger = stored(&cluster, "ringmq-mirror").into_values().flatten();
+        let ledger = stored("ringmq-mirror").into_values().flatten();
         ledger.filter(|it| it.keys()[0].starts_with("retry/")).count()
     };
     assert_eq!(retries(), 3, "{positions:?}");
-    assert!(!ringmq(&target, "dlq ls").stdout.contains("batches"));
+    assert!(!cluster.cli("dlq ls").output().stdout.contains("batches"));
 
     // As after a trial migration: what is deleted in RingMQ is copied again, including the retries.
     let delete = |kind: &str| {
@@ -340,7 +310,7 @@ fn batches_hidden_queues_timers_with_equal_ids_and_recreated_topics_are_not_skip
         eventually("the mirror ends", || running.has_exited());
         assert!(running.kill_and_read_log().contains(&format!("{kind} was deleted here")));
         assert_output(&mirror("batches"), 0, "batches");
-        assert_eq!(stored(&cluster, "batches").into_values().flatten().count(), 3);
+        assert_eq!(stored("batches").into_values().flatten().count(), 3);
         assert_eq!(retries(), before + 6);
     }
 
@@ -354,13 +324,13 @@ fn batches_hidden_queues_timers_with_equal_ids_and_recreated_topics_are_not_skip
     set_queue_count(broker, "fewer", "1");
     assert_output(&check("fewer"), 0, "safe");
 
-    assert_eq!(ringmq(&target, "topic create urgent --type priority --queues 2").code, Some(0));
+    cluster.cli("topic create urgent --type priority --queues 2").succeeds();
     set_queue_count(broker, "urgent", "3");
     send(broker, "urgent", "2", &id("A"), 310, b"1");
     assert_output(&mirror("urgent"), 0, "urgent");
     let filled = cluster.run(async |client| queue_bounds(&client, "urgent").await);
     assert_eq!(Vec::from_iter(filled.iter().filter(|it| it.1.1 > 0).map(|it| it.0.id)), [1]);
-    assert_eq!(ringmq(&target, "topic create prices --latest-per-key").code, Some(0));
+    cluster.cli("topic create prices --latest-per-key").succeeds();
     set_queue_count(broker, "prices", "2");
     assert_output(&check("prices"), 1, "create it with one queue");
 
@@ -394,11 +364,11 @@ fn batches_hidden_queues_timers_with_equal_ids_and_recreated_topics_are_not_skip
         mirror("timers").code == Some(0) && check("timers").stdout.contains("2 of 2")
     });
     // The ledger is on the first broker.
-    cluster.stop_broker(1);
+    cluster.broker("b").stop();
     let failed = mirror("timers");
     assert_output(&failed, 1, "asking broker b of RingMQ");
     assert_output(&failed, 1, "broker b is offline");
-    cluster.start(1);
+    cluster.broker("b").start();
     let pending = || {
         cluster
             .run(async |client| client.admin().pending_messages(Some("timers"), 9).await.unwrap())

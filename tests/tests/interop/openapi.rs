@@ -1,17 +1,15 @@
 //! schemathesis generates requests from the OpenAPI document that a gateway serves.
 
+use ringmq_test_kit::Cluster;
 use ringmq_tests::http::HttpTestClient;
 use ringmq_tests::rounds;
-use ringmq_tests::test_cluster::TestCluster;
 use std::process::Command;
 
 #[test]
 fn the_http_api_does_what_its_openapi_document_says() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(dir.path(), &["--auto-create-topics=true"]);
-    cluster.run(async |_| {});
-    let cluster =
-        cluster.with_gateway(&["--http-api-port=any", "--poll-max=10ms", "--send-timeout=30s"]);
+    let cluster = Cluster::single().localhost().broker_flags(&["--auto-create-topics=true"]);
+    let flags = ["--http-api-port=any", "--poll-max=10ms", "--send-timeout=30s"];
+    let cluster = cluster.gateway().gateway_flags(&flags).start();
     // Fills the topic of the document's examples, so that received messages are checked too.
     let lines = "{\"body\":\"a\",\"tag\":\"b\",\"flag\":1}\n{\"body_hex\":\"ff\"}\n".repeat(50);
     assert_eq!(
@@ -33,7 +31,7 @@ fn the_http_api_does_what_its_openapi_document_says() {
             "--seed=1",
             "--no-color",
         ])
-        .current_dir(&dir)
+        .current_dir(cluster.directory())
         .env("NO_PROXY", "127.0.0.1")
         .status();
     assert!(status.unwrap().success());

@@ -14,7 +14,7 @@ fn priorities_choose_the_queue_and_the_order_of_pops_as_in_rocketmq() {
     let build_dir = build_dir_from_env("INTEROP_PRIORITY");
     let mut program =
         StdinDrivenJavaProcess::start(&build_dir, rig.cluster.directory(), "Priority");
-    assert_eq!(program.call(&rig.cluster.namesrv()), ROCKETMQ_OUTPUT);
+    assert_eq!(program.call(rig.cluster.namesrv()), ROCKETMQ_OUTPUT);
     if rounds("PRIORITY_REFERENCE", 0, 1) > 0 {
         let mut reference =
             RocketMqCluster::start(build_dir, &rig.cluster.directory().join("reference"), None);

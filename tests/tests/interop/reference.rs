@@ -1,14 +1,13 @@
 //! The servers that RingMQ is compared with: RocketMQ, mosquitto and ActiveMQ Artemis.
 
-use ringmq_tests::elections::free_address;
+use ringmq_test_kit::{ServerProcess, eventually, unshared_address};
 use ringmq_tests::remoting::RemotingTestClient;
-use ringmq_tests::server::ServerProcess;
-use ringmq_tests::wait::eventually;
 use serde::Deserialize;
 use serde_json::json;
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
 use std::process::Command;
+use std::sync::LazyLock;
 
 /// A third-party broker whose behaviour clients expect, and that RingMQ is compared with.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
@@ -70,6 +69,13 @@ pub(super) fn java_command(build_dir: &Path, home: &Path) -> Command {
     java
 }
 
+/// A free port at the one loopback address of all reference servers, which their certificates name.
+/// No outgoing connection uses it.
+pub(super) fn reference_address() -> SocketAddr {
+    static HOST: LazyLock<IpAddr> = LazyLock::new(|| unshared_address().ip());
+    TcpListener::bind((*HOST, 0)).unwrap().local_addr().unwrap()
+}
+
 fn same_address_twice(address: SocketAddr) -> [String; 2] {
     [(); 2].map(|()| address.to_string())
 }
@@ -86,7 +92,7 @@ fn free_non_ephemeral_ports() -> [u16; 3] {
 
 /// Starts RocketMQ from its jars: a name server, a broker and a proxy.
 fn start_rocketmq(build_dir: &Path, home: &Path) -> (ProtocolEndpoints, Vec<ServerProcess>) {
-    let [namesrv, broker] = [(); 2].map(|()| free_address(1));
+    let [namesrv, broker] = [(); 2].map(|()| reference_address());
     let [grpc, remoting, ha] =
         free_non_ephemeral_ports().map(|port| SocketAddr::new(namesrv.ip(), port));
     let ip = namesrv.ip();
@@ -141,7 +147,7 @@ fn start_rocketmq(build_dir: &Path, home: &Path) -> (ProtocolEndpoints, Vec<Serv
 }
 
 fn start_mosquitto(program: &Path, home: &Path) -> (ProtocolEndpoints, Vec<ServerProcess>) {
-    let address = free_address(1);
+    let address = reference_address();
     let ip = address.ip();
     let port = address.port();
     let settings = format!(
@@ -161,7 +167,7 @@ fn start_mosquitto(program: &Path, home: &Path) -> (ProtocolEndpoints, Vec<Serve
 
 /// Starts Artemis, embedded in the program in `tests/interop/compare/artemis`.
 fn start_artemis(build_dir: &Path, home: &Path) -> (ProtocolEndpoints, Vec<ServerProcess>) {
-    let address = free_address(1);
+    let address = reference_address();
     let mut command = java_command(build_dir, home);
     command.args(["-Dorg.slf4j.simpleLogger.defaultLogLevel=error", "Server"]);
     command.arg(address.to_string()).current_dir(home);

@@ -1,12 +1,11 @@
 //! A real RocketMQ cluster whose brokers can be started and stopped, and Java programs that are
 //! driven through stdin.
 
-use super::reference::java_command;
-use ringmq_tests::certificates::TestCertificates;
-use ringmq_tests::elections::free_address;
+use super::reference::{java_command, reference_address};
+use ringmq_test_kit::certificates::TestCertificates;
+use ringmq_test_kit::wait::eventually_within;
+use ringmq_test_kit::{ServerProcess, WAIT_TIMEOUT};
 use ringmq_tests::remoting::RemotingTestClient;
-use ringmq_tests::server::{ServerProcess, WAIT_TIMEOUT};
-use ringmq_tests::wait::eventually_within;
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -66,7 +65,7 @@ impl RocketMqCluster {
                 "-Dtls.server.need.client.auth=none".to_owned(),
             ]);
         }
-        let namesrv = free_address(54);
+        let namesrv = reference_address();
         if build_dir.join("classes/Loopback.class").exists() {
             jvm_args.extend(
                 ["java.net", "jdk.internal.ref"]
@@ -89,12 +88,12 @@ impl RocketMqCluster {
     pub(super) fn start_broker(&mut self, name: &str, extra: &str) {
         // A broker exits if a port next to its listen port is in use, so retry with other ports.
         for _ in 0..5 {
-            let address = free_address(54);
+            let address = reference_address();
             let namesrv = self.namesrv;
             let store = self.store_dir(name);
             let ip = address.ip();
             let port = address.port();
-            let ha = free_address(54).port();
+            let ha = reference_address().port();
             let store = store.display();
             let settings = format!(
                 "brokerName={name}\nbrokerClusterName=Old\nnamesrvAddr={namesrv}\nbrokerIP1={ip}\nbindAddress={ip}\n\

@@ -5,11 +5,12 @@ use super::migration::migrate;
 use super::mirrored::start_mirror;
 use super::rocketmq::{RocketMqCluster, build_dir_from_env};
 use ringmq::MessageId;
+use ringmq_test_kit::messages::read_topic;
+use ringmq_test_kit::wait::eventually_within;
+use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, eventually, eventually_ok};
 use ringmq_tests::mirror::{MirrorCheckReport, encode_batch};
 use ringmq_tests::print_uncaptured;
 use ringmq_tests::remoting::{RemotingFrame, RemotingTestClient, decode_messages};
-use ringmq_tests::test_cluster::{TestCluster, read_topic};
-use ringmq_tests::wait::{WAIT_TIMEOUT, eventually, eventually_ok, eventually_within};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
@@ -215,7 +216,7 @@ impl MirrorSourceWorkload {
 
     /// Counts by category the messages that the group `g` has not consumed and will not get from
     /// RingMQ.
-    fn count_unmigrated_by_category(&self, cluster: &TestCluster) -> BTreeMap<&str, u64> {
+    fn count_unmigrated_by_category(&self, cluster: &Cluster) -> BTreeMap<&str, u64> {
         let mut missed = self.category_by_acked_body.clone();
         let mut consume =
             |body: &str| assert!(missed.remove(body).is_some(), "{body} is repeated or unknown");
@@ -258,10 +259,10 @@ fn compare_journals(release: &str, fails_over: bool) {
         consumed_bodies: Vec::new(),
     };
     workload.populate(release);
-    let cluster = TestCluster::new(&dir.path().join("new"), &["--shards=2"]);
+    let cluster = Cluster::single().start();
     let source = old.namesrv;
     let check =
-        |flags: &str| MirrorCheckReport::run(&cluster.namesrv(), &format!("{source} {flags}"));
+        |flags: &str| MirrorCheckReport::run(cluster.namesrv(), &format!("{source} {flags}"));
     let mirror = start_mirror(&cluster, &format!("{source} --idle-group 1s"));
     eventually_within(3 * WAIT_TIMEOUT, "a check-back round discards the transactions", || {
         let count = workload.max_offset("TRANS_CHECK_MAX_TIME_TOPIC");

@@ -1,12 +1,12 @@
 //! Runs RocketMQ's own tools unmodified. Those that no registry publishes are tested through the
 //! classes that they are built on.
 
+use super::rocketmq::build_dir_from_env;
 use super::{InteropCluster, wait_for_scenarios};
-use ringmq_tests::elections::free_address;
+use ringmq_test_kit::{WAIT_TIMEOUT, unshared_address};
 use ringmq_tests::print_uncaptured;
-use ringmq_tests::server::{ServerProcess, WAIT_TIMEOUT};
 use std::io::{BufRead, BufReader};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Child, Stdio};
 use std::time::Instant;
 
@@ -24,9 +24,7 @@ const THROUGHPUT_METRICS: [&str; 2] = ["Send TPS", "Consume TPS"];
 
 /// Starts a Java class from the directory that `cargo xtask interop` built for it.
 fn spawn_java(dir: &Path, variable: &str, class: &str, arguments: &[&str]) -> Child {
-    let build_dir = std::env::var_os(variable).expect("run this by cargo xtask interop");
-    let build_dir = PathBuf::from(build_dir);
-    let mut java = crate::reference::java_command(&build_dir, dir);
+    let mut java = crate::reference::java_command(&build_dir_from_env(variable), dir);
     java.current_dir(dir).arg(class).args(arguments);
     java.stdout(Stdio::piped()).spawn().unwrap()
 }
@@ -35,28 +33,21 @@ fn spawn_java(dir: &Path, variable: &str, class: &str, arguments: &[&str]) -> Ch
 fn the_exporter_collects_everything_with_its_own_classes() {
     let rig = InteropCluster::new();
     let namesrv = rig.cluster.namesrv();
-    let program = spawn_java(rig.cluster.directory(), "INTEROP_EXPORTER", "Exporter", &[&namesrv]);
+    let program = spawn_java(rig.cluster.directory(), "INTEROP_EXPORTER", "Exporter", &[namesrv]);
     wait_for_scenarios(Path::new("exporter"), program, |_| {});
     rig.shutdown();
 }
 
 #[test]
 fn the_dashboard_shows_and_changes_everything_with_its_own_classes() {
-    let rig = InteropCluster::new();
+    let mut rig = InteropCluster::new();
     // Nobody else listens at this address, so the port two below that of the broker is free.
-    let ip = free_address(93).ip();
-    let arguments = [
-        format!("--listen={ip}:0"),
-        "--broker-port=10921".to_owned(),
-        "--grpc-port=0".to_owned(),
-        "--register=false".to_owned(),
-        format!("--namesrv={}", rig.cluster.namesrv()),
-    ];
-    let gateway = ServerProcess::start("gateway", "ringmq-gateway", &arguments);
+    let listen = format!("--listen={}", unshared_address());
+    let flags = [&listen, "--broker-port=10921", "--grpc-port=0", "--register=false"];
+    let gateway = rig.cluster.add_gateway(&flags);
     let namesrv = gateway.address().to_string();
     let program = spawn_java(rig.cluster.directory(), "INTEROP_TOOLS", "Dashboard", &[&namesrv]);
     wait_for_scenarios(Path::new("dashboard"), program, |_| {});
-    assert_eq!(gateway.terminate(), Some(0));
     rig.shutdown();
 }
 
@@ -78,7 +69,7 @@ impl RocketMqBenchmark {
         let class = format!("org.apache.rocketmq.example.benchmark.{name}");
         let namesrv = rig.cluster.namesrv();
         // More threads than CPUs would only delay the responses.
-        let arguments = ["-n", &namesrv, "-t", topic, "-w", "2", "-ri", "1000"];
+        let arguments = ["-n", namesrv, "-t", topic, "-w", "2", "-ri", "1000"];
         let program = spawn_java(rig.cluster.directory(), "INTEROP_BENCHMARK", &class, &arguments);
         RocketMqBenchmark { name, child: program }
     }
