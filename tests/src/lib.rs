@@ -10,6 +10,7 @@ pub mod chaos;
 pub mod consume;
 pub mod corruption;
 pub mod durability;
+pub mod elected;
 pub mod elections;
 pub mod fake_s3;
 #[cfg(all(feature = "faults", target_os = "linux"))]
@@ -63,11 +64,20 @@ pub const RETURN_WAIT: Duration = Duration::from_millis(500);
 
 /// Three name servers with the controller, and a `sync_master` with two slaves.
 pub fn elected_set() -> ClusterBuilder {
-    Cluster::builder()
+    elected_sets(&[FIRST_SET], 3)
+}
+
+/// Like [`elected_set`], with these replica sets. Gateways have the usual ports at their own
+/// addresses, so that clients find them after a restart.
+pub fn elected_sets(names: &[&str], replicas: usize) -> ClusterBuilder {
+    names
+        .iter()
+        .fold(Cluster::builder(), |builder, name| builder.replica_set(name, replicas))
         .controller()
         .name_server_flags(&[&format!("--return-wait={}ms", RETURN_WAIT.as_millis())])
-        .replica_set(FIRST_SET, 3)
         .small_segments()
         .broker_flags(&["--busy-poll-us=0", "--ready-memory-bytes=0"])
         .master_flags(&["--role=sync_master"])
+        .gateway_flags(&["--broker-port=10921", "--grpc-port=8081"])
+        .gateway_flags(&["--mqtt-port=1883", "--amqp-port=5672"])
 }

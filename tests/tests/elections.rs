@@ -1,35 +1,32 @@
 //! Name servers elect the next master of a replica set, and nothing that was acknowledged is lost.
 
-use ringmq_tests::elections::{ClusterHosts, FailoverCluster};
-use ringmq_tests::serialize_tests;
-use ringmq_tests::wait::eventually;
+use ringmq_test_kit::TestServer;
+use ringmq_test_kit::users::ADMINISTRATOR;
+use ringmq_tests::elected::replica;
+use ringmq_tests::elections::{failover_set, run_failovers};
+use ringmq_tests::{print_uncaptured, serialize_tests};
 
 /// promise: ack-is-durable
 #[test]
 fn a_new_master_is_elected_when_the_master_is_killed_frozen_or_stopped() {
     let rounds = ringmq_tests::rounds("RINGMQ_ELECTIONS", 4, 200);
     let _serial = serialize_tests();
-    let dir = tempfile::tempdir().expect("there is room");
-    let mut cluster = FailoverCluster::new(dir.path(), &ClusterHosts::local(), &[]);
-    let lose = |cluster: &mut FailoverCluster, round: u64, master: usize| {
-        let broker = cluster.broker(master);
-        match round % 4 {
-            0 | 2 => broker.take().expect("it runs").kill(),
-            1 => broker.as_ref().expect("it runs").freeze(),
-            _ => broker.as_ref().expect("it runs").send_sigterm(),
-        }
+    let cluster = failover_set().controller().start();
+    let lose = |round: u64, master| match round % 4 {
+        0 | 2 => replica(&cluster, master).kill(),
+        1 => replica(&cluster, master).freeze(),
+        _ => replica(&cluster, master).send_sigterm(),
     };
-    let restore = |cluster: &mut FailoverCluster, round: u64, master: usize| {
+    let restore = |round: u64, master| {
+        let broker = replica(&cluster, master);
         if round % 4 == 1 {
-            return cluster.broker(master).as_ref().expect("it is frozen").thaw();
+            return broker.thaw();
         }
-        if let Some(broker) = cluster.broker(master).take() {
-            eventually("the broker ends", || broker.has_exited());
-        }
-        cluster.start(master);
+        broker.wait_for_exit();
+        broker.start();
     };
-    let mut losses = cluster.run_failovers(rounds, lose, restore);
-    ringmq_tests::print_uncaptured(format_args!("elections: {}", losses.describe()));
+    let mut losses = run_failovers(&cluster, cluster.client_builder(), rounds, lose, restore);
+    print_uncaptured(format_args!("elections: {}", losses.describe()));
 }
 
 /// promise: ack-is-durable
@@ -37,17 +34,14 @@ fn a_new_master_is_elected_when_the_master_is_killed_frozen_or_stopped() {
 fn a_replica_set_with_access_control_fails_over_and_loses_nothing() {
     let _serial = serialize_tests();
     for has_tls in [false, true] {
-        let dir = tempfile::tempdir().expect("there is room");
-        let mut cluster = FailoverCluster::with_access_control(dir.path(), has_tls);
-        let kill = |cluster: &mut FailoverCluster, _, master: usize| {
-            cluster.broker(master).take().expect("it runs").kill();
-        };
-        let mut losses = cluster.run_failovers(2, kill, |cluster, _, master| cluster.start(master));
+        let builder = failover_set().controller().administrator();
+        let cluster = if has_tls { builder.tls() } else { builder }.start();
+        let kill = |_, master| replica(&cluster, master).kill();
+        let start = |_, master| replica(&cluster, master).start();
+        let client = cluster.client_builder_as(ADMINISTRATOR);
+        let mut losses = run_failovers(&cluster, client, 2, kill, start);
         assert!(losses.acknowledged > 0);
-        ringmq_tests::print_uncaptured(format_args!(
-            "with access control, TLS {has_tls}: {}",
-            losses.describe()
-        ));
+        print_uncaptured(format_args!("with access control, TLS {has_tls}: {}", losses.describe()));
     }
 }
 
@@ -55,41 +49,37 @@ fn a_replica_set_with_access_control_fails_over_and_loses_nothing() {
 #[test]
 fn a_controller_can_be_added_to_a_running_replica_set() {
     let _serial = serialize_tests();
-    let dir = tempfile::tempdir().expect("there is room");
-    let mut cluster = FailoverCluster::without_controller(dir.path());
-    cluster.run_cli(&["cluster", "demote", "broker-a"]);
-    cluster.run_cli(&["cluster", "promote", "broker-a", "--number", "1", "--force"]);
-    cluster.broker(1).take().expect("it runs").kill();
-    cluster.run_cli(&["cluster", "promote", "broker-a", "--number", "0", "--force"]);
-    cluster.start(1);
-    cluster.restart_namesrvs_with_controller();
-    let kill = |cluster: &mut FailoverCluster, _, master: usize| {
+    let mut cluster = failover_set().broker_flags(&["--replica-silence=10 s"]).start();
+    cluster.cli("cluster demote broker-a").eventually_succeeds();
+    cluster.cli("cluster promote broker-a --number 1 --force").eventually_succeeds();
+    replica(&cluster, 1).kill();
+    cluster.cli("cluster promote broker-a --number 0 --force").eventually_succeeds();
+    replica(&cluster, 1).start();
+    cluster.enable_controller();
+    cluster.restart_name_servers();
+    let kill = |_, master| {
         assert_eq!(master, 0, "the controller takes over the set as it is");
-        cluster.broker(master).take().expect("it runs").kill();
+        replica(&cluster, master).kill();
     };
-    let losses = cluster.run_failovers(1, kill, |cluster, _, master| cluster.start(master));
-    assert!(losses.acknowledged > 0);
+    let start = |_, master| replica(&cluster, master).start();
+    assert!(run_failovers(&cluster, cluster.client_builder(), 1, kill, start).acknowledged > 0);
 }
 
 /// promise: ack-is-durable
 #[test]
 fn a_master_can_be_forced_to_continue_alone_when_no_controller_can_shrink_the_isr() {
     let _serial = serialize_tests();
-    let dir = tempfile::tempdir().expect("there is room");
-    let mut cluster =
-        FailoverCluster::new(dir.path(), &ClusterHosts::local(), &[("--min-in-sync", "1")]);
-    let lose = |cluster: &mut FailoverCluster, round: u64, master: usize| {
+    let cluster = failover_set().controller().broker_flags(&["--min-in-sync=1"]).start();
+    let lose = |round, master: usize| {
         if round == 1 {
-            return cluster.broker(master).take().expect("it runs").kill();
+            return replica(&cluster, master).kill();
         }
-        cluster.kill_name_server_majority();
-        cluster.broker((master + 1) % 3).take().expect("it runs").kill();
-        cluster.run_cli(&["cluster", "isr", "broker-a", "--alone", "--yes"]);
+        // The controller then has no majority.
+        cluster.name_servers()[1..].iter().for_each(TestServer::kill);
+        replica(&cluster, (master + 1) % 3).kill();
+        cluster.cli("cluster isr broker-a --alone --yes").eventually_succeeds();
     };
-    let restore = |cluster: &mut FailoverCluster, round: u64, master: usize| {
-        cluster.restart_name_servers();
-        cluster.start(if round == 1 { master } else { (master + 1) % 3 });
-    };
-    let losses = cluster.run_failovers(2, lose, restore);
-    assert!(losses.acknowledged > 0);
+    let restore =
+        |_, _| cluster.servers().filter(|it| !it.is_started()).for_each(TestServer::start);
+    assert!(run_failovers(&cluster, cluster.client_builder(), 2, lose, restore).acknowledged > 0);
 }

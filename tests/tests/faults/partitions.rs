@@ -3,15 +3,36 @@
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use crate::network::{HUB_IP, VirtualNetwork, host_address, run_ip};
-use ringmq_tests::elections::{ClusterHosts, FailoverCluster};
+use ringmq_test_kit::{Cluster, all_binaries, run_checked};
+use ringmq_tests::elected::replica;
+use ringmq_tests::elections::{failover_set, run_failovers};
 use ringmq_tests::faulty::{DiskOperation, FaultyDisk, OperationFilter};
-use ringmq_tests::wait::eventually;
 use std::cell::RefCell;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 impl VirtualNetwork {
+    /// Starts a cluster with the name servers on the hub, and a broker on each host.
+    fn start_cluster(&self) -> Cluster {
+        let cluster = failover_set().controller().build();
+        let ports = Vec::from_iter(cluster.name_servers().iter().map(|it| it.address().port()));
+        let namesrv = Vec::from_iter(ports.iter().map(|port| format!("{HUB_IP}:{port}")));
+        let peers = Vec::from_iter((1..).zip(&namesrv).map(|(id, at)| format!("{id}={at}")));
+        for (server, port) in cluster.name_servers().iter().zip(ports) {
+            // The hub has only the bridge, for the servers, and loopback, for the test's clients.
+            server.set_address((Ipv4Addr::UNSPECIFIED, port).into());
+            server.set_flags(&["--insecure", "--peers", &peers.join(",")]);
+        }
+        for (host, broker) in cluster.brokers().enumerate() {
+            broker.set_wrapper(&["ip", "netns", "exec", &self.hosts[host]]);
+            broker.set_address(SocketAddr::new(host_address(host), 10911));
+            broker.set_flags(&["--insecure", "--namesrv", &namesrv.join(";")]);
+        }
+        cluster.start_all();
+        cluster
+    }
+
     /// Drops the packets from `host` to `to`, or lets them through again. `None` is the hub.
     fn set_blocked(&self, host: Option<usize>, to: IpAddr, is_blocked: bool) {
         let (namespace, device) = match host {
@@ -57,24 +78,18 @@ impl VirtualNetwork {
 #[test]
 fn a_partitioned_master_is_replaced_and_nothing_is_lost() {
     let rounds = ringmq_tests::rounds("RINGMQ_PARTITIONS", 3, 60);
-    let dir = tempfile::tempdir().unwrap();
     // Build the binaries first: the isolated network cannot reach the package registry.
-    ringmq_tests::server::all_binaries();
+    all_binaries();
     let network = VirtualNetwork::new("partitions");
-    let names = (1..=3).map(|n| SocketAddr::new(HUB_IP.parse().unwrap(), 9875 + n)).collect();
-    let brokers = network.hosts.iter().cloned().zip((0..).map(host_address)).collect();
-    let mut cluster = FailoverCluster::new(
-        dir.path(),
-        &ClusterHosts { name_servers: names, broker_netns_and_ips: brokers },
-        &[],
-    );
-    let mut losses = cluster.run_failovers(
+    let cluster = network.start_cluster();
+    let mut losses = run_failovers(
+        &cluster,
+        cluster.client_builder(),
         rounds,
-        |_, round, master| network.set_host_partitioned(round, master, true),
-        |_, round, master| network.set_host_partitioned(round, master, false),
+        |round, master| network.set_host_partitioned(round, master, true),
+        |round, master| network.set_host_partitioned(round, master, false),
     );
     ringmq_tests::print_uncaptured(format_args!("partitions: {}", losses.describe()));
-    drop(cluster);
 }
 
 /// The disk of the first master, which can hang: a loop device backed by a file on a `FaultyDisk`.
@@ -89,10 +104,8 @@ impl FaultyLoopDevice {
         let image = disk.path().join("image");
         std::fs::File::create(&image).unwrap().set_len(512 << 20).unwrap();
         std::fs::create_dir(&mount).unwrap();
-        let run = |program: &str, args: &[&str]| {
-            let output = Command::new(program).args(args).arg(&image).output().unwrap();
-            assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-        };
+        let run =
+            |program, args: &[&str]| run_checked(Command::new(program).args(args).arg(&image));
         run("mkfs.ext4", &["-q"]);
         run("mount", &["-o", "loop", "--target", mount.to_str().unwrap(), "--source"]);
         FaultyLoopDevice { disk, mount }
@@ -110,26 +123,22 @@ fn a_master_whose_disk_hangs_is_replaced_and_nothing_is_lost() {
     let dir = tempfile::tempdir().unwrap();
     let other = tempfile::tempdir().unwrap();
     let device = FaultyLoopDevice::new(other.path(), dir.path().join("0"));
-    let flags = [("--stop-timeout", "2s"), ("--segment-bytes", "4 MiB")];
-    let mut cluster = FailoverCluster::new(dir.path(), &ClusterHosts::local(), &flags);
+    let flags = ["--stop-timeout=2s", "--segment-bytes=4 MiB"];
+    let cluster = failover_set().controller().broker_flags(&flags).build();
+    let first = replica(&cluster, 0);
+    first.set_flag("--data-dir", device.mount.display());
+    cluster.start_all();
     let fault = RefCell::new(None);
-    let mut losses = cluster.run_failovers(
-        1,
-        |_, _, master| {
-            assert_eq!(master, 0, "the first broker is the first master");
-            fault.replace(Some(
-                device.disk.hang(OperationFilter::new(DiskOperation::Sync, "image")),
-            ));
-        },
-        |cluster, _, master| {
-            fault.take().unwrap().lift();
-            // The broker may have exited already, because its disk prevented a clean stop.
-            let broker = cluster.broker(master).take().unwrap();
-            broker.send_sigterm();
-            eventually("the broker ends", || broker.has_exited());
-            cluster.start(master);
-        },
-    );
+    let hang = |_, master| {
+        assert_eq!(master, 0, "the first broker is the first master");
+        fault.replace(Some(device.disk.hang(OperationFilter::new(DiskOperation::Sync, "image"))));
+    };
+    let restore = |_, _| {
+        fault.take().unwrap().lift();
+        // The broker may have exited already, because its disk prevented a clean stop.
+        first.terminate();
+        first.start();
+    };
+    let mut losses = run_failovers(&cluster, cluster.client_builder(), 1, hang, restore);
     ringmq_tests::print_uncaptured(format_args!("hung disk: {}", losses.describe()));
-    drop(cluster);
 }
