@@ -1,6 +1,6 @@
 //! Seeded rounds of faults on real processes, under traffic of every kind.
 //!
-//! A seed gets a new [`SupervisedCluster`] and up to [`ROUNDS_PER_SEED`] rounds. A round applies its
+//! A seed gets a new [`elected_set`] and up to [`ROUNDS_PER_SEED`] rounds. A round applies its
 //! faults, brings all servers back, and ends when the replica set has healed and the oracle has
 //! found nothing.
 //!
@@ -12,12 +12,12 @@ pub mod oracle;
 pub mod plan;
 mod traffic;
 
-use crate::corruption;
+use crate::elected::{back_up, replica, start_healed};
 use crate::random::SeededRng;
-use crate::replica_set::{FIRST_SET, ServerId, SupervisedCluster};
-use crate::wait::WAIT_TIMEOUT;
+use crate::{FIRST_SET, corruption, elected_set};
 use oracle::{ChaosFindings, TrafficKind};
-use plan::{ChaosFault, ChaosRound, DirectoryCorruption, FaultMix};
+use plan::{ChaosFault, ChaosRound, ChaosServer, DirectoryCorruption, FaultMix};
+use ringmq_test_kit::{Cluster, TestServer, WAIT_TIMEOUT, kill_together};
 use ringmq_test_support::settings::SeedSettings;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::{Path, PathBuf};
@@ -64,12 +64,11 @@ pub enum ChaosRoundStage<'a> {
 }
 
 /// A callback that makes additional checks during a run, and panics if one fails.
-pub type ChaosObserver<'a> = &'a mut dyn FnMut(&mut SupervisedCluster, ChaosRoundStage<'_>);
+pub type ChaosObserver<'a> = &'a mut dyn FnMut(&Cluster, ChaosRoundStage<'_>);
 
-/// Runs the first `rounds` rounds of a seed, with the servers' data in `directory`. With the default
-/// settings, the master is an `async_master`.
+/// Runs the first `rounds` rounds of a seed. With the default settings, the master is an
+/// `async_master`.
 pub fn run(
-    directory: &Path,
     mix: FaultMix,
     seed: u64,
     settings: SeedSettings,
@@ -78,9 +77,8 @@ pub fn run(
 ) -> ChaosRunResult {
     let plan = plan::plan_rounds(mix, seed, rounds);
     let mut outcome = ChaosRunResult::default();
-    let result = catch_unwind(AssertUnwindSafe(|| {
-        run_rounds(directory, settings, &plan, &mut outcome, observer)
-    }));
+    let result =
+        catch_unwind(AssertUnwindSafe(|| run_rounds(settings, &plan, &mut outcome, observer)));
     if let Err(panic) = result {
         let text = panic.downcast_ref::<String>().map(String::as_str);
         let text = text.or(panic.downcast_ref::<&str>().copied()).unwrap_or("a panic");
@@ -95,137 +93,125 @@ pub fn run(
 }
 
 fn run_rounds(
-    directory: &Path,
     settings: SeedSettings,
     plan: &[ChaosRound],
     outcome: &mut ChaosRunResult,
     observer: ChaosObserver<'_>,
 ) {
-    let mut set = SupervisedCluster::new(directory);
-    (0..3).for_each(|number| set.add_flags(ServerId::Replica(number), BROKER_FLAGS));
-    if settings.is_default() {
-        set.add_flags(ServerId::Replica(0), &["--role=async_master"]);
-    } else {
-        (0..3).for_each(|number| set.add_flags(ServerId::Replica(number), TUNED_BROKER_FLAGS));
-    }
-    set.start_all();
-    let traffic = ChaosTraffic::with_settings(&mut set, settings);
+    let builder = elected_set().broker_flags(BROKER_FLAGS);
+    let set = start_healed(match settings.is_default() {
+        true => builder.master_flags(&["--role=async_master"]),
+        false => builder.broker_flags(TUNED_BROKER_FLAGS),
+    });
+    let traffic = ChaosTraffic::with_settings(&set, settings);
     if settings.is_default() {
         traffic.watch_replication(&set);
     }
-    traffic.wait_for_more_acks(&mut set);
-    let backup = |round: usize| directory.join(format!("backup-{round}"));
+    traffic.wait_for_more_acks(&set);
+    let backup = |round: usize| set.directory().join(format!("backup-{round}"));
     for (number, round) in plan.iter().enumerate() {
         outcome.rounds += 1;
         eprintln!("[test] round {}: {round}", number + 1);
         if number == 0 || plan[number - 1].faults.contains(&ChaosFault::WipeNameServers) {
-            for server in ServerId::NAME_SERVERS {
-                set.back_up(server, &name_server_backup_path(&set, server));
-            }
+            set.name_servers().iter().for_each(|it| back_up(it, &name_server_backup_path(it)));
         }
         for (later, round) in plan.iter().enumerate() {
             if let Some((replica, DirectoryCorruption::RollBack { copied_in_round: copied_in })) =
                 round.corruption()
                 && copied_in == number
             {
-                set.back_up(replica, &backup(later));
-                traffic.wait_for_more_acks(&mut set);
+                back_up(replica.find(&set), &backup(later));
+                traffic.wait_for_more_acks(&set);
             }
         }
-        let master = set.wait_until_in_sync();
+        let master = set.wait_until_healed(FIRST_SET);
         eprintln!("[test] replica-{master} is the master");
-        observer(&mut set, ChaosRoundStage::Before);
+        observer(&set, ChaosRoundStage::Before);
         let healed = catch_unwind(AssertUnwindSafe(|| {
-            apply_faults(&mut set, round, backup(number), observer);
-            let master = set.wait_until_in_sync();
+            apply_faults(&set, round, backup(number), observer);
+            let master = set.wait_until_healed(FIRST_SET);
             eprintln!("[test] healed: replica-{master} is the master");
-            traffic.wait_for_more_acks(&mut set);
-            traffic.wait_for_checkpoint(&mut set);
+            traffic.wait_for_more_acks(&set);
+            traffic.wait_for_checkpoint(&set);
         }));
         if let Err(panic) = healed {
             // A replica that refuses to follow may be the last one with some messages.
-            if set.master().is_ok() {
-                outcome.findings =
-                    verify_traffic(&mut set, &traffic, false, UNHEALED_DELIVERY_TIMEOUT);
+            if set.elected_master(FIRST_SET).is_ok() {
+                outcome.findings = verify_traffic(&set, &traffic, false, UNHEALED_DELIVERY_TIMEOUT);
             }
             resume_unwind(panic);
         }
         // A redelivery or a check-back that meets a fault comes again after half a minute by default.
         let timeout = if settings.is_default() { 3 * WAIT_TIMEOUT } else { WAIT_TIMEOUT };
-        outcome.findings = verify_traffic(&mut set, &traffic, number + 1 == plan.len(), timeout);
+        outcome.findings = verify_traffic(&set, &traffic, number + 1 == plan.len(), timeout);
         assert!(outcome.findings.is_clean(), "the set has healed");
-        observer(&mut set, ChaosRoundStage::Healed);
-        let log = set.log();
+        observer(&set, ChaosRoundStage::Healed);
+        let log = set.logs();
         assert_eq!(log.lines().find(|line| line.contains("panicked")), None, "a server panicked");
     }
 }
 
-fn name_server_backup_path(set: &SupervisedCluster, name_server: ServerId) -> PathBuf {
-    set.directory(name_server).with_extension("first")
+impl ChaosServer {
+    fn find(self, set: &Cluster) -> &TestServer {
+        match self {
+            ChaosServer::NameServer(number) => &set.name_servers()[number],
+            ChaosServer::Replica(number) => replica(set, number),
+        }
+    }
 }
 
-fn apply_faults(
-    set: &mut SupervisedCluster,
-    round: &ChaosRound,
-    backup: PathBuf,
-    observer: ChaosObserver<'_>,
-) {
-    let fail_over = |set: &mut SupervisedCluster, to: usize| {
-        let to = if set.master() == Ok(to) { (to + 1) % 3 } else { to };
+fn name_server_backup_path(name_server: &TestServer) -> PathBuf {
+    name_server.directory().with_extension("first")
+}
+
+fn apply_faults(set: &Cluster, round: &ChaosRound, backup: PathBuf, observer: ChaosObserver<'_>) {
+    let fail_over = |to: usize| {
+        let to = if set.elected_master(FIRST_SET) == Ok(to) { (to + 1) % 3 } else { to };
         let result =
-            set.runtime.block_on(set.client().admin().fail_over(FIRST_SET, Some(to as u32), false));
+            set.block_on(set.client().admin().fail_over(FIRST_SET, Some(to as u32), false));
         // A rejection is legitimate: the replica may be out of sync at this moment.
         eprintln!("[test] failover to replica-{to}: {result:?}");
     };
     for fault in &round.faults {
         match *fault {
-            ChaosFault::Pause(server) => set.process(server).freeze(),
+            ChaosFault::Pause(server) => server.find(set).freeze(),
             ChaosFault::FailOver { to, ms_before_other_fault: Some(lead_ms) } => {
-                fail_over(set, to);
+                fail_over(to);
                 sleep(Duration::from_millis(lead_ms));
             }
             _ => {}
         }
     }
-    set.kill(&round.killed_servers());
+    kill_together(round.killed_servers().iter().map(|server| server.find(set)));
     observer(set, ChaosRoundStage::Faulted(round));
     for fault in &round.faults {
         if let ChaosFault::RollBackNameServer(server) = *fault {
-            corruption::copy_directory(
-                &name_server_backup_path(set, server),
-                &set.directory(server),
-            );
+            let server = server.find(set);
+            corruption::copy_directory(&name_server_backup_path(server), &server.directory());
         }
     }
     if round.faults.contains(&ChaosFault::WipeNameServers) {
-        ServerId::NAME_SERVERS
-            .into_iter()
-            .for_each(|server| corruption::wipe(&set.directory(server)));
+        set.name_servers().iter().for_each(|server| corruption::wipe(&server.directory()));
     }
     if let Some((replica, corruption)) = round.corruption() {
-        corrupt_replica(set, replica, corruption, &backup);
+        corrupt_replica(replica.find(set), corruption, &backup);
     }
     for (server, pause_ms) in &round.restart_delays_ms {
         sleep(Duration::from_millis(*pause_ms));
         set.restart_exited_servers();
         eprintln!("[test] {server} returns");
-        set.start_or_resume(*server);
+        server.find(set).spawn_or_thaw();
     }
     for fault in &round.faults {
         if let ChaosFault::FailOver { to, ms_before_other_fault: None } = *fault {
-            set.wait_until_in_sync();
-            fail_over(set, to);
+            set.wait_until_healed(FIRST_SET);
+            fail_over(to);
         }
     }
 }
 
-fn corrupt_replica(
-    set: &mut SupervisedCluster,
-    replica: ServerId,
-    corruption: DirectoryCorruption,
-    backup: &Path,
-) {
-    let directory = set.directory(replica);
+fn corrupt_replica(replica: &TestServer, corruption: DirectoryCorruption, backup: &Path) {
+    let directory = replica.directory();
     let (DirectoryCorruption::FlipBit { seed } | DirectoryCorruption::Truncate { seed }) =
         corruption
     else {
@@ -272,13 +258,13 @@ fn corrupt_replica(
         corruption::truncate(path, byte);
     }
     // It is safe for the replica to reject a corrupt directory.
-    set.allow_disk_replacement(replica);
+    replica.allow_disk_replacement();
 }
 
 /// Checks all messages acknowledged so far. Missing ones get `timeout` to arrive. Delayed messages
 /// that are not due yet are left to the next round, if there is one.
 pub fn verify_traffic(
-    set: &mut SupervisedCluster,
+    set: &Cluster,
     traffic: &ChaosTraffic,
     is_last: bool,
     timeout: Duration,
@@ -292,7 +278,7 @@ pub fn verify_traffic(
             let stored = TrafficKind::ALL.map(|kind| {
                 // A topic that stays unreadable has lost all its messages.
                 let records =
-                    set.read_topic(kind.topic()).inspect_err(|reason| eprintln!("[test] {reason}"));
+                    set.pull_topic(kind.topic()).inspect_err(|reason| eprintln!("[test] {reason}"));
                 records.iter().flatten().map(traffic::observe_delivery).collect()
             });
             let verdict = oracle::check_with_excuses(

@@ -6,11 +6,33 @@
 //! - the first rounds of a seed do not depend on how many follow.
 
 use crate::random::SeededRng;
-use crate::replica_set::ServerId;
 use std::fmt;
 
 /// A downtime longer than the controller waits for offline replicas.
 const LONG_DOWNTIME_MS: u64 = 4_500;
+
+/// A server that a plan names.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ChaosServer {
+    /// A name server, from 0 to 2.
+    NameServer(usize),
+    /// A broker, by its `broker_id` from 0 to 2.
+    Replica(usize),
+}
+
+impl ChaosServer {
+    /// The name servers.
+    pub const NAME_SERVERS: [ChaosServer; 3] = [Self::ALL[0], Self::ALL[1], Self::ALL[2]];
+    /// Name servers come first: once they are killed, no replica leaves the in-sync replicas.
+    pub const ALL: [ChaosServer; 6] = [
+        ChaosServer::NameServer(0),
+        ChaosServer::NameServer(1),
+        ChaosServer::NameServer(2),
+        ChaosServer::Replica(0),
+        ChaosServer::Replica(1),
+        ChaosServer::Replica(2),
+    ];
+}
 
 /// Which faults are combined in a round.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,13 +71,13 @@ pub enum ChaosFault {
     /// A replica is killed, and its directory corrupted.
     Corrupt(usize, DirectoryCorruption),
     /// kill -9 of these servers.
-    Crash(Vec<ServerId>),
+    Crash(Vec<ChaosServer>),
     /// SIGSTOP of this server.
-    Pause(ServerId),
+    Pause(ChaosServer),
     /// All name servers are killed, and lose their directories.
     WipeNameServers,
     /// This name server is killed, and gets the directory that it had when its quorum was new.
-    RollBackNameServer(ServerId),
+    RollBackNameServer(ChaosServer),
     /// An operator requests a failover.
     FailOver {
         /// This replica, or the next if it is the master already.
@@ -72,7 +94,7 @@ pub struct ChaosRound {
     /// Two faults of different kinds.
     pub faults: [ChaosFault; 2],
     /// The order in which servers are restarted or resumed, each after a delay in milliseconds.
-    pub restart_delays_ms: Vec<(ServerId, u64)>,
+    pub restart_delays_ms: Vec<(ChaosServer, u64)>,
 }
 
 /// The first `count` rounds of a seed.
@@ -96,29 +118,32 @@ impl ChaosRound {
             1 => {
                 let percent = if is_worst || random.once_in(5) { 100 } else { 50 };
                 ChaosFault::Crash(
-                    ServerId::ALL.into_iter().filter(|_| random.percent(percent)).collect(),
+                    ChaosServer::ALL.into_iter().filter(|_| random.percent(percent)).collect(),
                 )
             }
-            2 => ChaosFault::Pause(*random.pick(&ServerId::ALL)),
+            2 => ChaosFault::Pause(*random.pick(&ChaosServer::ALL)),
             3 => ChaosFault::WipeNameServers,
-            4 => ChaosFault::RollBackNameServer(ServerId::NAME_SERVERS[victim]),
+            4 => ChaosFault::RollBackNameServer(ChaosServer::NAME_SERVERS[victim]),
             _ => {
                 let lead_ms = random.percent(50).then(|| random.below(300));
                 ChaosFault::FailOver { to: victim, ms_before_other_fault: lead_ms }
             }
         });
         let mut round = ChaosRound { faults, restart_delays_ms: Vec::new() };
-        let is_paused = |server: &ServerId| round.faults.contains(&ChaosFault::Pause(*server));
+        let is_paused = |server: &ChaosServer| round.faults.contains(&ChaosFault::Pause(*server));
         let killed = round.killed_servers();
-        let mut offline: Vec<ServerId> =
-            ServerId::ALL.into_iter().filter(|it| killed.contains(it) || is_paused(it)).collect();
+        let mut offline: Vec<ChaosServer> = ChaosServer::ALL
+            .into_iter()
+            .filter(|it| killed.contains(it) || is_paused(it))
+            .collect();
         shuffle(&mut offline, random);
-        let is_late = |server: &ServerId| matches!(server, ServerId::Replica(n) if *n != victim);
+        let is_late =
+            |server: &ChaosServer| matches!(server, ChaosServer::Replica(n) if *n != victim);
         if is_worst {
             offline.sort_by_key(is_late);
         }
         let first_late = offline.iter().position(is_late).filter(|_| is_worst);
-        let delay_ms = |(at, server): (usize, &ServerId)| match first_late {
+        let delay_ms = |(at, server): (usize, &ChaosServer)| match first_late {
             Some(late) if late == at => LONG_DOWNTIME_MS,
             // A shorter pause would go unnoticed.
             _ if is_paused(server) => random.between(500, 3_000),
@@ -130,24 +155,24 @@ impl ChaosRound {
     }
 
     /// The replica that is corrupted, and how.
-    pub fn corruption(&self) -> Option<(ServerId, DirectoryCorruption)> {
+    pub fn corruption(&self) -> Option<(ChaosServer, DirectoryCorruption)> {
         self.faults.iter().find_map(|fault| match fault {
-            ChaosFault::Corrupt(number, how) => Some((ServerId::Replica(*number), *how)),
+            ChaosFault::Corrupt(number, how) => Some((ChaosServer::Replica(*number), *how)),
             _ => None,
         })
     }
 
-    /// The servers that are killed, in the order of [`ServerId::ALL`].
-    pub fn killed_servers(&self) -> Vec<ServerId> {
-        let kills = |fault: &ChaosFault, server: &ServerId| match fault {
-            ChaosFault::Corrupt(number, _) => *server == ServerId::Replica(*number),
+    /// The servers that are killed, in the order of [`ChaosServer::ALL`].
+    pub fn killed_servers(&self) -> Vec<ChaosServer> {
+        let kills = |fault: &ChaosFault, server: &ChaosServer| match fault {
+            ChaosFault::Corrupt(number, _) => *server == ChaosServer::Replica(*number),
             ChaosFault::Crash(servers) => servers.contains(server),
-            ChaosFault::WipeNameServers => ServerId::NAME_SERVERS.contains(server),
+            ChaosFault::WipeNameServers => ChaosServer::NAME_SERVERS.contains(server),
             ChaosFault::RollBackNameServer(it) => it == server,
             ChaosFault::Pause(_) | ChaosFault::FailOver { .. } => false,
         };
-        let is_killed = |server: &ServerId| self.faults.iter().any(|fault| kills(fault, server));
-        ServerId::ALL.into_iter().filter(is_killed).collect()
+        let is_killed = |server: &ChaosServer| self.faults.iter().any(|fault| kills(fault, server));
+        ChaosServer::ALL.into_iter().filter(is_killed).collect()
     }
 }
 
@@ -168,6 +193,15 @@ fn shuffle<T>(items: &mut [T], random: &mut SeededRng) {
     }
 }
 
+impl fmt::Display for ChaosServer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            ChaosServer::NameServer(number) => write!(f, "names-{}", number + 1),
+            ChaosServer::Replica(number) => write!(f, "replica-{number}"),
+        }
+    }
+}
+
 impl fmt::Display for ChaosFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -185,7 +219,7 @@ impl fmt::Display for ChaosFault {
             }
             ChaosFault::Corrupt(n, DirectoryCorruption::Wipe) => write!(f, "wipe replica-{n}"),
             ChaosFault::Crash(servers) => {
-                let names: Vec<String> = servers.iter().map(ServerId::to_string).collect();
+                let names: Vec<String> = servers.iter().map(ChaosServer::to_string).collect();
                 write!(f, "crash [{}]", names.join(" "))
             }
             ChaosFault::Pause(server) => write!(f, "pause {server}"),

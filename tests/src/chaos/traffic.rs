@@ -2,13 +2,13 @@
 //! of what was acknowledged and delivered.
 
 use super::oracle::{MESSAGE_GROUPS, ObservedMessage, PerTrafficKind, TrafficKind, numbers};
-use crate::replica_set::{FIRST_SET, SupervisedCluster};
+use crate::FIRST_SET;
 use crate::transactions::{LocalOutcome, local_outcome};
 use ringmq::{
     Client, ConsumeFrom, ErrorKind, Filter, GroupSpec, Message, MessageType, Producer, Record,
     Resolution, ShardStatus, SimpleConsumer, TopicSpec,
 };
-use ringmq_test_kit::is_replicated;
+use ringmq_test_kit::{Cluster, is_replicated};
 use ringmq_test_support::settings::SeedSettings;
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -53,19 +53,16 @@ pub struct ChaosTraffic(Arc<Mutex<TrafficLedger>>);
 
 impl ChaosTraffic {
     /// Starts the producers and consumers of each kind, with many attempts and a short invisible time.
-    pub fn start(set: &mut SupervisedCluster) -> ChaosTraffic {
+    pub fn start(set: &Cluster) -> ChaosTraffic {
         ChaosTraffic::with_settings(set, SeedSettings::Tuned)
     }
 
-    pub(super) fn with_settings(
-        set: &mut SupervisedCluster,
-        settings: SeedSettings,
-    ) -> ChaosTraffic {
+    pub(super) fn with_settings(set: &Cluster, settings: SeedSettings) -> ChaosTraffic {
         let traffic = ChaosTraffic::default();
         traffic.ledger().settings = settings;
         for kind in TrafficKind::ALL {
-            set.wait_until("the traffic starts", |set| {
-                let started = set.runtime.block_on(traffic.start_clients(set.client(), kind));
+            set.supervise_until("the traffic starts", || {
+                let started = set.block_on(traffic.start_clients(set.client(), kind));
                 started.map_err(|error| error.to_string())
             });
         }
@@ -73,10 +70,10 @@ impl ChaosTraffic {
     }
 
     /// Waits until some more messages of each kind are acknowledged.
-    pub fn wait_for_more_acks(&self, set: &mut SupervisedCluster) {
+    pub fn wait_for_more_acks(&self, set: &Cluster) {
         let counts = || self.ledger().acked_due_ms_by_number.each_ref().map(BTreeMap::len);
         let before = counts();
-        set.wait_until("messages of each kind are acknowledged", |_| {
+        set.supervise_until("messages of each kind are acknowledged", || {
             let now = counts();
             let has_more = now.iter().zip(before).all(|(now, before)| *now >= before + 4);
             if has_more { Ok(()) } else { Err(format!("{now:?} after {before:?}")) }
@@ -85,10 +82,10 @@ impl ChaosTraffic {
 
     /// Watches which messages the slaves of an `async_master` get. Only those are expected from now
     /// on, and the ones that a consumer or the topic has.
-    pub fn watch_replication(&self, set: &SupervisedCluster) {
+    pub fn watch_replication(&self, set: &Cluster) {
         self.ledger().replication = Some(ReplicationCheckpoints::default());
         let (traffic, admin) = (self.clone(), set.client().admin());
-        set.runtime.spawn(async move {
+        set.runtime().spawn(async move {
             loop {
                 let acked = traffic.acked_and_due(u64::MAX);
                 if let Ok(Ok(shards)) = timeout(CHECKPOINT_TIMEOUT, admin.shards(FIRST_SET)).await {
@@ -118,9 +115,9 @@ impl ChaosTraffic {
     }
 
     /// Waits until it is known of each message so far whether the slaves have got it.
-    pub fn wait_for_checkpoint(&self, set: &mut SupervisedCluster) {
+    pub fn wait_for_checkpoint(&self, set: &Cluster) {
         let acked = self.acked_and_due(u64::MAX);
-        set.wait_until("the slaves have everything", |_| {
+        set.supervise_until("the slaves have everything", || {
             let ledger = self.ledger();
             let is_known = |known: &ReplicationCheckpoints| {
                 (0..acked.len())

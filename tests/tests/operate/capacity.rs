@@ -2,19 +2,13 @@
 //! and shards that get none.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use ringmq_test_kit::Cluster;
-use ringmq_test_kit::runtime::TestRuntime;
-use ringmq_test_kit::server::BrokerOptions;
-use ringmq_test_kit::wait::{eventually_ok, until_ok};
-use ringmq_tests::certificates::{TestCertificates, connect};
+use ringmq_test_kit::{Cluster, eventually_ok, until_ok};
 
 #[test]
 fn topic_create_and_doctor_name_the_shards_that_a_topic_leaves_idle() {
     let cluster = Cluster::builder().broker("a").broker_flags(&["--shards=10"]).start();
     let create = |line: &str| {
-        let output = cluster.cli(&format!("topic create {line} --timeout 60s")).output();
-        assert_eq!(output.code, Some(0), "{output:?}");
-        output.stderr
+        cluster.cli(&format!("topic create {line} --timeout 60s")).exits_with(0).stderr
     };
     let hint = create("orders");
     assert!(hint.contains("8 queues use 8 of the 10 shards of a"), "{hint}");
@@ -36,19 +30,14 @@ fn topic_create_and_doctor_name_the_shards_that_a_topic_leaves_idle() {
 /// A connection that names no shard stays with the executor that has served its handshake.
 #[test]
 fn tls_handshakes_are_spread_over_all_executors() {
-    let directory = tempfile::tempdir().unwrap();
-    let certificates = TestCertificates::new(&directory.path().join("tls"), &[]);
-    let name_server = certificates.start_namesrv(false);
-    let mut options = BrokerOptions::new("a", &directory.path().join("data"));
-    (options.shards, options.cores, options.namesrv) = (3, 3, vec![name_server.address()]);
-    let options = options.with_flag("--runtime", "portable");
-    let _broker = certificates.configure_broker(options, false).start();
-    TestRuntime::new().block_on(async {
+    let flags = ["--shards=3", "--cores=3", "--runtime=portable"];
+    let cluster = Cluster::builder().tls().broker("a").broker_flags(&flags).start();
+    cluster.block_on(async {
         let mut clients = Vec::new();
         until_ok("every executor has a connection", async || {
             // The counts of connections are up to a second old.
             if clients.len() < 100 {
-                let client = connect(name_server.address(), certificates.client_tls()).await;
+                let client = cluster.client_builder().connect().await;
                 clients.push(client.map_err(|error| error.to_string())?);
             }
             let shards = clients.last().unwrap().admin().shards("a").await;

@@ -3,14 +3,11 @@
 
 use ringmq::{Admin, Client, ClientInfo, ConnectedClient, ConsumeFrom, Filter, Message, TopicSpec};
 use ringmq_schema::frame::ANY_SHARD;
-use ringmq_tests::runtime::TestRuntime;
-use ringmq_tests::server::WAIT_TIMEOUT;
-use ringmq_tests::test_cluster::TestCluster;
-use ringmq_tests::wait::{eventually, until, until_ok};
+use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, eventually, until, until_ok};
 use ringmq_tests::wire::WireClient;
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::Notify;
 
 /// Polls the cluster's client list until it satisfies `condition`, and returns it.
@@ -30,14 +27,13 @@ fn clients_named<'a>(clients: &'a [ConnectedClient], name: &str) -> Vec<&'a Conn
     clients.iter().filter(|client| client.name == name).collect()
 }
 
-async fn connect_as(cluster: &TestCluster, name: &str) -> Client {
-    Client::builder(cluster.namesrv()).name(name).connect().await.unwrap()
+async fn connect_as(cluster: &Cluster, name: &str) -> Client {
+    cluster.client_builder().name(name).connect().await.unwrap()
 }
 
 #[test]
 fn each_client_is_listed_once_with_all_its_groups_and_subscriptions() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(dir.path(), &[]);
+    let cluster = Cluster::single().start();
     cluster.run(async |client| {
         let admin = client.admin();
         assert_eq!(admin.clients().await.unwrap(), [], "who only asks is not shown");
@@ -80,15 +76,14 @@ fn each_client_is_listed_once_with_all_its_groups_and_subscriptions() {
         wait_for_clients(&admin, "it is still connected", <[_]>::is_empty).await;
     });
     eventually("leaving is counted", || {
-        cluster.broker().metric("ringmq_group_members_left_total") >= 1.0
+        cluster.first_broker().metric("ringmq_group_members_left_total") >= 1.0
     });
     cluster.shut_down();
 }
 
 #[test]
 fn clients_behind_a_gateway_and_unregistered_older_clients_are_listed() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(dir.path(), &[]);
+    let cluster = Cluster::single().start();
     cluster.run(async |client| {
         let admin = client.admin();
         let gateway = connect_as(&cluster, "gateway").await;
@@ -118,7 +113,7 @@ fn clients_behind_a_gateway_and_unregistered_older_clients_are_listed() {
         gateway.shutdown(WAIT_TIMEOUT).await.unwrap();
         wait_for_clients(&admin, "they are still there", |clients| count(clients) == 0).await;
     });
-    let old = WireClient::connect(cluster.broker().address(), ANY_SHARD).unwrap();
+    let old = WireClient::connect(cluster.first_broker().address(), ANY_SHARD).unwrap();
     cluster.run(async |client| {
         let old = |clients: &[ConnectedClient]| clients_named(clients, "ringmq-tests").len() == 1;
         let clients = wait_for_clients(&client.admin(), "the older one is missing", old).await;
@@ -131,40 +126,33 @@ fn clients_behind_a_gateway_and_unregistered_older_clients_are_listed() {
 
 #[test]
 fn clients_register_again_after_a_restart_of_the_broker() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut cluster = TestCluster::new(dir.path(), &[]);
-    let runtime = TestRuntime::new();
-    cluster.run(async |client| {
-        client.admin().create_topic(TopicSpec::new("orders")).await.unwrap();
-    });
-    let (shop, consumer) = runtime.block_on(async {
+    let cluster = Cluster::single().start();
+    cluster.create_topic(TopicSpec::new("orders"));
+    let (shop, consumer) = cluster.block_on(async {
         let shop = connect_as(&cluster, "shop").await;
         let consumer = shop.simple_consumer("billing").subscribe("orders", Filter::all());
         (shop.clone(), consumer.build().await.unwrap())
     });
     for _ in 0..2 {
-        runtime.block_on(async {
-            // Polling for messages makes the consumer reconnect.
-            let _ = consumer.receive(1, Duration::ZERO).await;
-        });
+        // Polling for messages makes the consumer reconnect.
+        let _ = cluster.block_on(consumer.receive(1, Duration::ZERO));
         cluster.run(async |client| {
             let is_registered = |c: &ConnectedClient| c.name == "shop" && c.belongs_to("billing");
-            let started = Instant::now();
-            while !client.admin().clients().await.unwrap().iter().any(is_registered) {
-                assert!(started.elapsed() < WAIT_TIMEOUT, "it is not registered");
+            until("it is registered", async || {
                 let _ = consumer.receive(1, Duration::from_millis(100)).await;
-            }
+                client.admin().clients().await.unwrap().iter().any(is_registered)
+            })
+            .await;
         });
-        cluster = cluster.kill_and_restart();
+        cluster.first_broker().kill_and_restart();
     }
-    runtime.block_on(shop.shutdown(WAIT_TIMEOUT)).unwrap();
+    cluster.block_on(shop.shutdown(WAIT_TIMEOUT)).unwrap();
     cluster.shut_down();
 }
 
 #[test]
 fn the_message_on_which_a_listener_is_stuck_is_reported() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(dir.path(), &[]);
+    let cluster = Cluster::single().start();
     cluster.run(async |client| {
         let admin = client.admin();
         admin.create_topic(TopicSpec::new("orders").queues(1)).await.unwrap();

@@ -1,8 +1,7 @@
 //! Containers: the seccomp profiles that they run with, and the one in `deploy/`.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use ringmq_tests::server::example;
-use ringmq_tests::server::{BrokerOptions, ServerProcess, binary};
+use ringmq_test_kit::{TestServer, binary, example, run_checked};
 use serde_json::Value;
 use std::path::Path;
 use std::process::Command;
@@ -18,11 +17,10 @@ fn start_broker_under_seccomp(
     profile: &Path,
     data: &Path,
     runtime: &str,
-) -> Result<ServerProcess, String> {
-    let mut command = Command::new(example(SECCOMP_LAUNCHER));
-    command.arg(profile).arg(binary("ringmq-broker"));
-    command.args(BrokerOptions::new("broker-a", data).with_flag("--runtime", runtime).args());
-    ServerProcess::try_run("broker-a", command)
+) -> Result<TestServer, String> {
+    let broker = TestServer::broker("broker-a", data).with_flags(&["--runtime", runtime]);
+    broker.set_wrapper(&[example(SECCOMP_LAUNCHER).to_str().unwrap(), profile.to_str().unwrap()]);
+    broker.try_start().map(|()| broker)
 }
 
 #[test]
@@ -47,7 +45,7 @@ fn the_seccomp_profile_allows_io_uring_and_nothing_that_changes_the_host() {
     let broker =
         start_broker_under_seccomp(Path::new(&profile_path()), dir.path(), "auto").unwrap();
     assert_eq!(broker.ready_line_value("runtime"), "io_uring");
-    assert_eq!(broker.terminate(), Some(0));
+    broker.stop();
 }
 
 /// Docker denies io_uring with EPERM, Podman and gVisor with ENOSYS.
@@ -63,19 +61,14 @@ fn where_io_uring_is_denied_the_broker_serves_without_it() {
         let data = dir.path().join("data");
         let broker = start_broker_under_seccomp(&profile, &data, "auto").unwrap();
         assert_eq!(broker.ready_line_value("runtime"), "portable");
-        assert_eq!(broker.terminate(), Some(0));
+        broker.stop();
         let error = start_broker_under_seccomp(&profile, &data, "io_uring").err().unwrap();
         assert!(error.contains("seccomp") && error.contains("--runtime auto"), "{error}");
 
-        let output = Command::new(example(SECCOMP_LAUNCHER))
-            .arg(&profile)
-            .arg(binary("ringmq"))
-            .args(["quickstart", "--count", "20000", "--calm", "0s", "--dir"])
-            .arg(dir.path())
-            .output()
-            .unwrap();
-        let stdout = String::from_utf8(output.stdout).unwrap();
-        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        let mut quickstart = Command::new(example(SECCOMP_LAUNCHER));
+        quickstart.arg(&profile).arg(binary("ringmq"));
+        quickstart.args(["quickstart", "--count", "20000", "--calm", "0s", "--dir"]);
+        let stdout = run_checked(quickstart.arg(dir.path()));
         assert!(stdout.contains("20 000 received: nothing lost"), "{stdout}");
     }
 }

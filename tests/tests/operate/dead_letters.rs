@@ -2,14 +2,15 @@
 //! survive crashes and failovers.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use ringmq::{Client, ConsumeFrom, DeadLetters, Filter, GroupSpec, Message, Record, TopicSpec};
+use ringmq::{Client, ConsumeFrom, DeadLetters, Filter, GroupSpec, Message, Record};
 use ringmq_schema::placement::shard_of_queue;
-use ringmq_tests::cli::{json, ringmq};
+use ringmq_test_kit::messages::{
+    create_topic, lag_total, queue_bounds, send_messages, wait_for_topic,
+};
+use ringmq_test_kit::{Cluster, TestServer, WAIT_TIMEOUT, eventually, until, until_ok};
+use ringmq_tests::elected::{kill_master, start_healed};
 use ringmq_tests::remoting::{RemotingTestClient, decode_messages};
-use ringmq_tests::replica_set::{ServerId, SupervisedCluster};
-use ringmq_tests::server::WAIT_TIMEOUT;
-use ringmq_tests::test_cluster::{TestCluster, queue_bounds, send_all, wait_for_topic};
-use ringmq_tests::wait::{eventually, until, until_ok};
+use ringmq_tests::{FIRST_SET, elected_set};
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -23,11 +24,10 @@ async fn unhandled_dead_letters(client: &Client, group: &str) -> Option<u64> {
 /// Creates the topic `orders` and the group `shipping`, sends `count` messages, and returns their
 /// ids.
 async fn send_orders(client: &Client, count: usize) -> Vec<String> {
-    client.admin().create_topic(TopicSpec::new("orders").queues(2)).await.unwrap();
+    create_topic(client, "orders", 2).await;
     client.admin().create_group(GroupSpec::new("shipping").max_attempts(1)).await.unwrap();
-    let producer = client.producer("shop").build().await.unwrap();
     let messages = (0..count).map(|number| Message::new("orders", number.to_string()).tag("new"));
-    send_all(&producer, messages).await.iter().map(|it| it.message_id.to_string()).collect()
+    send_messages(client, messages).await.iter().map(|it| it.message_id.to_string()).collect()
 }
 
 async fn dead_letter_via_push_consumer(client: &Client, count: u64) {
@@ -52,10 +52,6 @@ async fn dead_letter_via_simple_consumer(client: &Client, count: u64) {
     consumer.close(WAIT_TIMEOUT).await.unwrap();
 }
 
-async fn group_lag(client: &Client, group: &str) -> u64 {
-    client.admin().lag(group).await.unwrap().iter().map(|queue| queue.messages).sum()
-}
-
 /// Runs a push consumer of `shipping` until it has no lag. Returns the sorted message ids.
 async fn consume_all(client: &Client) -> Vec<String> {
     let seen = Arc::new(Mutex::new(Vec::new()));
@@ -68,7 +64,7 @@ async fn consume_all(client: &Client) -> Vec<String> {
     };
     let consumer = client.push_consumer("shipping").subscribe("orders", Filter::all());
     let consumer = consumer.listen(listener).await.unwrap();
-    until("it has no lag", async || group_lag(client, "shipping").await == 0).await;
+    until("it has no lag", async || lag_total(client, "shipping").await == 0).await;
     consumer.close(WAIT_TIMEOUT).await.unwrap();
     sorted(&seen.lock().unwrap())
 }
@@ -81,68 +77,67 @@ fn sorted(ids: &[String]) -> Vec<String> {
 
 #[test]
 fn dead_letters_are_retried_once_for_their_group_only_with_a_broker_offline() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut cluster = TestCluster::from_brokers(dir.path(), &["broker-a", "broker-b"], &[]);
+    let cluster = Cluster::builder().brokers(&["broker-a", "broker-b"]).start();
     let (ids, ends) = cluster.run(async |client| {
         let ids = send_orders(&client, 12).await;
         dead_letter_via_push_consumer(&client, 12).await;
         (ids, queue_bounds(&client, "orders").await)
     });
-    let at = cluster.namesrv();
-    assert_eq!(ringmq(&at, "topic consume orders --group billing").code, Some(0));
-    let gauge = |cluster: &TestCluster| {
-        (0..2).map(|at| cluster.broker_at(at).metric("ringmq_dead_letters_unhandled")).sum::<f64>()
-            as u64
+    cluster.cli("topic consume orders --group billing").succeeds();
+    let gauge = || {
+        cluster.brokers().map(|it| it.metric("ringmq_dead_letters_unhandled") as u64).sum::<u64>()
     };
-    eventually("the metric counts them", || gauge(&cluster) == 12);
+    eventually("the metric counts them", || gauge() == 12);
 
-    let unconfirmed = ringmq(&at, &format!("dlq rm shipping {}", ids[0]));
-    assert!(unconfirmed.code == Some(2) && unconfirmed.stderr.contains("--yes"), "{unconfirmed:?}");
-    assert_eq!(json(&at, &format!("dlq rm shipping {} --yes", ids[0]))["discarded"]["messages"], 1);
-    let retried = json(&at, &format!("dlq retry shipping {} {}", ids[0], ids[1]));
+    cluster.cli(&format!("dlq rm shipping {}", ids[0])).fails_with(2, "--yes");
+    assert_eq!(
+        cluster.cli(&format!("dlq rm shipping {} --yes", ids[0])).json()["discarded"]["messages"],
+        1
+    );
+    let retried = cluster.cli(&format!("dlq retry shipping {} {}", ids[0], ids[1])).json();
     assert!(retried["retried"]["messages"] == 1 && retried["retried"]["already_handled"] == 1);
-    assert_eq!(ringmq(&at, &format!("dlq retry shipping {} unknown", ids[2])).code, Some(3));
+    cluster.cli(&format!("dlq retry shipping {} unknown", ids[2])).exits_with(3);
     assert!(
-        ringmq(&at, "dlq retry a%b|c").stderr.contains(" dlq show 'a%b|c'`"),
+        cluster.cli("dlq retry a%b|c").output().stderr.contains(" dlq show 'a%b|c'`"),
         "it can be copied"
     );
-    assert!(ringmq(&at, "doctor").stdout.contains("10 dead letters"));
-    let listed = json(&at, "dlq ls");
+    assert!(cluster.cli("doctor").output().stdout.contains("10 dead letters"));
+    let listed = cluster.cli("dlq ls").json();
     assert!(
         listed["groups"][0]["messages"] == 10 && listed["groups"][0]["handled"] == 2,
         "{listed}"
     );
-    let shown = ringmq(&at, "dlq show shipping --include-handled --max 11");
+    let shown = cluster.cli("dlq show shipping --include-handled --max 11").output();
     assert!(shown.stdout.contains("\nyes ") && shown.stderr.contains("11 of 12"), "{shown:?}");
-    assert_eq!(ringmq(&at, "dlq export shipping").stdout.lines().count(), 10);
-    assert_eq!(ringmq(&at, "dlq export shipping --include-handled").stdout.lines().count(), 12);
+    assert_eq!(cluster.cli("dlq export shipping").output().stdout.lines().count(), 10);
+    assert_eq!(
+        cluster.cli("dlq export shipping --include-handled").output().stdout.lines().count(),
+        12
+    );
 
-    cluster.kill_broker(1);
-    let partial = ringmq(&at, "dlq retry shipping --all");
-    assert!(partial.code == Some(5) && partial.stderr.contains("broker-b"), "{partial:?}");
-    cluster.kill_broker(0);
-    (0..2).for_each(|number| cluster.restart(number));
+    cluster.broker("broker-b").kill();
+    cluster.cli("dlq retry shipping --all").fails_with(5, "broker-b");
+    cluster.broker("broker-a").kill();
+    cluster.brokers().for_each(TestServer::start);
     // Two operators retry concurrently.
     std::thread::scope(|scope| {
         for _ in 0..2 {
-            let retry = || ringmq(&at, "dlq retry shipping --all").code == Some(0);
-            scope.spawn(move || eventually("both brokers are back", retry));
+            scope.spawn(|| cluster.cli("dlq retry shipping --all").eventually_succeeds());
         }
     });
-    assert_eq!(json(&at, "dlq retry shipping --all")["retried"]["messages"], 0);
-    eventually("the metric leaves handled letters out", || gauge(&cluster) == 0);
-    assert!(!ringmq(&at, "doctor").stdout.contains("dlq"));
+    assert_eq!(cluster.cli("dlq retry shipping --all").json()["retried"]["messages"], 0);
+    eventually("the metric leaves handled letters out", || gauge() == 0);
+    assert!(!cluster.cli("doctor").output().stdout.contains("dlq"));
     cluster.run(async |client| {
         assert_eq!(consume_all(&client).await, sorted(&ids[1..]));
         assert_eq!(queue_bounds(&client, "orders").await, ends);
-        assert_eq!(group_lag(&client, "billing").await, 0);
+        assert_eq!(lag_total(&client, "billing").await, 0);
     });
 
-    assert_eq!(ringmq(&at, "cluster drain broker-b --yes").code, Some(0));
-    eventually("handled letters are not left to consume", || {
-        ringmq(&at, "cluster status").stdout.contains("drained, 0 messages left")
-    });
-    let resent = ringmq(&at, &format!("dlq resend shipping {} -o json", ids[0]));
+    cluster.cli("cluster drain broker-b --yes").succeeds();
+    // Handled letters are not left to consume.
+    cluster.cli("cluster status").eventually_prints("drained, 0 messages left");
+    let resent = cluster.cli(&format!("dlq resend shipping {} -o json", ids[0])).output();
     assert!(resent.stderr.contains("also reach billing again"), "{resent:?}");
     assert!(
         resent.stdout.contains("other_groups") && resent.stdout.contains("billing"),
@@ -152,18 +147,17 @@ fn dead_letters_are_retried_once_for_their_group_only_with_a_broker_offline() {
 
 #[test]
 fn a_group_that_pops_gets_the_original_unless_it_is_gone() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(dir.path(), &[]);
-    let namesrv = cluster.namesrv();
+    let cluster = Cluster::single().start();
     let ids = cluster.run(async |client| {
         let ids = send_orders(&client, 6).await;
         dead_letter_via_simple_consumer(&client, 6).await;
         ids
     });
-    let retried = json(&namesrv, &format!("dlq retry shipping {}", ids[..4].join(" ")));
+    let retried = cluster.cli(&format!("dlq retry shipping {}", ids[..4].join(" "))).json();
     assert_eq!(retried["retried"]["messages"], 4);
     // A clean stop writes a snapshot, which records the handled dead letters.
-    let cluster = cluster.kill_and_restart().stop_and_restart();
+    cluster.first_broker().kill_and_restart();
+    cluster.first_broker().stop_and_restart();
     cluster.run(async |client| {
         wait_for_topic(&client, "%DLQ%shipping").await;
         assert_eq!(unhandled_dead_letters(&client, "shipping").await, Some(2));
@@ -176,7 +170,7 @@ fn a_group_that_pops_gets_the_original_unless_it_is_gone() {
                 seen.push(message.message_id().to_string());
                 message.ack().await.unwrap();
             }
-            group_lag(&client, "shipping").await == 0
+            lag_total(&client, "shipping").await == 0
         })
         .await;
         consumer.close(WAIT_TIMEOUT).await.unwrap();
@@ -184,11 +178,10 @@ fn a_group_that_pops_gets_the_original_unless_it_is_gone() {
     });
 
     let assert_rejected = |reason: &str| {
-        let output = ringmq(&namesrv, "dlq retry shipping --all");
-        assert!(output.code == Some(1) && output.stderr.contains(reason), "{output:?}");
-        assert_eq!(json(&namesrv, "dlq ls")["groups"][0]["messages"], 2, "they stay unhandled");
+        cluster.cli("dlq retry shipping --all").fails_with(1, reason);
+        assert_eq!(cluster.cli("dlq ls").json()["groups"][0]["messages"], 2, "they stay unhandled");
     };
-    assert_eq!(ringmq(&namesrv, "topic purge orders --yes").code, Some(0));
+    cluster.cli("topic purge orders --yes").succeeds();
     assert_rejected("has expired or was purged");
     let shard = || {
         let route = cluster.run(async |client| client.admin().route("orders").await.unwrap());
@@ -198,68 +191,58 @@ fn a_group_that_pops_gets_the_original_unless_it_is_gone() {
     // A recreated topic has other messages at the same offsets. Its id decides whether its queues
     // are on the same shards; if not, the dead letters' shard knows of no consumer.
     loop {
-        assert_eq!(ringmq(&namesrv, "topic rm orders --yes").code, Some(0));
+        cluster.cli("topic rm orders --yes").succeeds();
         assert_rejected("does not exist any more");
         cluster.run(async |client| drop(send_orders(&client, 6).await));
         assert_rejected("the group does not consume");
-        let popped =
-            ringmq(&namesrv, "group pop shipping --topic orders --ack --count 7 --wait 30s");
-        assert_eq!(popped.code, Some(0), "{popped:?}");
+        cluster.cli("group pop shipping --topic orders --ack --count 7 --wait 30s").succeeds();
         if shard() == dead_letter_shard {
             break;
         }
         assert_rejected("the group does not consume");
     }
     eventually("the group has popped from each queue", || {
-        ringmq(&namesrv, "group pop shipping --topic orders --ack --count 7 --wait 1s");
-        !ringmq(&namesrv, "dlq retry shipping --all").stderr.contains("does not consume")
+        cluster.cli("group pop shipping --topic orders --ack --count 7 --wait 1s").output();
+        !cluster.cli("dlq retry shipping --all").output().stderr.contains("does not consume")
     });
     assert_rejected("has expired or was purged");
-    assert_eq!(json(&namesrv, "dlq rm shipping --all --yes")["discarded"]["messages"], 2);
+    assert_eq!(cluster.cli("dlq rm shipping --all --yes").json()["discarded"]["messages"], 2);
 }
 
 #[test]
 fn handled_dead_letters_stay_handled_after_a_failover() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut set = SupervisedCluster::new(dir.path());
-    set.start_all();
+    let set = start_healed(elected_set());
     let client = set.client().clone();
-    let namesrv = set.namesrv();
-    let ids = set.runtime.block_on(async {
+    let ids = set.block_on(async {
         let ids = send_orders(&client, 6).await;
         dead_letter_via_push_consumer(&client, 6).await;
         ids
     });
-    assert_eq!(ringmq(&namesrv, &format!("dlq retry shipping {}", ids[1])).code, Some(0));
-    assert_eq!(ringmq(&namesrv, &format!("dlq rm shipping {} --yes", ids[0])).code, Some(0));
-    let old = set.wait_until_in_sync();
-    set.kill(&[ServerId::Replica(old)]);
-    set.wait_until("another replica is the master", |set| {
-        set.master().and_then(|new| if new == old { Err(String::new()) } else { Ok(()) })
-    });
-    set.runtime.block_on(async {
+    set.cli(&format!("dlq retry shipping {}", ids[1])).succeeds();
+    set.cli(&format!("dlq rm shipping {} --yes", ids[0])).succeeds();
+    kill_master(&set, set.wait_until_healed(FIRST_SET));
+    set.block_on(async {
         let admin = client.admin();
         let remaining = until_ok("it serves", async || admin.dead_letters("shipping").await).await;
         assert_eq!(remaining.iter().map(DeadLetters::count).sum::<u64>(), 4);
     });
-    eventually("all are retried", || ringmq(&namesrv, "dlq retry shipping --all").code == Some(0));
-    assert_eq!(set.runtime.block_on(consume_all(&client)), sorted(&ids[1..]));
-    for replica in 0..3 {
-        let file = set.directory(ServerId::Replica(replica)).join("ringmq.toml");
-        assert!(std::fs::read_to_string(file).unwrap().contains("format = 8"), "{replica}");
+    set.cli("dlq retry shipping --all").eventually_succeeds();
+    assert_eq!(set.block_on(consume_all(&client)), sorted(&ids[1..]));
+    for replica in set.brokers() {
+        let identity = std::fs::read_to_string(replica.directory().join("ringmq.toml")).unwrap();
+        assert!(identity.contains("format = 8"), "{}", replica.name());
     }
 }
 
 #[test]
 fn a_rocketmq_consumer_gets_a_retried_dead_letter_as_a_message_of_its_topic() {
     const PULL: i64 = 11;
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(dir.path(), &[]).with_gateway(&[]);
+    let cluster = Cluster::single().gateway().start();
     cluster.run(async |client| {
         send_orders(&client, 1).await;
         dead_letter_via_push_consumer(&client, 1).await;
     });
-    assert_eq!(json(&cluster.namesrv(), "dlq retry shipping --all")["retried"]["messages"], 1);
+    assert_eq!(cluster.cli("dlq retry shipping --all").json()["retried"]["messages"], 1);
     let mut broker = RemotingTestClient::connect(cluster.gateway().address())
         .connect_to_broker("%RETRY%shipping");
     let mut pull = |queue| {

@@ -1,23 +1,17 @@
 //! An operator sees applications that fail or hang, and why.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use super::dashboard::{fetch_page, start_dashboard};
-use super::health::OperatorCli;
+use super::dashboard::fetch_page;
+use super::operator_cli::OperatorCli;
 use ringmq::{ConsumeFrom, Filter, Message, MessageType, Record, TopicSpec};
-use ringmq_tests::cli::json;
-use ringmq_tests::server::WAIT_TIMEOUT;
-use ringmq_tests::test_cluster::TestCluster;
-use ringmq_tests::wait::{eventually, until};
+use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, eventually, until};
 use std::time::Duration;
 
 #[test]
 fn a_group_that_fails_most_attempts_is_reported_without_any_lag() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::from_brokers(dir.path(), &["a", "b"], &[]);
-    let operator = OperatorCli(cluster.namesrv());
+    let cluster = Cluster::builder().brokers(&["a", "b"]).topic("t", 2).start();
+    let operator = OperatorCli::new(cluster.namesrv());
     cluster.run(async |client| {
-        let admin = client.admin();
-        admin.create_topic(TopicSpec::new("t").queues(2)).await.unwrap();
         let producer = client.producer("p").timeout(WAIT_TIMEOUT).build().await.unwrap();
         for number in 0..100 {
             let tag = if number % 5 == 0 { "bad" } else { "good" };
@@ -32,7 +26,7 @@ fn a_group_that_fails_most_attempts_is_reported_without_any_lag() {
             let consumer = consumer.from(ConsumeFrom::First).listen(listener).await.unwrap();
             until("every message had an attempt", async || {
                 let _ = consumer.commit().await;
-                let total = &json(&operator.0, &format!("group describe {group}"))["total"];
+                let total = &cluster.cli(&format!("group describe {group}")).json()["total"];
                 total["lag_messages"] == 0 && total["retrying_messages"] == 20
             })
             .await;
@@ -48,7 +42,7 @@ fn a_group_that_fails_most_attempts_is_reported_without_any_lag() {
             }
         }
     });
-    let dashboard = start_dashboard(&cluster, &[]);
+    let dashboard = operator.start_dashboard(&[]);
     for group in ["failing", "popping"] {
         operator.wait_for_finding("group_failing", group);
         operator.wait_for_output(&format!("group describe {group}"), 0, "% of attempts fail");
@@ -60,16 +54,15 @@ fn a_group_that_fails_most_attempts_is_reported_without_any_lag() {
     }
     assert!(!operator.wait_for_output("doctor", 1, "failing").contains("group describe working"));
     eventually("the metrics have the failures", || {
-        let failures = |broker| cluster.broker_at(broker).metric("ringmq_consumer_recent_failures");
-        failures(0) + failures(1) >= 50.0
+        cluster.brokers().map(|it| it.metric("ringmq_consumer_recent_failures")).sum::<f64>()
+            >= 50.0
     });
 }
 
 #[test]
 fn a_queue_stalled_by_its_consumers_memory_limit_is_reported() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(dir.path(), &[]);
-    let operator = OperatorCli(cluster.namesrv());
+    let cluster = Cluster::single().start();
+    let operator = OperatorCli::new(cluster.namesrv());
     cluster.run(async |client| {
         let topic = TopicSpec::new("t").queues(1).message_type(MessageType::Fifo);
         client.admin().create_topic(topic).await.unwrap();
@@ -82,7 +75,10 @@ fn a_queue_stalled_by_its_consumers_memory_limit_is_reported() {
         let consumer = consumer.from(ConsumeFrom::First).max_waiting_bytes(1 << 20);
         let _consumer = consumer.listen_orderly(async |_| Err("no such card")).await.unwrap();
         until("the cause is the buffer", async || {
-            operator.run("group describe g --late-after 1s").2.contains("has filled the buffer")
+            operator
+                .run("group describe g --late-after 1s")
+                .stderr
+                .contains("has filled the buffer")
         })
         .await;
     });
@@ -90,17 +86,16 @@ fn a_queue_stalled_by_its_consumers_memory_limit_is_reported() {
 
 #[test]
 fn simple_consumers_of_the_same_application_count_separately() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(dir.path(), &[]);
+    let cluster = Cluster::single().start();
     cluster.run(async |client| {
         client.admin().create_topic(TopicSpec::new("t")).await.unwrap();
         let mut consumers = Vec::new();
-        for client in [client, cluster.client().await] {
+        for client in [client, cluster.new_client().await] {
             let consumer = client.simple_consumer("g").subscribe("t", Filter::all());
             consumers.push(consumer.build().await.unwrap());
         }
         until("both are listed", async || {
-            json(&cluster.namesrv(), "group ls")["groups"][0]["consumers"] == 2
+            cluster.cli("group ls").json()["groups"][0]["consumers"] == 2
         })
         .await;
     });

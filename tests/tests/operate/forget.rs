@@ -2,18 +2,17 @@
 //! terminal, as do commands that cut retention.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use super::health::OperatorCli;
-use crate::replication::replicas::{SET, start_replica_set, wait_until_in_sync};
+use super::operator_cli::OperatorCli;
+use crate::replication::replicas::{SET, master_and_slave};
 use ringmq::TopicSpec;
-use ringmq_tests::server::binary;
-use ringmq_tests::test_cluster::TestCluster;
+use ringmq_test_kit::{Cluster, binary};
 use std::io::Write as _;
 use std::process::{Command, Stdio};
 
 /// Runs a command in a pseudo-terminal and types `input`. Returns whether it succeeded, and the
 /// terminal's output.
-fn run_in_terminal(operator: &OperatorCli, line: &str, input: &str) -> (bool, String) {
-    let line = format!("{} --namesrv {} {line}", binary("ringmq").display(), operator.0);
+fn run_in_terminal(cluster: &Cluster, line: &str, input: &str) -> (bool, String) {
+    let line = format!("{} --namesrv {} {line}", binary("ringmq").display(), cluster.namesrv());
     // `script` is part of util-linux.
     let mut script = Command::new("script");
     script.args(["--quiet", "--return", "--command", &line, "/dev/null"]);
@@ -26,65 +25,58 @@ fn run_in_terminal(operator: &OperatorCli, line: &str, input: &str) -> (bool, St
 
 #[test]
 fn forgetting_a_broker_that_had_topics_warns() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut cluster = TestCluster::from_brokers(dir.path(), &["a", "b"], &[]);
-    let operator = OperatorCli(cluster.namesrv());
-    cluster.run(async |client| {
-        for topic in [
-            TopicSpec::new("orders"),
-            TopicSpec::new("prices").latest_per_key().on_broker("a").on_broker("b"),
-            TopicSpec::new("only-there").on_broker("b"),
-        ] {
-            client.admin().create_topic(topic).await.unwrap();
-        }
-    });
-    cluster.stop_broker(1);
+    let cluster = Cluster::builder().brokers(&["a", "b"]).start();
+    let operator = OperatorCli::new(cluster.namesrv());
+    cluster.create_topic(TopicSpec::new("orders"));
+    cluster.create_topic(TopicSpec::new("prices").latest_per_key().on_broker("a").on_broker("b"));
+    cluster.create_topic(TopicSpec::new("only-there").on_broker("b"));
+    cluster.broker("b").stop();
     operator.wait_for_output("cluster status", 5, "b is offline");
-    let (succeeded, screen) = run_in_terminal(&operator, "cluster forget b", "n");
+    let (succeeded, screen) = run_in_terminal(&cluster, "cluster forget b", "n");
     assert!(!succeeded && screen.contains("Continue? [y/N]"), "{screen}");
     for text in
         ["b had 3 topics", "delayed messages", "keys: prices.", "has these topics: only-there\r"]
     {
         assert!(screen.contains(text), "{text}: {screen}");
     }
-    assert_eq!(operator.run("cluster status").0, Some(5), "nothing was changed");
-    let (succeeded, screen) = run_in_terminal(&operator, "cluster forget b", "y");
+    assert_eq!(operator.run("cluster status").code, Some(5), "nothing was changed");
+    let (succeeded, screen) = run_in_terminal(&cluster, "cluster forget b", "y");
     assert!(succeeded, "{screen}");
     operator.wait_for_output("cluster status", 0, "");
 
     // A script needs no --yes, and is warned even with --quiet.
-    cluster.stop_broker(0);
+    cluster.broker("a").stop();
     operator.wait_for_output("cluster status", 5, "a is offline");
-    let (code, _, error) = operator.run("cluster forget a --quiet");
-    assert!(code == Some(0) && error.contains("warning: a had 2 topics"), "{error}");
+    let output = operator.run("cluster forget a --quiet");
+    assert!(
+        output.code == Some(0) && output.stderr.contains("warning: a had 2 topics"),
+        "{output:?}"
+    );
 }
 
 #[test]
 fn forgetting_a_replica_needs_confirmation_only_while_there_is_no_master() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut cluster = start_replica_set(dir.path(), "async_master");
-    let operator = OperatorCli(cluster.namesrv());
-    cluster.run(async |client| wait_until_in_sync(&client).await);
+    let cluster = master_and_slave("async_master").start();
+    let operator = OperatorCli::new(cluster.namesrv());
+    let [master, slave] = cluster.replicas(SET) else { panic!("there are two replicas") };
     let forget = format!("cluster forget {SET} --number 1");
-    cluster.kill_broker(1);
+    slave.kill();
     operator.wait_for_output("cluster status", 5, "(slave 1) is offline");
-    let (succeeded, screen) = run_in_terminal(&operator, &forget, "n");
+    let (succeeded, screen) = run_in_terminal(&cluster, &forget, "n");
     assert!(succeeded && !screen.contains("warning"), "{screen}");
-    cluster.restart(1);
-    cluster.run(async |client| wait_until_in_sync(&client).await);
-    cluster.kill_broker(0);
-    cluster.kill_broker(1);
+    slave.start();
+    cluster.wait_until_in_sync(SET);
+    master.kill();
+    slave.kill();
     operator.wait_for_output("cluster status", 5, "(slave 1) is offline");
-    let (succeeded, screen) = run_in_terminal(&operator, &forget, "n");
+    let (succeeded, screen) = run_in_terminal(&cluster, &forget, "n");
     assert!(!succeeded && screen.contains("may have the only copy"), "{screen}");
 }
 
 #[test]
 fn a_cut_of_retention_is_judged_by_the_brokers_actual_setting() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(dir.path(), &[]);
-    let operator = OperatorCli(cluster.namesrv());
-    cluster.run(async |client| client.admin().create_topic(TopicSpec::new("t")).await.unwrap());
+    let cluster = Cluster::single().start();
+    cluster.create_topic(TopicSpec::new("t"));
     for (line, prompts) in [
         ("config set broker-a retention=1h", true),
         ("topic alter t --retention 30m", false),
@@ -95,7 +87,7 @@ fn a_cut_of_retention_is_judged_by_the_brokers_actual_setting() {
         ("topic alter t --retention broker", false),
         ("config set broker-a retention=72h", true),
     ] {
-        let (succeeded, screen) = run_in_terminal(&operator, line, "y");
+        let (succeeded, screen) = run_in_terminal(&cluster, line, "y");
         assert!(succeeded, "{line}: {screen}");
         assert_eq!(screen.contains("Continue? [y/N]"), prompts, "{line}: {screen}");
     }

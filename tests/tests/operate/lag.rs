@@ -3,24 +3,25 @@
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use super::dashboard::fetch_page;
+use super::operator_cli::OperatorCli;
 use futures_util::future::join_all;
 use ringmq::{
     Client, ConsumeFrom, Filter, Message, MessageType, Producer, RecallHandle, TopicSpec,
 };
 use ringmq_schema::placement::mix_bits;
+use ringmq_test_kit::messages::{create_topic, send_all};
+use ringmq_test_kit::{
+    Cluster, SMALL_SEGMENTS, ServerProcess, WAIT_TIMEOUT, eventually, eventually_ok, until,
+    until_ok,
+};
 use ringmq_test_support::settings::SeedSettings;
-use ringmq_tests::chaos::plan::{ChaosFault, ChaosRound, FaultMix};
+use ringmq_tests::chaos::plan::{ChaosFault, ChaosRound, ChaosServer, FaultMix};
 use ringmq_tests::chaos::{self, ChaosRoundStage, ROUNDS_PER_SEED};
-use ringmq_tests::cli::{json, ringmq};
-use ringmq_tests::replica_set::{ServerId, SupervisedCluster};
-use ringmq_tests::server::{ServerProcess, WAIT_TIMEOUT, binary};
-use ringmq_tests::test_cluster::{TestCluster, send_all, wait_for_brokers};
-use ringmq_tests::wait::{eventually, eventually_ok, until, until_ok};
-use ringmq_tests::{print_uncaptured, rounds};
+use ringmq_tests::elected::{kill_master, replica, start_healed};
+use ringmq_tests::{FIRST_SET, elected_set, print_uncaptured, rounds};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::process::Command;
 use std::time::{Duration, SystemTime};
 
 const POLL_TIMEOUT: Duration = Duration::from_millis(100);
@@ -62,7 +63,7 @@ impl GroupLagModel {
     }
 
     async fn set_up(&mut self, client: &Client, producer: &Producer) {
-        client.admin().create_topic(TopicSpec::new(&self.name).queues(self.queues)).await.unwrap();
+        create_topic(client, &self.name, self.queues).await;
         self.produce(producer).await;
         self.consume(client).await;
     }
@@ -178,13 +179,11 @@ struct ActivityJournal {
 }
 
 impl ActivityJournal {
-    fn start(set: &SupervisedCluster, numbers: Range<u64>) -> ActivityJournal {
-        let mut command = Command::new(binary("ringmq"));
-        command.args(["--namesrv", &set.namesrv(), "dashboard", "--port=0"]);
-        let dashboard = ServerProcess::try_run("dashboard", command).unwrap();
+    fn start(set: &Cluster, numbers: Range<u64>) -> ActivityJournal {
+        let dashboard = OperatorCli::new(set.namesrv()).start_dashboard(&[]);
         let client = set.client();
         let mut histories = Vec::from_iter(numbers.map(GroupLagModel::new));
-        let producer = set.runtime.block_on(async {
+        let producer = set.block_on(async {
             let producer = client.producer("p").timeout(WAIT_TIMEOUT).build().await.unwrap();
             let filler = TopicSpec::new("filler").queues(2).message_type(MessageType::Unspecified);
             client.admin().create_topic(filler).await.unwrap();
@@ -204,10 +203,10 @@ impl ActivityJournal {
         }
     }
 
-    fn run_step(&mut self, set: &SupervisedCluster) {
+    fn run_step(&mut self, set: &Cluster) {
         let client = set.client();
         let producer = self.producer.clone();
-        set.runtime.block_on(async {
+        set.block_on(async {
             for chunk in self.group_models.chunks_mut(10) {
                 join_all(chunk.iter_mut().map(|it| it.run_random_step(client, &producer))).await;
             }
@@ -216,9 +215,8 @@ impl ActivityJournal {
         });
     }
 
-    fn check_all_tools(&self, set: &SupervisedCluster, master: usize) {
-        let namesrv = set.namesrv();
-        let master = set.process(ServerId::Replica(master));
+    fn check_all_tools(&self, set: &Cluster, master: usize) {
+        let master = replica(set, master);
         // Metrics and dashboard pages are sampled, so wait for them to converge. There is no
         // traffic meanwhile.
         eventually_ok("the metrics agree", || {
@@ -240,9 +238,8 @@ impl ActivityJournal {
                     ages.fold(0.0, f64::max),
                 )?;
             }
-            let shards = usize::from(
-                set.runtime.block_on(set.client().admin().brokers()).unwrap()[0].shards,
-            );
+            let shards =
+                usize::from(set.block_on(set.client().admin().brokers()).unwrap()[0].shards);
             let counts = ["ringmq_timers_pending", "ringmq_in_sync_replicas"];
             let counts = counts.map(|name| master.metric(name) as usize);
             let timers = self.timers.len().max(if self.has_other_timers { counts[0] } else { 0 });
@@ -258,7 +255,7 @@ impl ActivityJournal {
             });
         }
         let queried_at = SystemTime::now();
-        let listed = json(&namesrv, "group ls");
+        let listed = set.cli("group ls").json();
         let admin = set.client().admin();
         for history in &self.group_models {
             let number = |key| group_row(&listed, &history.name)[key].as_f64().unwrap();
@@ -268,24 +265,21 @@ impl ActivityJournal {
                 .unwrap();
             // The source of `group describe`. Its ages are exact except for clock skew.
             let queried_at = SystemTime::now() - Duration::from_secs(2);
-            let queues = set.runtime.block_on(admin.lag(&history.name)).unwrap();
+            let queues = set.block_on(admin.lag(&history.name)).unwrap();
             let lag: u64 = queues.iter().map(|queue| queue.messages).sum();
             let age = queues.iter().filter_map(|queue| queue.age).max().unwrap_or_default();
             history
                 .check_reported_lag("group describe", queried_at, lag as f64, age.as_secs_f64())
                 .unwrap();
         }
-        let pending = set.runtime.block_on(admin.pending_messages(Some("filler"), 1000)).unwrap();
+        let pending = set.block_on(admin.pending_messages(Some("filler"), 1000)).unwrap();
         assert_eq!(pending.messages.len(), self.timers.len());
         assert!(
             self.has_other_timers || pending.total as usize == self.timers.len(),
             "{pending:?}"
         );
-        eventually_ok("doctor says whether a replica is offline", || {
-            let output = ringmq(&namesrv, "doctor");
-            let is_right = output.stdout.contains("offline") == (self.running_replicas < 3);
-            is_right.then_some(()).ok_or(format!("{output:?}"))
-        });
+        let is_offline = self.running_replicas < 3;
+        set.cli("doctor").eventually(|output| output.stdout.contains("offline") == is_offline);
     }
 
     /// Sets two timers, and recalls one that is due before the next check.
@@ -329,25 +323,19 @@ async fn roll_segments(producer: &Producer) {
 fn every_tool_reports_what_random_groups_did() {
     let count = rounds("LAG_HISTORIES", 9, 102);
     let steps = rounds("LAG_STEPS", 4, 12);
-    let dir = tempfile::tempdir().unwrap();
-    let mut set = SupervisedCluster::new(dir.path());
-    set.start_all();
-    let client = set.client().clone();
+    let set = start_healed(elected_set());
     let mut journal = ActivityJournal::start(&set, 0..count);
     for step in 0..steps {
-        let master = set.wait_until_in_sync();
+        let master = set.wait_until_healed(FIRST_SET);
         journal.run_step(&set);
         journal.check_all_tools(&set, master);
         if step % 3 == 1 {
-            set.kill(&[ServerId::Replica(master)]);
-            let next = set.wait_until("another replica is the master", |set| {
-                set.master().and_then(|it| if it == master { Err(String::new()) } else { Ok(it) })
-            });
-            let admin = client.admin();
-            set.runtime.block_on(until_ok("it serves", async || admin.topic_stats("filler").await));
+            let next = kill_master(&set, master);
+            let admin = set.client().admin();
+            set.block_on(until_ok("it serves", async || admin.topic_stats("filler").await));
             journal.running_replicas = 2;
             journal.check_all_tools(&set, next);
-            set.start_or_resume(ServerId::Replica(master));
+            replica(&set, master).spawn_or_thaw();
             journal.running_replicas = 3;
         }
     }
@@ -355,27 +343,27 @@ fn every_tool_reports_what_random_groups_did() {
 }
 
 /// `doctor` must warn of each kind of server that a round has killed or paused.
-fn assert_doctor_reports_outage(set: &SupervisedCluster, round: &ChaosRound) {
-    let is_down = |server: &ServerId| {
+fn assert_doctor_reports_outage(set: &Cluster, round: &ChaosRound) {
+    let is_down = |server: &ChaosServer| {
         round.killed_servers().contains(server)
             || round.faults.contains(&ChaosFault::Pause(*server))
     };
     eventually_ok("doctor reports the outage", || {
-        let output = ringmq(&set.namesrv(), "doctor -o json");
+        let output = set.cli("doctor -o json").output();
         let document: Value = serde_json::from_str(&output.stdout).unwrap_or_default();
         let findings = document["doctor"]["findings"].as_array().into_iter().flatten();
         let urgent = findings.filter(|it| it["urgency"] != "note");
         let found: Vec<&str> = urgent.filter_map(|it| it["kind"].as_str()).collect();
-        let is_reported = |server: ServerId| {
+        let is_reported = |server: ChaosServer| {
             let kinds: &[&str] = match server {
-                ServerId::NameServer(_) => &["name_server"],
+                ChaosServer::NameServer(_) => &["name_server"],
                 _ => &["broker_offline", "broker_unresponsive", "no_master", "under_replicated"],
             };
             kinds.iter().any(|kind| found.contains(kind))
         };
-        let all_name_servers_down = ServerId::NAME_SERVERS.iter().all(is_down);
+        let all_name_servers_down = ChaosServer::NAME_SERVERS.iter().all(is_down);
         let all_reported =
-            all_name_servers_down || ServerId::ALL.into_iter().filter(is_down).all(is_reported);
+            all_name_servers_down || ChaosServer::ALL.into_iter().filter(is_down).all(is_reported);
         (output.code != Some(0) && all_reported).then_some(()).ok_or(format!("{output:?}"))
     });
 }
@@ -385,9 +373,8 @@ fn every_tool_reports_what_pairs_of_faults_did() {
     let first = rounds("LAG_SEED", 1, 1);
     let count = rounds("LAG_ROUNDS", 1, 18);
     for (seed, rounds_done) in (first..).zip((0..count).step_by(ROUNDS_PER_SEED as usize)) {
-        let dir = tempfile::tempdir().unwrap();
         let mut journal = None;
-        let mut observer = |set: &mut SupervisedCluster, stage: ChaosRoundStage<'_>| {
+        let mut observer = |set: &Cluster, stage: ChaosRoundStage<'_>| {
             let journal =
                 journal.get_or_insert_with(|| ActivityJournal::start(set, 3 * seed..3 * seed + 3));
             journal.has_other_timers = true;
@@ -395,20 +382,14 @@ fn every_tool_reports_what_pairs_of_faults_did() {
                 ChaosRoundStage::Before => journal.run_step(set),
                 ChaosRoundStage::Faulted(round) => assert_doctor_reports_outage(set, round),
                 ChaosRoundStage::Healed => {
-                    let master = set.wait_until_in_sync();
+                    let master = set.wait_until_healed(FIRST_SET);
                     journal.check_all_tools(set, master);
                 }
             }
         };
         let count = ROUNDS_PER_SEED.min(count - rounds_done);
-        let outcome = chaos::run(
-            dir.path(),
-            FaultMix::AnyTwoKinds,
-            seed,
-            SeedSettings::Tuned,
-            count,
-            &mut observer,
-        );
+        let outcome =
+            chaos::run(FaultMix::AnyTwoKinds, seed, SeedSettings::Tuned, count, &mut observer);
         assert_eq!(outcome.failure, None, "replay with LAG_SEED={seed} LAG_ROUNDS={count}");
     }
     print_uncaptured(format_args!(
@@ -418,53 +399,49 @@ fn every_tool_reports_what_pairs_of_faults_did() {
 
 #[test]
 fn queues_that_a_stopped_group_has_never_seen_count_on_other_shards_and_brokers() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut cluster = TestCluster::new(dir.path(), &[]);
-    let namesrv = cluster.namesrv();
-    assert_eq!(ringmq(&namesrv, "topic create orders --queues 1").code, Some(0));
-    assert_eq!(ringmq(&namesrv, "topic produce orders --count 10").code, Some(0));
-    assert_eq!(ringmq(&namesrv, "topic consume orders --group billing --count 1").code, Some(0));
-    assert_eq!(ringmq(&namesrv, "topic alter orders --queues 8").code, Some(0));
-    assert_eq!(ringmq(&namesrv, "topic produce orders --count 990").code, Some(0));
-    let lag = || group_row(&json(&namesrv, "group ls"), "billing")["waiting_messages"].clone();
+    let mut cluster = Cluster::builder().broker("broker-a").build();
+    cluster.first_broker().set_flags(&SMALL_SEGMENTS);
+    cluster.start_all();
+    cluster.cli("topic create orders --queues 1").succeeds();
+    cluster.cli("topic produce orders --count 10").succeeds();
+    cluster.cli("topic consume orders --group billing --count 1").succeeds();
+    cluster.cli("topic alter orders --queues 8").succeeds();
+    cluster.cli("topic produce orders --count 990").succeeds();
+    let list = cluster.cli("group ls");
+    let lag = || group_row(&list.json(), "billing")["waiting_messages"].clone();
     eventually("the metric counts all queues", || {
-        cluster.broker().metric("rocketmq_consumer_lag_messages") as u64 == 999
+        cluster.first_broker().metric("rocketmq_consumer_lag_messages") as u64 == 999
     });
     assert_eq!(lag(), 999);
 
-    cluster = cluster.with_brokers(&["broker-b"], &[]);
-    cluster.run(async |client| wait_for_brokers(&client, 2).await);
-    assert_eq!(ringmq(&namesrv, "topic create orders --queues 8").code, Some(0));
-    assert_eq!(ringmq(&namesrv, "topic produce orders --count 1000").code, Some(0));
+    cluster.add_broker("broker-b", &[]);
+    cluster.wait_for_registrations();
+    cluster.cli("topic create orders --queues 8").succeeds();
+    cluster.cli("topic produce orders --count 1000").succeeds();
     eventually("it has messages", || {
-        cluster.broker_at(1).metric("rocketmq_messages_in_total") > 0.0
+        cluster.broker("broker-b").metric("rocketmq_messages_in_total") > 0.0
     });
     assert_eq!(lag(), 1999);
 }
 
 #[test]
 fn the_preview_of_a_reset_counts_what_a_group_has_acknowledged_out_of_order() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(dir.path(), &[]);
-    let namesrv = cluster.namesrv();
+    let cluster = Cluster::single().start();
     for line in [
         "topic create t --queues 1",
         "topic produce t --count 7",
         "group pop g --topic t --invisible 10m",
         "group pop g --topic t --count 4 --ack",
     ] {
-        assert_eq!(ringmq(&namesrv, line).code, Some(0), "{line}");
+        cluster.cli(line).succeeds();
     }
     for (to, redelivered, skipped) in [("first", 4, 0), ("5", 0, 1), ("now", 0, 3)] {
-        let row = &json(&namesrv, &format!("group reset g --to {to} --dry-run"))["queues"][0];
+        let row = &cluster.cli(&format!("group reset g --to {to} --dry-run")).json()["queues"][0];
         assert!(
             row["again_messages"] == redelivered && row["skipped_messages"] == skipped,
             "{to}: {row}"
         );
     }
-    assert!(
-        ringmq(&namesrv, "group reset g --to 20261229 --dry-run")
-            .stderr
-            .contains("read as an offset")
-    );
+    let error = cluster.cli("group reset g --to 20261229 --dry-run").output().stderr;
+    assert!(error.contains("read as an offset"), "{error}");
 }

@@ -1,91 +1,33 @@
 //! The command line in a cluster that still has an older server.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
+use super::mock_broker::start_mock_broker;
 use ringmq::TopicSpec;
 use ringmq_schema::build::FrameBuilder;
-use ringmq_schema::connection::{Hello, HelloAnswer, HelloAnswerArgs};
+use ringmq_schema::connection::{Hello, HelloAnswer};
 use ringmq_schema::error::Status;
 use ringmq_schema::frame;
-use ringmq_schema::opcode::Opcode;
-use ringmq_tests::cli;
-use ringmq_tests::server::{BrokerOptions, binary, start_namesrv};
-use ringmq_tests::test_cluster::{TestCluster, wait_for_brokers};
-use ringmq_tests::wait::eventually;
-use std::io::{Read as _, Write as _};
+use ringmq_test_kit::{CliCommand, Cluster, TestServer, eventually};
+use std::io::Read as _;
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
-use std::process::Command;
-
-/// Mocks a 0.1.0 broker: advertises no features, and rejects every request but `Hello` as an
-/// unknown opcode.
-fn serve_as_0_1_0(mut stream: TcpStream) -> std::io::Result<()> {
-    let mut received = Vec::new();
-    let mut buffer = [0; 4096];
-    loop {
-        while let Ok(Some(request)) = frame::parse(&received, u32::MAX) {
-            let header = request.header;
-            let mut out = Vec::new();
-            let opcode = header.opcode.get();
-            let correlation = header.correlation.get();
-            if opcode == Opcode::Hello.code() {
-                FrameBuilder::new().response(&mut out, opcode, correlation, 0, |fbb| {
-                    let broker = Some(fbb.create_string("old"));
-                    let cluster = Some(fbb.create_string("default"));
-                    let args = HelloAnswerArgs {
-                        version: 1,
-                        shards: 2,
-                        cluster,
-                        broker,
-                        ..Default::default()
-                    };
-                    HelloAnswer::create(fbb, &args)
-                });
-            } else {
-                let status = Status::UnknownOpcode;
-                FrameBuilder::new().error_response(
-                    &mut out,
-                    opcode,
-                    correlation,
-                    status,
-                    "no such opcode",
-                );
-            }
-            let length = header.length.get() as usize;
-            received.drain(..length);
-            stream.write_all(&out)?;
-        }
-        match stream.read(&mut buffer)? {
-            0 => return Ok(()),
-            bytes => received.extend_from_slice(&buffer[..bytes]),
-        }
-    }
-}
 
 #[test]
 fn an_old_broker_is_not_critical_and_blocks_compacted_topics_on_all_brokers() {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let advertise = format!("--advertise={}", listener.local_addr().unwrap());
-    std::thread::spawn(move || {
-        for stream in listener.incoming().flatten() {
-            std::thread::spawn(move || serve_as_0_1_0(stream));
-        }
+    // A 0.1.0 broker rejects every request but `Hello` as an unknown opcode.
+    let old = start_mock_broker("old", 0, |out, opcode, correlation| {
+        let status = Status::UnknownOpcode;
+        FrameBuilder::new().error_response(out, opcode, correlation, status, "no such opcode");
     });
-    let dir = tempfile::tempdir().unwrap();
-    let cluster =
-        TestCluster::from_brokers(dir.path(), &["new"], &[]).with_brokers(&["old"], &[&advertise]);
-    cluster.run(async |_| ());
-    let ringmq = |arguments: &[&str]| {
-        let mut command = Command::new(binary("ringmq"));
-        command.args(arguments).args(["--timeout", "30s", "--namesrv", &cluster.namesrv()]);
-        let output = command.output().unwrap();
-        (output.status.code(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
-    };
+    let cluster = Cluster::builder().brokers(&["new", "old"]).build();
+    cluster.broker("old").set_flag("--advertise", old);
+    cluster.start_all();
 
-    let (_, findings) = ringmq(&["doctor", "-o", "json"]);
+    let findings = cluster.cli("doctor -o json --timeout 30s").output().text();
     assert!(findings.contains("0.1.0 cannot be checked: old"), "{findings}");
     assert!(!findings.contains("does not report its status"), "{findings}");
 
-    let (code, text) = ringmq(&["topic", "create", "prices", "--latest-per-key"]);
-    assert!(code == Some(1) && text.contains("upgrade old first"), "{text}");
+    let create = cluster.cli("topic create prices --latest-per-key --timeout 30s");
+    create.fails_with(1, "upgrade old first");
     assert!(cluster.run(async |client| client.admin().topics_of("new").await.unwrap().is_empty()));
 }
 
@@ -144,73 +86,48 @@ fn start_feature_hiding_proxy(
     address
 }
 
-/// Starts `a` with a topic, and `b` with these name servers. Returns the first name server of the
-/// cluster.
-fn add_move_source_and_target(
-    cluster: &mut TestCluster,
-    target_name_servers: Vec<SocketAddr>,
-) -> String {
-    let first = cluster.name_servers[0].address();
-    for (name, namesrv) in [("a", vec![first]), ("b", target_name_servers)] {
-        cluster.add_broker(BrokerOptions { namesrv, ..cluster.broker_options(name, &[]) });
-    }
-    cluster.run(async |client| {
-        wait_for_brokers(&client, 2).await;
-        client.admin().create_topic(TopicSpec::new("orders").on_broker("a")).await.unwrap();
-    });
-    first.to_string()
-}
-
-fn assert_rejected(namesrv_address: &str, line: &str, reason: &str) {
-    let output = cli::ringmq(namesrv_address, line);
-    assert!(output.code == Some(1) && output.stderr.contains(reason), "{output:?}");
+/// `a` with a topic, and `b`. They have yet to start.
+fn move_source_and_target() -> Cluster {
+    let topic = TopicSpec::new("orders").on_broker("a");
+    Cluster::builder().brokers(&["a", "b"]).topic_with(topic).build()
 }
 
 #[test]
 fn no_queue_moves_while_a_broker_is_older() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut cluster = TestCluster::without_brokers(dir.path(), &["names"]);
+    let cluster = move_source_and_target();
+    let namesrv = cluster.name_servers()[0].address();
     let hello: HelloFeatureBitsReader =
         |table| frame::read_table::<Hello<'_>>(table).unwrap().features();
-    let proxy = start_feature_hiding_proxy(cluster.name_servers[0].address(), Some(hello), None);
-    let namesrv_address = add_move_source_and_target(&mut cluster, vec![proxy]);
-    assert_rejected(&namesrv_address, "cluster retire a --yes --force", "a replica of b is older");
-    cluster.kill_broker(1);
-    assert_rejected(&namesrv_address, "cluster retire a --yes --force", "a replica of b is older");
+    let proxy = start_feature_hiding_proxy(namesrv, Some(hello), None);
+    cluster.broker("b").set_flag("--namesrv", proxy);
+    cluster.start_all();
+    let retire = cluster.cli("cluster retire a --yes --force");
+    retire.fails_with(1, "a replica of b is older");
+    cluster.broker("b").kill();
+    retire.fails_with(1, "a replica of b is older");
     // Through an older name server, all brokers seem older, so the error names the name server.
-    let old =
-        start_feature_hiding_proxy(cluster.name_servers[0].address(), None, Some(server_features))
-            .to_string();
-    assert_rejected(&old, "cluster retire a --yes", &format!("name server {old} is older"));
+    let old = start_feature_hiding_proxy(namesrv, None, Some(server_features)).to_string();
+    let retire = CliCommand::new("cluster retire a --yes").namesrv(&old);
+    retire.fails_with(1, &format!("name server {old} is older"));
 }
 
 #[test]
 fn no_queue_moves_while_a_name_server_is_older_or_unknown() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut cluster = TestCluster::without_brokers(dir.path(), &["new"]);
-
+    let cluster = move_source_and_target();
+    let target = cluster.broker("b");
     // Only `b` knows the old name server; the CLI does not.
-    let old = start_namesrv("old");
-    let both = vec![
-        cluster.name_servers[0].address(),
-        start_feature_hiding_proxy(old.address(), None, Some(server_features)),
-    ];
-    let older = format!("name server {} is older than 0.3.0", both[1]);
-    let namesrv_address = add_move_source_and_target(&mut cluster, both);
-    eventually("b is registered twice", || {
-        cluster.broker_at(1).metric("ringmq_namesrv_links") > 1.0
-    });
-    assert_rejected(&namesrv_address, "cluster retire a --yes --force", &older);
+    let old = TestServer::name_server("old").started();
+    let proxy = start_feature_hiding_proxy(old.address(), None, Some(server_features));
+    target.set_flag("--namesrv", format!("{};{proxy}", cluster.namesrv()));
+    cluster.start_all();
+    eventually("b is registered twice", || target.metric("ringmq_namesrv_links") > 1.0);
+    let older = format!("name server {proxy} is older than 0.3.0");
+    cluster.cli("cluster retire a --yes --force").fails_with(1, &older);
     old.freeze();
-    assert_rejected(&namesrv_address, "cluster rebalance --topic orders --yes --force", &older);
+    cluster.cli("cluster rebalance --topic orders --yes --force").fails_with(1, &older);
 
-    cluster.kill_broker(1);
-    cluster.restart(1);
-    eventually("its version is unknown", || {
-        cli::ringmq(&namesrv_address, "cluster retire a --yes")
-            .stderr
-            .contains("its version is unknown")
-    });
-    let forced = cli::ringmq(&namesrv_address, "cluster retire a --yes --force");
-    assert_eq!(forced.code, Some(0), "{forced:?}");
+    target.kill_and_restart();
+    let retire = cluster.cli("cluster retire a --yes");
+    retire.eventually(|output| output.stderr.contains("its version is unknown"));
+    retire.arg("--force").succeeds();
 }

@@ -14,6 +14,8 @@ mod forget;
 mod health;
 mod lag;
 mod mixed_versions;
+mod mock_broker;
 mod operator;
+mod operator_cli;
 mod partial_results;
 mod purge;

@@ -1,52 +1,32 @@
 //! What an operator sees of a broker that cannot do its work.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use ringmq::{Message, TopicSpec};
-use ringmq_tests::server::{BrokerOptions, ServerProcess, WAIT_TIMEOUT, binary};
-use ringmq_tests::test_cluster::TestCluster;
-use ringmq_tests::wait::{eventually, until};
+use ringmq::Message;
+use ringmq_test_kit::messages::send_bodies;
+use ringmq_test_kit::{Cluster, TestServer, WAIT_TIMEOUT, eventually, until};
 use std::os::unix::net::UnixDatagram;
-use std::process::Command;
-
-/// Exit code and output of `ringmq cluster status`.
-fn cluster_status(cluster: &TestCluster) -> (Option<i32>, String) {
-    ringmq(&cluster.namesrv(), &["cluster", "status"])
-}
-
-/// Exit code and output of a command.
-fn ringmq(namesrv: &str, arguments: &[&str]) -> (Option<i32>, String) {
-    let mut command = Command::new(binary("ringmq"));
-    let output = command.args(["--namesrv", namesrv]).args(arguments).output();
-    let output = output.unwrap();
-    (output.status.code(), String::from_utf8(output.stdout).unwrap())
-}
 
 #[test]
 fn a_full_disk_is_seen_in_status_readiness_and_metrics() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut cluster = TestCluster::new(dir.path(), &[]);
-    cluster.run(async |client| {
-        client.admin().create_topic(TopicSpec::new("orders").queues(1)).await.unwrap();
-        let producer = client.producer("p").build().await.unwrap();
-        let _ = producer.send(Message::new("orders", "one")).await.unwrap();
-    });
-    eventually("the metrics appear", || cluster.broker().metric("ringmq_log_bytes") > 0.0);
-    assert_eq!(cluster.broker().http_get("/readyz").0, 200);
-    let (code, text) = cluster_status(&cluster);
-    assert!(code == Some(0) && text.contains(" ok "), "{text}");
+    let cluster = Cluster::single().topic("orders", 1).start();
+    let (broker, status) = (cluster.first_broker(), cluster.cli("cluster status"));
+    cluster.run(async |client| send_bodies(&client, "orders", ["one"]).await);
+    eventually("the metrics appear", || broker.metric("ringmq_log_bytes") > 0.0);
+    assert_eq!(broker.http_get("/readyz").0, 200);
+    let text = status.succeeds();
+    assert!(text.contains(" ok "), "{text}");
     // No disk has this much free space.
-    let original_flags = cluster.options[0].flags.clone();
-    cluster.options[0].flags.push("--disk-free-bytes=1000 TiB".to_owned());
-    cluster.options[0].flags.push("--disk-free-percent=100".to_owned());
-    let mut cluster = cluster.stop_and_restart();
-    eventually("it is not ready", || cluster.broker().http_get("/readyz").0 == 503);
-    let (_, reason) = cluster.broker().http_get("/readyz");
+    let usual_minimum = broker.flag("--disk-free-bytes").unwrap();
+    broker.set_flags(&["--disk-free-bytes=1000 TiB", "--disk-free-percent=100"]);
+    broker.stop_and_restart();
+    eventually("it is not ready", || broker.http_get("/readyz").0 == 503);
+    let (_, reason) = broker.http_get("/readyz");
     assert!(
         reason.contains("refuses messages") && reason.contains("minimum free space"),
         "{reason}"
     );
-    assert_eq!(cluster.broker().http_get("/healthz").0, 200, "a restart makes no room");
-    let metric = |name| cluster.broker().metric(name);
+    assert_eq!(broker.http_get("/healthz").0, 200, "a restart makes no room");
+    let metric = |name| broker.metric(name);
     assert!(metric("ringmq_disk_free_bytes") < metric("ringmq_disk_watermark_bytes"));
     assert!(metric("ringmq_shard_refuses_messages") > 0.0);
     cluster.run(async |client| {
@@ -54,20 +34,17 @@ fn a_full_disk_is_seen_in_status_readiness_and_metrics() {
         producer.send(Message::new("orders", "two")).await.unwrap_err();
     });
     eventually("refusals are counted", || metric("ringmq_produces_refused_total") > 0.0);
-    eventually("the status says it", || {
-        let (code, text) = cluster_status(&cluster);
-        code == Some(1) && text.contains("rejects messages: the disk")
-    });
-    cluster.options[0].flags = original_flags;
-    let cluster = cluster.stop_and_restart();
-    eventually("it is ready", || cluster.broker().http_get("/readyz").0 == 200);
+    status.eventually(|it| it.code == Some(1) && it.stdout.contains("rejects messages: the disk"));
+    broker.set_flag("--disk-free-bytes", usual_minimum);
+    broker.remove_flag("--disk-free-percent");
+    broker.stop_and_restart();
+    eventually("it is ready", || broker.http_get("/readyz").0 == 200);
     cluster.shut_down();
 }
 
 #[test]
 fn the_connections_of_each_shard_are_counted() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(dir.path(), &[]);
+    let cluster = Cluster::single().start();
     cluster.run(async |client| {
         // Metrics are published each second.
         until("this one is counted", async || {
@@ -80,23 +57,17 @@ fn the_connections_of_each_shard_are_counted() {
 
 #[test]
 fn doctor_reports_offline_and_full_brokers_the_most_urgent_first() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut cluster = TestCluster::from_brokers(dir.path(), &["lost"], &[])
-        .with_brokers(&["full"], &["--disk-free-bytes", "1000 TiB"]);
-    let namesrv = cluster.namesrv();
-    eventually("both are known", || {
-        ringmq(&namesrv, &["cluster", "brokers"]).1.lines().count() == 3
-    });
-    cluster.kill_broker(0);
+    let mut cluster = Cluster::builder().broker("lost").start();
+    cluster.add_broker("full", &["--disk-free-bytes=1000 TiB"]);
+    cluster.cli("cluster brokers").eventually(|output| output.stdout.lines().count() == 3);
+    cluster.broker("lost").kill();
     // No disk has this much free space. The setting takes effect without a restart.
-    let set = ["config", "set", "full", "disk_free_percent=100", "--timeout", "10s"];
-    assert_eq!(ringmq(&namesrv, &set).0, Some(0));
-    eventually("both are found", || {
-        let (code, text) = ringmq(&namesrv, &["doctor"]);
-        let mut lines = text.lines().filter(|line| !line.starts_with(' '));
-        let is_first =
-            lines.next().is_some_and(|line| line.starts_with("CRITICAL  lost: offline for"));
-        code == Some(1) && is_first && text.contains("CRITICAL  full: rejects all messages")
+    cluster.cli("config set full disk_free_percent=100 --timeout 10s").succeeds();
+    cluster.cli("doctor").eventually(|output| {
+        let first = output.stdout.lines().find(|line| !line.starts_with(' '));
+        output.code == Some(1)
+            && first.is_some_and(|line| line.starts_with("CRITICAL  lost: offline for"))
+            && output.stdout.contains("CRITICAL  full: rejects all messages")
     });
     cluster.shut_down();
 }
@@ -104,21 +75,14 @@ fn doctor_reports_offline_and_full_brokers_the_most_urgent_first() {
 #[test]
 fn systemd_is_notified_when_a_server_is_ready_alive_and_stopping() {
     let dir = tempfile::tempdir().unwrap();
-    let broker = BrokerOptions::new("broker-a", &dir.path().join("data")).args();
-    let namesrv_args = ["--listen=127.0.0.1:0".to_owned(), "--http-listen=off".to_owned()];
-    let cluster = ringmq_tests::server::start_namesrv("names");
-    let gateway = format!(
-        "--listen=127.0.0.1:0 --broker-port=0 --grpc-port=0 --mqtt-port=0 --amqp-port=0 --namesrv={}",
-        cluster.address()
-    );
-    let gateway: Vec<String> = gateway.split(' ').map(str::to_owned).collect();
-    let servers = [
-        ("ringmq-broker", &broker[..]),
-        ("ringmq-namesrv", &namesrv_args),
-        ("ringmq-gateway", &gateway),
-    ];
-    for (server, args) in servers {
-        let path = dir.path().join(server);
+    let namesrv = TestServer::name_server("names").started();
+    let gateway = TestServer::gateway(&namesrv.address().to_string());
+    for server in [
+        TestServer::broker("broker-a", &dir.path().join("data")),
+        TestServer::name_server("namesrv"),
+        gateway.with_flags(&["--grpc-port=0", "--mqtt-port=0", "--amqp-port=0"]),
+    ] {
+        let path = dir.path().join(server.name());
         let socket = UnixDatagram::bind(&path).unwrap();
         socket.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         let wait_for_notification = |expected: &str| {
@@ -130,16 +94,16 @@ fn systemd_is_notified_when_a_server_is_ready_alive_and_stopping() {
                 }
             }
         };
-        let mut command = Command::new(binary(server));
-        command.args(args).env("NOTIFY_SOCKET", &path).env("WATCHDOG_USEC", "300000");
-        let running = ServerProcess::try_run(server, command).unwrap();
+        server.set_env("NOTIFY_SOCKET", &path);
+        server.set_env("WATCHDOG_USEC", "300000");
+        server.start();
         wait_for_notification("READY=1");
         // Twice, because the first watchdog ping is sent immediately.
         wait_for_notification("WATCHDOG=1");
         wait_for_notification("WATCHDOG=1");
-        running.send_sigterm();
+        server.send_sigterm();
         wait_for_notification("STOPPING=1");
-        assert_eq!(running.terminate(), Some(0));
+        server.stop();
     }
 }
 
@@ -147,15 +111,14 @@ fn systemd_is_notified_when_a_server_is_ready_alive_and_stopping() {
 fn a_gateway_that_waits_for_name_servers_stops_on_sigterm() {
     // A name server that accepts connections and never responds.
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let mut command = Command::new(binary("ringmq-gateway"));
-    command.args(["--listen=127.0.0.1:0", &format!("--namesrv={}", silent.local_addr().unwrap())]);
-    let gateway = ServerProcess::spawn("gateway", command).unwrap();
+    let gateway = TestServer::gateway(&silent.local_addr().unwrap().to_string());
+    gateway.spawn();
     let _connection = silent.accept().unwrap();
-    assert_eq!(gateway.terminate(), Some(0));
+    gateway.stop();
 }
 
 #[test]
 fn a_setting_of_a_broker_is_shown_by_its_synonym() {
-    let cluster = ringmq_test_kit::Cluster::builder().broker("a").start();
+    let cluster = Cluster::builder().broker("a").start();
     assert!(cluster.cli("config show a connections-max").succeeds().contains("max_connections"));
 }

@@ -3,11 +3,12 @@
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq::{Client, ConsumeFrom, ErrorKind, Filter, KeyQuery, Message, MessageType, TopicSpec};
-use ringmq_tests::cli::{json, ringmq};
-use ringmq_tests::replica_set::{ServerId, SupervisedCluster};
-use ringmq_tests::server::WAIT_TIMEOUT;
-use ringmq_tests::test_cluster::{TestCluster, queue_bounds, read_topic, send_all, wait_for_topic};
-use ringmq_tests::wait::{eventually, until, until_ok};
+use ringmq_test_kit::messages::{
+    create_topic, queue_bounds, send_all, stored_bodies, wait_for_topic,
+};
+use ringmq_test_kit::{Cluster, TestServer, WAIT_TIMEOUT, eventually, until, until_ok};
+use ringmq_tests::elected::{kill_master, replica, start_healed};
+use ringmq_tests::{FIRST_SET, elected_set};
 use std::time::{Duration, SystemTime};
 
 async fn send_messages(client: &Client, topic: &str, count: usize, body: &str) {
@@ -17,15 +18,12 @@ async fn send_messages(client: &Client, topic: &str, count: usize, body: &str) {
 
 async fn read_bodies(client: &Client, topic: &str) -> Vec<String> {
     wait_for_topic(client, topic).await;
-    let all = read_topic(client, topic).await.into_values().flatten();
-    all.map(|record| String::from_utf8_lossy(record.body()).into_owned()).collect()
+    stored_bodies(client, topic).await
 }
 
 #[test]
 fn purged_messages_are_gone_for_every_reader_and_after_restarts() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut cluster = TestCluster::from_brokers(dir.path(), &["broker-a", "broker-b"], &[]);
-    let namesrv = cluster.namesrv();
+    let cluster = Cluster::builder().brokers(&["broker-a", "broker-b"]).start();
     cluster.run(async |client| {
         for topic in ["orders", "other"] {
             let spec = TopicSpec::new(topic).queues(2).message_type(MessageType::Unspecified);
@@ -41,20 +39,19 @@ fn purged_messages_are_gone_for_every_reader_and_after_restarts() {
             .await;
         workers.close(WAIT_TIMEOUT).await.unwrap();
     });
-    assert_eq!(ringmq(&namesrv, "topic consume orders --group billing --count 1").code, Some(0));
-    assert_eq!(ringmq(&namesrv, "topic purge orders").code, Some(2), "it asks");
-    cluster.kill_broker(1);
-    let rejected = ringmq(&namesrv, "topic purge orders --yes");
-    assert!(rejected.code == Some(5) && rejected.stderr.contains("broker-b"), "{rejected:?}");
-    cluster.restart(1);
-    eventually("it is back", || ringmq(&namesrv, "topic purge orders").code == Some(2));
-    assert_eq!(json(&namesrv, "topic purge orders --yes")["purged"]["messages"], 20);
-    assert_eq!(json(&namesrv, "topic purge orders --yes")["purged"]["messages"], 0);
+    cluster.cli("topic consume orders --group billing --count 1").succeeds();
+    assert_eq!(cluster.cli("topic purge orders").output().code, Some(2), "it asks");
+    cluster.broker("broker-b").kill();
+    cluster.cli("topic purge orders --yes").fails_with(5, "broker-b");
+    cluster.broker("broker-b").start();
+    cluster.cli("topic purge orders").eventually(|output| output.code == Some(2));
+    assert_eq!(cluster.cli("topic purge orders --yes").json()["purged"]["messages"], 20);
+    assert_eq!(cluster.cli("topic purge orders --yes").json()["purged"]["messages"], 0);
     cluster.run(async |client| send_messages(&client, "orders", 4, "new").await);
 
-    for restart in [|cluster| cluster, TestCluster::kill_and_restart, TestCluster::stop_and_restart]
+    for restart in [|_: &TestServer| {}, TestServer::kill_and_restart, TestServer::stop_and_restart]
     {
-        cluster = restart(cluster);
+        restart(cluster.first_broker());
         cluster.run(async |client| {
             let admin = client.admin();
             until("both serve", async || queue_bounds(&client, "orders").await.len() == 4).await;
@@ -65,41 +62,33 @@ fn purged_messages_are_gone_for_every_reader_and_after_restarts() {
             assert_eq!(admin.pending_messages(Some("orders"), 9).await.unwrap().messages.len(), 1);
         });
     }
-    assert_eq!(ringmq(&namesrv, "topic consume orders --group billing").stdout, "new\n".repeat(4));
-    let popped = ringmq(&namesrv, "group pop workers --topic orders --ack --count 4 --wait 30s");
+    assert_eq!(
+        cluster.cli("topic consume orders --group billing").output().stdout,
+        "new\n".repeat(4)
+    );
+    let popped =
+        cluster.cli("group pop workers --topic orders --ack --count 4 --wait 30s").output();
     assert_eq!(popped.stdout, "new\n".repeat(4), "{popped:?}");
 }
 
 #[test]
 fn a_purge_frees_disk_space_and_survives_a_failover() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut set = SupervisedCluster::new(dir.path());
-    for replica in 0..3 {
-        set.add_flags(ServerId::Replica(replica), &["--snapshot-bytes=1 MiB"]);
-    }
-    set.start_all();
+    let builder = elected_set().broker_flags(&["--snapshot-bytes=1 MiB"]);
+    let set = start_healed(builder.topic("orders", 1).topic("other", 2));
     let client = set.client().clone();
-    let namesrv = set.namesrv();
     let noise = |seed: u64| format!("{:x}", ringmq_schema::placement::mix_bits(seed));
     let large: String = (0..4000).map(noise).collect();
-    set.runtime.block_on(async {
-        client.admin().create_topic(TopicSpec::new("orders").queues(1)).await.unwrap();
-        client.admin().create_topic(TopicSpec::new("other").queues(2)).await.unwrap();
-        send_messages(&client, "orders", 200, &large).await;
-    });
-    let old = set.wait_until_in_sync();
-    assert_eq!(json(&namesrv, "topic purge orders --yes")["purged"]["messages"], 200);
-    set.runtime.block_on(send_messages(&client, "orders", 2, "new"));
+    set.block_on(send_messages(&client, "orders", 200, &large));
+    let old = set.wait_until_healed(FIRST_SET);
+    assert_eq!(set.cli("topic purge orders --yes").json()["purged"]["messages"], 200);
+    set.block_on(send_messages(&client, "orders", 2, "new"));
     // As after retention, a segment is deleted when newer snapshots have been written.
     eventually("its segments are deleted", || {
-        set.runtime.block_on(send_messages(&client, "other", 4, &large));
-        set.process(ServerId::Replica(old)).metric("ringmq_segments_retired_total") >= 4.0
+        set.block_on(send_messages(&client, "other", 4, &large));
+        replica(&set, old).metric("ringmq_segments_retired_total") >= 4.0
     });
-    set.kill(&[ServerId::Replica(old)]);
-    set.wait_until("another replica is the master", |set| {
-        set.master().and_then(|new| if new == old { Err(String::new()) } else { Ok(()) })
-    });
-    set.runtime.block_on(async {
+    kill_master(&set, old);
+    set.block_on(async {
         let admin = client.admin();
         let stats = until_ok("it serves", async || admin.topic_stats("orders").await).await;
         assert_eq!(stats[0].min_offset, 200);
@@ -110,13 +99,11 @@ fn a_purge_frees_disk_space_and_survives_a_failover() {
 
 #[test]
 fn a_compacted_topic_and_offsets_beyond_the_end_are_rejected() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(dir.path(), &[]);
-    let namesrv = cluster.namesrv();
-    assert_eq!(ringmq(&namesrv, "topic create prices --queues 1 --latest-per-key").code, Some(0));
+    let cluster = Cluster::single().start();
+    cluster.cli("topic create prices --queues 1 --latest-per-key").succeeds();
     cluster.run(async |client| {
         let admin = client.admin();
-        admin.create_topic(TopicSpec::new("orders").queues(1)).await.unwrap();
+        create_topic(&client, "orders", 1).await;
         send_messages(&client, "prices", 1, "3").await;
         send_messages(&client, "orders", 3, "x").await;
         let queue = admin.topic_stats("orders").await.unwrap().remove(0).queue;
@@ -124,44 +111,34 @@ fn a_compacted_topic_and_offsets_beyond_the_end_are_rejected() {
         let error = admin.discard_dead_letters(&queue, &[0..1, 2..3]).await.unwrap_err();
         assert!(error.to_string().contains("not a dead-letter topic"), "{error}");
     });
-    let rejected = ringmq(&namesrv, "topic purge prices --yes");
+    let rejected = cluster.cli("topic purge prices --yes").output();
     assert!(
         rejected.code != Some(0) && rejected.stderr.contains("compacted topic"),
         "{rejected:?}"
     );
-    let file = std::fs::read_to_string(dir.path().join("data/ringmq.toml")).unwrap();
+    let file =
+        std::fs::read_to_string(cluster.first_broker().directory().join("ringmq.toml")).unwrap();
     assert!(!file.contains("format = 3"), "nothing was stored: {file}");
 }
 
 #[test]
 fn no_broker_purges_if_one_would_reject_it_and_a_purge_is_audited() {
-    let dir = tempfile::tempdir().unwrap();
-    let audit = dir.path().join("audit.jsonl");
-    let mut cluster = TestCluster::from_brokers(
-        dir.path(),
-        &["broker-a"],
-        &[&format!("--audit-file={}", audit.display())],
-    )
-    .with_brokers(&["broker-b"], &[]);
-    cluster.run(async |client| {
-        client.admin().create_topic(TopicSpec::new("orders").queues(1)).await.unwrap();
-        send_messages(&client, "orders", 4, "x").await;
-    });
-    let namesrv = cluster.namesrv();
-    let original_flags = cluster.options[1].flags.clone();
-    let under_replicated_flags =
-        ["--role=sync_master", "--min-in-sync=2", "--reject-under-replicated=true"];
-    cluster.stop_broker(1);
-    cluster.options[1].flags.extend(under_replicated_flags.map(str::to_owned));
-    cluster.start(1);
-    eventually("it refuses", || {
-        ringmq(&namesrv, "topic purge orders --yes --timeout 1s").stderr.contains("min_in_sync")
-    });
-    cluster.stop_broker(1);
-    cluster.options[1].flags = original_flags;
-    cluster.start(1);
-    eventually("it is back", || ringmq(&namesrv, "topic purge orders").code == Some(2));
-    assert_eq!(json(&namesrv, "topic purge orders --yes")["purged"]["messages"], 4);
+    let cluster = Cluster::builder().brokers(&["broker-a", "broker-b"]).topic("orders", 1).build();
+    let audit = cluster.directory().join("audit.jsonl");
+    cluster.broker("broker-a").set_flag("--audit-file", audit.display());
+    cluster.start_all();
+    cluster.run(async |client| send_messages(&client, "orders", 4, "x").await);
+    let other = cluster.broker("broker-b");
+    other.set_flags(&["--role=sync_master", "--min-in-sync=2", "--reject-under-replicated=true"]);
+    other.stop_and_restart();
+    let purge = cluster.cli("topic purge orders --yes --timeout 1s");
+    purge.eventually(|output| output.stderr.contains("min_in_sync"));
+    for name in ["--role", "--min-in-sync", "--reject-under-replicated"] {
+        other.remove_flag(name);
+    }
+    other.stop_and_restart();
+    cluster.cli("topic purge orders").eventually(|output| output.code == Some(2));
+    assert_eq!(cluster.cli("topic purge orders --yes").json()["purged"]["messages"], 4);
     eventually("it is audited", || {
         std::fs::read_to_string(&audit).unwrap().contains("purge queue 0 before")
     });

@@ -11,10 +11,10 @@ use ringmq_test_support::settings::SeedSettings;
 use ringmq_tests::chaos::oracle::{
     ChaosFindings, ObservedMessage, PerTrafficKind, TrafficKind, check_guarantees,
 };
-use ringmq_tests::chaos::plan::{self, ChaosFault, DirectoryCorruption, FaultMix};
+use ringmq_tests::chaos::plan::{self, ChaosFault, ChaosServer, DirectoryCorruption, FaultMix};
 use ringmq_tests::chaos::{ChaosTraffic, ROUNDS_PER_SEED, run, verify_traffic};
-use ringmq_tests::replica_set::{ServerId, SupervisedCluster};
-use ringmq_tests::{print_uncaptured, rounds};
+use ringmq_tests::elected::start_healed;
+use ringmq_tests::{elected_set, print_uncaptured, rounds};
 use std::collections::BTreeSet;
 use std::mem::discriminant;
 use std::time::Duration;
@@ -36,8 +36,7 @@ fn run_seeds(test: &str, mix: FaultMix, first: u64, count: u64) {
     for (seed, rounds_done) in (first..).zip((0..count).step_by(ROUNDS_PER_SEED as usize)) {
         let count = ROUNDS_PER_SEED.min(count - rounds_done);
         eprintln!("[test] seed {seed}");
-        let dir = tempfile::tempdir().unwrap();
-        let outcome = run(dir.path(), mix, seed, SeedSettings::of(seed), count, &mut |_, _| {});
+        let outcome = run(mix, seed, SeedSettings::of(seed), count, &mut |_, _| {});
         excused += outcome.findings.excused;
         rounds_run += outcome.rounds;
         acknowledged += outcome.findings.acknowledged;
@@ -88,23 +87,20 @@ fn pairs_of_faults_lose_nothing() {
 
 #[test]
 fn one_lost_message_fails_a_round_of_an_async_master_that_stays() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut set = SupervisedCluster::new(dir.path());
-    set.add_flags(ServerId::Replica(0), &["--role=async_master"]);
-    set.start_all();
-    let traffic = ChaosTraffic::start(&mut set);
+    let set = start_healed(elected_set().master_flags(&["--role=async_master"]));
+    let traffic = ChaosTraffic::start(&set);
     traffic.watch_replication(&set);
     // A busy machine can cause a failover, which excuses that attempt's message.
     let mut number = u64::MAX;
-    let planted = set.wait_until("the master stays", |set| {
+    let planted = set.supervise_until("the master stays", || {
         number -= 1;
         traffic.plant_loss(number);
-        traffic.wait_for_checkpoint(set);
+        traffic.wait_for_checkpoint(&set);
         let is_expected =
             traffic.due_messages(false)[TrafficKind::Plain as usize].contains(&number);
         is_expected.then_some(number).ok_or_else(String::new)
     });
-    let findings = verify_traffic(&mut set, &traffic, false, Duration::ZERO);
+    let findings = verify_traffic(&set, &traffic, false, Duration::ZERO);
     assert!(findings.lost.contains(&(TrafficKind::Plain, planted)), "{}", findings.describe());
 }
 
@@ -116,7 +112,7 @@ fn a_seed_determines_its_rounds_and_every_server_returns() {
         assert_eq!(all[..2], plan::plan_rounds(FaultMix::AnyTwoKinds, seed, 2));
         for round in all {
             pairs.insert(round.faults.each_ref().map(discriminant));
-            for server in ServerId::ALL {
+            for server in ChaosServer::ALL {
                 let is_paused = round.faults.contains(&ChaosFault::Pause(server));
                 let is_offline = is_paused || round.killed_servers().contains(&server);
                 let returns =
@@ -131,7 +127,7 @@ fn a_seed_determines_its_rounds_and_every_server_returns() {
         matches!(worst.corruption(), Some((_, DirectoryCorruption::RollBack { .. }))),
         "{worst}"
     );
-    assert_eq!(worst.killed_servers(), ServerId::ALL);
+    assert_eq!(worst.killed_servers(), ChaosServer::ALL);
 }
 
 /// The verdict on one kind of traffic, of which 0, 3 and 6 were acknowledged: these are in one

@@ -1,17 +1,16 @@
 //! promise: repair. One flipped bit on one replica loses no message.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use crate::replication::replicas::{
-    SET, TOPIC, body_number, start_replica_set, stop_with_equal_logs, wait_until_in_sync,
+use super::replicas::{
+    SET, TOPIC, assert_no_corruption, master_and_slave, stop_with_equal_logs, stored_numbers,
 };
-use ringmq::{Client, Compression, ConsumeFrom, Filter, Message, MessageType, TopicSpec};
+use ringmq::{Compression, ConsumeFrom, Filter, Message, MessageType, TopicSpec};
+use ringmq_test_kit::messages::{body_number, send_all, wait_for_topic};
+use ringmq_test_kit::{CliCommand, Cluster, TestServer, WAIT_TIMEOUT, eventually, until_ok};
 use ringmq_tests::consume::consume;
 use ringmq_tests::corruption;
-use ringmq_tests::server::{ServerProcess, WAIT_TIMEOUT, binary};
-use ringmq_tests::test_cluster::{read_topic, send_all};
-use ringmq_tests::wait::{eventually, until_ok};
+use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
-use std::path::Path;
 use std::time::Duration;
 
 /// A message body: its number, zero-padded to `bytes`.
@@ -20,10 +19,10 @@ fn padded_body(number: u64, bytes: usize) -> String {
 }
 
 /// Flips a bit at the first occurrence of `text` in each shard's log.
-fn flip_bit_in_logs(data_dir: &Path, text: &str) {
+fn flip_bit_in_logs(broker: &TestServer, text: &str) {
     let mut flipped = 0;
     for shard in ["shard-0000", "shard-0001"] {
-        let entries = std::fs::read_dir(data_dir.join(shard)).unwrap();
+        let entries = std::fs::read_dir(broker.directory().join(shard)).unwrap();
         let mut paths: Vec<_> = entries.map(|entry| entry.unwrap().path()).collect();
         paths.retain(|path| path.extension().is_some_and(|extension| extension == "log"));
         paths.sort();
@@ -42,107 +41,126 @@ fn flip_bit_in_logs(data_dir: &Path, text: &str) {
     assert!(flipped > 0, "no log has {text}");
 }
 
-async fn create_topic(client: &Client) {
+/// Starts a `sync_master` with these flags, and its slave.
+fn start_with_topic(master_flags: &[&str]) -> Cluster {
     let topic = TopicSpec::new(TOPIC).queues(1).message_type(MessageType::Unspecified);
-    client.admin().create_topic(topic).await.unwrap();
-    wait_until_in_sync(client).await;
+    master_and_slave("sync_master").master_flags(master_flags).topic_with(topic).start()
 }
 
-async fn send_and_replicate(client: &Client, messages: impl Iterator<Item = Message>) {
-    let producer = client.producer("p").compression(Compression::None).build().await.unwrap();
-    send_all(&producer, messages).await;
-    producer.close(WAIT_TIMEOUT).await.unwrap();
-    wait_until_in_sync(client).await;
+fn numbered(numbers: Range<u64>, bytes: usize) -> impl Iterator<Item = Message> {
+    numbers.map(move |number| Message::new(TOPIC, padded_body(number, bytes)))
+}
+
+fn send_and_replicate(set: &Cluster, messages: impl Iterator<Item = Message>) {
+    set.run(async |client| {
+        let producer = client.producer("p").compression(Compression::None).build().await.unwrap();
+        send_all(&producer, messages).await;
+        producer.close(WAIT_TIMEOUT).await.unwrap();
+    });
+    set.wait_until_in_sync(SET);
+}
+
+/// Demotes the master, and promotes replica 1.
+fn swap_roles(set: &Cluster, is_forced: bool) {
+    set.run(async |client| {
+        client.admin().demote(SET).await.unwrap();
+        client.admin().promote(SET, Some(1), is_forced).await.unwrap();
+    });
+}
+
+/// Consumes until this many different messages have arrived.
+fn consume_count(set: &Cluster, count: u64) {
+    let namesrv = set.name_servers()[0].address();
+    consume(namesrv, "g", TOPIC, move |received| received.len() as u64 == count);
+}
+
+#[track_caller]
+fn assert_start_fails(broker: &TestServer, reason: &str) {
+    let started = broker.try_start();
+    assert!(started.as_ref().is_err_and(|error| error.contains(reason)), "{started:?}");
+    broker.wait_for_exit();
+}
+
+/// Kills both replicas, the slave first, and corrupts this message on the master.
+fn crash_and_corrupt_master(set: &Cluster, number: u64) -> &TestServer {
+    set.replicas(SET).iter().rev().for_each(TestServer::kill);
+    flip_bit_in_logs(set.broker(SET), &padded_body(number, 40));
+    set.broker(SET)
+}
+
+fn spawn_until_it_waits_for_repair(master: &TestServer) {
+    master.spawn();
+    eventually("it waits", || master.log().contains("--skip-unrepaired=true"));
+}
+
+/// Asserts that the waiting master serves all 30 messages once its slave is back.
+fn assert_slave_ends_the_wait(set: &Cluster) {
+    set.replicas(SET)[1].start();
+    assert_eq!(set.broker(SET).ready_line_value("broker"), SET);
+    consume_count(set, 30);
 }
 
 #[test]
 fn a_failover_to_a_corrupt_replica_loses_no_delayed_message_and_no_topic() {
-    let dir = tempfile::tempdir().unwrap();
-    let set = start_replica_set(dir.path(), "sync_master");
-    set.runtime().block_on(async {
-        let client = set.connect().await;
-        create_topic(&client).await;
-        let delayed =
-            |n| Message::new(TOPIC, padded_body(n, 40)).deliver_after(Duration::from_secs(3));
-        send_and_replicate(&client, (0..100).map(delayed)).await;
-        send_and_replicate(&client, (100..200).map(delayed)).await;
-        flip_bit_in_logs(&set.options[1].data_dir, &padded_body(7, 40));
-        flip_bit_in_logs(&set.options[1].data_dir, TOPIC);
-        client.admin().demote(SET).await.unwrap();
-        client.admin().promote(SET, Some(1), false).await.unwrap();
-        wait_until_in_sync(&client).await;
+    let set = start_with_topic(&[]);
+    for numbers in [0..100, 100..200] {
+        let delayed = numbered(numbers, 40).map(|it| it.deliver_after(Duration::from_secs(3)));
+        send_and_replicate(&set, delayed);
+    }
+    flip_bit_in_logs(&set.replicas(SET)[1], &padded_body(7, 40));
+    flip_bit_in_logs(&set.replicas(SET)[1], TOPIC);
+    swap_roles(&set, false);
+    set.wait_until_in_sync(SET);
+    set.run(async |client| {
         until_ok("all messages are delivered", async || {
-            let found = read_topic(&client, TOPIC).await.into_values().flatten();
-            let mut found: Vec<u64> = found.map(|record| body_number(&record)).collect();
+            let mut found = stored_numbers(&client).await;
             found.sort_unstable();
             if found.iter().copied().eq(0..200) { Ok(()) } else { Err(format!("{found:?}")) }
         })
         .await;
-        let shards = client.admin().shards(SET).await.unwrap();
-        assert!(shards.iter().all(|s| (s.damaged_bytes, s.damaged_messages) == (0, 0)));
-        client.shutdown(WAIT_TIMEOUT).await.unwrap();
+        assert_no_corruption(&client).await;
     });
     stop_with_equal_logs(set);
 }
 
 #[test]
 fn a_replica_that_lost_its_page_or_all_segments_does_not_start() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut set = start_replica_set(dir.path(), "sync_master");
-    let client = set.runtime().block_on(set.connect());
-    set.runtime().block_on(async {
-        create_topic(&client).await;
-        send_and_replicate(&client, (0..100).map(|n| Message::new(TOPIC, padded_body(n, 40))))
-            .await;
-    });
-    for replica in [1, 0] {
-        set.stop_broker(replica);
-        let options = &set.options[replica];
-        let assert_start_fails = |reason: &str| {
-            let started = ServerProcess::try_start(SET, "ringmq-broker", &options.args());
-            assert!(started.as_ref().is_err_and(|error| error.contains(reason)), "{started:?}");
-        };
-        let shard = options.data_dir.join("shard-0001");
-        let backup = dir.path().join("kept");
+    let set = start_with_topic(&[]);
+    send_and_replicate(&set, numbered(0..100, 40));
+    for replica in set.replicas(SET).iter().rev() {
+        replica.stop();
+        let shard = replica.directory().join("shard-0001");
+        let backup = set.directory().join("kept");
         corruption::copy_directory(&shard, &backup);
         std::fs::write(shard.join("replica"), [0; 8192]).unwrap();
-        assert_start_fails("the replica page is missing or corrupt");
+        assert_start_fails(replica, "the replica page is missing or corrupt");
         std::fs::remove_file(shard.join("replica")).unwrap();
-        assert_start_fails("the replica page is missing or corrupt");
+        assert_start_fails(replica, "the replica page is missing or corrupt");
         corruption::copy_directory(&backup, &shard);
         for file in std::fs::read_dir(&shard).unwrap().map(Result::unwrap) {
             if file.file_name().to_string_lossy().starts_with('0') {
                 std::fs::remove_file(file.path()).unwrap();
             }
         }
-        assert_start_fails("the segment is missing");
-        assert_start_fails("Only if no replica has the segment");
+        assert_start_fails(replica, "the segment is missing");
+        assert_start_fails(replica, "Only if no replica has the segment");
         corruption::copy_directory(&backup, &shard);
-        set.start(replica);
-        set.runtime().block_on(wait_until_in_sync(&client));
+        replica.start();
+        set.wait_until_in_sync(SET);
     }
-    set.runtime().block_on(client.shutdown(WAIT_TIMEOUT)).unwrap();
     stop_with_equal_logs(set);
 }
 
 #[test]
 fn a_replica_that_lost_its_first_segment_gets_it_from_the_other() {
     const MESSAGES: u64 = 2000;
-    for (replica, loses_marker) in [(1, false), (1, true), (0, true)] {
-        let dir = tempfile::tempdir().unwrap();
-        let mut set = start_replica_set(dir.path(), "sync_master");
-        let client = set.runtime().block_on(set.connect());
-        set.runtime().block_on(async {
-            create_topic(&client).await;
-            send_and_replicate(
-                &client,
-                (0..MESSAGES).map(|n| Message::new(TOPIC, padded_body(n, 1500))),
-            )
-            .await;
-        });
-        set.stop_broker(replica);
+    for (number, loses_marker) in [(1, false), (1, true), (0, true)] {
+        let set = start_with_topic(&[]);
+        send_and_replicate(&set, numbered(0..MESSAGES, 1500));
+        let replica = &set.replicas(SET)[number];
+        replica.stop();
         let segments = (0..2).map(|shard| {
-            corruption::shard_files_with_used_len(&set.options[replica].data_dir, shard, ".log")
+            corruption::shard_files_with_used_len(&replica.directory(), shard, ".log")
         });
         let (first, used) = segments.max_by_key(Vec::len).unwrap().remove(0);
         let content = || std::fs::read(&first).unwrap()[..used as usize].to_vec();
@@ -151,22 +169,15 @@ fn a_replica_that_lost_its_first_segment_gets_it_from_the_other() {
         if loses_marker {
             corruption::remove_start_marker(&first);
         }
-        set.start(replica);
+        replica.start();
         eventually("the segment is back", || content() == before);
-        if replica == 1 {
+        if number == 1 {
             // A slave restarts itself after such a repair, at an unpredictable time.
-            set.stop_broker(replica);
-            set.start(replica);
-            set.runtime().block_on(async {
-                wait_until_in_sync(&client).await;
-                client.admin().demote(SET).await.unwrap();
-                client.admin().promote(SET, Some(1), true).await.unwrap();
-            });
+            replica.stop_and_restart();
+            set.wait_until_in_sync(SET);
+            swap_roles(&set, true);
         }
-        consume(set.namesrv().parse().unwrap(), "g", TOPIC, |received| {
-            received.len() as u64 == MESSAGES
-        });
-        set.runtime().block_on(client.shutdown(WAIT_TIMEOUT)).unwrap();
+        consume_count(&set, MESSAGES);
         stop_with_equal_logs(set);
     }
 }
@@ -174,110 +185,59 @@ fn a_replica_that_lost_its_first_segment_gets_it_from_the_other() {
 #[test]
 fn a_corrupt_master_waits_for_an_offline_replica_unless_the_loss_is_accepted() {
     for accepts_loss in [false, true] {
-        let dir = tempfile::tempdir().unwrap();
-        let mut set = start_replica_set(dir.path(), "sync_master");
-        set.runtime().block_on(async {
-            let client = set.connect().await;
-            create_topic(&client).await;
-            for first in [0, 10, 20] {
-                send_and_replicate(
-                    &client,
-                    (first..first + 10).map(|n| Message::new(TOPIC, padded_body(n, 40))),
-                )
-                .await;
-            }
-        });
-        set.kill_broker(1);
-        set.kill_broker(0);
-        flip_bit_in_logs(&set.options[0].data_dir, &padded_body(7, 40));
-        let options = set.options[0].clone().with_flag("--repair-wait", "1ms");
-        let options = options.with_flag("--skip-unrepaired", &accepts_loss.to_string());
-        if accepts_loss {
-            assert!(options.start().log().contains("cannot be repaired"));
-            continue;
+        let set = start_with_topic(&[]);
+        for first in [0, 10, 20] {
+            send_and_replicate(&set, numbered(first..first + 10, 40));
         }
-        let mut command = std::process::Command::new(binary("ringmq-broker"));
-        command.args(options.args());
-        let master = ServerProcess::spawn("master", command).unwrap();
-        eventually("it waits", || master.log().contains("--skip-unrepaired=true"));
-        set.start(1);
-        assert_eq!(master.ready_line_value("broker"), SET);
-        consume(set.namesrv().parse().unwrap(), "g", TOPIC, |received| received.len() == 30);
+        let master = crash_and_corrupt_master(&set, 7);
+        master.set_flag("--repair-wait", "1ms");
+        master.set_flag("--skip-unrepaired", accepts_loss);
+        if accepts_loss {
+            master.start();
+            assert!(master.log().contains("cannot be repaired"));
+        } else {
+            spawn_until_it_waits_for_repair(master);
+            assert_slave_ends_the_wait(&set);
+        }
     }
 }
 
 #[test]
 fn a_master_whose_last_write_is_corrupt_waits_for_its_slave() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut set = start_replica_set(dir.path(), "sync_master");
-    set.runtime().block_on(async {
-        let client = set.connect().await;
-        create_topic(&client).await;
-        send_and_replicate(&client, (0..30).map(|n| Message::new(TOPIC, padded_body(n, 40)))).await;
-    });
-    set.kill_broker(1);
-    set.kill_broker(0);
-    flip_bit_in_logs(&set.options[0].data_dir, &padded_body(29, 40));
-    let start = || {
-        let mut command = std::process::Command::new(binary("ringmq-broker"));
-        command.args(set.options[0].args());
-        let master = ServerProcess::spawn("master", command).unwrap();
-        eventually("it waits", || master.log().contains("--skip-unrepaired=true"));
-        master
-    };
+    let set = start_with_topic(&[]);
+    send_and_replicate(&set, numbered(0..30, 40));
+    let master = crash_and_corrupt_master(&set, 29);
+    spawn_until_it_waits_for_repair(master);
     // A restart does not end the wait.
-    start().kill();
-    corruption::wait_until_unlocked(&set.options[0].data_dir);
-    let master = start();
-    set.start(1);
-    assert_eq!(master.ready_line_value("broker"), SET);
-    consume(set.namesrv().parse().unwrap(), "g", TOPIC, |received| received.len() == 30);
+    master.kill();
+    spawn_until_it_waits_for_repair(master);
+    assert_slave_ends_the_wait(&set);
 }
 
 #[test]
 fn a_master_that_is_restored_from_a_backup_destroys_nothing() {
     for is_slave_online in [true, false] {
-        let dir = tempfile::tempdir().unwrap();
-        let mut set = start_replica_set(dir.path(), "sync_master");
-        let data_dir = set.options[0].data_dir.clone();
-        let backup = dir.path().join("backup");
-        let client = set.runtime().block_on(set.connect());
-        set.runtime().block_on(async {
-            create_topic(&client).await;
-            send_and_replicate(&client, (0..30).map(|n| Message::new(TOPIC, padded_body(n, 40))))
-                .await;
-            let mut copy = std::process::Command::new(binary("ringmq"));
-            assert!(
-                copy.args(["log", "copy"])
-                    .args([&data_dir, &backup])
-                    .output()
-                    .unwrap()
-                    .status
-                    .success()
-            );
-            send_and_replicate(&client, (30..40).map(|n| Message::new(TOPIC, padded_body(n, 40))))
-                .await;
-        });
-        set.kill_broker(0);
-        corruption::wait_until_unlocked(&data_dir);
-        corruption::copy_directory(&backup, &data_dir);
+        let set = start_with_topic(&[]);
+        let [master, slave] = set.replicas(SET) else { panic!("there are two replicas") };
+        let backup = set.directory().join("backup");
+        send_and_replicate(&set, numbered(0..30, 40));
+        CliCommand::new("log copy").arg(master.directory()).arg(&backup).succeeds();
+        send_and_replicate(&set, numbered(30..40, 40));
+        master.kill();
+        corruption::copy_directory(&backup, &master.directory());
         if is_slave_online {
-            let started = ServerProcess::try_start(SET, "ringmq-broker", &set.options[0].args());
-            assert!(
-                started.as_ref().is_err_and(|reason| reason.contains("cluster promote")),
-                "{started:?}"
-            );
+            assert_start_fails(master, "cluster promote");
         } else {
-            set.kill_broker(1);
-            set.start(0);
-            set.start(1);
-            eventually("it refuses", || set.broker_at(1).log().contains("their last copy"));
-            set.kill_broker(0);
+            slave.kill();
+            master.start();
+            slave.start();
+            eventually("it refuses", || slave.log().contains("their last copy"));
+            master.kill();
         }
-        set.runtime().block_on(until_ok("the slave is promoted", async || {
-            client.admin().promote(SET, Some(1), true).await.map_err(|error| error.to_string())
-        }));
-        consume(set.namesrv().parse().unwrap(), "g", TOPIC, |received| received.len() == 40);
+        let admin = set.client().admin();
+        let promote = async || admin.promote(SET, Some(1), true).await;
+        set.block_on(until_ok("the slave is promoted", promote));
+        consume_count(&set, 40);
     }
 }
 
@@ -285,36 +245,23 @@ fn a_master_that_is_restored_from_a_backup_destroys_nothing() {
 fn consumers_get_the_messages_that_are_corrupt_on_the_master() {
     const MESSAGES: u64 = 1000;
     const BYTES: usize = 1500;
-    let dir = tempfile::tempdir().unwrap();
-    let mut set = start_replica_set(dir.path(), "sync_master");
     // Only a read finds the corruption.
-    let rate = set.options[0].flags.iter().position(|flag| flag == "--scrub-rate").unwrap();
-    set.options[0].flags[rate + 1] = "0".to_owned();
-    let client = set.runtime().block_on(set.connect());
-    set.runtime().block_on(async {
-        create_topic(&client).await;
-        send_and_replicate(
-            &client,
-            (0..MESSAGES).map(|n| Message::new(TOPIC, padded_body(n, BYTES))),
-        )
-        .await;
-    });
+    let set = start_with_topic(&["--scrub-rate=0"]);
+    send_and_replicate(&set, numbered(0..MESSAGES, BYTES));
     // The restart empties the master's caches.
-    set.stop_broker(0);
-    set.start(0);
-    set.runtime().block_on(wait_until_in_sync(&client));
+    let master = set.broker(SET);
+    master.stop_and_restart();
+    set.wait_until_in_sync(SET);
     // A full segment is sent from its file, and the active one is read by the broker.
     for number in [101, MESSAGES - 3] {
-        flip_bit_in_logs(&set.options[0].data_dir, &padded_body(number, BYTES));
+        flip_bit_in_logs(master, &padded_body(number, BYTES));
     }
-    consume(set.namesrv().parse().unwrap(), "g", TOPIC, |received| {
-        received.len() as u64 == MESSAGES
-    });
+    consume_count(&set, MESSAGES);
 
-    set.stop_broker(0);
-    set.start(0);
-    flip_bit_in_logs(&set.options[0].data_dir, &padded_body(303, BYTES));
-    set.runtime().block_on(async {
+    master.stop_and_restart();
+    flip_bit_in_logs(master, &padded_body(303, BYTES));
+    set.run(async |client| {
+        wait_for_topic(&client, TOPIC).await;
         let consumer = client.simple_consumer("pops").subscribe(TOPIC, Filter::all());
         let consumer = consumer.from(ConsumeFrom::First).build().await.unwrap();
         let mut popped = Vec::new();
@@ -325,7 +272,6 @@ fn consumers_get_the_messages_that_are_corrupt_on_the_master() {
         }
         assert!(popped.iter().copied().eq(0..popped.len() as u64), "{popped:?}");
         consumer.close(WAIT_TIMEOUT).await.unwrap();
-        client.shutdown(WAIT_TIMEOUT).await.unwrap();
     });
     stop_with_equal_logs(set);
 }

@@ -2,13 +2,13 @@
 //! transactions.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use crate::replication::replicas::{SET, TOPIC, start_replica_set, wait_until_in_sync};
+use super::replicas::{SET, TOPIC, master_and_slave};
 use ringmq::{
     Client, ConsumeFrom, Filter, Message, MessageType, PullConsumer, Resolution, TopicSpec,
 };
-use ringmq_tests::runtime::TestRuntime;
-use ringmq_tests::server::WAIT_TIMEOUT;
-use std::time::{Duration, Instant};
+use ringmq_test_kit::messages::body_text;
+use ringmq_test_kit::{WAIT_TIMEOUT, until_ok};
+use std::time::Duration;
 
 const MESSAGES: usize = 10;
 
@@ -19,28 +19,18 @@ async fn join_group(client: &Client) -> PullConsumer {
 
 /// Polls until messages arrive, and returns their bodies.
 async fn poll_bodies(consumer: &mut PullConsumer) -> Vec<String> {
-    let started = Instant::now();
-    loop {
+    until_ok("messages arrive", async || {
         let records = consumer.poll(Duration::from_millis(500)).await.unwrap();
-        let text = |record: &ringmq::Record| String::from_utf8_lossy(record.body()).into_owned();
-        let texts: Vec<String> = records.iter().map(text).collect();
-        if !texts.is_empty() {
-            return texts;
-        }
-        assert!(started.elapsed() < WAIT_TIMEOUT, "nothing comes");
-    }
+        if records.is_empty() { Err("none") } else { Ok(records.iter().map(body_text).collect()) }
+    })
+    .await
 }
 
 #[test]
 fn pending_state_carries_over_to_the_next_master() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut set = start_replica_set(dir.path(), "sync_master");
-    let runtime = TestRuntime::new();
-    runtime.block_on(async {
-        let client = set.connect().await;
-        let topic = TopicSpec::new(TOPIC).queues(1).message_type(MessageType::Unspecified);
-        client.admin().create_topic(topic).await.unwrap();
-        wait_until_in_sync(&client).await;
+    let topic = TopicSpec::new(TOPIC).queues(1).message_type(MessageType::Unspecified);
+    let set = master_and_slave("sync_master").topic_with(topic).start();
+    set.run(async |client| {
         // After the promotion only one replica is left.
         let producer = client.producer("p").accept_weaker(true);
         let producer = producer.transactional(|_| async { Resolution::Unknown });
@@ -58,9 +48,9 @@ fn pending_state_carries_over_to_the_next_master() {
         let transaction = producer.begin(Message::new(TOPIC, "paid")).await.unwrap();
         let delayed = Message::new(TOPIC, "late").deliver_after(Duration::from_secs(3));
         let _ = producer.send(delayed).await.unwrap();
-        wait_until_in_sync(&client).await;
+        set.wait_until_in_sync(SET);
 
-        set.kill_broker(0);
+        set.broker(SET).kill();
         client.admin().promote(SET, Some(1), true).await.unwrap();
         for message in popped.drain(..) {
             message.ack().await.unwrap();
@@ -76,6 +66,5 @@ fn pending_state_carries_over_to_the_next_master() {
         assert_eq!(seen, all, "each message comes once");
         consumer.close(WAIT_TIMEOUT).await.unwrap();
         producer.close(WAIT_TIMEOUT).await.unwrap();
-        client.shutdown(WAIT_TIMEOUT).await.unwrap();
     });
 }

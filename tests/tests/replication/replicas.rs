@@ -1,88 +1,43 @@
 //! A replica set of two brokers: acknowledged messages survive the loss of the master.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use ringmq::{Client, Message, Record, TopicSpec};
-use ringmq_tests::server::{BrokerOptions, WAIT_TIMEOUT, binary};
-use ringmq_tests::test_cluster::{TestCluster, read_topic};
-use ringmq_tests::wait::{eventually, eventually_ok, until_ok};
+use ringmq::{Client, Compression, Message};
+use ringmq_test_kit::messages::{body_number, read_topic};
+use ringmq_test_kit::numbered::check_none_lost;
+use ringmq_test_kit::{
+    Cluster, ClusterBuilder, TestServer, WAIT_TIMEOUT, eventually, eventually_ok,
+};
 use std::collections::BTreeSet;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
-use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 pub(crate) const SET: &str = "broker-a";
-pub(crate) const TOPIC: &str = "orders";
+pub(super) const TOPIC: &str = "orders";
 
-/// Starts a master in this role, and its slave.
-pub(crate) fn start_replica_set(dir: &Path, role: &str) -> TestCluster {
-    start_replica_set_with(dir, role, |options| options)
-}
-
-pub(crate) fn start_replica_set_with(
-    dir: &Path,
-    role: &str,
-    customize: impl Fn(BrokerOptions) -> BrokerOptions,
-) -> TestCluster {
-    let mut set = TestCluster::without_brokers(dir, &["names"]);
-    for (id, role) in [("0", role), ("1", "slave")] {
-        let options = BrokerOptions { data_dir: dir.join(id), ..set.broker_options(SET, &[]) };
-        let options = customize(options)
-            .with_flag("--role", role)
-            .with_flag("--broker-id", id)
-            .with_flag("--segment-bytes", "1 MiB")
-            .with_flag("--scrub-rate", "200 MiB")
-            .with_flag("--unit-bytes", "256 KiB")
-            // A slave that was starved of CPU for this long can only be promoted by force.
-            .with_flag("--replica-silence", "10 s");
-        set.add_broker(options);
-    }
-    set.with_fixed_ports()
-}
-
-/// Waits until the master reports its slave as in sync and fully caught up on all shards.
-pub(crate) async fn wait_until_in_sync(client: &Client) {
-    until_ok("the slave catches up", async || {
-        let shards = client.admin().shards(SET).await.unwrap_or_default();
-        let is_caught_up = |shard: &ringmq::ShardStatus| {
-            shard.slaves.iter().any(|slave| slave.is_in_sync && slave.lacks == 0)
-        };
-        if !shards.is_empty() && shards.iter().all(is_caught_up) {
-            Ok(())
-        } else {
-            Err(format!("{shards:?}"))
-        }
-    })
-    .await;
-}
-
-/// Exit code and output of `ringmq log`.
-fn run_log_command(set: &TestCluster, arguments: &[&str]) -> (Option<i32>, String) {
-    let mut command = Command::new(binary("ringmq"));
-    command.args(["--namesrv", &set.namesrv(), "log"]).args(arguments);
-    let output = command.output().unwrap();
-    let text = [output.stdout, output.stderr].concat();
-    (output.status.code(), String::from_utf8_lossy(&text).into_owned())
-}
-
-fn replica_dir(set: &TestCluster, number: usize) -> &str {
-    set.options[number].data_dir.to_str().unwrap()
+/// A master in this role, and its slave.
+pub(crate) fn master_and_slave(role: &str) -> ClusterBuilder {
+    let builder = Cluster::builder().replica_set(SET, 2).master_flags(&["--role", role]);
+    // A slave that was starved of CPU for `replica_silence` can only be promoted by force.
+    builder.small_segments().broker_flags(&["--scrub-rate=200 MiB", "--replica-silence=10 s"])
 }
 
 /// Waits until the logs of both brokers are equal, then stops the cluster.
-pub(crate) fn stop_with_equal_logs(set: TestCluster) {
-    eventually_ok("the logs are equal", || {
-        match run_log_command(&set, &["diff", replica_dir(&set, 0), replica_dir(&set, 1)]) {
-            (Some(0), _) => Ok(()),
-            (_, text) => Err(text),
-        }
-    });
+pub(super) fn stop_with_equal_logs(set: Cluster) {
+    set.wait_for_equal_logs(SET);
     set.shut_down();
 }
 
-pub(crate) fn body_number(record: &Record) -> u64 {
-    std::str::from_utf8(record.body()).unwrap().parse().unwrap()
+/// The numbers in the topic, queue by queue.
+pub(super) async fn stored_numbers(client: &Client) -> Vec<u64> {
+    read_topic(client, TOPIC).await.values().flatten().map(body_number).collect()
+}
+
+/// Asserts that the master knows of no corruption.
+pub(super) async fn assert_no_corruption(client: &Client) {
+    let shards = client.admin().shards(SET).await.unwrap();
+    assert!(shards.iter().all(|s| (s.damaged_bytes, s.damaged_messages) == (0, 0)));
 }
 
 /// Sends numbered messages, and records the acknowledged ones. A send that reaches only one replica
@@ -115,62 +70,46 @@ async fn produce_until_stopped(
 #[test]
 fn replicated_messages_survive_the_loss_of_each_master() {
     let rounds = ringmq_tests::rounds("RINGMQ_PROMOTIONS", 3, 50);
-    let dir = tempfile::tempdir().unwrap();
-    let mut set = start_replica_set(dir.path(), "sync_master");
+    let set = master_and_slave("sync_master").topic(TOPIC, 4).start();
     let should_stop = Arc::new(AtomicBool::new(false));
     let acknowledged = Arc::default();
-    let (client, producing) = set.runtime().block_on(async {
-        let client = set.connect().await;
-        client.admin().create_topic(TopicSpec::new(TOPIC).queues(4)).await.unwrap();
-        wait_until_in_sync(&client).await;
+    set.run(async |client| {
         let producing =
             produce_until_stopped(client.clone(), should_stop.clone(), Arc::clone(&acknowledged));
-        (client, set.runtime().spawn(producing))
-    });
-    for round in 0..rounds {
-        let master = round as usize % 2;
-        let slave = (round as usize + 1) % 2;
-        let before = acknowledged.lock().unwrap().len();
-        eventually_ok("messages are sent", || match acknowledged.lock().unwrap().len() {
-            now if now >= before + 200 => Ok(()),
-            now => Err(format!("{now} after {before}")),
-        });
-        eventually("the slave may be promoted", || {
-            let metric = |name| set.broker_at(slave).metric(name);
-            metric("ringmq_replica_follows") == 2.0 && metric("ringmq_replica_in_doubt") == 0.0
-        });
-        set.kill_broker(master);
-        set.runtime().block_on(async {
-            client.admin().promote(SET, Some(slave as u32), false).await.unwrap();
-        });
-        set.start(master);
-        set.runtime().block_on(wait_until_in_sync(&client));
-    }
-    should_stop.store(true, Ordering::Relaxed);
-    set.runtime().block_on(async {
+        let producing = set.runtime().spawn(producing);
+        for round in 0..rounds as usize {
+            let [master, slave] = [round, round + 1].map(|it| &set.replicas(SET)[it % 2]);
+            let before = acknowledged.lock().unwrap().len();
+            eventually_ok("messages are sent", || match acknowledged.lock().unwrap().len() {
+                now if now >= before + 200 => Ok(()),
+                now => Err(format!("{now} after {before}")),
+            });
+            eventually("the slave may be promoted", || {
+                slave.metric("ringmq_replica_follows") == 2.0
+                    && slave.metric("ringmq_replica_in_doubt") == 0.0
+            });
+            master.kill();
+            client.admin().promote(SET, Some((round as u32 + 1) % 2), false).await.unwrap();
+            master.start();
+            set.wait_until_in_sync(SET);
+        }
+        should_stop.store(true, Ordering::Relaxed);
         producing.await.unwrap();
-        let found = read_topic(&client, TOPIC).await.into_values().flatten();
-        let found: BTreeSet<u64> = found.map(|record| body_number(&record)).collect();
-        let acknowledged: BTreeSet<u64> = acknowledged.lock().unwrap().clone();
-        let lost: Vec<_> = acknowledged.difference(&found).take(10).collect();
-        assert!(lost.is_empty(), "{lost:?} of {} are lost", acknowledged.len());
+        let found = BTreeSet::from_iter(stored_numbers(&client).await);
+        let acknowledged = acknowledged.lock().unwrap();
+        assert_eq!(check_none_lost(acknowledged.iter(), |it| found.contains(it)), Ok(()));
         ringmq_tests::print_uncaptured(format_args!(
             "promotions: {rounds} masters killed, {} messages acknowledged, 0 lost",
             acknowledged.len()
         ));
-        client.shutdown(WAIT_TIMEOUT).await.unwrap();
     });
     stop_with_equal_logs(set);
 }
 
 #[test]
 fn a_master_is_demoted_and_its_slave_promoted_without_loss() {
-    let dir = tempfile::tempdir().unwrap();
-    let set = start_replica_set(dir.path(), "async_master");
-    set.runtime().block_on(async {
-        let client = set.connect().await;
-        client.admin().create_topic(TopicSpec::new(TOPIC).queues(2)).await.unwrap();
-        wait_until_in_sync(&client).await;
+    let set = master_and_slave("async_master").topic(TOPIC, 2).start();
+    set.run(async |client| {
         let producer = client.producer("p").build().await.unwrap();
         let error = client.admin().promote(SET, None, false).await.unwrap_err();
         assert!(error.to_string().contains("demote it first"), "{error}");
@@ -181,12 +120,9 @@ fn a_master_is_demoted_and_its_slave_promoted_without_loss() {
                 client.admin().promote(SET, Some(1), false).await.unwrap();
             }
         }
-        let found = read_topic(&client, TOPIC).await.into_values().flatten();
-        let found: BTreeSet<u64> = found.map(|record| self::body_number(&record)).collect();
-        assert_eq!(found, (0..300).collect());
-        wait_until_in_sync(&client).await;
+        assert_eq!(BTreeSet::from_iter(stored_numbers(&client).await), (0..300).collect());
+        set.wait_until_in_sync(SET);
         producer.close(WAIT_TIMEOUT).await.unwrap();
-        client.shutdown(WAIT_TIMEOUT).await.unwrap();
     });
     stop_with_equal_logs(set);
 }
@@ -194,17 +130,17 @@ fn a_master_is_demoted_and_its_slave_promoted_without_loss() {
 /// Enough large messages to fill the first segment of one shard.
 const LARGE_MESSAGES: u64 = 40;
 
-async fn send_large(client: &Client) {
-    client.admin().create_topic(TopicSpec::new(TOPIC).queues(1)).await.unwrap();
-    wait_until_in_sync(client).await;
-    let plain = client.producer("p").compression(ringmq::Compression::None);
-    let producer = plain.build().await.unwrap();
-    for number in 0..LARGE_MESSAGES {
-        let body = format!("{number:0>60000}");
-        let _ = producer.send(Message::new(TOPIC, body)).await.unwrap();
-    }
-    wait_until_in_sync(client).await;
-    producer.close(WAIT_TIMEOUT).await.unwrap();
+fn start_with_large_messages() -> Cluster {
+    let set = master_and_slave("sync_master").topic(TOPIC, 1).start();
+    set.run(async |client| {
+        let producer = client.producer("p").compression(Compression::None).build().await.unwrap();
+        for number in 0..LARGE_MESSAGES {
+            let _ = producer.send(Message::new(TOPIC, format!("{number:0>60000}"))).await.unwrap();
+        }
+        producer.close(WAIT_TIMEOUT).await.unwrap();
+    });
+    set.wait_until_in_sync(SET);
+    set
 }
 
 /// Corrupts the first segment of the shard that has the messages.
@@ -225,87 +161,64 @@ fn corrupt_first_segment(data_dir: &Path) {
 
 #[test]
 fn a_corrupt_log_is_repaired_from_the_other_broker() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut set = start_replica_set(dir.path(), "sync_master");
-    set.runtime().block_on(async {
-        let client = set.connect().await;
-        send_large(&client).await;
-        client.shutdown(WAIT_TIMEOUT).await.unwrap();
-    });
-    set.stop_broker(0);
-    corrupt_first_segment(&set.options[0].data_dir);
-    let (code, text) = run_log_command(&set, &["verify", replica_dir(&set, 0)]);
-    assert!(code == Some(1) && text.contains("corrupt range"), "{text}");
-    let other = set.broker_at(1).address().to_string();
-    let (code, text) = run_log_command(&set, &["repair", replica_dir(&set, 0), "--from", &other]);
-    assert!(code == Some(0) && text.contains("repaired"), "{text}");
-    let (code, text) = run_log_command(&set, &["verify", replica_dir(&set, 0)]);
-    assert_eq!(code, Some(0), "{text}");
-    set.start(0);
-    set.runtime().block_on(async {
-        let client = set.connect().await;
-        wait_until_in_sync(&client).await;
-        let found = read_topic(&client, TOPIC).await.into_values().flatten();
-        assert!(found.map(|record| body_number(&record)).eq(0..LARGE_MESSAGES));
-        client.shutdown(WAIT_TIMEOUT).await.unwrap();
+    let set = start_with_large_messages();
+    let [master, slave] = set.replicas(SET) else { panic!("there are two replicas") };
+    master.stop();
+    corrupt_first_segment(&master.directory());
+    let verify = set.cli("log verify").arg(master.directory());
+    let text = verify.exits_with(1).text();
+    assert!(text.contains("corrupt range"), "{text}");
+    let repair = set.cli(&format!("log repair --from {}", slave.address()));
+    let text = repair.arg(master.directory()).exits_with(0).text();
+    assert!(text.contains("repaired"), "{text}");
+    verify.succeeds();
+    master.start();
+    set.wait_until_in_sync(SET);
+    set.run(async |client| {
+        assert_eq!(stored_numbers(&client).await, Vec::from_iter(0..LARGE_MESSAGES));
     });
     stop_with_equal_logs(set);
 }
 
 #[test]
 fn brokers_find_corruption_and_repair_it_while_they_run() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut set = start_replica_set(dir.path(), "sync_master");
-    let client = set.runtime().block_on(async {
-        let client = set.connect().await;
-        send_large(&client).await;
-        client
-    });
-    let wait_for_repair = |set: &TestCluster, number: usize| {
+    let set = start_with_large_messages();
+    let wait_for_repair = |broker: &TestServer| {
         eventually_ok("the corruption is repaired", || {
-            let broker = set.broker_at(number);
             let bytes = broker.metric("ringmq_repaired_bytes_total");
             match broker.metric("ringmq_unrepaired_bytes") {
                 0.0 if bytes >= 30_000.0 => Ok(()),
                 left => Err(format!("{bytes} bytes repaired, {left} left")),
             }
         });
-        let (code, text) = run_log_command(set, &["verify", replica_dir(set, number)]);
-        assert_eq!(code, Some(0), "{text}");
+        set.cli("log verify").arg(broker.directory()).succeeds();
     };
-    for number in [0, 1] {
-        corrupt_first_segment(&set.options[number].data_dir);
-        wait_for_repair(&set, number);
+    for broker in set.replicas(SET) {
+        corrupt_first_segment(&broker.directory());
+        wait_for_repair(broker);
     }
     // Corruption that occurs while a broker is stopped is repaired too.
-    set.stop_broker(0);
-    corrupt_first_segment(&set.options[0].data_dir);
-    set.start(0);
-    wait_for_repair(&set, 0);
-    set.runtime().block_on(async {
-        wait_until_in_sync(&client).await;
-        let found = read_topic(&client, TOPIC).await.into_values().flatten();
-        assert!(found.map(|record| self::body_number(&record)).eq(0..LARGE_MESSAGES));
-        let shards = client.admin().shards(SET).await.unwrap();
-        assert!(shards.iter().all(|s| (s.damaged_bytes, s.damaged_messages) == (0, 0)));
-        client.shutdown(WAIT_TIMEOUT).await.unwrap();
+    let master = set.broker(SET);
+    master.stop();
+    corrupt_first_segment(&master.directory());
+    master.start();
+    wait_for_repair(master);
+    set.wait_until_in_sync(SET);
+    set.run(async |client| {
+        assert_eq!(stored_numbers(&client).await, Vec::from_iter(0..LARGE_MESSAGES));
+        assert_no_corruption(&client).await;
     });
     stop_with_equal_logs(set);
 }
 
 #[test]
 fn doctor_names_a_slave_that_runs_and_does_not_replicate() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut set = start_replica_set(dir.path(), "async_master");
-    set.run(async |client| wait_until_in_sync(&client).await);
-    let mut doctor = Command::new(binary("ringmq"));
-    doctor.args(["--namesrv", &set.namesrv(), "doctor"]);
-    let mut findings = || String::from_utf8(doctor.output().unwrap().stdout).unwrap();
     const FINDING: &str = "broker-a (slave 1): it does not replicate";
-    assert!(!findings().contains(FINDING));
-    set.stop_broker(1);
+    let set = master_and_slave("async_master").start();
+    assert!(!set.cli("doctor").output().stdout.contains(FINDING));
+    let slave = &set.replicas(SET)[1];
     // Points the slave at a name server, which rejects it just as a newer master would.
-    set.options[1].flags.push(format!("--master={}", set.namesrv_addresses[0]));
-    set.restart(1);
-    eventually("the slave is named", || findings().contains(FINDING));
+    slave.set_flag("--master", set.namesrv());
+    slave.stop_and_restart();
+    set.cli("doctor").eventually_prints(FINDING);
 }

@@ -3,27 +3,22 @@
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use super::candidates::{
-    assert_stored, numbered_messages, send_until_acked, start_with_messages, tempdir_on_build_disk,
+    assert_stored, numbered_messages, send_until_acked, start_with_messages, wipe,
 };
-use ringmq_tests::cli::ringmq;
-use ringmq_tests::corruption;
-use ringmq_tests::replica_set::ServerId::{self, Replica};
-use ringmq_tests::replica_set::{FIRST_SET, SupervisedCluster};
+use ringmq_test_kit::{Cluster, TestServer, kill_together};
+use ringmq_tests::elected::{replica, resume_with_name_servers};
 use ringmq_tests::wire::WireClient;
-use std::path::Path;
+use ringmq_tests::{FIRST_SET, corruption, elected_set};
 
 /// Returns a replica set whose servers are all down. Replica 0 is restored from a backup with 200
 /// of the 400 messages.
-fn restored_replica_set(dir: &Path) -> SupervisedCluster {
-    let mut set = SupervisedCluster::new(dir);
-    start_with_messages(&mut set);
-    let data_dir = set.directory(Replica(0));
-    let backup = dir.join("backup");
-    let output =
-        ringmq(&set.namesrv(), &format!("log copy {} {}", data_dir.display(), backup.display()));
-    assert_eq!(output.code, Some(0), "{output:?}");
+fn restored_replica_set() -> Cluster {
+    let set = start_with_messages(elected_set().build());
+    let data_dir = replica(&set, 0).directory();
+    let backup = set.directory().join("backup");
+    set.cli("log copy").args([&data_dir, &backup]).succeeds();
     send_until_acked(&set, numbered_messages(200..400));
-    set.kill(&ServerId::ALL);
+    kill_together(set.servers());
     corruption::copy_directory(&backup, &data_dir);
     set
 }
@@ -40,73 +35,61 @@ fn a_restored_async_master_waits_for_the_name_servers_too() {
 }
 
 fn assert_restored_master_waits(role: &str) {
-    let dir = tempdir_on_build_disk();
-    let mut set = restored_replica_set(dir.path());
-    set.add_flags(Replica(0), &[role]);
-    set.enable_info_log(Replica(0));
-    set.start_or_resume(Replica(0));
-    set.wait_until("it waits for a name server", |set| {
-        let connected = WireClient::connect(set.address(Replica(0)), 0);
+    let set = restored_replica_set();
+    replica(&set, 0).set_flags(&[role]);
+    replica(&set, 0).set_env("RINGMQ_LOG", "info");
+    replica(&set, 0).spawn_or_thaw();
+    set.supervise_until("it waits for a name server", || {
+        let connected = WireClient::connect(replica(&set, 0).address(), 0);
         assert!(connected.is_err(), "a producer with a cached route could send");
-        let log = set.process(Replica(0)).log();
+        let log = replica(&set, 0).log();
         if log.contains("no name server can tell") { Ok(()) } else { Err(log) }
     });
-    ServerId::ALL.into_iter().for_each(|server| set.start_or_resume(server));
-    assert_ne!(set.wait_until_in_sync(), 0);
-    assert!(set.process(Replica(0)).log().contains("starts as a slave"));
-    assert_stored(&mut set, 400);
+    set.servers().for_each(TestServer::spawn_or_thaw);
+    assert_ne!(set.wait_until_healed(FIRST_SET), 0);
+    assert!(replica(&set, 0).log().contains("starts as a slave"));
+    assert_stored(&set, 400);
 }
 
 #[test]
 fn a_restored_async_master_that_started_without_name_servers_steps_down() {
-    let dir = tempdir_on_build_disk();
-    let mut set = restored_replica_set(dir.path());
-    set.add_flags(Replica(0), &["--role=async_master"]);
+    let set = restored_replica_set();
+    replica(&set, 0).set_flags(&["--role=async_master"]);
     // A snapshot of the disk has this file, and so cannot be told from a broker without slaves.
-    std::fs::write(set.directory(Replica(0)).join("lock"), "").unwrap();
-    set.start_or_resume(Replica(0));
-    set.wait_until("it runs", |set| {
-        WireClient::connect(set.address(Replica(0)), 0).map_err(|error| error.to_string())
+    std::fs::write(replica(&set, 0).directory().join("lock"), "").unwrap();
+    replica(&set, 0).spawn_or_thaw();
+    set.supervise_until("it runs", || {
+        WireClient::connect(replica(&set, 0).address(), 0).map_err(|error| error.to_string())
     });
-    set.process(Replica(0)).freeze();
-    ServerId::NAME_SERVERS
-        .into_iter()
-        .chain([Replica(1), Replica(2)])
-        .for_each(|server| set.start_or_resume(server));
-    set.wait_until("a slave is elected", |set| {
-        let output = ringmq(
-            &set.namesrv(),
-            &format!("cluster failover {FIRST_SET} --to 1 --accept-loss --yes"),
-        );
-        if set.master()? == 1 { Ok(()) } else { Err(output.stderr) }
+    replica(&set, 0).freeze();
+    resume_with_name_servers(&set, &[1, 2]);
+    set.supervise_until("a slave is elected", || {
+        let output =
+            set.cli(&format!("cluster failover {FIRST_SET} --to 1 --accept-loss --yes")).output();
+        if set.elected_master(FIRST_SET)? == 1 { Ok(()) } else { Err(output.stderr) }
     });
-    assert_stored(&mut set, 400);
-    set.start_or_resume(Replica(0));
-    assert_ne!(set.wait_until_in_sync(), 0);
-    assert_stored(&mut set, 400);
+    assert_stored(&set, 400);
+    replica(&set, 0).spawn_or_thaw();
+    assert_ne!(set.wait_until_healed(FIRST_SET), 0);
+    assert_stored(&set, 400);
 }
 
 #[test]
 fn a_replica_set_that_has_lost_all_disks_continues_from_one_backup() {
     for has_lost_controller in [false, true] {
-        let dir = tempdir_on_build_disk();
-        let mut set = restored_replica_set(dir.path());
-        let name_servers = ServerId::NAME_SERVERS.into_iter().filter(|_| has_lost_controller);
-        for server in name_servers.chain([Replica(1), Replica(2)]) {
-            corruption::wipe(&set.directory(server));
-        }
-        ServerId::ALL.into_iter().for_each(|server| set.start_or_resume(server));
+        let set = restored_replica_set();
+        let name_servers = set.name_servers().iter().filter(|_| has_lost_controller);
+        wipe(name_servers.chain(&set.replicas(FIRST_SET)[1..]));
+        set.servers().for_each(TestServer::spawn_or_thaw);
         if !has_lost_controller {
-            set.wait_until("the controller knows the new disk", |set| {
-                let status = set.first_set_status()?;
+            set.supervise_until("the controller knows the new disk", || {
+                let status = set.controller_status(FIRST_SET)?;
                 if status.replicas[0].in_sync { Err(format!("{status:?}")) } else { Ok(()) }
             });
-            let line = format!("cluster failover {FIRST_SET} --to 0 --accept-loss --yes");
-            let output = ringmq(&set.namesrv(), &line);
-            assert_eq!(output.code, Some(0), "{output:?}");
+            set.cli(&format!("cluster failover {FIRST_SET} --to 0 --accept-loss --yes")).succeeds();
         }
-        set.wait_until_in_sync();
+        set.wait_until_healed(FIRST_SET);
         send_until_acked(&set, numbered_messages(200..210));
-        assert_stored(&mut set, 210);
+        assert_stored(&set, 210);
     }
 }

@@ -19,10 +19,12 @@ mod traffic;
 use checker::{FaultRunVerdict, TrafficLedger};
 use ringmq::access::{AccessKey, Action, Rule, UserSpec};
 use ringmq::{MessageType, TopicSpec};
+use ringmq_test_kit::wait::eventually_within;
+use ringmq_test_kit::{Cluster, ClusterBuilder, TestServer, eventually, kill_together};
 use ringmq_test_support::settings::SeedSettings;
+use ringmq_tests::elected::start_healed;
 use ringmq_tests::random::SeededRng;
-use ringmq_tests::replica_set::{ServerId, SupervisedCluster};
-use ringmq_tests::{print_uncaptured, rounds};
+use ringmq_tests::{elected_sets, print_uncaptured, rounds};
 use session::{BROKERS, FaultRunContext, PASSWORD, SimulatedGatewayBug};
 use std::sync::MutexGuard;
 use std::sync::atomic::Ordering::Relaxed;
@@ -52,53 +54,44 @@ fn serialize_long_tests() -> Option<MutexGuard<'static, ()>> {
     (rounds("RINGMQ_GATEWAY_SERIAL", 0, 1) > 0).then(ringmq_tests::serialize_tests)
 }
 
-fn start_cluster(mut set: SupervisedCluster, settings: SeedSettings) -> SupervisedCluster {
-    // The failover of an `async_master` can take a session's or a lock's record, which no client
-    // could tell from a bug. So brokers with the default role have no slaves.
-    if settings.is_default() {
-        set = set.without_slaves();
-    }
-    for server in set.servers() {
-        let tuned: &[&str] = match server {
-            _ if settings.is_default() => &[],
-            ServerId::NameServer(_) => &[],
-            ServerId::Replica(_) => &[
-                "--transaction-timeout=1s",
-                "--transaction-check-interval=2s",
-                "--max-transaction-checks=1000",
-            ],
-            ServerId::Gateway(_) => &["--lock-time=6s"],
-        };
-        set.add_flags(server, tuned);
-    }
-    for number in [0, 1] {
-        let flags = [
-            &format!("--http-api-port={}", http::PORT),
-            "--anonymous-user=grpc",
-            "--mqtt-topics=red/one/#=red-one;red/many/#=red-many;\
-             blue/one/#=blue-one;blue/many/#=blue-many;lamp=lamp",
-            // A subscriber that lags for seconds has to catch up from the log.
-            "--mqtt-waiting-max=4",
-            "--mqtt-unacknowledged-max=8",
-        ];
-        set.add_flags(ServerId::Gateway(number), &flags);
-    }
-    set.start_all();
+/// Two replica sets and two gateways, with access control.
+fn cluster_with_gateways(settings: SeedSettings) -> ClusterBuilder {
+    let builder = if settings.is_default() {
+        // The failover of an `async_master` can take a session's or a lock's record, which no client
+        // could tell from a bug. So brokers with the default role have no slaves.
+        elected_sets(&BROKERS, 1).master_flags(&["--role=async_master"])
+    } else {
+        elected_sets(&BROKERS, 3).gateway_flags(&["--lock-time=6s"]).broker_flags(&[
+            "--transaction-timeout=1s",
+            "--transaction-check-interval=2s",
+            "--max-transaction-checks=1000",
+        ])
+    };
+    builder.access_control().gateway().gateway().gateway_flags(&[
+        &format!("--http-api-port={}", http::PORT),
+        "--anonymous-user=grpc",
+        "--mqtt-topics=red/one/#=red-one;red/many/#=red-many;\
+         blue/one/#=blue-one;blue/many/#=blue-many;lamp=lamp",
+        // A subscriber that lags for seconds has to catch up from the log.
+        "--mqtt-waiting-max=4",
+        "--mqtt-unacknowledged-max=8",
+    ])
+}
+
+/// Starts a cluster, and creates the users and topics of all teams.
+fn start_cluster(builder: ClusterBuilder) -> Cluster {
+    let set = start_healed(builder);
     let admin = set.client().admin();
-    let replicas = set.servers().iter().filter(|it| matches!(it, ServerId::Replica(..6))).count();
-    let mut step = |what: &str, work: &dyn Fn(&SupervisedCluster) -> ringmq::Result<()>| {
-        set.wait_until(what, |set| match work(set) {
+    let step = |what: &str, work: &dyn Fn() -> ringmq::Result<()>| {
+        set.supervise_until(what, || match work() {
             Err(error) if error.kind() != ringmq::ErrorKind::Exists => Err(error.to_string()),
             _ => Ok(()),
         });
     };
-    let all_registered = |set: &SupervisedCluster| {
-        set.runtime.block_on(admin.brokers()).is_ok_and(|all| all.len() == replicas)
-    };
     let root = UserSpec::new("root").password(PASSWORD).administrator(true);
-    step("the first user", &|set| {
-        ringmq_tests::wait::eventually("all brokers register", || all_registered(set));
-        set.runtime.block_on(admin.create_user(root.clone()))
+    step("the first user", &|| {
+        set.wait_for_registrations();
+        set.block_on(admin.create_user(root.clone()))
     });
     for team in TEAMS {
         let rule = Rule::allow([Action::Publish, Action::Subscribe]);
@@ -110,27 +103,27 @@ fn start_cluster(mut set: SupervisedCluster, settings: SeedSettings) -> Supervis
         let (name, secret) = session::access_key(team);
         let topic =
             TopicSpec::new(team).queues(session::QUEUES).message_type(MessageType::Unspecified);
-        step("a user", &|set| {
+        step("a user", &|| {
             // An attempt that failed may have reached one broker.
-            drop(set.runtime.block_on(admin.delete_user(team)));
-            set.runtime.block_on(admin.create_user(user.clone()))
+            drop(set.block_on(admin.delete_user(team)));
+            set.block_on(admin.create_user(user.clone()))
         });
-        step("a key", &|set| {
+        step("a key", &|| {
             let key = AccessKey::new(&name, &secret);
             // An attempt that failed may have reached one broker.
-            drop(set.runtime.block_on(admin.delete_access_key(team, &name)));
-            set.runtime.block_on(admin.create_access_key(team, &key))
+            drop(set.block_on(admin.delete_access_key(team, &name)));
+            set.block_on(admin.create_access_key(team, &key))
         });
-        step("a topic", &|set| set.runtime.block_on(admin.create_topic(topic.clone())));
+        step("a topic", &|| set.block_on(admin.create_topic(topic.clone())));
     }
     for (team, broker) in PASSWORD_TEAMS.into_iter().zip(BROKERS) {
         let spec = |name| TopicSpec::new(format!("{team}-{name}"));
         let single = |name| spec(name).queues(1).on_broker(broker);
         let many = spec("many").queues(session::QUEUES);
         for (name, topic) in [("one", single("one")), ("jms", single("jms")), ("many", many)] {
-            step("a topic", &|set| set.runtime.block_on(admin.create_topic(topic.clone())));
+            step("a topic", &|| set.block_on(admin.create_topic(topic.clone())));
             let name = format!("{team}-{name}");
-            step("a fixed topic", &|set| set.runtime.block_on(admin.fix_topic(&name)));
+            step("a fixed topic", &|| set.block_on(admin.fix_topic(&name)));
         }
     }
     set
@@ -140,19 +133,29 @@ fn required_messages(length: Duration) -> usize {
     length.as_secs() as usize / 2
 }
 
+/// SIGTERM. The server is killed if it has not ended within `grace`, as by a service manager.
+fn stop_or_kill(server: &TestServer, grace: Duration) {
+    let started = Instant::now();
+    if !server.has_exited() {
+        server.send_sigterm();
+    }
+    eventually("it ends", || server.has_exited() || started.elapsed() > grace);
+    server.kill();
+}
+
 /// Takes servers down and brings them back, for `length`, or up to twice as long while there was too
 /// little traffic. All are down together in the middle, and then every two minutes. Returns the number
 /// of faults.
 fn inject_faults(
-    set: &mut SupervisedCluster,
+    set: &Cluster,
     random: &mut SeededRng,
     context: &FaultRunContext,
     length: Duration,
 ) -> u64 {
     let started = Instant::now();
-    let servers = set.servers();
+    let servers = Vec::from_iter(set.servers());
     let mut faults = 0;
-    let mut down: Vec<(ServerId, Instant)> = Vec::new();
+    let mut down: Vec<(&TestServer, Instant)> = Vec::new();
     let mut total_outage_at = (length / 2).min(Duration::from_secs(60));
     let ms = |random: &mut SeededRng, max_ms| Duration::from_millis(random.between(200, max_ms));
     let lacks_traffic = || {
@@ -165,28 +168,28 @@ fn inject_faults(
     let mut is_injecting = true;
     while is_injecting || !down.is_empty() {
         down.extract_if(.., |(_, at)| Instant::now() >= *at)
-            .for_each(|(server, _)| set.start_or_resume(server));
+            .for_each(|(server, _)| server.spawn_or_thaw());
         set.restart_exited_servers();
         let server = *random.pick(&servers);
         is_injecting =
             started.elapsed() < length || started.elapsed() < 2 * length && lacks_traffic();
         if is_injecting && started.elapsed() >= total_outage_at {
             eprintln!("[test] all servers are killed");
-            set.kill(&servers);
+            kill_together(set.servers());
             down =
                 servers.iter().map(|server| (*server, Instant::now() + ms(random, 4000))).collect();
             (total_outage_at, faults) = (total_outage_at + Duration::from_secs(120), faults + 1);
         } else if is_injecting
             && down.len() < MAX_SERVERS_DOWN
-            && down.iter().all(|(other, _)| *other != server)
+            && down.iter().all(|(other, _)| other.address() != server.address())
             && random.percent(20)
         {
             let how = *random.pick(&["killed", "stopped", "frozen"]);
-            eprintln!("[test] {server} is {how}");
+            eprintln!("[test] {} at {} is {how}", server.name(), server.address());
             match how {
-                "killed" => set.kill(&[server]),
-                "stopped" => set.stop(server, Duration::from_secs(3)),
-                _ => set.process(server).freeze(),
+                "killed" => server.kill(),
+                "stopped" => stop_or_kill(server, Duration::from_secs(3)),
+                _ => server.freeze(),
             }
             down.push((server, Instant::now() + ms(random, 8000)));
             faults += 1;
@@ -202,27 +205,21 @@ fn run_with_faults(
     seed: u64,
     planted: Option<SimulatedGatewayBug>,
     recovery_timeout: Duration,
-    faults: impl FnOnce(&mut SupervisedCluster, &mut SeededRng, &FaultRunContext) -> usize,
+    faults: impl FnOnce(&Cluster, &mut SeededRng, &FaultRunContext) -> usize,
 ) -> FaultRunVerdict {
-    let dir = tempfile::tempdir().unwrap();
-    run_on_cluster(
-        start_cluster(SupervisedCluster::with_gateways(dir.path()), SeedSettings::of(seed)),
-        seed,
-        planted,
-        recovery_timeout,
-        faults,
-    )
+    let set = start_cluster(cluster_with_gateways(SeedSettings::of(seed)));
+    run_on_cluster(&set, seed, planted, recovery_timeout, faults)
 }
 
 fn run_on_cluster(
-    mut set: SupervisedCluster,
+    set: &Cluster,
     seed: u64,
     planted: Option<SimulatedGatewayBug>,
     recovery_timeout: Duration,
-    faults: impl FnOnce(&mut SupervisedCluster, &mut SeededRng, &FaultRunContext) -> usize,
+    faults: impl FnOnce(&Cluster, &mut SeededRng, &FaultRunContext) -> usize,
 ) -> FaultRunVerdict {
     let mut random = SeededRng::new(seed);
-    let context = FaultRunContext::new(&set, planted);
+    let context = FaultRunContext::new(set, planted);
     std::thread::scope(|scope| {
         let _stop_guard = context.stop_guard();
         traffic::start(scope, &context, &mut random);
@@ -238,21 +235,17 @@ fn run_on_cluster(
                 .verdict(&nothing, if planted.is_some() { 0 } else { WARM_UP_MESSAGES })
                 .check_coverage()
         };
-        ringmq_tests::wait::eventually_within(
-            RECOVERY_TIMEOUT,
-            "each kind of traffic flows",
-            || {
-                set.restart_exited_servers();
-                // Computing a verdict is slow, and blocks the clients on the ledger's lock.
-                sleep(Duration::from_millis(200));
-                is_warm(&context.ledger())
-            },
-        );
-        let min_messages = faults(&mut set, &mut random, &context);
+        eventually_within(RECOVERY_TIMEOUT, "each kind of traffic flows", || {
+            set.restart_exited_servers();
+            // Computing a verdict is slow, and blocks the clients on the ledger's lock.
+            sleep(Duration::from_millis(200));
+            is_warm(&context.ledger())
+        });
+        let min_messages = faults(set, &mut random, &context);
         context.faults_ended.store(true, Relaxed);
         let before = context.ledger().clone();
         let started = Instant::now();
-        let mut wait = |is_done: &dyn Fn(&TrafficLedger) -> bool| {
+        let wait = |is_done: &dyn Fn(&TrafficLedger) -> bool| {
             while !is_done(&context.ledger()) && started.elapsed() < recovery_timeout {
                 set.restart_exited_servers();
                 sleep(Duration::from_millis(200));
@@ -261,7 +254,7 @@ fn run_on_cluster(
         wait(&|ledger| ledger.check_progress_since(&before).is_ok());
         context.is_producing.store(false, Relaxed);
         wait(&|ledger| ledger.verdict(&before, min_messages).has_nothing_to_wait_for());
-        assert!(!set.log().contains("panicked"), "a server has panicked");
+        assert!(!set.logs().contains("panicked"), "a server has panicked");
         context.ledger().verdict(&before, min_messages)
     })
 }
@@ -304,7 +297,7 @@ fn assert_bug_detected(planted: SimulatedGatewayBug, is_detected: fn(&FaultRunVe
         Duration::from_secs(10),
         |set, _, context| {
             context.is_bug_active.store(true, Relaxed);
-            ringmq_tests::wait::eventually_within(RECOVERY_TIMEOUT, "the fault has struck", || {
+            eventually_within(RECOVERY_TIMEOUT, "the fault has struck", || {
                 set.restart_exited_servers();
                 context.bug_has_taken_effect().then_some(()).ok_or_else(String::new)
             });

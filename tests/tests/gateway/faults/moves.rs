@@ -4,19 +4,20 @@
 //! `RINGMQ_MOVE_FAULTS` is the number of faults; 18 are one of each kind in each step. With up to
 //! three, the cluster only shrinks, from two replica sets to one.
 
-use super::session::PASSWORD;
+use super::session::{BROKERS, PASSWORD};
 use super::{
-    RECOVERY_TIMEOUT, required_messages, run_on_cluster, serialize_long_tests, start_cluster,
+    RECOVERY_TIMEOUT, cluster_with_gateways, required_messages, run_on_cluster,
+    serialize_long_tests, start_cluster,
 };
 use ringmq::{Filter, MoveStage, Queue, TopicSpec};
 use ringmq_schema::frame::{Frame, read_table};
 use ringmq_schema::moves::{AcceptMove, Import, ImportRun, Stage};
 use ringmq_schema::opcode::Opcode;
+use ringmq_test_kit::partition::BrokerPartition;
+use ringmq_test_kit::{Cluster, TestServer, kill_together};
 use ringmq_test_support::settings::SeedSettings;
 use ringmq_tests::chaos::{self, ChaosTraffic};
 use ringmq_tests::mqtt::{MqttTestClient, Version};
-use ringmq_tests::proxy::BrokerProxy;
-use ringmq_tests::replica_set::{REPLICA_SETS, ServerId, SupervisedCluster};
 use ringmq_tests::{print_uncaptured, rounds};
 use std::collections::{BTreeMap, VecDeque};
 use std::thread::sleep;
@@ -24,7 +25,8 @@ use std::time::{Duration, Instant};
 
 /// The length of each fault: longer than a move's freeze and a master's lease.
 const OUTAGE: Duration = Duration::from_secs(3);
-const GATEWAYS: [ServerId; 2] = [ServerId::Gateway(0), ServerId::Gateway(1)];
+/// The last one is the spare, which starts when the cluster grows.
+const REPLICA_SETS: [&str; 3] = [BROKERS[0], BROKERS[1], "broker-c"];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum QueueMoveStep {
@@ -74,9 +76,7 @@ impl QueueMoveStep {
 }
 
 struct QueueMoveFaultDriver<'a> {
-    set: &'a mut SupervisedCluster,
-    /// One proxy in front of each replica.
-    proxies: &'a [BrokerProxy],
+    set: &'a Cluster,
     faults_to_inject: VecDeque<(QueueMoveStep, MoveFault)>,
     /// The offsets that the group `auditor` has committed.
     committed_offsets: BTreeMap<Queue, u64>,
@@ -85,14 +85,18 @@ struct QueueMoveFaultDriver<'a> {
     started_replica_sets: usize,
 }
 
-impl QueueMoveFaultDriver<'_> {
+impl<'a> QueueMoveFaultDriver<'a> {
+    fn partitions(&self) -> impl Iterator<Item = &BrokerPartition> {
+        self.set.brokers().map(|replica| replica.proxy().partition())
+    }
+
     fn retry_admin<T>(
-        &mut self,
+        &self,
         what: &str,
         work: impl AsyncFn(ringmq::Admin) -> ringmq::Result<T>,
     ) -> T {
-        self.set.wait_until(what, |set| {
-            set.runtime.block_on(work(set.client().admin())).map_err(|it| it.to_string())
+        self.set.supervise_until(what, || {
+            self.set.block_on(work(self.set.client().admin())).map_err(|it| it.to_string())
         })
     }
 
@@ -117,8 +121,8 @@ impl QueueMoveFaultDriver<'_> {
 
     fn arm_next_fault(&self) {
         let step = self.faults_to_inject.front().map(|(step, _)| *step);
-        self.proxies.iter().for_each(|it| {
-            it.partition_before_request(move |frame| {
+        self.partitions().for_each(|it| {
+            it.start_before_request(move |frame| {
                 step.is_some() && QueueMoveStep::from_frame(frame) == step
             })
         });
@@ -131,7 +135,7 @@ impl QueueMoveFaultDriver<'_> {
             self.set.restart_exited_servers();
             let online = REPLICA_SETS.iter().take(self.started_replica_sets);
             let listed: Result<Vec<_>, _> =
-                online.map(|it| self.set.runtime.block_on(admin.moves_of(it))).collect();
+                online.map(|it| self.set.block_on(admin.moves_of(it))).collect();
             let listed = listed.map(|all| all.concat());
             assert!(started.elapsed() < RECOVERY_TIMEOUT, "the moves do not end: {listed:?}");
             let is_next = |step| self.faults_to_inject.front().is_some_and(|it| it.0 == step);
@@ -140,12 +144,11 @@ impl QueueMoveFaultDriver<'_> {
                 .flatten()
                 .filter(|it| it.stage == MoveStage::Switching && it.waits_for.is_some());
             let triggered = match releasing.next().filter(|_| is_next(QueueMoveStep::Release)) {
-                Some(one) => self.master_index(&one.to).map(|target| (one.from.clone(), target)),
+                Some(one) => self.master(&one.to).map(|target| (one.from.clone(), target)),
                 None => self
-                    .proxies
-                    .iter()
-                    .enumerate()
-                    .find_map(|(at, it)| Some((it.broker_that_fired_trigger()?, at))),
+                    .set
+                    .brokers()
+                    .find_map(|it| Some((it.proxy().partition().triggered_by()?, it))),
             };
             if let Some((source, target)) = triggered {
                 self.inject_fault(&source, target);
@@ -157,32 +160,32 @@ impl QueueMoveFaultDriver<'_> {
         }
     }
 
-    fn master_index(&self, name: &str) -> Option<usize> {
-        let brokers = self.set.runtime.block_on(self.set.client().admin().brokers()).ok()?;
+    fn master(&self, name: &str) -> Option<&'a TestServer> {
+        let brokers = self.set.block_on(self.set.client().admin().brokers()).ok()?;
         let master = brokers.iter().find(|it| it.broker == name && it.broker_id == 0)?;
-        self.proxies.iter().position(|it| it.address.to_string() == master.address)
+        self.set.brokers().find(|it| it.advertised_address().to_string() == master.address)
     }
 
-    fn inject_fault(&mut self, source: &str, target: usize) {
+    fn inject_fault(&mut self, source: &str, target: &TestServer) {
         let Some((source, (step, fault))) =
-            self.master_index(source).zip(self.faults_to_inject.front().copied())
+            self.master(source).zip(self.faults_to_inject.front().copied())
         else {
             return;
         };
-        eprintln!("[test] {fault:?} in step {step:?}, from replica {source} to {target}");
+        eprintln!("[test] {fault:?} in step {step:?}, from {} to {}", source.name(), target.name());
         self.faults_to_inject.pop_front();
-        self.proxies.iter().for_each(|it| it.partition_before_request(|_| false));
-        let victim =
-            ServerId::Replica(if matches!(fault, MoveFault::KillSource) { source } else { target });
-        if !matches!(fault, MoveFault::Partition) {
-            self.set.kill(&[victim]);
+        self.partitions().for_each(|it| it.start_before_request(|_| false));
+        let victim = if matches!(fault, MoveFault::KillSource) { source } else { target };
+        let is_partition = matches!(fault, MoveFault::Partition);
+        if !is_partition {
+            victim.kill();
         }
-        for (at, proxy) in self.proxies.iter().enumerate() {
-            proxy.set_partitioned(at == target && matches!(fault, MoveFault::Partition));
+        for replica in self.set.brokers() {
+            replica.proxy().partition().set(is_partition && replica.name() == target.name());
         }
         sleep(OUTAGE);
-        self.proxies[target].set_partitioned(false);
-        self.set.start_or_resume(victim);
+        target.proxy().partition().set(false);
+        victim.spawn_or_thaw();
         self.check_and_commit_offsets();
         self.arm_next_fault();
     }
@@ -207,10 +210,9 @@ impl QueueMoveFaultDriver<'_> {
         }
     }
 
-    fn connect_mqtt(&mut self, client: &str) -> MqttTestClient {
-        let address = self.set.address(GATEWAYS[0]);
-        let address = std::net::SocketAddr::new(address.ip(), 1883);
-        self.set.wait_until("a device connects", |_| {
+    fn connect_mqtt(&self, client: &str) -> MqttTestClient {
+        let address = std::net::SocketAddr::new(self.set.gateway().address().ip(), 1883);
+        self.set.supervise_until("a device connects", || {
             std::net::TcpStream::connect(address).map_err(|it| it.to_string())?;
             let mut device = MqttTestClient::open(address, Version::V5_0);
             let code = device.handshake_connack_code(client, Some(("root", PASSWORD)));
@@ -222,36 +224,23 @@ impl QueueMoveFaultDriver<'_> {
 #[test]
 fn a_cluster_grows_and_shrinks_through_faults_and_loses_nothing() {
     let _serial = serialize_long_tests();
-    let dir = tempfile::tempdir().unwrap();
-    let [a, b, _] = REPLICA_SETS;
-    let mut set = SupervisedCluster::with_spare_set(dir.path());
-    let replicas: Vec<ServerId> = (0..9).map(ServerId::Replica).collect();
-    let network = ringmq_tests::runtime::TestRuntime::new();
-    let proxies: Vec<BrokerProxy> =
-        replicas.iter().map(|it| BrokerProxy::new(&network, set.address(*it))).collect();
-    for (replica, proxy) in replicas.iter().zip(&proxies) {
-        set.add_flags(
-            *replica,
-            &[&format!("--advertise={}", proxy.address), "--move-release=1s", "--max-moves=16"],
-        );
-    }
+    let [a, b, spare] = REPLICA_SETS;
+    let builder = cluster_with_gateways(SeedSettings::Tuned).proxies();
+    let mut cluster = start_cluster(builder.broker_flags(&["--move-release=1s", "--max-moves=16"]));
+    (0..3).for_each(|_| _ = cluster.define_replica(spare, &[]));
     let kinds = [MoveFault::KillSource, MoveFault::Partition, MoveFault::KillTarget];
     let count = rounds("RINGMQ_MOVE_FAULTS", 3, 18) as usize;
     let faults = (0..count).map(|n| (QueueMoveStep::ALL[n % 6], kinds[(n + n / 6) % 3])).collect();
-    let set = start_cluster(set, SeedSettings::Tuned);
-    let verdict = run_on_cluster(set, 1, None, RECOVERY_TIMEOUT, |set, _, _| {
+    let verdict = run_on_cluster(&cluster, 1, None, RECOVERY_TIMEOUT, |set, _, _| {
         let traffic = ChaosTraffic::start(set);
         let started = Instant::now();
         // This consumer never finishes a message, so moves wait for it.
         let slow = set.client().push_consumer("slow").subscribe("plain", Filter::all());
-        let _slow = set
-            .runtime
-            .block_on(slow.listen(|_| std::future::pending::<Result<(), String>>()))
-            .unwrap();
+        let _slow =
+            set.block_on(slow.listen(|_| std::future::pending::<Result<(), String>>())).unwrap();
         let (committed, none) = Default::default();
         let mut operator = QueueMoveFaultDriver {
             set,
-            proxies: &proxies,
             faults_to_inject: none,
             committed_offsets: committed,
             moves: 0,
@@ -261,10 +250,10 @@ fn a_cluster_grows_and_shrinks_through_faults_and_loses_nothing() {
             admin.create_topic(TopicSpec::new("lamp").queues(1)).await
         });
         operator.connect_mqtt("lamp").publish_retained("lamp", b"on");
-        traffic.wait_for_more_acks(operator.set);
+        traffic.wait_for_more_acks(set);
         let retired = if count > kinds.len() {
             operator.retire_or_rebalance(Some((b, a)));
-            replicas[6..].iter().for_each(|it| operator.set.start_or_resume(*it));
+            set.replicas(spare).iter().for_each(TestServer::spawn);
             operator.started_replica_sets = 3;
             &REPLICA_SETS[..2]
         } else {
@@ -284,18 +273,18 @@ fn a_cluster_grows_and_shrinks_through_faults_and_loses_nothing() {
             }
             assert!(cycle < count, "no move reached {:?}", operator.faults_to_inject[0]);
         }
-        operator.set.kill(&[&replicas[..3 * retired.len()], &GATEWAYS].concat());
+        kill_together(retired.iter().flat_map(|it| set.replicas(it)).chain(set.gateways()));
         for broker in retired {
             operator
                 .retry_admin("it is forgotten", async |admin| admin.forget_broker(broker).await);
         }
-        GATEWAYS.iter().for_each(|it| operator.set.start_or_resume(*it));
+        set.gateways().iter().for_each(TestServer::spawn);
         let mut device = operator.connect_mqtt("panel");
         device.subscribe("lamp", 1);
         assert_eq!(device.next_message().unwrap().body, b"on");
         operator.check_and_commit_offsets();
-        traffic.wait_for_more_acks(operator.set);
-        let verdict = chaos::verify_traffic(operator.set, &traffic, true, RECOVERY_TIMEOUT);
+        traffic.wait_for_more_acks(set);
+        let verdict = chaos::verify_traffic(set, &traffic, true, RECOVERY_TIMEOUT);
         assert!(verdict.is_clean(), "{}", verdict.describe());
         print_uncaptured(format_args!(
             "moves: {} queues, {count} faults, {} messages of Rust clients",

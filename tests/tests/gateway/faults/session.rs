@@ -3,9 +3,10 @@
 
 use super::super::signatures::{AccessKeyPair, with_signature};
 use super::checker::{TeamClientId, TrafficLedger};
+use ringmq_test_kit::Cluster;
+use ringmq_tests::FIRST_SET;
 use ringmq_tests::random::SeededRng;
 use ringmq_tests::remoting::{RemotingFrame, RemotingTestClient};
-use ringmq_tests::replica_set::{FIRST_SET, SECOND_SET, ServerId, SupervisedCluster};
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -13,7 +14,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-pub(super) const BROKERS: [&str; 2] = [FIRST_SET, SECOND_SET];
+pub(super) const BROKERS: [&str; 2] = [FIRST_SET, "broker-b"];
 /// The number of queues of each topic on each broker.
 pub(super) const QUEUES: u32 = 2;
 /// The request timeout of RocketMQ's clients.
@@ -56,13 +57,10 @@ impl Drop for StopClientsGuard<'_> {
 }
 
 impl FaultRunContext {
-    pub(super) fn new(
-        set: &SupervisedCluster,
-        planted: Option<SimulatedGatewayBug>,
-    ) -> FaultRunContext {
+    pub(super) fn new(set: &Cluster, planted: Option<SimulatedGatewayBug>) -> FaultRunContext {
         FaultRunContext {
-            gateways: [0, 1].map(|number| set.address(ServerId::Gateway(number))),
-            name_servers: ServerId::NAME_SERVERS.map(|server| set.address(server)),
+            gateways: [0, 1].map(|number| set.gateways()[number].address()),
+            name_servers: [0, 1, 2].map(|number| set.name_servers()[number].address()),
             ledger: Mutex::default(),
             is_producing: AtomicBool::new(true),
             faults_ended: AtomicBool::new(false),

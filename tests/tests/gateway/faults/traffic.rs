@@ -8,7 +8,6 @@ use super::session::{
 use ringmq_tests::grpc::{GrpcTestClient, ProtoMessage};
 use ringmq_tests::random::SeededRng;
 use ringmq_tests::remoting::{RemotingFrame, decode_messages};
-use ringmq_tests::replica_set::GRPC_PORT;
 use serde_json::json;
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering::Relaxed;
@@ -28,6 +27,7 @@ const REPLY: i64 = 325;
 const PUSH_REPLY: i64 = 326;
 const POP: i64 = 200_050;
 const ACK: i64 = 200_051;
+const GRPC_PORT: u16 = 8081;
 const GRPC_OK: u64 = 20_000;
 /// How long a client relies on a queue lock: half of the gateways' `lock_time`, as with RocketMQ's
 /// clients.
