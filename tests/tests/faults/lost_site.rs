@@ -3,16 +3,14 @@
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use ringmq::{Queue, Resolution};
+use ringmq_test_kit::messages::{read_topic, wait_for_topic};
+use ringmq_test_kit::{Cluster, ServerProcess, TestServer, eventually};
 use ringmq_tests::backup::{ACCESS_KEY, BackupCommandRunner};
 use ringmq_tests::chaos::oracle::{TrafficKind, check_guarantees};
 use ringmq_tests::chaos::{ChaosTraffic, observe_delivery};
 use ringmq_tests::random::SeededRng;
-use ringmq_tests::replica_set::{FIRST_SET, SECOND_SET, ServerId, SupervisedCluster};
-use ringmq_tests::server::ServerProcess;
-use ringmq_tests::test_cluster::{TestCluster, read_topic, wait_for_topic};
 use ringmq_tests::transactions::{LocalOutcome, local_outcome};
-use ringmq_tests::wait::eventually;
-use ringmq_tests::{cli, print_uncaptured};
+use ringmq_tests::{FIRST_SET, elected_set, print_uncaptured};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -20,9 +18,10 @@ use std::process::Command;
 use std::thread::sleep;
 use std::time::Duration;
 
+const SECOND_SET: &str = "broker-b";
 const BACKUP_INTERVAL: Duration = Duration::from_secs(3);
 /// The first master of one replica set, and a slave of the other.
-const BACKED_UP_REPLICAS: [usize; 2] = [0, 4];
+const BACKED_UP_REPLICAS: [&str; 2] = ["broker-a-0", "broker-b-1"];
 const BROKER_FLAGS: &[&str] = &[
     "--snapshot-bytes=1 MiB",
     "--transaction-timeout=1s",
@@ -43,19 +42,19 @@ fn a_cluster_is_restored_from_seaweedfs() {
     }
     let dir = tempfile::tempdir().unwrap();
     let (store, host) = start_seaweedfs(dir.path());
-    let mut set = create_cluster(&host.directory.join("old"));
-    set.start_all();
-    ringmq_until_ok(&mut set, "topic create deleted --queues 1 --broker broker-a");
-    ringmq_until_ok(&mut set, "topic create second --queues 1 --broker broker-b");
-    ringmq_until_ok(&mut set, "topic produce deleted --count 20");
-    ringmq_until_ok(&mut set, "user create root --administrator yes --no-password");
-    let traffic = ChaosTraffic::start(&mut set);
-    let backups = back_up_under_faults(&mut set, &traffic, &store, &host);
-    let before_deletion = host.restore_points(&backup_url(0)).pop().unwrap();
-    ringmq_until_ok(&mut set, "topic rm deleted --yes");
+    let set = create_cluster(&host.directory.join("old"));
+    start_supervised(&set);
+    ringmq_until_ok(&set, "topic create deleted --queues 1 --broker broker-a");
+    ringmq_until_ok(&set, "topic create second --queues 1 --broker broker-b");
+    ringmq_until_ok(&set, "topic produce deleted --count 20");
+    ringmq_until_ok(&set, "user create root --administrator yes --no-password");
+    let traffic = ChaosTraffic::start(&set);
+    let backups = back_up_under_faults(&set, &traffic, &store, &host);
+    let before_deletion = host.restore_points(&backup_url(BACKED_UP_REPLICAS[0])).pop().unwrap();
+    ringmq_until_ok(&set, "topic rm deleted --yes");
 
-    let offsets = committed_offsets(&mut set);
-    let timers = far_future_timer_ids(&mut set);
+    let offsets = committed_offsets(&set);
+    let timers = far_future_timer_ids(&set);
     assert!(!timers.is_empty() && offsets.values().any(|offset| *offset > 0));
     let expected = traffic.due_messages(true);
     sleep(2 * BACKUP_INTERVAL);
@@ -63,15 +62,12 @@ fn a_cluster_is_restored_from_seaweedfs() {
     drop(set);
     std::fs::remove_dir_all(host.directory.join("old")).unwrap();
 
-    let mut set = create_cluster(&host.directory.join("new"));
-    for number in BACKED_UP_REPLICAS {
-        host.json(&format!(
-            "copy {} new/replica-{} --broker-id 0",
-            backup_url(number),
-            number / 3 * 3
-        ));
+    let set = create_cluster(&host.directory.join("new"));
+    for (replica, name) in BACKED_UP_REPLICAS.into_iter().zip([FIRST_SET, SECOND_SET]) {
+        let directory = set.broker(name).directory();
+        host.json(&format!("copy {} {} --broker-id 0", backup_url(replica), directory.display()));
     }
-    set.start_all();
+    start_supervised(&set);
     let checker = set.client().producer(TrafficKind::Transactional.topic());
     let checker = checker.transactional(|record| async move {
         match local_outcome(observe_delivery(&record).number) {
@@ -79,25 +75,28 @@ fn a_cluster_is_restored_from_seaweedfs() {
             LocalOutcome::Fails => Resolution::Rollback,
         }
     });
-    let _checker = set.runtime.block_on(checker.build()).unwrap();
-    let count = set.wait_until("all messages are back", |set| {
+    let _checker = set.block_on(checker.build()).unwrap();
+    let count = set.supervise_until("all messages are back", || {
         let read = |kind: TrafficKind| {
-            set.read_topic(kind.topic()).iter().flatten().map(observe_delivery).collect()
+            set.pull_topic(kind.topic()).iter().flatten().map(observe_delivery).collect()
         };
         let stored = TrafficKind::ALL.map(read);
         let verdict = check_guarantees(&expected, &stored, &stored);
         if verdict.is_clean() { Ok(verdict.acknowledged) } else { Err(verdict.describe()) }
     });
-    let restored = committed_offsets(&mut set);
+    let restored = committed_offsets(&set);
     assert!(offsets.iter().all(|(queue, at)| restored[queue] >= *at), "{offsets:?} {restored:?}");
-    assert!(timers.is_subset(&far_future_timer_ids(&mut set)));
-    ringmq_until_ok(&mut set, "user describe root");
-    ringmq_until_ok(&mut set, "topic produce second --count 1");
-    assert!(set.read_topic("deleted").is_err());
+    assert!(timers.is_subset(&far_future_timer_ids(&set)));
+    ringmq_until_ok(&set, "user describe root");
+    ringmq_until_ok(&set, "topic produce second --count 1");
+    assert!(set.pull_topic("deleted").is_err());
     drop(set);
 
-    host.json(&format!("copy {} before/data --at {before_deletion}", backup_url(0)));
-    TestCluster::new(&host.directory.join("before"), &[]).run(async |client| {
+    let earlier = Cluster::single().build();
+    let (url, directory) = (backup_url(BACKED_UP_REPLICAS[0]), earlier.first_broker().directory());
+    host.json(&format!("copy {url} {} --at {before_deletion}", directory.display()));
+    earlier.start_all();
+    earlier.run(async |client| {
         wait_for_topic(&client, "deleted").await;
         assert_eq!(read_topic(&client, "deleted").await[&0].len(), 20);
     });
@@ -111,26 +110,26 @@ fn a_cluster_is_restored_from_seaweedfs() {
 /// Kills a backup ten times, with a failover, a queue move and a frozen store in between. Returns
 /// the running backups.
 fn back_up_under_faults(
-    set: &mut SupervisedCluster,
+    set: &Cluster,
     traffic: &ChaosTraffic,
     store: &ServerProcess,
     host: &BackupCommandRunner,
 ) -> [ServerProcess; 2] {
-    let start = |number: usize| {
+    let start = |replica: &str| {
         let line = format!(
-            "copy old/replica-{number} {} --every {BACKUP_INTERVAL:?} --keep 30s",
-            backup_url(number)
+            "copy old/{replica} {} --every {BACKUP_INTERVAL:?} --keep 30s",
+            backup_url(replica)
         );
         let mut command = host.command(&line);
         command.env("AWS_TIMEOUT", "2s");
-        ServerProcess::spawn(&format!("backup-{number}"), command).unwrap()
+        ServerProcess::spawn(&format!("backup-{replica}"), command).unwrap()
     };
     let mut backups = BACKED_UP_REPLICAS.map(start);
     // A new SeaweedFS takes no object for some seconds, and the faults must meet a backup that exists.
-    for number in BACKED_UP_REPLICAS {
+    for replica in BACKED_UP_REPLICAS {
         eventually("there is a first point", || {
             sleep(Duration::from_millis(500));
-            !host.restore_points(&backup_url(number)).is_empty()
+            !host.restore_points(&backup_url(replica)).is_empty()
         });
     }
     let mut random = SeededRng::new(1);
@@ -141,11 +140,13 @@ fn back_up_under_faults(
         backups[kill / 5] = start(BACKED_UP_REPLICAS[kill / 5]);
         match kill {
             2 => {
-                set.kill(&[ServerId::Replica(0)]);
-                eventually("a slave takes over", || set.master().is_ok_and(|master| master != 0));
+                set.first_broker().kill();
+                eventually("a slave takes over", || {
+                    set.elected_master(FIRST_SET).is_ok_and(|it| it != 0)
+                });
                 traffic.wait_for_more_acks(set);
-                set.start_or_resume(ServerId::Replica(0));
-                set.wait_until_in_sync();
+                set.first_broker().spawn();
+                set.wait_until_healed(FIRST_SET);
             }
             4 => move_queue(set),
             7 => {
@@ -158,35 +159,40 @@ fn back_up_under_faults(
             _ => {}
         }
     }
-    for number in BACKED_UP_REPLICAS {
-        let newest = host.restore_points(&backup_url(number)).pop();
+    for replica in BACKED_UP_REPLICAS {
+        let newest = host.restore_points(&backup_url(replica)).pop();
         eventually("the backup continues", || {
-            host.restore_points(&backup_url(number)).pop() > newest
+            host.restore_points(&backup_url(replica)).pop() > newest
         });
     }
     backups
 }
 
-fn move_queue(set: &mut SupervisedCluster) {
+fn move_queue(set: &Cluster) {
     let admin = set.client().admin();
     let queues = [Queue::new(TrafficKind::Ordered.topic(), FIRST_SET, 1)];
-    let plan = set.runtime.block_on(admin.plan_moves(&queues, SECOND_SET)).unwrap();
-    set.runtime.block_on(admin.begin_moves(&plan)).unwrap();
+    let plan = set.block_on(admin.plan_moves(&queues, SECOND_SET)).unwrap();
+    set.block_on(admin.begin_moves(&plan)).unwrap();
     eventually("the queue has moved", || {
-        let stats = set.runtime.block_on(admin.topic_stats(TrafficKind::Ordered.topic()));
+        let stats = set.block_on(admin.topic_stats(TrafficKind::Ordered.topic()));
         stats.iter().flatten().any(|it| it.queue == queues[0] && **it.queue.host() == *SECOND_SET)
     });
 }
 
-fn backup_url(replica: usize) -> String {
-    format!("s3://backups/replica-{replica}")
+fn backup_url(replica: &str) -> String {
+    format!("s3://backups/{replica}")
 }
 
-fn create_cluster(dir: &Path) -> SupervisedCluster {
+fn create_cluster(dir: &Path) -> Cluster {
     std::fs::create_dir(dir).unwrap();
-    let mut set = SupervisedCluster::with_gateways(dir);
-    (0..6).for_each(|number| set.add_flags(ServerId::Replica(number), BROKER_FLAGS));
-    set
+    let builder = elected_set().replica_set(SECOND_SET, 3).broker_flags(BROKER_FLAGS);
+    builder.gateway().gateway().access_control().directory(dir).build()
+}
+
+/// Starts all servers at once, as their service managers would.
+fn start_supervised(set: &Cluster) {
+    set.servers().for_each(TestServer::spawn);
+    set.wait_until_healed(FIRST_SET);
 }
 
 fn start_seaweedfs(dir: &Path) -> (ServerProcess, BackupCommandRunner) {
@@ -210,10 +216,10 @@ fn start_seaweedfs(dir: &Path) -> (ServerProcess, BackupCommandRunner) {
 }
 
 /// Repeats a command until it succeeds. Returns its JSON, if it has any.
-fn ringmq_until_ok(set: &mut SupervisedCluster, line: &str) -> Value {
-    let key = set.directory(ServerId::Replica(0)).with_file_name("key");
-    let line = format!("{line} -o json --user $server --password-file {}", key.display());
-    set.wait_until(&line, |set| match cli::ringmq(&set.namesrv(), &line) {
+fn ringmq_until_ok(set: &Cluster, line: &str) -> Value {
+    let command = set.cli(line).args(["-o", "json", "--user", "$server", "--password-file"]);
+    let command = command.arg(set.directory().join("key"));
+    set.supervise_until(line, || match command.output() {
         output if output.code == Some(0) => {
             Ok(serde_json::from_str(&output.stdout).unwrap_or_default())
         }
@@ -221,7 +227,7 @@ fn ringmq_until_ok(set: &mut SupervisedCluster, line: &str) -> Value {
     })
 }
 
-fn committed_offsets(set: &mut SupervisedCluster) -> BTreeMap<String, u64> {
+fn committed_offsets(set: &Cluster) -> BTreeMap<String, u64> {
     let groups = TrafficKind::ALL
         .map(|kind| ringmq_until_ok(set, &format!("group describe {}", kind.topic())));
     let queues = groups.iter().flat_map(|group| group["queues"].as_array().unwrap());
@@ -230,7 +236,7 @@ fn committed_offsets(set: &mut SupervisedCluster) -> BTreeMap<String, u64> {
 }
 
 /// The IDs of the delayed messages that are due after the test.
-fn far_future_timer_ids(set: &mut SupervisedCluster) -> BTreeSet<String> {
+fn far_future_timer_ids(set: &Cluster) -> BTreeSet<String> {
     let listed = ringmq_until_ok(set, "timer ls --max 10000");
     let delay_ms = |it: &Value| it["due_ms"].as_i64().unwrap() - it["stored_ms"].as_i64().unwrap();
     let distant = listed["timers"].as_array().unwrap().iter().filter(|it| delay_ms(it) > 3_600_000);
