@@ -1,6 +1,6 @@
 //! `region('eu')` for `goals functions`: a test of a property, with the glue of the Rust template.
 
-#[path = "../../client/commands/assets/functions/rust/ringmq.rs"]
+#[path = "../../tools/commands/assets/functions/rust/ringmq.rs"]
 pub mod ringmq;
 
 fn filter(message: &ringmq::Message) -> Option<bool> {

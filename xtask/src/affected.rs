@@ -41,11 +41,7 @@ const STEPS_BY_PATH_PREFIX: &[(&str, &str)] = &[
     ("bench/quickstart/", TOOL_STEPS),
     ("bench/", "clippy unit test:bench test:cli test:live"),
     ("broker/core/tests/", "clippy test:core test:allocations"),
-    ("client/args/", TOOL_STEPS),
-    ("client/cli/tests/", "clippy test:cli"),
     ("client/cli/", TOOL_STEPS),
-    ("client/commands/", TOOL_STEPS),
-    ("client/dashboard/", TOOL_STEPS),
     ("client/inspect/", TOOL_STEPS),
     ("client/terminal/", TOOL_STEPS),
     ("client/", CLIENT_STEPS),
@@ -60,6 +56,8 @@ const STEPS_BY_PATH_PREFIX: &[(&str, &str)] = &[
     ("tests/tests/faults/", "clippy faults"),
     ("tests/tests/interop/", "clippy interop compare"),
     ("tests/tests/", "clippy test:live portable"),
+    ("tools/tests/", "clippy test:cli"),
+    ("tools/", TOOL_STEPS),
 ];
 
 /// Prints one step a line. Uncommitted and untracked files count as changed.

@@ -1,4 +1,5 @@
-//! The program `ringmq`.
+//! The program `ringmq`. Its code is in `tools/`; this package stays here because users install it
+//! by this path.
 
 use std::process::ExitCode;
 
@@ -8,5 +9,5 @@ use std::process::ExitCode;
 static ALLOCATOR: ringmq_blocks::BlockAllocator = ringmq_blocks::BlockAllocator;
 
 fn main() -> ExitCode {
-    ringmq_cli::start::main(std::env::args_os().collect())
+    ringmq_tools::start::main(std::env::args_os().collect())
 }

@@ -26,7 +26,7 @@ fn every_link_leads_to_a_file_and_a_heading() {
 fn every_page_that_sources_and_alerts_name_exists() {
     let root = root();
     let mut sources = find_files(&root, "rs");
-    sources.push(root.join("client/cli/assets/alerts.yml"));
+    sources.push(root.join("tools/assets/alerts.yml"));
     let mut broken = Vec::new();
     let mut count = 0;
     for source in sources {

@@ -46,7 +46,7 @@ pub fn run(env: &BenchEnv, options: &FunctionsBenchArgs) -> anyhow::Result<GoalB
     let mut results = GoalBenchmarkResults::new("functions");
     let modules = [
         ("region", compile_function(env, "functions/region.rs")?),
-        ("big_order", compile_function(env, "../client/commands/assets/functions/rust/lib.rs")?),
+        ("big_order", compile_function(env, "../tools/commands/assets/functions/rust/lib.rs")?),
         ("endless", wat::parse_str(ENDLESS_LOOP_WAT)?),
     ];
     let testbed = BrokerTestbed::start(env, &options.broker)?;
