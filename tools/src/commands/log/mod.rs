@@ -2,21 +2,33 @@
 //!
 //! Invariant: only `repair`, `move` and `salvage` change a broker's files, and only while it is stopped.
 
+#[path = "../../../../broker/offline/src/backup/mod.rs"]
 mod backup;
+#[path = "../../../../broker/offline/src/copy.rs"]
 mod copy;
+#[path = "../../../../broker/offline/src/diff.rs"]
 mod diff;
+#[path = "../../../../broker/offline/src/directory.rs"]
 mod directory;
 mod dump;
 mod inspect;
+#[path = "../../../../broker/offline/src/move_shard.rs"]
 mod move_shard;
+#[path = "../../../../broker/offline/src/repair.rs"]
 mod repair;
 mod salvage;
+#[path = "../../../../broker/offline/src/saved_files.rs"]
 mod saved_files;
+#[path = "../../../../broker/offline/src/scan.rs"]
 mod scan;
+#[path = "../../../../broker/offline/src/segment_reader.rs"]
 mod segment_reader;
+#[path = "../../../../broker/offline/src/shard_copy.rs"]
 mod shard_copy;
 pub(super) mod topic_restore;
+#[path = "../../../../broker/offline/src/trash.rs"]
 mod trash;
+#[path = "../../../../broker/offline/src/truncated.rs"]
 mod truncated;
 mod verify;
 
