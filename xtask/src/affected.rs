@@ -41,6 +41,7 @@ const STEPS_BY_PATH_PREFIX: &[(&str, &str)] = &[
     ("bench/quickstart/", TOOL_STEPS),
     ("bench/", "clippy unit test:bench test:cli test:live"),
     ("broker/core/tests/", "clippy test:core test:allocations"),
+    ("broker/offline/", TOOL_STEPS),
     ("client/cli/", TOOL_STEPS),
     ("client/inspect/", TOOL_STEPS),
     ("client/terminal/", TOOL_STEPS),

@@ -1,80 +1,58 @@
-//! `log diff`: compares the logs of two brokers of a replica set, unit by unit.
+//! Compares the logs of two brokers of a replica set, unit by unit.
 //!
 //! Data that only one side retains is not compared: segments that the other has deleted, and holes.
 
 use std::path::Path;
 
-use ringmq_args::GlobalOptions;
 use ringmq_core::{BLOCK_BYTES, SegmentFile};
 use ringmq_schema::record::UnitHeader;
-use ringmq_terminal::failure::CommandError;
-use ringmq_terminal::output::{self, ListColumn, bytes};
 use serde::Serialize;
 
-use super::directory::{LogDirectory, ShardDirectory, read_error};
-use super::segment_reader::SegmentReader;
+use crate::directory::{LogDirectory, ShardDirectory, read_error};
+use crate::error::OfflineError;
+use crate::segment_reader::SegmentReader;
 
+/// How two logs of one shard compare.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
-struct ShardDiffRow {
-    shard: u32,
-    /// The ends of both logs.
-    first_end: u64,
-    second_end: u64,
-    compared_bytes: u64,
-    /// Bytes that only the other side has, below the ends of both: holes or corruption.
-    first_lacks_bytes: u64,
-    second_lacks_bytes: u64,
+pub struct ShardDiff {
+    /// The number of the shard.
+    pub shard: u32,
+    /// The end of the first log.
+    pub first_end: u64,
+    /// The end of the second log.
+    pub second_end: u64,
+    /// Bytes that both have, and that are equal.
+    pub compared_bytes: u64,
+    /// Bytes that only the second has, below the ends of both: holes or corruption.
+    pub first_lacks_bytes: u64,
+    /// The same for bytes that only the first has.
+    pub second_lacks_bytes: u64,
     /// First position at which the logs differ.
-    differs_at: Option<u64>,
-    why: Option<String>,
+    pub differs_at: Option<u64>,
+    /// How they differ, if they do.
+    pub why: Option<String>,
 }
 
-const COLUMNS: &[ListColumn<ShardDiffRow>] = &[
-    ListColumn::number("SHARD", |row: &ShardDiffRow| row.shard.to_string()),
-    ListColumn::number("END OF FIRST", |row: &ShardDiffRow| row.first_end.to_string()),
-    ListColumn::number("END OF SECOND", |row: &ShardDiffRow| row.second_end.to_string()),
-    ListColumn::number("COMPARED", |row: &ShardDiffRow| bytes(row.compared_bytes)),
-    ListColumn::text("STATE", |row: &ShardDiffRow| match (&row.why, row.differs_at) {
-        (Some(why), Some(at)) => format!("differs at {at}: {why}"),
-        (Some(why), None) => why.clone(),
-        _ if row.first_lacks_bytes + row.second_lacks_bytes > 0 => format!(
-            "equal where both have it; {} in one only: `ringmq log verify` shows whether that is \
-             corruption",
-            bytes(row.first_lacks_bytes + row.second_lacks_bytes)
-        ),
-        _ if row.first_end == row.second_end => "equal".to_owned(),
-        _ if row.first_end < row.second_end => "equal, the second is longer".to_owned(),
-        _ => "equal, the first is longer".to_owned(),
-    }),
-];
-
-pub(super) fn run(first: &Path, second: &Path, global: &GlobalOptions) -> Result<(), CommandError> {
-    let a = LogDirectory::open(first, global)?;
-    let b = LogDirectory::open(second, global)?;
+/// Compares each shard of two directories.
+pub fn diff_directories(
+    a: &LogDirectory,
+    b: &LogDirectory,
+) -> Result<Vec<ShardDiff>, OfflineError> {
     if a.shards.len() != b.shards.len() {
         let message = format!("{} shards are compared with {}", a.shards.len(), b.shards.len());
-        return Err(CommandError::usage(
+        return Err(OfflineError::usage(
             message,
             "name the data directories of two brokers of a replica set",
         ));
     }
-    let rows = a.shards.iter().zip(&b.shards).map(|(a, b)| diff_shard(a, b));
-    let rows = rows.collect::<Result<Vec<ShardDiffRow>, CommandError>>()?;
-    output::list(global.output, "shards", &rows, COLUMNS)?;
-    match rows.iter().filter(|row| row.why.is_some()).count() {
-        0 => Ok(()),
-        count => Err(CommandError::new(
-            format!("the logs of {} differ", output::count(count as u64, "shard")),
-            "the slave truncates its log when it next replicates from the master",
-        )),
-    }
+    a.shards.iter().zip(&b.shards).map(|(a, b)| diff_shard(a, b)).collect()
 }
 
-fn diff_shard(a: &ShardDirectory, b: &ShardDirectory) -> Result<ShardDiffRow, CommandError> {
-    let mut row = ShardDiffRow { shard: a.shard, ..ShardDiffRow::default() };
+fn diff_shard(a: &ShardDirectory, b: &ShardDirectory) -> Result<ShardDiff, OfflineError> {
+    let mut diff = ShardDiff { shard: a.shard, ..ShardDiff::default() };
     if a.log_identity != b.log_identity {
-        row.why = Some("they are copies of different logs".to_owned());
-        return Ok(row);
+        diff.why = Some("they are copies of different logs".to_owned());
+        return Ok(diff);
     }
     for (file, path) in &a.segments {
         let Some((other, other_path)) =
@@ -85,11 +63,11 @@ fn diff_shard(a: &ShardDirectory, b: &ShardDirectory) -> Result<ShardDiffRow, Co
         let segment_a = ReplicaSegment::open(a, *file, path)?;
         let segment_b = ReplicaSegment::open(b, *other, other_path)?;
         let log_id = a.log_identity.map(|log| log.id);
-        if row.why.is_none() {
-            compare_segment(log_id, &segment_a, &segment_b, &mut row);
+        if diff.why.is_none() {
+            compare_segment(log_id, &segment_a, &segment_b, &mut diff);
         }
     }
-    Ok(row)
+    Ok(diff)
 }
 
 /// One replica's file of a segment.
@@ -103,7 +81,7 @@ impl ReplicaSegment {
         shard_dir: &ShardDirectory,
         file: SegmentFile,
         path: &Path,
-    ) -> Result<ReplicaSegment, CommandError> {
+    ) -> Result<ReplicaSegment, OfflineError> {
         let open = SegmentReader::open(path, file.base, &shard_dir.staging_ring_units)
             .map_err(|error| read_error(path, &error))?;
         Ok(ReplicaSegment { file, reader: open })
@@ -134,7 +112,7 @@ fn compare_segment(
     log_id: Option<u64>,
     a: &ReplicaSegment,
     b: &ReplicaSegment,
-    row: &mut ShardDiffRow,
+    diff: &mut ShardDiff,
 ) {
     let end = a.file.base + a.file.bytes.min(b.file.bytes);
     let mut position = a.file.base;
@@ -147,11 +125,11 @@ fn compare_segment(
             (Some(a), Some(b)) => {
                 if a != b {
                     let epoch = |unit: &[u8]| UnitHeader::read(unit).map_or(0, |h| h.epoch.get());
-                    row.differs_at = Some(position);
-                    row.why = Some(format!("epoch {} and epoch {}", epoch(a), epoch(b)));
+                    diff.differs_at = Some(position);
+                    diff.why = Some(format!("epoch {} and epoch {}", epoch(a), epoch(b)));
                     return;
                 }
-                row.compared_bytes += a.len() as u64;
+                diff.compared_bytes += a.len() as u64;
                 a.len()
             }
             // The other side has a hole there, or ends before.
@@ -159,13 +137,13 @@ fn compare_segment(
             (None, None) => BLOCK_BYTES,
         } as u64;
         if units.0.is_some() {
-            row.first_end = position + length;
-            row.first_lacks_bytes += std::mem::take(&mut only_second);
+            diff.first_end = position + length;
+            diff.first_lacks_bytes += std::mem::take(&mut only_second);
             only_first += if units.1.is_none() { length } else { 0 };
         }
         if units.1.is_some() {
-            row.second_end = position + length;
-            row.second_lacks_bytes += std::mem::take(&mut only_first);
+            diff.second_end = position + length;
+            diff.second_lacks_bytes += std::mem::take(&mut only_first);
             only_second += if units.0.is_none() { length } else { 0 };
         }
         position += length;

@@ -5,79 +5,77 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use ringmq_args::GlobalOptions;
 use ringmq_broker::file_names::{
     COMPLETE, FORMAT_MAX, IDENTITY, INCOMPLETE_RESTORE, LOCK, OVERRIDES_FILE, PEERS, REMOVED_PEERS,
     base_of, shard_name,
 };
 use ringmq_core::offline::LogIdentity;
 use ringmq_core::{RecoveredRingUnits, SegmentFile};
-use ringmq_terminal::failure::{CommandError, CommandExit};
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 
-use super::segment_reader::{read_staged_units, replayable_units};
+use crate::error::{OfflineError, OfflineErrorKind};
+use crate::report::Reporter;
+use crate::segment_reader::{read_staged_units, replayable_units};
 
 /// The newest known format of a data directory.
 const NEWEST_FORMAT: u32 = ringmq_core::DataFormat::NEWEST.0;
 /// Small files that belong in a backup, if they exist.
-pub(super) const OPTIONAL_FILES: [&str; 4] = [OVERRIDES_FILE, FORMAT_MAX, PEERS, REMOVED_PEERS];
+pub(crate) const OPTIONAL_FILES: [&str; 4] = [OVERRIDES_FILE, FORMAT_MAX, PEERS, REMOVED_PEERS];
 const ADVICE: &str =
     "name the data directory of a broker, which has a ringmq.toml, or one of its shard-NNNN";
 
 /// The content of `ringmq.toml`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) struct DirectoryIdentity {
-    pub(super) format: u32,
-    pub(super) cluster: String,
-    pub(super) broker: String,
-    pub(super) broker_id: u32,
-    pub(super) shards: u16,
-    pub(super) log_ids: Vec<String>,
+pub struct DirectoryIdentity {
+    /// The data format.
+    pub format: u32,
+    /// The name of the cluster.
+    pub cluster: String,
+    /// The name of the broker, which its replicas share.
+    pub broker: String,
+    /// The number of this replica.
+    pub broker_id: u32,
+    /// The number of shards.
+    pub shards: u16,
+    pub(crate) log_ids: Vec<String>,
 }
 
 /// One shard's directory, with its list of segments.
 #[derive(Debug, Clone)]
-pub(super) struct ShardDirectory {
-    pub(super) path: PathBuf,
-    pub(super) shard: u32,
+pub struct ShardDirectory {
+    /// Where it is.
+    pub path: PathBuf,
+    /// The number of the shard.
+    pub shard: u32,
     /// The log's identity; `None` without `ringmq.toml`.
-    pub(super) log_identity: Option<LogIdentity>,
+    pub(crate) log_identity: Option<LogIdentity>,
     /// Segment files, sorted by base position.
-    pub(super) segments: Vec<(SegmentFile, PathBuf)>,
+    pub(crate) segments: Vec<(SegmentFile, PathBuf)>,
     /// The units in the staging ring before the segments were listed, if a broker would replay
     /// them.
-    pub(super) staging_ring_units: Arc<RecoveredRingUnits>,
+    pub(crate) staging_ring_units: Arc<RecoveredRingUnits>,
     /// `ringmq.toml` lists this shard, but its directory does not exist, or has lost its log.
-    pub(super) missing: bool,
+    pub missing: bool,
 }
 
-/// The data directory, or single shard directory, given on the command line.
+/// The data directory, or single shard directory, that the user has named.
 #[derive(Debug)]
-pub(super) struct LogDirectory {
-    pub(super) identity: Option<DirectoryIdentity>,
-    pub(super) shards: Vec<ShardDirectory>,
+pub struct LogDirectory {
+    /// `None` for a shard's directory outside of a data directory.
+    pub identity: Option<DirectoryIdentity>,
+    /// The shards, in the order of their numbers.
+    pub shards: Vec<ShardDirectory>,
     /// Whether a broker uses it, so that its files change while they are read.
-    pub(super) is_open_by_broker: bool,
+    pub is_open_by_broker: bool,
 }
 
 impl LogDirectory {
-    /// Opens a directory for reading, and warns if a broker uses it.
-    pub(super) fn open(path: &Path, global: &GlobalOptions) -> Result<LogDirectory, CommandError> {
-        let directory = LogDirectory::find(path)?;
-        if directory.is_open_by_broker && !global.quiet {
-            eprintln!(
-                "warning: a broker has {} open; what it writes now may look like a torn tail",
-                path.display()
-            );
-        }
-        Ok(directory)
-    }
-
-    pub(super) fn find(path: &Path) -> Result<LogDirectory, CommandError> {
+    /// Lists the segments of a data directory, or of one shard's directory.
+    pub fn find(path: &Path, reporter: Reporter) -> Result<LogDirectory, OfflineError> {
         let is_dir = fs::metadata(path).map_err(|error| read_error(path, &error))?.is_dir();
         if !is_dir {
-            return Err(CommandError::usage(format!("{} is a file", path.display()), ADVICE));
+            return Err(OfflineError::usage(format!("{} is a file", path.display()), ADVICE));
         }
         // A shard on another disk belongs to the data directory that has the link.
         let is_linked_shard = path.is_symlink() && path.with_file_name(IDENTITY).exists();
@@ -90,7 +88,7 @@ impl LogDirectory {
                     let shard_dir = path.join(shard_name(shard));
                     ShardDirectory::open(&shard_dir, u32::from(shard), Some(&identity))
                 })
-                .collect::<Result<_, CommandError>>()?;
+                .collect::<Result<_, OfflineError>>()?;
             let in_use = is_in_use(path);
             return Ok(LogDirectory {
                 identity: Some(identity),
@@ -103,16 +101,16 @@ impl LogDirectory {
         if shard.is_none() && shard_dir.segments.is_empty() {
             let message = format!("{} has neither {IDENTITY} nor segments", path.display());
             if path.join(INCOMPLETE_RESTORE).is_dir() {
-                return Err(CommandError::not_found(
+                return Err(OfflineError::not_found(
                     message,
                     "repeat its restore, which continues",
                 ));
             }
             if path.join("points").is_dir() {
                 let advice = format!("name a backup by its URL: file://{}", path.display());
-                return Err(CommandError::not_found(message, advice));
+                return Err(OfflineError::not_found(message, advice));
             }
-            return Err(CommandError::not_found(message, ADVICE));
+            return Err(OfflineError::not_found(message, ADVICE));
         }
         let Some(parent) = path.parent() else {
             return Ok(LogDirectory {
@@ -122,10 +120,7 @@ impl LogDirectory {
             });
         };
         let identity = read_identity(parent).unwrap_or_else(|failure| {
-            eprintln!(
-                "warning: {}; the log's identity is taken from its first unit",
-                failure.message
-            );
+            reporter.warn(&format!("{failure}; the log's identity is taken from its first unit"));
             None
         });
         let in_use = is_in_use(parent) || is_locked(path);
@@ -138,7 +133,7 @@ impl LogDirectory {
     }
 
     /// Bytes of all segments.
-    pub(super) fn bytes(&self) -> u64 {
+    pub fn bytes(&self) -> u64 {
         self.shards.iter().flat_map(|shard| &shard.segments).map(|(file, _)| file.bytes).sum()
     }
 }
@@ -152,16 +147,16 @@ impl DirectoryIdentity {
 
 impl ShardDirectory {
     /// Reads the list of segments again.
-    pub(super) fn reload(&self) -> Result<ShardDirectory, CommandError> {
+    pub(crate) fn reload(&self) -> Result<ShardDirectory, OfflineError> {
         let ShardDirectory { path, shard, log_identity: log, .. } = self;
         Ok(ShardDirectory { log_identity: *log, ..ShardDirectory::open(path, *shard, None)? })
     }
 
-    pub(super) fn open(
+    pub(crate) fn open(
         path: &Path,
         shard: u32,
         identity: Option<&DirectoryIdentity>,
-    ) -> Result<ShardDirectory, CommandError> {
+    ) -> Result<ShardDirectory, OfflineError> {
         let log = identity.and_then(|identity| identity.log_identity(shard));
         let staged = read_staged_units(path, log.map(|log| log.id))?;
         let mut segments = Vec::new();
@@ -207,31 +202,31 @@ impl ShardDirectory {
 }
 
 /// Position of a segment's first byte, from the name of its file.
-pub(super) fn segment_base(file: &Path) -> Option<u64> {
+pub(crate) fn segment_base(file: &Path) -> Option<u64> {
     base_of(file.file_name()?.to_str()?)
 }
 
 /// The 3 of `shard-0003`.
-pub(super) fn shard_number(name: &str) -> Option<u32> {
+pub(crate) fn shard_number(name: &str) -> Option<u32> {
     name.strip_prefix("shard-")?.parse().ok()
 }
 
 /// The failure to read a file or directory.
-pub(super) fn read_error(path: &Path, error: &io::Error) -> CommandError {
+pub(crate) fn read_error(path: &Path, error: &io::Error) -> OfflineError {
     let message = format!("cannot read {}: {error}", path.display());
     match error.kind() {
-        io::ErrorKind::NotFound => CommandError::not_found(message, ADVICE),
-        io::ErrorKind::PermissionDenied => CommandError {
-            exit: CommandExit::Denied,
+        io::ErrorKind::NotFound => OfflineError::not_found(message, ADVICE),
+        io::ErrorKind::PermissionDenied => OfflineError {
+            kind: OfflineErrorKind::Denied,
             message,
             advice: "repeat the command as the user of the broker".to_owned(),
         },
-        _ => CommandError::new(message, "check the disk; the kernel's log may say more"),
+        _ => OfflineError::new(message, "check the disk; the kernel's log may say more"),
     }
 }
 
 /// Reads `ringmq.toml`; `None`: the directory has none.
-pub(super) fn read_identity(path: &Path) -> Result<Option<DirectoryIdentity>, CommandError> {
+pub(crate) fn read_identity(path: &Path) -> Result<Option<DirectoryIdentity>, OfflineError> {
     let file = path.join(IDENTITY);
     let text = match fs::read_to_string(&file) {
         Ok(text) => text,
@@ -242,10 +237,10 @@ pub(super) fn read_identity(path: &Path) -> Result<Option<DirectoryIdentity>, Co
 }
 
 /// Parses the text of `file`, which is a `ringmq.toml`.
-pub(super) fn parse_identity(text: &str, file: &Path) -> Result<DirectoryIdentity, CommandError> {
+pub(crate) fn parse_identity(text: &str, file: &Path) -> Result<DirectoryIdentity, OfflineError> {
     let advice = "restore it from a backup; the folder of a single shard can be read without it";
     let corrupt = |reason: String| {
-        CommandError::new(format!("{} is corrupt: {reason}", file.display()), advice)
+        OfflineError::new(format!("{} is corrupt: {reason}", file.display()), advice)
     };
     // The format is read first, because all else may differ in a newer one.
     let table: toml::Table = toml::from_str(text).map_err(|e| corrupt(e.message().to_owned()))?;
@@ -256,7 +251,7 @@ pub(super) fn parse_identity(text: &str, file: &Path) -> Result<DirectoryIdentit
              supports formats up to {NEWEST_FORMAT}",
             file.display()
         );
-        return Err(CommandError::new(message, "use the ringmq of the same version as the broker"));
+        return Err(OfflineError::new(message, "use the ringmq of the same version as the broker"));
     }
     let identity: DirectoryIdentity =
         toml::from_str(text).map_err(|error| corrupt(error.message().to_owned()))?;
@@ -273,7 +268,7 @@ fn is_in_use(path: &Path) -> bool {
 
 /// Whether a broker holds the lock of a file, or of a shard's directory on another disk. Releases
 /// the shared lock at once.
-pub(super) fn is_locked(path: &Path) -> bool {
+pub(crate) fn is_locked(path: &Path) -> bool {
     let Ok(lock) = File::open(path) else { return false };
     let result = flock(&lock, FlockOperation::NonBlockingLockShared);
     result == Err(rustix::io::Errno::WOULDBLOCK)

@@ -1,4 +1,4 @@
-//! `log move`: moves a shard of a stopped broker to another disk. Unlike a backup, it copies every
+//! Moves a shard of a stopped broker to another disk. Unlike a backup, it copies every
 //! file unchanged, including the replica page, the staging ring, and corrupt ranges.
 //!
 //! The entry `DIR/shard-NNNN` is the shard's directory or a link to it. One rename switches it,
@@ -17,43 +17,47 @@ use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use indicatif::ProgressBar;
-use ringmq_args::{GlobalOptions, MoveShardToDiskArgs};
 use ringmq_broker::file_names::{IDENTITY, LOCK, shard_name};
-use ringmq_terminal::failure::CommandError;
-use ringmq_terminal::output;
 use rustix::fs::{Advice, CWD, FlockOperation, RenameFlags};
 
-use super::copy::{sync, write_error};
-use super::directory::{is_locked, read_error, read_identity};
-use super::scan;
-use super::shard_copy::SparseFileWriter;
+use crate::copy::{sync, write_error};
+use crate::directory::{is_locked, read_error, read_identity};
+use crate::error::OfflineError;
+use crate::report::{Reporter, bytes};
+use crate::shard_copy::SparseFileWriter;
 
 /// Bytes of one read.
 const CHUNK_BYTES: usize = 1 << 20;
 
-pub(super) fn run(args: &MoveShardToDiskArgs, global: &GlobalOptions) -> Result<(), CommandError> {
-    let data_dir = fs::canonicalize(&args.dir).map_err(|error| read_error(&args.dir, &error))?;
+/// Moves a shard of the data directory `dir` into the directory `to`. Returns its new path.
+pub fn move_shard(
+    dir: &Path,
+    shard: u16,
+    to: &Path,
+    reporter: Reporter,
+) -> Result<PathBuf, OfflineError> {
+    let data_dir = fs::canonicalize(dir).map_err(|error| read_error(dir, &error))?;
     let Some(identity) = read_identity(&data_dir)? else {
         let message = format!("{} has no {IDENTITY}", data_dir.display());
-        return Err(CommandError::usage(message, "name the data directory of a broker"));
+        return Err(OfflineError::usage(message, "name the data directory of a broker"));
     };
-    if args.shard >= identity.shards {
-        let message = format!("{} has no shard {}", data_dir.display(), args.shard);
-        return Err(CommandError::usage(
+    if shard >= identity.shards {
+        let message = format!("{} has no shard {shard}", data_dir.display());
+        return Err(OfflineError::usage(
             message,
             format!("its shards are 0 to {}", identity.shards - 1),
         ));
     }
-    let name = shard_name(args.shard);
+    let name = shard_name(shard);
     let entry = data_dir.join(&name);
     let from = fs::canonicalize(&entry).map_err(|error| {
-        CommandError::new(
+        OfflineError::new(
             format!("cannot read {}: {error}", entry.display()),
             "mount the disk of the shard",
         )
     })?;
     let _lock = lock_data_directory(&data_dir, &from)?;
-    let to = prepare_destination(&args.to, &data_dir)?.join(&name);
+    let to = prepare_destination(to, &data_dir)?.join(&name);
     let shard_move = ShardDiskMove { path_in_data_dir: entry, from, to };
     shard_move.clean_up()?;
     // A bind mount gives one directory two paths.
@@ -62,17 +66,14 @@ pub(super) fn run(args: &MoveShardToDiskArgs, global: &GlobalOptions) -> Result<
         || shard_move.to != shard_move.path_in_data_dir
             && inode(&shard_move.from) == inode(&shard_move.to);
     if !is_already_moved {
-        let moved = shard_move.copy(global).and_then(|()| shard_move.switch_to_copy());
+        let moved = shard_move.copy(reporter).and_then(|()| shard_move.switch_to_copy());
         moved.and(shard_move.clean_up())?;
     }
-    if !global.quiet {
-        eprintln!("shard {} is in {}", args.shard, shard_move.to.display());
-    }
-    Ok(())
+    Ok(shard_move.to)
 }
 
 /// Takes the lock of the data directory, as a broker does.
-fn lock_data_directory(data_dir: &Path, shard: &Path) -> Result<File, CommandError> {
+fn lock_data_directory(data_dir: &Path, shard: &Path) -> Result<File, OfflineError> {
     let path = data_dir.join(LOCK);
     let is_new = !path.exists();
     let file = File::options().create(true).append(true).open(&path);
@@ -84,7 +85,7 @@ fn lock_data_directory(data_dir: &Path, shard: &Path) -> Result<File, CommandErr
         || is_locked(shard)
     {
         let message = format!("a broker or another move has {} open", data_dir.display());
-        return Err(CommandError::new(
+        return Err(OfflineError::new(
             message,
             "stop the broker, move the shard, and start it again",
         ));
@@ -94,9 +95,9 @@ fn lock_data_directory(data_dir: &Path, shard: &Path) -> Result<File, CommandErr
 
 /// Returns the canonical destination directory. A missing one is created, with the owner of the
 /// data directory.
-fn prepare_destination(to: &Path, data_dir: &Path) -> Result<PathBuf, CommandError> {
+fn prepare_destination(to: &Path, data_dir: &Path) -> Result<PathBuf, OfflineError> {
     let usage_error = |reason: &str, advice: &str| {
-        CommandError::usage(format!("{} {reason}", to.display()), advice)
+        OfflineError::usage(format!("{} {reason}", to.display()), advice)
     };
     let absolute = std::path::absolute(to)?;
     let parent = absolute.parent().and_then(|parent| fs::canonicalize(parent).ok());
@@ -140,7 +141,7 @@ struct ShardDiskMove {
 
 impl ShardDiskMove {
     /// Copies the files to a temporary directory beside the destination.
-    fn copy(&self, global: &GlobalOptions) -> Result<(), CommandError> {
+    fn copy(&self, reporter: Reporter) -> Result<(), OfflineError> {
         if self.to != self.path_in_data_dir && fs::symlink_metadata(&self.to).is_ok() {
             let message = format!(
                 "{} exists, but this shard is in {}",
@@ -149,7 +150,7 @@ impl ShardDiskMove {
             );
             let advice = "if it is left from a restore or an interrupted move, remove it; if it is another broker's, \
                           choose another directory";
-            return Err(CommandError::new(message, advice));
+            return Err(OfflineError::new(message, advice));
         }
         let files = self.list_files()?;
         let directory = with_moving_suffix(&self.to);
@@ -159,10 +160,10 @@ impl ShardDiskMove {
         let needed: u64 = files.iter().map(|(_, file)| file.blocks() * 512).sum();
         if disk.f_blocks > 0 && needed > free {
             let to = self.to.display();
-            let needed = output::bytes(needed);
-            let free = output::bytes(free);
+            let needed = bytes(needed);
+            let free = bytes(free);
             let message = format!("the shard has {needed}, but only {free} are free for {to}");
-            return Err(CommandError::new(
+            return Err(OfflineError::new(
                 message,
                 "free space on this disk, or choose another one",
             ));
@@ -172,10 +173,7 @@ impl ShardDiskMove {
                 .and_then(|()| copy_owner_and_permissions(&directory, &fs::metadata(&self.from)?))
         };
         make().map_err(|error| write_error(&directory, &error))?;
-        let bar = scan::progress_bar(
-            2 * files.iter().map(|(_, file)| file.len()).sum::<u64>(),
-            global.quiet,
-        );
+        let bar = reporter.progress(2 * files.iter().map(|(_, file)| file.len()).sum::<u64>());
         for (name, file) in &files {
             copy_file(&self.from.join(name), &directory.join(name), file, &bar)?;
         }
@@ -183,14 +181,14 @@ impl ShardDiskMove {
         sync_with_parent(&directory).map_err(|error| write_error(&directory, &error))
     }
 
-    fn list_files(&self) -> Result<Vec<(OsString, Metadata)>, CommandError> {
+    fn list_files(&self) -> Result<Vec<(OsString, Metadata)>, OfflineError> {
         let mut files = Vec::new();
         for entry in fs::read_dir(&self.from).map_err(|error| read_error(&self.from, &error))? {
             let entry = entry?;
             let metadata = entry.metadata().map_err(|error| read_error(&entry.path(), &error))?;
             if !metadata.is_file() {
                 let message = format!("{} is not a file of the shard", entry.path().display());
-                return Err(CommandError::new(message, "move it out of the shard's folder"));
+                return Err(OfflineError::new(message, "move it out of the shard's folder"));
             }
             files.push((entry.file_name(), metadata));
         }
@@ -198,7 +196,7 @@ impl ShardDiskMove {
     }
 
     /// Points the entry at the copy, and marks the original as unused.
-    fn switch_to_copy(&self) -> Result<(), CommandError> {
+    fn switch_to_copy(&self) -> Result<(), OfflineError> {
         let rename = |from: &Path, to: &Path, flags| {
             let renamed =
                 rustix::fs::renameat_with(CWD, from, CWD, to, flags).map_err(io::Error::from);
@@ -218,7 +216,7 @@ impl ShardDiskMove {
     }
 
     /// Removes the paths with the suffix `.moving`.
-    fn clean_up(&self) -> Result<(), CommandError> {
+    fn clean_up(&self) -> Result<(), OfflineError> {
         // If the last switch is not durable yet, a power loss would bring back what is removed here.
         sync_with_parent(&self.path_in_data_dir)
             .map_err(|error| write_error(&self.path_in_data_dir, &error))?;
@@ -229,7 +227,7 @@ impl ShardDiskMove {
             match fs::remove_dir_all(&path) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {
                     let message = format!("cannot remove {}: {error}", path.display());
-                    return Err(CommandError::new(
+                    return Err(OfflineError::new(
                         message,
                         "no broker uses it: remove it yourself",
                     ));
@@ -257,7 +255,7 @@ fn copy_file(
     to: &Path,
     template: &Metadata,
     bar: &ProgressBar,
-) -> Result<(), CommandError> {
+) -> Result<(), OfflineError> {
     let write_failed = |error| write_error(to, &error);
     let original = File::open(from).map_err(|error| read_error(from, &error))?;
     let for_each_chunk = |visit: &mut dyn FnMut(u64, &[u8]) -> io::Result<()>| {

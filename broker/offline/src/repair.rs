@@ -1,4 +1,4 @@
-//! `log repair`: replaces the corrupt ranges of a log with the data of another replica.
+//! Replaces the corrupt ranges of a log with the data of another replica.
 //!
 //! Invariants:
 //! - a range is written only if the other broker has it intact, and if the block after it is the
@@ -8,34 +8,38 @@
 use std::fs::OpenOptions;
 use std::ops::{ControlFlow, Range};
 use std::os::unix::fs::FileExt as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use ringmq::Admin;
-use ringmq_args::GlobalOptions;
-use ringmq_commands::connect_admin;
 use ringmq_core::offline::{CorruptionClass, LogIdentity, LogWalker, VerifyLevel, WalkEvent};
 use ringmq_core::{BLOCK_BYTES, SegmentFile};
-use ringmq_terminal::failure::CommandError;
-use ringmq_terminal::output;
 
-use super::directory::{LogDirectory, ShardDirectory, read_error};
-use super::scan;
+use crate::directory::{LogDirectory, ShardDirectory, read_error};
+use crate::error::OfflineError;
+use crate::report::Reporter;
+use crate::scan;
 
 /// Longest range in one request.
 const REQUEST_BYTES_MAX: u64 = 4 << 20;
 
-pub(super) async fn run(
-    path: &Path,
+/// What a repair has achieved.
+#[derive(Debug)]
+pub struct RepairOutcome {
+    /// Bytes that were replaced.
+    pub repaired_bytes: u64,
+    /// Each range that stays corrupt, with the reason.
+    pub unrepaired: Vec<String>,
+}
+
+/// Repairs the logs of a stopped broker from the broker `from`. `read_log` reads a range there, by
+/// its shard, position and length.
+pub async fn repair_directory(
+    directory: &LogDirectory,
     from: &str,
-    global: &GlobalOptions,
-) -> Result<(), CommandError> {
-    let directory = LogDirectory::open(path, global)?;
-    if directory.is_open_by_broker {
-        let message = format!("a broker has {} open", path.display());
-        return Err(CommandError::new(message, "stop it, repair its log, and start it again"));
-    }
-    let admin = connect_admin(global).await?;
-    let scans = scan::scan_all_shards(&directory, VerifyLevel::Everything, global)?;
+    read_log: impl AsyncFn(u16, u64, u32) -> Result<Vec<u8>, String>,
+    reporter: Reporter,
+) -> Result<RepairOutcome, OfflineError> {
+    assert!(!directory.is_open_by_broker, "only the log of a stopped broker is repaired");
+    let scans = scan::scan_all_shards(directory, VerifyLevel::Everything, reporter)?;
     let mut repaired = 0;
     let mut unrepaired = Vec::new();
     for (shard_dir, scanned) in directory.shards.iter().zip(&scans) {
@@ -43,7 +47,7 @@ pub(super) async fn run(
         let interior = losses.filter(|loss| loss.class == CorruptionClass::Interior);
         let ranges = interior.map(|loss| (loss.corruption.from, loss.corruption.to));
         for (begin, end) in merge_adjacent(shard_dir, ranges) {
-            match repair_range(&admin, from, shard_dir, begin..end).await {
+            match repair_range(&read_log, from, shard_dir, begin..end).await {
                 Ok(()) => repaired += end - begin,
                 Err(error) => unrepaired.push(format!(
                     "shard {}, {begin} to {end}: {}",
@@ -52,17 +56,7 @@ pub(super) async fn run(
             }
         }
     }
-    if !global.quiet {
-        eprintln!("repaired {}", output::bytes(repaired));
-    }
-    if unrepaired.is_empty() {
-        return Ok(());
-    }
-    let message = format!("not repaired: {}", unrepaired.join("; "));
-    Err(CommandError::new(
-        message,
-        "name another broker of the replica set, or keep the log as it is",
-    ))
+    Ok(RepairOutcome { repaired_bytes: repaired, unrepaired })
 }
 
 /// Merges adjacent ranges of one file, because the block after a range must be intact on both
@@ -83,16 +77,16 @@ fn merge_adjacent(
 }
 
 async fn repair_range(
-    admin: &Admin,
+    read_log: &impl AsyncFn(u16, u64, u32) -> Result<Vec<u8>, String>,
     from: &str,
     shard_dir: &ShardDirectory,
     Range { start: begin, end }: Range<u64>,
-) -> Result<(), CommandError> {
+) -> Result<(), OfflineError> {
     let contains_begin = |&&(file, _): &&(SegmentFile, PathBuf)| {
         file.base <= begin && begin < file.base + file.bytes
     };
     let Some((file, path)) = shard_dir.segments.iter().find(contains_begin) else {
-        return Err(CommandError::new("no segment contains it", ""));
+        return Err(OfflineError::new("no segment contains it", ""));
     };
     let block = BLOCK_BYTES as u64;
     // One block more shows that both logs are the same there.
@@ -101,7 +95,8 @@ async fn repair_range(
     let mut at = begin;
     while at < limit {
         let part = REQUEST_BYTES_MAX.min(limit - at) as u32;
-        bytes.extend(admin.read_log(from, shard_dir.shard as u16, at, part).await?);
+        let read = read_log(shard_dir.shard as u16, at, part).await;
+        bytes.extend(read.map_err(|message| OfflineError::new(message, ""))?);
         at += u64::from(part);
     }
     let handle = OpenOptions::new().read(true).write(true).open(path);
@@ -110,10 +105,10 @@ async fn repair_range(
     let mut next = vec![0; bytes.len() - length];
     handle.read_exact_at(&mut next, end - file.base).map_err(|error| read_error(path, &error))?;
     if next != bytes[length..] {
-        return Err(CommandError::new(format!("{from} has a different log after it"), ""));
+        return Err(OfflineError::new(format!("{from} has a different log after it"), ""));
     }
     if !is_intact(shard_dir.log_identity, begin, &bytes[..length]) {
-        return Err(CommandError::new(format!("{from} has no intact copy either"), ""));
+        return Err(OfflineError::new(format!("{from} has no intact copy either"), ""));
     }
     let written = handle.write_all_at(&bytes[..length], begin - file.base);
     written.and_then(|()| handle.sync_data()).map_err(|error| read_error(path, &error))?;

@@ -1,29 +1,83 @@
-//! Lets the core's recovery read a shard's files, and drops all that it would write.
+//! Reads a topic from the copy of a data directory. The core's recovery reads each shard's files, and
+//! all that it would write is dropped.
 
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use ringmq_broker::file_names::index_name;
-use ringmq_core::SegmentFile;
 use ringmq_core::interface::{DiskError, LogFiles};
+use ringmq_core::moves::{SavedLog, SavedTopic};
+use ringmq_core::{SegmentFile, ShardConfig};
 
-use super::directory::ShardDirectory;
-use super::segment_reader::SegmentReader;
+use crate::directory::{LogDirectory, ShardDirectory};
+use crate::error::OfflineError;
+use crate::report::Reporter;
+use crate::segment_reader::SegmentReader;
+
+/// A topic as one broker has saved it.
+pub struct BrokerCopy {
+    /// The name of the broker.
+    pub broker: String,
+    /// The topic's settings, queues and messages.
+    pub topic: SavedTopic,
+}
+
+impl BrokerCopy {
+    /// Finds a topic in the copy of a data directory.
+    pub fn read(path: &Path, topic: &str, reporter: Reporter) -> Result<BrokerCopy, OfflineError> {
+        let directory = LogDirectory::find(path, reporter)?;
+        let shown = path.display();
+        if directory.is_open_by_broker {
+            let advice = "make a copy with `ringmq log copy`, and name that";
+            return Err(OfflineError::new(format!("a broker has {shown} open"), advice));
+        }
+        let is_whole = |shards: u16| {
+            directory.shards.len() == usize::from(shards)
+                && directory.shards.iter().all(|it| !it.missing)
+        };
+        let Some(identity) = directory.identity.clone().filter(|it| is_whole(it.shards)) else {
+            let advice = "name a data directory with all its shards";
+            return Err(OfflineError::new(
+                format!("{shown} is only a part of a broker's data"),
+                advice,
+            ));
+        };
+        let mut logs = Vec::new();
+        for (shard, files) in (0..).zip(directory.shards) {
+            let config =
+                ShardConfig::new(shard, identity.shards, files.log_identity.map_or(0, |it| it.id));
+            let log = SavedLog::open(
+                &config,
+                Box::new(ReadOnlyLogFiles { directory: files, open: None }),
+            );
+            logs.push(log.map_err(|error| {
+                OfflineError::new(
+                    format!("{shown}: {error}"),
+                    "`ringmq log verify` checks the directory",
+                )
+            })?);
+        }
+        let topic = SavedTopic::find(logs, &identity.broker, topic).ok_or_else(|| {
+            let message = format!("the copy of {} has no topic {topic}", identity.broker);
+            OfflineError::not_found(
+                message,
+                "choose an earlier backup, or an earlier time with --at",
+            )
+        })?;
+        Ok(BrokerCopy { broker: identity.broker, topic })
+    }
+}
 
 /// The files of one shard, which are never changed.
-pub(super) struct ReadOnlyLogFiles {
+struct ReadOnlyLogFiles {
     directory: ShardDirectory,
     /// The segment that was read last, by its base.
     open: Option<(u64, SegmentReader)>,
 }
 
 impl ReadOnlyLogFiles {
-    pub(super) fn new(directory: ShardDirectory) -> ReadOnlyLogFiles {
-        ReadOnlyLogFiles { directory, open: None }
-    }
-
     fn index_path(&self, base: u64) -> PathBuf {
         self.directory.path.join(index_name(base))
     }

@@ -1,48 +1,52 @@
 //! Reads and checks the segments of shards.
 
+use std::fs;
 use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
 
-use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
-use ringmq_args::GlobalOptions;
+use indicatif::ProgressBar;
 use ringmq_core::offline::{
     CorruptionClass, CorruptionImpact, LogVerifier, LogWalker, VerificationReport, VerifyLevel,
     WalkEvent,
 };
 use ringmq_core::{RecoveredRingUnits, SegmentFile};
-use ringmq_terminal::failure::CommandError;
-use ringmq_terminal::output;
-use serde::Serialize;
 
-use super::directory::{LogDirectory, ShardDirectory, read_error};
-use super::segment_reader::SegmentReader;
+use crate::directory::{LogDirectory, ShardDirectory, read_error, segment_base};
+use crate::error::OfflineError;
+use crate::report::Reporter;
+use crate::segment_reader::SegmentReader;
 
 /// The result of scanning one shard's log.
-pub(super) struct ShardScan {
-    pub(super) shard: u32,
-    pub(super) log_id: Option<u64>,
-    pub(super) report: VerificationReport,
-    pub(super) missing: bool,
+#[derive(Debug)]
+pub struct ShardScan {
+    /// The number of the shard.
+    pub shard: u32,
+    /// `None` if neither `ringmq.toml` nor a unit names the log.
+    pub log_id: Option<u64>,
+    /// Its segments, and what is corrupt in them.
+    pub report: VerificationReport,
+    /// See [`ShardDirectory::missing`].
+    pub missing: bool,
 }
 
-/// Reads all shards, with a progress bar on a terminal.
-pub(super) fn scan_all_shards(
+/// Reads all shards.
+pub fn scan_all_shards(
     directory: &LogDirectory,
     check: VerifyLevel,
-    global: &GlobalOptions,
-) -> Result<Vec<ShardScan>, CommandError> {
-    scan_all_shards_with(directory, check, global, &mut |_| {})
+    reporter: Reporter,
+) -> Result<Vec<ShardScan>, OfflineError> {
+    scan_all_shards_with(directory, check, reporter, &mut |_| {})
 }
 
 /// Scans all shards, and passes each event to `visit`.
-pub(super) fn scan_all_shards_with(
+pub(crate) fn scan_all_shards_with(
     directory: &LogDirectory,
     check: VerifyLevel,
-    global: &GlobalOptions,
+    reporter: Reporter,
     visit: &mut dyn FnMut(&WalkEvent<'_>),
-) -> Result<Vec<ShardScan>, CommandError> {
-    let bar = progress_bar(directory.bytes(), global.quiet);
+) -> Result<Vec<ShardScan>, OfflineError> {
+    let bar = reporter.progress(directory.bytes());
     let mut scans = Vec::new();
     for shard_dir in &directory.shards {
         let mut scanned = scan_shard(shard_dir, directory.is_open_by_broker, check, &bar, visit)?;
@@ -72,7 +76,7 @@ fn scan_shard(
     check: VerifyLevel,
     bar: &ProgressBar,
     visit: &mut dyn FnMut(&WalkEvent<'_>),
-) -> Result<ShardScan, CommandError> {
+) -> Result<ShardScan, OfflineError> {
     let mut walk = LogWalker::new(shard_dir.log_identity, check);
     let mut survey = LogVerifier::default();
     let mut segments = shard_dir.segments.clone();
@@ -115,14 +119,14 @@ fn scan_shard(
 }
 
 /// Reads the file of one segment.
-pub(super) fn walk_segment(
+pub(crate) fn walk_segment(
     walk: &mut LogWalker,
     file: SegmentFile,
     path: &Path,
     staged: &Arc<RecoveredRingUnits>,
     bar: &ProgressBar,
     visit: &mut dyn FnMut(WalkEvent<'_>) -> ControlFlow<()>,
-) -> Result<ControlFlow<()>, CommandError> {
+) -> Result<ControlFlow<()>, OfflineError> {
     let reader =
         SegmentReader::open(path, file.base, staged).map_err(|error| read_error(path, &error))?;
     let bar_start = bar.position();
@@ -141,82 +145,45 @@ pub(super) fn walk_segment(
     Ok(flow)
 }
 
-pub(super) fn progress_bar(bytes: u64, quiet: bool) -> ProgressBar {
-    let target =
-        if quiet { ProgressDrawTarget::hidden() } else { ProgressDrawTarget::stderr_with_hz(10) };
-    let style = "{bar:40} {percent:>3} %  {binary_bytes} of {binary_total_bytes}  \
-                 {binary_bytes_per_sec}";
-    ProgressBar::with_draw_target(Some(bytes), target)
-        .with_style(ProgressStyle::with_template(style).expect("a constant template that parses"))
+/// One segment's file, which is read without the rest of its log.
+#[derive(Debug)]
+pub struct SingleSegment<'a> {
+    path: &'a Path,
+    file: SegmentFile,
+    staged: Arc<RecoveredRingUnits>,
 }
 
-/// An output row for a corrupt range.
-#[derive(Serialize)]
-pub(super) struct CorruptRangeRow {
-    pub(super) shard: u32,
-    pub(super) position: u64,
-    pub(super) length_bytes: u64,
-    pub(super) state: &'static str,
-    pub(super) what: &'static str,
-    pub(super) readable_records: u64,
-    pub(super) covers: Vec<AffectedOffsetsRow>,
-}
-
-/// Offsets of a queue in a corrupt range.
-#[derive(Serialize)]
-pub(super) struct AffectedOffsetsRow {
-    pub(super) topic_id: u32,
-    pub(super) queue: u32,
-    pub(super) first_offset: u64,
-    pub(super) end_offset: u64,
-}
-
-impl CorruptRangeRow {
-    pub(super) fn new(shard: u32, loss: &CorruptionImpact) -> CorruptRangeRow {
-        let covers = loss.affected_offsets.iter().map(
-            |(&(topic_id, queue), &(first_offset, end_offset))| AffectedOffsetsRow {
-                topic_id,
-                queue,
-                first_offset,
-                end_offset,
-            },
-        );
-        CorruptRangeRow {
-            shard,
-            position: loss.corruption.from,
-            length_bytes: loss.corruption.to - loss.corruption.from,
-            state: match loss.class {
-                CorruptionClass::TornTail => "torn tail",
-                CorruptionClass::Interior => "interior",
-            },
-            what: loss.corruption.reason,
-            readable_records: loss.readable_records,
-            covers: covers.collect(),
+impl SingleSegment<'_> {
+    /// Opens a segment, which must contain `position` unless that is 0.
+    pub fn open(path: &Path, position: u64) -> Result<SingleSegment<'_>, OfflineError> {
+        let metadata = fs::metadata(path).map_err(|error| read_error(path, &error))?;
+        let Some(base) = segment_base(path).filter(|_| metadata.is_file()) else {
+            return Err(OfflineError::usage(
+                format!("{} is not a segment", path.display()),
+                "name a file DIR/shard-NNNN/<20 digits>.log; `ringmq log inspect DIR` lists the segments",
+            ));
+        };
+        let bytes = metadata.len();
+        let end = base.saturating_add(bytes);
+        if position != 0 && !(base..end).contains(&position) {
+            return Err(OfflineError::usage(
+                format!("position {position} is not in this segment ({base} to {end})"),
+                "name the segment with the highest number that is not above this position",
+            ));
         }
+        let staged = ShardDirectory::open(&path.with_file_name("."), 0, None)?.staging_ring_units;
+        Ok(SingleSegment { path, file: SegmentFile { base, bytes }, staged })
     }
-}
 
-/// Fails, with exit code 1, if durable data is corrupt or a shard is missing.
-pub(super) fn fail_if_corrupt(scans: &[ShardScan]) -> Result<(), CommandError> {
-    let missing = scans.iter().filter(|scanned| scanned.missing).count();
-    let losses = scans.iter().flat_map(|scanned| &scanned.report.losses);
-    let interior = losses.filter(|loss| loss.class == CorruptionClass::Interior).count();
-    let mut parts = Vec::new();
-    if interior > 0 {
-        parts.push(format!(
-            "{} below the durable end",
-            output::count(interior as u64, "corrupt range")
-        ));
+    /// Passes each event to `visit`, until that breaks. Returns the durable end of the log, as far
+    /// as it was read.
+    pub fn walk(
+        &self,
+        visit: &mut dyn FnMut(WalkEvent<'_>) -> ControlFlow<()>,
+    ) -> Result<u64, OfflineError> {
+        let mut walk = LogWalker::new(None, VerifyLevel::Everything);
+        let bar = ProgressBar::hidden();
+        let _ = walk_segment(&mut walk, self.file, self.path, &self.staged, &bar, visit)?;
+        Ok(walk.flushed())
     }
-    if missing > 0 {
-        parts.push(format!("{} missing", output::count(missing as u64, "shard folder")));
-    }
-    if parts.is_empty() {
-        return Ok(());
-    }
-    Err(CommandError::new(
-        parts.join(", "),
-        "first copy the directory; then `ringmq log verify` says what is lost, and `ringmq log \
-         dump SEGMENT --from POSITION` shows the records around a position",
-    ))
 }

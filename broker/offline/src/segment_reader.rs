@@ -12,28 +12,29 @@ use std::sync::Arc;
 
 use ringmq_broker::file_names::STAGING_RING;
 use ringmq_core::{RecoveredRingUnits, SegmentFile};
-use ringmq_terminal::failure::CommandError;
+
+use crate::error::OfflineError;
 
 /// Reads the staging ring in a shard's directory, if there is one.
-pub(super) fn read_staged_units(
+pub(crate) fn read_staged_units(
     shard_dir: &Path,
     log_id: Option<u64>,
-) -> Result<RecoveredRingUnits, CommandError> {
+) -> Result<RecoveredRingUnits, OfflineError> {
     let path = shard_dir.join(STAGING_RING);
     match fs::read(&path) {
         Ok(file) => RecoveredRingUnits::read(&file, log_id).map_err(|error| {
-            CommandError::new(
+            OfflineError::new(
                 format!("{}: {error}", shard_dir.display()),
                 "then repeat the command",
             )
         }),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(RecoveredRingUnits::default()),
-        Err(error) => Err(super::directory::read_error(&path, &error)),
+        Err(error) => Err(crate::directory::read_error(&path, &error)),
     }
 }
 
 /// The staged units that a broker would replay into these segments.
-pub(super) fn replayable_units(
+pub(crate) fn replayable_units(
     mut staged: RecoveredRingUnits,
     segments: &[(SegmentFile, PathBuf)],
 ) -> Arc<RecoveredRingUnits> {
@@ -53,14 +54,14 @@ pub(super) fn replayable_units(
 }
 
 /// A segment's file, read together with the staged units that belong in it.
-pub(super) struct SegmentReader {
-    pub(super) file: File,
+pub(crate) struct SegmentReader {
+    pub(crate) file: File,
     base: u64,
     staged: Arc<RecoveredRingUnits>,
 }
 
 impl SegmentReader {
-    pub(super) fn open(
+    pub(crate) fn open(
         path: &Path,
         base: u64,
         staged: &Arc<RecoveredRingUnits>,
@@ -69,7 +70,7 @@ impl SegmentReader {
     }
 
     /// Fills `out`, starting at a log position.
-    pub(super) fn read(&self, position: u64, out: &mut [u8]) -> io::Result<()> {
+    pub(crate) fn read(&self, position: u64, out: &mut [u8]) -> io::Result<()> {
         self.file.read_exact_at(out, position - self.base)?;
         self.staged.overlay_on_log_bytes(position, out);
         Ok(())

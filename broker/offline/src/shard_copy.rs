@@ -1,4 +1,4 @@
-//! `log copy` for one shard.
+//! Copies one shard of a data directory.
 //!
 //! Meanwhile the broker may write, punch holes and retire segments:
 //! - a segment is copied while it is checked, so the copy gets exactly the bytes that were checked;
@@ -21,13 +21,13 @@ use ringmq_broker::file_names::{file_name, index_name};
 use ringmq_core::SegmentFile;
 use ringmq_core::offline::{CorruptionClass, LogVerifier, LogWalker, VerifyLevel, WalkEvent};
 use ringmq_schema::record::{UNIT_HEADER_BYTES, UnitHeader};
-use ringmq_terminal::failure::CommandError;
 use rustix::fs::FallocateFlags;
 
-use super::copy::{sync, write_error};
-use super::directory::{ShardDirectory, read_error};
-use super::scan::ShardScan;
-use super::segment_reader::SegmentReader;
+use crate::copy::{sync, write_error};
+use crate::directory::{ShardDirectory, read_error};
+use crate::error::OfflineError;
+use crate::scan::ShardScan;
+use crate::segment_reader::SegmentReader;
 
 /// Blocks of this many zeros are not written, so the copy's files are sparse.
 const ZERO_BLOCK_BYTES: usize = 64 << 10;
@@ -41,7 +41,7 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(50);
 const LAST_SEGMENT_ROUNDS_MAX: u32 = 20;
 
 /// A shard that is being copied.
-pub(super) struct ShardCopy {
+pub(crate) struct ShardCopy {
     from: ShardDirectory,
     to: PathBuf,
     /// Whether a broker writes to the original.
@@ -65,11 +65,11 @@ enum SegmentCopyOutcome {
 }
 
 impl ShardCopy {
-    pub(super) fn begin(
+    pub(crate) fn begin(
         from: &ShardDirectory,
         to: &Path,
         in_use: bool,
-    ) -> Result<ShardCopy, CommandError> {
+    ) -> Result<ShardCopy, OfflineError> {
         fs::create_dir(to).map_err(|error| write_error(to, &error))?;
         Ok(ShardCopy {
             from: from.clone(),
@@ -84,7 +84,7 @@ impl ShardCopy {
     }
 
     /// Copies the full segments.
-    pub(super) fn copy_full_segments(&mut self, bar: &ProgressBar) -> Result<(), CommandError> {
+    pub(crate) fn copy_full_segments(&mut self, bar: &ProgressBar) -> Result<(), OfflineError> {
         let ShardDirectory { segments, staging_ring_units: staged, .. } = self.from.reload()?;
         self.from.staging_ring_units = staged;
         let last = self.active_segment_index(&segments);
@@ -95,7 +95,7 @@ impl ShardCopy {
     }
 
     /// Copies the remaining segments, which completes the copy of the log.
-    pub(super) fn finish(mut self, bar: &ProgressBar) -> Result<ShardScan, CommandError> {
+    pub(crate) fn finish(mut self, bar: &ProgressBar) -> Result<ShardScan, OfflineError> {
         let mut rounds = LAST_SEGMENT_ROUNDS_MAX;
         loop {
             rounds -= 1;
@@ -169,7 +169,7 @@ impl ShardCopy {
         file: SegmentFile,
         path: &Path,
         bar: &ProgressBar,
-    ) -> Result<(), CommandError> {
+    ) -> Result<(), OfflineError> {
         if file.base < self.next_base {
             return Ok(());
         }
@@ -216,7 +216,7 @@ impl ShardCopy {
         file: SegmentFile,
         path: &Path,
         bar: &ProgressBar,
-    ) -> Result<SegmentCopyOutcome, CommandError> {
+    ) -> Result<SegmentCopyOutcome, OfflineError> {
         let target = self.to.join(file_name(file.base));
         let mut out =
             SparseFileWriter::create(&target).map_err(|error| write_error(&target, &error))?;
@@ -304,7 +304,7 @@ fn is_same_file(file: &File, path: &Path) -> bool {
 
 /// Removes everything after the end of the log from its last segment, and reserves the space for
 /// later writes.
-pub(super) fn zero_and_preallocate_tail(path: &Path, end: u64, bytes: u64) -> io::Result<()> {
+pub(crate) fn zero_and_preallocate_tail(path: &Path, end: u64, bytes: u64) -> io::Result<()> {
     let file = File::options().write(true).open(path)?;
     let end = end.min(bytes);
     file.set_len(end)?;
@@ -320,31 +320,31 @@ pub(super) fn zero_and_preallocate_tail(path: &Path, end: u64, bytes: u64) -> io
 }
 
 /// Writes a file of the copy, and skips blocks of zeros.
-pub(super) struct SparseFileWriter {
+pub(crate) struct SparseFileWriter {
     file: File,
     /// End of the last write.
     end: u64,
 }
 
 impl SparseFileWriter {
-    pub(super) fn create(path: &Path) -> io::Result<SparseFileWriter> {
+    pub(crate) fn create(path: &Path) -> io::Result<SparseFileWriter> {
         Ok(SparseFileWriter { file: File::create(path)?, end: 0 })
     }
 
     /// Opens a file that may have content already.
-    pub(super) fn open(path: &Path) -> io::Result<SparseFileWriter> {
+    pub(crate) fn open(path: &Path) -> io::Result<SparseFileWriter> {
         let file =
             File::options().read(true).write(true).create(true).truncate(false).open(path)?;
         Ok(SparseFileWriter { end: file.metadata()?.len(), file })
     }
 
     /// `None`: the file is shorter, or was not opened with [`SparseFileWriter::open`].
-    pub(super) fn read(&self, at: u64, bytes: u64) -> Option<Vec<u8>> {
+    pub(crate) fn read(&self, at: u64, bytes: u64) -> Option<Vec<u8>> {
         let mut content = (at + bytes <= self.end).then(|| vec![0; bytes as usize])?;
         self.file.read_exact_at(&mut content, at).ok().map(|()| content)
     }
 
-    pub(super) fn write(&mut self, at: u64, bytes: &[u8]) -> io::Result<()> {
+    pub(crate) fn write(&mut self, at: u64, bytes: &[u8]) -> io::Result<()> {
         for (part, at) in bytes.chunks(ZERO_BLOCK_BYTES).zip((at..).step_by(ZERO_BLOCK_BYTES)) {
             // Beyond the last write the file reads as zeros and needs no disk space.
             let is_there = || self.read(at, part.len() as u64).is_some_and(|it| it == part);
@@ -357,7 +357,7 @@ impl SparseFileWriter {
         Ok(())
     }
 
-    pub(super) fn finish(self, bytes: u64) -> io::Result<()> {
+    pub(crate) fn finish(self, bytes: u64) -> io::Result<()> {
         self.file.set_len(bytes)?;
         self.file.sync_all()
     }

@@ -10,10 +10,10 @@ use ringmq_core::hole::PunchedLogHoles;
 use ringmq_core::offline::{LogIdentity, LogWalker, UnitOrRawBlock, VerifyLevel};
 use ringmq_core::{BLOCK_BYTES, SegmentFile};
 use ringmq_schema::record::UnitHeader;
-use ringmq_terminal::failure::CommandError;
 
-use super::super::directory::{ShardDirectory, read_error};
-use super::super::segment_reader::SegmentReader;
+use crate::directory::{ShardDirectory, read_error};
+use crate::error::OfflineError;
+use crate::segment_reader::SegmentReader;
 
 /// The longest read. A durable write of the broker waits on the disk behind it.
 const READ_BYTES_MAX: usize = 128 << 10;
@@ -35,7 +35,7 @@ impl SegmentCursor {
     pub(super) fn open(
         shard_dir: &ShardDirectory,
         segment: SegmentFile,
-    ) -> Result<Option<SegmentCursor>, CommandError> {
+    ) -> Result<Option<SegmentCursor>, OfflineError> {
         let path = shard_dir.path.join(file_name(segment.base));
         let reader = match SegmentReader::open(&path, segment.base, &shard_dir.staging_ring_units) {
             Ok(reader) => reader,

@@ -10,23 +10,30 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use ringmq_broker::file_names::{IDENTITY, INCOMPLETE_RESTORE};
-use ringmq_terminal::failure::{CommandError, print_note};
 
-use super::super::copy::write_error;
 use super::manifest::sha256;
+use super::url::StoreUrl;
+use crate::copy::write_error;
+use crate::error::OfflineError;
+use crate::report::Reporter;
 
-pub(crate) struct DownloadDirectory {
+/// The directory of one download. It is deleted when it is dropped, unless it is incomplete.
+#[derive(Debug)]
+pub struct DownloadDirectory {
     path: PathBuf,
+    reporter: Reporter,
     _lock: File,
 }
 
 impl DownloadDirectory {
-    pub(crate) fn open(
+    /// Creates the directory for this backup and topic in `parent`, or finds it again.
+    pub fn open(
         parent: &Path,
-        url: &str,
+        url: &StoreUrl,
         topic: &str,
-    ) -> Result<DownloadDirectory, CommandError> {
-        let name = sha256(format!("{topic} {url}").as_bytes());
+        reporter: Reporter,
+    ) -> Result<DownloadDirectory, OfflineError> {
+        let name = sha256(format!("{topic} {}", url.as_str()).as_bytes());
         let path = parent.join(format!("ringmq-restore-{}", &name[..12]));
         let failed = |error: io::Error| write_error(&path, &error);
         DirBuilder::new().recursive(true).mode(0o700).create(&path).map_err(failed)?;
@@ -34,21 +41,22 @@ impl DownloadDirectory {
         let found = fs::symlink_metadata(&path).map_err(failed)?;
         if !found.is_dir() || found.uid() != nix::unistd::geteuid().as_raw() {
             let message = format!("{} is not a directory of this user", path.display());
-            return Err(CommandError::new(message, "remove it, or name another --download-dir"));
+            return Err(OfflineError::new(message, "remove it, or name another --download-dir"));
         }
         let lock = File::open(&path).map_err(failed)?;
         if let Err(TryLockError::WouldBlock) = lock.try_lock() {
             let message = format!("a restore of {topic} already downloads to {}", path.display());
-            return Err(CommandError::new(message, "wait for it, and name each source once"));
+            return Err(OfflineError::new(message, "wait for it, and name each source once"));
         }
-        let directory = DownloadDirectory { path: path.clone(), _lock: lock };
+        let directory = DownloadDirectory { path: path.clone(), reporter, _lock: lock };
         if directory.data_dir().join(IDENTITY).exists() {
             fs::remove_dir_all(directory.data_dir()).map_err(failed)?;
         }
         Ok(directory)
     }
 
-    pub(crate) fn data_dir(&self) -> PathBuf {
+    /// Where the point is restored to.
+    pub fn data_dir(&self) -> PathBuf {
         self.path.join("data")
     }
 }
@@ -57,9 +65,9 @@ impl Drop for DownloadDirectory {
     fn drop(&mut self) {
         let shown = self.path.display();
         if self.data_dir().join(INCOMPLETE_RESTORE).exists() {
-            print_note(&format!("a repetition continues the download in {shown}"));
+            self.reporter.note(&format!("a repetition continues the download in {shown}"));
         } else if let Err(error) = fs::remove_dir_all(&self.path) {
-            eprintln!("warning: cannot delete {shown}: {error}");
+            self.reporter.warn(&format!("cannot delete {shown}: {error}"));
         }
     }
 }
@@ -71,7 +79,8 @@ mod tests {
     #[test]
     fn only_an_incomplete_download_is_found_again() {
         let parent = tempfile::tempdir().expect("a directory");
-        let open = || DownloadDirectory::open(parent.path(), "s3://backups/a", "orders");
+        let url = StoreUrl::new("s3://backups/a");
+        let open = || DownloadDirectory::open(parent.path(), &url, "orders", Reporter::SILENT);
         let first = open().expect("it is new");
         assert!(open().is_err(), "one command at a time");
         let data_dir = first.data_dir();

@@ -19,22 +19,19 @@ use std::time::{Duration, Instant};
 use indicatif::ProgressBar;
 use ringmq_broker::file_names::{IDENTITY, INCOMPLETE_RESTORE, LOCK, file_name, shard_name};
 use ringmq_core::SegmentFile;
-use ringmq_terminal::failure::CommandError;
-use ringmq_terminal::output::bytes;
 use rustix::fs::{FlockOperation, flock};
 
-use super::super::copy::{
-    bad_destination_error, list_entries, sync, write_error, write_file_durably,
-};
-use super::super::directory::{
-    DirectoryIdentity, LogDirectory, OPTIONAL_FILES, ShardDirectory, shard_number,
-};
-use super::super::scan;
-use super::super::shard_copy::{SparseFileWriter, zero_and_preallocate_tail};
 use super::manifest::{
     BackupManifest, BackupReadError, ShardManifest, download, object_checksum, sha256,
 };
 use super::store::BackupStore;
+use crate::copy::{bad_destination_error, list_entries, sync, write_error, write_file_durably};
+use crate::directory::{
+    DirectoryIdentity, LogDirectory, OPTIONAL_FILES, ShardDirectory, shard_number,
+};
+use crate::error::OfflineError;
+use crate::report::{Reporter, bytes};
+use crate::shard_copy::{SparseFileWriter, zero_and_preallocate_tail};
 
 /// Without a terminal, progress is printed at this interval.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
@@ -51,6 +48,7 @@ pub(super) struct IncompleteRestore<'a> {
 /// A progress bar on a terminal, and lines in a log.
 struct RestoreProgress {
     bar: ProgressBar,
+    reporter: Reporter,
     /// `None`: no lines are printed.
     printed_at: Option<Instant>,
     reused_bytes: u64,
@@ -61,7 +59,7 @@ impl<'a> IncompleteRestore<'a> {
     pub(super) fn open(
         to: &'a Path,
         manifest: &'a BackupManifest,
-    ) -> Result<IncompleteRestore<'a>, CommandError> {
+    ) -> Result<IncompleteRestore<'a>, OfflineError> {
         let failed = |error: io::Error| write_error(to, &error);
         let folder = to.join(INCOMPLETE_RESTORE);
         fs::create_dir_all(to).map_err(failed)?;
@@ -70,7 +68,7 @@ impl<'a> IncompleteRestore<'a> {
             == Err(rustix::io::Errno::WOULDBLOCK)
         {
             let message = format!("another process restores to {}", to.display());
-            return Err(CommandError::new(message, "wait for it, or stop it"));
+            return Err(OfflineError::new(message, "wait for it, or stop it"));
         }
         // These are left by an interrupted `complete`, and by a broker that has refused to start.
         let is_leftover = |path: &PathBuf| {
@@ -99,11 +97,11 @@ impl<'a> IncompleteRestore<'a> {
         &self,
         store: &BackupStore,
         identity: DirectoryIdentity,
-        quiet: bool,
     ) -> Result<LogDirectory, BackupReadError> {
-        let bar = scan::progress_bar(self.manifest.bytes(), quiet);
-        let printed_at = (bar.is_hidden() && !quiet).then(Instant::now);
-        let mut progress = RestoreProgress { bar, printed_at, reused_bytes: 0 };
+        let reporter = store.reporter;
+        let bar = reporter.progress(self.manifest.bytes());
+        let printed_at = bar.is_hidden().then(Instant::now);
+        let mut progress = RestoreProgress { bar, reporter, printed_at, reused_bytes: 0 };
         progress.print();
         let mut shards = Vec::new();
         for ((number, shard), segments) in (0..).zip(&self.manifest.shards).zip(&self.segments) {
@@ -115,14 +113,15 @@ impl<'a> IncompleteRestore<'a> {
         }
         progress.bar.finish_and_clear();
         progress.print();
-        if progress.reused_bytes > 0 && !quiet {
-            eprintln!("{} were there from an earlier restore", bytes(progress.reused_bytes));
+        if progress.reused_bytes > 0 {
+            let reused = bytes(progress.reused_bytes);
+            reporter.inform(&format!("{reused} were there from an earlier restore"));
         }
         Ok(LogDirectory { identity: Some(identity), shards, is_open_by_broker: false })
     }
 
     /// Makes it a data directory with this `ringmq.toml`.
-    pub(super) fn complete(self, identity: &str) -> Result<(), CommandError> {
+    pub(super) fn complete(self, identity: &str) -> Result<(), OfflineError> {
         let failed = |error: io::Error| write_error(self.to, &error);
         write_file_durably(IDENTITY, identity.as_bytes(), &self.folder)?;
         for (number, segments) in (0..=u16::MAX).zip(&self.segments) {
@@ -208,6 +207,6 @@ impl RestoreProgress {
         *printed_at = Instant::now();
         let total = self.bar.length().unwrap_or_default();
         let done = self.bar.position().min(total);
-        eprintln!("downloaded {} of {}", bytes(done), bytes(total));
+        self.reporter.inform(&format!("downloaded {} of {}", bytes(done), bytes(total)));
     }
 }

@@ -17,11 +17,11 @@ use std::ops::Range;
 
 use ringmq_core::hole::{PunchedLogHoles, PunchedSegmentHoles};
 use ringmq_schema::checksum::crc32;
-use ringmq_terminal::failure::CommandError;
 use serde::{Deserialize, Serialize};
 
-use super::super::directory::DirectoryIdentity;
 use super::store::{BackupStore, OBJECT_BYTES_MAX, REQUESTS_MAX, StoreRequest};
+use crate::directory::DirectoryIdentity;
+use crate::error::OfflineError;
 
 pub(super) const BACKUP_FORMAT: u32 = 1;
 pub(super) const POINTS_PREFIX: &str = "points";
@@ -31,13 +31,25 @@ const PAGE_ENTRIES: u32 = 64;
 
 /// The object name of a restore point, and the fields encoded in it.
 #[derive(Debug, Clone)]
-pub(super) struct RestorePointName {
+pub struct RestorePointName {
     pub(super) name: String,
-    pub(super) round: u64,
+    /// The number of the round that created it, from 1 on.
+    pub round: u64,
     /// Nothing in the point is newer.
-    pub(super) time_ms: u64,
+    pub time_ms: u64,
     /// The point has all that its replica set had acknowledged before this time.
-    pub(super) data_time_ms: Option<u64>,
+    pub data_time_ms: Option<u64>,
+}
+
+/// A restore point that was stored or verified.
+#[derive(Debug)]
+pub struct RestorePointSummary {
+    /// Its round and times.
+    pub name: RestorePointName,
+    /// Bytes of its logs.
+    pub log_bytes: u64,
+    /// The number of corrupt ranges in its logs.
+    pub corrupt_ranges: u64,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -100,14 +112,34 @@ pub(super) struct WriteUnitId {
 }
 
 /// Why a restore point cannot be read.
-pub(super) enum BackupReadError {
-    MissingOrCorruptObject { name: String, state: &'static str },
-    Other(CommandError),
+#[derive(Debug)]
+pub enum BackupReadError {
+    /// An object cannot be used.
+    MissingOrCorruptObject {
+        /// Its name in the store.
+        name: String,
+        /// `missing` or `corrupt`.
+        state: &'static str,
+    },
+    /// Any other failure.
+    Other(OfflineError),
 }
 
-impl From<CommandError> for BackupReadError {
-    fn from(failure: CommandError) -> BackupReadError {
+impl From<OfflineError> for BackupReadError {
+    fn from(failure: OfflineError) -> BackupReadError {
         BackupReadError::Other(failure)
+    }
+}
+
+impl BackupReadError {
+    /// The failure, without a search for a point that is intact.
+    pub(super) fn into_failure(self, store: &BackupStore) -> OfflineError {
+        match self {
+            BackupReadError::MissingOrCorruptObject { name, state } => {
+                OfflineError::new(format!("{}/{name} is {state}", store.url), "")
+            }
+            BackupReadError::Other(failure) => failure,
+        }
     }
 }
 
@@ -133,7 +165,7 @@ impl RestorePointName {
     pub(super) fn list(
         store: &BackupStore,
         after: Option<&str>,
-    ) -> Result<Vec<RestorePointName>, CommandError> {
+    ) -> Result<Vec<RestorePointName>, OfflineError> {
         let names = store.list_object_sizes(POINTS_PREFIX, after)?.into_keys();
         Ok(names.filter_map(RestorePointName::parse).collect())
     }
@@ -172,6 +204,11 @@ impl BackupManifest {
 
     pub(super) fn bytes(&self) -> u64 {
         self.chunks().map(|chunk| chunk.bytes).sum()
+    }
+
+    pub(super) fn summary(&self, name: RestorePointName) -> RestorePointSummary {
+        let corrupt_ranges = self.shards.iter().map(|shard| shard.corrupt.len() as u64).sum();
+        RestorePointSummary { name, log_bytes: self.bytes(), corrupt_ranges }
     }
 
     /// Splits the JSON at content-defined boundaries, so that a round changes only few pages.
@@ -281,7 +318,7 @@ fn download_concatenated(
 /// Turns a missing or corrupt object into `None`.
 pub(super) fn none_if_missing_or_corrupt<T>(
     read: Result<T, BackupReadError>,
-) -> Result<Option<T>, CommandError> {
+) -> Result<Option<T>, OfflineError> {
     match read {
         Ok(value) => Ok(Some(value)),
         Err(BackupReadError::MissingOrCorruptObject { .. }) => Ok(None),
@@ -289,10 +326,10 @@ pub(super) fn none_if_missing_or_corrupt<T>(
     }
 }
 
-pub(super) fn unknown_format_error(store: &BackupStore) -> CommandError {
+pub(super) fn unknown_format_error(store: &BackupStore) -> OfflineError {
     let message =
         format!("{} has a restore point of another format than {BACKUP_FORMAT}", store.url);
-    CommandError::new(message, "use the version of ringmq that wrote it")
+    OfflineError::new(message, "use the version of ringmq that wrote it")
 }
 
 pub(super) fn sha256(content: &[u8]) -> String {

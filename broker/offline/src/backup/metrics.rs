@@ -6,19 +6,33 @@ use std::time::{Duration, SystemTime};
 
 use indicatif::ProgressBar;
 use ringmq_service::http::StatusReporter;
-use ringmq_terminal::output::epoch_ms;
 
 use super::writer::CLOCK_SKEW_MS_MAX;
+use crate::report::epoch_ms;
 
-pub(super) struct BackupMetrics {
-    pub(super) interval: Duration,
+/// The age of the newest restore point, and the counts of uploads and failures.
+#[derive(Debug)]
+pub struct BackupMetrics {
+    interval: Duration,
     /// Time up to which the newest restore point is complete; 0: no point is known.
     pub(super) newest_restore_point_ms: AtomicU64,
     /// The data time of the newest restore point; 0: it is unknown.
     pub(super) data_time_ms: AtomicU64,
     /// Counts uploaded bytes, even while the bar is hidden.
     pub(super) uploaded_bytes: ProgressBar,
-    pub(super) failures: AtomicU64,
+    failures: AtomicU64,
+}
+
+impl BackupMetrics {
+    pub(super) fn new(interval: Duration, uploaded_bytes: ProgressBar) -> BackupMetrics {
+        let (newest_restore_point_ms, data_time_ms, failures) = Default::default();
+        BackupMetrics { interval, newest_restore_point_ms, data_time_ms, uploaded_bytes, failures }
+    }
+
+    /// Counts a round or a deletion that has failed.
+    pub fn count_failure(&self) {
+        self.failures.fetch_add(1, Relaxed);
+    }
 }
 
 impl StatusReporter for BackupMetrics {

@@ -6,15 +6,12 @@
 
 use std::collections::BTreeMap;
 
-use ringmq_args::LogBackupRestoreArgs;
-use ringmq_args::values::{QueuePositionArg, format_utc};
 use ringmq_core::offline::{WalkEvent, handed_over_moves_in};
-use ringmq_terminal::failure::CommandError;
 
-use super::point_at_time_and_earlier;
-use super::restore::explain_read_error;
-use super::retry::RetryLimits;
-use super::store::BackupStore;
+use super::reader::BackupReader;
+use super::url::StoreUrl;
+use crate::error::OfflineError;
+use crate::report::{Reporter, format_utc};
 
 /// The moves away from a broker that is being restored.
 pub(super) struct RestoredMoves {
@@ -26,15 +23,14 @@ pub(super) struct RestoredMoves {
 
 impl RestoredMoves {
     /// Finds the point that the same `--at` restores from each of the other backups.
-    pub(super) fn new(args: &LogBackupRestoreArgs) -> Result<RestoredMoves, CommandError> {
+    pub(super) fn new(
+        own: &BackupReader,
+        other_backups: &[StoreUrl],
+    ) -> Result<RestoredMoves, OfflineError> {
         let mut data_times_ms = BTreeMap::new();
-        for url in &args.with_backup {
-            let limits = RetryLimits::for_restore(args.access.retry_for);
-            let store = BackupStore::open(url, &args.access, limits)?;
-            let at = args.at.and_then(QueuePositionArg::time);
-            let (name, _) = point_at_time_and_earlier(&store, at)?;
-            let point =
-                name.read(&store).map_err(|it| explain_read_error(&store, it, &[], true))?;
+        for url in other_backups {
+            let BackupReader { store, point: name, .. } = &own.in_other_backup(url)?;
+            let point = name.read(store).map_err(|error| error.into_failure(store))?;
             let time_ms = name.data_time_ms.unwrap_or(point.begun_ms) as i64;
             let earliest_ms = data_times_ms.entry(point.identity.broker).or_insert(time_ms);
             *earliest_ms = time_ms.min(*earliest_ms);
@@ -53,15 +49,15 @@ impl RestoredMoves {
     }
 
     /// Fails if a target's point is too old, and warns of the targets whose point is unknown.
-    pub(super) fn check_targets(&self) -> Result<(), CommandError> {
+    pub(super) fn check_targets(&self, reporter: Reporter) -> Result<(), OfflineError> {
         let mut lacking = Vec::new();
         for (target, moves) in &self.steps_ms {
             let Some(&data_time_ms) = self.data_times_ms.get(target) else {
                 let time = format_utc(moves.values().map(|(_, ms)| *ms).max().unwrap_or_default());
-                eprintln!(
-                    "warning: a queue moved to {target} at {time}, and loses messages if {target} \
+                reporter.warn(&format!(
+                    "a queue moved to {target} at {time}, and loses messages if {target} \
                      is restored from an earlier point; `--with-backup URL` checks its backup"
-                );
+                ));
                 continue;
             };
             let later = moves.values().filter(|(_, last_ms)| *last_ms > data_time_ms);
@@ -70,7 +66,7 @@ impl RestoredMoves {
         let Some((switch_ms, target, data_time_ms)) = lacking.into_iter().min() else {
             return Ok(());
         };
-        Err(CommandError::new(
+        Err(OfflineError::new(
             format!(
                 "a queue moved to {target} at {}, but the restore point of {target} has its data \
                  only until {}: neither broker would have all of the queue's messages",

@@ -9,16 +9,13 @@
 
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::thread::JoinHandle;
 use std::time::{Duration, SystemTime};
-
-use ringmq_args::LogBackupRestoreArgs;
-use ringmq_terminal::output::{epoch_ms, milliseconds};
 
 use super::manifest::{BackupReadError, RestorePointName, download, object_round};
 use super::metrics::BackupMetrics;
 use super::store::BackupStore;
+use crate::report::{epoch_ms, milliseconds};
 
 pub(super) struct BackupPruner {
     pub(super) retention: Duration,
@@ -34,13 +31,14 @@ impl BackupPruner {
     pub(super) fn new(
         store: &Arc<BackupStore>,
         metrics: &Arc<BackupMetrics>,
-        args: &LogBackupRestoreArgs,
+        keep: Option<Duration>,
+        is_continuous: bool,
     ) -> BackupPruner {
         BackupPruner {
-            retention: args.keep.unwrap_or(Duration::MAX),
+            retention: keep.unwrap_or(Duration::MAX),
             store: Arc::clone(store),
             metrics: Arc::clone(metrics),
-            is_continuous: args.every.is_some(),
+            is_continuous,
             running: None,
             bad_objects: BTreeSet::new(),
         }
@@ -64,8 +62,8 @@ impl BackupPruner {
                     format!("{}; {}", failure.message, failure.advice)
                 }
             };
-            metrics.failures.fetch_add(1, Relaxed);
-            eprintln!("warning: old restore points stay: {reason}");
+            metrics.count_failure();
+            store.reporter.warn(&format!("old restore points stay: {reason}"));
             bad
         }));
     }

@@ -9,8 +9,9 @@ use std::time::{Duration, Instant};
 
 use object_store::Error;
 use object_store::client::HttpError;
-use ringmq_terminal::failure::{CommandError, CommandExit};
-use ringmq_terminal::output;
+
+use crate::error::{OfflineError, OfflineErrorKind};
+use crate::report::{Reporter, age};
 
 /// The default of `--retry-for`.
 const RETRY_TIME: Duration = Duration::from_secs(15 * 60);
@@ -51,6 +52,7 @@ impl RetryLimits {
 pub(super) struct StoreRetries {
     url: String,
     limits: RetryLimits,
+    reporter: Reporter,
     has_responded: AtomicBool,
     warned_at: Mutex<Option<Instant>>,
 }
@@ -63,9 +65,9 @@ pub(super) struct RequestBackoff<'a> {
 }
 
 impl StoreRetries {
-    pub(super) fn new(url: &str, limits: RetryLimits) -> StoreRetries {
+    pub(super) fn new(url: &str, limits: RetryLimits, reporter: Reporter) -> StoreRetries {
         let (has_responded, warned_at) = Default::default();
-        StoreRetries { url: url.to_owned(), limits, has_responded, warned_at }
+        StoreRetries { url: url.to_owned(), limits, reporter, has_responded, warned_at }
     }
 
     pub(super) fn backoff(&self) -> RequestBackoff<'_> {
@@ -76,7 +78,7 @@ impl StoreRetries {
     pub(super) async fn run<T, F: Future<Output = Result<T, Error>>>(
         &self,
         request: impl Fn() -> F,
-    ) -> Result<T, CommandError> {
+    ) -> Result<T, OfflineError> {
         let mut backoff = self.backoff();
         loop {
             match request().await {
@@ -93,7 +95,7 @@ impl StoreRetries {
         let mut warned_at = self.warned_at.lock().unwrap_or_else(PoisonError::into_inner);
         if warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
             *warned_at = Some(Instant::now());
-            eprintln!("warning: {message}; retrying for up to {}", output::age(left));
+            self.reporter.warn(&format!("{message}; retrying for up to {}", age(left)));
         }
     }
 }
@@ -105,7 +107,7 @@ impl RequestBackoff<'_> {
     }
 
     /// Returns when the request should be repeated.
-    pub(super) async fn wait_or_give_up(&mut self, error: Error) -> Result<(), CommandError> {
+    pub(super) async fn wait_or_give_up(&mut self, error: Error) -> Result<(), OfflineError> {
         let StoreRetries { url, limits, has_responded, .. } = self.retries;
         let mut failure = store_error(url, &error);
         if !is_transient(&error) {
@@ -117,7 +119,7 @@ impl RequestBackoff<'_> {
         };
         let left = limit.saturating_sub(self.progressed_at.elapsed());
         if left.is_zero() {
-            failure.message += &format!("; no progress for {} (--retry-for)", output::age(limit));
+            failure.message += &format!("; no progress for {} (--retry-for)", age(limit));
             return Err(failure);
         }
         if !self.delay.is_zero() {
@@ -198,18 +200,18 @@ pub(super) fn is_transient(error: &Error) -> bool {
         || is_unreachable(error) && !text.0.contains("invalid peer certificate")
 }
 
-pub(super) fn store_error(url: &str, error: &Error) -> CommandError {
+pub(super) fn store_error(url: &str, error: &Error) -> OfflineError {
     let text = ErrorText::new(error);
-    let (exit, advice) = match text.status() {
-        Some(401 | 403) => (CommandExit::Denied, text.advice()),
+    let (kind, advice) = match text.status() {
+        Some(401 | 403) => (OfflineErrorKind::Denied, text.advice()),
         None if is_unreachable(error) => (
-            CommandExit::Unreachable,
+            OfflineErrorKind::Unreachable,
             "check AWS_ENDPOINT_URL; SSL_CERT_FILE names a private CA, and AWS_TIMEOUT=10m gives a \
              slow upload more time",
         ),
-        _ => (CommandExit::Failed, text.advice()),
+        _ => (OfflineErrorKind::Failed, text.advice()),
     };
-    CommandError { exit, message: format!("{url}: {}", text.0), advice: advice.to_owned() }
+    OfflineError { kind, message: format!("{url}: {}", text.0), advice: advice.to_owned() }
 }
 
 #[cfg(test)]
@@ -219,7 +221,7 @@ mod tests {
     #[test]
     fn a_restore_outlasts_ten_minutes_of_outage_and_counts_from_its_last_progress() {
         let unavailable = || Error::Generic { store: "S3", source: "status code: 503".into() };
-        let retries = StoreRetries::new("s3://b", RetryLimits::for_restore(None));
+        let retries = StoreRetries::new("s3://b", RetryLimits::for_restore(None), Reporter::SILENT);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
         let mut backoff = retries.backoff();
         let mut fail_after = |outage: Duration, has_progressed: bool| {

@@ -17,10 +17,11 @@ use object_store::client::{
 use object_store::list::{PaginatedListOptions, PaginatedListStore as _};
 use object_store::path::Path;
 use object_store::{ClientConfigKey, ClientOptions, RetryConfig};
-use ringmq_args::ObjectStoreAuthArgs;
-use ringmq_terminal::failure::{CommandError, CommandExit};
 
 use super::retry::{StoreRetries, store_error};
+use super::url::{StoreAccess, is_valid_name};
+use crate::error::{OfflineError, OfflineErrorKind};
+use crate::report::Reporter;
 
 /// Timeout of one request, unless `AWS_TIMEOUT` is set.
 const REQUEST_TIMEOUT: &str = "120s";
@@ -41,14 +42,15 @@ impl S3Prefix {
         url: &str,
         bucket: &str,
         prefix: Path,
-        access: &ObjectStoreAuthArgs,
-    ) -> Result<S3Prefix, CommandError> {
-        let builder = s3_settings(bucket, access)?;
+        access: StoreAccess,
+        reporter: Reporter,
+    ) -> Result<S3Prefix, OfflineError> {
+        let builder = s3_settings(bucket, access, reporter)?;
         let has_start_after = !is_enabled(&builder, Key::S3Express);
         // An error means that a crypto provider is already installed.
         let _ = Arc::unwrap_or_clone(ringmq_tls::crypto_provider()).install_default();
-        let bucket = builder.build().map_err(|error| CommandError {
-            exit: CommandExit::Usage,
+        let bucket = builder.build().map_err(|error| OfflineError {
+            kind: OfflineErrorKind::Usage,
             ..store_error(url, &error)
         })?;
         Ok(S3Prefix { bucket, prefix, has_start_after })
@@ -64,7 +66,7 @@ impl S3Prefix {
         retries: &StoreRetries,
         directory: &str,
         after: Option<&str>,
-    ) -> Result<BTreeMap<String, u64>, CommandError> {
+    ) -> Result<BTreeMap<String, u64>, OfflineError> {
         let root: String = self.prefix.parts().map(|part| format!("{}/", part.as_ref())).collect();
         let offset = after.filter(|_| self.has_start_after).map(|name| format!("{root}{name}"));
         let mut listed_until = format!("{root}{}", after.unwrap_or_default());
@@ -92,7 +94,7 @@ impl S3Prefix {
         retries: &StoreRetries,
         prefix: &str,
         offset: Option<String>,
-    ) -> Result<(BTreeMap<String, u64>, bool), CommandError> {
+    ) -> Result<(BTreeMap<String, u64>, bool), OfflineError> {
         let mut keys = BTreeMap::new();
         let mut options = PaginatedListOptions { offset, ..Default::default() };
         loop {
@@ -122,8 +124,8 @@ impl S3Prefix {
     }
 }
 
-fn listing_error(url: &str) -> CommandError {
-    CommandError::new(
+fn listing_error(url: &str) -> OfflineError {
+    OfflineError::new(
         format!("{url}: the store's response is no listing of the prefix, or cannot be continued"),
         "check AWS_ENDPOINT_URL, and that the store supports ListObjectsV2",
     )
@@ -180,14 +182,15 @@ fn is_enabled(builder: &AmazonS3Builder, key: Key) -> bool {
 /// Reads the variables `AWS_*`. The library panics on values that are invalid in a URL or header.
 fn s3_settings(
     bucket: &str,
-    access: &ObjectStoreAuthArgs,
-) -> Result<AmazonS3Builder, CommandError> {
+    access: StoreAccess,
+    reporter: Reporter,
+) -> Result<AmazonS3Builder, OfflineError> {
     let builder = AmazonS3Builder::from_env();
     let value = |key: Key| builder.get_config_value(&key);
     let is_set = |key: Key| value(key).is_some_and(|text| !text.is_empty());
     let has_keys = is_set(Key::AccessKeyId) && is_set(Key::SecretAccessKey);
     if !has_keys && !access.instance_credentials {
-        return Err(CommandError::usage(
+        return Err(OfflineError::usage(
             "there are no keys for the object store",
             "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or use the role of this host or pod \
              with --instance-credentials",
@@ -198,7 +201,7 @@ fn s3_settings(
             .is_none_or(|text| is_valid(&text))
         {
             true => Ok(()),
-            false => Err(CommandError::usage(format!("{variable} is invalid"), advice)),
+            false => Err(OfflineError::usage(format!("{variable} is invalid"), advice)),
         };
     let trim = "remove spaces and line breaks";
     check(Key::AccessKeyId, "AWS_ACCESS_KEY_ID", is_visible_ascii, trim)?;
@@ -211,10 +214,10 @@ fn s3_settings(
         && !endpoint.is_empty()
         && !endpoint.contains(bucket)
     {
-        eprintln!(
-            "warning: with AWS_VIRTUAL_HOSTED_STYLE_REQUEST, requests do not name the bucket \
+        reporter.warn(&format!(
+            "with AWS_VIRTUAL_HOSTED_STYLE_REQUEST, requests do not name the bucket \
              {bucket} unless the endpoint does: set AWS_ENDPOINT_URL=https://{bucket}.HOST"
-        );
+        ));
     }
     let timeout = std::env::var("AWS_TIMEOUT").unwrap_or_else(|_| REQUEST_TIMEOUT.to_owned());
     Ok(builder
@@ -229,10 +232,6 @@ fn s3_settings(
 
 fn is_visible_ascii(text: &str) -> bool {
     text.bytes().all(|byte| byte.is_ascii_graphic())
-}
-
-pub(super) fn is_valid_name(text: &str) -> bool {
-    !text.is_empty() && text.chars().all(|it| it.is_ascii_alphanumeric() || "-._".contains(it))
 }
 
 fn is_endpoint(text: &str) -> bool {

@@ -16,12 +16,12 @@ use std::path::Path;
 use ringmq_core::SegmentFile;
 use ringmq_core::hole::PunchedLogHoles;
 use ringmq_schema::record::{self, UNIT_HEADER_BYTES, UnitHeader};
-use ringmq_terminal::failure::CommandError;
 
-use super::super::directory::ShardDirectory;
 use super::cursor::{SegmentCursor, segment_range};
 use super::manifest::{SegmentChunk, SegmentEntry, ShardManifest, WriteUnitId};
 use super::uploads::BackupRoundUploader;
+use crate::directory::ShardDirectory;
+use crate::error::OfflineError;
 
 /// A chunk ends with the unit that reaches this length.
 const CHUNK_BYTES: usize = 8 << 20;
@@ -35,10 +35,10 @@ const PASSES_MAX: u32 = 20;
 /// of the log, unless a unit within `lookahead_bytes` shows that it was flushed.
 pub(super) fn update_shard_backup(
     manifest: &mut ShardManifest,
-    open: &dyn Fn() -> Result<ShardDirectory, CommandError>,
+    open: &dyn Fn() -> Result<ShardDirectory, OfflineError>,
     lookahead_bytes: u64,
     uploads: &mut BackupRoundUploader<'_>,
-) -> Result<(), CommandError> {
+) -> Result<(), OfflineError> {
     let mut passes = 0;
     loop {
         passes += 1;
@@ -71,7 +71,7 @@ pub(super) fn update_shard_backup(
 fn check_recoverable(
     manifest: &ShardManifest,
     shard_dir: &ShardDirectory,
-) -> Result<(), CommandError> {
+) -> Result<(), OfflineError> {
     let start = manifest.segments.keys().next().copied().unwrap_or(0);
     if manifest.last_unit().is_none_or(|unit| unit.snapshot < start) {
         return Err(not_ready_error(shard_dir, "has no log that a broker could start with"));
@@ -83,10 +83,10 @@ fn check_recoverable(
     }
 }
 
-fn not_ready_error(shard_dir: &ShardDirectory, reason: &str) -> CommandError {
+fn not_ready_error(shard_dir: &ShardDirectory, reason: &str) -> OfflineError {
     let advice =
         "repeat the command when the broker has caught up; `ringmq log verify` checks its files";
-    CommandError::new(format!("{} {reason}", shard_dir.path.display()), advice)
+    OfflineError::new(format!("{} {reason}", shard_dir.path.display()), advice)
 }
 
 /// One pass over the segments that a shard's directory had when it was listed.
@@ -102,11 +102,11 @@ struct ShardBackupPass<'a, 's> {
 
 impl ShardBackupPass<'_, '_> {
     /// Returns false if the list of segments is out of date.
-    fn run(&mut self) -> Result<bool, CommandError> {
+    fn run(&mut self) -> Result<bool, OfflineError> {
         let shard_dir = self.shard_dir;
         let Some((first, _)) = shard_dir.segments.first() else {
             let message = format!("{} is missing or empty", shard_dir.path.display());
-            return Err(CommandError::new(message, "mount its disk, and start the broker"));
+            return Err(OfflineError::new(message, "mount its disk, and start the broker"));
         };
         self.remove_range(0..first.base);
         let end_before = self.manifest.end_position();
@@ -152,7 +152,7 @@ impl ShardBackupPass<'_, '_> {
         self.manifest.corrupt.retain(|position, _| !range.contains(position));
     }
 
-    fn drop_truncated_chunks(&mut self) -> Result<(), CommandError> {
+    fn drop_truncated_chunks(&mut self) -> Result<(), OfflineError> {
         while let Some((_, chunk)) = self.manifest.chunks.last_key_value() {
             match chunk.last_unit {
                 Some(unit) if self.is_on_disk(unit)? => break,
@@ -168,7 +168,7 @@ impl ShardBackupPass<'_, '_> {
 
     /// The base of the first segment that has a unit where the backup has a gap. The record that made
     /// that gap a hole may be truncated.
-    fn first_segment_with_filled_gap(&self) -> Result<Option<u64>, CommandError> {
+    fn first_segment_with_filled_gap(&self) -> Result<Option<u64>, OfflineError> {
         for (segment, _) in &self.shard_dir.segments {
             for gap in self.manifest.ranges_without_chunks(segment_range(*segment)) {
                 let cursor = SegmentCursor::open(self.shard_dir, *segment)?;
@@ -180,11 +180,11 @@ impl ShardBackupPass<'_, '_> {
         Ok(None)
     }
 
-    fn is_on_disk(&self, unit: WriteUnitId) -> Result<bool, CommandError> {
+    fn is_on_disk(&self, unit: WriteUnitId) -> Result<bool, OfflineError> {
         Ok(self.header_at(unit.position)?.is_some_and(|header| is_same_epoch(unit, &header)))
     }
 
-    fn header_at(&self, position: u64) -> Result<Option<UnitHeader>, CommandError> {
+    fn header_at(&self, position: u64) -> Result<Option<UnitHeader>, OfflineError> {
         let mut segments = self.shard_dir.segments.iter().map(|(segment, _)| *segment);
         let Some(segment) = segments.rfind(|it| it.base <= position) else { return Ok(None) };
         Ok(SegmentCursor::open(self.shard_dir, segment)?
@@ -197,7 +197,7 @@ impl ShardBackupPass<'_, '_> {
         &self,
         segment: SegmentFile,
         path: &Path,
-    ) -> Result<bool, CommandError> {
+    ) -> Result<bool, OfflineError> {
         let Some(entry) = self.manifest.segments.get(&segment.base) else { return Ok(true) };
         for (&from, &to) in self.manifest.corrupt.range(segment_range(segment)) {
             let cursor = SegmentCursor::open(self.shard_dir, segment)?;
@@ -220,7 +220,7 @@ impl ShardBackupPass<'_, '_> {
         segment: SegmentFile,
         mut cursor: SegmentCursor,
         mut position: u64,
-    ) -> Result<u64, CommandError> {
+    ) -> Result<u64, OfflineError> {
         let end = segment_range(segment).end;
         let mut previous = self.manifest.last_unit().filter(|unit| unit.position < position);
         let mut chunk = ChunkBeingFilled::default();
@@ -285,7 +285,7 @@ impl ShardBackupPass<'_, '_> {
         &self,
         base: u64,
         predicate: impl Fn(&UnitHeader) -> bool,
-    ) -> Result<Option<UnitHeader>, CommandError> {
+    ) -> Result<Option<UnitHeader>, OfflineError> {
         let next = self.shard_dir.segments.iter().find(|(segment, _)| segment.base == base);
         let Some((next, _)) = next else { return Ok(None) };
         Ok(SegmentCursor::open(self.shard_dir, *next)?.and_then(|mut cursor| {
@@ -294,7 +294,7 @@ impl ShardBackupPass<'_, '_> {
         }))
     }
 
-    fn upload_chunk(&mut self, chunk: ChunkBeingFilled) -> Result<(), CommandError> {
+    fn upload_chunk(&mut self, chunk: ChunkBeingFilled) -> Result<(), OfflineError> {
         let ChunkBeingFilled { position, content, last_unit, store_ms } = chunk;
         if !content.is_empty() {
             let bytes = content.len() as u64;

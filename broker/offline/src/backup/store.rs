@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::{Component, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
@@ -15,30 +15,31 @@ use object_store::prefix::PrefixStore;
 use object_store::{
     Error, GetOptions, GetResultPayload, ObjectStore, ObjectStoreExt as _, PutPayload,
 };
-use ringmq_args::ObjectStoreAuthArgs;
-use ringmq_terminal::failure::CommandError;
 use rustix::fs::Mode;
 use rustix::process::umask;
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 
 use super::retry::{RequestBackoff, RetryLimits, StoreRetries, is_transient, store_error};
-use super::s3::{S3Prefix, is_valid_name};
+use super::s3::S3Prefix;
+use super::url::{StoreAccess, StoreLocation, StoreUrl};
+use crate::error::OfflineError;
+use crate::report::Reporter;
 
 /// Maximum number of requests in flight.
 pub(super) const REQUESTS_MAX: usize = 4;
 /// No chunk is longer, even with the longest write unit at its end.
 pub(super) const OBJECT_BYTES_MAX: u64 = 128 << 20;
-const URL_FORMS: &str = "write s3://BUCKET/PREFIX or file:///DIRECTORY";
 
 /// A request in flight, with its retries.
-pub(super) type StoreRequest<T> = JoinHandle<Result<T, CommandError>>;
+pub(super) type StoreRequest<T> = JoinHandle<Result<T, OfflineError>>;
 
 pub(super) struct BackupStore {
     pub(super) url: String,
     /// The directory of a `file://` URL.
     pub(super) directory: Option<PathBuf>,
     pub(super) runtime: Runtime,
+    pub(super) reporter: Reporter,
     objects: Arc<dyn ObjectStore>,
     s3: Option<S3Prefix>,
     retries: Arc<StoreRetries>,
@@ -46,50 +47,36 @@ pub(super) struct BackupStore {
 
 impl BackupStore {
     pub(super) fn open(
-        url: &str,
-        access: &ObjectStoreAuthArgs,
+        url: &StoreUrl,
+        access: StoreAccess,
         limits: RetryLimits,
-    ) -> Result<BackupStore, CommandError> {
+        reporter: Reporter,
+    ) -> Result<BackupStore, OfflineError> {
         // Like a data directory, a `file://` backup and a restore must be inaccessible to the
         // host's other users.
         umask(umask(Mode::RWXO) | Mode::RWXO);
-        let invalid = || CommandError::usage(format!("{url} names no object store"), URL_FORMS);
-        let unusable = |error: object_store::path::Error| {
-            CommandError::usage(format!("{url} has an unusable path: {error}"), URL_FORMS)
-        };
-        let (objects, directory, s3): (Arc<dyn ObjectStore>, _, _) = match url.split_once("://") {
-            Some(("file", directory))
-                if ["/", "./", "../"].iter().any(|start| directory.starts_with(start)) =>
-            {
-                let directory = std::path::absolute(directory).map_err(|_| invalid())?;
-                let directory = resolve_parent_components(&directory);
-                let prefix = Path::from_absolute_path(&directory).map_err(unusable)?;
+        let (objects, directory, s3): (Arc<dyn ObjectStore>, _, _) = match url.location()? {
+            StoreLocation::Directory { directory, prefix } => {
                 let files = LocalFileSystem::new().with_fsync(true);
                 (Arc::new(PrefixStore::new(files, prefix)), Some(directory), None)
             }
-            Some(("s3", rest)) => {
-                let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
-                if !is_valid_name(bucket) {
-                    return Err(invalid());
-                }
-                let prefix = Path::parse(prefix).map_err(unusable)?;
-                let s3 = S3Prefix::open(url, bucket, prefix, access)?;
+            StoreLocation::S3 { bucket, prefix } => {
+                let s3 = S3Prefix::open(url.as_str(), bucket, prefix, access, reporter)?;
                 (Arc::new(PrefixStore::new(s3.bucket.clone(), s3.prefix.clone())), None, Some(s3))
             }
-            _ => return Err(invalid()),
         };
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
-        let url = url.trim_end_matches('/').to_owned();
-        let retries = Arc::new(StoreRetries::new(&url, limits));
-        Ok(BackupStore { url, directory, runtime, objects, s3, retries })
+        let url = url.as_str().trim_end_matches('/').to_owned();
+        let retries = Arc::new(StoreRetries::new(&url, limits, reporter));
+        Ok(BackupStore { url, directory, runtime, reporter, objects, s3, retries })
     }
 
     /// The library lists a missing directory as empty, and creates it with the first object.
-    fn check_directory_exists(&self) -> Result<(), CommandError> {
+    fn check_directory_exists(&self) -> Result<(), OfflineError> {
         let Some(directory) = &self.directory else { return Ok(()) };
         match directory.try_exists() {
-            Ok(false) => Err(CommandError::not_found(
+            Ok(false) => Err(OfflineError::not_found(
                 format!("{} does not exist", directory.display()),
                 "mount its file system; for a new backup, create the directory first",
             )),
@@ -102,7 +89,7 @@ impl BackupStore {
         &self,
         name: &str,
         content: Vec<u8>,
-    ) -> Result<StoreRequest<()>, CommandError> {
+    ) -> Result<StoreRequest<()>, OfflineError> {
         self.check_directory_exists()?;
         let (objects, retries) = (Arc::clone(&self.objects), Arc::clone(&self.retries));
         let (path, content) = (Path::from(name), PutPayload::from(content));
@@ -131,7 +118,7 @@ impl BackupStore {
         })
     }
 
-    pub(super) fn wait<T>(&self, request: StoreRequest<T>) -> Result<T, CommandError> {
+    pub(super) fn wait<T>(&self, request: StoreRequest<T>) -> Result<T, OfflineError> {
         self.runtime.block_on(request).map_err(std::io::Error::other)?
     }
 
@@ -141,7 +128,7 @@ impl BackupStore {
         &self,
         directory: &str,
         after: Option<&str>,
-    ) -> Result<BTreeMap<String, u64>, CommandError> {
+    ) -> Result<BTreeMap<String, u64>, OfflineError> {
         self.check_directory_exists()?;
         let mut sizes = self.runtime.block_on(async {
             if let Some(s3) = &self.s3 {
@@ -156,7 +143,7 @@ impl BackupStore {
         Ok(sizes)
     }
 
-    pub(super) fn delete(&self, names: Vec<String>) -> Result<(), CommandError> {
+    pub(super) fn delete(&self, names: Vec<String>) -> Result<(), OfflineError> {
         let delete = |name: String| async move {
             let path = Path::from(name);
             let request = || async {
@@ -182,20 +169,6 @@ impl BackupStore {
             }
         }
     }
-}
-
-/// Resolves `..` as the kernel does. The library rejects it.
-fn resolve_parent_components(path: &std::path::Path) -> PathBuf {
-    let mut resolved = PathBuf::new();
-    for component in path.components() {
-        if component == Component::ParentDir {
-            resolved = fs::canonicalize(&resolved).unwrap_or(resolved);
-            resolved.pop();
-        } else {
-            resolved.push(component);
-        }
-    }
-    resolved
 }
 
 /// An object that is being downloaded, over as many requests as it takes.

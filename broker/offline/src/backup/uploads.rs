@@ -3,10 +3,10 @@
 use std::collections::{HashMap, VecDeque};
 
 use indicatif::ProgressBar;
-use ringmq_terminal::failure::CommandError;
 
 use super::manifest::{DATA_PREFIX, object_checksum, sha256};
 use super::store::{BackupStore, REQUESTS_MAX, StoreRequest};
+use crate::error::OfflineError;
 
 pub(super) struct BackupRoundUploader<'a> {
     store: &'a BackupStore,
@@ -44,7 +44,7 @@ impl<'a> BackupRoundUploader<'a> {
     pub(super) fn start_upload_unless_stored(
         &mut self,
         content: Vec<u8>,
-    ) -> Result<String, CommandError> {
+    ) -> Result<String, OfflineError> {
         let checksum = sha256(&content);
         if let Some(name) = self.reusable_by_checksum.get(&checksum) {
             return Ok(name.clone());
@@ -58,11 +58,11 @@ impl<'a> BackupRoundUploader<'a> {
     }
 
     /// Waits until the store has all objects.
-    pub(super) fn finish(mut self) -> Result<(), CommandError> {
+    pub(super) fn finish(mut self) -> Result<(), OfflineError> {
         self.drain_to(0)
     }
 
-    fn drain_to(&mut self, in_flight_max: usize) -> Result<(), CommandError> {
+    fn drain_to(&mut self, in_flight_max: usize) -> Result<(), OfflineError> {
         while self.in_flight.len() > in_flight_max
             && let Some((request, bytes)) = self.in_flight.pop_front()
         {

@@ -6,27 +6,35 @@
 //! - the data directory is only read. Its lock is not even probed, which could fail a broker's start.
 
 use std::collections::HashMap;
+use std::os::linux::net::SocketAddrExt as _;
+use std::os::unix::net::{SocketAddr, UnixListener};
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant, SystemTime};
 use std::{fs, io};
 
+use indicatif::ProgressBar;
 use ringmq_broker::file_names::{IDENTITY, shard_name};
 use ringmq_broker::read_caught_up_ms;
-use ringmq_terminal::failure::CommandError;
-use ringmq_terminal::output::epoch_ms;
+use tokio::runtime::Runtime;
 
-use super::super::directory::{self, DirectoryIdentity, OPTIONAL_FILES, ShardDirectory};
 use super::manifest::{
     BACKUP_FORMAT, BackupManifest, DATA_PREFIX, RestorePoint, RestorePointName,
-    none_if_missing_or_corrupt, object_round,
+    RestorePointSummary, none_if_missing_or_corrupt, object_round, sha256,
 };
 use super::metrics::BackupMetrics;
 use super::mounts;
 use super::prune::BackupPruner;
+use super::retry::RetryLimits;
 use super::shard;
 use super::store::BackupStore;
 use super::uploads::BackupRoundUploader;
+use super::url::{StoreAccess, StoreUrl};
+use crate::copy::check_not_inside_source;
+use crate::directory::{self, DirectoryIdentity, OPTIONAL_FILES, ShardDirectory};
+use crate::error::OfflineError;
+use crate::report::{Reporter, epoch_ms};
 
 /// The store is listed this many times within `retention`, to find objects that are old or lost.
 const AUDITS_PER_RETENTION: u32 = 24;
@@ -39,18 +47,31 @@ const SWEEPS_MAX: u32 = 3;
 /// A time that is further in the future comes from a wrong clock.
 pub(super) const CLOCK_SKEW_MS_MAX: u64 = 5_000;
 
-pub(super) struct BackupWriter<'a> {
-    pub(super) dir: &'a Path,
-    pub(super) store: &'a BackupStore,
-    pub(super) metrics: &'a BackupMetrics,
-    pub(super) pruner: BackupPruner,
+/// How often a backup is made, and how long it is kept.
+#[derive(Debug, Clone, Copy)]
+pub struct BackupOptions {
+    /// The interval of a continuous backup; `None`: there is one round.
+    pub every: Option<Duration>,
+    /// Older restore points are deleted; `None`: none is.
+    pub keep: Option<Duration>,
+    /// Continues a backup that was made on another host, or of another or a longer log.
+    pub take_over: bool,
+}
+
+/// Backs up one data directory to one store.
+pub struct BackupWriter<'a> {
+    dir: &'a Path,
+    store: Arc<BackupStore>,
+    metrics: Arc<BackupMetrics>,
+    pruner: BackupPruner,
     /// `--take-over`. Applies only to the first point, so that two writers cannot alternate.
-    pub(super) may_take_over_backup: bool,
-    pub(super) newest_point: Option<NewestRestorePoint>,
+    may_take_over_backup: bool,
+    newest_point: Option<NewestRestorePoint>,
+    _lock: UnixListener,
 }
 
 /// The newest restore point, on which the next round builds.
-pub(super) struct NewestRestorePoint {
+struct NewestRestorePoint {
     name: Option<RestorePointName>,
     /// The newest point's own object, or that of an earlier point if it is corrupt.
     newest_intact_point: Option<RestorePoint>,
@@ -61,10 +82,48 @@ pub(super) struct NewestRestorePoint {
 }
 
 impl BackupWriter<'_> {
+    /// Opens the store for backups of `dir`. `uploaded_bytes` counts what the store acknowledges.
+    pub fn open<'a>(
+        dir: &'a Path,
+        url: &StoreUrl,
+        access: StoreAccess,
+        options: BackupOptions,
+        uploaded_bytes: ProgressBar,
+        reporter: Reporter,
+    ) -> Result<BackupWriter<'a>, OfflineError> {
+        let limits = match options.every {
+            Some(every) => RetryLimits::for_rounds(access.retry_for, every),
+            None => RetryLimits::for_command(access.retry_for),
+        };
+        let store = Arc::new(BackupStore::open(url, access, limits, reporter)?);
+        if let Some(directory) = &store.directory {
+            check_not_inside_source(dir, directory)?;
+        }
+        let metrics =
+            Arc::new(BackupMetrics::new(options.every.unwrap_or_default(), uploaded_bytes));
+        Ok(BackupWriter {
+            _lock: lock_against_second_writer(dir, &store)?,
+            pruner: BackupPruner::new(&store, &metrics, options.keep, options.every.is_some()),
+            dir,
+            store,
+            metrics,
+            may_take_over_backup: options.take_over,
+            newest_point: None,
+        })
+    }
+
+    /// Its metrics.
+    pub fn metrics(&self) -> Arc<BackupMetrics> {
+        Arc::clone(&self.metrics)
+    }
+
+    /// The runtime of its requests, which also runs other tasks.
+    pub fn runtime(&self) -> &Runtime {
+        &self.store.runtime
+    }
+
     /// Runs one backup round, which creates a restore point.
-    pub(super) fn run_round(
-        &mut self,
-    ) -> Result<(RestorePointName, &BackupManifest), CommandError> {
+    pub fn run_round(&mut self) -> Result<RestorePointSummary, OfflineError> {
         let identity = self.read_identity()?;
         let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
         let mut point =
@@ -86,7 +145,7 @@ impl BackupWriter<'_> {
 
         let round = last.as_ref().map_or(0, |it| it.round) + 1;
         let mut uploads =
-            BackupRoundUploader::new(self.store, round, usable, &self.metrics.uploaded_bytes);
+            BackupRoundUploader::new(&self.store, round, usable, &self.metrics.uploaded_bytes);
         let data_time_ms;
         (point.begun_ms, data_time_ms) =
             self.back_up_shards(&point.identity, &mut manifest, lookahead_bytes, &mut uploads)?;
@@ -113,28 +172,28 @@ impl BackupWriter<'_> {
             reusable_objects: usable,
             store_listed_at: audited,
         };
-        Ok((name, &self.newest_point.insert(newest).manifest))
+        Ok(self.newest_point.insert(newest).manifest.summary(name))
     }
 
     /// Checks that the point which this round builds on still exists, and is the newest.
     fn check_point_is_still_newest(
         &self,
         last: Option<&RestorePointName>,
-    ) -> Result<(), CommandError> {
+    ) -> Result<(), OfflineError> {
         let just_before = last.and_then(|it| it.name.rsplit_once('-')).map(|(start, _)| start);
-        let newest = RestorePointName::list(self.store, just_before)?.pop();
+        let newest = RestorePointName::list(&self.store, just_before)?.pop();
         if newest.as_ref().map(|it| &it.name) == last.map(|it| &it.name) {
             return Ok(());
         }
         let message =
             format!("{} has lost its newest restore point, or got another", self.store.url);
-        Err(CommandError::new(message, "check that nothing else deletes or writes there"))
+        Err(OfflineError::new(message, "check that nothing else deletes or writes there"))
     }
 
-    fn read_identity(&self) -> Result<DirectoryIdentity, CommandError> {
+    fn read_identity(&self) -> Result<DirectoryIdentity, OfflineError> {
         directory::read_identity(self.dir)?.ok_or_else(|| {
             let message = format!("{} has no {IDENTITY}", self.dir.display());
-            CommandError::not_found(message, "name the whole data directory of a broker")
+            OfflineError::not_found(message, "name the whole data directory of a broker")
         })
     }
 
@@ -146,7 +205,7 @@ impl BackupWriter<'_> {
         manifest: &mut BackupManifest,
         mut lookahead_bytes: u64,
         uploads: &mut BackupRoundUploader<'_>,
-    ) -> Result<(u64, Option<u64>), CommandError> {
+    ) -> Result<(u64, Option<u64>), OfflineError> {
         manifest.shards.resize_with(identity.shards.into(), Default::default);
         let mut started_at = SystemTime::now();
         let mut caught_up_ms = Vec::new();
@@ -166,7 +225,7 @@ impl BackupWriter<'_> {
                     let message = format!("{} is behind its backup", path.display());
                     let advice = "wait until the replica has caught up; after a restore, choose another \
                                   prefix or add --take-over";
-                    return Err(CommandError::new(message, advice));
+                    return Err(OfflineError::new(message, advice));
                 }
             }
             lookahead_bytes = LOOKAHEAD_BYTES;
@@ -186,7 +245,7 @@ impl BackupWriter<'_> {
         }
         if self.read_identity()?.log_ids != identity.log_ids {
             let message = format!("{} was replaced while it was read", self.dir.display());
-            return Err(CommandError::new(message, "repeat the command"));
+            return Err(OfflineError::new(message, "repeat the command"));
         }
         let begun_ms = epoch_ms(started_at);
         Ok((begun_ms, data_time_ms(manifest, &caught_up_ms, begun_ms)))
@@ -196,7 +255,7 @@ impl BackupWriter<'_> {
         &self,
         head: Option<&RestorePoint>,
         own: &RestorePoint,
-    ) -> Result<(), CommandError> {
+    ) -> Result<(), OfflineError> {
         let Some(RestorePoint { host, identity, .. }) = head else { return Ok(()) };
         let is_own = *host == own.host
             && identity.broker_id == own.identity.broker_id
@@ -209,19 +268,19 @@ impl BackupWriter<'_> {
             self.store.url, identity.broker, identity.broker_id
         );
         let advice = "choose another prefix, or add --take-over; its restore points then expire after --keep";
-        Err(CommandError::usage(message, advice))
+        Err(OfflineError::usage(message, advice))
     }
 
     /// Reads the state of the store, and starts to delete what has expired.
     fn list_store_and_prune(
         &mut self,
         own: &RestorePoint,
-    ) -> Result<NewestRestorePoint, CommandError> {
-        let points = RestorePointName::list(self.store, None)?;
+    ) -> Result<NewestRestorePoint, OfflineError> {
+        let points = RestorePointName::list(&self.store, None)?;
         let had_point = self.metrics.newest_restore_point_ms.load(Relaxed) != 0;
         // A directory that is itself a mount point still exists while it is unmounted.
         if self.store.directory.is_some() && had_point && points.is_empty() {
-            return Err(CommandError::new(
+            return Err(OfflineError::new(
                 format!("{} has lost its restore points", self.store.url),
                 "mount its file system, or restart the backup to upload everything again",
             ));
@@ -230,7 +289,7 @@ impl BackupWriter<'_> {
             self.check_mounted(directory, points.is_empty())?;
         }
         let mut heads =
-            points.iter().rev().map(|name| none_if_missing_or_corrupt(name.read(self.store)));
+            points.iter().rev().map(|name| none_if_missing_or_corrupt(name.read(&self.store)));
         let head = heads.find_map(Result::transpose).transpose()?;
         self.check_same_host_and_log(head.as_ref(), own)?;
         self.metrics
@@ -241,7 +300,7 @@ impl BackupWriter<'_> {
         self.metrics.data_time_ms.store(data_time_ms.unwrap_or(0), Relaxed);
         let newest = name
             .as_ref()
-            .map(|name| none_if_missing_or_corrupt(name.read_with_manifest(self.store)));
+            .map(|name| none_if_missing_or_corrupt(name.read_with_manifest(&self.store)));
         let (mut usable, manifest) = match newest.transpose()?.flatten() {
             Some((point, manifest)) => (manifest.objects_with_pages(&point), manifest),
             None => Default::default(),
@@ -267,7 +326,7 @@ impl BackupWriter<'_> {
 
     /// Refuses to begin a backup below a mount point that is not mounted, and warns of a directory
     /// that may be one.
-    fn check_mounted(&self, directory: &Path, is_new: bool) -> Result<(), CommandError> {
+    fn check_mounted(&self, directory: &Path, is_new: bool) -> Result<(), OfflineError> {
         if let Some(mount_point) = mounts::unmounted_ancestor(directory) {
             let message = format!(
                 "{} is not mounted, so {} is on the disk below it",
@@ -276,23 +335,40 @@ impl BackupWriter<'_> {
             );
             if is_new && !self.may_take_over_backup {
                 let advice = "mount it, or add --take-over to back up to that disk";
-                return Err(CommandError::new(message, advice));
+                return Err(OfflineError::new(message, advice));
             }
-            eprintln!("warning: {message}");
+            self.store.reporter.warn(&message);
         } else if is_new
             && let Some(local) = [self.dir, Path::new("/")]
                 .into_iter()
                 .find(|local| mounts::is_same_file_system(directory, local))
         {
-            eprintln!(
-                "warning: the new backup {} is on the file system of {}, and would be lost with \
+            self.store.reporter.warn(&format!(
+                "the new backup {} is on the file system of {}, and would be lost with \
                  it; is its own mounted?",
                 self.store.url,
                 local.display()
-            );
+            ));
         }
         Ok(())
     }
+}
+
+/// Excludes a second writer on this host. The lock is an abstract socket, which needs no writable
+/// directory.
+fn lock_against_second_writer(
+    dir: &Path,
+    store: &BackupStore,
+) -> Result<UnixListener, OfflineError> {
+    let dir: std::path::PathBuf = std::path::absolute(dir)?.components().collect();
+    let job = format!("{} to {}", dir.display(), store.url);
+    let name = SocketAddr::from_abstract_name(format!("ringmq-{}", sha256(job.as_bytes())))?;
+    UnixListener::bind_addr(&name).map_err(|error| match error.kind() {
+        std::io::ErrorKind::AddrInUse => {
+            OfflineError::new(format!("another process backs up {job}"), "stop it first")
+        }
+        _ => error.into(),
+    })
 }
 
 /// Up to when a manifest has all that the replica set had acknowledged. `caught_up_ms` and

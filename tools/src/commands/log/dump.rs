@@ -1,21 +1,18 @@
 //! `log dump`: lists the records of one segment, one per line.
 
-use std::fs;
 use std::io::{self, BufWriter, Write as _};
 use std::ops::ControlFlow;
 
-use indicatif::ProgressBar;
 use ringmq_args::values::format_utc;
 use ringmq_args::{GlobalOptions, LogDumpArgs};
-use ringmq_core::SegmentFile;
-use ringmq_core::offline::{LogWalker, VerifyLevel, WalkEvent};
+use ringmq_core::offline::WalkEvent;
+use ringmq_offline::scan::SingleSegment;
 use ringmq_schema::record::{RecordKind, RecordRef};
 use ringmq_terminal::failure::CommandError;
 use ringmq_terminal::output::{self, OutputFormat, SCHEMA};
 use serde::Serialize;
 
-use super::directory::{ShardDirectory, read_error, segment_base};
-use super::scan;
+use super::failure;
 
 const HEADING: &str = "POSITION KIND EPOCH BYTES TOPIC QUEUE OFFSET STORED ID TAG\n";
 
@@ -57,24 +54,7 @@ struct DumpUnitFields {
 }
 
 pub(super) fn run(args: &LogDumpArgs, global: &GlobalOptions) -> Result<(), CommandError> {
-    let path = &args.segment;
-    let metadata = fs::metadata(path).map_err(|error| read_error(path, &error))?;
-    let Some(base) = segment_base(path).filter(|_| metadata.is_file()) else {
-        return Err(CommandError::usage(
-            format!("{} is not a segment", path.display()),
-            "name a file DIR/shard-NNNN/<20 digits>.log; `ringmq log inspect DIR` lists the segments",
-        ));
-    };
-    let bytes = metadata.len();
-    let end = base.saturating_add(bytes);
-    if args.from != 0 && !(base..end).contains(&args.from) {
-        return Err(CommandError::usage(
-            format!("position {} is not in this segment ({base} to {end})", args.from),
-            "name the segment with the highest number that is not above this position",
-        ));
-    }
-    let staged = ShardDirectory::open(&path.with_file_name("."), 0, None)?.staging_ring_units;
-    let mut walk = LogWalker::new(None, VerifyLevel::Everything);
+    let segment = SingleSegment::open(&args.segment, args.from).map_err(failure)?;
     let mut out = DumpWriter {
         out: BufWriter::with_capacity(64 << 10, io::stdout().lock()),
         format: global.output,
@@ -85,24 +65,20 @@ pub(super) fn run(args: &LogDumpArgs, global: &GlobalOptions) -> Result<(), Comm
         corrupt_positions: Vec::new(),
     };
     out.write_heading()?;
-    let file = SegmentFile { base, bytes };
     // `Break` means that the limit was reached, which is no error.
-    let _ = scan::walk_segment(&mut walk, file, path, &staged, &ProgressBar::hidden(), &mut |e| {
-        out.handle_event(&e)
-    })?;
+    let flushed = segment.walk(&mut |event| out.handle_event(&event)).map_err(failure)?;
     if let Some(error) = out.write_error.take() {
         return Err(error.into());
     }
     out.out.flush()?;
-    let interior = out.corrupt_positions.iter().filter(|&&from| from < walk.flushed()).count();
+    let interior = out.corrupt_positions.iter().filter(|&&from| from < flushed).count();
     if interior == 0 {
         return Ok(());
     }
     Err(CommandError::new(
         format!(
-            "{} below the durable end {}",
-            output::count(interior as u64, "corrupt range"),
-            walk.flushed()
+            "{} below the durable end {flushed}",
+            output::count(interior as u64, "corrupt range")
         ),
         "`ringmq log verify` on the folder of the shard says what is lost",
     ))

@@ -5,12 +5,14 @@ use std::path::Path;
 use ringmq_args::GlobalOptions;
 use ringmq_args::values::format_utc;
 use ringmq_core::offline::{SegmentStats, VerifyLevel};
+use ringmq_offline::directory::DirectoryIdentity;
+use ringmq_offline::scan::{ShardScan, scan_all_shards};
 use ringmq_terminal::failure::CommandError;
 use ringmq_terminal::output::{self, ListColumn, OutputFormat, bytes, value_or_dash};
 use serde::Serialize;
 
-use super::directory::{DirectoryIdentity, LogDirectory};
-use super::scan::{self, ShardScan};
+use super::verify::fail_if_corrupt;
+use super::{failure, open_directory, reporter};
 
 #[derive(Serialize)]
 struct SegmentRow {
@@ -80,8 +82,9 @@ const COLUMNS: &[ListColumn<SegmentRow>] = &[
 ];
 
 pub(super) fn run(path: &Path, global: &GlobalOptions) -> Result<(), CommandError> {
-    let directory = LogDirectory::open(path, global)?;
-    let scans = scan::scan_all_shards(&directory, VerifyLevel::Headers, global)?;
+    let directory = open_directory(path, global)?;
+    let scans =
+        scan_all_shards(&directory, VerifyLevel::Headers, reporter(global)).map_err(failure)?;
     let mut rows: Vec<SegmentRow> = scans.iter().flat_map(segment_rows).collect();
     let totals = totals_row(&rows);
     if global.output == OutputFormat::Json {
@@ -112,7 +115,7 @@ pub(super) fn run(path: &Path, global: &GlobalOptions) -> Result<(), CommandErro
         rows.push(totals);
         output::list(global.output, "segments", &rows, COLUMNS)?;
     }
-    scan::fail_if_corrupt(&scans)
+    fail_if_corrupt(&scans)
 }
 
 fn segment_rows(scanned: &ShardScan) -> Vec<SegmentRow> {

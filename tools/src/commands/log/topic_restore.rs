@@ -10,12 +10,13 @@ use std::time::{Duration, Instant};
 
 use ringmq::gateway::{QueueRestore, TopicRestore, send_restore_run};
 use ringmq::{Admin, Queue};
-use ringmq_args::{GlobalOptions, LogBackupRestoreArgs, TopicRestoreArgs};
+use ringmq_args::{GlobalOptions, TopicRestoreArgs};
 use ringmq_commands::restore::{explain, print_result};
 use ringmq_commands::{block_on_command, connect_admin};
-use ringmq_core::ShardConfig;
-use ringmq_core::moves::{MoverTransport, RestoreTarget, SavedLog, SavedTopic};
+use ringmq_core::moves::{MoverTransport, RestoreTarget};
 use ringmq_core::peer::QueueId;
+use ringmq_offline::BrokerCopy;
+use ringmq_offline::backup::{DownloadDirectory, StoreUrl};
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::frame;
 use ringmq_schema::opcode::Opcode;
@@ -23,15 +24,7 @@ use ringmq_terminal::confirm;
 use ringmq_terminal::failure::{CommandError, print_note};
 use ringmq_terminal::output::count;
 
-use super::backup::{self, DownloadDirectory};
-use super::directory::LogDirectory;
-use super::saved_files::ReadOnlyLogFiles;
-
-/// The topic as one broker has saved it.
-struct BrokerCopy {
-    broker: String,
-    topic: SavedTopic,
-}
+use super::{backup, failure, reporter};
 
 /// Carries the core's imports over the client's connections.
 struct AdminTransport<'a> {
@@ -39,34 +32,22 @@ struct AdminTransport<'a> {
     started: Instant,
 }
 
-pub(crate) fn run(mut args: TopicRestoreArgs, global: &GlobalOptions) -> Result<(), CommandError> {
-    if args.at.is_some() && args.from.iter().all(|it| backup::as_store_url(it).is_none()) {
+pub(crate) fn run(args: TopicRestoreArgs, global: &GlobalOptions) -> Result<(), CommandError> {
+    if args.at.is_some() && args.from.iter().all(|it| StoreUrl::from_argument(it).is_none()) {
         return Err(CommandError::usage("--at needs a URL", "a directory has one state"));
     }
     let mut downloads = Vec::new();
     let mut copies: Vec<BrokerCopy> = Vec::new();
     for mut source in args.from.clone() {
-        if let Some(url) = backup::as_store_url(&source) {
+        if let Some(url) = StoreUrl::from_argument(&source) {
             let parent = args.download_dir.as_deref().unwrap_or(Path::new("."));
-            let download = DownloadDirectory::open(parent, url, &args.topic)?;
-            let copy = LogBackupRestoreArgs {
-                from: source.clone(),
-                to: download.data_dir(),
-                every: None,
-                keep: None,
-                take_over: false,
-                at: args.at,
-                broker_id: None,
-                with_backup: Vec::new(),
-                http_listen: None,
-                metrics_token_file: None,
-                access: args.access,
-            };
-            backup::download(url, &copy, global)?;
-            (source, args.access) = (copy.to, copy.access);
+            let download = DownloadDirectory::open(parent, &url, &args.topic, reporter(global))
+                .map_err(failure)?;
+            source = download.data_dir();
+            backup::download(&url, &args.access, args.at, &source, global)?;
             downloads.push(download);
         }
-        let copy = read_copy(&source, &args.topic)?;
+        let copy = BrokerCopy::read(&source, &args.topic, reporter(global)).map_err(failure)?;
         if copies.iter().any(|it| it.broker == copy.broker) {
             let message = format!("two sources are copies of {}", copy.broker);
             return Err(CommandError::usage(message, "name one replica of each broker"));
@@ -74,43 +55,6 @@ pub(crate) fn run(mut args: TopicRestoreArgs, global: &GlobalOptions) -> Result<
         copies.push(copy);
     }
     block_on_command(restore(&args, &mut copies, global))
-}
-
-fn read_copy(path: &Path, topic: &str) -> Result<BrokerCopy, CommandError> {
-    let directory = LogDirectory::find(path)?;
-    let shown = path.display();
-    if directory.is_open_by_broker {
-        let advice = "make a copy with `ringmq log copy`, and name that";
-        return Err(CommandError::new(format!("a broker has {shown} open"), advice));
-    }
-    let is_whole = |shards: u16| {
-        directory.shards.len() == usize::from(shards)
-            && directory.shards.iter().all(|it| !it.missing)
-    };
-    let Some(identity) = directory.identity.clone().filter(|it| is_whole(it.shards)) else {
-        let advice = "name a data directory with all its shards";
-        return Err(CommandError::new(
-            format!("{shown} is only a part of a broker's data"),
-            advice,
-        ));
-    };
-    let mut logs = Vec::new();
-    for (shard, files) in (0..).zip(directory.shards) {
-        let config =
-            ShardConfig::new(shard, identity.shards, files.log_identity.map_or(0, |it| it.id));
-        let log = SavedLog::open(&config, Box::new(ReadOnlyLogFiles::new(files)));
-        logs.push(log.map_err(|error| {
-            CommandError::new(
-                format!("{shown}: {error}"),
-                "`ringmq log verify` checks the directory",
-            )
-        })?);
-    }
-    let topic = SavedTopic::find(logs, &identity.broker, topic).ok_or_else(|| {
-        let message = format!("the copy of {} has no topic {topic}", identity.broker);
-        CommandError::not_found(message, "choose an earlier backup, or an earlier time with --at")
-    })?;
-    Ok(BrokerCopy { broker: identity.broker, topic })
 }
 
 async fn restore(

@@ -1,16 +1,16 @@
 //! `log verify`: reads every byte and reports corruption.
 
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use ringmq_args::GlobalOptions;
 use ringmq_core::offline::{CorruptionClass, CorruptionImpact, SegmentStats, VerifyLevel};
+use ringmq_offline::scan::{ShardScan, scan_all_shards};
 use ringmq_terminal::failure::CommandError;
 use ringmq_terminal::output::{self, ListColumn, OutputFormat, bytes, milliseconds};
 use serde::Serialize;
 
-use super::directory::LogDirectory;
-use super::scan::{self, CorruptRangeRow, ShardScan};
+use super::{failure, open_directory, reporter};
 
 #[derive(Serialize)]
 struct VerifyShardRow {
@@ -34,6 +34,52 @@ struct VerifyDocument<'a> {
     elapsed_ms: u64,
     shards: &'a [VerifyShardRow],
     damages: &'a [CorruptRangeRow],
+}
+
+/// An output row for a corrupt range.
+#[derive(Serialize)]
+struct CorruptRangeRow {
+    shard: u32,
+    position: u64,
+    length_bytes: u64,
+    state: &'static str,
+    what: &'static str,
+    readable_records: u64,
+    covers: Vec<AffectedOffsetsRow>,
+}
+
+/// Offsets of a queue in a corrupt range.
+#[derive(Serialize)]
+struct AffectedOffsetsRow {
+    topic_id: u32,
+    queue: u32,
+    first_offset: u64,
+    end_offset: u64,
+}
+
+impl CorruptRangeRow {
+    fn new(shard: u32, loss: &CorruptionImpact) -> CorruptRangeRow {
+        let covers = loss.affected_offsets.iter().map(
+            |(&(topic_id, queue), &(first_offset, end_offset))| AffectedOffsetsRow {
+                topic_id,
+                queue,
+                first_offset,
+                end_offset,
+            },
+        );
+        CorruptRangeRow {
+            shard,
+            position: loss.corruption.from,
+            length_bytes: loss.corruption.to - loss.corruption.from,
+            state: match loss.class {
+                CorruptionClass::TornTail => "torn tail",
+                CorruptionClass::Interior => "interior",
+            },
+            what: loss.corruption.reason,
+            readable_records: loss.readable_records,
+            covers: covers.collect(),
+        }
+    }
 }
 
 const SHARD_COLUMNS: &[ListColumn<VerifyShardRow>] = &[
@@ -65,18 +111,19 @@ const CORRUPTION_COLUMNS: &[ListColumn<CorruptRangeRow>] = &[
 ];
 
 pub(super) fn run(path: &Path, global: &GlobalOptions) -> Result<(), CommandError> {
-    let directory = LogDirectory::open(path, global)?;
+    let directory = open_directory(path, global)?;
     let started_at = Instant::now();
-    let scans = scan::scan_all_shards(&directory, VerifyLevel::Everything, global)?;
+    let scans =
+        scan_all_shards(&directory, VerifyLevel::Everything, reporter(global)).map_err(failure)?;
     print_report(
         "verify",
         directory.is_open_by_broker,
         directory.bytes(),
         &scans,
-        started_at.elapsed(),
+        started_at,
         global,
     )?;
-    scan::fail_if_corrupt(&scans)
+    fail_if_corrupt(&scans)
 }
 
 /// Prints the findings and the read throughput. `name` is the command's name, for JSON.
@@ -85,9 +132,10 @@ pub(super) fn print_report(
     in_use: bool,
     read_bytes: u64,
     scans: &[ShardScan],
-    elapsed: Duration,
+    started_at: Instant,
     global: &GlobalOptions,
 ) -> Result<(), CommandError> {
+    let elapsed = started_at.elapsed();
     let shards: Vec<VerifyShardRow> = scans.iter().map(shard_row).collect();
     let corrupt_ranges: Vec<CorruptRangeRow> = scans.iter().flat_map(corrupt_range_rows).collect();
     if global.output == OutputFormat::Json {
@@ -115,6 +163,31 @@ pub(super) fn print_report(
         }
     }
     Ok(())
+}
+
+/// Fails, with exit code 1, if durable data is corrupt or a shard is missing.
+pub(super) fn fail_if_corrupt(scans: &[ShardScan]) -> Result<(), CommandError> {
+    let missing = scans.iter().filter(|scanned| scanned.missing).count();
+    let losses = scans.iter().flat_map(|scanned| &scanned.report.losses);
+    let interior = losses.filter(|loss| loss.class == CorruptionClass::Interior).count();
+    let mut parts = Vec::new();
+    if interior > 0 {
+        parts.push(format!(
+            "{} below the durable end",
+            output::count(interior as u64, "corrupt range")
+        ));
+    }
+    if missing > 0 {
+        parts.push(format!("{} missing", output::count(missing as u64, "shard folder")));
+    }
+    if parts.is_empty() {
+        return Ok(());
+    }
+    Err(CommandError::new(
+        parts.join(", "),
+        "first copy the directory; then `ringmq log verify` says what is lost, and `ringmq log \
+         dump SEGMENT --from POSITION` shows the records around a position",
+    ))
 }
 
 fn corrupt_range_rows(scanned: &ShardScan) -> Vec<CorruptRangeRow> {
