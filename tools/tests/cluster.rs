@@ -1,377 +1,314 @@
-//! Runs the commands against the servers of `ringmq dev`, and `quickstart` as a whole.
-#![cfg(target_os = "linux")]
+//! Runs the commands against a cluster, and `dev` and `quickstart` as a whole.
 
 mod clients;
 mod operate;
 
-use std::io::{BufRead as _, BufReader, Write as _};
+use std::io::Write as _;
+use std::net::TcpListener;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use crate::dev::{DevCluster, parse_json, ringmq, send_signal, temp_dir, wait_for_exit};
-use crate::wait::{eventually_within, until_ok};
-use rustix::process::Signal;
+use ringmq_test_kit::{CliCommand, Cluster, Signal, run_checked, until_ok};
+
+use crate::support::{
+    VersionedJson as _, banner_value, dev_command, dev_namesrv, finish_with, parse_json,
+    send_signal, spawn_piped, start_cluster, start_dev, stop_cleanly, temp_dir, wait_for_exit,
+};
 
 #[test]
 fn topics_are_created_altered_and_deleted() {
-    let directory = temp_dir();
-    let dev = DevCluster::start(directory.path());
-    assert!(dev.banner.contains("topic produce demo"), "commands to paste: {}", dev.banner);
-    assert!(dev.banner.contains("\n  runtime "), "{}", dev.banner);
+    let cluster = start_cluster();
+    cluster.cli("topic create orders --queues 3 --retention 2h").succeeds();
+    cluster.cli("topic create orders --queues 3 --retention 2h").succeeds();
+    cluster.cli("topic create orders --queues 5").exits_with(1);
+    cluster.cli("topic create").arg("bad name").exits_with(1);
+    assert_eq!(cluster.cli("topic ls").succeeds(), "TOPIC\norders\n");
 
-    dev.run_ok(&["topic", "create", "orders", "--queues", "3", "--retention", "2h"]);
-    dev.run_ok(&["topic", "create", "orders", "--queues", "3", "--retention", "2h"]);
-    assert_eq!(dev.exit_code(&["topic", "create", "orders", "--queues", "5"]), Some(1));
-    assert_eq!(dev.exit_code(&["topic", "create", "bad name"]), Some(1));
-    assert_eq!(dev.run_ok(&["topic", "ls"]), "TOPIC\norders\n");
-
-    let described = parse_json(&dev.run_ok(&["topic", "describe", "orders", "-o", "json"]));
+    let described = cluster.cli("topic describe orders").document();
     assert_eq!(described["topic"][0]["write_queues"], 3);
     assert_eq!(described["topic"][0]["retention_ms"], 7_200_000);
-    dev.run_ok(&["topic", "alter", "orders", "--flush", "async"]);
-    let described = parse_json(&dev.run_ok(&["topic", "describe", "orders", "-o", "json"]));
+    cluster.cli("topic alter orders --flush async").succeeds();
+    let described = cluster.cli("topic describe orders").document();
     assert_eq!(described["topic"][0]["flush"], "async");
     assert_eq!(described["topic"][0]["retention_ms"], 7_200_000, "what was not named stays");
 
-    let route = parse_json(&dev.run_ok(&["topic", "route", "orders", "-o", "json"]));
+    let route = cluster.cli("topic route orders").document();
     assert_eq!(route["brokers"][0]["read_queues"], 3);
-    let status = parse_json(&dev.run_ok(&["cluster", "status", "-o", "json"]));
+    let status = cluster.cli("cluster status").document();
     assert_eq!(status["brokers"][0]["state"], "ok");
     assert_eq!(status["brokers"][0]["topics"], 1);
-    assert!(dev.run_ok(&["cluster", "brokers"]).contains("master"));
+    assert!(cluster.cli("cluster brokers").succeeds().contains("master"));
 
-    let stderr = |arguments: &[&str]| String::from_utf8(dev.run(arguments).stderr).expect("text");
-    let text = stderr(&["cluster", "drain", "nope"]);
+    let stderr = |line| cluster.cli(line).output().stderr;
+    let text = stderr("cluster drain nope");
     assert!(text.contains("cluster status` lists the brokers"), "{text}");
-    assert!(stderr(&["group", "create", "g", "--max-attempts", "3"]).contains("created g"));
-    assert!(stderr(&["group", "create", "g"]).contains("g exists already"));
-    let text = stderr(&["group", "create", "g", "--max-attempts", "5"]);
+    assert!(stderr("group create g --max-attempts 3").contains("created g"));
+    assert!(stderr("group create g").contains("g exists already"));
+    let text = stderr("group create g --max-attempts 5");
     assert!(text.contains("group alter` changes them"), "{text}");
-    // The line is `  broker       ADDRESS (N shards)`.
-    let broker = dev.banner.lines().find_map(|line| line.trim().strip_prefix("broker "));
-    let broker = broker.and_then(|line| line.split_whitespace().next()).expect("an address");
-    let output = ringmq().args(["--namesrv", broker, "topic", "ls"]).output().expect("it runs");
-    let text = String::from_utf8_lossy(&output.stderr);
-    assert!(text.contains("a name server?"), "{text}");
 
-    assert_eq!(dev.exit_code(&["topic", "rm", "orders"]), Some(2), "nobody to ask, no --yes");
-    dev.run_ok(&["topic", "rm", "orders", "--yes"]);
-    assert_eq!(dev.run_ok(&["topic", "ls"]), "TOPIC\n");
-    for missing in [&["topic", "describe", "orders"][..], &["topic", "route", "orders"]] {
-        assert_eq!(dev.exit_code(missing), Some(3), "{missing:?}");
+    // Nobody to ask, no --yes.
+    cluster.cli("topic rm orders").exits_with(2);
+    cluster.cli("topic rm orders --yes").succeeds();
+    assert_eq!(cluster.cli("topic ls").succeeds(), "TOPIC\n");
+    for missing in ["topic describe orders", "topic route orders"] {
+        cluster.cli(missing).exits_with(3);
     }
-    assert_eq!(dev.exit_code(&["topic", "consume", "orders"]), Some(3));
+    cluster.cli("topic consume orders").exits_with(3);
     // Only sending creates a topic.
-    dev.run_ok(&["topic", "produce", "orders", "--count", "1"]);
-    assert_eq!(dev.run_ok(&["topic", "ls"]), "TOPIC\norders\n");
-    assert_eq!(dev.exit_code(&["group", "describe", "nobody"]), Some(3));
-    dev.stop(Signal::INT);
+    cluster.cli("topic produce orders --count 1").succeeds();
+    assert_eq!(cluster.cli("topic ls").succeeds(), "TOPIC\norders\n");
+    cluster.cli("group describe nobody").exits_with(3);
+    cluster.shut_down();
 }
 
 #[test]
 fn produced_lines_are_consumed() {
-    let directory = temp_dir();
-    let dev = DevCluster::start(directory.path());
-    dev.run_ok(&["topic", "create", "t", "--queues", "1"]);
-    dev.produce_lines("t", "one\ntwo\n", &["--tag", "a", "--key", "k", "-p", "x=y"]);
-    dev.produce_lines("t", "three", &["--tag", "b"]);
+    let cluster = start_cluster();
+    cluster.cli("topic create t --queues 1").succeeds();
+    cluster.cli("topic produce t --tag a --key k -p x=y").stdin("one\ntwo\n").succeeds();
+    cluster.cli("topic produce t --tag b").stdin("three").succeeds();
     assert_eq!(
-        dev.run_ok(&["topic", "consume", "t", "-f", "%t %q %o %k %g %p %v\\n"]),
+        cluster.cli("topic consume t -f").arg("%t %q %o %k %g %p %v\\n").succeeds(),
         "t 0 0 k a x=y one\nt 0 1 k a x=y two\nt 0 2  b  three\n"
     );
-    assert_eq!(dev.run_ok(&["topic", "consume", "t", "--tags", "b"]), "three\n");
-    assert_eq!(dev.run_ok(&["topic", "consume", "t", "--from", "1", "--count", "1"]), "two\n");
-    assert_eq!(dev.run_ok(&["topic", "consume", "t", "--from", "last"]), "");
-    assert_eq!(dev.run_ok(&["topic", "consume", "t", "--from", "-10m"]), "one\ntwo\nthree\n");
-    let line = parse_json(&dev.run_ok(&["topic", "consume", "t", "--count", "1", "-o", "json"]));
+    assert_eq!(cluster.cli("topic consume t --tags b").succeeds(), "three\n");
+    assert_eq!(cluster.cli("topic consume t --from 1 --count 1").succeeds(), "two\n");
+    assert_eq!(cluster.cli("topic consume t --from last").succeeds(), "");
+    assert_eq!(cluster.cli("topic consume t --from -10m").succeeds(), "one\ntwo\nthree\n");
+    let line = cluster.cli("topic consume t --count 1").document();
     assert_eq!((&line["body"], &line["properties"]["x"]), (&"one".into(), &"y".into()));
-    assert_eq!(dev.run_ok(&["group", "ls"]), "GROUP\n", "who only looks leaves no group behind");
+    assert_eq!(
+        cluster.cli("group ls").succeeds(),
+        "GROUP\n",
+        "who only looks leaves no group behind"
+    );
 
-    dev.run_ok(&["topic", "produce", "t", "--count", "5000", "--size", "100"]);
-    assert_eq!(dev.run_ok(&["topic", "consume", "t"]).lines().count(), 5_003);
-    let stats = parse_json(&dev.run_ok(&["topic", "stats", "t", "-o", "json"]));
+    cluster.cli("topic produce t --count 5000 --size 100").succeeds();
+    assert_eq!(cluster.cli("topic consume t").succeeds().lines().count(), 5_003);
+    let stats = cluster.cli("topic stats t").document();
     assert_eq!(stats["queues"][0]["max_offset"], 5_003);
-    dev.stop(Signal::TERM);
+    cluster.shut_down();
 }
 
-/// A running `topic produce` that gets its input in pieces.
-struct ProduceProcess {
-    child: Child,
-    stdin: std::process::ChildStdin,
-}
-
-impl ProduceProcess {
-    fn start(dev: &DevCluster, topic: &str) -> ProduceProcess {
-        let mut child = dev.spawn(&["topic", "produce", topic], Stdio::piped());
-        let stdin = child.stdin.take().expect("it is piped");
-        ProduceProcess { child, stdin }
-    }
-
-    fn write(&mut self, bytes: &[u8]) {
-        self.stdin.write_all(bytes).expect("it reads");
-    }
-
-    /// Closes stdin. Returns the exit code and stderr.
-    fn finish(self) -> (Option<i32>, String) {
-        drop(self.stdin);
-        let output = self.child.wait_with_output().expect("it is ours");
-        (output.status.code(), String::from_utf8(output.stderr).expect("text"))
-    }
-}
-
-/// Waits until a topic's only queue has this many messages.
-fn wait_until_stored(dev: &DevCluster, topic: &str, messages: u64) {
-    let stored =
-        || parse_json(&dev.run_ok(&["topic", "stats", topic, "-o", "json"]))["queues"][0].clone();
-    eventually_within(Duration::from_secs(30), &format!("{messages} messages"), || {
-        let queue = stored();
-        if queue["max_offset"] == messages { Ok(()) } else { Err(queue.to_string()) }
-    });
+/// Waits until the only queue of `t` has this many messages.
+fn wait_until_stored(cluster: &Cluster, messages: u64) {
+    cluster.cli("topic stats t").eventually_json(|it| it["queues"][0]["max_offset"] == messages);
 }
 
 #[test]
 fn lines_split_across_reads_are_reassembled() {
-    let directory = temp_dir();
-    let dev = DevCluster::start(directory.path());
-    dev.run_ok(&["topic", "create", "t", "--queues", "1"]);
-    let mut producer = ProduceProcess::start(&dev, "t");
+    let cluster = start_cluster();
+    cluster.cli("topic create t --queues 1").succeeds();
+    let produce = cluster.cli("topic produce t");
+    let write =
+        |child: &Child, bytes: &[u8]| child.stdin.as_ref().unwrap().write_all(bytes).unwrap();
+    let producer = spawn_piped(&produce, Stdio::piped());
     // The first line is acknowledged while the second one is incomplete.
-    producer.write(b"one\nfirst half, ");
-    wait_until_stored(&dev, "t", 1);
-    producer.write(b"second half\n\n\xff\x00\xfe\n");
-    producer.write(b"no newline");
-    let (code, stderr) = producer.finish();
-    assert_eq!(code, Some(0), "{stderr}");
-    let consumed = dev.run(&["topic", "consume", "t", "-q"]).stdout;
+    write(&producer, b"one\nfirst half, ");
+    wait_until_stored(&cluster, 1);
+    write(&producer, b"second half\n\n\xff\x00\xfe\n");
+    write(&producer, b"no newline");
+    finish_with(producer, 0);
+    let consumed = cluster.cli("topic consume t -q").command().output().unwrap().stdout;
     assert_eq!(consumed, b"one\nfirst half, second half\n\n\xff\x00\xfe\nno newline\n");
 
     // The error names a line that is too long, and the lines before it are stored.
-    let mut producer = ProduceProcess::start(&dev, "t");
     let long = vec![b'x'; (4 << 20) + 1];
-    producer.write(&[b"a\nb\n", &long[..]].concat());
-    let (code, stderr) = producer.finish();
-    assert_eq!(code, Some(1));
+    let stderr = produce.clone().stdin([b"a\nb\n", &long[..]].concat()).exits_with(1).stderr;
     assert!(stderr.contains("line 3: it has more than 4194304 bytes"), "{stderr}");
     assert!(stderr.contains("2 messages stored"), "{stderr}");
-    wait_until_stored(&dev, "t", 7);
+    wait_until_stored(&cluster, 7);
 
     // After an interrupt, complete lines are sent, and the incomplete one is not.
-    let mut producer = ProduceProcess::start(&dev, "t");
-    producer.write(b"c\nhalf a li");
-    wait_until_stored(&dev, "t", 8);
-    send_signal(&producer.child, Signal::INT);
-    let code = wait_for_exit(&mut producer.child, Duration::from_secs(30));
-    let stderr = producer.finish().1;
-    assert_eq!(code, Some(1));
+    let mut producer = spawn_piped(&produce, Stdio::piped());
+    write(&producer, b"c\nhalf a li");
+    wait_until_stored(&cluster, 8);
+    send_signal(&producer, Signal::INT);
+    wait_for_exit(&mut producer);
+    let stderr = finish_with(producer, 1).stderr;
     assert!(stderr.contains("interrupted: 1 message stored"), "{stderr}");
-    wait_until_stored(&dev, "t", 8);
-    dev.stop(Signal::TERM);
+    wait_until_stored(&cluster, 8);
+    cluster.shut_down();
 }
 
 #[test]
 fn messages_are_found_by_key_and_by_both_ids() {
-    let directory = temp_dir();
-    let dev = DevCluster::start(directory.path());
-    dev.run_ok(&["topic", "create", "t", "--queues", "4"]);
-    dev.produce_lines("t", "one\ntwo\n", &["--tag", "a", "--key", "k", "--key", "l"]);
-    dev.produce_lines("t", "three\n", &["--key", "l"]);
-    let find = ["message", "find", "--topic", "t", "--key"];
-    let find_by_key = |key, more: &[&str]| dev.run_ok(&[&find[..], &[key], more].concat());
-    let mut bodies: Vec<_> =
-        find_by_key("k", &["-f", "%v\\n"]).lines().map(str::to_owned).collect();
+    let cluster = start_cluster();
+    cluster.cli("topic create t --queues 4").succeeds();
+    cluster.cli("topic produce t --tag a --key k --key l").stdin("one\ntwo\n").succeeds();
+    cluster.cli("topic produce t --key l").stdin("three\n").succeeds();
+    let find = |key_and_more| cluster.cli(&format!("message find --topic t --key {key_and_more}"));
+    let mut bodies: Vec<_> = find("k -f %v\\n").succeeds().lines().map(str::to_owned).collect();
     bodies.sort_unstable();
     assert_eq!(bodies, ["one", "two"]);
-    assert_eq!(find_by_key("l", &["--max", "1", "-f", "%v\\n"]), "three\n", "the newest");
-    assert_eq!(find_by_key("l", &["--from", "-10m"]).lines().count(), 4, "a title and three");
-    let none = [&find[..], &["l", "--until", "-10m"]].concat();
-    assert_eq!(dev.exit_code(&none), Some(3));
-    assert_eq!(dev.exit_code(&[&find[..], &["nothing"]].concat()), Some(3));
-    assert_eq!(dev.exit_code(&["message", "find", "--topic", "u", "--key", "k"]), Some(3));
+    assert_eq!(find("l --max 1 -f %v\\n").succeeds(), "three\n", "the newest");
+    assert_eq!(find("l --from -10m").succeeds().lines().count(), 4, "a title and three");
+    find("l --until -10m").exits_with(3);
+    find("nothing").exits_with(3);
+    cluster.cli("message find --topic u --key k").exits_with(3);
 
-    let found = parse_json(&find_by_key("l", &["-o", "json"]));
+    let found = find("l").document();
     assert_eq!(found["messages"].as_array().map(Vec::len), Some(3));
     let newest = &found["messages"][0];
     assert_eq!((&newest["body"], &newest["keys"][0]), (&"three".into(), &"l".into()));
     for id in ["message_id", "stored_id"] {
         let id = newest[id].as_str().expect("an id");
-        for topic in [&[][..], &["--topic", "t"]] {
-            let get = [&["message", "get", id], topic].concat();
-            let message = parse_json(&dev.run_ok(&[&get[..], &["-o", "json"]].concat()));
-            assert_eq!(&message["message"], newest);
-            let text = dev.run_ok(&get);
+        for topic in ["", "--topic t"] {
+            let get = cluster.cli(&format!("message get {id} {topic}"));
+            assert_eq!(&get.document()["message"], newest);
+            let text = get.succeeds();
             assert!(text.contains("body        three") && text.contains(id), "{text}");
-            assert_eq!(dev.run_ok(&[&get[..], &["-f", "%v"]].concat()), "three");
+            assert_eq!(get.args(["-f", "%v"]).succeeds(), "three");
         }
     }
     let unknown = "01934f00-0000-7000-8000-000000000001";
-    assert_eq!(dev.exit_code(&["message", "get", unknown]), Some(3));
-    assert_eq!(dev.exit_code(&["message", "get", "nobody/0000-0000000000000000"]), Some(3));
-    assert_eq!(dev.exit_code(&["message", "get", "an id from elsewhere"]), Some(3));
-    assert_eq!(dev.exit_code(&["message", "get", "0000-0000000000000000"]), Some(2));
-    dev.stop(Signal::TERM);
+    cluster.cli("message get").arg(unknown).exits_with(3);
+    cluster.cli("message get nobody/0000-0000000000000000").exits_with(3);
+    cluster.cli("message get").arg("an id from elsewhere").exits_with(3);
+    cluster.cli("message get 0000-0000000000000000").exits_with(2);
+    cluster.shut_down();
 }
 
 #[test]
 fn a_group_resumes_at_its_committed_offset_even_after_a_restart() {
     let directory = temp_dir();
-    let dev = DevCluster::start(directory.path());
-    dev.run_ok(&["topic", "create", "t", "--queues", "2"]);
-    dev.produce_lines("t", "one\ntwo\n", &["--group", "in-order"]);
-    let consume = ["topic", "consume", "t", "--group", "readers"];
-    assert_eq!(dev.run_ok(&consume), "one\ntwo\n");
-    assert_eq!(dev.run_ok(&consume), "");
-    dev.produce_lines("t", "three\n", &["--group", "in-order"]);
-    let lag = parse_json(&dev.run_ok(&["group", "describe", "readers", "-o", "json"]));
+    let dev = start_dev(directory.path(), "");
+    let cli = |line| CliCommand::new(line).namesrv(&dev_namesrv(&dev));
+    cli("topic create t --queues 2").succeeds();
+    cli("topic produce t --group in-order").stdin("one\ntwo\n").succeeds();
+    let consume = "topic consume t --group readers";
+    assert_eq!(cli(consume).succeeds(), "one\ntwo\n");
+    assert_eq!(cli(consume).succeeds(), "");
+    cli("topic produce t --group in-order").stdin("three\n").succeeds();
+    let lag = cli("group describe readers").document();
     let queues = lag["queues"].as_array().expect("a list");
     let behind: u64 = queues.iter().filter_map(|queue| queue["lag_messages"].as_u64()).sum();
     assert_eq!(behind, 1);
-    dev.stop(Signal::TERM);
+    stop_cleanly(&dev, Signal::TERM);
 
-    let dev = DevCluster::start(directory.path());
-    assert_eq!(
-        dev.run_ok(&["topic", "consume", "t", "-q"]),
-        "one\ntwo\nthree\n",
-        "all is still there"
-    );
-    assert_eq!(dev.run_ok(&consume), "three\n");
-    assert_eq!(dev.run_ok(&["group", "ls"]), "GROUP\nreaders\n");
-    assert_eq!(dev.exit_code(&["group", "rm", "readers"]), Some(2));
-    dev.run_ok(&["group", "rm", "readers", "--yes"]);
-    assert_eq!(dev.run_ok(&["group", "ls"]), "GROUP\n");
-    dev.stop(Signal::INT);
+    let dev = start_dev(directory.path(), "");
+    let cli = |line| CliCommand::new(line).namesrv(&dev_namesrv(&dev));
+    assert_eq!(cli("topic consume t -q").succeeds(), "one\ntwo\nthree\n", "all is still there");
+    assert_eq!(cli(consume).succeeds(), "three\n");
+    assert_eq!(cli("group ls").succeeds(), "GROUP\nreaders\n");
+    cli("group rm readers").exits_with(2);
+    cli("group rm readers --yes").succeeds();
+    assert_eq!(cli("group ls").succeeds(), "GROUP\n");
+    stop_cleanly(&dev, Signal::INT);
 }
 
 #[test]
 fn groups_have_settings_and_messages_are_resent() {
-    let directory = temp_dir();
-    let dev = DevCluster::start(directory.path());
-    dev.run_ok(&["group", "create", "g", "--max-attempts", "3", "--retry-pauses", "10s,1m"]);
-    assert_eq!(dev.exit_code(&["group", "create", "g", "--max-attempts", "4"]), Some(1));
-    assert_eq!(dev.exit_code(&["group", "create", "g", "--retry-first", "1s"]), Some(2));
-    let shown = dev.run_ok(&["group", "settings", "g"]);
+    let cluster = start_cluster();
+    cluster.cli("group create g --max-attempts 3 --retry-pauses 10s,1m").succeeds();
+    cluster.cli("group create g --max-attempts 4").exits_with(1);
+    cluster.cli("group create g --retry-first 1s").exits_with(2);
+    let shown = cluster.cli("group settings g").succeeds();
     assert!(shown.contains("on") && shown.ends_with("3  10s or more  10s, 1m 0s\n"), "{shown}");
-    dev.run_ok(&["group", "alter", "g", "--consume", "off"]);
-    let group = parse_json(&dev.run_ok(&["group", "settings", "g", "-o", "json"]));
+    cluster.cli("group alter g --consume off").succeeds();
+    let group = cluster.cli("group settings g").document();
     let group = &group["group"][0];
     assert_eq!(group["consume_enabled"], false);
     assert_eq!((&group["max_attempts"], &group["retry_pauses_ms"][1]), (&3.into(), &60_000.into()));
-    let growing = ["--retry-first", "1s", "--retry-longest", "1h", "--consume", "on"];
-    let group = dev.run_ok(&[&["group", "alter", "g"], &growing[..], &["-o", "json"]].concat());
-    let group = &parse_json(&group)["group"][0];
+    let growing = "group alter g --retry-first 1s --retry-longest 1h --consume on";
+    let group = &cluster.cli(growing).document()["group"][0];
     assert_eq!(
         (&group["retry_first_ms"], &group["retry_factor_percent"]),
         (&1000.into(), &200.into())
     );
-    assert_eq!(dev.exit_code(&["group", "alter", "nobody", "--consume", "on"]), Some(3));
+    cluster.cli("group alter nobody --consume on").exits_with(3);
 
-    assert_eq!(dev.run_ok(&["dlq", "ls"]), "GROUP  MESSAGES  LAST\n");
-    assert_eq!(dev.exit_code(&["dlq", "show", "g"]), Some(3));
-    assert_eq!(dev.exit_code(&["dlq", "export", "g"]), Some(3));
-    assert_eq!(dev.exit_code(&["dlq", "resend", "g"]), Some(2), "some, or --all");
-    assert_eq!(dev.exit_code(&["dlq", "resend", "g", "--all"]), Some(3));
+    assert_eq!(cluster.cli("dlq ls").succeeds(), "GROUP  MESSAGES  LAST\n");
+    cluster.cli("dlq show g").exits_with(3);
+    cluster.cli("dlq export g").exits_with(3);
+    // Some, or --all.
+    cluster.cli("dlq resend g").exits_with(2);
+    cluster.cli("dlq resend g --all").exits_with(3);
 
-    dev.run_ok(&["topic", "create", "t", "--queues", "1"]);
-    dev.produce_lines("t", "one\n", &["--tag", "a", "--key", "k"]);
-    let first = parse_json(&dev.run_ok(&["topic", "consume", "t", "-o", "json"]));
+    cluster.cli("topic create t --queues 1").succeeds();
+    cluster.cli("topic produce t --tag a --key k").stdin("one\n").succeeds();
+    let first = cluster.cli("topic consume t").document();
     let id = first["message_id"].as_str().expect("an id");
-    dev.run_ok(&["message", "resend", id]);
-    let both = dev.run_ok(&["topic", "consume", "t", "-f", "%i %o %g %k %v\\n"]);
+    cluster.cli("message resend").arg(id).succeeds();
+    let both = cluster.cli("topic consume t -f").arg("%i %o %g %k %v\\n").succeeds();
     assert_eq!(both, format!("{id} 0 a k one\n{id} 1 a k one\n"));
-    assert_eq!(
-        dev.exit_code(&["message", "resend", "01934f00-0000-7000-8000-000000000001"]),
-        Some(3)
-    );
-    dev.stop(Signal::INT);
+    cluster.cli("message resend 01934f00-0000-7000-8000-000000000001").exits_with(3);
+    cluster.shut_down();
 }
 
 #[test]
 fn groups_are_created_altered_and_reset_and_queues_printed() {
-    let directory = temp_dir();
-    let dev = DevCluster::start(directory.path());
-    dev.run_ok(&["group", "create", "billing", "--max-attempts", "3", "--retry-pauses", "1s,5s"]);
-    dev.run_ok(&["group", "create", "billing"]);
-    assert_eq!(dev.exit_code(&["group", "create", "billing", "--max-attempts", "4"]), Some(1));
-    dev.run_ok(&["group", "alter", "billing", "--consume", "off"]);
-    dev.run_ok(&["group", "alter", "billing", "--consume", "on", "--max-attempts", "4"]);
-    assert_eq!(dev.exit_code(&["group", "alter", "nobody", "--consume", "on"]), Some(3));
-    assert_eq!(dev.exit_code(&["group", "create", "bad name"]), Some(1));
-    assert_eq!(dev.run_ok(&["group", "ls"]), "GROUP\nbilling\n");
+    let cluster = start_cluster();
+    cluster.cli("group create billing --max-attempts 3 --retry-pauses 1s,5s").succeeds();
+    cluster.cli("group create billing").succeeds();
+    cluster.cli("group create billing --max-attempts 4").exits_with(1);
+    cluster.cli("group alter billing --consume off").succeeds();
+    cluster.cli("group alter billing --consume on --max-attempts 4").succeeds();
+    cluster.cli("group alter nobody --consume on").exits_with(3);
+    cluster.cli("group create").arg("bad name").exits_with(1);
+    assert_eq!(cluster.cli("group ls").succeeds(), "GROUP\nbilling\n");
 
-    dev.run_ok(&["topic", "create", "t", "--queues", "2"]);
-    dev.produce_lines("t", "one\ntwo\nthree\n", &["--group", "in-order", "--tag", "a"]);
-    let consume = ["topic", "consume", "t", "--group", "billing", "-f", "%q %v\\n"];
-    let all = dev.run_ok(&consume);
+    cluster.cli("topic create t --queues 2").succeeds();
+    cluster.cli("topic produce t --group in-order --tag a").stdin("one\ntwo\nthree\n").succeeds();
+    let consume = cluster.cli("topic consume t --group billing -f").arg("%q %v\\n");
+    let all = consume.succeeds();
     let queue = &all[..1];
     let bodies = |text: &str| text.lines().map(|line| line[2..].to_owned()).collect::<Vec<_>>();
     assert_eq!(bodies(&all), ["one", "two", "three"]);
 
-    let print = ["message", "print", "--topic", "t", "--queue", queue];
-    let print_with = |more: &[&str]| dev.run_ok(&[&print[..], more].concat());
-    assert_eq!(print_with(&["-f", "%o %v\\n"]), "0 one\n1 two\n2 three\n");
-    assert_eq!(print_with(&["--from", "1", "--count", "1", "-f", "%v\\n"]), "two\n");
-    assert_eq!(print_with(&["--from", "last", "-f", "%v\\n"]), "");
-    assert_eq!(print_with(&["--from", "-10m"]).lines().count(), 4, "a title and three");
-    let printed = parse_json(&print_with(&["-o", "json"]));
+    let print = |more| cluster.cli(&format!("message print --topic t --queue {queue} {more}"));
+    assert_eq!(print("-f").arg("%o %v\\n").succeeds(), "0 one\n1 two\n2 three\n");
+    assert_eq!(print("--from 1 --count 1 -f %v\\n").succeeds(), "two\n");
+    assert_eq!(print("--from last -f %v\\n").succeeds(), "");
+    assert_eq!(print("--from -10m").succeeds().lines().count(), 4, "a title and three");
+    let printed = print("").document();
     assert_eq!(printed["messages"][2]["body"], "three");
-    assert_eq!(dev.exit_code(&["message", "print", "--topic", "t", "--queue", "9"]), Some(3));
-    assert_eq!(dev.exit_code(&["message", "print", "--topic", "u", "--queue", "0"]), Some(3));
+    cluster.cli("message print --topic t --queue 9").exits_with(3);
+    cluster.cli("message print --topic u --queue 0").exits_with(3);
     assert_eq!(
-        dev.run_ok(&["group", "ls"]),
+        cluster.cli("group ls").succeeds(),
         "GROUP\nbilling\n",
         "who only looks leaves none behind"
     );
 
-    let reset = ["group", "reset", "billing", "--topic", "t", "--to"];
-    let reset_to = |more: &[&str]| dev.run(&[&reset[..], more, &["--yes", "-o", "json"]].concat());
-    let moves = |more: &[&str]| {
-        let output = reset_to(more);
-        assert_eq!(output.status.code(), Some(0), "{more:?}");
-        parse_json(&String::from_utf8(output.stdout).expect("text"))["queues"].clone()
-    };
-    assert_eq!(
-        dev.exit_code(&[&reset[..], &["first"]].concat()),
-        Some(2),
-        "nobody to ask, no --yes"
-    );
-    let preview =
-        parse_json(&dev.run_ok(&[&reset[..], &["first", "--dry-run", "-o", "json"]].concat()));
+    let reset = |to: &str| cluster.cli(&format!("group reset billing --topic t --to {to}"));
+    let moves = |to: &str| reset(to).arg("--yes").document()["queues"].take();
+    // Nobody to ask, no --yes.
+    reset("first").exits_with(2);
+    let preview = reset("first --dry-run").document();
     let rows = preview["queues"].as_array().expect("a list");
     let again: u64 = rows.iter().filter_map(|row| row["again_messages"].as_u64()).sum();
     assert_eq!(again, 3, "and nothing was changed: {preview}");
-    let groups = parse_json(&dev.run_ok(&["group", "ls", "-o", "json"]));
+    let groups = cluster.cli("group ls").document();
     let group = &groups["groups"][0];
     assert_eq!((&group["topics"][0], &group["waiting_messages"]), (&"t".into(), &0.into()));
-    assert!(dev.run_ok(&["group", "ls", "-o", "wide"]).contains('▁'), "a bar for each queue");
-    let topics = parse_json(&dev.run_ok(&["topic", "ls", "-o", "json"]));
+    assert!(cluster.cli("group ls -o wide").succeeds().contains('▁'), "a bar for each queue");
+    let topics = cluster.cli("topic ls").document();
     assert_eq!(topics["topics"][0]["messages"], 3);
-    assert!(dev.run_ok(&["topic", "ls", "-o", "wide"]).contains("SLOWEST GROUP"));
-    let moved = moves(&["1", "--queue", queue]);
+    assert!(cluster.cli("topic ls -o wide").succeeds().contains("SLOWEST GROUP"));
+    let moved = moves(&format!("1 --queue {queue}"));
     assert_eq!((moved.as_array().map(Vec::len), &moved[0]["offset"]), (Some(1), &1.into()));
-    let lag = parse_json(&dev.run_ok(&["group", "describe", "billing", "-o", "json"]));
+    let lag = cluster.cli("group describe billing").document();
     let queues = lag["queues"].as_array().expect("a list");
     let behind: u64 = queues.iter().filter_map(|queue| queue["lag_messages"].as_u64()).sum();
     assert_eq!((behind, &queues[0]["lag_is_at_least"]), (2, &false.into()));
-    assert!(dev.run_ok(&["group", "describe", "billing", "-o", "wide"]).contains("COMMITTED AT"));
-    assert_eq!(bodies(&dev.run_ok(&consume)), ["two", "three"]);
-    assert_eq!(moves(&["first"]).as_array().map(Vec::len), Some(2));
-    assert_eq!(bodies(&dev.run_ok(&consume)), ["one", "two", "three"]);
-    assert_eq!(reset_to(&["first", "--queue", "9"]).status.code(), Some(3));
-    assert_eq!(reset_to(&["first", "--broker", "nobody"]).status.code(), Some(3));
-    assert_eq!(
-        dev.exit_code(&["group", "reset", "nobody", "--topic", "t", "--to", "1", "--yes"]),
-        Some(3)
-    );
-    let members = parse_json(&dev.run_ok(&["group", "members", "billing", "-o", "json"]));
+    assert!(cluster.cli("group describe billing -o wide").succeeds().contains("COMMITTED AT"));
+    assert_eq!(bodies(&consume.succeeds()), ["two", "three"]);
+    assert_eq!(moves("first").as_array().map(Vec::len), Some(2));
+    assert_eq!(bodies(&consume.succeeds()), ["one", "two", "three"]);
+    reset("first --queue 9 --yes -o json").exits_with(3);
+    reset("first --broker nobody --yes -o json").exits_with(3);
+    cluster.cli("group reset nobody --topic t --to 1 --yes").exits_with(3);
+    let members = cluster.cli("group members billing").document();
     assert_eq!(members["members"].as_array().map(Vec::len), Some(0));
-    dev.run_ok(&["group", "rm", "billing", "--yes"]);
-    dev.stop(Signal::INT);
+    cluster.cli("group rm billing --yes").succeeds();
+    cluster.shut_down();
 }
 
 /// Fails every message of a topic in a group until there are this many dead letters.
-pub(crate) fn dead_letter_all(dev: &DevCluster, group: &str, topic: &str, count: u64) {
-    let runtime = tokio::runtime::Runtime::new().expect("threads can be made");
-    runtime.block_on(async {
-        let client = ringmq::Client::connect(&dev.namesrv).await.expect("it is there");
+pub(crate) fn dead_letter_all(cluster: &Cluster, group: &str, topic: &str, count: u64) {
+    cluster.run(async |client| {
         let admin = client.admin();
         let consumer = client.push_consumer(group).subscribe(topic, ringmq::Filter::all());
         let consumer = consumer.from(ringmq::ConsumeFrom::First);
@@ -383,25 +320,23 @@ pub(crate) fn dead_letter_all(dev: &DevCluster, group: &str, topic: &str, count:
         })
         .await;
         consumer.close(Duration::from_secs(10)).await.expect("it leaves");
-        client.shutdown(Duration::from_secs(10)).await.expect("it ends");
     });
 }
 
 #[test]
 fn dead_letters_are_shown_exported_and_resent() {
-    let directory = temp_dir();
-    let dev = DevCluster::start(directory.path());
-    dev.run_ok(&["topic", "create", "t", "--queues", "1"]);
-    dev.run_ok(&["group", "create", "g", "--max-attempts", "1"]);
-    dev.produce_lines("t", "one\ntwo\nthree\n", &["--tag", "paid", "--key", "k"]);
-    dead_letter_all(&dev, "g", "t", 3);
-    let listed = dev.run_ok(&["dlq", "ls"]);
+    let cluster = start_cluster();
+    cluster.cli("topic create t --queues 1").succeeds();
+    cluster.cli("group create g --max-attempts 1").succeeds();
+    cluster.cli("topic produce t --tag paid --key k").stdin("one\ntwo\nthree\n").succeeds();
+    dead_letter_all(&cluster, "g", "t", 3);
+    let listed = cluster.cli("dlq ls").succeeds();
     assert!(
         listed.lines().nth(1).is_some_and(|line| line.starts_with("g             3  2")),
         "{listed}"
     );
 
-    let shown = dev.run_ok(&["dlq", "show", "g", "-o", "wide"]);
+    let shown = cluster.cli("dlq show g -o wide").succeeds();
     assert_eq!(shown.lines().count(), 4, "a title and three: {shown}");
     for (offset, body) in ["one", "two", "three"].iter().enumerate() {
         let mut lines = shown.lines();
@@ -409,9 +344,8 @@ fn dead_letters_are_shown_exported_and_resent() {
         let origin = format!("/0@{offset} ");
         assert!(line.contains("no money") && line.contains(&origin), "{shown}");
     }
-    assert_eq!(dev.run_ok(&["dlq", "show", "g", "--max", "1"]).lines().count(), 2);
-    let dead_letters =
-        parse_json(&dev.run_ok(&["dlq", "show", "g", "-o", "json"]))["messages"].clone();
+    assert_eq!(cluster.cli("dlq show g --max 1").succeeds().lines().count(), 2);
+    let dead_letters = cluster.cli("dlq show g").document()["messages"].clone();
     let by_body = |body: &str| {
         let mut all = dead_letters.as_array().expect("a list").iter();
         all.find(|dead_letter| dead_letter["body"] == body).expect("it is there").clone()
@@ -422,27 +356,28 @@ fn dead_letters_are_shown_exported_and_resent() {
     let row = shown.lines().find(|line| line.ends_with("two")).expect("it is there");
     assert!(row.contains("/0@1         1  no money"), "{shown}");
     assert_eq!(by_body("two")["delivery_attempt"], 1);
-    assert_eq!(dev.run_ok(&["topic", "consume", "%DLQ%g", "-f", "%a"]), "111");
+    assert_eq!(cluster.cli("topic consume %DLQ%g -f %a").succeeds(), "111");
 
     // Only the retention of a dead-letter topic can be changed.
-    dev.run_ok(&["topic", "alter", "%DLQ%g", "--retention", "30d"]);
-    let kept = parse_json(&dev.run_ok(&["topic", "describe", "%DLQ%g", "-o", "json"]));
+    cluster.cli("topic alter %DLQ%g --retention 30d").succeeds();
+    let kept = cluster.cli("topic describe %DLQ%g").document();
     assert_eq!(kept["topic"][0]["retention_ms"], 30 * 86_400_000_u64);
-    assert_eq!(dev.exit_code(&["topic", "alter", "%DLQ%g", "--permission", "read-write"]), Some(1));
-    assert_eq!(dev.exit_code(&["topic", "create", "%DLQ%h"]), Some(1));
+    cluster.cli("topic alter %DLQ%g --permission read-write").exits_with(1);
+    cluster.cli("topic create %DLQ%h").exits_with(1);
 
     // Resending one and then all leaves the dead letters in place.
-    let resent = parse_json(&dev.run_ok(&["dlq", "resend", "g", &id, "-o", "json"]));
+    let resent = cluster.cli("dlq resend g").arg(&id).document();
     assert_eq!((&resent["resent"]["messages"], &resent["schema"]), (&1.into(), &1.into()));
-    let all = ["topic", "consume", "t", "-f", "%i %o %g %k %v\\n"];
-    assert!(dev.run_ok(&all).ends_with(&format!("{id} 3 paid k two\n")), "as it was sent at first");
-    dev.run_ok(&["dlq", "resend", "g", "--all"]);
-    assert_eq!(dev.run_ok(&["topic", "consume", "t"]).lines().count(), 7);
+    let all = cluster.cli("topic consume t -f").arg("%i %o %g %k %v\\n").succeeds();
+    assert!(all.ends_with(&format!("{id} 3 paid k two\n")), "as it was sent at first");
+    cluster.cli("dlq resend g --all").succeeds();
+    assert_eq!(cluster.cli("topic consume t").succeeds().lines().count(), 7);
     let unknown = "01934f00-0000-7000-8000-000000000001";
-    assert_eq!(dev.exit_code(&["dlq", "resend", "g", &id, unknown]), Some(3), "all or none");
-    assert_eq!(dev.run_ok(&["topic", "consume", "t"]).lines().count(), 7);
+    // All or none.
+    cluster.cli("dlq resend g").args([&id, unknown]).exits_with(3);
+    assert_eq!(cluster.cli("topic consume t").succeeds().lines().count(), 7);
 
-    let exported = dev.run_ok(&["dlq", "export", "g"]);
+    let exported = cluster.cli("dlq export g").succeeds();
     let lines: Vec<serde_json::Value> = exported.lines().map(parse_json).collect();
     assert_eq!(lines.len(), 3);
     assert!(
@@ -450,35 +385,30 @@ fn dead_letters_are_shown_exported_and_resent() {
         "{exported}"
     );
     assert!(lines.iter().all(|line| line["delivery_attempt"] == 1), "{exported}");
-    let file = directory.path().join("letters.jsonl");
-    let path = file.to_str().expect("text");
-    assert_eq!(dev.run_ok(&["dlq", "export", "g", "--file", path]), "");
+    let file = cluster.directory().join("letters.jsonl");
+    let export = cluster.cli("dlq export g --file").arg(&file);
+    assert_eq!(export.succeeds(), "");
     let written = std::fs::read_to_string(&file).expect("it was written");
     assert_eq!(written.lines().count(), 3);
-    assert_eq!(
-        dev.exit_code(&["dlq", "export", "g", "--file", path]),
-        Some(1),
-        "never over another"
-    );
+    // Never over another.
+    export.exits_with(1);
     // Deleting the dead-letter topic deletes the dead letters.
-    dev.run_ok(&["topic", "rm", "%DLQ%g", "--yes"]);
-    dev.stop(Signal::TERM);
+    cluster.cli("topic rm %DLQ%g --yes").succeeds();
+    cluster.shut_down();
 }
 
 #[test]
 fn messages_are_popped_and_counted() {
-    let directory = temp_dir();
-    let dev = DevCluster::start(directory.path());
-    dev.run_ok(&["topic", "create", "t", "--queues", "1"]);
-    dev.produce_lines("t", "one\ntwo\nthree\nfour\nfive\n", &[]);
-    let pop = ["group", "pop", "g", "--topic", "t"];
-    let pop_with = |more: &[&str]| dev.run_ok(&[&pop[..], more].concat());
-    assert_eq!(pop_with(&["--ack"]), "one\n");
+    let cluster = start_cluster();
+    cluster.cli("topic create t --queues 1").succeeds();
+    cluster.cli("topic produce t").stdin("one\ntwo\nthree\nfour\nfive\n").succeeds();
+    let pop = |more| cluster.cli(&format!("group pop g --topic t {more}"));
+    assert_eq!(pop("--ack").succeeds(), "one\n");
     assert_eq!(
-        pop_with(&["--count", "2", "--invisible", "10m", "-f", "%q %o %a %v\\n"]),
+        pop("--count 2 --invisible 10m -f").arg("%q %o %a %v\\n").succeeds(),
         "0 1 1 two\n0 2 1 three\n"
     );
-    let described = || parse_json(&dev.run_ok(&["group", "describe", "g", "-o", "json"]));
+    let described = || cluster.cli("group describe g").document();
     let found = described();
     assert_eq!(found["schema"], 1);
     let counts = |row: &serde_json::Value| {
@@ -488,141 +418,86 @@ fn messages_are_popped_and_counted() {
     assert_eq!(counts(&found["queues"][0]), [4, 2, 2, 0]);
     assert_eq!(counts(&found["total"]), [4, 2, 2, 0]);
     assert_eq!(found["total"]["retrying_messages"], 0);
-    let table = dev.run_ok(&["group", "describe", "g"]);
-    let titles: Vec<&str> = table
-        .lines()
-        .next()
-        .expect("a title")
-        .split("  ")
-        .map(str::trim)
-        .filter(|title| !title.is_empty())
-        .collect();
-    assert_eq!(
-        titles,
-        [
-            "TOPIC",
-            "BROKER",
-            "QUEUE",
-            "COMMITTED",
-            "NEXT",
-            "LAG",
-            "READY",
-            "IN FLIGHT",
-            "DELAYED",
-            "AGE",
-            "OWNER"
-        ]
-    );
-    assert_eq!(pop_with(&["--count", "9", "--ack", "--wait", "0s"]), "four\nfive\n");
+    let table = cluster.cli("group describe g").succeeds();
+    let titles = table.lines().next().expect("a title").split("  ").map(str::trim);
+    let titles: Vec<&str> = titles.filter(|title| !title.is_empty()).collect();
+    let expected = "TOPIC,BROKER,QUEUE,COMMITTED,NEXT,LAG,READY,IN FLIGHT,DELAYED,AGE,OWNER";
+    assert_eq!(titles.join(","), expected);
+    assert_eq!(pop("--count 9 --ack --wait 0s").succeeds(), "four\nfive\n");
     assert_eq!(counts(&described()["total"]), [2, 0, 2, 0]);
-    assert_eq!(
-        dev.exit_code(&[&pop[..], &["--invisible", "1s"]].concat()),
-        Some(1),
-        "at least 10 s"
-    );
-    assert_eq!(dev.exit_code(&[&pop[..], &["--from", "3"]].concat()), Some(2));
-    assert_eq!(dev.exit_code(&["group", "pop", "g", "--topic", "nobody"]), Some(3));
+    // At least 10 s.
+    pop("--invisible 1s").exits_with(1);
+    pop("--from 3").exits_with(2);
+    cluster.cli("group pop g --topic nobody").exits_with(3);
 
     // A reset also affects pops. Without a topic, it resets all topics.
-    dev.run_ok(&["group", "reset", "g", "--to", "first", "--yes"]);
+    cluster.cli("group reset g --to first --yes").succeeds();
     assert_eq!(counts(&described()["total"]), [5, 5, 0, 0]);
-    assert_eq!(pop_with(&["--count", "9", "--ack", "-o", "json"]).lines().count(), 5);
-    assert_eq!(
-        dev.exit_code(&["group", "reset", "g", "--queue", "0", "--to", "first", "--yes"]),
-        Some(2)
-    );
-    dev.stop(Signal::TERM);
+    assert_eq!(pop("--count 9 --ack -o json").succeeds().lines().count(), 5);
+    cluster.cli("group reset g --queue 0 --to first --yes").exits_with(2);
+    cluster.shut_down();
 }
 
 #[test]
 fn a_long_polling_pop_receives_only_what_it_prints() {
-    let directory = temp_dir();
-    let dev = DevCluster::start(directory.path());
-    dev.run_ok(&["topic", "create", "t", "--queues", "1"]);
-    dev.run_ok(&["group", "create", "g", "--max-attempts", "1"]);
-    let pop = ["group", "pop", "g", "--topic", "t", "--ack"];
-    let waiting = ringmq()
-        .args(["--namesrv", &dev.namesrv])
-        .args(pop)
-        .args(["--count", "10", "--wait", "30s"])
-        .stdout(Stdio::piped())
-        .spawn()
-        .expect("it runs");
-    eventually_within(Duration::from_secs(30), "the group begins", || {
-        let shown = dev.run_ok(&["group", "describe", "g"]);
-        if shown.contains("t ") { Ok(()) } else { Err(shown) }
-    });
+    let cluster = start_cluster();
+    cluster.cli("topic create t --queues 1").succeeds();
+    cluster.cli("group create g --max-attempts 1").succeeds();
+    let waiting = cluster.cli("group pop g --topic t --ack --count 10 --wait 30s").spawn();
+    cluster.cli("group describe g").eventually_prints("t ");
     let sent: Vec<String> = (1..=200).map(|n| n.to_string()).collect();
-    dev.produce_lines("t", &(sent.join("\n") + "\n"), &[]);
-    let output = waiting.wait_with_output().expect("it ends");
-    let mut printed = String::from_utf8(output.stdout).expect("text");
-    printed += &dev.run_ok(&[&pop[..], &["--count", "1000", "--wait", "0s"]].concat());
+    cluster.cli("topic produce t").stdin(sent.join("\n") + "\n").succeeds();
+    waiting.wait_for_exit();
+    let rest = cluster.cli("group pop g --topic t --ack --count 1000 --wait 0s").succeeds();
+    let printed = waiting.read_stdout_to_end() + &rest;
     // A message that was received and not printed would have no attempt left.
     assert_eq!(printed.lines().collect::<Vec<_>>(), sent);
 
     // The first attempt is the last one here.
-    dev.produce_lines("t", "one\n", &[]);
-    let output = dev.run(&["group", "pop", "g", "--topic", "t"]);
-    let stderr = String::from_utf8(output.stderr).expect("text");
+    cluster.cli("topic produce t").stdin("one\n").succeeds();
+    let stderr = cluster.cli("group pop g --topic t").output().stderr;
     assert!(stderr.contains("1 message will go to the dead-letter topic after 30s"), "{stderr}");
-    dev.stop(Signal::TERM);
+    cluster.shut_down();
 }
 
 #[test]
 fn a_request_gets_the_reply_of_a_consumer() {
-    let directory = temp_dir();
-    let dev = DevCluster::start(directory.path());
-    dev.run_ok(&["topic", "create", "prices"]);
-    let mut responder = ringmq()
-        .args(["--namesrv", &dev.namesrv, "topic", "consume", "prices"])
-        .args(["--from", "first", "--follow", "--count", "2", "--reply", "12 EUR"])
-        .stdout(Stdio::piped())
-        .spawn()
-        .expect("it runs");
-    assert_eq!(
-        dev.run_ok(&["--timeout", "30s", "topic", "request", "prices", "a book"]),
-        "12 EUR\n"
-    );
-    let json =
-        dev.run_ok(&["--timeout", "30s", "-o", "json", "topic", "request", "prices", "a pen"]);
+    let cluster = start_cluster();
+    cluster.cli("topic create prices").succeeds();
+    let responder = cluster.cli("topic consume prices --from first --follow --count 2 --reply");
+    let responder = responder.arg("12 EUR").spawn();
+    let request = |flags, body| cluster.cli(&format!("{flags} topic request prices")).arg(body);
+    assert_eq!(request("--timeout 30s", "a book").succeeds(), "12 EUR\n");
+    let json = request("--timeout 30s -o json", "a pen").succeeds();
     assert!(json.contains("\"body\": \"12 EUR\""), "{json}");
-    assert_eq!(wait_for_exit(&mut responder, Duration::from_secs(30)), Some(0));
-    let timed_out = dev.run(&["--timeout", "300ms", "topic", "request", "prices", "a pin"]);
-    let stderr = String::from_utf8_lossy(&timed_out.stderr);
-    assert_eq!(timed_out.status.code(), Some(5), "{stderr}");
-    assert!(stderr.contains("no consumer replied"), "{stderr}");
-    dev.stop(Signal::INT);
+    assert_eq!(responder.wait_for_exit(), Some(0));
+    request("--timeout 300ms", "a pin").fails_with(5, "no consumer replied");
+    cluster.shut_down();
 }
 
 #[test]
 fn a_delayed_message_is_recalled_once() {
-    let directory = temp_dir();
-    let dev = DevCluster::start(directory.path());
-    dev.run_ok(&["topic", "create", "t", "--type", "delay"]);
-    dev.produce_lines("t", "later\n", &["--delay", "1h"]);
-    let waiting = parse_json(&dev.run_ok(&["timer", "ls", "-o", "json"]));
+    let cluster = start_cluster();
+    cluster.cli("topic create t --type delay").succeeds();
+    cluster.cli("topic produce t --delay 1h").stdin("later\n").succeeds();
+    let waiting = cluster.cli("timer ls").document();
     let handle = waiting["timers"][0]["handle"].as_str().expect("a handle");
-    dev.run_ok(&["timer", "recall", handle]);
-    let again = dev.run(&["timer", "recall", handle]);
-    assert_eq!(again.status.code(), Some(3));
-    let stderr = String::from_utf8(again.stderr).expect("text");
+    cluster.cli("timer recall").arg(handle).succeeds();
+    let stderr = cluster.cli("timer recall").arg(handle).exits_with(3).stderr;
     assert!(stderr.contains("timer ls`") && !stderr.contains("topic ls"), "{stderr}");
-    dev.stop(Signal::TERM);
+    cluster.shut_down();
 }
 
 #[test]
 fn windows_text_is_sent_without_bom_and_carriage_returns() {
-    let directory = temp_dir();
-    let dev = DevCluster::start(directory.path());
-    let file = directory.path().join("list.txt");
-    let path = file.to_str().expect("text");
+    let cluster = start_cluster();
+    let file = cluster.directory().join("list.txt");
+    let produce = |topic: &str| cluster.cli("topic produce --file").arg(&file).arg(topic);
     let sent = |topic: &str, text: &[u8], more: &[&str]| {
         std::fs::write(&file, text).expect("there is room");
-        dev.run_ok(&["topic", "create", topic, "--queues", "1"]);
-        let output = dev.run(&[&["topic", "produce", topic, "--file", path], more].concat());
-        assert_eq!(output.status.code(), Some(0));
-        let notes = String::from_utf8(output.stderr).expect("text");
-        (dev.run_ok(&["topic", "consume", topic]), notes.contains("left out"))
+        cluster.cli("topic create --queues 1").arg(topic).succeeds();
+        let notes = produce(topic).args(more).exits_with(0).stderr;
+        (cluster.cli("topic consume").arg(topic).succeeds(), notes.contains("left out"))
     };
     let windows = "\u{feff}caf\u{e9}\r\ntwo\r\n".as_bytes();
     assert_eq!(sent("plain", windows, &[]), ("caf\u{e9}\ntwo\n".to_owned(), true));
@@ -631,65 +506,55 @@ fn windows_text_is_sent_without_bom_and_carriage_returns() {
     assert_eq!(sent("mixed", b"one\r\ntwo\n", &[]), ("one\r\ntwo\n".to_owned(), false));
 
     std::fs::write(&file, b"\xff\xfeo\0n\0e\0\n\0").expect("there is room");
-    let output = dev.run(&["topic", "produce", "plain", "--file", path]);
-    assert_eq!(output.status.code(), Some(1));
-    assert!(String::from_utf8_lossy(&output.stderr).contains("UTF-16"));
-    dev.stop(Signal::TERM);
+    produce("plain").fails_with(1, "UTF-16");
+    cluster.shut_down();
 }
 
 #[test]
 fn the_commands_that_dev_prints_work_as_printed() {
     let directory = temp_dir();
-    let dev = DevCluster::start(directory.path());
-    let commands = dev.banner.lines().skip_while(|line| *line != "In another terminal:").skip(1);
+    let dev = start_dev(directory.path(), "");
+    let banner = dev.stdout();
+    assert!(banner.contains("topic produce demo"), "commands to paste: {banner}");
+    assert!(banner.contains("\n  runtime "), "{banner}");
+    // The line is `  broker       ADDRESS (N shards)`.
+    let broker = banner_value(&dev, "broker ").expect("an address");
+    let text =
+        CliCommand::new("topic ls").namesrv(broker.split(' ').next().unwrap()).output().stderr;
+    assert!(text.contains("a name server?"), "{text}");
+    let commands = banner.lines().skip_while(|line| *line != "In another terminal:").skip(1);
     let commands: Vec<&str> = commands.take_while(|line| !line.is_empty()).collect();
-    assert_eq!(commands.len(), 3, "{}", dev.banner);
-    let shell = |command: &str| {
-        let output = Command::new("sh").args(["-c", command]).current_dir("/").output();
-        let output = output.expect("there is a shell");
-        let stderr = String::from_utf8_lossy(&output.stderr);
-        assert_eq!(output.status.code(), Some(0), "{command}: {stderr}");
-        String::from_utf8(output.stdout).expect("text")
-    };
+    assert_eq!(commands.len(), 3, "{banner}");
+    let shell = |command| run_checked(Command::new("sh").args(["-c", command]).current_dir("/"));
     let printed: Vec<String> = commands.into_iter().map(shell).collect();
     assert!(printed[0].contains("demo"), "{}", printed[0]);
     assert_eq!(printed[1..], ["", "hello\n"]);
-    dev.stop(Signal::TERM);
+    stop_cleanly(&dev, Signal::TERM);
 }
 
 #[test]
 fn a_command_waits_for_the_cluster_that_is_about_to_start() {
     let directory = temp_dir();
     // This port was free a moment ago.
-    let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
-    let namesrv = listener.local_addr().expect("an address");
-    drop(listener);
-    let mut command = ringmq()
-        .args(["--namesrv", &namesrv.to_string(), "--timeout", "30s", "topic", "create", "early"])
-        .spawn()
-        .expect("it runs");
-    let dev = DevCluster::start_at(directory.path(), namesrv.port());
-    assert_eq!(wait_for_exit(&mut command, Duration::from_secs(40)), Some(0));
-    assert_eq!(dev.run_ok(&["topic", "ls"]), "TOPIC\nearly\n");
-    dev.stop(Signal::TERM);
+    let namesrv = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let cli = |line| CliCommand::new(line).namesrv(&namesrv.to_string());
+    let command = cli("--timeout 30s topic create early").spawn();
+    let dev = start_dev(directory.path(), &format!("--namesrv-port {}", namesrv.port()));
+    assert_eq!(command.wait_for_exit(), Some(0));
+    assert_eq!(cli("topic ls").succeeds(), "TOPIC\nearly\n");
+    stop_cleanly(&dev, Signal::TERM);
 }
 
 #[test]
 fn a_second_dev_on_the_same_data_or_port_fails() {
     let directory = temp_dir();
-    let dev = DevCluster::start(directory.path());
-    let (_, taken) = dev.namesrv.split_once(':').expect("a port");
+    let dev = start_dev(directory.path(), "");
+    let namesrv = dev_namesrv(&dev);
+    let (_, taken) = namesrv.split_once(':').expect("a port");
     for (port, named) in [("0", "ringmq-data"), (taken, "--namesrv-port")] {
-        let output = ringmq()
-            .args(["dev", "--namesrv-port", port, "--broker-port", "0", "--http-port", "0"])
-            .current_dir(directory.path())
-            .output()
-            .expect("the binary runs");
-        assert_eq!(output.status.code(), Some(1));
-        let stderr = String::from_utf8_lossy(&output.stderr);
-        assert!(stderr.contains(named), "{named}: {stderr}");
+        dev_command(directory.path(), &format!("--namesrv-port {port}")).fails_with(1, named);
     }
-    dev.stop(Signal::INT);
+    stop_cleanly(&dev, Signal::INT);
 }
 
 #[test]
@@ -704,23 +569,11 @@ fn a_gateway_port_in_use_causes_only_a_warning() {
 /// Asserts that `dev` starts, with a warning, although the port of this option is in use.
 fn assert_warns_of_used_port(option: &str, warning: &str) {
     let directory = temp_dir();
-    let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let taken = listener.local_addr().expect("an address").port().to_string();
-    let mut child = ringmq()
-        .args(["dev", "--namesrv-port", "0", "--broker-port", "0", "--http-port", "0"])
-        .args([option, &taken])
-        .current_dir(directory.path())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn()
-        .expect("the binary runs");
-    let mut banner = BufReader::new(child.stdout.take().expect("it is piped")).lines();
-    assert!(banner.any(|line| line.expect("text").contains("Ctrl-C stops")));
-    send_signal(&child, Signal::TERM);
-    assert_eq!(wait_for_exit(&mut child, Duration::from_secs(30)), Some(0));
-    let mut warned = String::new();
-    let mut stderr = child.stderr.take().expect("it is piped");
-    std::io::Read::read_to_string(&mut stderr, &mut warned).expect("text");
+    let dev = start_dev(directory.path(), &format!("{option} {taken}"));
+    stop_cleanly(&dev, Signal::TERM);
+    let warned = dev.read_log_to_end();
     assert!(warned.contains(warning), "{warned}");
     assert!(warned.contains(&taken) && warned.contains(option), "{warned}");
 }
@@ -728,15 +581,8 @@ fn assert_warns_of_used_port(option: &str, warning: &str) {
 #[test]
 fn quickstart_checks_everything_and_cleans_up() {
     let directory = temp_dir();
-    let output = ringmq()
-        .args(["quickstart", "--count", "5000", "--queues", "4", "--in-flight", "8"])
-        .args(["--calm", "1s", "--dir"])
-        .arg(directory.path())
-        .output()
-        .expect("the binary runs");
-    let stdout = String::from_utf8_lossy(&output.stdout);
-    let stderr = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.status.code(), Some(0), "{stderr}");
+    let quickstart = "quickstart --count 5000 --queues 4 --in-flight 8 --calm 1s --dir";
+    let stdout = CliCommand::new(quickstart).arg(directory.path()).succeeds();
     for part in [
         "messages/s",
         "p99.99",
@@ -753,16 +599,11 @@ fn quickstart_checks_everything_and_cleans_up() {
 #[test]
 fn an_interrupted_quickstart_cleans_up() {
     let directory = temp_dir();
-    let mut child = ringmq()
-        .args(["quickstart", "--count", "8000000", "--size", "64", "--dir"])
-        .arg(directory.path())
-        .stderr(Stdio::piped())
-        .spawn()
-        .expect("the binary runs");
-    let mut lines = BufReader::new(child.stderr.take().expect("it is piped")).lines();
-    let sending = lines.any(|line| line.expect("text").contains("receives and checks"));
-    assert!(sending, "it says when the messages go");
-    send_signal(&child, Signal::INT);
-    assert_eq!(wait_for_exit(&mut child, Duration::from_secs(60)), Some(1));
+    let quickstart = CliCommand::new("quickstart --count 8000000 --size 64 --dir");
+    let quickstart = quickstart.arg(directory.path()).spawn();
+    // It says when the messages go.
+    quickstart.wait_for_output("receives and checks");
+    quickstart.signal(Signal::INT);
+    assert_eq!(quickstart.wait_for_exit(), Some(1));
     assert_eq!(std::fs::read_dir(directory.path()).expect("it is there").count(), 0);
 }

@@ -1,12 +1,8 @@
 //! Tests of `cluster controller` and `cluster failover`, with a single-node controller.
-#![cfg(target_os = "linux")]
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
-use std::process::Output;
 
-use crate::dev::{parse_json, ringmq, temp_dir};
-use crate::wait::{eventually, eventually_ok};
 use ringmq_namesrv::{NameServer, NamesrvConfig};
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::connection::{Hello, HelloArgs};
@@ -16,14 +12,12 @@ use ringmq_schema::controller::{
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
 use ringmq_schema::frame::ANY_SHARD;
 use ringmq_schema::opcode::Opcode;
+use ringmq_test_kit::{CliCommand, Cluster, eventually_ok};
 
-fn run_cluster_command(address: SocketAddr, arguments: &[&str]) -> Output {
-    let address = address.to_string();
-    ringmq().args(["--namesrv", &address, "cluster"]).args(arguments).output().expect("it runs")
-}
+use crate::support::{parse_json, temp_dir};
 
-fn text(bytes: &[u8]) -> String {
-    String::from_utf8_lossy(bytes).into_owned()
+fn cli(address: SocketAddr, line: &str) -> CliCommand {
+    CliCommand::new(line).namesrv(&address.to_string())
 }
 
 /// Sends a request as a broker of the replica set `broker-a`, and waits for the set's entry in
@@ -46,7 +40,11 @@ fn send_as_broker<T>(
     while !received.windows(8).any(|part| part == b"broker-a") {
         let mut bytes = [0; 4_096];
         let read = stream.read(&mut bytes).expect("it answers");
-        assert!(read > 0, "the name server closed the connection: {}", text(&received));
+        assert!(
+            read > 0,
+            "the name server closed the connection: {}",
+            String::from_utf8_lossy(&received)
+        );
         received.extend_from_slice(&bytes[..read]);
     }
 }
@@ -92,40 +90,30 @@ fn controller_status_is_shown_and_failover_is_requested() {
     let config = NamesrvConfig { listen, controller: 1, data_dir, ..NamesrvConfig::default() };
     let server = NameServer::start(config).expect("a name server");
     let address = server.address();
-    eventually("the controller has a leader", || {
-        run_cluster_command(address, &["controller"]).status.success()
-    });
+    cli(address, "cluster controller").eventually_succeeds();
     register_replica(address, 0, 7);
 
-    let shown =
-        parse_json(&text(&run_cluster_command(address, &["controller", "-o", "json"]).stdout));
+    let shown = parse_json(&cli(address, "cluster controller -o json").output().stdout);
     let controller = &shown["controller"];
     assert_eq!(controller["leader"], 1);
     assert_eq!(controller["name_servers"][0]["state"], "leads");
     assert_eq!(controller["sets"][0]["set"], "broker-a");
     assert_eq!(controller["sets"][0]["epoch"], 7);
     assert_eq!(controller["sets"][0]["replicas"][0]["in_sync"], true);
-    let table = text(&run_cluster_command(address, &["controller"]).stdout);
+    let table = cli(address, "cluster controller").output().stdout;
     assert!(table.contains("broker-a") && table.contains("master"), "{table}");
 
-    let rejected = run_cluster_command(address, &["failover", "broker-a"]);
-    assert_eq!(rejected.status.code(), Some(1));
-    assert!(text(&rejected.stderr).contains("--accept-loss"), "{}", text(&rejected.stderr));
-    let unknown = run_cluster_command(address, &["failover", "nope"]);
-    assert_eq!(unknown.status.code(), Some(3));
-    assert!(text(&unknown.stderr).contains("lists the replica sets"), "{}", text(&unknown.stderr));
+    cli(address, "cluster failover broker-a").fails_with(1, "--accept-loss");
+    cli(address, "cluster failover nope").fails_with(3, "lists the replica sets");
 
     // The master has sent nothing since it registered.
     let wait_for_error = |expected: &str| {
-        let status = eventually_ok(expected, || {
-            let shown = run_cluster_command(address, &["controller"]);
-            let error = text(&shown.stderr);
-            if error.contains(expected) { Ok(shown.status) } else { Err(error) }
-        });
-        assert_eq!(status.code(), Some(5));
+        let shown =
+            cli(address, "cluster controller").eventually(|it| it.stderr.contains(expected));
+        assert_eq!(shown.code, Some(5));
     };
     wait_for_error("its master is unreachable, and no other broker is in sync");
-    let table = text(&run_cluster_command(address, &["controller"]).stdout);
+    let table = cli(address, "cluster controller").output().stdout;
     assert!(table.contains("  offline master  "), "{table}");
     register_replica(address, 1, 0);
     register_replica(address, 0, 7);
@@ -146,17 +134,13 @@ fn controller_status_is_shown_and_failover_is_requested() {
 
     // A master that has restarted must be elected again.
     register_replica_at(address, "127.0.0.1:10911", 0, 0, 7);
-    let shown =
-        parse_json(&text(&run_cluster_command(address, &["controller", "-o", "json"]).stdout));
+    let shown = parse_json(&cli(address, "cluster controller -o json").output().stdout);
     let set = &shown["controller"]["sets"][0];
     assert!(set["master"].is_null() && set["previous_master"] == 0, "{set}");
-    let table = text(&run_cluster_command(address, &["controller"]).stdout);
+    let table = cli(address, "cluster controller").output().stdout;
     assert!(!table.contains("master  "), "{table}");
 
-    let timed_out =
-        run_cluster_command(address, &["failover", "broker-a", "--to", "1", "--timeout", "1s"]);
-    let stderr = text(&timed_out.stderr);
-    assert_eq!(timed_out.status.code(), Some(5), "{stderr}");
+    let stderr = cli(address, "cluster failover broker-a --to 1 --timeout 1s").exits_with(5).stderr;
     assert!(stderr.contains("was elected within 1s: ") && stderr.contains("waits for"), "{stderr}");
     server.stop().expect("it stops");
 }
@@ -167,33 +151,26 @@ fn offline_replicas_rejected_brokers_and_a_missing_quorum_are_named() {
     let listen = SocketAddr::from(([127, 0, 0, 1], 0));
     let data_dir = directory.path().join("controller");
     let config = NamesrvConfig { listen, controller: 1, data_dir, ..NamesrvConfig::default() };
-    let wait_for_text =
-        |address: SocketAddr, command: &[&str], expected: &str, before: &dyn Fn()| {
-            eventually_ok(expected, || {
-                before();
-                let mut program = ringmq();
-                program.args(["--namesrv", &address.to_string()]).args(command);
-                let shown = text(&program.output().expect("it runs").stdout);
-                if shown.contains(expected) { Ok(shown) } else { Err(shown) }
-            })
-        };
+    let wait_for_text = |address: SocketAddr, line: &str, expected: &str, before: &dyn Fn()| {
+        eventually_ok(expected, || {
+            before();
+            let shown = cli(address, line).output().stdout;
+            if shown.contains(expected) { Ok(shown) } else { Err(shown) }
+        })
+    };
     let server = NameServer::start(config.clone()).expect("a name server");
     let address = server.address();
-    wait_for_text(address, &["cluster", "controller"], "  leader", &|| {});
+    wait_for_text(address, "cluster controller", "  leader", &|| {});
     register_replica(address, 1, 0);
     let master = || register_replica(address, 0, 7);
-    let shown = wait_for_text(
-        address,
-        &["cluster", "controller"],
-        "degraded: replica 1 is offline",
-        &master,
-    );
+    let shown =
+        wait_for_text(address, "cluster controller", "degraded: replica 1 is offline", &master);
     assert!(shown.contains("  offline  ") && !shown.contains("behind"), "{shown}");
-    wait_for_text(address, &["doctor"], "already runs at 127.0.0.1:10911", &|| {
+    wait_for_text(address, "doctor", "already runs at 127.0.0.1:10911", &|| {
         master();
         register_replica_at(address, "127.0.0.1:10912", 0, 0, 66);
     });
-    wait_for_text(address, &["doctor"], "broker-a: its master is unreachable", &|| {});
+    wait_for_text(address, "doctor", "broker-a: its master is unreachable", &|| {});
     server.stop().expect("it stops");
 
     // The second name server never starts. Its port accepts connections, but never responds.
@@ -202,20 +179,15 @@ fn offline_replicas_rejected_brokers_and_a_missing_quorum_are_named() {
     let mut config = NamesrvConfig { data_dir: directory.path().join("other"), ..config };
     config.peers.0.extend([(1, address.to_string()), (2, second.clone())]);
     let server = NameServer::start(config).expect("a name server");
-    let shown = wait_for_text(server.address(), &["doctor"], &format!("2 at {second}"), &|| {});
+    let shown = wait_for_text(server.address(), "doctor", &format!("2 at {second}"), &|| {});
     assert!(shown.contains("the controller has no quorum"), "{shown}");
     server.stop().expect("it stops");
 }
 
 #[test]
 fn without_a_controller_the_commands_say_what_is_missing() {
-    let listen = SocketAddr::from(([127, 0, 0, 1], 0));
-    let config = NamesrvConfig { listen, ..NamesrvConfig::default() };
-    let server = NameServer::start(config).expect("a name server");
-    for arguments in [&["controller"][..], &["failover", "broker-a"]] {
-        let rejected = run_cluster_command(server.address(), arguments);
-        assert_eq!(rejected.status.code(), Some(1));
-        assert!(text(&rejected.stderr).contains("with --controller"), "{}", text(&rejected.stderr));
-    }
-    server.stop().expect("it stops");
+    let cluster = Cluster::builder().start();
+    cluster.cli("cluster controller").fails_with(1, "with --controller");
+    cluster.cli("cluster failover broker-a").fails_with(1, "with --controller");
+    cluster.name_servers()[0].stop();
 }

@@ -1,13 +1,11 @@
 //! Command lines in the style of rpk, nats and kcat either work, or fail with a hint at RingMQ's
 //! syntax.
-#![cfg(target_os = "linux")]
-
-use std::process::Stdio;
 
 use clap::{Command, CommandFactory as _};
 use ringmq_args::CliArgs;
+use ringmq_test_kit::CliCommand;
 
-use crate::dev::{DevCluster, ringmq, seeded_random, split_args, temp_dir};
+use crate::support::{seeded_random, start_cluster};
 use ExpectedCliResult::{Hint, Works};
 
 enum ExpectedCliResult {
@@ -139,25 +137,23 @@ const FOREIGN_COMMANDS: &[(&str, ExpectedCliResult)] = &[
 
 #[test]
 fn syntax_of_another_tool_works_or_gets_a_hint() {
-    let directory = temp_dir();
-    let dev = DevCluster::start_small(directory.path());
-    dev.run_ok(&split_args("topic create t --queues 1"));
-    dev.produce_lines("t", "one\ntwo\nthree\n", &[]);
+    let cluster = start_cluster();
+    cluster.cli("topic create t --queues 1").succeeds();
+    cluster.cli("topic produce t").stdin("one\ntwo\nthree\n").succeeds();
     let mut mismatches = String::new();
     for (guess, outcome) in FOREIGN_COMMANDS {
-        let mut command = ringmq();
-        command.env("NAMESRV_ADDR", &dev.namesrv).env("XDG_CONFIG_HOME", directory.path());
-        command.args(split_args(&guess.replace("ADDRESS", &dev.namesrv))).stdin(Stdio::null());
-        let output = command.output().expect("it runs");
-        let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        let command = CliCommand::new(&guess.replace("ADDRESS", cluster.namesrv()));
+        let command = command.env("NAMESRV_ADDR", cluster.namesrv());
+        let output = command.env("XDG_CONFIG_HOME", cluster.directory()).output();
+        let text = output.text();
         let is_hint = |line: &str, hint| line.starts_with("try: ") && line.contains(hint);
-        let is_right = match (outcome, output.status.code()) {
+        let is_right = match (outcome, output.code) {
             (Works(shown), Some(0)) => text.contains(shown),
             (Hint(hint), Some(2)) => text.lines().any(|line| is_hint(line, *hint)),
             _ => false,
         };
         if !is_right {
-            mismatches += &format!("\n$ ringmq {guess}\n{text}{}\n", output.status);
+            mismatches += &format!("\n$ ringmq {guess}\n{text}exit code {:?}\n", output.code);
         }
     }
     assert!(mismatches.is_empty(), "{mismatches}");
@@ -170,14 +166,14 @@ fn no_alias_hides_a_command_or_a_flag() {
 
 #[test]
 fn a_mistake_without_a_hint_keeps_the_tip_of_the_parser() {
-    let output = ringmq().args(split_args("topic crate t")).output().expect("it runs");
-    let text = crate::dev::expect_exit(&output, 2);
+    let text = CliCommand::new("topic crate t").exits_with(2).stderr;
     assert!(text.contains("'create'") && !text.contains("try: "), "{text}");
 }
 
 #[test]
 fn hints_do_not_panic_on_random_invalid_command_lines() {
-    let known = split_args("topic consume produce t -o -5 - -- --é=é -é -K: --to= help group -f é");
+    let known = "topic consume produce t -o -5 - -- --é=é -é -K: --to= help group -f é";
+    let known: Vec<&str> = known.split(' ').collect();
     let mut next = seeded_random(1);
     let mut hinted = 0;
     let mut parser: Command = CliArgs::command();

@@ -1,103 +1,54 @@
 //! `log inspect`, `verify` and `dump` with the files of a real broker.
-#![cfg(target_os = "linux")]
 
 use std::fs::OpenOptions;
-use std::io::{BufRead as _, BufReader};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Output, Stdio};
 
+use ringmq_test_kit::{CliCommand, Cluster, CommandOutput};
 use serde_json::Value;
-use tempfile::TempDir;
 
-fn ringmq(arguments: &[&str]) -> Output {
-    let mut command = Command::new(ringmq_test_kit::binary("ringmq"));
-    command.args(arguments).env_remove("NAMESRV_ADDR").output().expect("the binary runs")
-}
+use crate::support::{VersionedJson as _, parse_json, temp_dir};
 
-/// A `ringmq dev` with one shard. Dropping it kills it, without a clean stop.
-struct DevProcess(Child);
-
-impl Drop for DevProcess {
-    fn drop(&mut self) {
-        // If a test has failed, the process may have ended before.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
-fn start_dev(directory: &Path) -> (DevProcess, String) {
-    let mut child = Command::new(ringmq_test_kit::binary("ringmq"))
-        .args(["dev", "--namesrv-port", "0", "--broker-port", "0", "--http-port", "0"])
-        .args(["--shards", "1"])
-        .current_dir(directory)
-        .stdout(Stdio::piped())
-        .spawn()
-        .expect("the binary runs");
-    let out = child.stdout.take().expect("it is piped");
-    let dev = DevProcess(child);
-    let mut lines = BufReader::new(out).lines().map(|line| line.expect("text"));
-    let namesrv = lines.find_map(|line| line.trim().strip_prefix("name server").map(str::to_owned));
-    assert!(lines.any(|line| line.contains("Ctrl-C stops")), "it gets ready");
-    (dev, namesrv.expect("the greeting names it").trim().to_owned())
+/// `ringmq log VERB PATH`. The verb may be followed by flags.
+fn log(verb: &str, path: &Path) -> CliCommand {
+    CliCommand::new(&format!("log {verb}")).arg(path)
 }
 
 struct KilledBrokerFiles {
-    _directory: TempDir,
+    _cluster: Cluster,
     data: PathBuf,
     segment: PathBuf,
 }
 
 impl KilledBrokerFiles {
-    fn data(&self) -> &str {
-        self.data.to_str().expect("text")
-    }
-
-    fn segment(&self) -> &str {
-        self.segment.to_str().expect("text")
-    }
-
     fn overwrite_segment(&self, position: u64, bytes: &[u8]) {
         let file = OpenOptions::new().write(true).open(&self.segment).expect("it is there");
         file.write_all_at(bytes, position).expect("written");
     }
 
-    fn verify(&self) -> (Option<i32>, Value) {
-        let output = ringmq(&["log", "verify", self.data(), "-o", "json"]);
-        (output.status.code(), stdout_json(&output)["verify"].take())
+    #[track_caller]
+    fn verify(&self, code: i32) -> Value {
+        parse_json(&log("verify -o json", &self.data).exits_with(code).stdout)["verify"].take()
+    }
+
+    /// The lines of `log dump -o json`.
+    fn dump(&self, flags: &str) -> Vec<Value> {
+        log(&format!("dump {flags}"), &self.segment).documents()
     }
 }
 
 /// Creates a directory with 2001 messages in one segment, and kills its broker. Calls
-/// `while_running` before that.
-fn populate_and_kill(while_running: impl FnOnce(&KilledBrokerFiles)) -> KilledBrokerFiles {
-    let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("can be written");
-    let (dev, namesrv) = start_dev(directory.path());
-    let data = directory.path().join("ringmq-data");
+/// `while_running` with the directory before that.
+fn populate_and_kill(while_running: impl FnOnce(&Path)) -> KilledBrokerFiles {
+    let broker = Cluster::builder().broker("broker-a").broker_flags(&["--shards=1"]);
+    let cluster = broker.topic("t", 2).start();
+    cluster.cli("topic produce t --count 2000 --size 200").succeeds();
+    cluster.cli("topic produce t --count 1 --tag last").succeeds();
+    let data = cluster.first_broker().directory();
+    while_running(&data);
+    cluster.first_broker().kill();
     let segment = data.join("shard-0000/00000000000000000000.log");
-    let fixture = KilledBrokerFiles { _directory: directory, data, segment };
-    for arguments in [
-        &["topic", "create", "t", "--queues", "2"][..],
-        &["topic", "produce", "t", "--count", "2000", "--size", "200"],
-        &["topic", "produce", "t", "--count", "1", "--tag", "last"],
-    ] {
-        let output = ringmq(&[&["--namesrv", &namesrv], arguments].concat());
-        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    }
-    while_running(&fixture);
-    drop(dev);
-    fixture
-}
-
-fn stdout_json(output: &Output) -> Value {
-    let value: Value = serde_json::from_slice(&output.stdout).expect("one JSON document");
-    assert_eq!(value["schema"], 1);
-    value
-}
-
-fn stdout_json_lines(output: &Output) -> Vec<Value> {
-    let text = String::from_utf8_lossy(&output.stdout).into_owned();
-    text.lines().map(|line| serde_json::from_str(line).expect("a JSON object a line")).collect()
+    KilledBrokerFiles { _cluster: cluster, data, segment }
 }
 
 fn u64_field(value: &Value, key: &str) -> u64 {
@@ -106,41 +57,35 @@ fn u64_field(value: &Value, key: &str) -> u64 {
 
 #[test]
 fn a_log_is_shown_checked_and_listed_also_while_it_is_in_use() {
-    let fixture = populate_and_kill(|fixture| {
-        let output = ringmq(&["log", "inspect", fixture.data()]);
-        let stderr = String::from_utf8_lossy(&output.stderr);
+    let fixture = populate_and_kill(|data| {
+        let stderr = log("inspect", data).exits_with(0).stderr;
         assert!(stderr.contains("has") && stderr.contains("open"), "it warns: {stderr}");
-        assert_eq!(output.status.code(), Some(0), "{stderr}");
     });
     let before = std::fs::read_dir(&fixture.data).expect("a folder").count();
 
-    let output = ringmq(&["log", "inspect", fixture.data(), "-o", "json"]);
-    assert_eq!((output.status.code(), output.stderr.as_slice()), (Some(0), &b""[..]));
-    let log = stdout_json(&output)["log"].take();
-    assert_eq!(log["identity"]["shards"], 1);
-    assert_eq!(log["segments"][0]["state"], "active");
-    assert_eq!(log["totals"]["messages"], 2_001);
-    let text = ringmq(&["log", "inspect", fixture.data()]);
-    let text = String::from_utf8_lossy(&text.stdout).into_owned();
+    let output = log("inspect -o json", &fixture.data).exits_with(0);
+    assert_eq!(output.stderr, "");
+    let shown = parse_json(&output.stdout)["log"].take();
+    assert_eq!(shown["identity"]["shards"], 1);
+    assert_eq!(shown["segments"][0]["state"], "active");
+    assert_eq!(shown["totals"]["messages"], 2_001);
+    let text = log("inspect", &fixture.data).succeeds();
     assert!(text.starts_with("cluster ") && text.contains("SHARD"), "{text}");
 
-    let (code, verified) = fixture.verify();
-    assert_eq!((code, &verified["damages"]), (Some(0), &serde_json::json!([])));
+    let verified = fixture.verify(0);
+    assert_eq!(verified["damages"], serde_json::json!([]));
     assert_eq!(verified["shards"][0]["messages"], 2_001);
-    let shard_dir = fixture.data.join("shard-0000");
-    let shard_dir = ringmq(&["log", "verify", shard_dir.to_str().expect("text"), "-o", "json"]);
-    assert_eq!(stdout_json(&shard_dir)["verify"]["shards"], verified["shards"]);
+    let shard_dir = log("verify", &fixture.data.join("shard-0000")).document();
+    assert_eq!(shard_dir["verify"]["shards"], verified["shards"]);
 
-    let all = stdout_json_lines(&ringmq(&["log", "dump", fixture.segment(), "-o", "json"]));
+    let all = fixture.dump("");
     let messages: Vec<&Value> = all.iter().filter(|line| line["kind"] == "message").collect();
     assert_eq!(messages.len(), 2_001);
     assert_ne!(messages[2_000]["tag_hash"], 0);
-    let from = u64_field(messages[1_000], "position").to_string();
-    let some = ["log", "dump", fixture.segment(), "-o", "json", "--from", &from, "--limit", "3"];
-    let some = stdout_json_lines(&ringmq(&some));
+    let some =
+        fixture.dump(&format!("--from {} --limit 3", u64_field(messages[1_000], "position")));
     assert_eq!((some.len(), &some[0]), (3, messages[1_000]));
-    let wide = ringmq(&["log", "dump", fixture.segment(), "-o", "wide", "--limit", "2"]);
-    let wide = String::from_utf8_lossy(&wide.stdout).into_owned();
+    let wide = log("dump -o wide --limit 2", &fixture.segment).succeeds();
     assert!(wide.lines().nth(1).is_some_and(|line| line.starts_with("0 unit ")), "{wide}");
     assert_eq!(std::fs::read_dir(&fixture.data).expect("a folder").count(), before);
 }
@@ -148,20 +93,18 @@ fn a_log_is_shown_checked_and_listed_also_while_it_is_in_use() {
 #[test]
 fn corruption_is_reported_and_a_torn_tail_is_tolerated() {
     let fixture = populate_and_kill(|_| ());
-    let (_, intact) = fixture.verify();
+    let intact = fixture.verify(0);
     let end = u64_field(&intact["shards"][0], "end_position");
     fixture.overwrite_segment(end, &[0x5a; 5_000]);
-    let (code, torn) = fixture.verify();
-    assert_eq!(code, Some(0), "{torn}");
+    let torn = fixture.verify(0);
     assert_eq!(torn["damages"][0]["state"], "torn tail");
     assert_eq!(torn["damages"][0]["position"], end);
 
-    let all = stdout_json_lines(&ringmq(&["log", "dump", fixture.segment(), "-o", "json"]));
+    let all = fixture.dump("");
     let message = all.iter().filter(|line| line["kind"] == "message").nth(700).expect("messages");
     let at = u64_field(message, "position");
     fixture.overwrite_segment(at + 140, b"~damage~");
-    let (code, corrupt) = fixture.verify();
-    assert_eq!(code, Some(1), "{corrupt}");
+    let corrupt = fixture.verify(1);
     let range = &corrupt["damages"][0];
     let from = u64_field(range, "position");
     assert_eq!(range["state"], "interior");
@@ -174,50 +117,36 @@ fn corruption_is_reported_and_a_torn_tail_is_tolerated() {
     });
     assert!(covered, "{range}");
 
-    let output = ringmq(&["log", "verify", fixture.data()]);
-    assert_eq!(output.status.code(), Some(1));
-    let stdout = String::from_utf8_lossy(&output.stdout);
-    let stderr = String::from_utf8_lossy(&output.stderr);
+    let CommandOutput { stdout, stderr, .. } = log("verify", &fixture.data).exits_with(1);
     assert!(stdout.contains(&from.to_string()) && stdout.contains("interior"), "{stdout}");
     assert!(stderr.contains("MiB/s") && stderr.contains("try: "), "{stderr}");
-    assert_eq!(
-        ringmq(&["log", "inspect", fixture.data()]).status.code(),
-        Some(0),
-        "no payloads read"
-    );
-    let dump = ringmq(&["log", "dump", fixture.segment()]);
-    assert_eq!(dump.status.code(), Some(1));
-    assert!(String::from_utf8_lossy(&dump.stdout).contains("(in a corrupt unit)"));
+    // It reads no payloads.
+    log("inspect", &fixture.data).succeeds();
+    assert!(log("dump", &fixture.segment).exits_with(1).stdout.contains("(in a corrupt unit)"));
 }
 
 #[test]
 fn a_path_that_is_not_a_log_is_rejected() {
-    let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("can be written");
-    let path = directory.path().to_str().expect("text");
-    let file = directory.path().join("notes.txt");
+    let directory = temp_dir();
+    let path = directory.path();
+    let (file, nowhere) = (path.join("notes.txt"), path.join("nowhere"));
     std::fs::write(&file, "no segment").expect("written");
-    let file = file.to_str().expect("text");
-    let nowhere = format!("{path}/nowhere");
-    for (arguments, code) in [
-        (["log", "inspect", path], 3),
-        (["log", "verify", nowhere.as_str()], 3),
-        (["log", "dump", nowhere.as_str()], 3),
-        (["log", "verify", file], 2),
-        (["log", "dump", file], 2),
+    for (verb, path, code) in [
+        ("inspect", path, 3),
+        ("verify", &nowhere, 3),
+        ("dump", &nowhere, 3),
+        ("verify", &file, 2),
+        ("dump", &file, 2),
     ] {
-        let output = ringmq(&arguments);
-        let stderr = String::from_utf8_lossy(&output.stderr);
-        assert_eq!(output.status.code(), Some(code), "{arguments:?}: {stderr}");
-        assert!(stderr.contains("try: ") && output.stdout.is_empty(), "{arguments:?}: {stderr}");
+        let output = log(verb, path).exits_with(code);
+        assert!(output.stderr.contains("try: ") && output.stdout.is_empty(), "{verb}: {output:?}");
     }
-    let garbage = directory.path().join("18446744073709551600.log");
+    let garbage = path.join("18446744073709551600.log");
     std::fs::write(&garbage, [0xa7; 9_000]).expect("written");
-    for verb in ["inspect", "verify"] {
-        let output = ringmq(&["log", verb, path]);
-        assert_eq!(output.status.code(), Some(0), "nothing durable is known: {output:?}");
-    }
-    let output = ringmq(&["log", "dump", garbage.to_str().expect("text")]);
-    assert_eq!(output.status.code(), Some(0), "{output:?}");
-    std::fs::write(directory.path().join("ringmq.toml"), "format = 1\ncluster =").expect("written");
-    assert_eq!(ringmq(&["log", "verify", path]).status.code(), Some(1));
+    // Nothing durable is known.
+    log("inspect", path).succeeds();
+    log("verify", path).succeeds();
+    log("dump", &garbage).succeeds();
+    std::fs::write(path.join("ringmq.toml"), "format = 1\ncluster =").expect("written");
+    log("verify", path).exits_with(1);
 }

@@ -11,8 +11,6 @@
 //! - Ids, timestamps, ports, rates and short durations are compared by shape. Spacing is ignored.
 //! - After the line `<!-- test: repeat -->`, each command of the next block is repeated until its
 //!   output matches. That is for read-only commands that observe an asynchronous change.
-#![cfg(target_os = "linux")]
-#![allow(clippy::unwrap_used)] // A failure here fails the test.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::unix::process::CommandExt as _;
@@ -21,8 +19,10 @@ use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
-use crate::dev::{DevCluster, temp_dir};
-use rustix::process::{Pid, Signal, kill_process_group};
+use ringmq_test_kit::{ServerProcess, Signal, binary};
+use rustix::process::{Pid, kill_process_group};
+
+use crate::support::{banner_value, dev_namesrv, start_dev, stop_cleanly, temp_dir};
 
 const REPEAT_MARKER: &str = "<!-- test: repeat -->";
 /// In a command, this stands for the HTTP API of the page's cluster.
@@ -96,7 +96,7 @@ fn run_commands_of_doc_page(page: &str) {
     let steps = parse_commands(&std::fs::read_to_string(path).unwrap());
     assert!(steps.first().is_some_and(|step| step.command == "ringmq dev"), "{page}: no cluster");
     let dir = temp_dir();
-    let mut cluster: Option<DevCluster> = None;
+    let mut cluster: Option<ServerProcess> = None;
     let mut shell = BashSession::start(dir.path());
     let mut differences = String::new();
     for (index, step) in steps.iter().enumerate() {
@@ -112,18 +112,15 @@ fn run_commands_of_doc_page(page: &str) {
                 )
             })
         };
-        let words: Vec<&str> = step.command.split_whitespace().collect();
-        let result = if let ["ringmq", "dev", options @ ..] = &words[..] {
-            cluster.take().into_iter().for_each(|dev| dev.stop(Signal::INT));
-            let options = [&["--namesrv-port", "0", "--shards", "2"], options].concat();
-            let dev = cluster.insert(DevCluster::start_with(dir.path(), &options));
-            let pid = dev.banner.lines().find_map(|line| line.trim().strip_prefix("kill -9 "));
-            run(&format!("export NAMESRV_ADDR={} PID={}", dev.namesrv, pid.unwrap_or_default()));
+        let result = if let Some(options) = step.command.strip_prefix("ringmq dev") {
+            cluster.take().inspect(|dev| stop_cleanly(dev, Signal::INT));
+            let dev = cluster.insert(start_dev(dir.path(), &format!("--shards 2 {options}")));
+            let pid = banner_value(dev, "kill -9 ").unwrap_or_default();
+            run(&format!("export NAMESRV_ADDR={} PID={pid}", dev_namesrv(dev)));
             (normalized_banner(dev), 0)
         } else {
-            let banner = &cluster.as_ref().unwrap().banner;
-            let api = banner.lines().find_map(|line| line.trim().strip_prefix("HTTP API"));
-            let command = step.command.replace(HTTP_API, api.unwrap().trim());
+            let api = banner_value(cluster.as_ref().unwrap(), "HTTP API");
+            let command = step.command.replace(HTTP_API, &api.unwrap());
             let started_at = Instant::now();
             loop {
                 let result = run(&command);
@@ -144,13 +141,13 @@ fn run_commands_of_doc_page(page: &str) {
         }
     }
     assert!(differences.is_empty(), "{differences}");
-    cluster.unwrap().stop(Signal::INT);
+    stop_cleanly(&cluster.unwrap(), Signal::INT);
 }
 
 /// The startup banner as a user sees it, who has `ringmq` on the path and uses the default port.
-fn normalized_banner(dev: &DevCluster) -> String {
-    let option = format!(" --namesrv {}", dev.namesrv);
-    let lines = dev.banner.lines().map(|line| match line.split_once(&option) {
+fn normalized_banner(dev: &ServerProcess) -> String {
+    let (option, banner) = (format!(" --namesrv {}", dev_namesrv(dev)), dev.stdout());
+    let lines = banner.lines().map(|line| match line.split_once(&option) {
         Some((program, arguments)) => {
             let input = program.split_once(" | ").map(|(input, _)| format!("{input} |"));
             format!("{} ringmq{arguments}\n", input.as_deref().unwrap_or(" "))
@@ -198,7 +195,7 @@ struct BashSession {
 impl BashSession {
     fn start(dir: &Path) -> BashSession {
         let inherited = std::env::var_os("PATH").unwrap_or_default();
-        let program_dir = ringmq_test_kit::binary("ringmq").parent().unwrap().to_owned();
+        let program_dir = binary("ringmq").parent().unwrap().to_owned();
         let path = std::env::join_paths(
             [program_dir].into_iter().chain(std::env::split_paths(&inherited)),
         );

@@ -1,19 +1,18 @@
 //! Easily misunderstood options keep their meaning and warn. Error hints and JSON output are
 //! accurate.
-#![cfg(target_os = "linux")]
 
 use ringmq_args::usage_notes;
+use ringmq_test_kit::CommandOutput;
 use serde_json::Value;
 
-use crate::dev::{DevCluster, expect_exit, parse_json, seeded_random, split_args, temp_dir};
+use crate::support::{VersionedJson as _, seeded_random, start_cluster};
 
 #[test]
 fn an_ambiguous_start_or_filter_keeps_its_meaning_and_warns() {
-    let directory = temp_dir();
-    let dev = DevCluster::start_small(directory.path());
-    dev.run_ok(&split_args("topic create t --queues 1"));
-    dev.produce_lines("t", "first\n", &split_args("--tag a -p r=eu"));
-    dev.produce_lines("t", "comma\n", &split_args("--tag a,b -p r=us -p eu=us"));
+    let cluster = start_cluster();
+    cluster.cli("topic create t --queues 1").succeeds();
+    cluster.cli("topic produce t --tag a -p r=eu").stdin("first\n").succeeds();
+    cluster.cli("topic produce t --tag a,b -p r=us -p eu=us").stdin("comma\n").succeeds();
     for (options, printed, note) in [
         (&["--from", "-3600"][..], "first\ncomma\n", "--last 3600"),
         (&["--from", "-60M"], "first\ncomma\n", "60 minutes"),
@@ -29,18 +28,18 @@ fn an_ambiguous_start_or_filter_keeps_its_meaning_and_warns() {
         (&["--from", "-1h", "--tags", "a || c"], "first\n", ""),
         (&["--from", "2020-01-31T12:00Z", "--sql", "r = 'eu'"], "first\n", ""),
     ] {
-        let output = dev.run(&[&["topic", "consume", "t"], options].concat());
-        let text = expect_exit(&output, 0);
-        assert_eq!(String::from_utf8_lossy(&output.stdout), printed, "{options:?}");
+        let CommandOutput { stdout, stderr: text, .. } =
+            cluster.cli("topic consume t").args(options).exits_with(0);
+        assert_eq!(stdout, printed, "{options:?}");
         assert!(text.contains(note) && text.is_empty() == note.is_empty(), "{options:?}: {text}");
     }
-    let text = expect_exit(&dev.run(&split_args("group pop p --topic t --tags a|b --wait 0s")), 0);
+    let text = cluster.cli("group pop p --topic t --tags a|b --wait 0s").exits_with(0).stderr;
     assert!(text.contains("--tags \"a || b\""), "{text}");
-    let text = expect_exit(&dev.run(&split_args("topic produce t --count 1 -p a=1,b=2")), 0);
+    let text = cluster.cli("topic produce t --count 1 -p a=1,b=2").exits_with(0).stderr;
     assert!(text.contains("repeat -p"), "{text}");
-    let text = expect_exit(&dev.run(&split_args("topic produce t -q --count 1 -p a=1 -p a=2")), 0);
+    let text = cluster.cli("topic produce t -q --count 1 -p a=1 -p a=2").exits_with(0).stderr;
     assert!(text.contains("stored twice"), "{text}");
-    let file = directory.path().join("input");
+    let file = cluster.directory().join("input");
     for (input, note) in [
         ("a:1\na:\r\n", "carriage return"),
         ("a:1\rb:2", "is one line"),
@@ -49,21 +48,20 @@ fn an_ambiguous_start_or_filter_keeps_its_meaning_and_warns() {
     ] {
         std::fs::write(&file, input).expect("the directory is there");
         let line = format!("topic produce t -q --file {}", file.display());
-        let text = expect_exit(&dev.run(&split_args(&line)), 0);
+        let text = cluster.cli(&line).exits_with(0).stderr;
         assert!(text.contains(note), "{input:?}: {text}");
     }
 }
 
 #[test]
 fn a_start_that_an_existing_group_ignores_is_reported() {
-    let directory = temp_dir();
-    let dev = DevCluster::start_small(directory.path());
-    dev.run_ok(&split_args("topic create t --queues 1"));
-    dev.produce_lines("t", "one\ntwo\nthree\n", &[]);
+    let cluster = start_cluster();
+    cluster.cli("topic create t --queues 1").succeeds();
+    cluster.cli("topic produce t").stdin("one\ntwo\nthree\n").succeeds();
     for command in ["topic consume t --group g -n 1", "group pop p --topic t --ack"] {
         let run = |more: &str| {
-            let output = dev.run(&split_args(&format!("{command} -q {more}")));
-            (expect_exit(&output, 0), String::from_utf8(output.stdout).expect("text"))
+            let output = cluster.cli(&format!("{command} -q {more}")).exits_with(0);
+            (output.stderr, output.stdout)
         };
         assert_eq!(run("--from first"), (String::new(), "one\n".to_owned()), "a new group");
         let (text, printed) = run("--from first");
@@ -107,11 +105,10 @@ fn a_string_in_single_quotes_never_causes_a_warning() {
 
 #[test]
 fn a_hint_is_about_what_went_wrong() {
-    let directory = temp_dir();
-    let dev = DevCluster::start_small(directory.path());
-    dev.run_ok(&split_args("topic create t --queues 1"));
-    dev.run_ok(&split_args("topic create ordered --type fifo --queues 1"));
-    dev.run_ok(&split_args("topic create prices --latest-per-key --queues 1"));
+    let cluster = start_cluster();
+    cluster.cli("topic create t --queues 1").succeeds();
+    cluster.cli("topic create ordered --type fifo --queues 1").succeeds();
+    cluster.cli("topic create prices --latest-per-key --queues 1").succeeds();
     for (command, code, expected, unexpected) in [
         ("group describe nobody", 3, "group ls", "topic create"),
         ("group members nobody", 3, "group ls", "topic create"),
@@ -124,7 +121,7 @@ fn a_hint_is_about_what_went_wrong() {
         ("topic create a/b", 1, "name", "correct what"),
         ("topic produce ordered --count 1", 1, "needs --group", "correct what"),
     ] {
-        let text = expect_exit(&dev.run(&split_args(command)), code);
+        let text = cluster.cli(command).exits_with(code).stderr;
         assert!(text.contains(expected) && !text.contains(unexpected), "{command}: {text}");
     }
 }
@@ -139,11 +136,10 @@ fn json_has_no_display_text() {
             _ => {}
         }
     }
-    let directory = temp_dir();
-    let dev = DevCluster::start_small(directory.path());
-    let created = parse_json(&dev.run_ok(&split_args("topic create t --queues 1 -o json")));
+    let cluster = start_cluster();
+    let created = cluster.cli("topic create t --queues 1").document();
     assert_eq!(created["topic"][0]["flush"], "default");
-    dev.produce_lines("t", "one\n", &split_args("--key k"));
+    cluster.cli("topic produce t --key k").stdin("one\n").succeeds();
     for command in [
         "topic describe t",
         "topic ls",
@@ -153,14 +149,14 @@ fn json_has_no_display_text() {
         "cluster clients",
         "top --once --every 1ms",
     ] {
-        let document = parse_json(&dev.run_ok(&split_args(&format!("{command} -o json"))));
+        let document = cluster.cli(command).document();
         let mut all = Vec::new();
         collect_strings(&document, &mut all);
         let is_display_text =
             |text: &&str| ["-", "broker's", "unknown"].contains(text) || text.ends_with(" B");
         assert_eq!(all.into_iter().find(is_display_text), None, "{command}");
     }
-    let changed = parse_json(&dev.run_ok(&split_args("topic alter t --permission read -o json")));
+    let changed = cluster.cli("topic alter t --permission read").document();
     let topic = &changed["topic"][0];
     assert!(topic["permission"] == "R" && topic["readable"] == true && topic["writable"] == false);
 }

@@ -1,38 +1,32 @@
 //! The input formats of `topic produce`: lines with keys, a whole file, and exported JSON.
-#![cfg(target_os = "linux")]
-#![allow(clippy::unwrap_used)] // A failure here fails the test.
 
 use std::fs;
 use std::io::{Seek as _, Write as _};
 use std::os::fd::AsFd;
-use std::path::Path;
-use std::process::{Child, Output, Stdio};
+use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::time::Duration;
 
-use ringmq::{Client, Message};
-use rustix::process::Signal;
+use ringmq::Message;
+use ringmq_test_kit::{CliCommand, Cluster, Signal, eventually, eventually_ok};
 use serde_json::{Value, json};
 
-use crate::dev::{
-    DevCluster, expect_exit, full_disk, parse_json, seeded_random, send_signal, split_args,
-    temp_dir,
+use crate::support::{
+    VersionedJson as _, finish_with, full_disk, seeded_random, send_signal, spawn_piped,
+    start_cluster,
 };
-use crate::wait::{eventually, eventually_within, freeze};
 
 const BOM: &str = "\u{feff}";
 
-/// Sends a file to a new topic with one queue.
-fn send_file(dev: &DevCluster, dir: &Path, topic: &str, options: &str, content: &[u8]) -> Output {
-    let file = dir.join(topic);
+/// Creates a topic with one queue and a file. Returns the command that sends it there.
+fn send_file(cluster: &Cluster, topic: &str, options: &str, content: &[u8]) -> CliCommand {
+    let file = cluster.directory().join(topic);
     fs::write(&file, content).unwrap();
-    dev.run_ok(&["topic", "create", topic, "--queues", "1"]);
-    let command = ["topic", "produce", topic, "--file", file.to_str().unwrap()];
-    dev.run(&[&command[..], &split_args(options)].concat())
+    cluster.cli(&format!("topic create {topic} --queues 1")).succeeds();
+    cluster.cli(&format!("topic produce {topic} {options} --file")).arg(file)
 }
 
-fn keys_and_bodies(dev: &DevCluster, topic: &str) -> String {
-    dev.run_ok(&["topic", "consume", topic, "-f", "%k=%v|"])
+fn keys_and_bodies(cluster: &Cluster, topic: &str) -> String {
+    cluster.cli("topic consume").args([topic, "-f", "%k=%v|"]).succeeds()
 }
 
 /// The fields that a re-imported message shares with its original.
@@ -44,29 +38,25 @@ fn preserved_fields(messages: Vec<Value>) -> Vec<Value> {
 
 #[test]
 fn the_id_of_what_was_sent_is_printed_and_sizes_are_exact() {
-    let directory = temp_dir();
-    let dev = DevCluster::start_small(directory.path());
-    dev.run_ok(&split_args("topic create t --queues 1"));
-    let text = expect_exit(&dev.run(&split_args("topic produce t --count 1 --size 0")), 0);
-    let summary =
-        parse_json(&dev.run_ok(&split_args("topic produce t --count 3 --size 1 -o json")));
-    let stored = dev.messages("t");
+    let cluster = start_cluster();
+    cluster.cli("topic create t --queues 1").succeeds();
+    let text = cluster.cli("topic produce t --count 1 --size 0").exits_with(0).stderr;
+    let summary = cluster.cli("topic produce t --count 3 --size 1").document();
+    let stored = cluster.cli("topic consume t").documents();
     assert_eq!(stored[0]["body_bytes"], 0);
     assert!(text.contains(&format!("ID {}", stored[0]["message_id"].as_str().unwrap())), "{text}");
     assert_eq!(summary["produced"]["first_message_id"], stored[1]["message_id"]);
     assert_eq!(summary["produced"]["last_message_id"], stored[3]["message_id"]);
-    let text = expect_exit(&dev.run(&split_args("topic produce t --count 1 --size 9000TB")), 1);
-    assert!(text.contains("4194304 bytes"), "{text}");
+    cluster.cli("topic produce t --count 1 --size 9000TB").fails_with(1, "4194304 bytes");
 }
 
 #[test]
 fn an_empty_line_that_deletes_a_key_is_reported_or_skipped() {
-    let directory = temp_dir();
-    let dev = DevCluster::start_small(directory.path());
-    dev.run_ok(&split_args("topic create prices --latest-per-key --queues 1"));
+    let cluster = start_cluster();
+    cluster.cli("topic create prices --latest-per-key --queues 1").succeeds();
     let send = |options: &str, input: &str| {
         let command = format!("topic produce prices -q {options}");
-        expect_exit(&dev.run_with_stdin(&split_args(&command), input.as_bytes()), 0)
+        cluster.cli(&command).stdin(input).exits_with(0).stderr
     };
     let text = send("--key a", "1\n\n");
     assert!(text.contains("line 2") && text.contains("tombstone"), "{text}");
@@ -77,68 +67,61 @@ fn an_empty_line_that_deletes_a_key_is_reported_or_skipped() {
     assert!(send("-K :", "e:\n").contains("tombstone"));
     assert!(send("--key f --input whole", "").contains("tombstone"));
     assert_eq!(send("--key g", BOM), "", "an empty file, as Notepad saves it");
-    assert_eq!(keys_and_bodies(&dev, "prices"), "a=1|a=|b=2|c=|d=4|e=|f=|");
-    assert_eq!(
-        expect_exit(&dev.run_with_stdin(&split_args("topic produce plain -q"), b"1\n\n"), 0),
-        ""
-    );
+    assert_eq!(keys_and_bodies(&cluster, "prices"), "a=1|a=|b=2|c=|d=4|e=|f=|");
+    assert_eq!(cluster.cli("topic produce plain -q").stdin(b"1\n\n").exits_with(0).stderr, "");
 }
 
 #[test]
 fn each_line_can_have_its_key() {
-    let directory = temp_dir();
-    let dev = DevCluster::start_small(directory.path());
-    let dir = directory.path();
+    let cluster = start_cluster();
     let windows = format!("{BOM}tea:5:00\r\n\r\n  \r\n:none\r\ncafé:6");
-    expect_exit(&send_file(&dev, dir, "a", "-K :", windows.as_bytes()), 0);
-    assert_eq!(keys_and_bodies(&dev, "a"), "tea=5:00|=none|café=6|");
-    expect_exit(&send_file(&dev, dir, "b", "-K \\t --key all", b"k\tv\tw\n"), 0);
-    assert_eq!(keys_and_bodies(&dev, "b"), "k all=v\tw|");
-    let text = expect_exit(&send_file(&dev, dir, "c", "-K ::", b"a::1\nb::2\r\n"), 0);
+    send_file(&cluster, "a", "-K :", windows.as_bytes()).exits_with(0);
+    assert_eq!(keys_and_bodies(&cluster, "a"), "tea=5:00|=none|café=6|");
+    send_file(&cluster, "b", "-K \\t --key all", b"k\tv\tw\n").exits_with(0);
+    assert_eq!(keys_and_bodies(&cluster, "b"), "k all=v\tw|");
+    let text = send_file(&cluster, "c", "-K ::", b"a::1\nb::2\r\n").exits_with(0).stderr;
     assert!(text.contains("only some lines end with a carriage return"), "{text}");
-    assert_eq!(keys_and_bodies(&dev, "c"), "a=1|b=2\r|");
-    let text = expect_exit(&send_file(&dev, dir, "mac", "-K :", b"a:1\rb:2\r"), 0);
+    assert_eq!(keys_and_bodies(&cluster, "c"), "a=1|b=2\r|");
+    let text = send_file(&cluster, "mac", "-K :", b"a:1\rb:2\r").exits_with(0).stderr;
     assert!(text.contains("the input is one line"), "{text}");
 
-    let failed = dir.join("failed");
+    let failed = cluster.directory().join("failed");
     let options = format!("-K : --failed {}", failed.display());
-    let text = expect_exit(&send_file(&dev, dir, "d", &options, b"a:1\n\nplain\nb:2\n"), 1);
-    assert!(text.contains("line 3: it has no \":\""), "{text}");
-    assert_eq!(keys_and_bodies(&dev, "d"), "a=1|");
-    assert_eq!(fs::read_to_string(failed).unwrap(), "plain\nb:2\n");
-    let text = expect_exit(&send_file(&dev, dir, "e", "-K :", b"caf\xe9:1\n"), 1);
-    assert!(text.contains("line 1: its key is not UTF-8"), "{text}");
+    send_file(&cluster, "d", &options, b"a:1\n\nplain\nb:2\n")
+        .fails_with(1, "line 3: it has no \":\"");
+    assert_eq!(keys_and_bodies(&cluster, "d"), "a=1|");
+    assert_eq!(failed_lines(&cluster), "plain\nb:2\n");
+    send_file(&cluster, "e", "-K :", b"caf\xe9:1\n").fails_with(1, "line 1: its key is not UTF-8");
 }
 
 #[test]
 fn a_whole_file_is_one_message_byte_for_byte() {
-    let directory = temp_dir();
-    let dev = DevCluster::start_small(directory.path());
-    let dir = directory.path();
+    let cluster = start_cluster();
     let longest = vec![b'\n'; Message::BODY_BYTES_MAX];
     let files = [&b"\xef\xbb\xbfone\r\ntwo\r\n"[..], b"\xff\xfeo\0\n\0", b"", &longest];
     for (topic, file) in ["a", "b", "c", "d"].into_iter().zip(files) {
-        expect_exit(&send_file(&dev, dir, topic, "--input whole", file), 0);
-        let printed = dev.run(&["topic", "consume", topic, "-f", "%v|"]).stdout;
+        send_file(&cluster, topic, "--input whole", file).exits_with(0);
+        let printed =
+            cluster.cli("topic consume -f %v|").arg(topic).command().output().unwrap().stdout;
         assert!(printed == [file, b"|"].concat(), "{topic}");
     }
     let longer = [&longest[..], b"x"].concat();
-    let text =
-        expect_exit(&dev.run_with_stdin(&split_args("topic produce c --input whole"), &longer), 1);
+    let text = cluster.cli("topic produce c --input whole").stdin(&longer).exits_with(1).stderr;
     assert!(
         text.contains("more than 4194304 bytes") && text.contains("0 messages stored"),
         "{text}"
     );
-    expect_exit(&dev.run(&split_args("topic produce c --input whole -K :")), 2);
+    cluster.cli("topic produce c --input whole -K :").exits_with(2);
 }
 
 #[test]
 fn exported_json_is_sent_back_unchanged() {
-    let directory = temp_dir();
-    let dev = DevCluster::start_small(directory.path());
-    let dir = directory.path();
+    let cluster = start_cluster();
     for topic in ["t", "copy"] {
-        dev.run_ok(&["topic", "create", topic, "--queues", "1", "--type", "unspecified"]);
+        cluster
+            .cli("topic create")
+            .args([topic, "--queues", "1", "--type", "unspecified"])
+            .succeeds();
     }
     let mut next = seeded_random(3);
     let parts = ["a", "\"", "\\", "\n", "\r", "é", "😀", "=", BOM];
@@ -153,132 +136,127 @@ fn exported_json_is_sent_back_unchanged() {
         let message = Message::new("t", body).tag(format!("tag{n}")).keys(["z", "a"]);
         messages.push(message.property("text", text).property("empty", ""));
     }
-    tokio::runtime::Runtime::new().unwrap().block_on(async {
-        let client = Client::connect(&dev.namesrv).await.unwrap();
+    cluster.run(async |client| {
         let producer = client.producer("p").build().await.unwrap();
         for message in messages {
             let _receipt = producer.send(message).await.unwrap();
         }
-        client.shutdown(Duration::from_secs(10)).await.unwrap();
     });
-    let exported = dev.run_ok(&split_args("topic consume t -o json"));
+    let exported = cluster.cli("topic consume t -o json").succeeds();
     assert!(exported.contains("body_hex") && exported.contains("\"flag\":-7"));
-    expect_exit(
-        &dev.run_with_stdin(&split_args("topic produce copy --input json"), exported.as_bytes()),
-        0,
+    cluster.cli("topic produce copy --input json").stdin(&exported).exits_with(0);
+    let original = preserved_fields(cluster.cli("topic consume t").documents());
+    assert_eq!(
+        (original.len(), &preserved_fields(cluster.cli("topic consume copy").documents())),
+        (42, &original)
     );
-    let original = preserved_fields(dev.messages("t"));
-    assert_eq!((original.len(), &preserved_fields(dev.messages("copy"))), (42, &original));
 
     // As an editor on Windows saves it; the first line has a message group.
     let windows =
         format!("{BOM}{}\r\n", exported.split_once('\n').unwrap().1.replace('\n', "\r\n"));
     assert_eq!(
-        expect_exit(&send_file(&dev, dir, "w", "--input json -q", windows.as_bytes()), 0),
+        send_file(&cluster, "w", "--input json -q", windows.as_bytes()).exits_with(0).stderr,
         ""
     );
-    assert_eq!(preserved_fields(dev.messages("w")), original[1..]);
+    assert_eq!(preserved_fields(cluster.cli("topic consume w").documents()), original[1..]);
 }
 
 #[test]
 fn exported_dead_letters_are_sent_back() {
-    let directory = temp_dir();
-    let dev = DevCluster::start_small(directory.path());
-    let dir = directory.path();
-    expect_exit(&send_file(&dev, dir, "t", "--tag paid --key k -p r=eu", b"\xff\x00\n"), 0);
-    dev.run_ok(&split_args("group create g --max-attempts 1"));
-    crate::cluster::dead_letter_all(&dev, "g", "t", 1);
-    let exported = dev.run_ok(&split_args("dlq export g"));
-    expect_exit(&send_file(&dev, dir, "again", "--input json", exported.as_bytes()), 0);
-    assert_eq!(preserved_fields(dev.messages("again")), preserved_fields(dev.messages("t")));
+    let cluster = start_cluster();
+    send_file(&cluster, "t", "--tag paid --key k -p r=eu", b"\xff\x00\n").exits_with(0);
+    cluster.cli("group create g --max-attempts 1").succeeds();
+    crate::cluster::dead_letter_all(&cluster, "g", "t", 1);
+    let exported = cluster.cli("dlq export g").succeeds();
+    send_file(&cluster, "again", "--input json", exported.as_bytes()).exits_with(0);
+    assert_eq!(
+        preserved_fields(cluster.cli("topic consume again").documents()),
+        preserved_fields(cluster.cli("topic consume t").documents())
+    );
 }
 
 #[test]
 fn a_rejected_line_and_all_after_it_are_kept_byte_for_byte() {
-    let directory = temp_dir();
-    let dev = DevCluster::start_small(directory.path());
-    dev.run_ok(&split_args("topic create t --queues 1"));
+    let cluster = start_cluster();
+    cluster.cli("topic create t --queues 1").succeeds();
     let long = [&vec![b'x'; 5_000_000][..], b"\nc\n"].concat();
     let cases: [(&[u8], &[u8], &str); 2] =
         [(b"", b"\xff\xfea\0\n\0b\0\n\0", "iconv"), (b"a\n", &long, "split it")];
     for (number, (sent, rejected, advice)) in cases.into_iter().enumerate() {
-        let file = directory.path().join(format!("failed-{number}"));
-        let command = ["topic", "produce", "t", "--file", "-", "--failed", file.to_str().unwrap()];
-        let text = expect_exit(&dev.run_with_stdin(&command, &[sent, rejected].concat()), 1);
+        let file = cluster.directory().join(format!("failed-{number}"));
+        let command = cluster.cli("topic produce t --file - --failed").arg(&file);
+        let text = command.stdin([sent, rejected].concat()).exits_with(1).stderr;
         assert!(text.contains(advice) && !text.contains("missing"), "{text}");
         assert!(std::fs::read(file).unwrap() == rejected, "case {number}");
     }
-    assert_eq!(dev.run_ok(&split_args("topic consume t")), "a\n");
-    let text = expect_exit(&dev.run_with_stdin(&split_args("topic produce t"), b"a\0:\0\n\0"), 0);
+    assert_eq!(cluster.cli("topic consume t").succeeds(), "a\n");
+    let text = cluster.cli("topic produce t").stdin(b"a\0:\0\n\0").exits_with(0).stderr;
     assert!(text.contains("looks like UTF-16"), "{text}");
 }
 
-/// Starts to send to a new topic `t`, with `--failed`.
-fn start_sending(dev: &DevCluster, input: Stdio, failed: &Path) -> Child {
-    dev.run_ok(&split_args("topic create t --queues 1"));
-    let failed = failed.to_str().unwrap();
-    dev.spawn(&["topic", "produce", "t", "--timeout=1m", "--failed", failed], input)
+/// Sends to `t`, and keeps what is not stored in the cluster's file `failed`.
+fn produce_keeping_failed(cluster: &Cluster) -> CliCommand {
+    cluster.cli("topic produce t --timeout=1m --failed failed").current_dir(cluster.directory())
+}
+
+fn failed_lines(cluster: &Cluster) -> String {
+    fs::read_to_string(cluster.directory().join("failed")).unwrap()
 }
 
 fn wait_until_read(pipe: impl AsFd, unread_max: u64) {
-    eventually_within(Duration::from_secs(30), "the pipe is read", || {
+    eventually_ok("the pipe is read", || {
         let unread = rustix::io::ioctl_fionread(&pipe).unwrap();
         if unread <= unread_max { Ok(()) } else { Err(format!("{unread} bytes are left")) }
     });
 }
 
-fn freeze_broker_after_a_message(dev: &DevCluster) {
-    dev.run_ok(&split_args("topic consume t --from first --follow -n 1"));
-    freeze(&dev.child);
+fn freeze_broker_after_a_message(cluster: &Cluster) {
+    cluster.cli("topic consume t --from first --follow -n 1").succeeds();
+    cluster.first_broker().freeze();
 }
 
 #[test]
 fn the_rest_of_a_file_is_kept_after_an_interrupt() {
-    let directory = temp_dir();
-    let dev = DevCluster::start_small(directory.path());
-    let [input, failed] = ["input", "failed"].map(|name| directory.path().join(name));
+    let cluster = start_cluster();
+    cluster.cli("topic create t --queues 1").succeeds();
+    let input = cluster.directory().join("input");
     let lines: String = (0..400_000).map(|number| number.to_string() + "\n").collect();
     fs::write(&input, &lines).unwrap();
-    let child = start_sending(&dev, fs::File::open(input).unwrap().into(), &failed);
-    freeze_broker_after_a_message(&dev);
+    let child = spawn_piped(&produce_keeping_failed(&cluster), fs::File::open(input).unwrap());
+    freeze_broker_after_a_message(&cluster);
     send_signal(&child, Signal::TERM);
-    send_signal(&dev.child, Signal::CONT);
-    let text = expect_exit(&child.wait_with_output().unwrap(), 1);
+    cluster.first_broker().thaw();
+    let text = finish_with(child, 1).stderr;
     assert!(text.contains("sends the rest"), "{text}");
-    assert!(
-        dev.run_ok(&split_args("topic consume t")) + &fs::read_to_string(failed).unwrap() == lines
-    );
+    assert!(cluster.cli("topic consume t").succeeds() + &failed_lines(&cluster) == lines);
 }
 
 #[test]
 fn a_file_is_kept_after_an_interrupt_while_its_line_ends_are_examined() {
-    let directory = temp_dir();
-    let dev = DevCluster::start_small(directory.path());
-    let [input, failed] = ["input", "failed"].map(|name| directory.path().join(name));
+    let cluster = start_cluster();
+    let [input, failed] = ["input", "failed"].map(|name| cluster.directory().join(name));
     let lines = |end| ("x".repeat(1000) + end).repeat(20_000);
     fs::write(&input, lines("\r\n")).unwrap();
     let mut input = fs::File::open(input).unwrap();
-    dev.run_ok(&split_args("topic create t --queues 1"));
-    freeze(&dev.child);
-    let command = ["topic", "produce", "t", "--timeout=1m", "--failed", failed.to_str().unwrap()];
-    let child = dev.spawn(&command, input.try_clone().unwrap().into());
+    cluster.cli("topic create t --queues 1").succeeds();
+    cluster.first_broker().freeze();
+    let child = spawn_piped(&produce_keeping_failed(&cluster), input.try_clone().unwrap());
     eventually("the file is read", || input.stream_position().unwrap() > 0 || failed.exists());
     send_signal(&child, Signal::TERM);
-    send_signal(&dev.child, Signal::CONT);
-    let text = expect_exit(&child.wait_with_output().unwrap(), 1);
-    assert!(fs::read_to_string(failed).unwrap() == lines("\n"), "{text}");
+    cluster.first_broker().thaw();
+    let text = finish_with(child, 1).stderr;
+    assert!(failed_lines(&cluster) == lines("\n"), "{text}");
 }
 
 /// Interrupts the command after it has read a pipe whose last line has no newline. Returns the error,
 /// and what `--failed` has of that line.
 fn interrupt_within_a_line(closes_pipe: bool) -> (String, String) {
-    let directory = temp_dir();
-    let dev = DevCluster::start_small(directory.path());
+    let cluster = start_cluster();
+    cluster.cli("topic create t --queues 1").succeeds();
     let (rest, mut pipe) = std::io::pipe().unwrap();
-    let child =
-        start_sending(&dev, rest.try_clone().unwrap().into(), &directory.path().join("failed"));
+    let child = spawn_piped(&produce_keeping_failed(&cluster), rest.try_clone().unwrap());
     pipe.write_all(b"first\n").unwrap();
-    freeze_broker_after_a_message(&dev);
+    freeze_broker_after_a_message(&cluster);
     // More lines than may be in flight, so the last ones stay in the command's buffer.
     let lines = "ab\n".repeat(4200);
     pipe.write_all(format!("{lines}unfinished").as_bytes()).unwrap();
@@ -290,8 +268,8 @@ fn interrupt_within_a_line(closes_pipe: bool) -> (String, String) {
     }
     send_signal(&child, Signal::INT);
     send_signal(&child, Signal::TERM);
-    let text = expect_exit(&child.wait_with_output().unwrap(), 1);
-    let kept = fs::read_to_string(directory.path().join("failed")).unwrap();
+    let text = finish_with(child, 1).stderr;
+    let kept = failed_lines(&cluster);
     let last = kept.trim_start_matches("first\n").strip_prefix(&lines).expect(&text).to_owned();
     (text, last)
 }
@@ -319,13 +297,12 @@ fn the_unread_rest_of_an_interrupted_pipe_is_reported() {
 
 #[test]
 fn each_line_of_an_interrupted_pipe_is_stored_or_kept_or_still_in_the_pipe() {
-    let directory = temp_dir();
-    let dev = DevCluster::start_small(directory.path());
-    let failed = directory.path().join("failed");
+    let cluster = start_cluster();
+    cluster.cli("topic create t --queues 1").succeeds();
     let (rest, mut pipe) = std::io::pipe().unwrap();
-    let child = start_sending(&dev, rest.try_clone().unwrap().into(), &failed);
+    let child = spawn_piped(&produce_keeping_failed(&cluster), rest.try_clone().unwrap());
     pipe.write_all(b"first\n").unwrap();
-    freeze_broker_after_a_message(&dev);
+    freeze_broker_after_a_message(&cluster);
     // The lines fit into the pipe, are more than may be in flight, and no read ends at a line
     // boundary.
     let lines: String = (100_000..108_000).map(|number| number.to_string() + "\n").collect();
@@ -334,19 +311,18 @@ fn each_line_of_an_interrupted_pipe_is_stored_or_kept_or_still_in_the_pipe() {
     drop(pipe);
     send_signal(&child, Signal::INT);
     send_signal(&child, Signal::TERM);
-    let text = expect_exit(&child.wait_with_output().unwrap(), 1);
-    let left = fs::read_to_string(failed).unwrap() + &std::io::read_to_string(rest).unwrap();
+    let text = finish_with(child, 1).stderr;
+    let left = failed_lines(&cluster) + &std::io::read_to_string(rest).unwrap();
     assert!(left.trim_start_matches("first\n") == lines, "{text}");
 }
 
 #[test]
 fn an_interrupt_ends_the_copy_of_a_busy_pipe_between_two_lines() {
-    let directory = temp_dir();
-    let dev = DevCluster::start_small(directory.path());
-    let failed = directory.path().join("failed");
+    let cluster = start_cluster();
+    let failed = cluster.directory().join("failed");
     let (rest, mut pipe) = std::io::pipe().unwrap();
-    let command = ["topic", "produce", "no topic", "--failed", failed.to_str().unwrap()];
-    let child = dev.spawn(&command, rest.try_clone().unwrap().into());
+    let command = cluster.cli("topic produce").args(["no topic", "--failed"]).arg(&failed);
+    let child = spawn_piped(&command, rest.try_clone().unwrap());
     let block = "abcdef\n".repeat(500);
     let is_over = AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -368,9 +344,8 @@ fn an_interrupt_ends_the_copy_of_a_busy_pipe_between_two_lines() {
 
 #[test]
 fn an_interrupted_copy_has_all_rejected_bytes_and_names_a_dropped_line() {
-    let directory = temp_dir();
-    let dev = DevCluster::start_small(directory.path());
-    dev.run_ok(&split_args("topic create t --queues 1"));
+    let cluster = start_cluster();
+    cluster.cli("topic create t --queues 1").succeeds();
     let utf_16 = b"\xff\xfea\0\n\0b\0\n\0";
     let long = vec![b'x'; 6_000_000];
     let cases: [(&[u8], &[u8], &str); 3] = [
@@ -379,51 +354,44 @@ fn an_interrupted_copy_has_all_rejected_bytes_and_names_a_dropped_line() {
         (b"no key\nk:a\nk:", b"no key\nk:a\n", "unfinished last line"),
     ];
     for (number, (input, kept, note)) in cases.into_iter().enumerate() {
-        let failed = directory.path().join(format!("failed-{number}"));
-        let command = ["topic", "produce", "t", "-K:", "--failed", failed.to_str().unwrap()];
-        let mut child = dev.spawn(&command, Stdio::piped());
+        let failed = cluster.directory().join(format!("failed-{number}"));
+        let command = cluster.cli("topic produce t -K: --failed").arg(&failed);
+        let mut child = spawn_piped(&command, Stdio::piped());
         let mut pipe = child.stdin.take().unwrap();
         pipe.write_all(input).unwrap();
         wait_until_read(&pipe, 0);
         send_signal(&child, Signal::TERM);
-        let text = expect_exit(&child.wait_with_output().unwrap(), 1);
+        let text = finish_with(child, 1).stderr;
         assert!(fs::read(failed).unwrap() == kept && text.contains(note), "case {number}: {text}");
     }
 }
 
 #[test]
 fn lines_read_from_a_pipe_after_a_malformed_one_are_reported_or_kept() {
-    let directory = temp_dir();
-    let dev = DevCluster::start_small(directory.path());
-    dev.run_ok(&split_args("topic create t --queues 1"));
-    let command = split_args("topic produce t -K :");
-    let input = b"k:a\nb\nk:c\n";
-    let text = expect_exit(&dev.run_with_stdin(&command, input), 1);
-    assert!(text.contains("not stored: line 2-3, nothing after line 3 was read"), "{text}");
-    let failed = directory.path().join("failed");
-    let command = [&command[..], &["--failed", failed.to_str().unwrap()]].concat();
-    let text = expect_exit(&dev.run_with_stdin(&command, input), 1);
-    assert!(text.contains("correct the copy of line 2, then "), "{text}");
-    assert_eq!(fs::read_to_string(failed).unwrap(), "b\nk:c\n");
+    let cluster = start_cluster();
+    cluster.cli("topic create t --queues 1").succeeds();
+    let command = cluster.cli("topic produce t -K :").stdin("k:a\nb\nk:c\n");
+    command.fails_with(1, "not stored: line 2-3, nothing after line 3 was read");
+    let command = command.arg("--failed").arg(cluster.directory().join("failed"));
+    command.fails_with(1, "correct the copy of line 2, then ");
+    assert_eq!(failed_lines(&cluster), "b\nk:c\n");
 }
 
 #[test]
 fn lines_are_kept_if_stderr_cannot_be_written() {
-    let directory = temp_dir();
-    let dev = DevCluster::start_small(directory.path());
-    dev.run_ok(&split_args("topic create t --queues 1"));
-    fs::write(directory.path().join("input"), "k:a\nb\nk:c\n").unwrap();
-    let mut command = dev.command(&split_args("topic produce t -K : --file input --failed failed"));
-    expect_exit(&command.current_dir(&directory).stderr(full_disk()).output().unwrap(), 1);
-    assert_eq!(fs::read_to_string(directory.path().join("failed")).unwrap(), "b\nk:c\n");
+    let cluster = start_cluster();
+    cluster.cli("topic create t --queues 1").succeeds();
+    fs::write(cluster.directory().join("input"), "k:a\nb\nk:c\n").unwrap();
+    let command = produce_keeping_failed(&cluster).args(["-K", ":", "--file", "input"]);
+    assert_eq!(command.command().stderr(full_disk()).status().unwrap().code(), Some(1));
+    assert_eq!(failed_lines(&cluster), "b\nk:c\n");
 }
 
 #[test]
 fn invalid_message_json_is_rejected_with_its_line_number() {
-    let directory = temp_dir();
-    let dev = DevCluster::start_small(directory.path());
-    dev.run_ok(&split_args("topic create t --queues 1"));
-    let command = split_args("topic produce t --input json --tag new -p r=us");
+    let cluster = start_cluster();
+    cluster.cli("topic create t --queues 1").succeeds();
+    let command = "topic produce t --input json --tag new -p r=us";
     for (line, reason) in [
         (&br#"{"value":"x"}"#[..], "\"value\" is unknown"),
         (br#"{"body":"x","key":"k"}"#, "\"key\" is unknown"),
@@ -436,15 +404,12 @@ fn invalid_message_json_is_rejected_with_its_line_number() {
         (b"{", "jq -c"),
         (b"\xff\xfe{\0}\0", "UTF-16"),
     ] {
-        let text = expect_exit(&dev.run_with_stdin(&command, line), 1);
+        let text = cluster.cli(command).stdin(line).exits_with(1).stderr;
         assert!(text.contains("line 1: ") && text.contains(reason), "{reason}: {text}");
     }
-    expect_exit(
-        &dev.run_with_stdin(
-            &command,
-            br#"{"body":"x","tag":"old","properties":{"r":"eu","n":"1"}}"#,
-        ),
-        0,
-    );
-    assert_eq!(dev.run_ok(&["topic", "consume", "t", "-f", "%v %g %p"]), "x new n=1 r=us");
+    cluster
+        .cli(command)
+        .stdin(br#"{"body":"x","tag":"old","properties":{"r":"eu","n":"1"}}"#)
+        .exits_with(0);
+    assert_eq!(cluster.cli("topic consume t -f").arg("%v %g %p").succeeds(), "x new n=1 r=us");
 }

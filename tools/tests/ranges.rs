@@ -1,32 +1,22 @@
 //! `topic consume --last`, `--until` and `--queue`, and the queues in `topic describe`.
-#![cfg(target_os = "linux")]
-#![allow(clippy::unwrap_used)] // A failure here fails the test.
 
-use std::io::{BufRead as _, BufReader};
-use std::process::Stdio;
 use std::time::{Duration, SystemTime};
 
-use ringmq::{Client, Message, Queue};
-use rustix::process::Signal;
-use serde_json::{Value, json};
+use ringmq::{Message, Queue};
+use ringmq_test_kit::{Cluster, Signal, eventually};
+use serde_json::json;
 
-use crate::dev::{
-    DevCluster, expect_exit, parse_json, ringmq, seeded_random, send_signal, split_args, temp_dir,
-    wait_for_exit,
-};
-use crate::servers::ServerProcess;
-use crate::wait::{eventually, eventually_within};
+use crate::support::{VersionedJson as _, seeded_random, start_cluster, stop_cleanly};
 
 const MESSAGES: usize = 120;
 
 /// Sends numbered messages one by one to random queues of `t`, whose fourth queue stays empty.
 /// Every tenth has the tag `rare`. Returns the queue of each.
-fn fill_topic(dev: &DevCluster) -> Vec<usize> {
-    dev.run_ok(&split_args("topic create t --queues 4 --flush async"));
+fn fill_topic(cluster: &Cluster) -> Vec<usize> {
+    cluster.cli("topic create t --queues 4 --flush async").succeeds();
     let mut next = seeded_random(4);
     let queues: Vec<usize> = (0..MESSAGES).map(|_| next(6).saturating_sub(3)).collect();
-    tokio::runtime::Runtime::new().unwrap().block_on(async {
-        let client = Client::connect(&dev.namesrv).await.unwrap();
+    cluster.run(async |client| {
         let producer = client.producer("p").build().await.unwrap();
         for (n, queue) in queues.iter().enumerate() {
             let message = Message::new("t", n.to_string());
@@ -39,15 +29,14 @@ fn fill_topic(dev: &DevCluster) -> Vec<usize> {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         }
-        client.shutdown(Duration::from_secs(10)).await.unwrap();
     });
     // ASYNC acknowledges a message before consumers can read it.
-    eventually("all messages can be read", || consume_numbers(dev, "").len() == MESSAGES);
+    eventually("all messages can be read", || consume_numbers(cluster, "").len() == MESSAGES);
     queues
 }
 
-fn consume_numbers(dev: &DevCluster, options: &str) -> Vec<usize> {
-    let printed = dev.run_ok(&split_args(&format!("topic consume t {options}")));
+fn consume_numbers(cluster: &Cluster, options: &str) -> Vec<usize> {
+    let printed = cluster.cli(&format!("topic consume t {options}")).succeeds();
     printed.lines().map(|line| line.parse().unwrap()).collect()
 }
 
@@ -58,46 +47,51 @@ fn sorted(mut numbers: Vec<usize>) -> Vec<usize> {
 
 #[test]
 fn last_until_and_queue_select_exactly_their_messages() {
-    let directory = temp_dir();
-    let dev = DevCluster::start_small(directory.path());
-    let queues = fill_topic(&dev);
+    let cluster = start_cluster();
+    let queues = fill_topic(&cluster);
     let all: Vec<usize> = (0..MESSAGES).collect();
     let in_queue = |queue| all.iter().copied().filter(|n| queues[*n] == queue).collect::<Vec<_>>();
     for count in [0, 1, 5, 70, MESSAGES + 1] {
         assert_eq!(
-            consume_numbers(&dev, &format!("--last {count}")),
+            consume_numbers(&cluster, &format!("--last {count}")),
             all[MESSAGES.saturating_sub(count)..]
         );
     }
-    assert_eq!(consume_numbers(&dev, "--last 3 --tags rare"), [90, 100, 110]);
-    assert_eq!(consume_numbers(&dev, "--last 99 --sql TAGS='rare'").len(), 12);
-    assert_eq!(consume_numbers(&dev, "--last 3 --tags none"), [0; 0]);
+    assert_eq!(consume_numbers(&cluster, "--last 3 --tags rare"), [90, 100, 110]);
+    assert_eq!(consume_numbers(&cluster, "--last 99 --sql TAGS='rare'").len(), 12);
+    assert_eq!(consume_numbers(&cluster, "--last 3 --tags none"), [0; 0]);
 
-    assert_eq!(consume_numbers(&dev, "--queue 1"), in_queue(1));
+    assert_eq!(consume_numbers(&cluster, "--queue 1"), in_queue(1));
     assert_eq!(
-        sorted(consume_numbers(&dev, "--queue 1,2 --queue 3")),
+        sorted(consume_numbers(&cluster, "--queue 1,2 --queue 3")),
         sorted([in_queue(1), in_queue(2)].concat())
     );
     assert_eq!(
-        consume_numbers(&dev, "--queue 0 --broker broker-a --from 2 --until 5"),
+        consume_numbers(&cluster, "--queue 0 --broker broker-a --from 2 --until 5"),
         in_queue(0)[2..5]
     );
-    assert_eq!(consume_numbers(&dev, "--queue 2 --last 2"), in_queue(2)[in_queue(2).len() - 2..]);
+    assert_eq!(
+        consume_numbers(&cluster, "--queue 2 --last 2"),
+        in_queue(2)[in_queue(2).len() - 2..]
+    );
 
-    let times = dev.run_ok(&["topic", "consume", "t", "--last", "120", "-f", "%T\\n"]);
+    let times = cluster.cli("topic consume t --last 120 -f %T\\n").succeeds();
     let times: Vec<&str> = times.lines().collect();
     let from = times[30];
     let until = times[50];
     assert_eq!(
-        sorted(consume_numbers(&dev, &format!("--from {from} --until {until}"))),
+        sorted(consume_numbers(&cluster, &format!("--from {from} --until {until}"))),
         all[30..50]
     );
-    assert_eq!(consume_numbers(&dev, &format!("--last 2 --until {until}")), [48, 49]);
-    assert_eq!(sorted(consume_numbers(&dev, &format!("--tags rare --until {from}"))), [0, 10, 20]);
-    assert_eq!(consume_numbers(&dev, "--until -1h"), [0; 0]);
+    assert_eq!(consume_numbers(&cluster, &format!("--last 2 --until {until}")), [48, 49]);
+    assert_eq!(
+        sorted(consume_numbers(&cluster, &format!("--tags rare --until {from}"))),
+        [0, 10, 20]
+    );
+    assert_eq!(consume_numbers(&cluster, "--until -1h"), [0; 0]);
     // A group commits no further than it printed.
-    assert_eq!(sorted(consume_numbers(&dev, &format!("--group g --until {until}"))), all[..50]);
-    assert_eq!(sorted(consume_numbers(&dev, "--group g")), all[50..]);
+    assert_eq!(sorted(consume_numbers(&cluster, &format!("--group g --until {until}"))), all[..50]);
+    assert_eq!(sorted(consume_numbers(&cluster, "--group g")), all[50..]);
 
     for (options, code, expected) in [
         ("--queue 4", 3, "has no queue 4"),
@@ -107,66 +101,35 @@ fn last_until_and_queue_select_exactly_their_messages() {
         ("--until 5 --follow", 2, "--follow"),
         ("--from 1", 0, "each of 4 queues"),
     ] {
-        let text = expect_exit(&dev.run(&split_args(&format!("topic consume t {options}"))), code);
-        assert!(text.contains(expected), "{options}: {text}");
+        cluster.cli(&format!("topic consume t {options}")).fails_with(code, expected);
     }
 }
 
 #[test]
 fn following_continues_after_the_last_messages() {
-    let directory = temp_dir();
-    let dev = DevCluster::start_small(directory.path());
+    let cluster = start_cluster();
     for (topic, more) in [("t", ""), ("u", "--queue 0")] {
-        dev.run_ok(&["topic", "create", topic, "--queues", "1"]);
-        dev.produce_lines(topic, "1\n2\n3\n", &[]);
-        let command = format!("--namesrv {} topic consume {topic} {more}", dev.namesrv);
-        let mut command_line = ringmq();
-        command_line.args(split_args(&command)).args(split_args("--last 2 --follow"));
-        let mut child = command_line.stdout(Stdio::piped()).spawn().unwrap();
-        let mut lines = BufReader::new(child.stdout.take().unwrap()).lines().map(Result::unwrap);
-        let mut printed: Vec<String> = lines.by_ref().take(2).collect();
-        dev.produce_lines(topic, "4\n", &[]);
-        printed.extend(lines.next());
-        send_signal(&child, Signal::INT);
-        printed.extend(lines);
-        assert_eq!(wait_for_exit(&mut child, Duration::from_secs(30)), Some(0));
-        assert_eq!(printed, ["2", "3", "4"]);
+        cluster.cli("topic create").args([topic, "--queues", "1"]).succeeds();
+        cluster.cli("topic produce").arg(topic).stdin("1\n2\n3\n").succeeds();
+        let following =
+            cluster.cli(&format!("topic consume {topic} {more} --last 2 --follow")).spawn();
+        let wait_for_lines =
+            |count| eventually("lines are printed", || following.stdout().lines().count() >= count);
+        wait_for_lines(2);
+        cluster.cli("topic produce").arg(topic).stdin("4\n").succeeds();
+        wait_for_lines(3);
+        stop_cleanly(&following, Signal::INT);
+        assert_eq!(following.read_stdout_to_end(), "2\n3\n4\n");
     }
 }
 
 #[test]
 fn describe_shows_what_is_stored_what_is_estimated_and_what_is_unknown() {
-    let dir = temp_dir();
-    let namesrv =
-        ServerProcess::start(&split_args("namesrv --listen=127.0.0.1:0 --http-listen=off"));
-    let start = |name: &str| {
-        let data = dir.path().join(name);
-        let flags = format!(
-            "broker --namesrv={} --broker={name} --port=0 --http-listen=off --shards=1 --cores=1 \
-             --segment-bytes=2MiB --zero-ahead-bytes=0 --disk-free-bytes=64MiB",
-            namesrv.1
-        );
-        ServerProcess::start(
-            &[&split_args(&flags)[..], &["--data-dir", data.to_str().unwrap()]].concat(),
-        )
-    };
-    let _a = start("a");
-    let b = start("b");
-    let run = |line: &str| {
-        ringmq().args(["--namesrv", &namesrv.1]).args(split_args(line)).output().unwrap()
-    };
-    let wait_for_json = |line: &str, condition: &dyn Fn(&Value) -> bool| {
-        eventually_within(Duration::from_secs(90), line, || {
-            let output = run(&format!("{line} -o json"));
-            let value = serde_json::from_slice(&output.stdout).unwrap_or_default();
-            if condition(&value) { Ok(value) } else { Err(format!("{output:?}")) }
-        })
-    };
-    let printed = |line: &str| String::from_utf8(run(line).stdout).unwrap();
-    wait_for_json("cluster brokers", &|value| value["brokers"][1].is_object());
-    expect_exit(&run("topic create t --queues 1"), 0);
-    expect_exit(&run("topic produce t --count 10 --size 100"), 0);
-    let described = parse_json(&printed("topic describe t -o json"));
+    let flags = ["--shards=1", "--segment-bytes=2MiB"];
+    let cluster = Cluster::builder().brokers(&["a", "b"]).broker_flags(&flags).start();
+    cluster.cli("topic create t --queues 1").exits_with(0);
+    cluster.cli("topic produce t --count 10 --size 100").exits_with(0);
+    let described = cluster.cli("topic describe t").document();
     let queues = &described["queues"];
     let total = &described["total"];
     let sum = |key: &str| queues[0][key].as_u64().unwrap() + queues[1][key].as_u64().unwrap();
@@ -174,29 +137,33 @@ fn describe_shows_what_is_stored_what_is_estimated_and_what_is_unknown() {
     assert!(sum("bytes") >= 1_000);
     let exact = json!({ "messages": 10, "bytes": sum("bytes"), "bytes_estimated": false, "at_least": false });
     assert_eq!(*total, exact);
-    assert!(expect_exit(&run("topic consume t --queue 0"), 2).contains("--broker"));
+    cluster.cli("topic consume t --queue 0").fails_with(2, "--broker");
 
-    expect_exit(&run("topic create small --queues 1 --broker a --retention-bytes 2MiB"), 0);
+    cluster.cli("topic create small --queues 1 --broker a --retention-bytes 2MiB").exits_with(0);
     // 60 lines of 100 kB that cannot be compressed.
     let mut next = seeded_random(5);
-    let file = dir.path().join("lines");
+    let file = cluster.directory().join("lines");
     let byte = |at: usize| if at.is_multiple_of(100_000) { b'\n' } else { 32 + next(224) as u8 };
     std::fs::write(&file, (1..=6_000_000).map(byte).collect::<Vec<u8>>()).unwrap();
-    expect_exit(&run(&format!("topic produce small --file {}", file.display())), 0);
-    let shrunk = wait_for_json("topic describe small", &|it| {
-        it["queues"][0]["min_offset"].as_u64() > Some(0)
-    });
+    cluster.cli(&format!("topic produce small --file {}", file.display())).exits_with(0);
+    let shrunk = cluster
+        .cli("topic describe small")
+        .eventually_json(|it| it["queues"][0]["min_offset"].as_u64() > Some(0));
     assert_eq!(shrunk["total"]["bytes_estimated"], true);
-    assert!(printed("topic describe small").contains("~ marks an estimate"));
-    assert_eq!(printed("topic consume small --last 99 -f %o,").rsplit(',').nth(1), Some("59"));
+    assert!(cluster.cli("topic describe small").succeeds().contains("~ marks an estimate"));
+    assert_eq!(
+        cluster.cli("topic consume small --last 99 -f %o,").succeeds().rsplit(',').nth(1),
+        Some("59")
+    );
 
-    drop(b);
-    let partial = wait_for_json("topic describe t", &|value| value["brokers_away"][0] == "b");
+    cluster.broker("b").kill();
+    let partial =
+        cluster.cli("topic describe t").eventually_json(|value| value["brokers_away"][0] == "b");
     let unknown = &partial["queues"][1];
     assert!(unknown["broker"] == "b" && unknown["messages"].is_null(), "{partial}");
     assert_eq!(partial["total"]["at_least"], true);
     assert_eq!(partial["total"]["messages"], queues[0]["messages"]);
-    let text = printed("topic describe t");
+    let text = cluster.cli("topic describe t").succeeds();
     assert!(text.contains("unknown") && text.contains("\nat least "), "{text}");
-    assert!(expect_exit(&run("topic consume t --broker b"), 5).contains("b is offline"));
+    cluster.cli("topic consume t --broker b").fails_with(5, "b is offline");
 }

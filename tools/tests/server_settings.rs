@@ -1,6 +1,6 @@
 //! The command lines of the servers: their help, their printed settings, and how values may be written.
-#![cfg(target_os = "linux")]
-#![allow(clippy::unwrap_used)] // A test says what went wrong by panicking.
+
+use ringmq_test_kit::{CliCommand, run_checked};
 
 /// Server, flag, a value as it may be written, and as it is printed.
 const SPELLINGS: &[(&str, &str, &str, &str)] = &[
@@ -71,9 +71,7 @@ const SPELLINGS: &[(&str, &str, &str, &str)] = &[
 ];
 
 fn run_for_stdout(arguments: &[&str]) -> String {
-    let output = crate::isolated_command().env_clear().args(arguments).output().unwrap();
-    assert!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
-    String::from_utf8(output.stdout).unwrap()
+    run_checked(CliCommand::default().args(arguments).command().env_clear())
 }
 
 /// The broker needs no snapshot: `docs/reference/settings.md` has the same texts for its settings.
@@ -112,10 +110,6 @@ fn a_gateway_checks_its_settings_and_files_without_a_cluster() {
         ("--cluster-tls-ca=/nowhere/ca.pem", "/nowhere/ca.pem"),
         ("--tls-cert=/nowhere/a.pem --tls-key=/nowhere/a.key", "/nowhere/a.pem"),
     ] {
-        let mut command = crate::isolated_command();
-        let output = command.args(["gateway", "--check-config"]).args(flags.split(' ')).output();
-        let output = output.unwrap();
-        let error = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.code() == Some(1) && error.contains(reason), "{flags}: {error}");
+        CliCommand::new(&format!("gateway --check-config {flags}")).fails_with(1, reason);
     }
 }

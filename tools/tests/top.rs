@@ -1,22 +1,18 @@
 //! `top` in a terminal: it fits, follows resizes, quits, and restores the terminal.
-#![cfg(target_os = "linux")]
-#![allow(clippy::unwrap_used)] // A failure here fails the test.
 
 use std::fs::File;
 use std::io::{Read as _, Write as _};
 use std::os::fd::OwnedFd;
 use std::process::Child;
 use std::sync::mpsc::{Receiver, channel};
-use std::time::Duration;
 
-use ringmq::{Client, Message, TopicSpec};
-use rustix::process::Signal;
+use ringmq::{Message, TopicSpec};
+use ringmq_test_kit::{Cluster, Signal, WAIT_TIMEOUT};
 use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, openpt, unlockpt};
 use rustix::termios::{LocalModes, Winsize, tcgetattr, tcsetwinsize};
 
-use crate::dev::{DevCluster, ringmq, send_signal, split_args, temp_dir, wait_for_exit};
+use crate::support::{send_signal, wait_for_exit};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
 /// The escape sequence that begins each frame.
 const CURSOR_HOME: &str = "\x1b[H";
 const LEAVE_ALTERNATE_SCREEN: &str = "\x1b[?1049l";
@@ -32,7 +28,7 @@ struct TopProcess {
 }
 
 impl TopProcess {
-    fn start(dev: &DevCluster, options: &str) -> TopProcess {
+    fn start(cluster: &Cluster, options: &str) -> TopProcess {
         let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
         let keyboard = File::from(openpt(flags).unwrap());
         unlockpt(&keyboard).unwrap();
@@ -40,11 +36,7 @@ impl TopProcess {
         set_size(&terminal, 24, 80);
         let modes = tcgetattr(&terminal).unwrap().local_modes;
         let end = || terminal.try_clone().unwrap();
-        let mut command = ringmq();
-        command
-            .env("TERM", "xterm")
-            .args(["--namesrv", &dev.namesrv, "top"])
-            .args(split_args(options));
+        let mut command = cluster.cli(&format!("top {options}")).env("TERM", "xterm").command();
         let child = command.stdin(end()).stdout(end()).stderr(end()).spawn().unwrap();
         let (sender, output) = channel();
         let mut screen = keyboard.try_clone().unwrap();
@@ -71,7 +63,7 @@ impl TopProcess {
                 let read: Vec<u8> = self.unread.drain(..at + text.len()).take(at).collect();
                 return String::from_utf8(read).unwrap();
             }
-            self.unread.extend(self.output.recv_timeout(TIMEOUT).expect(text));
+            self.unread.extend(self.output.recv_timeout(WAIT_TIMEOUT).expect(text));
         }
     }
 
@@ -84,7 +76,7 @@ impl TopProcess {
     }
 
     fn assert_exit_restores_terminal(&mut self, code: i32) {
-        assert_eq!(wait_for_exit(&mut self.child, TIMEOUT), Some(code));
+        assert_eq!(wait_for_exit(&mut self.child), Some(code));
         assert!(
             self.read_until(LEAVE_ALTERNATE_SCREEN).ends_with("\x1b[?25h"),
             "the cursor is shown"
@@ -106,21 +98,18 @@ fn set_size(terminal: &OwnedFd, ws_row: u16, ws_col: u16) {
 
 #[test]
 fn top_fits_the_terminal_and_restores_it() {
-    let directory = temp_dir();
-    let dev = DevCluster::start_small(directory.path());
+    let cluster = Cluster::single().broker_flags(&["--shards=1"]).start();
     let busiest = format!("z-{}", "long".repeat(25));
-    tokio::runtime::Runtime::new().unwrap().block_on(async {
-        let client = Client::connect(&dev.namesrv).await.unwrap();
+    cluster.run(async |client| {
         for topic in (0..30).map(|n| format!("t{n}")).chain([busiest.clone()]) {
             client.admin().create_topic(TopicSpec::new(topic).queues(1)).await.unwrap();
         }
         let producer = client.producer("p").build().await.unwrap();
         let _receipt = producer.send(Message::new(busiest.as_str(), "x")).await.unwrap();
-        client.shutdown(TIMEOUT).await.unwrap();
     });
-    dev.run_ok(&["topic", "consume", &busiest, "--group", "readers"]);
+    cluster.cli("topic consume").args([&busiest, "--group", "readers"]).succeeds();
 
-    let mut top = TopProcess::start(&dev, "--every 100ms --rows 50");
+    let mut top = TopProcess::start(&cluster, "--every 100ms --rows 50");
     for (height, width) in [(24, 80), (8, 60)] {
         set_size(&top.pty_slave, height, width);
         let lines = top.next_frame(height.into());
@@ -140,15 +129,15 @@ fn top_fits_the_terminal_and_restores_it() {
         |top| send_signal(&top.child, Signal::TERM),
     ];
     for end in endings {
-        let mut top = TopProcess::start(&dev, "--every 1h");
+        let mut top = TopProcess::start(&cluster, "--every 1h");
         top.read_until("measuring");
         end(&mut top);
         top.assert_exit_restores_terminal(0);
     }
 
-    let mut top = TopProcess::start(&dev, "--every 100ms --timeout 2s");
+    let mut top = TopProcess::start(&cluster, "--every 100ms --timeout 2s");
     top.next_frame(24);
-    dev.stop(Signal::TERM);
+    cluster.servers().for_each(|server| server.stop());
     top.assert_exit_restores_terminal(5);
     top.read_until("error: ");
 }

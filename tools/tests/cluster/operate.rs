@@ -3,49 +3,49 @@
 use std::collections::BTreeMap;
 use std::io::Read as _;
 
-use rustix::process::Signal;
+use ringmq_test_kit::Cluster;
 use serde_json::Value;
 
-use crate::dev::{DevCluster, parse_json, temp_dir};
+use crate::support::{VersionedJson as _, parse_json, start_cluster};
 
 /// A message body that must not appear in any report.
 const BODY: &str = "the body of a message";
 
 /// The findings of `doctor` that need action, except those about the host that runs the test.
-fn cluster_findings(dev: &DevCluster) -> Vec<String> {
-    let output = dev.run(&["doctor", "-o", "json"]);
-    let document = parse_json(&String::from_utf8(output.stdout).expect("text"));
+fn cluster_findings(cluster: &Cluster) -> Vec<String> {
+    let output = cluster.cli("doctor -o json").output();
+    let document = parse_json(&output.stdout);
     let all = document["doctor"]["findings"].as_array().expect("a list").clone();
     let needs_action = |finding: &&Value| finding["urgency"] != "note";
     let actionable = all.iter().filter(needs_action);
-    assert_eq!(output.status.code(), Some(i32::from(actionable.clone().count() > 0)));
+    assert_eq!(output.code, Some(i32::from(actionable.clone().count() > 0)));
     actionable.filter(|finding| finding["subject"] != "this host").map(Value::to_string).collect()
 }
 
 #[test]
 fn an_operator_sees_load_and_settings_and_reports_without_messages() {
-    let directory = temp_dir();
-    let dev = DevCluster::start(directory.path());
-    dev.run_ok(&["topic", "create", "orders", "--queues", "2"]);
-    dev.produce_lines("orders", &format!("{BODY}\n").repeat(10), &[]);
-    dev.run_ok(&["topic", "consume", "orders", "--group", "billing", "--from", "first"]);
-    assert_eq!(cluster_findings(&dev), [""; 0]);
+    let cluster = start_cluster();
+    cluster.cli("topic create orders --queues 2").succeeds();
+    cluster.cli("topic produce orders").stdin(format!("{BODY}\n").repeat(10)).succeeds();
+    cluster.cli("topic consume orders --group billing --from first").succeeds();
+    assert_eq!(cluster_findings(&cluster), [""; 0]);
 
-    let top = parse_json(&dev.run_ok(&["top", "--once", "--every", "100ms", "-o", "json"]));
+    let top = cluster.cli("top --once --every 100ms").document();
     let topics = top["top"]["topics"].as_array().expect("a list");
     let orders = topics.iter().find(|row| row["topic"] == "orders").expect("the topic is there");
     assert_eq!(orders["messages"], 10);
     assert!(!top["top"]["shards"].as_array().expect("a list").is_empty());
-    let text = dev.run_ok(&["top", "--once", "--every", "100ms"]);
+    let text = cluster.cli("top --once --every 100ms").succeeds();
     assert!(text.contains("TOPIC") && text.contains("GROUP") && text.contains("SHARD"), "{text}");
 
-    let bundle = directory.path().join("report.tar.gz");
-    let log = directory.path().join("broker.log");
+    let bundle = cluster.directory().join("report.tar.gz");
+    let log = cluster.directory().join("broker.log");
     std::fs::write(&log, "one\ntwo\n").expect("it can be written");
     let file = bundle.to_str().expect("text");
     let log = log.to_str().expect("text");
-    let listed = dev.run_ok(&["bundle", "--file", file, "--log", log]);
-    assert_eq!(dev.exit_code(&["bundle", "--file", file]), Some(1), "no file is replaced");
+    let listed = cluster.cli("bundle --file").args([file, "--log", log]).succeeds();
+    // No file is replaced.
+    cluster.cli("bundle --file").arg(file).exits_with(1);
     let parts = unpack_bundle(&bundle);
     for part in
         ["status.json", "doctor.json", "host.json", "settings.toml", "metrics.txt", "broker.log"]
@@ -53,7 +53,7 @@ fn an_operator_sees_load_and_settings_and_reports_without_messages() {
         assert!(parts.keys().any(|name| name.ends_with(part)) && listed.contains(part), "{part}");
     }
     assert!(parts.values().all(|text| !text.contains(BODY)));
-    dev.stop(Signal::INT);
+    cluster.shut_down();
 }
 
 fn unpack_bundle(bundle: &std::path::Path) -> BTreeMap<String, String> {
@@ -70,50 +70,45 @@ fn unpack_bundle(bundle: &std::path::Path) -> BTreeMap<String, String> {
 
 #[test]
 fn a_changed_setting_applies_at_once_and_survives_a_restart() {
-    let directory = temp_dir();
-    let dev = DevCluster::start(directory.path());
-    let value = |dev: &DevCluster, key: &str| {
-        let shown = parse_json(&dev.run_ok(&["config", "show", "broker-a", key, "-o", "json"]));
+    let cluster = start_cluster();
+    let value = |key: &str| {
+        let shown = cluster.cli("config show broker-a").arg(key).document();
         let setting = &shown["settings"][0];
         let text = |name: &str| setting[name].as_str().unwrap_or_default().to_owned();
         (text("value"), text("source"))
     };
-    assert_eq!(value(&dev, "max-topics"), ("100000".to_owned(), "default".to_owned()));
-    let stdout = dev.run_ok(&["config", "set", "broker-a", "max_topics=1", "--dry-run"]);
+    assert_eq!(value("max-topics"), ("100000".to_owned(), "default".to_owned()));
+    let stdout = cluster.cli("config set broker-a max_topics=1 --dry-run").succeeds();
     assert!(stdout.contains("100000"), "{stdout}");
-    assert_eq!(value(&dev, "max_topics").0, "100000", "a dry run changes nothing");
-    dev.run_ok(&["config", "set", "broker-a", "max_topics=1", "retention=24h"]);
-    dev.run_ok(&["topic", "create", "one"]);
-    assert_eq!(dev.exit_code(&["topic", "create", "two"]), Some(1), "the new limit holds at once");
+    assert_eq!(value("max_topics").0, "100000", "a dry run changes nothing");
+    cluster.cli("config set broker-a max_topics=1 retention=24h").succeeds();
+    cluster.cli("topic create one").succeeds();
+    // The new limit holds at once.
+    cluster.cli("topic create two").exits_with(1);
     for (wrong, reason) in [
         ("port=1", "max_topics"),
         ("max_topics=x", "not a number"),
         ("x=1", "no setting"),
         ("retention=24", "24h"),
     ] {
-        let output = dev.run(&["config", "set", "broker-a", wrong]);
-        let text = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert!(output.status.code() == Some(1) && text.contains(reason), "{wrong}: {text}");
+        cluster.cli("config set broker-a").arg(wrong).fails_with(1, reason);
     }
-    let much_less = ["config", "set", "broker-a", "retention=10m"];
-    assert_eq!(
-        dev.exit_code(&much_less),
-        Some(2),
-        "it deletes messages, and nobody can confirm that"
-    );
-    assert_eq!(value(&dev, "retention").0, "1d");
-    dev.run_ok(&[&much_less[..], &["--yes"]].concat());
-    assert_eq!(dev.exit_code(&["config", "show", "nobody"]), Some(3));
-    assert_eq!(dev.exit_code(&["config", "show", "broker-a", "x"]), Some(3));
-    dev.stop(Signal::INT);
+    let much_less = cluster.cli("config set broker-a retention=10m");
+    // It deletes messages, and nobody can confirm that.
+    much_less.exits_with(2);
+    assert_eq!(value("retention").0, "1d");
+    much_less.arg("--yes").succeeds();
+    cluster.cli("config show nobody").exits_with(3);
+    cluster.cli("config show broker-a x").exits_with(3);
 
-    let dev = DevCluster::start(directory.path());
-    let (topics, source) = value(&dev, "max_topics");
+    cluster.first_broker().stop_and_restart();
+    cluster.wait_for_registrations();
+    let (topics, source) = value("max_topics");
     assert!(topics == "1" && source.ends_with("config-set.toml"), "{source}");
-    let set = dev.run_ok(&["config", "show", "broker-a", "--set"]);
+    let set = cluster.cli("config show broker-a --set").succeeds();
     assert!(set.contains("retention") && !set.contains("idle_timeout"), "{set}");
-    dev.run_ok(&["config", "set", "broker-a", "max_topics=default"]);
-    dev.run_ok(&["topic", "create", "two"]);
-    assert_eq!(value(&dev, "max_topics"), ("100000".to_owned(), "default".to_owned()));
-    dev.stop(Signal::INT);
+    cluster.cli("config set broker-a max_topics=default").succeeds();
+    cluster.cli("topic create two").succeeds();
+    assert_eq!(value("max_topics"), ("100000".to_owned(), "default".to_owned()));
+    cluster.shut_down();
 }

@@ -9,7 +9,7 @@ use ringmq_tls::files::{self, TlsIdentity};
 use ringmq_tls::rustls::{ServerConfig, ServerConnection};
 
 use super::{assert_contains_all, encoding_variants, run_in};
-use crate::dev::{seeded_random, temp_dir};
+use crate::support::{seeded_random, temp_dir};
 
 /// An X.509 version 1 certificate, from `openssl x509 -req` of OpenSSL 3.0, without `-extfile`.
 const X509_V1_PEM: &str = "\

@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use super::{assert_contains_all, encoding_variants, run_in};
-use crate::dev::{parse_json, seeded_random, temp_dir};
+use crate::support::{parse_json, seeded_random, temp_dir};
 
 fn import(conf: impl AsRef<[u8]>, extra_args: &[&str]) -> Result<(String, String), String> {
     let dir = temp_dir();

@@ -1,6 +1,4 @@
 //! Users' files, as editors, shells and other tools save them.
-#![cfg(target_os = "linux")]
-#![allow(clippy::unwrap_used)] // A failure here fails the test.
 
 mod certificates;
 mod import;
@@ -9,7 +7,7 @@ mod workloads;
 
 use std::path::Path;
 
-use crate::dev::ringmq;
+use ringmq_test_kit::{CliCommand, CommandOutput};
 
 /// A comment in GBK. The second byte of its last character is a backslash.
 const GBK_COMMENT: &[u8] = b"# \xc5\xe4\xd6\xc3\x95\x5c";
@@ -28,12 +26,9 @@ fn encoding_variants(text: &str) -> Vec<Vec<u8>> {
 
 /// Runs a command in a directory. Returns its stdout and stderr, or its stderr if it fails.
 fn run_in(dir: &Path, arguments: &[&str]) -> Result<(String, String), String> {
-    let mut command = ringmq();
-    command.current_dir(dir).env("XDG_CONFIG_HOME", dir);
-    let output = command.args(arguments).output().unwrap();
-    let text = |bytes| String::from_utf8(bytes).unwrap();
-    let stderr = text(output.stderr);
-    if output.status.success() { Ok((text(output.stdout), stderr)) } else { Err(stderr) }
+    let command = CliCommand::default().args(arguments).current_dir(dir);
+    let CommandOutput { code, stdout, stderr } = command.env("XDG_CONFIG_HOME", dir).output();
+    if code == Some(0) { Ok((stdout, stderr)) } else { Err(stderr) }
 }
 
 #[track_caller]

@@ -3,8 +3,10 @@
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpListener;
 
+use ringmq_test_kit::Cluster;
+
 use super::{assert_contains_all, encoding_variants, run_in};
-use crate::dev::{DevCluster, temp_dir};
+use crate::support::temp_dir;
 
 #[test]
 fn servers_read_their_settings_in_every_encoding() {
@@ -27,8 +29,8 @@ fn servers_read_their_settings_in_every_encoding() {
 #[test]
 fn name_servers_are_read_from_files_and_urls_in_every_encoding() {
     let dir = temp_dir();
-    let dev = DevCluster::start(dir.path());
-    let list = format!("{}\n", dev.namesrv);
+    let cluster = Cluster::single().topic("only-here", 1).start();
+    let list = format!("{}\n", cluster.namesrv());
     let web = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}/", web.local_addr().unwrap());
     let body = encoding_variants(&list).swap_remove(2);
@@ -41,9 +43,8 @@ fn name_servers_are_read_from_files_and_urls_in_every_encoding() {
         }
     });
     run_in(dir.path(), &["--namesrv", &url, "cluster", "brokers"]).unwrap();
-    dev.run_ok(&["topic", "create", "only-here"]);
     std::fs::create_dir(dir.path().join("ringmq")).unwrap();
-    for saved in encoding_variants(&format!("namesrv = \"{}\"\n", dev.namesrv)) {
+    for saved in encoding_variants(&format!("namesrv = \"{}\"\n", cluster.namesrv())) {
         std::fs::write(dir.path().join("ringmq/client.toml"), saved).unwrap();
         assert_contains_all(&run_in(dir.path(), &["topic", "ls"]).unwrap().0, &["only-here"]);
     }

@@ -4,7 +4,7 @@ use ringmq_bench::args::WorkloadLimits;
 use ringmq_bench::workload::WorkloadFile;
 
 use super::{assert_contains_all, encoding_variants, run_in};
-use crate::dev::temp_dir;
+use crate::support::temp_dir;
 
 /// The benchmark's `1k-topic-1kb-4p-4c-100k.yaml` has these numbers.
 const LARGE_WORKLOAD: &str = "name: large\ntopics: 1000\npartitionsPerTopic: 1\nmessageSize: 1024\n\

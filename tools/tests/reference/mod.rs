@@ -1,8 +1,6 @@
 //! The pages of `docs/reference` that are generated from code are up to date.
 //!
 //! `INSTA_UPDATE=always cargo test --workspace --test cli reference::` regenerates them.
-#![cfg(target_os = "linux")]
-#![allow(clippy::unwrap_used)] // A failure here fails the test.
 
 mod commands;
 mod metrics;
