@@ -15,36 +15,23 @@ use serde::Serialize;
 
 use super::offline::{self, OfflineBrokers};
 use super::queues::{self, TopicQueueTable};
-use super::{connect_admin, consume, produce, request};
+use super::{connect_admin, consume, grow, produce, purge, request, restore};
 
 pub(super) async fn run(verb: &TopicVerb, global: &GlobalOptions) -> Result<(), CommandError> {
+    let admin = || connect_admin(global);
     match verb {
-        TopicVerb::Create(args) => create(args, &connect_admin(global).await?, global).await,
-        TopicVerb::Alter(args) => alter(args, &connect_admin(global).await?, global).await,
+        TopicVerb::Create(args) => create(args, &admin().await?, global).await,
+        TopicVerb::Alter(args) => alter(args, &admin().await?, global).await,
         TopicVerb::Grow { topic, factor } => {
-            super::grow::run(topic, *factor, &connect_admin(global).await?, global).await
+            grow::run(topic, *factor, &admin().await?, global).await
         }
-        TopicVerb::Ls { prefix, all } => {
-            ls(prefix, *all, &connect_admin(global).await?, global).await
-        }
-        TopicVerb::Describe { topic } => {
-            describe_with_queues(topic, &connect_admin(global).await?, global).await
-        }
-        TopicVerb::Route { topic } => {
-            show_route(topic, &connect_admin(global).await?, global).await
-        }
-        TopicVerb::Rm { topic, no_trash } => {
-            rm(topic, *no_trash, &connect_admin(global).await?, global).await
-        }
-        TopicVerb::Purge { topic } => {
-            super::purge::run(topic, &connect_admin(global).await?, global).await
-        }
-        TopicVerb::Restore(args) => {
-            super::restore::run(args, &connect_admin(global).await?, global).await
-        }
-        TopicVerb::Stats { topic } => {
-            show_stats(topic, &connect_admin(global).await?, global).await
-        }
+        TopicVerb::Ls { prefix, all } => ls(prefix, *all, &admin().await?, global).await,
+        TopicVerb::Describe { topic } => describe_with_queues(topic, &admin().await?, global).await,
+        TopicVerb::Route { topic } => show_route(topic, &admin().await?, global).await,
+        TopicVerb::Rm { topic, no_trash } => rm(topic, *no_trash, &admin().await?, global).await,
+        TopicVerb::Purge { topic } => purge::run(topic, &admin().await?, global).await,
+        TopicVerb::Restore(args) => restore::run(args, &admin().await?, global).await,
+        TopicVerb::Stats { topic } => show_stats(topic, &admin().await?, global).await,
         TopicVerb::Produce(args) => produce::run(args, global).await,
         TopicVerb::Consume(args) => consume::run(args, global).await,
         TopicVerb::Request(args) => request::run(args, global).await,

@@ -32,20 +32,15 @@ pub(super) async fn drain_or_undrain(
         )
         .effect(format!("{name} accepts new messages and topics again."), ""),
     };
-    let result: Option<Result<String>> = match form {
-        Some(_) => Some(
-            async {
-                let admin = context.admin()?;
-                if drains {
-                    admin.drain(name).await?
-                } else {
-                    admin.undrain(name).await?
-                }
-                Ok(format!("{}brokers", context.request.root))
+    change
+        .show_or_apply(form, |_| async move {
+            let admin = context.admin()?;
+            if drains {
+                admin.drain(name).await?
+            } else {
+                admin.undrain(name).await?
             }
-            .await,
-        ),
-        None => None,
-    };
-    change.redirect_or_show_form(form, result)
+            Ok(format!("{}brokers", context.request.root))
+        })
+        .await
 }

@@ -30,7 +30,7 @@ pub(super) async fn retry(
             DeadLetterActionLabels { button: "Retry", verb: "retry", done: "redelivered" },
             detail,
         )
-        .redirect_or_show_form(None, None);
+        .show();
     }
     let admin = context.admin()?;
     let retrying = dead_letters.iter().map(|dead_letter| admin.retry_dead_letter(dead_letter));
@@ -55,7 +55,7 @@ pub(super) async fn discard(
             DeadLetterActionLabels { button: "Discard", verb: "rm", done: "discarded" },
             detail,
         );
-        return page.mark_destructive().redirect_or_show_form(None, None);
+        return page.mark_destructive().show();
     }
     let admin = context.admin()?;
     let mut results = Vec::new();
@@ -153,7 +153,7 @@ pub(super) async fn resend(
         "All groups that read there get them again. The dead letters stay until they expire.",
     )
     .mark_destructive()
-    .redirect_or_show_form(None, None)
+    .show()
 }
 
 /// Finds the messages with these stored ids. Those that have expired meanwhile are left out.

@@ -40,20 +40,16 @@ pub(super) async fn toggle_consumption(
     let change =
         ChangeFormPage::new(context, title, crumb, &command, button).effect(effect, detail);
     let change = if is_on { change.mark_destructive() } else { change };
-    let result: Option<Result<String>> = match form {
-        Some(form) => Some(
-            async {
-                // Uses the form's value instead of toggling: somebody else may have changed the
-                // group since the page was shown.
-                let is_enabled = form.untrimmed("consume") == "on";
-                admin.update_group(GroupSpec::new(name).consume_enabled(is_enabled)).await?;
-                Ok(context.link("groups", name))
-            }
-            .await,
-        ),
-        None => None,
-    };
-    change.hidden("consume", if is_on { "off" } else { "on" }).redirect_or_show_form(form, result)
+    change
+        .hidden("consume", if is_on { "off" } else { "on" })
+        .show_or_apply(form, |form| async move {
+            // Uses the form's value instead of toggling: somebody else may have changed the
+            // group since the page was shown.
+            let is_enabled = form.untrimmed("consume") == "on";
+            admin.update_group(GroupSpec::new(name).consume_enabled(is_enabled)).await?;
+            Ok(context.link("groups", name))
+        })
+        .await
 }
 
 pub(super) async fn delete(
@@ -86,16 +82,11 @@ pub(super) async fn delete(
         ),
     )
     .require_typed_name(name);
-    let result: Option<Result<String>> = match form {
-        Some(form) => Some(
-            async {
-                check_typed_name(form, name)?;
-                admin.delete_group(name).await?;
-                Ok(format!("{}groups", context.request.root))
-            }
-            .await,
-        ),
-        None => None,
-    };
-    change.redirect_or_show_form(form, result)
+    change
+        .show_or_apply(form, |form| async move {
+            check_typed_name(form, name)?;
+            admin.delete_group(name).await?;
+            Ok(format!("{}groups", context.request.root))
+        })
+        .await
 }

@@ -49,42 +49,35 @@ pub(super) async fn send_test_message(
         change = change
             .field(FormField::text("delay", "Deliver after", "").hint("As in 10m. Empty: now"));
     }
-    let result: Option<Result<String>> = match form {
-        Some(form) => Some(
-            async {
-                // Browsers submit a text area with CRLF line endings.
-                let mut message = Message::new(name, form.untrimmed("body").replace("\r\n", "\n"));
-                if !form.get("key").is_empty() {
-                    message = message.key(form.get("key"));
-                }
-                if !form.get("tag").is_empty() {
-                    message = message.tag(form.get("tag"));
-                }
-                if !form.get("group").is_empty() {
-                    message = message.group(form.get("group"));
-                }
-                match form.get("delay") {
-                    "" if kind == MessageType::Delay => {
-                        message = message.deliver_at(SystemTime::now())
-                    }
-                    "" => {}
-                    delay => {
-                        let delay = ringmq_units::parse_duration(delay);
-                        let delay = delay
-                            .map_err(|error| invalid_input(format!("Deliver after: {error}")))?;
-                        message = message.deliver_after(delay);
-                    }
-                }
-                let producer = client.producer("ringmq-dashboard").timeout(TIMEOUT).build().await?;
-                let sent = producer.send(message).await;
-                producer.close(TIMEOUT).await?;
-                Ok(stored_message_link(context, &sent?))
+    change
+        .show_or_apply(form, |form| async move {
+            // Browsers submit a text area with CRLF line endings.
+            let mut message = Message::new(name, form.untrimmed("body").replace("\r\n", "\n"));
+            if !form.get("key").is_empty() {
+                message = message.key(form.get("key"));
             }
-            .await,
-        ),
-        None => None,
-    };
-    change.redirect_or_show_form(form, result)
+            if !form.get("tag").is_empty() {
+                message = message.tag(form.get("tag"));
+            }
+            if !form.get("group").is_empty() {
+                message = message.group(form.get("group"));
+            }
+            match form.get("delay") {
+                "" if kind == MessageType::Delay => message = message.deliver_at(SystemTime::now()),
+                "" => {}
+                delay => {
+                    let delay = ringmq_units::parse_duration(delay);
+                    let delay =
+                        delay.map_err(|error| invalid_input(format!("Deliver after: {error}")))?;
+                    message = message.deliver_after(delay);
+                }
+            }
+            let producer = client.producer("ringmq-dashboard").timeout(TIMEOUT).build().await?;
+            let sent = producer.send(message).await;
+            producer.close(TIMEOUT).await?;
+            Ok(stored_message_link(context, &sent?))
+        })
+        .await
 }
 
 pub(super) async fn resend(
@@ -117,18 +110,13 @@ pub(super) async fn resend(
     )
     .effect(format!("{topic} gets this message once more, under the same id."), detail)
     .mark_destructive();
-    let result = match form {
-        Some(_) => {
-            let sent = resend_records(&client, std::slice::from_ref(&record)).await?.pop();
-            let receipt = sent.transpose()?;
-            Some(Ok(receipt.map_or_else(
-                || context.request.root.clone(),
-                |at| stored_message_link(context, &at),
-            )))
-        }
-        None => None,
-    };
-    change.redirect_or_show_form(form, result)
+    if form.is_none() {
+        return change.show();
+    }
+    let receipt =
+        resend_records(&client, std::slice::from_ref(&record)).await?.pop().transpose()?;
+    let link = receipt.map(|at| stored_message_link(context, &at));
+    Ok(PageResponse::Redirect(link.unwrap_or_else(|| context.request.root.clone())))
 }
 
 /// Sends records again to their original topics, under the same ids. Returns a result for each.

@@ -244,29 +244,38 @@ impl ChangeFormPage {
             .mark_destructive()
     }
 
-    /// Redirects if the change succeeded, and shows the form if none was submitted. After invalid
-    /// input, shows the form again with its values.
-    pub(super) fn redirect_or_show_form(
-        mut self,
-        form: Option<&SubmittedForm>,
-        redirect_or_error: Option<Result<String>>,
+    pub(super) fn show(&self) -> Result<PageResponse> {
+        page_response(self)
+    }
+
+    /// Shows the form if none was submitted. Otherwise `apply` makes the change, and returns where
+    /// to redirect to. After invalid input, shows the form again with its values.
+    pub(super) async fn show_or_apply<'a, F: Future<Output = Result<String>>>(
+        self,
+        form: Option<&'a SubmittedForm>,
+        apply: impl FnOnce(&'a SubmittedForm) -> F,
     ) -> Result<PageResponse> {
-        match (redirect_or_error, form) {
-            (Some(Ok(to)), _) => Ok(PageResponse::Redirect(to)),
-            (Some(Err(error)), Some(form)) if error.status == StatusCode::BAD_REQUEST => {
-                for field in &mut self.fields {
-                    // A password is never sent back.
-                    if !matches!(field.input, Input::Password) {
-                        field.value = form.untrimmed(field.name).to_owned();
-                    }
-                }
-                let input: String = self.fields.iter().map(|field| field.value.as_str()).collect();
-                self.error = RichText::from_error(&error.title, &input);
-                Ok(PageResponse::Rejected(StatusCode::BAD_REQUEST, render(&self)))
+        let Some(form) = form else { return self.show() };
+        match apply(form).await {
+            Ok(to) => Ok(PageResponse::Redirect(to)),
+            Err(error) if error.status == StatusCode::BAD_REQUEST => {
+                Ok(self.reject(form, &error.title))
             }
-            (Some(Err(error)), _) => Err(error),
-            (None, _) => page_response(&self),
+            Err(error) => Err(error),
         }
+    }
+
+    /// Shows a submitted form again with its values, and why nothing was changed.
+    pub(super) fn reject(mut self, form: &SubmittedForm, reason: &str) -> PageResponse {
+        for field in &mut self.fields {
+            // A password is never sent back.
+            if !matches!(field.input, Input::Password) {
+                field.value = form.untrimmed(field.name).to_owned();
+            }
+        }
+        let input: String = self.fields.iter().map(|field| field.value.as_str()).collect();
+        self.error = RichText::from_error(reason, &input);
+        PageResponse::Rejected(StatusCode::BAD_REQUEST, render(&self))
     }
 }
 

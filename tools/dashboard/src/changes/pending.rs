@@ -21,18 +21,18 @@ pub(super) async fn recall_delayed_message(
                 "This cannot be undone.",
             )
             .mark_destructive();
-    let result: Option<Result<String>> = match form {
-        Some(_) => Some(match context.admin()?.recall(&handle).await {
-            Ok(()) => Ok(format!("{}delayed", context.request.root)),
-            Err(error) if error.kind() == ErrorKind::NotFound => Err(PageError::not_found(
-                "This message is no longer pending",
-                "It was already delivered or recalled.",
-            )),
-            Err(error) => Err(error.into()),
-        }),
-        None => None,
-    };
-    change.redirect_or_show_form(form, result)
+    change
+        .show_or_apply(form, |_| async move {
+            match context.admin()?.recall(&handle).await {
+                Ok(()) => Ok(format!("{}delayed", context.request.root)),
+                Err(error) if error.kind() == ErrorKind::NotFound => Err(PageError::not_found(
+                    "This message is no longer pending",
+                    "It was already delivered or recalled.",
+                )),
+                Err(error) => Err(error.into()),
+            }
+        })
+        .await
 }
 
 /// Commits or rolls back a transaction, as the form says. `pages::transaction` renders that form.

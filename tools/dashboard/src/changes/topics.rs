@@ -77,24 +77,19 @@ pub(super) async fn create(
         FormField::text("retention", "Retention", "")
             .hint("As in 72h. Empty: the broker's setting"),
     );
-    let result: Option<Result<String>> = match form {
-        Some(form) => Some(
-            async {
-                let name = form.get("topic");
-                let mut spec = TopicSpec::new(name)
-                    .queues(parse_queue_count(form)?)
-                    .message_type(parse_message_type(form.get("type")));
-                if let Some(retention) = parse_retention(form)? {
-                    spec = spec.retention(retention);
-                }
-                context.admin()?.create_topic(spec).await?;
-                Ok(context.link("topics", name))
+    change
+        .show_or_apply(form, |form| async move {
+            let name = form.get("topic");
+            let mut spec = TopicSpec::new(name)
+                .queues(parse_queue_count(form)?)
+                .message_type(parse_message_type(form.get("type")));
+            if let Some(retention) = parse_retention(form)? {
+                spec = spec.retention(retention);
             }
-            .await,
-        ),
-        None => None,
-    };
-    change.redirect_or_show_form(form, result)
+            context.admin()?.create_topic(spec).await?;
+            Ok(context.link("topics", name))
+        })
+        .await
 }
 
 /// Returns a topic's settings. Fails if those that the form edits differ between brokers.
@@ -163,17 +158,12 @@ pub(super) async fn alter(
         shown.extend(change.fields.iter().map(|field| format!("{}={}", field.name, field.value)));
     }
     let change = shown.iter().fold(change, |change, pair| change.hidden("shown", pair));
-    let result: Option<Result<String>> = match form {
-        Some(form) => Some(
-            async {
-                admin.update_topic(edited_settings(name, form, &shown)?).await?;
-                Ok(context.link("topics", name))
-            }
-            .await,
-        ),
-        None => None,
-    };
-    change.redirect_or_show_form(form, result)
+    change
+        .show_or_apply(form, |form| async move {
+            admin.update_topic(edited_settings(name, form, &shown)?).await?;
+            Ok(context.link("topics", name))
+        })
+        .await
 }
 
 /// Builds an update from the edited fields. `shown` has the original values as `field=value`.
@@ -219,16 +209,11 @@ pub(super) async fn delete(
         format!("{groups} This cannot be undone."),
     )
     .require_typed_name(name);
-    let result: Option<Result<String>> = match form {
-        Some(form) => Some(
-            async {
-                check_typed_name(form, name)?;
-                admin.delete_topic(name).await?;
-                Ok(format!("{}topics", context.request.root))
-            }
-            .await,
-        ),
-        None => None,
-    };
-    change.redirect_or_show_form(form, result)
+    change
+        .show_or_apply(form, |form| async move {
+            check_typed_name(form, name)?;
+            admin.delete_topic(name).await?;
+            Ok(format!("{}topics", context.request.root))
+        })
+        .await
 }

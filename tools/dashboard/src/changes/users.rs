@@ -57,21 +57,16 @@ pub(super) async fn create(
             "no",
             &[("no", "only what its ACLs allow"), ("yes", "everything")],
         ));
-    let result: Option<Result<String>> = match form {
-        Some(form) => Some(
-            async {
-                let name = form.get("user");
-                let spec = UserSpec::new(name)
-                    .password(new_password(form)?)
-                    .administrator(form.get("administrator") == "yes");
-                context.admin()?.create_user(spec).await?;
-                Ok(context.link("access", name))
-            }
-            .await,
-        ),
-        None => None,
-    };
-    change.redirect_or_show_form(form, result)
+    change
+        .show_or_apply(form, |form| async move {
+            let name = form.get("user");
+            let spec = UserSpec::new(name)
+                .password(new_password(form)?)
+                .administrator(form.get("administrator") == "yes");
+            context.admin()?.create_user(spec).await?;
+            Ok(context.link("access", name))
+        })
+        .await
 }
 
 pub(super) async fn set_password(
@@ -88,17 +83,12 @@ pub(super) async fn set_password(
             .field(FormField::password("password", "New password"))
             .field(FormField::password("again", "Repeat the password"))
             .effect(format!("All connections of {name} end within a second."), "");
-    let result: Option<Result<String>> = match form {
-        Some(form) => Some(
-            async {
-                admin.update_user(UserSpec::new(user.name).password(new_password(form)?)).await?;
-                Ok(context.link("access", name))
-            }
-            .await,
-        ),
-        None => None,
-    };
-    change.redirect_or_show_form(form, result)
+    change
+        .show_or_apply(form, |form| async move {
+            admin.update_user(UserSpec::new(user.name).password(new_password(form)?)).await?;
+            Ok(context.link("access", name))
+        })
+        .await
 }
 
 pub(super) async fn delete(
@@ -120,18 +110,13 @@ pub(super) async fn delete(
             ),
         )
         .require_typed_name(name);
-    let result: Option<Result<String>> = match form {
-        Some(form) => Some(
-            async {
-                check_typed_name(form, name)?;
-                admin.delete_user(name).await?;
-                Ok(format!("{}access", context.request.root))
-            }
-            .await,
-        ),
-        None => None,
-    };
-    change.redirect_or_show_form(form, result)
+    change
+        .show_or_apply(form, |form| async move {
+            check_typed_name(form, name)?;
+            admin.delete_user(name).await?;
+            Ok(format!("{}access", context.request.root))
+        })
+        .await
 }
 
 /// Shows a user's ACL rules with a form for a new one, or applies the submitted change.
