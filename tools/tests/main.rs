@@ -8,6 +8,7 @@ mod cluster;
 mod consume;
 mod contexts;
 mod controller;
+mod dashboard;
 mod exit_codes;
 #[path = "../../client/tests/fake/mod.rs"]
 mod fake;

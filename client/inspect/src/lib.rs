@@ -14,6 +14,7 @@
 //! | `lag_detector.rs`, `cause.rs` | when a group is lagging, and why |
 //! | `lists.rs`, `record_json.rs`, `record_format.rs` | the columns of lists; messages as JSON, and in a format of the user |
 //! | `message_json.rs` | reads such JSON, for `topic produce` and the HTTP API |
+//! | `risks.rs` | what a change would do that its author may not expect |
 //! | `text.rs` | formats numbers, times and names |
 
 pub mod cause;
@@ -27,5 +28,6 @@ pub mod message_json;
 pub mod record_format;
 pub mod record_json;
 pub mod resend;
+pub mod risks;
 pub mod text;
 pub mod thresholds;

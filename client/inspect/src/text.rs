@@ -30,6 +30,18 @@ pub fn pluralize_with_verb(number: u64, noun: &str, verb: &str) -> String {
     format!("{} {verb}{}", pluralize(number, noun), if number == 1 { "s" } else { "" })
 }
 
+/// Lists the first names, and how many more there are.
+pub fn format_names(names: &[String]) -> String {
+    /// Maximum number of names in one line.
+    const NAMES_MAX: usize = 10;
+    match names.split_at_checked(NAMES_MAX) {
+        Some((first, rest)) if !rest.is_empty() => {
+            format!("{} and {} more", first.join(", "), rest.len())
+        }
+        _ => names.join(", "),
+    }
+}
+
 /// Formats a rate in messages per second. Small rates keep one decimal.
 pub fn rate(per_second: f64) -> String {
     if !(0.05..9.95).contains(&per_second) {

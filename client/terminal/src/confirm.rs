@@ -4,9 +4,6 @@ use std::io::{self, BufRead as _, IsTerminal as _, Write as _};
 
 use crate::failure::{CommandError, CommandExit};
 
-/// Reducing a value by more than this factor may be a mistake.
-pub const SUSPICIOUS_REDUCTION_FACTOR: u32 = 10;
-
 /// Succeeds with `--yes`, or when the user confirms `effect` at a terminal.
 pub fn require_confirmation(effect: &str, yes: bool) -> Result<(), CommandError> {
     if !yes && !has_terminal() {

@@ -10,7 +10,7 @@ use ringmq_inspect::cluster::{
     BrokerProbe, ClusterHealth, OfflineBroker, QueryFailure, ReplicaSyncState,
 };
 use ringmq_inspect::findings::{self, Finding, FindingKind};
-use ringmq_inspect::text::shell_quote;
+use ringmq_inspect::text::{format_names, shell_quote};
 use ringmq_terminal::failure::{CommandError, CommandExit};
 use ringmq_terminal::output::{self, ListColumn, age, age_or_dash, bytes, milliseconds};
 use serde::Serialize;
@@ -138,7 +138,7 @@ async fn drain(broker: &str, admin: &Admin, global: &GlobalOptions) -> Result<()
         );
         let topics = fixed_topics::topics_on(admin, broker).await;
         if !topics.is_empty() {
-            let topics = fixed_topics::format_names(&topics);
+            let topics = format_names(&topics);
             eprintln!(
                 "it still accepts messages of fixed topics, which need this broker: {topics}"
             );

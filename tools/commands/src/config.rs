@@ -6,6 +6,7 @@ use futures_util::future::join_all;
 use ringmq::{Admin, BrokerSetting, BrokerStatus};
 use ringmq_args::GlobalOptions;
 use ringmq_inspect::cluster::release_of;
+use ringmq_inspect::risks::SUSPICIOUS_REDUCTION_FACTOR;
 use ringmq_service::settings::BROKER_SYNONYMS;
 use ringmq_terminal::confirm;
 use ringmq_terminal::failure::{CommandError, error_chain};
@@ -158,7 +159,7 @@ enum RetentionCut {
 }
 
 fn retention_cut(key: &str, before: &str, after: &str) -> Option<RetentionCut> {
-    let factor = u128::from(confirm::SUSPICIOUS_REDUCTION_FACTOR);
+    let factor = u128::from(SUSPICIOUS_REDUCTION_FACTOR);
     match (parse_retention(key, before)?, parse_retention(key, after)?) {
         (_, 0) => None,
         (0, _) => Some(RetentionCut::FromUnlimited),

@@ -16,6 +16,7 @@ use ringmq_args::{DlqExportArgs, DlqSelectionArgs, DlqShowArgs, DlqVerb, GlobalO
 use ringmq_inspect::record_json::DEAD_LETTER_PREFIX as PREFIX;
 use ringmq_inspect::record_json::{JsonRecord, delivery_attempts, write_json};
 use ringmq_inspect::resend::MessageResender;
+use ringmq_inspect::risks::other_groups_of_origin_topics;
 use ringmq_inspect::text::shell_quote;
 use ringmq_terminal::confirm;
 use ringmq_terminal::failure::{CommandError, CommandExit};
@@ -243,23 +244,6 @@ async fn resend(
         eprintln!("resent {sent}; the dead letters are kept");
     }
     missed_log.finish()
-}
-
-/// The other groups that consume the topics which these dead letters came from.
-async fn other_groups_of_origin_topics(
-    admin: &Admin,
-    group: &str,
-    dead_letters: &[Record],
-) -> ringmq::Result<BTreeSet<String>> {
-    let topics: HashSet<_> =
-        dead_letters.iter().filter_map(|it| Some(it.origin()?.queue.topic)).collect();
-    let mut groups = BTreeSet::new();
-    for master in admin.brokers().await?.iter().filter(|broker| broker.broker_id == 0) {
-        let all = admin.progress(master, None).await?.into_iter();
-        let reading = all.filter(|it| *it.group != *group && topics.contains(&it.queue.topic));
-        groups.extend(reading.map(|progress| progress.group.to_string()));
-    }
-    Ok(groups)
 }
 
 /// The dead letters with the given ids, or all unhandled ones, each with whether it is handled. An

@@ -5,11 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt as _};
 use ringmq::{Admin, MessageType, TopicDescription, TopicRoute};
+use ringmq_inspect::risks::missing_brokers;
 
 /// Number of routes that are queried at a time.
 const CONCURRENT_QUERIES: usize = 16;
-/// Maximum number of topic names in one line.
-const NAMES_MAX: usize = 10;
 
 /// The state of the topics whose order depends on their set of queues.
 #[derive(Debug, Default)]
@@ -91,16 +90,6 @@ fn is_fifo_or_compacted(topic: &TopicDescription) -> bool {
         && !topic.name.starts_with("RMQ_SYS_")
 }
 
-/// Brokers of a topic's layout that the name servers know neither as online nor as offline.
-pub(super) fn missing_brokers(route: &TopicRoute) -> Vec<String> {
-    let all = || route.brokers.iter().chain(&route.away);
-    let queues = if route.layout().is_some() { route.queues() } else { Vec::new() };
-    let hosts: BTreeSet<_> = queues.iter().map(|queue| queue.host()).collect();
-    let missing =
-        hosts.into_iter().filter(|name| !all().any(|on| on.broker_id == 0 && on.broker == **name));
-    missing.map(ToString::to_string).collect()
-}
-
 /// The fixed topics with queues on a broker that is online; none if it does not respond.
 pub(super) async fn topics_on(admin: &Admin, broker: &str) -> Vec<String> {
     let topics = admin.topics_of(broker).await.unwrap_or_default().into_iter();
@@ -113,14 +102,4 @@ pub(super) fn missing_broker_advice(broker: &str) -> String {
         "start a broker named {broker}, with an empty data directory if its own is lost; or delete \
          these topics and create them again"
     )
-}
-
-/// Lists the first topic names, and how many more there are.
-pub(super) fn format_names(topics: &[String]) -> String {
-    match topics.split_at_checked(NAMES_MAX) {
-        Some((first, rest)) if !rest.is_empty() => {
-            format!("{} and {} more", first.join(", "), rest.len())
-        }
-        _ => topics.join(", "),
-    }
 }

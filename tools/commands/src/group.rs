@@ -12,7 +12,7 @@ use ringmq::{
 use ringmq_args::values::format_utc;
 use ringmq_args::{ConsumeSwitch, GlobalOptions, GroupSettingsArgs, GroupVerb, OrderlySwitch};
 use ringmq_inspect::lists::{self, GroupListEntry};
-use ringmq_inspect::text::shell_quote;
+use ringmq_inspect::text::{format_names, shell_quote};
 use ringmq_terminal::confirm;
 use ringmq_terminal::failure::{CommandError, print_note};
 use ringmq_terminal::output::{
@@ -23,7 +23,7 @@ use serde::Serialize;
 
 use super::clients::{TEXT_MAX, format_hosts, format_list};
 use super::offline::{self, OfflineBrokers};
-use super::{connect_admin, fixed_topics, unstarted_backlog};
+use super::{connect_admin, unstarted_backlog};
 
 pub(super) async fn run(verb: &GroupVerb, global: &GlobalOptions) -> Result<(), CommandError> {
     if let GroupVerb::Pop(args) = verb {
@@ -75,7 +75,7 @@ const LIST_COLUMNS: &[ListColumn<GroupListRow>] = &[
     // The list is abbreviated: rows are padded to the widest, so the output would grow with groups
     // times topics.
     ListColumn::text("TOPICS", |row: &GroupListRow| {
-        value_or_dash(row.stats.as_ref().map(|stats| fixed_topics::format_names(&stats.topics)))
+        value_or_dash(row.stats.as_ref().map(|stats| format_names(&stats.topics)))
     })
     .wide(),
     ListColumn::text("QUEUES", |row: &GroupListRow| {

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use ringmq::{Admin, ErrorKind};
 use ringmq_args::GlobalOptions;
+use ringmq_inspect::risks;
 use ringmq_terminal::failure::{CommandError, CommandExit};
 use ringmq_terminal::output::age;
 use tokio::time::Instant;
@@ -38,10 +39,7 @@ impl OfflineBrokers {
     /// Replica sets that have had no master since the name servers started, so their topics are
     /// not known.
     pub(super) async fn never_registered(admin: &Admin) -> Result<OfflineBrokers, CommandError> {
-        let offline = admin.brokers_away().await?.into_iter();
-        Ok(OfflineBrokers(
-            offline.filter(|broker| broker.shards == 0).map(|broker| broker.broker).collect(),
-        ))
+        Ok(OfflineBrokers(risks::never_registered_brokers(admin).await?))
     }
 
     /// Brokers that are offline and have the topic, or may have it.
@@ -49,15 +47,7 @@ impl OfflineBrokers {
         topic: &str,
         admin: &Admin,
     ) -> Result<OfflineBrokers, CommandError> {
-        let route = admin.route(topic).await?;
-        let masters = route.away.iter().filter(|broker| broker.broker_id == 0);
-        let mut names: Vec<String> = masters.map(|broker| broker.broker.to_string()).collect();
-        names.extend(super::fixed_topics::missing_brokers(&route));
-        // The layout of a fixed topic names all its brokers.
-        if route.layout().is_none() {
-            names.extend(OfflineBrokers::never_registered(admin).await?.0);
-        }
-        Ok(OfflineBrokers(names))
+        Ok(OfflineBrokers(risks::offline_brokers_with_topic(admin, topic).await?))
     }
 
     /// Brokers with this topic that are offline, or connected but send no heartbeats.

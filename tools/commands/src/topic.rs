@@ -1,11 +1,11 @@
 //! `topic`, except `produce`, `consume` and `request`.
 
 use std::collections::HashMap;
-use std::time::Duration;
 
 use ringmq::{Admin, Flush, Permission, QueueStats, TopicDescription, TopicSpec};
 use ringmq_args::{GlobalOptions, TopicCreateOrAlterArgs, TopicSettingsArgs, TopicVerb};
 use ringmq_inspect::lists::TopicListEntry;
+use ringmq_inspect::risks::retention_cut_warning;
 use ringmq_terminal::confirm;
 use ringmq_terminal::failure::CommandError;
 use ringmq_terminal::output::{
@@ -142,49 +142,6 @@ async fn change_settings(
     let readable = present.iter().map(|d| d.read_queues).max().unwrap_or(0);
     let spec = with_settings(TopicSpec::new(args.topic.as_str()), &args.settings, readable);
     Ok(admin.update_topic(spec).await?)
-}
-
-/// The effect of a new retention time, if it may be a mistake. Zero means the broker's setting.
-async fn retention_cut_warning(
-    admin: &Admin,
-    present: &[TopicDescription],
-    requested: Duration,
-) -> Option<String> {
-    let requested = (!requested.is_zero()).then_some(requested);
-    for TopicDescription { name, broker, retention, .. } in present {
-        if *retention == requested {
-            continue;
-        }
-        let inherited = match retention.and(requested) {
-            Some(_) => None,
-            None => broker_retention(admin, broker).await,
-        };
-        let Some((before, after)) = retention.or(inherited).zip(requested.or(inherited)) else {
-            return Some(format!(
-                "may delete messages of {name}: the retention of {broker} is unknown"
-            ));
-        };
-        if after < before / confirm::SUSPICIOUS_REDUCTION_FACTOR {
-            let after = output::age(after);
-            let before =
-                if before == Duration::MAX { "forever".to_owned() } else { output::age(before) };
-            return Some(format!(
-                "deletes messages of {name}: they are kept for {after} instead of {before}"
-            ));
-        }
-    }
-    None
-}
-
-/// A master's retention time, with `Duration::MAX` for unlimited. `None` if it is unknown: not every
-/// user who may alter a topic may read the broker's settings.
-async fn broker_retention(admin: &Admin, name: &str) -> Option<Duration> {
-    let brokers = admin.brokers().await.ok()?;
-    let master = brokers.iter().find(|it| it.broker == name && it.broker_id == 0)?;
-    let settings = admin.broker_report(master).await.ok()?.settings;
-    let setting = settings.iter().find(|setting| setting.key == "retention")?;
-    let retention = ringmq_units::parse_duration(&setting.value).ok()?;
-    Some(if retention.is_zero() { Duration::MAX } else { retention })
 }
 
 /// Applies the command's settings to `spec`. `read_queues` is the current number of readable

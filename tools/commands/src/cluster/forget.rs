@@ -12,6 +12,7 @@ use ringmq::{Admin, BrokerStatus, ErrorKind, TopicRoute};
 use ringmq_args::GlobalOptions;
 use ringmq_gateway_base::table_locations;
 use ringmq_inspect::cluster::BrokerRoster;
+use ringmq_inspect::text::format_names;
 use ringmq_terminal::confirm;
 use ringmq_terminal::failure::CommandError;
 use ringmq_terminal::output::count;
@@ -69,7 +70,7 @@ pub(super) async fn forget_replica_set(
     let risk = describe_data_at_risk(broker, admin).await?;
     if !lost.is_empty() {
         risk.iter().for_each(|risk| eprintln!("warning: {risk}"));
-        let topics = fixed_topics::format_names(&lost);
+        let topics = format_names(&lost);
         let effect = format!("permanently deletes {topics}, also on {broker} if it returns");
         confirm::require_confirmation(&effect, global.yes)?;
     } else if let Some(risk) = risk {
@@ -79,14 +80,14 @@ pub(super) async fn forget_replica_set(
     if !global.quiet {
         eprintln!("{broker} is forgotten until it connects again");
         if !lost.is_empty() {
-            eprintln!("deleted {}", fixed_topics::format_names(&lost));
+            eprintln!("deleted {}", format_names(&lost));
         }
         if let Some(topics) = fixed_topics::OrderedTopicSurvey::collect(admin)
             .await
             .topics_by_missing_broker
             .get(broker)
         {
-            let topics = fixed_topics::format_names(topics);
+            let topics = format_names(topics);
             let advice = fixed_topics::missing_broker_advice(broker);
             eprintln!("sends to its queues of fixed topics still fail ({topics}): {advice}");
         }
@@ -168,16 +169,10 @@ async fn describe_data_at_risk(set: &str, admin: &Admin) -> Result<Option<String
     );
     let (compacted, nowhere_else) = compacted_and_sole_copy_topics(set, &roster, admin).await;
     if !compacted.is_empty() {
-        risk += &format!(
-            ". Compacted topics lose its keys: {}",
-            fixed_topics::format_names(&compacted)
-        );
+        risk += &format!(". Compacted topics lose its keys: {}", format_names(&compacted));
     }
     if !nowhere_else.is_empty() {
-        risk += &format!(
-            ". No online broker has these topics: {}",
-            fixed_topics::format_names(&nowhere_else)
-        );
+        risk += &format!(". No online broker has these topics: {}", format_names(&nowhere_else));
     }
     if roster.slaves(set).next().is_some() {
         risk += ". It has a running slave, which could become its master instead";

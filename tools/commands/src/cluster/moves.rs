@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use ringmq::{Admin, MovePlan, MoveStage, PlannedMove, Queue, QueueMove, TruncatedFiles};
 use ringmq_args::{GlobalOptions, QueueMoveOptions};
-use ringmq_inspect::text::shell_quote;
+use ringmq_inspect::text::{format_names, shell_quote};
 use ringmq_terminal::confirm;
 use ringmq_terminal::failure::{self, CommandError};
 use ringmq_terminal::output::{
@@ -13,7 +13,7 @@ use ringmq_terminal::output::{
 };
 use serde::Serialize;
 
-use crate::{fixed_topics, trash};
+use crate::trash;
 
 /// Interval between queries of the brokers while moves are watched.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -325,7 +325,7 @@ fn print_brokers(plan: &MovePlan, global: &GlobalOptions) {
 fn describe_topics_becoming_fixed(plan: &MovePlan) -> String {
     format!(
         "fixes the number of queues of {}, which only `topic grow` raises",
-        fixed_topics::format_names(&plan.fixes)
+        format_names(&plan.fixes)
     )
 }
 

@@ -2,7 +2,7 @@
 
 use ringmq_inspect::findings::Urgency::{Critical, Note, Warning};
 use ringmq_inspect::findings::{Finding, FindingKind};
-use ringmq_inspect::text::shell_quote;
+use ringmq_inspect::text::{format_names, shell_quote};
 
 use super::super::fixed_topics::{self, OrderedTopicSurvey};
 
@@ -15,7 +15,7 @@ pub(super) fn ordered_topic_findings(
     for (broker, topics) in &survey.topics_by_missing_broker {
         let text = format!(
             "no name server knows this broker, and sends to its queues of fixed topics fail: {}",
-            fixed_topics::format_names(topics)
+            format_names(topics)
         );
         let advice = fixed_topics::missing_broker_advice(broker);
         found.push(Finding::new(FindingKind::BrokerOffline, Critical, broker, text, advice));

@@ -8,6 +8,7 @@ use crate::table::{HtmlCell, HtmlTable};
 use crate::text;
 use futures_util::stream::{self, StreamExt as _};
 use ringmq::{MessageRef, Record};
+use ringmq_inspect::risks;
 use std::collections::BTreeSet;
 use std::slice::from_ref;
 
@@ -122,6 +123,9 @@ pub(super) async fn resend(
     let parent = parent_path(context);
     let dead_letters = selected_dead_letters(context).await?;
     let messages = text::pluralize(dead_letters.len() as u64, "message");
+    let admin = context.admin()?;
+    // A producer would send the dead letters of one cluster to all.
+    admin.check_one_cluster().await?;
     if form.is_some() {
         return resend_and_report(context, &dead_letters).await;
     }
@@ -140,6 +144,12 @@ pub(super) async fn resend(
         ),
         _ => (format!("Send {messages} again"), format!("Send {messages} again")),
     };
+    let others = match risks::other_groups_of_origin_topics(&admin, group, &dead_letters).await {
+        Ok(groups) if !groups.is_empty() => {
+            format!(", also {}", text::format_names(&Vec::from_iter(groups)))
+        }
+        _ => String::new(),
+    };
     let command = format!("dlq show {}", text::shell_quote(group));
     ChangeFormPage::new(
         context,
@@ -150,7 +160,7 @@ pub(super) async fn resend(
     )
     .effect(
         format!("{messages} go back to {}.", topics.join(", ")),
-        "All groups that read there get them again. The dead letters stay until they expire.",
+        format!("All groups that read there get them again{others}. The dead letters stay until they expire."),
     )
     .mark_destructive()
     .show()

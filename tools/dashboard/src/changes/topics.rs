@@ -6,6 +6,7 @@ use crate::pages::{PageContext, PageError, PageResponse, Result};
 use crate::text;
 use axum::http::StatusCode;
 use ringmq::{Admin, MessageType, Permission, TopicDescription, TopicSpec};
+use ringmq_inspect::risks;
 use std::time::Duration;
 
 const MESSAGE_TYPES: [(&str, &str); 6] = [
@@ -158,12 +159,39 @@ pub(super) async fn alter(
         shown.extend(change.fields.iter().map(|field| format!("{}={}", field.name, field.value)));
     }
     let change = shown.iter().fold(change, |change, pair| change.hidden("shown", pair));
+    if let Some(form) = form
+        && let Some(effect) = unconfirmed_retention_cut(&admin, name, form, &shown).await?
+    {
+        let reason =
+            format!("This {effect}. Nothing was changed: press the button again to confirm");
+        return Ok(change.hidden("confirmed", form.get("retention")).reject(form, &reason));
+    }
     change
         .show_or_apply(form, |form| async move {
             admin.update_topic(edited_settings(name, form, &shown)?).await?;
             Ok(context.link("topics", name))
         })
         .await
+}
+
+/// The effect of an edited retention time that may be a mistake, unless the user has confirmed it.
+async fn unconfirmed_retention_cut(
+    admin: &Admin,
+    name: &str,
+    form: &SubmittedForm,
+    shown: &[String],
+) -> Result<Option<String>> {
+    let typed = form.get("retention");
+    let is_edited =
+        shown.iter().filter_map(|it| it.strip_prefix("retention=")).any(|it| it != typed);
+    let is_confirmed = form.all("confirmed").any(|confirmed| confirmed == typed);
+    match parse_retention(form) {
+        Ok(retention) if is_edited && !is_confirmed => {
+            let present = admin.describe_topic(name).await?;
+            Ok(risks::retention_cut_warning(admin, &present, retention.unwrap_or_default()).await)
+        }
+        _ => Ok(None),
+    }
 }
 
 /// Builds an update from the edited fields. `shown` has the original values as `field=value`.
@@ -196,6 +224,13 @@ pub(super) async fn delete(
         0 => "No group reads it.".to_owned(),
         groups => format!("{} what is unread.", text::pluralize_with_verb(groups, "group", "lose")),
     };
+    let offline = match &risks::offline_brokers_with_topic(&admin, name).await?[..] {
+        [] => String::new(),
+        names => format!(
+            " Messages on offline {} are not counted, and are deleted later.",
+            names.join(", ")
+        ),
+    };
     let messages = text::pluralize(topic.messages, "message");
     let change = ChangeFormPage::new(
         context,
@@ -206,7 +241,7 @@ pub(super) async fn delete(
     )
     .effect(
         format!("{name} and its {messages} are deleted."),
-        format!("{groups} This cannot be undone."),
+        format!("{groups}{offline} This cannot be undone."),
     )
     .require_typed_name(name);
     change

@@ -1,0 +1,100 @@
+//! What a change would do that its author may not expect. The command line and the dashboard ask
+//! before they make it.
+
+use ringmq::{Admin, Record, TopicDescription, TopicRoute};
+use ringmq_units::{DisplayPrecision, format_age};
+use std::collections::{BTreeSet, HashSet};
+use std::time::Duration;
+
+/// Reducing a value by more than this factor may be a mistake.
+pub const SUSPICIOUS_REDUCTION_FACTOR: u32 = 10;
+
+/// The effect of a new retention time, if it may be a mistake. Zero means the broker's setting.
+pub async fn retention_cut_warning(
+    admin: &Admin,
+    present: &[TopicDescription],
+    requested: Duration,
+) -> Option<String> {
+    let age = |time| format_age(time, DisplayPrecision::Fixed);
+    let requested = (!requested.is_zero()).then_some(requested);
+    for TopicDescription { name, broker, retention, .. } in present {
+        if *retention == requested {
+            continue;
+        }
+        let inherited = match retention.and(requested) {
+            Some(_) => None,
+            None => broker_retention(admin, broker).await,
+        };
+        let Some((before, after)) = retention.or(inherited).zip(requested.or(inherited)) else {
+            return Some(format!(
+                "may delete messages of {name}: the retention of {broker} is unknown"
+            ));
+        };
+        if after < before / SUSPICIOUS_REDUCTION_FACTOR {
+            let after = age(after);
+            let before = if before == Duration::MAX { "forever".to_owned() } else { age(before) };
+            return Some(format!(
+                "deletes messages of {name}: they are kept for {after} instead of {before}"
+            ));
+        }
+    }
+    None
+}
+
+/// A master's retention time, with `Duration::MAX` for unlimited. `None` if it is unknown: not every
+/// user who may alter a topic may read the broker's settings.
+async fn broker_retention(admin: &Admin, name: &str) -> Option<Duration> {
+    let brokers = admin.brokers().await.ok()?;
+    let master = brokers.iter().find(|it| it.broker == name && it.broker_id == 0)?;
+    let settings = admin.broker_report(master).await.ok()?.settings;
+    let setting = settings.iter().find(|setting| setting.key == "retention")?;
+    let retention = ringmq_units::parse_duration(&setting.value).ok()?;
+    Some(if retention.is_zero() { Duration::MAX } else { retention })
+}
+
+/// The other groups that consume the topics which these dead letters came from.
+pub async fn other_groups_of_origin_topics(
+    admin: &Admin,
+    group: &str,
+    dead_letters: &[Record],
+) -> ringmq::Result<BTreeSet<String>> {
+    let topics: HashSet<_> =
+        dead_letters.iter().filter_map(|it| Some(it.origin()?.queue.topic)).collect();
+    let mut groups = BTreeSet::new();
+    for master in admin.brokers().await?.iter().filter(|broker| broker.broker_id == 0) {
+        let all = admin.progress(master, None).await?.into_iter();
+        let reading = all.filter(|it| *it.group != *group && topics.contains(&it.queue.topic));
+        groups.extend(reading.map(|progress| progress.group.to_string()));
+    }
+    Ok(groups)
+}
+
+/// The masters that are offline and have the topic, or may have it.
+pub async fn offline_brokers_with_topic(admin: &Admin, topic: &str) -> ringmq::Result<Vec<String>> {
+    let route = admin.route(topic).await?;
+    let masters = route.away.iter().filter(|broker| broker.broker_id == 0);
+    let mut names: Vec<String> = masters.map(|broker| broker.broker.to_string()).collect();
+    names.extend(missing_brokers(&route));
+    // The layout of a fixed topic names all its brokers.
+    if route.layout().is_none() {
+        names.extend(never_registered_brokers(admin).await?);
+    }
+    Ok(names)
+}
+
+/// Replica sets that have had no master since the name servers started, so their topics are not
+/// known.
+pub async fn never_registered_brokers(admin: &Admin) -> ringmq::Result<Vec<String>> {
+    let offline = admin.brokers_away().await?.into_iter();
+    Ok(offline.filter(|broker| broker.shards == 0).map(|broker| broker.broker).collect())
+}
+
+/// Brokers of a topic's layout that the name servers know neither as online nor as offline.
+pub fn missing_brokers(route: &TopicRoute) -> Vec<String> {
+    let all = || route.brokers.iter().chain(&route.away);
+    let queues = if route.layout().is_some() { route.queues() } else { Vec::new() };
+    let hosts: BTreeSet<_> = queues.iter().map(|queue| queue.host()).collect();
+    let missing =
+        hosts.into_iter().filter(|name| !all().any(|on| on.broker_id == 0 && on.broker == **name));
+    missing.map(ToString::to_string).collect()
+}

@@ -1,0 +1,61 @@
+//! The dashboard names the same risks of a change as the commands.
+
+use std::io::Write as _;
+use std::net::TcpStream;
+
+use ringmq_test_kit::{Cluster, ServerProcess};
+
+use crate::cluster::dead_letter_all;
+use crate::support::VersionedJson as _;
+
+/// Requests a page, or submits a form to it. Returns the whole response.
+fn request(dashboard: &ServerProcess, path: &str, form: Option<&str>) -> String {
+    let (method, body) = form.map_or(("GET", ""), |form| ("POST", form));
+    let mut stream = TcpStream::connect(dashboard.address_of("http")).unwrap();
+    let request = format!(
+        "{method} {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\
+         Content-Type: application/x-www-form-urlencoded\r\nContent-Length: {}\r\n\r\n{body}",
+        body.len()
+    );
+    stream.write_all(request.as_bytes()).unwrap();
+    std::io::read_to_string(stream).unwrap()
+}
+
+#[test]
+fn a_much_shorter_retention_other_groups_and_offline_brokers_are_named() {
+    let cluster = Cluster::builder().brokers(&["a", "b"]).topic("t", 1).start();
+    let dashboard = cluster.cli("dashboard --port=0 --writable").spawn();
+    dashboard.wait_until_ready().unwrap();
+
+    let page = request(&dashboard, "/topics/t/settings", None);
+    let token = page.split("name=\"token\" value=\"").nth(1).unwrap().split('"').next().unwrap();
+    let submit = |fields: &str| {
+        let form =
+            format!("token={token}&queues=1&type=normal&permission=RW&shown=retention%3D&{fields}");
+        (
+            request(&dashboard, "/topics/t/settings", Some(&form)),
+            cluster.cli("topic describe t").document()["topic"][0]["retention_ms"].as_u64(),
+        )
+    };
+    for fields in ["retention=1h", "retention=1h&confirmed=2h"] {
+        let (page, retention_ms) = submit(fields);
+        assert!(page.contains("deletes messages of t") && retention_ms.is_none(), "{page}");
+        assert!(page.contains("name=\"confirmed\" value=\"1h\""), "{page}");
+    }
+    assert_eq!(submit("retention=1h&confirmed=1h").1, Some(3_600_000));
+    assert_eq!(submit("retention=30m").1, Some(1_800_000), "half as long is no mistake");
+
+    cluster.cli("topic produce t --count 1").succeeds();
+    cluster.cli("topic consume t --group audit").succeeds();
+    cluster.cli("group create g --max-attempts 1").succeeds();
+    dead_letter_all(&cluster, "g", "t", 1);
+    let shown = cluster.cli("dlq show g").document();
+    let id = shown["messages"][0]["stored_id"].as_str().unwrap();
+    let page = request(&dashboard, &format!("/dead-letters/resend?group=g&id={id}"), None);
+    assert!(page.contains("get them again, also audit."), "{page}");
+
+    cluster.broker("b").stop();
+    cluster.wait_for_registrations();
+    let page = request(&dashboard, "/topics/t/delete", None);
+    assert!(page.contains("Messages on offline b are not counted"), "{page}");
+}
