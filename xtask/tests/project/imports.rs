@@ -1,9 +1,18 @@
-//! The top-level modules of a server import each other in one direction, as ARCHITECTURE.md says. A
-//! directory counts as one module with all its files, so cycles inside it are not checked.
+//! The top-level folders, and the top-level modules of a server, import each other in one direction,
+//! as ARCHITECTURE.md says. A directory counts as one module with all its files, so cycles inside it
+//! are not checked.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::Path;
+
+use super::files::find_files;
+
+/// The top-level folders with crates. Each imports only itself and those before it.
+const FOLDERS: [&str; 10] = [
+    "schema", "common", "namesrv", "broker", "client", "gateway", "bench", "tools", "tests",
+    "xtask",
+];
 
 /// For each top-level module, the modules that it imports, each with one file that does so.
 type ImportGraph = BTreeMap<String, BTreeMap<String, String>>;
@@ -111,5 +120,64 @@ fn gateway_protocols_depend_only_on_the_base_crate() {
         let used: Vec<_> =
             manifest.lines().filter(|line| line.starts_with("ringmq-gateway")).collect();
         assert_eq!(used, ["ringmq-gateway-base.workspace = true"], "{protocol}");
+    }
+}
+
+/// For each crate's name: its folder, relative to the root, and the crates of RingMQ that it imports.
+type CrateImports = BTreeMap<String, (String, BTreeSet<String>)>;
+
+/// Reads all manifests. The two crates that exist for the tests of any crate count only outside of
+/// `dev-dependencies`.
+fn crate_imports() -> CrateImports {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
+    let mut crates = CrateImports::new();
+    for manifest in find_files(root, "toml").iter().filter(|it| it.ends_with("Cargo.toml")) {
+        let text = std::fs::read_to_string(manifest).unwrap();
+        let Some((_, package)) = text.split_once("[package]\nname = \"") else { continue };
+        let mut imported = BTreeSet::new();
+        for (title, lines) in text.split("\n[").filter_map(|table| table.split_once("]\n")) {
+            let names = lines.lines().filter_map(|line| line.split(['.', ' ']).next());
+            let is_test_support = |name: &str| {
+                title.ends_with("dev-dependencies") && name.starts_with("ringmq-test-")
+            };
+            let names = names.filter(|name| name.starts_with("ringmq") && !is_test_support(name));
+            imported.extend(names.filter(|_| title.ends_with("dependencies")).map(str::to_owned));
+        }
+        let folder = manifest.parent().unwrap().strip_prefix(root).unwrap().display().to_string();
+        crates.insert(package.split('"').next().unwrap().to_owned(), (folder, imported));
+    }
+    crates
+}
+
+#[test]
+fn only_the_program_imports_a_higher_folder() {
+    let crates = crate_imports();
+    let rank = |folder: &str| {
+        // The core's tests are a crate of their own, which uses the simulation.
+        let top =
+            if folder.ends_with("/tests") { "tests" } else { folder.split('/').next().unwrap() };
+        FOLDERS.iter().position(|it| *it == top).unwrap_or_else(|| panic!("{top} has no rank"))
+    };
+    let mut upwards = Vec::new();
+    for (folder, imported) in crates.values() {
+        let higher =
+            imported.iter().map(|name| &crates[name].0).filter(|it| rank(it) > rank(folder));
+        upwards.extend(higher.map(|other| format!("{folder} -> {other}")));
+    }
+    assert_eq!(upwards, ["client/cli -> tools"]);
+}
+
+#[test]
+fn only_the_tools_link_the_offline_crate_and_the_client_links_no_server() {
+    let crates = crate_imports();
+    let users = crates.values().filter(|(_, imported)| imported.contains("ringmq-offline"));
+    assert_eq!(Vec::from_iter(users.map(|(folder, _)| folder)), ["tools"]);
+    for name in ["ringmq", "ringmq-inspect", "ringmq-terminal"] {
+        let mut folders = crates[name].1.iter().map(|other| &crates[other].0);
+        assert_eq!(
+            folders.find(|it| it.starts_with("broker") || it.starts_with("namesrv")),
+            None,
+            "{name}"
+        );
     }
 }
