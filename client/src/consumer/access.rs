@@ -5,7 +5,7 @@
 //!   (promise: one-owner);
 //! - a group's id on a broker is looked up again when the broker no longer knows it.
 
-use super::ConsumeFrom;
+use super::consume_from::ConsumeFrom;
 use super::growth_gate::GrowthGate;
 use super::retry::{SendBackContent, SendBackRequest, send_back_to_broker};
 use super::simple::{AckSender, ReceiptHandle, SettleAction, check_invisible_time};

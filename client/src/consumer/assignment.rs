@@ -6,8 +6,8 @@
 //! - `held` of a heartbeat names every queue of this broker that was not released yet;
 //! - one task for each session acquires and releases queues, so the two never overlap.
 
-use super::feed::{AssignmentId, QueueAssignment};
 use super::lease::{QueueLease, SessionTimeout};
+use super::queue_assignment::{AssignmentId, QueueAssignment};
 use super::reader::{MemberSession, QueueConsumer};
 use crate::boxed::BoxFuture;
 use crate::connection::{Connection, RequestHeader};

@@ -5,7 +5,8 @@
 //! ended when it started. Messages that were read beyond this end are lost. New messages get their
 //! offsets, so reading continues at the end. `unflushed` finds what a power loss has truncated.
 
-use super::feed::{AssignmentId, FetchPosition};
+use super::feed::FetchPosition;
+use super::queue_assignment::AssignmentId;
 use super::reader::QueueConsumer;
 use crate::connection::Connection;
 use crate::error::{Error, ErrorKind, Result};

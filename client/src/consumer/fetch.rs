@@ -4,19 +4,18 @@
 //! even before they are verified (`feed/early_fetch.rs`). Queues that need records while a poll
 //! waits at the broker get a poll of their own. When that returns, they join the others.
 
-use super::feed::{AssignmentId, FetchPlan, QueueFetchEntry};
+use super::feed::{FetchPlan, QueueFetchEntry};
 use super::fetch_path::{FetchPath, SHARING_SHARDS_MIN, ShardTraffic};
+use super::fetch_request::{ShardFetch, send_fetch};
+use super::queue_assignment::AssignmentId;
 use super::reader::QueueConsumer;
 use super::slaves::FetchSource;
-use crate::connection::{Connection, RequestHeader, ResponseFrame};
+use crate::connection::ResponseFrame;
 use crate::error::{ErrorKind, Result};
-use crate::filter::Filter;
 use crate::queues::BrokerShard;
 use crate::types::Queue;
 use futures_util::future::FutureExt as _;
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use ringmq_schema::consume as wire;
-use ringmq_schema::opcode::Opcode;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
@@ -33,20 +32,28 @@ const SHORT_POLL_THRESHOLD: usize = 4;
 const SHORT_POLL_WAIT: Duration = Duration::from_secs(1);
 /// Maximum number of pending long polls at a shard.
 const PENDING_POLLS_MAX: usize = 16;
-/// Maximum number of records in a fetch response.
-const FETCH_RECORDS_MAX: usize = 16_384;
 /// Backoff after a fetch that failed.
 const RETRY_BACKOFF: Duration = Duration::from_millis(200);
 
-/// Where a fetch goes, and on which connection.
-pub(super) struct ShardFetch<'a> {
-    pub(super) broker: &'a Arc<str>,
-    pub(super) shard: u16,
-    pub(super) path: FetchPath,
+impl QueueConsumer {
+    /// Returns what wakes the fetch loop of a shard. Starts the loop if necessary.
+    pub(super) fn fetch_waker(self: &Arc<Self>, place: &BrokerShard) -> Arc<Notify> {
+        let mut fetchers = self.fetch_wakers.lock().expect("nothing panics with it locked");
+        let key = (Arc::clone(&place.broker), place.shard);
+        let begin = || {
+            let wake = Arc::new(Notify::new());
+            let reader = Arc::clone(self);
+            let (broker, shard) = key.clone();
+            let fetching = run_fetch_loop(reader, broker, shard, Arc::clone(&wake));
+            self.spawn_on(&self.application_runtime, fetching);
+            wake
+        };
+        Arc::clone(fetchers.entry(key.clone()).or_insert_with(begin))
+    }
 }
 
 /// Fetches from the held queues of a shard until the consumer stops.
-pub(super) async fn run_fetch_loop(
+async fn run_fetch_loop(
     reader: Arc<QueueConsumer>,
     broker: Arc<str>,
     shard: u16,
@@ -211,67 +218,4 @@ async fn fetch_from_replica(
         })?;
     reader.record_master_hint(fetch.broker, fetch.shard, &response);
     Ok(response)
-}
-
-/// Sends a fetch to the master or to a slave.
-pub(super) async fn send_fetch(
-    reader: &QueueConsumer,
-    connection: &Connection,
-    fetch: &ShardFetch<'_>,
-    plan: &FetchPlan,
-    wait: Duration,
-) -> Result<ResponseFrame> {
-    let mut filters: Vec<&Filter> = Vec::new();
-    let queues: Vec<wire::FetchQueue> = plan
-        .queues
-        .iter()
-        .map(|entry| {
-            let filter = intern_filter(&mut filters, &entry.filter);
-            let topic = entry.topic_id;
-            let queue = entry.queue;
-            wire::FetchQueue::new(topic, queue, entry.offset, entry.generation, filter, 0)
-        })
-        .collect();
-    let group = plan.queues.first().map_or(0, |entry| entry.group_id);
-    let request = RequestHeader::new(Opcode::Fetch, "fetch").shard(fetch.shard);
-    let timeout = wait + reader.rpc.timeout;
-    connection
-        .call(request, timeout, |fbb| {
-            let tables: Vec<_> = filters
-                .iter()
-                .map(|filter| {
-                    let hashes = filter.tag_hashes().map(|hashes| fbb.create_vector(&hashes));
-                    let sql = filter.sql_text().map(|text| fbb.create_string(text));
-                    wire::TagFilter::create(fbb, &wire::TagFilterArgs { hashes, sql })
-                })
-                .collect();
-            let args = wire::FetchArgs {
-                group,
-                member: Some(&reader.member),
-                wait_ms: wait.as_millis() as u32,
-                min_bytes: 1,
-                max_bytes: fetch.path.response_bytes_max(),
-                max_records: plan.max_records.clamp(1, FETCH_RECORDS_MAX) as u32,
-                queues: Some(fbb.create_vector(&queues)),
-                filters: Some(fbb.create_vector(&tables)),
-                checked: plan.verify_on_broker || fetch.path.is_shared(),
-                unflushed: reader.buffer.reads_unflushed,
-                ..Default::default()
-            };
-            wire::Fetch::create(fbb, &args)
-        })
-        .await
-}
-
-/// Returns 0 for a filter that selects everything, or the filter's index in the list, counted from
-/// 1.
-fn intern_filter<'a>(filters: &mut Vec<&'a Filter>, filter: &'a Filter) -> u16 {
-    if filter.is_all() {
-        return 0;
-    }
-    let at = filters.iter().position(|other| *other == filter).unwrap_or_else(|| {
-        filters.push(filter);
-        filters.len() - 1
-    });
-    at as u16 + 1
 }

@@ -3,8 +3,8 @@
 //! It is not a member of its group. Brokers hold its locks, and notify it of resets, so it can move
 //! between gateways. Brokers of 0.2.0 do neither: see [`Foreign::has_state_at`].
 
-use super::ConsumeFrom;
 use super::access::{CommittingMember, GroupAccess};
+use super::consume_from::ConsumeFrom;
 use super::group_start::GroupStartTracker;
 use super::retry::{SendBackContent, SendBackRequest};
 use super::simple::{ReceiptHandle, SettleAction, check_invisible_time};

@@ -5,7 +5,7 @@
 //! message, no matter when a member acquires a queue. A broker that is reached later, or gets the
 //! topic later, learns how long ago the group started.
 
-use super::ConsumeFrom;
+use super::consume_from::ConsumeFrom;
 use crate::connection::RequestHeader;
 use crate::error::{Error, ErrorKind, Result};
 use crate::race::join_with_grace;

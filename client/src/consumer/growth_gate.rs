@@ -10,9 +10,7 @@
 //! - a child that has not begun waits for a parent that is offline;
 //! - commits that an application may never send are waited for at most [`COMMIT_STALL_TIMEOUT`].
 
-use super::ConsumeFrom;
-use super::feed::AssignmentId;
-use super::reader::QueueConsumer;
+use super::consume_from::ConsumeFrom;
 use crate::boxed::BoxFuture;
 use crate::error::Result;
 use crate::route::RouteCache;
@@ -37,7 +35,7 @@ pub(super) struct GrowthGate {
     routes: Arc<RouteCache>,
     rpc: BrokerRpc,
     /// Empty if the consumer does not use a group's offsets.
-    group: Arc<str>,
+    pub(super) group: Arc<str>,
     /// A queue without a commit is read from where the group began in the topic.
     starts_at_group_start: bool,
     state: Mutex<GrowthGateState>,
@@ -53,11 +51,11 @@ struct GrowthGateState {
 
 /// How far a group is in a queue.
 #[derive(Debug, Clone, Copy)]
-struct GroupProgress {
+pub(super) struct GroupProgress {
     first_offset: u64,
     /// At least `first_offset`.
     next_offset: u64,
-    end_offset: u64,
+    pub(super) end_offset: u64,
 }
 
 /// Since when a parent has been seen at the same committed offset.
@@ -185,7 +183,7 @@ impl GrowthGate {
     }
 
     /// `None` if the queue's broker does not tell.
-    fn progress<'a>(&'a self, queue: &'a Queue) -> BoxFuture<'a, Option<GroupProgress>> {
+    pub(super) fn progress<'a>(&'a self, queue: &'a Queue) -> BoxFuture<'a, Option<GroupProgress>> {
         Box::pin(async move {
             let found =
                 tokio::time::timeout(QUERY_TIMEOUT, self.query_progress(queue)).await.ok()?;
@@ -217,42 +215,6 @@ impl GrowthGate {
             next_offset: next.max(offsets.min),
             end_offset: offsets.max,
         })
-    }
-}
-
-impl QueueConsumer {
-    /// Lets a withheld queue fetch when its parents are done.
-    pub(super) async fn open_after_parents(self: Arc<Self>, id: AssignmentId) {
-        while let Some(assignment) = self.buffer.assignment(id) {
-            if self.are_parents_done(&assignment.queue).await {
-                return self.buffer.open_child(id);
-            }
-            tokio::time::sleep(RECHECK_INTERVAL).await;
-        }
-    }
-
-    async fn are_parents_done(&self, child: &Queue) -> bool {
-        let gate = &self.growth_gate;
-        let is_named = |queue| self.named_queues.get().is_some_and(|all| all.contains(queue));
-        for (parent, end) in &self.routes.parents_of(child) {
-            let is_done = match self.buffer.position_of(parent) {
-                Some(offset) if offset >= *end => true,
-                Some(offset) => {
-                    gate.progress(parent).await.is_some_and(|it| offset >= it.end_offset)
-                }
-                // The application has chosen to read the child without its parent.
-                None if is_named(child) && !is_named(parent) => true,
-                // Another member has the parent, or this consumer is about to get it.
-                None => {
-                    let commits = self.settings.commit_interval.is_some() || gate.group.is_empty();
-                    gate.is_parent_done(parent, *end, commits).await
-                }
-            };
-            if !is_done {
-                return false;
-            }
-        }
-        true
     }
 }
 

@@ -9,7 +9,7 @@
 //! - `stuck_record_count` is the number of records that wait in stuck lanes. These records have memory of
 //!   their own, so that they do not pin the responses that they came with.
 
-use super::queue_buffer::BufferedPayload;
+use crate::record::Record;
 use bytes::Bytes;
 use ringmq_schema::placement::fnv1a;
 use ringmq_schema::record as wire;
@@ -24,6 +24,14 @@ pub(super) type MessageGroupLaneId = u64;
 const NO_GROUP: MessageGroupLaneId = 0;
 /// A message group is stuck if it consumes nothing between two checks that are this far apart.
 const STUCK_AFTER: Duration = Duration::from_secs(1);
+
+/// The content of a buffered record: raw bytes as fetched, or a decoded record that is retried.
+#[derive(Debug, Clone)]
+pub(super) enum BufferedPayload {
+    /// The header was verified on arrival. The rest is verified on delivery.
+    Raw(Bytes),
+    Retry(Box<Record>),
+}
 
 /// A fetched record that waits for its delivery.
 pub(super) struct BufferedRecord {
@@ -63,6 +71,18 @@ enum LaneProgress {
     Recent,
     NoneSinceCheck,
     Stuck,
+}
+
+impl BufferedPayload {
+    /// The same record on its next attempt.
+    pub(super) fn next_attempt(self) -> BufferedPayload {
+        match self {
+            BufferedPayload::Retry(record) => {
+                BufferedPayload::Retry(Box::new(record.next_attempt()))
+            }
+            raw @ BufferedPayload::Raw(_) => raw,
+        }
+    }
 }
 
 impl BufferedRecord {

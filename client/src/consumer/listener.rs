@@ -7,9 +7,10 @@
 //! - an orderly call is cancelled when its lease expires, and loses no attempt by that;
 //! - a call that cannot be cancelled keeps its worker, and its message groups, until it returns.
 
-use super::feed::AssignmentId;
+use super::lanes::BufferedPayload;
 use super::listener_error::ListenerError;
-use super::queue_buffer::{BufferedPayload, DecodedRecord, DeliveryTicket, UnreadableRecord};
+use super::queue_assignment::AssignmentId;
+use super::queue_buffer::{DecodedRecord, DeliveryTicket, UnreadableRecord};
 use super::reader::QueueConsumer;
 use super::retry::FailedDelivery;
 use crate::drop_guard::DropGuard;

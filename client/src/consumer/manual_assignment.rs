@@ -1,7 +1,7 @@
 //! Queues that a pull consumer reads because its user named them or their topic.
 
-use super::feed::QueueAssignment;
 use super::group_start::STRAGGLER_TIMEOUT;
+use super::queue_assignment::QueueAssignment;
 use super::reader::QueueConsumer;
 use crate::boxed::BoxFuture;
 use crate::error::Result;

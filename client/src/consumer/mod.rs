@@ -8,10 +8,13 @@ mod access;
 mod assignment;
 mod broker_restarts;
 mod budget;
+mod child_queues;
 mod client_rebalance;
+mod consume_from;
 mod feed;
 mod fetch;
 mod fetch_path;
+mod fetch_request;
 pub(crate) mod foreign;
 mod group_start;
 mod growth_gate;
@@ -27,6 +30,7 @@ mod polls;
 mod progress;
 mod pull;
 mod push;
+mod queue_assignment;
 mod queue_buffer;
 mod queue_callbacks;
 mod reader;
@@ -35,13 +39,16 @@ mod retry;
 mod running_calls;
 mod shutdown;
 mod simple;
+mod slave_hints;
 mod slaves;
 mod start;
+mod suspect_calls;
 mod suspects;
 mod unflushed;
 
 pub use access::GroupAccess;
 pub use client_rebalance::{Companions, Sharers};
+pub use consume_from::ConsumeFrom;
 pub(crate) use growth_gate::OPEN_CHILD_LEASE;
 #[cfg(feature = "blocking")]
 pub(crate) use listener::with_listener_context;
@@ -52,30 +59,7 @@ pub use push::{PushConsumer, PushConsumerBuilder};
 pub use simple::{Messages, ReceiptHandle, Received, SimpleConsumer, SimpleConsumerBuilder};
 
 use crate::client::Client;
-use crate::clock;
 use std::sync::Arc;
-use std::time::{Instant, SystemTime};
-
-/// Where a group starts in a queue for which it never committed an offset.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum ConsumeFrom {
-    /// At the first message that is still stored.
-    First,
-    /// After the last message that is stored when the group's first consumer of the topic is built.
-    /// The group gets every later message, also from queues and brokers that the topic gets later.
-    #[default]
-    Last,
-    /// At the first message stored at or after this time, by the clock of the queue's broker.
-    Time(SystemTime),
-}
-
-impl ConsumeFrom {
-    /// At the first message stored since this moment, by the clock of each broker: a minute before
-    /// `Instant::now()` is a minute ago everywhere, even if the clocks differ.
-    pub fn since(moment: Instant) -> ConsumeFrom {
-        ConsumeFrom::Time(clock::encode_instant_as_time(moment))
-    }
-}
 
 impl Client {
     /// Returns the builder of a consumer that calls a listener for each message, as a member of

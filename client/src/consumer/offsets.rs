@@ -1,6 +1,6 @@
 //! Reads and commits the positions of a consumer's group.
 
-use super::ConsumeFrom;
+use super::consume_from::ConsumeFrom;
 use super::feed::OffsetCommit;
 use super::progress::InheritedAttempts;
 use super::queue_buffer::ConsumePosition;

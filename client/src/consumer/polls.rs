@@ -3,7 +3,8 @@
 //! Invariant: with auto-commit, the records of a poll count as consumed only when the application
 //! polls, commits or closes. A shutdown cannot know whether they were processed.
 
-use super::feed::{AssignmentId, FetchBuffer};
+use super::feed::FetchBuffer;
+use super::queue_assignment::AssignmentId;
 use super::queue_buffer::DeliveryTicket;
 use crate::error::{Error, Result};
 use std::sync::{Mutex, MutexGuard};

@@ -1,7 +1,7 @@
 //! The pull consumer, which returns records when it is polled.
 
-use super::ConsumeFrom;
 use super::budget::{BUDGET_BYTES, BufferLimits};
+use super::consume_from::ConsumeFrom;
 use super::feed::FetchBuffer;
 use super::lease::SessionTimeout;
 use super::listener::ListenerWorkers;

@@ -1,7 +1,7 @@
 //! The push consumer: calls a listener.
 
-use super::ConsumeFrom;
 use super::budget::{BUDGET_BYTES, BufferLimits};
+use super::consume_from::ConsumeFrom;
 use super::feed::FetchBuffer;
 use super::lease::SessionTimeout;
 use super::listener::{ListenerDelivery, ListenerSettings, ListenerWorkers};

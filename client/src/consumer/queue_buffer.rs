@@ -3,10 +3,10 @@
 //! The invariants are those of `feed`, which has the lock.
 
 use super::budget::BufferLimits;
-use super::feed::{AssignmentId, QueueAssignment};
-use super::lanes::{BufferedRecord, MessageGroupLaneId, MessageGroupLanes};
+use super::lanes::{BufferedPayload, BufferedRecord, MessageGroupLaneId, MessageGroupLanes};
 use super::missed::{Missed, MissedCause};
 use super::progress::QueueGaps;
+use super::queue_assignment::{AssignmentId, QueueAssignment};
 use crate::filter::Filter;
 use crate::queues::MOVE_BACKOFF;
 use crate::record::Record;
@@ -104,14 +104,6 @@ pub(super) struct QueueBuffer {
     pub(super) unreported_corrupt_offsets: Range<u64>,
     /// Wakes the shard's fetch loop.
     pub(super) fetch_waker: Arc<Notify>,
-}
-
-/// The content of a buffered record: raw bytes as fetched, or a decoded record that is retried.
-#[derive(Debug, Clone)]
-pub(super) enum BufferedPayload {
-    /// The header was verified on arrival. The rest is verified on delivery.
-    Raw(Bytes),
-    Retry(Box<Record>),
 }
 
 /// Identifies a delivered record when it is finished, abandoned or retried.

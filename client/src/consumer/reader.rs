@@ -7,20 +7,19 @@
 //! - a member's heartbeats, commits and shutdown wait for nothing on the application's runtime.
 //!   Fetches run there, so that records do not change threads.
 
-use super::ConsumeFrom;
-use super::feed::{AssignmentId, BrokerShardKey, FetchBuffer, OffsetCommit, QueueAssignment};
-use super::fetch;
+use super::consume_from::ConsumeFrom;
+use super::feed::{FetchBuffer, OffsetCommit};
 use super::group_start::GroupStartTracker;
 use super::growth_gate::GrowthGate;
 use super::lease::SessionTimeout;
 use super::local_offsets::LocalOffsetStore;
 use super::offsets::CommitOutcome;
 use super::polls::PollTracker;
+use super::queue_assignment::{AssignmentId, BrokerShardKey, QueueAssignment};
 use super::queue_buffer::ConsumePosition;
 use super::running_calls::RunningListenerCalls;
-use super::shutdown::ConsumerPhase;
-use super::slaves::SlaveReadHints;
-use super::suspects::SuspectCalls;
+use super::slave_hints::SlaveReadHints;
+use super::suspect_calls::SuspectCalls;
 use crate::boxed::BoxFuture;
 use crate::client::Client;
 use crate::connection::RequestHeader;
@@ -125,9 +124,24 @@ pub(crate) struct QueueConsumer {
     /// Sessions of the member, by broker.
     sessions: Mutex<HashMap<Arc<str>, MemberSession>>,
     /// Wake the fetch loops, by shard.
-    fetch_wakers: Mutex<HashMap<BrokerShardKey, Arc<Notify>>>,
+    pub(super) fetch_wakers: Mutex<HashMap<BrokerShardKey, Arc<Notify>>>,
     /// `None` when the consumer has ended.
     tasks: Mutex<Option<JoinSet<()>>>,
+}
+
+/// Lifecycle phase of a push or pull consumer.
+#[derive(Debug, Clone)]
+pub(super) enum ConsumerPhase {
+    Running,
+    /// The consumer drains until this time, and waits to be closed.
+    DrainingUntil(Instant),
+    Closing {
+        drain_until: Instant,
+        until: Instant,
+        /// The deadlines are those of a drop, and a shutdown replaces them.
+        is_provisional: bool,
+    },
+    Closed(Result<()>),
 }
 
 /// The member's session at a broker. `heartbeat_now` makes it send a heartbeat at once.
@@ -324,21 +338,6 @@ impl QueueConsumer {
         }
         let text = "its broker has restarted";
         Err(Error::new(ErrorKind::Unreachable, "take over queue", text).on(name))
-    }
-
-    /// Returns what wakes the fetch loop of a shard. Starts the loop if necessary.
-    pub(super) fn fetch_waker(self: &Arc<Self>, place: &BrokerShard) -> Arc<Notify> {
-        let mut fetchers = self.fetch_wakers.lock().expect("nothing panics with it locked");
-        let key = (Arc::clone(&place.broker), place.shard);
-        let begin = || {
-            let wake = Arc::new(Notify::new());
-            let reader = Arc::clone(self);
-            let (broker, shard) = key.clone();
-            let fetching = fetch::run_fetch_loop(reader, broker, shard, Arc::clone(&wake));
-            self.spawn_on(&self.application_runtime, fetching);
-            wake
-        };
-        Arc::clone(fetchers.entry(key.clone()).or_insert_with(begin))
     }
 
     /// Releases a revoked queue: drains it, commits, and forgets it.

@@ -1,6 +1,6 @@
 //! Follows a consumer's queues to their new brokers after a move.
 
-use super::feed::AssignmentId;
+use super::queue_assignment::AssignmentId;
 use super::reader::QueueConsumer;
 use crate::error::Result;
 use crate::queues::MOVE_BACKOFF;

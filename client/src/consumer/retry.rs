@@ -6,8 +6,9 @@
 //!   here again (promise: at-least-once);
 //! - a message keeps its original queue and offset from the first time on.
 
-use super::feed::QueueAssignment;
-use super::queue_buffer::{BufferedPayload, DeliveryTicket};
+use super::lanes::BufferedPayload;
+use super::queue_assignment::QueueAssignment;
+use super::queue_buffer::DeliveryTicket;
 use super::reader::QueueConsumer;
 use crate::connection::{RequestHeader, TableBuilder};
 use crate::error::{Error, ErrorKind, Result};
@@ -51,18 +52,6 @@ impl FailedDelivery {
         match &self.payload {
             BufferedPayload::Retry(record) => record.delivery_attempt(),
             BufferedPayload::Raw(_) => 1,
-        }
-    }
-}
-
-impl BufferedPayload {
-    /// The same record on its next attempt.
-    pub(super) fn next_attempt(self) -> BufferedPayload {
-        match self {
-            BufferedPayload::Retry(record) => {
-                BufferedPayload::Retry(Box::new(record.next_attempt()))
-            }
-            raw @ BufferedPayload::Raw(_) => raw,
         }
     }
 }

@@ -12,7 +12,7 @@
 use super::feed::OffsetCommit;
 use super::lease::SESSION_TIMEOUT_MAX;
 use super::listener::{self, LEASE_CHECK_INTERVAL, ListenerWorkers};
-use super::reader::QueueConsumer;
+use super::reader::{ConsumerPhase, QueueConsumer};
 use crate::boxed::BoxFuture;
 use crate::closing::{Closeable, drain_deadline};
 use crate::deadline;
@@ -30,21 +30,6 @@ use tracing::Instrument;
 const DROP_TIMEOUT: Duration = Duration::from_secs(5);
 const COMMIT_BACKOFF: Duration = Duration::from_millis(50);
 const CLOSE: &str = "close consumer";
-
-/// Lifecycle phase of a push or pull consumer.
-#[derive(Debug, Clone)]
-pub(super) enum ConsumerPhase {
-    Running,
-    /// The consumer drains until this time, and waits to be closed.
-    DrainingUntil(Instant),
-    Closing {
-        drain_until: Instant,
-        until: Instant,
-        /// The deadlines are those of a drop, and a shutdown replaces them.
-        is_provisional: bool,
-    },
-    Closed(Result<()>),
-}
 
 impl QueueConsumer {
     /// Starts the tasks that last as long as the consumer, and the one that shuts it down.

@@ -10,8 +10,9 @@
 //! that master: until the consumer has queried its end offsets at its start (see
 //! `broker_restarts`), they would look like messages that the new master has lost.
 
-use super::feed::{AssignmentId, BrokerShardKey, FetchPlan, QueueAssignment};
-use super::fetch::{ShardFetch, send_fetch};
+use super::feed::FetchPlan;
+use super::fetch_request::{ShardFetch, send_fetch};
+use super::queue_assignment::{AssignmentId, QueueAssignment};
 use super::reader::QueueConsumer;
 use crate::connection::{Connection, ResponseFrame};
 use crate::error::{Error, Result};
@@ -20,39 +21,13 @@ use ringmq_schema::consume::{self as wire, FetchAnswer};
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::ANY_SHARD;
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// How long to wait for an unresponsive master before fetching from its slaves.
 const MASTER_HEAD_START: Duration = Duration::from_millis(300);
 /// How long a fetch waits at a slave: then the master is tried again.
 const SLAVE_POLL_WAIT: Duration = Duration::from_secs(1);
-
-/// The epoch and the suggested slave from each master's last fetch response, by shard.
-#[derive(Default)]
-pub(super) struct SlaveReadHints(Mutex<HashMap<BrokerShardKey, SlaveReadHint>>);
-
-#[derive(Default)]
-struct SlaveReadHint {
-    /// The slave to fetch from next.
-    suggested_slave: Option<u32>,
-    /// The epoch that the master writes.
-    master_epoch: u32,
-}
-
-impl SlaveReadHints {
-    fn lock(&self) -> MutexGuard<'_, HashMap<BrokerShardKey, SlaveReadHint>> {
-        self.0.lock().expect("nothing panics with it locked")
-    }
-
-    /// Whether a slave's response has the epoch of the last known master. Older slaves do not
-    /// report their epoch.
-    fn matches_master_epoch(&self, broker: &Arc<str>, shard: u16, epoch: u32) -> bool {
-        let known =
-            self.lock().get(&(Arc::clone(broker), shard)).map_or(0, |hint| hint.master_epoch);
-        epoch == 0 || epoch == known
-    }
-}
 
 /// The result of choosing a replica for a fetch: a connection to the master, or a slave's response.
 pub(super) enum FetchSource {

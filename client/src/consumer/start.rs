@@ -1,11 +1,11 @@
 //! Where a consumer starts in a queue that it acquires, and from which moment on it gets every
 //! message.
 
-use super::ConsumeFrom;
-use super::feed::QueueAssignment;
+use super::consume_from::ConsumeFrom;
 use super::group_start::{BACKDATE_MARGIN, STRAGGLER_TIMEOUT};
 use super::local_offsets::{LocalOffsetStore, QueueStartOffset};
 use super::missed::{Missed, MissedCause};
+use super::queue_assignment::QueueAssignment;
 use super::queue_buffer::ConsumePosition;
 use super::reader::{QueueConsumer, TopicSubscription};
 use crate::clock;

@@ -9,28 +9,17 @@
 //! - after [`ISOLATION_TIMEOUT`], other calls run beside it, but never a second one of these;
 //! - an attempt that was committed for a call that then does not begin is taken back.
 
+use super::lanes::BufferedPayload;
 use super::listener::ListenerDelivery;
-use super::queue_buffer::BufferedPayload;
 use super::reader::QueueConsumer;
 use super::retry::FailedDelivery;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::sync::{Mutex, RwLock};
 use tokio::time::timeout;
 
 /// How long a suspect's call keeps other calls from starting.
 pub(super) const ISOLATION_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Orders the calls of a consumer that has suspects.
-#[derive(Default)]
-pub(super) struct SuspectCalls {
-    turn: RwLock<()>,
-    /// Held for the whole of a call that is to run alone.
-    alone: Mutex<()>,
-    /// The calls that wait for a commit share the next one.
-    committing: Mutex<()>,
-}
 
 impl QueueConsumer {
     /// Runs the call of a batch with its attempt committed first, and finishes its records if `call` returns `true`.

@@ -1,7 +1,8 @@
 //! The consume positions of the assigned queues, and which of them are committed.
 
-use super::{AssignmentId, FetchBuffer, FetchBufferState, QueueAssignment};
+use super::{FetchBuffer, FetchBufferState};
 use crate::consumer::progress::QueueGaps;
+use crate::consumer::queue_assignment::{AssignmentId, QueueAssignment};
 use crate::consumer::queue_buffer::{ConsumePosition, QueueBuffer};
 use crate::error::{Error, ErrorKind, Result};
 use crate::types::Queue;

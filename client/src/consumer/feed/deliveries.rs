@@ -1,12 +1,11 @@
 //! Hands buffered records to listeners and polls, and records how each delivery ends: consumed,
 //! abandoned, or failed and due again after a backoff.
 
-use super::{AssignmentId, FetchBuffer, FetchBufferState};
-use crate::consumer::lanes::{BufferedRecord, MessageGroupLaneId};
+use super::{FetchBuffer, FetchBufferState};
+use crate::consumer::lanes::{BufferedPayload, BufferedRecord, MessageGroupLaneId};
 use crate::consumer::missed::{Missed, MissedCause};
-use crate::consumer::queue_buffer::{
-    BufferedPayload, DecodedRecord, DeliveryTicket, QueueBuffer, UnverifiedRecord,
-};
+use crate::consumer::queue_assignment::AssignmentId;
+use crate::consumer::queue_buffer::{DecodedRecord, DeliveryTicket, QueueBuffer, UnverifiedRecord};
 use ringmq_schema::names::RETRY_PREFIX;
 use std::cmp::Reverse;
 use std::collections::VecDeque;

@@ -1,8 +1,9 @@
 //! Plans a consumer's fetches, and adds the records of their responses.
 
-use super::{AssignmentId, FetchBuffer, FetchBufferState, QueueAssignment};
+use super::{FetchBuffer, FetchBufferState};
 use crate::connection::ResponseFrame;
 use crate::consumer::budget::decoded_bytes;
+use crate::consumer::queue_assignment::{AssignmentId, QueueAssignment};
 use crate::consumer::queue_buffer::{ParentWait, QueueBuffer, is_intact};
 use crate::error::{Error, Result};
 use crate::filter::Filter;

@@ -4,8 +4,9 @@
 //! before consumed records. Older brokers and clients know only the position, and would repeat
 //! these. So a draining queue still delivers what lies before the last record that was started.
 
-use super::{AssignmentId, FetchBuffer, FetchBufferState};
+use super::{FetchBuffer, FetchBufferState};
 use crate::consumer::lease::QueueLease;
+use crate::consumer::queue_assignment::AssignmentId;
 use crate::consumer::queue_buffer::QueueBuffer;
 use std::time::Instant;
 

@@ -1,7 +1,8 @@
 //! Moves the positions of held queues back when their broker has lost what was read.
 
-use super::{AssignmentId, FetchBuffer, FetchBufferState, QueueAssignment};
+use super::{FetchBuffer, FetchBufferState};
 use crate::consumer::missed::{Missed, MissedCause};
+use crate::consumer::queue_assignment::{AssignmentId, QueueAssignment};
 use crate::consumer::queue_buffer::{ConsumePosition, QueueBuffer};
 use crate::consumer::unflushed::{QueueOnBroker, UnflushedRanges};
 use crate::queues::BrokerShard;

@@ -1,12 +1,14 @@
 //! Tests of the fetch buffer with late responses and late listener calls.
 
+use super::FetchBuffer;
 use super::early_fetch::RESPONSE_BYTES_MIN;
-use super::{AssignmentId, FetchBuffer, QueueAssignment};
 use crate::connection::ResponseFrame;
 use crate::consumer::budget::BufferLimits;
+use crate::consumer::lanes::BufferedPayload;
 use crate::consumer::lease::SessionTimeout;
 use crate::consumer::missed::MissedListener;
-use crate::consumer::queue_buffer::{BufferedPayload, ConsumePosition, DecodedRecord};
+use crate::consumer::queue_assignment::{AssignmentId, QueueAssignment};
+use crate::consumer::queue_buffer::{ConsumePosition, DecodedRecord};
 use crate::error::ErrorKind;
 use crate::filter::Filter;
 use crate::queues::BrokerShard;

@@ -18,7 +18,7 @@ pub use messages::Messages;
 pub(super) use receipts::{AckSender, SettleAction};
 pub use received::Received;
 
-use super::ConsumeFrom;
+use super::consume_from::ConsumeFrom;
 use super::missed::{Missed, MissedListener};
 use super::push::validate_subscriptions;
 use super::reader::TopicSubscription;

@@ -1,0 +1,25 @@
+//! Where a group starts to consume.
+
+use crate::clock;
+use std::time::{Instant, SystemTime};
+
+/// Where a group starts in a queue for which it never committed an offset.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum ConsumeFrom {
+    /// At the first message that is still stored.
+    First,
+    /// After the last message that is stored when the group's first consumer of the topic is built.
+    /// The group gets every later message, also from queues and brokers that the topic gets later.
+    #[default]
+    Last,
+    /// At the first message stored at or after this time, by the clock of the queue's broker.
+    Time(SystemTime),
+}
+
+impl ConsumeFrom {
+    /// At the first message stored since this moment, by the clock of each broker: a minute before
+    /// `Instant::now()` is a minute ago everywhere, even if the clocks differ.
+    pub fn since(moment: Instant) -> ConsumeFrom {
+        ConsumeFrom::Time(clock::encode_instant_as_time(moment))
+    }
+}
