@@ -12,12 +12,10 @@
 
 use crate::context::ShardContext;
 use crate::filter::MessageFilter;
-use crate::interface::{BlockSlice, Outbox};
-use crate::pop::collect::PopCollector;
+use crate::interface::Outbox;
+use crate::pop::collector::PopCollector;
 use crate::pop::pending::PendingPops;
-use crate::pop::{PendingPopResponse, PoppedBytes};
 use crate::queue::ConsumerWaiter;
-use ringmq_schema::pop::Popped;
 
 impl PendingPops {
     /// Serves pops that wait for the messages just appended, before these are written.
@@ -56,22 +54,4 @@ pub(super) fn poppable_end(
         && !is_sql
         && collector.pending.keep_unmatched_filter_id.is_none();
     if collector.pending.accepts_unflushed && by_index { queue.next } else { queue.visible_end }
-}
-
-/// The records of a response and their bytes. Records evicted from the tail cache are left out and
-/// redelivered later. This happens only with a cache smaller than the units in flight.
-pub(super) fn resolve_response_bytes(
-    cx: &ShardContext,
-    response: PendingPopResponse,
-) -> (Vec<Popped>, Vec<BlockSlice>) {
-    let pairs = response.records.into_iter().zip(response.record_bytes);
-    let found = pairs.filter_map(|(record, piece)| match piece {
-        PoppedBytes::Ready(slice) => Some((record, slice)),
-        PoppedBytes::Unflushed(position, bytes) => {
-            // promise: prefix
-            assert!(position < cx.log.progress().watermark().0, "no pop above the watermark");
-            Some((record, cx.log.tail.slice(position, bytes)?))
-        }
-    });
-    found.unzip()
 }

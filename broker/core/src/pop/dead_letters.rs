@@ -8,7 +8,7 @@ use crate::context::ShardContext;
 use crate::dead_letter::build_dead_letter;
 use crate::interface::{BlockSlice, Outbox};
 use crate::peer::{PeerMessage, QueueId};
-use crate::pop::collect::{PopCollector, apply_op};
+use crate::pop::collector::{PopCollector, apply_op};
 use crate::state::in_flight::InFlightMessage;
 use crate::state::pop_ops::PopOp;
 use ringmq_schema::build::MessageOrigin;

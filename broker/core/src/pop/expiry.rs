@@ -9,9 +9,8 @@
 use crate::context::ShardContext;
 use crate::interface::Outbox;
 use crate::peer::QueueId;
-use crate::pop::collect::{
-    DEAD_LETTERS_PER_STEP, PopCollector, RecordLookup, apply_op, find_record,
-};
+use crate::pop::collect::{DEAD_LETTERS_PER_STEP, RecordLookup, find_record};
+use crate::pop::collector::{PopCollector, apply_op};
 use crate::pop::dead_letters::move_to_dead_letters;
 use crate::pop::missed::ExpiredOrLostRanges;
 use crate::pop::pending::{PendingPop, PendingPops, PopRequestQueue};
@@ -30,16 +29,6 @@ const SWEEP_INTERVAL_US: u64 = 1_000_000;
 const QUEUES_PER_SWEEP: usize = 1000;
 /// A sweep ends after it found this many expired messages.
 const EXPIRED_PER_SWEEP: usize = 10_000;
-
-/// Schedules background dead-lettering, and the sweep for expired in-flight messages.
-#[derive(Debug, Default)]
-pub(crate) struct InFlightSweeper {
-    is_dead_lettering: bool,
-    backoff_until_us: u64,
-    last_sweep_us: u64,
-    /// Where the next sweep for expired messages begins.
-    sweep_from: Option<(u32, QueueId)>,
-}
 
 impl PendingPops {
     /// When the next message becomes a dead letter, in `Now::mono_us`.

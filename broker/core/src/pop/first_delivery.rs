@@ -4,13 +4,11 @@
 use crate::context::ShardContext;
 use crate::filter::MessageFilter;
 use crate::peer::QueueId;
-use crate::pop::PoppedBytes;
 use crate::pop::before_flush::poppable_end;
-use crate::pop::collect::{
-    FILTER_WORK_MAX, PopCollector, RecordLookup, RequiredRead, apply_op, load_record, matches_sql,
-};
-use crate::pop::missed::record_expired_or_lost;
+use crate::pop::collect::{FILTER_WORK_MAX, RecordLookup, load_record, matches_sql};
+use crate::pop::collector::{PopCollector, RequiredRead, apply_op, record_expired_or_lost};
 use crate::pop::pending::PendingPops;
+use crate::pop::response::PoppedBytes;
 use crate::queue::locate::{LocateResult, locate, record_position};
 use crate::state::ShardState;
 use crate::state::in_flight::{InFlightMessage, QueuePopState};

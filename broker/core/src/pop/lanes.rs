@@ -9,12 +9,12 @@
 
 use crate::context::ShardContext;
 use crate::interface::BlockSlice;
-use crate::pop::PoppedBytes;
 use crate::pop::bindings::OrderingLane;
-use crate::pop::collect::{PopCollector, RecordLookup, apply_op, find_matching};
-use crate::pop::missed::record_expired_or_lost;
+use crate::pop::collect::{RecordLookup, find_matching};
+use crate::pop::collector::{PopCollector, apply_op, record_expired_or_lost};
 use crate::pop::pending::PendingPops;
 use crate::pop::receipts::wake_if_held_back;
+use crate::pop::response::PoppedBytes;
 use crate::state::in_flight::InFlightMessage;
 use crate::state::pop_ops::PopOp;
 use ringmq_schema::limits::LENIENT_COUNT_MAX;

@@ -1,7 +1,5 @@
 //! Messages that a pop skipped because they expired or are corrupt. Its response reports them.
 
-use crate::context::ShardContext;
-use crate::pop::collect::PopCollector;
 use ringmq_schema::error::Status;
 use ringmq_schema::pop::PopMissed;
 use std::ops::Range;
@@ -47,22 +45,6 @@ impl ExpiredOrLostRanges {
     pub(crate) fn take(&mut self) -> Vec<PopMissed> {
         std::mem::take(&mut self.0)
     }
-}
-
-/// Records that a group misses these messages of a queue.
-pub(super) fn record_expired_or_lost(
-    cx: &ShardContext,
-    queue_index: usize,
-    offsets: Range<u64>,
-    collector: &mut PopCollector<'_>,
-) {
-    let pop_queue = collector.queue(queue_index);
-    // Retention has removed those before `min`; the others are corrupt.
-    let min = cx.state.queues.at(pop_queue.slot).min_offset.clamp(offsets.start, offsets.end);
-    let queue = pop_queue.id.queue;
-    let missed = &mut collector.pending.missed;
-    missed.add(queue, offsets.start..min, Status::OffsetOutOfRange);
-    missed.add(queue, min..offsets.end, Status::Corrupt);
 }
 
 #[cfg(test)]

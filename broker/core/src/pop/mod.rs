@@ -18,6 +18,7 @@
 mod before_flush;
 mod bindings;
 mod collect;
+mod collector;
 mod dead_letters;
 mod expiry;
 mod filters;
@@ -26,6 +27,7 @@ mod lanes;
 mod missed;
 pub(crate) mod pending;
 pub(crate) mod receipts;
+mod response;
 
 use crate::calls::wait_queue::{FairnessKey, FilteringRequestId};
 use crate::context::ShardContext;
@@ -33,15 +35,16 @@ use crate::context::checks::unknown_topic;
 use crate::context::deferred::DeferredStep;
 use crate::context::index_reads::read_pages;
 use crate::context::record_reads::{RecordAvailability, find_cached_or_start_read};
-use crate::fetch::response::push_slice;
 use crate::filter::MessageFilter;
-use crate::interface::{Action, BlockSlice, Outbox};
+use crate::interface::Outbox;
 use crate::peer::QueueId;
-use crate::pop::before_flush::resolve_response_bytes;
-use crate::pop::collect::{CollectedMessages, RequiredRead};
+use crate::pop::collector::{CollectedMessages, RequiredRead};
 use crate::pop::filters::keep_unmatched_for_wider_filters;
 use crate::pop::missed::ExpiredOrLostRanges;
 use crate::pop::pending::{PendingPop, PendingPops, PopConsumer, PopRequestQueue};
+use crate::pop::response::{
+    PendingPopResponse, any_unflushed, send_pop_response, unpin_tail_cache,
+};
 use crate::queue::ConsumerWaiter;
 use crate::request::{
     ReplyTo, RequestError, RequestResult, check_queue_count, parse_table, request_error,
@@ -53,7 +56,7 @@ use ringmq_schema::limits::{
     PROPERTIES_BYTES_MAX,
 };
 use ringmq_schema::placement::shard_of_queue;
-use ringmq_schema::pop::{Pop, PopAnswer, PopAnswerArgs, PopMissed, Popped};
+use ringmq_schema::pop::Pop;
 use ringmq_schema::record::RecordKind;
 
 /// After this many reads a pop gets its response, even without messages.
@@ -65,41 +68,6 @@ const START_LAST: i64 = -2;
 /// Start offset in a request: where the queue ended when the group started consuming the topic, or
 /// at the first readable offset.
 const START_RECORDED: i64 = -3;
-
-/// A pop response that waits until the record of its deliveries is written.
-#[derive(Debug)]
-pub(crate) struct PendingPopResponse {
-    reply_to: ReplyTo,
-    missed: Vec<PopMissed>,
-    records: Vec<Popped>,
-    record_bytes: Vec<PoppedBytes>,
-    throttled_ms: u32,
-    is_owned: bool,
-    filters_differ: bool,
-}
-
-/// The bytes of a popped message, or where they will be.
-#[derive(Debug)]
-pub(crate) enum PoppedBytes {
-    Ready(BlockSlice),
-    /// In a unit that is not closed yet: position and length. The bytes stay in memory until they
-    /// are durable.
-    Unflushed(u64, u32),
-}
-
-impl PoppedBytes {
-    fn len(&self) -> u64 {
-        match self {
-            PoppedBytes::Ready(slice) => slice.range.len() as u64,
-            PoppedBytes::Unflushed(_, bytes) => u64::from(*bytes),
-        }
-    }
-}
-
-/// Whether some of the bytes are not durable yet.
-fn any_unflushed(pieces: &[PoppedBytes]) -> bool {
-    pieces.iter().any(|piece| matches!(piece, PoppedBytes::Unflushed(..)))
-}
 
 impl PendingPops {
     pub(crate) fn pop(
@@ -457,37 +425,4 @@ fn init_start_offsets(
         cx.state.pops.apply(pending.group, pop_queue.id, PopOp::LastUsed { at_ms });
         cx.request_start_time_record(pending.group, pop_queue.id.topic, out);
     }
-}
-
-/// Lets the tail cache evict what a response pinned there.
-fn unpin_tail_cache(cx: &mut ShardContext, response: &PendingPopResponse) {
-    if any_unflushed(&response.record_bytes) {
-        cx.log.tail.unpin();
-    }
-}
-
-fn send_pop_response(cx: &mut ShardContext, mut response: PendingPopResponse, out: &mut Outbox) {
-    let reply_to = response.reply_to;
-    let PendingPopResponse { throttled_ms, is_owned, filters_differ, .. } = response;
-    let missed = std::mem::take(&mut response.missed);
-    let (records, slices) = resolve_response_bytes(cx, response);
-    let run_bytes: usize = slices.iter().map(|slice| slice.range.len()).sum();
-    cx.metrics.messages_out += records.len() as u64;
-    cx.metrics.bytes_out += run_bytes as u64;
-    cx.metrics.popped += records.len() as u64;
-    let start = out.response_heads.len();
-    let ReplyTo { connection, correlation, opcode, .. } = reply_to;
-    cx.frames.response(&mut out.response_heads, opcode, correlation, run_bytes, |fbb| {
-        let records = Some(fbb.create_vector(&records));
-        let missed = (!missed.is_empty()).then(|| fbb.create_vector(&missed));
-        PopAnswer::create(
-            fbb,
-            &PopAnswerArgs { records, missed, throttled_ms, is_owned, filters_differ },
-        )
-    });
-    let first = out.record_slices.len();
-    slices.into_iter().for_each(|slice| push_slice(slice, first, out));
-    let head = start..out.response_heads.len();
-    let slices = first..out.record_slices.len();
-    out.actions.push(Action::Respond { connection, head, slices });
 }

@@ -5,10 +5,9 @@ use crate::filter::MessageFilter;
 use crate::hash_map::IntMap;
 use crate::interface::{ConnectionId, DiskError, LogBlock, Now, Outbox};
 use crate::peer::QueueId;
-use crate::pop::PendingPopResponse;
 use crate::pop::bindings::OrderingLaneBindings;
-use crate::pop::expiry::InFlightSweeper;
 use crate::pop::missed::ExpiredOrLostRanges;
+use crate::pop::response::PendingPopResponse;
 use crate::queue::ConsumerWaiter;
 use crate::reads::record_slices::ReadBlock;
 use crate::request::ReplyTo;
@@ -89,6 +88,16 @@ impl PendingPop {
             None => flights.next_visible_ms(),
         }
     }
+}
+
+/// Schedules background dead-lettering, and the sweep for expired in-flight messages.
+#[derive(Debug, Default)]
+pub(crate) struct InFlightSweeper {
+    pub(super) is_dead_lettering: bool,
+    pub(super) backoff_until_us: u64,
+    pub(super) last_sweep_us: u64,
+    /// Where the next sweep for expired messages begins.
+    pub(super) sweep_from: Option<(u32, QueueId)>,
 }
 
 /// Pending pops, and responses that wait for their log record, by id.
