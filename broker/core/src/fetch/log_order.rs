@@ -11,8 +11,9 @@
 //! - a run is sent from the file only if at most an eighth of it is padding.
 
 use crate::context::ShardContext;
-use crate::fetch::pending::{FetchQueueCursor, PendingFetch, PendingFetches};
-use crate::fetch::plan::FetchPlan;
+use crate::fetch::cursors::{FetchQueueCursor, LogOrderScan, TransferQueueCandidate};
+use crate::fetch::pending::{PendingFetch, PendingFetches};
+use crate::fetch::steps::{FetchPlan, FileToSocketRun};
 use crate::index::{
     IndexEntry, IndexLayout, IndexRow, IndexSection, LogOrderRow, PLACE_BYTES, decode_row,
     decode_rows,
@@ -23,101 +24,6 @@ use crate::queue::locate::{IndexPageRange, LocateResult, PAGES_MAX, locate_one_c
 use crate::queue::{CachedRecordLocation, EntryLocation, IndexedOffsetRange};
 use crate::state::ShardState;
 use std::collections::BTreeSet;
-
-/// Records that are contiguous in the log and are sent as they lie in the file: from file to
-/// socket, or from windows that were read ahead.
-#[derive(Debug)]
-pub(crate) struct FileToSocketRun {
-    pub(crate) position: u64,
-    pub(crate) bytes: u32,
-    /// The queues in it, by index in the fetch, and how many records each has.
-    pub(crate) records_by_queue_index: Vec<(usize, u32)>,
-}
-
-impl FileToSocketRun {
-    pub(super) fn end(&self) -> u64 {
-        self.position + u64::from(self.bytes)
-    }
-}
-
-/// A queue whose records may be in a run.
-#[derive(Debug)]
-pub(crate) struct TransferQueueCandidate {
-    /// Number of the segment that holds the queue's next requested record.
-    segment: u32,
-    /// Number of the queue's stretch in the segment's directory.
-    stretch_number: u32,
-    /// Row of that record in the order of the log. `None`: the queue had records in the last run,
-    /// and its next row is requested.
-    next_log_order_row: Option<u32>,
-    /// Index of the queue in the fetch.
-    queue_index: u32,
-    /// Number of its records in the run.
-    records_in_run: u32,
-}
-
-impl TransferQueueCandidate {
-    /// Creates a candidate for the queue at `queue_index` in a fetch, if its next record was found
-    /// in an index.
-    pub(crate) fn from_found(
-        queue_index: usize,
-        found: &CachedRecordLocation,
-    ) -> Option<TransferQueueCandidate> {
-        let segment = found.segment;
-        let row = Some(found.entry.log_order_row);
-        let queue_index = queue_index as u32;
-        found.directory_row.map(|number| TransferQueueCandidate {
-            segment,
-            stretch_number: number,
-            next_log_order_row: row,
-            queue_index,
-            records_in_run: 0,
-        })
-    }
-
-    /// Creates a candidate for the queue at `queue_index` in a fetch, whose next record is the
-    /// first of this stretch.
-    pub(super) fn from_stretch(
-        queue_index: usize,
-        stretch: &IndexedOffsetRange,
-    ) -> TransferQueueCandidate {
-        let IndexedOffsetRange {
-            segment,
-            directory_row: number,
-            first_log_order_row: first_row,
-            ..
-        } = *stretch;
-        TransferQueueCandidate {
-            segment,
-            stretch_number: number,
-            next_log_order_row: Some(first_row),
-            queue_index: queue_index as u32,
-            records_in_run: 0,
-        }
-    }
-}
-
-/// The position of a fetch that scans a segment's index in log order.
-#[derive(Debug)]
-pub(crate) struct LogOrderScan {
-    /// Number of the segment being scanned.
-    pub(crate) segment: u32,
-    /// Sorted by `number`.
-    candidates: Vec<TransferQueueCandidate>,
-    /// No record before this row is requested.
-    pub(super) next_row: u32,
-    /// The run ended before a record that is not requested.
-    ended_at_unrequested: bool,
-    /// The index generation when the scan began. The scan is invalid once that changes.
-    index_generation: u64,
-}
-
-impl LogOrderScan {
-    /// Returns the candidate list, so that its allocation is reused.
-    pub(super) fn into_candidates(self) -> Vec<TransferQueueCandidate> {
-        self.candidates
-    }
-}
 
 enum LogOrderScanOutcome {
     Run(FileToSocketRun),

@@ -10,6 +10,7 @@
 //! - a fetch waits only for a read that is in flight, for a turn to call functions, for a rate limit, or
 //!   because nothing is ready for it (promise: live). `stalled` checks this in every test, and while the shard serves.
 
+mod cursors;
 mod log_order;
 pub(crate) mod pending;
 pub(crate) mod plan;
@@ -22,6 +23,7 @@ mod resume;
 pub(crate) mod serve;
 mod skipped;
 pub(crate) mod stalled;
+mod steps;
 mod throttle;
 mod transfer;
 

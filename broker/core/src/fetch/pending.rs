@@ -1,64 +1,20 @@
 //! Pending fetches, which wait for messages, for their deadline, or for the disk.
 
 use crate::context::ShardContext;
-use crate::fetch::log_order::{LogOrderScan, TransferQueueCandidate};
-use crate::fetch::read_ahead::{AwaitedRun, BacklogReader};
+use crate::fetch::cursors::{
+    BacklogReader, FetchQueueCursor, LogOrderScan, ResumableFetch, TransferQueueCandidate,
+};
 use crate::fetch::read_slots::{DiskReadSlotState, DiskReadSlots};
-use crate::fetch::resume::ResumableFetch;
-use crate::fetch::serve::FetchStep;
+use crate::fetch::steps::{AwaitedRun, FetchDiskRead, FetchStep};
 use crate::filter::MessageFilter;
 use crate::hash_map::IntMap;
-use crate::index::IndexEntry;
 use crate::interface::{ConnectionId, Outbox};
-use crate::peer::{GroupMemberId, QueueId};
+use crate::peer::GroupMemberId;
 use crate::queue::ConsumerWaiter;
 use crate::queue::locate::IndexPageRange;
 use ringmq_schema::consume::FetchedQueue;
 use ringmq_schema::placement::mix_bits;
 use std::collections::BTreeSet;
-
-/// One queue of a fetch, with the offset that the fetch has reached in it.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct FetchQueueCursor {
-    pub(crate) id: QueueId,
-    pub(crate) slot: u32,
-    /// The offset in the request.
-    pub(crate) requested_offset: u64,
-    /// The next offset to examine: the requested one, advanced past the records that filters have
-    /// skipped.
-    pub(crate) offset: u64,
-    pub(crate) generation: u32,
-    /// Index into the filters plus one; 0 without a filter.
-    pub(crate) filter_number: u16,
-    /// The record at this offset is known to match the filter.
-    pub(crate) matched_offset: Option<u64>,
-    /// Its record or its index could not be read.
-    pub(crate) read_failed: bool,
-    /// The queue cannot be served, and the response has its error. Its records are not looked up.
-    pub(super) has_error: bool,
-}
-
-impl FetchQueueCursor {
-    /// Whether the response may contain records of this queue.
-    pub(super) fn is_served(&self) -> bool {
-        self.slot != u32::MAX && !self.read_failed && !self.has_error
-    }
-}
-
-/// A read of the log for a fetch.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct FetchDiskRead {
-    /// Where the read begins.
-    pub(crate) start: u64,
-    /// Index of the queue whose record is read.
-    pub(crate) queue_index: usize,
-    /// The record's index entry, the base of its segment, and its position in the log.
-    pub(crate) entry: IndexEntry,
-    pub(crate) base: u64,
-    pub(crate) position: u64,
-    /// Only that record is read, because a longer read failed.
-    pub(crate) is_record_only: bool,
-}
 
 /// How rate limits apply to a fetch.
 #[derive(Debug, Clone, Copy)]
@@ -225,7 +181,7 @@ impl PendingFetches {
         }
         (pending.filter_work, pending.has_waited, pending.bypasses_tail) = (0, true, false);
         pending.times_queued = 0;
-        self.read_slots.release(&mut pending);
+        self.read_slots.release(pending.connection, &mut pending.read_slot);
         self.deadlines.insert((pending.due_us, fetch_id));
         if let Some(resume_us) = pending.resume_us() {
             self.throttle_resumes.insert((resume_us, fetch_id));
@@ -242,7 +198,7 @@ impl PendingFetches {
     ) {
         self.deadlines.remove(&(pending.due_us, fetch_id));
         stop_waiting(cx, fetch_id, &mut pending);
-        self.read_slots.release(&mut pending);
+        self.read_slots.release(pending.connection, &mut pending.read_slot);
         pending.queues.clear();
         pending.encoded_queues.clear();
         if let Some(scan) = pending.scan.take().or(pending.suspended_scan.take()) {
@@ -284,6 +240,16 @@ impl PendingFetches {
             if let Some(resume_us) = pending.resume_us() {
                 self.throttle_resumes.remove(&(resume_us, fetch_id));
             }
+            self.serve(cx, fetch_id, pending, FetchStep::Plan, expired, out);
+        }
+    }
+
+    /// Serves the queued fetches that were granted a read slot.
+    pub(crate) fn serve_granted(&mut self, cx: &mut ShardContext, out: &mut Outbox) {
+        while let Some(fetch_id) = self.read_slots.granted_fetches.pop_front() {
+            let Some(mut pending) = self.pending.remove(&fetch_id) else { continue };
+            pending.read_slot = DiskReadSlotState::Held;
+            let expired = must_respond_now(cx, &pending);
             self.serve(cx, fetch_id, pending, FetchStep::Plan, expired, out);
         }
     }
@@ -355,4 +321,8 @@ pub(super) fn stop_waiting(cx: &mut ShardContext, fetch_id: u64, pending: &mut P
         cx.unflushed_readers.remove(fetch_id);
     }
     pending.has_waited = false;
+}
+
+pub(super) fn must_respond_now(cx: &ShardContext, pending: &PendingFetch) -> bool {
+    cx.stopping || pending.due_us <= cx.now.mono_us
 }

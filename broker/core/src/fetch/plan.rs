@@ -7,10 +7,10 @@
 
 use crate::context::ShardContext;
 use crate::fetch::FILTER_WORK_MAX;
-use crate::fetch::log_order::{FileToSocketRun, TransferQueueCandidate};
-use crate::fetch::pending::{FetchDiskRead, FetchQueueCursor, PendingFetch, PendingFetches};
+use crate::fetch::cursors::{FetchQueueCursor, TransferQueueCandidate};
+use crate::fetch::pending::{PendingFetch, PendingFetches};
 use crate::fetch::queue_errors::collect_queue_errors;
-use crate::fetch::transfer::may_send_file_to_socket;
+use crate::fetch::steps::{FetchDiskRead, FetchPlan};
 use crate::filter::{CachedRecordFilter, MessageFilter};
 use crate::index::{IndexEntry, IndexPageCache};
 use crate::log::Log;
@@ -28,19 +28,6 @@ const INDEX_ROUNDS_MAX: u32 = 2;
 /// A fetch completes after this many failed reads, since each may have kept the disk busy for long.
 /// The next fetch begins with another queue.
 const FAILURES_MAX: u32 = 8;
-
-/// What a fetch needs next.
-#[derive(Debug)]
-pub(crate) enum FetchPlan {
-    /// Respond from memory, beginning with this queue.
-    FromMemory(usize),
-    /// Read these index pages.
-    ReadIndexPages(BTreeSet<IndexPageRange>),
-    /// Read the requested record with the lowest position from disk.
-    ReadRecord(FetchDiskRead),
-    /// Read nothing: send this run from the file.
-    SendFileToSocket(FileToSocketRun),
-}
 
 /// What the queues of a fetch need from disk.
 #[derive(Default)]
@@ -362,6 +349,11 @@ impl FetchPlanner<'_> {
         }
         NextRecordLocation::Nothing
     }
+}
+
+/// Whether records may be sent from the file.
+pub(super) fn may_send_file_to_socket(cx: &ShardContext, pending: &PendingFetch) -> bool {
+    !pending.verifies_records && cx.can_transfer && cx.config.transfer_bytes_min > 0
 }
 
 /// Whether this row, the lowest first record of a queue in its segment, comes before everything

@@ -1,7 +1,8 @@
 //! Determines the per-queue errors of a fetch.
 
 use crate::context::ShardContext;
-use crate::fetch::pending::{FetchQueueCursor, PendingFetch};
+use crate::fetch::cursors::FetchQueueCursor;
+use crate::fetch::pending::PendingFetch;
 use crate::fetch::throttle::throttle;
 use crate::peer::{GroupMemberId, QueueId};
 use ringmq_schema::consume::FetchedQueue;

@@ -10,9 +10,10 @@
 
 use crate::context::ShardContext;
 use crate::context::record_reads::{cached_window_or_wait, prefetch_window};
-use crate::fetch::log_order::{FileToSocketRun, has_hole};
-use crate::fetch::pending::{PendingFetch, PendingFetches};
-use crate::fetch::serve::{FetchStep, must_respond_now};
+use crate::fetch::cursors::BacklogReader;
+use crate::fetch::log_order::has_hole;
+use crate::fetch::pending::{PendingFetch, PendingFetches, must_respond_now};
+use crate::fetch::steps::{AwaitedRun, FetchStep, FileToSocketRun};
 use crate::interface::{BlockSlice, ConnectionId, Outbox};
 use crate::log::Segment;
 use crate::queue::ConsumerWaiter;
@@ -34,19 +35,6 @@ const BEHIND_BYTES_MAX: u64 = (WINDOWS_PER_READER - WINDOWS_AHEAD_MAX - 1) * WIN
 /// Keeps the list short, which each run searches.
 const READERS_MAX: usize = 32;
 
-/// A connection that got a run a moment ago.
-#[derive(Debug)]
-pub(super) struct BacklogReader {
-    connection: ConnectionId,
-    last_run_us: u64,
-    /// The highest end of its runs.
-    front: u64,
-    /// Grows with the bytes of its runs, and shrinks with those between them.
-    credit_bytes: u64,
-    /// A part of the cache is set aside for it.
-    has_windows: bool,
-}
-
 impl BacklogReader {
     /// Returns how many windows the runs so far justify.
     fn count(&mut self, run: &FileToSocketRun, step_bytes: u64) -> u64 {
@@ -57,14 +45,6 @@ impl BacklogReader {
         self.credit_bytes = (self.credit_bytes + gain).saturating_sub(advance).min(credit_max);
         (self.credit_bytes / step_bytes).saturating_sub(TRANSFERRED_STEPS)
     }
-}
-
-/// A run whose windows are being read.
-#[derive(Debug)]
-pub(super) struct AwaitedRun {
-    run: FileToSocketRun,
-    index_generation: u64,
-    has_failed: bool,
 }
 
 impl PendingFetches {
@@ -85,7 +65,11 @@ impl PendingFetches {
             && let Some(segment) = cx.log.segment_of(run.position)
             && let needed = windows_of(segment, &run).count() as u64
             && needed < WINDOWS_PER_READER
-            && self.read_slots.try_acquire(&mut pending, cx.config.connection_reads)
+            && self.read_slots.try_acquire(
+                pending.connection,
+                &mut pending.read_slot,
+                cx.config.connection_reads,
+            )
         {
             for (start, part) in windows_of(segment, &run) {
                 let waiter = ConsumerWaiter::Fetch(fetch_id);

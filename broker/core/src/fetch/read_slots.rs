@@ -7,11 +7,8 @@
 //! - a fetch is queued only while others of its connection hold the read slots, and a released slot
 //!   goes to the next one (promise: live).
 
-use crate::context::ShardContext;
-use crate::fetch::pending::{PendingFetch, PendingFetches};
-use crate::fetch::serve::{FetchStep, must_respond_now};
 use crate::hash_map::IntMap;
-use crate::interface::{ConnectionId, Outbox};
+use crate::interface::ConnectionId;
 use std::collections::VecDeque;
 
 /// Whether a fetch holds or awaits one of its connection's disk read slots.
@@ -31,7 +28,7 @@ pub(crate) enum DiskReadSlotState {
 pub(crate) struct DiskReadSlots {
     connections: IntMap<ConnectionId, ConnectionReadSlots>,
     /// Queued fetches that were granted a slot, and are yet to be served.
-    granted_fetches: VecDeque<u64>,
+    pub(super) granted_fetches: VecDeque<u64>,
 }
 
 #[derive(Debug, Default)]
@@ -46,43 +43,49 @@ impl DiskReadSlots {
     pub(super) fn acquire_or_queue(
         &mut self,
         fetch_id: u64,
-        pending: &mut PendingFetch,
+        connection: ConnectionId,
+        state: &mut DiskReadSlotState,
         max: usize,
     ) -> bool {
-        let may_read = self.try_acquire(pending, max);
+        let may_read = self.try_acquire(connection, state, max);
         if !may_read {
-            self.connections.entry(pending.connection).or_default().queued.push_back(fetch_id);
-            pending.read_slot = DiskReadSlotState::Queued;
+            self.connections.entry(connection).or_default().queued.push_back(fetch_id);
+            *state = DiskReadSlotState::Queued;
         }
         may_read
     }
 
     /// Gives a fetch a read slot if one is free. Returns whether it may read.
-    pub(super) fn try_acquire(&mut self, pending: &mut PendingFetch, max: usize) -> bool {
-        if pending.read_slot != DiskReadSlotState::Held {
-            let slots = self.connections.entry(pending.connection).or_default();
+    pub(super) fn try_acquire(
+        &mut self,
+        connection: ConnectionId,
+        state: &mut DiskReadSlotState,
+        max: usize,
+    ) -> bool {
+        if *state != DiskReadSlotState::Held {
+            let slots = self.connections.entry(connection).or_default();
             if slots.in_use >= max {
                 return false;
             }
             slots.in_use += 1;
-            pending.read_slot = DiskReadSlotState::Held;
+            *state = DiskReadSlotState::Held;
         }
         true
     }
 
     /// Releases the slot of a fetch, if it holds one, and grants it to the next.
-    pub(super) fn release(&mut self, pending: &mut PendingFetch) {
-        if std::mem::take(&mut pending.read_slot) != DiskReadSlotState::Held {
+    pub(super) fn release(&mut self, connection: ConnectionId, state: &mut DiskReadSlotState) {
+        if std::mem::take(state) != DiskReadSlotState::Held {
             return;
         }
-        let Some(slots) = self.connections.get_mut(&pending.connection) else { return };
+        let Some(slots) = self.connections.get_mut(&connection) else { return };
         if let Some(next) = slots.queued.pop_front() {
             self.granted_fetches.push_back(next);
             return;
         }
         slots.in_use -= 1;
         if slots.in_use == 0 {
-            self.connections.remove(&pending.connection);
+            self.connections.remove(&connection);
         }
     }
 
@@ -94,17 +97,5 @@ impl DiskReadSlots {
     /// Removes the slots of a connection that was closed. Its fetches are gone.
     pub(super) fn close(&mut self, connection: ConnectionId) {
         self.connections.remove(&connection);
-    }
-}
-
-impl PendingFetches {
-    /// Serves the queued fetches that were granted a read slot.
-    pub(crate) fn serve_granted(&mut self, cx: &mut ShardContext, out: &mut Outbox) {
-        while let Some(fetch_id) = self.read_slots.granted_fetches.pop_front() {
-            let Some(mut pending) = self.pending.remove(&fetch_id) else { continue };
-            pending.read_slot = DiskReadSlotState::Held;
-            let expired = must_respond_now(cx, &pending);
-            self.serve(cx, fetch_id, pending, FetchStep::Plan, expired, out);
-        }
     }
 }

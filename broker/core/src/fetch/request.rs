@@ -1,9 +1,10 @@
 //! Decodes and validates fetch requests.
 
 use crate::context::ShardContext;
-use crate::fetch::pending::{FetchQueueCursor, PendingFetch, PendingFetches};
+use crate::fetch::cursors::FetchQueueCursor;
+use crate::fetch::pending::{PendingFetch, PendingFetches};
 use crate::fetch::resume::save_encoded_queues;
-use crate::fetch::serve::FetchStep;
+use crate::fetch::steps::FetchStep;
 use crate::filter::MessageFilter;
 use crate::interface::Outbox;
 use crate::peer::{QueueId, decode_member_id};

@@ -2,8 +2,10 @@
 
 use crate::context::ShardContext;
 use crate::fetch::FILTER_WORK_MAX;
-use crate::fetch::pending::{FetchDiskRead, FetchQueueCursor, PendingFetch};
+use crate::fetch::cursors::FetchQueueCursor;
+use crate::fetch::pending::PendingFetch;
 use crate::fetch::skipped::record_skipped;
+use crate::fetch::steps::FetchDiskRead;
 use crate::filter::MessageFilter;
 use crate::index::IndexEntry;
 use crate::interface::{Action, BlockSlice, LogBlock, Outbox};

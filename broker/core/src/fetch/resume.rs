@@ -9,10 +9,10 @@
 //!   were left out of the log-order scan return to it.
 
 use crate::context::ShardContext;
-use crate::fetch::log_order::{FileToSocketRun, LogOrderScan};
-use crate::fetch::pending::{FetchQueueCursor, PendingFetch, PendingFetches, stop_waiting};
+use crate::fetch::cursors::{FetchQueueCursor, LogOrderScan, ResumableFetch};
+use crate::fetch::pending::{PendingFetch, PendingFetches, stop_waiting};
 use crate::fetch::queue_errors::collect_queue_errors;
-use crate::peer::GroupMemberId;
+use crate::fetch::steps::FileToSocketRun;
 use crate::queue::locate::record_position;
 use crate::queue::{CachedRecordLocation, EntryLocation};
 use ringmq_schema::consume::FetchQueue;
@@ -25,18 +25,6 @@ const QUEUES_MIN: usize = 64;
 const SAVED_FETCHES_MAX: usize = 16;
 /// A fetch is resumed for this long before all its queues are checked again.
 const CHECK_ALL_US: u64 = 200_000;
-
-/// The last fetch of a connection, advanced to the offsets after its response.
-#[derive(Debug)]
-pub(crate) struct ResumableFetch {
-    group: u32,
-    member: GroupMemberId,
-    /// The encoded queue list of a request that would continue after the response.
-    encoded_queues: Vec<u8>,
-    queues: Vec<FetchQueueCursor>,
-    scan: Option<LogOrderScan>,
-    checked_us: u64,
-}
 
 impl ResumableFetch {
     /// Whether this request names the same queues, each from where the response ended.

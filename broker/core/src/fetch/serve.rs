@@ -4,27 +4,19 @@ use crate::calls::wait_queue::{FairnessKey, FilteringRequestId};
 use crate::context::ShardContext;
 use crate::context::index_reads::{join_page_read, read_pages};
 use crate::context::record_reads::{RecordAvailability, find_cached_or_start_read};
-use crate::fetch::pending::{FetchDiskRead, PendingFetch, PendingFetches, is_within_waiter_limit};
-use crate::fetch::plan::FetchPlan;
+use crate::fetch::pending::{
+    PendingFetch, PendingFetches, is_within_waiter_limit, must_respond_now,
+};
 use crate::fetch::queue_errors::collect_queue_errors;
 use crate::fetch::read_slots::DiskReadSlotState;
 use crate::fetch::response::{GatherOutcome, RecordSource, gather_records, send_fetch_response};
+use crate::fetch::steps::{FetchDiskRead, FetchPlan, FetchStep};
 use crate::interface::{DiskError, LogBlock, Outbox};
 use crate::queue::ConsumerWaiter;
 use crate::queue::locate::{IndexPageRange, merge_adjacent};
 use crate::reads::record_slices::ReadBlock;
 use std::collections::BTreeSet;
 use std::rc::Rc;
-
-/// The next step for a fetch.
-pub(crate) enum FetchStep {
-    /// Determine what the fetch needs.
-    Plan,
-    /// Read this record from disk, with its neighbours.
-    Read(FetchDiskRead),
-    /// Respond with the records that were read.
-    Respond(FetchDiskRead, Rc<LogBlock>),
-}
 
 /// A disk read of a fetch, with its result.
 struct CompletedRead {
@@ -61,7 +53,8 @@ impl PendingFetches {
                     FetchPlan::ReadRecord(_) | FetchPlan::ReadIndexPages(_)
                         if !self.read_slots.acquire_or_queue(
                             fetch_id,
-                            &mut pending,
+                            pending.connection,
+                            &mut pending.read_slot,
                             cx.config.connection_reads,
                         ) =>
                     {
@@ -150,7 +143,7 @@ impl PendingFetches {
         mut pending: PendingFetch,
         read: Option<CompletedRead>,
     ) {
-        self.read_slots.release(&mut pending);
+        self.read_slots.release(pending.connection, &mut pending.read_slot);
         (pending.read_slot, pending.filter_work) = (DiskReadSlotState::AwaitsFunctions, 0);
         pending.times_queued += 1;
         pending.read_awaiting_functions = read.as_ref().map(|read| read.reading);
@@ -343,8 +336,4 @@ impl PendingFetches {
         };
         self.serve(cx, fetch_id, pending, step, expired, out);
     }
-}
-
-pub(super) fn must_respond_now(cx: &ShardContext, pending: &PendingFetch) -> bool {
-    cx.stopping || pending.due_us <= cx.now.mono_us
 }

@@ -1,7 +1,8 @@
 //! Records which messages a fetch has skipped although a wider filter of its group may select them.
 
 use crate::context::ShardContext;
-use crate::fetch::pending::{FetchQueueCursor, PendingFetch};
+use crate::fetch::cursors::FetchQueueCursor;
+use crate::fetch::pending::PendingFetch;
 use crate::filter::MessageFilter;
 use crate::interface::BlockSlice;
 use crate::peer::QueueId;

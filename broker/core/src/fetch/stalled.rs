@@ -6,7 +6,8 @@
 //! waiting fetches each second, counts those that could have completed, and serves them.
 
 use crate::context::ShardContext;
-use crate::fetch::pending::{FetchQueueCursor, PendingFetch, PendingFetches};
+use crate::fetch::cursors::FetchQueueCursor;
+use crate::fetch::pending::{PendingFetch, PendingFetches};
 use crate::interface::Outbox;
 use std::ops::Bound;
 

@@ -3,13 +3,12 @@
 
 use crate::context::ShardContext;
 use crate::context::index_reads::{prefetch_pages, read_pages};
-use crate::fetch::log_order::{
-    FileToSocketRun, cache_next_location, log_order_index_pages, seek_after_run,
-};
-use crate::fetch::pending::{FetchDiskRead, PendingFetch, PendingFetches};
-use crate::fetch::plan::FetchPlan;
+use crate::fetch::log_order::{cache_next_location, log_order_index_pages, seek_after_run};
+use crate::fetch::pending::{PendingFetch, PendingFetches};
+use crate::fetch::plan::may_send_file_to_socket;
 use crate::fetch::read_ahead::slice_cached_run;
 use crate::fetch::response::encode_fetch_response;
+use crate::fetch::steps::{FetchDiskRead, FetchPlan, FileToSocketRun};
 use crate::index::IndexSection;
 use crate::interface::{Action, Outbox};
 use crate::log::Segment;
@@ -102,11 +101,6 @@ impl PendingFetches {
         }
         self.finish(cx, fetch_id, pending);
     }
-}
-
-/// Whether records may be sent from the file.
-pub(super) fn may_send_file_to_socket(cx: &ShardContext, pending: &PendingFetch) -> bool {
-    !pending.verifies_records && cx.can_transfer && cx.config.transfer_bytes_min > 0
 }
 
 /// Reads the index of the records after a run before they are requested. The consumer will fetch
