@@ -15,10 +15,10 @@ const FOLDERS: [&str; 10] = [
 ];
 
 /// For each top-level module, the modules that it imports, each with one file that does so.
-type ImportGraph = BTreeMap<String, BTreeMap<String, String>>;
+pub(crate) type ImportGraph = BTreeMap<String, BTreeMap<String, String>>;
 
 /// The code of a file, or of all files below a directory, without comments and unit tests.
-fn sources(path: &Path) -> Vec<(String, String)> {
+pub(crate) fn sources(path: &Path) -> Vec<(String, String)> {
     if path.is_dir() {
         let entries = std::fs::read_dir(path).unwrap();
         return entries.flat_map(|entry| sources(&entry.unwrap().path())).collect();
@@ -33,7 +33,7 @@ fn sources(path: &Path) -> Vec<(String, String)> {
     vec![(name, code.join("\n"))]
 }
 
-fn words(text: &str) -> impl Iterator<Item = &str> {
+pub(crate) fn words(text: &str) -> impl Iterator<Item = &str> {
     text.split(|c: char| !c.is_alphanumeric() && c != '_').filter(|word| !word.is_empty())
 }
 
@@ -82,7 +82,7 @@ fn import_graph(crate_dir: &str) -> ImportGraph {
 }
 
 /// A shortest chain of imports from a module back to itself.
-fn find_cycle(imports: &ImportGraph, start: &str) -> Option<String> {
+pub(crate) fn find_cycle(imports: &ImportGraph, start: &str) -> Option<String> {
     let mut seen = BTreeSet::new();
     let mut next = VecDeque::from([(start, String::new())]);
     while let Some((module, chain)) = next.pop_front() {

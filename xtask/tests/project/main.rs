@@ -1,5 +1,6 @@
 //! Rules for the files of the repository. They need no server.
 
+mod circles;
 mod files;
 mod guarantees;
 mod imports;
