@@ -1,4 +1,6 @@
 //! Appends validated messages, and the records that remove messages.
+//!
+//! Invariant: a record names the queue that it enters, because replay goes by its header.
 
 use crate::config::FlushMode;
 use crate::context::ShardContext;
@@ -7,11 +9,12 @@ use crate::format::DataFormat;
 use crate::index::IndexEntry;
 use crate::interface::{Action, Now, Outbox};
 use crate::log::RecordPlacement;
-use crate::peer::TopicSettings;
+use crate::peer::{QueueId, TopicSettings};
 use crate::queue::{ConsumerWaiter, Queue};
 use crate::state::removals::MessageRemoval;
 use ringmq_schema::produce::Flush;
 use ringmq_schema::record::{self, RecordHeader, RecordKind};
+use ringmq_schema::zerocopy::FromBytes;
 
 impl ShardContext {
     /// Raises the log's data format if the next record needs a newer one.
@@ -62,6 +65,9 @@ impl ShardContext {
     ) -> (u64, u64) {
         let now = self.now;
         let queue = self.state.queues.at_mut(slot);
+        let named = RecordHeader::ref_from_prefix(run)
+            .map(|(header, _)| QueueId { topic: header.topic.get(), queue: header.queue.get() });
+        assert_eq!(named.ok(), Some(queue.id), "a record names the queue that it enters");
         let touched = Some((slot, queue.next + u64::from(records)));
         let mut new_segment = None;
         let enter = offset_assigner(queue, &mut new_segment, now);

@@ -43,6 +43,8 @@ impl ShardContext {
         out: &mut Outbox,
     ) -> (&mut ShardState, DiscardPermit<'_>) {
         let reason = data.reason;
+        let is_requested = matches!(reason, DiscardReason::Command | DiscardReason::Deleted);
+        assert!(is_requested || trash_event.is_some(), "only what a user deletes skips the trash");
         let is_trashed =
             trash_event.is_some_and(|trash_event| self.put_in_trash(&data, trash_event, out));
         if !data.queues.is_empty() || !data.offsets.is_empty() {
@@ -59,6 +61,7 @@ impl ShardContext {
 
     /// Expires a topic's messages up to and including this segment.
     pub(crate) fn expire_through_segment(&mut self, topic: u32, segment: u32, out: &mut Outbox) {
+        assert!(!self.role.is_slave(), "only a master decides what expires");
         let queues = &self.state.queues;
         let slots = queues.slots_of(topic).iter();
         let mut min_offsets: Vec<_> =
@@ -116,7 +119,12 @@ impl ShardContext {
         let mut removals = Vec::new();
         for (&queue, &before) in ends {
             let id = QueueId { topic, queue };
-            let min = self.state.queues.get(id).map_or(0, |queue| queue.min_offset);
+            let (min, visible_end) =
+                self.state.queues.get(id).map_or((0, 0), |it| (it.min_offset, it.visible_end));
+            assert!(
+                reason != DiscardReason::Command || before <= visible_end,
+                "a command purges only visible messages"
+            );
             if min < before {
                 data.queues.push(DiscardedQueue {
                     queue,

@@ -291,6 +291,11 @@ impl PeerBrokers {
     pub(super) fn renew_definitions_lease(&mut self, version: u64, now_us: u64) {
         let earliest = self.earliest_lease(now_us, |leases| leases.definitions);
         if !self.is_caught_up(now_us) {
+            // This lease lets retention delete messages.
+            assert!(
+                !earliest.is_valid(now_us) || self.unsynced_peers(now_us).is_empty(),
+                "a broker catches up only when it has read all its peers"
+            );
             self.version = version;
         }
         self.own.definitions = self.own.definitions.max(earliest);

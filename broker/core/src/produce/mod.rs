@@ -1,4 +1,9 @@
 //! Requests to produce: checks a batch and appends it to its queue.
+//!
+//! Invariants:
+//! - a batch enters the queue that it is addressed to, as a whole or not at all;
+//! - its records get consecutive offsets, which are those that its acknowledgement names;
+//! - a half message is durable.
 
 mod deduplicate;
 mod fences;
@@ -241,9 +246,11 @@ pub(crate) fn produce(
 
     let slot = known.unwrap_or_else(|| cx.state.queues.slot_or_new(id));
     let queue = cx.state.queues.at_mut(slot);
+    assert!(queue.id == id, "a batch enters the queue that it is addressed to");
     let base_offset = queue.next;
+    let end_offset = base_offset + u64::from(records);
     let before = queue.savepoint();
-    let touched = Some((slot, base_offset + u64::from(records)));
+    let touched = Some((slot, end_offset));
     let mut begun = None;
     let enter = offset_assigner(queue, &mut begun, now);
     // This copy is the only step that verifies every payload checksum.
@@ -253,6 +260,7 @@ pub(crate) fn produce(
         cx.state.queues.at_mut(slot).roll_back(before);
         checksum_error(index)
     })?;
+    assert!(cx.state.queues.at(slot).next == end_offset, "each record has got one offset");
     cx.finish_append(slot, begun, end, durable);
     cx.record_sequence(id, sequence, base_offset, position);
     if !keys.is_empty() {
@@ -278,6 +286,7 @@ fn append_delayed_or_half(
 ) -> Result<(u64, u64), RequestError> {
     if delays.is_half() {
         check_payloads(batch)?;
+        assert!(durable, "a half message is durable");
         return transacting.begin(cx, batch, out);
     }
     cx.check_straggler_limit(delays)?;

@@ -554,6 +554,8 @@ fn append_change_with_step(
     out: &mut Outbox,
 ) {
     let now = cx.now;
+    let next_version = cx.state.registry.staged_version() + 1;
+    assert_eq!(change.version, next_version, "changes are appended in the order of their versions");
     cx.trash_departing_queues(&change, out);
     let kind = match change.change {
         RegistryOp::Topic { .. } | RegistryOp::TopicDeleted { .. } => RecordKind::Topic,

@@ -307,7 +307,9 @@ impl RegistryCoordinator {
             return;
         };
         for target in &targets {
-            cx.state.registry.tombstones_mut().names_being_deleted.remove(&target.name);
+            let staged_names = &mut cx.state.registry.tombstones_mut().names_being_deleted;
+            let was_staged = staged_names.remove(&target.name);
+            assert!(was_staged, "a name counts as staged until its deletion ends");
         }
         match survives
             .filter(|_| pending_shards == 0 && !cx.stopping && cx.check_can_write_cleanup().is_ok())
@@ -328,6 +330,10 @@ impl RegistryCoordinator {
         tombstone: DefinitionOrigin,
         out: &mut Outbox,
     ) {
+        assert!(
+            tombstone_covers(tombstone, targets[0].origin.created_stamp),
+            "a tombstone deletes only an incarnation that it names"
+        );
         let topic = match targets[0].object {
             ObjectId::Topic(id) => cx.state.registry.topic(id).map(|topic| topic.definition()),
             ObjectId::Group(_) => None,
