@@ -39,11 +39,6 @@ impl RunClock {
     pub fn now_ns(&self) -> u64 {
         u64::try_from(self.origin.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
-
-    /// The instant at `ns` on this clock.
-    pub fn instant(&self, ns: u64) -> Instant {
-        self.origin + std::time::Duration::from_nanos(ns)
-    }
 }
 
 /// The identity of a message, and when it was due.

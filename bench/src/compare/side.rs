@@ -39,11 +39,6 @@ impl ComparisonSide {
         Ok(ComparisonSide { runs })
     }
 
-    /// Creates a side from named results.
-    pub fn new(runs: Vec<(String, RunResult)>) -> ComparisonSide {
-        ComparisonSide { runs }
-    }
-
     /// The files of the runs.
     pub fn names(&self) -> Vec<String> {
         self.runs.iter().map(|(name, _)| name.clone()).collect()

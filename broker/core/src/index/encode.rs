@@ -338,7 +338,7 @@ mod tests {
         let rows = sample_segment(24, SHAPE);
         let file = rows.encode();
         let header = IndexHeader::from_file(&file).unwrap();
-        let page = header.locate_topic_row(0).unwrap().page;
+        let page = header.locate_row(IndexSection::Topics, 0).unwrap().page;
         let begin = page as usize * PAGE_BYTES;
         let body = check_page(rows.base, page, &file[begin..begin + PAGE_BYTES]).unwrap();
         let topics: Vec<TopicTotalsRow> =

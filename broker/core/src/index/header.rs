@@ -238,11 +238,6 @@ impl IndexHeader {
         self.locate_row(IndexSection::Directory, number)
     }
 
-    /// Locates the topic row with this number.
-    pub fn locate_topic_row(&self, number: u32) -> Option<RowLocation> {
-        self.locate_row(IndexSection::Topics, number)
-    }
-
     /// Places the sections one after another, by their numbers of rows.
     pub(super) fn lay_out(
         rows: [u32; IndexSection::ALL.len()],
