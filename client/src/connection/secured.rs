@@ -7,9 +7,9 @@ use crate::error::{Error, ErrorKind};
 use bytes::BufMut as _;
 use bytes::BytesMut;
 use bytes::buf::Limit;
-use ringmq_tls::{TlsSession, explain_error};
+use ringmq_tls::{NonBlockingWriter, TlsSession, explain_error};
 use std::error::Error as _;
-use std::io::{self, IoSlice, Write};
+use std::io::{self, IoSlice};
 use std::sync::{Mutex, MutexGuard};
 use tokio::net::TcpStream;
 
@@ -17,23 +17,6 @@ pub(crate) use ringmq_tls::TlsConnector;
 
 /// A connection's TLS session, shared by its reader and writers.
 pub(super) struct SharedTlsSession(Mutex<TlsSession>);
-
-/// Writes as much as the socket accepts without blocking.
-struct NonBlockingWriter<'a>(&'a TcpStream);
-
-impl Write for NonBlockingWriter<'_> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0.try_write(bytes)
-    }
-
-    fn write_vectored(&mut self, bytes: &[IoSlice<'_>]) -> io::Result<usize> {
-        self.0.try_write_vectored(bytes)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
-}
 
 impl SharedTlsSession {
     /// Performs the TLS handshake. The server's certificate must be for the host of `tls_name`.

@@ -236,17 +236,7 @@ impl RouteCache {
                 let mut merge = |by: &NameServerLink, response: &ResponseFrame| -> Result<bool> {
                     let routes = response.read::<RouteAnswer<'_>>("query route")?;
                     completeness = completeness.merge(&routes);
-                    for route in routes.topics().into_iter().flatten() {
-                        let route = &TopicRoute::read(&route, &by.address)?;
-                        table.merge_report(
-                            RouteReport {
-                                name_server_index: by.route_table_index,
-                                route,
-                                is_authoritative: false,
-                            },
-                            Instant::now(),
-                        );
-                    }
+                    merge_queried_routes(&mut table, by, &routes)?;
                     Ok(table.get(topic).is_some_and(|route| !route.is_unknown()))
                 };
                 let mut is_known = false;
@@ -292,17 +282,7 @@ impl RouteCache {
             self.call_all(acts_for, request, deadline, &erase_table_type(build)).await?
         {
             let routes = response.read::<RouteAnswer<'_>>("query route")?;
-            for route in routes.topics().into_iter().flatten() {
-                let route = &TopicRoute::read(&route, &by.address)?;
-                table.merge_report(
-                    RouteReport {
-                        name_server_index: by.route_table_index,
-                        route,
-                        is_authoritative: false,
-                    },
-                    Instant::now(),
-                );
-            }
+            merge_queried_routes(&mut table, &by, &routes)?;
         }
         Ok(table.get(topic).filter(|route| !route.is_unknown()).cloned())
     }
@@ -776,4 +756,19 @@ pub(crate) fn unknown_topic(topic: &str) -> Error {
     let mut error = Error::from_status("query route", Status::UnknownTopic).on(topic);
     error.set_message("no name server knows a topic with this name");
     error
+}
+
+/// Adds a name server's response to a query to the routes that the others have reported.
+fn merge_queried_routes(
+    table: &mut MergedRouteTable,
+    by: &NameServerLink,
+    routes: &RouteAnswer<'_>,
+) -> Result<()> {
+    let name_server_index = by.route_table_index;
+    for route in routes.topics().into_iter().flatten() {
+        let route = &TopicRoute::read(&route, &by.address)?;
+        let report = RouteReport { name_server_index, route, is_authoritative: false };
+        table.merge_report(report, Instant::now());
+    }
+    Ok(())
 }

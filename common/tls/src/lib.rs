@@ -31,7 +31,7 @@ pub use connector::{TlsConnector, host_of};
 pub use diagnosis::{IS_A_CA, TLS_ONLY, explain_error};
 pub use rustls;
 pub use session::TlsSession;
-pub use stream::MaybeTlsStream;
+pub use stream::{MaybeTlsStream, NonBlockingWriter};
 
 use rustls::crypto::CryptoProvider;
 use std::sync::Arc;

@@ -17,8 +17,9 @@ pub struct MaybeTlsStream {
     session: Option<Box<TlsSession>>,
 }
 
-/// Adapts a tokio socket to a non-blocking `Write`.
-struct NonBlockingWriter<'a>(&'a TcpStream);
+/// Adapts a tokio socket to `Write`. It writes as much as the socket accepts without blocking.
+#[derive(Debug)]
+pub struct NonBlockingWriter<'a>(pub &'a TcpStream);
 
 impl Write for NonBlockingWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
