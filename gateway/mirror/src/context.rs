@@ -2,7 +2,7 @@
 
 use super::MirrorOptions;
 use super::cluster::{SourceBroker, SourceCluster};
-use super::errors::{ErrorLogTimes, OutageTracker};
+use super::errors::{ErrorLogTimes, OutageTracker, PermanentError};
 use super::ledger::{CopyOutcome, LedgerKey, MirrorLedger, QueueMapping};
 use super::source::{SourceConnection, SourceConnections};
 use super::targets::TargetDeletionDetector;
@@ -57,6 +57,16 @@ impl MirrorContext {
         missing
             .filter(|_| cx.vanished_brokers().is_empty())
             .map_or(Ok(cx), |missing| Err(unknown(missing)))
+    }
+
+    /// Fails for a message that cannot be copied, or only logs `text` with `--skip-invalid`.
+    pub(super) fn skip_or_fail(&self, text: &str) -> anyhow::Result<()> {
+        if !self.options.skip_invalid {
+            let text = format!("{text}. --skip-invalid skips such messages");
+            return Err(PermanentError(text).into());
+        }
+        tracing::warn!("{text}");
+        Ok(())
     }
 
     pub(super) fn outage_tracker(&self) -> OutageTracker {

@@ -395,12 +395,7 @@ impl QueueCopier<'_> {
         if self.mapping.skipped.contains(&original.offset) {
             return Ok(());
         }
-        if !self.shared.cx.options.skip_invalid {
-            return Err(
-                PermanentError(format!("{text}. --skip-invalid skips such messages")).into()
-            );
-        }
-        tracing::warn!("{text}");
+        self.shared.cx.skip_or_fail(&text)?;
         self.mapping.skipped.insert(original.offset);
         self.record_missed(1).await
     }

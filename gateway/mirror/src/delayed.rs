@@ -8,7 +8,6 @@
 
 use super::context::MirrorContext;
 use super::copies::STANDBY_MARK;
-use super::errors::PermanentError;
 use super::ledger::{LedgerKey, QueueMapping};
 use super::pending::{DelayedEntry, DelayedKey, PendingMessages};
 use super::progress::MirrorProgress;
@@ -211,13 +210,7 @@ impl DelayedMessageCopier<'_> {
                     "the delayed message {} of topic {} cannot be copied: {reason}",
                     due.id, due.topic
                 );
-                if !self.cx.options.skip_invalid {
-                    return Err(PermanentError(format!(
-                        "{text}. --skip-invalid skips such messages"
-                    ))
-                    .into());
-                }
-                tracing::warn!("{text}");
+                self.cx.skip_or_fail(&text)?;
                 self.cx.ledger.put(LedgerKey::SkippedDelayed(due), &true).await?;
                 self.progress.update_topic(&from.topic, |counts| counts.missed += 1);
             }

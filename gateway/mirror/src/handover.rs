@@ -6,7 +6,6 @@
 use super::cluster::SourceBroker;
 use super::context::MirrorContext;
 use super::copies::{self, PAGE_MESSAGES};
-use super::errors::PermanentError;
 use super::failures::{FailedMessage, FailedMessageScanner, FailureKind, SourceGroup};
 use super::groups::{self, GroupCopier};
 use super::ledger::{CopyOutcome, LedgerKey, QueueMapping};
@@ -207,13 +206,7 @@ impl FailedMessageCopier<'_> {
         match self.store_and_track(failure, &queue, original.as_ref()).await {
             Err(error) if error.downcast_ref::<UncopyableMessage>().is_some() => {
                 let text = format!("message {id} cannot be copied: {error:#}");
-                if !cx.options.skip_invalid {
-                    return Err(PermanentError(format!(
-                        "{text}. --skip-invalid skips such messages"
-                    ))
-                    .into());
-                }
-                tracing::warn!("{text}");
+                cx.skip_or_fail(&text)?;
                 self.progress.update_topic(&queue.topic, |counts| counts.missed += 1);
                 cx.ledger.put(key, &CopyOutcome::Final(false)).await?;
             }
