@@ -12,7 +12,6 @@ use crate::peer::QueueId;
 use crate::pop::collect::{DEAD_LETTERS_PER_STEP, RecordLookup, find_record};
 use crate::pop::collector::{PopCollector, apply_op};
 use crate::pop::dead_letters::move_to_dead_letters;
-use crate::pop::missed::ExpiredOrLostRanges;
 use crate::pop::pending::{PendingPop, PendingPops, PopRequestQueue};
 use crate::pop::receipts::wake_if_held_back;
 use crate::pop::{READ_ROUNDS_MAX, START_FIRST, revalidate_pop};
@@ -56,37 +55,10 @@ impl PendingPops {
             return;
         }
         let slot = cx.state.queues.slot_or_new(id);
-        let reply_to = ReplyTo::NOBODY;
+        let queue = PopRequestQueue { id, slot, start_offset: START_FIRST, has_read_failed: false };
         let pending = PendingPop {
-            reply_to,
-            group,
-            topic: id.topic,
-            queues: vec![PopRequestQueue {
-                id,
-                slot,
-                start_offset: START_FIRST,
-                has_read_failed: false,
-            }],
-            filter: None,
-            keep_unmatched_filter_id: None,
-            sticky_property: None,
-            isolates_suspects: false,
-            max_records: 0,
-            max_bytes: 0,
-            invisible_ms: 0,
-            accepts_unflushed: false,
-            deadline_us: u64::MAX,
-            throttled_until_us: None,
-            is_throttled: false,
-            last_read_block: None,
-            reading_queue_index: None,
-            last_read_queue: None,
-            reads_single_record: false,
-            read_rounds: 0,
-            times_queued: 0,
-            awaits_filter_function: false,
             is_dead_lettering: true,
-            missed: ExpiredOrLostRanges::default(),
+            ..PendingPop::new(ReplyTo::NOBODY, group, id.topic, vec![queue])
         };
         self.sweeper.is_dead_lettering = true;
         let pop = self.next_id();

@@ -40,7 +40,6 @@ use crate::interface::Outbox;
 use crate::peer::QueueId;
 use crate::pop::collector::{CollectedMessages, RequiredRead};
 use crate::pop::filters::keep_unmatched_for_wider_filters;
-use crate::pop::missed::ExpiredOrLostRanges;
 use crate::pop::pending::{PendingPop, PendingPops, PopConsumer, PopRequestQueue};
 use crate::pop::response::{
     PendingPopResponse, any_unflushed, send_pop_response, unpin_tail_cache,
@@ -139,11 +138,6 @@ impl PendingPops {
             });
         }
         let pending = PendingPop {
-            reply_to,
-            group,
-            topic,
-            missed: ExpiredOrLostRanges::default(),
-            queues,
             filter,
             keep_unmatched_filter_id: sharing_filter,
             sticky_property: binds_by.map(Box::from),
@@ -154,16 +148,7 @@ impl PendingPops {
             invisible_ms: i64::from(invisible_ms),
             accepts_unflushed: request.wait_ms() > 0,
             deadline_us: now.mono_us + u64::from(request.wait_ms().min(LONG_POLL_MS_MAX)) * 1000,
-            throttled_until_us: None,
-            is_throttled: false,
-            last_read_block: None,
-            reading_queue_index: None,
-            last_read_queue: None,
-            reads_single_record: false,
-            read_rounds: 0,
-            times_queued: 0,
-            awaits_filter_function: false,
-            is_dead_lettering: false,
+            ..PendingPop::new(reply_to, group, topic, queues)
         };
         self.register_filter(cx, &pending, out);
         let pop = self.next_id();

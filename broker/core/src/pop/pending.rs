@@ -81,6 +81,41 @@ pub(crate) struct PendingPop {
 }
 
 impl PendingPop {
+    /// A pop that asks for no message, and has not begun.
+    pub(super) fn new(
+        reply_to: ReplyTo,
+        group: u32,
+        topic: u32,
+        queues: Vec<PopRequestQueue>,
+    ) -> PendingPop {
+        PendingPop {
+            reply_to,
+            group,
+            topic,
+            missed: ExpiredOrLostRanges::default(),
+            queues,
+            filter: None,
+            keep_unmatched_filter_id: None,
+            sticky_property: None,
+            isolates_suspects: false,
+            max_records: 0,
+            max_bytes: 0,
+            invisible_ms: 0,
+            accepts_unflushed: false,
+            deadline_us: u64::MAX,
+            throttled_until_us: None,
+            is_throttled: false,
+            last_read_block: None,
+            reading_queue_index: None,
+            last_read_queue: None,
+            reads_single_record: false,
+            read_rounds: 0,
+            awaits_filter_function: false,
+            times_queued: 0,
+            is_dead_lettering: false,
+        }
+    }
+
     /// The earliest time at which a message of a queue can be redelivered to this pop.
     fn next_redelivery_ms(&self, flights: &QueuePopState) -> Option<i64> {
         match &self.keep_unmatched_filter_id {
