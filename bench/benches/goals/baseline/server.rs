@@ -13,6 +13,7 @@ use super::log::{BLOCK_BYTES, BaselineLog, ResponseWriter, send_acks};
 use crate::rig::cpus::{BUSY_POLL, executor_on_broker_cpu};
 use crate::rig::process::thread_cpu_seconds;
 use crate::rig::raw_disk::{self, FileBlockState, SYNC_INTERVAL};
+use crate::rig::testbed::RETENTION_BYTES;
 use anyhow::{Context as _, anyhow};
 use futures_util::io::AsyncReadExt as _;
 use glommio::io::DmaFile;
@@ -46,6 +47,13 @@ pub struct BareLogConfig {
     pub file_bytes: u64,
     pub block_state: FileBlockState,
     pub durable: bool,
+}
+
+impl BareLogConfig {
+    /// A file that was never written, as long as the log of a testbed's broker.
+    pub fn fresh(durable: bool) -> BareLogConfig {
+        BareLogConfig { file_bytes: RETENTION_BYTES, block_state: FileBlockState::Fresh, durable }
+    }
 }
 
 impl BaselineProduceServer {

@@ -6,9 +6,8 @@ use crate::rig::bare_client::BareClient;
 use crate::rig::bench_env::BenchEnv;
 use crate::rig::open_loop::{IdleStrategy, open_loop};
 use crate::rig::pipelined::PipelinedConnection;
-use crate::rig::raw_disk::FileBlockState;
 use crate::rig::requests::PrebuiltBatch;
-use crate::rig::testbed::{BrokerTestbed, RETENTION_BYTES, current_thread_runtime};
+use crate::rig::testbed::{BrokerTestbed, current_thread_runtime};
 use futures_util::future::try_join_all;
 use ringmq_bench::goals::{
     GoalBenchmarkResults, GoalBound, PairedRounds, RatioTerms, median, rounds_note,
@@ -54,11 +53,7 @@ pub fn run(env: &BenchEnv, options: &ConnectionsBenchArgs) -> anyhow::Result<Goa
     let testbed = BrokerTestbed::start(env, &options.broker)?;
     let topic = testbed.connect()?.create_topic("bare", 1)?;
     let address = testbed.broker.address("listen")?;
-    let store = BareLogConfig {
-        file_bytes: RETENTION_BYTES,
-        block_state: FileBlockState::Fresh,
-        durable: true,
-    };
+    let store = BareLogConfig::fresh(true);
     let served = options.rounds * (1 + options.connections);
     let server = BaselineProduceServer::start(env.temp_dir()?, served, store)?;
     let runtime = current_thread_runtime()?;

@@ -9,9 +9,8 @@ use crate::baseline::server::{BareLogConfig, BaselineProduceServer};
 use crate::rig::bare_client::BareClient;
 use crate::rig::bench_env::BenchEnv;
 use crate::rig::cpus::BUSY_POLL;
-use crate::rig::raw_disk::FileBlockState;
 use crate::rig::requests::PrebuiltBatch;
-use crate::rig::testbed::{BrokerTestbed, RETENTION_BYTES};
+use crate::rig::testbed::BrokerTestbed;
 use crate::rig::traffic::{fill_queues, read_all};
 use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, PairedRounds};
 use ringmq_schema::produce::Flush;
@@ -71,11 +70,7 @@ pub fn run(env: &BenchEnv, options: &CpuBenchArgs) -> anyhow::Result<GoalBenchma
         [BareClient::connect(senders[0].address)?, BareClient::connect(senders[1].address)?];
     for (name, flush) in [("SYNC", Flush::Sync), ("ASYNC", Flush::Async)] {
         let durable = flush == Flush::Sync;
-        let store = BareLogConfig {
-            file_bytes: RETENTION_BYTES,
-            block_state: FileBlockState::Fresh,
-            durable,
-        };
+        let store = BareLogConfig::fresh(durable);
         let server =
             |busy_poll| BaselineProduceServer::with_busy_poll(env.temp_dir()?, 1, store, busy_poll);
         let [polling, sleeping] = [BUSY_POLL, Duration::ZERO].map(server);

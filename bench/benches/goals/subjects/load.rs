@@ -12,9 +12,8 @@ use crate::rig::cpus::unpin;
 use crate::rig::open_loop::{IdleStrategy, open_loop};
 use crate::rig::page_cache;
 use crate::rig::pipelined::PipelinedConnection;
-use crate::rig::raw_disk::FileBlockState;
 use crate::rig::requests::PrebuiltBatch;
-use crate::rig::testbed::{BrokerTestbed, RETENTION_BYTES, current_thread_runtime};
+use crate::rig::testbed::{BrokerTestbed, current_thread_runtime};
 use crate::rig::traffic::{BareTopicReader, FetchTotals, fill_queues};
 use anyhow::Context as _;
 use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, RatioTerms, rounds_note};
@@ -108,11 +107,7 @@ pub fn run(env: &BenchEnv, options: &LoadBenchArgs) -> anyhow::Result<GoalBenchm
     let BacklogTestbed { testbed: _testbed, load_topic, reader, files } =
         BacklogTestbed::start(env, options, &flags)?;
     let address = reader.address;
-    let store = BareLogConfig {
-        file_bytes: RETENTION_BYTES,
-        block_state: FileBlockState::Fresh,
-        durable: true,
-    };
+    let store = BareLogConfig::fresh(true);
     let server = BaselineProduceServer::start(env.temp_dir()?, 2 * (options.rounds + 1), store)?;
     let indexes = env.temp_dir()?;
     let index_bytes = rate * u64::from(options.batch) * INDEX_BYTES_PER_RECORD;

@@ -9,10 +9,9 @@ use crate::baseline::stream::loopback_bytes_per_second;
 use crate::rig::bare_client::BareClient;
 use crate::rig::bench_env::BenchEnv;
 use crate::rig::cpus::CpuRole;
-use crate::rig::raw_disk::FileBlockState;
 use crate::rig::requests::PrebuiltBatch;
 use crate::rig::testbed::{
-    BrokerTestbed, RECYCLE_AFTER_BYTES, RETENTION_BYTES, closed_loop_args, current_thread_runtime,
+    BrokerTestbed, RECYCLE_AFTER_BYTES, closed_loop_args, current_thread_runtime,
 };
 use anyhow::ensure;
 use ringmq_bench::args::{FlushMode, TargetArgs};
@@ -70,11 +69,7 @@ pub fn run(env: &BenchEnv, options: &ProduceArgs) -> anyhow::Result<GoalBenchmar
     let batches = PrebuiltBatch::for_queues(topic, options.queues, options.batch, options.body);
     // Fresh blocks, as the broker's log has at first.
     let servers = [false, true].map(|durable| {
-        let store = BareLogConfig {
-            file_bytes: RETENTION_BYTES,
-            block_state: FileBlockState::Fresh,
-            durable,
-        };
+        let store = BareLogConfig::fresh(durable);
         BaselineProduceServer::start(env.temp_dir()?, 1, store)
     });
     let [one, other] = servers;

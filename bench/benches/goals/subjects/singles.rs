@@ -14,9 +14,7 @@ use crate::rig::cpus::{BUSY_POLL, executor_on_broker_cpu};
 use crate::rig::pipelined::PipelinedConnection;
 use crate::rig::raw_disk::{self, FileBlockState, RawDiskWriter, WritePattern};
 use crate::rig::requests::PrebuiltBatch;
-use crate::rig::testbed::{
-    BrokerTestbed, RECYCLE_AFTER_BYTES, RETENTION_BYTES, current_thread_runtime,
-};
+use crate::rig::testbed::{BrokerTestbed, RECYCLE_AFTER_BYTES, current_thread_runtime};
 use anyhow::Context as _;
 use futures_util::future::try_join_all;
 use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, RatioTerms, median, rounds_note};
@@ -56,11 +54,7 @@ pub fn run(env: &BenchEnv, options: &SingleSendsBenchArgs) -> anyhow::Result<Goa
     let echo = EchoServer::start(options.connections)?;
     let runtime = current_thread_runtime()?;
     let _guard = runtime.enter();
-    let store = BareLogConfig {
-        file_bytes: RETENTION_BYTES,
-        block_state: FileBlockState::Fresh,
-        durable: true,
-    };
+    let store = BareLogConfig::fresh(true);
     let server = BaselineProduceServer::start(env.temp_dir()?, options.connections, store)?;
     let folder = env.temp_dir()?;
     let disk = folder.path().join("raw");

@@ -5,9 +5,8 @@ use crate::baseline::server::{BareLogConfig, BaselineProduceServer};
 use crate::rig::bare_client::BareClient;
 use crate::rig::bench_env::BenchEnv;
 use crate::rig::cpus::BUSY_POLL;
-use crate::rig::raw_disk::FileBlockState;
 use crate::rig::requests::PrebuiltBatch;
-use crate::rig::testbed::{BrokerTestbed, RETENTION_BYTES};
+use crate::rig::testbed::BrokerTestbed;
 use crate::rig::traffic::{fill_queues, read_all};
 use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, RatioTerms, median, rounds_note};
 use ringmq_schema::produce::Flush;
@@ -39,11 +38,7 @@ pub fn run(env: &BenchEnv, options: &SmallMessagesArgs) -> anyhow::Result<GoalBe
     let mut results = GoalBenchmarkResults::new("small");
     let bed = BrokerTestbed::start(env, &options.broker)?;
     let mut wire = bed.connect()?;
-    let store = BareLogConfig {
-        file_bytes: RETENTION_BYTES,
-        block_state: FileBlockState::Fresh,
-        durable: false,
-    };
+    let store = BareLogConfig::fresh(false);
     let server = BaselineProduceServer::start(env.temp_dir()?, 1, store)?;
     let mut floor_wire = BareClient::connect(server.address)?;
     let batch = |topic| PrebuiltBatch::new(topic, 0, options.batch, options.body);
