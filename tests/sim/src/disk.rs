@@ -65,6 +65,14 @@ pub struct DeviceProfile {
     pub min_free_bytes: u64,
 }
 
+impl DeviceProfile {
+    /// A device of unlimited size with sectors of 4 KiB, whose new segments are zeros.
+    pub fn plain(fua: bool) -> DeviceProfile {
+        let fill = NewSegmentContent::Zeros;
+        DeviceProfile { fua, sector_bytes: 4096, fill, capacity: None, min_free_bytes: 0 }
+    }
+}
+
 /// A segment file as reads see it and as it is on the medium. Clones share the bytes until one
 /// writes.
 #[derive(Debug, Clone)]

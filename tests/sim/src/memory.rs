@@ -1,5 +1,6 @@
 //! Blocks of the simulated world: plain vectors, handed out with stale content.
 
+use ringmq_core::BlockSlice;
 use ringmq_core::interface::{LogBlock, Memory};
 use std::rc::Rc;
 
@@ -20,4 +21,11 @@ impl Memory for SimMemory {
     fn allocate(&mut self, bytes: usize) -> LogBlock {
         vec![POISON_BYTE; bytes].into()
     }
+}
+
+/// The bytes of a response as they are sent: its head, and then its records.
+pub fn concat_response(head: &[u8], slices: &[BlockSlice]) -> Vec<u8> {
+    let mut bytes = head.to_vec();
+    slices.iter().for_each(|slice| bytes.extend_from_slice(slice.bytes()));
+    bytes
 }

@@ -4,8 +4,8 @@
 //! `RINGMQ_SIM_SEED=42 cargo test -p ringmq-sim replicas::sets`, and with a planted bug if
 //! `RINGMQ_SIM_BUG` names it.
 
-use crate::seeds::{env_number, for_each_parallel, seed_range};
-use ringmq_sim::replicas::{ReplicaRunSummary, ReplicationBug, run};
+use crate::seeds::{env_number, for_each_parallel, run_seeds, seed_range};
+use ringmq_sim::replicas::{ReplicationBug, run};
 use ringmq_test_support::settings::SeedSettings::{self, Tuned};
 use std::sync::Mutex;
 
@@ -85,15 +85,8 @@ fn sets_of_replicas_lose_nothing() {
     }
     let seeds = Vec::from_iter(seed_range(120, 400));
     let count = seeds.len();
-    let total = Mutex::new(ReplicaRunSummary::default());
-    let failures = Mutex::new(Vec::new());
-    for_each_parallel(&seeds, |&seed| match run(seed, SeedSettings::of(seed), None, false) {
-        Ok(summary) => *total.lock().unwrap() += summary,
-        Err(violation) => failures.lock().unwrap().push((seed, violation)),
-    });
-    let total = total.into_inner().unwrap();
-    let mut failures = failures.into_inner().unwrap();
-    failures.sort_by_key(|(seed, _)| *seed);
+    let (total, failures) =
+        run_seeds(&seeds, |seed| run(seed, SeedSettings::of(seed), None, false));
     for (seed, violation) in &failures {
         println!("replicas: seed {seed}: {violation}");
     }

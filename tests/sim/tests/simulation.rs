@@ -5,7 +5,7 @@
 //! `RINGMQ_SIM_SEED` replays one with a trace (`cargo xtask sim SEED`), `RINGMQ_SIM_BUG` with that
 //! planted bug.
 
-use crate::seeds::{env_number, for_each_parallel, seed_range};
+use crate::seeds::{env_number, for_each_parallel, run_seeds, seed_range};
 use ringmq_sim::planted::RuntimeBug;
 use ringmq_sim::{RunSummary, Violation, run};
 use ringmq_test_support::settings::SeedSettings::{self, Tuned};
@@ -63,15 +63,8 @@ fn simulation_seeds_are_clean() {
     let step = env_number("RINGMQ_SIM_STEP").unwrap_or(1);
     let count = seeds.end - seeds.start;
     let seeds: Vec<u64> = (0..count).map(|n| seeds.start + n * step).collect();
-    let total = Mutex::new(RunSummary::default());
-    let failures = Mutex::new(Vec::new());
-    for_each_parallel(&seeds, |&seed| match run(seed, SeedSettings::of(seed), None, false) {
-        Ok(summary) => *total.lock().unwrap() += summary,
-        Err(violation) => failures.lock().unwrap().push((seed, violation)),
-    });
-    let total = total.into_inner().unwrap();
-    let mut failures = failures.into_inner().unwrap();
-    failures.sort_by_key(|(seed, _)| *seed);
+    let (total, failures) =
+        run_seeds(&seeds, |seed| run(seed, SeedSettings::of(seed), None, false));
     for (count, seed, violation) in group_by_kind(&failures) {
         println!("simulation: seed {seed} and {} like it: {violation}", count - 1);
         println!("  replay: cargo xtask sim {seed}");

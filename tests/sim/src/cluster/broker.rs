@@ -2,15 +2,18 @@
 //! polls have connections of their own.
 
 use crate::clock::SimClock;
-use crate::disk::{CrashKind, DeviceProfile, DiskOp, NewSegmentContent, SimDisk, StagingOutcome};
-use crate::memory::{SimMemory, concat_blocks};
+use crate::disk::{CrashKind, DeviceProfile, DiskOp, SimDisk, StagingOutcome};
+use crate::memory::{SimMemory, concat_blocks, concat_response};
 use crate::random::SeededRng;
 use crate::world::recovery::SimLogFiles;
 use crate::{CheckResult, Violation, violation};
 use ringmq_core::interface::{Action, Input, LogBlock, Outbox};
 use ringmq_core::route::TopicChange;
 use ringmq_core::{Shard, ShardConfig};
+use ringmq_schema::build::FrameBuilder;
+use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
 use ringmq_schema::frame::{self, Frame};
+use ringmq_schema::opcode::Opcode;
 use ringmq_test_support::settings::SeedSettings;
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -55,13 +58,7 @@ impl SingleShardBroker {
             crate::plan::reset_flush_and_timeouts(&mut config);
         }
         let fua = random.percent(50);
-        let device = DeviceProfile {
-            fua,
-            sector_bytes: 4096,
-            fill: NewSegmentContent::Zeros,
-            capacity: None,
-            min_free_bytes: 0,
-        };
+        let device = DeviceProfile::plain(fua);
         let disk = SimDisk::new(device, random.fork());
         let clock = SimClock::new();
         SingleShardBroker {
@@ -162,12 +159,12 @@ impl SingleShardBroker {
             for action in self.out.actions.drain(..) {
                 match action {
                     Action::Respond { connection, head, slices } => {
-                        let mut bytes = self.out.response_heads[head].to_vec();
-                        for slice in &self.out.record_slices[slices] {
-                            bytes.extend_from_slice(slice.bytes());
-                        }
+                        let bytes = concat_response(
+                            &self.out.response_heads[head],
+                            &self.out.record_slices[slices],
+                        );
                         match connection {
-                            CALL_CONNECTION => self.call_response.append(&mut bytes),
+                            CALL_CONNECTION => self.call_response.extend(bytes),
                             _ => self.responses.push((connection, bytes)),
                         }
                     }
@@ -190,6 +187,17 @@ impl SingleShardBroker {
         }
         Ok(())
     }
+}
+
+pub(super) fn encode_request<T>(
+    opcode: Opcode,
+    shard: u16,
+    run: &[u8],
+    build: impl FnOnce(&mut FlatBufferBuilder<'static>) -> WIPOffset<T>,
+) -> Vec<u8> {
+    let mut frame = Vec::new();
+    FrameBuilder::new().request(&mut frame, opcode, shard, 1, run, build);
+    frame
 }
 
 pub(super) fn parse_frame(bytes: &[u8]) -> CheckResult<Frame<'_>> {

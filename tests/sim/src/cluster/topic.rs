@@ -1,6 +1,6 @@
 //! Requests that operators and other brokers send about the run's FIFO topic.
 
-use super::broker::SingleShardBroker;
+use super::broker::{SingleShardBroker, encode_request};
 use crate::{CheckResult, Violation, violation};
 use ringmq_schema::admin::{self, MessageType, TopicArgs};
 use ringmq_schema::build::FrameBuilder;
@@ -17,8 +17,7 @@ pub(super) fn call_ok<T>(
     opcode: Opcode,
     build: impl FnOnce(&mut FlatBufferBuilder<'static>) -> WIPOffset<T>,
 ) -> CheckResult<Frame<'_>> {
-    let mut request = Vec::new();
-    FrameBuilder::new().request(&mut request, opcode, 0, 1, &[], build);
+    let request = encode_request(opcode, 0, &[], build);
     require_ok(opcode, broker.call(&request)?)
 }
 

@@ -6,13 +6,7 @@ use ringmq_core::LogBlock;
 const BLOCK: u64 = BLOCK_BYTES as u64;
 
 fn disk(fua: bool) -> SimDisk {
-    let device = DeviceProfile {
-        fua,
-        sector_bytes: 4096,
-        fill: NewSegmentContent::Zeros,
-        capacity: None,
-        min_free_bytes: 0,
-    };
+    let device = DeviceProfile::plain(fua);
     let mut disk = SimDisk::new(device, SeededRng::new(1));
     let created = disk.start(DiskOp::CreateSegment { base: 0, bytes: 16 * BLOCK }).unwrap();
     disk.finish(created);

@@ -61,6 +61,17 @@ impl RequestBuilder {
         SimRequest { shard, correlation, one_way, bytes, wait_ms: 0, intent }
     }
 
+    /// A request without records, which gets a response.
+    pub fn table_request<T>(
+        &mut self,
+        opcode: Opcode,
+        shard: u16,
+        intent: RequestIntent,
+        build: impl FnOnce(&mut FlatBufferBuilder<'static>) -> WIPOffset<T>,
+    ) -> SimRequest {
+        self.request(opcode, shard, false, &[], intent, build)
+    }
+
     /// Builds a `Produce` request for the records in `run`.
     #[allow(clippy::too_many_arguments)]
     pub fn produce(
@@ -101,9 +112,7 @@ impl RequestBuilder {
             id_high: (id >> 64) as u64,
             id_low: id as u64,
         };
-        self.request(Opcode::Recall, timer.shard, false, &[], intent, |fbb| {
-            Recall::create(fbb, &args)
-        })
+        self.table_request(Opcode::Recall, timer.shard, intent, |fbb| Recall::create(fbb, &args))
     }
 
     /// Builds a long-polling `Fetch` request.
@@ -129,7 +138,7 @@ impl RequestBuilder {
             max_records,
             reads_unflushed,
         };
-        let mut request = self.request(Opcode::Fetch, shard, false, &[], intent, |fbb| {
+        let mut request = self.table_request(Opcode::Fetch, shard, intent, |fbb| {
             let mut selectors = Vec::new();
             let mut queues = Vec::new();
             for one in &targets {
@@ -181,7 +190,7 @@ impl RequestBuilder {
         entries: Vec<OffsetCommit>,
     ) -> SimRequest {
         let intent = RequestIntent::Commit { group, member, entries: entries.clone() };
-        self.request(Opcode::CommitOffsets, shard, false, &[], intent, |fbb| {
+        self.table_request(Opcode::CommitOffsets, shard, intent, |fbb| {
             let entries: Vec<_> = entries.iter().map(commit_entry).collect();
             let entries = Some(fbb.create_vector(&entries));
             let member = member_id(member);
@@ -198,7 +207,7 @@ impl RequestBuilder {
     /// Builds a request that resets a group's offset, the only way to lower it.
     pub fn reset_offset(&mut self, shard: u16, group: u32, entry: OffsetCommit) -> SimRequest {
         let intent = RequestIntent::ResetOffset { group, entry };
-        self.request(Opcode::ResetOffsets, shard, false, &[], intent, |fbb| {
+        self.table_request(Opcode::ResetOffsets, shard, intent, |fbb| {
             let entries = Some(fbb.create_vector(&[commit_entry(&entry)]));
             consume::ResetOffsets::create(fbb, &consume::ResetOffsetsArgs { group, entries })
         })
@@ -207,7 +216,7 @@ impl RequestBuilder {
     /// Builds a query for committed and available offsets.
     pub fn query_offsets(&mut self, shard: u16, group: u32, queues: Vec<QueueKey>) -> SimRequest {
         let intent = RequestIntent::QueryOffsets { group, queues: queues.clone() };
-        self.request(Opcode::QueryOffsets, shard, false, &[], intent, |fbb| {
+        self.table_request(Opcode::QueryOffsets, shard, intent, |fbb| {
             let queues: Vec<_> =
                 queues.iter().map(|(t, q)| consume::QueueRef::new(*t, *q)).collect();
             let queues = Some(fbb.create_vector(&queues));
@@ -221,7 +230,7 @@ impl RequestBuilder {
     /// Builds a query for offsets by time.
     pub fn search_offsets(&mut self, shard: u16, at_ms: i64, queues: Vec<QueueKey>) -> SimRequest {
         let intent = RequestIntent::SearchOffsets { at_ms, queues: queues.clone() };
-        self.request(Opcode::SearchOffsets, shard, false, &[], intent, |fbb| {
+        self.table_request(Opcode::SearchOffsets, shard, intent, |fbb| {
             let queues: Vec<_> =
                 queues.iter().map(|(t, q)| consume::OffsetAt::new(*t, *q, at_ms)).collect();
             let queues = Some(fbb.create_vector(&queues));
@@ -235,7 +244,7 @@ impl RequestBuilder {
             group: heartbeat.group.to_owned(),
             member: heartbeat.member,
         };
-        let mut request = self.request(Opcode::GroupHeartbeat, shard, false, &[], intent, |fbb| {
+        let mut request = self.table_request(Opcode::GroupHeartbeat, shard, intent, |fbb| {
             let group = Some(fbb.create_string(heartbeat.group));
             let client = Some(fbb.create_string("simulated"));
             let subscriptions: Vec<_> = heartbeat
@@ -279,20 +288,13 @@ impl RequestBuilder {
 
     /// Builds a request with which a member leaves its group.
     pub fn leave_group(&mut self, shard: u16, group: &str, member: u128) -> SimRequest {
-        self.request(
-            Opcode::GroupLeave,
-            shard,
-            false,
-            &[],
-            RequestIntent::Leave { member },
-            |fbb| {
-                let group = Some(fbb.create_string(group));
-                let member = member_id(member);
-                let args =
-                    consume::GroupLeaveArgs { group, member: Some(&member), ..Default::default() };
-                consume::GroupLeave::create(fbb, &args)
-            },
-        )
+        self.table_request(Opcode::GroupLeave, shard, RequestIntent::Leave { member }, |fbb| {
+            let group = Some(fbb.create_string(group));
+            let member = member_id(member);
+            let args =
+                consume::GroupLeaveArgs { group, member: Some(&member), ..Default::default() };
+            consume::GroupLeave::create(fbb, &args)
+        })
     }
 
     /// Builds a request that sends a message back for retry.
@@ -338,30 +340,23 @@ impl RequestBuilder {
         retention: RetentionLimits,
         is_fifo: bool,
     ) -> SimRequest {
-        self.request(
-            Opcode::CreateTopic,
-            0,
-            false,
-            &[],
-            RequestIntent::CreateTopic { topic },
-            |fbb| {
-                let name = Some(fbb.create_string(name));
-                let fifo = admin::MessageType::Fifo;
-                let args = TopicArgs {
-                    name,
-                    read_queues: queues,
-                    write_queues: queues,
-                    permission: 6,
-                    message_type: if is_fifo { fifo } else { admin::MessageType::Unspecified },
-                    flush,
-                    retention_bytes: retention.bytes,
-                    retention_ms: retention.ms,
-                    ..TopicArgs::default()
-                };
-                let topic = Some(admin::Topic::create(fbb, &args));
-                admin::CreateTopic::create(fbb, &admin::CreateTopicArgs { topic })
-            },
-        )
+        self.table_request(Opcode::CreateTopic, 0, RequestIntent::CreateTopic { topic }, |fbb| {
+            let name = Some(fbb.create_string(name));
+            let fifo = admin::MessageType::Fifo;
+            let args = TopicArgs {
+                name,
+                read_queues: queues,
+                write_queues: queues,
+                permission: 6,
+                message_type: if is_fifo { fifo } else { admin::MessageType::Unspecified },
+                flush,
+                retention_bytes: retention.bytes,
+                retention_ms: retention.ms,
+                ..TopicArgs::default()
+            };
+            let topic = Some(admin::Topic::create(fbb, &args));
+            admin::CreateTopic::create(fbb, &admin::CreateTopicArgs { topic })
+        })
     }
 
     /// Builds a request that creates a compacted topic.
@@ -371,51 +366,37 @@ impl RequestBuilder {
         queues: u32,
         retention: RetentionLimits,
     ) -> SimRequest {
-        self.request(
-            Opcode::CreateTopic,
-            0,
-            false,
-            &[],
-            RequestIntent::CreateCompactedTopic,
-            |fbb| {
-                let name = Some(fbb.create_string(name));
-                let args = TopicArgs {
-                    name,
-                    read_queues: queues,
-                    write_queues: queues,
-                    permission: encode_permission(6, true),
-                    retention_bytes: retention.bytes,
-                    retention_ms: retention.ms,
-                    latest_per_key: true,
-                    ..TopicArgs::default()
-                };
-                let topic = Some(admin::Topic::create(fbb, &args));
-                admin::CreateTopic::create(fbb, &admin::CreateTopicArgs { topic })
-            },
-        )
+        self.table_request(Opcode::CreateTopic, 0, RequestIntent::CreateCompactedTopic, |fbb| {
+            let name = Some(fbb.create_string(name));
+            let args = TopicArgs {
+                name,
+                read_queues: queues,
+                write_queues: queues,
+                permission: encode_permission(6, true),
+                retention_bytes: retention.bytes,
+                retention_ms: retention.ms,
+                latest_per_key: true,
+                ..TopicArgs::default()
+            };
+            let topic = Some(admin::Topic::create(fbb, &args));
+            admin::CreateTopic::create(fbb, &admin::CreateTopicArgs { topic })
+        })
     }
 
     /// Builds a request that deletes a topic.
     pub fn delete_topic(&mut self, topic: usize, name: &str) -> SimRequest {
-        self.request(
-            Opcode::DeleteTopic,
-            0,
-            false,
-            &[],
-            RequestIntent::DeleteTopic { topic },
-            |fbb| {
-                let name = Some(fbb.create_string(name));
-                admin::DeleteTopic::create(
-                    fbb,
-                    &admin::DeleteTopicArgs { name, no_trash: false, change: 0 },
-                )
-            },
-        )
+        self.table_request(Opcode::DeleteTopic, 0, RequestIntent::DeleteTopic { topic }, |fbb| {
+            let name = Some(fbb.create_string(name));
+            admin::DeleteTopic::create(
+                fbb,
+                &admin::DeleteTopicArgs { name, no_trash: false, change: 0 },
+            )
+        })
     }
 
     /// Builds a request that lists all topics.
     pub fn list_topics(&mut self) -> SimRequest {
-        self.request(Opcode::ListTopics, 0, false, &[], RequestIntent::ListTopics, |fbb| {
+        self.table_request(Opcode::ListTopics, 0, RequestIntent::ListTopics, |fbb| {
             admin::ListTopics::create(fbb, &admin::ListTopicsArgs { prefix: None })
         })
     }
@@ -423,7 +404,7 @@ impl RequestBuilder {
     /// Builds a request that creates a group unless it exists, with `max_attempts` deliveries per
     /// message.
     pub fn create_group(&mut self, name: &str, max_attempts: u16) -> SimRequest {
-        self.request(Opcode::CreateGroup, 0, false, &[], RequestIntent::CreateGroup, |fbb| {
+        self.table_request(Opcode::CreateGroup, 0, RequestIntent::CreateGroup, |fbb| {
             let name = Some(fbb.create_string(name));
             let settings = GroupSettingsArgs { max_attempts, ..GroupSettingsArgs::default() };
             let settings = Some(admin::GroupSettings::create(fbb, &settings));
@@ -434,33 +415,30 @@ impl RequestBuilder {
 
     /// Builds a `Pop` request. A new group starts at the first message.
     pub fn pop(&mut self, shard: u16, pop: PopParams) -> SimRequest {
-        let mut request =
-            self.request(Opcode::Pop, shard, false, &[], RequestIntent::Pop(pop), |fbb| {
-                let PopParams {
-                    group, topic, max_records, max_bytes, invisible_ms, wait_ms, ..
-                } = pop;
-                let mut tags = None;
-                let mut sql = None;
-                match pop.filter {
-                    Some(SimFilter::Tag(tag)) => tags = Some(fbb.create_vector(&[tag])),
-                    Some(filter) => sql = filter.sql().map(|text| fbb.create_string(&text)),
-                    None => {}
-                }
-                let args = wire_pop::PopArgs {
-                    group,
-                    topic,
-                    start: -1,
-                    max_records,
-                    max_bytes,
-                    invisible_ms,
-                    wait_ms,
-                    tags,
-                    sql,
-                    keep_unwanted: pop.keeps_unmatched,
-                    ..wire_pop::PopArgs::default()
-                };
-                wire_pop::Pop::create(fbb, &args)
-            });
+        let mut request = self.table_request(Opcode::Pop, shard, RequestIntent::Pop(pop), |fbb| {
+            let PopParams { group, topic, max_records, max_bytes, invisible_ms, wait_ms, .. } = pop;
+            let mut tags = None;
+            let mut sql = None;
+            match pop.filter {
+                Some(SimFilter::Tag(tag)) => tags = Some(fbb.create_vector(&[tag])),
+                Some(filter) => sql = filter.sql().map(|text| fbb.create_string(&text)),
+                None => {}
+            }
+            let args = wire_pop::PopArgs {
+                group,
+                topic,
+                start: -1,
+                max_records,
+                max_bytes,
+                invisible_ms,
+                wait_ms,
+                tags,
+                sql,
+                keep_unwanted: pop.keeps_unmatched,
+                ..wire_pop::PopArgs::default()
+            };
+            wire_pop::Pop::create(fbb, &args)
+        });
         request.wait_ms = pop.wait_ms;
         request
     }
@@ -468,17 +446,10 @@ impl RequestBuilder {
     /// Builds a request that acknowledges popped messages.
     pub fn ack(&mut self, shard: u16, group: u32, receipts: Vec<SimReceipt>) -> SimRequest {
         let wire: Vec<wire_pop::Receipt> = receipts.iter().map(wire_receipt).collect();
-        self.request(
-            Opcode::Ack,
-            shard,
-            false,
-            &[],
-            RequestIntent::Ack { group, receipts },
-            |fbb| {
-                let receipts = Some(fbb.create_vector(&wire));
-                wire_pop::Ack::create(fbb, &wire_pop::AckArgs { group, receipts })
-            },
-        )
+        self.table_request(Opcode::Ack, shard, RequestIntent::Ack { group, receipts }, |fbb| {
+            let receipts = Some(fbb.create_vector(&wire));
+            wire_pop::Ack::create(fbb, &wire_pop::AckArgs { group, receipts })
+        })
     }
 
     /// Builds a request that changes the invisible time. With `uncounted`, the delivery does not
@@ -493,7 +464,7 @@ impl RequestBuilder {
     ) -> SimRequest {
         let wire: Vec<wire_pop::Receipt> = receipts.iter().map(wire_receipt).collect();
         let intent = RequestIntent::ChangeInvisible { group, receipts, ms, uncounted };
-        self.request(Opcode::ChangeInvisible, shard, false, &[], intent, |fbb| {
+        self.table_request(Opcode::ChangeInvisible, shard, intent, |fbb| {
             let receipts = Some(fbb.create_vector(&wire));
             let args = wire_pop::ChangeInvisibleArgs {
                 group,
@@ -522,7 +493,7 @@ impl RequestBuilder {
 
     /// Builds a query for a shard's statistics.
     pub fn query_shard(&mut self, shard: u16) -> SimRequest {
-        self.request(Opcode::QueryShard, shard, false, &[], RequestIntent::Unchecked, |fbb| {
+        self.table_request(Opcode::QueryShard, shard, RequestIntent::Unchecked, |fbb| {
             admin::QueryShard::create(fbb, &admin::QueryShardArgs {})
         })
     }

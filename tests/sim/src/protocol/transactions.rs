@@ -24,7 +24,7 @@ impl RequestBuilder {
         let named: Vec<_> =
             following.iter().map(|it| transaction::TransactionRef::new(*it, 0, 0)).collect();
         let intent = RequestIntent::EndTransaction { transaction, commits, following };
-        self.request(Opcode::EndTransaction, shard, false, &[], intent, |fbb| {
+        self.table_request(Opcode::EndTransaction, shard, intent, |fbb| {
             let following = Some(fbb.create_vector(&named));
             EndTransaction::create(
                 fbb,
@@ -36,7 +36,7 @@ impl RequestBuilder {
     /// Builds a long poll for check-backs of these producer groups.
     pub fn poll_check_backs(&mut self, groups: &[&str], wait_ms: u32) -> SimRequest {
         let intent = RequestIntent::CheckBack;
-        let mut request = self.request(Opcode::CheckBack, 0, false, &[], intent, |fbb| {
+        let mut request = self.table_request(Opcode::CheckBack, 0, intent, |fbb| {
             let groups: Vec<_> = groups.iter().map(|group| fbb.create_string(group)).collect();
             let groups = Some(fbb.create_vector(&groups));
             CheckBack::create(fbb, &CheckBackArgs { groups, wait_ms })
@@ -48,7 +48,7 @@ impl RequestBuilder {
     /// Builds a request that lists at most `max` open transactions of a shard.
     pub fn list_transactions(&mut self, shard: u16, after: u64, max: u32) -> SimRequest {
         let intent = RequestIntent::ListOpenTransactions { after };
-        self.request(Opcode::ListTransactions, shard, false, &[], intent, |fbb| {
+        self.table_request(Opcode::ListTransactions, shard, intent, |fbb| {
             ListTransactions::create(fbb, &ListTransactionsArgs { after, max, only: 0 })
         })
     }

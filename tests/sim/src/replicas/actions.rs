@@ -4,7 +4,7 @@ use super::ReplicaSimulation;
 use super::compare::has_stale_valid_units;
 use super::events::BrokerEvent;
 use crate::disk::{CrashKind, DiskOp, StagingOutcome};
-use crate::memory::concat_blocks;
+use crate::memory::{concat_blocks, concat_response};
 use crate::world::actions::describe_op;
 use crate::{CheckResult, violation};
 use ringmq_core::interface::{Action, BlockSlice, CorruptionEvent, Input, LogBlock};
@@ -160,10 +160,7 @@ impl ReplicaSimulation {
                 self.start_disk_op(broker, DiskOp::WriteReplicaPage { block, bytes })
             }
             Action::Respond { connection, head, slices: range } => {
-                let mut bytes = heads[head].to_vec();
-                for slice in &slices[range] {
-                    bytes.extend_from_slice(slice.bytes());
-                }
+                let bytes = concat_response(&heads[head], &slices[range]);
                 self.route_responses(broker, connection, &bytes)
             }
             Action::ToMaster { head } => {

@@ -3,7 +3,7 @@
 use super::events::SimEvent;
 use super::{SingleBrokerSimulation, trace};
 use crate::disk::{DiskOp, StagingOutcome};
-use crate::memory::concat_blocks;
+use crate::memory::{concat_blocks, concat_response};
 use crate::oracle::EventTime;
 use crate::protocol::parse_response;
 use crate::{CheckResult, violation};
@@ -158,11 +158,7 @@ impl SingleBrokerSimulation {
                 if slice_range.is_empty() {
                     return self.emit_responses(shard, connection, &heads[head]);
                 }
-                let mut run = Vec::new();
-                for slice in &slices[slice_range] {
-                    let range = slice.range.start as usize..slice.range.end as usize;
-                    run.extend_from_slice(&slice.block.bytes()[range]);
-                }
+                let run = concat_response(&[], &slices[slice_range]);
                 // Like a transfer, a run that was read ahead is left to the client to verify.
                 let slot = &self.shards[usize::from(shard)];
                 let run_bytes = slot.read_ahead_bytes().saturating_sub(slot.read_ahead_bytes_sent);

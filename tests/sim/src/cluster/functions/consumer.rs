@@ -71,13 +71,8 @@ impl FilteringConsumer {
         let wait_ms = *random.pick(&[0, 50, 15_000]);
         let max_records = *random.pick(&[1, 5, 32]);
         let request = match self.mode {
-            ConsumeMode::Fetch => requests.request(
-                Opcode::Fetch,
-                0,
-                false,
-                &[],
-                RequestIntent::FetchCompacted,
-                |fbb| {
+            ConsumeMode::Fetch => {
+                requests.table_request(Opcode::Fetch, 0, RequestIntent::FetchCompacted, |fbb| {
                     let sql = Some(fbb.create_string(self.selector.sql()));
                     let filter = TagFilter::create(fbb, &TagFilterArgs { hashes: None, sql });
                     let queue = |(id, offset)| FetchQueue::new(topic, id, offset, 0, 1, 0);
@@ -94,8 +89,8 @@ impl FilteringConsumer {
                             ..FetchArgs::default()
                         },
                     )
-                },
-            ),
+                })
+            }
             ConsumeMode::Pop { group, keeps } => {
                 let max_bytes = 64 << 10;
                 let invisible_ms = INVISIBLE_MS_MIN;
@@ -109,7 +104,7 @@ impl FilteringConsumer {
                     filter: None,
                     keeps_unmatched: keeps,
                 };
-                requests.request(Opcode::Pop, 0, false, &[], RequestIntent::Pop(pop), |fbb| {
+                requests.table_request(Opcode::Pop, 0, RequestIntent::Pop(pop), |fbb| {
                     let sql = Some(fbb.create_string(self.selector.sql()));
                     let from_first =
                         PopArgs { start: -1, keep_unwanted: keeps, ..PopArgs::default() };

@@ -16,7 +16,7 @@ pub use planted::MoveBug;
 pub use restores::restore_without_source;
 
 use super::ShardAddress;
-use super::broker::parse_frame;
+use super::broker::{encode_request, parse_frame};
 use super::transport::{PendingPeerCall, SimTransport};
 use crate::clock::SimClock;
 use crate::random::SeededRng;
@@ -126,17 +126,6 @@ pub fn run(seed: u64, bug: Option<MoveBug>) -> CheckResult<MoveRunSummary> {
     summary.crashes = world.handled_crashes_by_set.iter().sum();
     summary.failovers = world.sets.iter().map(|it| it.failovers).sum();
     Ok(summary)
-}
-
-fn encode_request<T>(
-    opcode: Opcode,
-    shard: u16,
-    run: &[u8],
-    build: impl FnOnce(&mut FlatBufferBuilder<'static>) -> WIPOffset<T>,
-) -> Vec<u8> {
-    let mut frame = Vec::new();
-    FrameBuilder::new().request(&mut frame, opcode, shard, 1, run, build);
-    frame
 }
 
 impl ResponseTableAndRecords {

@@ -2,9 +2,9 @@
 //! network.
 
 use super::super::ShardAddress;
-use super::super::broker::parse_frame;
+use super::super::broker::{encode_request, parse_frame};
 use super::super::transport::PendingPeerCall;
-use super::{QueueMoveSimulation, encode_request};
+use super::QueueMoveSimulation;
 use crate::CheckResult;
 use ringmq_core::LogBlock;
 use ringmq_core::peer::{PeerMessage, TopicSizeOnShard};

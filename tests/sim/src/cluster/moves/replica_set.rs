@@ -5,8 +5,8 @@
 use super::super::broker::{execute_disk_action, parse_frame};
 use super::planted::{self, MoveBug};
 use crate::clock::SimClock;
-use crate::disk::{CrashKind, DeviceProfile, NewSegmentContent, SimDisk};
-use crate::memory::SimMemory;
+use crate::disk::{CrashKind, DeviceProfile, SimDisk};
+use crate::memory::{SimMemory, concat_response};
 use crate::random::SeededRng;
 use crate::world::recovery::SimLogFiles;
 use crate::{CheckResult, Violation};
@@ -80,13 +80,7 @@ impl SimReplicaSet {
                 (member as u32, member + 1);
             config.replication.is_sync_master = members > 1 && !settings.is_default();
             let fua = random.percent(50);
-            let device = DeviceProfile {
-                fua,
-                sector_bytes: 4096,
-                fill: NewSegmentContent::Zeros,
-                capacity: None,
-                min_free_bytes: 0,
-            };
+            let device = DeviceProfile::plain(fua);
             nodes.push(ReplicaShardWithDisk {
                 config,
                 disk: SimDisk::new(device, random.fork()),
@@ -311,10 +305,8 @@ impl SimReplicaSet {
             }
             match action {
                 Action::Respond { connection, head, slices } => {
-                    let mut bytes = out.response_heads[head].to_vec();
-                    out.record_slices[slices]
-                        .iter()
-                        .for_each(|slice| bytes.extend_from_slice(slice.bytes()));
+                    let bytes =
+                        concat_response(&out.response_heads[head], &out.record_slices[slices]);
                     if connection == SLAVE_CONNECTION {
                         self.events.push_back((at + shards, ReplicaSetEvent::FromMaster(bytes)));
                     } else if connection == self.connection {

@@ -6,8 +6,8 @@ use super::super::transport::{PendingPeerCall, ResponseSlot};
 use super::control_plane::SimControlPlane;
 use super::planted::{self, MetadataBug};
 use crate::clock::SimClock;
-use crate::disk::{CrashKind, DeviceProfile, NewSegmentContent, SimDisk};
-use crate::memory::SimMemory;
+use crate::disk::{CrashKind, DeviceProfile, SimDisk};
+use crate::memory::{SimMemory, concat_response};
 use crate::random::SeededRng;
 use crate::world::recovery::SimLogFiles;
 use ringmq_core::interface::{Action, Input, Outbox};
@@ -94,13 +94,7 @@ impl BrokerHost {
             ..ShardConfig::new(0, shards, random.next_u64() | 1)
         };
         let fua = random.percent(50);
-        let device = DeviceProfile {
-            fua,
-            sector_bytes: 4096,
-            fill: NewSegmentContent::Zeros,
-            capacity: None,
-            min_free_bytes: 0,
-        };
+        let device = DeviceProfile::plain(fua);
         let disks = (0..shards).map(|_| SimDisk::new(device, random.fork())).collect();
         BrokerHost {
             name: broker.to_string().into(),
@@ -324,10 +318,8 @@ impl BrokerHost {
             self.actions_until_crash = self.actions_until_crash.map(|left| left - 1);
             match action {
                 Action::Respond { connection, head, slices } => {
-                    let mut bytes = out.response_heads[head].to_vec();
-                    out.record_slices[slices]
-                        .iter()
-                        .for_each(|it| bytes.extend_from_slice(it.bytes()));
+                    let bytes =
+                        concat_response(&out.response_heads[head], &out.record_slices[slices]);
                     let slot = self
                         .pending_responses
                         .remove(&connection)

@@ -1,10 +1,9 @@
 //! Requests of operators and applications. Time passes while they wait.
 
 use super::super::ShardAddress;
-use super::super::broker::parse_frame;
+use super::super::broker::{encode_request, parse_frame};
 use super::super::transport::ResponseSlot;
 use super::OperatorSimulation;
-use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::connection::Refusal;
 use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, Follow, Verifiable, WIPOffset};
@@ -65,8 +64,7 @@ impl OperatorSimulation {
         opcode: Opcode,
         build: impl FnOnce(&mut TableBuilder) -> WIPOffset<T>,
     ) -> StepResult<SuccessResponse> {
-        let mut request = Vec::new();
-        FrameBuilder::new().request(&mut request, opcode, to.shard, 1, &[], build);
+        let request = encode_request(opcode, to.shard, &[], build);
         self.call(to, &request)
     }
 

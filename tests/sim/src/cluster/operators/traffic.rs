@@ -4,6 +4,7 @@ use super::super::ShardAddress;
 use super::OperatorSimulation;
 use super::requests::{StepResult, check_status, fail};
 use super::routes::{RoutedQueue, SimTopicRoute};
+use crate::cluster::broker::encode_request;
 use crate::disk::SimDisk;
 use ringmq_operators::{HistoryBatch, HistoryBroker, HistoryGroup, HistoryTopic, MessageNumber};
 use ringmq_schema::build::{FrameBuilder, MessageSpec, RecordBuilder};
@@ -380,10 +381,8 @@ impl OperatorSimulation {
 }
 
 pub(super) fn empty_trash_request(topic: HistoryTopic, shard: u16) -> Vec<u8> {
-    let mut request = Vec::new();
-    FrameBuilder::new().request(&mut request, Opcode::EmptyTrash, shard, 1, &[], |fbb| {
+    encode_request(Opcode::EmptyTrash, shard, &[], |fbb| {
         let name = Some(fbb.create_string(&topic.to_string()));
         retry::EmptyTrash::create(fbb, &retry::EmptyTrashArgs { name, is_group: false })
-    });
-    request
+    })
 }

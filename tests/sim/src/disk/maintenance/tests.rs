@@ -12,13 +12,7 @@ const SEGMENT: u64 = 4 * BLOCK;
 
 /// Three segments, the first two full of sevens, durably.
 fn disk(seed: u64) -> SimDisk {
-    let device = DeviceProfile {
-        fua: true,
-        sector_bytes: 4096,
-        fill: NewSegmentContent::Recycled,
-        capacity: None,
-        min_free_bytes: 0,
-    };
+    let device = DeviceProfile { fill: NewSegmentContent::Recycled, ..DeviceProfile::plain(true) };
     let mut disk = SimDisk::new(device, SeededRng::new(seed));
     for base in [0, SEGMENT, 2 * SEGMENT] {
         run_op(&mut disk, DiskOp::CreateSegment { base, bytes: SEGMENT });
