@@ -1,15 +1,16 @@
 //! Authorization follows from a user's current ACL rules, whatever was decided for earlier
 //! requests.
 
-use crate::harness::{MemoryFiles, TestShard, XorShiftRng, config};
-use crate::pop::{PopSpec, create_group};
+use crate::harness::{TestShard, XorShiftRng, config, fetch_from};
+use crate::pop::PopSpec;
+use ringmq_access::scram::ScramKeys;
 use ringmq_access::{
     AclRule, Action, ActionSet, Caller, PermissionCache, ResourceNames, ResourcePattern, User,
-    UserQuotas, authorization, scram::ScramKeys,
+    authorization,
 };
 use ringmq_schema::access::{ChangeAccess, ChangeAccessArgs};
 use ringmq_schema::build::FrameBuilder;
-use ringmq_schema::consume::{Fetch, FetchArgs, FetchQueue};
+use ringmq_schema::consume::{Fetch, FetchArgs};
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::{self, Frame};
 use ringmq_schema::opcode::Opcode;
@@ -55,14 +56,9 @@ fn random_user(random: &mut XorShiftRng, name: &str) -> User {
         }
     }
     User {
-        name: name.to_owned(),
-        keys: ScramKeys::decoy_for_unknown_user(b"", name),
         is_administrator: name == "ann",
         rules,
-        quotas: UserQuotas::default(),
-        access_keys: Vec::new(),
-        creation_stamp: 0,
-        limits: Default::default(),
+        ..User::new(name, ScramKeys::decoy_for_unknown_user(b"", name))
     }
 }
 
@@ -76,9 +72,8 @@ fn change_user(shard: &mut TestShard, user: &User, creates: bool) {
 
 #[test]
 fn long_polls_end_when_a_user_loses_a_right_and_not_when_it_gains_one() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("a", 1);
-    let group = create_group(&mut shard, "g");
+    let (mut shard, topic) = TestShard::with_topic(config(), "a", 1);
+    let group = shard.create_group("g");
     let mut random = XorShiftRng(1);
     change_user(&mut shard, &random_user(&mut random, "ann"), true);
     let mut bob = User { rules: Vec::new(), ..random_user(&mut random, "bob") };
@@ -95,7 +90,7 @@ fn long_polls_end_when_a_user_loses_a_right_and_not_when_it_gains_one() {
         (vec![], true),
     ] {
         if polls.is_empty() {
-            polls.push(shard.fetch(&[FetchQueue::new(topic, 0, 0, 0, 0, 0)], 20_000));
+            polls.push(shard.fetch(&[fetch_from(topic, 0, 0)], 20_000));
             polls.push(PopSpec { wait_ms: 20_000, ..PopSpec::new(group, topic) }.send(&mut shard));
         }
         bob.rules = rules;
@@ -116,7 +111,7 @@ fn random_request(random: &mut XorShiftRng, topics: &[u32]) -> Vec<u8> {
     let mut frames = FrameBuilder::new();
     if reads {
         frames.request(&mut bytes, Opcode::Fetch, 0, 1, &[], |fbb| {
-            let queues = [first, second].map(|topic| FetchQueue::new(topic, 0, 0, 0, 0, 0));
+            let queues = [first, second].map(|topic| fetch_from(topic, 0, 0));
             let queues = Some(fbb.create_vector(&queues));
             Fetch::create(fbb, &FetchArgs { queues, ..FetchArgs::default() })
         });
@@ -131,7 +126,7 @@ fn random_request(random: &mut XorShiftRng, topics: &[u32]) -> Vec<u8> {
 #[test]
 fn earlier_decisions_never_outlive_a_change_of_rules_or_topics() {
     let mut random = XorShiftRng(11);
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
+    let mut shard = TestShard::empty(config());
     let mut users = ["ann", "bob", "eve"].map(|name| random_user(&mut random, name));
     users.iter().for_each(|user| change_user(&mut shard, user, true));
     let mut topics = TopicNames(BTreeMap::new());

@@ -1,42 +1,32 @@
 //! Producing to one shard, and fetching from it.
 
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
-
-use crate::harness::{MemoryFiles, TestShard, body_numbers, build_batch, config};
+use crate::harness::{
+    FilterSpec, MemoryFiles, TestShard, body_numbers, build_batch, config, fetch_from,
+};
 use ringmq_core::{Input, ShardConfig};
-use ringmq_schema::consume::{FetchAnswer, FetchQueue};
+use ringmq_schema::consume::{FetchAnswer, FetchArgs, FetchQueue};
 use ringmq_schema::error::Status;
-use ringmq_schema::frame::read_table;
 use ringmq_schema::produce::{Flush, ProduceAnswer};
-
-fn fetch_from(topic: u32, queue: u32, offset: u64) -> FetchQueue {
-    FetchQueue::new(topic, queue, offset, 0, 0, 0)
-}
 
 #[test]
 fn a_message_comes_out_as_it_went_in() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 4);
-    let sent = shard.produce(topic, 1, &build_batch(topic, 1, 100, 3, 1000), 3, Flush::Sync);
-    shard.handle(Input::TurnEnd);
-    let response = shard.take_response(sent).unwrap();
+    let (mut shard, topic) = TestShard::with_topic(config(), "orders", 4);
+    let response = shard.try_store(topic, 1, &build_batch(topic, 1, 100, 3, 1000), 3);
     assert_eq!(response.status, Status::Ok);
-    assert_eq!(read_table::<ProduceAnswer<'_>>(&response.table).unwrap().base_offset(), 0);
-    let fetch = shard.fetch(&[fetch_from(topic, 1, 0)], 0);
-    let response = shard.take_response(fetch).unwrap();
+    assert_eq!(response.read::<ProduceAnswer>().base_offset(), 0);
+    let response = shard.fetch_at_once(topic, 1, 0);
     assert_eq!(body_numbers(&response.records), [100, 101, 102]);
-    let table = read_table::<FetchAnswer<'_>>(&response.table).unwrap();
+    let table = response.read::<FetchAnswer>();
     assert_eq!(table.queues().unwrap().get(0).next_offset(), 3);
 }
 
 /// promise: ack-is-durable, prefix
 #[test]
 fn nothing_is_acknowledged_or_visible_before_its_write_completes() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
+    let (mut shard, topic) = TestShard::with_topic(config(), "orders", 1);
     let fetch = shard.fetch(&[fetch_from(topic, 0, 0)], 10_000);
     shard.hold_writes = true;
-    let sent = shard.produce(topic, 0, &build_batch(topic, 0, 1, 1, 10), 1, Flush::Sync);
+    let sent = shard.produce_numbered(topic, 0, 1, 1, 10, Flush::Sync);
     shard.handle(Input::TurnEnd);
     assert!(shard.take_response(sent).is_none() && shard.take_response(fetch).is_none());
     shard.finish_writes();
@@ -46,9 +36,8 @@ fn nothing_is_acknowledged_or_visible_before_its_write_completes() {
 
 #[test]
 fn a_waiting_consumer_makes_async_messages_durable_at_once() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
-    let sent = shard.produce(topic, 0, &build_batch(topic, 0, 1, 1, 10), 1, Flush::Async);
+    let (mut shard, topic) = TestShard::with_topic(config(), "orders", 1);
+    let sent = shard.produce_numbered(topic, 0, 1, 1, 10, Flush::Async);
     shard.handle(Input::TurnEnd);
     assert!(shard.take_response(sent).is_some());
     assert_eq!(shard.syncs, 0, "no consumer waits");
@@ -56,7 +45,7 @@ fn a_waiting_consumer_makes_async_messages_durable_at_once() {
     shard.handle(Input::TurnEnd);
     assert_eq!(shard.syncs, 1);
     assert_eq!(body_numbers(&shard.take_response(fetch).unwrap().records), [1]);
-    shard.produce(topic, 0, &build_batch(topic, 0, 2, 1, 10), 1, Flush::Async);
+    shard.produce_numbered(topic, 0, 2, 1, 10, Flush::Async);
     shard.handle(Input::TurnEnd);
     assert_eq!(shard.syncs, 1);
     shard.advance(500);
@@ -67,13 +56,10 @@ fn a_waiting_consumer_makes_async_messages_durable_at_once() {
 #[test]
 fn async_messages_are_made_durable_in_small_parts() {
     let config = ShardConfig { segment_bytes: 64 << 20, ..config() };
-    let mut shard = TestShard::open(config, MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
+    let (mut shard, topic) = TestShard::with_topic(config, "orders", 1);
     for number in 0..100 {
-        let sent =
-            shard.produce(topic, 0, &build_batch(topic, 0, number, 1, 100_000), 1, Flush::Async);
-        shard.handle(Input::TurnEnd);
-        assert_eq!(shard.take_response(sent).unwrap().status, Status::Ok);
+        let sent = shard.produce_numbered(topic, 0, number, 1, 100_000, Flush::Async);
+        assert_eq!(shard.response_after_turn(sent).status, Status::Ok);
         // No time has passed.
         let metrics = shard.core.metrics();
         assert!(metrics.written - metrics.flushed < 1 << 20, "after {number} messages");
@@ -83,12 +69,11 @@ fn async_messages_are_made_durable_in_small_parts() {
 
 #[test]
 fn small_records_are_collected_while_writes_are_in_flight() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
+    let (mut shard, topic) = TestShard::with_topic(config(), "orders", 1);
     shard.hold_writes = true;
     let before = shard.writes.len();
     for n in 0..100 {
-        shard.produce(topic, 0, &build_batch(topic, 0, n, 1, 500), 1, Flush::Sync);
+        shard.produce_numbered(topic, 0, n, 1, 500, Flush::Sync);
         shard.handle(Input::TurnEnd);
     }
     assert_eq!(shard.writes.len() - before, 2, "two small units are in flight");
@@ -105,13 +90,7 @@ fn everything_is_there_after_a_restart_across_segments() {
     let topic = shard.create_topic("orders", 2);
     for n in 0..400 {
         let queue = (n % 2) as u32;
-        shard.produce(
-            topic,
-            queue,
-            &build_batch(topic, queue, n * 10, 10, 1000),
-            10,
-            Flush::Default,
-        );
+        shard.produce_numbered(topic, queue, n * 10, 10, 1000, Flush::Default);
         shard.handle(Input::TurnEnd);
     }
     assert!(shard.responses.iter().all(|a| a.status == Status::Ok));
@@ -122,10 +101,8 @@ fn everything_is_there_after_a_restart_across_segments() {
         let mut all = Vec::new();
         let mut offset = 0;
         while offset < 2000 {
-            let fetch = shard.fetch(&[fetch_from(topic, queue, offset)], 0);
-            shard.handle(Input::TurnEnd);
-            let response = shard.take_response(fetch).unwrap();
-            let table = read_table::<FetchAnswer<'_>>(&response.table).unwrap();
+            let response = shard.fetch_in_turn(topic, queue, offset);
+            let table = response.read::<FetchAnswer>();
             let next = table.queues().unwrap().get(0).next_offset();
             assert!(next > offset);
             all.extend(body_numbers(&response.records));
@@ -142,48 +119,39 @@ fn everything_is_there_after_a_restart_across_segments() {
 
 #[test]
 fn filters_skip_messages_that_do_not_match() {
-    use ringmq_schema::consume::{Fetch, FetchArgs, TagFilter, TagFilterArgs};
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
-    shard.produce(topic, 0, &build_batch(topic, 0, 0, 10, 10), 10, Flush::Sync);
+    let (mut shard, topic) = TestShard::with_topic(config(), "orders", 1);
+    shard.produce_numbered(topic, 0, 0, 10, 10, Flush::Sync);
     shard.handle(Input::TurnEnd);
-    let response = shard.call(ringmq_schema::opcode::Opcode::Fetch, &[], |fbb| {
-        let hashes = Some(fbb.create_vector(&[ringmq_schema::record::tag_hash("odd")]));
-        let filter = TagFilter::create(fbb, &TagFilterArgs { hashes, sql: None });
-        let filters = Some(fbb.create_vector(&[filter]));
-        let queues = Some(fbb.create_vector(&[FetchQueue::new(topic, 0, 0, 0, 1, 0)]));
-        Fetch::create(fbb, &FetchArgs { queues, filters, ..FetchArgs::default() })
-    });
+    let filters = [FilterSpec::TagHashes(&[ringmq_schema::record::tag_hash("odd")])];
+    let response =
+        shard.call_fetch(&[FetchQueue::new(topic, 0, 0, 0, 1, 0)], &filters, FetchArgs::default());
     assert_eq!(body_numbers(&response.records), [1, 3, 5, 7, 9]);
-    let table = read_table::<FetchAnswer<'_>>(&response.table).unwrap();
+    let table = response.read::<FetchAnswer>();
     assert_eq!(table.queues().unwrap().get(0).next_offset(), 10);
 }
 
 #[test]
 fn a_failed_write_stops_writing_but_not_reading() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
-    shard.produce(topic, 0, &build_batch(topic, 0, 1, 1, 10), 1, Flush::Sync);
+    let (mut shard, topic) = TestShard::with_topic(config(), "orders", 1);
+    shard.produce_numbered(topic, 0, 1, 1, 10, Flush::Sync);
     shard.handle(Input::TurnEnd);
     shard.hold_writes = true;
-    let lost = shard.produce(topic, 0, &build_batch(topic, 0, 2, 1, 10), 1, Flush::Sync);
+    let lost = shard.produce_numbered(topic, 0, 2, 1, 10, Flush::Sync);
     shard.handle(Input::TurnEnd);
     let write = shard.held_writes[0];
     let error = ringmq_core::DiskError { operation: "write".into(), reason: "EIO".into() };
     shard.handle(Input::Written { write, result: Err(error) });
     assert_eq!(shard.take_response(lost).unwrap().status, Status::ShardFailed);
-    let after = shard.produce(topic, 0, &build_batch(topic, 0, 3, 1, 10), 1, Flush::Sync);
+    let after = shard.produce_numbered(topic, 0, 3, 1, 10, Flush::Sync);
     assert_eq!(shard.take_response(after).unwrap().status, Status::ShardFailed);
-    let fetch = shard.fetch(&[fetch_from(topic, 0, 0)], 0);
-    assert_eq!(body_numbers(&shard.take_response(fetch).unwrap().records), [1]);
+    assert_eq!(body_numbers(&shard.fetch_at_once(topic, 0, 0).records), [1]);
     assert!(!shard.core.is_ready());
 }
 
 #[test]
 fn stop_makes_everything_durable_and_an_idle_shard_writes_nothing() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
-    shard.produce(topic, 0, &build_batch(topic, 0, 1, 1, 10), 1, Flush::Async);
+    let (mut shard, topic) = TestShard::with_topic(config(), "orders", 1);
+    shard.produce_numbered(topic, 0, 1, 1, 10, Flush::Async);
     shard.handle(Input::TurnEnd);
     shard.advance(500);
     shard.advance(500);
@@ -192,7 +160,7 @@ fn stop_makes_everything_durable_and_an_idle_shard_writes_nothing() {
         shard.advance(1000);
     }
     assert_eq!(shard.writes.len(), writes);
-    shard.produce(topic, 0, &build_batch(topic, 0, 2, 1, 10), 1, Flush::Async);
+    shard.produce_numbered(topic, 0, 2, 1, 10, Flush::Async);
     shard.handle(Input::TurnEnd);
     shard.handle(Input::Stop);
     assert!(shard.stopped);
@@ -203,16 +171,14 @@ fn stop_makes_everything_durable_and_an_idle_shard_writes_nothing() {
 /// promise: bounded. If the disk has no space for the next segment, nothing that is stored is lost.
 #[test]
 fn a_segment_that_cannot_be_created_is_tried_again() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
+    let (mut shard, topic) = TestShard::with_topic(config(), "orders", 1);
     for number in 0..20 {
         shard.create_topic(&format!("old-{number}"), 1);
     }
     shard.disk_full = true;
     let mut stored = 0;
     let rejected = loop {
-        let sent =
-            shard.produce(topic, 0, &build_batch(topic, 0, stored, 1, 100_000), 1, Flush::Sync);
+        let sent = shard.produce_numbered(topic, 0, stored, 1, 100_000, Flush::Sync);
         shard.handle(Input::TurnEnd);
         match shard.take_response(sent) {
             Some(response) if response.status == Status::Ok => stored += 1,
@@ -237,12 +203,10 @@ fn a_segment_that_cannot_be_created_is_tried_again() {
     // it are still rejected.
     shard.hold_segments = true;
     shard.advance(1000);
-    let sent = shard.produce(topic, 0, &build_batch(topic, 0, stored, 1, 100_000), 1, Flush::Sync);
+    let sent = shard.produce_numbered(topic, 0, stored, 1, 100_000, Flush::Sync);
     assert_eq!(shard.take_response(sent).map(|response| response.status), Some(Status::DiskFull));
     shard.finish_segments();
-    let sent = shard.produce(topic, 0, &build_batch(topic, 0, 1, 1, 10), 1, Flush::Sync);
-    shard.handle(Input::TurnEnd);
-    assert_eq!(shard.take_response(sent).unwrap().status, Status::Ok);
+    shard.store_numbered(topic, 0, 1, 1, 10);
 }
 
 /// promise: bounded. Index rows that are not written yet stay in memory, and their number is
@@ -250,15 +214,12 @@ fn a_segment_that_cannot_be_created_is_tried_again() {
 #[test]
 fn messages_wait_while_too_many_segments_have_no_index() {
     let limited = ringmq_core::ShardConfig { unindexed_segments: 2, ..config() };
-    let mut shard = TestShard::open(limited, MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
+    let (mut shard, topic) = TestShard::with_topic(limited, "orders", 1);
     let mut number = 0;
     let mut produce = |shard: &mut TestShard| {
-        let sent =
-            shard.produce(topic, 0, &build_batch(topic, 0, number, 1, 100_000), 1, Flush::Sync);
+        let sent = shard.produce_numbered(topic, 0, number, 1, 100_000, Flush::Sync);
         number += 1;
-        shard.handle(Input::TurnEnd);
-        shard.take_response(sent).unwrap().status
+        shard.response_after_turn(sent).status
     };
     shard.hold_indexes = true;
     let accepted = (0..1000).take_while(|_| produce(&mut shard) == Status::Ok).count();
@@ -275,25 +236,18 @@ fn messages_wait_while_too_many_segments_have_no_index() {
 /// continues from there at once.
 #[test]
 fn a_filter_that_matches_nothing_returns_the_offset_where_it_stopped() {
-    use ringmq_schema::consume::{Fetch, FetchArgs, TagFilter, TagFilterArgs};
     let config = ringmq_core::ShardConfig { tail_cache_bytes: 64 << 20, ..config() };
-    let mut shard = TestShard::open(config, MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
+    let (mut shard, topic) = TestShard::with_topic(config, "orders", 1);
     for n in 0..60 {
-        shard.produce(topic, 0, &build_batch(topic, 0, n * 1000, 1000, 8), 1000, Flush::Sync);
+        shard.produce_numbered(topic, 0, n * 1000, 1000, 8, Flush::Sync);
         shard.handle(Input::TurnEnd);
     }
     let mut next_from = |offset: u64| {
-        let sent = shard.send(ringmq_schema::opcode::Opcode::Fetch, &[], |fbb| {
-            let hashes = Some(fbb.create_vector(&[1u32]));
-            let filter = TagFilter::create(fbb, &TagFilterArgs { hashes, sql: None });
-            let filters = Some(fbb.create_vector(&[filter]));
-            let queues = Some(fbb.create_vector(&[FetchQueue::new(topic, 0, offset, 0, 1, 0)]));
-            let wait_ms = 10_000;
-            Fetch::create(fbb, &FetchArgs { wait_ms, queues, filters, ..FetchArgs::default() })
-        });
+        let filters = [FilterSpec::TagHashes(&[1u32])];
+        let args = FetchArgs { wait_ms: 10_000, ..FetchArgs::default() };
+        let sent = shard.send_fetch(&[FetchQueue::new(topic, 0, offset, 0, 1, 0)], &filters, args);
         let response = shard.take_response(sent)?;
-        let table = read_table::<FetchAnswer<'_>>(&response.table).unwrap();
+        let table = response.read::<FetchAnswer>();
         Some(table.queues().unwrap().get(0).next_offset())
     };
     assert_eq!(next_from(0), Some(50_000), "at once, not when the wait is over");

@@ -1,14 +1,10 @@
 //! Consumers that are behind: one that reads from disk does not wait for an index each time, and
 //! gets its response as soon as that is full.
-#![allow(clippy::unwrap_used)]
 
-use crate::harness::{MemoryFiles, TestShard, body_numbers, build_batch};
-use ringmq_core::{Input, ShardConfig};
-use ringmq_schema::consume::{Fetch, FetchAnswer, FetchArgs, FetchQueue};
+use crate::harness::{TestShard, body_numbers, fetch_from};
+use ringmq_core::ShardConfig;
+use ringmq_schema::consume::{FetchAnswer, FetchArgs, FetchQueue};
 use ringmq_schema::error::Status;
-use ringmq_schema::frame::read_table;
-use ringmq_schema::opcode::Opcode;
-use ringmq_schema::produce::Flush;
 
 pub(crate) const BATCH: u64 = 100;
 
@@ -33,14 +29,10 @@ pub(crate) fn fill_backlog(
     batches: u64,
     body_bytes: usize,
 ) -> (TestShard, u32) {
-    let mut shard = TestShard::open(config, MemoryFiles::default());
-    let topic = shard.create_topic("orders", queues);
+    let (mut shard, topic) = TestShard::with_topic(config, "orders", queues);
     let other = shard.create_topic("other", 1);
     let mut send = |topic: u32, queue: u32, first: u64, bytes: usize| {
-        let records = build_batch(topic, queue, first, BATCH, bytes);
-        let sent = shard.produce(topic, queue, &records, BATCH as u32, Flush::Sync);
-        shard.handle(Input::TurnEnd);
-        assert_eq!(shard.take_response(sent).expect("answered").status, Status::Ok);
+        shard.store_numbered(topic, queue, first, BATCH, bytes);
     };
     for batch in 0..batches {
         (0..queues).for_each(|queue| send(topic, queue, batch * BATCH, body_bytes));
@@ -58,9 +50,7 @@ pub(crate) struct CatchUpConsumer {
 
 impl CatchUpConsumer {
     pub(crate) fn send_fetch(&self, shard: &mut TestShard) -> u64 {
-        let at = |(queue, next): (usize, &u64)| {
-            FetchQueue::new(self.topic, queue as u32, *next, 0, 0, 0)
-        };
+        let at = |(queue, next): (usize, &u64)| fetch_from(self.topic, queue as u32, *next);
         let entries: Vec<FetchQueue> = self.next_offsets.iter().enumerate().map(at).collect();
         shard.fetch(&entries, 0)
     }
@@ -80,7 +70,7 @@ impl CatchUpConsumer {
             assert_eq!(*number, self.next_offsets[queue], "queue {queue}");
             self.next_offsets[queue] += 1;
         }
-        let table = read_table::<FetchAnswer<'_>>(&response.table).unwrap();
+        let table = response.read::<FetchAnswer>();
         for fetched in table.queues().into_iter().flatten() {
             assert_eq!(fetched.next_offset(), self.next_offsets[fetched.queue() as usize]);
         }
@@ -167,18 +157,11 @@ fn thousands_of_queues_are_read_in_order_with_few_reads_of_the_index() {
 
 /// Fetches at most `bytes`, and waits until there are as many.
 fn fetch(shard: &mut TestShard, topic: u32, entries: &[(u32, u64)], bytes: u32) -> Vec<(u32, u64)> {
-    let entries: Vec<FetchQueue> = entries
-        .iter()
-        .map(|(queue, next)| FetchQueue::new(topic, *queue, *next, 0, 0, 0))
-        .collect();
-    let sent = shard.send(Opcode::Fetch, &[], |fbb| {
-        let queues = Some(fbb.create_vector(&entries));
-        let wait_ms = 1000;
-        let min_bytes = bytes;
-        let max_bytes = bytes;
-        let args = FetchArgs { wait_ms, min_bytes, max_bytes, queues, ..FetchArgs::default() };
-        Fetch::create(fbb, &args)
-    });
+    let entries: Vec<FetchQueue> =
+        entries.iter().map(|(queue, next)| fetch_from(topic, *queue, *next)).collect();
+    let args =
+        FetchArgs { wait_ms: 1000, min_bytes: bytes, max_bytes: bytes, ..FetchArgs::default() };
+    let sent = shard.send_fetch(&entries, &[], args);
     let response = shard.take_response(sent).expect("answered at once");
     let found =
         ringmq_schema::record::records(&response.records).map(|record| record.unwrap().header);
@@ -186,13 +169,9 @@ fn fetch(shard: &mut TestShard, topic: u32, entries: &[(u32, u64)], bytes: u32) 
 }
 
 fn with_messages(queues: u32, messages: u64) -> (TestShard, u32) {
-    let mut shard = TestShard::open(crate::harness::config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", queues);
+    let (mut shard, topic) = TestShard::with_topic(crate::harness::config(), "orders", queues);
     for queue in 0..queues {
-        let records = build_batch(topic, queue, 0, messages, 1000);
-        let sent = shard.produce(topic, queue, &records, messages as u32, Flush::Sync);
-        shard.handle(Input::TurnEnd);
-        assert_eq!(shard.take_response(sent).unwrap().status, Status::Ok);
+        shard.store_numbered(topic, queue, 0, messages, 1000);
     }
     (shard, topic)
 }

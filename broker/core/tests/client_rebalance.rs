@@ -1,14 +1,12 @@
 //! Consumer groups whose queues are divided between native members and consumers behind gateways.
 
-use crate::harness::{MemoryFiles, TestResponse, TestShard, config};
+use crate::harness::{HeartbeatSpec, TestResponse, TestShard, config, fetch_from};
 use ringmq_core::{Input, ShardConfig};
 use ringmq_schema::consume::{
-    Fetch, FetchAnswer, FetchArgs, FetchQueue, GroupHeartbeat, GroupHeartbeatAnswer,
-    GroupHeartbeatArgs, KeptQueues, KeptQueuesArgs, MemberId, OwnedQueue, ShareGroup,
-    ShareGroupAnswer, ShareGroupArgs, Subscription, SubscriptionArgs,
+    FetchArgs, GroupHeartbeatAnswer, KeptQueues, KeptQueuesArgs, MemberId, OwnedQueue, ShareGroup,
+    ShareGroupAnswer, ShareGroupArgs,
 };
 use ringmq_schema::error::Status;
-use ringmq_schema::frame::read_table;
 use ringmq_schema::opcode::Opcode;
 
 const MEMBER: MemberId = MemberId([0, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0]);
@@ -49,8 +47,7 @@ fn send_share_group_as_gateway(
 /// Decodes a `ShareGroup` response: version, consumer IDs, member count, and how often queues were
 /// released.
 fn decode_share_response(response: TestResponse) -> (u64, Vec<String>, u32, u64) {
-    assert_eq!(response.status, Status::Ok);
-    let table = read_table::<ShareGroupAnswer<'_>>(&response.table).unwrap();
+    let table = response.read_ok::<ShareGroupAnswer>();
     let consumers = table.consumers().into_iter().flatten().map(str::to_owned).collect();
     (table.version(), consumers, table.members(), table.returned())
 }
@@ -63,30 +60,11 @@ pub(crate) fn member_heartbeat(
     held: &[u32],
     topic: u32,
 ) -> (u64, Vec<u32>) {
-    let sent = shard.send(Opcode::GroupHeartbeat, &[], |fbb| {
-        let name = Some(fbb.create_string("orders"));
-        let subscription =
-            Subscription::create(fbb, &SubscriptionArgs { topic: name, ..Default::default() });
-        let held: Vec<_> = held.iter().map(|queue| OwnedQueue::new(topic, *queue, 1, 0)).collect();
-        let args = GroupHeartbeatArgs {
-            group: Some(fbb.create_string("billing")),
-            member: Some(&MEMBER),
-            subscriptions: Some(fbb.create_vector(&[subscription])),
-            known_version: version,
-            held: Some(fbb.create_vector(&held)),
-            ..Default::default()
-        };
-        GroupHeartbeat::create(fbb, &args)
-    });
-    shard.handle(Input::TurnEnd);
-    let response = loop {
-        match shard.take_response(sent) {
-            Some(response) => break response,
-            None => shard.advance(100),
-        }
-    };
-    assert_eq!(response.status, Status::Ok);
-    let table = read_table::<GroupHeartbeatAnswer<'_>>(&response.table).unwrap();
+    let held: Vec<_> = held.iter().map(|queue| OwnedQueue::new(topic, *queue, 1, 0)).collect();
+    let heartbeat = HeartbeatSpec::new("billing", MEMBER, &["orders"]);
+    let response = HeartbeatSpec { known_version: version, held: Some(&held), ..heartbeat }
+        .call_and_wait(shard);
+    let table = response.read_ok::<GroupHeartbeatAnswer>();
     let queues = table.queues().into_iter().flatten().map(|owned| owned.queue()).collect();
     (table.version(), queues)
 }
@@ -99,33 +77,16 @@ fn non_member_fetch_status(
     queue: u32,
     unowned: bool,
 ) -> Option<u16> {
-    let group = {
-        let response = shard.call(Opcode::GroupHeartbeat, &[], |fbb| {
-            let name = Some(fbb.create_string("orders"));
-            let subscription =
-                Subscription::create(fbb, &SubscriptionArgs { topic: name, ..Default::default() });
-            let args = GroupHeartbeatArgs {
-                group: Some(fbb.create_string("billing")),
-                member: Some(&MEMBER),
-                subscriptions: Some(fbb.create_vector(&[subscription])),
-                ..Default::default()
-            };
-            GroupHeartbeat::create(fbb, &args)
-        });
-        read_table::<GroupHeartbeatAnswer<'_>>(&response.table).unwrap().group()
-    };
-    let response = shard.call(Opcode::Fetch, &[], |fbb| {
-        let queues = Some(fbb.create_vector(&[FetchQueue::new(topic, queue, 0, 0, 0, 0)]));
-        Fetch::create(fbb, &FetchArgs { group, queues, unowned, ..FetchArgs::default() })
-    });
-    let table = read_table::<FetchAnswer<'_>>(&response.table).unwrap();
-    table.queues().into_iter().flatten().next().map(|fetched| fetched.status())
+    let response = HeartbeatSpec::new("billing", MEMBER, &["orders"]).call(shard);
+    let group = response.read::<GroupHeartbeatAnswer>().group();
+    let args = FetchArgs { group, unowned, ..FetchArgs::default() };
+    let response = shard.call_fetch(&[fetch_from(topic, queue, 0)], &[], args);
+    response.first_queue().map(|fetched| fetched.status())
 }
 
 #[test]
 fn a_member_is_assigned_queues_once_gateway_consumers_know_of_it() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 5);
+    let (mut shard, topic) = TestShard::with_topic(config(), "orders", 5);
     let gateway = 7;
     let group = "billing";
     let sent = send_share_group_as_gateway(&mut shard, gateway, group, &["b", "a"], &[], 0, 0);
@@ -191,7 +152,7 @@ fn a_member_is_assigned_queues_once_gateway_consumers_know_of_it() {
 #[test]
 fn consumers_of_gateways_and_their_groups_are_limited() {
     let limits = ShardConfig { members: 2, groups: 1, ..config() };
-    let mut shard = TestShard::open(limits, MemoryFiles::default());
+    let mut shard = TestShard::empty(limits);
     let mut register = |gateway: u64, group: &str, consumers: &[&str]| {
         let sent = send_share_group_as_gateway(&mut shard, gateway, group, consumers, &[], 0, 0);
         let response = shard.take_response(sent).unwrap();

@@ -1,17 +1,13 @@
 //! Connected clients: handshakes, registrations, and how a shard lists them.
 
-use crate::harness::{MemoryFiles, TestResponse, TestShard, config};
+use crate::harness::{HeartbeatSpec, TestResponse, TestShard, config};
 use ringmq_core::{ClientHello, Input, MemberLeaveReason, ShardConfig};
 use ringmq_schema::client::{
     ListClients, ListClientsAnswer, ListClientsArgs, Place, PlaceArgs, RegisterClients,
     RegisterClientsArgs, Registration, RegistrationArgs, Subscribed, SubscribedArgs,
 };
-use ringmq_schema::consume::{
-    GroupHeartbeat, GroupHeartbeatArgs, GroupLeave, GroupLeaveArgs, LeaveReason, MemberId,
-    Subscription, SubscriptionArgs,
-};
+use ringmq_schema::consume::{GroupLeave, GroupLeaveArgs, LeaveReason, MemberId};
 use ringmq_schema::error::Status;
-use ringmq_schema::frame::read_table;
 use ringmq_schema::opcode::Opcode;
 
 /// Registers `clients` with this producer group, and unregisters those in `gone`.
@@ -66,8 +62,7 @@ fn list_clients(shard: &mut TestShard, max: u32) -> Vec<String> {
             });
             ListClients::create(fbb, &ListClientsArgs { after, max })
         });
-        assert_eq!(response.status, Status::Ok);
-        let table = read_table::<ListClientsAnswer<'_>>(&response.table).unwrap();
+        let table = response.read_ok::<ListClientsAnswer>();
         let connected = table.connected().unwrap();
         let members = table.members().unwrap();
         assert!(connected.len() + members.len() <= max as usize);
@@ -107,22 +102,7 @@ fn close(shard: &mut TestShard, connection: u64) {
 }
 
 fn join_group(shard: &mut TestShard, member_id: u64) {
-    let heartbeat = shard.send(Opcode::GroupHeartbeat, &[], |fbb| {
-        let topic = Some(fbb.create_string("orders"));
-        let subscription =
-            Subscription::create(fbb, &SubscriptionArgs { topic, ..Default::default() });
-        let args = GroupHeartbeatArgs {
-            group: Some(fbb.create_string("billing")),
-            member: Some(&MemberId::new(0, member_id)),
-            subscriptions: Some(fbb.create_vector(&[subscription])),
-            ..Default::default()
-        };
-        GroupHeartbeat::create(fbb, &args)
-    });
-    shard.handle(Input::TurnEnd);
-    while shard.take_response(heartbeat).is_none() {
-        shard.advance(100);
-    }
+    HeartbeatSpec::new("billing", MemberId::new(0, member_id), &["orders"]).call_and_wait(shard);
 }
 
 fn leave_group(shard: &mut TestShard, member_id: u64, reason: LeaveReason) {
@@ -136,7 +116,7 @@ fn leave_group(shard: &mut TestShard, member_id: u64, reason: LeaveReason) {
 
 #[test]
 fn clients_are_listed_until_they_leave_or_their_connection_closes() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
+    let mut shard = TestShard::empty(config());
     connect(&mut shard, 9, "gateway");
     connect(&mut shard, 10, "shop");
     assert_eq!(register_clients(&mut shard, &["a", "b"], "one", &[]).status, Status::Ok);
@@ -166,7 +146,7 @@ fn clients_are_listed_until_they_leave_or_their_connection_closes() {
 #[test]
 fn registered_clients_and_their_bytes_are_limited() {
     let limits = ShardConfig { connection_clients: 2, clients: 3, ..config() };
-    let mut shard = TestShard::open(limits, MemoryFiles::default());
+    let mut shard = TestShard::empty(limits);
     let assert_rejected = |response: TestResponse, setting: &str| {
         assert_eq!(response.status, Status::TooMany);
         let text = String::from_utf8_lossy(&response.table).into_owned();
@@ -187,8 +167,7 @@ fn registered_clients_and_their_bytes_are_limited() {
     close(&mut shard, 9);
     assert_eq!(register_clients(&mut shard, &["d", "e"], "g", &[]).status, Status::Ok);
 
-    let mut shard =
-        TestShard::open(ShardConfig { client_bytes: 2500, ..config() }, MemoryFiles::default());
+    let mut shard = TestShard::empty(ShardConfig { client_bytes: 2500, ..config() });
     let long = "g".repeat(800);
     assert_eq!(register_clients(&mut shard, &["a"], &long, &[]).status, Status::Ok);
     assert_rejected(register_clients(&mut shard, &["b"], &long, &[]), "max_client_bytes");
@@ -200,7 +179,7 @@ fn registered_clients_and_their_bytes_are_limited() {
 
 #[test]
 fn members_are_listed_with_their_queues_and_counted_when_they_leave() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
+    let mut shard = TestShard::empty(config());
     shard.create_topic("orders", 3);
     join_group(&mut shard, 1);
     for max in [1, 1000] {

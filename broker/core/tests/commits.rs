@@ -1,12 +1,10 @@
 //! Commits of several transactions at once, and of delayed half messages.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use crate::harness::{MemoryFiles, START, TestShard, config, numbered_body};
-use crate::transactions::{fetch, run_for, send, send_half};
+use crate::harness::{START, TestShard, config, numbered_body};
+use crate::transactions::{run_for, send_half};
 use ringmq_core::{DataFormat, ShardConfig};
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
 use ringmq_schema::error::Status;
-use ringmq_schema::frame::read_table;
 use ringmq_schema::limits::FOLLOWING_COMMITS_MAX;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::produce::ProduceAnswer;
@@ -31,8 +29,7 @@ fn commit_transactions(shard: &mut TestShard, transactions: &[u64], id_low: u64)
         };
         EndTransaction::create(fbb, &args)
     });
-    assert_eq!(response.status, Status::Ok);
-    let table = read_table::<EndTransactionAnswer<'_>>(&response.table).unwrap();
+    let table = response.read_ok::<EndTransactionAnswer>();
     [table.offset()].into_iter().chain(table.following_offsets().into_iter().flatten()).collect()
 }
 
@@ -51,24 +48,23 @@ fn send_delayed_half_message(
     };
     let mut run = Vec::new();
     RecordBuilder::new().append(&mut run, topic, 0, &spec).unwrap();
-    let response = send(shard, &run, topic);
+    let response = shard.try_store(topic, 0, &run, 1);
     if response.status != Status::Ok {
         return Err(response.status);
     }
-    let position = read_table::<ProduceAnswer<'_>>(&response.table).unwrap().position();
+    let position = response.read::<ProduceAnswer>().position();
     Ok(StoredId { shard: 0, position }.to_number(1))
 }
 
 #[test]
 fn one_request_commits_a_bounded_prefix_of_its_transactions_in_order() {
     let config = ShardConfig { tail_cache_bytes: 256 << 20, segment_bytes: 8 << 20, ..config() };
-    let mut shard = TestShard::open(config, MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
+    let (mut shard, topic) = TestShard::with_topic(config, "orders", 1);
     let all: Vec<u64> = (0..270).map(|number| send_half(&mut shard, topic, number)).collect();
     assert_eq!(commit_transactions(&mut shard, &all, 2), [0, 1], "the third has another id");
     assert_eq!(commit_transactions(&mut shard, &[all[2], all[3], all[3], all[4]], 0), [2, 3]);
     assert_eq!(commit_transactions(&mut shard, &all[4..], 0).len(), FOLLOWING_COMMITS_MAX + 1);
-    assert_eq!(fetch(&mut shard, topic, 0), Vec::from_iter(0..260));
+    assert_eq!(shard.read_queue(topic, 0, 0), Vec::from_iter(0..260));
     let large = [0; 13]
         .map(|_| send_delayed_half_message(&mut shard, topic, &vec![0; 100_000], "1").unwrap());
     assert_eq!(commit_transactions(&mut shard, &large, 0).len(), 11, "these exceed 1 MiB");
@@ -78,8 +74,7 @@ fn one_request_commits_a_bounded_prefix_of_its_transactions_in_order() {
 /// promise: never-early
 #[test]
 fn a_delayed_half_message_is_delivered_once_after_its_commit_and_its_time() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
+    let (mut shard, topic) = TestShard::with_topic(config(), "orders", 1);
     let due = (START.wall_ms + 3_000).to_string();
     let [early, late] = [1, 2].map(|number| {
         send_delayed_half_message(&mut shard, topic, &numbered_body(number, 100), &due).unwrap()
@@ -87,22 +82,21 @@ fn a_delayed_half_message_is_delivered_once_after_its_commit_and_its_time() {
     for _ in 0..2 {
         assert_eq!(commit_transactions(&mut shard, &[early], 0), [NO_OFFSET]);
         run_for(&mut shard, 500);
-        assert!(fetch(&mut shard, topic, 0).is_empty());
+        assert!(shard.read_queue(topic, 0, 0).is_empty());
         shard = shard.reopen();
     }
     run_for(&mut shard, 4_000);
-    assert_eq!(fetch(&mut shard, topic, 0), [1]);
+    assert_eq!(shard.read_queue(topic, 0, 0), [1]);
     assert_eq!(commit_transactions(&mut shard, &[late], 0), [1]);
     shard = shard.reopen();
     run_for(&mut shard, 4_000);
-    assert_eq!(fetch(&mut shard, topic, 0), [1, 2]);
+    assert_eq!(shard.read_queue(topic, 0, 0), [1, 2]);
 }
 
 #[test]
 fn a_delayed_half_message_needs_a_valid_time_and_a_finalized_upgrade() {
     let config = ShardConfig { format_max: DataFormat::UNFINALIZED_MAX, ..config() };
-    let mut shard = TestShard::open(config, MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
+    let (mut shard, topic) = TestShard::with_topic(config, "orders", 1);
     for due in ["soon", "-5", "9000000000000"] {
         assert_eq!(
             send_delayed_half_message(&mut shard, topic, b"x", due),

@@ -1,34 +1,22 @@
 //! Compacted topics, which keep the newest message of each key: a reader from the first offset gets
 //! every key.
-#![allow(clippy::unwrap_used)]
 
-use crate::harness::{MemoryFiles, TestShard, XorShiftRng};
-use ringmq_core::{Input, ShardConfig};
-use ringmq_schema::admin::{
-    AlterTopic, AlterTopicArgs, CreateTopic, CreateTopicArgs, Topic, TopicAnswer, TopicArgs,
-};
+use crate::harness::{TestShard, XorShiftRng, tiny_segments};
+use ringmq_core::ShardConfig;
+use ringmq_schema::admin::TopicArgs;
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
 use ringmq_schema::compacted::encode_permission;
-use ringmq_schema::connection::Refusal;
-use ringmq_schema::consume::{FetchAnswer, FetchQueue};
 use ringmq_schema::error::Status;
-use ringmq_schema::frame::read_table;
 use ringmq_schema::opcode::Opcode;
-use ringmq_schema::produce::Flush;
 use ringmq_schema::record::{FLAG_REAPPENDED, records};
 use std::collections::BTreeMap;
 
 fn config() -> ShardConfig {
     ShardConfig {
-        segment_bytes: 64 << 10,
-        unit_bytes: 16 << 10,
-        small_unit_bytes: 8 << 10,
-        tail_cache_bytes: 16 << 10,
         snapshot_bytes: 64 << 10,
-        snapshot_interval_ms: 0,
         clock_hold_ms: 0,
         retention_ms: 60_000,
-        ..ShardConfig::new(0, 1, 77)
+        ..tiny_segments()
     }
 }
 
@@ -44,34 +32,20 @@ fn settings(queues: u32) -> TopicArgs<'static> {
 }
 
 fn create(shard: &mut TestShard, name: &str, settings: &TopicArgs<'_>) -> Result<u32, String> {
-    let response = shard.call(Opcode::CreateTopic, &[], |fbb| {
-        let name = Some(fbb.create_string(name));
-        let topic = Some(Topic::create(fbb, &TopicArgs { name, ..*settings }));
-        CreateTopic::create(fbb, &CreateTopicArgs { topic })
-    });
+    let response = shard.upsert_topic(Opcode::CreateTopic, name, settings);
     if response.status != Status::Ok {
-        return Err(error_message(&response.table));
+        return Err(response.error_message());
     }
-    let response = read_table::<TopicAnswer<'_>>(&response.table).unwrap();
-    assert_eq!(response.topic().unwrap().latest_per_key(), settings.latest_per_key);
-    Ok(response.topic().unwrap().id())
+    assert_eq!(response.topic().latest_per_key(), settings.latest_per_key);
+    Ok(response.topic().id())
 }
 
 fn alter(shard: &mut TestShard, name: &str, settings: &TopicArgs<'_>) -> Result<bool, String> {
-    let response = shard.call(Opcode::AlterTopic, &[], |fbb| {
-        let name = Some(fbb.create_string(name));
-        let topic = Some(Topic::create(fbb, &TopicArgs { name, ..*settings }));
-        AlterTopic::create(fbb, &AlterTopicArgs { topic })
-    });
+    let response = shard.upsert_topic(Opcode::AlterTopic, name, settings);
     if response.status != Status::Ok {
-        return Err(error_message(&response.table));
+        return Err(response.error_message());
     }
-    let response = read_table::<TopicAnswer<'_>>(&response.table).unwrap();
-    Ok(response.topic().unwrap().latest_per_key())
-}
-
-fn error_message(table: &[u8]) -> String {
-    read_table::<Refusal<'_>>(table).unwrap().message().unwrap().to_owned()
+    Ok(response.topic().latest_per_key())
 }
 
 fn produce_keyed(
@@ -84,13 +58,11 @@ fn produce_keyed(
     let mut run = Vec::new();
     let spec = MessageSpec { body, keys, ..MessageSpec::default() };
     builder.append(&mut run, topic, 0, &spec).unwrap();
-    let sent = shard.produce(topic, 0, &run, 1, Flush::Sync);
-    shard.handle(Input::TurnEnd);
-    let response = shard.take_response(sent).expect("answered");
+    let response = shard.try_store(topic, 0, &run, 1);
     if response.status == Status::Ok {
         Ok(())
     } else {
-        Err((response.status, error_message(&response.table)))
+        Err((response.status, response.error_message()))
     }
 }
 
@@ -99,12 +71,8 @@ fn read_all(shard: &mut TestShard, topic: u32) -> Vec<(String, Vec<u8>, bool)> {
     let mut next = 0;
     let mut all = Vec::new();
     loop {
-        let sent = shard.fetch(&[FetchQueue::new(topic, 0, next, 0, 0, 0)], 0);
-        shard.handle(Input::TurnEnd);
-        let response = shard.take_response(sent).expect("answered at once");
-        let table = read_table::<FetchAnswer<'_>>(&response.table).unwrap();
-        // A response omits queues that have nothing new.
-        let Some(queue) = table.queues().and_then(|queues| queues.iter().next()) else {
+        let response = shard.fetch_in_turn(topic, 0, next);
+        let Some(queue) = response.first_queue() else {
             return all;
         };
         if Status::from_code(queue.status()) == Status::OffsetOutOfRange {
@@ -153,7 +121,7 @@ fn fill_with_expiring_messages(shard: &mut TestShard, other_topic: u32, count: u
 
 #[test]
 fn keys_outlive_their_segments() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
+    let mut shard = TestShard::empty(config());
     let topic = create(&mut shard, "sessions", &settings(1)).unwrap();
     let other = shard.create_topic("orders", 1);
     for key in 0..300 {
@@ -190,7 +158,7 @@ fn readers_get_the_last_written_value_of_each_key() {
             tombstone_retention_ms: [0, 20_000, 86_400_000][random.below(3) as usize],
             ..config()
         };
-        let mut shard = TestShard::open(config, MemoryFiles::default());
+        let mut shard = TestShard::empty(config);
         let keep = TopicArgs { retention_ms: 5_000, ..settings(1) };
         let topic = create(&mut shard, "sessions", &keep).unwrap();
         let other = shard.create_topic("orders", 1);
@@ -224,7 +192,7 @@ fn readers_get_the_last_written_value_of_each_key() {
 #[test]
 fn a_tombstone_is_kept_for_a_time_and_then_expires() {
     let config = ShardConfig { tombstone_retention_ms: 600_000, ..config() };
-    let mut shard = TestShard::open(config, MemoryFiles::default());
+    let mut shard = TestShard::empty(config);
     let topic = create(&mut shard, "sessions", &settings(1)).unwrap();
     let other = shard.create_topic("orders", 1);
     produce_keyed(&mut shard, topic, &["gone"], b"x").unwrap();
@@ -248,7 +216,7 @@ fn a_tombstone_is_kept_for_a_time_and_then_expires() {
 
 #[test]
 fn a_message_without_a_key_is_rejected() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
+    let mut shard = TestShard::empty(config());
     let topic = create(&mut shard, "sessions", &settings(1)).unwrap();
     for keys in [&[][..], &[""]] {
         let (status, text) = produce_keyed(&mut shard, topic, keys, b"x").unwrap_err();
@@ -259,8 +227,7 @@ fn a_message_without_a_key_is_rejected() {
 
 #[test]
 fn the_number_of_keys_is_limited() {
-    let mut shard =
-        TestShard::open(ShardConfig { compacted_keys_max: 3, ..config() }, MemoryFiles::default());
+    let mut shard = TestShard::empty(ShardConfig { compacted_keys_max: 3, ..config() });
     let topic = create(&mut shard, "sessions", &settings(1)).unwrap();
     for key in ["a", "b", "c", "a"] {
         produce_keyed(&mut shard, topic, &[key], b"x").unwrap();
@@ -272,7 +239,7 @@ fn the_number_of_keys_is_limited() {
 
 #[test]
 fn only_a_new_topic_can_be_compacted() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
+    let mut shard = TestShard::empty(config());
     let plain = TopicArgs { latest_per_key: false, permission: 6, ..settings(2) };
     create(&mut shard, "orders", &plain).unwrap();
     create(&mut shard, "sessions", &settings(2)).unwrap();

@@ -3,15 +3,12 @@
 //!
 //! The disk of these tests works at once and keeps everything. Disks that lose power are part of
 //! the simulated world. These tests show that no step relies on a later one.
-#![allow(clippy::unwrap_used)]
 
-use crate::harness::CrashPoint;
-use crate::harness::{MemoryFiles, TestShard, build_batch};
+use crate::harness::{CrashPoint, body_numbers, tiny_segments};
+use crate::harness::{MemoryFiles, TestShard};
 use ringmq_core::{Action, Input, Now, Outbox, Shard, ShardConfig};
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
-use ringmq_schema::consume::{FetchAnswer, FetchQueue};
 use ringmq_schema::error::Status;
-use ringmq_schema::frame::read_table;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::produce::{Flush, ProduceAnswer};
 use ringmq_schema::record::{self, RecordKind};
@@ -20,17 +17,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 fn config() -> ShardConfig {
     ShardConfig {
-        segment_bytes: 64 << 10,
-        unit_bytes: 16 << 10,
-        small_unit_bytes: 8 << 10,
         units_in_flight: 2,
         tail_cache_bytes: 32 << 10,
         snapshot_bytes: 100 << 10,
-        snapshot_interval_ms: 0,
         retention_ms: 1_500,
         hole_bytes_min: 8 << 10,
         transfer_bytes_min: 4 << 10,
-        ..ShardConfig::new(0, 1, 77)
+        ..tiny_segments()
     }
 }
 
@@ -140,15 +133,14 @@ fn produce(shard: &mut TestShard, topics: [u32; 3], journal: &mut AckJournal, me
         // Units of one or two blocks: so in some segments the last unit is one block too short to
         // fill them.
         let bytes = if number.is_multiple_of(4) { 5000 } else { 1500 };
-        let sent =
-            shard.produce(topic, queue, &build_batch(topic, queue, number, 1, bytes), 1, flush);
+        let sent = shard.produce_numbered(topic, queue, number, 1, bytes, flush);
         shard.handle(Input::TurnEnd);
         let Some(response) =
             shard.take_response(sent).filter(|response| response.status == Status::Ok)
         else {
             continue;
         };
-        let table = read_table::<ProduceAnswer<'_>>(&response.table).unwrap();
+        let table = response.read::<ProduceAnswer>();
         let at = (if is_kept { QUEUES } else { queue }, table.base_offset());
         assert_eq!(
             journal.number_by_queue_offset.insert(at, number),
@@ -177,7 +169,7 @@ fn send_delayed(shard: &mut TestShard, topic: u32, journal: &mut AckJournal, del
     else {
         return;
     };
-    let table = read_table::<ProduceAnswer<'_>>(&response.table).unwrap();
+    let table = response.read::<ProduceAnswer>();
     assert_eq!(table.base_offset(), record::NO_OFFSET);
     journal.due_ms_and_position_by_number.insert(number, (deliver_ms, table.position()));
 }
@@ -274,11 +266,9 @@ fn check_recovery(files: MemoryFiles, journal: &AckJournal, context: &str) {
         let mut next = 0;
         let mut end = false;
         while !end {
-            let sent = shard.fetch(&[FetchQueue::new(topic, queue, next, 0, 0, 0)], 0);
-            let response = shard.take_response(sent).expect("answered at once");
-            let numbers = crate::harness::body_numbers(&response.records);
-            let table = read_table::<FetchAnswer<'_>>(&response.table).unwrap();
-            let found = table.queues().and_then(|queues| queues.iter().next());
+            let response = shard.fetch_at_once(topic, queue, next);
+            let numbers = body_numbers(&response.records);
+            let found = response.first_queue();
             let status = found.map_or(Status::Ok, |found| Status::from_code(found.status()));
             match status {
                 Status::OffsetOutOfRange if next == 0 => {
@@ -311,11 +301,10 @@ fn check_recovery(files: MemoryFiles, journal: &AckJournal, context: &str) {
     let mut seen = Vec::new();
     let mut next = 0;
     loop {
-        let sent = shard.fetch(&[FetchQueue::new(topics[2], 0, next, 0, 0, 0)], 0);
-        let response = shard.take_response(sent).expect("answered at once");
+        let response = shard.fetch_at_once(topics[2], 0, next);
         let before = seen.len();
         for (found, number) in
-            record::records(&response.records).zip(crate::harness::body_numbers(&response.records))
+            record::records(&response.records).zip(body_numbers(&response.records))
         {
             seen.push((number, found.unwrap().header.store_ms.get()));
         }

@@ -1,30 +1,17 @@
 //! Idempotent producers: a batch that arrives again is stored once.
-#![allow(clippy::unwrap_used)]
 
-use crate::harness::{MemoryFiles, TestShard, body_numbers};
+use crate::harness::{TestShard, tiny_segments};
 use ringmq_core::{Input, ShardConfig};
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
 use ringmq_schema::connection::Refusal;
-use ringmq_schema::consume::FetchQueue;
 use ringmq_schema::error::Status;
-use ringmq_schema::frame::read_table;
 use ringmq_schema::limits::FENCES_MAX;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::produce::{Fence, Flush, Produce, ProduceAnswer, ProduceArgs};
 use ringmq_schema::record::NO_OFFSET;
 
 fn config() -> ShardConfig {
-    ShardConfig {
-        segment_bytes: 64 << 10,
-        unit_bytes: 16 << 10,
-        small_unit_bytes: 8 << 10,
-        tail_cache_bytes: 16 << 10,
-        snapshot_bytes: 32 << 10,
-        snapshot_interval_ms: 0,
-        retention_ms: 0,
-        delay_hold_ms: 0,
-        ..ShardConfig::new(0, 1, 77)
-    }
+    ShardConfig { snapshot_bytes: 32 << 10, retention_ms: 0, delay_hold_ms: 0, ..tiny_segments() }
 }
 
 /// A batch of three messages.
@@ -48,36 +35,18 @@ fn batch(topic: u32, producer_id: u64, sequence: u32, deliver_ms: i64) -> Vec<u8
 
 /// Sends a batch; returns its first offset and position.
 fn send(shard: &mut TestShard, topic: u32, run: &[u8]) -> Result<(u64, u64), Status> {
-    let sent = shard.produce(topic, 0, run, 3, Flush::Sync);
-    shard.handle(Input::TurnEnd);
-    let response = shard.take_response(sent).expect("answered");
+    let response = shard.try_store(topic, 0, run, 3);
     if response.status != Status::Ok {
         return Err(response.status);
     }
-    let table = read_table::<ProduceAnswer<'_>>(&response.table).unwrap();
+    let table = response.read::<ProduceAnswer>();
     Ok((table.base_offset(), table.position()))
-}
-
-fn stored_numbers(shard: &mut TestShard, topic: u32) -> Vec<u64> {
-    let mut next = 0;
-    let mut all = Vec::new();
-    loop {
-        let sent = shard.fetch(&[FetchQueue::new(topic, 0, next, 0, 0, 0)], 0);
-        shard.handle(Input::TurnEnd);
-        let found = body_numbers(&shard.take_response(sent).unwrap().records);
-        next += found.len() as u64;
-        if found.is_empty() {
-            return all;
-        }
-        all.extend(found);
-    }
 }
 
 /// promise: ack-is-durable
 #[test]
 fn a_batch_that_arrives_again_is_stored_once_and_has_its_first_offset() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
+    let (mut shard, topic) = TestShard::with_topic(config(), "orders", 1);
     for number in 0..200 {
         let run = batch(topic, 7, number, 0);
         let location = send(&mut shard, topic, &run).unwrap();
@@ -92,7 +61,7 @@ fn a_batch_that_arrives_again_is_stored_once_and_has_its_first_offset() {
             u64::from(number - number % 30) * 3
         );
     }
-    assert!(stored_numbers(&mut shard, topic).into_iter().eq(0..600));
+    assert!(shard.read_queue(topic, 0, 0).into_iter().eq(0..600));
     assert_eq!(send(&mut shard, topic, &batch(topic, 7, 3, 0)), Err(Status::OutOfSequence));
     // Another producer, and one that is not idempotent.
     assert_eq!(send(&mut shard, topic, &batch(topic, 8, 3, 0)).unwrap().0, 600);
@@ -103,8 +72,7 @@ fn a_batch_that_arrives_again_is_stored_once_and_has_its_first_offset() {
 
 #[test]
 fn delayed_batches_are_stored_once_too() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
+    let (mut shard, topic) = TestShard::with_topic(config(), "orders", 1);
     let due = shard.now.wall_ms + 1_000;
     let run = batch(topic, 7, 0, due);
     let location = send(&mut shard, topic, &run).unwrap();
@@ -115,15 +83,14 @@ fn delayed_batches_are_stored_once_too() {
     shard.now.wall_ms += 1_000;
     shard.now.mono_us += 1_000_000;
     shard.handle(Input::Tick);
-    assert_eq!(stored_numbers(&mut shard, topic), [0, 1, 2]);
+    assert_eq!(shard.read_queue(topic, 0, 0), [0, 1, 2]);
     shard = shard.reopen();
     assert_eq!(send(&mut shard, topic, &run), Ok(location));
 }
 
 #[test]
 fn deduplication_survives_a_clock_jump() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
+    let (mut shard, topic) = TestShard::with_topic(config(), "orders", 1);
     let run = batch(topic, 7, 0, 0);
     let location = send(&mut shard, topic, &run).unwrap();
     shard.now.wall_ms += 30 * 86_400_000;
@@ -139,8 +106,7 @@ fn deduplication_survives_a_clock_jump() {
 /// promise: ack-is-durable
 #[test]
 fn a_repeated_batch_is_not_acknowledged_before_the_first_copy_is_durable() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
+    let (mut shard, topic) = TestShard::with_topic(config(), "orders", 1);
     shard.hold_writes = true;
     let run = batch(topic, 7, 0, 0);
     let sent = [(); 2].map(|()| {
@@ -151,14 +117,13 @@ fn a_repeated_batch_is_not_acknowledged_before_the_first_copy_is_durable() {
     assert!(sent.iter().all(|sent| shard.take_response(*sent).is_none()));
     shard.finish_writes();
     assert!(sent.iter().all(|sent| shard.take_response(*sent).unwrap().status == Status::Ok));
-    assert_eq!(stored_numbers(&mut shard, topic), [0, 1, 2]);
+    assert_eq!(shard.read_queue(topic, 0, 0), [0, 1, 2]);
 }
 
 #[test]
 fn a_batch_has_one_sequence_and_producers_have_a_limit() {
     let config = ShardConfig { idempotent_producers: 2, ..config() };
-    let mut shard = TestShard::open(config, MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
+    let (mut shard, topic) = TestShard::with_topic(config, "orders", 1);
     let two = [&batch(topic, 7, 0, 0)[..], &batch(topic, 7, 1, 0)[..]].concat();
     let sent = shard.produce(topic, 0, &two, 6, Flush::Sync);
     assert_eq!(shard.take_response(sent).unwrap().status, Status::BadRecord);
@@ -187,14 +152,13 @@ fn send_fenced(
     });
     match response.status {
         Status::Ok => (Status::Ok, 0),
-        status => (status, read_table::<Refusal<'_>>(&response.table).unwrap().fence()),
+        status => (status, response.read::<Refusal>().fence()),
     }
 }
 
 #[test]
 fn a_fence_keeps_out_lower_epochs_also_after_restarts_and_snapshots() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
+    let (mut shard, topic) = TestShard::with_topic(config(), "orders", 1);
     let first = batch(topic, 7, 0, 0);
     assert_eq!(send_fenced(&mut shard, topic, &first, &[(2, 4)]).0, Status::Ok);
     assert_eq!(send_fenced(&mut shard, topic, &[], &[(2, 5), (2, 3)]).0, Status::Ok);
@@ -208,16 +172,13 @@ fn a_fence_keeps_out_lower_epochs_also_after_restarts_and_snapshots() {
         assert_eq!(send_fenced(&mut shard, topic, &[], &[(2, 4)]), (Status::Fenced, 0));
         assert_eq!(send_fenced(&mut shard, topic, &run, &[(4, 0), (2, 5), (2, 6)]).0, Status::Ok);
     }
-    assert!(stored_numbers(&mut shard, topic).into_iter().eq(0..600));
+    assert!(shard.read_queue(topic, 0, 0).into_iter().eq(0..600));
 }
 
 #[test]
 fn fences_have_limits() {
-    let mut shard = TestShard::open(
-        ShardConfig { idempotent_producers: 1, ..config() },
-        MemoryFiles::default(),
-    );
-    let topic = shard.create_topic("orders", 1);
+    let (mut shard, topic) =
+        TestShard::with_topic(ShardConfig { idempotent_producers: 1, ..config() }, "orders", 1);
     let mut raise = |fences: &[(u64, u32)]| send_fenced(&mut shard, topic, &[], fences).0;
     assert_eq!(raise(&[]), Status::BadRequest);
     assert_eq!(raise(&vec![(2, 1); FENCES_MAX + 1]), Status::BadRequest);

@@ -1,19 +1,18 @@
 //! Brokers end up with the same topics and groups, and none causes another to lose anything.
 
-use crate::harness::{MemoryFiles, TestShard, build_batch, config};
+use crate::harness::{TestShard, config};
 use ringmq_core::{Input, ShardConfig};
 use ringmq_schema::access::{
     ChangeAccess, ChangeAccessArgs, ListUsers, ListUsersAnswer, ListUsersArgs, User,
 };
 use ringmq_schema::admin::*;
 use ringmq_schema::error::Status;
-use ringmq_schema::frame::read_table;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::produce::Flush;
 
 /// A broker's home shard. It stamps its changes with `number`.
 fn open_home_shard(number: u64) -> TestShard {
-    TestShard::open(ShardConfig { log_id: number, ..config() }, MemoryFiles::default())
+    TestShard::empty(ShardConfig { log_id: number, ..config() })
 }
 
 struct TestTopicSpec<'a> {
@@ -29,22 +28,15 @@ fn topic_spec(name: &str) -> TestTopicSpec<'_> {
 
 /// Creates or alters a topic. Returns its id.
 fn upsert_topic(shard: &mut TestShard, opcode: Opcode, spec: &TestTopicSpec<'_>) -> u32 {
-    let response = shard.call(opcode, &[], |fbb| {
-        let args = TopicArgs {
-            name: Some(fbb.create_string(spec.name)),
-            read_queues: 2,
-            write_queues: 2,
-            retention_ms: spec.retention_ms,
-            shared: spec.is_cluster_wide,
-            flush: spec.flush.0,
-            ..TopicArgs::default()
-        };
-        // Both requests have the topic in the same place.
-        let topic = Some(Topic::create(fbb, &args));
-        CreateTopic::create(fbb, &CreateTopicArgs { topic })
-    });
-    assert_eq!(response.status, Status::Ok);
-    read_table::<TopicAnswer<'_>>(&response.table).unwrap().topic().unwrap().id()
+    let args = TopicArgs {
+        read_queues: 2,
+        write_queues: 2,
+        retention_ms: spec.retention_ms,
+        shared: spec.is_cluster_wide,
+        flush: spec.flush.0,
+        ..TopicArgs::default()
+    };
+    shard.upsert_topic(opcode, spec.name, &args).topic().id()
 }
 
 fn create(shard: &mut TestShard, topic: &TestTopicSpec<'_>) -> u32 {
@@ -54,28 +46,15 @@ fn create(shard: &mut TestShard, topic: &TestTopicSpec<'_>) -> u32 {
 #[test]
 fn queues_that_a_topic_no_longer_has_are_read_until_they_are_empty() {
     let config = ShardConfig { retention_ms: 60_000, ..config() };
-    let mut shard = TestShard::open(config, MemoryFiles::default());
-    let topic = shard.create_topic("orders", 4);
-    let sent = shard.produce(topic, 3, &build_batch(topic, 3, 0, 3, 10), 3, Flush::Sync);
-    shard.handle(Input::TurnEnd);
-    assert_eq!(shard.take_response(sent).unwrap().status, Status::Ok);
-    let response = shard.call(Opcode::AlterTopic, &[], |fbb| {
-        let name = Some(fbb.create_string("orders"));
-        let read_queues = 4;
-        let write_queues = 1;
-        let closes_from = 1;
-        let args =
-            TopicArgs { name, read_queues, write_queues, closes_from, ..TopicArgs::default() };
-        let topic = Some(Topic::create(fbb, &args));
-        AlterTopic::create(fbb, &AlterTopicArgs { topic })
-    });
+    let (mut shard, topic) = TestShard::with_topic(config, "orders", 4);
+    shard.store_numbered(topic, 3, 0, 3, 10);
+    let args =
+        TopicArgs { read_queues: 4, write_queues: 1, closes_from: 1, ..TopicArgs::default() };
+    let response = shard.upsert_topic(Opcode::AlterTopic, "orders", &args);
     assert_eq!(response.status, Status::Ok);
     let read_queues = |shard: &mut TestShard| {
-        let response = shard.call(Opcode::DescribeTopic, &[], |fbb| {
-            let name = Some(fbb.create_string("orders"));
-            DescribeTopic::create(fbb, &DescribeTopicArgs { name })
-        });
-        read_table::<TopicAnswer<'_>>(&response.table).unwrap().topic().unwrap().read_queues()
+        let response = shard.describe_topic("orders");
+        response.topic().read_queues()
     };
     (0..5).for_each(|_| shard.advance(1_000));
     let mut shard = shard.reopen();
@@ -83,10 +62,7 @@ fn queues_that_a_topic_no_longer_has_are_read_until_they_are_empty() {
     assert_eq!(read_queues(&mut shard), 4, "a consumer may still need the messages there");
     // Messages in the active segment do not expire.
     for n in 0..30 {
-        let sent =
-            shard.produce(topic, 0, &build_batch(topic, 0, n * 100, 100, 1000), 100, Flush::Sync);
-        shard.handle(Input::TurnEnd);
-        assert_eq!(shard.take_response(sent).unwrap().status, Status::Ok);
+        shard.store_numbered(topic, 0, n * 100, 100, 1000);
     }
     let expired = (0..200).any(|_| {
         shard.advance(1_000);
@@ -106,13 +82,12 @@ pub(crate) fn sync_definitions(from: &mut TestShard, to: &mut TestShard) {
         assert_eq!(page.status, Status::Ok);
         for _ in 0..10 {
             let response = to.call_with_raw_table(Opcode::TakeDefinitions, &page.table);
-            assert_eq!(response.status, Status::Ok);
-            let taken = read_table::<TakeDefinitionsAnswer<'_>>(&response.table).unwrap();
+            let taken = response.read_ok::<TakeDefinitionsAnswer>();
             if taken.changed() == 0 {
                 break;
             }
         }
-        let page = read_table::<Definitions<'_>>(&page.table).unwrap();
+        let page = page.read::<Definitions>();
         after = page.version();
         if !page.more() {
             break;
@@ -125,7 +100,7 @@ fn topics(shard: &mut TestShard) -> Vec<(String, u32, u64)> {
     let response = shard.call(Opcode::ListTopics, &[], |fbb| {
         ListTopics::create(fbb, &ListTopicsArgs { prefix: None })
     });
-    let table = read_table::<ListTopicsAnswer<'_>>(&response.table).unwrap();
+    let table = response.read::<ListTopicsAnswer>();
     let topic = |t: Topic<'_>| (t.name().to_owned(), t.id(), t.retention_ms());
     table.topics().unwrap().iter().map(topic).collect()
 }
@@ -139,30 +114,15 @@ fn groups(shard: &mut TestShard) -> Vec<(String, u16)> {
     let response = shard.call(Opcode::ListGroups, &[], |fbb| {
         ListGroups::create(fbb, &ListGroupsArgs { prefix: None })
     });
-    let table = read_table::<ListGroupsAnswer<'_>>(&response.table).unwrap();
+    let table = response.read::<ListGroupsAnswer>();
     let group = |g: Group<'_>| (g.name().to_owned(), g.settings().unwrap().max_attempts());
     table.groups().unwrap().iter().map(group).collect()
 }
 
 pub(crate) fn create_group(shard: &mut TestShard, name: &str, max_attempts: Option<u16>) -> u32 {
-    let response = shard.call(Opcode::CreateGroup, &[], |fbb| {
-        let settings = max_attempts.map(|max_attempts| {
-            let args = GroupSettingsArgs { max_attempts, ..GroupSettingsArgs::default() };
-            GroupSettings::create(fbb, &args)
-        });
-        let name = Some(fbb.create_string(name));
-        CreateGroup::create(fbb, &CreateGroupArgs { name, settings })
-    });
-    assert_eq!(response.status, Status::Ok);
-    read_table::<GroupAnswer<'_>>(&response.table).unwrap().group().unwrap().id()
-}
-
-fn delete_group(shard: &mut TestShard, name: &str) {
-    let response = shard.call(Opcode::DeleteGroup, &[], |fbb| {
-        let name = Some(fbb.create_string(name));
-        DeleteGroup::create(fbb, &DeleteGroupArgs { name, change: 0 })
-    });
-    assert_eq!(response.status, Status::Ok);
+    let settings =
+        max_attempts.map(|max_attempts| GroupSettingsArgs { max_attempts, ..Default::default() });
+    shard.upsert_group(Opcode::CreateGroup, name, settings.as_ref()).group_id()
 }
 
 #[test]
@@ -186,7 +146,7 @@ fn a_broker_that_was_offline_catches_up_on_changes() {
         &TestTopicSpec { retention_ms: 77, ..topic_spec("altered") },
     );
     create(&mut a, &topic_spec("new"));
-    delete_group(&mut a, "deleted");
+    a.delete_group("deleted");
     create_group(&mut a, "new", Some(2));
     let mut b = b.reopen();
     sync_definitions(&mut b, &mut a);
@@ -210,9 +170,7 @@ fn syncing_with_an_empty_broker_loses_nothing() {
     let mut empty = open_home_shard(2);
     let topic = create(&mut a, &topic_spec("orders"));
     create_group(&mut a, "billing", Some(5));
-    let sent = a.produce(topic, 0, &build_batch(topic, 0, 0, 3, 10), 3, Flush::Sync);
-    a.handle(Input::TurnEnd);
-    assert_eq!(a.take_response(sent).unwrap().status, Status::Ok);
+    a.store_numbered(topic, 0, 0, 3, 10);
     sync_definitions(&mut empty, &mut a);
     assert_eq!(topics(&mut a), [("orders".to_owned(), topic, 0)]);
     sync_definitions(&mut a, &mut empty);
@@ -283,8 +241,7 @@ fn a_topic_that_is_created_twice_keeps_the_longer_retention_until_it_is_altered(
         [(MONTH, 0, MONTH), (0, 5, 0), (5, MONTH, MONTH), (MONTH, 5, MONTH)]
     {
         let open = |log_id| ShardConfig { log_id, retention_ms: MONTH / 10, ..config() };
-        let [mut a, mut b] =
-            [1, 2].map(|number| TestShard::open(open(number), MemoryFiles::default()));
+        let [mut a, mut b] = [1, 2].map(|number| TestShard::empty(open(number)));
         create(&mut a, &TestTopicSpec { retention_ms: first, ..topic_spec("t") });
         b.advance(1_000);
         create(&mut b, &TestTopicSpec { retention_ms: second, ..topic_spec("t") });
@@ -323,7 +280,7 @@ fn a_topic_that_is_created_twice_keeps_its_synchronous_flush() {
             let response = shard.call(Opcode::ListTopics, &[], |fbb| {
                 ListTopics::create(fbb, &ListTopicsArgs { prefix: None })
             });
-            let table = read_table::<ListTopicsAnswer<'_>>(&response.table).unwrap();
+            let table = response.read::<ListTopicsAnswer>();
             assert_eq!(Flush(table.topics().unwrap().get(0).flush()), kept);
         }
     }
@@ -339,20 +296,8 @@ fn change_user(
     let response = shard.call(Opcode::ChangeAccess, &[], |fbb| {
         let user = administrator.map(|is_administrator| {
             let keys = ringmq_access::scram::ScramKeys::decoy_for_unknown_user(b"", name);
-            let name = name.to_owned();
-            let rules = Vec::new();
-            let quotas = ringmq_access::UserQuotas::default();
-            let access_keys = Vec::new();
-            let user = ringmq_access::User {
-                name,
-                keys,
-                is_administrator,
-                rules,
-                quotas,
-                limits: Default::default(),
-                access_keys,
-                creation_stamp: 0,
-            };
+            let user =
+                ringmq_access::User { is_administrator, ..ringmq_access::User::new(name, keys) };
             user.write(fbb, true)
         });
         let deleted = administrator.is_none().then(|| fbb.create_string(name));
@@ -369,7 +314,7 @@ fn users(shard: &mut TestShard) -> Vec<String> {
     let response = shard.call(Opcode::ListUsers, &[], |fbb| {
         ListUsers::create(fbb, &ListUsersArgs { own: false, prefix: None })
     });
-    let table = read_table::<ListUsersAnswer<'_>>(&response.table).unwrap();
+    let table = response.read::<ListUsersAnswer>();
     let users = table.users().unwrap();
     assert!(users.iter().all(|user| user.keys().is_none()), "clients get no keys");
     let star = |user: &User<'_>| if user.administrator() { "*" } else { "" };

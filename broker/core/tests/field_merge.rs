@@ -1,7 +1,7 @@
 //! Topics, groups and users merge per field.
 
 use crate::definitions::sync_definitions;
-use crate::harness::{MemoryFiles, START, TestShard, XorShiftRng, config};
+use crate::harness::{START, TestShard, XorShiftRng, config};
 use ringmq_access::scram::ScramKeys;
 use ringmq_access::{AclRule, ActionSet, ResourcePattern, User};
 use ringmq_core::{DataFormat, Input, ShardConfig};
@@ -18,7 +18,7 @@ const ALTER: Opcode = Opcode::AlterTopic;
 const MONTH: u64 = 30 * 86_400_000;
 
 fn open_home_shard(log_id: u64, format_max: DataFormat) -> TestShard {
-    TestShard::open(ShardConfig { log_id, format_max, ..config() }, MemoryFiles::default())
+    TestShard::empty(ShardConfig { log_id, format_max, ..config() })
 }
 
 fn change_stamp(step: u64) -> u64 {
@@ -37,22 +37,12 @@ fn retention_update(step: u64, retention_ms: u64) -> TopicArgs<'static> {
 
 /// Creates or alters topic `t`.
 fn upsert_topic(shard: &mut TestShard, opcode: Opcode, args: &TopicArgs<'_>) -> Status {
-    let response = shard.call(opcode, &[], |fbb| {
-        let name = Some(fbb.create_string("t"));
-        let topic = Some(Topic::create(fbb, &TopicArgs { name, ..*args }));
-        CreateTopic::create(fbb, &CreateTopicArgs { topic })
-    });
-    response.status
+    shard.upsert_topic(opcode, "t", args).status
 }
 
 /// Creates or alters group `g`.
 fn upsert_group(shard: &mut TestShard, opcode: Opcode, args: &GroupSettingsArgs<'_>) -> Status {
-    let response = shard.call(opcode, &[], |fbb| {
-        let name = Some(fbb.create_string("g"));
-        let settings = Some(GroupSettings::create(fbb, args));
-        CreateGroup::create(fbb, &CreateGroupArgs { name, settings })
-    });
-    response.status
+    shard.upsert_group(opcode, "g", Some(args)).status
 }
 
 fn definitions_page(shard: &mut TestShard, after: u64) -> Vec<u8> {
@@ -249,7 +239,7 @@ fn a_second_create_that_names_no_retention_keeps_it() {
     for is_altered in [false, true] {
         let mut brokers = [1, 2, 3].map(|log_id| {
             let config = ShardConfig { log_id, retention_ms: 2 * MONTH, ..config() };
-            TestShard::open(config, MemoryFiles::default())
+            TestShard::empty(config)
         });
         let created = retention_update(1, if is_altered { 0 } else { MONTH });
         assert_eq!(upsert_topic(&mut brokers[2], CREATE, &created), Status::Ok);
@@ -314,7 +304,7 @@ fn removed_acl_rules_do_not_add_up_beyond_the_limit() {
 #[test]
 fn a_change_costs_the_same_among_1_000_and_10_000_topics() {
     let config = ShardConfig { topics: 10_001, segment_bytes: 64 << 20, ..config() };
-    let mut shard = TestShard::open(config, MemoryFiles::default());
+    let mut shard = TestShard::empty(config);
     assert_eq!(upsert_topic(&mut shard, CREATE, &retention_update(1, 5)), Status::Ok);
     let [among_few, among_many] = [1..1_000, 1_000..10_000].map(|numbers| {
         let step = numbers.end;

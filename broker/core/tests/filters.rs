@@ -1,19 +1,17 @@
 //! SQL filters of fetches: they return the same records from memory and from disk, for a bounded
 //! amount of work.
 
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
-
-use crate::harness::{MemoryFiles, TestResponse, TestShard, body_numbers, numbered_body};
+use crate::harness::{
+    FilterSpec, HeartbeatSpec, MemoryFiles, TestResponse, TestShard, body_numbers, fetch_from,
+    numbered_body, small_segments,
+};
 use ringmq_core::{Input, ShardConfig};
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
-use ringmq_schema::connection::Refusal;
 use ringmq_schema::consume::{
     CountMessages, CountMessagesArgs, Fetch, FetchAnswer, FetchArgs, FetchQueue, FilterKind,
-    GroupHeartbeat, GroupHeartbeatAnswer, GroupHeartbeatArgs, MemberId, Subscription,
-    SubscriptionArgs, TagFilter, TagFilterArgs,
+    GroupHeartbeatAnswer, MemberId, TagFilter, TagFilterArgs,
 };
 use ringmq_schema::error::Status;
-use ringmq_schema::frame::read_table;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::pop::{Pop, PopArgs};
 use ringmq_schema::produce::Flush;
@@ -22,14 +20,7 @@ use ringmq_schema::record;
 const QUEUES: u32 = 2;
 
 fn config() -> ShardConfig {
-    ShardConfig {
-        segment_bytes: 128 << 10,
-        unit_bytes: 32 << 10,
-        small_unit_bytes: 16 << 10,
-        tail_cache_bytes: 64 << 10,
-        transfer_bytes_min: 8 << 10,
-        ..ShardConfig::new(0, 1, 77)
-    }
+    ShardConfig { tail_cache_bytes: 64 << 10, transfer_bytes_min: 8 << 10, ..small_segments() }
 }
 
 /// Appends message `n` to `out`. Its number and region are properties, and its tag says whether the
@@ -67,22 +58,12 @@ fn fill(shard: &mut TestShard, topic: u32, numbers: std::ops::Range<u64>, bytes:
 }
 
 fn send_fetch(shard: &mut TestShard, sql: &[&str], queues: &[FetchQueue], wait_ms: u32) -> u64 {
-    shard.send(Opcode::Fetch, &[], |fbb| {
-        let filters: Vec<_> = sql
-            .iter()
-            .map(|sql| {
-                let sql = Some(fbb.create_string(sql));
-                TagFilter::create(fbb, &TagFilterArgs { sql, ..TagFilterArgs::default() })
-            })
-            .collect();
-        let filters = Some(fbb.create_vector(&filters));
-        let queues = Some(fbb.create_vector(queues));
-        Fetch::create(fbb, &FetchArgs { queues, filters, wait_ms, ..FetchArgs::default() })
-    })
+    let filters = Vec::from_iter(sql.iter().copied().map(FilterSpec::Sql));
+    shard.send_fetch(queues, &filters, FetchArgs { wait_ms, ..FetchArgs::default() })
 }
 
 fn next_offset(response: &TestResponse, queue: u32) -> Option<u64> {
-    let table = read_table::<FetchAnswer<'_>>(&response.table).unwrap();
+    let table = response.read::<FetchAnswer>();
     let found = table.queues()?.iter().find(|found| found.queue() == queue)?;
     assert_eq!(found.status(), 0);
     Some(found.next_offset())
@@ -172,8 +153,7 @@ fn records_that_their_tag_excludes_are_not_read() {
 /// A long poll returns when a matching message arrives, and not before its timeout otherwise.
 #[test]
 fn a_long_poll_waits_for_a_message_that_matches() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("t", QUEUES);
+    let (mut shard, topic) = TestShard::with_topic(config(), "t", QUEUES);
     let queue = [FetchQueue::new(topic, 0, 0, 0, 1, 0)];
     let sent = send_fetch(&mut shard, &["n = 8"], &queue, 10_000);
     fill(&mut shard, topic, 0..8, 10);
@@ -181,8 +161,7 @@ fn a_long_poll_waits_for_a_message_that_matches() {
     let mut run = Vec::new();
     append_message(topic, 0, 8, 10, &mut run);
     shard.produce(topic, 0, &run, 1, Flush::Sync);
-    shard.handle(Input::TurnEnd);
-    let response = shard.take_response(sent).unwrap();
+    let response = shard.response_after_turn(sent);
     assert_eq!((body_numbers(&response.records), next_offset(&response, 0)), (vec![8], Some(5)));
     assert_eq!(shard.core.metrics().sql_filtered_out, 4);
     // After the timeout, the response says how far the shard has scanned.
@@ -277,8 +256,7 @@ fn a_corrupt_payload_goes_to_the_consumer() {
 
 #[test]
 fn several_filters_side_by_side() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("t", QUEUES);
+    let (mut shard, topic) = TestShard::with_topic(config(), "t", QUEUES);
     fill(&mut shard, topic, 0..20, 10);
     let queues = [FetchQueue::new(topic, 0, 0, 0, 2, 0), FetchQueue::new(topic, 1, 0, 0, 1, 0)];
     let sent = send_fetch(&mut shard, &["n < 10", "n >= 10"], &queues, 0);
@@ -288,16 +266,14 @@ fn several_filters_side_by_side() {
 }
 
 fn error_of(response: &TestResponse) -> (Status, String) {
-    let refusal = read_table::<Refusal<'_>>(&response.table).unwrap();
-    (response.status, refusal.message().unwrap().to_owned())
+    (response.status, response.error_message())
 }
 
 /// `docs/internals/guarantees.md`, "SQL92": the error for a bad expression shows the position of
 /// the fault.
 #[test]
 fn bad_filters_are_rejected() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("t", QUEUES);
+    let (mut shard, topic) = TestShard::with_topic(config(), "t", QUEUES);
     let queues = [FetchQueue::new(topic, 0, 0, 0, 1, 0)];
     let sent = send_fetch(&mut shard, &["n > 'x'"], &queues, 0);
     let (status, text) = error_of(&shard.take_response(sent).unwrap());
@@ -327,8 +303,7 @@ fn bad_filters_are_rejected() {
 #[test]
 fn too_many_tags_are_rejected_wherever_a_filter_is_given() {
     let limits = ShardConfig { filter_tags: 3, fetch_filters: 2, filter_bytes: 20, ..config() };
-    let mut shard = TestShard::open(limits, MemoryFiles::default());
-    let topic = shard.create_topic("t", QUEUES);
+    let (mut shard, topic) = TestShard::with_topic(limits, "t", QUEUES);
     let assert_rejected = |response: &TestResponse, words: &[&str]| {
         let (status, text) = error_of(response);
         assert_eq!(status, Status::TooMany, "{text}");
@@ -336,17 +311,11 @@ fn too_many_tags_are_rejected_wherever_a_filter_is_given() {
     };
     let tags = ["4 tags", "at most 3", "max_filter_tags"];
     let joined = heartbeat(&mut shard, 1, FilterKind::Tags, "a || b || c");
-    assert_eq!(joined.status, Status::Ok);
-    let group = read_table::<GroupHeartbeatAnswer<'_>>(&joined.table).unwrap().group();
+    let group = joined.read_ok::<GroupHeartbeatAnswer>().group();
     assert_rejected(&heartbeat(&mut shard, 1, FilterKind::Tags, "a || b || c || d"), &tags);
     let queue = FetchQueue::new(topic, 0, 0, 0, 1, 0);
-    let fetch = shard.call(Opcode::Fetch, &[], |fbb| {
-        let hashes = Some(fbb.create_vector(&[1u32, 2, 3, 4]));
-        let filter = TagFilter::create(fbb, &TagFilterArgs { hashes, sql: None });
-        let filters = Some(fbb.create_vector(&[filter]));
-        let queues = Some(fbb.create_vector(&[queue]));
-        Fetch::create(fbb, &FetchArgs { queues, filters, ..FetchArgs::default() })
-    });
+    let filters = [FilterSpec::TagHashes(&[1u32, 2, 3, 4])];
+    let fetch = shard.call_fetch(&[queue], &filters, FetchArgs::default());
     assert_rejected(&fetch, &tags);
     let count = shard.call(Opcode::CountMessages, &[], |fbb| {
         let hashes = Some(fbb.create_vector(&[1u32, 2, 3, 4]));
@@ -378,28 +347,16 @@ fn heartbeat(
     kind: FilterKind,
     expression: &str,
 ) -> TestResponse {
-    shard.call(Opcode::GroupHeartbeat, &[], |fbb| {
-        let topic = Some(fbb.create_string("t"));
-        let text = Some(fbb.create_string(expression));
-        let args = SubscriptionArgs { topic, kind, expression: text };
-        let subscription = Subscription::create(fbb, &args);
-        let args = GroupHeartbeatArgs {
-            group: Some(fbb.create_string("g")),
-            member: Some(&MemberId::new(0, member)),
-            subscriptions: Some(fbb.create_vector(&[subscription])),
-            session_timeout_ms: 10_000,
-            ..GroupHeartbeatArgs::default()
-        };
-        GroupHeartbeat::create(fbb, &args)
-    })
+    let heartbeat = HeartbeatSpec::new("g", MemberId::new(0, member), &["t"]);
+    HeartbeatSpec { filter: Some((kind, expression)), session_timeout_ms: 10_000, ..heartbeat }
+        .call(shard)
 }
 
 /// Adjacent messages are sent in one piece, but never with messages that another queue's filter
 /// left out.
 #[test]
 fn a_message_that_a_filter_leaves_out_is_not_sent_with_another_queue() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("t", QUEUES);
+    let (mut shard, topic) = TestShard::with_topic(config(), "t", QUEUES);
     // In the log, messages 0 and 1 of the first queue come directly before 2 and 3 of the second.
     for (queue, numbers) in [(0, 0..2), (1, 2..4)] {
         let mut run = Vec::new();
@@ -409,7 +366,7 @@ fn a_message_that_a_filter_leaves_out_is_not_sent_with_another_queue() {
     shard.handle(Input::TurnEnd);
     // This is repeated, because the first queue of a response changes.
     for _ in 0..4 {
-        let queues = [FetchQueue::new(topic, 0, 0, 0, 1, 0), FetchQueue::new(topic, 1, 0, 0, 0, 0)];
+        let queues = [FetchQueue::new(topic, 0, 0, 0, 1, 0), fetch_from(topic, 1, 0)];
         let sent = send_fetch(&mut shard, &["n = 0"], &queues, 0);
         let response = shard.take_response(sent).expect("answered at once");
         let mut all = body_numbers(&response.records);

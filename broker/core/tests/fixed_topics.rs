@@ -1,18 +1,16 @@
 //! Fixed topics: the layout is kept, reaches all brokers, and alone sets the number of queues.
 
 use crate::definitions::sync_definitions;
-use crate::harness::{MemoryFiles, TestShard, build_batch, config};
-use ringmq_core::{Input, ShardConfig};
+use crate::harness::{TestShard, build_batch, config};
+use ringmq_core::ShardConfig;
 use ringmq_schema::admin::*;
 use ringmq_schema::compacted::encode_permission;
 use ringmq_schema::error::Status;
-use ringmq_schema::frame::read_table;
 use ringmq_schema::layout::{LayoutError, PERMISSION_FIXED, TopicLayout};
 use ringmq_schema::limits::{LAYOUT_BYTES_MAX, MOVED_QUEUES_MAX, QUEUES_PER_TOPIC_MAX};
 use ringmq_schema::move_terms::{BrokerStorageProfile, PROFILE_TOPICS_MAX};
 use ringmq_schema::moves;
 use ringmq_schema::opcode::Opcode;
-use ringmq_schema::produce::Flush;
 
 const CREATE: Opcode = Opcode::CreateTopic;
 const ALTER: Opcode = Opcode::AlterTopic;
@@ -20,7 +18,7 @@ const ALTER: Opcode = Opcode::AlterTopic;
 fn open_home_shard(name: &str) -> TestShard {
     let broker = name.to_owned();
     let log_id = name.bytes().map(u64::from).sum();
-    TestShard::open(ShardConfig { broker, log_id, ..config() }, MemoryFiles::default())
+    TestShard::empty(ShardConfig { broker, log_id, ..config() })
 }
 
 fn layout(brokers: &[(&str, u32)]) -> Result<TopicLayout, LayoutError> {
@@ -53,12 +51,7 @@ fn set_fixed_layout(shard: &mut TestShard, layout: &TopicLayout) -> Status {
 }
 
 fn describe<T>(shard: &mut TestShard, read: impl Fn(Topic<'_>) -> T) -> T {
-    let response = shard.call(Opcode::DescribeTopic, &[], |fbb| {
-        let name = Some(fbb.create_string("t"));
-        DescribeTopic::create(fbb, &DescribeTopicArgs { name })
-    });
-    assert_eq!(response.status, Status::Ok);
-    read(read_table::<TopicAnswer<'_>>(&response.table).unwrap().topic().unwrap())
+    read(shard.describe_topic("t").topic())
 }
 
 /// Read queues, write queues and layout of topic `t`.
@@ -70,10 +63,7 @@ fn queue_layout(shard: &mut TestShard) -> (u32, u32, Option<TopicLayout>) {
 }
 
 fn send(shard: &mut TestShard, topic: u32, count: u32) -> Status {
-    let sent =
-        shard.produce(topic, 0, &build_batch(topic, 0, 0, count.into(), 1000), count, Flush::Sync);
-    shard.handle(Input::TurnEnd);
-    shard.take_response(sent).unwrap().status
+    shard.try_store(topic, 0, &build_batch(topic, 0, 0, count.into(), 1000), count).status
 }
 
 #[test]
@@ -83,7 +73,7 @@ fn a_layout_is_read_from_its_record_and_from_a_snapshot() {
     let retention_ms = 1_000;
     let config = ShardConfig { snapshot_bytes, retention_ms, snapshot_interval_ms: 0, ..config() };
     for latest_per_key in [false, true] {
-        let mut shard = TestShard::open(config.clone(), MemoryFiles::default());
+        let mut shard = TestShard::empty(config.clone());
         let permission = encode_permission(6, latest_per_key);
         let args = TopicArgs { latest_per_key, permission, ..topic_args_with_queues(2) };
         assert_eq!(upsert_topic(&mut shard, CREATE, &args, None), Status::Ok);

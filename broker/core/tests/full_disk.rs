@@ -1,17 +1,14 @@
 //! A full disk: expired messages free their space within seconds, stored ones stay readable, and
 //! what cannot be written is rejected at once.
-#![allow(clippy::unwrap_used)]
 
-use crate::harness::{MemoryFiles, TestShard, build_batch};
+use crate::harness::{TestShard, body_numbers, build_batch, fetch_from};
+use crate::pop::PopSpec;
 use ringmq_core::ShardConfig;
-use ringmq_schema::admin::{CreateGroup, CreateGroupArgs, GroupAnswer};
 use ringmq_schema::connection::Refusal;
-use ringmq_schema::consume::{FetchAnswer, FetchQueue};
+use ringmq_schema::consume::FetchAnswer;
 use ringmq_schema::error::Status;
-use ringmq_schema::frame::read_table;
 use ringmq_schema::opcode::Opcode;
-use ringmq_schema::pop::{Ack, AckArgs, Pop, PopAnswer, PopArgs, Receipt};
-use ringmq_schema::produce::Flush;
+use ringmq_schema::pop::{Ack, AckArgs, PopAnswer, Receipt};
 
 const MIB: u64 = 1 << 20;
 const SECOND: u64 = 1000;
@@ -31,9 +28,7 @@ fn config() -> ShardConfig {
 
 /// Sends a message. The response must come at once.
 fn send(shard: &mut TestShard, topic: u32, bytes: usize) -> Status {
-    let sent = shard.produce(topic, 0, &build_batch(topic, 0, 7, 1, bytes), 1, Flush::Sync);
-    shard.handle(ringmq_core::Input::TurnEnd);
-    shard.take_response(sent).expect("answered at once").status
+    shard.try_store(topic, 0, &build_batch(topic, 0, 7, 1, bytes), 1).status
 }
 
 /// Fills the disk. Returns how many messages it accepted.
@@ -74,7 +69,7 @@ const CAPACITIES: [u64; 6] = [5 * MIB / 2, 3 * MIB, 7 * MIB / 2, 4 * MIB, 6 * MI
 #[test]
 fn expiry_frees_space_on_a_disk_of_any_size() {
     for capacity in CAPACITIES {
-        let mut shard = TestShard::open(config(), MemoryFiles::default());
+        let mut shard = TestShard::empty(config());
         shard.disk_capacity_bytes = capacity;
         let topic = shard.create_expiring_topic("short", 1, 5 * SECOND);
         for round in 0..5 {
@@ -89,9 +84,8 @@ fn expiry_frees_space_on_a_disk_of_any_size() {
             // This also holds after a kill in between. Expired messages are not mistaken for
             // corruption.
             shard = shard.reopen();
-            let sent = shard.fetch(&[FetchQueue::new(topic, 0, 0, 0, 0, 0)], 0);
-            let response = shard.take_response(sent).expect("answered at once");
-            let table = read_table::<FetchAnswer<'_>>(&response.table).unwrap();
+            let response = shard.fetch_at_once(topic, 0, 0);
+            let table = response.read::<FetchAnswer>();
             let status = table.queues().unwrap().get(0).status();
             assert_eq!(Status::from_code(status), Status::OffsetOutOfRange, "{capacity} {round}");
             if round % 2 == 1 {
@@ -108,7 +102,7 @@ fn expiry_frees_space_on_a_disk_of_any_size() {
 fn a_deletion_frees_space_on_a_disk_of_any_size() {
     for capacity in CAPACITIES {
         for restart in [false, true] {
-            let mut shard = TestShard::open(config(), MemoryFiles::default());
+            let mut shard = TestShard::empty(config());
             shard.disk_capacity_bytes = capacity;
             let first = shard.create_topic("first", 1);
             fill_disk(&mut shard, first);
@@ -136,7 +130,7 @@ fn a_deletion_frees_space_on_a_disk_of_any_size() {
 #[test]
 fn one_long_kept_message_does_not_keep_a_disk_full() {
     for capacity in CAPACITIES.into_iter().filter(|capacity| *capacity >= 3 * MIB) {
-        let mut shard = TestShard::open(config(), MemoryFiles::default());
+        let mut shard = TestShard::empty(config());
         shard.disk_capacity_bytes = capacity;
         let long = shard.create_expiring_topic("long", 1, 3600 * SECOND);
         let short = shard.create_expiring_topic("short", 1, 5 * SECOND);
@@ -146,9 +140,8 @@ fn one_long_kept_message_does_not_keep_a_disk_full() {
             ms_until_send_accepted(&mut shard, short, 5 * SECOND + RECLAIM_MS);
         }
         let shard = &mut shard.reopen();
-        let sent = shard.fetch(&[FetchQueue::new(long, 0, 0, 0, 0, 0)], 0);
-        let response = shard.take_response(sent).expect("answered at once");
-        assert_eq!(crate::harness::body_numbers(&response.records), [7], "it is still there");
+        let response = shard.fetch_at_once(long, 0, 0);
+        assert_eq!(body_numbers(&response.records), [7], "it is still there");
         assert!(!shard.verify_log_offline().is_corrupt());
     }
 }
@@ -157,39 +150,29 @@ fn one_long_kept_message_does_not_keep_a_disk_full() {
 /// continue.
 #[test]
 fn a_full_disk_rejects_writes_at_once_and_serves_reads() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
+    let mut shard = TestShard::empty(config());
     shard.disk_capacity_bytes = 4 * MIB;
     let topic = shard.create_topic("orders", 1);
-    let response = shard.call(Opcode::CreateGroup, &[], |fbb| {
-        let name = Some(fbb.create_string("workers"));
-        CreateGroup::create(fbb, &CreateGroupArgs { name, settings: None })
-    });
-    let group = read_table::<GroupAnswer<'_>>(&response.table).unwrap().group().unwrap().id();
+    let group = shard.create_group("workers");
     fill_disk(&mut shard, topic);
     shard.disk_full = true;
     // Pops use up the reserve, and are rejected while enough of it is left to free space.
     let mut popped = Vec::new();
     let rejected = loop {
-        let response = shard.call(Opcode::Pop, &[], |fbb| {
-            let max_records = 1;
-            let invisible_ms = 30_000;
-            let start = -1;
-            let args =
-                PopArgs { group, topic, max_records, invisible_ms, start, ..PopArgs::default() };
-            Pop::create(fbb, &args)
-        });
+        let sent = PopSpec { max: 1, ..PopSpec::new(group, topic) }.send(&mut shard);
+        let response = shard.finish_call(sent);
         if response.status != Status::Ok {
             break response;
         }
-        let table = read_table::<PopAnswer<'_>>(&response.table).unwrap();
+        let table = response.read::<PopAnswer>();
         popped.extend(table.records().unwrap().iter().copied());
         assert!(popped.len() < 10_000);
     };
     assert_eq!(rejected.status, Status::DiskFull);
-    let error = read_table::<Refusal<'_>>(&rejected.table).unwrap();
+    let error = rejected.read::<Refusal>();
     let text = error.message().unwrap();
     assert!(text.contains("Delete a topic"), "it says what to do: {text}");
-    let sent = shard.fetch(&[FetchQueue::new(topic, 0, 0, 0, 0, 0)], 0);
+    let sent = shard.fetch(&[fetch_from(topic, 0, 0)], 0);
     assert!(!shard.take_response(sent).expect("answered at once").records.is_empty());
     let response = shard.call(Opcode::Ack, &[], |fbb| {
         let receipt = Receipt::new(topic, 0, popped[0].offset(), popped[0].nonce());

@@ -1,18 +1,16 @@
 //! Filter functions: their limits, and their share of the shard's time. The simulation checks what
 //! they deliver.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use crate::harness::{MemoryFiles, TestResponse, TestShard, body_numbers, config};
-use crate::pop::{PopSpec, create_group, parse_popped};
+use crate::harness::{FilterSpec, TestResponse, TestShard, body_numbers, config};
+use crate::pop::{PopSpec, parse_popped};
 use ringmq_core::{DataFormat, FilterFunctionConfig, Input};
 use ringmq_schema::admin::{Definition, DefinitionArgs, Definitions, DefinitionsArgs};
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
-use ringmq_schema::consume::{Fetch, FetchArgs, FetchQueue, TagFilter, TagFilterArgs};
+use ringmq_schema::consume::{FetchArgs, FetchQueue};
 use ringmq_schema::error::Status;
 use ringmq_schema::function::{ChangeFunction, ChangeFunctionArgs};
 use ringmq_schema::limits::FUNCTION_BYTES_MAX;
 use ringmq_schema::opcode::Opcode;
-use ringmq_schema::produce::Flush;
 use ringmq_schema::record::FLAG_COMPRESSION_LZ4;
 use ringmq_sim::modules::{FAULT_TRIGGER_BYTES, filter_wasm};
 
@@ -21,7 +19,7 @@ fn open(change: impl FnOnce(&mut FilterFunctionConfig)) -> (TestShard, u32) {
     let mut config = config();
     (config.functions.call_limits.fuel, config.functions.call_limits.fuel_per_byte) = (500, 0);
     change(&mut config.functions);
-    let mut shard = TestShard::open(config, MemoryFiles::default());
+    let mut shard = TestShard::empty(config);
     shard.handle(Input::FunctionsConfirmed(true));
     let topic = shard.create_topic("orders", 1);
     assert!(shard.recorded_formats.is_empty());
@@ -46,19 +44,12 @@ fn produce(shard: &mut TestShard, topic: u32, last_bytes: &[u8], compression: u1
         let spec = MessageSpec { body: &body, compression, ..MessageSpec::default() };
         RecordBuilder::new().append(&mut run, topic, 0, &spec).unwrap();
     }
-    let sent = shard.produce(topic, 0, &run, last_bytes.len() as u32, Flush::Sync);
-    shard.handle(Input::TurnEnd);
-    assert_eq!(shard.take_response(sent).unwrap().status, Status::Ok);
+    shard.store(topic, 0, &run, last_bytes.len() as u32);
 }
 
 fn send_fetch(shard: &mut TestShard, topic: u32, offset: u64, sql: &str) -> u64 {
-    shard.send(Opcode::Fetch, &[], |fbb| {
-        let sql = Some(fbb.create_string(sql));
-        let filter = TagFilter::create(fbb, &TagFilterArgs { hashes: None, sql });
-        let filters = Some(fbb.create_vector(&[filter]));
-        let queues = Some(fbb.create_vector(&[FetchQueue::new(topic, 0, offset, 0, 1, 0)]));
-        Fetch::create(fbb, &FetchArgs { wait_ms: 50, queues, filters, ..FetchArgs::default() })
-    })
+    let args = FetchArgs { wait_ms: 50, ..FetchArgs::default() };
+    shard.send_fetch(&[FetchQueue::new(topic, 0, offset, 0, 1, 0)], &[FilterSpec::Sql(sql)], args)
 }
 
 fn await_response(shard: &mut TestShard, sent: u64) -> TestResponse {
@@ -125,7 +116,7 @@ fn endless_loops_keep_to_their_share_and_others_are_served() {
 #[test]
 fn a_deploy_applies_to_requests_that_wait_and_to_messages_that_were_kept() {
     let (mut shard, topic) = open(|_| {});
-    let group = create_group(&mut shard, "billing");
+    let group = shard.create_group("billing");
     let waiting = send_fetch(&mut shard, topic, 0, "f('a')");
     deploy(&mut shard, "f", &filter_wasm(true, 0));
     produce(&mut shard, topic, b"ab", 0);

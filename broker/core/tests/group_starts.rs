@@ -1,14 +1,12 @@
 //! The start of a group in a topic reaches brokers that the group has never read.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use crate::definitions::sync_definitions;
-use crate::harness::{MemoryFiles, TestShard, config};
-use crate::pop::{PopSpec, committed_offset, create_group, produce};
+use crate::harness::{TestShard, config};
+use crate::pop::{PopSpec, committed_offset, produce};
 use ringmq_core::{DataFormat, ShardConfig};
 use ringmq_schema::admin::*;
 use ringmq_schema::consume::{BeginGroup, BeginGroupArgs, BeginTopic, BeginTopicArgs};
 use ringmq_schema::error::Status;
-use ringmq_schema::frame::read_table;
 use ringmq_schema::opcode::Opcode;
 
 /// The `start` of a pop that means the group's start offset.
@@ -16,9 +14,7 @@ const FROM_GROUP_START: i64 = -3;
 
 /// A broker, and the id of its topic `t`.
 fn open_shard_with_topic(log_id: u64) -> (TestShard, u32) {
-    let mut shard = TestShard::open(ShardConfig { log_id, ..config() }, MemoryFiles::default());
-    let topic = shard.create_topic("t", 1);
-    (shard, topic)
+    TestShard::with_topic(ShardConfig { log_id, ..config() }, "t", 1)
 }
 
 /// How many messages a consumer of `g` with the default start gets.
@@ -30,7 +26,7 @@ fn count_popped_from_group_start(shard: &mut TestShard, topic: u32) -> usize {
 
 /// Begins a group in `t`, and returns its id.
 fn create_group_with_start(shard: &mut TestShard, name: &str) -> u32 {
-    let id = create_group(shard, name);
+    let id = shard.create_group(name);
     let response = shard.call(Opcode::BeginGroup, &[], |fbb| {
         let topic = Some(fbb.create_string("t"));
         let topic = BeginTopic::create(fbb, &BeginTopicArgs { topic, since_ms: 0 });
@@ -47,7 +43,7 @@ fn group_start_times(shard: &mut TestShard) -> Vec<Option<i64>> {
     let page = shard.call(Opcode::QueryDefinitions, &[], |fbb| {
         QueryDefinitions::create(fbb, &QueryDefinitionsArgs::default())
     });
-    let all = read_table::<Definitions<'_>>(&page.table).unwrap().definitions().unwrap();
+    let all = page.read::<Definitions>().definitions().unwrap();
     all.iter().filter_map(|it| Some(it.group_start()?.at_ms())).collect()
 }
 
@@ -80,8 +76,7 @@ fn another_broker_begins_a_group_as_of_its_start_even_by_a_clock_that_is_ahead()
 fn snapshots_keep_a_start_that_only_a_peer_knew() {
     let (mut a, on_a) = open_shard_with_topic(1);
     let often = ShardConfig { snapshot_bytes: 64 << 10, snapshot_interval_ms: 0, ..config() };
-    let mut b = TestShard::open(often, MemoryFiles::default());
-    let other = b.create_topic("other", 1);
+    let (mut b, other) = TestShard::with_topic(often, "other", 1);
     count_popped_from_group_start(&mut a, on_a);
     sync_definitions(&mut a, &mut b);
     let has_snapshots = (0..200).any(|_| {
@@ -96,11 +91,10 @@ fn snapshots_keep_a_start_that_only_a_peer_knew() {
 #[test]
 fn groups_of_an_upgraded_broker_get_their_starts_when_it_is_finalized() {
     let upgraded = ShardConfig { format_max: DataFormat::MOVES, ..config() };
-    let mut shard = TestShard::open(upgraded, MemoryFiles::default());
-    let topic = shard.create_topic("t", 1);
+    let (mut shard, topic) = TestShard::with_topic(upgraded, "t", 1);
     // More groups than can wait for the disk at once.
     for name in (1..150).map(|n| format!("g{n}")).chain(["g".to_owned()]) {
-        PopSpec::new(create_group(&mut shard, &name), topic).pop(&mut shard);
+        PopSpec::new(shard.create_group(&name), topic).pop(&mut shard);
     }
     shard.advance(1000);
     create_group_with_start(&mut shard, "idle");
@@ -130,7 +124,7 @@ fn a_peer_deletes_no_offsets_and_revives_no_deleted_start() {
     assert_eq!(group_start_times(&mut a), [None]);
     sync_definitions(&mut a, &mut b);
     for (shard, topic, expected) in [(&mut a, on_a, -1), (&mut b, on_b, 0)] {
-        let id = create_group(shard, "g");
+        let id = shard.create_group("g");
         assert_eq!(committed_offset(shard, id, topic), expected);
     }
     (0..3).for_each(|_| b.advance(1000));
@@ -138,11 +132,8 @@ fn a_peer_deletes_no_offsets_and_revives_no_deleted_start() {
     assert!(group_start_times(&mut a)[0].is_some(), "the group still consumes the topic on b");
 
     a.advance(10_000);
-    a.call(Opcode::DeleteGroup, &[], |fbb| {
-        let name = Some(fbb.create_string("g"));
-        DeleteGroup::create(fbb, &DeleteGroupArgs { name, change: 0 })
-    });
-    create_group(&mut a, "g");
+    a.delete_group("g");
+    a.create_group("g");
     sync_definitions(&mut b, &mut a);
     assert_eq!(group_start_times(&mut a), [], "that start belongs to the deleted group");
 }

@@ -1,17 +1,10 @@
 //! promise: isolation. A queue that cannot be served is reported, and the other queues of the fetch
 //! get their messages, also from disk, whatever the consumer keeps requesting.
-#![allow(clippy::unwrap_used)]
 
-use crate::harness::{MemoryFiles, TestShard, build_batch};
+use crate::harness::{HeartbeatSpec, TestShard, fetch_from, small_segments};
 use ringmq_core::{Input, ShardConfig};
-use ringmq_schema::consume::{
-    FetchAnswer, FetchQueue, GroupHeartbeat, GroupHeartbeatAnswer, GroupHeartbeatArgs, MemberId,
-    Subscription, SubscriptionArgs,
-};
+use ringmq_schema::consume::{FetchAnswer, FetchQueue, GroupHeartbeatAnswer, MemberId};
 use ringmq_schema::error::Status;
-use ringmq_schema::frame::read_table;
-use ringmq_schema::opcode::Opcode;
-use ringmq_schema::produce::Flush;
 use ringmq_schema::record;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,13 +13,10 @@ const RECORDS: u64 = 20;
 
 fn config(transfer_bytes_min: usize) -> ShardConfig {
     ShardConfig {
-        segment_bytes: 128 << 10,
-        unit_bytes: 32 << 10,
-        small_unit_bytes: 16 << 10,
         tail_cache_bytes: 16 << 10,
         read_cache_bytes: 0,
         transfer_bytes_min,
-        ..ShardConfig::new(0, 1, 77)
+        ..small_segments()
     }
 }
 
@@ -38,14 +28,11 @@ fn with_backlog(transfer_bytes_min: usize, queues: u32) -> (TestShard, u32) {
 
 /// Like [`with_backlog`], with [`RECORDS`] messages sent to each of `queues`, in that order.
 fn with_ordered_backlog(config: ShardConfig, queues: &[u32]) -> (TestShard, u32) {
-    let mut shard = TestShard::open(config, MemoryFiles::default());
-    let topic = shard.create_topic("orders", queues.iter().max().unwrap() + 1);
+    let (mut shard, topic) =
+        TestShard::with_topic(config, "orders", queues.iter().max().unwrap() + 1);
     let other = shard.create_topic("other", 1);
     let mut send = |topic: u32, queue: u32, first: u64| {
-        let records = build_batch(topic, queue, first, RECORDS, 1000);
-        let sent = shard.produce(topic, queue, &records, RECORDS as u32, Flush::Sync);
-        shard.handle(Input::TurnEnd);
-        assert_eq!(shard.take_response(sent).expect("answered").status, Status::Ok);
+        shard.store_numbered(topic, queue, first, RECORDS, 1000);
     };
     for queue in queues {
         send(topic, *queue, 0);
@@ -63,7 +50,7 @@ struct FetchSummary {
 
 fn fetch(shard: &mut TestShard, topic: u32, entries: &[(u32, u64)]) -> FetchSummary {
     let entries: Vec<FetchQueue> =
-        entries.iter().map(|(q, offset)| FetchQueue::new(topic, *q, *offset, 0, 0, 0)).collect();
+        entries.iter().map(|(q, offset)| fetch_from(topic, *q, *offset)).collect();
     let sent = shard.fetch(&entries, 0);
     let response = shard.take_response(sent).expect("answered at once");
     assert_eq!(response.status, Status::Ok);
@@ -73,7 +60,7 @@ fn fetch(shard: &mut TestShard, topic: u32, entries: &[(u32, u64)]) -> FetchSumm
         let place = (header.offset.get(), header.position.get());
         result.records.entry(header.queue.get()).or_default().push(place);
     }
-    let table = read_table::<FetchAnswer<'_>>(&response.table).unwrap();
+    let table = response.read::<FetchAnswer>();
     for found in table.queues().into_iter().flatten().filter(|found| found.status() != 0) {
         result.errors.insert(found.queue(), Status::from_code(found.status()));
     }
@@ -132,7 +119,7 @@ fn reads_until_other_client_served(connection_reads: usize) -> usize {
     shard.hold_reads = true;
     let mut send_fetch = |connection, queue| {
         shard.connection = connection;
-        shard.fetch(&[FetchQueue::new(topic, queue, 0, 0, 0, 0)], 0)
+        shard.fetch(&[fetch_from(topic, queue, 0)], 0)
     };
     let noisy_fetches: Vec<u64> = (0..150).map(|queue| send_fetch(1, queue)).collect();
     let other_fetch = send_fetch(2, 199);
@@ -230,41 +217,28 @@ fn the_core_falls_back_to_reads_while_transfers_are_unavailable() {
 
 /// Sends a member's heartbeat, which waits for changes.
 fn heartbeat(shard: &mut TestShard, known_version: u64) -> u64 {
-    let sent = shard.send(Opcode::GroupHeartbeat, &[], |fbb| {
-        let topic = Some(fbb.create_string("orders"));
-        let topic = Subscription::create(fbb, &SubscriptionArgs { topic, ..Default::default() });
-        let args = GroupHeartbeatArgs {
-            group: Some(fbb.create_string("billing")),
-            member: Some(&MemberId::new(7, 7)),
-            subscriptions: Some(fbb.create_vector(&[topic])),
-            known_version,
-            wait_ms: 3000,
-            ..GroupHeartbeatArgs::default()
-        };
-        GroupHeartbeat::create(fbb, &args)
-    });
+    let heartbeat = HeartbeatSpec::new("billing", MemberId::new(7, 7), &["orders"]);
+    let sent = HeartbeatSpec { known_version, wait_ms: 3000, ..heartbeat }.send(shard);
     shard.handle(Input::TurnEnd);
     sent
 }
 
 #[test]
 fn a_large_group_is_throttled_after_a_queue_scan_and_others_are_served() {
-    let mut shard = TestShard::open(crate::harness::config(), MemoryFiles::default());
+    let mut shard = TestShard::empty(crate::harness::config());
     shard.create_topic("orders", 1000);
     let other = shard.create_topic("other", 1);
     // The group is created when it is first used.
     let joined = heartbeat(&mut shard, 0);
     let response = shard.take_response(joined).expect("answered at once");
-    let version = read_table::<GroupHeartbeatAnswer<'_>>(&response.table).unwrap().version();
+    let version = response.read::<GroupHeartbeatAnswer>().version();
     let waits = heartbeat(&mut shard, version);
     assert!(shard.take_response(waits).is_none(), "its queues were examined a moment ago");
-    let sent = shard.produce(other, 0, &build_batch(other, 0, 0, 1, 100), 1, Flush::Sync);
-    shard.handle(Input::TurnEnd);
-    assert_eq!(shard.take_response(sent).expect("served meanwhile").status, Status::Ok);
+    shard.store_numbered(other, 0, 0, 1, 100);
     let due_us = shard.core.next_wake().expect("the group continues by itself");
     assert!((1..=10_000).contains(&(due_us - shard.now.mono_us)));
     shard.advance(10);
     let response = shard.take_response(waits).expect("its pause is over");
-    let table = read_table::<GroupHeartbeatAnswer<'_>>(&response.table).unwrap();
+    let table = response.read::<GroupHeartbeatAnswer>();
     assert_eq!(table.queues().unwrap().len(), 1000);
 }

@@ -1,22 +1,16 @@
 //! The lag of groups: counts by filter, messages in flight, and delayed messages.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use crate::harness::{MemoryFiles, TestShard};
+use crate::harness::{HeartbeatSpec, TestShard, small_segments};
+use crate::pop::PopSpec;
 use ringmq_core::{Input, ShardConfig};
-use ringmq_schema::admin::{CreateGroup, CreateGroupArgs, GroupAnswer};
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
 use ringmq_schema::consume::{
-    CommitEntry, CommitOffsets, CommitOffsetsAnswer, CommitOffsetsArgs, CountMessages,
-    CountMessagesAnswer, CountMessagesArgs, Fetch, FetchArgs, FetchQueue, GroupHeartbeat,
-    GroupHeartbeatAnswer, GroupHeartbeatArgs, MemberId, QueryLag, QueryLagAnswer, QueryLagArgs,
-    QueueLag, QueueRef, ResetOffsets, ResetOffsetsArgs, Subscription, SubscriptionArgs, TagFilter,
-    TagFilterArgs,
+    CommitEntry, CommitOffsetsAnswer, CountMessages, CountMessagesAnswer, CountMessagesArgs,
+    FetchArgs, FetchQueue, GroupHeartbeatAnswer, MemberId, QueryLag, QueryLagAnswer, QueryLagArgs,
+    QueueLag, QueueRef, ResetOffsets, ResetOffsetsArgs, TagFilter, TagFilterArgs,
 };
 use ringmq_schema::error::Status;
-use ringmq_schema::frame::read_table;
 use ringmq_schema::opcode::Opcode;
-use ringmq_schema::pop::{Pop, PopArgs};
-use ringmq_schema::produce::Flush;
 use ringmq_schema::record::tag_hash;
 use ringmq_schema::timer::{Recall, RecallArgs};
 
@@ -24,13 +18,10 @@ const MEMBER: MemberId = MemberId([7; 16]);
 
 fn config() -> ShardConfig {
     ShardConfig {
-        segment_bytes: 128 << 10,
-        unit_bytes: 32 << 10,
-        small_unit_bytes: 16 << 10,
         tail_cache_bytes: 32 << 10,
         snapshot_bytes: 256 << 10,
         snapshot_interval_ms: 0,
-        ..ShardConfig::new(0, 1, 77)
+        ..small_segments()
     }
 }
 
@@ -60,11 +51,8 @@ fn messages(topic: u32, numbers: std::ops::Range<u64>, deliver_ms: i64) -> Vec<u
 fn send(shard: &mut TestShard, topic: u32, numbers: std::ops::Range<u64>, deliver_ms: i64) -> u64 {
     let count = (numbers.end - numbers.start) as u32;
     let run = messages(topic, numbers, deliver_ms);
-    let sent = shard.produce(topic, 0, &run, count, Flush::Sync);
-    shard.handle(Input::TurnEnd);
-    let response = shard.take_response(sent).unwrap();
-    assert_eq!(response.status, Status::Ok);
-    read_table::<ringmq_schema::produce::ProduceAnswer<'_>>(&response.table).unwrap().position()
+    let response = shard.try_store(topic, 0, &run, count);
+    response.read_ok::<ringmq_schema::produce::ProduceAnswer>().position()
 }
 
 fn fill(shard: &mut TestShard, topic: u32, count: u64) {
@@ -133,8 +121,7 @@ fn count_messages(
             CountMessages::create(fbb, &args)
         });
         let response = advance_until(shard, |shard| shard.take_response(sent));
-        assert_eq!(response.status, Status::Ok, "{:?}", String::from_utf8_lossy(&response.table));
-        let table = read_table::<CountMessagesAnswer<'_>>(&response.table).unwrap();
+        let table = response.read_ok::<CountMessagesAnswer>();
         matching += table.matching();
         unreadable += table.unreadable();
         first_ms = if first_ms == 0 { table.first_ms() } else { first_ms };
@@ -147,21 +134,12 @@ fn count_messages(
     }
 }
 
-pub(crate) fn create_group(shard: &mut TestShard, name: &str) -> u32 {
-    let response = shard.call(Opcode::CreateGroup, &[], |fbb| {
-        let name = Some(fbb.create_string(name));
-        CreateGroup::create(fbb, &CreateGroupArgs { name, settings: None })
-    });
-    read_table::<GroupAnswer<'_>>(&response.table).unwrap().group().unwrap().id()
-}
-
 fn query_lag(shard: &mut TestShard, group: u32, topic: u32) -> QueueLag {
     let response = shard.call(Opcode::QueryLag, &[], |fbb| {
         let queues = Some(fbb.create_vector(&[QueueRef::new(topic, 0)]));
         QueryLag::create(fbb, &QueryLagArgs { group, queues, unacked_from: None })
     });
-    assert_eq!(response.status, Status::Ok);
-    let table = read_table::<QueryLagAnswer<'_>>(&response.table).unwrap();
+    let table = response.read_ok::<QueryLagAnswer>();
     let found = *table.queues().unwrap().get(0);
     assert_eq!(found.status(), 0);
     found
@@ -181,8 +159,7 @@ fn reopen(mut shard: TestShard, clean: bool) -> TestShard {
 /// The count is exact in memory, on disk and in parts, whatever the filter.
 #[test]
 fn counts_are_exact_in_memory_and_on_disk() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
+    let (mut shard, topic) = TestShard::with_topic(config(), "orders", 1);
     let started_ms = shard.now.wall_ms;
     fill(&mut shard, topic, 4000);
     for round in 0..3 {
@@ -217,8 +194,7 @@ fn counts_are_exact_in_memory_and_on_disk() {
 /// between the steps.
 #[test]
 fn counting_is_paced_and_returns_partial_results() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
+    let (mut shard, topic) = TestShard::with_topic(config(), "orders", 1);
     fill(&mut shard, topic, 40_000);
     let started_us = shard.now.mono_us;
     let (matching, _, _, rounds) =
@@ -235,8 +211,7 @@ fn counting_is_paced_and_returns_partial_results() {
 /// However slow the disk is, each response makes progress.
 #[test]
 fn a_slow_disk_delays_a_count_and_does_not_stop_it() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
+    let (mut shard, topic) = TestShard::with_topic(config(), "orders", 1);
     fill(&mut shard, topic, 1000);
     shard.hold_reads = true;
     let sent = shard.send(Opcode::CountMessages, &[], |fbb| {
@@ -251,15 +226,14 @@ fn a_slow_disk_delays_a_count_and_does_not_stop_it() {
         shard.hold_reads = true;
         shard.take_response(sent)
     });
-    let table = read_table::<CountMessagesAnswer<'_>>(&response.table).unwrap();
+    let table = response.read::<CountMessagesAnswer>();
     assert!(table.next() > 0 && table.matching() == table.next() && !table.complete());
 }
 
 /// Lost and unreadable messages are reported, and everything else is counted.
 #[test]
 fn unreadable_messages_are_counted_separately() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
+    let (mut shard, topic) = TestShard::with_topic(config(), "orders", 1);
     fill(&mut shard, topic, 4000);
     let from = 200_000;
     let to = 230_000;
@@ -285,8 +259,7 @@ fn unreadable_messages_are_counted_separately() {
 /// again as soon as it fetches.
 #[test]
 fn messages_that_the_owner_fetched_are_in_flight() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
+    let (mut shard, topic) = TestShard::with_topic(config(), "orders", 1);
     let (group, generation) = advance_until(&mut shard, |shard| {
         Some(join_group(shard)).filter(|(_, generation)| *generation > 0)
     });
@@ -325,56 +298,28 @@ fn messages_that_the_owner_fetched_are_in_flight() {
 }
 
 fn join_group(shard: &mut TestShard) -> (u32, u32) {
-    let response = shard.call(Opcode::GroupHeartbeat, &[], |fbb| {
-        let topic = Some(fbb.create_string("orders"));
-        let one = Subscription::create(fbb, &SubscriptionArgs { topic, ..Default::default() });
-        let args = GroupHeartbeatArgs {
-            group: Some(fbb.create_string("billing")),
-            member: Some(&MEMBER),
-            subscriptions: Some(fbb.create_vector(&[one])),
-            ..Default::default()
-        };
-        GroupHeartbeat::create(fbb, &args)
-    });
-    assert_eq!(response.status, Status::Ok);
-    let table = read_table::<GroupHeartbeatAnswer<'_>>(&response.table).unwrap();
+    let response = HeartbeatSpec::new("billing", MEMBER, &["orders"]).call(shard);
+    let table = response.read_ok::<GroupHeartbeatAnswer>();
     let owned = table.queues().and_then(|queues| queues.iter().next());
     (table.group(), owned.map_or(0, |owned| owned.generation()))
 }
 
 pub(crate) fn commit(shard: &mut TestShard, group: u32, topic: u32, offset: u64, generation: u32) {
-    let response = shard.call(Opcode::CommitOffsets, &[], |fbb| {
-        let entry = CommitEntry::new(topic, 0, offset, generation, 0, 0);
-        let entries = Some(fbb.create_vector(&[entry]));
-        let args =
-            CommitOffsetsArgs { group, member: Some(&MEMBER), entries, ..Default::default() };
-        CommitOffsets::create(fbb, &args)
-    });
-    assert_eq!(response.status, Status::Ok);
-    let table = read_table::<CommitOffsetsAnswer<'_>>(&response.table).unwrap();
+    let entry = CommitEntry::new(topic, 0, offset, generation, 0, 0);
+    let response = shard.commit(group, Some(&MEMBER), &[entry]);
+    let table = response.read_ok::<CommitOffsetsAnswer>();
     assert_eq!(table.entries().unwrap().get(0).status(), 0);
 }
 
 fn fetch(shard: &mut TestShard, group: u32, topic: u32, offset: u64, generation: u32, max: u32) {
-    let sent = shard.send(Opcode::Fetch, &[], |fbb| {
-        let queues = [FetchQueue::new(topic, 0, offset, generation, 0, 0)];
-        let args = FetchArgs {
-            group,
-            member: Some(&MEMBER),
-            max_records: max,
-            queues: Some(fbb.create_vector(&queues)),
-            ..FetchArgs::default()
-        };
-        Fetch::create(fbb, &args)
-    });
-    shard.handle(Input::TurnEnd);
-    assert_eq!(shard.take_response(sent).unwrap().status, Status::Ok);
+    let args = FetchArgs { group, member: Some(&MEMBER), max_records: max, ..FetchArgs::default() };
+    let sent = shard.send_fetch(&[FetchQueue::new(topic, 0, offset, generation, 0, 0)], &[], args);
+    assert_eq!(shard.response_after_turn(sent).status, Status::Ok);
 }
 
 #[test]
 fn the_age_of_a_message_in_a_sealed_segment_is_not_that_of_the_segment() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
+    let (mut shard, topic) = TestShard::with_topic(config(), "orders", 1);
     send(&mut shard, topic, 0..1, 0);
     shard.advance(500_000);
     let sent_ms = shard.now.wall_ms;
@@ -397,26 +342,12 @@ fn the_age_of_a_message_in_a_sealed_segment_is_not_that_of_the_segment() {
 /// The count for a group uses the filter of its last pop.
 #[test]
 fn popped_messages_are_in_flight_until_they_are_visible_again() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
-    let group = create_group(&mut shard, "billing");
+    let (mut shard, topic, group) = TestShard::with_topic_and_group(config());
     fill(&mut shard, topic, 100);
     let pop = |shard: &mut TestShard, tag: &str, max: u32| {
-        let response = shard.call(Opcode::Pop, &[], |fbb| {
-            let tags = Some(fbb.create_vector(&[tag_hash(tag)]));
-            let start = -1;
-            let invisible_ms = 30_000;
-            let args = PopArgs {
-                group,
-                topic,
-                start,
-                tags,
-                max_records: max,
-                invisible_ms,
-                ..PopArgs::default()
-            };
-            Pop::create(fbb, &args)
-        });
+        let tags = &[tag_hash(tag)];
+        let sent = PopSpec { tags, max, ..PopSpec::new(group, topic) }.send(shard);
+        let response = shard.finish_call(sent);
         assert_eq!(response.status, Status::Ok);
     };
     pop(&mut shard, "t1", 0);
@@ -448,10 +379,9 @@ fn popped_messages_are_in_flight_until_they_are_visible_again() {
 /// count stays right.
 #[test]
 fn delayed_messages_are_counted_per_queue() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
+    let (mut shard, topic) = TestShard::with_topic(config(), "orders", 1);
     let other = shard.create_topic("other", 1);
-    let group = create_group(&mut shard, "billing");
+    let group = shard.create_group("billing");
     let start_ms = shard.now.wall_ms;
     let hour = start_ms + 3_600_000;
     let position = send(&mut shard, topic, 0..7, hour);

@@ -1,31 +1,20 @@
 //! Lists of all groups and topics: complete over several pages, with the same values as single
 //! requests.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use crate::harness::{MemoryFiles, TestShard};
-use ringmq_core::{Input, ShardConfig};
+use crate::harness::TestShard;
+use crate::pop::PopSpec;
+use ringmq_core::ShardConfig;
 use ringmq_schema::admin::{
-    CreateGroup, CreateGroupArgs, GroupAnswer, ListProgress, ListProgressAnswer, ListProgressArgs,
-    ListStored, ListStoredAnswer, ListStoredArgs, ProgressPlace, QueueProgress,
+    ListProgress, ListProgressAnswer, ListProgressArgs, ListStored, ListStoredAnswer,
+    ListStoredArgs, ProgressPlace, QueueProgress,
 };
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
-use ringmq_schema::consume::{CommitEntry, CommitOffsets, CommitOffsetsArgs};
+use ringmq_schema::consume::CommitEntry;
 use ringmq_schema::error::Status;
-use ringmq_schema::frame::read_table;
 use ringmq_schema::opcode::Opcode;
-use ringmq_schema::pop::{Pop, PopArgs};
-use ringmq_schema::produce::Flush;
 
 /// More queues than fit in one response.
 const QUEUES: u32 = 2500;
-
-fn create_group(shard: &mut TestShard, name: &str) -> u32 {
-    let response = shard.call(Opcode::CreateGroup, &[], |fbb| {
-        let name = Some(fbb.create_string(name));
-        CreateGroup::create(fbb, &CreateGroupArgs { name, settings: None })
-    });
-    read_table::<GroupAnswer<'_>>(&response.table).unwrap().group().unwrap().id()
-}
 
 /// Reads all pages. Returns group, topic and progress of each queue, and the number of pages.
 fn list_progress(
@@ -43,8 +32,7 @@ fn list_progress(
                 &ListProgressArgs { topic: None, group, after: after.as_ref() },
             )
         });
-        assert_eq!(response.status, Status::Ok);
-        let table = read_table::<ListProgressAnswer<'_>>(&response.table).unwrap();
+        let table = response.read_ok::<ListProgressAnswer>();
         for part in table.groups().unwrap() {
             let names = (part.group().unwrap(), part.topic().unwrap());
             let queues = part.queues().unwrap().iter();
@@ -60,11 +48,10 @@ fn list_progress(
 
 #[test]
 fn groups_and_topics_are_listed_in_pages() {
-    let mut shard = TestShard::open(ShardConfig::new(0, 1, 77), MemoryFiles::default());
-    let many = shard.create_topic("many", QUEUES);
+    let (mut shard, many) = TestShard::with_topic(ShardConfig::new(0, 1, 77), "many", QUEUES);
     let one = shard.create_topic("one", 1);
-    let billing = create_group(&mut shard, "billing");
-    let audit = create_group(&mut shard, "audit");
+    let billing = shard.create_group("billing");
+    let audit = shard.create_group("audit");
     let mut builder = RecordBuilder::new();
     let targets = (0..QUEUES).map(|queue| (many, queue)).chain([(one, 0); 3]);
     for (number, (topic, queue)) in targets.enumerate() {
@@ -72,18 +59,10 @@ fn groups_and_topics_are_listed_in_pages() {
         let spec = MessageSpec { body: b"a body", message_id, ..MessageSpec::default() };
         let mut run = Vec::new();
         builder.append(&mut run, topic, queue, &spec).unwrap();
-        let sent = shard.produce(topic, queue, &run, 1, Flush::Sync);
-        shard.handle(Input::TurnEnd);
-        assert_eq!(shard.take_response(sent).unwrap().status, Status::Ok);
+        shard.store(topic, queue, &run, 1);
     }
     let commit = |shard: &mut TestShard, group: u32, entries: &[CommitEntry]| {
-        let response = shard.call(Opcode::CommitOffsets, &[], |fbb| {
-            let entries = Some(fbb.create_vector(entries));
-            CommitOffsets::create(
-                fbb,
-                &CommitOffsetsArgs { group, member: None, entries, ..Default::default() },
-            )
-        });
+        let response = shard.commit(group, None, entries);
         assert_eq!(response.status, Status::Ok);
     };
     let consumed: Vec<_> = (0..QUEUES)
@@ -91,15 +70,8 @@ fn groups_and_topics_are_listed_in_pages() {
         .collect();
     commit(&mut shard, billing, &consumed);
     commit(&mut shard, billing, &[CommitEntry::new(one, 0, 1, 0, 0, 0)]);
-    let popped = shard.call(Opcode::Pop, &[], |fbb| {
-        let group = audit;
-        let topic = one;
-        let start = -1;
-        let max_records = 1;
-        let invisible_ms = 30_000;
-        let args = PopArgs { group, topic, start, max_records, invisible_ms, ..PopArgs::default() };
-        Pop::create(fbb, &args)
-    });
+    let sent = PopSpec { max: 1, ..PopSpec::new(audit, one) }.send(&mut shard);
+    let popped = shard.finish_call(sent);
     assert_eq!(popped.status, Status::Ok);
     shard.advance(5000);
 
@@ -132,7 +104,7 @@ fn groups_and_topics_are_listed_in_pages() {
         let response = shard.call(Opcode::ListStored, &[], |fbb| {
             ListStored::create(fbb, &ListStoredArgs { after })
         });
-        let table = read_table::<ListStoredAnswer<'_>>(&response.table).unwrap();
+        let table = response.read::<ListStoredAnswer>();
         topics.extend(table.topics().unwrap().iter().map(|topic| {
             (topic.name().unwrap().to_owned(), topic.messages(), topic.stored(), topic.bytes() > 0)
         }));

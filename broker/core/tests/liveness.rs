@@ -1,13 +1,10 @@
 //! Messages that are ready are delivered (promise: live): no fetch waits for a read that is never
 //! started, or for a wake-up that never comes. After each step the harness checks the shard for
 //! such waiters ([`ringmq_core::Shard::describe_lost_wake_ups`]).
-#![allow(clippy::unwrap_used)]
 
-use crate::harness::{MemoryFiles, TestResponse, TestShard, body_numbers, build_batch};
+use crate::harness::{TestResponse, TestShard, body_numbers, build_batch, fetch_from};
 use ringmq_core::{Input, ShardConfig};
-use ringmq_schema::consume::{Fetch, FetchArgs, FetchQueue};
-use ringmq_schema::error::Status;
-use ringmq_schema::opcode::Opcode;
+use ringmq_schema::consume::FetchArgs;
 use ringmq_schema::produce::Flush;
 
 const BATCH: u64 = 100;
@@ -33,16 +30,13 @@ fn produce(
     bytes: usize,
 ) {
     for first in messages.step_by(BATCH as usize) {
-        let records = build_batch(topic, queue, first, BATCH, bytes);
-        let sent = shard.produce(topic, queue, &records, BATCH as u32, Flush::Sync);
-        shard.handle(Input::TurnEnd);
-        assert_eq!(shard.take_response(sent).expect("answered").status, Status::Ok);
+        shard.store_numbered(topic, queue, first, BATCH, bytes);
     }
 }
 
 /// Fetches one queue, and waits if there are no messages.
 fn fetch(shard: &mut TestShard, topic: u32, queue: u32, offset: u64) -> TestResponse {
-    let sent = shard.fetch(&[FetchQueue::new(topic, queue, offset, 0, 0, 0)], 10_000);
+    let sent = shard.fetch(&[fetch_from(topic, queue, offset)], 10_000);
     shard
         .take_response(sent)
         .unwrap_or_else(|| panic!("no answer at {offset}, and a message is ready"))
@@ -62,8 +56,7 @@ fn read_all(shard: &mut TestShard, topic: u32, queue: u32, end: u64) {
 fn a_consumer_moves_from_file_to_memory_inside_a_sealed_segment() {
     for transfer_bytes_min in [8 << 10, 0] {
         let config = ShardConfig { transfer_bytes_min, ..config() };
-        let mut shard = TestShard::open(config, MemoryFiles::default());
-        let topic = shard.create_topic("orders", 1);
+        let (mut shard, topic) = TestShard::with_topic(config, "orders", 1);
         produce(&mut shard, topic, 0, 0..20_000, 300);
         read_all(&mut shard, topic, 0, 20_000);
         assert_eq!(shard.transfers > 0, transfer_bytes_min > 0);
@@ -76,7 +69,7 @@ fn a_consumer_moves_from_file_to_memory_inside_a_sealed_segment() {
 fn a_record_in_memory_is_sent_even_if_its_index_page_is_not_in_memory() {
     for transfer_bytes_min in [8 << 10, 0] {
         let config = ShardConfig { transfer_bytes_min, index_cache_bytes: 512 << 10, ..config() };
-        let mut shard = TestShard::open(config, MemoryFiles::default());
+        let mut shard = TestShard::empty(config);
         let [orders, other] = ["orders", "other"].map(|name| shard.create_topic(name, 1));
         produce(&mut shard, other, 0, 0..40_000, 8);
         produce(&mut shard, orders, 0, 0..10_000, 300);
@@ -91,27 +84,21 @@ fn a_record_in_memory_is_sent_even_if_its_index_page_is_not_in_memory() {
 /// A fetch that waits for many bytes waits for new messages, not for messages on the disk.
 #[test]
 fn a_fetch_does_not_wait_for_bytes_that_are_on_the_disk() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 2);
+    let (mut shard, topic) = TestShard::with_topic(config(), "orders", 2);
     produce(&mut shard, topic, 0, 0..20_000, 300);
     produce(&mut shard, topic, 1, 0..100, 8);
     for _ in 0..8 {
-        let sent = shard.send(Opcode::Fetch, &[], |fbb| {
-            let queues = [0, 1].map(|queue| FetchQueue::new(topic, queue, 0, 0, 0, 0));
-            let queues = Some(fbb.create_vector(&queues));
-            let args =
-                FetchArgs { wait_ms: 10_000, min_bytes: 100 << 10, queues, ..FetchArgs::default() };
-            Fetch::create(fbb, &args)
-        });
+        let queues = [0, 1].map(|queue| fetch_from(topic, queue, 0));
+        let args = FetchArgs { wait_ms: 10_000, min_bytes: 100 << 10, ..FetchArgs::default() };
+        let sent = shard.send_fetch(&queues, &[], args);
         assert!(!shard.take_response(sent).expect("answered at once").records.is_empty());
     }
 }
 
 #[test]
 fn a_fetch_that_waits_for_a_deleted_topic_returns_at_once() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
-    let sent = shard.fetch(&[FetchQueue::new(topic, 0, 0, 0, 0, 0)], 10_000);
+    let (mut shard, topic) = TestShard::with_topic(config(), "orders", 1);
+    let sent = shard.fetch(&[fetch_from(topic, 0, 0)], 10_000);
     assert!(shard.take_response(sent).is_none());
     shard.delete_topic("orders");
     assert!(shard.take_response(sent).is_some());
@@ -119,13 +106,12 @@ fn a_fetch_that_waits_for_a_deleted_topic_returns_at_once() {
 
 #[test]
 fn a_fetch_whose_wake_up_was_lost_is_found_and_counted() {
-    let mut shard = TestShard::open(crate::harness::config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
-    let fetch = shard.fetch(&[FetchQueue::new(topic, 0, 0, 0, 0, 0)], 10_000);
+    let (mut shard, topic) = TestShard::with_topic(crate::harness::config(), "orders", 1);
+    let fetch = shard.fetch(&[fetch_from(topic, 0, 0)], 10_000);
     shard.advance(1);
     shard.checks_liveness = false;
     shard.core.inject_lost_wake_ups(topic, 0);
-    shard.produce(topic, 0, &build_batch(topic, 0, 0, 1, 8), 1, Flush::Sync);
+    shard.produce_numbered(topic, 0, 0, 1, 8, Flush::Sync);
     shard.handle(Input::TurnEnd);
     assert!(shard.take_response(fetch).is_none());
     assert_eq!(shard.core.describe_lost_wake_ups().len(), 1);

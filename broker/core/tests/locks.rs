@@ -1,12 +1,11 @@
 //! Queue locks of gateways' consumers, and their receipts.
 
 use crate::client_rebalance::member_heartbeat;
-use crate::harness::{MemoryFiles, TestResponse, TestShard, config};
-use crate::pop::{PopSpec, ack, create_group, produce, receipts};
+use crate::harness::{TestResponse, TestShard, config};
+use crate::pop::{PopSpec, ack, produce, receipts};
 use ringmq_core::Input;
 use ringmq_schema::consume::{LockQueues, LockQueuesAnswer, LockQueuesArgs, MemberId, QueueRef};
 use ringmq_schema::error::Status;
-use ringmq_schema::frame::read_table;
 use ringmq_schema::limits::LOCK_AFTER_START_MS;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement::lock_holder_id;
@@ -16,8 +15,8 @@ const LEASE_MS: u64 = 20_000;
 
 /// A shard with group billing, and topic orders of two queues.
 fn open() -> (TestShard, u32) {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    create_group(&mut shard, "billing");
+    let mut shard = TestShard::empty(config());
+    shard.create_group("billing");
     let topic = shard.create_topic("orders", 2);
     (shard, topic)
 }
@@ -40,8 +39,7 @@ fn send_lock(shard: &mut TestShard, id: u128, topic: u32, queues: &[u32], releas
 }
 
 fn granted_queues(response: TestResponse) -> Vec<u32> {
-    assert_eq!(response.status, Status::Ok);
-    let table = read_table::<LockQueuesAnswer<'_>>(&response.table).unwrap();
+    let table = response.read_ok::<LockQueuesAnswer>();
     table.locked().into_iter().flatten().map(QueueRef::queue).collect()
 }
 
@@ -111,7 +109,7 @@ fn members_and_lock_holders_do_not_take_each_others_queues() {
 #[test]
 fn a_receipt_can_outlive_a_longer_invisible_time() {
     let (mut shard, topic) = open();
-    let group = create_group(&mut shard, "billing");
+    let group = shard.create_group("billing");
     produce(&mut shard, topic, 0, 1);
     let first = receipts(topic, &PopSpec::new(group, topic).pop(&mut shard));
     shard.call(Opcode::ChangeInvisible, &[], |fbb| {

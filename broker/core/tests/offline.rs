@@ -3,13 +3,13 @@
 
 use crate::harness::{
     MemoryFiles, TestShard, XorShiftRng, build_batch, config, verify_segments_offline,
+    walk_segments,
 };
-use ringmq_core::SegmentFile;
-use ringmq_core::offline::{CorruptionClass, LogIdentity, LogWalker, VerifyLevel, WalkEvent};
+use ringmq_core::Input;
+use ringmq_core::offline::{CorruptionClass, LogIdentity, WalkEvent};
 use ringmq_schema::produce::Flush;
 use ringmq_schema::record::{MAGIC, RecordKind, VERSION};
 use std::collections::BTreeMap;
-use std::ops::ControlFlow;
 
 const LOG: LogIdentity = LogIdentity { id: 77, shard: 0 };
 const BLOCK: u64 = 4096;
@@ -20,31 +20,19 @@ type SegmentMap = BTreeMap<u64, Vec<u8>>;
 type UnitSummary = (u64, u64, Vec<(u32, u32, u64)>);
 
 fn units(disk: &SegmentMap) -> Vec<UnitSummary> {
-    let mut walk = LogWalker::new(Some(LOG), VerifyLevel::Everything);
     let mut units: Vec<UnitSummary> = Vec::new();
-    for (&base, file) in disk {
-        let mut read = |position: u64, out: &mut [u8]| {
-            let at = (position - base) as usize;
-            out.copy_from_slice(&file[at..at + out.len()]);
-            true
-        };
-        let segment = SegmentFile { base, bytes: file.len() as u64 };
-        let _ = walk.walk_segment(segment, &mut read, &mut |event| {
-            match event {
-                WalkEvent::Unit { header } => {
-                    let bytes = u64::from(header.unit_bytes.get());
-                    units.push((header.position.get(), bytes, Vec::new()));
-                }
-                WalkEvent::Record { record, .. } if record.header.prefix.kind == 1 => {
-                    let h = record.header;
-                    let message = (h.topic.get(), h.queue.get(), h.offset.get());
-                    units.last_mut().expect("a unit is open").2.push(message);
-                }
-                _ => {}
-            }
-            ControlFlow::Continue(())
-        });
-    }
+    walk_segments(disk, Some(LOG), |event| match event {
+        WalkEvent::Unit { header } => {
+            let bytes = u64::from(header.unit_bytes.get());
+            units.push((header.position.get(), bytes, Vec::new()));
+        }
+        WalkEvent::Record { record, .. } if record.header.prefix.kind == 1 => {
+            let h = record.header;
+            let message = (h.topic.get(), h.queue.get(), h.offset.get());
+            units.last_mut().expect("a unit is open").2.push(message);
+        }
+        _ => {}
+    });
     units
 }
 
@@ -57,7 +45,7 @@ fn sample_log() -> SegmentMap {
         for queue in 0..2 {
             let bytes = build_batch(topic, queue, round * 10, 10, 3_000);
             shard.produce(topic, queue, &bytes, 10, Flush::Sync);
-            shard.handle(ringmq_core::Input::TurnEnd);
+            shard.handle(Input::TurnEnd);
         }
     }
     let disk = files.0.borrow().clone();

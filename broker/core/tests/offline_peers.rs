@@ -1,13 +1,11 @@
 //! A shard that is not caught up deletes nothing, until the grace period is over or its disk is
 //! nearly full.
-#![allow(clippy::unwrap_used)]
 
-use crate::harness::{MemoryFiles, TestShard, build_batch};
+use crate::harness::{TestShard, build_batch};
 use crate::replicas::{TestSlave, open_master};
 use ringmq_core::interface::MetadataSyncStatus;
 use ringmq_core::{HostStats, Input, ShardConfig};
 use ringmq_schema::error::Status;
-use ringmq_schema::produce::Flush;
 
 const SEGMENT_BYTES: u64 = 128 << 10;
 const GRACE_SECONDS: u64 = 1_000;
@@ -23,16 +21,14 @@ fn open(catch_up: MetadataSyncStatus) -> (TestShard, u32) {
         deletion_grace_ms: GRACE_SECONDS * 1000,
         ..ShardConfig::new(0, 1, 77)
     };
-    let mut shard = TestShard::open(config, MemoryFiles::default());
+    let mut shard = TestShard::empty(config);
     shard.handle(Input::CatchUp(catch_up));
     let topic = shard.create_expiring_topic("short", 1, 5_000);
     (shard, topic)
 }
 
 fn send(shard: &mut TestShard, topic: u32) -> Status {
-    let sent = shard.produce(topic, 0, &build_batch(topic, 0, 7, 1, 12_000), 1, Flush::Sync);
-    shard.handle(Input::TurnEnd);
-    shard.take_response(sent).unwrap().status
+    shard.try_store(topic, 0, &build_batch(topic, 0, 7, 1, 12_000), 1).status
 }
 
 fn filled_shard(catch_up: MetadataSyncStatus) -> TestShard {
@@ -108,8 +104,7 @@ fn sends_and_delayed_messages_wait_for_the_first_metadata_sync() {
 fn a_nearly_full_slave_ends_the_wait() {
     let mut master = open_master();
     master.handle(Input::CatchUp(MetadataSyncStatus::default()));
-    let mut slave = TestSlave::open(MemoryFiles::default(), master.now);
-    slave.connect(&mut master);
+    let mut slave = TestSlave::connected_to(&mut master);
     for disk_free in [200, 199, 200] {
         slave.follower.set_host_stats(HostStats {
             disk_free,

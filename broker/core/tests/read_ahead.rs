@@ -1,12 +1,10 @@
 //! Direct reads ahead of consumers that go through a backlog at full speed.
-#![allow(clippy::unwrap_used)]
 
 use crate::catch_up::{BATCH, CatchUpConsumer, fill_backlog};
 use crate::harness::{TestShard, body_numbers};
 use ringmq_core::{Input, ShardConfig, ShardMetrics};
-use ringmq_schema::consume::{FetchAnswer, FetchQueue};
+use ringmq_schema::consume::FetchAnswer;
 use ringmq_schema::error::Status;
-use ringmq_schema::frame::read_table;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::retry::{PurgeQueue, PurgeQueueArgs};
 
@@ -75,8 +73,7 @@ fn read_queues_in_turns(queues: u32) -> ShardMetrics {
     let (mut shard, consumer) = backlog(8);
     for offset in (0..MESSAGES / 8).step_by(BATCH as usize) {
         for queue in 0..queues {
-            let sent = shard.fetch(&[FetchQueue::new(consumer.topic, queue, offset, 0, 0, 0)], 0);
-            let numbers = body_numbers(&shard.take_response(sent).expect("answered").records);
+            let numbers = body_numbers(&shard.fetch_at_once(consumer.topic, queue, offset).records);
             assert_eq!(numbers, Vec::from_iter(offset..offset + BATCH));
         }
     }
@@ -136,7 +133,7 @@ fn a_run_whose_queue_is_purged_during_its_reads_is_not_sent() {
     assert_eq!(purged.status, Status::Ok);
     shard.finish_reads();
     let response = shard.take_response(sent).unwrap();
-    let table = read_table::<FetchAnswer<'_>>(&response.table).unwrap();
+    let table = response.read::<FetchAnswer>();
     assert_eq!(table.queues().unwrap().get(0).status(), Status::OffsetOutOfRange.code());
     assert!(response.records.is_empty());
 }

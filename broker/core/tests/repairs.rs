@@ -1,8 +1,8 @@
 //! promise: repair. While one replica has a message, corruption on another one neither destroys nor
 //! hides it.
 
-use crate::harness::{MemoryFiles, START, TestShard, body_numbers, build_batch, config};
-use crate::pop::{PopSpec, create_group};
+use crate::harness::{MemoryFiles, START, TestShard, body_numbers, config, fetch_from};
+use crate::pop::PopSpec;
 use crate::replicas::{SLAVE_LINK, TestSlave, client_response, slave_config_for};
 use crate::scrub::{ReplicaPair, read_all};
 use crate::timers::send_delayed;
@@ -10,9 +10,8 @@ use ringmq_core::interface::StartupRepairNeed;
 use ringmq_core::{
     CorruptionEvent, DiskError, Input, Now, ReplicationConfig, ShardConfig, StartupRepairReplicas,
 };
-use ringmq_schema::consume::{FetchAnswer, FetchQueue};
+use ringmq_schema::consume::FetchAnswer;
 use ringmq_schema::error::Status;
-use ringmq_schema::frame::read_table;
 use ringmq_schema::produce::Flush;
 use ringmq_schema::record::{self, HEADER_BYTES, RecordKind, UNIT_HEADER_BYTES, UnitHeader};
 
@@ -27,8 +26,7 @@ pub(crate) fn master_config(epoch_id: u64) -> ShardConfig {
 
 /// Messages 0 to 9 are delayed, and 10 to 29 are not. Each has a write unit of its own.
 fn replicated_pair() -> ReplicaPair {
-    let mut master = TestShard::open(master_config(5001), MemoryFiles::default());
-    let topic = master.create_topic("t", 1);
+    let (mut master, topic) = TestShard::with_topic(master_config(5001), "t", 1);
     for number in 0..10 {
         send_delayed(
             &mut master,
@@ -38,17 +36,10 @@ fn replicated_pair() -> ReplicaPair {
         );
     }
     for number in 10..30 {
-        master.produce(topic, 0, &build_batch(topic, 0, number, 1, 200), 1, Flush::Sync);
+        master.produce_numbered(topic, 0, number, 1, 200, Flush::Sync);
         master.handle(Input::TurnEnd);
     }
-    master.responses.clear();
-    let mut slave_config = slave_config_for(1);
-    slave_config.replication.address = "slave:1".to_owned();
-    let slave = TestSlave::open_with(slave_config, MemoryFiles::default(), master.now);
-    let mut pair = ReplicaPair { master, slave, topic };
-    pair.slave.connect(&mut pair.master);
-    pair.advance(2_000);
-    pair
+    ReplicaPair::with_new_slave(master, topic)
 }
 
 /// All messages, in the order of their delivery.
@@ -132,10 +123,10 @@ fn promote(files: MemoryFiles, others: &mut FakeReplicas, now: Now) -> TestShard
 
 /// Status, next offset and messages of one fetch.
 fn fetch(shard: &mut TestShard, topic: u32, offset: u64) -> (Status, u64, Vec<u64>) {
-    let sent = shard.fetch(&[FetchQueue::new(topic, 0, offset, 0, 0, 0)], 0);
+    let sent = shard.fetch(&[fetch_from(topic, 0, offset)], 0);
     shard.handle(Input::TurnEnd);
     let response = client_response(shard, sent).unwrap();
-    let queue = *read_table::<FetchAnswer<'_>>(&response.table).unwrap().queues().unwrap().get(0);
+    let queue = *response.read::<FetchAnswer>().queues().unwrap().get(0);
     (Status::from_code(queue.status()), queue.next_offset(), body_numbers(&response.records))
 }
 
@@ -169,7 +160,7 @@ fn a_master_repairs_its_corrupt_last_unit_after_a_crash() {
     for at in [-8, HEADER_BYTES as i64 + 100] {
         let mut pair = replicated_pair();
         let topic = pair.topic;
-        pair.master.produce(topic, 0, &build_batch(topic, 0, 30, 1, 9_000), 1, Flush::Sync);
+        pair.master.produce_numbered(topic, 0, 30, 1, 9_000, Flush::Sync);
         pair.master.handle(Input::TurnEnd);
         let crashed = pair.master.files.deep_copy();
         pair.advance(100);
@@ -201,7 +192,7 @@ fn a_slave_whose_log_ends_within_a_corrupt_range_repairs_what_it_has() {
         let end = Some(pair.slave.follower.replica_view().log_end);
         pair.master.handle(Input::ConnectionClosed { connection: SLAVE_LINK });
         for number in 30..40 {
-            pair.master.produce(topic, 0, &build_batch(topic, 0, number, 1, 200), 1, Flush::Sync);
+            pair.master.produce_numbered(topic, 0, number, 1, 200, Flush::Sync);
             pair.master.handle(Input::TurnEnd);
             pair.master.advance(500);
         }
@@ -255,7 +246,7 @@ fn a_replica_whose_log_has_diverged_repairs_nothing() {
     let mut rival = TestShard::open_at(master_config(7007), master.files.deep_copy(), master.now);
     let mut own = TestShard::open_at(master_config(5002), slave.files, master.now);
     for shard in [&mut rival, &mut own] {
-        shard.produce(topic, 0, &build_batch(topic, 0, 30, 1, 200), 1, Flush::Sync);
+        shard.produce_numbered(topic, 0, 30, 1, 200, Flush::Sync);
         shard.handle(Input::TurnEnd);
         shard.advance(2_000);
     }
@@ -300,7 +291,7 @@ fn consumers_wait_for_a_corrupt_message_in_the_active_segment() {
         // With the slave disconnected, responses do not wait for replication.
         pair.master.handle(Input::ConnectionClosed { connection: SLAVE_LINK });
         pair.master.responses.clear();
-        let group = create_group(&mut pair.master, "g");
+        let group = pair.master.create_group("g");
         flip_bit(
             &pair.master.files,
             record_positions(&pair.master.files, RecordKind::Message)[5] + at,
@@ -432,11 +423,9 @@ fn a_new_slave_waits_for_what_is_corrupt_at_its_master() {
 
 #[test]
 fn consumers_wait_from_the_moment_that_the_first_slave_connects() {
-    let mut master = TestShard::open(master_config(5001), MemoryFiles::default());
-    let topic = master.create_topic("t", 1);
+    let (mut master, topic) = TestShard::with_topic(master_config(5001), "t", 1);
     crate::replicas::fill(&mut master, topic, 0, 3);
-    let mut slave = TestSlave::open(MemoryFiles::default(), master.now);
-    slave.connect(&mut master);
+    let _slave = TestSlave::connected_to(&mut master);
     flip_bit(&master.files, record_positions(&master.files, RecordKind::Message)[0] + 40);
     assert_eq!(fetch(&mut master, topic, 0), (Status::ReadFailed, 0, vec![]));
 }

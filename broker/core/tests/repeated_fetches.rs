@@ -1,13 +1,11 @@
 //! Consumers of many queues repeat their fetches: the shard continues where their last response
 //! ended, and delivers each message once and in order, whatever happens meanwhile.
-#![allow(clippy::unwrap_used)]
 
-use crate::harness::{MemoryFiles, TestShard, XorShiftRng, body_numbers, build_batch};
+use crate::harness::{TestShard, XorShiftRng, body_numbers, build_batch, fetch_from};
 use ringmq_core::{Input, ShardConfig};
-use ringmq_schema::admin::{AlterTopic, AlterTopicArgs, Topic, TopicArgs};
+use ringmq_schema::admin::TopicArgs;
 use ringmq_schema::consume::{FetchAnswer, FetchQueue};
 use ringmq_schema::error::Status;
-use ringmq_schema::frame::read_table;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::produce::Flush;
 use std::collections::BTreeMap;
@@ -76,7 +74,7 @@ impl CheckingConsumer {
         if self.pending_fetch_id.is_some() {
             return;
         }
-        let entries = |((topic, queue), next): &_| FetchQueue::new(*topic, *queue, *next, 0, 0, 0);
+        let entries = |((topic, queue), next): &_| fetch_from(*topic, *queue, *next);
         let entries: Vec<FetchQueue> = self.next_offset_by_queue.iter().map(entries).collect();
         shard.connection = self.connection;
         self.pending_fetch_id = Some(shard.fetch(&entries, wait_ms));
@@ -101,7 +99,7 @@ impl CheckingConsumer {
             assert_eq!((header.offset.get(), number), (*next, *next), "{queue:?}");
             *next += 1;
         }
-        let table = read_table::<FetchAnswer<'_>>(&response.table).unwrap();
+        let table = response.read::<FetchAnswer>();
         let mut errors = Vec::new();
         for fetched in table.queues().into_iter().flatten() {
             let id = (fetched.topic(), fetched.queue());
@@ -130,7 +128,7 @@ fn each_message_arrives_once_and_in_order_whatever_happens_between_fetches() {
     let mut transfers = 0;
     for seed in 1..=60 {
         let mut random = XorShiftRng(seed * 0x9e37_79b9);
-        let mut shard = TestShard::open(config(), MemoryFiles::default());
+        let mut shard = TestShard::empty(config());
         let topics = ["orders", "payments"].map(|name| shard.create_topic(name, 80));
         let mut fixture = FetchFixture { shard, sent_count_by_queue: BTreeMap::new() };
         let queues_of = |topic: u32| (0..80).map(move |queue| (topic, queue));
@@ -209,8 +207,7 @@ fn each_message_arrives_once_and_in_order_whatever_happens_between_fetches() {
 
 /// A topic of 100 queues whose messages are on the disk, batch after batch.
 fn with_backlog(batches: u64) -> (FetchFixture, u32) {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 100);
+    let (shard, topic) = TestShard::with_topic(config(), "orders", 100);
     let mut fixture = FetchFixture { shard, sent_count_by_queue: BTreeMap::new() };
     for _ in 0..batches {
         (0..100).for_each(|queue| fixture.produce(topic, queue, 20, 400));
@@ -237,7 +234,7 @@ fn many_queues_are_read_with_few_reads_of_indexes() {
 /// be the lowest.
 #[test]
 fn a_queue_that_continues_after_records_of_others_is_not_skipped() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
+    let mut shard = TestShard::empty(config());
     let [orders, other] = ["orders", "other"].map(|name| shard.create_topic(name, 100));
     let mut fixture = FetchFixture { shard, sent_count_by_queue: BTreeMap::new() };
     for queue in 0..100 {
@@ -283,16 +280,13 @@ fn a_faulty_queue_is_reported_while_others_continue() {
 #[test]
 fn a_topic_that_may_not_be_read_any_more_returns_nothing() {
     let write_only = |shard: &mut TestShard| {
-        let response = shard.call(Opcode::AlterTopic, &[], |fbb| {
-            let name = Some(fbb.create_string("orders"));
-            let read_queues = 100;
-            let write_queues = 100;
-            let permission = 2;
-            let args =
-                TopicArgs { name, read_queues, write_queues, permission, ..TopicArgs::default() };
-            let topic = Some(Topic::create(fbb, &args));
-            AlterTopic::create(fbb, &AlterTopicArgs { topic })
-        });
+        let args = TopicArgs {
+            read_queues: 100,
+            write_queues: 100,
+            permission: 2,
+            ..TopicArgs::default()
+        };
+        let response = shard.upsert_topic(Opcode::AlterTopic, "orders", &args);
         assert_eq!(response.status, Status::Ok);
     };
     let delete: fn(&mut TestShard) = |shard| shard.delete_topic("orders");
@@ -339,7 +333,7 @@ fn the_fetches_that_wait_on_a_queue_are_limited() {
         consumer.send_fetch(&mut fixture.shard, 0);
         consumer.verify_and_list_queue_errors(&mut fixture.shard);
     }
-    let end = FetchQueue::new(topic, 5, 20, 0, 0, 0);
+    let end = fetch_from(topic, 5, 20);
     for connection in 0..1024 {
         fixture.shard.connection = 100 + connection;
         let sent = fixture.shard.fetch(&[end], 10_000);

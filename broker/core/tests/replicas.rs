@@ -1,23 +1,21 @@
 //! A master and a slave that replicates its log.
 
 use crate::harness::{
-    MemoryFiles, START, TestResponse, TestShard, body_numbers, build_batch, config, parse_response,
+    MemoryFiles, START, TestResponse, TestShard, body_numbers, config, fetch_from, no_space_error,
+    parse_response,
 };
 use ringmq_core::config::{ElectedEpoch, InSyncMember, InSyncSet};
 use ringmq_core::replicate::page::ReplicaPage;
 use ringmq_core::{
-    Action, BLOCK_BYTES, CorruptionEvent, DiskError, Input, LogBlock, LogFiles, LogPosition, Now,
-    Outbox, ReplicationConfig, ShardConfig, SlaveShard,
+    Action, BLOCK_BYTES, CorruptionEvent, Input, LogFiles, LogPosition, Now, Outbox,
+    ReplicationConfig, ShardConfig, SlaveShard,
 };
 use ringmq_schema::admin::{QueryShard, QueryShardAnswer, QueryShardArgs};
-use ringmq_schema::consume::FetchQueue;
-use ringmq_schema::error::Status;
 use ringmq_schema::frame;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::produce::{Flush, ProduceAnswer, SendStatus};
 use ringmq_schema::record::UnitHeader;
-use ringmq_sim::memory::SimMemory;
-use std::rc::Rc;
+use ringmq_sim::memory::{SimMemory, concat_response};
 
 /// The slave's connection at its master.
 pub(crate) const SLAVE_LINK: u64 = 70;
@@ -61,34 +59,30 @@ impl TestSlave {
         TestSlave::open_with(slave_config_for(1), files, now)
     }
 
+    /// A slave with an empty disk, which has connected to `master`.
+    pub(crate) fn connected_to(master: &mut TestShard) -> TestSlave {
+        let mut slave = TestSlave::open(MemoryFiles::default(), master.now);
+        slave.connect(master);
+        slave
+    }
+
     pub(crate) fn open_with(config: ShardConfig, files: MemoryFiles, now: Now) -> TestSlave {
         let follower = SlaveShard::open(config, Box::new(SimMemory), &mut files.clone(), now)
             .expect("it opens");
-        let out = Outbox::default();
-        let is_partitioned = false;
-        let disk_full = false;
-        let wants_reopening = false;
-        let stopped = false;
-        let errors = Vec::new();
-        let connection = SLAVE_LINK;
-        let responses = Vec::new();
-        let reads = 0;
-        let repair_reads = Vec::new();
-        let findings = Vec::new();
         TestSlave {
             follower,
             files,
-            out,
-            is_partitioned,
-            disk_full,
-            wants_reopening,
-            errors,
-            stopped,
-            connection,
-            responses,
-            reads,
-            repair_reads,
-            corruption_events: findings,
+            out: Outbox::default(),
+            is_partitioned: false,
+            disk_full: false,
+            wants_reopening: false,
+            errors: Vec::new(),
+            stopped: false,
+            connection: SLAVE_LINK,
+            responses: Vec::new(),
+            reads: 0,
+            repair_reads: Vec::new(),
+            corruption_events: Vec::new(),
             formats_with_log_end: Vec::new(),
             settings: None,
         }
@@ -117,9 +111,7 @@ impl TestSlave {
                         Input::Written { write, result: Ok(()) }
                     }
                     Action::MakeSegment { base, .. } if self.disk_full => {
-                        let operation = "make segment".to_owned();
-                        let reason = "no space left on device".to_owned();
-                        let result = Err(DiskError { operation, reason });
+                        let result = Err(no_space_error("make segment"));
                         Input::SegmentReady { base, result }
                     }
                     Action::MakeSegment { base, bytes } => {
@@ -175,30 +167,20 @@ impl TestSlave {
                         self.stopped = true;
                         continue;
                     }
-                    Action::Read { read, position, bytes } => {
+                    Action::Read { .. } => {
                         self.reads += 1;
-                        let mut block = vec![0; bytes as usize];
-                        self.files.read_at(position, &mut block);
-                        Input::Read { read, result: Ok(Rc::new(LogBlock::from(block))) }
+                        self.files.complete_read(&action)
                     }
-                    Action::ReadIndex { read, base, at, bytes } => {
-                        let mut block = vec![0; bytes as usize];
-                        self.files.read_index(base, at, &mut block).unwrap();
-                        Input::IndexRead { read, result: Ok(Rc::new(LogBlock::from(block))) }
-                    }
+                    Action::ReadIndex { .. } => self.files.complete_read(&action),
                     Action::Respond { connection, head, slices } => {
-                        let mut bytes = out.response_heads[head].to_vec();
-                        for slice in &out.record_slices[slices] {
-                            bytes.extend_from_slice(slice.bytes());
-                        }
+                        let bytes =
+                            concat_response(&out.response_heads[head], &out.record_slices[slices]);
                         self.responses.push(parse_response(connection, &bytes));
                         continue;
                     }
                     Action::Transfer { connection, head, position, bytes: length } => {
-                        let mut bytes = out.response_heads[head].to_vec();
-                        let at = bytes.len();
-                        bytes.append(&mut vec![0; length as usize]);
-                        self.files.read_at(position, &mut bytes[at..]);
+                        let records = self.files.read_bytes(position, length);
+                        let bytes = [&out.response_heads[head], &records[..]].concat();
                         self.responses.push(parse_response(connection, &bytes));
                         continue;
                     }
@@ -262,13 +244,7 @@ pub(crate) fn open_master() -> TestShard {
 
 pub(crate) fn fill(master: &mut TestShard, topic: u32, from: u64, batches: u64) {
     for batch in 0..batches {
-        master.produce(
-            topic,
-            0,
-            &build_batch(topic, 0, from + batch * 20, 20, 900),
-            20,
-            Flush::Sync,
-        );
+        master.produce_numbered(topic, 0, from + batch * 20, 20, 900, Flush::Sync);
         master.handle(Input::TurnEnd);
     }
     master.responses.retain(|response| response.connection == SLAVE_LINK);
@@ -300,8 +276,7 @@ fn a_slave_replicates_the_log_of_its_master_and_can_be_promoted() {
     let mut master = open_master();
     let topic = master.create_topic("t", 1);
     fill(&mut master, topic, 0, 200);
-    let mut slave = TestSlave::open(MemoryFiles::default(), master.now);
-    slave.connect(&mut master);
+    let mut slave = TestSlave::connected_to(&mut master);
     slave.pass_time(&mut master, 300);
     assert_eq!(slave.errors, [""; 0]);
     fill(&mut master, topic, 4000, 100);
@@ -319,7 +294,7 @@ fn a_slave_replicates_the_log_of_its_master_and_can_be_promoted() {
     let mut promoted = master_with(replication, slave.files, master.now);
     let mut offset = 0;
     while offset < 6000 {
-        let sent = promoted.fetch(&[FetchQueue::new(topic, 0, offset, 0, 0, 0)], 0);
+        let sent = promoted.fetch(&[fetch_from(topic, 0, offset)], 0);
         let response = loop {
             promoted.handle(Input::TurnEnd);
             if let Some(response) = client_response(&mut promoted, sent) {
@@ -335,8 +310,7 @@ fn a_slave_replicates_the_log_of_its_master_and_can_be_promoted() {
 
 fn send_status(shard: &mut TestShard, sent: u64) -> Option<SendStatus> {
     let response = client_response(shard, sent)?;
-    assert_eq!(response.status, Status::Ok);
-    Some(frame::read_table::<ProduceAnswer<'_>>(&response.table).unwrap().status())
+    Some(response.read_ok::<ProduceAnswer>().status())
 }
 
 #[test]
@@ -344,18 +318,17 @@ fn consumers_see_only_what_all_in_sync_replicas_have() {
     let mut master = open_master();
     let topic = master.create_topic("t", 1);
     fill(&mut master, topic, 0, 1);
-    let mut slave = TestSlave::open(MemoryFiles::default(), master.now);
-    slave.connect(&mut master);
+    let mut slave = TestSlave::connected_to(&mut master);
     slave.pass_time(&mut master, 300);
     assert_eq!(master.core.metrics().in_sync, 2);
-    let sent = master.produce(topic, 0, &build_batch(topic, 0, 20, 1, 100), 1, Flush::Sync);
+    let sent = master.produce_numbered(topic, 0, 20, 1, 100, Flush::Sync);
     master.handle(Input::TurnEnd);
     assert_eq!(
         send_status(&mut master, sent),
         Some(SendStatus::SendOk),
         "an async_master does not wait"
     );
-    let fetched = master.fetch(&[FetchQueue::new(topic, 0, 20, 0, 0, 0)], 10_000);
+    let fetched = master.fetch(&[fetch_from(topic, 0, 20)], 10_000);
     master.handle(Input::TurnEnd);
     assert!(client_response(&mut master, fetched).is_none());
     slave.receive_from(&mut master);
@@ -367,13 +340,12 @@ fn a_fetch_from_disk_ends_at_the_watermark() {
     let mut master = open_master();
     let topic = master.create_topic("t", 1);
     fill(&mut master, topic, 0, 1);
-    let mut slave = TestSlave::open(MemoryFiles::default(), master.now);
-    slave.connect(&mut master);
+    let mut slave = TestSlave::connected_to(&mut master);
     slave.pass_time(&mut master, 300);
     assert_eq!(master.core.metrics().in_sync, 2);
     // Enough messages that the first are only on disk, in an indexed segment.
     fill(&mut master, topic, 20, 200);
-    let fetched = master.fetch(&[FetchQueue::new(topic, 0, 0, 0, 0, 0)], 0);
+    let fetched = master.fetch(&[fetch_from(topic, 0, 0)], 0);
     master.handle(Input::TurnEnd);
     let found = body_numbers(&client_response(&mut master, fetched).unwrap().records);
     assert_eq!(found, (0..20).collect::<Vec<_>>());
@@ -390,15 +362,14 @@ fn a_sync_master_acknowledges_after_its_slave_and_reports_when_there_is_none() {
     master.advance(2001);
     let topic = master.create_topic("t", 1);
     let send = |master: &mut TestShard, number| {
-        let sent = master.produce(topic, 0, &build_batch(topic, 0, number, 1, 100), 1, Flush::Sync);
+        let sent = master.produce_numbered(topic, 0, number, 1, 100, Flush::Sync);
         master.handle(Input::TurnEnd);
         sent
     };
     let alone = send(&mut master, 0);
     assert_eq!(send_status(&mut master, alone), Some(SendStatus::SlaveNotAvailable));
     assert_eq!(master.core.metrics().degraded_acks, 1);
-    let mut slave = TestSlave::open(MemoryFiles::default(), master.now);
-    slave.connect(&mut master);
+    let mut slave = TestSlave::connected_to(&mut master);
     slave.pass_time(&mut master, 300);
     let both = send(&mut master, 1);
     assert_eq!(send_status(&mut master, both), None);
@@ -433,11 +404,10 @@ fn a_partitioned_master_acknowledges_nothing() {
     };
     let config = ShardConfig { replication: waits.clone(), ..config() };
     let mut master = TestShard::open_in_multi_shard_broker(config, first.files, first.now);
-    let mut slave = TestSlave::open(MemoryFiles::default(), master.now);
-    slave.connect(&mut master);
+    let mut slave = TestSlave::connected_to(&mut master);
     slave.pass_time(&mut master, 1000);
     let send = |master: &mut TestShard, number| {
-        let sent = master.produce(topic, 0, &build_batch(topic, 0, number, 1, 100), 1, Flush::Sync);
+        let sent = master.produce_numbered(topic, 0, number, 1, 100, Flush::Sync);
         master.handle(Input::TurnEnd);
         sent
     };
@@ -455,8 +425,7 @@ fn a_slave_truncates_what_its_master_does_not_have() {
     let mut old = open_master();
     let topic = old.create_topic("t", 1);
     fill(&mut old, topic, 0, 10);
-    let mut slave = TestSlave::open(MemoryFiles::default(), old.now);
-    slave.connect(&mut old);
+    let mut slave = TestSlave::connected_to(&mut old);
     slave.pass_time(&mut old, 1000);
     slave.handle(&mut old, Input::Stop);
     // The old master keeps writing alone, and the slave is promoted.
@@ -487,8 +456,7 @@ fn a_crashed_master_is_electable_at_once_after_replicating_its_successor() {
     let mut old = open_master();
     let topic = old.create_topic("t", 1);
     fill(&mut old, topic, 0, 10);
-    let mut slave = TestSlave::open(MemoryFiles::default(), old.now);
-    slave.connect(&mut old);
+    let mut slave = TestSlave::connected_to(&mut old);
     slave.pass_time(&mut old, 1000);
     slave.handle(&mut old, Input::Stop);
     old.handle(Input::ConnectionClosed { connection: SLAVE_LINK });
@@ -514,8 +482,7 @@ fn a_promoted_slave_has_what_its_master_had_lost_to_corruption() {
     let corrupt_at = master.core.metrics().flushed;
     let lost = master.create_topic("lost", 1);
     fill(&mut master, topic, 0, 3);
-    let mut slave = TestSlave::open(MemoryFiles::default(), master.now);
-    slave.connect(&mut master);
+    let mut slave = TestSlave::connected_to(&mut master);
     slave.pass_time(&mut master, 5000);
     master.files.write(corrupt_at, &[0x77; 4096]);
     // The master gives the next topic the same version, and its queue skips offsets.
@@ -531,7 +498,7 @@ fn a_promoted_slave_has_what_its_master_had_lost_to_corruption() {
     let mut promoted = master_with(replication, slave.files, master.now);
     assert!(lost != next);
     for topic in [topic, lost, next] {
-        let sent = promoted.produce(topic, 0, &build_batch(topic, 0, 0, 1, 100), 1, Flush::Sync);
+        let sent = promoted.produce_numbered(topic, 0, 0, 1, 100, Flush::Sync);
         promoted.handle(Input::TurnEnd);
         assert_eq!(send_status(&mut promoted, sent), Some(SendStatus::SendOk), "topic {topic}");
     }
@@ -542,8 +509,7 @@ fn a_slave_that_was_offline_for_too_long_replicates_from_scratch() {
     let mut old = open_master();
     let topic = old.create_topic("t", 1);
     fill(&mut old, topic, 0, 10);
-    let mut slave = TestSlave::open(MemoryFiles::default(), old.now);
-    slave.connect(&mut old);
+    let mut slave = TestSlave::connected_to(&mut old);
     slave.pass_time(&mut old, 600);
     // This master has a log of the same name, and no epoch in common with the slave.
     let replication = ReplicationConfig { epoch_id: 6001, ..ReplicationConfig::default() };
@@ -579,8 +545,7 @@ fn a_slave_missing_the_oldest_segment_of_its_master_is_the_last_choice() {
 /// The files and log end of a slave that replicated everything and then crashed. No time has
 /// passed, so its replica page records none of that.
 fn crashed_replica(master: &mut TestShard) -> (MemoryFiles, u64) {
-    let mut slave = TestSlave::open(MemoryFiles::default(), master.now);
-    slave.connect(master);
+    let slave = TestSlave::connected_to(master);
     assert_eq!(slave.errors, [""; 0]);
     let end = slave.follower.metrics().flushed;
     assert!(end > 2 << 20, "{end}");
@@ -630,8 +595,7 @@ fn master_with_holes() -> (TestShard, u32) {
         snapshot_interval_ms: 0,
         ..config()
     };
-    let mut master = TestShard::open(config, MemoryFiles::default());
-    let kept = master.create_topic("kept", 1);
+    let (mut master, kept) = TestShard::with_topic(config, "kept", 1);
     let short = master.create_expiring_topic("short", 1, 2_000);
     for n in 0..60 {
         fill(&mut master, kept, n * 40, 2);
@@ -697,8 +661,7 @@ fn a_replica_whose_log_ends_with_a_hole_continues_after_it() {
 fn a_slave_with_a_full_disk_keeps_its_master_and_little_in_memory() {
     let mut master = open_master();
     let topic = master.create_topic("t", 1);
-    let mut slave = TestSlave::open(MemoryFiles::default(), master.now);
-    slave.connect(&mut master);
+    let mut slave = TestSlave::connected_to(&mut master);
     slave.pass_time(&mut master, 300);
     slave.disk_full = true;
     let mut held = 0;
@@ -720,7 +683,7 @@ fn a_slave_with_a_full_disk_keeps_its_master_and_little_in_memory() {
         QueryShard::create(fbb, &QueryShardArgs {})
     });
     let response = slave.take_response().expect("it answers");
-    let response = frame::read_table::<QueryShardAnswer<'_>>(&response.table).unwrap();
+    let response = response.read::<QueryShardAnswer>();
     assert!(response.refuses().unwrap_or_default().contains("no space left"), "{response:?}");
 
     slave.disk_full = false;

@@ -1,9 +1,8 @@
 //! Request-reply: inboxes, and the replies in them.
 
-use crate::harness::{MemoryFiles, TestResponse, TestShard, body_numbers, build_batch, config};
+use crate::harness::{TestResponse, TestShard, body_numbers, build_batch, config};
 use ringmq_core::{Input, ShardConfig};
 use ringmq_schema::error::Status;
-use ringmq_schema::frame;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::reply::{AwaitReplies, AwaitRepliesAnswer, AwaitRepliesArgs, Reply, ReplyArgs};
 
@@ -11,7 +10,7 @@ use ringmq_schema::reply::{AwaitReplies, AwaitRepliesAnswer, AwaitRepliesArgs, R
 const STARTED_MS: u64 = 3_000;
 
 fn open(config: ShardConfig) -> TestShard {
-    let mut shard = TestShard::open(config, MemoryFiles::default());
+    let mut shard = TestShard::empty(config);
     shard.advance(STARTED_MS);
     shard
 }
@@ -39,8 +38,7 @@ fn poll(shard: &mut TestShard, inboxes: &[&str], received: u64) -> (u64, Vec<u64
 
 /// Number of the last reply, and the bodies of all.
 fn parse_replies(response: &TestResponse) -> (u64, Vec<u64>) {
-    assert_eq!(response.status, Status::Ok);
-    let last = frame::read_table::<AwaitRepliesAnswer<'_>>(&response.table).unwrap().last();
+    let last = response.read_ok::<AwaitRepliesAnswer>().last();
     (last, body_numbers(&response.records))
 }
 

@@ -1,13 +1,9 @@
 //! Requests that were queued in the runtime before the shard could handle them.
-#![allow(clippy::unwrap_used)]
 
-use crate::harness::{MemoryFiles, TestShard, build_batch, config};
+use crate::harness::{TestShard, body_numbers, build_batch, config, fetch_from};
 use ringmq_core::{Input, ShardConfig};
 use ringmq_schema::connection::Refusal;
-use ringmq_schema::consume::FetchQueue;
 use ringmq_schema::error::Status;
-use ringmq_schema::frame::read_table;
-use ringmq_schema::produce::Flush;
 
 /// Sends a message that has waited for `waited_ms`, with a send timeout of 3 s.
 fn send(
@@ -17,13 +13,11 @@ fn send(
     waited_ms: u64,
 ) -> Result<(), (Status, u32)> {
     shard.request_queue_wait_us = waited_ms * 1000;
-    let sent = shard.produce(topic, 0, &build_batch(topic, 0, number, 1, 100), 1, Flush::Sync);
-    shard.handle(Input::TurnEnd);
-    let response = shard.take_response(sent).expect("a request is never dropped");
+    let response = shard.try_store(topic, 0, &build_batch(topic, 0, number, 1, 100), 1);
     if response.status == Status::Ok {
         return Ok(());
     }
-    let error = read_table::<Refusal<'_>>(&response.table).unwrap();
+    let error = response.read::<Refusal>();
     assert!(error.message().unwrap().contains("max_request_wait"), "{error:?}");
     Err((response.status, error.retry_after_ms()))
 }
@@ -32,14 +26,13 @@ fn send(
 fn sends_that_waited_too_long_are_rejected_with_a_backoff_and_not_stored() {
     for (allowed_ms, longest_ms) in [(200, 200), (60_000, 3_000)] {
         let config = ShardConfig { request_wait_ms: allowed_ms, ..config() };
-        let mut shard = TestShard::open(config, MemoryFiles::default());
-        let topic = shard.create_topic("orders", 1);
+        let (mut shard, topic) = TestShard::with_topic(config, "orders", 1);
         assert_eq!(send(&mut shard, topic, 0, longest_ms), Ok(()));
         let (status, backoff_ms) = send(&mut shard, topic, 1, longest_ms + 1).unwrap_err();
         assert!(status == Status::Busy && backoff_ms > 0, "{status}, {backoff_ms} ms");
         // Consumers are served all the same: their requests cost nothing that others wait for.
-        let sent = shard.fetch(&[FetchQueue::new(topic, 0, 0, 0, 0, 0)], 0);
+        let sent = shard.fetch(&[fetch_from(topic, 0, 0)], 0);
         shard.handle(Input::TurnEnd);
-        assert_eq!(crate::harness::body_numbers(&shard.take_response(sent).unwrap().records), [0]);
+        assert_eq!(body_numbers(&shard.take_response(sent).unwrap().records), [0]);
     }
 }

@@ -1,27 +1,23 @@
 //! Messages that are sent back for a retry: who may do that, when they are redelivered, and where
 //! they end. Also settings of groups.
 
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
-
-use crate::harness::{MemoryFiles, TestResponse, TestShard, config};
+use crate::harness::{HeartbeatSpec, TestResponse, TestShard, build_batch, config};
 use ringmq_core::{Input, ShardConfig};
 use ringmq_schema::admin::{
-    self, AlterGroup, AlterGroupArgs, CreateGroup, CreateGroupArgs, DeleteGroup, DeleteGroupArgs,
-    DescribeTopic, DescribeTopicArgs, GroupAnswer, GroupSettings, GroupSettingsArgs,
+    self, CreateGroup, CreateGroupArgs, GroupAnswer, GroupSettings, GroupSettingsArgs,
 };
 use ringmq_schema::build::{MessageOrigin, MessageSpec, RecordBuilder};
 use ringmq_schema::consume::{
-    CommitEntry, CommitOffsets, CommitOffsetsAnswer, CommitOffsetsArgs, Fetch, FetchAnswer,
-    FetchArgs, FetchQueue, FetchedQueue, GroupHeartbeat, GroupHeartbeatAnswer, GroupHeartbeatArgs,
-    MemberId, Subscription, SubscriptionArgs,
+    CommitEntry, CommitOffsetsAnswer, FetchAnswer, FetchArgs, FetchQueue, FetchedQueue,
+    GroupHeartbeatAnswer, MemberId,
 };
 use ringmq_schema::error::Status;
-use ringmq_schema::frame::read_table;
 use ringmq_schema::opcode::Opcode;
-use ringmq_schema::produce::Flush;
 use ringmq_schema::record::{RecordHeader, records};
 use ringmq_schema::retry::{RetryLater, RetryLaterAnswer, RetryLaterArgs};
 
+const CREATE: Opcode = Opcode::CreateGroup;
+const ALTER: Opcode = Opcode::AlterGroup;
 const MEMBER: (u64, u64) = (7, 7);
 const ID: [u8; 16] = [9; 16];
 const BORN_MS: i64 = 1_600_000_000_000;
@@ -46,11 +42,13 @@ fn settings(delays_ms: &[u64], max_attempts: u16, consume_enabled: bool) -> Retr
     RetrySettings { retry_delays_ms: delays_ms.to_vec(), max_attempts, consume_enabled }
 }
 
-fn create_group(
+/// Creates or alters the group `billing`. Both requests have the same fields.
+fn upsert_group(
     shard: &mut TestShard,
+    opcode: Opcode,
     RetrySettings { retry_delays_ms: delays, max_attempts, consume_enabled }: RetrySettings,
 ) -> TestResponse {
-    shard.call(Opcode::CreateGroup, &[], |fbb| {
+    shard.call(opcode, &[], |fbb| {
         let name = Some(fbb.create_string("billing"));
         let retry_delays_ms = Some(fbb.create_vector(&delays));
         let args = GroupSettingsArgs {
@@ -64,31 +62,10 @@ fn create_group(
     })
 }
 
-fn alter_group(
-    shard: &mut TestShard,
-    RetrySettings { retry_delays_ms: delays, max_attempts, consume_enabled }: RetrySettings,
-) -> TestResponse {
-    shard.call(Opcode::AlterGroup, &[], |fbb| {
-        let name = Some(fbb.create_string("billing"));
-        let retry_delays_ms = Some(fbb.create_vector(&delays));
-        let args = GroupSettingsArgs {
-            retry_delays_ms,
-            max_attempts,
-            consume_enabled,
-            ..Default::default()
-        };
-        let settings = Some(GroupSettings::create(fbb, &args));
-        AlterGroup::create(fbb, &AlterGroupArgs { name, settings })
-    })
-}
-
 /// The settings of the group: the response to creating it again has them.
 fn settings_of(shard: &mut TestShard) -> RetrySettings {
-    let response = shard.call(Opcode::CreateGroup, &[], |fbb| {
-        let name = Some(fbb.create_string("billing"));
-        CreateGroup::create(fbb, &CreateGroupArgs { name, settings: None })
-    });
-    let response = read_table::<GroupAnswer<'_>>(&response.table).unwrap();
+    let response = shard.upsert_group(Opcode::CreateGroup, "billing", None);
+    let response = response.read::<GroupAnswer>();
     let settings = response.group().unwrap().settings().unwrap();
     let delays: Vec<u64> = settings.retry_delays_ms().into_iter().flatten().collect();
     RetrySettings {
@@ -101,24 +78,9 @@ fn settings_of(shard: &mut TestShard) -> RetrySettings {
 /// Sends a heartbeat that subscribes to these topics. Returns the group, and each queue that is
 /// owned with its generation.
 fn join_group(shard: &mut TestShard, topics: &[&str]) -> (u32, Vec<(u32, u32)>) {
-    let response = shard.call(Opcode::GroupHeartbeat, &[], |fbb| {
-        let subscriptions: Vec<_> = topics
-            .iter()
-            .map(|topic| {
-                let topic = Some(fbb.create_string(topic));
-                Subscription::create(fbb, &SubscriptionArgs { topic, ..Default::default() })
-            })
-            .collect();
-        let args = GroupHeartbeatArgs {
-            group: Some(fbb.create_string("billing")),
-            member: Some(&MemberId::new(MEMBER.0, MEMBER.1)),
-            subscriptions: Some(fbb.create_vector(&subscriptions)),
-            ..Default::default()
-        };
-        GroupHeartbeat::create(fbb, &args)
-    });
-    assert_eq!(response.status, Status::Ok, "{:?}", response.table);
-    let response = read_table::<GroupHeartbeatAnswer<'_>>(&response.table).unwrap();
+    let response =
+        HeartbeatSpec::new("billing", MemberId::new(MEMBER.0, MEMBER.1), topics).call(shard);
+    let response = response.read_ok::<GroupHeartbeatAnswer>();
     let queues = response.queues().into_iter().flatten();
     (response.group(), queues.map(|queue| (queue.topic(), queue.generation())).collect())
 }
@@ -141,18 +103,10 @@ fn retry_record(topic: u32) -> Vec<u8> {
 
 impl RetryFixture {
     fn new(given: RetrySettings) -> RetryFixture {
-        let mut shard = TestShard::open(config(), MemoryFiles::default());
-        assert_eq!(create_group(&mut shard, given).status, Status::Ok);
+        let mut shard = TestShard::empty(config());
+        assert_eq!(upsert_group(&mut shard, CREATE, given).status, Status::Ok);
         let topic = shard.create_topic("orders", 1);
-        let sent = shard.produce(
-            topic,
-            0,
-            &crate::harness::build_batch(topic, 0, 0, 1, 16),
-            1,
-            Flush::Sync,
-        );
-        shard.handle(Input::TurnEnd);
-        assert_eq!(shard.take_response(sent).unwrap().status, Status::Ok);
+        shard.store_numbered(topic, 0, 0, 1, 16);
         join_group(&mut shard, &["orders"]);
         let (group, owned) = join_group(&mut shard, &["orders"]);
         let [(_, generation)] = owned[..] else { panic!("it owns the queue, not {owned:?}") };
@@ -187,25 +141,19 @@ impl RetryFixture {
         if response.status == Status::NotReady {
             response = self.send_back(args);
         }
-        assert_eq!(response.status, Status::Ok, "{:?}", String::from_utf8_lossy(&response.table));
-        let response = read_table::<RetryLaterAnswer<'_>>(&response.table).unwrap();
+        let response = response.read_ok::<RetryLaterAnswer>();
         (response.dead_lettered(), response.deliver_ms())
     }
 
     fn topic_id(&mut self, name: &str) -> Option<u32> {
-        let response = self.shard.call(Opcode::DescribeTopic, &[], |fbb| {
-            let name = Some(fbb.create_string(name));
-            DescribeTopic::create(fbb, &DescribeTopicArgs { name })
-        });
-        let parsed = || read_table::<admin::TopicAnswer<'_>>(&response.table).unwrap();
-        (response.status == Status::Ok).then(|| parsed().topic().unwrap().id())
+        let response = self.shard.describe_topic(name);
+        (response.status == Status::Ok).then(|| response.topic().id())
     }
 
     /// Reads a queue of the group's own topics, and checks the records.
     fn read(&mut self, name: &str) -> Vec<RecordHeader> {
         let topic = self.topic_id(name).expect("the topic is there");
-        let fetch = self.shard.fetch(&[FetchQueue::new(topic, 0, 0, 0, 0, 0)], 0);
-        let run = self.shard.take_response(fetch).expect("answered at once").records;
+        let run = self.shard.fetch_at_once(topic, 0, 0).records;
         let checked = records(&run).map(|found| {
             let found = found.unwrap();
             found.check_header().unwrap();
@@ -299,13 +247,13 @@ fn a_message_sent_back_survives_a_crash_and_is_delivered_once() {
 #[test]
 fn settings_of_a_group_survive_restart_and_snapshot() {
     let small = || ShardConfig { snapshot_bytes: 1, snapshot_interval_ms: 0, ..config() };
-    let mut shard = TestShard::open(small(), MemoryFiles::default());
-    assert_eq!(create_group(&mut shard, settings(&[10, 20], 2, true)).status, Status::Ok);
-    assert_eq!(create_group(&mut shard, settings(&[10, 20], 2, true)).status, Status::Ok);
-    let other = create_group(&mut shard, settings(&[10], 2, true));
+    let mut shard = TestShard::empty(small());
+    assert_eq!(upsert_group(&mut shard, CREATE, settings(&[10, 20], 2, true)).status, Status::Ok);
+    assert_eq!(upsert_group(&mut shard, CREATE, settings(&[10, 20], 2, true)).status, Status::Ok);
+    let other = upsert_group(&mut shard, CREATE, settings(&[10], 2, true));
     assert_eq!(other.status, Status::GroupExists);
     let altered = settings(&[30], 9, false);
-    assert_eq!(alter_group(&mut shard, altered.clone()).status, Status::Ok);
+    assert_eq!(upsert_group(&mut shard, ALTER, altered.clone()).status, Status::Ok);
     assert_eq!(settings_of(&mut shard), altered);
     let mut shard = TestShard::open(small(), shard.files.deep_copy());
     assert_eq!(settings_of(&mut shard), altered, "replayed");
@@ -319,11 +267,18 @@ fn settings_of_a_group_survive_restart_and_snapshot() {
 
 #[test]
 fn invalid_group_settings_are_rejected() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
+    let mut shard = TestShard::empty(config());
     for bad in [settings(&[0], 1, true), settings(&[1], 0, true), settings(&[1; 65], 1, true)] {
-        assert_eq!(create_group(&mut shard, bad.clone()).status, Status::BadRequest, "{bad:?}");
+        assert_eq!(
+            upsert_group(&mut shard, CREATE, bad.clone()).status,
+            Status::BadRequest,
+            "{bad:?}"
+        );
     }
-    assert_eq!(alter_group(&mut shard, settings(&[1], 1, true)).status, Status::UnknownGroup);
+    assert_eq!(
+        upsert_group(&mut shard, ALTER, settings(&[1], 1, true)).status,
+        Status::UnknownGroup
+    );
 }
 
 #[test]
@@ -331,11 +286,8 @@ fn deleting_a_group_deletes_its_pending_retries_but_not_its_dead_letters() {
     let mut fixture = RetryFixture::new(settings(&[100], 2, true));
     fixture.send_back_expecting_ok(&fixture.send_back_args(1));
     fixture.send_back_expecting_ok(&fixture.send_back_args(2));
-    let response = fixture.shard.call(Opcode::DeleteGroup, &[], |fbb| {
-        let name = Some(fbb.create_string("billing"));
-        DeleteGroup::create(fbb, &DeleteGroupArgs { name, change: 0 })
-    });
-    assert_eq!(response.status, Status::Ok);
+
+    fixture.shard.delete_group("billing");
     assert_eq!(fixture.topic_id("%RETRY%billing"), None);
     fixture.shard.advance(1_000);
     assert_eq!(fixture.read("%DLQ%billing").len(), 1);
@@ -344,12 +296,8 @@ fn deleting_a_group_deletes_its_pending_retries_but_not_its_dead_letters() {
 
 /// The settings of a topic.
 fn describe(shard: &mut TestShard, name: &str) -> admin::TopicArgs<'static> {
-    let response = shard.call(Opcode::DescribeTopic, &[], |fbb| {
-        let name = Some(fbb.create_string(name));
-        DescribeTopic::create(fbb, &DescribeTopicArgs { name })
-    });
-    let response = read_table::<admin::TopicAnswer<'_>>(&response.table).unwrap();
-    let topic = response.topic().unwrap();
+    let response = shard.describe_topic(name);
+    let topic = response.topic();
     admin::TopicArgs {
         name: None,
         id: 0,
@@ -371,11 +319,7 @@ fn only_the_retention_of_a_groups_own_topics_can_be_changed() {
     fixture.send_back_expecting_ok(&fixture.send_back_args(1));
     fixture.send_back_expecting_ok(&fixture.send_back_args(2));
     let alter = |shard: &mut TestShard, topic: &str, args: admin::TopicArgs<'_>| {
-        let response = shard.call(Opcode::AlterTopic, &[], |fbb| {
-            let name = Some(fbb.create_string(topic));
-            let topic = Some(admin::Topic::create(fbb, &admin::TopicArgs { name, ..args }));
-            admin::AlterTopic::create(fbb, &admin::AlterTopicArgs { topic })
-        });
+        let response = shard.upsert_topic(Opcode::AlterTopic, topic, &args);
         response.status
     };
     let delete = |shard: &mut TestShard, topic: &str| {
@@ -413,15 +357,10 @@ fn a_subscription_to_the_retry_topic_creates_it() {
     let (_, owned) = join_group(&mut fixture.shard, &["orders", "%RETRY%billing"]);
     assert!(owned.iter().any(|(id, _)| *id == topic), "{owned:?}");
     // Only the broker writes to this topic.
-    let sent = fixture.shard.produce(
-        topic,
-        0,
-        &crate::harness::build_batch(topic, 0, 0, 1, 16),
-        1,
-        Flush::Sync,
+    assert_eq!(
+        fixture.shard.try_store(topic, 0, &build_batch(topic, 0, 0, 1, 16), 1).status,
+        Status::NotWritable
     );
-    fixture.shard.handle(Input::TurnEnd);
-    assert_eq!(fixture.shard.take_response(sent).unwrap().status, Status::NotWritable);
 }
 
 #[test]
@@ -431,42 +370,30 @@ fn a_group_whose_consumption_is_switched_off_gets_nothing_and_can_commit() {
         let group = fixture.group;
         let generation = fixture.generation;
         let queue = FetchQueue::new(fixture.topic, 0, 0, generation, 0, 0);
-        let response = fixture.shard.call(Opcode::Fetch, &[], |fbb| {
-            let member = MemberId::new(MEMBER.0, MEMBER.1);
-            let queues = Some(fbb.create_vector(&[queue]));
-            let args = FetchArgs { group, member: Some(&member), queues, ..Default::default() };
-            Fetch::create(fbb, &args)
-        });
-        let fetched = read_table::<FetchAnswer<'_>>(&response.table).unwrap();
+        let member = MemberId::new(MEMBER.0, MEMBER.1);
+        let args = FetchArgs { group, member: Some(&member), ..Default::default() };
+        let response = fixture.shard.call_fetch(&[queue], &[], args);
+        let fetched = response.read::<FetchAnswer>();
         let fetched: &FetchedQueue = fetched.queues().unwrap().get(0);
         (Status::from_code(fetched.status()), records(&response.records).count())
     };
     assert_eq!(fetch(&mut fixture), (Status::Ok, 1));
-    alter_group(&mut fixture.shard, settings(&[100], 2, false));
+    upsert_group(&mut fixture.shard, ALTER, settings(&[100], 2, false));
     assert_eq!(fetch(&mut fixture), (Status::NotReadable, 0));
     let entry = CommitEntry::new(fixture.topic, 0, 1, fixture.generation, 0, 0);
     let group = fixture.group;
-    let response = fixture.shard.call(Opcode::CommitOffsets, &[], |fbb| {
-        let member = MemberId::new(MEMBER.0, MEMBER.1);
-        let entries = Some(fbb.create_vector(&[entry]));
-        CommitOffsets::create(
-            fbb,
-            &CommitOffsetsArgs { group, member: Some(&member), entries, ..Default::default() },
-        )
-    });
-    let committed = read_table::<CommitOffsetsAnswer<'_>>(&response.table).unwrap();
+    let response = fixture.shard.commit(group, Some(&MemberId::new(MEMBER.0, MEMBER.1)), &[entry]);
+    let committed = response.read::<CommitOffsetsAnswer>();
     assert_eq!(committed.entries().unwrap().get(0).status(), Status::Ok.code());
-    alter_group(&mut fixture.shard, settings(&[100], 2, true));
+    upsert_group(&mut fixture.shard, ALTER, settings(&[100], 2, true));
     assert_eq!(fetch(&mut fixture), (Status::Ok, 1));
 }
 
 #[test]
 fn a_producer_cannot_set_the_attempts_of_a_message() {
     let mut fixture = RetryFixture::new(settings(&[100], 2, true));
-    let mut run = crate::harness::build_batch(fixture.topic, 0, 0, 1, 16);
+    let mut run = build_batch(fixture.topic, 0, 0, 1, 16);
     // This byte is `attempts`, see schema/PROTOCOL.md.
     run[102] = 1;
-    let sent = fixture.shard.produce(fixture.topic, 0, &run, 1, Flush::Sync);
-    fixture.shard.handle(Input::TurnEnd);
-    assert_eq!(fixture.shard.take_response(sent).unwrap().status, Status::BadRecord);
+    assert_eq!(fixture.shard.try_store(fixture.topic, 0, &run, 1).status, Status::BadRecord);
 }

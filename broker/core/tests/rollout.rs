@@ -1,16 +1,11 @@
 //! Consumers of one group whose subscriptions differ.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use crate::harness::{MemoryFiles, TestShard, config};
+use crate::harness::{HeartbeatSpec, TestShard, config};
 use crate::pop::{
-    PopSpec, ack, attempts, committed_offset, create_group, parse_popped, produce, receipts,
-    release,
+    PopSpec, ack, attempts, committed_offset, parse_popped, produce, receipts, release,
 };
 use ringmq_core::{Input, ShardConfig};
 use ringmq_schema::consume::*;
-use ringmq_schema::error::Status;
-use ringmq_schema::frame::read_table;
-use ringmq_schema::opcode::Opcode;
 
 /// A member that releases revoked queues at once.
 #[derive(Default)]
@@ -29,25 +24,15 @@ impl TestMember {
 
     /// Sends a heartbeat, and returns the response's `awaits_revocation`.
     fn heartbeat_awaits_revocation(&mut self, shard: &mut TestShard) -> bool {
-        let response = shard.call(Opcode::GroupHeartbeat, &[], |fbb| {
-            let args = SubscriptionArgs {
-                topic: Some(fbb.create_string("t")),
-                kind: if self.filter.contains('\'') { FilterKind::Sql92 } else { FilterKind::Tags },
-                expression: Some(fbb.create_string(self.filter)),
-            };
-            let subscription = Subscription::create(fbb, &args);
-            let args = GroupHeartbeatArgs {
-                group: Some(fbb.create_string("g")),
-                member: Some(&MemberId::new(0, self.id)),
-                subscriptions: Some(fbb.create_vector(&[subscription])),
-                known_version: self.version,
-                held: Some(fbb.create_vector(&self.queues)),
-                ..GroupHeartbeatArgs::default()
-            };
-            GroupHeartbeat::create(fbb, &args)
-        });
-        assert_eq!(response.status, Status::Ok);
-        let table = read_table::<GroupHeartbeatAnswer<'_>>(&response.table).unwrap();
+        let kind = if self.filter.contains('\'') { FilterKind::Sql92 } else { FilterKind::Tags };
+        let heartbeat = HeartbeatSpec {
+            filter: Some((kind, self.filter)),
+            known_version: self.version,
+            held: Some(&self.queues),
+            ..HeartbeatSpec::new("g", MemberId::new(0, self.id), &["t"])
+        };
+        let response = heartbeat.call(shard);
+        let table = response.read_ok::<GroupHeartbeatAnswer>();
         self.version = table.version();
         self.queues = table.queues().unwrap().iter().copied().collect();
         table.awaits_revocation()
@@ -55,7 +40,7 @@ impl TestMember {
 }
 
 fn with_topic() -> TestShard {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
+    let mut shard = TestShard::empty(config());
     shard.create_topic("t", 4);
     shard
 }
@@ -127,9 +112,8 @@ fn after_a_restart_the_first_member_to_return_skips_nothing() {
 #[test]
 fn pops_leave_messages_to_another_filter_until_it_has_long_been_idle() {
     for restarts in [true, false] {
-        let mut shard = TestShard::open(config(), MemoryFiles::default());
-        let topic = shard.create_topic("t", 1);
-        let group = create_group(&mut shard, "g");
+        let (mut shard, topic) = TestShard::with_topic(config(), "t", 1);
+        let group = shard.create_group("g");
         let old = PopSpec { sql: Some("TAGS = 'odd'"), ..PopSpec::new(group, topic) };
         let new = PopSpec { sql: Some("TAGS = 'even'"), ..old };
         shard.connection = 1;
@@ -168,9 +152,8 @@ fn pops_leave_messages_to_another_filter_until_it_has_long_been_idle() {
 #[test]
 fn an_idle_filter_ends_when_its_messages_would_stall_the_others() {
     let config = ShardConfig { pop_unmatched: 5, ..config() };
-    let mut shard = TestShard::open(config, MemoryFiles::default());
-    let topic = shard.create_topic("t", 1);
-    let group = create_group(&mut shard, "g");
+    let (mut shard, topic) = TestShard::with_topic(config, "t", 1);
+    let group = shard.create_group("g");
     let wide = PopSpec::new(group, topic);
     let narrow = PopSpec { sql: Some("TAGS = 'even'"), ..wide };
     assert!(wide.pop(&mut shard).is_empty());

@@ -1,8 +1,8 @@
 //! promise: repair. A write unit that is corrupt on every replica loses only the records that none has intact.
 
-use crate::harness::{MemoryFiles, TestShard, build_batch};
+use crate::harness::{MemoryFiles, TestShard};
 use crate::repairs::{FakeReplicas, flip_bit, master_config, record_positions};
-use crate::replicas::{SLAVE_LINK, TestSlave, assert_replicated, fill, slave_config_for};
+use crate::replicas::{SLAVE_LINK, TestSlave, assert_replicated, fill};
 use crate::scrub::{ReplicaPair, read_all};
 use ringmq_core::{BLOCK_BYTES, Input, ShardConfig};
 use ringmq_schema::produce::Flush;
@@ -22,19 +22,11 @@ fn skip_unrepaired_config(epoch_id: u64) -> ShardConfig {
 /// A master and its slave, where messages 0 to 19 share a write unit. `batches` batches of 20
 /// follow.
 fn filled_pair(batches: u64) -> ReplicaPair {
-    let mut master = TestShard::open(skip_unrepaired_config(5001), MemoryFiles::default());
-    let topic = master.create_topic("t", 1);
-    master.produce(topic, 0, &build_batch(topic, 0, 0, 20, 1_000), 20, Flush::Sync);
+    let (mut master, topic) = TestShard::with_topic(skip_unrepaired_config(5001), "t", 1);
+    master.produce_numbered(topic, 0, 0, 20, 1_000, Flush::Sync);
     master.handle(Input::TurnEnd);
     fill(&mut master, topic, 20, batches);
-    master.responses.clear();
-    let mut config = slave_config_for(1);
-    config.replication.address = "slave:1".to_owned();
-    let slave = TestSlave::open_with(config, MemoryFiles::default(), master.now);
-    let mut pair = ReplicaPair { master, slave, topic };
-    pair.slave.connect(&mut pair.master);
-    pair.advance(2_000);
-    pair
+    ReplicaPair::with_new_slave(master, topic)
 }
 
 fn numbers_except(lost: &[u64], batches: u64) -> Vec<u64> {
@@ -161,7 +153,7 @@ fn crashed_pair() -> (ReplicaPair, [MemoryFiles; 2]) {
     pair.advance(2_000);
     let topic = pair.topic;
     let page = pair.slave.files.2.borrow().clone();
-    pair.master.produce(topic, 0, &build_batch(topic, 0, 20, 20, 1_000), 20, Flush::Sync);
+    pair.master.produce_numbered(topic, 0, 20, 20, 1_000, Flush::Sync);
     pair.master.handle(Input::TurnEnd);
     pair.advance(50);
     let files = [&pair.master.files, &pair.slave.files].map(|files| files.deep_copy());

@@ -1,11 +1,11 @@
 //! The scrubber finds corruption before a consumer hits it, and repairs it from another replica.
 
-use crate::harness::{MemoryFiles, START, TestResponse, TestShard, config};
+use crate::harness::{MemoryFiles, START, TestResponse, TestShard, config, fetch_from};
 use crate::replicas::{
     SLAVE_LINK, TestSlave, assert_replicated, client_response, fill, master_with, slave_config_for,
 };
 use ringmq_core::{CorruptionEvent, Input, ReplicationConfig, ShardConfig};
-use ringmq_schema::consume::{Fetch, FetchAnswer, FetchArgs, FetchQueue};
+use ringmq_schema::consume::{Fetch, FetchAnswer, FetchArgs};
 use ringmq_schema::frame;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::record::{RecordRef, UnitHeader, records};
@@ -39,6 +39,11 @@ impl ReplicaPair {
         ReplicaPair::with_master(open_scrubbing_master(5001, MemoryFiles::default(), START))
     }
 
+    fn with_master_that_never_scrubs() -> ReplicaPair {
+        let master = master_with(ReplicationConfig::default(), MemoryFiles::default(), START);
+        ReplicaPair::with_master(master)
+    }
+
     fn with_master(mut master: TestShard) -> ReplicaPair {
         let topic = master.create_topic("t", 1);
         fill(&mut master, topic, 0, MESSAGES / 20);
@@ -48,6 +53,16 @@ impl ReplicaPair {
         pair.advance(1000);
         assert_replicated(&pair.master, &pair.slave);
         assert_eq!(pair.take_corruption_events(), []);
+        pair
+    }
+
+    /// Connects a slave with an empty disk, and gives it 2 s to catch up.
+    pub(crate) fn with_new_slave(mut master: TestShard, topic: u32) -> ReplicaPair {
+        master.responses.clear();
+        let slave = open_slave(0, MemoryFiles::default(), master.now);
+        let mut pair = ReplicaPair { master, slave, topic };
+        pair.slave.connect(&mut pair.master);
+        pair.advance(2_000);
         pair
     }
 
@@ -63,13 +78,11 @@ impl ReplicaPair {
                         .handle(Input::ReplicaResponse { result: Err("its log ends".to_owned()) });
                     continue;
                 }
-                let mut range = vec![0; bytes as usize];
-                slave.files.read_at(position, &mut range);
+                let range = slave.files.read_bytes(position, bytes);
                 master.handle(Input::ReplicaResponse { result: Ok(&range) });
             }
             while let Some((position, bytes)) = slave.repair_reads.pop() {
-                let mut range = vec![0; bytes as usize];
-                master.files.read_at(position, &mut range);
+                let range = master.files.read_bytes(position, bytes);
                 slave.handle(master, Input::ReplicaResponse { result: Ok(&range) });
             }
         }
@@ -98,7 +111,7 @@ fn corrupt_segment(files: &MemoryFiles, segment: usize, bytes: std::ops::Range<u
 /// Reads the whole queue as a consumer does. Returns the numbers of its messages.
 pub(crate) fn read_all(shard: &mut TestShard, topic: u32) -> Vec<u64> {
     read_queue_with(|offset, checked| {
-        let sent = shard.fetch_with(&[FetchQueue::new(topic, 0, offset, 0, 0, 0)], 0, checked);
+        let sent = shard.fetch_with(&[fetch_from(topic, 0, offset)], 0, checked);
         loop {
             shard.handle(Input::TurnEnd);
             match client_response(shard, sent) {
@@ -113,7 +126,7 @@ pub(crate) fn read_all(shard: &mut TestShard, topic: u32) -> Vec<u64> {
 fn read_all_from_slave(ReplicaPair { master, slave, topic }: &mut ReplicaPair) -> Vec<u64> {
     read_queue_with(|offset, checked| {
         slave.request(master, Opcode::Fetch, |fbb| {
-            let queues = Some(fbb.create_vector(&[FetchQueue::new(*topic, 0, offset, 0, 0, 0)]));
+            let queues = Some(fbb.create_vector(&[fetch_from(*topic, 0, offset)]));
             Fetch::create(fbb, &FetchArgs { queues, checked, ..FetchArgs::default() })
         });
         slave.take_response().unwrap()
@@ -219,11 +232,7 @@ fn a_master_does_not_mistake_zeroed_units_for_a_hole() {
 
 #[test]
 fn corruption_that_a_consumer_hits_is_repaired_without_the_scrubber() {
-    let mut pair = ReplicaPair::with_master(master_with(
-        ReplicationConfig::default(),
-        MemoryFiles::default(),
-        START,
-    ));
+    let mut pair = ReplicaPair::with_master_that_never_scrubs();
     let topic = pair.topic;
     // The range is longer than a record, so it hits a record header.
     corrupt_segment(&pair.master.files, 1, 40_000..42_000);
@@ -238,11 +247,7 @@ fn corruption_that_a_consumer_hits_is_repaired_without_the_scrubber() {
 
 #[test]
 fn corruption_that_a_reader_hits_on_a_slave_is_repaired_there() {
-    let mut pair = ReplicaPair::with_master(master_with(
-        ReplicationConfig::default(),
-        MemoryFiles::default(),
-        START,
-    ));
+    let mut pair = ReplicaPair::with_master_that_never_scrubs();
     pair.restart_slave(0);
     corrupt_segment(&pair.slave.files, 1, 40_000..42_000);
     pair.advance(30_000);
@@ -310,11 +315,7 @@ fn messages_that_were_corrupt_at_startup_are_restored_without_a_restart() {
 #[test]
 fn a_slave_does_not_mistake_a_hole_of_its_master_for_corruption() {
     // The master's own scrubber is off.
-    let mut pair = ReplicaPair::with_master(master_with(
-        ReplicationConfig::default(),
-        MemoryFiles::default(),
-        START,
-    ));
+    let mut pair = ReplicaPair::with_master_that_never_scrubs();
     let base = *pair.master.files.0.borrow().keys().nth(1).unwrap();
     let mut block = vec![0; 4096];
     let unit = (base + 4096..).step_by(4096).find_map(|at| {

@@ -65,9 +65,8 @@ fn handshake_as_old_slave(master: &mut TestShard) -> Status {
 #[test]
 fn a_change_is_acknowledged_once_replicated_and_outlives_its_segment() {
     let short = ShardConfig { retention_ms: 1000, snapshot_bytes: 1 << 18, ..config() };
-    let mut master =
-        TestShard::open(ShardConfig { snapshot_interval_ms: 0, ..short }, MemoryFiles::default());
-    let topic = master.create_topic("t", 1);
+    let (mut master, topic) =
+        TestShard::with_topic(ShardConfig { snapshot_interval_ms: 0, ..short }, "t", 1);
     let mut slave = attach_slave(&mut master, [0; 3], Arc::default());
     assert!(
         master.recorded_formats.is_empty() && slave.formats_with_log_end.is_empty(),

@@ -1,19 +1,16 @@
 //! What must not grow with the number of shards: the excess over a size limit, and the messages
 //! between idle shards.
 
-use crate::harness::{MemoryFiles, START, TestShard, XorShiftRng, build_batch};
+use crate::harness::{MemoryFiles, START, TestShard, XorShiftRng, build_batch, fetch_from};
 use crate::pop::PopSpec;
 use crate::start_offsets::{MultiShardBroker, config};
 use ringmq_access::{User, UserLimits, scram::ScramKeys};
+use ringmq_core::ShardConfig;
 use ringmq_core::peer::PeerMessage;
-use ringmq_core::{Input, ShardConfig};
 use ringmq_schema::access::{ChangeAccess, ChangeAccessArgs};
-use ringmq_schema::consume::{FetchAnswer, FetchQueue};
-use ringmq_schema::error::Status;
-use ringmq_schema::frame::read_table;
+use ringmq_schema::consume::FetchAnswer;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement::shard_of_queue;
-use ringmq_schema::produce::Flush;
 use ringmq_schema::retry::{PurgeQueue, PurgeQueueArgs};
 
 const QUEUES: u32 = 128;
@@ -62,9 +59,7 @@ impl FilledBroker {
             let (topic, body_bytes) = (self.topic, 8 << self.random.below(9));
             let batch = build_batch(topic, queue, 0, count, body_bytes);
             let shard = self.shard_of(queue);
-            let request = shard.produce(topic, queue, &batch, count as u32, Flush::Sync);
-            shard.handle(Input::TurnEnd);
-            assert_eq!(shard.take_response(request).unwrap().status, Status::Ok);
+            shard.store(topic, queue, &batch, count as u32);
             for record in ringmq_schema::record::records(&batch) {
                 let end = &mut self.ends[queue as usize];
                 self.sent.push((queue, *end, record.unwrap().header.prefix.length.get().into()));
@@ -94,16 +89,11 @@ impl FilledBroker {
     /// The bytes that consumers can read. Asserts that each shard has kept its newest messages.
     fn kept_bytes(&mut self) -> u64 {
         let min_offsets = Vec::from_iter((0..QUEUES).map(|queue| {
-            let beyond = FetchQueue::new(self.topic, queue, u64::MAX / 2, 0, 0, 0);
+            let beyond = fetch_from(self.topic, queue, u64::MAX / 2);
             let shard = self.shard_of(queue);
             let request = shard.fetch(&[beyond], 0);
             let response = shard.take_response(request).unwrap();
-            read_table::<FetchAnswer<'_>>(&response.table)
-                .unwrap()
-                .queues()
-                .unwrap()
-                .get(0)
-                .min_offset()
+            response.read::<FetchAnswer>().queues().unwrap().get(0).min_offset()
         }));
         let mut has_kept = vec![false; self.broker.shards.len()];
         let mut kept = 0;
@@ -120,14 +110,9 @@ impl FilledBroker {
     /// An administrator, against whom every topic counts.
     fn set_quota(&mut self, name: &str, stored_bytes: u64, creates: bool) {
         let user = User {
-            name: name.to_owned(),
-            keys: ScramKeys::decoy_for_unknown_user(b"", name),
             is_administrator: true,
-            rules: Vec::new(),
-            quotas: Default::default(),
-            access_keys: Vec::new(),
-            creation_stamp: 0,
             limits: UserLimits { stored_bytes, ..UserLimits::default() },
+            ..User::new(name, ScramKeys::decoy_for_unknown_user(b"", name))
         };
         self.broker.call(0, Opcode::ChangeAccess, |fbb| {
             let user = Some(user.write(fbb, true));

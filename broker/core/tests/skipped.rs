@@ -1,15 +1,13 @@
 //! What a reader skips while its group has a wider filter.
 
-use crate::harness::{MemoryFiles, TestShard, config, numbered_body};
-use crate::pop::{PopSpec, attempts, committed_offset, create_group};
-use ringmq_core::{DataFormat, Input, ShardConfig};
+use crate::harness::{FilterSpec, TestShard, config, numbered_body};
+use crate::pop::{PopSpec, attempts, committed_offset};
+use ringmq_core::{DataFormat, ShardConfig};
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
-use ringmq_schema::consume::*;
+use ringmq_schema::consume::{FetchArgs, *};
 use ringmq_schema::error::Status;
-use ringmq_schema::frame::read_table;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement::lock_holder_id;
-use ringmq_schema::produce::Flush;
 use ringmq_schema::record::tag_hash;
 
 /// A group whose consumers are at a gateway, and a topic with one queue.
@@ -29,9 +27,8 @@ impl GatewayGroup {
     }
 
     fn without_commit(config: ShardConfig, filters: &[&str]) -> GatewayGroup {
-        let mut shard = TestShard::open(config, MemoryFiles::default());
-        let topic = shard.create_topic("t", 1);
-        let group = create_group(&mut shard, "g");
+        let (mut shard, topic) = TestShard::with_topic(config, "t", 1);
+        let group = shard.create_group("g");
         let mut new = GatewayGroup { shard, group, topic, reader: 1 };
         new.subscribe(filters);
         new
@@ -78,30 +75,23 @@ impl GatewayGroup {
                 MessageSpec { body: &body, tag: Some(&tags[at..=at]), ..MessageSpec::default() };
             RecordBuilder::new().append(&mut run, self.topic, 0, &spec).unwrap();
         }
-        let sent = self.shard.produce(self.topic, 0, &run, tags.len() as u32, Flush::Sync);
-        self.shard.handle(Input::TurnEnd);
-        assert_eq!(self.shard.take_response(sent).unwrap().status, Status::Ok);
+        self.shard.store(self.topic, 0, &run, tags.len() as u32);
     }
 
     /// Returns the queue's result, and the ranges that the reader is told to leave out.
     fn fetch(&mut self, filter: &str, from: u64) -> (FetchedQueue, Vec<(u64, u64)>) {
         let (group, queue) = (self.group, FetchQueue::new(self.topic, 0, from, 0, 1, 0));
         let member = MemberId::new(0, self.reader);
-        let response = self.shard.call(Opcode::Fetch, &[], |fbb| {
-            let hashes = Some(fbb.create_vector(&Vec::from_iter(filter.split("||").map(tag_hash))));
-            let filter = TagFilter::create(fbb, &TagFilterArgs { hashes, sql: None });
-            let args = FetchArgs {
-                group,
-                queues: Some(fbb.create_vector(&[queue])),
-                filters: Some(fbb.create_vector(&[filter])),
-                member: Some(&member),
-                unowned: true,
-                follows_resets: true,
-                ..FetchArgs::default()
-            };
-            Fetch::create(fbb, &args)
-        });
-        let table = read_table::<FetchAnswer<'_>>(&response.table).unwrap();
+        let hashes = Vec::from_iter(filter.split("||").map(tag_hash));
+        let args = FetchArgs {
+            group,
+            member: Some(&member),
+            unowned: true,
+            follows_resets: true,
+            ..FetchArgs::default()
+        };
+        let response = self.shard.call_fetch(&[queue], &[FilterSpec::TagHashes(&hashes)], args);
+        let table = response.read::<FetchAnswer>();
         let finished = table.finished().into_iter().flatten().map(|it| (it.from(), it.to()));
         (*table.queues().unwrap().get(0), finished.collect())
     }

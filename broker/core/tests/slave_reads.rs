@@ -1,10 +1,10 @@
 //! Consumers that read from a slave.
 
-use crate::harness::{MemoryFiles, TestResponse, TestShard, body_numbers, build_batch};
+use crate::harness::{MemoryFiles, TestResponse, TestShard, body_numbers, fetch_from};
 use crate::replicas::{SLAVE_LINK, TestSlave, fill, open_master, slave_config_for};
 use ringmq_core::{Input, ReplicationConfig, ShardConfig};
 use ringmq_schema::admin::{
-    CreateGroup, CreateGroupArgs, GroupAnswer, ListTopics, ListTopicsAnswer, ListTopicsArgs,
+    CreateGroup, CreateGroupArgs, ListTopics, ListTopicsAnswer, ListTopicsArgs,
 };
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::consume::{
@@ -14,7 +14,7 @@ use ringmq_schema::consume::{
 };
 use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
-use ringmq_schema::frame::{self, read_table};
+use ringmq_schema::frame;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::produce::Flush;
 
@@ -55,7 +55,7 @@ impl TestSlave {
     ) -> Vec<u64> {
         let mut all = Vec::new();
         loop {
-            self.fetch(master, FetchQueue::new(topic, 0, offset, 0, 0, 0), 0, 0);
+            self.fetch(master, fetch_from(topic, 0, offset), 0, 0);
             let response = self.take_response().unwrap();
             assert_eq!(response.status, Status::Ok);
             let found = body_numbers(&response.records);
@@ -72,8 +72,7 @@ fn replicated_pair(messages: u64) -> (TestShard, TestSlave, u32) {
     let mut master = open_master();
     let topic = master.create_topic("t", 1);
     fill(&mut master, topic, 0, messages / 20);
-    let mut slave = TestSlave::open(MemoryFiles::default(), master.now);
-    slave.connect(&mut master);
+    let mut slave = TestSlave::connected_to(&mut master);
     slave.pass_time(&mut master, 600);
     assert_eq!(slave.errors, [""; 0]);
     (master, slave, topic)
@@ -89,7 +88,7 @@ fn create_group(master: &mut TestShard, slave: &mut TestSlave) -> u32 {
     master.handle(Input::TurnEnd);
     slave.receive_from(master);
     let created = crate::replicas::client_response(master, sent).unwrap();
-    read_table::<GroupAnswer<'_>>(&created.table).unwrap().group().unwrap().id()
+    created.group_id()
 }
 
 fn numbers_below(count: u64) -> Vec<u64> {
@@ -104,7 +103,7 @@ fn a_slave_serves_everything_whether_its_master_is_online_or_not() {
         ListTopics::create(fbb, &ListTopicsArgs { prefix: None })
     });
     let response = slave.take_response().unwrap();
-    let topics = read_table::<ListTopicsAnswer<'_>>(&response.table).unwrap().topics().unwrap();
+    let topics = response.read::<ListTopicsAnswer>().topics().unwrap();
     assert_eq!(topics.iter().map(|topic| topic.id()).collect::<Vec<_>>(), [topic]);
     slave.is_partitioned = true;
     slave.handle(&mut master, Input::MasterDisconnected);
@@ -138,13 +137,13 @@ fn a_reader_sees_nothing_that_another_slave_is_missing() {
         deliver(&mut master, &mut slave, &mut other);
     }
     assert_eq!(master.core.metrics().in_sync, 3);
-    let sent = master.produce(topic, 0, &build_batch(topic, 0, 100, 1, 100), 1, Flush::Sync);
+    let sent = master.produce_numbered(topic, 0, 100, 1, 100, Flush::Sync);
     master.handle(Input::TurnEnd);
     assert!(master.take_response(sent).is_some());
     slave.receive_from(&mut master);
     let metrics = slave.follower.metrics();
     assert!(metrics.flushed > metrics.watermark, "it has the message, and the other does not");
-    slave.fetch(&mut master, FetchQueue::new(topic, 0, 100, 0, 0, 0), 0, 10_000);
+    slave.fetch(&mut master, fetch_from(topic, 0, 100), 0, 10_000);
     assert!(slave.take_response().is_none());
     other.receive_from(&mut master);
     master.advance(250);
@@ -156,14 +155,14 @@ fn a_reader_sees_nothing_that_another_slave_is_missing() {
 fn a_fetch_waits_for_what_the_slave_has_not_replicated_yet() {
     let (mut master, mut slave, topic) = replicated_pair(100);
     // An offset that only the master has.
-    slave.fetch(&mut master, FetchQueue::new(topic, 0, 119, 0, 0, 0), 0, 10_000);
+    slave.fetch(&mut master, fetch_from(topic, 0, 119), 0, 10_000);
     assert!(slave.take_response().is_none());
     fill(&mut master, topic, 100, 1);
     slave.pass_time(&mut master, 300);
     assert_eq!(body_numbers(&slave.take_response().unwrap().records), [119]);
     // A generation that the slave does not know: the fetch waits until its timeout.
     let group = create_group(&mut master, &mut slave);
-    slave.fetch(&mut master, FetchQueue::new(topic, 0, 0, 0, 0, 0), group, 0);
+    slave.fetch(&mut master, fetch_from(topic, 0, 0), group, 0);
     assert_eq!(
         slave.take_response().unwrap().status,
         Status::NotReady,
@@ -174,7 +173,7 @@ fn a_fetch_waits_for_what_the_slave_has_not_replicated_yet() {
     assert!(slave.take_response().is_none());
     slave.pass_time(&mut master, 1100);
     let response = slave.take_response().unwrap();
-    let queues = read_table::<FetchAnswer<'_>>(&response.table).unwrap().queues().unwrap();
+    let queues = response.read::<FetchAnswer>().queues().unwrap();
     assert_eq!((response.status, queues.len(), response.records.len()), (Status::Ok, 0, 0));
 }
 
@@ -204,7 +203,7 @@ fn a_slave_serves_offsets_and_lag_and_rejects_commits() {
         QueryOffsets::create(fbb, &QueryOffsetsArgs { group, queues, read_to })
     });
     let response = slave.take_response().unwrap();
-    let offsets = read_table::<QueryOffsetsAnswer<'_>>(&response.table).unwrap();
+    let offsets = response.read::<QueryOffsetsAnswer>();
     assert!(offsets.opened().unwrap().get(0) >= 100, "its data is no older copy");
     assert_eq!(slave.follower.metrics().queues_rewound, 0);
     let offsets = offsets.queues().unwrap().get(0);
@@ -214,7 +213,7 @@ fn a_slave_serves_offsets_and_lag_and_rejects_commits() {
         QueryLag::create(fbb, &QueryLagArgs { group, queues, unacked_from: None })
     });
     let response = slave.take_response().unwrap();
-    let lag = read_table::<QueryLagAnswer<'_>>(&response.table).unwrap().queues().unwrap().get(0);
+    let lag = response.read::<QueryLagAnswer>().queues().unwrap().get(0);
     assert_eq!((lag.committed(), lag.max_offset()), (40, 100));
 }
 
@@ -232,15 +231,14 @@ fn a_master_sends_readers_of_old_messages_to_a_slave() {
         );
         let topic = master.create_topic("t", 1);
         fill(&mut master, topic, 0, 250);
-        let mut slave = TestSlave::open(MemoryFiles::default(), master.now);
-        slave.connect(&mut master);
+        let mut slave = TestSlave::connected_to(&mut master);
         slave.pass_time(&mut master, 600);
         let mut suggested = |offset| {
-            let sent = master.fetch(&[FetchQueue::new(topic, 0, offset, 0, 0, 0)], 0);
+            let sent = master.fetch(&[fetch_from(topic, 0, offset)], 0);
             master.handle(Input::TurnEnd);
             let response = crate::replicas::client_response(&mut master, sent).unwrap();
             assert_eq!(body_numbers(&response.records).first(), Some(&offset));
-            read_table::<FetchAnswer<'_>>(&response.table).unwrap().slave()
+            response.read::<FetchAnswer>().slave()
         };
         assert_eq!(suggested(0), if read_from_slaves { 2 } else { 0 });
         assert_eq!(suggested(4999), 0, "this is in the master's memory");
@@ -261,17 +259,15 @@ fn a_reader_that_waits_while_its_slave_catches_up_sees_no_hole_as_corrupt() {
         snapshot_interval_ms: 0,
         ..crate::harness::config()
     };
-    let mut master = TestShard::open(config, MemoryFiles::default());
-    let kept = master.create_topic("kept", 1);
+    let (mut master, kept) = TestShard::with_topic(config, "kept", 1);
     let short = master.create_expiring_topic("short", 1, 2_000);
     fill(&mut master, short, 0, 1);
-    let mut slave = TestSlave::open(MemoryFiles::default(), master.now);
-    slave.connect(&mut master);
+    let mut slave = TestSlave::connected_to(&mut master);
     slave.pass_time(&mut master, 600);
     // The slave has none of these offsets yet.
     let offsets = (100..2000).step_by(100);
     for offset in offsets.clone() {
-        slave.fetch(&mut master, FetchQueue::new(short, 0, offset, 0, 0, 0), 0, 600_000);
+        slave.fetch(&mut master, fetch_from(short, 0, offset), 0, 600_000);
     }
     assert!(slave.responses.is_empty());
 
@@ -280,7 +276,7 @@ fn a_reader_that_waits_while_its_slave_catches_up_sees_no_hole_as_corrupt() {
     // Enough messages that the last hole is punched after the last snapshot.
     for n in 0..52 {
         // The first messages that expire share a unit with others, which keep it.
-        master.produce(kept, 0, &build_batch(kept, 0, n * 20, 20, 900), 20, Flush::Sync);
+        master.produce_numbered(kept, 0, n * 20, 20, 900, Flush::Sync);
         fill(&mut master, short, 20 + n * 40, 2);
         master.advance(200);
     }
@@ -288,7 +284,7 @@ fn a_reader_that_waits_while_its_slave_catches_up_sees_no_hole_as_corrupt() {
     slave.pass_time(&mut master, 1000);
     assert_eq!(slave.responses.len(), offsets.count());
     for response in &slave.responses {
-        let queues = read_table::<FetchAnswer<'_>>(&response.table).unwrap().queues().unwrap();
+        let queues = response.read::<FetchAnswer>().queues().unwrap();
         assert!(queues.iter().all(|queue| queue.status() != Status::Corrupt.code()), "{queues:?}");
     }
 }

@@ -1,10 +1,8 @@
 //! promise: ack-is-durable. ASYNC messages are acknowledged from the staging ring.
 
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
-
 use crate::harness::{
     FailingFiles, MemoryFiles, START, TestShard, XorShiftRng, body_numbers, build_batch, config,
-    numbered_body,
+    fetch_from, numbered_body,
 };
 use crate::replicas::TestSlave;
 use ringmq_core::{
@@ -12,10 +10,9 @@ use ringmq_core::{
     ShardConfig, SlaveShard,
 };
 use ringmq_schema::consume::{
-    Fetch, FetchArgs, FetchQueue, OffsetAt, SearchOffsets, SearchOffsetsAnswer, SearchOffsetsArgs,
+    Fetch, FetchArgs, OffsetAt, SearchOffsets, SearchOffsetsAnswer, SearchOffsetsArgs,
 };
 use ringmq_schema::error::Status;
-use ringmq_schema::frame::read_table;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::produce::Flush;
 use ringmq_schema::record::{UNIT_HEADER_BYTES, UnitHeader, write_padding};
@@ -32,7 +29,7 @@ impl StagingRingFixture {
     /// Opens a shard, sends a first message to trigger creation of the staging ring, and lets the
     /// log go idle.
     fn new(config: ShardConfig) -> StagingRingFixture {
-        let mut shard = TestShard::open(config, MemoryFiles::default());
+        let mut shard = TestShard::empty(config);
         shard.staging_us = Some(2);
         let topic = shard.create_topic("orders", 1);
         assert!(shard.files.3.borrow().is_none(), "a start creates no ring");
@@ -81,17 +78,10 @@ impl StagingRingFixture {
         let mut shard = TestShard::open(self.shard.core.config().clone(), files);
         assert_eq!(shard.core.corrupt_ranges(), []);
         assert!(shard.files.3.borrow().is_none(), "the ring is removed");
-        let mut count = 0;
-        loop {
-            let fetch = shard.fetch(&[FetchQueue::new(self.topic, 0, count, 0, 0, 0)], 0);
-            shard.handle(Input::TurnEnd);
-            let found = body_numbers(&shard.take_response(fetch).unwrap().records);
-            if found.is_empty() {
-                return count;
-            }
-            assert_eq!(found, Vec::from_iter(count..count + found.len() as u64));
-            count += found.len() as u64;
-        }
+        let found = shard.read_queue(self.topic, 0, 0);
+        let count = found.len() as u64;
+        assert_eq!(found, Vec::from_iter(0..count));
+        count
     }
 
     fn ring_bytes(&self) -> Vec<u8> {
@@ -135,7 +125,7 @@ fn a_sync_message_or_a_consumer_drains_the_ring_with_one_durable_write() {
     assert!(
         fixture.async_send_is_acked_at_once(10) && fixture.send_is_acked_at_once(Flush::Sync, 10)
     );
-    let fetch = fixture.shard.fetch(&[FetchQueue::new(fixture.topic, 0, 3, 0, 0, 0)], 10_000);
+    let fetch = fixture.shard.fetch(&[fetch_from(fixture.topic, 0, 3)], 10_000);
     fixture.shard.hold_writes = true;
     assert!(fixture.async_send_is_acked_at_once(10));
     let shard = &mut fixture.shard;
@@ -319,7 +309,7 @@ fn corruption_of_the_last_durable_unit_loses_no_staged_message() {
         files.write(position + at, &vec![0xa5; bytes]);
         let mut shard = TestShard::open(small_config(), files);
         assert_eq!(shard.core.corrupt_ranges().len(), 1);
-        let fetch = shard.fetch(&[FetchQueue::new(fixture.topic, 0, 2, 0, 0, 0)], 0);
+        let fetch = shard.fetch(&[fetch_from(fixture.topic, 0, 2)], 0);
         shard.handle(Input::TurnEnd);
         assert_eq!(body_numbers(&shard.take_response(fetch).unwrap().records), [2]);
     }
@@ -368,18 +358,11 @@ fn a_corrupt_or_foreign_ring_is_rejected_and_kept() {
 fn staged_messages_count_as_lag_and_a_failed_master_sends_them() {
     let mut fixture =
         StagingRingFixture::new(ShardConfig { tail_cache_bytes: 16 << 10, ..config() });
-    let mut slave = TestSlave::open(MemoryFiles::default(), fixture.shard.now);
-    slave.connect(&mut fixture.shard);
+    let mut slave = TestSlave::connected_to(&mut fixture.shard);
     slave.pass_time(&mut fixture.shard, 1000);
     // These units need more responses than the slave has requested.
     for _ in 0..40 {
-        fixture.shard.produce(
-            fixture.topic,
-            0,
-            &build_batch(fixture.topic, 0, 1, 1, 10),
-            1,
-            Flush::Async,
-        );
+        fixture.shard.produce_numbered(fixture.topic, 0, 1, 1, 10, Flush::Async);
         fixture.shard.handle(Input::TurnEnd);
     }
     let master = &mut fixture.shard;
@@ -403,7 +386,7 @@ fn the_ring_keeps_no_message_whose_log_space_was_reclaimed() {
         let mut fixture = StagingRingFixture::new(config);
         fixture.topic = fixture.shard.create_expiring_topic("brief", 1, 1000);
         if !has_hole {
-            fixture.shard = TestShard::open(small_config(), MemoryFiles::default());
+            fixture.shard = TestShard::empty(small_config());
             fixture.shard.staging_us = Some(2);
             fixture.topic = fixture.shard.create_expiring_topic("brief", 1, 1000);
         }
@@ -438,7 +421,7 @@ impl StagingRingFixture {
 
     fn reported_end(&mut self, request: u64) -> Option<u64> {
         let response = self.shard.take_response(request)?;
-        let table = read_table::<SearchOffsetsAnswer<'_>>(&response.table).unwrap();
+        let table = response.read::<SearchOffsetsAnswer>();
         Some(table.queues().unwrap().get(0).offset())
     }
 }
@@ -474,7 +457,7 @@ fn reads_that_wait_for_acknowledged_messages_are_bounded() {
 #[test]
 fn only_async_messages_are_read_before_the_flush_and_only_by_fetches_that_ask() {
     let mut fixture = StagingRingFixture::new(config());
-    let queues = |topic, offset| [FetchQueue::new(topic, 0, offset, 0, 0, 0)];
+    let queues = |topic, offset| [fetch_from(topic, 0, offset)];
     let fetch_unflushed = |fixture: &mut StagingRingFixture| {
         let queues = queues(fixture.topic, fixture.sent_count);
         fixture.shard.send(Opcode::Fetch, &[], |fbb| {

@@ -1,11 +1,11 @@
 //! Replicas that rejoin with less data than they had, and a master with too few in-sync replicas.
 
-use crate::harness::{MemoryFiles, START, TestShard, build_batch, config};
+use crate::harness::{MemoryFiles, START, TestShard, config};
 use crate::repairs::FakeReplicas;
 use crate::replicas::{
     SLAVE_LINK, TestSlave, assert_replicated, client_response, fill, master_with, open_master,
 };
-use ringmq_core::{DiskError, Input, LogFiles, ReplicationConfig, ShardConfig};
+use ringmq_core::{DiskError, Input, ReplicationConfig, ShardConfig};
 use ringmq_schema::error::Status;
 use ringmq_schema::produce::Flush;
 
@@ -14,27 +14,15 @@ fn filled_pair(batches: u64) -> (TestShard, TestSlave, u32) {
     let mut master = open_master();
     let topic = master.create_topic("t", 1);
     fill(&mut master, topic, 0, batches);
-    let mut slave = TestSlave::open(MemoryFiles::default(), master.now);
-    slave.connect(&mut master);
+    let mut slave = TestSlave::connected_to(&mut master);
     slave.pass_time(&mut master, 1500);
     (master, slave, topic)
-}
-
-fn copy_files(files: &MemoryFiles) -> MemoryFiles {
-    let mut copy = MemoryFiles::default();
-    copy.0.borrow_mut().clone_from(&files.0.borrow());
-    copy.1.borrow_mut().clone_from(&files.1.borrow());
-    let page = files.clone().replica_page().unwrap();
-    for (block, bytes) in (0..).zip(page.chunks(ringmq_core::BLOCK_BYTES)) {
-        copy.write_replica_page(block, bytes).unwrap();
-    }
-    copy
 }
 
 #[test]
 fn a_former_master_keeps_what_its_slaves_acknowledged_until_a_loss_is_accepted() {
     let (mut old, mut slave, topic) = filled_pair(10);
-    let restored = copy_files(&slave.files);
+    let restored = slave.files.deep_copy();
     fill(&mut old, topic, 200, 10);
     slave.pass_time(&mut old, 1000);
     let replication = ReplicationConfig { epoch_id: 5002, ..ReplicationConfig::default() };
@@ -92,15 +80,14 @@ fn a_master_below_min_in_sync_stores_nothing_if_configured_to_reject() {
     master.advance(2001);
     let topic = master.create_topic("t", 1);
     let send = |master: &mut TestShard| {
-        let sent = master.produce(topic, 0, &build_batch(topic, 0, 0, 1, 100), 1, Flush::Sync);
+        let sent = master.produce_numbered(topic, 0, 0, 1, 100, Flush::Sync);
         master.handle(Input::TurnEnd);
         sent
     };
     let unreplicated = send(&mut master);
     assert_eq!(client_response(&mut master, unreplicated).unwrap().status, Status::NotReady);
     assert_eq!(master.core.metrics().messages_in, 0);
-    let mut slave = TestSlave::open(MemoryFiles::default(), master.now);
-    slave.connect(&mut master);
+    let mut slave = TestSlave::connected_to(&mut master);
     slave.pass_time(&mut master, 300);
     let replicated = send(&mut master);
     slave.receive_from(&mut master);
@@ -125,13 +112,12 @@ fn slave_ahead_of_master() -> (TestShard, TestSlave, MemoryFiles, u64) {
         TestShard::open_in_multi_shard_broker(sync_master_config(7), MemoryFiles::default(), START);
     master.advance(2001);
     let topic = master.create_topic("t", 1);
-    let mut slave = TestSlave::open(MemoryFiles::default(), master.now);
-    slave.connect(&mut master);
+    let mut slave = TestSlave::connected_to(&mut master);
     slave.pass_time(&mut master, 1500);
-    let files = copy_files(&master.files);
+    let files = master.files.deep_copy();
     let watermark = master.core.metrics().watermark;
     master.hold_writes = true;
-    let sent = master.produce(topic, 0, &build_batch(topic, 0, 0, 1, 100), 1, Flush::Sync);
+    let sent = master.produce_numbered(topic, 0, 0, 1, 100, Flush::Sync);
     master.handle(Input::TurnEnd);
     slave.receive_from(&mut master);
     assert!(slave.follower.metrics().flushed > master.core.metrics().flushed);

@@ -1,12 +1,11 @@
 //! Start offsets of groups that consume from the last message. They are decided once per topic, on
 //! all shards, and are durable.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use crate::harness::{MemoryFiles, START, TestResponse, TestShard};
+use crate::harness::{MemoryFiles, START, TestResponse, TestShard, build_batch};
 use ringmq_core::{Input, Now, ShardConfig};
 use ringmq_schema::admin::{
-    AlterTopic, AlterTopicArgs, CreateGroup, CreateGroupArgs, DeleteTopic, DeleteTopicArgs,
-    GroupAnswer, Topic, TopicAnswer, TopicArgs,
+    AlterTopic, AlterTopicArgs, CreateGroup, CreateGroupArgs, DeleteTopic, DeleteTopicArgs, Topic,
+    TopicArgs,
 };
 use ringmq_schema::consume::{
     BeginGroup, BeginGroupAnswer, BeginGroupArgs, BeginTopic, BeginTopicArgs, CommitEntry,
@@ -15,11 +14,9 @@ use ringmq_schema::consume::{
 };
 use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
-use ringmq_schema::frame::read_table;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement::{shard_of_group, shard_of_queue};
 use ringmq_schema::pop::{Pop, PopAnswer, PopArgs};
-use ringmq_schema::produce::Flush;
 
 const SHARDS: u16 = 2;
 
@@ -31,18 +28,13 @@ pub(crate) struct MultiShardBroker {
 }
 
 pub(crate) fn config() -> ShardConfig {
-    let segment_bytes = 256 << 10;
-    let unit_bytes = 64 << 10;
-    let tail_cache_bytes = 64 << 10;
-    // Snapshots are written often.
-    let snapshot_bytes = 64 << 10;
-    let snapshot_pause_ms = 0;
     ShardConfig {
-        segment_bytes,
-        unit_bytes,
-        tail_cache_bytes,
-        snapshot_bytes,
-        snapshot_interval_ms: snapshot_pause_ms,
+        segment_bytes: 256 << 10,
+        unit_bytes: 64 << 10,
+        tail_cache_bytes: 64 << 10,
+        // Snapshots are written often.
+        snapshot_bytes: 64 << 10,
+        snapshot_interval_ms: 0,
         ..ShardConfig::new(0, SHARDS, 77)
     }
 }
@@ -153,7 +145,7 @@ impl MultiShardBroker {
             let topic = Some(Topic::create(fbb, &args));
             AlterTopic::create(fbb, &AlterTopicArgs { topic })
         });
-        read_table::<TopicAnswer<'_>>(&response.table).unwrap().topic().unwrap().id()
+        response.topic().id()
     }
 
     pub(crate) fn create_group(&mut self, name: &str) -> u32 {
@@ -161,15 +153,13 @@ impl MultiShardBroker {
             let name = Some(fbb.create_string(name));
             CreateGroup::create(fbb, &CreateGroupArgs { name, settings: None })
         });
-        read_table::<GroupAnswer<'_>>(&response.table).unwrap().group().unwrap().id()
+        response.group_id()
     }
 
     pub(crate) fn send(&mut self, topic: u32, queue: u32, count: u64) {
-        let run = crate::harness::build_batch(topic, queue, 0, count, 100);
+        let run = build_batch(topic, queue, 0, count, 100);
         let test_shard = &mut self.shards[usize::from(shard_of_queue(topic, queue, SHARDS))];
-        let sent = test_shard.produce(topic, queue, &run, count as u32, Flush::Sync);
-        test_shard.handle(Input::TurnEnd);
-        assert_eq!(test_shard.take_response(sent).unwrap().status, Status::Ok);
+        test_shard.store(topic, queue, &run, count as u32);
     }
 
     fn try_begin_group(
@@ -187,8 +177,7 @@ impl MultiShardBroker {
             let topics = Some(fbb.create_vector(&[topic]));
             BeginGroup::create(fbb, &BeginGroupArgs { group, topics, only_ask: query_only })
         })?;
-        assert_eq!(response.status, Status::Ok);
-        let table = read_table::<BeginGroupAnswer<'_>>(&response.table).unwrap();
+        let table = response.read_ok::<BeginGroupAnswer>();
         Some(table.since_ms().unwrap().get(0))
     }
 
@@ -205,7 +194,7 @@ impl MultiShardBroker {
                 let queues = Some(fbb.create_vector(&[QueueRef::new(topic, queue)]));
                 QueryOffsets::create(fbb, &QueryOffsetsArgs { group, queues, read_to: None })
             });
-            let table = read_table::<QueryOffsetsAnswer<'_>>(&response.table).unwrap();
+            let table = response.read::<QueryOffsetsAnswer>();
             assert_eq!(table.queues().unwrap().get(0).committed(), -1);
             table.starts().unwrap().get(0)
         };
@@ -278,7 +267,7 @@ fn a_group_that_committed_somewhere_in_a_topic_has_begun_there() {
         let queues = Some(fbb.create_vector(&[QueueRef::new(topic, 1)]));
         QueryOffsets::create(fbb, &QueryOffsetsArgs { group, queues, read_to: None })
     });
-    let table = read_table::<QueryOffsetsAnswer<'_>>(&response.table).unwrap();
+    let table = response.read::<QueryOffsetsAnswer>();
     assert_eq!(table.starts().unwrap().get(0), -1);
 }
 
@@ -334,7 +323,7 @@ fn pops_start_where_the_group_began() {
         let response = broker.call(shard, Opcode::Pop, |fbb| {
             Pop::create(fbb, &PopArgs { group, topic, start: -3, ..PopArgs::default() })
         });
-        let table = read_table::<PopAnswer<'_>>(&response.table).unwrap();
+        let table = response.read::<PopAnswer>();
         table.records().unwrap().iter().map(|record| (record.queue(), record.offset())).collect()
     });
     let mut popped: Vec<(u32, u64)> = popped.collect::<Vec<Vec<_>>>().concat();

@@ -1,10 +1,9 @@
 //! The tail cache grows into spare memory and releases it again. Consumers do not notice.
 
-use crate::harness::{MemoryFiles, TestShard, body_numbers, build_batch, config};
-use crate::lag::{commit, create_group};
+use crate::harness::{MemoryFiles, TestShard, body_numbers, config};
+use crate::lag::commit;
 use crate::replicas::{TestSlave, open_master};
 use ringmq_core::{Input, ShardConfig, TailCacheAllowance};
-use ringmq_schema::consume::FetchQueue;
 use ringmq_schema::produce::Flush;
 
 const KEEP_MS: u64 = 60_000;
@@ -22,7 +21,7 @@ fn cache_mib_after_offering(shard: &mut TestShard, spare_mib: usize) -> u64 {
 
 /// Creates a consumer group whose committed offset is at the start of the topic.
 fn create_group_at_offset_zero(shard: &mut TestShard, topic: u32) -> u32 {
-    let group = create_group(shard, "billing");
+    let group = shard.create_group("billing");
     commit(shard, group, topic, 0, 0);
     shard.advance(2000);
     group
@@ -37,21 +36,14 @@ fn fill(
     mut after_batch: impl FnMut(&mut TestShard, u64),
 ) {
     for first in (0..MESSAGES).step_by(batch as usize) {
-        shard.produce(
-            topic,
-            0,
-            &build_batch(topic, 0, first, batch.into(), 4096),
-            batch,
-            Flush::Sync,
-        );
+        shard.produce_numbered(topic, 0, first, batch.into(), 4096, Flush::Sync);
         shard.handle(Input::TurnEnd);
         after_batch(shard, first + u64::from(batch));
     }
 }
 
 fn filled_shard(spare_mib: usize, batch: u32) -> (TestShard, u32) {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
+    let (mut shard, topic) = TestShard::with_topic(config(), "orders", 1);
     create_group_at_offset_zero(&mut shard, topic);
     cache_mib_after_offering(&mut shard, spare_mib);
     fill(&mut shard, topic, batch, |_, _| {});
@@ -61,8 +53,7 @@ fn filled_shard(spare_mib: usize, batch: u32) -> (TestShard, u32) {
 fn assert_all_readable(shard: &mut TestShard, topic: u32) {
     let mut found = Vec::new();
     while (found.len() as u64) < MESSAGES {
-        let sent = shard.fetch(&[FetchQueue::new(topic, 0, found.len() as u64, 0, 0, 0)], 0);
-        let more = body_numbers(&shard.take_response(sent).unwrap().records);
+        let more = body_numbers(&shard.fetch_at_once(topic, 0, found.len() as u64).records);
         assert!(!more.is_empty());
         found.extend(more);
     }
@@ -96,8 +87,7 @@ fn the_cache_shrinks_when_memory_is_short_or_its_entries_expire() {
 #[test]
 fn the_cache_does_not_grow_without_a_lagging_group() {
     for has_group in [false, true] {
-        let mut shard = TestShard::open(config(), MemoryFiles::default());
-        let topic = shard.create_topic("orders", 1);
+        let (mut shard, topic) = TestShard::with_topic(config(), "orders", 1);
         let group = has_group.then(|| create_group_at_offset_zero(&mut shard, topic));
         cache_mib_after_offering(&mut shard, 64);
         fill(&mut shard, topic, 20, |shard, end| {
@@ -124,8 +114,7 @@ fn the_cache_grows_for_a_slave_that_is_behind() {
 fn single_messages_recycle_part_of_the_cache_unless_a_group_lags() {
     for (has_group, mib) in [(false, 8), (true, 10)] {
         let config = ShardConfig { tail_cache_bytes: 10 << 20, ..config() };
-        let mut shard = TestShard::open(config, MemoryFiles::default());
-        let topic = shard.create_topic("orders", 1);
+        let (mut shard, topic) = TestShard::with_topic(config, "orders", 1);
         if has_group {
             create_group_at_offset_zero(&mut shard, topic);
         }

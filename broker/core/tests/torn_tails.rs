@@ -1,6 +1,6 @@
 //! Recovery wipes what could rejoin the log, and writes nothing where no write was torn.
 
-use crate::harness::{MemoryFiles, TestShard, build_batch};
+use crate::harness::{MemoryFiles, TestShard};
 use crate::replicas::{TestSlave, fill, open_master};
 use ringmq_core::{BLOCK_BYTES, Input};
 use ringmq_schema::produce::Flush;
@@ -19,8 +19,7 @@ fn a_start_without_a_torn_write_wipes_nothing_in_any_role() {
     let mut master = open_master();
     let topic = master.create_topic("t", 1);
     fill(&mut master, topic, 0, 10);
-    let mut slave = TestSlave::open(MemoryFiles::default(), master.now);
-    slave.connect(&mut master);
+    let mut slave = TestSlave::connected_to(&mut master);
     slave.pass_time(&mut master, 1000);
     // A recycled segment has valid units of other positions.
     let stale = read_block(&master.files, 0);
@@ -39,7 +38,7 @@ fn records_of_a_torn_unit_are_wiped_although_its_header_never_landed() {
     for is_recycled in [false, true] {
         let mut master = open_master();
         let topic = master.create_topic("t", 1);
-        master.produce(topic, 0, &build_batch(topic, 0, 0, 40, 1000), 40, Flush::Sync);
+        master.produce_numbered(topic, 0, 0, 40, 1000, Flush::Sync);
         master.handle(Input::TurnEnd);
         let (position, bytes, _) = *master.writes.last().unwrap();
         assert!(bytes as u64 > 9 * BLOCK);

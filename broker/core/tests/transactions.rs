@@ -1,20 +1,16 @@
 //! Transactions: a half message is invisible until it is committed, and no commit or rollback is
 //! lost or changed.
-#![allow(clippy::unwrap_used)]
 
 use crate::harness::{
-    MemoryFiles, TestResponse, TestShard, XorShiftRng, body_numbers, numbered_body,
+    MemoryFiles, TestResponse, TestShard, XorShiftRng, body_numbers, fetch_from, numbered_body,
+    tiny_segments,
 };
 use ringmq_core::{DiskError, FlushMode, Input, ShardConfig};
-use ringmq_schema::admin::{
-    AlterTopic, AlterTopicArgs, DescribeTopic, DescribeTopicArgs, Topic, TopicAnswer, TopicArgs,
-};
+use ringmq_schema::admin::TopicArgs;
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
 use ringmq_schema::client::{RegisterClients, RegisterClientsArgs, Registration, RegistrationArgs};
 use ringmq_schema::connection::Refusal;
-use ringmq_schema::consume::{FetchAnswer, FetchQueue};
 use ringmq_schema::error::Status;
-use ringmq_schema::frame::read_table;
 use ringmq_schema::names::ABANDONED_TRANSACTIONS_TOPIC;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::produce::{Flush, ProduceAnswer, SendStatus};
@@ -27,16 +23,7 @@ use ringmq_schema::transaction::{
 use std::collections::BTreeMap;
 
 fn config() -> ShardConfig {
-    ShardConfig {
-        segment_bytes: 64 << 10,
-        unit_bytes: 16 << 10,
-        small_unit_bytes: 8 << 10,
-        tail_cache_bytes: 16 << 10,
-        snapshot_bytes: 64 << 10,
-        snapshot_interval_ms: 0,
-        clock_hold_ms: 0,
-        ..ShardConfig::new(0, 1, 77)
-    }
+    ShardConfig { snapshot_bytes: 64 << 10, clock_hold_ms: 0, ..tiny_segments() }
 }
 
 /// Encodes one message. With a producer group in `producer_group`, it is a half message.
@@ -56,17 +43,10 @@ fn record(topic: u32, number: u64, transaction_group: Option<&str>, check_ms: i6
     out
 }
 
-pub(crate) fn send(shard: &mut TestShard, run: &[u8], topic: u32) -> TestResponse {
-    let sent = shard.produce(topic, 0, run, 1, Flush::Sync);
-    shard.handle(Input::TurnEnd);
-    shard.take_response(sent).expect("answered")
-}
-
 /// Sends a half message of the producer group `shop`. Returns the transaction ID.
 pub(crate) fn send_half(shard: &mut TestShard, topic: u32, number: u64) -> u64 {
-    let response = send(shard, &record(topic, number, Some("shop"), 0), topic);
-    assert_eq!(response.status, Status::Ok);
-    let table = read_table::<ProduceAnswer<'_>>(&response.table).unwrap();
+    let response = shard.try_store(topic, 0, &record(topic, number, Some("shop"), 0), 1);
+    let table = response.read_ok::<ProduceAnswer>();
     assert_eq!(table.base_offset(), NO_OFFSET);
     StoredId { shard: 0, position: table.position() }.to_number(1)
 }
@@ -82,32 +62,8 @@ fn resolve(
     if response.status != Status::Ok {
         return Err(response.status);
     }
-    let table = read_table::<EndTransactionAnswer<'_>>(&response.table).unwrap();
+    let table = response.read::<EndTransactionAnswer>();
     Ok((table.outcome(), table.offset()))
-}
-
-/// Fetches queue 0 from offset `from` to its end. Returns the message numbers.
-pub(crate) fn fetch(shard: &mut TestShard, topic: u32, from: u64) -> Vec<u64> {
-    let mut next = from;
-    let mut all = Vec::new();
-    loop {
-        let sent = shard.fetch(&[FetchQueue::new(topic, 0, next, 0, 0, 0)], 0);
-        shard.handle(Input::TurnEnd);
-        let response = shard.take_response(sent).expect("answered at once");
-        let table = read_table::<FetchAnswer<'_>>(&response.table).unwrap();
-        if let Some(range) = table.queues().and_then(|queues| queues.iter().next())
-            && Status::from_code(range.status()) == Status::OffsetOutOfRange
-        {
-            next = range.min_offset();
-            continue;
-        }
-        let found = body_numbers(&response.records);
-        next += found.len() as u64;
-        if found.is_empty() {
-            return all;
-        }
-        all.extend(found);
-    }
 }
 
 /// Polls for the check-backs of these producer groups. Returns the transaction ID, check count and
@@ -122,8 +78,7 @@ fn poll_check_backs(shard: &mut TestShard, groups: &[&str]) -> Vec<(u64, u32, u6
 }
 
 fn decode_check_backs(response: &TestResponse) -> Vec<(u64, u32, u64)> {
-    assert_eq!(response.status, Status::Ok);
-    let table = read_table::<CheckBackAnswer<'_>>(&response.table).unwrap();
+    let table = response.read_ok::<CheckBackAnswer>();
     let checks = table.transactions().into_iter().flatten();
     let checks: Vec<_> = checks.zip(body_numbers(&response.records)).collect();
     checks.iter().map(|(entry, number)| (entry.transaction(), entry.checks(), *number)).collect()
@@ -137,7 +92,7 @@ fn list_open(shard: &mut TestShard, max: u32) -> Vec<(u64, bool)> {
         let args = ListTransactionsArgs { after, max, only: 0 };
         let response =
             shard.call(Opcode::ListTransactions, &[], |fbb| ListTransactions::create(fbb, &args));
-        let table = read_table::<ListTransactionsAnswer<'_>>(&response.table).unwrap();
+        let table = response.read::<ListTransactionsAnswer>();
         let found = table.transactions().into_iter().flatten();
         all.extend(found.map(|entry| (entry.transaction(), entry.is_given_up())));
         if !table.more() {
@@ -162,19 +117,18 @@ pub(crate) fn run_for(shard: &mut TestShard, ms: u64) {
 /// promise: prefix
 #[test]
 fn a_half_message_is_visible_only_after_its_commit() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
+    let (mut shard, topic) = TestShard::with_topic(config(), "orders", 1);
     let first = send_half(&mut shard, topic, 1);
     let second = send_half(&mut shard, topic, 2);
     let third = send_half(&mut shard, topic, 3);
-    send(&mut shard, &record(topic, 4, None, 0), topic);
-    assert_eq!(fetch(&mut shard, topic, 0), [4]);
+    shard.try_store(topic, 0, &record(topic, 4, None, 0), 1);
+    assert_eq!(shard.read_queue(topic, 0, 0), [4]);
     assert_eq!(resolve(&mut shard, second, Outcome::Committed), Ok((Outcome::Committed, 1)));
     assert_eq!(
         resolve(&mut shard, first, Outcome::RolledBack),
         Ok((Outcome::RolledBack, NO_OFFSET))
     );
-    assert_eq!(fetch(&mut shard, topic, 0), [4, 2]);
+    assert_eq!(shard.read_queue(topic, 0, 0), [4, 2]);
     for _ in 0..2 {
         // The first commit or rollback wins, even after a restart.
         assert_eq!(resolve(&mut shard, second, Outcome::RolledBack), Ok((Outcome::Committed, 1)));
@@ -184,45 +138,42 @@ fn a_half_message_is_visible_only_after_its_commit() {
         );
         assert_eq!(resolve(&mut shard, first + 1, Outcome::Committed), Err(Status::NotFound));
         assert_eq!(list_open(&mut shard, 10), [(third, false)]);
-        assert_eq!(fetch(&mut shard, topic, 0), [4, 2]);
+        assert_eq!(shard.read_queue(topic, 0, 0), [4, 2]);
         shard = shard.reopen();
     }
     assert_eq!(resolve(&mut shard, third, Outcome::Committed), Ok((Outcome::Committed, 2)));
-    assert_eq!(fetch(&mut shard, topic, 2), [3]);
+    assert_eq!(shard.read_queue(topic, 0, 2), [3]);
     assert_eq!(shard.core.metrics().transactions_open, 0);
 }
 
 #[test]
 fn a_half_message_must_be_unbatched_and_name_its_producer_group() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
+    let (mut shard, topic) = TestShard::with_topic(config(), "orders", 1);
     let both = [record(topic, 1, Some("shop"), 0), record(topic, 2, None, 0)].concat();
     let sent = shard.produce(topic, 0, &both, 2, Flush::Sync);
     assert_eq!(shard.take_response(sent).unwrap().status, Status::BadRecord);
     let no_group = record(topic, 1, Some(""), 0);
-    assert_eq!(send(&mut shard, &no_group, topic).status, Status::BadRecord);
-    assert_eq!(fetch(&mut shard, topic, 0), []);
+    assert_eq!(shard.try_store(topic, 0, &no_group, 1).status, Status::BadRecord);
+    assert_eq!(shard.read_queue(topic, 0, 0), []);
 
-    let mut shard =
-        TestShard::open(ShardConfig { transactions: 2, ..config() }, MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
+    let (mut shard, topic) =
+        TestShard::with_topic(ShardConfig { transactions: 2, ..config() }, "orders", 1);
     let first = send_half(&mut shard, topic, 1);
     send_half(&mut shard, topic, 2);
     let third = record(topic, 3, Some("shop"), 0);
-    assert_eq!(send(&mut shard, &third, topic).status, Status::Busy);
+    assert_eq!(shard.try_store(topic, 0, &third, 1).status, Status::Busy);
     resolve(&mut shard, first, Outcome::RolledBack).unwrap();
-    assert_eq!(send(&mut shard, &third, topic).status, Status::Ok);
+    shard.store(topic, 0, &third, 1);
 }
 
 #[test]
 fn check_backs_repeat_until_commit_or_rollback() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
+    let (mut shard, topic) = TestShard::with_topic(config(), "orders", 1);
     let first = send_half(&mut shard, topic, 1);
     let second = send_half(&mut shard, topic, 2);
     // This half message requests a later first check-back.
     let later = record(topic, 3, Some("shop"), 20_000);
-    assert_eq!(send(&mut shard, &later, topic).status, Status::Ok);
+    shard.store(topic, 0, &later, 1);
     run_for(&mut shard, 5_900);
     assert_eq!(poll_check_backs(&mut shard, &["shop"]), []);
     run_for(&mut shard, 200);
@@ -252,15 +203,14 @@ fn check_backs_repeat_until_commit_or_rollback() {
 /// the poll.
 #[test]
 fn registered_clients_get_the_check_backs_of_their_producer_groups() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
+    let (mut shard, topic) = TestShard::with_topic(config(), "orders", 1);
     let first = send_half(&mut shard, topic, 1);
     let wait = |shard: &mut TestShard| {
         let args = CheckBackArgs { groups: None, wait_ms: 30_000 };
         shard.send(Opcode::CheckBack, &[], |fbb| CheckBack::create(fbb, &args))
     };
     let clients = |response: &TestResponse| {
-        let table = read_table::<CheckBackAnswer<'_>>(&response.table).unwrap();
+        let table = response.read::<CheckBackAnswer>();
         table.clients().into_iter().flatten().map(str::to_owned).collect::<Vec<_>>()
     };
     let register = |shard: &mut TestShard, client: &str, group: &str| {
@@ -295,8 +245,7 @@ fn registered_clients_get_the_check_backs_of_their_producer_groups() {
 #[test]
 fn an_unresolved_transaction_is_kept_for_an_operator() {
     let config = ShardConfig { transaction_checks: 3, ..config() };
-    let mut shard = TestShard::open(config, MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
+    let (mut shard, topic) = TestShard::with_topic(config, "orders", 1);
     let transaction = send_half(&mut shard, topic, 1);
     // Undelivered check-backs do not count toward the limit: the producers may be offline.
     run_for(&mut shard, 1_000_000);
@@ -307,35 +256,31 @@ fn an_unresolved_transaction_is_kept_for_an_operator() {
     }
     run_for(&mut shard, 40_000);
     assert_eq!(shard.core.metrics().transaction_checks, 3);
-    let response = shard.call(Opcode::DescribeTopic, &[], |fbb| {
-        let name = Some(fbb.create_string(ABANDONED_TRANSACTIONS_TOPIC));
-        DescribeTopic::create(fbb, &DescribeTopicArgs { name })
-    });
-    let given_up = read_table::<TopicAnswer<'_>>(&response.table).unwrap().topic().unwrap().id();
-    assert_eq!(fetch(&mut shard, given_up, 0), [1]);
+    let response = shard.describe_topic(ABANDONED_TRANSACTIONS_TOPIC);
+    let given_up = response.topic().id();
+    assert_eq!(shard.read_queue(given_up, 0, 0), [1]);
     for _ in 0..2 {
         assert_eq!(list_open(&mut shard, 10), [(transaction, true)]);
         run_for(&mut shard, 100_000);
         shard = shard.reopen();
     }
-    assert_eq!(fetch(&mut shard, topic, 0), []);
+    assert_eq!(shard.read_queue(topic, 0, 0), []);
     assert_eq!(resolve(&mut shard, transaction, Outcome::Committed), Ok((Outcome::Committed, 0)));
-    assert_eq!(fetch(&mut shard, topic, 0), [1]);
-    assert_eq!(fetch(&mut shard, given_up, 0), [1]);
+    assert_eq!(shard.read_queue(topic, 0, 0), [1]);
+    assert_eq!(shard.read_queue(given_up, 0, 0), [1]);
 }
 
 /// The messages around a half message expire. The half message does not, and is appended again.
 #[test]
 fn an_open_transaction_outlives_its_segment() {
     let config = ShardConfig { retention_ms: 60_000, ..config() };
-    let mut shard = TestShard::open(config, MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
+    let (mut shard, topic) = TestShard::with_topic(config, "orders", 1);
     let first = send_half(&mut shard, topic, 1);
     let second = send_half(&mut shard, topic, 2);
     let mut number = 10;
     for _ in 0..10 {
         for _ in 0..500 {
-            send(&mut shard, &record(topic, number, None, 0), topic);
+            shard.try_store(topic, 0, &record(topic, number, None, 0), 1);
             number += 1;
         }
         run_for(&mut shard, 30_000);
@@ -346,7 +291,7 @@ fn an_open_transaction_outlives_its_segment() {
     shard = shard.reopen();
     assert_eq!(list_open(&mut shard, 1), [(second, false)]);
     assert_eq!(resolve(&mut shard, second, Outcome::Committed).unwrap().0, Outcome::Committed);
-    let all = fetch(&mut shard, topic, 0);
+    let all = shard.read_queue(topic, 0, 0);
     assert_eq!(all[all.len() - 2..], [1, 2]);
 }
 
@@ -357,8 +302,7 @@ fn queues_hold_what_was_committed_and_nothing_else() {
     for seed in 1..=20 {
         let mut random = XorShiftRng(seed);
         let config = ShardConfig { retention_ms: 0, retention_bytes: 0, ..config() };
-        let mut shard = TestShard::open(config, MemoryFiles::default());
-        let topic = shard.create_topic("orders", 1);
+        let (mut shard, topic) = TestShard::with_topic(config, "orders", 1);
         let mut open = BTreeMap::new();
         let mut resolved = BTreeMap::new();
         let mut expected = Vec::new();
@@ -368,7 +312,7 @@ fn queues_hold_what_was_committed_and_nothing_else() {
                     open.insert(send_half(&mut shard, topic, number), number);
                 }
                 4..6 => {
-                    send(&mut shard, &record(topic, number, None, 0), topic);
+                    shard.try_store(topic, 0, &record(topic, number, None, 0), 1);
                     expected.push(number);
                 }
                 6..9 => {
@@ -392,7 +336,7 @@ fn queues_hold_what_was_committed_and_nothing_else() {
                 _ => run_for(&mut shard, random.below(40)),
             }
         }
-        assert_eq!(fetch(&mut shard, topic, 0), expected);
+        assert_eq!(shard.read_queue(topic, 0, 0), expected);
         assert!(list_open(&mut shard, 1_000).iter().map(|entry| entry.0).eq(open.keys().copied()));
         for (transaction, decided) in resolved {
             let other = match decided.0 {
@@ -406,11 +350,10 @@ fn queues_hold_what_was_committed_and_nothing_else() {
 
 #[test]
 fn a_requested_check_back_delay_survives_a_restart() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
+    let (mut shard, topic) = TestShard::with_topic(config(), "orders", 1);
     // The born timestamp is 0, so this requests the first check-back after ten minutes.
     let slow = record(topic, 1, Some("shop"), 600_000);
-    assert_eq!(send(&mut shard, &slow, topic).status, Status::Ok);
+    shard.store(topic, 0, &slow, 1);
     run_for(&mut shard, 100_000);
     shard = shard.reopen();
     run_for(&mut shard, 490_000);
@@ -421,15 +364,11 @@ fn a_requested_check_back_delay_survives_a_restart() {
 
 #[test]
 fn earlier_downtime_does_not_shorten_a_requested_check_back_delay() {
-    let mut shard =
-        TestShard::open(ShardConfig { clock_hold_ms: 600_000, ..config() }, MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
+    let (mut shard, topic) =
+        TestShard::with_topic(ShardConfig { clock_hold_ms: 600_000, ..config() }, "orders", 1);
     shard.now.wall_ms += 50_000;
     shard = shard.reopen();
-    assert_eq!(
-        send(&mut shard, &record(topic, 1, Some("shop"), 120_000), topic).status,
-        Status::Ok
-    );
+    shard.store(topic, 0, &record(topic, 1, Some("shop"), 120_000), 1);
     shard = shard.reopen();
     run_for(&mut shard, 115_000);
     assert_eq!(poll_check_backs(&mut shard, &["shop"]), []);
@@ -440,8 +379,7 @@ fn earlier_downtime_does_not_shorten_a_requested_check_back_delay() {
 /// If no producer polls for check-backs for a day, the transaction is left to an operator.
 #[test]
 fn a_transaction_without_a_reachable_producer_is_given_up_after_a_day() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
+    let (mut shard, topic) = TestShard::with_topic(config(), "orders", 1);
     let transaction = send_half(&mut shard, topic, 1);
     run_for(&mut shard, 86_000_000);
     assert_eq!(list_open(&mut shard, 10), [(transaction, false)]);
@@ -453,8 +391,7 @@ fn a_transaction_without_a_reachable_producer_is_given_up_after_a_day() {
 /// must not request ticks.
 #[test]
 fn a_shard_that_cannot_check_back_requests_no_ticks() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
+    let (mut shard, topic) = TestShard::with_topic(config(), "orders", 1);
     send_half(&mut shard, topic, 1);
     shard.hold_writes = true;
     shard.handle(Input::Stop);
@@ -469,7 +406,7 @@ fn a_shard_that_cannot_check_back_requests_no_ticks() {
 /// alone.
 #[test]
 fn a_failed_shard_still_responds_to_check_back_polls() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
+    let mut shard = TestShard::empty(config());
     let error = DiskError { operation: "write".into(), reason: "EIO".into() };
     shard.handle(Input::DiskFailed { error });
     let waiting = shard.send(Opcode::CheckBack, &[], |fbb| {
@@ -483,11 +420,10 @@ fn a_failed_shard_still_responds_to_check_back_polls() {
 
 #[test]
 fn a_transaction_that_ends_while_it_is_read_for_display_is_not_found() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
+    let (mut shard, topic) = TestShard::with_topic(config(), "orders", 1);
     let transaction = send_half(&mut shard, topic, 1);
     for number in 10..500 {
-        send(&mut shard, &record(topic, number, None, 0), topic);
+        shard.try_store(topic, 0, &record(topic, number, None, 0), 1);
     }
     shard.hold_reads = true;
     let args = ListTransactionsArgs { only: transaction, ..Default::default() };
@@ -505,13 +441,12 @@ fn a_transaction_that_ends_while_it_is_read_for_display_is_not_found() {
 #[test]
 fn a_failed_or_stopping_shard_rejects_commits() {
     for fails in [true, false] {
-        let mut shard = TestShard::open(config(), MemoryFiles::default());
-        let topic = shard.create_topic("orders", 1);
+        let (mut shard, topic) = TestShard::with_topic(config(), "orders", 1);
         let first = send_half(&mut shard, topic, 1);
         let second = send_half(&mut shard, topic, 2);
         resolve(&mut shard, first, Outcome::Committed).unwrap();
         for number in 10..500 {
-            send(&mut shard, &record(topic, number, None, 0), topic);
+            shard.try_store(topic, 0, &record(topic, number, None, 0), 1);
         }
         shard.hold_reads = true;
         let args = EndTransactionArgs {
@@ -548,11 +483,8 @@ fn a_failed_or_stopping_shard_rejects_commits() {
 /// returned too early.
 #[test]
 fn a_half_message_is_acknowledged_only_when_durable_in_every_flush_mode() {
-    let mut shard = TestShard::open(
-        ShardConfig { flush: FlushMode::Async, ..config() },
-        MemoryFiles::default(),
-    );
-    let topic = shard.create_topic("orders", 1);
+    let (mut shard, topic) =
+        TestShard::with_topic(ShardConfig { flush: FlushMode::Async, ..config() }, "orders", 1);
     let half = |number: u64| {
         let mut run = Vec::new();
         let body = number.to_le_bytes();
@@ -565,9 +497,8 @@ fn a_half_message_is_acknowledged_only_when_durable_in_every_flush_mode() {
     };
     for (number, flush) in (0..).zip([Flush::Default, Flush::Async, Flush::Sync]) {
         let sent = shard.produce(topic, 0, &half(number), 1, flush);
-        shard.handle(Input::TurnEnd);
-        let response = shard.take_response(sent).expect("answered");
-        let table = read_table::<ProduceAnswer<'_>>(&response.table).unwrap();
+        let response = shard.response_after_turn(sent);
+        let table = response.read::<ProduceAnswer>();
         assert!(table.position() < shard.core.metrics().flushed, "{flush:?}");
     }
     // Other messages get a flush timeout status after a few seconds. A half message must wait for
@@ -580,7 +511,7 @@ fn a_half_message_is_acknowledged_only_when_durable_in_every_flush_mode() {
     shard.hold_writes = false;
     shard.finish_writes();
     let response = shard.take_response(sent).expect("answered");
-    let table = read_table::<ProduceAnswer<'_>>(&response.table).unwrap();
+    let table = response.read::<ProduceAnswer>();
     assert_eq!((table.base_offset(), table.status()), (NO_OFFSET, SendStatus::SendOk));
     assert_eq!(list_open(&mut shard, 10).len(), 4);
 }
@@ -588,8 +519,7 @@ fn a_half_message_is_acknowledged_only_when_durable_in_every_flush_mode() {
 /// Until the half message is durable, another transaction could reuse its ID after a crash.
 #[test]
 fn a_transaction_is_listed_and_checked_back_only_when_durable() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
+    let (mut shard, topic) = TestShard::with_topic(config(), "orders", 1);
     shard.hold_writes = true;
     shard.produce(topic, 0, &record(topic, 1, Some("shop"), 0), 1, Flush::Sync);
     shard.handle(Input::TurnEnd);
@@ -626,7 +556,7 @@ fn a_transaction_of_another_shard_is_rejected_and_its_shard_named() {
         shard.call(Opcode::EndTransaction, &[], |fbb| EndTransaction::create(fbb, &end)),
     ];
     for response in responses {
-        let error = read_table::<Refusal<'_>>(&response.table).unwrap();
+        let error = response.read::<Refusal>();
         assert_eq!((response.status, error.shard()), (Status::WrongShard, 1));
         assert!(error.message().unwrap().ends_with("ask that shard"), "{error:?}");
     }
@@ -650,10 +580,9 @@ fn crash_with_a_half_message_after(count: u64) -> bool {
         units_in_flight: 1,
         ..config()
     };
-    let mut shard = TestShard::open(config, MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
+    let (mut shard, topic) = TestShard::with_topic(config, "orders", 1);
     for number in 0..count {
-        send(&mut shard, &record(topic, number, None, 0), topic);
+        shard.try_store(topic, 0, &record(topic, number, None, 0), 1);
     }
     shard.now.wall_ms += 4 * DAY_MS;
     // The half message is the last that is written.
@@ -664,15 +593,14 @@ fn crash_with_a_half_message_after(count: u64) -> bool {
     let is_written = shard.files.0.borrow().values().rev().take(4).any(names_group);
     shard = shard.reopen();
     run_for(&mut shard, 60_000);
-    assert_eq!(fetch(&mut shard, topic, 0).len() as u64, count);
+    assert_eq!(shard.read_queue(topic, 0, 0).len() as u64, count);
     assert_eq!(list_open(&mut shard, 10).len(), usize::from(is_written));
     is_written
 }
 
 #[test]
 fn check_backs_are_on_time_after_the_clock_was_set_back() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
+    let (mut shard, topic) = TestShard::with_topic(config(), "orders", 1);
     send_half(&mut shard, topic, 1);
     shard.now.wall_ms -= 3_600_000;
     shard = shard.reopen();
@@ -682,9 +610,8 @@ fn check_backs_are_on_time_after_the_clock_was_set_back() {
 
 #[test]
 fn a_clock_jump_gives_up_no_transaction_and_forgets_no_outcome() {
-    let mut shard =
-        TestShard::open(ShardConfig { clock_hold_ms: 600_000, ..config() }, MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
+    let (mut shard, topic) =
+        TestShard::with_topic(ShardConfig { clock_hold_ms: 600_000, ..config() }, "orders", 1);
     let first = send_half(&mut shard, topic, 1);
     resolve(&mut shard, first, Outcome::Committed).unwrap();
     shard.now.wall_ms += 4 * 86_400_000;
@@ -697,8 +624,7 @@ fn a_clock_jump_gives_up_no_transaction_and_forgets_no_outcome() {
 /// A broker that was restored from a backup reuses the ID of a lost transaction for another one.
 #[test]
 fn a_commit_or_rollback_with_the_wrong_message_id_has_no_effect() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("t", 1);
+    let (mut shard, topic) = TestShard::with_topic(config(), "t", 1);
     let transaction = send_half(&mut shard, topic, 7);
     let mut resolve_as = |number: u64, outcome| {
         let response = shard.call(Opcode::EndTransaction, &[], |fbb| {
@@ -713,36 +639,26 @@ fn a_commit_or_rollback_with_the_wrong_message_id_has_no_effect() {
     assert_eq!(resolve_as(6, Outcome::Committed), Status::NotFound);
     assert_eq!(resolve_as(6, Outcome::RolledBack), Status::NotFound);
     assert_eq!(resolve_as(7, Outcome::Committed), Status::Ok);
-    assert_eq!(fetch(&mut shard, topic, 0), [7]);
+    assert_eq!(shard.read_queue(topic, 0, 0), [7]);
 }
 
 #[test]
 fn a_surplus_queue_stays_open_for_its_open_transaction() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 2);
+    let (mut shard, topic) = TestShard::with_topic(config(), "orders", 2);
     let body = numbered_body(7, 100);
     let mut run = Vec::new();
     let spec = MessageSpec { body: &body, producer_group: Some("shop"), ..Default::default() };
     RecordBuilder::new().append(&mut run, topic, 1, &spec).unwrap();
     shard.produce(topic, 1, &run, 1, Flush::Sync);
     shard.handle(Input::TurnEnd);
-    let altered = shard.call(Opcode::AlterTopic, &[], |fbb| {
-        let name = Some(fbb.create_string("orders"));
-        let args = TopicArgs {
-            name,
-            read_queues: 2,
-            write_queues: 1,
-            closes_from: 1,
-            ..Default::default()
-        };
-        let topic = Some(Topic::create(fbb, &args));
-        AlterTopic::create(fbb, &AlterTopicArgs { topic })
-    });
+    let args =
+        TopicArgs { read_queues: 2, write_queues: 1, closes_from: 1, ..TopicArgs::default() };
+    let altered = shard.upsert_topic(Opcode::AlterTopic, "orders", &args);
     assert_eq!(altered.status, Status::Ok);
     (0..5).for_each(|_| shard.advance(1_000));
     let (open, _) = list_open(&mut shard, 10)[0];
     assert_eq!(resolve(&mut shard, open, Outcome::Committed), Ok((Outcome::Committed, 0)));
-    let fetched = shard.fetch(&[FetchQueue::new(topic, 1, 0, 0, 0, 0)], 0);
+    let fetched = shard.fetch(&[fetch_from(topic, 1, 0)], 0);
     shard.handle(Input::TurnEnd);
     assert_eq!(body_numbers(&shard.take_response(fetched).unwrap().records), [7]);
 }

@@ -2,20 +2,18 @@
 //! for a limited time.
 
 use crate::definitions::sync_definitions;
-use crate::harness::{MemoryFiles, TestShard, body_numbers, build_batch};
-use crate::pop::{self, PopSpec};
+use crate::harness::{MemoryFiles, TestShard, walk_segments};
+use crate::pop::PopSpec;
 use crate::start_offsets::MultiShardBroker;
 use ringmq_core::discard::DiscardReason;
 use ringmq_core::interface::MetadataSyncStatus;
-use ringmq_core::offline::{LogWalker, TrashScan, VerifyLevel, WalkEvent};
-use ringmq_core::{DataFormat, HostStats, Input, SegmentFile, ShardConfig};
+use ringmq_core::offline::{TrashScan, WalkEvent};
+use ringmq_core::{DataFormat, HostStats, Input, ShardConfig};
 use ringmq_schema::admin::*;
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
 use ringmq_schema::compacted::encode_permission;
-use ringmq_schema::consume::{CommitEntry, CommitOffsets, CommitOffsetsArgs};
-use ringmq_schema::consume::{FetchAnswer, FetchQueue};
+use ringmq_schema::consume::CommitEntry;
 use ringmq_schema::error::Status;
-use ringmq_schema::frame::read_table;
 use ringmq_schema::layout::TopicLayout;
 use ringmq_schema::moves::{AcceptMove, AcceptMoveArgs, Move, MoveArgs};
 use ringmq_schema::opcode::Opcode;
@@ -24,7 +22,7 @@ use ringmq_schema::places::{QueuePlace, QueuePlaces};
 use ringmq_schema::produce::Flush;
 use ringmq_schema::record::RecordRef;
 use ringmq_schema::retry::{EmptyTrash, EmptyTrashArgs, ListTrash, ListTrashAnswer, ListTrashArgs};
-use std::ops::{ControlFlow, Range};
+use std::ops::Range;
 
 const SEGMENT_BYTES: u64 = 128 << 10;
 const MESSAGE_BYTES: usize = 12_000;
@@ -48,33 +46,19 @@ fn config() -> ShardConfig {
 }
 
 fn open_shard() -> TestShard {
-    TestShard::open(config(), MemoryFiles::default())
+    TestShard::empty(config())
 }
 
 fn send(shard: &mut TestShard, topic: u32, numbers: Range<u64>) {
     for number in numbers {
-        let sent = shard.produce(
-            topic,
-            0,
-            &build_batch(topic, 0, number, 1, MESSAGE_BYTES),
-            1,
-            Flush::Sync,
-        );
-        shard.handle(Input::TurnEnd);
-        assert_eq!(shard.take_response(sent).unwrap().status, Status::Ok);
+        shard.store_numbered(topic, 0, number, 1, MESSAGE_BYTES);
     }
 }
 
 /// Creates or alters the topic `t` for all brokers.
 fn define_topic(shard: &mut TestShard, opcode: Opcode, args: &TopicArgs<'_>) -> u32 {
-    let response = shard.call(opcode, &[], |fbb| {
-        let name = Some(fbb.create_string("t"));
-        let args = TopicArgs { name, read_queues: 1, write_queues: 1, shared: true, ..*args };
-        let topic = Some(Topic::create(fbb, &args));
-        CreateTopic::create(fbb, &CreateTopicArgs { topic })
-    });
-    assert_eq!(response.status, Status::Ok);
-    read_table::<TopicAnswer<'_>>(&response.table).unwrap().topic().unwrap().id()
+    let args = TopicArgs { read_queues: 1, write_queues: 1, shared: true, ..*args };
+    shard.upsert_topic(opcode, "t", &args).topic().id()
 }
 
 fn create_topic(shard: &mut TestShard) -> u32 {
@@ -86,7 +70,7 @@ fn definition<T>(shard: &mut TestShard, name: &str, read: fn(Definition<'_>) -> 
     let page = shard.call(Opcode::QueryDefinitions, &[], |fbb| {
         QueryDefinitions::create(fbb, &QueryDefinitionsArgs::default())
     });
-    let mut all = read_table::<Definitions<'_>>(&page.table).unwrap().definitions()?.iter();
+    let mut all = page.read::<Definitions>().definitions()?.iter();
     let is_named = |it: &Definition<'_>| {
         it.topic().map(|topic| topic.name()).or(it.group().map(|group| group.name())) == Some(name)
     };
@@ -169,7 +153,7 @@ fn move_to_peer(shard: &mut TestShard, incarnation: u64) {
 
 /// A shard with the messages 0 to 39 of `t` in its trash.
 fn open_with_trash(config: ShardConfig, reason: DiscardReason) -> TestShard {
-    let mut shard = TestShard::open(config, MemoryFiles::default());
+    let mut shard = TestShard::empty(config);
     let topic = create_topic(&mut shard);
     send(&mut shard, topic, 0..40);
     let incarnation = incarnation_of(&mut shard, "t").unwrap();
@@ -188,7 +172,7 @@ fn trashed_count(shard: &TestShard, reason: DiscardReason) -> u64 {
 fn list_trash<T>(shard: &mut TestShard, skip: u32, read: fn(ListTrashAnswer<'_>) -> T) -> T {
     let args = ListTrashArgs { name: None, skip };
     let response = shard.call(Opcode::ListTrash, &[], |fbb| ListTrash::create(fbb, &args));
-    read(read_table::<ListTrashAnswer<'_>>(&response.table).unwrap())
+    read(response.read::<ListTrashAnswer>())
 }
 
 fn topics_surviving_deletion(shard: &mut TestShard) -> usize {
@@ -196,23 +180,11 @@ fn topics_surviving_deletion(shard: &mut TestShard) -> usize {
 }
 
 fn walk_records(shard: &TestShard, visit: &mut dyn FnMut(&RecordRef<'_>)) {
-    let mut walk = LogWalker::new(None, VerifyLevel::Everything);
-    for (&base, file) in shard.files.0.borrow().iter() {
-        let mut read = |position: u64, out: &mut [u8]| {
-            let at = (position - base) as usize;
-            file.get(at..at + out.len()).map(|bytes| out.copy_from_slice(bytes)).is_some()
-        };
-        _ = walk.walk_segment(
-            SegmentFile { base, bytes: file.len() as u64 },
-            &mut read,
-            &mut |event| {
-                if let WalkEvent::Record { record, .. } = event {
-                    visit(&record);
-                }
-                ControlFlow::Continue(())
-            },
-        );
-    }
+    walk_segments(&shard.files.0.borrow(), None, |event| {
+        if let WalkEvent::Record { record, .. } = event {
+            visit(&record);
+        }
+    });
 }
 
 /// The numbers of the messages that `ringmq log trash` finds in the files.
@@ -227,23 +199,6 @@ fn trashed_numbers_in_files(shard: &TestShard) -> Vec<u64> {
         }
     });
     found
-}
-
-fn read_queue(shard: &mut TestShard, topic: u32, queue: u32) -> Vec<u64> {
-    let mut all = Vec::new();
-    let mut first = 0;
-    loop {
-        let next = first + all.len() as u64;
-        let sent = shard.fetch(&[FetchQueue::new(topic, queue, next, 0, 0, 0)], 0);
-        shard.handle(Input::TurnEnd);
-        let response = shard.take_response(sent).unwrap();
-        let table = read_table::<FetchAnswer<'_>>(&response.table).unwrap();
-        match table.queues().and_then(|queues| queues.iter().next()) {
-            Some(range) if range.min_offset() > next => first = range.min_offset(),
-            _ if response.records.is_empty() => return all,
-            _ => all.extend(body_numbers(&response.records)),
-        }
-    }
 }
 
 /// Writes several segments and snapshots, whose messages expire at once.
@@ -261,7 +216,7 @@ fn has_first_segment(shard: &TestShard) -> bool {
 
 #[test]
 fn a_tombstone_covers_only_older_messages() {
-    let mut peer = TestShard::open(ShardConfig { log_id: 5, ..config() }, MemoryFiles::default());
+    let mut peer = TestShard::empty(ShardConfig { log_id: 5, ..config() });
     let mut shard = open_shard();
     let topic = create_topic(&mut shard);
     sync_definitions(&mut shard, &mut peer);
@@ -274,7 +229,7 @@ fn a_tombstone_covers_only_older_messages() {
         sync_definitions(&mut peer, &mut shard);
         (0..20).for_each(|_| shard.advance(0));
         sync_definitions(&mut shard, &mut peer);
-        assert_eq!(read_queue(&mut shard, topic, 0), Vec::from_iter(25..50));
+        assert_eq!(shard.read_queue(topic, 0, 0), Vec::from_iter(25..50));
         assert_eq!(
             (incarnation_of(&mut peer, "t"), topics_surviving_deletion(&mut shard)),
             (None, 1)
@@ -289,7 +244,7 @@ fn a_tombstone_covers_only_older_messages() {
         (incarnation_of(&mut shard, "t"), topics_surviving_deletion(&mut shard)),
         (incarnation_of(&mut peer, "t"), 0)
     );
-    assert_eq!(read_queue(&mut shard, topic, 0).len(), 25);
+    assert_eq!(shard.read_queue(topic, 0, 0).len(), 25);
 }
 
 #[test]
@@ -362,16 +317,9 @@ fn a_group_survives_only_with_a_newer_commit_and_its_tombstone_keeps_its_timesta
     for (shard, is_newer) in shards.iter_mut().zip([false, true]) {
         let topic = create_topic(shard);
         send(shard, topic, 0..2);
-        let response = shard.call(Opcode::CreateGroup, &[], |fbb| {
-            let name = Some(fbb.create_string("g"));
-            CreateGroup::create(fbb, &CreateGroupArgs { name, ..Default::default() })
-        });
-        let group = read_table::<GroupAnswer<'_>>(&response.table).unwrap().group().unwrap().id();
+        let group = shard.create_group("g");
         shard.advance(if is_newer { 100 } else { 0 });
-        let response = shard.call(Opcode::CommitOffsets, &[], |fbb| {
-            let entries = Some(fbb.create_vector(&[CommitEntry::new(topic, 0, 1, 0, 0, 0)]));
-            CommitOffsets::create(fbb, &CommitOffsetsArgs { group, entries, ..Default::default() })
-        });
+        let response = shard.commit(group, None, &[CommitEntry::new(topic, 0, 1, 0, 0, 0)]);
         assert_eq!(response.status, Status::Ok);
     }
     let [mut idle, mut used] = shards;
@@ -391,7 +339,7 @@ fn a_group_survives_only_with_a_newer_pop_also_after_snapshots() {
     for (is_newer, restarts) in [(false, 0), (false, 2), (true, 0), (true, 2)] {
         let mut shard = open_shard();
         let topic = create_topic(&mut shard);
-        let groups = ["g", "other"].map(|name| pop::create_group(&mut shard, name));
+        let groups = ["g", "other"].map(|name| shard.create_group(name));
         send(&mut shard, topic, 0..1);
         assert_eq!(PopSpec::new(groups[0], topic).pop(&mut shard).len(), 1);
         let tombstone = PeerTombstone::for_current_incarnation(&mut shard, "g");
@@ -436,7 +384,7 @@ fn the_places_of_an_earlier_incarnation_remove_no_queue() {
     send(&mut shard, topic, 0..2);
     let incarnation = incarnation_of(&mut shard, "t").unwrap();
     move_to_peer(&mut shard, incarnation - 9);
-    assert_eq!(read_queue(&mut shard, topic, 0), [0, 1]);
+    assert_eq!(shard.read_queue(topic, 0, 0), [0, 1]);
 }
 
 #[test]
@@ -464,7 +412,7 @@ fn a_crash_at_any_step_of_a_deletion_loses_nothing() {
                 .iter()
                 .for_each(|shard| assert_eq!(trashed_numbers_in_files(shard), [0, 1, 2]));
             if is_used {
-                assert_eq!(read_queue(&mut broker.shards[1], topic, remote_queue), [0]);
+                assert_eq!(broker.shards[1].read_queue(topic, remote_queue, 0), [0]);
             }
         }
     }
@@ -477,8 +425,7 @@ fn sends_stop_while_shards_decide_on_a_deletion_and_resume_if_one_does_not_respo
     let home_queue = u32::from(shard_of_queue(topic, 0, 2) != 0);
     let home = &mut broker.shards[0];
     delete_on_peer(home, "t");
-    let sent =
-        home.produce(topic, home_queue, &build_batch(topic, home_queue, 0, 1, 8), 1, Flush::Sync);
+    let sent = home.produce_numbered(topic, home_queue, 0, 1, 8, Flush::Sync);
     assert_eq!(home.take_response(sent).unwrap().status, Status::NotReady);
     home.advance(6_000);
     broker.advance(0);
@@ -581,12 +528,12 @@ fn a_disk_that_fills_without_warning_empties_the_trash() {
 
 #[test]
 fn the_trash_and_its_list_have_limits() {
-    let mut shard = TestShard::open(crate::harness::config(), MemoryFiles::default());
+    let mut shard = TestShard::empty(crate::harness::config());
     for _ in 0..4_100 {
         let incarnation = (shard.now.wall_ms as u64) << 16;
         let args = TopicArgs { change: incarnation, ..Default::default() };
         let topic = define_topic(&mut shard, Opcode::CreateTopic, &args);
-        let sent = shard.produce(topic, 0, &build_batch(topic, 0, 0, 1, 8), 1, Flush::Sync);
+        let sent = shard.produce_numbered(topic, 0, 0, 1, 8, Flush::Sync);
         PeerTombstone { name: "t", is_group: false, incarnation, deletion_stamp: incarnation + 1 }
             .deliver_to(&mut shard);
         shard.take_response(sent).unwrap();
@@ -644,10 +591,10 @@ fn expired_messages_do_not_return_with_a_longer_retention_and_a_restart() {
     let topic = define_topic(&mut shard, Opcode::CreateTopic, &retention(1_000));
     send(&mut shard, topic, 0..15);
     (0..3).for_each(|_| shard.advance(1_000));
-    let remaining = read_queue(&mut shard, topic, 0);
+    let remaining = shard.read_queue(topic, 0, 0);
     assert!(remaining.len() < 15 && has_first_segment(&shard));
     define_topic(&mut shard, Opcode::AlterTopic, &retention(RETENTION_MS));
-    assert_eq!(read_queue(&mut shard.reopen(), topic, 0), remaining);
+    assert_eq!(shard.reopen().read_queue(topic, 0, 0), remaining);
 }
 
 #[test]
@@ -741,8 +688,7 @@ fn a_deletion_without_trash_erases_nothing_that_clock_skew_makes_older() {
 #[test]
 fn a_source_that_is_caught_up_cancels_a_move_that_only_its_target_knows() {
     let mut source = open_shard();
-    let mut target =
-        TestShard::open(ShardConfig { broker: "b".to_owned(), ..config() }, MemoryFiles::default());
+    let mut target = TestShard::empty(ShardConfig { broker: "b".to_owned(), ..config() });
     let topic = create_topic(&mut source);
     send(&mut source, topic, 0..2);
     let layout = TopicLayout::new(vec![("a".into(), 1)]).unwrap().to_bytes();
@@ -774,5 +720,5 @@ fn a_source_that_is_caught_up_cancels_a_move_that_only_its_target_knows() {
         sync_definitions(&mut source, &mut target);
         assert_eq!(definition(&mut target, "t", |it| it.incoming().is_some()), Some(lease_us == 0));
     }
-    assert_eq!(read_queue(&mut source, topic, 0), [0, 1]);
+    assert_eq!(source.read_queue(topic, 0, 0), [0, 1]);
 }

@@ -1,11 +1,10 @@
 //! Pops of one consumer group with different filters. Each leaves the messages that it does not
 //! match to the others.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use crate::harness::{MemoryFiles, TestShard, config};
+use crate::harness::{TestShard, config};
 use crate::pop::{
-    PopSpec, ack, attempts, batch_with_message_groups, committed_offset, create_group, make_fifo,
-    parse_popped, produce, receipts, release,
+    PopSpec, ack, attempts, batch_with_message_groups, committed_offset, make_fifo, parse_popped,
+    produce, receipts, release,
 };
 use ringmq_core::{Input, ShardConfig};
 use ringmq_schema::error::Status;
@@ -38,9 +37,7 @@ fn pop_and_ack_all(shard: &mut TestShard, request: PopSpec<'_>) -> Vec<u64> {
 
 #[test]
 fn each_filter_gets_its_messages_in_order_and_a_pop_without_one_the_rest() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
-    let group = create_group(&mut shard, "billing");
+    let (mut shard, topic, group) = TestShard::with_topic_and_group(config());
     produce(&mut shard, topic, 0, 100);
     let odd = [tag_hash("odd")];
     let by_tag = PopSpec { tags: &odd, keeps_unmatched: true, ..PopSpec::new(group, topic) };
@@ -65,9 +62,7 @@ fn each_filter_gets_its_messages_in_order_and_a_pop_without_one_the_rest() {
 
 #[test]
 fn a_message_is_redelivered_only_to_matching_filters() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
-    let group = create_group(&mut shard, "billing");
+    let (mut shard, topic, group) = TestShard::with_topic_and_group(config());
     produce(&mut shard, topic, 0, 6);
     let held = filtered_pop(group, topic, ODD).pop(&mut shard);
     assert_eq!(attempts(&held), [(1, 1), (3, 1), (5, 1)]);
@@ -84,9 +79,7 @@ fn a_message_is_redelivered_only_to_matching_filters() {
 
 #[test]
 fn a_long_polling_pop_gets_the_messages_that_another_filter_skips() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
-    let group = create_group(&mut shard, "billing");
+    let (mut shard, topic, group) = TestShard::with_topic_and_group(config());
     let wait = |sql| PopSpec { wait_ms: 40_000, ..filtered_pop(group, topic, sql) };
     for round in 0..10 {
         let odd = wait(ODD).send(&mut shard);
@@ -106,9 +99,7 @@ fn a_long_polling_pop_gets_the_messages_that_another_filter_skips() {
 #[test]
 fn a_pop_waits_at_the_limit_of_unmatched_messages() {
     let config = ShardConfig { pop_unmatched: 20, ..config() };
-    let mut shard = TestShard::open(config, MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
-    let group = create_group(&mut shard, "billing");
+    let (mut shard, topic, group) = TestShard::with_topic_and_group(config);
     produce(&mut shard, topic, 0, 100);
     assert_eq!(
         pop_and_ack_all(&mut shard, filtered_pop(group, topic, ODD)),
@@ -130,9 +121,7 @@ fn a_pop_waits_at_the_limit_of_unmatched_messages() {
 
 #[test]
 fn an_unmatched_message_does_not_block_its_message_group() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
-    let group = create_group(&mut shard, "billing");
+    let (mut shard, topic, group) = TestShard::with_topic_and_group(config());
     let messages: Vec<(u64, &str)> = (0..6).map(|number| (number, "a")).collect();
     shard.produce(topic, 0, &batch_with_message_groups(topic, &messages), 6, Flush::Sync);
     shard.handle(Input::TurnEnd);
@@ -163,9 +152,7 @@ fn whatever_happens_each_filter_gets_its_messages_and_none_is_lost_or_held_twice
             mix_bits(state) % end
         };
         let config = || ShardConfig { pop_unmatched: 30, ..config() };
-        let mut shard = TestShard::open(config(), MemoryFiles::default());
-        let topic = shard.create_topic("orders", 1);
-        let group = create_group(&mut shard, "billing");
+        let (mut shard, topic, group) = TestShard::with_topic_and_group(config());
         let mut sent = 0;
         let mut acked = BTreeSet::new();
         let mut held: BTreeMap<u64, (Popped, i64)> = BTreeMap::new();

@@ -1,6 +1,6 @@
 //! The files of a shard, in memory.
 
-use ringmq_core::{BLOCK_BYTES, DiskError, LogFiles, SegmentFile};
+use ringmq_core::{Action, BLOCK_BYTES, DiskError, Input, LogBlock, LogFiles, SegmentFile};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -25,6 +25,28 @@ impl MemoryFiles {
     pub fn write_ring(&self, at: u64, bytes: &[u8]) {
         let mut ring = self.3.borrow_mut();
         ring.as_mut().expect("a ring")[at as usize..][..bytes.len()].copy_from_slice(bytes);
+    }
+
+    pub fn read_bytes(&self, position: u64, bytes: u32) -> Vec<u8> {
+        let mut out = vec![0; bytes as usize];
+        self.read_at(position, &mut out);
+        out
+    }
+
+    /// Carries out a read of the log or of an index, and returns its completion.
+    pub fn complete_read(&mut self, action: &Action) -> Input<'static> {
+        match *action {
+            Action::Read { read, position, bytes } => {
+                let block = LogBlock::from(self.read_bytes(position, bytes));
+                Input::Read { read, result: Ok(Rc::new(block)) }
+            }
+            Action::ReadIndex { read, base, at, bytes } => {
+                let mut block = vec![0; bytes as usize];
+                self.read_index(base, at, &mut block).unwrap();
+                Input::IndexRead { read, result: Ok(Rc::new(LogBlock::from(block))) }
+            }
+            _ => unreachable!("{action:?} is no read"),
+        }
     }
 
     pub fn read_at(&self, position: u64, out: &mut [u8]) {

@@ -1,31 +1,27 @@
 //! A shard with a reliable disk in memory and one client. Time passes only when the test says so.
-#![allow(dead_code, unreachable_pub, missing_docs, clippy::unwrap_used)] // Each test file uses its part.
+#![allow(unreachable_pub)]
 
 mod files;
+mod requests;
 
 pub use files::{FailingFiles, MemoryFiles};
+pub use requests::{FilterSpec, HeartbeatSpec, fetch_from};
 
 use ringmq_core::index::SegmentIndexRows;
 use ringmq_core::offline::{self, VerificationReport};
 use ringmq_core::peer::PeerMessage;
 use ringmq_core::{
-    Action, CorruptionEvent, DiskError, Input, LogBlock, LogFiles, MemberLeaveReason, NoReplicas,
-    Now, Outbox, SegmentFile, Shard, ShardConfig, StagingRingLayout, StartupRepairReplicas,
-};
-use ringmq_schema::admin::{
-    CreateTopic, CreateTopicArgs, DeleteTopic, DeleteTopicArgs, Topic, TopicAnswer, TopicArgs,
+    Action, CorruptionEvent, DiskError, Input, LogFiles, MemberLeaveReason, NoReplicas, Now,
+    Outbox, SegmentFile, Shard, ShardConfig, StagingRingLayout, StartupRepairReplicas,
 };
 use ringmq_schema::build::{FrameBuilder, MessageSpec, RecordBuilder};
-use ringmq_schema::consume::{Fetch, FetchArgs, FetchQueue};
 use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
 use ringmq_schema::frame;
 use ringmq_schema::opcode::Opcode;
-use ringmq_schema::produce::{Flush, Produce, ProduceArgs};
-use ringmq_sim::memory::{SimMemory, concat_blocks};
+use ringmq_sim::memory::{SimMemory, concat_blocks, concat_response};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
-use std::rc::Rc;
 use std::sync::Arc;
 
 /// Crashes the shard before action number `crash_before_action`. `name` labels each action until then.
@@ -46,6 +42,10 @@ pub fn parse_response(connection: u64, bytes: &[u8]) -> TestResponse {
         records: frame.records.to_vec(),
         frame: bytes.to_vec(),
     }
+}
+
+pub fn no_space_error(operation: &str) -> DiskError {
+    DiskError { operation: operation.to_owned(), reason: "no space left on device".to_owned() }
 }
 
 fn read_error() -> DiskError {
@@ -166,18 +166,40 @@ pub fn config() -> ShardConfig {
     }
 }
 
+/// Segments of 64 KiB, few messages in memory, and no pause between snapshots.
+pub fn tiny_segments() -> ShardConfig {
+    ShardConfig {
+        segment_bytes: 64 << 10,
+        unit_bytes: 16 << 10,
+        small_unit_bytes: 8 << 10,
+        tail_cache_bytes: 16 << 10,
+        snapshot_interval_ms: 0,
+        ..ShardConfig::new(0, 1, 77)
+    }
+}
+
+/// Segments of 128 KiB, with write units to match.
+pub fn small_segments() -> ShardConfig {
+    ShardConfig {
+        segment_bytes: 128 << 10,
+        unit_bytes: 32 << 10,
+        small_unit_bytes: 16 << 10,
+        ..ShardConfig::new(0, 1, 77)
+    }
+}
+
 impl TestShard {
+    /// A shard on an empty disk.
+    pub fn empty(config: ShardConfig) -> TestShard {
+        TestShard::open(config, MemoryFiles::default())
+    }
+
     pub fn open(config: ShardConfig, files: MemoryFiles) -> TestShard {
         TestShard::open_at(config, files, START)
     }
 
     pub fn open_at(config: ShardConfig, files: MemoryFiles, now: Now) -> TestShard {
         TestShard::open_with(config, files, now, u64::MAX, BTreeSet::new())
-    }
-
-    /// A shard on an empty disk of this size.
-    pub fn with_capacity(capacity: u64, config: ShardConfig) -> TestShard {
-        TestShard::open_with(config, MemoryFiles::default(), START, capacity, BTreeSet::new())
     }
 
     fn open_with(
@@ -404,9 +426,7 @@ impl TestShard {
                             || self.used_bytes().saturating_add(bytes)
                                 > self.disk_capacity_bytes =>
                     {
-                        let operation = "make segment".to_owned();
-                        let reason = "no space left on device".to_owned();
-                        let result = Err(DiskError { operation, reason });
+                        let result = Err(no_space_error("make segment"));
                         next.push(Input::SegmentReady { base, result });
                     }
                     Action::MakeSegment { base, bytes } => {
@@ -425,11 +445,9 @@ impl TestShard {
                     Action::ReadIndex { read, .. } if self.failing_reads => {
                         next.push(Input::IndexRead { read, result: Err(read_error()) });
                     }
-                    Action::Read { read, position, bytes } => {
+                    Action::Read { .. } => {
                         self.reads += 1;
-                        let mut block = LogBlock::from(vec![0; bytes as usize]);
-                        self.files.read_at(position, block.bytes_mut());
-                        next.push(Input::Read { read, result: Ok(Rc::new(block)) });
+                        next.push(self.files.complete_read(&action));
                     }
                     Action::Respond { connection, head, slices } if slices.is_empty() => {
                         let mut frames = &out.response_heads[head];
@@ -441,19 +459,14 @@ impl TestShard {
                         }
                     }
                     Action::Respond { connection, head, slices } => {
-                        let mut bytes = out.response_heads[head].to_vec();
-                        for slice in &out.record_slices[slices] {
-                            let range = slice.range.start as usize..slice.range.end as usize;
-                            bytes.extend_from_slice(&slice.block.bytes()[range]);
-                        }
+                        let bytes =
+                            concat_response(&out.response_heads[head], &out.record_slices[slices]);
                         self.responses.push(parse_response(connection, &bytes));
                     }
                     Action::Transfer { connection, head, position, bytes: length } => {
                         self.transfers += 1;
-                        let mut bytes = out.response_heads[head].to_vec();
-                        let at = bytes.len();
-                        bytes.append(&mut vec![0; length as usize]);
-                        self.files.read_at(position, &mut bytes[at..]);
+                        let records = self.files.read_bytes(position, length);
+                        let bytes = [&out.response_heads[head], &records[..]].concat();
                         self.responses.push(parse_response(connection, &bytes));
                     }
                     Action::WriteIndex { rows } if self.hold_indexes => {
@@ -462,9 +475,7 @@ impl TestShard {
                     Action::WriteIndex { rows }
                         if self.used_bytes() >= self.disk_capacity_bytes =>
                     {
-                        let operation = "write index".to_owned();
-                        let reason = "no space left on device".to_owned();
-                        let result = Err(DiskError { operation, reason });
+                        let result = Err(no_space_error("write index"));
                         next.push(Input::IndexWritten { base: rows.base, result });
                     }
                     Action::WriteIndex { rows } => {
@@ -473,12 +484,10 @@ impl TestShard {
                         self.files.1.borrow_mut().insert(rows.base, index);
                         next.push(Input::IndexWritten { base: rows.base, result });
                     }
-                    Action::ReadIndex { read, base, at, bytes } => {
+                    Action::ReadIndex { bytes, .. } => {
                         self.index_reads += 1;
                         self.index_bytes += u64::from(bytes);
-                        let mut block = LogBlock::from(vec![0; bytes as usize]);
-                        self.files.read_index(base, at, block.bytes_mut()).unwrap();
-                        next.push(Input::IndexRead { read, result: Ok(Rc::new(block)) });
+                        next.push(self.files.complete_read(&action));
                     }
                     Action::RetireSegment { base } => {
                         let file = self.files.0.borrow_mut().remove(&base);
@@ -560,20 +569,8 @@ impl TestShard {
             return false;
         }
         self.reads += 1;
-        let block = |bytes: u32| LogBlock::from(vec![0; bytes as usize]);
-        match self.held_reads.remove(0) {
-            Action::Read { read, position, bytes } => {
-                let mut block = block(bytes);
-                self.files.read_at(position, block.bytes_mut());
-                self.handle(Input::Read { read, result: Ok(Rc::new(block)) });
-            }
-            Action::ReadIndex { read, base, at, bytes } => {
-                let mut block = block(bytes);
-                self.files.read_index(base, at, block.bytes_mut()).unwrap();
-                self.handle(Input::IndexRead { read, result: Ok(Rc::new(block)) });
-            }
-            _ => unreachable!("only reads are held"),
-        }
+        let completion = self.files.complete_read(&self.held_reads.remove(0));
+        self.handle(completion);
         true
     }
 
@@ -617,6 +614,11 @@ impl TestShard {
         build: impl FnOnce(&mut FlatBufferBuilder<'static>) -> WIPOffset<T>,
     ) -> TestResponse {
         let correlation = self.send(opcode, run, build);
+        self.finish_call(correlation)
+    }
+
+    /// Ends the turn, and takes the response to a request that takes no time.
+    pub fn finish_call(&mut self, correlation: u64) -> TestResponse {
         self.handle(Input::TurnEnd);
         // Work that is done in slices continues by itself.
         for _ in 0..1000 {
@@ -637,92 +639,19 @@ impl TestShard {
         FrameBuilder::forward_request(&mut request, opcode, self.correlation, table);
         let frame = frame::parse(&request, u32::MAX).unwrap().expect("whole");
         self.handle(Input::Request { connection: self.connection, frame });
+        self.response_after_turn(self.correlation)
+    }
+
+    /// Ends the turn, and takes a response that must have come by then.
+    #[track_caller]
+    pub fn response_after_turn(&mut self, correlation: u64) -> TestResponse {
         self.handle(Input::TurnEnd);
-        self.take_response(self.correlation).expect("answered")
+        self.take_response(correlation).expect("answered")
     }
 
     pub fn take_response(&mut self, correlation: u64) -> Option<TestResponse> {
         let index = self.responses.iter().position(|a| a.correlation == correlation)?;
         Some(self.responses.remove(index))
-    }
-
-    pub fn create_topic(&mut self, name: &str, queues: u32) -> u32 {
-        self.try_create_topic(name, queues).expect("answered")
-    }
-
-    pub fn create_expiring_topic(&mut self, name: &str, queues: u32, retention_ms: u64) -> u32 {
-        self.try_create_expiring_topic(name, queues, retention_ms).expect("answered")
-    }
-
-    pub fn try_create_topic(&mut self, name: &str, queues: u32) -> Option<u32> {
-        self.try_create_expiring_topic(name, queues, 0)
-    }
-
-    pub fn try_create_expiring_topic(
-        &mut self,
-        name: &str,
-        queues: u32,
-        retention_ms: u64,
-    ) -> Option<u32> {
-        let sent = self.send(Opcode::CreateTopic, &[], |fbb| {
-            let name = Some(fbb.create_string(name));
-            let args = TopicArgs {
-                name,
-                read_queues: queues,
-                write_queues: queues,
-                permission: 6,
-                retention_ms,
-                ..TopicArgs::default()
-            };
-            let topic = Some(Topic::create(fbb, &args));
-            CreateTopic::create(fbb, &CreateTopicArgs { topic })
-        });
-        self.handle(Input::TurnEnd);
-        let response = self.take_response(sent)?;
-        assert_eq!(response.status, Status::Ok);
-        let response = frame::read_table::<TopicAnswer<'_>>(&response.table).unwrap();
-        Some(response.topic().unwrap().id())
-    }
-
-    pub fn delete_topic(&mut self, name: &str) {
-        let response = self.call(Opcode::DeleteTopic, &[], |fbb| {
-            let name = Some(fbb.create_string(name));
-            DeleteTopic::create(fbb, &DeleteTopicArgs { name, no_trash: false, change: 0 })
-        });
-        assert_eq!(response.status, Status::Ok);
-    }
-
-    pub fn produce(
-        &mut self,
-        topic: u32,
-        queue: u32,
-        run: &[u8],
-        records: u32,
-        flush: Flush,
-    ) -> u64 {
-        self.send(Opcode::Produce, run, |fbb| {
-            let args = ProduceArgs {
-                topic,
-                queue,
-                records,
-                flush,
-                timeout_ms: 3000,
-                ..Default::default()
-            };
-            Produce::create(fbb, &args)
-        })
-    }
-
-    pub fn fetch(&mut self, queues: &[FetchQueue], wait_ms: u32) -> u64 {
-        self.fetch_with(queues, wait_ms, false)
-    }
-
-    pub fn fetch_with(&mut self, queues: &[FetchQueue], wait_ms: u32, checked: bool) -> u64 {
-        self.send(Opcode::Fetch, &[], |fbb| {
-            let queues = Some(fbb.create_vector(queues));
-            let args = FetchArgs { wait_ms, queues, checked, ..FetchArgs::default() };
-            Fetch::create(fbb, &args)
-        })
     }
 }
 
@@ -731,8 +660,18 @@ pub fn verify_segments_offline(
     disk: &BTreeMap<u64, Vec<u8>>,
     log: Option<offline::LogIdentity>,
 ) -> VerificationReport {
-    let mut walk = offline::LogWalker::new(log, offline::VerifyLevel::Everything);
     let mut survey = offline::LogVerifier::default();
+    let walk = walk_segments(disk, log, |event| survey.handle_event(&event));
+    survey.finish(walk.flushed())
+}
+
+/// Walks these segments as the offline tools do.
+pub fn walk_segments(
+    disk: &BTreeMap<u64, Vec<u8>>,
+    log: Option<offline::LogIdentity>,
+    mut visit: impl FnMut(offline::WalkEvent<'_>),
+) -> offline::LogWalker {
+    let mut walk = offline::LogWalker::new(log, offline::VerifyLevel::Everything);
     for (&base, file) in disk {
         let mut read = |position: u64, out: &mut [u8]| {
             let at = (position - base) as usize;
@@ -741,12 +680,12 @@ pub fn verify_segments_offline(
         };
         let segment = SegmentFile { base, bytes: file.len() as u64 };
         let ended = walk.walk_segment(segment, &mut read, &mut |event| {
-            survey.handle_event(&event);
+            visit(event);
             ControlFlow::Continue(())
         });
         assert!(ended.is_continue());
     }
-    survey.finish(walk.flushed())
+    walk
 }
 
 /// A body of at least 8 bytes that begins with its number.

@@ -1,6 +1,6 @@
 //! One shard with two topics, and the messages that were sent to it.
 
-use crate::harness::{self, MemoryFiles, TestResponse, TestShard, numbered_body};
+use crate::harness::{self, TestResponse, TestShard, numbered_body};
 use ringmq_core::{DiskError, Input, ShardConfig};
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
 use ringmq_schema::consume::{
@@ -8,10 +8,8 @@ use ringmq_schema::consume::{
     GetMessageArgs, MessageId, OffsetAt, SearchOffsets, SearchOffsetsAnswer, SearchOffsetsArgs,
 };
 use ringmq_schema::error::Status;
-use ringmq_schema::frame::read_table;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement::mix_bits;
-use ringmq_schema::produce::Flush;
 use ringmq_schema::record::records;
 use std::ops::Range;
 
@@ -60,8 +58,7 @@ pub(super) const QUEUES: u32 = 3;
 
 impl LookupFixture {
     pub(super) fn open(config: ShardConfig) -> LookupFixture {
-        let mut shard = TestShard::open(config, MemoryFiles::default());
-        let topic = shard.create_topic("orders", QUEUES);
+        let (mut shard, topic) = TestShard::with_topic(config, "orders", QUEUES);
         let other = shard.create_topic("other", QUEUES);
         LookupFixture { shard, sent: Vec::new(), topic, other_topic: other }
     }
@@ -73,9 +70,7 @@ impl LookupFixture {
             MessageSpec { body: &body, keys, message_id: id(number), ..MessageSpec::default() };
         let mut run = Vec::new();
         RecordBuilder::new().append(&mut run, topic, queue, &spec).unwrap();
-        let correlation = self.shard.produce(topic, queue, &run, 1, Flush::Sync);
-        self.shard.handle(Input::TurnEnd);
-        assert_eq!(self.shard.take_response(correlation).unwrap().status, Status::Ok);
+        self.shard.store(topic, queue, &run, 1);
         let mine = |sent: &&SentMessage| (sent.topic, sent.queue) == (topic, queue);
         self.sent.push(SentMessage {
             topic,
@@ -137,8 +132,7 @@ impl LookupFixture {
         let mut unreadable = 0;
         loop {
             let response = self.find_by_key(topic, key, window.clone(), max, before);
-            assert_eq!(response.status, Status::Ok);
-            let table = read_table::<FindMessagesAnswer<'_>>(&response.table).unwrap();
+            let table = response.read_ok::<FindMessagesAnswer>();
             let numbers = harness::body_numbers(&response.records);
             assert_eq!(table.records() as usize, numbers.len());
             assert!(numbers.len() <= max as usize);
@@ -174,8 +168,7 @@ impl LookupFixture {
             let queues = Some(fbb.create_vector(queries));
             SearchOffsets::create(fbb, &SearchOffsetsArgs { queues })
         });
-        assert_eq!(response.status, Status::Ok);
-        let table = read_table::<SearchOffsetsAnswer<'_>>(&response.table).unwrap();
+        let table = response.read_ok::<SearchOffsetsAnswer>();
         let found = table.queues().unwrap();
         assert_eq!(found.len(), queries.len());
         found.iter().map(|f| (f.offset(), Status::from_code(f.status()))).collect()
@@ -218,7 +211,7 @@ impl LookupFixture {
                 (response.status, harness::body_numbers(&response.records)),
                 (Status::Ok, vec![sent.number])
             );
-            let table = read_table::<GetMessageAnswer<'_>>(&response.table).unwrap();
+            let table = response.read::<GetMessageAnswer>();
             let name = if sent.topic == self.topic { "orders" } else { "other" };
             assert_eq!((table.next(), table.topic()), (0, Some(name)));
             let header = *records(&response.records).next().unwrap().unwrap().header;

@@ -1,18 +1,15 @@
 //! Finds messages by key, id and position, and offsets by time: in memory, through indexes, and
 //! when those are corrupt.
 
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
-
 mod corruption;
 mod fixture;
 
-use crate::harness::numbered_body;
+use crate::harness::{body_numbers, numbered_body};
 use fixture::{ALL_TIME, LookupFixture, QUEUES, id, small_config};
 use ringmq_core::{Input, ShardConfig};
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
 use ringmq_schema::consume::{FindMessages, FindMessagesArgs, GetMessageAnswer, OffsetAt};
 use ringmq_schema::error::Status;
-use ringmq_schema::frame::read_table;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement::mix_bits;
 use ringmq_schema::produce::Flush;
@@ -126,10 +123,10 @@ fn a_request_examines_a_limited_number_of_segments_and_says_where_to_continue() 
         if response.status != Status::Ok || !response.records.is_empty() {
             break response;
         }
-        before = read_table::<GetMessageAnswer<'_>>(&response.table).unwrap().next();
+        before = response.read::<GetMessageAnswer>().next();
         assert!(before > 0);
     };
-    assert_eq!(crate::harness::body_numbers(&response.records), [0]);
+    assert_eq!(body_numbers(&response.records), [0]);
     assert!(requests > 3, "{requests}");
 }
 
@@ -151,11 +148,7 @@ fn large_messages_are_found_and_a_response_has_a_size_limit() {
         fixture.shard.handle(Input::TurnEnd);
     }
     let response = fixture.find_by_key(fixture.topic, "long", ALL_TIME, 64, 0);
-    assert_eq!(
-        crate::harness::body_numbers(&response.records),
-        [5],
-        "two are longer than an answer"
-    );
+    assert_eq!(body_numbers(&response.records), [5], "two are longer than an answer");
     let (found, _) = fixture.find_all(fixture.topic, "long", ALL_TIME, 64);
     assert_eq!(found, [5, 4, 3, 2, 1, 0]);
 }
@@ -256,12 +249,7 @@ fn lookups_have_a_limit_and_end_with_their_connection() {
     fixture.shard.hold_reads = false;
     fixture.shard.finish_reads();
     for correlation in waiting {
-        assert_eq!(
-            crate::harness::body_numbers(
-                &fixture.shard.take_response(correlation).unwrap().records
-            ),
-            [0]
-        );
+        assert_eq!(body_numbers(&fixture.shard.take_response(correlation).unwrap().records), [0]);
     }
     fixture.shard.hold_reads = true;
     let gone = send_find(&mut fixture);

@@ -1,10 +1,10 @@
 //! Pops with `sticky_property`: messages with one value of a property stay with one connection.
 
 use super::{
-    PopSpec, ack, attempts, change_invisible, committed_offset, create_group, make_fifo,
-    parse_popped, pass_time, receipts, release,
+    PopSpec, ack, attempts, change_invisible, committed_offset, make_fifo, parse_popped, pass_time,
+    receipts, release,
 };
-use crate::harness::{MemoryFiles, TestShard, config};
+use crate::harness::{TestShard, config};
 use ringmq_core::{Input, ShardConfig};
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
 use ringmq_schema::error::Status;
@@ -25,9 +25,7 @@ struct StickyPropertyPopFixture {
 
 impl StickyPropertyPopFixture {
     fn new(config: ShardConfig) -> StickyPropertyPopFixture {
-        let mut shard = TestShard::open(config, MemoryFiles::default());
-        let topic = shard.create_topic("orders", 1);
-        let group = create_group(&mut shard, "billing");
+        let (shard, topic, group) = TestShard::with_topic_and_group(config);
         StickyPropertyPopFixture { shard, topic, group, property_value_by_message: Vec::new() }
     }
 

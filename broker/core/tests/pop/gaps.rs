@@ -1,11 +1,10 @@
 //! Commits with gaps: offsets and pop state as one record of a group's progress.
 
-use super::{PopSpec, ack, attempts, committed_offset, create_group, produce, receipts};
-use crate::harness::{MemoryFiles, TestResponse, TestShard, config};
+use super::{PopSpec, ack, attempts, committed_offset, produce, receipts};
+use crate::harness::{TestResponse, TestShard, config, fetch_from};
 use ringmq_core::{DataFormat, Input, ShardConfig};
-use ringmq_schema::consume::*;
+use ringmq_schema::consume::{FetchArgs, *};
 use ringmq_schema::error::Status;
-use ringmq_schema::frame::read_table;
 use ringmq_schema::limits::UNFINISHED_MAX;
 use ringmq_schema::opcode::Opcode;
 
@@ -18,9 +17,8 @@ struct GroupQueue {
 impl GroupQueue {
     /// A queue with ten messages.
     fn new(config: ShardConfig) -> GroupQueue {
-        let mut shard = TestShard::open(config, MemoryFiles::default());
-        let topic = shard.create_topic("t", 1);
-        let group = create_group(&mut shard, "g");
+        let (mut shard, topic) = TestShard::with_topic(config, "t", 1);
+        let group = shard.create_group("g");
         produce(&mut shard, topic, 0, 10);
         GroupQueue { shard, group, topic }
     }
@@ -49,7 +47,7 @@ impl GroupQueue {
     /// Commits, and returns whether the gaps are kept.
     fn commit(&mut self, offset: u64, unfinished: &[(u64, u16)], end: u64) -> bool {
         let response = self.send_commit(offset, unfinished, end);
-        let table = read_table::<CommitOffsetsAnswer<'_>>(&response.table).unwrap();
+        let table = response.read::<CommitOffsetsAnswer>();
         let result = table.entries().unwrap().get(0);
         assert_eq!(result.status(), Status::Ok.code());
         result.keeps_gaps() != 0
@@ -57,12 +55,10 @@ impl GroupQueue {
 
     /// What a fetch of the group from this offset is told to leave out.
     fn finished(&mut self, from: u64) -> Vec<(u64, u64)> {
-        let (group, queue) = (self.group, FetchQueue::new(self.topic, 0, from, 0, 0, 0));
-        let response = self.shard.call(Opcode::Fetch, &[], |fbb| {
-            let queues = Some(fbb.create_vector(&[queue]));
-            Fetch::create(fbb, &FetchArgs { group, queues, ..FetchArgs::default() })
-        });
-        let table = read_table::<FetchAnswer<'_>>(&response.table).unwrap();
+        let (group, queue) = (self.group, fetch_from(self.topic, 0, from));
+        let response =
+            self.shard.call_fetch(&[queue], &[], FetchArgs { group, ..FetchArgs::default() });
+        let table = response.read::<FetchAnswer>();
         table.finished().into_iter().flatten().map(|it| (it.from(), it.to())).collect()
     }
 

@@ -1,5 +1,4 @@
 //! Pops: receipts, invisible times, message groups, and what a restart keeps of them.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 mod bindings;
 mod gaps;
@@ -10,50 +9,31 @@ mod suspects;
 mod unacknowledged;
 mod waiting;
 
-use crate::harness::{TestResponse, TestShard, body_numbers, build_batch};
-use ringmq_core::Input;
-use ringmq_schema::admin::{
-    AlterTopic, AlterTopicArgs, CreateGroup, CreateGroupArgs, GroupAnswer, MessageType, Topic,
-    TopicArgs,
-};
+use crate::harness::{TestResponse, TestShard, body_numbers};
+use ringmq_schema::admin::{MessageType, TopicArgs};
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
 use ringmq_schema::consume::{QueryOffsets, QueryOffsetsAnswer, QueryOffsetsArgs, QueueRef};
 use ringmq_schema::error::Status;
-use ringmq_schema::frame::read_table;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::pop::{
     Ack, AckAnswer, AckArgs, ChangeInvisible, ChangeInvisibleAnswer, ChangeInvisibleArgs, Changed,
     Pop, PopAnswer, PopArgs, Popped, Receipt,
 };
-use ringmq_schema::produce::Flush;
 
 const FROM_FIRST: i64 = -1;
 
 const FROM_LAST: i64 = -2;
 
-pub(crate) fn create_group(shard: &mut TestShard, name: &str) -> u32 {
-    let response = shard.call(Opcode::CreateGroup, &[], |fbb| {
-        let name = Some(fbb.create_string(name));
-        CreateGroup::create(fbb, &CreateGroupArgs { name, settings: None })
-    });
-    read_table::<GroupAnswer<'_>>(&response.table).unwrap().group().unwrap().id()
-}
-
 /// Makes the topic one of type FIFO.
 pub(crate) fn make_fifo(shard: &mut TestShard, name: &str) {
-    let response = shard.call(Opcode::AlterTopic, &[], |fbb| {
-        let args = TopicArgs {
-            name: Some(fbb.create_string(name)),
-            read_queues: 1,
-            write_queues: 1,
-            permission: 6,
-            message_type: MessageType::Fifo,
-            ..TopicArgs::default()
-        };
-        let topic = Some(Topic::create(fbb, &args));
-        AlterTopic::create(fbb, &AlterTopicArgs { topic })
-    });
-    assert_eq!(response.status, Status::Ok);
+    let args = TopicArgs {
+        read_queues: 1,
+        write_queues: 1,
+        permission: 6,
+        message_type: MessageType::Fifo,
+        ..TopicArgs::default()
+    };
+    assert_eq!(shard.upsert_topic(Opcode::AlterTopic, name, &args).status, Status::Ok);
 }
 
 #[derive(Clone, Copy)]
@@ -74,22 +54,16 @@ pub(crate) struct PopSpec<'a> {
 
 impl PopSpec<'_> {
     pub(crate) fn new(group: u32, topic: u32) -> PopSpec<'static> {
-        let max = 32;
-        let invisible_ms = 30_000;
-        let wait_ms = 0;
-        let sql = None;
-        let keep_unwanted = false;
-        let start = FROM_FIRST;
         PopSpec {
             group,
             topic,
-            max,
-            invisible_ms,
-            wait_ms,
-            start,
+            max: 32,
+            invisible_ms: 30_000,
+            wait_ms: 0,
+            start: FROM_FIRST,
             tags: &[],
-            sql,
-            keeps_unmatched: keep_unwanted,
+            sql: None,
+            keeps_unmatched: false,
             sticky_property: None,
             isolates_suspects: false,
         }
@@ -120,16 +94,14 @@ impl PopSpec<'_> {
 
     pub(crate) fn pop(self, shard: &mut TestShard) -> Vec<(u64, Popped)> {
         let sent = self.send(shard);
-        shard.handle(Input::TurnEnd);
-        let response = shard.take_response(sent).expect("answered");
+        let response = shard.response_after_turn(sent);
         parse_popped(&response)
     }
 }
 
 /// Body numbers and receipts in a pop response.
 pub(crate) fn parse_popped(response: &TestResponse) -> Vec<(u64, Popped)> {
-    assert_eq!(response.status, Status::Ok);
-    let table = read_table::<PopAnswer<'_>>(&response.table).unwrap();
+    let table = response.read_ok::<PopAnswer>();
     let records: Vec<Popped> = table.records().unwrap().iter().copied().collect();
     let numbers = body_numbers(&response.records);
     assert_eq!(numbers.len(), records.len(), "one entry for each record");
@@ -146,8 +118,7 @@ pub(crate) fn ack(shard: &mut TestShard, group: u32, receipts: &[Receipt]) -> Ve
         let receipts = Some(fbb.create_vector(receipts));
         Ack::create(fbb, &AckArgs { group, receipts })
     });
-    assert_eq!(response.status, Status::Ok);
-    let table = read_table::<AckAnswer<'_>>(&response.table).unwrap();
+    let table = response.read_ok::<AckAnswer>();
     table.statuses().unwrap().iter().map(Status::from_code).collect()
 }
 
@@ -172,8 +143,7 @@ fn call_change_invisible(
 }
 
 fn parse_changed(response: &TestResponse) -> Vec<Changed> {
-    assert_eq!(response.status, Status::Ok);
-    let table = read_table::<ChangeInvisibleAnswer<'_>>(&response.table).unwrap();
+    let table = response.read_ok::<ChangeInvisibleAnswer>();
     table.receipts().unwrap().iter().copied().collect()
 }
 
@@ -194,10 +164,7 @@ pub(crate) fn release(shard: &mut TestShard, group: u32, receipts: &[Receipt]) -
 }
 
 pub(crate) fn produce(shard: &mut TestShard, topic: u32, first: u64, count: u64) {
-    let run = build_batch(topic, 0, first, count, 100);
-    let sent = shard.produce(topic, 0, &run, count as u32, Flush::Sync);
-    shard.handle(Input::TurnEnd);
-    assert_eq!(shard.take_response(sent).unwrap().status, Status::Ok);
+    shard.store_numbered(topic, 0, first, count, 100);
 }
 
 pub(crate) fn committed_offset(shard: &mut TestShard, group: u32, topic: u32) -> i64 {
@@ -205,7 +172,7 @@ pub(crate) fn committed_offset(shard: &mut TestShard, group: u32, topic: u32) ->
         let queues = Some(fbb.create_vector(&[QueueRef::new(topic, 0)]));
         QueryOffsets::create(fbb, &QueryOffsetsArgs { group, queues, read_to: None })
     });
-    let table = read_table::<QueryOffsetsAnswer<'_>>(&response.table).unwrap();
+    let table = response.read::<QueryOffsetsAnswer>();
     table.queues().unwrap().get(0).committed()
 }
 

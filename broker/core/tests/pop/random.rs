@@ -1,7 +1,7 @@
 //! Random pops, acknowledgements and restarts, compared with an oracle.
 
-use super::{PopSpec, ack, change_invisible, create_group, produce, receipts};
-use crate::harness::{MemoryFiles, TestShard, config};
+use super::{PopSpec, ack, change_invisible, produce, receipts};
+use crate::harness::{TestShard, config};
 use ringmq_core::ShardConfig;
 use ringmq_schema::error::Status;
 use ringmq_schema::placement::mix_bits;
@@ -52,9 +52,7 @@ fn whatever_happens_no_message_is_lost_or_held_by_two_consumers() {
             state += 1;
             mix_bits(state) % end
         };
-        let mut shard = TestShard::open(config(), MemoryFiles::default());
-        let topic = shard.create_topic("orders", 1);
-        let group = create_group(&mut shard, "billing");
+        let (mut shard, topic, group) = TestShard::with_topic_and_group(config());
         let mut oracle = PopOracle::default();
         let mut sent = 0;
         let mut snapshots = 0;

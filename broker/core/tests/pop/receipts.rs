@@ -2,18 +2,16 @@
 
 use super::{
     PopSpec, ack, attempts, call_change_invisible, change_invisible, committed_offset,
-    create_group, parse_popped, produce, receipts, release,
+    parse_popped, produce, receipts, release,
 };
-use crate::harness::{MemoryFiles, TestShard, config};
+use crate::harness::{TestShard, config};
 use ringmq_core::Input;
 use ringmq_schema::error::Status;
 use ringmq_schema::pop::Receipt;
 
 #[test]
 fn an_unacknowledged_message_is_redelivered_and_its_old_receipt_is_rejected() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
-    let group = create_group(&mut shard, "billing");
+    let (mut shard, topic, group) = TestShard::with_topic_and_group(config());
     produce(&mut shard, topic, 0, 4);
     let spec = PopSpec::new(group, topic);
     let first = spec.pop(&mut shard);
@@ -42,9 +40,7 @@ fn an_unacknowledged_message_is_redelivered_and_its_old_receipt_is_rejected() {
 
 #[test]
 fn an_invisible_time_can_be_extended_and_cut_short() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
-    let group = create_group(&mut shard, "billing");
+    let (mut shard, topic, group) = TestShard::with_topic_and_group(config());
     produce(&mut shard, topic, 0, 2);
     let spec = PopSpec::new(group, topic);
     let old = receipts(topic, &spec.pop(&mut shard));
@@ -64,9 +60,7 @@ fn an_invisible_time_can_be_extended_and_cut_short() {
 
 #[test]
 fn released_messages_lose_no_attempt_and_keep_their_order() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
-    let group = create_group(&mut shard, "billing");
+    let (mut shard, topic, group) = TestShard::with_topic_and_group(config());
     produce(&mut shard, topic, 0, 1_000);
     let spec = PopSpec::new(group, topic);
     // More rounds than a group's max delivery attempts.
@@ -104,9 +98,7 @@ fn released_messages_lose_no_attempt_and_keep_their_order() {
 
 #[test]
 fn an_uncounted_release_cannot_have_a_delay() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
-    let group = create_group(&mut shard, "billing");
+    let (mut shard, topic, group) = TestShard::with_topic_and_group(config());
     produce(&mut shard, topic, 0, 1);
     let held = receipts(topic, &PopSpec::new(group, topic).pop(&mut shard));
     let rejected = call_change_invisible(&mut shard, group, &held, 1_000, true);

@@ -2,15 +2,12 @@
 
 use super::{
     FROM_FIRST, FROM_LAST, PopSpec, ack, attempts, batch_with_message_groups, committed_offset,
-    create_group, make_fifo, parse_popped, pass_time, produce, receipts,
+    make_fifo, parse_popped, pass_time, produce, receipts,
 };
-use crate::harness::{MemoryFiles, TestShard, build_batch, config};
+use crate::harness::{TestShard, build_batch, config};
 use ringmq_core::{Input, ShardConfig};
-use ringmq_schema::consume::{
-    CommitEntry, CommitOffsets, CommitOffsetsArgs, ResetOffsets, ResetOffsetsArgs,
-};
+use ringmq_schema::consume::{CommitEntry, ResetOffsets, ResetOffsetsArgs};
 use ringmq_schema::error::Status;
-use ringmq_schema::frame::read_table;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::pop::{Pop, PopAnswer, PopArgs};
 use ringmq_schema::produce::Flush;
@@ -18,10 +15,9 @@ use ringmq_schema::record::tag_hash;
 
 #[test]
 fn a_group_begins_at_the_requested_start_and_follows_a_reset() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
-    let late = create_group(&mut shard, "late");
-    let early = create_group(&mut shard, "early");
+    let (mut shard, topic) = TestShard::with_topic(config(), "orders", 1);
+    let late = shard.create_group("late");
+    let early = shard.create_group("early");
     produce(&mut shard, topic, 0, 3);
     // This pop requests no messages. It only sets the group's start offset.
     let begin = PopSpec { start: FROM_LAST, max: 0, ..PopSpec::new(late, topic) };
@@ -43,22 +39,14 @@ fn a_group_begins_at_the_requested_start_and_follows_a_reset() {
 
 #[test]
 fn a_group_does_not_pop_again_what_a_member_committed() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
-    let group = create_group(&mut shard, "billing");
+    let (mut shard, topic, group) = TestShard::with_topic_and_group(config());
     produce(&mut shard, topic, 0, 10);
     let spec = PopSpec { max: 2, ..PopSpec::new(group, topic) };
     let popped = spec.pop(&mut shard);
     assert_eq!(attempts(&popped), [(0, 1), (1, 1)]);
     assert_eq!(ack(&mut shard, group, &receipts(topic, &popped[..1])), [Status::Ok]);
     let commit = |shard: &mut TestShard, offset| {
-        let response = shard.call(Opcode::CommitOffsets, &[], |fbb| {
-            let entries = Some(fbb.create_vector(&[CommitEntry::new(topic, 0, offset, 0, 0, 0)]));
-            CommitOffsets::create(
-                fbb,
-                &CommitOffsetsArgs { group, member: None, entries, ..Default::default() },
-            )
-        });
+        let response = shard.commit(group, None, &[CommitEntry::new(topic, 0, offset, 0, 0, 0)]);
         assert_eq!(response.status, Status::Ok);
     };
     commit(&mut shard, 7);
@@ -72,9 +60,7 @@ fn a_group_does_not_pop_again_what_a_member_committed() {
 
 #[test]
 fn messages_that_a_filter_skips_count_as_consumed() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
-    let group = create_group(&mut shard, "billing");
+    let (mut shard, topic, group) = TestShard::with_topic_and_group(config());
     produce(&mut shard, topic, 0, 100);
     let odd = [tag_hash("odd")];
     let spec = PopSpec { tags: &odd, ..PopSpec::new(group, topic) };
@@ -96,9 +82,7 @@ fn messages_that_a_filter_skips_count_as_consumed() {
 #[test]
 fn a_group_that_acknowledges_nothing_gets_no_more_than_its_bound() {
     let config = ShardConfig { pop_in_flight: 50, ..config() };
-    let mut shard = TestShard::open(config, MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
-    let group = create_group(&mut shard, "billing");
+    let (mut shard, topic, group) = TestShard::with_topic_and_group(config);
     produce(&mut shard, topic, 0, 100);
     let spec = PopSpec::new(group, topic);
     let first = spec.pop(&mut shard);
@@ -115,9 +99,7 @@ fn a_group_that_acknowledges_nothing_gets_no_more_than_its_bound() {
 /// promise: fifo
 #[test]
 fn a_message_group_continues_only_after_its_last_message_is_acknowledged() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
-    let group = create_group(&mut shard, "billing");
+    let (mut shard, topic, group) = TestShard::with_topic_and_group(config());
     let messages = [(0, "a"), (1, "a"), (2, "b"), (3, ""), (4, "b"), (5, ""), (6, "a"), (7, "c")];
     let run = batch_with_message_groups(topic, &messages);
     shard.produce(topic, 0, &run, messages.len() as u32, Flush::Sync);
@@ -125,9 +107,10 @@ fn a_message_group_continues_only_after_its_last_message_is_acknowledged() {
     // Messages without a message group are rejected from here on. Those that are already stored are
     // delivered in the order of the queue.
     make_fifo(&mut shard, "orders");
-    let sent = shard.produce(topic, 0, &run, messages.len() as u32, Flush::Sync);
-    shard.handle(Input::TurnEnd);
-    assert_eq!(shard.take_response(sent).unwrap().status, Status::WrongMessageType);
+    assert_eq!(
+        shard.try_store(topic, 0, &run, messages.len() as u32).status,
+        Status::WrongMessageType
+    );
     let spec = PopSpec::new(group, topic);
     let first = spec.pop(&mut shard);
     assert_eq!(attempts(&first), [(0, 1), (2, 1), (3, 1), (7, 1)]);
@@ -157,12 +140,11 @@ fn messages_that_are_on_disk_only_are_popped_too() {
         fetch_bytes: 1 << 20,
         ..config()
     };
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 2);
-    let group = create_group(&mut shard, "billing");
+    let (mut shard, topic) = TestShard::with_topic(config(), "orders", 2);
+    let group = shard.create_group("billing");
     for n in 0..300u64 {
         let queue = (n % 2) as u32;
-        shard.produce(topic, queue, &build_batch(topic, queue, n * 10, 10, 1000), 10, Flush::Sync);
+        shard.produce_numbered(topic, queue, n * 10, 10, 1000, Flush::Sync);
         shard.handle(Input::TurnEnd);
     }
     shard.responses.clear();
@@ -184,9 +166,8 @@ fn messages_that_are_on_disk_only_are_popped_too() {
 
 #[test]
 fn an_unreadable_message_is_reported_and_does_not_stop_another_queue() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 2);
-    let group = create_group(&mut shard, "billing");
+    let (mut shard, topic) = TestShard::with_topic(config(), "orders", 2);
+    let group = shard.create_group("billing");
     for queue in 0..2 {
         let run = build_batch(topic, queue, u64::from(queue), 1, 300_000);
         shard.produce(topic, queue, &run, 1, Flush::Sync);
@@ -210,9 +191,7 @@ fn an_unreadable_message_is_reported_and_does_not_stop_another_queue() {
 #[test]
 fn messages_that_expired_before_a_pop_are_reported_once() {
     let config = ShardConfig { retention_ms: 400, ..config() };
-    let mut shard = TestShard::open(config, MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
-    let group = create_group(&mut shard, "billing");
+    let (mut shard, topic, group) = TestShard::with_topic_and_group(config);
     let spec = PopSpec { max: 1, ..PopSpec::new(group, topic) };
     produce(&mut shard, topic, 0, 1);
     let first = spec.pop(&mut shard);
@@ -228,9 +207,8 @@ fn messages_that_expired_before_a_pop_are_reported_once() {
     let mut got = Vec::new();
     for _ in 0..3 {
         let sent = spec.send(&mut shard);
-        shard.handle(Input::TurnEnd);
-        let response = shard.take_response(sent).expect("answered");
-        let table = read_table::<PopAnswer<'_>>(&response.table).unwrap();
+        let response = shard.response_after_turn(sent);
+        let table = response.read::<PopAnswer>();
         let ranges = table.missed().into_iter().flatten();
         missed.extend(ranges.map(|range| (range.from(), range.to(), range.status())));
         got.extend(parse_popped(&response).into_iter().map(|(number, _)| number));

@@ -2,14 +2,13 @@
 
 use super::{PopSpec, attempts, change_invisible, produce, receipts};
 use crate::definitions;
-use crate::harness::{MemoryFiles, TestShard, config};
+use crate::harness::{TestShard, config};
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::pop::{ChangeInvisible, ChangeInvisibleArgs, Popped};
 
 /// Two messages, and a group with two attempts.
 fn with_two_attempts() -> (TestShard, PopSpec<'static>) {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("t", 1);
+    let (mut shard, topic) = TestShard::with_topic(config(), "t", 1);
     let group = definitions::create_group(&mut shard, "g", Some(2));
     produce(&mut shard, topic, 0, 2);
     (shard, PopSpec { isolates_suspects: true, ..PopSpec::new(group, topic) })

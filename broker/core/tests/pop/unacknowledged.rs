@@ -1,19 +1,16 @@
 //! Messages that are never acknowledged: dead letters, expiry and deleted topics.
 
 use super::{
-    PopSpec, ack, attempts, change_invisible, committed_offset, create_group, make_fifo, pass_time,
-    produce, receipts,
+    PopSpec, ack, attempts, change_invisible, committed_offset, make_fifo, pass_time, produce,
+    receipts,
 };
-use crate::harness::{MemoryFiles, TestShard, config};
+use crate::harness::{TestShard, config};
 use ringmq_core::{Input, ShardConfig};
-use ringmq_schema::consume::FetchQueue;
 use ringmq_schema::error::Status;
 
 #[test]
 fn after_sixteen_attempts_a_message_becomes_a_dead_letter_that_names_its_origin() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
-    let group = create_group(&mut shard, "billing");
+    let (mut shard, topic, group) = TestShard::with_topic_and_group(config());
     produce(&mut shard, topic, 0, 2);
     let spec = PopSpec { max: 1, ..PopSpec::new(group, topic) };
     let mut last = Vec::new();
@@ -36,8 +33,7 @@ fn after_sixteen_attempts_a_message_becomes_a_dead_letter_that_names_its_origin(
     assert_eq!(committed_offset(&mut shard, group, topic), 1);
     // Dead letters can be read like other messages.
     let dead_letter_topic = topic + 1;
-    let fetch = shard.fetch(&[FetchQueue::new(dead_letter_topic, 0, 0, 0, 0, 0)], 0);
-    let response = shard.take_response(fetch).unwrap();
+    let response = shard.fetch_at_once(dead_letter_topic, 0, 0);
     let found = ringmq_schema::record::records(&response.records).next().unwrap().unwrap();
     found.check_header().unwrap();
     found.check_payload().unwrap();
@@ -55,9 +51,7 @@ fn after_sixteen_attempts_a_message_becomes_a_dead_letter_that_names_its_origin(
 #[test]
 fn a_message_is_dead_lettered_when_its_last_invisible_time_ends() {
     for (restarts, is_readable) in [(false, true), (true, true), (true, false)] {
-        let mut shard = TestShard::open(config(), MemoryFiles::default());
-        let topic = shard.create_topic("orders", 1);
-        let group = create_group(&mut shard, "billing");
+        let (mut shard, topic, group) = TestShard::with_topic_and_group(config());
         produce(&mut shard, topic, 0, 3);
         make_fifo(&mut shard, "orders");
         let spec = PopSpec::new(group, topic);
@@ -99,9 +93,7 @@ fn expired_messages_are_no_longer_in_flight() {
         retention_ms: 60_000,
         ..config()
     };
-    let mut shard = TestShard::open(config, MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
-    let group = create_group(&mut shard, "billing");
+    let (mut shard, topic, group) = TestShard::with_topic_and_group(config);
     produce(&mut shard, topic, 0, 10);
     assert_eq!(PopSpec::new(group, topic).pop(&mut shard).len(), 10);
     while shard.core.metrics().expired_messages < 10 {
@@ -114,9 +106,7 @@ fn expired_messages_are_no_longer_in_flight() {
 
 #[test]
 fn a_deleted_topic_takes_its_popped_messages_with_it() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
-    let group = create_group(&mut shard, "billing");
+    let (mut shard, topic, group) = TestShard::with_topic_and_group(config());
     produce(&mut shard, topic, 0, 5);
     let spec = PopSpec::new(group, topic);
     let popped = spec.pop(&mut shard);

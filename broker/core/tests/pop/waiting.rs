@@ -1,16 +1,14 @@
 //! Pops that wait for a message, or for its write.
 
-use super::{PopSpec, ack, attempts, create_group, parse_popped, produce, receipts};
-use crate::harness::{MemoryFiles, TestShard, build_batch, config};
+use super::{PopSpec, ack, attempts, parse_popped, produce, receipts};
+use crate::harness::{TestShard, config};
 use ringmq_core::Input;
 use ringmq_schema::error::Status;
 use ringmq_schema::produce::Flush;
 
 #[test]
 fn a_waiting_pop_gets_new_and_redelivered_messages() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
-    let group = create_group(&mut shard, "billing");
+    let (mut shard, topic, group) = TestShard::with_topic_and_group(config());
     let request = PopSpec { wait_ms: 40_000, invisible_ms: 10_000, ..PopSpec::new(group, topic) };
     let waiting = request.send(&mut shard);
     shard.handle(Input::TurnEnd);
@@ -40,9 +38,7 @@ fn a_waiting_pop_gets_new_and_redelivered_messages() {
 
 #[test]
 fn nothing_is_delivered_before_its_pop_record_is_written() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
-    let group = create_group(&mut shard, "billing");
+    let (mut shard, topic, group) = TestShard::with_topic_and_group(config());
     produce(&mut shard, topic, 0, 1);
     shard.hold_writes = true;
     let sent = PopSpec::new(group, topic).send(&mut shard);
@@ -55,9 +51,7 @@ fn nothing_is_delivered_before_its_pop_record_is_written() {
 /// Push consumers wait for one write to the device, and pops wait no longer.
 #[test]
 fn a_waiting_pop_gets_a_message_with_the_write_that_stores_it() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
-    let group = create_group(&mut shard, "billing");
+    let (mut shard, topic, group) = TestShard::with_topic_and_group(config());
     let request = PopSpec { wait_ms: 40_000, max: 3, ..PopSpec::new(group, topic) };
     let waiting = request.send(&mut shard);
     let second = request.send(&mut shard);
@@ -69,7 +63,7 @@ fn a_waiting_pop_gets_a_message_with_the_write_that_stores_it() {
             Flush::Sync => (waiting, second),
             _ => (request.send(&mut shard), request.send(&mut shard)),
         };
-        let sent = shard.produce(topic, 0, &build_batch(topic, 0, first, 5, 100), 5, flush);
+        let sent = shard.produce_numbered(topic, 0, first, 5, 100, flush);
         shard.handle(Input::TurnEnd);
         assert_eq!(
             shard.writes.len(),

@@ -1,16 +1,12 @@
 //! Which messages are lost when a log is truncated or corrupt.
 
 use super::{QUEUES, config, copy_files, fill, fill_batched, read_all};
-use crate::harness::{MemoryFiles, TestShard, build_batch};
-use ringmq_core::Input;
-use ringmq_schema::frame::read_table;
-use ringmq_schema::produce::Flush;
+use crate::harness::{TestShard, build_batch};
 
 /// promise: prefix. Wherever the log ends, it holds exactly the first part of what was written.
 #[test]
 fn a_log_truncated_anywhere_is_a_prefix() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", QUEUES);
+    let (mut shard, topic) = TestShard::with_topic(config(), "orders", QUEUES);
     fill(&mut shard, topic, 0..600, 700);
     let files = shard.files;
     let bases: Vec<u64> = files.0.borrow().keys().copied().collect();
@@ -42,8 +38,7 @@ fn a_log_truncated_anywhere_is_a_prefix() {
 /// message, and no offset is used twice.
 #[test]
 fn a_flipped_bit_loses_at_most_the_messages_stored_there() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", QUEUES);
+    let (mut shard, topic) = TestShard::with_topic(config(), "orders", QUEUES);
     fill(&mut shard, topic, 0..600, 700);
     shard.advance(1000);
     let files = shard.files;
@@ -80,18 +75,9 @@ fn a_flipped_bit_loses_at_most_the_messages_stored_there() {
             assert!(missing == 0 || !lost.is_empty() || at + 8192 > end, "{context}: {lost:?}");
             // New messages get offsets that were never used.
             let next = [0, 1, 2].map(|queue| {
-                let sent = shard.produce(
-                    topic,
-                    queue,
-                    &build_batch(topic, queue, 9999, 1, 8),
-                    1,
-                    Flush::Sync,
-                );
-                shard.handle(Input::TurnEnd);
-                let response = shard.take_response(sent).unwrap();
-                let table =
-                    read_table::<ringmq_schema::produce::ProduceAnswer<'_>>(&response.table)
-                        .unwrap();
+                let response =
+                    shard.try_store(topic, queue, &build_batch(topic, queue, 9999, 1, 8), 1);
+                let table = response.read::<ringmq_schema::produce::ProduceAnswer>();
                 table.base_offset()
             });
             assert!(next.iter().all(|next| *next >= 200), "{context}: {next:?}");
@@ -103,8 +89,7 @@ fn a_flipped_bit_loses_at_most_the_messages_stored_there() {
 /// One response reports the whole corrupt range, instead of one response per message.
 #[test]
 fn a_corrupt_range_is_reported_in_one_response() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", QUEUES);
+    let (mut shard, topic) = TestShard::with_topic(config(), "orders", QUEUES);
     fill_batched(&mut shard, topic, 0..3000, 500, 30);
     let base = *shard.files.0.borrow().keys().nth(4).unwrap();
     shard.files.0.borrow_mut().get_mut(&base).unwrap()[20_000..80_000].fill(0);

@@ -4,9 +4,8 @@ use super::{
     QUEUES, assert_all_readable, config, copy_files, fill, fill_batched, read_all,
     reopen_with_and_without_indexes, stop_cleanly,
 };
-use crate::harness::{MemoryFiles, TestShard, body_numbers};
+use crate::harness::{MemoryFiles, TestShard, body_numbers, fetch_from};
 use ringmq_core::ShardConfig;
-use ringmq_schema::consume::FetchQueue;
 use ringmq_schema::error::Status;
 
 /// Two topics alternate, and one expires early. Its ranges of the log become holes, and the other
@@ -14,8 +13,7 @@ use ringmq_schema::error::Status;
 #[test]
 fn expired_messages_between_kept_ones_become_holes() {
     let config = ShardConfig { retention_ms: 0, hole_bytes_min: 16 << 10, ..config() };
-    let mut shard = TestShard::open(config.clone(), MemoryFiles::default());
-    let kept = shard.create_topic("kept", QUEUES);
+    let (mut shard, kept) = TestShard::with_topic(config.clone(), "kept", QUEUES);
     let short = shard.create_expiring_topic("short", QUEUES, 2_000);
     for n in 0..40 {
         fill(&mut shard, kept, n * 30..n * 30 + 30, 500);
@@ -53,8 +51,7 @@ fn expired_messages_between_kept_ones_become_holes() {
 #[test]
 fn expired_messages_after_kept_ones_become_holes() {
     let config = ShardConfig { retention_ms: 0, hole_bytes_min: 16 << 10, ..config() };
-    let mut shard = TestShard::open(config.clone(), MemoryFiles::default());
-    let kept = shard.create_topic("kept", QUEUES);
+    let (mut shard, kept) = TestShard::with_topic(config.clone(), "kept", QUEUES);
     let short = shard.create_expiring_topic("short", QUEUES, 1_000);
     fill(&mut shard, kept, 0..30, 500);
     fill(&mut shard, short, 0..3000, 500);
@@ -97,8 +94,7 @@ fn one_retained_message_per_mebibyte_does_not_pin_the_others() {
         hole_bytes_min: defaults.hole_bytes_min,
         ..config()
     };
-    let mut shard = TestShard::open(config.clone(), MemoryFiles::default());
-    let kept = shard.create_topic("kept", QUEUES);
+    let (mut shard, kept) = TestShard::with_topic(config.clone(), "kept", QUEUES);
     let short = shard.create_expiring_topic("short", QUEUES, 1_000);
     for n in 0..30 {
         fill(&mut shard, kept, n..n + 1, 100);
@@ -128,8 +124,7 @@ fn a_segment_that_expired_keeps_one_block_while_an_earlier_one_is_needed() {
         hole_bytes_min: 64 << 10,
         ..config()
     };
-    let mut shard = TestShard::open(config.clone(), MemoryFiles::default());
-    let kept = shard.create_topic("kept", QUEUES);
+    let (mut shard, kept) = TestShard::with_topic(config.clone(), "kept", QUEUES);
     let short = shard.create_expiring_topic("short", QUEUES, 1_000);
     fill(&mut shard, kept, 0..1, 100);
     fill(&mut shard, short, 0..100, 200_000);
@@ -154,8 +149,7 @@ fn an_index_becomes_smaller_with_its_segment() {
         segment_bytes: 1 << 20,
         ..config()
     };
-    let mut shard = TestShard::open(config.clone(), MemoryFiles::default());
-    let kept = shard.create_topic("kept", QUEUES);
+    let (mut shard, kept) = TestShard::with_topic(config.clone(), "kept", QUEUES);
     let short = shard.create_expiring_topic("short", QUEUES, 60_000);
     fill(&mut shard, kept, 0..30, 8);
     fill_batched(&mut shard, short, 0..24_000, 8, 60);
@@ -169,7 +163,7 @@ fn an_index_becomes_smaller_with_its_segment() {
         }
     }
     assert_eq!(shard.held_indexes.len(), 1);
-    let sent = shard.fetch(&[FetchQueue::new(kept, 0, 0, 0, 0, 0)], 0);
+    let sent = shard.fetch(&[fetch_from(kept, 0, 0)], 0);
     assert!(shard.take_response(sent).is_none());
     shard.hold_indexes = false;
     shard.finish_indexes(true);
@@ -191,8 +185,7 @@ fn an_index_becomes_smaller_with_its_segment() {
 #[test]
 fn a_hole_that_was_not_punched_is_punched_after_the_next_start() {
     let config = ShardConfig { retention_ms: 0, hole_bytes_min: 16 << 10, ..config() };
-    let mut shard = TestShard::open(config.clone(), MemoryFiles::default());
-    let kept = shard.create_topic("kept", QUEUES);
+    let (mut shard, kept) = TestShard::with_topic(config.clone(), "kept", QUEUES);
     let short = shard.create_expiring_topic("short", QUEUES, 1_000);
     fill(&mut shard, kept, 0..30, 500);
     fill(&mut shard, short, 0..3000, 500);

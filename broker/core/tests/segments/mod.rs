@@ -1,6 +1,5 @@
 //! A log of many segments: everything stored can be read again, however the shard stopped, with and
 //! without the files that are derived from the log.
-#![allow(clippy::unwrap_used)]
 
 mod corruption;
 mod holes;
@@ -8,11 +7,10 @@ mod retention;
 mod sealing;
 mod stale_indexes;
 
-use crate::harness::{MemoryFiles, TestShard, build_batch};
+use crate::harness::{MemoryFiles, TestShard, build_batch, fetch_from, small_segments};
 use ringmq_core::{Input, ShardConfig};
 use ringmq_schema::consume::{FetchAnswer, FetchQueue};
 use ringmq_schema::error::Status;
-use ringmq_schema::frame::read_table;
 use ringmq_schema::produce::Flush;
 use std::collections::BTreeMap;
 
@@ -20,15 +18,12 @@ const QUEUES: u32 = 3;
 
 fn config() -> ShardConfig {
     ShardConfig {
-        segment_bytes: 128 << 10,
-        unit_bytes: 32 << 10,
-        small_unit_bytes: 16 << 10,
         units_in_flight: 2,
         tail_cache_bytes: 64 << 10,
         snapshot_bytes: 300 << 10,
         snapshot_interval_ms: 0,
         transfer_bytes_min: 8 << 10,
-        ..ShardConfig::new(0, 1, 77)
+        ..small_segments()
     }
 }
 
@@ -75,7 +70,7 @@ fn read_all(shard: &mut TestShard, topic: u32, from: u64) -> MessagesAndCorruptR
     let mut read_failures = 0;
     for _ in 0..100_000 {
         let queues: Vec<FetchQueue> =
-            (0..QUEUES).map(|q| FetchQueue::new(topic, q, next[q as usize], 0, 0, 0)).collect();
+            (0..QUEUES).map(|q| fetch_from(topic, q, next[q as usize])).collect();
         let sent = shard.fetch_with(&queues, 0, checked);
         let response = shard.take_response(sent).expect("answered at once");
         assert_eq!(response.status, Status::Ok);
@@ -88,7 +83,7 @@ fn read_all(shard: &mut TestShard, topic: u32, from: u64) -> MessagesAndCorruptR
         if checked {
             continue;
         }
-        let table = read_table::<FetchAnswer<'_>>(&response.table).unwrap();
+        let table = response.read::<FetchAnswer>();
         let mut offsets = next;
         for record in ringmq_schema::record::records(&response.records) {
             let record = record.unwrap();

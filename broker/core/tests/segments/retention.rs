@@ -1,14 +1,13 @@
 //! Expired segments are deleted, and a clock jump deletes nothing.
 
 use super::{QUEUES, assert_all_readable, config, fill, read_all, stop_cleanly};
-use crate::harness::{MemoryFiles, TestShard};
+use crate::harness::TestShard;
 use ringmq_core::ShardConfig;
 
 #[test]
 fn expired_segments_are_retired_and_the_log_opens_without_them() {
     let config = ShardConfig { retention_ms: 400, ..config() };
-    let mut shard = TestShard::open(config.clone(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", QUEUES);
+    let (mut shard, topic) = TestShard::with_topic(config.clone(), "orders", QUEUES);
     fill(&mut shard, topic, 0..6000, 500);
     for _ in 0..10 {
         shard.advance(1000);
@@ -40,8 +39,7 @@ fn expired_segments_are_retired_and_the_log_opens_without_them() {
 #[test]
 fn an_idle_shard_deletes_expired_segments() {
     let config = ShardConfig { retention_ms: 5_000, snapshot_bytes: 1 << 30, ..config() };
-    let mut shard = TestShard::open(config, MemoryFiles::default());
-    let topic = shard.create_topic("orders", QUEUES);
+    let (mut shard, topic) = TestShard::with_topic(config, "orders", QUEUES);
     fill(&mut shard, topic, 0..3000, 500);
     let before = shard.files.0.borrow().len();
     for _ in 0..300 {
@@ -70,8 +68,7 @@ fn a_wall_clock_jump_deletes_nothing() {
     const DAY_MS: i64 = 86_400_000;
     let config = ShardConfig { retention_ms: 3 * DAY_MS as u64, ..config() };
     let hold_ms = config.clock_hold_ms;
-    let mut shard = TestShard::open(config.clone(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", QUEUES);
+    let (mut shard, topic) = TestShard::with_topic(config.clone(), "orders", QUEUES);
     fill(&mut shard, topic, 0..1200, 500);
     let idle =
         |shard: &mut TestShard, ms: u64| (0..ms).step_by(1000).for_each(|_| shard.advance(1000));
@@ -108,8 +105,7 @@ fn a_message_stored_during_a_clock_jump_deletes_nothing_after_a_restart() {
     const DAY_MS: i64 = 86_400_000;
     let config = ShardConfig { retention_ms: 3 * DAY_MS as u64, ..config() };
     let hold_ms = config.clock_hold_ms;
-    let mut shard = TestShard::open(config.clone(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", QUEUES);
+    let (mut shard, topic) = TestShard::with_topic(config.clone(), "orders", QUEUES);
     fill(&mut shard, topic, 0..1200, 500);
     jump_clock(&mut shard, 4 * DAY_MS);
     fill(&mut shard, topic, 1200..1203, 500);
@@ -126,8 +122,7 @@ fn messages_stored_while_the_clock_was_behind_get_their_full_retention() {
     const DAY_MS: i64 = 86_400_000;
     let config = ShardConfig { retention_ms: 3 * DAY_MS as u64, ..config() };
     let hold_ms = config.clock_hold_ms;
-    let mut shard = TestShard::open(config, MemoryFiles::default());
-    let topic = shard.create_topic("orders", QUEUES);
+    let (mut shard, topic) = TestShard::with_topic(config, "orders", QUEUES);
     fill(&mut shard, topic, 0..1200, 500);
     jump_clock(&mut shard, 4 * DAY_MS);
     (0..2 * hold_ms).step_by(1000).for_each(|_| shard.advance(1000));
@@ -145,8 +140,7 @@ fn messages_stored_while_the_clock_was_behind_survive_a_restart() {
     let idle =
         |shard: &mut TestShard, ms: u64| (0..ms).step_by(1000).for_each(|_| shard.advance(1000));
     for (before_ms, is_stopped) in [(2000, true), (2000, false), (2 * hold_ms, true)] {
-        let mut shard = TestShard::open(config.clone(), MemoryFiles::default());
-        let topic = shard.create_topic("orders", QUEUES);
+        let (mut shard, topic) = TestShard::with_topic(config.clone(), "orders", QUEUES);
         fill(&mut shard, topic, 0..1200, 500);
         jump_clock(&mut shard, 4 * DAY_MS);
         idle(&mut shard, before_ms);
@@ -168,8 +162,7 @@ fn messages_stored_while_the_clock_was_behind_survive_a_restart() {
 #[test]
 fn a_few_messages_expire_without_newer_ones() {
     let config = ShardConfig { retention_ms: 5_000, ..config() };
-    let mut shard = TestShard::open(config, MemoryFiles::default());
-    let topic = shard.create_topic("orders", QUEUES);
+    let (mut shard, topic) = TestShard::with_topic(config, "orders", QUEUES);
     fill(&mut shard, topic, 0..8, 100);
     (0..150).for_each(|_| shard.advance(1000));
     assert_eq!(shard.core.metrics().expired_messages, 8);
@@ -182,8 +175,7 @@ fn a_few_messages_expire_without_newer_ones() {
 #[test]
 fn messages_with_future_timestamps_expire() {
     let config = ShardConfig { retention_ms: 60_000, ..config() };
-    let mut shard = TestShard::open(config, MemoryFiles::default());
-    let topic = shard.create_topic("orders", QUEUES);
+    let (mut shard, topic) = TestShard::with_topic(config, "orders", QUEUES);
     jump_clock(&mut shard, 1 << 40);
     fill(&mut shard, topic, 0..1200, 500);
     jump_clock(&mut shard, -(1 << 40));

@@ -3,14 +3,12 @@
 use super::{QUEUES, assert_all_readable, config, copy_files, fill, fill_batched, stop_cleanly};
 use crate::harness::{MemoryFiles, TestShard, body_numbers, build_batch};
 use ringmq_core::{Input, ShardConfig};
-use ringmq_schema::consume::FetchQueue;
 use ringmq_schema::error::Status;
 use ringmq_schema::produce::Flush;
 
 #[test]
 fn sealed_segments_are_read_through_their_indexes() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", QUEUES);
+    let (mut shard, topic) = TestShard::with_topic(config(), "orders", QUEUES);
     fill_batched(&mut shard, topic, 0..3000, 500, 30);
     let segments = shard.files.0.borrow().len();
     assert!(segments > 12, "{segments}");
@@ -19,8 +17,7 @@ fn sealed_segments_are_read_through_their_indexes() {
     assert!(shard.transfers > 10, "{}", shard.transfers);
     // One queue has only a third of the messages, so they are read from disk and gathered.
     let before = shard.reads;
-    let sent = shard.fetch(&[FetchQueue::new(topic, 1, 10, 0, 0, 0)], 0);
-    let found = body_numbers(&shard.take_response(sent).unwrap().records);
+    let found = body_numbers(&shard.fetch_at_once(topic, 1, 10).records);
     assert!(found.len() > 40, "{}", found.len());
     assert!(found.iter().zip(10..).all(|(n, offset)| *n == offset * 3 + 1));
     assert_eq!(shard.reads, before + 1);
@@ -28,8 +25,7 @@ fn sealed_segments_are_read_through_their_indexes() {
 
 #[test]
 fn a_batch_with_one_corrupt_payload_is_rejected_as_a_whole() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", QUEUES);
+    let (mut shard, topic) = TestShard::with_topic(config(), "orders", QUEUES);
     for number in 0..1200 {
         let mut batch = build_batch(topic, 1, 1 << 40, 3, 500);
         let record_bytes = batch.len() / 3;
@@ -51,15 +47,13 @@ fn a_batch_with_one_corrupt_payload_is_rejected_as_a_whole() {
 #[test]
 fn a_full_segment_of_async_messages_is_synced_immediately_and_only_once() {
     let config = ShardConfig { snapshot_bytes: 1 << 40, ..config() };
-    let mut shard = TestShard::open(config.clone(), MemoryFiles::default());
-    let topic = shard.create_topic("plain", QUEUES);
+    let (mut shard, topic) = TestShard::with_topic(config.clone(), "plain", QUEUES);
     let before = shard.core.metrics();
     for number in 0..50 {
         // Each unit takes three blocks, and a segment is not a multiple of that.
         let body = build_batch(topic, 0, number, 1, 9000);
         let sent = shard.produce(topic, 0, &body, 1, Flush::Async);
-        shard.handle(Input::TurnEnd);
-        assert_eq!(shard.take_response(sent).expect("answered").status, Status::Ok);
+        assert_eq!(shard.response_after_turn(sent).status, Status::Ok);
     }
     let after = shard.core.metrics();
     let full = after.written / config.segment_bytes;
@@ -71,8 +65,7 @@ fn a_full_segment_of_async_messages_is_synced_immediately_and_only_once() {
 
 #[test]
 fn nothing_changes_when_indexes_are_lost_or_corrupt() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", QUEUES);
+    let (mut shard, topic) = TestShard::with_topic(config(), "orders", QUEUES);
     fill(&mut shard, topic, 0..1500, 500);
     let files = shard.files;
     let bases: Vec<u64> = files.1.borrow().keys().copied().collect();
@@ -114,8 +107,7 @@ fn nothing_changes_when_indexes_are_lost_or_corrupt() {
 
 #[test]
 fn a_shard_that_stopped_cleanly_restarts_with_little_replay() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", QUEUES);
+    let (mut shard, topic) = TestShard::with_topic(config(), "orders", QUEUES);
     fill(&mut shard, topic, 0..1500, 500);
     let epoch = shard.core.metrics().epoch;
     stop_cleanly(&mut shard);
@@ -147,8 +139,7 @@ fn a_shard_that_stopped_cleanly_restarts_with_little_replay() {
 #[test]
 fn a_new_log_uses_little_disk_space_and_its_segments_grow() {
     let config = ShardConfig { segment_bytes: 4 << 20, first_segment_bytes: 256 << 10, ..config() };
-    let mut shard = TestShard::open(config.clone(), MemoryFiles::default());
-    let topic = shard.create_topic("t", QUEUES);
+    let (mut shard, topic) = TestShard::with_topic(config.clone(), "t", QUEUES);
     // The first segment, and the next one, which is preallocated.
     assert_eq!(shard.used_bytes(), 3 * (256 << 10));
     fill_batched(&mut shard, topic, 0..1_200, 8_000, 10);

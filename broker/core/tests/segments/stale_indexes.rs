@@ -1,20 +1,17 @@
 //! An index stays consistent with its segment, even after part of the segment is lost.
 
 use super::{QUEUES, config, copy_files, fill, read_all};
-use crate::harness::{FailingFiles, MemoryFiles, START, TestShard, build_batch};
+use crate::harness::{FailingFiles, START, TestShard, build_batch, fetch_from};
 use ringmq_core::index::{IndexCoverage, read_rows};
 use ringmq_core::{Input, Outbox, Shard};
-use ringmq_schema::consume::FetchQueue;
-use ringmq_schema::frame::read_table;
-use ringmq_schema::produce::{Flush, ProduceAnswer};
+use ringmq_schema::produce::ProduceAnswer;
 use ringmq_sim::memory::SimMemory;
 
 /// promise: prefix. The next segment is empty, so no later unit shows that the lost part was
 /// durable.
 #[test]
 fn indexed_positions_are_never_overwritten() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", QUEUES);
+    let (mut shard, topic) = TestShard::with_topic(config(), "orders", QUEUES);
     fill(&mut shard, topic, 0..100, 700);
     let files = shard.files;
     let last = *files.1.borrow().keys().next_back().unwrap();
@@ -36,8 +33,7 @@ fn indexed_positions_are_never_overwritten() {
 /// Recovery may read the log twice, or be interrupted at any point.
 #[test]
 fn a_segment_truncated_after_a_clean_stop_is_corrupt_at_each_recovery_attempt() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", QUEUES);
+    let (mut shard, topic) = TestShard::with_topic(config(), "orders", QUEUES);
     fill(&mut shard, topic, 0..80, 700);
     shard.handle(Input::Stop);
     let end = shard.core.metrics().flushed;
@@ -57,8 +53,7 @@ fn a_segment_truncated_after_a_clean_stop_is_corrupt_at_each_recovery_attempt() 
 
 #[test]
 fn segments_around_a_gap_of_offsets_are_read_once() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", QUEUES);
+    let (mut shard, topic) = TestShard::with_topic(config(), "orders", QUEUES);
     fill(&mut shard, topic, 0..100, 700);
     shard.advance(1_000);
     // Recovery without the last message skips offsets. Then the message is restored.
@@ -88,10 +83,8 @@ fn segments_around_a_gap_of_offsets_are_read_once() {
 
 /// Sends one message to the first queue. Returns its offset and its position.
 fn send_one(shard: &mut TestShard, topic: u32) -> (u64, u64) {
-    let sent = shard.produce(topic, 0, &build_batch(topic, 0, 0, 1, 700), 1, Flush::Sync);
-    shard.handle(Input::TurnEnd);
-    let response = shard.take_response(sent).unwrap();
-    let response = read_table::<ProduceAnswer<'_>>(&response.table).unwrap();
+    let response = shard.try_store(topic, 0, &build_batch(topic, 0, 0, 1, 700), 1);
+    let response = response.read::<ProduceAnswer>();
     (response.base_offset(), response.position())
 }
 
@@ -101,8 +94,7 @@ fn a_queue_whose_only_message_and_index_are_corrupt_does_not_reuse_offset_zero()
     let amounts = [0, 90].into_iter().flat_map(|before| [40, 70, 160].map(|after| (before, after)));
     for (before, after) in amounts {
         for (is_read, stops) in [(false, false), (false, true), (true, false), (true, true)] {
-            let mut shard = TestShard::open(config(), MemoryFiles::default());
-            let busy = shard.create_topic("busy", QUEUES);
+            let (mut shard, busy) = TestShard::with_topic(config(), "busy", QUEUES);
             let rare = shard.create_topic("rare", 1);
             fill(&mut shard, busy, 0..before, 700);
             let (_, position) = send_one(&mut shard, rare);
@@ -114,7 +106,7 @@ fn a_queue_whose_only_message_and_index_are_corrupt_does_not_reuse_offset_zero()
             for _ in 0..3 {
                 // Both a read and a restart trigger an index rebuild.
                 for _ in 0..3 * u32::from(is_read) {
-                    shard.fetch(&[FetchQueue::new(rare, 0, 0, 0, 0, 0)], 0);
+                    shard.fetch(&[fetch_from(rare, 0, 0)], 0);
                     shard.advance(100);
                 }
                 if stops {

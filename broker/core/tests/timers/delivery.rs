@@ -1,10 +1,9 @@
 //! When delayed messages are delivered, and how they are listed and recalled.
 
 use super::{config, delayed_batch, fetch, list_timers, recall, reopen, run_for, send_delayed};
-use crate::harness::{MemoryFiles, TestShard, build_batch};
-use ringmq_core::ShardConfig;
+use crate::harness::TestShard;
+use ringmq_core::{Input, ShardConfig};
 use ringmq_schema::error::Status;
-use ringmq_schema::frame::read_table;
 use ringmq_schema::placement::mix_bits;
 use ringmq_schema::produce::{Flush, ProduceAnswer};
 use ringmq_schema::timer::PendingTimer;
@@ -14,7 +13,7 @@ use std::collections::BTreeMap;
 #[test]
 fn a_clock_jump_delivers_nothing_early_and_delays_nothing_for_long() {
     let config = ShardConfig { delay_hold_ms: 10_000, ..config() };
-    let mut shard = TestShard::open(config, MemoryFiles::default());
+    let mut shard = TestShard::empty(config);
     // The runtime reads the clock every second.
     let idle = |shard: &mut TestShard, seconds| (0..seconds).for_each(|_| run_for(shard, 1_000));
     let topic = shard.create_topic("orders", 1);
@@ -41,8 +40,7 @@ fn a_clock_jump_delivers_nothing_early_and_delays_nothing_for_long() {
 
 #[test]
 fn all_delayed_messages_are_listed_however_many_there_are() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
+    let (mut shard, topic) = TestShard::with_topic(config(), "orders", 1);
     let due = shard.now.wall_ms + 60_000;
     let all: Vec<(u64, i64)> = (0..2_500).map(|number| (number, due + number as i64)).collect();
     for batch in all.chunks(50) {
@@ -57,8 +55,7 @@ fn all_delayed_messages_are_listed_however_many_there_are() {
 /// promise: never-early
 #[test]
 fn a_delayed_message_arrives_at_its_time_and_not_before() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
+    let (mut shard, topic) = TestShard::with_topic(config(), "orders", 1);
     let start = shard.now.wall_ms;
     let mut next = 0;
     send_delayed(
@@ -82,8 +79,7 @@ fn a_delayed_message_arrives_at_its_time_and_not_before() {
 
 #[test]
 fn a_batch_is_delayed_as_a_whole_or_not_at_all_and_not_for_too_long() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
+    let (mut shard, topic) = TestShard::with_topic(config(), "orders", 1);
     let now = shard.now.wall_ms;
     let day = 86_400_000;
     let rejected: [(&[(u64, i64)], &str); 3] = [
@@ -96,24 +92,21 @@ fn a_batch_is_delayed_as_a_whole_or_not_at_all_and_not_for_too_long() {
         let sent = shard.produce(topic, 0, &run, messages.len() as u32, Flush::Sync);
         let response = shard.take_response(sent).unwrap();
         assert_eq!(response.status, Status::BadRecord);
-        let error = read_table::<ringmq_schema::connection::Refusal<'_>>(&response.table).unwrap();
+        let error = response.read::<ringmq_schema::connection::Refusal>();
         assert!(error.message().unwrap().contains(text), "{:?}", error.message());
     }
     send_delayed(&mut shard, topic, &[(1, now + 40 * day), (2, 5)], 100);
     // A message that is already due is an ordinary message.
     let run = delayed_batch(topic, &[(3, now), (4, 1)], 100);
-    let sent = shard.produce(topic, 0, &run, 2, Flush::Sync);
-    shard.handle(ringmq_core::Input::TurnEnd);
-    let response = shard.take_response(sent).unwrap();
-    let table = read_table::<ProduceAnswer<'_>>(&response.table).unwrap();
+    let response = shard.try_store(topic, 0, &run, 2);
+    let table = response.read::<ProduceAnswer>();
     assert!(table.base_offset() < 2);
     assert_eq!(shard.core.metrics().timers_pending, 1);
 }
 
 #[test]
 fn a_recalled_message_is_not_delivered() {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
+    let (mut shard, topic) = TestShard::with_topic(config(), "orders", 1);
     let due = shard.now.wall_ms + 60_000;
     let mut next = 0;
     let positions = send_delayed(&mut shard, topic, &[(1, due), (2, due), (3, due + 50)], 100);
@@ -143,16 +136,14 @@ fn a_recalled_message_is_not_delivered() {
 fn a_message_that_is_neither_durable_nor_in_memory_is_recalled() {
     // Large segments, because a segment roll would trigger a sync.
     let config = ShardConfig { segment_bytes: 1 << 20, ..config() };
-    let mut shard = TestShard::open(config, MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
+    let (mut shard, topic) = TestShard::with_topic(config, "orders", 1);
     let due = shard.now.wall_ms + 60_000;
     let sent = shard.produce(topic, 0, &delayed_batch(topic, &[(0, due)], 100), 1, Flush::Async);
-    shard.handle(ringmq_core::Input::TurnEnd);
-    let response = shard.take_response(sent).expect("answered");
-    let position = read_table::<ProduceAnswer<'_>>(&response.table).unwrap().position();
+    let response = shard.response_after_turn(sent);
+    let position = response.read::<ProduceAnswer>().position();
     for number in 1..6 {
-        shard.produce(topic, 0, &build_batch(topic, 0, number, 1, 10_000), 1, Flush::Async);
-        shard.handle(ringmq_core::Input::TurnEnd);
+        shard.produce_numbered(topic, 0, number, 1, 10_000, Flush::Async);
+        shard.handle(Input::TurnEnd);
     }
     let metrics = shard.core.metrics();
     assert!(metrics.flushed <= position && metrics.written > position);
@@ -172,8 +163,7 @@ fn far_future_timers_that_are_copied_arrive_in_due_time_order() {
 /// Returns how many timers arrived before the first was copied. With `pins_segments`, each segment
 /// also has a plain message, so that copying would free nothing.
 fn timers_fired_before_first_copy(pins_segments: bool) -> Option<usize> {
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
+    let (mut shard, topic) = TestShard::with_topic(config(), "orders", 1);
     let plain = shard.create_topic("plain", 1);
     let start = shard.now.wall_ms;
     let mut model = BTreeMap::new();
@@ -182,7 +172,7 @@ fn timers_fired_before_first_copy(pins_segments: bool) -> Option<usize> {
         let position = send_delayed(&mut shard, topic, &[(n, due)], 60)[0];
         model.insert((due, position), n);
         if pins_segments {
-            shard.produce(plain, 0, &build_batch(plain, 0, n, 1, 60), 1, Flush::Async);
+            shard.produce_numbered(plain, 0, n, 1, 60, Flush::Async);
         }
     }
     assert!(shard.files.0.borrow().len() > 100);
@@ -235,15 +225,14 @@ fn delivery_resumes_at_any_index_page_boundary() {
     // Rows on one page of an index.
     const PER_PAGE: u64 = 255;
     let config = || ShardConfig { segment_bytes: 512 << 10, ..config() };
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
+    let (mut shard, topic) = TestShard::with_topic(config(), "orders", 1);
     let start = shard.now.wall_ms + 10_000;
     let count = 4 * PER_PAGE + 10;
     let messages: Vec<_> = (0..count).map(|n| (n, start + n as i64)).collect();
     messages.chunks(100).for_each(|batch| drop(send_delayed(&mut shard, topic, batch, 8)));
     while shard.files.1.borrow().is_empty() {
-        shard.produce(topic, 0, &build_batch(topic, 0, 1 << 40, 1, 9_000), 1, Flush::Sync);
-        shard.handle(ringmq_core::Input::TurnEnd);
+        shard.produce_numbered(topic, 0, 1 << 40, 1, 9_000, Flush::Sync);
+        shard.handle(Input::TurnEnd);
     }
     for max in [PER_PAGE as u32, 2 * PER_PAGE as u32] {
         assert_eq!(list_timers(&mut shard, topic, max).len() as u64, count);

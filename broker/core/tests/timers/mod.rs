@@ -1,19 +1,16 @@
 //! Delayed messages are delivered once, in order and never early, whatever happens to clock, shard
 //! and indexes.
-#![allow(clippy::unwrap_used)]
 
 mod delivery;
 mod random;
 mod retention;
 
-use crate::harness::{TestShard, numbered_body};
-use ringmq_core::ShardConfig;
+use crate::harness::{TestShard, body_numbers, numbered_body, tiny_segments};
+use ringmq_core::{Input, ShardConfig};
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
-use ringmq_schema::consume::{FetchAnswer, FetchQueue};
 use ringmq_schema::error::Status;
-use ringmq_schema::frame::read_table;
 use ringmq_schema::opcode::Opcode;
-use ringmq_schema::produce::{Flush, ProduceAnswer};
+use ringmq_schema::produce::ProduceAnswer;
 use ringmq_schema::record::{FLAG_DELAYED, NO_OFFSET, records};
 use ringmq_schema::timer::{
     ListTimers, ListTimersAnswer, ListTimersArgs, PendingTimer, Recall, RecallArgs,
@@ -21,16 +18,11 @@ use ringmq_schema::timer::{
 
 fn config() -> ShardConfig {
     ShardConfig {
-        segment_bytes: 64 << 10,
-        unit_bytes: 16 << 10,
-        small_unit_bytes: 8 << 10,
-        tail_cache_bytes: 16 << 10,
         snapshot_bytes: 256 << 10,
-        snapshot_interval_ms: 0,
         retention_ms: 0,
         hole_bytes_min: 0,
         delay_hold_ms: 0,
-        ..ShardConfig::new(0, 1, 77)
+        ..tiny_segments()
     }
 }
 
@@ -60,11 +52,8 @@ pub(crate) fn send_delayed(
     bytes: usize,
 ) -> Vec<u64> {
     let run = delayed_batch(topic, messages, bytes);
-    let sent = shard.produce(topic, 0, &run, messages.len() as u32, Flush::Sync);
-    shard.handle(ringmq_core::Input::TurnEnd);
-    let response = shard.take_response(sent).expect("answered");
-    assert_eq!(response.status, Status::Ok);
-    let table = read_table::<ProduceAnswer<'_>>(&response.table).unwrap();
+    let response = shard.try_store(topic, 0, &run, messages.len() as u32);
+    let table = response.read_ok::<ProduceAnswer>();
     assert_eq!(table.base_offset(), NO_OFFSET);
     records(&run).map(|found| table.position() + found.unwrap().byte_offset as u64).collect()
 }
@@ -74,11 +63,8 @@ pub(crate) fn send_delayed(
 fn fetch(shard: &mut TestShard, topic: u32, next: &mut u64) -> Vec<(u64, i64, i64)> {
     let mut all = Vec::new();
     loop {
-        let sent = shard.fetch(&[FetchQueue::new(topic, 0, *next, 0, 0, 0)], 0);
-        shard.handle(ringmq_core::Input::TurnEnd);
-        let response = shard.take_response(sent).expect("answered at once");
-        let table = read_table::<FetchAnswer<'_>>(&response.table).unwrap();
-        let range = table.queues().and_then(|queues| queues.iter().next());
+        let response = shard.fetch_in_turn(topic, 0, *next);
+        let range = response.first_queue();
         if let Some(range) = range.filter(|range| range.status() != 0) {
             assert_eq!(Status::from_code(range.status()), Status::OffsetOutOfRange);
             assert!(range.min_offset() > *next);
@@ -86,9 +72,7 @@ fn fetch(shard: &mut TestShard, topic: u32, next: &mut u64) -> Vec<(u64, i64, i6
             continue;
         }
         let before = all.len();
-        for (found, number) in
-            records(&response.records).zip(crate::harness::body_numbers(&response.records))
-        {
+        for (found, number) in records(&response.records).zip(body_numbers(&response.records)) {
             let header = found.unwrap().header;
             assert_eq!(header.offset.get(), *next);
             *next += 1;
@@ -111,7 +95,7 @@ fn run_for(shard: &mut TestShard, ms: u64) {
         // The wall clock moves by whole ms. The monotonic clock keeps the rest.
         let passed = shard.now.mono_us / 1000 - (shard.now.mono_us - step_us) / 1000;
         shard.now.wall_ms += passed as i64;
-        shard.handle(ringmq_core::Input::Tick);
+        shard.handle(Input::Tick);
         if shard.now.mono_us >= end {
             return;
         }
@@ -124,12 +108,12 @@ fn reopen(shard: TestShard, config: ShardConfig, clean: bool) -> TestShard {
     let files = shard.files.clone();
     let now = shard.now;
     if clean {
-        shard.handle(ringmq_core::Input::Stop);
+        shard.handle(Input::Stop);
         for _ in 0..100 {
             if shard.stopped {
                 break;
             }
-            shard.handle(ringmq_core::Input::Tick);
+            shard.handle(Input::Tick);
         }
         assert!(shard.stopped);
     }
@@ -159,8 +143,7 @@ fn list_timers(shard: &mut TestShard, topic: u32, max: u32) -> Vec<PendingTimer>
     loop {
         let args = ListTimersArgs { after_due_ms, after_position, topic, max };
         let response = shard.call(Opcode::ListTimers, &[], |fbb| ListTimers::create(fbb, &args));
-        assert_eq!(response.status, Status::Ok);
-        let table = read_table::<ListTimersAnswer<'_>>(&response.table).unwrap();
+        let table = response.read_ok::<ListTimersAnswer>();
         assert_eq!(table.unreadable(), 0);
         all.extend(table.timers().into_iter().flatten().copied());
         (after_due_ms, after_position) = (table.next_due_ms(), table.next_position());

@@ -1,12 +1,10 @@
 //! Random delays, recalls, clock jumps and restarts.
 
 use super::{config, fetch, list_timers, recall, reopen, run_for, send_delayed};
-use crate::harness::{MemoryFiles, TestShard, build_batch};
-use ringmq_core::ShardConfig;
-use ringmq_schema::admin::{CreateGroup, CreateGroupArgs, GroupAnswer};
+use crate::harness::{TestShard, build_batch};
+use ringmq_core::{Input, ShardConfig};
 use ringmq_schema::consume::{QueryLag, QueryLagAnswer, QueryLagArgs, QueueRef};
 use ringmq_schema::error::Status;
-use ringmq_schema::frame::read_table;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement::mix_bits;
 use ringmq_schema::produce::Flush;
@@ -33,8 +31,7 @@ impl TimerFuzzer {
         let (retention_ms, hole_bytes_min) =
             if seed.is_multiple_of(2) { (0, 0) } else { (3_000, 8 << 10) };
         let config = ShardConfig { retention_ms, hole_bytes_min, ..config() };
-        let mut shard = TestShard::open(config.clone(), MemoryFiles::default());
-        let topic = shard.create_topic("orders", 1);
+        let (shard, topic) = TestShard::with_topic(config.clone(), "orders", 1);
         let fetched_ms = shard.now.wall_ms;
         let pending = BTreeMap::new();
         let arrived = BTreeSet::new();
@@ -66,7 +63,7 @@ impl TimerFuzzer {
                 let number = 1 << 40;
                 let run = build_batch(self.topic, 0, number, 1, 1500);
                 self.shard.produce(self.topic, 0, &run, 1, Flush::Sync);
-                self.shard.handle(ringmq_core::Input::TurnEnd);
+                self.shard.handle(Input::TurnEnd);
             }
             12..15 => {
                 let ms = self.random_below(1_500);
@@ -75,7 +72,7 @@ impl TimerFuzzer {
             15 => {
                 let ms = self.random_below(8_000) as i64 - 4_000;
                 self.shard.now.wall_ms += ms;
-                self.shard.handle(ringmq_core::Input::Tick);
+                self.shard.handle(Input::Tick);
             }
             16 => self.recall_random(),
             17 => self.restart(),
@@ -119,16 +116,12 @@ impl TimerFuzzer {
 
     /// How many delayed messages the shard counts for the queue.
     fn delayed_count(&mut self) -> u64 {
-        let response = self.shard.call(Opcode::CreateGroup, &[], |fbb| {
-            let name = Some(fbb.create_string("g"));
-            CreateGroup::create(fbb, &CreateGroupArgs { name, settings: None })
-        });
-        let group = read_table::<GroupAnswer<'_>>(&response.table).unwrap().group().unwrap().id();
+        let group = self.shard.create_group("g");
         let response = self.shard.call(Opcode::QueryLag, &[], |fbb| {
             let queues = Some(fbb.create_vector(&[QueueRef::new(self.topic, 0)]));
             QueryLag::create(fbb, &QueryLagArgs { group, queues, unacked_from: None })
         });
-        let table = read_table::<QueryLagAnswer<'_>>(&response.table).unwrap();
+        let table = response.read::<QueryLagAnswer>();
         table.queues().unwrap().get(0).delayed()
     }
 
@@ -142,8 +135,7 @@ impl TimerFuzzer {
 
     fn restart(&mut self) {
         let clean = self.random_below(2) == 0;
-        let shard =
-            std::mem::replace(&mut self.shard, TestShard::open(config(), MemoryFiles::default()));
+        let shard = std::mem::replace(&mut self.shard, TestShard::empty(config()));
         let files = shard.files.clone();
         let config = self.config.clone();
         if self.random_below(3) == 0 {

@@ -1,8 +1,8 @@
 //! Delayed messages in segments that expire, and in topics that are deleted.
 
 use super::{config, fetch, list_timers, recall, reopen, run_for, send_delayed};
-use crate::harness::{MemoryFiles, TestShard, build_batch};
-use ringmq_core::ShardConfig;
+use crate::harness::{TestShard, build_batch};
+use ringmq_core::{Input, ShardConfig};
 use ringmq_schema::error::Status;
 use ringmq_schema::placement::mix_bits;
 use ringmq_schema::produce::Flush;
@@ -13,16 +13,13 @@ use std::collections::{BTreeMap, BTreeSet};
 #[test]
 fn pending_messages_are_copied_before_their_segment_is_deleted() {
     let config = || ShardConfig { retention_ms: 2_000, ..config() };
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
+    let (mut shard, topic) = TestShard::with_topic(config(), "orders", 1);
     let start = shard.now.wall_ms;
     let mut next = 0;
     let mut pending = BTreeMap::new();
     let mut handles = Vec::new();
     for n in 0..400_u64 {
-        let sent = shard.produce(topic, 0, &build_batch(topic, 0, n, 1, 2000), 1, Flush::Sync);
-        shard.handle(ringmq_core::Input::TurnEnd);
-        assert_eq!(shard.take_response(sent).unwrap().status, Status::Ok);
+        shard.store_numbered(topic, 0, n, 1, 2000);
         if n % 10 == 0 {
             let due = start + 60_000 + (mix_bits(n) % 1_000) as i64;
             let position = send_delayed(&mut shard, topic, &[(1_000 + n, due)], 100)[0];
@@ -74,8 +71,7 @@ fn pending_messages_are_copied_before_their_segment_is_deleted() {
 #[test]
 fn a_copied_message_is_found_among_many_that_are_due_at_its_time() {
     let config = ShardConfig { retention_ms: 2_000, ..config() };
-    let mut shard = TestShard::open(config, MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
+    let (mut shard, topic) = TestShard::with_topic(config, "orders", 1);
     let due = shard.now.wall_ms + 10_000_000;
     let mut handles = Vec::new();
     for n in 0..3_000 {
@@ -105,8 +101,7 @@ fn a_copied_message_is_found_among_many_that_are_due_at_its_time() {
 #[test]
 fn a_message_recalled_below_the_mark_stays_recalled_whenever_a_snapshot_is_written() {
     for slices in 0..24 {
-        let mut shard = TestShard::open(config(), MemoryFiles::default());
-        let topic = shard.create_topic("orders", 1);
+        let (mut shard, topic) = TestShard::with_topic(config(), "orders", 1);
         // A delivery advances the mark, and then the clock is set back.
         let start = shard.now.wall_ms;
         send_delayed(&mut shard, topic, &[(0, start + 20_000)], 100);
@@ -118,8 +113,8 @@ fn a_message_recalled_below_the_mark_stays_recalled_whenever_a_snapshot_is_writt
         assert_eq!(recall(&mut shard, topic, later.0, later.1, positions[1]), Status::Ok);
         let before = shard.core.metrics().snapshots;
         let produce_filler = |shard: &mut TestShard| {
-            shard.produce(topic, 0, &build_batch(topic, 0, 1 << 40, 1, 1500), 1, Flush::Sync);
-            shard.handle(ringmq_core::Input::TurnEnd);
+            shard.produce_numbered(topic, 0, 1 << 40, 1, 1500, Flush::Sync);
+            shard.handle(Input::TurnEnd);
         };
         // From here on, each input writes one snapshot slice.
         shard.hold_writes = true;
@@ -127,11 +122,11 @@ fn a_message_recalled_below_the_mark_stays_recalled_whenever_a_snapshot_is_writt
             produce_filler(&mut shard);
         }
         for _ in 0..slices {
-            shard.handle(ringmq_core::Input::TurnEnd);
+            shard.handle(Input::TurnEnd);
         }
         shard.now.wall_ms = soon.1;
         shard.now.mono_us += 1_000;
-        shard.handle(ringmq_core::Input::Tick);
+        shard.handle(Input::Tick);
         shard.hold_writes = false;
         shard.finish_writes();
         run_for(&mut shard, 1_000);
@@ -158,12 +153,11 @@ fn a_message_that_is_nearly_due_when_its_segment_is_emptied_survives_a_crash() {
     let config = || ShardConfig { retention_ms: 2_000, ..config() };
     // Runs until the first timer is copied out of the segment. Also returns the elapsed time.
     let run_until_moved = |near_ms: i64| {
-        let mut shard = TestShard::open(config(), MemoryFiles::default());
-        let topic = shard.create_topic("orders", 1);
+        let (mut shard, topic) = TestShard::with_topic(config(), "orders", 1);
         let start = shard.now.wall_ms;
         send_delayed(&mut shard, topic, &[(1, start + near_ms), (2, start + 60_000)], 100);
         while shard.core.metrics().timers_moved == 0 {
-            shard.produce(topic, 0, &build_batch(topic, 0, 1 << 40, 1, 1500), 1, Flush::Sync);
+            shard.produce_numbered(topic, 0, 1 << 40, 1, 1500, Flush::Sync);
             run_for(&mut shard, 20);
         }
         let passed_ms = shard.now.wall_ms - start;
@@ -188,8 +182,7 @@ fn a_message_that_is_nearly_due_when_its_segment_is_emptied_survives_a_crash() {
 #[test]
 fn segments_full_of_timers_stay_until_they_are_old() {
     let config = || ShardConfig { retention_ms: 600_000, ..config() };
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let topic = shard.create_topic("orders", 1);
+    let (mut shard, topic) = TestShard::with_topic(config(), "orders", 1);
     let due = shard.now.wall_ms + 10_000_000;
     for n in 0..1_000 {
         send_delayed(&mut shard, topic, &[(n, due)], 500);
@@ -204,13 +197,12 @@ fn segments_full_of_timers_stay_until_they_are_old() {
 #[test]
 fn a_few_delayed_messages_do_not_pin_expired_messages_around_them() {
     let config = || ShardConfig { hole_bytes_min: 8 << 10, ..config() };
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let kept = shard.create_topic("kept", 1);
+    let (mut shard, kept) = TestShard::with_topic(config(), "kept", 1);
     let short = shard.create_expiring_topic("short", 1, 1_000);
     let due = shard.now.wall_ms + 2_000_000;
     let produce_plain = |shard: &mut TestShard, topic| {
-        shard.produce(topic, 0, &build_batch(topic, 0, 1 << 40, 1, 2_000), 1, Flush::Sync);
-        shard.handle(ringmq_core::Input::TurnEnd);
+        shard.produce_numbered(topic, 0, 1 << 40, 1, 2_000, Flush::Sync);
+        shard.handle(Input::TurnEnd);
     };
     // This message pins the first segment forever.
     produce_plain(&mut shard, kept);
@@ -240,11 +232,10 @@ fn a_few_delayed_messages_do_not_pin_expired_messages_around_them() {
 #[test]
 fn deleting_a_topic_frees_its_delayed_messages() {
     let config = || ShardConfig { hole_bytes_min: 8 << 10, ..config() };
-    let mut shard = TestShard::open(config(), MemoryFiles::default());
-    let kept = shard.create_topic("kept", 1);
+    let (mut shard, kept) = TestShard::with_topic(config(), "kept", 1);
     let deleted = shard.create_topic("gone", 1);
     let due = shard.now.wall_ms + 2_000_000;
-    shard.produce(kept, 0, &build_batch(kept, 0, 1 << 40, 1, 2_000), 1, Flush::Sync);
+    shard.produce_numbered(kept, 0, 1 << 40, 1, 2_000, Flush::Sync);
     // Most of the delayed messages are kept.
     for (topic, count) in [(deleted, 1_500), (kept, 4_000)] {
         for n in (0..count).step_by(10) {
