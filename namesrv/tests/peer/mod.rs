@@ -1,6 +1,6 @@
 //! A peer of the name server over real TCP, for tests. It sends one request at a time.
 
-#![allow(clippy::unwrap_used, dead_code, unreachable_pub)] // Tests panic; not every test file uses everything.
+#![allow(clippy::unwrap_used, unreachable_pub)] // Tests panic.
 
 use ringmq_namesrv::{NameServer, NameServerHandle, NamesrvConfig};
 use ringmq_schema::build::FrameBuilder;
