@@ -2,7 +2,7 @@
 //! a bug cannot hide in both.
 #![allow(clippy::missing_panics_doc)] // Panicking is how a test says that a promise is broken.
 
-use crate::server::WAIT_TIMEOUT;
+use ringmq_test_kit::WAIT_TIMEOUT;
 use std::collections::VecDeque;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};

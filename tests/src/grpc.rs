@@ -2,10 +2,10 @@
 //! shares no code with the gateway, so that a mistake cannot hide in both.
 #![allow(clippy::missing_panics_doc)] // Test support reports failures by panicking.
 
-use crate::server::WAIT_TIMEOUT;
 use hyper::body::{Body, Bytes, Frame, Incoming};
 use hyper::client::conn::http2::{SendRequest, handshake};
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use ringmq_test_kit::WAIT_TIMEOUT;
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::net::SocketAddr;
@@ -96,6 +96,44 @@ impl ProtoMessage {
     pub fn nested_at(&self, field: u8) -> ProtoMessage {
         ProtoMessage(self.values(field).first().map_or(&[][..], |(_, bytes)| bytes).to_vec())
     }
+
+    /// The code in a response's status.
+    pub fn status_code(&self) -> u64 {
+        self.nested_at(1).number_at(1)
+    }
+
+    /// The text in a response's status.
+    pub fn status_message(&self) -> String {
+        self.nested_at(1).text_at(2)
+    }
+}
+
+/// The request of `SendMessage` for one normal message.
+pub fn send_request(topic: &str, body: &[u8]) -> ProtoMessage {
+    send_request_with(topic, &ProtoMessage::new().with_bytes(3, "id").with_varint(6, 1), body)
+}
+
+/// The request of `SendMessage` for one message with these system properties.
+pub fn send_request_with(topic: &str, system: &ProtoMessage, body: &[u8]) -> ProtoMessage {
+    let message = ProtoMessage::new().with_resource(1, topic).with_nested(3, system);
+    ProtoMessage::new().with_nested(1, &message.with_bytes(4, body))
+}
+
+/// A simple consumer's request of `ReceiveMessage`, for at most `max` messages.
+pub fn receive_request(
+    group: &str,
+    topic: &str,
+    max: u64,
+    invisible_s: u64,
+    wait_s: u64,
+) -> ProtoMessage {
+    let seconds = |seconds| ProtoMessage::new().with_varint(1, seconds);
+    let queue = ProtoMessage::new().with_resource(1, topic);
+    let request = ProtoMessage::new().with_resource(1, group).with_nested(2, &queue);
+    request
+        .with_varint(4, max)
+        .with_nested(5, &seconds(invisible_s))
+        .with_nested(7, &seconds(wait_s))
 }
 
 fn read_varint(rest: &mut &[u8]) -> u64 {
@@ -201,6 +239,11 @@ impl GrpcTestClient {
         let mut response = self.call(method, request).expect("an answer");
         assert_eq!(response.len(), 1, "{response:?}");
         response.remove(0)
+    }
+
+    /// Asks for the route of a topic.
+    pub fn query_route(&mut self, topic: &str) -> ProtoMessage {
+        self.call_unary("QueryRoute", &ProtoMessage::new().with_resource(1, topic))
     }
 }
 

@@ -1,8 +1,8 @@
 //! A client of the HTTP API on one connection. It shares no code with the gateway.
 #![allow(clippy::missing_panics_doc)] // Test support reports failures by panicking.
 
-use crate::server::{ServerProcess, WAIT_TIMEOUT};
 use crate::signatures::base64;
+use ringmq_test_kit::{ServerProcess, WAIT_TIMEOUT};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};

@@ -1,7 +1,7 @@
 //! Reads the report of `ringmq mirror check`, and writes what a source of the mirror stores.
 #![allow(clippy::missing_panics_doc)] // Test support reports failures by panicking.
 
-use crate::cli::ringmq;
+use ringmq_test_kit::CliCommand;
 use serde_json::Value;
 use std::collections::BTreeMap;
 
@@ -12,10 +12,9 @@ pub struct MirrorCheckReport(pub Value);
 impl MirrorCheckReport {
     /// Runs a check with these arguments.
     pub fn run(namesrv: &str, arguments: &str) -> MirrorCheckReport {
-        let output = ringmq(namesrv, &format!("mirror check {arguments} -o json"));
-        let json: Value =
-            serde_json::from_str(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"));
-        let report = MirrorCheckReport(json["check"].clone());
+        let output =
+            CliCommand::new(&format!("mirror check {arguments} -o json")).namesrv(namesrv).output();
+        let report = MirrorCheckReport(output.json()["check"].clone());
         assert_eq!(output.code, Some((!report.is_safe()).into()), "{output:?}");
         report
     }

@@ -2,13 +2,13 @@
 //! `mqtt-protocol-core`, as the gateway does; `cargo xtask interop` runs third-party clients.
 #![allow(clippy::missing_panics_doc)] // Test support reports failures by panicking.
 
-use crate::server::WAIT_TIMEOUT;
 use mqtt_protocol_core::mqtt::common::Cursor;
 use mqtt_protocol_core::mqtt::connection::Event;
 use mqtt_protocol_core::mqtt::packet::{
     GenericPacketTrait as _, Packet, Qos, SubEntry, SubOpts, v3_1_1, v5_0,
 };
 use mqtt_protocol_core::mqtt::{Connection, role};
+use ringmq_test_kit::WAIT_TIMEOUT;
 use std::collections::VecDeque;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};

@@ -2,9 +2,9 @@
 //! shares no code with the gateway, so that a mistake cannot hide in both.
 #![allow(clippy::missing_panics_doc)] // Test support reports failures by panicking.
 
-use crate::certificates::TestCertificates;
 pub use crate::server::gateway_arguments;
-use crate::server::{ServerProcess, WAIT_TIMEOUT};
+use ringmq_test_kit::WAIT_TIMEOUT;
+use ringmq_test_kit::certificates::TestCertificates;
 use ringmq_tls::{BlockingStream, TlsSession};
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
@@ -14,8 +14,12 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 /// Starts a gateway on free ports.
-pub fn start_gateway(namesrv: &str, flags: &[&str]) -> ServerProcess {
-    ServerProcess::start("gateway", "ringmq-gateway", &gateway_arguments(namesrv, flags))
+pub fn start_gateway(namesrv: &str, flags: &[&str]) -> ringmq_test_kit::ServerProcess {
+    ringmq_test_kit::ServerProcess::start(
+        "gateway",
+        "ringmq-gateway",
+        &gateway_arguments(namesrv, flags),
+    )
 }
 
 /// A received remoting frame: a response, or a request of the server.
