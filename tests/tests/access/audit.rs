@@ -1,24 +1,15 @@
 //! What the audit log records about changed settings and functions.
 #![allow(clippy::unwrap_used)] // A panic here fails the test.
 
-use super::users::SecuredCluster;
-use ringmq_tests::wait::{eventually, eventually_ok};
+use super::{audit_log, audited_cluster};
+use ringmq_test_kit::{eventually, eventually_ok};
 
 #[test]
 fn the_audit_log_has_the_old_and_new_value_of_each_changed_setting() {
-    let cluster = SecuredCluster::start();
-    let audit = cluster.servers.directory().join("audit");
-    let _broker =
-        cluster.broker_options("a").with_flag("--audit-file", audit.to_str().unwrap()).start();
-    cluster.create_first_user();
-    eventually_ok("a topic", || {
-        match cluster.run_as("root", &["topic", "create", "t", "--queues=2"]) {
-            (Some(0), ..) => Ok(()),
-            (_, _, error) => Err(error),
-        }
-    });
-    cluster.run_ok(&["group", "create", "g"]);
-    assert_eq!(cluster.create_user("root", "ann", &[]).0, Some(0));
+    let cluster = audited_cluster();
+    cluster.cli("topic create t --queues=2").eventually_succeeds();
+    cluster.cli("group create g").succeeds();
+    cluster.create_user("ann", &[]);
     for (command, change) in [
         (
             "topic alter t --retention=1h --flush=async",
@@ -28,9 +19,9 @@ fn the_audit_log_has_the_old_and_new_value_of_each_changed_setting() {
         ("group alter g --max-attempts=3", "max attempts: 16 -> 3"),
         ("user alter ann --max-connections=5", "connections: unlimited -> 5"),
     ] {
-        cluster.run_ok(&command.split(' ').collect::<Vec<_>>());
+        cluster.cli(command).arg("--yes").succeeds();
         eventually_ok(change, || {
-            let lines = std::fs::read_to_string(&audit).unwrap();
+            let lines = audit_log(&cluster);
             if lines.contains(&format!(r#""change":"{change}""#)) { Ok(()) } else { Err(lines) }
         });
     }
@@ -38,25 +29,17 @@ fn the_audit_log_has_the_old_and_new_value_of_each_changed_setting() {
 
 #[test]
 fn only_administrators_deploy_functions_and_each_deploy_is_audited() {
-    let cluster = SecuredCluster::start();
-    let [audit, module] = ["audit", "f.wat"].map(|name| cluster.servers.directory().join(name));
-    let _broker =
-        cluster.broker_options("a").with_flag("--audit-file", audit.to_str().unwrap()).start();
-    cluster.create_first_user();
+    let cluster = audited_cluster();
+    let module = cluster.directory().join("f.wat");
     std::fs::write(&module, ringmq_tests::modules::filter_wat(false)).unwrap();
-    let deploy = ["function", "deploy", "f", module.to_str().unwrap()];
-    eventually("it is deployed", || cluster.run_as("root", &deploy).0 == Some(0));
-    assert_eq!(cluster.create_user("root", "ann", &[]).0, Some(0));
-    eventually("any user sees it", || {
-        cluster.run_as("ann", &["function", "describe", "f"]).1.contains("deployed by    root")
-    });
-    assert_eq!(cluster.run_as("ann", &deploy).0, Some(4));
-    assert_eq!(cluster.run_as("ann", &["function", "rm", "f", "--force", "--yes"]).0, Some(4));
+    let deploy = |user| cluster.cli_as(user, "function deploy f --yes").arg(&module);
+    deploy("root").eventually_succeeds();
+    cluster.create_user("ann", &[]);
+    cluster.cli_as("ann", "function describe f").eventually_prints("deployed by    root");
+    deploy("ann").exits_with(4);
+    cluster.cli_as("ann", "function rm f --force --yes").exits_with(4);
     eventually("it is audited", || {
         let words = ["function f", "deploy", "root", "SHA-256"];
-        std::fs::read_to_string(&audit)
-            .unwrap()
-            .lines()
-            .any(|line| words.iter().all(|it| line.contains(it)))
+        audit_log(&cluster).lines().any(|line| words.iter().all(|it| line.contains(it)))
     });
 }

@@ -1,12 +1,10 @@
 //! Limits of a user on topics, groups, stored bytes and delayed messages.
 #![allow(clippy::unwrap_used)] // A panic here fails the test.
 
-use super::teams::{connect_as, start_team_cluster, team_user};
-use super::users::SecuredCluster;
+use super::teams::{log_in, start_team_cluster, team_user};
 use ringmq::{Client, Compression, ErrorKind, Filter, GroupSpec, Message, Queue, TopicSpec};
-use ringmq_tests::server::{BrokerOptions, WAIT_TIMEOUT};
-use ringmq_tests::test_cluster::{send_all, wait_for_topic};
-use ringmq_tests::wait::{eventually, until, until_ok};
+use ringmq_test_kit::messages::{send_all, wait_for_topic};
+use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, eventually, until, until_ok};
 use std::time::Duration;
 
 /// Sends to a queue of `TEAM-orders`. `false`: a limit that this option sets has rejected the
@@ -32,14 +30,14 @@ async fn is_send_within_limit(
 /// promise: bounded
 #[test]
 fn topics_and_groups_are_limited_however_they_are_created() {
-    let (_brokers, cluster) = start_team_cluster(&["a", "b"]);
-    cluster.run_ok(&["user", "alter", "alpha", "--max-topics=2", "--max-groups=1"]);
+    let cluster = start_team_cluster(&["a", "b"]);
+    cluster.cli("user alter alpha --max-topics=2 --max-groups=1").succeeds();
     // Another change keeps the limits.
-    cluster.run_ok(&["acl", "create", "alpha", "--allow", "get", "--cluster"]);
-    assert!(cluster.run_ok(&["user", "describe", "alpha"]).contains("TOPICS MAX"));
-    cluster.servers.runtime().block_on(async {
-        let alpha = connect_as(&cluster, "alpha").await;
-        let omega = connect_as(&cluster, "omega").await;
+    cluster.cli("acl create alpha --allow get --cluster").succeeds();
+    assert!(cluster.cli("user describe alpha").succeeds().contains("TOPICS MAX"));
+    cluster.block_on(async {
+        let alpha = log_in(&cluster, "alpha").await;
+        let omega = log_in(&cluster, "omega").await;
         let create = async |client: &Client, name: &str| {
             client.admin().create_topic(TopicSpec::new(name)).await
         };
@@ -53,7 +51,7 @@ fn topics_and_groups_are_limited_however_they_are_created() {
         alpha.admin().delete_topic("alpha-2").await.unwrap();
         create(&alpha, "alpha-3").await.unwrap();
 
-        cluster.run_ok(&["user", "alter", "alpha", "--max-topics=3"]);
+        cluster.cli("user alter alpha --max-topics=3").succeeds();
         alpha.admin().create_topic(TopicSpec::new("alpha-b").on_broker("b")).await.unwrap();
         // Broker b may have synced the topic from broker a before the request reaches it.
         if let Err(error) = create(&alpha, "alpha-4").await {
@@ -86,43 +84,25 @@ fn topics_and_groups_are_limited_however_they_are_created() {
 /// promise: bounded
 #[test]
 fn stored_bytes_are_limited_across_shards_and_restarts() {
-    let (mut brokers, cluster) = start_team_cluster(&["a"]);
-    cluster.run_ok(&["user", "alter", "alpha", "--max-stored-bytes=100KiB"]);
-    let runtime = cluster.servers.runtime();
+    let cluster = start_team_cluster(&["a"]);
+    cluster.cli("user alter alpha --max-stored-bytes=100KiB").succeeds();
+    let is_stored = |team: &str, body: Vec<u8>, queue| {
+        let message = Message::new(format!("{team}-orders"), body);
+        let client = cluster.block_on(log_in(&cluster, team));
+        cluster.block_on(is_send_within_limit(&client, message, queue, "--max-stored-bytes"))
+    };
     let sends = |team: &str, queue| {
         // A random body cannot be compressed.
         let mut body = vec![0; 60_000];
         ringmq_tests::random::SeededRng::new(1).fill(&mut body);
-        let message = Message::new(format!("{team}-orders"), body);
-        runtime.block_on(async {
-            is_send_within_limit(
-                &connect_as(&cluster, team).await,
-                message,
-                queue,
-                "--max-stored-bytes",
-            )
-            .await
-        })
+        is_stored(team, body, queue)
     };
     assert_eq!([0, 0, 0].map(|queue| sends("alpha", queue)), [true, true, false]);
-    let is_small_accepted = || {
-        let message = Message::new("alpha-orders", "x");
-        runtime.block_on(async {
-            is_send_within_limit(
-                &connect_as(&cluster, "alpha").await,
-                message,
-                1,
-                "--max-stored-bytes",
-            )
-            .await
-        })
-    };
-    eventually("the other shard refuses too", || !is_small_accepted());
+    eventually("the other shard refuses too", || !is_stored("alpha", b"x".to_vec(), 1));
     assert_eq!([0, 0, 0].map(|queue| sends("omega", queue)), [true; 3]);
-    brokers.pop().unwrap().kill();
-    let _broker = cluster.broker_options("a").start();
+    cluster.broker("a").kill_and_restart();
     assert!(!sends("alpha", 0));
-    cluster.run_ok(&["topic", "purge", "alpha-orders"]);
+    cluster.cli("topic purge alpha-orders --yes").succeeds();
     eventually("purged messages do not count", || sends("alpha", 0));
 }
 
@@ -131,20 +111,19 @@ fn stored_bytes_are_limited_across_shards_and_restarts() {
 fn a_size_limit_below_the_quota_lets_a_user_continue_with_many_shards() {
     const SHARDS: u16 = 16;
     const LIMIT_BYTES: u64 = 2 << 20;
-    let cluster = SecuredCluster::start();
-    let _broker = BrokerOptions { shards: SHARDS, ..cluster.broker_options("a") }.start();
-    cluster.create_first_user();
-    cluster.servers.runtime().block_on(async {
-        let root = connect_as(&cluster, "root").await;
+    let shards = format!("--shards={SHARDS}");
+    let cluster = Cluster::builder().broker("a").broker_flags(&[&shards]).administrator().start();
+    cluster.block_on(async {
+        let root = log_in(&cluster, "root").await;
         root.admin().create_user(team_user("alpha")).await.unwrap();
         let spec =
             TopicSpec::new("alpha-orders").queues(SHARDS.into()).retention_bytes(LIMIT_BYTES);
         root.admin().create_topic(spec).await.unwrap();
     });
-    cluster.run_ok(&["user", "alter", "alpha", "--max-stored-bytes=2560KiB"]);
-    cluster.servers.runtime().block_on(async {
-        let root = connect_as(&cluster, "root").await;
-        let alpha = connect_as(&cluster, "alpha").await;
+    cluster.cli("user alter alpha --max-stored-bytes=2560KiB").succeeds();
+    cluster.block_on(async {
+        let root = log_in(&cluster, "root").await;
+        let alpha = log_in(&cluster, "alpha").await;
         wait_for_topic(&alpha, "alpha-orders").await;
         let producer = alpha.producer("p").timeout(WAIT_TIMEOUT).compression(Compression::None);
         let producer = producer.build().await.unwrap();
@@ -168,10 +147,10 @@ fn a_size_limit_below_the_quota_lets_a_user_continue_with_many_shards() {
 /// promise: bounded
 #[test]
 fn pending_delayed_messages_are_limited_and_others_are_not() {
-    let (_brokers, cluster) = start_team_cluster(&["a"]);
-    cluster.run_ok(&["user", "alter", "alpha", "--max-delayed=2"]);
-    cluster.servers.runtime().block_on(async {
-        let alpha = connect_as(&cluster, "alpha").await;
+    let cluster = start_team_cluster(&["a"]);
+    cluster.cli("user alter alpha --max-delayed=2").succeeds();
+    cluster.block_on(async {
+        let alpha = log_in(&cluster, "alpha").await;
         let plain = Message::new("alpha-orders", "x");
         let delayed = plain.clone().deliver_after(Duration::from_secs(3600));
         let accepts = async |message: &Message| {
@@ -192,30 +171,29 @@ fn pending_delayed_messages_are_limited_and_others_are_not() {
 
 #[test]
 fn a_move_that_would_take_a_user_to_its_limit_is_rejected() {
-    let (_brokers, cluster) = start_team_cluster(&["a", "b"]);
-    cluster.run_ok(&["user", "alter", "alpha", "--max-stored-bytes=30KiB"]);
-    cluster.servers.runtime().block_on(async {
-        let root = connect_as(&cluster, "root").await;
+    let cluster = start_team_cluster(&["a", "b"]);
+    cluster.cli("user alter alpha --max-stored-bytes=30KiB").succeeds();
+    cluster.block_on(async {
+        let root = log_in(&cluster, "root").await;
         let producer = root.producer("p").build().await.unwrap();
         for broker in ["a", "b"] {
             let queue = Queue::new("alpha-orders", broker, 0);
             let message = Message::new("alpha-orders", vec![7; 1000]).queue(queue);
-            ringmq_tests::test_cluster::send_all(&producer, vec![message; 20]).await;
+            send_all(&producer, vec![message; 20]).await;
         }
         let obstacles = root.admin().plan_retirement("a", &[]).await.unwrap().obstacles;
         let reason = "user alpha: raise its --max-stored-bytes";
         assert!(matches!(&obstacles[..], [one] if one.reason.contains(reason)), "{obstacles:?}");
     });
-    cluster.run_ok(&["user", "alter", "alpha", "--max-stored-bytes=60KiB"]);
-    cluster.run_ok(&["cluster", "retire", "a"]);
+    cluster.cli("user alter alpha --max-stored-bytes=60KiB").succeeds();
+    cluster.cli("cluster retire a --yes").succeeds();
 }
 
 #[test]
 fn only_an_administrator_grows_a_topic() {
-    let (_brokers, cluster) = start_team_cluster(&["a"]);
-    cluster.run_ok(&["topic", "alter", "alpha-orders", "--fixed"]);
-    let grow = ["topic", "grow", "alpha-orders"];
-    let (code, _, error) = cluster.run_as("alpha", &grow);
-    assert!(code != Some(0) && error.contains("administrator"), "{error}");
-    cluster.run_ok(&grow);
+    let cluster = start_team_cluster(&["a"]);
+    cluster.cli("topic alter alpha-orders --fixed").succeeds();
+    let denied = cluster.cli_as("alpha", "topic grow alpha-orders --yes").output();
+    assert!(denied.code != Some(0) && denied.stderr.contains("administrator"), "{denied:?}");
+    cluster.cli("topic grow alpha-orders --yes").succeeds();
 }

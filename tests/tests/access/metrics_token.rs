@@ -1,11 +1,8 @@
 //! `metrics_token_file` of broker, name server and gateway.
 #![allow(clippy::unwrap_used)] // A panic here fails the test.
 
-use ringmq_tests::certificates::TestCertificates;
-use ringmq_tests::cli::ringmq;
-use ringmq_tests::remoting::start_gateway;
-use ringmq_tests::server::{BrokerOptions, ServerProcess, binary};
-use ringmq_tests::wait::eventually;
+use ringmq_test_kit::certificates::TestCertificates;
+use ringmq_test_kit::{Cluster, CommandOutput, ServerProcess, TestServer, binary, eventually};
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::Path;
@@ -24,7 +21,7 @@ fn write_token_file_flag(directory: &Path, content: &str) -> String {
 /// Requests `/metrics`, and returns the response with its status line and headers.
 fn scrape(server: &ServerProcess, token: Option<&str>) -> String {
     let header = token.map_or_else(String::new, |it| format!("Authorization: Bearer {it}\r\n"));
-    let mut stream = TcpStream::connect(server.ready_line_value("http")).unwrap();
+    let mut stream = TcpStream::connect(server.address_of("http")).unwrap();
     let request = format!("GET /metrics HTTP/1.1\r\nHost: t\r\n{header}Connection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).unwrap();
     let mut response = String::new();
@@ -33,23 +30,20 @@ fn scrape(server: &ServerProcess, token: Option<&str>) -> String {
 }
 
 /// Returns whether the settings are valid, and the errors and warnings.
-fn check_config(server: &str, flags: &[String]) -> (bool, String) {
-    let output = Command::new(binary(server)).arg("--check-config").args(flags).output().unwrap();
-    (output.status.success(), String::from_utf8(output.stderr).unwrap())
+fn check_config(mut server: Command) -> (bool, String) {
+    let output = CommandOutput::capture(server.arg("--check-config"));
+    (output.code == Some(0), output.stderr)
 }
 
 #[test]
 fn metrics_need_the_token_and_health_checks_do_not() {
     let directory = tempfile::tempdir().unwrap();
     let flag = write_token_file_flag(directory.path(), &format!("\u{feff}{TOKEN}\r\n"));
-    let flags = ["--listen=127.0.0.1:0", "--http-listen=127.0.0.1:0", &flag];
-    let name_server = ServerProcess::start("names", "ringmq-namesrv", &flags.map(str::to_owned));
-    let mut options = BrokerOptions::new("a", &directory.path().join("a"));
-    (options.namesrv, options.flags) = (vec![name_server.address()], vec![flag.clone()]);
-    let broker = options.start();
-    let namesrv = name_server.address().to_string();
-    let gateway = start_gateway(&namesrv, &flags);
-    for server in [&name_server, &broker, &gateway] {
+    let flags = ["--http-listen=127.0.0.1:0", &flag];
+    let builder = Cluster::builder().broker("a").gateway();
+    let cluster =
+        builder.name_server_flags(&flags).broker_flags(&flags).gateway_flags(&flags).start();
+    for server in cluster.servers() {
         for wrong in [None, Some(&TOKEN[1..])] {
             let response = scrape(server, wrong);
             assert!(response.starts_with("HTTP/1.1 401"), "{response}");
@@ -63,28 +57,25 @@ fn metrics_need_the_token_and_health_checks_do_not() {
         assert!(!server.log().contains(TOKEN));
     }
     // Our own tools get metrics through the broker's protocol.
-    let bundle = format!("bundle --file {}", directory.path().join("bundle.tar.gz").display());
-    for command in ["cluster status", &bundle] {
-        eventually(command, || ringmq(&namesrv, command).code == Some(0));
-    }
+    cluster.cli("cluster status").eventually_succeeds();
+    cluster.cli("bundle --file").arg(directory.path().join("bundle.tar.gz")).eventually_succeeds();
 }
 
 #[test]
 fn an_empty_or_missing_token_file_is_rejected() {
     let directory = tempfile::tempdir().unwrap();
     let missing = format!("--metrics-token-file={}", directory.path().join("missing").display());
-    let broker = BrokerOptions::new("a", &directory.path().join("a")).args();
-    let name_server = vec!["--listen=127.0.0.1:0".to_owned()];
-    let cluster = ringmq_tests::server::start_namesrv("names");
-    let gateway = [&name_server[..], &[format!("--namesrv={}", cluster.address())]].concat();
-    for (server, usual) in SERVERS.into_iter().zip([broker, name_server, gateway]) {
+    let cluster = Cluster::builder().broker("a").gateway().build();
+    let running = TestServer::name_server("running").started();
+    cluster.gateway().set_flag("--namesrv", running.address());
+    for server in cluster.servers() {
         for (flag, reason) in
             [(write_token_file_flag(directory.path(), "\n"), "empty"), (missing.clone(), "missing")]
         {
-            let flags = [&usual[..], &[flag]].concat();
-            let (is_valid, checked) = check_config(server, &flags);
-            assert!(!is_valid, "{server}");
-            for error in [checked, ServerProcess::try_start(server, server, &flags).unwrap_err()] {
+            server.set_flags(&[&flag]);
+            let (is_valid, checked) = check_config(server.command());
+            assert!(!is_valid, "{}", server.name());
+            for error in [checked, server.try_start().unwrap_err()] {
                 assert!(error.contains("metrics_token_file") && error.contains(reason), "{error}");
             }
         }
@@ -100,7 +91,9 @@ fn with_tls_and_the_token_metrics_beyond_loopback_need_no_insecure() {
         let mut tls = certificates.server_flags(false);
         tls.extend((server == "ringmq-gateway").then(|| "--tls-required".to_owned()));
         let check = |tls: &[String], more: &[String]| {
-            check_config(server, &[&["--http-listen=0.0.0.0:5557".to_owned()], tls, more].concat())
+            let mut command = Command::new(binary(server));
+            command.arg("--http-listen=0.0.0.0:5557").args(tls).args(more);
+            check_config(command)
         };
         for (is_valid, stderr) in [check(&tls, &token), check(&[], &["--insecure".to_owned()])] {
             assert!(is_valid && !stderr.contains("--insecure"), "{server}: {stderr}");

@@ -1,14 +1,12 @@
 //! Quotas of users: connections, and bytes per second in both directions.
 #![allow(clippy::unwrap_used)] // A panic here fails the test.
 
-use crate::access::users::{
-    CLIENT_TIMEOUT, SecuredCluster, log_in_when_ready, password, wait_for_user,
-};
+use super::secured_cluster;
+use super::users::{log_in_when_ready, wait_for_user};
 use ringmq::{Compression, ConsumeFrom, ErrorKind, Filter, Message, PullConsumer};
 use ringmq_schema::error::Status;
-use ringmq_tests::runtime::TestRuntime;
-use ringmq_tests::server::ServerProcess;
-use ringmq_tests::wait::eventually;
+use ringmq_test_kit::users::password;
+use ringmq_test_kit::{Cluster, LOGIN_TIMEOUT, eventually};
 use ringmq_tests::wire::WireClient;
 use serde_json::Value;
 use std::time::Duration;
@@ -18,16 +16,13 @@ const MESSAGES: usize = 40;
 const BODY_BYTES: usize = 20_000;
 
 /// A cluster with a topic, and with user `shop`, who may do everything with it within limits.
-fn cluster_with_quotas(limits: &[&str]) -> (SecuredCluster, ServerProcess) {
-    let cluster = SecuredCluster::start();
-    let broker = cluster.broker_options("a").start();
-    cluster.create_first_user();
-    let (code, error) = cluster.create_user("root", "shop", limits);
-    assert_eq!(code, Some(0), "{error}");
-    cluster.run_ok(&["topic", "create", "t", "--queues", "1"]);
-    cluster.run_ok(&["acl", "create", "shop", "--allow", "all", "--topic", "*"]);
-    cluster.run_ok(&["acl", "create", "shop", "--allow", "all", "--group", "*"]);
-    (cluster, broker)
+fn cluster_with_quotas(limits: &[&str]) -> Cluster {
+    let cluster = secured_cluster(&["a"]);
+    cluster.create_user("shop", limits);
+    cluster.cli("topic create t --queues 1").succeeds();
+    cluster.cli("acl create shop --allow all --topic *").succeeds();
+    cluster.cli("acl create shop --allow all --group *").succeeds();
+    cluster
 }
 
 fn body(number: usize) -> Vec<u8> {
@@ -37,14 +32,14 @@ fn body(number: usize) -> Vec<u8> {
 }
 
 /// Reads all messages of the topic as this user. One-way messages may have another order.
-async fn read_all(cluster: &SecuredCluster, user: &str) -> PullConsumer {
-    let client = cluster.client(user).await.unwrap();
+async fn read_all(cluster: &Cluster, user: &str) -> PullConsumer {
+    let client = cluster.connect_as(user).await.unwrap();
     let consumer = client.pull_consumer("readers").subscribe("t", Filter::all());
     let mut consumer = consumer.from(ConsumeFrom::First).build().await.unwrap();
     let mut received = Vec::new();
     while received.len() < MESSAGES {
         received
-            .extend(consumer.poll(CLIENT_TIMEOUT).await.unwrap().iter().map(|m| m.body().to_vec()));
+            .extend(consumer.poll(LOGIN_TIMEOUT).await.unwrap().iter().map(|m| m.body().to_vec()));
     }
     received.sort_by_key(|body| body[0]);
     assert!(received == (0..MESSAGES).map(body).collect::<Vec<_>>(), "each message once");
@@ -54,19 +49,18 @@ async fn read_all(cluster: &SecuredCluster, user: &str) -> PullConsumer {
 #[test]
 fn over_its_limit_of_bytes_a_user_waits_and_loses_nothing() {
     let limits = ["--max-bytes-in", "200KiB", "--max-bytes-out", "200KiB"];
-    let (cluster, broker) = cluster_with_quotas(&limits);
-    let shown: Value =
-        serde_json::from_str(&cluster.run_ok(&["user", "describe", "shop", "-o", "json"])).unwrap();
+    let cluster = cluster_with_quotas(&limits);
+    let broker = cluster.broker("a");
+    let shown = cluster.cli("user describe shop").json();
     let shown = &shown["user"];
     assert_eq!(
         (&shown["max_bytes_in"], &shown["max_connections"]),
         (&204_800.into(), &Value::Null)
     );
     assert_eq!(shown["rules"][0]["resource"], "topic", "{shown}");
-    TestRuntime::new().block_on(async {
-        wait_for_user(&cluster, "shop").await;
-        let shop = cluster.client("shop").await.unwrap();
-        let producer = shop.producer("shop").timeout(CLIENT_TIMEOUT).compression(Compression::None);
+    cluster.block_on(async {
+        let shop = wait_for_user(&cluster, "shop").await;
+        let producer = shop.producer("shop").timeout(LOGIN_TIMEOUT).compression(Compression::None);
         let producer = producer.build().await.unwrap();
         for number in 0..MESSAGES {
             let _ = producer.send(Message::new("t", body(number))).await.unwrap();
@@ -79,19 +73,18 @@ fn over_its_limit_of_bytes_a_user_waits_and_loses_nothing() {
         });
     });
     // A change of ACL rules keeps the quotas, and `none` removes one.
-    cluster.run_ok(&["user", "alter", "shop", "--max-bytes-in", "none"]);
-    let users = cluster.run_ok(&["user", "ls", "shop", "-o", "json"]);
-    let users: Value = serde_json::from_str(&users).unwrap();
+    cluster.cli("user alter shop --max-bytes-in none").succeeds();
+    let users = cluster.cli("user ls shop").json();
     let shop = &users["users"][0];
     assert_eq!((&shop["max_bytes_in"], &shop["max_bytes_out"]), (&Value::Null, &204_800.into()));
 }
 
 #[test]
 fn one_way_messages_over_the_limit_are_throttled_and_not_dropped() {
-    let (cluster, broker) = cluster_with_quotas(&["--max-bytes-in", "200KiB"]);
-    TestRuntime::new().block_on(async {
-        wait_for_user(&cluster, "shop").await;
-        let shop = cluster.client("shop").await.unwrap();
+    let cluster = cluster_with_quotas(&["--max-bytes-in", "200KiB"]);
+    let broker = cluster.broker("a");
+    cluster.block_on(async {
+        let shop = wait_for_user(&cluster, "shop").await;
         let producer = shop.producer("shop").compression(Compression::None).build().await.unwrap();
         for number in 0..MESSAGES {
             producer.send_oneway(Message::new("t", body(number))).unwrap();
@@ -103,7 +96,8 @@ fn one_way_messages_over_the_limit_are_throttled_and_not_dropped() {
 
 #[test]
 fn an_excess_connection_is_rejected_with_the_limit_and_how_to_raise_it() {
-    let (cluster, broker) = cluster_with_quotas(&["--max-connections", "2"]);
+    let cluster = cluster_with_quotas(&["--max-connections", "2"]);
+    let broker = cluster.broker("a");
     let connect = || log_in_when_ready(broker.address(), "shop", &password("shop"));
     let (first, status) = connect();
     assert_eq!(status, Status::Ok);
@@ -117,9 +111,9 @@ fn an_excess_connection_is_rejected_with_the_limit_and_how_to_raise_it() {
         "{reason}"
     );
     assert!(broker.metric(REJECTIONS_METRIC) >= 1.0);
-    TestRuntime::new().block_on(async {
+    cluster.block_on(async {
         wait_for_user(&cluster, "shop").await;
-        let shop = cluster.client_builder("shop").request_timeout(Duration::from_secs(2));
+        let shop = cluster.client_builder_as("shop").request_timeout(Duration::from_secs(2));
         let shop = shop.connect().await.unwrap();
         let error = shop.admin().describe_topic("t").await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Busy, "{error}");
@@ -127,6 +121,6 @@ fn an_excess_connection_is_rejected_with_the_limit_and_how_to_raise_it() {
     });
     drop(first);
     eventually("there is room for another one", || connect().1 == Status::Ok);
-    cluster.run_ok(&["user", "alter", "shop", "--max-connections", "none"]);
+    cluster.cli("user alter shop --max-connections none").succeeds();
     assert_eq!([connect().1, connect().1], [Status::Ok; 2]);
 }

@@ -1,15 +1,13 @@
 //! Passwords and cluster keys in files with a byte order mark, CRLF or UTF-16.
 #![allow(clippy::unwrap_used)] // A panic here fails the test.
 
-use super::users::{SecuredCluster, log_in_when_ready};
+use super::secured_cluster;
+use super::users::log_in_when_ready;
 use ringmq::access::UserSpec;
 use ringmq_access::SERVER_USER;
 use ringmq_schema::error::Status;
-use ringmq_tests::runtime::TestRuntime;
-use ringmq_tests::server::{ServerProcess, binary};
-use ringmq_tests::wait::{eventually, eventually_ok};
+use ringmq_test_kit::{CommandOutput, TestServer, eventually};
 use std::os::unix::fs::PermissionsExt as _;
-use std::process::Command;
 
 fn utf16(text: &str) -> Vec<u8> {
     format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect()
@@ -17,55 +15,43 @@ fn utf16(text: &str) -> Vec<u8> {
 
 #[test]
 fn a_new_password_has_no_byte_order_mark_and_an_old_one_keeps_working() {
-    let cluster = SecuredCluster::start();
-    let broker = cluster.broker_options("a").start();
-    cluster.create_first_user();
-    let path = cluster.servers.directory().join("saved");
+    let cluster = secured_cluster(&["a"]);
+    let broker = cluster.broker("a");
+    let path = cluster.directory().join("saved");
     let file = path.to_str().unwrap();
     let logs_in = |user: &str| {
-        let flags = ["--user", user, "--password-file", file, "cluster", "brokers"];
-        eventually_ok("the flags", || match cluster.run_as("", &flags) {
-            (Some(0), ..) => Ok(()),
-            (_, _, error) => Err(error),
-        });
-        let mut command = Command::new(binary("ringmq"));
-        command.args(["--namesrv", &cluster.servers.namesrv(), "cluster", "brokers"]);
-        let output = command.env("RINGMQ_USER", user).env("RINGMQ_PASSWORD_FILE", file).output();
-        assert!(output.as_ref().unwrap().status.success(), "{output:?}");
+        let brokers = cluster.anonymous_cli("cluster brokers");
+        brokers.clone().args(["--user", user, "--password-file", file]).eventually_succeeds();
+        brokers.env("RINGMQ_USER", user).env("RINGMQ_PASSWORD_FILE", file).succeeds();
     };
-    let create =
-        |user| cluster.run_as("root", &["user", "create", user, "--new-password-file", file]);
-    eventually("root is known", || cluster.run_as("root", &["user", "ls"]).0 == Some(0));
+    let create = |user| cluster.cli("user create").args([user, "--new-password-file", file]);
+    cluster.cli("user ls").eventually_succeeds();
 
     let with_bom = "\u{feff}sécret\r\n";
     for (user, saved) in [("wide", utf16("sécret\r\n")), ("marked", with_bom.into())] {
         std::fs::write(&path, saved).unwrap();
-        let (code, _, error) = create(user);
-        assert_eq!(
-            (code, error.contains("byte order mark")),
-            (Some(0), user == "marked"),
-            "{error}"
-        );
+        let notes = create(user).exits_with(0).stderr;
+        assert_eq!(notes.contains("byte order mark"), user == "marked", "{notes}");
         assert_eq!(log_in_when_ready(broker.address(), user, "sécret").1, Status::Ok);
         logs_in(user);
     }
 
     // Release 0.2.0 kept the byte order mark of the same file in the password.
-    TestRuntime::new().block_on(async {
-        let admin = cluster.client("root").await.unwrap().admin();
+    cluster.block_on(async {
+        let admin = cluster.connect_as("root").await.unwrap().admin();
         admin.create_user(UserSpec::new("old").password(with_bom.trim_end())).await.unwrap();
     });
     logs_in("old");
 
     std::fs::write(&path, "\u{feff}Ann1234567\r\nsecret-of-the-key\r\n").unwrap();
-    cluster.run_ok(&["user", "key", "create", "old", "--from-file", file]);
-    assert!(cluster.run_ok(&["user", "key", "ls", "old", "-o", "json"]).contains("\"Ann1234567\""));
+    cluster.cli("user key create old --from-file").arg(file).succeeds();
+    assert!(cluster.cli("user key ls old -o json").succeeds().contains("\"Ann1234567\""));
 
     for (saved, reason) in [(&b"s\xe9cret\n"[..], "not valid UTF-8"), (b"s\0e\0c\0\n\0", "UTF-16")]
     {
         std::fs::write(&path, saved).unwrap();
-        let (code, _, error) = create("never");
-        assert!(code == Some(1) && error.contains(reason) && error.contains(file), "{error}");
+        let error = create("never").exits_with(1).stderr;
+        assert!(error.contains(reason) && error.contains(file), "{error}");
     }
 }
 
@@ -84,8 +70,8 @@ fn a_cluster_key_is_the_one_that_earlier_releases_read() {
         std::fs::write(&path, saved).unwrap();
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).unwrap();
         let key_file = format!("--cluster-key-file={}", path.display());
-        let args = ["--listen=127.0.0.1:0", "--access=on", &key_file].map(str::to_owned);
-        let name_server = ServerProcess::start("names", "ringmq-namesrv", &args);
+        let name_server =
+            TestServer::name_server("names").with_flags(&["--access=on", &key_file]).started();
         assert_eq!(
             log_in_when_ready(name_server.address(), SERVER_USER, expected).1,
             Status::Ok,
@@ -99,26 +85,20 @@ fn a_cluster_key_is_the_one_that_earlier_releases_read() {
 
 #[test]
 fn a_password_on_stdin_is_never_sent_as_a_message() {
-    let cluster = SecuredCluster::start();
-    let _broker = cluster.broker_options("a").start();
-    cluster.create_first_user();
-    let both = cluster.servers.directory().join("both");
+    let cluster = secured_cluster(&["a"]);
+    let both = cluster.directory().join("both");
     std::fs::write(&both, "the secret\nhello\n").unwrap();
-    let create = ["user", "create", "ann", "--administrator=yes", "--new-password-file"];
-    let create = [&create[..], &[both.to_str().unwrap()]].concat();
-    eventually("root is known", || cluster.run_as("root", &["user", "ls"]).0 == Some(0));
-    assert_eq!(cluster.run_as("root", &create).0, Some(0));
+    cluster.cli("user ls").eventually_succeeds();
+    cluster.cli("user create ann --administrator=yes --new-password-file").arg(&both).succeeds();
     let as_ann = |line: &str| {
-        let mut command = Command::new(binary("ringmq"));
-        command.args(["--namesrv", &cluster.servers.namesrv()]).args(line.split(' '));
-        let command = command.env("RINGMQ_USER", "ann").stdin(std::fs::File::open(&both).unwrap());
-        command.output().unwrap()
+        let command = cluster.anonymous_cli(&format!("--password-file {line}"));
+        let mut command = command.env("RINGMQ_USER", "ann").command();
+        CommandOutput::capture(command.stdin(std::fs::File::open(&both).unwrap()))
     };
-    let create = "--password-file - topic create t --queues 1";
-    eventually("ann is known", || as_ann(create).status.success());
+    eventually("ann is known", || as_ann("- topic create t --queues 1").code == Some(0));
     for line in ["/dev/stdin topic produce t", "- topic produce t --file /dev/stdin"] {
-        let output = as_ann(&format!("--password-file {line}"));
-        assert!(output.status.success(), "{output:?}");
+        let output = as_ann(line);
+        assert_eq!(output.code, Some(0), "{output:?}");
     }
-    assert_eq!(as_ann("--password-file - topic consume t").stdout, b"hello\nhello\n");
+    assert_eq!(as_ann("- topic consume t").stdout, "hello\nhello\n");
 }

@@ -1,15 +1,17 @@
 //! Two teams on one cluster: each sees its own resources, and learns no name of the other.
 #![allow(clippy::unwrap_used)] // A panic here fails the test.
 
-use super::users::{SecuredCluster, log_in_when_ready, password};
+use super::secured_cluster;
+use super::users::{accepts_login, log_in_when_ready};
+use crate::operate::dashboard::launch_dashboard;
 use crate::operate::dashboard_access as dashboard;
 use ringmq::access::{Action, Rule, UserSpec};
 use ringmq::{Client, ConsumeFrom, ErrorKind, Filter, Message, MessageType, Resolution, TopicSpec};
 use ringmq_schema::error::Status;
 use ringmq_schema::names::TRACE_TOPIC;
-use ringmq_tests::server::{ServerProcess, WAIT_TIMEOUT};
-use ringmq_tests::test_cluster::{wait_for_brokers, wait_for_topic};
-use ringmq_tests::wait::{eventually, until, until_ok};
+use ringmq_test_kit::messages::wait_for_topic;
+use ringmq_test_kit::users::password;
+use ringmq_test_kit::{CliCommand, Cluster, WAIT_TIMEOUT, eventually, until, until_ok};
 use ringmq_tests::wire::QueueTarget;
 use std::time::Duration;
 
@@ -27,17 +29,13 @@ pub(crate) fn team_user(name: &str) -> UserSpec {
 }
 
 /// Starts brokers with these names, and creates each team's user and its topic `TEAM-orders`.
-pub(crate) fn start_team_cluster(brokers: &[&str]) -> (Vec<ServerProcess>, SecuredCluster) {
-    let cluster = SecuredCluster::start();
-    let brokers: Vec<_> = brokers.iter().map(|name| cluster.broker_options(name).start()).collect();
-    cluster.create_first_user();
-    let knows = |broker: &ServerProcess| {
-        log_in_when_ready(broker.address(), "root", &password("root")).1 == Status::Ok
-    };
-    eventually("all brokers know the first user", || brokers.iter().all(knows));
-    cluster.servers.runtime().block_on(async {
-        let root = connect_as(&cluster, "root").await;
-        wait_for_brokers(&root, brokers.len()).await;
+pub(crate) fn start_team_cluster(brokers: &[&str]) -> Cluster {
+    let cluster = secured_cluster(brokers);
+    eventually("all brokers know the first user", || {
+        cluster.brokers().all(|broker| accepts_login(broker, "root", &password("root")))
+    });
+    cluster.block_on(async {
+        let root = log_in(&cluster, "root").await;
         for name in TEAMS {
             root.admin().create_user(team_user(name)).await.unwrap();
             let topic = format!("{name}-orders");
@@ -46,12 +44,13 @@ pub(crate) fn start_team_cluster(brokers: &[&str]) -> (Vec<ServerProcess>, Secur
             wait_for_topic(&root, &topic).await;
         }
     });
-    (brokers, cluster)
+    cluster
 }
 
-pub(crate) async fn connect_as(cluster: &SecuredCluster, user: &str) -> Client {
+/// Connects as a user, as soon as the servers serve its requests.
+pub(crate) async fn log_in(cluster: &Cluster, user: &str) -> Client {
     until_ok("the servers know the user", async || {
-        let client = cluster.client(user).await?;
+        let client = cluster.connect_as(user).await?;
         client.admin().topics("").await.map(|_| client)
     })
     .await
@@ -60,13 +59,13 @@ pub(crate) async fn connect_as(cluster: &SecuredCluster, user: &str) -> Client {
 /// promise: teams
 #[test]
 fn a_team_sees_its_own_messages_timers_transactions_clients_and_traces() {
-    let (_brokers, cluster) = start_team_cluster(&["a", "b"]);
-    let web = dashboard::start_secured_dashboard(&cluster, &[]);
-    let teams = cluster.servers.runtime().block_on(async {
+    let cluster = start_team_cluster(&["a", "b"]);
+    let web = launch_dashboard(&cluster, &[]);
+    let teams = cluster.block_on(async {
         let mut teams = Vec::new();
         for name in TEAMS {
-            drop(connect_as(&cluster, name).await);
-            let client = cluster.client_builder(name).name(format!("{name}-app")).trace(1.0);
+            drop(log_in(&cluster, name).await);
+            let client = cluster.client_builder_as(name).name(format!("{name}-app")).trace(1.0);
             let client = client.connect().await.unwrap();
             let topic = format!("{name}-orders");
             let message = || Message::new(&*topic, name);
@@ -83,7 +82,7 @@ fn a_team_sees_its_own_messages_timers_transactions_clients_and_traces() {
             consumer.receive(1, WAIT_TIMEOUT).await.unwrap().remove(0).ack().await.unwrap();
             teams.push((name, client, receipt.message_id, (producer, half, consumer)));
         }
-        let root = connect_as(&cluster, "root").await.admin();
+        let root = log_in(&cluster, "root").await.admin();
         for (_, _, id, _) in &teams {
             let is_complete =
                 async || root.message_trace(*id).await.is_ok_and(|it| it.reports.len() == 2);
@@ -93,7 +92,7 @@ fn a_team_sees_its_own_messages_timers_transactions_clients_and_traces() {
         for [(name, client, own, _), (other, _, foreign, _)] in
             [[0, 1], [1, 0]].map(|at| at.map(|at| &teams[at]))
         {
-            let admin = connect_as(&cluster, name).await.admin();
+            let admin = log_in(&cluster, name).await.admin();
             let record = admin.message(None, *own).await.unwrap();
             assert_eq!(
                 admin.message(None, record.stored_id()).await.unwrap().body(),
@@ -135,20 +134,21 @@ fn a_team_sees_its_own_messages_timers_transactions_clients_and_traces() {
     for (path, own) in
         [("/delayed", "alpha-orders"), ("/transactions", "alpha-shop"), ("/clients", "alpha-app")]
     {
-        eventually(path, || dashboard::get_with_cookie(&web, path, &cookie).2.contains(own));
+        dashboard::wait_for_text_as(&web, path, &cookie, own);
         assert!(!dashboard::get_with_cookie(&web, path, &cookie).2.contains("omega"), "{path}");
     }
-    cluster.servers.runtime().block_on(async { drop(teams) });
+    cluster.block_on(async { drop(teams) });
 }
 
 /// Ids are consecutive, so a client could try them all.
 #[test]
 fn a_denied_request_by_id_does_not_name_the_topic() {
-    let (brokers, cluster) = start_team_cluster(&["a"]);
-    let route = cluster.servers.runtime().block_on(async {
-        connect_as(&cluster, "root").await.admin().route("omega-orders").await.unwrap()
+    let cluster = start_team_cluster(&["a"]);
+    let route = cluster.block_on(async {
+        log_in(&cluster, "root").await.admin().route("omega-orders").await.unwrap()
     });
-    let (mut connection, _) = log_in_when_ready(brokers[0].address(), "alpha", &password("alpha"));
+    let (mut connection, _) =
+        log_in_when_ready(cluster.broker("a").address(), "alpha", &password("alpha"));
     let id = route.brokers[0].topic_id;
     let records = ringmq_tests::wire::encode_records(id, 0, &[b"x".to_vec()]);
     connection
@@ -165,89 +165,73 @@ fn a_denied_request_by_id_does_not_name_the_topic() {
     assert!(text.contains(&format!("topic with id {id}")) && !text.contains("omega"), "{text}");
 }
 
+/// The command with which a user changes its password to that of the name `new`.
+fn change_own_password(cluster: &Cluster, user: &str) -> CliCommand {
+    cluster.cli_as(user, "user password --new-password-file").arg(cluster.password_file("new"))
+}
+
 #[test]
 fn a_user_reads_its_own_acl_rules_and_changes_its_own_password() {
-    let (brokers, cluster) = start_team_cluster(&["a", "b"]);
-    let lists = [
-        &["acl", "ls"][..],
-        &["acl", "ls", "alpha"],
-        &["user", "describe"],
-        &["user", "describe", "alpha"],
-    ];
-    for command in lists {
-        eventually("it sees its rules", || cluster.run_as("alpha", command).1.contains("alpha-*"));
-        assert!(!cluster.run_as("alpha", command).1.contains("omega"));
+    let cluster = start_team_cluster(&["a", "b"]);
+    for line in ["acl ls", "acl ls alpha", "user describe", "user describe alpha"] {
+        assert!(!cluster.cli_as("alpha", line).eventually_prints("alpha-*").contains("omega"));
     }
-    for command in [&["user", "ls"][..], &["user", "describe", "omega"], &["acl", "ls", "nobody"]] {
-        assert_eq!(cluster.run_as("alpha", command).0, Some(4), "{command:?}");
+    for line in ["user ls", "user describe omega", "acl ls nobody"] {
+        cluster.cli_as("alpha", line).exits_with(4);
     }
-    let new = cluster.password_file("new");
-    let change = ["user", "password", "--new-password-file", new.to_str().unwrap()];
-    let (code, _, error) = cluster.run_as("alpha", &change);
-    assert_eq!(code, Some(0), "{error}");
-    for broker in &brokers {
+    change_own_password(&cluster, "alpha").succeeds();
+    for broker in cluster.brokers() {
         assert_eq!(log_in_when_ready(broker.address(), "alpha", &password("new")).1, Status::Ok);
         assert_eq!(
             log_in_when_ready(broker.address(), "alpha", &password("alpha")).1,
             Status::Unauthenticated
         );
     }
-    assert!(cluster.run_ok(&["acl", "ls", "alpha"]).contains("alpha-*"), "its rules stay");
-    cluster.run_ok(&["acl", "create", "omega", "--deny", "alter", "--cluster"]);
-    let (code, _, error) = cluster.run_as("omega", &change);
-    assert!(code == Some(4) && error.contains("may not alter its password"), "{error}");
+    assert!(cluster.cli("acl ls alpha").succeeds().contains("alpha-*"), "its rules stay");
+    cluster.cli("acl create omega --deny alter --cluster").succeeds();
+    change_own_password(&cluster, "omega").fails_with(4, "may not alter its password");
 }
 
 #[test]
 fn a_new_password_on_a_broker_that_missed_a_deletion_does_not_bring_the_user_back() {
-    let (mut brokers, cluster) = start_team_cluster(&["a", "b"]);
-    brokers.pop().unwrap().kill();
+    let cluster = start_team_cluster(&["a", "b"]);
+    let [a, b] = ["a", "b"].map(|name| cluster.broker(name));
+    b.kill();
     eventually("the user is deleted on one broker", || {
-        cluster.run_as("root", &["user", "rm", "alpha"]);
-        cluster.run_as("root", &["user", "describe", "alpha"]).0 == Some(3)
+        cluster.cli("user rm alpha --yes").output();
+        cluster.cli("user describe alpha").output().code == Some(3)
     });
-    brokers.pop().unwrap().kill();
+    a.kill();
     // With name servers of its own, the broker does not learn of the deletion.
-    let isolated = SecuredCluster::with_key_of(&cluster);
-    let mut options = cluster.broker_options("b");
-    options.namesrv.clone_from(&isolated.servers.namesrv_addresses);
-    let stale = options.start();
-    let new = isolated.password_file("new");
-    let change = ["user", "password", "--new-password-file", new.to_str().unwrap()];
-    eventually("it takes the password", || isolated.run_as("alpha", &change).0 == Some(0));
-    assert_eq!(stale.terminate(), Some(0));
-    let a = cluster.broker_options("a").start();
-    let b = cluster.broker_options("b").start();
-    let logs_in = |at: &ServerProcess| {
-        log_in_when_ready(at.address(), "alpha", &password("new")).1 == Status::Ok
-    };
-    eventually("the deletion counts", || !logs_in(&b));
-    assert!(!logs_in(&a));
+    let isolated = Cluster::builder().cluster_key(cluster.cluster_key()).start();
+    b.set_flag("--namesrv", isolated.namesrv());
+    b.start();
+    change_own_password(&isolated, "alpha").eventually_succeeds();
+    b.stop();
+
+    b.set_flag("--namesrv", cluster.namesrv());
+    a.start();
+    b.start();
+    eventually("the deletion counts", || !accepts_login(b, "alpha", &password("new")));
+    assert!(!accepts_login(a, "alpha", &password("new")));
 }
 
 /// promise: teams
 #[test]
 fn a_broker_that_returns_alone_gets_the_changes_of_its_users_from_a_name_server() {
-    let (mut brokers, cluster) = start_team_cluster(&["a", "b"]);
-    brokers.pop().unwrap().kill();
+    let cluster = start_team_cluster(&["a", "b"]);
+    let [a, b] = ["a", "b"].map(|name| cluster.broker(name));
+    b.kill();
     let new = cluster.password_file("new");
-    let logs_in = |at, user: &str, secret: &str| {
-        log_in_when_ready(at, user, &password(secret)).1 == Status::Ok
-    };
-    let names = cluster.servers.namesrv().parse().unwrap();
+    let logs_in = |at, user: &str, secret: &str| accepts_login(at, user, &password(secret));
+    let names = &cluster.name_servers()[0];
     eventually("the name server has both changes", || {
-        cluster.run_as("root", &["user", "rm", "alpha"]);
-        cluster.run_as(
-            "root",
-            &["user", "alter", "omega", "--new-password-file", new.to_str().unwrap()],
-        );
+        cluster.cli("user rm alpha --yes").output();
+        cluster.cli("user alter omega --new-password-file").arg(&new).output();
         logs_in(names, "omega", "new") && !logs_in(names, "alpha", "alpha")
     });
-    brokers.pop().unwrap().kill();
-    let alone = cluster.broker_options("b").start();
+    a.kill();
+    b.start();
     let tried = [("omega", "new"), ("alpha", "alpha"), ("omega", "omega")];
-    assert_eq!(
-        tried.map(|(user, secret)| logs_in(alone.address(), user, secret)),
-        [true, false, false]
-    );
+    assert_eq!(tried.map(|(user, secret)| logs_in(b, user, secret)), [true, false, false]);
 }

@@ -3,23 +3,39 @@
 #![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use ringmq::{Client, Compression, Message, Tls, TopicSpec};
-use ringmq_tests::certificates::{TestCertificates, assert_denied, connect};
-use ringmq_tests::elections::free_address;
+use ringmq_test_kit::certificates::{TestCertificates, assert_denied, connect};
+use ringmq_test_kit::messages::{
+    create_topic, read_topic, send_all, send_bodies, wait_for_brokers,
+};
+use ringmq_test_kit::{CliCommand, Cluster, TestRuntime, TestServer, eventually, until};
 use ringmq_tests::random::SmallRng;
-use ringmq_tests::runtime::TestRuntime;
-use ringmq_tests::server::{BrokerOptions, ServerProcess, binary, start_namesrv};
-use ringmq_tests::test_cluster::{read_topic, send_all, wait_for_brokers};
-use ringmq_tests::wait::{eventually, eventually_ok, until};
 use ringmq_tls::BlockingStream;
 use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpStream};
-use std::process::Command;
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 fn block_on<T>(work: impl Future<Output = T>) -> T {
     TestRuntime::new().block_on(work)
+}
+
+/// Gives a server these certificates, and the address that they are for.
+pub(crate) fn with_tls(
+    server: TestServer,
+    certificates: &TestCertificates,
+    mutual_tls: bool,
+) -> TestServer {
+    server.set_address((Ipv4Addr::LOCALHOST, 0).into());
+    certificates.server_flags(mutual_tls).iter().for_each(|flag| server.set_flags(&[flag]));
+    server
+}
+
+/// The command presents the client certificate of `own`.
+pub(super) fn with_client_certificate(command: CliCommand, own: &TestCertificates) -> CliCommand {
+    command
+        .global_flag("--tls-cert", own.path("client.pem"))
+        .global_flag("--tls-key", own.path("client.key"))
 }
 
 /// Reads all bodies of a topic, and sorts them.
@@ -39,19 +55,14 @@ pub(crate) fn parse_metric(text: &str, name: &str) -> f64 {
 /// TLS they would be sent from the file.
 #[test]
 fn messages_of_all_sizes_pass_on_both_runtimes() {
-    let directory = tempfile::tempdir().unwrap();
-    let certificates = TestCertificates::new(&directory.path().join("tls"), &[]);
-    let name_server = certificates.start_namesrv(false);
-    let mut options = BrokerOptions::new("broker-a", &directory.path().join("data"));
-    (options.shards, options.cores, options.namesrv) = (4, 2, vec![name_server.address()]);
-    let options =
-        options.with_flag("--tail-cache-bytes", "4 MiB").with_flag("--read-cache-bytes", "1 MiB");
+    let flags = ["--shards=4", "--cores=2", "--tail-cache-bytes=4 MiB", "--read-cache-bytes=1 MiB"];
+    let cluster = Cluster::builder().broker("broker-a").broker_flags(&flags).tls().build();
+    let broker = cluster.first_broker();
     let mut sent: Vec<Vec<u8>> = Vec::new();
-    for (round, options) in options.on_each_runtime().into_iter().enumerate() {
-        let broker = certificates.configure_broker(options, false).start();
-        block_on(async {
-            let client = connect(name_server.address(), certificates.client_tls()).await.unwrap();
-            wait_for_brokers(&client, 1).await;
+    for (round, runtime) in ["auto", "portable"].into_iter().enumerate() {
+        broker.set_flag("--runtime", runtime);
+        cluster.start_all();
+        cluster.run(async |client| {
             if round == 0 {
                 client.admin().create_topic(TopicSpec::new("orders").queues(8)).await.unwrap();
             }
@@ -67,16 +78,15 @@ fn messages_of_all_sizes_pass_on_both_runtimes() {
                 sorted_bodies(&client, "orders").await == sent,
                 "every message, as it was sent"
             );
-            client.shutdown(CLOSE_TIMEOUT).await.unwrap();
         });
-        let text = certificates.metrics(&broker);
+        let text = cluster.certificates().metrics(broker);
         assert_eq!(
             parse_metric(&text, "ringmq_transfer_bytes_total"),
             0.0,
             "nothing leaves in the clear"
         );
         assert!(parse_metric(&text, "ringmq_certificate_expiry_seconds") > 1e9);
-        assert_eq!(broker.terminate(), Some(0));
+        broker.stop();
     }
 }
 
@@ -84,55 +94,23 @@ fn messages_of_all_sizes_pass_on_both_runtimes() {
 /// each other with mutual TLS.
 #[test]
 fn a_whole_cluster_speaks_only_tls() {
-    let directory = tempfile::tempdir().unwrap();
-    let hosts: Vec<SocketAddr> = (11..=13).map(free_address).collect();
-    let certificates = TestCertificates::new(&directory.path().join("tls"), &hosts);
-    let peers: Vec<_> = (1..).zip(&hosts).map(|(number, at)| format!("{number}={at}")).collect();
-    let name_servers: Vec<ServerProcess> = (1..)
-        .zip(&hosts)
-        .map(|(number, at)| {
-            let mut args = certificates.server_flags(true);
-            args.extend([
-                format!("--listen={at}"),
-                "--http-listen=off".to_owned(),
-                format!("--controller={number}"),
-                format!("--peers={}", peers.join(",")),
-                format!(
-                    "--data-dir={}",
-                    directory.path().join(format!("names-{number}")).display()
-                ),
-            ]);
-            ServerProcess::start(&format!("names-{number}"), "ringmq-namesrv", &args)
-        })
-        .collect();
-    let broker = |name: &str, number: u32, role: &str| {
-        let mut options =
-            BrokerOptions::new(name, &directory.path().join(format!("{name}-{number}")));
-        options.namesrv = hosts.clone();
-        let options =
-            options.with_flag("--broker-id", &number.to_string()).with_flag("--role", role);
-        certificates.configure_broker(options.with_flag("--replica-silence", "10 s"), true).start()
-    };
-    let brokers = [
-        broker("broker-a", 0, "sync_master"),
-        broker("broker-a", 1, "slave"),
-        broker("broker-b", 0, "async_master"),
-    ];
+    let builder = Cluster::builder().controller().replica_set("broker-a", 2).broker("broker-b");
+    let cluster = builder.broker_flags(&["--replica-silence=10 s"]).tls().build();
+    let certificates = cluster.certificates();
+    cluster.broker("broker-a").set_flag("--role", "sync_master");
+    cluster.broker("broker-b").set_flag("--role", "async_master");
+    // The cluster's own clients have no certificate, so they cannot wait for the servers.
+    for server in cluster.servers() {
+        server.set_flag("--tls-client-ca", certificates.path("ca.pem").display());
+        server.start();
+    }
     // The command line, as a user would call it.
-    let command = |args: &[&str]| {
-        let mut command = Command::new(binary("ringmq"));
-        command
-            .args(["--namesrv", &hosts[0].to_string(), "--tls-ca"])
-            .arg(certificates.path("ca.pem"));
-        command.arg("--tls-cert").arg(certificates.path("client.pem"));
-        command.arg("--tls-key").arg(certificates.path("client.key")).args(args);
-        let output = command.output().unwrap();
-        let text = String::from_utf8_lossy(&output.stderr).into_owned();
-        if output.status.success() { Ok(()) } else { Err(text) }
-    };
-    eventually_ok("the controller knows the set", || command(&["cluster", "controller"]));
+    let cli = |line| with_client_certificate(cluster.cli(line), certificates);
+    cli("cluster controller").eventually_succeeds();
+
     block_on(async {
-        let client = connect(hosts[1], certificates.client_mtls()).await.unwrap();
+        let client =
+            connect(cluster.name_servers()[1].address(), certificates.client_mtls()).await.unwrap();
         wait_for_brokers(&client, 3).await;
         client.admin().create_topic(TopicSpec::new("orders").queues(4)).await.unwrap();
         let is_in_sync = async || {
@@ -149,11 +127,8 @@ fn a_whole_cluster_speaks_only_tls() {
         client.shutdown(CLOSE_TIMEOUT).await.unwrap();
     });
     // A topic created on one broker reaches the others over inter-broker connections.
-    eventually_ok("both masters have the topic", || command(&["topic", "describe", "orders"]));
-    for broker in brokers.into_iter().rev() {
-        assert_eq!(broker.terminate(), Some(0));
-    }
-    drop(name_servers);
+    cli("topic describe orders").eventually_succeeds();
+    Vec::from_iter(cluster.brokers()).into_iter().rev().for_each(TestServer::stop);
 }
 
 #[test]
@@ -164,11 +139,8 @@ fn each_mistake_has_an_error_that_says_what_to_do() {
     let again = TestCertificates::run_generate(&directory.path().join("tls"), &[]);
     let text = String::from_utf8_lossy(&again.stderr).into_owned();
     assert!(!again.status.success() && text.contains("never overwritten"), "{text}");
-    let mutual = certificates.start_namesrv(true);
-    let plain = start_namesrv("plain");
-    let data = directory.path().join("data");
-    let mut options = BrokerOptions::new("broker-a", &data);
-    options.namesrv = vec![plain.address()];
+    let mutual = with_tls(TestServer::name_server("names"), &certificates, true).started();
+    let plain = TestServer::name_server("plain").started();
     let started = Instant::now();
     block_on(async {
         let at = mutual.address();
@@ -195,21 +167,14 @@ fn each_mistake_has_an_error_that_says_what_to_do() {
     });
     // Each mistake fails at once, and is not retried until a timeout.
     assert!(started.elapsed() < Duration::from_secs(10), "{:?}", started.elapsed());
-    let mixed = certificates.path("server.pem").display().to_string();
-    for (flags, words) in [
-        (vec![("--tls-cert", mixed.clone())], "tls_key: it belongs to tls_cert"),
-        (
-            vec![
-                ("--tls-cert", mixed),
-                ("--tls-key", other.path("server.key").display().to_string()),
-            ],
-            "is not the key of the certificate",
-        ),
+    let broker = TestServer::broker("broker-a", &directory.path().join("data"));
+    broker.set_flag("--namesrv", plain.address());
+    for (flag, file, words) in [
+        ("--tls-cert", certificates.path("server.pem"), "tls_key: it belongs to tls_cert"),
+        ("--tls-key", other.path("server.key"), "is not the key of the certificate"),
     ] {
-        let start =
-            flags.iter().fold(options.clone(), |all, (flag, value)| all.with_flag(flag, value));
-        let error =
-            ServerProcess::try_start("broker-a", "ringmq-broker", &start.args()).unwrap_err();
+        broker.set_flag(flag, file.display());
+        let error = broker.try_start().unwrap_err();
         assert!(error.contains(words), "{error}");
     }
 }
@@ -217,11 +182,8 @@ fn each_mistake_has_an_error_that_says_what_to_do() {
 /// The error must come from the broker, so there is no name server here.
 #[test]
 fn a_broker_rejects_a_client_without_tls_with_a_clear_error() {
-    let directory = tempfile::tempdir().unwrap();
-    let certificates = TestCertificates::new(&directory.path().join("tls"), &[]);
-    let broker = certificates
-        .configure_broker(BrokerOptions::new("broker-a", &directory.path().join("data")), false);
-    let broker = broker.start();
+    let cluster = Cluster::builder().name_servers(0).broker("broker-a").tls().start();
+    let broker = cluster.first_broker();
     let error =
         ringmq_tests::wire::WireClient::connect(broker.address(), 0).unwrap_err().to_string();
     assert!(error.contains("Denied") && error.contains("only TLS connections"), "{error}");
@@ -238,11 +200,10 @@ fn a_changed_certificate_is_used_without_a_restart() {
     let directory = tempfile::tempdir().unwrap();
     let certificates = TestCertificates::new(&directory.path().join("tls"), &[]);
     let next = TestCertificates::new(&directory.path().join("next"), &[]);
-    let name_server = certificates.start_namesrv(false);
+    let broker = TestServer::broker("broker-a", &directory.path().join("data"));
+    let [name_server, broker] = [TestServer::name_server("names"), broker]
+        .map(|server| with_tls(server, &certificates, false).started());
     let at = name_server.address();
-    let broker = certificates
-        .configure_broker(BrokerOptions::new("broker-a", &directory.path().join("data")), false);
-    let broker = broker.start();
     let accepts = |certificates: &TestCertificates, address: SocketAddr| {
         let socket = TcpStream::connect(address).unwrap();
         BlockingStream::new(socket, Some(certificates.session(address, None))).is_ok()
@@ -269,16 +230,11 @@ fn a_changed_certificate_is_used_without_a_restart() {
 
 #[test]
 fn half_a_handshake_and_hostile_bytes_disturb_nobody() {
-    let directory = tempfile::tempdir().unwrap();
-    let certificates = TestCertificates::new(&directory.path().join("tls"), &[]);
-    let name_server = certificates.start_namesrv(false);
-    let mut options = BrokerOptions::new("broker-a", &directory.path().join("data"));
-    options.namesrv = vec![name_server.address()];
-    let broker = certificates
-        .configure_broker(options.with_flag("--handshake-timeout", "1 s"), false)
-        .start();
+    let builder = Cluster::builder().broker("broker-a").broker_flags(&["--handshake-timeout=1 s"]);
+    let cluster = builder.tls().start();
+    let (name_server, broker) = (&cluster.name_servers()[0], cluster.first_broker());
     let mut hello = Vec::new();
-    certificates.session(broker.address(), None).try_flush(&mut hello).unwrap();
+    cluster.certificates().session(broker.address(), None).try_flush(&mut hello).unwrap();
     let half = |address: SocketAddr| {
         let mut stream = TcpStream::connect(address).unwrap();
         stream.write_all(&hello[..hello.len() / 2]).unwrap();
@@ -303,19 +259,15 @@ fn half_a_handshake_and_hostile_bytes_disturb_nobody() {
         // The server may have closed the connection already.
         let _ = stream.write_all(&bytes);
     }
-    block_on(async {
-        let client = connect(name_server.address(), certificates.client_tls()).await.unwrap();
-        wait_for_brokers(&client, 1).await;
-        client.admin().create_topic(TopicSpec::new("orders").queues(2)).await.unwrap();
-        let producer = client.producer("producer").build().await.unwrap();
-        let _ = producer.send(Message::new("orders", "still here")).await.unwrap();
-        client.shutdown(CLOSE_TIMEOUT).await.unwrap();
+    cluster.run(async |client| {
+        create_topic(&client, "orders", 2).await;
+        send_bodies(&client, "orders", ["still here"]).await;
     });
     for mut half in waiting {
         half.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
         assert!(half.read_to_end(&mut Vec::new()).is_ok(), "it is closed when its time is over");
     }
-    assert_eq!(broker.terminate(), Some(0));
+    broker.stop();
 }
 
 /// A client that trusts the CA also trusts the certificates that it signs later.
@@ -324,15 +276,14 @@ fn certificates_are_renewed_by_the_same_ca() {
     let directory = tempfile::tempdir().unwrap();
     let certificates = TestCertificates::new(&directory.path().join("tls"), &[]);
     let renewed = directory.path().join("new");
-    let mut command = Command::new(binary("ringmq"));
-    command
-        .args(["generate", "certificates"])
+    CliCommand::new("generate certificates")
         .arg(&renewed)
         .arg("--authority")
-        .arg(certificates.path(""));
-    assert!(command.status().unwrap().success());
+        .arg(certificates.path(""))
+        .succeeds();
     assert!(!renewed.join("ca.key").exists(), "the authority's key stays where it is");
-    let name_server = TestCertificates::from_directory(&renewed).start_namesrv(false);
+    let renewed = TestCertificates::from_directory(&renewed);
+    let name_server = with_tls(TestServer::name_server("names"), &renewed, false).started();
     block_on(async { connect(name_server.address(), certificates.client_tls()).await.map(drop) })
         .unwrap();
 }

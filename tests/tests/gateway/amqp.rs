@@ -2,29 +2,44 @@
 //! tested in `interop.rs`.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use super::gateway_cluster;
-use crate::access::users::{SecuredCluster, password};
+use super::clients::{connect_amqp, produce, stored_records};
+use super::{gateway_cluster, secured_gateway, two_gateways};
+use crate::access::secured_cluster;
 use ringmq::{ConsumeFrom, Filter, Message};
 use ringmq_gateway_base::compacted::CompactedTable;
 use ringmq_schema::names::AMQP_COMMIT_TOPIC;
+use ringmq_test_kit::messages::{body_text, wait_for_topic};
+use ringmq_test_kit::users::password;
+use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, eventually};
 use ringmq_tests::amqp::{
     ACCEPTED, AmqpValue, REJECTED, RELEASED, RawAmqpClient, described_list, symbol, text,
 };
-use ringmq_tests::remoting::start_gateway;
 use ringmq_tests::rounds;
-use ringmq_tests::server::WAIT_TIMEOUT;
-use ringmq_tests::test_cluster::{TestCluster, read_topic};
-use ringmq_tests::wait::eventually;
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub(super) fn connect(site: &TestCluster, client: &str) -> RawAmqpClient {
-    RawAmqpClient::connect(site.gateway().address_of("amqp"), client)
+pub(super) fn connect(site: &Cluster, client: &str) -> RawAmqpClient {
+    connect_amqp(site.gateway(), client)
 }
 
 pub(super) fn has_descriptor(state: &AmqpValue, descriptor: u64) -> bool {
     matches!(state, AmqpValue::Described(found, _) if *found == descriptor)
+}
+
+/// Sends a message outside a transaction, and returns whether it is accepted.
+pub(super) fn is_accepted(client: &mut RawAmqpClient, link: u32, body: &str) -> bool {
+    has_descriptor(&client.send(link, body, &[], None).unwrap(), ACCEPTED)
+}
+
+/// The bodies of the first dead letters of the queue `work`.
+fn dead_letters(site: &Cluster) -> Vec<String> {
+    site.run(async |native| {
+        wait_for_topic(&native, "%DLQ%work").await;
+        let dead = native.pull_consumer("operator").from(ConsumeFrom::First);
+        let mut dead = dead.subscribe("%DLQ%work", Filter::all()).build().await.unwrap();
+        dead.poll(WAIT_TIMEOUT).await.unwrap().iter().map(body_text).collect()
+    })
 }
 
 #[test]
@@ -72,12 +87,12 @@ fn a_queue_is_fifo_although_each_send_has_its_own_connection() {
     assert_fifo(gateway_cluster(&["--created-queues=8"]));
 }
 
-fn assert_fifo(site: TestCluster) {
+fn assert_fifo(site: Cluster) {
     let bodies: Vec<_> = (0..20).map(|number| number.to_string()).collect();
     for body in &bodies {
         let mut client = connect(&site, &format!("template-{body}"));
         let queue = client.attach_sender("work");
-        assert!(has_descriptor(&client.send(queue, body, &[], None).unwrap(), ACCEPTED));
+        assert!(is_accepted(&mut client, queue, body));
         client.close();
     }
     let mut client = connect(&site, "listener");
@@ -89,11 +104,11 @@ fn assert_fifo(site: TestCluster) {
 
 #[test]
 fn a_message_group_stays_with_one_consumer_at_any_gateway_until_that_leaves() {
-    let site = gateway_cluster(&[]).with_gateway(&[]);
+    let site = two_gateways(&[]);
     let mut listeners: Vec<_> = (0..4)
         .map(|number| {
-            let address = site.gateways[number % 2].address_of("amqp");
-            let mut listener = RawAmqpClient::connect(address, &format!("listener-{number}"));
+            let mut listener =
+                connect_amqp(&site.gateways()[number % 2], &format!("listener-{number}"));
             let link = listener.attach_receiver("work", u32::from(number == 0));
             (listener, link)
         })
@@ -127,16 +142,16 @@ fn a_message_group_stays_with_one_consumer_at_any_gateway_until_that_leaves() {
 
 #[test]
 fn a_dynamic_receiver_gets_its_replies_through_any_gateway() {
-    let site = gateway_cluster(&[]).with_gateway(&[]);
+    let site = two_gateways(&[]);
     let mut requester = connect(&site, "requester");
     let address = requester.attach_dynamic_receiver(1);
-    let mut replier = RawAmqpClient::connect(site.gateways[1].address_of("amqp"), "replier");
+    let mut replier = connect_amqp(&site.gateways()[1], "replier");
     assert!(
         replier.attach_filtered_receiver(&address, 1, AmqpValue::Null).is_err(),
         "it is the requester's own"
     );
     let replies = replier.attach_sender(&address);
-    assert!(has_descriptor(&replier.send(replies, "pong", &[], None).unwrap(), ACCEPTED));
+    assert!(is_accepted(&mut replier, replies, "pong"));
     assert_eq!(requester.receive().unwrap().body, text("pong"));
     requester.close();
     replier.close();
@@ -161,11 +176,7 @@ fn messages_are_redelivered_until_a_client_accepts_or_rejects_them() {
     client.flow(consumer, delivered, 1, true);
     assert!(client.receive().is_none(), "a rejected message came again");
     client.close();
-    site.run(async |native| {
-        let dead = native.pull_consumer("operator").from(ConsumeFrom::First);
-        let mut dead = dead.subscribe("%DLQ%work", Filter::all()).build().await.unwrap();
-        assert_eq!(dead.poll(WAIT_TIMEOUT).await.unwrap()[0].body(), b"x");
-    });
+    assert_eq!(dead_letters(&site)[0], "x");
     site.shut_down();
 }
 
@@ -223,13 +234,13 @@ fn a_drain_finds_a_stored_message_although_the_broker_is_slow() {
     let first = client.receive().unwrap();
     client.settle(first.delivery_id, ACCEPTED, None);
     client.send(queue, "stored", &[], None).unwrap();
-    site.broker().freeze();
+    site.first_broker().freeze();
     client.flow(link, 1, 1, true);
     let found = std::thread::scope(|scope| {
         scope.spawn(|| {
             // Stay frozen for longer than a consumer waits for one shard before it polls the next.
             std::thread::sleep(Duration::from_secs(1));
-            site.broker().thaw();
+            site.first_broker().thaw();
         });
         client.receive()
     });
@@ -267,13 +278,7 @@ fn a_message_that_kills_its_consumers_becomes_the_only_dead_letter() {
             consumed.extend(Some(message.body).filter(|body| !consumed.contains(body)));
         }
     }
-    site.run(async |native| {
-        ringmq_tests::test_cluster::wait_for_topic(&native, "%DLQ%work").await;
-        let dead = native.pull_consumer("operator").from(ConsumeFrom::First);
-        let mut dead = dead.subscribe("%DLQ%work", Filter::all()).build().await.unwrap();
-        let dead = dead.poll(WAIT_TIMEOUT).await.unwrap();
-        assert_eq!(dead.iter().map(|letter| letter.body()).collect::<Vec<_>>(), [b"poison"]);
-    });
+    assert_eq!(dead_letters(&site), ["poison"]);
     site.shut_down();
 }
 
@@ -350,10 +355,7 @@ fn selectors_see_what_a_jms_consumer_sees() {
         send_fields(&mut client, queue, body, &[(MESSAGE_ID, id.clone()), (CORRELATION_ID, id)]);
     }
     send_fields(&mut client, queue, "untitled", &[(SUBJECT, text(""))]);
-    site.run(async |native| {
-        let producer = native.producer("service").build().await.unwrap();
-        let _ = producer.send(Message::new("work", "rust").property("by", "ann")).await.unwrap();
-    });
+    produce(&site, [Message::new("work", "rust").property("by", "ann")]);
     let expected = [
         ("a IS NULL AND n > 0", "null"),
         ("a <> 'x'", "empty"),
@@ -378,11 +380,8 @@ fn selectors_see_what_a_jms_consumer_sees() {
 #[test]
 fn a_selector_on_the_delivery_count_is_rejected() {
     let site = gateway_cluster(&[]);
-    let rejected = connect(&site, "a").attach_filtered_receiver(
-        "work",
-        1,
-        selector_filter(text("JMSXDeliveryCount > 1")),
-    );
+    let filter = selector_filter(text("JMSXDeliveryCount > 1"));
+    let rejected = connect(&site, "a").attach_filtered_receiver("work", 1, filter);
     assert_error_contains(&rejected.unwrap_err(), "JMSXDeliveryCount is not supported");
     site.shut_down();
 }
@@ -409,11 +408,8 @@ fn null_properties_keep_their_positions() {
     let mut client = connect(&site, "a");
     let queue = client.attach_sender("work");
     client.send(queue, "new", &[("a", AmqpValue::Null), ("b", text(""))], None).unwrap();
-    site.run(async |native| {
-        let producer = native.producer("service").build().await.unwrap();
-        let old = Message::new("work", "of 0.2.0").property("a", "").property("b", "");
-        let _ = producer.send(old.property("amqp.types", "a:n")).await.unwrap();
-    });
+    let old = Message::new("work", "of 0.2.0").property("a", "").property("b", "");
+    produce(&site, [old.property("amqp.types", "a:n")]);
     client.attach_receiver("work", 2);
     let expected = AmqpValue::Map(vec![text("a"), AmqpValue::Null, text("b"), text("")]);
     (0..2).for_each(|_| assert_eq!(client.receive().unwrap().application_properties, expected));
@@ -444,10 +440,10 @@ fn a_binary_user_id_an_empty_subject_and_a_uuid_arrive_unchanged() {
 
 #[test]
 fn the_error_for_a_missing_dotted_queue_names_its_topic() {
-    let dir = tempfile::tempdir().unwrap();
-    let site = TestCluster::new(dir.path(), &["--shards=1", "--auto-create-topics=false"]);
-    site.run(async |_| {});
-    let site = site.with_gateway(&[]);
+    let site = Cluster::single()
+        .broker_flags(&["--shards=1", "--auto-create-topics=false"])
+        .gateway()
+        .start();
     let mut client = connect(&site, "a");
     let hint = "\"shop.orders\" is the RingMQ topic shop%2Eorders";
     assert_error_contains(&client.try_attach_sender(Some("shop.orders")).unwrap_err(), hint);
@@ -464,29 +460,22 @@ fn the_error_for_a_missing_dotted_queue_names_its_topic() {
 #[test]
 fn the_error_for_a_binary_selector_asks_for_a_string() {
     let site = gateway_cluster(&[]);
-    let rejected = connect(&site, "a").attach_filtered_receiver(
-        "work",
-        1,
-        selector_filter(AmqpValue::Bytes(b"a = 1".into())),
-    );
+    let filter = selector_filter(AmqpValue::Bytes(b"a = 1".into()));
+    let rejected = connect(&site, "a").attach_filtered_receiver("work", 1, filter);
     assert_error_contains(&rejected.unwrap_err(), "must be an AMQP string, not binary");
     site.shut_down();
 }
 
 #[test]
 fn a_password_that_cannot_be_checked_gives_a_transient_sasl_error() {
-    let cluster = SecuredCluster::start();
-    let broker = cluster.broker_options("a").start();
-    cluster.create_first_user();
-    let key = format!("--cluster-key-file={}", cluster.servers.directory().join("key").display());
-    let gateway =
-        start_gateway(&cluster.servers.namesrv(), &["--access=on", &key, "--send-timeout=2s"]);
+    let cluster = secured_cluster(&["a"]);
+    let gateway = secured_gateway(&cluster, &["--send-timeout=2s"]);
     let code =
         |password: &str| RawAmqpClient::sasl_outcome(gateway.address_of("amqp"), "root", password);
     let [ok, auth, sys_temp] = [0, 1, 4].map(AmqpValue::Uint);
     eventually("it is admitted", || code(&password("root")) == ok);
     assert_eq!(code("wrong"), auth);
-    broker.kill();
+    cluster.broker("a").kill();
     let mut last = ok.clone();
     eventually("the cached answer is old", || {
         last = code(&password("root"));
@@ -496,7 +485,7 @@ fn a_password_that_cannot_be_checked_gives_a_transient_sasl_error() {
 }
 
 /// Consumes all messages that are now in a queue, and returns their bodies.
-pub(super) fn drain_queue(site: &TestCluster, queue: &str) -> Vec<AmqpValue> {
+pub(super) fn drain_queue(site: &Cluster, queue: &str) -> Vec<AmqpValue> {
     let mut client = connect(site, "reader");
     let consumer = client.attach_receiver(queue, 0);
     client.flow(consumer, 0, 1_000, true);
@@ -511,7 +500,7 @@ pub(super) fn drain_queue(site: &TestCluster, queue: &str) -> Vec<AmqpValue> {
 
 #[test]
 fn a_transaction_is_atomic_if_its_gateway_is_killed() {
-    let mut site = gateway_cluster(&[]);
+    let site = gateway_cluster(&[]);
     let mut committed = 0;
     let mut consumed = HashSet::new();
     for round in 0..rounds("AMQP_KILLS", 6, 60) {
@@ -537,16 +526,16 @@ fn a_transaction_is_atomic_if_its_gateway_is_killed() {
             client.send(left, &body, &[], Some(&id)).unwrap();
             client.send(right, &body, &[], Some(&id)).unwrap();
         }
-        let gateway = site.gateways.remove(0);
-        let killing = std::thread::spawn(move || {
-            // Kill at a varying point of the commit, which has several steps.
-            std::thread::sleep(Duration::from_micros(round * 7_000 % 45_000));
-            gateway.kill();
+        let response = std::thread::scope(|scope| {
+            scope.spawn(|| {
+                // Kill at a varying point of the commit, which has several steps.
+                std::thread::sleep(Duration::from_micros(round * 7_000 % 45_000));
+                site.gateway().kill();
+            });
+            client.discharge(coordinator, &id, false)
         });
-        let response = client.discharge(coordinator, &id, false);
-        killing.join().unwrap();
         // The new gateway first completes the commits that the killed one had decided.
-        site = site.with_gateway(&[]);
+        site.gateway().start();
         let parts = ["left", "right"].map(|queue| drain_queue(&site, queue).len());
         assert!(matches!(parts, [0, 0] | [3, 3]), "a part of round {round} is missing: {parts:?}");
         assert!(response != Some(true) || parts == [3, 3], "an answered commit is lost");
@@ -561,7 +550,7 @@ fn a_transaction_is_atomic_if_its_gateway_is_killed() {
 
 #[test]
 fn a_message_that_a_committed_transaction_consumed_reaches_no_other_consumer() {
-    let mut site = gateway_cluster(&[]);
+    let site = gateway_cluster(&[]);
     let mut client = connect(&site, "worker");
     let input = client.attach_sender("input");
     client.send(input, "consumed", &[], None).unwrap();
@@ -580,16 +569,14 @@ fn a_message_that_a_committed_transaction_consumed_reaches_no_other_consumer() {
     });
     client.send(input, "next", &[], None).unwrap();
     client.close();
-    site.gateways.remove(0).kill();
-    let site = site.with_gateway(&[]);
+    site.gateway().kill_and_restart();
     assert_eq!(drain_queue(&site, "input"), [text("next")]);
     site.shut_down();
 }
 
 #[test]
 fn a_drain_completes_when_the_consumer_reaches_its_unsettled_limit() {
-    let mut site = gateway_cluster(&[]);
-    site.gateways[0] = start_gateway(&site.namesrv(), &["--amqp-unsettled-max=2"]);
+    let site = gateway_cluster(&["--amqp-unsettled-max=2"]);
     let mut client = connect(&site, "worker");
     let queue = client.attach_sender("queue");
     (0..3).for_each(|_| drop(client.send(queue, "x", &[], None)));
@@ -610,8 +597,8 @@ fn transactions_reuse_the_keys_of_their_commit_records() {
         (0..2).for_each(|_| drop(client.send(queue, "x", &[], Some(&id))));
         assert_eq!(client.discharge(coordinator, &id, false), Some(true));
     }
-    let records = site.run(async |native| read_topic(&native, AMQP_COMMIT_TOPIC).await);
-    let keys: HashSet<_> = records.values().flatten().map(|one| one.keys().concat()).collect();
+    let records = stored_records(&site, AMQP_COMMIT_TOPIC);
+    let keys: HashSet<_> = records.iter().map(|one| one.keys().concat()).collect();
     assert_eq!(keys.len(), 1, "brokers remember each key for a day");
     site.shut_down();
 }

@@ -2,14 +2,13 @@
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::amqp::{connect, drain_queue, has_descriptor, selector_filter};
-use super::gateway_cluster;
+use super::{METRICS_FLAG, gateway_cluster};
 use ringmq::{Message, MessageType, TopicSpec};
+use ringmq_test_kit::messages::send_all;
+use ringmq_test_kit::{Cluster, eventually};
 use ringmq_tests::amqp::{
     ACCEPTED, AmqpDelivery, AmqpValue, RELEASED, RawAmqpClient, described_list, symbol, text,
 };
-use ringmq_tests::cli::ringmq;
-use ringmq_tests::test_cluster::{TestCluster, send_all};
-use ringmq_tests::wait::eventually;
 use std::time::UNIX_EPOCH;
 
 fn text_values(numbers: impl IntoIterator<Item = i64>) -> Vec<AmqpValue> {
@@ -77,8 +76,7 @@ fn a_browser_leaves_out_acknowledged_messages() {
 
 #[test]
 fn expired_messages_block_no_queue_and_others_that_do_are_reported() {
-    let dir = tempfile::tempdir().unwrap();
-    let site = TestCluster::new(dir.path(), &["--shards=1", "--max-pop-unwanted=50"]);
+    let mut site = Cluster::single().broker_flags(&["--shards=1", "--max-pop-unwanted=50"]).start();
     site.run(async |native| {
         let producer = native.producer("service").build().await.unwrap();
         for (topic, expires) in [("replies", "1"), ("stuck", "9000000000000")] {
@@ -90,7 +88,7 @@ fn expired_messages_block_no_queue_and_others_that_do_are_reported() {
             send_all(&producer, messages).await;
         }
     });
-    let site = site.with_gateway(&["--http-listen=127.0.0.1:0"]);
+    site.add_gateway(&[METRICS_FLAG]);
     let mut client = connect(&site, "a");
     for queue in ["replies", "stuck"] {
         client
@@ -103,9 +101,7 @@ fn expired_messages_block_no_queue_and_others_that_do_are_reported() {
     });
     assert_eq!(drain_queue(&site, "replies"), [text("kept")]);
     for line in ["doctor", "group describe stuck"] {
-        eventually(line, || {
-            format!("{:?}", ringmq(&site.namesrv(), line)).contains("max_pop_unwanted")
-        });
+        site.cli(line).eventually(|output| output.text().contains("max_pop_unwanted"));
     }
     site.shut_down();
 }
@@ -113,12 +109,8 @@ fn expired_messages_block_no_queue_and_others_that_do_are_reported() {
 #[test]
 fn a_transaction_sends_to_any_queue_with_priorities_and_delays() {
     let site = gateway_cluster(&[]);
-    site.run(async |native| {
-        let urgent = TopicSpec::new("urgent").queues(10).message_type(MessageType::Priority);
-        for spec in [urgent, TopicSpec::new("plain").message_type(MessageType::Normal)] {
-            native.admin().create_topic(spec).await.unwrap();
-        }
-    });
+    site.create_topic(TopicSpec::new("urgent").queues(10).message_type(MessageType::Priority));
+    site.create_topic(TopicSpec::new("plain").message_type(MessageType::Normal));
     let mut client = connect(&site, "a");
     let [plain, urgent, later] =
         ["plain", "urgent", "later"].map(|queue| client.attach_sender(queue));

@@ -1,38 +1,33 @@
 //! A durable subscription of JMS keeps its backlog, unless its own client changes or deletes it.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use super::gateway_cluster;
+use super::clients::{connect_amqp, produce};
+use super::two_gateways;
 use ringmq::{GroupSpec, Message, TopicSpec};
+use ringmq_test_kit::Cluster;
 use ringmq_tests::amqp::{ACCEPTED, RawAmqpClient, text};
-use ringmq_tests::cli::ringmq;
-use ringmq_tests::test_cluster::{TestCluster, send_all};
 
 const GROUP: &str = "JMS-shop-link-0";
 const SELECTOR: &str = "region = 'eu'";
 
-fn start_cluster() -> TestCluster {
-    let site = gateway_cluster(&[]).with_gateway(&[]);
-    site.run(async |client| {
-        client.admin().create_topic(TopicSpec::new("news").queues(1)).await.unwrap();
-    });
+fn start_cluster() -> Cluster {
+    let site = two_gateways(&[]);
+    site.create_topic(TopicSpec::new("news").queues(1));
     site
 }
 
-fn connect(site: &TestCluster, gateway: usize) -> RawAmqpClient {
-    RawAmqpClient::connect(site.gateways[gateway].address_of("amqp"), "shop")
+fn connect(site: &Cluster, gateway: usize) -> RawAmqpClient {
+    connect_amqp(&site.gateways()[gateway], "shop")
 }
 
-fn subscribe(site: &TestCluster, gateway: usize, selector: &str) -> RawAmqpClient {
+fn subscribe(site: &Cluster, gateway: usize, selector: &str) -> RawAmqpClient {
     let mut client = connect(site, gateway);
     client.attach_durable_subscription("news", selector).unwrap();
     client
 }
 
-fn publish(site: &TestCluster, body: &'static str) {
-    site.run(async |client| {
-        let producer = client.producer("p").build().await.unwrap();
-        send_all(&producer, [Message::new("news", body).property("region", "eu")]).await;
-    });
+fn publish(site: &Cluster, body: &'static str) {
+    produce(site, [Message::new("news", body).property("region", "eu")]);
 }
 
 fn expect_and_close(mut client: RawAmqpClient, body: &str) {
@@ -66,7 +61,7 @@ fn a_group_that_an_operator_prepared_or_altered_is_adopted() {
     let site = start_cluster();
     publish(&site, "first");
     for line in ["group create GROUP", "group reset GROUP --topic news --to first -y"] {
-        assert_eq!(ringmq(&site.namesrv(), &line.replace("GROUP", GROUP)).code, Some(0), "{line}");
+        site.cli(&line.replace("GROUP", GROUP)).succeeds();
     }
     expect_and_close(subscribe(&site, 0, SELECTOR), "first");
     publish(&site, "second");

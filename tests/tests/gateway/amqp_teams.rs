@@ -1,32 +1,28 @@
 //! The limits and ACLs of a team apply to its JMS clients.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use super::amqp::{TO, assert_error_contains, has_descriptor, send_fields};
-use super::signatures::secured_gateway;
-use crate::access::users::{SecuredCluster, password};
-use ringmq_tests::amqp::{ACCEPTED, AmqpValue, RawAmqpClient, text};
-use ringmq_tests::mqtt::{MqttTestClient, Version};
-use ringmq_tests::server::ServerProcess;
-use ringmq_tests::wait::{eventually, eventually_ok};
+use super::amqp::{TO, assert_error_contains, is_accepted, send_fields};
+use super::clients::connect_mqtt_as;
+use super::secured_gateway;
+use crate::access::secured_cluster;
+use ringmq_test_kit::users::password;
+use ringmq_test_kit::{Cluster, ServerProcess, TestServer, eventually, eventually_ok};
+use ringmq_tests::amqp::{AmqpValue, RawAmqpClient, text};
 
 /// Starts a gateway and a broker, with the user `shop` who has these limits and no ACL.
-fn start_cluster(limits: &[&str]) -> (ServerProcess, ServerProcess, SecuredCluster) {
-    let cluster = SecuredCluster::start();
-    let broker = cluster.broker_options("a").start();
-    cluster.create_first_user();
-    eventually("a topic", || {
-        cluster.run_as("root", &["topic", "create", "shop-news"]).0 == Some(0)
-    });
-    assert_eq!(cluster.create_user("root", "shop", limits).0, Some(0));
-    (secured_gateway(&cluster, &[]), broker, cluster)
+fn start_cluster(limits: &[&str]) -> (TestServer, Cluster) {
+    let cluster = secured_cluster(&["a"]);
+    cluster.cli("topic create shop-news").eventually_succeeds();
+    cluster.create_user("shop", limits);
+    (secured_gateway(&cluster, &[]), cluster)
 }
 
 /// Gives `shop` the ACLs that the manual recommends.
-fn grant_recommended_acls(cluster: &SecuredCluster) {
+fn grant_recommended_acls(cluster: &Cluster) {
     for line in include_str!("../../../docs/operating/teams.md").lines() {
         if line.starts_with("ringmq acl create shop") {
             let words = line.split_whitespace().skip(1).take_while(|word| *word != "#");
-            cluster.run_ok(&Vec::from_iter(words.map(|word| word.trim_matches('\''))));
+            cluster.cli("").args(words.map(|word| word.trim_matches('\''))).succeeds();
         }
     }
 }
@@ -42,15 +38,13 @@ fn login(gateway: &ServerProcess) -> RawAmqpClient {
 #[test]
 fn temporary_queues_count_towards_the_stored_bytes_of_their_sender() {
     let limit = ["--max-stored-bytes=50KiB"];
-    let (gateway, _broker, cluster) = start_cluster(&limit);
+    let (gateway, cluster) = start_cluster(&limit);
     let body = "x".repeat(20_000);
     let fill = || {
         let mut client = login(&gateway);
         let address = client.attach_dynamic_receiver(0);
         let link = client.attach_sender(&address);
-        (0..3).for_each(|_| {
-            assert!(has_descriptor(&client.send(link, &body, &[], None).unwrap(), ACCEPTED))
-        });
+        (0..3).for_each(|_| assert!(is_accepted(&mut client, link, &body)));
         let coordinator = client.attach_coordinator();
         let id = client.declare(coordinator);
         for transaction in [None, Some(&*id)] {
@@ -60,31 +54,27 @@ fn temporary_queues_count_towards_the_stored_bytes_of_their_sender() {
         (client, link)
     };
     let (mut client, _) = fill();
-    cluster.run_ok(&["user", "rm", "shop"]);
+    cluster.cli("user rm shop --yes").succeeds();
     assert!(!client.wait_for_message());
-    assert_eq!(cluster.create_user("root", "shop", &limit).0, Some(0));
+    cluster.create_user("shop", &limit);
     let (mut client, link) = fill();
-    cluster.run_ok(&["topic", "purge", "RMQ_SYS_AMQP_REPLY"]);
-    eventually("a purge frees them", || {
-        has_descriptor(&client.send(link, "x", &[], None).unwrap(), ACCEPTED)
-    });
+    cluster.cli("topic purge RMQ_SYS_AMQP_REPLY --yes").succeeds();
+    eventually("a purge frees them", || is_accepted(&mut client, link, "x"));
 }
 
 /// promise: bounded
 #[test]
 fn temporary_queues_count_over_all_gateways_and_their_restarts() {
-    let (stopped, _broker, cluster) = start_cluster(&["--max-stored-bytes=1MiB"]);
+    let (stopped, cluster) = start_cluster(&["--max-stored-bytes=1MiB"]);
     let body = "x".repeat(20_000);
     let fill = |gateway: &ServerProcess| {
         let mut client = login(gateway);
         let address = client.attach_dynamic_receiver(0);
         let link = client.attach_sender(&address);
-        (0..30)
-            .take_while(|_| has_descriptor(&client.send(link, &body, &[], None).unwrap(), ACCEPTED))
-            .count()
+        (0..30).take_while(|_| is_accepted(&mut client, link, &body)).count()
     };
     assert_eq!(fill(&stopped), 30);
-    assert_eq!(stopped.terminate(), Some(0));
+    stopped.stop();
     let running = secured_gateway(&cluster, &[]);
     assert!((21..=23).contains(&fill(&running)));
     let other = secured_gateway(&cluster, &[]);
@@ -95,16 +85,16 @@ fn temporary_queues_count_over_all_gateways_and_their_restarts() {
     let mut attempts = 0..1_000;
     eventually("the other gateway counts them", || {
         attempts.next().unwrap();
-        !has_descriptor(&client.send(link, "x", &[], None).unwrap(), ACCEPTED)
+        !is_accepted(&mut client, link, "x")
     });
 }
 
 #[test]
 fn subscriptions_count_as_groups_and_keep_the_restrictions_of_an_operator() {
     const GROUP: &str = "JMS-shop-link-0";
-    let (gateway, _broker, cluster) = start_cluster(&["--max-groups=2"]);
-    cluster.run_ok(&["acl", "create", "shop", "--allow", "subscribe", "--topic", "shop-news"]);
-    cluster.run_ok(&["acl", "create", "shop", "--allow", "subscribe", "--group", "JMS-shop-*"]);
+    let (gateway, cluster) = start_cluster(&["--max-groups=2"]);
+    cluster.cli("acl create shop --allow subscribe --topic shop-news").succeeds();
+    cluster.cli("acl create shop --allow subscribe --group JMS-shop-*").succeeds();
     let mut client = login(&gateway);
     (0..2).for_each(|_| _ = client.attach_durable_subscription("shop-news", "a = 1").unwrap());
     assert_error_contains(
@@ -112,11 +102,10 @@ fn subscriptions_count_as_groups_and_keep_the_restrictions_of_an_operator() {
         "--max-groups",
     );
     client.close();
-    cluster.run_ok(&["group", "alter", GROUP, "--consume", "off", "--max-consume-rate", "5"]);
+    cluster.cli(&format!("group alter {GROUP} --consume off --max-consume-rate 5")).succeeds();
     login(&gateway).attach_durable_subscription("shop-news", "a = 2").unwrap();
-    let settings = cluster.servers.runtime().block_on(async {
-        cluster.client("root").await.unwrap().admin().describe_group(GROUP).await.unwrap().settings
-    });
+    let root = cluster.block_on(cluster.connect_as("root")).unwrap().admin();
+    let settings = cluster.block_on(root.describe_group(GROUP)).unwrap().settings;
     assert!(!settings.consume_enabled && settings.note.contains("a = 2"), "{settings:?}");
     assert_eq!(settings.max_consume_rate, Some(5));
 }
@@ -124,9 +113,9 @@ fn subscriptions_count_as_groups_and_keep_the_restrictions_of_an_operator() {
 /// promise: teams
 #[test]
 fn a_team_has_its_subscriptions_and_dead_letters_and_learns_no_other_topic() {
-    let (gateway, _broker, cluster) = start_cluster(&[]);
+    let (gateway, cluster) = start_cluster(&[]);
     grant_recommended_acls(&cluster);
-    cluster.run_ok(&["topic", "create", "bank-secret"]);
+    cluster.cli("topic create bank-secret").succeeds();
     let mut client = login(&gateway);
     client.attach_durable_subscription("shop-news", "a = 1").unwrap();
     let anonymous = client.try_attach_sender(None).unwrap();
@@ -153,9 +142,8 @@ fn a_team_has_its_subscriptions_and_dead_letters_and_learns_no_other_topic() {
     client.attach_receiver("%DLQ%shop-g", 1);
     assert_eq!(client.receive().unwrap().body, text("poison"));
 
-    cluster.run_ok(&["topic", "create", "mqtt"]);
-    cluster.run_ok(&["acl", "create", "shop", "--allow", "subscribe", "--mqtt-topic", "shop/#"]);
-    let mut worker = MqttTestClient::open(gateway.address_of("mqtt"), Version::V5_0);
-    assert_eq!(worker.handshake_connack_code("worker", Some(("shop", &password("shop")))), 0);
+    cluster.cli("topic create mqtt").succeeds();
+    cluster.cli("acl create shop --allow subscribe --mqtt-topic shop/#").succeeds();
+    let mut worker = connect_mqtt_as(&gateway, "shop", "worker");
     assert_eq!(worker.subscribe("$share/shop-w/shop/#", 1), 1);
 }

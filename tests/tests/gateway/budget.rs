@@ -1,36 +1,24 @@
 //! Many large requests at once, at a gateway whose memory is capped.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use super::http::API_FLAG;
-use super::mqtt_sessions::mqtt_address;
+use super::API_FLAG;
+use super::clients::{
+    connect_amqp, connect_grpc, connect_mqtt, mqtt_address, remoting_send_fields,
+};
 use ringmq::Message;
-use ringmq_test_kit::Cluster;
-use ringmq_tests::amqp::{ACCEPTED, RawAmqpClient, described_list};
-use ringmq_tests::grpc::{GrpcTestClient, ProtoMessage};
+use ringmq_test_kit::{Cluster, ServerProcess, TestServer};
+use ringmq_tests::amqp::{ACCEPTED, described_list};
+use ringmq_tests::grpc::send_request;
 use ringmq_tests::http::HttpTestClient;
-use ringmq_tests::mqtt::{MqttTestClient, Version};
-use ringmq_tests::remoting::{RemotingTestClient, gateway_arguments};
-use ringmq_tests::server::{ServerProcess, binary};
+use ringmq_tests::remoting::RemotingTestClient;
 use ringmq_tests::{print_uncaptured, rounds};
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::process::Command;
 use std::sync::Barrier;
 use std::time::Duration;
 
 /// The last client waits for all others.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(3_600);
-
-/// The fields of a remoting send to queue 0 of a topic.
-pub(super) fn send_fields(topic: &str) -> [(&str, &str); 6] {
-    [("a", "p"), ("b", topic), ("e", "0"), ("f", "0"), ("g", "1"), ("h", "0")]
-}
-
-pub(super) fn grpc_send_request(topic: &str, body: &[u8]) -> ProtoMessage {
-    let system = ProtoMessage::new().with_bytes(3, "id").with_varint(6, 1);
-    let message = ProtoMessage::new().with_resource(1, topic).with_nested(3, &system);
-    ProtoMessage::new().with_nested(1, &message.with_bytes(4, body))
-}
 
 pub(super) fn amqp_data_section(body: &[u8]) -> Vec<u8> {
     [b"\0\x53\x75\xb0", &(body.len() as u32).to_be_bytes(), body].concat()
@@ -42,8 +30,8 @@ type FloodingClient<'a> = dyn Fn(&dyn Fn()) -> bool + Sync + 'a;
 
 /// Runs the clients at once, while another one sends small messages.
 fn flood(gateway: &ServerProcess, name: &str, clients: usize, client: &FloodingClient<'_>) {
-    let mut mqtt = MqttTestClient::connect(mqtt_address(gateway), Version::V5_0, "bystander");
-    let mut amqp = RawAmqpClient::connect(gateway.address_of("amqp"), "c");
+    let mut mqtt = connect_mqtt(gateway, "bystander");
+    let mut amqp = connect_amqp(gateway, "c");
     let link = amqp.attach_sender("t");
     let connected = Barrier::new(clients);
     let served = std::thread::scope(|scope| {
@@ -69,12 +57,12 @@ fn clients_that_all_send_the_largest_request_are_served_or_told_to_retry() {
     // The long form has the default budget, and the memory that the Helm chart requests.
     let (budget, cap_mib) = if clients < 1_000 { ("32MiB", 192) } else { ("128MiB", 512) };
     let cluster = Cluster::builder().broker("a").topic("t", 1).start();
-    let mut command = Command::new("prlimit");
-    command.arg(format!("--data={}", cap_mib << 20)).arg(binary("ringmq-gateway"));
     let flags = [API_FLAG, "--mqtt-topics=#=t", "--send-timeout=8s", "--buffer-bytes-max", budget];
+    let gateway = &TestServer::gateway(cluster.namesrv()).with_flags(&flags);
+    gateway.set_wrapper(&["prlimit", &format!("--data={}", cap_mib << 20)]);
     // Each thread's stack counts against the cap.
-    command.args(gateway_arguments(cluster.namesrv(), &flags)).env("TOKIO_WORKER_THREADS", "2");
-    let gateway = &ServerProcess::try_run("capped", command).unwrap();
+    gateway.set_env("TOKIO_WORKER_THREADS", "2");
+    gateway.start();
     let body = vec![b'x'; Message::BODY_BYTES_MAX];
 
     let batch = format!("{{\"body\":\"{}\"}}\n", "x".repeat(1_660)).repeat(10_000);
@@ -96,8 +84,10 @@ fn clients_that_all_send_the_largest_request_are_served_or_told_to_retry() {
     }
 
     let mut namesrv = RemotingTestClient::connect(gateway.address());
-    let (broker, frame) =
-        (namesrv.broker_address("t"), namesrv.encode_request(310, &send_fields("t"), &body));
+    let (broker, frame) = (
+        namesrv.broker_address("t"),
+        namesrv.encode_request(310, &remoting_send_fields("t"), &body),
+    );
     let mut idle = std::sync::Mutex::new(Vec::new());
     flood(gateway, "remoting", clients, &|start| {
         let mut remoting = RemotingTestClient::try_connect(broker, CLIENT_TIMEOUT).unwrap();
@@ -111,12 +101,12 @@ fn clients_that_all_send_the_largest_request_are_served_or_told_to_retry() {
     });
     idle.get_mut().unwrap().clear();
 
-    let request = grpc_send_request("t", &body);
+    let request = send_request("t", &body);
     flood(gateway, "grpc", clients, &|start| {
-        let mut grpc = GrpcTestClient::connect(&gateway.ready_line_value("grpc"), "c");
+        let mut grpc = connect_grpc(gateway, "c");
         start();
         let response = grpc.try_call("SendMessage", &request, CLIENT_TIMEOUT).unwrap().unwrap();
-        let code = response[0].nested_at(1).number_at(1);
+        let code = response[0].status_code();
         assert!([20_000, 42_900].contains(&code), "{code}");
         code == 20_000
     });
@@ -136,7 +126,7 @@ fn clients_that_all_send_the_largest_request_are_served_or_told_to_retry() {
 
     let section = amqp_data_section(&body);
     flood(gateway, "amqp", clients, &|start| {
-        let mut amqp = RawAmqpClient::connect(gateway.address_of("amqp"), "c");
+        let mut amqp = connect_amqp(gateway, "c");
         let link = amqp.attach_sender("t");
         amqp.set_read_timeout(CLIENT_TIMEOUT);
         start();

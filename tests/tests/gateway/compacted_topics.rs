@@ -5,9 +5,7 @@
 use bytes::Bytes;
 use ringmq::Client;
 use ringmq_gateway_base::compacted::CompactedTable;
-use ringmq_tests::runtime::TestRuntime;
-use ringmq_tests::server::WAIT_TIMEOUT;
-use ringmq_tests::test_cluster::TestCluster;
+use ringmq_test_kit::{Cluster, WAIT_TIMEOUT};
 use std::sync::Arc;
 
 const TOPIC: &str = "gateway-table";
@@ -22,8 +20,7 @@ fn some_bytes(value: &'static str) -> Option<Bytes> {
 
 #[test]
 fn gateways_agree_on_the_newest_value_of_each_key_also_after_a_crash() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut site = TestCluster::new(dir.path(), &["--shards=2"]);
+    let site = Cluster::single().start();
     site.run(async |client| {
         // Both calls race to create the topic.
         let (one, other) = tokio::join!(open(&client), open(&client));
@@ -47,7 +44,7 @@ fn gateways_agree_on_the_newest_value_of_each_key_also_after_a_crash() {
         assert_eq!((one.get("n/07"), one.get("n/08"), one.count()), (None, some_bytes("8"), 100));
     });
     for _ in 0..2 {
-        site = site.kill_and_restart();
+        site.first_broker().kill_and_restart();
         site.run(async |client| {
             let table = open(&client).await;
             assert_eq!((table.count(), table.get("a key")), (100, some_bytes("2")));
@@ -78,17 +75,15 @@ fn gateways_agree_on_the_newest_value_of_each_key_also_after_a_crash() {
 
 #[test]
 fn a_compacted_topic_is_followed_across_broker_restarts() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut site = TestCluster::new(dir.path(), &[]);
-    let runtime = TestRuntime::new();
-    let client = runtime.block_on(Client::connect(site.namesrv())).unwrap();
-    site.run(async |_| {});
-    let table = runtime.block_on(open(&client));
+    // Each start of the broker takes a new port.
+    let site = Cluster::single().broker_flags(&["--port=0"]).start();
+    let client = site.block_on(site.connect());
+    let table = site.block_on(open(&client));
     for number in 0..3 {
-        site = site.kill_and_restart();
-        runtime.block_on(table.put("key", number.to_string())).unwrap();
+        site.first_broker().kill_and_restart();
+        site.block_on(table.put("key", number.to_string())).unwrap();
         assert_eq!(table.get("key"), Some(number.to_string().into()));
     }
-    runtime.block_on(client.shutdown(WAIT_TIMEOUT)).unwrap();
+    site.block_on(client.shutdown(WAIT_TIMEOUT)).unwrap();
     site.shut_down();
 }

@@ -1,46 +1,41 @@
 //! What RocketMQ's frameworks and shared name servers need, with the requests that they send.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use super::budget::send_fields;
+use super::clients::remoting_send_fields;
 use super::gateway_cluster;
-use super::remoting::{create_topic_and_connect, heartbeat_body, pull};
+use super::remoting::{create_topic_and_connect, join_group, pull};
 use ringmq::{Message, MessageType, Resolution, TopicSpec};
-use ringmq_test_kit::Cluster;
-use ringmq_tests::remoting::{RemotingTestClient, decode_messages, gateway_arguments};
+use ringmq_test_kit::{Cluster, TestServer, WAIT_TIMEOUT, eventually};
+use ringmq_tests::remoting::{RemotingTestClient, decode_messages};
 use ringmq_tests::rounds;
-use ringmq_tests::server::{BrokerOptions, ServerProcess, WAIT_TIMEOUT, binary};
-use ringmq_tests::wait::eventually;
-use std::process::Command;
 
 #[test]
 fn a_name_server_with_several_clusters_passes_clients_only_to_the_one_that_asks_for_them() {
-    let cluster = Cluster::builder().broker("blue-a").broker_flags(&["--cluster=blue"]).start();
+    let mut cluster = Cluster::builder().broker("blue-a").broker_flags(&["--cluster=blue"]).start();
     let namesrv = cluster.name_servers()[0].address();
-    let start_gateway = |name: &str, flags: &[&str]| {
-        let mut command = Command::new(binary("ringmq-gateway"));
-        command.args(gateway_arguments(cluster.namesrv(), flags)).env("RINGMQ_CLUSTER_NAME", name);
-        command.env("RINGMQ_LOG", "warn");
-        ServerProcess::try_run(name, command).unwrap()
+    let gateway_of = |name: &str, flags: &[&str]| {
+        let gateway = TestServer::gateway(&namesrv.to_string()).with_flags(flags);
+        gateway.set_env("RINGMQ_CLUSTER_NAME", name);
+        gateway.set_env("RINGMQ_LOG", "warn");
+        gateway.started()
     };
     let reached_clusters = || {
         let mut client = RemotingTestClient::connect(namesrv);
         let info = client.try_call(106, &[], b"", &mut Vec::new())?.json();
         Some(Vec::from_iter(info["clusterAddrTable"].as_object()?.keys().cloned()))
     };
-    let blue = start_gateway("blue", &[]);
+    let blue = gateway_of("blue", &[]);
     eventually("the only cluster gets the clients", || {
         reached_clusters().is_some_and(|it| it == ["blue"])
     });
 
-    let mut options = BrokerOptions::new("green-a", &cluster.directory().join("green-a"));
-    options.namesrv = vec![namesrv];
-    let _broker = options.with_flag("--cluster", "green").start();
-    let green = start_gateway("green", &[]);
+    cluster.add_broker("green-a", &["--cluster=green"]);
+    let green = gateway_of("green", &[]);
     eventually("no gateway gets the clients", || reached_clusters().is_none());
     for gateway in [&blue, &green] {
         eventually("it says why", || gateway.log().contains("register_among_clusters"));
     }
-    let _chosen = start_gateway("green", &["--register-among-clusters=true"]);
+    let _chosen = gateway_of("green", &["--register-among-clusters=true"]);
     eventually("the chosen cluster gets the clients", || reached_clusters().is_some());
     (0..6).for_each(|_| assert_eq!(reached_clusters().unwrap(), ["green"]));
 }
@@ -75,9 +70,9 @@ fn a_shard_holds_the_open_transactions_of_a_checkpoint() {
 fn a_forwarded_message_is_delayed_again_only_by_a_level() {
     let site = gateway_cluster(&["--send-timeout=30s"]);
     let mut broker = create_topic_and_connect(&site, "t", 1);
-    assert_eq!(broker.call(34, &[], &heartbeat_body("c", "g", "t")).code, 0);
+    join_group(&mut broker, "c", "t");
     let is_delayed = |broker: &mut RemotingTestClient, properties: &str| {
-        let fields = [&send_fields("t")[..], &[("i", properties)]].concat();
+        let fields = [&remoting_send_fields("t")[..], &[("i", properties)]].concat();
         let sent = broker.call(310, &fields, b"x");
         assert_eq!(sent.code, 0, "{sent:?}");
         sent.fields.contains_key("recallHandle")

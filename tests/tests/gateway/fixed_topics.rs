@@ -1,27 +1,19 @@
 //! `docs/internals/guarantees.md`, "fixed topic": the queues over which RocketMQ's clients hash.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
+use super::AUTO_CREATE;
+use super::clients::{connect_grpc, remoting_send_fields};
+use super::codes::{ROUTE, SEND, SERVICE_NOT_AVAILABLE, SYSTEM_ERROR};
 use ringmq::{MessageType, TopicSpec};
-use ringmq_tests::grpc::{GrpcTestClient, ProtoMessage};
+use ringmq_test_kit::{Cluster, eventually, until};
 use ringmq_tests::remoting::{RemotingFrame, RemotingTestClient};
-use ringmq_tests::test_cluster::TestCluster;
-use ringmq_tests::wait::{eventually, until};
 use serde_json::Value;
 
-const ROUTE: i64 = 105;
-const SEND_MESSAGE_V2: i64 = 310;
-const SYSTEM_ERROR: i64 = 1;
-const SERVICE_NOT_AVAILABLE: i64 = 14;
-const AUTO_CREATE: &str = "--auto-create-topics=true";
-
-fn start_cluster() -> TestCluster {
-    let dir = tempfile::tempdir().unwrap();
-    let site = TestCluster::from_brokers(dir.path(), &["a", "b"], &[AUTO_CREATE]);
-    site.run(async |_| {});
-    site.with_temp_dir(dir).with_gateway(&[])
+fn start_cluster() -> Cluster {
+    Cluster::builder().brokers(&["a", "b"]).broker_flags(&[AUTO_CREATE]).gateway().start()
 }
 
-fn query_route(site: &TestCluster, topic: &str) -> Value {
+fn query_route(site: &Cluster, topic: &str) -> Value {
     RemotingTestClient::connect(site.gateway().address())
         .call(ROUTE, &[("topic", topic)], b"")
         .json()
@@ -30,22 +22,16 @@ fn query_route(site: &TestCluster, topic: &str) -> Value {
 /// Broker, write queues and permission of each entry of a route.
 fn route_queues(route: &Value) -> Vec<String> {
     let describe = |entry: &Value| {
-        format!(
-            "{} {} {}",
-            entry["brokerName"].as_str().unwrap(),
-            entry["writeQueueNums"],
-            entry["perm"]
-        )
+        let broker = entry["brokerName"].as_str().unwrap();
+        format!("{broker} {} {}", entry["writeQueueNums"], entry["perm"])
     };
     route["queueDatas"].as_array().unwrap().iter().map(describe).collect()
 }
 
 /// The queues of a gRPC route that accept messages.
-fn writable_grpc_queues(site: &TestCluster, topic: &str) -> Vec<(String, u64)> {
-    let mut client = GrpcTestClient::connect(&site.gateway().ready_line_value("grpc"), "producer");
-    let mut queues = client
-        .call_unary("QueryRoute", &ProtoMessage::new().with_resource(1, topic))
-        .repeated_at(2);
+fn writable_grpc_queues(site: &Cluster, topic: &str) -> Vec<(String, u64)> {
+    let mut client = connect_grpc(site.gateway(), "producer");
+    let mut queues = client.query_route(topic).repeated_at(2);
     queues.retain(|queue| [3, 4].contains(&queue.number_at(3)));
     queues.iter().map(|queue| (queue.nested_at(4).text_at(1), queue.number_at(2))).collect()
 }
@@ -53,21 +39,27 @@ fn writable_grpc_queues(site: &TestCluster, topic: &str) -> Vec<(String, u64)> {
 /// Sends to queue 0 at the port of this entry of the route. `more` are further fields.
 fn send(route: &Value, entry: usize, topic: &str, more: &[(&str, &str)]) -> RemotingFrame {
     let address = route["brokerDatas"][entry]["brokerAddrs"]["0"].as_str().unwrap();
-    let fields = [("a", "p"), ("b", topic), ("e", "0"), ("f", "0"), ("g", "1"), ("h", "0")];
+    let fields = remoting_send_fields(topic);
     let fields = [&fields[..], &[("i", "__SHARDINGKEY\u{1}k\u{2}")], more].concat();
-    RemotingTestClient::connect(address.parse().unwrap()).call(SEND_MESSAGE_V2, &fields, b"hello")
+    RemotingTestClient::connect(address.parse().unwrap()).call(SEND, &fields, b"hello")
+}
+
+/// Kills broker b, and restarts the name server and the gateway.
+fn restart_all_but_broker_b(site: &Cluster) {
+    site.broker("b").kill();
+    site.gateway().kill();
+    site.restart_name_servers();
+    site.wait_for_registrations();
+    site.gateway().start();
 }
 
 #[test]
 fn routes_of_a_fixed_topic_keep_their_write_queues() {
     let mut site = start_cluster();
-    site.run(async |client| {
-        let spec = TopicSpec::new("t").queues(2).message_type(MessageType::Fifo);
-        client.admin().create_topic(spec).await.unwrap();
-    });
+    site.create_topic(TopicSpec::new("t").queues(2).message_type(MessageType::Fifo));
     let before = writable_grpc_queues(&site, "t");
     assert_eq!(before.len(), 4);
-    site.add_broker(site.broker_options("c", &[AUTO_CREATE]));
+    site.add_broker("c", &[]);
     site.run(async |client| {
         client.admin().drain("a").await.unwrap();
         let brokers = async || client.admin().route("t").await.unwrap().brokers.len();
@@ -76,11 +68,7 @@ fn routes_of_a_fixed_topic_keep_their_write_queues() {
     assert_eq!(route_queues(&query_route(&site, "t")), ["a 2 6", "b 2 6"]);
 
     // After these restarts, neither the name server nor the gateway has ever seen broker b.
-    site.kill_broker(1);
-    site.gateways.remove(0).kill();
-    site.restart_name_servers();
-    site.run(async |_| {});
-    let mut site = site.with_gateway(&[]);
+    restart_all_but_broker_b(&site);
     let template = query_route(&site, "TBW102");
     let misrouted = send(&template, 0, "t", &[("n", "b")]);
     assert_eq!(
@@ -94,7 +82,7 @@ fn routes_of_a_fixed_topic_keep_their_write_queues() {
         assert_eq!(send(&offline, 1, "t", named).code, SERVICE_NOT_AVAILABLE);
     }
     eventually("a accepts messages", || send(&offline, 0, "t", &[("n", "a")]).code == 0);
-    site.restart(1);
+    site.broker("b").start();
     eventually("b accepts messages", || send(&offline, 1, "t", &[]).code == 0);
     site.run(async |client| {
         let stats = client.admin().topic_stats("t").await.unwrap();
@@ -107,18 +95,14 @@ fn routes_of_a_fixed_topic_keep_their_write_queues() {
 
 #[test]
 fn an_offline_topic_is_not_missing_for_rocketmq_clients() {
-    let mut site = start_cluster();
+    let site = start_cluster();
     site.run(async |client| {
         let spec = TopicSpec::new("t").queues(1).message_type(MessageType::Fifo);
         client.admin().create_topic(spec.on_broker("b")).await.unwrap();
         let brokers = async || client.admin().route("t").await.unwrap().brokers.len();
         until("a knows the topic", async || brokers().await == 2).await;
     });
-    site.kill_broker(1);
-    site.gateways.remove(0).kill();
-    site.restart_name_servers();
-    site.run(async |_| {});
-    let mut site = site.with_gateway(&[]);
+    restart_all_but_broker_b(&site);
     let creating = send(&query_route(&site, "TBW102"), 0, "t", &[("d", "4")]);
     assert_eq!(creating.code, SYSTEM_ERROR, "producers retry after it: {creating:?}");
     assert!(creating.remark.contains("offline: 1 on b"), "{creating:?}");
@@ -126,14 +110,14 @@ fn an_offline_topic_is_not_missing_for_rocketmq_clients() {
     assert_eq!(route_queues(&offline), ["b 1 2"]);
     assert_eq!(send(&offline, 0, "t", &[]).code, SYSTEM_ERROR);
     assert_eq!(writable_grpc_queues(&site, "t"), [("b".to_owned(), 0)]);
-    site.restart(1);
+    site.broker("b").start();
     eventually("b accepts messages", || send(&offline, 0, "t", &[]).code == 0);
     site.shut_down();
 }
 
 #[test]
 fn a_topic_that_a_send_creates_has_the_queues_that_its_producer_uses() {
-    let mut site = start_cluster();
+    let site = start_cluster();
     let template = query_route(&site, "TBW102");
     // The client uses as many queues as it requests, up to the number in the template topic.
     for (topic, requested, used) in [("usual", "4", 4), ("many", "16", 8)] {
@@ -145,7 +129,7 @@ fn a_topic_that_a_send_creates_has_the_queues_that_its_producer_uses() {
     }
     // The topic is not created while a broker is offline: with fewer brokers than in the producer's
     // route, its keys would move to other queues.
-    site.kill_broker(1);
+    site.broker("b").kill();
     site.run(async |client| {
         let offline_count = async || client.admin().brokers_away().await.unwrap().len();
         until("b is offline", async || offline_count().await == 1).await;

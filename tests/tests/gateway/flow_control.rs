@@ -1,26 +1,25 @@
 //! Rate limits and priorities with each protocol.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use super::gateway_cluster;
+use super::clients::{
+    connect_amqp, connect_grpc, connect_mqtt, connect_remoting, remoting_send_fields,
+    stored_records,
+};
+use super::codes::GRPC_OK;
 use super::mqtt_sessions::connect_persistent;
-use super::remoting::{connect, heartbeat_body, pull};
+use super::remoting::{join_group, pull};
+use super::{API_FLAG, gateway_cluster, new_gateway};
 use crate::consume::rate_limits::{RATE, RateLimitCheck};
-use ringmq::{Message, MessageType, TopicSpec};
-use ringmq_tests::amqp::{ACCEPTED, AmqpValue, RawAmqpClient, described_list, text};
-use ringmq_tests::cli::json;
-use ringmq_tests::grpc::{GrpcTestClient, ProtoMessage};
+use ringmq::{MessageType, TopicSpec};
+use ringmq_test_kit::eventually;
+use ringmq_test_kit::messages::{read_topic, send_bodies};
+use ringmq_tests::amqp::{ACCEPTED, AmqpValue, described_list, text};
+use ringmq_tests::grpc::{GrpcTestClient, ProtoMessage, receive_request, send_request_with};
 use ringmq_tests::http::HttpTestClient;
-use ringmq_tests::mqtt::{MqttTestClient, Version};
+use ringmq_tests::mqtt::Version;
 use ringmq_tests::remoting::decode_messages;
-use ringmq_tests::test_cluster::{TestCluster, read_topic, send_all};
-use ringmq_tests::wait::eventually;
 
-const GRPC_OK: u64 = 20_000;
 const GRPC_PRIORITY: u64 = 6;
-
-pub(super) fn connect_amqp(site: &TestCluster) -> RawAmqpClient {
-    RawAmqpClient::connect(site.gateway().address_of("amqp"), "c")
-}
 
 /// The messages that a gRPC consumer gets with one request.
 pub(super) fn grpc_receive(
@@ -29,41 +28,23 @@ pub(super) fn grpc_receive(
     topic: &str,
     max: u64,
 ) -> Vec<ProtoMessage> {
-    let request = ProtoMessage::new()
-        .with_resource(1, group)
-        .with_nested(2, &ProtoMessage::new().with_resource(1, topic))
-        .with_varint(4, max);
-    let request = request
-        .with_nested(5, &ProtoMessage::new().with_varint(1, 600))
-        .with_nested(7, &ProtoMessage::new().with_varint(1, 5));
-    grpc.call("ReceiveMessage", &request)
-        .unwrap()
-        .iter()
-        .flat_map(|part| part.repeated_at(2))
-        .collect()
+    let parts = grpc.call("ReceiveMessage", &receive_request(group, topic, max, 600, 5)).unwrap();
+    parts.iter().flat_map(|part| part.repeated_at(2)).collect()
 }
 
 #[test]
 fn consumers_of_every_protocol_are_held_to_a_rate_limit() {
-    let site = gateway_cluster(&["--http-api-port=any"]);
-    let fill = |topic: &'static str| {
-        site.run(async |client| {
-            client
-                .admin()
-                .create_topic(TopicSpec::new(topic).queues(1).max_consume_rate(RATE))
-                .await
-                .unwrap();
-            let producer = client.producer("p").build().await.unwrap();
-            send_all(&producer, (0..200).map(|_| Message::new(topic, "x"))).await;
-        });
-    };
-    ["remoting", "grpc", "amqp", "http"].into_iter().for_each(fill);
-    json(&site.namesrv(), &format!("topic create mqtt --queues 1 --max-consume-rate {RATE}"));
+    let site = gateway_cluster(&[API_FLAG]);
+    for topic in ["remoting", "grpc", "amqp", "http"] {
+        site.create_topic(TopicSpec::new(topic).queues(1).max_consume_rate(RATE));
+        site.run(async |client| send_bodies(&client, topic, ["x"; 200]).await);
+    }
+    site.cli(&format!("topic create mqtt --queues 1 --max-consume-rate {RATE}")).json();
     std::thread::scope(|scope| {
         scope.spawn(|| {
             let mut rate_check = RateLimitCheck::new();
-            let mut broker = connect(&site).connect_to_broker("remoting");
-            assert_eq!(broker.call(34, &[], &heartbeat_body("c", "g", "remoting")).code, 0);
+            let mut broker = connect_remoting(site.gateway(), "remoting");
+            join_group(&mut broker, "c", "remoting");
             while rate_check.count < 70 {
                 let pulled = pull(&mut broker, "remoting", 0, rate_check.count as u64, 5_000);
                 assert!([0, 19].contains(&pulled.code), "{pulled:?}");
@@ -72,7 +53,7 @@ fn consumers_of_every_protocol_are_held_to_a_rate_limit() {
         });
         scope.spawn(|| {
             let mut rate_check = RateLimitCheck::new();
-            let mut grpc = GrpcTestClient::connect(&site.gateway().ready_line_value("grpc"), "c");
+            let mut grpc = connect_grpc(site.gateway(), "c");
             while rate_check.count < 70 {
                 rate_check
                     .add_and_assert_rate(grpc_receive(&mut grpc, "of-grpc", "grpc", 32).len());
@@ -80,7 +61,7 @@ fn consumers_of_every_protocol_are_held_to_a_rate_limit() {
         });
         scope.spawn(|| {
             let mut rate_check = RateLimitCheck::new();
-            let mut amqp = connect_amqp(&site);
+            let mut amqp = connect_amqp(site.gateway(), "c");
             amqp.attach_receiver("amqp", 200);
             while rate_check.count < 70 {
                 rate_check.add_and_assert_rate(amqp.receive().into_iter().count());
@@ -95,9 +76,7 @@ fn consumers_of_every_protocol_are_held_to_a_rate_limit() {
                 );
             }
         });
-        let address = site.gateway().address_of("mqtt");
-        let [mut from, mut to] =
-            ["from", "to"].map(|id| MqttTestClient::connect(address, Version::V5_0, id));
+        let [mut from, mut to] = ["from", "to"].map(|id| connect_mqtt(site.gateway(), id));
         assert_eq!(to.subscribe("#", 1), 1);
         let mut rate_check = RateLimitCheck::new();
         (0..100).for_each(|number| from.publish("a", &[number]));
@@ -111,15 +90,14 @@ fn consumers_of_every_protocol_are_held_to_a_rate_limit() {
 #[test]
 fn an_mqtt_session_catches_up_within_the_limit_and_misses_nothing() {
     let site = gateway_cluster(&[]);
-    json(&site.namesrv(), &format!("topic create mqtt --queues 1 --max-consume-rate {RATE}"));
+    site.cli(&format!("topic create mqtt --queues 1 --max-consume-rate {RATE}")).json();
     let mut device = connect_persistent(site.gateway(), Version::V5_0, "device", false);
     assert_eq!(device.subscribe("a", 1), 1);
     device.disconnect();
-    let address = site.gateway().address_of("mqtt");
-    let mut from = MqttTestClient::connect(address, Version::V5_0, "from");
+    let mut from = connect_mqtt(site.gateway(), "from");
     (0..120).for_each(|number| from.publish("a", &[number]));
     // Resume at a new gateway, which has read nothing yet.
-    let other = ringmq_tests::remoting::start_gateway(&site.namesrv(), &[]);
+    let other = new_gateway(&site, &[]);
     let mut rate_check = RateLimitCheck::new();
     let mut device = connect_persistent(&other, Version::V5_0, "device", true);
     for number in 0..120 {
@@ -131,17 +109,14 @@ fn an_mqtt_session_catches_up_within_the_limit_and_misses_nothing() {
 #[test]
 fn one_way_sends_of_rocketmq_beyond_a_limit_are_stored() {
     let site = gateway_cluster(&[]);
-    json(&site.namesrv(), "topic create events --queues 1 --max-send-rate 1");
-    let mut remoting = connect(&site).connect_to_broker("events");
-    let fields = [("a", "p"), ("b", "events"), ("e", "0"), ("f", "0"), ("g", "1"), ("h", "0")];
+    site.cli("topic create events --queues 1 --max-send-rate 1").json();
+    let mut remoting = connect_remoting(site.gateway(), "events");
+    let fields = remoting_send_fields("events");
     for count in 1..=40 {
         remoting.send_one_way(310, &fields, b"x");
-        eventually("it is stored", || {
-            site.run(async |client| read_topic(&client, "events").await).values().flatten().count()
-                == count
-        });
+        eventually("it is stored", || stored_records(&site, "events").len() == count);
     }
-    let throttled = || site.broker().metric("ringmq_throttled_sends_total");
+    let throttled = || site.first_broker().metric("ringmq_throttled_sends_total");
     assert_eq!(throttled(), 0.0, "no one-way send was rejected");
     eventually("another send is rejected", || {
         remoting.call(310, &fields, b"x");
@@ -152,11 +127,10 @@ fn one_way_sends_of_rocketmq_beyond_a_limit_are_stored() {
 #[test]
 fn a_priority_from_any_protocol_applies_to_consumers_of_any_other() {
     let site = gateway_cluster(&[]);
-    let spec = TopicSpec::new("jobs").queues(10).message_type(MessageType::Priority);
-    site.run(async |client| client.admin().create_topic(spec).await.unwrap());
-    let mut remoting = connect(&site).connect_to_broker("jobs");
-    let mut grpc = GrpcTestClient::connect(&site.gateway().ready_line_value("grpc"), "c");
-    let mut jms = connect_amqp(&site);
+    site.create_topic(TopicSpec::new("jobs").queues(10).message_type(MessageType::Priority));
+    let mut remoting = connect_remoting(site.gateway(), "jobs");
+    let mut grpc = connect_grpc(site.gateway(), "c");
+    let mut jms = connect_amqp(site.gateway(), "c");
     let producer = jms.attach_sender("jobs");
     for [first, second, third] in [[0, 4, 8], [12, 1, 5], [6, 7, 2]] {
         let properties = format!("_SYS_MSG_PRIORITY_\u{1}{first}\u{2}");
@@ -179,16 +153,8 @@ fn a_priority_from_any_protocol_applies_to_consumers_of_any_other() {
             .with_bytes(3, format!("id-{second}"))
             .with_varint(6, GRPC_PRIORITY)
             .with_varint(22, second);
-        let message = ProtoMessage::new()
-            .with_resource(1, "jobs")
-            .with_nested(3, &system)
-            .with_bytes(4, second.to_string());
-        assert_eq!(
-            grpc.call_unary("SendMessage", &ProtoMessage::new().with_nested(1, &message))
-                .nested_at(1)
-                .number_at(1),
-            GRPC_OK
-        );
+        let request = send_request_with("jobs", &system, second.to_string().as_bytes());
+        assert_eq!(grpc.call_unary("SendMessage", &request).status_code(), GRPC_OK);
         let header = described_list(0x70, &[AmqpValue::Bool(true), AmqpValue::Ubyte(third as u8)]);
         assert_eq!(
             jms.send_with(producer, &third.to_string(), &[header], None),

@@ -1,17 +1,16 @@
 //! `docs/internals/guarantees.md`, "RocketMQ's clients": order, batches, new topics and lite topics with gRPC.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
+use super::clients::connect_grpc;
+use super::codes::GRPC_OK;
 use super::gateway_cluster;
 use super::remoting::{connect, create_topic_and_connect};
 use super::remoting_fields::{put_group, send};
 use ringmq::{MessageType, TopicSpec};
-use ringmq_tests::cli;
-use ringmq_tests::grpc::{GrpcTestClient, ProtoMessage};
-use ringmq_tests::test_cluster::TestCluster;
-use ringmq_tests::wait::eventually;
+use ringmq_test_kit::eventually;
+use ringmq_tests::grpc::{GrpcTestClient, ProtoMessage, send_request_with};
 use serde_json::json;
 
-const OK: u64 = 20_000;
 /// Message types.
 const NORMAL: u64 = 1;
 const FIFO: u64 = 2;
@@ -19,14 +18,6 @@ const LITE: u64 = 5;
 /// Client types.
 const PUSH_CONSUMER: u64 = 2;
 const LITE_PUSH_CONSUMER: u64 = 5;
-
-fn connect_grpc(site: &TestCluster) -> GrpcTestClient {
-    GrpcTestClient::connect(&site.gateway().ready_line_value("grpc"), "client")
-}
-
-fn status_code(response: &ProtoMessage) -> u64 {
-    response.nested_at(1).number_at(1)
-}
 
 /// Sends to topic `t`. The message group of a FIFO message is the first letter of its body.
 fn send_batch(client: &mut GrpcTestClient, kind: u64, bodies: &[&str]) -> ProtoMessage {
@@ -73,18 +64,18 @@ fn ack(client: &mut GrpcTestClient, receipt: &str) {
     let request = ProtoMessage::new()
         .with_resource(1, "g")
         .with_nested(3, &ProtoMessage::new().with_bytes(2, receipt));
-    assert_eq!(status_code(&client.call_unary("AckMessage", &request)), OK);
+    assert_eq!(client.call_unary("AckMessage", &request).status_code(), GRPC_OK);
 }
 
 fn nack(client: &mut GrpcTestClient, receipt: &str, seconds: u64) {
     let request = ProtoMessage::new().with_resource(1, "g").with_bytes(3, receipt);
     let request = request.with_nested(4, &ProtoMessage::new().with_varint(1, seconds));
-    assert_eq!(status_code(&client.call_unary("ChangeInvisibleDuration", &request)), OK);
+    assert_eq!(client.call_unary("ChangeInvisibleDuration", &request).status_code(), GRPC_OK);
 }
 
 #[test]
 fn an_orderly_group_gets_each_queue_of_any_topic_in_order() {
-    let site = gateway_cluster(&[]).with_fixed_ports();
+    let site = gateway_cluster(&[]);
     let broker = &mut create_topic_and_connect(&site, "t", 1);
     let group = json!({ "groupName": "g", "consumeMessageOrderly": true });
     assert_eq!(put_group(broker, &group).code, 0);
@@ -92,11 +83,11 @@ fn an_orderly_group_gets_each_queue_of_any_topic_in_order() {
     for body in bodies {
         assert_eq!(send(broker, "0", body).code, 0);
     }
-    let site = site.kill_and_restart();
-    site.run(async |_| {});
-    let alter = |flag: &str| cli::json(&site.namesrv(), &format!("group alter g {flag}"));
+    site.first_broker().kill_and_restart();
+    site.wait_for_registrations();
+    let alter = |flag: &str| site.cli(&format!("group alter g {flag}")).json();
     assert_eq!(alter("--max-attempts 5")["group"][0]["orderly"], true);
-    let client = &mut connect_grpc(&site);
+    let client = &mut connect_grpc(site.gateway(), "client");
     for body in bodies {
         let first = expect_messages(client, &[body]);
         nack(client, &first[0], 0);
@@ -109,15 +100,14 @@ fn an_orderly_group_gets_each_queue_of_any_topic_in_order() {
 #[test]
 fn a_failing_fifo_message_holds_up_only_its_message_group() {
     let site = gateway_cluster(&[]);
-    let spec = TopicSpec::new("t").queues(1).message_type(MessageType::Fifo);
-    site.run(async |client| client.admin().create_topic(spec).await.unwrap());
+    site.create_topic(TopicSpec::new("t").queues(1).message_type(MessageType::Fifo));
     // `mqadmin` sends `consumeMessageOrderly: false` by default.
     let group = json!({ "groupName": "g", "consumeMessageOrderly": false, "retryMaxTimes": 1 });
     assert_eq!(put_group(&mut connect(&site), &group).code, 0);
-    let client = &mut connect_grpc(&site);
-    assert_eq!(status_code(&send_batch(client, FIFO, &["a0", "a1"])), OK);
-    assert_eq!(status_code(&send_batch(client, FIFO, &["b0", "b1", "b2"])), OK);
-    assert_ne!(status_code(&send_batch(client, FIFO, &["c0", "d0"])), OK);
+    let client = &mut connect_grpc(site.gateway(), "client");
+    assert_eq!(send_batch(client, FIFO, &["a0", "a1"]).status_code(), GRPC_OK);
+    assert_eq!(send_batch(client, FIFO, &["b0", "b1", "b2"]).status_code(), GRPC_OK);
+    assert_ne!(send_batch(client, FIFO, &["c0", "d0"]).status_code(), GRPC_OK);
     let is_sequential = consumer_settings(client, PUSH_CONSUMER).unwrap().nested_at(6).number_at(3);
     assert_eq!(is_sequential, 0, "b0 would wait in the client while a0 fails");
     let heads = expect_messages(client, &["a0", "b0"]);
@@ -134,21 +124,11 @@ fn a_failing_fifo_message_holds_up_only_its_message_group() {
 #[test]
 fn the_first_grpc_send_creates_its_topic_and_a_route_request_does_not() {
     let site = gateway_cluster(&[]);
-    let client = &mut connect_grpc(&site);
-    eventually("the topic has a route", || {
-        !client
-            .call_unary("QueryRoute", &ProtoMessage::new().with_resource(1, "t"))
-            .repeated_at(2)
-            .is_empty()
-    });
-    assert_eq!(
-        status_code(
-            &client.call_unary("QueryRoute", &ProtoMessage::new().with_resource(1, "%DLQ%g"))
-        ),
-        40_402
-    );
+    let client = &mut connect_grpc(site.gateway(), "client");
+    eventually("the topic has a route", || !client.query_route("t").repeated_at(2).is_empty());
+    assert_eq!(client.query_route("%DLQ%g").status_code(), 40_402);
     assert!(site.run(async |client| client.admin().topics("t").await.unwrap().is_empty()));
-    eventually("it is stored", || status_code(&send_batch(client, NORMAL, &["first"])) == OK);
+    eventually("it is stored", || send_batch(client, NORMAL, &["first"]).status_code() == GRPC_OK);
     expect_messages(client, &["first"]);
 }
 
@@ -156,21 +136,16 @@ fn the_first_grpc_send_creates_its_topic_and_a_route_request_does_not() {
 fn a_tag_or_key_of_16_kib_is_rejected_with_the_limit() {
     let site = gateway_cluster(&[]);
     create_topic_and_connect(&site, "t", 1);
-    let client = &mut connect_grpc(&site);
+    let client = &mut connect_grpc(site.gateway(), "client");
     for tag_or_key in [1, 2] {
         let mut send = |bytes: usize| {
             let system =
                 ProtoMessage::new().with_bytes(tag_or_key, "x".repeat(bytes)).with_bytes(3, "id");
-            let message = ProtoMessage::new()
-                .with_resource(1, "t")
-                .with_nested(3, &system.with_varint(6, NORMAL));
-            client.call_unary(
-                "SendMessage",
-                &ProtoMessage::new().with_nested(1, &message.with_bytes(4, "body")),
-            )
+            let request = send_request_with("t", &system.with_varint(6, NORMAL), b"body");
+            client.call_unary("SendMessage", &request)
         };
-        assert_eq!(status_code(&send(16_000)), OK);
-        let error = send(16 << 10).nested_at(1).text_at(2);
+        assert_eq!(send(16_000).status_code(), GRPC_OK);
+        let error = send(16 << 10).status_message();
         assert!(error.contains("16384"), "{error}");
     }
 }
@@ -178,13 +153,10 @@ fn a_tag_or_key_of_16_kib_is_rejected_with_the_limit() {
 #[test]
 fn clients_of_lite_topics_are_rejected() {
     let site = gateway_cluster(&[]);
-    let client = &mut connect_grpc(&site);
-    let error = send_batch(client, LITE, &["x"]).nested_at(1).text_at(2);
+    let client = &mut connect_grpc(site.gateway(), "client");
+    let error = send_batch(client, LITE, &["x"]).status_message();
     assert!(error.contains("lite topics"), "{error}");
     assert_eq!(consumer_settings(client, LITE_PUSH_CONSUMER), Err("3".to_owned()));
-    let error = client
-        .call_unary("QueryRoute", &ProtoMessage::new().with_resource(1, "t"))
-        .nested_at(1)
-        .text_at(2);
+    let error = client.query_route("t").status_message();
     assert!(error.contains("lite topics"), "{error}");
 }

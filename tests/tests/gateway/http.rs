@@ -1,28 +1,25 @@
 //! Tests of the gateway's HTTP API.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use super::gateway_cluster;
-use super::signatures::secured_gateway;
-use crate::access::users::{SecuredCluster, password};
+use super::clients::stored_records;
+use super::{
+    API_FLAG, AUTO_CREATE, gateway_cluster, logging_gateway, new_gateway, secured_gateway,
+};
+use crate::access::secured_cluster;
 use ringmq::Message;
-use ringmq_tests::cli::{json, ringmq};
+use ringmq_test_kit::users::password;
+use ringmq_test_kit::{Cluster, TestServer, eventually};
 use ringmq_tests::http::{HttpResponse, HttpTestClient, receipt_handles_body};
 use ringmq_tests::random::SeededRng;
-use ringmq_tests::remoting::{gateway_arguments, start_gateway};
-use ringmq_tests::server::{ServerProcess, binary};
-use ringmq_tests::test_cluster::{TestCluster, read_topic};
-use ringmq_tests::wait::eventually;
 use serde_json::{Value, json};
-use std::process::Command;
 
-pub(super) const API_FLAG: &str = "--http-api-port=any";
 pub(super) const LONG_TIMEOUT: &str = "--send-timeout=30s";
 pub(super) const SEND_PATH: &str = "topics/t/messages";
 
 /// Starts a cluster with the topic `t`, and connects to its gateway.
-pub(super) fn start_cluster(flags: &[&str]) -> (TestCluster, HttpTestClient) {
+pub(super) fn start_cluster(flags: &[&str]) -> (Cluster, HttpTestClient) {
     let site = gateway_cluster(&[&[API_FLAG], flags].concat());
-    json(&site.namesrv(), "topic create t --queues 1");
+    site.cli("topic create t --queues 1").json();
     let http = HttpTestClient::connect(site.gateway());
     (site, http)
 }
@@ -35,11 +32,7 @@ pub(super) fn expect_ok(response: HttpResponse) -> Value {
 
 /// Checks a `problem+json` error response, and returns its `maybe_stored`.
 #[track_caller]
-pub(super) fn expect_problem_maybe_stored(
-    response: &HttpResponse,
-    status: u16,
-    detail: &str,
-) -> bool {
+pub(super) fn expect_problem(response: &HttpResponse, status: u16, detail: &str) -> bool {
     assert!(
         response.status == status && response.json["status"] == status,
         "{detail}: {response:?}"
@@ -55,9 +48,8 @@ pub(super) fn receive(http: &mut HttpTestClient, group: &str, query: &str) -> Ve
         .to_vec()
 }
 
-pub(super) fn stored_bodies(site: &TestCluster, topic: &str) -> Vec<Vec<u8>> {
-    let queues = site.run(async |client| read_topic(&client, topic).await);
-    queues.values().flatten().map(|record| record.body().to_vec()).collect()
+pub(super) fn stored_bodies(site: &Cluster, topic: &str) -> Vec<Vec<u8>> {
+    stored_records(site, topic).iter().map(|record| record.body().to_vec()).collect()
 }
 
 #[test]
@@ -74,8 +66,8 @@ fn messages_arrive_unchanged_and_an_export_is_a_batch() {
     let bodies = [binary.clone(), b"a=b&c\r\n".to_vec(), Vec::new()];
     assert_eq!(stored_bodies(&site, "t"), bodies);
 
-    json(&site.namesrv(), "topic create copy --queues 1");
-    let export = ringmq(&site.namesrv(), "topic consume t -o json").stdout;
+    site.cli("topic create copy --queues 1").json();
+    let export = site.cli("topic consume t -o json").output().stdout;
     assert!(export.contains("order-7"), "{export}");
     assert_eq!(
         expect_ok(http.post("topics/copy/batch", format!("\u{feff}{export}")))["receipts"]
@@ -99,7 +91,7 @@ fn messages_arrive_unchanged_and_an_export_is_a_batch() {
         }
     }
 
-    json(&site.namesrv(), "topic create jobs --type priority --queues 4");
+    site.cli("topic create jobs --type priority --queues 4").json();
     assert_eq!(expect_ok(http.post("topics/jobs/messages?priority=2", "x"))["queue"], 2);
     assert!(expect_ok(http.post("topics/later/messages?delay=1h", "late"))["offset"].is_null());
     expect_ok(http.post("topics/later/batch?delay=50ms", r#"{"body":"soon"}"#));
@@ -111,7 +103,7 @@ fn messages_arrive_unchanged_and_an_export_is_a_batch() {
 #[test]
 fn a_message_is_extended_released_and_acknowledged_at_any_gateway() {
     let (site, mut http) = start_cluster(&[LONG_TIMEOUT]);
-    let other = start_gateway(&site.namesrv(), &[API_FLAG]);
+    let other = new_gateway(&site, &[API_FLAG]);
     let mut elsewhere = HttpTestClient::connect(&other);
     expect_ok(http.post(SEND_PATH, "before"));
     let poll = "groups/g/receive?topic=t&invisible=1h&from=last";
@@ -130,7 +122,7 @@ fn a_message_is_extended_released_and_acknowledged_at_any_gateway() {
     }
     let response =
         http.post("groups/g/extend", receipt_handles_body(&[&last[..], &first[..]].concat()));
-    expect_problem_maybe_stored(&response, 409, "outdated");
+    expect_problem(&response, 409, "outdated");
     assert_eq!(response.json["failed"][0]["index"], 1);
 
     // The interim response shows that the gateway has begun the request.
@@ -147,11 +139,7 @@ fn a_message_is_extended_released_and_acknowledged_at_any_gateway() {
     elsewhere.write("y").unwrap();
     expect_ok(elsewhere.read_response().unwrap());
     expect_ok(http.post("groups/g/ack", receipt_handles_body(&last)));
-    expect_problem_maybe_stored(
-        &http.post("groups/g/release", receipt_handles_body(&last)),
-        409,
-        "outdated",
-    );
+    expect_problem(&http.post("groups/g/release", receipt_handles_body(&last)), 409, "outdated");
 }
 
 #[test]
@@ -187,7 +175,7 @@ fn bad_requests_and_browser_requests_are_rejected_and_store_nothing() {
         ("groups/g/ack", &*many, 413, "1024"),
         ("groups/g/ack", &*large, 413, "fewer"),
     ] {
-        assert!(!expect_problem_maybe_stored(
+        assert!(!expect_problem(
             &HttpTestClient::connect(site.gateway()).post(path, body),
             status,
             detail
@@ -203,13 +191,13 @@ fn bad_requests_and_browser_requests_are_rejected_and_store_nothing() {
         for path in [SEND_PATH, "groups/g/receive?topic=t"] {
             let mut page = HttpTestClient::connect(site.gateway());
             page.headers.insert(name, value.to_owned());
-            expect_problem_maybe_stored(&page.post(path, ""), 403, name);
+            expect_problem(&page.post(path, ""), 403, name);
             // An image or a link has no Origin.
             http.write(format!("GET /v1/{path} HTTP/1.1\r\n\r\n")).unwrap();
-            expect_problem_maybe_stored(&http.read_response().unwrap(), 405, "POST");
+            expect_problem(&http.read_response().unwrap(), 405, "POST");
         }
     }
-    expect_problem_maybe_stored(&http.post("groups/g/ack", b"\xff\xfe{\0}\0"), 400, "UTF-16");
+    expect_problem(&http.post("groups/g/ack", b"\xff\xfe{\0}\0"), 400, "UTF-16");
     assert!(stored_bodies(&site, "t").is_empty());
     expect_ok(http.post("groups/g/receive?topic=t&wait=0", ""));
     // An idle consumer makes space, and one that is polled does not.
@@ -225,13 +213,9 @@ fn bad_requests_and_browser_requests_are_rejected_and_store_nothing() {
 #[test]
 fn oversized_requests_and_slow_clients_are_cut_off() {
     let (site, mut http) = start_cluster(&[LONG_TIMEOUT, "--response-bytes-max=1KiB"]);
-    let mut command = Command::new(binary("ringmq-gateway"));
-    command.env("RINGMQ_LOG", "info").args(gateway_arguments(
-        &site.namesrv(),
-        &[API_FLAG, "--http-api-read-timeout=1s", "--write-timeout=200ms"],
-    ));
-    let short_timeout = ServerProcess::try_run("hasty", command).unwrap();
-    let begin = |at, rest: &str| {
+    let flags = [API_FLAG, "--http-api-read-timeout=1s", "--write-timeout=200ms"];
+    let short_timeout = logging_gateway(&site, "info", &flags);
+    let begin = |at: &TestServer, rest: &str| {
         let mut http = HttpTestClient::connect(at);
         http.write(format!("POST /v1/{SEND_PATH} HTTP/1.1\r\n{rest}")).unwrap();
         http
@@ -242,20 +226,20 @@ fn oversized_requests_and_slow_clients_are_cut_off() {
     non_reader.write("GET /v1/openapi.json HTTP/1.1\r\n\r\n".repeat(2_000));
 
     let rejection = |rest: &str| begin(site.gateway(), rest).read_response().unwrap();
-    expect_problem_maybe_stored(
+    expect_problem(
         &rejection("Expect: 100-continue\r\nContent-Length: 99999999999\r\n\r\n"),
         413,
         "4194304",
     );
     let largest = "x".repeat(Message::BODY_BYTES_MAX);
-    expect_problem_maybe_stored(
+    expect_problem(
         &rejection(&format!("Transfer-Encoding: chunked\r\n\r\nffffff\r\n{largest}x")),
         413,
         "4194304",
     );
     assert_eq!(rejection(&format!("Cookie: {}\r\n\r\n", &largest[..64 << 10])).status, 431);
     drop(begin(site.gateway(), "Content-Length: 9\r\n\r\nhalf"));
-    expect_problem_maybe_stored(
+    expect_problem(
         &http.post("topics/t/batch", format!("{{\"body\":\"{largest}x\"}}")),
         413,
         "line 1",
@@ -272,11 +256,7 @@ fn oversized_requests_and_slow_clients_are_cut_off() {
         );
     }
 
-    assert!(!expect_problem_maybe_stored(
-        &slow_body.read_response().unwrap(),
-        408,
-        "http_api_read_timeout"
-    ));
+    assert!(!expect_problem(&slow_body.read_response().unwrap(), 408, "http_api_read_timeout"));
     for setting in ["exceeded http_api_read_timeout", "exceeded write_timeout"] {
         eventually(setting, || short_timeout.log().contains(setting));
     }
@@ -286,31 +266,28 @@ fn oversized_requests_and_slow_clients_are_cut_off() {
 /// promise: ack-is-durable
 #[test]
 fn an_error_says_whether_the_message_may_be_stored() {
-    let (mut site, _) = start_cluster(&[LONG_TIMEOUT]);
-    let short_timeout = start_gateway(&site.namesrv(), &[API_FLAG, "--send-timeout=300ms"]);
+    let (site, _) = start_cluster(&[LONG_TIMEOUT]);
+    let short_timeout = new_gateway(&site, &[API_FLAG, "--send-timeout=300ms"]);
     let mut http = HttpTestClient::connect(&short_timeout);
     eventually("it is connected", || http.post(SEND_PATH, "x").status == 200);
-    site.broker().freeze();
-    assert!(expect_problem_maybe_stored(&http.post(SEND_PATH, "x"), 504, "stored"));
+    site.first_broker().freeze();
+    assert!(expect_problem(&http.post(SEND_PATH, "x"), 504, "stored"));
     let batch = http.post("topics/t/batch", r#"{"body":"x"}"#);
     assert_eq!(batch.status == 424, batch.json["maybe_stored"] == true, "{batch:?}");
-    site.kill_broker(0);
+    site.first_broker().kill();
     eventually("the broker is known to be offline", || http.post(SEND_PATH, "x").status != 504);
     let response = http.post(SEND_PATH, "x");
     assert!(
-        !expect_problem_maybe_stored(&response, 503, "cannot send")
-            && response.head.contains("retry-after: ")
+        !expect_problem(&response, 503, "cannot send") && response.head.contains("retry-after: ")
     );
 }
 
 /// promise: ack-is-durable
 #[test]
 fn a_message_that_is_not_replicated_gets_no_receipt() {
-    let dir = tempfile::tempdir().unwrap();
-    let site = TestCluster::new(dir.path(), &["--role=sync_master", "--auto-create-topics=true"]);
-    site.run(async |_| {});
-    let site = site.with_gateway(&[API_FLAG, LONG_TIMEOUT]);
-    assert!(expect_problem_maybe_stored(
+    let mut site = Cluster::single().broker_flags(&["--role=sync_master", AUTO_CREATE]).start();
+    site.add_gateway(&[API_FLAG, LONG_TIMEOUT]);
+    assert!(expect_problem(
         &HttpTestClient::connect(site.gateway()).post(SEND_PATH, "x"),
         504,
         "not replicated"
@@ -319,18 +296,14 @@ fn a_message_that_is_not_replicated_gets_no_receipt() {
 
 #[test]
 fn each_request_has_the_rights_and_quotas_of_its_own_user() {
-    let cluster = SecuredCluster::start();
-    let _broker = cluster.broker_options("a").start();
-    cluster.create_first_user();
+    let cluster = secured_cluster(&["a"]);
     for topic in ["t", "idle", "secret"] {
-        eventually("a topic", || {
-            cluster.run_as("root", &["topic", "create", topic, "--queues=1"]).0 == Some(0)
-        });
+        cluster.cli(&format!("topic create {topic} --queues=1")).eventually_succeeds();
     }
-    assert_eq!(cluster.create_user("root", "shop", &["--max-bytes-in=1KiB"]).0, Some(0));
-    cluster.run_ok(&["acl", "create", "shop", "--allow=publish", "--topic=t"]);
-    cluster.run_ok(&["acl", "create", "shop", "--allow=subscribe", "--topic=idle"]);
-    cluster.run_ok(&["acl", "create", "shop", "--allow=subscribe", "--group=own"]);
+    cluster.create_user("shop", &["--max-bytes-in=1KiB"]);
+    cluster.cli("acl create shop --allow=publish --topic=t").succeeds();
+    cluster.cli("acl create shop --allow=subscribe --topic=idle").succeeds();
+    cluster.cli("acl create shop --allow=subscribe --group=own").succeeds();
     let long_timeout = secured_gateway(&cluster, &[API_FLAG]);
     let mut http =
         HttpTestClient::connect(&long_timeout).with_credentials("root", &password("root"));
@@ -340,32 +313,24 @@ fn each_request_has_the_rights_and_quotas_of_its_own_user() {
     http.headers.remove("Authorization");
     let response = http.post(SEND_PATH, "");
     assert!(
-        !expect_problem_maybe_stored(&response, 401, "password")
+        !expect_problem(&response, 401, "password")
             && response.head.contains("authenticate: basic")
     );
     let mut http = http.with_credentials("root", "wrong");
-    expect_problem_maybe_stored(&http.post(SEND_PATH, ""), 401, "wrong name or password");
+    expect_problem(&http.post(SEND_PATH, ""), 401, "wrong name or password");
     let mut http = http.with_credentials("shop", &password("shop"));
     for path in ["topics/secret/messages", "groups/g/ack", "groups/g/release", "groups/g/extend"] {
-        expect_problem_maybe_stored(&http.post(path, &secret), 403, "shop");
+        expect_problem(&http.post(path, &secret), 403, "shop");
     }
-    expect_problem_maybe_stored(
-        &http.post("groups/g/receive?topic=secret&invisible=1h", ""),
-        403,
-        "shop",
-    );
+    expect_problem(&http.post("groups/g/receive?topic=secret&invisible=1h", ""), 403, "shop");
     expect_ok(http.post("groups/own/receive?topic=idle&wait=0", ""));
     http.send_post("groups/own/receive?topic=idle&wait=30s", "").unwrap();
 
-    let key = format!("--cluster-key-file={}", cluster.servers.directory().join("key").display());
-    let short_timeout = start_gateway(
-        &cluster.servers.namesrv(),
-        &[API_FLAG, "--access=on", &key, "--send-timeout=300ms"],
-    );
+    let short_timeout = secured_gateway(&cluster, &[API_FLAG, "--send-timeout=300ms"]);
     let mut greedy =
         HttpTestClient::connect(&short_timeout).with_credentials("shop", &password("shop"));
     eventually("it is throttled", || greedy.post(SEND_PATH, [0; 3_000]).status == 429);
-    cluster.run_ok(&["user", "rm", "shop"]);
+    cluster.cli("user rm shop --yes").succeeds();
     // The broker may notice the user's deletion before the gateway.
     assert!([401, 403].contains(&http.read_response().unwrap().status));
 }
@@ -381,7 +346,7 @@ fn no_line_of_a_batch_overtakes_a_rejected_one_of_its_message_group_or_key() {
     for order in [r#""group":"g""#, r#""keys":["k"]"#] {
         let lines = ["1", "2", &*large, "4"].map(|body| format!(r#"{{{order},"body":"{body}"}}"#));
         let response = http.post("topics/t/batch", lines.join("\n"));
-        assert!(expect_problem_maybe_stored(&response, 424, "2 of 4 messages have a receipt"));
+        assert!(expect_problem(&response, 424, "2 of 4 messages have a receipt"));
         let failed = response.json["failed"].as_array().unwrap().iter();
         let failed: Value =
             failed.map(|it| json!([it["index"], it["status"], it["maybe_stored"]])).collect();
@@ -399,10 +364,10 @@ fn a_deleted_group_starts_again_and_a_deleted_topic_is_reported() {
     let poll = "groups/g/receive?topic=t&wait=0&invisible=1h";
     expect_ok(http.post(&format!("{poll}&from=last"), ""));
     for _ in 0..2 {
-        eventually("it is deleted", || ringmq(&site.namesrv(), "--yes group rm g").code == Some(0));
+        site.cli("--yes group rm g").eventually_succeeds();
         eventually("it starts at the first message", || http.post(poll, "").messages().len() == 1);
     }
-    assert_eq!(ringmq(&site.namesrv(), "--yes topic rm t").code, Some(0));
+    site.cli("--yes topic rm t").succeeds();
     for _ in 0..3 {
         eventually("it is unknown", || http.post(poll, "").status == 404);
     }

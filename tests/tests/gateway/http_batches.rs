@@ -1,13 +1,9 @@
 //! Batches of the HTTP API, for clients that act on the status alone.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use super::http::{
-    API_FLAG, LONG_TIMEOUT, expect_ok, expect_problem_maybe_stored, start_cluster, stored_bodies,
-};
-use ringmq_tests::cli::json;
-use ringmq_tests::remoting::start_gateway;
-use ringmq_tests::server::ServerProcess;
-use ringmq_tests::wait::eventually;
+use super::http::{LONG_TIMEOUT, expect_ok, expect_problem, start_cluster, stored_bodies};
+use super::{API_FLAG, new_gateway};
+use ringmq_test_kit::{ServerProcess, eventually, run_checked};
 use serde_json::{Value, json};
 use std::process::Command;
 
@@ -23,28 +19,18 @@ fn post_with_retries(gateway: &ServerProcess, topic: &str, count: usize) -> Valu
     std::fs::write(directory.path().join("batch"), Vec::from_iter(lines).concat()).unwrap();
     let url = format!("http://{}/v1/topics/{topic}/batch", gateway.ready_line_value("http_api"));
     let mut curl = Command::new("curl");
-    curl.args([
-        "-s",
-        "--noproxy",
-        "*",
-        "--retry",
-        "3",
-        "--data-binary",
-        "@batch",
-        "-o",
-        "response",
-        &url,
-    ]);
-    assert!(curl.current_dir(directory.path()).status().unwrap().success());
+    curl.args(["-s", "--noproxy", "*", "--retry", "3"]);
+    curl.args(["--data-binary", "@batch", "-o", "response", &url]);
+    run_checked(curl.current_dir(directory.path()));
     serde_json::from_slice(&std::fs::read(directory.path().join("response")).unwrap()).unwrap()
 }
 
 #[test]
 fn curl_with_retries_stores_each_line_of_a_throttled_batch_once_or_learns_which_are_stored() {
     let (site, _) = start_cluster(&[]);
-    let hasty = start_gateway(&site.namesrv(), &[API_FLAG, "--http-api-batch-timeout=1ms"]);
+    let hasty = new_gateway(&site, &[API_FLAG, "--http-api-batch-timeout=1ms"]);
     for (gateway, topic, count) in [(site.gateway(), "whole", 1_500), (&hasty, "part", 3_000)] {
-        json(&site.namesrv(), &format!("topic create {topic} --queues 1 --max-send-rate 200"));
+        site.cli(&format!("topic create {topic} --queues 1 --max-send-rate 200")).json();
         let response = post_with_retries(gateway, topic, count);
         let receipts = response["receipts"]
             .as_array()
@@ -80,7 +66,7 @@ fn curl_with_retries_stores_each_line_of_a_throttled_batch_once_or_learns_which_
 #[test]
 fn a_batch_with_an_invalid_line_stores_nothing() {
     let (site, mut http) = start_cluster(&[LONG_TIMEOUT]);
-    json(&site.namesrv(), "topic create fifo --type fifo --queues 1");
+    site.cli("topic create fifo --type fifo --queues 1").json();
     let long_tag = json!({ "body": "a", "tag": "x".repeat(40_000) }).to_string();
     for (topic, line, detail) in [
         ("t", &*long_tag, "bytes"),
@@ -95,8 +81,8 @@ fn a_batch_with_an_invalid_line_stores_nothing() {
         let valid = "{\"body\":\"v\",\"group\":\"g\"}\n".repeat(50);
         let response =
             http.post(&format!("topics/{topic}/batch"), format!("{valid}{line}\n{valid}"));
-        assert!(!expect_problem_maybe_stored(&response, 400, "line 51"));
-        expect_problem_maybe_stored(&response, 400, detail);
+        assert!(!expect_problem(&response, 400, "line 51"));
+        expect_problem(&response, 400, detail);
         assert!(stored_bodies(&site, topic).is_empty());
     }
 }

@@ -1,22 +1,18 @@
 //! What surrounds a request to the HTTP API: codings, headers, methods and its connection.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use super::flow_control::{connect_amqp, grpc_receive};
+use super::METRICS_FLAG;
+use super::clients::{connect_amqp, connect_grpc, connect_mqtt, connect_remoting};
+use super::flow_control::grpc_receive;
 use super::http::{
-    LONG_TIMEOUT, SEND_PATH, expect_ok, expect_problem_maybe_stored, receive, start_cluster,
-    stored_bodies,
+    LONG_TIMEOUT, SEND_PATH, expect_ok, expect_problem, receive, start_cluster, stored_bodies,
 };
-use super::mqtt_drops::METRICS_FLAG;
-use super::mqtt_sessions::mqtt_address;
-use super::remoting::{connect, heartbeat_body, pull};
+use super::remoting::{join_group, pull};
 use ringmq::Message;
+use ringmq_test_kit::eventually;
 use ringmq_tests::amqp::text;
-use ringmq_tests::cli::ringmq;
-use ringmq_tests::grpc::GrpcTestClient;
 use ringmq_tests::http::{HttpTestClient, receipt_handles_body};
-use ringmq_tests::mqtt::{MqttTestClient, Version};
 use ringmq_tests::remoting::decode_messages;
-use ringmq_tests::wait::eventually;
 use serde_json::json;
 use std::io::{Read, Write};
 use std::process::Command;
@@ -37,8 +33,8 @@ fn a_compressed_body_is_decoded_within_its_limit_and_an_unknown_coding_is_refuse
     expect_ok(http.post(SEND_PATH, gzip(b"hello")));
     expect_ok(http.post("topics/t/batch", gzip(br#"{"body":"line"}"#)));
     expect_ok(http.post(SEND_PATH, gzip(&large[1..])));
-    expect_problem_maybe_stored(&http.post(SEND_PATH, gzip(&large)), 413, "decoded body");
-    expect_problem_maybe_stored(&http.post(SEND_PATH, "not compressed"), 400, "coding");
+    expect_problem(&http.post(SEND_PATH, gzip(&large)), 413, "decoded body");
+    expect_problem(&http.post(SEND_PATH, "not compressed"), 400, "coding");
     let chunk = gzip(b"chunked");
     let head = format!("POST /v1/{SEND_PATH} HTTP/1.1\r\nTransfer-Encoding: gzip, chunked\r\n\r\n");
     http.write(
@@ -49,7 +45,7 @@ fn a_compressed_body_is_decoded_within_its_limit_and_an_unknown_coding_is_refuse
         let mut http = HttpTestClient::connect(site.gateway());
         http.headers.insert("Content-Encoding", coding.to_owned());
         let response = http.post(SEND_PATH, "x");
-        assert!(!expect_problem_maybe_stored(&response, 415, coding));
+        assert!(!expect_problem(&response, 415, coding));
         assert!(response.head.contains("accept-encoding: gzip"));
     }
     assert!(stored_bodies(&site, "t") == [&b"hello"[..], b"line", &large[1..], b"chunked"]);
@@ -58,7 +54,7 @@ fn a_compressed_body_is_decoded_within_its_limit_and_an_unknown_coding_is_refuse
 #[test]
 fn the_content_type_and_the_trace_context_become_properties_for_every_protocol() {
     let (site, mut http) = start_cluster(&[LONG_TIMEOUT, "--mqtt-topics=#=t"]);
-    let mut mqtt = MqttTestClient::connect(mqtt_address(site.gateway()), Version::V5_0, "device");
+    let mut mqtt = connect_mqtt(site.gateway(), "device");
     assert_eq!(mqtt.subscribe("#", 1), 1);
     let headers =
         [("Content-Type", "application/json"), ("traceparent", TRACEPARENT), ("tracestate", "a=1")];
@@ -71,11 +67,7 @@ fn the_content_type_and_the_trace_context_become_properties_for_every_protocol()
     expect_ok(http.post(SEND_PATH, "plain"));
     http.headers.insert("Idempotency-Key", "1".to_owned());
     for path in [SEND_PATH, "topics/t/batch"] {
-        assert!(!expect_problem_maybe_stored(
-            &http.post(path, r#"{"body":""}"#),
-            400,
-            "Idempotency-Key"
-        ));
+        assert!(!expect_problem(&http.post(path, r#"{"body":""}"#), 400, "Idempotency-Key"));
     }
     for expected in [
         json!({ "content-type": "application/json", "traceparent": TRACEPARENT, "tracestate": "a=1" }),
@@ -87,16 +79,16 @@ fn the_content_type_and_the_trace_context_become_properties_for_every_protocol()
     }
 
     assert!(format!("{:?}", mqtt.read().unwrap()).contains(TRACEPARENT));
-    let mut remoting = connect(&site).connect_to_broker("t");
-    assert_eq!(remoting.call(34, &[], &heartbeat_body("c", "g", "t")).code, 0);
+    let mut remoting = connect_remoting(site.gateway(), "t");
+    join_group(&mut remoting, "c", "t");
     let pulled = decode_messages(&pull(&mut remoting, "t", 0, 0, 5_000).body);
     assert_eq!(pulled[0].properties["traceparent"], TRACEPARENT);
-    let mut grpc = GrpcTestClient::connect(&site.gateway().ready_line_value("grpc"), "c");
+    let mut grpc = connect_grpc(site.gateway(), "c");
     let properties = grpc_receive(&mut grpc, "of-grpc", "t", 1)[0].repeated_at(2);
     assert!(
         properties.iter().any(|it| it.text_at(1) == "traceparent" && it.text_at(2) == TRACEPARENT)
     );
-    let mut amqp = connect_amqp(&site);
+    let mut amqp = connect_amqp(site.gateway(), "c");
     amqp.attach_receiver("t", 1);
     assert!(format!("{:?}", amqp.receive().unwrap()).contains(&format!("{:?}", text(TRACEPARENT))));
 }
@@ -122,13 +114,9 @@ fn an_acknowledgement_creates_no_group_and_requests_are_counted() {
     expect_ok(http.post(SEND_PATH, "x"));
     let handles = receipt_handles_body(&receive(&mut http, "g", "topic=t"));
     for verb in ["ack", "release", "extend"] {
-        expect_problem_maybe_stored(
-            &http.post(&format!("groups/typo/{verb}"), &handles),
-            404,
-            "typo",
-        );
+        expect_problem(&http.post(&format!("groups/typo/{verb}"), &handles), 404, "typo");
     }
-    assert!(!ringmq(&site.namesrv(), "group ls").stdout.contains("typo"));
+    assert!(!site.cli("group ls").output().stdout.contains("typo"));
     expect_ok(http.post("groups/g/ack", &handles));
 
     let mut raw =
@@ -163,7 +151,7 @@ fn a_response_is_limited_by_its_size_as_json_and_waits_for_the_budget() {
     let reserved = || site.gateway().metric("ringmq_gateway_buffer_bytes");
     eventually("the upload has the whole share", || reserved() == f64::from(1 << 20));
     let poll = "groups/g/receive?topic=t&max=2&wait=30s&invisible=1h";
-    expect_problem_maybe_stored(&http.post(poll, ""), 503, "buffer_bytes_max");
+    expect_problem(&http.post(poll, ""), 503, "buffer_bytes_max");
     drop(stalled);
     eventually("the share is free", || reserved() == 0.0);
     let response = http.post(poll, "");

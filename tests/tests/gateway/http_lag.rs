@@ -1,12 +1,11 @@
 //! The lag route, as an autoscaler uses it.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use super::http::{API_FLAG, LONG_TIMEOUT, expect_ok, expect_problem_maybe_stored};
+use super::API_FLAG;
+use super::http::{LONG_TIMEOUT, expect_ok, expect_problem};
 use ringmq::{ConsumeFrom, Filter};
-use ringmq_test_kit::Cluster;
+use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, eventually_ok};
 use ringmq_tests::http::HttpTestClient;
-use ringmq_tests::server::WAIT_TIMEOUT;
-use ringmq_tests::wait::eventually_ok;
 use serde_json::{Value, json};
 
 #[test]
@@ -15,13 +14,13 @@ fn a_group_scales_to_zero_and_back_and_an_offline_broker_gives_no_smaller_number
     let cluster = builder.gateway().gateway_flags(&[API_FLAG, LONG_TIMEOUT]).start();
     let mut http = HttpTestClient::connect(cluster.gateway());
     let path = "groups/g/lag?topic=t";
-    expect_problem_maybe_stored(&http.get(path), 404, "group");
-    expect_problem_maybe_stored(&http.post(path, ""), 405, "GET");
+    expect_problem(&http.get(path), 404, "group");
+    expect_problem(&http.post(path, ""), 405, "GET");
     http.headers.insert("Origin", "https://site.example".to_owned());
-    expect_problem_maybe_stored(&http.get(path), 403, "Origin");
+    expect_problem(&http.get(path), 403, "Origin");
     http.headers.remove("Origin");
     cluster.cli("group create g").succeeds();
-    expect_problem_maybe_stored(&http.get("groups/g/lag?topic=missing"), 404, "missing");
+    expect_problem(&http.get("groups/g/lag?topic=missing"), 404, "missing");
     let mut wait_for = |expected: Value| {
         eventually_ok("the cached lag expires", || {
             let lag = expect_ok(http.get(path));

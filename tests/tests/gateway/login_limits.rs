@@ -1,12 +1,11 @@
 //! The settings that limit logins at a gateway: wrong passwords, and handshakes that stall.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use super::gateway_cluster;
-use super::signatures::secured_gateway;
-use crate::access::users::{SecuredCluster, password};
-use ringmq_tests::mqtt::{MqttTestClient, Version};
-use ringmq_tests::server::{ServerProcess, WAIT_TIMEOUT};
-use ringmq_tests::wait::eventually;
+use super::clients::mqtt_login;
+use super::{gateway_cluster, secured_gateway};
+use crate::access::secured_cluster;
+use ringmq_test_kit::users::password;
+use ringmq_test_kit::{ServerProcess, WAIT_TIMEOUT, eventually};
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::thread;
@@ -16,16 +15,13 @@ use std::time::Duration;
 const BAD_CREDENTIALS: u8 = 0x86;
 const THROTTLED: u8 = 0x89;
 
-fn mqtt_login_reason_code(gateway: &ServerProcess, user: &str, password: &str) -> u8 {
-    let mut client = MqttTestClient::open(gateway.address_of("mqtt"), Version::V5_0);
-    client.handshake_connack_code("id", Some((user, password)))
+fn login_code(gateway: &ServerProcess, user: &str, password: &str) -> u8 {
+    mqtt_login(gateway, "id", user, password).0
 }
 
 #[test]
 fn the_limits_on_wrong_passwords_are_settings() {
-    let cluster = SecuredCluster::start();
-    let _broker = cluster.broker_options("a").start();
-    cluster.create_first_user();
+    let cluster = secured_cluster(&["a"]);
     let correct = password("root");
     for (flag, guessed, code_for_others) in [
         ("--user-login-failures-max=1", "root", BAD_CREDENTIALS),
@@ -35,18 +31,16 @@ fn the_limits_on_wrong_passwords_are_settings() {
         // gateway, so that the failures of several cannot add up to the default.
         eventually(flag, || {
             let gateway = secured_gateway(&cluster, &[flag]);
-            eventually("it knows the user", || {
-                mqtt_login_reason_code(&gateway, "root", &correct) == 0
-            });
-            mqtt_login_reason_code(&gateway, guessed, "guess") == BAD_CREDENTIALS
-                && mqtt_login_reason_code(&gateway, "root", &correct) == THROTTLED
-                && mqtt_login_reason_code(&gateway, "other", "guess") == code_for_others
+            eventually("it knows the user", || login_code(&gateway, "root", &correct) == 0);
+            login_code(&gateway, guessed, "guess") == BAD_CREDENTIALS
+                && login_code(&gateway, "root", &correct) == THROTTLED
+                && login_code(&gateway, "other", "guess") == code_for_others
         });
     }
     let lenient = secured_gateway(&cluster, &["--user-login-failures-max=100"]);
-    eventually("it knows the user", || mqtt_login_reason_code(&lenient, "root", &correct) == 0);
+    eventually("it knows the user", || login_code(&lenient, "root", &correct) == 0);
     for _ in 0..10 {
-        assert_eq!(mqtt_login_reason_code(&lenient, "root", "guess"), BAD_CREDENTIALS);
+        assert_eq!(login_code(&lenient, "root", "guess"), BAD_CREDENTIALS);
     }
 }
 

@@ -2,31 +2,21 @@
 //! is lost with the gateways' state.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use super::mqtt_gateways::two_brokers;
-use super::mqtt_sessions::{connect_persistent, mqtt_address};
+use super::clients::{connect_mqtt, open_mqtt};
+use super::mqtt_sessions::connect_persistent;
+use super::{new_gateway, two_brokers};
 use ringmq::{ErrorKind, Queue, TopicSpec};
 use ringmq_schema::names::{KV_CONFIG_PREFIX, MQTT_RETAINED_TOPIC, MQTT_SESSION_TOPIC};
+use ringmq_test_kit::{Cluster, TestServer, eventually, until};
 use ringmq_tests::mqtt::packet::Packet;
 use ringmq_tests::mqtt::{MqttTestClient, Version};
-use ringmq_tests::remoting::start_gateway;
-use ringmq_tests::server::ServerProcess;
-use ringmq_tests::test_cluster::TestCluster;
-use ringmq_tests::wait::{eventually, until};
-
-pub(super) fn wait_for_masters(site: &TestCluster, count: usize) {
-    site.runtime().block_on(until("the name servers know them", async || {
-        let Ok(client) = ringmq::Client::connect(&site.namesrv()).await else { return false };
-        client.admin().brokers().await.is_ok_and(|brokers| brokers.len() == count)
-    }));
-}
 
 /// Starts two gateways whose state is on broker a, and connects a device whose messages are on
 /// broker b.
-fn start_gateways_and_device(site: &TestCluster) -> ([ServerProcess; 2], MqttTestClient) {
-    let spec = TopicSpec::new("mqtt").queues(1).on_broker("b");
-    site.run(async |client| client.admin().create_topic(spec).await.unwrap());
+fn start_gateways_and_device(site: &Cluster) -> ([TestServer; 2], MqttTestClient) {
+    site.create_topic(TopicSpec::new("mqtt").queues(1).on_broker("b"));
     let flags = ["--mqtt-send-timeout=2s", "--mqtt-checkpoint-interval=500ms"];
-    let gateways = [(); 2].map(|()| start_gateway(&site.namesrv(), &flags));
+    let gateways = [(); 2].map(|()| new_gateway(site, &flags));
     for (gateway, id) in gateways.iter().zip(["absent", "other"]) {
         let mut device = connect_persistent(gateway, Version::V5_0, id, false);
         device.publish_retained("state/old", b"on");
@@ -46,7 +36,7 @@ fn start_gateways_and_device(site: &TestCluster) -> ([ServerProcess; 2], MqttTes
 }
 
 /// Asserts that the connected device keeps its session, and everything works at both gateways.
-fn assert_recovered(gateways: &[ServerProcess; 2], mut device: MqttTestClient) {
+fn assert_recovered(gateways: &[TestServer; 2], mut device: MqttTestClient) {
     for gateway in gateways {
         for topic in [MQTT_SESSION_TOPIC, MQTT_RETAINED_TOPIC] {
             let is_replacement = |line: &str| line.contains("was replaced") && line.contains(topic);
@@ -61,7 +51,7 @@ fn assert_recovered(gateways: &[ServerProcess; 2], mut device: MqttTestClient) {
     assert!(matches!(device.read(), Some(Packet::V5_0Disconnect(_))), "it is taken over");
     service.publish("lamp", b"second");
     while moved.next_message().unwrap().body != b"second" {}
-    let mut watcher = MqttTestClient::connect(mqtt_address(&gateways[0]), Version::V5_0, "watcher");
+    let mut watcher = connect_mqtt(&gateways[0], "watcher");
     assert_eq!(watcher.subscribe("state/+", 1), 1);
     service.publish("state/end", b"");
     assert_eq!([(); 2].map(|()| watcher.next_message().unwrap().topic), ["state/new", "state/end"]);
@@ -69,56 +59,44 @@ fn assert_recovered(gateways: &[ServerProcess; 2], mut device: MqttTestClient) {
 
 #[test]
 fn gateways_recover_when_the_broker_with_their_state_is_forgotten_by_force() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut site = two_brokers(&dir);
+    let site = two_brokers();
     let (gateways, device) = start_gateways_and_device(&site);
-    let output = ringmq_tests::cli::ringmq(&site.namesrv(), "cluster drain a");
-    let (succeeded, warning) = (output.code == Some(0), output.stderr);
-    assert!(succeeded && warning.contains(MQTT_SESSION_TOPIC), "{warning}");
-    site.stop_broker(0);
-    wait_for_masters(&site, 1);
-    let output = ringmq_tests::cli::ringmq(&site.namesrv(), "cluster forget a");
-    let (succeeded, error) = (output.code == Some(0), output.stderr);
-    assert!(
-        !succeeded && error.contains(MQTT_RETAINED_TOPIC) && error.contains("--force"),
-        "{error}"
-    );
-    let output = ringmq_tests::cli::ringmq(&site.namesrv(), "cluster forget a --force");
-    let (succeeded, note) = (output.code == Some(0), output.stderr);
-    assert!(succeeded, "{note}");
+    let warning = site.cli("cluster drain a").exits_with(0).stderr;
+    assert!(warning.contains(MQTT_SESSION_TOPIC), "{warning}");
+    site.broker("a").stop();
+    site.wait_for_registrations();
+    let refused = site.cli("cluster forget a").output();
+    let error = refused.stderr;
+    assert_ne!(refused.code, Some(0), "{error}");
+    assert!(error.contains(MQTT_RETAINED_TOPIC) && error.contains("--force"), "{error}");
+    site.cli("cluster forget a --force").succeeds();
     assert_recovered(&gateways, device);
 }
 
 #[test]
 fn gateways_recover_when_the_broker_with_their_state_returns_with_an_empty_disk() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut site = two_brokers(&dir);
+    let site = two_brokers();
     let (gateways, device) = start_gateways_and_device(&site);
-    site.kill_broker(0);
-    std::fs::remove_dir_all(site.broker_options("a", &[]).data_dir).unwrap();
-    site.restart(0);
+    site.broker("a").kill();
+    std::fs::remove_dir_all(site.broker("a").directory()).unwrap();
+    site.broker("a").start();
     assert_recovered(&gateways, device);
 }
 
 #[test]
 fn state_on_an_unregistered_broker_is_not_replaced_by_empty_state() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut site = two_brokers(&dir);
+    let site = two_brokers();
     let (gateways, _device) = start_gateways_and_device(&site);
-    site.kill_broker(0);
+    site.broker("a").kill();
     site.restart_name_servers();
-    wait_for_masters(&site, 1);
-    let late = start_gateway(&site.namesrv(), &["--mqtt-send-timeout=2s"]);
-    assert_eq!(
-        MqttTestClient::open(mqtt_address(&late), Version::V5_0)
-            .connect_finds_session("absent", false),
-        None
-    );
+    site.wait_for_registrations();
+    let late = new_gateway(&site, &["--mqtt-send-timeout=2s"]);
+    assert_eq!(open_mqtt(&late).connect_finds_session("absent", false), None);
     for gateway in &gateways {
         eventually("it names the way out", || gateway.log().contains("cluster forget a --force"));
     }
-    site.restart(0);
-    wait_for_masters(&site, 2);
+    site.broker("a").start();
+    site.wait_for_registrations();
     for gateway in gateways.iter().chain([&late]) {
         connect_persistent(gateway, Version::V5_0, "absent", true).disconnect();
     }
@@ -126,28 +104,26 @@ fn state_on_an_unregistered_broker_is_not_replaced_by_empty_state() {
 
 #[test]
 fn a_session_keeps_its_offset_on_an_unregistered_broker() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut site = two_brokers(&dir);
-    let spec = TopicSpec::new("mqtt").queues(1);
-    site.run(async |client| client.admin().create_topic(spec).await.unwrap());
-    let first = start_gateway(&site.namesrv(), &[]);
+    let site = two_brokers();
+    site.create_topic(TopicSpec::new("mqtt").queues(1));
+    let first = new_gateway(&site, &[]);
     let mut device = connect_persistent(&first, Version::V5_0, "device", false);
     assert_eq!(device.subscribe("lamp/+", 1), 1);
     device.disconnect();
-    let mut service = MqttTestClient::connect(mqtt_address(&first), Version::V5_0, "service");
+    let mut service = connect_mqtt(&first, "service");
     let mut names: Vec<_> = (0..20).map(|number| format!("lamp/{number}")).collect();
     names.iter().for_each(|name| service.publish(name, b"on"));
     let published = std::time::Instant::now();
-    site.kill_broker(1);
+    site.broker("b").kill();
     site.restart_name_servers();
-    wait_for_masters(&site, 1);
+    site.wait_for_registrations();
     // On a broker that it reaches later, a gateway's reader begins one second before its own start
     // time. The messages must be older than that.
     eventually("no new reader brings them", || published.elapsed().as_secs() >= 2);
-    let second = start_gateway(&site.namesrv(), &[]);
+    let second = new_gateway(&site, &[]);
     let mut device = connect_persistent(&second, Version::V5_0, "device", true);
-    let on_a = site.runtime().block_on(async {
-        let admin = ringmq::Client::connect(&site.namesrv()).await.unwrap().admin();
+    let on_a = site.block_on(async {
+        let admin = site.connect().await.admin();
         let gone = async |broker, id| admin.gone(&Queue::new("mqtt", broker, id)).await;
         assert_eq!(gone("b", 0).await.unwrap_err().kind(), ErrorKind::Unreachable);
         assert!(gone("a", 0).await.unwrap().is_none() && gone("a", 1).await.unwrap().is_some());
@@ -155,7 +131,7 @@ fn a_session_keeps_its_offset_on_an_unregistered_broker() {
     });
     for number in 0..20 {
         if number == on_a {
-            site.restart(1);
+            site.broker("b").start();
         }
         let name = device.next_message().unwrap().topic;
         names.retain(|other| *other != name);

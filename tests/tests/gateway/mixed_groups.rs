@@ -2,11 +2,11 @@
 //! time.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use ringmq::{Client, ConsumeFrom, Filter, Message, PullConsumer, TopicSpec};
-use ringmq_tests::remoting::{RemotingTestClient, decode_messages, start_gateway};
-use ringmq_tests::server::WAIT_TIMEOUT;
-use ringmq_tests::test_cluster::TestCluster;
-use ringmq_tests::wait::eventually;
+use super::codes::{COMMIT, CONSUMER_LIST, HEART_BEAT, PULL, QUERY_OFFSET};
+use ringmq::{Client, ConsumeFrom, Filter, Message, PullConsumer};
+use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, eventually};
+use ringmq_tests::remoting::{RemotingTestClient, decode_messages};
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,12 +14,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 const QUEUES: usize = 8;
-const PULL: i64 = 11;
-const QUERY_OFFSET: i64 = 14;
-const COMMIT: i64 = 15;
-const HEARTBEAT: i64 = 34;
 const UNREGISTER: i64 = 35;
-const CONSUMER_LIST: i64 = 38;
 
 /// The consumers that acknowledged each message, by queue and offset.
 #[derive(Default)]
@@ -66,13 +61,13 @@ fn run_remoting_consumer(
     let heartbeat = format!(
         r#"{{"clientID":"{id}","consumerDataSet":[{{"groupName":"g","consumeType":"CONSUME_PASSIVELY","messageModel":"CLUSTERING","consumeFromWhere":"CONSUME_FROM_LAST_OFFSET","subscriptionDataSet":[{{"topic":"t","subString":"*","subVersion":1,"expressionType":"TAG"}}]}}],"producerDataSet":[]}}"#
     );
-    assert_eq!(broker.call(HEARTBEAT, &[], heartbeat.as_bytes()).code, 0);
+    assert_eq!(broker.call(HEART_BEAT, &[], heartbeat.as_bytes()).code, 0);
     let mut positions: BTreeMap<u32, u64> = BTreeMap::new();
     while !stop.load(Ordering::Relaxed) {
         let list = broker.call(CONSUMER_LIST, &[("consumerGroup", "g")], b"");
         if list.code != 0 {
             // A real client's next heartbeat would register it again.
-            assert_eq!(broker.call(HEARTBEAT, &[], heartbeat.as_bytes()).code, 0);
+            assert_eq!(broker.call(HEART_BEAT, &[], heartbeat.as_bytes()).code, 0);
             continue;
         }
         let list = list.json();
@@ -128,16 +123,16 @@ async fn drive_traffic(
     client: &Client,
     member: Option<(&str, &mut PullConsumer)>,
     acknowledged: &AckingConsumersByOffset,
-    sent: &mut usize,
+    sent: &Cell<usize>,
     until: impl Fn() -> bool,
 ) {
     let producer = client.producer("p").build().await.unwrap();
     let started = Instant::now();
     let mut member = member;
     while !until() {
-        assert!(started.elapsed() < WAIT_TIMEOUT, "{} of {sent} messages", acknowledged.len());
-        let _ = producer.send(Message::new("t", sent.to_string())).await.unwrap();
-        *sent += 1;
+        assert!(started.elapsed() < WAIT_TIMEOUT, "{} of {sent:?} messages", acknowledged.len());
+        let _ = producer.send(Message::new("t", sent.get().to_string())).await.unwrap();
+        sent.set(sent.get() + 1);
         if let Some((consumer_id, consumer)) = &mut member {
             let records = consumer.poll(Duration::from_millis(5)).await.unwrap();
             consumer.commit().await.unwrap();
@@ -148,15 +143,10 @@ async fn drive_traffic(
 
 #[test]
 fn clients_of_both_kinds_share_a_group_and_each_message_goes_to_one() {
-    let dir = tempfile::tempdir().unwrap();
-    let site = TestCluster::new(dir.path(), &["--shards=2"]);
-    site.run(async |client| {
-        client.admin().create_topic(TopicSpec::new("t").queues(QUEUES as u32)).await.unwrap();
-    });
-    let gateways = [start_gateway(&site.namesrv(), &[]), start_gateway(&site.namesrv(), &[])];
+    let site = Cluster::single().topic("t", QUEUES as u32).gateway().gateway().start();
     let acknowledged = Arc::new(AckingConsumersByOffset::default());
     let start = |gateway: usize, id: &'static str| {
-        let address = gateways[gateway].address();
+        let address = site.gateways()[gateway].address();
         let stop = Arc::new(AtomicBool::new(false));
         let acknowledged = Arc::clone(&acknowledged);
         let is_stopped = Arc::clone(&stop);
@@ -168,64 +158,46 @@ fn clients_of_both_kinds_share_a_group_and_each_message_goes_to_one() {
             consumer.join().unwrap();
         }
     };
-    let mut sent = 0;
+    let sent = Cell::new(0);
     // The ids of native consumers begin with a hexadecimal digit, so `!` sorts before them and `~`
     // after.
     let stop_first = start(0, "!first");
     site.run(async |client| {
-        let acked_more = |consumer_id: &'static str, more: usize| {
-            let acknowledged = Arc::clone(&acknowledged);
-            let before = acknowledged.count_acked_by(consumer_id);
-            move || acknowledged.count_acked_by(consumer_id) >= before + more
-        };
-        drive_traffic(&client, None, &acknowledged, &mut sent, acked_more("!first", 50)).await;
+        let drive_until_acked_by =
+            async |consumer_id: &str, member: Option<(&str, &mut PullConsumer)>| {
+                let enough = acknowledged.count_acked_by(consumer_id) + 50;
+                let is_done = || acknowledged.count_acked_by(consumer_id) >= enough;
+                drive_traffic(&client, member, &acknowledged, &sent, is_done).await;
+            };
+        drive_until_acked_by("!first", None).await;
 
         // A native consumer joins, and both get messages.
         let mut joined = native_consumer(&client).await;
-        drive_traffic(
-            &client,
-            Some(("member", &mut joined)),
-            &acknowledged,
-            &mut sent,
-            acked_more("member", 50),
-        )
-        .await;
-        let first = acked_more("!first", 50);
-        drive_traffic(&client, Some(("member", &mut joined)), &acknowledged, &mut sent, first)
-            .await;
+        for consumer_id in ["member", "!first"] {
+            drive_until_acked_by(consumer_id, Some(("member", &mut joined))).await;
+        }
 
         // A second RocketMQ client joins at another gateway.
         let stop_last = start(1, "~last");
-        let last = acked_more("~last", 50);
-        drive_traffic(&client, Some(("member", &mut joined)), &acknowledged, &mut sent, last).await;
-        for consumer_id in ["!first", "member"] {
-            let more = acked_more(consumer_id, 50);
-            drive_traffic(&client, Some(("member", &mut joined)), &acknowledged, &mut sent, more)
-                .await;
+        for consumer_id in ["~last", "!first", "member"] {
+            drive_until_acked_by(consumer_id, Some(("member", &mut joined))).await;
         }
 
         // The native consumer leaves, and the others have all queues again.
         joined.close(WAIT_TIMEOUT).await.unwrap();
-        let all = || acknowledged.len() == sent;
+        let all = || acknowledged.len() == sent.get();
         eventually("its messages go to the others", all);
-        drive_traffic(&client, None, &acknowledged, &mut sent, acked_more("~last", 50)).await;
-        eventually("so do later ones", || acknowledged.len() == sent);
+        drive_until_acked_by("~last", None).await;
+        eventually("so do later ones", || acknowledged.len() == sent.get());
 
         // The RocketMQ clients leave while a native consumer is in the group.
         let mut joined = native_consumer(&client).await;
-        drive_traffic(
-            &client,
-            Some(("heir", &mut joined)),
-            &acknowledged,
-            &mut sent,
-            acked_more("heir", 50),
-        )
-        .await;
+        drive_until_acked_by("heir", Some(("heir", &mut joined))).await;
         stop_last();
         stop_first();
         let started = Instant::now();
-        while acknowledged.len() < sent {
-            assert!(started.elapsed() < WAIT_TIMEOUT, "{} of {sent}", acknowledged.len());
+        while acknowledged.len() < sent.get() {
+            assert!(started.elapsed() < WAIT_TIMEOUT, "{} of {sent:?}", acknowledged.len());
             let records = joined.poll(Duration::from_millis(50)).await.unwrap();
             joined.commit().await.unwrap();
             acknowledged.record("heir", records.iter().map(|it| (it.queue().id, it.offset())));
@@ -234,9 +206,6 @@ fn clients_of_both_kinds_share_a_group_and_each_message_goes_to_one() {
     });
     let all = acknowledged.0.lock().unwrap();
     let twice: Vec<_> = all.iter().filter(|(_, consumers)| consumers.len() != 1).collect();
-    assert!(twice.is_empty(), "{} of {sent} more than once: {twice:?}", twice.len());
-    for gateway in gateways {
-        assert_eq!(gateway.terminate(), Some(0));
-    }
+    assert!(twice.is_empty(), "{} of {sent:?} more than once: {twice:?}", twice.len());
     site.shut_down();
 }

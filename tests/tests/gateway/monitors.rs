@@ -3,12 +3,10 @@
 //! validation.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use ringmq::{Message, Queue, TopicSpec};
-use ringmq_tests::elections::free_address;
+use super::clients::produce;
+use ringmq::{Message, Queue};
+use ringmq_test_kit::{Cluster, eventually};
 use ringmq_tests::remoting::{RemotingFrame, RemotingTestClient, decode_messages};
-use ringmq_tests::server::ServerProcess;
-use ringmq_tests::test_cluster::TestCluster;
-use ringmq_tests::wait::eventually;
 use serde_json::{Value, json};
 use std::net::SocketAddr;
 
@@ -103,7 +101,7 @@ const RATE_STATS: [&str; 6] =
 
 /// A gateway on its documented ports, a topic with messages, and a group with a running consumer.
 struct RocketMqMonitoringFixture {
-    cluster: TestCluster,
+    cluster: Cluster,
     /// Connections to the gateway's name server port and to its broker port.
     namesrv: RemotingTestClient,
     broker: RemotingTestClient,
@@ -111,28 +109,17 @@ struct RocketMqMonitoringFixture {
 }
 
 impl RocketMqMonitoringFixture {
-    fn new(host: u8) -> RocketMqMonitoringFixture {
-        let dir = tempfile::tempdir().unwrap();
-        let mut site = TestCluster::new(dir.path(), &["--shards=2"]).with_temp_dir(dir);
-        site.run(async |client| {
-            let topic = TopicSpec::new("orders").queues(QUEUES);
-            client.admin().create_topic(topic).await.unwrap();
-            let producer = client.producer("shop").build().await.unwrap();
-            for number in 0..MESSAGES {
-                let queue = Queue::new("orders", "broker-a", number as u32 % QUEUES);
-                let message = Message::new("orders", number.to_string()).tag("paid").queue(queue);
-                let _ = producer.send(message.key(format!("key-{number}"))).await.unwrap();
-            }
-        });
-        // Nobody else listens at this address, so the default ports are free.
-        let ip = free_address(host).ip();
-        let arguments = [
-            format!("--listen={ip}:0"),
-            format!("--broker-port={BROKER_PORT}"),
-            "--grpc-port=0".to_owned(),
-            format!("--namesrv={}", site.namesrv()),
-        ];
-        site.gateways.push(ServerProcess::start("gateway", "ringmq-gateway", &arguments));
+    fn new() -> RocketMqMonitoringFixture {
+        let mut site = Cluster::single().topic("orders", QUEUES).start();
+        let message = |number: u64| {
+            let queue = Queue::new("orders", "broker-a", number as u32 % QUEUES);
+            let message = Message::new("orders", number.to_string()).tag("paid").queue(queue);
+            message.key(format!("key-{number}"))
+        };
+        produce(&site, (0..MESSAGES).map(message));
+        // Nobody else listens at the gateway's address, so the default ports are free.
+        let flags = [&format!("--broker-port={BROKER_PORT}"), "--grpc-port=0"];
+        let ip = site.add_gateway(&flags).address().ip();
         let mut namesrv = RemotingTestClient::connect(site.gateway().address());
         let address = namesrv.broker_address("orders");
         assert_eq!(address, SocketAddr::new(ip, BROKER_PORT));
@@ -281,7 +268,7 @@ fn pull_one(broker: &mut RemotingTestClient, queue: &Value, offset: u64) -> Remo
 
 #[test]
 fn the_exporter_gets_all_that_it_reads() {
-    let mut fixture = RocketMqMonitoringFixture::new(91);
+    let mut fixture = RocketMqMonitoringFixture::new();
     let cluster = call_ok(&mut fixture.namesrv, GET_BROKER_CLUSTER_INFO, &[], b"").json();
     let master = &cluster["brokerAddrTable"]["broker-a"];
     assert_eq!(
@@ -391,7 +378,7 @@ fn the_exporter_gets_all_that_it_reads() {
 
 #[test]
 fn the_pages_of_the_dashboard_get_all_that_they_show() {
-    let mut fixture = RocketMqMonitoringFixture::new(92);
+    let mut fixture = RocketMqMonitoringFixture::new();
     // The dashboard sends most requests to the VIP port.
     let address = fixture.namesrv.broker_address("orders");
     let mut vip = RemotingTestClient::connect(SocketAddr::new(

@@ -1,30 +1,28 @@
 //! `docs/internals/guarantees.md`, "MQTT": devices and services on real processes.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use super::gateway_cluster;
-use crate::access::users::{SecuredCluster, password};
+use super::clients::{MQTT_VERSIONS, connect_mqtt, disconnect_reason, mqtt_address, produce};
+use super::{METRICS_FLAG, gateway_cluster, new_gateway, secured_gateway};
+use crate::access::secured_cluster;
 use ringmq::{Client, ConsumeFrom, Filter, Message, Record, TopicSpec};
+use ringmq_test_kit::users::password;
+use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, eventually};
 use ringmq_tests::mqtt::packet::{Packet, Qos, UserProperty, v3_1_1};
 use ringmq_tests::mqtt::{MqttTestClient, ReceivedPublish, Version};
-use ringmq_tests::remoting::start_gateway;
-use ringmq_tests::server::WAIT_TIMEOUT;
-use ringmq_tests::test_cluster::TestCluster;
-use ringmq_tests::wait::{eventually, eventually_ok};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
-const VERSIONS: [Version; 2] = [Version::V3_1_1, Version::V5_0];
 const TOPIC_MAPPING: &str = "--mqtt-topics=#=mqtt;orders/#=orders;devices/+/cmd=device-commands";
 
-fn mqtt_cluster(flags: &[&str]) -> TestCluster {
-    gateway_cluster(&[&[TOPIC_MAPPING, "--http-listen=127.0.0.1:0"], flags].concat())
+fn mqtt_cluster(flags: &[&str]) -> Cluster {
+    gateway_cluster(&[&[TOPIC_MAPPING, METRICS_FLAG], flags].concat())
 }
 
-fn address(site: &TestCluster) -> SocketAddr {
-    site.gateway().address_of("mqtt")
+fn address(site: &Cluster) -> SocketAddr {
+    mqtt_address(site.gateway())
 }
 
-fn connect(site: &TestCluster, version: Version, client: &str) -> MqttTestClient {
+fn connect(site: &Cluster, version: Version, client: &str) -> MqttTestClient {
     MqttTestClient::connect(address(site), version, client)
 }
 
@@ -43,7 +41,7 @@ async fn read_records(client: &Client, topic: &str, filter: Filter, count: usize
 #[test]
 fn mqtt_and_native_clients_share_topics() {
     let site = mqtt_cluster(&[]);
-    for (version, paid) in VERSIONS.into_iter().zip(["paid", "paid-5"]) {
+    for (version, paid) in MQTT_VERSIONS.into_iter().zip(["paid", "paid-5"]) {
         let mut device = connect(&site, version, "device-17");
         device.publish(&format!("orders/{paid}"), b"from a device");
         assert_eq!(device.subscribe("devices/17/cmd", 1), 1);
@@ -87,15 +85,10 @@ fn input_that_would_stall_the_gateway_or_disconnect_a_subscriber_is_not_forwarde
         device.publish_retained_no_wait(name, b"refused", properties);
         assert!(device.wait_for_ack().unwrap() >= 0x80, "{name}");
     }
-    site.run(async |client| {
-        let producer = client.producer("p").build().await.unwrap();
-        let message = |body| Message::new("orders", body).group("one");
-        let named = message("left out").tag("a\u{fdd0}b");
-        let traced = message("comes").property("trace", "a\nb").property("k", "v");
-        for message in [named, traced] {
-            drop(producer.send(message).await.unwrap());
-        }
-    });
+    let message = |body| Message::new("orders", body).group("one");
+    let named = message("left out").tag("a\u{fdd0}b");
+    let traced = message("comes").property("trace", "a\nb").property("k", "v");
+    produce(&site, [named, traced]);
     let ReceivedPublish { body, properties, .. } = device.next_message().unwrap();
     assert_eq!((&*body, properties), (&b"comes"[..], vec![("k".to_owned(), "v".to_owned())]));
     site.shut_down();
@@ -137,8 +130,10 @@ fn order_wildcards_and_large_messages() {
 
 #[test]
 fn a_restart_of_the_broker_costs_no_acknowledged_message() {
-    let mut site = mqtt_cluster(&[]);
-    let address = site.gateway().address_of("mqtt");
+    let site = mqtt_cluster(&[]);
+    let address = address(&site);
+    // Each start of the broker takes a new port.
+    site.first_broker().set_flag("--port", 0);
     let mut subscriber = MqttTestClient::connect(address, Version::V5_0, "subscriber");
     assert_eq!(subscriber.subscribe("t", 1), 1);
     let mut device = MqttTestClient::connect(address, Version::V3_1_1, "device");
@@ -149,7 +144,7 @@ fn a_restart_of_the_broker_costs_no_acknowledged_message() {
             published += 1;
         }
         // Some messages are in flight. The device only sees a longer wait.
-        site = site.kill_and_restart();
+        site.first_broker().kill_and_restart();
         for _ in 0..20 {
             assert_eq!(device.wait_for_ack(), Some(0));
         }
@@ -183,7 +178,7 @@ fn a_client_that_reads_nothing_for_a_while_gets_everything_later() {
 
 #[test]
 fn a_lost_connection_publishes_its_will_and_a_newer_connection_takes_over() {
-    let mut site = mqtt_cluster(&[]);
+    let site = mqtt_cluster(&[]);
     let mut watcher = connect(&site, Version::V5_0, "watcher");
     assert_eq!(watcher.subscribe("gone/+", 1), 1);
     let with_will = || {
@@ -204,17 +199,15 @@ fn a_lost_connection_publishes_its_will_and_a_newer_connection_takes_over() {
     assert_eq!(watcher.next_message().unwrap().topic, "gone/device");
     // An MQTT 5 client gets the reason code "session taken over".
     let mut second = connect(&site, Version::V5_0, "watcher");
-    let Some(Packet::V5_0Disconnect(disconnect)) = watcher.read() else { panic!("a DISCONNECT") };
-    assert_eq!(disconnect.reason_code().unwrap() as u8, 0x8e);
+    assert_eq!(disconnect_reason(watcher), 0x8e);
     assert_eq!(second.subscribe("gone/+", 1), 1);
     eventually("the others are gone", || {
         site.gateway().metric("ringmq_gateway_connections") == 1.0
             && site.gateway().metric("ringmq_gateway_mqtt_messages_in_total") == 2.0
     });
     // A stopping gateway sends the reason code "server shutting down".
-    assert_eq!(site.gateways.remove(0).terminate(), Some(0));
-    let Some(Packet::V5_0Disconnect(disconnect)) = second.read() else { panic!("a DISCONNECT") };
-    assert_eq!(disconnect.reason_code().unwrap() as u8, 0x8b);
+    site.gateway().stop();
+    assert_eq!(disconnect_reason(second), 0x8b);
     site.shut_down();
 }
 
@@ -223,7 +216,7 @@ fn workers_share_the_messages_of_a_subscription() {
     let site = mqtt_cluster(&[]);
     let filter = "$share/workers/jobs/+";
     let mut workers =
-        VERSIONS.map(|version| connect(&site, version, &format!("worker-{version:?}")));
+        MQTT_VERSIONS.map(|version| connect(&site, version, &format!("worker-{version:?}")));
     for worker in &mut workers {
         assert_eq!(worker.subscribe(filter, 1), 1);
     }
@@ -249,41 +242,32 @@ fn workers_share_the_messages_of_a_subscription() {
 
 #[test]
 fn a_topic_may_be_created_after_its_subscribers_came() {
-    let dir = tempfile::tempdir().unwrap();
-    let site = TestCluster::new(dir.path(), &[]);
-    site.run(async |_| {});
-    let gateway = start_gateway(&site.namesrv(), &[]);
-    let address = gateway.address_of("mqtt");
-    let mut subscriber = MqttTestClient::connect(address, Version::V5_0, "subscriber");
+    let site = Cluster::single().start();
+    let gateway = new_gateway(&site, &[]);
+    let mut subscriber = connect_mqtt(&gateway, "subscriber");
     assert_eq!(subscriber.subscribe("a", 1), 1);
-    let mut device = MqttTestClient::connect(address, Version::V5_0, "device");
+    let mut device = connect_mqtt(&gateway, "device");
     device.publish_without_waiting("a", 1, b"too early");
     assert_eq!(device.wait_for_ack(), Some(0x90), "no broker has the topic");
-    site.run(async |client| client.admin().create_topic(TopicSpec::new("mqtt")).await.unwrap());
+    site.create_topic(TopicSpec::new("mqtt"));
     device.publish("a", b"in time");
     assert_eq!(subscriber.next_message().unwrap().body, b"in time");
-    assert_eq!(gateway.terminate(), Some(0));
+    gateway.stop();
     site.shut_down();
 }
 
 #[test]
 fn clients_have_the_rights_of_the_user_whose_password_they_send() {
-    let cluster = SecuredCluster::start();
-    let _broker = cluster.broker_options("a").start();
-    cluster.create_first_user();
+    let cluster = secured_cluster(&["a"]);
     for topic in ["orders", "mqtt"] {
-        eventually_ok("a topic", || match cluster.run_as("root", &["topic", "create", topic]) {
-            (Some(0), ..) => Ok(()),
-            (_, _, error) => Err(error),
-        });
+        cluster.cli(&format!("topic create {topic}")).eventually_succeeds();
     }
-    assert_eq!(cluster.create_user("root", "shop", &[]).0, Some(0));
+    cluster.create_user("shop", &[]);
     for action in ["publish", "subscribe"] {
-        cluster.run_ok(&["acl", "create", "shop", "--allow", action, "--topic", "orders"]);
+        cluster.cli(&format!("acl create shop --allow {action} --topic orders")).succeeds();
     }
-    let key = format!("--cluster-key-file={}", cluster.servers.directory().join("key").display());
-    let gateway = start_gateway(&cluster.servers.namesrv(), &["--access=on", &key, TOPIC_MAPPING]);
-    let address = gateway.address_of("mqtt");
+    let gateway = secured_gateway(&cluster, &[TOPIC_MAPPING]);
+    let address = mqtt_address(&gateway);
     let login = |version, user| {
         let mut client = MqttTestClient::open(address, version);
         (client.handshake_connack_code("c", user), client)
@@ -292,13 +276,12 @@ fn clients_have_the_rights_of_the_user_whose_password_they_send() {
     let wrong = password("root");
     // No credentials, another user's password, and the cluster key, which servers do not use over
     // MQTT.
-    let cluster_key = std::fs::read_to_string(cluster.servers.directory().join("key")).unwrap();
     for (user, codes) in [
         (None, [5, 0x87]),
         (Some(("shop", &*wrong)), [4, 0x86]),
-        (Some(("$server", cluster_key.trim())), [4, 0x86]),
+        (Some(("$server", cluster.cluster_key())), [4, 0x86]),
     ] {
-        for (version, code) in VERSIONS.into_iter().zip(codes) {
+        for (version, code) in MQTT_VERSIONS.into_iter().zip(codes) {
             assert_eq!(login(version, user).0, code, "{user:?}");
         }
     }
@@ -315,12 +298,11 @@ fn clients_have_the_rights_of_the_user_whose_password_they_send() {
     client.publish_retained_no_wait("other", b"x", Vec::new());
     assert_eq!(client.wait_for_ack(), Some(0x87));
     // A user who loses a permission, or is deleted, is disconnected.
-    cluster.run_ok(&["acl", "create", "shop", "--deny", "subscribe", "--topic", "orders"]);
-    let Some(Packet::V5_0Disconnect(disconnect)) = client.read() else { panic!("a DISCONNECT") };
-    assert_eq!(disconnect.reason_code().unwrap() as u8, 0x87);
-    cluster.run_ok(&["user", "rm", "shop"]);
+    cluster.cli("acl create shop --deny subscribe --topic orders").succeeds();
+    assert_eq!(disconnect_reason(client), 0x87);
+    cluster.cli("user rm shop --yes").succeeds();
     eventually("the user is unknown", || login(Version::V5_0, Some(("shop", &correct))).0 == 0x86);
-    assert_eq!(gateway.terminate(), Some(0));
+    gateway.stop();
 }
 
 #[test]

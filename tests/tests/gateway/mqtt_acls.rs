@@ -1,23 +1,17 @@
 //! ACL rules for MQTT topics: devices that share a topic cannot read or write each other's messages.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use super::signatures::secured_gateway;
-use crate::access::teams::{connect_as, start_team_cluster};
-use crate::access::users::{SecuredCluster, password};
+use super::clients::{connect_mqtt_as, mqtt_address};
+use super::secured_gateway;
+use crate::access::teams::{log_in, start_team_cluster};
 use ringmq::{ErrorKind, Message};
+use ringmq_test_kit::users::password;
+use ringmq_test_kit::{Cluster, ServerProcess, TestServer, WAIT_TIMEOUT, eventually};
 use ringmq_tests::amqp::RawAmqpClient;
 use ringmq_tests::mqtt::packet::{Packet, SubOpts};
 use ringmq_tests::mqtt::{ControlPacket, MqttTestClient, RawMqttClient, Version};
-use ringmq_tests::server::ServerProcess;
-use ringmq_tests::wait::{WAIT_TIMEOUT, eventually};
 
 const DENIED: u8 = 0x87;
-
-fn connect_device(gateway: &ServerProcess, user: &str, id: &str) -> MqttTestClient {
-    let mut client = MqttTestClient::open(gateway.address_of("mqtt"), Version::V5_0);
-    assert_eq!(client.handshake_connack_code(id, Some((user, &password(user)))), 0);
-    client
-}
 
 fn publish_reason_code(client: &mut MqttTestClient, topic: &str, qos: u8, retain: bool) -> u8 {
     client.send_publish(topic, qos, retain, topic.as_bytes(), Vec::new());
@@ -34,27 +28,21 @@ fn next_packet(socket: &mut RawMqttClient) -> ControlPacket {
 }
 
 /// Starts a cluster with two gateways, and the user `cars` with one ACL rule.
-fn start_cluster() -> ([ServerProcess; 2], Vec<ServerProcess>, SecuredCluster) {
-    let (brokers, cluster) = start_team_cluster(&["a"]);
-    cluster.run_ok(&["topic", "create", "mqtt", "--queues=1"]);
-    assert_eq!(cluster.create_user("root", "cars", &[]).0, Some(0));
-    cluster.run_ok(&[
-        "acl",
-        "create",
-        "cars",
-        "--allow=all",
-        "--mqtt-topic=${username}/${clientid}/#",
-    ]);
-    ([secured_gateway(&cluster, &[]), secured_gateway(&cluster, &[])], brokers, cluster)
+fn start_cluster() -> ([TestServer; 2], Cluster) {
+    let cluster = start_team_cluster(&["a"]);
+    cluster.cli("topic create mqtt --queues=1").succeeds();
+    cluster.create_user("cars", &[]);
+    cluster.cli("acl create cars --allow=all --mqtt-topic=${username}/${clientid}/#").succeeds();
+    ([secured_gateway(&cluster, &[]), secured_gateway(&cluster, &[])], cluster)
 }
 
 /// promise: teams
 #[test]
 fn a_device_has_only_its_own_mqtt_topics_by_any_protocol() {
-    let ([first, second], _brokers, cluster) = start_cluster();
-    let mut one = connect_device(&first, "cars", "1");
-    let mut two = connect_device(&second, "cars", "2");
-    let mut root = connect_device(&second, "root", "all");
+    let ([first, second], cluster) = start_cluster();
+    let mut one = connect_mqtt_as(&first, "cars", "1");
+    let mut two = connect_mqtt_as(&second, "cars", "2");
+    let mut root = connect_mqtt_as(&second, "root", "all");
     assert_eq!(root.subscribe("#", 1), 1);
     assert_eq!(publish_reason_code(&mut two, "cars/2/place", 1, true), 0);
     for filter in ["#", "cars/#", "cars/+/place", "cars/2/place", "+/1/#", "$share/g/cars/2/#"] {
@@ -72,14 +60,14 @@ fn a_device_has_only_its_own_mqtt_topics_by_any_protocol() {
         ["cars/2/place", "cars/1/place"]
     );
     for id in ["+", "#", "2/place"] {
-        let mut crafted = connect_device(&first, "cars", id);
+        let mut crafted = connect_mqtt_as(&first, "cars", id);
         assert_eq!(crafted.subscribe(&format!("cars/{id}"), 1), DENIED, "{id}");
     }
 
     // The brokers accepted this user's MQTT messages, and must not cache that permission for its
     // other clients.
-    cluster.servers.runtime().block_on(async {
-        let client = connect_as(&cluster, "cars").await;
+    cluster.block_on(async {
+        let client = log_in(&cluster, "cars").await;
         let sent =
             async { client.producer("p").build().await?.send(Message::new("mqtt", "x")).await };
         assert_eq!(sent.await.unwrap_err().kind(), ErrorKind::Denied);
@@ -93,26 +81,26 @@ fn a_device_has_only_its_own_mqtt_topics_by_any_protocol() {
 
 #[test]
 fn a_deny_rule_of_either_kind_overrides_and_ends_subscriptions() {
-    let ([first, second], _brokers, cluster) = start_cluster();
-    cluster.run_ok(&["acl", "create", "alpha", "--allow=publish,subscribe", "--topic=mqtt"]);
-    let mut wide = connect_device(&first, "alpha", "a");
+    let ([first, second], cluster) = start_cluster();
+    cluster.cli("acl create alpha --allow=publish,subscribe --topic=mqtt").succeeds();
+    let mut wide = connect_mqtt_as(&first, "alpha", "a");
     assert_eq!(wide.subscribe("#", 1), 1);
-    cluster.run_ok(&["acl", "create", "alpha", "--deny=all", "--mqtt-topic=cars/+/secret"]);
+    cluster.cli("acl create alpha --deny=all --mqtt-topic=cars/+/secret").succeeds();
     assert!(matches!(wide.read(), Some(Packet::V5_0Disconnect(_))));
-    let mut narrow = connect_device(&first, "alpha", "a");
+    let mut narrow = connect_mqtt_as(&first, "alpha", "a");
     assert_eq!([narrow.subscribe("cars/1/+", 1), narrow.subscribe("cars/+/place", 1)], [DENIED, 1]);
     assert_eq!(publish_reason_code(&mut narrow, "cars/1/secret", 1, false), DENIED);
 
-    let mut car = connect_device(&second, "cars", "1");
+    let mut car = connect_mqtt_as(&second, "cars", "1");
     assert_eq!(publish_reason_code(&mut car, "cars/1/place", 1, false), 0);
     assert_eq!(narrow.next_message().unwrap().topic, "cars/1/place");
-    cluster.run_ok(&["acl", "create", "cars", "--deny=all", "--topic=mqtt"]);
+    cluster.cli("acl create cars --deny=all --topic=mqtt").succeeds();
     assert_eq!(publish_reason_code(&mut car, "cars/1/place", 1, false), DENIED);
     // A subscription that the gateway accepts just before it learns of the rule ends with a DISCONNECT.
     eventually("it may not subscribe", || {
-        publish_reason_code(&mut connect_device(&second, "cars", "2"), "cars/2/a", 1, false)
+        publish_reason_code(&mut connect_mqtt_as(&second, "cars", "2"), "cars/2/a", 1, false)
             == DENIED
-            && connect_device(&second, "cars", "3").try_subscribe("cars/3/a", SubOpts::new())
+            && connect_mqtt_as(&second, "cars", "3").try_subscribe("cars/3/a", SubOpts::new())
                 == Ok(DENIED)
     });
 
@@ -120,26 +108,25 @@ fn a_deny_rule_of_either_kind_overrides_and_ends_subscriptions() {
         (["--allow=publish", "--mqtt-topic=cars/%c"], "${clientid}"),
         (["--allow=create", "--mqtt-topic=cars/#"], "only publish and subscribe"),
     ] {
-        let (code, _, error) =
-            cluster.run_as("root", &[&["acl", "create", "cars"][..], &rule].concat());
-        assert!(code != Some(0) && error.contains(reason), "{error}");
+        let output = cluster.cli("acl create cars").args(rule).output();
+        assert!(output.code != Some(0) && output.stderr.contains(reason), "{output:?}");
     }
 }
 
 /// promise: bounded
 #[test]
 fn shared_subscriptions_count_against_the_limit_on_groups() {
-    let ([first, second], _brokers, cluster) = start_cluster();
-    cluster.run_ok(&["acl", "create", "cars", "--allow=subscribe", "--group=MQTT-cars-*"]);
-    cluster.run_ok(&["user", "alter", "cars", "--max-groups=1"]);
-    assert_eq!(connect_device(&first, "cars", "1").subscribe("$share/cars/cars/1/a", 0), 0);
-    let mut again = connect_device(&second, "cars", "1");
+    let ([first, second], cluster) = start_cluster();
+    cluster.cli("acl create cars --allow=subscribe --group=MQTT-cars-*").succeeds();
+    cluster.cli("user alter cars --max-groups=1").succeeds();
+    assert_eq!(connect_mqtt_as(&first, "cars", "1").subscribe("$share/cars/cars/1/a", 0), 0);
+    let mut again = connect_mqtt_as(&second, "cars", "1");
     assert_eq!(again.subscribe("$share/cars/cars/1/b", 1), 0x97);
     assert_eq!(again.subscribe("$share/cars/cars/1/a", 1), 1);
-    assert_eq!(connect_device(&second, "root", "all").subscribe("$share/other/cars/#", 1), 1);
-    cluster.servers.runtime().block_on(async {
+    assert_eq!(connect_mqtt_as(&second, "root", "all").subscribe("$share/other/cars/#", 1), 1);
+    cluster.block_on(async {
         let spec = ringmq::GroupSpec::new("MQTT-cars-own").max_attempts(1);
-        let created = connect_as(&cluster, "cars").await.admin().create_group(spec).await;
+        let created = log_in(&cluster, "cars").await.admin().create_group(spec).await;
         assert_eq!(
             created.unwrap_err().kind(),
             ErrorKind::Denied,
@@ -150,11 +137,11 @@ fn shared_subscriptions_count_against_the_limit_on_groups() {
 
 #[test]
 fn a_resumed_session_keeps_its_subscription_but_creates_no_group_beyond_the_limit() {
-    let ([first, second], _brokers, cluster) = start_cluster();
-    cluster.run_ok(&["acl", "create", "cars", "--allow=subscribe", "--group=MQTT-cars-*"]);
-    cluster.run_ok(&["user", "alter", "cars", "--max-groups=1"]);
+    let ([first, second], cluster) = start_cluster();
+    cluster.cli("acl create cars --allow=subscribe --group=MQTT-cars-*").succeeds();
+    cluster.cli("user alter cars --max-groups=1").succeeds();
     let session = |gateway: &ServerProcess, is_present| {
-        let address = gateway.address_of("mqtt");
+        let address = mqtt_address(gateway);
         let mut socket =
             RawMqttClient::connect(address, Version::V5_0, "1", "cars", &password("cars")).unwrap();
         assert_eq!(
@@ -172,38 +159,38 @@ fn a_resumed_session_keeps_its_subscription_but_creates_no_group_beyond_the_limi
     eventually("the gateway closes the connection", || car.poll(WAIT_TIMEOUT).is_none());
     drop(first);
 
-    let runtime = cluster.servers.runtime();
-    let admin = runtime.block_on(connect_as(&cluster, "root")).admin();
+    let runtime = cluster.runtime();
+    let admin = runtime.block_on(log_in(&cluster, "root")).admin();
     let groups = || -> Vec<String> {
         runtime.block_on(admin.group_settings("MQTT-cars-")).unwrap().into_keys().collect()
     };
     let [shared] = groups().try_into().unwrap();
     eventually("it is deleted", || runtime.block_on(admin.delete_group(&shared)).is_ok());
-    cluster.run_ok(&["group", "create", "MQTT-cars-other"]);
+    cluster.cli("group create MQTT-cars-other").succeeds();
     let mut car = session(&second, true);
     // Many clients subscribe again after every CONNECT.
     car.send(&subscribe);
     assert_eq!(next_packet(&mut car), ControlPacket::Suback { id: 1, code: 0x97 });
     assert_eq!(groups(), ["MQTT-cars-other"]);
-    cluster.run_ok(&["user", "alter", "cars", "--max-groups=2"]);
+    cluster.cli("user alter cars --max-groups=2").succeeds();
     eventually("the subscription continues", || groups().contains(&shared));
 }
 
 /// promise: teams
 #[test]
 fn a_gateway_that_was_frozen_delivers_nothing_to_a_user_who_was_deleted_meanwhile() {
-    let ([first, second], _brokers, cluster) = start_cluster();
-    let mut car = connect_device(&first, "cars", "1");
-    let mut stays = connect_device(&first, "root", "stays");
+    let ([first, second], cluster) = start_cluster();
+    let mut car = connect_mqtt_as(&first, "cars", "1");
+    let mut stays = connect_mqtt_as(&first, "root", "stays");
     assert_eq!([car.subscribe("cars/1/#", 1), stays.subscribe("cars/1/#", 1)], [1, 1]);
-    let mut root = connect_device(&second, "root", "sender");
+    let mut root = connect_mqtt_as(&second, "root", "sender");
     assert_eq!(publish_reason_code(&mut root, "cars/1/early", 1, false), 0);
     assert_eq!(
         [&mut car, &mut stays].map(|it| it.next_message().unwrap().topic),
         ["cars/1/early"; 2]
     );
     first.freeze();
-    cluster.run_ok(&["user", "rm", "cars"]);
+    cluster.cli("user rm cars --yes").succeeds();
     // Wait for the time within which a revocation must take effect.
     std::thread::sleep(std::time::Duration::from_secs(2));
     assert_eq!(publish_reason_code(&mut root, "cars/1/late", 1, false), 0);

@@ -2,21 +2,15 @@
 //! clients.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use super::gateway_cluster;
-use super::mqtt_sessions::mqtt_address;
+use super::clients::{mqtt_address, produce};
+use super::{METRICS_FLAG, gateway_cluster, logging_gateway, two_gateways};
 use ringmq::Message;
-use ringmq_tests::cli::json;
+use ringmq_test_kit::{ServerProcess, WAIT_TIMEOUT, eventually};
 use ringmq_tests::mqtt::{MqttTestClient, Version};
-use ringmq_tests::remoting::gateway_arguments;
-use ringmq_tests::server::{ServerProcess, binary};
-use ringmq_tests::wait::{WAIT_TIMEOUT, eventually};
 use std::collections::BTreeSet;
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
-use std::process::Command;
 use std::sync::mpsc;
-
-pub(super) const METRICS_FLAG: &str = "--http-listen=127.0.0.1:0";
 
 pub(super) fn dropped_count(gateway: &ServerProcess, reason: &str) -> f64 {
     let labels = format!("protocol=\"mqtt\",reason=\"{reason}\"");
@@ -54,12 +48,12 @@ fn encode_packet(first_byte: u8, parts: &[&[u8]]) -> Vec<u8> {
 #[test]
 fn workers_that_join_a_qos_0_group_skip_nothing_of_its_backlog() {
     const JOBS: u8 = 100;
-    let site = gateway_cluster(&[]).with_gateway(&[]);
+    let site = two_gateways(&[]);
     // The rate limit makes the first worker lag.
-    json(&site.namesrv(), "topic create mqtt --queues 1 --max-consume-rate 1");
+    site.cli("topic create mqtt --queues 1 --max-consume-rate 1").json();
     let (report, reports) = mpsc::channel();
     let join = |gateway: usize, client| {
-        let mut worker = connect(&site.gateways[gateway], client);
+        let mut worker = connect(&site.gateways()[gateway], client);
         assert_eq!(worker.subscribe("$share/w/jobs/#", 0), 0);
         let report = report.clone();
         std::thread::spawn(move || {
@@ -71,7 +65,7 @@ fn workers_that_join_a_qos_0_group_skip_nothing_of_its_backlog() {
     (0..JOBS).for_each(|job| service.publish("jobs/a", &[job]));
     join(0, "here");
     join(1, "there");
-    json(&site.namesrv(), "topic alter mqtt --max-consume-rate 100");
+    site.cli("topic alter mqtt --max-consume-rate 100").json();
     let mut done = BTreeSet::new();
     while done.len() < JOBS.into() {
         done.insert(reports.recv_timeout(WAIT_TIMEOUT).unwrap());
@@ -84,17 +78,7 @@ fn a_qos_0_subscriber_gets_a_burst_that_exceeds_its_buffer() {
     let mut subscriber = connect(site.gateway(), "subscriber");
     assert_eq!(subscriber.subscribe("c/#", 0), 0);
     site.gateway().freeze();
-    site.run(async |client| {
-        let producer = client.producer("p").build().await.unwrap();
-        for number in 0..30_u8 {
-            drop(
-                producer
-                    .send(Message::new("mqtt", vec![number; 100_000]).tag("c/1"))
-                    .await
-                    .unwrap(),
-            );
-        }
-    });
+    produce(&site, (0..30).map(|number| Message::new("mqtt", vec![number; 100_000]).tag("c/1")));
     site.gateway().thaw();
     (0..30).for_each(|number| assert_eq!(subscriber.next_message().unwrap().body[0], number));
     assert_eq!(site.gateway().metric("ringmq_gateway_messages_dropped_total"), 0.0);
@@ -103,7 +87,7 @@ fn a_qos_0_subscriber_gets_a_burst_that_exceeds_its_buffer() {
 #[test]
 fn a_throttled_topic_does_not_delay_the_publishers_of_another() {
     let site = gateway_cluster(&["--mqtt-topics=#=mqtt;slow=slow", "--mqtt-send-timeout=5m"]);
-    json(&site.namesrv(), "topic create slow --queues 1 --max-send-rate 1");
+    site.cli("topic create slow --queues 1 --max-send-rate 1").json();
     // These messages are too small to be compressed, and together larger than a producer's buffer.
     let flood = encode_packet(0x30, &[b"\0\x04slow", &[0; 4_000]]).repeat(250);
     let _devices = Vec::from_iter((0..72).map(|number| {
@@ -114,7 +98,9 @@ fn a_throttled_topic_does_not_delay_the_publishers_of_another() {
         let flood = flood.clone();
         std::thread::spawn(move || device.write_all(&flood).map(|()| device))
     }));
-    eventually("it is throttled", || site.broker().metric("ringmq_throttled_sends_total") > 1.0);
+    eventually("it is throttled", || {
+        site.first_broker().metric("ringmq_throttled_sends_total") > 1.0
+    });
     let mut other = connect(site.gateway(), "other");
     (0..100).for_each(|_| other.publish("quick", &[0; 4_000]));
 }
@@ -123,9 +109,7 @@ fn a_throttled_topic_does_not_delay_the_publishers_of_another() {
 fn a_hub_may_have_thousands_of_subscriptions_and_one_log_line_reports_the_rest() {
     const GRANTED: usize = 1_200;
     let site = gateway_cluster(&[]);
-    let mut command = Command::new(binary("ringmq-gateway"));
-    command.args(gateway_arguments(&site.namesrv(), &[])).env("RINGMQ_LOG", "info");
-    let gateway = ServerProcess::try_run("gateway", command).unwrap();
+    let gateway = logging_gateway(&site, "info", &[]);
     let mut hub = raw_socket(&gateway);
     // MQTT 5, without reason strings.
     send_and_expect(&mut hub, b"\x10\x10\0\x04MQTT\x05\x02\0\0\x02\x17\0\0\x01h", b"\x20\x15\0\0");

@@ -1,18 +1,17 @@
 //! A client continues at another gateway while its own is frozen or killed.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use crate::gateway::mqtt_sessions::{connect_persistent, mqtt_address, start_mqtt_cluster};
+use super::clients::mqtt_address;
+use super::{new_gateway, one_broker};
+use crate::gateway::mqtt_sessions::connect_persistent;
+use ringmq_test_kit::{ServerProcess, eventually};
 use ringmq_tests::mqtt::{ControlPacket, RawMqttClient, Version};
-use ringmq_tests::remoting::start_gateway;
-use ringmq_tests::server::ServerProcess;
-use ringmq_tests::wait::eventually;
 use std::time::Duration;
 
 #[test]
 fn a_thawed_gateway_neither_reverts_a_session_nor_stores_a_qos_2_message_again() {
-    let dir = tempfile::tempdir().unwrap();
-    let site = start_mqtt_cluster(&dir);
-    let [frozen, other] = [(); 2].map(|()| start_gateway(&site.namesrv(), &[]));
+    let site = one_broker();
+    let [frozen, other] = [(); 2].map(|()| new_gateway(&site, &[]));
     let mut watcher = connect_persistent(&other, Version::V5_0, "watcher", false);
     assert_eq!(watcher.subscribe("sensors/#", 2), 2);
     let mut lamp = connect_persistent(&frozen, Version::V5_0, "lamp", false);
@@ -32,21 +31,20 @@ fn a_thawed_gateway_neither_reverts_a_session_nor_stores_a_qos_2_message_again()
     frozen.thaw();
     while lamp.read().is_some() {}
     // The gateway exits only after it has finished all its writes.
-    assert_eq!(frozen.terminate(), Some(0));
+    frozen.stop();
     sensor.publish("sensors/1", b"last");
     assert_eq!([(); 2].map(|()| watcher.next_message().unwrap().body), [b"once", b"last"]);
     let mut lamp = connect_persistent(&other, Version::V5_0, "lamp", true);
     sensor.publish("lamps/new", b"on");
     assert_eq!(lamp.next_message().unwrap().body, b"on");
-    assert_eq!(other.terminate(), Some(0));
+    other.stop();
     site.shut_down();
 }
 
 #[test]
 fn a_thawed_gateway_does_not_revert_a_retained_message() {
-    let dir = tempfile::tempdir().unwrap();
-    let site = start_mqtt_cluster(&dir);
-    let [frozen, other] = [(); 2].map(|()| start_gateway(&site.namesrv(), &[]));
+    let site = one_broker();
+    let [frozen, other] = [(); 2].map(|()| new_gateway(&site, &[]));
     let mut sensors: Vec<_> = (0..4)
         .map(|n| format!("sensor-{n}"))
         .map(|name| {
@@ -64,13 +62,13 @@ fn a_thawed_gateway_does_not_revert_a_retained_message() {
     for (_, sensor) in &mut sensors {
         while sensor.read().is_some() {}
     }
-    assert_eq!(frozen.terminate(), Some(0));
+    frozen.stop();
     let mut watcher = connect_persistent(&other, Version::V5_0, "watcher", false);
     for (name, _) in &sensors {
         assert_eq!(watcher.subscribe(name, 1), 1);
         assert_eq!(watcher.next_message().unwrap().body, b"last", "{name}");
     }
-    assert_eq!(other.terminate(), Some(0));
+    other.stop();
     site.shut_down();
 }
 
@@ -93,9 +91,8 @@ fn connect_and_send(
 
 #[test]
 fn a_qos_2_message_is_not_mistaken_for_an_earlier_one_with_its_packet_id() {
-    let dir = tempfile::tempdir().unwrap();
-    let site = start_mqtt_cluster(&dir);
-    let [killed, other] = [(); 2].map(|()| start_gateway(&site.namesrv(), &[]));
+    let site = one_broker();
+    let [killed, other] = [(); 2].map(|()| new_gateway(&site, &[]));
     let mut watcher = connect_persistent(&other, Version::V5_0, "watcher", false);
     assert_eq!(watcher.subscribe("sensor", 2), 2);
     let publish = |gateway: &ServerProcess, client, body: &str, is_duplicate| {

@@ -1,17 +1,16 @@
 //! `docs/internals/guarantees.md`, "MQTT": client ids and wills among several gateways, and what operators do.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use crate::gateway::mqtt_sessions::{connect_persistent, mqtt_address, start_mqtt_cluster};
+use super::clients::{
+    connect_amqp, connect_mqtt, disconnect_reason, mqtt_address, open_mqtt, stored_records,
+};
+use super::{METRICS_FLAG, new_gateway, one_broker, two_brokers};
+use crate::gateway::mqtt_sessions::connect_persistent;
 use ringmq::{ConnectedClient, Record, TopicSpec};
 use ringmq_schema::names::GATEWAY_TOPIC;
-use ringmq_tests::amqp::RawAmqpClient;
+use ringmq_test_kit::{Cluster, ServerProcess, TestServer, eventually};
 use ringmq_tests::mqtt::packet::{Packet, Qos, SessionExpiryInterval, WillDelayInterval, v5_0};
 use ringmq_tests::mqtt::{MqttTestClient, Version};
-use ringmq_tests::remoting::start_gateway;
-use ringmq_tests::runtime::TestRuntime;
-use ringmq_tests::server::ServerProcess;
-use ringmq_tests::test_cluster::{TestCluster, read_topic, wait_for_topic};
-use ringmq_tests::wait::{eventually, until};
 use std::collections::BTreeSet;
 use std::net::TcpStream;
 
@@ -20,28 +19,23 @@ const FAST_CHECKPOINTS: &str = "--mqtt-checkpoint-interval=400ms";
 
 /// Starts gateways that share their client ids. Until its first heartbeat is stored, a gateway
 /// admits clients without telling the others.
-fn start_gateways<const N: usize>(site: &TestCluster, flags: &[&str]) -> [ServerProcess; N] {
-    let all = std::array::from_fn(|_| start_gateway(&site.namesrv(), flags));
+fn start_gateways<const N: usize>(site: &Cluster, flags: &[&str]) -> [TestServer; N] {
+    let all = std::array::from_fn(|_| new_gateway(site, flags));
     // The first client makes a gateway open the topic.
     for one in &all {
-        MqttTestClient::connect(mqtt_address(one), Version::V5_0, &format!("first-{}", one.pid()))
-            .disconnect();
+        connect_mqtt(one, &format!("first-{}", one.pid())).disconnect();
     }
-    site.run(async |client| {
-        wait_for_topic(&client, GATEWAY_TOPIC).await;
-        until("each gateway has stored a heartbeat", async || {
-            let records = read_topic(&client, GATEWAY_TOPIC).await;
-            let keys = records.values().flatten().flat_map(Record::keys);
-            keys.filter(|key| key.starts_with("gateway/")).collect::<BTreeSet<_>>().len() >= N
-        })
-        .await;
+    eventually("each gateway has stored a heartbeat", || {
+        let records = stored_records(site, GATEWAY_TOPIC);
+        let keys = records.iter().flat_map(Record::keys);
+        keys.filter(|key| key.starts_with("gateway/")).collect::<BTreeSet<_>>().len() >= N
     });
     all
 }
 
 /// Connects a client with a retained will. With a will delay, its session is persistent.
 fn connect_with_will(gateway: &ServerProcess, client: &str, delay: u32) -> MqttTestClient {
-    let mut device = MqttTestClient::open(mqtt_address(gateway), Version::V5_0);
+    let mut device = open_mqtt(gateway);
     let connect = v5_0::Connect::builder().client_id(client).unwrap();
     let will = connect.will_message(format!("state/{client}"), b"gone", Qos::AtLeastOnce, true);
     let will = will.unwrap().will_props(vec![WillDelayInterval::new(delay).unwrap().into()]);
@@ -52,7 +46,7 @@ fn connect_with_will(gateway: &ServerProcess, client: &str, delay: u32) -> MqttT
 }
 
 fn connect_will_subscriber(gateway: &ServerProcess) -> MqttTestClient {
-    let mut watcher = MqttTestClient::connect(mqtt_address(gateway), Version::V5_0, "watcher");
+    let mut watcher = connect_mqtt(gateway, "watcher");
     assert_eq!(watcher.subscribe("state/+", 1), 1);
     watcher
 }
@@ -70,20 +64,14 @@ fn expect_no_will(watcher: &mut MqttTestClient, client: &str) {
     assert_eq!(next_client_id_and_body(watcher), format!("{client} mark"));
 }
 
-fn disconnect_reason(mut mqtt: MqttTestClient) -> u8 {
-    let Some(Packet::V5_0Disconnect(disconnect)) = mqtt.read() else { panic!("a DISCONNECT") };
-    disconnect.reason_code().unwrap() as u8
-}
-
-fn stop_all(gateways: impl IntoIterator<Item = ServerProcess>, site: TestCluster) {
-    gateways.into_iter().for_each(|gateway| assert_eq!(gateway.terminate(), Some(0)));
+fn stop_all(gateways: impl IntoIterator<Item = TestServer>, site: Cluster) {
+    gateways.into_iter().for_each(|gateway| gateway.stop());
     site.shut_down();
 }
 
 #[test]
 fn a_client_id_has_one_connection_among_all_gateways() {
-    let dir = tempfile::tempdir().unwrap();
-    let site = start_mqtt_cluster(&dir);
+    let site = one_broker();
     let all: [_; 2] = start_gateways(&site, &[]);
     let mut watcher = connect_will_subscriber(&all[0]);
     let mut older = connect_with_will(&all[1], "a", 0);
@@ -92,10 +80,7 @@ fn a_client_id_has_one_connection_among_all_gateways() {
         newer.publish("state/a", b"here");
         assert_eq!(disconnect_reason(older), 0x8e);
         // The will must come first, or a connected device would appear to be offline.
-        assert_eq!(
-            [next_client_id_and_body(&mut watcher), next_client_id_and_body(&mut watcher)],
-            ["a gone", "a here"]
-        );
+        assert_eq!([(); 2].map(|()| next_client_id_and_body(&mut watcher)), ["a gone", "a here"]);
         older = newer;
     }
     // No will is published for a client that disconnects cleanly and reconnects at once.
@@ -111,17 +96,15 @@ fn a_client_id_has_one_connection_among_all_gateways() {
 
 #[test]
 fn no_will_follows_the_messages_of_a_client_that_returned_during_an_outage() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut site = start_mqtt_cluster(&dir).with_fixed_ports();
+    let site = one_broker();
     let all: [_; 2] = start_gateways(&site, &["--mqtt-checkpoint-interval=2s"]);
     let mut watcher = connect_will_subscriber(&all[0]);
     for one in &all {
-        MqttTestClient::connect(mqtt_address(one), Version::V5_0, "warm")
-            .publish_retained("warm", b"x");
+        connect_mqtt(one, "warm").publish_retained("warm", b"x");
     }
     let [same, other, _half_open, lost] =
         ["same", "other", "half-open", "lost"].map(|client| connect_with_will(&all[0], client, 0));
-    site.kill_broker(0);
+    site.first_broker().kill();
     drop((same, other, lost));
     let returning = [("same", 0), ("other", 1), ("half-open", 1)];
     let mut returned = returning.map(|(client, at)| {
@@ -129,13 +112,12 @@ fn no_will_follows_the_messages_of_a_client_that_returned_during_an_outage() {
         device.publish_retained_no_wait(&format!("state/{client}"), b"here", Vec::new());
         device
     });
-    site.restart(0);
+    site.first_broker().start();
     returned.iter_mut().for_each(|device| assert_eq!(device.wait_for_ack(), Some(0)));
     // No will is delayed longer than that of the client that stays offline.
     while next_client_id_and_body(&mut watcher) != "lost gone" {}
     for (client, _) in returning {
-        let mut reader =
-            MqttTestClient::connect(mqtt_address(&all[1]), Version::V5_0, &format!("of-{client}"));
+        let mut reader = connect_mqtt(&all[1], &format!("of-{client}"));
         assert_eq!(reader.subscribe(&format!("state/{client}"), 1), 1);
         assert_eq!(next_client_id_and_body(&mut reader), format!("{client} here"));
         expect_no_will(&mut reader, client);
@@ -145,28 +127,25 @@ fn no_will_follows_the_messages_of_a_client_that_returned_during_an_outage() {
 
 #[test]
 fn a_connect_does_not_wait_for_the_offline_broker_of_the_previous_will() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut site = two_brokers(&dir);
-    let spec = TopicSpec::new("mqtt").queues(1).on_broker("b");
-    site.run(async |client| client.admin().create_topic(spec).await.unwrap());
+    let site = two_brokers();
+    site.create_topic(TopicSpec::new("mqtt").queues(1).on_broker("b"));
     // The send timeout is longer than the test waits for a CONNACK.
     let all: [_; 2] = start_gateways(&site, &["--mqtt-topics=#=mqtt", "--mqtt-send-timeout=2m"]);
     let older = connect_with_will(&all[0], "a", 0);
-    site.kill_broker(1);
+    site.broker("b").kill();
     let _newer = connect_with_will(&all[1], "a", 0);
     assert_eq!(disconnect_reason(older), 0x8e);
 }
 
 #[test]
 fn a_gateway_that_lags_does_not_close_the_newer_connection() {
-    let dir = tempfile::tempdir().unwrap();
-    let site = start_mqtt_cluster(&dir);
+    let site = one_broker();
     let [ahead, lagging] = start_gateways(&site, &[]);
     lagging.freeze();
     let clients = (0..32).map(|number| format!("client-{number}"));
     let connect = |client: String| {
         let older = connect_with_will(&ahead, &client, 0);
-        let mut newer = MqttTestClient::open(mqtt_address(&lagging), Version::V5_0);
+        let mut newer = open_mqtt(&lagging);
         newer.send(v5_0::Connect::builder().client_id(client).unwrap().build().unwrap());
         (older, newer)
     };
@@ -182,19 +161,15 @@ fn a_gateway_that_lags_does_not_close_the_newer_connection() {
 
 #[test]
 fn a_claim_that_is_written_late_does_not_close_the_newer_connection() {
-    let dir = tempfile::tempdir().unwrap();
-    let site = start_mqtt_cluster(&dir);
+    let site = one_broker();
     let [ahead, lagging] = start_gateways(&site, &[]);
     // Without a will, a client is admitted before its claim on the client id is written.
-    let older = MqttTestClient::connect(mqtt_address(&lagging), Version::V5_0, "twin");
+    let older = connect_mqtt(&lagging, "twin");
     lagging.freeze();
-    let mut newer = MqttTestClient::connect(mqtt_address(&ahead), Version::V5_0, "twin");
-    site.run(async |client| {
-        until("a claim is stored", async || {
-            let records = read_topic(&client, GATEWAY_TOPIC).await;
-            records.values().flatten().flat_map(Record::keys).any(|key| key.ends_with("/twin"))
-        })
-        .await;
+    let mut newer = connect_mqtt(&ahead, "twin");
+    eventually("a claim is stored", || {
+        let records = stored_records(&site, GATEWAY_TOPIC);
+        records.iter().flat_map(Record::keys).any(|key| key.ends_with("/twin"))
     });
     lagging.thaw();
     assert_eq!(disconnect_reason(older), 0x8e);
@@ -204,24 +179,23 @@ fn a_claim_that_is_written_late_does_not_close_the_newer_connection() {
 
 #[test]
 fn a_delayed_will_is_cancelled_when_its_client_reconnects() {
-    let dir = tempfile::tempdir().unwrap();
-    let site = start_mqtt_cluster(&dir);
+    let site = one_broker();
     let all: [_; 2] = start_gateways(&site, &[]);
     let mut watcher = connect_will_subscriber(&all[0]);
     for gateway in &all {
         drop(connect_with_will(&all[0], "back", 3_600));
         connect_persistent(gateway, Version::V5_0, "back", true).disconnect();
         // The will would be published when the session ends.
-        MqttTestClient::connect(mqtt_address(gateway), Version::V5_0, "back").disconnect();
+        connect_mqtt(gateway, "back").disconnect();
         expect_no_will(&mut watcher, "back");
         drop(connect_with_will(&all[0], "anew", 3_600));
-        MqttTestClient::connect(mqtt_address(gateway), Version::V5_0, "anew").disconnect();
+        connect_mqtt(gateway, "anew").disconnect();
         assert_eq!(next_client_id_and_body(&mut watcher), "anew gone");
     }
     drop(connect_with_will(&all[1], "lost", 1));
     assert_eq!(next_client_id_and_body(&mut watcher), "lost gone");
     // The will is retained, as its client requested.
-    let mut late = MqttTestClient::connect(mqtt_address(&all[1]), Version::V5_0, "late");
+    let mut late = connect_mqtt(&all[1], "late");
     assert_eq!(late.subscribe("state/lost", 1), 1);
     assert_eq!(next_client_id_and_body(&mut late), "lost gone");
     stop_all(all, site);
@@ -229,13 +203,12 @@ fn a_delayed_will_is_cancelled_when_its_client_reconnects() {
 
 #[test]
 fn other_gateways_publish_the_wills_of_one_that_was_killed() {
-    let dir = tempfile::tempdir().unwrap();
-    let site = start_mqtt_cluster(&dir);
+    let site = one_broker();
     let [killed, stopped, survivor] = start_gateways(&site, &[FAST_CHECKPOINTS]);
     let mut watcher = connect_will_subscriber(&survivor);
     connect_with_will(&killed, "polite", 0).disconnect();
     let notified = connect_with_will(&stopped, "told", 0);
-    assert_eq!(stopped.terminate(), Some(0));
+    stopped.stop();
     assert_eq!(disconnect_reason(notified), 0x8b);
     assert_eq!(next_client_id_and_body(&mut watcher), "told gone");
     let lost = [("back", 0), ("lost", 0), ("patient", 1)];
@@ -253,7 +226,7 @@ fn other_gateways_publish_the_wills_of_one_that_was_killed() {
     }
     // With no other gateway left, the wills are published after a restart.
     survivor.kill();
-    let again = start_gateway(&site.namesrv(), &[FAST_CHECKPOINTS, "--http-listen=127.0.0.1:0"]);
+    let again = new_gateway(&site, &[FAST_CHECKPOINTS, METRICS_FLAG]);
     eventually("the will is published", || {
         again.metric("ringmq_gateway_mqtt_messages_in_total") == 1.0
     });
@@ -262,19 +235,18 @@ fn other_gateways_publish_the_wills_of_one_that_was_killed() {
 
 #[test]
 fn after_a_restart_of_their_gateway_only_clients_that_stay_offline_leave_a_will() {
-    let dir = tempfile::tempdir().unwrap();
-    let site = start_mqtt_cluster(&dir);
+    let site = one_broker();
     let [stopped] = start_gateways(&site, &[]);
     let _devices = ["back", "lost"].map(|client| connect_with_will(&stopped, client, 0));
     stopped.send_sigterm();
     eventually("it has stopped", || stopped.has_exited());
     assert!(!stopped.log().contains("compacted topic"), "{}", stopped.log());
     // This gateway would wait an hour before it published the wills.
-    let slow = start_gateway(&site.namesrv(), &["--mqtt-checkpoint-interval=15m"]);
+    let slow = new_gateway(&site, &["--mqtt-checkpoint-interval=15m"]);
     let mut watcher = connect_will_subscriber(&slow);
     connect_with_will(&slow, "back", 0).disconnect();
     expect_no_will(&mut watcher, "back");
-    let quick = start_gateway(&site.namesrv(), &[FAST_CHECKPOINTS]);
+    let quick = new_gateway(&site, &[FAST_CHECKPOINTS]);
     assert_eq!(next_client_id_and_body(&mut watcher), "lost gone");
     expect_no_will(&mut watcher, "back");
     stop_all([slow, quick], site);
@@ -282,14 +254,13 @@ fn after_a_restart_of_their_gateway_only_clients_that_stay_offline_leave_a_will(
 
 #[test]
 fn after_a_restart_of_its_gateway_a_client_that_returns_with_a_new_id_leaves_no_will() {
-    let dir = tempfile::tempdir().unwrap();
-    let site = start_mqtt_cluster(&dir);
+    let site = one_broker();
     let [stopped, other] = start_gateways(&site, &["--mqtt-checkpoint-interval=1s"]);
     let _devices = ["", "lost"].map(|client| connect_with_will(&stopped, client, 0));
     let mut watcher = connect_will_subscriber(&other);
     // Reconnect before the shutdown, so that the client is in time even on a slow host.
     let _returned = connect_with_will(&other, "", 0);
-    assert_eq!(stopped.terminate(), Some(0));
+    stopped.stop();
     assert_eq!(next_client_id_and_body(&mut watcher), "lost gone");
     expect_no_will(&mut watcher, "");
     stop_all([other], site);
@@ -297,8 +268,7 @@ fn after_a_restart_of_its_gateway_a_client_that_returns_with_a_new_id_leaves_no_
 
 #[test]
 fn after_a_crash_of_its_gateway_a_client_that_returns_with_a_new_id_leaves_no_will() {
-    let dir = tempfile::tempdir().unwrap();
-    let site = start_mqtt_cluster(&dir);
+    let site = one_broker();
     let [killed, other] = start_gateways(&site, &["--mqtt-checkpoint-interval=1s"]);
     let _devices = ["", "lost"].map(|client| connect_with_will(&killed, client, 0));
     let mut watcher = connect_will_subscriber(&other);
@@ -311,28 +281,22 @@ fn after_a_crash_of_its_gateway_a_client_that_returns_with_a_new_id_leaves_no_wi
 
 #[test]
 fn a_rejected_connect_cancels_no_will() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut site = start_mqtt_cluster(&dir).with_fixed_ports();
+    let site = one_broker();
     let [first, second] =
         &start_gateways(&site, &["--mqtt-checkpoint-interval=1s", "--mqtt-send-timeout=2s"]);
     let mut watcher = connect_will_subscriber(first);
     let lost = [("same", first), ("other", second)]
         .map(|(client, next)| (connect_with_will(first, client, 1), client, next));
-    site.kill_broker(0);
+    site.first_broker().kill();
     std::thread::scope(|scope| {
         for (device, client, gateway) in lost {
             drop(device);
-            let address = mqtt_address(gateway);
             scope.spawn(move || {
-                assert_eq!(
-                    MqttTestClient::open(address, Version::V5_0)
-                        .connect_finds_session(client, false),
-                    None
-                )
+                assert_eq!(open_mqtt(gateway).connect_finds_session(client, false), None)
             });
         }
     });
-    site.restart(0);
+    site.first_broker().start();
     let mut wills = BTreeSet::from(["same gone", "other gone"]);
     while !wills.is_empty() {
         wills.remove(&*next_client_id_and_body(&mut watcher));
@@ -341,22 +305,18 @@ fn a_rejected_connect_cancels_no_will() {
 
 #[test]
 fn a_gateway_that_was_frozen_publishes_no_will_of_a_client_that_has_moved() {
-    let dir = tempfile::tempdir().unwrap();
-    let site = start_mqtt_cluster(&dir);
-    let [frozen, other] = start_gateways(&site, &["--http-listen=127.0.0.1:0"]);
+    let site = one_broker();
+    let [frozen, other] = start_gateways(&site, &[METRICS_FLAG]);
     let mut watcher = connect_will_subscriber(&other);
     let older = connect_with_will(&frozen, "a", 0);
     frozen.freeze();
     drop(older);
     let mut newer = connect_with_will(&other, "a", 0);
     newer.publish("state/a", b"here");
-    assert_eq!(
-        [next_client_id_and_body(&mut watcher), next_client_id_and_body(&mut watcher)],
-        ["a gone", "a here"]
-    );
+    assert_eq!([(); 2].map(|()| next_client_id_and_body(&mut watcher)), ["a gone", "a here"]);
     frozen.thaw();
     eventually("it notices", || frozen.metric("ringmq_gateway_connections") == 0.0);
-    assert_eq!(frozen.terminate(), Some(0));
+    frozen.stop();
     expect_no_will(&mut watcher, "a");
     newer.publish("state/a", b"still here");
     stop_all([other], site);
@@ -364,9 +324,8 @@ fn a_gateway_that_was_frozen_publishes_no_will_of_a_client_that_has_moved() {
 
 #[test]
 fn a_stopping_gateway_accepts_no_new_clients_and_disconnects_the_others() {
-    let dir = tempfile::tempdir().unwrap();
-    let site = start_mqtt_cluster(&dir);
-    let one = start_gateway(&site.namesrv(), &[]);
+    let site = one_broker();
+    let one = new_gateway(&site, &[]);
     let at = mqtt_address(&one);
     let connect = |number| MqttTestClient::connect(at, Version::V5_0, &format!("device-{number}"));
     let mut devices: Vec<_> = (0..250).map(connect).collect();
@@ -380,9 +339,8 @@ fn a_stopping_gateway_accepts_no_new_clients_and_disconnects_the_others() {
 
 #[test]
 fn operators_see_clients_of_mqtt_and_jms() {
-    let dir = tempfile::tempdir().unwrap();
-    let site = start_mqtt_cluster(&dir);
-    let one = start_gateway(&site.namesrv(), &["--listed-max=2"]);
+    let site = one_broker();
+    let one = new_gateway(&site, &["--listed-max=2"]);
     let expect = |expected: &[&str]| {
         let line = |client: ConnectedClient| {
             let filters = client.subscriptions.into_iter();
@@ -400,10 +358,10 @@ fn operators_see_clients_of_mqtt_and_jms() {
     };
     let mut lamp = MqttTestClient::connect(mqtt_address(&one), Version::V3_1_1, "lamp");
     assert_eq!(lamp.subscribe("lamps/#", 1), 1);
-    let mut shop = RawAmqpClient::connect(one.address_of("amqp"), "shop");
+    let mut shop = connect_amqp(&one, "shop");
     shop.attach_receiver("orders", 1);
     // A client beyond `listed_max` is served, but not listed.
-    MqttTestClient::connect(mqtt_address(&one), Version::V5_0, "third").publish("a", b"");
+    connect_mqtt(&one, "third").publish("a", b"");
     let shop_line = "shop@127.0.0.1 amqp 1.0 Some(\"orders\") orders *";
     expect(&["lamp@127.0.0.1 mqtt 3.1.1 None mqtt lamps/#", shop_line]);
     lamp.disconnect();
@@ -412,37 +370,29 @@ fn operators_see_clients_of_mqtt_and_jms() {
     stop_all([one], site);
 }
 
-pub(crate) fn two_brokers(dir: &tempfile::TempDir) -> TestCluster {
-    TestCluster::from_brokers(dir.path(), &["a", "b"], &["--auto-create-topics", "true"])
-}
-
 #[test]
 fn a_gateway_that_starts_while_a_broker_is_offline_loses_no_session_or_retained_message() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut site = two_brokers(&dir);
-    let runtime = TestRuntime::new();
-    let client = runtime.block_on(site.client());
-    let first = start_gateway(&site.namesrv(), &[]);
+    let site = two_brokers();
+    let first = new_gateway(&site, &[]);
     let mut device = connect_persistent(&first, Version::V5_0, "device", false);
     assert_eq!(device.subscribe("lamp", 1), 1);
     device.disconnect();
-    MqttTestClient::connect(mqtt_address(&first), Version::V5_0, "service")
-        .publish_retained("lamp", b"on");
-    assert_eq!(first.terminate(), Some(0));
-    site.kill_broker(0);
-    eventually("it is offline", || runtime.block_on(client.admin().brokers()).unwrap().len() == 1);
-    let second = start_gateway(&site.namesrv(), &["--mqtt-send-timeout=1s"]);
+    connect_mqtt(&first, "service").publish_retained("lamp", b"on");
+    first.stop();
+    site.broker("a").kill();
+    site.wait_for_registrations();
+    let second = new_gateway(&site, &["--mqtt-send-timeout=1s"]);
     for _ in 0..2 {
-        let mut device = MqttTestClient::open(mqtt_address(&second), Version::V5_0);
+        let mut device = open_mqtt(&second);
         assert_eq!(device.connect_finds_session("device", false), None, "it is refused");
     }
-    let mut late = MqttTestClient::connect(mqtt_address(&second), Version::V5_0, "late");
+    let mut late = connect_mqtt(&second, "late");
     assert_eq!(late.subscribe("lamp", 1), 1);
-    site.start(0);
+    site.broker("a").start();
     assert_eq!(late.next_message().unwrap().body, b"on");
-    let mut device = MqttTestClient::open(mqtt_address(&second), Version::V5_0);
+    let mut device = open_mqtt(&second);
     eventually("the session goes on", || {
-        device = MqttTestClient::open(mqtt_address(&second), Version::V5_0);
+        device = open_mqtt(&second);
         device
             .connect_finds_session("device", false)
             .inspect(|is_present| assert!(is_present))
@@ -453,37 +403,35 @@ fn a_gateway_that_starts_while_a_broker_is_offline_loses_no_session_or_retained_
 
 #[test]
 fn a_session_that_resumes_while_a_broker_is_offline_gets_its_messages_later() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut site = two_brokers(&dir);
-    let runtime = TestRuntime::new();
-    let client = runtime.block_on(site.client());
-    runtime.block_on(client.admin().create_topic(TopicSpec::new("mqtt").queues(2))).unwrap();
-    let gateway = start_gateway(&site.namesrv(), &[]);
+    let site = two_brokers();
+    let client = site.client();
+    site.create_topic(TopicSpec::new("mqtt").queues(2));
+    let gateway = new_gateway(&site, &[]);
     let mut device = connect_persistent(&gateway, Version::V5_0, "device", false);
     assert_eq!(device.subscribe("lamp/+", 1), 1);
     device.disconnect();
     // Each queue gets more messages than one read of the log returns.
     let mut names: BTreeSet<_> = (0..1600).map(|number| format!("lamp/{number}")).collect();
-    let mut service = MqttTestClient::connect(mqtt_address(&gateway), Version::V5_0, "service");
+    let mut service = connect_mqtt(&gateway, "service");
     for some in Vec::from_iter(&names).chunks(50) {
         some.iter().for_each(|name| service.publish_without_waiting(name, 1, b"on"));
         some.iter().for_each(|_| assert_eq!(service.wait_for_ack(), Some(0)));
     }
     let published = std::time::Instant::now();
-    site.kill_broker(1);
-    eventually("it is offline", || runtime.block_on(client.admin().brokers()).unwrap().len() == 1);
+    site.broker("b").kill();
+    site.wait_for_registrations();
     // On a broker that it reaches later, a gateway's reader begins one second before its own start
     // time. The messages must be older than that.
     eventually("no new reader brings them", || published.elapsed().as_secs() >= 2);
     // A resent QoS 2 message is stored only if no broker has it, so the lookup must fail while one
     // is offline.
     for topic in [Some("mqtt"), None] {
-        let found = runtime.block_on(client.admin().message(topic, ringmq::MessageId::of("x")));
+        let found = site.block_on(client.admin().message(topic, ringmq::MessageId::of("x")));
         assert_eq!(found.unwrap_err().kind(), ringmq::ErrorKind::Unreachable);
     }
     let mut device = connect_persistent(&gateway, Version::V5_0, "device", true);
     names.remove(&device.next_message().unwrap().topic);
-    site.start(1);
+    site.broker("b").start();
     while !names.is_empty() {
         names.remove(&device.next_message().unwrap().topic);
     }
@@ -491,15 +439,13 @@ fn a_session_that_resumes_while_a_broker_is_offline_gets_its_messages_later() {
 
 #[test]
 fn sessions_and_retained_messages_stay_in_place_while_brokers_are_drained() {
-    let dir = tempfile::tempdir().unwrap();
-    let site = two_brokers(&dir);
-    let runtime = TestRuntime::new();
-    let client = runtime.block_on(site.client());
-    let first = start_gateway(&site.namesrv(), &[]);
+    let site = two_brokers();
+    let client = site.client();
+    let first = new_gateway(&site, &[]);
     let mut device = connect_persistent(&first, Version::V5_0, "device", false);
     (0..20).for_each(|number| device.publish_retained(&format!("lamp/{number}"), b"on"));
     for (broker, deleted) in [("a", 0..9), ("b", 9..19)] {
-        runtime.block_on(client.admin().drain(broker)).unwrap();
+        site.block_on(client.admin().drain(broker)).unwrap();
         device.disconnect();
         device = connect_persistent(&first, Version::V5_0, "device", true);
         for number in deleted {
@@ -509,17 +455,17 @@ fn sessions_and_retained_messages_stay_in_place_while_brokers_are_drained() {
                 device.wait_for_ack() == Some(0)
             });
         }
-        runtime.block_on(client.admin().undrain(broker)).unwrap();
+        site.block_on(client.admin().undrain(broker)).unwrap();
     }
-    assert_eq!(first.terminate(), Some(0));
+    first.stop();
     for topic in ["RMQ_SYS_MQTT_RETAINED", "RMQ_SYS_MQTT_SESSION", "RMQ_SYS_GATEWAY"] {
-        let queues = runtime.block_on(client.admin().topic_stats(topic)).unwrap();
+        let queues = site.block_on(client.admin().topic_stats(topic)).unwrap();
         let brokers: BTreeSet<_> = queues.iter().map(|stat| &*stat.queue.broker).collect();
         assert_eq!(brokers, BTreeSet::from(["a"]), "{topic}");
     }
-    let second = start_gateway(&site.namesrv(), &[]);
+    let second = new_gateway(&site, &[]);
     let mut device = connect_persistent(&second, Version::V5_0, "device", true);
     assert_eq!(device.subscribe("lamp/+", 1), 1);
     assert_eq!(device.next_message().unwrap().topic, "lamp/19");
-    assert_eq!(second.terminate(), Some(0));
+    second.stop();
 }

@@ -1,16 +1,9 @@
 //! `docs/internals/guarantees.md`, "MQTT": the order of a publisher's messages, across MQTT topics.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use super::gateway_cluster;
-use ringmq::Client;
-use ringmq_tests::mqtt::{MqttTestClient, Version};
-use ringmq_tests::server::ServerProcess;
-use ringmq_tests::test_cluster::TestCluster;
-use ringmq_tests::wait::{until, until_ok};
-
-fn connect(gateway: &ServerProcess, client: &str) -> MqttTestClient {
-    MqttTestClient::connect(gateway.address_of("mqtt"), Version::V5_0, client)
-}
+use super::clients::connect_mqtt;
+use super::{AUTO_CREATE, two_gateways};
+use ringmq_test_kit::{Cluster, until, until_ok};
 
 #[test]
 fn a_publishers_messages_keep_their_order_across_topics_and_retain_flags() {
@@ -19,10 +12,10 @@ fn a_publishers_messages_keep_their_order_across_topics_and_retain_flags() {
 }
 
 fn assert_publisher_order(flags: &[&str]) {
-    let site = gateway_cluster(flags).with_gateway(flags);
-    let mut host = connect(&site.gateways[1], "host");
+    let site = two_gateways(flags);
+    let mut host = connect_mqtt(&site.gateways()[1], "host");
     assert_eq!(host.subscribe("#", 1), 1);
-    let mut node = connect(site.gateway(), "node");
+    let mut node = connect_mqtt(site.gateway(), "node");
     for round in 0..4 {
         let names: Vec<_> = (0..60).map(|number| format!("node/{}", number % 50)).collect();
         for (number, name) in names.iter().enumerate() {
@@ -44,10 +37,10 @@ fn assert_publisher_order(flags: &[&str]) {
 
 #[test]
 fn a_subscription_gets_nothing_older_from_a_gateway_that_lags() {
-    let site = gateway_cluster(&[]).with_gateway(&[]);
-    let mut service = connect(site.gateway(), "service");
-    let slow = &site.gateways[1];
-    let mut device = connect(slow, "device");
+    let site = two_gateways(&[]);
+    let mut service = connect_mqtt(site.gateway(), "service");
+    let slow = &site.gateways()[1];
+    let mut device = connect_mqtt(slow, "device");
     assert_eq!(device.subscribe("other", 1), 1);
     slow.freeze();
     for _ in 0..100 {
@@ -63,14 +56,9 @@ fn a_subscription_gets_nothing_older_from_a_gateway_that_lags() {
 
 #[test]
 fn a_created_topic_keeps_its_one_queue_through_a_drain_and_an_outage() {
-    let dir = tempfile::tempdir().unwrap();
-    let brokers = ["broker-a", "broker-b"];
-    let mut site = TestCluster::from_brokers(dir.path(), &brokers, &["--auto-create-topics=true"]);
-    site.run(async |client| {
-        until("both register", async || client.admin().brokers().await.unwrap().len() == 2).await
-    });
-    site = site.with_gateway(&[]);
-    let mut device = connect(site.gateway(), "device");
+    let builder = Cluster::builder().brokers(&["broker-a", "broker-b"]);
+    let site = builder.broker_flags(&[AUTO_CREATE]).gateway().start();
+    let mut device = connect_mqtt(site.gateway(), "device");
     device.publish("a", b"first");
     let owner = site.run(async |client| {
         let admin = client.admin();
@@ -81,16 +69,15 @@ fn a_created_topic_keeps_its_one_queue_through_a_drain_and_an_outage() {
         let route = admin.route("mqtt").await.unwrap();
         let Some([(owner, 1)]) = route.layout() else { panic!("{route:?}") };
         admin.drain(owner).await.unwrap();
-        brokers.iter().position(|name| **name == **owner).unwrap()
+        owner.clone()
     });
     device.publish("b", b"while it is drained");
-    site.kill_broker(owner);
+    site.broker(&owner).kill();
     site.restart_name_servers();
-    let namesrv = site.namesrv();
-    site.runtime().block_on(until_ok("the other broker names the queue", async || {
-        let client = Client::connect(&namesrv).await.map_err(|error| error.to_string())?;
+    site.block_on(until_ok("the other broker names the queue", async || {
+        let client = site.connect().await;
         let route = client.admin().route("mqtt").await.map_err(|error| error.to_string())?;
-        assert_eq!(route.layout(), Some(&[(brokers[owner].into(), 1)][..]));
+        assert_eq!(route.layout(), Some(&[(owner.clone(), 1)][..]));
         Ok::<_, String>(())
     }));
 }

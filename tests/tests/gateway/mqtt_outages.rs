@@ -2,38 +2,35 @@
 //! the one that stores the sessions is online.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use super::lost_brokers::wait_for_masters;
-use super::mqtt_gateways::two_brokers;
-use super::mqtt_sessions::{connect_persistent, mqtt_address};
+use super::clients::{connect_mqtt, mqtt_address};
+use super::mqtt_sessions::connect_persistent;
+use super::{new_gateway, two_brokers};
 use ringmq::{Queue, TopicSpec};
 use ringmq_schema::names::MQTT_SESSION_TOPIC;
+use ringmq_test_kit::messages::body_text;
+use ringmq_test_kit::{Cluster, ServerProcess, TestServer, eventually, until};
 use ringmq_tests::mqtt::packet::{MessageExpiryInterval, Qos, v3_1_1};
 use ringmq_tests::mqtt::{ControlPacket, MqttTestClient, RawMqttClient, Version};
-use ringmq_tests::remoting::start_gateway;
-use ringmq_tests::server::ServerProcess;
-use ringmq_tests::test_cluster::TestCluster;
-use ringmq_tests::wait::{eventually, until};
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-/// Sessions and `other/#` are on broker a. All other messages are on broker b, whose index is 1.
-fn start_cluster(dir: &tempfile::TempDir) -> TestCluster {
-    let site = two_brokers(dir);
+/// Sessions and `other/#` are on broker a. All other messages are on broker b.
+fn start_cluster() -> Cluster {
+    let site = two_brokers();
     for (topic, broker) in [("other", "a"), ("mqtt", "b")] {
-        let spec = TopicSpec::new(topic).queues(1).on_broker(broker);
-        site.run(async |client| client.admin().create_topic(spec).await.unwrap());
+        site.create_topic(TopicSpec::new(topic).queues(1).on_broker(broker));
     }
     site
 }
 
-fn new_gateway(site: &TestCluster, flags: &[&str]) -> ServerProcess {
-    start_gateway(&site.namesrv(), &[&["--mqtt-topics=#=mqtt;other/#=other"], flags].concat())
+fn mapped_gateway(site: &Cluster, flags: &[&str]) -> TestServer {
+    new_gateway(site, &[&["--mqtt-topics=#=mqtt;other/#=other"], flags].concat())
 }
 
-fn stored_bodies(site: &TestCluster) -> Vec<String> {
+fn stored_bodies(site: &Cluster) -> Vec<String> {
     let queue = Queue::new("mqtt", "b", 0);
     let pulled = site.run(async |client| client.admin().pull(&queue, 0, 100).await.unwrap());
-    pulled.records.iter().map(|record| String::from_utf8_lossy(record.body()).into()).collect()
+    pulled.records.iter().map(body_text).collect()
 }
 
 /// A connection of a persistent session that sends no acknowledgements automatically.
@@ -67,6 +64,12 @@ impl ManualAckMqttClient {
         self.next_packet()
     }
 
+    /// Publishes the message `first`, and waits until it is acknowledged.
+    fn publish_first(&mut self) {
+        let response = self.request(&publish_packet(9, 1, "first", false));
+        assert_eq!(response, ControlPacket::Puback { id: 9, code: 0 });
+    }
+
     /// Returns when the gateway has given the message to its producer, or has tried for half a second.
     fn send_then_await_pingresp(&mut self, packet: &ControlPacket) {
         self.socket.send(packet);
@@ -86,30 +89,25 @@ fn publish_packet(id: u16, qos: u8, body: &str, is_duplicate: bool) -> ControlPa
 
 #[test]
 fn a_send_that_outlives_its_connection_is_not_stored_after_the_resent_message() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut site = start_cluster(&dir);
-    let [late, other] = [(); 2].map(|()| new_gateway(&site, &["--mqtt-send-timeout=5m"]));
+    let site = start_cluster();
+    let [late, other] = [(); 2].map(|()| mapped_gateway(&site, &["--mqtt-send-timeout=5m"]));
     let [mut sensor, mut neighbour] =
         ["sensor", "neighbour"].map(|id| ManualAckMqttClient::connect(&late, id));
-    assert_eq!(
-        sensor.request(&publish_packet(9, 1, "first", false)),
-        ControlPacket::Puback { id: 9, code: 0 }
-    );
-    site.kill_broker(1);
+    sensor.publish_first();
+    site.broker("b").kill();
     // The messages of both clients share producer batches.
     for id in 1..=3 {
         sensor.send_then_await_pingresp(&publish_packet(id, 2, &format!("s{id}"), false));
         neighbour.send_then_await_pingresp(&publish_packet(id, 2, &format!("n{id}"), false));
     }
     late.freeze();
-    site.restart(1);
+    site.broker("b").start();
     let mut moved = ManualAckMqttClient::connect(&other, "sensor");
     for id in 1..=3 {
         let resent = publish_packet(id, 2, &format!("s{id}"), true);
         assert_eq!(moved.request(&resent), ControlPacket::Pubrec { id, code: 0 });
     }
-    site.kill_broker(1);
-    site.restart(1);
+    site.broker("b").kill_and_restart();
     late.thaw();
     (1..=3)
         .for_each(|id| assert_eq!(neighbour.next_packet(), ControlPacket::Pubrec { id, code: 0 }));
@@ -119,20 +117,16 @@ fn a_send_that_outlives_its_connection_is_not_stored_after_the_resent_message() 
 
 #[test]
 fn a_ping_overtakes_resent_messages_that_wait_for_their_broker() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut site = start_cluster(&dir);
-    let patient = new_gateway(&site, &["--mqtt-send-timeout=5m"]);
+    let site = start_cluster();
+    let patient = mapped_gateway(&site, &["--mqtt-send-timeout=5m"]);
     let mut sensor = ManualAckMqttClient::connect(&patient, "sensor");
-    assert_eq!(
-        sensor.request(&publish_packet(9, 1, "first", false)),
-        ControlPacket::Puback { id: 9, code: 0 }
-    );
-    site.kill_broker(1);
+    sensor.publish_first();
+    site.broker("b").kill();
     for id in 1..=2 {
         sensor.socket.send(&publish_packet(id, 2, &format!("s{id}"), true));
         assert_eq!(sensor.request(&ControlPacket::Pingreq), ControlPacket::Pingresp);
     }
-    site.restart(1);
+    site.broker("b").start();
     (1..=2).for_each(|id| assert_eq!(sensor.next_packet(), ControlPacket::Pubrec { id, code: 0 }));
     assert_eq!(stored_bodies(&site), ["first", "s1", "s2"]);
     site.shut_down();
@@ -140,23 +134,19 @@ fn a_ping_overtakes_resent_messages_that_wait_for_their_broker() {
 
 #[test]
 fn a_send_with_an_unknown_outcome_closes_the_connection_instead_of_being_rejected() {
-    let dir = tempfile::tempdir().unwrap();
-    let site = start_cluster(&dir);
-    let short_timeout = new_gateway(&site, &["--mqtt-send-timeout=3s"]);
-    let other = new_gateway(&site, &[]);
+    let site = start_cluster();
+    let short_timeout = mapped_gateway(&site, &["--mqtt-send-timeout=3s"]);
+    let other = mapped_gateway(&site, &[]);
     let mut watcher = connect_persistent(&other, Version::V5_0, "watcher", false);
     assert_eq!(watcher.subscribe("sensor", 1), 1);
     let mut sensor = ManualAckMqttClient::connect(&short_timeout, "sensor");
-    assert_eq!(
-        sensor.request(&publish_packet(9, 1, "first", false)),
-        ControlPacket::Puback { id: 9, code: 0 }
-    );
-    site.broker_at(1).freeze();
+    sensor.publish_first();
+    site.broker("b").freeze();
     assert_eq!(
         sensor.request(&publish_packet(1, 2, "on", false)),
         ControlPacket::Disconnect { code: 0x89 }
     );
-    site.broker_at(1).thaw();
+    site.broker("b").thaw();
     let mut sensor = ManualAckMqttClient::connect(&other, "sensor");
     assert_eq!(
         sensor.request(&publish_packet(1, 2, "on", true)),
@@ -168,10 +158,9 @@ fn a_send_with_an_unknown_outcome_closes_the_connection_instead_of_being_rejecte
 
 #[test]
 fn sessions_resume_and_subscribe_while_their_topic_is_offline() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut site = start_cluster(&dir);
-    let [first, second, third] = [(); 3].map(|()| new_gateway(&site, &[]));
-    let mut service = MqttTestClient::connect(mqtt_address(&first), Version::V5_0, "service");
+    let site = start_cluster();
+    let [first, second, third] = [(); 3].map(|()| mapped_gateway(&site, &[]));
+    let mut service = connect_mqtt(&first, "service");
     let mut lamp = connect_persistent(&first, Version::V5_0, "lamp", false);
     for filter in ["lamp", "other/lamp", "$share/lamps/jobs"] {
         assert_eq!(lamp.subscribe(filter, 1), 1);
@@ -179,8 +168,8 @@ fn sessions_resume_and_subscribe_while_their_topic_is_offline() {
     lamp.disconnect();
     ["lamp", "other/lamp"].iter().for_each(|name| service.publish(name, b"missed"));
     service.publish("door", b"old");
-    site.kill_broker(1);
-    wait_for_masters(&site, 1);
+    site.broker("b").kill();
+    site.wait_for_registrations();
 
     let mut lamp = connect_persistent(&second, Version::V5_0, "lamp", true);
     assert_eq!(lamp.next_message().unwrap().topic, "other/lamp");
@@ -188,7 +177,7 @@ fn sessions_resume_and_subscribe_while_their_topic_is_offline() {
         ["door", "absent"].map(|id| connect_persistent(&second, Version::V5_0, id, false));
     assert_eq!([door.subscribe("door", 1), absent.subscribe("door", 1)], [1, 1]);
     absent.disconnect();
-    site.restart(1);
+    site.broker("b").start();
     service.publish("door", b"new");
     assert_eq!(door.next_message().unwrap().body, b"new");
     assert_eq!(lamp.next_message().unwrap().body, b"missed");
@@ -197,10 +186,10 @@ fn sessions_resume_and_subscribe_while_their_topic_is_offline() {
 
     // The session `absent` has never had an offset in the queue, and its new gateway has never read
     // that queue.
-    site.kill_broker(1);
-    wait_for_masters(&site, 1);
+    site.broker("b").kill();
+    site.wait_for_registrations();
     let mut absent = connect_persistent(&third, Version::V5_0, "absent", true);
-    site.restart(1);
+    site.broker("b").start();
     service.publish("door", b"last");
     assert_eq!([(); 2].map(|()| absent.next_message().unwrap().body), [&b"new"[..], b"last"]);
     site.shut_down();
@@ -208,18 +197,17 @@ fn sessions_resume_and_subscribe_while_their_topic_is_offline() {
 
 #[test]
 fn a_subscription_during_an_outage_gets_nothing_that_its_gateway_had_not_read() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut site = start_cluster(&dir);
-    let [lagging, other] = [(); 2].map(|()| new_gateway(&site, &[]));
-    let mut service = MqttTestClient::connect(mqtt_address(&other), Version::V5_0, "service");
+    let site = start_cluster();
+    let [lagging, other] = [(); 2].map(|()| mapped_gateway(&site, &[]));
+    let mut service = connect_mqtt(&other, "service");
     let mut door = connect_persistent(&lagging, Version::V5_0, "door", false);
     assert_eq!(door.subscribe("bell", 1), 1);
     lagging.freeze();
     (0..5).for_each(|_| service.publish("door", b"old"));
-    site.kill_broker(1);
+    site.broker("b").kill();
     lagging.thaw();
     assert_eq!(door.subscribe("door", 1), 1);
-    site.restart(1);
+    site.broker("b").start();
     service.publish("door", b"new");
     assert_eq!(door.next_message().unwrap().body, b"new");
     site.shut_down();
@@ -228,10 +216,9 @@ fn a_subscription_during_an_outage_gets_nothing_that_its_gateway_had_not_read() 
 #[test]
 fn a_qos_2_delivery_is_completed_after_its_expiry_and_after_an_unsubscribe() {
     const EXPIRY: u32 = 3;
-    let dir = tempfile::tempdir().unwrap();
-    let site = start_cluster(&dir);
-    let [first, second] = [(); 2].map(|()| new_gateway(&site, &[]));
-    let mut service = MqttTestClient::connect(mqtt_address(&first), Version::V5_0, "service");
+    let site = start_cluster();
+    let [first, second] = [(); 2].map(|()| mapped_gateway(&site, &[]));
+    let mut service = connect_mqtt(&first, "service");
     let mut lamp = ManualAckMqttClient::connect(&first, "lamp");
     let mut sent = Vec::new();
     // After the UNSUBSCRIBEs, no subscription is left for the RingMQ topic of `other/ended`.
@@ -264,16 +251,14 @@ fn a_qos_2_delivery_is_completed_after_its_expiry_and_after_an_unsubscribe() {
 
 #[test]
 fn a_resent_message_does_not_wait_for_a_broker_without_queues_of_its_topic() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut site = start_cluster(&dir);
+    let site = start_cluster();
     site.run(async |client| client.admin().fix_topic("mqtt").await.unwrap());
-    site.stop_broker(0);
-    site.start(0);
+    site.broker("a").stop_and_restart();
     site.run(async |client| {
         let is_on_both = async || client.admin().route("mqtt").await.unwrap().brokers.len() == 2;
         until("broker a has the topic too", is_on_both).await;
     });
-    let gateway = new_gateway(&site, &[]);
+    let gateway = mapped_gateway(&site, &[]);
     let mut sensor = ManualAckMqttClient::connect(&gateway, "sensor");
     assert_eq!(
         sensor.request(&publish_packet(1, 2, "on", true)),
@@ -285,47 +270,43 @@ fn a_resent_message_does_not_wait_for_a_broker_without_queues_of_its_topic() {
 
 #[test]
 fn a_will_outlasts_an_outage_that_is_longer_than_the_send_timeout() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut site = start_cluster(&dir);
-    let gateway = new_gateway(&site, &["--mqtt-send-timeout=2s"]);
-    let mut watcher = MqttTestClient::connect(mqtt_address(&gateway), Version::V5_0, "watcher");
+    let site = start_cluster();
+    let gateway = mapped_gateway(&site, &["--mqtt-send-timeout=2s"]);
+    let mut watcher = connect_mqtt(&gateway, "watcher");
     assert_eq!(watcher.subscribe("state", 1), 1);
     let mut lamp = MqttTestClient::open(mqtt_address(&gateway), Version::V3_1_1);
     let connect = v3_1_1::Connect::builder().client_id("lamp").unwrap();
     let connect = connect.will_message("state", b"offline".to_vec(), Qos::AtLeastOnce, false);
     lamp.send(connect.unwrap().build().unwrap());
     assert!(lamp.read().is_some());
-    site.kill_broker(1);
+    site.broker("b").kill();
     drop(lamp);
     eventually("the first attempt fails", || gateway.log().contains("the will of an MQTT client"));
-    site.restart(1);
+    site.broker("b").start();
     assert_eq!(watcher.next_message().unwrap().body, b"offline");
     site.shut_down();
 }
 
 #[test]
 fn a_connect_that_fails_at_its_last_write_costs_the_session_no_message() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut site = start_cluster(&dir);
-    let first = new_gateway(&site, &[]);
+    let site = start_cluster();
+    let first = mapped_gateway(&site, &[]);
     let second =
-        new_gateway(&site, &["--mqtt-send-timeout=3s", "--mqtt-checkpoint-interval=200ms"]);
+        mapped_gateway(&site, &["--mqtt-send-timeout=3s", "--mqtt-checkpoint-interval=200ms"]);
     let mut lamp = connect_persistent(&first, Version::V5_0, "lamp", false);
     assert_eq!([lamp.subscribe("lamp", 1), lamp.subscribe("other/lamp", 1)], [1, 1]);
     lamp.disconnect();
-    assert_eq!(first.terminate(), Some(0));
+    first.stop();
     // This session makes the gateway read the topic and write checkpoints.
     let mut service = connect_persistent(&second, Version::V5_0, "service", false);
     assert_eq!(service.subscribe("other/replies", 1), 1);
     service.publish("other/lamp", b"missed");
-    site.kill_broker(1);
-    wait_for_masters(&site, 1);
+    site.broker("b").kill();
+    site.wait_for_registrations();
 
-    let runtime = site.runtime();
-    let client = site.runtime().block_on(site.client());
-    let admin = client.admin();
+    let admin = site.client().admin();
     let records = || {
-        let found = runtime.block_on(admin.find_messages(MQTT_SESSION_TOPIC, "session//lamp"));
+        let found = site.block_on(admin.find_messages(MQTT_SESSION_TOPIC, "session//lamp"));
         found.unwrap().records.len()
     };
     let before = records();
@@ -333,7 +314,7 @@ fn a_connect_that_fails_at_its_last_write_costs_the_session_no_message() {
     let socket =
         RawMqttClient::connect(mqtt_address(&second), Version::V5_0, "lamp", "u", "p").unwrap();
     let written = || {
-        let stats = runtime.block_on(admin.topic_stats(MQTT_SESSION_TOPIC)).unwrap();
+        let stats = site.block_on(admin.topic_stats(MQTT_SESSION_TOPIC)).unwrap();
         stats.iter().map(|queue| queue.max_offset).sum::<u64>()
     };
     let wait_for_checkpoints = |count| {
@@ -342,9 +323,9 @@ fn a_connect_that_fails_at_its_last_write_costs_the_session_no_message() {
     };
     eventually("the session is claimed", || records() > before);
     wait_for_checkpoints(1);
-    site.broker_at(0).freeze();
+    site.broker("a").freeze();
     ManualAckMqttClient { socket, packets: VecDeque::new() }.next_packet();
-    site.broker_at(0).thaw();
+    site.broker("a").thaw();
     wait_for_checkpoints(25);
 
     let mut lamp = connect_persistent(&second, Version::V5_0, "lamp", true);

@@ -2,39 +2,36 @@
 //! the topic.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use super::gateway_cluster;
-use super::mqtt_drops::{METRICS_FLAG, dropped_count};
-use super::mqtt_sessions::mqtt_address;
-use super::signatures::secured_gateway;
+use super::clients::{connect_mqtt, mqtt_address, open_mqtt, stored_records};
+use super::mqtt_drops::dropped_count;
+use super::{METRICS_FLAG, gateway_cluster, new_gateway, secured_gateway};
 use crate::access::teams::start_team_cluster;
-use crate::access::users::{SecuredCluster, password};
 use ringmq::access::{Action, Rule, UserSpec};
 use ringmq::{Client, MessageType, Permission, TopicSpec};
 use ringmq_schema::names::MQTT_RETAINED_TOPIC;
+use ringmq_test_kit::messages::read_topic;
+use ringmq_test_kit::users::password;
+use ringmq_test_kit::{Cluster, ServerProcess, TestServer, eventually};
 use ringmq_tests::mqtt::packet::{
     Packet, Qos, SessionExpiryInterval, SubOpts, WillDelayInterval, v5_0,
 };
 use ringmq_tests::mqtt::{MqttTestClient, Version};
-use ringmq_tests::remoting::start_gateway;
-use ringmq_tests::server::ServerProcess;
-use ringmq_tests::test_cluster::read_topic;
-use ringmq_tests::wait::{eventually, until};
 use std::collections::BTreeMap;
 
 const QUOTA_EXCEEDED: u8 = 0x97;
 
 /// Starts a cluster with a gateway and the user `dev`. Brokers charge no topic to that user,
 /// because its only ACL is for MQTT topics.
-fn start_cluster(flags: &[&str]) -> (ServerProcess, Vec<ServerProcess>, SecuredCluster) {
-    let (brokers, cluster) = start_team_cluster(&["a"]);
-    cluster.run_ok(&["topic", "create", "mqtt", "--queues=1"]);
+fn start_cluster(flags: &[&str]) -> (TestServer, Cluster) {
+    let cluster = start_team_cluster(&["a"]);
+    cluster.cli("topic create mqtt --queues=1").succeeds();
     create_user(&cluster);
-    (secured_gateway(&cluster, flags), brokers, cluster)
+    (secured_gateway(&cluster, flags), cluster)
 }
 
-fn create_user(cluster: &SecuredCluster) {
-    assert_eq!(cluster.create_user("root", "dev", &[]).0, Some(0));
-    cluster.run_ok(&["acl", "create", "dev", "--allow=all", "--mqtt-topic=dev/#"]);
+fn create_user(cluster: &Cluster) {
+    cluster.create_user("dev", &[]);
+    cluster.cli("acl create dev --allow=all --mqtt-topic=dev/#").succeeds();
 }
 
 fn login(gateway: &ServerProcess, version: Version, user: &str) -> MqttTestClient {
@@ -50,7 +47,7 @@ fn open_session(
     id: &str,
     is_clean: bool,
 ) -> Result<(MqttTestClient, bool), u8> {
-    let mut client = MqttTestClient::open(mqtt_address(gateway), Version::V5_0);
+    let mut client = open_mqtt(gateway);
     let connect = v5_0::Connect::builder().client_id(id).unwrap().clean_start(is_clean);
     let connect = connect.user_name("dev").unwrap().password(&*password("dev")).unwrap();
     let connect = connect.will_message("dev/state", b"gone", Qos::AtLeastOnce, false).unwrap();
@@ -78,7 +75,7 @@ fn force_gateway_user_reload(gateway: &ServerProcess) {
 /// promise: bounded
 #[test]
 fn retained_messages_and_sessions_count_against_their_own_user() {
-    let (gateway, _brokers, cluster) = start_cluster(&["--mqtt-retained-max=3"]);
+    let (gateway, cluster) = start_cluster(&["--mqtt-retained-max=3"]);
     let [mut dev, mut root] = ["dev", "root"].map(|user| login(&gateway, Version::V5_0, user));
     let topics = ["dev/1", "dev/2", "dev/3", "dev/4"];
     assert_eq!(
@@ -87,7 +84,7 @@ fn retained_messages_and_sessions_count_against_their_own_user() {
     );
     root.publish_retained("root/1", b"x");
 
-    cluster.run_ok(&["user", "alter", "dev", "--max-stored-bytes=2KiB"]);
+    cluster.cli("user alter dev --max-stored-bytes=2KiB").succeeds();
     force_gateway_user_reload(&gateway);
     dev.publish_retained("dev/1", &[1; 3_000]);
     assert_eq!(publish_retained_reason_code(&mut dev, "dev/2", &[2; 3_000]), QUOTA_EXCEEDED);
@@ -104,14 +101,14 @@ fn retained_messages_and_sessions_count_against_their_own_user() {
 /// promise: teams
 #[test]
 fn sessions_and_wills_end_with_their_user() {
-    let (gateway, _brokers, cluster) = start_cluster(&[]);
+    let (gateway, cluster) = start_cluster(&[]);
     let mut root = login(&gateway, Version::V5_0, "root");
     assert_eq!(root.subscribe("dev/state", 1), 1);
     for id in ["resumed", "clean-start"] {
         assert_eq!(open_session(&gateway, id, false).unwrap().0.subscribe("dev/command", 1), 1);
     }
     root.publish("dev/command", b"old");
-    cluster.run_ok(&["user", "rm", "dev"]);
+    cluster.cli("user rm dev --yes").succeeds();
     create_user(&cluster);
     // A new gateway has never seen the deleted user.
     let other = secured_gateway(&cluster, &[]);
@@ -124,13 +121,13 @@ fn sessions_and_wills_end_with_their_user() {
 /// promise: teams
 #[test]
 fn retained_messages_survive_a_purge_and_end_with_their_user() {
-    let (gateway, _brokers, cluster) = start_cluster(&["--mqtt-retained-max=2"]);
+    let (gateway, cluster) = start_cluster(&["--mqtt-retained-max=2"]);
     let [mut dev, mut root] = ["dev", "root"].map(|user| login(&gateway, Version::V5_0, user));
     dev.publish_retained("dev/3", b"old");
     root.publish_retained("dev/3", b"root");
     ["dev/1", "dev/2"].iter().for_each(|topic| dev.publish_retained(topic, b"old"));
-    cluster.run_ok(&["topic", "purge", "mqtt"]);
-    cluster.run_ok(&["user", "rm", "dev"]);
+    cluster.cli("topic purge mqtt --yes").succeeds();
+    cluster.cli("user rm dev --yes").succeeds();
     create_user(&cluster);
     // Until the gateway ends this connection, a login would be one of the deleted user.
     while dev.read().is_some() {}
@@ -147,9 +144,8 @@ fn retained_messages_survive_a_purge_and_end_with_their_user() {
 
 #[test]
 fn a_denied_subscription_continues_when_it_is_allowed_again() {
-    let (gateway, _brokers, cluster) = start_cluster(&[]);
-    let allow =
-        || cluster.run_ok(&["acl", "create", "dev", "--allow=subscribe", "--mqtt-topic=news"]);
+    let (gateway, cluster) = start_cluster(&[]);
+    let allow = || cluster.cli("acl create dev --allow=subscribe --mqtt-topic=news").succeeds();
     allow();
     let mut root = login(&gateway, Version::V5_0, "root");
     let ids = ["online", "offline"];
@@ -158,7 +154,7 @@ fn a_denied_subscription_continues_when_it_is_allowed_again() {
         assert_eq!([device.subscribe("news", 1), device.subscribe("dev/mark", 0)], [1, 0]);
         device.disconnect();
     }
-    cluster.run_ok(&["acl", "rm", "dev", "2"]);
+    cluster.cli("acl rm dev 2 --yes").succeeds();
     force_gateway_user_reload(&gateway);
     let [mut online, mut offline] = ids.map(|id| open_session(&gateway, id, false).unwrap().0);
     root.publish_retained("news", b"retained");
@@ -175,7 +171,7 @@ fn a_denied_subscription_continues_when_it_is_allowed_again() {
 
 #[test]
 fn a_denied_message_of_mqtt_3_is_counted_and_does_not_block_later_ones() {
-    let (gateway, _brokers, _cluster) = start_cluster(&[METRICS_FLAG]);
+    let (gateway, _cluster) = start_cluster(&[METRICS_FLAG]);
     let [mut dev, mut root] = ["dev", "root"].map(|user| login(&gateway, Version::V3_1_1, user));
     assert_eq!(root.subscribe("#", 1), 1);
     dev.publish_without_waiting("denied", 0, b"x");
@@ -187,7 +183,7 @@ fn a_denied_message_of_mqtt_3_is_counted_and_does_not_block_later_ones() {
 /// The topics and sizes of the retained messages that sort before `z`, whose retained message marks
 /// the end.
 fn retained_messages(gateway: &ServerProcess) -> Vec<(String, usize)> {
-    let mut client = MqttTestClient::connect(mqtt_address(gateway), Version::V5_0, "reader");
+    let mut client = connect_mqtt(gateway, "reader");
     assert_eq!(client.subscribe("#", 1), 1);
     let all = std::iter::from_fn(|| client.next_message()).take_while(|one| one.topic != "z");
     all.map(|one| (one.topic, one.body.len())).collect()
@@ -205,7 +201,7 @@ async fn retained_after_compaction(client: &Client) -> Vec<(String, usize)> {
 #[test]
 fn retained_messages_survive_a_rejected_publish_and_end_with_their_topic() {
     let site = gateway_cluster(&["--mqtt-topics=#=mqtt;z=other", "--mqtt-send-timeout=3s"]);
-    let mut device = MqttTestClient::connect(mqtt_address(site.gateway()), Version::V5_0, "device");
+    let mut device = connect_mqtt(site.gateway(), "device");
     for (topic, bytes) in [("a", 1), ("b", 100_000), ("z", 1)] {
         device.publish_retained(topic, &vec![7; bytes]);
     }
@@ -225,13 +221,10 @@ fn retained_messages_survive_a_rejected_publish_and_end_with_their_topic() {
     eventually("the new topic takes it", || {
         publish_retained_reason_code(&mut device, "a", b"4444") == 0
     });
-    site.run(async |client| {
-        until("the old message has a tombstone", async || {
-            let records = read_topic(&client, MQTT_RETAINED_TOPIC).await;
-            let own = records.values().flatten().filter(|record| record.keys() == ["b"]);
-            own.max_by_key(|record| record.offset()).unwrap().body().is_empty()
-        })
-        .await;
+    eventually("the old message has a tombstone", || {
+        let records = stored_records(&site, MQTT_RETAINED_TOPIC);
+        let own = records.iter().filter(|record| record.keys() == ["b"]);
+        own.max_by_key(|record| record.offset()).unwrap().body().is_empty()
     });
     assert_eq!(retained_messages(site.gateway()), [("a".to_owned(), 4)]);
 }
@@ -240,11 +233,13 @@ fn retained_messages_survive_a_rejected_publish_and_end_with_their_topic() {
 fn publishes_that_two_gateways_reject_at_once_change_no_retained_message() {
     // The other two gateways map to a delay topic, which rejects every plain message at once.
     let rejecting = ["--mqtt-topics=#=delayed"];
-    let site = gateway_cluster(&[]).with_gateway(&rejecting).with_gateway(&rejecting);
+    let mut site = gateway_cluster(&[]);
+    site.add_gateway(&rejecting);
+    site.add_gateway(&rejecting);
     let delayed = TopicSpec::new("delayed").message_type(MessageType::Delay);
-    site.run(async |client| client.admin().create_topic(delayed).await.unwrap());
-    let [mut accepted, mut rejected @ ..] = [0, 1, 2]
-        .map(|at| MqttTestClient::connect(mqtt_address(&site.gateways[at]), Version::V5_0, ""));
+    site.create_topic(delayed);
+    let [mut accepted, mut rejected @ ..] =
+        [0, 1, 2].map(|at| connect_mqtt(&site.gateways()[at], ""));
     accepted.publish_retained("z", b"x");
     let mut expected = Vec::new();
     for round in 10..34 {
@@ -266,7 +261,7 @@ fn publishes_that_two_gateways_reject_at_once_change_no_retained_message() {
         }
         expected.extend((bytes > 0).then_some((topic, bytes)));
     }
-    site.gateways.iter().for_each(|gateway| assert_eq!(retained_messages(gateway), expected));
+    site.gateways().iter().for_each(|gateway| assert_eq!(retained_messages(gateway), expected));
     expected.push(("z".to_owned(), 1));
     assert_eq!(site.run(async |client| retained_after_compaction(&client).await), expected);
 }
@@ -274,13 +269,13 @@ fn publishes_that_two_gateways_reject_at_once_change_no_retained_message() {
 #[test]
 fn retained_messages_survive_a_new_mapping_to_a_topic_that_was_once_deleted() {
     let site = gateway_cluster(&["--mqtt-topics=#=mqtt;b=again"]);
-    let mut device = MqttTestClient::connect(mqtt_address(site.gateway()), Version::V5_0, "device");
+    let mut device = connect_mqtt(site.gateway(), "device");
     ["a", "b", "z"].iter().for_each(|topic| device.publish_retained(topic, b"x"));
     site.run(async |client| {
         client.admin().delete_topic("again").await.unwrap();
         client.admin().create_topic(TopicSpec::new("again").queues(1)).await.unwrap();
     });
-    let remapped = start_gateway(&site.namesrv(), &["--mqtt-topics=#=again;z=mqtt"]);
+    let remapped = new_gateway(&site, &["--mqtt-topics=#=again;z=mqtt"]);
     eventually("the deletion is known", || retained_messages(&remapped).len() < 2);
     assert_eq!(retained_messages(&remapped), [("a".to_owned(), 1)]);
 }
@@ -289,26 +284,22 @@ fn retained_messages_survive_a_new_mapping_to_a_topic_that_was_once_deleted() {
 #[test]
 fn a_publish_that_its_topic_cannot_accept_is_never_retained() {
     let site = gateway_cluster(&["--mqtt-topics=z=mqtt;r=readable;d=delayed"]);
-    site.run(async |client| {
-        let readable = TopicSpec::new("readable").permission(Permission::Read);
-        for spec in [readable, TopicSpec::new("delayed").message_type(MessageType::Delay)] {
-            client.admin().create_topic(spec).await.unwrap();
-        }
-    });
-    let mut device = MqttTestClient::connect(mqtt_address(site.gateway()), Version::V5_0, "device");
+    site.create_topic(TopicSpec::new("readable").permission(Permission::Read));
+    site.create_topic(TopicSpec::new("delayed").message_type(MessageType::Delay));
+    let mut device = connect_mqtt(site.gateway(), "device");
     for topic in ["r", "d"] {
         assert!(publish_retained_reason_code(&mut device, topic, b"x") >= 0x80);
     }
     device.publish_retained("z", b"x");
-    let records = site.run(async |client| read_topic(&client, MQTT_RETAINED_TOPIC).await);
-    assert_eq!(Vec::from_iter(records.values().flatten().map(|it| it.keys().concat())), ["z"]);
+    let records = stored_records(&site, MQTT_RETAINED_TOPIC);
+    assert_eq!(Vec::from_iter(records.iter().map(|it| it.keys().concat())), ["z"]);
 }
 
 #[test]
 fn a_shared_subscription_that_the_broker_denies_creates_no_group() {
-    let (gateway, _brokers, cluster) = start_cluster(&[]);
-    let runtime = cluster.servers.runtime();
-    let root = runtime.block_on(cluster.client("root")).unwrap().admin();
+    let (gateway, cluster) = start_cluster(&[]);
+    let runtime = cluster.runtime();
+    let root = runtime.block_on(cluster.connect_as("root")).unwrap().admin();
     let own = || Rule::allow(Action::ALL).topics("mqtt");
     let set_rules = |rules: Vec<Rule>| {
         let spec = rules.into_iter().fold(UserSpec::new("dev"), UserSpec::rule);

@@ -1,21 +1,14 @@
 //! `docs/internals/guarantees.md`, "MQTT": retained messages, on real processes.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use super::gateway_cluster;
+use super::clients::{MQTT_VERSIONS, mqtt_address};
+use super::{new_gateway, two_gateways};
+use ringmq_test_kit::{Cluster, eventually};
 use ringmq_tests::mqtt::packet::{MessageExpiryInterval, Qos, RetainHandling, SubOpts};
 use ringmq_tests::mqtt::{MqttTestClient, Version};
-use ringmq_tests::remoting::start_gateway;
-use ringmq_tests::test_cluster::TestCluster;
-use ringmq_tests::wait::eventually;
 
-const VERSIONS: [Version; 2] = [Version::V3_1_1, Version::V5_0];
-
-fn two_gateways(flags: &[&str]) -> TestCluster {
-    gateway_cluster(flags).with_gateway(flags)
-}
-
-fn connect(site: &TestCluster, gateway: usize, version: Version, client: &str) -> MqttTestClient {
-    MqttTestClient::connect(site.gateways[gateway].address_of("mqtt"), version, client)
+fn connect(site: &Cluster, gateway: usize, version: Version, client: &str) -> MqttTestClient {
+    MqttTestClient::connect(mqtt_address(&site.gateways()[gateway]), version, client)
 }
 
 /// Receives `count` messages, and returns the topic, body and retain flag of each, sorted by topic.
@@ -31,9 +24,9 @@ fn retained_message(topic: &str, body: &[u8]) -> (String, Vec<u8>, bool) {
 
 #[test]
 fn later_subscribers_get_the_retained_message_of_each_topic_at_every_gateway() {
-    let mut site = two_gateways(&[]);
+    let site = two_gateways(&[]);
     let large = vec![7; 100_000];
-    for (version, room) in VERSIONS.into_iter().zip(["r3", "r5"]) {
+    for (version, room) in MQTT_VERSIONS.into_iter().zip(["r3", "r5"]) {
         let name = |rest: &str| format!("{room}/{rest}");
         let mut device = connect(&site, 0, version, "device");
         device.publish_retained(&name("a/lamp"), b"off");
@@ -63,9 +56,8 @@ fn later_subscribers_get_the_retained_message_of_each_topic_at_every_gateway() {
         device.publish_retained(&name("b/lamp"), b"");
         device.disconnect();
     }
-    site = site.kill_and_restart();
-    site.gateways.remove(0).kill();
-    site.gateways.insert(0, start_gateway(&site.namesrv(), &[]));
+    site.first_broker().kill_and_restart();
+    site.gateway().kill_and_restart();
     for gateway in 0..2 {
         let mut client =
             connect(&site, gateway, Version::V5_0, &format!("after a crash {gateway}"));
@@ -128,8 +120,8 @@ fn retained_messages_have_limits_and_can_be_disabled() {
     }
     device.publish_retained("b", b"");
     device.publish_retained("c", b"1");
-    let non_retaining = start_gateway(&site.namesrv(), &["--mqtt-forget-retained=true"]);
-    let address = non_retaining.address_of("mqtt");
+    let non_retaining = new_gateway(&site, &["--mqtt-forget-retained=true"]);
+    let address = mqtt_address(&non_retaining);
     let mut device = MqttTestClient::connect(address, Version::V3_1_1, "device");
     let mut client = connect(&site, 0, Version::V3_1_1, "client");
     assert_eq!(client.subscribe("d", 1), 1);
@@ -141,6 +133,6 @@ fn retained_messages_have_limits_and_can_be_disabled() {
         receive_sorted(&mut client, 3),
         [retained_message("a", b"2"), retained_message("c", b"1"), retained_message("c", b"1")]
     );
-    assert_eq!(non_retaining.terminate(), Some(0));
+    non_retaining.stop();
     site.shut_down();
 }

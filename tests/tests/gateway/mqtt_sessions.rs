@@ -1,26 +1,13 @@
 //! `docs/internals/guarantees.md`, "MQTT": sessions that outlive connections, gateways and brokers.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
+use super::clients::{MQTT_VERSIONS, connect_mqtt, mqtt_address, open_mqtt};
+use super::{METRICS_FLAG, new_gateway, one_broker, two_gateways};
+use ringmq_test_kit::{ServerProcess, TestServer, eventually, until};
 use ringmq_tests::mqtt::packet::{Packet, ReceiveMaximum, v5_0};
 use ringmq_tests::mqtt::{MqttTestClient, Version};
-use ringmq_tests::remoting::start_gateway;
-use ringmq_tests::server::ServerProcess;
-use ringmq_tests::test_cluster::TestCluster;
-use ringmq_tests::wait::{eventually, until};
 use std::io::{Read as _, Write as _};
 use std::net::SocketAddr;
-
-const VERSIONS: [Version; 2] = [Version::V3_1_1, Version::V5_0];
-
-pub(crate) fn start_mqtt_cluster(dir: &tempfile::TempDir) -> TestCluster {
-    let site = TestCluster::new(dir.path(), &["--shards=2", "--auto-create-topics=true"]);
-    site.run(async |_| {});
-    site
-}
-
-pub(crate) fn mqtt_address(gateway: &ServerProcess) -> SocketAddr {
-    gateway.address_of("mqtt")
-}
 
 /// Connects with a persistent session, and asserts that the CONNACK's session-present flag equals
 /// `expects_session_present`.
@@ -46,12 +33,11 @@ fn receive_bodies(mqtt: &mut MqttTestClient, count: usize) -> Vec<String> {
 
 #[test]
 fn a_client_that_was_offline_gets_what_it_missed_also_from_another_gateway() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut site = start_mqtt_cluster(&dir);
-    for version in VERSIONS {
+    let site = one_broker();
+    for version in MQTT_VERSIONS {
         let client = format!("device-{version:?}");
         let name = |kind: &str| format!("{version:?}/{kind}");
-        let mut first = start_gateway(&site.namesrv(), &[]);
+        let mut first = new_gateway(&site, &[]);
         let mut device = connect_persistent(&first, version, &client, false);
         assert_eq!(device.subscribe(&name("+"), 1), 1);
         device.disconnect();
@@ -64,9 +50,9 @@ fn a_client_that_was_offline_gets_what_it_missed_also_from_another_gateway() {
             }
             service.disconnect();
             // The session does not depend on any gateway's memory.
-            assert_eq!(first.terminate(), Some(0));
-            site = site.kill_and_restart();
-            first = start_gateway(&site.namesrv(), &[]);
+            first.stop();
+            site.first_broker().kill_and_restart();
+            first = new_gateway(&site, &[]);
             let mut device = connect_persistent(&first, version, &client, true);
             let expected: Vec<_> = (0..20).map(|number| format!("{round}.{number}")).collect();
             assert_eq!(receive_bodies(&mut device, 20), expected);
@@ -83,18 +69,16 @@ fn a_client_that_was_offline_gets_what_it_missed_also_from_another_gateway() {
         device.publish(&name("a"), b"mine");
         assert_eq!(receive_bodies(&mut device, 1), ["mine"]);
         device.disconnect();
-        assert_eq!(first.terminate(), Some(0));
+        first.stop();
     }
     site.shut_down();
 }
 
 #[test]
 fn a_clean_session_ends_the_persistent_one_that_was_left_a_moment_ago_at_any_gateway() {
-    let dir = tempfile::tempdir().unwrap();
-    let site = start_mqtt_cluster(&dir);
+    let site = one_broker();
     // In the first round, the second gateway has not seen any session.
-    let gateways =
-        [0, 1].map(|_| start_gateway(&site.namesrv(), &["--mqtt-checkpoint-interval=1m"]));
+    let gateways = [0, 1].map(|_| new_gateway(&site, &["--mqtt-checkpoint-interval=1m"]));
     for round in 0..40 {
         let mut device = connect_persistent(&gateways[round % 2], Version::V3_1_1, "device", false);
         assert_eq!(device.subscribe("commands", 1), 1);
@@ -108,14 +92,13 @@ fn a_clean_session_ends_the_persistent_one_that_was_left_a_moment_ago_at_any_gat
 
 #[test]
 fn a_new_subscription_gets_nothing_of_what_its_session_has_missed() {
-    let dir = tempfile::tempdir().unwrap();
-    let site = start_mqtt_cluster(&dir);
+    let site = one_broker();
     let flags = ["--mqtt-waiting-max=4", "--mqtt-unacknowledged-max=1", "--created-queues=8"];
-    let gateways = [start_gateway(&site.namesrv(), &flags), start_gateway(&site.namesrv(), &flags)];
+    let gateways = [(); 2].map(|()| new_gateway(&site, &flags));
     let mut device = connect_persistent(&gateways[0], Version::V5_0, "device", false);
     assert_eq!(device.subscribe("lamp/a", 1), 1);
     device.disconnect();
-    let mut service = MqttTestClient::connect(mqtt_address(&gateways[0]), Version::V5_0, "service");
+    let mut service = connect_mqtt(&gateways[0], "service");
     // The MQTT topics are spread over all queues.
     for number in 0..40 {
         service.publish("lamp/a", b"missed");
@@ -135,15 +118,13 @@ fn a_new_subscription_gets_nothing_of_what_its_session_has_missed() {
 #[test]
 fn a_fleet_that_reconnects_reads_the_log_once() {
     const DEVICES: usize = 40;
-    let dir = tempfile::tempdir().unwrap();
-    let site = start_mqtt_cluster(&dir);
+    let site = one_broker();
     let gateways = ["--mqtt-index-bytes=1MiB", "--mqtt-index-bytes=2KiB"]
-        .map(|flag| start_gateway(&site.namesrv(), &[flag, "--http-listen=127.0.0.1:0"]));
+        .map(|flag| new_gateway(&site, &[flag, METRICS_FLAG]));
     let id = |number| format!("device-{number}");
     // These subscribers keep each gateway's reader of the topic running, as other clients would.
-    let mut services = gateways.each_ref().map(|at| {
-        MqttTestClient::connect(mqtt_address(at), Version::V5_0, &id(at.pid() as usize + DEVICES))
-    });
+    let mut services =
+        gateways.each_ref().map(|at| connect_mqtt(at, &id(at.pid() as usize + DEVICES)));
     services.iter_mut().for_each(|service| assert_eq!(service.subscribe("replies", 1), 1));
     for number in 0..DEVICES {
         let mut device = connect_persistent(&gateways[0], Version::V5_0, &id(number), false);
@@ -177,9 +158,8 @@ fn a_fleet_that_reconnects_reads_the_log_once() {
 
 #[test]
 fn a_client_that_exceeds_the_receive_maximum_is_disconnected_with_the_reason() {
-    let dir = tempfile::tempdir().unwrap();
-    let site = start_mqtt_cluster(&dir);
-    let gateway = start_gateway(&site.namesrv(), &["--mqtt-receive-max=2"]);
+    let site = one_broker();
+    let gateway = new_gateway(&site, &["--mqtt-receive-max=2"]);
     let mut device = std::net::TcpStream::connect(mqtt_address(&gateway)).unwrap();
     let mut sent = b"\x10\x0e\0\x04MQTT\x05\x02\0\0\0\0\x01c".to_vec();
     // QoS 2 messages that never get a PUBREL: more than the gateway reads at once.
@@ -194,10 +174,9 @@ fn a_client_that_exceeds_the_receive_maximum_is_disconnected_with_the_reason() {
 
 #[test]
 fn a_session_moves_to_the_gateway_that_its_client_connects_to() {
-    let dir = tempfile::tempdir().unwrap();
-    let site = start_mqtt_cluster(&dir);
-    let gateways = [start_gateway(&site.namesrv(), &[]), start_gateway(&site.namesrv(), &[])];
-    let mut service = MqttTestClient::connect(mqtt_address(&gateways[0]), Version::V5_0, "service");
+    let site = one_broker();
+    let gateways = [new_gateway(&site, &[]), new_gateway(&site, &[])];
+    let mut service = connect_mqtt(&gateways[0], "service");
     let mut device = connect_persistent(&gateways[0], Version::V5_0, "device", false);
     assert_eq!(device.subscribe("a", 1), 1);
     for round in 0..10 {
@@ -222,18 +201,15 @@ fn a_session_moves_to_the_gateway_that_its_client_connects_to() {
         assert_eq!(receive_bodies(&mut next, 5), expected);
         device = next;
     }
-    for gateway in gateways {
-        assert_eq!(gateway.terminate(), Some(0));
-    }
+    gateways.iter().for_each(TestServer::stop);
     site.shut_down();
 }
 
 #[test]
 fn a_session_continues_with_what_its_client_has_not_acknowledged() {
-    let dir = tempfile::tempdir().unwrap();
-    let site = start_mqtt_cluster(&dir);
-    let one = start_gateway(&site.namesrv(), &[]);
-    let mut service = MqttTestClient::connect(mqtt_address(&one), Version::V5_0, "service");
+    let site = one_broker();
+    let one = new_gateway(&site, &[]);
+    let mut service = connect_mqtt(&one, "service");
     service.publish_retained("kept", b"on");
     let mut device = connect_persistent(&one, Version::V5_0, "device", false);
     assert_eq!([device.subscribe("kept", 1), device.subscribe("a", 1)], [1, 1]);
@@ -243,7 +219,7 @@ fn a_session_continues_with_what_its_client_has_not_acknowledged() {
     assert_eq!(device.subscribe("a", 0), 0);
     drop(device);
     // Without a session expiry interval, the session ends with this connection.
-    let mut device = MqttTestClient::open(mqtt_address(&one), Version::V5_0);
+    let mut device = open_mqtt(&one);
     let connect = v5_0::Connect::builder().client_id("device").unwrap().clean_start(false);
     device.send(connect.build().unwrap());
     let Some(Packet::V5_0Connack(connack)) = device.read() else { panic!("a CONNACK") };
@@ -254,44 +230,37 @@ fn a_session_continues_with_what_its_client_has_not_acknowledged() {
     assert_eq!(received, [("a".to_owned(), 1), ("kept".to_owned(), 1)]);
     device.disconnect();
     connect_persistent(&one, Version::V5_0, "device", false).disconnect();
-    assert_eq!(one.terminate(), Some(0));
+    one.stop();
     site.shut_down();
 }
 
 #[test]
 fn a_session_is_handed_over_when_its_client_is_lost_while_a_record_is_written() {
-    let dir = tempfile::tempdir().unwrap();
-    let site = start_mqtt_cluster(&dir);
-    let one = start_gateway(&site.namesrv(), &["--http-listen=127.0.0.1:0"]);
+    let site = one_broker();
+    let one = new_gateway(&site, &[METRICS_FLAG]);
     let mut device = connect_persistent(&one, Version::V5_0, "device", false);
     assert_eq!(device.subscribe("a", 2), 2);
     device.publish_without_waiting("a", 2, b"x");
     assert_eq!(device.wait_for_ack(), Some(0));
     let Some(Packet::V5_0Publish(received)) = device.read() else { panic!("a message") };
-    site.broker().freeze();
+    site.first_broker().freeze();
     // The gateway must persist this PUBREC.
     device.send(v5_0::Pubrec::builder().packet_id(received.packet_id().unwrap()).build().unwrap());
     device.disconnect();
-    site.broker().thaw();
+    site.first_broker().thaw();
     eventually("the connection has ended", || one.metric("ringmq_gateway_connections") == 0.0);
-    assert_eq!(one.terminate(), Some(0));
+    one.stop();
     site.shut_down();
 }
 
 #[test]
 fn a_shared_subscription_keeps_a_backlog_only_if_it_had_qos_1() {
-    let dir = tempfile::tempdir().unwrap();
-    let site = start_mqtt_cluster(&dir).with_gateway(&[]).with_gateway(&[]);
-    let mut service =
-        MqttTestClient::connect(mqtt_address(site.gateway()), Version::V5_0, "service");
+    let site = two_gateways(&[]);
+    let mut service = connect_mqtt(site.gateway(), "service");
     assert_eq!(service.subscribe("$SYS/#", 0), 0x87, "nothing would ever come");
     let mut expected = Vec::new();
     for (round, qos) in [0, 0, 1, 0].into_iter().enumerate() {
-        let mut worker = MqttTestClient::connect(
-            mqtt_address(&site.gateways[round % 2]),
-            Version::V5_0,
-            "worker",
-        );
+        let mut worker = connect_mqtt(&site.gateways()[round % 2], "worker");
         assert_eq!(worker.subscribe("$share/workers/jobs", qos), qos);
         service.publish("jobs", b"new");
         expected.push("new");
@@ -313,20 +282,19 @@ fn a_shared_subscription_keeps_a_backlog_only_if_it_had_qos_1() {
 
 #[test]
 fn a_busy_worker_holds_no_more_shared_messages_than_its_receive_maximum() {
-    let dir = tempfile::tempdir().unwrap();
-    let site = start_mqtt_cluster(&dir);
-    let one = start_gateway(&site.namesrv(), &[]);
-    let mut busy = MqttTestClient::open(mqtt_address(&one), Version::V5_0);
+    let site = one_broker();
+    let one = new_gateway(&site, &[]);
+    let mut busy = open_mqtt(&one);
     let connect = v5_0::Connect::builder().client_id("busy").unwrap();
     busy.send(connect.props(vec![ReceiveMaximum::new(1).unwrap().into()]).build().unwrap());
     assert!(matches!(busy.read(), Some(Packet::V5_0Connack(_))));
     assert_eq!(busy.subscribe("$share/workers/jobs/+", 1), 1);
-    let mut idle = MqttTestClient::connect(mqtt_address(&one), Version::V5_0, "idle");
+    let mut idle = connect_mqtt(&one, "idle");
     (0..20).for_each(|number| idle.publish(&format!("jobs/{number}"), b"job"));
     assert!(busy.read().is_some());
     assert_eq!(idle.subscribe("$share/workers/jobs/+", 1), 1);
     assert_eq!(receive_bodies(&mut idle, 19).len(), 19);
-    assert_eq!(one.terminate(), Some(0));
+    one.stop();
     site.shut_down();
 }
 
@@ -363,11 +331,10 @@ impl ReconnectingClient {
 fn killed_gateways_and_brokers_lose_no_message_and_duplicate_none_with_qos_2() {
     const ROUNDS: u32 = 8;
     const PER_ROUND: u32 = 30;
-    let dir = tempfile::tempdir().unwrap();
-    let mut site = start_mqtt_cluster(&dir);
-    for version in VERSIONS {
-        let mut current = start_gateway(&site.namesrv(), &[]);
-        let mut spare = start_gateway(&site.namesrv(), &[]);
+    let site = one_broker();
+    for version in MQTT_VERSIONS {
+        let mut current = new_gateway(&site, &[]);
+        let mut spare = new_gateway(&site, &[]);
         let here = mqtt_address(&current);
         let clients = ["device-3", "service-3", "device-5", "service-5"];
         let [device, service] = match version {
@@ -381,10 +348,10 @@ fn killed_gateways_and_brokers_lose_no_message_and_duplicate_none_with_qos_2() {
         let mut received: [Vec<u32>; 2] = Default::default();
         for round in 0..ROUNDS {
             let next = mqtt_address(&spare);
-            let killing = std::thread::scope(|scope| {
+            std::thread::scope(|scope| {
                 // Kill the gateway at a different point in each round.
                 let delay = std::time::Duration::from_millis(u64::from(round * 7 % 40));
-                let killing = scope.spawn(move || {
+                scope.spawn(move || {
                     std::thread::sleep(delay);
                     current.kill();
                 });
@@ -392,14 +359,12 @@ fn killed_gateways_and_brokers_lose_no_message_and_duplicate_none_with_qos_2() {
                     service.publish(2, number, next);
                     service.publish(1, number, next);
                 }
-                killing.join()
             });
-            killing.unwrap();
             if round % 3 == 2 {
-                site = site.kill_and_restart();
+                site.first_broker().kill_and_restart();
             }
             current = spare;
-            spare = start_gateway(&site.namesrv(), &[]);
+            spare = new_gateway(&site, &[]);
             let last = (round + 1) * PER_ROUND - 1;
             while !received.iter().all(|numbers| numbers.contains(&last)) {
                 match device.mqtt.next_message() {

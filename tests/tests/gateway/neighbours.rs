@@ -1,25 +1,25 @@
 //! Two teams at one gateway, of which one is at its limits.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use super::budget::{amqp_data_section, grpc_send_request, send_fields};
-use super::http::API_FLAG;
-use super::mqtt_sessions::mqtt_address;
-use super::signatures::{AccessKeyPair, call_signed, secured_gateway};
-use crate::access::teams::{TEAMS, connect_as, start_team_cluster};
-use crate::access::users::{SecuredCluster, password};
-use ringmq::access::AccessKey;
+use super::budget::amqp_data_section;
+use super::clients::{
+    access_key, connect_grpc, connect_mqtt_as, remoting_send_fields, start_teams_with_keys,
+};
+use super::codes::{GRPC_OK, SEND};
+use super::{API_FLAG, secured_gateway};
+use crate::access::teams::TEAMS;
+use ringmq_test_kit::ServerProcess;
+use ringmq_test_kit::users::password;
 use ringmq_tests::amqp::{ACCEPTED, AmqpValue, RawAmqpClient, described_list};
-use ringmq_tests::grpc::{GrpcTestClient, ProtoMessage};
+use ringmq_tests::grpc::{GrpcTestClient, receive_request, send_request};
 use ringmq_tests::http::HttpTestClient;
-use ringmq_tests::mqtt::{MqttTestClient, Version};
+use ringmq_tests::mqtt::MqttTestClient;
 use ringmq_tests::random::SeededRng;
 use ringmq_tests::remoting::RemotingTestClient;
 use ringmq_tests::rounds;
-use ringmq_tests::server::ServerProcess;
-use ringmq_tests::signatures::grpc_headers;
+use ringmq_tests::signatures::{call_signed, grpc_headers};
 use std::any::Any;
 
-const GRPC_OK: u64 = 20_000;
 /// More than a user's share of each limit on consumers.
 const CONSUMERS: u64 = 30;
 /// More than a user's share of the budget.
@@ -44,22 +44,6 @@ struct Team<'a> {
     topic: String,
 }
 
-fn access_key(team: &str) -> AccessKeyPair {
-    (format!("key-of-{team}"), password(team))
-}
-
-fn start_cluster() -> (Vec<ServerProcess>, SecuredCluster) {
-    let (brokers, cluster) = start_team_cluster(&["a"]);
-    cluster.servers.runtime().block_on(async {
-        let root = connect_as(&cluster, "root").await.admin();
-        for team in TEAMS {
-            let (key, secret) = access_key(team);
-            root.create_access_key(team, &AccessKey::new(key, secret)).await.unwrap();
-        }
-    });
-    (brokers, cluster)
-}
-
 impl<'a> Team<'a> {
     fn new(gateway: &'a ServerProcess, name: &'a str) -> Team<'a> {
         Team { gateway, name, topic: format!("{name}-orders") }
@@ -79,16 +63,14 @@ impl<'a> Team<'a> {
     }
 
     fn grpc(&self) -> GrpcTestClient {
-        let mut client = GrpcTestClient::connect(&self.gateway.ready_line_value("grpc"), "c");
+        let mut client = connect_grpc(self.gateway, "c");
         client.headers = grpc_headers(&access_key(self.name));
-        client.call_unary("QueryRoute", &ProtoMessage::new().with_resource(1, &self.topic));
+        client.query_route(&self.topic);
         client
     }
 
     fn mqtt(&self) -> MqttTestClient {
-        let mut client = MqttTestClient::open(mqtt_address(self.gateway), Version::V5_0);
-        assert_eq!(client.handshake_connack_code("", Some((self.name, &password(self.name)))), 0);
-        client
+        connect_mqtt_as(self.gateway, self.name, "")
     }
 
     fn amqp(&self) -> RawAmqpClient {
@@ -104,18 +86,13 @@ impl<'a> Team<'a> {
                 assert_eq!(self.http().post(&format!("topics/{topic}/messages"), body).status, 200)
             }
             Protocol::Remoting => {
-                let sent = call_signed(
-                    &mut self.remoting(),
-                    &access_key(self.name),
-                    310,
-                    &send_fields(topic),
-                    body,
-                );
+                let (key, fields) = (access_key(self.name), remoting_send_fields(topic));
+                let sent = call_signed(&mut self.remoting(), &key, SEND, &fields, body);
                 assert_eq!(sent.code, 0, "{sent:?}");
             }
             Protocol::Grpc => {
-                let sent = self.grpc().call_unary("SendMessage", &grpc_send_request(topic, body));
-                assert_eq!(sent.nested_at(1).number_at(1), GRPC_OK);
+                let sent = self.grpc().call_unary("SendMessage", &send_request(topic, body));
+                assert_eq!(sent.status_code(), GRPC_OK);
             }
             Protocol::Mqtt => self.mqtt().publish(&format!("{}/a", self.name), body),
             Protocol::Amqp => {
@@ -152,9 +129,8 @@ impl<'a> Team<'a> {
                     == 0
             }
             Protocol::Grpc => {
-                let request = grpc_receive_request(group, topic, invisible_s, wait_s);
-                self.grpc().call("ReceiveMessage", &request).unwrap()[0].nested_at(1).number_at(1)
-                    == GRPC_OK
+                let request = receive_request(group, topic, 1, invisible_s, wait_s);
+                self.grpc().call("ReceiveMessage", &request).unwrap()[0].status_code() == GRPC_OK
             }
             Protocol::Mqtt => {
                 let mut mqtt = self.mqtt();
@@ -206,8 +182,11 @@ impl<'a> Team<'a> {
             }
             Protocol::Remoting => {
                 let mut remoting = self.remoting();
-                let frame =
-                    remoting.encode_request(310, &send_fields(&self.topic), &vec![0; UPLOAD_BYTES]);
+                let frame = remoting.encode_request(
+                    310,
+                    &remoting_send_fields(&self.topic),
+                    &vec![0; UPLOAD_BYTES],
+                );
                 remoting.send_raw(&frame[..1_000]);
                 Box::new(remoting)
             }
@@ -226,14 +205,6 @@ impl<'a> Team<'a> {
     }
 }
 
-fn grpc_receive_request(group: &str, topic: &str, invisible_s: u64, wait_s: u64) -> ProtoMessage {
-    let seconds = |seconds| ProtoMessage::new().with_varint(1, seconds);
-    let queue = ProtoMessage::new().with_resource(1, topic);
-    let request =
-        ProtoMessage::new().with_resource(1, group).with_nested(2, &queue).with_varint(4, 1);
-    request.with_nested(5, &seconds(invisible_s)).with_nested(7, &seconds(wait_s))
-}
-
 fn shuffled<T>(random: &mut SeededRng, mut items: Vec<T>) -> Vec<T> {
     (0..items.len()).map(|_| items.swap_remove(random.index(items.len()))).collect()
 }
@@ -243,12 +214,12 @@ fn shuffled<T>(random: &mut SeededRng, mut items: Vec<T>) -> Vec<T> {
 fn whatever_one_user_does_another_sends_and_receives_with_every_protocol() {
     for seed in 0..rounds("TEST_NEIGHBOUR_SEEDS", 1, 20) {
         let mut random = SeededRng::new(seed);
-        let (_brokers, cluster) = start_cluster();
+        let cluster = start_teams_with_keys(&["a"]);
         // The gateway chooses the names of some groups.
         TEAMS.iter().for_each(|team| {
-            _ = cluster.run_ok(&["acl", "create", team, "--allow=all", "--group=*"])
+            _ = cluster.cli(&format!("acl create {team} --allow=all --group=*")).succeeds()
         });
-        cluster.run_ok(&["config", "set", "a", "max_connections=110"]);
+        cluster.cli("config set a max_connections=110").succeeds();
         let gateway = secured_gateway(
             &cluster,
             &[
@@ -276,16 +247,16 @@ fn whatever_one_user_does_another_sends_and_receives_with_every_protocol() {
             omega.send(send);
             assert!(omega.poll(poll, &format!("omega-{number}"), 0, 30));
         }
-        cluster.run_ok(&["topic", "describe", "omega-orders"]);
+        cluster.cli("topic describe omega-orders").succeeds();
     }
 }
 
 /// promise: teams
 #[test]
 fn polls_with_ever_new_parameters_keep_no_more_consumers_than_their_user_may_have_connections() {
-    let (_brokers, cluster) = start_cluster();
-    cluster.run_ok(&["user", "alter", "alpha", "--max-connections=10"]);
-    cluster.run_ok(&["config", "set", "a", "max_connections=80"]);
+    let cluster = start_teams_with_keys(&["a"]);
+    cluster.cli("user alter alpha --max-connections=10").succeeds();
+    cluster.cli("config set a max_connections=80").succeeds();
     let gateway = secured_gateway(&cluster, &[API_FLAG]);
     let [alpha, omega] = TEAMS.map(|team| Team::new(&gateway, team));
     let mut http = alpha.http();
@@ -296,13 +267,13 @@ fn polls_with_ever_new_parameters_keep_no_more_consumers_than_their_user_may_hav
     }
     omega.send(Protocol::Http);
     assert!(omega.poll(Protocol::Http, "omega-g", 0, 30));
-    cluster.run_ok(&["topic", "describe", "omega-orders"]);
+    cluster.cli("topic describe omega-orders").succeeds();
 }
 
 /// promise: teams
 #[test]
 fn http_and_grpc_deny_a_topic_of_another_team_like_one_that_does_not_exist() {
-    let (_brokers, cluster) = start_cluster();
+    let cluster = start_teams_with_keys(&["a"]);
     let gateway = secured_gateway(&cluster, &[API_FLAG]);
     let alpha = Team::new(&gateway, "alpha");
     let [exists, missing] = ["omega-orders", "omega-nobody"].map(|topic| {
@@ -320,8 +291,8 @@ fn http_and_grpc_deny_a_topic_of_another_team_like_one_that_does_not_exist() {
         ];
         assert!(http.iter().all(|response| response.status == 403), "{http:?}");
         let grpc = [
-            grpc.call_unary("SendMessage", &grpc_send_request(topic, b"x")).nested_at(1),
-            grpc.call_unary("ReceiveMessage", &grpc_receive_request("alpha-g", topic, 30, 0))
+            grpc.call_unary("SendMessage", &send_request(topic, b"x")).nested_at(1),
+            grpc.call_unary("ReceiveMessage", &receive_request("alpha-g", topic, 1, 30, 0))
                 .nested_at(1),
         ];
         let grpc = grpc.map(|status| (status.number_at(1), status.text_at(2)));

@@ -1,18 +1,16 @@
 //! Gateways behind a reverse proxy or a load balancer.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use super::http::API_FLAG;
-use super::mqtt_sessions::mqtt_address;
-use super::signatures::{secured_gateway, send_signed};
-use crate::access::teams::start_team_cluster;
-use crate::access::users::{SecuredCluster, password};
-use ringmq::access::AccessKey;
+use super::clients::{access_key, open_mqtt, start_teams_with_keys};
+use super::{API_FLAG, secured_gateway};
+use ringmq_test_kit::users::password;
+use ringmq_test_kit::{
+    Cluster, ServerProcess, TestServer, WAIT_TIMEOUT, eventually, unshared_address,
+};
 use ringmq_test_support::output::report_skipped;
 use ringmq_tests::http::HttpTestClient;
-use ringmq_tests::mqtt::{MqttTestClient, Version};
 use ringmq_tests::remoting::RemotingTestClient;
-use ringmq_tests::server::{ServerProcess, WAIT_TIMEOUT, unshared_address};
-use ringmq_tests::wait::eventually;
+use ringmq_tests::signatures::send_signed;
 use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
 use std::process::Command;
@@ -23,10 +21,10 @@ const SEND_PATH: &str = "topics/alpha-orders/messages";
 const ALLOWED: &str = "127.8.0.5";
 const DENIED: &str = "127.9.0.5";
 
-fn start_cluster() -> (Vec<ServerProcess>, SecuredCluster) {
-    let (brokers, cluster) = start_team_cluster(&["a"]);
-    cluster.run_ok(&["acl", "create", "alpha", "--deny=all", "--topic=*", "--from=127.9.0.0/16"]);
-    (brokers, cluster)
+fn start_cluster() -> Cluster {
+    let cluster = start_teams_with_keys(&["a"]);
+    cluster.cli("acl create alpha --deny=all --topic=* --from=127.9.0.0/16").succeeds();
+    cluster
 }
 
 fn start_nginx(directory: &Path, listen: SocketAddr, upstream: &str) -> ServerProcess {
@@ -62,7 +60,7 @@ fn behind_nginx_acls_login_limits_and_quotas_apply_to_the_client() {
     if Command::new("nginx").arg("-v").output().is_err() {
         return report_skipped("nginx is not installed");
     }
-    let (_brokers, cluster) = start_cluster();
+    let cluster = start_cluster();
     let limit = "--user-login-failures-max=1";
     let gateway = secured_gateway(&cluster, &[API_FLAG, TRUST_FLAG, limit]);
     let direct = gateway.ready_line_value("http_api");
@@ -87,31 +85,25 @@ fn behind_nginx_acls_login_limits_and_quotas_apply_to_the_client() {
     }
     polls.iter_mut().for_each(|poll| assert_eq!(poll.read_response().unwrap().status, 200));
     // nginx keeps their connections to the gateway.
-    cluster.run_ok(&["user", "alter", "alpha", "--max-connections=2"]);
+    cluster.cli("user alter alpha --max-connections=2").succeeds();
     assert_eq!(send_from("127.8.0.7", direct.parse().unwrap(), "old"), "401");
     assert_eq!(send_from(ALLOWED, direct.parse().unwrap(), &password), "200");
 }
 
 #[test]
 fn the_proxy_header_of_a_trusted_proxy_gives_the_address() {
-    let (_brokers, cluster) = start_cluster();
-    let key = ("key-of-alpha".to_owned(), password("alpha"));
-    cluster.servers.runtime().block_on(async {
-        let root = cluster.client("root").await.unwrap().admin();
-        root.create_access_key("alpha", &AccessKey::new(key.0.clone(), key.1.clone()))
-            .await
-            .unwrap();
-    });
+    let cluster = start_cluster();
+    let key = access_key("alpha");
     let gateway = secured_gateway(&cluster, &[&FLAGS[..], &[TRUST_FLAG]].concat());
     let line = |source: &str| format!("PROXY TCP4 {source} 127.0.0.1 5000 80\r\n");
-    let http = |gateway, source| {
+    let http = |gateway: &TestServer, source| {
         let mut http = HttpTestClient::connect(gateway).with_credentials("alpha", &key.1);
         http.write(line(source));
         http.post(SEND_PATH, "x").status
     };
     for (source, is_allowed) in [(ALLOWED, true), (DENIED, false)] {
         assert_eq!(http(&gateway, source), if is_allowed { 200 } else { 403 });
-        let mut mqtt = MqttTestClient::open(mqtt_address(&gateway), Version::V5_0);
+        let mut mqtt = open_mqtt(&gateway);
         mqtt.send_raw(line(source).as_bytes());
         assert_eq!(mqtt.handshake_connack_code("", Some(("alpha", &key.1))), 0);
         mqtt.publish_without_waiting("a", 1, b"x");

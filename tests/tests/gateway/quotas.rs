@@ -1,52 +1,33 @@
 //! Per-user quotas at a gateway, and the effect of one user's wrong passwords on others.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use super::signatures::{call_signed, secured_gateway};
-use crate::access::users::{SecuredCluster, password};
+use super::clients::mqtt_login;
+use super::{API_FLAG, METRICS_FLAG, secured_gateway};
+use crate::access::{audit_log, audited_cluster};
+use ringmq_test_kit::users::password;
+use ringmq_test_kit::{Cluster, TestServer, eventually};
 use ringmq_tests::amqp::RawAmqpClient;
 use ringmq_tests::http::HttpTestClient;
-use ringmq_tests::mqtt::{MqttTestClient, Version};
 use ringmq_tests::remoting::RemotingTestClient;
-use ringmq_tests::server::ServerProcess;
-use ringmq_tests::wait::eventually;
+use ringmq_tests::signatures::call_signed;
 
 /// Starts a broker and a gateway, with the user `shop`, who may subscribe to the topic `mqtt`.
-fn start_cluster(quotas: &[&str]) -> (ServerProcess, ServerProcess, SecuredCluster) {
-    let cluster = SecuredCluster::start();
-    let audit = cluster.servers.directory().join("audit");
-    let broker =
-        cluster.broker_options("a").with_flag("--audit-file", audit.to_str().unwrap()).start();
-    cluster.create_first_user();
-    eventually("a topic", || {
-        cluster.run_as("root", &["topic", "create", "mqtt", "--queues=1"]).0 == Some(0)
-    });
-    assert_eq!(cluster.create_user("root", "shop", quotas).0, Some(0));
-    cluster.run_ok(&["acl", "create", "shop", "--allow", "subscribe", "--topic", "mqtt"]);
-    (
-        secured_gateway(&cluster, &["--http-listen=127.0.0.1:0", "--http-api-port=any"]),
-        broker,
-        cluster,
-    )
-}
-
-fn mqtt_login(
-    gateway: &ServerProcess,
-    id: &str,
-    user: &str,
-    password: &str,
-) -> (u8, MqttTestClient) {
-    let mut client = MqttTestClient::open(gateway.address_of("mqtt"), Version::V5_0);
-    (client.handshake_connack_code(id, Some((user, password))), client)
+fn start_cluster(quotas: &[&str]) -> (TestServer, Cluster) {
+    let cluster = audited_cluster();
+    cluster.cli("topic create mqtt --queues=1").eventually_succeeds();
+    cluster.create_user("shop", quotas);
+    cluster.cli("acl create shop --allow subscribe --topic mqtt").succeeds();
+    (secured_gateway(&cluster, &[METRICS_FLAG, API_FLAG]), cluster)
 }
 
 /// promise: bounded
 #[test]
 fn connections_of_all_protocols_count_against_one_quota() {
-    let (gateway, _broker, cluster) = start_cluster(&["--max-connections=3"]);
-    let file = cluster.servers.directory().join("keys");
+    let (gateway, cluster) = start_cluster(&["--max-connections=3"]);
+    let file = cluster.directory().join("keys");
     let correct = password("shop");
     std::fs::write(&file, "RocketMQ\n12345678\n").unwrap();
-    cluster.run_ok(&["user", "key", "create", "shop", "--from-file", file.to_str().unwrap()]);
+    cluster.cli("user key create shop --from-file").arg(&file).succeeds();
     let key = ("RocketMQ".to_owned(), "12345678".to_owned());
     let remoting = || {
         let mut client = RemotingTestClient::connect(gateway.address());
@@ -73,7 +54,7 @@ fn connections_of_all_protocols_count_against_one_quota() {
 /// promise: bounded
 #[test]
 fn a_subscriber_over_its_quota_lags_and_loses_nothing() {
-    let (gateway, _broker, cluster) = start_cluster(&["--max-bytes-out=1KiB"]);
+    let (gateway, cluster) = start_cluster(&["--max-bytes-out=1KiB"]);
     let [mut slow, mut root] =
         ["shop", "root"].map(|user| mqtt_login(&gateway, user, user, &password(user)).1);
     assert_eq!([slow.subscribe("#", 1), root.subscribe("#", 1)], [1, 1]);
@@ -86,7 +67,7 @@ fn a_subscriber_over_its_quota_lags_and_loses_nothing() {
     eventually("one has got all, and the other one", || {
         gateway.metric("ringmq_gateway_mqtt_messages_out_total") == 21.0
     });
-    cluster.run_ok(&["user", "alter", "shop", "--max-bytes-out=none"]);
+    cluster.cli("user alter shop --max-bytes-out=none").succeeds();
     for number in 1..20 {
         assert_eq!(slow.next_message().unwrap().body[0], number);
     }
@@ -94,7 +75,7 @@ fn a_subscriber_over_its_quota_lags_and_loses_nothing() {
 
 #[test]
 fn wrong_passwords_do_not_lock_out_other_users_at_the_same_address() {
-    let (gateway, _broker, cluster) = start_cluster(&[]);
+    let (gateway, cluster) = start_cluster(&[]);
     let mut tries = 0;
     eventually("the guesses are throttled", || {
         tries += 1;
@@ -102,7 +83,7 @@ fn wrong_passwords_do_not_lock_out_other_users_at_the_same_address() {
     });
     assert_eq!(mqtt_login(&gateway, "b", "root", &password("root")).0, 0);
     eventually("they are audited", || {
-        let audit = std::fs::read_to_string(cluster.servers.directory().join("audit")).unwrap();
+        let audit = audit_log(&cluster);
         audit.lines().any(|line| line.contains("wrong name or password") && line.contains("shop"))
     });
 }

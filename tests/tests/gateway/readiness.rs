@@ -1,24 +1,22 @@
 //! What a gateway reports to load balancers and operators about itself and its clients.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use super::gateway_cluster;
+use super::clients::mqtt_address;
+use super::{METRICS_FLAG, gateway_cluster, new_gateway};
+use ringmq_test_kit::{Cluster, eventually, until};
 use ringmq_tests::mqtt::{MqttTestClient, Version};
-use ringmq_tests::remoting::start_gateway;
-use ringmq_tests::server::{BrokerOptions, start_namesrv};
-use ringmq_tests::wait::{eventually, until};
 
 #[test]
 fn a_gateway_is_ready_while_a_master_responds() {
-    let dir = tempfile::tempdir().unwrap();
-    let name_server = start_namesrv("names");
-    let gateway = start_gateway(&name_server.address().to_string(), &["--http-listen=127.0.0.1:0"]);
+    let site = Cluster::builder().broker("broker-a").build();
+    let (name_server, broker) = (&site.name_servers()[0], site.first_broker());
+    name_server.start();
+    let gateway = new_gateway(&site, &[METRICS_FLAG]);
     let (status, reason) = gateway.http_get("/readyz");
     assert!(status == 503 && reason.contains("no master broker"), "{status} {reason}");
     assert_eq!(gateway.http_get("/healthz").0, 200, "a restart brings no broker");
 
-    let mut options = BrokerOptions::new("broker-a", dir.path());
-    options.namesrv = vec![name_server.address()];
-    let broker = options.start();
+    broker.start();
     let wait_for_status =
         |status| eventually(&format!("{status}"), || gateway.http_get("/readyz").0 == status);
     wait_for_status(200);
@@ -35,7 +33,7 @@ fn a_gateway_is_ready_while_a_master_responds() {
 #[test]
 fn a_client_of_a_gateway_is_listed_with_a_name() {
     let site = gateway_cluster(&[]);
-    let address = site.gateway().address_of("mqtt");
+    let address = mqtt_address(site.gateway());
     let _lamp = MqttTestClient::connect(address, Version::V3_1_1, "lamp");
     site.run(async |client| {
         until("it is listed", async || {

@@ -1,15 +1,18 @@
 //! `docs/internals/guarantees.md`, "RocketMQ's clients": the gateway as remoting clients see it.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use super::gateway_cluster;
-use ringmq::{Client, ConsumeFrom, Filter, Message, Queue, Record, TopicSpec};
-use ringmq_tests::certificates::TestCertificates;
-use ringmq_tests::remoting::{
-    RemotingFrame, RemotingTestClient, StoredMessageExt, decode_messages, start_gateway,
+use super::clients::{connect_remoting, produce, stored_records};
+use super::codes::{
+    COMMIT, CONSUMER_LIST, HEART_BEAT, LOCK, PULL, QUERY_OFFSET, SEND, SEND_BACK, SEND_V1,
 };
-use ringmq_tests::server::WAIT_TIMEOUT;
-use ringmq_tests::test_cluster::{TestCluster, read_topic, wait_for_brokers};
-use ringmq_tests::wait::{eventually, until_ok};
+use super::{gateway_cluster, new_gateway};
+use ringmq::{ConsumeFrom, Filter, Message, Queue, TopicSpec};
+use ringmq_test_kit::certificates::TestCertificates;
+use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, eventually};
+use ringmq_tests::remoting::{
+    RemotingFrame, RemotingTestClient, StoredMessageExt, decode_messages,
+};
+use serde_json::{Value, json};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
@@ -22,30 +25,20 @@ const SEND_FRAME_BINARY: &[u8] =
 const HEARTBEAT_FRAME: &[u8] =
     include_bytes!("../../../gateway/rocketmq/tests/frames/heartbeat-4.9.8.bin");
 
-const SEND_MESSAGE: i64 = 10;
-const SEND_MESSAGE_V2: i64 = 310;
-const PULL: i64 = 11;
-const QUERY_OFFSET: i64 = 14;
-const COMMIT: i64 = 15;
 const VIEW_MESSAGE: i64 = 33;
-const HEART_BEAT: i64 = 34;
-const SEND_BACK: i64 = 36;
-const CONSUMER_LIST: i64 = 38;
 const IDS_CHANGED: i64 = 40;
-const LOCK: i64 = 41;
 
-pub(super) fn connect(site: &TestCluster) -> RemotingTestClient {
+pub(super) fn connect(site: &Cluster) -> RemotingTestClient {
     RemotingTestClient::connect(site.gateway().address())
 }
 
 /// Creates a topic, and connects to its broker.
 pub(super) fn create_topic_and_connect(
-    site: &TestCluster,
+    site: &Cluster,
     name: &str,
     queues: u32,
 ) -> RemotingTestClient {
-    let spec = TopicSpec::new(name).queues(queues);
-    site.run(async |client| client.admin().create_topic(spec).await.unwrap());
+    site.create_topic(TopicSpec::new(name).queues(queues));
     connect(site).connect_to_broker(name)
 }
 
@@ -57,6 +50,24 @@ pub(crate) fn heartbeat_body(client: &str, group: &str, topic: &str) -> Vec<u8> 
         r#"{{"clientID":"{client}","consumerDataSet":[{{"groupName":"{group}","consumeType":"CONSUME_PASSIVELY","messageModel":"CLUSTERING","consumeFromWhere":"CONSUME_FROM_LAST_OFFSET","unitMode":false,"subscriptionDataSet":[{subscription}]}}],"producerDataSet":[]}}"#
     )
     .into_bytes()
+}
+
+/// Joins the group `g` as this client, with a subscription to a topic.
+#[track_caller]
+pub(super) fn join_group(broker: &mut RemotingTestClient, client: &str, topic: &str) {
+    let response = broker.call(HEART_BEAT, &[], &heartbeat_body(client, "g", topic));
+    assert_eq!(response.code, 0, "{response:?}");
+}
+
+/// The client ids of a group's members.
+pub(super) fn consumer_ids(broker: &mut RemotingTestClient, group: &str) -> Value {
+    let list = broker.call(CONSUMER_LIST, &[("consumerGroup", group)], b"");
+    if list.code == 0 { list.json()["consumerIdList"].clone() } else { json!([]) }
+}
+
+/// The messages of a pull from the start of queue 0, which does not wait.
+pub(super) fn pull_first(broker: &mut RemotingTestClient, topic: &str) -> Vec<StoredMessageExt> {
+    decode_messages(&pull(broker, topic, 0, 0, 0).body)
 }
 
 pub(super) fn pull(
@@ -82,10 +93,6 @@ pub(super) fn pull(
     broker.call(PULL, &fields, b"")
 }
 
-async fn read_all(client: &Client, topic: &str) -> Vec<Record> {
-    read_topic(client, topic).await.into_values().flatten().collect()
-}
-
 #[test]
 fn messages_of_the_java_client_reach_rust_consumers_intact() {
     let site = gateway_cluster(&[]);
@@ -104,19 +111,17 @@ fn messages_of_the_java_client_reach_rust_consumers_intact() {
     assert_eq!(sent.fields["msgId"].as_str().unwrap().len(), 32);
     broker.send_raw(SEND_FRAME_BINARY);
     broker.send_raw(HEARTBEAT_FRAME);
-    site.run(async |client| {
-        let records = until_ok("both are stored", async || {
-            let records = read_all(&client, "T").await;
-            if records.len() >= 2 { Ok(records) } else { Err(format!("{records:?}")) }
-        })
-        .await;
-        for record in records {
-            assert_eq!((record.body(), record.tag()), (&b"hello"[..], Some("A")));
-            assert_eq!(record.keys(), ["k"]);
-            assert!(record.id().starts_with("FD0000"), "{}", record.id());
-            assert!(record.born_host().unwrap().starts_with("127.0.0.1:"));
-        }
+    let mut records = Vec::new();
+    eventually("both are stored", || {
+        records = stored_records(&site, "T");
+        records.len() >= 2
     });
+    for record in records {
+        assert_eq!((record.body(), record.tag()), (&b"hello"[..], Some("A")));
+        assert_eq!(record.keys(), ["k"]);
+        assert!(record.id().starts_with("FD0000"), "{}", record.id());
+        assert!(record.born_host().unwrap().starts_with("127.0.0.1:"));
+    }
     site.shut_down();
 }
 
@@ -125,14 +130,9 @@ fn messages_of_rust_producers_have_the_layout_that_rocketmq_clients_read() {
     let site = gateway_cluster(&[]);
     let mut broker = create_topic_and_connect(&site, "t", 1);
     let large = "a line that repeats itself\n".repeat(1_000);
-    site.run(async |client| {
-        let producer = client.producer("p").build().await.unwrap();
-        let small =
-            Message::new("t", "small").tag("paid").keys(["1", "2"]).property("region", "eu");
-        let _ = producer.send(small.id("order 17")).await.unwrap();
-        let _ = producer.send(Message::new("t", large.clone()).group("g").flag(7)).await.unwrap();
-    });
-    broker.call(HEART_BEAT, &[], &heartbeat_body("c", "g", "t"));
+    let small = Message::new("t", "small").tag("paid").keys(["1", "2"]).property("region", "eu");
+    produce(&site, [small.id("order 17"), Message::new("t", large.clone()).group("g").flag(7)]);
+    join_group(&mut broker, "c", "t");
     let pulled = pull(&mut broker, "t", 0, 0, 0);
     assert_eq!((pulled.code, pulled.numeric_field("nextBeginOffset")), (0, 2));
     assert_eq!((pulled.numeric_field("minOffset"), pulled.numeric_field("maxOffset")), (0, 2));
@@ -158,15 +158,12 @@ fn a_pull_waits_for_messages_and_offsets_outside_the_queue_are_corrected() {
     let mut broker = create_topic_and_connect(&site, "t", 1);
     let unknown = pull(&mut broker, "t", 0, 0, 0);
     assert_eq!(unknown.code, 24, "no heartbeat came yet: {unknown:?}");
-    broker.call(HEART_BEAT, &[], &heartbeat_body("c", "g", "t"));
+    join_group(&mut broker, "c", "t");
     assert_eq!(pull(&mut broker, "t", 0, 0, 0).code, 19);
     let beyond = pull(&mut broker, "t", 0, 5, 60_000);
     assert_eq!((beyond.code, beyond.numeric_field("nextBeginOffset")), (21, 0));
     broker.send(PULL, &pull_fields(), b"");
-    site.run(async |client| {
-        let producer = client.producer("p").build().await.unwrap();
-        let _ = producer.send(Message::new("t", "awaited")).await.unwrap();
-    });
+    produce(&site, [Message::new("t", "awaited")]);
     let (_, pulled) = broker.read().unwrap();
     assert_eq!(decode_messages(&pulled.body)[0].body, b"awaited");
     // The retry topic of a group may not exist yet.
@@ -226,7 +223,7 @@ fn a_consumer_follows_when_its_group_is_reset_without_the_gateway() {
         let producer = client.producer("p").build().await.unwrap();
         let _ = producer.send_batch((0..10).map(|_| Message::new("t", "x"))).await.unwrap();
     });
-    broker.call(HEART_BEAT, &[], &heartbeat_body("c", "g", "t"));
+    join_group(&mut broker, "c", "t");
     let queue_fields = [("consumerGroup", "g"), ("topic", "t"), ("queueId", "0")];
     let commit = [&queue_fields[..], &[("commitOffset", "7")]].concat();
     for moved in [9, 2] {
@@ -271,12 +268,9 @@ fn expressions_select_by_the_keys_and_the_id_of_a_message() {
 fn a_message_that_is_sent_back_is_retried_and_finally_dead_lettered() {
     let site = gateway_cluster(&[]);
     let mut broker = create_topic_and_connect(&site, "t", 1);
-    site.run(async |client| {
-        let producer = client.producer("p").build().await.unwrap();
-        let _ = producer.send(Message::new("t", "poison").key("k")).await.unwrap();
-    });
-    broker.call(HEART_BEAT, &[], &heartbeat_body("c", "g", "t"));
-    let first = decode_messages(&pull(&mut broker, "t", 0, 0, 0).body).remove(0);
+    produce(&site, [Message::new("t", "poison").key("k")]);
+    join_group(&mut broker, "c", "t");
+    let first = pull_first(&mut broker, "t").remove(0);
     let send_back = |broker: &mut RemotingTestClient, message: &StoredMessageExt, level: &str| {
         let offset = message.physical_offset.to_string();
         let returned = broker.call(
@@ -287,7 +281,7 @@ fn a_message_that_is_sent_back_is_retried_and_finally_dead_lettered() {
         assert_eq!(returned.code, 0, "{returned:?}");
     };
     send_back(&mut broker, &first, "1");
-    broker.call(HEART_BEAT, &[], &heartbeat_body("c", "g", "%RETRY%g"));
+    join_group(&mut broker, "c", "%RETRY%g");
     let mut again = None;
     eventually("it comes again", || {
         again = (0..2).find_map(|queue| {
@@ -300,12 +294,10 @@ fn a_message_that_is_sent_back_is_retried_and_finally_dead_lettered() {
     assert_eq!(again.properties["RETRY_TOPIC"], "t");
     assert_eq!(again.properties["UNIQ_KEY"], first.properties["UNIQ_KEY"]);
     send_back(&mut broker, &again, "-1");
-    site.run(async |client| {
-        let dead_letters = read_all(&client, "%DLQ%g").await;
-        assert_eq!((dead_letters.len(), dead_letters[0].body()), (1, &b"poison"[..]));
-        assert_eq!(dead_letters[0].topic(), "%DLQ%g");
-        assert_eq!(&*dead_letters[0].origin().unwrap().queue.topic, "t");
-    });
+    let dead_letters = stored_records(&site, "%DLQ%g");
+    assert_eq!((dead_letters.len(), dead_letters[0].body()), (1, &b"poison"[..]));
+    assert_eq!(dead_letters[0].topic(), "%DLQ%g");
+    assert_eq!(&*dead_letters[0].origin().unwrap().queue.topic, "t");
     site.shut_down();
 }
 
@@ -314,13 +306,10 @@ fn members_of_a_group_are_notified_of_changes_and_lock_queues() {
     let site = gateway_cluster(&[]);
     let mut a = create_topic_and_connect(&site, "t", 1);
     let mut b = create_topic_and_connect(&site, "t", 1);
-    a.call(HEART_BEAT, &[], &heartbeat_body("a", "g", "t"));
-    let ids = |from: &mut RemotingTestClient| {
-        from.call(CONSUMER_LIST, &[("consumerGroup", "g")], b"").json()["consumerIdList"].clone()
-    };
-    assert_eq!(ids(&mut a), serde_json::json!(["a"]));
-    b.call(HEART_BEAT, &[], &heartbeat_body("b", "g", "t"));
-    assert_eq!(ids(&mut b), serde_json::json!(["a", "b"]));
+    join_group(&mut a, "a", "t");
+    assert_eq!(consumer_ids(&mut a, "g"), json!(["a"]));
+    join_group(&mut b, "b", "t");
+    assert_eq!(consumer_ids(&mut b, "g"), json!(["a", "b"]));
     let lock = |from: &mut RemotingTestClient, client: &str| {
         let body = format!(
             r#"{{"consumerGroup":"g","clientId":"{client}","mqSet":[{{"brokerName":"broker-a","queueId":0,"topic":"t"}}]}}"#
@@ -335,7 +324,7 @@ fn members_of_a_group_are_notified_of_changes_and_lock_queues() {
         (IDS_CHANGED, &"g".into()),
         "{header}"
     );
-    eventually("a is gone", || ids(&mut b) == serde_json::json!(["b"]));
+    eventually("a is gone", || consumer_ids(&mut b, "g") == json!(["b"]));
     site.shut_down();
 }
 
@@ -402,10 +391,10 @@ fn invalid_or_excess_requests_are_rejected_and_others_still_work() {
         other.send_raw(bytes);
         assert!(other.read().is_none(), "{bytes:?}");
     }
-    good.call(HEART_BEAT, &[], &heartbeat_body("c", "g", "t"));
+    join_group(&mut good, "c", "t");
     let busy = good.call(HEART_BEAT, &[], &heartbeat_body("d", "g", "t"));
     assert!(busy.code == 2 && busy.remark.contains("1 clients"), "{busy:?}");
-    let busy = good.call(SEND_MESSAGE, &HALF_MESSAGE, b"half");
+    let busy = good.call(SEND_V1, &HALF_MESSAGE, b"half");
     assert!(busy.code == 2 && busy.remark.contains("0 groups"), "{busy:?}");
     for _ in 0..3 {
         good.send(PULL, &pull_fields(), b"");
@@ -432,7 +421,8 @@ fn clients_can_encrypt_all_connections() {
     let certificates = TestCertificates::new(&dir.path().join("tls"), &[]);
     let flag = |name: &str, file: &str| format!("--{name}={}", certificates.path(file).display());
     let files = [flag("tls-certificate", "server.pem"), flag("tls-key", "server.key")];
-    let site = gateway_cluster(&files.each_ref().map(String::as_str));
+    // The certificate is for this address.
+    let site = gateway_cluster(&["--listen=127.0.0.1:0", &files[0], &files[1]]);
     // Plaintext clients still work beside TLS clients.
     let mut plain = create_topic_and_connect(&site, "t", 1);
     let address = RemotingTestClient::connect_tls(site.gateway().address(), &certificates)
@@ -441,10 +431,10 @@ fn clients_can_encrypt_all_connections() {
     let body = vec![b'x'; 1 << 20];
     let sent = [("a", "p"), ("b", "t"), ("c", "TBW102"), ("d", "1"), ("e", "0"), ("f", "0")];
     let more = [("g", "0"), ("h", "0"), ("i", ""), ("j", "0"), ("k", "false"), ("m", "false")];
-    let stored_at = broker.call(SEND_MESSAGE_V2, &[sent, more].concat(), &body);
+    let stored_at = broker.call(SEND, &[sent, more].concat(), &body);
     assert_eq!(stored_at.code, 0, "{}", stored_at.remark);
     for client in [&mut broker, &mut plain] {
-        client.call(HEART_BEAT, &[], &heartbeat_body("c", "g", "t"));
+        join_group(client, "c", "t");
         let pulled = pull(client, "t", 0, 0, 10_000);
         assert!(decode_messages(&pulled.body)[0].body == body, "{}", pulled.remark);
     }
@@ -467,7 +457,7 @@ fn native_consumers_keep_their_queues() {
     let queue_fields =
         [("consumerGroup", "g"), ("topic", "t"), ("queueId", "0"), ("commitOffset", "1")];
     // This client id sorts after those of native consumers, so they get the only queue.
-    broker.call(HEART_BEAT, &[], &heartbeat_body("~", "g", "t"));
+    join_group(&mut broker, "~", "t");
     site.run(async |client| {
         let producer = client.producer("p").build().await.unwrap();
         let _ =
@@ -497,18 +487,17 @@ fn native_consumers_keep_their_queues() {
 #[test]
 fn members_at_two_gateways_know_each_other() {
     let site = gateway_cluster(&[]);
-    let other = start_gateway(&site.namesrv(), &[]);
+    let other = new_gateway(&site, &[]);
     let mut a = create_topic_and_connect(&site, "t", 1);
-    let mut b = RemotingTestClient::connect(other.address()).connect_to_broker("t");
-    a.call(HEART_BEAT, &[], &heartbeat_body("a", "g", "t"));
-    b.call(HEART_BEAT, &[], &heartbeat_body("b", "g", "t"));
-    let ids = |from: &mut RemotingTestClient| {
-        from.call(CONSUMER_LIST, &[("consumerGroup", "g")], b"").json()["consumerIdList"].clone()
-    };
-    let both = serde_json::json!(["a", "b"]);
-    eventually("both know both", || ids(&mut a) == both && ids(&mut b) == both);
-    assert_eq!(other.terminate(), Some(0));
-    eventually("b is gone with its gateway", || ids(&mut a) == serde_json::json!(["a"]));
+    let mut b = connect_remoting(&other, "t");
+    join_group(&mut a, "a", "t");
+    join_group(&mut b, "b", "t");
+    let both = json!(["a", "b"]);
+    eventually("both know both", || {
+        consumer_ids(&mut a, "g") == both && consumer_ids(&mut b, "g") == both
+    });
+    other.stop();
+    eventually("b is gone with its gateway", || consumer_ids(&mut a, "g") == json!(["a"]));
     site.shut_down();
 }
 
@@ -517,44 +506,35 @@ fn a_client_that_reads_nothing_is_closed_and_delays_nobody() {
     let site = gateway_cluster(&["--answer-bytes-max=1 KiB", "--write-timeout=200 ms"]);
     let mut slow = create_topic_and_connect(&site, "t", 1);
     let mut good = create_topic_and_connect(&site, "t", 1);
-    site.run(async |client| {
-        let producer = client.producer("p").build().await.unwrap();
-        let noise: Vec<u8> =
-            (0..1 << 20).map(|n: u32| (n.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
-        let _ = producer.send(Message::new("t", noise)).await.unwrap();
-    });
-    good.call(HEART_BEAT, &[], &heartbeat_body("good", "g", "t"));
-    slow.call(HEART_BEAT, &[], &heartbeat_body("slow", "g", "t"));
+    let noise: Vec<u8> =
+        (0..1 << 20).map(|n: u32| (n.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
+    produce(&site, [Message::new("t", noise)]);
+    join_group(&mut good, "good", "t");
+    join_group(&mut slow, "slow", "t");
     // The responses exceed the socket buffers of both sides.
     for _ in 0..100 {
         slow.send(PULL, &pull_fields(), b"");
     }
-    assert_eq!(decode_messages(&pull(&mut good, "t", 0, 0, 0).body).len(), 1);
-    eventually("the slow one is gone", || {
-        let list = good.call(CONSUMER_LIST, &[("consumerGroup", "g")], b"");
-        list.json()["consumerIdList"] == serde_json::json!(["good"])
-    });
+    assert_eq!(pull_first(&mut good, "t").len(), 1);
+    eventually("the slow one is gone", || consumer_ids(&mut good, "g") == json!(["good"]));
     let received = std::iter::from_fn(|| slow.read()).count();
     assert!(received < 100, "it was closed before it took all");
-    assert_eq!(decode_messages(&pull(&mut good, "t", 0, 0, 0).body).len(), 1);
+    assert_eq!(pull_first(&mut good, "t").len(), 1);
     site.shut_down();
 }
 
 #[test]
 fn a_message_for_an_offline_broker_can_go_to_another() {
-    let site = gateway_cluster(&["--send-timeout=1 h"]);
-    let mut options = site.options[0].clone();
-    options.name = "broker-b".to_owned();
-    options.data_dir = site.directory().join("other");
-    let other = options.start();
-    site.run(async |client| wait_for_brokers(&client, 2).await);
+    let mut site = gateway_cluster(&["--send-timeout=1 h"]);
+    site.add_broker("broker-b", &[]);
+    site.wait_for_registrations();
     let mut a = create_topic_and_connect(&site, "t", 1);
     let send = |to: &mut RemotingTestClient, broker: &str| {
         let fields = [("b", "t"), ("e", "0"), ("f", "0"), ("g", "1"), ("h", "0"), ("n", broker)];
-        to.call(SEND_MESSAGE_V2, &fields, b"hello")
+        to.call(SEND, &fields, b"hello")
     };
     assert_eq!((send(&mut a, "broker-a").code, send(&mut a, "broker-b").code), (0, 0));
-    other.kill();
+    site.broker("broker-b").kill();
     let route = |from: &mut RemotingTestClient| from.call(105, &[("topic", "t")], b"").json();
     eventually("the route is without it", || {
         route(&mut connect(&site))["queueDatas"].as_array().unwrap().len() == 1

@@ -1,34 +1,30 @@
 //! RocketMQ's clients on their failure paths: restarts, repeated ids, large messages.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use super::gateway_cluster;
-use super::remoting::{connect, create_topic_and_connect, heartbeat_body, pull};
+use super::clients::{connect_remoting, produce, remoting_send_fields, stored_records};
+use super::codes::{
+    HEART_BEAT, LOCK, POP, PULL, PUT_KV_CONFIG, QUERY, ROUTE, SEND, SERVICE_NOT_AVAILABLE,
+    SYSTEM_BUSY,
+};
+use super::remoting::{
+    connect, consumer_ids, create_topic_and_connect, heartbeat_body, join_group, pull, pull_first,
+};
+use super::{gateway_cluster, new_gateway, two_gateways};
 use ringmq::{Message, TopicSpec};
-use ringmq_tests::elections::free_address;
-use ringmq_tests::remoting::{RemotingFrame, RemotingTestClient, decode_messages, start_gateway};
-use ringmq_tests::server::ServerProcess;
-use ringmq_tests::test_cluster::{TestCluster, read_topic, wait_for_topic};
-use ringmq_tests::wait::eventually;
+use ringmq_test_kit::messages::{read_topic, wait_for_topic};
+use ringmq_test_kit::{Cluster, ServerProcess, TestServer, eventually};
+use ringmq_tests::remoting::{RemotingFrame, RemotingTestClient, decode_messages};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr, TcpStream};
+use std::net::{SocketAddr, TcpStream};
 
-const PULL: i64 = 11;
-const QUERY: i64 = 12;
 const SEARCH_OFFSET: i64 = 29;
-const HEART_BEAT: i64 = 34;
-const CONSUMER_LIST: i64 = 38;
-const LOCK: i64 = 41;
-const PUT_KV_CONFIG: i64 = 100;
-const ROUTE: i64 = 105;
-const SEND: i64 = 310;
 const REPLY: i64 = 325;
 const PUSH_REPLY: i64 = 326;
-const POP: i64 = 200_050;
 const ACK: i64 = 200_051;
-const BUSY: i64 = 2;
-const NOT_AVAILABLE: i64 = 14;
 const SUBSCRIPTION_NOT_LATEST: i64 = 25;
+/// The property with a message's id.
+const ID: (&str, &str) = ("UNIQ_KEY", "7F00000100002A9F0000000000000001");
 /// The largest frame that RocketMQ's clients accept.
 const FRAME_BYTES_MAX: usize = 16 << 20;
 
@@ -39,8 +35,7 @@ pub(super) fn send(
     extra: &[(&str, &str)],
     body: &[u8],
 ) -> RemotingFrame {
-    let fields = [("a", "p"), ("b", topic), ("e", "0"), ("f", "0"), ("g", "1"), ("h", "0")];
-    broker.call(SEND, &[&fields, extra].concat(), body)
+    broker.call(SEND, &[&remoting_send_fields(topic), extra].concat(), body)
 }
 
 pub(super) fn encode_properties(pairs: &[(&str, &str)]) -> String {
@@ -53,16 +48,24 @@ fn pop(broker: &mut RemotingTestClient, topic: &str) -> RemotingFrame {
     broker.call(POP, &[fields, limits].concat(), b"")
 }
 
-fn consumer_ids(broker: &mut RemotingTestClient, group: &str) -> Value {
-    let list = broker.call(CONSUMER_LIST, &[("consumerGroup", group)], b"");
-    if list.code == 0 { list.json()["consumerIdList"].clone() } else { json!([]) }
+/// Starts a gateway with the default broker ports. Nobody else listens at its address.
+fn gateway_with_default_ports(site: &Cluster) -> TestServer {
+    let gateway = TestServer::gateway(site.namesrv());
+    gateway.remove_flag("--broker-port");
+    gateway.with_flags(&["--grpc-port=0", "--mqtt-port=0", "--amqp-port=0"]).started()
 }
 
-/// Starts a gateway with the default broker ports, at an address where nobody else listens.
-fn gateway_at(ip: IpAddr, site: &TestCluster) -> ServerProcess {
-    let off = ["grpc", "mqtt", "amqp"].map(|protocol| format!("--{protocol}-port=0"));
-    let own = [format!("--listen={ip}:0"), format!("--namesrv={}", site.namesrv())];
-    ServerProcess::start("gateway", "ringmq-gateway", &[&off[..], &own].concat())
+fn send_with_id(broker: &mut RemotingTestClient, topic: &str, body: &[u8]) {
+    assert_eq!(send(broker, topic, &[("i", &encode_properties(&[ID]))], body).code, 0);
+}
+
+/// Waits until client c of group g has the lock of queue 0 of topic t.
+fn wait_for_lock(broker: &mut RemotingTestClient) {
+    let queue = json!({ "brokerName": "broker-a", "queueId": 0, "topic": "t" });
+    let lock = json!({ "consumerGroup": "g", "clientId": "c", "mqSet": [queue] }).to_string();
+    eventually("it has the lock", || {
+        broker.call(LOCK, &[], lock.as_bytes()).json()["lockOKMQSet"] == json!([queue])
+    });
 }
 
 /// The port of each broker in the route of topic t.
@@ -78,11 +81,10 @@ fn broker_ports(gateway: &ServerProcess) -> BTreeMap<String, u16> {
 
 #[test]
 fn a_broker_keeps_its_port_when_everything_restarts_and_it_starts_last() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut site = TestCluster::from_brokers(dir.path(), &["broker-a", "broker-b"], &[]);
-    site.run(async |client| client.admin().create_topic(TopicSpec::new("t")).await.unwrap());
-    let [ip, other_ip] = [41, 42].map(|host| free_address(host).ip());
-    let gateway = gateway_at(ip, &site);
+    let site = Cluster::builder().brokers(&["broker-a", "broker-b"]).start();
+    site.create_topic(TopicSpec::new("t"));
+    let gateway = gateway_with_default_ports(&site);
+    let ip = gateway.address().ip();
     let expected = BTreeMap::from([("broker-a".to_owned(), 10921), ("broker-b".to_owned(), 10925)]);
     eventually("both have a port", || broker_ports(&gateway) == expected);
     let kv_config = [("namespace", "RMQ_SYS_BROKER_PORTS"), ("key", "0"), ("value", "broker-b")];
@@ -90,9 +92,9 @@ fn a_broker_keeps_its_port_when_everything_restarts_and_it_starts_last() {
         RemotingTestClient::connect(gateway.address()).call(PUT_KV_CONFIG, &kv_config, b"");
 
     gateway.kill();
-    site.kill_broker(0);
+    site.first_broker().kill();
     site.restart_name_servers();
-    let gateways = [gateway_at(ip, &site), gateway_at(other_ip, &site)];
+    let gateways = [gateway.started(), gateway_with_default_ports(&site)];
     for gateway in &gateways {
         eventually("broker-b is in the route", || !broker_ports(gateway).is_empty());
         assert_eq!(broker_ports(gateway)["broker-b"], 10925);
@@ -100,13 +102,13 @@ fn a_broker_keeps_its_port_when_everything_restarts_and_it_starts_last() {
     assert_ne!(changed.code, 0, "tools cannot change the numbers");
     let mut b = RemotingTestClient::connect(SocketAddr::new(ip, 10925));
     let rejected = send(&mut b, "t", &[("n", "broker-a")], b"for a");
-    assert_eq!(rejected.code, NOT_AVAILABLE, "{rejected:?}");
+    assert_eq!(rejected.code, SERVICE_NOT_AVAILABLE, "{rejected:?}");
 
-    site.start(0);
+    site.first_broker().start();
     eventually("the port opens for cached routes", || TcpStream::connect((ip, 10921)).is_ok());
     for gateway in gateways {
         eventually("both have their ports", || broker_ports(&gateway) == expected);
-        assert_eq!(gateway.terminate(), Some(0));
+        gateway.stop();
     }
     site.shut_down();
 }
@@ -115,56 +117,42 @@ fn a_broker_keeps_its_port_when_everything_restarts_and_it_starts_last() {
 fn an_orderly_consumer_dead_letters_the_right_message_despite_duplicate_ids() {
     let site = gateway_cluster(&[]);
     let mut broker = create_topic_and_connect(&site, "ns%t", 1);
-    let id = ("UNIQ_KEY", "7F00000100002A9F0000000000000001");
     for body in ["first", "second", "third"] {
-        assert_eq!(
-            send(&mut broker, "ns%t", &[("i", &encode_properties(&[id]))], body.as_bytes()).code,
-            0
-        );
+        send_with_id(&mut broker, "ns%t", body.as_bytes());
     }
     let queue = json!({ "brokerName": "broker-a", "queueId": 0, "topic": "ns%t" });
     let lock = json!({ "consumerGroup": "ns%g", "clientId": "c", "mqSet": [queue] });
     assert_eq!(broker.call(LOCK, &[], lock.to_string().as_bytes()).code, 0);
     // As 4.x clients send it: the retry count only reaches the limit, and the topic lacks its
     // namespace.
-    let copy = encode_properties(&[id, ("RETRY_TOPIC", "t"), ("DELAY", "5"), ("region", "eu")]);
+    let copy = encode_properties(&[ID, ("RETRY_TOPIC", "t"), ("DELAY", "5"), ("region", "eu")]);
     let sent = send(&mut broker, "%RETRY%ns%g", &[("i", &copy), ("j", "2"), ("l", "2")], b"second");
     assert_eq!(sent.code, 0, "{sent:?}");
-    site.run(async |client| {
-        wait_for_topic(&client, "%DLQ%ns%g").await;
-        let dead_letters = read_topic(&client, "%DLQ%ns%g").await;
-        let dead_letters: Vec<_> = dead_letters.into_values().flatten().collect();
-        assert_eq!((dead_letters.len(), dead_letters[0].body()), (1, &b"second"[..]));
-        assert_eq!(dead_letters[0].properties(), [("RMQ_SYS_ID", id.1), ("region", "eu")]);
-        assert_eq!(&*dead_letters[0].origin().unwrap().queue.topic, "ns%t");
-    });
+    let dead_letters = stored_records(&site, "%DLQ%ns%g");
+    assert_eq!((dead_letters.len(), dead_letters[0].body()), (1, &b"second"[..]));
+    assert_eq!(dead_letters[0].properties(), [("RMQ_SYS_ID", ID.1), ("region", "eu")]);
+    assert_eq!(&*dead_letters[0].origin().unwrap().queue.topic, "ns%t");
     site.shut_down();
 }
 
 #[test]
 fn an_orderly_consumer_dead_letters_at_another_gateway_and_without_a_name_server() {
-    let site = gateway_cluster(&[]).with_gateway(&[]);
+    let site = two_gateways(&[]);
     let mut first = create_topic_and_connect(&site, "t", 1);
-    let mut other = RemotingTestClient::connect(site.gateways[1].address()).connect_to_broker("t");
-    let id = ("UNIQ_KEY", "7F00000100002A9F0000000000000001");
-    assert_eq!(send(&mut first, "t", &[("i", &encode_properties(&[id]))], b"poison").code, 0);
-    let queue = json!({ "brokerName": "broker-a", "queueId": 0, "topic": "t" });
-    let lock = json!({ "consumerGroup": "g", "clientId": "c", "mqSet": [queue] }).to_string();
-    eventually("it has the lock", || {
-        first.call(LOCK, &[], lock.as_bytes()).json()["lockOKMQSet"] == json!([queue])
-    });
-    let copy = encode_properties(&[id, ("RETRY_TOPIC", "t"), ("DELAY", "18")]);
+    let mut other = connect_remoting(&site.gateways()[1], "t");
+    send_with_id(&mut first, "t", b"poison");
+    wait_for_lock(&mut first);
+    let copy = encode_properties(&[ID, ("RETRY_TOPIC", "t"), ("DELAY", "18")]);
     let mut give_up = || {
         let sent = send(&mut other, "%RETRY%g", &[("i", &copy), ("j", "2"), ("l", "2")], b"poison");
         assert_eq!(sent.code, 0, "{sent:?}");
     };
     give_up();
     site.run(async |client| wait_for_topic(&client, "%DLQ%g").await);
-    site.name_servers[0].freeze();
+    site.name_servers()[0].freeze();
     give_up();
-    site.name_servers[0].thaw();
-    let dead_letters = site.run(async |client| read_topic(&client, "%DLQ%g").await);
-    assert_eq!(dead_letters.into_values().flatten().count(), 2);
+    site.name_servers()[0].thaw();
+    assert_eq!(stored_records(&site, "%DLQ%g").len(), 2);
     site.shut_down();
 }
 
@@ -172,14 +160,9 @@ fn an_orderly_consumer_dead_letters_at_another_gateway_and_without_a_name_server
 fn a_concurrent_consumers_copy_is_retried_beside_an_orderly_consumer() {
     let site = gateway_cluster(&[]);
     let mut broker = create_topic_and_connect(&site, "t", 1);
-    let id = ("UNIQ_KEY", "7F00000100002A9F0000000000000001");
-    assert_eq!(send(&mut broker, "t", &[("i", &encode_properties(&[id]))], b"again").code, 0);
-    let queue = json!({ "brokerName": "broker-a", "queueId": 0, "topic": "t" });
-    let lock = json!({ "consumerGroup": "g", "clientId": "c", "mqSet": [queue] }).to_string();
-    eventually("it has the lock", || {
-        broker.call(LOCK, &[], lock.as_bytes()).json()["lockOKMQSet"] == json!([queue])
-    });
-    let copy = encode_properties(&[id, ("RETRY_TOPIC", "t"), ("DELAY", "1")]);
+    send_with_id(&mut broker, "t", b"again");
+    wait_for_lock(&mut broker);
+    let copy = encode_properties(&[ID, ("RETRY_TOPIC", "t"), ("DELAY", "1")]);
     let sent = send(&mut broker, "%RETRY%g", &[("i", &copy), ("j", "1"), ("l", "16")], b"again");
     assert_eq!(sent.code, 0, "{sent:?}");
     site.run(async |client| wait_for_topic(&client, "%RETRY%g").await);
@@ -190,16 +173,15 @@ fn a_concurrent_consumers_copy_is_retried_beside_an_orderly_consumer() {
 fn a_resent_message_within_its_retry_limit_is_retried_and_the_retry_topic_stays_writable() {
     let site = gateway_cluster(&[]);
     let mut broker = create_topic_and_connect(&site, "t", 1);
-    let id = ("UNIQ_KEY", "7F00000100002A9F0000000000000001");
-    assert_eq!(send(&mut broker, "t", &[("i", &encode_properties(&[id]))], b"again").code, 0);
-    let copy = encode_properties(&[id, ("RETRY_TOPIC", "t"), ("DELAY", "1")]);
+    send_with_id(&mut broker, "t", b"again");
+    let copy = encode_properties(&[ID, ("RETRY_TOPIC", "t"), ("DELAY", "1")]);
     let sent = send(&mut broker, "%RETRY%g", &[("i", &copy), ("j", "2"), ("l", "2")], b"again");
     assert_eq!(sent.code, 0, "{sent:?}");
     site.run(async |client| wait_for_topic(&client, "%RETRY%g").await);
     let route = connect(&site).call(ROUTE, &[("topic", "%RETRY%g")], b"").json();
     let queues = &route["queueDatas"][0];
     assert_eq!((&queues["perm"], &queues["writeQueueNums"]), (&json!(6), &json!(2)));
-    broker.call(HEART_BEAT, &[], &heartbeat_body("c", "g", "%RETRY%g"));
+    join_group(&mut broker, "c", "%RETRY%g");
     let mut again = Vec::new();
     eventually("it comes again", || {
         again.extend(
@@ -233,12 +215,7 @@ fn highly_compressible_messages_come_in_frames_that_clients_accept() {
     const COUNT: u64 = 20;
     let site = gateway_cluster(&[]);
     let mut broker = create_topic_and_connect(&site, "t", 1);
-    site.run(async |client| {
-        let producer = client.producer("p").build().await.unwrap();
-        for _ in 0..COUNT {
-            let _ = producer.send(Message::new("t", vec![b'x'; 1 << 20]).key("k")).await.unwrap();
-        }
-    });
+    produce(&site, (0..COUNT).map(|_| Message::new("t", vec![b'x'; 1 << 20]).key("k")));
     let offsets = |response: &RemotingFrame| {
         assert!(
             response.code == 0 && response.body.len() < FRAME_BYTES_MAX,
@@ -250,7 +227,7 @@ fn highly_compressible_messages_come_in_frames_that_clients_accept() {
             .map(|message| message.queue_and_offset.1)
             .collect::<Vec<_>>()
     };
-    broker.call(HEART_BEAT, &[], &heartbeat_body("c", "g", "t"));
+    join_group(&mut broker, "c", "t");
     let mut pulled = Vec::new();
     let mut next = 0;
     while next < COUNT {
@@ -297,10 +274,7 @@ fn the_batch_flag_and_heartbeat_enums_may_be_numeric() {
         "there is no such model"
     );
     assert_eq!(broker.call(HEART_BEAT, &[], heartbeat(1).as_bytes()).code, 0);
-    let bodies: Vec<_> = decode_messages(&pull(&mut broker, "t", 0, 0, 0).body)
-        .into_iter()
-        .map(|one| one.body)
-        .collect();
+    let bodies: Vec<_> = pull_first(&mut broker, "t").into_iter().map(|one| one.body).collect();
     assert_eq!(bodies, [b"one", b"two", b"one", b"two"]);
     site.shut_down();
 }
@@ -348,19 +322,19 @@ fn the_name_of_the_cluster_has_a_route_to_its_brokers() {
 #[test]
 fn a_reply_finds_its_request_at_another_gateway_whatever_the_client_id() {
     let site = gateway_cluster(&["--requests-max=3"]);
-    let other = start_gateway(&site.namesrv(), &[]);
+    let other = new_gateway(&site, &[]);
     let mut requesters =
-        [create_topic_and_connect(&site, "t", 1), connect(&site).connect_to_broker("t")];
+        [create_topic_and_connect(&site, "t", 1), connect_remoting(site.gateway(), "t")];
     let request = |from: &mut RemotingTestClient, number: &str| {
         let props = [("REPLY_TO_CLIENT", "host@1"), ("CORRELATION_ID", number), ("TTL", "600000")];
         send(from, "t", &[("i", &encode_properties(&props))], b"question").code
     };
     assert_eq!([request(&mut requesters[0], "0"), request(&mut requesters[1], "1")], [0, 0]);
-    let mut replier = RemotingTestClient::connect(other.address()).connect_to_broker("t");
-    replier.call(HEART_BEAT, &[], &heartbeat_body("c", "g", "t"));
+    let mut replier = connect_remoting(&other, "t");
+    join_group(&mut replier, "c", "t");
     let mut requests = Vec::new();
     eventually("both are stored", || {
-        requests = decode_messages(&pull(&mut replier, "t", 0, 0, 0).body);
+        requests = pull_first(&mut replier, "t");
         requests.len() == 2
     });
     for request_message in requests.iter().rev() {
@@ -378,8 +352,8 @@ fn a_reply_finds_its_request_at_another_gateway_whatever_the_client_id() {
         assert_eq!(reply.fields["properties"], restored);
     }
     // The reply follows a client that connects again.
-    assert_eq!(request(&mut connect(&site).connect_to_broker("t"), "2"), 0);
-    let mut again = connect(&site).connect_to_broker("t");
+    assert_eq!(request(&mut connect_remoting(site.gateway(), "t"), "2"), 0);
+    let mut again = connect_remoting(site.gateway(), "t");
     again.call(HEART_BEAT, &[], &heartbeat_body("host@1", "other", "t"));
     let request_message = decode_messages(&pull(&mut replier, "t", 0, 2, 20_000).body).remove(0);
     let props =
@@ -390,9 +364,9 @@ fn a_reply_finds_its_request_at_another_gateway_whatever_the_client_id() {
     );
     let mut frames = std::iter::from_fn(|| again.read()).map(|(_, frame)| frame);
     assert_eq!(frames.find(|frame| frame.code == PUSH_REPLY).unwrap().body, b"2");
-    let is_limited = (0..3).any(|_| request(&mut requesters[0], "unanswered") == BUSY);
+    let is_limited = (0..3).any(|_| request(&mut requesters[0], "unanswered") == SYSTEM_BUSY);
     assert!(is_limited, "requests count until their reply");
-    assert_eq!(other.terminate(), Some(0));
+    other.stop();
     site.shut_down();
 }
 
@@ -400,7 +374,7 @@ fn a_reply_finds_its_request_at_another_gateway_whatever_the_client_id() {
 fn a_pull_has_the_filter_of_its_own_client_and_never_an_older_one() {
     let site = gateway_cluster(&[]);
     let mut consumers =
-        [create_topic_and_connect(&site, "t", 1), connect(&site).connect_to_broker("t")];
+        [create_topic_and_connect(&site, "t", 1), connect_remoting(site.gateway(), "t")];
     for tag in ["a", "b"] {
         let sent = send(
             &mut consumers[0],
@@ -466,22 +440,19 @@ fn pop_init_mode_and_timestamp_boundary_type_are_honoured() {
 
 #[test]
 fn a_reply_needs_only_the_broker_of_its_request() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut site = TestCluster::from_brokers(dir.path(), &["a", "b"], &[]).with_gateway(&[]);
-    let spec = TopicSpec::new("t").queues(1);
-    site.run(async |client| client.admin().create_topic(spec).await.unwrap());
+    let site = Cluster::builder().brokers(&["a", "b"]).gateway().start();
+    site.create_topic(TopicSpec::new("t").queues(1));
     let route = connect(&site).call(ROUTE, &[("topic", "t")], b"").json();
     let b = route["brokerDatas"].as_array().unwrap().iter().find(|it| it["brokerName"] == "b");
     let b = b.unwrap()["brokerAddrs"]["0"].as_str().unwrap().parse().unwrap();
     let [mut requester, mut replier] = [b; 2].map(RemotingTestClient::connect);
     let props = encode_properties(&[("REPLY_TO_CLIENT", "host@1"), ("TTL", "600000")]);
     assert_eq!(send(&mut requester, "t", &[("i", &props)], b"question").code, 0);
-    replier.call(HEART_BEAT, &[], &heartbeat_body("c", "g", "t"));
-    let request_message = decode_messages(&pull(&mut replier, "t", 0, 0, 0).body).remove(0);
-    eventually("`group members` points to the replier", || {
-        ringmq_tests::cli::ringmq(&site.namesrv(), "group members g").stderr.contains("1 consumer")
-    });
-    site.kill_broker(0);
+    join_group(&mut replier, "c", "t");
+    let request_message = pull_first(&mut replier, "t").remove(0);
+    // `group members` points to the replier.
+    site.cli("group members g").eventually(|output| output.stderr.contains("1 consumer"));
+    site.first_broker().kill();
     let props =
         encode_properties(&[("REPLY_TO_CLIENT", &request_message.properties["REPLY_TO_CLIENT"])]);
     let replied =
@@ -494,14 +465,12 @@ fn a_reply_needs_only_the_broker_of_its_request() {
 fn one_way_sends_beyond_the_limit_of_requests_wait() {
     let site = gateway_cluster(&["--requests-max=3"]);
     let mut producer = create_topic_and_connect(&site, "t", 1);
-    let mut consumer = connect(&site).connect_to_broker("t");
-    let fields = [("a", "p"), ("b", "t"), ("e", "0"), ("f", "0"), ("g", "1"), ("h", "0")];
+    let mut consumer = connect_remoting(site.gateway(), "t");
+    let fields = remoting_send_fields("t");
     let mut request = producer.encode_request(SEND, &fields, b"x");
     let flag = request.windows(8).position(|bytes| bytes == br#""flag":0"#).unwrap();
     request[flag + 7] = b'2';
     producer.send_raw(&request.repeat(30));
-    consumer.call(HEART_BEAT, &[], &heartbeat_body("c", "g", "t"));
-    eventually("all are stored", || {
-        decode_messages(&pull(&mut consumer, "t", 0, 0, 0).body).len() == 30
-    });
+    join_group(&mut consumer, "c", "t");
+    eventually("all are stored", || pull_first(&mut consumer, "t").len() == 30);
 }

@@ -2,28 +2,22 @@
 //! effect, or is rejected.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
+use super::codes::{COMMIT, HEART_BEAT, POP, PULL, QUERY, QUERY_OFFSET, SEND_V1};
 use super::gateway_cluster;
 use super::remoting::{create_topic_and_connect, heartbeat_body};
 use ringmq::TopicSpec;
+use ringmq_test_kit::eventually;
 use ringmq_tests::remoting::{RemotingFrame, RemotingTestClient, decode_messages};
-use ringmq_tests::wait::eventually;
 use serde_json::{Value, json};
 
-const SEND: i64 = 10;
-const PULL: i64 = 11;
-const QUERY: i64 = 12;
-const QUERY_OFFSET: i64 = 14;
-const COMMIT: i64 = 15;
 const CREATE_TOPIC: i64 = 17;
 const BROKER_CONFIG: i64 = 26;
 const MAX_OFFSET: i64 = 30;
-const HEARTBEAT: i64 = 34;
 const PUT_GROUP: i64 = 200;
 const DELETE_GROUP: i64 = 207;
 const CONSUME_STATS: i64 = 208;
 const CLONE_OFFSETS: i64 = 314;
 const GET_GROUP: i64 = 352;
-const POP: i64 = 200_050;
 const CHANGE_INVISIBLE: i64 = 200_053;
 
 /// Sends a request with fields as in `a=1&b=2`.
@@ -53,7 +47,7 @@ pub(super) fn send(
         ("bornTimestamp", "1"),
         ("properties", &encoded),
     ];
-    broker.call(SEND, &fields, properties.as_bytes())
+    broker.call(SEND_V1, &fields, properties.as_bytes())
 }
 
 pub(super) fn put_group(broker: &mut RemotingTestClient, group: &Value) -> RemotingFrame {
@@ -128,7 +122,7 @@ fn a_group_reads_an_added_queue_from_its_first_message() {
     for queue in ["0", "1", "1"] {
         expect_ok(send(broker, queue, "a=1"));
     }
-    expect_ok(broker.call(HEARTBEAT, &[], &heartbeat_body("c", "g", "t")));
+    expect_ok(broker.call(HEART_BEAT, &[], &heartbeat_body("c", "g", "t")));
     assert_eq!(query_offset(broker, "g", 0).numeric_field("offset"), 0);
     for group in ["g", "migrated"] {
         expect_ok(call(
@@ -149,7 +143,7 @@ fn a_group_reads_an_added_queue_from_its_first_message() {
         client.admin().purge(&added.queue, 1).await.unwrap();
     });
     for group in ["g", "migrated"] {
-        expect_ok(broker.call(HEARTBEAT, &[], &heartbeat_body("c", group, "t")));
+        expect_ok(broker.call(HEART_BEAT, &[], &heartbeat_body("c", group, "t")));
         assert_eq!(query_offset(broker, group, 2).numeric_field("offset"), 1, "{group}");
     }
 }
@@ -212,7 +206,7 @@ fn fields_that_would_change_delivery_are_honoured_or_rejected_by_name() {
     assert_rejected(create("topic=%DLQ%g&perm=2"), "%DLQ%g");
     for topic in ["%DLQ%g", "%RETRY%g"] {
         let parked = format!("topic={topic}&queueId=0&sysFlag=0&flag=0&bornTimestamp=1");
-        assert_rejected(call(broker, SEND, &parked), topic);
+        assert_rejected(call(broker, SEND_V1, &parked), topic);
     }
     assert_rejected(
         call(broker, CREATE_TOPIC, "topic=t&readQueueNums=1&writeQueueNums=0"),

@@ -2,35 +2,31 @@
 //! about the old messages must not apply to the new ones.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use super::gateway_cluster;
-use super::mqtt_sessions::{connect_persistent, mqtt_address, start_mqtt_cluster};
-use super::remoting::{create_topic_and_connect, heartbeat_body, pull};
+use super::clients::{connect_mqtt, produce, stored_records};
+use super::codes::SEND_BACK;
+use super::mqtt_sessions::connect_persistent;
+use super::remoting::{create_topic_and_connect, join_group, pull_first};
 use super::remoting_faults::{encode_properties, send};
+use super::{gateway_cluster, new_gateway, one_broker};
 use ringmq::{Message, TopicSpec};
+use ringmq_test_kit::{Cluster, ServerProcess, until_ok};
 use ringmq_tests::mqtt::{MqttTestClient, Version};
-use ringmq_tests::remoting::{decode_messages, start_gateway};
-use ringmq_tests::server::ServerProcess;
-use ringmq_tests::test_cluster::{TestCluster, read_topic};
-use ringmq_tests::wait::until_ok;
 
-const HEART_BEAT: i64 = 34;
-const SEND_BACK: i64 = 36;
 const END_TRANSACTION: i64 = 37;
 
-fn create_topic(site: &TestCluster) {
-    let spec = TopicSpec::new("mqtt").queues(1);
-    site.run(async |client| client.admin().create_topic(spec).await.unwrap());
+fn create_topic(site: &Cluster) {
+    site.create_topic(TopicSpec::new("mqtt").queues(1));
 }
 
-fn recreate_topic(site: &TestCluster) {
+fn recreate_topic(site: &Cluster) {
     site.run(async |client| client.admin().delete_topic("mqtt").await.unwrap());
     create_topic(site);
 }
 
 /// Publishes through a new gateway, which has no state of the earlier topic.
-fn publish(site: &TestCluster, prefix: &str, count: usize) {
-    let gateway = start_gateway(&site.namesrv(), &[]);
-    let mut service = MqttTestClient::connect(mqtt_address(&gateway), Version::V5_0, "service");
+fn publish(site: &Cluster, prefix: &str, count: usize) {
+    let gateway = new_gateway(site, &[]);
+    let mut service = connect_mqtt(&gateway, "service");
     (0..count).for_each(|n| service.publish("lamp", format!("{prefix} {n}").as_bytes()));
 }
 
@@ -42,7 +38,7 @@ fn expect_messages(device: &mut MqttTestClient, prefix: &str, count: usize) {
 }
 
 /// Creates a persistent session that receives five messages and goes offline.
-fn create_offline_session(site: &TestCluster, gateway: &ServerProcess) {
+fn create_offline_session(site: &Cluster, gateway: &ServerProcess) {
     create_topic(site);
     let mut device = connect_persistent(gateway, Version::V5_0, "device", false);
     assert_eq!(device.subscribe("lamp", 1), 1);
@@ -54,11 +50,10 @@ fn create_offline_session(site: &TestCluster, gateway: &ServerProcess) {
 #[test]
 fn an_offline_session_gets_everything_of_a_topic_that_was_created_again() {
     for count in [3, 5, 8] {
-        let dir = tempfile::tempdir().unwrap();
-        let site = start_mqtt_cluster(&dir);
-        let [first, second] = [(); 2].map(|()| start_gateway(&site.namesrv(), &[]));
+        let site = one_broker();
+        let [first, second] = [(); 2].map(|()| new_gateway(&site, &[]));
         create_offline_session(&site, &first);
-        assert_eq!(first.terminate(), Some(0));
+        first.stop();
         recreate_topic(&site);
         publish(&site, "new", count);
         let mut device = connect_persistent(&second, Version::V5_0, "device", true);
@@ -75,9 +70,8 @@ fn an_offline_session_gets_everything_of_a_topic_that_was_created_again() {
 
 #[test]
 fn a_resumed_session_gets_everything_of_a_topic_that_is_created_again() {
-    let dir = tempfile::tempdir().unwrap();
-    let site = start_mqtt_cluster(&dir);
-    let gateway = start_gateway(&site.namesrv(), &[]);
+    let site = one_broker();
+    let gateway = new_gateway(&site, &[]);
     create_offline_session(&site, &gateway);
     let mut device = connect_persistent(&gateway, Version::V5_0, "device", true);
     recreate_topic(&site);
@@ -108,7 +102,7 @@ fn resolving_a_lost_transaction_resolves_no_other() {
     // A client that assigns no message ids sends the offset message id instead.
     assert_eq!(resolve(offset_id, "8"), 0);
     assert_eq!(resolve("NEW", "8"), 0);
-    assert_eq!(site.run(async |client| read_topic(&client, "t").await)[&0].len(), 1);
+    assert_eq!(stored_records(&site, "t").len(), 1);
     site.shut_down();
 }
 
@@ -116,13 +110,9 @@ fn resolving_a_lost_transaction_resolves_no_other() {
 fn sending_back_a_lost_message_dead_letters_no_other() {
     let site = gateway_cluster(&[]);
     let mut broker = create_topic_and_connect(&site, "t", 1);
-    site.run(async |client| {
-        let producer = client.producer("p").build().await.unwrap();
-        let _ = producer.send(Message::new("t", "new").id("NEW")).await.unwrap();
-    });
-    broker.call(HEART_BEAT, &[], &heartbeat_body("c", "g", "t"));
-    let offset =
-        decode_messages(&pull(&mut broker, "t", 0, 0, 0).body)[0].physical_offset.to_string();
+    produce(&site, [Message::new("t", "new").id("NEW")]);
+    join_group(&mut broker, "c", "t");
+    let offset = pull_first(&mut broker, "t")[0].physical_offset.to_string();
     let mut send_back = |id: &str| {
         let fields = [("group", "g"), ("offset", &*offset), ("originMsgId", id)];
         broker.call(SEND_BACK, &[&fields[..], &[("delayLevel", "-1")]].concat(), b"").code

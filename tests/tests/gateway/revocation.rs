@@ -1,19 +1,23 @@
 //! Tests every protocol with every way of revoking access while the connection is open.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use super::signatures::{AccessKeyPair, call_signed, secured_gateway, send_signed};
-use crate::access::users::{SecuredCluster, password};
+use super::clients::{
+    access_key, connect_grpc, connect_mqtt_as, connect_remoting, create_access_key, mqtt_login,
+};
+use super::{API_FLAG, secured_gateway};
+use crate::access::secured_cluster;
+use crate::access::users::wait_for_user;
+use crate::operate::dashboard::launch_dashboard;
 use crate::operate::dashboard_access as dashboard;
-use ringmq::access::{AccessKey, Action, Rule, UserSpec};
+use ringmq::access::{Action, Rule, UserSpec};
 use ringmq::{ConsumeFrom, ErrorKind, Filter, Message, TopicSpec};
+use ringmq_test_kit::users::password;
+use ringmq_test_kit::{Cluster, ServerProcess, eventually};
 use ringmq_tests::amqp::{ACCEPTED, AmqpValue, RawAmqpClient};
-use ringmq_tests::grpc::{GrpcTestClient, ProtoMessage};
+use ringmq_tests::grpc::{receive_request, send_request};
 use ringmq_tests::http::HttpTestClient;
-use ringmq_tests::mqtt::{MqttTestClient, Version, packet::Packet};
-use ringmq_tests::remoting::RemotingTestClient;
-use ringmq_tests::server::ServerProcess;
-use ringmq_tests::signatures::grpc_headers;
-use ringmq_tests::wait::{eventually, until_ok};
+use ringmq_tests::mqtt::packet::Packet;
+use ringmq_tests::signatures::{call_signed, grpc_headers, send_signed};
 use std::time::Duration;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -85,10 +89,6 @@ fn all_cases() -> Vec<RevocationCase> {
 }
 
 impl RevocationCase {
-    fn access_key(&self) -> AccessKeyPair {
-        (format!("key-of-{}", self.name), password(&self.name))
-    }
-
     fn user_spec(&self, has_topic: bool, has_groups: bool) -> UserSpec {
         let action = if self.consumes { Action::Subscribe } else { Action::Publish };
         let topic = has_topic.then(|| Rule::allow([action]).topics(&self.name));
@@ -99,7 +99,7 @@ impl RevocationCase {
     /// Opens a connection with the case's protocol. Returns `None` if access is already denied.
     fn open_access_probe<'a>(
         &'a self,
-        cluster: &'a SecuredCluster,
+        cluster: &'a Cluster,
         gateway: &ServerProcess,
         web: &'a ServerProcess,
     ) -> Option<AccessProbe<'a>> {
@@ -120,10 +120,10 @@ impl RevocationCase {
         }
     }
 
-    fn open_native<'a>(&'a self, cluster: &'a SecuredCluster) -> Option<AccessProbe<'a>> {
-        let runtime = cluster.servers.runtime();
+    fn open_native<'a>(&'a self, cluster: &'a Cluster) -> Option<AccessProbe<'a>> {
+        let runtime = cluster.runtime();
         let name = &*self.name;
-        let client = runtime.block_on(cluster.client(name)).unwrap();
+        let client = runtime.block_on(cluster.connect_as(name)).unwrap();
         let on_error = |error: ringmq::Error| (error.kind() == ErrorKind::Denied).then_some(false);
         if !self.consumes {
             let producer = runtime.block_on(client.producer(name).build()).unwrap();
@@ -141,9 +141,9 @@ impl RevocationCase {
     }
 
     fn open_remoting(&self, gateway: &ServerProcess) -> AccessProbe<'_> {
-        let key = self.access_key();
+        let key = access_key(&self.name);
         let name = &*self.name;
-        let mut broker = RemotingTestClient::connect(gateway.address()).connect_to_broker(name);
+        let mut broker = connect_remoting(gateway, name);
         let pull = [
             ("consumerGroup", name),
             ("topic", name),
@@ -164,31 +164,15 @@ impl RevocationCase {
     }
 
     fn open_grpc(&self, gateway: &ServerProcess) -> AccessProbe<'_> {
-        let mut client = GrpcTestClient::connect(&gateway.ready_line_value("grpc"), "c");
+        let mut client = connect_grpc(gateway, "c");
         let name = &*self.name;
-        client.headers = grpc_headers(&self.access_key());
-        let (method, request) = if self.consumes {
-            let request = ProtoMessage::new()
-                .with_resource(1, name)
-                .with_nested(2, &ProtoMessage::new().with_resource(1, name));
-            let invisible = ProtoMessage::new().with_varint(1, 600);
-            (
-                "ReceiveMessage",
-                request
-                    .with_varint(4, 1)
-                    .with_nested(5, &invisible)
-                    .with_nested(7, &ProtoMessage::new()),
-            )
-        } else {
-            let system = ProtoMessage::new().with_bytes(3, "id").with_varint(6, 1);
-            let message = ProtoMessage::new()
-                .with_resource(1, name)
-                .with_nested(3, &system)
-                .with_bytes(4, "x");
-            ("SendMessage", ProtoMessage::new().with_nested(1, &message))
+        client.headers = grpc_headers(&access_key(&self.name));
+        let (method, request) = match self.consumes {
+            true => ("ReceiveMessage", receive_request(name, name, 1, 600, 0)),
+            false => ("SendMessage", send_request(name, b"x")),
         };
         Box::new(move || {
-            let code = client.call(method, &request).unwrap()[0].nested_at(1).number_at(1);
+            let code = client.call(method, &request).unwrap()[0].status_code();
             [20_000, 40_100, 40_300].contains(&code).then_some(code == 20_000)
         })
     }
@@ -209,12 +193,7 @@ impl RevocationCase {
     }
 
     fn open_mqtt(&self, gateway: &ServerProcess) -> Option<AccessProbe<'_>> {
-        let mut client = MqttTestClient::open(gateway.address_of("mqtt"), Version::V5_0);
-        assert_eq!(
-            client.handshake_connack_code("c", Some((&self.name, &password(&self.name)))),
-            0,
-            "{self:?}"
-        );
+        let mut client = connect_mqtt_as(gateway, &self.name, "c");
         let name = &self.name;
         let share = if self.protocol == AccessProtocol::Mqtt { "" } else { "$share/s/" };
         if self.consumes && client.subscribe(&format!("{share}{name}/#"), 0) == 0x87 {
@@ -250,12 +229,10 @@ impl RevocationCase {
 
 #[test]
 fn access_ends_on_open_connections_of_every_protocol() {
-    let cluster = SecuredCluster::start();
-    let _brokers = [cluster.broker_options("a").start()];
-    cluster.create_first_user();
+    let cluster = secured_cluster(&["a"]);
     let cases = all_cases();
-    let runtime = cluster.servers.runtime();
-    let root = runtime.block_on(until_ok("a login", async || cluster.client("root").await));
+    let runtime = cluster.runtime();
+    let root = runtime.block_on(wait_for_user(&cluster, "root"));
     let admin = root.admin();
     let producer = runtime.block_on(root.producer("root").build()).unwrap();
     runtime.block_on(async {
@@ -265,16 +242,13 @@ fn access_ends_on_open_connections_of_every_protocol() {
                 .user_spec(case.revocation != Revocation::NoRight, true)
                 .password(password(&case.name));
             admin.create_user(user).await.unwrap();
-            let (name, secret) = case.access_key();
-            admin.create_access_key(&case.name, &AccessKey::new(name, secret)).await.unwrap();
+            create_access_key(&root, &case.name).await;
         }
     });
     let topics: Vec<_> = cases.iter().map(|case| format!("{0}/#={0}", case.name)).collect();
-    let gateway = secured_gateway(
-        &cluster,
-        &["--http-api-port=any", &format!("--mqtt-topics={}", topics.join(";"))],
-    );
-    let web = dashboard::start_secured_dashboard(&cluster, &[]);
+    let gateway =
+        secured_gateway(&cluster, &[API_FLAG, &format!("--mqtt-topics={}", topics.join(";"))]);
+    let web = launch_dashboard(&cluster, &[]);
     let is_served = |case: &RevocationCase, attempt: &mut AccessProbe<'_>| {
         let mut served = None;
         eventually(&format!("{case:?} is served or refused"), || {
@@ -305,7 +279,7 @@ fn access_ends_on_open_connections_of_every_protocol() {
                 Revocation::PasswordChanged
                     if matches!(case.protocol, AccessProtocol::Remoting | AccessProtocol::Grpc) =>
                 {
-                    admin.delete_access_key(&case.name, &case.access_key().0).await
+                    admin.delete_access_key(&case.name, &access_key(&case.name).0).await
                 }
                 Revocation::PasswordChanged => {
                     admin.alter_user(case.user_spec(true, true).password("another one")).await
@@ -326,49 +300,35 @@ fn access_ends_on_open_connections_of_every_protocol() {
 
 #[test]
 fn a_gateway_learns_of_a_deleted_user_while_the_broker_that_it_queried_is_frozen() {
-    let cluster = SecuredCluster::start();
-    let first = cluster.broker_options("a").start();
-    cluster.create_first_user();
-    assert_eq!(cluster.create_user("root", "shop", &[]).0, Some(0));
+    let mut cluster = secured_cluster(&["a"]);
+    cluster.create_user("shop", &[]);
     let gateway = secured_gateway(&cluster, &[]);
-    let mut client = MqttTestClient::open(gateway.address_of("mqtt"), Version::V5_0);
-    assert_eq!(client.handshake_connack_code("c", Some(("shop", &password("shop")))), 0);
-    let _second = cluster.broker_options("b").start();
-    eventually("there are two", || {
-        cluster.run_as("root", &["cluster", "brokers", "-o", "json"]).1.contains("\"b\"")
-    });
-    first.freeze();
+    let mut client = connect_mqtt_as(&gateway, "shop", "c");
+    cluster.add_broker("b", &[]);
+    cluster.cli("cluster brokers -o json").eventually_prints("\"b\"");
+    cluster.broker("a").freeze();
     // Ignore the exit code: the command reports that the first broker does not respond.
-    cluster.run_as("root", &["user", "rm", "shop"]);
+    cluster.cli("user rm shop --yes").output();
     assert!(matches!(client.read(), Some(Packet::V5_0Disconnect(_))));
 }
 
 #[test]
 fn a_broker_that_missed_changes_of_users_does_not_undo_them_at_a_gateway() {
-    let cluster = SecuredCluster::start();
-    let stale = cluster.broker_options("a").start();
-    let other = cluster.broker_options("b").start();
-    cluster.create_first_user();
-    let lists =
-        |name: &str| cluster.run_as("root", &["cluster", "brokers", "-o", "json"]).1.contains(name);
-    eventually("there are two", || lists("\"a\"") && lists("\"b\""));
+    let cluster = secured_cluster(&["a", "b"]);
+    let [stale, other] = ["a", "b"].map(|name| cluster.broker(name));
     eventually("both have the user", || {
-        cluster.run_as("root", &["user", "rm", "old"]);
-        cluster.create_user("root", "old", &[]).0 == Some(0)
+        cluster.cli("user rm old --yes").output();
+        let create = cluster.cli("user create old --new-password-file");
+        create.arg(cluster.password_file("old")).output().code == Some(0)
     });
     stale.kill();
-    eventually("it is deleted", || {
-        matches!(cluster.run_as("root", &["user", "rm", "old"]).0, Some(0 | 3))
-    });
-    assert_eq!(cluster.create_user("root", "new", &[]).0, Some(0));
+    cluster.cli("user rm old --yes").eventually(|output| matches!(output.code, Some(0 | 3)));
+    cluster.create_user("new", &[]);
     let gateway = secured_gateway(&cluster, &[]);
-    let login = |user: &str| {
-        MqttTestClient::open(gateway.address_of("mqtt"), Version::V5_0)
-            .handshake_connack_code("c", Some((user, &password(user))))
-    };
+    let login = |user: &str| mqtt_login(&gateway, "c", user, &password(user)).0;
     eventually("the gateway has the changes", || login("old") == 0x86);
     other.kill();
-    let _stale = cluster.broker_options("a").start();
+    stale.start();
     eventually("it follows the broker that is left", || {
         let code = login("old");
         assert_ne!(code, 0);

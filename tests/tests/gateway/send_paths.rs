@@ -1,26 +1,23 @@
 //! Remoting sends on the fast path and on the general one: records, responses, order and limits.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use super::gateway_cluster;
+use super::clients::{access_key, connect_remoting, create_access_key};
+use super::codes::{MESSAGE_ILLEGAL, NO_PERMISSION, SEND, SEND_V1, SYSTEM_BUSY};
 use super::remoting::create_topic_and_connect;
-use super::signatures::{AccessKeyPair, call_signed, with_signature};
-use crate::access::users::{SecuredCluster, password};
-use ringmq::access::{AccessKey, Action, Rule, UserSpec};
+use super::{cluster_key_flag, gateway_cluster, logging_gateway};
+use crate::access::secured_cluster;
+use crate::access::users::wait_for_user;
+use ringmq::access::{Action, Rule, UserSpec};
 use ringmq::{Client, Record, TopicSpec};
+use ringmq_test_kit::messages::read_topic;
+use ringmq_test_kit::users::password;
+use ringmq_test_kit::{Cluster, TestServer, eventually};
 use ringmq_tests::random::SeededRng;
-use ringmq_tests::remoting::{RemotingFrame, RemotingTestClient, gateway_arguments};
-use ringmq_tests::server::{ServerProcess, binary};
-use ringmq_tests::test_cluster::{TestCluster, read_topic};
-use ringmq_tests::wait::{eventually, until_ok};
+use ringmq_tests::remoting::{RemotingFrame, RemotingTestClient};
+use ringmq_tests::signatures::{AccessKeyPair, call_signed, with_signature};
 use std::collections::BTreeSet;
-use std::process::Command;
 
-const SEND_V1: i64 = 10;
-const SEND: i64 = 310;
 const SEND_BATCH: i64 = 320;
-const SYSTEM_BUSY: i64 = 2;
-const MESSAGE_ILLEGAL: i64 = 13;
-const NO_PERMISSION: i64 = 16;
 /// Values of `sysFlag` that select a path. The flag of a committed message has no effect, except
 /// that it forces the general path.
 const FAST_PATH: &str = "0";
@@ -57,7 +54,7 @@ fn numbered_body(number: usize, bytes: usize) -> Vec<u8> {
 }
 
 /// Asserts that the topic has the numbered bodies below `count`, once each and in order.
-fn assert_stored_once_in_order(site: &TestCluster, count: usize) {
+fn assert_stored_once_in_order(site: &Cluster, count: usize) {
     let queues = site.run(async |client| read_topic(&client, "t").await);
     for (index, record) in queues[&0].iter().enumerate() {
         assert_eq!(usize::from_be_bytes(*record.body().first_chunk().unwrap()), index);
@@ -161,25 +158,14 @@ fn record_content(record: &Record) -> String {
     )
 }
 
-/// Starts a gateway that logs each request on the general path.
-fn start_gateway_with_trace_log(site: &TestCluster, flags: &[&str]) -> ServerProcess {
-    let mut command = Command::new(binary("ringmq-gateway"));
-    command.args(gateway_arguments(&site.namesrv(), flags));
-    command.env("RINGMQ_LOG", "warn,ringmq_gateway_rocketmq::remoting::handlers=trace");
-    ServerProcess::try_run("gateway", command).unwrap()
-}
+/// With this `RINGMQ_LOG`, a gateway logs each request on the general path.
+const TRACE_LOG: &str = "warn,ringmq_gateway_rocketmq::remoting::handlers=trace";
 
 /// Creates the user `shop`, who may publish to `t`. Returns an administrator, the user's key, and a
 /// tracing gateway.
-fn set_up_user(
-    cluster: &SecuredCluster,
-    send_timeout: &str,
-) -> (Client, AccessKeyPair, ServerProcess) {
-    cluster.create_first_user();
-    let runtime = cluster.servers.runtime();
-    let key: AccessKeyPair = ("shop-key".to_owned(), "shop-secret".to_owned());
-    let root = runtime.block_on(async {
-        let root = until_ok("a login", async || cluster.client("root").await).await;
+fn set_up_user(cluster: &Cluster, send_timeout: &str) -> (Client, AccessKeyPair, TestServer) {
+    let root = cluster.block_on(async {
+        let root = wait_for_user(cluster, "root").await;
         let admin = root.admin();
         for name in ["t", "read-only", "hidden"] {
             admin.create_topic(TopicSpec::new(name).queues(2)).await.unwrap();
@@ -189,23 +175,20 @@ fn set_up_user(
             .rule(Rule::allow([Action::Publish]).topics("t"))
             .rule(Rule::allow([Action::Subscribe]).topics("read-only"));
         admin.create_user(user).await.unwrap();
-        let access_key = AccessKey::new(key.0.clone(), key.1.clone());
-        admin.create_access_key("shop", &access_key).await.unwrap();
+        create_access_key(&root, "shop").await;
         root
     });
-    let key_file =
-        format!("--cluster-key-file={}", cluster.servers.directory().join("key").display());
+    let key_file = cluster_key_flag(cluster);
     let flags = ["--access=on", &key_file, "--send-timeout", send_timeout];
-    (root, key, start_gateway_with_trace_log(&cluster.servers, &flags))
+    (root, access_key("shop"), logging_gateway(cluster, TRACE_LOG, &flags))
 }
 
 #[test]
 fn both_paths_give_equal_records_and_responses() {
     let seeds = ringmq_tests::rounds("TEST_SEND_SEEDS", 400, 5_000);
-    let cluster = SecuredCluster::start();
-    let _broker = cluster.broker_options("a").start();
+    let cluster = secured_cluster(&["a"]);
     let (root, key, gateway) = set_up_user(&cluster, "30 s");
-    let mut broker = RemotingTestClient::connect(gateway.address()).connect_to_broker("t");
+    let mut broker = connect_remoting(&gateway, "t");
     eventually("the user may send", || {
         call_signed(&mut broker, &key, SEND, &plain_send_fields(FAST_PATH), b"").code == 0
     });
@@ -219,12 +202,8 @@ fn both_paths_give_equal_records_and_responses() {
         assert_eq!(altered.code, NO_PERMISSION);
         assert_eq!(broker.call(code, &plain_send_fields(FAST_PATH), &body).code, NO_PERMISSION);
     }
-    let fast_counts = compare_paths_and_count_fast(
-        &cluster.servers,
-        &root,
-        responses,
-        &gateway.kill_and_read_log(),
-    );
+    let fast_counts =
+        compare_paths_and_count_fast(&cluster, &root, responses, &gateway.kill_and_read_log());
     let [rejected, singles, batches] = fast_counts;
     assert!(rejected > 0 && singles > seeds / 4 && batches > seeds / 40, "{fast_counts:?}");
 }
@@ -233,25 +212,22 @@ fn both_paths_give_equal_records_and_responses() {
 #[test]
 fn both_paths_agree_without_access_control() {
     let seeds = ringmq_tests::rounds("TEST_SEND_SEEDS", 300, 5_000);
-    let dir = tempfile::tempdir().unwrap();
-    let site = TestCluster::from_brokers(dir.path(), &["a"], &[]);
-    let client = site.runtime().block_on(site.client());
-    site.runtime().block_on(client.admin().create_topic(TopicSpec::new("t").queues(2))).unwrap();
-    let gateway = start_gateway_with_trace_log(&site, &["--send-timeout=30 s"]);
-    let mut broker = RemotingTestClient::connect(gateway.address()).connect_to_broker("t");
+    let site = Cluster::builder().broker("a").topic("t", 2).start();
+    let gateway = logging_gateway(&site, TRACE_LOG, &["--send-timeout=30 s"]);
+    let mut broker = connect_remoting(&gateway, "t");
     assert_eq!(broker.call(SEND, &plain_send_fields(FAST_PATH), b"").code, 0);
     let both =
         |seed| [GENERAL_PATH, FAST_PATH].map(|path| random_send(&mut broker, None, seed, path));
     let responses = (0..seeds).map(both).collect();
     let [_, singles, _] =
-        compare_paths_and_count_fast(&site, &client, responses, &gateway.kill_and_read_log());
+        compare_paths_and_count_fast(&site, site.client(), responses, &gateway.kill_and_read_log());
     assert!(singles > seeds / 4, "{singles}");
 }
 
 /// Compares the two sends of each seed. Returns how many rejections by the broker, single messages
 /// and batches took the fast path.
 fn compare_paths_and_count_fast(
-    site: &TestCluster,
+    site: &Cluster,
     root: &Client,
     responses: Vec<[RemotingFrame; 2]>,
     log: &str,
@@ -291,10 +267,9 @@ fn compare_paths_and_count_fast(
 
 #[test]
 fn a_users_quotas_apply_on_the_fast_path() {
-    let cluster = SecuredCluster::start();
-    let _broker = cluster.broker_options("a").start();
+    let cluster = secured_cluster(&["a"]);
     let (root, key, gateway) = set_up_user(&cluster, "2 s");
-    let connect = || RemotingTestClient::connect(gateway.address()).connect_to_broker("t");
+    let connect = || connect_remoting(&gateway, "t");
     let mut broker = connect();
     let mut sent = 0;
     // The body and the producer group identify each send.
@@ -308,7 +283,7 @@ fn a_users_quotas_apply_on_the_fast_path() {
     };
     eventually("the user may send", || send(&mut broker).1.code == 0);
     // With this limit, one record uses up minutes of quota.
-    cluster.run_ok(&["user", "alter", "shop", "--max-bytes-in=1", "--max-connections=1"]);
+    cluster.cli("user alter shop --max-bytes-in=1 --max-connections=1").succeeds();
     let mut last = None;
     eventually("the quota is used up", || last.insert(send(&mut broker)).1.code == SYSTEM_BUSY);
     let (throttled, response) = last.take().unwrap();
@@ -320,7 +295,7 @@ fn a_users_quotas_apply_on_the_fast_path() {
 
     let log = gateway.kill_and_read_log();
     assert!(log.contains("send-") && !log.contains(&rejected[0]), "it took the fast path");
-    let queues = cluster.servers.runtime().block_on(read_topic(&root, "t"));
+    let queues = cluster.block_on(read_topic(&root, "t"));
     assert!(queues[&0].iter().all(|it| rejected.iter().all(|name| it.body() != name.as_bytes())));
 }
 
@@ -362,13 +337,13 @@ fn fast_sends_count_as_requests_and_outlive_their_connection() {
     let mut broker = create_topic_and_connect(&site, "t", 1);
     let fields = plain_send_fields(FAST_PATH);
     assert_eq!(broker.call(SEND, &fields, &numbered_body(0, 8)).code, 0);
-    site.broker().freeze();
+    site.first_broker().freeze();
     (1..=3).for_each(|number| broker.send(SEND, &fields, &numbered_body(number, 8)));
     assert_eq!(broker.call(SEND, &fields, b"one too many").code, SYSTEM_BUSY);
     broker.shutdown_write();
     assert!(broker.read().is_none());
-    site.broker().thaw();
-    let mut broker = super::remoting::connect(&site).connect_to_broker("t");
+    site.first_broker().thaw();
+    let mut broker = connect_remoting(site.gateway(), "t");
     assert_eq!(broker.call(SEND, &fields, &numbered_body(4, 8)).code, 0);
     assert_stored_once_in_order(&site, 5);
 }
@@ -379,9 +354,9 @@ fn a_fast_send_that_timed_out_is_not_sent_again() {
     let mut broker = create_topic_and_connect(&site, "t", 1);
     let fields = plain_send_fields(FAST_PATH);
     eventually("the route is known", || broker.call(SEND, &fields, b"first").code == 0);
-    site.broker().freeze();
+    site.first_broker().freeze();
     let unknown = broker.call(SEND, &fields, b"late");
-    site.broker().thaw();
+    site.first_broker().thaw();
     assert!(unknown.code == 1 && unknown.remark.contains("may be stored"), "{unknown:?}");
     eventually("the broker is back", || broker.call(SEND, &fields, b"last").code == 0);
     let queues = site.run(async |client| read_topic(&client, "t").await);
@@ -390,9 +365,8 @@ fn a_fast_send_that_timed_out_is_not_sent_again() {
 
 #[test]
 fn a_batch_within_the_clients_limit_is_stored_however_large_its_records_are() {
-    let dir = tempfile::tempdir().unwrap();
-    let site = TestCluster::from_brokers(dir.path(), &["broker-a"], &[]);
-    let site = site.with_gateway(&["--send-timeout=60 s"]);
+    let mut site = Cluster::builder().broker("broker-a").start();
+    site.add_gateway(&["--send-timeout=60 s"]);
     let mut broker = create_topic_and_connect(&site, "t", 1);
     let fields = plain_send_fields(FAST_PATH);
     let batch = |first: usize, messages: usize, bytes: usize| {

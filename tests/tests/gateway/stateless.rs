@@ -2,38 +2,33 @@
 //! another, and after restarts.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use super::gateway_cluster;
-use super::remoting::{create_topic_and_connect, heartbeat_body, pull};
+use super::clients::{connect_remoting, stored_records};
+use super::codes::{COMMIT, LOCK, MESSAGE_ILLEGAL, QUERY_OFFSET};
+use super::remoting::{consumer_ids, create_topic_and_connect, join_group, pull, pull_first};
 use super::remoting_faults::{encode_properties, send};
+use super::{gateway_cluster, two_gateways};
 use ringmq::{KeyQuery, MessageType, ResetTo, TopicSpec};
+use ringmq_test_kit::messages::wait_for_topic;
+use ringmq_test_kit::{Cluster, eventually};
 use ringmq_tests::remoting::{RemotingTestClient, decode_messages};
-use ringmq_tests::test_cluster::{TestCluster, read_topic, wait_for_topic};
-use ringmq_tests::wait::eventually;
 use serde_json::json;
 
-const QUERY_OFFSET: i64 = 14;
-const COMMIT: i64 = 15;
-const HEART_BEAT: i64 = 34;
-const CONSUMER_LIST: i64 = 38;
-const LOCK: i64 = 41;
 const UNLOCK: i64 = 42;
 const CLUSTER_INFO: i64 = 106;
-const MESSAGE_ILLEGAL: i64 = 13;
 const OFFSET_MOVED: i64 = 21;
 
 /// Starts a cluster with two gateways, and topic t with three messages in its only queue.
-fn start_cluster() -> TestCluster {
-    let site = gateway_cluster(&[]).with_gateway(&[]).with_fixed_ports();
+fn start_cluster() -> Cluster {
+    let site = two_gateways(&[]);
     let mut broker = create_topic_and_connect(&site, "t", 1);
     (0..3).for_each(|_| assert_eq!(send(&mut broker, "t", &[], b"x").code, 0));
     site
 }
 
 /// Connects a consumer of group g.
-fn consumer(site: &TestCluster, gateway: usize, id: &str) -> RemotingTestClient {
-    let mut broker =
-        RemotingTestClient::connect(site.gateways[gateway].address()).connect_to_broker("t");
-    assert_eq!(broker.call(HEART_BEAT, &[], &heartbeat_body(id, "g", "t")).code, 0);
+fn consumer(site: &Cluster, gateway: usize, id: &str) -> RemotingTestClient {
+    let mut broker = connect_remoting(&site.gateways()[gateway], "t");
+    join_group(&mut broker, id, "t");
     broker
 }
 
@@ -60,7 +55,7 @@ fn committed_offset(broker: &mut RemotingTestClient) -> u64 {
 /// promise: one-owner
 #[test]
 fn a_lock_holds_at_every_gateway_and_after_restarts() {
-    let mut site = start_cluster();
+    let site = start_cluster();
     let mut first = consumer(&site, 0, "first");
     let mut second = consumer(&site, 1, "second");
     eventually("the first has the queue", || try_lock(&mut first, "first") == Some(true));
@@ -69,13 +64,12 @@ fn a_lock_holds_at_every_gateway_and_after_restarts() {
     assert_ne!(pull(&mut second, "t", 0, 0, 0).code, 0);
     assert_ne!(second.call(COMMIT, &queue_fields("3"), b"").code, 0);
 
-    site.gateways.remove(0).kill();
-    site.kill_broker(0);
-    site.restart(0);
+    site.gateway().kill();
+    site.first_broker().kill_and_restart();
     eventually("the broker is back", || {
         try_lock(&mut second, "second").inspect(|has| assert!(!has)).is_some()
     });
-    let mut first = consumer(&site, 0, "first");
+    let mut first = consumer(&site, 1, "first");
     assert_eq!(pull(&mut first, "t", 0, 0, 0).code, 0, "the lock follows its client");
     // Clients send the commit and the unlock one-way.
     first.send(COMMIT, &queue_fields("2"), b"");
@@ -124,7 +118,7 @@ fn an_unlock_that_a_lock_at_another_gateway_has_overtaken_releases_nothing() {
 fn a_consumer_reads_a_topic_that_was_created_again_from_its_start() {
     let site = start_cluster();
     let mut connection = consumer(&site, 0, "c");
-    assert_eq!(decode_messages(&pull(&mut connection, "t", 0, 0, 0).body).len(), 3);
+    assert_eq!(pull_first(&mut connection, "t").len(), 3);
     site.run(async |client| client.admin().delete_topic("t").await.unwrap());
     let mut broker = create_topic_and_connect(&site, "t", 1);
     (0..5).for_each(|_| eventually("it is sent", || send(&mut broker, "t", &[], b"new").code == 0));
@@ -132,7 +126,7 @@ fn a_consumer_reads_a_topic_that_was_created_again_from_its_start() {
     assert_eq!(committed_offset(&mut consumer(&site, 1, "other")), 0);
     let moved = pull(&mut connection, "t", 0, 3, 0);
     assert_eq!((moved.code, moved.numeric_field("nextBeginOffset")), (OFFSET_MOVED, 0));
-    assert_eq!(decode_messages(&pull(&mut connection, "t", 0, 0, 0).body).len(), 5);
+    assert_eq!(pull_first(&mut connection, "t").len(), 5);
     site.shut_down();
 }
 
@@ -141,16 +135,10 @@ fn silent_consumers_expire_however_many_they_are() {
     let site = gateway_cluster(&["--client-expiry=3 s"]);
     drop(create_topic_and_connect(&site, "t", 1));
     let mut connection = consumer(&site, 0, "z");
-    (0..200).for_each(|id| {
-        assert_eq!(
-            connection.call(HEART_BEAT, &[], &heartbeat_body(&id.to_string(), "g", "t")).code,
-            0
-        )
-    });
+    (0..200).for_each(|id| join_group(&mut connection, &id.to_string(), "t"));
     eventually("one is left", || {
-        assert_eq!(connection.call(HEART_BEAT, &[], &heartbeat_body("z", "g", "t")).code, 0);
-        let members = connection.call(CONSUMER_LIST, &[("consumerGroup", "g")], b"");
-        members.code == 0 && members.json()["consumerIdList"] == json!(["z"])
+        join_group(&mut connection, "z", "t");
+        consumer_ids(&mut connection, "g") == json!(["z"])
     });
     site.shut_down();
 }
@@ -180,7 +168,7 @@ fn a_name_server_moves_its_clients_off_a_frozen_gateway() {
         clients.iter().any(|(gateway, _)| *gateway != clients[0].0)
     });
     // The first and the last client are at different gateways, and the one at the frozen gateway is closed.
-    site.gateways[0].freeze();
+    site.gateways()[0].freeze();
     let ends = [0, clients.len() - 1];
     let responded =
         ends.map(|at| clients[at].1.try_call(CLUSTER_INFO, &[], b"", &mut Vec::new()).is_some());
@@ -188,7 +176,7 @@ fn a_name_server_moves_its_clients_off_a_frozen_gateway() {
     let other = clients[ends[usize::from(responded[1])]].0;
     (0..4)
         .for_each(|_| assert_eq!(RemotingTestClient::connect(namesrv).broker_address("t"), other));
-    site.gateways[0].thaw();
+    site.gateways()[0].thaw();
     site.shut_down();
 }
 
@@ -221,7 +209,7 @@ fn a_commit_can_go_back_but_does_not_undo_a_reset_at_any_gateway() {
 
 #[test]
 fn remoting_clients_have_rocketmqs_rules_for_types_keys_and_properties() {
-    let mut site = gateway_cluster(&[]).with_fixed_ports();
+    let site = gateway_cluster(&[]);
     let mut broker = create_topic_and_connect(&site, "t", 1);
     let keys = |count| (0..count).map(|number| format!("k{number} ")).collect::<String>();
     let many = |count| (0..count).map(|number| format!("p{number}\u{1}v\u{2}")).collect::<String>();
@@ -256,7 +244,7 @@ fn remoting_clients_have_rocketmqs_rules_for_types_keys_and_properties() {
             let again = ringmq::Message::again(&found.records[0]);
             drop(client.producer("p").build().await.unwrap().send(again).await.unwrap());
         });
-        site = site.kill_and_restart();
+        site.first_broker().kill_and_restart();
     }
     site.shut_down();
 }
@@ -267,14 +255,10 @@ fn a_consumer_dead_letters_a_message_whose_original_is_gone() {
     let copy = encode_properties(&[("UNIQ_KEY", "expired"), ("RETRY_TOPIC", "t")]);
     let given_up = [("i", &*copy), ("j", "3"), ("l", "2")];
     assert_eq!(send(&mut consumer(&site, 0, "c"), "%RETRY%g", &given_up, b"old").code, 0);
-    site.run(async |client| {
-        wait_for_topic(&client, "%DLQ%g").await;
-        let dead_letters: Vec<_> =
-            read_topic(&client, "%DLQ%g").await.into_values().flatten().collect();
-        assert_eq!(
-            (dead_letters[0].body(), dead_letters[0].origin().unwrap().offset),
-            (&b"old"[..], u64::MAX)
-        );
-    });
+    let dead_letters = stored_records(&site, "%DLQ%g");
+    assert_eq!(
+        (dead_letters[0].body(), dead_letters[0].origin().unwrap().offset),
+        (&b"old"[..], u64::MAX)
+    );
     site.shut_down();
 }

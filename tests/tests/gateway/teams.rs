@@ -1,33 +1,19 @@
 //! Isolation between teams, as RocketMQ's clients and tools see it.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use super::signatures::{AccessKeyPair, call_signed, secured_gateway, send_signed};
-use crate::access::teams::{TEAMS, connect_as, start_team_cluster};
-use crate::access::users::password;
-use ringmq::access::AccessKey;
+use super::clients::{access_key, connect_remoting, start_teams_with_keys};
+use super::codes::{NO_PERMISSION, ROUTE};
+use super::secured_gateway;
+use crate::access::teams::TEAMS;
+use ringmq_test_kit::eventually;
 use ringmq_tests::remoting::{RemotingFrame, RemotingTestClient};
-use ringmq_tests::wait::eventually;
+use ringmq_tests::signatures::{call_signed, send_signed};
 use serde_json::json;
-
-const ROUTE: i64 = 105;
-const NO_PERMISSION: i64 = 16;
-
-fn access_key(team: &str) -> AccessKeyPair {
-    (format!("key-of-{team}"), password(team))
-}
 
 /// promise: teams
 #[test]
 fn a_topic_of_another_team_looks_like_one_that_does_not_exist() {
-    let (_brokers, cluster) = start_team_cluster(&["a", "b"]);
-    cluster.servers.runtime().block_on(async {
-        let root = connect_as(&cluster, "root").await.admin();
-        for team in TEAMS {
-            root.create_access_key(team, &AccessKey::new(access_key(team).0, access_key(team).1))
-                .await
-                .unwrap();
-        }
-    });
+    let cluster = start_teams_with_keys(&["a", "b"]);
     let gateway = secured_gateway(&cluster, &[]);
     let alpha = access_key("alpha");
     let mut namesrv = RemotingTestClient::connect(gateway.address());
@@ -37,8 +23,7 @@ fn a_topic_of_another_team_looks_like_one_that_does_not_exist() {
     assert_eq!(route("alpha-orders").json()["queueDatas"][0]["writeQueueNums"], 2);
     assert_eq!(route("omega-orders").json(), route("omega-nobody").json());
 
-    let mut broker =
-        RemotingTestClient::connect(gateway.address()).connect_to_broker("alpha-orders");
+    let mut broker = connect_remoting(&gateway, "alpha-orders");
     let normalize = |response: RemotingFrame, topic: &str| {
         (response.code, response.remark.replace(topic, "TOPIC"))
     };
@@ -68,7 +53,7 @@ fn a_topic_of_another_team_looks_like_one_that_does_not_exist() {
         let subscription = json!({ "topic": format!("{team}-orders"), "subString": "*", "expressionType": "TAG" });
         let consumer = json!({ "groupName": format!("{team}-billing"), "subscriptionDataSet": [subscription] });
         let body = json!({ "clientID": "host@1", "consumerDataSet": [consumer] }).to_string();
-        let mut client = RemotingTestClient::connect(gateway.address()).connect_to_broker("alpha-orders");
+        let mut client = connect_remoting(&gateway, "alpha-orders");
         assert_eq!(call_signed(&mut client, &access_key(team), 34, &[], body.as_bytes()).code, 0);
         client
     });
@@ -76,15 +61,15 @@ fn a_topic_of_another_team_looks_like_one_that_does_not_exist() {
         |group| call_signed(&mut broker, &alpha, 203, &[("consumerGroup", group)], b"");
     eventually("consumerConnection shows its own", || connections("alpha-billing").code == 0);
     eventually("an administrator sees both", || {
-        cluster.run_ok(&["cluster", "clients", "-o", "json"]).contains("omega-billing")
+        cluster.cli("cluster clients -o json").succeeds().contains("omega-billing")
     });
     assert_eq!(connections("omega-billing").code, connections("omega-nobody").code);
-    let listed = cluster.run_as("alpha", &["cluster", "clients", "-o", "json"]).1;
+    let listed = cluster.cli_as("alpha", "cluster clients -o json").output().stdout;
     assert!(listed.contains("host@1") && !listed.contains("omega"), "{listed}");
     drop(consumers);
 
     // A producer that loses its permission gets an error instead of another route, so it keeps its
     // cached queues.
-    cluster.run_ok(&["acl", "rm", "alpha", "1"]);
+    cluster.cli("acl rm alpha 1 --yes").succeeds();
     eventually("it gets no other route", || route("alpha-orders").code == NO_PERMISSION);
 }

@@ -2,18 +2,17 @@
 //! request mode of groups.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use crate::gateway::remoting::heartbeat_body;
-use ringmq::{ErrorKind, GroupSpec, TopicSpec};
-use ringmq_tests::remoting::{RemotingTestClient, start_gateway};
-use ringmq_tests::test_cluster::{TestCluster, wait_for_topic};
-use ringmq_tests::wait::eventually;
+use super::codes::{PUT_KV_CONFIG, ROUTE};
+use super::new_gateway;
+use super::remoting::join_group;
+use ringmq::{ErrorKind, GroupSpec};
+use ringmq_test_kit::messages::wait_for_topic;
+use ringmq_test_kit::{Cluster, eventually};
+use ringmq_tests::remoting::RemotingTestClient;
 use serde_json::{Value, json};
 
-const HEART_BEAT: i64 = 34;
-const PUT_KV_CONFIG: i64 = 100;
 const GET_KV_CONFIG: i64 = 101;
 const DELETE_KV_CONFIG: i64 = 102;
-const GET_ROUTEINFO_BY_TOPIC: i64 = 105;
 const GET_ALL_TOPIC_LIST: i64 = 206;
 const GET_KVLIST_BY_NAMESPACE: i64 = 219;
 const QUERY_ASSIGNMENT: i64 = 400;
@@ -56,25 +55,20 @@ fn assigned_modes_and_queues(broker: &mut RemotingTestClient, client: &str) -> V
 }
 
 fn order_topic_conf(namesrv: &mut RemotingTestClient) -> Value {
-    let route = namesrv.call(GET_ROUTEINFO_BY_TOPIC, &[("topic", "t")], b"");
+    let route = namesrv.call(ROUTE, &[("topic", "t")], b"");
     route.json()["orderTopicConf"].clone()
 }
 
 #[test]
 fn what_tools_set_outlives_restarts_and_is_the_same_at_all_gateways() {
-    let dir = tempfile::tempdir().unwrap();
-    let site = TestCluster::new(dir.path(), &["--shards=2"]);
-    let topic = TopicSpec::new("t").queues(4);
-    site.run(async |client| {
-        client.admin().create_topic(topic).await.unwrap();
-        client.admin().create_group("g").await.unwrap();
-    });
-    let first = start_gateway(&site.namesrv(), &[]);
-    let second = start_gateway(&site.namesrv(), &[]);
+    let site = Cluster::single().topic("t", 4).start();
+    site.run(async |client| client.admin().create_group("g").await.unwrap());
+    let first = new_gateway(&site, &[]);
+    let second = new_gateway(&site, &[]);
     let mut namesrv = RemotingTestClient::connect(first.address());
     let mut broker = namesrv.connect_to_broker("t");
-    broker.call(HEART_BEAT, &[], &heartbeat_body("a", "g", "t"));
-    broker.call(HEART_BEAT, &[], &heartbeat_body("b", "g", "t"));
+    join_group(&mut broker, "a", "t");
+    join_group(&mut broker, "b", "t");
     assert_eq!(assigned_modes_and_queues(&mut broker, "a"), [("POP".to_owned(), -1)]);
     assert_eq!(kv_config(&mut namesrv, "n", "key"), Err(QUERY_NOT_FOUND));
 
@@ -93,9 +87,9 @@ fn what_tools_set_outlives_restarts_and_is_the_same_at_all_gateways() {
     eventually("the other gateway knows", || order_topic_conf(&mut others) == "broker-a:2");
     assert_eq!(kv_config(&mut others, "n", "key"), Ok("new value".to_owned()));
     for gateway in [first, second] {
-        assert_eq!(gateway.terminate(), Some(0));
+        gateway.stop();
     }
-    let site = site.kill_and_restart();
+    site.first_broker().kill_and_restart();
     site.run(async |client| {
         wait_for_topic(&client, "t").await;
         let admin = client.admin();
@@ -105,17 +99,17 @@ fn what_tools_set_outlives_restarts_and_is_the_same_at_all_gateways() {
         assert_eq!(error.kind(), ErrorKind::Invalid);
         assert!(error.to_string().contains("16384 are allowed"), "{error}");
     });
-    let third = start_gateway(&site.namesrv(), &[]);
+    let third = new_gateway(&site, &[]);
     let mut namesrv = RemotingTestClient::connect(third.address());
     let mut broker = namesrv.connect_to_broker("t");
     assert_eq!(order_topic_conf(&mut namesrv), "broker-a:2");
     let kv_list = namesrv.call(GET_KVLIST_BY_NAMESPACE, &[("namespace", "n")], b"").json();
     assert_eq!(kv_list["table"], json!({ "key": "new value", "other": "\u{e4}" }));
-    broker.call(HEART_BEAT, &[], &heartbeat_body("a", "g", "t"));
+    join_group(&mut broker, "a", "t");
     assert_eq!(assigned_modes_and_queues(&mut broker, "a").len(), 4);
     set_request_mode(&mut broker, "POP", 1);
     for client in ["b", "c", "d"] {
-        broker.call(HEART_BEAT, &[], &heartbeat_body(client, "g", "t"));
+        join_group(&mut broker, client, "t");
     }
     let own_and_next = [0, 1].map(|id| ("POP".to_owned(), id));
     assert_eq!(assigned_modes_and_queues(&mut broker, "a"), own_and_next);
@@ -131,6 +125,6 @@ fn what_tools_set_outlives_restarts_and_is_the_same_at_all_gateways() {
     assert_eq!(kv_config(&mut namesrv, "n", "other"), Ok("\u{e4}".to_owned()));
     let topics = namesrv.call(GET_ALL_TOPIC_LIST, &[], b"").json();
     assert_eq!(topics["topicList"], json!(["%RETRY%g", "t"]));
-    assert_eq!(third.terminate(), Some(0));
+    third.stop();
     site.shut_down();
 }

@@ -3,10 +3,9 @@
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq::{ConsumeFrom, Filter, Message, TopicSpec};
-use ringmq_tests::cli;
-use ringmq_tests::server::{ServerProcess, WAIT_TIMEOUT, binary};
-use ringmq_tests::test_cluster::TestCluster;
-use ringmq_tests::wait::eventually;
+use ringmq_test_kit::{
+    CliCommand, Cluster, CommandOutput, ServerProcess, WAIT_TIMEOUT, eventually,
+};
 use std::convert::Infallible;
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -16,12 +15,19 @@ use tokio::sync::Notify;
 
 pub(crate) const XSS_PAYLOAD: &str = "<script>alert(1)</script>";
 
-pub(crate) fn start_dashboard(cluster: &TestCluster, extra_args: &[&str]) -> ServerProcess {
-    let mut command = Command::new(binary("ringmq"));
-    command
-        .args(["--namesrv", &cluster.namesrv(), "dashboard", "--port=0", "--host=tests"])
-        .args(extra_args);
-    ServerProcess::try_run("dashboard", command).expect("it starts")
+/// Starts a dashboard that has no user of its own.
+pub(crate) fn launch_dashboard(cluster: &Cluster, extra_args: &[&str]) -> ServerProcess {
+    let command = cluster.anonymous_cli("dashboard --port=0 --host=tests").args(extra_args);
+    ServerProcess::try_run("dashboard", command.command()).expect("it starts")
+}
+
+/// LEGACY
+pub(crate) fn start_dashboard(
+    cluster: &ringmq_tests::test_cluster::TestCluster,
+    extra_args: &[&str],
+) -> ServerProcess {
+    let command = CliCommand::new("dashboard --port=0 --host=tests").namesrv(&cluster.namesrv());
+    ServerProcess::try_run("dashboard", command.args(extra_args).command()).expect("it starts")
 }
 
 /// Sends an HTTP request. Returns the response's status, lowercased headers and body.
@@ -101,17 +107,15 @@ pub(crate) fn run_footer_command(html: &str) -> String {
     let footer = html.split("<footer").nth(1).expect("a footer");
     let command = footer.split("<code>").nth(1).and_then(|rest| rest.split("</code>").next());
     let command = unescape_html(command.expect("a command"));
-    let output = Command::new("sh").args(["-c", &command]).output().expect("there is a shell");
-    let error = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{command}: {error}");
-    String::from_utf8_lossy(&output.stdout).into_owned() + &error
+    let output = CommandOutput::capture(Command::new("sh").args(["-c", &command]));
+    assert_eq!(output.code, Some(0), "{command}: {}", output.stderr);
+    output.text()
 }
 
 #[test]
 fn the_home_page_names_the_stuck_group_and_its_message() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(dir.path(), &[]);
-    let dashboard = start_dashboard(&cluster, &["--late-after=500ms", "--base-path=/mq"]);
+    let cluster = Cluster::single().start();
+    let dashboard = launch_dashboard(&cluster, &["--late-after=500ms", "--base-path=/mq"]);
     let first = wait_for_text(&dashboard, "/", "No topics yet");
     assert!(first.contains("topic create demo"), "{first}");
     cluster.run(async |client| {
@@ -144,11 +148,7 @@ fn the_home_page_names_the_stuck_group_and_its_message() {
             assert!(html.contains(cause) && html.contains("href=\"../groups\""), "{html}");
             assert!(html.contains("aria-label=\"1 of 1 queues lagging\""), "{html}");
             // `group describe` reports the same cause.
-            let command = binary("ringmq");
-            let mut command = Command::new(command);
-            command.args(["--namesrv", &cluster.namesrv(), "group", "describe", "billing"]);
-            let output = command.args(["--late-after", "500ms"]).output().unwrap();
-            let text = String::from_utf8_lossy(&output.stderr).into_owned();
+            let text = cluster.cli("group describe billing --late-after 500ms").output().stderr;
             assert!(text.contains(cause), "{text}");
             // The group's page links to the stuck message.
             let link = html.split("href=\"../messages?q=").nth(1).and_then(|l| l.split('"').next());
@@ -174,9 +174,8 @@ fn the_home_page_names_the_stuck_group_and_its_message() {
 
 #[test]
 fn every_page_responds_and_escapes_user_text() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(dir.path(), &[]);
-    let dashboard = start_dashboard(&cluster, &[]);
+    let cluster = Cluster::single().start();
+    let dashboard = launch_dashboard(&cluster, &[]);
     let id = cluster.run(async |client| {
         let admin = client.admin();
         admin.create_topic(TopicSpec::new("orders").queues(2)).await.unwrap();
@@ -260,21 +259,18 @@ fn every_page_responds_and_escapes_user_text() {
 
 #[test]
 fn commands_are_code_and_backticks_of_users_stay_text() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(dir.path(), &[]);
-    let dashboard = start_dashboard(&cluster, &["--late-after=100ms"]);
+    let cluster = Cluster::single().start();
+    let dashboard = launch_dashboard(&cluster, &["--late-after=100ms"]);
     wait_for_text(&dashboard, "/topics", " topic create demo</code>");
     assert!(fetch_page(&dashboard, "/topics?q=%60a%60").contains("contains “`a`”"));
     let (_, _, html) = get(&dashboard, "/groups/%60a%60");
     assert!(html.contains("`a`") && !html.contains("<code>a<"), "{html}");
 
-    let run =
-        |line: &str| assert_eq!(cli::ringmq(&cluster.namesrv(), line).code, Some(0), "{line}");
-    run("topic create orders --queues 1");
-    run("topic produce orders --count 20");
-    run("group create paused --consume off");
+    cluster.cli("topic create orders --queues 1").succeeds();
+    cluster.cli("topic produce orders --count 20").succeeds();
+    cluster.cli("group create paused --consume off").succeeds();
     // The last error is known when the first retry is due.
-    run("group create failing --retry-pauses 1s,1h");
+    cluster.cli("group create failing --retry-pauses 1s,1h").succeeds();
     cluster.run(async |client| {
         let mut consumers = Vec::new();
         for group in ["failing", "paused"] {

@@ -2,21 +2,10 @@
 //! see and change only what their ACLs allow.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use crate::access::users::{SecuredCluster, password};
-use crate::operate::dashboard::{csrf_token, http_request, post};
-use ringmq_tests::server::{ServerProcess, binary};
-use ringmq_tests::wait::eventually;
-use std::process::Command;
-
-pub(crate) fn start_secured_dashboard(
-    cluster: &SecuredCluster,
-    extra_args: &[&str],
-) -> ServerProcess {
-    let mut command = Command::new(binary("ringmq"));
-    command.env_remove("RINGMQ_USER").args(["--namesrv", &cluster.servers.namesrv()]);
-    command.args(["dashboard", "--port=0"]).args(extra_args);
-    ServerProcess::try_run("dashboard", command).unwrap()
-}
+use crate::access::secured_cluster;
+use crate::operate::dashboard::{csrf_token, http_request, launch_dashboard, post};
+use ringmq_test_kit::users::password;
+use ringmq_test_kit::{ServerProcess, eventually};
 
 pub(crate) fn get_with_cookie(
     dashboard: &ServerProcess,
@@ -24,6 +13,13 @@ pub(crate) fn get_with_cookie(
     cookie: &str,
 ) -> (u16, String, String) {
     http_request(dashboard, &format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nCookie: {cookie}"))
+}
+
+/// Waits until a page has this text for the user with this cookie.
+pub(crate) fn wait_for_text_as(dashboard: &ServerProcess, path: &str, cookie: &str, text: &str) {
+    eventually(&format!("{path} says {text:?}"), || {
+        get_with_cookie(dashboard, path, cookie).2.contains(text)
+    });
 }
 
 /// Signs in, and returns the cookie.
@@ -40,16 +36,14 @@ pub(crate) fn sign_in(dashboard: &ServerProcess, user: &str) -> String {
 
 #[test]
 fn users_sign_in_and_see_and_change_only_what_their_acls_allow() {
-    let cluster = SecuredCluster::start();
-    let broker = cluster.broker_options("a").start();
-    cluster.create_first_user();
-    cluster.run_ok(&["topic", "create", "orders", "--queues", "1"]);
-    cluster.run_ok(&["topic", "create", "salaries", "--queues", "1"]);
-    cluster.run_ok(&["group", "create", "billing"]);
-    assert_eq!(cluster.create_user("root", "bob", &[]).0, Some(0));
-    cluster.run_ok(&["acl", "create", "bob", "--allow", "subscribe", "--topic", "orders"]);
-    cluster.run_ok(&["acl", "create", "bob", "--allow", "subscribe", "--group", "billing"]);
-    let dashboard = start_secured_dashboard(&cluster, &["--writable"]);
+    let cluster = secured_cluster(&["a"]);
+    cluster.cli("topic create orders --queues 1").succeeds();
+    cluster.cli("topic create salaries --queues 1").succeeds();
+    cluster.cli("group create billing").succeeds();
+    cluster.create_user("bob", &[]);
+    cluster.cli("acl create bob --allow subscribe --topic orders").succeeds();
+    cluster.cli("acl create bob --allow subscribe --group billing").succeeds();
+    let dashboard = launch_dashboard(&cluster, &["--writable"]);
 
     // Nothing is visible before sign-in.
     eventually("it asks who somebody is", || {
@@ -71,9 +65,7 @@ fn users_sign_in_and_see_and_change_only_what_their_acls_allow() {
     );
 
     let bob = sign_in(&dashboard, "bob");
-    eventually("bob sees his group", || {
-        get_with_cookie(&dashboard, "/groups", &bob).2.contains("billing")
-    });
+    wait_for_text_as(&dashboard, "/groups", &bob, "billing");
     let (_, _, html) = get_with_cookie(&dashboard, "/topics", &bob);
     assert!(html.contains("Signed in as bob") && html.contains("orders"), "{html}");
     assert!(!html.contains("salaries") && !html.contains("href=\"./access\""), "{html}");
@@ -92,9 +84,7 @@ fn users_sign_in_and_see_and_change_only_what_their_acls_allow() {
 
     // An administrator changes ACL rules and passwords. Pages never show a password.
     let root = sign_in(&dashboard, "root");
-    eventually("root sees all", || {
-        get_with_cookie(&dashboard, "/topics", &root).2.contains("salaries")
-    });
+    wait_for_text_as(&dashboard, "/topics", &root, "salaries");
     let (_, _, html) = get_with_cookie(&dashboard, "/access", &root);
     assert!(html.contains("subscribe topic orders") && html.contains("everything"), "{html}");
     let (_, _, form) = get_with_cookie(&dashboard, "/access/bob", &root);
@@ -106,7 +96,7 @@ fn users_sign_in_and_see_and_change_only_what_their_acls_allow() {
         ("name", "billing"),
     ];
     assert_eq!(post(&dashboard, "/access/bob", &root, &rule).0, 303);
-    assert!(cluster.run_ok(&["acl", "ls", "bob"]).contains("alter"));
+    assert!(cluster.cli("acl ls bob").succeeds().contains("alter"));
     let (_, _, form) = get_with_cookie(&dashboard, "/new-user", &root);
     let create_user = |confirmation: &str| {
         let typed = password("eve");
@@ -132,58 +122,48 @@ fn users_sign_in_and_see_and_change_only_what_their_acls_allow() {
     assert_eq!(post(&dashboard, "/sign-out", &bob, &values).0, 303);
     assert_eq!(get_with_cookie(&dashboard, "/groups", &bob).0, 303);
     // Deleting a user also ends their session.
-    cluster.run_ok(&["user", "rm", "eve"]);
+    cluster.cli("user rm eve --yes").succeeds();
     eventually("eve has to sign in", || get_with_cookie(&dashboard, "/groups", &eve).0 == 303);
-    assert_eq!(broker.terminate(), Some(0));
+    cluster.shut_down();
 }
 
 #[test]
 fn a_dashboard_with_a_user_shows_what_that_user_sees_and_changes_nothing() {
-    let cluster = SecuredCluster::start();
-    let _broker = cluster.broker_options("a").start();
-    cluster.create_first_user();
-    cluster.run_ok(&["topic", "create", "orders", "--queues", "1"]);
+    let cluster = secured_cluster(&["a"]);
+    cluster.cli("topic create orders --queues 1").succeeds();
     let file = cluster.password_file("root");
-    let dashboard = start_secured_dashboard(
+    let dashboard = launch_dashboard(
         &cluster,
         &["--writable", "--idle=1h", "--user=root", "--password-file", file.to_str().unwrap()],
     );
-    eventually("guests see the topic", || {
-        get_with_cookie(&dashboard, "/topics", "").2.contains("orders")
-    });
+    wait_for_text_as(&dashboard, "/topics", "", "orders");
     let (_, _, html) = get_with_cookie(&dashboard, "/topics/orders", "");
     assert!(html.contains("Sign in</a>") && !html.contains("/delete"), "{html}");
     assert_eq!(get_with_cookie(&dashboard, "/topics/orders/delete", "").0, 403);
     let (status, head, _) = post(&dashboard, "/topics/orders/delete", "", &[("name", "orders")]);
     assert!(status == 303 && head.contains("sign-in"), "{head}");
-    assert!(cluster.run_ok(&["topic", "ls"]).contains("orders"));
+    assert!(cluster.cli("topic ls").succeeds().contains("orders"));
 }
 
 #[test]
 fn a_dashboard_reloads_its_password_file() {
-    let cluster = SecuredCluster::start();
-    let _broker = cluster.broker_options("a").start();
-    cluster.create_first_user();
-    cluster.run_ok(&["topic", "create", "orders", "--queues", "1"]);
-    assert_eq!(cluster.create_user("root", "viewer", &[]).0, Some(0));
-    cluster.run_ok(&["acl", "create", "viewer", "--allow", "get", "--topic", "*"]);
+    let cluster = secured_cluster(&["a"]);
+    cluster.cli("topic create orders --queues 1").succeeds();
+    cluster.create_user("viewer", &[]);
+    cluster.cli("acl create viewer --allow get --topic *").succeeds();
     let file = cluster.password_file("viewer");
     let path = file.to_str().unwrap();
-    let dashboard = start_secured_dashboard(&cluster, &["--user=viewer", "--password-file", path]);
-    eventually("guests see the topic", || {
-        get_with_cookie(&dashboard, "/topics", "").2.contains("orders")
-    });
+    let dashboard = launch_dashboard(&cluster, &["--user=viewer", "--password-file", path]);
+    wait_for_text_as(&dashboard, "/topics", "", "orders");
 
-    let new_file = cluster.servers.directory().join("new");
+    let new_file = cluster.directory().join("new");
     std::fs::write(&new_file, "another password\n").unwrap();
-    cluster.run_ok(&["user", "alter", "viewer", "--new-password-file", new_file.to_str().unwrap()]);
+    cluster.cli("user alter viewer --new-password-file").arg(&new_file).succeeds();
     eventually("guests are sent away", || get_with_cookie(&dashboard, "/topics", "").0 == 303);
     let (status, _, html) = get_with_cookie(&dashboard, "/sign-in?back=topics", "");
     assert!(status == 200 && html.contains("rejected this dashboard"), "{html}");
     assert!(html.contains("password file") && html.contains("href=\"./topics\""), "{html}");
     std::fs::copy(&new_file, &file).unwrap();
-    eventually("guests see the topic again", || {
-        get_with_cookie(&dashboard, "/topics", "").2.contains("orders")
-    });
+    wait_for_text_as(&dashboard, "/topics", "", "orders");
     assert!(!get_with_cookie(&dashboard, "/sign-in", "").2.contains("rejected this dashboard"));
 }

@@ -3,16 +3,13 @@
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use crate::operate::dashboard::{
-    XSS_PAYLOAD, csrf_token, fetch_page, get, http_request, post, run_footer_command,
-    start_dashboard, wait_for_text,
+    XSS_PAYLOAD, csrf_token, fetch_page, get, http_request, launch_dashboard, post,
+    run_footer_command, wait_for_text,
 };
 use ringmq::{ConsumeFrom, Filter, GroupSpec, Message, MessageType, Resolution, TopicSpec};
+use ringmq_test_kit::{Cluster, ServerProcess, WAIT_TIMEOUT, eventually};
 use ringmq_tests::corruption;
-use ringmq_tests::server::{ServerProcess, WAIT_TIMEOUT, binary};
-use ringmq_tests::test_cluster::TestCluster;
-use ringmq_tests::wait::eventually;
 use serde_json::Value;
-use std::process::Command;
 use std::time::Duration;
 
 /// Fills in a form and submits it. Returns the status, and the redirect location or else the page.
@@ -37,17 +34,10 @@ fn submit_form(dashboard: &ServerProcess, path: &str, values: &[(&str, &str)]) -
     (status, location.map_or(body, str::to_owned))
 }
 
-fn cli_json(cluster: &TestCluster, arguments: &[&str]) -> Value {
-    let mut command = Command::new(binary("ringmq"));
-    let output = command.args(["--namesrv", &cluster.namesrv(), "-o", "json"]).args(arguments);
-    serde_json::from_slice(&output.output().unwrap().stdout).unwrap()
-}
-
 #[test]
 fn topics_groups_and_brokers_are_changed_and_nothing_by_mistake() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(dir.path(), &[]);
-    let dashboard = start_dashboard(&cluster, &["--writable"]);
+    let cluster = Cluster::single().start();
+    let dashboard = launch_dashboard(&cluster, &["--writable"]);
     wait_for_text(&dashboard, "/topics", "Create a topic…");
     // A topic, and a message with text that a browser must not run.
     let topic_form =
@@ -56,7 +46,7 @@ fn topics_groups_and_brokers_are_changed_and_nothing_by_mistake() {
     assert!(status == 400 && html.contains("value=\"bad name\""), "{html}");
     assert_eq!(submit_form(&dashboard, "/new-topic", &topic_form("orders")).0, 303);
     assert_eq!(
-        cli_json(&cluster, &["topic", "describe", "orders"])["topic"][0]["retention_ms"],
+        cluster.cli("topic describe orders").json()["topic"][0]["retention_ms"],
         259_200_000
     );
     for _ in 0..3 {
@@ -69,36 +59,28 @@ fn topics_groups_and_brokers_are_changed_and_nothing_by_mistake() {
     // Settings that the form does not show are preserved.
     let settings = [("queues", "4"), ("type", "normal"), ("permission", "RW"), ("retention", "")];
     assert_eq!(submit_form(&dashboard, "/topics/orders/settings", &settings).0, 303);
-    assert_eq!(cli_json(&cluster, &["topic", "describe", "orders"])["topic"][0]["write_queues"], 4);
+    assert_eq!(cluster.cli("topic describe orders").json()["topic"][0]["write_queues"], 4);
     // A change made after the page was rendered is preserved too.
-    cli_json(&cluster, &["topic", "alter", "orders", "--retention", "30d"]);
+    cluster.cli("topic alter orders --retention 30d").json();
     let outdated = [&settings[..], &[("shown", "queues=2"), ("shown", "retention=")]].concat();
     assert_eq!(submit_form(&dashboard, "/topics/orders/settings", &outdated).0, 303);
-    let described = cli_json(&cluster, &["topic", "describe", "orders"]);
+    let described = cluster.cli("topic describe orders").json();
     assert_eq!(described["topic"][0]["retention_ms"], 30 * 86_400_000_u64);
 
     // A group consumes the messages, and its offsets are reset to redeliver them.
-    let consume = ["topic", "consume", "orders", "--group", "billing", "--from", "first"];
-    let mut command = Command::new(binary("ringmq"));
-    let output = command.args(["--namesrv", &cluster.namesrv()]).args(consume).output().unwrap();
-    assert_eq!(output.stdout.iter().filter(|byte| **byte == b'\n').count(), 3);
-    eventually("the dashboard knows that", || {
-        fetch_page(&dashboard, "/groups/billing/reset?to=first").contains("Deliver 3 again")
-    });
+    let consumed = cluster.cli("topic consume orders --group billing --from first").succeeds();
+    assert_eq!(consumed.matches('\n').count(), 3);
+    wait_for_text(&dashboard, "/groups/billing/reset?to=first", "Deliver 3 again");
     let lag = || {
-        let described = cli_json(&cluster, &["group", "describe", "billing"]);
+        let described = cluster.cli("group describe billing").json();
         described["total"]["lag_messages"].as_u64().unwrap()
     };
     let first = "/groups/billing/reset?to=first";
     let (status, html) = submit_form(&dashboard, first, &[("seen", "4-9-0")]);
     assert!(status == 409 && html.contains("Nothing was changed") && lag() == 0, "{html}");
-    let dry = ["group", "reset", "billing", "--to", "first", "--dry-run"];
-    let redelivered = cli_json(&cluster, &dry)["queues"]
-        .as_array()
-        .unwrap()
-        .iter()
-        .map(|q| q["again_messages"].as_u64().unwrap())
-        .sum::<u64>();
+    let dry_run = cluster.cli("group reset billing --to first --dry-run").json();
+    let queues = dry_run["queues"].as_array().unwrap().iter();
+    let redelivered: u64 = queues.map(|queue| queue["again_messages"].as_u64().unwrap()).sum();
     assert_eq!((redelivered, lag()), (3, 0));
     assert_eq!(submit_form(&dashboard, first, &[]).0, 303);
     assert_eq!(lag(), 3);
@@ -109,13 +91,11 @@ fn topics_groups_and_brokers_are_changed_and_nothing_by_mistake() {
     assert_eq!(submit_form(&dashboard, "/groups/billing/undo", &[]).0, 303);
     assert_eq!(lag(), 0);
     assert_eq!(submit_form(&dashboard, "/groups/billing/consuming", &[]).0, 303);
-    assert_eq!(
-        cli_json(&cluster, &["group", "settings", "billing"])["group"][0]["consume_enabled"],
-        false
-    );
+    assert_eq!(cluster.cli("group settings billing").json()["group"][0]["consume_enabled"], false);
 
     // Drain and undrain a broker.
-    let drained = || cli_json(&cluster, &["cluster", "status"])["brokers"][0]["drained"] == true;
+    let drained =
+        || cluster.cli("cluster status -o json").output().json()["brokers"][0]["drained"] == true;
     assert_eq!(submit_form(&dashboard, "/brokers/broker-a/drain", &[]).0, 303);
     eventually("it is drained", drained);
     assert_eq!(submit_form(&dashboard, "/brokers/broker-a/undrain", &[]).0, 303);
@@ -128,7 +108,7 @@ fn topics_groups_and_brokers_are_changed_and_nothing_by_mistake() {
     assert_eq!(submit_form(&dashboard, "/groups/billing/delete", &[("name", "billing")]).0, 303);
     assert!(fetch_page(&dashboard, "/topics/orders/delete").contains("its 3 messages are deleted"));
     assert_eq!(submit_form(&dashboard, "/topics/orders/delete", &[("name", "orders")]).0, 303);
-    assert_eq!(cli_json(&cluster, &["topic", "ls"])["topics"].as_array().map(Vec::len), Some(0));
+    assert_eq!(cluster.cli("topic ls").json()["topics"].as_array().map(Vec::len), Some(0));
     // An unknown `Host` is rejected, since it may be DNS rebinding.
     assert_eq!(
         http_request(&dashboard, "GET /new-topic HTTP/1.1\r\nHost: elsewhere.example").0,
@@ -139,10 +119,9 @@ fn topics_groups_and_brokers_are_changed_and_nothing_by_mistake() {
 
 #[test]
 fn dead_letters_are_exported_and_resent_with_a_result_for_each() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(dir.path(), &[]);
-    let writable = start_dashboard(&cluster, &["--writable", "--late-after=500ms"]);
-    let read_only = start_dashboard(&cluster, &[]);
+    let cluster = Cluster::single().start();
+    let writable = launch_dashboard(&cluster, &["--writable", "--late-after=500ms"]);
+    let read_only = launch_dashboard(&cluster, &[]);
     cluster.run(async |client| {
         let admin = client.admin();
         admin.create_topic(TopicSpec::new("orders").queues(1)).await.unwrap();
@@ -155,9 +134,7 @@ fn dead_letters_are_exported_and_resent_with_a_result_for_each() {
         let consumer = consumer.subscribe("orders", Filter::all());
         let consumer = consumer.listen(|_| async { Err::<(), _>(XSS_PAYLOAD) }).await.unwrap();
         tokio::task::block_in_place(|| {
-            eventually("both failed for good", || {
-                fetch_page(&writable, "/dead-letters?group=billing").contains("Retry 2…")
-            });
+            wait_for_text(&writable, "/dead-letters?group=billing", "Retry 2…");
         });
         consumer.close(WAIT_TIMEOUT).await.unwrap();
     });
@@ -212,9 +189,8 @@ fn dead_letters_are_exported_and_resent_with_a_result_for_each() {
 
 #[test]
 fn delayed_messages_are_recalled_and_open_transactions_are_resolved() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(dir.path(), &[]);
-    let dashboard = start_dashboard(&cluster, &["--writable"]);
+    let cluster = Cluster::single().start();
+    let dashboard = launch_dashboard(&cluster, &["--writable"]);
     cluster.run(async |client| {
         let admin = client.admin();
         let later = TopicSpec::new("later").queues(1).message_type(MessageType::Delay);
@@ -265,10 +241,8 @@ fn delayed_messages_are_recalled_and_open_transactions_are_resolved() {
 
 #[test]
 fn an_export_continues_after_a_corrupt_dead_letter_and_reports_it() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut cluster = TestCluster::new(dir.path(), &["--shards=1"]);
+    let cluster = Cluster::single().broker_flags(&["--shards=1"]).topic("orders", 1).start();
     cluster.run(async |client| {
-        client.admin().create_topic(TopicSpec::new("orders").queues(1)).await.unwrap();
         let producer = client.producer("shop").build().await.unwrap();
         for number in 1..=3 {
             let sent = producer.send(Message::new("orders", vec![number; 64])).await.unwrap();
@@ -277,13 +251,14 @@ fn an_export_continues_after_a_corrupt_dead_letter_and_reports_it() {
             group.return_message(&pulled.records[0], None, true, "failed").await.unwrap();
         }
     });
-    cluster.stop_broker(0);
+    cluster.first_broker().stop();
     let (segment, _) =
-        corruption::shard_files_with_used_len(&cluster.options[0].data_dir, 0, ".log").remove(0);
+        corruption::shard_files_with_used_len(&cluster.first_broker().directory(), 0, ".log")
+            .remove(0);
     let body = std::fs::read(&segment).unwrap().windows(64).rposition(|bytes| bytes == [2; 64]);
     corruption::flip_bit(&segment, (body.unwrap() as u64 + 32) * 8);
-    cluster.start(0);
-    let dashboard = start_dashboard(&cluster, &[]);
+    cluster.first_broker().start();
+    let dashboard = launch_dashboard(&cluster, &[]);
     wait_for_text(&dashboard, "/dead-letters?group=billing", "failed");
     let (_, _, body) = get(&dashboard, "/dead-letters/export?group=billing");
     let lines: Vec<&str> = body.lines().filter(|line| line.starts_with('{')).collect();

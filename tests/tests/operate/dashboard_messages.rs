@@ -3,15 +3,13 @@
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use crate::operate::dashboard::{
-    fetch_page, get, run_footer_command, start_dashboard, unescape_html, wait_for_text,
+    fetch_page, get, launch_dashboard, run_footer_command, unescape_html, wait_for_text,
 };
 use ringmq::{Client, Compression, Message, Queue, Record, TopicSpec};
-use ringmq_tests::cli::ringmq;
+use ringmq_test_kit::messages::{pull_topic, send_all, wait_for_topic};
+use ringmq_test_kit::{Cluster, ServerProcess, eventually, run_checked, until};
 use ringmq_tests::corruption::{flip_bit, shard_files_with_used_len};
 use ringmq_tests::random::SeededRng;
-use ringmq_tests::server::ServerProcess;
-use ringmq_tests::test_cluster::{TestCluster, send_all, wait_for_topic};
-use ringmq_tests::wait::{eventually, until};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 const BROKERS: [&str; 2] = ["broker-a", "broker-b"];
@@ -72,16 +70,7 @@ async fn send_numbered(
 
 /// All messages of `orders`, sorted as in the message browser.
 async fn stored_records(client: &Client) -> Vec<Record> {
-    let admin = client.admin();
-    let mut records = Vec::new();
-    for stats in admin.topic_stats("orders").await.unwrap() {
-        let mut next = 0;
-        while next < stats.max_offset {
-            let pulled = admin.pull(&stats.queue, next, 1000).await.unwrap();
-            next = pulled.next_offset;
-            records.extend(pulled.records);
-        }
-    }
+    let mut records = pull_topic(client, "orders").await.unwrap();
     records.sort_by_key(|record| (record.stored_at(), record.queue().clone(), record.offset()));
     records
 }
@@ -94,18 +83,15 @@ async fn wait_for_clock_tick() {
 
 fn format_rfc3339(at: SystemTime) -> String {
     let since = at.duration_since(UNIX_EPOCH).unwrap();
-    let mut date = std::process::Command::new("date");
-    date.args(["-u", "+%FT%T", "-d", &format!("@{}", since.as_secs())]);
-    let seconds = String::from_utf8(date.output().unwrap().stdout).unwrap();
+    let at = format!("@{}", since.as_secs());
+    let seconds = run_checked(std::process::Command::new("date").args(["-u", "+%FT%T", "-d", &at]));
     format!("{}.{:03}Z", seconds.trim(), since.subsec_millis())
 }
 
 #[test]
 fn pages_have_each_message_of_a_search_once_in_both_directions() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::from_brokers(dir.path(), &BROKERS, &[]);
+    let cluster = Cluster::builder().brokers(&BROKERS).topic("orders", 3).start();
     let records = cluster.run(async |client| {
-        client.admin().create_topic(TopicSpec::new("orders").queues(3)).await.unwrap();
         let mut random = SeededRng::new(7);
         let mut sent = 0;
         // In some batches, more messages share a store time than fit on a page.
@@ -116,7 +102,7 @@ fn pages_have_each_message_of_a_search_once_in_both_directions() {
         }
         stored_records(&client).await
     });
-    let dashboard = start_dashboard(&cluster, &[]);
+    let dashboard = launch_dashboard(&cluster, &[]);
     let from = records[43].stored_at();
     let until = records[404].stored_at();
     let range = format!("from={}&until={}", format_rfc3339(from), format_rfc3339(until));
@@ -187,21 +173,19 @@ fn pages_have_each_message_of_a_search_once_in_both_directions() {
 
 #[test]
 fn an_offline_broker_is_named_and_its_messages_follow_when_it_returns() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut cluster = TestCluster::from_brokers(dir.path(), &BROKERS, &[]).with_fixed_ports();
+    let cluster = Cluster::builder().brokers(&BROKERS).topic("orders", 3).start();
     cluster.run(async |client| {
-        client.admin().create_topic(TopicSpec::new("orders").queues(3)).await.unwrap();
         send_numbered(&client, &mut SeededRng::new(1), &BROKERS, 0..400).await;
     });
-    let dashboard = start_dashboard(&cluster, &[]);
+    let dashboard = launch_dashboard(&cluster, &[]);
     let first = fetch_page(&dashboard, "/messages?q=orders&from=first");
     let offline_notice = "Broker broker-b is offline";
     // The name server still lists a broker that hangs.
-    cluster.broker_at(1).freeze();
+    cluster.broker("broker-b").freeze();
     let frozen = fetch_page(&dashboard, "/messages?q=orders");
     assert!(frozen.contains(offline_notice) && message_bodies(&frozen).len() == 50, "{frozen}");
-    cluster.broker_at(1).thaw();
-    cluster.stop_broker(1);
+    cluster.broker("broker-b").thaw();
+    cluster.broker("broker-b").stop();
     let second = wait_for_text(&dashboard, &link_target(&first, "Newer").unwrap(), offline_notice);
     assert!(message_bodies(&second).len() == 50 && !second.contains("broker-b/"), "{second}");
     for path in ["/topics/orders", "/messages?q=unknown-key", "/find?q=unknown-key"] {
@@ -212,7 +196,7 @@ fn an_offline_broker_is_named_and_its_messages_follow_when_it_returns() {
     assert!(!offline_only.contains("No message"), "{offline_only}");
     // This search has never seen the broker.
     let newest = wait_for_text(&dashboard, "/messages?q=orders", offline_notice);
-    cluster.start(1);
+    cluster.broker("broker-b").start();
     eventually("the broker is read again", || {
         !fetch_page(&dashboard, "/messages?q=orders").contains(offline_notice)
     });
@@ -228,28 +212,26 @@ fn an_offline_broker_is_named_and_its_messages_follow_when_it_returns() {
 
 #[test]
 fn a_corrupt_message_is_named_and_those_around_it_are_shown() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut cluster = TestCluster::from_brokers(dir.path(), &["broker-a"], &[]);
+    let cluster = Cluster::builder().broker("broker-a").topic("orders", 1).start();
     cluster.run(async |client| {
-        client.admin().create_topic(TopicSpec::new("orders").queues(1)).await.unwrap();
         let producer = client.producer("shop").build().await.unwrap();
         for number in 0..5 {
             let message = Message::new("orders", number.to_string()).key(format!("mark-{number}"));
             let _ = producer.send(message).await.unwrap();
         }
     });
-    cluster.stop_broker(0);
-    for (path, _) in (0..2)
-        .flat_map(|shard| shard_files_with_used_len(&cluster.options[0].data_dir, shard, ".log"))
-    {
+    cluster.first_broker().stop();
+    for (path, _) in (0..2).flat_map(|shard| {
+        shard_files_with_used_len(&cluster.first_broker().directory(), shard, ".log")
+    }) {
         let bytes = std::fs::read(&path).unwrap();
         if let Some(at) = bytes.windows(6).position(|text| text == b"mark-2") {
             flip_bit(&path, 8 * at as u64);
         }
     }
-    cluster.start(0);
+    cluster.first_broker().start();
     cluster.run(async |client| wait_for_topic(&client, "orders").await);
-    let dashboard = start_dashboard(&cluster, &[]);
+    let dashboard = launch_dashboard(&cluster, &[]);
     for (search, expected) in [("orders", [4, 3, 1, 0]), ("orders&from=first", [0, 1, 3, 4])] {
         let html = fetch_page(&dashboard, &format!("/messages?q={search}"));
         assert!(
@@ -264,8 +246,7 @@ fn a_corrupt_message_is_named_and_those_around_it_are_shown() {
 #[test]
 fn a_page_reads_a_limited_amount_and_the_next_one_continues() {
     const MESSAGES: usize = 25_000;
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::from_brokers(dir.path(), &["broker-a"], &[]);
+    let cluster = Cluster::builder().broker("broker-a").start();
     cluster.run(async |client| {
         let producer =
             client.producer("shop").compression(Compression::None).build().await.unwrap();
@@ -289,7 +270,7 @@ fn a_page_reads_a_limited_amount_and_the_next_one_continues() {
         };
         send_all(&producer, (0..600).step_by(5).map(wide)).await;
     });
-    let dashboard = start_dashboard(&cluster, &[]);
+    let dashboard = launch_dashboard(&cluster, &[]);
     let html = fetch_page(&dashboard, "/messages?q=orders&tag=first");
     assert!(html.contains("This page stopped at") && html.contains("No match so far"), "{html}");
     assert_eq!(follow_links(&dashboard, "/messages?q=orders&tag=first", "Older").0.concat(), [0]);
@@ -314,8 +295,7 @@ fn a_page_reads_a_limited_amount_and_the_next_one_continues() {
 
 #[test]
 fn each_limit_of_a_search_has_a_flag() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(dir.path(), &[]);
+    let cluster = Cluster::single().start();
     cluster.run(async |client| {
         for topic in ["orders", "other"] {
             client.admin().create_topic(TopicSpec::new(topic).queues(3)).await.unwrap();
@@ -328,12 +308,12 @@ fn each_limit_of_a_search_has_a_flag() {
         [("--browse-messages=1", 2), ("--browse-bytes=1", 2), ("--browse-time=1ms", 1)]
     {
         let (pages, _) =
-            follow_links(&start_dashboard(&cluster, &[flag]), "/messages?q=orders", "Older");
+            follow_links(&launch_dashboard(&cluster, &[flag]), "/messages?q=orders", "Older");
         assert!(pages.len() >= min_pages, "{flag}");
         assert_eq!(sorted_bodies(&pages), (0..40).collect::<Vec<_>>(), "{flag}");
     }
     let narrow =
-        start_dashboard(&cluster, &["--browse-queues=2", "--search-topics=1", "--search-time=1m"]);
+        launch_dashboard(&cluster, &["--browse-queues=2", "--search-topics=1", "--search-time=1m"]);
     wait_for_text(&narrow, "/messages?q=orders", "Only queues 1–2 of 3 are shown");
     wait_for_text(&narrow, "/messages?q=k1", "Only 1 of 2 topics were searched");
     for invalid in [
@@ -344,7 +324,7 @@ fn each_limit_of_a_search_has_a_flag() {
         "browse-time=0s",
         "search-time=2h",
     ] {
-        let output = ringmq(&cluster.namesrv(), &format!("dashboard --port=0 --{invalid}"));
+        let output = cluster.cli(&format!("dashboard --port=0 --{invalid}")).output();
         let flag = invalid.split('=').next().unwrap();
         assert!(output.code != Some(0) && output.stderr.contains(flag), "{output:?}");
     }
@@ -353,9 +333,8 @@ fn each_limit_of_a_search_has_a_flag() {
 
 #[test]
 fn the_tail_gets_each_new_message_once_also_from_new_queues() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::from_brokers(dir.path(), &BROKERS, &[]);
-    let dashboard = start_dashboard(&cluster, &[]);
+    let cluster = Cluster::builder().brokers(&BROKERS).start();
+    let dashboard = launch_dashboard(&cluster, &[]);
     cluster.run(async |client| {
         let admin = client.admin();
         let mut random = SeededRng::new(3);
@@ -392,15 +371,13 @@ fn the_tail_gets_each_new_message_once_also_from_new_queues() {
 
 #[test]
 fn an_invalid_search_is_rejected_with_its_reason() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::new(dir.path(), &[]);
+    let cluster = Cluster::single().topic("orders", 3).start();
     cluster.run(async |client| {
-        client.admin().create_topic(TopicSpec::new("orders").queues(3)).await.unwrap();
         send_numbered(&client, &mut SeededRng::new(5), &["broker-a"], 0..60).await;
         let producer = client.producer("shop").build().await.unwrap();
         let _ = producer.send(Message::new("orders", "60").key("1402")).await.unwrap();
     });
-    let dashboard = start_dashboard(&cluster, &[]);
+    let dashboard = launch_dashboard(&cluster, &[]);
     for (search, reason) in [
         ("orders&from=yesterday", "neither a time nor an offset"),
         ("orders&until=%3Cscript%3E", "Until: “&#60;script&#62;”"),

@@ -3,15 +3,12 @@
 //! the larger number.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use crate::operate::dashboard::{fetch_page, get, start_dashboard, unescape_html};
+use crate::operate::dashboard::{fetch_page, get, launch_dashboard, unescape_html};
 use futures_util::{StreamExt as _, stream};
 use ringmq::access::UserSpec;
 use ringmq::{Client, Message, MessageType, Queue, Record, Resolution, TopicSpec};
-use ringmq_test_kit::Cluster;
-use ringmq_tests::cli::ringmq;
-use ringmq_tests::server::ServerProcess;
-use ringmq_tests::test_cluster::{TestCluster, send_all};
-use ringmq_tests::wait::{eventually, eventually_ok};
+use ringmq_test_kit::messages::send_all;
+use ringmq_test_kit::{Cluster, ServerProcess, eventually, eventually_ok};
 use ringmq_tests::{print_uncaptured, rounds};
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -118,7 +115,7 @@ const PAGES: [&str; 35] = [
 
 /// Returns each page's size and the fastest of three load times.
 fn measure_page_sizes_and_times(
-    cluster: &TestCluster,
+    cluster: &Cluster,
     dashboard: &ServerProcess,
     paths: &[String],
     count: usize,
@@ -140,8 +137,8 @@ fn measure_page_sizes_and_times(
     let measure_once = |path: &str| {
         let started = Instant::now();
         let text = match path.strip_prefix("ringmq ") {
-            Some(line) => ringmq(&cluster.namesrv(), line).stdout,
-            None if path == METRICS_PATH => cluster.broker().http_get(path).1,
+            Some(line) => cluster.cli(line).output().stdout,
+            None if path == METRICS_PATH => cluster.first_broker().http_get(path).1,
             None => fetch_page(dashboard, path),
         };
         (text.len(), started.elapsed())
@@ -190,8 +187,7 @@ fn paging_skips_and_repeats_no_row_when_the_ranking_changes() {
             client.group_access("billing").commit(&queue(id), 1).await.unwrap();
         }
     });
-    let args = ["--namesrv", cluster.namesrv(), "dashboard", "--port=0", "--host=tests"];
-    let dashboard = ServerProcess::start("dashboard", "ringmq", &args.map(str::to_owned));
+    let dashboard = launch_dashboard(&cluster, &[]);
     let all_rows = || row_keys(&dashboard, "/groups/billing", "queues", || {});
     eventually("the dashboard knows all queues", || all_rows().len() == QUEUES);
     let before = all_rows();
@@ -207,9 +203,9 @@ fn paging_skips_and_repeats_no_row_when_the_ranking_changes() {
 fn no_page_exceeds_500_kb_or_grows_faster_than_the_cluster() {
     let many = rounds("PAGE_TOPICS", 600, 10_000) as usize;
     let few = many / 10;
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::from_brokers(dir.path(), &["broker-a"], &["--max-groups=100000"]);
-    let dashboard = start_dashboard(&cluster, &["--writable"]);
+    let cluster =
+        Cluster::builder().broker("broker-a").broker_flags(&["--max-groups=100000"]).start();
+    let dashboard = launch_dashboard(&cluster, &["--writable"]);
     cluster.run(async |client| {
         let admin = client.admin();
         admin.create_topic(TopicSpec::new("orders").queues(1)).await.unwrap();

@@ -5,9 +5,9 @@
 mod source;
 
 use ringmq::{GroupSpec, Message, Queue, TopicSpec};
-use ringmq_tests::cli::{self, CommandOutput, ringmq};
+use ringmq_test_kit::messages::{body_text, read_topic};
+use ringmq_test_kit::{Cluster, CommandOutput};
 use ringmq_tests::mirror::{MirrorCheckReport, encode_batch};
-use ringmq_tests::test_cluster::{TestCluster, read_topic};
 use serde_json::json;
 use source::{MockRocketMqSource, MockSourceState, future_store_timestamp_ms};
 use std::net::SocketAddr;
@@ -18,15 +18,12 @@ const REAL_TOPIC_T: &str = "REAL_TOPIC=t REAL_QID=0";
 
 /// The target cluster of a mirror, and the address of its source.
 struct MirrorFixture {
-    target_cluster: TestCluster,
+    target_cluster: Cluster,
     source_address: SocketAddr,
 }
 
-fn start_target() -> TestCluster {
-    let dir = tempfile::tempdir().unwrap();
-    let site = TestCluster::new(dir.path(), &["--shards=1"]);
-    site.run(async |_| {});
-    site.with_temp_dir(dir)
+fn start_target() -> Cluster {
+    Cluster::single().broker_flags(&["--shards=1"]).start()
 }
 
 impl MirrorFixture {
@@ -42,16 +39,14 @@ impl MirrorFixture {
 
     fn run_mirror(&self, flags: &str) -> CommandOutput {
         let line = format!("mirror {} --until-end {flags}", self.source_address);
-        let output = ringmq(&self.target_cluster.namesrv(), line.trim_end());
-        assert_eq!(output.code, Some(0), "{output:?}");
-        output
+        self.target_cluster.cli(&line).exits_with(0)
     }
 
     /// Runs `ringmq mirror check`, and expects exactly these findings to block.
     #[track_caller]
     fn check_expecting_blockers(&self, flags: &str, blocking: &[(&str, u64)]) -> MirrorCheckReport {
         let line = format!("{} --wait 0s {flags}", self.source_address);
-        let report = MirrorCheckReport::run(&self.target_cluster.namesrv(), line.trim_end());
+        let report = MirrorCheckReport::run(self.target_cluster.namesrv(), &line);
         assert_eq!(Vec::from_iter(report.blocking_counts()), blocking, "{}", report.0);
         assert_eq!(report.is_safe(), blocking.is_empty());
         report
@@ -76,7 +71,7 @@ impl MirrorFixture {
     fn run_advised_command(&self, report: &MirrorCheckReport) {
         let findings = report.0["findings"].to_string();
         let command = findings.split('`').find_map(|part| part.strip_prefix("ringmq ")).unwrap();
-        cli::json(&self.target_cluster.namesrv(), &format!("{command} --yes"));
+        self.target_cluster.cli(&format!("{command} --yes")).json();
     }
 
     /// The bodies in a topic with one queue that the group `g` is still to consume.
@@ -86,7 +81,7 @@ impl MirrorFixture {
             let offset = client.group_access("g").committed(&queue).await.unwrap().unwrap();
             let records =
                 read_topic(&client, topic).await.into_values().flatten().skip(offset as usize);
-            records.map(|it| String::from_utf8_lossy(it.body()).into_owned()).collect()
+            records.map(|it| body_text(&it)).collect()
         })
     }
 }
@@ -180,7 +175,7 @@ fn a_backlog_whose_copies_are_gone_blocks_until_it_is_consumed_in_the_source() {
         ["1", "2", "3"].iter().for_each(|body| source.store("t", 0, body, ""));
         source.commit("g", "t", 1);
     });
-    assert_eq!(ringmq(&migration.target_cluster.namesrv(), "topic purge t --yes").code, Some(0));
+    migration.target_cluster.cli("topic purge t --yes").succeeds();
     source.state().store("t", 0, "4", "");
     migration.run_mirror("");
     migration.check_expecting_blockers("--before consumers", &[("offsets", 2)]);
@@ -281,11 +276,8 @@ fn uncopied_data_blocks_until_each_category_is_accepted_by_name() {
     for place in offline.places_with_verdict("cannot_tell").split(',') {
         assert!(manual.contains(&format!("`{place}`")), "the manual lacks {place}");
     }
-    let output = ringmq(
-        &migration.target_cluster.namesrv(),
-        &format!("mirror check {} --accept all", source.address),
-    );
-    assert!(output.code == Some(2) && output.stderr.contains("hidden-queues"), "{output:?}");
+    let line = format!("mirror check {} --accept all", source.address);
+    migration.target_cluster.cli(&line).fails_with(2, "hidden-queues");
 }
 
 #[test]
@@ -341,7 +333,7 @@ fn a_group_that_is_orderly_only_in_the_source_blocks_its_consumers() {
     );
     migration.run_mirror("");
     // The mirror does not overwrite a setting that was changed in the target.
-    cli::json(&migration.target_cluster.namesrv(), "group alter g --orderly off");
+    migration.target_cluster.cli("group alter g --orderly off").json();
     migration.run_mirror("");
     migration.run_advised_command(
         &migration.check_expecting_blockers("--before consumers", &[("order", 1)]),

@@ -2,7 +2,7 @@
 //!
 //! Like RocketMQ, it reports the offsets of any queue, and serves pulls only from the queues that it lists.
 
-use ringmq_tests::runtime::TestRuntime;
+use ringmq_test_kit::TestRuntime;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::io;
