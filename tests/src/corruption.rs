@@ -1,8 +1,6 @@
 //! What a bad disk, or an operator with a backup, does to the data directory of a stopped broker.
 #![allow(clippy::missing_panics_doc)] // Test support reports failures by panicking.
 
-// LEGACY
-pub use ringmq_test_kit::wait_until_unlocked;
 use std::fs::{self, File, OpenOptions};
 use std::io::ErrorKind;
 use std::os::unix::fs::FileExt;

@@ -11,7 +11,6 @@ use crate::wire::{
 use ringmq_schema::error::Status;
 use ringmq_schema::placement::shard_of_queue;
 use ringmq_schema::produce::Flush;
-use ringmq_test_kit::server::BrokerOptions;
 use ringmq_test_kit::{ServerProcess, WAIT_TIMEOUT, eventually};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -385,29 +384,8 @@ fn verify_queue(
     );
 }
 
-/// Restarts a broker, and retries while its directory is locked: after kill -9 the kernel holds the
-/// lock for some ms, until it has torn down the io_uring rings.
-pub fn restart_broker_when_unlocked(options: &BrokerOptions) -> ServerProcess {
-    let deadline = Instant::now() + WAIT_TIMEOUT;
-    loop {
-        match ServerProcess::try_start(&options.name, "ringmq-broker", &options.args()) {
-            Ok(process) => return process,
-            Err(error) => {
-                let locked = error.contains("lock") || error.contains("another broker");
-                assert!(locked && Instant::now() < deadline, "{error}");
-                std::thread::park_timeout(Duration::from_millis(20));
-            }
-        }
-    }
-}
-
-/// LEGACY
-pub fn wait_for_staging_ring(options: &BrokerOptions) {
-    wait_for_staging_ring_in(&options.data_dir);
-}
-
 /// Waits until the first shard of this data directory has its staging ring.
-pub fn wait_for_staging_ring_in(directory: &Path) {
+pub fn wait_for_staging_ring(directory: &Path) {
     let ring = directory.join("shard-0000/staging.ring");
     let deadline = Instant::now() + WAIT_TIMEOUT;
     while !ring.exists() {

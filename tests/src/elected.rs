@@ -1,9 +1,35 @@
-//! What tests do with the servers of an [`elected_set`](crate::elected_set).
+//! A replica set whose master the controller elects, and what tests do with its servers.
 #![allow(clippy::missing_panics_doc)] // Test support reports failures by panicking.
 
-use crate::{FIRST_SET, corruption};
+use crate::corruption;
 use ringmq_test_kit::{Cluster, ClusterBuilder, TestServer};
 use std::path::Path;
+use std::time::Duration;
+
+/// The name of the replica set of [`elected_set`].
+pub const FIRST_SET: &str = "broker-a";
+/// The `return_wait` of its name servers.
+pub const RETURN_WAIT: Duration = Duration::from_millis(500);
+
+/// Three name servers with the controller, and a `sync_master` with two slaves.
+pub fn elected_set() -> ClusterBuilder {
+    elected_sets(&[FIRST_SET], 3)
+}
+
+/// Like [`elected_set`], with these replica sets. Gateways have the usual ports at their own
+/// addresses, so that clients find them after a restart.
+pub fn elected_sets(names: &[&str], replicas: usize) -> ClusterBuilder {
+    names
+        .iter()
+        .fold(Cluster::builder(), |builder, name| builder.replica_set(name, replicas))
+        .controller()
+        .name_server_flags(&[&format!("--return-wait={}ms", RETURN_WAIT.as_millis())])
+        .small_segments()
+        .broker_flags(&["--busy-poll-us=0", "--ready-memory-bytes=0"])
+        .master_flags(&["--role=sync_master"])
+        .gateway_flags(&["--broker-port=10921", "--grpc-port=8081"])
+        .gateway_flags(&["--mqtt-port=1883", "--amqp-port=5672"])
+}
 
 /// Starts a cluster, and waits until the controller too counts all replicas as in sync.
 pub fn start_healed(builder: ClusterBuilder) -> Cluster {

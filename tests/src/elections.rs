@@ -3,7 +3,6 @@
 #![allow(clippy::missing_panics_doc)] // Test support reports failures by panicking.
 
 use crate::FIRST_SET;
-pub use crate::server::free_address;
 use ringmq::{ClientBuilder, Message, Producer};
 use ringmq_test_kit::messages::{body_number, create_topic, read_topic};
 use ringmq_test_kit::numbered::check_none_lost;

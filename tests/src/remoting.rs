@@ -2,7 +2,6 @@
 //! shares no code with the gateway, so that a mistake cannot hide in both.
 #![allow(clippy::missing_panics_doc)] // Test support reports failures by panicking.
 
-pub use crate::server::gateway_arguments;
 use ringmq_test_kit::WAIT_TIMEOUT;
 use ringmq_test_kit::certificates::TestCertificates;
 use ringmq_tls::{BlockingStream, TlsSession};
@@ -12,15 +11,6 @@ use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
-
-/// Starts a gateway on free ports.
-pub fn start_gateway(namesrv: &str, flags: &[&str]) -> ringmq_test_kit::ServerProcess {
-    ringmq_test_kit::ServerProcess::start(
-        "gateway",
-        "ringmq-gateway",
-        &gateway_arguments(namesrv, flags),
-    )
-}
 
 /// A received remoting frame: a response, or a request of the server.
 #[derive(Debug, Clone, PartialEq)]

@@ -1,6 +1,8 @@
-//! Certificates as `ringmq generate certificates` makes them, and servers that use them.
+//! Certificates as `ringmq generate certificates` makes them, and connections that use them.
 
-use crate::server::{BrokerOptions, ServerProcess, WAIT_TIMEOUT, binary};
+use crate::process::ServerProcess;
+use crate::programs::binary;
+use crate::wait::WAIT_TIMEOUT;
 use ringmq::{Client, ErrorKind, Tls};
 use ringmq_tls::files::{self, TlsIdentity};
 use ringmq_tls::{BlockingStream, TlsConnector, TlsSession};
@@ -95,19 +97,6 @@ impl TestCertificates {
         let mut text = String::new();
         stream.read_to_string(&mut text).expect("it responds");
         text
-    }
-
-    /// Starts a name server with TLS on a free port.
-    pub fn start_namesrv(&self, mutual_tls: bool) -> ServerProcess {
-        let mut args = vec!["--listen=127.0.0.1:0".to_owned(), "--http-listen=off".to_owned()];
-        args.extend(self.server_flags(mutual_tls));
-        ServerProcess::start("names", "ringmq-namesrv", &args)
-    }
-
-    /// Adds the TLS flags to a broker's options.
-    pub fn configure_broker(&self, mut options: BrokerOptions, mutual_tls: bool) -> BrokerOptions {
-        options.flags.extend(self.server_flags(mutual_tls));
-        options
     }
 }
 

@@ -199,13 +199,3 @@ pub fn run_checked(command: &mut Command) -> String {
     assert_eq!(output.code, Some(0), "{command:?}: {output:?}");
     output.stdout
 }
-
-/// LEGACY
-pub fn ringmq(namesrv: &str, line: &str) -> CommandOutput {
-    CliCommand::new(line).namesrv(namesrv).output()
-}
-
-/// LEGACY
-pub fn json(namesrv: &str, line: &str) -> serde_json::Value {
-    CliCommand::new(line).namesrv(namesrv).json()
-}

@@ -19,7 +19,7 @@
 
 mod builder;
 pub mod certificates;
-pub mod cli;
+mod cli;
 mod clients;
 mod cluster;
 pub mod link;
@@ -30,13 +30,10 @@ mod process;
 mod programs;
 pub mod proxy;
 mod replica_sets;
-pub mod runtime;
+mod runtime;
 mod test_server;
 pub mod users;
 pub mod wait;
-// LEGACY
-#[doc(hidden)]
-pub mod server;
 
 pub use builder::ClusterBuilder;
 pub use cli::{CliCommand, CommandOutput, run_checked};

@@ -10,7 +10,7 @@ use ringmq_operators::{
     MessageNumber, TRAFFIC_MESSAGE_GROUPS, TRAFFIC_NUMBER_BASE, TRAFFIC_TOPIC, TrafficReceipt,
     TrafficReport,
 };
-use ringmq_test_kit::runtime::TestRuntime;
+use ringmq_test_kit::TestRuntime;
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};

@@ -3,7 +3,7 @@
 
 use super::secured_cluster;
 use super::users::{accepts_login, log_in_when_ready};
-use crate::operate::dashboard::launch_dashboard;
+use crate::operate::dashboard::start_dashboard;
 use crate::operate::dashboard_access as dashboard;
 use ringmq::access::{Action, Rule, UserSpec};
 use ringmq::{Client, ConsumeFrom, ErrorKind, Filter, Message, MessageType, Resolution, TopicSpec};
@@ -60,7 +60,7 @@ pub(crate) async fn log_in(cluster: &Cluster, user: &str) -> Client {
 #[test]
 fn a_team_sees_its_own_messages_timers_transactions_clients_and_traces() {
     let cluster = start_team_cluster(&["a", "b"]);
-    let web = launch_dashboard(&cluster, &[]);
+    let web = start_dashboard(&cluster, &[]);
     let teams = cluster.block_on(async {
         let mut teams = Vec::new();
         for name in TEAMS {

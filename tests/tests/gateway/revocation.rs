@@ -7,7 +7,7 @@ use super::clients::{
 use super::{API_FLAG, secured_gateway};
 use crate::access::secured_cluster;
 use crate::access::users::wait_for_user;
-use crate::operate::dashboard::launch_dashboard;
+use crate::operate::dashboard::start_dashboard;
 use crate::operate::dashboard_access as dashboard;
 use ringmq::access::{Action, Rule, UserSpec};
 use ringmq::{ConsumeFrom, ErrorKind, Filter, Message, TopicSpec};
@@ -248,7 +248,7 @@ fn access_ends_on_open_connections_of_every_protocol() {
     let topics: Vec<_> = cases.iter().map(|case| format!("{0}/#={0}", case.name)).collect();
     let gateway =
         secured_gateway(&cluster, &[API_FLAG, &format!("--mqtt-topics={}", topics.join(";"))]);
-    let web = launch_dashboard(&cluster, &[]);
+    let web = start_dashboard(&cluster, &[]);
     let is_served = |case: &RevocationCase, attempt: &mut AccessProbe<'_>| {
         let mut served = None;
         eventually(&format!("{case:?} is served or refused"), || {

@@ -3,9 +3,7 @@
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq::{ConsumeFrom, Filter, Message, TopicSpec};
-use ringmq_test_kit::{
-    CliCommand, Cluster, CommandOutput, ServerProcess, WAIT_TIMEOUT, eventually,
-};
+use ringmq_test_kit::{Cluster, CommandOutput, ServerProcess, WAIT_TIMEOUT, eventually};
 use std::convert::Infallible;
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -16,18 +14,9 @@ use tokio::sync::Notify;
 pub(crate) const XSS_PAYLOAD: &str = "<script>alert(1)</script>";
 
 /// Starts a dashboard that has no user of its own.
-pub(crate) fn launch_dashboard(cluster: &Cluster, extra_args: &[&str]) -> ServerProcess {
+pub(crate) fn start_dashboard(cluster: &Cluster, extra_args: &[&str]) -> ServerProcess {
     let command = cluster.anonymous_cli("dashboard --port=0 --host=tests").args(extra_args);
     ServerProcess::try_run("dashboard", command.command()).expect("it starts")
-}
-
-/// LEGACY
-pub(crate) fn start_dashboard(
-    cluster: &ringmq_tests::test_cluster::TestCluster,
-    extra_args: &[&str],
-) -> ServerProcess {
-    let command = CliCommand::new("dashboard --port=0 --host=tests").namesrv(&cluster.namesrv());
-    ServerProcess::try_run("dashboard", command.args(extra_args).command()).expect("it starts")
 }
 
 /// Sends an HTTP request. Returns the response's status, lowercased headers and body.
@@ -115,7 +104,7 @@ pub(crate) fn run_footer_command(html: &str) -> String {
 #[test]
 fn the_home_page_names_the_stuck_group_and_its_message() {
     let cluster = Cluster::single().start();
-    let dashboard = launch_dashboard(&cluster, &["--late-after=500ms", "--base-path=/mq"]);
+    let dashboard = start_dashboard(&cluster, &["--late-after=500ms", "--base-path=/mq"]);
     let first = wait_for_text(&dashboard, "/", "No topics yet");
     assert!(first.contains("topic create demo"), "{first}");
     cluster.run(async |client| {
@@ -175,7 +164,7 @@ fn the_home_page_names_the_stuck_group_and_its_message() {
 #[test]
 fn every_page_responds_and_escapes_user_text() {
     let cluster = Cluster::single().start();
-    let dashboard = launch_dashboard(&cluster, &[]);
+    let dashboard = start_dashboard(&cluster, &[]);
     let id = cluster.run(async |client| {
         let admin = client.admin();
         admin.create_topic(TopicSpec::new("orders").queues(2)).await.unwrap();
@@ -260,7 +249,7 @@ fn every_page_responds_and_escapes_user_text() {
 #[test]
 fn commands_are_code_and_backticks_of_users_stay_text() {
     let cluster = Cluster::single().start();
-    let dashboard = launch_dashboard(&cluster, &["--late-after=100ms"]);
+    let dashboard = start_dashboard(&cluster, &["--late-after=100ms"]);
     wait_for_text(&dashboard, "/topics", " topic create demo</code>");
     assert!(fetch_page(&dashboard, "/topics?q=%60a%60").contains("contains “`a`”"));
     let (_, _, html) = get(&dashboard, "/groups/%60a%60");

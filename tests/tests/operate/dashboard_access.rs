@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use crate::access::secured_cluster;
-use crate::operate::dashboard::{csrf_token, http_request, launch_dashboard, post};
+use crate::operate::dashboard::{csrf_token, http_request, post, start_dashboard};
 use ringmq_test_kit::users::password;
 use ringmq_test_kit::{ServerProcess, eventually};
 
@@ -43,7 +43,7 @@ fn users_sign_in_and_see_and_change_only_what_their_acls_allow() {
     cluster.create_user("bob", &[]);
     cluster.cli("acl create bob --allow subscribe --topic orders").succeeds();
     cluster.cli("acl create bob --allow subscribe --group billing").succeeds();
-    let dashboard = launch_dashboard(&cluster, &["--writable"]);
+    let dashboard = start_dashboard(&cluster, &["--writable"]);
 
     // Nothing is visible before sign-in.
     eventually("it asks who somebody is", || {
@@ -132,7 +132,7 @@ fn a_dashboard_with_a_user_shows_what_that_user_sees_and_changes_nothing() {
     let cluster = secured_cluster(&["a"]);
     cluster.cli("topic create orders --queues 1").succeeds();
     let file = cluster.password_file("root");
-    let dashboard = launch_dashboard(
+    let dashboard = start_dashboard(
         &cluster,
         &["--writable", "--idle=1h", "--user=root", "--password-file", file.to_str().unwrap()],
     );
@@ -153,7 +153,7 @@ fn a_dashboard_reloads_its_password_file() {
     cluster.cli("acl create viewer --allow get --topic *").succeeds();
     let file = cluster.password_file("viewer");
     let path = file.to_str().unwrap();
-    let dashboard = launch_dashboard(&cluster, &["--user=viewer", "--password-file", path]);
+    let dashboard = start_dashboard(&cluster, &["--user=viewer", "--password-file", path]);
     wait_for_text_as(&dashboard, "/topics", "", "orders");
 
     let new_file = cluster.directory().join("new");

@@ -3,8 +3,8 @@
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use crate::operate::dashboard::{
-    XSS_PAYLOAD, csrf_token, fetch_page, get, http_request, launch_dashboard, post,
-    run_footer_command, wait_for_text,
+    XSS_PAYLOAD, csrf_token, fetch_page, get, http_request, post, run_footer_command,
+    start_dashboard, wait_for_text,
 };
 use ringmq::{ConsumeFrom, Filter, GroupSpec, Message, MessageType, Resolution, TopicSpec};
 use ringmq_test_kit::{Cluster, ServerProcess, WAIT_TIMEOUT, eventually};
@@ -37,7 +37,7 @@ fn submit_form(dashboard: &ServerProcess, path: &str, values: &[(&str, &str)]) -
 #[test]
 fn topics_groups_and_brokers_are_changed_and_nothing_by_mistake() {
     let cluster = Cluster::single().start();
-    let dashboard = launch_dashboard(&cluster, &["--writable"]);
+    let dashboard = start_dashboard(&cluster, &["--writable"]);
     wait_for_text(&dashboard, "/topics", "Create a topic…");
     // A topic, and a message with text that a browser must not run.
     let topic_form =
@@ -120,8 +120,8 @@ fn topics_groups_and_brokers_are_changed_and_nothing_by_mistake() {
 #[test]
 fn dead_letters_are_exported_and_resent_with_a_result_for_each() {
     let cluster = Cluster::single().start();
-    let writable = launch_dashboard(&cluster, &["--writable", "--late-after=500ms"]);
-    let read_only = launch_dashboard(&cluster, &[]);
+    let writable = start_dashboard(&cluster, &["--writable", "--late-after=500ms"]);
+    let read_only = start_dashboard(&cluster, &[]);
     cluster.run(async |client| {
         let admin = client.admin();
         admin.create_topic(TopicSpec::new("orders").queues(1)).await.unwrap();
@@ -190,7 +190,7 @@ fn dead_letters_are_exported_and_resent_with_a_result_for_each() {
 #[test]
 fn delayed_messages_are_recalled_and_open_transactions_are_resolved() {
     let cluster = Cluster::single().start();
-    let dashboard = launch_dashboard(&cluster, &["--writable"]);
+    let dashboard = start_dashboard(&cluster, &["--writable"]);
     cluster.run(async |client| {
         let admin = client.admin();
         let later = TopicSpec::new("later").queues(1).message_type(MessageType::Delay);
@@ -258,7 +258,7 @@ fn an_export_continues_after_a_corrupt_dead_letter_and_reports_it() {
     let body = std::fs::read(&segment).unwrap().windows(64).rposition(|bytes| bytes == [2; 64]);
     corruption::flip_bit(&segment, (body.unwrap() as u64 + 32) * 8);
     cluster.first_broker().start();
-    let dashboard = launch_dashboard(&cluster, &[]);
+    let dashboard = start_dashboard(&cluster, &[]);
     wait_for_text(&dashboard, "/dead-letters?group=billing", "failed");
     let (_, _, body) = get(&dashboard, "/dead-letters/export?group=billing");
     let lines: Vec<&str> = body.lines().filter(|line| line.starts_with('{')).collect();

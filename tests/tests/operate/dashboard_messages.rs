@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use crate::operate::dashboard::{
-    fetch_page, get, launch_dashboard, run_footer_command, unescape_html, wait_for_text,
+    fetch_page, get, run_footer_command, start_dashboard, unescape_html, wait_for_text,
 };
 use ringmq::{Client, Compression, Message, Queue, Record, TopicSpec};
 use ringmq_test_kit::messages::{pull_topic, send_all, wait_for_topic};
@@ -102,7 +102,7 @@ fn pages_have_each_message_of_a_search_once_in_both_directions() {
         }
         stored_records(&client).await
     });
-    let dashboard = launch_dashboard(&cluster, &[]);
+    let dashboard = start_dashboard(&cluster, &[]);
     let from = records[43].stored_at();
     let until = records[404].stored_at();
     let range = format!("from={}&until={}", format_rfc3339(from), format_rfc3339(until));
@@ -177,7 +177,7 @@ fn an_offline_broker_is_named_and_its_messages_follow_when_it_returns() {
     cluster.run(async |client| {
         send_numbered(&client, &mut SeededRng::new(1), &BROKERS, 0..400).await;
     });
-    let dashboard = launch_dashboard(&cluster, &[]);
+    let dashboard = start_dashboard(&cluster, &[]);
     let first = fetch_page(&dashboard, "/messages?q=orders&from=first");
     let offline_notice = "Broker broker-b is offline";
     // The name server still lists a broker that hangs.
@@ -231,7 +231,7 @@ fn a_corrupt_message_is_named_and_those_around_it_are_shown() {
     }
     cluster.first_broker().start();
     cluster.run(async |client| wait_for_topic(&client, "orders").await);
-    let dashboard = launch_dashboard(&cluster, &[]);
+    let dashboard = start_dashboard(&cluster, &[]);
     for (search, expected) in [("orders", [4, 3, 1, 0]), ("orders&from=first", [0, 1, 3, 4])] {
         let html = fetch_page(&dashboard, &format!("/messages?q={search}"));
         assert!(
@@ -270,7 +270,7 @@ fn a_page_reads_a_limited_amount_and_the_next_one_continues() {
         };
         send_all(&producer, (0..600).step_by(5).map(wide)).await;
     });
-    let dashboard = launch_dashboard(&cluster, &[]);
+    let dashboard = start_dashboard(&cluster, &[]);
     let html = fetch_page(&dashboard, "/messages?q=orders&tag=first");
     assert!(html.contains("This page stopped at") && html.contains("No match so far"), "{html}");
     assert_eq!(follow_links(&dashboard, "/messages?q=orders&tag=first", "Older").0.concat(), [0]);
@@ -308,12 +308,12 @@ fn each_limit_of_a_search_has_a_flag() {
         [("--browse-messages=1", 2), ("--browse-bytes=1", 2), ("--browse-time=1ms", 1)]
     {
         let (pages, _) =
-            follow_links(&launch_dashboard(&cluster, &[flag]), "/messages?q=orders", "Older");
+            follow_links(&start_dashboard(&cluster, &[flag]), "/messages?q=orders", "Older");
         assert!(pages.len() >= min_pages, "{flag}");
         assert_eq!(sorted_bodies(&pages), (0..40).collect::<Vec<_>>(), "{flag}");
     }
     let narrow =
-        launch_dashboard(&cluster, &["--browse-queues=2", "--search-topics=1", "--search-time=1m"]);
+        start_dashboard(&cluster, &["--browse-queues=2", "--search-topics=1", "--search-time=1m"]);
     wait_for_text(&narrow, "/messages?q=orders", "Only queues 1–2 of 3 are shown");
     wait_for_text(&narrow, "/messages?q=k1", "Only 1 of 2 topics were searched");
     for invalid in [
@@ -334,7 +334,7 @@ fn each_limit_of_a_search_has_a_flag() {
 #[test]
 fn the_tail_gets_each_new_message_once_also_from_new_queues() {
     let cluster = Cluster::builder().brokers(&BROKERS).start();
-    let dashboard = launch_dashboard(&cluster, &[]);
+    let dashboard = start_dashboard(&cluster, &[]);
     cluster.run(async |client| {
         let admin = client.admin();
         let mut random = SeededRng::new(3);
@@ -377,7 +377,7 @@ fn an_invalid_search_is_rejected_with_its_reason() {
         let producer = client.producer("shop").build().await.unwrap();
         let _ = producer.send(Message::new("orders", "60").key("1402")).await.unwrap();
     });
-    let dashboard = launch_dashboard(&cluster, &[]);
+    let dashboard = start_dashboard(&cluster, &[]);
     for (search, reason) in [
         ("orders&from=yesterday", "neither a time nor an offset"),
         ("orders&until=%3Cscript%3E", "Until: “&#60;script&#62;”"),

@@ -3,7 +3,7 @@
 //! the larger number.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use crate::operate::dashboard::{fetch_page, get, launch_dashboard, unescape_html};
+use crate::operate::dashboard::{fetch_page, get, start_dashboard, unescape_html};
 use futures_util::{StreamExt as _, stream};
 use ringmq::access::UserSpec;
 use ringmq::{Client, Message, MessageType, Queue, Record, Resolution, TopicSpec};
@@ -187,7 +187,7 @@ fn paging_skips_and_repeats_no_row_when_the_ranking_changes() {
             client.group_access("billing").commit(&queue(id), 1).await.unwrap();
         }
     });
-    let dashboard = launch_dashboard(&cluster, &[]);
+    let dashboard = start_dashboard(&cluster, &[]);
     let all_rows = || row_keys(&dashboard, "/groups/billing", "queues", || {});
     eventually("the dashboard knows all queues", || all_rows().len() == QUEUES);
     let before = all_rows();
@@ -205,7 +205,7 @@ fn no_page_exceeds_500_kb_or_grows_faster_than_the_cluster() {
     let few = many / 10;
     let cluster =
         Cluster::builder().broker("broker-a").broker_flags(&["--max-groups=100000"]).start();
-    let dashboard = launch_dashboard(&cluster, &["--writable"]);
+    let dashboard = start_dashboard(&cluster, &["--writable"]);
     cluster.run(async |client| {
         let admin = client.admin();
         admin.create_topic(TopicSpec::new("orders").queues(1)).await.unwrap();

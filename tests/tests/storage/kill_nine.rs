@@ -5,7 +5,7 @@
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq_test_kit::TestServer;
-use ringmq_tests::durability::{JournaledLoad, wait_for_staging_ring_in};
+use ringmq_tests::durability::{JournaledLoad, wait_for_staging_ring};
 
 #[test]
 fn kill_nine_loses_nothing_acknowledged() {
@@ -20,7 +20,7 @@ fn kill_nine_loses_nothing_acknowledged() {
         load.async_batches_in_three = if cycle % 4 < 2 { 3 } else { 1 };
         let producers = load.start(broker.address());
         if load.async_batches_in_three == 3 {
-            wait_for_staging_ring_in(dir.path());
+            wait_for_staging_ring(dir.path());
         }
         load.wait_for_acks(20 + cycle * 37 % 400);
         broker.kill();
