@@ -114,7 +114,7 @@ fn intact_records(bytes: &[u8]) -> Vec<RecordRef<'_>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use ringmq_schema::record::RecordHeader;
+    use ringmq_schema::record::{RecordHeader, RecordKind};
     use ringmq_schema::zerocopy::IntoBytes;
 
     #[test]
