@@ -330,7 +330,7 @@ fn members_of_a_group_are_notified_of_changes_and_lock_queues() {
 
 #[test]
 fn a_rocketmq_client_needs_only_the_name_server() {
-    let site = gateway_cluster(&[]);
+    let site = Cluster::single().localhost().gateway().start();
     let namesrv: SocketAddr = site.namesrv().parse().unwrap();
     create_topic_and_connect(&site, "t", 1);
     let mut code = None;

@@ -51,7 +51,7 @@ fn a_gateway_with_the_cluster_key_does_not_register_an_ip_on_which_it_does_not_l
 
 #[test]
 fn rocketmq_clients_have_the_rights_of_the_user_whose_secret_they_sign_with() {
-    let cluster = secured_cluster(&["a"]);
+    let cluster = Cluster::builder().broker("a").administrator().localhost().start();
     for topic in ["orders", "secrets"] {
         cluster.cli(&format!("topic create {topic}")).eventually_succeeds();
     }
@@ -141,7 +141,7 @@ fn create_team(cluster: &Cluster, name: &str) -> AccessKeyPair {
 #[test]
 fn a_check_back_goes_only_to_a_user_that_may_publish_the_transaction() {
     const CHECK: i64 = 39;
-    let builder = Cluster::builder().broker("a").administrator();
+    let builder = Cluster::builder().broker("a").administrator().localhost();
     let cluster = builder.broker_flags(&["--transaction-check-interval=1s"]).start();
     let owner_key = create_team(&cluster, "owner");
     let other_key = create_team(&cluster, "other");
