@@ -59,3 +59,21 @@ fn a_much_shorter_retention_other_groups_and_offline_brokers_are_named() {
     let page = request(&dashboard, "/topics/t/delete", None);
     assert!(page.contains("Messages on offline b are not counted"), "{page}");
 }
+
+#[test]
+fn deleting_a_topic_frees_its_trash() {
+    let cluster = Cluster::builder().brokers(&["a", "b"]).start();
+    cluster.cli("topic create t --queues 1 --broker a --fixed").succeeds();
+    cluster.send_numbered("t", 3);
+    cluster.cli("cluster retire a --to b --yes").succeeds();
+    let trash = cluster.cli("trash ls");
+    trash.eventually_json(|it| it["trash"][0]["messages"] == 3);
+    let dashboard = cluster.cli("dashboard --port=0 --writable").spawn();
+    dashboard.wait_until_ready().unwrap();
+
+    let page = request(&dashboard, "/topics/t/delete", None);
+    assert!(page.contains("and 3 messages in the trash"), "{page}");
+    let token = page.split("name=\"token\" value=\"").nth(1).unwrap().split('"').next().unwrap();
+    let page = request(&dashboard, "/topics/t/delete", Some(&format!("token={token}&name=t")));
+    assert_eq!(trash.document()["trash"], serde_json::json!([]), "{page}");
+}

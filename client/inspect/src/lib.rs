@@ -14,7 +14,7 @@
 //! | `lag_detector.rs`, `cause.rs` | when a group is lagging, and why |
 //! | `lists.rs`, `record_json.rs`, `record_format.rs` | the columns of lists; messages as JSON, and in a format of the user |
 //! | `message_json.rs` | reads such JSON, for `topic produce` and the HTTP API |
-//! | `risks.rs` | what a change would do that its author may not expect |
+//! | `risks.rs`, `trash.rs` | what a change would do that its author may not expect; what a deletion frees |
 //! | `text.rs` | formats numbers, times and names |
 
 pub mod cause;
@@ -31,3 +31,4 @@ pub mod resend;
 pub mod risks;
 pub mod text;
 pub mod thresholds;
+pub mod trash;

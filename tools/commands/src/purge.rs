@@ -5,12 +5,9 @@
 
 use ringmq::Admin;
 use ringmq_args::GlobalOptions;
-use ringmq_terminal::confirm;
 use ringmq_terminal::failure::CommandError;
 use ringmq_terminal::output::{self, OutputFormat, count};
 use serde::Serialize;
-
-use super::trash::TrashEntriesToFree;
 
 #[derive(Serialize)]
 struct PurgeSummary<'a> {
@@ -29,8 +26,7 @@ pub(super) async fn run(
         "permanently removes {} from the topic {topic}, also those that groups have not consumed",
         count(stored, "message")
     );
-    let trash = TrashEntriesToFree::for_topic(topic, admin).await?;
-    confirm::require_confirmation(&trash.extend_prompt(effect), global.yes)?;
+    let trash = super::trash::confirm_with_trash(topic, effect, admin, global).await?;
     let messages = admin.purge_queues(&queues).await?;
     trash.free(admin).await?;
     if global.output == OutputFormat::Json {

@@ -492,8 +492,7 @@ async fn rm(
     if !no_trash {
         super::trash::warn_before_missed_deletion(admin, offline.names()).await;
     }
-    let trash = super::trash::TrashEntriesToFree::for_topic(topic, admin).await?;
-    confirm::require_confirmation(&trash.extend_prompt(effect), global.yes)?;
+    let trash = super::trash::confirm_with_trash(topic, effect, admin, global).await?;
     if no_trash {
         admin.delete_topic_without_trash(topic).await?;
     } else {

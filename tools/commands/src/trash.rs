@@ -4,11 +4,12 @@
 //! trash.
 
 use futures_util::future::join_all;
-use ringmq::{Admin, Trash, TrashEntry};
+use ringmq::{Admin, TrashEntry};
 use ringmq_args::values::format_utc;
 use ringmq_args::{GlobalOptions, TrashVerb};
 use ringmq_inspect::findings::{Finding, FindingKind, Urgency};
 use ringmq_inspect::text::shell_quote;
+use ringmq_inspect::trash::{TrashEntriesToFree, query_trash};
 use ringmq_terminal::confirm;
 use ringmq_terminal::failure::{CommandError, CommandExit, print_note};
 use ringmq_terminal::output::{self, ListColumn, OutputFormat, count, epoch_ms};
@@ -59,15 +60,6 @@ pub(super) async fn run(verb: &TrashVerb, global: &GlobalOptions) -> Result<(), 
             remove(name, *group, broker.as_deref(), &admin, global).await
         }
     }
-}
-
-/// The trash of each master that is online.
-async fn query_trash(
-    admin: &Admin,
-    name: Option<&str>,
-) -> ringmq::Result<Vec<(String, ringmq::Result<Trash>)>> {
-    let masters = admin.brokers().await?.into_iter().filter(|broker| broker.broker_id == 0);
-    Ok(join_all(masters.map(async |it| (it.broker.clone(), admin.trash(&it, name).await))).await)
 }
 
 async fn list(
@@ -171,11 +163,11 @@ async fn remove(
         let message = format!("the trash has nothing of the {subject}");
         return Err(CommandError::not_found(message, "`ringmq trash ls` lists it"));
     }
-    let selection = TrashEntriesToFree(entries);
+    let selection = TrashEntriesToFree { entries, notes: Vec::new() };
     confirm::require_confirmation(
         &format!(
             "permanently removes the {subject} from the trash, with {}",
-            selection.format_message_count()
+            count(selection.messages(), "message")
         ),
         global.yes,
     )?;
@@ -189,50 +181,20 @@ async fn remove(
     Ok(())
 }
 
-/// Trash entries that a command is about to free.
-pub(super) struct TrashEntriesToFree(Vec<TrashEntry>);
-
-impl TrashEntriesToFree {
-    /// A topic's trash entries, for `topic rm` and `topic purge`. The query includes brokers from
-    /// which all queues have moved, so one that does not respond does not stop these commands.
-    pub(super) async fn for_topic(
-        topic: &str,
-        admin: &Admin,
-    ) -> Result<TrashEntriesToFree, CommandError> {
-        let mut entries = Vec::new();
-        for (broker, trash) in query_trash(admin, Some(topic)).await? {
-            match trash {
-                Ok(trash) => entries.extend(trash.entries.into_iter().filter(|it| !it.is_group)),
-                Err(error) => {
-                    print_note(&format!("{topic} may stay in the trash of {broker}: {error}"))
-                }
-            }
-        }
-        Ok(TrashEntriesToFree(entries))
+/// Asks for the confirmation of `topic rm` or `topic purge`, which also free the topic's trash.
+pub(super) async fn confirm_with_trash(
+    topic: &str,
+    mut effect: String,
+    admin: &Admin,
+    global: &GlobalOptions,
+) -> Result<TrashEntriesToFree, CommandError> {
+    let trash = TrashEntriesToFree::for_topic(topic, admin).await?;
+    trash.notes.iter().for_each(|note| print_note(note));
+    if !trash.entries.is_empty() {
+        effect += &format!(", and {} in the trash", count(trash.messages(), "message"));
     }
-
-    fn format_message_count(&self) -> String {
-        let kept = self.0.iter().filter(|entry| entry.reason != "lost");
-        count(kept.map(|entry| entry.messages).sum(), "message")
-    }
-
-    /// Appends the size of these entries to the text of a confirmation prompt.
-    pub(super) fn extend_prompt(&self, effect: String) -> String {
-        if self.0.is_empty() {
-            effect
-        } else {
-            format!("{effect}, and {} in the trash", self.format_message_count())
-        }
-    }
-
-    /// Frees the entries, and returns their number of messages.
-    pub(super) async fn free(self, admin: &Admin) -> Result<u64, CommandError> {
-        let mut messages = 0;
-        for entry in &self.0 {
-            messages += admin.empty_trash(entry).await?;
-        }
-        Ok(messages)
-    }
+    confirm::require_confirmation(&effect, global.yes)?;
+    Ok(trash)
 }
 
 /// Findings for `doctor` about deleted topics that survive on a broker. Unresponsive brokers are

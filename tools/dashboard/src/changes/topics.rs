@@ -7,6 +7,7 @@ use crate::text;
 use axum::http::StatusCode;
 use ringmq::{Admin, MessageType, Permission, TopicDescription, TopicSpec};
 use ringmq_inspect::risks;
+use ringmq_inspect::trash::TrashEntriesToFree;
 use std::time::Duration;
 
 const MESSAGE_TYPES: [(&str, &str); 6] = [
@@ -231,6 +232,12 @@ pub(super) async fn delete(
             names.join(", ")
         ),
     };
+    let trash = TrashEntriesToFree::for_topic(name, &admin).await?;
+    let trashed = match trash.entries[..] {
+        [] => String::new(),
+        _ => format!(", and {} in the trash", text::pluralize(trash.messages(), "message")),
+    };
+    let notes: String = trash.notes.iter().map(|note| format!(" {note}.")).collect();
     let messages = text::pluralize(topic.messages, "message");
     let change = ChangeFormPage::new(
         context,
@@ -240,14 +247,15 @@ pub(super) async fn delete(
         if topic.messages == 0 { format!("Delete {name}") } else { format!("Delete {messages}") },
     )
     .effect(
-        format!("{name} and its {messages} are deleted."),
-        format!("{groups}{offline} This cannot be undone."),
+        format!("{name} and its {messages} are deleted{trashed}."),
+        format!("{groups}{offline}{notes} This cannot be undone."),
     )
     .require_typed_name(name);
     change
         .show_or_apply(form, |form| async move {
             check_typed_name(form, name)?;
             admin.delete_topic(name).await?;
+            trash.free(&admin).await?;
             Ok(format!("{}topics", context.request.root))
         })
         .await
