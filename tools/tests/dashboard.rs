@@ -21,6 +21,10 @@ fn request(dashboard: &ServerProcess, path: &str, form: Option<&str>) -> String 
     std::io::read_to_string(stream).unwrap()
 }
 
+fn form_token(page: &str) -> &str {
+    page.split("name=\"token\" value=\"").nth(1).unwrap().split('"').next().unwrap()
+}
+
 #[test]
 fn a_much_shorter_retention_other_groups_and_offline_brokers_are_named() {
     let cluster = Cluster::builder().brokers(&["a", "b"]).topic("t", 1).start();
@@ -28,7 +32,7 @@ fn a_much_shorter_retention_other_groups_and_offline_brokers_are_named() {
     dashboard.wait_until_ready().unwrap();
 
     let page = request(&dashboard, "/topics/t/settings", None);
-    let token = page.split("name=\"token\" value=\"").nth(1).unwrap().split('"').next().unwrap();
+    let token = form_token(&page);
     let submit = |fields: &str| {
         let form =
             format!("token={token}&queues=1&type=normal&permission=RW&shown=retention%3D&{fields}");
@@ -73,7 +77,25 @@ fn deleting_a_topic_frees_its_trash() {
 
     let page = request(&dashboard, "/topics/t/delete", None);
     assert!(page.contains("and 3 messages in the trash"), "{page}");
-    let token = page.split("name=\"token\" value=\"").nth(1).unwrap().split('"').next().unwrap();
+    let token = form_token(&page);
     let page = request(&dashboard, "/topics/t/delete", Some(&format!("token={token}&name=t")));
     assert_eq!(trash.document()["trash"], serde_json::json!([]), "{page}");
+}
+
+#[test]
+fn no_message_is_resent_while_two_clusters_share_the_name_servers() {
+    let mut cluster = Cluster::builder().broker("a").topic("t", 1).start();
+    cluster.send_numbered("t", 1);
+    let id = cluster.pull_topic("t").unwrap()[0].stored_id().to_string();
+    cluster.add_broker("z", &["--cluster=other"]);
+    cluster.wait_for_registrations();
+    let refusal = "share the name servers";
+    cluster.cli("message resend --yes").arg(&id).fails_with(2, refusal);
+
+    let dashboard = cluster.cli("dashboard --port=0 --writable").spawn();
+    dashboard.wait_until_ready().unwrap();
+    let path = format!("/message/resend?id={id}");
+    let form = format!("token={}", form_token(&request(&dashboard, &path, None)));
+    let page = request(&dashboard, &path, Some(&form));
+    assert!(page.contains(refusal) && page.contains("Start the dashboard with"), "{page}");
 }

@@ -25,8 +25,11 @@ impl MessageResender {
         name: &str,
         timeout: Duration,
     ) -> ringmq::Result<MessageResender> {
+        let admin = client.admin();
+        // The producer would send the messages of one cluster to all.
+        admin.check_one_cluster().await?;
         let producer = client.producer(name).timeout(timeout).build().await?;
-        Ok(MessageResender { admin: client.admin(), producer, is_delay_topic: HashMap::new() })
+        Ok(MessageResender { admin, producer, is_delay_topic: HashMap::new() })
     }
 
     /// Resends a message. Every consumer group of the topic gets it again.

@@ -45,7 +45,7 @@ pub(super) async fn run(verb: &DlqVerb, global: &GlobalOptions) -> Result<(), Co
     }
     let client = connect(global).await?;
     if let DlqVerb::Resend(_) = verb {
-        // A producer would send the dead letters of one cluster to all.
+        // The resender would refuse only after the confirmation.
         client.admin().check_one_cluster().await?;
     }
     let result = match verb {

@@ -123,9 +123,6 @@ pub(super) async fn resend(
     let parent = parent_path(context);
     let dead_letters = selected_dead_letters(context).await?;
     let messages = text::pluralize(dead_letters.len() as u64, "message");
-    let admin = context.admin()?;
-    // A producer would send the dead letters of one cluster to all.
-    admin.check_one_cluster().await?;
     if form.is_some() {
         return resend_and_report(context, &dead_letters).await;
     }
@@ -144,12 +141,14 @@ pub(super) async fn resend(
         ),
         _ => (format!("Send {messages} again"), format!("Send {messages} again")),
     };
+    let admin = context.admin()?;
     let others = match risks::other_groups_of_origin_topics(&admin, group, &dead_letters).await {
         Ok(groups) if !groups.is_empty() => {
             format!(", also {}", text::format_names(&Vec::from_iter(groups)))
         }
         _ => String::new(),
     };
+    let verb = if dead_letters.len() == 1 { "goes" } else { "go" };
     let command = format!("dlq show {}", text::shell_quote(group));
     ChangeFormPage::new(
         context,
@@ -159,7 +158,7 @@ pub(super) async fn resend(
         button,
     )
     .effect(
-        format!("{messages} go back to {}.", topics.join(", ")),
+        format!("{messages} {verb} back to {}.", topics.join(", ")),
         format!("All groups that read there get them again{others}. The dead letters stay until they expire."),
     )
     .mark_destructive()
