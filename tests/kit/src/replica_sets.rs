@@ -76,7 +76,11 @@ impl Cluster {
                     return Err(format!("shard {}: {:?}; {status:?}", shard.shard, shard.slaves));
                 }
             }
-            Ok(master as usize)
+            // The query of the shards may have waited for an election.
+            match self.elected_master(set)? {
+                elected if elected == master as usize => Ok(elected),
+                elected => Err(format!("replica {elected} has replaced {master}")),
+            }
         });
         self.servers().for_each(|it| *lock(&it.supervision) = SupervisionState::default());
         master
