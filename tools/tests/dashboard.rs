@@ -90,7 +90,7 @@ fn no_message_is_resent_while_two_clusters_share_the_name_servers() {
     cluster.add_broker("z", &["--cluster=other"]);
     cluster.wait_for_registrations();
     let refusal = "share the name servers";
-    cluster.cli("message resend --yes").arg(&id).fails_with(2, refusal);
+    cluster.cli("message resend --yes").arg(&id).fails_with(1, refusal);
 
     let dashboard = cluster.cli("dashboard --port=0 --writable").spawn();
     dashboard.wait_until_ready().unwrap();
