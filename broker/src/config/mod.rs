@@ -22,6 +22,7 @@ use ringmq_addresses::{DiscoveryEndpoint, EndpointPoller, is_address, is_url};
 use ringmq_core::{FlushMode, ReplicationConfig, ShardConfig};
 use ringmq_schema::limits;
 use ringmq_service::exposure::{self, PortProtection};
+use ringmq_service::settings::RackFormat;
 use ringmq_service::tls::{ServerTls, TlsFiles};
 use ringmq_service::{MetricsToken, cluster_key};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -40,6 +41,8 @@ ringmq_service::settings! {
     /// Name of the broker. A master and its slaves share one name and form a replica set; the name
     /// must be unique in the cluster otherwise.
     broker: String = "broker-a".to_owned();
+    /// Rack or availability zone. `ringmq doctor` warns if its loss would stop the replica set.
+    rack: String as RackFormat = String::new();
     /// ID of this broker within its replica set. It cannot be changed later.
     broker_id: u32 = 0;
     /// Replication role. `async_master` acknowledges messages without waiting for slaves,

@@ -32,6 +32,7 @@ pub enum OutputFormat {
 pub struct ListColumn<T> {
     title: &'static str,
     wide_only: bool,
+    is_optional: bool,
     is_numeric: bool,
     cell: fn(&T) -> String,
 }
@@ -39,18 +40,29 @@ pub struct ListColumn<T> {
 impl<T> ListColumn<T> {
     /// A column of text.
     pub const fn text(title: &'static str, cell: fn(&T) -> String) -> ListColumn<T> {
-        ListColumn { title, wide_only: false, is_numeric: false, cell }
+        ListColumn { title, wide_only: false, is_optional: false, is_numeric: false, cell }
     }
 
     /// A column of numbers, aligned to the right.
     pub const fn number(title: &'static str, cell: fn(&T) -> String) -> ListColumn<T> {
-        ListColumn { title, wide_only: false, is_numeric: true, cell }
+        ListColumn { title, wide_only: false, is_optional: false, is_numeric: true, cell }
     }
 
     /// Shows the column only in the wide format.
     pub const fn wide(mut self) -> ListColumn<T> {
         self.wide_only = true;
         self
+    }
+
+    /// Omits the column if each of its cells is a dash.
+    pub const fn optional(mut self) -> ListColumn<T> {
+        self.is_optional = true;
+        self
+    }
+
+    fn is_shown(&self, format: OutputFormat, rows: &[T]) -> bool {
+        (format == OutputFormat::Wide || !self.wide_only)
+            && (!self.is_optional || rows.iter().any(|row| (self.cell)(row) != "-"))
     }
 }
 
@@ -100,7 +112,7 @@ pub fn print(text: &str) -> Result<(), CommandError> {
 /// Formats a listing.
 pub fn table<T>(format: OutputFormat, rows: &[T], columns: &[ListColumn<T>]) -> String {
     let shown: Vec<&ListColumn<T>> =
-        columns.iter().filter(|column| format == OutputFormat::Wide || !column.wide_only).collect();
+        columns.iter().filter(|column| column.is_shown(format, rows)).collect();
     let mut table = Table::new();
     // Lines are never wrapped, so that scripts find one row per line.
     table.load_preset(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);

@@ -10,7 +10,7 @@ use ringmq_access::handshake::Credentials;
 use ringmq_schema::limits;
 use ringmq_service::cluster_key;
 use ringmq_service::exposure::{self, PortProtection};
-use ringmq_service::settings::{ConfigError, OnOffFormat, ServerSettings, SettingKey};
+use ringmq_service::settings::{ConfigError, OnOffFormat, RackFormat, ServerSettings, SettingKey};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -27,6 +27,9 @@ ringmq_service::settings! {
 
     /// Name of this name server, as shown to clients
     name: String as NameSettingFormat = "namesrv".to_owned();
+    /// Rack or availability zone of this name server. `ringmq doctor` warns if the loss of one rack
+    /// would stop the controller
+    rack: String as RackFormat = String::new();
     /// Address to listen on; port 0 picks a free port
     listen: SocketAddr = SocketAddr::from((Ipv4Addr::LOCALHOST, PORT_DEFAULT));
     /// Listen address for /metrics, /healthz and /readyz; "off" disables the endpoints

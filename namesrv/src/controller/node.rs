@@ -72,6 +72,7 @@ pub struct Controller {
     liveness: Mutex<LivenessTracker>,
     started: Instant,
     pub(super) policy: ElectionPolicy,
+    pub(super) rack: String,
     health: Mutex<ControllerHealth>,
     rejections: Mutex<RejectedRegistrations>,
     /// Held during a membership change, which has several steps.
@@ -188,6 +189,7 @@ impl ControllerSetup {
                 clock_skew_ms_max: millis(config.max_clock_skew),
                 majority_after_full_restart: config.elect_by_majority,
             },
+            rack: config.rack.clone(),
             health: Mutex::new(ControllerHealth::new(election_timeout)),
             rejections: Mutex::default(),
             membership_lock: tokio::sync::Mutex::new(()),

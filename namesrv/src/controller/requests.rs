@@ -559,6 +559,7 @@ fn encode_status<'a>(
         sets: Some(fbb.create_vector(&sets)),
         fault: controller.fault().map(|fault| fbb.create_string(&fault)),
         rejected: Some(fbb.create_vector(&rejected)),
+        rack: Some(fbb.create_string(&controller.rack)),
     };
     QueryControllerAnswer::create(fbb, &args)
 }

@@ -2605,6 +2605,7 @@ impl<'a> QueryControllerAnswer<'a> {
   pub const VT_SETS: ::flatbuffers::VOffsetT = 10;
   pub const VT_FAULT: ::flatbuffers::VOffsetT = 12;
   pub const VT_REJECTED: ::flatbuffers::VOffsetT = 14;
+  pub const VT_RACK: ::flatbuffers::VOffsetT = 16;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -2618,6 +2619,7 @@ impl<'a> QueryControllerAnswer<'a> {
     let mut builder = QueryControllerAnswerBuilder::new(_fbb);
     builder.add_leader(args.leader);
     builder.add_node(args.node);
+    if let Some(x) = args.rack { builder.add_rack(x); }
     if let Some(x) = args.rejected { builder.add_rejected(x); }
     if let Some(x) = args.fault { builder.add_fault(x); }
     if let Some(x) = args.sets { builder.add_sets(x); }
@@ -2672,6 +2674,14 @@ impl<'a> QueryControllerAnswer<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<&'a str>>>>(QueryControllerAnswer::VT_REJECTED, None)}
   }
+  /// The rack of the name server that answers.
+  #[inline]
+  pub fn rack(&self) -> Option<&'a str> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(QueryControllerAnswer::VT_RACK, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for QueryControllerAnswer<'_> {
@@ -2686,6 +2696,7 @@ impl ::flatbuffers::Verifiable for QueryControllerAnswer<'_> {
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<SetEntry>>>>("sets", Self::VT_SETS, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("fault", Self::VT_FAULT, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<&'_ str>>>>("rejected", Self::VT_REJECTED, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("rack", Self::VT_RACK, false)?
      .finish();
     Ok(())
   }
@@ -2697,6 +2708,7 @@ pub struct QueryControllerAnswerArgs<'a> {
     pub sets: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<SetEntry<'a>>>>>,
     pub fault: Option<::flatbuffers::WIPOffset<&'a str>>,
     pub rejected: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<&'a str>>>>,
+    pub rack: Option<::flatbuffers::WIPOffset<&'a str>>,
 }
 impl<'a> Default for QueryControllerAnswerArgs<'a> {
   #[inline]
@@ -2708,6 +2720,7 @@ impl<'a> Default for QueryControllerAnswerArgs<'a> {
       sets: None,
       fault: None,
       rejected: None,
+      rack: None,
     }
   }
 }
@@ -2742,6 +2755,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> QueryControllerAnswerBuilder<
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(QueryControllerAnswer::VT_REJECTED, rejected);
   }
   #[inline]
+  pub fn add_rack(&mut self, rack: ::flatbuffers::WIPOffset<&'b  str>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(QueryControllerAnswer::VT_RACK, rack);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> QueryControllerAnswerBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     QueryControllerAnswerBuilder {
@@ -2765,6 +2782,7 @@ impl ::core::fmt::Debug for QueryControllerAnswer<'_> {
       ds.field("sets", &self.sets());
       ds.field("fault", &self.fault());
       ds.field("rejected", &self.rejected());
+      ds.field("rack", &self.rack());
       ds.finish()
   }
 }

@@ -19,3 +19,4 @@ mod operator;
 mod operator_cli;
 mod partial_results;
 mod purge;
+mod racks;

@@ -211,6 +211,7 @@ pub(super) struct BrokerStatusRow {
     #[serde(flatten)]
     broker: BrokerRow,
     state: String,
+    rack: Option<String>,
     /// For how long the broker has not been connected to the name servers.
     away_ms: Option<u64>,
     topics_lost: u32,
@@ -321,6 +322,8 @@ const STATUS_COLUMNS: &[ListColumn<BrokerStatusRow>] = &[
         None => row.broker.role.to_owned(),
     }),
     ListColumn::text("ADDRESS", |row: &BrokerStatusRow| row.broker.address.clone()),
+    ListColumn::text("RACK", |row: &BrokerStatusRow| output::value_or_dash(row.rack.as_ref()))
+        .optional(),
     ListColumn::text("STATE", |row: &BrokerStatusRow| display_state(&row.state)),
     ListColumn::number("SHARDS", |row: &BrokerStatusRow| row.broker.shards.to_string()),
     ListColumn::number("TOPICS", |row: &BrokerStatusRow| row.broker.topics.to_string()),
@@ -449,6 +452,7 @@ fn connected_row(probe: &BrokerProbe, health: &ClusterHealth) -> BrokerStatusRow
         _ => failure.reason,
     });
     let mut row = status_row(broker, shards);
+    row.rack = probe.rack().map(str::to_owned);
     if let Some(number) = row.broker.number {
         row.state = slave_state(probe, health.sync_state(&broker.broker, number));
     } else if health.roster.has_rival_masters(&broker.broker) {
@@ -533,5 +537,6 @@ fn status_row(
         connections: sum(|shard| u64::from(shard.connections)),
         log_bytes: sum(|shard| shard.log_bytes),
         shard_states: shards.iter().map(ShardStatusRow::from).collect(),
+        rack: None,
     }
 }

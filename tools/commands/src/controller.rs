@@ -25,6 +25,7 @@ struct ControllerRow {
 struct ControllerNodeRow {
     number: u64,
     address: String,
+    rack: Option<String>,
     state: String,
 }
 
@@ -34,7 +35,7 @@ impl ControllerNodeRow {
         leader: Option<u64>,
         are_all_named: bool,
     ) -> ControllerNodeRow {
-        let ControllerServer { number, address, .. } = server;
+        let ControllerServer { number, address, rack, .. } = server;
         let state = match &server.fault {
             Some(fault) => fault,
             None if !server.answers && !are_all_named => "no answer; is it named in --namesrv?",
@@ -42,7 +43,12 @@ impl ControllerNodeRow {
             None if leader == Some(*number) => "leads",
             None => "follows",
         };
-        ControllerNodeRow { number: *number, address: address.clone(), state: state.to_owned() }
+        ControllerNodeRow {
+            number: *number,
+            address: address.clone(),
+            rack: rack.clone(),
+            state: state.to_owned(),
+        }
     }
 }
 
@@ -156,6 +162,8 @@ fn display_state(state: &str) -> &str {
 const SERVER_COLUMNS: &[ListColumn<ControllerNodeRow>] = &[
     ListColumn::number("NAME SERVER", |row: &ControllerNodeRow| row.number.to_string()),
     ListColumn::text("ADDRESS", |row: &ControllerNodeRow| row.address.clone()),
+    ListColumn::text("RACK", |row: &ControllerNodeRow| output::value_or_dash(row.rack.as_ref()))
+        .optional(),
     ListColumn::text("STATE", |row: &ControllerNodeRow| display_state(&row.state).to_owned()),
 ];
 

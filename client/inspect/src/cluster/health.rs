@@ -85,6 +85,11 @@ impl ClusterHealth {
 }
 
 impl BrokerProbe {
+    /// The broker's rack, if it has one and has reported it.
+    pub fn rack(&self) -> Option<&str> {
+        self.report.as_ref().ok().map(|it| it.rack.as_str()).filter(|rack| !rack.is_empty())
+    }
+
     /// The broker's shards; empty if they are unknown.
     pub(crate) fn known_shards(&self) -> &[ShardStatus] {
         self.shards.as_deref().unwrap_or_default()

@@ -12,6 +12,8 @@ const PEER_WAIT_METRIC: &str = "ringmq_peer_wait_seconds";
 pub struct BrokerReportSummary {
     /// The broker's data directory, on its own host.
     pub data_dir: String,
+    /// Empty if the broker has none.
+    pub(crate) rack: String,
     pub(crate) release: String,
     pub(crate) is_upgrade_finalized: Option<bool>,
     /// The peers whose definitions the broker is waiting for, and how long it has waited.
@@ -70,6 +72,7 @@ impl BrokerReportSummary {
         let is_sync_master = setting("role") == "sync_master";
         BrokerReportSummary {
             data_dir: setting("data_dir").to_owned(),
+            rack: setting("rack").to_owned(),
             release: release_of(report).to_owned(),
             is_upgrade_finalized: report.is_finalized,
             awaited_peers: metrics

@@ -12,6 +12,7 @@ mod capacity;
 mod functions;
 mod groups;
 mod peers;
+mod racks;
 mod replica_sets;
 mod topics;
 mod trash;
@@ -86,6 +87,8 @@ pub enum FindingKind {
     SlaveBehind,
     /// Too few replicas are in sync.
     UnderReplicated,
+    /// The loss of one rack would stop a replica set or the controller, or a server has no rack.
+    Rack,
     /// A clock differs from the local one.
     ClockSkew,
     /// A clock has jumped.
@@ -209,11 +212,12 @@ pub fn check_brokers(health: &ClusterHealth) -> Vec<Finding> {
     findings
 }
 
-/// The findings of [`check_brokers`], and those on trends, topics, groups and functions, the most
-/// urgent first.
+/// The findings of [`check_brokers`], and those on trends, racks, topics, groups and functions, the
+/// most urgent first.
 pub fn check_cluster(cluster: &ClusterSnapshot) -> Vec<Finding> {
     let mut findings = check_brokers(&cluster.health);
     brokers::check_snapshot(cluster, &mut findings);
+    racks::check_racks(&cluster.health, &mut findings);
     topics::check_default_retention(cluster, &mut findings);
     topics::check_retention_mismatch(cluster, &mut findings);
     topics::check_compaction_mismatch(cluster, &mut findings);

@@ -13,7 +13,9 @@
 mod table;
 mod value;
 
-pub use value::{ByteSize, DefaultFormat, OnOffFormat, SecondsFormat, SettingFormat, SettingValue};
+pub use value::{
+    ByteSize, DefaultFormat, OnOffFormat, RackFormat, SecondsFormat, SettingFormat, SettingValue,
+};
 
 use ringmq_text::DecodedText;
 use std::collections::BTreeMap;

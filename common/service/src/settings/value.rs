@@ -5,6 +5,7 @@
 //!
 //! Invariant: `parse` reads what `show` writes as the same value, to the millisecond.
 
+use ringmq_schema::limits::RACK_NAME_BYTES_MAX;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -250,6 +251,26 @@ impl SettingValue for Option<IpAddr> {
     }
 }
 
+/// The name of a rack or an availability zone; empty for none.
+#[derive(Debug)]
+pub struct RackFormat;
+
+impl SettingFormat<String> for RackFormat {
+    fn parse(text: &str) -> Result<String, String> {
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+        if text.len() > RACK_NAME_BYTES_MAX || !text.chars().all(is_allowed) {
+            return Err(format!(
+                "{text:?}: at most {RACK_NAME_BYTES_MAX} letters, digits, - _ and . are allowed"
+            ));
+        }
+        Ok(text.to_owned())
+    }
+
+    fn show(rack: &String) -> String {
+        rack.clone()
+    }
+}
+
 /// Writes a boolean setting as `on` or `off`. Its flag needs a value, unlike that of a plain
 /// `bool`.
 #[derive(Debug)]
@@ -293,6 +314,17 @@ impl SettingFormat<Duration> for SecondsFormat {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_rack_has_a_short_plain_name() {
+        let longest = "r".repeat(RACK_NAME_BYTES_MAX);
+        for name in ["", "eu-west_1.a", &longest] {
+            assert_eq!(RackFormat::parse(name).as_deref(), Ok(name));
+        }
+        for name in ["a b", "ä", "a\n", &format!("{longest}r")] {
+            assert!(RackFormat::parse(name).unwrap_err().contains("at most 64"), "{name:?}");
+        }
+    }
 
     #[test]
     fn units_are_read_and_shown() {
