@@ -22,6 +22,8 @@ use std::time::{Duration, Instant};
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A command sends many requests. For this long, they rely on one list of the brokers.
 const ONE_CLUSTER_TTL: Duration = Duration::from_secs(1);
+/// The operation of the error that refuses a change because several clusters share the name servers.
+pub const SELECT_CLUSTER_OPERATION: &str = "select cluster";
 
 impl Admin {
     /// Brokers that are connected to the name servers, sorted by name.
@@ -57,7 +59,7 @@ impl Admin {
              RINGMQ_CLUSTER_NAME",
             Vec::from_iter(names).join(", ")
         );
-        Err(Error::invalid("select cluster", text))
+        Err(Error::invalid(SELECT_CLUSTER_OPERATION, text))
     }
 
     /// Returns the brokers that are connected to at least one name server, and those that are

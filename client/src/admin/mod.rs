@@ -37,6 +37,7 @@ mod upgrade;
 mod users;
 
 pub use clients::{ClientSubscription, ConnectedClient, Membership};
+pub use cluster::SELECT_CLUSTER_OPERATION;
 pub use controller::{BrokerSetStatus, ControllerServer, ControllerStatus, ReplicaStatus};
 pub use dead_letters::DeadLetters;
 pub use existence::Gone;

@@ -25,11 +25,11 @@ pub use crate::registration::{ClientInfo, RegisteredClient};
 
 // The rest is for RingMQ's own gateway, and may change in any release.
 #[doc(hidden)]
-pub use crate::admin::ChangedUsers;
-#[doc(hidden)]
 pub use crate::admin::metrics::{MetricSample, MetricsScrape};
 #[doc(hidden)]
 pub use crate::admin::restore::{QueueRestore, TopicRestore, send_restore_run};
+#[doc(hidden)]
+pub use crate::admin::{ChangedUsers, SELECT_CLUSTER_OPERATION};
 #[doc(hidden)]
 pub use crate::consumer::foreign::{
     Fetched, Foreign, Holder, PopBacklog, Return, has_moves, nack, pop_backlog, retry_after,

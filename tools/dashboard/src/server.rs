@@ -369,7 +369,7 @@ impl From<ringmq::Error> for PageError {
         let text = error.to_string();
         match error.kind() {
             K::NotFound => PageError::not_found(text, "It may have been deleted, or have expired."),
-            K::Invalid if error.operation() == "select cluster" => {
+            K::Invalid if error.operation() == ringmq::gateway::SELECT_CLUSTER_OPERATION => {
                 PageError::new(StatusCode::BAD_REQUEST, text, "Start the dashboard with that flag.")
             }
             K::Invalid | K::Exists | K::BadFilter | K::OutOfRange => {
