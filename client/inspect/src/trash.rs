@@ -1,4 +1,4 @@
-//! What the brokers' trash has of a topic. Whoever deletes or purges the topic frees that too.
+//! What the brokers' trash has of a topic. A deletion or a purge of the topic frees that too.
 
 use futures_util::future::join_all;
 use ringmq::{Admin, Trash, TrashEntry};

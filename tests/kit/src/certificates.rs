@@ -1,7 +1,7 @@
 //! Certificates as `ringmq generate certificates` makes them, and connections that use them.
 
+use crate::cli::CliCommand;
 use crate::process::ServerProcess;
-use crate::programs::binary;
 use crate::wait::WAIT_TIMEOUT;
 use ringmq::{Client, ErrorKind, Tls};
 use ringmq_tls::files::{self, TlsIdentity};
@@ -9,7 +9,6 @@ use ringmq_tls::{BlockingStream, TlsConnector, TlsSession};
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output};
 
 /// A directory with a CA, and with server and client certificates.
 #[derive(Debug, Clone)]
@@ -18,8 +17,7 @@ pub struct TestCertificates(PathBuf);
 impl TestCertificates {
     /// Generates certificates in this directory, for the local host and `hosts`.
     pub fn new(directory: &Path, hosts: &[SocketAddr]) -> TestCertificates {
-        let output = TestCertificates::run_generate(directory, hosts);
-        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        TestCertificates::generate_command(directory, hosts).succeeds();
         TestCertificates(directory.to_owned())
     }
 
@@ -28,14 +26,10 @@ impl TestCertificates {
         TestCertificates(directory.to_owned())
     }
 
-    /// Runs `ringmq generate certificates`.
-    pub fn run_generate(directory: &Path, hosts: &[SocketAddr]) -> Output {
-        let mut command = Command::new(binary("ringmq"));
-        command.args(["generate", "certificates"]).arg(directory);
-        for host in hosts {
-            command.args(["--host", &host.ip().to_string()]);
-        }
-        command.output().expect("the command runs")
+    /// The command `ringmq generate certificates`.
+    pub fn generate_command(directory: &Path, hosts: &[SocketAddr]) -> CliCommand {
+        let hosts = hosts.iter().map(|host| format!("--host={}", host.ip()));
+        CliCommand::new("generate certificates").arg(directory).args(hosts)
     }
 
     /// The path of a certificate or key file.

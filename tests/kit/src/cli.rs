@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
 /// A command of `ringmq`, which runs when its result is asked for. It sees no address, user or
-/// configuration of whoever runs the tests.
+/// configuration of the user who runs the tests.
 #[derive(Debug, Clone, Default)]
 #[must_use]
 pub struct CliCommand {

@@ -22,6 +22,7 @@ pub mod certificates;
 mod cli;
 mod clients;
 mod cluster;
+pub mod dashboard;
 pub mod link;
 pub mod messages;
 pub mod numbered;

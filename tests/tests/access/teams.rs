@@ -3,12 +3,12 @@
 
 use super::secured_cluster;
 use super::users::{accepts_login, log_in_when_ready};
-use crate::operate::dashboard::start_dashboard;
 use crate::operate::dashboard_access as dashboard;
 use ringmq::access::{Action, Rule, UserSpec};
 use ringmq::{Client, ConsumeFrom, ErrorKind, Filter, Message, MessageType, Resolution, TopicSpec};
 use ringmq_schema::error::Status;
 use ringmq_schema::names::TRACE_TOPIC;
+use ringmq_test_kit::dashboard::start_dashboard;
 use ringmq_test_kit::messages::wait_for_topic;
 use ringmq_test_kit::users::password;
 use ringmq_test_kit::{CliCommand, Cluster, WAIT_TIMEOUT, eventually, until, until_ok};

@@ -136,9 +136,8 @@ fn each_mistake_has_an_error_that_says_what_to_do() {
     let directory = tempfile::tempdir().unwrap();
     let certificates = TestCertificates::new(&directory.path().join("tls"), &[]);
     let other = TestCertificates::new(&directory.path().join("other"), &[]);
-    let again = TestCertificates::run_generate(&directory.path().join("tls"), &[]);
-    let text = String::from_utf8_lossy(&again.stderr).into_owned();
-    assert!(!again.status.success() && text.contains("never overwritten"), "{text}");
+    let again = TestCertificates::generate_command(&directory.path().join("tls"), &[]).output();
+    assert!(again.code != Some(0) && again.stderr.contains("never overwritten"), "{again:?}");
     let mutual = with_tls(TestServer::name_server("names"), &certificates, true).started();
     let plain = TestServer::name_server("plain").started();
     let started = Instant::now();

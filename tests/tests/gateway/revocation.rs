@@ -7,10 +7,10 @@ use super::clients::{
 use super::{API_FLAG, secured_gateway};
 use crate::access::secured_cluster;
 use crate::access::users::wait_for_user;
-use crate::operate::dashboard::start_dashboard;
 use crate::operate::dashboard_access as dashboard;
 use ringmq::access::{Action, Rule, UserSpec};
 use ringmq::{ConsumeFrom, ErrorKind, Filter, Message, TopicSpec};
+use ringmq_test_kit::dashboard::start_dashboard;
 use ringmq_test_kit::users::password;
 use ringmq_test_kit::{Cluster, ServerProcess, eventually};
 use ringmq_tests::amqp::{ACCEPTED, AmqpValue, RawAmqpClient};

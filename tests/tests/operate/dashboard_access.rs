@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use crate::access::secured_cluster;
-use crate::operate::dashboard::{csrf_token, http_request, post, start_dashboard};
+use ringmq_test_kit::dashboard::{csrf_token, http_request, post, start_dashboard};
 use ringmq_test_kit::users::password;
 use ringmq_test_kit::{ServerProcess, eventually};
 

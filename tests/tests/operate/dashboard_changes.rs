@@ -2,11 +2,9 @@
 //! a read-only dashboard.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use crate::operate::dashboard::{
-    XSS_PAYLOAD, csrf_token, fetch_page, get, http_request, post, run_footer_command,
-    start_dashboard, wait_for_text,
-};
+use crate::operate::dashboard::{XSS_PAYLOAD, fetch_page, run_footer_command, wait_for_text};
 use ringmq::{ConsumeFrom, Filter, GroupSpec, Message, MessageType, Resolution, TopicSpec};
+use ringmq_test_kit::dashboard::{csrf_token, get, http_request, post, start_dashboard};
 use ringmq_test_kit::{Cluster, ServerProcess, WAIT_TIMEOUT, eventually};
 use ringmq_tests::corruption;
 use serde_json::Value;

@@ -2,10 +2,9 @@
 //! and it names what it could not read.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use crate::operate::dashboard::{
-    fetch_page, get, run_footer_command, start_dashboard, unescape_html, wait_for_text,
-};
+use crate::operate::dashboard::{fetch_page, run_footer_command, unescape_html, wait_for_text};
 use ringmq::{Client, Compression, Message, Queue, Record, TopicSpec};
+use ringmq_test_kit::dashboard::{get, start_dashboard};
 use ringmq_test_kit::messages::{pull_topic, send_all, wait_for_topic};
 use ringmq_test_kit::{Cluster, ServerProcess, eventually, run_checked, until};
 use ringmq_tests::corruption::{flip_bit, shard_files_with_used_len};

@@ -3,10 +3,11 @@
 //! the larger number.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use crate::operate::dashboard::{fetch_page, get, start_dashboard, unescape_html};
+use crate::operate::dashboard::{fetch_page, unescape_html};
 use futures_util::{StreamExt as _, stream};
 use ringmq::access::UserSpec;
 use ringmq::{Client, Message, MessageType, Queue, Record, Resolution, TopicSpec};
+use ringmq_test_kit::dashboard::{get, start_dashboard};
 use ringmq_test_kit::messages::send_all;
 use ringmq_test_kit::{Cluster, ServerProcess, eventually, eventually_ok};
 use ringmq_tests::{print_uncaptured, rounds};

@@ -1,6 +1,7 @@
 //! An operator's commands and dashboard. Commands give up soon, because servers may be frozen.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
+use ringmq_test_kit::dashboard::start_dashboard_with;
 use ringmq_test_kit::{CliCommand, CommandOutput, ServerProcess, eventually_ok};
 use serde_json::Value;
 use std::fmt::Display;
@@ -57,7 +58,6 @@ impl OperatorCli {
     }
 
     pub(super) fn start_dashboard(&self, extra_args: &[&str]) -> ServerProcess {
-        let command = CliCommand::new("dashboard --port=0").namesrv(&self.namesrv).args(extra_args);
-        ServerProcess::try_run("dashboard", command.command()).unwrap()
+        start_dashboard_with(CliCommand::new("dashboard").namesrv(&self.namesrv), extra_args)
     }
 }

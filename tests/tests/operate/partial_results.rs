@@ -2,9 +2,10 @@
 //! missing.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use super::dashboard::{get, wait_for_text};
+use super::dashboard::wait_for_text;
 use super::operator_cli::OperatorCli;
 use ringmq::{Message, Queue};
+use ringmq_test_kit::dashboard::get;
 use ringmq_test_kit::{Cluster, eventually};
 
 /// Starts two brokers. The group `g` has a dead letter and an unread message on each.
