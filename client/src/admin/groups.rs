@@ -60,22 +60,31 @@ impl Admin {
     /// Returns the settings of all groups that start with `prefix`, as the first broker that has the
     /// group reports them.
     pub async fn group_settings(&self, prefix: &str) -> Result<BTreeMap<String, GroupSettings>> {
-        let operation = "list groups";
         let mut all = BTreeMap::new();
-        for broker in self.masters(operation).await? {
-            let request = RequestHeader::new(Opcode::ListGroups, operation);
-            let response = self.call_broker(&broker.broker, request, |fbb| {
-                let prefix = Some(fbb.create_string(prefix));
-                wire::ListGroups::create(fbb, &wire::ListGroupsArgs { prefix })
-            });
-            let response = response.await.map_err(|error| error.on(broker.broker))?;
-            let table = response.read::<wire::ListGroupsAnswer<'_>>(operation)?;
-            for group in table.groups().into_iter().flatten() {
-                let settings = || GroupSettings::read(group.settings());
-                all.entry(group.name().to_owned()).or_insert_with(settings);
+        for broker in self.masters("list groups").await? {
+            for (name, settings) in self.groups_on(&broker.broker, prefix).await? {
+                all.entry(name).or_insert(settings);
             }
         }
         Ok(all)
+    }
+
+    /// The settings of the groups with this prefix on one master.
+    pub(super) async fn groups_on(
+        &self,
+        broker: &str,
+        prefix: &str,
+    ) -> Result<BTreeMap<String, GroupSettings>> {
+        let operation = "list groups";
+        let request = RequestHeader::new(Opcode::ListGroups, operation);
+        let response = self.call_broker(broker, request, |fbb| {
+            let prefix = Some(fbb.create_string(prefix));
+            wire::ListGroups::create(fbb, &wire::ListGroupsArgs { prefix })
+        });
+        let response = response.await.map_err(|error| error.on(broker))?;
+        let groups = response.read::<wire::ListGroupsAnswer<'_>>(operation)?.groups();
+        let groups = groups.into_iter().flatten();
+        Ok(groups.map(|it| (it.name().to_owned(), GroupSettings::read(it.settings()))).collect())
     }
 
     /// Returns a group's settings and members.

@@ -46,10 +46,36 @@ pub struct ChangedUsers {
     pub has_more: bool,
 }
 
+impl UserSpec {
+    /// Checks the name and the ACL rules as a broker would, without a request.
+    pub fn check(&self) -> Result<()> {
+        self.to_stored(None).check().map_err(|error| Error::invalid("define user", error))
+    }
+
+    fn to_stored(&self, keys: Option<ScramKeys>) -> ringmq_access::User {
+        ringmq_access::User {
+            name: self.name.clone(),
+            keys: keys.unwrap_or_else(|| ScramKeys::decoy_for_unknown_user(&[], "")),
+            is_administrator: self.is_administrator,
+            rules: self.rules.iter().map(|rule| rule.inner().clone()).collect(),
+            quotas: self.quotas,
+            limits: self.limits,
+            // Brokers keep the user's existing access keys.
+            access_keys: Vec::new(),
+            creation_stamp: 0,
+        }
+    }
+}
+
 impl Admin {
     /// Returns the users whose names start with `prefix`, sorted. Only for administrators.
     pub async fn users(&self, prefix: &str) -> Result<Vec<User>> {
         Ok(self.list_users(prefix, false).await?.into_iter().map(User::from_stored).collect())
+    }
+
+    /// Returns the users that one master has, sorted. Only for administrators.
+    pub async fn users_of(&self, broker: &str) -> Result<Vec<User>> {
+        Ok(self.users_on(broker, "", false).await?.into_iter().map(User::from_stored).collect())
     }
 
     /// Returns the user of this client, with its ACL rules and quotas. Every user may call this.
@@ -89,31 +115,34 @@ impl Admin {
         let operation = "list users";
         let mut masters = self.masters(operation).await?.into_iter();
         let mut pending = FuturesUnordered::new();
-        let query = |broker: String| async move {
-            let response = self.call_broker(
-                &broker,
-                RequestHeader::new(Opcode::ListUsers, operation),
-                |fbb| {
-                    let prefix = Some(fbb.create_string(prefix));
-                    wire::ListUsers::create(
-                        fbb,
-                        &wire::ListUsersArgs { prefix, own: only_own_user },
-                    )
-                },
-            );
-            response.await.map_err(|error| error.on(broker.as_str()))
-        };
+        let query =
+            |broker: String| async move { self.users_on(&broker, prefix, only_own_user).await };
         // All brokers have the same users. One that was offline syncs with the others before it
         // registers.
-        let response = loop {
+        loop {
             pending.extend(masters.next().map(|master| query(master.broker)));
             match tokio::time::timeout(HEDGE_DELAY, pending.next()).await {
                 Ok(Some(Err(error)))
                     if error.is_retryable() && masters.len() + pending.len() > 0 => {}
-                Ok(response) => break response.unwrap_or_else(|| Err(Error::closed(operation)))?,
+                Ok(users) => return users.unwrap_or_else(|| Err(Error::closed(operation))),
                 Err(_) => {}
             }
-        };
+        }
+    }
+
+    async fn users_on(
+        &self,
+        broker: &str,
+        prefix: &str,
+        own: bool,
+    ) -> Result<Vec<ringmq_access::User>> {
+        let operation = "list users";
+        let request = RequestHeader::new(Opcode::ListUsers, operation);
+        let response = self.call_broker(broker, request, |fbb| {
+            let prefix = Some(fbb.create_string(prefix));
+            wire::ListUsers::create(fbb, &wire::ListUsersArgs { prefix, own })
+        });
+        let response = response.await.map_err(|error| error.on(broker))?;
         let mut users = Vec::new();
         for user in
             response.read::<wire::ListUsersAnswer<'_>>(operation)?.users().into_iter().flatten()
@@ -329,17 +358,7 @@ impl Admin {
     ) -> Result<()> {
         let keys = spec.password.as_deref().map(ScramKeys::new);
         let inner = |rules: &[Rule]| Vec::from_iter(rules.iter().map(|rule| rule.inner().clone()));
-        let mut user = ringmq_access::User {
-            name: spec.name.clone(),
-            keys: keys.clone().unwrap_or_else(|| ScramKeys::decoy_for_unknown_user(&[], "")),
-            is_administrator: spec.is_administrator,
-            rules: inner(&spec.rules),
-            quotas: spec.quotas,
-            limits: spec.limits,
-            // Brokers keep the user's existing access keys.
-            access_keys: Vec::new(),
-            creation_stamp: 0,
-        };
+        let mut user = spec.to_stored(keys.clone());
         let invalid = |error| Error::invalid(operation, error).on(&*spec.name);
         user.check().map_err(invalid)?;
         let (named, removed, added) = match request {

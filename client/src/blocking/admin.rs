@@ -4,12 +4,12 @@ use super::macros::waiting;
 use super::runtime::BlockingRuntime;
 use crate::access::{AccessKey, Signer, User, UserSpec};
 use crate::{
-    BrokerReport, BrokerSetting, BrokerStatus, ConnectedClient, ControllerStatus, DeadLetters,
-    Filter, FoundMessages, Function, Gone, GroupDescription, GroupSettings, GroupSpec, KeyQuery,
-    LagBounds, MessageRef, MessageTrace, MovePlan, OpenTransaction, PendingMessages, Pulled, Queue,
-    QueueLag, QueueMove, QueuePosition, QueueProgress, QueueReset, QueueStats, RecallHandle,
-    Record, ResetTo, SeekTo, ShardStatus, StoredMessageId, TopicDescription, TopicFigures,
-    TopicRoute, TopicSpec, Trash, TrashEntry,
+    BrokerDefinitions, BrokerReport, BrokerSetting, BrokerStatus, ConnectedClient,
+    ControllerStatus, DeadLetters, Filter, FoundMessages, Function, Gone, GroupDescription,
+    GroupSettings, GroupSpec, KeyQuery, LagBounds, MessageRef, MessageTrace, MovePlan,
+    OpenTransaction, PendingMessages, Pulled, Queue, QueueLag, QueueMove, QueuePosition,
+    QueueProgress, QueueReset, QueueStats, RecallHandle, Record, ResetTo, SeekTo, ShardStatus,
+    StoredMessageId, TopicDescription, TopicFigures, TopicRoute, TopicSpec, Trash, TrashEntry,
 };
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -84,6 +84,7 @@ waiting! { Admin {
     fn route(self: &Self, topic: &str) -> Result<TopicRoute>;
     fn gone(self: &Self, queue: &Queue) -> Result<Option<Gone>>;
     fn topics_of(self: &Self, broker: &str) -> Result<Vec<TopicDescription>>;
+    fn definitions(self: &Self) -> Result<Vec<BrokerDefinitions>>;
     fn topic_stats(self: &Self, topic: &str) -> Result<Vec<QueueStats>>;
 
     fn create_group(self: &Self, group: impl Into<GroupSpec>) -> Result<()>;
@@ -134,6 +135,7 @@ waiting! { Admin {
     fn create_user(self: &Self, spec: UserSpec) -> Result<()>;
     fn alter_user(self: &Self, spec: UserSpec) -> Result<()>;
     fn update_user(self: &Self, spec: UserSpec) -> Result<()>;
+    fn users_of(self: &Self, broker: &str) -> Result<Vec<User>>;
     fn own_user(self: &Self) -> Result<User>;
     fn change_password(self: &Self, password: &str) -> Result<()>;
     fn delete_user(self: &Self, name: &str) -> Result<()>;
