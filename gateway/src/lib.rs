@@ -18,5 +18,5 @@ pub mod program;
 mod server;
 
 pub use ringmq_gateway_base::metrics::{METRICS, MetricDescriptor};
-pub use ringmq_gateway_base::{Config, MqttOrder};
+pub use ringmq_gateway_base::{AdvertisedAddress, Config, MqttOrder};
 pub use server::{RunningGateway, run, start};

@@ -54,6 +54,7 @@ const SPELLINGS: &[(&str, &str, &str, &str)] = &[
     ("gateway", "amqp-tls-port", "1", "1"),
     ("gateway", "advertise", " ", ""),
     ("gateway", "advertise", "::1", "::1"),
+    ("gateway", "advertise", " [::1]:7 ", "[::1]:7"),
     ("gateway", "register", "false", "false"),
     ("gateway", "frame-bytes-max", "511MiB", "511 MiB"),
     ("gateway", "young-queue-messages", "0", "0"),

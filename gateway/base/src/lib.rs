@@ -52,4 +52,4 @@ pub mod tls;
 pub mod users;
 
 pub use cluster::{GATEWAY_NAME, GatewayBase, GatewaySecrets};
-pub use config::{Config, DelayLevels, MqttOrder};
+pub use config::{AdvertisedAddress, Config, DelayLevels, MqttOrder};

@@ -38,6 +38,7 @@ pub type BrokerListener = (TcpListener, Arc<str>);
 /// The gateway port that stands for a broker, with the broker's shard count and cluster.
 #[derive(Debug, Clone)]
 pub(crate) struct BrokerPort {
+    /// The port that clients are told.
     pub(crate) port: u16,
     pub(crate) shard_count: u16,
     pub(crate) cluster: Arc<str>,
@@ -195,6 +196,7 @@ impl RocketMqGateway {
         }
     }
 
+    /// Listens for a broker, and returns the port that clients are told.
     async fn open_broker_port(
         &self,
         broker: &Arc<str>,
@@ -212,8 +214,11 @@ impl RocketMqGateway {
             return Ok(port);
         }
         let number = self.load_or_assign_port_index(broker, open).await?;
-        let port = number.checked_mul(PORT_STEP).and_then(|step| first.checked_add(step));
-        let port = port.context("no port is left above broker_port")?;
+        let above = |first: u16| first.checked_add(number.checked_mul(PORT_STEP)?);
+        let port = above(first).context("no port is left above broker_port")?;
+        let first_advertised = self.config.advertise.and_then(|it| it.broker_port).unwrap_or(first);
+        let advertised =
+            above(first_advertised).context("no port is left above that of advertise")?;
         let (address, owner) = own(port);
         let listener = socket::listen(address)
             .with_context(|| format!("cannot listen on {address}: choose another broker_port"))?;
@@ -226,7 +231,7 @@ impl RocketMqGateway {
                 %error, %address, "clients with vipChannelEnabled cannot use a broker"
             ),
         }
-        Ok(port)
+        Ok(advertised)
     }
 
     /// Returns a known broker, or looks for it. A broker that only the layout of a fixed topic names

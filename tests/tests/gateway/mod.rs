@@ -20,6 +20,7 @@ mod http_headers;
 mod http_lag;
 mod login_limits;
 mod lost_brokers;
+mod mapped_ports;
 mod mirror;
 mod mixed_groups;
 mod monitors;

@@ -1,18 +1,21 @@
 //! Settings: flags win over the environment, the environment over a file, and a file over the
 //! defaults.
 
+mod advertise;
 mod delay_levels;
 mod value;
 
+pub use advertise::AdvertisedAddress;
 pub use delay_levels::DelayLevels;
 pub use value::MqttOrder;
 
 use crate::proxies::TrustedProxies;
+use advertise::IpWithOptionalPort;
 use ringmq::Tls;
 use ringmq_service::cluster_key;
 use ringmq_service::exposure::{self, PortProtection};
 use ringmq_service::settings::{self, ConfigError, OnOffFormat, SecondsFormat, SettingKey};
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use value::{Port, Size, Trimmed};
@@ -95,8 +98,9 @@ ringmq_service::settings! {
     /// With on, a client without credentials is the user named in its certificate; needs
     /// tls_client_ca and access = on
     certificate_users: bool as OnOffFormat = false;
-    /// IP address advertised to clients; if not set, the address that the client connected to
-    advertise: Option<IpAddr> = None;
+    /// IP address advertised to clients; if not set, the address that the client connected to. With
+    /// IP:PORT, remoting clients are told this port instead of broker_port
+    advertise: Option<AdvertisedAddress> as IpWithOptionalPort = None;
     /// Addresses or networks of the proxies whose PROXY header or X-Forwarded-For gives the client's
     /// address, separated by semicolons
     trusted_proxies: TrustedProxies = TrustedProxies::default();
@@ -331,6 +335,10 @@ impl settings::ServerSettings for Config {
 
     fn check(&self) -> Result<(), ConfigError> {
         self.check_exposure()?;
+        if self.broker_port == 0 && self.advertise.is_some_and(|it| it.broker_port.is_some()) {
+            let reason = "its port stands for broker_port, which must not be 0 then";
+            return Err(invalid_setting("advertise", reason));
+        }
         if self.mqtt_checkpoint_interval < CHECKPOINT_INTERVAL_MIN {
             return Err(invalid_setting(
                 "mqtt_checkpoint_interval",

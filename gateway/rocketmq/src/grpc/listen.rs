@@ -29,7 +29,7 @@ pub(crate) async fn serve(rocketmq: Arc<RocketMqGateway>, stream: TcpStream) -> 
     let host = rocketmq
         .config
         .advertise
-        .map(|ip| SocketAddr::new(ip, rocketmq.config.grpc_port.unwrap_or(0)));
+        .map(|to| SocketAddr::new(to.ip, rocketmq.config.grpc_port.unwrap_or(0)));
     let host = host.unwrap_or(stream.local_addr()?);
     let Some((stream, peer_identity)) =
         socket::accept_plain_or_tls(&rocketmq, tls::ALPN_DEFAULT, stream, false, idle).await?

@@ -214,7 +214,7 @@ pub(crate) async fn serve(
             peer = from;
         }
     }
-    let host = rocketmq.config.advertise.unwrap_or(host);
+    let host = rocketmq.config.advertise.map_or(host, |advertised| advertised.ip);
     if input.is_empty() && with_timeout(idle, stream.read_buf(&mut input)).await? == 0 {
         return Ok(());
     }
