@@ -4,7 +4,7 @@
 //! full disk, are reported by `/readyz`.
 
 use super::scrape::MetricsExporter;
-use super::{ControlPlaneConfig, ControlPlaneState, until_stopped};
+use super::{ControlPlaneConfig, ControlPlaneState, ReadinessHold, until_stopped};
 use crate::net::listen::{self, PortReservation};
 use anyhow::Context as _;
 use ringmq_service::http::{self, StatusReporter};
@@ -68,6 +68,9 @@ impl StatusReporter for BrokerHealthReport {
     fn readiness(&self) -> Result<String, String> {
         if let Some(reason) = self.shared.unready_reason() {
             return Err(reason);
+        }
+        if ReadinessHold::is_active() {
+            return Err("`ringmq dev` is still preparing the cluster".to_owned());
         }
         // A restart would not cure this, and clients that know the broker are served.
         if self.has_name_servers && self.shared.namesrv_link_count() == 0 {

@@ -20,6 +20,7 @@ mod namesrv_endpoint;
 mod namesrv_link;
 mod peer;
 mod peer_store;
+mod readiness_hold;
 pub(crate) mod replica_set;
 mod routes;
 mod scrape;
@@ -30,6 +31,7 @@ mod users;
 
 pub(crate) use election_state::ControllerDirectives;
 pub use metrics::{BrokerMetric, METRICS, MetricKind};
+pub use readiness_hold::ReadinessHold;
 pub(crate) use scrape::MetricsExporter;
 pub use shared::{ControlPlaneState, ShardLatencies};
 

@@ -15,6 +15,24 @@ pub async fn retention_cut_warning(
     present: &[TopicDescription],
     requested: Duration,
 ) -> Option<String> {
+    retention_warning(admin, present, requested, SUSPICIOUS_REDUCTION_FACTOR).await
+}
+
+/// Like [`retention_cut_warning`], for any reduction.
+pub async fn shorter_retention_warning(
+    admin: &Admin,
+    present: &[TopicDescription],
+    requested: Duration,
+) -> Option<String> {
+    retention_warning(admin, present, requested, 1).await
+}
+
+async fn retention_warning(
+    admin: &Admin,
+    present: &[TopicDescription],
+    requested: Duration,
+    tolerated_factor: u32,
+) -> Option<String> {
     let age = |time| format_age(time, DisplayPrecision::Fixed);
     let requested = (!requested.is_zero()).then_some(requested);
     for TopicDescription { name, broker, retention, .. } in present {
@@ -30,7 +48,7 @@ pub async fn retention_cut_warning(
                 "may delete messages of {name}: the retention of {broker} is unknown"
             ));
         };
-        if after < before / SUSPICIOUS_REDUCTION_FACTOR {
+        if after < before / tolerated_factor {
             let after = age(after);
             let before = if before == Duration::MAX { "forever".to_owned() } else { age(before) };
             return Some(format!(

@@ -7,7 +7,9 @@ use std::collections::BTreeSet;
 const REFERENCE: &str = include_str!("../../../docs/reference/cli.md");
 
 /// The commands that no history runs, by reason. A name covers its subcommands.
-const NOT_GENERATED: [&str; 4] = [
+const NOT_GENERATED: [&str; 5] = [
+    // It sends the requests of the `create` and `alter` commands, and has generated tests of its own.
+    "apply",
     // Read-only commands.
     "doctor, top, bundle, config show, cluster status, cluster brokers, cluster clients, \
      cluster controller, topic ls, topic describe, topic route, topic stats, group ls, \

@@ -10,6 +10,7 @@
 #[macro_use(eprintln)]
 extern crate ringmq_service;
 
+mod apply;
 mod clients;
 mod context;
 mod dashboard;
@@ -39,6 +40,7 @@ use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
 
+pub use apply::ApplyArgs;
 pub use clients::ClusterClientsArgs;
 pub use context::ContextVerb;
 pub use dashboard::DashboardArgs;
@@ -191,6 +193,8 @@ pub enum TopLevelCommand {
     /// Show the brokers and their state; take them out of service
     #[command(subcommand)]
     Cluster(ClusterVerb),
+    /// Create and change topics, groups and users as a file describes them
+    Apply(ApplyArgs),
     /// Create, show and change topics; send and read messages
     #[command(subcommand)]
     Topic(TopicVerb),

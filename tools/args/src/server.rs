@@ -23,6 +23,14 @@ pub struct DevClusterArgs {
     /// the name server]
     #[arg(long, env = "RINGMQ_ADVERTISE", hide_env_values = true, value_name = "HOST")]
     pub advertise: Option<String>,
+    /// For mapped ports: wait up to 60 s until this file has the lines broker = "IP:PORT" and
+    /// gateway = "IP:PORT", and advertise these addresses
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["advertise", "brokers"])]
+    pub advertise_file: Option<PathBuf>,
+    /// Create the topics, groups and users of this file before the cluster is ready, as `ringmq apply`
+    /// does
+    #[arg(long, value_name = "FILE")]
+    pub apply: Option<PathBuf>,
     /// Port of the name server; 0 picks a free one
     #[arg(long, default_value_t = 9876)]
     pub namesrv_port: u16,

@@ -210,7 +210,7 @@ async fn alter(
     show_settings(&args.group, admin, global).await
 }
 
-fn spec_from_args(args: &GroupSettingsArgs) -> GroupSpec {
+pub(crate) fn spec_from_args(args: &GroupSettingsArgs) -> GroupSpec {
     let mut spec = GroupSpec::new(args.group.as_str());
     if let Some(consume) = args.consume {
         spec = spec.consume_enabled(consume == ConsumeSwitch::On);

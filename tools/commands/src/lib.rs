@@ -11,6 +11,7 @@
 #[macro_use(eprintln)]
 extern crate ringmq_service;
 
+pub mod apply;
 mod bundle;
 mod clients;
 mod cluster;

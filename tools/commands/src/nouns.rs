@@ -1,7 +1,7 @@
 //! One function for each noun. None is async, so that its future is compiled in this crate.
 
 use ringmq_args::{
-    AclVerb, ClusterVerb, DlqVerb, FunctionVerb, GlobalOptions, GroupVerb, MessageVerb,
+    AclVerb, ApplyArgs, ClusterVerb, DlqVerb, FunctionVerb, GlobalOptions, GroupVerb, MessageVerb,
     SupportBundleArgs, TimerVerb, TopArgs, TopicVerb, TrashVerb, TxVerb, UserVerb,
 };
 use ringmq_terminal::failure::CommandError;
@@ -25,6 +25,11 @@ pub fn bundle(
     global: &GlobalOptions,
 ) -> Result<(), CommandError> {
     block_on_command(crate::bundle::run(args, check_host, global))
+}
+
+/// Runs `ringmq apply`.
+pub fn apply(args: &ApplyArgs, global: &GlobalOptions) -> Result<(), CommandError> {
+    block_on_command(crate::apply::run(args, global))
 }
 
 /// Runs `ringmq top`.

@@ -41,11 +41,19 @@ pub(super) async fn run(verb: &TopicVerb, global: &GlobalOptions) -> Result<(), 
 /// JMS has the priorities 0 to 9.
 const JMS_PRIORITIES: u32 = 10;
 
-async fn create(
+/// The number of queues of a new topic whose settings name none.
+pub(crate) fn default_queues(settings: &TopicSettingsArgs) -> u32 {
+    match settings.kind {
+        Some(ringmq_args::MessageTypeArg::Priority) => JMS_PRIORITIES,
+        _ => ringmq_schema::limits::QUEUES_DEFAULT,
+    }
+}
+
+/// Creates a topic, and returns whether it existed.
+pub(crate) async fn create_topic(
     args: &TopicCreateOrAlterArgs,
     admin: &Admin,
-    global: &GlobalOptions,
-) -> Result<(), CommandError> {
+) -> Result<bool, CommandError> {
     let mut spec = TopicSpec::new(args.topic.as_str());
     let existed = admin.topics(&args.topic).await?.contains(&args.topic);
     // An existing topic is compared only with the settings that the user has given.
@@ -63,6 +71,15 @@ async fn create(
     if args.settings.fixed {
         admin.fix_topic(&args.topic).await?;
     }
+    Ok(existed)
+}
+
+async fn create(
+    args: &TopicCreateOrAlterArgs,
+    admin: &Admin,
+    global: &GlobalOptions,
+) -> Result<(), CommandError> {
+    let existed = create_topic(args, admin).await?;
     if !global.quiet {
         if existed {
             eprintln!("{} exists already, with these settings", args.topic);
@@ -146,7 +163,11 @@ async fn change_settings(
 
 /// Applies the command's settings to `spec`. `read_queues` is the current number of readable
 /// queues.
-fn with_settings(mut spec: TopicSpec, settings: &TopicSettingsArgs, read_queues: u32) -> TopicSpec {
+pub(crate) fn with_settings(
+    mut spec: TopicSpec,
+    settings: &TopicSettingsArgs,
+    read_queues: u32,
+) -> TopicSpec {
     if let Some(queues) = settings.queues {
         spec = if queues < read_queues { spec.shrink_to(queues) } else { spec.queues(queues) };
     }

@@ -159,13 +159,9 @@ pub(super) async fn run_acl(verb: &AclVerb, global: &GlobalOptions) -> Result<()
                     advice,
                 ));
             };
-            let AclRuleRow { effect, actions, resource, name: pattern, .. } =
-                acl_rule_row(name, index, &user.rules[index]);
-            let effect = format!(
-                "deletes the ACL of {name}: {effect} {} {resource} {pattern}",
-                actions.join(",")
-            );
-            confirm::require_confirmation(effect.trim_end(), global.yes)?;
+            let effect =
+                format!("deletes the ACL of {name}: {}", describe_rule(&user.rules[index]));
+            confirm::require_confirmation(&effect, global.yes)?;
             admin.update_user(UserSpec::new(name).without_rule(user.rules.remove(index))).await?;
             show_rules(&[user], global)
         }
@@ -200,18 +196,21 @@ async fn create(
     admin: &Admin,
     global: &GlobalOptions,
 ) -> Result<(), CommandError> {
-    let password = read_or_generate_password(args)?;
-    let is_administrator = args.administrator == Some(YesNo::Yes);
-    let spec = UserSpec::new(&*args.name).password(password).administrator(is_administrator);
-    admin.create_user(with_quotas(spec, args)).await?;
+    admin.create_user(new_user_spec(args)?).await?;
     print_status(global, &format!("created {}", args.name));
-    if !is_administrator {
+    if args.administrator != Some(YesNo::Yes) {
         print_status(
             global,
             &format!("it has no permissions yet: `ringmq acl create {} --help`", args.name),
         );
     }
     Ok(())
+}
+
+/// A new user with its password, and without ACLs.
+pub(crate) fn new_user_spec(args: &UserCreateOrAlterArgs) -> Result<UserSpec, CommandError> {
+    let spec = UserSpec::new(&*args.name).password(read_or_generate_password(args)?);
+    Ok(with_quotas(spec.administrator(args.administrator == Some(YesNo::Yes)), args))
 }
 
 /// Reads the new password. With `--no-password`, the user gets a random one that nobody knows.
@@ -224,7 +223,7 @@ fn read_or_generate_password(args: &UserCreateOrAlterArgs) -> Result<String, Com
 }
 
 /// Applies the quota options to `spec`. Omitted ones change nothing.
-fn with_quotas(mut spec: UserSpec, args: &UserCreateOrAlterArgs) -> UserSpec {
+pub(crate) fn with_quotas(mut spec: UserSpec, args: &UserCreateOrAlterArgs) -> UserSpec {
     if let Some(max) = args.max_connections {
         spec = spec.max_connections(max);
     }
@@ -372,6 +371,14 @@ fn acl_rule_row(user: &str, index: usize, rule: &Rule) -> AclRuleRow {
     }
 }
 
+/// A rule in one line, as in `allow publish topic orders from 10.0.0.0/8`.
+pub(crate) fn describe_rule(rule: &Rule) -> String {
+    let AclRuleRow { effect, actions, resource, name, networks, .. } = acl_rule_row("", 0, rule);
+    let text = format!("{effect} {} {resource} {name}", actions.join(","));
+    let from = if networks.is_empty() { "" } else { " from " };
+    format!("{}{from}{}", text.trim_end(), networks.join(","))
+}
+
 fn show_rules(users: &[User], global: &GlobalOptions) -> Result<(), CommandError> {
     const COLUMNS: &[ListColumn<AclRuleRow>] = &[
         ListColumn::text("USER", |row: &AclRuleRow| row.user.clone()),
@@ -393,7 +400,7 @@ fn show_rules(users: &[User], global: &GlobalOptions) -> Result<(), CommandError
     output::list(global.output, "rules", &rows, COLUMNS)
 }
 
-fn rule_from_args(args: &AclCreateArgs) -> Result<Rule, CommandError> {
+pub(crate) fn rule_from_args(args: &AclCreateArgs) -> Result<Rule, CommandError> {
     let actions = |verbs: &[AclActionArg]| {
         let expand = |verb: &AclActionArg| match verb {
             AclActionArg::All if args.mqtt_topic.is_some() => {

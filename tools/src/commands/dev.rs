@@ -1,10 +1,13 @@
 //! `dev`: a name server and a broker on the default ports, until they are interrupted.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::absolute;
+use std::time::Duration;
 
 use ringmq::NameServers;
 use ringmq_args::{DevClusterArgs, FlushArg, GlobalOptions};
+use ringmq_broker::control::ReadinessHold;
+use ringmq_commands::apply::{ClusterFile, apply_file};
 use ringmq_commands::block_on_command;
 use ringmq_quickstart::servers::flatten_join_result;
 use ringmq_quickstart::servers::{
@@ -15,6 +18,7 @@ use ringmq_terminal::interrupt::InterruptListener;
 use ringmq_terminal::output::{self, OutputFormat};
 use ringmq_terminal::program;
 
+use super::dev_mapped_ports::{self, MappedAddresses};
 use super::dev_replica_set;
 
 /// Default port of the gateway.
@@ -33,14 +37,17 @@ const BROKER_PORT: u16 = 10911;
 const DASHBOARD_PORT: u16 = 8082;
 /// Port at which commands look for a name server by default.
 const NAMESRV_PORT_DEFAULT: u16 = 9876;
+/// Timeout of the requests of `--apply`. They share a machine with servers that have just started.
+const APPLY_REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) fn run(args: &DevClusterArgs, global: &GlobalOptions) -> Result<(), CommandError> {
     let data = absolute(&args.data)?;
+    let file = args.apply.as_deref().map(ClusterFile::read).transpose()?;
     if args.brokers > 1 {
-        return dev_replica_set::run(args, &data, global);
+        return dev_replica_set::run(args, &data, file.as_ref(), global);
     }
     dev_replica_set::reject_replica_set_data(&data)?;
-    let settings = EmbeddedServerSettings {
+    let mut settings = EmbeddedServerSettings {
         data_dir: data.clone(),
         listen: args.listen,
         insecure: args.insecure,
@@ -57,18 +64,37 @@ pub(super) fn run(args: &DevClusterArgs, global: &GlobalOptions) -> Result<(), C
         // Installs the signal handler before anything starts, so that an interrupt during recovery
         // ends cleanly too.
         let mut interrupt = InterruptListener::listen()?;
+        let mut mapped = None;
+        let mut inner_listener = None;
+        if let Some(path) = &args.advertise_file {
+            let addresses = tokio::select! {
+                addresses = MappedAddresses::wait_for(path, global.quiet) => addresses?,
+                () = interrupt.wait() => return Ok(()),
+            };
+            settings.advertise = Some(addresses.broker.to_string());
+            inner_listener = addresses.listen_inside(args.broker_port).await?;
+            mapped = Some(addresses.gateway);
+        }
+        let hold = ReadinessHold::begin();
         let started = tokio::task::spawn_blocking(move || EmbeddedServers::start(&settings));
         let servers = flatten_join_result(started.await).map_err(reword_error_with_dev_flags)?;
-        let gateway = start_gateway(args, servers.namesrv_address()).await;
-        let dashboard = start_dashboard(args, servers.namesrv_address()).await;
+        let namesrv = servers.namesrv_address();
+        if let Some(listener) = inner_listener {
+            let broker = loopback_if_unspecified(servers.broker_address());
+            tokio::spawn(dev_mapped_ports::forward(listener, broker));
+        }
+        // After a failure the servers are dropped, and so stopped, before the hold ends.
+        apply(file.as_ref(), namesrv, global).await?;
+        let gateway = start_gateway(args, namesrv, mapped).await;
+        if mapped.is_some() && gateway.is_none() {
+            let advice = "--advertise-file needs a --gateway-port that is free, and not 0";
+            return Err(CommandError::new("the gateway did not start", advice));
+        }
+        let dashboard = start_dashboard(args, namesrv).await;
+        drop(hold);
         let printed = output::print(&if global.output == OutputFormat::Json {
             let brokers = [servers.broker_address().to_string()];
-            addresses_json(
-                servers.namesrv_address(),
-                &brokers,
-                gateway.as_ref(),
-                dashboard.as_ref(),
-            )
+            addresses_json(namesrv, &brokers, gateway.as_ref(), dashboard.as_ref())
         } else {
             startup_banner(
                 &servers,
@@ -96,12 +122,29 @@ pub(super) fn run(args: &DevClusterArgs, global: &GlobalOptions) -> Result<(), C
     })
 }
 
+/// Applies the file of `--apply`. The gateway starts afterwards, or its clients could create a topic
+/// of the file with other settings.
+pub(super) async fn apply(
+    file: Option<&ClusterFile>,
+    namesrv: SocketAddr,
+    global: &GlobalOptions,
+) -> Result<(), CommandError> {
+    let Some(file) = file else { return Ok(()) };
+    let timeout = global.timeout.max(APPLY_REQUEST_TIMEOUT);
+    let builder = ringmq::Client::builder(namesrv.to_string()).tls(None);
+    let client = builder.connect_timeout(timeout).request_timeout(timeout).connect().await?;
+    apply_file(file, &client.admin(), global).await
+}
+
 /// Starts the gateway for RocketMQ, MQTT and JMS clients. It is optional, so a port in use only
-/// causes a warning.
+/// causes a warning. Clients reach its port for the broker at `mapped`.
 pub(super) async fn start_gateway(
     args: &DevClusterArgs,
     namesrv: SocketAddr,
+    mapped: Option<SocketAddr>,
 ) -> Option<ringmq_gateway::RunningGateway> {
+    // A port in `--advertise` is the broker's.
+    let advertised_ip = args.advertise.as_deref().and_then(|host| host.parse::<IpAddr>().ok());
     let port = args.gateway_port.unwrap_or(if args.broker_port == 0 { 0 } else { GATEWAY_PORT });
     // An explicit 0 disables the listener. A 0 that follows from the broker's port picks a free
     // port.
@@ -122,7 +165,7 @@ pub(super) async fn start_gateway(
             args.http_api_port,
             if args.broker_port == BROKER_PORT { HTTP_API_PORT } else { 0 },
         ),
-        advertise: args.advertise.as_deref().and_then(|host| host.parse().ok()),
+        advertise: mapped.map(Into::into).or(advertised_ip.map(Into::into)),
         insecure: args.insecure,
         ..ringmq_gateway::Config::default()
     };

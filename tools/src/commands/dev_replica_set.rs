@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow};
 use ringmq_args::{DevClusterArgs, FlushArg, GlobalOptions};
+use ringmq_commands::apply::ClusterFile;
 use ringmq_commands::block_on_command;
 use ringmq_namesrv::{NameServer, NameServerHandle, NamesrvConfig};
 use ringmq_quickstart::servers::NAMESRV_FAILED;
@@ -48,11 +49,11 @@ struct BrokerProcess {
 }
 
 impl BrokerProcess {
-    /// Starts a broker and waits until it is ready.
+    /// Starts a broker and waits until it serves. Its `/readyz` fails until its stdin is closed.
     fn start(broker_id: u16, arguments: Vec<String>) -> anyhow::Result<BrokerProcess> {
         let program = std::env::current_exe().context("finding the ringmq executable")?;
         let mut command = Command::new(program);
-        command.arg("dev-broker").args(&arguments).stdout(Stdio::piped()).stdin(Stdio::null());
+        command.arg("dev-broker").args(&arguments).stdout(Stdio::piped()).stdin(Stdio::piped());
         if std::env::var_os("RINGMQ_LOG").is_none() {
             // Only errors are logged: slaves are expected to lose their master in this demo.
             command.env("RINGMQ_LOG", "error,glommio::sys::uring=off");
@@ -95,7 +96,8 @@ impl BrokerProcess {
         let port = self.address.rsplit(':').next().unwrap_or("0");
         arguments.push(format!("--port={port}"));
         match BrokerProcess::start(self.broker_id, arguments) {
-            Ok(process) => {
+            Ok(mut process) => {
+                process.child.stdin = None;
                 eprintln!(
                     "broker {} has restarted and is catching up: pid {}",
                     self.broker_id,
@@ -118,6 +120,8 @@ fn stop(mut processes: Vec<BrokerProcess>, namesrv: NameServerHandle) -> anyhow:
         let _ = kill_process(Pid::from_child(&process.child), Signal::TERM);
     }
     for process in &mut processes {
+        // Waiting would close stdin, and so end the hold on `/readyz`.
+        let _input = process.child.stdin.take();
         process
             .child
             .wait()
@@ -180,6 +184,7 @@ fn start(
 pub(super) fn run(
     args: &DevClusterArgs,
     data: &Path,
+    file: Option<&ClusterFile>,
     global: &GlobalOptions,
 ) -> Result<(), CommandError> {
     if data.join("ringmq.toml").exists() {
@@ -191,8 +196,13 @@ pub(super) fn run(
         let (namesrv, mut processes) = flatten_join_result(Ok(start(args, data)))?;
         let address = ringmq_quickstart::servers::loopback_if_unspecified(namesrv.address());
         wait_for_in_sync_replicas(&processes, address).await;
-        let gateway = dev::start_gateway(args, address).await;
+        if let Err(failure) = dev::apply(file, address, global).await {
+            let stopped = tokio::task::spawn_blocking(move || stop(processes, namesrv)).await;
+            return flatten_join_result(stopped).and(Err(failure));
+        }
+        let gateway = dev::start_gateway(args, address, None).await;
         let dashboard = dev::start_dashboard(args, address).await;
+        processes.iter_mut().for_each(|process| process.child.stdin = None);
         let printed = output::print(&if global.output == output::OutputFormat::Json {
             let brokers: Vec<_> = processes.iter().map(|process| process.address.clone()).collect();
             dev::addresses_json(address, &brokers, gateway.as_ref(), dashboard.as_ref())

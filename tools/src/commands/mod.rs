@@ -7,6 +7,8 @@ mod dashboard;
 #[cfg(target_os = "linux")]
 mod dev;
 #[cfg(target_os = "linux")]
+mod dev_mapped_ports;
+#[cfg(target_os = "linux")]
 mod dev_replica_set;
 mod generate;
 #[cfg(target_os = "linux")]
@@ -70,6 +72,7 @@ pub(crate) fn run(arguments: CliArgs) -> Result<(), CommandError> {
         TopLevelCommand::Context(verb) => nouns::context(&verb, &global),
         TopLevelCommand::Generate(verb) => generate::run(&verb),
         TopLevelCommand::Doctor => nouns::doctor(check_this_host, &global),
+        TopLevelCommand::Apply(args) => nouns::apply(&args, &global),
         TopLevelCommand::Top(args) => nouns::top(&args, &global),
         TopLevelCommand::Bundle(args) => nouns::bundle(&args, check_this_host, &global),
         TopLevelCommand::Config(ConfigVerb::Show { broker, keys, set }) => {

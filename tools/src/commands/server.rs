@@ -2,8 +2,10 @@
 //! and exit codes.
 
 use std::ffi::OsString;
+use std::io;
 use std::process::ExitCode;
 
+use ringmq_broker::control::ReadinessHold;
 use ringmq_terminal::failure::CommandError;
 use rustix::process::{Signal, set_parent_process_death_signal};
 
@@ -37,6 +39,13 @@ fn run_dev_broker(arguments: Vec<OsString>) -> ExitCode {
         eprintln!("ringmq dev-broker: cannot tie the broker to `ringmq dev`: {error}");
         return ExitCode::FAILURE;
     }
+    // `dev` closes stdin when the cluster is prepared.
+    let hold = ReadinessHold::begin();
+    std::thread::spawn(move || {
+        // An error ends the input too.
+        let _ = io::copy(&mut io::stdin(), &mut io::sink());
+        drop(hold);
+    });
     ringmq_broker::program::main(arguments)
 }
 
