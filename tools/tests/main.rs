@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)] // A failure here fails the test.
 
 mod alerts;
+mod apply;
 mod brokers;
 mod cluster;
 mod consume;

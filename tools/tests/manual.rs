@@ -1,7 +1,7 @@
-//! The commands of the tutorial, the command-line page and the HTTP page print what these pages show.
+//! The commands of the tutorial and of some other pages print what these pages show.
 //!
 //! A page's `console` blocks run from first to last in one bash, in a new directory. Blocks in
-//! other languages do not run. In a `console` block:
+//! other languages do not run, but a `toml` block is saved as `cluster.toml`. In a `console` block:
 //!
 //! - A line that starts with `$ ` is a command. The lines after it are its stdout and stderr.
 //! - `$ ringmq dev` starts a new cluster on free ports, which the following commands use. If its
@@ -40,6 +40,11 @@ fn the_tutorial_works_as_printed() {
 #[test]
 fn the_command_line_page_works_as_printed() {
     run_commands_of_doc_page("docs/start/command-line.md");
+}
+
+#[test]
+fn the_apply_page_works_as_printed() {
+    run_commands_of_doc_page("docs/operating/apply.md");
 }
 
 #[test]
@@ -93,9 +98,13 @@ struct DocumentedCommand {
 /// Runs all commands of a page, and reports every difference.
 fn run_commands_of_doc_page(page: &str) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(page);
-    let steps = parse_commands(&std::fs::read_to_string(path).unwrap());
+    let text = std::fs::read_to_string(path).unwrap();
+    let steps = parse_commands(&text);
     assert!(steps.first().is_some_and(|step| step.command == "ringmq dev"), "{page}: no cluster");
     let dir = temp_dir();
+    if let Some((file, _)) = text.split_once("```toml\n").and_then(|it| it.1.split_once("```")) {
+        std::fs::write(dir.path().join("cluster.toml"), file).unwrap();
+    }
     let mut cluster: Option<ServerProcess> = None;
     let mut shell = BashSession::start(dir.path());
     let mut differences = String::new();

@@ -18,6 +18,8 @@ const EXPORTER: [&str; 3] = ["exporter", "4.9.4", "exporter-4.9.4"];
 const BENCHMARK: [&str; 3] = ["benchmark", "5.5.0", "benchmark-5.5.0"];
 /// The first release with priorities, with its servers.
 const PRIORITY: [&str; 3] = ["priority", "5.4.0", "priority-5.4.0"];
+/// The libraries for the class in `docs/clients/testcontainers.md`.
+const TESTCONTAINERS: [&str; 3] = ["testcontainers", "2.0.2", "testcontainers-2.0.2"];
 /// Apache Qpid JMS, which speaks AMQP 1.0.
 const JMS: [&str; 3] = ["jms", "2.10.0", "jms-2.10.0"];
 /// The instance of generated applications for `rocketmq-client-go`. It has a module of its own,
@@ -72,6 +74,7 @@ pub(crate) fn run(args: &[String]) -> anyhow::Result<()> {
         ("INTEROP_EXPORTER", EXPORTER, Some("stock::")),
         ("INTEROP_BENCHMARK", BENCHMARK, Some("stock::")),
         ("INTEROP_PRIORITY", PRIORITY, Some("priority::")),
+        ("INTEROP_TESTCONTAINERS", TESTCONTAINERS, Some("testcontainers::")),
         ("INTEROP_SOURCE_4_9_7", ["source", "4.9.7", "source-4.9.7"], Some("sources::")),
         ("INTEROP_SOURCE_5_1_4", ["source", "5.1.4", "source-5.1.4"], Some("sources::")),
         ("INTEROP_SOURCE_5_3_3", ["source", "5.3.3", "source-5.3.3"], Some("sources::")),

@@ -15,6 +15,7 @@ mod reference;
 mod rocketmq;
 mod sources;
 mod stock;
+mod testcontainers;
 
 use ringmq::{ConsumeFrom, Filter, GroupSpec, Message, MessageType, Record, TopicSpec};
 use ringmq_test_kit::certificates::TestCertificates;

@@ -1,0 +1,43 @@
+<project xmlns="http://maven.apache.org/POM/4.0.0">
+  <modelVersion>4.0.0</modelVersion>
+  <groupId>ringmq</groupId>
+  <artifactId>interop</artifactId>
+  <version>1</version>
+  <properties>
+    <client.version>2.0.2</client.version>
+    <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
+    <folder>${project.basedir}/target</folder>
+  </properties>
+  <!-- Only libraries: the test compiles WithoutDocker.java together with the manual's class. -->
+  <build>
+    <directory>${folder}</directory>
+    <plugins>
+      <plugin>
+        <artifactId>maven-dependency-plugin</artifactId>
+        <configuration>
+          <outputDirectory>${folder}/lib</outputDirectory>
+          <includeScope>runtime</includeScope>
+        </configuration>
+      </plugin>
+    </plugins>
+  </build>
+  <dependencies>
+    <dependency>
+      <groupId>org.testcontainers</groupId>
+      <artifactId>testcontainers</artifactId>
+      <version>${client.version}</version>
+      <exclusions>
+        <!-- Without its transport, the library cannot use a Docker that the host happens to have. -->
+        <exclusion>
+          <groupId>com.github.docker-java</groupId>
+          <artifactId>docker-java-transport-zerodep</artifactId>
+        </exclusion>
+      </exclusions>
+    </dependency>
+    <dependency>
+      <groupId>org.apache.rocketmq</groupId>
+      <artifactId>rocketmq-client</artifactId>
+      <version>5.5.0</version>
+    </dependency>
+  </dependencies>
+</project>
