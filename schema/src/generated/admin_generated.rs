@@ -108,6 +108,94 @@ impl<'a> ::flatbuffers::Verifiable for MessageType {
 
 impl ::flatbuffers::SimpleToVerifyInSlice for MessageType {}
 #[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
+pub const ENUM_MIN_SPLIT_STAGE: u8 = 0;
+#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
+pub const ENUM_MAX_SPLIT_STAGE: u8 = 2;
+#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
+#[allow(non_camel_case_types)]
+pub const ENUM_VALUES_SPLIT_STAGE: [SplitStage; 3] = [
+  SplitStage::Active,
+  SplitStage::Removing,
+  SplitStage::Removed,
+];
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[repr(transparent)]
+pub struct SplitStage(pub u8);
+#[allow(non_upper_case_globals)]
+impl SplitStage {
+  pub const Active: Self = Self(0);
+  pub const Removing: Self = Self(1);
+  pub const Removed: Self = Self(2);
+
+  pub const ENUM_MIN: u8 = 0;
+  pub const ENUM_MAX: u8 = 2;
+  pub const ENUM_VALUES: &'static [Self] = &[
+    Self::Active,
+    Self::Removing,
+    Self::Removed,
+  ];
+  /// Returns the variant's name or "" if unknown.
+  pub fn variant_name(self) -> Option<&'static str> {
+    match self {
+      Self::Active => Some("Active"),
+      Self::Removing => Some("Removing"),
+      Self::Removed => Some("Removed"),
+      _ => None,
+    }
+  }
+}
+impl ::core::fmt::Debug for SplitStage {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter) -> ::core::fmt::Result {
+    if let Some(name) = self.variant_name() {
+      f.write_str(name)
+    } else {
+      f.write_fmt(format_args!("<UNKNOWN {:?}>", self.0))
+    }
+  }
+}
+impl<'a> ::flatbuffers::Follow<'a> for SplitStage {
+  type Inner = Self;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    let b = unsafe { ::flatbuffers::read_scalar_at::<u8>(buf, loc) };
+    Self(b)
+  }
+}
+
+impl ::flatbuffers::Push for SplitStage {
+    type Output = SplitStage;
+    #[inline]
+    unsafe fn push(&self, dst: &mut [u8], _written_len: usize) {
+        unsafe { ::flatbuffers::emplace_scalar::<u8>(dst, self.0) };
+    }
+}
+
+impl ::flatbuffers::EndianScalar for SplitStage {
+  type Scalar = u8;
+  #[inline]
+  fn to_little_endian(self) -> u8 {
+    self.0.to_le()
+  }
+  #[inline]
+  #[allow(clippy::wrong_self_convention)]
+  fn from_little_endian(v: u8) -> Self {
+    let b = u8::from_le(v);
+    Self(b)
+  }
+}
+
+impl<'a> ::flatbuffers::Verifiable for SplitStage {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    u8::run_verifier(v, pos)
+  }
+}
+
+impl ::flatbuffers::SimpleToVerifyInSlice for SplitStage {}
+#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
 pub const ENUM_MIN_LEFT_REASON: u8 = 0;
 #[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
 pub const ENUM_MAX_LEFT_REASON: u8 = 3;
@@ -2821,6 +2909,228 @@ impl ::core::fmt::Debug for GroupSettings<'_> {
       ds.finish()
   }
 }
+pub enum SplitOffset {}
+#[derive(Copy, Clone, PartialEq)]
+
+/// How a group shares the messages of some topics with its canary group (see PROTOCOL.md).
+pub struct Split<'a> {
+  pub _tab: ::flatbuffers::Table<'a>,
+}
+
+impl<'a> ::flatbuffers::Follow<'a> for Split<'a> {
+  type Inner = Split<'a>;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
+  }
+}
+
+impl<'a> Split<'a> {
+  pub const VT_ID: ::flatbuffers::VOffsetT = 4;
+  pub const VT_STAGE: ::flatbuffers::VOffsetT = 6;
+  pub const VT_STABLE_GROUP: ::flatbuffers::VOffsetT = 8;
+  pub const VT_CANARY_GROUP: ::flatbuffers::VOffsetT = 10;
+  pub const VT_TOPICS: ::flatbuffers::VOffsetT = 12;
+  pub const VT_CONDITION: ::flatbuffers::VOffsetT = 14;
+  pub const VT_PERCENT: ::flatbuffers::VOffsetT = 16;
+  pub const VT_BOUNDS_MS: ::flatbuffers::VOffsetT = 18;
+
+  #[inline]
+  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
+    Split { _tab: table }
+  }
+  #[allow(unused_mut)]
+  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
+    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
+    args: &'args SplitArgs<'args>
+  ) -> ::flatbuffers::WIPOffset<Split<'bldr>> {
+    let mut builder = SplitBuilder::new(_fbb);
+    builder.add_id(args.id);
+    if let Some(x) = args.bounds_ms { builder.add_bounds_ms(x); }
+    if let Some(x) = args.condition { builder.add_condition(x); }
+    if let Some(x) = args.topics { builder.add_topics(x); }
+    if let Some(x) = args.canary_group { builder.add_canary_group(x); }
+    if let Some(x) = args.stable_group { builder.add_stable_group(x); }
+    builder.add_percent(args.percent);
+    builder.add_stage(args.stage);
+    builder.finish()
+  }
+
+
+  /// Higher for each new split of the stable group.
+  #[inline]
+  pub fn id(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(Split::VT_ID, Some(0)).unwrap()}
+  }
+  #[inline]
+  pub fn stage(&self) -> SplitStage {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<SplitStage>(Split::VT_STAGE, Some(SplitStage::Active)).unwrap()}
+  }
+  #[inline]
+  pub fn stable_group(&self) -> &'a str {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(Split::VT_STABLE_GROUP, None).unwrap()}
+  }
+  #[inline]
+  pub fn canary_group(&self) -> &'a str {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(Split::VT_CANARY_GROUP, None).unwrap()}
+  }
+  #[inline]
+  pub fn topics(&self) -> ::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<&'a str>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<&'a str>>>>(Split::VT_TOPICS, None).unwrap()}
+  }
+  /// An SQL92 expression without functions. Absent: `percent` selects the messages.
+  #[inline]
+  pub fn condition(&self) -> Option<&'a str> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(Split::VT_CONDITION, None)}
+  }
+  #[inline]
+  pub fn percent(&self) -> u8 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u8>(Split::VT_PERCENT, Some(0)).unwrap()}
+  }
+  /// Store times, four for each window: the canary's start, the stable group's start and end, and the canary's end.
+  #[inline]
+  pub fn bounds_ms(&self) -> Option<::flatbuffers::Vector<'a, i64>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, i64>>>(Split::VT_BOUNDS_MS, None)}
+  }
+}
+
+impl ::flatbuffers::Verifiable for Split<'_> {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.visit_table(pos)?
+     .visit_field::<u64>("id", Self::VT_ID, false)?
+     .visit_field::<SplitStage>("stage", Self::VT_STAGE, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("stable_group", Self::VT_STABLE_GROUP, true)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("canary_group", Self::VT_CANARY_GROUP, true)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<&'_ str>>>>("topics", Self::VT_TOPICS, true)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("condition", Self::VT_CONDITION, false)?
+     .visit_field::<u8>("percent", Self::VT_PERCENT, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, i64>>>("bounds_ms", Self::VT_BOUNDS_MS, false)?
+     .finish();
+    Ok(())
+  }
+}
+pub struct SplitArgs<'a> {
+    pub id: u64,
+    pub stage: SplitStage,
+    pub stable_group: Option<::flatbuffers::WIPOffset<&'a str>>,
+    pub canary_group: Option<::flatbuffers::WIPOffset<&'a str>>,
+    pub topics: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<&'a str>>>>,
+    pub condition: Option<::flatbuffers::WIPOffset<&'a str>>,
+    pub percent: u8,
+    pub bounds_ms: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, i64>>>,
+}
+impl<'a> Default for SplitArgs<'a> {
+  #[inline]
+  fn default() -> Self {
+    SplitArgs {
+      id: 0,
+      stage: SplitStage::Active,
+      stable_group: None, // required field
+      canary_group: None, // required field
+      topics: None, // required field
+      condition: None,
+      percent: 0,
+      bounds_ms: None,
+    }
+  }
+}
+
+pub struct SplitBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
+}
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> SplitBuilder<'a, 'b, A> {
+  #[inline]
+  pub fn add_id(&mut self, id: u64) {
+    self.fbb_.push_slot::<u64>(Split::VT_ID, id, 0);
+  }
+  #[inline]
+  pub fn add_stage(&mut self, stage: SplitStage) {
+    self.fbb_.push_slot::<SplitStage>(Split::VT_STAGE, stage, SplitStage::Active);
+  }
+  #[inline]
+  pub fn add_stable_group(&mut self, stable_group: ::flatbuffers::WIPOffset<&'b  str>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(Split::VT_STABLE_GROUP, stable_group);
+  }
+  #[inline]
+  pub fn add_canary_group(&mut self, canary_group: ::flatbuffers::WIPOffset<&'b  str>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(Split::VT_CANARY_GROUP, canary_group);
+  }
+  #[inline]
+  pub fn add_topics(&mut self, topics: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , ::flatbuffers::ForwardsUOffset<&'b  str>>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(Split::VT_TOPICS, topics);
+  }
+  #[inline]
+  pub fn add_condition(&mut self, condition: ::flatbuffers::WIPOffset<&'b  str>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(Split::VT_CONDITION, condition);
+  }
+  #[inline]
+  pub fn add_percent(&mut self, percent: u8) {
+    self.fbb_.push_slot::<u8>(Split::VT_PERCENT, percent, 0);
+  }
+  #[inline]
+  pub fn add_bounds_ms(&mut self, bounds_ms: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , i64>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(Split::VT_BOUNDS_MS, bounds_ms);
+  }
+  #[inline]
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> SplitBuilder<'a, 'b, A> {
+    let start = _fbb.start_table();
+    SplitBuilder {
+      fbb_: _fbb,
+      start_: start,
+    }
+  }
+  #[inline]
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<Split<'a>> {
+    let o = self.fbb_.end_table(self.start_);
+    self.fbb_.required(o, Split::VT_STABLE_GROUP,"stable_group");
+    self.fbb_.required(o, Split::VT_CANARY_GROUP,"canary_group");
+    self.fbb_.required(o, Split::VT_TOPICS,"topics");
+    ::flatbuffers::WIPOffset::new(o.value())
+  }
+}
+
+impl ::core::fmt::Debug for Split<'_> {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+    let mut ds = f.debug_struct("Split");
+      ds.field("id", &self.id());
+      ds.field("stage", &self.stage());
+      ds.field("stable_group", &self.stable_group());
+      ds.field("canary_group", &self.canary_group());
+      ds.field("topics", &self.topics());
+      ds.field("condition", &self.condition());
+      ds.field("percent", &self.percent());
+      ds.field("bounds_ms", &self.bounds_ms());
+      ds.finish()
+  }
+}
 pub enum GroupOffset {}
 #[derive(Copy, Clone, PartialEq)]
 
@@ -2841,6 +3151,7 @@ impl<'a> Group<'a> {
   pub const VT_ID: ::flatbuffers::VOffsetT = 6;
   pub const VT_VERSION: ::flatbuffers::VOffsetT = 8;
   pub const VT_SETTINGS: ::flatbuffers::VOffsetT = 10;
+  pub const VT_SPLIT: ::flatbuffers::VOffsetT = 12;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -2853,6 +3164,7 @@ impl<'a> Group<'a> {
   ) -> ::flatbuffers::WIPOffset<Group<'bldr>> {
     let mut builder = GroupBuilder::new(_fbb);
     builder.add_version(args.version);
+    if let Some(x) = args.split { builder.add_split(x); }
     if let Some(x) = args.settings { builder.add_settings(x); }
     builder.add_id(args.id);
     if let Some(x) = args.name { builder.add_name(x); }
@@ -2888,6 +3200,14 @@ impl<'a> Group<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<GroupSettings>>(Group::VT_SETTINGS, None)}
   }
+  /// The last split of which it is the stable group.
+  #[inline]
+  pub fn split(&self) -> Option<Split<'a>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<Split>>(Group::VT_SPLIT, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for Group<'_> {
@@ -2900,6 +3220,7 @@ impl ::flatbuffers::Verifiable for Group<'_> {
      .visit_field::<u32>("id", Self::VT_ID, false)?
      .visit_field::<u64>("version", Self::VT_VERSION, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<GroupSettings>>("settings", Self::VT_SETTINGS, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<Split>>("split", Self::VT_SPLIT, false)?
      .finish();
     Ok(())
   }
@@ -2909,6 +3230,7 @@ pub struct GroupArgs<'a> {
     pub id: u32,
     pub version: u64,
     pub settings: Option<::flatbuffers::WIPOffset<GroupSettings<'a>>>,
+    pub split: Option<::flatbuffers::WIPOffset<Split<'a>>>,
 }
 impl<'a> Default for GroupArgs<'a> {
   #[inline]
@@ -2918,6 +3240,7 @@ impl<'a> Default for GroupArgs<'a> {
       id: 0,
       version: 0,
       settings: None,
+      split: None,
     }
   }
 }
@@ -2944,6 +3267,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> GroupBuilder<'a, 'b, A> {
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<GroupSettings>>(Group::VT_SETTINGS, settings);
   }
   #[inline]
+  pub fn add_split(&mut self, split: ::flatbuffers::WIPOffset<Split<'b >>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<Split>>(Group::VT_SPLIT, split);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> GroupBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     GroupBuilder {
@@ -2966,6 +3293,7 @@ impl ::core::fmt::Debug for Group<'_> {
       ds.field("id", &self.id());
       ds.field("version", &self.version());
       ds.field("settings", &self.settings());
+      ds.field("split", &self.split());
       ds.finish()
   }
 }
@@ -3103,6 +3431,7 @@ impl<'a> ::flatbuffers::Follow<'a> for AlterGroup<'a> {
 impl<'a> AlterGroup<'a> {
   pub const VT_NAME: ::flatbuffers::VOffsetT = 4;
   pub const VT_SETTINGS: ::flatbuffers::VOffsetT = 6;
+  pub const VT_SPLIT: ::flatbuffers::VOffsetT = 8;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -3114,6 +3443,7 @@ impl<'a> AlterGroup<'a> {
     args: &'args AlterGroupArgs<'args>
   ) -> ::flatbuffers::WIPOffset<AlterGroup<'bldr>> {
     let mut builder = AlterGroupBuilder::new(_fbb);
+    if let Some(x) = args.split { builder.add_split(x); }
     if let Some(x) = args.settings { builder.add_settings(x); }
     if let Some(x) = args.name { builder.add_name(x); }
     builder.finish()
@@ -3134,6 +3464,14 @@ impl<'a> AlterGroup<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<GroupSettings>>(AlterGroup::VT_SETTINGS, None)}
   }
+  /// Instead of `settings`: the next step of the group's split. Absent: the split stays as it is.
+  #[inline]
+  pub fn split(&self) -> Option<Split<'a>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<Split>>(AlterGroup::VT_SPLIT, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for AlterGroup<'_> {
@@ -3144,6 +3482,7 @@ impl ::flatbuffers::Verifiable for AlterGroup<'_> {
     v.visit_table(pos)?
      .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("name", Self::VT_NAME, true)?
      .visit_field::<::flatbuffers::ForwardsUOffset<GroupSettings>>("settings", Self::VT_SETTINGS, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<Split>>("split", Self::VT_SPLIT, false)?
      .finish();
     Ok(())
   }
@@ -3151,6 +3490,7 @@ impl ::flatbuffers::Verifiable for AlterGroup<'_> {
 pub struct AlterGroupArgs<'a> {
     pub name: Option<::flatbuffers::WIPOffset<&'a str>>,
     pub settings: Option<::flatbuffers::WIPOffset<GroupSettings<'a>>>,
+    pub split: Option<::flatbuffers::WIPOffset<Split<'a>>>,
 }
 impl<'a> Default for AlterGroupArgs<'a> {
   #[inline]
@@ -3158,6 +3498,7 @@ impl<'a> Default for AlterGroupArgs<'a> {
     AlterGroupArgs {
       name: None, // required field
       settings: None,
+      split: None,
     }
   }
 }
@@ -3174,6 +3515,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> AlterGroupBuilder<'a, 'b, A> 
   #[inline]
   pub fn add_settings(&mut self, settings: ::flatbuffers::WIPOffset<GroupSettings<'b >>) {
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<GroupSettings>>(AlterGroup::VT_SETTINGS, settings);
+  }
+  #[inline]
+  pub fn add_split(&mut self, split: ::flatbuffers::WIPOffset<Split<'b >>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<Split>>(AlterGroup::VT_SPLIT, split);
   }
   #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> AlterGroupBuilder<'a, 'b, A> {
@@ -3196,6 +3541,7 @@ impl ::core::fmt::Debug for AlterGroup<'_> {
     let mut ds = f.debug_struct("AlterGroup");
       ds.field("name", &self.name());
       ds.field("settings", &self.settings());
+      ds.field("split", &self.split());
       ds.finish()
   }
 }
@@ -3543,6 +3889,7 @@ impl<'a> ::flatbuffers::Follow<'a> for ListGroups<'a> {
 
 impl<'a> ListGroups<'a> {
   pub const VT_PREFIX: ::flatbuffers::VOffsetT = 4;
+  pub const VT_WITH_SPLIT: ::flatbuffers::VOffsetT = 6;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -3555,6 +3902,7 @@ impl<'a> ListGroups<'a> {
   ) -> ::flatbuffers::WIPOffset<ListGroups<'bldr>> {
     let mut builder = ListGroupsBuilder::new(_fbb);
     if let Some(x) = args.prefix { builder.add_prefix(x); }
+    builder.add_with_split(args.with_split);
     builder.finish()
   }
 
@@ -3566,6 +3914,14 @@ impl<'a> ListGroups<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(ListGroups::VT_PREFIX, None)}
   }
+  /// Groups without a split may be left out.
+  #[inline]
+  pub fn with_split(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(ListGroups::VT_WITH_SPLIT, Some(false)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for ListGroups<'_> {
@@ -3575,18 +3931,21 @@ impl ::flatbuffers::Verifiable for ListGroups<'_> {
   ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
     v.visit_table(pos)?
      .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("prefix", Self::VT_PREFIX, false)?
+     .visit_field::<bool>("with_split", Self::VT_WITH_SPLIT, false)?
      .finish();
     Ok(())
   }
 }
 pub struct ListGroupsArgs<'a> {
     pub prefix: Option<::flatbuffers::WIPOffset<&'a str>>,
+    pub with_split: bool,
 }
 impl<'a> Default for ListGroupsArgs<'a> {
   #[inline]
   fn default() -> Self {
     ListGroupsArgs {
       prefix: None,
+      with_split: false,
     }
   }
 }
@@ -3599,6 +3958,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> ListGroupsBuilder<'a, 'b, A> 
   #[inline]
   pub fn add_prefix(&mut self, prefix: ::flatbuffers::WIPOffset<&'b  str>) {
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(ListGroups::VT_PREFIX, prefix);
+  }
+  #[inline]
+  pub fn add_with_split(&mut self, with_split: bool) {
+    self.fbb_.push_slot::<bool>(ListGroups::VT_WITH_SPLIT, with_split, false);
   }
   #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> ListGroupsBuilder<'a, 'b, A> {
@@ -3619,6 +3982,7 @@ impl ::core::fmt::Debug for ListGroups<'_> {
   fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
     let mut ds = f.debug_struct("ListGroups");
       ds.field("prefix", &self.prefix());
+      ds.field("with_split", &self.with_split());
       ds.finish()
   }
 }
@@ -5226,6 +5590,7 @@ impl<'a> DescribeGroupAnswer<'a> {
   pub const VT_LEFT_REASON: ::flatbuffers::VOffsetT = 12;
   pub const VT_THROTTLED_RATE: ::flatbuffers::VOffsetT = 14;
   pub const VT_THROTTLED_TOPIC: ::flatbuffers::VOffsetT = 16;
+  pub const VT_SPLIT: ::flatbuffers::VOffsetT = 18;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -5238,6 +5603,7 @@ impl<'a> DescribeGroupAnswer<'a> {
   ) -> ::flatbuffers::WIPOffset<DescribeGroupAnswer<'bldr>> {
     let mut builder = DescribeGroupAnswerBuilder::new(_fbb);
     builder.add_left_ms(args.left_ms);
+    if let Some(x) = args.split { builder.add_split(x); }
     if let Some(x) = args.throttled_topic { builder.add_throttled_topic(x); }
     builder.add_throttled_rate(args.throttled_rate);
     if let Some(x) = args.left_client { builder.add_left_client(x); }
@@ -5300,6 +5666,14 @@ impl<'a> DescribeGroupAnswer<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(DescribeGroupAnswer::VT_THROTTLED_TOPIC, None)}
   }
+  /// The split of which it is the stable or the canary group.
+  #[inline]
+  pub fn split(&self) -> Option<Split<'a>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<Split>>(DescribeGroupAnswer::VT_SPLIT, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for DescribeGroupAnswer<'_> {
@@ -5315,6 +5689,7 @@ impl ::flatbuffers::Verifiable for DescribeGroupAnswer<'_> {
      .visit_field::<LeftReason>("left_reason", Self::VT_LEFT_REASON, false)?
      .visit_field::<u32>("throttled_rate", Self::VT_THROTTLED_RATE, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("throttled_topic", Self::VT_THROTTLED_TOPIC, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<Split>>("split", Self::VT_SPLIT, false)?
      .finish();
     Ok(())
   }
@@ -5327,6 +5702,7 @@ pub struct DescribeGroupAnswerArgs<'a> {
     pub left_reason: LeftReason,
     pub throttled_rate: u32,
     pub throttled_topic: Option<::flatbuffers::WIPOffset<&'a str>>,
+    pub split: Option<::flatbuffers::WIPOffset<Split<'a>>>,
 }
 impl<'a> Default for DescribeGroupAnswerArgs<'a> {
   #[inline]
@@ -5339,6 +5715,7 @@ impl<'a> Default for DescribeGroupAnswerArgs<'a> {
       left_reason: LeftReason::Closed,
       throttled_rate: 0,
       throttled_topic: None,
+      split: None,
     }
   }
 }
@@ -5377,6 +5754,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> DescribeGroupAnswerBuilder<'a
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(DescribeGroupAnswer::VT_THROTTLED_TOPIC, throttled_topic);
   }
   #[inline]
+  pub fn add_split(&mut self, split: ::flatbuffers::WIPOffset<Split<'b >>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<Split>>(DescribeGroupAnswer::VT_SPLIT, split);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> DescribeGroupAnswerBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     DescribeGroupAnswerBuilder {
@@ -5401,6 +5782,7 @@ impl ::core::fmt::Debug for DescribeGroupAnswer<'_> {
       ds.field("left_reason", &self.left_reason());
       ds.field("throttled_rate", &self.throttled_rate());
       ds.field("throttled_topic", &self.throttled_topic());
+      ds.field("split", &self.split());
       ds.finish()
   }
 }

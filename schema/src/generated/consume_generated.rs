@@ -3913,6 +3913,7 @@ impl<'a> Fetch<'a> {
   pub const VT_FOLLOWS_RESETS: ::flatbuffers::VOffsetT = 24;
   pub const VT_MOVING: ::flatbuffers::VOffsetT = 26;
   pub const VT_UNFLUSHED: ::flatbuffers::VOffsetT = 28;
+  pub const VT_RETURNING: ::flatbuffers::VOffsetT = 30;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -3932,6 +3933,7 @@ impl<'a> Fetch<'a> {
     builder.add_wait_ms(args.wait_ms);
     if let Some(x) = args.member { builder.add_member(x); }
     builder.add_group(args.group);
+    builder.add_returning(args.returning);
     builder.add_unflushed(args.unflushed);
     builder.add_moving(args.moving);
     builder.add_follows_resets(args.follows_resets);
@@ -4041,6 +4043,14 @@ impl<'a> Fetch<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<bool>(Fetch::VT_UNFLUSHED, Some(false)).unwrap()}
   }
+  /// It reads what the canary `group` has left, to return that: the group's pause and rate limit do not apply.
+  #[inline]
+  pub fn returning(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(Fetch::VT_RETURNING, Some(false)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for Fetch<'_> {
@@ -4062,6 +4072,7 @@ impl ::flatbuffers::Verifiable for Fetch<'_> {
      .visit_field::<bool>("follows_resets", Self::VT_FOLLOWS_RESETS, false)?
      .visit_field::<bool>("moving", Self::VT_MOVING, false)?
      .visit_field::<bool>("unflushed", Self::VT_UNFLUSHED, false)?
+     .visit_field::<bool>("returning", Self::VT_RETURNING, false)?
      .finish();
     Ok(())
   }
@@ -4080,6 +4091,7 @@ pub struct FetchArgs<'a> {
     pub follows_resets: bool,
     pub moving: bool,
     pub unflushed: bool,
+    pub returning: bool,
 }
 impl<'a> Default for FetchArgs<'a> {
   #[inline]
@@ -4098,6 +4110,7 @@ impl<'a> Default for FetchArgs<'a> {
       follows_resets: false,
       moving: false,
       unflushed: false,
+      returning: false,
     }
   }
 }
@@ -4160,6 +4173,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> FetchBuilder<'a, 'b, A> {
     self.fbb_.push_slot::<bool>(Fetch::VT_UNFLUSHED, unflushed, false);
   }
   #[inline]
+  pub fn add_returning(&mut self, returning: bool) {
+    self.fbb_.push_slot::<bool>(Fetch::VT_RETURNING, returning, false);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> FetchBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     FetchBuilder {
@@ -4190,6 +4207,7 @@ impl ::core::fmt::Debug for Fetch<'_> {
       ds.field("follows_resets", &self.follows_resets());
       ds.field("moving", &self.moving());
       ds.field("unflushed", &self.unflushed());
+      ds.field("returning", &self.returning());
       ds.finish()
   }
 }
@@ -5730,6 +5748,7 @@ impl<'a> CountMessages<'a> {
   pub const VT_END: ::flatbuffers::VOffsetT = 10;
   pub const VT_FILTER: ::flatbuffers::VOffsetT = 12;
   pub const VT_POPPED_BY: ::flatbuffers::VOffsetT = 14;
+  pub const VT_GROUP: ::flatbuffers::VOffsetT = 16;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -5743,6 +5762,7 @@ impl<'a> CountMessages<'a> {
     let mut builder = CountMessagesBuilder::new(_fbb);
     builder.add_end(args.end);
     builder.add_begin(args.begin);
+    builder.add_group(args.group);
     builder.add_popped_by(args.popped_by);
     if let Some(x) = args.filter { builder.add_filter(x); }
     builder.add_queue(args.queue);
@@ -5797,6 +5817,14 @@ impl<'a> CountMessages<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u32>(CountMessages::VT_POPPED_BY, Some(0)).unwrap()}
   }
+  /// Not 0: what this group's split leaves to its partner does not count.
+  #[inline]
+  pub fn group(&self) -> u32 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u32>(CountMessages::VT_GROUP, Some(0)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for CountMessages<'_> {
@@ -5811,6 +5839,7 @@ impl ::flatbuffers::Verifiable for CountMessages<'_> {
      .visit_field::<u64>("end", Self::VT_END, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<TagFilter>>("filter", Self::VT_FILTER, false)?
      .visit_field::<u32>("popped_by", Self::VT_POPPED_BY, false)?
+     .visit_field::<u32>("group", Self::VT_GROUP, false)?
      .finish();
     Ok(())
   }
@@ -5822,6 +5851,7 @@ pub struct CountMessagesArgs<'a> {
     pub end: u64,
     pub filter: Option<::flatbuffers::WIPOffset<TagFilter<'a>>>,
     pub popped_by: u32,
+    pub group: u32,
 }
 impl<'a> Default for CountMessagesArgs<'a> {
   #[inline]
@@ -5833,6 +5863,7 @@ impl<'a> Default for CountMessagesArgs<'a> {
       end: 18446744073709551615,
       filter: None,
       popped_by: 0,
+      group: 0,
     }
   }
 }
@@ -5867,6 +5898,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> CountMessagesBuilder<'a, 'b, 
     self.fbb_.push_slot::<u32>(CountMessages::VT_POPPED_BY, popped_by, 0);
   }
   #[inline]
+  pub fn add_group(&mut self, group: u32) {
+    self.fbb_.push_slot::<u32>(CountMessages::VT_GROUP, group, 0);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> CountMessagesBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     CountMessagesBuilder {
@@ -5890,6 +5925,7 @@ impl ::core::fmt::Debug for CountMessages<'_> {
       ds.field("end", &self.end());
       ds.field("filter", &self.filter());
       ds.field("popped_by", &self.popped_by());
+      ds.field("group", &self.group());
       ds.finish()
   }
 }
@@ -6119,6 +6155,7 @@ impl<'a> GetMessage<'a> {
   pub const VT_POSITION: ::flatbuffers::VOffsetT = 6;
   pub const VT_TOPIC: ::flatbuffers::VOffsetT = 8;
   pub const VT_BEFORE: ::flatbuffers::VOffsetT = 10;
+  pub const VT_DELAYED: ::flatbuffers::VOffsetT = 12;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -6134,6 +6171,7 @@ impl<'a> GetMessage<'a> {
     builder.add_position(args.position);
     builder.add_topic(args.topic);
     if let Some(x) = args.id { builder.add_id(x); }
+    builder.add_delayed(args.delayed);
     builder.finish()
   }
 
@@ -6170,6 +6208,14 @@ impl<'a> GetMessage<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u64>(GetMessage::VT_BEFORE, Some(0)).unwrap()}
   }
+  /// Without an id: the record is a retry that is not due yet, as `ListTimers` names it.
+  #[inline]
+  pub fn delayed(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(GetMessage::VT_DELAYED, Some(false)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for GetMessage<'_> {
@@ -6182,6 +6228,7 @@ impl ::flatbuffers::Verifiable for GetMessage<'_> {
      .visit_field::<u64>("position", Self::VT_POSITION, false)?
      .visit_field::<u32>("topic", Self::VT_TOPIC, false)?
      .visit_field::<u64>("before", Self::VT_BEFORE, false)?
+     .visit_field::<bool>("delayed", Self::VT_DELAYED, false)?
      .finish();
     Ok(())
   }
@@ -6191,6 +6238,7 @@ pub struct GetMessageArgs<'a> {
     pub position: u64,
     pub topic: u32,
     pub before: u64,
+    pub delayed: bool,
 }
 impl<'a> Default for GetMessageArgs<'a> {
   #[inline]
@@ -6200,6 +6248,7 @@ impl<'a> Default for GetMessageArgs<'a> {
       position: 0,
       topic: 0,
       before: 0,
+      delayed: false,
     }
   }
 }
@@ -6226,6 +6275,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> GetMessageBuilder<'a, 'b, A> 
     self.fbb_.push_slot::<u64>(GetMessage::VT_BEFORE, before, 0);
   }
   #[inline]
+  pub fn add_delayed(&mut self, delayed: bool) {
+    self.fbb_.push_slot::<bool>(GetMessage::VT_DELAYED, delayed, false);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> GetMessageBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     GetMessageBuilder {
@@ -6247,6 +6300,7 @@ impl ::core::fmt::Debug for GetMessage<'_> {
       ds.field("position", &self.position());
       ds.field("topic", &self.topic());
       ds.field("before", &self.before());
+      ds.field("delayed", &self.delayed());
       ds.finish()
   }
 }

@@ -262,6 +262,7 @@ impl<'a> RetryLater<'a> {
   pub const VT_UNPLACED: ::flatbuffers::VOffsetT = 24;
   pub const VT_OWN_LIMIT: ::flatbuffers::VOffsetT = 26;
   pub const VT_IN_PLACE: ::flatbuffers::VOffsetT = 28;
+  pub const VT_FROM_CANARY: ::flatbuffers::VOffsetT = 30;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -282,6 +283,7 @@ impl<'a> RetryLater<'a> {
     builder.add_generation(args.generation);
     builder.add_group(args.group);
     builder.add_attempts(args.attempts);
+    builder.add_from_canary(args.from_canary);
     builder.add_in_place(args.in_place);
     builder.add_own_limit(args.own_limit);
     builder.add_unplaced(args.unplaced);
@@ -390,6 +392,14 @@ impl<'a> RetryLater<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<bool>(RetryLater::VT_IN_PLACE, Some(false)).unwrap()}
   }
+  /// The group takes the message over from its canary: it enters the retry topic at once, with all its attempts.
+  #[inline]
+  pub fn from_canary(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(RetryLater::VT_FROM_CANARY, Some(false)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for RetryLater<'_> {
@@ -411,6 +421,7 @@ impl ::flatbuffers::Verifiable for RetryLater<'_> {
      .visit_field::<bool>("unplaced", Self::VT_UNPLACED, false)?
      .visit_field::<bool>("own_limit", Self::VT_OWN_LIMIT, false)?
      .visit_field::<bool>("in_place", Self::VT_IN_PLACE, false)?
+     .visit_field::<bool>("from_canary", Self::VT_FROM_CANARY, false)?
      .finish();
     Ok(())
   }
@@ -429,6 +440,7 @@ pub struct RetryLaterArgs {
     pub unplaced: bool,
     pub own_limit: bool,
     pub in_place: bool,
+    pub from_canary: bool,
 }
 impl<'a> Default for RetryLaterArgs {
   #[inline]
@@ -447,6 +459,7 @@ impl<'a> Default for RetryLaterArgs {
       unplaced: false,
       own_limit: false,
       in_place: false,
+      from_canary: false,
     }
   }
 }
@@ -509,6 +522,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> RetryLaterBuilder<'a, 'b, A> 
     self.fbb_.push_slot::<bool>(RetryLater::VT_IN_PLACE, in_place, false);
   }
   #[inline]
+  pub fn add_from_canary(&mut self, from_canary: bool) {
+    self.fbb_.push_slot::<bool>(RetryLater::VT_FROM_CANARY, from_canary, false);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> RetryLaterBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     RetryLaterBuilder {
@@ -539,6 +556,7 @@ impl ::core::fmt::Debug for RetryLater<'_> {
       ds.field("unplaced", &self.unplaced());
       ds.field("own_limit", &self.own_limit());
       ds.field("in_place", &self.in_place());
+      ds.field("from_canary", &self.from_canary());
       ds.finish()
   }
 }
