@@ -165,14 +165,15 @@ mod types;
 mod wakeups;
 
 pub use admin::{
-    Admin, BrokerDefinitions, BrokerReport, BrokerSetStatus, BrokerSetting, ClientSubscription,
-    ConnectedClient, ControllerServer, ControllerStatus, DeadLetters, Departure, FoundMessages,
-    Function, FunctionFault, Gone, GroupDescription, GroupLag, GroupMember, GroupSettings,
-    GroupSpec, KeyQuery, LagBounds, LeftMember, Membership, MessageTrace, MovePlan, MoveStage,
-    Obstacle, OpenTransaction, OwnedQueue, PendingMessage, PendingMessages, PlannedMove, QueueLag,
-    QueueMove, QueuePosition, QueueProgress, QueueReset, QueueStats, ReplicaStatus, ResetTo,
-    RestoredQueue, RetryPauses, RunningMessage, ShardStatus, SlaveStatus, Throttled,
-    TopicDescription, TopicFigures, Trash, TrashEntry, TruncatedFiles,
+    Admin, BrokerDefinitions, BrokerReport, BrokerSetStatus, BrokerSetting, Canary, CanarySelector,
+    CanarySpec, CanaryState, ClientSubscription, ConnectedClient, ControllerServer,
+    ControllerStatus, DeadLetters, Departure, FoundMessages, Function, FunctionFault, Gone,
+    GroupDescription, GroupLag, GroupMember, GroupSettings, GroupSpec, KeyQuery, LagBounds,
+    LeftMember, Membership, MessageTrace, MovePlan, MoveStage, Obstacle, OpenTransaction,
+    OwnedQueue, PendingMessage, PendingMessages, PlannedMove, QueueLag, QueueMove, QueuePosition,
+    QueueProgress, QueueReset, QueueStats, ReplicaStatus, ResetTo, RestoredQueue, RetryPauses,
+    RunningMessage, ShardStatus, SlaveStatus, Throttled, TopicDescription, TopicFigures, Trash,
+    TrashEntry, TruncatedFiles,
 };
 pub use client::Client;
 pub use compression::Compression;

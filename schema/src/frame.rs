@@ -64,6 +64,8 @@ pub const FEATURE_MOVES: u64 = 1 << 13;
 pub const FEATURE_METADATA: u64 = 1 << 14;
 /// Feature in `HelloAnswer`: filters know the topic that a retry came from, so pops can read a retry topic.
 pub const FEATURE_POP_RETRIES: u64 = 1 << 20;
+/// Feature in a broker's `Hello` to a name server: it applies the splits of canary groups.
+pub const FEATURE_SPLITS: u64 = 1 << 25;
 /// Length of the frame header.
 pub const HEADER_BYTES: usize = 32;
 /// The frame is a response.

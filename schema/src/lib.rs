@@ -41,6 +41,7 @@ pub mod placement;
 pub mod places;
 pub mod priority;
 pub mod record;
+pub mod split;
 pub mod stored_id;
 pub mod tables;
 pub mod trace;

@@ -8,7 +8,10 @@
 //! - a fault of a function satisfies its own term, with or without `NOT`, and no other;
 //! - no memory is allocated for a record, unless an expression names its keys or calls a function.
 
+pub(crate) mod split;
+
 use crate::calls::runner::FunctionRunner;
+use crate::filter::split::SplitFilter;
 use crate::index::IndexEntry;
 use crate::log::tail_cache::TailCache;
 use crate::peer::{FunctionModule, QueueId};
@@ -59,6 +62,8 @@ pub(crate) enum MessageFilter {
     /// Hashes of tags; the client compares the tags themselves.
     Tags(Vec<u32>),
     Sql(Rc<SqlFilter>),
+    /// One of these or none, within what a split gives the group. Only for fetches and counts.
+    Split(Rc<SplitFilter>),
 }
 
 impl MessageFilter {
@@ -67,6 +72,7 @@ impl MessageFilter {
         match self {
             MessageFilter::Tags(tags) => format!("{tags:?}").into(),
             MessageFilter::Sql(sql) => sql.identity().into(),
+            MessageFilter::Split(it) => it.subscription.as_ref().map_or("*".into(), Self::identity),
         }
     }
 
@@ -76,6 +82,31 @@ impl MessageFilter {
             None => FilterSelection::All,
             Some(MessageFilter::Tags(tags)) => FilterSelection::of_tag_hashes(tags.iter().copied()),
             Some(MessageFilter::Sql(sql)) => FilterSelection::Sql(sql.text().into()),
+            Some(MessageFilter::Split(it)) => MessageFilter::selection(it.subscription.as_ref()),
+        }
+    }
+
+    /// The filter of the subscription, without a split.
+    pub(crate) fn subscription(&self) -> Option<&MessageFilter> {
+        match self {
+            MessageFilter::Split(it) => it.subscription.as_ref(),
+            _ => Some(self),
+        }
+    }
+
+    /// Whether the index is not enough to know that a record matches.
+    pub(crate) fn needs_record(&self) -> bool {
+        !matches!(self, MessageFilter::Tags(_))
+    }
+
+    /// Evaluates the filter for a record that [may match](MessageFilter::may_match), as
+    /// [`SqlFilter::try_evaluate`] does.
+    #[inline]
+    pub(crate) fn try_evaluate(&self, bytes: &[u8], is_from_disk: bool) -> Option<FilterVerdict> {
+        match self {
+            MessageFilter::Tags(_) => Some(FilterVerdict { is_match: true, work_cost: 0 }),
+            MessageFilter::Sql(sql) => sql.try_evaluate(bytes, is_from_disk),
+            MessageFilter::Split(it) => it.try_evaluate(bytes, is_from_disk),
         }
     }
 
@@ -86,6 +117,7 @@ impl MessageFilter {
             MessageFilter::Sql(sql) => {
                 sql.required_tag_hashes.as_ref().is_none_or(|tags| tags.contains(&entry.tag_hash))
             }
+            MessageFilter::Split(it) => it.may_match(entry),
         }
     }
 }
@@ -181,7 +213,15 @@ impl SqlFilter {
     }
 
     fn evaluate_record(&self, bytes: &[u8], is_from_disk: bool) -> FilterVerdict {
-        let malformed = FilterVerdict { is_match: true, work_cost: MALFORMED_WORK };
+        let (is_true, work_cost) = self.truth_and_work(bytes, is_from_disk);
+        FilterVerdict { is_match: is_true.unwrap_or(true), work_cost }
+    }
+
+    /// Whether the expression is TRUE for a record, and the work of finding out. `None`: the record
+    /// does not verify, or exceeds the limits.
+    #[inline]
+    fn truth_and_work(&self, bytes: &[u8], is_from_disk: bool) -> (Option<bool>, u32) {
+        let malformed = (None, MALFORMED_WORK);
         let Ok((_, Some(found))) = record::read_at(bytes, 0) else { return malformed };
         if is_from_disk && found.check_payload().is_err() {
             return malformed;
@@ -203,13 +243,8 @@ impl SqlFilter {
         };
         let is_true = evaluate(&self.expression, &message) == Some(true);
         let work = message.work.get();
-        FilterVerdict {
-            is_match: is_true || work > EVALUATION_WORK_MAX,
-            work_cost: MESSAGE_WORK
-                + (bytes.len() / BYTES_PER_WORK) as u32
-                + work
-                + message.call_work.get(),
-        }
+        let cost = MESSAGE_WORK + (bytes.len() / BYTES_PER_WORK) as u32 + work;
+        ((work <= EVALUATION_WORK_MAX).then_some(is_true), cost + message.call_work.get())
     }
 }
 
@@ -311,7 +346,7 @@ impl<'a> CachedRecordFilter<'a> {
     /// turn to call functions.
     pub(crate) fn try_evaluate(
         &mut self,
-        sql: &SqlFilter,
+        filter: &MessageFilter,
         id: QueueId,
         offset: u64,
         base: u64,
@@ -319,13 +354,13 @@ impl<'a> CachedRecordFilter<'a> {
         bytes: u32,
     ) -> Option<FilterVerdict> {
         if let Some(slice) = self.tail.slice(position, bytes) {
-            return sql.try_evaluate(slice.bytes(), false);
+            return filter.try_evaluate(slice.bytes(), false);
         }
         let slice = self.windows.cached_record(&mut self.last_window, base, position, bytes)?;
         // A record that is not the one in the index is reported when it is to be sent.
         let matches_index = is_expected_record(&slice, id, offset);
         Some(if matches_index {
-            sql.try_evaluate(slice.bytes(), true)?
+            filter.try_evaluate(slice.bytes(), true)?
         } else {
             FilterVerdict { is_match: true, work_cost: MESSAGE_WORK }
         })

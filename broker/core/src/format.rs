@@ -36,7 +36,8 @@ impl DataFormat {
     /// ignore.
     pub const STAGING: DataFormat = DataFormat(9);
     /// Adds what 0.5.0 stores: growths of topics, queues that are being restored, the settings of topics and the
-    /// reports of lost messages in the trash, the gaps of commits, and the differing filters of pops.
+    /// reports of lost messages in the trash, the gaps of commits, the differing filters of pops, and the splits of
+    /// canary groups.
     pub const V0_5: DataFormat = DataFormat(10);
     /// The newest format that this version reads.
     pub const NEWEST: DataFormat = DataFormat::V0_5;

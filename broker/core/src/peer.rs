@@ -11,6 +11,7 @@ use ringmq_schema::consume::MemberId;
 use ringmq_schema::entries::FieldEntries;
 use ringmq_schema::layout::TopicLayout;
 use ringmq_schema::places::{OriginalQueueId, QueuePlaces};
+use ringmq_schema::split::GroupSplit;
 use std::sync::Arc;
 
 /// A member of a group, 128 random bits chosen by the client.
@@ -156,6 +157,8 @@ pub struct GroupSettings {
     pub consume_rate: u32,
     /// Its pops get the messages of a queue in order, also outside FIFO topics.
     pub orderly: bool,
+    /// The last split of which it is the stable group. It merges by its rank, and not as a field.
+    pub split: Option<Arc<GroupSplit>>,
 }
 
 /// The backoff between the delivery attempts of a message.
@@ -303,6 +306,7 @@ impl RegistryOp {
             RegistryOp::Topic { settings, .. } if settings.has_flow_control() => {
                 DataFormat::FLOW_CONTROL
             }
+            RegistryOp::Group { settings, .. } if settings.split.is_some() => DataFormat::V0_5,
             RegistryOp::Group { settings, .. } if settings.orderly => DataFormat::STAGING,
             RegistryOp::Group { settings, .. } if settings.consume_rate > 0 => {
                 DataFormat::FLOW_CONTROL

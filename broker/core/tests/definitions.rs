@@ -111,9 +111,8 @@ fn topic_names(shard: &mut TestShard) -> Vec<String> {
 
 /// All groups, with their number of attempts.
 fn groups(shard: &mut TestShard) -> Vec<(String, u16)> {
-    let response = shard.call(Opcode::ListGroups, &[], |fbb| {
-        ListGroups::create(fbb, &ListGroupsArgs { prefix: None })
-    });
+    let response = shard
+        .call(Opcode::ListGroups, &[], |fbb| ListGroups::create(fbb, &ListGroupsArgs::default()));
     let table = response.read::<ListGroupsAnswer>();
     let group = |g: Group<'_>| (g.name().to_owned(), g.settings().unwrap().max_attempts());
     table.groups().unwrap().iter().map(group).collect()

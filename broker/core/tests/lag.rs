@@ -117,7 +117,8 @@ fn count_messages(
             let filter =
                 is_filtered.then(|| TagFilter::create(fbb, &TagFilterArgs { hashes, sql }));
             let popped_by = if let CountFilter::Group(group) = by { group } else { 0 };
-            let args = CountMessagesArgs { topic, queue: 0, begin, end, filter, popped_by };
+            let args =
+                CountMessagesArgs { topic, queue: 0, begin, end, filter, popped_by, group: 0 };
             CountMessages::create(fbb, &args)
         });
         let response = advance_until(shard, |shard| shard.take_response(sent));

@@ -85,7 +85,8 @@ impl NamesrvSession {
             | frame::FEATURE_USER_LIMITS
             | frame::FEATURE_FLOW_CONTROL
             | frame::FEATURE_MOVES
-            | frame::FEATURE_METADATA;
+            | frame::FEATURE_METADATA
+            | frame::FEATURE_SPLITS;
         let hello = ClientHello { features, ..ClientHello::new(&client) };
         NamesrvSession {
             builder: FrameBuilder::new(),

@@ -15,8 +15,9 @@
 //! | `lists.rs`, `record_json.rs`, `record_format.rs` | the columns of lists; messages as JSON, and in a format of the user |
 //! | `message_json.rs` | reads such JSON, for `topic produce` and the HTTP API |
 //! | `risks.rs`, `trash.rs` | what a change would do that its author may not expect; what a deletion frees |
-//! | `text.rs` | formats numbers, times and names |
+//! | `text.rs`, `canary.rs` | formats numbers, times and names; describes a canary |
 
+pub mod canary;
 pub mod cause;
 pub mod cluster;
 pub mod elections;

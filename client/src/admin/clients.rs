@@ -12,6 +12,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::route::read_places;
 use crate::types::{BrokerStatus, Queue};
 use ringmq_schema::client as wire;
+use ringmq_schema::consume::FilterKind;
 use ringmq_schema::names;
 use ringmq_schema::opcode::Opcode;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -67,6 +68,8 @@ pub struct ClientSubscription {
     pub topic: String,
     /// The filter, `*` for every message.
     pub filter: String,
+    /// A tag expression can look like SQL.
+    pub(super) is_sql: bool,
 }
 
 /// A client as a member of a consumer group.
@@ -308,5 +311,6 @@ fn read_subscription(group: Option<&str>, subscribed: &wire::Subscribed<'_>) -> 
         group: group.map(str::to_owned),
         topic: subscribed.topic().to_owned(),
         filter: filter_text(subscribed.kind(), subscribed.expression()),
+        is_sql: FilterKind(subscribed.kind()) == FilterKind::Sql92,
     }
 }

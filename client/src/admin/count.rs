@@ -22,6 +22,8 @@ pub(super) struct CountQuery<'a> {
     pub(super) topic_id: u32,
     pub(super) queue_id: u32,
     pub(super) filter: CountFilter<'a>,
+    /// Id of the group whose split applies too; 0: none.
+    pub(super) split_group_id: u32,
 }
 
 /// Selects the messages to count.
@@ -110,6 +112,7 @@ impl Admin {
                     end: range.end,
                     filter,
                     popped_by,
+                    group: query.split_group_id,
                 };
                 wire::CountMessages::create(fbb, &args)
             })
@@ -138,6 +141,7 @@ impl Admin {
 impl CountQuery<'_> {
     fn is_by_expression(&self, count: &MessageCount) -> bool {
         match self.filter {
+            _ if self.split_group_id != 0 => true,
             CountFilter::Filter(filter) => filter.sql_text().is_some(),
             CountFilter::LastPopFilterOfGroup(_) => count.pop_filter_text.is_some(),
         }

@@ -91,7 +91,9 @@ impl Admin {
                     .await?;
             }
             if outcome == wire::Retried::OriginalMoved {
-                if self.redeliver_moved_original(dead_letter).await? {
+                if let Some(group) = names::owning_group(&dead_letter.queue().topic)
+                    && self.redeliver_original(group, dead_letter).await?
+                {
                     let offsets = dead_letter.offset()..dead_letter.offset() + 1;
                     return Ok(
                         self.discard_dead_letters(dead_letter.queue(), &[offsets]).await? > 0
@@ -234,60 +236,60 @@ impl Admin {
         })
     }
 
-    /// Makes the group pop the original of a dead letter again, wherever its queue is. `false`: the
-    /// group does not pop there, or the original has expired.
-    fn redeliver_moved_original<'a>(
+    /// Makes a group pop the original of a dead letter or retry again, wherever its queue is. `false`:
+    /// the group does not pop there, or the original has expired.
+    pub(super) fn redeliver_original<'a>(
         &'a self,
-        dead_letter: &'a Record,
+        group: &'a str,
+        copy: &'a Record,
     ) -> BoxFuture<'a, Result<bool>> {
         Box::pin(async move {
-            let rpc = &self.rpc();
-            let routes = self.routes();
-            let Some((origin, group)) = dead_letter
-                .origin()
-                .zip(ringmq_schema::names::owning_group(&dead_letter.queue().topic))
-            else {
-                return Ok(false);
-            };
-            // A dead letter has the id of its original's queue, but not the broker.
-            let mut queues = routes.get(&origin.queue.topic).await?.queues();
+            let Some(origin) = copy.origin() else { return Ok(false) };
+            // A copy has the id of its original's queue, but not the broker.
+            let mut queues = self.routes().get(&origin.queue.topic).await?.queues();
             queues.retain(|queue| queue.id == origin.queue.id);
             for queue in queues {
                 let found = self.pull(&queue, origin.offset, 1).await?.records;
-                if found.first().map(Record::message_id) != Some(dead_letter.message_id()) {
-                    continue;
+                if found.first().map(Record::message_id) == Some(copy.message_id()) {
+                    return self.redeliver_in_place(group, &queue, origin.offset).await;
                 }
-                let again = rpc.call_following_moves(&routes, &queue, |at| async move {
-                    let group = rpc.get_or_create_group_id(&at.place.broker, group).await?;
-                    let (topic, queue) = at.topic_and_queue_id();
-                    let args = wire::RetryLaterArgs {
-                        group,
-                        topic,
-                        queue,
-                        offset: origin.offset,
-                        in_place: true,
-                        attempts: 0,
-                        ..Default::default()
-                    };
-                    let request =
-                        RequestHeader::new(Opcode::RetryLater, RETRY).shard(at.place.shard);
-                    rpc.call(&at.place.broker, request, |fbb| wire::RetryLater::create(fbb, &args))
-                        .await
-                });
-                return match again.await {
-                    Err(error)
-                        if matches!(
-                            error.status(),
-                            Some(Status::OffsetOutOfRange | Status::Fenced)
-                        ) =>
-                    {
-                        Ok(false)
-                    }
-                    sent => sent.map(|_| true),
-                };
             }
             Ok(false)
         })
+    }
+
+    /// Makes a group pop a message again. `false`: the group does not pop its queue, or it has expired.
+    pub(super) async fn redeliver_in_place(
+        &self,
+        group: &str,
+        queue: &Queue,
+        offset: u64,
+    ) -> Result<bool> {
+        let rpc = &self.rpc();
+        let routes = self.routes();
+        let again = rpc.call_following_moves(&routes, queue, |at| async move {
+            let group = rpc.get_or_create_group_id(&at.place.broker, group).await?;
+            let (topic, queue) = at.topic_and_queue_id();
+            let args = wire::RetryLaterArgs {
+                group,
+                topic,
+                queue,
+                offset,
+                in_place: true,
+                attempts: 0,
+                ..Default::default()
+            };
+            let request = RequestHeader::new(Opcode::RetryLater, RETRY).shard(at.place.shard);
+            rpc.call(&at.place.broker, request, |fbb| wire::RetryLater::create(fbb, &args)).await
+        });
+        match again.await {
+            Err(error)
+                if matches!(error.status(), Some(Status::OffsetOutOfRange | Status::Fenced)) =>
+            {
+                Ok(false)
+            }
+            sent => sent.map(|_| true),
+        }
     }
 }
 

@@ -74,7 +74,7 @@ impl Admin {
         let response =
             self.call_broker(broker, RequestHeader::new(Opcode::ListGroups, operation), |fbb| {
                 let prefix = Some(fbb.create_string(prefix));
-                wire::ListGroups::create(fbb, &wire::ListGroupsArgs { prefix })
+                wire::ListGroups::create(fbb, &wire::ListGroupsArgs { prefix, with_split: false })
             });
         let response = response.await?;
         let groups = response.read::<wire::ListGroupsAnswer<'_>>(operation)?.groups();

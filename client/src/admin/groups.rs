@@ -1,5 +1,6 @@
 //! Administration of consumer groups: settings, members and offset resets.
 
+use super::canary_types::{Canary, read_split};
 use super::fan_out::{FanOutRequest, new_change_id};
 use super::types::{
     Departure, GroupDescription, GroupMember, LeftMember, OwnedQueue, ResetTo, RunningMessage,
@@ -20,6 +21,7 @@ use ringmq_schema::error::Status;
 use ringmq_schema::names;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement;
+use ringmq_schema::split::GroupSplit;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,7 +30,11 @@ use std::time::Duration;
 pub(super) struct GroupOnBroker {
     pub(super) broker: BrokerStatus,
     pub(super) group_id: u32,
-    settings: GroupSettings,
+    pub(super) settings: GroupSettings,
+    /// The split of which it is the stable or the canary group.
+    pub(super) split: Option<GroupSplit>,
+    /// The last split of which it was the stable group, even if that is removed.
+    pub(super) own_split: Option<GroupSplit>,
     pub(super) members: Vec<MemberOnBroker>,
     last_departed_member: Option<LeftMember>,
     throttled: Option<Throttled>,
@@ -79,7 +85,7 @@ impl Admin {
         let request = RequestHeader::new(Opcode::ListGroups, operation);
         let response = self.call_broker(broker, request, |fbb| {
             let prefix = Some(fbb.create_string(prefix));
-            wire::ListGroups::create(fbb, &wire::ListGroupsArgs { prefix })
+            wire::ListGroups::create(fbb, &wire::ListGroupsArgs { prefix, with_split: false })
         });
         let response = response.await.map_err(|error| error.on(broker))?;
         let groups = response.read::<wire::ListGroupsAnswer<'_>>(operation)?.groups();
@@ -93,8 +99,10 @@ impl Admin {
         let mut settings = None;
         let mut last_left = None;
         let mut throttled = None;
+        let mut splits = Vec::new();
         for on in self.group_on_brokers("describe group", group).await? {
             settings.get_or_insert(on.settings);
+            splits.extend(on.split);
             throttled = throttled.or(on.throttled);
             let known = last_left.as_ref().map(|left: &LeftMember| left.ago);
             if on
@@ -145,7 +153,9 @@ impl Admin {
         members.iter_mut().for_each(|member| member.queues.sort_by(|a, b| a.queue.cmp(&b.queue)));
         members.sort_by(|a, b| a.id.cmp(&b.id));
         let settings = settings.unwrap_or_default();
-        Ok(GroupDescription { name: group.to_owned(), settings, members, last_left, throttled })
+        let canary = splits.into_iter().max_by_key(GroupSplit::rank).map(Canary::from_split);
+        let name = group.to_owned();
+        Ok(GroupDescription { name, settings, members, last_left, throttled, canary })
     }
 
     /// Queues that a member owns on a broker.
@@ -212,6 +222,8 @@ impl Admin {
                     broker,
                     group_id: group.id(),
                     settings,
+                    split: read_split(operation, table.split())?,
+                    own_split: read_split(operation, group.split())?,
                     members,
                     last_departed_member: last_left,
                     throttled,
@@ -307,7 +319,7 @@ impl Admin {
             |fbb| {
                 let name = Some(fbb.create_string(name));
                 let settings = Some(settings.write(fbb, spec.explicit_fields, stamp));
-                wire::AlterGroup::create(fbb, &wire::AlterGroupArgs { name, settings })
+                wire::AlterGroup::create(fbb, &wire::AlterGroupArgs { name, settings, split: None })
             },
         )
         .await?;

@@ -33,8 +33,10 @@ pub(super) struct GroupQueueOffsets {
     /// start offset or a commit in it, or has owned it.
     pub(super) is_used_by_group: bool,
     filter: Filter,
-    shard: u16,
+    pub(super) shard: u16,
     group_id: u32,
+    /// A split may give messages of the queue to another group.
+    is_split: bool,
 }
 
 impl GroupQueueOffsets {
@@ -127,7 +129,7 @@ impl Admin {
         Ok(all)
     }
 
-    async fn measure_lags(
+    pub(super) async fn measure_lags(
         &self,
         on: &GroupOnBroker,
         found: Vec<GroupQueueOffsets>,
@@ -232,6 +234,7 @@ impl Admin {
                                 filter,
                                 shard,
                                 group_id,
+                                is_split: on.split.is_some() && **topic != *retry_topic,
                             });
                         }
                     }
@@ -262,6 +265,7 @@ impl Admin {
             } else {
                 CountFilter::Filter(&found.filter)
             },
+            split_group_id: if found.is_split { found.group_id } else { 0 },
         };
         let max = reported.max_offset();
         let begin = found.next_offset();
@@ -273,7 +277,8 @@ impl Admin {
             let messages = (u64::from(reported.in_flight()) + u64::from(reported.back()))
                 .min(delivered_end - begin);
             let all = Filter::all();
-            let first = CountQuery { filter: CountFilter::Filter(&all), ..query };
+            let first =
+                CountQuery { filter: CountFilter::Filter(&all), split_group_id: 0, ..query };
             // The first unconsumed message is in flight, or came back unacknowledged.
             let end = if messages > 0 { begin + 1 } else { begin };
             MessageCount {

@@ -304,7 +304,13 @@ impl Admin {
             let request = RequestHeader::new(Opcode::GetMessage, GET).shard(shard.shard);
             let topic = shard.topic_id;
             let response = self.call_broker(&shard.broker, request, |fbb| {
-                let args = wire::GetMessageArgs { id: id.as_ref(), position, topic, before };
+                let args = wire::GetMessageArgs {
+                    id: id.as_ref(),
+                    position,
+                    topic,
+                    before,
+                    delayed: false,
+                };
                 wire::GetMessage::create(fbb, &args)
             });
             let response = match response.await {

@@ -1,5 +1,8 @@
 //! Administration of topics, groups, offsets, messages and brokers.
 
+mod canary;
+mod canary_backlog;
+mod canary_types;
 mod clients;
 mod cluster;
 mod controller;
@@ -37,6 +40,7 @@ mod types;
 mod upgrade;
 mod users;
 
+pub use canary_types::{Canary, CanarySelector, CanarySpec, CanaryState};
 pub use clients::{ClientSubscription, ConnectedClient, Membership};
 pub use cluster::SELECT_CLUSTER_OPERATION;
 pub use controller::{BrokerSetStatus, ControllerServer, ControllerStatus, ReplicaStatus};

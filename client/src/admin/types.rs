@@ -1,6 +1,6 @@
 //! Types that administration takes and returns.
 
-use super::GroupSettings;
+use super::{Canary, GroupSettings};
 use crate::queues::SeekTo;
 use crate::types::{Flush, MessageType, Permission, Queue};
 use std::fmt;
@@ -80,6 +80,8 @@ pub struct GroupDescription {
     pub last_left: Option<LeftMember>,
     /// A rate limit that has held back the group's messages in the last seconds.
     pub throttled: Option<Throttled>,
+    /// The canary of which this is the stable or the canary group.
+    pub canary: Option<Canary>,
 }
 
 /// A rate limit that holds back messages of a group.

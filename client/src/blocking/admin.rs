@@ -116,6 +116,13 @@ waiting! { Admin {
     fn pull(self: &Self, queue: &Queue, offset: u64, max: usize) -> Result<Pulled>;
     fn find_offset(self: &Self, queue: &Queue, to: SeekTo) -> Result<u64>;
     fn dead_letters(self: &Self, group: &str) -> Result<Vec<DeadLetters>>;
+    fn canaries(self: &Self) -> Result<Vec<crate::Canary>>;
+    fn create_canary(self: &Self, spec: crate::CanarySpec) -> Result<()>;
+    fn start_canary(self: &Self, group: &str) -> Result<()>;
+    fn stop_canary(self: &Self, group: &str) -> Result<()>;
+    fn canary_backlog(self: &Self, group: &str) -> Result<crate::GroupLag>;
+    fn return_canary_backlog(self: &Self, group: &str) -> Result<u64>;
+    fn delete_canary(self: &Self, group: &str) -> Result<()>;
     fn retry_dead_letter(self: &Self, letter: &Record) -> Result<bool>;
     fn discard_dead_letters(self: &Self, queue: &Queue, offsets: &[Range<u64>]) -> Result<u64>;
     fn purge(self: &Self, queue: &Queue, before: u64) -> Result<u64>;

@@ -113,7 +113,7 @@ impl GroupAccess {
         .await
     }
 
-    pub(super) async fn pull_with(&self, pull: PullRequest<'_>) -> Result<Pulled> {
+    pub(crate) async fn pull_with(&self, pull: PullRequest<'_>) -> Result<Pulled> {
         let rpc = self.client.admin().rpc();
         self.call_queue_host_with_group_id(&rpc, pull.queue, |at, group| {
             rpc.pull_at(at, PullRequest { group_id: group, ..pull })
@@ -210,6 +210,14 @@ impl GroupAccess {
             args,
         })
         .await
+    }
+
+    /// Puts a message that the group's canary has left into the group's retry topic.
+    pub(crate) async fn take_over_from_canary(&self, record: &Record) -> Result<()> {
+        let args = &RetryLaterArgs { from_canary: true, ..RetryLaterArgs::default() };
+        let error = record.last_error().unwrap_or("the canary group has not processed it");
+        let content = SendBackContent::Record(record);
+        self.send_back(SendBackRequest { content, delay: None, error, args }).await.map(drop)
     }
 
     pub(super) async fn send_back(&self, request: SendBackRequest<'_>) -> Result<bool> {

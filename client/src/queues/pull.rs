@@ -61,6 +61,8 @@ pub(crate) struct PullRequest<'a> {
     pub(crate) lock_holder: Option<wire::MemberId>,
     /// Records that the group has finished after its committed offset are left out.
     pub(crate) skips_finished: bool,
+    /// The pull reads what a canary has left, even if that group is paused.
+    pub(crate) is_for_canary_return: bool,
 }
 
 impl<'a> PullRequest<'a> {
@@ -82,6 +84,7 @@ impl<'a> PullRequest<'a> {
             requires_unowned_queue: false,
             lock_holder: None,
             skips_finished: false,
+            is_for_canary_return: false,
         }
     }
 }
@@ -180,6 +183,7 @@ impl BrokerRpc {
                     follows_resets: holder.is_some(),
                     moving: false,
                     unflushed: false,
+                    returning: pull.is_for_canary_return,
                 };
                 wire::Fetch::create(fbb, &args)
             })

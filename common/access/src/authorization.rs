@@ -708,6 +708,10 @@ pub fn for_each_requirement(
         }
         Opcode::AlterGroup => {
             let request = parse::<admin::AlterGroup<'_>>(opcode, table)?;
+            // A split decides what its canary group gets too.
+            if let Some(split) = request.split() {
+                check(AccessRequirement::OnResource(Alter, Group(split.canary_group())))?;
+            }
             check(AccessRequirement::OnResource(Alter, Group(request.name())))
         }
         Opcode::DeleteGroup => {

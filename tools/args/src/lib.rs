@@ -11,6 +11,7 @@
 extern crate ringmq_service;
 
 mod apply;
+mod canary;
 mod clients;
 mod context;
 mod dashboard;
@@ -41,6 +42,7 @@ use std::time::Duration;
 use clap::{Args, Parser, Subcommand};
 
 pub use apply::ApplyArgs;
+pub use canary::{CanaryCreateArgs, CanaryVerb};
 pub use clients::ClusterClientsArgs;
 pub use context::ContextVerb;
 pub use dashboard::DashboardArgs;
@@ -201,6 +203,9 @@ pub enum TopLevelCommand {
     /// Create, show, change and reset consumer groups
     #[command(subcommand)]
     Group(GroupVerb),
+    /// Try a new version of a consumer on some of its group's messages
+    #[command(subcommand)]
+    Canary(CanaryVerb),
     /// Find, trace and resend messages by id, key or queue
     #[command(subcommand)]
     Message(MessageVerb),

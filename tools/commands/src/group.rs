@@ -410,11 +410,14 @@ async fn describe(
     let cause = ringmq_inspect::cause::explain_group_lag(admin, group, late_after)
         .await
         .unwrap_or_default();
+    let canary = admin.describe_group(group).await.ok().and_then(|it| it.canary);
     if global.output == OutputFormat::Json {
+        let canary = serde_json::json!(canary.map(super::canary::CanaryRow::from));
         let cause_text = cause.map(|cause| cause.to_string());
         let total = serde_json::json!(total);
         offline.warn("messages there are not counted");
-        let extra = [("total", total), ("cause", serde_json::json!(cause_text))];
+        let extra =
+            [("total", total), ("cause", serde_json::json!(cause_text)), ("canary", canary)];
         return output::json_with_offline("queues", &rows, offline.names(), extra);
     }
     output::list(global.output, "queues", &rows, LAG_COLUMNS)?;
@@ -431,6 +434,9 @@ async fn describe(
         );
         if let Some(cause) = cause {
             eprintln!("{cause}");
+        }
+        if let Some(canary) = canary {
+            eprintln!("{}", sanitize_line(&ringmq_inspect::canary::describe(&canary), 1000));
         }
     }
     Ok(())

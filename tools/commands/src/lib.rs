@@ -13,6 +13,7 @@ extern crate ringmq_service;
 
 pub mod apply;
 mod bundle;
+mod canary;
 mod clients;
 mod cluster;
 mod config;

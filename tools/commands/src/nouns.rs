@@ -77,6 +77,11 @@ pub fn group(args: &GroupVerb, global: &GlobalOptions) -> Result<(), CommandErro
     block_on_command(crate::group::run(args, global))
 }
 
+/// Runs `ringmq canary`.
+pub fn canary(args: &ringmq_args::CanaryVerb, global: &GlobalOptions) -> Result<(), CommandError> {
+    block_on_command(crate::canary::run(args, global))
+}
+
 /// Runs `ringmq function`.
 pub fn function(args: &FunctionVerb, global: &GlobalOptions) -> Result<(), CommandError> {
     block_on_command(crate::function::run(args, global))

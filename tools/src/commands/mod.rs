@@ -103,6 +103,7 @@ pub(crate) fn run(arguments: CliArgs) -> Result<(), CommandError> {
         TopLevelCommand::Trash(verb) => nouns::trash(&verb, &global),
         TopLevelCommand::Tx(verb) => nouns::tx(&verb, &global),
         TopLevelCommand::Group(verb) => nouns::group(&verb, &global),
+        TopLevelCommand::Canary(verb) => nouns::canary(&verb, &global),
         TopLevelCommand::Function(verb) => nouns::function(&verb, &global),
         TopLevelCommand::User(verb) => nouns::user(&verb, &global),
         TopLevelCommand::Acl(verb) => nouns::acl(&verb, &global),

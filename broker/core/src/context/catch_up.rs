@@ -43,14 +43,19 @@ impl ShardContext {
 
     /// Whether retention may delete messages of this topic, or close its queues.
     pub(crate) fn may_apply_retention(&self, topic: u32) -> bool {
+        self.is_caught_up() && self.has_applied_cluster_settings()
+            || self.has_given_up_on_metadata_sync(Some(topic))
+    }
+
+    /// Whether the shard has the definitions of all other brokers.
+    pub(crate) fn is_caught_up(&self) -> bool {
         let MetadataCatchUpState {
             lease_until_us: until_us,
             required_registry_version: version,
             ..
         } = self.catch_up;
         let has_lease = until_us.is_none_or(|until_us| self.now.mono_us < until_us);
-        has_lease && self.state.registry.version() >= version && self.has_applied_cluster_settings()
-            || self.has_given_up_on_metadata_sync(Some(topic))
+        has_lease && self.state.registry.version() >= version
     }
 
     /// The runtime turns the cluster's settings into those of the shard, a moment after the log has them.

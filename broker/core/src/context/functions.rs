@@ -7,6 +7,7 @@ use crate::calls::runner::FilterFunctionStats;
 use crate::calls::wait_queue::ENQUEUES_MAX;
 use crate::context::ShardContext;
 use crate::filter::MessageFilter;
+use crate::filter::split::SplitFilter;
 use crate::position::LogPosition;
 use crate::request::{RequestError, request_error};
 use ringmq_schema::error::Status;
@@ -37,6 +38,12 @@ impl ShardContext {
     pub(crate) fn try_bind_filter(&self, filter: MessageFilter) -> Result<MessageFilter, String> {
         let sql = match &filter {
             MessageFilter::Sql(sql) if !sql.calls().is_empty() => sql,
+            MessageFilter::Split(it) => {
+                let bound =
+                    it.subscription.clone().map(|it| self.try_bind_filter(it)).transpose()?;
+                let bound = SplitFilter { rule: Rc::clone(&it.rule), subscription: bound };
+                return Ok(MessageFilter::Split(Rc::new(bound)));
+            }
             _ => return Ok(filter),
         };
         let functions = self.state.registry.functions();

@@ -20,6 +20,7 @@ pub(crate) mod record_reads;
 pub(crate) mod repairs;
 mod responses;
 pub(crate) mod role;
+mod splits;
 mod trash;
 mod unflushed;
 

@@ -22,6 +22,7 @@ pub(crate) mod response;
 mod resume;
 pub(crate) mod serve;
 mod skipped;
+mod splits;
 pub(crate) mod stalled;
 mod steps;
 mod throttle;

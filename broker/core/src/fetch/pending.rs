@@ -46,6 +46,8 @@ pub(crate) struct PendingFetch {
     pub(crate) only_unowned_queues: bool,
     /// The fetch copies moving queues, whether or not consumers may read them.
     pub(crate) is_for_queue_move: bool,
+    /// The fetch reads what a canary has left, even if that group is paused.
+    pub(super) is_for_canary_return: bool,
     /// With `only_unowned_queues`: its consumer is told of resets.
     pub(crate) follows_resets: bool,
     /// It accepts ASYNC messages above the watermark.
@@ -54,6 +56,8 @@ pub(crate) struct PendingFetch {
     /// The request's encoded queue list, if the next fetch may resume this one.
     pub(crate) encoded_queues: Vec<u8>,
     pub(crate) filters: Vec<MessageFilter>,
+    /// The version of the splits that `filters` are for.
+    pub(super) splits_version: u64,
     pub(crate) reading: Option<FetchDiskRead>,
     /// The run that the fetch waits for, and how many of its windows are being read.
     pub(super) awaited_run: Option<AwaitedRun>,

@@ -221,7 +221,7 @@ impl PendingFetches {
             let before = cursor.offset;
             let has_lowest = planner.required.lowest_record.is_some();
             let outcome = planner.locate_next_record(at, cursor, filter);
-            if matches!(filter, Some(MessageFilter::Sql(_))) {
+            if filter.is_some_and(MessageFilter::needs_record) {
                 metrics.sql_filtered_out += cursor.offset - before;
             }
             if planner.has_failed
@@ -391,10 +391,12 @@ fn is_filtered_out(
         *work += 1;
         return true;
     }
-    let MessageFilter::Sql(sql) = filter else { return false };
+    if !filter.needs_record() {
+        return false;
+    }
     let position = record_position(base, entry);
     let Some(verdict) =
-        memory.try_evaluate(sql, cursor.id, cursor.offset, base, position, entry.bytes)
+        memory.try_evaluate(filter, cursor.id, cursor.offset, base, position, entry.bytes)
     else {
         return false;
     };

@@ -23,11 +23,13 @@ pub(super) fn collect_queue_errors(
         only_unowned_queues: unowned,
         follows_resets,
         is_for_queue_move: moving,
+        is_for_canary_return,
         ..
     } = pending;
     // What this replica is missing may exist on the master.
     let may_be_behind = cx.role.may_be_behind();
     let settings = cx.state.registry.group(*group).map(|group| &group.settings);
+    let settings = settings.filter(|_| !*is_for_canary_return);
     let is_disabled = settings.is_some_and(|settings| !settings.consume_enabled);
     let mut is_limited = settings.is_some_and(|settings| settings.consume_rate > 0);
     // The last topic and its number of readable queues: most queues follow one of the same topic.

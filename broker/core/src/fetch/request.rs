@@ -34,6 +34,7 @@ impl PendingFetches {
         }
         if request.group() != 0 {
             cx.check_group_exists(request.group())?;
+            cx.check_split_is_current(request.group())?;
         }
         if self.len() >= cx.config.waiting_fetches {
             let text = format!(
@@ -58,6 +59,7 @@ impl PendingFetches {
         pending.verifies_records = request.checked();
         pending.only_unowned_queues = request.unowned();
         pending.is_for_queue_move = request.moving();
+        pending.is_for_canary_return = request.returning() && cx.split_of(pending.group).is_some();
         pending.reads_unflushed = request.unflushed() && !request.moving() && cx.is_unreplicated();
         pending.follows_resets = pending.only_unowned_queues && request.follows_resets();
         decode_filters(cx, &request, &mut pending.filters)?;

@@ -223,7 +223,7 @@ pub(crate) fn gather_records(
                 count += 1;
                 offset += 1;
                 if matches!(source, RecordSource::TailCache)
-                    && !matches!(filter, Some(MessageFilter::Sql(_)))
+                    && !filter.is_some_and(MessageFilter::needs_record)
                 {
                     let max = max_records.saturating_sub(records) as usize;
                     let next = &entries[..entries.len().min(max)];
@@ -244,7 +244,7 @@ pub(crate) fn gather_records(
             cx.reads.report_corrupt(at);
         }
         has_loss |= is_lost;
-        let skipped = if matches!(filter, Some(MessageFilter::Sql(_))) { skipped } else { 0 };
+        let skipped = if filter.is_some_and(MessageFilter::needs_record) { skipped } else { 0 };
         if count == 0 && !is_lost {
             cx.metrics.sql_filtered_out += skipped;
             cursor.offset = offset;
@@ -326,7 +326,9 @@ fn apply_filter(
     slice: &BlockSlice,
     work: &mut u32,
 ) -> FilterDecision {
-    let Some(MessageFilter::Sql(sql)) = filter else { return FilterDecision::Deliver };
+    let Some(filter) = filter.filter(|it| it.needs_record()) else {
+        return FilterDecision::Deliver;
+    };
     if cursor.matched_offset == Some(offset) {
         return FilterDecision::Deliver;
     }
@@ -336,7 +338,8 @@ fn apply_filter(
     if *work >= FILTER_WORK_MAX && !is_target {
         return FilterDecision::Undecided;
     }
-    let Some(verdict) = sql.try_evaluate(slice.bytes(), matches!(source, RecordSource::Disk(..)))
+    let Some(verdict) =
+        filter.try_evaluate(slice.bytes(), matches!(source, RecordSource::Disk(..)))
     else {
         *work = NEEDS_TURN;
         return FilterDecision::Undecided;

@@ -10,6 +10,7 @@ use crate::fetch::pending::{
 use crate::fetch::queue_errors::collect_queue_errors;
 use crate::fetch::read_slots::DiskReadSlotState;
 use crate::fetch::response::{GatherOutcome, RecordSource, gather_records, send_fetch_response};
+use crate::fetch::splits::bind_split;
 use crate::fetch::steps::{FetchDiskRead, FetchPlan, FetchStep};
 use crate::interface::{DiskError, LogBlock, Outbox};
 use crate::queue::ConsumerWaiter;
@@ -47,6 +48,9 @@ impl PendingFetches {
         mut expired: bool,
         out: &mut Outbox,
     ) {
+        if pending.splits_version != cx.state.registry.splits().version() {
+            bind_split(cx, &mut pending);
+        }
         loop {
             let outcome = match step {
                 FetchStep::Plan => match self.plan_step(cx, &mut pending) {
@@ -213,6 +217,9 @@ impl PendingFetches {
         if !is_due && is_within_waiter_limit(cx, pending) {
             out.record_slices.truncate(slices);
             pending.is_below_min_bytes = bytes > 0;
+            if bytes == 0 && !self.queue_results.is_empty() {
+                self.hasten_after_skip(fetch_id, pending, cx.now.mono_us);
+            }
             return ServeOutcome::NothingReady;
         }
         cx.metrics.sql_filtered_out += gathered.filtered_out;

@@ -80,6 +80,9 @@ impl RegistryCoordinator {
         let name = request.name();
         self.check_can_change_on_full_disk(cx)?;
         cx.check_no_change_in_progress(name)?;
+        if let Some(split) = request.split() {
+            return self.step_split(cx, reply_to, name, split, out);
+        }
         let group = find_group(cx, name)?;
         let id = group.id;
         let present = group.definition();
@@ -182,6 +185,7 @@ impl RegistryCoordinator {
         let retry_topic = names::retry_topic(name);
         cx.check_no_change_in_progress(name)?;
         cx.check_no_change_in_progress(&retry_topic)?;
+        cx.check_may_delete_group(name)?;
         let found = find_group(cx, name).map(drop);
         let deletion = DeletionRequest {
             is_group: true,
@@ -265,6 +269,9 @@ fn read_settings(
     name: &str,
     table: Option<admin::GroupSettings<'_>>,
 ) -> Result<GroupSettings, RequestError> {
+    if table.and_then(|table| table.orderly()) == Some(true) {
+        cx.check_may_be_orderly(name)?;
+    }
     let present = cx.state.registry.group_named(name).map(|group| group.settings.clone());
     present
         .unwrap_or_default()
@@ -294,6 +301,7 @@ pub(crate) fn list_groups(
     let is_listed = |group: &&RegisteredGroup| {
         let is_kv_config = group.name.starts_with(names::KV_CONFIG_PREFIX);
         group.name.starts_with(prefix)
+            && (!request.with_split() || group.settings.split.is_some())
             && (!is_kv_config || prefix.starts_with(names::KV_CONFIG_PREFIX))
     };
     let groups = cx.state.registry.groups().filter(is_listed);
@@ -321,6 +329,7 @@ pub(crate) fn describe_group(
     let id = find_group(cx, name)?.id;
     cx.check_group_shard(name)?;
     let group = cx.state.registry.group(id).cloned();
+    let split = cx.split_of(id).cloned();
     let state = groups.groups.get(&id);
     let (throttled_rate, throttled_topic) = cx.throttling_rate_and_topic(id).unwrap_or_default();
     let start = out.response_heads.len();
@@ -375,6 +384,7 @@ pub(crate) fn describe_group(
             left_reason: LeftReason(departure.map_or(0, |departure| departure.reason as u8)),
             throttled_rate,
             throttled_topic: throttled_topic.map(|name| fbb.create_string(&name)),
+            split: split.map(|split| split.write(fbb)),
         };
         DescribeGroupAnswer::create(fbb, &args)
     });

@@ -297,7 +297,8 @@ pub(crate) fn query_offsets(
                 cx.state.queues.get(id).map_or((0, 0), |q| (q.min_offset, q.visible_end));
             let progress = cx.state.offsets.get(group, id);
             let done = cx.state.pops.get(group, id).map(QueuePopState::first_unacked_offset);
-            let committed = progress.committed.max(done);
+            let committed =
+                progress.committed.max(done).or_else(|| cx.canary_start_offset(group, id));
             let is_from_commit = committed == progress.committed;
             let attempts = if is_from_commit { progress.failed_attempts } else { 0 };
             QueueOffsets::new(

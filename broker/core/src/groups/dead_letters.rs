@@ -245,6 +245,11 @@ pub(super) fn requeue_for_pop(
     let (Some(slot), Some(flights)) = (slot, cx.state.pops.get(group, id)) else {
         return Err(request_error(Status::OffsetOutOfRange, "the original message has expired"));
     };
+    if offset >= flights.next_offset() && cx.split_side(group, id.topic).is_some() {
+        // promise: canary. The split may make the group skip the message.
+        let text = format!("the group's consumers have not reached offset {offset} yet");
+        return Err(RequestError { retry_after_ms: 200, ..request_error(Status::Busy, text) });
+    }
     let next_in_flight = flights.iter_after(offset.checked_sub(1)).next();
     if offset >= flights.next_offset() || next_in_flight.is_some_and(|(at, _)| at == offset) {
         // The group was reset, and gets it anyway.

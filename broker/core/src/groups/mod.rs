@@ -21,6 +21,7 @@ pub(crate) mod members;
 pub(crate) mod progress;
 pub(crate) mod retry;
 pub(crate) mod settings;
+mod splits;
 pub(crate) mod start_offsets;
 mod start_times;
 pub(crate) mod subscriptions;

@@ -66,6 +66,9 @@ pub(crate) fn retry_later(
     if request.in_place() {
         return retry_by_pop_redelivery(cx, reply_to, &request, from, out);
     }
+    if request.from_canary() {
+        return take_over_from_canary(cx, reply_to, request.group(), from, frame.records, out);
+    }
     let group = cx.state.registry.group(request.group()).expect("checked a moment ago");
     let attempts = request.attempts().max(1);
     let max = group.settings.max_attempts;
@@ -109,6 +112,28 @@ pub(crate) fn retry_later(
     Ok(())
 }
 
+/// Puts a message that a canary has left into its stable group's retry topic.
+fn take_over_from_canary(
+    cx: &mut ShardContext,
+    reply_to: ReplyTo,
+    group: u32,
+    from: QueueId,
+    run: &[u8],
+    out: &mut Outbox,
+) -> RequestResult {
+    cx.validate_batch(from, run, 1, true, || true)?;
+    check_payloads(run)?;
+    let to = retry_or_dlq_queue(cx, group, false, out)?;
+    let slot = cx.state.queues.slot_or_new(to);
+    let (_, end) = cx.append_messages(slot, &copy_for_retry_or_dlq(run, to, 0, 0), 1, true, out);
+    // promise: ack-is-durable
+    cx.respond_at_log_position(end, true, reply_to, |fbb| {
+        RetryLaterAnswer::create(fbb, &RetryLaterAnswerArgs::default())
+    });
+    cx.metrics.retries += 1;
+    Ok(())
+}
+
 /// Redelivers a message to a group that pops, as if its last attempt had failed here.
 fn retry_by_pop_redelivery(
     cx: &mut ShardContext,
@@ -143,7 +168,7 @@ fn retry_by_pop_redelivery(
 fn check_send_back(cx: &ShardContext, request: &RetryLater<'_>, from: QueueId) -> RequestResult {
     cx.check_group_exists(request.group())?;
     let next = cx.readable_next_offset(from)?;
-    if request.unplaced() {
+    if request.unplaced() || request.from_canary() {
         return Ok(());
     }
     let member = (u128::from(request.member_high()) << 64) | u128::from(request.member_low());

@@ -28,6 +28,7 @@ impl Default for GroupSettings {
             shortest_invisible_ms: INVISIBLE_MS_MIN,
             consume_rate: 0,
             orderly: false,
+            split: None,
         }
     }
 }
@@ -83,6 +84,7 @@ impl GroupSettings {
             shortest_invisible_ms,
             consume_rate,
             orderly: table.orderly().unwrap_or(false),
+            split: None,
         })
     }
 

@@ -455,6 +455,7 @@ pub(crate) fn handle_start_step(
                 .is_some_and(|it| !it.is_outgoing());
             if is_copy
                 || queue.next == 0
+                || cx.canary_start_offset(group, queue.id).is_some()
                 || cx.state.start_offsets.start_offset(group, queue.id).is_some()
             {
                 continue;

@@ -7,6 +7,7 @@ use crate::lookup::find::{MessageLookup, RESPONSE_BYTES_MAX};
 use crate::lookup::probe::LookupQuery;
 use crate::peer::QueueId;
 use ringmq_schema::limits::RECORD_BYTES_MAX;
+use ringmq_schema::names::RETRY_PREFIX;
 use ringmq_schema::record::{self, HEADER_BYTES, RecordKind};
 use std::rc::Rc;
 
@@ -208,7 +209,8 @@ fn match_record(
     if found.check_header().is_err() || header.position.get() != position {
         return CandidateMatch::Unreadable;
     }
-    if header.prefix.kind != RecordKind::Message as u8 {
+    let kind = if find.is_delayed { RecordKind::Timer } else { RecordKind::Message };
+    if header.prefix.kind != kind as u8 {
         return CandidateMatch::Mismatch;
     }
     let id = QueueId { topic: header.topic.get(), queue: header.queue.get() };
@@ -216,8 +218,17 @@ fn match_record(
     // Both sides of a move report the message. The client's route names one of them.
     let is_moving =
         cx.state.registry.moves(id.topic).is_some_and(|it| it.move_by_queue(id.queue).is_some());
+    let is_stored =
+        || cx.state.queues.get(id).is_some_and(|q| (q.min_offset..q.visible_end).contains(&offset));
+    // The delayed messages of applications stay hidden until they are due.
+    let is_retry = || {
+        cx.state
+            .registry
+            .topic(id.topic)
+            .is_some_and(|it| it.settings.name.starts_with(RETRY_PREFIX))
+    };
     let is_visible = (is_moving || cx.readable_next_offset(id).is_ok())
-        && cx.state.queues.get(id).is_some_and(|q| (q.min_offset..q.visible_end).contains(&offset));
+        && if find.is_delayed { is_retry() } else { is_stored() };
     if !is_visible || find.topic != 0 && find.topic != id.topic {
         return CandidateMatch::Mismatch;
     }

@@ -351,7 +351,7 @@ fn count_entries(
         let is_match = match filter {
             _ if !filter.may_match(entry) => false,
             MessageFilter::Tags(_) => true,
-            MessageFilter::Sql(sql) => {
+            MessageFilter::Sql(_) | MessageFilter::Split(_) => {
                 let at = record_position(segment.base, entry);
                 let tail = log.tail.slice(at, entry.bytes);
                 let from_block = || {
@@ -373,7 +373,7 @@ fn count_entries(
                     count.skip_unreadable();
                     continue;
                 }
-                let Some(verdict) = sql.try_evaluate(slice.bytes(), is_from_disk) else {
+                let Some(verdict) = filter.try_evaluate(slice.bytes(), is_from_disk) else {
                     return (Some(CountStopReason::NeedsFunctionTurn), filtered_out);
                 };
                 *work = work.saturating_add(verdict.work_cost);

@@ -2,6 +2,7 @@
 
 use crate::context::ShardContext;
 use crate::filter::MessageFilter;
+use crate::filter::split::SplitFilter;
 use crate::index::PAGE_BYTES;
 use crate::interface::{DiskError, LogBlock, Outbox};
 use crate::lookup::count::{CountLookup, STEP_INTERVAL_US};
@@ -39,6 +40,7 @@ impl ActiveLookups {
                 return Err(request_error(Status::BadRequest, text));
             }
         };
+        let filter = SplitFilter::combine(cx.split_rule(request.group(), id.topic), filter);
         self.check_capacity(cx)?;
         let range = request.begin()..request.end();
         let count = CountLookup::new(reply_to, id, filter, range, now.mono_us);
@@ -123,8 +125,8 @@ impl ActiveLookups {
 }
 
 pub(super) fn respond_to_count(cx: &mut ShardContext, count: &CountLookup, out: &mut Outbox) {
-    let (sql, tags) = match &count.filter {
-        None => (None, 0),
+    let (sql, tags) = match count.filter.as_ref().and_then(MessageFilter::subscription) {
+        None | Some(MessageFilter::Split(_)) => (None, 0),
         Some(MessageFilter::Tags(tags)) => (None, tags.len() as u32),
         Some(MessageFilter::Sql(sql)) => (Some(sql.text()), 0),
     };

@@ -55,6 +55,8 @@ pub(crate) struct MessageLookup {
     pub(crate) found: Vec<BlockSlice>,
     pub(crate) bytes: usize,
     pub(crate) unreadable: u32,
+    /// The record is a delayed message, which has no offset yet.
+    pub(super) is_delayed: bool,
     /// Nothing is left to be searched.
     pub(super) is_complete: bool,
 }
@@ -85,6 +87,7 @@ impl MessageLookup {
             query,
             topic,
             reader: None,
+            is_delayed: false,
             max_results,
             before,
             segments_left: segments,

@@ -37,8 +37,9 @@ impl ActiveLookups {
             }
         };
         let segments = cx.config.lookup_segments;
-        let find =
+        let mut find =
             MessageLookup::new(reply_to, query, request.topic(), 1, request.before(), segments);
+        find.is_delayed = request.delayed() && request.id().is_none();
         self.begin_find(cx, find, out);
         Ok(())
     }

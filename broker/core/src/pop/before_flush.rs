@@ -7,7 +7,7 @@
 //! - the response is sent when both are durable: no consumer sees a message that a power loss could
 //!   undo (promise: prefix);
 //! - only messages that can be selected by the index in memory are delivered this way. An
-//!   expression or a message group needs the record, which cannot be read from a unit that is not
+//!   expression, a split or a message group needs the record, which cannot be read from a unit that is not
 //!   closed. Where filters leave messages to others, these would get them too late.
 
 use crate::context::ShardContext;
@@ -52,6 +52,7 @@ pub(super) fn poppable_end(
     let is_sql = matches!(collector.pending.filter, Some(MessageFilter::Sql(_)));
     let by_index = !collector.may_have_ordering_lanes()
         && !is_sql
+        && collector.pending.split.is_none()
         && collector.pending.keep_unmatched_filter_id.is_none();
     if collector.pending.accepts_unflushed && by_index { queue.next } else { queue.visible_end }
 }

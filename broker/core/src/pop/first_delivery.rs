@@ -1,8 +1,13 @@
 //! Delivers new messages to a group: from `next` on, without those that do not match the filter. A
 //! message is held back while its lane is with another consumer (`lanes.rs`).
+//!
+//! Invariant: a message that a split gives to the other group is never left to other filters. So
+//! redeliveries need not apply the split, and `canary stop --return` can use them.
 
 use crate::context::ShardContext;
 use crate::filter::MessageFilter;
+use crate::filter::split::SplitSide;
+use crate::interface::BlockSlice;
 use crate::peer::QueueId;
 use crate::pop::before_flush::poppable_end;
 use crate::pop::collect::{FILTER_WORK_MAX, RecordLookup, load_record, matches_sql};
@@ -14,6 +19,8 @@ use crate::state::ShardState;
 use crate::state::in_flight::{InFlightMessage, QueuePopState};
 use crate::state::pop_ops::PopOp;
 use ringmq_schema::error::Status;
+use ringmq_schema::record::RecordHeader;
+use ringmq_schema::zerocopy::FromBytes;
 use std::rc::Rc;
 
 /// Maximum messages that one step holds back: each is read for its message group.
@@ -45,6 +52,16 @@ enum ScanStopReason {
     BudgetSpent,
 }
 
+/// What the record of a candidate shows.
+enum Examined {
+    Matches,
+    Unmatched,
+    /// The group's split gives it to the other group.
+    ForOtherGroup,
+    /// The filter's work is spent, or it needs a turn to call functions.
+    Undecided,
+}
+
 impl PendingPops {
     /// Delivers new messages of a queue.
     pub(super) fn collect_new(
@@ -65,7 +82,11 @@ impl PendingPops {
             record_expired_or_lost(cx, queue_index, start..min, collector);
         }
         cx.state.pops.apply(group, id, PopOp::AdvanceTo { next });
-        if next >= start + LOG_NEXT_AFTER || collector.collected.records.len() > delivered {
+        // After the removal of its split, a stable group would get what it examines again.
+        let is_stable =
+            collector.pending.split.as_ref().is_some_and(|it| it.side == SplitSide::Stable);
+        let unlogged_max = if is_stable { 1 } else { LOG_NEXT_AFTER };
+        if next >= start + unlogged_max || collector.collected.records.len() > delivered {
             collector.ops.add(id, PopOp::AdvanceTo { next });
         }
     }
@@ -126,25 +147,17 @@ impl PendingPops {
                     }
                     RecordLookup::NotYetReadable | RecordLookup::FilteredOut => return offset,
                 };
-                if let Some(MessageFilter::Sql(sql)) = &collector.pending.filter {
-                    let sql = Rc::clone(sql);
-                    if collector.filter_work >= FILTER_WORK_MAX {
-                        collector.collected.is_budget_spent = true;
-                        return offset;
-                    }
-                    let Some(matches) = matches_sql(cx, &sql, &slice, position, bytes, collector)
-                    else {
-                        return offset;
-                    };
-                    if !matches {
-                        if collector.pending.keep_unmatched_filter_id.is_some() {
-                            if unmatched_capacity(cx, group, id) == 0 {
-                                return offset;
-                            }
-                            self.leave_to_other_filters(cx, queue_index, offset, collector);
+                match examine(cx, &slice, position, bytes, collector) {
+                    Examined::Matches => {}
+                    Examined::Undecided => return offset,
+                    Examined::Unmatched if collector.pending.keep_unmatched_filter_id.is_some() => {
+                        if unmatched_capacity(cx, group, id) == 0 {
+                            return offset;
                         }
+                        self.leave_to_other_filters(cx, queue_index, offset, collector);
                         continue;
                     }
+                    Examined::Unmatched | Examined::ForOtherGroup => continue,
                 }
                 let lane = if collector.may_have_ordering_lanes() {
                     collector.ordering_key_hash_of(&slice)
@@ -212,6 +225,44 @@ impl PendingPops {
     }
 }
 
+/// Applies the group's split and the pop's filter to the record of a candidate.
+#[inline]
+fn examine(
+    cx: &mut ShardContext,
+    slice: &BlockSlice,
+    position: u64,
+    bytes: u32,
+    collector: &mut PopCollector<'_>,
+) -> Examined {
+    let has_split = collector.pending.split.is_some();
+    if !has_split && !collector.pending.filter.as_ref().is_some_and(MessageFilter::needs_record) {
+        return Examined::Matches;
+    }
+    if collector.filter_work >= FILTER_WORK_MAX {
+        collector.collected.is_budget_spent = true;
+        return Examined::Undecided;
+    }
+    if let Some(split) = &collector.pending.split {
+        let verdict = split.evaluate(slice.bytes(), cx.log.tail.slice(position, bytes).is_none());
+        collector.filter_work = collector.filter_work.saturating_add(verdict.work_cost);
+        if !verdict.is_match {
+            return Examined::ForOtherGroup;
+        }
+    }
+    let is_match = match &collector.pending.filter {
+        Some(MessageFilter::Sql(sql)) => {
+            matches_sql(cx, &Rc::clone(sql), slice, position, bytes, collector)
+        }
+        Some(MessageFilter::Tags(tags)) => {
+            let header = RecordHeader::ref_from_prefix(slice.bytes()).ok();
+            Some(header.is_none_or(|(header, _)| tags.contains(&header.tag_hash.get())))
+        }
+        Some(MessageFilter::Split(_)) | None => Some(true),
+    };
+    is_match
+        .map_or(Examined::Undecided, |it| if it { Examined::Matches } else { Examined::Unmatched })
+}
+
 /// How many more messages of a queue the filters of a group may leave to others.
 fn unmatched_capacity(cx: &ShardContext, group: u32, id: QueueId) -> usize {
     let unmatched = cx.state.pops.get(group, id).map_or(0, QueuePopState::unclaimed_count);
@@ -241,7 +292,11 @@ fn scan_candidates(
     } = cx;
     let slot = collector.queue(queue_index).slot;
     let queue = queues.at(slot);
-    let max_entries = if collector.pending.filter.is_none() { capacity as u32 } else { u32::MAX };
+    let (filter, split) = (collector.pending.filter.as_ref(), collector.pending.split.as_ref());
+    let max_entries = if filter.is_none() && split.is_none() { capacity as u32 } else { u32::MAX };
+    // Only its record shows whether an unmatched message is one of this group.
+    let filter = filter.filter(|_| !keeps_unmatched || split.is_none());
+    let keeps_unmatched = keeps_unmatched && split.is_none();
     let found = Vec::new();
     let unmatched = Vec::new();
     let end = from.max(queue.min_offset);
@@ -274,7 +329,7 @@ fn scan_candidates(
             LocateResult::LostUntil(next) => {
                 let end = next.min(limit);
                 metrics.corrupt_reads += end - ahead.scanned_end_offset;
-                let queue = collector.queue(queue_index).id.queue;
+                let queue = collector.pending.queues[queue_index].id.queue;
                 collector.pending.missed.add(queue, ahead.scanned_end_offset..end, Status::Corrupt);
                 ahead.scanned_end_offset = end;
                 continue;
@@ -289,7 +344,9 @@ fn scan_candidates(
             if ahead.scanned_end_offset >= limit || ahead.found.len() >= capacity {
                 break;
             }
-            if collector.pending.filter.as_ref().is_none_or(|filter| filter.may_match(entry)) {
+            if filter.is_none_or(|it| it.may_match(entry))
+                && split.is_none_or(|it| it.may_admit(entry))
+            {
                 ahead.found.push((
                     ahead.scanned_end_offset,
                     record_position(base, entry),

@@ -86,6 +86,7 @@ impl PendingPops {
             self.end_long_polls(cx, Some(consumer), out);
         }
         cx.check_can_write()?;
+        cx.check_split_is_current(group)?;
         // Fetches have a limit of their own, so that push consumers keep nobody from popping.
         if self.len() >= cx.config.waiting_fetches {
             let max = cx.config.waiting_fetches;
@@ -174,6 +175,7 @@ impl PendingPops {
             return cx.reject(reply_to, &error, out);
         }
         let mut ops = PopOpWriter::new(pending.group, cx.state.pops.now_ms(now));
+        pending.split = cx.split_rule(pending.group, pending.topic);
         init_start_offsets(cx, &mut pending, &mut ops, out);
         keep_unmatched_for_wider_filters(cx, &mut pending);
         let filters_differ = cx.state.pops.filters.differ_for(pending.group);
@@ -388,8 +390,9 @@ fn init_start_offsets(
         }
         let queue = cx.state.queues.at(pop_queue.slot);
         let committed = cx.state.offsets.get(pending.group, pop_queue.id).committed;
-        let next = match (committed, pop_queue.start_offset) {
-            (Some(committed), _) => committed,
+        let fixed = committed.or_else(|| cx.canary_start_offset(pending.group, pop_queue.id));
+        let next = match (fixed, pop_queue.start_offset) {
+            (Some(offset), _) => offset,
             (None, START_FIRST) => queue.min_offset,
             (None, START_RECORDED) => {
                 cx.state.start_offsets.start_offset(pending.group, pop_queue.id).unwrap_or(0)

@@ -2,6 +2,7 @@
 
 use crate::context::ShardContext;
 use crate::filter::MessageFilter;
+use crate::filter::split::SplitRule;
 use crate::hash_map::IntMap;
 use crate::interface::{ConnectionId, DiskError, LogBlock, Now, Outbox};
 use crate::peer::QueueId;
@@ -46,6 +47,8 @@ pub(crate) struct PendingPop {
     pub(super) missed: ExpiredOrLostRanges,
     pub(crate) queues: Vec<PopRequestQueue>,
     pub(crate) filter: Option<MessageFilter>,
+    /// What the group's split gives it, as of the last time that the pop was served.
+    pub(super) split: Option<Rc<SplitRule>>,
     /// Name of the filter, if unmatched messages stay available for others.
     pub(super) keep_unmatched_filter_id: Option<Rc<str>>,
     /// Name of the property whose value binds messages to the connection.
@@ -95,6 +98,7 @@ impl PendingPop {
             missed: ExpiredOrLostRanges::default(),
             queues,
             filter: None,
+            split: None,
             keep_unmatched_filter_id: None,
             sticky_property: None,
             isolates_suspects: false,

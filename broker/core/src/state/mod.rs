@@ -30,6 +30,7 @@ pub(crate) mod sequences;
 mod settings;
 pub(crate) mod skipped;
 pub(crate) mod snapshot;
+pub(crate) mod splits;
 pub(crate) mod start_offsets;
 pub(crate) mod timer_key;
 pub(crate) mod timer_marks;

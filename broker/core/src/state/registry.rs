@@ -19,6 +19,7 @@ use crate::settings::ReplicaSetSettings;
 use crate::state::accounts::UserAccounts;
 use crate::state::functions::FunctionRegistry;
 use crate::state::group_starts::GroupStartTimes;
+use crate::state::splits::GroupSplits;
 use crate::state::tombstones::Tombstones;
 use crate::topic_moves::TopicMoves;
 use ringmq_schema::places::QueuePlaces;
@@ -120,6 +121,7 @@ pub(crate) struct MetadataRegistry {
     topics_moving_queues: BTreeSet<u32>,
     groups: BTreeMap<u32, RegisteredGroup>,
     group_ids: BTreeMap<String, u32>,
+    splits: GroupSplits,
     /// All changes after the snapshot that was replayed, for shards that are behind. Only on the
     /// home shard.
     history: Option<Vec<RegistryChange>>,
@@ -221,8 +223,7 @@ impl MetadataRegistry {
             RegistryOp::Group { id, .. }
                 if self.groups.get(id).is_some_and(|g| g.version > version) => {}
             RegistryOp::Group { id, name, settings } => {
-                self.group_ids.insert(name.clone(), *id);
-                self.groups.insert(*id, RegisteredGroup::new(change, *id, name, settings));
+                self.put_group(RegisteredGroup::new(change, *id, name, settings));
             }
             RegistryOp::BrokerDrained(is_drained) if self.drained.0 < version => {
                 self.drained = (version, *is_drained);
@@ -336,6 +337,16 @@ impl MetadataRegistry {
         self.queue_count += queue_count(&topic.settings);
         self.topic_versions.insert((topic.version, topic.id));
         self.topics.insert(topic.id, topic);
+    }
+
+    fn put_group(&mut self, group: RegisteredGroup) {
+        self.splits.update(group.id, group.settings.split.as_ref(), group.version);
+        self.group_ids.insert(group.name.clone(), group.id);
+        self.groups.insert(group.id, group);
+    }
+
+    pub(crate) fn splits(&self) -> &GroupSplits {
+        &self.splits
     }
 
     /// Topics with queues that are being closed.
@@ -648,11 +659,11 @@ impl MetadataRegistry {
             }
             RegistryOp::Group { id, name, settings } => {
                 self.last_group_id = self.last_group_id.max(*id);
-                self.group_ids.insert(name.clone(), *id);
-                self.groups.insert(*id, RegisteredGroup::new(change, *id, name, settings));
+                self.put_group(RegisteredGroup::new(change, *id, name, settings));
             }
             RegistryOp::GroupDeleted { id } => {
                 self.starts.forget_group(*id);
+                self.splits.update(*id, None, version);
                 if let Some(group) = self.groups.remove(id) {
                     self.group_ids.remove(&group.name);
                     self.add_tombstone(change, true, &group.name);

@@ -33,7 +33,8 @@ pub(crate) fn write_group(
 ) -> WIPOffset<admin::Group<'static>> {
     let name = Some(fbb.create_string(&group.name));
     let settings = Some(group.settings.encode(fbb));
-    let args = admin::GroupArgs { name, id: group.id, version: group.version, settings };
+    let split = group.settings.split.as_ref().map(|split| split.write(fbb));
+    let args = admin::GroupArgs { name, id: group.id, version: group.version, settings, split };
     admin::Group::create(fbb, &args)
 }
 
@@ -258,6 +259,10 @@ impl RegistryCoordinator {
             settings = topic.settings.with_retention_kept(settings, &cx.config);
         }
         check_group_topic_change(&topic.settings, &settings)?;
+        let is_fifo = |it: &TopicSettings| it.message_type == admin::MessageType::Fifo.0;
+        if is_fifo(&settings) && !is_fifo(&topic.settings) {
+            cx.check_may_be_fifo(&settings.name)?;
+        }
         if settings.latest_per_key && !topic.settings.latest_per_key {
             let text = format!(
                 "topic {} is not compacted: compaction can only be enabled when a topic is created",

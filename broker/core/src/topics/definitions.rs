@@ -14,6 +14,7 @@
 //! - a move that only its target knows is cancelled: the copy would hold back retention there;
 //! - a topic that was created again without knowledge of this one shortens no retention here, and
 //!   does not turn synchronous flush off;
+//! - of two splits of a group, the one that has taken more steps wins, regardless of stamps;
 //! - for a function, the newest change wins, including a deletion.
 
 use crate::context::ShardContext;
@@ -43,6 +44,7 @@ use ringmq_schema::limits::FUNCTION_BYTES_MAX;
 use ringmq_schema::names;
 use ringmq_schema::placement::mix_bits;
 use ringmq_schema::places::QueuePlaces;
+use ringmq_schema::split::GroupSplit;
 use std::sync::Arc;
 
 /// Maximum number of definitions in one response.
@@ -183,7 +185,10 @@ impl RegistryCoordinator {
         for definition in all {
             let outcome = self.merge_definition(cx, &definition, out);
             let function = definition.function_name().or(definition.deleted_function());
-            functions_left |= function.is_some() && outcome != MergeOutcome::Unchanged;
+            // Like an older function, an older split could skip messages.
+            let has_split = definition.group().is_some_and(|group| group.split().is_some());
+            functions_left |=
+                (function.is_some() || has_split) && outcome != MergeOutcome::Unchanged;
             match outcome {
                 MergeOutcome::Unchanged => {}
                 MergeOutcome::Changed => changed += 1,
@@ -278,7 +283,12 @@ impl RegistryCoordinator {
         } else if let Some(group) = definition.group() {
             let settings = GroupSettings::decode(group.settings(), cx.config.delay_ms_max);
             match settings {
-                Ok(settings) if names::check_group(group.name()).is_ok() => {
+                Ok(mut settings) if names::check_group(group.name()).is_ok() => {
+                    // Without the split, both groups get every message here.
+                    let split = group.split().filter(|_| cx.may_write_format(DataFormat::V0_5));
+                    let split = split.and_then(|split| GroupSplit::read(split).ok());
+                    settings.split =
+                        split.filter(|it| it.stable_group == group.name()).map(Arc::new);
                     TopicOrGroupDefinition::from_peer(origin, settings, entries)
                         .map_or(MergeOutcome::Unchanged, |theirs| {
                             self.merge_group(cx, group.name(), theirs, out)
@@ -513,9 +523,19 @@ impl RegistryCoordinator {
         };
         let id = group.id;
         let ours = group.definition();
-        let merged = ours.merged(&theirs, &cx.config);
-        if merged == ours || !merged.settings.backoff_fits_max_delay(cx.config.delay_ms_max) {
-            return MergeOutcome::Unchanged;
+        let mut merged = ours.merged(&theirs, &cx.config);
+        if !merged.settings.backoff_fits_max_delay(cx.config.delay_ms_max) {
+            merged = ours.clone();
+        }
+        let splits = ours.settings.split.iter().chain(&theirs.settings.split);
+        merged.settings.split = splits.max_by_key(|split| split.rank()).cloned();
+        if merged == ours {
+            let is_propagating =
+                self.home.as_ref().is_some_and(|home| !home.is_durable_on_all(group.version));
+            return match ours.settings.split.is_some() && is_propagating {
+                true => MergeOutcome::Deferred,
+                false => MergeOutcome::Unchanged,
+            };
         }
         MergeOutcome::from_result(self.define_group(cx, id, name, merged, None, out))
     }

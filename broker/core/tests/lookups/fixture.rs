@@ -158,7 +158,7 @@ impl LookupFixture {
                 let id = u128::from_be_bytes(id);
                 MessageId::new((id >> 64) as u64, id as u64)
             });
-            let args = GetMessageArgs { id: id.as_ref(), position, topic, before };
+            let args = GetMessageArgs { id: id.as_ref(), position, topic, before, delayed: false };
             GetMessage::create(fbb, &args)
         })
     }

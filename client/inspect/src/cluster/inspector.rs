@@ -101,7 +101,7 @@ impl ClusterInspector {
             let probed: &[BrokerStatus] = if with_brokers { &roster.connected } else { &[] };
             // Without a master, both requests would wait for one.
             let has_master = !masters.is_empty();
-            let (probes, lists, clients, names, functions) = tokio::join!(
+            let (probes, lists, clients, names, functions, canaries) = tokio::join!(
                 self.prober.probe_all(admin, probed, timeout),
                 join_all(requests),
                 query_optional(has_master && may_view.clients, timeout, admin.clients()),
@@ -110,6 +110,11 @@ impl ClusterInspector {
                     has_master && self.mode != InspectionMode::GroupsAndTopicsOnce,
                     timeout,
                     admin.functions()
+                ),
+                query_optional(
+                    has_master && self.mode != InspectionMode::GroupsAndTopicsOnce,
+                    timeout,
+                    admin.canaries()
                 ),
             );
             let cluster = roster.connected.first().map(|broker| broker.cluster.clone());
@@ -135,6 +140,7 @@ impl ClusterInspector {
                 are_clients_known: clients.is_some(),
                 clients: clients.unwrap_or_default(),
                 functions,
+                canaries,
                 has_access_control,
                 may_view,
                 ..ClusterSnapshot::default()

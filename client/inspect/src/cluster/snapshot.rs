@@ -6,7 +6,7 @@ use super::health::ClusterHealth;
 use super::permissions::ViewPermissions;
 use super::response::QueryFailure;
 use crate::record_json::DEAD_LETTER_PREFIX;
-use ringmq::{ConnectedClient, Function, MessageType, ShardStatus};
+use ringmq::{Canary, ConnectedClient, Function, MessageType, ShardStatus};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -37,6 +37,8 @@ pub struct ClusterSnapshot {
     pub are_clients_known: bool,
     /// Filter functions. `None`: a master did not respond, or none was queried.
     pub functions: Option<Vec<Function>>,
+    /// Canary groups. `None`: as for `functions`.
+    pub canaries: Option<Vec<Canary>>,
     /// Dead letters by group, also of groups that were deleted.
     pub dead_letters_by_group: BTreeMap<String, DeadLetterStats>,
     /// Dead letters of the groups that exist.

@@ -8,6 +8,7 @@
 //! - names in commands are quoted for a shell.
 
 mod brokers;
+mod canaries;
 mod capacity;
 mod functions;
 mod groups;
@@ -115,6 +116,10 @@ pub enum FindingKind {
     GroupFailing,
     /// A group has reached `max_pop_unwanted`.
     GroupBlocked,
+    /// Messages go to a canary group that has no consumer.
+    CanaryWithoutConsumers,
+    /// The start, stop or removal of a canary is not complete.
+    CanaryUnfinished,
     /// Messages expire before a group has read them.
     UnreadExpire,
     /// A group has dead letters.
@@ -222,6 +227,7 @@ pub fn check_cluster(cluster: &ClusterSnapshot) -> Vec<Finding> {
     topics::check_retention_mismatch(cluster, &mut findings);
     topics::check_compaction_mismatch(cluster, &mut findings);
     groups::check_consumer_groups(cluster, &mut findings);
+    canaries::check_canaries(cluster, &mut findings);
     functions::check_filter_functions(cluster, &mut findings);
     findings.sort_by_key(|finding| finding.urgency);
     findings

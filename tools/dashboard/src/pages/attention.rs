@@ -49,9 +49,11 @@ pub(super) fn finding_notes(context: &PageContext<'_>) -> Vec<FindingNote> {
 fn finding_note(context: &PageContext<'_>, finding: &Finding) -> FindingNote {
     let root = &context.request.root;
     let link = match finding.kind {
-        FindingKind::UnreadExpire | FindingKind::GroupFailing | FindingKind::GroupBlocked => {
-            context.link("groups", &finding.subject)
-        }
+        FindingKind::UnreadExpire
+        | FindingKind::GroupFailing
+        | FindingKind::GroupBlocked
+        | FindingKind::CanaryWithoutConsumers
+        | FindingKind::CanaryUnfinished => context.link("groups", &finding.subject),
         FindingKind::DeadLetters => format!("{root}dead-letters"),
         _ => format!("{root}brokers"),
     };

@@ -330,7 +330,8 @@ fn group_properties(
         ("Dead letters", text::format_count(group.dead_letters)),
         ("Lag threshold", text::format_duration_setting(context.app.config.lag_threshold)),
     ];
-    let Some(GroupDescription { settings, .. }) = description else { return facts };
+    let Some(GroupDescription { settings, canary, .. }) = description else { return facts };
+    facts.extend(canary.as_ref().map(|it| ("Canary", ringmq_inspect::canary::describe(it))));
     let backoff = match &settings.retry {
         RetryPauses::List(backoff) if backoff.is_empty() => "10s to 2h".to_owned(),
         RetryPauses::List(backoff) => backoff

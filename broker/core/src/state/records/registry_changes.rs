@@ -12,6 +12,7 @@ use ringmq_access::User;
 use ringmq_schema::entries::FieldEntries;
 use ringmq_schema::layout::TopicLayout;
 use ringmq_schema::limits::INVISIBLE_MS_MIN;
+use ringmq_schema::split::GroupSplit;
 use std::sync::Arc;
 
 /// Tag of a [`DefinitionOrigin`] before the change: `u64 life, u64 changed, u8 flags (1 everywhere, 2 own)`.
@@ -58,6 +59,8 @@ const GROUP_WITH_INVISIBLE_TIME: u8 = 13;
 const GROUP_WITH_RATE: u8 = 23;
 /// Tag of an orderly group: as tag 23.
 const ORDERLY_GROUP: u8 = 45;
+/// Tag of a group with a split: as tag 23, with `u8 orderly, u32 bytes` and the split after the id.
+const GROUP_WITH_SPLIT: u8 = 46;
 
 /// Tag of the settings of the replica set: `u32 0`, then what `state/settings.rs` writes.
 const SETTINGS: u8 = 20;
@@ -130,9 +133,11 @@ pub(crate) fn write_change(change: &RegistryChange) -> Vec<u8> {
         }
         RegistryOp::Group { id, name, settings } => {
             // Use the oldest tag that fits, so that older releases can read the record.
-            let has_rate = settings.orderly || settings.consume_rate > 0;
+            let has_rate =
+                settings.split.is_some() || settings.orderly || settings.consume_rate > 0;
             let has_time = has_rate || settings.shortest_invisible_ms != INVISIBLE_MS_MIN;
             let tag = match settings.note.is_empty() {
+                _ if settings.split.is_some() => GROUP_WITH_SPLIT,
                 _ if settings.orderly => ORDERLY_GROUP,
                 _ if has_rate => GROUP_WITH_RATE,
                 _ if has_time => GROUP_WITH_INVISIBLE_TIME,
@@ -141,6 +146,11 @@ pub(crate) fn write_change(change: &RegistryChange) -> Vec<u8> {
             };
             out.push(tag);
             out.extend_from_slice(&id.to_le_bytes());
+            if let Some(split) = settings.split.as_ref().map(|split| split.to_bytes()) {
+                out.push(settings.orderly.into());
+                out.extend_from_slice(&(split.len() as u32).to_le_bytes());
+                out.extend_from_slice(&split);
+            }
             if has_rate {
                 out.extend_from_slice(&settings.consume_rate.to_le_bytes());
             }
@@ -266,15 +276,26 @@ pub(crate) fn read_change(payload: &[u8]) -> Option<RegistryChange> {
             settings: GroupSettings::default(),
         },
         4 => RegistryOp::GroupDeleted { id },
-        5 | GROUP_WITH_NOTE | GROUP_WITH_INVISIBLE_TIME | GROUP_WITH_RATE | ORDERLY_GROUP => {
-            let has_rate = matches!(tag, GROUP_WITH_RATE | ORDERLY_GROUP);
+        5
+        | GROUP_WITH_NOTE
+        | GROUP_WITH_INVISIBLE_TIME
+        | GROUP_WITH_RATE
+        | ORDERLY_GROUP
+        | GROUP_WITH_SPLIT => {
+            let (mut orderly, mut split) = (tag == ORDERLY_GROUP, None);
+            if tag == GROUP_WITH_SPLIT {
+                orderly = reader.u8()? != 0;
+                let bytes = reader.u32()?;
+                split = Some(Arc::new(GroupSplit::from_bytes(reader.take(bytes as usize)?)?));
+            }
+            let has_rate = matches!(tag, GROUP_WITH_RATE | ORDERLY_GROUP | GROUP_WITH_SPLIT);
             let consume_rate = if has_rate { reader.u32()? } else { 0 };
             let has_time = tag == GROUP_WITH_INVISIBLE_TIME || has_rate;
             let shortest_invisible_ms = if has_time { reader.u32()? } else { INVISIBLE_MS_MIN };
             let mut settings = read_group_settings(&mut reader)?;
             settings.shortest_invisible_ms = shortest_invisible_ms;
             settings.consume_rate = consume_rate;
-            settings.orderly = tag == ORDERLY_GROUP;
+            (settings.orderly, settings.split) = (orderly, split);
             if tag != 5 {
                 let bytes = reader.u32()?;
                 settings.note = String::from_utf8(reader.take(bytes as usize)?.to_vec()).ok()?;
@@ -454,6 +475,7 @@ mod tests {
                 shortest_invisible_ms: INVISIBLE_MS_MIN / (1 + note.len() as u32 % 2),
                 consume_rate: if note == "rate" { 50 } else { 0 },
                 orderly: note == "orderly",
+                split: None,
             },
         };
         let group = |retry| with_note(retry, "");
