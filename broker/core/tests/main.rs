@@ -43,6 +43,7 @@ mod settings;
 mod shard_counts;
 mod skipped;
 mod slave_reads;
+mod splits;
 mod staging;
 mod stale_replicas;
 mod start_offsets;

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 const REFERENCE: &str = include_str!("../../../docs/reference/cli.md");
 
 /// The commands that no history runs, by reason. A name covers its subcommands.
-const NOT_GENERATED: [&str; 5] = [
+const NOT_GENERATED: [&str; 6] = [
     // It sends the requests of the `create` and `alter` commands, and has generated tests of its own.
     "apply",
     // Read-only commands.
@@ -24,6 +24,8 @@ const NOT_GENERATED: [&str; 5] = [
     // Commands that act as applications. A history uses the client itself, which reports each
     // message.
     "topic produce, topic consume, topic request, group pop, bench, mirror",
+    // Commands that need running consumers, which the generated applications have.
+    "canary",
 ];
 
 /// The command lines of the seeds of a full run.

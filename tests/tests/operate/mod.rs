@@ -1,5 +1,6 @@
 //! What operators see and use: the dashboard, lists of clients, containers.
 
+mod canaries;
 mod capacity;
 mod clients;
 mod containers;

@@ -68,6 +68,9 @@
 //! `log-format-10-cluster-settings` is from 0.5.0, too. It has `retention=36500d` for the cluster, and 3
 //! messages in `orders`.
 //!
+//! `log-format-10-canary` is from 0.5.0, too. `orders` has the messages 0 to 7, and the odd ones have the lane
+//! `canary`. The canary of `billing` selects these, and was started after 3. That of `audit` was only created.
+//!
 //! Add a sample here whenever a release changes what is stored.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
@@ -441,6 +444,22 @@ fn a_directory_with_a_setting_of_the_cluster_opens_intact() {
             retention.value.contains("36500") && retention.source.contains("cluster"),
             "{retention:?}"
         );
+    });
+}
+
+#[test]
+fn a_directory_with_canaries_opens_intact() {
+    assert_sample_opens("log-format-10-canary", async |client| {
+        let canaries = client.admin().canaries().await.unwrap();
+        let states =
+            Vec::from_iter(canaries.iter().map(|it| format!("{} {}", it.state, it.selector)));
+        assert_eq!(states, ["created 5 %", "running lane = 'canary'"]);
+        for (group, bodies) in [("billing", "012346"), ("billing-canary", "57")] {
+            let consumer = client.simple_consumer(group).subscribe("orders", Filter::all());
+            let consumer = consumer.from(ConsumeFrom::First).build().await.unwrap();
+            let received = consumer.receive(32, WAIT_TIMEOUT).await.unwrap();
+            assert_eq!(received.iter().map(|it| body_text(it)).collect::<String>(), bodies);
+        }
     });
 }
 
