@@ -4951,6 +4951,7 @@ impl<'a> QueryOffsetsAnswer<'a> {
   pub const VT_ATTEMPTED: ::flatbuffers::VOffsetT = 10;
   pub const VT_SUSPECT_END: ::flatbuffers::VOffsetT = 12;
   pub const VT_AWAITS_POPS: ::flatbuffers::VOffsetT = 14;
+  pub const VT_FILTERS_DIFFER: ::flatbuffers::VOffsetT = 16;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -4967,6 +4968,7 @@ impl<'a> QueryOffsetsAnswer<'a> {
     if let Some(x) = args.opened { builder.add_opened(x); }
     if let Some(x) = args.starts { builder.add_starts(x); }
     if let Some(x) = args.queues { builder.add_queues(x); }
+    builder.add_filters_differ(args.filters_differ);
     builder.add_awaits_pops(args.awaits_pops);
     builder.finish()
   }
@@ -5021,6 +5023,14 @@ impl<'a> QueryOffsetsAnswer<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<bool>(QueryOffsetsAnswer::VT_AWAITS_POPS, Some(false)).unwrap()}
   }
+  /// Whatever the queues: the shard knows different filters of the group that still count.
+  #[inline]
+  pub fn filters_differ(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(QueryOffsetsAnswer::VT_FILTERS_DIFFER, Some(false)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for QueryOffsetsAnswer<'_> {
@@ -5035,6 +5045,7 @@ impl ::flatbuffers::Verifiable for QueryOffsetsAnswer<'_> {
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, Unfinished>>>("attempted", Self::VT_ATTEMPTED, false)?
      .visit_field::<u64>("suspect_end", Self::VT_SUSPECT_END, false)?
      .visit_field::<bool>("awaits_pops", Self::VT_AWAITS_POPS, false)?
+     .visit_field::<bool>("filters_differ", Self::VT_FILTERS_DIFFER, false)?
      .finish();
     Ok(())
   }
@@ -5046,6 +5057,7 @@ pub struct QueryOffsetsAnswerArgs<'a> {
     pub attempted: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, Unfinished>>>,
     pub suspect_end: u64,
     pub awaits_pops: bool,
+    pub filters_differ: bool,
 }
 impl<'a> Default for QueryOffsetsAnswerArgs<'a> {
   #[inline]
@@ -5057,6 +5069,7 @@ impl<'a> Default for QueryOffsetsAnswerArgs<'a> {
       attempted: None,
       suspect_end: 0,
       awaits_pops: false,
+      filters_differ: false,
     }
   }
 }
@@ -5091,6 +5104,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> QueryOffsetsAnswerBuilder<'a,
     self.fbb_.push_slot::<bool>(QueryOffsetsAnswer::VT_AWAITS_POPS, awaits_pops, false);
   }
   #[inline]
+  pub fn add_filters_differ(&mut self, filters_differ: bool) {
+    self.fbb_.push_slot::<bool>(QueryOffsetsAnswer::VT_FILTERS_DIFFER, filters_differ, false);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> QueryOffsetsAnswerBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     QueryOffsetsAnswerBuilder {
@@ -5114,6 +5131,7 @@ impl ::core::fmt::Debug for QueryOffsetsAnswer<'_> {
       ds.field("attempted", &self.attempted());
       ds.field("suspect_end", &self.suspect_end());
       ds.field("awaits_pops", &self.awaits_pops());
+      ds.field("filters_differ", &self.filters_differ());
       ds.finish()
   }
 }
