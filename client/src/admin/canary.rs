@@ -18,7 +18,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::filter::Filter;
 use crate::retry::RetryDeadline;
 use crate::types::{BrokerStatus, from_unix_ms};
-use futures_util::future::join_all;
+use futures_util::future::{join_all, try_join_all};
 use ringmq_schema::admin::{self as wire, SplitStage};
 use ringmq_schema::field_ids::FieldSet;
 use ringmq_schema::frame::FEATURE_SPLITS;
@@ -242,7 +242,13 @@ impl SplitSteps<'_> {
                 let Some([_, _, until_ms, _]) = split.last_window() else { return Ok(()) };
                 let bound_ms = match split.phase() {
                     WindowPhase::Opening => NEVER_MS,
-                    WindowPhase::Open => self.clocks_ms().await?.end().saturating_add(LEAD_MS),
+                    WindowPhase::Open => {
+                        // A message with a time far ahead must not keep the canary from stopping.
+                        let now_ms = *self.clocks_ms().await?.end();
+                        let latest_ms = now_ms.saturating_add(CLOCK_WAIT_MS_MAX / 2);
+                        let newest_ms = self.after_newest_ms(&split).await?;
+                        newest_ms.clamp(now_ms, latest_ms).saturating_add(LEAD_MS)
+                    }
                     WindowPhase::Closing => self.after_newest_ms(&split).await?.max(until_ms),
                     WindowPhase::Closed => return self.await_clocks(until_ms).await,
                 };
@@ -293,8 +299,8 @@ impl SplitSteps<'_> {
         }
         if let Some(queue) = self.queue_that_stable_has_not_passed(split).await? {
             return Ok(Some(format!(
-                "it has not passed the canary's messages in {queue}, and would get them too: \
-                 repeat the command when its consumers have caught up"
+                "the stable group has not passed the canary's messages in {queue}, and would get \
+                 them too: repeat the command when its consumers have committed past them"
             )));
         }
         Ok(self.subscriptions_of(canary).await?.keys().next().map(|topic| {
@@ -445,36 +451,43 @@ impl SplitSteps<'_> {
     /// A time after that of every message in the split's topics. It asks the brokers and no route, which
     /// may lack a queue that is new or moves.
     async fn after_newest_ms(&self, split: &GroupSplit) -> Result<i64> {
-        let mut newest_ms = 0;
-        for master in self.masters().await? {
-            for name in &split.topics {
-                let request = RequestHeader::new(Opcode::DescribeTopic, self.operation);
-                let described = self.admin.call_broker(&master.broker, request, |fbb| {
-                    let name = Some(fbb.create_string(name));
-                    wire::DescribeTopic::create(fbb, &wire::DescribeTopicArgs { name })
-                });
-                let described = match described.await {
-                    Err(error) if error.kind() == ErrorKind::NotFound => continue,
-                    described => described.map_err(|error| error.on(name.as_str()))?,
-                };
-                let topic = described.read::<wire::TopicAnswer<'_>>(self.operation)?.topic();
-                let topic = topic.map_or(0, |it| it.id());
-                for shard in 0..master.shards {
-                    let request =
-                        RequestHeader::new(Opcode::QueryQueues, self.operation).shard(shard);
-                    let response = self.admin.call_broker(&master.broker, request, |fbb| {
-                        wire::QueryQueues::create(fbb, &wire::QueryQueuesArgs { topic })
-                    });
-                    let response = response.await.map_err(|error| error.on(name.as_str()))?;
-                    let queues =
-                        response.read::<wire::QueryQueuesAnswer<'_>>(self.operation)?.queues();
-                    let stored =
-                        queues.into_iter().flatten().filter(|it| it.max_offset() > it.min_offset());
-                    newest_ms = stored.map(|it| it.last_store_ms()).fold(newest_ms, i64::max);
-                }
+        let masters = self.masters().await?;
+        let mut queries = Vec::new();
+        for master in &masters {
+            for topic in &split.topics {
+                queries.push(self.newest_ms_on(master, topic));
             }
         }
+        let newest_ms = try_join_all(queries).await?.into_iter().max().unwrap_or(0);
         Ok(newest_ms.saturating_add(1))
+    }
+
+    /// The newest store time of a topic on one broker; 0: it has no message there.
+    async fn newest_ms_on(&self, master: &BrokerStatus, name: &str) -> Result<i64> {
+        let request = RequestHeader::new(Opcode::DescribeTopic, self.operation);
+        let described = self.admin.call_broker(&master.broker, request, |fbb| {
+            let name = Some(fbb.create_string(name));
+            wire::DescribeTopic::create(fbb, &wire::DescribeTopicArgs { name })
+        });
+        let described = match described.await {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(0),
+            described => described.map_err(|error| error.on(name))?,
+        };
+        let topic = described.read::<wire::TopicAnswer<'_>>(self.operation)?.topic();
+        let topic = topic.map_or(0, |it| it.id());
+        let mut newest_ms = 0;
+        for shard in 0..master.shards {
+            let request = RequestHeader::new(Opcode::QueryQueues, self.operation).shard(shard);
+            let response = self.admin.call_broker(&master.broker, request, |fbb| {
+                wire::QueryQueues::create(fbb, &wire::QueryQueuesArgs { topic })
+            });
+            let response = response.await.map_err(|error| error.on(name))?;
+            let queues = response.read::<wire::QueryQueuesAnswer<'_>>(self.operation)?.queues();
+            let stored =
+                queues.into_iter().flatten().filter(|it| it.max_offset() > it.min_offset());
+            newest_ms = stored.map(|it| it.last_store_ms()).fold(newest_ms, i64::max);
+        }
+        Ok(newest_ms)
     }
 
     pub(super) fn refusal(&self, text: impl std::fmt::Display) -> Error {

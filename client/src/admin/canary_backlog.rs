@@ -44,14 +44,15 @@ impl Admin {
     }
 
     /// Redelivers the messages, retries and unhandled dead letters that a stopped canary has left to
-    /// `group` alone, as far as the filters of its connected consumers select them. Returns their number.
+    /// `group` alone, as far as its filter selects them, and all while its filters differ. Returns their number.
     /// Repeat it while consumers of the canary run, until its [backlog](Admin::canary_backlog) is empty.
     pub async fn return_canary_backlog(&self, group: &str) -> Result<u64> {
         let steps = SplitSteps { admin: self, operation: "return canary messages", group };
         let split = steps.stopped().await?;
         let filters = steps.subscriptions_of(group).await?;
+        let filters_differ = steps.stable_filters_differ().await?;
         let stable = self.client.group_access(group);
-        CanaryReturn { steps, split, filters, stable }.run().await
+        CanaryReturn { steps, split, filters, filters_differ, stable }.run().await
     }
 }
 
@@ -114,6 +115,27 @@ impl SplitSteps<'_> {
         Ok(all)
     }
 
+    /// Whether a shard knows several filters of the stable group. Each counts, even without a consumer.
+    async fn stable_filters_differ(&self) -> Result<bool> {
+        let (admin, operation) = (self.admin, self.operation);
+        for on in admin.group_on_brokers(operation, self.group).await? {
+            for shard in 0..on.broker.shards {
+                let request = RequestHeader::new(Opcode::QueryOffsets, operation).shard(shard);
+                let group = on.group_id;
+                let response = admin.call_broker(&on.broker.broker, request, |fbb| {
+                    let queues = Some(fbb.create_vector::<wire::QueueRef>(&[]));
+                    let args = wire::QueryOffsetsArgs { group, queues, read_to: None };
+                    wire::QueryOffsets::create(fbb, &args)
+                });
+                let response = response.await?;
+                if response.read::<wire::QueryOffsetsAnswer<'_>>(operation)?.filters_differ() {
+                    return Ok(true);
+                }
+            }
+        }
+        Ok(false)
+    }
+
     /// A queue in which the stable group has yet to skip a message of the canary.
     pub(super) async fn queue_that_stable_has_not_passed(
         &self,
@@ -162,6 +184,8 @@ struct CanaryReturn<'a> {
     split: GroupSplit,
     /// The filters of the stable group's consumers, by topic. A retry topic is read without them.
     filters: BTreeMap<String, Vec<Filter>>,
+    /// A consumer that is offline may want what `filters` reject.
+    filters_differ: bool,
     stable: GroupAccess,
 }
 
@@ -290,14 +314,14 @@ impl CanaryReturn<'_> {
                 format!("it has no consumer of {topic}, so its filter is unknown: start one");
             return Err(Error::new(ErrorKind::Busy, operation, text).on(group));
         };
-        if !filters.iter().any(|filter| may_select(filter, record)) {
+        if !self.filters_differ && !filters.iter().any(|filter| may_select(filter, record)) {
             return Ok(false);
         }
         let is_popped_again = match *record.queue().topic == *topic {
-            true => admin.redeliver_in_place(group, record.queue(), record.offset()).await?,
-            false => empty_if_no_topic(admin.redeliver_original(group, record).await)?,
+            true => admin.redeliver_in_place(group, record.queue(), record.offset()).await,
+            false => empty_if_no_topic(admin.redeliver_original(group, record).await),
         };
-        if !is_popped_again {
+        if !is_popped_again.map_err(|error| error.during(operation))? {
             self.stable.take_over_from_canary(record).await?;
         }
         Ok(true)

@@ -291,6 +291,28 @@ fn the_messages_retries_and_dead_letters_of_a_popping_canary_return_to_push_cons
     assert_backlog_returns(Kind::Push, Kind::Pop);
 }
 
+/// promise: canary
+#[test]
+fn a_return_includes_what_only_a_restarting_consumer_of_the_stable_group_wants() {
+    let cluster = Cluster::single().topic("orders", 1).start();
+    let start = |group, tags| {
+        Instance::start_with(&cluster, group, Kind::Push, Filter::tags(tags), |_| Ok(()))
+    };
+    let narrow = start(STABLE, "old");
+    let wide = start(STABLE, "old || new");
+    create(&cluster).succeeds();
+    let canary = start(CANARY, "old");
+    let warning = cluster.cli("canary start billing").exits_with(0).stderr;
+    assert!(warning.contains("reach neither group"), "{warning}");
+    canary.close(&cluster);
+    wide.close(&cluster);
+    send(&cluster, 9..10);
+    let stopped = cluster.cli("canary stop billing --return").json();
+    assert_eq!(stopped["canary"]["returned_messages"], 1);
+    narrow.assert_gets([9]);
+    narrow.close(&cluster);
+}
+
 /// Takes the next step of the split on one broker, as a command that is then killed.
 fn take_one_step(broker: &TestServer, bound_ms: i64) {
     let mut wire = WireClient::connect(broker.address(), 0).unwrap();

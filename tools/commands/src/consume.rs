@@ -190,8 +190,6 @@ impl MessagePrinter<'_> {
     }
 
     async fn poll_and_print(&mut self) -> Result<(), CommandError> {
-        let commits_skipped =
-            self.args.group.is_some() && filter_from_args(self.args) != Filter::all();
         let mut positions = Vec::new();
         while self.is_below_message_limit()
             && (self.args.follow || !self.end_offsets.are_reached(&self.consumer))
@@ -205,8 +203,8 @@ impl MessagePrinter<'_> {
             };
             let is_idle = records.is_empty();
             self.print(records).await?;
-            // Messages that the filter skips move the positions too.
-            if is_idle && commits_skipped {
+            // Messages that the filter or a canary's split skips move the positions too.
+            if is_idle && self.args.group.is_some() {
                 let before = std::mem::replace(&mut positions, self.consumer.positions());
                 self.uncommitted_since =
                     self.uncommitted_since.or((before != positions).then(Instant::now));

@@ -334,11 +334,13 @@ pub(crate) fn query_offsets(
         _ => QueueTakeover::default(),
     };
     let QueueTakeover { attempted, suspect_end, awaits_pops } = takeover;
+    let filters_differ = cx.state.pops.filters.differ_for(group);
     cx.respond(reply_to, out, |fbb| {
         let args = QueryOffsetsAnswerArgs {
             attempted: (!attempted.is_empty()).then(|| fbb.create_vector(&attempted)),
             suspect_end,
             awaits_pops,
+            filters_differ,
             queues: Some(fbb.create_vector(&found)),
             starts: Some(fbb.create_vector(&ends)),
             opened: Some(fbb.create_vector(&opened)),
