@@ -6602,6 +6602,7 @@ impl<'a> QueryShardAnswer<'a> {
   pub const VT_APPEND_P99_US: ::flatbuffers::VOffsetT = 60;
   pub const VT_FLUSH_P99_US: ::flatbuffers::VOffsetT = 62;
   pub const VT_BUSY_US: ::flatbuffers::VOffsetT = 64;
+  pub const VT_LEARNERS: ::flatbuffers::VOffsetT = 66;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -6635,6 +6636,7 @@ impl<'a> QueryShardAnswer<'a> {
     builder.add_flushed(args.flushed);
     builder.add_written(args.written);
     builder.add_appended(args.appended);
+    if let Some(x) = args.learners { builder.add_learners(x); }
     if let Some(x) = args.slaves { builder.add_slaves(x); }
     if let Some(x) = args.refuses { builder.add_refuses(x); }
     if let Some(x) = args.failed { builder.add_failed(x); }
@@ -6883,6 +6885,14 @@ impl<'a> QueryShardAnswer<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u64>(QueryShardAnswer::VT_BUSY_US, Some(0)).unwrap()}
   }
+  /// Learners that are connected to this master.
+  #[inline]
+  pub fn learners(&self) -> Option<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<Learner<'a>>>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<Learner>>>>(QueryShardAnswer::VT_LEARNERS, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for QueryShardAnswer<'_> {
@@ -6922,6 +6932,7 @@ impl ::flatbuffers::Verifiable for QueryShardAnswer<'_> {
      .visit_field::<u64>("append_p99_us", Self::VT_APPEND_P99_US, false)?
      .visit_field::<u64>("flush_p99_us", Self::VT_FLUSH_P99_US, false)?
      .visit_field::<u64>("busy_us", Self::VT_BUSY_US, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<Learner>>>>("learners", Self::VT_LEARNERS, false)?
      .finish();
     Ok(())
   }
@@ -6958,6 +6969,7 @@ pub struct QueryShardAnswerArgs<'a> {
     pub append_p99_us: u64,
     pub flush_p99_us: u64,
     pub busy_us: u64,
+    pub learners: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<Learner<'a>>>>>,
 }
 impl<'a> Default for QueryShardAnswerArgs<'a> {
   #[inline]
@@ -6994,6 +7006,7 @@ impl<'a> Default for QueryShardAnswerArgs<'a> {
       append_p99_us: 0,
       flush_p99_us: 0,
       busy_us: 0,
+      learners: None,
     }
   }
 }
@@ -7128,6 +7141,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> QueryShardAnswerBuilder<'a, '
     self.fbb_.push_slot::<u64>(QueryShardAnswer::VT_BUSY_US, busy_us, 0);
   }
   #[inline]
+  pub fn add_learners(&mut self, learners: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , ::flatbuffers::ForwardsUOffset<Learner<'b >>>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(QueryShardAnswer::VT_LEARNERS, learners);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> QueryShardAnswerBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     QueryShardAnswerBuilder {
@@ -7176,6 +7193,157 @@ impl ::core::fmt::Debug for QueryShardAnswer<'_> {
       ds.field("append_p99_us", &self.append_p99_us());
       ds.field("flush_p99_us", &self.flush_p99_us());
       ds.field("busy_us", &self.busy_us());
+      ds.field("learners", &self.learners());
+      ds.finish()
+  }
+}
+pub enum LearnerOffset {}
+#[derive(Copy, Clone, PartialEq)]
+
+/// A broker at a second site that replicates the log of its master, which does not wait for it.
+pub struct Learner<'a> {
+  pub _tab: ::flatbuffers::Table<'a>,
+}
+
+impl<'a> ::flatbuffers::Follow<'a> for Learner<'a> {
+  type Inner = Learner<'a>;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
+  }
+}
+
+impl<'a> Learner<'a> {
+  pub const VT_ID: ::flatbuffers::VOffsetT = 4;
+  pub const VT_ADDRESS: ::flatbuffers::VOffsetT = 6;
+  pub const VT_BEHIND_BYTES: ::flatbuffers::VOffsetT = 8;
+  pub const VT_BEHIND_MS: ::flatbuffers::VOffsetT = 10;
+
+  #[inline]
+  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
+    Learner { _tab: table }
+  }
+  #[allow(unused_mut)]
+  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
+    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
+    args: &'args LearnerArgs<'args>
+  ) -> ::flatbuffers::WIPOffset<Learner<'bldr>> {
+    let mut builder = LearnerBuilder::new(_fbb);
+    builder.add_behind_ms(args.behind_ms);
+    builder.add_behind_bytes(args.behind_bytes);
+    builder.add_id(args.id);
+    if let Some(x) = args.address { builder.add_address(x); }
+    builder.finish()
+  }
+
+
+  /// Identity of its data directory.
+  #[inline]
+  pub fn id(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(Learner::VT_ID, Some(0)).unwrap()}
+  }
+  /// host:port.
+  #[inline]
+  pub fn address(&self) -> Option<&'a str> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(Learner::VT_ADDRESS, None)}
+  }
+  #[inline]
+  pub fn behind_bytes(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(Learner::VT_BEHIND_BYTES, Some(0)).unwrap()}
+  }
+  #[inline]
+  pub fn behind_ms(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(Learner::VT_BEHIND_MS, Some(0)).unwrap()}
+  }
+}
+
+impl ::flatbuffers::Verifiable for Learner<'_> {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.visit_table(pos)?
+     .visit_field::<u64>("id", Self::VT_ID, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("address", Self::VT_ADDRESS, false)?
+     .visit_field::<u64>("behind_bytes", Self::VT_BEHIND_BYTES, false)?
+     .visit_field::<u64>("behind_ms", Self::VT_BEHIND_MS, false)?
+     .finish();
+    Ok(())
+  }
+}
+pub struct LearnerArgs<'a> {
+    pub id: u64,
+    pub address: Option<::flatbuffers::WIPOffset<&'a str>>,
+    pub behind_bytes: u64,
+    pub behind_ms: u64,
+}
+impl<'a> Default for LearnerArgs<'a> {
+  #[inline]
+  fn default() -> Self {
+    LearnerArgs {
+      id: 0,
+      address: None,
+      behind_bytes: 0,
+      behind_ms: 0,
+    }
+  }
+}
+
+pub struct LearnerBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
+}
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> LearnerBuilder<'a, 'b, A> {
+  #[inline]
+  pub fn add_id(&mut self, id: u64) {
+    self.fbb_.push_slot::<u64>(Learner::VT_ID, id, 0);
+  }
+  #[inline]
+  pub fn add_address(&mut self, address: ::flatbuffers::WIPOffset<&'b  str>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(Learner::VT_ADDRESS, address);
+  }
+  #[inline]
+  pub fn add_behind_bytes(&mut self, behind_bytes: u64) {
+    self.fbb_.push_slot::<u64>(Learner::VT_BEHIND_BYTES, behind_bytes, 0);
+  }
+  #[inline]
+  pub fn add_behind_ms(&mut self, behind_ms: u64) {
+    self.fbb_.push_slot::<u64>(Learner::VT_BEHIND_MS, behind_ms, 0);
+  }
+  #[inline]
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> LearnerBuilder<'a, 'b, A> {
+    let start = _fbb.start_table();
+    LearnerBuilder {
+      fbb_: _fbb,
+      start_: start,
+    }
+  }
+  #[inline]
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<Learner<'a>> {
+    let o = self.fbb_.end_table(self.start_);
+    ::flatbuffers::WIPOffset::new(o.value())
+  }
+}
+
+impl ::core::fmt::Debug for Learner<'_> {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+    let mut ds = f.debug_struct("Learner");
+      ds.field("id", &self.id());
+      ds.field("address", &self.address());
+      ds.field("behind_bytes", &self.behind_bytes());
+      ds.field("behind_ms", &self.behind_ms());
       ds.finish()
   }
 }

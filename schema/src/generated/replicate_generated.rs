@@ -388,6 +388,7 @@ impl<'a> ReplicateEpochs<'a> {
   pub const VT_FORMAT: ::flatbuffers::VOffsetT = 16;
   pub const VT_RETENTION: ::flatbuffers::VOffsetT = 18;
   pub const VT_OVERRIDES: ::flatbuffers::VOffsetT = 20;
+  pub const VT_LEARNER: ::flatbuffers::VOffsetT = 22;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -408,6 +409,7 @@ impl<'a> ReplicateEpochs<'a> {
     if let Some(x) = args.address { builder.add_address(x); }
     if let Some(x) = args.epochs { builder.add_epochs(x); }
     builder.add_replica(args.replica);
+    builder.add_learner(args.learner);
     builder.finish()
   }
 
@@ -483,6 +485,15 @@ impl<'a> ReplicateEpochs<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u32>(ReplicateEpochs::VT_OVERRIDES, Some(0)).unwrap()}
   }
+  /// It is a learner: the master does not wait for it, and knows it by `replica_id`. `replica` is the
+  /// greatest value, so that a master of 0.4.0 takes it for none of its slaves.
+  #[inline]
+  pub fn learner(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(ReplicateEpochs::VT_LEARNER, Some(false)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for ReplicateEpochs<'_> {
@@ -500,6 +511,7 @@ impl ::flatbuffers::Verifiable for ReplicateEpochs<'_> {
      .visit_field::<u32>("format", Self::VT_FORMAT, false)?
      .visit_field::<Retention>("retention", Self::VT_RETENTION, false)?
      .visit_field::<u32>("overrides", Self::VT_OVERRIDES, false)?
+     .visit_field::<bool>("learner", Self::VT_LEARNER, false)?
      .finish();
     Ok(())
   }
@@ -514,6 +526,7 @@ pub struct ReplicateEpochsArgs<'a> {
     pub format: u32,
     pub retention: Option<&'a Retention>,
     pub overrides: u32,
+    pub learner: bool,
 }
 impl<'a> Default for ReplicateEpochsArgs<'a> {
   #[inline]
@@ -528,6 +541,7 @@ impl<'a> Default for ReplicateEpochsArgs<'a> {
       format: 0,
       retention: None,
       overrides: 0,
+      learner: false,
     }
   }
 }
@@ -574,6 +588,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> ReplicateEpochsBuilder<'a, 'b
     self.fbb_.push_slot::<u32>(ReplicateEpochs::VT_OVERRIDES, overrides, 0);
   }
   #[inline]
+  pub fn add_learner(&mut self, learner: bool) {
+    self.fbb_.push_slot::<bool>(ReplicateEpochs::VT_LEARNER, learner, false);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> ReplicateEpochsBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     ReplicateEpochsBuilder {
@@ -600,6 +618,7 @@ impl ::core::fmt::Debug for ReplicateEpochs<'_> {
       ds.field("format", &self.format());
       ds.field("retention", &self.retention());
       ds.field("overrides", &self.overrides());
+      ds.field("learner", &self.learner());
       ds.finish()
   }
 }
@@ -626,6 +645,7 @@ impl<'a> ReplicateEpochsAnswer<'a> {
   pub const VT_WAITS: ::flatbuffers::VOffsetT = 12;
   pub const VT_END: ::flatbuffers::VOffsetT = 14;
   pub const VT_IN_SET: ::flatbuffers::VOffsetT = 16;
+  pub const VT_LEARNER: ::flatbuffers::VOffsetT = 18;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -641,6 +661,7 @@ impl<'a> ReplicateEpochsAnswer<'a> {
     builder.add_from(args.from);
     builder.add_log_id(args.log_id);
     if let Some(x) = args.epochs { builder.add_epochs(x); }
+    builder.add_learner(args.learner);
     builder.add_in_set(args.in_set);
     builder.add_waits(args.waits);
     builder.add_anew(args.anew);
@@ -704,6 +725,14 @@ impl<'a> ReplicateEpochsAnswer<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<bool>(ReplicateEpochsAnswer::VT_IN_SET, Some(false)).unwrap()}
   }
+  /// Echoes `learner`. A master of 0.4.0 does not, and would wait for the learner.
+  #[inline]
+  pub fn learner(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(ReplicateEpochsAnswer::VT_LEARNER, Some(false)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for ReplicateEpochsAnswer<'_> {
@@ -719,6 +748,7 @@ impl ::flatbuffers::Verifiable for ReplicateEpochsAnswer<'_> {
      .visit_field::<bool>("waits", Self::VT_WAITS, false)?
      .visit_field::<u64>("end", Self::VT_END, false)?
      .visit_field::<bool>("in_set", Self::VT_IN_SET, false)?
+     .visit_field::<bool>("learner", Self::VT_LEARNER, false)?
      .finish();
     Ok(())
   }
@@ -731,6 +761,7 @@ pub struct ReplicateEpochsAnswerArgs<'a> {
     pub waits: bool,
     pub end: u64,
     pub in_set: bool,
+    pub learner: bool,
 }
 impl<'a> Default for ReplicateEpochsAnswerArgs<'a> {
   #[inline]
@@ -743,6 +774,7 @@ impl<'a> Default for ReplicateEpochsAnswerArgs<'a> {
       waits: false,
       end: 0,
       in_set: false,
+      learner: false,
     }
   }
 }
@@ -781,6 +813,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> ReplicateEpochsAnswerBuilder<
     self.fbb_.push_slot::<bool>(ReplicateEpochsAnswer::VT_IN_SET, in_set, false);
   }
   #[inline]
+  pub fn add_learner(&mut self, learner: bool) {
+    self.fbb_.push_slot::<bool>(ReplicateEpochsAnswer::VT_LEARNER, learner, false);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> ReplicateEpochsAnswerBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     ReplicateEpochsAnswerBuilder {
@@ -805,6 +841,7 @@ impl ::core::fmt::Debug for ReplicateEpochsAnswer<'_> {
       ds.field("waits", &self.waits());
       ds.field("end", &self.end());
       ds.field("in_set", &self.in_set());
+      ds.field("learner", &self.learner());
       ds.finish()
   }
 }
@@ -971,6 +1008,7 @@ impl<'a> ReplicateFetchAnswer<'a> {
   pub const VT_SETTINGS: ::flatbuffers::VOffsetT = 22;
   pub const VT_FUNCTIONS_FROM: ::flatbuffers::VOffsetT = 24;
   pub const VT_RESIGNS: ::flatbuffers::VOffsetT = 26;
+  pub const VT_COMPLETE_UNTIL_MS: ::flatbuffers::VOffsetT = 28;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -982,6 +1020,7 @@ impl<'a> ReplicateFetchAnswer<'a> {
     args: &'args ReplicateFetchAnswerArgs<'args>
   ) -> ::flatbuffers::WIPOffset<ReplicateFetchAnswer<'bldr>> {
     let mut builder = ReplicateFetchAnswerBuilder::new(_fbb);
+    builder.add_complete_until_ms(args.complete_until_ms);
     builder.add_functions_from(args.functions_from);
     builder.add_sent_us(args.sent_us);
     builder.add_watermark(args.watermark);
@@ -1095,6 +1134,15 @@ impl<'a> ReplicateFetchAnswer<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<bool>(ReplicateFetchAnswer::VT_RESIGNS, Some(false)).unwrap()}
   }
+  /// For a learner: all that the replica set has acknowledged before this time lies before `end`. It is the
+  /// master's clock, ms since 1970. 0: another broker may be the master by now.
+  #[inline]
+  pub fn complete_until_ms(&self) -> i64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<i64>(ReplicateFetchAnswer::VT_COMPLETE_UNTIL_MS, Some(0)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for ReplicateFetchAnswer<'_> {
@@ -1115,6 +1163,7 @@ impl ::flatbuffers::Verifiable for ReplicateFetchAnswer<'_> {
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("settings", Self::VT_SETTINGS, false)?
      .visit_field::<u64>("functions_from", Self::VT_FUNCTIONS_FROM, false)?
      .visit_field::<bool>("resigns", Self::VT_RESIGNS, false)?
+     .visit_field::<i64>("complete_until_ms", Self::VT_COMPLETE_UNTIL_MS, false)?
      .finish();
     Ok(())
   }
@@ -1132,6 +1181,7 @@ pub struct ReplicateFetchAnswerArgs<'a> {
     pub settings: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
     pub functions_from: u64,
     pub resigns: bool,
+    pub complete_until_ms: i64,
 }
 impl<'a> Default for ReplicateFetchAnswerArgs<'a> {
   #[inline]
@@ -1149,6 +1199,7 @@ impl<'a> Default for ReplicateFetchAnswerArgs<'a> {
       settings: None,
       functions_from: 0,
       resigns: false,
+      complete_until_ms: 0,
     }
   }
 }
@@ -1207,6 +1258,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> ReplicateFetchAnswerBuilder<'
     self.fbb_.push_slot::<bool>(ReplicateFetchAnswer::VT_RESIGNS, resigns, false);
   }
   #[inline]
+  pub fn add_complete_until_ms(&mut self, complete_until_ms: i64) {
+    self.fbb_.push_slot::<i64>(ReplicateFetchAnswer::VT_COMPLETE_UNTIL_MS, complete_until_ms, 0);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> ReplicateFetchAnswerBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     ReplicateFetchAnswerBuilder {
@@ -1236,6 +1291,7 @@ impl ::core::fmt::Debug for ReplicateFetchAnswer<'_> {
       ds.field("settings", &self.settings());
       ds.field("functions_from", &self.functions_from());
       ds.field("resigns", &self.resigns());
+      ds.field("complete_until_ms", &self.complete_until_ms());
       ds.finish()
   }
 }
