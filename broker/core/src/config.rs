@@ -28,6 +28,8 @@ pub struct ReplicationConfig {
     pub epoch_id: u64,
     /// host:port of this broker, for display.
     pub address: String,
+    /// This broker is a learner: its master does not wait for it, and it is never elected.
+    pub is_learner: bool,
     /// Whether a master acknowledges a message only when its slaves have it too (`sync_master`).
     pub is_sync_master: bool,
     /// Replicas that must have a message before it is acknowledged, including the master.
@@ -98,6 +100,7 @@ impl Default for ReplicationConfig {
             replica_id: 0,
             epoch_id: 0,
             address: String::new(),
+            is_learner: false,
             is_sync_master: false,
             min_in_sync: 2,
             rejects_below_min: false,
@@ -762,6 +765,10 @@ pub struct ShardMetrics {
     pub watermark: u64,
     /// The shard replicates the log of a master.
     pub is_slave: bool,
+    /// The shard is a learner's.
+    pub is_learner: bool,
+    /// Learners that replicate this log.
+    pub learners: u32,
     /// Slaves that replicate this log.
     pub slaves: u32,
     /// Replicas that have everything up to the watermark, the master included.

@@ -2,7 +2,10 @@
 
 use crate::config::ShardMetrics;
 use crate::replicate::SlaveState;
-use ringmq_schema::admin::{QueryShardAnswer, QueryShardAnswerArgs, Slave, SlaveArgs};
+use crate::replicate::learners::LearnerState;
+use ringmq_schema::admin::{
+    Learner, LearnerArgs, QueryShardAnswer, QueryShardAnswerArgs, Slave, SlaveArgs,
+};
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
 
 /// The metrics and health of one shard.
@@ -14,6 +17,7 @@ pub(crate) struct ShardStatusReport {
     pub(crate) failure: Option<String>,
     pub(crate) rejection_reason: Option<String>,
     pub(crate) slaves: Vec<SlaveState>,
+    pub(crate) learners: Vec<LearnerState>,
 }
 
 impl ShardStatusReport {
@@ -31,6 +35,13 @@ impl ShardStatusReport {
         });
         let slaves: Vec<_> = slaves.collect();
         let slaves = (!slaves.is_empty()).then(|| fbb.create_vector(&slaves));
+        let learners = self.learners.iter().map(|learner| {
+            let address = Some(fbb.create_string(&learner.address));
+            let LearnerState { id, behind_bytes, behind_ms, .. } = *learner;
+            Learner::create(fbb, &LearnerArgs { id, address, behind_bytes, behind_ms })
+        });
+        let learners: Vec<_> = learners.collect();
+        let learners = (!learners.is_empty()).then(|| fbb.create_vector(&learners));
         // After a complete repair, the messages that consumers could not read are back.
         let is_repaired = metrics.repaired_bytes > 0 && metrics.unrepaired_bytes == 0;
         let args = QueryShardAnswerArgs {
@@ -57,6 +68,7 @@ impl ShardStatusReport {
             follows: metrics.is_slave,
             watermark: metrics.watermark,
             slaves,
+            learners,
             behind_bytes: metrics.replica_lag_bytes,
             behind_ms: metrics.replica_lag_ms,
             disk_bytes: metrics.host.disk_bytes,

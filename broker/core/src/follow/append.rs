@@ -1,5 +1,6 @@
 //! Verifies the write units that the master sends, and appends them to the slave's log.
 
+use crate::follow::master_protocol::CREDITS;
 use crate::follow::{SEGMENT_RETRY_US, SlaveShard};
 use crate::format::WRITTEN_BY_NEWER_VERSION;
 use crate::interface::{Action, BLOCK_BYTES, DiskError, LogBlock, Outbox};
@@ -128,9 +129,10 @@ impl ReplicatedWriteQueue {
         self.writes.iter_mut().for_each(|write| write.master_sent_us = None);
     }
 
-    /// Submits the writes whose segments are ready.
+    /// Submits the writes whose segments are ready. A learner has more credits than writes may be in
+    /// flight.
     fn submit(&mut self, segments: &VecDeque<Segment>, out: &mut Vec<Action>) {
-        for write in self.writes.iter_mut().filter(|write| write.block.is_some()) {
+        for write in self.writes.iter_mut().take(CREDITS).filter(|write| write.block.is_some()) {
             let within = |segment: &&Segment| segment.range().contains(&write.position);
             if !segments.iter().rev().find(within).is_some_and(|segment| segment.is_created) {
                 return;
@@ -321,6 +323,10 @@ impl SlaveShard {
         while let Some(sent_us) = self.writes.pop_durable_send_time() {
             // If its connection is closed, it frees a credit on the next one.
             self.ack_and_request_more(sent_us.unwrap_or(0), out);
+        }
+        if let Some(learner) = &mut self.learner {
+            learner.record_flushed(self.writes.flushed(), self.master.watermark, self.now);
+            self.writes.submit(&self.segments, &mut out.actions);
         }
         if self.doubt_ends_at.take_if(|end| *end <= self.writes.flushed()).is_some() {
             self.is_in_doubt = false;

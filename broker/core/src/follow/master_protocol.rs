@@ -7,6 +7,7 @@ use crate::interface::{Action, Outbox};
 use crate::log::epochs::EpochHistory;
 use crate::log::replica_page::PendingTruncation;
 use crate::position::LogPosition;
+use crate::replicate::learners::{LEARNER_REPLICA_NUMBER, MASTER_TOO_OLD};
 use ringmq_schema::connection::Refusal;
 use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
@@ -20,8 +21,15 @@ use ringmq_schema::replicate::{
 /// Responses that the master may send ahead of their acknowledgement. Each has up to 1 MiB, and
 /// recovery searches this much for a torn tail.
 pub(super) const CREDITS: usize = 8;
+/// A learner's credits must cover a long round trip. Responses have whole units and may be half
+/// full, and these still allow 80 MiB/s at 100 ms.
+const LEARNER_CREDITS: usize = 16;
 
 impl SlaveShard {
+    pub(super) fn credits(&self) -> usize {
+        if self.learner.is_some() { LEARNER_CREDITS } else { CREDITS }
+    }
+
     fn send_to_master<T>(
         &mut self,
         opcode: Opcode,
@@ -50,7 +58,9 @@ impl SlaveShard {
         let epochs: Vec<_> = epochs.to_wire().collect();
         let log_id = self.config.log_id;
         let replica_id = self.page.page.replica_id;
-        let replica = self.config.replication.replica_number;
+        let learner = self.learner.is_some();
+        let replica =
+            if learner { LEARNER_REPLICA_NUMBER } else { self.config.replication.replica_number };
         let end = self.received_end.0;
         let address = self.config.replication.address.clone();
         let [time_ms, bytes, tombstones_ms] = self.config.replication.retention.0;
@@ -68,6 +78,7 @@ impl SlaveShard {
                 format: DataFormat::NEWEST.0,
                 retention: Some(&Retention::new(time_ms, bytes, tombstones_ms)),
                 overrides,
+                learner,
             };
             ReplicateEpochs::create(fbb, &args)
         });
@@ -122,6 +133,12 @@ impl SlaveShard {
             .map_err(|error| format!("its response is malformed: {error}"))?;
         let epochs = EpochHistory::from_wire(response.epochs().iter().flatten().copied());
         self.reject_stale_master(&epochs)?;
+        if let Some(learner) = &mut self.learner {
+            if !response.learner() {
+                return Err(MASTER_TOO_OLD.to_owned());
+            }
+            learner.forget_pending();
+        }
         let from = LogPosition(response.from());
         let end = self.received_end;
         // What was acknowledged last is above the watermark. And a shard that has nothing more than the backup
@@ -147,6 +164,7 @@ impl SlaveShard {
                 ),
             };
             let is_loss = is_restored || shared < watermark;
+            self.check_learner_may_truncate(&epochs, is_loss.then_some(&loss_reason))?;
             if is_loss && !self.promises.accepts_data_loss {
                 let set = &self.config.broker;
                 let replica = self.config.replication.replica_number;
@@ -209,13 +227,14 @@ impl SlaveShard {
     /// carries it out.
     pub(super) fn schedule_truncation(&mut self, task: PendingTruncation, out: &mut Outbox) {
         (self.page.page.truncation, self.link) = (task, MasterLinkState::Truncating);
+        self.truncate_learner_checkpoint(task);
         self.write_replica_page(out);
     }
 
     pub(super) fn start_replicating(&mut self, out: &mut Outbox) {
         self.link = MasterLinkState::Replicating;
         // What came on an earlier connection may still wait for the disk, and is in memory.
-        for _ in self.writes.len()..CREDITS {
+        for _ in self.writes.len()..self.credits() {
             self.ack_and_request_more(0, out);
         }
     }
@@ -236,6 +255,9 @@ impl SlaveShard {
         let first = Some(LogPosition(response.first()));
         self.master = MasterProgress { end, watermark, log_start: first, ..self.master };
         self.served_us = self.now.mono_us;
+        if let Some(learner) = &mut self.learner {
+            learner.record_response(&response, self.now);
+        }
         self.readers.set_master_end(end);
         let has_retired = self.segments.front().is_some_and(|first| first.base < response.first());
         if has_retired && self.master_start.is_none() {
@@ -243,7 +265,7 @@ impl SlaveShard {
         }
         self.responses_since_confirmed += 1;
         // Older responses may have waited in the socket while this slave was paused.
-        if self.is_in_doubt && self.responses_since_confirmed > 2 * CREDITS {
+        if self.is_in_doubt && self.responses_since_confirmed > 2 * self.credits() {
             self.doubt_ends_at.get_or_insert(end);
         }
         self.ack_durable_to_master(out);

@@ -13,6 +13,7 @@
 //! | `apply` | applies units to the tables, once all replicas have them |
 //! | `readers` | keeps those tables, and serves readers from them |
 //! | `serve` | handles requests |
+//! | `learner` | knows up to when a learner's log is complete |
 //! | `promise` | rejects masters that were replaced |
 //! | `transit` | notices that responses arrive late |
 //!
@@ -26,6 +27,7 @@
 
 mod append;
 mod apply;
+mod learner;
 mod master_protocol;
 mod metadata;
 mod open;
@@ -37,7 +39,7 @@ mod transit;
 use crate::config::{HostStats, ShardConfig, ShardMetrics};
 use crate::follow::append::ReplicatedWriteQueue;
 use crate::follow::apply::ApplyQueue;
-use crate::follow::master_protocol::CREDITS;
+use crate::follow::learner::LearnerProgress;
 use crate::follow::promise::{EpochPromise, GrantedLease};
 use crate::follow::readers::ReadOnlyShard;
 use crate::follow::transit::TransitDelay;
@@ -94,6 +96,8 @@ pub struct SlaveShard {
     /// `durable` and `watermark` of the page that is being written, and of the last one that was.
     page_positions: [(LogPosition, LogPosition); 2],
     promises: EpochPromise,
+    /// `None`: a slave.
+    learner: Option<LearnerProgress>,
     /// It was the master before this start, may have lost what was not durable, and has nothing of
     /// another master yet.
     has_crashed: bool,
@@ -266,7 +270,7 @@ impl SlaveShard {
                 "a corrupt range was repaired and must be reloaded for consumers".to_owned();
             out.actions.push(Action::Reopen { reason });
         }
-        if self.link == MasterLinkState::Replicating && self.writes.len() >= CREDITS {
+        if self.link == MasterLinkState::Replicating && self.writes.len() >= self.credits() {
             // The master has no credits until this disk completes a write, so its silence is
             // expected.
             (self.master.last_heard_us, self.served_us) = (self.now.mono_us, self.now.mono_us);
@@ -294,7 +298,9 @@ impl SlaveShard {
 
     fn is_replica_page_stale(&self) -> bool {
         let page = &self.page.page;
-        page.durable != self.writes.flushed() || page.watermark < self.watermark()
+        page.durable != self.writes.flushed()
+            || page.watermark < self.watermark()
+            || page.learner != self.learner_checkpoint()
     }
 
     /// The highest watermark that this replica has known, capped by what it had flushed.
@@ -309,11 +315,15 @@ impl SlaveShard {
             || self.stopping && self.writes.is_empty()
             || self.now.mono_us >= self.page_due_us;
         let watermark = self.master.watermark.min(durable).max(self.page.page.watermark);
-        let is_known = (durable, watermark) == (self.page.page.durable, self.page.page.watermark);
+        let page = &self.page.page;
+        let learner = self.learner_checkpoint();
+        let is_known =
+            (durable, watermark, learner) == (page.durable, page.watermark, page.learner);
         if self.page_in_flight || !is_due || is_known {
             return;
         }
         (self.page.page.durable, self.page.page.watermark) = (durable, watermark);
+        self.page.page.learner = learner;
         self.write_replica_page(out);
     }
 
@@ -368,8 +378,8 @@ impl SlaveShard {
 
     /// Deletes the segments that the master has deleted.
     fn delete_segments_master_deleted(&mut self, out: &mut Outbox) {
-        let Some((_, first)) = self.master_start.filter(|(end, _)| *end <= self.writes.flushed())
-        else {
+        let kept_end = self.writes.flushed().min(self.end_kept_by_promotion());
+        let Some((_, first)) = self.master_start.filter(|(end, _)| *end <= kept_end) else {
             return;
         };
         while let Some(segment) = self.segments.front().copied().filter(|s| s.range().end <= first)
@@ -393,6 +403,7 @@ impl SlaveShard {
             return;
         }
         let (durable, watermark) = self.page_positions[1];
+        let watermark = watermark.min(self.end_kept_by_promotion());
         let readers = &self.readers;
         let is_due = |(end, hole): &mut (LogPosition, PunchedSegmentHoles)| {
             let is_durable =

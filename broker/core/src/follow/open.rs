@@ -3,6 +3,7 @@
 use crate::config::{ShardConfig, ShardMetrics};
 use crate::follow::append::ReplicatedWriteQueue;
 use crate::follow::apply::ApplyQueue;
+use crate::follow::learner::LearnerProgress;
 use crate::follow::promise::{EpochPromise, GrantedLease};
 use crate::follow::readers::ReadOnlyShard;
 use crate::follow::transit::TransitDelay;
@@ -10,7 +11,7 @@ use crate::follow::{MasterLinkState, MasterProgress, SlaveShard};
 use crate::interface::{LogFiles, Memory, Now};
 use crate::log::error::OpenError;
 use crate::log::recovery::{RecoveredSlaveLog, recover_slave_log, replay_staging_ring};
-use crate::log::replica_page::ReplicaPageFile;
+use crate::log::replica_page::{LearnerCheckpoint, ReplicaPageFile};
 use crate::position::LogPosition;
 use crate::replicate::repair_reads::RepairReadsForReplicas;
 use crate::replicate::truncate::finish_truncation;
@@ -49,6 +50,12 @@ impl SlaveShard {
         // A watermark beyond the end stays: it tells elections that this disk has lost messages.
         let page_watermark = page.page.watermark.min(end);
         page.page.epochs.truncate(end);
+        page.page.has_only_learners = false;
+        let is_learner = config.replication.is_learner;
+        if !is_learner || segments.is_empty() || page.page.learner.complete_end > end {
+            page.page.learner = LearnerCheckpoint::default();
+        }
+        let learner = is_learner.then(|| LearnerProgress::new(page.page.learner, now));
         page.store(files)?;
         let promised = page.page.promised_epoch;
         // Before this start it may have granted a lease to its master.
@@ -84,6 +91,7 @@ impl SlaveShard {
             page_positions: [(end, page_watermark); 2],
             page_due_us: 0,
             promises,
+            learner,
             has_crashed,
             has_torn_tail,
             catch_up_to: None,

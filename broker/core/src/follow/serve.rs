@@ -26,6 +26,7 @@ impl SlaveShard {
             Some(Opcode::ReplicateRead) => {
                 return self.serve_repair_read(reply_to, frame.table, out);
             }
+            _ if self.learner.is_some() => Err(self.learner_serves_no_client_error()),
             _ => {
                 let watermark = self.known_watermark();
                 self.readers.handle_request(reply_to.connection, frame, watermark, self.now, out)
@@ -156,6 +157,7 @@ impl SlaveShard {
         let read = self.readers.metrics();
         ShardMetrics {
             is_slave: true,
+            is_learner: self.learner.is_some(),
             epoch: self.epoch,
             appended: self.received_end.0,
             written: flushed.0,
@@ -166,7 +168,7 @@ impl SlaveShard {
             is_replicated: true,
             seen_elsewhere_bytes: self.master.watermark.bytes_beyond(flushed),
             replica_lag_bytes: self.master.end.bytes_beyond(flushed),
-            replica_lag_ms: lag_us / 1000,
+            replica_lag_ms: self.learner.as_ref().map_or(lag_us / 1000, |it| it.lag_ms(self.now)),
             rejected: own.rejected + read.rejected,
             unit_bytes: own.unit_bytes,
             replicated_bytes: own.replicated_bytes,

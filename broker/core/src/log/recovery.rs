@@ -15,10 +15,12 @@
 //! above every one seen. A unit of a lower epoch is never accepted after a higher one, so torn or
 //! recycled bytes never join the log (promise: prefix).
 
+mod learner;
 mod ring;
 mod scan;
 mod slave;
 
+pub(crate) use learner::LearnerLog;
 pub(crate) use ring::replay_staging_ring;
 pub(crate) use scan::check_first_block;
 pub(crate) use slave::{RecoveredSlaveLog, ReplayedSlaveLog, recover_slave_log, replay_slave_log};

@@ -6,8 +6,11 @@
 //! ```text
 //! u32 CRC-32 of the rest, u8 version, u8 leads, u8 task, u8 waits, u64 counter, u64 log_id, u64 replica_id,
 //! u32 promised, u32 1 if a controller elects the master, u64 durable, u64 watermark, u64 position of the task, u32 epochs, (u32 number, u64 id, u64 start)*,
-//! u32 replicas, (u32 number)*
+//! u32 replicas, (u32 number)*,
+//! u8 1 if only learners have replicated the log, a learner's i64 complete_until_ms, u64 complete_end, i64 contact_ms, u64 lag_bytes
 //! ```
+//!
+//! Releases up to 0.4.0 ignore the last line, and write zeros there.
 
 use crate::interface::{BLOCK_BYTES, DiskError, LogFiles};
 use crate::log::epochs::EpochHistory;
@@ -31,6 +34,19 @@ pub enum PendingTruncation {
     Truncate(u64),
     /// Remove everything, and replicate from this position.
     Resync(u64),
+}
+
+/// How much of its replica set's log a learner has. All zero: it cannot be promoted.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct LearnerCheckpoint {
+    /// All that was acknowledged before this time is in the log, by the master's clock.
+    pub complete_until_ms: i64,
+    /// That lies before this position, and so does the record of each hole before it.
+    pub complete_end: LogPosition,
+    /// When the master last responded, by the learner's clock.
+    pub contact_ms: i64,
+    /// How much longer the master's log was then.
+    pub lag_bytes: u64,
 }
 
 /// The contents of the replica page: a replica's identity, promised epoch, durable end and epochs.
@@ -60,9 +76,19 @@ pub struct ReplicaPage {
     /// The numbers of all replicas that the controller knew. A controller that has lost its entries
     /// waits for them.
     pub replica_numbers: Vec<u32>,
+    /// The page exists only because a learner needs the epochs: the log has never had a slave.
+    pub has_only_learners: bool,
+    /// What a learner has.
+    pub learner: LearnerCheckpoint,
 }
 
 impl ReplicaPage {
+    /// Whether the log has other replicas than learners, or has had them. Only then does a master
+    /// wait for a repair, or expect to be replaced.
+    pub fn is_in_replica_set(&self) -> bool {
+        !self.has_only_learners || self.has_controller
+    }
+
     /// Encodes the page, padded to a full block.
     pub fn encode(&self, counter: u64) -> Vec<u8> {
         let (task, position) = match self.truncation {
@@ -85,6 +111,12 @@ impl ReplicaPage {
         self.epochs.encode(&mut out);
         assert!(self.replica_numbers.len() <= ROSTER_MAX, "the roster fits the block");
         for number in [self.replica_numbers.len() as u32].iter().chain(&self.replica_numbers) {
+            out.extend_from_slice(&number.to_le_bytes());
+        }
+        out.push(u8::from(self.has_only_learners));
+        let LearnerCheckpoint { complete_until_ms, complete_end, contact_ms, lag_bytes } =
+            self.learner;
+        for number in [complete_until_ms as u64, complete_end.0, contact_ms as u64, lag_bytes] {
             out.extend_from_slice(&number.to_le_bytes());
         }
         out.resize(BLOCK_BYTES, 0);
@@ -120,7 +152,16 @@ impl ReplicaPage {
         let epochs = EpochHistory::decode(&mut reader)?;
         let count = reader.u32().filter(|count| *count as usize <= ROSTER_MAX)?;
         let roster = (0..count).map(|_| reader.u32()).collect::<Option<_>>()?;
+        let has_only_learners = reader.u8()? != 0;
+        let learner = LearnerCheckpoint {
+            complete_until_ms: reader.u64()? as i64,
+            complete_end: LogPosition(reader.u64()?),
+            contact_ms: reader.u64()? as i64,
+            lag_bytes: reader.u64()?,
+        };
         let page = ReplicaPage {
+            has_only_learners,
+            learner,
             replica_numbers: roster,
             log_id,
             replica_id,
@@ -174,6 +215,11 @@ impl ReplicaPageFile {
         })
     }
 
+    /// See [`ReplicaPage::is_in_replica_set`].
+    pub(crate) fn is_in_replica_set(&self) -> bool {
+        self.exists && self.page.is_in_replica_set()
+    }
+
     /// The index and contents of the block to write next.
     pub(crate) fn next_block_to_write(&mut self) -> (u64, Vec<u8>) {
         assert!(
@@ -222,6 +268,13 @@ mod tests {
         let promised_epoch = 77;
         let has_controller = true;
         ReplicaPage {
+            has_only_learners: true,
+            learner: LearnerCheckpoint {
+                complete_until_ms: 8,
+                complete_end: LogPosition(9),
+                contact_ms: 10,
+                lag_bytes: 11,
+            },
             replica_numbers: (0..ROSTER_MAX as u32).collect(),
             promised_epoch,
             has_controller,

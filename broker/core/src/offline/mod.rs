@@ -5,7 +5,7 @@
 //! follows the offsets of every queue, and finally reports what is corrupt and what is lost by it.
 //!
 //! Invariants:
-//! - nothing is written, and no bytes can cause a panic or an endless loop: every step moves
+//! - only [`ShardPromotion::truncate`] writes, and no bytes can cause a panic or an endless loop: every step moves
 //!   forward by a block, or by a unit whose header has a correct checksum;
 //! - corruption is classified as in recovery. W is the highest `flushed` in any unit header of this
 //!   log. The first corruption at or above W is a torn tail, and corruption below W lies inside the
@@ -13,11 +13,13 @@
 //! - unlike recovery, the walk continues after corruption, at the next unit of this log that is at
 //!   its own position.
 
+mod promotion;
 mod trash;
 mod verify;
 mod walk;
 
 pub use crate::state::trash::TrashEntry;
+pub use promotion::{PromotionError, RecentMoves, ShardPromotion};
 pub use trash::TrashScan;
 pub use verify::{
     CorruptionClass, CorruptionImpact, LogVerifier, SegmentStats, VerificationReport,

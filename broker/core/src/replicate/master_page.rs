@@ -52,9 +52,19 @@ impl MasterReplicaPageWriter {
         &mut self.file.page
     }
 
-    /// Whether the log was ever replicated.
-    pub(super) fn exists(&self) -> bool {
-        self.file.exists
+    /// See [`ReplicaPage::is_in_replica_set`].
+    pub(super) fn is_in_replica_set(&self) -> bool {
+        self.file.is_in_replica_set()
+    }
+
+    /// Notes which kind of replica has sent a handshake. If the page is to say so, it is not durable
+    /// any more.
+    pub(super) fn note_handshake(&mut self, is_learner: bool, out: &mut Outbox) {
+        if !self.file.exists {
+            self.file.page.has_only_learners = is_learner;
+        } else if !is_learner && std::mem::take(&mut self.file.page.has_only_learners) {
+            self.store(out);
+        }
     }
 
     /// Whether the disk has the page as it is here.

@@ -13,9 +13,11 @@
 //! - the watermark never falls. A slave that has nearly caught up holds it back until it has the
 //!   rest, and only then is in sync;
 //! - the master sends nothing unrequested: each request of a slave is a credit for one response;
-//! - with a controller, the master waits for all members that the controller knows ([`members`]).
+//! - with a controller, the master waits for all members that the controller knows ([`members`]);
+//! - a learner gets the log as a slave does, and counts for nothing else ([`learners`]).
 
 mod handover;
+pub mod learners;
 mod master_page;
 pub mod members;
 mod metadata;
@@ -74,6 +76,8 @@ pub(crate) struct MasterReplication {
     epoch_record_end: LogPosition,
     /// Connected slaves, by replica number.
     slaves: BTreeMap<u32, ConnectedSlave>,
+    /// Connected learners, by replica id.
+    learners: BTreeMap<u64, ConnectedSlave>,
     /// The in-sync set that the controller sent last, if there is a controller.
     controller_in_sync_set: Option<InSyncTracker>,
     /// The state of the slaves, for the controller.
@@ -125,6 +129,7 @@ impl MasterReplication {
             epochs,
             epoch_record_end: LogPosition::MAX,
             slaves: BTreeMap::new(),
+            learners: BTreeMap::new(),
             controller_in_sync_set: None,
             views: Vec::new(),
             views_version: 0,
@@ -156,9 +161,9 @@ impl MasterReplication {
         }
     }
 
-    /// Whether the log was ever replicated.
+    /// Whether the log was ever replicated, other than by learners.
     pub(crate) fn was_ever_replicated(&self) -> bool {
-        self.replica_page.exists()
+        self.replica_page.is_in_replica_set()
     }
 
     /// Whether a replica may be offline. Only a controller knows which there are.
@@ -350,9 +355,10 @@ impl MasterReplication {
         }
     }
 
-    /// First position that a slave still has to replicate.
-    pub(crate) fn min_slave_position(&self) -> LogPosition {
-        self.slaves.values().map(|slave| slave.flushed).min().unwrap_or(LogPosition::MAX)
+    /// First position that a slave still has to replicate, or a learner for which there is space.
+    pub(crate) fn min_slave_position(&self, cx: &ShardContext) -> LogPosition {
+        let slaves = self.slaves.values().map(|slave| slave.flushed);
+        slaves.chain(self.position_kept_for_learners(cx)).min().unwrap_or(LogPosition::MAX)
     }
 
     /// An in-sync slave to redirect readers to, as name servers number it; slaves rotate. 0: there
@@ -387,7 +393,8 @@ impl MasterReplication {
 
     /// When the next step is due, in `Now::mono_us`.
     pub(crate) fn next_wake(&self, settings: &ReplicationConfig, now: Now) -> Option<u64> {
-        let heartbeats = self.slaves.values().filter_map(|slave| slave.next_deadline(settings));
+        let replicas = self.slaves.values().chain(self.learners.values());
+        let heartbeats = replicas.filter_map(|slave| slave.next_deadline(settings));
         let members = self
             .controller_in_sync_set
             .as_ref()
@@ -413,14 +420,19 @@ impl MasterReplication {
         if max_format < cx.format {
             return Err(slave_too_old_error(cx));
         }
+        let learner = request.learner();
         if request.log_id() == 0 {
             self.check_slave_admission(cx, &request, reply_to.connection)?;
             let in_set = self.was_ever_replicated();
             cx.respond(reply_to, out, |fbb| {
-                let args = ReplicateEpochsAnswerArgs { log_id, in_set, ..Default::default() };
+                let args =
+                    ReplicateEpochsAnswerArgs { log_id, in_set, learner, ..Default::default() };
                 ReplicateEpochsAnswer::create(fbb, &args)
             });
             return Ok(());
+        }
+        if request.log_id() != log_id && learner {
+            return Err(learners::other_log_error(cx, request.log_id()));
         }
         if request.log_id() != log_id {
             let text = format!(
@@ -435,6 +447,7 @@ impl MasterReplication {
             return Err(request_error(Status::EpochMismatch, text));
         }
         self.check_slave_admission(cx, &request, reply_to.connection)?;
+        self.replica_page.note_handshake(learner, out);
         if !self.replica_page.is_durable() {
             if !self.replica_page.try_defer_handshake(reply_to, table) {
                 let text = "other slaves already wait for the replica page of this master";
@@ -461,15 +474,26 @@ impl MasterReplication {
         (slave.replica_id, slave.max_format) = (request.replica_id(), max_format);
         slave.settings = metadata::parse_slave_settings(&request);
         slave.address = request.address().unwrap_or_default().to_owned();
-        self.slaves.insert(request.replica(), slave);
+        match learner {
+            true => self.add_learner(slave),
+            false => _ = self.slaves.insert(request.replica(), slave),
+        }
         let epochs = self.epochs.to_wire().collect::<Vec<_>>();
         let waits = cx.config.replication.is_sync_master;
         let end = send::replicable_log_end(cx).max(from).0;
         let from = from.0;
         cx.respond(reply_to, out, |fbb| {
             let epochs = Some(fbb.create_vector(&epochs));
-            let args =
-                ReplicateEpochsAnswerArgs { log_id, epochs, from, anew, waits, end, in_set: true };
+            let args = ReplicateEpochsAnswerArgs {
+                log_id,
+                epochs,
+                from,
+                anew,
+                waits,
+                end,
+                in_set: true,
+                learner,
+            };
             ReplicateEpochsAnswer::create(fbb, &args)
         });
         Ok(())
@@ -506,6 +530,9 @@ impl MasterReplication {
         request: &ReplicateEpochs<'_>,
         connection: ConnectionId,
     ) -> RequestResult {
+        if request.learner() {
+            return self.check_learner_admission(request.replica_id());
+        }
         let replica = request.replica();
         let before = self.slaves.get(&replica);
         let is_other = |slave: &&ConnectedSlave| {
@@ -539,7 +566,7 @@ impl MasterReplication {
         table: &[u8],
     ) -> RequestResult {
         let request = parse_table::<ReplicateFetch<'_>>(table)?;
-        let mut all = self.slaves.values_mut();
+        let mut all = self.slaves.values_mut().chain(self.learners.values_mut());
         let Some(slave) = all.find(|slave| slave.connection == reply_to.connection) else {
             let text = "a slave must send ReplicateEpochs first";
             return Err(request_error(Status::EpochMismatch, text));
@@ -605,6 +632,7 @@ impl MasterReplication {
     pub(crate) fn close_connection(&mut self, cx: &ShardContext, connection: ConnectionId) {
         let before = self.in_sync_count();
         self.replica_page.drop_handshake(connection);
+        self.learners.retain(|_, learner| learner.connection != connection);
         let members = &mut self.controller_in_sync_set;
         self.slaves.retain(|replica, slave| {
             let is_closed = slave.connection == connection;
@@ -619,8 +647,13 @@ impl MasterReplication {
         }
     }
 
-    /// Sends slaves what is new.
+    /// Sends slaves what is new, and then learners.
     pub(crate) fn step(&mut self, cx: &mut ShardContext, out: &mut Outbox) {
+        self.step_slaves(cx, out);
+        self.send_to_learners(cx, out);
+    }
+
+    fn step_slaves(&mut self, cx: &mut ShardContext, out: &mut Outbox) {
         if self.slaves.is_empty() && self.controller_in_sync_set.is_none() {
             return;
         }
@@ -660,9 +693,9 @@ impl MasterReplication {
             }
             return;
         }
-        if let Some(slave) =
-            self.slaves.values_mut().find(|slave| slave.pending_read_id == Some(read))
-        {
+        self.decide_if_learners_get_time(cx);
+        let mut replicas = self.slaves.values_mut().chain(self.learners.values_mut());
+        if let Some(slave) = replicas.find(|slave| slave.pending_read_id == Some(read)) {
             slave.complete_read(cx, result, out);
             slave.send(cx, &mut self.next_read_id, out);
         }

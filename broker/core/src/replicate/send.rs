@@ -8,7 +8,8 @@ use crate::position::LogPosition;
 use crate::reads::{DiskReadOwner, ReadId};
 use crate::replicate::metadata::slave_too_old_error;
 use crate::replicate::slave::ConnectedSlave;
-use crate::request::ReplyTo;
+use crate::request::{ReplyTo, request_error};
+use ringmq_schema::error::Status;
 use ringmq_schema::record::UnitHeader;
 use ringmq_schema::replicate::{ReplicateFetchAnswer, ReplicateFetchAnswerArgs};
 use std::rc::Rc;
@@ -45,6 +46,13 @@ pub(super) fn replicable_log_end(cx: &ShardContext) -> LogPosition {
 impl ConnectedSlave {
     /// Sends new units while the slave has credits, and a heartbeat if there are none to send.
     pub(super) fn send(&mut self, cx: &mut ShardContext, next_read: &mut u64, out: &mut Outbox) {
+        if self.send_position.0 < cx.log.start_position() {
+            // Its next handshake makes it replicate from scratch.
+            let text =
+                "the master has deleted the part of the log that comes next, to free disk space";
+            let error = request_error(Status::OffsetOutOfRange, text);
+            return self.credits.drain(..).for_each(|reply_to| cx.reject(reply_to, &error, out));
+        }
         while !self.credits.is_empty()
             && self.pending_read_id.is_none()
             && self.send_position < replicable_log_end(cx)
@@ -88,6 +96,7 @@ impl ConnectedSlave {
             settings: None,
             functions_from: cx.functions_confirmed_from.0,
             resigns: cx.stopping,
+            complete_until_ms: if self.gets_complete_time { cx.now.wall_ms } else { 0 },
         };
         self.knows_of_resignation = cx.stopping;
         let settings = self.take_settings_update(cx);

@@ -38,6 +38,9 @@ pub(super) struct ConnectedSlave {
     pub(super) sent_settings_version: u64,
     /// The slave was told that its master is stopping.
     pub(super) knows_of_resignation: bool,
+    /// Its responses say up to when the log is complete: it is a learner, and no other broker can be
+    /// the master now.
+    pub(super) gets_complete_time: bool,
     pub(super) sync_state: SlaveSyncState,
     /// Fetch requests that wait for data; each allows one response.
     pub(super) credits: VecDeque<ReplyTo>,
@@ -76,6 +79,7 @@ impl ConnectedSlave {
             settings: None,
             sent_settings_version: 0,
             knows_of_resignation: false,
+            gets_complete_time: false,
             sync_state: SlaveSyncState::OutOfSync,
             credits: VecDeque::new(),
             send_position: cursor,

@@ -19,6 +19,28 @@ pub(crate) fn finish_truncation(
         PendingTruncation::Resync(_) => LogPosition::ZERO,
     };
     assert!(page.exists, "a truncation begins only after the replica page records it");
+    let removed_bytes = truncate_log(files, from)?;
+    match page.page.truncation {
+        PendingTruncation::Resync(start) => {
+            page.page.durable = LogPosition(start);
+            page.page.epochs.truncate(LogPosition::ZERO);
+        }
+        _ => {
+            page.page.durable = page.page.durable.min(from);
+            page.page.epochs.truncate(from);
+        }
+    }
+    // The watermark is higher only if an operator accepted a loss, or if the master has deleted
+    // that part.
+    page.page.watermark = page.page.watermark.min(from);
+    page.page.truncation = PendingTruncation::None;
+    page.store(files)?;
+    Ok(removed_bytes)
+}
+
+/// Durably removes the log from a position on. After a crash it must be repeated before the log is
+/// opened. Returns how many bytes of segments were removed.
+pub(crate) fn truncate_log(files: &mut dyn LogFiles, from: LogPosition) -> Result<u64, DiskError> {
     let mut removed_bytes = 0;
     for SegmentFile { base, bytes } in files.segments()?.into_iter().rev() {
         let end = LogPosition(base) + bytes;
@@ -38,20 +60,5 @@ pub(crate) fn finish_truncation(
         }
     }
     files.sync()?;
-    match page.page.truncation {
-        PendingTruncation::Resync(start) => {
-            page.page.durable = LogPosition(start);
-            page.page.epochs.truncate(LogPosition::ZERO);
-        }
-        _ => {
-            page.page.durable = page.page.durable.min(from);
-            page.page.epochs.truncate(from);
-        }
-    }
-    // The watermark is higher only if an operator accepted a loss, or if the master has deleted
-    // that part.
-    page.page.watermark = page.page.watermark.min(from);
-    page.page.truncation = PendingTruncation::None;
-    page.store(files)?;
     Ok(removed_bytes)
 }

@@ -53,6 +53,7 @@ impl Shard {
             is_replicated: self.replicas.was_ever_replicated(),
             watermark: self.cx.log.watermark(),
             slaves: slaves.len() as u32,
+            learners: self.replicas.learner_states(&self.cx).len() as u32,
             in_sync: 1 + slaves.iter().filter(|slave| slave.is_in_sync).count() as u32,
             replica_lag_bytes: slaves.iter().map(|slave| slave.behind_bytes).max().unwrap_or(0),
             replica_lag_ms: slaves.iter().map(|slave| slave.behind_ms).max().unwrap_or(0),
@@ -103,6 +104,7 @@ impl Shard {
             failure: self.cx.log.failure().map(str::to_owned),
             rejection_reason: self.send_rejection_reason(),
             slaves: self.replicas.slave_states(&self.cx),
+            learners: self.replicas.learner_states(&self.cx),
         };
         self.cx.respond(reply_to, out, |fbb| report.build(fbb));
         Ok(())

@@ -656,13 +656,14 @@ impl Shard {
         let now = self.cx.now;
         let mut woken = self.cx.take_woken();
         let limit = self.replicas.watermark_limit(&self.cx);
+        let unreplicated_from = self.replicas.min_slave_position(&self.cx).0;
         if let ReplicationRole::Master {
             unreplicated_from: slaves_from,
             read_replica: reads_at,
             ..
         } = &mut self.cx.role
         {
-            *slaves_from = self.replicas.min_slave_position().0;
+            *slaves_from = unreplicated_from;
             *reads_at = self.replicas.preferred_read_slave(&self.cx.config.replication, now);
         }
         let queues = &mut self.cx.state.queues;

@@ -118,7 +118,7 @@ fn replay_and_repair_log(
         (page.page.is_master || !page.exists) && config.replication.elected.is_none();
     // A torn tail may be an acknowledged write. A master that is restarted while it waits must find
     // it again.
-    let tail = if page.exists && page.page.sync_replication {
+    let tail = if page.is_in_replica_set() && page.page.sync_replication {
         TornTailPolicy::Keep
     } else {
         TornTailPolicy::Truncate
@@ -131,7 +131,7 @@ fn replay_and_repair_log(
         (tables, recovered) = replay_log(config, files, page, tail, now)?;
     }
     let mut repaired_bytes = 0;
-    if page.exists && !recovered.corrupt_ranges.is_empty() {
+    if page.is_in_replica_set() && !recovered.corrupt_ranges.is_empty() {
         repaired_bytes = repair_log(
             config,
             &recovered,
@@ -141,7 +141,9 @@ fn replay_and_repair_log(
             other_replicas,
         )?;
     }
-    if recovered.has_torn_tail || resumes_as_master && page.exists && recovered.is_end_guessed {
+    if recovered.has_torn_tail
+        || resumes_as_master && page.is_in_replica_set() && recovered.is_end_guessed
+    {
         let waits = resumes_as_master && recovered.has_torn_tail;
         repaired_bytes +=
             repair_tail(config, &recovered, &page.page.epochs, waits, files, other_replicas)?;

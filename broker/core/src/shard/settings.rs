@@ -2,8 +2,8 @@
 //!
 //! Their record needs [`DataFormat::V0_3`]. So that an upgrade can be rolled back, it is only written:
 //! - when an operator changes a setting;
-//! - when a failover would change what is in force: a slave has other overrides than the master, or
-//!   its configuration retains less;
+//! - when a failover would change what is in force: a slave or a learner has other overrides than the
+//!   master, or a slave's configuration retains less;
 //! - when the runtime knows newer settings than the log, which was corrupt or only partly replicated.
 
 use crate::format::DataFormat;
@@ -82,6 +82,8 @@ impl Shard {
             retains_longer |= local.retention.min_each(retention) != local.retention;
             is_needed |= logged == 0 && overrides != newest.overrides_checksum();
         }
+        is_needed |=
+            logged == 0 && self.replicas.has_learner_without_overrides(newest.overrides_checksum());
         if retains_longer {
             next.retention_by_master.insert(local.replica_number, local.retention);
         }

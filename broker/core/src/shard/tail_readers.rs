@@ -13,7 +13,8 @@ impl Shard {
     pub(super) fn update_tail_cache_demand(&mut self) {
         let is_unread =
             self.cx.log.tail.message_evicted_soon().is_some_and(|(position, message)| {
-                self.replicas.min_slave_position().0 <= position || self.has_group_behind(message)
+                self.replicas.min_slave_position(&self.cx).0 <= position
+                    || self.has_group_behind(message)
             });
         self.cx.log.tail.set_next_evicted_unread(is_unread);
     }

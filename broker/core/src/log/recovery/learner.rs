@@ -1,0 +1,85 @@
+//! Reads the end of a learner's log for its promotion, and changes nothing.
+
+use super::list_segments;
+use super::scan::{ScannedUnit, UnitScanner};
+use crate::config::ShardConfig;
+use crate::interface::{CorruptRange, LogFiles};
+use crate::log::Segment;
+use crate::log::error::OpenError;
+use crate::log::recovery::ReplayVisitor;
+use crate::position::LogPosition;
+use ringmq_schema::record::RecordRef;
+use std::collections::VecDeque;
+
+/// The segments of a stopped learner's shard.
+pub(crate) struct LearnerLog<'a> {
+    config: &'a ShardConfig,
+    files: &'a mut dyn LogFiles,
+    pub(crate) segments: VecDeque<Segment>,
+}
+
+/// Passes records to a function.
+struct RecordVisitor<'a>(&'a mut dyn FnMut(&RecordRef<'_>));
+
+impl ReplayVisitor for RecordVisitor<'_> {
+    fn begin_segment(&mut self, segment: Segment, _: &mut dyn LogFiles) -> Result<u64, OpenError> {
+        Ok(segment.base)
+    }
+    fn replay_record(
+        &mut self,
+        _: Segment,
+        record: &RecordRef<'_>,
+        _: bool,
+    ) -> Result<(), &'static str> {
+        self.0(record);
+        Ok(())
+    }
+    fn finish_segment(
+        &mut self,
+        _: Segment,
+        _: u32,
+        _: &mut dyn LogFiles,
+    ) -> Result<(), OpenError> {
+        Ok(())
+    }
+    fn corrupt_range(&mut self, _: &CorruptRange) {}
+}
+
+impl<'a> LearnerLog<'a> {
+    pub(crate) fn open(
+        config: &'a ShardConfig,
+        files: &'a mut dyn LogFiles,
+    ) -> Result<LearnerLog<'a>, OpenError> {
+        Ok(LearnerLog { segments: list_segments(files)?, config, files })
+    }
+
+    /// Passes on the records of a segment that lie before `end`. It skips ranges without units before
+    /// `gaps_end`, and stops at a later one. Returns where the last intact unit ends.
+    pub(crate) fn read_segment(
+        &mut self,
+        segment: Segment,
+        gaps_end: LogPosition,
+        end: LogPosition,
+        visit: &mut dyn FnMut(&RecordRef<'_>),
+    ) -> Result<LogPosition, OpenError> {
+        let mut scan = UnitScanner::new(self.config, 0, false);
+        let visitor = &mut RecordVisitor(visit);
+        let (mut at, mut intact_end) = (segment.base, segment.base);
+        while at < segment.end().min(end.0) {
+            match scan.replay_unit(self.files, segment, at, at, visitor)? {
+                ScannedUnit::Valid { bytes, is_last_in_segment: seal } => {
+                    at = if seal { segment.end() } else { at + bytes };
+                    intact_end = at;
+                }
+                ScannedUnit::Invalid(_) if at < gaps_end.0 => {
+                    at = scan.next_intact_unit_position(self.files, segment, at)?;
+                    if at >= gaps_end.0 {
+                        break;
+                    }
+                }
+                ScannedUnit::Invalid(_) => break,
+            }
+        }
+        Ok(LogPosition(intact_end))
+    }
+}
