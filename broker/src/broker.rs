@@ -11,6 +11,7 @@ use crate::advertise::advertised_address;
 use crate::config::live::{self, LiveConfig};
 use crate::config::{BrokerConfig, BrokerRole, Layers, SettingValue as _};
 use crate::control::{ControlPlane, ControlPlaneConfig, ControlPlaneState, replica_set};
+use crate::data_dir::learner::LearnerFile;
 use crate::data_dir::{DataDir, DataDirOwner, random_id, random_log_ids};
 use crate::disk;
 use crate::disk::blocking_pool::{self, BlockingPool, FileJob};
@@ -95,6 +96,7 @@ impl Broker {
                 config.data_dir.display()
             );
         }
+        LearnerFile::check_role(&config)?;
         let live = LiveConfig::open(&mut config, layers)?;
         let page = read_replica_page(&config.data_dir.join("shard-0000"));
         let own_address = advertised_address(&config, SocketAddr::new(config.listen, config.port));
@@ -102,11 +104,12 @@ impl Broker {
         let dialer = PeerDialer::new(ServerTls::load(config.tls_files())?)
             .with_credentials(config.cluster_key_credentials()?);
         let metrics_token = MetricsToken::read(config.metrics_token_file.as_deref())?;
-        config.role = replica_set::startup_role(&config, &dialer, page.as_ref(), &own_address)?;
+        let replicated = page.as_ref().filter(|page| page.is_in_replica_set());
+        config.role = replica_set::startup_role(&config, &dialer, replicated, &own_address)?;
         let mut term = RoleState::new(configured_role, config.role, page.as_ref());
         // A controller that knows only slaves adopts this log.
         term.is_master_without_controller |= configured_role != BrokerRole::Slave
-            && page.is_none()
+            && replicated.is_none()
             && DataDir::exists(&config.data_dir);
         Broker::start_in_role(config, &live, term, dialer, metrics_token)
     }
@@ -132,7 +135,8 @@ impl Broker {
             broker_id: config.broker_id,
         };
         let shards = config.shards.unwrap_or(default_shards);
-        let is_slave = config.role == BrokerRole::Slave;
+        let is_learner = config.role == BrokerRole::Learner;
+        let is_slave = config.role == BrokerRole::Slave || is_learner;
         let logs = match is_slave && !DataDir::exists(&config.data_dir) {
             true => replica_set::wait_for_master_log_ids(&config, &dialer)?,
             false => random_log_ids(shards),
@@ -145,6 +149,9 @@ impl Broker {
             let shards = u16::try_from(logs.ids.len()).unwrap_or(u16::MAX);
             FileDemand::new(&config, shards, executors_for(shards))
                 .divide(preflight::files_hard_max())?;
+            if is_learner {
+                LearnerFile::create(&config)?;
+            }
         }
         let extra = &config.extra_data_dirs;
         let data_dir = DataDir::open_with(&config.data_dir, extra, owner, logs, config.shards)?;
@@ -207,7 +214,7 @@ impl Broker {
         let advertise = advertised_address(&config, address);
         warn_if_no_name_server(&config);
         config.advertise = Some(advertise.clone());
-        let control = ControlPlaneConfig {
+        let mut control = ControlPlaneConfig {
             cluster: config.cluster.clone(),
             broker: config.broker.clone(),
             // Clients look for the master under ID 0, whatever its configured ID.
@@ -235,7 +242,12 @@ impl Broker {
             metrics_token,
             runtime: capabilities.kind.name(),
             dial: dialer.clone(),
+            learner: is_learner.then(|| Arc::new(config.clone())),
         };
+        if is_learner {
+            // It registers nowhere, so no route leads to it, and no election can choose it.
+            (control.namesrv, control.endpoint) = (Vec::new(), None);
+        }
         let control = ControlPlane::start(control, Arc::clone(&shared))?;
         let ready_bytes = config.memory_budget().preallocated;
         let (mesh, wake_sockets) =
@@ -408,6 +420,7 @@ impl BrokerHandle {
         }
         std::thread::sleep(Duration::from_micros(lead_from_us.saturating_sub(clock.elapsed_us())));
         config.role = match next {
+            _ if term.configured_role == BrokerRole::Learner => BrokerRole::Learner,
             BrokerRole::Slave => BrokerRole::Slave,
             _ => {
                 let page = read_replica_page(&config.data_dir.join("shard-0000"));
@@ -595,7 +608,8 @@ impl Drop for BrokerHandle {
 
 /// Warns if no name server is configured, because clients cannot discover the broker then.
 fn warn_if_no_name_server(config: &BrokerConfig) {
-    if config.namesrv.is_empty() && config.namesrv_url.is_none() {
+    let needs_none = config.role == BrokerRole::Learner && config.master.is_some();
+    if config.namesrv.is_empty() && config.namesrv_url.is_none() && !needs_none {
         tracing::warn!(
             "no name server is set, so clients and other brokers cannot find this broker. Set one with \
              --namesrv HOST:PORT"

@@ -15,7 +15,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::sync::mpsc::{SyncSender, sync_channel};
 
-const FILE_NAME: &str = "caught-up";
+pub(crate) const FILE_NAME: &str = "caught-up";
 const LINE_BYTES: usize = 21;
 /// A master's time is this far ahead, so that it holds until the next one, a second later.
 const MASTER_LEAD_MS: i64 = 1_500;

@@ -8,6 +8,7 @@
 //! DIR/lock                    held locked for the life of the process
 //! DIR/complete                empty; every shard has had a log
 //! DIR/caught-up               up to when each log is complete, for backups; see `caught_up.rs`
+//! DIR/learner.toml            the directory is a learner's; `promoted.toml` after its promotion
 //! DIR/probe                   4 KiB, so that each executor finds out what the device can do
 //! DIR/shard-0000/<base>.log   segments: position of the first byte, 20 digits
 //! DIR/shard-0001              may be a link to another disk; see `shard_dirs.rs`
@@ -19,6 +20,8 @@
 //!   before;
 //! - only its format changes, upwards and when the log needs it ([`DataFormat`]).
 
+pub(crate) mod learner;
+pub(crate) mod promotion;
 pub(crate) mod salvage;
 
 use crate::config::BrokerConfig;

@@ -49,6 +49,7 @@ pub mod file_names {
 pub use broker::{Broker, BrokerHandle};
 pub use caught_up::read_caught_up_ms;
 pub use config::BrokerConfig;
+pub use data_dir::promotion::{LearnerPromotion, PromotedShard, PromotionReport, QueueHandover};
 pub use data_dir::salvage::SalvagePlan;
 #[doc(hidden)]
 pub use executor::log_bench;

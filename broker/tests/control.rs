@@ -21,6 +21,7 @@ fn start_name_server(listen: &str) -> NameServerHandle {
 
 fn config(broker: &str, name_servers: &[SocketAddr]) -> ControlPlaneConfig {
     ControlPlaneConfig {
+        learner: None,
         local_address: None,
         peers_file: None,
         data_dir_id: 1,

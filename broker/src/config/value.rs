@@ -79,6 +79,8 @@ pub enum BrokerRole {
     SyncMaster,
     /// A slave, which replicates its master's log.
     Slave,
+    /// A learner, which replicates its master's log at a second site, and is never elected.
+    Learner,
 }
 
 impl SettingValue for BrokerRole {
@@ -87,9 +89,10 @@ impl SettingValue for BrokerRole {
             "async_master" => Ok(BrokerRole::AsyncMaster),
             "sync_master" => Ok(BrokerRole::SyncMaster),
             "slave" => Ok(BrokerRole::Slave),
-            _ => {
-                Err(format!("{text:?} is none of \"async_master\", \"sync_master\" and \"slave\""))
-            }
+            "learner" => Ok(BrokerRole::Learner),
+            _ => Err(format!(
+                "{text:?} is none of \"async_master\", \"sync_master\", \"slave\" and \"learner\""
+            )),
         }
     }
 
@@ -98,6 +101,7 @@ impl SettingValue for BrokerRole {
             BrokerRole::AsyncMaster => "async_master".to_owned(),
             BrokerRole::SyncMaster => "sync_master".to_owned(),
             BrokerRole::Slave => "slave".to_owned(),
+            BrokerRole::Learner => "learner".to_owned(),
         }
     }
 }

@@ -163,6 +163,8 @@ pub const METRICS: &[BrokerMetric] = &[
          restarted.",
         |p| u64::from(p.stats.is_in_doubt),
     ),
+    gauge("ringmq_is_learner", "1 if the broker is a learner.", |p| u64::from(p.stats.is_learner)),
+    gauge("ringmq_learners", "Connected learners.", |p| u64::from(p.stats.learners)),
     gauge("ringmq_slaves", "Connected slaves.", |p| u64::from(p.stats.slaves)),
     gauge("ringmq_in_sync_replicas", "In-sync replicas, including this one.", |p| {
         u64::from(p.stats.in_sync)
@@ -176,7 +178,7 @@ pub const METRICS: &[BrokerMetric] = &[
     gauge(
         "ringmq_replica_lag_seconds",
         "Replication lag in seconds: on a master, of the slave that is furthest behind; on a \
-         slave, its own.",
+         slave, its own; on a learner, the time that a promotion would lose.",
         |p| p.stats.replica_lag_ms / 1000,
     ),
     counter(

@@ -11,6 +11,7 @@ mod election_state;
 mod elections;
 mod http;
 mod known_logs;
+pub(crate) mod learner;
 mod metadata_sync;
 mod metrics;
 mod missed_users;
@@ -35,6 +36,7 @@ pub use readiness_hold::ReadinessHold;
 pub(crate) use scrape::MetricsExporter;
 pub use shared::{ControlPlaneState, ShardLatencies};
 
+use crate::config::BrokerConfig;
 use crate::net::listen::PortReservation;
 use anyhow::{Context, anyhow, bail};
 use ringmq_addresses::DiscoveryEndpoint;
@@ -96,6 +98,8 @@ pub struct ControlPlaneConfig {
     pub metrics_token: Option<MetricsToken>,
     /// Connects to other servers. Also holds the certificate of this broker's own ports.
     pub dial: PeerDialer,
+    /// The settings of a learner, which only asks its name servers for the master.
+    pub learner: Option<Arc<BrokerConfig>>,
 }
 
 impl ControlPlaneConfig {
@@ -136,6 +140,7 @@ impl ControlPlaneConfig {
             metrics_token: None,
             dial: PeerDialer::default(),
             runtime: "io_uring",
+            learner: None,
         }
     }
 }
@@ -212,6 +217,7 @@ async fn run(
     let moves = moves::run(config.clone(), shared.clone(), peer_updates.clone(), stopped.clone());
     let exchange =
         metadata_sync::run(config.clone(), shared.clone(), peer_updates, stopped.clone());
+    let learner = learner::run(config.clone(), shared.clone(), stopped.clone());
     let dial = config.dial.clone();
     let mut ends = stopped.clone();
     let certificates = async move {
@@ -224,6 +230,7 @@ async fn run(
         links,
         exchange,
         moves,
+        learner,
         certificates,
         http::run(listener, config, shared, stopped)
     );

@@ -9,6 +9,7 @@ use crate::data_dir::{DataDir, InitialLogIds, LOCK, random_id};
 use anyhow::{Context, bail};
 use ringmq_access::handshake::ServerHello;
 use ringmq_addresses::Backoff;
+use ringmq_core::replicate::learners::{LEARNER_REPLICA_NUMBER, MASTER_TOO_OLD};
 use ringmq_core::replicate::page::ReplicaPage;
 use ringmq_schema::admin::{QueryBroker, QueryBrokerAnswer, QueryBrokerArgs};
 use ringmq_schema::controller::{
@@ -31,7 +32,7 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(200);
 const REGISTRATION_GRACE: Duration =
     Backoff::NAME_SERVERS.max.saturating_add(Duration::from_secs(1));
 /// A broker without a heartbeat at the name server for this long counts as offline.
-const OFFLINE_AFTER_MS: u64 = 3_000;
+pub(super) const OFFLINE_AFTER_MS: u64 = 3_000;
 
 /// The replica set's master belongs to another cluster. Not retriable.
 #[derive(Debug, thiserror::Error)]
@@ -46,7 +47,12 @@ struct ClusterMismatch {
     here: String,
 }
 
-fn block_on<T>(work: impl Future<Output = T>) -> anyhow::Result<T> {
+/// The master does not know learners. Not retriable.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}: {MASTER_TOO_OLD}")]
+struct MasterWithoutLearners(String);
+
+pub(super) fn block_on<T>(work: impl Future<Output = T>) -> anyhow::Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     Ok(runtime.context("making a runtime for the first requests")?.block_on(work))
 }
@@ -60,6 +66,9 @@ pub(crate) fn startup_role(
     page: Option<&ReplicaPage>,
     advertised: &str,
 ) -> anyhow::Result<BrokerRole> {
+    if config.role == BrokerRole::Learner {
+        return Ok(BrokerRole::Learner);
+    }
     let Some(page) = page else {
         if config.role == BrokerRole::Slave && config.broker_id == 0 {
             bail!("a slave needs its own ID in replica set {}: use --broker-id 1", config.broker);
@@ -203,12 +212,14 @@ pub(crate) fn master_role(configured: BrokerRole, page: Option<&ReplicaPage>) ->
     }
 }
 
-/// Returns the log ids of the master, for a slave without a data directory. Waits for the master.
+/// Returns the log ids of the master, for a slave or a learner without a data directory. Waits for
+/// the master.
 pub(crate) fn wait_for_master_log_ids(
     config: &BrokerConfig,
     dial: &PeerDialer,
 ) -> anyhow::Result<InitialLogIds> {
     let disk = random_id();
+    let is_learner = config.role == BrokerRole::Learner;
     block_on(async {
         let started = Instant::now();
         let mut reported = false;
@@ -233,9 +244,11 @@ pub(crate) fn wait_for_master_log_ids(
                 Ok(ids) => return Ok(ids),
                 Err(error) => error,
             };
-            if started.elapsed() > DISCOVERY_TIMEOUT || error.is::<ClusterMismatch>() {
+            let is_final = error.is::<ClusterMismatch>() || error.is::<MasterWithoutLearners>();
+            if started.elapsed() > DISCOVERY_TIMEOUT || is_final {
+                let role = if is_learner { "learner" } else { "slave" };
                 return Err(error).with_context(|| {
-                    format!("this new slave needs the master of replica set {}", config.broker)
+                    format!("this new {role} needs the master of replica set {}", config.broker)
                 });
             }
             if !std::mem::replace(&mut reported, true) {
@@ -244,11 +257,14 @@ pub(crate) fn wait_for_master_log_ids(
                     config.broker
                 );
             }
-            let known = match known {
-                Some(known) => known,
-                None => discover(config, dial).await,
-            };
-            report_empty_disk(config, dial, &known.servers_reporting_election, disk).await;
+            // No election waits for a learner, and its ID may be that of a replica.
+            if !is_learner {
+                let known = match known {
+                    Some(known) => known,
+                    None => discover(config, dial).await,
+                };
+                report_empty_disk(config, dial, &known.servers_reporting_election, disk).await;
+            }
             tokio::time::sleep(RETRY_BACKOFF).await;
         }
     })?
@@ -302,8 +318,12 @@ pub(crate) fn other_replicas(
 
 /// What the name servers know of the brokers that share this broker's name.
 #[derive(Debug, Default)]
-struct DiscoveredReplicaSet {
-    master: Option<String>,
+pub(super) struct DiscoveredReplicaSet {
+    pub(super) master: Option<String>,
+    /// The epoch in the controller's entry; 0 without one.
+    pub(super) epoch: u32,
+    /// Names of the cluster's other brokers, offline ones included.
+    pub(super) other_brokers: BTreeSet<String>,
     has_slaves: bool,
     /// A controller manages the replica set.
     has_controller: bool,
@@ -312,7 +332,7 @@ struct DiscoveredReplicaSet {
     /// A name server responded, and its controller, if it has one, has a leader.
     is_conclusive: bool,
     /// Addresses of all replicas.
-    replicas: BTreeSet<String>,
+    pub(super) replicas: BTreeSet<String>,
 }
 
 /// Returns the master's address, if one is configured or a name server knows one.
@@ -323,7 +343,7 @@ async fn find_master(config: &BrokerConfig, dial: &PeerDialer) -> Option<String>
     }
 }
 
-async fn name_servers(config: &BrokerConfig) -> Vec<String> {
+pub(super) async fn name_servers(config: &BrokerConfig) -> Vec<String> {
     let mut servers = config.name_servers().to_vec();
     if let Ok(Some(endpoint)) = config.namesrv_endpoint() {
         servers.extend(endpoint.fetch_addresses().await.unwrap_or_default());
@@ -350,7 +370,7 @@ async fn discover(config: &BrokerConfig, dial: &PeerDialer) -> DiscoveredReplica
     all
 }
 
-async fn query_name_server(
+pub(super) async fn query_name_server(
     config: &BrokerConfig,
     dial: &PeerDialer,
     server: &str,
@@ -373,8 +393,13 @@ async fn query_name_server(
         }
     }
     let all = table.brokers().into_iter().chain(table.away()).flatten();
-    let replicas = all.filter(|broker| broker.broker() == config.broker);
-    set.replicas.extend(replicas.map(|broker| broker.address().to_owned()));
+    for broker in all {
+        if broker.broker() == config.broker {
+            set.replicas.insert(broker.address().to_owned());
+        } else if broker.cluster().is_none_or(|it| it.is_empty() || it == config.cluster) {
+            set.other_brokers.insert(broker.broker().to_owned());
+        }
+    }
     // A name server without a controller rejects this.
     let response = peer.request(Opcode::QueryController, |fbb| {
         QueryController::create(fbb, &QueryControllerArgs {})
@@ -383,6 +408,7 @@ async fn query_name_server(
         let table = frame::read_large_table::<QueryControllerAnswer<'_>>(&response)?;
         let entry = table.sets().into_iter().flatten().find(|entry| entry.set() == config.broker);
         (set.has_controller, set.is_conclusive) = (entry.is_some(), table.leader() != 0);
+        set.epoch = entry.map_or(0, |entry| entry.epoch());
         set.servers_reporting_election
             .extend(entry.filter(|entry| entry.electing() > 0).map(|_| server.to_owned()));
         let replicas = entry.and_then(|entry| entry.replicas()).into_iter().flatten();
@@ -412,10 +438,12 @@ async fn query_log_ids(
     }
     let mut ids = Vec::new();
     let mut is_replicated = false;
+    let learner = config.role == BrokerRole::Learner;
     for shard in 0..shards {
         let response = peer.request_shard(Opcode::ReplicateEpochs, shard, |fbb| {
             let args = ReplicateEpochsArgs {
-                replica: config.broker_id,
+                replica: if learner { LEARNER_REPLICA_NUMBER } else { config.broker_id },
+                learner,
                 format: ringmq_core::DataFormat::NEWEST.0,
                 ..Default::default()
             };
@@ -423,6 +451,9 @@ async fn query_log_ids(
         });
         let response = response.await?;
         let response = frame::read_table::<ReplicateEpochsAnswer<'_>>(&response)?;
+        if learner && !response.learner() {
+            return Err(anyhow::Error::new(MasterWithoutLearners(address.to_owned())));
+        }
         ids.push(response.log_id());
         is_replicated |= response.in_set();
     }

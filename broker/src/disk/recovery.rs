@@ -172,6 +172,16 @@ pub(crate) fn write_replica_page(
     write().map_err(|error| disk_error(format!("write {}", path.display()), error))
 }
 
+/// Durably removes the replica page, as if the shard had never been replicated.
+pub(crate) fn remove_replica_page(shard_dir: &Path) -> anyhow::Result<()> {
+    // The marker goes first: without its page, it would keep a broker from starting.
+    for path in [REPLICATED, REPLICA_PAGE].map(|name| shard_dir.join(name)) {
+        remove_if_exists(&path).with_context(|| format!("cannot remove {}", path.display()))?;
+        crate::directory::sync_directory(shard_dir)?;
+    }
+    Ok(())
+}
+
 /// Bytes of an index that are written at once. A whole index has 12 MiB and more, and would delay
 /// the log's own small writes.
 const INDEX_CHUNK_BYTES: usize = 1 << 20;

@@ -109,7 +109,7 @@ pub(super) fn free_chunk(file: &File, at: u64, bytes: u64) -> std::io::Result<(u
     Ok((bytes, started.elapsed()))
 }
 
-pub(super) fn remove_if_exists(path: &Path) -> std::io::Result<()> {
+pub(crate) fn remove_if_exists(path: &Path) -> std::io::Result<()> {
     ignore_not_found(fs::remove_file(path))
 }
 

@@ -204,6 +204,10 @@ impl Executor {
                 consumed += frame_bytes;
                 frame_bytes = 0;
             }
+            // No election tells a learner to leave a master that was replaced, and still runs.
+            if self.state.is_learner() && self.state.master_address().as_deref() != Some(address) {
+                return Err(format!("{address} is not the master any more"));
+            }
             if consumed == 0 {
                 self.drive_shard(slot_index, self.state.now(), Input::MasterIsSending);
             }
@@ -241,7 +245,8 @@ impl Executor {
 pub(super) fn begin_handshake(state: &BrokerState, shard: u16, out: &mut Vec<u8>) -> Handshake {
     let version = env!("CARGO_PKG_VERSION");
     let broker = &state.config.broker;
-    let client = format!("ringmq-broker {version} slave of {broker}");
+    let role = if state.is_learner() { "learner" } else { "slave" };
+    let client = format!("ringmq-broker {version} {role} of {broker}");
     let hello = ClientHello { shard, ..ClientHello::new(&client) };
     Handshake::begin(hello, state.dial.credentials(), out)
 }

@@ -176,6 +176,7 @@ fn open_shards(
             }
             config.staging_bytes = 0;
         }
+        config.replication.is_learner = state.is_learner();
         config.replication.epoch_id = random_id();
         config.replication.replica_id = state.role_state.replica_id;
         config.replication.elected = state.role_state.elected.clone();

@@ -73,6 +73,12 @@ fn change_role_or_plan_handover(
     let Ok(request) = frame::read_table::<ChangeRole<'_>>(table) else {
         return invalid("malformed ChangeRole request".to_owned());
     };
+    if state.is_learner() {
+        return invalid(format!(
+            "this broker is a learner of {broker}, and keeps its role while it runs: stop it, and \
+             run `ringmq log promote`"
+        ));
+    }
     if request.alone() {
         if state.is_slave() || !state.control.restart_alone_if_lease_lost() {
             return invalid(format!(

@@ -189,8 +189,13 @@ impl BrokerState {
         self.config.is_access_control_on()
     }
 
+    /// Whether the broker replicates from a master, which a learner does too.
     pub(crate) fn is_slave(&self) -> bool {
-        self.config.role == BrokerRole::Slave
+        self.config.role == BrokerRole::Slave || self.is_learner()
+    }
+
+    pub(crate) fn is_learner(&self) -> bool {
+        self.config.role == BrokerRole::Learner
     }
 
     /// Returns host:port of the master to replicate from.

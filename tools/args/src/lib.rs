@@ -54,7 +54,8 @@ pub use group::{
 #[cfg(target_os = "linux")]
 pub use log::{
     ExportedMessageKind, ListTruncatedMessagesArgs, LogBackupRestoreArgs, LogDumpArgs,
-    LogTrashArgs, LogVerb, MoveShardToDiskArgs, ObjectStoreAuthArgs, SalvageLostDiskArgs,
+    LogTrashArgs, LogVerb, MoveShardToDiskArgs, ObjectStoreAuthArgs, PromoteLearnerArgs,
+    SalvageLostDiskArgs,
 };
 pub use message::{MessageFindArgs, MessageGetArgs, MessagePrintArgs, MessageVerb};
 #[cfg(target_os = "linux")]

@@ -33,6 +33,8 @@ pub enum LogVerb {
     Move(MoveShardToDiskArgs),
     /// Let a stopped broker without replicas start without a lost disk
     Salvage(SalvageLostDiskArgs),
+    /// Turn a stopped learner's data directory into a master's, after the first site is lost
+    Promote(PromoteLearnerArgs),
     /// Compare the logs of two brokers of a replica set; exits with 1 if they differ
     Diff {
         /// Data directory of one broker, or one shard's folder in it
@@ -174,6 +176,16 @@ pub struct SalvageLostDiskArgs {
     /// With a new data directory: all of the broker's `extra_data_dirs` that are left
     pub extra_dirs: Vec<PathBuf>,
     /// Give up the messages and offsets of the lost shards; without it, they are only named
+    #[arg(long)]
+    pub accept_loss: bool,
+}
+
+/// `log promote`.
+#[derive(Debug, Args)]
+pub struct PromoteLearnerArgs {
+    /// The learner's data directory
+    pub dir: PathBuf,
+    /// Give up what the learner has not replicated; without it, only show up to when it is complete
     #[arg(long)]
     pub accept_loss: bool,
 }

@@ -1,12 +1,14 @@
 //! `log`: the verbs that read a broker's files without the broker, and what they print. The crate
 //! `ringmq-offline` does their work.
 //!
-//! Invariant: only `repair`, `move` and `salvage` change a broker's files, and only while it is stopped.
+//! Invariant: only `repair`, `move`, `salvage` and `promote` change a broker's files, and only while it
+//! is stopped.
 
 mod backup;
 mod diff;
 mod dump;
 mod inspect;
+mod promote;
 mod repair;
 mod salvage;
 pub(super) mod topic_restore;
@@ -38,6 +40,7 @@ pub(super) fn run(verb: &LogVerb, global: &GlobalOptions) -> Result<(), CommandE
         LogVerb::Copy(args) => copy(args, global),
         LogVerb::Move(args) => move_shard(args, global),
         LogVerb::Salvage(args) => salvage::run(args, global),
+        LogVerb::Promote(args) => promote::run(args, global),
         LogVerb::Diff { first, second } => diff::run(first, second, global),
         LogVerb::Repair { dir, from } => block_on_command(repair::run(dir, from, global)),
         LogVerb::Dump(args) => dump::run(args, global),
