@@ -169,11 +169,11 @@ pub use admin::{
     CanarySpec, CanaryState, ClientSubscription, ConnectedClient, ControllerServer,
     ControllerStatus, DeadLetters, Departure, FoundMessages, Function, FunctionFault, Gone,
     GroupDescription, GroupLag, GroupMember, GroupSettings, GroupSpec, KeyQuery, LagBounds,
-    LeftMember, Membership, MessageTrace, MovePlan, MoveStage, Obstacle, OpenTransaction,
-    OwnedQueue, PendingMessage, PendingMessages, PlannedMove, QueueLag, QueueMove, QueuePosition,
-    QueueProgress, QueueReset, QueueStats, ReplicaStatus, ResetTo, RestoredQueue, RetryPauses,
-    RunningMessage, ShardStatus, SlaveStatus, Throttled, TopicDescription, TopicFigures, Trash,
-    TrashEntry, TruncatedFiles,
+    LearnerStatus, LeftMember, Membership, MessageTrace, MovePlan, MoveStage, Obstacle,
+    OpenTransaction, OwnedQueue, PendingMessage, PendingMessages, PlannedMove, QueueLag, QueueMove,
+    QueuePosition, QueueProgress, QueueReset, QueueStats, ReplicaStatus, ResetTo, RestoredQueue,
+    RetryPauses, RunningMessage, ShardStatus, SlaveStatus, Throttled, TopicDescription,
+    TopicFigures, Trash, TrashEntry, TruncatedFiles,
 };
 pub use client::Client;
 pub use compression::Compression;

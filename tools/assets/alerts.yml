@@ -41,12 +41,19 @@ groups:
           summary: "{{ $labels.instance }} stores messages under-replicated (below min_in_sync) or not flushed in time."
           manual: docs/runbook.md#ringmqtoofewcopies
       - alert: RingmqSlaveBehind
-        expr: max by (instance) (ringmq_replica_lag_seconds) > 30
+        expr: max by (instance) (ringmq_replica_lag_seconds unless ringmq_is_learner == 1) > 30
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: A slave is {{ $value }} s behind, as reported by {{ $labels.instance }}.
           manual: docs/runbook.md#ringmqslavebehind
+      - alert: RingmqLearnerBehind
+        expr: max by (instance) (ringmq_replica_lag_seconds and ringmq_is_learner == 1) > 30
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: The learner at {{ $labels.instance }} is {{ $value }} s behind, which the loss of the first site would lose.
+          manual: docs/runbook.md#ringmqlearnerbehind
       - alert: RingmqDamage
         expr: sum by (instance) (ringmq_unrepaired_bytes) > 0
         for: 5m

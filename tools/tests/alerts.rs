@@ -24,7 +24,11 @@ fn alerts_have_the_thresholds_of_the_findings() {
         (FindingKind::GroupFailing, format!("/ 2) >= {FAILING_GROUP_MIN_FAILURES}")),
         (
             FindingKind::SlaveBehind,
-            format!("(ringmq_replica_lag_seconds) > {}", SLAVE_LAG.as_secs()),
+            format!("unless ringmq_is_learner == 1) > {}", SLAVE_LAG.as_secs()),
+        ),
+        (
+            FindingKind::LearnerBehind,
+            format!("and ringmq_is_learner == 1) > {}", SLAVE_LAG.as_secs()),
         ),
         (
             FindingKind::ClockJump,

@@ -1,7 +1,7 @@
 //! Lists, inspects and drains brokers and their shards.
 
 use super::Admin;
-use super::types::{ShardStatus, SlaveStatus};
+use super::types::{LearnerStatus, ShardStatus, SlaveStatus};
 use crate::boxed::BoxFuture;
 use crate::connection::RequestHeader;
 use crate::error::{Error, ErrorKind, Result};
@@ -228,6 +228,7 @@ impl Admin {
                     .flatten()
                     .map(|slave| read_slave(&slave))
                     .collect(),
+                learners: table.learners().into_iter().flatten().map(read_learner).collect(),
                 disk_bytes: table.disk_bytes(),
                 disk_free_bytes: table.disk_free(),
                 disk_reserve_bytes: table.disk_reserve(),
@@ -342,6 +343,15 @@ pub(super) fn is_master(broker: &BrokerStatus) -> bool {
 
 fn cluster_names<'a>(brokers: impl Iterator<Item = &'a BrokerStatus>) -> BTreeSet<&'a str> {
     brokers.map(|broker| broker.cluster.as_str()).filter(|name| !name.is_empty()).collect()
+}
+
+fn read_learner(learner: wire::Learner<'_>) -> LearnerStatus {
+    LearnerStatus {
+        id: learner.id(),
+        address: learner.address().unwrap_or_default().to_owned(),
+        behind_bytes: learner.behind_bytes(),
+        behind: Duration::from_millis(learner.behind_ms()),
+    }
 }
 
 fn read_slave(slave: &wire::Slave<'_>) -> SlaveStatus {

@@ -61,8 +61,8 @@ pub use trace::MessageTrace;
 pub use transactions::OpenTransaction;
 pub use trash::{Trash, TrashEntry};
 pub use types::{
-    Departure, GroupDescription, GroupLag, GroupMember, LagBounds, LeftMember, OwnedQueue,
-    QueueLag, QueueStats, ResetTo, RunningMessage, ShardStatus, SlaveStatus, Throttled,
+    Departure, GroupDescription, GroupLag, GroupMember, LagBounds, LearnerStatus, LeftMember,
+    OwnedQueue, QueueLag, QueueStats, ResetTo, RunningMessage, ShardStatus, SlaveStatus, Throttled,
     TopicDescription,
 };
 pub use users::ChangedUsers;

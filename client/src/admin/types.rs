@@ -361,6 +361,8 @@ pub struct ShardStatus {
     pub follows: bool,
     /// Slaves that replicate this shard's log.
     pub slaves: Vec<SlaveStatus>,
+    /// Learners that are connected to this shard.
+    pub learners: Vec<LearnerStatus>,
     /// Size of the disk with the shard's log, in bytes; 0 from brokers of 0.1.0.
     pub disk_bytes: u64,
     /// Free space on this disk.
@@ -374,6 +376,20 @@ pub struct ShardStatus {
     /// CPU time of the thread that runs the shard, since the start. Shards that share a thread report
     /// the same; 0 from brokers of 0.1.0.
     pub busy: Duration,
+}
+
+/// A learner, as its master sees it: a broker at a second site, for which the master does not wait.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct LearnerStatus {
+    /// Identifies the learner's data directory, and is the same for all its shards.
+    pub id: u64,
+    /// `host:port`.
+    pub address: String,
+    /// Replication lag in bytes.
+    pub behind_bytes: u64,
+    /// How long the learner has been behind, or has been connected if that is shorter.
+    pub behind: Duration,
 }
 
 /// A slave, as its master sees it.

@@ -8,6 +8,9 @@ tests:
       - {series: 'ringmq_shard_refuses_messages{instance="a",shard="0"}', values: '0x10 1x10 0x10'}
       - {series: 'ringmq_stored_weaker_total{instance="a",shard="0"}', values: '5x10 5+1x5 10x30'}
       - {series: 'ringmq_replica_lag_seconds{instance="a",shard="0"}', values: '0x10 60x10 0x10'}
+      - {series: 'ringmq_is_learner{instance="a",shard="0"}', values: '0x40'}
+      - {series: 'ringmq_replica_lag_seconds{instance="far",shard="0"}', values: '0x10 90x10 0x10'}
+      - {series: 'ringmq_is_learner{instance="far",shard="0"}', values: '1x40'}
       - {series: 'ringmq_unrepaired_bytes{instance="a",shard="0"}', values: '0x10 4096x15 0x10'}
       - {series: 'ringmq_controller_is_leader{instance="n1"}', values: '1x10 0x10 0x10'}
       - {series: 'ringmq_controller_is_leader{instance="n2"}', values: '0x10 0x10 1x10'}
@@ -65,6 +68,15 @@ tests:
               summary: A slave is 60 s behind, as reported by a.
               manual: docs/runbook.md#ringmqslavebehind
       - {eval_time: 13m, alertname: RingmqSlaveBehind}
+      - {eval_time: 4m, alertname: RingmqLearnerBehind}
+      - eval_time: 8m
+        alertname: RingmqLearnerBehind
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: far}
+            exp_annotations:
+              summary: The learner at far is 90 s behind, which the loss of the first site would lose.
+              manual: docs/runbook.md#ringmqlearnerbehind
+      - {eval_time: 13m, alertname: RingmqLearnerBehind}
       - {eval_time: 6m, alertname: RingmqDamage}
       - eval_time: 12m
         alertname: RingmqDamage

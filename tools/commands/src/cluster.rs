@@ -1,6 +1,7 @@
 //! `cluster`: the status of brokers, and the commands that drain, promote and remove them.
 
 mod forget;
+mod learners;
 mod moves;
 
 use ringmq::{Admin, BrokerStatus, ErrorKind, ShardStatus, SlaveStatus};
@@ -227,6 +228,7 @@ pub(super) struct BrokerStatusRow {
     connections: u64,
     log_bytes: u64,
     shard_states: Vec<ShardStatusRow>,
+    learners: Vec<learners::LearnerRow>,
 }
 
 #[derive(Serialize)]
@@ -367,6 +369,8 @@ pub(super) async fn broker_states(admin: &Admin) -> Result<BrokerStates, Command
 
 async fn show_status(admin: &Admin, global: &GlobalOptions) -> Result<(), CommandError> {
     let BrokerStates { rows, health } = broker_states(admin).await?;
+    let is_json = global.output == output::OutputFormat::Json;
+    let rows = if is_json { rows } else { learners::with_learner_lines(rows) };
     output::list(global.output, "brokers", &rows, STATUS_COLUMNS)?;
     // Brokers wait for a controller that does not form, so no advice about them would help.
     let is_waiting = rows.is_empty() || !health.roster.sets_without_master().is_empty();
@@ -538,5 +542,6 @@ fn status_row(
         log_bytes: sum(|shard| shard.log_bytes),
         shard_states: shards.iter().map(ShardStatusRow::from).collect(),
         rack: None,
+        learners: learners::rows_of(&shards),
     }
 }

@@ -44,6 +44,7 @@ pub(super) fn check_connected_brokers(health: &ClusterHealth, findings: &mut Vec
             check.check_clock(report);
             check.check_certificate(report);
         }
+        super::learners::check_learners(probe, findings);
     }
     check_versions(health, findings);
 }

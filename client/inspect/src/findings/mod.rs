@@ -12,6 +12,7 @@ mod canaries;
 mod capacity;
 mod functions;
 mod groups;
+mod learners;
 mod peers;
 mod racks;
 mod replica_sets;
@@ -86,6 +87,8 @@ pub enum FindingKind {
     NotReplicating,
     /// A slave is behind.
     SlaveBehind,
+    /// A learner is behind.
+    LearnerBehind,
     /// Too few replicas are in sync.
     UnderReplicated,
     /// The loss of one rack would stop a replica set or the controller, or a server has no rack.
@@ -153,6 +156,7 @@ impl FindingKind {
             FindingKind::Corruption => "RingmqDamage",
             FindingKind::DiskSpace | FindingKind::SlaveFull => "RingmqDiskNearlyFull",
             FindingKind::SlaveBehind => "RingmqSlaveBehind",
+            FindingKind::LearnerBehind => "RingmqLearnerBehind",
             FindingKind::UnderReplicated => "RingmqTooFewCopies",
             FindingKind::ClockJump => "RingmqClock",
             FindingKind::Certificate => "RingmqCertificateExpires",
