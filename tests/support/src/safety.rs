@@ -39,6 +39,7 @@ safety_exceptions! {
     DiskLoss = "disk-loss",
     EmptyDirectory = "empty-directory",
     Corruption = "corruption",
+    LearnerLag = "learner-lag",
     Restore = "restore",
     RestoredMove = "restored-move",
     MissedDeletion = "missed-deletion",

@@ -9,7 +9,7 @@ const SAFETY_PAGE: &str = include_str!("../../../docs/concepts/safety.md");
 /// has and that cannot be fixed, never to make a seed pass.
 const ADMITTED: &str = "retention deletion \
     power-loss unflushed-read disk-loss corruption empty-directory async-failover under-replicated lost-tail \
-    forced-election \
+    forced-election learner-lag \
     restore restored-move restored-master stale-retention missed-deletion trash-freed \
     rejected-publish \
     group-start ended-filter stale-function unseen-dead-letter last-attempt dropped-retry \
