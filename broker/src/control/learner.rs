@@ -10,8 +10,10 @@ use super::replica_set::{
 use super::{ControlPlaneConfig, ControlPlaneState, until_stopped};
 use crate::config::BrokerConfig;
 use crate::data_dir::learner::LearnerFile;
+use ringmq_access::handshake::HandshakeError;
 use ringmq_service::tls::PeerDialer;
 use std::collections::BTreeSet;
+use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
@@ -27,6 +29,8 @@ const LISTING_OUTDATED_AFTER: Duration = Duration::from_millis(OFFLINE_AFTER_MS 
 pub(crate) struct FirstSiteStatus {
     /// A master that responds, or that sends heartbeats to a name server.
     pub(crate) master: Option<String>,
+    /// A replica's address at which a server rejects the learner's keys, with the reason.
+    pub(crate) refusal: Option<String>,
     /// Slaves that respond.
     pub(crate) slaves: Vec<String>,
     /// The other replicas, each with the reason why it is not known to run.
@@ -140,6 +144,9 @@ async fn probe_replicas(
     let mut status = FirstSiteStatus::default();
     for (address, hello) in found {
         match hello {
+            Err(error) if is_refusal(&error) => {
+                status.refusal = Some(format!("{address}: {error:#}"));
+            }
             Err(error) => status.unreachable.push(format!("{address}: {error:#}")),
             Ok(it) if (&it.cluster, &it.broker) != (&config.cluster, &config.broker) => {
                 status.unreachable.push(format!("{address}: another server responds there"));
@@ -149,4 +156,13 @@ async fn probe_replicas(
         }
     }
     status
+}
+
+/// Whether a server has responded with an error, in TLS or in RingMQ's handshake. It runs, and its
+/// role is unknown.
+fn is_refusal(error: &anyhow::Error) -> bool {
+    error.downcast_ref::<io::Error>().is_some_and(|error| {
+        error.kind() == io::ErrorKind::InvalidData
+            || error.get_ref().is_some_and(|inner| inner.is::<HandshakeError>())
+    })
 }

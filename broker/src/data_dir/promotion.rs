@@ -82,6 +82,8 @@ pub struct PromotedShard {
     pub last_contact_ms: i64,
     /// How much longer the master's log was then.
     pub lag_bytes: u64,
+    /// When it deleted a topic or group, or handed a queue over, if shard 0 may not know of that.
+    pub partial_change_ms: Option<i64>,
     /// The position at which its log ends.
     pub end: u64,
 }
@@ -120,6 +122,14 @@ impl LearnerPromotion {
                 identity.broker
             );
         }
+        if let Some(refusal) = first_site.refusal {
+            bail!(
+                "a server that may be the master of replica set {} responds at {refusal}. Stop it, or \
+                 correct the keys that {} names",
+                identity.broker,
+                learner_file.display()
+            );
+        }
         Ok(LearnerPromotion {
             report,
             running_slaves: first_site.slaves,
@@ -138,6 +148,13 @@ impl LearnerPromotion {
                 path.display()
             );
         };
+        if path.join(LOCK).exists() {
+            bail!(
+                "{} is not the data directory of a learner any more: it was promoted, and a broker has \
+                 run there since",
+                path.display()
+            );
+        }
         Ok(LearnerPromotion {
             report,
             running_slaves: Vec::new(),
@@ -182,18 +199,23 @@ fn read_shards(
 ) -> anyhow::Result<PromotionReport> {
     let mut shards = Vec::new();
     let mut moves = RecentMoves::default();
+    let mut home = None;
     for (shard, log_id) in (0..).zip(log_ids) {
         let config = ShardConfig::new(shard, identity.shards, *log_id);
         let files = &mut RecoveryFiles::open(path.join(shard_dir_name(shard)))?;
-        let plan = match ShardPromotion::plan(&config, files) {
+        let mut plan = match ShardPromotion::plan(&config, files) {
             Ok(plan) => plan,
             Err(error) => bail!(
                 "shard {shard} cannot be promoted: {error}. Start the learner until it has caught \
                  up. If the first site is lost, restore a backup"
             ),
         };
+        let home = *home.get_or_insert(plan);
+        let mut partial_change_ms = None;
         if shard == HOME_SHARD {
             moves = plan.recent_moves(&config, files)?;
+        } else {
+            partial_change_ms = plan.end_before_change_unknown_to_home(&home, &config, files)?;
         }
         shards.push(PromotedShard {
             shard,
@@ -201,6 +223,7 @@ fn read_shards(
             newest_record_ms: plan.newest_record_ms,
             last_contact_ms: plan.checkpoint.contact_ms,
             lag_bytes: plan.checkpoint.lag_bytes,
+            partial_change_ms,
             end: plan.end.0,
         });
     }
@@ -269,6 +292,7 @@ mod tests {
             newest_record_ms: None,
             last_contact_ms: 6,
             lag_bytes: 0,
+            partial_change_ms: None,
             end: 4096,
         };
         let report = PromotionReport {
@@ -300,6 +324,8 @@ mod tests {
         let owner = DataDirOwner { cluster: "c", broker: "b", broker_id: 0 };
         let last = DataDir::open(dir.path(), owner, 2, None).unwrap().shard_path(1);
         assert_eq!(fs::read(last.join(file_name(0))).unwrap(), [[1; 4096], [0; 4096]].concat());
+        let error = LearnerPromotion::plan(dir.path()).unwrap_err().to_string();
+        assert!(error.contains("has run there since"), "{error}");
         assert!(!last.join(file_name(8192)).exists() && read_replica_page(&last).is_none());
     }
 }

@@ -10,13 +10,17 @@ use crate::interface::{DiskError, LogFiles};
 use crate::log::error::OpenError;
 use crate::log::recovery::LearnerLog;
 use crate::log::replica_page::{LearnerCheckpoint, PendingTruncation, ReplicaPageFile};
+use crate::peer::RegistryOp;
 use crate::position::LogPosition;
 use crate::replicate::truncate::truncate_log;
+use crate::state::records::read_change;
+use ringmq_schema::record::{FLAG_MOVED, FLAG_REAPPENDED, RecordKind, RecordRef};
 use std::collections::BTreeMap;
 
-/// The search for moves goes back this far, or reads this much.
+/// The search for moves goes back this far.
 const MOVE_SEARCH_MS: i64 = 3_600_000;
-const MOVE_SEARCH_BYTES: u64 = 2 << 30;
+/// A search reads no earlier segment once it has read this much of a shard.
+const SEARCH_BYTES_MAX: u64 = 2 << 30;
 
 /// What a promotion keeps of one shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -61,7 +65,7 @@ pub struct RecentMoves {
 }
 
 impl ShardPromotion {
-    /// Reads the replica page and the end of the log.
+    /// Reads the replica page and the end of the log, and makes that durable.
     pub fn plan(
         config: &ShardConfig,
         files: &mut dyn LogFiles,
@@ -83,7 +87,7 @@ impl ShardPromotion {
             if segment.range().start >= limit {
                 break;
             }
-            end = log.read_segment(segment, complete_end, limit, &mut |record| {
+            end = log.read_segment(segment, complete_end, limit, &mut |_, record| {
                 newest_record_ms = newest_record_ms.max(Some(record.header.store_ms.get()));
             })?;
             if end < segment.range().end {
@@ -93,6 +97,9 @@ impl ShardPromotion {
         if end < complete_end {
             return Err(PromotionError::LostEnd { complete_end, intact_end: end });
         }
+        // A killed learner's last writes may be readable and not durable. A power failure before the
+        // promotion is repeated would leave a gap before `end`.
+        files.sync().map_err(OpenError::from)?;
         Ok(ShardPromotion { checkpoint, end, newest_record_ms })
     }
 
@@ -102,24 +109,85 @@ impl ShardPromotion {
         config: &ShardConfig,
         files: &mut dyn LogFiles,
     ) -> Result<RecentMoves, OpenError> {
-        let mut log = LearnerLog::open(config, files)?;
         let from_ms = self.checkpoint.complete_until_ms.saturating_sub(MOVE_SEARCH_MS);
-        let mut moves = RecentMoves::default();
+        let mut last_step_ms = BTreeMap::new();
+        let since_ms = self.search_back(config, files, from_ms, &mut |_, record| {
+            let time_ms = record.header.store_ms.get();
+            for (_, target) in handed_over_moves_in(record) {
+                let last_ms = last_step_ms.entry(target).or_insert(time_ms);
+                *last_ms = time_ms.max(*last_ms);
+            }
+        })?;
+        Ok(RecentMoves { since_ms, last_step_ms })
+    }
+
+    /// Ends this shard before its first deletion or move that the `home` shard may not have. The home
+    /// shard would bring that topic, group or queue back without what this shard had of it.
+    ///
+    /// Returns the time of that change if the log cannot end there, because later records have freed
+    /// earlier parts of it.
+    pub fn end_before_change_unknown_to_home(
+        &mut self,
+        home: &ShardPromotion,
+        config: &ShardConfig,
+        files: &mut dyn LogFiles,
+    ) -> Result<Option<i64>, OpenError> {
+        let from_ms = home.checkpoint.complete_until_ms.max(home.newest_record_ms.unwrap_or(0));
+        let has_all_segments = files.segments()?.first().is_some_and(|first| first.base == 0);
+        let mut first_change: Option<(LogPosition, i64)> = None;
+        let mut last_needed_unit = None;
+        self.search_back(config, files, from_ms, &mut |unit, record| {
+            let time_ms = record.header.store_ms.get();
+            if time_ms >= from_ms
+                && (is_deletion(record) || !handed_over_moves_in(record).is_empty())
+            {
+                first_change =
+                    Some(first_change.map_or((unit, time_ms), |it| it.min((unit, time_ms))));
+            }
+            let kind = RecordKind::from_code(record.header.prefix.kind);
+            if kind == Some(RecordKind::Hole)
+                || kind == Some(RecordKind::Snapshot) && !has_all_segments
+            {
+                last_needed_unit = last_needed_unit.max(Some(unit));
+            }
+        })?;
+        let Some((unit, time_ms)) = first_change else { return Ok(None) };
+        if last_needed_unit >= Some(unit) {
+            return Ok(Some(time_ms));
+        }
+        // The other records of that unit were acknowledged after the change.
+        self.end = unit;
+        self.checkpoint.complete_until_ms = self.checkpoint.complete_until_ms.min(time_ms);
+        self.newest_record_ms = self.newest_record_ms.min(Some(time_ms));
+        Ok(None)
+    }
+
+    /// Passes on the records of the newest segments, back to the one that has `from_ms`. Returns the
+    /// time of the oldest one.
+    fn search_back(
+        &self,
+        config: &ShardConfig,
+        files: &mut dyn LogFiles,
+        from_ms: i64,
+        visit: &mut dyn FnMut(LogPosition, &RecordRef<'_>),
+    ) -> Result<Option<i64>, OpenError> {
+        let mut log = LearnerLog::open(config, files)?;
+        let mut oldest_ms: Option<i64> = None;
         for segment in log.segments.clone().into_iter().rev().filter(|it| it.base < self.end.0) {
-            log.read_segment(segment, self.end, self.end, &mut |record| {
-                let time_ms = record.header.store_ms.get();
-                moves.since_ms = Some(moves.since_ms.map_or(time_ms, |it| it.min(time_ms)));
-                for (_, target) in handed_over_moves_in(record) {
-                    let last_ms = moves.last_step_ms.entry(target).or_insert(time_ms);
-                    *last_ms = time_ms.max(*last_ms);
+            log.read_segment(segment, self.end, self.end, &mut |unit, record| {
+                // A message that was moved or compacted keeps an earlier time.
+                if record.header.flags.get() & (FLAG_MOVED | FLAG_REAPPENDED) == 0 {
+                    let time_ms = record.header.store_ms.get();
+                    oldest_ms = Some(oldest_ms.map_or(time_ms, |it| it.min(time_ms)));
                 }
+                visit(unit, record);
             })?;
-            let is_far_enough = moves.since_ms.is_some_and(|since_ms| since_ms <= from_ms);
-            if is_far_enough || self.end.0 - segment.base >= MOVE_SEARCH_BYTES {
+            let is_far_enough = oldest_ms.is_some_and(|oldest_ms| oldest_ms < from_ms);
+            if is_far_enough || self.end.0 - segment.base >= SEARCH_BYTES_MAX {
                 break;
             }
         }
-        Ok(moves)
+        Ok(oldest_ms)
     }
 
     /// Durably removes what follows `end`. It can be repeated. Without its replica page, the log is
@@ -127,4 +195,12 @@ impl ShardPromotion {
     pub fn truncate(files: &mut dyn LogFiles, end: LogPosition) -> Result<(), DiskError> {
         truncate_log(files, end).map(drop)
     }
+}
+
+fn is_deletion(record: &RecordRef<'_>) -> bool {
+    let kind = RecordKind::from_code(record.header.prefix.kind);
+    matches!(kind, Some(RecordKind::Topic | RecordKind::Group))
+        && read_change(record.payload).is_some_and(|it| {
+            matches!(it.change, RegistryOp::TopicDeleted { .. } | RegistryOp::GroupDeleted { .. })
+        })
 }

@@ -72,8 +72,18 @@ fn print_report(promotion: &LearnerPromotion, global: &GlobalOptions) -> Result<
         text +=
             &format!("a queue moved to {target} at {time}: {target} must be complete until then\n");
     }
-    if let Some(since_ms) = report.moves_since_ms.filter(|_| report.moves.is_empty()) {
+    let has_none =
+        report.moves.is_empty() && report.shards.iter().all(|it| it.partial_change_ms.is_none());
+    if let Some(since_ms) = report.moves_since_ms.filter(|_| has_none) {
         text += &format!("no queue has moved away since {}\n", format_utc(since_ms));
+    }
+    for shard in &report.shards {
+        let Some(time) = shard.partial_change_ms.map(format_utc) else { continue };
+        text += &format!(
+            "shard {} has a deletion or move of {time} that shard 0 may lack: look for its \
+             messages with `ringmq trash ls` after the start\n",
+            shard.shard
+        );
     }
     let (broker, time) = (&report.broker, format_utc(report.complete_until_ms));
     text += &format!("{broker} is complete until {time}; later messages and offsets may be lost\n");

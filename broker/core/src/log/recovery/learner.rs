@@ -53,19 +53,22 @@ impl<'a> LearnerLog<'a> {
         Ok(LearnerLog { segments: list_segments(files)?, config, files })
     }
 
-    /// Passes on the records of a segment that lie before `end`. It skips ranges without units before
-    /// `gaps_end`, and stops at a later one. Returns where the last intact unit ends.
+    /// Passes on the records of a segment that lie before `end`, each with the position of its unit. It
+    /// skips ranges without units before `gaps_end`, and stops at a later one. Returns where the last
+    /// intact unit ends.
     pub(crate) fn read_segment(
         &mut self,
         segment: Segment,
         gaps_end: LogPosition,
         end: LogPosition,
-        visit: &mut dyn FnMut(&RecordRef<'_>),
+        visit: &mut dyn FnMut(LogPosition, &RecordRef<'_>),
     ) -> Result<LogPosition, OpenError> {
         let mut scan = UnitScanner::new(self.config, 0, false);
-        let visitor = &mut RecordVisitor(visit);
         let (mut at, mut intact_end) = (segment.base, segment.base);
         while at < segment.end().min(end.0) {
+            let unit = LogPosition(at);
+            let mut visit_in_unit = |record: &RecordRef<'_>| visit(unit, record);
+            let visitor = &mut RecordVisitor(&mut visit_in_unit);
             match scan.replay_unit(self.files, segment, at, at, visitor)? {
                 ScannedUnit::Valid { bytes, is_last_in_segment: seal } => {
                     at = if seal { segment.end() } else { at + bytes };
