@@ -21,6 +21,7 @@ mod group_starts;
 mod harness;
 mod isolation;
 mod lag;
+mod learners;
 mod lists;
 mod liveness;
 mod locks;

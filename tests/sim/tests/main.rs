@@ -1,6 +1,7 @@
 //! Seeds of single brokers, of replica sets and of clusters, and the planted bugs.
 
 mod cluster;
+mod learner;
 mod operators;
 mod replicas;
 mod seeds;

@@ -9,6 +9,11 @@ impl SimDisk {
         &self.replica_page
     }
 
+    /// Removes the replica page.
+    pub fn remove_page(&mut self) {
+        self.replica_page.clear();
+    }
+
     /// Writes one block of the replica page.
     pub fn write_page(&mut self, block: u64, bytes: &[u8]) {
         let at = block as usize * BLOCK_BYTES;

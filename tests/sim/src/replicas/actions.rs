@@ -326,6 +326,12 @@ impl ReplicaSimulation {
         self.for_each_frame(bytes, |world, frame| {
             world.check_acked_offered_to_slaves(broker, frame)
         })?;
+        if self.is_learner_connection(connection) {
+            return self.for_each_frame(bytes, |world, frame| {
+                world.send_to_learner(connection, frame);
+                Ok(())
+            });
+        }
         self.for_each_frame(bytes, |world, frame| match world.links.contains_key(&connection) {
             true => {
                 world.send_frame(connection, false, frame.to_vec());

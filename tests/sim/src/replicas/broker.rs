@@ -57,6 +57,8 @@ pub(super) struct SimReplica {
     clock: SimClock,
     /// How fast its clock runs, in thousandths.
     clock_rate_permille: u64,
+    /// Its clock neither drifts nor jumps.
+    has_exact_clock: bool,
 }
 
 impl SimReplica {
@@ -85,6 +87,7 @@ impl SimReplica {
             max_acked_position: 0,
             clock: SimClock::new(),
             clock_rate_permille: random.between(950, 1050),
+            has_exact_clock: false,
         }
     }
 
@@ -104,8 +107,15 @@ impl SimReplica {
         self.clock_rate_permille = 976 + (self.clock_rate_permille - 950) * 48 / 100;
     }
 
+    /// Makes its clock show the same time as that of any other replica with an exact one.
+    pub(super) fn make_clock_exact(&mut self) {
+        (self.clock_rate_permille, self.has_exact_clock) = (1000, true);
+    }
+
     pub(super) fn jump_wall_clock(&mut self, ms: i64) {
-        self.clock.jump_wall_clock(ms);
+        if !self.has_exact_clock {
+            self.clock.jump_wall_clock(ms);
+        }
     }
 
     /// Whether the replica is running as a master.

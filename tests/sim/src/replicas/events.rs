@@ -79,6 +79,8 @@ pub(super) enum ReplicaSimEvent {
     Restart {
         broker: usize,
     },
+    /// The learner and its link do what is due.
+    StepLearner,
 }
 
 /// A priority queue of future events.

@@ -12,7 +12,7 @@ impl ReplicaSimulation {
     /// Injects one fault, and schedules the next.
     pub(super) fn inject_fault(&mut self) -> CheckResult {
         self.check_logs()?;
-        if self.now_us >= self.plan.fault_phase_us {
+        if self.now_us >= self.plan.fault_phase_us || self.has_only_learner_faults() {
             return Ok(());
         }
         let at_us = self.now_us + self.random.between(1, 2 * self.plan.fault_interval_us);

@@ -14,6 +14,7 @@
 //! | `bit_rot` | corruption on one disk, which another replica repairs |
 //! | `controller` | name servers that elect the master instead, in every other seed |
 //! | `delayed` | delayed messages, in runs with such corruption |
+//! | `learner` | a learner behind a slow link, and its promotions, in runs of their own |
 //! | `oracle`, `compare` | what must hold |
 //! | `planted` | bugs that the oracle must find |
 //!
@@ -30,6 +31,7 @@ mod delayed;
 mod events;
 mod faults;
 mod handover;
+mod learner;
 mod link;
 mod operator;
 mod oracle;
@@ -49,6 +51,8 @@ use controller::SimControlPlane;
 use delayed::DelayedMessageOracle;
 use events::{BrokerEvent, ReplicaEventQueue, ReplicaSimEvent};
 use handover::SlowSlave;
+use learner::SimLearner;
+pub use learner::{LearnerBug, LearnerRunSummary, run_with_learner};
 use link::SimReplicationLink;
 use operator::SimOperator;
 use oracle::ReplicationOracle;
@@ -165,6 +169,7 @@ pub struct ReplicaSimulation {
     delayed: DelayedMessageOracle,
     /// Controller state, if the name servers elect the master.
     elections: Option<SimControlPlane>,
+    learner: Option<Box<SimLearner>>,
     is_traced: bool,
 }
 
@@ -269,6 +274,7 @@ impl ReplicaSimulation {
             bit_rot: BitRotInjector::new(has_bit_rot, log_id),
             delayed: DelayedMessageOracle::default(),
             elections: has_controller.then(|| SimControlPlane::new(plan.brokers, silence_ms)),
+            learner: None,
             is_traced,
             random,
             plan,
@@ -287,7 +293,7 @@ impl ReplicaSimulation {
         self.now_us < self.plan.fault_phase_us && !self.plan.has_only_planned_changes
     }
 
-    fn run(mut self) -> CheckResult<ReplicaRunSummary> {
+    fn run(&mut self) -> CheckResult<ReplicaRunSummary> {
         let plan = self.plan.clone();
         self.trace(|| format!("{plan:?}"));
         (0..self.brokers.len())
@@ -389,7 +395,7 @@ impl ReplicaSimulation {
         if waiting > 0 {
             return Some(format!("{waiting} requests of producers wait, logs end at {ends:?}"));
         }
-        self.first_stale_settings()
+        self.first_stale_settings().or_else(|| self.learner_lag())
     }
 
     fn producers(&self) -> impl Iterator<Item = &ReplicaSetClient> {
@@ -400,6 +406,7 @@ impl ReplicaSimulation {
         match event {
             ReplicaSimEvent::Frame { link, to_master } => self.deliver_frame(link, to_master),
             ReplicaSimEvent::Wake { client } => self.wake_client(client),
+            ReplicaSimEvent::StepLearner => self.step_learner(),
             ReplicaSimEvent::Fault => self.inject_fault(),
             ReplicaSimEvent::ControlMessage { number } => self.deliver_control(number),
             ReplicaSimEvent::PollController => self.poll_controller(),

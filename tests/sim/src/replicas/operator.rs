@@ -39,7 +39,9 @@ impl AckedToSentRange {
 /// The offsets and the setting that the operator has changed so far.
 #[derive(Debug, Default)]
 pub(super) struct SimOperator {
-    group: Option<u32>,
+    pub(super) group: Option<u32>,
+    /// The offsets that were acknowledged, each with the master's time.
+    pub(super) acked_offsets: Vec<(i64, OffsetCommit)>,
     offsets: BTreeMap<QueueKey, AckedToSentRange>,
     setting: AckedToSentRange,
 }
@@ -114,6 +116,7 @@ impl ReplicaSimulation {
     ) -> CheckResult {
         let in_force = &self.brokers[master].config.replication.replica_set_settings;
         let in_force = in_force.overrides.get(SETTING).and_then(|value| value.parse().ok());
+        let now_ms = self.brokers[master].now(self.now_us).wall_ms;
         let Some(operator) = &mut self.operator else { return Ok(()) };
         match (intent, response) {
             (_, ParsedResponse::GroupId(group)) => operator.group = Some(group),
@@ -127,6 +130,7 @@ impl ReplicaSimulation {
                 if all[0].1 == Status::Ok =>
             {
                 operator.offsets.entry(entry.queue).or_default().acknowledged = Some(entry.offset);
+                operator.acked_offsets.push((now_ms, entry));
             }
             (_, ParsedResponse::Offsets(all)) => {
                 for reported in all.iter().filter(|reported| reported.status == Status::Ok) {

@@ -39,10 +39,12 @@ struct ProducedMessage {
 
 /// A message that was acknowledged.
 #[derive(Debug, Clone, Copy)]
-struct AckedMessage {
-    number: u32,
-    queue: QueueKey,
-    offset: u64,
+pub(super) struct AckedMessage {
+    pub(super) number: u32,
+    pub(super) queue: QueueKey,
+    pub(super) offset: u64,
+    /// The master's time. `None`: its status said that it may not be stored.
+    pub(super) acked_ms: Option<i64>,
     /// All in-sync replicas had the message when it was acknowledged.
     is_on_all_in_sync: bool,
 }
@@ -52,7 +54,7 @@ struct AckedMessage {
 pub(super) struct ReplicationOracle {
     sent: Vec<ProducedMessage>,
     /// Acknowledged messages by log position.
-    acked_by_position: BTreeMap<u64, AckedMessage>,
+    pub(super) acked_by_position: BTreeMap<u64, AckedMessage>,
     /// Number and position of each message that a consumer got.
     consumed_by_offset: BTreeMap<QueueKey, BTreeMap<u64, (u32, u64)>>,
     /// Everything below was on all in-sync replicas when the last master ended.
@@ -147,6 +149,11 @@ impl ReplicationOracle {
             || self.is_hole_or_corrupt(position - position % BLOCK_BYTES as u64)
     }
 
+    /// Whether a producer sent the message with this number and checksum.
+    pub(super) fn was_sent(&self, number: u32, checksum: u32) -> bool {
+        self.sent.get(number as usize).is_some_and(|sent| sent.checksum == checksum)
+    }
+
     /// Number and position of a message that a consumer got.
     pub(super) fn consumed_number_and_position(
         &self,
@@ -237,6 +244,8 @@ impl ReplicaSimulation {
         let waits = self.plan.config.replication.is_sync_master;
         let is_everywhere = waits && status == SendStatus::SendOk;
         let members = if is_everywhere { self.in_sync_slaves(master) } else { Vec::new() };
+        let acked_ms = self.brokers[master].now(self.now_us).wall_ms;
+        let acked_ms = (status != SendStatus::FlushDiskTimeout).then_some(acked_ms);
         let mut at = position;
         for (number, offset) in sent.zip(base..=u64::MAX) {
             let sent = self.oracle.sent[number as usize];
@@ -288,7 +297,13 @@ impl ReplicaSimulation {
             } else {
                 self.oracle.acked_by_position.insert(
                     at,
-                    AckedMessage { number, queue, offset, is_on_all_in_sync: is_everywhere },
+                    AckedMessage {
+                        number,
+                        queue,
+                        offset,
+                        acked_ms,
+                        is_on_all_in_sync: is_everywhere,
+                    },
                 );
             }
             at += sent.bytes;
@@ -321,8 +336,7 @@ impl ReplicaSimulation {
             let number = (u128::from_be_bytes(record.message_id) as u32).wrapping_sub(1);
             let offset = record.offset;
             let at = record.position;
-            let sent = self.oracle.sent.get(number as usize);
-            if sent.is_none_or(|sent| sent.checksum != record.payload_checksum) {
+            if !self.oracle.was_sent(number, record.payload_checksum) {
                 return violation(format!("a consumer gets what nobody sent: {record:?}"));
             }
             match self.oracle.consumed_number_and_position(queue, offset) {

@@ -73,7 +73,7 @@ impl SimControlPlane {
 }
 
 /// The replica page of a disk.
-fn replica_page(disk: &SimDisk) -> Option<ReplicaPage> {
+pub(super) fn replica_page(disk: &SimDisk) -> Option<ReplicaPage> {
     let pages = disk.replica_page().chunks(BLOCK_BYTES).filter_map(ReplicaPage::decode);
     pages.max_by_key(|(_, counter)| *counter).map(|(page, _)| page)
 }

@@ -1,0 +1,47 @@
+//! A replica set with a learner in the simulated world. `RINGMQ_SIM_SEED` replays one seed with a trace.
+
+use crate::seeds::{env_number, run_seeds, seed_range};
+use ringmq_sim::replicas::{LearnerBug, run_with_learner};
+use ringmq_test_support::settings::SeedSettings;
+
+/// Seeds that once found a bug.
+const REGRESSION_SEEDS: &[u64] = &[
+    564, // An interrupted promotion kept a write that a power failure then lost.
+];
+
+#[test]
+fn a_learner_changes_nothing_and_its_promotion_has_all_before_the_printed_time() {
+    let trace = env_number("RINGMQ_SIM_SEED").is_some();
+    let regressions = REGRESSION_SEEDS.iter().copied().filter(|_| !trace);
+    let seeds = Vec::from_iter(seed_range(24, 400).chain(regressions));
+    let (total, failures) =
+        run_seeds(&seeds, |seed| run_with_learner(seed, SeedSettings::of(seed), None, trace));
+    for (seed, violation) in &failures {
+        println!("learner: seed {seed}: {violation}");
+    }
+    let count = seeds.len();
+    ringmq_sim::print_uncaptured(format_args!(
+        "learner: {count} seeds, {} failed, {total:?}",
+        failures.len()
+    ));
+    assert!(failures.is_empty(), "{} of {count} seeds broke a promise", failures.len());
+    let cases = [total.refusals, total.offsets_checked, total.lone_freezes];
+    assert!(count < 24 || !cases.contains(&0), "a case did not occur");
+    assert!(count < 200 || total.truncations > 0, "no learner truncated its log");
+}
+
+#[test]
+fn planted_bugs_of_a_learner_are_caught() {
+    let bugs = [
+        (LearnerBug::IsWaitedFor, "the master waits for its learner"),
+        (LearnerBug::OverstatesTime, "the promoted learner lacks"),
+    ];
+    for (bug, text) in bugs {
+        let catches = |seed: u64| {
+            let result = run_with_learner(seed, SeedSettings::Tuned, Some(bug), false);
+            result.is_err_and(|violation| violation.0.contains(text))
+        };
+        // These seeds have no other faults.
+        assert!((3..=300).step_by(3).any(catches), "{bug:?} was not caught");
+    }
+}
