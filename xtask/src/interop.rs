@@ -134,7 +134,7 @@ fn run_applications() -> anyhow::Result<()> {
     ]);
     test.env("INTEROP_APPLICATIONS_JAVA", java).env("INTEROP_APPLICATIONS_GO", go);
     if std::env::var_os("RINGMQ_APP_FAMILY").is_none() {
-        test.env("RINGMQ_APP_FAMILY", "go,java,grpc");
+        test.env("RINGMQ_APP_FAMILY", "go,java,grpc,canary-java,canary-mixed");
     }
     crate::run(test)
 }

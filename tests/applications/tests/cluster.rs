@@ -4,19 +4,24 @@
 //! A probe sends to every shard through the proxies. If it is slow, the machine has stalled, which
 //! is a fault that no plan has asked for.
 
+mod canary;
+
 use crate::instance::{message_number, numbered_message, output_topic, second_topic};
 use crate::oracle::InputPosition;
 use crate::plan::{AppKind, AppPlan, HandlerSendMode, InstanceFault, SubscriptionRollout};
+use canary::Neighbours;
 use ringmq::{
     Admin, ErrorKind, Filter, GroupSpec, Message, MessageType, Producer, Queue, TopicSpec,
 };
 use ringmq_test_kit::link::SimulatedNetworkLink;
 use ringmq_test_kit::messages::{pull_queue, send_all};
 use ringmq_test_kit::proxy::TcpProxy;
-use ringmq_test_kit::{Cluster, CommandOutput, TestServer, WAIT_TIMEOUT, until_ok};
+use ringmq_test_kit::{CliCommand, Cluster, TestServer, WAIT_TIMEOUT, until_ok};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
+
+pub(crate) use canary::CanaryClusters;
 
 /// A delay that counts as a stall. Every timeout of a plan leaves time for several shorter ones.
 pub(crate) const STALL_THRESHOLD: Duration = Duration::from_millis(600);
@@ -31,6 +36,7 @@ pub(crate) struct ProxiedCluster {
     /// The gateway's addresses for remoting, gRPC and HTTP, which it keeps when it is restarted.
     gateway_addresses: OnceLock<[SocketAddr; 3]>,
     probe: Arc<Mutex<LatencyProbe>>,
+    neighbours: Neighbours,
     servers: Cluster,
 }
 
@@ -76,6 +82,7 @@ impl ProxiedCluster {
             namesrv_proxy,
             gateway_addresses: OnceLock::new(),
             probe,
+            neighbours: Neighbours::default(),
             servers,
         }
     }
@@ -152,9 +159,9 @@ impl ProxiedCluster {
         self.servers.gateway().start();
     }
 
-    /// Runs a command of `ringmq`, whose arguments are separated by spaces.
-    pub(crate) fn command(&self, line: &str) -> CommandOutput {
-        self.servers.cli(line).output()
+    /// A command of `ringmq`, whose arguments are separated by spaces.
+    pub(crate) fn cli(&self, line: &str) -> CliCommand {
+        self.servers.cli(line)
     }
 
     /// Waits until the first broker's replica set has a master, and a slave that has all of its log.
@@ -162,12 +169,17 @@ impl ProxiedCluster {
         self.servers.wait_until_in_sync(BROKERS[0]);
     }
 
+    /// Kills the master of the first broker.
     pub(crate) fn kill_broker(&self) {
-        self.servers.first_broker().kill();
+        match self.servers.replicas(BROKERS[0]) {
+            [only] => only.kill(),
+            _ => self.servers.master(BROKERS[0]).kill(),
+        }
     }
 
     pub(crate) fn restart_broker(&self) {
-        self.servers.first_broker().start();
+        let replicas = self.servers.replicas(BROKERS[0]).iter();
+        replicas.filter(|it| !it.is_started()).for_each(TestServer::start);
     }
 
     /// Creates an application's consumer group, and its input topics. Those of a pair get the
@@ -191,19 +203,21 @@ impl ProxiedCluster {
             until_ok(name, async || self.admin().create_group(group.clone()).await).await;
             let is_fifo = plan.deployment.is_some() && plan.message_groups > 0;
             let mut queues = self.create_topic(name, plan.brokers, plan.queues, is_fifo).await;
-            if plan.deployment.is_some() {
-                return InputTopics { queues, ..InputTopics::default() };
-            }
             let count = queues.len();
-            if matches!(
-                plan.rollout,
-                SubscriptionRollout::AddTopic | SubscriptionRollout::DropTopic
-            ) {
+            if plan.canary.is_some_and(|it| it.second_topic.is_some())
+                || matches!(
+                    plan.rollout,
+                    SubscriptionRollout::AddTopic | SubscriptionRollout::DropTopic
+                )
+            {
                 queues.extend(
                     self.create_topic(&second_topic(name), plan.brokers, plan.queues, false).await,
                 );
             }
             let mut input = InputTopics { queues, ..InputTopics::default() };
+            if plan.deployment.is_some() {
+                return input;
+            }
             for number in 0..plan.messages {
                 let is_new = number >= plan.first_second_instance_message();
                 let end = if is_new { input.queues.len() } else { count };
@@ -343,6 +357,9 @@ fn start_servers(brokers: usize, fault: InstanceFault) -> Cluster {
     }
     if fault == InstanceFault::Failover {
         servers.first_broker().set_flag("--role", "sync_master");
+    }
+    if fault == InstanceFault::ClockJump {
+        canary::install_clock(&servers);
     }
     servers.start_all();
     servers.define_gateway(&["--http-api-port=any"]);

@@ -9,7 +9,7 @@ use crate::instance::{AppInstance, InstanceStage, cancel_after_polls, message_nu
 use crate::journal::AppEvent;
 use crate::plan::{AppKind, ExitMode, HandlerFault, INVISIBLE_MS, LISTENER_TIMEOUT_MS};
 use futures_util::FutureExt;
-use ringmq::{ConsumeFrom, Record, Result, SeekTo};
+use ringmq::{Record, Result, SeekTo};
 use std::time::Duration;
 
 const COMMIT_INTERVAL: Duration = Duration::from_millis(500);
@@ -84,10 +84,10 @@ async fn start_push_consumer(
     };
     macro_rules! listen {
         ($client:ident, $handle:ident $(, $wait:tt)?) => {{
-            let builder = $client.push_consumer(&app.name);
+            let builder = $client.push_consumer(app.group());
             let builder = app
                 .subscribe(builder, |it, topic, filter| it.subscribe(topic, filter))
-                .from(ConsumeFrom::First)
+                .from(app.start_position())
                 .concurrency(plan.concurrency as usize)
                 .max_batch(plan.batch)
                 .memory_budget(plan.budget_bytes);
@@ -123,11 +123,11 @@ async fn run_pull_consumer(
 ) -> Result<EitherPullConsumer> {
     let plan = &app.plan;
     let mut consumer = open!(client, |it| {
-        let builder = it.pull_consumer(&app.name);
+        let builder = it.pull_consumer(app.group());
         let builder = app.subscribe(builder, |it, topic, filter| it.subscribe(topic, filter));
         // A send may add a round trip to the work.
         let records = MAX_POLL_WORK_MS / (plan.work_ms + 100);
-        let builder = builder.from(ConsumeFrom::First).max_records(records as usize);
+        let builder = builder.from(app.start_position()).max_records(records as usize);
         let builder = builder.memory_budget(plan.budget_bytes);
         match plan.kind {
             AppKind::PullAutoCommit => builder.auto_commit(COMMIT_INTERVAL).build(),
@@ -209,9 +209,9 @@ async fn run_simple_consumer(
     producer: &EitherProducer,
 ) -> Result<EitherSimpleConsumer> {
     let consumer = open!(client, |it| {
-        let builder = it.simple_consumer(&app.name);
+        let builder = it.simple_consumer(app.group());
         let builder = app.subscribe(builder, |it, topic, filter| it.subscribe(topic, filter));
-        let builder = builder.from(ConsumeFrom::First);
+        let builder = builder.from(app.start_position());
         let invisible = Duration::from_millis(INVISIBLE_MS);
         if app.plan.has_defaults {
             builder.build()

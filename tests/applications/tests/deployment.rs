@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use std::ops::Range;
 
 const MAX_SLOTS: usize = 4;
-const DEFAULT_ATTEMPTS: u16 = 16;
+pub(crate) const DEFAULT_ATTEMPTS: u16 = 16;
 /// The close timeout beside a call that hangs. The client keeps a second of it for the commit.
 const HANGING_CLOSE_TIMEOUT_MS: u64 = 5000;
 /// The messages of one `receive` take this long at most, which is well within their invisible time.
@@ -72,6 +72,7 @@ pub(crate) struct Member {
     pub(crate) poison: Option<Poison>,
     /// Maximum number of messages in one `receive`.
     pub(crate) receive_max: usize,
+    pub(crate) is_canary: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -138,7 +139,7 @@ impl TagFilter {
 impl Member {
     /// An instance of a pair, or the sender of a deployment.
     pub(crate) fn plain(kind: AppKind) -> Member {
-        Member { kind, filter: TagFilter::All, poison: None, receive_max: 1 }
+        Member { kind, filter: TagFilter::All, poison: None, receive_max: 1, is_canary: false }
     }
 }
 
@@ -228,6 +229,7 @@ impl AppPlan {
             limit_ms: AMPLE_CLOSE_TIMEOUT_MS,
             planted: None,
             deployment: Some(deployment),
+            canary: None,
         }
     }
 
@@ -408,7 +410,7 @@ impl Deployment {
             }
             _ => it,
         });
-        Member { kind, filter, poison, receive_max: self.receive_max }
+        Member { kind, filter, poison, receive_max: self.receive_max, is_canary: false }
     }
 
     /// The numbers of a wave's messages. The first wave has two fifths of them.

@@ -6,22 +6,29 @@ use ringmq_test_support::settings::SeedSettings;
 use ringmq_tests::rounds;
 
 /// The families that need no other compiler.
-const DEFAULT_FAMILIES: &str = "pair,group,http";
+const DEFAULT_FAMILIES: &str = "pair,group,http,canary";
 
 struct SeedFamily {
     name: &'static str,
-    /// The kinds beside those of the Rust client in its deployments. `None`: its plans are pairs.
-    guests: Option<&'static [AppKind]>,
+    shape: PlanShape,
     short_run: u64,
     whole_run: u64,
     /// Seeds that have found bugs. To keep their plans, add new choices after the last draw.
     regression_seeds: &'static [u64],
 }
 
-const FAMILIES: [SeedFamily; 6] = [
+enum PlanShape {
+    Pair,
+    /// With these kinds beside those of the Rust client.
+    Deployment(&'static [AppKind]),
+    /// With these kinds, each after its weight.
+    CanaryRelease(&'static [(usize, AppKind)]),
+}
+
+const FAMILIES: [SeedFamily; 9] = [
     SeedFamily {
         name: "pair",
-        guests: None,
+        shape: PlanShape::Pair,
         short_run: 80,
         whole_run: 2000,
         regression_seeds: &[
@@ -31,38 +38,80 @@ const FAMILIES: [SeedFamily; 6] = [
     },
     SeedFamily {
         name: "group",
-        guests: Some(&[]),
+        shape: PlanShape::Deployment(&[]),
         short_run: 30,
         whole_run: 2000,
         regression_seeds: &[15, 35, 60, 92, 105, 189, 215, 230, 238, 344, 364, 411, 582, 754, 867],
     },
     SeedFamily {
         name: "http",
-        guests: Some(&[AppKind::Http]),
+        shape: PlanShape::Deployment(&[AppKind::Http]),
         short_run: 6,
         whole_run: 200,
         regression_seeds: &[],
     },
     SeedFamily {
         name: "java",
-        guests: Some(&[AppKind::JavaConcurrent, AppKind::JavaConcurrent, AppKind::JavaOrderly]),
+        shape: PlanShape::Deployment(&[
+            AppKind::JavaConcurrent,
+            AppKind::JavaConcurrent,
+            AppKind::JavaOrderly,
+        ]),
         short_run: 3,
         whole_run: 200,
         regression_seeds: &[],
     },
     SeedFamily {
         name: "grpc",
-        guests: Some(&[AppKind::GrpcPush, AppKind::GrpcPush, AppKind::GrpcSimple]),
+        shape: PlanShape::Deployment(&[AppKind::GrpcPush, AppKind::GrpcPush, AppKind::GrpcSimple]),
         short_run: 3,
         whole_run: 200,
         regression_seeds: &[46, 193, 285],
     },
     SeedFamily {
         name: "go",
-        guests: Some(&[AppKind::GoConcurrent]),
+        shape: PlanShape::Deployment(&[AppKind::GoConcurrent]),
         short_run: 6,
         whole_run: 200,
         regression_seeds: &[71, 150],
+    },
+    SeedFamily {
+        name: "canary",
+        shape: PlanShape::CanaryRelease(&[
+            (4, AppKind::Concurrent),
+            (2, AppKind::Orderly),
+            (1, AppKind::PullCommit),
+            (1, AppKind::PullAutoCommit),
+            (2, AppKind::SimpleReceive),
+            (1, AppKind::SimpleStream),
+            (1, AppKind::Http),
+        ]),
+        short_run: 6,
+        whole_run: 1000,
+        regression_seeds: &[],
+    },
+    SeedFamily {
+        name: "canary-java",
+        shape: PlanShape::CanaryRelease(&[(1, AppKind::JavaConcurrent)]),
+        short_run: 1,
+        whole_run: 50,
+        // The first seed whose `stop` waits for the canary.
+        regression_seeds: &[3],
+    },
+    SeedFamily {
+        name: "canary-mixed",
+        shape: PlanShape::CanaryRelease(&[
+            (2, AppKind::GrpcPush),
+            (1, AppKind::GrpcSimple),
+            (2, AppKind::GoConcurrent),
+            (1, AppKind::JavaConcurrent),
+            (1, AppKind::JavaOrderly),
+            (1, AppKind::Concurrent),
+            (1, AppKind::SimpleReceive),
+        ]),
+        short_run: 1,
+        whole_run: 50,
+        regression_seeds: &[],
     },
 ];
 
@@ -102,11 +151,14 @@ impl SeedFamily {
     /// A regression seed of a pair runs with both settings.
     fn plans(&self, seed: u64) -> Vec<(String, AppPlan)> {
         let name = format!("seed {seed} of {}", self.name);
-        if let Some(guests) = self.guests {
-            return vec![(name, AppPlan::deployment_from_seed(seed, guests))];
-        }
-        if !self.regression_seeds.contains(&seed) {
-            return vec![(name, AppPlan::from_seed(seed))];
+        let plan = match self.shape {
+            PlanShape::Deployment(guests) => Some(AppPlan::deployment_from_seed(seed, guests)),
+            PlanShape::CanaryRelease(kinds) => Some(AppPlan::canary_from_seed(seed, kinds)),
+            PlanShape::Pair if self.regression_seeds.contains(&seed) => None,
+            PlanShape::Pair => Some(AppPlan::from_seed(seed)),
+        };
+        if let Some(plan) = plan {
+            return vec![(name, plan)];
         }
         let with = |settings| {
             let plan = AppPlan::with_settings(seed, settings);

@@ -47,7 +47,7 @@ pub(crate) async fn run(app: &AppInstance) {
 fn post(app: &AppInstance, request: &str, body: &str) -> Option<HttpResponse> {
     let client = HttpTestClient::try_connect(app.address.parse().unwrap(), REQUEST_TIMEOUT);
     let response = client.and_then(|mut client| {
-        client.send_post(&format!("groups/{}/{request}", app.name), body)?;
+        client.send_post(&format!("groups/{}/{request}", app.group()), body)?;
         client.read_response()
     });
     if response.as_ref().is_some_and(|it| it.status < 300) {

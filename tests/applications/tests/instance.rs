@@ -4,6 +4,7 @@
 //! the journal. The test advances it by lines on standard input.
 
 use crate::api::{Either, EitherClient, EitherDelivery, EitherProducer, open, wait};
+use crate::canary::canary_group;
 use crate::cluster::STALL_THRESHOLD;
 use crate::consumers::{self, AppConsumer};
 use crate::deployment::{Member, PoisonEffect};
@@ -13,7 +14,7 @@ use crate::plan::{
     LISTENER_TIMEOUT_MS, PlantedLoss, SubscriptionRollout,
 };
 use futures_util::FutureExt;
-use ringmq::{Compression, Filter, Message, Result, blocking};
+use ringmq::{Compression, ConsumeFrom, Filter, Message, Result, blocking};
 use rustix::process::{Signal, getpid, kill_process};
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
@@ -37,7 +38,7 @@ const LINGERS_AFTER: Duration = Duration::from_secs(6);
 #[derive(Serialize, Deserialize)]
 pub(crate) struct AppInstance {
     pub(crate) plan: AppPlan,
-    /// The name of the application, its consumer group and its input topic.
+    /// The name of the application, its input topic and its stable consumer group.
     pub(crate) name: String,
     pub(crate) index: usize,
     pub(crate) member: Member,
@@ -159,9 +160,27 @@ impl AppInstance {
         format!("{}-{}", self.name, self.index)
     }
 
+    pub(crate) fn group(&self) -> String {
+        if self.member.is_canary { canary_group(&self.name) } else { self.name.clone() }
+    }
+
+    /// A canary must get its messages from the default start too.
+    pub(crate) fn start_position(&self) -> ConsumeFrom {
+        if self.member.is_canary && self.plan.has_defaults {
+            ConsumeFrom::Last
+        } else {
+            ConsumeFrom::First
+        }
+    }
+
     /// Adds the subscriptions of this version to a consumer's builder.
     pub(crate) fn subscribe<B>(&self, mut builder: B, add: impl Fn(B, &str, Filter) -> B) -> B {
         let tags = match (self.plan.rollout, self.index) {
+            _ if self.plan.canary.is_some_and(|it| it.second_topic.is_some()) => {
+                let tags = self.member.filter.tags();
+                builder = add(builder, &second_topic(&self.name), Filter::tags(tags));
+                tags
+            }
             _ if self.plan.deployment.is_some() => self.member.filter.tags(),
             (SubscriptionRollout::AddTopic, SECOND_INSTANCE)
             | (SubscriptionRollout::DropTopic, FIRST_INSTANCE) => {

@@ -4,6 +4,7 @@
 //! Timestamps and the client's log lines are for people; the oracle uses only the order.
 //! The programs in `tests/interop/applications` write the same lines.
 
+use crate::canary::CanaryCommand;
 use crate::deployment::Member;
 use ringmq::ErrorKind;
 use serde::{Deserialize, Serialize};
@@ -70,6 +71,11 @@ pub(crate) enum AppEvent {
     Command(String),
     /// `ringmq dlq retry` is about to run for these dead letters.
     Retrying(Vec<u64>),
+    CanaryBegan(CanaryCommand),
+    /// Whether the command has succeeded.
+    CanaryEnded(CanaryCommand, bool),
+    /// The brokers have begun to move a queue.
+    Moving(Result<(), String>),
     FaultBegan,
     FaultEnding,
     Killing,

@@ -1,12 +1,12 @@
 //! Ordinary, imperfect applications, generated from seeds.
 //!
-//! A seed of a `family` gives a `plan`, which is a pair or a `deployment`. A `scenario` runs it as
-//! processes, each an `instance`, against a `cluster`. The `oracle` checks their `journal`, and
-//! `search` shrinks a plan that fails.
+//! A seed of a `family` gives a `plan`, which is a pair, a `deployment` or a `canary` release. A
+//! `scenario` runs it as processes, each an `instance`, against a `cluster`. The `oracle` checks
+//! their `journal`, and `search` shrinks a plan that fails.
 //!
 //! | variable | |
 //! |---|---|
-//! | `RINGMQ_APP_FAMILY` | these families, separated by commas; default: `pair,group,http` |
+//! | `RINGMQ_APP_FAMILY` | these families, separated by commas; default: `pair,group,http,canary` |
 //! | `RINGMQ_APP_FIRST`, `RINGMQ_APP_SEEDS` | the first seed of each family, and how many |
 //! | `RINGMQ_APP_SEED` | only these seeds, separated by commas |
 //! | `RINGMQ_APP_PLAN` | only this plan, as a failure prints it |
@@ -14,10 +14,12 @@
 //! | `RINGMQ_APP_RERUN` | 0: the first run of a plan decides, even if the machine has stalled |
 //! | `RINGMQ_APP_PARALLEL` | how many plans run at once; default: 100 |
 //! | `RINGMQ_APP_LIST` | prints the plans, and runs none |
+//! | `RINGMQ_APP_JOURNALS` | a directory that gets the journal of every run |
 //! | `RINGMQ_APP_LOG` | adds the client's log to the journal, at a level such as `debug` |
 #![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 mod api;
+mod canary;
 mod cluster;
 mod consumers;
 mod deployment;
@@ -84,6 +86,10 @@ fn generated_applications_are_clean() {
         "applications: {} clean, {failed} failed, {defaults} with default settings, {alone} run alone after stalls; {excused}",
         cases.len() - failed
     ));
+    let counts = scenario::CANARY_COUNTS.lock().unwrap().clone();
+    if !counts.is_empty() {
+        print_uncaptured(format!("canary releases: {counts:?}"));
+    }
     for (name, plan, rule) in failures.into_iter().take(rounds("RINGMQ_APP_SHRINK", 1, 1) as usize)
     {
         let shrunk = search::shrink(plan, |plans| search::plans_breaking(rule, plans));
@@ -98,7 +104,10 @@ fn one_lost_message_fails_an_application() {
     let plain = AppPlan { output: HandlerSendMode::Send, ends_at_percent: 100, ..plain };
     let pair = |kind| AppPlan { kind, ..plain };
     let deployment = |kind| AppPlan::replacement(kind, kind);
+    let canary = Some(canary::CanaryRelease::PLAIN);
+    let release = AppPlan { canary, messages: 40, ..deployment(AppKind::Concurrent) };
     let cases = [
+        (release, PlantedLoss::Input, AppViolationKind::Missing),
         (pair(AppKind::Sender), PlantedLoss::Output, AppViolationKind::Lost),
         (pair(AppKind::Concurrent), PlantedLoss::Input, AppViolationKind::Skipped),
         (pair(AppKind::PullCommit), PlantedLoss::Input, AppViolationKind::Skipped),
@@ -107,7 +116,7 @@ fn one_lost_message_fails_an_application() {
         (deployment(AppKind::Http), PlantedLoss::Input, AppViolationKind::Missing),
     ];
     let plans = cases.map(|(plan, loss, _)| AppPlan { planted: Some(loss), ..plan }.normalized());
-    let mut found = [None; 6];
+    let mut found = [None; 7];
     search::run_all(&plans, |index, verdict| {
         if let PlanVerdict::Failed(result) = verdict {
             found[index] = Some(result.violations[0].rule);

@@ -1,13 +1,15 @@
 //! Checks a journal. It knows the plan and the manual, and nothing of the client's internals.
 //!
 //! `group` follows each input message to its end, and `output` each sent one. `pair` has the rules
-//! that need to know exactly which instance a fault has hit, and when.
+//! that need to know exactly which instance a fault has hit, and when. `canary` has those
+//! between the two groups of a canary release.
 //!
 //! Invariants:
 //! - no rule reads a clock;
 //! - a repeat, an overlap or a wrong order is a violation, or counts under a named exception;
 //! - a violation in a prefix of a journal is also one in the whole journal.
 
+mod canary;
 mod group;
 mod output;
 mod pair;
@@ -17,6 +19,7 @@ use crate::plan::AppPlan;
 use ringmq_test_support::safety::{ExcuseCounts, SafetyException};
 use std::collections::BTreeMap;
 
+pub(crate) use canary::canary_outcome;
 pub(crate) use group::outstanding_messages;
 
 /// The ways in which a run of an application can violate the client's guarantees.
@@ -40,6 +43,8 @@ pub(crate) enum AppViolationKind {
     NotPaused,
     /// An instance got a message that its filter rejects.
     NotSubscribed,
+    /// The canary got a message of the stable group, or the reverse.
+    WrongGroup,
     Panic,
 
     /// Two instances ran orderly calls of one message group at once.
@@ -52,6 +57,8 @@ pub(crate) enum AppViolationKind {
     Failed,
     /// A message was processed or stored twice without a fault.
     Repeated,
+    /// The canary and the stable group got the same message, and nothing had failed.
+    BothGroups,
     /// A message became a dead letter without a call.
     UnseenDeadLetter,
     /// A message became a dead letter before it had failed for as long as its group allows.
@@ -106,8 +113,12 @@ pub(crate) fn check_journal(
             _ => {}
         }
     }
-    output::check(plan, entries, &mut findings);
-    group::check(plan, positions, entries, &mut findings);
+    if plan.canary.is_some() {
+        canary::check(plan, entries, &mut findings);
+    } else {
+        output::check(plan, entries, &mut findings);
+        group::check(plan, positions, entries, &mut findings);
+    }
     if plan.deployment.is_none() {
         pair::check(plan, positions, entries, &mut findings);
     }

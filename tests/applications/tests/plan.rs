@@ -5,6 +5,7 @@
 //! - durations lie well on either side of the client's timeouts: 3 s for a send, 5 s for a request,
 //!   the session timeout and the invisible time.
 
+use crate::canary::{CanaryRelease, CanaryTrouble, CommandMishap};
 use crate::deployment::Deployment;
 use crate::journal::FIRST_INSTANCE;
 use ringmq_test_support::settings::SeedSettings;
@@ -66,6 +67,9 @@ pub(crate) struct AppPlan {
     /// `None`: the application is a pair, that is one instance and perhaps a second.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) deployment: Option<Deployment>,
+    /// The deployment's new version runs as a canary group beside the old one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) canary: Option<CanaryRelease>,
 }
 
 /// A bug that the application imitates, to prove that a run would notice it. No seed has one.
@@ -175,6 +179,9 @@ pub(crate) enum InstanceFault {
     LateConnection,
     /// The connections are closed while a response with a message is in flight.
     LostResponse,
+
+    /// A broker's wall clock is set, and then set right again. Only in canary releases.
+    ClockJump,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -190,7 +197,17 @@ pub(crate) enum ExitMode {
 }
 
 /// The steps of shrinking. Each moves towards the plainest application, so shrinking ends.
-pub(crate) const SIMPLIFICATIONS: [fn(&mut AppPlan); 27] = [
+pub(crate) const SIMPLIFICATIONS: [fn(&mut AppPlan); 37] = [
+    |plan| plan.canary.iter_mut().for_each(|it| it.second_round = None),
+    |plan| plan.canary.iter_mut().for_each(|it| it.second_topic = None),
+    |plan| plan.canary.iter_mut().for_each(|it| it.move_at = None),
+    |plan| plan.canary.iter_mut().for_each(|it| it.has_delayed_messages = false),
+    |plan| plan.canary.iter_mut().for_each(|it| it.is_stable_down = false),
+    |plan| plan.canary.iter_mut().for_each(|it| it.trouble = CanaryTrouble::None),
+    |plan| plan.canary.iter_mut().for_each(|it| it.returns = false),
+    |plan| plan.canary.iter_mut().for_each(|it| it.start = CommandMishap::None),
+    |plan| plan.canary.iter_mut().for_each(|it| it.stop = CommandMishap::None),
+    |plan| plan.canary.iter_mut().for_each(|it| it.removal = CommandMishap::None),
     |plan| plan.deployment.iter_mut().for_each(|it| it.poison = None),
     |plan| plan.deployment.iter_mut().for_each(|it| it.outage_ms = 0),
     |plan| plan.deployment.iter_mut().for_each(|it| it.stray_pop_wave = None),
@@ -266,9 +283,10 @@ impl InstanceFault {
         matches!(self, InstanceFault::Handover | InstanceFault::Failover)
     }
 
-    /// Such a fault needs a cluster that no other plan uses.
+    /// Such a fault needs a cluster that only plans with the same fault use.
     pub(crate) fn hits_server(self) -> bool {
         matches!(self, InstanceFault::Restart | InstanceFault::GatewayRestart)
+            || self == InstanceFault::ClockJump
             || self.needs_replica_set()
     }
 }
@@ -284,6 +302,7 @@ impl AppPlan {
             has_defaults: settings.is_default(),
             planted: None,
             deployment: None,
+            canary: None,
             api: *random.pick(&[
                 AppThreadingModel::TwoThreads,
                 AppThreadingModel::CurrentThread,
@@ -397,6 +416,9 @@ impl AppPlan {
 
     /// Resets what does not apply, so that equal applications have equal plans.
     pub(crate) fn normalized(mut self) -> AppPlan {
+        if let Some(release) = self.canary {
+            return release.normalize(self);
+        }
         if let Some(deployment) = self.deployment {
             return deployment.normalize(self);
         }

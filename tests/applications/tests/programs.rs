@@ -29,6 +29,7 @@ pub(crate) fn instance_command(instance: &AppInstance, home: &Path) -> Command {
         ("APP_KIND", format!("{:?}", member.kind)),
         ("APP_ADDRESS", instance.address.clone()),
         ("APP_NAME", instance.name.clone()),
+        ("APP_GROUP", instance.group()),
         ("APP_INDEX", instance.index.to_string()),
         ("APP_TAGS", member.filter.tags().to_owned()),
         ("APP_WORK_MS", plan.work_ms.to_string()),

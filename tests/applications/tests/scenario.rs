@@ -1,9 +1,10 @@
 //! Runs one plan: starts its instances, injects its fault, ends them, and journals what the brokers
 //! hold. It stops at the first violation, and no process outlives it.
 
+mod canary;
 mod deploy;
 
-use crate::cluster::{INPUT_MARKER, InputTopics, ProxiedCluster};
+use crate::cluster::{CanaryClusters, INPUT_MARKER, InputTopics, ProxiedCluster};
 use crate::deployment::Member;
 use crate::instance::{AppInstance, DELIVERY_DELAY, InstanceStage, InstanceState};
 use crate::journal::{AppEvent, AppJournal, FIRST_INSTANCE, HandlerOutcome, SECOND_INSTANCE};
@@ -24,6 +25,8 @@ use std::process::{Child, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
+
+pub(crate) use canary::CANARY_COUNTS;
 
 const TICK: Duration = Duration::from_millis(100);
 const QUERY_INTERVAL: Duration = Duration::from_secs(2);
@@ -57,6 +60,7 @@ struct AppScenario<'a> {
     queries_without_lag: u32,
     lag: Option<u64>,
     dead_letters: Vec<u64>,
+    canary: canary::CanaryRun,
 }
 
 struct InstanceProcess {
@@ -74,14 +78,26 @@ impl Drop for InstanceProcess {
     }
 }
 
-pub(crate) fn run(shared: &ProxiedCluster, plan: AppPlan) -> ScenarioResult {
+pub(crate) fn run(
+    shared: &ProxiedCluster,
+    canary_clusters: &CanaryClusters,
+    plan: AppPlan,
+) -> ScenarioResult {
     static RUNS: AtomicU64 = AtomicU64::new(0);
     let name = format!("app-{}", RUNS.fetch_add(1, Ordering::Relaxed));
-    let own = plan.fault.hits_server().then(|| ProxiedCluster::start(plan.brokers, plan.fault));
-    let cluster = own.as_ref().unwrap_or(shared);
+    let other = match plan.canary {
+        Some(_) => Some(canary_clusters.with_fault(plan.fault)),
+        None if plan.fault.hits_server() => {
+            Some(Arc::new(ProxiedCluster::start(plan.brokers, plan.fault)))
+        }
+        None => None,
+    };
+    let cluster = other.as_deref().unwrap_or(shared);
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("journal");
-    let input = cluster.create_group_and_input_topics(&name, &plan);
+    let journal = AppJournal::create(&path);
+    let create_input = || cluster.create_group_and_input_topics(&name, &plan);
+    let input = cluster.neighbours().join(&name, &journal, create_input);
     let output = cluster.create_output_topic(&name, &plan);
     let started = Instant::now();
     let mut scenario = AppScenario {
@@ -90,7 +106,7 @@ pub(crate) fn run(shared: &ProxiedCluster, plan: AppPlan) -> ScenarioResult {
         cluster,
         directory: directory.path(),
         input,
-        journal: AppJournal::create(&path),
+        journal,
         processes: Vec::new(),
         fault_until: None,
         outage_until: None,
@@ -99,10 +115,12 @@ pub(crate) fn run(shared: &ProxiedCluster, plan: AppPlan) -> ScenarioResult {
         queries_without_lag: 0,
         lag: None,
         dead_letters: Vec::new(),
+        canary: canary::CanaryRun::default(),
     };
-    let ended = match plan.deployment {
-        Some(deployment) => scenario.run_deployment(&deployment),
-        None => scenario.run_pair(),
+    let ended = match (plan.canary, plan.deployment) {
+        (Some(release), _) => scenario.run_canary_release(&release),
+        (None, Some(deployment)) => scenario.run_deployment(&deployment),
+        (None, None) => scenario.run_pair(),
     };
     if ended.is_continue() && plan.output == HandlerSendMode::Recall {
         // Too short a wait could only hide a violation.
@@ -110,9 +128,13 @@ pub(crate) fn run(shared: &ProxiedCluster, plan: AppPlan) -> ScenarioResult {
     }
     scenario.end_fault();
     scenario.processes.clear();
+    cluster.neighbours().leave(&scenario.name);
     scenario.journal.record(FIRST_INSTANCE, AppEvent::Stored(cluster.stored_numbers(&output)));
     let stalls = scenario.journal.events().filter(|event| **event == AppEvent::Stalled).count();
     let (violations, excused) = scenario.check();
+    if let Some(kept) = std::env::var_os("RINGMQ_APP_JOURNALS") {
+        std::fs::copy(&path, Path::new(&kept).join(&scenario.name)).unwrap();
+    }
     ScenarioResult {
         violations,
         excused,
@@ -177,7 +199,7 @@ impl AppScenario<'_> {
             index: self.processes.len(),
             member,
             address: String::new(),
-            outage_file: self.outage_file(),
+            outage_file: self.outage_file(member.is_canary && self.is_canary_broken()),
             state: InstanceState::default(),
         };
         if member.kind.uses_gateway() {
@@ -195,8 +217,14 @@ impl AppScenario<'_> {
         self.processes.push(InstanceProcess { child: child.unwrap(), link, supervision: None });
     }
 
-    fn outage_file(&self) -> PathBuf {
-        self.directory.join("outage")
+    /// The file that makes calls fail. A broken canary has one of its own.
+    fn outage_file(&self, is_of_broken_canary: bool) -> PathBuf {
+        self.directory.join(if is_of_broken_canary { "broken" } else { "outage" })
+    }
+
+    /// Whether other applications suffer its fault too. Their cluster then journals it.
+    fn shares_fault(&self) -> bool {
+        self.plan.canary.is_some() && self.plan.fault.hits_server()
     }
 
     fn advance_stage(&mut self, instance: usize, stage: InstanceStage) {
@@ -235,7 +263,9 @@ impl AppScenario<'_> {
             return;
         }
         // The rules of a pair rely on a fault from its entry on. The others excuse from there on.
-        if self.plan.deployment.is_some() {
+        if self.shares_fault() {
+            self.set_fault(true);
+        } else if self.plan.deployment.is_some() {
             self.journal.record(FIRST_INSTANCE, AppEvent::FaultBegan);
             self.set_fault(true);
         } else {
@@ -246,7 +276,13 @@ impl AppScenario<'_> {
     }
 
     fn end_fault(&mut self) {
-        if self.fault_until.take().is_some() {
+        if self.fault_until.take().is_none() {
+            return;
+        }
+        if self.shares_fault() {
+            self.set_fault(false);
+            self.cluster.neighbours().end_fault();
+        } else {
             self.journal.record(FIRST_INSTANCE, AppEvent::FaultEnding);
             self.set_fault(false);
         }
@@ -276,6 +312,10 @@ impl AppScenario<'_> {
             (InstanceFault::GatewayRestart, false) => self.cluster.restart_gateway(),
             (InstanceFault::Handover, true) => _ = self.run_command("cluster failover a --yes"),
             (InstanceFault::Handover, false) => {}
+            (InstanceFault::ClockJump, _) => {
+                let jump = self.plan.canary.filter(|_| is_on).map(|it| it.clock_jump_s);
+                self.cluster.set_clock_error(jump.unwrap_or(0))
+            }
             (InstanceFault::LateConnection, _) => {
                 links.for_each(|it| it.hold_open_connections(is_on))
             }
@@ -290,7 +330,7 @@ impl AppScenario<'_> {
 
     /// Runs a command of `ringmq`, and returns whether it has succeeded.
     fn run_command(&mut self, line: &str) -> bool {
-        let output = self.cluster.command(line);
+        let output = self.cluster.cli(line).output();
         self.journal.record(FIRST_INSTANCE, AppEvent::Command(format!("{line}: {output:?}")));
         output.code == Some(0)
     }
@@ -306,6 +346,7 @@ impl AppScenario<'_> {
                 self.end_fault();
             }
             self.supervise();
+            self.advance_canary_release();
             if self.queried_at.elapsed() < QUERY_INTERVAL {
                 continue;
             }
@@ -328,16 +369,25 @@ impl AppScenario<'_> {
     fn give_up(&mut self, what: &str) {
         let mut what = what.to_owned();
         if self.is_draining {
-            let outstanding = oracle::outstanding_messages(&self.plan, &self.journal.entries);
+            let outstanding = self.outstanding_messages();
             what += &format!(": the lag is {:?}, and {outstanding:?} are left", self.lag);
         }
         self.journal.record(FIRST_INSTANCE, AppEvent::GaveUp(what));
     }
 
+    fn outstanding_messages(&self) -> Vec<u64> {
+        match self.plan.canary {
+            Some(_) => oracle::canary_outcome(&self.plan, &self.journal.entries).outstanding,
+            None => oracle::outstanding_messages(&self.plan, &self.journal.entries),
+        }
+    }
+
     /// How long a run may make no progress. The default backoff before a third retry is a minute,
-    /// and so are the locks and the invisible time of RocketMQ's clients.
+    /// and so are the locks and the invisible time of RocketMQ's clients, and the wait of `canary stop`.
     fn longest_pause(&self) -> Duration {
-        let is_slow = self.plan.has_defaults || self.plan.has_kind(AppKind::is_foreign);
+        let is_slow = self.plan.has_defaults
+            || self.plan.has_kind(AppKind::is_foreign)
+            || self.plan.canary.is_some();
         if !is_slow {
             return WAIT_TIMEOUT;
         }
@@ -354,7 +404,8 @@ impl AppScenario<'_> {
 
     fn query_offsets(&mut self) {
         let is_offline = self.plan.fault.hits_server() && self.fault_until.is_some();
-        let commits = self.plan.has_kind(|it| it.is_push() || it.is_pull());
+        let commits =
+            self.plan.canary.is_none() && self.plan.has_kind(|it| it.is_push() || it.is_pull());
         if !is_offline && (commits || self.is_draining) {
             self.journal.record(FIRST_INSTANCE, AppEvent::Querying);
             let progress = self.cluster.progress(&self.name, &self.input.queues);
@@ -372,10 +423,12 @@ impl AppScenario<'_> {
     fn check_drained(&mut self) {
         self.dead_letters = self.cluster.dead_letters(&self.name);
         self.journal.record(FIRST_INSTANCE, AppEvent::DeadLetters(self.dead_letters.clone()));
+        if self.plan.canary.is_some() {
+            self.query_canary_dead_letters();
+        }
         self.queries_without_lag =
             if self.lag == Some(0) { self.queries_without_lag + 1 } else { 0 };
-        let is_complete =
-            || oracle::outstanding_messages(&self.plan, &self.journal.entries).is_empty();
+        let is_complete = || self.outstanding_messages().is_empty();
         if self.queries_without_lag >= QUERIES_UNTIL_DRAINED || self.lag == Some(0) && is_complete()
         {
             self.journal.record(FIRST_INSTANCE, AppEvent::Drained);
@@ -383,12 +436,15 @@ impl AppScenario<'_> {
         }
     }
 
-    /// A number that rises while the application gets on. In a deployment, failed calls count too.
+    /// A number that rises while the application gets on. In a deployment, failed calls and commands count too.
     fn progress(&self) -> u64 {
         if self.plan.deployment.is_none() {
             return self.finished_messages();
         }
-        self.journal.events().filter(|it| matches!(it, AppEvent::Began(_))).count() as u64
+        self.journal
+            .events()
+            .filter(|it| matches!(it, AppEvent::Began(_) | AppEvent::CanaryBegan(_)))
+            .count() as u64
     }
 
     /// How many messages need no further call.

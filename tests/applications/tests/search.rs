@@ -3,19 +3,21 @@
 //! A stall of the machine excuses only the rules that assume none, and the plan then runs again.
 //! If the machine keeps stalling, the plan runs alone at the end, and that run decides.
 
-use crate::cluster::ProxiedCluster;
+use crate::cluster::{CanaryClusters, ProxiedCluster};
 use crate::oracle::AppViolationKind;
 use crate::plan::{AppKind, AppPlan, SIMPLIFICATIONS};
 use crate::scenario::{self, ScenarioResult};
 use ringmq_test_support::safety::ExcuseCounts;
 use ringmq_tests::rounds;
-use std::sync::Mutex;
+use std::sync::{Condvar, Mutex};
 use std::time::{Duration, Instant};
 
 /// Many plans can run at once, because applications mostly wait.
 const MAX_PARALLEL_PLANS: u64 = 100;
 /// Each of these can have four JVMs.
 const MAX_PARALLEL_JAVA_PLANS: usize = 16;
+/// Each of these has traffic and a command running all the time.
+const MAX_PARALLEL_CANARY_PLANS: usize = 40;
 /// Starts are this many of the cluster's latencies apart, so that the test does not stall a busy
 /// machine by itself. At a fixed rate, half a core left a tenth of the seeds inconclusive.
 const START_INTERVAL_IN_LATENCIES: u32 = 4;
@@ -49,16 +51,22 @@ pub(crate) fn run_all(
     on_verdict: impl FnMut(usize, PlanVerdict) + Send,
 ) -> usize {
     let cluster = ProxiedCluster::start_shared();
+    let canary_clusters = CanaryClusters::default();
     let waiting = Mutex::new(0..plans.len());
     let on_verdict = Mutex::new(on_verdict);
     let next = || waiting.lock().unwrap().next();
     let inconclusive = Mutex::new(Vec::new());
     let starts = Mutex::new(());
     let java_turns = [const { Mutex::new(()) }; MAX_PARALLEL_JAVA_PLANS];
+    let canary_turns = (Mutex::new(0), Condvar::new());
     let run = |index: usize| {
         let plan = plans[index];
         let java_turn = &java_turns[index % MAX_PARALLEL_JAVA_PLANS];
         let _java_turn = plan.has_kind(AppKind::is_java).then(|| java_turn.lock().unwrap());
+        let (running, turn_ended) = &canary_turns;
+        let turns = usize::from(plan.canary.is_some());
+        let is_full = |it: &mut usize| *it + turns > MAX_PARALLEL_CANARY_PLANS;
+        *turn_ended.wait_while(running.lock().unwrap(), is_full).unwrap() += turns;
         let start_lock = starts.lock().unwrap();
         let interval = START_INTERVAL_IN_LATENCIES * cluster.latency();
         std::thread::sleep(interval.clamp(MIN_START_INTERVAL, MAX_START_INTERVAL));
@@ -66,7 +74,10 @@ pub(crate) fn run_all(
             wait_for_calm(&cluster);
         }
         drop(start_lock);
-        scenario::run(&cluster, plan)
+        let result = scenario::run(&cluster, &canary_clusters, plan);
+        *running.lock().unwrap() -= turns;
+        turn_ended.notify_all();
+        result
     };
     let parallel = rounds("RINGMQ_APP_PARALLEL", MAX_PARALLEL_PLANS, MAX_PARALLEL_PLANS) as usize;
     let reruns = rounds("RINGMQ_APP_RERUN", 1, 1) > 0;

@@ -157,7 +157,7 @@ impl GroupOracle<'_> {
                 self.rebalanced_at = self.now;
                 self.consumers
                     .values_mut()
-                    .for_each(|it| it.has_had_fault = it.exited_at.is_none());
+                    .for_each(|it| it.has_had_fault |= it.exited_at.is_none());
             }
             AppEvent::FaultEnding => (self.is_in_fault, self.rebalanced_at) = (false, self.now),
             AppEvent::Offsets(offsets) => {

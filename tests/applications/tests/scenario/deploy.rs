@@ -23,7 +23,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// What the supervisor knows of a process.
 pub(super) struct Supervision {
-    member: Member,
+    pub(super) member: Member,
     /// The slot of an old instance.
     old_slot: Option<usize>,
     stopping_since: Option<Instant>,
@@ -70,10 +70,8 @@ impl AppScenario<'_> {
                 "group pop {name} -t {name} --tags={tags} --wait=100ms{invisible}"
             ));
         }
-        if deployment.outage_ms > 0 && deployment.outage_wave == wave {
-            std::fs::write(self.outage_file(), "").unwrap();
-            self.journal.record(FIRST_INSTANCE, AppEvent::Outage(true));
-            self.outage_until = Some(Instant::now() + Duration::from_millis(deployment.outage_ms));
+        if deployment.outage_wave == wave {
+            self.begin_outage(deployment.outage_ms);
         }
         // A backlog has no instance that a fault could hit.
         let has_fault = wave == deployment.fault_wave.max(deployment.has_backlog.into());
@@ -103,6 +101,14 @@ impl AppScenario<'_> {
             self.wait_at_most(WAVE_TIME, |_| false)?;
         }
         ControlFlow::Continue(())
+    }
+
+    pub(super) fn begin_outage(&mut self, outage_ms: u64) {
+        if outage_ms > 0 {
+            std::fs::write(self.outage_file(false), "").unwrap();
+            self.journal.record(FIRST_INSTANCE, AppEvent::Outage(true));
+            self.outage_until = Some(Instant::now() + Duration::from_millis(outage_ms));
+        }
     }
 
     /// Whether the manual promises that no instance skips a message with the tag `new`: the brokers
@@ -154,7 +160,7 @@ impl AppScenario<'_> {
         self.drain()
     }
 
-    fn drain(&mut self) -> ControlFlow<()> {
+    pub(super) fn drain(&mut self) -> ControlFlow<()> {
         (self.is_draining, self.queries_without_lag) = (true, 0);
         let until = Instant::now() + DRAIN_TIMEOUT;
         self.wait_until("a lag of 0", |it| !it.is_draining || until <= Instant::now())?;
@@ -164,13 +170,13 @@ impl AppScenario<'_> {
         if self.check().0.is_empty() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     }
 
-    fn start_member(&mut self, member: Member, old_slot: Option<usize>) {
+    pub(super) fn start_member(&mut self, member: Member, old_slot: Option<usize>) {
         self.start_instance(self.plan.for_member(member), member);
         let supervision = Supervision { member, old_slot, stopping_since: None, has_exited: false };
         self.processes.last_mut().unwrap().supervision = Some(supervision);
     }
 
-    fn stop_members(
+    pub(super) fn stop_members(
         &mut self,
         is_selected: impl Fn(&Supervision) -> bool,
         ending: ExitMode,
@@ -203,7 +209,7 @@ impl AppScenario<'_> {
     /// Ends the outage when it is due, journals exits, and restarts what has crashed.
     pub(super) fn supervise(&mut self) {
         if self.outage_until.take_if(|until| *until <= Instant::now()).is_some() {
-            std::fs::remove_file(self.outage_file()).unwrap();
+            std::fs::remove_file(self.outage_file(false)).unwrap();
             self.journal.record(FIRST_INSTANCE, AppEvent::Outage(false));
         }
         for index in 0..self.processes.len() {
@@ -237,7 +243,7 @@ impl AppScenario<'_> {
         }
     }
 
-    fn wait_until_subscribed(&mut self) -> ControlFlow<()> {
+    pub(super) fn wait_until_subscribed(&mut self) -> ControlFlow<()> {
         self.wait_at_most(STEP_TIMEOUT, |it| {
             // A gRPC push consumer can tell only by its first message.
             let has_started = |index| it.journal.entries.contains(&(index, AppEvent::Listening));
@@ -245,7 +251,7 @@ impl AppScenario<'_> {
         })
     }
 
-    fn wait_at_most(
+    pub(super) fn wait_at_most(
         &mut self,
         time: Duration,
         condition: impl Fn(&Self) -> bool,
@@ -275,7 +281,7 @@ impl AppScenario<'_> {
         false
     }
 
-    fn is_any_stopping(&self) -> bool {
+    pub(super) fn is_any_stopping(&self) -> bool {
         self.supervised().any(|(_, it)| it.stopping_since.is_some() && !it.has_exited)
     }
 
@@ -284,7 +290,7 @@ impl AppScenario<'_> {
         self.supervised().filter(|(_, it)| it.stopping_since.is_none() && !it.has_exited)
     }
 
-    fn supervised(&self) -> impl Iterator<Item = (usize, &Supervision)> + Clone {
+    pub(super) fn supervised(&self) -> impl Iterator<Item = (usize, &Supervision)> + Clone {
         let all = self.processes.iter().enumerate();
         all.filter_map(|(index, it)| Some((index, it.supervision.as_ref()?)))
     }

@@ -39,9 +39,8 @@ func main() {
 }
 
 func start() (rocketmq.PushConsumer, error) {
-	name := os.Getenv("APP_NAME")
 	options := []consumer.Option{
-		consumer.WithGroupName(name),
+		consumer.WithGroupName(os.Getenv("APP_GROUP")),
 		consumer.WithNsResolver(primitive.NewPassthroughResolver([]string{os.Getenv("APP_ADDRESS")})),
 		consumer.WithConsumeFromWhere(consumer.ConsumeFromFirstOffset),
 		consumer.WithConsumeGoroutineNums(number("APP_CONCURRENCY")),
@@ -51,7 +50,7 @@ func start() (rocketmq.PushConsumer, error) {
 		return nil, err
 	}
 	selector := consumer.MessageSelector{Type: consumer.TAG, Expression: os.Getenv("APP_TAGS")}
-	if err := made.Subscribe(name, selector, listen); err != nil {
+	if err := made.Subscribe(os.Getenv("APP_NAME"), selector, listen); err != nil {
 		return nil, err
 	}
 	return made, made.Start()

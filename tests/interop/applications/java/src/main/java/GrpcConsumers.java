@@ -19,9 +19,9 @@ final class GrpcConsumers {
     static AutoCloseable start() throws ClientException, InterruptedException {
         var provider = ClientServiceProvider.loadService();
         var configuration = ClientConfiguration.newBuilder().setEndpoints(Instance.ADDRESS).enableSsl(false).build();
-        var filters = Map.of(Instance.NAME, new FilterExpression(Instance.TAGS));
+        var filters = Map.of(Instance.TOPIC, new FilterExpression(Instance.TAGS));
         if (Instance.KIND.equals("GrpcPush")) {
-            var consumer = provider.newPushConsumerBuilder().setClientConfiguration(configuration).setConsumerGroup(Instance.NAME)
+            var consumer = provider.newPushConsumerBuilder().setClientConfiguration(configuration).setConsumerGroup(Instance.GROUP)
                 .setSubscriptionExpressions(filters).setConsumptionThreadCount(Instance.CONCURRENCY)
                 .setMessageListener(message -> {
                     recordSubscribed();
@@ -31,7 +31,7 @@ final class GrpcConsumers {
             Instance.record("\"Listening\"");
             return consumer;
         }
-        var consumer = provider.newSimpleConsumerBuilder().setClientConfiguration(configuration).setConsumerGroup(Instance.NAME)
+        var consumer = provider.newSimpleConsumerBuilder().setClientConfiguration(configuration).setConsumerGroup(Instance.GROUP)
             .setSubscriptionExpressions(filters).setAwaitDuration(Duration.ofSeconds(2)).build();
         Instance.record("\"Listening\"");
         while (Instance.STOP.getCount() > 0) {

@@ -16,8 +16,8 @@ import java.util.concurrent.CountDownLatch;
 public final class Instance {
     static final String KIND = System.getenv("APP_KIND");
     static final String ADDRESS = System.getenv("APP_ADDRESS");
-    /** The name of the consumer group, and of its topic. */
-    static final String NAME = System.getenv("APP_NAME");
+    static final String TOPIC = System.getenv("APP_NAME");
+    static final String GROUP = System.getenv("APP_GROUP");
     static final String TAGS = System.getenv("APP_TAGS");
     static final int CONCURRENCY = number("APP_CONCURRENCY");
     static final int ATTEMPTS = number("APP_ATTEMPTS");

@@ -11,12 +11,12 @@ final class RemotingConsumers {
     private RemotingConsumers() {}
 
     static AutoCloseable start() throws MQClientException {
-        var consumer = new DefaultMQPushConsumer(Instance.NAME);
+        var consumer = new DefaultMQPushConsumer(Instance.GROUP);
         consumer.setNamesrvAddr(Instance.ADDRESS);
         consumer.setConsumeFromWhere(ConsumeFromWhere.CONSUME_FROM_FIRST_OFFSET);
         consumer.setConsumeThreadMin(Instance.CONCURRENCY);
         consumer.setConsumeThreadMax(Instance.CONCURRENCY);
-        consumer.subscribe(Instance.NAME, Instance.TAGS);
+        consumer.subscribe(Instance.TOPIC, Instance.TAGS);
         if (!Instance.HAS_DEFAULTS) {
             consumer.setMaxReconsumeTimes(Instance.ATTEMPTS - 1);
             consumer.setPollNameServerInterval(3000);
