@@ -58,7 +58,7 @@ pub(crate) enum AppEvent {
     Crashing,
     Closing,
     Closed(Result<(), String>),
-    /// A thread that only sleeps woke up late.
+    /// A thread that only sleeps woke up late, or a send of a canary release was slow.
     Stalled,
 
     // The test writes the remaining events.

@@ -3,7 +3,7 @@
 //! A release mostly waits for its commands, so all releases with the same fault of a server share
 //! a cluster, and each suffers the faults of the others too.
 
-use super::{BROKERS, INPUT_MARKER, InputTopics, ProxiedCluster};
+use super::{BROKERS, INPUT_MARKER, InputTopics, ProxiedCluster, STALL_THRESHOLD};
 use crate::canary::CanaryMessage;
 use crate::instance::numbered_message;
 use crate::journal::{AppEvent, AppJournal, FIRST_INSTANCE, describe_error};
@@ -170,10 +170,15 @@ impl ProxiedCluster {
         }
         let (producer, file) = (self.producer.clone(), journal.file.try_clone().unwrap());
         self.servers.runtime().spawn(async move {
+            let began = Instant::now();
             let event = match producer.send(message).await {
                 Ok(_) => AppEvent::Sent(number),
                 Err(error) => AppEvent::send_failed(number, &error),
             };
+            // The probe does not see this cluster, whose brokers can be overloaded on their own.
+            if began.elapsed() > STALL_THRESHOLD {
+                AppEvent::Stalled.append(FIRST_INSTANCE, &file);
+            }
             event.append(FIRST_INSTANCE, file);
         });
     }
