@@ -202,7 +202,7 @@ impl Cluster {
         }
     }
 
-    fn configure(&self, server: &TestServer, flags: &[Vec<String>]) {
+    pub(crate) fn configure(&self, server: &TestServer, flags: &[Vec<String>]) {
         server.use_release(self.settings.release.as_deref());
         if self.cluster_key.is_some() {
             server.set_flag("--access", "on");

@@ -23,6 +23,7 @@ mod cli;
 mod clients;
 mod cluster;
 pub mod dashboard;
+pub mod learners;
 pub mod link;
 pub mod messages;
 pub mod numbered;

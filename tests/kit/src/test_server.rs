@@ -193,7 +193,8 @@ impl TestServer {
         self.flag("--data-dir").expect("the server has a data directory").into()
     }
 
-    /// The proxy in front of a broker, in a cluster with [proxies](crate::ClusterBuilder::proxies).
+    /// The proxy in front of a broker, in a cluster with [proxies](crate::ClusterBuilder::proxies), or
+    /// that between a [learner](crate::Cluster::learner_behind_proxy) and its master.
     pub fn proxy(&self) -> &TcpProxy {
         self.proxy.as_ref().expect("the cluster was built with proxies")
     }
