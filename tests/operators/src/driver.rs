@@ -32,6 +32,9 @@ pub struct ClusterSetup {
     pub settings: SeedSettings,
     /// This broker is a master with one slave. They stop and start together.
     pub replica_set: Option<HistoryBroker>,
+    /// Each broker has a learner at a second site, which runs from its first start until it is
+    /// decommissioned.
+    pub has_learners: bool,
     /// The name server runs the controller.
     pub controller: bool,
     /// Clients must authenticate.
@@ -77,6 +80,9 @@ pub struct StepOutcome {
     /// The replica set whose `async_master` was killed or seemed dead during the step, and may be
     /// replaced. Its slave had everything from before the step.
     pub failed_over: Option<HistoryBroker>,
+    /// The messages that a broker did not acknowledge before the time that `log promote` has printed
+    /// for its learner during the step.
+    pub after_printed_time: BTreeSet<MessageNumber>,
     /// After the step, all brokers were online and listed no move.
     pub have_moves_ended: bool,
     /// What the application that runs throughout has done since the step before.
@@ -134,6 +140,7 @@ impl From<StepStatus> for StepOutcome {
             reported_messages: Vec::new(),
             full_disks: BTreeSet::new(),
             failed_over: None,
+            after_printed_time: BTreeSet::new(),
             have_moves_ended: false,
             traffic: TrafficReport::default(),
         }

@@ -3,6 +3,7 @@
 //! A history has few objects and only some kinds of action, so that its steps interact ("Swarm
 //! Testing", Groce et al., 2012). The generator assumes that every command succeeds.
 
+mod second_site;
 mod under_traffic;
 
 use crate::driver::{ClusterSetup, MAX_BROKERS, StepStatus};

@@ -24,7 +24,7 @@ pub use oracle::{HistoryViolation, HistoryViolationKind};
 pub use planted::LosingDriver;
 pub use runner::{HistoryVerdict, run_history};
 pub use step::{
-    FieldValues, HistoryBatch, HistoryBroker, HistoryGroup, HistoryStep, HistoryTopic, MasterEvent,
-    MessageNumber, MetadataObject, ObjectField, SHORT_RETENTION_S, TRAFFIC_MESSAGE_GROUPS,
-    TRAFFIC_NUMBER_BASE, TRAFFIC_TOPIC,
+    FieldValues, HistoryBatch, HistoryBroker, HistoryGroup, HistoryStep, HistoryTopic,
+    LearnerFault, MasterEvent, MessageNumber, MetadataObject, ObjectField, SHORT_RETENTION_S,
+    TRAFFIC_MESSAGE_GROUPS, TRAFFIC_NUMBER_BASE, TRAFFIC_TOPIC,
 };

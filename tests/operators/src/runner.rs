@@ -252,7 +252,7 @@ impl HistoryVerdict {
                     write!(text, "rm -r {broker}/shard-{lost_shard:04}; ringmq {}", commands[0])
                 }
                 HistoryStep::Wait { ms } => write!(text, "sleep {}", *ms as f64 / 1000.0),
-                HistoryStep::DisturbMaster { .. } => {
+                HistoryStep::DisturbMaster { .. } | HistoryStep::LoseFirstSite { .. } => {
                     write!(text, "# {step:?}: {}", commands.join("; "))
                 }
                 _ if commands.is_empty() => write!(text, "# {step:?}"),
@@ -280,6 +280,10 @@ impl HistoryVerdict {
             }
             if let Some(broker) = outcome.failed_over {
                 let _ = write!(text, "  # {broker} has failed over");
+            }
+            if !outcome.after_printed_time.is_empty() {
+                let numbers = format_ranges(outcome.after_printed_time.iter().copied());
+                let _ = write!(text, "  # after the printed time: {numbers}");
             }
             if let StepStatus::Failed(error) | StepStatus::Crashed(error) = &outcome.status {
                 let _ = write!(text, "  # failed: {}", error.trim().replace('\n', " "));

@@ -124,6 +124,7 @@ impl HistoryStep {
             HistoryStep::DisturbMaster { .. } => return Vec::new(),
             HistoryStep::ContinueAlone(broker) => format!("cluster isr {broker} --alone"),
             HistoryStep::RepairSlave(_) => "log repair $SLAVE_FROM_MASTER".to_owned(),
+            HistoryStep::LoseFirstSite { .. } => "log promote $LEARNER --accept-loss".to_owned(),
         };
         vec![line]
     }

@@ -119,6 +119,17 @@ pub enum MasterEvent {
     Kill,
 }
 
+/// What happens to the learners shortly before the first site is lost.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LearnerFault {
+    /// Nothing.
+    None,
+    /// SIGSTOP. They resume after the loss, and read what has waited in their sockets.
+    Freeze,
+    /// SIGKILL.
+    Kill,
+}
+
 /// One action of an operator, an application or a host. A step is over before the next begins.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(missing_docs)]
@@ -217,6 +228,10 @@ pub enum HistoryStep {
     ContinueAlone(HistoryBroker),
     /// Stops the slave of a replica set, repairs its log from the master, and starts it.
     RepairSlave(HistoryBroker),
+
+    /// Lets the learners catch up, and sends a batch, in the middle of which the fault strikes them. Then
+    /// all other servers lose their disks, the learners are promoted, and they get new learners.
+    LoseFirstSite { batch: HistoryBatch, fault: LearnerFault },
 }
 
 impl HistoryStep {
@@ -239,7 +254,8 @@ impl HistoryStep {
             | HistoryStep::DeleteOffsets { group, topic } => {
                 vec![MetadataObject::Group(group), MetadataObject::Topic(topic)]
             }
-            HistoryStep::RunOnEmptyDirectory { ref batch, .. } => {
+            HistoryStep::RunOnEmptyDirectory { ref batch, .. }
+            | HistoryStep::LoseFirstSite { ref batch, .. } => {
                 vec![MetadataObject::Topic(batch.topic)]
             }
             HistoryStep::GrowInOrder => vec![MetadataObject::Topic(TRAFFIC_TOPIC)],

@@ -44,7 +44,8 @@ impl ClusterTopology {
     pub(crate) fn allows(&self, step: &HistoryStep) -> bool {
         let is_replicated = |broker: &HistoryBroker| self.setup.replica_set == Some(*broker);
         // Otherwise the manual asks for a replica's log, or for `cluster failover --accept-loss`.
-        let restarts_from_any_log = |broker| !is_replicated(broker) && !self.setup.controller;
+        let restarts_from_any_log =
+            |broker| !is_replicated(broker) && !self.setup.controller && !self.setup.has_learners;
         match step {
             HistoryStep::Start { broker, released } => {
                 let is_current = self.stopped.contains(broker)
@@ -93,6 +94,9 @@ impl ClusterTopology {
             | HistoryStep::LengthenRetention(Some(broker))
             | HistoryStep::Drain(broker)
             | HistoryStep::Undrain(broker) => self.online.contains(broker),
+            HistoryStep::LoseFirstSite { .. } => {
+                self.setup.has_learners && self.stopped.is_empty() && !self.online.is_empty()
+            }
             HistoryStep::RestartNameServers | HistoryStep::Wait { .. } => true,
             _ => !self.online.is_empty(),
         }

@@ -2,7 +2,7 @@
 //! short timeout.
 
 use crate::servers::DriverResult;
-use crate::traffic::{message_body, message_number, parse_broker};
+use crate::traffic::{Acknowledgement, message_body, message_number, parse_broker};
 use ringmq::{
     Client, Compression, ConsumeFrom, Filter, Message, Producer, PushConsumer, Record, SendStatus,
 };
@@ -14,7 +14,7 @@ use ringmq_test_kit::TestRuntime;
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 use tokio::task::JoinHandle;
 
 /// The pause between two sends of a message group.
@@ -29,6 +29,7 @@ const STALL: Duration = Duration::from_millis(250);
 #[derive(Default)]
 struct SharedTraffic {
     report: TrafficReport,
+    acknowledgements: Vec<Acknowledgement>,
     sends_by_group: [u32; TRAFFIC_MESSAGE_GROUPS as usize],
     /// Changes whenever [`BackgroundApplication::ignore_sends_in_flight`] is called.
     generation: u64,
@@ -116,6 +117,11 @@ impl BackgroundApplication {
         report.delivered.append(&mut new.delivered);
     }
 
+    /// When each message was acknowledged, since the last call.
+    pub(crate) fn take_acknowledgements(&self) -> Vec<Acknowledgement> {
+        std::mem::take(&mut self.shared.lock().unwrap().acknowledgements)
+    }
+
     /// Whether the machine has stalled since the last call.
     pub(crate) fn take_stall(&self) -> bool {
         std::mem::take(&mut self.shared.lock().unwrap().has_stalled)
@@ -129,9 +135,11 @@ async fn send_in_order(producer: Producer, group: u32, shared: Arc<Mutex<SharedT
         if let Ok(receipt) = producer.send(message.group(format!("group-{group}"))).await {
             let mut shared = shared.lock().unwrap();
             if receipt.status == SendStatus::SendOk && shared.generation == generation {
+                let (host, at) = (parse_broker(receipt.queue.host()), SystemTime::now());
+                shared.acknowledgements.push(Acknowledgement { number, host, at });
                 shared.report.acknowledged.push(TrafficReceipt {
                     number,
-                    host: parse_broker(receipt.queue.host()),
+                    host,
                     queue: (parse_broker(&receipt.queue.broker), receipt.queue.id),
                     offset: receipt.offset,
                 });

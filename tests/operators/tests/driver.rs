@@ -1,13 +1,14 @@
 //! Performs steps on real processes: commands with the program `ringmq`, and traffic with the client.
 
 mod replica_set;
+mod second_site;
 
 use crate::background::BackgroundApplication;
 use crate::command_line::RunningCommand;
 use crate::faulty_backups::FaultyBackups;
 use crate::observer;
 use crate::servers::{DriverResult, HistoryServers};
-use crate::traffic::{ApplicationRun, message_number, scan_message_numbers};
+use crate::traffic::{Acknowledgement, ApplicationRun, message_number, scan_message_numbers};
 use ringmq::{Client, ConsumeFrom, MessageId};
 use ringmq_operators::{
     ClusterDriver, ClusterObservation, ClusterSetup, HistoryBatch, HistoryBroker, HistoryGroup,
@@ -18,7 +19,7 @@ use ringmq_test_kit::wait::WAIT_TIMEOUT;
 use ringmq_tests::modules::filter_wasm;
 use serde_json::Value;
 use std::collections::{BTreeSet, HashMap};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 /// How long an application keeps trying while all brokers are online.
 const HEALTHY_TIMEOUT: Duration = Duration::from_secs(8);
@@ -43,6 +44,10 @@ pub(crate) struct ProcessDriver {
     has_deleted_or_restored: bool,
     /// The messages that the current step reports.
     reported_messages: Vec<(MessageNumber, Option<HistoryBroker>)>,
+    /// The sends of steps since the last loss of a site.
+    acknowledgements: Vec<Acknowledgement>,
+    /// See [`StepOutcome::after_printed_time`].
+    after_printed_time: BTreeSet<MessageNumber>,
 }
 
 impl ClusterDriver for ProcessDriver {
@@ -79,6 +84,7 @@ impl ClusterDriver for ProcessDriver {
         StepOutcome {
             status: status.unwrap_or_else(|error| StepStatus::Crashed(error.to_string())),
             reported_messages: std::mem::take(&mut self.reported_messages),
+            after_printed_time: std::mem::take(&mut self.after_printed_time),
             have_moves_ended: self.have_moves_ended(step),
             ..outcome
         }
@@ -140,6 +146,8 @@ impl ProcessDriver {
             epoch: None,
             has_deleted_or_restored: false,
             reported_messages: Vec::new(),
+            acknowledgements: Vec::new(),
+            after_printed_time: BTreeSet::new(),
         }
     }
 
@@ -148,6 +156,7 @@ impl ProcessDriver {
         match *step {
             HistoryStep::Start { broker, released } => {
                 self.servers.start(broker, released)?;
+                self.servers.start_learner(broker)?;
                 if self.servers.setup.access_control && !self.has_administrator {
                     self.run_cli("user create root --administrator yes --no-password")?;
                     self.has_administrator = true;
@@ -157,6 +166,7 @@ impl ProcessDriver {
             HistoryStep::Decommission(broker) => {
                 self.servers.stop(broker, false)?;
                 self.servers.stopped.remove(&broker);
+                self.servers.learners.get(&broker).inspect(|learner| learner.kill());
             }
             HistoryStep::Backup(_) if self.faulty_backups.is_some() => {
                 self.command_count += 1;
@@ -183,6 +193,9 @@ impl ProcessDriver {
             HistoryStep::GrowInOrder => return self.grow_in_order(step),
             HistoryStep::DisturbMaster { broker, slow_slave_ms, event } => {
                 return self.disturb_master(broker, slow_slave_ms, event);
+            }
+            HistoryStep::LoseFirstSite { ref batch, fault } => {
+                return self.lose_first_site(step, batch, fault);
             }
             HistoryStep::RestartNameServers => {
                 self.servers.setup.released_name_server = false;
@@ -313,7 +326,11 @@ impl ProcessDriver {
             }
             _ => unreachable!("{step:?} is no application"),
         });
-        self.reported_messages = application.sent_or_received;
+        let at = SystemTime::now();
+        for &(number, host) in &application.sent_or_received {
+            self.acknowledgements.extend(host.map(|host| Acknowledgement { number, host, at }));
+        }
+        self.reported_messages.append(&mut application.sent_or_received);
         result.map(|()| StepStatus::Done)
     }
 

@@ -147,8 +147,14 @@ fn is_traffic_seed(seed: u64) -> bool {
     matches!(seed % 10, 3 | 9)
 }
 
+fn has_learners(seed: u64) -> bool {
+    seed % 20 == 14
+}
+
 fn generate(seed: u64) -> OperatorHistory {
-    if is_traffic_seed(seed) {
+    if has_learners(seed) {
+        OperatorHistory::with_learners_from_seed(seed)
+    } else if is_traffic_seed(seed) {
         OperatorHistory::under_traffic_from_seed(seed)
     } else {
         OperatorHistory::from_seed(seed)

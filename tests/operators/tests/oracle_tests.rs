@@ -2,8 +2,8 @@
 
 use ringmq_operators::{
     ClusterDriver, ClusterObservation, ClusterSetup, HistoryBatch, HistoryBroker, HistoryGroup,
-    HistoryStep, HistoryTopic, HistoryViolationKind, MetadataObject, ObjectField, OperatorHistory,
-    StepOutcome, StepStatus, run_history, shrink,
+    HistoryStep, HistoryTopic, HistoryViolationKind, LearnerFault, MetadataObject, ObjectField,
+    OperatorHistory, StepOutcome, StepStatus, run_history, shrink,
 };
 
 const A: HistoryBroker = HistoryBroker(0);
@@ -33,6 +33,8 @@ struct StubCluster {
     rejected_step: Option<HistoryStep>,
     /// This broker has a full disk during the send.
     full_disk: Option<HistoryBroker>,
+    /// The message was acknowledged after the time that a promotion prints.
+    is_after_printed_time: bool,
 }
 
 impl ClusterDriver for StubCluster {
@@ -44,6 +46,7 @@ impl ClusterDriver for StubCluster {
         StepOutcome {
             reported_messages: Vec::from_iter(reports.then_some((0, Some(A)))),
             full_disks: self.full_disk.filter(|_| *step == SEND).into_iter().collect(),
+            after_printed_time: self.is_after_printed_time.then_some(0).into_iter().collect(),
             ..StepStatus::Done.into()
         }
     }
@@ -62,8 +65,9 @@ impl ClusterDriver for StubCluster {
 fn broken_rules(steps: &[HistoryStep], mut cluster: StubCluster) -> Vec<HistoryViolationKind> {
     let steps =
         [&[START, HistoryStep::Create { object: OBJECT, fields: Vec::new() }], steps].concat();
-    let verdict =
-        run_history(&OperatorHistory { setup: ClusterSetup::default(), steps }, &mut cluster);
+    let has_learners = steps.iter().any(|it| matches!(it, HistoryStep::LoseFirstSite { .. }));
+    let setup = ClusterSetup { has_learners, ..ClusterSetup::default() };
+    let verdict = run_history(&OperatorHistory { setup, steps }, &mut cluster);
     verdict.violations.iter().map(|violation| violation.rule).collect()
 }
 
@@ -151,6 +155,17 @@ fn the_trash_counts_only_after_a_restore() {
     assert_eq!(broken_rules(&restored, trashed()), []);
     assert_eq!(broken_rules(&restored, empty_cluster(0)), [HistoryViolationKind::Lost]);
     assert_eq!(broken_rules(&[SEND], trashed()), [HistoryViolationKind::Lost]);
+}
+
+#[test]
+fn a_lost_site_excuses_only_the_messages_after_the_printed_time() {
+    let batch =
+        HistoryBatch { topic: TOPIC, numbers: 1..3, body_bytes: 32, keys: 1, pending: false };
+    let loss = HistoryStep::LoseFirstSite { batch, fault: LearnerFault::Kill };
+    let lagging = || StubCluster { is_after_printed_time: true, ..empty_cluster(0) };
+    assert_eq!(broken_rules(&[SEND, loss.clone()], lagging()), []);
+    assert_eq!(broken_rules(&[SEND, loss.clone()], empty_cluster(0)), [HistoryViolationKind::Lost]);
+    assert_eq!(broken_rules(&[loss, SEND], lagging()), [HistoryViolationKind::Lost]);
 }
 
 #[test]

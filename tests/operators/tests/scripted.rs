@@ -4,7 +4,7 @@
 use ringmq_operators::HistoryStep::*;
 use ringmq_operators::{
     ClusterSetup, HistoryBatch, HistoryBroker, HistoryGroup, HistoryStep, HistoryTopic,
-    MAX_BROKERS, MessageNumber, MetadataObject, ObjectField, OperatorHistory,
+    LearnerFault, MAX_BROKERS, MessageNumber, MetadataObject, ObjectField, OperatorHistory,
 };
 
 const A: HistoryBroker = HistoryBroker(0);
@@ -12,7 +12,7 @@ const B: HistoryBroker = HistoryBroker(1);
 const NORMAL: HistoryTopic = HistoryTopic::Normal;
 
 /// Each history, with its name.
-pub(crate) fn histories() -> [(&'static str, OperatorHistory); 7] {
+pub(crate) fn histories() -> [(&'static str, OperatorHistory); 8] {
     [
         ("access", access()),
         ("groups", groups()),
@@ -21,6 +21,7 @@ pub(crate) fn histories() -> [(&'static str, OperatorHistory); 7] {
         ("topic", restored_topic()),
         ("promotion", replica_set(false, &[Failover(A), RepairSlave(A)])),
         ("election", replica_set(true, &[Failover(A), ContinueAlone(A)])),
+        ("site", lost_site()),
     ]
 }
 
@@ -149,6 +150,18 @@ fn moves() -> OperatorHistory {
         Retire { broker: A, to: Some(B), wait: true },
         Decommission(A),
     ])
+}
+
+fn lost_site() -> OperatorHistory {
+    let batch =
+        HistoryBatch { topic: NORMAL, numbers: 12..24, body_bytes: 32, keys: 7, pending: false };
+    let mut history = plain_send();
+    history.setup.has_learners = true;
+    history.steps.extend([
+        Consume { group: HistoryGroup::Earliest, topic: NORMAL, max: 3, reject: false },
+        LoseFirstSite { batch, fault: LearnerFault::Kill },
+    ]);
+    history
 }
 
 fn replica_set(has_controller: bool, steps: &[HistoryStep]) -> OperatorHistory {

@@ -35,6 +35,7 @@ pub(crate) type ReplicaKey = (HistoryBroker, u32);
 pub(crate) struct HistoryServers {
     pub(crate) setup: ClusterSetup,
     pub(crate) stopped: BTreeSet<HistoryBroker>,
+    pub(crate) learners: BTreeMap<HistoryBroker, TestServer>,
     /// Under traffic, each replica of the replica set keeps its port, behind a proxy.
     proxies: BTreeMap<ReplicaKey, TcpProxy>,
     /// It has every broker that a history can start.
@@ -65,6 +66,7 @@ impl HistoryServers {
         let mut servers = HistoryServers {
             setup: setup.clone(),
             stopped: BTreeSet::new(),
+            learners: BTreeMap::new(),
             proxies: BTreeMap::new(),
             cluster: builder.build(),
         };
@@ -76,7 +78,13 @@ impl HistoryServers {
         for replica in all_brokers().flat_map(|broker| replica_keys(setup, broker)) {
             servers.define_replica(replica);
         }
-        for server in servers.cluster.servers() {
+        for broker in all_brokers().filter(|_| setup.has_learners) {
+            let learner =
+                servers.cluster.learner(&broker.to_string(), &format!("{broker}-learner"));
+            servers.configure(&learner, broker);
+            servers.learners.insert(broker, learner);
+        }
+        for server in servers.all() {
             // The logs of all histories together would be unreadable.
             server.set_quiet();
             server.set_env("RINGMQ_LOG", std::env::var_os("TEST_LOG").unwrap_or("info".into()));
@@ -87,20 +95,13 @@ impl HistoryServers {
 
     fn define_replica(&mut self, replica: ReplicaKey) {
         let (broker, id) = replica;
-        let flags = Vec::from_iter(BROKER_FLAGS.split_whitespace());
-        self.cluster.define_replica(&broker.to_string(), &flags);
+        self.cluster.define_replica(&broker.to_string(), &[]);
         let server = self.replica(replica);
         server.set_flag("--data-dir", self.path(&data_dir_name(replica)).display());
-        server.set_flag("--shards", self.setup.shards[usize::from(broker.0)]);
-        if self.setup.has_short_default_retention {
-            server.set_flag("--config", self.path("broker.toml").display());
-        }
+        self.configure(server, broker);
         let is_replicated = self.setup.replica_set == Some(broker);
-        if !self.setup.settings.is_default() {
-            server.set_flags(&Vec::from_iter(TUNED_BROKER_FLAGS.split_whitespace()));
-            if is_replicated && id == 0 {
-                server.set_flag("--role", "sync_master");
-            }
+        if !self.setup.settings.is_default() && is_replicated && id == 0 {
+            server.set_flag("--role", "sync_master");
         }
         if is_replicated && self.setup.has_traffic {
             let proxy = TcpProxy::start(self.cluster.runtime(), server.address());
@@ -109,6 +110,23 @@ impl HistoryServers {
         } else {
             server.set_flag("--port", 0);
         }
+    }
+
+    /// Sets the flags that a broker's replicas and its learner share.
+    fn configure(&self, server: &TestServer, broker: HistoryBroker) {
+        server.set_flags(&Vec::from_iter(BROKER_FLAGS.split_whitespace()));
+        server.set_flag("--shards", self.setup.shards[usize::from(broker.0)]);
+        if self.setup.has_short_default_retention {
+            server.set_flag("--config", self.path("broker.toml").display());
+        }
+        if !self.setup.settings.is_default() {
+            server.set_flags(&Vec::from_iter(TUNED_BROKER_FLAGS.split_whitespace()));
+        }
+    }
+
+    /// The servers of both sites.
+    fn all(&self) -> impl Iterator<Item = &TestServer> {
+        self.cluster.servers().chain(self.learners.values())
     }
 
     fn replica(&self, (broker, id): ReplicaKey) -> &TestServer {
@@ -162,6 +180,20 @@ impl HistoryServers {
         self.replica(replica).spawn();
     }
 
+    /// Starts a broker's learner, if it has one that does not run.
+    pub(crate) fn start_learner(&self, broker: HistoryBroker) -> DriverResult {
+        let learner = self.learners.get(&broker).filter(|it| !it.is_started());
+        Ok(learner.map_or(Ok(()), TestServer::try_start)?)
+    }
+
+    /// Kills all servers but the learners, and removes their directories.
+    pub(crate) fn destroy_first_site(&self) -> DriverResult {
+        kill_together(self.cluster.servers());
+        let directories = self.cluster.servers().filter_map(|it| it.flag("--data-dir"));
+        let mut existing = directories.map(PathBuf::from).filter(|it| it.exists());
+        Ok(existing.try_for_each(std::fs::remove_dir_all)?)
+    }
+
     pub(crate) fn proxy(&self, replica: ReplicaKey) -> &TcpProxy {
         &self.proxies[&replica]
     }
@@ -201,8 +233,7 @@ impl HistoryServers {
 
     /// Fails if a server has exited by itself.
     pub(crate) fn check_running(&self) -> DriverResult {
-        let Some(server) = self.cluster.servers().find(|it| it.is_started() && it.has_exited())
-        else {
+        let Some(server) = self.all().find(|it| it.is_started() && it.has_exited()) else {
             return Ok(());
         };
         let log = server.read_log_to_end();
@@ -280,10 +311,10 @@ impl HistoryServers {
 
     /// Kills the servers, and returns their logs and the last report of `doctor`.
     pub(crate) fn into_logs(self) -> String {
-        for server in self.cluster.servers().filter(|it| it.is_started()) {
+        for server in self.all().filter(|it| it.is_started()) {
             server.kill_and_read_log();
         }
-        let servers = self.cluster.servers().map(|it| (it.name(), it.logs_of_all_runs()));
+        let servers = self.all().map(|it| (it.name(), it.logs_of_all_runs()));
         let doctor = std::fs::read_to_string(self.path("doctor.log")).unwrap_or_default();
         let logs = servers.chain([("doctor", doctor)]).filter(|(_, log)| !log.is_empty());
         logs.map(|(name, log)| format!("\n== {name}\n{log}")).collect()

@@ -8,7 +8,7 @@ use ringmq::{
 };
 use ringmq_operators::{HistoryBatch, HistoryBroker, HistoryGroup, HistoryTopic, MessageNumber};
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 use tokio::task::JoinSet;
 
 const OWN_WRITES_WAIT_MAX: Duration = Duration::from_secs(2);
@@ -22,6 +22,13 @@ pub(crate) struct ApplicationRun {
     pub(crate) timeout: Duration,
     /// The messages that it has sent or received, even if it fails.
     pub(crate) sent_or_received: Vec<(MessageNumber, Option<HistoryBroker>)>,
+}
+
+/// A message that a broker had acknowledged by a time.
+pub(crate) struct Acknowledgement {
+    pub(crate) number: MessageNumber,
+    pub(crate) host: HistoryBroker,
+    pub(crate) at: SystemTime,
 }
 
 pub(crate) fn message_number(body: &[u8]) -> MessageNumber {

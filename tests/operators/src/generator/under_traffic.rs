@@ -34,8 +34,13 @@ const ACTIONS: [(GeneratorAction, u64, usize); 11] = [
 impl OperatorHistory {
     /// The history of a seed, with an application that sends and consumes throughout.
     pub fn under_traffic_from_seed(seed: u64) -> OperatorHistory {
-        let mut generator = HistoryGenerator::new(seed);
-        let HistoryGenerator { random, topology, topics, .. } = &mut generator;
+        HistoryGenerator::new(seed).generate_under_traffic()
+    }
+}
+
+impl HistoryGenerator {
+    pub(super) fn generate_under_traffic(mut self) -> OperatorHistory {
+        let HistoryGenerator { random, topology, topics, .. } = &mut self;
         let replica_set = random.percent(50).then_some(HistoryBroker(0));
         topology.setup = ClusterSetup {
             replica_set,
@@ -47,12 +52,6 @@ impl OperatorHistory {
         };
         // Other steps may delete their topic, and the traffic must go on.
         *topics = vec![HistoryTopic::Normal];
-        generator.generate_under_traffic()
-    }
-}
-
-impl HistoryGenerator {
-    fn generate_under_traffic(mut self) -> OperatorHistory {
         let setup = self.topology.setup.clone();
         let mut actions = Vec::new();
         while actions.len() < MIN_ACTION_WEIGHT {

@@ -48,7 +48,9 @@ impl GroupModel {
         let sent_to =
             |topic| messages.sent.iter().filter(move |(_, message)| message.topic == topic);
         match *event.step {
-            HistoryStep::Send(ref batch) | HistoryStep::RunOnEmptyDirectory { ref batch, .. } => {
+            HistoryStep::Send(ref batch)
+            | HistoryStep::RunOnEmptyDirectory { ref batch, .. }
+            | HistoryStep::LoseFirstSite { ref batch, .. } => {
                 for ((_, topic), subscription) in &mut self.subscriptions {
                     if *topic == batch.topic && subscription.started_at_step.is_some() {
                         subscription.must_receive.extend(event.message_numbers());

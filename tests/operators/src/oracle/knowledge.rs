@@ -86,7 +86,9 @@ impl BrokerKnowledge {
                     informed.remove(&broker);
                 }
             }
-            HistoryStep::RestartNameServers => self.known_to_name_servers.clone_from(&online),
+            HistoryStep::RestartNameServers | HistoryStep::LoseFirstSite { .. } => {
+                self.known_to_name_servers.clone_from(&online)
+            }
             HistoryStep::Forget(broker) if self.topology.stopped.contains(&broker) => {
                 self.known_to_name_servers.remove(&broker);
                 self.peers_awaited_for_retention.values_mut().for_each(|it| _ = it.remove(&broker));

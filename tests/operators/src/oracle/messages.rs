@@ -190,7 +190,9 @@ impl MessageModel {
             if is_removed { ExpectedPresence::Removed } else { MAYBE_DELETED }
         };
         match *event.step {
-            HistoryStep::Send(ref batch) | HistoryStep::RunOnEmptyDirectory { ref batch, .. } => {
+            HistoryStep::Send(ref batch)
+            | HistoryStep::RunOnEmptyDirectory { ref batch, .. }
+            | HistoryStep::LoseFirstSite { ref batch, .. } => {
                 self.record_send(batch, event, knowledge)
             }
             HistoryStep::Delete { object: MetadataObject::Topic(topic), no_trash } => {
@@ -285,6 +287,14 @@ impl MessageModel {
             self.sent
                 .values_mut()
                 .for_each(|it| _ = it.intact_receiver.take_if(|it| *it == broker));
+        }
+        if matches!(event.step, HistoryStep::LoseFirstSite { .. }) {
+            for (number, message) in &mut self.sent {
+                message.intact_receiver = None;
+                if event.outcome.after_printed_time.contains(number) {
+                    message.allow_loss(SafetyException::LearnerLag);
+                }
+            }
         }
         self.default_retention.apply(event);
         let short = self.default_retention.short_on(event, knowledge);

@@ -1,7 +1,7 @@
 //! Every loss is reported.
 //!
-//! A command that deletes, restores or salvages announces its own loss. Any other exception excuses a
-//! missing message only if `ringmq doctor` has a finding for it.
+//! A command that deletes, restores, salvages or promotes announces its own loss. Any other exception
+//! excuses a missing message only if `ringmq doctor` has a finding for it.
 
 use super::MessageModel;
 use crate::driver::ClusterObservation;
