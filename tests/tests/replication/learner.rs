@@ -2,13 +2,15 @@
 #![cfg(target_os = "linux")]
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use ringmq::{Compression, Message, SendStatus};
+use ringmq::{Compression, Message, Queue, SendStatus};
+use ringmq_schema::placement::{HOME_SHARD, queue_on_shard};
 use ringmq_test_kit::messages::send_all;
 use ringmq_test_kit::{
     CliCommand, Cluster, ClusterBuilder, TestServer, WAIT_TIMEOUT, eventually, eventually_ok,
     kill_together, last_release_bin_dir, until_ok,
 };
 use ringmq_test_support::output::report_skipped;
+use std::time::Duration;
 
 const SET: &str = "a";
 const TOPIC: &str = "orders";
@@ -205,6 +207,75 @@ fn a_learner_is_promoted_only_when_it_has_stopped_and_its_master_is_gone() {
     learner.promote();
     let error = learner.try_start().unwrap_err();
     assert!(error.contains("give the learner an empty directory"), "{error}");
+}
+
+#[test]
+fn a_master_that_refuses_the_learners_key_counts_as_responding() {
+    let cluster = replica_set(1, false).administrator().start();
+    let learner = start_learner(&cluster);
+    learner.stop();
+    let key = learner.flag("--cluster-key-file").unwrap();
+    std::fs::write(key, "a-cluster-key-that-the-first-site-does-not-have").unwrap();
+    learner.promote_command().arg("--accept-loss").fails_with(1, "responds");
+}
+
+#[test]
+fn a_directory_that_has_served_since_its_promotion_reports_no_time() {
+    let cluster = replica_set(1, false).start();
+    let learner = start_learner(&cluster);
+    learner.stop();
+    kill_together(cluster.servers());
+    assert_eq!(learner.promote(), learner.promote());
+    learner.set_flags(&["--role=async_master", "--namesrv="]);
+    learner.start();
+    learner.stop();
+    learner.promote_command().fails_with(1, "not the data directory of a learner");
+}
+
+/// No restore has a shard that is ahead of shard 0, where a move begins.
+#[test]
+fn a_move_that_only_a_later_shard_has_takes_no_queue_in_silence() {
+    let mut cluster = Cluster::builder().broker(SET).topic("backlog", 2).start();
+    cluster.cli("topic create orders --queues 4 --fixed").succeeds();
+    let sent = cluster.send_numbered(TOPIC, 80);
+    cluster.add_broker("b", &[]);
+    cluster.wait_for_registrations();
+    let source = cluster.learner_behind_proxy(SET, "source").started();
+    let target = cluster.learner("b", "target").started();
+    [SET, "b"].into_iter().for_each(|set| cluster.wait_for_learner(set));
+    target.stop();
+
+    // Shard 0 would take minutes to catch up.
+    source.proxy().throttle_responses(32 << 10);
+    cluster.with_client(async |client| {
+        let route = client.admin().route("backlog").await.unwrap();
+        let topic = route.brokers.iter().find(|it| &*it.broker == SET).unwrap().topic_id;
+        let queue = Queue::new("backlog", SET, queue_on_shard(topic, HOME_SHARD, 2));
+        let producer = client.producer("p").compression(Compression::None).timeout(WAIT_TIMEOUT);
+        let message = |_| Message::new("backlog", vec![b'.'; 1 << 20]).queue(queue.clone());
+        send_all(&producer.build().await.unwrap(), (0..4).map(message)).await;
+    });
+    cluster.cli("cluster rebalance --topic orders --yes").eventually_succeeds();
+    cluster.cli("trash ls").eventually(|it| it.stdout.matches("moved").count() == 2);
+    let end =
+        |server: &TestServer| server.metric_with("ringmq_log_flushed_position", "shard=\"1\"");
+    eventually("shard 1 has the move", || {
+        // A broker publishes its metrics once a second.
+        std::thread::sleep(Duration::from_millis(1_500));
+        end(&source) >= end(cluster.broker(SET))
+    });
+    kill_together(cluster.servers());
+    source.stop();
+
+    let report = source.promote_command().arg("--accept-loss").json();
+    target.promote();
+    let next = Cluster::builder().brokers(&[SET, "b"]).build();
+    next.broker(SET).set_flag("--data-dir", source.directory().display());
+    next.broker("b").set_flag("--data-dir", target.directory().display());
+    next.start_all();
+    if report["moves"][0]["target"] != "b" {
+        next.assert_stored(&sent);
+    }
 }
 
 #[test]
