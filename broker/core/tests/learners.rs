@@ -12,6 +12,7 @@ use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::error::Status;
 use ringmq_schema::frame;
 use ringmq_schema::opcode::Opcode;
+use ringmq_schema::produce::Flush;
 use ringmq_schema::record::{HEADER_BYTES, RecordKind};
 use ringmq_schema::replicate::{ReplicateEpochsAnswer, ReplicateEpochsAnswerArgs};
 
@@ -177,7 +178,8 @@ fn segments_are_kept_for_a_learner_only_with_space_and_then_it_cannot_be_promote
             ..Default::default()
         });
         for number in 0..200 {
-            master.store_numbered(topic, 0, number, 1, 6_000);
+            master.produce_numbered(topic, 0, number, 1, 6_000, Flush::Sync);
+            master.handle(Input::TurnEnd);
             master.advance(100);
         }
         assert_eq!(master.files.0.borrow().contains_key(&0), is_kept);
