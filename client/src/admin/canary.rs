@@ -28,9 +28,14 @@ use ringmq_schema::split::{GroupSplit, NEVER_MS, SplitSelector, WindowPhase};
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::time::Duration;
+use tokio::time::Instant;
 
-/// A window opens or closes this far ahead. If both steps take longer, both groups get some messages.
-const LEAD_MS: i64 = 5_000;
+/// A window opens or closes at least this far ahead. If its steps take longer, both groups get some
+/// messages.
+const LEAD_MS_MIN: i64 = 5_000;
+const LEAD_MS_MAX: i64 = 20_000;
+/// The steps take about twice as long as the requests before them, which are of the same kind.
+const LEAD_FACTOR: u32 = 4;
 /// Maximum wait for the slowest broker's clock to reach a bound.
 const CLOCK_WAIT_MS_MAX: i64 = 60_000;
 /// Interval of the queries with which an operation waits.
@@ -86,13 +91,17 @@ impl Admin {
 
     /// Gives the selected messages to the canary of `group`. It returns after about 5 s, when that holds
     /// for every message that is stored from then on. Fails unless the canary has a consumer of each topic.
-    pub async fn start_canary(&self, group: &str) -> Result<()> {
+    ///
+    /// Returns for how long both groups may have got the selected messages. That is zero, unless an
+    /// earlier call was interrupted, or the brokers became slow during this one.
+    pub async fn start_canary(&self, group: &str) -> Result<Duration> {
         SplitSteps { admin: self, operation: "start canary", group }.start().await
     }
 
     /// Gives all messages to `group` again. It returns after about 5 s, when that holds for every message
     /// that is stored from then on. The canary keeps its [backlog](Admin::canary_backlog).
-    pub async fn stop_canary(&self, group: &str) -> Result<()> {
+    /// Returns the overlap, as [`Admin::start_canary`] does.
+    pub async fn stop_canary(&self, group: &str) -> Result<Duration> {
         SplitSteps { admin: self, operation: "stop canary", group }.stop().await
     }
 
@@ -201,7 +210,7 @@ impl SplitSteps<'_> {
         )))
     }
 
-    fn start(&self) -> BoxFuture<'_, Result<()>> {
+    fn start(&self) -> BoxFuture<'_, Result<Duration>> {
         Box::pin(async move {
             let mut split = self.current().await?;
             if split.stage != SplitStage::Active {
@@ -210,14 +219,15 @@ impl SplitSteps<'_> {
             if split.phase() != WindowPhase::Open {
                 self.await_canary_consumers(&split).await?;
             }
+            let (began, steps_before) = (Instant::now(), split.bounds_ms.len());
             self.write(&split).await?;
             loop {
                 let last_ms = split.bounds_ms.last().copied().unwrap_or(0);
                 let bound_ms = match split.phase() {
                     WindowPhase::Closed => {
+                        let newest_ms = self.after_newest_ms(&split).await?;
                         let clocks = self.clocks_ms().await?;
-                        let from_ms = self.after_newest_ms(&split).await?.max(*clocks.end());
-                        let from_ms = from_ms.saturating_add(LEAD_MS);
+                        let from_ms = newest_ms.max(*clocks.end()).saturating_add(lead_ms(began));
                         self.check_is_soon(from_ms, *clocks.start())?;
                         from_ms
                     }
@@ -226,7 +236,7 @@ impl SplitSteps<'_> {
                     }
                     // A stop has given up the start of this window, and was interrupted itself.
                     WindowPhase::Open if last_ms == NEVER_MS => *self.clocks_ms().await?.end(),
-                    WindowPhase::Open => return self.await_clocks(last_ms).await,
+                    WindowPhase::Open => return self.finish(&split, steps_before, last_ms).await,
                 };
                 split = split.with_bound(bound_ms);
                 self.write(&split).await?;
@@ -234,28 +244,51 @@ impl SplitSteps<'_> {
         })
     }
 
-    fn stop(&self) -> BoxFuture<'_, Result<()>> {
+    fn stop(&self) -> BoxFuture<'_, Result<Duration>> {
         Box::pin(async move {
             let mut split = self.current().await?;
+            let (began, steps_before) = (Instant::now(), split.bounds_ms.len());
             self.write(&split).await?;
             loop {
-                let Some([_, _, until_ms, _]) = split.last_window() else { return Ok(()) };
+                let Some([_, _, until_ms, _]) = split.last_window() else {
+                    return Ok(Duration::ZERO);
+                };
                 let bound_ms = match split.phase() {
                     WindowPhase::Opening => NEVER_MS,
                     WindowPhase::Open => {
                         // A message with a time far ahead must not keep the canary from stopping.
+                        let newest_ms = self.after_newest_ms(&split).await?;
                         let now_ms = *self.clocks_ms().await?.end();
                         let latest_ms = now_ms.saturating_add(CLOCK_WAIT_MS_MAX / 2);
-                        let newest_ms = self.after_newest_ms(&split).await?;
-                        newest_ms.clamp(now_ms, latest_ms).saturating_add(LEAD_MS)
+                        newest_ms.clamp(now_ms, latest_ms).saturating_add(lead_ms(began))
                     }
                     WindowPhase::Closing => self.after_newest_ms(&split).await?.max(until_ms),
-                    WindowPhase::Closed => return self.await_clocks(until_ms).await,
+                    WindowPhase::Closed => {
+                        return self.finish(&split, steps_before, until_ms).await;
+                    }
                 };
                 split = split.with_bound(bound_ms);
                 self.write(&split).await?;
             }
         })
+    }
+
+    /// Waits for the bound from which a start or stop holds. Returns by how much its last step has
+    /// missed the bound of the step before, if this operation took a step.
+    async fn finish(
+        &self,
+        split: &GroupSplit,
+        steps_before: usize,
+        bound_ms: i64,
+    ) -> Result<Duration> {
+        let late_ms = match split.bounds_ms[..] {
+            [.., first_ms, _] if split.bounds_ms.len() > steps_before => {
+                self.clocks_ms().await?.end().saturating_sub(first_ms)
+            }
+            _ => 0,
+        };
+        self.await_clocks(bound_ms).await?;
+        Ok(Duration::from_millis(u64::try_from(late_ms).unwrap_or(0)))
     }
 
     fn remove(&self) -> BoxFuture<'_, Result<()>> {
@@ -266,9 +299,9 @@ impl SplitSteps<'_> {
                 if let Some([_, _, until_ms, _]) = split.last_window() {
                     self.await_clocks(until_ms).await?;
                 }
-                let deadline = tokio::time::Instant::now() + SETTLE_TIME;
+                let deadline = Instant::now() + SETTLE_TIME;
                 while let Some(obstacle) = self.obstacle_to_removal(&split).await? {
-                    if tokio::time::Instant::now() >= deadline {
+                    if Instant::now() >= deadline {
                         return Err(self.refusal(obstacle));
                     }
                     tokio::time::sleep(POLL_INTERVAL).await;
@@ -493,4 +526,10 @@ impl SplitSteps<'_> {
     pub(super) fn refusal(&self, text: impl std::fmt::Display) -> Error {
         Error::new(ErrorKind::Invalid, self.operation, text.to_string()).on(self.group)
     }
+}
+
+/// How far ahead a window opens or closes, for an operation whose requests began at this time.
+fn lead_ms(began: Instant) -> i64 {
+    let lead = began.elapsed().saturating_mul(LEAD_FACTOR);
+    i64::try_from(lead.as_millis()).unwrap_or(LEAD_MS_MAX).clamp(LEAD_MS_MIN, LEAD_MS_MAX)
 }

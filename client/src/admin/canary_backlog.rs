@@ -24,7 +24,7 @@ use ringmq_schema::error::Status;
 use ringmq_schema::names;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::split::GroupSplit;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -45,14 +45,18 @@ impl Admin {
 
     /// Redelivers the messages, retries and unhandled dead letters that a stopped canary has left to
     /// `group` alone, as far as its filter selects them, and all while its filters differ. Returns their number.
+    /// It fails if `group` has only pull consumers.
     /// Repeat it while consumers of the canary run, until its [backlog](Admin::canary_backlog) is empty.
     pub async fn return_canary_backlog(&self, group: &str) -> Result<u64> {
         let steps = SplitSteps { admin: self, operation: "return canary messages", group };
         let split = steps.stopped().await?;
         let filters = steps.subscriptions_of(group).await?;
         let filters_differ = steps.stable_filters_differ().await?;
+        let has_only_pull_consumers = steps.stable_has_only_pull_consumers().await?;
         let stable = self.client.group_access(group);
-        CanaryReturn { steps, split, filters, filters_differ, stable }.run().await
+        CanaryReturn { steps, split, filters, filters_differ, has_only_pull_consumers, stable }
+            .run()
+            .await
     }
 }
 
@@ -115,6 +119,15 @@ impl SplitSteps<'_> {
         Ok(all)
     }
 
+    /// Whether the stable group has members, and none of them subscribes to its retries.
+    async fn stable_has_only_pull_consumers(&self) -> Result<bool> {
+        let retry_topic = names::retry_topic(self.group);
+        let found = self.admin.group_on_brokers(self.operation, self.group).await?;
+        let members = found.iter().flat_map(|on| &on.members);
+        let topics = BTreeSet::from_iter(members.flat_map(|it| &it.subscriptions).map(|it| &it.0));
+        Ok(!topics.is_empty() && !topics.contains(&retry_topic))
+    }
+
     /// Whether a shard knows several filters of the stable group. Each counts, even without a consumer.
     async fn stable_filters_differ(&self) -> Result<bool> {
         let (admin, operation) = (self.admin, self.operation);
@@ -136,7 +149,7 @@ impl SplitSteps<'_> {
         Ok(false)
     }
 
-    /// A queue in which the stable group has yet to skip a message of the canary.
+    /// A queue in which the stable group has yet to skip a message of the canary, or may have.
     pub(super) async fn queue_that_stable_has_not_passed(
         &self,
         split: &GroupSplit,
@@ -145,6 +158,12 @@ impl SplitSteps<'_> {
             return Ok(None);
         }
         let admin = self.admin;
+        // While a queue switches to another broker, neither broker reports it.
+        let mut unreported = BTreeSet::new();
+        for topic in &split.topics {
+            let route = admin.route(topic).await.map(|route| route.queues());
+            unreported.extend(empty_if_no_topic(route)?);
+        }
         let canaries = admin.group_on_brokers(self.operation, &split.canary_group).await?;
         for on in admin.group_on_brokers(self.operation, self.group).await? {
             let Some(canary) = canaries.iter().find(|it| it.broker.broker == on.broker.broker)
@@ -171,10 +190,11 @@ impl SplitSteps<'_> {
                     if selected.messages > 0 || selected.is_lower_bound {
                         return Ok(Some(found.queue));
                     }
+                    unreported.remove(&found.queue);
                 }
             }
         }
-        Ok(None)
+        Ok(unreported.pop_first())
     }
 }
 
@@ -186,6 +206,7 @@ struct CanaryReturn<'a> {
     filters: BTreeMap<String, Vec<Filter>>,
     /// A consumer that is offline may want what `filters` reject.
     filters_differ: bool,
+    has_only_pull_consumers: bool,
     stable: GroupAccess,
 }
 
@@ -316,6 +337,13 @@ impl CanaryReturn<'_> {
         };
         if !self.filters_differ && !filters.iter().any(|filter| may_select(filter, record)) {
             return Ok(false);
+        }
+        if self.has_only_pull_consumers {
+            return Err(self.steps.refusal(format!(
+                "its consumers are pull consumers, which get no returned messages: run the stable \
+                 version with the group {} until that has no lag",
+                self.split.canary_group
+            )));
         }
         let is_popped_again = match *record.queue().topic == *topic {
             true => admin.redeliver_in_place(group, record.queue(), record.offset()).await,

@@ -118,8 +118,8 @@ waiting! { Admin {
     fn dead_letters(self: &Self, group: &str) -> Result<Vec<DeadLetters>>;
     fn canaries(self: &Self) -> Result<Vec<crate::Canary>>;
     fn create_canary(self: &Self, spec: crate::CanarySpec) -> Result<()>;
-    fn start_canary(self: &Self, group: &str) -> Result<()>;
-    fn stop_canary(self: &Self, group: &str) -> Result<()>;
+    fn start_canary(self: &Self, group: &str) -> Result<std::time::Duration>;
+    fn stop_canary(self: &Self, group: &str) -> Result<std::time::Duration>;
     fn canary_backlog(self: &Self, group: &str) -> Result<crate::GroupLag>;
     fn return_canary_backlog(self: &Self, group: &str) -> Result<u64>;
     fn delete_canary(self: &Self, group: &str) -> Result<()>;

@@ -5,7 +5,7 @@
 //!
 //! Invariants, which keep each plan within what the manual promises:
 //! - all instances of one group have one kind and one filter;
-//! - no message is returned to pull consumers, which read no retries;
+//! - no message is returned to pull consumers, for which the command is refused;
 //! - a canary that cannot finish its messages is stopped with `--return`.
 
 use crate::deployment::{Deployment, Poison, PoisonEffect};

@@ -74,6 +74,8 @@ pub(crate) enum AppEvent {
     CanaryBegan(CanaryCommand),
     /// Whether the command has succeeded.
     CanaryEnded(CanaryCommand, bool),
+    /// The running command has warned that it was too slow to keep the two groups apart.
+    CanaryOverlapped,
     /// The brokers have begun to move a queue.
     Moving(Result<(), String>),
     FaultBegan,

@@ -1,7 +1,7 @@
 //! `ringmq canary`: its commands, its refusals, and what operators see of a canary.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use super::dashboard::{start_dashboard, wait_for_text};
+use super::dashboard::wait_for_text;
 use ringmq::{Filter, GroupSpec, ListenerError, Message, PushConsumer, Record, SimpleConsumer};
 use ringmq_schema::admin::{
     AlterGroup, AlterGroupArgs, DescribeGroup, DescribeGroupAnswer, DescribeGroupArgs,
@@ -10,6 +10,7 @@ use ringmq_schema::error::Status;
 use ringmq_schema::frame::read_table;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::split::GroupSplit;
+use ringmq_test_kit::dashboard::start_dashboard;
 use ringmq_test_kit::messages::{body_number, lag_total, send_messages};
 use ringmq_test_kit::{
     CliCommand, Cluster, TestServer, WAIT_TIMEOUT, eventually, eventually_ok, last_release_bin_dir,
@@ -313,6 +314,25 @@ fn a_return_includes_what_only_a_restarting_consumer_of_the_stable_group_wants()
     narrow.close(&cluster);
 }
 
+#[test]
+fn nothing_is_returned_to_pull_consumers() {
+    let cluster = Cluster::single().topic("orders", 1).start();
+    let _stable = cluster.cli("topic consume orders --group billing --follow").spawn();
+    cluster.cli("group members billing").eventually_prints("orders");
+    create(&cluster).succeeds();
+    let canary = Instance::start(&cluster, CANARY, Kind::Push);
+    cluster.cli("canary start billing").succeeds();
+    canary.close(&cluster);
+    send(&cluster, 1..2);
+    cluster.cli("canary stop billing --return").fails_with(1, "pull consumers");
+
+    let canary = Instance::start(&cluster, CANARY, Kind::Push);
+    canary.assert_gets([1]);
+    cluster.cli("canary stop billing").succeeds();
+    canary.close(&cluster);
+    cluster.cli("canary rm billing --yes").eventually_succeeds();
+}
+
 /// Takes the next step of the split on one broker, as a command that is then killed.
 fn take_one_step(broker: &TestServer, bound_ms: i64) {
     let mut wire = WireClient::connect(broker.address(), 0).unwrap();
@@ -344,6 +364,8 @@ fn an_interrupted_command_duplicates_messages_until_it_is_repeated() {
     canary.assert_gets(odd(0..10));
     stable.assert_gets(0..10);
     cluster.wait_for_finding("repeat `ringmq canary start billing`", true);
+    let repeated = cluster.cli("canary start billing").exits_with(0);
+    assert!(repeated.stderr.contains("both groups may get"), "{repeated:?}");
     assert_state(cluster.cli("canary start billing"), "running");
     send(&cluster, 10..20);
     canary.assert_gets(odd(10..20));

@@ -73,11 +73,11 @@ pub(super) async fn run(verb: &CanaryVerb, global: &GlobalOptions) -> Result<(),
         }
         CanaryVerb::Start { group } => {
             warn_of_different_filters(group, &admin).await?;
-            admin.start_canary(group).await?;
+            warn_of_overlap(admin.start_canary(group).await?);
             show(group, None, &admin, global).await
         }
         CanaryVerb::Stop { group, returns_backlog } => {
-            admin.stop_canary(group).await?;
+            warn_of_overlap(admin.stop_canary(group).await?);
             let returned = drain(group, *returns_backlog, &admin, global).await?;
             show(group, returns_backlog.then_some(returned), &admin, global).await
         }
@@ -120,6 +120,15 @@ async fn find(group: &str, admin: &Admin) -> Result<Canary, CommandError> {
     }
 }
 
+fn warn_of_overlap(overlap: Duration) {
+    if !overlap.is_zero() {
+        eprintln!(
+            "warning: the change was interrupted or slow: both groups may get the selected messages of {}",
+            output::age(overlap)
+        );
+    }
+}
+
 /// What the canary's filter rejects reaches neither group.
 async fn warn_of_different_filters(group: &str, admin: &Admin) -> Result<(), CommandError> {
     // The start itself says why there is no canary.
@@ -150,9 +159,7 @@ async fn show(
     global: &GlobalOptions,
 ) -> Result<(), CommandError> {
     if let Some(returned) = returned_messages.filter(|_| !global.quiet) {
-        let note =
-            if returned > 0 { "; as with retries, pull consumers do not get them" } else { "" };
-        eprintln!("returned {} to {group}{note}", count(returned, "message"));
+        eprintln!("returned {} to {group}", count(returned, "message"));
     }
     let row = CanaryRow { returned_messages, ..find(group, admin).await?.into() };
     match global.output {

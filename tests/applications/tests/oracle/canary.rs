@@ -1,7 +1,7 @@
 //! The rules for a canary release:
 //!
 //! - each acknowledged message is processed, or an unhandled dead letter, in one of the two groups;
-//! - only one group gets it, unless a command has failed around its time, or the canary has left it;
+//! - only one group gets it, unless a command has failed or warned around its time, or the canary has left it;
 //! - the canary gets only messages that the split selects, between a `start` and a confirmed `stop`;
 //! - the stable group gets none of those between a confirmed `start` and the next `stop`, unless
 //!   they are returned;
@@ -144,8 +144,11 @@ impl<'a> ReleaseHistory<'a> {
             (Changing { .. }, AppEvent::CanaryEnded(Start, true)) => Started,
             (Changing { .. }, AppEvent::CanaryEnded(Stop | Return, true)) => Stopped,
             (Changing { has_failure }, _) => {
-                *has_failure |=
-                    self.is_in_fault || matches!(event, AppEvent::CanaryEnded(_, false));
+                *has_failure |= self.is_in_fault
+                    || matches!(
+                        event,
+                        AppEvent::CanaryEnded(_, false) | AppEvent::CanaryOverlapped
+                    );
                 return;
             }
             _ => return,

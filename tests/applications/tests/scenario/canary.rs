@@ -321,6 +321,9 @@ impl AppScenario<'_> {
         let text = format!("canary {}: {code:?}: {text}", arguments.join(" "));
         // Exit code 3 says that there is no canary, as after an earlier `rm`.
         let has_succeeded = code == Some(0) || command == CanaryCommand::Remove && code == Some(3);
+        if text.contains("both groups may get the selected messages") {
+            self.journal.record(FIRST_INSTANCE, AppEvent::CanaryOverlapped);
+        }
         self.journal.record(FIRST_INSTANCE, AppEvent::Command(text));
         self.journal.record(FIRST_INSTANCE, AppEvent::CanaryEnded(command, has_succeeded));
         ControlFlow::Continue(has_succeeded)
