@@ -121,11 +121,12 @@ impl ShardPromotion {
         Ok(RecentMoves { since_ms, last_step_ms })
     }
 
-    /// Ends this shard before its first deletion or move that the `home` shard may not have. The home
-    /// shard would bring that topic, group or queue back without what this shard had of it.
+    /// Ends this shard before its first change of topics or groups that the `home` shard may not have.
+    /// Changes begin at the home shard, so it would undo a deletion or a move without what this shard
+    /// had, and never resume a queue that this shard has paused for a move.
     ///
-    /// Returns the time of that change if the log cannot end there, because later records have freed
-    /// earlier parts of it.
+    /// Returns the time of a deletion or a step of a move that stays in the log, because later records
+    /// have freed earlier parts of it.
     pub fn end_before_change_unknown_to_home(
         &mut self,
         home: &ShardPromotion,
@@ -134,15 +135,12 @@ impl ShardPromotion {
     ) -> Result<Option<i64>, OpenError> {
         let from_ms = home.checkpoint.complete_until_ms.max(home.newest_record_ms.unwrap_or(0));
         let has_all_segments = files.segments()?.first().is_some_and(|first| first.base == 0);
-        let mut first_change: Option<(LogPosition, i64)> = None;
+        let mut changes = Vec::new();
         let mut last_needed_unit = None;
         self.search_back(config, files, from_ms, &mut |unit, record| {
             let time_ms = record.header.store_ms.get();
-            if time_ms >= from_ms
-                && (is_deletion(record) || !handed_over_moves_in(record).is_empty())
-            {
-                first_change =
-                    Some(first_change.map_or((unit, time_ms), |it| it.min((unit, time_ms))));
+            if let Some(change) = registry_op_in(record).filter(|_| time_ms >= from_ms) {
+                changes.push((unit, time_ms, is_deletion_or_move(&change)));
             }
             let kind = RecordKind::from_code(record.header.prefix.kind);
             if kind == Some(RecordKind::Hole)
@@ -151,15 +149,16 @@ impl ShardPromotion {
                 last_needed_unit = last_needed_unit.max(Some(unit));
             }
         })?;
-        let Some((unit, time_ms)) = first_change else { return Ok(None) };
-        if last_needed_unit >= Some(unit) {
-            return Ok(Some(time_ms));
+        changes.sort_unstable();
+        let (kept, removable) =
+            changes.split_at(changes.partition_point(|(unit, ..)| Some(*unit) <= last_needed_unit));
+        if let Some(&(unit, time_ms, _)) = removable.first() {
+            // The other records of that unit were acknowledged after the change.
+            self.end = unit;
+            self.checkpoint.complete_until_ms = self.checkpoint.complete_until_ms.min(time_ms);
+            self.newest_record_ms = self.newest_record_ms.min(Some(time_ms));
         }
-        // The other records of that unit were acknowledged after the change.
-        self.end = unit;
-        self.checkpoint.complete_until_ms = self.checkpoint.complete_until_ms.min(time_ms);
-        self.newest_record_ms = self.newest_record_ms.min(Some(time_ms));
-        Ok(None)
+        Ok(kept.iter().find(|(.., is_harmful)| *is_harmful).map(|(_, time_ms, _)| *time_ms))
     }
 
     /// Passes on the records of the newest segments, back to the one that has `from_ms`. Returns the
@@ -197,10 +196,18 @@ impl ShardPromotion {
     }
 }
 
-fn is_deletion(record: &RecordRef<'_>) -> bool {
+fn registry_op_in(record: &RecordRef<'_>) -> Option<RegistryOp> {
     let kind = RecordKind::from_code(record.header.prefix.kind);
-    matches!(kind, Some(RecordKind::Topic | RecordKind::Group))
-        && read_change(record.payload).is_some_and(|it| {
-            matches!(it.change, RegistryOp::TopicDeleted { .. } | RegistryOp::GroupDeleted { .. })
-        })
+    let is_change = matches!(kind, Some(RecordKind::Topic | RecordKind::Group));
+    is_change.then(|| read_change(record.payload))?.map(|it| it.change)
+}
+
+fn is_deletion_or_move(change: &RegistryOp) -> bool {
+    match change {
+        RegistryOp::TopicDeleted { .. } | RegistryOp::GroupDeleted { .. } => true,
+        RegistryOp::Topic { settings, .. } => {
+            settings.moves.iter().flat_map(|moves| &moves.list).any(|it| it.is_outgoing())
+        }
+        _ => false,
+    }
 }
