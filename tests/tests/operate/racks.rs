@@ -11,7 +11,7 @@ fn wait_for_rack_findings(cluster: &Cluster, expected: &[&str]) {
         let output = cluster.cli("doctor -o json").output();
         let report: serde_json::Value =
             serde_json::from_str(&output.stdout).map_err(|_| output.text())?;
-        let findings = report["findings"].as_array().ok_or_else(|| output.text())?;
+        let findings = report["doctor"]["findings"].as_array().ok_or_else(|| output.text())?;
         let found: Vec<String> = findings
             .iter()
             .filter(|it| it["kind"] == "rack")
