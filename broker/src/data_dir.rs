@@ -21,7 +21,7 @@
 //! - only its format changes, upwards and when the log needs it ([`DataFormat`]).
 
 pub(crate) mod learner;
-pub(crate) mod promotion;
+pub(crate) mod promotion_report;
 pub(crate) mod salvage;
 
 use crate::config::BrokerConfig;
@@ -55,18 +55,18 @@ pub const TRUNCATED: &str = "truncated";
 /// The content of `ringmq.toml`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct DataDirIdentity {
-    format: u32,
+pub(crate) struct DataDirIdentity {
+    pub(crate) format: u32,
     /// The oldest release that reads this format, for the error message of older ones. Format 1 has
     /// none, because its releases reject unknown keys.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    oldest_release: Option<String>,
-    cluster: String,
-    broker: String,
-    broker_id: u32,
-    shards: u16,
+    pub(crate) oldest_release: Option<String>,
+    pub(crate) cluster: String,
+    pub(crate) broker: String,
+    pub(crate) broker_id: u32,
+    pub(crate) shards: u16,
     /// Hexadecimal, one for each shard: TOML has no unsigned 64-bit numbers.
-    log_ids: Vec<String>,
+    pub(crate) log_ids: Vec<String>,
 }
 
 /// An opened and locked data directory.
@@ -251,7 +251,7 @@ impl DataDir {
     }
 }
 
-fn lock(path: &Path) -> anyhow::Result<File> {
+pub(crate) fn lock(path: &Path) -> anyhow::Result<File> {
     let name = path.join(LOCK);
     let mut file = OpenOptions::new()
         .create(true)
@@ -278,7 +278,7 @@ fn lock(path: &Path) -> anyhow::Result<File> {
     Ok(file)
 }
 
-fn parse_identity(text: &str, file: &Path) -> anyhow::Result<DataDirIdentity> {
+pub(crate) fn parse_identity(text: &str, file: &Path) -> anyhow::Result<DataDirIdentity> {
     // The format is read first, because a newer file may look different altogether.
     let table: toml::Table =
         toml::from_str(text).with_context(|| format!("{} is corrupt", file.display()))?;
@@ -325,7 +325,7 @@ fn initialize(
     Ok(identity)
 }
 
-fn write_identity(path: &Path, identity: &DataDirIdentity) -> anyhow::Result<()> {
+pub(crate) fn write_identity(path: &Path, identity: &DataDirIdentity) -> anyhow::Result<()> {
     let text = toml::to_string(identity).context("cannot write the broker's identity as TOML")?;
     replace_file(&path.join(IDENTITY), &text)
 }
@@ -388,7 +388,7 @@ fn check_identity(
     }
 }
 
-fn parse_log_ids(identity: &DataDirIdentity, file: &Path) -> anyhow::Result<Vec<u64>> {
+pub(crate) fn parse_log_ids(identity: &DataDirIdentity, file: &Path) -> anyhow::Result<Vec<u64>> {
     let ids: Result<Vec<u64>, _> =
         identity.log_ids.iter().map(|id| u64::from_str_radix(id, 16)).collect();
     let ids = ids.with_context(|| format!("{}: a log id is not a number", file.display()))?;

@@ -34,6 +34,7 @@ mod peer_identity;
 mod placement;
 mod preflight;
 pub mod program;
+mod promotion;
 mod shard_dirs;
 mod signal;
 mod sys;
@@ -49,11 +50,12 @@ pub mod file_names {
 pub use broker::{Broker, BrokerHandle};
 pub use caught_up::read_caught_up_ms;
 pub use config::BrokerConfig;
-pub use data_dir::promotion::{LearnerPromotion, PromotedShard, PromotionReport, QueueHandover};
+pub use data_dir::promotion_report::{PromotedShard, PromotionReport, QueueHandover};
 pub use data_dir::salvage::SalvagePlan;
 #[doc(hidden)]
 pub use executor::log_bench;
 pub use preflight::{DetectedRuntime, detect_runtime};
+pub use promotion::LearnerPromotion;
 pub use ringmq_core::FlushMode;
 pub use sys::ShutdownSignals;
 pub use sys::runtime::choice::{KERNEL_MIN, RuntimePreference};

@@ -5,10 +5,13 @@
 //!   there, and a repetition carries out that same result;
 //! - the last step renames that file to `promoted.toml`, so a later repetition changes nothing.
 
-use super::learner::{LEARNER_FILE, LearnerFile};
-use super::{DataDirIdentity, IDENTITY, LOCK, lock, parse_identity, parse_log_ids, write_identity};
 use crate::caught_up;
 use crate::control::learner::{FirstSiteStatus, probe_first_site};
+use crate::data_dir::learner::{LEARNER_FILE, LearnerFile};
+use crate::data_dir::promotion_report::{PromotedShard, PromotionReport, QueueHandover};
+use crate::data_dir::{
+    DataDirIdentity, IDENTITY, LOCK, lock, parse_identity, parse_log_ids, write_identity,
+};
 use crate::directory::sync_directory;
 use crate::disk::recovery::{RecoveryFiles, remove_replica_page};
 use crate::disk::removal::remove_if_exists;
@@ -18,7 +21,6 @@ use ringmq_core::offline::{RecentMoves, ShardPromotion};
 use ringmq_core::{LogPosition, ShardConfig};
 use ringmq_schema::placement::HOME_SHARD;
 use ringmq_service::tls::{PeerDialer, ServerTls};
-use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
@@ -43,49 +45,6 @@ struct RemainingPromotion {
     identity: DataDirIdentity,
     file: LearnerFile,
     _locks: Vec<File>,
-}
-
-/// What a promotion keeps. Times are milliseconds since 1970.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PromotionReport {
-    /// The name of the replica set.
-    pub broker: String,
-    /// All shards have all that was acknowledged before this time, by the master's clock.
-    pub complete_until_ms: i64,
-    /// From when on the log was searched for moves.
-    pub moves_since_ms: Option<i64>,
-    /// The brokers to which queues have moved since then.
-    pub moves: Vec<QueueHandover>,
-    /// The shards, in the order of their numbers.
-    pub shards: Vec<PromotedShard>,
-}
-
-/// The last time at which moves have handed messages over to one broker.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct QueueHandover {
-    /// The name of that broker.
-    pub target: String,
-    /// By the master's clock.
-    pub last_step_ms: i64,
-}
-
-/// What a promotion keeps of one shard.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PromotedShard {
-    /// The number of the shard.
-    pub shard: u16,
-    /// It has all that was acknowledged before this time, by the master's clock.
-    pub complete_until_ms: i64,
-    /// Store time of its newest record.
-    pub newest_record_ms: Option<i64>,
-    /// When the master last responded, by the learner's clock.
-    pub last_contact_ms: i64,
-    /// How much longer the master's log was then.
-    pub lag_bytes: u64,
-    /// When it deleted a topic or group, or handed a queue over, if shard 0 may not know of that.
-    pub partial_change_ms: Option<i64>,
-    /// The position at which its log ends.
-    pub end: u64,
 }
 
 impl LearnerPromotion {

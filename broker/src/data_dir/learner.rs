@@ -8,7 +8,7 @@
 //! - no broker starts once it records a promotion.
 
 use super::DataDir;
-use super::promotion::PromotionReport;
+use super::promotion_report::PromotionReport;
 use crate::config::{BrokerConfig, BrokerRole, KEYS};
 use crate::directory::{create_private_dir, replace_file};
 use anyhow::{Context, anyhow, bail};
@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::path::Path;
 
-pub(super) const LEARNER_FILE: &str = "learner.toml";
+pub(crate) const LEARNER_FILE: &str = "learner.toml";
 /// The settings with which a learner reaches the first site.
 const CONNECTION_KEYS: [&str; 11] = [
     "cluster",
@@ -37,11 +37,11 @@ const CONNECTION_KEYS: [&str; 11] = [
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LearnerFile {
     /// Addresses of the replicas that the name servers listed last.
-    pub(super) replicas: BTreeSet<String>,
+    pub(crate) replicas: BTreeSet<String>,
     /// Those of [`CONNECTION_KEYS`] that differ from their defaults.
-    pub(super) settings: BTreeMap<String, String>,
+    pub(crate) settings: BTreeMap<String, String>,
     /// A promotion has begun, with this result.
-    pub(super) promotion: Option<PromotionReport>,
+    pub(crate) promotion: Option<PromotionReport>,
 }
 
 impl LearnerFile {
@@ -86,7 +86,7 @@ impl LearnerFile {
     }
 
     /// `None`: there is no such file.
-    pub(super) fn read(path: &Path) -> anyhow::Result<Option<LearnerFile>> {
+    pub(crate) fn read(path: &Path) -> anyhow::Result<Option<LearnerFile>> {
         let text = match std::fs::read_to_string(path) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             read => read.with_context(|| format!("cannot read {}", path.display()))?,
@@ -94,13 +94,13 @@ impl LearnerFile {
         toml::from_str(&text).map(Some).with_context(|| format!("{} is corrupt", path.display()))
     }
 
-    pub(super) fn write(&self, data_dir: &Path) -> anyhow::Result<()> {
+    pub(crate) fn write(&self, data_dir: &Path) -> anyhow::Result<()> {
         let text = toml::to_string(self).context("cannot write the learner's state as TOML")?;
         replace_file(&data_dir.join(LEARNER_FILE), &text)
     }
 
     /// The default settings, with those that reach the first site.
-    pub(super) fn connection_config(&self) -> anyhow::Result<BrokerConfig> {
+    pub(crate) fn connection_config(&self) -> anyhow::Result<BrokerConfig> {
         let mut config = BrokerConfig::default();
         for key in KEYS {
             if let Some(value) = self.settings.get(key.name) {
