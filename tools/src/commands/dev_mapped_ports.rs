@@ -64,10 +64,11 @@ impl MappedAddresses {
     fn read(file: &Path) -> Result<MappedAddresses, String> {
         let text = DecodedText::read(file).map_err(|error| error.to_string())?.lossy();
         let read: MappedAddresses = toml::from_str(&text).map_err(|it| it.message().to_owned())?;
-        if read.broker.port() == 0 || read.gateway.port() == 0 {
-            return Err("clients cannot connect to port 0".to_owned());
+        let is_wildcard = |it: &SocketAddr| it.port() == 0 || it.ip().is_unspecified();
+        match [read.broker, read.gateway].into_iter().find(is_wildcard) {
+            Some(address) => Err(format!("clients cannot connect to {address}")),
+            None => Ok(read),
         }
-        Ok(read)
     }
 
     /// Listens at the broker's advertised address, if that is on loopback and nothing else does. Call

@@ -164,7 +164,7 @@ impl Case<'_> {
             self.add_command("topic create", &name, &flags);
             return self.add_table("topics", &name, &flags);
         }
-        let (hosts, is_fixed) = self.prepare_topic(&name);
+        let (hosts, is_fixed, mut present) = self.prepare_topic(&name);
         let mut brokers = brokers;
         if is_fixed {
             sizes = Vec::from_iter(self.random.percent(50).then(|| ("queues", vec!["4"])));
@@ -191,7 +191,9 @@ impl Case<'_> {
         flags.extend(sizes);
         let spreads = brokers.is_empty() && hosts.len() == 1 && !is_fixed && fixed.is_empty();
         if spreads || !lacking.is_empty() {
-            self.add_command("topic create", &name, &[flags.clone(), on(lacking)].concat());
+            present.retain(|(name, _)| flags.iter().all(|(named, _)| named != name));
+            let flags = [flags.clone(), present, on(lacking)].concat();
+            self.add_command("topic create", &name, &flags);
         }
         if !fixed.is_empty() {
             self.add_command("topic alter", &name, &fixed);
@@ -200,8 +202,8 @@ impl Case<'_> {
         self.add_table("topics", &name, &flags);
     }
 
-    /// Creates a topic with 4 queues. Returns its brokers, and whether it is fixed.
-    fn prepare_topic(&mut self, name: &str) -> (Vec<&'static str>, bool) {
+    /// Creates a topic with 4 queues. Returns its brokers, whether it is fixed, and its settings on `a`.
+    fn prepare_topic(&mut self, name: &str) -> (Vec<&'static str>, bool, Vec<Flag>) {
         let [is_on_a, is_fifo, has_settings, disagrees] =
             [20, 25, 60, 25].map(|it| self.random.percent(it));
         writeln!(self.earlier, "{name}: only on a {is_on_a}, FIFO {is_fifo}, settings {has_settings}, other on a {disagrees}").unwrap();
@@ -227,7 +229,17 @@ impl Case<'_> {
             }
             Ok(())
         });
-        (if is_on_a { vec!["a"] } else { vec!["a", "b"] }, is_fifo)
+        let settings = [
+            (true, "queues", "4"),
+            (has_settings && !disagrees, "retention", "1d"),
+            (has_settings, "retention-bytes", "1GiB"),
+            (has_settings, "flush", "async"),
+            (has_settings, "max-send-rate", "50"),
+            (disagrees, "retention", "30d"),
+            (disagrees, "max-consume-rate", "70"),
+        ];
+        let settings = settings.into_iter().filter(|it| it.0).map(|it| (it.1, vec![it.2]));
+        (if is_on_a { vec!["a"] } else { vec!["a", "b"] }, is_fifo, settings.collect())
     }
 
     fn add_group(&mut self) {
@@ -359,7 +371,7 @@ fn run_seed(cluster: &Cluster, seed: u64) -> usize {
     for command in case.commands.iter().filter(|words| words[1] != "alter" || words.len() > 3) {
         cluster.cli("--yes --timeout 30s").args(command).succeeds();
     }
-    // A topic that spreads gets its unnamed settings from the other broker.
+    // Brokers exchange their definitions in the background.
     eventually_ok(&format!("seed {seed}"), || {
         let (file, single) = (case.state("file-"), case.state("single-"));
         assert!(!file.is_empty());

@@ -108,6 +108,24 @@ fn an_impossible_change_names_its_line_and_nothing_changes() {
 }
 
 #[test]
+fn a_topic_that_spreads_keeps_the_settings_that_the_file_does_not_name() {
+    let cluster = Cluster::builder().brokers(&["a", "b"]).start();
+    for (topic, brokers) in [("t", ""), ("u", "broker = ['a', 'b']")] {
+        let create = "topic create --broker a --type delay --queues 2 --retention 30d";
+        cluster.cli(create).arg(topic).succeeds();
+        apply(&cluster, format!("[topics.{topic}]\n{brokers}")).arg("--yes").succeeds();
+        let retention_ms = json!(30 * 86_400_000_u64);
+        for (key, value) in [
+            ("message_type", json!("delay")),
+            ("write_queues", json!(2)),
+            ("retention_ms", retention_ms),
+        ] {
+            assert_eq!(topic_setting(&cluster, topic, key), json!([value, value]), "{topic}");
+        }
+    }
+}
+
+#[test]
 fn a_risky_change_needs_yes() {
     let cluster = Cluster::single().start();
     run_all(
@@ -123,6 +141,7 @@ fn a_risky_change_needs_yes() {
         ("[topics.t]\nretention_bytes = '1GiB'", "may delete messages of t"),
         ("[topics.t]\nread_queues = 5", "hides the messages in the last queues of t"),
         ("[topics.t]\nqueues = 2", "changes the queues of t"),
+        ("[topics.t]\ntype = 'delay'", "changes the type of t"),
         ("[topics.t]\nfixed = true", "makes t fixed"),
         ("[users.root]\nacls = []", "deletes the ACL of root: allow get cluster"),
     ]

@@ -55,7 +55,8 @@ fn an_error_names_its_line_and_shows_no_password() {
     let rules = (0..201).map(|number| format!("{{ allow = 'get', topic = 't{number}' }},\n"));
     let rules = format!("[users.u]\nacls = [\n{}]", rules.collect::<String>());
     for (content, expected) in [
-        ("# Nothing", "line 1: the file has no table"),
+        ("# Nothing", "line 1: the file has no topic, group or user"),
+        ("[topics]\n[groups]", "line 1: the file has no topic, group or user"),
         ("secret", "line 1: "),
         ("secret = 1", "line 1: this is not a table of topics"),
         ("[topic.t]", "line 1: this is not a table of topics"),

@@ -127,10 +127,6 @@ impl ClusterFile {
         let root = DeTable::parse(&text).map_err(|error| {
             source.location(error.span().unwrap_or_default()).error(error.message(), "")
         })?;
-        // A failed template leaves such a file, and every cluster would match it.
-        if root.get_ref().is_empty() {
-            return Err(source.location(0..0).error("the file has no table", TABLES_ADVICE));
-        }
         let (topics, groups, users) = Default::default();
         let mut file = ClusterFile { path: path.to_owned(), topics, groups, users };
         for (kind, tables) in in_file_order(root.get_ref()) {
@@ -144,6 +140,11 @@ impl ClusterFile {
                     return Err(source.location(kind.span()).error(text, TABLES_ADVICE));
                 }
             }
+        }
+        // A failed template leaves such a file, and every cluster would match it.
+        if file.topics.is_empty() && file.groups.is_empty() && file.users.is_empty() {
+            let text = "the file has no topic, group or user";
+            return Err(source.location(0..0).error(text, TABLES_ADVICE));
         }
         Ok(file)
     }

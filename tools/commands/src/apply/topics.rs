@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
+use clap::ValueEnum;
 use ringmq::{Admin, Flush, MessageType, Permission, TopicDescription, TopicRoute, TopicSpec};
 use ringmq_args::{MessageTypeArg, TopicCreateOrAlterArgs, TopicSettingsArgs};
 use ringmq_inspect::risks::{missing_brokers, shorter_retention_warning};
@@ -55,6 +56,7 @@ pub(super) async fn plan(
         check_can_be_fixed(table, copies.iter().map(|(_, on)| on.permission))?;
         change.risks.push(format!("makes {name} fixed, which cannot be undone"));
     }
+    let for_missing = with_present_values(&settings, &copies);
     // A broker outside the layout knows a fixed topic, but stores none of it.
     copies.retain(|(broker, on)| is_named(broker) && on.read_queues > 0);
     let resizes = compare_queues(table, &mut change, &copies, route.as_ref())?;
@@ -84,13 +86,47 @@ pub(super) async fn plan(
     }
     if !missing.is_empty() {
         let brokers = if settings.brokers.is_empty() { Vec::new() } else { missing };
-        let settings = TopicSettingsArgs { brokers, fixed: false, ..settings };
+        let settings = TopicSettingsArgs { brokers, fixed: false, ..for_missing };
         change
             .steps
             .push(Step::CreateTopic(TopicCreateOrAlterArgs { topic: name.clone(), settings }));
     }
     change.steps.extend(needs_fixing.then_some(Step::FixTopic));
     Ok(change.if_needed())
+}
+
+/// Adds the settings that the file does not name, and on which the topic's brokers agree. Otherwise
+/// further brokers would get defaults, such as another type or a shorter retention.
+fn with_present_values(
+    named: &TopicSettingsArgs,
+    copies: &Copies<'_, TopicDescription>,
+) -> TopicSettingsArgs {
+    fn agreed<T: PartialEq>(
+        copies: &Copies<'_, TopicDescription>,
+        value_of: fn(&TopicDescription) -> Option<T>,
+    ) -> Option<T> {
+        let mut values = copies.iter().map(|(_, on)| value_of(on));
+        let first = values.next()?;
+        if values.all(|it| it == first) { first } else { None }
+    }
+    fn flag_value<A: ValueEnum + Copy + Into<T>, T: PartialEq>(value: T) -> Option<A> {
+        A::value_variants().iter().copied().find(|it| (*it).into() == value)
+    }
+    let read_queues = agreed(copies, |on| Some(on.read_queues)).filter(|_| named.queues.is_none());
+    let retention_bytes = agreed(copies, |on| Some(on.retention_bytes).filter(|it| *it > 0));
+    TopicSettingsArgs {
+        queues: named.queues.or(agreed(copies, |on| Some(on.write_queues).filter(|it| *it > 0))),
+        read_queues: named.read_queues.or(read_queues.filter(|it| *it > 0)),
+        kind: named.kind.or(agreed(copies, |on| flag_value(on.message_type))),
+        permission: named.permission.or(agreed(copies, |on| flag_value(on.permission))),
+        retention: named.retention.or(agreed(copies, |on| on.retention)),
+        retention_bytes: named.retention_bytes.or(retention_bytes),
+        flush: named.flush.or(agreed(copies, |on| flag_value(on.flush))),
+        max_send_rate: named.max_send_rate.or(agreed(copies, |on| on.max_send_rate)),
+        max_consume_rate: named.max_consume_rate.or(agreed(copies, |on| on.max_consume_rate)),
+        latest_per_key: copies.iter().any(|(_, on)| on.latest_per_key),
+        ..named.clone()
+    }
 }
 
 fn impossible(table: &TopicTable, key: &str, reason: impl fmt::Display) -> CommandError {
@@ -266,7 +302,7 @@ async fn compare_settings(
         change.compare(key, wanted, copies, value_of)
     };
     let kind = kind.map(|kind| MessageType::from(kind).to_string());
-    compare("type", kind, |on| on.message_type.to_string());
+    let has_other_type = compare("type", kind, |on| on.message_type.to_string());
     let permission = permission.map(|it| show_permission(it.into()));
     compare("permission", permission, |on| show_permission(on.permission));
     let time = retention.map(show_retention);
@@ -280,6 +316,11 @@ async fn compare_settings(
     let rate = max_consume_rate.map(show_limit);
     compare("max_consume_rate", rate, |on| show_limit(on.max_consume_rate.unwrap_or(0)));
 
+    if let Some((_, on)) = copies.first().filter(|_| has_other_type) {
+        change
+            .risks
+            .push(format!("changes the type of {}, so its producers may be rejected", on.name));
+    }
     if let Some(retention) = retention.filter(|_| has_other_time) {
         let present = Vec::from_iter(copies.iter().map(|(_, on)| (*on).clone()));
         change.risks.extend(shorter_retention_warning(admin, &present, retention).await);
