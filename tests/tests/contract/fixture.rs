@@ -4,9 +4,10 @@
 
 use super::application::ScenarioBackgroundClient;
 use super::{package_path, rocketmq, split_words};
+use ringmq_test_kit::learners::has_learner_caught_up;
 use ringmq_test_kit::{
-    Cluster, SMALL_SEGMENTS, ServerProcess, TestRuntime, TestServer, binary, kill_together,
-    run_checked,
+    Cluster, SMALL_SEGMENTS, ServerProcess, TestRuntime, TestServer, binary, eventually,
+    kill_together, run_checked,
 };
 use ringmq_tests::{FIRST_SET, elected_set, modules};
 use std::collections::BTreeMap;
@@ -105,6 +106,10 @@ impl ScenarioFixture {
                 ));
                 self.set_variable("traced", ScenarioBackgroundClient::traced_id());
             }
+            ["learner-caught-up", set] => eventually("the learner has caught up", || {
+                let status = self.ringmq("cluster status").output().unwrap().stdout;
+                has_learner_caught_up(&serde_json::from_slice(&status).unwrap_or_default(), set)
+            }),
             ["freeze", name] => self.servers[name].freeze(),
             ["stop", name] => self.servers[name].stop(),
             ["kill", name] => self.background_commands[name].kill(),
