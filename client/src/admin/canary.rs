@@ -450,7 +450,7 @@ impl SplitSteps<'_> {
     }
 
     /// From the time on the slowest broker's clock to that on the fastest.
-    async fn clocks_ms(&self) -> Result<RangeInclusive<i64>> {
+    pub(super) async fn clocks_ms(&self) -> Result<RangeInclusive<i64>> {
         let (mut slowest_ms, mut fastest_ms) = (i64::MAX, i64::MIN);
         for master in self.masters().await? {
             let now_ms = self.admin.rpc().clock(&master.broker.as_str().into()).await?.now_ms();

@@ -16,14 +16,14 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::filter::Filter;
 use crate::queues::PullRequest;
 use crate::record::Record;
-use crate::types::{Queue, RecallHandle};
+use crate::types::{Queue, RecallHandle, from_unix_ms};
 use futures_util::future::try_join_all;
 use ringmq_filter::{FilterExpression, KEYS, MESSAGE_GROUP, MessageProperties, TAGS, evaluate};
 use ringmq_schema::consume as wire;
 use ringmq_schema::error::Status;
 use ringmq_schema::names;
 use ringmq_schema::opcode::Opcode;
-use ringmq_schema::split::GroupSplit;
+use ringmq_schema::split::{GroupSplit, NEVER_MS};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,6 +32,9 @@ use std::time::Duration;
 const BATCH_RECORDS: usize = 64;
 /// Retries that are listed at once, of those that are not due yet.
 const LISTED_RETRIES_MAX: usize = 10_000;
+/// A retry that is due within this time could enter the retry topic before it is recalled, and would
+/// be returned twice. A later pass finds it there.
+const RECALL_MARGIN: Duration = Duration::from_secs(5);
 /// How long a pull waits for a topic's rate limit.
 const PULL_WAIT: Duration = Duration::from_secs(2);
 
@@ -243,8 +246,9 @@ impl CanaryReturn<'_> {
             };
             let next = match canary.pull_with(pull).await {
                 Ok(pulled) => {
-                    let records = pulled.records.iter().map(|record| self.hand_over(record));
-                    returned += count(try_join_all(records).await?);
+                    let skipped =
+                        pulled.records.iter().filter(|it| self.may_stable_have_skipped(it));
+                    returned += count(try_join_all(skipped.map(|it| self.hand_over(it))).await?);
                     pulled.next_offset
                 }
                 // No group can read them.
@@ -260,13 +264,32 @@ impl CanaryReturn<'_> {
         Ok(returned)
     }
 
+    /// Between the two steps of a start, both groups get the selected messages. Between those of a
+    /// stop, the stable group skips them until it learns of the first step.
+    fn may_stable_have_skipped(&self, record: &Record) -> bool {
+        let stored = record.stored_at();
+        let is_within = |bounds_ms: &[i64]| match *bounds_ms {
+            [_, from_ms, _, until_ms] => {
+                from_ms != NEVER_MS
+                    && (from_unix_ms(from_ms)..from_unix_ms(until_ms)).contains(&stored)
+            }
+            _ => true,
+        };
+        // A retry has its own store time.
+        names::owning_group(&record.queue().topic).is_some()
+            || self.split.bounds_ms.chunks(4).any(is_within)
+    }
+
     /// Returns the retries that are not due yet, and recalls them.
     async fn return_waiting_retries(&self) -> Result<u64> {
         let admin = self.steps.admin;
         let topic = names::retry_topic(&self.split.canary_group);
         let waiting = admin.pending_messages(Some(&topic), LISTED_RETRIES_MAX).await;
         let mut returned = 0;
-        for batch in empty_if_no_topic(waiting)?.messages.chunks(BATCH_RECORDS) {
+        let mut waiting = empty_if_no_topic(waiting)?.messages;
+        let soon = from_unix_ms(*self.steps.clocks_ms().await?.end()) + RECALL_MARGIN;
+        waiting.retain(|it| it.handle.deliver_at() > soon);
+        for batch in waiting.chunks(BATCH_RECORDS) {
             let handles = batch.iter().map(|it| self.return_waiting_retry(&it.handle));
             returned += count(try_join_all(handles).await?);
         }
