@@ -9,7 +9,7 @@ use crate::command_line::RunningCommand;
 use crate::servers::{DriverResult, poll_interval};
 use ringmq_operators::{HistoryBatch, HistoryBroker, HistoryStep, LearnerFault, StepStatus};
 use ringmq_test_kit::learners::{complete_until, has_learner_caught_up};
-use ringmq_test_kit::{TestServer, WAIT_TIMEOUT};
+use ringmq_test_kit::{TestServer, WAIT_TIMEOUT, eventually};
 use std::collections::BTreeSet;
 use std::time::{Instant, SystemTime};
 
@@ -25,6 +25,8 @@ impl ProcessDriver {
             return Ok(StepStatus::Skipped);
         }
         let brokers = self.servers.online();
+        self.await_learners(&brokers)?;
+        brokers.iter().for_each(|it| await_promotable(&self.servers.learners[it]));
         self.await_learners(&brokers)?;
         let sent = self.send_around(batch, fault);
         // The oracle must not take the second site's new epoch for a failover.
@@ -102,4 +104,15 @@ impl ProcessDriver {
         let printed = complete_until(&serde_json::from_str(&report)?);
         Ok(printed.ok_or_else(|| format!("no time is printed: {report}"))?)
     }
+}
+
+/// A learner stores the end of its initial sync with a delay, which a kill could fall into. Only the
+/// directory of a stopped learner shows that.
+fn await_promotable(learner: &TestServer) {
+    eventually("the learner has stored the end of its initial sync", || {
+        learner.stop();
+        let refusal = learner.promote_command().output().stderr;
+        learner.start();
+        !refusal.contains("initial sync is incomplete")
+    });
 }
