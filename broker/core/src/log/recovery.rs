@@ -16,6 +16,7 @@
 //! recycled bytes never join the log (promise: prefix).
 
 mod learner;
+mod record_visitor;
 mod ring;
 mod scan;
 mod slave;

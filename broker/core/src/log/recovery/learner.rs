@@ -3,10 +3,10 @@
 use super::list_segments;
 use super::scan::{ScannedUnit, UnitScanner};
 use crate::config::ShardConfig;
-use crate::interface::{CorruptRange, LogFiles};
+use crate::interface::LogFiles;
 use crate::log::Segment;
 use crate::log::error::OpenError;
-use crate::log::recovery::ReplayVisitor;
+use crate::log::recovery::record_visitor::RecordVisitor;
 use crate::position::LogPosition;
 use ringmq_schema::record::RecordRef;
 use std::collections::VecDeque;
@@ -16,33 +16,6 @@ pub(crate) struct LearnerLog<'a> {
     config: &'a ShardConfig,
     files: &'a mut dyn LogFiles,
     pub(crate) segments: VecDeque<Segment>,
-}
-
-/// Passes records to a function.
-struct RecordVisitor<'a>(&'a mut dyn FnMut(&RecordRef<'_>));
-
-impl ReplayVisitor for RecordVisitor<'_> {
-    fn begin_segment(&mut self, segment: Segment, _: &mut dyn LogFiles) -> Result<u64, OpenError> {
-        Ok(segment.base)
-    }
-    fn replay_record(
-        &mut self,
-        _: Segment,
-        record: &RecordRef<'_>,
-        _: bool,
-    ) -> Result<(), &'static str> {
-        self.0(record);
-        Ok(())
-    }
-    fn finish_segment(
-        &mut self,
-        _: Segment,
-        _: u32,
-        _: &mut dyn LogFiles,
-    ) -> Result<(), OpenError> {
-        Ok(())
-    }
-    fn corrupt_range(&mut self, _: &CorruptRange) {}
 }
 
 impl<'a> LearnerLog<'a> {

@@ -14,6 +14,7 @@ use crate::interface::{CorruptRange, LogFiles};
 use crate::log::Segment;
 use crate::log::error::OpenError;
 use crate::log::recovery::ReplayVisitor;
+use crate::log::recovery::record_visitor::RecordVisitor;
 use crate::log::replica_page::ReplicaPage;
 use crate::position::LogPosition;
 use ringmq_schema::record::{RecordKind, RecordRef};
@@ -34,42 +35,18 @@ pub(crate) struct RecoveredSlaveLog {
     pub(crate) last_hole_record: u64,
 }
 
-/// Ignores all records, but remembers the position of the last hole record.
-struct LastHoleRecordFinder(u64);
-
-impl ReplayVisitor for LastHoleRecordFinder {
-    fn begin_segment(&mut self, segment: Segment, _: &mut dyn LogFiles) -> Result<u64, OpenError> {
-        Ok(segment.base)
-    }
-    fn replay_record(
-        &mut self,
-        _: Segment,
-        found: &RecordRef<'_>,
-        _: bool,
-    ) -> Result<(), &'static str> {
-        if found.header.prefix.kind == RecordKind::Hole as u8 {
-            self.0 = self.0.max(found.header.position.get() + 1);
-        }
-        Ok(())
-    }
-    fn finish_segment(
-        &mut self,
-        _: Segment,
-        _: u32,
-        _: &mut dyn LogFiles,
-    ) -> Result<(), OpenError> {
-        Ok(())
-    }
-    fn corrupt_range(&mut self, _: &CorruptRange) {}
-}
-
 /// Reads the last segments, and truncates a torn tail.
 pub(crate) fn recover_slave_log(
     config: &ShardConfig,
     files: &mut dyn LogFiles,
     page: &ReplicaPage,
 ) -> Result<RecoveredSlaveLog, OpenError> {
-    let replay = &mut LastHoleRecordFinder(0);
+    let mut last_hole_record = 0;
+    let replay = &mut RecordVisitor(&mut |found: &RecordRef<'_>| {
+        if found.header.prefix.kind == RecordKind::Hole as u8 {
+            last_hole_record = last_hole_record.max(found.header.position.get() + 1);
+        }
+    });
     let mut segments = list_segments(files)?;
     let mut scan = UnitScanner::new(config, page.durable.0, page.is_master);
     let durable_end = scan.known_durable_end(files, &segments)?;
@@ -129,7 +106,7 @@ pub(crate) fn recover_slave_log(
         epoch,
         torn_bytes,
         has_torn_tail,
-        last_hole_record: replay.0.min(end),
+        last_hole_record: last_hole_record.min(end),
     })
 }
 
