@@ -16,7 +16,7 @@ use crate::goals::page::render_page;
 use crate::goals::peers;
 use crate::goals::saved::{SavedRun, read_all};
 use crate::goals::scoreboard::{self, ENTRIES, Scoreboard, ScoreboardEntry};
-use crate::goals::subjects::{GoalBenchmarkDefinition, SUBJECTS};
+use crate::goals::subjects::SUBJECTS;
 
 /// The arguments of cargo that build and start the benchmark.
 const CARGO_ARGUMENTS: [&str; 6] = ["bench", "-p", "ringmq-benchmarks", "--bench", "goals", "--"];
@@ -69,18 +69,25 @@ fn measure_all(results: &Path, args: &ReproduceArgs) -> anyhow::Result<()> {
     let selected: Vec<&ScoreboardEntry> = ENTRIES.iter().filter(is_selected).collect();
     let mut board = Scoreboard::read(results)?;
     for entries in selected.chunk_by(|a, b| a.benchmark_args == b.benchmark_args) {
-        let numbers: Vec<String> = entries.iter().map(|entry| entry.number.to_string()).collect();
-        let rows = format!("--rows={}", numbers.join(","));
-        let mut arguments: Vec<&str> = entries[0].benchmark_args.to_vec();
-        arguments.extend(entries[0].compares_with_other_brokers().then_some(rows.as_str()));
-        board.merge(entries, measure(&arguments, args)?)?;
-        board.write(results)?;
+        if entries[0].compares_with_other_brokers() {
+            let numbers = Vec::from_iter(entries.iter().map(|entry| entry.number.to_string()));
+            let rows = format!("--rows={}", numbers.join(","));
+            board
+                .merge(entries, measure(&[entries[0].benchmark_args, &[&rows]].concat(), args)?)?;
+            board.write(results)?;
+        }
     }
-    let is_requested = |subject: &&GoalBenchmarkDefinition| {
-        names.is_empty() || names.iter().any(|name| name == subject.name)
-    };
-    for subject in SUBJECTS.iter().filter(is_requested) {
-        subject.save(results, &measure(&subject.arguments(), args)?)?;
+    for subject in &SUBJECTS {
+        let entries = subject.scoreboard_entries();
+        let is_named = names.is_empty() || names.iter().any(|name| name == subject.name);
+        if is_named || entries.iter().any(is_selected) {
+            let run = measure(&subject.arguments(), args)?;
+            subject.save(results, &run)?;
+            if !entries.is_empty() {
+                board.merge(&entries, run)?;
+                board.write(results)?;
+            }
+        }
     }
     Ok(())
 }

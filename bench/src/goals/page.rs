@@ -1,9 +1,7 @@
 //! `bench/RESULTS.md`: the scoreboard, and a line for each subject that guards against regressions.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Write as _};
-
-use ringmq_load::environment::format_utc;
 
 use super::Measurement;
 use super::saved::SavedRun;
@@ -18,39 +16,42 @@ pub fn render_page(
     all: &[(&GoalBenchmarkDefinition, SavedRun)],
 ) -> Result<String, fmt::Error> {
     let mut text = String::new();
-    writeln!(text, "# What RingMQ reaches\n\n## Scoreboard\n")?;
+    writeln!(text, "# Benchmark results\n")?;
+    write_origins(&mut text, board.runs.iter().chain(all.iter().map(|(_, saved)| saved)))?;
+    writeln!(text, "[Performance](../docs/reference/performance.md#method) has the method.\n")?;
+    writeln!(text, "## Scoreboard\n")?;
     writeln!(text, "![The rows against other brokers](results/scoreboard.svg)\n")?;
     writeln!(
         text,
-        "The chart has only the rows against other brokers. Ratios with a lower target compare \
-         speed. Those with an upper one compare cost, and the chart inverts them. Bold ones miss \
-         their target. In rows 11 and 12, the other brokers deliver messages that are not on disk \
-         yet, and in row 23 they acknowledge such messages ([method](README.md#scoreboard)).\n"
+        "A ratio whose target has ≥ compares speeds, so more is better. One whose target has ≤ \
+         compares costs, so less is better. A bold ratio misses its target. The chart has only the \
+         rows against other brokers, and inverts the costs. In rows 11 and 12, the other brokers \
+         deliver messages that are not on disk yet, and in row 23 they acknowledge such messages \
+         ([workloads](README.md#other-brokers)).\n"
     )?;
     writeln!(text, "{}\n{}", board.table(), board.competitors_table())?;
-    write_machines(&mut text, board.runs.iter())?;
-    writeln!(text, "\n## Regression checks\n")?;
-    write_missed_goals(&mut text, all)?;
-    writeln!(text, "| subject | RingMQ | compared with | limits | commit |")?;
-    writeln!(text, "|---|---:|---|---|---|")?;
+    writeln!(text, "## Regression checks\n")?;
+    writeln!(
+        text,
+        "Each subject has limits for some of its results. The table shows one result of each, and a \
+         missed one if there is any.\n"
+    )?;
+    writeln!(text, "| subject | RingMQ | compared with | limits |")?;
+    writeln!(text, "|---|---:|---|---|")?;
     for (subject, saved) in all {
-        let rows = &saved.results.rows;
-        let headline = rows.iter().find(|row| row.meets_goal() == MISSED);
-        let headline = headline.or_else(|| rows_with_goal(saved).next()).or(rows.first());
-        let Some(row) = headline else { continue };
+        let Some(row) = headline(subject, saved) else { continue };
         let name = format!("[{}](results/{}.json): {}", subject.title, subject.name, row.what);
         let mark = if saved.environment.is_loop_device() { " ¹" } else { "" };
         let shown = row.value_text();
         let compared = row.baseline_text();
         let goals = goal_summary(saved);
-        writeln!(text, "| {name} | {shown}{mark} | {compared} | {goals} | {} |", saved.commit)?;
+        writeln!(text, "| {name} | {shown}{mark} | {compared} | {goals} |")?;
     }
     writeln!(text)?;
     if all.iter().any(|(_, saved)| saved.environment.is_loop_device()) {
         writeln!(text, "¹ On a loop device, such as a [RAM disk](README.md#ram-disk).\n")?;
     }
-    write_machines(&mut text, all.iter().map(|(_, saved)| saved))?;
-    writeln!(text)?;
+    write_miss_reasons(&mut text, all)?;
     writeln!(
         text,
         "`ringmq-bench reproduce` writes this page, and `ringmq-bench reproduce NAME` measures one \
@@ -64,33 +65,31 @@ fn rows_with_goal(saved: &SavedRun) -> impl Iterator<Item = &Measurement> {
     saved.results.rows.iter().filter(|row| row.meets_goal().is_some())
 }
 
-/// Lists the subjects with missed goals, by reason.
-fn write_missed_goals(
+/// The result that stands for a subject. The scoreboard's rows are left out: the page has them.
+fn headline<'a>(subject: &GoalBenchmarkDefinition, saved: &'a SavedRun) -> Option<&'a Measurement> {
+    let entries = subject.scoreboard_entries();
+    let is_new = |row: &&Measurement| entries.iter().all(|entry| entry.result_name != row.what);
+    let rows = || saved.results.rows.iter().filter(is_new);
+    let missed = rows().find(|row| row.meets_goal() == MISSED);
+    missed.or_else(|| rows().find(|row| row.meets_goal().is_some())).or_else(|| rows().next())
+}
+
+fn misses_a_goal(saved: &SavedRun) -> bool {
+    saved.results.rows.iter().any(|row| row.meets_goal() == MISSED)
+}
+
+/// Lists the subjects with missed goals, each with its reason.
+fn write_miss_reasons(
     text: &mut String,
     all: &[(&GoalBenchmarkDefinition, SavedRun)],
 ) -> fmt::Result {
-    let mut reasons: Vec<(&str, Vec<String>)> = Vec::new();
-    for (subject, saved) in all {
-        let count = rows_with_goal(saved).filter(|row| row.meets_goal() == MISSED).count();
-        if count == 0 {
-            continue;
-        }
-        let name = if count > 1 {
-            format!("{} ({count})", subject.title)
-        } else {
-            subject.title.to_owned()
-        };
-        match reasons.iter_mut().find(|(reason, _)| *reason == subject.miss_reason) {
-            Some((_, names)) => names.push(name),
-            None => reasons.push((subject.miss_reason, vec![name])),
-        }
-    }
-    if reasons.is_empty() {
+    let mut missed = all.iter().filter(|(_, saved)| misses_a_goal(saved)).peekable();
+    if missed.peek().is_none() {
         return Ok(());
     }
-    writeln!(text, "Beyond their limits:\n")?;
-    for (reason, names) in reasons {
-        writeln!(text, "- {}: {reason}.", names.join(", "))?;
+    writeln!(text, "Why limits are missed:\n")?;
+    for (subject, _) in missed {
+        writeln!(text, "- {}: {}.", subject.title, subject.miss_reason)?;
     }
     writeln!(text)
 }
@@ -107,29 +106,18 @@ fn goal_summary(saved: &SavedRun) -> String {
     }
 }
 
-/// Writes when and on which machines the subjects were measured.
-fn write_machines<'a>(
-    text: &mut String,
-    all: impl Iterator<Item = &'a SavedRun> + Clone,
-) -> fmt::Result {
-    let mut machines: BTreeMap<String, Vec<&str>> = BTreeMap::new();
-    for saved in all.clone() {
-        let host = &saved.environment;
-        let disk = if host.is_loop_device() { " with a loop device" } else { "" };
-        let machine = format!("{} cores of {}{disk}", host.cores, host.cpu);
-        machines.entry(machine).or_default().push(&saved.results.subject);
+/// Writes at which commits and on which machines the subjects were measured.
+fn write_origins<'a>(text: &mut String, all: impl Iterator<Item = &'a SavedRun>) -> fmt::Result {
+    let mut origins: BTreeMap<String, BTreeSet<&str>> = BTreeMap::new();
+    for SavedRun { commit, environment: host, results, .. } in all {
+        let origin = format!("commit {commit} on {} cores of {}", host.cores, host.cpu);
+        origins.entry(origin).or_default().insert(&results.subject);
     }
-    let date = |saved: &SavedRun| format_utc(saved.measured_at_ms)[..10].to_owned();
-    let dates = || all.clone().map(date);
-    let first = dates().min().unwrap_or_default();
-    let last = dates().max().unwrap_or_default();
-    let when =
-        if first == last { format!("on {first}") } else { format!("from {first} to {last}") };
-    let named = machines.iter().map(|(name, subjects)| match machines.len() {
-        1 => name.clone(),
-        _ => format!("{name} ({})", subjects.join(", ")),
+    let named = origins.iter().map(|(origin, subjects)| match origins.len() {
+        1 => origin.clone(),
+        _ => format!("{origin} ({})", Vec::from_iter(subjects.iter().copied()).join(", ")),
     });
-    writeln!(text, "Measured {when} on {}.", named.collect::<Vec<_>>().join("; "))
+    writeln!(text, "The results are of {}.", Vec::from_iter(named).join("; "))
 }
 
 #[cfg(test)]
@@ -149,8 +137,8 @@ mod tests {
         let rendered = (render_page(&board, &all).unwrap(), board.chart().unwrap());
         assert_eq!(rendered, (written, chart), "run `ringmq-bench reproduce --page-only`");
         for (subject, saved) in &all {
-            let misses = rows_with_goal(saved).any(|row| row.meets_goal() == MISSED);
-            assert!(!misses || !subject.miss_reason.is_empty(), "{}: say why", subject.name);
+            let is_explained = !misses_a_goal(saved) || !subject.miss_reason.is_empty();
+            assert!(is_explained, "{}: say why", subject.name);
         }
     }
 }

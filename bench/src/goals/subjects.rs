@@ -1,6 +1,8 @@
 //! The subjects of the benchmark `goals` that guard against regressions, with the options that
 //! their goals apply to.
 
+use super::scoreboard::{ENTRIES, ScoreboardEntry};
+
 /// One call of the benchmark.
 #[derive(Debug)]
 pub struct GoalBenchmarkDefinition {
@@ -50,7 +52,10 @@ pub const SUBJECTS: [GoalBenchmarkDefinition; 35] = [
         ..subject("functions", "Filter functions")
     },
     subject("timers", "Delayed messages"),
-    subject("throughput", "Consuming stored messages"),
+    GoalBenchmarkDefinition {
+        options: &["--rounds=5"],
+        ..subject("throughput", "Consuming stored messages")
+    },
     subject("one", "One durable message in flight"),
     subject("stalls", "Stalls of lone messages, and those of the host"),
     subject("produce", "Batches of 100 at full speed"),
@@ -66,7 +71,10 @@ pub const SUBJECTS: [GoalBenchmarkDefinition; 35] = [
     },
     subject("noise", "Beside a noisy client"),
     subject("tail", "A consumer of messages in memory"),
-    subject("connections", "A thousand connections"),
+    GoalBenchmarkDefinition {
+        options: &["--rounds=7"],
+        ..subject("connections", "A thousand connections")
+    },
     subject("small", "Messages of 64 bytes"),
     subject("cpu", "CPU of the broker for each message"),
     subject("load", "Tail latency at 70 % of full speed"),
@@ -78,8 +86,12 @@ pub const SUBJECTS: [GoalBenchmarkDefinition; 35] = [
     subject("replicas", "Two replicas of each message"),
     subject("moves", "Moving a queue"),
     subject("backup", "Continuous backup"),
-    subject("access", "Access control and TLS"),
     GoalBenchmarkDefinition {
+        options: &["--rounds=5"],
+        ..subject("access", "Access control and TLS")
+    },
+    GoalBenchmarkDefinition {
+        options: &["--rounds=5"],
         miss_reason: "each message passes the gateway, which decodes it and encodes it again",
         ..subject("rocketmq", "RocketMQ's Java client")
     },
@@ -98,5 +110,24 @@ impl GoalBenchmarkDefinition {
     /// The arguments of the benchmark that measure this subject.
     pub fn arguments(&self) -> Vec<&'static str> {
         [&[self.command][..], self.options].concat()
+    }
+
+    /// The rows of the scoreboard that a run of this subject measures.
+    pub fn scoreboard_entries(&self) -> Vec<&'static ScoreboardEntry> {
+        ENTRIES.iter().filter(|entry| entry.benchmark_args == self.arguments()).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_row_of_the_scoreboard_without_peers_belongs_to_one_subject() {
+        let rows = SUBJECTS.iter().flat_map(GoalBenchmarkDefinition::scoreboard_entries);
+        let mut numbers = Vec::from_iter(rows.map(|entry| entry.number));
+        numbers.sort_unstable();
+        let expected = ENTRIES.iter().filter(|entry| !entry.compares_with_other_brokers());
+        assert_eq!(numbers, Vec::from_iter(expected.map(|entry| entry.number)));
     }
 }

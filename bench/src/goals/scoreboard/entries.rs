@@ -10,7 +10,8 @@ pub struct ScoreboardEntry {
     pub number: u8,
     /// The row's name on the page and in the chart.
     pub title: &'static str,
-    /// The subject of the benchmark, and its options.
+    /// The subject of the benchmark, and its options. Except for `peers`, these are the arguments
+    /// of a regression check, so that one run gives the results of both.
     pub benchmark_args: &'static [&'static str],
     /// The row's name in the results of that subject.
     pub result_name: &'static str,
@@ -24,7 +25,7 @@ const REPLICATED: &[&str] = &[PEERS, "--setups=replicated"];
 const CPU: &[&str] = &["cpu"];
 const ROCKETMQ: &[&str] = &["rocketmq", "--rounds=5"];
 const REPLICAS: &[&str] = &["replicas"];
-const CATCH_UP: &[&str] = &["catch-up", "--queues=1"];
+const CATCH_UP: &[&str] = &["catch-up"];
 const THROUGHPUT: &[&str] = &["throughput", "--rounds=5"];
 const ACCESS: &[&str] = &["access", "--rounds=5"];
 const CONNECTIONS: &[&str] = &["connections", "--rounds=7"];

@@ -35,7 +35,6 @@ pub struct Scoreboard {
 
 /// The results of one row.
 struct RowScore<'a> {
-    commit: &'a str,
     /// One comparison for each peer.
     comparisons: Vec<&'a Measurement>,
     /// The comparison with the best peer.
@@ -86,12 +85,7 @@ impl Scoreboard {
             let all =
                 Vec::from_iter(run.results.rows.iter().filter(|row| row.what == entry.result_name));
             let best = *all.iter().min_by(|a, b| ratio(a).total_cmp(&ratio(b)))?;
-            Some(RowScore {
-                commit: &run.commit,
-                comparisons: all,
-                against_best_competitor: best,
-                ratio: ratio(best),
-            })
+            Some(RowScore { comparisons: all, against_best_competitor: best, ratio: ratio(best) })
         })
     }
 
@@ -118,8 +112,8 @@ impl Scoreboard {
 
     /// A Markdown table of all rows. Ratios that miss their target are bold.
     pub(super) fn table(&self) -> String {
-        let mut text = "| | row | RingMQ | compared with | ratio | range | target | commit |\n\
-                        |---:|---|---:|---|---:|---|---|---|\n"
+        let mut text = "| | row | RingMQ | compared with | ratio | range | target |\n\
+                        |---:|---|---:|---|---:|---|---|\n"
             .to_owned();
         for entry in &ENTRIES {
             let target = match entry.target {
@@ -128,10 +122,9 @@ impl Scoreboard {
                 GoalBound::Shown => String::new(),
             };
             text += &format!("| {} | {} | ", entry.number, entry.title);
-            let Some(RowScore { commit, against_best_competitor: best, ratio, .. }) =
-                self.score(entry)
+            let Some(RowScore { against_best_competitor: best, ratio, .. }) = self.score(entry)
             else {
-                text += &format!("not measured | | | | {target} | |\n");
+                text += &format!("not measured | | | | {target} |\n");
                 continue;
             };
             let rounds =
@@ -141,7 +134,7 @@ impl Scoreboard {
                 range.map_or_else(String::new, |(low, high)| format!("{low:.2} to {high:.2}"));
             let bold = if entry.target.is_met_by(ratio) == Some(false) { "**" } else { "" };
             text += &format!("{} | {} | ", best.value_text(), best.baseline_text());
-            text += &format!("{bold}{ratio:.2}{bold} | {range} | {target} | {commit} |\n");
+            text += &format!("{bold}{ratio:.2}{bold} | {range} | {target} |\n");
         }
         text
     }
@@ -209,7 +202,7 @@ mod tests {
     fn every_row_is_shown_by_the_median_ratio_against_its_best_peer() {
         let board = Scoreboard { runs: vec![run("a")] };
         let table = board.table();
-        assert!(table.contains("NATS | **0.50** | 0.10 to 0.75 | ≥ 1.8 | a |"), "{table}");
+        assert!(table.contains("NATS | **0.50** | 0.10 to 0.75 | ≥ 1.8 |\n"), "{table}");
         assert!(table.contains("NATS | 9.00 |"), "{table}");
         let peers = board.competitors_table();
         assert!(peers.starts_with("| | RingMQ | Kafka | NATS |"), "{peers}");
@@ -237,7 +230,9 @@ mod tests {
             |name| Vec::from_iter(ENTRIES.iter().filter(|entry| entry.is_selected_by(name)));
         board.merge(&named("3"), run("b")).unwrap();
         assert!(board.merge(&named(NAME), run("c")).is_err());
-        assert_eq!([0, 2].map(|at| board.score(&ENTRIES[at]).unwrap().commit), ["a", "b"]);
+        let kept = board.runs.iter().map(|run| (&*run.commit, &*run.results.rows[0].what));
+        let expected = [("a", ENTRIES[0].result_name), ("b", ENTRIES[2].result_name)];
+        assert_eq!(Vec::from_iter(kept), expected);
         board.merge(&named("1"), run("d")).unwrap();
         assert_eq!(board.runs.len(), 2);
     }
