@@ -76,6 +76,15 @@ pub enum NameError {
     },
 }
 
+/// Checks the name of a cluster, a broker or a rack. `Err` says what is allowed.
+pub fn check_server_label(name: &str, bytes_max: usize) -> Result<(), String> {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+    if (1..=bytes_max).contains(&name.len()) && name.chars().all(is_allowed) {
+        return Ok(());
+    }
+    Err(format!("{name:?}: 1 to {bytes_max} letters, digits, - _ and . are allowed"))
+}
+
 /// Checks the name of a topic. Reserved names pass (see [`is_reserved`]).
 pub fn check_topic(name: &str) -> Result<(), NameError> {
     check_name("topic", name, TOPIC_NAME_BYTES_MAX)

@@ -2,7 +2,7 @@
 
 use super::{BrokerConfig, ByteSize, ConfigError, OnOff, SettingValue as _};
 use ringmq_addresses::{is_address, is_url};
-use ringmq_schema::limits;
+use ringmq_schema::{limits, names};
 use ringmq_service::exposure::{self, PortProtection};
 use std::time::Duration;
 
@@ -11,15 +11,8 @@ impl BrokerConfig {
     pub fn check(&self) -> Result<(), ConfigError> {
         let reject = |key: &'static str, reason: String| Err(ConfigError::Rejected { key, reason });
         let name = |key: &'static str, text: &str| {
-            let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
-            if !text.is_empty()
-                && text.len() <= ringmq_schema::limits::BROKER_NAME_BYTES_MAX
-                && text.chars().all(is_allowed)
-            {
-                Ok(())
-            } else {
-                reject(key, format!("{text:?}: letters, digits, - _ and . are allowed"))
-            }
+            names::check_server_label(text, limits::BROKER_NAME_BYTES_MAX)
+                .or_else(|reason| reject(key, reason))
         };
         name("cluster", &self.cluster)?;
         name("broker", &self.broker)?;

@@ -6,6 +6,7 @@
 //! Invariant: `parse` reads what `show` writes as the same value, to the millisecond.
 
 use ringmq_schema::limits::RACK_NAME_BYTES_MAX;
+use ringmq_schema::names::check_server_label;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -257,11 +258,8 @@ pub struct RackFormat;
 
 impl SettingFormat<String> for RackFormat {
     fn parse(text: &str) -> Result<String, String> {
-        let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
-        if text.len() > RACK_NAME_BYTES_MAX || !text.chars().all(is_allowed) {
-            return Err(format!(
-                "{text:?}: at most {RACK_NAME_BYTES_MAX} letters, digits, - _ and . are allowed"
-            ));
+        if !text.is_empty() {
+            check_server_label(text, RACK_NAME_BYTES_MAX)?;
         }
         Ok(text.to_owned())
     }
@@ -322,7 +320,7 @@ mod tests {
             assert_eq!(RackFormat::parse(name).as_deref(), Ok(name));
         }
         for name in ["a b", "ä", "a\n", &format!("{longest}r")] {
-            assert!(RackFormat::parse(name).unwrap_err().contains("at most 64"), "{name:?}");
+            assert!(RackFormat::parse(name).unwrap_err().contains("1 to 64"), "{name:?}");
         }
     }
 
