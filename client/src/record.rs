@@ -174,7 +174,7 @@ impl Record {
         self.header().topic.get()
     }
 
-    fn header(&self) -> &RecordHeader {
+    pub(crate) fn header(&self) -> &RecordHeader {
         let (header, _) =
             RecordHeader::ref_from_prefix(&self.bytes).expect("verified when it was made");
         header

@@ -99,6 +99,16 @@ impl GroupSplit {
             && self.windows().any(|[_, from, until, _]| (from..until).contains(&store_ms))
     }
 
+    /// Whether the stable group can have skipped a matching message with this store time.
+    ///
+    /// Between the two steps of a start, both groups get the selected messages. Between those of a
+    /// stop, the stable group skips them until it learns of the first step. While a window is not
+    /// closed, the answer is `true` for every time.
+    pub fn may_stable_have_skipped(&self, store_ms: i64) -> bool {
+        self.phase() != WindowPhase::Closed
+            || self.windows().any(|[_, from, _, until]| (from..until).contains(&store_ms))
+    }
+
     /// No message that was stored before this time is selected.
     pub fn earliest_ms(&self) -> i64 {
         self.windows().map(|[from, ..]| from).min().unwrap_or(NEVER_MS)
@@ -259,6 +269,16 @@ mod tests {
                 assert!(split.is_in_canary_window(ms) || !split.is_in_stable_window(ms));
             }
         }
+    }
+
+    #[test]
+    fn the_stable_group_may_skip_from_its_own_start_until_the_canary_stops() {
+        let skipped = |bounds_ms: &[i64]| {
+            Vec::from_iter((0..6).filter(|ms| split(bounds_ms).may_stable_have_skipped(*ms)))
+        };
+        assert_eq!(skipped(&[1, 2, 3, 5]), [2, 3, 4]);
+        assert_eq!(skipped(&[1, NEVER_MS, 3, 5]), [0; 0]);
+        assert_eq!(skipped(&[1, 2, 3]), [0, 1, 2, 3, 4, 5]);
     }
 
     #[test]

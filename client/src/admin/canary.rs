@@ -9,7 +9,6 @@
 //! - the canary group is deleted only if it has nothing left after the stable group has ceased to skip.
 
 use super::canary_types::{Canary, CanarySelector, CanarySpec, read_split};
-use super::cluster::is_master;
 use super::fan_out::new_change_id;
 use super::{Admin, GroupSettings, GroupSpec, ResetTo};
 use crate::boxed::BoxFuture;
@@ -432,20 +431,13 @@ impl SplitSteps<'_> {
 
     /// The masters of all replica sets. Fails if one is offline, or if a replica would ignore a split.
     pub(super) async fn masters(&self) -> Result<Vec<BrokerStatus>> {
-        let (mut masters, offline) = self.admin.brokers_once_master_online(self.operation).await?;
-        let has_master =
-            |it: &&BrokerStatus| masters.iter().any(|m| is_master(m) && m.broker == it.broker);
-        if let Some(set) = masters.iter().chain(&offline).find(|it| !has_master(it)) {
-            let text = format!("broker {} is offline: start it, or forget it", set.broker);
-            return Err(Error::new(ErrorKind::Unreachable, self.operation, text).on(self.group));
-        }
+        let masters = self.admin.every_master(self.operation).await?;
         if let Some(older) = self.admin.brokers_without_feature(FEATURE_SPLITS).await?.first() {
             let text = format!(
                 "this needs RingMQ 0.5.0 on all brokers, and a replica of {older} is older"
             );
             return Err(Error::new(ErrorKind::Unsupported, self.operation, text).on(self.group));
         }
-        masters.retain(is_master);
         Ok(masters)
     }
 

@@ -8,6 +8,7 @@
 
 use super::canary::SplitSteps;
 use super::count::{CountFilter, CountQuery};
+use super::groups::GroupOnBroker;
 use super::{Admin, GroupLag, LagBounds, QueueLag, ResetTo};
 use crate::boxed::BoxFuture;
 use crate::connection::RequestHeader;
@@ -23,7 +24,7 @@ use ringmq_schema::consume as wire;
 use ringmq_schema::error::Status;
 use ringmq_schema::names;
 use ringmq_schema::opcode::Opcode;
-use ringmq_schema::split::{GroupSplit, NEVER_MS};
+use ringmq_schema::split::GroupSplit;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -54,13 +55,21 @@ impl Admin {
         let steps = SplitSteps { admin: self, operation: "return canary messages", group };
         let split = steps.stopped().await?;
         let filters = steps.subscriptions_of(group).await?;
-        let filters_differ = steps.stable_filters_differ().await?;
-        let has_only_pull_consumers = steps.stable_has_only_pull_consumers().await?;
+        let found = self.group_on_brokers(steps.operation, group).await?;
+        let filters_differ = steps.stable_filters_differ(&found).await?;
+        let has_only_pull_consumers = has_only_pull_consumers(group, &found);
         let stable = self.client.group_access(group);
         CanaryReturn { steps, split, filters, filters_differ, has_only_pull_consumers, stable }
             .run()
             .await
     }
+}
+
+/// Whether a group has members, and none of them subscribes to its retries.
+fn has_only_pull_consumers(group: &str, found: &[GroupOnBroker]) -> bool {
+    let members = found.iter().flat_map(|on| &on.members);
+    let topics = BTreeSet::from_iter(members.flat_map(|it| &it.subscriptions).map(|it| &it.0));
+    !topics.is_empty() && !topics.contains(&names::retry_topic(group))
 }
 
 /// Whether a group has something left in a queue, or may have.
@@ -122,19 +131,10 @@ impl SplitSteps<'_> {
         Ok(all)
     }
 
-    /// Whether the stable group has members, and none of them subscribes to its retries.
-    async fn stable_has_only_pull_consumers(&self) -> Result<bool> {
-        let retry_topic = names::retry_topic(self.group);
-        let found = self.admin.group_on_brokers(self.operation, self.group).await?;
-        let members = found.iter().flat_map(|on| &on.members);
-        let topics = BTreeSet::from_iter(members.flat_map(|it| &it.subscriptions).map(|it| &it.0));
-        Ok(!topics.is_empty() && !topics.contains(&retry_topic))
-    }
-
     /// Whether a shard knows several filters of the stable group. Each counts, even without a consumer.
-    async fn stable_filters_differ(&self) -> Result<bool> {
+    async fn stable_filters_differ(&self, found: &[GroupOnBroker]) -> Result<bool> {
         let (admin, operation) = (self.admin, self.operation);
-        for on in admin.group_on_brokers(operation, self.group).await? {
+        for on in found {
             for shard in 0..on.broker.shards {
                 let request = RequestHeader::new(Opcode::QueryOffsets, operation).shard(shard);
                 let group = on.group_id;
@@ -264,20 +264,10 @@ impl CanaryReturn<'_> {
         Ok(returned)
     }
 
-    /// Between the two steps of a start, both groups get the selected messages. Between those of a
-    /// stop, the stable group skips them until it learns of the first step.
     fn may_stable_have_skipped(&self, record: &Record) -> bool {
-        let stored = record.stored_at();
-        let is_within = |bounds_ms: &[i64]| match *bounds_ms {
-            [_, from_ms, _, until_ms] => {
-                from_ms != NEVER_MS
-                    && (from_unix_ms(from_ms)..from_unix_ms(until_ms)).contains(&stored)
-            }
-            _ => true,
-        };
         // A retry has its own store time.
         names::owning_group(&record.queue().topic).is_some()
-            || self.split.bounds_ms.chunks(4).any(is_within)
+            || self.split.may_stable_have_skipped(record.header().store_ms.get())
     }
 
     /// Returns the retries that are not due yet, and recalls them.

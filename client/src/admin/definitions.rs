@@ -2,9 +2,11 @@
 //!
 //! Invariant: no result leaves out a broker that is known to exist.
 
+use super::cluster::is_master;
 use super::{Admin, GroupSettings, TopicDescription};
 use crate::connection::RequestHeader;
 use crate::error::{Error, ErrorKind, Result};
+use crate::types::BrokerStatus;
 use ringmq_schema::admin as wire;
 use ringmq_schema::opcode::Opcode;
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,24 +33,8 @@ impl Admin {
     /// name it to a user with the permission `get` on the cluster.
     pub async fn definitions(&self) -> Result<Vec<BrokerDefinitions>> {
         self.check_one_cluster().await?;
-        let (mut masters, offline) = self.brokers_once_master_online(OPERATION).await?;
-        masters.retain(|broker| broker.broker_id == 0);
-        let offline = offline.into_iter().filter(|broker| broker.broker_id == 0);
-        let mut missing: BTreeSet<String> = offline.map(|broker| broker.broker).collect();
-        for master in &masters {
-            missing.extend(self.peers_of(&master.broker).await?);
-        }
-        missing.retain(|name| masters.iter().all(|master| master.broker != *name));
-        if !missing.is_empty() {
-            let text = format!(
-                "the topics, groups and users of offline brokers are unknown: {}. `ringmq cluster \
-                 forget` removes a broker that will not return",
-                Vec::from_iter(missing).join(", ")
-            );
-            return Err(Error::new(ErrorKind::Unreachable, OPERATION, text));
-        }
         let mut all = Vec::new();
-        for master in masters {
+        for master in self.every_master(OPERATION).await? {
             let topics = self.topics_of(&master.broker).await?.into_iter();
             let topics = topics.map(|topic| (topic.name.clone(), topic)).collect();
             let groups = self.groups_on(&master.broker, "").await?;
@@ -57,13 +43,34 @@ impl Admin {
         Ok(all)
     }
 
+    /// The master of every replica set that a name server or a broker knows. Fails if one is offline.
+    pub(super) async fn every_master(&self, operation: &'static str) -> Result<Vec<BrokerStatus>> {
+        let (mut masters, offline) = self.brokers_once_master_online(operation).await?;
+        let mut missing =
+            BTreeSet::from_iter(masters.iter().chain(&offline).map(|it| it.broker.clone()));
+        masters.retain(is_master);
+        for master in &masters {
+            missing.extend(self.peers_of(operation, &master.broker).await?);
+        }
+        missing.retain(|name| masters.iter().all(|master| master.broker != *name));
+        if !missing.is_empty() {
+            let text = format!(
+                "the topics, groups and users of offline brokers are unknown: {}. `ringmq cluster \
+                 forget` removes a broker that will not return",
+                Vec::from_iter(missing).join(", ")
+            );
+            return Err(Error::new(ErrorKind::Unreachable, operation, text));
+        }
+        Ok(masters)
+    }
+
     /// The other brokers that a master knows. None if it does not tell this user.
-    async fn peers_of(&self, broker: &str) -> Result<Vec<String>> {
-        let request = RequestHeader::new(Opcode::QueryBroker, OPERATION);
+    async fn peers_of(&self, operation: &'static str, broker: &str) -> Result<Vec<String>> {
+        let request = RequestHeader::new(Opcode::QueryBroker, operation);
         let args = wire::QueryBrokerArgs { settings: false, metrics: false };
         match self.call_broker(broker, request, |fbb| wire::QueryBroker::create(fbb, &args)).await {
             Ok(response) => {
-                let peers = response.read::<wire::QueryBrokerAnswer<'_>>(OPERATION)?.peers();
+                let peers = response.read::<wire::QueryBrokerAnswer<'_>>(operation)?.peers();
                 Ok(peers.into_iter().flatten().map(str::to_owned).collect())
             }
             Err(error) if matches!(error.kind(), ErrorKind::Denied | ErrorKind::Unsupported) => {

@@ -244,7 +244,9 @@ fn a_command_that_could_lose_or_reorder_messages_is_refused() {
     }
     cluster.broker("b").stop();
     for verb in ["start", "stop", "rm --yes"] {
-        cluster.cli(&format!("canary {verb} billing --timeout 3s")).fails_with(5, "broker b");
+        cluster
+            .cli(&format!("canary {verb} billing --timeout 3s"))
+            .fails_with(5, "are unknown: b.");
     }
     assert_eq!(cluster.cli("canary ls").json()["canaries"][0]["state"], "created");
 }
