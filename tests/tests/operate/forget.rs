@@ -1,5 +1,5 @@
 //! `cluster forget` warns of data that may remain on a broker, and prompts for confirmation at a
-//! terminal, as do commands that cut retention.
+//! terminal, as do commands that cut retention or force a new master.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use super::operator_cli::OperatorCli;
@@ -52,6 +52,21 @@ fn forgetting_a_broker_that_had_topics_warns() {
         output.code == Some(0) && output.stderr.contains("warning: a had 2 topics"),
         "{output:?}"
     );
+}
+
+#[test]
+fn forcing_a_new_master_needs_confirmation() {
+    let cluster = master_and_slave("async_master").start();
+    cluster.wait_until_in_sync(SET);
+    let demote = format!("cluster demote {SET} --force");
+    let promote = format!("cluster promote {SET} --force");
+    for line in [&demote, &promote, &format!("cluster failover {SET} --accept-loss")] {
+        let (succeeded, screen) = run_in_terminal(&cluster, line, "n");
+        assert!(!succeeded && screen.contains("This loses the messages"), "{screen}");
+        assert!(screen.contains("nothing was changed"), "{screen}");
+    }
+    let (succeeded, screen) = run_in_terminal(&cluster, &demote, "y");
+    assert!(succeeded && screen.contains("has no master"), "{screen}");
 }
 
 #[test]

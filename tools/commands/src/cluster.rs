@@ -32,6 +32,9 @@ pub(super) async fn run(verb: &ClusterVerb, global: &GlobalOptions) -> Result<()
     match verb {
         ClusterVerb::Controller => super::controller::show(&admin, global).await,
         ClusterVerb::Failover { set, to, accept_loss } => {
+            if *accept_loss {
+                confirm_possible_loss(set, global)?;
+            }
             super::failover::run(&admin, set, *to, *accept_loss, global).await
         }
         ClusterVerb::Brokers => list_brokers(&admin, global).await,
@@ -56,6 +59,9 @@ pub(super) async fn run(verb: &ClusterVerb, global: &GlobalOptions) -> Result<()
             Ok(())
         }
         ClusterVerb::Demote { broker, force } => {
+            if *force {
+                confirm_possible_loss(broker, global)?;
+            }
             let demoted =
                 if *force { admin.force_demote(broker).await } else { admin.demote(broker).await };
             demoted.map_err(with_unknown_broker_advice)?;
@@ -73,6 +79,9 @@ pub(super) async fn run(verb: &ClusterVerb, global: &GlobalOptions) -> Result<()
             }
         }
         ClusterVerb::Promote { broker, number, force } => {
+            if *force {
+                confirm_possible_loss(broker, global)?;
+            }
             admin.promote(broker, *number, *force).await.map_err(|error| {
                 let has_controller = error.kind() == ringmq::ErrorKind::Unsupported;
                 let mut failure = with_unknown_broker_advice(error);
@@ -97,6 +106,12 @@ pub(super) async fn run(verb: &ClusterVerb, global: &GlobalOptions) -> Result<()
             forget::forget_replica_set(broker, *force, *delete_topics, &admin, global).await
         }
     }
+}
+
+/// Asks before a master changes without the check that its successor has every message.
+fn confirm_possible_loss(set: &str, global: &GlobalOptions) -> Result<(), CommandError> {
+    let effect = format!("loses the messages that the next master of {set} does not have");
+    ringmq_terminal::confirm::confirm_if_interactive(&effect, global.yes)
 }
 
 async fn finalize_upgrade(admin: &Admin, global: &GlobalOptions) -> Result<(), CommandError> {
