@@ -52,7 +52,8 @@ impl Admin {
                 self.add_trashed_queues(&mut restore, master).await?;
             }
             if restore.queues.is_empty() {
-                let text = "the trash has no deleted topic of this name";
+                let text = "the trash has no deleted topic of this name. The old copy of a moved \
+                            queue can only be exported";
                 return Err(Error::new(ErrorKind::NotFound, RESTORE, text).on(topic));
             }
             restore.begin(self).await?;

@@ -249,7 +249,8 @@ impl Admin {
         for (topic, messages) in conflicts {
             let reason = format!(
                 "the trash of {} has {messages} messages of {topic} that may exist nowhere else: \
-                 restore or export them, or free them with `ringmq trash rm`",
+                 export them, restore their topic if it was deleted, or free them with \
+                 `ringmq trash rm`",
                 broker.name()
             );
             plan.obstacles.push(Obstacle { reason, can_be_forced: false, is_loss: true });
