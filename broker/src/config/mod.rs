@@ -239,7 +239,8 @@ ringmq_service::settings! {
     /// Maximum number of check-backs per transaction. After that, a copy of the half message is
     /// written to RMQ_SYS_TRANS_CHECK_MAX_TIME_TOPIC.
     max_transaction_checks: usize = 15;
-    /// How long the outcome of a committed or rolled-back transaction is kept.
+    /// How long the outcome of a committed or rolled-back transaction is kept. A transaction that
+    /// stays open for this long is given up, as after max_transaction_checks.
     transaction_memory: Duration = Duration::from_secs(24 * 3600);
     /// Maximum number of keys per shard across all compacted topics (latest_per_key). Each key uses
     /// about 80 bytes of memory.

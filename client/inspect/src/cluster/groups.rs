@@ -76,7 +76,7 @@ pub struct GroupRow {
     pub retrying: u64,
     /// Retries that have been due for longer than the lag threshold, in queues where none is processed.
     pub overdue_retries: u64,
-    /// Whether a connected push consumer subscribes to the retry topic.
+    /// Whether a connected consumer subscribes to the retry topic.
     pub has_retry_reader: bool,
     /// Failed attempts a second.
     pub failure_rate: f64,
