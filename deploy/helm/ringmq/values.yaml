@@ -47,7 +47,7 @@ controller:
 
 # Apart from replicas and drainOnStop, these values also apply to the brokers of replica sets.
 brokers:
-  # The number of brokers without replication. Each has its own messages. Drain one before you remove it.
+  # The number of brokers without replication. Each has its own messages. Retire one before you remove it.
   replicas: 2
   storage: 20Gi
   # Empty: the cluster's default.

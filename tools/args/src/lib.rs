@@ -276,10 +276,10 @@ impl TopLevelCommand {
 pub enum ClusterVerb {
     /// Show the state and statistics of every broker
     #[command(
-        after_help = "Exit codes: 0 all brokers accept messages, 1 a broker rejects messages or \
-                      cannot write,
-\
-                      5 a broker is offline or unreachable."
+        after_help = "Exit codes: 0 all brokers accept messages; 1 a broker rejects messages, \
+                      cannot write, has
+corrupt or lost messages, or does not replicate; 5 a broker is offline or unreachable, or
+a replica set has no master or two."
     )]
     Status,
     /// List the brokers that are connected to the name servers
