@@ -255,8 +255,9 @@ ringmq_service::settings! {
     /// limit, the group receives no new messages from that queue.
     max_pop_in_flight: usize = 10_000;
     /// Maximum number of messages per queue that did not match one consumer's filter and are kept
-    /// for other consumers of the group (`keep_unwanted`). At the limit, consumers with a filter
-    /// receive no new messages from that queue.
+    /// for other consumers of the group. At the limit, consumers with a filter receive no new
+    /// messages from that queue. Unless they use `keep_unwanted`, the group then skips the messages
+    /// that wait for a filter which no consumer has used for 30 s.
     max_pop_unwanted: usize = 10_000;
     /// Maximum number of popped, unacknowledged messages per shard across all groups and queues,
     /// including messages kept for other filters.

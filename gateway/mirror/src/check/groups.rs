@@ -100,8 +100,8 @@ impl UncopiedFailedMessages {
         );
         out.add_finding(NO_STEPS, "pops", self.used_places.contains(&places::POPPED).into(), text);
         let text = format!(
-            "group {group} has retries in %RETRY%{group}, which POP and gRPC consumers do not read here. Keep \
-             its push consumers until they are consumed"
+            "group {group} has retries in %RETRY%{group}, which pull consumers do not read. Give it \
+             push, POP or gRPC consumers until they are consumed"
         );
         out.add_finding(
             NO_STEPS,
