@@ -21,7 +21,7 @@ pub enum FunctionVerb {
         after_help = "Exits with 1 if a call fails, a sample expects another result, or results depend on earlier calls."
     )]
     Test(FunctionTestArgs),
-    /// Build a function and deploy it to all brokers, or replace the one of this name
+    /// Build a function and deploy it to all brokers; it replaces a function with the same name
     #[command(
         after_help = "Before it replaces a function, it compares both versions on the newest messages of --topic, or\nof the topics whose connected consumers call it."
     )]

@@ -143,7 +143,7 @@ ringmq_service::settings! {
     /// Maximum number of producer groups that use transactions
     transaction_groups_max: usize = 1_000;
     /// Maximum number of consumers that the gateway runs for gRPC, POP and HTTP clients. Clients share
-    /// one only if their user, group, topic and filter are equal. A user gets a quarter of them
+    /// one only if their user, IP address and subscription are equal. A user gets a quarter of them
     receivers_max: usize = 10_000;
     /// Maximum number of connections to one broker for the consumers of one user. A consumer needs
     /// one for each shard that has queues of its topic
