@@ -30,10 +30,7 @@ pub const SUBJECTS: [GoalBenchmarkDefinition; 35] = [
     },
     subject("padding", "Padding in the log"),
     subject("catch-up", "A consumer that reads everything from disk"),
-    GoalBenchmarkDefinition {
-        miss_reason: "copies and checksums take most of the broker's time, and no function for queues takes 2 % of it",
-        ..subject("queues", "Many queues")
-    },
+    subject("queues", "Many queues"),
     GoalBenchmarkDefinition {
         options: &["--mib", "10240"],
         ..subject("restart", "Start with 10 GiB of log")
@@ -58,21 +55,23 @@ pub const SUBJECTS: [GoalBenchmarkDefinition; 35] = [
     },
     subject("one", "One durable message in flight"),
     subject("stalls", "Stalls of lone messages, and those of the host"),
-    subject("produce", "Batches of 100 at full speed"),
+    GoalBenchmarkDefinition {
+        miss_reason: "only ASYNC batches miss it, which are also copied into the staging ring",
+        ..subject("produce", "Batches of 100 at full speed")
+    },
     GoalBenchmarkDefinition {
         command: "produce",
         options: &["--batch", "900", "--in-flight", "8"],
         ..subject("large", "Batches of 1 MiB at full speed")
     },
     subject("singles", "Single durable messages on many connections"),
-    GoalBenchmarkDefinition {
-        miss_reason: "each enqueued message has its own allocations and receipt",
-        ..subject("sending", "Ways to send with the client crate")
-    },
+    subject("sending", "Ways to send with the client crate"),
     subject("noise", "Beside a noisy client"),
     subject("tail", "A consumer of messages in memory"),
     GoalBenchmarkDefinition {
         options: &["--rounds=7"],
+        miss_reason: "a thousand connections are faster than with the bare server, but one \
+                      connection is faster still",
         ..subject("connections", "A thousand connections")
     },
     subject("small", "Messages of 64 bytes"),
@@ -88,6 +87,8 @@ pub const SUBJECTS: [GoalBenchmarkDefinition; 35] = [
     subject("backup", "Continuous backup"),
     GoalBenchmarkDefinition {
         options: &["--rounds=5"],
+        miss_reason: "a broker polls while it waits for the disk, and durable writes were slower \
+                      for that broker; the one with both access control and TLS is within the limit",
         ..subject("access", "Access control and TLS")
     },
     GoalBenchmarkDefinition {
