@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use super::files::find_files;
-use std::fs;
+use super::markdown::{anchors, links, read, root};
 use std::path::{Path, PathBuf};
 
 /// The manual's directory, as sources name it.
@@ -70,14 +70,6 @@ fn links_and_headings_are_read_as_github_reads_them() {
     );
 }
 
-fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("..").canonicalize().unwrap()
-}
-
-fn read(file: &Path) -> String {
-    fs::read_to_string(file).unwrap_or_else(|error| panic!("{}: {error}", file.display()))
-}
-
 /// Describes what is wrong with a link `target` in a line of `file`, relative to `base`. `None` if
 /// it is valid.
 fn broken_link_error(file: &Path, line: usize, base: &Path, target: &str) -> Option<String> {
@@ -92,62 +84,6 @@ fn broken_link_error(file: &Path, line: usize, base: &Path, target: &str) -> Opt
         return None;
     };
     Some(format!("{}:{line}: {target}: {problem}", file.strip_prefix(root()).unwrap().display()))
-}
-
-/// The lines outside fenced code blocks, with their numbers.
-fn prose_lines(page: &str) -> impl Iterator<Item = (usize, &str)> {
-    let mut is_code = false;
-    (1..).zip(page.lines()).filter(move |(_, line)| {
-        let is_fence = line.trim_start().starts_with("```");
-        is_code ^= is_fence;
-        !is_code && !is_fence
-    })
-}
-
-/// The targets of relative links, images and link definitions, with their line numbers.
-fn links(page: &str) -> Vec<(usize, String)> {
-    let mut found = Vec::new();
-    // A code span may continue on the next line, but not in the next paragraph.
-    let mut is_code = false;
-    for (number, line) in prose_lines(page) {
-        is_code &= !line.trim().is_empty();
-        let mut text = String::new();
-        for character in line.chars() {
-            is_code ^= character == '`';
-            if !is_code {
-                text.push(character);
-            }
-        }
-        let inline = text.split("](").skip(1);
-        let defined = text.split_once("]: ").filter(|(label, _)| {
-            label.starts_with('[') && !label.starts_with("[^") && !label.contains(']')
-        });
-        for rest in inline.chain(defined.map(|(_, rest)| rest)) {
-            let target = rest.split([')', ' ']).next().unwrap();
-            if !target.contains(':') {
-                found.push((number, target.to_owned()));
-            }
-        }
-    }
-    found
-}
-
-/// The anchors that GitHub gives the headings of a page.
-fn anchors(page: &str) -> Vec<String> {
-    let mut found: Vec<String> = Vec::new();
-    for (_, line) in prose_lines(page).filter(|(_, line)| line.starts_with('#')) {
-        let Some(heading) = line.trim_start_matches('#').strip_prefix(' ') else { continue };
-        // Only the text of a link counts.
-        let mut parts = heading.trim().split("](");
-        let mut text = parts.next().unwrap().to_owned();
-        text.extend(parts.map(|part| part.split_once(')').map_or(part, |(_, after)| after)));
-        let mut slug = text.to_lowercase().replace(' ', "-");
-        slug.retain(|character| character.is_alphanumeric() || "-_".contains(character));
-        let numbered = (1..).map(|count| format!("{slug}-{count}"));
-        let anchor = [slug.clone()].into_iter().chain(numbered).find(|own| !found.contains(own));
-        found.push(anchor.unwrap());
-    }
-    found
 }
 
 /// The paths of manual pages in a line of source text, with their anchors.

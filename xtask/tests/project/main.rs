@@ -5,4 +5,6 @@ mod files;
 mod guarantees;
 mod imports;
 mod links;
+mod markdown;
 mod safety;
+mod translations;
