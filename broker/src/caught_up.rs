@@ -72,7 +72,7 @@ pub fn read_caught_up_ms(data_dir: &Path) -> Vec<u64> {
     let read = || -> Vec<u64> {
         let file = fs::read(data_dir.join(FILE_NAME)).unwrap_or_default();
         let parse = |line| std::str::from_utf8(line).ok()?.trim().parse().ok();
-        file.chunks_exact(LINE_BYTES).map(|line| parse(line).unwrap_or(0)).collect()
+        file.as_chunks::<LINE_BYTES>().0.iter().map(|line| parse(line).unwrap_or(0)).collect()
     };
     // A read during a write can mix the digits of two times.
     read().into_iter().zip(read()).map(|(first, second)| first.min(second)).collect()

@@ -57,7 +57,7 @@ pub fn format_table<const COLUMNS: usize>(
     right: Range<usize>,
 ) -> String {
     let mut table = Table::new();
-    table.load_preset(presets::NOTHING).set_header(head).add_rows(rows);
+    table.load_style(presets::NOTHING).set_header(head).add_rows(rows);
     for column in table.column_iter_mut().skip(right.start).take(right.len()) {
         column.set_cell_alignment(CellAlignment::Right);
     }

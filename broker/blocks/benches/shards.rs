@@ -53,7 +53,7 @@ fn main() {
         counter.fetch_sub(1, Relaxed);
     });
     bench_contended("compare and swap", 2_000_000, || {
-        let _ = counter.fetch_update(Relaxed, Relaxed, |count| Some(count + 1));
+        let _ = counter.try_update(Relaxed, Relaxed, |count| Some(count + 1));
     });
     let inbox = Mutex::new(VecDeque::new());
     let lock = || inbox.lock().expect("nobody panics");

@@ -531,7 +531,8 @@ mod tests {
         while sent < 3 * JOB_BYTES {
             sent += send_rest(sent);
         }
-        for (number, response) in reader.join().unwrap().chunks_exact(JOB_BYTES).enumerate() {
+        let received = reader.join().unwrap();
+        for (number, response) in received.as_chunks::<JOB_BYTES>().0.iter().enumerate() {
             let (head, range) = response.split_at(HEAD_BYTES);
             assert!(head == [number as u8; HEAD_BYTES] && range == content);
         }

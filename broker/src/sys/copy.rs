@@ -60,7 +60,7 @@ fn copy_non_temporal(to: &mut [u8], from: &[u8]) {
         }
     };
     word(before);
-    for (to, from) in to.chunks_exact_mut(VECTOR).zip(from.chunks_exact(VECTOR)) {
+    for (to, from) in to.as_chunks_mut::<VECTOR>().0.iter_mut().zip(from.as_chunks::<VECTOR>().0) {
         // SAFETY: both chunks are a vector long; loads need no alignment, and `to` has it.
         unsafe {
             let vector = _mm_loadu_si128(from.as_ptr().cast::<__m128i>());

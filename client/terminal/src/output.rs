@@ -115,7 +115,7 @@ pub fn table<T>(format: OutputFormat, rows: &[T], columns: &[ListColumn<T>]) -> 
         columns.iter().filter(|column| column.is_shown(format, rows)).collect();
     let mut table = Table::new();
     // Lines are never wrapped, so that scripts find one row per line.
-    table.load_preset(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
+    table.load_style(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
     table.set_header(shown.iter().map(|column| column.title));
     for row in rows {
         table.add_row(shown.iter().map(|column| (column.cell)(row)));

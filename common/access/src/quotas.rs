@@ -46,7 +46,7 @@ impl RateLimiter {
         let cost_ns = (amount as u64).saturating_mul(1_000_000_000) / limit;
         let pay = |paid: u64| Some(paid.max(now_us * 1000).saturating_add(cost_ns));
         // Cannot fail: the closure always returns a value.
-        let _ = self.debt_paid_at_ns.fetch_update(Relaxed, Relaxed, pay);
+        let _ = self.debt_paid_at_ns.try_update(Relaxed, Relaxed, pay);
     }
 
     /// How much may be consumed without going into debt. `Err`: none before this time, µs.

@@ -94,7 +94,7 @@ pub(crate) fn complete_page_read(
         is_cached = true;
         // The first page is the one that is needed. It is inserted last, so that it is still in the
         // cache when the waiter continues.
-        for (n, bytes) in block.bytes().chunks_exact(PAGE_BYTES).enumerate().rev() {
+        for (n, bytes) in block.bytes().as_chunks::<PAGE_BYTES>().0.iter().enumerate().rev() {
             is_cached &= cx.index_pages.insert(base, first + n as u32, bytes).is_some();
         }
     }

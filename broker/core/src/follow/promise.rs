@@ -103,7 +103,7 @@ impl SlaveShard {
     /// When [`ShardReplicationView::is_master_silent`] begins to hold, unless it does already.
     pub(super) fn master_silence_deadline_us(&self) -> Option<u64> {
         let at_us = self.served_us + 2_000 * self.config.replication.heartbeat_ms;
-        Some(at_us + 1).filter(|_| self.now.mono_us <= at_us)
+        (self.now.mono_us <= at_us).then_some(at_us + 1)
     }
 
     /// The shard's replication state, for elections.

@@ -125,7 +125,7 @@ impl CountLookup {
         bytes: Option<&[u8]>,
     ) -> bool {
         self.is_reading = false;
-        let pages = (name.first_page..).zip(bytes.unwrap_or_default().chunks_exact(PAGE_BYTES));
+        let pages = (name.first_page..).zip(bytes.unwrap_or_default().as_chunks::<PAGE_BYTES>().0);
         let payloads = pages.map_while(|(page, bytes)| check_page(name.segment_base, page, bytes));
         let payloads: Vec<PageBody> = payloads.map(PageBody::from).collect();
         let is_good = !payloads.is_empty();

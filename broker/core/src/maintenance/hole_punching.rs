@@ -394,7 +394,7 @@ impl HolePuncher {
             return;
         }
         let (Ok(block), Some(pages)) = (result, scan.segment.index) else { return };
-        for page in block.bytes().chunks_exact(PAGE_BYTES) {
+        for page in block.bytes().as_chunks::<PAGE_BYTES>().0 {
             // If its index cannot be read, the segment stays as it is.
             let Some(payload) = check_page(scan.segment.base, scan.next_page, page) else { return };
             let rows_on_page = |rows: u32, first: u32, section: IndexSection| {

@@ -158,7 +158,7 @@ impl PendingPops {
         collector: &mut PopCollector<'_>,
     ) -> bool {
         let mut from =
-            Some(0).filter(|_| !collector.is_fifo && collector.pending.sticky_property.is_some());
+            (!collector.is_fifo && collector.pending.sticky_property.is_some()).then_some(0);
         let connection = collector.pending.reply_to.connection;
         while let Some(hash) = from.filter(|_| collector.remaining_capacity() > 0)
             && let Some(lane) =

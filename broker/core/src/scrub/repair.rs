@@ -239,7 +239,7 @@ impl CorruptRangeRepair {
             UnitHeader::read(&self.received).filter(|_| is_ours).map(|unit| unit.unit_bytes.get());
         let first = &self.received
             [..length.map_or(BLOCK_BYTES, |length| length as usize).min(self.received.len())];
-        let has_zeros = first.chunks_exact(BLOCK_BYTES).any(|block| block == [0; BLOCK_BYTES]);
+        let has_zeros = first.as_chunks().0.contains(&[0; BLOCK_BYTES]);
         (is_ours || self.corruption.is_confirmed) && !(self.may_have_holes && has_zeros)
     }
 
@@ -279,8 +279,9 @@ impl CorruptRangeRepair {
 
     /// Skips a hole at the beginning of a corrupt range, or tries the next replica.
     fn skip_zeros(&mut self) -> RepairAction {
-        let is_zero = |block: &&[u8]| self.may_have_holes && block.iter().all(|byte| *byte == 0);
-        match self.received.chunks_exact(BLOCK_BYTES).take_while(is_zero).count() as u64 {
+        let is_zero =
+            |block: &&[u8; BLOCK_BYTES]| self.may_have_holes && **block == [0; BLOCK_BYTES];
+        match self.received.as_chunks().0.iter().take_while(is_zero).count() as u64 {
             0 => self.try_next_replica(NOT_INTACT),
             blocks => RepairAction::Hole { to: self.corruption.range.from + blocks * BLOCK },
         }

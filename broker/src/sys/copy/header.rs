@@ -70,13 +70,15 @@ fn copy_header_with_checksum(
     }
     lanes[0] = _mm_insert_epi32::<2>(lanes[0], reduce_to_crc32(sum, factors).cast_signed());
     if *prefetch::IS_FASTER {
-        for (to, lane) in to.chunks_exact_mut(LANE).zip(lanes) {
+        for (to, lane) in to.as_chunks_mut::<LANE>().0.iter_mut().zip(lanes) {
             // SAFETY: the chunk is as long as a lane; such stores need no alignment.
             unsafe { _mm_storeu_si128(to.as_mut_ptr().cast(), lane) };
         }
         return;
     }
-    for (to, word) in to.chunks_exact_mut(WORD).zip(lanes.iter().flat_map(|lane| words(*lane))) {
+    for (to, word) in
+        to.as_chunks_mut::<WORD>().0.iter_mut().zip(lanes.iter().flat_map(|lane| words(*lane)))
+    {
         // SAFETY: the chunk is a word, and aligned to one, as the first of them is.
         unsafe { _mm_stream_si64(to.as_mut_ptr().cast(), word) };
     }

@@ -579,7 +579,7 @@ fn write_expr(tree: &ModelExpr, level: u8, random: &mut Random, out: &mut String
             render_keyword("LIKE", random, out);
             let needs_escape = |(c, is_wildcard): &(char, bool)| !is_wildcard && "%_".contains(*c);
             let has_escape = pattern.iter().any(needs_escape) || random.once_in(4);
-            let escape = Some(random.pick(&['!', '\\', 'x', '€'])).filter(|_| has_escape);
+            let escape = has_escape.then_some(random.pick(&['!', '\\', 'x', '€']));
             let mut text = String::new();
             for (c, is_wildcard) in pattern {
                 let is_escaped = !is_wildcard && (Some(*c) == escape || "%_".contains(*c));

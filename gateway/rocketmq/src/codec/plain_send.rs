@@ -9,7 +9,7 @@ use super::json::put_number;
 use smallvec::SmallVec;
 
 /// A message's properties. Most messages have so few that they need no allocation.
-pub(crate) type PropertyList<'a> = SmallVec<[(&'a str, &'a str); 8]>;
+pub(crate) type PropertyList<'a> = SmallVec<(&'a str, &'a str), 8>;
 
 /// A send that expects a response, as slices of its frame.
 #[derive(Debug, PartialEq, Eq)]

@@ -72,7 +72,7 @@ struct FastSendResponseContext {
     opaque: i32,
     /// The message's `UNIQ_KEY`, or empty for a batch. Those of the Java client have up to 56
     /// digits.
-    unique_key: SmallVec<[u8; 64]>,
+    unique_key: SmallVec<u8, 64>,
     /// The byte offset of each further record from the start of the first.
     record_starts: Vec<u32>,
 }
@@ -262,7 +262,7 @@ impl SendRecordWriter<'_> {
         if !send.is_batch {
             let key =
                 self.append_message(send.body, send.user_flag, send.properties.iter().copied())?;
-            response.unique_key = SmallVec::from_slice(key.as_bytes());
+            response.unique_key = SmallVec::from_slice_copy(key.as_bytes());
             return Some(());
         }
         let mut rest = send.body;
@@ -285,7 +285,7 @@ impl SendRecordWriter<'_> {
         flag: i32,
         sent: impl Iterator<Item = (&'a str, &'a str)>,
     ) -> Option<&'a str> {
-        let mut keys = SmallVec::<[&str; 4]>::new();
+        let mut keys = SmallVec::<&str, 4>::new();
         let mut properties = PropertyList::new();
         let mut spec = MessageSpec {
             body,
