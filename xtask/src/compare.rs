@@ -14,28 +14,28 @@ const CLIENTS: [&str; 18] = [
     "java-5.3.3",
     "java-4.7.1",
     "java-4.9.8",
-    "java-5.5.0",
+    "java-5.5.1",
     "grpc-5.2.2",
-    "spring-2.3.3",
+    "spring-2.3.6",
     "go-2.1.3",
     "python-5.1.2",
     "node-1.0.8",
     "cpp-0.4.4",
-    "generated-5.5.0",
+    "generated-5.5.1",
     "mqtt-paho3-2.2.0",
     "mqtt-paho5-2.2.0",
-    "amqp-jms-2.10.0",
-    "amqp-spring-7.0.11",
+    "amqp-jms-2.11.0",
+    "amqp-spring-7.1.1",
     "amqp-proton-0.40.0",
-    "amqp-go-1.5.1",
+    "amqp-go-1.7.0",
     "amqp-rhea-3.0.5",
 ];
 const ROCKETMQ_VERSION: &str = "5.3.3";
 /// Older releases, such as that of Debian 12, send retained messages to shared subscriptions.
 const MOSQUITTO_VERSION: &str = "2.0.20";
-const ARTEMIS_VERSION: &str = "2.55.0";
-const PYTHON_LINTER: &str = "ruff==0.14.0";
-const NODE_LINTER: [&str; 3] = ["eslint@9.37.0", "@eslint/js@9.37.0", "globals@16.4.0"];
+const ARTEMIS_VERSION: &str = "2.58.0";
+const PYTHON_LINTER: &str = "ruff==0.17.9";
+const NODE_LINTER: [&str; 3] = ["eslint@10.17.0", "@eslint/js@10.0.1", "globals@17.16.0"];
 
 pub(crate) fn run(args: &[String]) -> anyhow::Result<()> {
     let (flags, named): (Vec<&str>, Vec<&str>) =
@@ -179,7 +179,7 @@ fn lint() -> anyhow::Result<()> {
     crate::run(vet)?;
     interop::build_java_application()?;
     lint_load_generators()?;
-    ["java-5.3.3", "grpc-5.2.2", "spring-2.3.3", "amqp-jms-2.10.0", "amqp-spring-7.0.11"]
+    ["java-5.3.3", "grpc-5.2.2", "spring-2.3.6", "amqp-jms-2.11.0", "amqp-spring-7.1.1"]
         .into_iter()
         .try_for_each(|client| build_client(client).map(drop))?;
     build_with_maven("artemis", ARTEMIS_VERSION, build_dir(&format!("artemis-{ARTEMIS_VERSION}")))

@@ -19,9 +19,9 @@ const BENCHMARK: [&str; 3] = ["benchmark", "5.5.0", "benchmark-5.5.0"];
 /// The first release with priorities, with its servers.
 const PRIORITY: [&str; 3] = ["priority", "5.4.0", "priority-5.4.0"];
 /// The libraries for the class in `docs/clients/testcontainers.md`.
-const TESTCONTAINERS: [&str; 3] = ["testcontainers", "2.0.2", "testcontainers-2.0.2"];
+const TESTCONTAINERS: [&str; 3] = ["testcontainers", "2.0.5", "testcontainers-2.0.5"];
 /// Apache Qpid JMS, which speaks AMQP 1.0.
-const JMS: [&str; 3] = ["jms", "2.10.0", "jms-2.10.0"];
+const JMS: [&str; 3] = ["jms", "2.11.0", "jms-2.11.0"];
 /// The instance of generated applications for `rocketmq-client-go`. It has a module of its own,
 /// because it needs the release that users install.
 pub(crate) const GO_APPLICATION: &str = "tests/interop/applications/go";
@@ -36,7 +36,7 @@ pub(crate) const AMQP_CLIENT: &str = "python-qpid-proton==0.40.0";
 /// Checks the HTTP API against its OpenAPI document.
 const SCHEMATHESIS: &str = "schemathesis==4.32.5";
 /// The client for MQTT in browsers.
-const BROWSER_CLIENT: &str = "mqtt@5.17.0";
+const BROWSER_CLIENT: &str = "mqtt@5.18.1";
 /// The client for Node.js, which speaks gRPC. `tests/interop/go` names the one for Go.
 pub(crate) const NODE_CLIENT: &str = "rocketmq-client-nodejs@1.0.8";
 
@@ -78,7 +78,7 @@ pub(crate) fn run(args: &[String]) -> anyhow::Result<()> {
         ("INTEROP_SOURCE_4_9_7", ["source", "4.9.7", "source-4.9.7"], Some("sources::")),
         ("INTEROP_SOURCE_5_1_4", ["source", "5.1.4", "source-5.1.4"], Some("sources::")),
         ("INTEROP_SOURCE_5_3_3", ["source", "5.3.3", "source-5.3.3"], Some("sources::")),
-        ("INTEROP_SOURCE_5_5_0", ["source", "5.5.0", "source-5.5.0"], Some("sources::")),
+        ("INTEROP_SOURCE_5_5_1", ["source", "5.5.1", "source-5.5.1"], Some("sources::")),
     ];
     let building_programs: Vec<_> = programs
         .into_iter()

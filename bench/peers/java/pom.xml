@@ -7,8 +7,7 @@
     <kafka.version>4.3.1</kafka.version>
     <rocketmq.version>5.3.3</rocketmq.version>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
-    <maven.compiler.source>17</maven.compiler.source>
-    <maven.compiler.target>17</maven.compiler.target>
+    <maven.compiler.release>25</maven.compiler.release>
     <folder>${project.basedir}/target</folder>
   </properties>
   <build>

@@ -6,8 +6,7 @@
   <properties>
     <client.version>5.5.0</client.version>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
-    <maven.compiler.source>17</maven.compiler.source>
-    <maven.compiler.target>17</maven.compiler.target>
+    <maven.compiler.release>25</maven.compiler.release>
     <folder>${project.basedir}/target</folder>
   </properties>
   <build>

@@ -1,9 +1,9 @@
 module interop
 
-go 1.22
+go 1.27
 
 require (
-	github.com/Azure/go-amqp v1.5.1
+	github.com/Azure/go-amqp v1.7.0
 	github.com/apache/rocketmq-client-go/v2 v2.1.3-0.20251226070945-2173d070fd1b
 )
 

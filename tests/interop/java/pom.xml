@@ -7,8 +7,7 @@
     <!-- `cargo xtask interop` builds the same programs with a client of each generation. -->
     <client.version>5.3.3</client.version>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
-    <maven.compiler.source>17</maven.compiler.source>
-    <maven.compiler.target>17</maven.compiler.target>
+    <maven.compiler.release>25</maven.compiler.release>
     <folder>${project.basedir}/target</folder>
   </properties>
   <build>

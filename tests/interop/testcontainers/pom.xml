@@ -4,7 +4,7 @@
   <artifactId>interop</artifactId>
   <version>1</version>
   <properties>
-    <client.version>2.0.2</client.version>
+    <client.version>2.0.5</client.version>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
     <folder>${project.basedir}/target</folder>
   </properties>
@@ -37,7 +37,7 @@
     <dependency>
       <groupId>org.apache.rocketmq</groupId>
       <artifactId>rocketmq-client</artifactId>
-      <version>5.5.0</version>
+      <version>5.5.1</version>
     </dependency>
   </dependencies>
 </project>

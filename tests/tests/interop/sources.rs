@@ -41,7 +41,7 @@ releases! {
     v4_9_7 "4.9.7" fails_over: false;
     v5_1_4 "5.1.4" fails_over: true;
     v5_3_3 "5.3.3" fails_over: false;
-    v5_5_0 "5.5.0" fails_over: false;
+    v5_5_1 "5.5.1" fails_over: false;
 }
 
 fn servers(release: &str) -> PathBuf {

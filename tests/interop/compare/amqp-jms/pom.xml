@@ -5,10 +5,9 @@
   <version>1</version>
   <properties>
     <!-- `cargo xtask compare` says which release is used. -->
-    <client.version>2.10.0</client.version>
+    <client.version>2.11.0</client.version>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
-    <maven.compiler.source>17</maven.compiler.source>
-    <maven.compiler.target>17</maven.compiler.target>
+    <maven.compiler.release>25</maven.compiler.release>
     <folder>${project.basedir}/target</folder>
   </properties>
   <build>
@@ -42,7 +41,7 @@
     <dependency>
       <groupId>org.slf4j</groupId>
       <artifactId>slf4j-nop</artifactId>
-      <version>2.0.17</version>
+      <version>2.0.20</version>
     </dependency>
   </dependencies>
 </project>

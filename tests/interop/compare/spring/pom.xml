@@ -5,10 +5,9 @@
   <version>1</version>
   <properties>
     <!-- `cargo xtask compare` says which release is used. -->
-    <client.version>2.3.3</client.version>
+    <client.version>2.3.6</client.version>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
-    <maven.compiler.source>17</maven.compiler.source>
-    <maven.compiler.target>17</maven.compiler.target>
+    <maven.compiler.release>25</maven.compiler.release>
     <folder>${project.basedir}/target</folder>
   </properties>
   <build>

@@ -14,7 +14,7 @@ const INTRODUCTION: &str = "# RocketMQ's fields
 <!-- Generated from gateway/rocketmq/fields.toml. -->
 
 What the gateway does with each field that [RocketMQ's clients](../clients/rocketmq.md) can send, by the classes of
-the Java clients 5.5.0 (remoting) and 5.2.2 (gRPC). A *refused* field causes an error unless it has its default value.
+the Java clients 5.5.1 (remoting) and 5.2.2 (gRPC). A *refused* field causes an error unless it has its default value.
 ";
 
 /// The fields of a RocketMQ class, grouped by how the gateway treats them. Names are separated by
