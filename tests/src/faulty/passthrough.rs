@@ -7,9 +7,9 @@
 use super::{ActiveFaults, DiskOperation};
 use fuser::{
     Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo, InitFlags,
-    KernelConfig, LockOwner, OpenFlags, RenameFlags, ReplyAttr, ReplyCreate, ReplyData,
-    ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, Request, TimeOrNow,
-    WriteFlags,
+    KernelConfig, LockOwner, Mode, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate,
+    ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, Request,
+    SecurityContext, SetAttr, WriteFlags,
 };
 use rustix::fs::{FallocateFlags, OFlags};
 use std::collections::BTreeMap;
@@ -178,6 +178,8 @@ fn respond(reply: ReplyEmpty, result: Result<()>) {
 
 impl Filesystem for PassthroughFs {
     fn init(&mut self, _: &Request, config: &mut KernelConfig) -> Result<()> {
+        // With it, the kernel would turn a short direct write into an error.
+        config.remove_capabilities(InitFlags::FUSE_ASYNC_DIO);
         if self.has_page_cache {
             let added = config.add_capabilities(InitFlags::FUSE_WRITEBACK_CACHE);
             added.map_err(|_| ErrorKind::Unsupported)?;
@@ -211,25 +213,16 @@ impl Filesystem for PassthroughFs {
         &self,
         _: &Request,
         ino: INodeNo,
-        mode: Option<u32>,
-        _uid: Option<u32>,
-        _gid: Option<u32>,
-        size: Option<u64>,
-        _atime: Option<TimeOrNow>,
-        _mtime: Option<TimeOrNow>,
-        _ctime: Option<SystemTime>,
+        SetAttr { mode, size, .. }: SetAttr,
         _handle: Option<FileHandle>,
-        _crtime: Option<SystemTime>,
-        _chgtime: Option<SystemTime>,
-        _bkuptime: Option<SystemTime>,
-        _flags: Option<fuser::BsdFileFlags>,
+        _kill_suid_gid: bool,
         reply: ReplyAttr,
     ) {
         let set = || {
             let path = self.path(ino)?;
             let real = self.root.join(&path);
             if let Some(mode) = mode {
-                fs::set_permissions(&real, fs::Permissions::from_mode(mode))?;
+                fs::set_permissions(&real, fs::Permissions::from_mode(mode.bits().into()))?;
             }
             if let Some(size) = size {
                 OpenOptions::new().write(true).open(&real)?.set_len(size)?;
@@ -247,8 +240,10 @@ impl Filesystem for PassthroughFs {
         _: &Request,
         parent: INodeNo,
         name: &OsStr,
-        _mode: u32,
-        _umask: u32,
+        _mode: Mode,
+        _umask: Mode,
+        _owner: Owner,
+        _security_contexts: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         let make = || {
@@ -280,6 +275,7 @@ impl Filesystem for PassthroughFs {
         new_parent: INodeNo,
         new_name: &OsStr,
         _flags: RenameFlags,
+        _owner: Option<Owner>,
         reply: ReplyEmpty,
     ) {
         let from = self.child_path(parent, name);
@@ -287,7 +283,14 @@ impl Filesystem for PassthroughFs {
         respond(reply, paths.and_then(|(from, to)| self.rename_backing_file(&from, &to)));
     }
 
-    fn open(&self, _: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
+    fn open(
+        &self,
+        _: &Request,
+        ino: INodeNo,
+        flags: OpenFlags,
+        _kill_suid_gid: bool,
+        reply: ReplyOpen,
+    ) {
         match self.path(ino).and_then(|path| self.open_backing_file(&path, flags.0)) {
             Ok(file) => reply.opened(self.register_handle(ino, file), fuse_open_flags(flags.0)),
             Err(error) => reply.error(error.into()),
@@ -299,9 +302,12 @@ impl Filesystem for PassthroughFs {
         _: &Request,
         parent: INodeNo,
         name: &OsStr,
-        _mode: u32,
-        _umask: u32,
-        flags: i32,
+        _mode: Mode,
+        _umask: Mode,
+        OpenFlags(flags): OpenFlags,
+        _kill_suid_gid: bool,
+        _owner: Owner,
+        _security_contexts: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
         let path = match self.child_path(parent, name) {
@@ -496,14 +502,14 @@ impl Filesystem for PassthroughFs {
         handle: FileHandle,
         offset: u64,
         length: u64,
-        mode: i32,
+        mode: fuser::FallocateFlags,
         reply: ReplyEmpty,
     ) {
         let (open, path) = match self.resolve_handle(handle) {
             Ok(found) => found,
             Err(error) => return reply.error(error.into()),
         };
-        let flags = FallocateFlags::from_bits_retain(mode.cast_unsigned());
+        let flags = FallocateFlags::from_bits_retain(mode.bits().cast_unsigned());
         self.faults.intercept(&[DiskOperation::Allocate], &path, &(0..u64::MAX), move |decision| {
             let allocated =
                 decision.apply(|| Ok(rustix::fs::fallocate(&open.file, flags, offset, length)?));

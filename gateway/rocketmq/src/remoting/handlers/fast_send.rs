@@ -262,7 +262,7 @@ impl SendRecordWriter<'_> {
         if !send.is_batch {
             let key =
                 self.append_message(send.body, send.user_flag, send.properties.iter().copied())?;
-            response.unique_key = SmallVec::from_slice_copy(key.as_bytes());
+            response.unique_key = SmallVec::from(key.as_bytes());
             return Some(());
         }
         let mut rest = send.body;
