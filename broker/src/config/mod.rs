@@ -109,7 +109,8 @@ ringmq_service::settings! {
     /// all requests are allowed. Name servers have the same setting.
     access: OnOff = OnOff::Off;
     /// File with the shared secret that brokers and name servers use to authenticate each other.
-    /// Create it with `ringmq generate cluster-key FILE`. Required with `access = "on"`.
+    /// Create it with `ringmq generate cluster-key FILE`. Required with `access = "on"`, unless
+    /// certificate_servers is set.
     cluster_key_file: Option<PathBuf> = None;
     /// `on`: with access control, authenticate a client as the user named in its certificate,
     /// without a password.

@@ -9,7 +9,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 /// A user's consumers need all the connections that they may have.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "the consumers of user {user} would need more than {max} connections to a broker, which is the \
+    "the consumers of user {user} would need more than {max} broker connections, which is the \
      limit (user_consumer_connections_max): close some, or use fewer filters"
 )]
 pub struct ConsumerShareExceeded {

@@ -145,8 +145,8 @@ ringmq_service::settings! {
     /// Maximum number of consumers that the gateway runs for gRPC, POP and HTTP clients. Clients share
     /// one only if their user, IP address and subscription are equal. A user gets a quarter of them
     receivers_max: usize = 10_000;
-    /// Maximum number of connections to one broker for the consumers of one user. A consumer needs
-    /// one for each shard that has queues of its topic
+    /// Maximum number of broker connections for the consumers of one user. A consumer counts one for
+    /// each shard with queues of its topic, on the broker that has the most such shards
     user_consumer_connections_max: usize = 2_500;
     /// Maximum number of unacknowledged messages across all gRPC push consumers
     held_max: usize = 1_000_000;
@@ -359,11 +359,14 @@ impl settings::ServerSettings for Config {
     fn warning(&self) -> Option<String> {
         let tls = self.tls_required && !self.tls_certificate.is_empty();
         let access_control = self.metrics_token_file.is_some();
-        exposure::metrics_warning(
-            self.http_listen,
-            self.insecure,
-            PortProtection { tls, access_control },
-        )
+        let protection = PortProtection { tls, access_control };
+        let metrics = exposure::metrics_warning(self.http_listen, self.insecure, protection);
+        let lent_key = (!self.access && !self.cluster_key_file.is_empty()).then(|| {
+            "cluster_key_file is set and access is off, so clients need no password and have the \
+             rights of the cluster's servers: set access = on"
+                .to_owned()
+        });
+        lent_key.into_iter().chain(metrics).reduce(|first, second| format!("{first}; {second}"))
     }
 }
 
@@ -422,6 +425,14 @@ mod tests {
             }
             assert!(Config { insecure: true, ..config }.check().is_ok());
         }
+    }
+
+    #[test]
+    fn a_cluster_key_without_access_control_is_warned_of() {
+        let config = Config { cluster_key_file: "key".to_owned(), ..Config::default() };
+        assert!(config.warning().unwrap().contains("set access = on"));
+        assert_eq!(Config { access: true, ..config }.warning(), None);
+        assert_eq!(Config::default().warning(), None);
     }
 
     #[test]
