@@ -1,6 +1,6 @@
 # A name server and a broker in one container, with messages in the volume /data. docs/operating/containers.md says how to run it.
 
-FROM rust:1-bookworm AS build
+FROM rust:1.100-bookworm AS build
 WORKDIR /src
 COPY . .
 ENV CARGO_PROFILE_DIST_STRIP=debuginfo
