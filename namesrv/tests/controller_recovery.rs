@@ -7,9 +7,9 @@ use crate::quorum::broker::{
 };
 use crate::quorum::{TestQuorum, WAIT_TIMEOUT, wait_until};
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
-use openraft::{CommittedLeaderId, EntryPayload, Membership};
+use openraft::{EntryPayload, Membership};
 use ringmq_namesrv::controller::store::{self, log::LogStore};
-use ringmq_namesrv::controller::types::{LogEntry, LogId, RaftNode, Vote};
+use ringmq_namesrv::controller::types::{LeaderId, LogEntry, LogId, RaftNode, Vote};
 use ringmq_schema::error::Status;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -136,14 +136,15 @@ fn prepare_partial_voter_change(memberships: &[&[&[u64]]]) -> TestQuorum {
         let voters: Vec<BTreeSet<u64>> =
             voters.iter().map(|ids| ids.iter().copied().collect()).collect();
         let nodes: BTreeMap<u64, RaftNode> = (1..=4).map(node).collect();
-        let payload = EntryPayload::Membership(Membership::new(voters, nodes));
-        LogEntry { log_id: LogId::new(CommittedLeaderId::new(1, 1), index), payload }
+        let payload = EntryPayload::Membership(Membership::new(voters, nodes).unwrap());
+        LogEntry { log_id: LogId::new(LeaderId { term: 1, node_id: 1 }, index), payload }
     };
+    let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     for number in [1, 2, 4] {
         let _directory = store::open(&servers.data_dir(number), number, number).unwrap();
         let mut log = LogStore::open(&servers.data_dir(number)).unwrap();
         let entries: Vec<LogEntry> = (0..).zip(memberships).map(entry).collect();
-        futures_executor::block_on(async {
+        runtime.block_on(async {
             log.save_vote(&Vote::new(2, 1)).await.unwrap();
             log.blocking_append(entries).await.unwrap();
         });

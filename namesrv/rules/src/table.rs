@@ -35,6 +35,12 @@ pub struct CommandProposal {
     pub command: ControllerCommand,
 }
 
+impl std::fmt::Display for CommandProposal {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{:?} for replica set {:?}", self.command, self.set)
+    }
+}
+
 impl ControllerTable {
     /// Applies command number `change`. Returns the resulting entry.
     pub fn apply(

@@ -7,6 +7,7 @@
 use super::node::Controller;
 use super::peers::{AddressedPeerRequest, NodeStatus, PeerRequest};
 use super::types::NodeId;
+use openraft::async_runtime::WatchReceiver;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 use std::sync::Arc;
@@ -106,7 +107,7 @@ impl Controller {
             }
             let (applied, last) = {
                 let metrics = self.raft().metrics();
-                let metrics = metrics.borrow();
+                let metrics = metrics.borrow_watched();
                 (metrics.last_applied.map(|id| id.index), metrics.last_log_index)
             };
             let is_idle = self.leader().is_some() && applied >= last;

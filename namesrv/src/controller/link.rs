@@ -2,9 +2,10 @@
 //!
 //! Invariants:
 //! - a task of its own connects, does the TLS handshake and authenticates. That takes five round
-//!   trips, more than the Raft library waits for a response, so a caller that gives up interrupts
-//!   none of it;
-//! - every request ends, with its response or with an error;
+//!   trips, more than some callers wait for a response, so a caller that gives up interrupts none
+//!   of it;
+//! - every request ends, with its response or with an error. The Raft library relies on that, and
+//!   has no timeout of its own for appends and votes;
 //! - no more requests are in flight than the other side accepts, and forwarded ones never take the
 //!   slots of votes and heartbeats.
 

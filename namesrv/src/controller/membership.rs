@@ -8,13 +8,15 @@
 //!   missing from its `--peers`.
 //! - A change has three steps: the new name server gets the log, votes beside the old ones, and
 //!   replaces one. It repeats its request until it is a voter, and any leader takes the last step,
-//!   so an interrupted change is resumed.
+//!   so an interrupted change is resumed. The library omits the second step if every old majority
+//!   overlaps every new one, as when the quorum only grows by one.
 
 use super::node::Controller;
 use super::peers::{AddressedPeerRequest, NodeStatus, PeerRequest};
 use super::types::{NodeId, RaftNode};
 use anyhow::{Context, ensure};
 use openraft::ChangeMembers;
+use openraft::async_runtime::WatchReceiver;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -59,11 +61,11 @@ impl Controller {
         if self.leader().is_none_or(|(leader, _)| leader != self.node_id()) {
             return Ok(());
         }
-        let stored = self.raft().metrics().borrow().membership_config.clone();
+        let stored = self.raft().metrics().borrow_watched().membership_config.clone();
         let group = stored.membership();
         let highest = group.voter_ids().max().unwrap_or(0);
         let stale_learners: BTreeSet<NodeId> =
-            group.learner_ids().filter(|id| *id < highest).collect();
+            group.non_write_voter_ids().filter(|id| *id < highest).collect();
         if let [_, .., members] = &group.get_joint_config()[..] {
             self.raft().change_membership(members.clone(), false).await?;
             tracing::info!(?members, "an interrupted change of the quorum was completed");
@@ -173,7 +175,7 @@ impl Controller {
         members: BTreeSet<NodeId>,
     ) -> anyhow::Result<()> {
         let _changing = self.membership_lock.lock().await;
-        let stored = self.raft().metrics().borrow().membership_config.clone();
+        let stored = self.raft().metrics().borrow_watched().membership_config.clone();
         let known = stored.membership().get_node(&id);
         let is_same_disk = known.is_some_and(|known| known.disk == at.disk);
         if is_same_disk && stored.voter_ids().any(|voter| voter == id) {

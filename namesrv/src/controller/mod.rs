@@ -5,9 +5,11 @@
 //! - [`store`]: the Raft log and its snapshot on disk. [`types`]: what the Raft library needs;
 //! - [`node`]: the running controller. `health`: whether it commits. `restore`: a lost snapshot;
 //! - `membership`: how name servers form the quorum. `peers`: their RPCs, sent over a `link`;
+//! - `encoding`: the formats of disk and wire. `snapshot_transfer`: snapshots in chunks;
 //! - `requests`: the requests of brokers and operators. `admission`: which brokers may register.
 
 pub(crate) mod admission;
+mod encoding;
 mod health;
 mod link;
 mod membership;
@@ -15,5 +17,6 @@ pub mod node;
 mod peers;
 pub(crate) mod requests;
 mod restore;
+mod snapshot_transfer;
 pub mod store;
 pub mod types;

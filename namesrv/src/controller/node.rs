@@ -5,18 +5,24 @@
 //! routes are served meanwhile.
 
 use super::admission::RejectedRegistrations;
+use super::encoding::messages::{EncodedAppendResponse, EncodedVoteResponse, PeerRaftError};
 use super::health::ControllerHealth;
 use super::peers::{
     AddressedPeerRequest, MasterLiveness, NodeStatus, PeerNetwork, PeerRequest, SnapshotCopy,
+    encode_response,
 };
 use super::restore::open_state_machine;
+use super::snapshot_transfer::SnapshotReceiver;
 use super::store::log::LogStore;
-use super::store::machine::{self, ControllerStateMachine};
+use super::store::machine::{self, ControllerStateMachine, Raft};
 use super::store::{self, LockedDataDir, NodeIdentity};
-use super::types::{NodeId, Raft, RaftNode};
+use super::types::{NodeId, RaftNode};
 use crate::config::NamesrvConfig;
 use anyhow::{Context, ensure};
-use openraft::{Config, SnapshotPolicy};
+use openraft::async_runtime::WatchReceiver;
+use openraft::errors::ForwardReason;
+use openraft::raft::AppendEntriesRequest;
+use openraft::{Config, Instant as _, SnapshotPolicy};
 use ringmq_rules::candidates::ElectionPolicy;
 use ringmq_rules::handover;
 use ringmq_rules::liveness::{HandoverRequest, LivenessTracker, LivenessVerdict, ReplicaHeartbeat};
@@ -38,8 +44,6 @@ const HEARTBEATS_PER_TIMEOUT: u64 = 6;
 /// Entries between two snapshots, and how many are kept for name servers that are a bit behind.
 const SNAPSHOT_EVERY: u64 = 1_000;
 const ENTRIES_KEPT: u64 = 100;
-/// Maximum bytes of a snapshot in one frame; as JSON they are four times as long.
-const SNAPSHOT_CHUNK_BYTES: u64 = 32 << 10;
 /// A silent connection with a request in flight is replaced after this many times
 /// `election_timeout`. The same time is allowed for a chunk of a snapshot.
 const READ_TIMEOUT_FACTOR: u32 = 2;
@@ -51,6 +55,7 @@ const TICK_INTERVAL: Duration = Duration::from_millis(50);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for another name server's liveness verdict, unless a vote may take longer.
 const VERDICT_TIMEOUT: Duration = Duration::from_millis(300);
+const NO_MAJORITY: &str = "no majority of the name servers is reachable";
 
 /// Why a command was not applied, or may not have been.
 #[derive(Debug, thiserror::Error)]
@@ -69,6 +74,7 @@ pub struct Controller {
     machine: ControllerStateMachine,
     identity: NodeIdentity,
     peers: PeerNetwork,
+    snapshot_receiver: SnapshotReceiver,
     liveness: Mutex<LivenessTracker>,
     started: Instant,
     pub(super) policy: ElectionPolicy,
@@ -157,7 +163,6 @@ impl ControllerSetup {
         let disk = uuid::Uuid::new_v4().as_u64_pair().1;
         let directory = store::open(&config.data_dir, node, disk)?;
         let log = LogStore::open(&config.data_dir)?;
-        log.demote_to_candidate(node);
         Ok(ControllerSetup { directory, log, peers, config: config.clone(), dial })
     }
 
@@ -181,6 +186,7 @@ impl ControllerSetup {
             machine,
             identity: directory.identity,
             peers,
+            snapshot_receiver: SnapshotReceiver::default(),
             liveness: Mutex::new(LivenessTracker::new(silence_ms, 0)),
             started: Instant::now(),
             policy: ElectionPolicy {
@@ -218,8 +224,13 @@ fn raft_config(election_timeout_ms: u64) -> anyhow::Result<Config> {
         install_snapshot_timeout: election_timeout_ms * u64::from(READ_TIMEOUT_FACTOR),
         max_payload_entries: ENTRIES_PER_FRAME,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(SNAPSHOT_EVERY),
-        snapshot_max_chunk_size: SNAPSHOT_CHUNK_BYTES,
         max_in_snapshot_log_to_keep: ENTRIES_KEPT,
+        // A follower that was restored from a backup gets the log again.
+        allow_log_reversion: Some(true),
+        // A leader that restarts may be on an old copy of its disk, so it begins as a follower.
+        enable_leader_restore: Some(false),
+        // The wire has no such request.
+        enable_pre_vote: Some(false),
         ..Config::default()
     };
     config.validate().context("`election_timeout` is too short")
@@ -231,7 +242,7 @@ impl Controller {
         &self,
         proposal: CommandProposal,
     ) -> Result<ReplicaSetEntry, ProposalError> {
-        let mut reason = "no majority of the name servers is reachable".to_owned();
+        let mut reason = NO_MAJORITY.to_owned();
         let deadline = tokio::time::Instant::now() + PROPOSE_TIMEOUT;
         loop {
             // Commands name the state that they change, so a retry is safe.
@@ -292,7 +303,13 @@ impl Controller {
         if let Some(entry) = unchanged {
             return Ok(Ok(entry));
         }
-        let written = self.raft.client_write(proposal.clone()).await.map_err(io::Error::other)?;
+        let written = self.raft.client_write(proposal.clone()).await.map_err(|error| {
+            match error.forward_to_leader().map(|forward| &forward.reason) {
+                // The library's text would ask the operator to forward the request.
+                Some(ForwardReason::LeaseExpired) => io::Error::other(NO_MAJORITY),
+                _ => io::Error::other(error),
+            }
+        })?;
         self.mark_sender_alive(&proposal);
         written.data.ok_or_else(|| io::Error::other("the entry was no command"))
     }
@@ -405,7 +422,7 @@ impl Controller {
     /// Returns the voters, including a membership change that is not committed yet.
     pub fn voters(&self) -> BTreeMap<NodeId, RaftNode> {
         self.resolve_addresses(machine::voters(
-            self.raft.metrics().borrow().membership_config.membership(),
+            self.raft.metrics().borrow_watched().membership_config.membership(),
         ))
     }
 
@@ -420,17 +437,17 @@ impl Controller {
 
     /// Returns the leader that this name server follows, or itself.
     pub fn leader(&self) -> Option<(NodeId, RaftNode)> {
-        let (leader, silent_ms) = {
+        let (leader, silence) = {
             let metrics = self.raft.metrics();
-            let metrics = metrics.borrow();
-            (metrics.current_leader?, metrics.millis_since_quorum_ack)
+            let metrics = metrics.borrow_watched();
+            (metrics.current_leader?, metrics.last_quorum_acked.map(|at| at.elapsed()))
         };
         let mut voters = self.voters();
         // The library lets a leader stay in office without a majority.
-        let is_long = |ms| Duration::from_millis(ms) > 2 * self.election_timeout;
+        let is_long = |silence| silence > 2 * self.election_timeout;
         let is_cut_off =
-            leader == self.node_id() && voters.len() > 1 && silent_ms.is_none_or(is_long);
-        Some((leader, voters.remove(&leader)?)).filter(|_| !is_cut_off)
+            leader == self.node_id() && voters.len() > 1 && silence.is_none_or(is_long);
+        (!is_cut_off).then_some((leader, voters.remove(&leader)?))
     }
 
     /// Returns the leader, if commands are committed.
@@ -455,21 +472,28 @@ impl Controller {
             }
             Ok(AddressedPeerRequest { ask, .. }) => self.dispatch_peer_request(ask).await,
         };
-        // Strings can always be written as JSON.
-        let response =
-            response.unwrap_or_else(|error| serde_json::json!({ "Err": error }).to_string());
-        response.into_bytes()
+        response.unwrap_or_else(|error| encode_response::<()>(Err(&error))).into_bytes()
     }
 
     async fn dispatch_peer_request(&self, request: PeerRequest) -> Result<String, String> {
         fn ok(response: &impl Serialize) -> Result<String, String> {
-            let text = serde_json::to_string(response).map_err(|error| error.to_string())?;
-            Ok(format!("{{\"Ok\":{text}}}"))
+            Ok(encode_response(Ok(response)))
         }
+        let malformed = |error: io::Error| format!("the request cannot be read: {error}");
         match request {
-            PeerRequest::Append(request) => ok(&self.raft.append_entries(request).await),
-            PeerRequest::Vote(request) => ok(&self.raft.vote(request).await),
-            PeerRequest::Snapshot(request) => ok(&self.raft.install_snapshot(request).await),
+            PeerRequest::Append(request) => {
+                let request = AppendEntriesRequest::try_from(request).map_err(malformed)?;
+                let last = request.last_log_id();
+                let result = self.raft.append_entries(request).await.map_err(PeerRaftError::from);
+                ok(&result.map(|result| EncodedAppendResponse::new(result, last)))
+            }
+            PeerRequest::Vote(request) => {
+                let result = self.raft.vote(request.into()).await.map_err(PeerRaftError::from);
+                ok(&result.map(EncodedVoteResponse::from))
+            }
+            PeerRequest::Snapshot(chunk) => {
+                ok(&self.snapshot_receiver.receive(&self.raft, chunk).await.map_err(malformed)?)
+            }
             PeerRequest::Give(proposal) => {
                 let result = timeout(PROPOSE_TIMEOUT, self.commit_as_leader(proposal)).await;
                 let result = result.map_err(|_| "no majority responded in time".to_owned())?;
@@ -486,13 +510,13 @@ impl Controller {
     }
 
     fn snapshot_for_member(&self, node: NodeId, disk: u64) -> Result<SnapshotCopy, String> {
-        let members = self.raft.metrics().borrow().membership_config.clone();
+        let members = self.raft.metrics().borrow_watched().membership_config.clone();
         if members.membership().get_node(&node).is_none_or(|known| known.disk != disk) {
             return Err(format!("name server {node} on disk {disk:016x} is not in its quorum"));
         }
         let (meta, table) = self.machine.snapshot().ok_or("it has no snapshot")?;
         Ok(SnapshotCopy {
-            meta,
+            meta: (&meta).into(),
             table: String::from_utf8(table).map_err(|error| error.to_string())?,
         })
     }
@@ -539,7 +563,7 @@ impl Controller {
         let mut known = None;
         loop {
             sleep(TICK_INTERVAL).await;
-            let ended = self.raft.metrics().borrow().running_state.clone();
+            let ended = self.raft.metrics().borrow_watched().running_state.clone();
             if let Err(error) = ended {
                 let fault = format!("the controller of this name server has stopped: {error}");
                 tracing::error!("{fault}; restart it");

@@ -4,18 +4,24 @@
 //! one in the Raft log, so name servers can move. A wrong address does no harm: requests name the
 //! node id and the disk that they are for.
 
-use super::link::{PeerLink, PendingPeerResponse};
-use super::store::machine::RaftSnapshotMeta;
-use super::types::{LogId, NodeId, RaftNode, Types, Vote};
-use openraft::error::{InstallSnapshotError, RPCError, RaftError, RemoteError, Unreachable};
-use openraft::network::{Backoff, RPCOption, RaftNetwork, RaftNetworkFactory};
+use super::encoding::EncodedSnapshotMeta;
+use super::encoding::messages::{
+    EncodedAppend, EncodedAppendResponse, EncodedVoteRequest, EncodedVoteResponse, PeerRaftError,
+    SnapshotChunk, SnapshotChunkResponse,
+};
+use super::link::PeerLink;
+use super::snapshot_transfer::chunk_at;
+use super::types::{NodeId, RaftNode, RaftSnapshot, Types, Vote};
+use openraft::OptionalSend;
+use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
+use openraft::network::{Backoff, RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, VoteRequest, VoteResponse,
 };
 use ringmq_rules::liveness::LivenessVerdict;
 use ringmq_rules::replica_set::ElectedMaster;
 use ringmq_rules::table::CommandProposal;
+use ringmq_service::connection::with_timeout;
 use ringmq_service::tls::PeerDialer;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -27,13 +33,15 @@ use tokio::runtime::Handle;
 
 /// How long the leader waits before it tries an unreachable name server again.
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
+/// Attempts to send one chunk before the transfer of a snapshot begins again.
+const CHUNK_ATTEMPTS: u32 = 5;
 
 /// A request from one name server to another.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum PeerRequest {
-    Append(AppendEntriesRequest<Types>),
-    Vote(VoteRequest<NodeId>),
-    Snapshot(InstallSnapshotRequest<Types>),
+    Append(EncodedAppend),
+    Vote(EncodedVoteRequest),
+    Snapshot(SnapshotChunk),
     /// Forwards a proposed command to the leader.
     Give(CommandProposal),
     /// Queries whether the peer gets heartbeats from the master of this replica set.
@@ -85,7 +93,7 @@ pub(super) struct NodeStatus {
 /// Response to [`PeerRequest::CopySnapshot`].
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct SnapshotCopy {
-    pub(super) meta: RaftSnapshotMeta,
+    pub(super) meta: EncodedSnapshotMeta,
     pub(super) table: String,
 }
 
@@ -155,7 +163,13 @@ impl PeerNetwork {
     }
 }
 
-fn decode_response<T: DeserializeOwned>(response: &[u8]) -> io::Result<T> {
+/// Returns the JSON of a response, or of the reason why there is none.
+pub(super) fn encode_response<T: Serialize>(response: Result<&T, &str>) -> String {
+    serde_json::to_string(&response)
+        .unwrap_or_else(|error| serde_json::json!({ "Err": error.to_string() }).to_string())
+}
+
+pub(super) fn decode_response<T: DeserializeOwned>(response: &[u8]) -> io::Result<T> {
     let response: Result<T, String> = serde_json::from_slice(response)?;
     response.map_err(io::Error::other)
 }
@@ -165,141 +179,102 @@ impl RaftNetworkFactory<Types> for PeerNetwork {
 
     async fn new_client(&mut self, target: NodeId, node: &RaftNode) -> RaftPeer {
         let link = self.link(&self.resolve_address(target, node).address);
-        RaftPeer {
-            target,
-            disk_id: node.disk,
-            link,
-            entries_in_flight: None,
-            heartbeat_in_flight: None,
-        }
+        RaftPeer { target, disk_id: node.disk, link }
     }
 }
 
 /// One name server, as the Raft library sees it.
 ///
-/// The library waits for the response to an append for one heartbeat interval only, and then
-/// retries. So an append that it gave up stays in flight here, and its response is used for the
-/// retry. To Raft, that is a response which the network delayed.
+/// Appends and votes wait as long as the link does, and not only for the heartbeat interval that
+/// the library suggests: a round trip or a flush may take longer.
 #[derive(Debug)]
 pub(super) struct RaftPeer {
     target: NodeId,
     disk_id: u64,
     link: PeerLink,
-    /// The library sends heartbeats between retries, so each kind has a slot of its own.
-    entries_in_flight: Option<InFlightAppend>,
-    heartbeat_in_flight: Option<InFlightAppend>,
 }
 
-/// An `AppendEntries` request that awaits its response.
-#[derive(Debug)]
-struct InFlightAppend {
-    key: AppendEntriesRetryKey,
-    /// The entry up to which the logs match if it succeeds.
-    last: Option<LogId>,
-    pending: PendingPeerResponse,
-}
-
-/// What a retry has in common with the first attempt. It may have more entries.
-#[derive(Debug, PartialEq, Eq)]
-struct AppendEntriesRetryKey {
-    vote: Vote,
-    previous: Option<LogId>,
-    /// The leader's commit index. Set only for heartbeats, which tell followers of a commit without
-    /// delay.
-    committed: Option<LogId>,
-}
-
-type RaftRpcError<E> = RPCError<NodeId, RaftNode, RaftError<NodeId, E>>;
-
-fn unreachable<E: std::error::Error>(error: &io::Error) -> RPCError<NodeId, RaftNode, E> {
-    RPCError::Unreachable(Unreachable::new(error))
+fn unreachable(error: io::Error) -> Unreachable<Types> {
+    Unreachable::new(&error)
 }
 
 impl RaftPeer {
-    fn send(&self, request: PeerRequest) -> io::Result<PendingPeerResponse> {
-        self.link.send(serde_json::to_vec(&AddressedPeerRequest {
-            to: Some((self.target, self.disk_id)),
-            ask: request,
-        })?)
-    }
-
-    fn in_flight_append_slot(&mut self, is_heartbeat: bool) -> &mut Option<InFlightAppend> {
-        if is_heartbeat { &mut self.heartbeat_in_flight } else { &mut self.entries_in_flight }
-    }
-
-    async fn call<T, E>(&self, request: PeerRequest) -> Result<T, RPCError<NodeId, RaftNode, E>>
-    where
-        T: DeserializeOwned,
-        E: DeserializeOwned + std::error::Error,
-    {
-        let body = async { self.send(request)?.wait().await }.await;
-        self.parse_response(body)
-    }
-
-    #[allow(clippy::result_large_err)] // The library's error.
-    fn parse_response<T, E>(
+    async fn call<T: DeserializeOwned>(
         &self,
-        body: io::Result<Vec<u8>>,
-    ) -> Result<T, RPCError<NodeId, RaftNode, E>>
-    where
-        T: DeserializeOwned,
-        E: DeserializeOwned + std::error::Error,
-    {
-        match body.and_then(|body| decode_response::<Result<T, E>>(&body)) {
-            Ok(Ok(response)) => Ok(response),
-            Ok(Err(error)) => Err(RPCError::RemoteError(RemoteError::new(self.target, error))),
-            Err(error) => Err(unreachable(&error)),
+        ask: PeerRequest,
+    ) -> io::Result<Result<T, PeerRaftError>> {
+        let call = AddressedPeerRequest { to: Some((self.target, self.disk_id)), ask };
+        decode_response(&self.link.send(serde_json::to_vec(&call)?)?.wait().await?)
+    }
+
+    /// Sends all chunks, and returns the follower's vote.
+    async fn send_snapshot(
+        &self,
+        vote: Vote,
+        snapshot: &RaftSnapshot,
+        chunk_timeout: Duration,
+    ) -> io::Result<Vote> {
+        let (mut offset, mut attempts) = (0, 0);
+        loop {
+            let chunk = chunk_at(vote, snapshot, offset);
+            let (bytes, is_last) = (chunk.data.len(), chunk.done);
+            let call = self.call::<SnapshotChunkResponse>(PeerRequest::Snapshot(chunk));
+            attempts += 1;
+            match with_timeout(chunk_timeout, call).await {
+                Ok(response) => {
+                    let theirs = Vote::from(response.map_err(io::Error::other)?.vote);
+                    if is_last || theirs > vote {
+                        return Ok(theirs);
+                    }
+                    (offset, attempts) = (offset + bytes, 0);
+                }
+                Err(_) if attempts < CHUNK_ATTEMPTS => tokio::time::sleep(RETRY_BACKOFF).await,
+                Err(error) => return Err(error),
+            }
         }
     }
 }
 
-impl RaftNetwork<Types> for RaftPeer {
+impl RaftNetworkV2<Types> for RaftPeer {
+    type SnapshotData = Vec<u8>;
+
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<Types>,
         _: RPCOption,
-    ) -> Result<AppendEntriesResponse<NodeId>, RPCError<NodeId, RaftNode, RaftError<NodeId>>> {
-        let is_heartbeat = request.entries.is_empty();
-        let committed = request.leader_commit.filter(|_| is_heartbeat);
-        let key =
-            AppendEntriesRetryKey { vote: request.vote, previous: request.prev_log_id, committed };
-        let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
-        let append =
-            match self.in_flight_append_slot(is_heartbeat).take().filter(|sent| sent.key == key) {
-                Some(sent) => sent,
-                None => match self.send(PeerRequest::Append(request)) {
-                    Ok(pending) => InFlightAppend { key, last, pending },
-                    Err(error) => return Err(unreachable(&error)),
-                },
-            };
-        let sent_last = append.last;
-        let body = self.in_flight_append_slot(is_heartbeat).insert(append).pending.wait().await;
-        *self.in_flight_append_slot(is_heartbeat) = None;
-        Ok(match self.parse_response::<_, RaftError<NodeId>>(body)? {
-            AppendEntriesResponse::Success if sent_last < last => {
-                AppendEntriesResponse::PartialSuccess(sent_last)
-            }
-            response => response,
-        })
-    }
-
-    async fn install_snapshot(
-        &mut self,
-        request: InstallSnapshotRequest<Types>,
-        _: RPCOption,
-    ) -> Result<InstallSnapshotResponse<NodeId>, RaftRpcError<InstallSnapshotError>> {
-        self.call(PeerRequest::Snapshot(request)).await
+    ) -> Result<AppendResult<Types>, RPCError<Types>> {
+        let (previous, last) = (request.prev_log_id, request.last_log_id());
+        let response = self.call(PeerRequest::Append(request.into())).await.map_err(unreachable)?;
+        let response: EncodedAppendResponse = response.map_err(|error| Unreachable::new(&error))?;
+        Ok(response.into_result(previous, last).map_err(unreachable)?)
     }
 
     async fn vote(
         &mut self,
-        request: VoteRequest<NodeId>,
+        request: VoteRequest<Types>,
         _: RPCOption,
-    ) -> Result<VoteResponse<NodeId>, RPCError<NodeId, RaftNode, RaftError<NodeId>>> {
-        self.call(PeerRequest::Vote(request)).await
+    ) -> Result<VoteResponse<Types>, RPCError<Types>> {
+        let response = self.call(PeerRequest::Vote(request.into())).await.map_err(unreachable)?;
+        let response: EncodedVoteResponse = response.map_err(|error| Unreachable::new(&error))?;
+        Ok(response.into())
     }
 
-    fn backoff(&self) -> Backoff {
-        Backoff::new(std::iter::repeat(RETRY_BACKOFF))
+    async fn full_snapshot(
+        &mut self,
+        vote: Vote,
+        snapshot: RaftSnapshot,
+        cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
+        option: RPCOption,
+    ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
+        tokio::select! {
+            closed = cancel => Err(closed.into()),
+            sent = self.send_snapshot(vote, &snapshot, option.hard_ttl()) => {
+                Ok(SnapshotResponse::new(sent.map_err(unreachable)?))
+            }
+        }
+    }
+
+    fn backoff(&self) -> Option<Backoff> {
+        Some(Backoff::new(std::iter::repeat(RETRY_BACKOFF)))
     }
 }

@@ -8,6 +8,7 @@ use super::peers::{AddressedPeerRequest, PeerNetwork, PeerRequest, SnapshotCopy}
 use super::store::log::LogStore;
 use super::store::machine::ControllerStateMachine;
 use super::store::{BAD_DATA_DIR_ADVICE, NodeIdentity};
+use super::types::RaftSnapshotMeta;
 use anyhow::bail;
 use std::collections::BTreeMap;
 use std::io;
@@ -40,8 +41,11 @@ pub(super) async fn open_state_machine(
     let mut reasons = BTreeMap::new();
     while started.elapsed() < COPY_TIMEOUT {
         for (id, address) in others() {
-            let reason = match peers.call::<SnapshotCopy>(address, &call).await {
-                Ok(SnapshotCopy { meta, table }) if meta.last_log_id >= log.last_purged_id() => {
+            let copy = peers.call::<SnapshotCopy>(address, &call).await;
+            let copy =
+                copy.and_then(|copy| Ok((RaftSnapshotMeta::try_from(copy.meta)?, copy.table)));
+            let reason = match copy {
+                Ok((meta, table)) if meta.last_log_id >= log.last_purged_id() => {
                     // The same steps, in the same order, as when the leader sends a snapshot.
                     log.truncate_snapshot_conflicts(meta.last_log_id)?;
                     ControllerStateMachine::store_snapshot(directory, &meta, table.as_bytes())?;

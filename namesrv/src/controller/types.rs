@@ -3,7 +3,6 @@
 use ringmq_rules::replica_set::CommandRejection;
 use ringmq_rules::table::{CommandProposal, ReplicaSetEntry};
 use serde::{Deserialize, Serialize};
-use std::io::Cursor;
 
 /// Raft node id of a name server. It is never reused after its disk was lost.
 pub type NodeId = u64;
@@ -34,16 +33,22 @@ openraft::declare_raft_types!(
         R = ApplyResult,
         NodeId = NodeId,
         Node = RaftNode,
-        SnapshotData = Cursor<Vec<u8>>,
+        LeaderId = LeaderId,
 );
 
+/// Ordered by term and then by node id. The votes and logs of all releases rely on this order.
+pub type LeaderId = openraft::impls::leader_id_adv::LeaderId<u64, NodeId>;
 /// An entry of the Raft log.
-pub type LogEntry = openraft::Entry<Types>;
+pub type LogEntry = openraft::Entry<LeaderId, openraft::EntryPayload<CommandProposal, RaftGroup>>;
 /// Identifies an entry of the Raft log by its leader's term and its index.
-pub type LogId = openraft::LogId<NodeId>;
+pub type LogId = openraft::LogId<LeaderId>;
 /// A vote of a name server.
-pub type Vote = openraft::Vote<NodeId>;
+pub type Vote = openraft::Vote<LeaderId>;
+/// The voters and learners of the Raft group.
+pub type RaftGroup = openraft::Membership<NodeId, RaftNode>;
 /// The members of the Raft group, and the log entry that set them.
-pub type Membership = openraft::StoredMembership<NodeId, RaftNode>;
-/// Handle to the running Raft node.
-pub type Raft = openraft::Raft<Types>;
+pub type Membership = openraft::StoredMembership<LeaderId, RaftGroup>;
+/// Metadata of a snapshot: its last log entry and the membership.
+pub type RaftSnapshotMeta = openraft::SnapshotMeta<LeaderId, RaftGroup>;
+/// A snapshot, with the table as JSON.
+pub type RaftSnapshot = openraft::Snapshot<LeaderId, RaftGroup, Vec<u8>>;

@@ -1,10 +1,11 @@
 //! The Raft log: votes and entries in one file, and in memory.
 
-use super::super::types::{LogEntry, LogId, NodeId, Types, Vote};
+use super::super::encoding::{EncodedEntry, EncodedLogId, EncodedVote};
+use super::super::types::{LogEntry, LogId, Types, Vote};
 use super::machine::DurableSnapshotWatch;
 use super::records::RecordFile;
-use openraft::storage::{LogFlushed, LogState, RaftLogStorage};
-use openraft::{OptionalSend, RaftLogId, RaftLogReader, StorageError, StorageIOError};
+use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
+use openraft::{OptionalSend, RaftLogReader};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -13,16 +14,16 @@ use std::ops::RangeBounds;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize)]
 enum RaftLogRecord {
-    Vote(Vote),
-    Entry(LogEntry),
+    Vote(EncodedVote),
+    Entry(EncodedEntry),
     /// Discards the entries from this index on.
     Truncate(u64),
     /// Entries up to this one are in the snapshot.
-    Purge(LogId),
+    Purge(EncodedLogId),
     /// Entries up to this one are committed. A stale value does no harm.
-    Committed(Option<LogId>),
+    Committed(Option<EncodedLogId>),
 }
 
 #[derive(Debug, Default)]
@@ -34,27 +35,30 @@ struct RaftLogState {
 }
 
 impl RaftLogState {
-    fn apply(&mut self, record: RaftLogRecord) {
+    fn apply(&mut self, record: RaftLogRecord) -> io::Result<()> {
         match record {
-            RaftLogRecord::Vote(vote) => self.vote = Some(vote),
+            RaftLogRecord::Vote(vote) => self.vote = Some(vote.into()),
             RaftLogRecord::Entry(entry) => {
+                let entry = LogEntry::try_from(entry)?;
                 self.entries.insert(entry.log_id.index, entry);
             }
             RaftLogRecord::Truncate(from) => drop(self.entries.split_off(&from)),
             RaftLogRecord::Purge(upto) => {
+                let upto = LogId::from(upto);
                 self.entries = self.entries.split_off(&(upto.index + 1));
                 self.purged = Some(upto);
             }
-            RaftLogRecord::Committed(committed) => self.committed = committed,
+            RaftLogRecord::Committed(committed) => self.committed = committed.map(Into::into),
         }
+        Ok(())
     }
 
     /// The records of a compacted file with the same state.
     fn to_records(&self) -> Vec<RaftLogRecord> {
-        let vote = self.vote.map(RaftLogRecord::Vote);
-        let purged = self.purged.map(RaftLogRecord::Purge);
-        let entries = self.entries.values().cloned().map(RaftLogRecord::Entry);
-        let committed = RaftLogRecord::Committed(self.committed);
+        let vote = self.vote.map(Into::into).map(RaftLogRecord::Vote);
+        let purged = self.purged.map(Into::into).map(RaftLogRecord::Purge);
+        let entries = self.entries.values().cloned().map(Into::into).map(RaftLogRecord::Entry);
+        let committed = RaftLogRecord::Committed(self.committed.map(Into::into));
         vote.into_iter().chain(purged).chain(entries).chain([committed]).collect()
     }
 }
@@ -84,7 +88,7 @@ impl LogStore {
         let (file, records) = RecordFile::open(&path)?;
         let mut state = RaftLogState::default();
         for record in records {
-            state.apply(serde_json::from_slice(&record)?);
+            state.apply(serde_json::from_slice(&record)?)?;
         }
         Ok(LogStore {
             inner: Arc::new(Mutex::new(LogStoreInner { path, file, state })),
@@ -97,14 +101,6 @@ impl LogStore {
     #[must_use]
     pub fn purging_after_snapshot(self, snapshot: DurableSnapshotWatch) -> LogStore {
         LogStore { snapshot: Some(snapshot), ..self }
-    }
-
-    /// Makes this name server a candidate if it was the leader. The library would continue in the
-    /// same term, and on a stale copy of the disk give new entries the ids of committed ones.
-    pub fn demote_to_candidate(&self, node: NodeId) {
-        if let Some(vote) = &mut self.lock().state.vote {
-            vote.committed &= vote.leader_id().voted_for() != Some(node);
-        }
     }
 
     /// Drops the entries that contradict a snapshot which ends with `snapshot_last`.
@@ -121,7 +117,7 @@ impl LogStore {
     pub fn drop_up_to(&self, last: Option<LogId>) -> io::Result<()> {
         let Some(last) = last else { return Ok(()) };
         let mut inner = self.lock();
-        inner.state.apply(RaftLogRecord::Purge(last));
+        inner.state.apply(RaftLogRecord::Purge(last.into()))?;
         inner.file = RecordFile::replace(&inner.path, &encode(&inner.state.to_records())?)?;
         Ok(())
     }
@@ -138,30 +134,29 @@ impl LogStore {
     fn write(&self, records: Vec<RaftLogRecord>, durable: bool) -> io::Result<()> {
         let mut inner = self.lock();
         inner.file.append(&encode(&records)?, durable)?;
-        records.into_iter().for_each(|record| inner.state.apply(record));
-        Ok(())
+        records.into_iter().try_for_each(|record| inner.state.apply(record))
     }
-}
-
-fn log_write_error(error: &io::Error) -> StorageError<NodeId> {
-    StorageIOError::write_logs(error).into()
 }
 
 impl RaftLogReader<Types> for LogStore {
     async fn try_get_log_entries<R: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: R,
-    ) -> Result<Vec<LogEntry>, StorageError<NodeId>> {
+    ) -> io::Result<Vec<LogEntry>> {
         Ok(self.lock().state.entries.range(range).map(|(_, entry)| entry.clone()).collect())
+    }
+
+    async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
+        Ok(self.lock().state.vote)
     }
 }
 
 impl RaftLogStorage<Types> for LogStore {
     type LogReader = LogStore;
 
-    async fn get_log_state(&mut self) -> Result<LogState<Types>, StorageError<NodeId>> {
+    async fn get_log_state(&mut self) -> io::Result<LogState<Types>> {
         let RaftLogState { purged, entries, .. } = &self.lock().state;
-        let last = entries.last_key_value().map(|(_, entry)| *entry.get_log_id());
+        let last = entries.last_key_value().map(|(_, entry)| entry.log_id);
         Ok(LogState { last_purged_log_id: *purged, last_log_id: last.or(*purged) })
     }
 
@@ -169,48 +164,37 @@ impl RaftLogStorage<Types> for LogStore {
         self.clone()
     }
 
-    async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError<NodeId>> {
-        let saved = self.write(vec![RaftLogRecord::Vote(*vote)], true);
-        saved.map_err(|error| StorageIOError::write_vote(&error).into())
+    async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
+        self.write(vec![RaftLogRecord::Vote((*vote).into())], true)
     }
 
-    async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError<NodeId>> {
-        Ok(self.lock().state.vote)
+    async fn save_committed(&mut self, upto: Option<LogId>) -> io::Result<()> {
+        self.write(vec![RaftLogRecord::Committed(upto.map(Into::into))], false)
     }
 
-    async fn save_committed(&mut self, upto: Option<LogId>) -> Result<(), StorageError<NodeId>> {
-        self.write(vec![RaftLogRecord::Committed(upto)], false)
-            .map_err(|error| log_write_error(&error))
-    }
-
-    async fn read_committed(&mut self) -> Result<Option<LogId>, StorageError<NodeId>> {
+    async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
         Ok(self.lock().state.committed)
     }
 
-    async fn append<I>(
-        &mut self,
-        entries: I,
-        callback: LogFlushed<Types>,
-    ) -> Result<(), StorageError<NodeId>>
+    async fn append<I>(&mut self, entries: I, callback: IOFlushed<Types>) -> io::Result<()>
     where
         I: IntoIterator<Item = LogEntry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let records = entries.into_iter().map(RaftLogRecord::Entry).collect();
-        self.write(records, true).map_err(|error| log_write_error(&error))?;
-        callback.log_io_completed(Ok(()));
+        let records = entries.into_iter().map(Into::into).map(RaftLogRecord::Entry).collect();
+        self.write(records, true)?;
+        callback.io_completed(Ok(()));
         Ok(())
     }
 
-    async fn truncate(&mut self, from: LogId) -> Result<(), StorageError<NodeId>> {
-        self.write(vec![RaftLogRecord::Truncate(from.index)], true)
-            .map_err(|error| log_write_error(&error))
+    async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
+        self.write(vec![RaftLogRecord::Truncate(last.map_or(0, |last| last.index + 1))], true)
     }
 
-    async fn purge(&mut self, upto: LogId) -> Result<(), StorageError<NodeId>> {
+    async fn purge(&mut self, upto: LogId) -> io::Result<()> {
         if let Some(snapshot) = &mut self.snapshot {
-            snapshot.wait_for(upto).await.map_err(|error| log_write_error(&error))?;
+            snapshot.wait_for(upto).await?;
         }
-        self.drop_up_to(Some(upto)).map_err(|error| log_write_error(&error))
+        self.drop_up_to(Some(upto))
     }
 }

@@ -1,21 +1,23 @@
 //! The Raft state machine: the table of replica sets, and its snapshot.
 
-use super::super::types::{ApplyResult, LogEntry, LogId, Membership, NodeId, RaftNode, Types};
-use super::records::{self, RecordFile};
-use openraft::storage::{RaftStateMachine, Snapshot};
-use openraft::{
-    AnyError, EntryPayload, OptionalSend, RaftSnapshotBuilder, SnapshotMeta, StorageError,
-    StorageIOError,
+use super::super::encoding::EncodedSnapshotMeta;
+use super::super::types::{
+    ApplyResult, LogEntry, LogId, Membership, NodeId, RaftGroup, RaftNode, RaftSnapshot,
+    RaftSnapshotMeta, Types,
 };
+use super::records::{self, RecordFile};
+use futures_util::{Stream, TryStreamExt};
+use openraft::storage::{EntryResponder, RaftStateMachine};
+use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use ringmq_rules::table::ControllerTable;
 use std::collections::BTreeMap;
-use std::io::{self, Cursor};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
 
-/// Metadata of a snapshot: its last log entry and the membership.
-pub type RaftSnapshotMeta = SnapshotMeta<NodeId, RaftNode>;
+/// Handle to the running Raft node.
+pub type Raft = openraft::Raft<Types, ControllerStateMachine>;
 
 #[derive(Debug, Clone, Default)]
 struct AppliedState {
@@ -55,8 +57,8 @@ impl ControllerStateMachine {
         let path = directory.join("snapshot");
         let mut state = AppliedState::default();
         if let [meta, data] = &records::read(&path)?.records[..] {
-            let meta: RaftSnapshotMeta = serde_json::from_slice(meta)?;
-            state.install(meta, data.clone())?;
+            let meta: EncodedSnapshotMeta = serde_json::from_slice(meta)?;
+            state.install(meta.try_into()?, data.clone())?;
         }
         if state.applied < purged {
             let text = format!("{} is missing, older than the log, or corrupt", path.display());
@@ -121,11 +123,12 @@ impl ControllerStateMachine {
 fn write_snapshot(path: &Path, meta: &RaftSnapshotMeta, data: &[u8]) -> io::Result<()> {
     // A snapshot that cannot be read would keep the name server from starting.
     serde_json::from_slice::<ControllerTable>(data)?;
-    RecordFile::replace(path, &[serde_json::to_vec(meta)?, data.to_vec()]).map(drop)
+    let meta = serde_json::to_vec(&EncodedSnapshotMeta::from(meta))?;
+    RecordFile::replace(path, &[meta, data.to_vec()]).map(drop)
 }
 
 /// Returns the voters of a membership with their nodes.
-pub fn voters(group: &openraft::Membership<NodeId, RaftNode>) -> BTreeMap<NodeId, RaftNode> {
+pub fn voters(group: &RaftGroup) -> BTreeMap<NodeId, RaftNode> {
     group.voter_ids().filter_map(|id| Some((id, group.get_node(&id)?.clone()))).collect()
 }
 
@@ -137,90 +140,73 @@ impl AppliedState {
         self.snapshot = Some((meta, data));
         Ok(())
     }
-}
 
-fn snapshot_write_error(meta: &RaftSnapshotMeta, error: &io::Error) -> StorageError<NodeId> {
-    StorageIOError::write_snapshot(Some(meta.signature()), AnyError::new(error)).into()
+    fn apply(&mut self, LogEntry { log_id, payload }: LogEntry) -> ApplyResult {
+        self.applied = Some(log_id);
+        match payload {
+            EntryPayload::Blank => None,
+            EntryPayload::Normal(proposal) => Some(self.table.apply(log_id.index, &proposal)),
+            EntryPayload::Membership(membership) => {
+                if self.table.group == 0 {
+                    let disks = membership.nodes().map(|(_, node)| node.disk);
+                    self.table.group = disks.fold(0, |all, disk| all ^ disk);
+                }
+                self.membership = Membership::new(Some(log_id), membership);
+                None
+            }
+        }
+    }
 }
 
 impl RaftSnapshotBuilder<Types> for ControllerStateMachine {
-    async fn build_snapshot(&mut self) -> Result<Snapshot<Types>, StorageError<NodeId>> {
+    type SnapshotData = Vec<u8>;
+
+    async fn build_snapshot(&mut self) -> io::Result<RaftSnapshot> {
         let AppliedState { table, applied, membership, .. } = self.lock().clone();
-        let snapshot_id =
-            applied.map_or_else(String::new, |id| format!("{}-{}", id.leader_id, id.index));
-        let meta =
-            RaftSnapshotMeta { last_log_id: applied, last_membership: membership, snapshot_id };
-        let data = serde_json::to_vec(&table).map_err(io::Error::from);
-        let data = data.and_then(|data| self.persist_snapshot(&meta, &data).map(|()| data));
-        let data = data.map_err(|error| snapshot_write_error(&meta, &error))?;
+        let meta = RaftSnapshotMeta { last_log_id: applied, last_membership: membership };
+        let data = serde_json::to_vec(&table)?;
+        self.persist_snapshot(&meta, &data)?;
         self.lock().snapshot = Some((meta.clone(), data.clone()));
-        Ok(Snapshot { meta, snapshot: Box::new(Cursor::new(data)) })
+        Ok(RaftSnapshot { meta, snapshot: data })
     }
 }
 
 impl RaftStateMachine<Types> for ControllerStateMachine {
+    type SnapshotData = Vec<u8>;
     type SnapshotBuilder = ControllerStateMachine;
 
-    async fn applied_state(&mut self) -> Result<(Option<LogId>, Membership), StorageError<NodeId>> {
+    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, Membership)> {
         let state = self.lock();
         Ok((state.applied, state.membership.clone()))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<ApplyResult>, StorageError<NodeId>>
+    async fn apply<S>(&mut self, mut entries: S) -> io::Result<()>
     where
-        I: IntoIterator<Item = LogEntry> + OptionalSend,
-        I::IntoIter: OptionalSend,
+        S: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + OptionalSend,
     {
-        let mut state = self.lock();
-        let mut apply_entry = |LogEntry { log_id, payload }| {
-            state.applied = Some(log_id);
-            match payload {
-                EntryPayload::Blank => None,
-                EntryPayload::Normal(proposal) => Some(state.table.apply(log_id.index, &proposal)),
-                EntryPayload::Membership(membership) => {
-                    if state.table.group == 0 {
-                        let disks = membership.nodes().map(|(_, node)| node.disk);
-                        state.table.group = disks.fold(0, |all, disk| all ^ disk);
-                    }
-                    state.membership = Membership::new(Some(log_id), membership);
-                    None
-                }
+        while let Some((entry, responder)) = entries.try_next().await? {
+            let result = self.lock().apply(entry);
+            if let Some(responder) = responder {
+                responder.send(result);
             }
-        };
-        let applied = entries.into_iter().map(&mut apply_entry).collect();
-        drop(state);
+        }
         self.0.table_changed.send_replace(());
-        Ok(applied)
+        Ok(())
     }
 
     async fn get_snapshot_builder(&mut self) -> ControllerStateMachine {
         self.clone()
     }
 
-    async fn begin_receiving_snapshot(
-        &mut self,
-    ) -> Result<Box<Cursor<Vec<u8>>>, StorageError<NodeId>> {
-        Ok(Box::default())
-    }
-
-    async fn install_snapshot(
-        &mut self,
-        meta: &RaftSnapshotMeta,
-        snapshot: Box<Cursor<Vec<u8>>>,
-    ) -> Result<(), StorageError<NodeId>> {
-        let data = snapshot.into_inner();
-        let written = self.persist_snapshot(meta, &data);
-        let installed = written.and_then(|()| self.lock().install(meta.clone(), data));
-        installed.map_err(|error| snapshot_write_error(meta, &error))?;
+    async fn install_snapshot(&mut self, meta: &RaftSnapshotMeta, data: Vec<u8>) -> io::Result<()> {
+        self.persist_snapshot(meta, &data)?;
+        self.lock().install(meta.clone(), data)?;
         self.0.table_changed.send_replace(());
         Ok(())
     }
 
-    async fn get_current_snapshot(
-        &mut self,
-    ) -> Result<Option<Snapshot<Types>>, StorageError<NodeId>> {
-        let snapshot = self.snapshot();
-        Ok(snapshot.map(|(meta, data)| Snapshot { meta, snapshot: Box::new(Cursor::new(data)) }))
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<RaftSnapshot>> {
+        Ok(self.snapshot().map(|(meta, snapshot)| RaftSnapshot { meta, snapshot }))
     }
 }
 
@@ -228,7 +214,8 @@ impl RaftStateMachine<Types> for ControllerStateMachine {
 mod tests {
     use super::super::log::LogStore;
     use super::*;
-    use openraft::testing::{StoreBuilder, Suite};
+    use openraft::StorageError;
+    use openraft::testing::log::{StoreBuilder, Suite};
     use tempfile::TempDir;
 
     struct TestStoreBuilder;
@@ -236,7 +223,7 @@ mod tests {
     impl StoreBuilder<Types, LogStore, ControllerStateMachine, TempDir> for TestStoreBuilder {
         async fn build(
             &self,
-        ) -> Result<(TempDir, LogStore, ControllerStateMachine), StorageError<NodeId>> {
+        ) -> Result<(TempDir, LogStore, ControllerStateMachine), StorageError<Types>> {
             let dir = tempfile::tempdir().unwrap();
             let log = LogStore::open(dir.path()).unwrap();
             let machine = ControllerStateMachine::open(dir.path(), None).unwrap();
@@ -244,8 +231,8 @@ mod tests {
         }
     }
 
-    #[test]
-    fn the_store_passes_the_librarys_own_tests() {
-        Suite::test_all(TestStoreBuilder).unwrap();
+    #[tokio::test]
+    async fn the_store_passes_the_librarys_own_tests() {
+        Suite::test_all(TestStoreBuilder).await.unwrap();
     }
 }
