@@ -34,7 +34,7 @@ fn build_once(targets: [&str; 2]) -> PathBuf {
         return workspace().join(directory);
     }
     let test = std::env::current_exe().expect("a test has a path");
-    let directory = test.parent().and_then(Path::parent).expect("target/PROFILE/deps/test");
+    let directory = test.ancestors().nth(5).expect("target/PROFILE/build/PACKAGE/HASH/out/TEST");
     // A run without a filter needs every program, and no test should meet a build halfway.
     let unfiltered = std::env::args().skip(1).all(|argument| argument.starts_with('-'));
     let mut builds = BUILDS.lock().expect("not poisoned");

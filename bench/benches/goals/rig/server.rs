@@ -69,8 +69,7 @@ pub fn build_and_locate_binary(name: &str) -> anyhow::Result<PathBuf> {
     }
     static BIN_DIR: OnceLock<PathBuf> = OnceLock::new();
     if BIN_DIR.get().is_none() || name == GATEWAY || name == CLI {
-        let bench = std::env::current_exe()?;
-        let target = bench.ancestors().nth(3).context("target/PROFILE/deps/bench")?;
+        let target = Path::new(env!("CARGO_TARGET_TMPDIR")).parent().context("target/tmp")?;
         let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
         let mut build = Command::new(cargo);
         build.args(["build", "--quiet", "-p", "ringmq-broker", "-p", "ringmq-namesrv", "--bins"]);
