@@ -189,7 +189,7 @@ class Pod:
                 if f"Uid:\t{self.spec['securityContext']['runAsUser']}\t" in Path(f"/proc/{pid}/status").read_text():
                     self.pid = pid
                     return
-            except (ValueError, OSError):
+            except ValueError, OSError:
                 pass
             time.sleep(0.01)
 
@@ -222,7 +222,7 @@ class Pod:
         named = {port["name"]: port["containerPort"] for port in self.container["ports"]}
         return int(named.get(port, port))
 
-    def probe(self, kind: str) -> "Probe":
+    def probe(self, kind: str) -> Probe:
         return Probe(self, self.container.get(f"{kind}Probe"))
 
     def stop(self) -> None:
@@ -281,7 +281,7 @@ class Probe:
                 with connection.getresponse() as response:
                     return 200 <= response.status < 400
             return True
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return False
 
 

@@ -11,7 +11,20 @@ from concurrent.futures import ThreadPoolExecutor
 
 import scenes
 from proton import (
-    Delivery, Described, Message, Timeout, char, decimal32, float32, int32, symbol, timestamp, ubyte, uint, ulong, ushort,
+    Delivery,
+    Described,
+    Message,
+    Timeout,
+    char,
+    decimal32,
+    float32,
+    int32,
+    symbol,
+    timestamp,
+    ubyte,
+    uint,
+    ulong,
+    ushort,
 )
 from proton.reactor import AtMostOnce, Copy, Filter, LinkOption, Selector
 from proton.utils import BlockingConnection, LinkDetached, SyncRequestResponse

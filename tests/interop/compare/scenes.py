@@ -20,7 +20,7 @@ def run(prefix, scenarios):
 
         try:
             scenario(f"{prefix}-{title}", saw)
-        except Exception as error:
+        except Exception as error:  # noqa: BLE001 - any failure is an observation
             traceback.print_exc()
             saw("failed", repr(error))
 
