@@ -198,12 +198,6 @@ impl NamesrvConnection {
     fn handle_frames(&mut self) -> Result<bool, ()> {
         let config = &self.shared.config;
         let mut handled = false;
-        if config.access && !self.peer.identity.is_authenticated() {
-            let certificate = self.stream.session().and_then(|session| session.peer_certificate());
-            if let Some(name) = certificate.and_then(certificate_name) {
-                self.shared.lock().service.authenticate_certificate(&mut self.peer, &name);
-            }
-        }
         while !self.input.is_empty() {
             if self.out.len() >= OUTPUT_BYTES_MAX {
                 return Ok(true);
@@ -213,6 +207,21 @@ impl NamesrvConnection {
             match frame::parse(&self.input, limit) {
                 Ok(Some(parsed)) => {
                     let length = parsed.header.length.get() as usize;
+                    // A peer that logs in is the user of its login, whatever its certificate says.
+                    let may_log_in = matches!(
+                        parsed.header.opcode(),
+                        Some(Opcode::Hello | Opcode::Authenticate)
+                    );
+                    if config.access && !may_log_in && !self.peer.identity.is_authenticated() {
+                        let certificate =
+                            self.stream.session().and_then(|it| it.peer_certificate());
+                        if let Some(name) = certificate.and_then(certificate_name) {
+                            self.shared
+                                .lock()
+                                .service
+                                .authenticate_certificate(&mut self.peer, &name);
+                        }
+                    }
                     if self.peer.hello_done
                         && self.shared.lock().service.is_authorized(&self.peer, &parsed)
                         && try_dispatch_to_controller(

@@ -1,5 +1,5 @@
 //! Users and servers that authenticate with their certificates, without passwords and without a
-//! cluster key.
+//! cluster key, and those that have both.
 #![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use super::tls::{with_client_certificate, with_tls};
@@ -63,4 +63,34 @@ fn certificates_authenticate_users_and_the_servers_of_the_cluster() {
         assert_eq!(error.kind(), ErrorKind::Denied, "{error}");
         assert!(error.to_string().contains("user shop may not delete"), "{error}");
     });
+}
+
+#[test]
+fn a_login_decides_the_user_of_a_connection_that_also_has_a_certificate() {
+    let directory = tempfile::tempdir().unwrap();
+    let root = generate_certificates(directory.path(), "root");
+    let (key, password) = (directory.path().join("key"), directory.path().join("password"));
+    CliCommand::new("generate cluster-key").arg(&key).succeeds();
+    std::fs::write(&password, "the password of shop").unwrap();
+    let flags = ["--access=on", "--certificate-users=on", "--certificate-servers=localhost"];
+    let start = |server: TestServer| {
+        let server = with_tls(server, &root, false).with_flags(&flags);
+        server.set_flag("--tls-client-ca", root.path("ca.pem").display());
+        server.set_flag("--cluster-key-file", key.display());
+        server.started()
+    };
+    let name_server = start(TestServer::name_server("names"));
+    let namesrv = name_server.address().to_string();
+    let broker = TestServer::broker("a", &directory.path().join("a"));
+    let _broker = start(broker.with_flags(&["--namesrv", &namesrv]));
+    let cli = |line: &str| {
+        let command = CliCommand::new(line).namesrv(&namesrv);
+        with_client_certificate(command.global_flag("--tls-ca", root.path("ca.pem")), &root)
+    };
+    cli("user create root --administrator yes --no-password").eventually_succeeds();
+    cli("user create shop --new-password-file").arg(&password).eventually_succeeds();
+    let as_shop =
+        |line| cli(line).global_flag("--user", "shop").global_flag("--password-file", &password);
+    as_shop("topic ls").eventually_succeeds();
+    as_shop("topic create orders").fails_with(4, "user shop may not");
 }
