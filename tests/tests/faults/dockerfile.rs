@@ -93,6 +93,9 @@ impl ChrootImage {
                 let is_there = BASE_LIBRARIES.iter().any(|known| library.contains(known));
                 assert!(is_there, "{name} needs {library}, which the base image lacks");
                 self.copy_in(Path::new(&library), &library);
+                // The host may have it beside its compiler, where only its own `ld.so.cache` leads.
+                let file = library.rsplit('/').next().unwrap();
+                self.copy_in(Path::new(&library), &format!("/usr/lib/{file}"));
             }
         }
     }
