@@ -529,8 +529,8 @@ fn status_row(
                     "has run with a different data directory meanwhile".to_owned()
                 }
                 (0, 0) if set_back > 0 => format!(
-                    "lost the newest messages of {set_back} queues: its data directory is out of \
-                     date"
+                    "lost the newest messages of {}: its data directory is out of date",
+                    output::count(set_back, "queue")
                 ),
                 (0, 0) => "ok".to_owned(),
                 (0, _) => format!("messages are damaged in {corrupt} of {} shards", shards.len()),
