@@ -116,8 +116,11 @@ fn the_slave_of_a_master_that_may_have_missed_a_deploy_calls_no_function() {
         send_numbered(client, 0..100).await;
         let consumer = client.pull_consumer("g").subscribe(TOPIC, Filter::sql("ends_in(7)"));
         let mut consumer = consumer.from(ConsumeFrom::First).build().await.unwrap();
-        for broker in set.replicas(SET) {
-            until("it asks in vain", async || {
+        // A slave refuses a fetch for a group whose record it has not applied, and counts nothing.
+        send_numbered(client, 100..104).await;
+        set.wait_until_in_sync(SET);
+        for (number, broker) in set.replicas(SET).iter().enumerate() {
+            until(&format!("it asks replica {number} in vain"), async || {
                 assert!(consumer.poll(Duration::from_millis(100)).await.unwrap().is_empty());
                 broker.metric("ringmq_function_missing_total") > 0.0
             })
