@@ -285,7 +285,7 @@ fn a_deploy_is_atomic_when_the_master_is_killed() {
     let count = Arc::clone(&deployed);
     let deployer = admin.clone();
     let deploying = cluster.runtime().spawn(async move {
-        for version in 1.. {
+        for version in 1..usize::MAX {
             let wasm = filter_wasm(true, version);
             while deployer.deploy_function("f", &wasm).await.is_err() {
                 tokio::task::yield_now().await;
