@@ -295,7 +295,12 @@ pub fn unshared_address() -> SocketAddr {
     let [high, low] = (std::process::id() as u16).to_be_bytes();
     let number = 10 + HOSTS.fetch_add(1, Ordering::Relaxed) % 240;
     let listener = TcpListener::bind((format!("127.{}.{low}.{number}", high | 1), 0));
-    listener.and_then(|listener| listener.local_addr()).expect("loopback has free ports")
+    let listener = listener.expect("loopback has free ports");
+    let address = listener.local_addr().expect("it is bound");
+    // A process that another thread is starting has a copy of the socket until its `exec`, so closing
+    // the socket would not free the port.
+    rustix::net::shutdown(&listener, rustix::net::Shutdown::Both).expect("it listens");
+    address
 }
 
 /// Waits until a killed broker has released its directory: the kernel completes its writes for some
