@@ -194,14 +194,20 @@ fn an_interrupted_restore_starts_no_broker_and_continues_when_it_is_repeated() {
 
     // A power loss can take any part of the download, and the backup can go on meanwhile.
     let files = std::fs::read_dir(new.join("shard-incomplete-restore")).unwrap();
-    let longest = files.map(|it| it.unwrap().path()).max_by_key(|it| it.metadata().unwrap().len());
-    ringmq_tests::corruption::flip_bit(&longest.unwrap(), 8 * 5000);
+    let files = Vec::from_iter(files.map(|it| it.unwrap().path()));
+    let longest = files.iter().max_by_key(|it| it.metadata().unwrap().len());
+    ringmq_tests::corruption::flip_bit(longest.unwrap(), 8 * 5000);
     fixture.send(0);
     let log_bytes = fixture.host.json(BACKUP_COMMAND)["restore_point"]["log_bytes"].as_u64();
     fixture.store.bucket().downloaded_bytes = 0;
     fixture.host.json("copy s3://b/a new");
     let downloaded_bytes = fixture.store.bucket().downloaded_bytes as u64;
-    assert!(Some(downloaded_bytes + 1_000_000) < log_bytes, "{downloaded_bytes} of {log_bytes:?}");
+    assert!(
+        Some(downloaded_bytes + 1_000_000) < log_bytes,
+        "{downloaded_bytes} of {log_bytes:?}, with {} files kept, and the objects {:?}",
+        files.len(),
+        Vec::from_iter(fixture.store.bucket().objects.keys())
+    );
     fixture.assert_fails("copy s3://b/a new", 2, "is not empty");
     assert_eq!(read_restored(&new), fixture.kept_topic_bodies);
 }
