@@ -19,7 +19,8 @@ pub struct TargetArgs {
     /// Name servers, host:port, `;` between several
     #[arg(long, env = "NAMESRV_ADDR", default_value = "127.0.0.1:9876")]
     pub namesrv: String,
-    /// Topic, created with --queues if it does not exist [default: a new one, deleted afterwards]
+    /// Topic, created with --queues if it does not exist; `consume` needs one that has messages
+    /// [default: a new one, deleted afterwards]
     #[arg(long)]
     pub topic: Option<String>,
     /// Queues per broker of a new topic
@@ -47,7 +48,8 @@ pub struct BrokerCpuAndDiskArgs {
     /// listens on the loopback]
     #[arg(long, value_name = "PID")]
     pub broker_pid: Option<u32>,
-    /// Directory on the broker's disk, which is named in the report and measured with --with-limits
+    /// Directory on the broker's disk, which is named in the report; `produce` and `e2e` measure it
+    /// with --with-limits
     #[arg(long, default_value = ".", value_name = "DIR")]
     pub dir: PathBuf,
 }

@@ -30,7 +30,7 @@ pub struct EmbeddedServerSettings {
     pub broker_port: u16,
     /// Port of metrics and health checks, if they are served.
     pub http_port: Option<u16>,
-    /// Number of shards in a new data directory; `None`: one per CPU, up to 8.
+    /// Number of shards in a new data directory; `None`: up to one per CPU, at most 8.
     pub shards: Option<u16>,
     /// What the broker's executors run on.
     pub runtime: RuntimeArg,

@@ -23,7 +23,9 @@ pub fn render_page(
     writeln!(text, "![The rows against other brokers](results/scoreboard.svg)\n")?;
     writeln!(
         text,
-        "A ratio whose target has ≥ compares speeds, so more is better. One whose target has ≤ \
+        "A ratio with a range is the median of the rounds' ratios, so it can differ from the \
+         quotient of the two columns. \
+         A ratio whose target has ≥ compares speeds, so more is better. One whose target has ≤ \
          compares costs, so less is better. A bold ratio misses its target. The chart has only the \
          rows against other brokers, and inverts the costs. In rows 11 and 12, the other brokers \
          deliver messages that are not on disk yet, and in row 23 they acknowledge such messages \

@@ -3,7 +3,7 @@
 //! Invariants:
 //! - a topic is created only if every broker allows that (`auto_create_topics`), and none is
 //!   offline that may have it;
-//! - a client never recreates a topic that was deleted while it ran.
+//! - a client never recreates a deleted topic that it has used.
 
 use crate::boxed::BoxFuture;
 use crate::client::Client;

@@ -47,7 +47,7 @@ pub struct QuickstartArgs {
     /// Number of queues
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=4096))]
     pub queues: u32,
-    /// Number of shards [default: one per CPU, up to 8]
+    /// Number of shards [default: up to one per CPU, at most 8]
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=1024))]
     pub shards: Option<u16>,
     /// Runtime of the broker; auto takes io_uring if the host allows it, otherwise portable

@@ -92,8 +92,8 @@ ringmq_service::settings! {
     peers: QuorumPeers = QuorumPeers::default();
     /// Directory in which the controller's Raft log is stored
     data_dir: PathBuf = PathBuf::from("ringmq-namesrv-data");
-    /// Time without a heartbeat from the controller leader after which a new leader is elected;
-    /// increase it for slow disks
+    /// A new controller leader is elected after 1.5 to 2 times this long without a heartbeat from
+    /// the present one; increase it for slow disks
     election_timeout: Duration as TimeoutSettingFormat = Duration::from_millis(600);
     /// Time without a heartbeat from a master after which the controller starts a failover
     replica_silence: Duration as TimeoutSettingFormat = Duration::from_millis(600);

@@ -2790,7 +2790,7 @@ pub enum PeerMessageOffset {}
 #[derive(Copy, Clone, PartialEq)]
 
 /// Between the name servers of a controller: votes, log entries, and requests that are passed on to the leader.
-/// The body is JSON, and private to one version.
+/// The body is JSON, which name servers of different releases share.
 pub struct PeerMessage<'a> {
   pub _tab: ::flatbuffers::Table<'a>,
 }

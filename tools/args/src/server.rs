@@ -69,7 +69,7 @@ pub struct DevClusterArgs {
     /// Port of the dashboard [default: 8082, or a free one with --broker-port 0]
     #[arg(long)]
     pub dashboard_port: Option<u16>,
-    /// Number of shards in a new data directory [default: one per CPU, up to 8]
+    /// Number of shards in a new data directory [default: up to one per CPU, at most 8]
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=1024))]
     pub shards: Option<u16>,
     /// Runtime of the broker; auto takes io_uring if the host allows it, otherwise portable
