@@ -8,7 +8,7 @@
 //! - without an override, a broker retains at least what the replica set's earlier masters are
 //!   configured to.
 
-use super::{BrokerConfig, ByteSize, KEYS, Layers, SettingSource, ms};
+use super::{BrokerConfig, BrokerRole, ByteSize, KEYS, Layers, SettingSource, ms};
 use ringmq_core::settings::{ReplicaSetSettings, RetentionLimits};
 use ringmq_service::settings::SettingKey;
 use std::collections::{BTreeMap, BTreeSet};
@@ -67,6 +67,8 @@ pub(super) struct ConfigWithoutOverrides {
     /// The file that stores the overrides.
     pub(super) overrides_file: PathBuf,
     pub(super) retention: RetentionLimits,
+    /// The configured role. Elections and promotions replace it.
+    pub(super) role: BrokerRole,
     /// More connections than this would leave too few file descriptors for the log.
     pub(super) connection_limit: usize,
 }
@@ -96,6 +98,7 @@ impl ConfigWithoutOverrides {
             layers,
             overrides_file: file,
             retention,
+            role: config.role,
             connection_limit: usize::MAX,
         };
         let mut config = config.clone();
@@ -185,6 +188,9 @@ impl ConfigWithoutOverrides {
 
     /// Returns a human-readable source of a setting's value.
     pub(super) fn source(&self, effective: &EffectiveConfig, key: &str) -> String {
+        if key == "role" && effective.config.role != self.role {
+            return "the replica set".to_owned();
+        }
         effective.sources.get(key).cloned().unwrap_or_else(|| self.layers.source(key).to_string())
     }
 

@@ -203,11 +203,18 @@ async fn discover_conclusively(
 /// Returns the role of a broker that is the master. A promoted slave inherits the replication mode
 /// of its former master.
 pub(crate) fn master_role(configured: BrokerRole, page: Option<&ReplicaPage>) -> BrokerRole {
+    let was_synchronous = page.is_some_and(|page| page.sync_replication);
     match configured {
-        BrokerRole::Slave if page.is_some_and(|page| page.sync_replication) => {
-            BrokerRole::SyncMaster
-        }
+        BrokerRole::Slave if was_synchronous => BrokerRole::SyncMaster,
         BrokerRole::Slave => BrokerRole::AsyncMaster,
+        BrokerRole::AsyncMaster if was_synchronous => {
+            tracing::warn!(
+                "replication is no longer synchronous, because this broker's `role` is \
+                 async_master, the default. A failover can lose acknowledged messages. To prevent \
+                 that, give each replica the role sync_master or slave"
+            );
+            BrokerRole::AsyncMaster
+        }
         role => role,
     }
 }

@@ -440,3 +440,25 @@ fn the_last_complete_replica_without_its_page_keeps_its_log_as_the_masters_grows
     set.wait_until_healed(FIRST_SET);
     assert_stored(&set, 400);
 }
+
+#[test]
+fn a_new_master_names_the_source_of_its_role_and_warns_if_it_ends_synchronous_replication() {
+    const WARNING: &str = "replication is no longer synchronous";
+    let set = with_long_timeouts().build();
+    replica(&set, 2).remove_flag("--role");
+    let set = start_with_messages(set);
+    let role_after_failover_to = |number: usize| {
+        set.cli(&format!("cluster failover {FIRST_SET} --to={number}")).eventually_succeeds();
+        assert_eq!(set.wait_until_healed(FIRST_SET), number);
+        set.cli(&format!("config show {FIRST_SET} role")).eventually_succeeds()
+    };
+
+    let inherited = role_after_failover_to(1);
+    assert!(inherited.contains(" sync_master "), "{inherited}");
+    assert!(inherited.contains("the replica set"), "{inherited}");
+    assert!(!replica(&set, 1).log().contains(WARNING));
+
+    let own = role_after_failover_to(2);
+    assert!(own.contains("async_master") && own.contains("default"), "{own}");
+    assert!(replica(&set, 2).log().contains(WARNING));
+}
