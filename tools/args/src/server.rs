@@ -44,8 +44,8 @@ pub struct DevClusterArgs {
     /// Port of metrics and health checks; 0 picks a free one
     #[arg(long, default_value_t = 5557)]
     pub http_port: u16,
-    /// First port of the gateway for RocketMQ's clients; 0 picks free ones [default: 10920, or 0
-    /// with --broker-port 0]
+    /// Port of the gateway for RocketMQ's clients, which also takes the ports next to it; 0 picks
+    /// free ones [default: 10920, or 0 with --broker-port 0]
     #[arg(long)]
     pub gateway_port: Option<u16>,
     /// Port of the gateway for RocketMQ's gRPC clients; 0 disables it [default: 8081, or a free

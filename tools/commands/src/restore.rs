@@ -52,8 +52,8 @@ pub fn explain(args: &TopicRestoreArgs, error: ringmq::Error) -> CommandError {
             shell_quote(&args.topic)
         ),
         ErrorKind::Exists => format!(
-            "nothing was restored; delete the topic that exists with `ringmq topic rm {}`, or add \
-             the saved messages to it with --append",
+            "nothing was restored; add the saved messages to the topic with --append, or, if you \
+             do not need the messages that it has, delete it first with `ringmq topic rm {}`",
             shell_quote(&args.topic)
         ),
         ErrorKind::NotFound if args.from.is_empty() => {
