@@ -11,8 +11,8 @@ use ringmq_schema::frame::ANY_SHARD;
 use ringmq_schema::opcode::Opcode;
 use ringmq_test_kit::wait::{WAIT_TIMEOUT, eventually, eventually_ok, until_ok};
 use ringmq_test_kit::{Cluster, ClusterBuilder};
-use ringmq_tests::rounds;
 use ringmq_tests::wire::WireClient;
+use ringmq_tests::{rounds, serialize_tests};
 use std::collections::BTreeSet;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -218,6 +218,8 @@ fn hand_over_in_one_cluster(kind: Kind, role: &str, count: u64) -> Vec<Duration>
 fn hand_over_repeatedly(kind: Kind) {
     let total = rounds("RINGMQ_HANDOVERS", 4, 200);
     let clusters = total.div_ceil(ROUNDS_PER_CLUSTER).next_multiple_of(2);
+    // The long forms of all kinds together starve the controllers of a small machine.
+    let _serial = (total > ROUNDS_PER_CLUSTER).then(serialize_tests);
     let mut pauses: Vec<Duration> = std::thread::scope(|scope| {
         let roles = ROLES.into_iter().cycle().take(clusters as usize);
         let run = |role| {
