@@ -14,6 +14,7 @@ use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::time::Duration;
 
 /// Flags of a pull: it may long-poll, and it carries a filter.
 const MAY_WAIT: u32 = 2;
@@ -22,6 +23,12 @@ const HAS_FILTER: u32 = 4;
 const LONG_POLL_MS: u64 = 15_000;
 /// Messages of one pull. RocketMQ returns at most 32 unless it is set otherwise.
 pub(super) const PULL_MESSAGES_MAX: u32 = 1024;
+/// With ACLs, RocketMQ 5.5.1 rejects a pull from another group's retry topic with this remark.
+const FOREIGN_RETRY_TOPIC: &str = "retry topic does not match consumer group";
+/// Messages that are looked up for one rejected pull. Each takes a request.
+const LOOKUP_MESSAGES_MAX: u32 = 32;
+/// Replaces a long poll where messages are looked up.
+const LOOKUP_INTERVAL: Duration = Duration::from_secs(1);
 /// The version code of RocketMQ 4.9.4. Earlier releases may never respond to a request that they do
 /// not know.
 const VERSION_4_9_4: i32 = 401;
@@ -295,7 +302,16 @@ impl SourceConnection {
             response::PULL_RETRY_IMMEDIATELY,
             response::PULL_OFFSET_MOVED,
         ];
-        let response = self.call(request::PULL_MESSAGE, fields, &accepted_codes).await?;
+        let response = match self.call(request::PULL_MESSAGE, fields, &accepted_codes).await {
+            Err(error) if error.to_string().contains(FOREIGN_RETRY_TOPIC) => {
+                let found = self.look_up(queue, offset, max_messages).await?;
+                if long_poll && found.messages.is_empty() {
+                    tokio::time::sleep(LOOKUP_INTERVAL).await;
+                }
+                return Ok(found);
+            }
+            response => response?,
+        };
         let next = offset_field(&response, "nextBeginOffset")?;
         let max = offset_field(&response, "maxOffset")?;
         let mut originals =
@@ -303,6 +319,44 @@ impl SourceConnection {
         // RocketMQ may begin with a batch that was read in part.
         originals.retain(|original| original.offset >= offset);
         Ok(SourcePullResult { messages: originals, next_offset: next, max_offset: max })
+    }
+
+    /// Reads what a pull would return, with the requests of `mqadmin`, which need no group. A pull in
+    /// the name of the topic's group would take that group's pending reset of its offset.
+    async fn look_up(
+        &self,
+        queue: &Queue,
+        offset: u64,
+        max_messages: u32,
+    ) -> anyhow::Result<SourcePullResult> {
+        #[derive(Deserialize)]
+        #[serde(rename_all = "camelCase")]
+        struct QueueIndex {
+            queue_data: Vec<IndexEntry>,
+        }
+        #[derive(Deserialize)]
+        #[serde(rename_all = "camelCase")]
+        struct IndexEntry {
+            physic_offset: u64,
+        }
+        let stored = self.offset_range(queue).await?;
+        let mut messages = Vec::new();
+        let mut next_offset = offset.max(stored.start).min(stored.end);
+        if stored.contains(&offset) {
+            let count = max_messages.min(LOOKUP_MESSAGES_MAX);
+            let fields = queue_fields(queue).with("index", offset).with("count", count);
+            let index: QueueIndex =
+                self.call_json_with(request::QUERY_CONSUME_QUEUE, fields).await?;
+            for entry in index.queue_data {
+                let fields = HeaderFields::default()
+                    .with("topic", &*queue.topic)
+                    .with("offset", entry.physic_offset);
+                let body = self.call(request::VIEW_MESSAGE_BY_ID, fields, &[]).await?.body;
+                messages.extend(records::decode_messages(body).map_err(|error| anyhow!(error))?);
+                next_offset += 1;
+            }
+        }
+        Ok(SourcePullResult { messages, next_offset, max_offset: stored.end.max(next_offset) })
     }
 
     /// The message at an offset, unless it was deleted.

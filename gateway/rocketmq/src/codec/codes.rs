@@ -17,7 +17,7 @@ pub mod request {
     pub const GET_MAX_OFFSET: i32 = 30;
     pub const GET_MIN_OFFSET: i32 = 31;
     pub(crate) const GET_EARLIEST_MSG_STORETIME: i32 = 32;
-    pub(crate) const VIEW_MESSAGE_BY_ID: i32 = 33;
+    pub const VIEW_MESSAGE_BY_ID: i32 = 33;
     pub(crate) const HEART_BEAT: i32 = 34;
     pub(crate) const UNREGISTER_CLIENT: i32 = 35;
     pub(crate) const CONSUMER_SEND_MSG_BACK: i32 = 36;
@@ -72,7 +72,7 @@ pub mod request {
     pub(crate) const UPDATE_NAMESRV_CONFIG: i32 = 318;
     pub(crate) const GET_NAMESRV_CONFIG: i32 = 319;
     pub(crate) const SEND_BATCH_MESSAGE: i32 = 320;
-    pub(crate) const QUERY_CONSUME_QUEUE: i32 = 321;
+    pub const QUERY_CONSUME_QUEUE: i32 = 321;
     pub(crate) const SEND_REPLY_MESSAGE: i32 = 324;
     pub(crate) const SEND_REPLY_MESSAGE_V2: i32 = 325;
     pub(crate) const PUSH_REPLY_MESSAGE: i32 = 326;
