@@ -444,12 +444,17 @@ fn the_last_complete_replica_without_its_page_keeps_its_log_as_the_masters_grows
 #[test]
 fn a_new_master_names_the_source_of_its_role_and_warns_if_it_ends_synchronous_replication() {
     const WARNING: &str = "replication is no longer synchronous";
-    let set = with_long_timeouts().build();
+    let set = start_with_messages(with_long_timeouts().build());
+    // At the first start, it would compete with replica 0 for the replica set's name.
     replica(&set, 2).remove_flag("--role");
-    let set = start_with_messages(set);
+    replica(&set, 2).stop_and_restart();
     let role_after_failover_to = |number: usize| {
-        set.cli(&format!("cluster failover {FIRST_SET} --to={number}")).eventually_succeeds();
-        assert_eq!(set.wait_until_healed(FIRST_SET), number);
+        set.supervise_until("it is the master", || match set.wait_until_healed(FIRST_SET) {
+            master if master == number => Ok(()),
+            _ => {
+                Err(set.cli(&format!("cluster failover {FIRST_SET} --to={number}")).output().stderr)
+            }
+        });
         set.cli(&format!("config show {FIRST_SET} role")).eventually_succeeds()
     };
 
