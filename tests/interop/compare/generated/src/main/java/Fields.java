@@ -9,6 +9,8 @@ import org.apache.rocketmq.common.TopicConfig;
 import org.apache.rocketmq.common.action.RocketMQAction;
 import org.apache.rocketmq.common.message.MessageConst;
 import org.apache.rocketmq.remoting.CommandCustomHeader;
+import org.apache.rocketmq.remoting.protocol.header.GetAllSubscriptionGroupRequestHeader;
+import org.apache.rocketmq.remoting.protocol.header.GetAllTopicConfigRequestHeader;
 import org.apache.rocketmq.remoting.protocol.subscription.GroupRetryPolicy;
 import org.apache.rocketmq.remoting.protocol.subscription.SubscriptionGroupConfig;
 
@@ -25,6 +27,8 @@ public final class Fields {
                 }
             }
         }
+        // No annotation names the requests of these two.
+        List.of(GetAllSubscriptionGroupRequestHeader.class, GetAllTopicConfigRequestHeader.class).forEach(Fields::print);
         List.of(TopicConfig.class, SubscriptionGroupConfig.class, GroupRetryPolicy.class).forEach(Fields::print);
         TopicAttributes.ALL.keySet().forEach(name -> print("TopicAttributes", name));
         SubscriptionGroupAttributes.ALL.keySet().forEach(name -> print("SubscriptionGroupAttributes", name));
