@@ -46,14 +46,19 @@ pub(super) fn start_with_messages(set: Cluster) -> Cluster {
     create_topic(&set, TOPIC);
     send_until_acked(&set, numbered_messages(0..200));
     // On a busy machine there may have been an election.
-    set.supervise_until("replica 0 is the master", || match set.wait_until_healed(FIRST_SET) {
-        0 => Ok(()),
-        _ => {
-            let failover = set.block_on(set.client().admin().fail_over(FIRST_SET, Some(0), false));
-            Err(format!("{failover:?}"))
-        }
-    });
+    make_master(&set, 0);
     set
+}
+
+/// Returns when the replica set has healed with this replica as its master.
+fn make_master(set: &Cluster, number: u32) {
+    set.supervise_until(&format!("replica {number} is the master"), || {
+        if set.wait_until_healed(FIRST_SET) == number as usize {
+            return Ok(());
+        }
+        let failover = set.block_on(set.client().admin().fail_over(FIRST_SET, Some(number), false));
+        Err(format!("{failover:?}"))
+    });
 }
 
 pub(super) fn numbered_messages(range: Range<u64>) -> Vec<Message> {
@@ -448,13 +453,8 @@ fn a_new_master_names_the_source_of_its_role_and_warns_if_it_ends_synchronous_re
     // At the first start, it would compete with replica 0 for the replica set's name.
     replica(&set, 2).remove_flag("--role");
     replica(&set, 2).stop_and_restart();
-    let role_after_failover_to = |number: usize| {
-        set.supervise_until("it is the master", || match set.wait_until_healed(FIRST_SET) {
-            master if master == number => Ok(()),
-            _ => {
-                Err(set.cli(&format!("cluster failover {FIRST_SET} --to={number}")).output().stderr)
-            }
-        });
+    let role_after_failover_to = |number| {
+        make_master(&set, number);
         set.cli(&format!("config show {FIRST_SET} role")).eventually_succeeds()
     };
 
