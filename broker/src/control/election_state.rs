@@ -3,12 +3,14 @@
 
 use super::shared::{ControlPlaneState, lock};
 use ringmq_core::config::{ElectedEpoch, InSyncSet};
-use ringmq_core::election::{DesiredRole, Handover, RestartRole, Succession};
+use ringmq_core::election::{
+    DesiredRole, ElectionParticipant, Handover, HandoverFailure, RestartRole, Succession,
+};
 use ringmq_core::replicate::view::ShardReplicationView;
 use std::io::Write as _;
 use std::os::unix::net::UnixStream;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, Instant};
 
 /// A copy to the staging ring that takes longer than a lease indicates a hung disk.
@@ -53,6 +55,8 @@ pub(super) struct SharedElectionState {
     has_controller: AtomicBool,
     /// See [`LocalReplica::has_had_complete_log`](ringmq_core::election::LocalReplica::has_had_complete_log).
     has_had_complete_log: AtomicBool,
+    /// It is locked before any other part of this state.
+    participant: Mutex<ElectionParticipant>,
     views: Vec<Mutex<ShardReplicationView>>,
     /// For each shard: when its executor began the current copy to the staging ring.
     staging_copy_starts: Vec<Mutex<Option<Instant>>>,
@@ -71,6 +75,7 @@ impl SharedElectionState {
             needs_shard_views: AtomicBool::new(false),
             has_controller: AtomicBool::new(false),
             has_had_complete_log: AtomicBool::new(false),
+            participant: Mutex::default(),
             views: (0..shards).map(|_| Mutex::default()).collect(),
             staging_copy_starts: (0..shards).map(|_| Mutex::default()).collect(),
             directives: Mutex::default(),
@@ -87,6 +92,11 @@ impl ControlPlaneState {
     pub(crate) fn set_wakers(&self, wakers: Vec<UnixStream>) {
         // A broker starts its executors once.
         let _ = self.elections.executor_wakers.set(wakers);
+    }
+
+    /// This broker's part in elections, which all links to name servers share.
+    pub(super) fn participant(&self) -> MutexGuard<'_, ElectionParticipant> {
+        lock(&self.elections.participant)
     }
 
     /// Whether a controller elects the master.
@@ -127,7 +137,7 @@ impl ControlPlaneState {
     }
 
     /// Returns what each shard has published last.
-    pub(crate) fn latest_views(&self) -> Vec<ShardReplicationView> {
+    fn latest_views(&self) -> Vec<ShardReplicationView> {
         self.elections.needs_shard_views.store(true, Ordering::Relaxed);
         let mut views: Vec<ShardReplicationView> =
             self.elections.views.iter().map(|view| lock(view).clone()).collect();
@@ -188,6 +198,15 @@ impl ControlPlaneState {
             }
         });
         has_begun
+    }
+
+    /// See [`ElectionParticipant::poll_handover`].
+    pub(crate) fn poll_handover(
+        &self,
+        handover: &mut Handover,
+        now_us: u64,
+    ) -> Option<Result<(), HandoverFailure>> {
+        self.participant().poll_handover(handover, &self.latest_views(), now_us)
     }
 
     pub(crate) fn is_handing_over(&self) -> bool {

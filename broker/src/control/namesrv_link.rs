@@ -65,7 +65,6 @@ pub(super) struct NamesrvLinks {
     pub(super) config: ControlPlaneConfig,
     pub(super) shared: Arc<ControlPlaneState>,
     state: Mutex<RegistrationState>,
-    candidate: Mutex<ElectionParticipant>,
     peers: watch::Sender<Option<Vec<ListedBroker>>>,
     next_link_id: AtomicUsize,
 }
@@ -132,16 +131,11 @@ impl NamesrvLinks {
         shared: Arc<ControlPlaneState>,
         peers: watch::Sender<Option<Vec<ListedBroker>>>,
     ) -> NamesrvLinks {
-        let candidate =
+        *shared.participant() =
             ElectionParticipant::new(config.identity, config.lease_ms, config.elected.as_ref());
         let view = Mutex::default();
-        let candidate = Mutex::new(candidate);
         let count = AtomicUsize::new(0);
-        NamesrvLinks { config, shared, state: view, candidate, peers, next_link_id: count }
-    }
-
-    fn candidate(&self) -> MutexGuard<'_, ElectionParticipant> {
-        self.candidate.lock().unwrap_or_else(PoisonError::into_inner)
+        NamesrvLinks { config, shared, state: view, peers, next_link_id: count }
     }
 
     /// Applies the controller's decisions, and appends the requests that are due to it. Returns
@@ -153,7 +147,7 @@ impl NamesrvLinks {
         out: &mut Vec<u8>,
     ) -> bool {
         let Some(views) = self.shared.shard_replication_views() else { return true };
-        let mut candidate = self.candidate();
+        let mut candidate = self.shared.participant();
         let desired = candidate.desired_role(&views);
         if desired != DesiredRole::default() {
             self.shared.apply_desired_role(desired, candidate.local_replica().has_had_complete_log);
@@ -435,7 +429,7 @@ impl NamesrvLink<'_> {
             if let Some(opcode) = opcode.filter(|opcode| is_controller_opcode(*opcode)) {
                 if let Some(entry) = controller.handle_response(opcode, &frame, &self.links.shared)
                 {
-                    self.links.candidate().update_entry(entry);
+                    self.links.shared.participant().update_entry(entry);
                 }
                 input.advance(length);
                 continue;

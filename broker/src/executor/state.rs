@@ -219,7 +219,7 @@ impl BrokerState {
         &self,
         handover: &mut Handover,
     ) -> Option<Result<(), HandoverFailure>> {
-        handover.poll(&self.control.latest_views(), self.clock.elapsed_us())
+        self.control.poll_handover(handover, self.clock.elapsed_us())
     }
 
     pub(crate) fn next_role(&self) -> Option<BrokerRole> {

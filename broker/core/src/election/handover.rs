@@ -8,11 +8,12 @@
 //!
 //! Invariant: until the last step nothing has changed, so the master can resume.
 
+use crate::config::InSyncSet;
 use crate::replicate::view::{HandoverView, ShardReplicationView};
 use std::fmt;
 
-/// A handover fails if no slave comes closer for this long: it is frozen, or receives less than one
-/// response of 1 MiB in this time.
+/// A handover fails if the in-sync set stays as it is and no slave comes closer for this long: it is
+/// frozen, or receives less than one response of 1 MiB in this time.
 pub const HANDOVER_STALL_US: u64 = 4_000_000;
 
 /// A master's wait for a successor. Plain data in and out.
@@ -21,8 +22,11 @@ pub struct Handover {
     number: u64,
     successor: Option<u32>,
     deadline_us: u64,
-    /// The bytes that the slaves were missing when that last changed, and the time.
-    progress: (Option<u64>, u64),
+    /// The bytes that the slaves were missing when they were last connected.
+    missing_bytes: Option<u64>,
+    in_sync_version: u64,
+    /// When one of those two last changed.
+    progressed_us: u64,
 }
 
 /// Why a master has found no successor.
@@ -44,7 +48,14 @@ impl Handover {
     /// Begins the handover with this number: to `successor`, or to any slave.
     pub fn new(number: u64, successor: Option<u32>, timeout_us: u64, now_us: u64) -> Handover {
         let deadline_us = now_us.saturating_add(timeout_us);
-        Handover { number, successor, deadline_us, progress: (None, now_us) }
+        Handover {
+            number,
+            successor,
+            deadline_us,
+            missing_bytes: None,
+            in_sync_version: 0,
+            progressed_us: now_us,
+        }
     }
 
     /// The number that the shards are given.
@@ -52,30 +63,37 @@ impl Handover {
         self.number
     }
 
-    /// The result, given the `views` of all shards. `None`: the master keeps waiting.
+    /// The result, given the `views` of all shards, and the slaves that a controller could elect
+    /// (version 0: there is none). `None`: the master keeps waiting.
     pub fn poll(
         &mut self,
         views: &[ShardReplicationView],
+        electable: &InSyncSet,
         now_us: u64,
     ) -> Option<Result<(), HandoverFailure>> {
         let shards =
             views.iter().map(|it| it.handover.as_ref().filter(|it| it.number == self.number));
         let shards: Vec<&HandoverView> = shards.collect::<Option<_>>().unwrap_or_default();
-        let Err(failure) = self.check(&shards) else { return Some(Ok(())) };
+        let Err(failure) = self.check(&shards, electable) else { return Some(Ok(())) };
         let missing = shards.iter().flat_map(|it| &it.missing_bytes).map(|(_, bytes)| *bytes);
-        let missing = missing.reduce(u64::saturating_add);
-        if missing.is_some() && missing != self.progress.0 {
-            self.progress = (missing, now_us);
+        let state = (missing.reduce(u64::saturating_add).or(self.missing_bytes), electable.version);
+        if state != (self.missing_bytes, self.in_sync_version) {
+            (self.missing_bytes, self.in_sync_version) = state;
+            self.progressed_us = now_us;
         }
         // An in-sync replica that is behind must first return, or leave the in-sync set.
         let is_futile =
             matches!(failure, HandoverFailure::NeverReplicated | HandoverFailure::NotConnected(_))
                 && shards.iter().all(|shard| shard.is_replicated);
-        let give_up_us = self.deadline_us.min(self.progress.1 + HANDOVER_STALL_US);
+        let give_up_us = self.deadline_us.min(self.progressed_us + HANDOVER_STALL_US);
         (is_futile || now_us >= give_up_us).then_some(Err(failure))
     }
 
-    fn check(&self, shards: &[&HandoverView]) -> Result<(), HandoverFailure> {
+    fn check(
+        &self,
+        shards: &[&HandoverView],
+        electable: &InSyncSet,
+    ) -> Result<(), HandoverFailure> {
         let Some(first) = shards.first() else { return Err(HandoverFailure::ShardBlocked) };
         if shards.iter().all(|shard| !shard.has_had_slaves) {
             return Err(HandoverFailure::NeverReplicated);
@@ -90,7 +108,9 @@ impl Handover {
         let mut candidates = connected.filter(|it| self.successor.is_none_or(|named| named == *it));
         let closest = candidates.clone().filter_map(|it| Some((missing_bytes(it)?, it))).min();
         let can_succeed = |replica: u32| {
-            shards.iter().all(|shard| shard.is_replicated && shard.in_sync.contains(&replica))
+            let mut members = electable.members.iter();
+            (electable.version == 0 || members.any(|it| it.replica_number == replica))
+                && shards.iter().all(|it| it.is_replicated && it.in_sync.contains(&replica))
         };
         match closest {
             _ if candidates.any(can_succeed) => Ok(()),
@@ -129,6 +149,7 @@ mod tests {
     use super::*;
 
     const TIMEOUT_US: u64 = 3 * HANDOVER_STALL_US;
+    const NO_CONTROLLER: InSyncSet = InSyncSet { version: 0, members: Vec::new() };
 
     fn shard(missing: &[(u32, u64)], in_sync: &[u32], is_replicated: bool) -> ShardReplicationView {
         let handover = Some(HandoverView {
@@ -143,7 +164,9 @@ mod tests {
 
     #[test]
     fn one_slave_must_have_all_shards_and_no_in_sync_replica_may_be_behind() {
-        let poll = |successor, views: &[_]| Handover::new(7, successor, 0, 0).poll(views, 0);
+        let poll = |successor, views: &[_]| {
+            Handover::new(7, successor, 0, 0).poll(views, &NO_CONTROLLER, 0)
+        };
         let first_has_it = shard(&[(1, 0), (2, 9)], &[1], true);
         let second_has_it = shard(&[(1, 5), (2, 0)], &[2], true);
         let both = [first_has_it.clone(), second_has_it];
@@ -152,7 +175,7 @@ mod tests {
         assert_eq!(poll(None, &both), Some(Err(HandoverFailure::Behind(1, 5))));
         let member_lags = [shard(&[(1, 0), (2, 9)], &[1], false)];
         assert_eq!(poll(None, &member_lags), Some(Err(HandoverFailure::InSyncSetUnchanged)));
-        let earlier = Handover::new(8, None, 0, 0).poll(&[first_has_it], 0);
+        let earlier = Handover::new(8, None, 0, 0).poll(&[first_has_it], &NO_CONTROLLER, 0);
         assert_eq!(earlier, Some(Err(HandoverFailure::ShardBlocked)));
     }
 
@@ -161,19 +184,33 @@ mod tests {
         let behind = |bytes| [shard(&[(1, bytes)], &[], true)];
         let mut handover = Handover::new(7, None, TIMEOUT_US, 0);
         for (bytes, now_us) in [(9, 0), (8, HANDOVER_STALL_US), (8, 2 * HANDOVER_STALL_US - 1)] {
-            assert_eq!(handover.poll(&behind(bytes), now_us), None);
+            assert_eq!(handover.poll(&behind(bytes), &NO_CONTROLLER, now_us), None);
         }
-        let stalled = handover.clone().poll(&behind(8), 2 * HANDOVER_STALL_US);
+        let stalled = handover.clone().poll(&behind(8), &NO_CONTROLLER, 2 * HANDOVER_STALL_US);
         assert_eq!(stalled, Some(Err(HandoverFailure::Behind(1, 8))));
-        assert_eq!(handover.poll(&behind(7), TIMEOUT_US - 1), None);
-        assert_eq!(handover.poll(&behind(6), TIMEOUT_US), Some(Err(HandoverFailure::Behind(1, 6))));
+        assert_eq!(handover.poll(&behind(7), &NO_CONTROLLER, TIMEOUT_US - 1), None);
+        assert_eq!(
+            handover.poll(&behind(6), &NO_CONTROLLER, TIMEOUT_US),
+            Some(Err(HandoverFailure::Behind(1, 6)))
+        );
+    }
+
+    #[test]
+    fn the_master_waits_while_the_in_sync_set_changes() {
+        let complete = [shard(&[(1, 0)], &[1], true)];
+        let mut handover = Handover::new(7, None, TIMEOUT_US, 0);
+        let mut poll = |version, now_us| {
+            handover.poll(&complete, &InSyncSet { version, members: Vec::new() }, now_us)
+        };
+        assert_eq!((poll(1, 0), poll(2, HANDOVER_STALL_US)), (None, None));
+        assert_eq!(poll(2, 2 * HANDOVER_STALL_US), Some(Err(HandoverFailure::InSyncSetUnchanged)));
     }
 
     #[test]
     fn without_a_slave_the_master_waits_only_for_an_in_sync_replica_that_is_behind() {
         let mut handover = Handover::new(7, None, TIMEOUT_US, 0);
-        assert_eq!(handover.poll(&[shard(&[], &[], false)], 1), None);
-        let alone = handover.poll(&[shard(&[], &[], true)], 2);
+        assert_eq!(handover.poll(&[shard(&[], &[], false)], &NO_CONTROLLER, 1), None);
+        let alone = handover.poll(&[shard(&[], &[], true)], &NO_CONTROLLER, 2);
         assert_eq!(alone, Some(Err(HandoverFailure::NotConnected(None))));
     }
 }

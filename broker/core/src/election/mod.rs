@@ -8,6 +8,8 @@
 //!   the controller is asked. A slave leaves at the controller first;
 //! - one change of the in-sync set is in flight at a time. It is retried until the controller has
 //!   decided, because an earlier attempt may still be applied;
+//! - a master hands over only to a slave whose removal it has not requested, and afterwards
+//!   requests no other change. So the controller has a replica to elect;
 //! - a process that has not had the complete log since it started says so when it promises, because
 //!   its disk may be an old copy.
 
@@ -24,7 +26,7 @@ use crate::log::replica_page::ROSTER_MAX;
 use crate::replicate::view::ShardReplicationView;
 
 /// This broker's identity and initial role in its replica set.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct LocalReplica {
     /// Its number in the replica set.
     pub replica_number: u32,
@@ -103,7 +105,7 @@ pub enum Succession {
 }
 
 /// A broker's part in elections: the controller's last entry, and the in-sync change in flight.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct ElectionParticipant {
     local: LocalReplica,
     lease_us: u64,
@@ -111,6 +113,7 @@ pub struct ElectionParticipant {
     /// The in-sync change in flight, and whether it may have been sent to the controller.
     in_flight_change: Option<(InSyncChange, bool)>,
     published_in_sync: InSyncSet,
+    has_handed_over: bool,
 }
 
 impl ElectionParticipant {
@@ -120,14 +123,11 @@ impl ElectionParticipant {
         lease_ms: u64,
         elected: Option<&ElectedEpoch>,
     ) -> ElectionParticipant {
-        let published = elected.map(|elected| elected.in_sync.clone()).unwrap_or_default();
-        let lease_us = lease_ms * 1000;
         ElectionParticipant {
             local,
-            lease_us,
-            controller_entry: ReplicaSetEntry::default(),
-            in_flight_change: None,
-            published_in_sync: published,
+            lease_us: lease_ms * 1000,
+            published_in_sync: elected.map(|elected| elected.in_sync.clone()).unwrap_or_default(),
+            ..ElectionParticipant::default()
         }
     }
 
@@ -339,6 +339,9 @@ impl ElectionParticipant {
             *was_requested |= !change.is_joining || is_counted && is_applied;
             return;
         }
+        if self.has_handed_over {
+            return;
+        }
         let is_gone = |replica| {
             views.iter().any(|v| v.slaves.iter().any(|s| !s.is_caught_up && s.replica == replica))
         };
@@ -375,6 +378,22 @@ impl ElectionParticipant {
     /// The in-sync change to request from the controller, repeatedly until it has decided.
     pub fn in_sync_change_to_request(&self) -> Option<InSyncChange> {
         self.in_flight_change.filter(|(_, may_be_sent)| *may_be_sent).map(|(change, _)| change)
+    }
+
+    /// Polls a master's handover: see [`Handover::poll`]. The shards alone cannot decide it, because
+    /// they wait for a slave until the controller has removed it.
+    pub fn poll_handover(
+        &mut self,
+        handover: &mut Handover,
+        views: &[ShardReplicationView],
+        now_us: u64,
+    ) -> Option<Result<(), HandoverFailure>> {
+        let changing = self.in_flight_change.map(|(change, _)| change.replica_number);
+        let mut electable = self.published_in_sync.clone();
+        electable.members.retain(|it| it.disk_id != 0 && Some(it.replica_number) != changing);
+        let result = handover.poll(views, &electable, now_us);
+        self.has_handed_over |= result == Some(Ok(()));
+        result
     }
 
     /// The epoch that this broker keeps promising to the controller during an election.

@@ -1,7 +1,7 @@
 //! Tests of a broker's requests to the controller, step by step.
 
 use super::*;
-use crate::replicate::view::SlaveView;
+use crate::replicate::view::{HandoverView, SlaveView};
 
 const INCARNATION: u64 = 5;
 
@@ -108,6 +108,39 @@ fn a_slave_joins_at_the_master_first_and_leaves_at_the_controller_first() {
     master.update_entry(entry(3, 3, &[0]));
     assert_eq!(in_sync_of(&master.desired_role(&gone)), (4, vec![]));
     assert_eq!(master.in_sync_change_to_request(), None);
+}
+
+#[test]
+fn a_master_hands_over_only_to_a_slave_that_stays_in_the_in_sync_set() {
+    let handing_over = |version, is_caught_up| {
+        let mut view = view(true, version, &[1]);
+        view.slaves[0].is_caught_up = is_caught_up;
+        view.handover = Some(HandoverView {
+            number: 7,
+            missing_bytes: vec![(1, 0)],
+            in_sync: vec![1],
+            is_replicated: true,
+            has_had_slaves: true,
+        });
+        [view]
+    };
+    let mut master = participant(true);
+    let mut handover = Handover::new(7, None, HANDOVER_STALL_US, 0);
+    let mut step = |next: ReplicaSetEntry, views: [ShardReplicationView; 1]| {
+        master.update_entry(next);
+        master.desired_role(&views);
+        let joins = master.in_sync_change_to_request().map(|change| change.is_joining);
+        (joins, master.poll_handover(&mut handover, &views, 0))
+    };
+    // It lags for a moment, and has the whole log before the controller has removed it.
+    assert_eq!(step(entry(1, 1, &[0, 1]), handing_over(0, false)), (Some(false), None));
+    assert_eq!(step(entry(1, 1, &[0, 1]), handing_over(1, true)), (Some(false), None));
+    assert_eq!(step(entry(2, 2, &[0]), handing_over(1, false)), (None, None));
+    assert_eq!(step(entry(2, 2, &[0]), handing_over(2, true)), (None, None));
+    assert_eq!(step(entry(2, 2, &[0]), handing_over(3, true)), (Some(true), None));
+    assert_eq!(step(entry(3, 3, &[0, 1]), handing_over(3, true)), (None, Some(Ok(()))));
+    // It lags again while the master stops.
+    assert_eq!(step(entry(3, 3, &[0, 1]), handing_over(4, false)).0, None);
 }
 
 #[test]

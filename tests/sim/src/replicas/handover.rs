@@ -7,6 +7,7 @@ use super::ReplicaSimulation;
 use super::events::BrokerEvent;
 use super::planted::ReplicationBug;
 use crate::CheckResult;
+use ringmq_core::config::InSyncSet;
 use ringmq_core::election::Handover;
 use ringmq_core::interface::Input;
 
@@ -98,7 +99,15 @@ impl ReplicaSimulation {
             return Ok(());
         };
         let cause = *cause;
-        let Some(result) = handover.poll(&[core.controller_view()], now_us) else {
+        let views = [core.controller_view()];
+        let asks_only_shard = self.planted.is(ReplicationBug::HandsOverToLeavingSlave);
+        let result = match self.elections.as_mut().filter(|_| !asks_only_shard) {
+            Some(elections) => {
+                elections.participant(broker).poll_handover(handover, &views, now_us)
+            }
+            None => handover.poll(&views, &InSyncSet::default(), now_us),
+        };
+        let Some(result) = result else {
             self.schedule_within(broker, POLL_INTERVAL_US, BrokerEvent::PollHandover);
             return Ok(());
         };

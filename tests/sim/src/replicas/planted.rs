@@ -110,6 +110,8 @@ pub enum ReplicationBug {
     ElectsWithoutHandover,
     /// A master without its lease sends no heartbeats, so a slow slave replaces it.
     SilentWithoutLease,
+    /// A master hands over to a slave that the controller is about to remove from the in-sync set.
+    HandsOverToLeavingSlave,
 }
 
 impl ReplicationBug {
@@ -155,6 +157,7 @@ impl ReplicationBug {
         ReplicationBug::StopsWithoutHandover,
         ReplicationBug::ElectsWithoutHandover,
         ReplicationBug::SilentWithoutLease,
+        ReplicationBug::HandsOverToLeavingSlave,
     ];
 
     /// Whether the bug needs a replica set with a controller.

@@ -53,14 +53,7 @@ pub(super) struct ControllerAgent {
 
 impl Default for ControllerAgent {
     fn default() -> ControllerAgent {
-        let me = LocalReplica {
-            replica_number: 0,
-            incarnation: 0,
-            is_configured_master: false,
-            is_master: false,
-            has_had_complete_log: false,
-        };
-        ControllerAgent::new(me, 0, None, AgentFaultState::default())
+        ControllerAgent::new(LocalReplica::default(), 0, None, AgentFaultState::default())
     }
 }
 

@@ -33,7 +33,7 @@ use agent::{ControllerAgent, ShardDirectives};
 use leadership::LeadershipHistory;
 use network::ControllerMessage;
 use outage::WRONG_CLOCK_MS;
-use ringmq_core::election::{DesiredRole, LocalReplica, RestartRole};
+use ringmq_core::election::{DesiredRole, ElectionParticipant, LocalReplica, RestartRole};
 use ringmq_core::interface::{BLOCK_BYTES, Input};
 use ringmq_core::replicate::page::ReplicaPage;
 use state::SimController;
@@ -64,6 +64,10 @@ impl SimControlPlane {
             last_broadcast_change: 0,
             leadership: LeadershipHistory::default(),
         }
+    }
+
+    pub(super) fn participant(&mut self, broker: usize) -> &mut ElectionParticipant {
+        &mut self.agents[broker].participant
     }
 
     /// Elections that ended with a master.

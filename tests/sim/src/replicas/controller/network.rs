@@ -178,6 +178,13 @@ impl ReplicaSimulation {
         let changes = matches!(command, ControllerCommand::Change { .. });
         match elections.controller.execute(command, now_ms) {
             Ok(entry) => {
+                let is_alone = entry.replicas.iter().filter(|it| it.in_sync).count() == 1;
+                if changes && is_alone && self.brokers[broker].has_handed_over {
+                    return violation(format!(
+                        "broker {broker} has handed over, and removes the last replica that could \
+                         succeed it"
+                    ));
+                }
                 if let Some(epoch) = promised {
                     elections.leadership.promised_epoch_by_broker.insert(broker, epoch);
                 }
