@@ -13,7 +13,6 @@ use super::queue_assignment::AssignmentId;
 use super::queue_buffer::{DecodedRecord, DeliveryTicket, UnreadableRecord};
 use super::reader::QueueConsumer;
 use super::retry::FailedDelivery;
-use crate::drop_guard::DropGuard;
 use crate::pacing::{YieldPacer, consume_coop_budget_unit};
 use crate::record::Record;
 use crate::telemetry;
@@ -26,7 +25,6 @@ use std::fmt::Display;
 use std::panic::AssertUnwindSafe;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use tokio::task::{JoinSet, coop};
 use tracing::Instrument;
@@ -278,9 +276,7 @@ impl ListenerWorker {
                 && self.settings.is_blocking
             {
                 if !self.reader.buffer.orderly {
-                    let overdue = &self.reader.overdue_calls;
-                    overdue.fetch_add(1, Ordering::Relaxed);
-                    let _counted = DropGuard::new(|| _ = overdue.fetch_sub(1, Ordering::Relaxed));
+                    let _counted = self.reader.buffer.count_overdue_call();
                     self.retry_all(batch, error, interrupt, false);
                     drop(calling.await);
                     return false;

@@ -110,8 +110,6 @@ pub(crate) struct QueueConsumer {
     pub(super) growth_gate: GrowthGate,
     pub(super) running_calls: RunningListenerCalls,
     pub(super) suspect_calls: SuspectCalls,
-    /// Blocking calls that have timed out, and still run.
-    pub(super) overdue_calls: AtomicUsize,
     pub(super) slaves: SlaveReadHints,
     /// The registration that makes the consumer visible to operators.
     role_registration: Mutex<Option<ProducerOrConsumerRegistration>>,
@@ -182,7 +180,6 @@ impl QueueConsumer {
             ),
             running_calls: RunningListenerCalls::new(settings.concurrency),
             suspect_calls: SuspectCalls::default(),
-            overdue_calls: AtomicUsize::new(0),
             backoff_ms: Mutex::new(RETRY_DELAYS_MS.to_vec()),
             slaves: SlaveReadHints::default(),
             role_registration: Mutex::default(),

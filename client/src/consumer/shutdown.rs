@@ -178,7 +178,7 @@ impl QueueConsumer {
             return is_drained;
         }
         self.buffer.stop_delivering(None);
-        self.buffer.wait_until(until, || self.buffer.has_no_record_in_process(None)).await
+        self.buffer.wait_until(until, || self.buffer.is_idle()).await
     }
 
     /// Returns the deadlines for draining and for closing, once the consumer is to close.
@@ -213,7 +213,6 @@ impl QueueConsumer {
                 () = replaced => {}
             }
         };
-        let has_overdue_calls = self.overdue_calls.load(Ordering::Relaxed) > 0;
         workers.cancel(is_idle);
         let mut keeps_queues = false;
         if !is_idle {
@@ -225,7 +224,7 @@ impl QueueConsumer {
         if let Some(local) = &self.settings.local_offsets {
             local.close();
         }
-        let result = if is_idle && !has_overdue_calls {
+        let result = if is_idle {
             // The workers own the listener, and with it whatever the listener holds.
             let _ = timeout_at(until.into(), workers.join()).await;
             committed

@@ -196,17 +196,34 @@ fn a_shutdown_from_a_listener_fails() {
     });
 }
 
-#[test]
-fn a_close_fails_while_a_blocking_call_that_has_timed_out_still_runs() {
+/// Closes a consumer whose blocking call has timed out. That call ends `ends_after` the close has
+/// begun, or when the close has returned.
+fn close_beside_overdue_call(limit: Duration, ends_after: Duration) -> ringmq::Result<()> {
     let cluster = one_queue(GroupSpec::new(GROUP).max_attempts(1));
     cluster.send_numbered("orders", 1);
     let client = ringmq::blocking::Client::connect(cluster.namesrv()).unwrap();
-    let (may_end, gate) = std::sync::mpsc::channel::<()>();
+    let (begin_close, gate) = std::sync::mpsc::channel::<()>();
     let gate = Mutex::new(gate);
+    let call = move |_| {
+        let gate = gate.lock().unwrap();
+        gate.recv().map(|()| _ = gate.recv_timeout(ends_after))
+    };
     let member = client.push_consumer(GROUP).subscribe("orders", Filter::all());
-    let member = member.from(ConsumeFrom::First).listener_timeout(SHORT_WAIT);
-    let member = member.listen(move |_| gate.lock().unwrap().recv()).unwrap();
+    let member = member.from(ConsumeFrom::First).listener_timeout(SHORT_WAIT).listen(call).unwrap();
     cluster.with_client(async |client| dead_letters(client, 1).await);
-    assert_eq!(member.close(Duration::from_secs(2)).unwrap_err().kind(), ErrorKind::Timeout);
-    may_end.send(()).unwrap();
+    begin_close.send(()).unwrap();
+    let closed = member.close(limit);
+    drop(begin_close);
+    closed
+}
+
+#[test]
+fn a_close_fails_while_a_blocking_call_that_has_timed_out_still_runs() {
+    let closed = close_beside_overdue_call(Duration::from_secs(2), WAIT_TIMEOUT);
+    assert_eq!(closed.unwrap_err().kind(), ErrorKind::Timeout);
+}
+
+#[test]
+fn a_close_waits_for_a_blocking_call_that_has_timed_out() {
+    close_beside_overdue_call(WAIT_TIMEOUT, Duration::from_secs(1)).unwrap();
 }

@@ -40,12 +40,13 @@ use super::queue_assignment::{AssignmentId, BrokerShardKey, QueueAssignment};
 use super::queue_buffer::{ConsumePosition, ParentWait, QueueBuffer};
 use super::queue_callbacks::{QueueCallbacks, QueueNotifier};
 use super::unflushed::UnflushedRanges;
+use crate::drop_guard::DropGuard;
 use crate::error::Error;
 use crate::types::Queue;
 use deliveries::DelayedRetry;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, HashMap, HashSet, VecDeque};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Instant;
 use tokio::sync::Notify;
@@ -181,12 +182,14 @@ pub(super) struct FetchBuffer {
     pub(super) notifier: QueueNotifier,
     /// Some queue has suspects. Changed with the state locked.
     has_suspects: AtomicBool,
+    /// Blocking calls that have timed out, and still run. Their records are no longer in process.
+    overdue_calls: AtomicUsize,
     /// Notified when records can be taken. A taker that leaves some wakes the next one.
     pub(super) records_ready: Notify,
     /// Notified when a failed record must wait for its next attempt.
     pub(super) retry_scheduled: Notify,
-    /// Notified when a queue is added or removed, after a commit, and when a draining queue
-    /// advances.
+    /// Notified when a queue is added or removed, after a commit, when a draining queue advances,
+    /// and when an overdue call ends.
     queues_changed: Notify,
     /// Notified when a fetch is rejected for a queue that may have moved.
     pub(super) queue_maybe_moved: Notify,
@@ -206,6 +209,7 @@ impl FetchBuffer {
             on_missed,
             notifier: QueueNotifier::default(),
             has_suspects: AtomicBool::new(false),
+            overdue_calls: AtomicUsize::new(0),
             records_ready: Notify::new(),
             retry_scheduled: Notify::new(),
             queues_changed: Notify::new(),
@@ -219,6 +223,20 @@ impl FetchBuffer {
 
     pub(super) fn with_unflushed_reads(self, reads_unflushed: bool) -> FetchBuffer {
         FetchBuffer { reads_unflushed, ..self }
+    }
+
+    /// Counts a call as overdue until the result is dropped.
+    pub(super) fn count_overdue_call(&self) -> DropGuard<impl FnOnce()> {
+        self.overdue_calls.fetch_add(1, Ordering::Relaxed);
+        DropGuard::new(|| {
+            self.overdue_calls.fetch_sub(1, Ordering::Relaxed);
+            self.queues_changed.notify_waiters();
+        })
+    }
+
+    /// Whether the application is processing no record, not even in an overdue call.
+    pub(super) fn is_idle(&self) -> bool {
+        self.has_no_record_in_process(None) && self.overdue_calls.load(Ordering::Relaxed) == 0
     }
 
     fn lock(&self) -> MutexGuard<'_, FetchBufferState> {
