@@ -207,21 +207,12 @@ impl NamesrvConnection {
             match frame::parse(&self.input, limit) {
                 Ok(Some(parsed)) => {
                     let length = parsed.header.length.get() as usize;
-                    // A peer that logs in is the user of its login, whatever its certificate says.
-                    let may_log_in = matches!(
-                        parsed.header.opcode(),
-                        Some(Opcode::Hello | Opcode::Authenticate)
+                    authenticate_by_certificate(
+                        &self.shared,
+                        &self.stream,
+                        &parsed,
+                        &mut self.peer,
                     );
-                    if config.access && !may_log_in && !self.peer.identity.is_authenticated() {
-                        let certificate =
-                            self.stream.session().and_then(|it| it.peer_certificate());
-                        if let Some(name) = certificate.and_then(certificate_name) {
-                            self.shared
-                                .lock()
-                                .service
-                                .authenticate_certificate(&mut self.peer, &name);
-                        }
-                    }
                     if self.peer.hello_done
                         && self.shared.lock().service.is_authorized(&self.peer, &parsed)
                         && try_dispatch_to_controller(
@@ -373,6 +364,24 @@ fn respond_to_register_gateway(
                 reason,
             );
         }
+    }
+}
+
+/// Gives a peer the user that its certificate names, if it sends a request without a login. A peer
+/// that logs in is the user of its login, whatever its certificate says.
+fn authenticate_by_certificate(
+    shared: &NamesrvContext,
+    stream: &MaybeTlsStream,
+    request: &Frame<'_>,
+    peer: &mut PeerSession,
+) {
+    let may_log_in = matches!(request.header.opcode(), Some(Opcode::Hello | Opcode::Authenticate));
+    if !shared.config.access || may_log_in || peer.identity.is_authenticated() {
+        return;
+    }
+    let certificate = stream.session().and_then(|it| it.peer_certificate());
+    if let Some(name) = certificate.and_then(certificate_name) {
+        shared.lock().service.authenticate_certificate(peer, &name);
     }
 }
 
