@@ -25,7 +25,7 @@ const LONG_POLL_MS: u64 = 15_000;
 pub(super) const PULL_MESSAGES_MAX: u32 = 1024;
 /// With ACLs, RocketMQ 5.5.1 rejects a pull from another group's retry topic with this remark.
 const FOREIGN_RETRY_TOPIC: &str = "retry topic does not match consumer group";
-/// Messages that are looked up for one rejected pull. Each takes a request.
+/// Messages that are looked up in place of one pull. Each takes a request.
 const LOOKUP_MESSAGES_MAX: u32 = 32;
 /// Replaces a long poll where messages are looked up.
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(1);
@@ -287,6 +287,28 @@ impl SourceConnection {
         max_messages: u32,
         long_poll: bool,
     ) -> anyhow::Result<SourcePullResult> {
+        if !self.foreign_retry_topics.borrow().contains(&*queue.topic) {
+            match self.request_pull(queue, offset, max_messages, long_poll).await {
+                Err(error) if error.to_string().contains(FOREIGN_RETRY_TOPIC) => {
+                    self.foreign_retry_topics.borrow_mut().insert(queue.topic.to_string());
+                }
+                result => return result,
+            }
+        }
+        let found = self.look_up(queue, offset, max_messages).await?;
+        if long_poll && found.messages.is_empty() {
+            tokio::time::sleep(LOOKUP_INTERVAL).await;
+        }
+        Ok(found)
+    }
+
+    async fn request_pull(
+        &self,
+        queue: &Queue,
+        offset: u64,
+        max_messages: u32,
+        long_poll: bool,
+    ) -> anyhow::Result<SourcePullResult> {
         let fields = queue_fields(queue)
             .with("consumerGroup", &*self.source.group)
             .with("queueOffset", offset)
@@ -302,16 +324,7 @@ impl SourceConnection {
             response::PULL_RETRY_IMMEDIATELY,
             response::PULL_OFFSET_MOVED,
         ];
-        let response = match self.call(request::PULL_MESSAGE, fields, &accepted_codes).await {
-            Err(error) if error.to_string().contains(FOREIGN_RETRY_TOPIC) => {
-                let found = self.look_up(queue, offset, max_messages).await?;
-                if long_poll && found.messages.is_empty() {
-                    tokio::time::sleep(LOOKUP_INTERVAL).await;
-                }
-                return Ok(found);
-            }
-            response => response?,
-        };
+        let response = self.call(request::PULL_MESSAGE, fields, &accepted_codes).await?;
         let next = offset_field(&response, "nextBeginOffset")?;
         let max = offset_field(&response, "maxOffset")?;
         let mut originals =

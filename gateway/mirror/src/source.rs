@@ -10,7 +10,7 @@ use ringmq_gateway_rocketmq::codec::frame::{self, FrameLimits, RemotingFrame, Re
 use ringmq_gateway_rocketmq::codec::signature;
 use ringmq_tls::{MaybeTlsStream, TlsConnector};
 use std::cell::{Cell, RefCell};
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::rc::Rc;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -94,6 +94,8 @@ pub(super) struct SourceConnection {
     pub(super) version: Cell<Option<i32>>,
     /// [`SourceConnection::committed_offsets`] has found that the server is a gateway of RingMQ.
     pub(super) is_gateway: Cell<bool>,
+    /// The topics from which the server has rejected a pull, because they are another group's.
+    pub(super) foreign_retry_topics: RefCell<HashSet<String>>,
     reader_task: AbortHandle,
 }
 
@@ -141,6 +143,7 @@ impl SourceConnection {
             next_opaque: Cell::new(0),
             version: Cell::new(None),
             is_gateway: Cell::new(false),
+            foreign_retry_topics: RefCell::default(),
             reader_task: reading.abort_handle(),
         })
     }
