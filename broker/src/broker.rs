@@ -97,20 +97,23 @@ impl Broker {
             );
         }
         LearnerFile::check_role(&config)?;
+        // An election must not end synchronous replication only because `role` was left out.
+        let inherits_role = config.broker_id != 0 && layers.raw_value("role").is_none();
         let live = LiveConfig::open(&mut config, layers)?;
         let page = read_replica_page(&config.data_dir.join("shard-0000"));
         let own_address = advertised_address(&config, SocketAddr::new(config.listen, config.port));
-        let configured_role = config.role;
+        let may_claim_log = config.role != BrokerRole::Slave;
+        let configured_role = if inherits_role { BrokerRole::Slave } else { config.role };
         let dialer = PeerDialer::new(ServerTls::load(config.tls_files())?)
             .with_credentials(config.cluster_key_credentials()?);
         let metrics_token = MetricsToken::read(config.metrics_token_file.as_deref())?;
         let replicated = page.as_ref().filter(|page| page.is_in_replica_set());
-        config.role = replica_set::startup_role(&config, &dialer, replicated, &own_address)?;
+        config.role =
+            replica_set::startup_role(&config, configured_role, &dialer, replicated, &own_address)?;
         let mut term = RoleState::new(configured_role, config.role, page.as_ref());
         // A controller that knows only slaves adopts this log.
-        term.is_master_without_controller |= configured_role != BrokerRole::Slave
-            && replicated.is_none()
-            && DataDir::exists(&config.data_dir);
+        term.is_master_without_controller |=
+            may_claim_log && replicated.is_none() && DataDir::exists(&config.data_dir);
         Broker::start_in_role(config, &live, term, dialer, metrics_token)
     }
 

@@ -6,7 +6,7 @@ use super::peer::ServerConnection;
 use crate::advertise::advertised_address;
 use crate::config::{BrokerConfig, BrokerRole};
 use crate::data_dir::{DataDir, InitialLogIds, LOCK, random_id};
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use ringmq_access::handshake::ServerHello;
 use ringmq_addresses::Backoff;
 use ringmq_core::replicate::learners::{LEARNER_REPLICA_NUMBER, MASTER_TOO_OLD};
@@ -59,9 +59,11 @@ pub(super) fn block_on<T>(work: impl Future<Output = T>) -> anyhow::Result<T> {
 
 /// Returns the role in which a broker starts. One that has been in a replica set keeps the role
 /// that it had last, unless another broker is the master by now: that one may have messages that
-/// this log is missing. `page` is the replica page of a shard, if there is one.
+/// this log is missing. `page` is the replica page of a shard, if there is one, and
+/// `configured_role` is for [`master_role`].
 pub(crate) fn startup_role(
     config: &BrokerConfig,
+    configured_role: BrokerRole,
     dial: &PeerDialer,
     page: Option<&ReplicaPage>,
     advertised: &str,
@@ -96,7 +98,7 @@ pub(crate) fn startup_role(
         );
         return Ok(BrokerRole::Slave);
     }
-    Ok(master_role(config.role, Some(page)))
+    Ok(master_role(configured_role, Some(page)))
 }
 
 /// Returns the role of a broker that has a log and no replica page. It has never had a slave, or it
@@ -160,10 +162,10 @@ async fn role_for_empty_data_dir(
     Ok(config.role)
 }
 
-/// Queries the name servers; a `sync_master` or a restored broker retries until the result is
-/// conclusive. With a replaced disk it must not begin a second log only because it started first, or
-/// because restarted name servers have not heard of its slaves yet. They get `grace` for that.
-/// `state` describes the data directory.
+/// Queries the name servers; a `sync_master`, a restored broker, or an empty one that may be a replica
+/// retries until the result is conclusive. With a replaced disk it must not begin a second log only
+/// because it started first, or because restarted name servers have not heard of its slaves yet. They
+/// get `grace` for that. `state` describes the data directory.
 async fn discover_conclusively(
     config: &BrokerConfig,
     dial: &PeerDialer,
@@ -172,10 +174,13 @@ async fn discover_conclusively(
 ) -> anyhow::Result<DiscoveredReplicaSet> {
     let started = Instant::now();
     let has_servers = !config.name_servers().is_empty() || config.namesrv_endpoint()?.is_some();
+    let is_empty = !DataDir::exists(&config.data_dir);
     // A backup has no lock file, so no broker has run in this directory since it was restored.
-    let is_restored = DataDir::exists(&config.data_dir) && !config.data_dir.join(LOCK).exists();
-    let waits = has_servers && (config.role == BrokerRole::SyncMaster || is_restored);
-    let mut reported = false;
+    let is_restored = !is_empty && !config.data_dir.join(LOCK).exists();
+    let must_know = has_servers && (config.role == BrokerRole::SyncMaster || is_restored);
+    // A lone broker and its one name server start in either order.
+    let may_be_replica = config.name_servers().len() > 1 || has_servers && config.broker_id != 0;
+    let mut has_waited = false;
     let mut conclusive_since = None;
     loop {
         let set = discover(config, dial).await;
@@ -183,6 +188,7 @@ async fn discover_conclusively(
         let exists =
             set.has_controller || set.is_conclusive && (set.master.is_some() || set.has_slaves);
         let is_new = conclusive_since.is_some_and(|since| since.elapsed() >= grace);
+        let waits = must_know || is_empty && may_be_replica && (has_waited || !set.is_conclusive);
         if exists || is_new || !waits {
             return Ok(set);
         }
@@ -191,9 +197,11 @@ async fn discover_conclusively(
             config.broker
         );
         if started.elapsed() > DISCOVERY_TIMEOUT && !set.is_conclusive {
-            bail!("{reason}: start the name servers, or correct `namesrv`");
+            ensure!(!must_know, "{reason}: start the name servers, or correct `namesrv`");
+            tracing::warn!("{reason}: this broker begins a new log");
+            return Ok(set);
         }
-        if !std::mem::replace(&mut reported, true) {
+        if !std::mem::replace(&mut has_waited, true) {
             tracing::info!("waiting: {reason}");
         }
         tokio::time::sleep(RETRY_BACKOFF).await;
@@ -210,8 +218,8 @@ pub(crate) fn master_role(configured: BrokerRole, page: Option<&ReplicaPage>) ->
         BrokerRole::AsyncMaster if was_synchronous => {
             tracing::warn!(
                 "replication is no longer synchronous, because this broker's `role` is \
-                 async_master, the default. A failover can lose acknowledged messages. To prevent \
-                 that, give each replica the role sync_master or slave"
+                 async_master. A failover can lose acknowledged messages. To prevent that, give it \
+                 the role sync_master"
             );
             BrokerRole::AsyncMaster
         }

@@ -51,8 +51,8 @@ pub(crate) struct AccessServices {
 /// The broker's replica identity and election state, which survive a restart in another role.
 #[derive(Debug, Clone)]
 pub(crate) struct RoleState {
-    /// The configured role. An elected slave takes its replication mode from this, or from its
-    /// former master.
+    /// The configured role; `Slave` if there is none and the broker's ID is not 0. An elected slave
+    /// takes its replication mode from this, or from its former master.
     pub(crate) configured_role: BrokerRole,
     /// Identity of the disk among the replicas.
     pub(crate) replica_id: u64,

@@ -202,37 +202,11 @@ fn apply_faults(set: &Cluster, round: &ChaosRound, backup: PathBuf, observer: Ch
         eprintln!("[test] {server} returns");
         server.find(set).spawn_or_thaw();
     }
-    if let Some((replica, DirectoryCorruption::Wipe)) = round.corruption() {
-        empty_second_log(set, replica.find(set));
-    }
     for fault in &round.faults {
         if let ChaosFault::FailOver { to, ms_before_other_fault: None } = *fault {
             set.wait_until_healed(FIRST_SET);
             fail_over(to);
         }
-    }
-}
-
-/// An `async_master` with an empty directory that reaches no name server begins a log of its own.
-/// It then advises an empty directory, and gets one. What it has acknowledged counts as lost.
-fn empty_second_log(set: &Cluster, replica: &TestServer) {
-    if replica.flag("--role").is_none_or(|role| role != "async_master") {
-        return;
-    }
-    let has_second_log = set.supervise_until("the replica follows, or advises a remedy", || {
-        if replica.log().contains("give the slave another, empty directory") {
-            return Ok(true);
-        }
-        let shards = set.with_client(async |client| client.admin().shards(FIRST_SET).await);
-        let shards = shards.map_err(|error| error.to_string())?;
-        let all_follow = shards.iter().all(|shard| shard.slaves.len() == 2);
-        all_follow.then_some(false).ok_or_else(|| format!("{shards:?}"))
-    });
-    if has_second_log {
-        eprintln!("[test] {} has begun a second log, and gets an empty directory", replica.name());
-        replica.kill();
-        corruption::wipe(&replica.directory());
-        replica.spawn();
     }
 }
 

@@ -458,12 +458,16 @@ fn a_new_master_names_the_source_of_its_role_and_warns_if_it_ends_synchronous_re
         set.cli(&format!("config show {FIRST_SET} role")).eventually_succeeds()
     };
 
-    let inherited = role_after_failover_to(1);
-    assert!(inherited.contains(" sync_master "), "{inherited}");
-    assert!(inherited.contains("the replica set"), "{inherited}");
-    assert!(!replica(&set, 1).log().contains(WARNING));
+    for number in [1, 2] {
+        let inherited = role_after_failover_to(number);
+        assert!(inherited.contains(" sync_master "), "{inherited}");
+        assert!(inherited.contains("the replica set"), "{inherited}");
+        assert!(!replica(&set, number as usize).log().contains(WARNING));
+    }
 
-    let own = role_after_failover_to(2);
-    assert!(own.contains("async_master") && own.contains("default"), "{own}");
-    assert!(replica(&set, 2).log().contains(WARNING));
+    replica(&set, 1).set_flags(&["--role=async_master"]);
+    replica(&set, 1).stop_and_restart();
+    let own = role_after_failover_to(1);
+    assert!(own.contains(" async_master ") && own.contains("--role"), "{own}");
+    assert!(replica(&set, 1).log().contains(WARNING));
 }

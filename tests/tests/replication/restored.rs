@@ -1,4 +1,4 @@
-//! Replicas that start from a backup, which has no replica page, in a replica set with the controller.
+//! Replicas that start from a backup or empty, and so without a replica page, in a replica set with the controller.
 #![cfg(target_os = "linux")]
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
@@ -26,29 +26,38 @@ fn restored_replica_set() -> Cluster {
 /// promise: ack-is-durable
 #[test]
 fn a_restored_master_serves_nobody_before_the_controller_has_decided() {
-    assert_restored_master_waits("--role=sync_master");
+    let log = assert_master_waits_and_follows(&restored_replica_set(), "--role=sync_master");
+    assert!(log.contains("starts as a slave"));
 }
 
 #[test]
 fn a_restored_async_master_waits_for_the_name_servers_too() {
-    assert_restored_master_waits("--role=async_master");
+    let log = assert_master_waits_and_follows(&restored_replica_set(), "--role=async_master");
+    assert!(log.contains("starts as a slave"));
 }
 
-fn assert_restored_master_waits(role: &str) {
+#[test]
+fn an_empty_async_master_that_starts_before_its_name_servers_joins_as_a_slave() {
     let set = restored_replica_set();
-    replica(&set, 0).set_flags(&[role]);
-    replica(&set, 0).set_env("RINGMQ_LOG", "info");
-    replica(&set, 0).spawn_or_thaw();
+    corruption::wipe(&replica(&set, 0).directory());
+    assert_master_waits_and_follows(&set, "--role=async_master");
+}
+
+/// Starts replica 0 before all other servers. Returns its log.
+fn assert_master_waits_and_follows(set: &Cluster, role: &str) -> String {
+    replica(set, 0).set_flags(&[role]);
+    replica(set, 0).set_env("RINGMQ_LOG", "info");
+    replica(set, 0).spawn_or_thaw();
     set.supervise_until("it waits for a name server", || {
-        let connected = WireClient::connect(replica(&set, 0).address(), 0);
+        let connected = WireClient::connect(replica(set, 0).address(), 0);
         assert!(connected.is_err(), "a producer with a cached route could send");
-        let log = replica(&set, 0).log();
+        let log = replica(set, 0).log();
         if log.contains("no name server can tell") { Ok(()) } else { Err(log) }
     });
     set.servers().for_each(TestServer::spawn_or_thaw);
     assert_ne!(set.wait_until_healed(FIRST_SET), 0);
-    assert!(replica(&set, 0).log().contains("starts as a slave"));
-    assert_stored(&set, 400);
+    assert_stored(set, 400);
+    replica(set, 0).log()
 }
 
 #[test]
