@@ -40,6 +40,8 @@ pub enum HandoverFailure {
     Behind(u32, u64),
     /// A slave has the whole log, but the in-sync set lacks it, or has a replica that is behind.
     InSyncSetUnchanged,
+    /// A slave has the whole log, but the controller may be about to remove it from the in-sync set.
+    ControllerUndecided,
     /// A shard has not begun the handover.
     ShardBlocked,
 }
@@ -105,15 +107,18 @@ impl Handover {
             })
         };
         let connected = first.missing_bytes.iter().map(|(replica, _)| *replica);
-        let mut candidates = connected.filter(|it| self.successor.is_none_or(|named| named == *it));
+        let candidates = connected.filter(|it| self.successor.is_none_or(|named| named == *it));
         let closest = candidates.clone().filter_map(|it| Some((missing_bytes(it)?, it))).min();
-        let can_succeed = |replica: u32| {
+        let mut complete = candidates.filter(|replica| {
+            shards.iter().all(|shard| shard.is_replicated && shard.in_sync.contains(replica))
+        });
+        let is_electable = |replica: u32| {
             let mut members = electable.members.iter();
-            (electable.version == 0 || members.any(|it| it.replica_number == replica))
-                && shards.iter().all(|it| it.is_replicated && it.in_sync.contains(&replica))
+            electable.version == 0 || members.any(|it| it.replica_number == replica)
         };
         match closest {
-            _ if candidates.any(can_succeed) => Ok(()),
+            _ if complete.clone().any(is_electable) => Ok(()),
+            _ if complete.next().is_some() => Err(HandoverFailure::ControllerUndecided),
             None => Err(HandoverFailure::NotConnected(self.successor)),
             Some((0, _)) => Err(HandoverFailure::InSyncSetUnchanged),
             Some((bytes, replica)) => Err(HandoverFailure::Behind(replica, bytes)),
@@ -136,6 +141,9 @@ impl fmt::Display for HandoverFailure {
             HandoverFailure::InSyncSetUnchanged => out.write_str(
                 "a slave has the whole log, but it is not in sync, or another in-sync replica is \
                  behind",
+            ),
+            HandoverFailure::ControllerUndecided => out.write_str(
+                "a slave has the whole log, but the controller has not confirmed that it is in sync",
             ),
             HandoverFailure::ShardBlocked => {
                 out.write_str("a shard of the master is starting, or its disk is not responding")
@@ -203,7 +211,7 @@ mod tests {
             handover.poll(&complete, &InSyncSet { version, members: Vec::new() }, now_us)
         };
         assert_eq!((poll(1, 0), poll(2, HANDOVER_STALL_US)), (None, None));
-        assert_eq!(poll(2, 2 * HANDOVER_STALL_US), Some(Err(HandoverFailure::InSyncSetUnchanged)));
+        assert_eq!(poll(2, 2 * HANDOVER_STALL_US), Some(Err(HandoverFailure::ControllerUndecided)));
     }
 
     #[test]
