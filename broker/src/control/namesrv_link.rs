@@ -69,6 +69,11 @@ pub(super) struct NamesrvLinks {
     next_link_id: AtomicUsize,
 }
 
+/// A name server is reachable, but has rejected a request or sent a malformed response.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct NamesrvRejection(String);
+
 /// One resolved address of a name server.
 pub(super) struct NamesrvAddress {
     address: SocketAddr,
@@ -312,7 +317,8 @@ pub(super) async fn maintain_link(
     let label = &target.label;
     let registered = &target.name.registered_addresses;
     let mut attempts = 0;
-    let mut reported = false;
+    // Whether the last warning was of a rejection, which the loss of a connection must not hide.
+    let mut reported = None;
     while !*stopped.borrow() {
         let mut accepted = false;
         let mut is_duplicate = false;
@@ -340,9 +346,10 @@ pub(super) async fn maintain_link(
         attempts += 1;
         let is_unreachable = target.is_only_address
             || (attempts >= ATTEMPTS_BEFORE_WARNING && !target.name.is_registered());
-        if !is_duplicate && (accepted || (is_unreachable && !reported)) {
+        let is_rejection = Some(error.is::<NamesrvRejection>());
+        if !is_duplicate && (accepted || (is_unreachable && reported < is_rejection)) {
             tracing::warn!("name server {label}: {error:#}");
-            reported = true;
+            reported = is_rejection;
         } else {
             tracing::debug!("name server {label}: {error:#}");
         }
@@ -434,7 +441,7 @@ impl NamesrvLink<'_> {
                 input.advance(length);
                 continue;
             }
-            match session.handle_frame(&frame, out).map_err(anyhow::Error::msg)? {
+            match session.handle_frame(&frame, out).map_err(NamesrvRejection)? {
                 NamesrvEvent::Nothing => {}
                 NamesrvEvent::HandshakeDone { instance, features } => {
                     session.logs_to_share = self.links.exchange_known_logs(&KnownLogs::default());
