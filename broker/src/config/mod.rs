@@ -47,8 +47,9 @@ ringmq_service::settings! {
     broker_id: u32 = 0;
     /// Replication role. `async_master` acknowledges messages without waiting for slaves,
     /// `sync_master` waits until they are replicated, and `slave` replicates the master's log. A
-    /// broker that was promoted or demoted keeps its new role. `learner` replicates the log at a
-    /// second site: the master does not wait for it, and it serves no clients.
+    /// broker that was promoted or demoted keeps its new role. If this is not set and `broker_id`
+    /// is not 0, a promoted broker takes the role of its former master. `learner` replicates the log
+    /// at a second site: the master does not wait for it, and it serves no clients.
     role: BrokerRole = BrokerRole::AsyncMaster;
     /// Address (host:port) of the master that a slave replicates from (auto: ask the name servers).
     master: Option<String> = None;

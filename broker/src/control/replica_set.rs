@@ -180,7 +180,8 @@ async fn discover_conclusively(
     let must_know = has_servers && (config.role == BrokerRole::SyncMaster || is_restored);
     // A lone broker and its one name server start in either order.
     let may_be_replica = config.name_servers().len() > 1 || has_servers && config.broker_id != 0;
-    let mut has_waited = false;
+    let waits = must_know || is_empty && may_be_replica;
+    let mut reported = false;
     let mut conclusive_since = None;
     loop {
         let set = discover(config, dial).await;
@@ -188,20 +189,20 @@ async fn discover_conclusively(
         let exists =
             set.has_controller || set.is_conclusive && (set.master.is_some() || set.has_slaves);
         let is_new = conclusive_since.is_some_and(|since| since.elapsed() >= grace);
-        let waits = must_know || is_empty && may_be_replica && (has_waited || !set.is_conclusive);
         if exists || is_new || !waits {
             return Ok(set);
         }
         let reason = format!(
-            "the data directory {state}, and no name server can tell whether replica set {} exists",
-            config.broker
+            "the data directory {state}, and no name server can tell whether replica set {} exists{}",
+            config.broker,
+            set.last_error.as_ref().map_or_else(String::new, |error| format!(" ({error})"))
         );
         if started.elapsed() > DISCOVERY_TIMEOUT && !set.is_conclusive {
             ensure!(!must_know, "{reason}: start the name servers, or correct `namesrv`");
             tracing::warn!("{reason}: this broker begins a new log");
             return Ok(set);
         }
-        if !std::mem::replace(&mut has_waited, true) {
+        if !std::mem::replace(&mut reported, true) {
             tracing::info!("waiting: {reason}");
         }
         tokio::time::sleep(RETRY_BACKOFF).await;
@@ -346,6 +347,8 @@ pub(super) struct DiscoveredReplicaSet {
     servers_reporting_election: Vec<String>,
     /// A name server responded, and its controller, if it has one, has a leader.
     is_conclusive: bool,
+    /// Why a name server did not respond.
+    last_error: Option<String>,
     /// Addresses of all replicas.
     pub(super) replicas: BTreeSet<String>,
 }
@@ -379,7 +382,10 @@ async fn discover(config: &BrokerConfig, dial: &PeerDialer) -> DiscoveredReplica
                 all.is_conclusive |= known.is_conclusive;
                 all.replicas.extend(known.replicas);
             }
-            Err(error) => tracing::debug!("name server {server}: {error:#}"),
+            Err(error) => {
+                tracing::debug!("name server {server}: {error:#}");
+                all.last_error = Some(format!("{server}: {error:#}"));
+            }
         }
     }
     all
