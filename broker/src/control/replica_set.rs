@@ -27,6 +27,9 @@ use std::time::{Duration, Instant};
 
 /// How long a starting broker waits for its master or for the name servers.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long an empty `async_master` waits for them. It is shorter, because a script may start the name
+/// servers only when the broker is ready.
+const OPTIONAL_DISCOVERY_TIMEOUT: Duration = Duration::from_secs(15);
 const RETRY_BACKOFF: Duration = Duration::from_millis(200);
 /// Within this time, a running broker has registered at a name server that has just started.
 const REGISTRATION_GRACE: Duration =
@@ -181,6 +184,7 @@ async fn discover_conclusively(
     // A lone broker and its one name server start in either order.
     let may_be_replica = config.name_servers().len() > 1 || has_servers && config.broker_id != 0;
     let waits = must_know || is_empty && may_be_replica;
+    let timeout = if must_know { DISCOVERY_TIMEOUT } else { OPTIONAL_DISCOVERY_TIMEOUT };
     let mut reported = false;
     let mut conclusive_since = None;
     loop {
@@ -197,7 +201,7 @@ async fn discover_conclusively(
             config.broker,
             set.last_error.as_ref().map_or_else(String::new, |error| format!(" ({error})"))
         );
-        if started.elapsed() > DISCOVERY_TIMEOUT && !set.is_conclusive {
+        if started.elapsed() > timeout && !set.is_conclusive {
             ensure!(!must_know, "{reason}: start the name servers, or correct `namesrv`");
             tracing::warn!("{reason}: this broker begins a new log");
             return Ok(set);

@@ -95,7 +95,8 @@ fn brokers_that_wait_for_their_name_servers_are_all_found() {
     // The brokers sync metadata with each other while the second name server tells them of their
     // peers.
     for _ in 0..3 {
-        cluster.brokers().for_each(TestServer::start);
+        // At their first start, they all wait for the name servers for a while.
+        std::thread::scope(|scope| cluster.brokers().for_each(|it| _ = scope.spawn(|| it.start())));
         let (status, text) = cluster.broker("a").http_get("/readyz");
         assert!(status == 200 && text.contains("registered at no name server"), "{text}");
         cluster.name_servers().iter().for_each(TestServer::start);
