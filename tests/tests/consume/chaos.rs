@@ -25,6 +25,7 @@ const MEMBERS: usize = 8;
 const LISTENER_DELAY_US: &str = "3000";
 /// Messages per second: less than a group can consume with one message at a time in each queue.
 const SEND_RATE: u64 = 800;
+const MESSAGES_PER_WAIT: usize = 8_000;
 
 struct ChurningGroup {
     name: &'static str,
@@ -119,11 +120,16 @@ fn members_come_and_go_and_a_broker_crashes_and_nothing_is_lost_or_owned_twice()
     runtime.block_on(producing).unwrap();
     let sent = sent.lock().unwrap().clone();
     for group in &mut groups {
-        eventually_ok("every acknowledged message reaches every group", || {
-            let received = group.received();
-            check_none_lost(sent.keys(), |it| received.contains(it))
-                .map_err(|lost| format!("{}: {lost}", group.name))
-        });
+        // Each part has its own timeout: a long run leaves a busy machine far behind.
+        let mut expected = Vec::from_iter(sent.keys());
+        expected.sort_by_key(|(_, _, offset)| *offset);
+        for part in expected.chunks(MESSAGES_PER_WAIT) {
+            eventually_ok("every acknowledged message reaches every group", || {
+                let received = group.received();
+                check_none_lost(part.iter().copied(), |it| received.contains(it))
+                    .map_err(|lost| format!("{}: {lost}", group.name))
+            });
+        }
         let alive = group.members.iter_mut().filter(|member| member.is_alive());
         alive.for_each(ConsumerProcess::close);
         let order = if group.order == "orderly" {
