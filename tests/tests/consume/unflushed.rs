@@ -223,6 +223,7 @@ fn after_any_restarts_a_consumer_has_what_the_topic_has() {
             }
             consumer.poll_number(&broker, broker.sent - 2);
             let restarts = Vec::from_iter((0..random.between(1, 2)).map(|_| random.percent(60)));
+            println!("seed {seed}: {} are sent; power losses: {restarts:?}", broker.sent);
             for loses_power in &restarts {
                 broker.restart(*loses_power);
                 broker.send(random.below(30) * 3);
@@ -231,6 +232,11 @@ fn after_any_restarts_a_consumer_has_what_the_topic_has() {
             consumer.catch_up(&broker);
             let missed = broker.take_missed();
             assert_eq!(!missed.is_empty(), restarts[0], "seed {seed}: {missed:?}");
+            // The consumer's check of a restart flushes the log. In the next round, that would
+            // make the copy of the disk older than what a power loss leaves.
+            broker.send(3);
+            broker.flush();
+            consumer.catch_up(&broker);
         }
     }
 }
