@@ -40,7 +40,8 @@ pub enum HandoverFailure {
     Behind(u32, u64),
     /// A slave has the whole log, but the in-sync set lacks it, or has a replica that is behind.
     InSyncSetUnchanged,
-    /// A slave has the whole log, but the controller may be about to remove it from the in-sync set.
+    /// A slave has the whole log, but the controller has not added it to the in-sync set, or may be
+    /// about to remove it.
     ControllerUndecided,
     /// A shard has not begun the handover.
     ShardBlocked,
@@ -65,12 +66,12 @@ impl Handover {
         self.number
     }
 
-    /// The result, given the `views` of all shards, and the slaves that a controller could elect
-    /// (version 0: there is none). `None`: the master keeps waiting.
+    /// The result, given the `views` of all shards, and the slaves that the controller could elect,
+    /// if there is one. `None`: the master keeps waiting.
     pub fn poll(
         &mut self,
         views: &[ShardReplicationView],
-        electable: &InSyncSet,
+        electable: Option<&InSyncSet>,
         now_us: u64,
     ) -> Option<Result<(), HandoverFailure>> {
         let shards =
@@ -78,7 +79,8 @@ impl Handover {
         let shards: Vec<&HandoverView> = shards.collect::<Option<_>>().unwrap_or_default();
         let Err(failure) = self.check(&shards, electable) else { return Some(Ok(())) };
         let missing = shards.iter().flat_map(|it| &it.missing_bytes).map(|(_, bytes)| *bytes);
-        let state = (missing.reduce(u64::saturating_add).or(self.missing_bytes), electable.version);
+        let version = electable.map_or(0, |set| set.version);
+        let state = (missing.reduce(u64::saturating_add).or(self.missing_bytes), version);
         if state != (self.missing_bytes, self.in_sync_version) {
             (self.missing_bytes, self.in_sync_version) = state;
             self.progressed_us = now_us;
@@ -94,7 +96,7 @@ impl Handover {
     fn check(
         &self,
         shards: &[&HandoverView],
-        electable: &InSyncSet,
+        electable: Option<&InSyncSet>,
     ) -> Result<(), HandoverFailure> {
         let Some(first) = shards.first() else { return Err(HandoverFailure::ShardBlocked) };
         if shards.iter().all(|shard| !shard.has_had_slaves) {
@@ -113,8 +115,7 @@ impl Handover {
             shards.iter().all(|shard| shard.is_replicated && shard.in_sync.contains(replica))
         });
         let is_electable = |replica: u32| {
-            let mut members = electable.members.iter();
-            electable.version == 0 || members.any(|it| it.replica_number == replica)
+            electable.is_none_or(|set| set.members.iter().any(|it| it.replica_number == replica))
         };
         match closest {
             _ if complete.clone().any(is_electable) => Ok(()),
@@ -157,7 +158,7 @@ mod tests {
     use super::*;
 
     const TIMEOUT_US: u64 = 3 * HANDOVER_STALL_US;
-    const NO_CONTROLLER: InSyncSet = InSyncSet { version: 0, members: Vec::new() };
+    const NO_CONTROLLER: Option<&InSyncSet> = None;
 
     fn shard(missing: &[(u32, u64)], in_sync: &[u32], is_replicated: bool) -> ShardReplicationView {
         let handover = Some(HandoverView {
@@ -173,7 +174,7 @@ mod tests {
     #[test]
     fn one_slave_must_have_all_shards_and_no_in_sync_replica_may_be_behind() {
         let poll = |successor, views: &[_]| {
-            Handover::new(7, successor, 0, 0).poll(views, &NO_CONTROLLER, 0)
+            Handover::new(7, successor, 0, 0).poll(views, NO_CONTROLLER, 0)
         };
         let first_has_it = shard(&[(1, 0), (2, 9)], &[1], true);
         let second_has_it = shard(&[(1, 5), (2, 0)], &[2], true);
@@ -183,7 +184,7 @@ mod tests {
         assert_eq!(poll(None, &both), Some(Err(HandoverFailure::Behind(1, 5))));
         let member_lags = [shard(&[(1, 0), (2, 9)], &[1], false)];
         assert_eq!(poll(None, &member_lags), Some(Err(HandoverFailure::InSyncSetUnchanged)));
-        let earlier = Handover::new(8, None, 0, 0).poll(&[first_has_it], &NO_CONTROLLER, 0);
+        let earlier = Handover::new(8, None, 0, 0).poll(&[first_has_it], NO_CONTROLLER, 0);
         assert_eq!(earlier, Some(Err(HandoverFailure::ShardBlocked)));
     }
 
@@ -192,13 +193,13 @@ mod tests {
         let behind = |bytes| [shard(&[(1, bytes)], &[], true)];
         let mut handover = Handover::new(7, None, TIMEOUT_US, 0);
         for (bytes, now_us) in [(9, 0), (8, HANDOVER_STALL_US), (8, 2 * HANDOVER_STALL_US - 1)] {
-            assert_eq!(handover.poll(&behind(bytes), &NO_CONTROLLER, now_us), None);
+            assert_eq!(handover.poll(&behind(bytes), NO_CONTROLLER, now_us), None);
         }
-        let stalled = handover.clone().poll(&behind(8), &NO_CONTROLLER, 2 * HANDOVER_STALL_US);
+        let stalled = handover.clone().poll(&behind(8), NO_CONTROLLER, 2 * HANDOVER_STALL_US);
         assert_eq!(stalled, Some(Err(HandoverFailure::Behind(1, 8))));
-        assert_eq!(handover.poll(&behind(7), &NO_CONTROLLER, TIMEOUT_US - 1), None);
+        assert_eq!(handover.poll(&behind(7), NO_CONTROLLER, TIMEOUT_US - 1), None);
         assert_eq!(
-            handover.poll(&behind(6), &NO_CONTROLLER, TIMEOUT_US),
+            handover.poll(&behind(6), NO_CONTROLLER, TIMEOUT_US),
             Some(Err(HandoverFailure::Behind(1, 6)))
         );
     }
@@ -208,7 +209,7 @@ mod tests {
         let complete = [shard(&[(1, 0)], &[1], true)];
         let mut handover = Handover::new(7, None, TIMEOUT_US, 0);
         let mut poll = |version, now_us| {
-            handover.poll(&complete, &InSyncSet { version, members: Vec::new() }, now_us)
+            handover.poll(&complete, Some(&InSyncSet { version, members: Vec::new() }), now_us)
         };
         assert_eq!((poll(1, 0), poll(2, HANDOVER_STALL_US)), (None, None));
         assert_eq!(poll(2, 2 * HANDOVER_STALL_US), Some(Err(HandoverFailure::ControllerUndecided)));
@@ -217,8 +218,8 @@ mod tests {
     #[test]
     fn without_a_slave_the_master_waits_only_for_an_in_sync_replica_that_is_behind() {
         let mut handover = Handover::new(7, None, TIMEOUT_US, 0);
-        assert_eq!(handover.poll(&[shard(&[], &[], false)], &NO_CONTROLLER, 1), None);
-        let alone = handover.poll(&[shard(&[], &[], true)], &NO_CONTROLLER, 2);
+        assert_eq!(handover.poll(&[shard(&[], &[], false)], NO_CONTROLLER, 1), None);
+        let alone = handover.poll(&[shard(&[], &[], true)], NO_CONTROLLER, 2);
         assert_eq!(alone, Some(Err(HandoverFailure::NotConnected(None))));
     }
 }

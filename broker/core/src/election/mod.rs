@@ -112,7 +112,8 @@ pub struct ElectionParticipant {
     controller_entry: ReplicaSetEntry,
     /// The in-sync change in flight, and whether it may have been sent to the controller.
     in_flight_change: Option<(InSyncChange, bool)>,
-    published_in_sync: InSyncSet,
+    /// The in-sync set that the shards were given last. `None`: no controller manages them.
+    published_in_sync: Option<InSyncSet>,
     has_handed_over: bool,
 }
 
@@ -126,7 +127,7 @@ impl ElectionParticipant {
         ElectionParticipant {
             local,
             lease_us: lease_ms * 1000,
-            published_in_sync: elected.map(|elected| elected.in_sync.clone()).unwrap_or_default(),
+            published_in_sync: elected.map(|elected| elected.in_sync.clone()),
             ..ElectionParticipant::default()
         }
     }
@@ -281,7 +282,7 @@ impl ElectionParticipant {
         }
         if self.controller_entry.electing_epoch > 0 || self.controller_entry.epoch != master_epoch {
             return DesiredRole {
-                in_sync: Some(self.published_in_sync.clone()),
+                in_sync: Some(self.published_in_sync.get_or_insert_default().clone()),
                 ..DesiredRole::default()
             };
         }
@@ -295,11 +296,11 @@ impl ElectionParticipant {
                 is_controller_approved: false,
             },
         ));
-        if members != self.published_in_sync.members || self.published_in_sync.version == 0 {
-            self.published_in_sync =
-                InSyncSet { version: self.published_in_sync.version + 1, members };
+        let published = self.published_in_sync.get_or_insert_default();
+        if members != published.members || published.version == 0 {
+            *published = InSyncSet { version: published.version + 1, members };
         }
-        DesiredRole { in_sync: Some(self.published_in_sync.clone()), ..DesiredRole::default() }
+        DesiredRole { in_sync: Some(published.clone()), ..DesiredRole::default() }
     }
 
     /// Finishes the in-sync change in flight, or begins one.
@@ -327,15 +328,12 @@ impl ElectionParticipant {
         if self.in_flight_change.as_ref().is_some_and(is_void) {
             self.in_flight_change = None;
         }
-        let published = self.published_in_sync.version;
-        let is_applied = views.iter().all(|view| view.in_sync_version >= published);
+        let published = self.published_in_sync.get_or_insert_default();
+        let is_applied = views.iter().all(|view| view.in_sync_version >= published.version);
         if let Some((change, was_requested)) = &mut self.in_flight_change {
             // The shards wait for the joining slave from now on.
-            let is_counted = self
-                .published_in_sync
-                .members
-                .iter()
-                .any(|m| m.replica_number == change.replica_number);
+            let is_counted =
+                published.members.iter().any(|m| m.replica_number == change.replica_number);
             *was_requested |= !change.is_joining || is_counted && is_applied;
             return;
         }
@@ -381,7 +379,7 @@ impl ElectionParticipant {
     }
 
     /// Polls a master's handover: see [`Handover::poll`]. The shards alone cannot decide it, because
-    /// they wait for a slave until the controller has removed it.
+    /// they wait for a slave before the controller has added it, and until it has removed it.
     pub fn poll_handover(
         &mut self,
         handover: &mut Handover,
@@ -390,8 +388,10 @@ impl ElectionParticipant {
     ) -> Option<Result<(), HandoverFailure>> {
         let changing = self.in_flight_change.map(|(change, _)| change.replica_number);
         let mut electable = self.published_in_sync.clone();
-        electable.members.retain(|it| it.disk_id != 0 && Some(it.replica_number) != changing);
-        let result = handover.poll(views, &electable, now_us);
+        if let Some(InSyncSet { members, .. }) = &mut electable {
+            members.retain(|it| it.disk_id != 0 && Some(it.replica_number) != changing);
+        }
+        let result = handover.poll(views, electable.as_ref(), now_us);
         self.has_handed_over |= result == Some(Ok(()));
         result
     }

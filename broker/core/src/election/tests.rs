@@ -110,20 +110,35 @@ fn a_slave_joins_at_the_master_first_and_leaves_at_the_controller_first() {
     assert_eq!(master.in_sync_change_to_request(), None);
 }
 
+/// The view of a master's only shard during handover 7, with a slave that has the whole log.
+fn handing_over(version: u64, is_caught_up: bool) -> [ShardReplicationView; 1] {
+    let mut view = view(true, version, &[1]);
+    view.slaves[0].is_caught_up = is_caught_up;
+    view.handover = Some(HandoverView {
+        number: 7,
+        missing_bytes: vec![(1, 0)],
+        in_sync: vec![1],
+        is_replicated: true,
+        has_had_slaves: true,
+    });
+    [view]
+}
+
+#[test]
+fn a_master_does_not_hand_over_before_the_controller_knows_its_epoch() {
+    let views = handing_over(0, true);
+    let mut master = participant(true);
+    let poll = |master: &mut ElectionParticipant| {
+        master.desired_role(&views);
+        master.poll_handover(&mut Handover::new(7, None, 0, 0), &views, 0)
+    };
+    assert_eq!(poll(&mut participant(true)), Some(Ok(())), "without a controller");
+    master.update_entry(ReplicaSetEntry { epoch: 3, ..entry(1, 1, &[0, 1]) });
+    assert_eq!(poll(&mut master), Some(Err(HandoverFailure::ControllerUndecided)));
+}
+
 #[test]
 fn a_master_hands_over_only_to_a_slave_that_stays_in_the_in_sync_set() {
-    let handing_over = |version, is_caught_up| {
-        let mut view = view(true, version, &[1]);
-        view.slaves[0].is_caught_up = is_caught_up;
-        view.handover = Some(HandoverView {
-            number: 7,
-            missing_bytes: vec![(1, 0)],
-            in_sync: vec![1],
-            is_replicated: true,
-            has_had_slaves: true,
-        });
-        [view]
-    };
     let mut master = participant(true);
     let mut handover = Handover::new(7, None, HANDOVER_STALL_US, 0);
     let mut step = |next: ReplicaSetEntry, views: [ShardReplicationView; 1]| {

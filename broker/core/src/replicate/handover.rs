@@ -43,15 +43,12 @@ impl MasterReplication {
         let complete = self.slaves.iter().filter(|(_, slave)| {
             slave.sync_state == SlaveSyncState::InSync && slave.flushed >= log_end
         });
-        let members = self.controller_in_sync_set.as_ref();
-        let in_sync = complete.map(|(replica, _)| *replica);
-        let in_sync = in_sync.filter(|it| members.is_none_or(|members| members.is_approved(*it)));
         let missing =
             self.slaves.iter().map(|(it, slave)| (*it, log_end.bytes_beyond(slave.flushed)));
         Some(HandoverView {
             number,
             missing_bytes: missing.collect(),
-            in_sync: in_sync.collect(),
+            in_sync: complete.map(|(replica, _)| *replica).collect(),
             is_replicated: self.watermark_limit(cx) >= log_end,
             has_had_slaves: self.was_ever_replicated(),
         })

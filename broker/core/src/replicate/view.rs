@@ -20,7 +20,8 @@ pub struct HandoverView {
     pub number: u64,
     /// The connected slaves, each with the bytes that it is missing.
     pub missing_bytes: Vec<(u32, u64)>,
-    /// The connected slaves that are in sync, and are missing nothing.
+    /// The connected slaves that have caught up and are missing nothing, whether or not a
+    /// controller has approved them.
     pub in_sync: Vec<u32>,
     /// Each replica that may become master, connected or not, has all that was acknowledged.
     pub is_replicated: bool,

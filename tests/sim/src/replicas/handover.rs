@@ -7,7 +7,6 @@ use super::ReplicaSimulation;
 use super::events::BrokerEvent;
 use super::planted::ReplicationBug;
 use crate::CheckResult;
-use ringmq_core::config::InSyncSet;
 use ringmq_core::election::Handover;
 use ringmq_core::interface::Input;
 
@@ -105,7 +104,7 @@ impl ReplicaSimulation {
             Some(elections) => {
                 elections.participant(broker).poll_handover(handover, &views, now_us)
             }
-            None => handover.poll(&views, &InSyncSet::default(), now_us),
+            None => handover.poll(&views, None, now_us),
         };
         let Some(result) = result else {
             self.schedule_within(broker, POLL_INTERVAL_US, BrokerEvent::PollHandover);
