@@ -74,6 +74,14 @@ pub(super) struct NamesrvLinks {
 #[error("{0}")]
 struct NamesrvRejection(String);
 
+/// What a link has warned of last. A later variant is worth another warning.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum LinkWarning {
+    None,
+    ConnectionFailure,
+    Rejection,
+}
+
 /// One resolved address of a name server.
 pub(super) struct NamesrvAddress {
     address: SocketAddr,
@@ -317,8 +325,7 @@ pub(super) async fn maintain_link(
     let label = &target.label;
     let registered = &target.name.registered_addresses;
     let mut attempts = 0;
-    // Whether the last warning was of a rejection, which the loss of a connection must not hide.
-    let mut reported = None;
+    let mut reported = LinkWarning::None;
     while !*stopped.borrow() {
         let mut accepted = false;
         let mut is_duplicate = false;
@@ -346,10 +353,13 @@ pub(super) async fn maintain_link(
         attempts += 1;
         let is_unreachable = target.is_only_address
             || (attempts >= ATTEMPTS_BEFORE_WARNING && !target.name.is_registered());
-        let is_rejection = Some(error.is::<NamesrvRejection>());
-        if !is_duplicate && (accepted || (is_unreachable && reported < is_rejection)) {
+        let warning = match error.is::<NamesrvRejection>() {
+            true => LinkWarning::Rejection,
+            false => LinkWarning::ConnectionFailure,
+        };
+        if !is_duplicate && (accepted || (is_unreachable && reported < warning)) {
             tracing::warn!("name server {label}: {error:#}");
-            reported = is_rejection;
+            reported = warning;
         } else {
             tracing::debug!("name server {label}: {error:#}");
         }

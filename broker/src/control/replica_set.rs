@@ -62,11 +62,10 @@ pub(super) fn block_on<T>(work: impl Future<Output = T>) -> anyhow::Result<T> {
 
 /// Returns the role in which a broker starts. One that has been in a replica set keeps the role
 /// that it had last, unless another broker is the master by now: that one may have messages that
-/// this log is missing. `page` is the replica page of a shard, if there is one, and
-/// `configured_role` is for [`master_role`].
+/// this log is missing. `page` is the replica page of a shard, if there is one.
 pub(crate) fn startup_role(
     config: &BrokerConfig,
-    configured_role: BrokerRole,
+    promoted_role: PromotedRole,
     dial: &PeerDialer,
     page: Option<&ReplicaPage>,
     advertised: &str,
@@ -101,7 +100,7 @@ pub(crate) fn startup_role(
         );
         return Ok(BrokerRole::Slave);
     }
-    Ok(master_role(configured_role, Some(page)))
+    Ok(promoted_role.resolve(Some(page)))
 }
 
 /// Returns the role of a broker that has a log and no replica page. It has never had a slave, or it
@@ -213,22 +212,41 @@ async fn discover_conclusively(
     }
 }
 
-/// Returns the role of a broker that is the master. A promoted slave inherits the replication mode
-/// of its former master.
-pub(crate) fn master_role(configured: BrokerRole, page: Option<&ReplicaPage>) -> BrokerRole {
-    let was_synchronous = page.is_some_and(|page| page.sync_replication);
-    match configured {
-        BrokerRole::Slave if was_synchronous => BrokerRole::SyncMaster,
-        BrokerRole::Slave => BrokerRole::AsyncMaster,
-        BrokerRole::AsyncMaster if was_synchronous => {
-            tracing::warn!(
-                "replication is no longer synchronous, because this broker's `role` is \
-                 async_master. A failover can lose acknowledged messages. To prevent that, give it \
-                 the role sync_master"
-            );
-            BrokerRole::AsyncMaster
+/// The role that a broker takes when it becomes the master.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum PromotedRole {
+    /// The replication mode of its former master.
+    Inherited,
+    Configured(BrokerRole),
+}
+
+impl PromotedRole {
+    /// `has_role`: the setting `role` is given. An election must not end synchronous replication
+    /// only because it was left out.
+    pub(crate) fn new(config: &BrokerConfig, has_role: bool) -> PromotedRole {
+        if config.role == BrokerRole::Slave || config.broker_id != 0 && !has_role {
+            PromotedRole::Inherited
+        } else {
+            PromotedRole::Configured(config.role)
         }
-        role => role,
+    }
+
+    /// Returns the role of a master that has this replica page.
+    pub(crate) fn resolve(self, page: Option<&ReplicaPage>) -> BrokerRole {
+        let was_synchronous = page.is_some_and(|page| page.sync_replication);
+        match self {
+            PromotedRole::Inherited if was_synchronous => BrokerRole::SyncMaster,
+            PromotedRole::Inherited => BrokerRole::AsyncMaster,
+            PromotedRole::Configured(BrokerRole::AsyncMaster) if was_synchronous => {
+                tracing::warn!(
+                    "replication is no longer synchronous, because this broker's `role` is \
+                     async_master. A failover can lose acknowledged messages. To prevent that, give \
+                     it the role sync_master"
+                );
+                BrokerRole::AsyncMaster
+            }
+            PromotedRole::Configured(role) => role,
+        }
     }
 }
 
@@ -387,8 +405,8 @@ async fn discover(config: &BrokerConfig, dial: &PeerDialer) -> DiscoveredReplica
                 all.replicas.extend(known.replicas);
             }
             Err(error) => {
-                tracing::debug!("name server {server}: {error:#}");
-                all.last_error = Some(format!("{server}: {error:#}"));
+                let error = all.last_error.insert(format!("{server}: {error:#}"));
+                tracing::debug!("name server {error}");
             }
         }
     }

@@ -10,7 +10,7 @@ use crate::caught_up::CaughtUpWriter;
 use crate::clock::BrokerUptimeClock;
 use crate::config::live::LiveConfig;
 use crate::config::{BrokerConfig, BrokerRole};
-use crate::control;
+use crate::control::{self, replica_set::PromotedRole};
 use crate::data_dir::{DataDir, random_id};
 use crate::disk::blocking_pool::BlockingPool;
 use crate::disk::free_space::FreeSpaceByDisk;
@@ -51,9 +51,7 @@ pub(crate) struct AccessServices {
 /// The broker's replica identity and election state, which survive a restart in another role.
 #[derive(Debug, Clone)]
 pub(crate) struct RoleState {
-    /// The configured role; `Slave` if there is none and the broker's ID is not 0. An elected slave
-    /// takes its replication mode from this, or from its former master.
-    pub(crate) configured_role: BrokerRole,
+    pub(crate) promoted_role: PromotedRole,
     /// Identity of the disk among the replicas.
     pub(crate) replica_id: u64,
     /// A different number at each start, but an elected slave keeps it.
@@ -70,7 +68,7 @@ pub(crate) struct RoleState {
 impl RoleState {
     /// Creates the state of a broker that has just started in `role`.
     pub(crate) fn new(
-        configured_role: BrokerRole,
+        promoted_role: PromotedRole,
         role: BrokerRole,
         page: Option<&ReplicaPage>,
     ) -> RoleState {
@@ -80,7 +78,7 @@ impl RoleState {
         let claims_master = role != BrokerRole::Slave || was_master();
         let replica_id = page.map_or_else(random_id, |page| page.replica_id);
         RoleState {
-            configured_role,
+            promoted_role,
             replica_id,
             incarnation: random_id(),
             is_master_without_controller: claims_master,
