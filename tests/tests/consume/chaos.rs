@@ -119,10 +119,10 @@ fn members_come_and_go_and_a_broker_crashes_and_nothing_is_lost_or_owned_twice()
     stop.store(true, Ordering::Relaxed);
     runtime.block_on(producing).unwrap();
     let sent = sent.lock().unwrap().clone();
+    let mut expected = Vec::from_iter(sent.keys());
+    expected.sort_by_key(|(_, _, offset)| *offset);
     for group in &mut groups {
         // Each part has its own timeout: a long run leaves a busy machine far behind.
-        let mut expected = Vec::from_iter(sent.keys());
-        expected.sort_by_key(|(_, _, offset)| *offset);
         for part in expected.chunks(MESSAGES_PER_WAIT) {
             eventually_ok("every acknowledged message reaches every group", || {
                 let received = group.received();

@@ -38,13 +38,22 @@ fn a_restored_async_master_waits_for_the_name_servers_too() {
 
 #[test]
 fn an_empty_async_master_that_starts_before_its_name_servers_joins_as_a_slave() {
-    let set = restored_replica_set();
-    corruption::wipe(&replica(&set, 0).directory());
-    assert_master_waits_and_follows(&set, "--role=async_master");
+    let set = start_with_messages(elected_set().build());
+    kill_together(set.servers());
+    wipe([replica(&set, 0)]);
+    start_waiting_master(&set, "--role=async_master");
+    // Its wait is short, and ends only after a query. So a slow machine may start the name servers
+    // at its own pace.
+    replica(&set, 0).freeze();
+    resume_with_name_servers(&set, &[]);
+    set.supervise_until("the controller responds", || set.controller_status(FIRST_SET));
+    set.servers().for_each(TestServer::spawn_or_thaw);
+    assert_ne!(set.wait_until_healed(FIRST_SET), 0);
+    assert_stored(&set, 200);
 }
 
-/// Starts replica 0 before all other servers. Returns its log.
-fn assert_master_waits_and_follows(set: &Cluster, role: &str) -> String {
+/// Starts replica 0 while all other servers are down.
+fn start_waiting_master(set: &Cluster, role: &str) {
     replica(set, 0).set_flags(&[role]);
     replica(set, 0).set_env("RINGMQ_LOG", "info");
     replica(set, 0).spawn_or_thaw();
@@ -54,6 +63,11 @@ fn assert_master_waits_and_follows(set: &Cluster, role: &str) -> String {
         let log = replica(set, 0).log();
         if log.contains("no name server can tell") { Ok(()) } else { Err(log) }
     });
+}
+
+/// Starts the restored replica 0 before all other servers. Returns its log.
+fn assert_master_waits_and_follows(set: &Cluster, role: &str) -> String {
+    start_waiting_master(set, role);
     set.servers().for_each(TestServer::spawn_or_thaw);
     assert_ne!(set.wait_until_healed(FIRST_SET), 0);
     assert_stored(set, 400);
