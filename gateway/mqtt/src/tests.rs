@@ -164,6 +164,13 @@ fn an_mqtt_5_connack_has_the_capabilities_and_limits() {
 }
 
 #[test]
+fn a_client_that_times_out_before_its_connect_gets_no_packet() {
+    let mut session = MqttSession::new(SessionLimits::from_config(&Config::default()));
+    session.handle_idle_timeout();
+    assert!(session.is_closed() && session.output().is_empty());
+}
+
+#[test]
 fn messages_are_acknowledged_in_order_each_after_it_is_stored() {
     for version in [Version::V3_1_1, Version::V5_0] {
         let mut pair = SessionFixture::connected(version, &Config::default());

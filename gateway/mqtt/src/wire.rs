@@ -543,8 +543,11 @@ impl MqttCodec {
 
     /// Ends the connection of a client that was silent for too long.
     pub(crate) fn handle_idle_timeout(&mut self) {
-        let events = self.connection.notify_timer_fired(TimerKind::PingreqRecv);
-        self.handle_events(events);
+        // Without a CONNECT there is no version, and the crate would panic.
+        if self.connection.get_protocol_version() != Version::Undetermined {
+            let events = self.connection.notify_timer_fired(TimerKind::PingreqRecv);
+            self.handle_events(events);
+        }
         self.is_closed = true;
     }
 }
