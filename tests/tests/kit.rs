@@ -3,9 +3,10 @@
 
 use ringmq_test_kit::numbered::{NumberFindings, NumberedMessages, number_of};
 use ringmq_test_kit::proxy::TcpProxy;
-use ringmq_test_kit::{Cluster, TestRuntime, WAIT_TIMEOUT};
+use ringmq_test_kit::{Cluster, ServerProcess, TestRuntime, WAIT_TIMEOUT};
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 #[test]
@@ -99,4 +100,12 @@ fn the_proxy_delays_throttles_stalls_and_cuts_an_open_connection() {
     proxy.heal();
     caller.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     assert_eq!(caller.read(&mut [0]).unwrap(), 0);
+}
+
+#[test]
+#[should_panic(expected = "server has panicked: thread 'worker' panicked at a.rs")]
+fn a_panic_in_the_log_of_a_server_fails_its_test() {
+    let mut command = Command::new("sh");
+    command.args(["-c", "echo \"thread 'worker' panicked at a.rs:1:1:\" >&2"]);
+    ServerProcess::spawn("server", command).unwrap().wait_for_output("a.rs");
 }

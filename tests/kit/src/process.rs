@@ -1,5 +1,5 @@
 //! A program that a test has started: its output, its signals and its end. It is killed when it is
-//! dropped.
+//! dropped, and fails the test if it has panicked.
 
 use crate::wait::{eventually, eventually_ok};
 use rustix::process::{Pid, Signal, kill_process};
@@ -282,6 +282,21 @@ impl ServerProcess {
         let state = status.ok().and_then(|text| text.rsplit(") ").next()?.chars().next());
         state.is_none_or(|state| state == 'Z')
             || self.with_run(|run| !matches!(run.child.try_wait(), Ok(None)))
+    }
+}
+
+impl Drop for ServerProcess {
+    /// A panic in a task ends only its connection, which a client can take for a proper close.
+    fn drop(&mut self) {
+        // A broker probes io_uring in this thread, because glommio panics if it is denied a ring.
+        let is_panic =
+            |line: &&str| line.contains(" panicked at ") && !line.contains("'preflight'");
+        let logs = self.logs_of_all_runs();
+        if let Some(line) = logs.lines().find(is_panic)
+            && !std::thread::panicking()
+        {
+            panic!("{} has panicked: {line}", self.name);
+        }
     }
 }
 

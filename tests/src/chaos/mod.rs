@@ -146,8 +146,6 @@ fn run_rounds(
         outcome.findings = verify_traffic(&set, &traffic, number + 1 == plan.len(), timeout);
         assert!(outcome.findings.is_clean(), "the set has healed");
         observer(&set, ChaosRoundStage::Healed);
-        let log = set.logs();
-        assert_eq!(log.lines().find(|line| line.contains("panicked")), None, "a server panicked");
     }
 }
 

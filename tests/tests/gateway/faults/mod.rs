@@ -254,7 +254,6 @@ fn run_on_cluster(
         wait(&|ledger| ledger.check_progress_since(&before).is_ok());
         context.is_producing.store(false, Relaxed);
         wait(&|ledger| ledger.verdict(&before, min_messages).has_nothing_to_wait_for());
-        assert!(!set.logs().contains("panicked"), "a server has panicked");
         context.ledger().verdict(&before, min_messages)
     })
 }
