@@ -2,7 +2,9 @@
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::support::pop_from_first;
-use ringmq::{Client, ConsumeFrom, Filter, GroupSpec, Message, PullConsumer, Queue, TopicSpec};
+use ringmq::{
+    Client, ConsumeFrom, ErrorKind, Filter, GroupSpec, Message, PullConsumer, Queue, TopicSpec,
+};
 use ringmq_test_kit::messages::send_all;
 use ringmq_test_kit::wait::WaitDeadline;
 use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, eventually};
@@ -159,7 +161,15 @@ fn sends_wait_for_the_limit_of_their_topic_also_at_a_broker_that_was_offline() {
         assert!(producer.send_batch((0..1_000).map(|_| message(0))).await.is_ok());
         let short_timeout =
             client.producer("p").timeout(Duration::from_secs(2)).build().await.unwrap();
-        let error = short_timeout.send(message(0)).await.unwrap_err().to_string();
+        // An attempt that is in flight at the deadline has an unknown result.
+        let deadline = WaitDeadline::after(WAIT_TIMEOUT, "the last attempt is rejected");
+        let error = loop {
+            let error = short_timeout.send(message(0)).await.unwrap_err();
+            if error.kind() != ErrorKind::Unknown {
+                break error.to_string();
+            }
+            deadline.back_off(&error).await;
+        };
         assert!(error.contains("limit of 20 messages a second on broker b"), "{error}");
     });
 }

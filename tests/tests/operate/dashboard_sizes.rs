@@ -9,7 +9,7 @@ use ringmq::access::UserSpec;
 use ringmq::{Client, Message, MessageType, Queue, Record, Resolution, TopicSpec};
 use ringmq_test_kit::dashboard::{get, start_dashboard};
 use ringmq_test_kit::messages::send_all;
-use ringmq_test_kit::{Cluster, ServerProcess, eventually, eventually_ok};
+use ringmq_test_kit::{Cluster, ServerProcess, WAIT_TIMEOUT, eventually, eventually_ok};
 use ringmq_tests::{print_uncaptured, rounds};
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -25,8 +25,10 @@ fn longest_name(kind: &str, number: usize) -> String {
 }
 
 /// Adds topics that the group `wide` reads, and groups that read `orders` and have a dead letter.
-async fn add_topics_and_groups(client: &Client, failed: &Record, numbers: Range<usize>) {
-    let producer = client.producer("shop").build().await.unwrap();
+async fn add_topics_and_groups(cluster: &Cluster, failed: &Record, numbers: Range<usize>) {
+    // Each request waits behind many others.
+    let client = cluster.client_builder().request_timeout(WAIT_TIMEOUT).connect().await.unwrap();
+    let producer = client.producer("shop").timeout(WAIT_TIMEOUT).build().await.unwrap();
     let adding = numbers.map(async |number| {
         let admin = client.admin();
         let topic = longest_name("topic", number);
@@ -40,6 +42,7 @@ async fn add_topics_and_groups(client: &Client, failed: &Record, numbers: Range<
         group.return_message(failed, None, true, "it failed").await.unwrap();
     });
     stream::iter(adding).buffer_unordered(64).count().await;
+    client.shutdown(WAIT_TIMEOUT).await.unwrap();
 }
 
 /// Sends messages that expand most when rendered as HTML. Returns the paths of their pages.
@@ -222,7 +225,7 @@ fn no_page_exceeds_500_kb_or_grows_faster_than_the_cluster() {
         paths.push(format!("/message?id={}", receipt.message_id));
         paths.extend([METRICS_PATH, "ringmq group ls -o wide", "ringmq doctor"].map(str::to_owned));
         paths.extend(send_large_messages(&client).await);
-        add_topics_and_groups(&client, &failed, 0..few).await;
+        add_topics_and_groups(&cluster, &failed, 0..few).await;
         let small = tokio::task::block_in_place(|| {
             measure_page_sizes_and_times(&cluster, &dashboard, &paths, few)
         });
@@ -230,7 +233,7 @@ fn no_page_exceeds_500_kb_or_grows_faster_than_the_cluster() {
             let keys = row_keys(&dashboard, path, table, || {});
             assert_eq!((keys.len(), BTreeSet::from_iter(&keys).len()), (few, few), "{path}");
         }
-        add_topics_and_groups(&client, &failed, few..many).await;
+        add_topics_and_groups(&cluster, &failed, few..many).await;
         let large = tokio::task::block_in_place(|| {
             measure_page_sizes_and_times(&cluster, &dashboard, &paths, many)
         });

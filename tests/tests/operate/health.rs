@@ -142,8 +142,8 @@ fn one_of_two_replica_sets_has_no_master() {
     assert!(finding["advice"].as_str().unwrap().contains("cluster promote broker-b"), "{finding}");
     let status = operator.wait_for_output("cluster status", 5, "broker-b: it has no master");
     assert!(status.contains("in sync"), "the other set is shown: {status}");
-    let html = wait_for_text(&dashboard, "/", "The lag on broker-b is unknown");
-    assert!(html.contains("broker-b: it has no master"), "{html}");
+    wait_for_text(&dashboard, "/", "The lag on broker-b is unknown");
+    wait_for_text(&dashboard, "/", "broker-b: it has no master");
     operator.wait_for_output("group ls -o wide", 0, "at least 0");
     operator.wait_for_output("cluster promote broker-b --number 0", 0, "");
     operator.wait_until_healthy();
