@@ -7,7 +7,7 @@ use ringmq::{
     Client, Compression, ConsumeFrom, Filter, Message, Producer, Queue, Resolution, SendStatus,
 };
 use ringmq_operators::{HistoryBatch, HistoryBroker, HistoryGroup, HistoryTopic, MessageNumber};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant, SystemTime};
 use tokio::task::JoinSet;
 
@@ -82,15 +82,41 @@ async fn send_one(
         .then(|| (Queue::clone(&receipt.queue), receipt.offset)))
 }
 
-/// Clients read their own writes, unless a slave or a slow disk holds up the flush for too long.
-async fn check_own_writes(client: &Client, topic: &str, ends: &BTreeMap<Queue, u64>) {
-    let started = Instant::now();
-    let all_stats = client.admin().topic_stats(topic).await.unwrap_or_default();
-    let has_waited = started.elapsed() >= OWN_WRITES_WAIT_MAX;
-    for stats in all_stats.iter().filter(|it| ends.get(&it.queue) > Some(&it.max_offset)) {
-        let shards = client.admin().shards(stats.queue.host()).await;
-        let is_alone = shards.is_ok_and(|all| all.iter().all(|it| it.slaves.is_empty()));
-        assert!(has_waited || !is_alone, "{stats:?} lacks what was acknowledged: {ends:?}");
+/// Clients read their own writes, unless a slave or a slow disk holds up a flush for too long. A
+/// shard waits only once for such a flush, which may have begun before the writes.
+struct OwnWritesCheck {
+    topic: String,
+    started: Instant,
+    /// The shards that had nothing to flush at the start, by broker and number.
+    flushed_shards: BTreeSet<(String, u16)>,
+}
+
+impl OwnWritesCheck {
+    async fn before_writes(client: &Client, producer: &Producer, topic: String) -> OwnWritesCheck {
+        let started = Instant::now();
+        let queues = producer.queues(&topic).await.unwrap_or_default();
+        let mut flushed_shards = BTreeSet::new();
+        for broker in BTreeSet::from_iter(queues.iter().map(Queue::host)) {
+            let shards = client.admin().shards(broker).await.unwrap_or_default();
+            let flushed = shards.into_iter().filter(|it| it.flushed >= it.appended);
+            flushed_shards.extend(flushed.map(|it| (it.broker, it.shard)));
+        }
+        OwnWritesCheck { topic, started, flushed_shards }
+    }
+
+    async fn assert_visible(self, client: &Client, ends: &BTreeMap<Queue, u64>) {
+        let all_stats = client.admin().topic_stats(&self.topic).await.unwrap_or_default();
+        let has_waited = self.started.elapsed() >= OWN_WRITES_WAIT_MAX;
+        for stats in all_stats.iter().filter(|it| ends.get(&it.queue) > Some(&it.max_offset)) {
+            let broker = stats.queue.host();
+            let was_flushed = self.flushed_shards.contains(&(broker.to_string(), stats.shard));
+            let shards = client.admin().shards(broker).await;
+            let is_alone = shards.is_ok_and(|all| all.iter().all(|it| it.slaves.is_empty()));
+            assert!(
+                has_waited || !was_flushed || !is_alone,
+                "{stats:?} lacks what was acknowledged: {ends:?}"
+            );
+        }
     }
 }
 
@@ -104,6 +130,13 @@ impl ApplicationRun {
         // Small batches spread over the queues, and fit into small segments.
         let builder = builder.compression(Compression::None).batch_bytes(1);
         let producer = builder.build().await?;
+        // The check flushes the log, and the next step should also meet unflushed messages.
+        let own_writes = match batch.numbers.start.is_multiple_of(3) {
+            true => Some(
+                OwnWritesCheck::before_writes(client, &producer, batch.topic.to_string()).await,
+            ),
+            false => None,
+        };
         let mut sends = JoinSet::new();
         for number in batch.numbers.clone() {
             let sent = send_one(producer.clone(), batch.clone(), number);
@@ -122,9 +155,8 @@ impl ApplicationRun {
                 Err(error) => result = Err(error.into()),
             }
         }
-        // The check flushes the log, and the next step should also meet unflushed messages.
-        if batch.numbers.start.is_multiple_of(3) {
-            check_own_writes(client, &batch.topic.to_string(), &ends).await;
+        if let Some(check) = own_writes {
+            check.assert_visible(client, &ends).await;
         }
         result
     }
