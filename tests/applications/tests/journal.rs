@@ -69,6 +69,8 @@ pub(crate) enum AppEvent {
     Outage(bool),
     /// What `ringmq` has printed for a command of an operator.
     Command(String),
+    /// `ringmq group pop` has printed this message without an acknowledgement, which takes an attempt.
+    Popped(u64),
     /// `ringmq dlq retry` is about to run for these dead letters.
     Retrying(Vec<u64>),
     CanaryBegan(CanaryCommand),

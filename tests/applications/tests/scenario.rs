@@ -328,11 +328,11 @@ impl AppScenario<'_> {
         }
     }
 
-    /// Runs a command of `ringmq`, and returns whether it has succeeded.
-    fn run_command(&mut self, line: &str) -> bool {
+    /// Runs a command of `ringmq`, and returns its output if it has succeeded.
+    fn run_command(&mut self, line: &str) -> Option<String> {
         let output = self.cluster.cli(line).output();
         self.journal.record(FIRST_INSTANCE, AppEvent::Command(format!("{line}: {output:?}")));
-        output.code == Some(0)
+        (output.code == Some(0)).then_some(output.stdout)
     }
 
     /// Keeps the scenario going until `condition` holds. Only a lack of progress times out.

@@ -59,6 +59,8 @@ struct MessageHistory {
     /// How often the count of its attempts may have begun anew.
     recounts: u64,
     has_failed: bool,
+    /// An operator has taken one of its attempts.
+    was_popped: bool,
     /// A failed call has put a copy into the retry topic.
     was_sent_back: bool,
     finish: Option<Finish>,
@@ -150,6 +152,7 @@ impl GroupOracle<'_> {
             AppEvent::TaggedNew(numbers) => {
                 numbers.iter().for_each(|it| self.messages[*it as usize].is_tagged_new = true)
             }
+            AppEvent::Popped(number) => self.messages[*number as usize].was_popped = true,
             AppEvent::FaultBegan => {
                 (self.is_in_fault, self.has_had_fault, self.may_have_lost_commits) =
                     (true, true, true);
@@ -246,7 +249,7 @@ impl GroupOracle<'_> {
             // The default backoff outlasts a run, but crashes have none.
             effect == Some(PoisonEffect::Kills)
         } else {
-            message.has_failed || effect.is_some() || self.faults > 0
+            message.has_failed || message.was_popped || effect.is_some() || self.faults > 0
         };
         if calls == 0 {
             self.findings.report(AppViolationKind::UnseenDeadLetter, detail);

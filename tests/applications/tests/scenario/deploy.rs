@@ -66,9 +66,13 @@ impl AppScenario<'_> {
         if deployment.stray_pop_wave == Some(wave) {
             let (name, tags) = (&self.name, deployment.wide_filter.tags());
             let invisible = if plan.has_defaults { "" } else { " --invisible=1s" };
-            self.run_command(&format!(
-                "group pop {name} -t {name} --tags={tags} --wait=100ms{invisible}"
-            ));
+            let line = format!("group pop {name} -t {name} --tags={tags} --wait=100ms{invisible}");
+            // The numbers of a deployment are below 128, so their bytes are text.
+            if let Some(number) =
+                self.run_command(&line).unwrap_or_default().as_bytes().first_chunk()
+            {
+                self.journal.record(FIRST_INSTANCE, AppEvent::Popped(u64::from_le_bytes(*number)));
+            }
         }
         if deployment.outage_wave == wave {
             self.begin_outage(deployment.outage_ms);
@@ -149,7 +153,7 @@ impl AppScenario<'_> {
             self.wait_until("the exits", |it| !it.is_any_stopping())?;
         }
         self.journal.record(FIRST_INSTANCE, AppEvent::Retrying(self.dead_letters.clone()));
-        if !self.run_command(&format!("dlq retry {} --all", self.name)) {
+        if self.run_command(&format!("dlq retry {} --all", self.name)).is_none() {
             self.journal.record(FIRST_INSTANCE, AppEvent::GaveUp("dlq retry".to_owned()));
             return ControlFlow::Break(());
         }
