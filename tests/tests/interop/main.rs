@@ -163,11 +163,15 @@ fn is_grpc(client: &Path) -> bool {
 /// Prints each line of the program's output and passes it to `on_line`. Then asserts that all
 /// scenarios have passed.
 fn wait_for_scenarios(client: &Path, mut program: Child, mut on_line: impl FnMut(&str)) {
+    let client = client.file_name().unwrap().display();
+    let mut failures = Vec::new();
     for line in BufReader::new(program.stdout.take().unwrap()).lines().map_while(Result::ok) {
-        print_uncaptured(format_args!("[{}] {line}", client.file_name().unwrap().display()));
+        print_uncaptured(format_args!("[{client}] {line}"));
         on_line(&line);
+        failures.extend(line.starts_with("FAILED").then_some(line));
     }
-    assert!(program.wait().unwrap().success(), "a scenario failed");
+    let status = program.wait().unwrap();
+    assert!(status.success(), "a scenario of {client} failed, with {status}: {failures:?}");
 }
 
 #[test]

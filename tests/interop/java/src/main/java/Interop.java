@@ -42,6 +42,7 @@ public class Interop {
 
     public static void main(String[] args) throws Exception {
         List<String> names = args.length > 1 ? Arrays.asList(args).subList(1, args.length) : new ArrayList<>(ALL.keySet());
+        Rig.warmUp(args[0]);
         ExecutorService threads = Executors.newCachedThreadPool();
         Map<String, Future<?>> running = new TreeMap<>();
         for (String name : names) {

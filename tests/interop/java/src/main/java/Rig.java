@@ -10,11 +10,13 @@ import org.apache.rocketmq.client.consumer.DefaultMQPushConsumer;
 import org.apache.rocketmq.client.consumer.listener.ConsumeConcurrentlyStatus;
 import org.apache.rocketmq.client.consumer.listener.MessageListenerConcurrently;
 import org.apache.rocketmq.client.consumer.rebalance.AllocateMessageQueueAveragely;
+import org.apache.rocketmq.client.exception.MQClientException;
 import org.apache.rocketmq.client.producer.DefaultMQProducer;
 import org.apache.rocketmq.common.consumer.ConsumeFromWhere;
 import org.apache.rocketmq.common.message.Message;
 import org.apache.rocketmq.common.message.MessageExt;
 import org.apache.rocketmq.remoting.RPCHook;
+import org.apache.rocketmq.remoting.exception.RemotingException;
 
 /** What the scenarios share. */
 final class Rig {
@@ -49,6 +51,24 @@ final class Rig {
         producer.setSendMsgTimeout(30_000);
         // The first route query also connects, which can take most of the default 3 s on a busy machine.
         producer.setMqClientApiTimeout(10_000);
+    }
+
+    /**
+     * Loads the classes of a route query. A client makes its first one in the background, under a lock for which a
+     * send waits a fixed 3 s, twice. On a busy machine, loading takes longer, and the send finds no route.
+     */
+    static void warmUp(String namesrv) throws Exception {
+        DefaultMQProducer producer = producer(namesrv, "warm-up");
+        eventually("the name server responds", () -> {
+            try {
+                producer.fetchPublishMessageQueues(producer.getCreateTopicKey());
+                return true;
+            } catch (MQClientException failed) {
+                // A cluster that creates no topics does not have this one.
+                return !(failed.getCause() instanceof RemotingException);
+            }
+        });
+        producer.shutdown();
     }
 
     static DefaultMQPushConsumer consumer(String namesrv, String group) {
