@@ -9,6 +9,10 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+/// How long the end of a killed program's log may take. A child of its own may keep the pipe open.
+const LOG_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A server, or any program that runs beside the test. Its methods concern its latest run.
 #[derive(Debug)]
@@ -291,6 +295,9 @@ impl Drop for ServerProcess {
         // A broker probes io_uring in this thread, because glommio panics if it is denied a ring.
         let is_panic =
             |line: &&str| line.contains(" panicked at ") && !line.contains("'preflight'");
+        if let Some(run) = lock(&self.runs).last_mut() {
+            run.kill_and_drain_log();
+        }
         let logs = self.logs_of_all_runs();
         if let Some(line) = logs.lines().find(is_panic)
             && !std::thread::panicking()
@@ -300,10 +307,24 @@ impl Drop for ServerProcess {
     }
 }
 
-impl Drop for ProcessRun {
-    fn drop(&mut self) {
+impl ProcessRun {
+    fn kill(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
+    }
+
+    fn kill_and_drain_log(&mut self) {
+        self.kill();
+        let killed = Instant::now();
+        while !self.stderr.is_closed() && killed.elapsed() < LOG_DRAIN_TIMEOUT {
+            std::thread::sleep(Duration::from_millis(1));
+        }
+    }
+}
+
+impl Drop for ProcessRun {
+    fn drop(&mut self) {
+        self.kill();
     }
 }
 
