@@ -66,6 +66,8 @@ pub enum StepStatus {
     Skipped,
     /// A server has crashed or does not start, which ends the history.
     Crashed(String),
+    /// A client does not see messages that it has just sent, which ends the history.
+    Invisible(String),
 }
 
 /// The result of a step.

@@ -92,12 +92,12 @@ impl HistoryRunner<'_> {
             self.topology.apply(&step, &status);
             self.journal.push((step, outcome));
         }
-        match status {
-            StepStatus::Crashed(detail) => {
-                Err(vec![HistoryViolation { rule: HistoryViolationKind::Crashed, detail }])
-            }
-            status => Ok(status),
-        }
+        let (rule, detail) = match status {
+            StepStatus::Crashed(detail) => (HistoryViolationKind::Crashed, detail),
+            StepStatus::Invisible(detail) => (HistoryViolationKind::Invisible, detail),
+            status => return Ok(status),
+        };
+        Err(vec![HistoryViolation { rule, detail }])
     }
 
     fn heal(&mut self) -> CheckResult {

@@ -318,11 +318,13 @@ impl ProcessDriver {
         let result = self.servers.with_client(async |client| match *step {
             HistoryStep::Send(ref batch) => application.send(client, batch).await,
             HistoryStep::Consume { group: HistoryGroup::Pop, topic, max, reject } => {
-                application.pop(client, topic, max as usize, reject).await
+                application.pop(client, topic, max as usize, reject).await?;
+                Ok(StepStatus::Done)
             }
             HistoryStep::Consume { group, topic, max, .. } => {
                 let from = (group == HistoryGroup::Earliest).then_some(ConsumeFrom::First);
-                application.pull(client, (&group.to_string(), from), topic, max as usize).await
+                application.pull(client, (&group.to_string(), from), topic, max as usize).await?;
+                Ok(StepStatus::Done)
             }
             _ => unreachable!("{step:?} is no application"),
         });
@@ -331,7 +333,7 @@ impl ProcessDriver {
             self.acknowledgements.extend(host.map(|host| Acknowledgement { number, host, at }));
         }
         self.reported_messages.append(&mut application.sent_or_received);
-        result.map(|()| StepStatus::Done)
+        result
     }
 
     /// Runs the commands of a step in parallel.

@@ -6,7 +6,9 @@ use crate::servers::DriverResult;
 use ringmq::{
     Client, Compression, ConsumeFrom, Filter, Message, Producer, Queue, Resolution, SendStatus,
 };
-use ringmq_operators::{HistoryBatch, HistoryBroker, HistoryGroup, HistoryTopic, MessageNumber};
+use ringmq_operators::{
+    HistoryBatch, HistoryBroker, HistoryGroup, HistoryTopic, MessageNumber, StepStatus,
+};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant, SystemTime};
 use tokio::task::JoinSet;
@@ -104,24 +106,31 @@ impl OwnWritesCheck {
         OwnWritesCheck { topic, started, flushed_shards }
     }
 
-    async fn assert_visible(self, client: &Client, ends: &BTreeMap<Queue, u64>) {
+    /// Describes a queue that ends before an acknowledged message.
+    async fn find_invisible(self, client: &Client, ends: &BTreeMap<Queue, u64>) -> Option<String> {
         let all_stats = client.admin().topic_stats(&self.topic).await.unwrap_or_default();
-        let has_waited = self.started.elapsed() >= OWN_WRITES_WAIT_MAX;
+        if self.started.elapsed() >= OWN_WRITES_WAIT_MAX {
+            return None;
+        }
         for stats in all_stats.iter().filter(|it| ends.get(&it.queue) > Some(&it.max_offset)) {
             let broker = stats.queue.host();
-            let was_flushed = self.flushed_shards.contains(&(broker.to_string(), stats.shard));
-            let shards = client.admin().shards(broker).await;
-            let is_alone = shards.is_ok_and(|all| all.iter().all(|it| it.slaves.is_empty()));
-            assert!(
-                has_waited || !was_flushed || !is_alone,
-                "{stats:?} lacks what was acknowledged: {ends:?}"
-            );
+            if self.flushed_shards.contains(&(broker.to_string(), stats.shard))
+                && let Ok(shards) = client.admin().shards(broker).await
+                && shards.iter().all(|it| it.slaves.is_empty())
+            {
+                return Some(format!("{stats:?} lacks what was acknowledged: {ends:?}"));
+            }
         }
+        None
     }
 }
 
 impl ApplicationRun {
-    pub(crate) async fn send(&mut self, client: &Client, batch: &HistoryBatch) -> DriverResult {
+    pub(crate) async fn send(
+        &mut self,
+        client: &Client,
+        batch: &HistoryBatch,
+    ) -> DriverResult<StepStatus> {
         let mut builder =
             client.producer("shop").topic(batch.topic.to_string()).timeout(self.timeout);
         if batch.topic == HistoryTopic::Transaction {
@@ -142,7 +151,7 @@ impl ApplicationRun {
             let sent = send_one(producer.clone(), batch.clone(), number);
             sends.spawn(async move { (number, sent.await) });
         }
-        let mut result = Ok(());
+        let mut result = Ok(StepStatus::Done);
         let mut ends = BTreeMap::new();
         for (number, sent) in sends.join_all().await {
             match sent {
@@ -155,8 +164,10 @@ impl ApplicationRun {
                 Err(error) => result = Err(error.into()),
             }
         }
-        if let Some(check) = own_writes {
-            check.assert_visible(client, &ends).await;
+        if let Some(check) = own_writes
+            && let Some(detail) = check.find_invisible(client, &ends).await
+        {
+            return Ok(StepStatus::Invisible(detail));
         }
         result
     }

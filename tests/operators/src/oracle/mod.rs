@@ -49,6 +49,8 @@ pub enum HistoryViolationKind {
     Stuck,
     /// The healed cluster rejects a read, a send or a repeated create.
     Unavailable,
+    /// A client does not read its own writes.
+    Invisible,
     /// A server has crashed, or does not start.
     Crashed,
 }
