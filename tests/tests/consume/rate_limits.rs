@@ -7,7 +7,7 @@ use ringmq::{
 };
 use ringmq_test_kit::messages::send_all;
 use ringmq_test_kit::wait::WaitDeadline;
-use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, eventually};
+use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, eventually, until_ok};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
@@ -162,14 +162,11 @@ fn sends_wait_for_the_limit_of_their_topic_also_at_a_broker_that_was_offline() {
         let short_timeout =
             client.producer("p").timeout(Duration::from_secs(2)).build().await.unwrap();
         // An attempt that is in flight at the deadline has an unknown result.
-        let deadline = WaitDeadline::after(WAIT_TIMEOUT, "the last attempt is rejected");
-        let error = loop {
+        let error = until_ok("the last attempt is rejected", async || {
             let error = short_timeout.send(message(0)).await.unwrap_err();
-            if error.kind() != ErrorKind::Unknown {
-                break error.to_string();
-            }
-            deadline.back_off(&error).await;
-        };
+            if error.kind() == ErrorKind::Unknown { Err(error) } else { Ok(error.to_string()) }
+        })
+        .await;
         assert!(error.contains("limit of 20 messages a second on broker b"), "{error}");
     });
 }
