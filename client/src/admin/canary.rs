@@ -92,7 +92,7 @@ impl Admin {
     /// for every message that is stored from then on. Fails unless the canary has a consumer of each topic.
     ///
     /// Returns for how long both groups may have got the selected messages. That is zero, unless an
-    /// earlier call was interrupted, or the brokers became slow during this one.
+    /// earlier call was interrupted, the brokers became slow during this one, or a clock was ahead.
     pub async fn start_canary(&self, group: &str) -> Result<Duration> {
         SplitSteps { admin: self, operation: "start canary", group }.start().await
     }
@@ -249,7 +249,7 @@ impl SplitSteps<'_> {
             let (began, steps_before) = (Instant::now(), split.bounds_ms.len());
             self.write(&split).await?;
             loop {
-                let Some([_, _, until_ms, _]) = split.last_window() else {
+                let Some([_, _, until_ms, canary_until_ms]) = split.last_window() else {
                     return Ok(Duration::ZERO);
                 };
                 let bound_ms = match split.phase() {
@@ -263,7 +263,12 @@ impl SplitSteps<'_> {
                     }
                     WindowPhase::Closing => self.after_newest_ms(&split).await?.max(until_ms),
                     WindowPhase::Closed => {
-                        return self.finish(&split, steps_before, until_ms).await;
+                        // A message with a time ahead keeps the canary's window open for longer.
+                        let wait_ms =
+                            canary_until_ms.saturating_sub(*self.clocks_ms().await?.start());
+                        let end_ms =
+                            if wait_ms <= CLOCK_WAIT_MS_MAX { canary_until_ms } else { until_ms };
+                        return self.finish(&split, steps_before, end_ms).await;
                     }
                 };
                 split = split.with_bound(bound_ms);
@@ -272,17 +277,18 @@ impl SplitSteps<'_> {
         })
     }
 
-    /// Waits for the bound from which a start or stop holds. Returns by how much its last step has
-    /// missed the bound of the step before, if this operation took a step.
+    /// Waits for the bound from which a start or stop holds. Returns by how much its last step or
+    /// that step's bound is after the bound before, unless all that was over before this operation.
     async fn finish(
         &self,
         split: &GroupSplit,
         steps_before: usize,
         bound_ms: i64,
     ) -> Result<Duration> {
+        let now_ms = *self.clocks_ms().await?.end();
         let late_ms = match split.bounds_ms[..] {
-            [.., first_ms, _] if split.bounds_ms.len() > steps_before => {
-                self.clocks_ms().await?.end().saturating_sub(first_ms)
+            [.., first_ms, last_ms] if split.bounds_ms.len() > steps_before || last_ms > now_ms => {
+                last_ms.max(now_ms).saturating_sub(first_ms)
             }
             _ => 0,
         };

@@ -20,7 +20,7 @@ use ringmq_test_support::output::report_skipped;
 use ringmq_tests::wire::WireClient;
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 use tokio::task::JoinHandle;
 
 const STABLE: &str = "billing";
@@ -387,6 +387,33 @@ fn an_interrupted_command_duplicates_messages_until_it_is_repeated() {
     assert_eq!(stop.wait_for_exit(), Some(0));
     canary.assert_gets(odd(20..30));
     cluster.wait_for_finding("canary_unfinished", false);
+    canary.close(&cluster);
+    stable.close(&cluster);
+}
+
+/// A message from a clock that was ahead lets the canary's window end after the stable group's.
+#[test]
+fn a_stop_waits_for_the_end_of_the_canarys_window_or_warns_of_it() {
+    let cluster = Cluster::single().topic("orders", 2).start();
+    let stable = Instance::start(&cluster, STABLE, Kind::Push);
+    create(&cluster).succeeds();
+    let canary = Instance::start(&cluster, CANARY, Kind::Push);
+    let stop_with_overlap = |overlap_ms: i64| {
+        let now_ms = UNIX_EPOCH.elapsed().unwrap().as_millis() as i64;
+        for bound_ms in [now_ms, now_ms, now_ms, now_ms + overlap_ms] {
+            take_one_step(cluster.first_broker(), bound_ms);
+        }
+        cluster.cli("canary stop billing").exits_with(0)
+    };
+    stop_with_overlap(5_000);
+    send(&cluster, 0..10);
+    stable.assert_gets(0..10);
+
+    let stopped = stop_with_overlap(3_600_000);
+    assert!(stopped.stderr.contains("both groups may get"), "{stopped:?}");
+    send(&cluster, 10..20);
+    stable.assert_gets(10..20);
+    canary.assert_gets(odd(10..20));
     canary.close(&cluster);
     stable.close(&cluster);
 }

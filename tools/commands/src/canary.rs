@@ -123,7 +123,7 @@ async fn find(group: &str, admin: &Admin) -> Result<Canary, CommandError> {
 fn warn_of_overlap(overlap: Duration) {
     if !overlap.is_zero() {
         eprintln!(
-            "warning: the change was interrupted or slow: both groups may get the selected messages of {}",
+            "warning: the change was interrupted or slow, or a clock was ahead: both groups may get the selected messages of {}",
             output::age(overlap)
         );
     }
