@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - a directory keeps its format until a record needs a newer one, so an upgrade can be rolled back;
-//! - ordinary commands would need formats 8 to 10, so an upgraded directory gets them only when an operator
+//! - ordinary commands would need formats 8 to 11, so an upgraded directory gets them only when an operator
 //!   finalizes the upgrade ([`ShardConfig::format_max`](crate::ShardConfig::format_max));
 //! - the directory names the newer format durably before such a record is written, on a master and
 //!   on a slave ([`Action::RaiseFormat`](crate::Action::RaiseFormat));
@@ -39,8 +39,10 @@ impl DataFormat {
     /// reports of lost messages in the trash, the gaps of commits, the differing filters of pops, and the splits of
     /// canary groups.
     pub const V0_5: DataFormat = DataFormat(10);
+    /// Adds what 0.6.0 stores.
+    pub const V0_6: DataFormat = DataFormat(11);
     /// The newest format that this version reads.
-    pub const NEWEST: DataFormat = DataFormat::V0_5;
+    pub const NEWEST: DataFormat = DataFormat::V0_6;
     /// The newest format that an upgraded directory gets before the upgrade is finalized.
     pub const UNFINALIZED_MAX: DataFormat = DataFormat::MOVES;
 
@@ -59,7 +61,8 @@ impl DataFormat {
             _ if self <= DataFormat::FIRST => "0.2.0",
             _ if self <= DataFormat::MOVES => "0.3.0",
             _ if self <= DataFormat::STAGING => "0.4.0",
-            _ => "0.5.0",
+            _ if self <= DataFormat::V0_5 => "0.5.0",
+            _ => "0.6.0",
         }
     }
 }
