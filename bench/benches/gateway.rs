@@ -57,7 +57,8 @@ fn main() -> ExitCode {
     }
     let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let listen = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-    let config = NamesrvConfig { listen, http_listen: None, ..NamesrvConfig::default() };
+    let config =
+        NamesrvConfig { listen, http_listen: None, data_dir: None, ..NamesrvConfig::default() };
     let name_server = NameServer::start(config).unwrap();
     let namesrv = name_server.address().to_string();
     let broker = Broker::start(BrokerConfig {

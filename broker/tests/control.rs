@@ -16,7 +16,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 
 fn start_name_server(listen: &str) -> NameServerHandle {
     let listen = listen.parse().unwrap();
-    NameServer::start(NamesrvConfig { listen, ..NamesrvConfig::default() }).unwrap()
+    NameServer::start(NamesrvConfig { listen, data_dir: None, ..NamesrvConfig::default() }).unwrap()
 }
 
 fn config(broker: &str, name_servers: &[SocketAddr]) -> ControlPlaneConfig {

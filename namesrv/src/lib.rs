@@ -4,10 +4,11 @@
 //! The Rust API of this crate is internal to RingMQ and may change in any release.
 //!
 //! Routes are in memory and come from the brokers' registrations and heartbeats. Running clients and
-//! brokers continue without name servers.
+//! brokers continue without name servers. One file, `cluster_file`, has the brokers, their logs and
+//! the users.
 //!
 //! With `--controller`, name servers also elect the masters of replica sets: see [`controller`].
-//! Only then do they talk to each other, and keep state on disk.
+//! Only then do they talk to each other.
 //!
 //! - [`route`]: the table of brokers and topics. [`liveness`]: the brokers' last heartbeats.
 //!   [`subscribe`]: which connection wants which topics. All are plain data without I/O;
@@ -18,6 +19,7 @@
 #![forbid(unsafe_code)]
 
 mod clock;
+mod cluster_file;
 pub mod config;
 mod connection;
 pub mod controller;

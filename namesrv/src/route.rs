@@ -141,23 +141,6 @@ impl TopicRouteSnapshot {
         max_layout(&self.brokers).or_else(|| max_layout(&self.offline))
     }
 
-    /// The permission with which a host is offered. An unconfirmed broker gets only writes that no
-    /// other can take: in a fixed or compacted topic, each message has its queue.
-    pub fn offered_permission(&self, (broker, topic): &TopicHost) -> u8 {
-        let can_take_writes = |(other, its): &TopicHost| {
-            other.log_standing != LogStanding::Unconfirmed
-                && (other.id, &other.cluster) == (0, &broker.cluster)
-                && its.permission & PERMISSION_WRITE != 0
-                && its.write_queues > 0
-        };
-        let is_avoided = broker.log_standing == LogStanding::Unconfirmed
-            && !(topic.latest_per_key
-                || names::is_reserved(&self.topic)
-                || self.layout().is_some())
-            && self.brokers.iter().any(can_take_writes);
-        if is_avoided { topic.permission & !PERMISSION_WRITE } else { topic.permission }
-    }
-
     /// The places of moved queues, merged from the brokers that determine the layout.
     pub fn moved_queue_places(&self) -> QueuePlaces {
         let is_fixed = self.brokers.iter().any(|(_, topic)| topic.layout.is_some());
@@ -170,6 +153,14 @@ impl TopicRouteSnapshot {
 
 /// A broker, and the topic as that broker has it.
 pub type TopicHost = (Arc<RegisteredBroker>, BrokerTopic);
+
+/// The permission with which a host is offered: an unconfirmed broker gets no writes.
+pub fn offered_permission((broker, topic): &TopicHost) -> u8 {
+    match broker.log_standing {
+        LogStanding::Unconfirmed => topic.permission & !PERMISSION_WRITE,
+        LogStanding::Known | LogStanding::Returned => topic.permission,
+    }
+}
 
 /// Limits of the table (promise: bounded).
 #[derive(Debug, Clone, Copy)]

@@ -8,9 +8,10 @@
 //! - `run` owns every task, and ends them all before the thread ends.
 
 use crate::clock::wall_ms;
+use crate::cluster_file::{ClusterFile, RememberedCluster};
 use crate::config::NamesrvConfig;
 use crate::connection::{NamesrvConnection, reject_connection};
-use crate::controller::node;
+use crate::controller::{node, store};
 use crate::gateways::GatewayRegistry;
 use crate::http::NamesrvMetrics;
 use crate::service::{ClockReading, NamesrvService, SessionWakers};
@@ -35,6 +36,9 @@ const BACKLOG: i32 = 1024;
 /// Maximum number of connections above the limit that are sent an error at the same time. Others
 /// are only closed.
 const CONCURRENT_REJECTIONS_MAX: usize = 64;
+
+/// A failed write of the cluster's file is repeated after this time.
+const STORE_BACKOFF: Duration = Duration::from_secs(1);
 
 /// A name server in this process.
 #[derive(Debug)]
@@ -89,6 +93,7 @@ impl NameServer {
                     .context("starting the controller")?,
             ),
         };
+        let (service, file) = restore_service(&config, &dial, controller.as_ref())?;
         let (stop, stopped) = oneshot::channel();
         let (started, start) = mpsc::channel();
         // The runtime is made and dropped on that thread, because the caller may be inside another
@@ -104,11 +109,10 @@ impl NameServer {
                         let listeners =
                             NamesrvListeners { protocol: listener, http: http_listener };
                         let served = run(
-                            config,
+                            RestoredService { config, service, file, controller },
                             dial,
                             metrics_token,
                             listeners,
-                            controller,
                             stopped,
                             &started,
                         );
@@ -196,12 +200,81 @@ struct NamesrvListeners {
     http: Option<std::net::TcpListener>,
 }
 
-async fn run(
+/// A name server that has read its data directory.
+struct RestoredService {
     config: NamesrvConfig,
+    service: NamesrvService,
+    file: Option<LockedClusterFile>,
+    controller: Option<node::ControllerHandle>,
+}
+
+struct LockedClusterFile {
+    file: ClusterFile,
+    stored: RememberedCluster,
+    /// The controller has its own lock on the directory.
+    _lock: Option<std::fs::File>,
+}
+
+fn restore_service(
+    config: &NamesrvConfig,
+    dial: &PeerDialer,
+    controller: Option<&node::ControllerHandle>,
+) -> anyhow::Result<(NamesrvService, Option<LockedClusterFile>)> {
+    let now = ClockReading { mono_ms: 0, wall_ms: wall_ms() };
+    let mut service = NamesrvService::new(config.clone(), new_instance_id(), now);
+    service.set_authenticator(Authenticator::new(dial.credentials().map(Credentials::password)));
+    if let Some(running) = controller {
+        service.set_controller(running.controller().clone());
+    }
+    let Some(directory) = &config.data_dir else { return Ok((service, None)) };
+    let mut open = || {
+        let lock = controller.is_none().then(|| store::lock(directory)).transpose()?;
+        let (file, stored) = ClusterFile::open(directory)?;
+        service.restore(stored.clone()).context("reading the stored users")?;
+        anyhow::Ok(LockedClusterFile { file, stored, _lock: lock })
+    };
+    let file =
+        open().context("each name server needs a `data_dir` of its own that it can write")?;
+    Ok((service, Some(file)))
+}
+
+/// Writes the cluster's file after each change, and a last time when `stopped` ends.
+async fn store_changes(
+    mut locked: LockedClusterFile,
+    shared: Arc<NamesrvContext>,
+    mut stopped: oneshot::Receiver<()>,
+) {
+    let changed = Arc::clone(&shared.lock().cluster_changed);
+    let mut unwritten = None;
+    let mut is_last = false;
+    while !is_last {
+        let has_failed = unwritten.is_some();
+        tokio::select! {
+            _ = &mut stopped => is_last = true,
+            () = changed.notified(), if !has_failed => {}
+            () = tokio::time::sleep(STORE_BACKOFF), if has_failed => {}
+        }
+        let newest = shared.lock().service.take_cluster_to_store().or(unwritten.take());
+        let Some(cluster) = newest.filter(|it| *it != locked.stored) else { continue };
+        let (file, content) = (locked.file.clone(), cluster.clone());
+        let written = tokio::task::spawn_blocking(move || file.write(&content)).await;
+        match written.map_err(anyhow::Error::from).flatten() {
+            Ok(()) => locked.stored = cluster,
+            Err(error) => {
+                if !has_failed {
+                    tracing::error!("the list of brokers and users is not stored: {error:#}");
+                }
+                unwritten = Some(cluster);
+            }
+        }
+    }
+}
+
+async fn run(
+    RestoredService { config, service, file, controller }: RestoredService,
     dial: PeerDialer,
     metrics_token: Option<MetricsToken>,
     listeners: NamesrvListeners,
-    controller: Option<node::ControllerHandle>,
     mut stopped: oneshot::Receiver<()>,
     ready: &mpsc::Sender<std::io::Result<()>>,
 ) -> std::io::Result<()> {
@@ -210,13 +283,8 @@ async fn run(
     // The receiver waits for exactly this message.
     let _ = ready.send(Ok(()));
     let started = Instant::now();
-    let now = ClockReading { mono_ms: 0, wall_ms: wall_ms() };
-    let mut service = NamesrvService::new(config.clone(), new_instance_id(), now);
-    service.set_authenticator(Authenticator::new(dial.credentials().map(Credentials::password)));
-    if let Some(running) = &controller {
-        service.set_controller(running.controller().clone());
-    }
-    let state = Mutex::new(NamesrvState { service, wakers: SessionWakers::new() });
+    let (wakers, cluster_changed) = (SessionWakers::new(), Arc::default());
+    let state = Mutex::new(NamesrvState { service, wakers, cluster_changed });
     let check_every = (config.expiry / 10).clamp(Duration::from_millis(5), Duration::from_secs(1));
     let controller = controller.as_ref().map(|running| running.controller().clone());
     let gateways = Arc::new(GatewayRegistry::default());
@@ -228,6 +296,8 @@ async fn run(
         peer_dialer: dial,
         controller,
     });
+    let (stop_storing, storing_stopped) = oneshot::channel();
+    let storing = file.map(|it| tokio::spawn(store_changes(it, shared.clone(), storing_stopped)));
     let mut background = JoinSet::new();
     background.spawn({
         let dial = shared.peer_dialer.clone();
@@ -282,5 +352,9 @@ async fn run(
     connections.shutdown().await;
     rejections.shutdown().await;
     background.shutdown().await;
+    drop(stop_storing);
+    if let Some(storing) = storing {
+        storing.await?;
+    }
     Ok(())
 }

@@ -8,6 +8,7 @@
 //!   (promise: no-trust).
 
 mod broker_logs;
+mod memory;
 mod registration;
 
 use crate::config::NamesrvConfig;
@@ -145,6 +146,8 @@ pub struct NamesrvService {
     users: UserRegistry,
     /// Knows the elected master of each replica set.
     controller: Option<Arc<Controller>>,
+    /// The cluster's file may be outdated.
+    has_unstored_changes: bool,
     /// Counters for metrics.
     pub counters: NamesrvCounters,
 }
@@ -167,6 +170,7 @@ impl NamesrvService {
             builder: FrameBuilder::new(),
             users: UserRegistry::new(config.access, Authenticator::default()),
             controller: None,
+            has_unstored_changes: false,
             counters: NamesrvCounters::default(),
             instance,
             first_registration_ms: None,
@@ -288,11 +292,13 @@ impl NamesrvService {
             );
             self.notify_subscribers(&changed);
         }
-        if let Some(until_ms) =
-            now.mono_ms.checked_sub(self.config.remember_brokers.as_millis() as u64)
-        {
+        let remember_ms = self.config.remember_brokers.map(|time| time.as_millis() as u64);
+        if let Some(until_ms) = remember_ms.and_then(|ms| now.mono_ms.checked_sub(ms)) {
             let changed = self.table.expire_offline(until_ms);
             self.notify_subscribers(&changed);
+            let remembered = &mut self.masterless_sets.remembered;
+            let expired = remembered.extract_if(.., |name, _| self.table.master(name).is_none());
+            self.has_unstored_changes |= expired.count() > 0;
         }
     }
 
@@ -402,6 +408,7 @@ impl NamesrvService {
             }
             Opcode::ShareUsers => {
                 let request = decode_large_table::<ShareUsers>(frame, opcode)?;
+                self.has_unstored_changes = true;
                 // Revoked sessions get no more routes, and an error on their next request.
                 self.users
                     .merge_and_list_revoked(&request)?
@@ -586,7 +593,7 @@ impl NamesrvService {
         self.builder.response(out, code, correlation, 0, |fbb| {
             let brokers = Some(wire::encode_brokers(fbb, connected.filter(is_shown)));
             let offline = Some(wire::encode_brokers(fbb, offline.filter(is_shown)));
-            let logs = table.broker(peer.session).and_then(|_| self.logs.known.write(fbb));
+            let logs = self.logs.known.write(fbb);
             QueryClusterAnswer::create(
                 fbb,
                 &QueryClusterAnswerArgs { brokers, away: offline, logs },
@@ -608,9 +615,8 @@ impl NamesrvService {
             self.builder.empty_response(out, code, correlation);
             return Ok(());
         }
-        let identity = (request.broker().to_owned(), request.broker_id());
-        let (name, id) = &identity;
-        if let Some((_, broker)) = self.table.online_broker(name, *id) {
+        let (name, id) = (request.broker(), request.broker_id());
+        if let Some((_, broker)) = self.table.online_broker(name, id) {
             let message = format!(
                 "broker {name} (id {id}) is connected, from {}: only an offline broker can be \
                  forgotten",
@@ -618,23 +624,15 @@ impl NamesrvService {
             );
             return reject(Status::BadRequest, message);
         }
-        if *id == 0 {
+        // A broker with another log may wait for the name, although no master is remembered.
+        let was_taken = id == 0 && self.logs.known.get(name).is_some_and(|known| known.log != 0);
+        if id == 0 {
             self.logs.decide(name, 0, now);
         }
-        let changed = self.table.forget_offline_broker(&identity);
-        let is_retired = *id == 0
-            && self.masterless_sets.stop_waiting_for(name, &self.table, self.controller.as_deref());
-        let Some(changed) = changed.or_else(|| is_retired.then(Vec::new)) else {
-            let message = format!("no broker {name} (id {id}) is offline");
-            return reject(Status::NotFound, message);
-        };
-        tracing::info!(
-            broker = name,
-            id,
-            topics = changed.len(),
-            "a broker was forgotten on request"
-        );
-        self.notify_subscribers(&changed);
+        if !self.forget_offline(name, id) && !was_taken {
+            return reject(Status::NotFound, format!("no broker {name} (id {id}) is offline"));
+        }
+        tracing::info!(broker = name, id, "a broker was forgotten on request");
         self.builder.empty_response(out, code, correlation);
         Ok(())
     }

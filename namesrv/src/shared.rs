@@ -8,6 +8,7 @@ use crate::service::{ClockReading, NamesrvService, SessionWakers};
 use ringmq_service::tls::PeerDialer;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
+use tokio::sync::Notify;
 
 /// Shared by all connections. Locks are short and never held across an await.
 pub(crate) struct NamesrvContext {
@@ -23,6 +24,8 @@ pub(crate) struct NamesrvContext {
 pub(crate) struct NamesrvState {
     pub(crate) service: NamesrvService,
     pub(crate) wakers: SessionWakers,
+    /// Wakes the task that writes the cluster's file.
+    pub(crate) cluster_changed: Arc<Notify>,
 }
 
 impl NamesrvContext {
@@ -38,8 +41,11 @@ impl NamesrvContext {
 }
 
 impl NamesrvState {
-    /// Wakes the connections that have route changes to push.
+    /// Wakes the connections that have route changes to push, and the writer of the cluster's file.
     pub(crate) fn wake_subscribers(&mut self) {
+        if self.service.has_unstored_changes() {
+            self.cluster_changed.notify_one();
+        }
         for session in self.service.take_sessions_to_wake() {
             if let Some(waker) = self.wakers.get(&session) {
                 waker.notify_one();

@@ -1,8 +1,8 @@
 //! Replica sets whose topics a name server does not know: it learns topics from masters only.
 //!
-//! A replica set is *unregistered* if the controller or a connected slave names it, and the route
-//! table has no master of it, connected or offline. That is so after a restart of the name server,
-//! until the replica set has a master.
+//! A replica set is *unregistered* if the name server remembers it, or the controller or a connected
+//! slave names it, and the route table has no master of it, connected or offline. That is so after a
+//! restart of the name server, until the replica set has a master.
 //!
 //! Invariant: a replica set whose master left permanently, or that an operator removed, does not
 //! count as unregistered.
@@ -11,11 +11,21 @@ use crate::controller::admission::cluster_of;
 use crate::controller::node::Controller;
 use crate::route::{LogStanding, RegisteredBroker, RouteTable};
 use ringmq_rules::replica_set::ReplicaSetState;
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+
+/// The master that a replica set has had last.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct RememberedMaster {
+    pub(crate) cluster: String,
+    pub(crate) address: String,
+}
 
 /// Finds the replica sets that are known to exist, but whose master has not registered.
 #[derive(Debug, Default)]
 pub(crate) struct UnregisteredMasters {
+    /// Every replica set that has had a master here, also before a restart.
+    pub(crate) remembered: BTreeMap<String, RememberedMaster>,
     /// Replica sets that clients must not wait for.
     retired_replica_sets: BTreeSet<String>,
 }
@@ -28,7 +38,7 @@ impl UnregisteredMasters {
         table: &RouteTable,
         controller: Option<&Controller>,
     ) -> Vec<RegisteredBroker> {
-        let mut sets = sets_without_master(table, controller);
+        let mut sets = self.sets_without_master(table, controller);
         sets.retain(|name, _| !self.retired_replica_sets.contains(name));
         sets.into_values().collect()
     }
@@ -41,42 +51,52 @@ impl UnregisteredMasters {
         table: &RouteTable,
         controller: Option<&Controller>,
     ) -> bool {
-        let sets = sets_without_master(table, controller);
+        let sets = self.sets_without_master(table, controller);
+        self.remembered.remove(name);
         // promise: bounded
         self.retired_replica_sets.retain(|name| sets.contains_key(name));
         sets.contains_key(name) && self.retired_replica_sets.insert(name.to_owned())
     }
 
-    /// Records that a master of the replica set has registered.
-    pub(crate) fn mark_registered(&mut self, name: &str) {
-        self.retired_replica_sets.remove(name);
-    }
-}
-
-fn sets_without_master(
-    table: &RouteTable,
-    controller: Option<&Controller>,
-) -> BTreeMap<String, RegisteredBroker> {
-    let mut sets = BTreeMap::new();
-    let mut add = |name: &str, cluster: &str, address: &str| {
-        if table.master(name).is_none() {
-            sets.entry(name.to_owned()).or_insert_with(|| placeholder(name, cluster, address));
+    /// Records that a master has registered. `limit` is the number of replica sets to remember.
+    pub(crate) fn mark_registered(&mut self, master: &RegisteredBroker, limit: usize) {
+        let RegisteredBroker { name, cluster, address, .. } = master.clone();
+        self.retired_replica_sets.remove(&name);
+        // promise: bounded
+        if self.remembered.len() < limit || self.remembered.contains_key(&name) {
+            self.remembered.insert(name, RememberedMaster { cluster, address });
         }
-    };
-    if let Some(controller) = controller {
-        controller.with_table(|known| {
-            for (name, entry) in &known.sets {
-                if let Some(address) = last_address(&entry.set) {
-                    add(name, cluster_of(&entry.set).unwrap_or_default(), address);
-                }
+    }
+
+    fn sets_without_master(
+        &self,
+        table: &RouteTable,
+        controller: Option<&Controller>,
+    ) -> BTreeMap<String, RegisteredBroker> {
+        let mut sets = BTreeMap::new();
+        let mut add = |name: &str, cluster: &str, address: &str| {
+            if table.master(name).is_none() {
+                sets.entry(name.to_owned()).or_insert_with(|| placeholder(name, cluster, address));
             }
-        });
+        };
+        if let Some(controller) = controller {
+            controller.with_table(|known| {
+                for (name, entry) in &known.sets {
+                    if let Some(address) = last_address(&entry.set) {
+                        add(name, cluster_of(&entry.set).unwrap_or_default(), address);
+                    }
+                }
+            });
+        }
+        let connected = table.brokers().map(|(registered, _)| registered.broker);
+        for slave in connected.filter(|broker| broker.id > 0) {
+            add(&slave.name, &slave.cluster, &slave.address);
+        }
+        for (name, master) in &self.remembered {
+            add(name, &master.cluster, &master.address);
+        }
+        sets
     }
-    let connected = table.brokers().map(|(registered, _)| registered.broker);
-    for slave in connected.filter(|broker| broker.id > 0) {
-        add(&slave.name, &slave.cluster, &slave.address);
-    }
-    sets
 }
 
 /// The address of the last master, or else of any replica.

@@ -4,6 +4,7 @@
 //! Invariants:
 //! - changes of a user merge as they do on brokers, whichever broker reports them;
 //! - no user is authenticated or authorized before a broker has reported all its users;
+//! - stored users serve only to correct a broker that has missed a change;
 //! - once a connection's user is deleted or has another password, its requests are rejected.
 
 use crate::route::SessionId;
@@ -16,12 +17,12 @@ use ringmq_access::{
     AclResource, Action, Caller, PermissionCache, SERVER_USER, User, UserDefinition, authorization,
     user,
 };
-use ringmq_schema::access::{ShareUsers, UserChange};
+use ringmq_schema::access::{ShareUsers, UserChange, UserChangeArgs};
 use ringmq_schema::admin::{Definition, DefinitionArgs, Definitions, DefinitionsArgs};
 use ringmq_schema::entries::FieldEntries;
 use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
-use ringmq_schema::frame::{Frame, FrameHeader};
+use ringmq_schema::frame::{self, Frame, FrameHeader};
 use ringmq_schema::opcode::Opcode;
 use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, Ipv4Addr};
@@ -142,7 +143,54 @@ impl UserRegistry {
     }
 
     fn is_empty(&self) -> bool {
-        self.definitions.values().all(|known| known.user.is_none())
+        !self.has_all_users || self.definitions.values().all(|known| known.user.is_none())
+    }
+
+    /// Returns each user as a `UserChange` table. Without access control anybody could have reported
+    /// them, so there are none.
+    pub(crate) fn to_stored_tables(&self) -> Vec<Vec<u8>> {
+        let fbb = &mut FlatBufferBuilder::new();
+        let trusted = self.definitions.iter().filter(|_| self.is_access_control_on);
+        let tables = trusted.map(|(name, UserDefinition { change_stamp, user, entries })| {
+            fbb.reset();
+            let args = UserChangeArgs {
+                user: user.as_ref().map(|user| user.write(fbb, true)),
+                deleted: user.is_none().then(|| fbb.create_string(name)),
+                changed: *change_stamp,
+                entries: entries.write(fbb),
+            };
+            let table = UserChange::create(fbb, &args);
+            fbb.finish_minimal(table);
+            fbb.finished_data().to_vec()
+        });
+        tables.collect()
+    }
+
+    /// Takes over the result of [`UserRegistry::to_stored_tables`].
+    pub(crate) fn restore(&mut self, tables: &[Vec<u8>]) -> anyhow::Result<()> {
+        for table in tables {
+            let change = frame::read_large_table::<UserChange<'_>>(table)?;
+            let name = name_of(&change).ok_or(user::UserError::Malformed)?;
+            self.definitions.insert(name.to_owned(), read_definition(name, &change)?);
+        }
+        Ok(())
+    }
+
+    /// Makes space for one more user, by dropping the oldest deletion if there are too many.
+    fn make_space(&mut self) -> Result<(), AuthRejection> {
+        if self.definitions.len() < USERS_MAX {
+            return Ok(());
+        }
+        let deleted = self.definitions.iter().filter(|(_, known)| known.user.is_none());
+        let Some((oldest, _)) = deleted.min_by_key(|(_, known)| known.change_stamp) else {
+            return Err((
+                Status::TooMany,
+                format!("there are {USERS_MAX} users, the most allowed"),
+                0,
+            ));
+        };
+        self.definitions.remove(&oldest.clone());
+        Ok(())
     }
 
     /// Merges the users that a broker reports. Returns the sessions of users that were deleted or
@@ -158,9 +206,8 @@ impl UserRegistry {
             let known = self.definitions.get(name);
             let merged = known.map_or(Some(theirs.clone()), |known| known.merged(name, &theirs));
             let merged = merged.ok_or_else(|| bad_user(user::UserError::Malformed))?;
-            if known.is_none() && self.definitions.len() >= USERS_MAX {
-                let text = format!("there are {USERS_MAX} users, the most allowed");
-                return Err((Status::TooMany, text, 0));
+            if known.is_none() {
+                self.make_space()?;
             }
             let keys = |user: Option<&Arc<User>>| user.map(|user| user.keys.clone());
             if keys(self.user(name)) != keys(merged.user.as_ref()) {

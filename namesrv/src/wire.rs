@@ -2,7 +2,7 @@
 
 use crate::route::{
     BrokerTableSummary, BrokerTopic, LogStanding, RegisteredBroker, TopicHost, TopicRouteSnapshot,
-    TopicUpdate,
+    TopicUpdate, offered_permission,
 };
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, ForwardsUOffset, Vector, WIPOffset};
 use ringmq_schema::layout::TopicLayout;
@@ -128,10 +128,10 @@ pub fn encode_routes<'a>(
     let mut strings = (snapshots.len() > 1).then(HashMap::new);
     let mut topics = Vec::with_capacity(snapshots.len());
     for snapshot in snapshots {
-        let brokers = Some(encode_hosts(fbb, snapshot, &snapshot.brokers, &mut strings));
+        let brokers = Some(encode_hosts(fbb, &snapshot.brokers, &mut strings));
         // Present even if it is empty: this tells a client that no broker with the topic is
         // restarting.
-        let offline = Some(encode_hosts(fbb, snapshot, &snapshot.offline, &mut strings));
+        let offline = Some(encode_hosts(fbb, &snapshot.offline, &mut strings));
         let topic = Some(fbb.create_string(&snapshot.topic));
         let layout = snapshot.layout().map(|layout| fbb.create_vector(&layout.to_bytes()));
         let growths = snapshot.layout().and_then(TopicLayout::growths_to_bytes);
@@ -158,7 +158,6 @@ type BrokerStringCache<'a> = HashMap<*const RegisteredBroker, [WIPOffset<&'a str
 
 fn encode_hosts<'a>(
     fbb: &mut FlatBufferBuilder<'a>,
-    route: &TopicRouteSnapshot,
     hosts: &[TopicHost],
     strings: &mut Option<BrokerStringCache<'a>>,
 ) -> TableVectorOffset<'a, BrokerRoute<'a>> {
@@ -180,7 +179,7 @@ fn encode_hosts<'a>(
             topic: topic.id,
             read_queues: topic.read_queues,
             write_queues: topic.write_queues,
-            permission: route.offered_permission(host),
+            permission: offered_permission(host),
             message_type: topic.message_type,
             latest_per_key: topic.latest_per_key,
         };

@@ -159,7 +159,7 @@ fn two_brokers_under_one_name_do_not_take_it_from_each_other() {
 #[test]
 fn clients_see_offline_brokers_until_they_are_forgotten() {
     let remember_brokers = Duration::from_secs(2);
-    let server = start(NamesrvConfig { remember_brokers, ..config() });
+    let server = start(NamesrvConfig { remember_brokers: Some(remember_brokers), ..config() });
     let mut broker = NamesrvTestClient::new(&server);
     let mut client = NamesrvTestClient::new(&server);
     broker.register("a", 1, &[topic("t", 7)]);

@@ -73,7 +73,8 @@ fn a_replica_set_without_a_master_is_listed_as_offline_until_it_is_forgotten() {
 #[test]
 fn the_controller_rejects_a_broker_of_another_cluster_whoever_registers_first() {
     let dir = tempfile::tempdir().unwrap();
-    let server = start(NamesrvConfig { controller: 1, data_dir: dir.path().into(), ..config() });
+    let server =
+        start(NamesrvConfig { controller: 1, data_dir: Some(dir.path().into()), ..config() });
     let mut client = ControllerTestClient::connect(&server.address().to_string()).unwrap();
     let replica_in = |cluster, number| FakeBrokerState { cluster, ..broker_state(number) };
     wait_until("there is a leader", || {

@@ -18,7 +18,8 @@ fn start() -> (NameServerHandle, ControllerTestClient, TempDir) {
     let listen = "127.0.0.1:0".parse().unwrap();
     let controller = 1;
     let data_dir = dir.path().join("data");
-    let known = NamesrvConfig { listen, controller, data_dir, ..NamesrvConfig::default() };
+    let known =
+        NamesrvConfig { listen, controller, data_dir: Some(data_dir), ..NamesrvConfig::default() };
     let config = NamesrvConfig { http_listen: Some(listen), brokers_max: 2, ..known };
     let server = NameServer::start(config).unwrap();
     let client = ControllerTestClient::connect(&server.address().to_string()).unwrap();
@@ -133,7 +134,12 @@ fn settings_that_cannot_work_are_refused_at_the_start() {
     let dir = tempfile::tempdir().unwrap();
     let listen = "127.0.0.1:0".parse().unwrap();
     let data_dir = dir.path().join("data");
-    let usual = NamesrvConfig { listen, controller: 1, data_dir, ..NamesrvConfig::default() };
+    let usual = NamesrvConfig {
+        listen,
+        controller: 1,
+        data_dir: Some(data_dir),
+        ..NamesrvConfig::default()
+    };
     let election_timeout = Duration::from_millis(1);
     let hasty = NamesrvConfig { election_timeout, ..usual.clone() };
     let error = format!("{:#}", NameServer::start(hasty).unwrap_err());

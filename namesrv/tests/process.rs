@@ -48,6 +48,7 @@ fn it_says_when_it_is_ready_serves_and_ends_on_sigterm() {
         "--listen",
         "127.0.0.1:0",
         "--http-listen=127.0.0.1:0",
+        "--data-dir=",
     ]));
     let mut words = line.split_whitespace();
     assert!(words.by_ref().take(2).eq(["ready", "namesrv"]), "{line}");

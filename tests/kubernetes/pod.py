@@ -112,11 +112,12 @@ class Pod:
             bind(source, root / target, options)
 
     def make_volume(self, name: str) -> Path:
-        """Returns a Secret's files, or the pod's persistent volume. Both belong to root and to fsGroup."""
+        """Returns a Secret's files, an emptyDir or the pod's persistent volume. All belong to root and fsGroup."""
         group = self.spec["securityContext"].get("fsGroup")
         volume = next((volume for volume in self.spec.get("volumes", []) if volume["name"] == name), None)
-        if volume is None:
-            folder = self.node.folder / "claims" / f"{name}-{self.name}"
+        if volume is None or "emptyDir" in volume:
+            owner = self.name if volume is None else self.netns
+            folder = self.node.folder / ("claims" if volume is None else "empty") / f"{name}-{owner}"
             folder.mkdir(parents=True, exist_ok=True)
             if group is not None:
                 os.chown(folder, 0, group)

@@ -87,7 +87,12 @@ fn controller_status_is_shown_and_failover_is_requested() {
     let directory = temp_dir();
     let listen = SocketAddr::from(([127, 0, 0, 1], 0));
     let data_dir = directory.path().join("controller");
-    let config = NamesrvConfig { listen, controller: 1, data_dir, ..NamesrvConfig::default() };
+    let config = NamesrvConfig {
+        listen,
+        controller: 1,
+        data_dir: Some(data_dir),
+        ..NamesrvConfig::default()
+    };
     let server = NameServer::start(config).expect("a name server");
     let address = server.address();
     cli(address, "cluster controller").eventually_succeeds();
@@ -150,7 +155,12 @@ fn offline_replicas_rejected_brokers_and_a_missing_quorum_are_named() {
     let directory = temp_dir();
     let listen = SocketAddr::from(([127, 0, 0, 1], 0));
     let data_dir = directory.path().join("controller");
-    let config = NamesrvConfig { listen, controller: 1, data_dir, ..NamesrvConfig::default() };
+    let config = NamesrvConfig {
+        listen,
+        controller: 1,
+        data_dir: Some(data_dir),
+        ..NamesrvConfig::default()
+    };
     let wait_for_text = |address: SocketAddr, line: &str, expected: &str, before: &dyn Fn()| {
         eventually_ok(expected, || {
             before();
@@ -176,7 +186,7 @@ fn offline_replicas_rejected_brokers_and_a_missing_quorum_are_named() {
     // The second name server never starts. Its port accepts connections, but never responds.
     let second = std::net::TcpListener::bind(listen).expect("loopback has a port");
     let second = second.local_addr().expect("it is bound").to_string();
-    let mut config = NamesrvConfig { data_dir: directory.path().join("other"), ..config };
+    let mut config = NamesrvConfig { data_dir: Some(directory.path().join("other")), ..config };
     config.peers.0.extend([(1, address.to_string()), (2, second.clone())]);
     let server = NameServer::start(config).expect("a name server");
     let shown = wait_for_text(server.address(), "doctor", &format!("2 at {second}"), &|| {});

@@ -81,6 +81,8 @@ impl EmbeddedServers {
         let namesrv = NameServer::start(NamesrvConfig {
             listen: SocketAddr::new(listen, settings.namesrv_port),
             insecure,
+            // Its file would be on the disk of its only broker, and go missing with that.
+            data_dir: None,
             ..NamesrvConfig::default()
         })
         .context(NAMESRV_FAILED)?;

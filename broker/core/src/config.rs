@@ -553,8 +553,6 @@ impl HostStats {
 pub struct ShardMetrics {
     /// The broker is being drained.
     pub drained: bool,
-    /// Retention runs although other brokers may have newer settings.
-    pub ignores_peers: bool,
     /// Messages that are left to consume: those that groups have not consumed in the topics
     /// that they consume, over all groups, and delayed messages that wait. While the broker is
     /// drained, messages that no group reads count too.

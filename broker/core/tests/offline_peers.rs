@@ -1,8 +1,6 @@
-//! A shard that is not caught up deletes nothing, until the grace period is over or its disk is
-//! nearly full.
+//! A shard that is not caught up deletes nothing, however long it waits and however full its disk is.
 
 use crate::harness::{TestShard, build_batch};
-use crate::replicas::{TestSlave, open_master};
 use ringmq_core::interface::MetadataSyncStatus;
 use ringmq_core::{HostStats, Input, ShardConfig};
 use ringmq_schema::error::Status;
@@ -54,32 +52,20 @@ fn retention_needs_a_lease_and_the_definitions_that_came_with_it() {
     shard.handle(Input::CatchUp(MetadataSyncStatus { registry_version: u64::MAX, ..caught_up }));
     assert!(!expires_within(&mut shard, 20));
     shard.handle(Input::CatchUp(caught_up));
-    assert!(expires_within(&mut shard, 2) && !shard.core.metrics().ignores_peers);
+    assert!(expires_within(&mut shard, 2));
 }
 
 #[test]
-fn retention_resumes_after_the_grace_period() {
+fn retention_waits_beyond_the_grace_period_and_on_a_full_disk() {
     let mut shard = filled_shard(MetadataSyncStatus::default());
-    assert!(!expires_within(&mut shard, GRACE_SECONDS - 1));
-    shard.handle(Input::CatchUp(MetadataSyncStatus::default()));
-    assert!(expires_within(&mut shard, 2) && shard.core.metrics().ignores_peers);
-}
-
-#[test]
-fn no_disk_fills_up_while_a_peer_is_offline() {
-    let (mut shard, topic) = open(MetadataSyncStatus::default());
-    shard.disk_capacity_bytes = 24 * SEGMENT_BYTES;
-    let disk_reserve = 4 * SEGMENT_BYTES;
-    let mut min_free = u64::MAX;
-    // The sends total three times the disk's capacity.
-    for _ in 0..GRACE_SECONDS * 4 / 5 {
-        let disk_free = shard.disk_capacity_bytes - shard.used_bytes();
-        min_free = min_free.min(disk_free);
-        shard.core.set_host_stats(HostStats { disk_free, disk_reserve, ..HostStats::default() });
-        assert_eq!(send(&mut shard, topic), Status::Ok);
-        shard.advance(1000);
-    }
-    assert!((disk_reserve..2 * disk_reserve).contains(&min_free), "{min_free}");
+    assert!(!expires_within(&mut shard, 2 * GRACE_SECONDS));
+    let full = HostStats { disk_free: 1, disk_reserve: 100, ..HostStats::default() };
+    shard.core.set_host_stats(full);
+    assert!(!expires_within(&mut shard, 20));
+    let caught_up =
+        MetadataSyncStatus { caught_up_for_us: 60_000_000, ..MetadataSyncStatus::default() };
+    shard.handle(Input::CatchUp(caught_up));
+    assert!(expires_within(&mut shard, 2));
 }
 
 #[test]
@@ -98,20 +84,4 @@ fn sends_and_delayed_messages_wait_for_the_first_metadata_sync() {
     shard.handle(Input::CatchUp(MetadataSyncStatus::default()));
     assert_eq!(shard.core.metrics().timers_fired, 1);
     assert_eq!(send(&mut shard, topic), Status::Ok);
-}
-
-#[test]
-fn a_nearly_full_slave_ends_the_wait() {
-    let mut master = open_master();
-    master.handle(Input::CatchUp(MetadataSyncStatus::default()));
-    let mut slave = TestSlave::connected_to(&mut master);
-    for disk_free in [200, 199, 200] {
-        slave.follower.set_host_stats(HostStats {
-            disk_free,
-            disk_reserve: 100,
-            ..HostStats::default()
-        });
-        (0..10).for_each(|_| slave.pass_time(&mut master, 500));
-        assert_eq!(master.core.metrics().ignores_peers, disk_free < 200);
-    }
 }

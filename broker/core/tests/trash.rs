@@ -434,24 +434,35 @@ fn sends_stop_while_shards_decide_on_a_deletion_and_resume_if_one_does_not_respo
 
 #[test]
 fn the_trash_pins_segments_across_restarts_until_its_deadline_and_no_longer() {
-    for (reason, keep_ms) in
-        [(DiscardReason::Deleted, GRACE_MS), (DiscardReason::Conflict, RETENTION_MS)]
-    {
-        let mut shard = open_with_trash(config(), reason);
-        shard.advance(keep_ms - 100_000);
-        // The trash entry is recovered first from its log record, then from snapshots.
-        for _ in 0..3 {
-            shard = shard.reopen();
-            write_expiring_segments(&mut shard);
-            assert_eq!(trashed_numbers_in_files(&shard), Vec::from_iter(0..40));
-        }
-        assert!(shard.core.metrics().punched_bytes > 4 * SEGMENT_BYTES, "later segments are freed");
-        shard.advance(100_000);
+    let (reason, keep_ms) = (DiscardReason::Deleted, GRACE_MS);
+    let mut shard = open_with_trash(config(), reason);
+    shard.advance(keep_ms - 100_000);
+    // The trash entry is recovered first from its log record, then from snapshots.
+    for _ in 0..3 {
         shard = shard.reopen();
-        assert_eq!(trashed_count(&shard, reason), 0);
         write_expiring_segments(&mut shard);
-        assert!(!has_first_segment(&shard) && trashed_numbers_in_files(&shard).is_empty());
+        assert_eq!(trashed_numbers_in_files(&shard), Vec::from_iter(0..40));
     }
+    assert!(shard.core.metrics().punched_bytes > 4 * SEGMENT_BYTES, "later segments are freed");
+    shard.advance(100_000);
+    shard = shard.reopen();
+    assert_eq!(trashed_count(&shard, reason), 0);
+    write_expiring_segments(&mut shard);
+    assert!(!has_first_segment(&shard) && trashed_numbers_in_files(&shard).is_empty());
+}
+
+#[test]
+fn a_conflict_outlasts_its_retention_and_a_full_disk() {
+    let mut shard = open_with_trash(config(), DiscardReason::Conflict);
+    shard.advance(100 * RETENTION_MS.max(GRACE_MS));
+    shard = shard.reopen();
+    write_expiring_segments(&mut shard);
+    shard.disk_capacity_bytes = shard.used_bytes() + 4 * SEGMENT_BYTES;
+    let kept = shard.create_topic("kept", 1);
+    crate::full_disk::fill_disk(&mut shard, kept);
+    (0..20).for_each(|_| shard.advance(1_000));
+    assert_eq!(trashed_count(&shard, DiscardReason::Conflict), 40);
+    assert_eq!(trashed_numbers_in_files(&shard), Vec::from_iter(0..40));
 }
 
 #[test]
@@ -494,7 +505,7 @@ fn an_explicit_request_frees_the_trash_entries_of_a_topic_name() {
 /// Without a trash, this load needs a few segments. With an unlimited one, three times the disk.
 #[test]
 fn the_trash_is_evicted_before_the_disk_fills() {
-    let mut shard = open_with_trash(config(), DiscardReason::Conflict);
+    let mut shard = open_with_trash(config(), DiscardReason::Deleted);
     shard.disk_capacity_bytes = 40 * SEGMENT_BYTES;
     let disk_reserve = 8 * SEGMENT_BYTES;
     let step = |shard: &mut TestShard, topic| {
@@ -511,19 +522,17 @@ fn the_trash_is_evicted_before_the_disk_fills() {
         delete_on_peer(&mut shard, &name);
     }
     assert!(trashed_count(&shard, DiscardReason::Deleted) > 0);
-    // The conflict is the oldest entry. It is evicted when the remains of later segments add up.
-    let mut evicted = shard.discards.iter().filter(|it| it.action.ends_with("lack of space"));
-    assert!(evicted.position(|it| it.data.reason == DiscardReason::Conflict) > Some(10));
+    assert!(shard.discards.iter().any(|it| it.action.ends_with("lack of space")));
 }
 
 #[test]
 fn a_disk_that_fills_without_warning_empties_the_trash() {
-    let mut shard = open_with_trash(config(), DiscardReason::Conflict);
+    let mut shard = open_with_trash(config(), DiscardReason::Deleted);
     shard.disk_capacity_bytes = shard.used_bytes() + 4 * SEGMENT_BYTES;
     let kept = shard.create_topic("kept", 1);
     crate::full_disk::fill_disk(&mut shard, kept);
     crate::full_disk::ms_until_send_accepted(&mut shard, kept, 10_000);
-    assert_eq!(trashed_count(&shard, DiscardReason::Conflict), 0);
+    assert_eq!(trashed_count(&shard, DiscardReason::Deleted), 0);
 }
 
 #[test]

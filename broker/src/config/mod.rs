@@ -364,8 +364,7 @@ ringmq_service::settings! {
     /// How long the deletion of a topic or consumer group is remembered. A broker that was offline
     /// for longer recreates them when it returns.
     remember_deletions: Duration = Duration::from_secs(30 * 24 * 3600);
-    /// How long the trash keeps messages, and how long retention waits for offline brokers that may
-    /// have newer settings. Both end early when disk space is low.
+    /// How long the trash keeps messages other than conflicts. It ends early when disk space is low.
     deletion_grace: Duration = Duration::from_secs(24 * 3600);
     /// Maximum number of members per consumer group.
     max_members: usize = 10_000;

@@ -69,10 +69,13 @@ impl StatusReporter for BrokerHealthReport {
         if let Some(reason) = self.shared.unready_reason() {
             return Err(reason);
         }
+        if self.shared.is_unconfirmed() {
+            return Err("the cluster knows this broker by a different data directory".to_owned());
+        }
         if ReadinessHold::is_active() {
             return Err("`ringmq dev` is still preparing the cluster".to_owned());
         }
-        // A restart would not cure this, and clients that know the broker are served.
+        // A restart would not cure this, and clients that know the broker can still read.
         if self.has_name_servers && self.shared.namesrv_link_count() == 0 {
             let text =
                 "ready, but registered at no name server: new clients do not find this broker";

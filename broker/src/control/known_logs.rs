@@ -1,4 +1,4 @@
-//! The broker's copy of the [`KnownLogs`], for name servers that restart. Slaves have one too.
+//! The broker's copy of the [`KnownLogs`], for name servers that have lost theirs. Slaves have one too.
 //!
 //! The file `peers.logs` has a line for each name: the name, the log, the other log, and both times.
 //! It only guards against a mistake, so a broker starts and runs even if it cannot use the file.
@@ -46,6 +46,12 @@ impl KnownLogStore {
         let mut logs = lock(&self.logs);
         logs.merge_all(theirs);
         logs.unknown_to(theirs)
+    }
+
+    /// Whether the name is known by another log than that of this data directory.
+    pub(super) fn has_other_log(&self, name: &str, data_dir_id: u64) -> bool {
+        let known = lock(&self.logs).get(name).map(|it| it.log).filter(|log| *log != 0);
+        known.zip(log_of_data_dir(data_dir_id)).is_some_and(|(known, own)| known != own)
     }
 
     /// Stores the directory with which a master has introduced itself. This blocks the thread.

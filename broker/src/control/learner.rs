@@ -56,7 +56,7 @@ pub(super) async fn run(
             // A promoted learner waits for the definitions of these brokers, as a restored one does.
             if !set.replicas.is_empty() {
                 let listing = set.other_brokers.into_iter().map(|name| (name, None)).collect();
-                shared.peer_store.with_peers(|peers, now_us| peers.apply_listing(&listing, now_us));
+                shared.peer_store.peers().apply_listing(&listing);
             }
             let (settings, shared) = (Arc::clone(settings), Arc::clone(&shared));
             let store =

@@ -2,9 +2,11 @@
 //! peers, and logs what the broker waits for.
 //!
 //! Invariants:
-//! - a master that starts reads all peers before it registers at a name server or accepts messages,
-//!   within [`INITIAL_SYNC_TIMEOUT`]. So clients find no topic there that was deleted meanwhile, and
-//!   the peers have stored which data directory it has;
+//! - a master that starts accepts no message until a name server has listed the brokers and their
+//!   logs, however long that takes. It may have been replaced, or have started without its disk;
+//! - it then reads all peers before it registers or accepts messages, within
+//!   [`INITIAL_SYNC_TIMEOUT`]. So clients find no topic there that was deleted meanwhile, and the
+//!   peers have stored which data directory it has;
 //! - it queries the name servers for newer users too, then and whenever one lists it again;
 //! - nothing is read from a broker of another cluster;
 //! - a slave reads nothing, and only keeps the names for its promotion.
@@ -31,6 +33,7 @@ const INITIAL_SYNC_TIMEOUT: Duration = Duration::from_secs(3);
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval for polling the readiness of a starting broker.
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(10);
+const UNCONFIRMED_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A shorter wait for other brokers is not logged: they may be starting too.
 const WAIT_WARNING_US: u64 = 10_000_000;
 
@@ -87,20 +90,19 @@ pub(super) async fn run(
     }
     let config = &config;
     let shared = &shared;
-    // Clients with a cached route can send although no name server responds.
-    let limit_start = async {
-        while !shared.is_ready() && !shared.failed_shards().contains(&true) {
-            sleep(READY_POLL_INTERVAL).await;
-        }
-        sleep(INITIAL_SYNC_TIMEOUT).await;
-        shared.peer_store.peers().finish_startup();
-    };
     let work = async {
         while !shared.is_ready() {
+            // The broker never registers, and senders are to learn of the failure.
+            if shared.failed_shards().contains(&true) {
+                shared.peer_store.peers().finish_startup();
+            }
             sleep(READY_POLL_INTERVAL).await;
         }
         // An error means that the links have ended, and with them the control plane.
         let _ = listed.wait_for(Option::is_some).await;
+        while shared.is_unconfirmed() {
+            sleep(UNCONFIRMED_POLL_INTERVAL).await;
+        }
         let link =
             PeerConnections { config, shared, listed_brokers: listed, idle: RefCell::default() };
         let exchange = MetadataSync::new(&config.broker, link);
@@ -114,7 +116,7 @@ pub(super) async fn run(
         .await;
     };
     tokio::select! {
-        _ = async { tokio::join!(limit_start, work) } => {}
+        () = work => {}
         () = until_stopped(&mut stopped) => {}
     }
 }
@@ -207,7 +209,7 @@ impl MetadataSyncTask<'_> {
             (false, true) => tracing::warn!(
                 unreached,
                 "this broker may have missed a change of a topic, so retention waits for the other \
-                 brokers (deletion_grace). Start them, or run `ringmq cluster forget`"
+                 brokers. Start them, or run `ringmq cluster forget`"
             ),
             (true, false) => tracing::info!("this broker has caught up with the others"),
             _ => {}

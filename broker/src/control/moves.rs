@@ -35,6 +35,7 @@ type OutgoingMoves = BTreeMap<String, Vec<QueueMove>>;
 
 struct QueueMoverConnections {
     config: ControlPlaneConfig,
+    shared: Arc<ControlPlaneState>,
     peers: watch::Receiver<Option<Vec<ListedBroker>>>,
     /// Connection pools by broker address and shard.
     pools: RefCell<BTreeMap<(String, u16), Rc<ShardConnectionPool>>>,
@@ -78,6 +79,7 @@ pub(super) async fn run(
             let started = Instant::now();
             let brokers = QueueMoverConnections {
                 config: config.clone(),
+                shared: Arc::clone(&shared),
                 peers: peers.clone(),
                 pools,
                 started,
@@ -237,5 +239,9 @@ impl MoverTransport for QueueMoverConnections {
 
     fn now_us(&self) -> u64 {
         self.started.elapsed().as_micros() as u64
+    }
+
+    fn is_cluster_member(&self, broker: &str) -> bool {
+        self.shared.peer_store.peers().is_member(broker)
     }
 }

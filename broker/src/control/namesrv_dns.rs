@@ -183,7 +183,8 @@ mod tests {
     async fn the_broker_registers_at_every_resolved_address_and_once_at_each_name_server() {
         let start = || {
             let listen = "127.0.0.1:0".parse().unwrap();
-            NameServer::start(NamesrvConfig { listen, ..NamesrvConfig::default() }).unwrap()
+            NameServer::start(NamesrvConfig { listen, data_dir: None, ..NamesrvConfig::default() })
+                .unwrap()
         };
         let servers = [start(), start(), start()];
         let at = |numbers: &[usize]| numbers.iter().map(|n| servers[*n].address()).collect();

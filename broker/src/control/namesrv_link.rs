@@ -3,7 +3,8 @@
 //! Invariants:
 //! - a name server with several names or addresses has one link, because it accepts a broker on one
 //!   connection only;
-//! - name servers are independent: none waits for another, and the broker waits for none;
+//! - name servers are independent: none waits for another, and a master waits only for the first;
+//! - a master whose name is known by another data directory is not registered;
 //! - every wait for a name server has a timeout, after which the broker reconnects with backoff;
 //! - without name servers, changes from the executors are dropped here, so that they do not pile
 //!   up.
@@ -236,7 +237,7 @@ impl NamesrvLinks {
         // An awaited peer or the target of a move may be new, or get another master.
         let is_caught_up =
             self.shared.peer_store.with_peers(|peers, now_us| peers.is_caught_up(now_us));
-        if !is_caught_up || !self.shared.moves.borrow().is_empty() {
+        if !is_caught_up || self.shared.is_unconfirmed() || !self.shared.moves.borrow().is_empty() {
             session.query_brokers_soon();
         }
         // A user may have been deleted while this broker was offline.
@@ -269,7 +270,7 @@ impl NamesrvLinks {
         let entry =
             |peer: &ListedBroker| (peer.broker.clone(), peer.is_master.then_some(peer.instance));
         let listing: MasterIncarnationByBroker = all.iter().filter(in_cluster).map(entry).collect();
-        self.shared.peer_store.with_peers(|peers, now_us| {
+        self.shared.peer_store.with_peers(|peers, _| {
             // A name server that has not restarted drops a broker only when it is retired or forgotten.
             // The file of an earlier release can have brokers of other clusters.
             for known in earlier.iter().flatten().chain(&all) {
@@ -277,7 +278,7 @@ impl NamesrvLinks {
                     peers.forget(&known.broker);
                 }
             }
-            peers.apply_listing(&listing, now_us);
+            peers.apply_listing(&listing);
         });
         self.peers.send_if_modified(|known| {
             let has_changed = known.as_ref() != Some(&all);
@@ -289,11 +290,44 @@ impl NamesrvLinks {
     /// Stores the logs that a name server knows. Returns what it is missing.
     fn exchange_known_logs(&self, theirs: &KnownLogs) -> KnownLogs {
         let missing = self.shared.known_logs.exchange(theirs);
-        if self.shared.known_logs.needs_write() {
+        // An unconfirmed directory stores nothing, so that it can still begin a new cluster.
+        if self.shared.known_logs.needs_write() && !self.has_other_log() {
             let shared = Arc::clone(&self.shared);
             tokio::task::spawn_blocking(move || shared.known_logs.store());
         }
         missing
+    }
+
+    /// An elected master registers in any case: the controller has compared the replicas' logs, or
+    /// an operator has chosen one.
+    fn has_other_log(&self) -> bool {
+        let ControlPlaneConfig { broker, broker_id, data_dir_id, elected, .. } = &self.config;
+        (*broker_id == 0 && elected.is_none())
+            && self.shared.known_logs.has_other_log(broker, *data_dir_id)
+    }
+
+    /// Compares this master's log with the known one, after a name server has listed `brokers`.
+    fn review_own_log(&self, brokers: &[ListedBroker]) {
+        let is_unconfirmed = self.has_other_log();
+        if !self.shared.set_unconfirmed(is_unconfirmed) {
+            return;
+        }
+        let name = &self.config.broker;
+        let is_rival = |it: &&ListedBroker| {
+            it.is_master && it.broker == *name && it.address != self.config.advertise
+        };
+        match brokers.iter().find(is_rival) {
+            _ if !is_unconfirmed => tracing::info!("this data directory is confirmed"),
+            Some(ListedBroker { address, .. }) => tracing::error!(
+                "broker {name} already runs at {address}, with a different data directory: give \
+                 this one another name, or make it a slave"
+            ),
+            None => tracing::error!(
+                "the cluster knows broker {name} by a different data directory, so this broker \
+                 serves nothing. Is its disk mounted? Restart it with its own directory. Only if \
+                 that is lost for good, run `ringmq cluster forget {name} --force --yes`"
+            ),
+        }
     }
 
     fn merge_and_publish_routes(
@@ -480,6 +514,7 @@ impl NamesrvLink<'_> {
                     if let Some(logs) = logs {
                         session.logs_to_share = self.links.exchange_known_logs(&logs);
                     }
+                    self.links.review_own_log(&brokers);
                     self.links.shared.peer_store.with_peers(PeerBrokers::on_namesrv_response);
                     self.links.handle_broker_list(self.link_id, brokers);
                 }

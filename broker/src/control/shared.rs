@@ -106,6 +106,9 @@ pub struct ControlPlaneState {
     master: Mutex<Option<String>>,
     /// A name server has another master under this broker's name.
     has_rival_master: AtomicBool,
+    /// The cluster knows this master's name by another data directory. What the broker stored would
+    /// be gone when that one returns, so it neither registers nor accepts messages.
+    is_unconfirmed: AtomicBool,
     pub(super) elections: SharedElectionState,
     pub(crate) peer_store: PeerBrokerStore,
     pub(crate) known_logs: KnownLogStore,
@@ -134,6 +137,7 @@ impl ControlPlaneState {
             moves: watch::Sender::default(),
             master: Mutex::default(),
             has_rival_master: AtomicBool::new(false),
+            is_unconfirmed: AtomicBool::new(false),
             elections: SharedElectionState::new(shards),
             peer_store: PeerBrokerStore::new(),
             known_logs: KnownLogStore::default(),
@@ -162,6 +166,15 @@ impl ControlPlaneState {
 
     pub(super) fn has_rival_master(&self) -> bool {
         self.has_rival_master.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether that has changed.
+    pub(super) fn set_unconfirmed(&self, is_unconfirmed: bool) -> bool {
+        self.is_unconfirmed.swap(is_unconfirmed, Ordering::Relaxed) != is_unconfirmed
+    }
+
+    pub(crate) fn is_unconfirmed(&self) -> bool {
+        self.is_unconfirmed.load(Ordering::Relaxed)
     }
 
     /// Whether another broker has become the master of this replica set. Without replication, a
@@ -308,7 +321,7 @@ impl ControlPlaneState {
 
     /// Whether name servers should list the broker.
     pub(crate) fn should_register(&self) -> bool {
-        self.is_ready() && self.synced.load(Ordering::Relaxed)
+        self.is_ready() && self.is_metadata_synced() && !self.is_unconfirmed()
     }
 
     pub(crate) fn is_ready(&self) -> bool {

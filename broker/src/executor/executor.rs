@@ -70,8 +70,6 @@ pub(crate) struct ShardSlot {
     /// The error from recording a newer format in the data directory. While it is set, nothing is
     /// written.
     pub(super) format_failure: OnceCell<DiskError>,
-    /// It has been logged that retention no longer waits for other brokers.
-    pub(super) has_logged_ignoring_peers: Cell<bool>,
     /// [`ShardReplica::view_version`] when the shard's view was last published to the control plane.
     published_view_version: Cell<u64>,
 }
@@ -100,7 +98,6 @@ impl ShardSlot {
             punch_failed: Cell::new(false),
             has_stopped: Cell::new(false),
             format_failure: OnceCell::new(),
-            has_logged_ignoring_peers: Cell::new(false),
             published_view_version: Cell::new(0),
         }
     }

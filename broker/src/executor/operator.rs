@@ -147,7 +147,7 @@ fn add_peer(state: &BrokerState, correlation: u64, table: &[u8]) -> Result<Admin
     if !is_valid_broker_name(name) || name == state.config.broker {
         return Err("this is not the name of another broker".to_owned());
     }
-    if !state.control.peer_store.with_peers(|peers, now_us| peers.try_add_peer(name, now_us)) {
+    if !state.control.peer_store.peers().try_add_peer(name) {
         return Err(format!("broker {} has too many peers", state.config.broker));
     }
     state.control.known_logs.store_introduced(name, peer.data());

@@ -27,6 +27,7 @@ pub(crate) async fn run(executor: Rc<Executor>) {
     let mut stop_seen = None;
     let mut had_space = vec![true; executor.slots.len()];
     let mut last_state = None;
+    let mut waiting_since_us = executor.state.now().mono_us;
     let mut faults_logged_us = None;
     let mut file_shortages = shortage_count();
     let mut busy_disks = BusyDisks::new(&executor);
@@ -35,9 +36,10 @@ pub(crate) async fn run(executor: Rc<Executor>) {
         let is_second = now.mono_us >= next_second;
         // Functions are called only in ticks, so a broker that was frozen learns of it in time.
         let peer_store = &executor.state.control.peer_store;
-        let (is_confirmed, catch_up) = peer_store.with_peers(|peers, now_us| {
+        let (is_confirmed, mut catch_up) = peer_store.with_peers(|peers, now_us| {
             (peers.has_all_functions(now_us), peers.catch_up_status(now_us))
         });
+        catch_up.is_starting |= executor.state.control.is_unconfirmed();
         let state = (is_confirmed, catch_up.is_starting, catch_up.caught_up_for_us > 0);
         let has_changed = last_state.replace(state) != Some(state);
         for (at, slot) in executor.slots.iter().enumerate() {
@@ -109,7 +111,12 @@ pub(crate) async fn run(executor: Rc<Executor>) {
         let has_begun =
             |slot: &ShardSlot| slot.was_ready.get() || slot.shard.borrow().failure().is_some();
         let has_begun = executor.slots.iter().all(has_begun);
-        let is_serving = has_begun && !catch_up.is_starting && stop_seen.is_none();
+        if !catch_up.is_starting || !has_begun {
+            waiting_since_us = now.mono_us;
+        }
+        // The wait for a name server can last for ever.
+        let is_soon_started = catch_up.is_starting && now.mono_us - waiting_since_us < SECOND_US;
+        let is_serving = has_begun && !is_soon_started && stop_seen.is_none();
         let interval = if is_serving { POLL_INTERVAL } else { STARTUP_POLL_INTERVAL };
         let poll_at = now.mono_us + interval.as_micros() as u64;
         executor.tick_timer.set(next_wake.map_or(poll_at, |at| at.clamp(now.mono_us + 1, poll_at)));
@@ -221,7 +228,6 @@ fn run_each_second(executor: &Rc<Executor>) {
         executor.state.caught_up.record(slot.number, &shard.controller_view(), &stats);
         log_clock_jump(executor, slot, stats.clock_ahead_ms);
         log_rewound_queues(slot, stats.queues_rewound);
-        log_retention_ignores_peers(slot, stats.ignores_peers);
         executor.state.control.publish_stats(slot.number, stats, &latency);
         executor.state.control.publish_lags(slot.number, shard.group_lags());
         executor.state.control.publish_functions(slot.number, shard.function_usage());
@@ -294,16 +300,6 @@ fn log_rewound_queues(slot: &ShardSlot, queues: u64) {
             "consumers had read more messages of these queues than the log had at startup. The \
              data directory is an older backup, and everything stored after it was taken is lost. \
              Consumers continue where the backup ends"
-        );
-    }
-}
-
-fn log_retention_ignores_peers(slot: &ShardSlot, ignores_peers: bool) {
-    if !slot.has_logged_ignoring_peers.replace(ignores_peers) && ignores_peers {
-        tracing::warn!(
-            shard = slot.number,
-            "retention resumes although other brokers may have newer settings: deletion_grace is \
-             over, disk space is low, or a user is near its limit of stored bytes"
         );
     }
 }

@@ -32,7 +32,7 @@ impl Admin {
     }
 
     /// Brokers that were connected to the name servers and are offline, sorted by name.
-    /// [`BrokerStatus::idle`] says for how long. Name servers remember such brokers for a day by
+    /// [`BrokerStatus::idle`] says for how long. Name servers remember such brokers until they are forgotten, by
     /// default.
     ///
     /// A replica set that has had no master since the name servers started is listed as a master

@@ -14,7 +14,9 @@ use ringmq_service::settings::{ConfigError, OnOffFormat, RackFormat, ServerSetti
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
-use value::{FrameSizeSettingFormat, NameSettingFormat, TimeoutSettingFormat};
+use value::{
+    ForeverSettingFormat, FrameSizeSettingFormat, NameSettingFormat, TimeoutSettingFormat,
+};
 
 /// Port of name servers (RocketMQ's).
 pub const PORT_DEFAULT: u16 = 9876;
@@ -75,8 +77,9 @@ ringmq_service::settings! {
     topics_per_broker_max: usize = 200_000;
     /// Time without a heartbeat after which a broker is considered offline
     expiry: Duration as TimeoutSettingFormat = Duration::from_secs(10);
-    /// How long an offline broker and its topics are remembered
-    remember_brokers: Duration as TimeoutSettingFormat = Duration::from_secs(24 * 3_600);
+    /// How long an offline broker is remembered; "forever": until it is forgotten or retired. Other
+    /// brokers do not wait for the settings of a broker that is no longer remembered
+    remember_brokers: Option<Duration> as ForeverSettingFormat = None;
     /// Time within which a new connection must send its Hello request
     handshake_timeout: Duration as TimeoutSettingFormat = Duration::from_secs(5);
     /// Timeout for receiving the rest of a partially received frame
@@ -90,8 +93,9 @@ ringmq_service::settings! {
     controller: u64 = 0;
     /// All name servers in the controller quorum, such as 1=a:9876,2=b:9876,3=c:9876
     peers: QuorumPeers = QuorumPeers::default();
-    /// Directory in which the controller's Raft log is stored
-    data_dir: PathBuf = PathBuf::from("ringmq-namesrv-data");
+    /// Directory for the list of brokers and users, and for the controller's Raft log. With ""
+    /// nothing is stored, and a restarted name server cannot tell that a broker has started without its disk
+    data_dir: Option<PathBuf> = Some(PathBuf::from("ringmq-namesrv-data"));
     /// A new controller leader is elected after 1.5 to 2 times this long without a heartbeat from
     /// the present one; increase it for slow disks
     election_timeout: Duration as TimeoutSettingFormat = Duration::from_millis(600);
@@ -125,6 +129,10 @@ impl ServerSettings for NamesrvConfig {
         let guards = PortProtection { tls: self.tls_cert.is_some(), access_control: self.access };
         exposure::check_listen_address(self.listen.ip(), self.insecure, guards)
             .map_err(|reason| ConfigError::Rejected { key: "listen", reason })?;
+        if self.controller != 0 && self.data_dir.is_none() {
+            let reason = "the controller needs a directory for its Raft log".to_owned();
+            return Err(ConfigError::Rejected { key: "data_dir", reason });
+        }
         // With TLS and access control, metrics without a token are only worth the warning.
         match self.warning().filter(|_| !(guards.tls && guards.access_control)) {
             Some(reason) => Err(ConfigError::Rejected { key: "http_listen", reason }),
@@ -243,6 +251,7 @@ mod tests {
         assert!(error_for("peers = \"a:1\"").contains("as in 1=10.0.0.1:9876"));
         assert!(error_for("peers = \"1=a\"").contains("host:port"));
         assert!(error_for("peers = \"1=a:1,1=b:1\"").contains("twice"));
+        assert!(error_for("controller = 1\ndata_dir = \"\"").contains("needs a directory"));
         assert!(error_for("listen").contains("not valid TOML"));
     }
 }

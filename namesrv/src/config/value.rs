@@ -79,3 +79,21 @@ impl SettingFormat<Duration> for TimeoutSettingFormat {
         SecondsFormat::ambiguity(text)
     }
 }
+
+/// "forever", or a duration above 0.
+#[derive(Debug)]
+pub(super) struct ForeverSettingFormat;
+
+impl SettingFormat<Option<Duration>> for ForeverSettingFormat {
+    fn parse(text: &str) -> Result<Option<Duration>, String> {
+        (text != "forever").then(|| TimeoutSettingFormat::parse(text)).transpose()
+    }
+
+    fn show(time: &Option<Duration>) -> String {
+        time.as_ref().map_or_else(|| "forever".to_owned(), TimeoutSettingFormat::show)
+    }
+
+    fn ambiguity(text: &str) -> Option<String> {
+        TimeoutSettingFormat::ambiguity(text)
+    }
+}

@@ -161,8 +161,9 @@ impl ControllerSetup {
             "--peers does not have this name server: add {node}=HOST:PORT, where the others reach it"
         );
         let disk = uuid::Uuid::new_v4().as_u64_pair().1;
-        let directory = store::open(&config.data_dir, node, disk)?;
-        let log = LogStore::open(&config.data_dir)?;
+        let path = config.data_dir.as_deref().context("`data_dir` is not set")?;
+        let directory = store::open(path, node, disk)?;
+        let log = LogStore::open(path)?;
         Ok(ControllerSetup { directory, log, peers, config: config.clone(), dial })
     }
 
@@ -177,8 +178,7 @@ impl ControllerSetup {
         let election_timeout = config.election_timeout;
         let raft_config = Arc::new(raft_config(millis(election_timeout))?);
         let peers = PeerNetwork::new(peers, dial, election_timeout * READ_TIMEOUT_FACTOR);
-        let machine =
-            open_state_machine(&config.data_dir, directory.identity, &log, &peers).await?;
+        let machine = open_state_machine(&directory.path, directory.identity, &log, &peers).await?;
         let log = log.purging_after_snapshot(machine.watch_durable_snapshot());
         let raft = Raft::new(config.controller, raft_config, peers.clone(), log, machine.clone());
         let controller = Arc::new(Controller {

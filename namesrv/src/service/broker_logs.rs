@@ -1,27 +1,24 @@
 //! Compares the log of each master with the one that is [known](KnownLogs) under its name.
 //!
 //! A master with another log, as after a start without its disk, is *unconfirmed*: what it stores is
-//! gone when the right disk returns. It still registers, because its disk may be lost for good.
+//! gone when the right disk returns. A broker reads the known logs before it registers, and does not
+//! register with another log. So only one that was told too late, or was elected, is unconfirmed.
 //!
 //! Invariants:
 //! - the standing of every connected master follows from the known logs, after each change of either;
-//! - every registered broker is told of each change, because only brokers store the logs.
+//! - only an operator or a retirement frees a name;
+//! - every registered broker is told of each change, and tells name servers that have missed it.
 
 use super::{ClockReading, NamesrvRequestError, NamesrvService, reject};
 use crate::route::{LogStanding, SessionId};
 use ringmq_schema::error::Status;
 use ringmq_schema::known_logs::{KnownLog, KnownLogs, log_of_data_dir};
-use std::collections::{BTreeMap, BTreeSet};
-
-/// An unconfirmed master is confirmed after this time: nobody has brought the other disk back.
-const CONFIRM_AFTER_MS: u64 = 24 * 60 * 60 * 1000;
+use std::collections::BTreeSet;
 
 /// A name server's known logs.
 #[derive(Debug, Default)]
 pub(super) struct BrokerLogs {
     pub(super) known: KnownLogs,
-    /// By name: the log of its unconfirmed master, and since when this name server has seen it.
-    unconfirmed_since_ms: BTreeMap<String, (u64, u64)>,
     /// Whether `known` has changed during this request.
     has_changed: bool,
     /// The brokers that are yet to be told of a change.
@@ -33,19 +30,11 @@ impl BrokerLogs {
     fn observe(&mut self, name: &str, log: u64, now: ClockReading) -> LogStanding {
         self.has_changed |= self.known.observe(name, log, now.wall_ms);
         let Some(known) = self.known.get(name) else { return LogStanding::Known };
-        if known.log == log {
-            self.unconfirmed_since_ms.remove(name);
-            return if known.other_log == 0 { LogStanding::Known } else { LogStanding::Returned };
+        match known {
+            _ if known.log != log => LogStanding::Unconfirmed,
+            KnownLog { other_log: 0, .. } => LogStanding::Known,
+            _ => LogStanding::Returned,
         }
-        let since = self.unconfirmed_since_ms.entry(name.to_owned()).or_insert((log, now.mono_ms));
-        if since.0 != log {
-            *since = (log, now.mono_ms);
-        }
-        if now.mono_ms.saturating_sub(since.1) < CONFIRM_AFTER_MS {
-            return LogStanding::Unconfirmed;
-        }
-        self.decide(name, log, now);
-        LogStanding::Known
     }
 
     /// Makes `log` the only one of a known name; 0 frees the name.
@@ -55,7 +44,6 @@ impl BrokerLogs {
         let decided_ms = seen_ms.max(known.decided_ms.saturating_add(1));
         self.has_changed |=
             self.known.merge(name, KnownLog { log, decided_ms, seen_ms, other_log: 0 });
-        self.unconfirmed_since_ms.remove(name);
     }
 }
 
@@ -64,13 +52,21 @@ impl NamesrvService {
     pub(super) fn merge_known_logs(&mut self, theirs: &KnownLogs, now: ClockReading) {
         if self.logs.known.merge_all(theirs) {
             self.logs.has_changed = true;
-            theirs.iter().for_each(|(name, _)| self.review_master_log(name, now));
+            for (name, _) in theirs.iter() {
+                self.review_master_log(name, now);
+                let is_free = self.logs.known.get(name).is_some_and(|known| known.log == 0);
+                // It was forgotten while this name server was unreachable.
+                if is_free && self.masterless_sets.remembered.contains_key(name) {
+                    self.forget_offline(name, 0);
+                }
+            }
         }
     }
 
     /// Wakes the connections of all brokers if the known logs have changed.
     pub(super) fn announce_changed_logs(&mut self) {
         if std::mem::take(&mut self.logs.has_changed) {
+            self.has_unstored_changes = true;
             self.logs.untold = self.table.brokers().map(|(_, session)| session).collect();
             self.sessions_to_wake.extend(&self.logs.untold);
         }
@@ -84,8 +80,7 @@ impl NamesrvService {
         if standing == LogStanding::Unconfirmed {
             tracing::warn!(
                 broker = name,
-                "a broker has another data directory than before: it is offered for writes only \
-                 where no other broker can take them"
+                "a broker has another data directory than before: it is not offered for writes"
             );
         }
         self.notify_subscribers(&changed);
@@ -121,16 +116,12 @@ mod tests {
     }
 
     #[test]
-    fn another_log_is_confirmed_after_a_day_in_which_the_known_one_has_not_returned() {
+    fn another_log_stays_unconfirmed_however_long_it_runs() {
         let mut logs = BrokerLogs::default();
         assert_eq!(logs.observe("b", 7, at(0)), LogStanding::Known);
         assert_eq!(logs.observe("b", 8, at(1)), LogStanding::Unconfirmed);
-        assert_eq!(logs.observe("b", 7, at(2)), LogStanding::Returned);
-        assert_eq!(logs.observe("b", 7, at(2 * CONFIRM_AFTER_MS)), LogStanding::Returned);
-        assert_eq!(logs.observe("b", 8, at(2 * CONFIRM_AFTER_MS)), LogStanding::Unconfirmed);
-        assert_eq!(logs.observe("b", 8, at(3 * CONFIRM_AFTER_MS - 1)), LogStanding::Unconfirmed);
-        assert_eq!(logs.observe("b", 8, at(3 * CONFIRM_AFTER_MS)), LogStanding::Known);
-        assert_eq!(logs.observe("b", 7, at(3 * CONFIRM_AFTER_MS)), LogStanding::Unconfirmed);
+        assert_eq!(logs.observe("b", 8, at(u64::MAX)), LogStanding::Unconfirmed);
+        assert_eq!(logs.observe("b", 7, at(u64::MAX)), LogStanding::Returned);
     }
 
     #[test]

@@ -36,10 +36,12 @@ impl NamesrvService {
         let name = broker.name.clone();
         let id = broker.id;
         let count = topics.len();
+        let master = (id == 0).then(|| broker.clone());
         let outcome =
             self.table.register(session, broker, table.version(), table.hash(), topics)?;
-        if id == 0 {
-            self.masterless_sets.mark_registered(&name);
+        if let Some(master) = master {
+            self.masterless_sets.mark_registered(&master, self.config.brokers_max);
+            self.has_unstored_changes = true;
         }
         let changed = outcome.changed_topics.len();
         tracing::info!(session, broker = name, id, topics = count, changed, "registration");
@@ -52,13 +54,16 @@ impl NamesrvService {
         session: SessionId,
         now: ClockReading,
     ) -> Vec<Arc<str>> {
-        let master = self.table.broker(session).filter(|broker| broker.id == 0);
+        // A master with another log cannot tell what is left in the known one.
+        let has_known_log = |it: &&RegisteredBroker| it.log_standing != LogStanding::Unconfirmed;
+        let master = self.table.broker(session).filter(|it| it.id == 0).filter(has_known_log);
         if let Some(master) = master.filter(|master| master.log_standing == LogStanding::Known) {
             self.logs.decide(&master.name, 0, now);
         }
         let name = master.map(|master| master.name.clone());
         let changed = self.table.remove_permanently(session);
         if let Some(name) = name {
+            self.has_unstored_changes = true;
             self.masterless_sets.stop_waiting_for(&name, &self.table, self.controller.as_deref());
         }
         changed

@@ -18,7 +18,11 @@ use std::time::Duration;
 pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub fn config() -> NamesrvConfig {
-    NamesrvConfig { listen: "127.0.0.1:0".parse().unwrap(), ..NamesrvConfig::default() }
+    NamesrvConfig {
+        listen: "127.0.0.1:0".parse().unwrap(),
+        data_dir: None,
+        ..NamesrvConfig::default()
+    }
 }
 
 pub fn start(config: NamesrvConfig) -> NameServerHandle {

@@ -123,9 +123,19 @@ impl Cluster {
         start_together(self.gateways.iter());
     }
 
-    /// kill -9 of all name servers, and starts them again. They no longer know offline brokers.
+    /// kill -9 of all name servers, and starts them again.
     pub fn restart_name_servers(&self) {
         self.name_servers.iter().for_each(TestServer::kill);
+        start_together(self.name_servers.iter());
+    }
+
+    /// The same, but they have lost their lists of brokers and users. The controller keeps its log.
+    pub fn restart_name_servers_without_memory(&self) {
+        for server in &self.name_servers {
+            server.kill();
+            // A release that has no such file remembers nothing anyway.
+            let _ = std::fs::remove_file(server.directory().join("cluster"));
+        }
         start_together(self.name_servers.iter());
     }
 
@@ -196,8 +206,8 @@ impl Cluster {
             if self.settings.has_controller {
                 server.set_flag("--controller", id);
                 server.set_flag("--peers", peers.join(","));
-                server.set_flag("--data-dir", self.directory.join(server.name()).display());
             }
+            server.set_flag("--data-dir", self.directory.join(server.name()).display());
             self.configure(server, &self.settings.name_server_flags);
         }
     }

@@ -46,6 +46,8 @@ pub struct TestServer {
     launch: Mutex<LaunchSettings>,
     pub(crate) proxy: Option<TcpProxy>,
     pub(crate) supervision: Mutex<SupervisionState>,
+    /// The data directory of a name server that is given no other.
+    temporary: Option<tempfile::TempDir>,
 }
 
 /// How the server is started next.
@@ -67,14 +69,17 @@ pub(crate) struct SupervisionState {
 
 impl TestServer {
     fn new(name: &str, program: &'static str, flags: &[&str]) -> TestServer {
-        let (launch, proxy, supervision) = Default::default();
-        TestServer { process: ServerProcess::new(name), program, launch, proxy, supervision }
-            .with_flags(flags)
+        let (launch, proxy, supervision, temporary) = Default::default();
+        let process = ServerProcess::new(name);
+        TestServer { process, program, launch, proxy, supervision, temporary }.with_flags(flags)
     }
 
     /// A name server that has yet to start.
     pub fn name_server(name: &str) -> TestServer {
-        let server = TestServer::new(name, "ringmq-namesrv", &["--name", name]);
+        let mut server = TestServer::new(name, "ringmq-namesrv", &["--name", name]);
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        server.set_flag("--data-dir", directory.path().display());
+        server.temporary = Some(directory);
         server.set_address(unshared_address());
         server
     }

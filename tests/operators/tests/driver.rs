@@ -253,7 +253,7 @@ impl ProcessDriver {
         let unmounted = self.servers.path("unmounted");
         std::fs::rename(&directory, &unmounted)?;
         self.background.iter().for_each(BackgroundApplication::ignore_sends_in_flight);
-        self.servers.start(broker, false)?;
+        self.servers.start_on_empty_directory(broker)?;
         let status = to_step_status(self.run_application(&HistoryStep::Send(batch.clone())));
         std::thread::sleep(DEGRADED_TIMEOUT);
         self.servers.stop(broker, false)?;

@@ -116,7 +116,7 @@ fn a_former_retention_excuses_a_loss_only_on_a_stale_broker_that_does_not_wait()
         !broken_rules(&[&a_is_stale, steps].concat(), cluster).contains(&HistoryViolationKind::Lost)
     };
     assert!(!is_excused(&[SEND], None));
-    assert!(is_excused(&[SEND], Some(A)) && !is_excused(&[SEND], Some(B)));
+    assert!(!is_excused(&[SEND], Some(A)) && !is_excused(&[SEND], Some(B)));
     assert!(is_excused(&[HistoryStep::Forget(B), SEND], None));
     let caught_up = [HistoryStep::Forget(B), start_b, HistoryStep::Wait { ms: 5000 }, SEND];
     assert!(!is_excused(&caught_up, None) && !is_excused(&caught_up, Some(A)));

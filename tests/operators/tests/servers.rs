@@ -156,7 +156,7 @@ impl HistoryServers {
         }
         let server = &self.cluster.name_servers()[0];
         if !has_controller {
-            for flag in ["--controller", "--peers", "--data-dir", "--replica-silence"] {
+            for flag in ["--controller", "--peers", "--replica-silence"] {
                 server.remove_flag(flag);
             }
         } else if !self.setup.settings.is_default() {
@@ -173,6 +173,19 @@ impl HistoryServers {
             replica.spawn();
         }
         self.await_registrations()
+    }
+
+    /// Starts a broker whose directory is missing, and waits until the cluster has taken or refused it.
+    pub(crate) fn start_on_empty_directory(&self, broker: HistoryBroker) -> DriverResult {
+        let server = self.replica((broker, 0));
+        server.use_release(None);
+        server.try_start()?;
+        let name = broker.to_string();
+        self.poll("the empty broker is neither registered nor refused", async |client| {
+            let is_refused = server.log().contains("by a different data directory");
+            let is_listed = client.admin().brokers().await?.iter().any(|it| it.broker == name);
+            Ok((is_refused || is_listed).then_some(()))
+        })
     }
 
     /// Starts a replica again, with the release that it last had.

@@ -1,9 +1,10 @@
-//! A broker's name is known by its log: a start with another data directory does not go unnoticed.
+//! A broker's name is known by its log: with another data directory, the broker serves nothing.
 #![cfg(target_os = "linux")]
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use ringmq::{MessageType, TopicSpec};
+use ringmq::{Message, MessageType, TopicSpec};
 use ringmq_test_kit::{Cluster, TestServer, eventually, eventually_ok};
+use std::time::Duration;
 
 /// Stops a broker, and exchanges its data directory with a spare one, which is missing at first.
 pub(super) fn exchange_directory(broker: &TestServer) {
@@ -15,6 +16,18 @@ pub(super) fn exchange_directory(broker: &TestServer) {
         std::fs::rename(&spare, own).unwrap();
     }
     std::fs::rename(&moving, &spare).unwrap();
+}
+
+/// Starts a stopped broker whose directory the cluster does not know, and confirms that directory.
+pub(super) fn start_and_confirm(cluster: &Cluster, name: &str) {
+    start_unconfirmed(cluster.broker(name));
+    cluster.cli(&format!("cluster forget {name} --force --yes")).eventually_succeeds();
+    cluster.wait_for_registrations();
+}
+
+fn start_unconfirmed(broker: &TestServer) {
+    broker.start();
+    broker.wait_for_output("by a different data directory, so this broker serves nothing");
 }
 
 /// Restarts a broker as after an upgrade that is not finalized. Older releases wrote no format.
@@ -35,6 +48,13 @@ fn wait_until_stored(broker: &TestServer, name: &str) {
     });
 }
 
+fn wait_until_name_server_has_stored(cluster: &Cluster, text: &str) {
+    eventually("the name server has written its file", || {
+        let bytes = std::fs::read(cluster.name_servers()[0].directory().join("cluster")).unwrap();
+        String::from_utf8_lossy(&bytes).contains(text)
+    });
+}
+
 /// Waits until `doctor` fails with this text.
 fn wait_for_doctor(cluster: &Cluster, text: &str) -> String {
     let doctor = cluster.cli("doctor -o json");
@@ -46,14 +66,38 @@ fn wait_for_writable(cluster: &Cluster, topic: &str, expected: &[&str]) {
         let route = cluster.block_on(cluster.client().admin().route(topic));
         let brokers = route.map_err(|error| error.to_string())?.brokers;
         let writable = brokers.iter().filter(|it| it.permission & 2 != 0).map(|it| &*it.broker);
-        let is_expected = brokers.len() == 2 && writable.eq(expected.iter().copied());
+        let is_expected = writable.eq(expected.iter().copied());
         if is_expected { Ok(()) } else { Err(format!("{brokers:?}")) }
     });
 }
 
 /// promise: known-log
 #[test]
-fn a_broker_with_an_empty_directory_gets_only_what_no_other_can_take_and_is_reported() {
+fn a_lone_broker_that_starts_without_its_disk_takes_nothing_although_its_name_server_restarted() {
+    let cluster = Cluster::builder().broker("a").topic("orders", 4).start();
+    let broker = cluster.broker("a");
+    let sent = cluster.send_numbered("orders", 100);
+    wait_until_name_server_has_stored(&cluster, "\"a\"");
+    exchange_directory(broker);
+    cluster.restart_name_servers();
+    start_unconfirmed(broker);
+    cluster.block_on(async {
+        let client = cluster.new_client().await;
+        client.admin().create_topic(TopicSpec::new("orders")).await.unwrap_err();
+        let producer = client.producer("p").timeout(Duration::from_secs(1)).build().await.unwrap();
+        producer.send(Message::new("orders", "lost")).await.unwrap_err();
+    });
+    wait_for_doctor(&cluster, "its disk may not be mounted");
+
+    exchange_directory(broker);
+    broker.start();
+    cluster.wait_for_registrations();
+    cluster.assert_stored(&sent);
+    cluster.cli("doctor").eventually_succeeds();
+}
+
+#[test]
+fn other_brokers_remember_a_directory_for_name_servers_that_have_lost_their_files() {
     let fifo = TopicSpec::new("fifo").queues(4).message_type(MessageType::Fifo);
     let cluster =
         Cluster::builder().brokers(&["a", "b"]).topic("plain", 4).topic_with(fifo).start();
@@ -61,88 +105,99 @@ fn a_broker_with_an_empty_directory_gets_only_what_no_other_can_take_and_is_repo
     let before = cluster.send_numbered("fifo", 100);
     wait_until_stored(a, "b");
     exchange_directory(b);
-    // Only the other broker remembers.
-    cluster.restart_name_servers();
-    b.start();
-    wait_for_doctor(&cluster, "different data directory");
+    cluster.restart_name_servers_without_memory();
+    cluster.wait_for_registrations();
+    start_unconfirmed(b);
     wait_for_writable(&cluster, "plain", &["a"]);
-    wait_for_writable(&cluster, "fifo", &["a", "b"]);
     let plain = cluster.send_numbered("plain", 100);
-    cluster.send_numbered("fifo", 100);
-    cluster.cli("cluster forget b").fails_with(1, "--force");
-    cluster
-        .cli("cluster retire b --yes --force --accept-loss")
-        .fails_with(1, "different data directory");
 
     exchange_directory(b);
     b.start();
-    let report = wait_for_doctor(&cluster, "has run with another one meanwhile");
-    assert!(!report.contains("came back without"), "{report}");
     wait_for_writable(&cluster, "plain", &["a", "b"]);
     cluster.assert_stored(&before);
     cluster.assert_stored(&plain);
-    cluster.cli("cluster forget b --force").succeeds();
+    cluster.cli("doctor").eventually_succeeds();
+}
+
+#[test]
+fn a_directory_that_ran_while_nobody_knew_the_right_one_is_given_up_and_reported() {
+    let cluster = Cluster::builder().brokers(&["a", "b"]).topic("plain", 4).start();
+    let (a, b) = (cluster.broker("a"), cluster.broker("b"));
+    wait_until_stored(a, "b");
+    a.kill();
+    exchange_directory(b);
+    cluster.restart_name_servers_without_memory();
+    b.start();
+    cluster.wait_for_registrations();
+    a.start();
+    b.wait_for_output("by a different data directory, so this broker serves nothing");
+    wait_for_writable(&cluster, "plain", &["a"]);
+
+    exchange_directory(b);
+    b.start();
+    wait_for_doctor(&cluster, "has run with another one meanwhile");
+    cluster.cli("cluster forget b").fails_with(1, "--force");
+    cluster.cli("cluster forget b --force --yes").succeeds();
     cluster.cli("cluster status").eventually_succeeds();
 }
 
 #[test]
-fn a_peer_has_stored_an_empty_directory_before_that_gets_a_message() {
+fn a_forgotten_name_takes_an_empty_directory() {
     let cluster = Cluster::builder().brokers(&["a", "b"]).topic("plain", 4).start();
-    let (a, b) = (cluster.broker("a"), cluster.broker("b"));
-    wait_until_stored(a, "b");
-    let stored = || std::fs::read_to_string(a.directory().join("peers.logs")).unwrap();
-    let before = stored();
-    exchange_directory(b);
-    b.start();
-    wait_for_writable(&cluster, "plain", &["a"]);
-    a.kill();
-    assert_ne!(stored(), before);
-
+    let b = cluster.broker("b");
     exchange_directory(b);
     cluster.restart_name_servers();
-    a.spawn();
-    b.spawn();
-    wait_for_doctor(&cluster, "has run with another one meanwhile");
-}
-
-#[test]
-fn a_confirmed_or_forgotten_name_takes_an_empty_directory() {
-    let cluster = Cluster::builder().brokers(&["a", "b"]).topic("plain", 4).start();
-    let (a, b) = (cluster.broker("a"), cluster.broker("b"));
-    wait_until_stored(a, "b");
-    exchange_directory(b);
-    b.start();
-    wait_for_writable(&cluster, "plain", &["a"]);
-    cluster.cli("cluster forget b --force").succeeds();
+    start_and_confirm(&cluster, "b");
     wait_for_writable(&cluster, "plain", &["a", "b"]);
     cluster.cli("cluster status").eventually_succeeds();
 
     b.stop();
     std::fs::remove_dir_all(b.directory()).unwrap();
-    cluster.cli("cluster forget b").eventually_succeeds();
+    cluster.cli("cluster forget b --yes").eventually_succeeds();
     b.start();
     wait_for_writable(&cluster, "plain", &["a", "b"]);
     cluster.cli("cluster status").eventually_succeeds();
 }
 
 #[test]
-fn an_async_master_that_starts_empty_before_its_slave_is_reported() {
+fn a_master_that_starts_empty_before_its_slave_begins_no_second_log() {
     let cluster = Cluster::builder().replica_set("a", 2).topic("plain", 1).start();
     let [master, slave] = cluster.replicas("a") else { panic!("there are two replicas") };
     let sent = cluster.send_numbered("plain", 100);
-    wait_until_stored(slave, "a");
+    cluster.wait_until_in_sync("a");
     exchange_directory(master);
     slave.stop();
     cluster.restart_name_servers();
-    master.start();
-    cluster.master("a");
-    slave.spawn();
-    wait_for_doctor(&cluster, "different data directory");
+    start_unconfirmed(master);
 
     master.stop();
-    cluster.cli("cluster promote a --number 1 --force").eventually_succeeds();
+    slave.start();
+    cluster.cli("cluster promote a --number 1 --force --yes").eventually_succeeds();
     cluster.assert_stored(&sent);
-    wait_for_doctor(&cluster, "has run with another one meanwhile");
+}
+
+#[test]
+fn a_name_server_that_was_offline_learns_that_a_broker_is_forgotten() {
+    let cluster = Cluster::builder().name_servers(2).brokers(&["a", "b"]).start();
+    wait_until_name_server_has_stored(&cluster, "\"b\":{");
+    cluster.broker("b").kill();
+    cluster.name_servers()[0].kill();
+    cluster.cli("cluster forget b --yes").eventually_succeeds();
+    cluster.name_servers()[0].start();
+    eventually("it no longer remembers the broker", || {
+        let bytes = std::fs::read(cluster.name_servers()[0].directory().join("cluster")).unwrap();
+        !String::from_utf8_lossy(&bytes).contains("\"b\":{")
+    });
+    cluster.cli("cluster status").eventually_succeeds();
+}
+
+#[test]
+fn two_name_servers_cannot_share_a_directory() {
+    let first = TestServer::name_server("first").started();
+    let second = TestServer::name_server("second");
+    second.set_flag("--data-dir", first.directory().display());
+    let error = second.try_start().unwrap_err();
+    assert!(error.contains("`data_dir` of its own") && error.contains("is in use"), "{error}");
 }
 
 #[test]

@@ -147,7 +147,7 @@ fn no_message_group_moves_to_a_new_broker_or_away_from_an_offline_one() {
     });
     cluster.cli("topic alter orders --retention 7d").succeeds();
     cluster.broker("b").kill();
-    cluster.restart_name_servers();
+    cluster.restart_name_servers_without_memory();
     let client = cluster.block_on(cluster.new_client());
     let (on_b, waiting) = cluster.block_on(async {
         let short_timeout = producer(&client, Duration::from_secs(1)).await;

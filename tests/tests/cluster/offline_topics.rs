@@ -41,7 +41,7 @@ fn start_with_offline_broker() -> Cluster {
         until("b knows the last topic", async || brokers().await == 2).await;
     });
     cluster.broker("a").kill();
-    cluster.restart_name_servers();
+    cluster.restart_name_servers_without_memory();
     cluster.wait_for_registrations();
     cluster
 }
@@ -117,7 +117,7 @@ fn an_offline_topic_that_is_given_up_can_be_created_again() {
 fn doctor_reports_a_topic_that_was_created_twice() {
     let mut cluster = start_cluster();
     cluster.broker("a").kill();
-    cluster.restart_name_servers();
+    cluster.restart_name_servers_without_memory();
     cluster.add_broker("b", &[]);
     cluster.run(async |client| send_expecting_broker(&client, "2", "b").await);
     cluster.broker("a").start();

@@ -47,7 +47,7 @@ fn a_broker_that_missed_a_longer_retention_expires_nothing() {
     cluster.wait_for_registrations();
     cluster.cli("topic alter long --retention 30d").succeeds();
     cluster.broker("b").kill();
-    cluster.restart_name_servers();
+    cluster.restart_name_servers_without_memory();
     cluster.broker("a").start();
     cluster.run(async |client| {
         let producer = client.producer("p").build().await.unwrap();
@@ -74,7 +74,7 @@ fn doctor_names_a_peer_that_the_name_servers_do_not_know_and_forget_ends_the_wai
     let cluster = start_cluster(&["a", "b"]);
     deploy_function(&cluster);
     cluster.broker("b").stop();
-    cluster.restart_name_servers();
+    cluster.restart_name_servers_without_memory();
     wait_for_function(&cluster, false);
     cluster.wait_for_finding("`ringmq cluster forget b`", true);
     cluster.cli("doctor").exits_with(1);
@@ -83,6 +83,34 @@ fn doctor_names_a_peer_that_the_name_servers_do_not_know_and_forget_ends_the_wai
     wait_for_function(&cluster, true);
     cluster.wait_for_finding("not_caught_up", false);
     assert_ne!(cluster.cli("cluster forget b").output().code, Some(0));
+}
+
+#[test]
+fn a_broker_waits_for_one_that_only_a_restarted_name_server_knows() {
+    let mut cluster = start_cluster(&["a"]);
+    cluster.broker("a").kill();
+    cluster.add_broker("b", &[]);
+    cluster.wait_for_registrations();
+    cluster.broker("b").kill();
+    cluster.name_servers()[0].stop_and_restart();
+    cluster.broker("a").start();
+    cluster.wait_for_finding("for b, which may have newer settings", true);
+}
+
+#[test]
+fn a_user_that_was_deleted_while_a_broker_was_offline_stays_deleted() {
+    let cluster = Cluster::builder().brokers(&["a", "b"]).administrator().start();
+    let user = UserSpec::new("shop").password("a long enough password");
+    cluster.run(async |client| client.admin().create_user(user).await.unwrap());
+    cluster.broker("a").kill();
+    cluster.wait_for_registrations();
+    cluster.cli("user rm shop --yes").succeeds();
+    cluster.broker("b").stop();
+    cluster.name_servers()[0].stop_and_restart();
+    cluster.broker("a").start();
+    cluster.wait_for_registrations();
+    let users = cluster.cli("user ls").eventually(|it| it.stdout.contains("root")).stdout;
+    assert!(!users.contains("shop"), "{users}");
 }
 
 #[test]
@@ -95,7 +123,7 @@ fn nobody_waits_for_a_retired_broker() {
     cluster.cli("cluster retire b --yes").succeeds();
     cluster.broker("a").kill();
     cluster.broker("b").kill();
-    cluster.restart_name_servers();
+    cluster.restart_name_servers_without_memory();
     cluster.broker("a").start();
     wait_for_function(&cluster, true);
 }
@@ -105,12 +133,12 @@ fn a_broker_that_was_offline_learns_of_a_retirement() {
     let cluster = start_cluster(&["a", "b", "c"]);
     eventually("it knows both", || read_file(cluster.broker("c"), "peers") == "a\nb\n");
     cluster.broker("c").kill();
-    cluster.restart_name_servers();
+    cluster.restart_name_servers_without_memory();
     cluster.wait_for_registrations();
     cluster.cli("cluster retire b --yes").succeeds();
     cluster.broker("b").kill();
     cluster.broker("a").kill();
-    cluster.restart_name_servers();
+    cluster.restart_name_servers_without_memory();
     cluster.broker("a").start();
     cluster.broker("c").start();
     eventually("it waits only for a", || read_file(cluster.broker("c"), "peers") == "a\n");
@@ -139,7 +167,7 @@ fn an_upgraded_replica_set_keeps_its_format_until_it_is_finalized() {
     for replica in [slave, master] {
         cluster.cli("cluster finalize --yes").succeeds();
         let identity = read_file(replica, "ringmq.toml");
-        assert!(identity.starts_with("format = 10\noldest_release = \"0.5.0\""), "{identity}");
+        assert!(identity.starts_with("format = 11\noldest_release = \"0.6.0\""), "{identity}");
     }
     cluster.wait_for_finding("not_finalized", false);
 }

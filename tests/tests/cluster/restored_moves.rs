@@ -2,7 +2,7 @@
 //! back from the source's trash, or reports the loss. It never gives the queue's offsets again.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use super::data_directories::{exchange_directory, restart_unfinalized};
+use super::data_directories::{exchange_directory, restart_unfinalized, start_and_confirm};
 use super::topic_restore::{
     any_type, back_up, commit_all_but, committed, pending_count, restore, send_delayed, trash,
 };
@@ -152,10 +152,10 @@ fn a_target_that_returns_to_its_own_directory_ends_the_conflict() {
     // An upgrade that is not finalized fetches nothing, so the queues stay incomplete there.
     TestServer::broker("b", &b.directory()).started().stop();
     fs::write(b.directory().join("format-max"), "9\n").unwrap();
-    b.start();
+    start_and_confirm(&cluster, "b");
     eventually("the source's copy is a conflict", || trash(&cluster, "a", "conflict") == 500);
     exchange_directory(b);
-    b.start();
+    start_and_confirm(&cluster, "b");
 
     cluster.assert_stored(&sent);
     eventually("the trash is a spare copy", || trash(&cluster, "a", "moved") == 500);
@@ -168,11 +168,11 @@ fn an_append_from_an_empty_directory_leaves_out_the_moved_messages() {
     cluster.cli("cluster retire a --yes").succeeds();
     let b = cluster.broker("b");
     exchange_directory(b);
-    b.start();
+    start_and_confirm(&cluster, "b");
     cluster.assert_stored(&moved);
     let meanwhile = cluster.send_numbered(TOPIC, 100);
     exchange_directory(b);
-    b.start();
+    start_and_confirm(&cluster, "b");
     eventually("its own directory is back", || end_offsets(&cluster) == Ok(500));
 
     let other = b.directory().with_extension("spare");

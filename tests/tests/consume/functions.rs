@@ -231,7 +231,7 @@ fn a_broker_that_missed_a_deploy_waits_although_the_name_servers_forgot_the_othe
     check_wait_for_missed_deploy(
         |cluster| cluster.broker("broker-b").kill(),
         |cluster| {
-            cluster.restart_name_servers();
+            cluster.restart_name_servers_without_memory();
             cluster.broker("broker-b").start();
         },
     );
@@ -251,7 +251,7 @@ fn a_broker_that_was_frozen_during_a_deploy_waits() {
 fn a_broker_that_was_frozen_briefly_while_the_name_servers_restarted_waits() {
     let leave = |cluster: &Cluster| {
         cluster.broker("broker-b").freeze();
-        cluster.restart_name_servers();
+        cluster.restart_name_servers_without_memory();
     };
     check_wait_for_missed_deploy(leave, |cluster| cluster.broker("broker-b").thaw());
 }

@@ -48,7 +48,7 @@ fn send(route: &Value, entry: usize, topic: &str, more: &[(&str, &str)]) -> Remo
 fn restart_all_but_broker_b(site: &Cluster) {
     site.broker("b").kill();
     site.gateway().kill();
-    site.restart_name_servers();
+    site.restart_name_servers_without_memory();
     site.wait_for_registrations();
     site.gateway().start();
 }

@@ -88,7 +88,7 @@ fn state_on_an_unregistered_broker_is_not_replaced_by_empty_state() {
     let site = two_brokers();
     let (gateways, _device) = start_gateways_and_device(&site);
     site.broker("a").kill();
-    site.restart_name_servers();
+    site.restart_name_servers_without_memory();
     site.wait_for_registrations();
     let late = new_gateway(&site, &["--mqtt-send-timeout=2s"]);
     assert_eq!(open_mqtt(&late).connect_finds_session("absent", false), None);
@@ -115,7 +115,7 @@ fn a_session_keeps_its_offset_on_an_unregistered_broker() {
     names.iter().for_each(|name| service.publish(name, b"on"));
     let published = std::time::Instant::now();
     site.broker("b").kill();
-    site.restart_name_servers();
+    site.restart_name_servers_without_memory();
     site.wait_for_registrations();
     // On a broker that it reaches later, a gateway's reader begins one second before its own start
     // time. The messages must be older than that.

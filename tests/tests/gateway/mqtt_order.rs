@@ -73,7 +73,7 @@ fn a_created_topic_keeps_its_one_queue_through_a_drain_and_an_outage() {
     });
     device.publish("b", b"while it is drained");
     site.broker(&owner).kill();
-    site.restart_name_servers();
+    site.restart_name_servers_without_memory();
     site.block_on(until_ok("the other broker names the queue", async || {
         let client = site.connect().await;
         let route = client.admin().route("mqtt").await.map_err(|error| error.to_string())?;

@@ -161,7 +161,7 @@ fn an_upgraded_directory_gets_a_ring_when_it_is_finalized() {
         assert!(identity().starts_with(&before) && !ring_path(data).exists());
         eventually("the upgrade is finalized", || {
             cluster.cli("cluster finalize --yes").output().code == Some(0)
-                && identity().starts_with("format = 10")
+                && identity().starts_with("format = 11")
         });
         sender.send_until_only_in_ring(data);
         broker.stop();

@@ -163,7 +163,7 @@ fn start(
         listen: SocketAddr::new(args.listen, args.namesrv_port),
         insecure: args.insecure,
         controller: 1,
-        data_dir: data.join("name-server"),
+        data_dir: Some(data.join("name-server")),
         ..NamesrvConfig::default()
     })
     .context(NAMESRV_FAILED)?;

@@ -222,7 +222,7 @@ fn an_offline_broker_is_never_taken_for_no_difference() {
     apply(&cluster, "[topics.new]").fails_with(5, "unknown: b.");
 
     // Only broker a still knows of b.
-    cluster.restart_name_servers();
+    cluster.restart_name_servers_without_memory();
     cluster.cli("apply --check").arg(&path).eventually(is_refused);
     cluster.cli("cluster forget b --yes").eventually_succeeds();
     check(&cluster, file).eventually_succeeds();

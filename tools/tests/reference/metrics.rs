@@ -36,7 +36,7 @@ fn namesrv_metric_rows() -> String {
         listen: loopback,
         http_listen: Some(loopback),
         controller: 1,
-        data_dir: dir.path().join("names"),
+        data_dir: Some(dir.path().join("names")),
         ..NamesrvConfig::default()
     });
     let server = server.unwrap();

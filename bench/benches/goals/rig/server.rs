@@ -95,8 +95,12 @@ pub fn start_namesrv() -> anyhow::Result<ServerProcess> {
 
 /// Starts a name server with additional flags.
 pub fn start_namesrv_with(flags: &[String]) -> anyhow::Result<ServerProcess> {
-    let args = ["--listen=127.0.0.1:0", "--name=bench", "--http-listen=off"].map(str::to_owned);
-    ServerProcess::start("ringmq-namesrv", &[&args, flags].concat())
+    let args = ["--listen=127.0.0.1:0", "--name=bench", "--http-listen=off"];
+    let mut args = args.map(str::to_owned).to_vec();
+    if !flags.iter().any(|flag| flag.starts_with("--data-dir")) {
+        args.push("--data-dir=".to_owned());
+    }
+    ServerProcess::start("ringmq-namesrv", &[&args[..], flags].concat())
 }
 
 /// Starts a gateway.

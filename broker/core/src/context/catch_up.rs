@@ -1,16 +1,11 @@
 //! Decides whether a shard's topic definitions are current enough for retention to delete messages.
 //!
-//! Invariants:
-//! - a shard that may have missed a longer retention expires, compacts and closes nothing;
-//! - waiting never makes a broker reject messages for long: it ends after `deletion_grace`, and when
-//!   the disk or a user's limit is nearly exhausted.
+//! Invariant: a shard that may have missed a longer retention expires, compacts and closes nothing,
+//! however long it waits. If its disk fills up, it rejects messages.
 
 use crate::context::ShardContext;
 use crate::interface::MetadataSyncStatus;
 use crate::settings::ReplicaSetSettings;
-
-/// Even a shard without space waits this long, so that it syncs with the brokers that are online.
-const WAIT_US_MIN: u64 = 3_000_000;
 
 /// A shard's view of the metadata sync with other brokers.
 #[derive(Debug, Default)]
@@ -41,10 +36,9 @@ impl ShardContext {
         state.is_serving &= !update.is_starting;
     }
 
-    /// Whether retention may delete messages of this topic, or close its queues.
-    pub(crate) fn may_apply_retention(&self, topic: u32) -> bool {
+    /// Whether retention may delete messages, or close queues.
+    pub(crate) fn may_apply_retention(&self) -> bool {
         self.is_caught_up() && self.has_applied_cluster_settings()
-            || self.has_given_up_on_metadata_sync(Some(topic))
     }
 
     /// Whether the shard has the definitions of all other brokers.
@@ -71,16 +65,5 @@ impl ShardContext {
         let known = &self.config.replication.replica_set_settings;
         let logged = self.state.registry.staged_settings();
         logged.filter(|logged| logged.version >= known.version).unwrap_or(known)
-    }
-
-    /// Whether the shard is not caught up and has ceased to wait, for this topic or for any.
-    pub(crate) fn has_given_up_on_metadata_sync(&self, topic: Option<u32>) -> bool {
-        let waited_us =
-            self.now.mono_us.saturating_sub(self.catch_up.lease_until_us.unwrap_or(u64::MAX));
-        waited_us >= WAIT_US_MIN
-            && !self.catch_up.is_starting
-            && (waited_us / 1000 >= self.config.deletion_grace_ms
-                || self.is_any_replica_low_on_disk()
-                || self.is_near_stored_limit(topic))
     }
 }

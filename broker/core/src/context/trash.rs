@@ -1,8 +1,8 @@
 //! Fills the [trash](crate::state::trash) and frees it.
 //!
 //! Invariants:
-//! - the trash is evicted on a disk that is nearly full: finished moves first and conflicts last,
-//!   each oldest first. So it never keeps a broker from accepting messages;
+//! - a conflict may be the only copy of its messages, so only a user frees it;
+//! - the rest is evicted on a disk that is nearly full: finished moves first, each kind oldest first;
 //! - a moved queue counts as a conflict while its host is missing messages of it;
 //! - an entry that cannot be logged pins its segments all the same, and is logged as soon as it can be.
 
@@ -23,7 +23,7 @@ use std::sync::Arc;
 
 /// Entries of a shard beyond which all but conflicts are freed early. Every snapshot holds them.
 const ENTRIES_MAX: usize = 4096;
-/// Conflicts are freed when the free space is below this share of its minimum, just before sends fail.
+/// All but conflicts are freed when the free space is below this share of its minimum, just before sends fail.
 const LAST_RESORT_PERCENT: u64 = 125;
 
 impl ShardContext {
@@ -132,18 +132,19 @@ impl ShardContext {
 
     /// When an entry is freed, ms since epoch; `i64::MAX`: never.
     pub(crate) fn trash_deadline_ms(&self, entry: &TrashEntry) -> i64 {
-        let is_only_copy = self.trash_reason(entry) != entry.contents.reason;
-        let kept_ms = self.conflict_retention_ms(entry.contents.object, DiscardReason::Conflict);
-        let keep_ms = kept_ms.filter(|_| is_only_copy).unwrap_or(entry.keep_ms);
-        entry.discarded_ms.saturating_add_unsigned(keep_ms.max(self.config.deletion_grace_ms))
+        if self.trash_reason(entry) == DiscardReason::Conflict {
+            return i64::MAX;
+        }
+        entry.discarded_ms.saturating_add_unsigned(entry.keep_ms.max(self.config.deletion_grace_ms))
     }
 
-    /// How long the trash keeps a conflict or the report of a loss: as long as its topic would have
-    /// kept the messages.
+    /// How long the trash keeps a conflict, or the report of a loss: that lasts as long as its topic
+    /// would have kept the messages.
     fn conflict_retention_ms(&self, object: ObjectId, reason: DiscardReason) -> Option<u64> {
-        let (ObjectId::Topic(id), DiscardReason::Conflict | DiscardReason::Lost) = (object, reason)
-        else {
-            return None;
+        let id = match (object, reason) {
+            (ObjectId::Topic(_), DiscardReason::Conflict) => return Some(u64::MAX),
+            (ObjectId::Topic(id), DiscardReason::Lost) => id,
+            _ => return None,
         };
         let settings = &self.state.registry.topic(id)?.settings;
         let limit =
@@ -232,7 +233,7 @@ impl ShardContext {
         let appended = self.log.appended();
         // A broker that has missed changes may not know that it has the only copy of a moved queue.
         let is_current = |it: &TrashEntry| match (it.contents.object, it.contents.reason) {
-            (ObjectId::Topic(id), DiscardReason::Moved) => self.may_apply_retention(id),
+            (ObjectId::Topic(_), DiscardReason::Moved) => self.may_apply_retention(),
             _ => true,
         };
         let all = self.state.trash.iter_after(None);
@@ -268,7 +269,7 @@ impl ShardContext {
 
     /// Selects the trash entries to evict. They share segments, so freeing one may gain nothing.
     /// Under pressure a pass evicts the older half of the least severe reason, and as a last resort
-    /// all entries.
+    /// all entries but conflicts.
     fn trash_to_evict(&self) -> Vec<TrashKey> {
         let all = || self.state.trash.iter_after(None);
         let excess = all().count().saturating_sub(ENTRIES_MAX);
@@ -277,7 +278,7 @@ impl ShardContext {
             || host.disk_free / LAST_RESORT_PERCENT < host.disk_reserve / 100;
         let is_pressed = is_full || self.is_any_replica_low_on_disk();
         let is_evictable = |entry: &&TrashEntry| match self.trash_reason(entry) {
-            DiscardReason::Conflict => is_full,
+            DiscardReason::Conflict => false,
             _ => excess > 0 || is_pressed && !entry.pinned_log_range.is_empty(),
         };
         let mut order: Vec<_> = all()

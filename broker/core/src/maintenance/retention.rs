@@ -274,7 +274,7 @@ impl RetentionScanner {
         if cx.is_compacted(topic) {
             return self.expire_compacted(cx, topic, policy, out);
         }
-        if !cx.may_apply_retention(topic) {
+        if !cx.may_apply_retention() {
             return;
         }
         let expired_before = cx.metrics.expired_messages;
@@ -315,7 +315,7 @@ impl RetentionScanner {
         policy: RetentionPolicy,
         out: &mut Outbox,
     ) {
-        if cx.is_compaction_paused(topic) || !cx.may_apply_retention(topic) {
+        if cx.is_compaction_paused(topic) || !cx.may_apply_retention() {
             return;
         }
         let policy = cx.compacted_retention_policy(topic, policy);

@@ -6,8 +6,7 @@
 //! Invariants:
 //! - a name server only extends a lease that is valid. After a start, a pause, a partition or the loss of
 //!   the last name server, the peers must be read again;
-//! - a restarted name server does not know who is offline. So a peer counts until it is retired or
-//!   forgotten, or has not been listed for [`UNLISTED_US_MAX`];
+//! - a name server may have lost its list of brokers. So a peer counts until it is retired or forgotten;
 //! - brokers tell each other who was removed. That is ignored for one that a name server lists.
 
 use crate::interface::MetadataSyncStatus;
@@ -18,8 +17,6 @@ use std::collections::{BTreeMap, BTreeSet};
 const LEASE_TERM_US: u64 = 5_000_000;
 /// Name servers respond to a heartbeat each second.
 const NAMESRV_SILENCE_US: u64 = 2_000_000;
-/// As long as name servers remember an offline broker by default.
-const UNLISTED_US_MAX: u64 = 24 * 3_600_000_000;
 /// Beyond this many peers, only name servers can add one.
 const PEERS_MAX: usize = 4096;
 
@@ -60,7 +57,7 @@ struct PeerBroker {
     leases: MetadataFreshness,
     /// The instance id of the peer's master, while that is online.
     online_incarnation: Option<u64>,
-    unlisted_since_us: Option<u64>,
+    is_listed: bool,
     /// It is retired or forgotten, although a name server may still list it.
     is_removed: bool,
 }
@@ -96,11 +93,10 @@ pub struct PeerBrokers {
 impl PeerBrokers {
     /// Starts with the stored peer names. Without `must_sync`, the broker only keeps them.
     pub fn new(names: &BTreeSet<String>, must_sync: bool, now_us: u64) -> PeerBrokers {
-        let peer = || PeerBroker { unlisted_since_us: Some(now_us), ..PeerBroker::default() };
         PeerBrokers {
-            all: names.iter().map(|name| (name.clone(), peer())).collect(),
+            all: names.iter().map(|name| (name.clone(), PeerBroker::default())).collect(),
             must_sync,
-            is_starting: must_sync && !names.is_empty(),
+            is_starting: must_sync,
             caught_up_us: now_us,
             ..PeerBrokers::default()
         }
@@ -111,6 +107,11 @@ impl PeerBrokers {
         self.members().map(|(name, _)| name.clone()).collect()
     }
 
+    /// Whether the broker is a peer that is neither retired nor forgotten.
+    pub fn is_member(&self, name: &str) -> bool {
+        self.all.get(name).is_some_and(|peer| !peer.is_removed)
+    }
+
     /// The removed names, to store and to tell other brokers.
     pub fn removed(&self) -> &BTreeSet<String> {
         &self.removed
@@ -119,44 +120,39 @@ impl PeerBrokers {
     /// Merges [`PeerBrokers::removed`] of another broker, or of this one before its start.
     pub fn merge_removed<'a>(&mut self, names: impl IntoIterator<Item = &'a str>) {
         for name in names {
-            if self.all.get(name).is_none_or(|peer| peer.unlisted_since_us.is_some()) {
+            if self.all.get(name).is_none_or(|peer| !peer.is_listed) {
                 self.forget(name);
             }
         }
     }
 
     /// Updates the peers from the name servers' list of brokers.
-    pub fn apply_listing(&mut self, listing: &MasterIncarnationByBroker, now_us: u64) {
+    pub fn apply_listing(&mut self, listing: &MasterIncarnationByBroker) {
         for (name, instance) in listing {
             let known = self.all.get(name);
             if known.is_none_or(|peer| instance.is_some() && *instance != peer.online_incarnation) {
-                self.admit(name, now_us);
+                self.admit(name);
             }
         }
         self.all.retain(|name, peer| {
             peer.online_incarnation = listing.get(name).copied().flatten();
-            if listing.contains_key(name) {
-                peer.unlisted_since_us = None;
-                return true;
-            }
-            let since_us = *peer.unlisted_since_us.get_or_insert(now_us);
-            !peer.is_removed && now_us < since_us + UNLISTED_US_MAX
+            peer.is_listed = listing.contains_key(name);
+            peer.is_listed || !peer.is_removed
         });
     }
 
     /// Adds a broker that introduced itself. Returns false if there are too many.
-    pub fn try_add_peer(&mut self, name: &str, now_us: u64) -> bool {
+    pub fn try_add_peer(&mut self, name: &str) -> bool {
         let fits = self.all.len() < PEERS_MAX || self.all.contains_key(name);
         if fits {
-            self.admit(name, now_us);
+            self.admit(name);
         }
         fits
     }
 
-    fn admit(&mut self, name: &str, now_us: u64) {
+    fn admit(&mut self, name: &str) {
         if self.all.get(name).is_none_or(|peer| peer.is_removed) {
-            let peer = PeerBroker { unlisted_since_us: Some(now_us), ..PeerBroker::default() };
-            self.all.insert(name.to_owned(), peer);
+            self.all.insert(name.to_owned(), PeerBroker::default());
             self.removed.remove(name);
             // It may have served commands while this broker was offline.
             self.own.definitions = MetadataFreshUntilUs::default();
@@ -369,28 +365,28 @@ mod tests {
         assert_eq!(peers.unsynced_peers(20), ["c"]);
         complete_read(&mut peers, "c", 20, 30);
         assert!(peers.is_caught_up(30));
-        peers.try_add_peer("d", 30);
+        peers.try_add_peer("d");
         assert_eq!(peers.unsynced_peers(30), ["d"]);
     }
 
     #[test]
-    fn a_peer_counts_until_it_is_forgotten_or_unlisted_for_a_day() {
+    fn a_peer_counts_until_it_is_forgotten_although_no_name_server_lists_it() {
         let mut peers = peers_named(&["b", "c"]);
         let listing = |instance| MasterIncarnationByBroker::from([("b".to_owned(), instance)]);
         assert!(peers.forget("b") && !peers.forget("b"));
-        peers.apply_listing(&listing(None), UNLISTED_US_MAX - 1);
+        peers.apply_listing(&listing(None));
         assert_eq!(Vec::from_iter(peers.names()), ["c"]);
-        peers.apply_listing(&listing(Some(1)), UNLISTED_US_MAX);
-        assert_eq!(Vec::from_iter(peers.names()), ["b"]);
+        peers.apply_listing(&listing(Some(1)));
+        assert_eq!(Vec::from_iter(peers.names()), ["b", "c"]);
     }
 
     #[test]
     fn removals_count_only_for_unlisted_peers_and_are_limited() {
         let mut peers = peers_named(&["b", "c"]);
-        peers.apply_listing(&MasterIncarnationByBroker::from([("b".to_owned(), None)]), 0);
+        peers.apply_listing(&MasterIncarnationByBroker::from([("b".to_owned(), None)]));
         peers.merge_removed(["b", "c", "d", "two words"]);
         assert_eq!(peers.unsynced_peers(0), ["b"]);
-        peers.try_add_peer("c", 0);
+        peers.try_add_peer("c");
         assert_eq!(Vec::from_iter(peers.removed().clone()), ["d"]);
         (0..PEERS_MAX).for_each(|number| _ = peers.forget(&number.to_string()));
         assert_eq!(peers.removed().len(), PEERS_MAX);
@@ -399,7 +395,7 @@ mod tests {
     #[test]
     fn introductions_are_limited() {
         let mut peers = peers_named(&[]);
-        assert!((0..PEERS_MAX).all(|number| peers.try_add_peer(&number.to_string(), 0)));
-        assert!(!peers.try_add_peer("b", 0) && peers.try_add_peer("0", 0));
+        assert!((0..PEERS_MAX).all(|number| peers.try_add_peer(&number.to_string())));
+        assert!(!peers.try_add_peer("b") && peers.try_add_peer("0"));
     }
 }

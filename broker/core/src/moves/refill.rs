@@ -1,7 +1,7 @@
 //! Fills a closed queue of this broker from the trash of a broker, and opens it.
 //!
-//! Invariant: a queue that has moved here opens when its source has nothing of it, or has not
-//! responded for a while. Its shard then skips what is missing, and reports the loss.
+//! Invariant: a queue that has moved here opens when its source has nothing of it, or is retired or
+//! forgotten and does not respond. Its shard then skips what is missing, and reports the loss.
 
 use super::requests::{MoveResponse, MoveResult, MoveRpc, MoverTransport, SourceMoveState};
 use super::restorer::{QueueRestore, QueueRestores, RestoreTarget, SourceLog, is_kind};
@@ -22,8 +22,8 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// How long a queue stays closed for a source that does not respond. A restart or a failover takes
-/// less, and a retired broker never returns.
+/// How long a queue stays closed for a source that has left the cluster and does not respond. A
+/// retired broker may only be restarting.
 const SOURCE_WAIT_US: u64 = 30_000_000;
 const SOURCE_POLL_MS: u64 = 250;
 
@@ -229,7 +229,7 @@ async fn await_source<L: MoverTransport>(
         };
         let now_us = rpc.link.now_us();
         let since_us = *silent.borrow_mut().entry(Arc::clone(&entry.peer_broker)).or_insert(now_us);
-        if now_us - since_us >= SOURCE_WAIT_US {
+        if now_us - since_us >= SOURCE_WAIT_US && !rpc.link.is_cluster_member(&entry.peer_broker) {
             return Ok(None);
         }
         let args = ReportMoveArgs { id: entry.id, ..Default::default() };

@@ -39,6 +39,10 @@ pub trait MoverTransport {
     fn sleep(&self, ms: u64) -> impl Future<Output = ()>;
     /// A monotonic clock.
     fn now_us(&self) -> u64;
+    /// Whether the broker is neither retired nor forgotten.
+    fn is_cluster_member(&self, _broker: &str) -> bool {
+        true
+    }
 }
 
 /// Why an attempt to continue a move has ended.

@@ -50,7 +50,8 @@ impl Shard {
             "unreadable, because its disk failed before its slaves confirmed its log: restart the \
              broker, or fail over"
         } else if cx.catch_up.is_starting && opcode == Opcode::Produce {
-            "starting, and waits for the topics of the other brokers"
+            "starting: it waits for a name server to confirm its data directory, and for the topics \
+             of the other brokers"
         } else {
             return Ok(());
         };

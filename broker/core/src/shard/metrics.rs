@@ -58,7 +58,6 @@ impl Shard {
             replica_lag_bytes: slaves.iter().map(|slave| slave.behind_bytes).max().unwrap_or(0),
             replica_lag_ms: slaves.iter().map(|slave| slave.behind_ms).max().unwrap_or(0),
             drained: self.cx.state.registry.is_drained(),
-            ignores_peers: self.cx.has_given_up_on_metadata_sync(None),
             backlog: self.unconsumed_messages(),
             dead_letters_unhandled: self.lags.unhandled_dead_letters(),
             epoch: self.cx.log.epoch(),

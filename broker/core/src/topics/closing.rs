@@ -23,7 +23,7 @@ impl ShardContext {
             .registry
             .topics_with_closing_queues()
             .filter(|topic| {
-                self.may_apply_retention(topic.id)
+                self.may_apply_retention()
                     && are_closing_queues_empty(self, topic.id, &topic.settings)
             })
             .map(|topic| (topic.id, topic.version))

@@ -361,7 +361,7 @@ impl RegistryCoordinator {
                 return MergeOutcome::Unchanged;
             }
             // Another broker may know that the queue was handed over.
-            if !cx.may_apply_retention(id) {
+            if !cx.may_apply_retention() {
                 return MergeOutcome::Declined;
             }
             merged.settings = merged.settings.with_moves(moves);

@@ -169,10 +169,7 @@ impl BrokerChecker<'_> {
             ),
         };
         if status.is_unconfirmed {
-            let text = format!(
-                "{different}. Until that is confirmed, it gets only messages that no other broker \
-                 can take"
-            );
+            let text = format!("{different}. Until that is confirmed, it gets no messages");
             let advice = format!(
                 "start it with its own data directory, and keep this one, which may have \
                  acknowledged messages. If its own is lost, {forget} confirms this one"

@@ -35,8 +35,8 @@ fn check_pending_metadata_sync(
             }
         };
         let text = format!(
-            "it has waited {} for {peer}, which may have newer settings: retention waits for up to \
-             deletion_grace, and filter functions may wait too",
+            "it has waited {} for {peer}, which may have newer settings: until then it expires nothing, \
+             and filter functions may wait too",
             age(report.peer_wait_time)
         );
         findings.push(Finding::new(

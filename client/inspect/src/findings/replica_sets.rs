@@ -144,7 +144,7 @@ fn offline_finding(broker: &OfflineBroker, roster: &BrokerRoster) -> Finding {
     };
     let advice = format!(
         "start it again, its messages are still there; {otherwise}. If it runs or refuses to \
-         start, its log says why"
+         start, its log says why: its disk may not be mounted"
     );
     Finding::new(FindingKind::BrokerOffline, urgency, &name, text, advice)
 }

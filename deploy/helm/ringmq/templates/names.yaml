@@ -1,4 +1,5 @@
-{{- /* Name servers. Without the controller they keep nothing on disk, and do not know each other. */ -}}
+{{- /* Name servers. Without the controller they do not know each other, and their directories last only as long as their pods.
+A pod does not start without its volume, and each broker keeps the list of the others. */ -}}
 {{- $name := printf "%s-names" .Release.Name }}
 {{- $names := .Values.nameServers }}
 {{- $hasController := (.Values.controller).enabled }}
@@ -53,7 +54,7 @@ spec:
             - sh
           args: [{{ $command }}, --peers, {{ include "ringmq.peers" . | quote }}]
           {{- else }}
-          command: [{{ $command }}]
+          command: [{{ $command }}, --data-dir, /data/names]
           {{- end }}
           env:
             - { name: POD_NAME, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
@@ -63,17 +64,19 @@ spec:
             - { name: http, containerPort: 5557 }
           livenessProbe: { {{ include "ringmq.httpGet" (list . "/healthz") }}, timeoutSeconds: 5 }
           readinessProbe: { {{ include "ringmq.httpGet" (list . "/readyz") }}, {{ include "ringmq.readinessDelay" . }}, periodSeconds: 2, timeoutSeconds: 2 }
-          {{- if or $hasController $isSecured }}
           volumeMounts:
-            {{- if $hasController }}
             - { name: data, mountPath: /data }
-            {{- end }}
             {{- if $isSecured }}
             {{- include "ringmq.secretMounts" (list "tls" "cluster-key") | trim | nindent 12 }}
             {{- end }}
-          {{- end }}
-      {{- if $isSecured }}
-      volumes: {{- include "ringmq.serverVolumes" . | nindent 8 }}
+      {{- if or $isSecured (not $hasController) }}
+      volumes:
+        {{- if not $hasController }}
+        - { name: data, emptyDir: {} }
+        {{- end }}
+        {{- if $isSecured }}
+        {{- include "ringmq.serverVolumes" . | nindent 8 }}
+        {{- end }}
       {{- end }}
   {{- if $hasController }}
   volumeClaimTemplates: {{- include "ringmq.claim" .Values.controller | nindent 4 }}

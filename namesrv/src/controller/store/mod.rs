@@ -19,7 +19,7 @@ use records::RecordFile;
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 use std::fs::File;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// Advice for the operator when a name server cannot use its data directory.
 pub(super) const BAD_DATA_DIR_ADVICE: &str = "move the directory aside, and start this name server with a --controller number that was \
@@ -39,15 +39,23 @@ pub struct NodeIdentity {
 pub struct LockedDataDir {
     /// The node that owns the directory.
     pub identity: NodeIdentity,
+    /// Where the directory is.
+    pub path: PathBuf,
     _lock: File,
 }
 
-/// Opens the data directory of name server `node`, or creates it with the random id `new_disk_id`.
-pub fn open(path: &Path, node: NodeId, new_disk_id: u64) -> anyhow::Result<LockedDataDir> {
+/// Creates a data directory if it is missing, and locks it until the result is dropped.
+pub fn lock(path: &Path) -> anyhow::Result<File> {
     std::fs::create_dir_all(path).with_context(|| format!("creating {}", path.display()))?;
     let lock = File::open(path).with_context(|| format!("opening {}", path.display()))?;
     flock(&lock, FlockOperation::NonBlockingLockExclusive)
         .with_context(|| format!("{} is in use by another name server", path.display()))?;
+    Ok(lock)
+}
+
+/// Opens the data directory of name server `node`, or creates it with the random id `new_disk_id`.
+pub fn open(path: &Path, node: NodeId, new_disk_id: u64) -> anyhow::Result<LockedDataDir> {
+    let lock = lock(path)?;
     let file = path.join("identity");
     let log = path.join("log");
     let known = records::read(&file)?.records;
@@ -62,7 +70,7 @@ pub fn open(path: &Path, node: NodeId, new_disk_id: u64) -> anyhow::Result<Locke
         RecordFile::replace(&log, &[])?;
         let identity = NodeIdentity { node, disk: new_disk_id };
         RecordFile::replace(&file, &[serde_json::to_vec(&identity)?])?;
-        return Ok(LockedDataDir { identity, _lock: lock });
+        return Ok(LockedDataDir { identity, path: path.to_owned(), _lock: lock });
     };
     let identity: NodeIdentity =
         serde_json::from_slice(known).with_context(|| format!("reading {}", file.display()))?;
@@ -78,7 +86,7 @@ pub fn open(path: &Path, node: NodeId, new_disk_id: u64) -> anyhow::Result<Locke
         "{} is gone, and with it what was voted: {BAD_DATA_DIR_ADVICE}",
         log.display()
     );
-    Ok(LockedDataDir { identity, _lock: lock })
+    Ok(LockedDataDir { identity, path: path.to_owned(), _lock: lock })
 }
 
 #[cfg(test)]

@@ -169,7 +169,6 @@ impl HistoryGenerator {
         self.push(HistoryStep::RestoreTopic { topic, from });
     }
 
-    /// What only a name server remembers is then gone.
     fn maybe_restart_name_servers(&mut self) {
         if self.random.percent(50) {
             self.push(HistoryStep::RestartNameServers);

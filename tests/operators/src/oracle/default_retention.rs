@@ -50,7 +50,7 @@ impl DefaultRetention {
             _ if !knowledge.topology.setup.has_short_default_retention => HistoryBrokers::new(),
             Some(step) => {
                 &knowledge.brokers_unaware_of_step(step)
-                    & &knowledge.brokers_not_waiting_for_peers(event)
+                    & &knowledge.brokers_not_waiting_for_peers()
             }
             None => knowledge.topology.online.clone(),
         };

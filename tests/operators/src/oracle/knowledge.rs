@@ -86,9 +86,7 @@ impl BrokerKnowledge {
                     informed.remove(&broker);
                 }
             }
-            HistoryStep::RestartNameServers | HistoryStep::LoseFirstSite { .. } => {
-                self.known_to_name_servers.clone_from(&online)
-            }
+            HistoryStep::LoseFirstSite { .. } => self.known_to_name_servers.clone_from(&online),
             HistoryStep::Forget(broker) if self.topology.stopped.contains(&broker) => {
                 self.known_to_name_servers.remove(&broker);
                 self.peers_awaited_for_retention.values_mut().for_each(|it| _ = it.remove(&broker));
@@ -158,11 +156,8 @@ impl BrokerKnowledge {
 
     /// The online brokers that apply their retention during a step, without waiting for a peer that
     /// may have a longer one.
-    pub(super) fn brokers_not_waiting_for_peers(
-        &self,
-        event: &JournaledStep<'_>,
-    ) -> HistoryBrokers {
-        &(&self.with_unknown_peers & &self.topology.online) | &event.outcome.full_disks
+    pub(super) fn brokers_not_waiting_for_peers(&self) -> HistoryBrokers {
+        &self.with_unknown_peers & &self.topology.online
     }
 
     fn record_incarnations(&mut self, event: &JournaledStep<'_>) {
@@ -213,18 +208,6 @@ impl BrokerKnowledge {
     /// Whether this step may have begun an incarnation of the object.
     pub(super) fn may_start_incarnation(&self, object: MetadataObject, index: usize) -> bool {
         self.creation_steps.get(&object).is_some_and(|steps| steps.contains(&index))
-    }
-
-    /// Whether a broker that is online can take the messages of a topic instead of a stopped one.
-    pub(super) fn has_other_writable_broker(&self, topic: HistoryTopic) -> bool {
-        let object = MetadataObject::Topic(topic);
-        let is_on_all = |step: &usize| self.brokers_unaware_of_step(*step).is_empty();
-        !(&self.topology.online - &self.maybe_without_new_topics).is_empty()
-            && !self.maybe_moved_topics.contains(&topic)
-            && !self.last_deletion_step.contains_key(&object)
-            && self.creation_steps.get(&object).is_some_and(|steps| steps.iter().all(is_on_all))
-            && self.with_unknown_peers.is_empty()
-            && self.restored.is_empty()
     }
 
     pub(super) fn all_online(&self) -> bool {

@@ -114,13 +114,6 @@ impl SentMessage {
             message.allow_loss(SafetyException::AsyncFailover);
             message.stray_under = Some(SafetyException::AsyncFailover);
         }
-        if let HistoryStep::RunOnEmptyDirectory { broker, .. } = *event.step
-            && receiver == Some(broker)
-            && (topic == TRAFFIC_TOPIC || !knowledge.has_other_writable_broker(topic))
-        {
-            message.allow_loss(SafetyException::EmptyDirectory);
-            message.stray_under = Some(SafetyException::EmptyDirectory);
-        }
         message
     }
 
@@ -301,9 +294,7 @@ impl MessageModel {
         for message in self.sent.values_mut().filter(|it| !it.hosts.is_disjoint(&short)) {
             message.allow_expiry(SafetyException::StaleRetention);
         }
-        let full_disks = &event.outcome.full_disks;
-        self.allow_trash_loss(SafetyException::TrashFreed, |it| !it.hosts.is_disjoint(full_disks));
-        self.apply_retention(event, knowledge, definitions);
+        self.apply_retention(knowledge, definitions);
     }
 
     fn in_topic(&mut self, topic: HistoryTopic) -> impl Iterator<Item = &mut SentMessage> {
@@ -402,12 +393,7 @@ impl MessageModel {
         }
     }
 
-    fn apply_retention(
-        &mut self,
-        event: &JournaledStep<'_>,
-        knowledge: &BrokerKnowledge,
-        definitions: &ExpectedDefinitions,
-    ) {
+    fn apply_retention(&mut self, knowledge: &BrokerKnowledge, definitions: &ExpectedDefinitions) {
         for (topic, bytes) in self.max_bytes_by_topic.clone() {
             let expires_by =
                 |limit: fn(&ExpectedDefinitions, HistoryTopic, ObjectField) -> Option<u64>| {
@@ -421,7 +407,7 @@ impl MessageModel {
                 continue;
             }
             let stale = &definitions.stale_brokers(topic, knowledge)
-                & &knowledge.brokers_not_waiting_for_peers(event);
+                & &knowledge.brokers_not_waiting_for_peers();
             for message in self.in_topic(topic) {
                 // The trash keeps the messages of a conflict for the topic's retention.
                 let outlasts_retention = (topic == HistoryTopic::Compacted || message.is_never_due)

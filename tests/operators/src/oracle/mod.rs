@@ -119,7 +119,7 @@ impl HistoryOracle {
     ) -> Vec<HistoryViolation> {
         let mut violations = self.messages.check(observation, &self.definitions, excused);
         violations.extend(self.messages.check_reports(observation, &self.knowledge));
-        violations.extend(self.traffic.check(observation, &self.messages, has_consumed, excused));
+        violations.extend(self.traffic.check(observation, &self.messages, has_consumed));
         violations.extend(self.groups.check(observation, has_consumed, excused));
         violations.extend(self.definitions.check(observation, &self.knowledge));
         if !observation.unfinished_moves.is_empty() {

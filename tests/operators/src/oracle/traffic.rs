@@ -7,7 +7,6 @@ use super::{HistoryViolation, HistoryViolationKind, JournaledStep, violation_for
 use crate::driver::{ClusterObservation, TrafficReceipt};
 use crate::step::{HistoryBroker, MessageNumber, TRAFFIC_MESSAGE_GROUPS};
 use ringmq_test_support::order::find_out_of_order;
-use ringmq_test_support::safety::{ExcuseCounts, SafetyException};
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Default)]
@@ -35,7 +34,6 @@ impl TrafficModel {
         observation: &ClusterObservation,
         messages: &MessageModel,
         has_consumed: bool,
-        excused: &mut ExcuseCounts,
     ) -> Vec<HistoryViolation> {
         // What an earlier host has lost with its disk, or in a failover, never reached a later one.
         let reused = self.with_equal_offsets.iter().filter(|(earlier, later)| {
@@ -53,21 +51,9 @@ impl TrafficModel {
         for (who, received) in
             [("the listener", &self.delivered), ("a new group", &observation.replayed)]
         {
-            let in_order = |is_counted: &dyn Fn(&MessageNumber) -> bool| {
-                let counted =
-                    received.iter().filter(|it| self.acknowledged.contains(it) && is_counted(it));
-                find_out_of_order(counted.map(|it| u64::from(*it)), TRAFFIC_MESSAGE_GROUPS.into())
-            };
-            // What a broker has taken on the wrong directory overtakes what is in the right one.
-            let stray = |number: &MessageNumber| {
-                messages.sent[number]
-                    .stray_under
-                    .filter(|it| *it == SafetyException::EmptyDirectory)
-            };
-            let late = in_order(&|number| stray(number).is_none());
-            if let Some(exception) = self.acknowledged.iter().find_map(stray) {
-                excused.add(exception, in_order(&|_| true).len().saturating_sub(late.len()) as u64);
-            }
+            let counted = received.iter().filter(|it| self.acknowledged.contains(it));
+            let late =
+                find_out_of_order(counted.map(|it| u64::from(*it)), TRAFFIC_MESSAGE_GROUPS.into());
             let late = late.into_iter().map(|it| it as MessageNumber);
             violations.extend(violation_for(HistoryViolationKind::Reordered, who, late));
             let received: BTreeSet<MessageNumber> = received.iter().copied().collect();

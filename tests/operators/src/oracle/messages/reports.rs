@@ -10,9 +10,8 @@ use crate::oracle::{HistoryViolation, HistoryViolationKind, violation_for};
 use ringmq_test_support::safety::SafetyException;
 
 /// Each exception, and the kinds of finding that report it.
-const REPORTS: [(SafetyException, &[&str]); 5] = [
+const REPORTS: [(SafetyException, &[&str]); 4] = [
     (SafetyException::AsyncFailover, &["messages_truncated"]),
-    (SafetyException::EmptyDirectory, &["messages_lost"]),
     (SafetyException::RestoredMove, &["messages_lost", "trash_conflict"]),
     (SafetyException::MissedDeletion, &["messages_trashed", "trash_conflict"]),
     (SafetyException::StaleRetention, &["retention_differs"]),

@@ -73,7 +73,7 @@ impl SimControlPlane {
     pub(super) fn heartbeat(&mut self, listing: &MasterIncarnationByBroker, now_us: u64) {
         self.last_heartbeat_us = Some(now_us);
         self.peers().on_namesrv_response(now_us);
-        self.peers().apply_listing(listing, now_us);
+        self.peers().apply_listing(listing);
         if self.link.first_sync_done.get() && !std::mem::replace(&mut self.is_registered, true) {
             self.peers().on_registered(now_us);
             self.link.needs_resync.set(true);

@@ -252,6 +252,7 @@ impl OperatorSimulation {
 
     fn forget_broker(&mut self, at: usize) {
         self.nodes[at].registered_topics = None;
+        self.nodes[at].is_remembered = false;
         for server in self.nodes.iter().flat_map(|it| &it.control_plane) {
             server.peers().forget(&self.nodes[at].name);
         }
@@ -313,7 +314,7 @@ impl OperatorSimulation {
         let others = self.nodes.iter().filter(|it| it.name != self.nodes[at].name);
         let entry =
             |it: &BrokerHost| (it.name.to_string(), it.is_online().then_some(it.started_us));
-        others.filter(|it| it.registered_topics.is_some()).map(entry).collect()
+        others.filter(|it| it.is_remembered).map(entry).collect()
     }
 
     fn node_index(&self, name: &str) -> usize {

@@ -54,6 +54,8 @@ pub(super) struct BrokerHost {
     pub(super) crashes: u64,
     /// The broker's topics at the name server, if the name server knows the broker.
     pub(super) registered_topics: Option<TopicsByName>,
+    /// The name server has the broker in its file.
+    pub(super) is_remembered: bool,
 
     pub(super) started_us: u64,
     pub(super) control_plane: Option<SimControlPlane>,
@@ -113,6 +115,7 @@ impl BrokerHost {
             actions_until_crash: None,
             crashes: 0,
             registered_topics: None,
+            is_remembered: false,
             started_us: 0,
             control_plane: None,
             shards: Vec::new(),
@@ -230,6 +233,7 @@ impl BrokerHost {
     fn register_topics(&mut self) {
         if self.is_online() {
             self.registered_topics = Some(self.topics.clone());
+            self.is_remembered = true;
         }
     }
 
@@ -276,7 +280,7 @@ impl BrokerHost {
         let frame = parse_frame(&bytes).expect("requests are whole");
         if frame.header.opcode() == Some(Opcode::AddPeer) {
             let peer = read_table::<PeerName<'_>>(frame.table).expect("requests are valid");
-            server.peers().try_add_peer(peer.broker(), self.clock.mono_us());
+            server.peers().try_add_peer(peer.broker());
             return response.set(Some(Ok(add_peer_response(&server.peers(), 1))));
         }
         self.last_connection += 1;
