@@ -10,6 +10,12 @@ use ringmq_schema::frame::FEATURE_METADATA;
 use ringmq_schema::opcode::Opcode;
 use tokio::time::Instant;
 
+/// Whether a broker runs a release before 0.6.0. It would report its own newest format as final.
+fn is_before_newest_format(version: &str) -> bool {
+    let minor = version.strip_prefix("0.").and_then(|rest| rest.split('.').next());
+    minor.and_then(|minor| minor.parse::<u32>().ok()).is_some_and(|minor| minor < 6)
+}
+
 impl Admin {
     /// Raises the data directories of upgraded brokers to the newest format, which the previous release
     /// cannot open. All brokers must be online and upgraded. It can be repeated.
@@ -24,9 +30,9 @@ impl Admin {
         for replica in &online {
             // A replica that is listed as online may still not respond.
             let report = self.broker_report(replica).await?;
-            if report.format_max == 0 {
+            if is_before_newest_format(&report.version) {
                 let text = format!(
-                    "this needs RingMQ 0.5.0 on all brokers, and {} runs {}. Nothing was changed",
+                    "this needs RingMQ 0.6.0 on all brokers, and {} runs {}. Nothing was changed",
                     replica.address, report.version
                 );
                 return Err(
