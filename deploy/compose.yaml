@@ -1,4 +1,4 @@
-# A cluster to try things on: two name servers, two replica sets of two brokers each, a gateway, the web
+# A cluster to try things on: two name servers, two replica sets of three brokers each, a gateway, the web
 # dashboard, Prometheus with the alerts, and Grafana. Everybody who reaches the network of these containers can use it.
 #
 #   docker compose -f deploy/compose.yaml up --build --wait
@@ -40,6 +40,10 @@ services:
     <<: *broker
     environment: { RINGMQ_BROKER: a, RINGMQ_BROKER_ID: 1, RINGMQ_ROLE: slave }
     volumes: ["a-1:/data"]
+  a-2:
+    <<: *broker
+    environment: { RINGMQ_BROKER: a, RINGMQ_BROKER_ID: 2, RINGMQ_ROLE: slave }
+    volumes: ["a-2:/data"]
   b-0:
     <<: *broker
     environment: { RINGMQ_BROKER: b, RINGMQ_BROKER_ID: 0, RINGMQ_ROLE: sync_master }
@@ -48,6 +52,10 @@ services:
     <<: *broker
     environment: { RINGMQ_BROKER: b, RINGMQ_BROKER_ID: 1, RINGMQ_ROLE: slave }
     volumes: ["b-1:/data"]
+  b-2:
+    <<: *broker
+    environment: { RINGMQ_BROKER: b, RINGMQ_BROKER_ID: 2, RINGMQ_ROLE: slave }
+    volumes: ["b-2:/data"]
 
   gateway:
     <<: *ringmq
@@ -101,7 +109,7 @@ configs:
         - job_name: ringmq
           scrape_interval: 10s
           static_configs:
-            - targets: [names-1:5557, names-2:5557, a-0:5557, a-1:5557, b-0:5557, b-1:5557, gateway:5557]
+            - targets: [names-1:5557, names-2:5557, a-0:5557, a-1:5557, a-2:5557, b-0:5557, b-1:5557, b-2:5557, gateway:5557]
   datasource:
     content: |
       apiVersion: 1
@@ -113,4 +121,4 @@ configs:
       providers:
         - { name: RingMQ, type: file, options: { path: /ringmq } }
 
-volumes: { a-0: , a-1: , b-0: , b-1: , files: }
+volumes: { a-0: , a-1: , a-2: , b-0: , b-1: , b-2: , files: }

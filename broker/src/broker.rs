@@ -10,7 +10,7 @@
 use crate::advertise::advertised_address;
 use crate::config::live::{self, LiveConfig};
 use crate::config::{BrokerConfig, BrokerRole, Layers, SettingValue as _};
-use crate::control::replica_set::{self, PromotedRole};
+use crate::control::replica_set;
 use crate::control::{ControlPlane, ControlPlaneConfig, ControlPlaneState};
 use crate::data_dir::learner::LearnerFile;
 use crate::data_dir::{DataDir, DataDirOwner, random_id, random_log_ids};
@@ -98,19 +98,17 @@ impl Broker {
             );
         }
         LearnerFile::check_role(&config)?;
-        let has_role = layers.raw_value("role").is_some();
         let live = LiveConfig::open(&mut config, layers)?;
         let page = read_replica_page(&config.data_dir.join("shard-0000"));
         let own_address = advertised_address(&config, SocketAddr::new(config.listen, config.port));
-        let may_claim_log = config.role != BrokerRole::Slave;
-        let promoted_role = PromotedRole::new(&config, has_role);
+        let configured_role = config.role;
+        let may_claim_log = configured_role != BrokerRole::Slave;
         let dialer = PeerDialer::new(ServerTls::load(config.tls_files())?)
             .with_credentials(config.cluster_key_credentials()?);
         let metrics_token = MetricsToken::read(config.metrics_token_file.as_deref())?;
         let replicated = page.as_ref().filter(|page| page.is_in_replica_set());
-        config.role =
-            replica_set::startup_role(&config, promoted_role, &dialer, replicated, &own_address)?;
-        let mut term = RoleState::new(promoted_role, config.role, page.as_ref());
+        config.role = replica_set::startup_role(&config, &dialer, replicated, &own_address)?;
+        let mut term = RoleState::new(configured_role, config.role, page.as_ref());
         // A controller that knows only slaves adopts this log.
         term.is_master_without_controller |=
             may_claim_log && replicated.is_none() && DataDir::exists(&config.data_dir);
@@ -395,7 +393,7 @@ impl BrokerHandle {
             (Some(role), _) => role,
             (None, Some(RestartRole::Master(elected, from_us))) => {
                 (term.elected, lead_from_us) = (Some(elected), from_us);
-                BrokerRole::AsyncMaster
+                BrokerRole::Auto
             }
             (None, Some(RestartRole::Slave)) => BrokerRole::Slave,
             (None, None) => self.state.config.role,
@@ -423,13 +421,11 @@ impl BrokerHandle {
         }
         std::thread::sleep(Duration::from_micros(lead_from_us.saturating_sub(clock.elapsed_us())));
         config.role = match next {
-            _ if term.promoted_role == PromotedRole::Configured(BrokerRole::Learner) => {
-                BrokerRole::Learner
-            }
+            _ if term.configured_role == BrokerRole::Learner => BrokerRole::Learner,
             BrokerRole::Slave => BrokerRole::Slave,
             _ => {
                 let page = read_replica_page(&config.data_dir.join("shard-0000"));
-                term.promoted_role.resolve(page.as_ref())
+                replica_set::role_as_master(term.configured_role, page.as_ref())
             }
         };
         term.is_master_without_controller = config.role != BrokerRole::Slave;

@@ -331,6 +331,9 @@ opcodes! {
     // admin.fbs
     /// `DeleteOffsets` → empty.
     DeleteOffsets = 125, Delete, Home, true;
+    // controller.fbs
+    /// `ForgetReplica` → `ForgetPeerAnswer`: a master no longer expects this replica to return.
+    ForgetSlave = 127, Delete, Shard, true;
 }
 
 impl Opcode {

@@ -69,7 +69,7 @@ fn a_controller_can_be_added_to_a_running_replica_set() {
 #[test]
 fn a_master_can_be_forced_to_continue_alone_when_no_controller_can_shrink_the_isr() {
     let _serial = serialize_tests();
-    let cluster = failover_set().controller().broker_flags(&["--min-in-sync=1"]).start();
+    let cluster = failover_set().controller().start();
     let lose = |round, master: usize| {
         if round == 1 {
             return replica(&cluster, master).kill();

@@ -71,8 +71,8 @@ mod users;
 pub use attempts::DeliveryAttemptCounts;
 pub use calls::runner::{FilterFunctionStats, LastFunctionFault};
 pub use config::{
-    FilterFunctionConfig, FlushMode, HostStats, LATENESS_BOUNDS_MS, ReplicationConfig, ShardConfig,
-    ShardMetrics,
+    FilterFunctionConfig, FlushMode, HostStats, LATENESS_BOUNDS_MS, ReplicationConfig,
+    ReplicationMode, ShardConfig, ShardMetrics,
 };
 pub use follow::SlaveShard;
 pub use format::DataFormat;

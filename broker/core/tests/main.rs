@@ -26,6 +26,7 @@ mod lists;
 mod liveness;
 mod locks;
 mod lookups;
+mod min_in_sync;
 mod offline;
 mod offline_peers;
 mod pop;

@@ -8,7 +8,7 @@ use ringmq_core::config::{ElectedEpoch, InSyncMember, InSyncSet};
 use ringmq_core::replicate::page::ReplicaPage;
 use ringmq_core::{
     Action, BLOCK_BYTES, CorruptionEvent, Input, LogFiles, LogPosition, Now, Outbox,
-    ReplicationConfig, ShardConfig, SlaveShard,
+    ReplicationConfig, ReplicationMode, ShardConfig, SlaveShard,
 };
 use ringmq_schema::admin::{QueryShard, QueryShardAnswer, QueryShardArgs};
 use ringmq_schema::frame;
@@ -242,6 +242,12 @@ pub(crate) fn open_master() -> TestShard {
     master_with(replication, MemoryFiles::default(), START)
 }
 
+pub(crate) fn open_async_master() -> TestShard {
+    let mode = ReplicationMode::Async;
+    let replication = ReplicationConfig { mode, epoch_id: 5001, ..ReplicationConfig::default() };
+    master_with(replication, MemoryFiles::default(), START)
+}
+
 pub(crate) fn fill(master: &mut TestShard, topic: u32, from: u64, batches: u64) {
     for batch in 0..batches {
         master.produce_numbered(topic, 0, from + batch * 20, 20, 900, Flush::Sync);
@@ -308,14 +314,14 @@ fn a_slave_replicates_the_log_of_its_master_and_can_be_promoted() {
     fill(&mut promoted, topic, 6000, 1);
 }
 
-fn send_status(shard: &mut TestShard, sent: u64) -> Option<SendStatus> {
+pub(crate) fn send_status(shard: &mut TestShard, sent: u64) -> Option<SendStatus> {
     let response = client_response(shard, sent)?;
     Some(response.read_ok::<ProduceAnswer>().status())
 }
 
 #[test]
 fn consumers_see_only_what_all_in_sync_replicas_have() {
-    let mut master = open_master();
+    let mut master = open_async_master();
     let topic = master.create_topic("t", 1);
     fill(&mut master, topic, 0, 1);
     let mut slave = TestSlave::connected_to(&mut master);
@@ -353,8 +359,12 @@ fn a_fetch_from_disk_ends_at_the_watermark() {
 
 #[test]
 fn a_sync_master_acknowledges_after_its_slave_and_reports_when_there_is_none() {
-    let waits =
-        ReplicationConfig { is_sync_master: true, epoch_id: 7, ..ReplicationConfig::default() };
+    let waits = ReplicationConfig {
+        mode: ReplicationMode::Sync,
+        rejects_below_min: false,
+        epoch_id: 7,
+        ..ReplicationConfig::default()
+    };
     let config = ShardConfig { replication: waits.clone(), ..config() };
     let mut master = TestShard::open_in_multi_shard_broker(config, MemoryFiles::default(), START);
     assert!(master.core.is_ready());
@@ -391,13 +401,15 @@ fn a_partitioned_master_acknowledges_nothing() {
     let mut first = open_master();
     let topic = first.create_topic("t", 1);
     let slave = InSyncMember { replica_number: 1, disk_id: 901, is_controller_approved: true };
-    let elected =
-        ElectedEpoch { epoch: 9, in_sync: InSyncSet { version: 1, members: vec![slave] } };
-    let waits = true;
+    let elected = ElectedEpoch {
+        epoch: 9,
+        in_sync: InSyncSet { version: 1, members: vec![slave] },
+        is_alone: false,
+    };
     let epoch_id = 7;
     let elected = Some(elected);
     let waits = ReplicationConfig {
-        is_sync_master: waits,
+        mode: ReplicationMode::Sync,
         epoch_id,
         elected,
         ..ReplicationConfig::default()

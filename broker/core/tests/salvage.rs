@@ -147,7 +147,7 @@ fn a_new_replica_gets_the_intact_messages_of_a_corrupt_unit() {
 fn crashed_pair() -> (ReplicaPair, [MemoryFiles; 2]) {
     let mut pair = filled_pair(0);
     let mut config = master_config(5002);
-    config.replication.is_sync_master = true;
+    config.replication.mode = ringmq_core::ReplicationMode::Sync;
     pair.master = TestShard::open_at(config, pair.master.files.clone(), pair.master.now);
     pair.restart_slave(0);
     pair.advance(2_000);

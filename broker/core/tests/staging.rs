@@ -143,7 +143,7 @@ fn an_unfinalized_upgrade_a_sync_master_and_a_size_of_zero_get_no_ring() {
         ShardConfig { format_max: DataFormat::METADATA, ..config() },
         ShardConfig {
             replication: ReplicationConfig {
-                is_sync_master: true,
+                mode: ringmq_core::ReplicationMode::Sync,
                 min_in_sync: 1,
                 ..config().replication
             },

@@ -5,7 +5,7 @@ use crate::repairs::FakeReplicas;
 use crate::replicas::{
     SLAVE_LINK, TestSlave, assert_replicated, client_response, fill, master_with, open_master,
 };
-use ringmq_core::{DiskError, Input, ReplicationConfig, ShardConfig};
+use ringmq_core::{DiskError, Input, ReplicationConfig, ReplicationMode, ShardConfig};
 use ringmq_schema::error::Status;
 use ringmq_schema::produce::Flush;
 
@@ -65,10 +65,9 @@ fn a_slave_with_a_truncated_segment_reports_it_and_replicates_it_again() {
 }
 
 #[test]
-fn a_master_below_min_in_sync_stores_nothing_if_configured_to_reject() {
+fn a_master_below_min_in_sync_stores_nothing() {
     let replication = ReplicationConfig {
-        is_sync_master: true,
-        rejects_below_min: true,
+        mode: ReplicationMode::Sync,
         epoch_id: 7,
         ..ReplicationConfig::default()
     };
@@ -97,7 +96,7 @@ fn a_master_below_min_in_sync_stores_nothing_if_configured_to_reject() {
 
 fn sync_master_config(epoch_id: u64) -> ShardConfig {
     let replication = ReplicationConfig {
-        is_sync_master: true,
+        mode: ReplicationMode::Sync,
         epoch_id,
         replica_id: 900,
         ..ReplicationConfig::default()

@@ -43,22 +43,25 @@ ringmq_service::settings! {
     broker: String = "broker-a".to_owned();
     /// Rack or availability zone. `ringmq doctor` warns if its loss would stop the replica set.
     rack: String as RackFormat = String::new();
-    /// ID of this broker within its replica set. It cannot be changed later.
+    /// ID of this broker within its replica set. It cannot be changed later. Only the broker with ID
+    /// 0 begins a new log; any other starts as a slave if it is empty.
     broker_id: u32 = 0;
-    /// Replication role. `async_master` acknowledges messages without waiting for slaves,
-    /// `sync_master` waits until they are replicated, and `slave` replicates the master's log. A
-    /// broker that was promoted or demoted keeps its new role. If this is not set and `broker_id`
-    /// is not 0, a promoted broker takes the role of its former master. `learner` replicates the log
-    /// at a second site: the master does not wait for it, and it serves no clients.
-    role: BrokerRole = BrokerRole::AsyncMaster;
+    /// Replication role. With `auto`, a master waits for its in-sync slaves, and needs min_in_sync
+    /// replicas once a slave has been in sync. A `sync_master` needs them from its first message on.
+    /// An `async_master` does not wait, so a failover can lose acknowledged messages. A `slave`
+    /// never starts a replica set, and is `auto` when it is promoted. A broker that was promoted or
+    /// demoted stays so. A `learner` replicates the log at a second site: the master does not wait
+    /// for it, and it serves no clients.
+    role: BrokerRole = BrokerRole::Auto;
     /// Address (host:port) of the master that a slave replicates from (auto: ask the name servers).
     master: Option<String> = None;
-    /// Minimum number of in-sync replicas, including the master, for a sync_master to report a
-    /// write as replicated. With fewer, the message is stored and reported as SlaveNotAvailable.
+    /// Minimum number of in-sync replicas, including the master, that must have a message before it
+    /// is acknowledged. `role` says when it applies.
     min_in_sync: u32 = 2;
-    /// Whether a sync_master with fewer than min_in_sync in-sync replicas rejects messages instead
-    /// of storing them. Producers retry until their timeout.
-    reject_under_replicated: bool = false;
+    /// Whether a master with fewer than min_in_sync in-sync replicas rejects messages. Producers
+    /// retry until their timeout. `false`: it stores and delivers them, and reports
+    /// SlaveNotAvailable.
+    reject_under_replicated: bool = true;
     /// Interval between heartbeats from an idle master to its slaves.
     replica_beat: Duration = Duration::from_millis(200);
     /// Time without a response after which a master considers a slave out of sync and stops waiting
@@ -67,7 +70,7 @@ ringmq_service::settings! {
     /// Maximum time that a slave may lag before the master considers it out of sync and stops
     /// waiting for it.
     replica_lag: Duration = Duration::from_secs(2);
-    /// Maximum time that a sync_master waits for its slaves to acknowledge a message.
+    /// Maximum time that a master waits for its slaves to acknowledge a message.
     replica_timeout: Duration = Duration::from_millis(2500);
     /// Time for which consumers and delayed messages wait for the repair of a corrupt range from
     /// another replica, before they skip it. It counts only while the controller knows that all
@@ -599,7 +602,7 @@ impl BrokerConfig {
             replication: ReplicationConfig {
                 replica_number: self.broker_id,
                 address: self.advertise.clone().unwrap_or_default(),
-                is_sync_master: self.role == BrokerRole::SyncMaster,
+                mode: self.role.replication_mode(),
                 min_in_sync: self.min_in_sync,
                 rejects_below_min: self.reject_under_replicated,
                 heartbeat_ms: ms(self.replica_beat),

@@ -1,7 +1,7 @@
 //! Values of settings that only the broker has.
 
 use crate::sys::runtime::choice::RuntimePreference;
-use ringmq_core::FlushMode;
+use ringmq_core::{FlushMode, ReplicationMode};
 use ringmq_service::settings::{SettingFormat, SettingValue};
 use std::path::PathBuf;
 
@@ -73,9 +73,12 @@ impl SettingValue for OnOff {
 /// A broker's role in its replica set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BrokerRole {
+    /// The replica set decides. As a master, the broker waits for its in-sync slaves, and needs
+    /// `min_in_sync` replicas once a slave has been in sync.
+    Auto,
     /// A master that acknowledges messages without waiting for its slaves.
     AsyncMaster,
-    /// A master that acknowledges messages once its slaves have them.
+    /// A master that needs `min_in_sync` replicas from its first message on.
     SyncMaster,
     /// A slave, which replicates its master's log.
     Slave,
@@ -83,21 +86,35 @@ pub enum BrokerRole {
     Learner,
 }
 
+impl BrokerRole {
+    /// How a master in this role replicates.
+    pub(crate) fn replication_mode(self) -> ReplicationMode {
+        match self {
+            BrokerRole::AsyncMaster => ReplicationMode::Async,
+            BrokerRole::SyncMaster => ReplicationMode::Sync,
+            BrokerRole::Auto | BrokerRole::Slave | BrokerRole::Learner => ReplicationMode::Auto,
+        }
+    }
+}
+
 impl SettingValue for BrokerRole {
     fn parse(text: &str) -> Result<BrokerRole, String> {
         match text.to_ascii_lowercase().as_str() {
+            "auto" => Ok(BrokerRole::Auto),
             "async_master" => Ok(BrokerRole::AsyncMaster),
             "sync_master" => Ok(BrokerRole::SyncMaster),
             "slave" => Ok(BrokerRole::Slave),
             "learner" => Ok(BrokerRole::Learner),
             _ => Err(format!(
-                "{text:?} is none of \"async_master\", \"sync_master\", \"slave\" and \"learner\""
+                "{text:?} is none of \"auto\", \"async_master\", \"sync_master\", \"slave\" and \
+                 \"learner\""
             )),
         }
     }
 
     fn show(&self) -> String {
         match self {
+            BrokerRole::Auto => "auto".to_owned(),
             BrokerRole::AsyncMaster => "async_master".to_owned(),
             BrokerRole::SyncMaster => "sync_master".to_owned(),
             BrokerRole::Slave => "slave".to_owned(),

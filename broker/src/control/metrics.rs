@@ -170,6 +170,11 @@ pub const METRICS: &[BrokerMetric] = &[
         u64::from(p.stats.in_sync)
     }),
     gauge(
+        "ringmq_min_in_sync_replicas",
+        "In-sync replicas that a master needs at present to acknowledge a message; 0 on a slave.",
+        |p| u64::from(p.stats.min_in_sync),
+    ),
+    gauge(
         "ringmq_replica_lag_bytes",
         "Replication lag in bytes: on a master, of the slave that is furthest behind; on a slave, \
          its own.",

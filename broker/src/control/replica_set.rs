@@ -27,7 +27,7 @@ use std::time::{Duration, Instant};
 
 /// How long a starting broker waits for its master or for the name servers.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long an empty `async_master` waits for them. It is shorter, because a script may start the name
+/// How long any other empty broker waits for them. It is shorter, because a script may start the name
 /// servers only when the broker is ready.
 const OPTIONAL_DISCOVERY_TIMEOUT: Duration = Duration::from_secs(15);
 const RETRY_BACKOFF: Duration = Duration::from_millis(200);
@@ -65,7 +65,6 @@ pub(super) fn block_on<T>(work: impl Future<Output = T>) -> anyhow::Result<T> {
 /// this log is missing. `page` is the replica page of a shard, if there is one.
 pub(crate) fn startup_role(
     config: &BrokerConfig,
-    promoted_role: PromotedRole,
     dial: &PeerDialer,
     page: Option<&ReplicaPage>,
     advertised: &str,
@@ -82,6 +81,8 @@ pub(crate) fn startup_role(
             _ if DataDir::exists(&config.data_dir) => {
                 block_on(role_for_unreplicated_log(config, dial, advertised))?
             }
+            // Replicas start in any order, and two that begin a log can never be merged.
+            _ if config.broker_id != 0 => Ok(BrokerRole::Slave),
             _ => block_on(role_for_empty_data_dir(config, dial, advertised))?,
         };
     };
@@ -100,7 +101,7 @@ pub(crate) fn startup_role(
         );
         return Ok(BrokerRole::Slave);
     }
-    Ok(promoted_role.resolve(Some(page)))
+    Ok(role_as_master(config.role, Some(page)))
 }
 
 /// Returns the role of a broker that has a log and no replica page. It has never had a slave, or it
@@ -115,7 +116,11 @@ async fn role_for_unreplicated_log(
         discover_conclusively(config, dial, "may be a restored backup", Duration::ZERO).await?;
     let is_slave = match set.master.filter(|master| master != advertised) {
         Some(master) if !set.has_controller => {
-            query_log_ids(config, dial, &master).await.is_ok_and(|(_, is_replicated)| is_replicated)
+            // A new slave may have crashed before it wrote its page.
+            config.broker_id != 0
+                || query_log_ids(config, dial, &master)
+                    .await
+                    .is_ok_and(|(_, is_replicated)| is_replicated)
         }
         _ => set.has_controller,
     };
@@ -181,7 +186,7 @@ async fn discover_conclusively(
     let is_restored = !is_empty && !config.data_dir.join(LOCK).exists();
     let must_know = has_servers && (config.role == BrokerRole::SyncMaster || is_restored);
     // A lone broker and its one name server start in either order.
-    let may_be_replica = config.name_servers().len() > 1 || has_servers && config.broker_id != 0;
+    let may_be_replica = config.name_servers().len() > 1;
     let waits = must_know || is_empty && may_be_replica;
     let timeout = if must_know { DISCOVERY_TIMEOUT } else { OPTIONAL_DISCOVERY_TIMEOUT };
     let mut reported = false;
@@ -212,42 +217,15 @@ async fn discover_conclusively(
     }
 }
 
-/// The role that a broker takes when it becomes the master.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum PromotedRole {
-    /// The replication mode of its former master.
-    Inherited,
-    Configured(BrokerRole),
-}
-
-impl PromotedRole {
-    /// `has_role`: the setting `role` is given. An election must not end synchronous replication
-    /// only because it was left out.
-    pub(crate) fn new(config: &BrokerConfig, has_role: bool) -> PromotedRole {
-        if config.role == BrokerRole::Slave || config.broker_id != 0 && !has_role {
-            PromotedRole::Inherited
-        } else {
-            PromotedRole::Configured(config.role)
-        }
+/// Returns the role that a broker with this setting and this replica page takes as the master.
+pub(crate) fn role_as_master(configured: BrokerRole, page: Option<&ReplicaPage>) -> BrokerRole {
+    if configured == BrokerRole::AsyncMaster && page.is_some_and(|page| page.sync_replication) {
+        tracing::warn!(
+            "replication is no longer synchronous, because this broker's `role` is async_master. A \
+             failover can lose acknowledged messages. To prevent that, remove the setting"
+        );
     }
-
-    /// Returns the role of a master that has this replica page.
-    pub(crate) fn resolve(self, page: Option<&ReplicaPage>) -> BrokerRole {
-        let was_synchronous = page.is_some_and(|page| page.sync_replication);
-        match self {
-            PromotedRole::Inherited if was_synchronous => BrokerRole::SyncMaster,
-            PromotedRole::Inherited => BrokerRole::AsyncMaster,
-            PromotedRole::Configured(BrokerRole::AsyncMaster) if was_synchronous => {
-                tracing::warn!(
-                    "replication is no longer synchronous, because this broker's `role` is \
-                     async_master. A failover can lose acknowledged messages. To prevent that, give \
-                     it the role sync_master"
-                );
-                BrokerRole::AsyncMaster
-            }
-            PromotedRole::Configured(role) => role,
-        }
-    }
+    if configured == BrokerRole::Slave { BrokerRole::Auto } else { configured }
 }
 
 /// Returns the log ids of the master, for a slave or a learner without a data directory. Waits for
@@ -286,7 +264,11 @@ pub(crate) fn wait_for_master_log_ids(
             if started.elapsed() > DISCOVERY_TIMEOUT || is_final {
                 let role = if is_learner { "learner" } else { "slave" };
                 return Err(error).with_context(|| {
-                    format!("this new {role} needs the master of replica set {}", config.broker)
+                    format!(
+                        "this new {role} needs the master of replica set {}; only a broker with \
+                         `broker_id = 0` begins a log",
+                        config.broker
+                    )
                 });
             }
             if !std::mem::replace(&mut reported, true) {

@@ -150,7 +150,9 @@ mod tests {
         }
         check(learners.path(), BrokerRole::Learner).unwrap();
         assert!(error(replicas.path(), BrokerRole::Learner).contains("an empty directory"));
-        for role in [BrokerRole::AsyncMaster, BrokerRole::SyncMaster, BrokerRole::Slave] {
+        for role in
+            [BrokerRole::Auto, BrokerRole::AsyncMaster, BrokerRole::SyncMaster, BrokerRole::Slave]
+        {
             check(replicas.path(), role).unwrap();
             assert!(error(learners.path(), role).contains("ringmq log promote"));
         }

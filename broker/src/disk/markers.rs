@@ -156,8 +156,7 @@ pub(super) fn check_never_replicated(shard_dir: &Path) -> Result<(), DiskError> 
          log, move this data directory aside and start with an empty one. If this may be the last \
          copy, stop the other replicas, remove the file `{REPLICATED}` beside it, and start this \
          broker with `--role slave`. Then run `ringmq cluster failover SET --to N --accept-loss`, \
-         or, if there is no controller, `ringmq cluster promote SET --number N --force`. It then \
-         is an `async_master`, until you restart it with `--role sync_master`"
+         or, if there is no controller, `ringmq cluster promote SET --number N --force`"
     );
     Err(disk_error(format!("open {}", shard_dir.join(REPLICA_PAGE).display()), remedy))
 }

@@ -143,6 +143,7 @@ fn action_and_resource(opcode: Opcode, table: &[u8]) -> Option<(&'static str, St
             | Opcode::DrainBroker
             | Opcode::FinalizeFormat
             | Opcode::ForgetPeer
+            | Opcode::ForgetSlave
             | Opcode::BeginMoves
             | Opcode::CancelMoves
             | Opcode::GrowTopic
@@ -206,6 +207,10 @@ fn describe_change(
         Opcode::ForgetPeer => {
             let peer = frame::read_table::<ringmq_schema::admin::PeerName<'_>>(table).ok()?;
             format!("forget broker {:.260}", peer.broker())
+        }
+        Opcode::ForgetSlave => {
+            let request = frame::read_table::<ringmq_schema::controller::ForgetReplica<'_>>(table);
+            format!("forget replica {} of broker {broker}", request.ok()?.replica())
         }
         Opcode::DeleteOffsets => {
             let topic = frame::read_table::<DeleteOffsets<'_>>(table).ok()?.topic();

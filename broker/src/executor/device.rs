@@ -503,7 +503,6 @@ mod tests {
     use crate::config::live::LiveConfig;
     use crate::config::{BrokerConfig, ByteSize, Layers};
     use crate::control::ControlPlaneState;
-    use crate::control::replica_set::PromotedRole;
     use crate::data_dir::{DataDir, DataDirOwner};
     use crate::disk::blocking_pool::{self, BlockingPool};
     use crate::disk::names::{file_name, index_name};
@@ -548,7 +547,7 @@ mod tests {
         let (removals, _) = RemovalQueue::new();
         let shared = Arc::new(ControlPlaneState::new(2));
         let threads = BackgroundThreads { blocking_pool: pool, removals, transfers };
-        let term = RoleState::new(PromotedRole::Inherited, config.role, None);
+        let term = RoleState::new(config.role, config.role, None);
         let live = LiveConfig::open(&mut config, Layers::default()).unwrap();
         let disk_spaces = data.disk_spaces(&config).unwrap();
         let state = Arc::new(BrokerState::new(BrokerParts {

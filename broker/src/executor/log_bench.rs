@@ -11,7 +11,6 @@ use super::{inbox, open_shards, shut_down, tick};
 use crate::config::live::LiveConfig;
 use crate::config::{BrokerConfig, Layers};
 use crate::control::ControlPlaneState;
-use crate::control::replica_set::PromotedRole;
 use crate::data_dir::{DataDir, DataDirOwner};
 use crate::disk::blocking_pool::{self, BlockingPool};
 use crate::disk::removal::RemovalQueue;
@@ -115,7 +114,7 @@ pub fn run<T>(
     let (removals, remover) = RemovalQueue::new();
     let shared = Arc::new(ControlPlaneState::new(1));
     let threads = BackgroundThreads { blocking_pool: pool, removals, transfers };
-    let term = RoleState::new(PromotedRole::Configured(config.role), config.role, None);
+    let term = RoleState::new(config.role, config.role, None);
     let live = LiveConfig::open(&mut config, Layers::default())?;
     let disk_spaces = data.disk_spaces(&config)?;
     let state = Arc::new(BrokerState::new(BrokerParts {

@@ -140,7 +140,7 @@ fn promote(executor: &Executor, force: bool) -> RoleChangeResult {
                     old master again";
         return Err((Status::BadRequest, text.to_owned()));
     }
-    state.request_restart_in_role(BrokerRole::AsyncMaster);
+    state.request_restart_in_role(BrokerRole::Auto);
     Ok(())
 }
 

@@ -10,7 +10,7 @@ use crate::caught_up::CaughtUpWriter;
 use crate::clock::BrokerUptimeClock;
 use crate::config::live::LiveConfig;
 use crate::config::{BrokerConfig, BrokerRole};
-use crate::control::{self, replica_set::PromotedRole};
+use crate::control;
 use crate::data_dir::{DataDir, random_id};
 use crate::disk::blocking_pool::BlockingPool;
 use crate::disk::free_space::FreeSpaceByDisk;
@@ -51,7 +51,8 @@ pub(crate) struct AccessServices {
 /// The broker's replica identity and election state, which survive a restart in another role.
 #[derive(Debug, Clone)]
 pub(crate) struct RoleState {
-    pub(crate) promoted_role: PromotedRole,
+    /// The setting `role`, which decides how the broker replicates as the master.
+    pub(crate) configured_role: BrokerRole,
     /// Identity of the disk among the replicas.
     pub(crate) replica_id: u64,
     /// A different number at each start, but an elected slave keeps it.
@@ -68,7 +69,7 @@ pub(crate) struct RoleState {
 impl RoleState {
     /// Creates the state of a broker that has just started in `role`.
     pub(crate) fn new(
-        promoted_role: PromotedRole,
+        configured_role: BrokerRole,
         role: BrokerRole,
         page: Option<&ReplicaPage>,
     ) -> RoleState {
@@ -78,7 +79,7 @@ impl RoleState {
         let claims_master = role != BrokerRole::Slave || was_master();
         let replica_id = page.map_or_else(random_id, |page| page.replica_id);
         RoleState {
-            promoted_role,
+            configured_role,
             replica_id,
             incarnation: random_id(),
             is_master_without_controller: claims_master,

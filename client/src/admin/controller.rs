@@ -1,13 +1,15 @@
 //! The controller: name servers that elect the masters of replica sets.
 
 use super::Admin;
+use super::cluster::is_master;
 use crate::connection::{RequestHeader, TableBuilder};
 use crate::error::{Error, ErrorKind, Result};
-use ringmq_schema::admin::ChangeRoleArgs;
+use ringmq_schema::admin::{ChangeRoleArgs, ForgetPeerAnswer};
 use ringmq_schema::controller::{
     FailOver, FailOverArgs, ForgetReplica, ForgetReplicaArgs, QueryController,
     QueryControllerAnswer, QueryControllerArgs, SetEntry,
 };
+use ringmq_schema::error::Status;
 use ringmq_schema::opcode::Opcode;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -208,10 +210,39 @@ impl Admin {
     }
 
     /// Forgets a replica that is offline and will not return. If it does return, it joins the
-    /// replica set as a new replica.
+    /// replica set as a new replica. A master without the setting `role` whose slaves are all
+    /// forgotten acknowledges messages with a single copy.
     pub async fn forget_replica(&self, set: &str, number: u32) -> Result<()> {
         // In routes, a slave's broker id is its replica number + 1: the master has 0.
-        self.forget_in_controller_and_routes(set, i64::from(number), number.saturating_add(1)).await
+        let broker_id = number.saturating_add(1);
+        let result = self.forget_in_controller_and_routes(set, i64::from(number), broker_id).await;
+        // Name servers drop a slave that stops, while its master still expects it.
+        if result.as_ref().is_err_and(|error| error.kind() != ErrorKind::NotFound) {
+            return result;
+        }
+        if self.forget_at_master(set, number).await? { Ok(()) } else { result }
+    }
+
+    /// Returns whether a master is online that has expected the replica.
+    async fn forget_at_master(&self, set: &str, number: u32) -> Result<bool> {
+        let operation = "forget replica";
+        let brokers = self.brokers().await?;
+        let master = brokers.iter().find(|it| it.broker == set && is_master(it));
+        let mut was_known = false;
+        for shard in 0..master.map_or(0, |master| master.shards) {
+            let request = RequestHeader::new(Opcode::ForgetSlave, operation).shard(shard);
+            let response = self.call_broker(set, request, |fbb| {
+                let set = Some(fbb.create_string(set));
+                ForgetReplica::create(fbb, &ForgetReplicaArgs { set, replica: number.into() })
+            });
+            was_known |= match response.await {
+                Ok(response) => response.read::<ForgetPeerAnswer<'_>>(operation)?.was_known(),
+                // A master of 0.5.0 expects no replica.
+                Err(error) if error.status() == Some(Status::UnknownOpcode) => break,
+                Err(error) => return Err(error.on(set)),
+            };
+        }
+        Ok(was_known)
     }
 
     /// Removes a replica from the controller and from the routes. It is no error if only one of

@@ -488,7 +488,7 @@ pub fn for_each_requirement(
         Opcode::ListMoves => check(AccessRequirement::OnResource(Get, Cluster)),
         Opcode::FinalizeFormat => check(AccessRequirement::OnResource(Alter, Cluster)),
         Opcode::ForgetPeer => check(AccessRequirement::OnResource(Delete, Cluster)),
-        Opcode::ForgetBroker | Opcode::ForgetReplica => {
+        Opcode::ForgetBroker | Opcode::ForgetReplica | Opcode::ForgetSlave => {
             check(AccessRequirement::OnResource(Delete, Cluster))
         }
         // With `own_keys`, the rest of the request is ignored.

@@ -68,9 +68,9 @@ brokers:
 replicaSets:
   # The broker name of each replica set, such as [broker-a, broker-b]. They need the controller.
   names: []
-  # Brokers in each replica set.
+  # Brokers in each replica set. With 2, it rejects sends while one is offline or restarts.
   replicas: 3
-  # Or async_master.
+  # Or async_master, with which a failover can lose acknowledged messages.
   role: sync_master
 
 backup:

@@ -347,16 +347,13 @@ impl ProxiedCluster {
 fn start_servers(brokers: usize, fault: InstanceFault) -> Cluster {
     let mut builder = Cluster::builder().name_servers(1).proxies().brokers(&BROKERS[..brokers]);
     if fault.needs_replica_set() {
-        // If a stall replaced an `async_master`, acknowledged messages could be lost.
+        // A stall must not cause a failover that the plan does not have.
         let silence = if fault == InstanceFault::Failover { "2s" } else { "1m" };
         builder = builder.controller().name_server_flags(&["--replica-silence", silence]);
     }
     let mut servers = builder.broker_flags(&["--busy-poll-us=0"]).build();
     if fault.needs_replica_set() {
         servers.define_replica(BROKERS[0], &[]);
-    }
-    if fault == InstanceFault::Failover {
-        servers.first_broker().set_flag("--role", "sync_master");
     }
     if fault == InstanceFault::ClockJump {
         canary::install_clock(&servers);

@@ -173,7 +173,7 @@ pub(crate) enum InstanceFault {
     GatewayRestart,
     /// `ringmq cluster failover`.
     Handover,
-    /// A `sync_master` is killed, and returns as a slave.
+    /// A master is killed, and returns as a slave.
     Failover,
     /// Open connections deliver only when the fault ends, while new ones work.
     LateConnection,

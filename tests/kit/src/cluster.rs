@@ -178,6 +178,7 @@ impl Cluster {
         self.configure(&replica, &self.settings.broker_flags);
         match number {
             0 => self.configure(&replica, &self.settings.master_flags),
+            _ if replica.flag("--role").is_some() => {}
             _ => replica.set_flag("--role", "slave"),
         }
         self.replica_sets[at].1.push(replica.with_flags(flags));

@@ -27,9 +27,10 @@ pub trait ClusterDriver {
 pub struct ClusterSetup {
     /// The number of shards of each broker.
     pub shards: [u16; MAX_BROKERS],
-    /// With the defaults, a master is an `async_master`. Otherwise it is a `sync_master`, and
-    /// timeouts are long.
+    /// With the defaults, a master has no `role`. Otherwise it has one, and timeouts are long.
     pub settings: SeedSettings,
+    /// The replica set has chosen `async_master`, so a failover may lose messages.
+    pub has_async_master: bool,
     /// This broker is a master with one slave. They stop and start together.
     pub replica_set: Option<HistoryBroker>,
     /// Each broker has a learner at a second site, which runs from its first start until it is

@@ -93,6 +93,7 @@ impl HistoryGenerator {
         let mut setup = ClusterSetup {
             shards: std::array::from_fn(|_| random.between(1, 2) as u16),
             settings: SeedSettings::of(seed),
+            has_async_master: !SeedSettings::of(seed).is_default() && seed % 4 == 3,
             replica_set,
             controller: replica_set.is_some() && random.percent(50),
             access_control: random.percent(12),

@@ -101,7 +101,8 @@ impl HistoryServers {
         self.configure(server, broker);
         let is_replicated = self.setup.replica_set == Some(broker);
         if !self.setup.settings.is_default() && is_replicated && id == 0 {
-            server.set_flag("--role", "sync_master");
+            let role = if self.setup.has_async_master { "async_master" } else { "sync_master" };
+            server.set_flag("--role", role);
         }
         if is_replicated && self.setup.has_traffic {
             let proxy = TcpProxy::start(self.cluster.runtime(), server.address());
@@ -257,7 +258,7 @@ impl HistoryServers {
 
     /// The replica set whose `async_master` the controller can replace at any time.
     pub(crate) fn elected_async_set(&self) -> Option<HistoryBroker> {
-        let can_lose = self.setup.controller && self.setup.settings.is_default();
+        let can_lose = self.setup.controller && self.setup.has_async_master;
         self.setup.replica_set.filter(|_| can_lose)
     }
 

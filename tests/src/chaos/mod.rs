@@ -12,7 +12,7 @@ pub mod oracle;
 pub mod plan;
 mod traffic;
 
-use crate::elected::{back_up, replica, start_healed};
+use crate::elected::{back_up, replica};
 use crate::random::SeededRng;
 use crate::{FIRST_SET, corruption, elected_set};
 use oracle::{ChaosFindings, TrafficKind};
@@ -66,8 +66,8 @@ pub enum ChaosRoundStage<'a> {
 /// A callback that makes additional checks during a run, and panics if one fails.
 pub type ChaosObserver<'a> = &'a mut dyn FnMut(&Cluster, ChaosRoundStage<'_>);
 
-/// Runs the first `rounds` rounds of a seed. With the default settings, the master is an
-/// `async_master`.
+/// Runs the first `rounds` rounds of a seed. With the default settings, the master has no `role`.
+/// One in four of the other seeds chooses `async_master`, and only there may a failover lose messages.
 pub fn run(
     mix: FaultMix,
     seed: u64,
@@ -77,8 +77,10 @@ pub fn run(
 ) -> ChaosRunResult {
     let plan = plan::plan_rounds(mix, seed, rounds);
     let mut outcome = ChaosRunResult::default();
-    let result =
-        catch_unwind(AssertUnwindSafe(|| run_rounds(settings, &plan, &mut outcome, observer)));
+    let is_async = !settings.is_default() && settings == SeedSettings::of(seed) && seed % 4 == 3;
+    let result = catch_unwind(AssertUnwindSafe(|| {
+        run_rounds(settings, is_async, &plan, &mut outcome, observer)
+    }));
     if let Err(panic) = result {
         let text = panic.downcast_ref::<String>().map(String::as_str);
         let text = text.or(panic.downcast_ref::<&str>().copied()).unwrap_or("a panic");
@@ -94,17 +96,23 @@ pub fn run(
 
 fn run_rounds(
     settings: SeedSettings,
+    is_async: bool,
     plan: &[ChaosRound],
     outcome: &mut ChaosRunResult,
     observer: ChaosObserver<'_>,
 ) {
     let builder = elected_set().broker_flags(BROKER_FLAGS);
-    let set = start_healed(match settings.is_default() {
-        true => builder.master_flags(&["--role=async_master"]),
-        false => builder.broker_flags(TUNED_BROKER_FLAGS),
-    });
-    let traffic = ChaosTraffic::with_settings(&set, settings);
+    let tuned_flags = if settings.is_default() { &[] } else { TUNED_BROKER_FLAGS };
+    let set = builder.broker_flags(tuned_flags).build();
     if settings.is_default() {
+        replica(&set, 0).remove_flag("--role");
+    } else if is_async {
+        set.brokers().for_each(|it| it.set_flag("--role", "async_master"));
+    }
+    set.start_all();
+    set.wait_until_healed(FIRST_SET);
+    let traffic = ChaosTraffic::with_settings(&set, settings);
+    if is_async {
         traffic.watch_replication(&set);
     }
     traffic.wait_for_more_acks(&set);

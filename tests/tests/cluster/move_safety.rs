@@ -75,7 +75,7 @@ fn a_size_limit_applies_to_the_total_of_all_shards() {
 #[test]
 fn a_switch_waits_for_the_replicas_of_its_target() {
     let mut cluster = start_move_cluster(&[]);
-    cluster.add_broker("c", &["--role=sync_master"]);
+    cluster.add_broker("c", &["--role=sync_master", "--reject-under-replicated=false"]);
     add_slave(&mut cluster, "c", &[]);
     // There is a plan once the slave is in sync.
     cluster.cli("cluster retire a --to c --dry-run").eventually_succeeds();

@@ -285,7 +285,8 @@ fn an_error_says_whether_the_message_may_be_stored() {
 /// promise: ack-is-durable
 #[test]
 fn a_message_that_is_not_replicated_gets_no_receipt() {
-    let mut site = Cluster::single().broker_flags(&["--role=sync_master", AUTO_CREATE]).start();
+    let flags = ["--role=sync_master", "--reject-under-replicated=false", AUTO_CREATE];
+    let mut site = Cluster::single().broker_flags(&flags).start();
     site.add_gateway(&[API_FLAG, LONG_TIMEOUT]);
     assert!(expect_problem(
         &HttpTestClient::connect(site.gateway()).post(SEND_PATH, "x"),

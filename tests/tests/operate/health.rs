@@ -285,8 +285,8 @@ fn a_slave_with_a_full_disk_fails_the_status() {
 
 #[test]
 fn no_replica_is_in_sync_while_two_claim_to_be_the_master() {
-    let cluster = Cluster::builder().replica_set(FIRST_SET, 2).build();
-    cluster.name_servers()[0].start();
+    let cluster = master_and_slave("async_master").start();
+    [1, 0].into_iter().for_each(|number| replica(&cluster, number).stop());
     let controller = TestServer::name_server("controller").with_flags(&["--controller=1"]);
     controller.set_flag("--data-dir", cluster.directory().join("controller").display());
     let operator = OperatorCli::new(controller.address());
@@ -294,8 +294,11 @@ fn no_replica_is_in_sync_while_two_claim_to_be_the_master() {
     // starts.
     for (number, messages) in [(0, 2), (1, 40)] {
         let (rival, topic) = (replica(&cluster, number), format!("topic-{number}"));
-        rival.remove_flag("--role");
         rival.start();
+        if number == 1 {
+            let promote = format!("cluster promote {FIRST_SET} --number 1 --force --yes");
+            cluster.cli(&promote).eventually_succeeds();
+        }
         OperatorCli::new(cluster.namesrv()).wait_for_output(
             &format!("topic create {topic}"),
             0,
@@ -322,8 +325,8 @@ fn no_replica_is_in_sync_while_two_claim_to_be_the_master() {
 
 #[test]
 fn doctor_and_the_dashboard_agree_on_a_lagging_slave() {
-    let cluster =
-        Cluster::builder().name_server_flags(&["--expiry=5m"]).replica_set(FIRST_SET, 2).start();
+    let cluster = Cluster::builder().name_server_flags(&["--expiry=5m"]).replica_set(FIRST_SET, 2);
+    let cluster = cluster.broker_flags(&["--min-in-sync=1"]).start();
     let operator = OperatorCli::new(cluster.namesrv());
     let slave = format!("{FIRST_SET} (slave 1)");
     operator.wait_for_output("topic create orders", 0, "orders");

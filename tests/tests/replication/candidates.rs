@@ -450,7 +450,6 @@ fn the_last_complete_replica_without_its_page_keeps_its_log_as_the_masters_grows
 fn a_new_master_names_the_source_of_its_role_and_warns_if_it_ends_synchronous_replication() {
     const WARNING: &str = "replication is no longer synchronous";
     let set = start_with_messages(with_long_timeouts().build());
-    // At the first start, it would compete with replica 0 for the replica set's name.
     replica(&set, 2).remove_flag("--role");
     replica(&set, 2).stop_and_restart();
     let role_after_failover_to = |number| {
@@ -458,10 +457,9 @@ fn a_new_master_names_the_source_of_its_role_and_warns_if_it_ends_synchronous_re
         set.cli(&format!("config show {FIRST_SET} role")).eventually_succeeds()
     };
 
-    for number in [1, 2] {
-        let inherited = role_after_failover_to(number);
-        assert!(inherited.contains(" sync_master "), "{inherited}");
-        assert!(inherited.contains("the replica set"), "{inherited}");
+    for (number, source) in [(1, "the replica set"), (2, "default")] {
+        let role = role_after_failover_to(number);
+        assert!(role.contains(" auto ") && role.contains(source), "{role}");
         assert!(!replica(&set, number as usize).log().contains(WARNING));
     }
 
@@ -470,4 +468,8 @@ fn a_new_master_names_the_source_of_its_role_and_warns_if_it_ends_synchronous_re
     let own = role_after_failover_to(1);
     assert!(own.contains(" async_master ") && own.contains("--role"), "{own}");
     assert!(replica(&set, 1).log().contains(WARNING));
+    assert!(
+        role_after_failover_to(2).contains(" auto "),
+        "asynchronous replication is not inherited"
+    );
 }

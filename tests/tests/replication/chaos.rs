@@ -25,6 +25,8 @@ const FIRST_SEED: u64 = 20;
 /// The first seed of the pairs, which has the default settings.
 const FIRST_PAIRS_SEED: u64 = 21;
 
+const ASYNC: &[&str] = &["--role=async_master"];
+
 fn run_seeds(test: &str, mix: FaultMix, first: u64, count: u64) {
     let first =
         std::env::var("RINGMQ_CHAOS_SEED").map_or(first, |seed| seed.parse::<u64>().unwrap());
@@ -87,7 +89,7 @@ fn pairs_of_faults_lose_nothing() {
 
 #[test]
 fn one_lost_message_fails_a_round_of_an_async_master_that_stays() {
-    let set = start_healed(elected_set().master_flags(&["--role=async_master"]));
+    let set = start_healed(elected_set().broker_flags(ASYNC).master_flags(ASYNC));
     let traffic = ChaosTraffic::start(&set);
     traffic.watch_replication(&set);
     // A busy machine can cause a failover, which excuses that attempt's message.

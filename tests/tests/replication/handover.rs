@@ -194,7 +194,7 @@ fn hand_over_in_one_cluster(kind: Kind, role: &str, count: u64) -> Vec<Duration>
     // With a higher minimum, a stall of the proxy would replace a `sync_master` as cut off.
     let flags = ["--stop-timeout=60s", "--min-in-sync=1"];
     let cluster = replica_set(3, kind != Kind::Demote).broker_flags(&flags);
-    let cluster = cluster.master_flags(&[role]).proxies().start();
+    let cluster = cluster.broker_flags(&[role]).proxies().start();
     let traffic = Traffic::new(&cluster);
     let mut pauses = Vec::new();
     for round in 0..count {
@@ -272,7 +272,7 @@ fn a_failover_that_an_older_client_requests_from_the_controller_loses_nothing() 
 #[test]
 fn a_command_that_finds_no_successor_fails_and_the_master_resumes() {
     for (has_controller, command) in [(true, "cluster failover a"), (false, "cluster demote a")] {
-        let cluster = replica_set(2, has_controller).start();
+        let cluster = replica_set(2, has_controller).broker_flags(&[ROLES[0]]).start();
         let before = epoch(&cluster);
         let slave = &cluster.replicas("a")[1];
         slave.freeze();
@@ -292,7 +292,7 @@ fn a_command_that_finds_no_successor_fails_and_the_master_resumes() {
 
 #[test]
 fn a_master_without_a_connected_slave_is_demoted_only_by_force() {
-    let cluster = replica_set(2, false).start();
+    let cluster = replica_set(2, false).broker_flags(&[ROLES[0]]).start();
     cluster.replicas("a")[1].kill();
     let sent = cluster.send_numbered(TOPIC, 10);
     eventually("the master has noticed", || shard(&cluster).is_some_and(|it| it.slaves.is_empty()));
@@ -343,7 +343,7 @@ fn slaves_that_receive_a_long_response_keep_their_master_and_catch_up() {
 
 #[test]
 fn a_slave_that_is_far_behind_says_so_and_is_not_promoted() {
-    let cluster = replica_set(2, false).proxies().start();
+    let cluster = replica_set(2, false).broker_flags(&[ROLES[0]]).proxies().start();
     let [master, slave] = cluster.replicas("a") else { panic!("there are two replicas") };
     slave.kill();
     let traffic = Traffic::new(&cluster);

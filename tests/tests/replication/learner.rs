@@ -85,9 +85,9 @@ fn a_sync_master_neither_waits_for_a_frozen_learner_nor_hands_over_to_it() {
 }
 
 #[test]
-fn with_default_settings_a_frozen_learner_changes_no_status_and_follows_a_failover() {
+fn a_frozen_learner_changes_no_status_and_follows_a_failover() {
     for has_controller in [false, true] {
-        let cluster = replica_set(2, has_controller).start();
+        let cluster = replica_set(2, has_controller).broker_flags(&["--min-in-sync=1"]).start();
         let learner = start_learner(&cluster);
         learner.freeze();
         assert_sends(&cluster, 10, SendStatus::SendOk);
@@ -113,7 +113,7 @@ fn with_default_settings_a_frozen_learner_changes_no_status_and_follows_a_failov
 fn a_learner_does_not_count_as_a_copy_of_a_sync_master() {
     let cluster = replica_set(1, false).start();
     let learner = start_learner(&cluster);
-    cluster.broker(SET).set_flags(&["--role=sync_master"]);
+    cluster.broker(SET).set_flags(&["--role=sync_master", "--reject-under-replicated=false"]);
     cluster.broker(SET).stop_and_restart();
     cluster.wait_for_learner(SET);
     assert_sends(&cluster, 10, SendStatus::SlaveNotAvailable);
@@ -297,7 +297,7 @@ fn the_directory_of_a_master_or_a_slave_is_neither_a_learners_nor_promoted() {
     let cluster = replica_set(2, false).broker("single").start();
     cluster.brokers().for_each(TestServer::stop);
     for broker in cluster.brokers() {
-        let role = broker.flag("--role").unwrap_or("async_master".to_owned());
+        let role = broker.flag("--role").unwrap_or("auto".to_owned());
         broker.set_flag("--role", "learner");
         let error = broker.try_start().unwrap_err();
         assert!(error.contains("give the learner an empty directory"), "{error}");
@@ -315,7 +315,7 @@ fn the_directory_of_a_learner_serves_as_no_master_and_no_slave() {
     let cluster = replica_set(1, false).start();
     let learner = start_learner(&cluster);
     learner.stop();
-    for role in ["slave", "async_master", "sync_master"] {
+    for role in ["auto", "slave", "async_master", "sync_master"] {
         learner.set_flag("--role", role);
         let error = learner.try_start().unwrap_err();
         assert!(error.contains("log promote"), "{role}: {error}");

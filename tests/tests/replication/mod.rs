@@ -3,6 +3,7 @@
 mod candidates;
 mod chaos;
 mod corruption;
+mod defaults;
 mod handover;
 mod learner;
 mod learner_rate;

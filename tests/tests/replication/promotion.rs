@@ -29,7 +29,10 @@ async fn poll_bodies(consumer: &mut PullConsumer) -> Vec<String> {
 #[test]
 fn pending_state_carries_over_to_the_next_master() {
     let topic = TopicSpec::new(TOPIC).queues(1).message_type(MessageType::Unspecified);
-    let set = master_and_slave("sync_master").topic_with(topic).start();
+    let set = master_and_slave("sync_master")
+        .broker_flags(&["--reject-under-replicated=false"])
+        .topic_with(topic)
+        .start();
     set.run(async |client| {
         // After the promotion only one replica is left.
         let producer = client.producer("p").accept_weaker(true);

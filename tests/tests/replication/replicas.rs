@@ -16,9 +16,9 @@ use std::sync::{Arc, Mutex};
 pub(crate) const SET: &str = "broker-a";
 pub(super) const TOPIC: &str = "orders";
 
-/// A master in this role, and its slave.
+/// A master and its slave, which both have this role.
 pub(crate) fn master_and_slave(role: &str) -> ClusterBuilder {
-    let builder = Cluster::builder().replica_set(SET, 2).master_flags(&["--role", role]);
+    let builder = Cluster::builder().replica_set(SET, 2).broker_flags(&["--role", role]);
     // A slave that was starved of CPU for `replica_silence` can only be promoted by force.
     builder.small_segments().broker_flags(&["--scrub-rate=200 MiB", "--replica-silence=10 s"])
 }

@@ -31,12 +31,12 @@ fn an_upgrade_and_its_rollback_lose_repeat_and_reorder_nothing() {
     let Some(release) = last_release_bin_dir() else {
         return report_skipped("TEST_RELEASED_PROGRAMS is not set");
     };
-    for role in ["--role=async_master", "--role=sync_master"] {
+    for role in [&[][..], &["--role=async_master"], &["--role=sync_master"]] {
         let cluster = Cluster::builder()
             .release(&release)
             .controller()
             .replica_set("a", 3)
-            .master_flags(&[role])
+            .master_flags(role)
             .broker_flags(&[PATIENCE])
             .name_server_flags(&[PATIENCE])
             .topic_with(TopicSpec::new(TOPIC).queues(2).message_type(MessageType::Fifo))

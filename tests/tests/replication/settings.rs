@@ -15,7 +15,7 @@ const MESSAGES: u64 = 1200;
 
 /// Starts a master and a slave with these configuration files, and these overrides from 0.2.0.
 fn start_with_config_files(files: [&str; 2], overrides: Option<&str>) -> Cluster {
-    let builder = Cluster::builder().replica_set(SET, 2).master_flags(&["--role=async_master"]);
+    let builder = Cluster::builder().replica_set(SET, 2).broker_flags(&["--role=async_master"]);
     let set =
         builder.small_segments().broker_flags(&["--replica-silence=10 s", "--cores=2"]).build();
     for (replica, text) in set.replicas(SET).iter().zip(files) {

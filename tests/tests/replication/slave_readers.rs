@@ -44,7 +44,10 @@ async fn join_group(client: &Client) -> PullConsumer {
 /// promise: prefix
 #[test]
 fn a_consumer_reads_the_rest_from_a_slave_when_its_master_is_gone() {
-    let set = master_and_slave("sync_master").topic(TOPIC, 4).start();
+    let set = master_and_slave("sync_master")
+        .broker_flags(&["--reject-under-replicated=false"])
+        .topic(TOPIC, 4)
+        .start();
     set.run(async |client| {
         send_numbered(&client, 0..1000).await;
         set.wait_until_in_sync(SET);

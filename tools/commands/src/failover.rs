@@ -137,7 +137,8 @@ fn election_blocker(set: &BrokerSetStatus) -> CommandError {
     )
 }
 
-/// Checks that clients find the master of this epoch at its address, and that it accepts messages.
+/// Checks that clients find the master of this epoch at its address, and that it accepts messages
+/// once enough slaves are in sync.
 async fn check_new_master_serves(
     admin: &Admin,
     set: &str,
@@ -158,7 +159,9 @@ async fn check_new_master_serves(
         if status.follows || status.epoch < epoch {
             return Some(format!("shard {shard} has not begun epoch {epoch}"));
         }
-        let reason = status.failed.as_ref().or(status.refuses.as_ref())?;
+        // After a forced election, the operator starts the slaves only when this command has ended.
+        let refuses = status.refuses.as_ref().filter(|reason| !reason.contains("min_in_sync"));
+        let reason = status.failed.as_ref().or(refuses)?;
         Some(format!("shard {shard} rejects messages: {reason}"))
     };
     shards.iter().find_map(obstacle).map_or(Ok(()), Err)

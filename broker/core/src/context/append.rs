@@ -25,12 +25,11 @@ impl ShardContext {
         }
     }
 
-    /// Opens the staging ring once an ASYNC message or a pop waits for the device. A `sync_master`
-    /// gains nothing from it, because it waits for the disks of its slaves.
-    pub(crate) fn open_staging_ring_if_needed(&mut self, out: &mut Outbox) {
-        if (self.deferred.gains_from_staging() || self.log.has_stale_ring())
+    /// Opens the staging ring once an ASYNC message or a pop waits for the device. A master that
+    /// `awaits_slaves` gains nothing from it, but must replace the ring that it had without them.
+    pub(crate) fn open_staging_ring_if_needed(&mut self, awaits_slaves: bool, out: &mut Outbox) {
+        if (!awaits_slaves && self.deferred.gains_from_staging() || self.log.has_stale_ring())
             && self.log.may_open_ring(self.now)
-            && !self.config.replication.is_sync_master
             && !self.stopping
             && self.may_write_format(DataFormat::STAGING)
         {

@@ -6,6 +6,7 @@
 //! - it comes from the tail cache, because the disk may not have it;
 //! - a fetch that waits causes no flush, unless it cannot read otherwise.
 
+use crate::config::ReplicationMode;
 use crate::context::ShardContext;
 use crate::queue::ConsumerWaiter;
 use std::collections::BTreeSet;
@@ -42,7 +43,7 @@ impl UnflushedReaders {
 impl ShardContext {
     /// Whether the log has no replicas. Those could replace it without a power loss.
     pub(crate) fn is_unreplicated(&self) -> bool {
-        !self.repairs.has_replicas && !self.config.replication.is_sync_master
+        !self.repairs.has_replicas && self.config.replication.mode != ReplicationMode::Sync
     }
 
     /// The position up to which records may be read. `None`: the watermark applies.

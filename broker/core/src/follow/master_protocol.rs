@@ -5,7 +5,7 @@ use crate::follow::{MasterLinkState, MasterProgress, SlaveShard};
 use crate::format::DataFormat;
 use crate::interface::{Action, Outbox};
 use crate::log::epochs::EpochHistory;
-use crate::log::replica_page::PendingTruncation;
+use crate::log::replica_page::{PendingTruncation, UNKNOWN_REPLICA};
 use crate::position::LogPosition;
 use crate::replicate::learners::{LEARNER_REPLICA_NUMBER, MASTER_TOO_OLD};
 use ringmq_schema::connection::Refusal;
@@ -210,7 +210,11 @@ impl SlaveShard {
         // What this disk has lost comes from this master, which may have another log there.
         page.watermark = page.watermark.min(end);
         self.master.watermark = self.master.watermark.min(end);
+        // As a master, this replica must not acknowledge alone, whatever the role of this one.
+        let is_first_master = page.expected_replicas.is_empty() && self.learner.is_none();
+        page.expected_replicas.extend(is_first_master.then_some(UNKNOWN_REPLICA));
         if page.epochs == epochs
+            && !is_first_master
             && page.sync_replication == response.waits()
             && !self.page_in_flight
         {

@@ -7,10 +7,11 @@
 //! u32 CRC-32 of the rest, u8 version, u8 leads, u8 task, u8 waits, u64 counter, u64 log_id, u64 replica_id,
 //! u32 promised, u32 1 if a controller elects the master, u64 durable, u64 watermark, u64 position of the task, u32 epochs, (u32 number, u64 id, u64 start)*,
 //! u32 replicas, (u32 number)*,
-//! u8 1 if only learners have replicated the log, a learner's i64 complete_until_ms, u64 complete_end, i64 contact_ms, u64 lag_bytes
+//! u8 1 if only learners have replicated the log, a learner's i64 complete_until_ms, u64 complete_end, i64 contact_ms, u64 lag_bytes,
+//! u32 expected replicas + 1, (u32 number)*
 //! ```
 //!
-//! Releases up to 0.4.0 ignore the last line, and write zeros there.
+//! Release 0.5.0 ignores the last line, and writes zeros there. Earlier ones do so with the last two.
 
 use crate::interface::{BLOCK_BYTES, DiskError, LogFiles};
 use crate::log::epochs::EpochHistory;
@@ -23,6 +24,8 @@ const VERSION: u8 = 1;
 pub(crate) const PAGE_WRITE_INTERVAL_US: u64 = 500_000;
 /// Maximum number of replicas in a page's roster.
 pub const ROSTER_MAX: usize = 16;
+/// Stands for an expected replica whose number is not known: a master does not tell its own.
+pub(crate) const UNKNOWN_REPLICA: u32 = u32::MAX;
 
 /// A truncation that a replica must finish before it replicates more.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -80,6 +83,9 @@ pub struct ReplicaPage {
     pub has_only_learners: bool,
     /// What a learner has.
     pub learner: LearnerCheckpoint,
+    /// The other replicas that have been in sync with this one or its master, and that no operator
+    /// has forgotten. While there is one, a master without a `role` does not acknowledge alone.
+    pub expected_replicas: Vec<u32>,
 }
 
 impl ReplicaPage {
@@ -117,6 +123,11 @@ impl ReplicaPage {
         let LearnerCheckpoint { complete_until_ms, complete_end, contact_ms, lag_bytes } =
             self.learner;
         for number in [complete_until_ms as u64, complete_end.0, contact_ms as u64, lag_bytes] {
+            out.extend_from_slice(&number.to_le_bytes());
+        }
+        let expected = &self.expected_replicas;
+        assert!(expected.len() <= ROSTER_MAX, "the expected replicas fit the block");
+        for number in [expected.len() as u32 + 1].iter().chain(expected) {
             out.extend_from_slice(&number.to_le_bytes());
         }
         out.resize(BLOCK_BYTES, 0);
@@ -159,7 +170,15 @@ impl ReplicaPage {
             contact_ms: reader.u64()? as i64,
             lag_bytes: reader.u64()?,
         };
+        let expected_replicas = match reader.u32()?.checked_sub(1) {
+            Some(count) if count as usize > ROSTER_MAX => return None,
+            Some(count) => (0..count).map(|_| reader.u32()).collect::<Option<_>>()?,
+            // The slave of a `sync_master` of 0.5.0 needed a second copy when it was elected.
+            None if sync_replication && !has_only_learners => vec![UNKNOWN_REPLICA],
+            None => Vec::new(),
+        };
         let page = ReplicaPage {
+            expected_replicas,
             has_only_learners,
             learner,
             replica_numbers: roster,
@@ -268,6 +287,7 @@ mod tests {
         let promised_epoch = 77;
         let has_controller = true;
         ReplicaPage {
+            expected_replicas: (1..=ROSTER_MAX as u32).collect(),
             has_only_learners: true,
             learner: LearnerCheckpoint {
                 complete_until_ms: 8,
@@ -286,6 +306,20 @@ mod tests {
             watermark,
             truncation,
             epochs,
+        }
+    }
+
+    #[test]
+    fn a_synchronous_page_of_an_earlier_release_expects_a_replica() {
+        for sync_replication in [false, true] {
+            let mut block = ReplicaPage { sync_replication, ..ReplicaPage::default() }.encode(1);
+            assert_eq!(ReplicaPage::decode(&block).unwrap().0.expected_replicas, [0; 0]);
+            let count_at = block.iter().rposition(|byte| *byte != 0).unwrap();
+            block[count_at] = 0;
+            let checksum = crc32(&block[4..]);
+            block[..4].copy_from_slice(&checksum.to_le_bytes());
+            let expected = ReplicaPage::decode(&block).unwrap().0.expected_replicas;
+            assert_eq!(expected, Vec::from_iter(sync_replication.then_some(UNKNOWN_REPLICA)));
         }
     }
 

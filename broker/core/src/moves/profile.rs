@@ -1,6 +1,6 @@
 //! Reports how this shard stores some topics, for the check in `ringmq_schema::move_terms`.
 //!
-//! Invariant: nothing is cached. A replica that a `sync_master` counts has every acknowledged import.
+//! Invariant: nothing is cached. A replica that a master counts has every acknowledged import.
 
 use crate::config::FlushMode;
 use crate::context::ShardContext;
@@ -32,10 +32,9 @@ pub(crate) fn query_profile(
     }
     let profiles: Vec<_> = requested.iter().map(|name| profile_of(cx, name)).collect();
     let owners = cx.quota_users_of_topics(&requested);
-    let replication = &cx.config.replication;
     let args = wire::QueryProfileAnswerArgs {
         in_sync: 1 + replicas.slave_states(cx).iter().filter(|it| it.is_in_sync).count() as u32,
-        min_in_sync: if replication.is_sync_master { replication.min_in_sync } else { 1 },
+        min_in_sync: replicas.min_in_sync(&cx.config.replication),
         retention_ms: cx.config.retention_ms,
         retention_bytes: cx.config.retention_bytes,
         is_sync_flush: cx.config.flush == FlushMode::Sync,

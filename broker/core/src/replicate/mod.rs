@@ -21,6 +21,7 @@ pub mod learners;
 mod master_page;
 pub mod members;
 mod metadata;
+pub(crate) mod minimum;
 pub(crate) mod repair_reads;
 mod send;
 mod slave;
@@ -29,7 +30,7 @@ pub mod view;
 
 pub use crate::log::{epochs, replica_page as page};
 
-use crate::config::{InSyncSet, ReplicationConfig, ShardConfig};
+use crate::config::{InSyncSet, ReplicationConfig, ReplicationMode};
 use crate::context::ShardContext;
 use crate::context::checks::disk_full_reason;
 use crate::context::role::ReplicationRole;
@@ -47,14 +48,13 @@ use crate::replicate::slave::{ConnectedSlave, SlaveSyncState};
 use crate::replicate::view::{ShardReplicationView, SlaveView};
 use crate::request::{ReplyTo, RequestError, RequestResult, parse_table, request_error};
 use ringmq_schema::error::Status;
-use ringmq_schema::produce::SendStatus;
 use ringmq_schema::replicate::{
     ReplicateEpochs, ReplicateEpochsAnswer, ReplicateEpochsAnswerArgs, ReplicateFetch,
 };
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-/// A `sync_master` with too few in-sync replicas withholds acknowledgements for this long: a slave
+/// A master with too few in-sync replicas withholds acknowledgements for this long: a slave
 /// that restarts is back by then.
 const GRACE_US: u64 = 1_000_000;
 /// The grace period after a master's start, when its slaves have yet to find it.
@@ -156,7 +156,7 @@ impl MasterReplication {
     /// Starts the grace period for slaves to connect, when the shard begins to serve.
     pub(crate) fn start_grace_period(&mut self, settings: &ReplicationConfig, now: Now) {
         // Slaves that are missing after an election will not be back soon.
-        if settings.is_sync_master && settings.elected.is_none() {
+        if self.has_minimum(settings) && settings.elected.is_none() {
             self.grace_until_us = now.mono_us + GRACE_AT_START_US;
         }
     }
@@ -269,7 +269,7 @@ impl MasterReplication {
                 .is_some_and(InSyncTracker::is_lease_presumed),
             known_replicas: self.replica_page.get().replica_numbers.clone(),
             is_disk_full: disk_full_reason(cx, 0).is_some(),
-            min_in_sync: if settings.is_sync_master { settings.min_in_sync } else { 0 },
+            min_in_sync: if self.has_minimum(settings) { settings.min_in_sync } else { 0 },
             ..ShardReplicationView::default()
         }
     }
@@ -284,7 +284,7 @@ impl MasterReplication {
     }
 
     fn store_replica_page(&mut self, cx: &ShardContext, out: &mut Outbox) {
-        self.replica_page.get_mut().sync_replication = cx.config.replication.is_sync_master;
+        self.replica_page.get_mut().sync_replication = self.has_minimum(&cx.config.replication);
         self.replica_page.store(out);
     }
 
@@ -295,10 +295,6 @@ impl MasterReplication {
         }
         1 + self.slaves.values().filter(|slave| slave.sync_state == SlaveSyncState::InSync).count()
             as u32
-    }
-
-    fn is_under_replicated(&self, settings: &ReplicationConfig) -> bool {
-        settings.is_sync_master && self.in_sync_count() < settings.min_in_sync
     }
 
     /// Up to where all in-sync replicas have the log. The watermark stops here.
@@ -320,39 +316,6 @@ impl MasterReplication {
             self.controller_in_sync_set.as_ref().and_then(InSyncTracker::min_flushed_position);
         let ends = waited_for.map(|slave| slave.flushed).chain(members);
         ends.map(|flushed| flushed.max(watermark)).min().unwrap_or(LogPosition::MAX)
-    }
-
-    /// Rejects messages that would be under-replicated, if the settings ask for that.
-    #[inline(always)] // Each send passes here, and mostly only looks at the setting.
-    pub(crate) fn check_min_in_sync(&self, config: &ShardConfig) -> RequestResult {
-        if config.replication.rejects_below_min {
-            self.reject_below_minimum(config)
-        } else {
-            Ok(())
-        }
-    }
-
-    #[inline(never)]
-    fn reject_below_minimum(&self, config: &ShardConfig) -> RequestResult {
-        if !self.is_under_replicated(&config.replication) {
-            return Ok(());
-        }
-        let text = format!(
-            "replica set {} has {} in-sync replicas, and `min_in_sync` is {}: the message is not \
-             stored (`reject_under_replicated`)",
-            config.broker,
-            self.in_sync_count(),
-            config.replication.min_in_sync
-        );
-        Err(RequestError { retry_after_ms: 100, ..request_error(Status::NotReady, text) })
-    }
-
-    /// The send status for messages that all in-sync replicas have.
-    pub(crate) fn send_status(&self, settings: &ReplicationConfig) -> SendStatus {
-        match self.is_under_replicated(settings) {
-            true => SendStatus::SlaveNotAvailable,
-            false => SendStatus::SendOk,
-        }
     }
 
     /// First position that a slave still has to replicate, or a learner for which there is space.
@@ -381,10 +344,7 @@ impl MasterReplication {
         let state = |(replica, slave): (&u32, &ConnectedSlave)| SlaveState {
             replica: *replica,
             address: slave.address.clone(),
-            is_in_sync: match &self.controller_in_sync_set {
-                Some(members) => members.is_approved(*replica),
-                None => slave.sync_state == SlaveSyncState::InSync,
-            },
+            is_in_sync: self.is_in_sync(*replica),
             behind_bytes: staged.bytes_beyond(slave.flushed),
             behind_ms: slave.behind_us(cx.now.mono_us) / 1000,
         };
@@ -479,7 +439,7 @@ impl MasterReplication {
             false => _ = self.slaves.insert(request.replica(), slave),
         }
         let epochs = self.epochs.to_wire().collect::<Vec<_>>();
-        let waits = cx.config.replication.is_sync_master;
+        let waits = cx.config.replication.mode != ReplicationMode::Async;
         let end = send::replicable_log_end(cx).max(from).0;
         let from = from.0;
         cx.respond(reply_to, out, |fbb| {
@@ -658,6 +618,7 @@ impl MasterReplication {
             return;
         }
         self.update_sync_states(cx);
+        self.expect_in_sync_slaves(cx, out);
         // Without a controller or an in-sync slave, the watermark is not persisted: an operator who
         // promotes another replica gives up what only this one has.
         if self.controller_in_sync_set.is_some() || self.in_sync_count() > 1 {

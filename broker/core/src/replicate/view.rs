@@ -74,7 +74,7 @@ pub struct ShardReplicationView {
     pub is_master_silent: bool,
     /// The disk has no space for messages.
     pub is_disk_full: bool,
-    /// The minimum number of in-sync replicas of a `sync_master`; otherwise 0.
+    /// The minimum number of in-sync replicas, if the master has one; otherwise 0.
     pub min_in_sync: u32,
     /// The numbers of all replicas that the controller knew, from the replica page.
     pub known_replicas: Vec<u32>,

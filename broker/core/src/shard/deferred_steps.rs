@@ -1,5 +1,6 @@
 //! Runs the steps that wait for the log to reach a position.
 
+use crate::config::ReplicationMode;
 use crate::context::deferred::{AbortedRequest, AckPositions, DeferredStep};
 use crate::interface::Outbox;
 use crate::peer::PeerMessage;
@@ -57,8 +58,8 @@ impl Shard {
         }
     }
 
-    /// The log positions up to which responses are due. A `sync_master` waits for its slaves for
-    /// every message.
+    /// The log positions up to which responses are due. Only an `async_master` does not wait for
+    /// its slaves.
     fn acknowledgeable_positions(&self) -> AckPositions {
         let log = &self.cx.log;
         let settings = &self.cx.config.replication;
@@ -67,7 +68,7 @@ impl Shard {
         let status = self.replicas.send_status(settings);
         // Without a lease, another master may have been elected that lacks these messages. A master
         // that stops has given up its lease.
-        let waits = settings.is_sync_master
+        let waits = settings.mode != ReplicationMode::Async
             || self.cx.stopping
             || !self.replicas.has_lease(settings, self.cx.now);
         let (async_end, sync_end) = match waits {

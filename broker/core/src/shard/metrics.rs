@@ -55,6 +55,7 @@ impl Shard {
             slaves: slaves.len() as u32,
             learners: self.replicas.learner_states(&self.cx).len() as u32,
             in_sync: 1 + slaves.iter().filter(|slave| slave.is_in_sync).count() as u32,
+            min_in_sync: self.replicas.min_in_sync(&self.cx.config.replication),
             replica_lag_bytes: slaves.iter().map(|slave| slave.behind_bytes).max().unwrap_or(0),
             replica_lag_ms: slaves.iter().map(|slave| slave.behind_ms).max().unwrap_or(0),
             drained: self.cx.state.registry.is_drained(),
@@ -120,6 +121,7 @@ impl Shard {
             return None;
         }
         let obstacle = || self.replicas.write_obstacle(&self.cx).map(str::to_owned);
-        disk_full_reason(&self.cx, 1).or_else(obstacle)
+        let too_few = || Some(self.replicas.check_min_in_sync(&self.cx.config).err()?.message);
+        disk_full_reason(&self.cx, 1).or_else(obstacle).or_else(too_few)
     }
 }

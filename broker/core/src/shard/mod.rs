@@ -541,6 +541,9 @@ impl Shard {
             Opcode::TakeDefinitions => {
                 self.changes.merge_definitions(&mut self.cx, reply_to, frame.table, out)
             }
+            Opcode::ForgetSlave => {
+                self.replicas.forget_slave(&mut self.cx, reply_to, frame.table, out)
+            }
             Opcode::FinalizeFormat => self.finalize_format(reply_to, frame.table, out),
             Opcode::DrainBroker => {
                 self.changes.drain_broker(&mut self.cx, reply_to, frame.table, out)
@@ -673,7 +676,8 @@ impl Shard {
             woken.append(&mut queue.waiters);
         });
         self.cx.wake_unflushed_readers(&mut woken);
-        self.cx.open_staging_ring_if_needed(out);
+        let awaits_slaves = self.replicas.has_minimum(&self.cx.config.replication);
+        self.cx.open_staging_ring_if_needed(awaits_slaves, out);
         self.run_deferred_steps(out);
         let appended = self.cx.log.appended();
         self.release_held_reads(out);

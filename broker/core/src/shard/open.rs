@@ -4,7 +4,7 @@ use crate::calls::runner::FunctionRunner;
 use crate::calls::time_share::FunctionTimeShare;
 use crate::calls::wait_queue::FunctionWaitQueue;
 use crate::clients::ClientRegistry;
-use crate::config::{ShardConfig, ShardMetrics};
+use crate::config::{ReplicationMode, ShardConfig, ShardMetrics};
 use crate::context::deferred::{DeferredStep, DeferredSteps};
 use crate::context::indexes::IndexMaintenance;
 use crate::context::repairs::RepairWaits;
@@ -36,6 +36,7 @@ use crate::pop::pending::PendingPops;
 use crate::position::LogPosition;
 use crate::reads::ConsumerDiskReads;
 use crate::replicate::MasterReplication;
+use crate::replicate::minimum::{has_minimum, reset_expected_replicas};
 use crate::replicate::truncate::finish_truncation;
 use crate::replies::ReplyRouter;
 use crate::scrub::Scrubber;
@@ -151,10 +152,12 @@ fn replay_and_repair_log(
     if repaired_bytes > 0 || recovered.has_torn_tail {
         (tables, recovered) = replay_log(config, files, page, TornTailPolicy::Truncate, now)?;
     }
-    if resumes_as_master
-        && config.replication.is_sync_master
-        && !config.replication.skips_unrepaired
-    {
+    // A log without a replica page is compared too: it may be a restored backup.
+    let is_compared = match config.replication.mode {
+        ReplicationMode::Auto => recovered.end > 0,
+        mode => mode == ReplicationMode::Sync,
+    };
+    if resumes_as_master && is_compared && !config.replication.skips_unrepaired {
         check_not_behind_replicas(config, &recovered, &page.page.epochs, other_replicas)?;
     }
     recovery::remove_clean_stop_index(config, files, &recovered.segments)?;
@@ -258,11 +261,12 @@ impl Shard {
         // A manually promoted replica no longer waits for a controller.
         page.page.has_controller = elected.is_some();
         if page.exists || elected.is_some() {
+            reset_expected_replicas(&mut page.page, &config.replication);
             // The units from here on are this replica's own.
             (page.page.is_master, page.page.durable) = (true, new_epoch.start);
             // Only an operator can promote a replica that has lost part of its log.
             page.page.watermark = page.page.watermark.min(new_epoch.start);
-            page.page.sync_replication = config.replication.is_sync_master;
+            page.page.sync_replication = has_minimum(&page.page, &config.replication);
             page.page.epochs.truncate(new_epoch.start);
             page.page.epochs.begin(new_epoch);
             page.store(files)?;

@@ -5,6 +5,7 @@ use ringmq::gateway::MetricsScrape;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 const PEER_WAIT_METRIC: &str = "ringmq_peer_wait_seconds";
+const MIN_IN_SYNC_METRIC: &str = "ringmq_min_in_sync_replicas";
 
 /// The part of a broker's report that findings need. The full report grows with the number of
 /// topics and groups.
@@ -28,8 +29,9 @@ pub struct BrokerReportSummary {
     pub(crate) certificate_expiry: Option<SystemTime>,
     /// The broker's default retention.
     pub(crate) retention: Option<Duration>,
-    /// Required in-sync replicas, including the broker itself. `None` unless it is a sync master.
+    /// Required in-sync replicas, including the broker itself. `None` if it needs no slave.
     pub(crate) min_in_sync: Option<usize>,
+    pub(crate) durability: DurabilitySettings,
     /// Free bytes on its disk, and the minimum; `None`: not measured yet.
     pub(crate) disk: Option<(u64, u64)>,
     pub(crate) segment_bytes: u64,
@@ -47,6 +49,18 @@ pub struct BrokerReportSummary {
     pub(crate) failing_moves: u64,
     /// `None` if the operator has chosen the number of threads.
     pub(crate) cpus_and_shard_threads: Option<(u64, u64)>,
+}
+
+/// The settings that decide which failures an acknowledged message survives.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct DurabilitySettings {
+    pub(crate) is_async_master: bool,
+    pub(crate) min_in_sync: usize,
+    pub(crate) stores_under_replicated: bool,
+    pub(crate) has_async_flush: bool,
+    pub(crate) skips_unrepaired: bool,
+    /// The broker is of 0.5.0 or older, where a master without a `role` is an `async_master`.
+    pub(crate) has_async_default: bool,
 }
 
 /// The release of a broker. Brokers of 0.2.0 call themselves 0.1.0, and those of 0.1.0 give no report.
@@ -69,7 +83,16 @@ impl BrokerReportSummary {
         };
         let expiry = Some(seconds("ringmq_certificate_expiry_seconds")).filter(|at| !at.is_zero());
         let disk = (sum("ringmq_disk_free_bytes"), sum("ringmq_disk_watermark_bytes"));
-        let is_sync_master = setting("role") == "sync_master";
+        let durability = DurabilitySettings {
+            is_async_master: setting("role") == "async_master",
+            min_in_sync: setting("min_in_sync").parse().unwrap_or(0),
+            stores_under_replicated: setting("reject_under_replicated") == "false",
+            has_async_flush: setting("flush") == "async",
+            skips_unrepaired: setting("skip_unrepaired") == "true",
+            has_async_default: metrics.samples(MIN_IN_SYNC_METRIC).next().is_none(),
+        };
+        let needs_slaves =
+            setting("role") == "sync_master" || metrics.max(MIN_IN_SYNC_METRIC) > 1.0;
         BrokerReportSummary {
             data_dir: setting("data_dir").to_owned(),
             rack: setting("rack").to_owned(),
@@ -85,7 +108,8 @@ impl BrokerReportSummary {
             clock_jump: seconds("ringmq_clock_ahead_seconds"),
             certificate_expiry: expiry.and_then(|since| UNIX_EPOCH.checked_add(since)),
             retention: ringmq_units::parse_duration(setting("retention")).ok(),
-            min_in_sync: setting("min_in_sync").parse().ok().filter(|_| is_sync_master),
+            min_in_sync: needs_slaves.then_some(durability.min_in_sync),
+            durability,
             disk: Some(disk).filter(|disk| *disk != (0, 0)),
             segment_bytes: ringmq_units::parse_bytes(setting("segment_bytes")).unwrap_or(0),
             has_failed: sum("ringmq_shard_failed") > 0,

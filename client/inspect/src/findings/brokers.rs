@@ -98,15 +98,18 @@ impl BrokerChecker<'_> {
     fn check_writes(&mut self) {
         let probe = self.probe;
         let shards = probe.known_shards();
+        let is_full =
+            disk_free_and_min_bytes(probe).is_some_and(|(free, min_free)| free < min_free);
         let failed = shards.iter().find_map(|shard| shard.failed.as_ref());
         if failed.is_some() || probe.report.as_ref().is_ok_and(|report| report.has_failed) {
             let reason = failed.map_or_else(String::new, |reason| format!(": {reason}"));
             let text = format!("a shard has stopped writing after a disk error{reason}");
             let advice = "look at its log and the disk, then restart the broker";
             self.add_finding(FindingKind::ShardFailed, Critical, &text, advice);
-        } else if let Some(reason) = shards.iter().find_map(|shard| shard.refuses.as_ref()) {
-            let is_full =
-                disk_free_and_min_bytes(probe).is_some_and(|(free, min_free)| free < min_free);
+        } else if let Some(reason) = shards.iter().find_map(|shard| shard.refuses.as_ref())
+            // `check_min_in_sync` reports missing slaves.
+            && (is_full || self.in_sync_below_minimum().is_none())
+        {
             let advice = match is_full {
                 true => self.disk_full_advice(true),
                 false => "start its slaves, and see its log; `ringmq cluster controller` shows \
@@ -273,18 +276,19 @@ impl BrokerChecker<'_> {
         format!("{command}: a slave with free space becomes the master. Then {advice}")
     }
 
-    fn check_min_in_sync(&mut self) {
-        let probe = self.probe;
-        let Some(required) = probe.report.as_ref().ok().and_then(|it| it.min_in_sync) else {
-            return;
-        };
-        let shards = probe.known_shards().iter();
+    /// The in-sync replicas of a master that has too few, and how many it needs.
+    fn in_sync_below_minimum(&self) -> Option<(usize, usize)> {
+        let required = self.probe.report.as_ref().ok()?.min_in_sync?;
+        let shards = self.probe.known_shards().iter();
         let slaves = shards.map(|shard| shard.slaves.iter().filter(|it| it.is_in_sync).count());
-        if let Some(in_sync) = slaves.min().map(|slaves| slaves + 1).filter(|n| *n < required) {
-            let text = format!("only {in_sync} of the required {required} replicas are in sync");
-            let advice = "start its slaves; `ringmq cluster status` shows how far behind they are";
-            self.add_finding(FindingKind::UnderReplicated, Critical, &text, advice);
-        }
+        Some((slaves.min()? + 1, required)).filter(|(in_sync, _)| *in_sync < required)
+    }
+
+    fn check_min_in_sync(&mut self) {
+        let Some((in_sync, required)) = self.in_sync_below_minimum() else { return };
+        let text = format!("only {in_sync} of the required {required} replicas are in sync");
+        let advice = "start its slaves; `ringmq cluster status` shows how far behind they are";
+        self.add_finding(FindingKind::UnderReplicated, Critical, &text, advice);
     }
 
     fn check_replication(&mut self, number: u32) {

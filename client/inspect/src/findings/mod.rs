@@ -10,6 +10,7 @@
 mod brokers;
 mod canaries;
 mod capacity;
+mod durability;
 mod functions;
 mod groups;
 mod learners;
@@ -91,6 +92,10 @@ pub enum FindingKind {
     LearnerBehind,
     /// Too few replicas are in sync.
     UnderReplicated,
+    /// A setting is in force with which acknowledged messages can be lost, or failed ones delivered.
+    UnsafeSetting,
+    /// An upgrade would change how a replica set behaves.
+    UpgradeChange,
     /// The loss of one rack would stop a replica set or the controller, or a server has no rack.
     Rack,
     /// A clock differs from the local one.
@@ -226,6 +231,7 @@ pub fn check_brokers(health: &ClusterHealth) -> Vec<Finding> {
 pub fn check_cluster(cluster: &ClusterSnapshot) -> Vec<Finding> {
     let mut findings = check_brokers(&cluster.health);
     brokers::check_snapshot(cluster, &mut findings);
+    durability::check_settings(&cluster.health, &mut findings);
     racks::check_racks(&cluster.health, &mut findings);
     topics::check_default_retention(cluster, &mut findings);
     topics::check_retention_mismatch(cluster, &mut findings);

@@ -36,12 +36,12 @@ spec:
       {{- end }}
       containers:
         - name: broker
-          # The role only chooses the first master.
+          # Pod 0 is the first master. An elected replica is asynchronous only if its own role says so.
           command:
             - sh
             - -c
             - |
-              export RINGMQ_BROKER_ID="${POD_NAME##*-}" RINGMQ_ROLE=slave
+              export RINGMQ_BROKER_ID="${POD_NAME##*-}" RINGMQ_ROLE={{ eq (toString $.Values.replicaSets.role) "async_master" | ternary "async_master" "slave" }}
               if [ "$RINGMQ_BROKER_ID" = 0 ]; then RINGMQ_ROLE={{ $.Values.replicaSets.role | default "sync_master" }}; fi
               exec "$@"
             - sh

@@ -12,7 +12,7 @@ const SLOW_LINK_RATE: u64 = 500_000;
 
 impl ProcessDriver {
     /// The replica set whose `async_master` may have been replaced because it was dead, or seemed so:
-    /// with the default timeouts, a master on a busy machine can.
+    /// a master on a busy machine can.
     pub(super) fn forced_failover(
         &mut self,
         step: &HistoryStep,

@@ -142,6 +142,8 @@ pub struct ReplicaSimulation {
     promotable: Vec<usize>,
     /// Slaves that have been in sync with this master at some time.
     ever_in_sync: BTreeSet<usize>,
+    /// A slave was in sync at some acknowledgement, under any master.
+    has_had_in_sync_slave: bool,
     incarnations: u64,
     links: BTreeMap<u64, SimReplicationLink>,
     next_link: u64,
@@ -246,6 +248,7 @@ impl ReplicaSimulation {
             last_master: 0,
             promotable: Vec::new(),
             ever_in_sync: BTreeSet::new(),
+            has_had_in_sync_slave: false,
             incarnations: 0,
             links: BTreeMap::new(),
             next_link: 0,

@@ -2,7 +2,8 @@
 //! must have it.
 //!
 //! - What a consumer saw is durable on every in-sync replica, and never changes or disappears;
-//! - what a `sync_master` acknowledged with `SendOk` is in the log of every in-sync replica;
+//! - what a master acknowledged with `SendOk` is in the log of every in-sync replica, unless it is an
+//!   `async_master`. There are two, except with the default role before the first slave is in sync;
 //! - everything below the watermark survives when an in-sync slave is promoted;
 //! - a master's successor has all that it acknowledged, unless it died or was cut off;
 //! - bit rot on one disk makes no consumer skip an offset;
@@ -16,9 +17,9 @@ use super::planted::ReplicationBug;
 use crate::disk::SimDisk;
 use crate::protocol::{FetchTarget, QueueFetchResult, QueueKey};
 use crate::{CheckResult, violation};
-use ringmq_core::ShardReplica;
 use ringmq_core::hole::PunchedSegmentHoles;
 use ringmq_core::interface::{BLOCK_BYTES, Input, Outbox};
+use ringmq_core::{ReplicationMode, ShardReplica};
 use ringmq_schema::admin::QueryShardAnswer;
 use ringmq_schema::error::Status;
 use ringmq_schema::frame;
@@ -55,6 +56,8 @@ pub(super) struct ReplicationOracle {
     sent: Vec<ProducedMessage>,
     /// Acknowledged messages by log position.
     pub(super) acked_by_position: BTreeMap<u64, AckedMessage>,
+    /// Messages that were stored, but got another status than `SendOk`.
+    failed_sends: BTreeSet<u32>,
     /// Number and position of each message that a consumer got.
     consumed_by_offset: BTreeMap<QueueKey, BTreeMap<u64, (u32, u64)>>,
     /// Everything below was on all in-sync replicas when the last master ended.
@@ -241,9 +244,11 @@ impl ReplicaSimulation {
         status: SendStatus,
     ) -> CheckResult {
         let is_deposed = self.check_master_epoch(master)?;
-        let waits = self.plan.config.replication.is_sync_master;
-        let is_everywhere = waits && status == SendStatus::SendOk;
+        let mode = self.plan.config.replication.mode;
+        let is_everywhere = mode != ReplicationMode::Async && status == SendStatus::SendOk;
         let members = if is_everywhere { self.in_sync_slaves(master) } else { Vec::new() };
+        self.has_had_in_sync_slave |= !members.is_empty();
+        let needs_two = mode == ReplicationMode::Sync || self.has_had_in_sync_slave;
         let acked_ms = self.brokers[master].now(self.now_us).wall_ms;
         let acked_ms = (status != SendStatus::FlushDiskTimeout).then_some(acked_ms);
         let mut at = position;
@@ -276,7 +281,7 @@ impl ReplicaSimulation {
             let has_it =
                 |b: &&SimReplica| holds(&b.disk) || b.removed_disk.as_ref().is_some_and(holds);
             let mut replicas = self.brokers.iter().filter(has_it);
-            if is_everywhere && replicas.nth(1).is_none() {
+            if is_everywhere && needs_two && replicas.nth(1).is_none() {
                 return violation(format!("message {number} at {at} has one copy, and SendOk"));
             }
             let is_durable = sent.is_sync && status != SendStatus::FlushDiskTimeout;
@@ -292,6 +297,7 @@ impl ReplicaSimulation {
                     "offset {offset} of {queue:?} is given to message {number}, and a consumer saw {seen} there"
                 ));
             }
+            self.oracle.failed_sends.extend((status != SendStatus::SendOk).then_some(number));
             if self.delayed.contains(number) {
                 self.delayed.record_ack(number, at, is_everywhere);
             } else {
@@ -450,24 +456,27 @@ impl ReplicaSimulation {
             if oracle.may_be_missing(at) || disk.has_message(at, &message_id_of(number), true) {
                 continue;
             }
-            let exception = if !is_another {
-                let is_async = !oracle.sent[number as usize].is_sync;
-                (lost_power && is_async).then_some(SafetyException::PowerLoss)
-            } else if was_planned {
-                None
-            } else if !self.plan.config.replication.is_sync_master {
-                Some(SafetyException::AsyncFailover)
-            } else {
-                (!is_everywhere).then_some(SafetyException::UnderReplicated)
+            let is_sent_ok = !oracle.failed_sends.contains(&number);
+            let is_failover = is_another && !was_planned;
+            let exception = match self.plan.config.replication.mode {
+                _ if !is_another => {
+                    let is_async = !oracle.sent[number as usize].is_sync;
+                    (lost_power && is_async).then_some(SafetyException::PowerLoss)
+                }
+                _ if self.plan.has_default_settings || !is_failover => None,
+                ReplicationMode::Async => Some(SafetyException::AsyncFailover),
+                _ => (!is_everywhere).then_some(SafetyException::UnderReplicated),
             };
+            // A producer with the default settings takes every status but `SendOk` for an error.
+            let has_failed = self.plan.has_default_settings && is_failover && !is_sent_ok;
             let is_below = at < oracle.watermark;
-            let Some(exception) = exception.filter(|_| !is_below && !is_seen) else {
+            if exception.is_none() && !has_failed || is_below || is_seen {
                 return violation(format!(
                     "master {master} lacks message {number} at {at}, which was acknowledged (on all in \
                      sync: {is_everywhere}, below the watermark: {is_below}, seen: {is_seen})"
                 ));
-            };
-            self.excused.add(exception, 1);
+            }
+            exception.into_iter().for_each(|exception| self.excused.add(exception, 1));
             lost.push((number, at));
         }
         for (number, at) in lost {

@@ -3,7 +3,7 @@
 use crate::disk::{DeviceProfile, NewSegmentContent};
 use crate::plan::{random_shard_config, reset_flush_and_timeouts};
 use crate::random::SeededRng;
-use ringmq_core::config::ShardConfig;
+use ringmq_core::config::{ReplicationMode, ShardConfig};
 use ringmq_test_support::settings::SeedSettings;
 
 /// All parameters of a replica set run, drawn from its seed.
@@ -12,6 +12,8 @@ pub(super) struct ReplicaSetPlan {
     /// Replicas, the master included.
     pub(super) brokers: usize,
     pub(super) config: ShardConfig,
+    /// No setting is chosen, so no failover may lose a message.
+    pub(super) has_default_settings: bool,
     pub(super) device: DeviceProfile,
     /// Typical latencies of a disk and of the network.
     pub(super) device_us: u64,
@@ -46,7 +48,9 @@ impl ReplicaSetPlan {
         // Small enough that segments roll over often.
         config.first_segment_bytes = *random.pick(&[64 << 10, 128 << 10, 1 << 20]);
         let replication = &mut config.replication;
-        replication.is_sync_master = random.percent(60);
+        replication.mode =
+            if random.percent(60) { ReplicationMode::Sync } else { ReplicationMode::Async };
+        replication.rejects_below_min = false;
         replication.heartbeat_ms = *random.pick(&[50, 200]);
         replication.slave_silence_ms_max = *random.pick(&[300, 600]);
         replication.slave_lag_ms_max = *random.pick(&[500, 2_000]);
@@ -70,6 +74,7 @@ impl ReplicaSetPlan {
         ReplicaSetPlan {
             brokers: *random.pick(&[2, 2, 3]),
             config,
+            has_default_settings: settings.is_default(),
             device,
             device_us: *random.pick(&[10, 50, 400]),
             network_us: *random.pick(&[20, 200, 2_000]),

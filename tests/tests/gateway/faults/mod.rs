@@ -57,9 +57,8 @@ fn serialize_long_tests() -> Option<MutexGuard<'static, ()>> {
 /// Two replica sets and two gateways, with access control.
 fn cluster_with_gateways(settings: SeedSettings) -> ClusterBuilder {
     let builder = if settings.is_default() {
-        // The failover of an `async_master` can take a session's or a lock's record, which no client
-        // could tell from a bug. So brokers with the default role have no slaves.
-        elected_sets(&BROKERS, 1).master_flags(&["--role=async_master"])
+        // The tuned seeds have the failovers.
+        elected_sets(&BROKERS, 1).master_flags(&["--role=auto"])
     } else {
         elected_sets(&BROKERS, 3).gateway_flags(&["--lock-time=6s"]).broker_flags(&[
             "--transaction-timeout=1s",

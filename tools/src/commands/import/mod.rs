@@ -67,7 +67,9 @@ const REASON_OVERRIDDEN: &str = "a later line sets it again";
 const ASYNC_FLUSH_NOTE: &str = "flushDiskType=ASYNC_FLUSH: a power loss can lose acknowledged messages. \
                            Remove `flush` to get the default, which acknowledges after the flush";
 const ELECTED_ROLE_NOTE: &str = "RocketMQ assigned the ID and role of this broker. Give each replica its own \
-                       broker_id, one of them role = \"sync_master\", and the others role = \"slave\"";
+                       broker_id, beginning with 0, and leave `role` out";
+const ASYNC_MASTER_NOTE: &str = "brokerRole=ASYNC_MASTER: with slaves, a failover can lose acknowledged \
+                            messages. Remove `role` to get the default, which waits for them";
 /// Settings whose default differs from RocketMQ's, each with the note for a file that omits it.
 const DIFFERING_DEFAULTS: [(&str, &str); 2] = [
     ("flush", "flushDiskType is not set: RocketMQ's default is ASYNC_FLUSH, RingMQ's is \"sync\""),
@@ -295,6 +297,7 @@ impl ImportedConfig {
                 "{shown}: RocketMQ does not understand this value, so it ran with another one"
             )),
             ("flush", "async") => Some(ASYNC_FLUSH_NOTE.to_owned()),
+            ("role", "async_master") => Some(ASYNC_MASTER_NOTE.to_owned()),
             ("retention", "0h") => Some(format!("{shown}: in RingMQ, 0 keeps messages for ever")),
             _ if converted.contains('#') => Some(format!(
                 "{shown}: in Java properties, a comment after a value is a part of the value"

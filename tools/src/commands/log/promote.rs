@@ -50,7 +50,7 @@ pub(super) fn run(args: &PromoteLearnerArgs, global: &GlobalOptions) -> Result<(
         _ if global.quiet => {}
         true => eprintln!("{dir} was already promoted; nothing has changed"),
         false => eprintln!(
-            "promoted {dir}: start its broker with a master's `role`, `broker_id = 0` and this site's \
+            "promoted {dir}: start its broker without `role`, with `broker_id = 0` and this site's \
              name servers"
         ),
     }

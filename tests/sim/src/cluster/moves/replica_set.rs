@@ -10,6 +10,7 @@ use crate::memory::{SimMemory, concat_response};
 use crate::random::SeededRng;
 use crate::world::recovery::SimLogFiles;
 use crate::{CheckResult, Violation};
+use ringmq_core::ReplicationMode;
 use ringmq_core::interface::{Action, Input, Outbox};
 use ringmq_core::route::TopicChange;
 use ringmq_core::{NoReplicas, ShardConfig, ShardReplica};
@@ -78,7 +79,10 @@ impl SimReplicaSet {
             };
             (config.replication.replica_number, config.replication.replica_id) =
                 (member as u32, member + 1);
-            config.replication.is_sync_master = members > 1 && !settings.is_default();
+            if members > 1 && !settings.is_default() {
+                config.replication.mode = ReplicationMode::Sync;
+                config.replication.rejects_below_min = false;
+            }
             let fua = random.percent(50);
             let device = DeviceProfile::plain(fua);
             nodes.push(ReplicaShardWithDisk {
@@ -236,9 +240,6 @@ impl SimReplicaSet {
         if is_in_sync && self.random.percent(70) {
             self.nodes.rotate_left(self.shards.into());
             self.failovers += 1;
-            // An `async_master` responds before its slave has the request. That response is lost with
-            // it, so no acknowledged message is.
-            self.response.take_if(|_| !self.nodes[0].config.replication.is_sync_master);
         }
         self.events.clear();
         (self.actions_until_crash, self.crashes) = (None, self.crashes + 1);

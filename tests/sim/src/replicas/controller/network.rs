@@ -6,6 +6,7 @@ use super::super::events::{BrokerEvent, ReplicaSimEvent};
 use super::super::handover::HandoverCause;
 use super::disk_id;
 use crate::{CheckResult, violation};
+use ringmq_core::ReplicationMode;
 use ringmq_core::election::ReplicaSetEntry;
 use ringmq_rules::liveness::ReplicaHeartbeat;
 use ringmq_rules::replica_set::{CommandRejection, ControllerCommand};
@@ -171,7 +172,8 @@ impl ReplicaSimulation {
             }
         }
         let replication = &self.plan.config.replication;
-        let min = if replication.is_sync_master { replication.min_in_sync } else { 0 };
+        let min =
+            if replication.mode == ReplicationMode::Async { 0 } else { replication.min_in_sync };
         let Some(command) = elections.controller.review_command(command, min, now_ms) else {
             return Ok(());
         };

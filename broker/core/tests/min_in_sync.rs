@@ -1,0 +1,130 @@
+//! How many copies a master with the default settings needs.
+
+use crate::harness::{MemoryFiles, TestShard, config};
+use crate::replicas::{
+    SLAVE_LINK, TestSlave, client_response, open_async_master, open_master, send_status,
+    slave_config_for,
+};
+use ringmq_core::{Input, Now, ShardConfig};
+use ringmq_schema::admin::ForgetPeerAnswer;
+use ringmq_schema::controller::{ForgetReplica, ForgetReplicaArgs};
+use ringmq_schema::error::Status;
+use ringmq_schema::opcode::Opcode;
+use ringmq_schema::produce::{Flush, SendStatus};
+
+fn send(master: &mut TestShard, topic: u32) -> u64 {
+    let sent = master.produce_numbered(topic, 0, 0, 1, 100, Flush::Sync);
+    master.handle(Input::TurnEnd);
+    sent
+}
+
+fn assert_accepts_alone(master: &mut TestShard, topic: u32) {
+    let sent = send(master, topic);
+    assert_eq!(send_status(master, sent), Some(SendStatus::SendOk));
+    assert_eq!(master.core.send_rejection_reason(), None);
+}
+
+/// Returns the reason.
+fn assert_rejects(master: &mut TestShard, topic: u32) -> String {
+    let stored = master.core.metrics().messages_in;
+    let sent = send(master, topic);
+    assert_eq!(client_response(master, sent).unwrap().status, Status::NotReady);
+    assert_eq!(master.core.metrics().messages_in, stored);
+    master.core.send_rejection_reason().unwrap()
+}
+
+/// Returns whether the master has expected the replica.
+fn forget(master: &mut TestShard, replica: i64) -> Result<bool, Status> {
+    let sent = master.send(Opcode::ForgetSlave, &[], |fbb| {
+        let set = Some(fbb.create_string("broker-a"));
+        ForgetReplica::create(fbb, &ForgetReplicaArgs { set, replica })
+    });
+    master.handle(Input::TurnEnd);
+    let response = client_response(master, sent).unwrap();
+    match response.status {
+        Status::Ok => Ok(response.read_ok::<ForgetPeerAnswer>().was_known()),
+        status => Err(status),
+    }
+}
+
+/// Starts a replica as the master, and skips the time in which it waits for its slaves.
+fn restart(replica: u32, files: MemoryFiles, now: Now) -> TestShard {
+    let config = ShardConfig { replication: slave_config_for(replica).replication, ..config() };
+    let mut master = TestShard::open_in_multi_shard_broker(config, files, now);
+    master.advance(2001);
+    master
+}
+
+fn add_slave(master: &mut TestShard, replica: u32) -> TestSlave {
+    let config = slave_config_for(replica);
+    let mut slave = TestSlave::open_with(config, MemoryFiles::default(), master.now);
+    slave.connect(master);
+    slave.pass_time(master, 300);
+    assert_eq!(master.core.metrics().in_sync, 2);
+    slave
+}
+
+/// promise: two-copies
+#[test]
+fn a_master_needs_two_copies_once_a_slave_has_been_in_sync() {
+    let mut master = open_master();
+    let topic = master.create_topic("t", 1);
+    assert_accepts_alone(&mut master, topic);
+    let mut slave = TestSlave::open(MemoryFiles::default(), master.now);
+    slave.handle(&mut master, Input::MasterConnected);
+    assert_eq!((master.core.metrics().slaves, master.core.metrics().in_sync), (1, 1));
+    assert_accepts_alone(&mut master, topic);
+
+    slave.pass_time(&mut master, 300);
+    let sent = send(&mut master, topic);
+    assert_eq!(send_status(&mut master, sent), None);
+    slave.receive_from(&mut master);
+    assert_eq!(send_status(&mut master, sent), Some(SendStatus::SendOk));
+
+    master.handle(Input::ConnectionClosed { connection: SLAVE_LINK });
+    let reason = assert_rejects(&mut master, topic);
+    for remedy in ["Start its other", "--number N` for each (N is 1)", "`min_in_sync = 1`"] {
+        assert!(reason.contains(remedy), "{reason}");
+    }
+    assert_rejects(&mut restart(0, master.files, master.now), topic);
+}
+
+#[test]
+fn a_master_acknowledges_alone_only_when_all_its_slaves_are_forgotten() {
+    let mut master = open_master();
+    let topic = master.create_topic("t", 1);
+    for replica in [1, 2] {
+        add_slave(&mut master, replica);
+        assert_eq!(forget(&mut master, replica.into()), Err(Status::BadRequest));
+        master.handle(Input::ConnectionClosed { connection: SLAVE_LINK });
+    }
+    assert_eq!(forget(&mut master, -1), Err(Status::BadRequest));
+    assert_eq!([7, 1, 1].map(|it| forget(&mut master, it)), [Ok(false), Ok(true), Ok(false)]);
+    assert_rejects(&mut master, topic);
+    assert_eq!(forget(&mut master, 2), Ok(true));
+    assert_accepts_alone(&mut master, topic);
+    assert_accepts_alone(&mut restart(0, master.files, master.now), topic);
+}
+
+#[test]
+fn a_promoted_slave_needs_two_copies_whatever_its_master_needed() {
+    for mut master in [open_master(), open_async_master()] {
+        let topic = master.create_topic("t", 1);
+        let slave = add_slave(&mut master, 1);
+        let mut promoted = restart(1, slave.files, master.now);
+        assert_rejects(&mut promoted, topic);
+        assert_eq!([1, 0].map(|it| forget(&mut promoted, it)), [Ok(false), Ok(true)]);
+        assert_accepts_alone(&mut promoted, topic);
+    }
+}
+
+#[test]
+fn a_master_expects_a_limited_number_of_replicas() {
+    let mut master = open_master();
+    let last = ringmq_core::replicate::page::ROSTER_MAX as u32 + 1;
+    for replica in 1..=last {
+        add_slave(&mut master, replica);
+        master.handle(Input::ConnectionClosed { connection: SLAVE_LINK });
+    }
+    assert_eq!([last, last - 1].map(|it| forget(&mut master, it.into())), [Ok(false), Ok(true)]);
+}
