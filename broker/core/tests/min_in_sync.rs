@@ -1,16 +1,20 @@
 //! How many copies a master with the default settings needs.
 
-use crate::harness::{MemoryFiles, TestShard, config};
+use crate::harness::{MemoryFiles, START, TestShard, config};
 use crate::replicas::{
-    SLAVE_LINK, TestSlave, client_response, open_async_master, open_master, send_status,
-    slave_config_for,
+    SLAVE_LINK, TestSlave, client_response, master_with, open_master, send_status, slave_config_for,
 };
-use ringmq_core::{Input, Now, ShardConfig};
+use ringmq_core::{Input, Now, ReplicationConfig, ShardConfig};
 use ringmq_schema::admin::ForgetPeerAnswer;
 use ringmq_schema::controller::{ForgetReplica, ForgetReplicaArgs};
 use ringmq_schema::error::Status;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::produce::{Flush, SendStatus};
+
+fn default_master() -> TestShard {
+    let replication = ReplicationConfig { epoch_id: 5001, ..ReplicationConfig::default() };
+    master_with(replication, MemoryFiles::default(), START)
+}
 
 fn send(master: &mut TestShard, topic: u32) -> u64 {
     let sent = master.produce_numbered(topic, 0, 0, 1, 100, Flush::Sync);
@@ -67,7 +71,7 @@ fn add_slave(master: &mut TestShard, replica: u32) -> TestSlave {
 /// promise: two-copies
 #[test]
 fn a_master_needs_two_copies_once_a_slave_has_been_in_sync() {
-    let mut master = open_master();
+    let mut master = default_master();
     let topic = master.create_topic("t", 1);
     assert_accepts_alone(&mut master, topic);
     let mut slave = TestSlave::open(MemoryFiles::default(), master.now);
@@ -91,7 +95,7 @@ fn a_master_needs_two_copies_once_a_slave_has_been_in_sync() {
 
 #[test]
 fn a_master_acknowledges_alone_only_when_all_its_slaves_are_forgotten() {
-    let mut master = open_master();
+    let mut master = default_master();
     let topic = master.create_topic("t", 1);
     for replica in [1, 2] {
         add_slave(&mut master, replica);
@@ -108,7 +112,7 @@ fn a_master_acknowledges_alone_only_when_all_its_slaves_are_forgotten() {
 
 #[test]
 fn a_promoted_slave_needs_two_copies_whatever_its_master_needed() {
-    for mut master in [open_master(), open_async_master()] {
+    for mut master in [default_master(), open_master()] {
         let topic = master.create_topic("t", 1);
         let slave = add_slave(&mut master, 1);
         let mut promoted = restart(1, slave.files, master.now);
@@ -120,7 +124,7 @@ fn a_promoted_slave_needs_two_copies_whatever_its_master_needed() {
 
 #[test]
 fn a_master_expects_a_limited_number_of_replicas() {
-    let mut master = open_master();
+    let mut master = default_master();
     let last = ringmq_core::replicate::page::ROSTER_MAX as u32 + 1;
     for replica in 1..=last {
         add_slave(&mut master, replica);

@@ -19,7 +19,7 @@ const DELAY_MS: i64 = 30_000;
 
 pub(crate) fn master_config(epoch_id: u64) -> ShardConfig {
     let replication =
-        ReplicationConfig { epoch_id, replica_id: 900, ..ReplicationConfig::default() };
+        ReplicationConfig { epoch_id, replica_id: 900, ..crate::replicas::async_replication() };
     // Readers get nearly everything from the disk.
     ShardConfig { replication, tail_cache_bytes: 4096, delay_hold_ms: 0, ..config() }
 }

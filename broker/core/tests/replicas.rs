@@ -228,6 +228,12 @@ impl TestSlave {
     }
 }
 
+/// The settings of a master that responds without its slaves, so that a test chooses when they get
+/// the log.
+pub(crate) fn async_replication() -> ReplicationConfig {
+    ReplicationConfig { mode: ReplicationMode::Async, ..ReplicationConfig::default() }
+}
+
 pub(crate) fn master_with(
     replication: ReplicationConfig,
     files: MemoryFiles,
@@ -238,13 +244,7 @@ pub(crate) fn master_with(
 }
 
 pub(crate) fn open_master() -> TestShard {
-    let replication = ReplicationConfig { epoch_id: 5001, ..ReplicationConfig::default() };
-    master_with(replication, MemoryFiles::default(), START)
-}
-
-pub(crate) fn open_async_master() -> TestShard {
-    let mode = ReplicationMode::Async;
-    let replication = ReplicationConfig { mode, epoch_id: 5001, ..ReplicationConfig::default() };
+    let replication = ReplicationConfig { epoch_id: 5001, ..async_replication() };
     master_with(replication, MemoryFiles::default(), START)
 }
 
@@ -296,7 +296,7 @@ fn a_slave_replicates_the_log_of_its_master_and_can_be_promoted() {
 
     slave.handle(&mut master, Input::Stop);
     assert!(slave.stopped);
-    let replication = ReplicationConfig { epoch_id: 5002, ..ReplicationConfig::default() };
+    let replication = ReplicationConfig { epoch_id: 5002, ..async_replication() };
     let mut promoted = master_with(replication, slave.files, master.now);
     let mut offset = 0;
     while offset < 6000 {
@@ -321,7 +321,7 @@ pub(crate) fn send_status(shard: &mut TestShard, sent: u64) -> Option<SendStatus
 
 #[test]
 fn consumers_see_only_what_all_in_sync_replicas_have() {
-    let mut master = open_async_master();
+    let mut master = open_master();
     let topic = master.create_topic("t", 1);
     fill(&mut master, topic, 0, 1);
     let mut slave = TestSlave::connected_to(&mut master);
@@ -363,7 +363,7 @@ fn a_sync_master_acknowledges_after_its_slave_and_reports_when_there_is_none() {
         mode: ReplicationMode::Sync,
         rejects_below_min: false,
         epoch_id: 7,
-        ..ReplicationConfig::default()
+        ..async_replication()
     };
     let config = ShardConfig { replication: waits.clone(), ..config() };
     let mut master = TestShard::open_in_multi_shard_broker(config, MemoryFiles::default(), START);
@@ -408,12 +408,8 @@ fn a_partitioned_master_acknowledges_nothing() {
     };
     let epoch_id = 7;
     let elected = Some(elected);
-    let waits = ReplicationConfig {
-        mode: ReplicationMode::Sync,
-        epoch_id,
-        elected,
-        ..ReplicationConfig::default()
-    };
+    let waits =
+        ReplicationConfig { mode: ReplicationMode::Sync, epoch_id, elected, ..async_replication() };
     let config = ShardConfig { replication: waits.clone(), ..config() };
     let mut master = TestShard::open_in_multi_shard_broker(config, first.files, first.now);
     let mut slave = TestSlave::connected_to(&mut master);
@@ -443,7 +439,7 @@ fn a_slave_truncates_what_its_master_does_not_have() {
     // The old master keeps writing alone, and the slave is promoted.
     old.handle(Input::ConnectionClosed { connection: SLAVE_LINK });
     fill(&mut old, topic, 9000, 120);
-    let replication = ReplicationConfig { epoch_id: 5002, ..ReplicationConfig::default() };
+    let replication = ReplicationConfig { epoch_id: 5002, ..async_replication() };
     let mut new = master_with(replication, slave.files, old.now);
     fill(&mut new, topic, 200, 5);
 
@@ -472,7 +468,7 @@ fn a_crashed_master_is_electable_at_once_after_replicating_its_successor() {
     slave.pass_time(&mut old, 1000);
     slave.handle(&mut old, Input::Stop);
     old.handle(Input::ConnectionClosed { connection: SLAVE_LINK });
-    let replication = ReplicationConfig { epoch_id: 5002, ..ReplicationConfig::default() };
+    let replication = ReplicationConfig { epoch_id: 5002, ..async_replication() };
     let mut new = master_with(replication, slave.files, old.now);
 
     let mut slave = TestSlave::open(old.files, new.now);
@@ -488,7 +484,7 @@ fn a_crashed_master_is_electable_at_once_after_replicating_its_successor() {
 fn a_promoted_slave_has_what_its_master_had_lost_to_corruption() {
     // Topics are numbered by the second in which their master started.
     let now = Now { wall_ms: 1_800_000_000_000, ..START };
-    let replication = ReplicationConfig { epoch_id: 5001, ..ReplicationConfig::default() };
+    let replication = ReplicationConfig { epoch_id: 5001, ..async_replication() };
     let mut master = master_with(replication, MemoryFiles::default(), now);
     let topic = master.create_topic("t", 1);
     let corrupt_at = master.core.metrics().flushed;
@@ -498,7 +494,7 @@ fn a_promoted_slave_has_what_its_master_had_lost_to_corruption() {
     slave.pass_time(&mut master, 5000);
     master.files.write(corrupt_at, &[0x77; 4096]);
     // The master gives the next topic the same version, and its queue skips offsets.
-    let replication = ReplicationConfig { epoch_id: 5002, ..ReplicationConfig::default() };
+    let replication = ReplicationConfig { epoch_id: 5002, ..async_replication() };
     let mut master = master_with(replication, master.files, master.now);
     assert_eq!(master.core.corrupt_ranges().len(), 1);
     let next = master.create_topic("next", 1);
@@ -506,7 +502,7 @@ fn a_promoted_slave_has_what_its_master_had_lost_to_corruption() {
     slave.connect(&mut master);
     slave.pass_time(&mut master, 600);
     slave.handle(&mut master, Input::Stop);
-    let replication = ReplicationConfig { epoch_id: 5003, ..ReplicationConfig::default() };
+    let replication = ReplicationConfig { epoch_id: 5003, ..async_replication() };
     let mut promoted = master_with(replication, slave.files, master.now);
     assert!(lost != next);
     for topic in [topic, lost, next] {
@@ -524,7 +520,7 @@ fn a_slave_that_was_offline_for_too_long_replicates_from_scratch() {
     let mut slave = TestSlave::connected_to(&mut old);
     slave.pass_time(&mut old, 600);
     // This master has a log of the same name, and no epoch in common with the slave.
-    let replication = ReplicationConfig { epoch_id: 6001, ..ReplicationConfig::default() };
+    let replication = ReplicationConfig { epoch_id: 6001, ..async_replication() };
     let mut other = master_with(replication, MemoryFiles::default(), START);
     let topic = other.create_topic("u", 1);
     fill(&mut other, topic, 0, 30);
@@ -585,7 +581,7 @@ fn a_slave_that_crashed_still_knows_the_epochs_of_its_log() {
     let mut first = open_master();
     let topic = first.create_topic("t", 1);
     fill(&mut first, topic, 0, 100);
-    let replication = ReplicationConfig { epoch_id: 5002, ..ReplicationConfig::default() };
+    let replication = ReplicationConfig { epoch_id: 5002, ..async_replication() };
     let mut master = master_with(replication, first.files, first.now);
     fill(&mut master, topic, 2000, 100);
     let (files, end) = crashed_replica(&mut master);
@@ -597,8 +593,7 @@ fn a_slave_that_crashed_still_knows_the_epochs_of_its_log() {
 
 /// A master that has holes in its log, and the topic of which nothing has expired.
 fn master_with_holes() -> (TestShard, u32) {
-    let replication =
-        ReplicationConfig { epoch_id: 5001, replica_id: 900, ..ReplicationConfig::default() };
+    let replication = ReplicationConfig { epoch_id: 5001, replica_id: 900, ..async_replication() };
     let config = ShardConfig {
         replication,
         retention_ms: 0,

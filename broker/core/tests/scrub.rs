@@ -23,8 +23,12 @@ pub(crate) struct ReplicaPair {
 
 fn open_scrubbing_master(epoch_id: u64, files: MemoryFiles, now: ringmq_core::Now) -> TestShard {
     let address = "master:1".to_owned();
-    let replication =
-        ReplicationConfig { epoch_id, replica_id: 900, address, ..ReplicationConfig::default() };
+    let replication = ReplicationConfig {
+        epoch_id,
+        replica_id: 900,
+        address,
+        ..crate::replicas::async_replication()
+    };
     TestShard::open_at(ShardConfig { replication, scrub_rate: SCRUB_RATE, ..config() }, files, now)
 }
 
@@ -40,7 +44,8 @@ impl ReplicaPair {
     }
 
     fn with_master_that_never_scrubs() -> ReplicaPair {
-        let master = master_with(ReplicationConfig::default(), MemoryFiles::default(), START);
+        let master =
+            master_with(crate::replicas::async_replication(), MemoryFiles::default(), START);
         ReplicaPair::with_master(master)
     }
 

@@ -88,7 +88,7 @@ fn a_change_is_acknowledged_once_replicated_and_outlives_its_segment() {
         slave.pass_time(&mut master, 1500);
     }
     assert!(!slave.files.0.borrow().contains_key(&0), "only snapshots have the settings");
-    let promoted = master_with(ReplicationConfig::default(), slave.files, master.now);
+    let promoted = master_with(crate::replicas::async_replication(), slave.files, master.now);
     assert_eq!(promoted.core.replica_set_settings(), Some(retention_override(1, "30d")));
 }
 
@@ -97,7 +97,7 @@ fn a_slave_receives_the_settings_before_the_log_and_writes_them_if_promoted_earl
     let settings = retention_override(4, "30d");
     let replication = ReplicationConfig {
         replica_set_settings: Arc::clone(&settings),
-        ..ReplicationConfig::default()
+        ..crate::replicas::async_replication()
     };
     let mut master = master_with(replication, MemoryFiles::default(), START);
     master.advance(50);
@@ -119,7 +119,7 @@ fn a_master_records_its_retention_only_for_a_slave_that_retains_less() {
     let with = |replica, retention| ReplicationConfig {
         replica_number: replica,
         retention,
-        ..ReplicationConfig::default()
+        ..crate::replicas::async_replication()
     };
     for shorter in [[1, 99, 30], [30, 1, 30], [30, 30, 1]] {
         let mut master = master_with(with(0, own), MemoryFiles::default(), START);
@@ -152,7 +152,7 @@ fn a_master_records_its_retention_only_for_a_slave_that_retains_less() {
 fn local_overrides_are_written_to_the_log_when_a_slave_has_different_ones() {
     let replication = ReplicationConfig {
         replica_set_settings: retention_override(0, "30d"),
-        ..ReplicationConfig::default()
+        ..crate::replicas::async_replication()
     };
     let mut master = master_with(replication, MemoryFiles::default(), START);
     attach_slave(&mut master, [0; 3], retention_override(0, "30d"));

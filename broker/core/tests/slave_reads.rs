@@ -251,7 +251,7 @@ fn a_reader_that_waits_while_its_slave_catches_up_sees_no_hole_as_corrupt() {
         replication: ReplicationConfig {
             epoch_id: 5001,
             replica_id: 900,
-            ..ReplicationConfig::default()
+            ..crate::replicas::async_replication()
         },
         retention_ms: 0,
         hole_bytes_min: 16 << 10,

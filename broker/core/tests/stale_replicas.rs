@@ -25,7 +25,7 @@ fn a_former_master_keeps_what_its_slaves_acknowledged_until_a_loss_is_accepted()
     let restored = slave.files.deep_copy();
     fill(&mut old, topic, 200, 10);
     slave.pass_time(&mut old, 1000);
-    let replication = ReplicationConfig { epoch_id: 5002, ..ReplicationConfig::default() };
+    let replication = ReplicationConfig { epoch_id: 5002, ..crate::replicas::async_replication() };
     let mut new = master_with(replication, restored, old.now);
 
     let mut former = TestSlave::open(old.files, new.now);
@@ -69,7 +69,7 @@ fn a_master_below_min_in_sync_stores_nothing() {
     let replication = ReplicationConfig {
         mode: ReplicationMode::Sync,
         epoch_id: 7,
-        ..ReplicationConfig::default()
+        ..crate::replicas::async_replication()
     };
     let mut master = TestShard::open_in_multi_shard_broker(
         ShardConfig { replication, ..config() },
@@ -99,7 +99,7 @@ fn sync_master_config(epoch_id: u64) -> ShardConfig {
         mode: ReplicationMode::Sync,
         epoch_id,
         replica_id: 900,
-        ..ReplicationConfig::default()
+        ..crate::replicas::async_replication()
     };
     ShardConfig { replication, ..config() }
 }
