@@ -86,7 +86,7 @@ impl BrokerRpc {
             .await?
             .call(request, self.timeout, |fbb| {
                 let name = Some(fbb.create_string(group));
-                CreateGroup::create(fbb, &CreateGroupArgs { name, settings: None })
+                CreateGroup::create(fbb, &CreateGroupArgs { name, settings: None, declares: false })
             })
             .await
             .map_err(|error| error.on(group))?;

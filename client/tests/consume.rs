@@ -139,7 +139,7 @@ async fn offsets_are_resumed_and_a_new_group_starts_at_the_tail() {
     for round in 0..2u64 {
         let seen = ListenerDeliveryLog::default();
         let builder = client.push_consumer("g").subscribe("t", Filter::all());
-        let consumer = builder.listen(seen.accepting()).await.unwrap();
+        let consumer = builder.from(ConsumeFrom::Last).listen(seen.accepting()).await.unwrap();
         eventually("a queue", || consumer.queues().len() == 1).await;
         // The start offset is committed before anything was consumed.
         assert_eq!(committed_offset(&fake), Some(10 + round * 3));

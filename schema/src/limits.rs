@@ -108,6 +108,8 @@ pub const GROWTH_ENDS_MAX: usize = 4_096;
 pub const MOVED_QUEUES_MAX: usize = 1_024;
 /// Longest name of a broker.
 pub const BROKER_NAME_BYTES_MAX: usize = 127;
+/// The `since_ms` of a group that begins at the first message, unless it is known to have begun later.
+pub const SINCE_FIRST_MESSAGE: u64 = u64::MAX;
 /// Longest name of a rack.
 pub const RACK_NAME_BYTES_MAX: usize = 64;
 /// Largest module of a filter function that a broker can be set to accept. It must fit into a table.

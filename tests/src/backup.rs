@@ -22,6 +22,18 @@ int clock_gettime(clockid_t clock, struct timespec *now) {
 }
 "#;
 
+/// Builds a library for `LD_PRELOAD` that sets a process's wall clock ahead by `CLOCK_ERROR_SECONDS`.
+pub fn wrong_clock_library(directory: &std::path::Path) -> PathBuf {
+    let library = directory.join("clock.so");
+    if !library.exists() {
+        let source = library.with_extension("c");
+        std::fs::write(&source, WRONG_CLOCK_SOURCE).expect("there is space");
+        let mut compiler = Command::new("cc");
+        run_checked(compiler.args(["-shared", "-fPIC", "-o"]).args([&library, &source]));
+    }
+    library
+}
+
 /// The working directory and the S3 endpoint for backup commands.
 #[derive(Debug)]
 pub struct BackupCommandRunner {
@@ -46,13 +58,7 @@ impl BackupCommandRunner {
 
     /// Like [`BackupCommandRunner::command`], with a wall clock that is ahead by this many seconds.
     pub fn command_with_clock_error(&self, line: &str, seconds: i64) -> Command {
-        let library = self.directory.join("clock.so");
-        if !library.exists() {
-            let source = library.with_extension("c");
-            std::fs::write(&source, WRONG_CLOCK_SOURCE).expect("there is space");
-            let mut compiler = Command::new("cc");
-            run_checked(compiler.args(["-shared", "-fPIC", "-o"]).args([&library, &source]));
-        }
+        let library = wrong_clock_library(&self.directory);
         let mut command = self.command(line);
         command.env("LD_PRELOAD", library).env("CLOCK_ERROR_SECONDS", seconds.to_string());
         command

@@ -101,6 +101,12 @@ groups:
         annotations:
           summary: Most delivery attempts of group {{ $labels.consumer_group }} fail.
           manual: docs/runbook.md#ringmqgroupfailing
+      - alert: RingmqUnreadExpire
+        expr: count by (consumer_group, topic) (ringmq_consumer_expiry_seconds or ringmq_consumer_expired_messages) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: Group {{ $labels.consumer_group }} loses unread messages of {{ $labels.topic }} to retention.
+          manual: docs/runbook.md#ringmqunreadexpire
       - alert: RingmqDeadLetters
         expr: sum(increase(ringmq_dead_letters_total[10m]) unless ringmq_dead_letters_unhandled == 0) > 0
         labels: {severity: warning}

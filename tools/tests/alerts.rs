@@ -40,6 +40,7 @@ fn alerts_have_the_thresholds_of_the_findings() {
         (FindingKind::Corruption, "> 0".to_owned()),
         (FindingKind::BrokerOffline, "> 0".to_owned()),
         (FindingKind::UnderReplicated, "> 0".to_owned()),
+        (FindingKind::UnreadExpire, "> 0".to_owned()),
         (FindingKind::DeadLetters, "> 0".to_owned()),
         (FindingKind::NoQuorum, "== 0".to_owned()),
     ] {

@@ -7,6 +7,7 @@ pub use replication::{ElectedEpoch, InSyncMember, InSyncSet, ReplicationConfig, 
 use crate::discard::MessagesByDiscardReason;
 use crate::format::DataFormat;
 use crate::leave_reason::MemberLeaveReason;
+use crate::settings::RETENTION_DEFAULT_MS;
 use ringmq_access::rates::MessageRateLimiters;
 use std::sync::Arc;
 
@@ -116,9 +117,10 @@ pub struct ShardConfig {
     /// A segment has about this many holes at most, the longest ones: each costs memory and disk
     /// time.
     pub holes_per_segment: usize,
-    /// How long messages of a topic are kept unless the topic sets it, ms; 0: for ever. RocketMQ
-    /// `fileReservedTime`, 72 h.
+    /// How long messages of a topic are kept unless the topic sets it, ms; 0: for ever.
     pub retention_ms: u64,
+    /// Somebody has set `retention_ms`. Its default keeps unread messages (`context/unread.rs`).
+    pub is_retention_set: bool,
     /// How many bytes of a topic are kept on this broker unless the topic sets it; 0: any number.
     pub retention_bytes: u64,
     /// After a clock jump the wall clock must hold for this long before messages are deleted by its
@@ -281,6 +283,7 @@ impl ShardConfig {
     /// take effect at once.
     pub(crate) fn apply_live_settings(&mut self, new: &ShardConfig) {
         self.retention_ms = new.retention_ms;
+        self.is_retention_set = new.is_retention_set;
         self.retention_bytes = new.retention_bytes;
         self.deletion_grace_ms = new.deletion_grace_ms;
         self.scrub_rate = new.scrub_rate;
@@ -329,7 +332,8 @@ impl ShardConfig {
             snapshot_interval_ms: 10_000,
             hole_bytes_min: 64 << 10,
             holes_per_segment: 1024,
-            retention_ms: 72 * 3_600_000,
+            retention_ms: RETENTION_DEFAULT_MS,
+            is_retention_set: false,
             retention_bytes: 0,
             clock_hold_ms: 600_000,
             delay_hold_ms: 10_000,
@@ -421,33 +425,8 @@ fn segments_grow_with_the_log() {
     assert_eq!(segment_bytes_at(0, 8192, 4096), 4096);
 }
 
-/// Statistics that the runtime measures, and the shard reports on request.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct HostStats {
-    /// Connections to the shard.
-    pub connections: u32,
-    /// Size of the disk with the data directory.
-    pub disk_bytes: u64,
-    /// Free space on that disk.
-    pub disk_free: u64,
-    /// The broker rejects messages while less than this is free.
-    pub disk_reserve: u64,
-    /// p99 of the time to store and acknowledge a message, µs.
-    pub append_p99_us: u64,
-    /// p99 latency of durable writes, µs.
-    pub flush_p99_us: u64,
-    /// CPU time of the thread that runs the shard, µs.
-    pub busy_us: u64,
-}
-
-impl HostStats {
-    /// A disk is under pressure below this multiple of its minimum free space.
-    const PRESSURE_FACTOR: u64 = 2;
-
-    pub(crate) fn is_low_on_disk(&self) -> bool {
-        self.disk_free < self.disk_reserve.saturating_mul(HostStats::PRESSURE_FACTOR)
-    }
-}
+mod host_stats;
+pub use host_stats::HostStats;
 
 /// Metrics of one shard since it was opened; the runtime publishes them.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -538,6 +517,8 @@ pub struct ShardMetrics {
     pub segments_retired: u64,
     /// Messages that have expired, so consumers can no longer read them.
     pub expired_messages: u64,
+    /// Expired messages that a group had not finished, once for each such group.
+    pub expired_unread: u64,
     /// Messages that were destroyed.
     pub discarded: MessagesByDiscardReason,
     /// Messages in the trash.

@@ -87,4 +87,4 @@ pub use log::ring_file::{RecoveredRingUnits, StagingRingLayout};
 pub use position::LogPosition;
 pub use replica::ShardReplica;
 pub use ringmq_function::{FunctionFaultKind, FunctionLimits as CallLimits};
-pub use shard::{GroupLag, Shard, check_segment_identity};
+pub use shard::{GroupLag, Shard, UnreadExpiry, check_segment_identity};

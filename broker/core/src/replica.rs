@@ -11,7 +11,7 @@ use crate::interface::{CorruptRange, Input, LogFiles, Memory, Now, Outbox, Start
 use crate::log::error::OpenError;
 use crate::replicate::view::ShardReplicationView;
 use crate::settings::ReplicaSetSettings;
-use crate::shard::{GroupLag, Shard};
+use crate::shard::{GroupLag, Shard, UnreadExpiry};
 use ringmq_access::{Caller, User};
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::Frame;
@@ -186,6 +186,14 @@ impl ShardReplica {
     pub fn group_lags(&self) -> Arc<[GroupLag]> {
         match self {
             ShardReplica::Master(shard) => shard.group_lags(),
+            ShardReplica::Slave(_) => Arc::default(),
+        }
+    }
+
+    /// The groups that lose unread messages to retention. Only a master knows them.
+    pub fn unread_expiries(&self) -> Arc<[UnreadExpiry]> {
+        match self {
+            ShardReplica::Master(shard) => shard.unread_expiries(),
             ShardReplica::Slave(_) => Arc::default(),
         }
     }

@@ -68,6 +68,9 @@ impl ReplicaSetSettings {
     }
 }
 
+/// The retention time of a broker on which nobody has set one, as RocketMQ's `fileReservedTime`.
+pub const RETENTION_DEFAULT_MS: u64 = 72 * 3_600_000;
+
 /// The broker settings that delete messages: time in ms, bytes, and the time for tombstones in ms. A
 /// higher number always retains more, and `u64::MAX` is unlimited.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

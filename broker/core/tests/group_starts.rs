@@ -7,6 +7,7 @@ use ringmq_core::{DataFormat, ShardConfig};
 use ringmq_schema::admin::*;
 use ringmq_schema::consume::{BeginGroup, BeginGroupArgs, BeginTopic, BeginTopicArgs};
 use ringmq_schema::error::Status;
+use ringmq_schema::limits::SINCE_FIRST_MESSAGE;
 use ringmq_schema::opcode::Opcode;
 
 /// The `start` of a pop that means the group's start offset.
@@ -17,7 +18,7 @@ fn open_shard_with_topic(log_id: u64) -> (TestShard, u32) {
     TestShard::with_topic(ShardConfig { log_id, ..config() }, "t", 1)
 }
 
-/// How many messages a consumer of `g` with the default start gets.
+/// How many messages a consumer of `g` that starts at the last message gets.
 fn count_popped_from_group_start(shard: &mut TestShard, topic: u32) -> usize {
     PopSpec { start: FROM_GROUP_START, ..PopSpec::new(create_group_with_start(shard, "g"), topic) }
         .pop(shard)
@@ -26,10 +27,14 @@ fn count_popped_from_group_start(shard: &mut TestShard, topic: u32) -> usize {
 
 /// Begins a group in `t`, and returns its id.
 fn create_group_with_start(shard: &mut TestShard, name: &str) -> u32 {
+    begin_group(shard, name, 0)
+}
+
+fn begin_group(shard: &mut TestShard, name: &str, since_ms: u64) -> u32 {
     let id = shard.create_group(name);
     let response = shard.call(Opcode::BeginGroup, &[], |fbb| {
         let topic = Some(fbb.create_string("t"));
-        let topic = BeginTopic::create(fbb, &BeginTopicArgs { topic, since_ms: 0 });
+        let topic = BeginTopic::create(fbb, &BeginTopicArgs { topic, since_ms });
         let topics = Some(fbb.create_vector(&[topic]));
         let group = Some(fbb.create_string(name));
         BeginGroup::create(fbb, &BeginGroupArgs { group, topics, only_ask: false })
@@ -136,4 +141,47 @@ fn a_peer_deletes_no_offsets_and_revives_no_deleted_start() {
     a.create_group("g");
     sync_definitions(&mut b, &mut a);
     assert_eq!(group_start_times(&mut a), [], "that start belongs to the deleted group");
+}
+
+#[test]
+fn a_recorded_start_wins_over_the_first_message() {
+    let (mut a, on_a) = open_shard_with_topic(1);
+    let (mut b, on_b) = open_shard_with_topic(2);
+    produce(&mut b, on_b, 0, 3);
+    [&mut a, &mut b].into_iter().for_each(|shard| shard.advance(5000));
+    count_popped_from_group_start(&mut a, on_a);
+    sync_definitions(&mut a, &mut b);
+    produce(&mut b, on_b, 3, 4);
+    b.advance(60_000);
+    for (group, expected) in [("g", 4), ("new", 7)] {
+        let id = begin_group(&mut b, group, SINCE_FIRST_MESSAGE);
+        let popped = PopSpec { start: FROM_GROUP_START, ..PopSpec::new(id, on_b) }.pop(&mut b);
+        assert_eq!(popped.len(), expected, "{group}");
+    }
+}
+
+#[test]
+fn a_declared_group_starts_at_its_declaration_on_every_broker_until_its_offsets_are_deleted() {
+    // The stamp of a client whose clock is ahead must not postpone the start.
+    for (declares, ahead_ms, expected) in [(true, 0, 4), (true, 30_000, 4), (false, 0, 0)] {
+        let (mut a, _) = open_shard_with_topic(1);
+        let (mut b, on_b) = open_shard_with_topic(2);
+        produce(&mut b, on_b, 0, 3);
+        [&mut a, &mut b].into_iter().for_each(|shard| shard.advance(5000));
+        let change = (a.now.wall_ms as u64 + ahead_ms) << 16;
+        let response = a.call(Opcode::CreateGroup, &[], |fbb| {
+            let name = Some(fbb.create_string("g"));
+            let args = GroupSettingsArgs { change, ..Default::default() };
+            let settings = Some(GroupSettings::create(fbb, &args));
+            CreateGroup::create(fbb, &CreateGroupArgs { name, settings, declares })
+        });
+        assert_eq!(response.status, Status::Ok);
+        sync_definitions(&mut a, &mut b);
+        produce(&mut b, on_b, 3, 4);
+        b.advance(60_000);
+        let mut b = b.reopen();
+        assert_eq!(count_popped_from_group_start(&mut b, on_b), expected);
+        assert_eq!(delete_offsets(&mut b), Status::Ok);
+        assert_eq!(count_popped_from_group_start(&mut b, on_b), 0);
+    }
 }

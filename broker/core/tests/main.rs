@@ -55,3 +55,4 @@ mod torn_tails;
 mod transactions;
 mod trash;
 mod unmatched;
+mod unread;

@@ -58,7 +58,7 @@ fn upsert_group(
             ..Default::default()
         };
         let settings = Some(GroupSettings::create(fbb, &args));
-        CreateGroup::create(fbb, &CreateGroupArgs { name, settings })
+        CreateGroup::create(fbb, &CreateGroupArgs { name, settings, declares: false })
     })
 }
 
@@ -242,6 +242,29 @@ fn a_message_sent_back_survives_a_crash_and_is_delivered_once() {
     fixture.send_back_expecting_ok(&fixture.send_back_args(2));
     fixture.shard.advance(5_000);
     assert_eq!(fixture.read("%RETRY%billing").len(), 2);
+}
+
+/// promise: keeps-unread
+#[test]
+fn retries_and_dead_letters_outlast_the_default_retention_until_the_disk_runs_low() {
+    use crate::unread::{first_offset, pass, set_free_space};
+    let mut fixture = RetryFixture::new(settings(&[1_000], 2, true));
+    for (attempts, is_dead) in [(1, false), (2, true)] {
+        assert_eq!(fixture.send_back_expecting_ok(&fixture.send_back_args(attempts)).0, is_dead);
+    }
+    let name = |prefix| format!("{prefix}billing");
+    let topics = ["%RETRY%", "%DLQ%"].map(|prefix| fixture.topic_id(&name(prefix)).unwrap());
+    let shard = &mut fixture.shard;
+    (0..10).for_each(|_| pass(shard, 86_400_000));
+    assert_eq!(topics.map(|topic| first_offset(shard, topic)), [0, 0]);
+    set_free_space(shard, 0);
+    pass(shard, 0);
+    assert_eq!(topics.map(|topic| first_offset(shard, topic)), [1, 1]);
+    for topic in ["%RETRY%", "%DLQ%"].map(name) {
+        let reports = shard.core.unread_expiries();
+        let found = reports.iter().find(|it| *it.topic == topic).expect("it is reported");
+        assert_eq!((&*found.group, found.expired), ("billing", 1));
+    }
 }
 
 #[test]

@@ -83,7 +83,7 @@ fn replicated_pair(messages: u64) -> (TestShard, TestSlave, u32) {
 fn create_group(master: &mut TestShard, slave: &mut TestSlave) -> u32 {
     let sent = master.send(Opcode::CreateGroup, &[], |fbb| {
         let name = Some(fbb.create_string("g"));
-        CreateGroup::create(fbb, &CreateGroupArgs { name, settings: None })
+        CreateGroup::create(fbb, &CreateGroupArgs { name, settings: None, declares: false })
     });
     master.handle(Input::TurnEnd);
     slave.receive_from(master);

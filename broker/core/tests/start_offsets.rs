@@ -151,7 +151,7 @@ impl MultiShardBroker {
     pub(crate) fn create_group(&mut self, name: &str) -> u32 {
         let response = self.call(0, Opcode::CreateGroup, |fbb| {
             let name = Some(fbb.create_string(name));
-            CreateGroup::create(fbb, &CreateGroupArgs { name, settings: None })
+            CreateGroup::create(fbb, &CreateGroupArgs { name, settings: None, declares: false })
         });
         response.group_id()
     }
@@ -372,7 +372,7 @@ fn a_group_missing_on_a_shard_is_not_returned_to_a_second_client() {
     let mut create = || {
         broker.try_call(0, Opcode::CreateGroup, &[], |fbb| {
             let name = Some(fbb.create_string("billing"));
-            CreateGroup::create(fbb, &CreateGroupArgs { name, settings: None })
+            CreateGroup::create(fbb, &CreateGroupArgs { name, settings: None, declares: false })
         })
     };
     assert!(create().is_none(), "the other shard has not confirmed the group");

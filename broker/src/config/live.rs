@@ -142,6 +142,7 @@ impl LiveConfig {
     /// Fills in the retention and the shared settings, which a shard compares with those of other
     /// replicas.
     pub(crate) fn fill_shard_config(&self, shard: &mut ShardConfig) {
+        shard.is_retention_set = self.base.is_retention_set(&self.current());
         shard.replication.retention = self.base.retention;
         shard.replication.replica_set_settings = Arc::clone(&self.current().settings);
     }
@@ -502,6 +503,26 @@ mod tests {
                 "10s"
             );
         }
+    }
+
+    #[test]
+    fn the_retention_is_set_by_any_source_but_the_default() {
+        let is_set = |live: &LiveConfig| {
+            let mut shard = ShardConfig::new(0, 1, 1);
+            live.fill_shard_config(&mut shard);
+            shard.is_retention_set
+        };
+        let dir = tempfile::tempdir().unwrap();
+        let (config, unset) = live(dir.path(), Layers::default());
+        assert_eq!(super::super::ms(config.retention), ShardConfig::new(0, 1, 1).retention_ms);
+        assert!(!is_set(&unset));
+        for (value, expected) in [("72h", true), ("default", false)] {
+            unset.change(&[("retention", value)], false).unwrap();
+            assert_eq!(is_set(&unset), expected, "{value}");
+        }
+        let mut layers = Layers::default();
+        layers.put("retention", "72h".to_owned(), SettingSource::File("b.toml".into())).unwrap();
+        assert!(is_set(&live(dir.path(), layers).1));
     }
 
     #[test]

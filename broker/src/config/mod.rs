@@ -182,7 +182,7 @@ ringmq_service::settings! {
     /// twice as large, until segment_bytes is reached.
     first_segment_bytes: ByteSize = ByteSize::mib(1);
     /// Retention time for topics that do not set their own, applied to whole segments; 0 means
-    /// unlimited.
+    /// unlimited. Unless it is set, unread messages are kept longer, until disk space runs low.
     retention: Duration = Duration::from_secs(72 * 3600);
     /// Retention size per topic on this broker, unless the topic sets its own; 0 means unlimited.
     retention_bytes: ByteSize = ByteSize(0);
@@ -538,6 +538,7 @@ impl BrokerConfig {
             hole_bytes_min: self.hole_bytes_min.0,
             holes_per_segment: self.max_holes_per_segment,
             retention_ms: ms(self.retention),
+            is_retention_set: false, // `LiveConfig` knows the sources.
             retention_bytes: self.retention_bytes.0,
             clock_hold_ms: ms(self.clock_hold),
             delay_hold_ms: ms(self.delay_hold),
@@ -621,7 +622,11 @@ impl BrokerConfig {
     /// can be used as a file.
     pub fn describe(&self, layers: &Layers) -> String {
         let lines = KEYS.iter().map(|key| {
-            let value = format!("{} = {:?}", key.name, (key.show)(self));
+            // A retention that is set is a hard limit, even with the default's value.
+            let is_unset =
+                key.name == "retention" && layers.source(key.name) == SettingSource::Default;
+            let comment = if is_unset { "#" } else { "" };
+            let value = format!("{comment}{} = {:?}", key.name, (key.show)(self));
             format!("# {}\n{value:<48} # {}\n", key.about, layers.source(key.name))
         });
         lines.collect()

@@ -59,6 +59,9 @@ pub(super) const RETENTION_KEYS: [&str; 3] = ["retention", "retention_bytes", "k
 /// The source of a value that was set for the cluster. `ringmq config set` looks for this text.
 const CLUSTER_SOURCE: &str = "config set, for the cluster";
 
+/// The end of the source of a value that another master has promised.
+const MASTER_SOURCE: &str = "an earlier or current master";
+
 /// A broker's own configuration, before overrides are applied.
 #[derive(Debug, Clone)]
 pub(super) struct ConfigWithoutOverrides {
@@ -160,7 +163,7 @@ impl ConfigWithoutOverrides {
             for (replica, promised) in &settings.retention_by_master {
                 if *replica != config.broker_id && promised.0[index] > retention.0[index] {
                     retention.0[index] = promised.0[index];
-                    sources.insert(key, format!("replica {replica}, an earlier or current master"));
+                    sources.insert(key, format!("replica {replica}, {MASTER_SOURCE}"));
                 }
             }
         }
@@ -192,6 +195,15 @@ impl ConfigWithoutOverrides {
             return "the replica set".to_owned();
         }
         effective.sources.get(key).cloned().unwrap_or_else(|| self.layers.source(key).to_string())
+    }
+
+    /// Whether somebody has set the retention time in force. What an earlier master has promised
+    /// does not count: if that is the default time, that master may have kept unread messages.
+    pub(super) fn is_retention_set(&self, effective: &EffectiveConfig) -> bool {
+        match effective.sources.get("retention") {
+            Some(source) => !source.ends_with(MASTER_SOURCE),
+            None => self.layers.source("retention") != SettingSource::Default,
+        }
     }
 
     /// Rejects a setting that a flag or the environment sets.

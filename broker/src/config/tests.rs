@@ -65,6 +65,7 @@ fn every_limit_is_explained_and_what_is_printed_can_be_read_as_a_file() {
     let mut layers = Layers::default();
     layers.load_file(&file).unwrap();
     assert_eq!(layers.resolve().unwrap(), config);
+    assert_eq!(layers.source("retention"), SettingSource::Default, "it stays unset");
     let none = BrokerConfig { max_lookups: 0, ..BrokerConfig::default() };
     let error = none.check().unwrap_err().to_string();
     assert!(error.contains("max_lookups") && error.contains("above 0"), "{error}");

@@ -6,8 +6,8 @@
 
 use super::shared::{ControlPlaneState, PublishedMetrics, ShardLatencies};
 use hdrhistogram::Histogram;
-use ringmq_core::FilterFunctionStats;
 use ringmq_core::discard::DiscardReason;
+use ringmq_core::{FilterFunctionStats, UnreadExpiry};
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -62,6 +62,7 @@ pub(super) enum MetricSource {
     Function(fn(&FilterFunctionStats) -> u64),
     FunctionFaults,
     Lag(fn(&GroupTopicLagTotal, i64) -> f64),
+    Expiry(fn(&UnreadExpiry) -> Option<f64>),
     ShardFlags(fn(&ControlPlaneState) -> Vec<bool>),
     BrokerGauge(fn(&ControlPlaneState) -> i64),
     BrokerCounter(fn(&ControlPlaneState) -> &AtomicU64),
@@ -422,6 +423,12 @@ pub const METRICS: &[BrokerMetric] = &[
         "Messages that were deleted because of their topic's retention.",
         |p| p.stats.expired_messages,
     ),
+    counter(
+        "ringmq_expired_unread_messages_total",
+        "Expired messages that a consumer group had not finished, once for each such group, and \
+         expired dead letters that were not handled.",
+        |p| p.stats.expired_unread,
+    ),
     BrokerMetric {
         name: "ringmq_discarded_messages_total",
         kind: MetricKind::Counter,
@@ -530,6 +537,20 @@ pub const METRICS: &[BrokerMetric] = &[
             0 => 0.0,
             oldest_ms => (now_ms - oldest_ms).max(0) as f64 / 1e3,
         }),
+    },
+    BrokerMetric {
+        name: "ringmq_consumer_expiry_seconds",
+        kind: MetricKind::Gauge,
+        help: "Time until a group can lose its oldest unread message. Reported in the last quarter \
+               of the retention time, and with the default retention only while space runs low.",
+        source: MetricSource::Expiry(|it| it.time_left_ms.map(|ms| ms as f64 / 1e3)),
+    },
+    BrokerMetric {
+        name: "ringmq_consumer_expired_messages",
+        kind: MetricKind::Gauge,
+        help: "Messages that expired before a group had finished them. Reported for a day, and \
+               until the group has moved past them.",
+        source: MetricSource::Expiry(|it| (it.expired > 0).then_some(it.expired as f64)),
     },
     BrokerMetric {
         name: "ringmq_consumer_recent_attempts",

@@ -10,7 +10,9 @@ use prometheus_client::encoding::{DescriptorEncoder, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
 use ringmq_core::discard::DiscardReason;
-use ringmq_core::{FilterFunctionStats, FunctionFaultKind, LATENESS_BOUNDS_MS, MemberLeaveReason};
+use ringmq_core::{
+    FilterFunctionStats, FunctionFaultKind, LATENESS_BOUNDS_MS, MemberLeaveReason, UnreadExpiry,
+};
 use ringmq_service::tls::PeerDialer;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -84,6 +86,7 @@ impl Collector for BrokerPrometheusCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
         let shards = self.shared.published_metrics();
         let behind = largest_lags(&shards);
+        let expiries = join_expiries(&shards);
         let now_ms = wall_ms();
         for metric in METRICS {
             // The encoder appends these suffixes itself.
@@ -127,6 +130,12 @@ impl Collector for BrokerPrometheusCollector {
                     for ((group, topic), behind) in &behind {
                         let labels = [("consumer_group", &**group), ("topic", &**topic)];
                         out.encode_family(&labels)?.encode_gauge(&value(behind, now_ms))?;
+                    }
+                }
+                MetricSource::Expiry(value) => {
+                    for (it, value) in expiries.iter().filter_map(|it| Some((it, value(it)?))) {
+                        let labels = [("consumer_group", &*it.group), ("topic", &*it.topic)];
+                        out.encode_family(&labels)?.encode_gauge(&value)?;
                     }
                 }
                 MetricSource::MembersLeft => {
@@ -199,6 +208,21 @@ fn largest_lags(shards: &[PublishedMetrics]) -> LagByGroupTopic {
         sorted.truncate(LAGS_MAX);
         return sorted.into_iter().collect();
     }
+    all
+}
+
+/// Joins what the shards report of each group and topic, up to the limit of a scrape.
+fn join_expiries(shards: &[PublishedMetrics]) -> Vec<UnreadExpiry> {
+    let mut all = BTreeMap::new();
+    for it in shards.iter().flat_map(|published| published.expiries.iter()) {
+        let new = || UnreadExpiry { expired: 0, ..it.clone() };
+        let total = all.entry((&it.group, &it.topic)).or_insert_with(new);
+        total.expired += it.expired;
+        total.time_left_ms = total.time_left_ms.into_iter().chain(it.time_left_ms).min();
+    }
+    let mut all: Vec<UnreadExpiry> = all.into_values().collect();
+    all.sort_by_key(|it| std::cmp::Reverse(it.expired));
+    all.truncate(LAGS_MAX);
     all
 }
 
@@ -307,6 +331,11 @@ mod tests {
         shared.publish_lags(0, lag(3, 0));
         shared.publish_functions(0, vec![FilterFunctionStats::default()]);
         shared.publish_lags(1, lag(4, i64::MAX));
+        for (shard, time_left_ms, expired) in [(0, None, 2), (1, Some(1500), 3)] {
+            let (group, topic) = ("billing".into(), "orders".into());
+            let expiry = UnreadExpiry { group, topic, time_left_ms, expired };
+            shared.publish_expiries(shard, [expiry].into());
+        }
         let text = MetricsExporter::new("c", "b", "io_uring", shared, PeerDialer::default())
             .scrape()
             .unwrap();
@@ -317,6 +346,11 @@ mod tests {
             let name = format!("rocketmq_consumer_{name}_messages");
             let line = text.lines().find(|line| line.starts_with(&name)).unwrap();
             assert!(line.ends_with(&format!("}} {value}.0")), "{line}");
+        }
+        for (name, value) in [("expiry_seconds", "1.5"), ("expired_messages", "5.0")] {
+            let name = format!("ringmq_consumer_{name}");
+            let line = text.lines().find(|line| line.starts_with(&name)).unwrap();
+            assert!(line.ends_with(&format!("topic=\"orders\"}} {value}")), "{line}");
         }
         let mut samples: BTreeSet<&str> = BTreeSet::new();
         for line in text.lines().filter(|line| !line.starts_with('#')) {

@@ -12,7 +12,7 @@ use super::users::UserChangeLog;
 use hdrhistogram::Histogram;
 use ringmq_core::moves::QueueMove;
 use ringmq_core::route::{TopicChange, TopicRoutes, UserChange};
-use ringmq_core::{FilterFunctionStats, GroupLag, ShardMetrics};
+use ringmq_core::{FilterFunctionStats, GroupLag, ShardMetrics, UnreadExpiry};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
@@ -47,6 +47,7 @@ pub(crate) struct PublishedMetrics {
     pub(crate) latency: ShardLatencies,
     /// Lag of the consumer groups on the shard's queues.
     pub(crate) lags: Arc<[GroupLag]>,
+    pub(crate) expiries: Arc<[UnreadExpiry]>,
     pub(crate) functions: Vec<FilterFunctionStats>,
 }
 
@@ -206,6 +207,14 @@ impl ControlPlaneState {
         let Some(shard) = self.shards.get(usize::from(shard)) else { return };
         if let Ok(mut slot) = shard.published.try_lock() {
             slot.lags = lags;
+        }
+    }
+
+    /// Publishes the groups that lose unread messages on a shard. Executors call this each second.
+    pub fn publish_expiries(&self, shard: u16, expiries: Arc<[UnreadExpiry]>) {
+        let Some(shard) = self.shards.get(usize::from(shard)) else { return };
+        if let Ok(mut slot) = shard.published.try_lock() {
+            slot.expiries = expiries;
         }
     }
 

@@ -230,6 +230,7 @@ fn run_each_second(executor: &Rc<Executor>) {
         log_rewound_queues(slot, stats.queues_rewound);
         executor.state.control.publish_stats(slot.number, stats, &latency);
         executor.state.control.publish_lags(slot.number, shard.group_lags());
+        executor.state.control.publish_expiries(slot.number, shard.unread_expiries());
         executor.state.control.publish_functions(slot.number, shard.function_usage());
     }
     (0..executor.slots.len())

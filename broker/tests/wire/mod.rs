@@ -143,7 +143,7 @@ impl RawConnection {
     pub fn create_group_at_offset_zero(&mut self, name: &str, topic: u32) {
         let response = self.request(Opcode::CreateGroup, ANY_SHARD, &[], |fbb| {
             let name = Some(fbb.create_string(name));
-            CreateGroup::create(fbb, &CreateGroupArgs { name, settings: None })
+            CreateGroup::create(fbb, &CreateGroupArgs { name, settings: None, declares: false })
         });
         let response = response.expect_ok();
         let table = frame::read_table::<GroupAnswer<'_>>(response.frame().table).unwrap();

@@ -240,6 +240,8 @@ impl Admin {
 
     /// Creates a group on every broker. Consumers also create their group if it does not exist.
     /// Succeeds if the group already exists, unless a setting that you name has another value.
+    /// For the consumers of a group that you create, [`ConsumeFrom::Last`](crate::ConsumeFrom::Last)
+    /// means the end of each topic at this moment.
     ///
     /// ```no_run
     /// # use ringmq::{Client, GroupSpec};
@@ -250,8 +252,13 @@ impl Admin {
     /// # Ok(()) }
     /// ```
     pub async fn create_group(&self, group: impl Into<GroupSpec>) -> Result<()> {
+        self.create_group_on_all(group.into(), true).await
+    }
+
+    /// Creates a group. Unless this `declares` it, it starts with its first consumer.
+    pub(crate) async fn create_group_on_all(&self, group: GroupSpec, declares: bool) -> Result<()> {
         let operation = "create group";
-        let GroupSpec { name, settings, explicit_fields: named } = group.into();
+        let GroupSpec { name, settings, explicit_fields: named } = group;
         let name = name.as_str();
         let settings = settings.as_ref();
         names::check_group(name).map_err(|error| Error::invalid(operation, error).on(name))?;
@@ -273,7 +280,7 @@ impl Admin {
             |fbb| {
                 let name = Some(fbb.create_string(name));
                 let settings = settings.map(|settings| settings.write(fbb, named, stamp));
-                wire::CreateGroup::create(fbb, &wire::CreateGroupArgs { name, settings })
+                wire::CreateGroup::create(fbb, &wire::CreateGroupArgs { name, settings, declares })
             },
         )
         .await?;
@@ -461,7 +468,10 @@ impl Admin {
         let response =
             self.call_broker(broker, RequestHeader::new(Opcode::CreateGroup, operation), |fbb| {
                 let name = Some(fbb.create_string(group));
-                wire::CreateGroup::create(fbb, &wire::CreateGroupArgs { name, settings: None })
+                wire::CreateGroup::create(
+                    fbb,
+                    &wire::CreateGroupArgs { name, settings: None, declares: false },
+                )
             });
         let response = response.await.map_err(|error| error.on(group))?;
         let id = response.read::<wire::GroupAnswer<'_>>(operation)?.group().map(|it| it.id());

@@ -69,7 +69,7 @@ impl GroupAccess {
             client.inner.routes(),
             client.admin().rpc(),
             &group,
-            ConsumeFrom::First,
+            Some(ConsumeFrom::First),
         );
         GroupAccess {
             client,

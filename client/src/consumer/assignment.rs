@@ -375,6 +375,7 @@ impl QueueConsumer {
                 topic_id,
                 group_id: assigned.group_id,
                 lease: self.settings.local_offsets.is_none().then_some(assigned.lease),
+                is_orderly: self.settings.is_orderly(master),
                 generation,
                 filter: Arc::clone(&subscription.filter),
                 inherited: Arc::default(),

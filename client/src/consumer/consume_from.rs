@@ -7,10 +7,12 @@ use std::time::{Instant, SystemTime};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum ConsumeFrom {
     /// At the first message that is still stored.
-    First,
-    /// After the last message that is stored when the group's first consumer of the topic is built.
-    /// The group gets every later message, also from queues and brokers that the topic gets later.
     #[default]
+    First,
+    /// After the last message that is stored when the group is declared with
+    /// [`Admin::create_group`](crate::Admin::create_group), or else when its first consumer of the
+    /// topic is built. The group gets every later message, also from queues and brokers that the
+    /// topic gets later.
     Last,
     /// At the first message stored at or after this time, by the clock of the queue's broker.
     Time(SystemTime),

@@ -109,13 +109,13 @@ impl Foreign {
     }
 
     /// Starts the group in a queue's topic, unless it has started or committed there. Returns the
-    /// queue's first offset if all of its messages came later, as in a queue that was added since.
-    pub fn begin<'a>(&'a self, queue: &'a Queue) -> BoxFuture<'a, Result<Option<u64>>> {
+    /// offsets of the queue's messages from before that start, if the broker records it.
+    pub fn begin<'a>(&'a self, queue: &'a Queue) -> BoxFuture<'a, Result<Option<Range<u64>>>> {
         Box::pin(async move {
             let access = &self.access;
             let rpc = &access.client.admin().rpc();
             let group_starts =
-                &GroupStartTracker::new(&access.group, ConsumeFrom::Last, rpc.clone());
+                &GroupStartTracker::new(&access.group, Some(ConsumeFrom::Last), rpc.clone());
             let first = access.call_queue_host_with_group_id(rpc, queue, |at, group| async move {
                 let route = access.client.inner.routes().get(&queue.topic).await?;
                 let master = route.master(&at.place.broker).ok_or_else(|| {
@@ -126,8 +126,8 @@ impl Foreign {
                 let offsets = rpc
                     .group_queue_offsets(&at.place, group, at.topic_id, at.queue.number_on_host())
                     .await?;
-                let is_new = has_begun && offsets.end_at_group_start.unwrap_or(0) <= offsets.min;
-                Ok(is_new.then_some(offsets.min))
+                let start = offsets.end_at_group_start.unwrap_or(0).max(offsets.min);
+                Ok(has_begun.then_some(offsets.min..start))
             });
             first.await.map_err(|error| error.on(queue.to_string()))
         })

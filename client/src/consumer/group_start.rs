@@ -1,5 +1,6 @@
-//! Start offsets of consumer groups that start at the last message. A group is started in a topic
-//! before its first consumer reads the topic.
+//! Start offsets of consumer groups. A group is started in a topic before its first consumer reads
+//! the topic, if that consumer starts at the last message or does not say where. In the second
+//! case, a new group starts before all messages, and a group that has started keeps its start.
 //!
 //! Each broker records where the topic's queues end at that moment. So the group gets every later
 //! message, no matter when a member acquires a queue. A broker that is reached later, or gets the
@@ -13,6 +14,7 @@ use crate::route::{BrokerRoute, RouteCache};
 use crate::rpc::BrokerRpc;
 use ringmq_schema::consume as wire;
 use ringmq_schema::error::Status;
+use ringmq_schema::limits::SINCE_FIRST_MESSAGE;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement;
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -49,8 +51,10 @@ impl GroupStartAge {
 /// Has each broker record a group's start offsets, and tracks where that has been done.
 pub(super) struct GroupStartTracker {
     group: String,
-    /// Whether the group starts at the last message. Other groups need no recorded start offsets.
-    starts_at_last: bool,
+    /// Whether the consumer starts at the group's recorded start offsets.
+    uses_start_offsets: bool,
+    /// Whether a group that has not started yet starts at the first message.
+    starts_at_first: bool,
     rpc: BrokerRpc,
     state: Mutex<KnownGroupStarts>,
     /// One lock for each broker that is reached later. It is held during the request, so that this
@@ -74,6 +78,11 @@ struct GroupStartResponse {
     group_id: u32,
     /// For each topic, how long ago the group started, in ms; below 0: it has not started.
     start_age_ms_by_topic: Vec<i64>,
+}
+
+/// Whether a consumer starts where brokers have recorded its group's start. `None` is the default.
+pub(super) fn uses_start_offsets(from: Option<ConsumeFrom>) -> bool {
+    matches!(from, None | Some(ConsumeFrom::Last))
 }
 
 fn incarnation_of(broker: &BrokerRoute) -> BrokerIncarnation {
@@ -133,10 +142,11 @@ impl KnownGroupStarts {
 }
 
 impl GroupStartTracker {
-    pub(super) fn new(group: &str, from: ConsumeFrom, rpc: BrokerRpc) -> GroupStartTracker {
+    pub(super) fn new(group: &str, from: Option<ConsumeFrom>, rpc: BrokerRpc) -> GroupStartTracker {
         GroupStartTracker {
             group: group.to_owned(),
-            starts_at_last: from == ConsumeFrom::Last && !group.is_empty(),
+            uses_start_offsets: uses_start_offsets(from) && !group.is_empty(),
+            starts_at_first: from.is_none(),
             rpc,
             state: Mutex::default(),
             request_locks: Mutex::default(),
@@ -155,7 +165,7 @@ impl GroupStartTracker {
         routes: &RouteCache,
         topics: impl Iterator<Item = &Arc<str>>,
     ) -> Result<()> {
-        if !self.starts_at_last {
+        if !self.uses_start_offsets {
             return Ok(());
         }
         let mut brokers = TopicsByBroker::new();
@@ -169,6 +179,9 @@ impl GroupStartTracker {
         }
         let requested_at = Instant::now();
         let record_ages = || {
+            if self.starts_at_first {
+                return;
+            }
             let mut known = self.lock();
             for topic in brokers.values().flat_map(|(_, topics)| topics) {
                 known.keep_oldest_age(
@@ -313,7 +326,8 @@ impl GroupStartTracker {
             let age = |topic: &Arc<str>| {
                 known.start_age_by_topic.get(topic).map(|age| age.current() + backdate)
             };
-            topics.iter().map(|topic| age(topic).map_or(0, |age| age.as_millis() as u64)).collect()
+            let unknown = if self.starts_at_first { SINCE_FIRST_MESSAGE } else { 0 };
+            topics.iter().map(|it| age(it).map_or(unknown, |age| age.as_millis() as u64)).collect()
         };
         let connection = self.rpc.control_connection(&broker.broker).await?;
         let response = connection

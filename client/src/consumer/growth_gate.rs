@@ -104,9 +104,9 @@ impl GrowthGate {
         routes: Arc<RouteCache>,
         rpc: BrokerRpc,
         group: &str,
-        from: ConsumeFrom,
+        from: Option<ConsumeFrom>,
     ) -> GrowthGate {
-        let starts_at_group_start = from == ConsumeFrom::Last;
+        let starts_at_group_start = super::group_start::uses_start_offsets(from);
         let state = Mutex::default();
         GrowthGate { routes, rpc, group: group.into(), starts_at_group_start, state }
     }

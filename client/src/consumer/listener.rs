@@ -9,7 +9,6 @@
 
 use super::lanes::BufferedPayload;
 use super::listener_error::ListenerError;
-use super::queue_assignment::AssignmentId;
 use super::queue_buffer::{DecodedRecord, DeliveryTicket, UnreadableRecord};
 use super::reader::QueueConsumer;
 use super::retry::FailedDelivery;
@@ -251,11 +250,7 @@ impl ListenerWorker {
                 // Pinned, because each wrapper would copy it with its timers.
                 let watched = pin!(async {
                     // The second future starts its timer only if the call waits.
-                    match select(
-                        calling.as_mut(),
-                        pin!(self.wait_for_interrupt(ticket.assignment_id, now)),
-                    )
-                    .await
+                    match select(calling.as_mut(), pin!(self.wait_for_interrupt(ticket, now))).await
                     {
                         Either::Left((Ok(result), _)) => result.map_err(|error| {
                             is_final = is_final_failure(batch, &error);
@@ -275,7 +270,7 @@ impl ListenerWorker {
                 && interrupt.is_some()
                 && self.settings.is_blocking
             {
-                if !self.reader.buffer.orderly {
+                if !ticket.is_orderly {
                     let _counted = self.reader.buffer.count_overdue_call();
                     self.retry_all(batch, error, interrupt, false);
                     drop(calling.await);
@@ -288,13 +283,17 @@ impl ListenerWorker {
         result.map_err(|error| self.retry_all(batch, &error, interrupt, is_final)).is_ok()
     }
 
-    async fn wait_for_interrupt(&self, id: AssignmentId, started_at: Instant) -> InterruptReason {
+    async fn wait_for_interrupt(
+        &self,
+        ticket: &DeliveryTicket,
+        started_at: Instant,
+    ) -> InterruptReason {
         let timeout_at = started_at + self.settings.timeout;
-        let watches_lease = self.reader.buffer.orderly && !self.settings.is_blocking;
+        let watches_lease = ticket.is_orderly && !self.settings.is_blocking;
         let mut now = started_at;
         while watches_lease
             && now < timeout_at
-            && let Some(lease) = self.reader.buffer.lease(id)
+            && let Some(lease) = self.reader.buffer.lease(ticket.assignment_id)
         {
             if !lease.is_valid(now) {
                 return InterruptReason::LeaseExpired;
@@ -348,7 +347,7 @@ impl ListenerWorker {
         tracing::warn!(queue = %record.queue(), offset, attempt, error, "a listener failed");
         let is_local = self.reader.settings.local_offsets.is_some();
         let payload = BufferedPayload::Retry(Box::new(record));
-        if (feed.orderly || is_local) && !is_final && attempt < self.reader.max_attempts() {
+        if (ticket.is_orderly || is_local) && !is_final && attempt < self.reader.max_attempts() {
             let pause =
                 self.settings.backoff.unwrap_or_else(|| self.reader.doubling_pause(attempt));
             return feed.schedule_retry(ticket, payload.next_attempt(), pause);
@@ -361,7 +360,7 @@ impl ListenerWorker {
         self.reader.send_back(FailedDelivery {
             ticket,
             payload,
-            dead_letter: feed.orderly || is_final,
+            dead_letter: ticket.is_orderly || is_final,
             error,
         });
     }

@@ -161,6 +161,7 @@ impl QueueConsumer {
             place,
             generation: 0,
             lease: None,
+            is_orderly: false,
             filter: Arc::clone(filter),
         })
     }

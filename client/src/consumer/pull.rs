@@ -40,7 +40,7 @@ pub struct PullConsumerBuilder {
     subscriptions: Vec<(String, Filter)>,
     assigned: Vec<(Queue, Filter)>,
     assigned_topics: Vec<(Arc<str>, Arc<Filter>)>,
-    from: ConsumeFrom,
+    from: Option<ConsumeFrom>,
     max_records: usize,
     limits: BufferLimits,
     auto_commit: Option<Duration>,
@@ -91,7 +91,7 @@ impl PullConsumerBuilder {
             subscriptions: Vec::new(),
             assigned: Vec::new(),
             assigned_topics: Vec::new(),
-            from: ConsumeFrom::default(),
+            from: None,
             max_records: 1024,
             limits: BufferLimits {
                 queue_records: 4096,
@@ -134,10 +134,10 @@ impl PullConsumerBuilder {
         self
     }
 
-    /// Where to start in queues for which the group never committed. Default: after the last
-    /// message.
+    /// Where to start in queues for which the group never committed. Default: a new group starts at
+    /// the first message, and so does a consumer without a group.
     pub fn from(mut self, from: ConsumeFrom) -> PullConsumerBuilder {
-        self.from = from;
+        self.from = Some(from);
         self
     }
 
@@ -287,10 +287,11 @@ impl PullConsumerBuilder {
                 release_timeout: self.release_timeout,
                 session_timeout: SessionTimeout::DEFAULT,
                 concurrency: 0,
+                orderly: false,
                 retry_topic: None,
                 local_offsets: None,
             };
-            let feed = FetchBuffer::new(self.limits, false, self.on_missed)
+            let feed = FetchBuffer::new(self.limits, self.on_missed)
                 .with_callbacks(self.callbacks)
                 .with_unflushed_reads(self.reads_unflushed);
             let reader = QueueConsumer::new(&self.client, settings, feed)?;

@@ -16,7 +16,6 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::filter::Filter;
 use crate::record::Record;
 use crate::types::Queue;
-use ringmq_schema::admin::MessageType;
 use ringmq_schema::names;
 use std::fmt::Display;
 use std::path::PathBuf;
@@ -30,7 +29,7 @@ pub struct PushConsumerBuilder {
     client: Client,
     group: String,
     subscriptions: Vec<(String, Filter)>,
-    from: ConsumeFrom,
+    from: Option<ConsumeFrom>,
     concurrency: usize,
     limits: BufferLimits,
     listener_settings: ListenerSettings,
@@ -71,7 +70,7 @@ impl PushConsumerBuilder {
             client,
             group,
             subscriptions: Vec::new(),
-            from: ConsumeFrom::default(),
+            from: None,
             concurrency: 20,
             limits: BufferLimits {
                 queue_records: 1000,
@@ -103,9 +102,10 @@ impl PushConsumerBuilder {
         self
     }
 
-    /// Where the group starts in queues that are new to it. Default: after the last message.
+    /// Where the group starts in queues that are new to it. Default: a new group starts at the
+    /// first message, and a broadcasting consumer after the last.
     pub fn from(mut self, from: ConsumeFrom) -> PushConsumerBuilder {
-        self.from = from;
+        self.from = Some(from);
         self
     }
 
@@ -261,6 +261,8 @@ impl PushConsumerBuilder {
     /// delivered again after a backoff, to any member. After the group's maximum number of attempts
     /// it goes to the dead-letter topic `%DLQ%group`, and at once with
     /// [`ListenerError::dead_letter`](crate::ListenerError::dead_letter).
+    ///
+    /// In a FIFO topic, this is [`PushConsumerBuilder::listen_orderly`].
     pub async fn listen<L, F, E>(self, listener: L) -> Result<PushConsumer>
     where
         L: Fn(Record) -> F + Send + Sync + 'static,
@@ -346,10 +348,11 @@ impl PushConsumerBuilder {
             release_timeout: self.release_timeout,
             session_timeout: self.session_timeout,
             concurrency: self.concurrency,
+            orderly,
             retry_topic: local.is_none().then_some(retry_topic),
             local_offsets: local,
         };
-        let feed = FetchBuffer::new(self.limits, orderly, self.on_missed)
+        let feed = FetchBuffer::new(self.limits, self.on_missed)
             .with_callbacks(self.callbacks)
             .with_unflushed_reads(self.reads_unflushed);
         let reader = QueueConsumer::new(&self.client, settings, feed)?;
@@ -365,9 +368,6 @@ impl PushConsumerBuilder {
             // The join error is the one to report, so the result of closing is ignored.
             let _ = consumer.close(Duration::from_secs(1)).await;
             return Err(error);
-        }
-        if !orderly {
-            warn_of_fifo_topics(&consumer.inner.reader);
         }
         Ok(consumer)
     }
@@ -388,18 +388,6 @@ impl PushConsumerBuilder {
             };
             LocalOffsetStore::open(path, &self.group).await.map(Some)
         })
-    }
-}
-
-fn warn_of_fifo_topics(reader: &QueueConsumer) {
-    for TopicSubscription { topic, .. } in &reader.settings.subscriptions {
-        let route = reader.routes.cached_if_online(topic);
-        if route
-            .is_some_and(|route| route.masters().any(|it| it.message_type == MessageType::Fifo.0))
-        {
-            let group = &reader.settings.group;
-            tracing::warn!(group, %topic, "a concurrent listener does not keep the order of this FIFO topic: use listen_orderly");
-        }
     }
 }
 

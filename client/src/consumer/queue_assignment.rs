@@ -26,6 +26,8 @@ pub(super) struct QueueAssignment {
     pub(super) filter: Arc<Filter>,
     /// `None` if no group assigned the queue.
     pub(super) lease: Option<QueueLease>,
+    /// Its records are delivered one at a time, or one for each message group.
+    pub(super) is_orderly: bool,
     pub(super) inherited: Arc<InheritedAttempts>,
 }
 

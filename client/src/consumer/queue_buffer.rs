@@ -114,6 +114,7 @@ pub(super) struct DeliveryTicket {
     /// Size of the record, as the queue counts it.
     pub(super) bytes: u32,
     pub(super) lane: MessageGroupLaneId,
+    pub(super) is_orderly: bool,
 }
 
 /// A record taken from the buffer and decoded, about to be delivered to the application.
@@ -291,8 +292,9 @@ impl QueueBuffer {
         let BufferedRecord { offset, bytes, payload, .. } = record;
         self.in_process += 1;
         self.delivered_to = self.delivered_to.max(offset + 1);
+        let is_orderly = self.assignment.is_orderly;
         UnverifiedRecord {
-            ticket: DeliveryTicket { assignment_id: id, offset, bytes, lane },
+            ticket: DeliveryTicket { assignment_id: id, offset, bytes, lane, is_orderly },
             payload,
             queue: Arc::clone(&self.assignment.queue),
             shard: self.assignment.place.shard,

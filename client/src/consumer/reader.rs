@@ -30,10 +30,11 @@ use crate::queues::BrokerShard;
 use crate::registration::ProducerOrConsumerRegistration;
 use crate::registration::display_name;
 use crate::retry::RetryDeadline;
-use crate::route::RouteCache;
+use crate::route::{BrokerRoute, RouteCache};
 use crate::rpc::BrokerRpc;
 use crate::trace::MessageTracer;
 use crate::types::Queue;
+use ringmq_schema::admin::MessageType;
 use ringmq_schema::consume::{GroupLeave, GroupLeaveArgs, LeaveReason, MemberId};
 use ringmq_schema::error::Status;
 use ringmq_schema::limits::{ATTEMPTS_MAX_DEFAULT, RETRY_DELAYS_MS};
@@ -63,7 +64,8 @@ pub(super) struct TopicSubscription {
 pub(super) struct QueueConsumerSettings {
     pub(super) group: String,
     pub(super) subscriptions: Vec<TopicSubscription>,
-    pub(super) from: ConsumeFrom,
+    /// `None`: at the group's recorded start, or else at the first message.
+    pub(super) from: Option<ConsumeFrom>,
     /// How often offsets are committed, besides on release and close; `None`: only by the user.
     pub(super) commit_interval: Option<Duration>,
     /// A queue is released only after the user has committed its position, or after
@@ -76,10 +78,19 @@ pub(super) struct QueueConsumerSettings {
     pub(super) poll_interval_max: Duration,
     /// Maximum number of concurrent listener calls; 0 for a pull consumer.
     pub(super) concurrency: usize,
+    /// The listener is orderly in all topics.
+    pub(super) orderly: bool,
     /// Topic of the messages that members of the group sent back. It is one of the subscriptions.
     pub(super) retry_topic: Option<Arc<str>>,
     /// Offsets of a broadcasting consumer, which reads every queue; `None` for others.
     pub(super) local_offsets: Option<Arc<LocalOffsetStore>>,
+}
+
+impl QueueConsumerSettings {
+    /// Whether a topic's queues on this broker are orderly. In a FIFO topic, every listener is.
+    pub(super) fn is_orderly(&self, broker: &BrokerRoute) -> bool {
+        self.orderly || self.concurrency > 0 && broker.message_type == MessageType::Fifo.0
+    }
 }
 
 /// The shared core of push and pull consumers: it acquires queues, fetches from them and commits
@@ -341,7 +352,7 @@ impl QueueConsumer {
     pub(super) async fn release_queue(&self, id: AssignmentId) {
         let feed = &self.buffer;
         let mut until = deadline::after(self.settings.release_timeout);
-        if feed.orderly {
+        if feed.assignment(id).is_some_and(|assignment| assignment.is_orderly) {
             let last_call = deadline::after(CATCH_UP_TIMEOUT);
             feed.wait_until(last_call, || feed.is_drained(Some(id), 0, last_call)).await;
             feed.stop_delivering(Some(id));

@@ -97,7 +97,13 @@ mod tests {
     #[test]
     fn the_longest_call_is_reported_from_the_second_check_on() {
         let running = RunningListenerCalls::new(3);
-        let ticket = |id, offset| DeliveryTicket { assignment_id: id, offset, bytes: 0, lane: 0 };
+        let ticket = |id, offset| DeliveryTicket {
+            assignment_id: id,
+            offset,
+            bytes: 0,
+            lane: 0,
+            is_orderly: false,
+        };
         let longest = || {
             running.longest_running_call(|id| (id != 9).then_some(id)).map(|(id, at, _)| (id, at))
         };

@@ -218,7 +218,8 @@ impl QueueConsumer {
         if !is_idle {
             self.mark_failed();
             let grace = until.saturating_duration_since(Instant::now()) / 4;
-            keeps_queues = self.buffer.orderly && timeout(grace, workers.join()).await.is_err();
+            let is_orderly = self.settings.orderly || self.buffer.has_orderly_queues();
+            keeps_queues = is_orderly && timeout(grace, workers.join()).await.is_err();
         }
         let committed = self.commit_on_close(until, !keeps_queues).await;
         if let Some(local) = &self.settings.local_offsets {

@@ -114,7 +114,7 @@ impl QueueConsumer {
     pub(super) async fn renew_leases_at_slaves(self: Arc<Self>, broker: Arc<str>) {
         let mut by_shard: HashMap<u16, Vec<(AssignmentId, QueueAssignment)>> = HashMap::new();
         for (id, assignment, revoked) in self.buffer.assignments_with_revoked_flag(&broker) {
-            if !revoked && assignment.lease.is_some() && !self.buffer.orderly {
+            if !revoked && assignment.lease.is_some() && !assignment.is_orderly {
                 by_shard.entry(assignment.place.shard).or_default().push((id, assignment));
             }
         }

@@ -2,7 +2,7 @@
 //! message.
 
 use super::consume_from::ConsumeFrom;
-use super::group_start::{BACKDATE_MARGIN, STRAGGLER_TIMEOUT};
+use super::group_start::{BACKDATE_MARGIN, STRAGGLER_TIMEOUT, uses_start_offsets};
 use super::local_offsets::{LocalOffsetStore, QueueStartOffset};
 use super::missed::{Missed, MissedCause};
 use super::queue_assignment::QueueAssignment;
@@ -61,10 +61,13 @@ impl QueueConsumer {
         let QueueAssignment { queue, place, topic_id, group_id, generation, inherited, .. } =
             assignment;
         // All messages in the retry topic are still to be consumed.
-        let from =
-            if self.is_retry_topic(&queue.topic) { ConsumeFrom::First } else { self.settings.from };
+        let from = if self.is_retry_topic(&queue.topic) {
+            Some(ConsumeFrom::First)
+        } else {
+            self.settings.from
+        };
         let mut has_start_offsets = false;
-        if from == ConsumeFrom::Last && *group_id != 0 {
+        if uses_start_offsets(from) && *group_id != 0 {
             let broker = self.master_of(queue)?;
             has_start_offsets =
                 self.group_starts.record_start_on_broker(&broker, &queue.topic, *group_id).await?;
@@ -87,12 +90,10 @@ impl QueueConsumer {
             return Ok((committed, Some(committed)));
         }
         let start = match from {
-            ConsumeFrom::First => offsets.min,
             // A queue without a recorded end was empty when the group started, or did not exist.
-            ConsumeFrom::Last if has_start_offsets => {
-                offsets.end_at_group_start.unwrap_or(0).max(offsets.min)
-            }
-            ConsumeFrom::Last => match self.topics_assigned_at.get() {
+            _ if has_start_offsets => offsets.end_at_group_start.unwrap_or(0).max(offsets.min),
+            None | Some(ConsumeFrom::First) => offsets.min,
+            Some(ConsumeFrom::Last) => match self.topics_assigned_at.get() {
                 Some(began) if *group_id == 0 => {
                     let since =
                         clock::encode_instant(began.checked_sub(BACKDATE_MARGIN).unwrap_or(*began));
@@ -102,7 +103,7 @@ impl QueueConsumer {
                 }
                 _ => offsets.max,
             },
-            ConsumeFrom::Time(_) => {
+            Some(from @ ConsumeFrom::Time(_)) => {
                 self.background_rpc
                     .search_offset(
                         place,
@@ -176,8 +177,8 @@ impl QueueConsumer {
             let id = queue.number_on_host();
             if local.find(&queue, queue.topic_incarnation(master.topic_id)).is_none() {
                 let at_ms = match self.settings.from {
-                    ConsumeFrom::Last => local.new_queue_search_time_ms(&queue),
-                    from => from.search_timestamp_ms(),
+                    None | Some(ConsumeFrom::Last) => local.new_queue_search_time_ms(&queue),
+                    Some(from) => from.search_timestamp_ms(),
                 };
                 let shard = by_shard.entry(master.shard_of(id)).or_default();
                 shard.push((master.topic_id, id, at_ms));

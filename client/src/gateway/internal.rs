@@ -307,3 +307,9 @@ pub fn acting_for_mqtt(
         is_mqtt: true,
     })
 }
+
+/// Creates the group of a subscription. Unlike a declared group, it gets no message from before its
+/// first consumer.
+pub async fn create_subscription_group(admin: &Admin, group: crate::GroupSpec) -> Result<()> {
+    admin.create_group_on_all(group, false).await
+}

@@ -145,7 +145,8 @@ pub(super) async fn subscribe(
     }
     // The user creates the group, so that brokers apply its limit on groups. It needs no permission
     // to alter it.
-    owner.identity.user_client.admin.create_group(GroupSpec::new(&**group)).await?;
+    let admin = &owner.identity.user_client.admin;
+    ringmq::gateway::create_subscription_group(admin, GroupSpec::new(&**group)).await?;
     amqp.admin.update_group(GroupSpec::new(&**group).note(note)).await?;
     Ok(guard)
 }

@@ -237,12 +237,13 @@ async fn create_group(
     group: &str,
     qos: u8,
 ) -> Result<(), MqttRejection> {
-    let mut created = identity.user_client.admin.create_group(group_spec(group, qos)).await;
+    let create = |admin| ringmq::gateway::create_subscription_group(admin, group_spec(group, qos));
+    let mut created = create(&identity.user_client.admin).await;
     // Brokers of 0.2.0 deny it. They have no limits, and the gateway has checked the ACLs.
     if created.as_ref().is_err_and(|error| error.status() == Some(Status::Denied))
         && has_broker_of_0_2_0(&mqtt.admin).await
     {
-        created = mqtt.admin.create_group(group_spec(group, qos)).await;
+        created = create(&mqtt.admin).await;
     }
     match created {
         Err(error) if error.kind() == ErrorKind::Denied => {

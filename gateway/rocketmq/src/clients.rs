@@ -66,6 +66,8 @@ pub(crate) struct ConsumeMode {
 
 /// The `consume_from` of a consumer that reads every queue from its first message.
 pub(crate) const FROM_FIRST: &str = "CONSUME_FROM_FIRST_OFFSET";
+/// The `consume_from` of a consumer that searches for its start by time.
+pub(crate) const FROM_TIMESTAMP: &str = "CONSUME_FROM_TIMESTAMP";
 
 impl Default for ConsumeMode {
     fn default() -> ConsumeMode {

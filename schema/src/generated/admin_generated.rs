@@ -3316,6 +3316,7 @@ impl<'a> ::flatbuffers::Follow<'a> for CreateGroup<'a> {
 impl<'a> CreateGroup<'a> {
   pub const VT_NAME: ::flatbuffers::VOffsetT = 4;
   pub const VT_SETTINGS: ::flatbuffers::VOffsetT = 6;
+  pub const VT_DECLARES: ::flatbuffers::VOffsetT = 8;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -3329,6 +3330,7 @@ impl<'a> CreateGroup<'a> {
     let mut builder = CreateGroupBuilder::new(_fbb);
     if let Some(x) = args.settings { builder.add_settings(x); }
     if let Some(x) = args.name { builder.add_name(x); }
+    builder.add_declares(args.declares);
     builder.finish()
   }
 
@@ -3347,6 +3349,15 @@ impl<'a> CreateGroup<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<GroupSettings>>(CreateGroup::VT_SETTINGS, None)}
   }
+  /// A user declares the group ahead of its consumers. If they start at the last message, they start where their topics end
+  /// at this moment.
+  #[inline]
+  pub fn declares(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(CreateGroup::VT_DECLARES, Some(false)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for CreateGroup<'_> {
@@ -3357,6 +3368,7 @@ impl ::flatbuffers::Verifiable for CreateGroup<'_> {
     v.visit_table(pos)?
      .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("name", Self::VT_NAME, true)?
      .visit_field::<::flatbuffers::ForwardsUOffset<GroupSettings>>("settings", Self::VT_SETTINGS, false)?
+     .visit_field::<bool>("declares", Self::VT_DECLARES, false)?
      .finish();
     Ok(())
   }
@@ -3364,6 +3376,7 @@ impl ::flatbuffers::Verifiable for CreateGroup<'_> {
 pub struct CreateGroupArgs<'a> {
     pub name: Option<::flatbuffers::WIPOffset<&'a str>>,
     pub settings: Option<::flatbuffers::WIPOffset<GroupSettings<'a>>>,
+    pub declares: bool,
 }
 impl<'a> Default for CreateGroupArgs<'a> {
   #[inline]
@@ -3371,6 +3384,7 @@ impl<'a> Default for CreateGroupArgs<'a> {
     CreateGroupArgs {
       name: None, // required field
       settings: None,
+      declares: false,
     }
   }
 }
@@ -3387,6 +3401,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> CreateGroupBuilder<'a, 'b, A>
   #[inline]
   pub fn add_settings(&mut self, settings: ::flatbuffers::WIPOffset<GroupSettings<'b >>) {
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<GroupSettings>>(CreateGroup::VT_SETTINGS, settings);
+  }
+  #[inline]
+  pub fn add_declares(&mut self, declares: bool) {
+    self.fbb_.push_slot::<bool>(CreateGroup::VT_DECLARES, declares, false);
   }
   #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> CreateGroupBuilder<'a, 'b, A> {
@@ -3409,6 +3427,7 @@ impl ::core::fmt::Debug for CreateGroup<'_> {
     let mut ds = f.debug_struct("CreateGroup");
       ds.field("name", &self.name());
       ds.field("settings", &self.settings());
+      ds.field("declares", &self.declares());
       ds.finish()
   }
 }

@@ -6820,7 +6820,7 @@ impl<'a> BeginTopic<'a> {
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(BeginTopic::VT_TOPIC, None).unwrap()}
   }
   /// The group began in the topic this long ago at another broker, ms: it starts at what was stored since then. 0: it
-  /// begins at this moment.
+  /// begins at this moment, or at its declaration. 2^64 - 1: at the first message, unless the broker knows when it began.
   #[inline]
   pub fn since_ms(&self) -> u64 {
     // Safety:

@@ -164,7 +164,7 @@ impl AppInstance {
         if self.member.is_canary { canary_group(&self.name) } else { self.name.clone() }
     }
 
-    /// A canary must get its messages from the default start too.
+    /// A canary must get its messages also if it starts at the last one.
     pub(crate) fn start_position(&self) -> ConsumeFrom {
         if self.member.is_canary && self.plan.has_defaults {
             ConsumeFrom::Last

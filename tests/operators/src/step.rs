@@ -40,9 +40,9 @@ pub enum HistoryTopic {
 pub enum HistoryGroup {
     /// Pulls and commits, and starts at the first message.
     Earliest,
-    /// Pulls and commits, and starts after the last message.
+    /// Pulls and commits, and chooses to start after the last message.
     Latest,
-    /// Pops and acknowledges, and starts after the last message.
+    /// Pops and acknowledges, and has the default start.
     Pop,
 }
 

@@ -322,7 +322,7 @@ impl ProcessDriver {
                 Ok(StepStatus::Done)
             }
             HistoryStep::Consume { group, topic, max, .. } => {
-                let from = (group == HistoryGroup::Earliest).then_some(ConsumeFrom::First);
+                let from = (group == HistoryGroup::Latest).then_some(ConsumeFrom::Last);
                 application.pull(client, (&group.to_string(), from), topic, max as usize).await?;
                 Ok(StepStatus::Done)
             }

@@ -168,7 +168,8 @@ fn deleting_the_offsets_of_a_dropped_topic_ends_its_lag_and_keeps_the_others() {
         assert_eq!(lag(&client, "g", "dropped").await, None);
         assert_eq!(lag(&client, "g", "kept").await, Some(3));
         assert!(!cluster.cli("group ls -o wide").output().stdout.contains("dropped"));
-        consume(&client, "g", "dropped", 0).await;
-        assert_eq!(lag(&client, "g", "dropped").await, Some(0), "it starts as a new group");
+        // It starts as a new group.
+        consume(&client, "g", "dropped", 16).await;
+        assert_eq!(lag(&client, "g", "dropped").await, Some(0));
     });
 }

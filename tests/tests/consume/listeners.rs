@@ -3,7 +3,11 @@
 
 use super::progress::{SHORT_WAIT, one_queue, push, simple};
 use super::support::{DeliveryLog, GROUP, dead_letters, pull_from_first, wait_for_no_lag};
-use ringmq::{ConsumeFrom, ErrorKind, Filter, GroupSpec, ListenerError, Message, Queue, TopicSpec};
+use ringmq::{
+    ConsumeFrom, ErrorKind, Filter, GroupSpec, ListenerError, Message, MessageType, Queue,
+    TopicSpec,
+};
+use ringmq_test_kit::messages::{body_text, send_messages};
 use ringmq_test_kit::numbered::number_of;
 use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, until};
 use std::future::ready;
@@ -226,4 +230,37 @@ fn a_close_fails_while_a_blocking_call_that_has_timed_out_still_runs() {
 #[test]
 fn a_close_waits_for_a_blocking_call_that_has_timed_out() {
     close_beside_overdue_call(WAIT_TIMEOUT, Duration::from_secs(1)).unwrap();
+}
+
+#[test]
+fn listen_keeps_the_order_of_a_fifo_topic_and_stays_concurrent_in_another() {
+    let ledger = TopicSpec::new("ledger").queues(1).message_type(MessageType::Fifo);
+    let cluster = Cluster::builder().broker("a").topic("orders", 1).topic_with(ledger).start();
+    cluster.with_client(async |client| {
+        for topic in ["ledger", "orders"] {
+            let message = |body: &'static str| Message::new(topic, body).group("one");
+            send_messages(client, ["first", "second"].map(message)).await;
+        }
+        // The first call of each topic's first message fails.
+        let calls = DeliveryLog::default();
+        let listener = calls.logging(|it| {
+            ready(if it.body() == b"first" && it.delivery_attempt() == 1 {
+                Err("no")
+            } else {
+                Ok(())
+            })
+        });
+        let consumer = push(client).subscribe("ledger", Filter::all()).concurrency(1);
+        let consumer = consumer.listen(listener).await.unwrap();
+        let bodies = |topic: &str| {
+            let calls = calls.0.lock().unwrap();
+            let of_topic = calls.iter().filter(|(it, _)| &*it.queue().topic == topic);
+            of_topic.map(|(it, _)| body_text(it)).collect::<Vec<_>>()
+        };
+        let has_second = |topic| bodies(topic).iter().any(|it| it == "second");
+        until("both are consumed", async || has_second("ledger") && has_second("orders")).await;
+        assert_eq!(bodies("ledger"), ["first", "first", "second"]);
+        assert_eq!(bodies("orders")[..2], ["first", "second"]);
+        consumer.close(WAIT_TIMEOUT).await.unwrap();
+    });
 }

@@ -279,7 +279,7 @@ fn a_stream_receives_only_new_messages_that_match_its_filter() {
         send_bodies(client, "orders", 0..10).await;
         // The consumer gets no message that was sent before it was built.
         let builder = client.simple_consumer("billing").subscribe("orders", Filter::tags("paid"));
-        let consumer = builder.build().await.unwrap();
+        let consumer = builder.from(ConsumeFrom::Last).build().await.unwrap();
         let mut messages = consumer.messages();
         let sending = async {
             let message = |n: u32| {

@@ -194,6 +194,28 @@ tests:
               summary: "Consumers of a waited although there were messages. Please report it."
               manual: docs/runbook.md#ringmqfault
       - {eval_time: 20m, alertname: RingmqFault}
+  # An expiry is announced at five minutes, and its loss is reported from ten to fifteen.
+  - interval: 30s
+    input_series:
+      - {series: 'ringmq_consumer_expiry_seconds{instance="a",consumer_group="billing",topic="orders"}', values: '_x10 300-30x9 stale'}
+      - {series: 'ringmq_consumer_expired_messages{instance="a",consumer_group="billing",topic="orders"}', values: '_x20 7x9 stale'}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: RingmqUnreadExpire}
+      - eval_time: 6m
+        alertname: RingmqUnreadExpire
+        exp_alerts:
+          - exp_labels: {severity: critical, consumer_group: billing, topic: orders}
+            exp_annotations:
+              summary: "Group billing loses unread messages of orders to retention."
+              manual: docs/runbook.md#ringmqunreadexpire
+      - eval_time: 13m
+        alertname: RingmqUnreadExpire
+        exp_alerts:
+          - exp_labels: {severity: critical, consumer_group: billing, topic: orders}
+            exp_annotations:
+              summary: "Group billing loses unread messages of orders to retention."
+              manual: docs/runbook.md#ringmqunreadexpire
+      - {eval_time: 17m, alertname: RingmqUnreadExpire}
   # The letter is handled after two minutes.
   - interval: 30s
     input_series:

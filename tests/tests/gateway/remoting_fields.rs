@@ -131,7 +131,8 @@ fn a_group_reads_an_added_queue_from_its_first_message() {
             &format!("consumerGroup={group}&topic=t&queueId=0&commitOffset=1"),
         ));
     }
-    assert_eq!(query_offset(broker, "g", 1).code, 22, "these messages are older than the group");
+    let start = query_offset(broker, "g", 1).numeric_field("offset");
+    assert_eq!(start, 2, "these messages are older than the group");
     site.run(async |client| {
         client.admin().update_topic(TopicSpec::new("t").queues(3)).await.unwrap()
     });
@@ -145,6 +146,18 @@ fn a_group_reads_an_added_queue_from_its_first_message() {
     for group in ["g", "migrated"] {
         expect_ok(broker.call(HEART_BEAT, &[], &heartbeat_body("c", group, "t")));
         assert_eq!(query_offset(broker, group, 2).numeric_field("offset"), 1, "{group}");
+    }
+}
+
+#[test]
+fn a_declared_group_reads_an_old_queue_from_its_declaration() {
+    let site = gateway_cluster(&["--young-queue-messages=0"]);
+    let broker = &mut create_topic_and_connect(&site, "t", 1);
+    expect_ok(put_group(broker, &json!({ "groupName": "declared" })));
+    (0..3).for_each(|_| _ = expect_ok(send(broker, "0", "a=1")));
+    for (group, start) in [("declared", 0), ("new", 3)] {
+        expect_ok(broker.call(HEART_BEAT, &[], &heartbeat_body("c", group, "t")));
+        assert_eq!(query_offset(broker, group, 0).numeric_field("offset"), start, "{group}");
     }
 }
 

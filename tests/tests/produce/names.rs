@@ -33,7 +33,7 @@ fn invalid_names() -> Vec<(String, &'static str)> {
 fn create_group(wire: &mut WireClient, name: &str) -> WireResponse {
     let response = wire.call(Opcode::CreateGroup, ANY_SHARD, &[], |fbb| {
         let name = Some(fbb.create_string(name));
-        CreateGroup::create(fbb, &CreateGroupArgs { name, settings: None })
+        CreateGroup::create(fbb, &CreateGroupArgs { name, settings: None, declares: false })
     });
     response.unwrap()
 }

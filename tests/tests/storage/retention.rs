@@ -7,9 +7,10 @@ use ringmq::{Client, ConsumeFrom, Filter, Message, Queue, SeekTo, TopicSpec};
 use ringmq_schema::error::Status;
 use ringmq_schema::placement::shard_of_queue;
 use ringmq_test_kit::messages::{
-    create_topic, queue_bounds, read_queues, read_topic, send_messages,
+    create_topic, queue_bounds, read_queues, read_topic, send_messages, wait_for_topic,
 };
-use ringmq_test_kit::{Cluster, eventually, until_ok};
+use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, eventually, until_ok};
+use ringmq_tests::backup::wrong_clock_library;
 use ringmq_tests::wire::WireClient;
 use std::time::Duration;
 
@@ -89,6 +90,49 @@ fn each_topic_has_its_own_retention_time() {
         assert_eq!(verify_and_count_retained(&client, "long").await, sent);
         verify_and_count_retained(&client, "short").await;
     });
+    cluster.shut_down();
+}
+
+/// promise: keeps-unread
+#[test]
+fn a_group_that_is_down_for_days_loses_messages_only_to_a_set_retention_and_doctor_says_so() {
+    let cluster = Cluster::single().broker_flags(&["--clock-hold=0"]).build();
+    let broker = cluster.first_broker();
+    broker.set_env("LD_PRELOAD", wrong_clock_library(cluster.directory()));
+    broker.set_env("CLOCK_ERROR_SECONDS", (-4 * 86_400).to_string());
+    cluster.start_all();
+    cluster.run(async |client| {
+        for topic in ["orders", "unused"] {
+            create_topic(&client, topic, 1).await;
+        }
+        let billing = client.simple_consumer("billing").subscribe("orders", Filter::all());
+        billing.build().await.unwrap().close(WAIT_TIMEOUT).await.unwrap();
+        fill_topic(&client, "orders", 2).await;
+        fill_topic(&client, "unused", 2).await;
+    });
+    let losses = || {
+        let document = cluster.cli("doctor -o json").output().json();
+        let all = document["doctor"]["findings"].as_array().into_iter().flatten();
+        let found = all.filter(|it| it["kind"] == "unread_expire");
+        found.map(|it| format!("{} {}", it["subject"], it["found"])).collect::<Vec<_>>()
+    };
+    broker.set_env("CLOCK_ERROR_SECONDS", "0");
+    broker.kill_and_restart();
+    let sent = 2 * MESSAGES_PER_MIB as u64;
+    cluster.run(async |client| {
+        wait_for_topic(&client, "unused").await;
+        wait_for_expiry(&client, "unused", sent - 1).await;
+        assert_eq!(verify_and_count_retained(&client, "orders").await, sent);
+    });
+    assert_eq!(broker.metric("ringmq_expired_unread_messages_total"), 0.0);
+    cluster.cli("topic alter orders --retention 72h --yes").succeeds();
+    let lost = format!(
+        r#""billing" "this group has lost {sent} unread messages to the retention of orders""#
+    );
+    eventually("doctor reports the loss", || losses() == [lost.as_str()]);
+    assert_eq!(broker.metric("ringmq_expired_unread_messages_total"), sent as f64);
+    broker.stop_and_restart();
+    eventually("the report outlasts a restart", || losses() == [lost.as_str()]);
     cluster.shut_down();
 }
 

@@ -98,7 +98,7 @@ fn append_pop_and_ack() -> Box<dyn FnMut()> {
     let mut bytes = Vec::new();
     frames.request(&mut bytes, Opcode::CreateGroup, 0, 3, &[], |fbb| {
         let name = Some(fbb.create_string("g"));
-        CreateGroup::create(fbb, &CreateGroupArgs { name, settings: None })
+        CreateGroup::create(fbb, &CreateGroupArgs { name, settings: None, declares: false })
     });
     world.request(&bytes);
     world.handle(Input::TurnEnd);

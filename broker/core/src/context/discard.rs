@@ -65,7 +65,9 @@ impl ShardContext {
         let queues = &self.state.queues;
         let slots = queues.slots_of(topic).iter();
         let mut min_offsets: Vec<_> =
-            slots.map(|slot| (*slot, queues.at(*slot).min_offset)).collect();
+            slots.clone().map(|slot| (*slot, queues.at(*slot).min_offset)).collect();
+        let ends = slots.map(|slot| (*slot, queues.at(*slot).end_through_segment(segment)));
+        self.count_unread_expiry(topic, &Vec::from_iter(ends));
         let discarded = &mut self.metrics.discarded;
         self.state.expire_through(topic, segment, &mut discarded.permit(DiscardReason::Retention));
         min_offsets.retain(|(slot, min)| self.state.queues.at(*slot).min_offset > *min);
@@ -79,6 +81,7 @@ impl ShardContext {
         out: &mut Outbox,
     ) {
         for (slot, offset) in offsets_by_slot {
+            self.count_unread_expiry(self.state.queues.at(*slot).id.topic, &[(*slot, *offset)]);
             let queue = self.state.queues.at_mut(*slot);
             assert!(*offset <= queue.visible_end, "only visible messages expire");
             queue

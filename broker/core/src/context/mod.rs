@@ -23,6 +23,7 @@ pub(crate) mod role;
 mod splits;
 mod trash;
 mod unflushed;
+pub(crate) mod unread;
 
 use crate::attempts::AttemptWindowsByGroupTopic;
 use crate::calls::runner::FunctionRunner;
@@ -116,6 +117,7 @@ pub(crate) struct ShardContext {
     /// user may see, and quotas apply. `None`: unrestricted.
     pub(crate) caller: Option<Caller>,
     pub(crate) quota_usage: QuotaUsageTable,
+    pub(crate) unread_losses: unread::UnreadLosses,
     pub(crate) attempts: AttemptWindowsByGroupTopic,
     /// The topics and groups that are being deleted.
     pub(crate) pending_deletions: BTreeMap<ObjectId, DeletionOrigin>,

@@ -13,6 +13,7 @@ use crate::request::{
     ReplyTo, RequestError, RequestResult, parse_table, push_response, request_error,
 };
 use crate::state::registry::RegisteredGroup;
+use crate::state::tombstones::{declaration_stamp, stamp_ms};
 use crate::topics::admin::write_group;
 use crate::topics::changes::RegistryCoordinator;
 use crate::topics::deletions::DeletionRequest;
@@ -55,8 +56,14 @@ impl RegistryCoordinator {
         cx.check_group_fits(name)?;
         cx.check_group_limit(name)?;
         let id = cx.state.registry.next_group_id();
-        let life =
-            cx.new_creation_stamp(true, name, request.settings().map_or(0, |table| table.change()));
+        let mut stamp = request.settings().map_or(0, |table| table.change());
+        if request.declares() {
+            // A client's clock that is ahead would make the group skip messages.
+            let now_ms = cx.now.wall_ms;
+            stamp =
+                declaration_stamp(if stamp == 0 { now_ms } else { stamp_ms(stamp).min(now_ms) });
+        }
+        let life = cx.new_creation_stamp(true, name, stamp);
         let origin = DefinitionOrigin {
             created_stamp: life,
             changed_stamp: life,

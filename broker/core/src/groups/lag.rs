@@ -12,6 +12,7 @@
 use crate::attempts::DeliveryAttemptCounts;
 use crate::context::ShardContext;
 use crate::groups::backlog::{BacklogTracker, END_OF_TOPIC, GroupQueueKey};
+use crate::groups::expiries::{UnreadExpiry, UnreadTotals, report_expiries};
 use crate::groups::start_offsets::has_consumed;
 use crate::interface::Outbox;
 use crate::peer::{GroupStartTime, PeerMessage, QueueId, encode_member_id};
@@ -64,6 +65,7 @@ struct LagTotals {
     messages: u64,
     in_flight: u64,
     oldest_store_ms: i64,
+    expired: u64,
 }
 
 /// Where a round continues: first come the groups, then the topics with their starts and dead
@@ -92,6 +94,7 @@ pub(crate) struct LagTracker {
     /// drained.
     consumed_queues: BTreeSet<QueueId>,
     reported: Arc<[GroupLag]>,
+    expiries: Arc<[UnreadExpiry]>,
     /// Messages that groups have not consumed, over all groups.
     not_consumed: u64,
     /// `not_consumed` plus the messages that no group reads, from a round that ended while the
@@ -103,6 +106,11 @@ impl LagTracker {
     /// How far groups are behind, from the last complete round.
     pub(crate) fn latest(&self) -> Arc<[GroupLag]> {
         Arc::clone(&self.reported)
+    }
+
+    /// The groups that lose unread messages to retention, from the last complete round.
+    pub(crate) fn expiries(&self) -> Arc<[UnreadExpiry]> {
+        Arc::clone(&self.expiries)
     }
 
     /// Dead letters that were neither retried nor discarded, from the last complete round.
@@ -204,6 +212,8 @@ impl LagTracker {
             });
         let totals = self.round_totals.entry((group, queue.topic)).or_default();
         totals.add(found.messages, in_flight, oldest_ms);
+        totals.expired +=
+            cx.state.queues.get(queue).map_or(0, |queue| cx.expired_ahead_of_group(group, queue));
         timed_out
     }
 
@@ -283,6 +293,10 @@ impl LagTracker {
             cx.state.delayed.forget_all();
         }
         let round = std::mem::take(&mut self.round_totals);
+        let unread = round.iter().map(|(pair, &LagTotals { oldest_store_ms, expired, .. })| {
+            (*pair, UnreadTotals { oldest_store_ms, expired })
+        });
+        self.expiries = report_expiries(cx, unread);
         let read = std::mem::take(&mut self.consumed_queues);
         let not_consumed: u64 = round.values().map(|found| found.messages).sum();
         self.not_consumed = not_consumed;
@@ -295,7 +309,7 @@ impl LagTracker {
             let attempts = cx.attempts.recent_counts(group, topic, cx.now.mono_us);
             let group = cx.state.registry.group(group)?.name.as_str().into();
             let topic = cx.state.registry.topic(topic)?.settings.name.as_str().into();
-            let LagTotals { messages, in_flight, oldest_store_ms: oldest_ms } = found;
+            let LagTotals { messages, in_flight, oldest_store_ms: oldest_ms, .. } = found;
             Some(GroupLag {
                 group,
                 topic,

@@ -7,6 +7,7 @@ mod backlog;
 mod client_rebalance;
 pub(crate) mod commit;
 pub(crate) mod dead_letters;
+pub(crate) mod expiries;
 mod filter_updates;
 mod filters;
 mod gaps;

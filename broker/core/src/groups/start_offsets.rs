@@ -119,7 +119,7 @@ impl GroupCoordinator {
         for topic in named {
             let name = topic.topic();
             // The client cannot ask brokers that are retired or offline.
-            let since_ms = topic.since_ms().max(cx.start_age_ms(group, name));
+            let since_ms = cx.start_age_ms(group, name, topic.since_ms());
             // 0: the topic does not exist here, but the group may have begun in it before it was
             // deleted.
             let id = cx.state.registry.topic_named(name).map_or(0, |topic| topic.id);
@@ -445,7 +445,9 @@ pub(crate) fn handle_start_step(
     }
     let mut ends = Vec::new();
     let mut times = Vec::new();
-    for (topic, since_ms) in topics {
+    // A group that begins before all messages needs no start offsets.
+    let is_recent = |since_ms: u64| now.wall_ms.saturating_sub_unsigned(since_ms) > 0;
+    for (topic, since_ms) in topics.iter().filter(|(_, since_ms)| is_recent(*since_ms)) {
         for slot in cx.state.queues.slots_of(*topic) {
             let queue = cx.state.queues.at(*slot);
             // The source of a move knows where the group began.

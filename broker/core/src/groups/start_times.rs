@@ -16,10 +16,12 @@ use crate::peer::{DefinitionOrigin, GroupSettings, GroupStartTime, PeerMessage, 
 use crate::request::{ReplyTo, RequestResult, parse_table, request_error};
 use crate::state::registry::{MetadataRegistry, RegisteredGroup};
 use crate::state::start_offsets::topic_name_hash;
+use crate::state::tombstones::declared_at_ms;
 use crate::topics::changes::RegistryCoordinator;
 use crate::topics::definitions::MergeOutcome;
 use ringmq_schema::admin::{self, DeleteOffsets};
 use ringmq_schema::error::Status;
+use ringmq_schema::limits::SINCE_FIRST_MESSAGE;
 use ringmq_schema::names;
 use ringmq_schema::placement::{HOME_SHARD, shard_of_group};
 use std::sync::Arc;
@@ -52,15 +54,27 @@ impl ShardContext {
         })
     }
 
-    /// How long ago a group began in a topic on some broker; 0 if that is not known.
-    pub(super) fn start_age_ms(&self, group: u32, topic: &str) -> u64 {
-        let Some(at_ms) = self.state.registry.group_starts().started_at_ms(group, topic) else {
-            return 0;
+    /// How long ago a group's start in a topic is, if a client says `requested_ms`. A recorded start
+    /// wins over the first message, and over the group's declaration.
+    pub(super) fn start_age_ms(&self, group: u32, topic: &str, requested_ms: u64) -> u64 {
+        let registry = &self.state.registry;
+        let age_ms = |at_ms: i64| self.now.wall_ms.saturating_sub(at_ms).max(0) as u64;
+        let Some(start) = registry.group_starts().get(group, topic) else {
+            let declared =
+                registry.group(group).and_then(|it| declared_at_ms(it.origin.created_stamp));
+            return declared.map_or(0, |at_ms| age_ms(at_ms) + CLOCK_MARGIN_MS).max(requested_ms);
         };
-        match self.now.wall_ms.saturating_sub(at_ms).max(0) as u64 {
+        // After a deletion of its offsets, the group starts as its consumer says.
+        let Some(at_ms) = start.consume_from_ms else { return requested_ms };
+        let recorded_ms = match age_ms(at_ms) {
             // A new group begins on all brokers at once, and must not get earlier messages on some.
             age_ms @ ..CLOCK_MARGIN_MS => age_ms,
             age_ms => age_ms + CLOCK_MARGIN_MS,
+        };
+        if requested_ms == SINCE_FIRST_MESSAGE {
+            recorded_ms
+        } else {
+            recorded_ms.max(requested_ms)
         }
     }
 

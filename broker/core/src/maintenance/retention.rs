@@ -9,6 +9,8 @@
 //! - a message younger than its topic's retention time is kept, whatever the wall clock shows: its
 //!   age is the time that passed while the shard was open, and for the time before a [`JumpGuardedWallClock`]
 //!   decides;
+//! - the default retention time spares what is unread (`context/unread.rs`). Under pressure, each round
+//!   gives up only the oldest segment that is spared, so the loss ends when the pressure does;
 //! - the messages of a topic expire in the order of the log, and a first offset never moves back;
 //! - only the first segment of the log is deleted, and only below the second-newest snapshot that
 //!   units name: recovery always finds a complete one, even if the newest is corrupt;
@@ -27,7 +29,6 @@ use crate::maintenance::early_roll::two_snapshots_bytes;
 use crate::maintenance::size_limit::{ShardShare, TopicSizeLimits};
 use crate::peer::{QueueId, TopicSizeOnShard};
 use crate::queue::EntryLocation;
-use crate::state::ShardState;
 use crate::state::segment_topics::{RetentionPolicy, SegmentRetentionTable, StoreTimeBounds};
 use crate::timers::TimerScheduler;
 use ringmq_schema::moves::Stage;
@@ -58,6 +59,10 @@ pub(crate) struct RetentionScanner {
     next_round_us: u64,
     /// Run the next round at once, for example because a segment was indexed.
     is_round_requested: bool,
+    /// The oldest segment that this round has spared for unread messages, although under pressure.
+    oldest_spared_segment: Option<u32>,
+    /// That segment of the last round. This round does not spare it.
+    released_segment: Option<u32>,
     /// When a segment was last begun only to free expired ones.
     pub(super) rolled_us: Option<u64>,
     /// A snapshot was requested. When it is durable, a new segment begins.
@@ -89,6 +94,8 @@ impl RetentionScanner {
             last_topic: None,
             next_round_us: 0,
             is_round_requested: false,
+            oldest_spared_segment: None,
+            released_segment: None,
             rolled_us: None,
             wants_roll: false,
             pending_compaction: None,
@@ -173,6 +180,14 @@ impl ShardContext {
             wall_ms,
             now_us: now.mono_us,
         })
+    }
+
+    /// The oldest segment with messages of a topic, if they are past retention.
+    fn next_segment_to_expire(&self, topic: u32, policy: RetentionPolicy) -> Option<u32> {
+        let base_of = |segment| self.log.segment_by_number(segment).map_or(0, |found| found.base);
+        let corrected_ms =
+            |segment, ms| self.state.clock_jumps.store_ms_adjusted_for_jumps(base_of(segment), ms);
+        self.state.segment_topics.next_to_expire(topic, policy, corrected_ms)
     }
 
     /// Whether a topic keeps the newest message of each key.
@@ -281,16 +296,15 @@ impl RetentionScanner {
         // A source that stays offline must not fill this disk. Its mover copies the queue again.
         let kept_from =
             cx.first_segment_of_incoming_move(topic).filter(|_| !cx.is_any_replica_low_on_disk());
-        let ShardContext { log, state: ShardState { segment_topics, clock_jumps, .. }, .. } = cx;
-        let base_of = |segment| log.segment_by_number(segment).map_or(0, |found| found.base);
-        let watermark = log.watermark();
-        let segments = &*log;
-        let is_visible =
-            |number| segments.segment_by_number(number).is_none_or(|s| s.end() <= watermark);
-        let corrected_ms =
-            |segment, ms| clock_jumps.store_ms_adjusted_for_jumps(base_of(segment), ms);
-        let may_expire = |number| is_visible(number) && kept_from.is_none_or(|kept| number < kept);
-        let expired = segment_topics.expire(topic, policy, may_expire, corrected_ms);
+        let mut expired = None;
+        while let Some(segment) = cx.next_segment_to_expire(topic, policy)
+            && cx.log.segment_by_number(segment).is_none_or(|it| it.end() <= cx.log.watermark())
+            && kept_from.is_none_or(|kept| segment < kept)
+            && !self.spares_unread(cx, topic, segment, policy)
+        {
+            cx.state.segment_topics.expire_through(topic, segment);
+            expired = Some(segment);
+        }
         if let Some(last) = expired {
             cx.expire_through_segment(topic, last, out);
         }
@@ -304,6 +318,32 @@ impl RetentionScanner {
             // The other shards must not count on what has just expired.
             self.sizes.share_of_limit(cx, topic, limit, out);
         }
+    }
+
+    /// Whether a topic's oldest segment stays for its unread messages, although it is due.
+    fn spares_unread(
+        &mut self,
+        cx: &ShardContext,
+        topic: u32,
+        segment: u32,
+        policy: RetentionPolicy,
+    ) -> bool {
+        let by_size = RetentionPolicy { retention_ms: 0, ..policy };
+        if !cx.keeps_unread(topic)
+            || cx.next_segment_to_expire(topic, by_size).is_some()
+            || !cx.has_unread_through(topic, segment)
+        {
+            return false;
+        }
+        if !cx.must_release_unread(topic) {
+            return true;
+        }
+        if self.released_segment >= Some(segment) {
+            return false;
+        }
+        self.oldest_spared_segment =
+            Some(self.oldest_spared_segment.map_or(segment, |oldest| oldest.min(segment)));
+        true
     }
 
     /// Expires messages of a compacted topic. If a segment still has the newest message of a key,
@@ -320,11 +360,7 @@ impl RetentionScanner {
         }
         let policy = cx.compacted_retention_policy(topic, policy);
         loop {
-            let ShardState { segment_topics, clock_jumps, compacted, .. } = &cx.state;
-            let base_of = |segment| cx.log.segment_by_number(segment).map_or(0, |found| found.base);
-            let corrected_ms =
-                |segment, ms| clock_jumps.store_ms_adjusted_for_jumps(base_of(segment), ms);
-            let due = segment_topics.next_to_expire(topic, policy, corrected_ms);
+            let due = cx.next_segment_to_expire(topic, policy);
             let Some(segment) = due.and_then(|number| cx.log.segment_by_number(number)) else {
                 return;
             };
@@ -334,7 +370,7 @@ impl RetentionScanner {
                 return;
             }
             // A consumer that reads from the first offset gets every key.
-            if !compacted.is_range_superseded(topic, range.clone(), watermark) {
+            if !cx.state.compacted.is_range_superseded(topic, range.clone(), watermark) {
                 self.pending_compaction
                     .get_or_insert(CompactionTask { topic, expiring_segment_range: range });
                 return;
@@ -450,6 +486,7 @@ impl LogMaintenance {
             return;
         }
         self.retention.is_round_requested = false;
+        self.retention.released_segment = self.retention.oldest_spared_segment.take();
         if is_due {
             cx.expire_trash(wall_ms, out);
         }

@@ -409,6 +409,12 @@ impl Queue {
         stretches.chain(self.memory_chunks.iter().map(|p| (p.segment, p.first_offset, p.end())))
     }
 
+    /// The offset after the last message in this segment or an earlier one.
+    pub(crate) fn end_through_segment(&self, segment: u32) -> u64 {
+        let through = self.offset_ranges().take_while(|(number, ..)| *number <= segment);
+        through.last().map_or(self.min_offset, |(.., end)| end)
+    }
+
     /// Whether records are missing between `min` and the end.
     pub(crate) fn has_gap(&self) -> bool {
         let mut next = self.min_offset;

@@ -2,6 +2,7 @@
 
 use crate::config::{HostStats, ShardMetrics};
 use crate::context::checks::disk_full_reason;
+use crate::groups::expiries::UnreadExpiry;
 use crate::groups::lag::GroupLag;
 use crate::interface::Outbox;
 use crate::replicate::view::ShardReplicationView;
@@ -113,6 +114,11 @@ impl Shard {
     /// The lag of consumer groups, from the last complete scan.
     pub fn group_lags(&self) -> Arc<[GroupLag]> {
         self.lags.latest()
+    }
+
+    /// The groups that lose unread messages to retention, from the last complete scan.
+    pub fn unread_expiries(&self) -> Arc<[UnreadExpiry]> {
+        self.lags.expiries()
     }
 
     /// Returns why the shard rejects all messages although it can write, or `None`.

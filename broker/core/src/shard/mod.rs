@@ -25,7 +25,7 @@ mod tail_readers;
 use crate::groups::dead_letters::{
     discard_dead_letters, list_handled_dead_letters, retry_dead_letter,
 };
-pub use crate::groups::lag::GroupLag;
+pub use crate::groups::{expiries::UnreadExpiry, lag::GroupLag};
 use crate::moves::export::{export_state, inspect_move};
 use crate::moves::import::import_moved_records;
 use crate::moves::list::MoveReports;

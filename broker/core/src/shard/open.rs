@@ -388,6 +388,7 @@ impl Shard {
                 role: ReplicationRole::STANDALONE,
                 caller: None,
                 quota_usage: Default::default(),
+                unread_losses: Default::default(),
                 attempts: Default::default(),
                 departures: LastDepartureByGroup::default(),
                 config,

@@ -117,6 +117,11 @@ impl RemovalTable {
         }
     }
 
+    /// The offset before which a queue was purged.
+    pub(crate) fn purged_before(&self, queue: QueueId) -> u64 {
+        self.purged_before_offset.get(&queue).copied().unwrap_or(0)
+    }
+
     /// Whether a queue of this topic was ever purged.
     pub(crate) fn was_purged(&self, topic: u32) -> bool {
         let next = self.purged_before_offset.range(QueueId { topic, queue: 0 }..).next();

@@ -193,27 +193,8 @@ impl SegmentRetentionTable {
         }
     }
 
-    /// Expires a topic's messages that are past retention. Returns the last segment that expired
-    /// for it. `corrected_ms` gives the time that a correct clock would have shown in a segment.
-    /// Only what consumers can see expires (`is_visible`).
-    pub(crate) fn expire(
-        &mut self,
-        topic: u32,
-        policy: RetentionPolicy,
-        is_visible: impl Fn(u32) -> bool,
-        corrected_ms: impl Fn(u32, i64) -> i64,
-    ) -> Option<u32> {
-        let mut last = None;
-        while let Some(segment) =
-            self.next_to_expire(topic, policy, &corrected_ms).filter(|s| is_visible(*s))
-        {
-            self.expire_through(topic, segment);
-            last = Some(segment);
-        }
-        last
-    }
-
-    /// The oldest segment with messages of a topic, if they are past retention.
+    /// The oldest segment with messages of a topic, if they are past retention. `corrected_ms`
+    /// gives the time that a correct clock would have shown in a segment.
     pub(crate) fn next_to_expire(
         &self,
         topic: u32,
@@ -269,7 +250,7 @@ impl SegmentRetentionTable {
     }
 
     /// Expires a topic up to and including this segment.
-    pub(super) fn expire_through(&mut self, topic: u32, segment: u32) {
+    pub(crate) fn expire_through(&mut self, topic: u32, segment: u32) {
         while let Some(parts) = self.topics.get_mut(&topic)
             && let Some(front) = parts.segments.pop_front_if(|front| front.segment <= segment)
         {
@@ -287,8 +268,14 @@ mod tests {
         TopicTotalsRow { topic, records: 1, bytes, newest_ms }
     }
 
-    fn uncorrected(_segment: u32, ms: i64) -> i64 {
-        ms
+    /// Returns the last segment that has expired for topic 1.
+    fn expire(segments: &mut SegmentRetentionTable, policy: RetentionPolicy) -> Option<u32> {
+        let mut last = None;
+        while let Some(segment) = segments.next_to_expire(1, policy, |_, ms| ms) {
+            segments.expire_through(1, segment);
+            last = Some(segment);
+        }
+        last
     }
 
     /// A policy at this wall-clock time, one second after the process started.
@@ -308,28 +295,19 @@ mod tests {
                 |topic| topic == 3,
             );
         }
-        assert_eq!(segments.expire(1, retention(5, 0, 5), |_| true, uncorrected), None);
-        assert_eq!(
-            segments.expire(1, retention(5, 0, 16), |_| false, uncorrected),
-            None,
-            "nobody saw them"
-        );
-        assert_eq!(
-            segments.expire(1, retention(5, 0, 16), |_| true, uncorrected),
-            Some(1),
-            "two are older than 11"
-        );
+        assert_eq!(expire(&mut segments, retention(5, 0, 5)), None);
+        assert_eq!(expire(&mut segments, retention(5, 0, 16)), Some(1), "two are older than 11");
         assert!(!segments.is_expired(0), "the other topic owns something there");
         assert_eq!(
-            segments.expire(1, retention(0, 101, i64::MAX), |_| true, uncorrected),
+            expire(&mut segments, retention(0, 101, i64::MAX)),
             None,
             "one alone has 100 bytes"
         );
-        assert_eq!(segments.expire(1, retention(0, 100, 0), |_| true, uncorrected), Some(2));
+        assert_eq!(expire(&mut segments, retention(0, 100, 0)), Some(2));
         segments.forget_topic(2);
         assert!(segments.is_expired(0) && segments.is_expired(2));
         assert!(!segments.is_expired(3) && !segments.is_expired(4), "4 is not indexed");
-        assert_eq!(segments.expire(1, retention(1, 0, i64::MAX), |_| true, uncorrected), Some(3));
+        assert_eq!(expire(&mut segments, retention(1, 0, i64::MAX)), Some(3));
         assert!(segments.is_expired(3));
     }
 

@@ -174,13 +174,18 @@ impl ShardContext {
 
     /// Whether a user is near its limit of stored bytes: one whom this topic counts against, or any.
     pub(crate) fn is_near_stored_limit(&self, topic: Option<u32>) -> bool {
+        self.has_used_stored_limit(topic, NEAR_LIMIT_PERCENT)
+    }
+
+    /// As [`ShardContext::is_near_stored_limit`], for any share of the limit.
+    pub(crate) fn has_used_stored_limit(&self, topic: Option<u32>, percent: u64) -> bool {
         let registry = &self.state.registry;
         let topic = topic.and_then(|id| registry.topic(id)).map(|it| it.settings.name.as_str());
         self.quota_usage.by_user_and_shard.iter().any(|(name, shards)| {
             let user = registry.accounts().get(name).and_then(|it| it.user.as_deref());
             let Some(user) = user.filter(|user| user.limits.stored_bytes > 0) else { return false };
             let bytes: u64 = shards.values().map(|usage| usage.stored_bytes).sum();
-            bytes >= user.limits.stored_bytes / 100 * NEAR_LIMIT_PERCENT
+            bytes >= user.limits.stored_bytes / 100 * percent
                 && topic.is_none_or(|topic| is_charged_for_topic(user, topic))
         })
     }

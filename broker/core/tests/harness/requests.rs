@@ -225,7 +225,7 @@ impl TestShard {
         self.call(opcode, &[], |fbb| {
             let name = Some(fbb.create_string(name));
             let settings = settings.map(|args| GroupSettings::create(fbb, args));
-            CreateGroup::create(fbb, &CreateGroupArgs { name, settings })
+            CreateGroup::create(fbb, &CreateGroupArgs { name, settings, declares: false })
         })
     }
 

@@ -92,7 +92,7 @@ pub struct GroupRow {
     pub dead_letters: u64,
     /// When the newest dead letter was stored.
     pub last_dead_letter: Option<SystemTime>,
-    /// Messages that expire soon, before the group reads them.
+    /// Messages that expire soon by their topic's own retention, before the group reads them.
     pub expiry: Option<UnreadExpiry>,
     /// How often queues got another owner in the last five minutes.
     pub reassignments: u32,
@@ -106,17 +106,15 @@ pub struct GroupRow {
     pub cause: Option<LagCause>,
 }
 
-/// Unread messages of a topic that expire soon.
-#[derive(Debug, Clone)]
+/// Unread messages of a topic that expire soon, or have expired.
+#[derive(Debug, Clone, Default)]
 pub struct UnreadExpiry {
     /// The topic.
     pub topic: String,
-    /// Time until the first unread messages expire.
-    pub time_left: Duration,
-    /// The topic's retention.
-    pub retention: Duration,
-    /// Age of the oldest unread message.
-    pub oldest: Duration,
+    /// Time until the next unread messages can expire; `None`: not soon.
+    pub time_left: Option<Duration>,
+    /// Unread messages that have expired.
+    pub expired: u64,
 }
 
 impl UnreadExpiry {
@@ -125,7 +123,8 @@ impl UnreadExpiry {
         let time_left = retention.saturating_sub(oldest);
         let is_soon =
             oldest > EXPIRY_WARNING_MIN_AGE && time_left < retention / EXPIRY_WARNING_DIVISOR;
-        is_soon.then(|| UnreadExpiry { topic: topic.to_owned(), time_left, retention, oldest })
+        let time_left = Some(time_left);
+        is_soon.then(|| UnreadExpiry { topic: topic.to_owned(), time_left, expired: 0 })
     }
 }
 

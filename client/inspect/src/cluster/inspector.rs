@@ -233,11 +233,10 @@ impl ClusterInspector {
         add_clients(&mut groups, &snapshot.clients);
         let is_complete = snapshot.are_clients_known && snapshot.offline_masters().is_empty();
         self.groups.mark_unused(&mut groups, is_complete, now);
-        let default_retention = snapshot.default_retention();
         for group in &mut groups {
             let dlq = snapshot.dead_letters_by_group.get(&*group.name).copied().unwrap_or_default();
             (group.dead_letters, group.last_dead_letter) = (dlq.count, dlq.last_at);
-            add_group_to_topics(&mut snapshot.topics, group, default_retention);
+            add_group_to_topics(&mut snapshot.topics, group);
         }
         snapshot.dead_letters = groups.iter().map(|group| group.dead_letters).sum();
         snapshot.groups = groups;
@@ -317,11 +316,7 @@ impl ClusterInspector {
 }
 
 /// Counts a group in the topics that it reads, and finds its unread messages that expire first.
-fn add_group_to_topics(
-    topics: &mut [TopicRow],
-    group: &mut GroupRow,
-    default_retention: Option<Duration>,
-) {
+fn add_group_to_topics(topics: &mut [TopicRow], group: &mut GroupRow) {
     // One pass over the queues: a group may read thousands of topics.
     let mut delays: HashMap<&str, Duration> = HashMap::new();
     for queue in &group.queues {
@@ -334,8 +329,9 @@ fn add_group_to_topics(
         let topic = &mut topics[at];
         let delay = delays.get(&**name).copied().unwrap_or_default();
         topic.groups += 1;
-        // A compacted topic keeps the newest message of each key.
-        let retention = topic.retention.or(default_retention).filter(|_| !topic.is_compacted);
+        // A compacted topic keeps the newest message of each key. Only brokers know when their own
+        // retention applies, and they report that to users who may see their metrics.
+        let retention = topic.retention.filter(|_| !topic.is_compacted);
         expiring.extend(
             retention.and_then(|retention| UnreadExpiry::if_imminent(name, delay, retention)),
         );

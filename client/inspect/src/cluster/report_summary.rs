@@ -1,7 +1,8 @@
 //! What findings need of a broker's report: its settings, metrics and clock. Slaves report too.
 
+use super::groups::UnreadExpiry;
 use ringmq::BrokerReport;
-use ringmq::gateway::MetricsScrape;
+use ringmq::gateway::{MetricSample, MetricsScrape};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 const PEER_WAIT_METRIC: &str = "ringmq_peer_wait_seconds";
@@ -29,6 +30,8 @@ pub struct BrokerReportSummary {
     pub(crate) certificate_expiry: Option<SystemTime>,
     /// The broker's default retention.
     pub(crate) retention: Option<Duration>,
+    /// The groups that lose unread messages here, by name.
+    pub(crate) unread_expiries: Vec<(String, UnreadExpiry)>,
     /// Required in-sync replicas, including the broker itself. `None` if it needs no slave.
     pub(crate) min_in_sync: Option<usize>,
     pub(crate) durability: DurabilitySettings,
@@ -66,6 +69,17 @@ pub(crate) struct DurabilitySettings {
 /// The release of a broker. Brokers of 0.2.0 call themselves 0.1.0, and those of 0.1.0 give no report.
 pub fn release_of(report: &BrokerReport) -> &str {
     if report.version == "0.1.0" { "0.2.0" } else { &report.version }
+}
+
+fn unread_expiries(metrics: &MetricsScrape) -> Vec<(String, UnreadExpiry)> {
+    let entry = |it: &MetricSample, time_left, expired| {
+        let topic = it.label("topic").to_owned();
+        (it.label("consumer_group").to_owned(), UnreadExpiry { topic, time_left, expired })
+    };
+    let soon = metrics.samples("ringmq_consumer_expiry_seconds");
+    let soon = soon.map(|it| entry(it, Duration::try_from_secs_f64(it.value).ok(), 0));
+    let lost = metrics.samples("ringmq_consumer_expired_messages");
+    soon.chain(lost.map(|it| entry(it, None, it.value as u64))).collect()
 }
 
 impl BrokerReportSummary {
@@ -108,6 +122,7 @@ impl BrokerReportSummary {
             clock_jump: seconds("ringmq_clock_ahead_seconds"),
             certificate_expiry: expiry.and_then(|since| UNIX_EPOCH.checked_add(since)),
             retention: ringmq_units::parse_duration(setting("retention")).ok(),
+            unread_expiries: unread_expiries(&metrics),
             min_in_sync: needs_slaves.then_some(durability.min_in_sync),
             durability,
             disk: Some(disk).filter(|disk| *disk != (0, 0)),

@@ -2,36 +2,16 @@
 
 use super::Urgency::{Critical, Note, Warning};
 use super::{Finding, FindingKind, age, pluralize};
-use crate::cluster::{ClusterSnapshot, GroupLagState};
-use crate::text::{format_duration_setting, rough_duration, shell_quote};
+use crate::cluster::{ClusterSnapshot, UnreadExpiry};
+use crate::text::{rough_duration, shell_quote};
 use crate::thresholds::{DEAD_LETTER_WARNING_WINDOW, GROUP_LAG};
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 
 pub(super) fn check_consumer_groups(cluster: &ClusterSnapshot, findings: &mut Vec<Finding>) {
+    check_unread_expiries(cluster, findings);
     let at_least = if cluster.offline_masters().is_empty() { "" } else { "at least " };
     for group in &cluster.groups {
         let advice = || format!("`ringmq group describe {}`", shell_quote(&group.name));
-        if let Some(expiry) = group.expiry.as_ref().filter(|_| group.state != GroupLagState::Unused)
-        {
-            let (urgency, when) = match expiry.time_left.is_zero() {
-                true => (Critical, String::new()),
-                false => (Warning, format!(" in {}", rough_duration(expiry.time_left))),
-            };
-            let topic = &expiry.topic;
-            let retention = format_duration_setting(expiry.retention);
-            let oldest = age(expiry.oldest);
-            let text = format!(
-                "this group loses unread messages{when}: {topic} keeps them for {retention}, and the \
-                 oldest is {oldest} old"
-            );
-            findings.push(Finding::new(
-                FindingKind::UnreadExpire,
-                urgency,
-                &group.name,
-                text,
-                advice(),
-            ));
-        }
         if group.is_failing() {
             let text = format!(
                 "this group is failing: {} of its last {} failed",
@@ -86,5 +66,37 @@ pub(super) fn check_consumer_groups(cluster: &ClusterSnapshot, findings: &mut Ve
         let urgency =
             if ago.is_none_or(|ago| ago < DEAD_LETTER_WARNING_WINDOW) { Warning } else { Note };
         findings.push(Finding::new(FindingKind::DeadLetters, urgency, group, text, advice));
+    }
+}
+
+/// Reports groups in every state: one that has had no consumer for days is the one that loses most.
+fn check_unread_expiries(cluster: &ClusterSnapshot, findings: &mut Vec<Finding>) {
+    let reports = cluster.health.probes.iter().filter_map(|probe| probe.report.as_ref().ok());
+    let reported = reports.flat_map(|it| &it.unread_expiries).map(|(group, it)| (&**group, it));
+    let computed = cluster.groups.iter().filter_map(|it| Some((&*it.name, it.expiry.as_ref()?)));
+    let mut totals: BTreeMap<(&str, &str), UnreadExpiry> = BTreeMap::new();
+    for (group, it) in reported.chain(computed) {
+        let total = totals.entry((group, &it.topic)).or_default();
+        total.expired = total.expired.saturating_add(it.expired);
+        total.time_left = total.time_left.into_iter().chain(it.time_left).min();
+    }
+    for ((group, topic), UnreadExpiry { time_left, expired, .. }) in totals {
+        let (urgency, text) = match time_left.filter(|left| !left.is_zero()) {
+            _ if expired > 0 => {
+                let messages = pluralize(expired, "unread message");
+                (Critical, format!("this group has lost {messages} to the retention of {topic}"))
+            }
+            Some(left) => {
+                let left = rough_duration(left);
+                (Warning, format!("this group loses unread messages of {topic} in {left}"))
+            }
+            None => (Critical, format!("this group is about to lose unread messages of {topic}")),
+        };
+        let advice = format!(
+            "`ringmq group describe {}` says why it is behind. Lengthen the retention or free disk \
+             space, or delete the group if it is abandoned",
+            shell_quote(group)
+        );
+        findings.push(Finding::new(FindingKind::UnreadExpire, urgency, group, text, advice));
     }
 }

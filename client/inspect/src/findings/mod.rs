@@ -167,6 +167,7 @@ impl FindingKind {
             FindingKind::Certificate => "RingmqCertificateExpires",
             FindingKind::GroupLag => "RingmqGroupLate",
             FindingKind::GroupFailing => "RingmqGroupFailing",
+            FindingKind::UnreadExpire => "RingmqUnreadExpire",
             FindingKind::DeadLetters => "RingmqDeadLetters",
             FindingKind::FunctionFaults => "RingmqFunctionFaults",
             FindingKind::FunctionMissing => "RingmqFunctionMissing",

@@ -55,7 +55,7 @@ impl FetchBufferState {
         records_max: usize,
         bytes_max: usize,
     ) -> Vec<UnverifiedRecord> {
-        let DeliveryTicket { assignment_id: id, offset, bytes, lane } = first.ticket;
+        let DeliveryTicket { assignment_id: id, offset, bytes, lane, .. } = first.ticket;
         let held = self.assigned_queues.get_mut(&id).expect("a record was just taken from it");
         let is_retry = matches!(first.payload, BufferedPayload::Retry(_))
             || first.queue.topic.starts_with(RETRY_PREFIX)
@@ -176,7 +176,7 @@ impl FetchBuffer {
         state: &mut FetchBufferState,
         ticket: DeliveryTicket,
     ) -> bool {
-        let DeliveryTicket { assignment_id: id, offset, bytes, lane } = ticket;
+        let DeliveryTicket { assignment_id: id, offset, bytes, lane, .. } = ticket;
         let Some(held) = state.assigned_queues.get_mut(&id) else {
             self.finish_orphaned_call(state, id);
             return false;
@@ -236,7 +236,7 @@ impl FetchBuffer {
         payload: BufferedPayload,
         backoff: Duration,
     ) {
-        let DeliveryTicket { assignment_id: id, lane, offset, bytes } = ticket;
+        let DeliveryTicket { assignment_id: id, lane, offset, bytes, .. } = ticket;
         let mut guard = self.lock();
         let state = &mut *guard;
         let Some(held) = state.assigned_queues.get_mut(&id) else {

@@ -77,7 +77,8 @@ impl FetchBuffer {
             if !held.may_fetch() {
                 continue;
             }
-            if self.orderly && (held.exceeds_budget || !held.has_space(&self.limits)) {
+            if held.assignment.is_orderly && (held.exceeds_budget || !held.has_space(&self.limits))
+            {
                 held.lanes.mark_stuck_lanes(now);
             }
             let has_space = held.has_space(&self.limits);
@@ -85,7 +86,7 @@ impl FetchBuffer {
                 has_space && !self.limits.allows_fetch(held.unconsumed_bytes, usage);
             if !has_space || held.exceeds_budget {
                 *awaits_budget |= held.unconsumed_bytes == 0;
-                if self.orderly || held.exceeds_budget {
+                if held.assignment.is_orderly || held.exceeds_budget {
                     retry_at = Some(retry_at.map_or(now + RECHECK_INTERVAL, |retry_at| {
                         retry_at.min(now + RECHECK_INTERVAL)
                     }));

@@ -101,7 +101,6 @@ impl FetchBufferState {
 
     fn add_queue(
         &mut self,
-        orderly: bool,
         assignment: QueueAssignment,
         start: ConsumePosition,
         committed: Option<ConsumePosition>,
@@ -109,6 +108,7 @@ impl FetchBufferState {
     ) {
         self.last_assignment_id += 1;
         let id = self.last_assignment_id;
+        let orderly = assignment.is_orderly;
         let shard = (Arc::clone(&assignment.place.broker), assignment.place.shard);
         self.by_shard.entry(shard).or_default().push(id);
         fetcher.notify_one();
@@ -175,8 +175,6 @@ pub(super) struct FetchBuffer {
     pub(super) limits: BufferLimits,
     /// Fetches accept ASYNC messages that are not durable.
     pub(super) reads_unflushed: bool,
-    /// Records of a queue are delivered one at a time, or one for each message group.
-    pub(super) orderly: bool,
     /// Called with the state unlocked.
     pub(super) on_missed: MissedListener,
     pub(super) notifier: QueueNotifier,
@@ -196,16 +194,11 @@ pub(super) struct FetchBuffer {
 }
 
 impl FetchBuffer {
-    pub(super) fn new(
-        limits: BufferLimits,
-        orderly: bool,
-        on_missed: MissedListener,
-    ) -> FetchBuffer {
+    pub(super) fn new(limits: BufferLimits, on_missed: MissedListener) -> FetchBuffer {
         FetchBuffer {
             state: Mutex::default(),
             limits,
             reads_unflushed: false,
-            orderly,
             on_missed,
             notifier: QueueNotifier::default(),
             has_suspects: AtomicBool::new(false),
@@ -281,7 +274,7 @@ impl FetchBuffer {
         }
         self.has_suspects
             .fetch_or(assignment.inherited.suspect_end > start.offset, Ordering::Relaxed);
-        state.add_queue(self.orderly, assignment, start, committed, fetcher);
+        state.add_queue(assignment, start, committed, fetcher);
         self.queues_changed.notify_waiters();
         true
     }
@@ -410,7 +403,7 @@ impl FetchBuffer {
             held.is_replaying |= !(held.committed_to..=held.delivered_to).contains(&offset);
             held.delivered_to = offset;
             held.consumed_out_of_order_to = 0;
-            held.lanes = MessageGroupLanes::new(self.orderly);
+            held.lanes = MessageGroupLanes::new(held.assignment.is_orderly);
             held.offsets_with_done_flag.clear();
             held.failed_attempts.clear();
             held.assignment.inherited = Arc::default();

@@ -20,7 +20,7 @@ fn id_range(only: OneOrAllQueues) -> std::ops::RangeInclusive<AssignmentId> {
 impl FetchBufferState {
     fn begin_drain(&mut self, only: OneOrAllQueues, fills_gaps: bool) {
         for (_, held) in self.assigned_queues.range_mut(id_range(only)) {
-            let end = if fills_gaps { held.delivered_to } else { 0 };
+            let end = if fills_gaps && held.assignment.is_orderly { held.delivered_to } else { 0 };
             held.drain_to = Some(held.drain_to.map_or(end, |earlier| earlier.min(end)));
             held.lanes.truncate(end);
             // Records in flight would move the position, although no listener gets them.
@@ -85,7 +85,7 @@ impl FetchBuffer {
         let Some(held) = state.assigned_queues.get_mut(&id) else { return };
         held.revoked = true;
         held.was_revoked_before_close |= !is_closing;
-        state.begin_drain(Some(id), self.orderly);
+        state.begin_drain(Some(id), true);
     }
 
     /// Starts draining all queues, and acquires no more.
@@ -94,7 +94,7 @@ impl FetchBuffer {
         if std::mem::replace(&mut state.stopped, true) {
             return;
         }
-        state.begin_drain(None, self.orderly);
+        state.begin_drain(None, true);
         let missed: Vec<_> =
             state.assigned_queues.values_mut().filter_map(QueueBuffer::take_corrupt).collect();
         drop(state);
@@ -143,12 +143,18 @@ impl FetchBuffer {
             && !gaps.any(|(id, held)| held.lanes.may_deliver() || has_retry(*id))
     }
 
+    /// Whether the consumer holds an orderly queue.
+    pub(in crate::consumer) fn has_orderly_queues(&self) -> bool {
+        self.lock().assigned_queues.values().any(|held| held.assignment.is_orderly)
+    }
+
     /// Whether the next owner of an orderly queue would repeat consumed records.
     pub(in crate::consumer) fn has_gaps_in_orderly_queues(&self) -> bool {
         let repeats = |held: &QueueBuffer| {
-            held.has_consumed_out_of_order()
+            held.assignment.is_orderly
+                && held.has_consumed_out_of_order()
                 && held.finished_and_committed_to() < held.consumed_out_of_order_to
         };
-        self.orderly && self.lock().assigned_queues.values().any(repeats)
+        self.lock().assigned_queues.values().any(repeats)
     }
 }

@@ -138,7 +138,7 @@ impl FetchBuffer {
                 revoked.push(held.assignment.queue);
             } else {
                 let assignment = QueueAssignment { inherited: Arc::default(), ..held.assignment };
-                state.add_queue(self.orderly, assignment, start, None, held.fetch_waker);
+                state.add_queue(assignment, start, None, held.fetch_waker);
             }
         }
         state.reports_in_progress += 1;

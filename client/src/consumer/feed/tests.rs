@@ -38,6 +38,7 @@ fn assignment() -> QueueAssignment {
         generation: 1,
         filter: Arc::new(Filter::all()),
         lease: None,
+        is_orderly: false,
     }
 }
 
@@ -97,7 +98,7 @@ fn buffer_with_queue(orderly: bool) -> FetchBuffer {
 }
 
 fn buffer_with_limits(limits: BufferLimits, orderly: bool) -> FetchBuffer {
-    let feed = FetchBuffer::new(limits, orderly, MissedListener::default());
+    let feed = FetchBuffer::new(limits, MissedListener::default());
     feed.apply_broker_incarnation(
         &assignment().place.broker,
         None,
@@ -106,7 +107,8 @@ fn buffer_with_limits(limits: BufferLimits, orderly: bool) -> FetchBuffer {
         &Default::default(),
     );
     let start = ConsumePosition::new(0);
-    feed.add_queue(assignment(), 0, start, Some(start), Arc::new(Notify::new()));
+    let assignment = QueueAssignment { is_orderly: orderly, ..assignment() };
+    feed.add_queue(assignment, 0, start, Some(start), Arc::new(Notify::new()));
     feed
 }
 
@@ -249,7 +251,13 @@ fn an_orderly_queue_that_is_assigned_again_waits_for_the_call_that_still_runs() 
     let first = feed.finish_and_take_next_record(None, Instant::now()).expect("the first");
     feed.unassign(first.ticket.assignment_id);
     let start = ConsumePosition::new(0);
-    feed.add_queue(assignment(), 0, start, Some(start), Arc::new(Notify::new()));
+    feed.add_queue(
+        QueueAssignment { is_orderly: true, ..assignment() },
+        0,
+        start,
+        Some(start),
+        Arc::new(Notify::new()),
+    );
     fill();
     assert!(
         feed.finish_and_take_next_record(None, Instant::now()).is_none(),

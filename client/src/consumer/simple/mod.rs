@@ -41,7 +41,7 @@ pub struct SimpleConsumerBuilder {
     client: Client,
     group: String,
     subscriptions: Vec<(String, Filter)>,
-    from: ConsumeFrom,
+    from: Option<ConsumeFrom>,
     invisible_time: Duration,
     keep_unmatched: bool,
     sticky_property: Option<&'static str>,
@@ -74,7 +74,7 @@ struct SimpleConsumerSettings {
     subscriptions: Vec<TopicSubscription>,
     /// The group's retry topic, with a filter for the retries of the subscribed topics.
     retries: Option<TopicSubscription>,
-    from: ConsumeFrom,
+    from: Option<ConsumeFrom>,
     invisible_time: Duration,
     keep_unmatched: bool,
     sticky_property: Option<&'static str>,
@@ -83,7 +83,7 @@ struct SimpleConsumerSettings {
 
 impl SimpleConsumerBuilder {
     pub(crate) fn new(client: Client, group: String) -> SimpleConsumerBuilder {
-        let from = ConsumeFrom::default();
+        let from = None;
         let invisible = Duration::from_secs(30);
         let subscriptions = Vec::new();
         let on_missed = MissedListener::default();
@@ -129,10 +129,10 @@ impl SimpleConsumerBuilder {
         SimpleConsumerBuilder { sticky_property: Some(property), ..self }
     }
 
-    /// Where the group starts in queues from which it has consumed nothing yet. Default: after the
-    /// last message that is stored when the consumer is built.
+    /// Where the group starts in queues from which it has consumed nothing yet. Default: a new group
+    /// starts at the first message.
     pub fn from(mut self, from: ConsumeFrom) -> SimpleConsumerBuilder {
-        self.from = from;
+        self.from = Some(from);
         self
     }
 

@@ -1,6 +1,6 @@
 //! The application of `docs/clients/testing.md`, as it is printed there.
 
-use ringmq::{Client, ConsumeFrom, Filter, Message, Record, TopicSpec};
+use ringmq::{Client, Filter, Message, Record, TopicSpec};
 use std::{error::Error, time::Duration};
 
 type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
@@ -21,7 +21,7 @@ async fn serve(namesrv: &str, stop: impl Future) -> Result<()> {
         }
     };
     let billing = client.push_consumer("billing").subscribe("orders", Filter::all());
-    let _consumer = billing.from(ConsumeFrom::First).listen(listener).await?;
+    let _consumer = billing.listen(listener).await?;
     stop.await;
     Ok(client.shutdown(Duration::from_secs(20)).await?)
 }
@@ -41,7 +41,7 @@ async fn an_order_is_billed(namesrv: &str) -> Result<()> {
         client.admin().create_topic(TopicSpec::new(topic)).await?;
     }
     let invoices = client.pull_consumer("test").subscribe("invoices", Filter::all());
-    let mut invoices = invoices.from(ConsumeFrom::First).build().await?;
+    let mut invoices = invoices.build().await?;
     let shop = client.producer("shop").build().await?;
     let _receipt = shop.send(Message::new("orders", "a book").property("customer", "Ada")).await?;
 

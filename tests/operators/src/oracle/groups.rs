@@ -60,11 +60,11 @@ impl GroupModel {
             HistoryStep::Consume { group, topic, reject, .. } => {
                 let is_first = !self.subscriptions.contains_key(&(group, topic));
                 let subscription = self.subscriptions.entry((group, topic)).or_default();
-                if group == HistoryGroup::Earliest && is_first {
+                if group != HistoryGroup::Latest && is_first {
                     subscription.must_receive.extend(sent_to(topic).map(|(number, _)| number));
                 }
                 if let Some(started_at) =
-                    subscription.started_at_step.filter(|_| group != HistoryGroup::Earliest)
+                    subscription.started_at_step.filter(|_| group == HistoryGroup::Latest)
                 {
                     // A broker that cannot know the group starts it after its last message.
                     let unaware = knowledge.brokers_unaware_of_step(started_at);

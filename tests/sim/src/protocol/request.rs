@@ -408,7 +408,7 @@ impl RequestBuilder {
             let name = Some(fbb.create_string(name));
             let settings = GroupSettingsArgs { max_attempts, ..GroupSettingsArgs::default() };
             let settings = Some(admin::GroupSettings::create(fbb, &settings));
-            let args = admin::CreateGroupArgs { name, settings };
+            let args = admin::CreateGroupArgs { name, settings, declares: false };
             admin::CreateGroup::create(fbb, &args)
         })
     }

@@ -32,8 +32,8 @@ fn a_consumer_without_a_group_creates_none() {
     with_cluster(Cluster::single().topic("orders", 2), async |_, client| {
         send_bodies(client, "orders", numbered_bodies(0..20)).await;
         let builder = client.pull_consumer("").assign_topic("orders", Filter::all());
-        let mut all = builder.clone().from(ConsumeFrom::First).build().await.unwrap();
-        let mut new = builder.build().await.unwrap();
+        let mut all = builder.clone().build().await.unwrap();
+        let mut new = builder.from(ConsumeFrom::Last).build().await.unwrap();
         send_bodies(client, "orders", numbered_bodies(20..25)).await;
         assert_eq!(poll_all(&mut all, 25).await.len(), 25);
         assert_eq!(poll_all(&mut new, 5).await.len(), 5);
@@ -51,7 +51,7 @@ fn a_new_group_at_the_tail_has_no_lag() {
     with_cluster(Cluster::single().topic("orders", 2), async |_, client| {
         send_bodies(client, "orders", numbered_bodies(0..100)).await;
         let consumer = client.pull_consumer("tail").subscribe("orders", Filter::all());
-        let consumer = consumer.build().await.unwrap();
+        let consumer = consumer.from(ConsumeFrom::Last).build().await.unwrap();
         until("it owns both", async || consumer.positions().len() == 2).await;
         let behind = async || {
             let lag = client.admin().lag("tail").await.unwrap();

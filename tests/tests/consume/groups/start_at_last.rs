@@ -1,5 +1,5 @@
 //! A group that starts at the last offset gets every message that is sent after its first consumer
-//! was built, whatever happens later.
+//! was built, or after it was declared, whatever happens later. By default a new group gets all.
 
 use super::{let_time_pass, numbered_bodies};
 use crate::consume::support::{CLOSE_TIMEOUT, DeliveryLog, with_cluster};
@@ -33,14 +33,28 @@ impl AnyConsumer {
         group: &str,
         topic: &str,
     ) -> AnyConsumer {
+        AnyConsumer::start_from(Some(ConsumeFrom::Last), kind, cluster, client, group, topic).await
+    }
+
+    /// Builds a consumer with this start; `None`: with the default.
+    async fn start_from(
+        from: Option<ConsumeFrom>,
+        kind: &str,
+        cluster: &Cluster,
+        client: &Client,
+        group: &str,
+        topic: &str,
+    ) -> AnyConsumer {
         match kind {
             "pull" => {
                 let builder = client.pull_consumer(group).subscribe(topic, Filter::all());
-                AnyConsumer::Pull(builder.from(ConsumeFrom::Last).build().await.unwrap())
+                let builder = from.into_iter().fold(builder, |it, from| it.from(from));
+                AnyConsumer::Pull(builder.build().await.unwrap())
             }
             "simple" => {
                 let builder = client.simple_consumer(group).subscribe(topic, Filter::all());
-                AnyConsumer::Simple(builder.from(ConsumeFrom::Last).build().await.unwrap())
+                let builder = from.into_iter().fold(builder, |it, from| it.from(from));
+                AnyConsumer::Simple(builder.build().await.unwrap())
             }
             _ => {
                 let seen = DeliveryLog::default();
@@ -48,7 +62,8 @@ impl AnyConsumer {
                 if kind == "broadcasting" {
                     builder = builder.broadcasting().offsets_file(cluster.directory().join(group));
                 }
-                let listening = builder.from(ConsumeFrom::Last).listen(seen.accepting());
+                let builder = from.into_iter().fold(builder, |it, from| it.from(from));
+                let listening = builder.listen(seen.accepting());
                 AnyConsumer::Push(listening.await.unwrap(), seen)
             }
         }
@@ -236,4 +251,49 @@ fn a_new_group_starts_at_once_on_responsive_brokers_and_later_on_a_frozen_one() 
         }
     });
     cluster.shut_down();
+}
+
+#[test]
+fn by_default_a_new_group_gets_all_messages_and_a_group_that_has_started_replays_none() {
+    let builder = Cluster::builder().brokers(&["a", "b"]).topic("orders", 2);
+    with_cluster(builder, async |cluster, client| {
+        send_bodies(client, "orders", numbered_bodies(0..10)).await;
+        let start = async |from, kind, age: &str| {
+            let group = format!("{age}-{kind}");
+            AnyConsumer::start_from(from, kind, cluster, client, &group, "orders").await
+        };
+        let mut broadcasting = start(None, "broadcasting", "new").await;
+        for kind in CONSUMER_KINDS {
+            start(Some(ConsumeFrom::Last), kind, "old").await.close().await;
+        }
+        send_bodies(client, "orders", numbered_bodies(10..20)).await;
+        broadcasting.expect_numbers("broadcasting", 10..20).await;
+        broadcasting.close().await;
+        for kind in ["pull", "push", "simple"] {
+            for (age, first) in [("new", 0), ("old", 10)] {
+                let mut consumer = start(None, kind, age).await;
+                consumer.expect_numbers(kind, first..20).await;
+                consumer.close().await;
+            }
+        }
+    });
+}
+
+#[test]
+fn a_declared_group_gets_every_message_since_its_declaration() {
+    with_cluster(Cluster::single().topic("orders", 2), async |cluster, client| {
+        let kinds = ["pull", "push", "simple"];
+        send_bodies(client, "orders", numbered_bodies(0..10)).await;
+        // A declaration counts as a second earlier, because clocks differ.
+        let_time_pass(Duration::from_millis(1100)).await;
+        for kind in kinds {
+            cluster.cli(&format!("group create {kind}")).succeeds();
+        }
+        send_bodies(client, "orders", numbered_bodies(10..20)).await;
+        for kind in kinds {
+            let mut consumer = AnyConsumer::start(kind, cluster, client, kind, "orders").await;
+            consumer.expect_numbers(kind, 10..20).await;
+            consumer.close().await;
+        }
+    });
 }

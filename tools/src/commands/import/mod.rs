@@ -370,7 +370,7 @@ mod tests {
             else {
                 panic!("{key} has no equal");
             };
-            assert!(known.contains(&format!("\n{ours} = ")), "{ours}");
+            assert!(known.replace("\n#", "\n").contains(&format!("\n{ours} = ")), "{ours}");
         }
     }
 }

@@ -5,7 +5,7 @@ use super::{GroupStartAtTarget, NOT_READY_BACKOFF, PopEngine};
 use crate::boxed::BoxFuture;
 use crate::connection::ResponseFrame;
 use crate::consumer::ConsumeFrom;
-use crate::consumer::group_start::STRAGGLER_TIMEOUT;
+use crate::consumer::group_start::{STRAGGLER_TIMEOUT, uses_start_offsets};
 use crate::error::{Error, ErrorKind, Result};
 use crate::queues::{AT_FIRST, AT_LAST};
 use crate::race::join_with_grace;
@@ -131,8 +131,8 @@ impl PopEngine {
             self.rpc.get_or_create_group_id(&target.broker, &self.settings.group).await?;
         let has_start_offsets = self.record_start_offsets(target, group_id).await?;
         let mut queues = Vec::new();
-        if let ConsumeFrom::Time(_) = self.consume_from(target) {
-            let at_ms = self.settings.from.search_timestamp_ms();
+        if let Some(from @ ConsumeFrom::Time(_)) = self.consume_from(target) {
+            let at_ms = from.search_timestamp_ms();
             let searches: Vec<_> =
                 target.queues.keys().map(|q| (target.topic_id, *q, at_ms)).collect();
             for found in self.rpc.search_offsets(&target.broker, target.shard, &searches).await? {
@@ -154,10 +154,10 @@ impl PopEngine {
         Ok(started)
     }
 
-    /// Has the broker record the group's start offsets, if it starts at the last message. Returns
+    /// Has the broker record the group's start offsets, if the consumer uses them. Returns
     /// whether the broker has them.
     async fn record_start_offsets(&self, target: &PopTarget, group_id: u32) -> Result<bool> {
-        if self.consume_from(target) != ConsumeFrom::Last {
+        if !uses_start_offsets(self.consume_from(target)) {
             return Ok(false);
         }
         let route = self.routes.cached_if_online(&target.topic);
@@ -172,18 +172,18 @@ impl PopEngine {
         }
     }
 
-    fn consume_from(&self, target: &PopTarget) -> ConsumeFrom {
+    fn consume_from(&self, target: &PopTarget) -> Option<ConsumeFrom> {
         // All messages in the retry topic are still to be consumed.
-        if target.is_retries { ConsumeFrom::First } else { self.settings.from }
+        if target.is_retries { Some(ConsumeFrom::First) } else { self.settings.from }
     }
 
     /// Where the group starts in a queue from which it has not popped.
     pub(super) fn start_of(&self, target: &PopTarget, started: GroupStartAtTarget) -> i64 {
         match self.consume_from(target) {
-            ConsumeFrom::Last if started.has_start_offsets => AT_GROUP_START,
-            ConsumeFrom::Last => AT_LAST,
+            _ if started.has_start_offsets => AT_GROUP_START,
+            Some(ConsumeFrom::Last) => AT_LAST,
             // Queues that are added later have no earlier messages.
-            ConsumeFrom::First | ConsumeFrom::Time(_) => AT_FIRST,
+            None | Some(ConsumeFrom::First | ConsumeFrom::Time(_)) => AT_FIRST,
         }
     }
 }

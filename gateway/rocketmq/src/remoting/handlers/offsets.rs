@@ -1,7 +1,7 @@
 //! Requests for queue offsets and consumer offsets.
 
 use super::{HandlerResult, RemotingCall, RemotingError};
-use crate::clients::FROM_FIRST;
+use crate::clients::{FROM_FIRST, FROM_TIMESTAMP};
 use crate::codec::codes::response;
 use crate::codec::configs::NO_LITE_TOPICS;
 use crate::codec::fields::HeaderFields;
@@ -87,9 +87,10 @@ pub(super) async fn earliest_store_time(call: &RemotingCall) -> HandlerResult {
     Ok(HeaderFields::default().with("timestamp", stored).into())
 }
 
-/// A group's committed offset. Without one, the client starts where its own settings say. But it
-/// reads a young queue from the start, as with RocketMQ, so that a first consumer gets the messages
-/// that were sent before it started. The same holds for a queue that is newer than the group.
+/// A group's committed offset. Without one, the client starts where its own settings say, and its
+/// last offset is the queue's end when the group was declared or first consumed. But it reads a
+/// young queue from the start, as with RocketMQ, so that a first consumer gets the messages that
+/// were sent before it started. The same holds for a queue that is newer than the group.
 pub(super) async fn query_consumer_offset(call: &RemotingCall) -> HandlerResult {
     let fields = &call.header.fields;
     let queue = requested_queue(call).await?;
@@ -110,13 +111,10 @@ pub(super) async fn query_consumer_offset(call: &RemotingCall) -> HandlerResult 
     if fields.get("setZeroIfNotFound").is_some_and(|text| text == "false") {
         return none();
     }
-    let may_skip = call
-        .rocketmq
-        .clients
-        .consume_mode(name)
-        .is_some_and(|mode| mode.consume_from != FROM_FIRST);
+    let from = call.rocketmq.clients.consume_mode(name).map(|mode| mode.consume_from);
+    let may_skip = from.as_ref().is_some_and(|from| from != FROM_FIRST);
     // Also in a young queue: after a commit there, all other queues would count as new.
-    let first = if may_skip && !is_retry_queue(&queue) {
+    let earlier = if may_skip && !is_retry_queue(&queue) {
         call.consumer(name).external_member.begin(&queue).await
     } else {
         Ok(None)
@@ -124,7 +122,9 @@ pub(super) async fn query_consumer_offset(call: &RemotingCall) -> HandlerResult 
     if call.rocketmq.new_group_reads_whole_queue(&queue).await? {
         offset_response(0)
     } else {
-        first?.map_or_else(none, offset_response)
+        let is_by_time = from.is_some_and(|from| from == FROM_TIMESTAMP);
+        let earlier = earlier?.filter(|offsets| offsets.is_empty() || !is_by_time);
+        earlier.map_or_else(none, |offsets| offset_response(offsets.end))
     }
 }
 

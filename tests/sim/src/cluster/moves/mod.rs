@@ -192,7 +192,7 @@ impl QueueMoveSimulation {
                     let name = Some(fbb.create_string(name));
                     admin::CreateGroup::create(
                         fbb,
-                        &admin::CreateGroupArgs { name, settings: None },
+                        &admin::CreateGroupArgs { name, settings: None, declares: false },
                     )
                 });
                 let created =

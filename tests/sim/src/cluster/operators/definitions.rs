@@ -158,7 +158,10 @@ impl OperatorSimulation {
             self.broadcast_change(&self.online_masters(), opcode, Status::UnknownGroup, |fbb| {
                 let name = Some(fbb.create_string(&group.to_string()));
                 let settings = Some(admin::GroupSettings::create(fbb, &args));
-                admin::CreateGroup::create(fbb, &admin::CreateGroupArgs { name, settings })
+                admin::CreateGroup::create(
+                    fbb,
+                    &admin::CreateGroupArgs { name, settings, declares: false },
+                )
             });
         changed.map(drop)
     }

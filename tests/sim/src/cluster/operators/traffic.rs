@@ -9,6 +9,7 @@ use crate::disk::SimDisk;
 use ringmq_operators::{HistoryBatch, HistoryBroker, HistoryGroup, HistoryTopic, MessageNumber};
 use ringmq_schema::build::{FrameBuilder, MessageSpec, RecordBuilder};
 use ringmq_schema::error::Status;
+use ringmq_schema::limits::SINCE_FIRST_MESSAGE;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement::shard_of_group;
 use ringmq_schema::record::{RecordRef, records};
@@ -172,7 +173,9 @@ impl OperatorSimulation {
     ) -> StepResult {
         let route = self.route_with_queues(topic)?;
         if group != HistoryGroup::Earliest {
-            let since_ms = self.set_or_query_group_start_age(group, topic, &route, None)?;
+            let known_ms = self.set_or_query_group_start_age(group, topic, &route, None)?;
+            let is_new = known_ms == 0 && group == HistoryGroup::Pop;
+            let since_ms = if is_new { SINCE_FIRST_MESSAGE } else { known_ms };
             self.set_or_query_group_start_age(group, topic, &route, Some(since_ms))?;
         }
         for queue in &route.queues {
@@ -208,7 +211,8 @@ impl OperatorSimulation {
                 self.get_or_create_group_id(*at, group)?;
             }
             let elapsed_ms = (self.clock.mono_us() - started_us) / 1000;
-            let since_ms = since_ms.filter(|ms| *ms > 0).map_or(0, |ms| ms + elapsed_ms);
+            let since_ms =
+                since_ms.filter(|ms| *ms > 0).map_or(0, |ms| ms.saturating_add(elapsed_ms));
             let response =
                 self.request(ShardAddress { broker: *at, shard }, Opcode::BeginGroup, |fbb| {
                     let topic = Some(fbb.create_string(&topic.to_string()));
@@ -232,7 +236,10 @@ impl OperatorSimulation {
     fn get_or_create_group_id(&mut self, broker: usize, group: HistoryGroup) -> StepResult<u32> {
         let response = self.request(ShardAddress::home(broker), Opcode::CreateGroup, |fbb| {
             let name = Some(fbb.create_string(&group.to_string()));
-            admin::CreateGroup::create(fbb, &admin::CreateGroupArgs { name, settings: None })
+            admin::CreateGroup::create(
+                fbb,
+                &admin::CreateGroupArgs { name, settings: None, declares: false },
+            )
         })?;
         Ok(response.parse_table::<admin::GroupAnswer<'_>>().group().expect("it is created").id())
     }

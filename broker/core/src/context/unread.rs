@@ -1,0 +1,143 @@
+//! What consumer groups have not finished when retention reaches it.
+//!
+//! The groups of a topic are those that have a start in it, on any broker (`groups/start_times.rs`).
+//! A retry topic also has the group that owns it. A dead letter is finished when it is handled.
+//!
+//! Invariants:
+//! - promise: keeps-unread. Unless somebody has set a retention time, a message that is not
+//!   finished expires by age only under pressure on the disk or on a quota;
+//! - every unfinished message that expires is counted, unless its topic is compacted.
+
+use crate::context::ShardContext;
+use crate::queue::Queue;
+use crate::settings::RETENTION_DEFAULT_MS;
+use ringmq_schema::names;
+use std::collections::BTreeMap;
+
+/// In place of a group's id: whoever handles the dead letters of a topic. No group has this id.
+pub(crate) const DEAD_LETTER_READER: u32 = 0;
+/// The end of a hold is announced from this share of a quota on, before it ends at 75 %.
+const QUOTA_WARNING_PERCENT: u64 = 60;
+/// The same for the free space, as a multiple of its minimum. The hold ends at twice the minimum.
+const FREE_SPACE_WARNING_FACTOR: u64 = 3;
+
+/// Unfinished messages that have expired, by the ids of group and topic. It is not in the log.
+pub(crate) type UnreadLosses = BTreeMap<(u32, u32), UnreadLoss>;
+
+/// The unfinished messages that one group has lost in one topic.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct UnreadLoss {
+    pub(crate) messages: u64,
+    /// When the last one expired, in `Now::mono_us`.
+    pub(crate) last_us: u64,
+}
+
+impl ShardContext {
+    /// Whether a topic keeps unfinished messages beyond its retention time.
+    pub(crate) fn keeps_unread(&self, topic: u32) -> bool {
+        !self.config.is_retention_set
+            && self.config.retention_ms == RETENTION_DEFAULT_MS
+            && self.state.registry.topic(topic).is_some_and(|it| it.settings.retention_ms == 0)
+    }
+
+    /// Whether a topic must give up unfinished messages, so that sends do not fail.
+    pub(crate) fn must_release_unread(&self, topic: u32) -> bool {
+        self.is_any_replica_low_on_disk() || self.is_near_stored_limit(Some(topic))
+    }
+
+    /// Whether [`ShardContext::must_release_unread`] holds, or is not far away.
+    pub(crate) fn may_soon_release_unread(&self, topic: u32) -> bool {
+        let host = &self.metrics.host;
+        host.disk_free < host.disk_reserve.saturating_mul(FREE_SPACE_WARNING_FACTOR)
+            || self.is_any_replica_low_on_disk()
+            || self.has_used_stored_limit(Some(topic), QUOTA_WARNING_PERCENT)
+    }
+
+    /// Whether somebody has yet to finish a message of a topic, in this segment or an earlier one.
+    pub(crate) fn has_unread_through(&self, topic: u32, segment: u32) -> bool {
+        let queues = &self.state.queues;
+        let readers = self.readers_of(topic);
+        queues.slots_of(topic).iter().map(|slot| queues.at(*slot)).any(|queue| {
+            let end = queue.end_through_segment(segment);
+            readers.iter().any(|reader| self.unread_count(*reader, queue, end) > 0)
+        })
+    }
+
+    /// Counts the unfinished messages that are about to expire: in each queue of a topic, those
+    /// before an offset.
+    pub(super) fn count_unread_expiry(&mut self, topic: u32, end_by_slot: &[(u32, u64)]) {
+        let registry = &self.state.registry;
+        if registry.topic(topic).is_none_or(|it| it.settings.latest_per_key) {
+            return;
+        }
+        for reader in self.readers_of(topic) {
+            let queues = end_by_slot.iter().map(|(slot, end)| (self.state.queues.at(*slot), *end));
+            // The offsets of a closed queue are on another broker.
+            let open = queues.filter(|(queue, _)| !registry.is_queue_closed_by_move(queue.id));
+            let messages: u64 = open.map(|(it, end)| self.unread_count(reader, it, end)).sum();
+            if messages > 0 {
+                let loss = self.unread_losses.entry((reader, topic)).or_default();
+                *loss =
+                    UnreadLoss { messages: loss.messages + messages, last_us: self.now.mono_us };
+                self.metrics.expired_unread += messages;
+            }
+        }
+    }
+
+    /// The expired messages between a group's offset and the beginning of a queue. The log has both
+    /// offsets, so this part of a loss is still known after a restart or a failover.
+    pub(crate) fn expired_ahead_of_group(&self, group: u32, queue: &Queue) -> u64 {
+        let Some(offset) = self.finished_before(group, queue).filter(|it| *it < queue.min_offset)
+        else {
+            return 0;
+        };
+        let registry = &self.state.registry;
+        // A move does not say whether its source has purged the messages.
+        let has_arrived =
+            registry.moves(queue.id.topic).and_then(|it| it.arrival_of(queue.id.queue)).is_some();
+        if has_arrived || registry.topic(queue.id.topic).is_none_or(|it| it.settings.latest_per_key)
+        {
+            return 0;
+        }
+        queue.min_offset.saturating_sub(offset.max(self.state.removals.purged_before(queue.id)))
+    }
+
+    /// The ids of the groups that must finish a topic's messages, and [`DEAD_LETTER_READER`].
+    fn readers_of(&self, topic: u32) -> Vec<u32> {
+        let registry = &self.state.registry;
+        let Some(name) = registry.topic(topic).map(|it| it.settings.name.as_str()) else {
+            return Vec::new();
+        };
+        let starts = registry.group_starts().iter_topic(name);
+        let mut readers: Vec<u32> =
+            starts.filter(|it| it.consume_from_ms.is_some()).map(|it| it.group).collect();
+        let owner = match name.strip_prefix(names::RETRY_PREFIX) {
+            Some(group) => registry.group_named(group).map(|group| group.id),
+            None => name.starts_with(names::DEAD_LETTER_PREFIX).then_some(DEAD_LETTER_READER),
+        };
+        readers.extend(owner.filter(|owner| !readers.contains(owner)));
+        readers
+    }
+
+    /// The offset before which a group needs no message of a queue; `None`: it has no offset there.
+    fn finished_before(&self, group: u32, queue: &Queue) -> Option<u64> {
+        let popped = self.state.pops.get(group, queue.id).map(|it| it.first_unacked_offset());
+        let committed = self.state.offsets.get(group, queue.id).committed.max(popped);
+        committed.or_else(|| self.state.start_offsets.start_offset(group, queue.id))
+    }
+
+    /// How many of a queue's messages before `end` a reader has not finished.
+    fn unread_count(&self, reader: u32, queue: &Queue, end: u64) -> u64 {
+        if reader == DEAD_LETTER_READER {
+            return self.state.removals.unhandled_dead_letter_count(queue, 0..end);
+        }
+        let from = self.finished_before(reader, queue).unwrap_or(0).max(queue.min_offset);
+        match self.state.pops.get(reader, queue.id).filter(|_| from < end) {
+            None => end.saturating_sub(from),
+            Some(pops) => {
+                let unacked = pops.iter_after(from.checked_sub(1)).take_while(|it| it.0 < end);
+                unacked.count() as u64 + end.saturating_sub(pops.next_offset().max(from))
+            }
+        }
+    }
+}

@@ -1,0 +1,188 @@
+//! promise: keeps-unread. The default retention spares what a group has not finished, until space
+//! runs low. Every unread message that expires is counted and reported.
+
+use crate::harness::{TestShard, XorShiftRng, tiny_segments};
+use crate::lag::commit;
+use crate::pop::{PopSpec, ack, receipts};
+use ringmq_core::{HostStats, ShardConfig};
+use ringmq_schema::admin::{QueryQueues, QueryQueuesAnswer, QueryQueuesArgs, TopicArgs};
+use ringmq_schema::opcode::Opcode;
+use std::collections::BTreeSet;
+
+const HOUR_MS: u64 = 3_600_000;
+const DAY_MS: u64 = 24 * HOUR_MS;
+const RESERVE: u64 = 1 << 20;
+
+fn config() -> ShardConfig {
+    ShardConfig { clock_hold_ms: 0, scrub_rate: 0, ..tiny_segments() }
+}
+
+/// Lets time pass, and then a few rounds of retention and of the lag's computation.
+pub(crate) fn pass(shard: &mut TestShard, ms: u64) {
+    shard.advance(ms);
+    (0..8).for_each(|_| shard.advance(500));
+}
+
+pub(crate) fn set_free_space(shard: &mut TestShard, disk_free: u64) {
+    shard.core.set_host_stats(HostStats { disk_free, disk_reserve: RESERVE, ..Default::default() });
+}
+
+pub(crate) fn first_offset(shard: &mut TestShard, topic: u32) -> u64 {
+    let response = shard
+        .call(Opcode::QueryQueues, &[], |fbb| QueryQueues::create(fbb, &QueryQueuesArgs { topic }));
+    response.read_ok::<QueryQueuesAnswer>().queues().unwrap().get(0).min_offset()
+}
+
+/// Sends messages of which about 15 fill a segment.
+fn fill(shard: &mut TestShard, topic: u32, count: u64) {
+    (0..count).for_each(|number| shard.store_numbered(topic, 0, number, 1, 3_500));
+}
+
+/// A shard on which `billing` has committed 20 of the 100 messages of `orders`.
+fn with_backlog(config: ShardConfig, args: TopicArgs<'_>) -> (TestShard, u32, u32) {
+    let mut shard = TestShard::empty(config);
+    let args = TopicArgs { read_queues: 1, write_queues: 1, permission: 6, ..args };
+    let topic = shard.upsert_topic(Opcode::CreateTopic, "orders", &args).topic().id();
+    let group = shard.create_group("billing");
+    fill(&mut shard, topic, 20);
+    commit(&mut shard, group, topic, 20, 0);
+    pass(&mut shard, 0);
+    fill(&mut shard, topic, 80);
+    pass(&mut shard, 0);
+    (shard, topic, group)
+}
+
+/// The time left in whole hours, and the loss, of the only group that the shard reports.
+fn report(shard: &TestShard) -> Option<(Option<u64>, u64)> {
+    let all = shard.core.unread_expiries();
+    assert!(all.iter().all(|it| (&*it.group, &*it.topic) == ("billing", "orders")), "{all:?}");
+    all.first().map(|it| (it.time_left_ms.map(|ms| ms / HOUR_MS), it.expired))
+}
+
+#[test]
+fn unread_messages_outlast_the_default_retention_until_their_group_reads_them_or_is_deleted() {
+    let (mut shard, topic, group) = with_backlog(config(), TopicArgs::default());
+    pass(&mut shard, 30 * DAY_MS);
+    let mut shard = shard.reopen();
+    pass(&mut shard, DAY_MS);
+    assert!((1..=20).contains(&first_offset(&mut shard, topic)));
+    commit(&mut shard, group, topic, 60, 0);
+    pass(&mut shard, 0);
+    assert!((40..=60).contains(&first_offset(&mut shard, topic)));
+    shard.delete_group("billing");
+    pass(&mut shard, 0);
+    assert_eq!(first_offset(&mut shard, topic), 100);
+    assert_eq!((shard.core.metrics().expired_unread, report(&shard)), (0, None));
+}
+
+#[test]
+fn a_low_disk_is_announced_and_takes_only_the_oldest_unread_messages() {
+    let (mut shard, topic, _) = with_backlog(config(), TopicArgs::default());
+    set_free_space(&mut shard, 3 * RESERVE);
+    pass(&mut shard, 4 * DAY_MS);
+    assert_eq!(report(&shard), None);
+    set_free_space(&mut shard, 2 * RESERVE);
+    pass(&mut shard, 0);
+    assert_eq!(report(&shard), Some((Some(0), 0)));
+    set_free_space(&mut shard, 2 * RESERVE - 1);
+    (0..2).for_each(|_| shard.advance(1000));
+    set_free_space(&mut shard, 3 * RESERVE);
+    pass(&mut shard, 0);
+    let first = first_offset(&mut shard, topic);
+    assert!((21..60).contains(&first), "{first}");
+    assert_eq!(report(&shard), Some((None, first - 20)));
+}
+
+#[test]
+fn a_retention_that_is_set_is_a_hard_limit_and_its_loss_stays_reported() {
+    let on_broker = (ShardConfig { is_retention_set: true, ..config() }, TopicArgs::default());
+    let on_topic = (config(), TopicArgs { retention_ms: 3 * DAY_MS, ..TopicArgs::default() });
+    for (config, args) in [on_broker, on_topic] {
+        let (mut shard, topic, group) = with_backlog(config, args);
+        pass(&mut shard, 53 * HOUR_MS);
+        assert_eq!(report(&shard), None);
+        pass(&mut shard, 2 * HOUR_MS);
+        assert_eq!(report(&shard), Some((Some(16), 0)));
+        pass(&mut shard, DAY_MS);
+        assert_eq!(first_offset(&mut shard, topic), 100);
+        assert_eq!((shard.core.metrics().expired_unread, report(&shard)), (80, Some((None, 80))));
+        let mut restarted =
+            TestShard::open_at(shard.core.config().clone(), shard.files.deep_copy(), shard.now);
+        pass(&mut restarted, 30 * DAY_MS);
+        assert_eq!(report(&restarted), Some((None, 80)), "the group has not moved on");
+        commit(&mut shard, group, topic, 100, 0);
+        pass(&mut shard, 23 * HOUR_MS);
+        assert_eq!(report(&shard), Some((None, 80)));
+        pass(&mut shard, HOUR_MS);
+        assert_eq!(report(&shard), None);
+    }
+}
+
+#[test]
+fn a_size_limit_takes_unread_messages_and_counts_them() {
+    let args = TopicArgs { retention_bytes: 100_000, ..TopicArgs::default() };
+    let (mut shard, topic, _) = with_backlog(config(), args);
+    let first = first_offset(&mut shard, topic);
+    assert!(first > 50, "{first}");
+    assert_eq!(report(&shard), Some((None, first - 20)));
+    pass(&mut shard, 4 * DAY_MS);
+    assert_eq!(first_offset(&mut shard, topic), first, "the default time takes no more");
+}
+
+/// Runs a group that commits and one that pops, through outages, restarts and times of low disk
+/// space. Returns the unread messages that expired while the disk had space.
+fn unexcused_losses(seed: u64, config: ShardConfig) -> u64 {
+    let mut random = XorShiftRng(seed + 1);
+    let (mut shard, topic) = TestShard::with_topic(config, "orders", 1);
+    let [committing, popping] = ["committing", "popping"].map(|name| shard.create_group(name));
+    fill(&mut shard, topic, 1);
+    commit(&mut shard, committing, topic, 0, 0);
+    PopSpec { max: 1, ..PopSpec::new(popping, topic) }.pop(&mut shard);
+    pass(&mut shard, 0);
+    let (mut end, mut first, mut committed, mut acked) = (1, 0, 0, BTreeSet::new());
+    let (mut is_low, mut counted, mut unexcused) = (false, 0, 0);
+    for _ in 0..30 {
+        let mut time_ms = 0;
+        match random.below(8) {
+            0 | 1 => {
+                let count = random.below(30);
+                fill(&mut shard, topic, count);
+                end += count;
+            }
+            2 => {
+                committed += random.below(end - committed + 1);
+                commit(&mut shard, committing, topic, committed, 0);
+            }
+            3 => {
+                let mut popped = PopSpec::new(popping, topic).pop(&mut shard);
+                popped.retain(|_| random.below(20) > 0);
+                acked.extend(popped.iter().map(|(_, it)| it.offset()));
+                if !popped.is_empty() {
+                    ack(&mut shard, popping, &receipts(topic, &popped));
+                }
+            }
+            4 if !is_low => (shard, counted) = (shard.reopen(), 0),
+            5 => is_low = !is_low && random.below(2) == 0,
+            _ => time_ms = random.below(4 * DAY_MS),
+        }
+        set_free_space(&mut shard, if is_low { RESERVE } else { 10 * RESERVE });
+        pass(&mut shard, time_ms);
+        let expired = first..first_offset(&mut shard, topic);
+        first = expired.end;
+        let unread = |at: u64| u64::from(at >= committed) + u64::from(!acked.contains(&at));
+        let lost: u64 = expired.map(unread).sum();
+        counted += lost;
+        assert_eq!(shard.core.metrics().expired_unread, counted, "seed {seed}");
+        unexcused += if is_low { 0 } else { lost };
+    }
+    unexcused
+}
+
+#[test]
+fn generated_groups_lose_unread_messages_only_on_a_low_disk() {
+    for seed in 0..40 {
+        assert_eq!(unexcused_losses(seed, config()), 0, "seed {seed}");
+    }
+    let hard_limit = ShardConfig { is_retention_set: true, ..config() };
+    assert!((0..5).any(|seed| unexcused_losses(seed, hard_limit.clone()) > 0), "a loss is found");
+}
