@@ -22,6 +22,7 @@ const ROLE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Runs a broker until it is told to stop. `arguments` begin with the name of the program.
 pub fn main(arguments: Vec<OsString>) -> ExitCode {
     ringmq_service::start_logging("info,glommio::sys::uring=error");
+    ringmq_service::keep_new_files_private();
     let matches = command().get_matches_from(arguments);
     let found = Layers::from_process(&matches)
         .and_then(|base_layers| Ok((with_overrides(&base_layers)?, base_layers)));

@@ -216,7 +216,11 @@ fn check_config_reports_invalid_and_suspicious_settings() {
         let output = command.arg("--check-config").args(flags).output().unwrap();
         (output.status.code(), String::from_utf8(output.stderr).unwrap())
     };
-    let (code, stderr) = check(&["--retention", "72"]);
+    for flag in ["--retention", "--keep-deleted-keys", "--deletion-grace"] {
+        let (code, stderr) = check(&[flag, "72"]);
+        assert!(code == Some(2) && stderr.contains("72 needs a unit"), "{stderr}");
+    }
+    let (code, stderr) = check(&["--idle-timeout", "72"]);
     assert!(code == Some(0) && stderr.contains("72 is read as 72 seconds"), "{stderr}");
     let (code, stderr) = check(&["--namesrv", "127.0.0.1"]);
     assert!(code == Some(2) && stderr.contains("not a valid host:port"), "{stderr}");

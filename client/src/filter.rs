@@ -129,6 +129,19 @@ impl Filter {
         }
     }
 
+    /// Whether it certainly selects every message that the other does.
+    pub(crate) fn covers(&self, other: &Filter) -> bool {
+        use FilterSelector::{Sql, Tags};
+        match (&self.selector, &other.selector) {
+            _ if self.is_all() || self == other => true,
+            (Tags(wide), Tags(narrow)) => {
+                !other.is_all() && narrow.iter().all(|it| wide.contains(it))
+            }
+            (Sql(wide), Sql(narrow)) => ringmq_filter::covers(wide, narrow),
+            _ => false,
+        }
+    }
+
     pub(crate) fn is_all(&self) -> bool {
         matches!(&self.selector, FilterSelector::Tags(tags) if tags.is_empty())
     }

@@ -60,8 +60,19 @@ impl ServerProgram for RunningGateway {
         ready
     }
 
+    fn is_running(&self) -> bool {
+        !self.needs_restart()
+    }
+
     async fn stop(self) -> anyhow::Result<()> {
-        RunningGateway::stop(self).await.context("some messages may not be stored")
+        let needs_restart = self.needs_restart();
+        let stopped = RunningGateway::stop(self).await;
+        anyhow::ensure!(
+            !needs_restart,
+            "the cluster has turned on access control: start the gateway again, and it \
+             authenticates its clients"
+        );
+        stopped.context("some messages may not be stored")
     }
 }
 

@@ -12,6 +12,7 @@ use ringmq_gateway_rocketmq::{self as rocketmq, BrokerListener, RocketMqGateway}
 use ringmq_service::settings::ServerSettings as _;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
@@ -65,6 +66,7 @@ pub struct RunningGateway {
     metrics_address: Option<SocketAddr>,
     protocols: ProtocolStates,
     tasks: JoinSet<()>,
+    needs_restart: Arc<AtomicBool>,
 }
 
 impl RunningGateway {
@@ -106,6 +108,12 @@ impl RunningGateway {
     /// The address of metrics and health checks; `None` if they are switched off.
     pub fn http_address(&self) -> Option<SocketAddr> {
         self.metrics_address
+    }
+
+    /// Whether the cluster has turned on access control since the start. It then rejects all
+    /// requests, until a new gateway authenticates its clients.
+    pub fn needs_restart(&self) -> bool {
+        self.needs_restart.load(Ordering::Relaxed)
     }
 
     /// Closes all connections. Messages that clients sent before are stored.
@@ -211,6 +219,14 @@ pub fn start(config: Config) -> BoxFuture<'static, anyhow::Result<RunningGateway
             let base = Arc::clone(&base);
             tasks.spawn(async move { base.accounts.keep_synced(&base.admin).await });
         }
+        let needs_restart = Arc::new(AtomicBool::new(false));
+        if !base.config.access && !base.config.cluster_key_file.is_empty() {
+            let (base, needs_restart) = (Arc::clone(&base), Arc::clone(&needs_restart));
+            tasks.spawn(async move {
+                base.wait_for_cluster_access_control().await;
+                needs_restart.store(true, Ordering::Relaxed);
+            });
+        }
         if let Some(tls) = base.tls.configured_certificate().cloned() {
             tasks.spawn(async move { tls.watch_files().await });
         }
@@ -240,6 +256,7 @@ pub fn start(config: Config) -> BoxFuture<'static, anyhow::Result<RunningGateway
             metrics_address: http_address,
             protocols,
             tasks,
+            needs_restart,
         })
     })
 }

@@ -51,9 +51,9 @@ fn a_controller_can_be_added_to_a_running_replica_set() {
     let _serial = serialize_tests();
     let mut cluster = failover_set().broker_flags(&["--replica-silence=10 s"]).start();
     cluster.cli("cluster demote broker-a").eventually_succeeds();
-    cluster.cli("cluster promote broker-a --number 1 --force").eventually_succeeds();
+    cluster.cli("cluster promote broker-a --number 1 --force --yes").eventually_succeeds();
     replica(&cluster, 1).kill();
-    cluster.cli("cluster promote broker-a --number 0 --force").eventually_succeeds();
+    cluster.cli("cluster promote broker-a --number 0 --force --yes").eventually_succeeds();
     replica(&cluster, 1).start();
     cluster.enable_controller();
     cluster.restart_name_servers();

@@ -482,8 +482,9 @@ fn a_delayed_message_is_recalled_once() {
     cluster.cli("topic produce t --delay 1h").stdin("later\n").succeeds();
     let waiting = cluster.cli("timer ls").document();
     let handle = waiting["timers"][0]["handle"].as_str().expect("a handle");
-    cluster.cli("timer recall").arg(handle).succeeds();
-    let stderr = cluster.cli("timer recall").arg(handle).exits_with(3).stderr;
+    cluster.cli("timer recall").arg(handle).fails_with(2, "--yes");
+    cluster.cli("timer recall --yes").arg(handle).succeeds();
+    let stderr = cluster.cli("timer recall --yes").arg(handle).exits_with(3).stderr;
     assert!(stderr.contains("timer ls`") && !stderr.contains("topic ls"), "{stderr}");
     cluster.shut_down();
 }

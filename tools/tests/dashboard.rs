@@ -7,7 +7,7 @@ use crate::cluster::dead_letter_all;
 use crate::support::VersionedJson as _;
 
 #[test]
-fn a_much_shorter_retention_other_groups_and_offline_brokers_are_named() {
+fn a_shorter_retention_other_groups_and_offline_brokers_are_named() {
     let cluster = Cluster::builder().brokers(&["a", "b"]).topic("t", 1).start();
     let dashboard = start_dashboard(&cluster, &["--writable"]);
 
@@ -34,7 +34,12 @@ fn a_much_shorter_retention_other_groups_and_offline_brokers_are_named() {
         assert!(page.contains("name=\"confirmed\" value=\"1h\""), "{page}");
     }
     assert_eq!(submit("1h", "1h").1, Some(3_600_000));
-    assert_eq!(submit("30m", "").1, Some(1_800_000), "half as long is no mistake");
+    assert_eq!(submit("59m", "").1, Some(3_600_000), "every cut needs a confirmation");
+    for unclear in ["0", "0s", "7200"] {
+        let (page, retention_ms) = submit(unclear, unclear);
+        assert!(page.contains(" unit") && retention_ms == Some(3_600_000), "{page}");
+    }
+    assert_eq!(submit("2h", "").1, Some(7_200_000));
 
     cluster.cli("topic produce t --count 1").succeeds();
     cluster.cli("topic consume t --group audit").succeeds();

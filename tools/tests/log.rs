@@ -1,7 +1,7 @@
 //! `log inspect`, `verify` and `dump` with the files of a real broker.
 
-use std::fs::OpenOptions;
-use std::os::unix::fs::FileExt as _;
+use std::fs::{self, OpenOptions};
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use ringmq_test_kit::{CliCommand, Cluster, CommandOutput};
@@ -149,4 +149,23 @@ fn a_path_that_is_not_a_log_is_rejected() {
     log("dump", &garbage).succeeds();
     std::fs::write(path.join("ringmq.toml"), "format = 1\ncluster =").expect("written");
     log("verify", path).exits_with(1);
+}
+
+#[test]
+fn other_users_of_the_host_can_read_neither_a_data_directory_nor_its_copy() {
+    fn assert_private(directory: &Path) {
+        for entry in fs::read_dir(directory).expect("it is there") {
+            let path = entry.expect("it is listed").path();
+            let metadata = fs::metadata(&path).expect("it is there");
+            assert_eq!(metadata.mode() & 0o007, 0, "{}", path.display());
+            if metadata.is_dir() {
+                assert_private(&path);
+            }
+        }
+    }
+    let files = populate_and_kill(|_| {});
+    assert_private(&files.data);
+    let backups = temp_dir();
+    log("copy", &files.data).arg(backups.path().join("copy")).succeeds();
+    assert_private(backups.path());
 }

@@ -51,23 +51,29 @@ fn the_id_of_what_was_sent_is_printed_and_sizes_are_exact() {
 }
 
 #[test]
-fn an_empty_line_that_deletes_a_key_is_reported_or_skipped() {
+fn an_empty_line_deletes_a_key_only_on_request() {
     let cluster = start_cluster();
     cluster.cli("topic create prices --latest-per-key --queues 1").succeeds();
     let send = |options: &str, input: &str| {
         let command = format!("topic produce prices -q {options}");
         cluster.cli(&command).stdin(input).exits_with(0).stderr
     };
-    let text = send("--key a", "1\n\n");
-    assert!(text.contains("line 2") && text.contains("tombstone"), "{text}");
+    let refuse = |options: &str, input: &str| {
+        let command = format!("topic produce prices -q {options}");
+        let text = cluster.cli(&command).stdin(input).exits_with(1).stderr;
+        assert!(text.contains("would delete its key"), "{text}");
+        text
+    };
+    let text = refuse("--key a", "1\n\n");
+    assert!(text.contains("line 2"), "{text}");
     let text = send("--key b --skip-empty", "2\n\n\r\n");
     assert!(text.contains("carriage return") && text.lines().count() == 1, "{text}");
     assert_eq!(send("--key c --tombstone", "\n"), "");
     assert_eq!(send("-K :", "d:4\n\n"), "");
-    assert!(send("-K :", "e:\n").contains("tombstone"));
-    assert!(send("--key f --input whole", "").contains("tombstone"));
+    refuse("-K :", "e:\n");
+    refuse("--key f --input whole", "");
     assert_eq!(send("--key g", BOM), "", "an empty file, as Notepad saves it");
-    assert_eq!(keys_and_bodies(&cluster, "prices"), "a=1|a=|b=2|c=|d=4|e=|f=|");
+    assert_eq!(keys_and_bodies(&cluster, "prices"), "a=1|b=2|c=|d=4|");
     assert_eq!(cluster.cli("topic produce plain -q").stdin(b"1\n\n").exits_with(0).stderr, "");
 }
 

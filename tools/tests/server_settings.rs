@@ -15,7 +15,7 @@ const SPELLINGS: &[(&str, &str, &str, &str)] = &[
     ("broker", "tls-cert", "", ""),
     ("broker", "read-cache-bytes", "auto", "auto"),
     ("broker", "retention", "0", "0s"),
-    ("broker", "retention", "120", "2m"),
+    ("broker", "idle-timeout", "180", "3m"),
     ("broker", "retention-bytes", "1024MiB", "1 GiB"),
     ("broker", "namesrv", "a:1, b:2;c:3", "a:1;b:2;c:3"),
     ("broker", "namesrv", "http://config/names?a,b", "http://config/names?a,b"),

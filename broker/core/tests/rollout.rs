@@ -150,19 +150,29 @@ fn pops_leave_messages_to_another_filter_until_it_has_long_been_idle() {
 }
 
 #[test]
-fn an_idle_filter_ends_when_its_messages_would_stall_the_others() {
-    let config = ShardConfig { pop_unmatched: 5, ..config() };
-    let (mut shard, topic) = TestShard::with_topic(config, "t", 1);
-    let group = shard.create_group("g");
-    let wide = PopSpec::new(group, topic);
-    let narrow = PopSpec { sql: Some("TAGS = 'even'"), ..wide };
-    assert!(wide.pop(&mut shard).is_empty());
-    produce(&mut shard, topic, 0, 40);
-    let before = narrow.pop(&mut shard);
-    ack(&mut shard, group, &receipts(topic, &before));
-    assert!(narrow.pop(&mut shard).is_empty(), "the other consumer may still be at work");
-    shard.advance(46_000);
-    assert!(!narrow.pop(&mut shard).is_empty());
+fn at_the_limit_pops_wait_until_an_idle_filter_returns_or_ends() {
+    for returns in [true, false] {
+        let config = ShardConfig { pop_unmatched: 5, ..config() };
+        let (mut shard, topic) = TestShard::with_topic(config, "t", 1);
+        let group = shard.create_group("g");
+        let wide = PopSpec::new(group, topic);
+        let narrow = PopSpec { sql: Some("TAGS = 'even'"), ..wide };
+        assert!(wide.pop(&mut shard).is_empty());
+        produce(&mut shard, topic, 0, 40);
+        let before = narrow.pop(&mut shard);
+        ack(&mut shard, group, &receipts(topic, &before));
+        for _ in 0..12 {
+            assert!(narrow.pop(&mut shard).is_empty(), "the other consumer may return");
+            shard.advance(50_000);
+        }
+        assert_eq!(shard.core.metrics().popped_unmatched_discarded, 0);
+        if returns {
+            assert_eq!(wide.pop(&mut shard)[0].0, 1);
+        } else {
+            shard.advance(50_000);
+            assert!(!narrow.pop(&mut shard).is_empty());
+        }
+    }
 }
 
 #[test]

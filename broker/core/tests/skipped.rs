@@ -309,13 +309,15 @@ fn a_group_that_returns_with_another_filter_keeps_nothing_for_the_earlier_one() 
 
 /// promise: bounded
 #[test]
-fn at_the_limit_the_offset_waits_for_a_subscribed_filter_but_not_for_an_idle_one() {
+fn at_the_limit_the_offset_waits_until_the_other_filter_ends() {
     let mut group = GatewayGroup::new(ShardConfig { pop_unmatched: 3, ..config() }, &["a", "*"]);
     group.send("abababababa");
     assert_eq!(group.consume("a", 0), 1);
     group.run(&["a", "*"], 60);
     assert_eq!(group.committed(), 1);
-    group.run(&["a"], 40);
+    group.run(&["a"], 590);
+    assert_eq!(group.committed(), 1);
+    group.run(&["a"], 60);
     assert_eq!(group.committed(), 11);
 }
 

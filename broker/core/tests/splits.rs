@@ -227,7 +227,8 @@ fn a_subscription_filters_what_the_split_gives_its_group() {
     release.switch();
     release.store(4..8);
     let odd = [tag_hash("odd")];
-    for (group, expected) in [(release.stable, [1, 3]), (release.canary, [5, 7])] {
+    // The canary comes first: afterwards, the stable group has a wider filter.
+    for (group, expected) in [(release.canary, [5, 7]), (release.stable, [1, 3])] {
         for filter in [FilterSpec::TagHashes(&odd), FilterSpec::Sql("TAGS = 'odd'")] {
             assert_eq!(release.fetch_all(group, release.topic, &[filter]), expected);
         }

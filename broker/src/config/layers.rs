@@ -137,12 +137,14 @@ mod tests {
     #[test]
     fn ambiguous_durations_cause_warnings() {
         let mut layers = Layers::default();
-        for (key, value) in [("retention", "72"), ("idle_timeout", "1M"), ("send_timeout", "5m")] {
+        for (key, value) in
+            [("frame_timeout", "72"), ("idle_timeout", "1M"), ("send_timeout", "5m")]
+        {
             layers.put(key, value.to_owned(), SettingSource::Default).unwrap();
         }
-        assert_eq!(layers.resolve().unwrap().retention.as_secs(), 72);
+        assert_eq!(layers.resolve().unwrap().frame_timeout.as_secs(), 72);
         let warnings = layers.warnings();
-        assert!(warnings[0].contains("72 seconds") && warnings[1].contains("minutes"));
+        assert!(["72 seconds", "minutes"].iter().all(|it| warnings.concat().contains(it)));
         assert_eq!(warnings.len(), 2);
     }
 

@@ -22,7 +22,7 @@ use ringmq_access::handshake::Credentials;
 use ringmq_addresses::{DiscoveryEndpoint, EndpointPoller, is_url};
 use ringmq_core::{FlushMode, ReplicationConfig, ShardConfig};
 use ringmq_schema::limits;
-use ringmq_service::settings::RackFormat;
+use ringmq_service::settings::{DeletionTimeFormat, RackFormat};
 use ringmq_service::tls::{ServerTls, TlsFiles};
 use ringmq_service::{MetricsToken, cluster_key};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -183,12 +183,12 @@ ringmq_service::settings! {
     first_segment_bytes: ByteSize = ByteSize::mib(1);
     /// Retention time for topics that do not set their own, applied to whole segments; 0 means
     /// unlimited. Unless it is set, unread messages are kept longer, until disk space runs low.
-    retention: Duration = Duration::from_secs(72 * 3600);
+    retention: Duration as DeletionTimeFormat = Duration::from_secs(72 * 3600);
     /// Retention size per topic on this broker, unless the topic sets its own; 0 means unlimited.
     retention_bytes: ByteSize = ByteSize(0);
     /// Time to wait after a system clock jump before retention uses the new time; 0 uses it
     /// immediately.
-    clock_hold: Duration = Duration::from_secs(600);
+    clock_hold: Duration as DeletionTimeFormat = Duration::from_secs(600);
     /// Time to wait after a system clock jump before delayed messages are delivered by the new
     /// time; 0 uses it immediately.
     delay_hold: Duration = Duration::from_secs(10);
@@ -246,12 +246,12 @@ ringmq_service::settings! {
     max_transaction_checks: usize = 15;
     /// How long the outcome of a committed or rolled-back transaction is kept. A transaction that
     /// stays open for this long is given up, as after max_transaction_checks.
-    transaction_memory: Duration = Duration::from_secs(24 * 3600);
+    transaction_memory: Duration as DeletionTimeFormat = Duration::from_secs(24 * 3600);
     /// Maximum number of keys per shard across all compacted topics (latest_per_key). Each key uses
     /// about 80 bytes of memory.
     max_latest_keys: usize = 5_000_000;
     /// How long compacted topics retain a tombstone (a message that deletes its key).
-    keep_deleted_keys: Duration = Duration::from_secs(24 * 3600);
+    keep_deleted_keys: Duration as DeletionTimeFormat = Duration::from_secs(24 * 3600);
     /// Maximum number of open transactions per shard. Each uses about 250 bytes of memory.
     max_open_transactions: usize = 5_000_000;
     /// Maximum number of completed transactions per shard whose outcome is kept.
@@ -261,8 +261,7 @@ ringmq_service::settings! {
     max_pop_in_flight: usize = 10_000;
     /// Maximum number of messages per queue that did not match one consumer's filter and are kept
     /// for other consumers of the group. At the limit, consumers with a filter receive no new
-    /// messages from that queue. Unless they use `keep_unwanted`, the group then skips the messages
-    /// that wait for a filter which no consumer has used for 30 s.
+    /// messages from that queue.
     max_pop_unwanted: usize = 10_000;
     /// Maximum number of popped, unacknowledged messages per shard across all groups and queues,
     /// including messages kept for other filters.
@@ -366,9 +365,9 @@ ringmq_service::settings! {
     max_groups: usize = 10_000;
     /// How long the deletion of a topic or consumer group is remembered. A broker that was offline
     /// for longer recreates them when it returns.
-    remember_deletions: Duration = Duration::from_secs(30 * 24 * 3600);
+    remember_deletions: Duration as DeletionTimeFormat = Duration::from_secs(30 * 24 * 3600);
     /// How long the trash keeps messages other than conflicts. It ends early when disk space is low.
-    deletion_grace: Duration = Duration::from_secs(24 * 3600);
+    deletion_grace: Duration as DeletionTimeFormat = Duration::from_secs(24 * 3600);
     /// Maximum number of members per consumer group.
     max_members: usize = 10_000;
     /// Maximum number of long-polling fetch requests per shard. The same limit applies separately

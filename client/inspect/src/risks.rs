@@ -6,32 +6,25 @@ use ringmq_units::{DisplayPrecision, format_age};
 use std::collections::{BTreeSet, HashSet};
 use std::time::Duration;
 
-/// Reducing a value by more than this factor may be a mistake.
-pub const SUSPICIOUS_REDUCTION_FACTOR: u32 = 10;
+/// The effect of a new retention size, if it may be lower. Zero means the broker's setting, which may
+/// be smaller or larger.
+pub fn retention_size_warning(present: &[TopicDescription], requested: u64) -> Option<String> {
+    let may_shrink = |present| present != requested && !(1..requested).contains(&present);
+    let name = &present.iter().find(|on| may_shrink(on.retention_bytes))?.name;
+    Some(format!("may delete messages of {name}: it changes the retention size"))
+}
 
-/// The effect of a new retention time, if it may be a mistake. Zero means the broker's setting.
+/// The effect of fewer readable queues.
+pub fn hidden_queues_warning(present: &[TopicDescription], read_queues: u32) -> Option<String> {
+    let name = &present.iter().find(|on| read_queues < on.read_queues)?.name;
+    Some(format!("hides the messages in the last queues of {name}"))
+}
+
+/// The effect of a new retention time, if it may be shorter. Zero means the broker's setting.
 pub async fn retention_cut_warning(
     admin: &Admin,
     present: &[TopicDescription],
     requested: Duration,
-) -> Option<String> {
-    retention_warning(admin, present, requested, SUSPICIOUS_REDUCTION_FACTOR).await
-}
-
-/// Like [`retention_cut_warning`], for any reduction.
-pub async fn shorter_retention_warning(
-    admin: &Admin,
-    present: &[TopicDescription],
-    requested: Duration,
-) -> Option<String> {
-    retention_warning(admin, present, requested, 1).await
-}
-
-async fn retention_warning(
-    admin: &Admin,
-    present: &[TopicDescription],
-    requested: Duration,
-    tolerated_factor: u32,
 ) -> Option<String> {
     let age = |time| format_age(time, DisplayPrecision::Fixed);
     let requested = (!requested.is_zero()).then_some(requested);
@@ -48,7 +41,7 @@ async fn retention_warning(
                 "may delete messages of {name}: the retention of {broker} is unknown"
             ));
         };
-        if after < before / tolerated_factor {
+        if after < before {
             let after = age(after);
             let before = if before == Duration::MAX { "forever".to_owned() } else { age(before) };
             return Some(format!(

@@ -89,7 +89,8 @@ impl Admin {
     }
 
     /// Gives the selected messages to the canary of `group`. It returns after about 5 s, when that holds
-    /// for every message that is stored from then on. Fails unless the canary has a consumer of each topic.
+    /// for every message that is stored from then on. Fails unless the canary has a consumer of each topic,
+    /// whose filter selects all that the stable group's does.
     ///
     /// Returns for how long both groups may have got the selected messages. That is zero, unless an
     /// earlier call was interrupted, the brokers became slow during this one, or a clock was ahead.
@@ -350,20 +351,38 @@ impl SplitSteps<'_> {
 
     /// Consumers register in the background, so one that has just started may not be listed yet.
     async fn await_canary_consumers(&self, split: &GroupSplit) -> Result<()> {
-        let canary = &split.canary_group;
         let retry = RetryDeadline::new(self.admin.request_timeout());
-        loop {
-            let subscribed = self.subscriptions_of(canary).await?;
-            let Some(topic) = split.topics.iter().find(|it| !subscribed.contains_key(*it)) else {
-                return Ok(());
-            };
+        while let Some(obstacle) = self.obstacle_to_start(split).await? {
             if retry.remaining() < POLL_INTERVAL {
-                return Err(self.refusal(format!(
-                    "{canary} has no consumer of {topic}, so its messages would wait: start one first"
-                )));
+                return Err(self.refusal(obstacle));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
+        Ok(())
+    }
+
+    /// Why the canary's consumers might not process a message that the stable group would have.
+    async fn obstacle_to_start(&self, split: &GroupSplit) -> Result<Option<String>> {
+        let (stable, canary) = (self.group, &split.canary_group);
+        let subscribed = self.subscriptions_of(canary).await?;
+        let wanted = self.subscriptions_of(stable).await?;
+        Ok(split.topics.iter().find_map(|topic| {
+            let Some(filters) = subscribed.get(topic) else {
+                return Some(format!(
+                    "{canary} has no consumer of {topic}, so its messages would wait: start one first"
+                ));
+            };
+            let is_covered = |wanted: &Filter| filters.iter().any(|it| it.covers(wanted));
+            match wanted.get(topic) {
+                None if !is_covered(&Filter::all()) => Some(format!(
+                    "{canary} has a filter for {topic}, and that of {stable} is unknown: start a consumer of {stable} first"
+                )),
+                Some(wanted) if !wanted.iter().all(is_covered) => Some(format!(
+                    "the filter of {canary} may reject messages of {topic} that {stable} selects, which would reach neither group: use the stable group's filter, or a wider one"
+                )),
+                _ => None,
+            }
+        }))
     }
 
     /// The filters of a group's connected consumers, by topic.

@@ -36,6 +36,7 @@ pub struct ClientBuilder {
     #[cfg(feature = "tls")]
     tls: Option<Tls>,
     credentials: Option<Credentials>,
+    pub(crate) ignores_env_user: bool,
 }
 
 impl Client {
@@ -73,6 +74,7 @@ impl Client {
             #[cfg(feature = "tls")]
             tls: None,
             credentials: None,
+            ignores_env_user: false,
         }
     }
 }
@@ -193,6 +195,7 @@ impl ClientBuilder {
             )?;
             let credentials = match &self.credentials {
                 Some(credentials) => Some(credentials.clone()),
+                None if self.ignores_env_user => None,
                 None => credentials_from_env()?,
             };
             let cluster = (!self.cluster_name.is_empty()).then(|| Arc::from(&*self.cluster_name));

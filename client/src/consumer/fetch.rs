@@ -169,6 +169,7 @@ fn handle_fetch_result(
         Err(error) => {
             reader.buffer.fail_fetch(plan);
             if matches!(error.kind(), ErrorKind::Invalid | ErrorKind::BadFilter | ErrorKind::Denied)
+                || error.kind() == ErrorKind::SubscriptionMismatch
             {
                 tracing::error!(%error, %broker, shard, "the broker permanently refuses a fetch");
                 reader.buffer.set_fetch_error(error);

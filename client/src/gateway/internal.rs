@@ -77,6 +77,12 @@ pub fn any_type(producer: ProducerBuilder, any_type: bool) -> ProducerBuilder {
     producer.skip_message_type_check(any_type)
 }
 
+/// The client does not log in as the user in `RINGMQ_USER`, whom it would lend to strangers.
+pub fn without_env_user(mut client: crate::ClientBuilder) -> crate::ClientBuilder {
+    client.ignores_env_user = true;
+    client
+}
+
 /// The topics that this producer creates are fixed, and have this many queues on one broker.
 pub fn ordered_topics(producer: ProducerBuilder, queues: u32) -> ProducerBuilder {
     producer.auto_create_queues(crate::types::AutoCreateQueues::OnOneBroker(queues))

@@ -58,6 +58,7 @@ pub use internal::{
     estimated_bytes, fenced, group_ids, grow_topic, is_owned_by_members, is_suspect, known_queues,
     lenient, ordered_topics, ping, placed_by, pull_limited, raise, receive_with_suspects,
     routed_topic_id, shutdown, silent_brokers, stored_record, topic_id, topic_ids, unattended,
+without_env_user,
 };
 #[doc(hidden)]
 pub use internal::{lag_in_topic, most_shards_on_one_broker, without_group_creation};

@@ -6,25 +6,14 @@ use crate::failure::{CommandError, CommandExit};
 
 /// Succeeds with `--yes`, or when the user confirms `effect` at a terminal.
 pub fn require_confirmation(effect: &str, yes: bool) -> Result<(), CommandError> {
-    if !yes && !has_terminal() {
+    if yes {
+        return Ok(());
+    }
+    if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
         return Err(CommandError::usage(
             format!("this {effect}, and there is no terminal to confirm it"),
             "repeat the command with --yes",
         ));
-    }
-    confirm_if_interactive(effect, yes)
-}
-
-/// Whether the user can be prompted.
-pub fn has_terminal() -> bool {
-    io::stdin().is_terminal() && io::stderr().is_terminal()
-}
-
-/// Like [`require_confirmation`], but succeeds without a terminal: scripts have never needed `--yes` for
-/// this command.
-pub fn confirm_if_interactive(effect: &str, yes: bool) -> Result<(), CommandError> {
-    if yes || !has_terminal() {
-        return Ok(());
     }
     eprint!("This {effect}. Continue? [y/N] ");
     io::stderr().flush()?;

@@ -10,6 +10,7 @@ pub mod cluster_key;
 pub mod connection;
 mod exposition;
 pub mod exposure;
+mod file_modes;
 pub mod http;
 mod logging;
 mod metrics_token;
@@ -20,6 +21,7 @@ pub mod tls;
 
 pub use bounded_listener::BoundedListener;
 pub use exposition::to_prometheus_text;
+pub use file_modes::keep_new_files_private;
 pub use logging::start_logging;
 pub use metrics_token::MetricsToken;
 pub use systemd::SystemdNotifier;

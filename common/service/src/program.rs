@@ -55,6 +55,7 @@ pub trait ServerProgram: Sized {
 
 /// Runs a server until it is told to stop. `arguments` begin with the name of the program.
 pub fn main<S: ServerProgram>(arguments: Vec<OsString>) -> ExitCode {
+    crate::keep_new_files_private();
     match run::<S>(&command::<S>().get_matches_from(arguments)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {

@@ -9,7 +9,8 @@
 //!   `k`, `M`, `G` and `T` are short for `kB` to `TB`, and `K` for `KiB`. A number without a unit
 //!   is bytes.
 //! - A duration is one or more numbers, each with a unit from `ms` to `d` or its full name. A
-//!   single number without a unit is seconds, see [`ambiguous_duration_warning`].
+//!   single number without a unit is seconds, see [`ambiguous_duration_warning`]. A duration that
+//!   decides when data is deleted needs its unit, see [`parse_deletion_time`].
 //! - Upper and lower case only matter between units that differ in nothing else.
 
 mod format;
@@ -104,6 +105,21 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
             let extra_ns = (sum % MILLISECOND) as u64;
             return Ok(Duration::from_millis(ms) + Duration::from_nanos(extra_ns));
         }
+    }
+}
+
+/// Parses a duration after which data is deleted. `72` may be meant as hours, and `3M` as months.
+pub fn parse_deletion_time(text: &str) -> Result<Duration, String> {
+    let time = parse_duration(text)?;
+    let (digits, unit) = split_quantity(text.trim()).map_or(("", ""), |it| (it.0.text, it.1));
+    match unit {
+        "" if !time.is_zero() => {
+            Err(format!("{digits} needs a unit, as in {digits}h or {digits}d"))
+        }
+        "M" => {
+            Err(format!("the unit M is unclear: write {digits}m for minutes, or days as in 90d"))
+        }
+        _ => Ok(time),
     }
 }
 
@@ -226,6 +242,16 @@ mod tests {
         }
         let error = parse_duration("5 parsecs").unwrap_err();
         assert!(error.contains("\"parsecs\" is not a unit of time"), "{error}");
+    }
+
+    #[test]
+    fn a_time_after_which_data_is_deleted_needs_a_clear_unit() {
+        for text in ["7", " 72 ", "1.5", "3M"] {
+            assert!(parse_deletion_time(text).unwrap_err().contains("unit"), "{text}");
+        }
+        for text in ["0", "7s", "3m", "1d 12h"] {
+            assert_eq!(parse_deletion_time(text), parse_duration(text), "{text}");
+        }
     }
 
     #[test]

@@ -1,4 +1,7 @@
 //! What all protocols share: the client of the cluster, and the signal to stop.
+//!
+//! Invariant: a gateway that does not authenticate its clients has no user itself, so it has no
+//! permissions to lend them.
 
 use super::accounts::AccountCache;
 use super::budget::MemoryBudget;
@@ -11,7 +14,7 @@ use super::tls::GatewayTlsAcceptor;
 use super::users::{UserClient, UserClientPool};
 use crate::config::Config;
 use anyhow::Context;
-use ringmq::{Admin, Client, ClientBuilder, GroupAccess, NameServers, Result, Tls};
+use ringmq::{Admin, Client, ClientBuilder, ErrorKind, GroupAccess, NameServers, Result, Tls};
 use ringmq_service::MetricsToken;
 use ringmq_tls::TlsConnector;
 use std::net::IpAddr;
@@ -21,10 +24,27 @@ use tokio::sync::watch;
 
 /// Backoff before name servers are tried again.
 const CONNECT_BACKOFF: Duration = Duration::from_millis(500);
+/// Interval at which a gateway without access control asks whether the cluster has turned it on.
+const ACCESS_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// The user as which servers of a cluster connect, with the cluster key.
 const SERVER_USER: &str = "$server";
 /// Name under which the gateway produces.
 pub const GATEWAY_NAME: &str = "ringmq-gateway";
+
+/// The name of the gateway's client, as in `ringmq-gateway+anonymous_user`. Only through it does the
+/// cluster learn of the gateway's unsafe settings.
+fn client_name(config: &Config) -> String {
+    let settings = [
+        ("+anonymous_user", config.access && !config.anonymous_user.is_empty()),
+        ("+mqtt_drop_rejected", config.mqtt_drop_rejected),
+    ];
+    settings.iter().filter(|it| it.1).fold(GATEWAY_NAME.to_owned(), |name, it| name + it.0)
+}
+
+/// The unsafe settings that are in force, if this is the name of a gateway's client.
+pub fn unsafe_gateway_settings(client_name: &str) -> impl Iterator<Item = &str> {
+    client_name.strip_prefix(GATEWAY_NAME).unwrap_or_default().split('+').skip(1)
+}
 
 /// The certificates, keys and tokens from the files that the settings name.
 pub struct GatewaySecrets {
@@ -76,7 +96,7 @@ pub struct GatewayBase {
 
 impl GatewayBase {
     /// Connects to the cluster.
-    pub async fn connect(config: Config) -> anyhow::Result<Arc<GatewayBase>> {
+    pub async fn connect(mut config: Config) -> anyhow::Result<Arc<GatewayBase>> {
         let GatewaySecrets {
             tls,
             cluster_tls,
@@ -84,8 +104,7 @@ impl GatewayBase {
             cluster_key: key,
             metrics_token,
         } = GatewaySecrets::read(&config)?;
-        let client = connect(&config.namesrv, cluster_tls, key.as_deref(), |client| client);
-        let client = client.await.context("connecting to the cluster")?;
+        let client = connect_with_cluster_access(&mut config, cluster_tls, key.as_deref()).await?;
         let own_client =
             UserClient::new(None, client.clone(), &config).await.context("making the producer")?;
         Ok(Arc::new(GatewayBase {
@@ -112,7 +131,14 @@ impl GatewayBase {
     pub async fn connect_to_all_clusters(&self) -> anyhow::Result<Client> {
         let config = &self.config;
         let (tls, key) = (config.cluster_tls()?, config.cluster_key()?);
-        Ok(connect(&config.namesrv, tls, key.as_deref(), |client| client.cluster_name("")).await?)
+        Ok(connect(config, tls, key.as_deref(), |client| client.cluster_name("")).await?)
+    }
+
+    /// Waits until the cluster is found to have access control.
+    pub async fn wait_for_cluster_access_control(&self) {
+        while !self.admin.has_access_control().await.unwrap_or(false) {
+            tokio::time::sleep(ACCESS_CHECK_INTERVAL).await;
+        }
     }
 
     /// Whether a name server may have this address.
@@ -151,22 +177,51 @@ impl GatewayBase {
     }
 }
 
+/// Connects the gateway's own client, and turns `access` on if the cluster has access control.
+async fn connect_with_cluster_access(
+    config: &mut Config,
+    tls: Option<Tls>,
+    key: Option<&str>,
+) -> anyhow::Result<Client> {
+    const CONNECTING: &str = "connecting to the cluster";
+    if !config.access {
+        match connect(config, tls.clone(), None, |client| client).await {
+            // If the cluster has it after all, it rejects this client.
+            Ok(client) if !client.admin().has_access_control().await.unwrap_or(false) => {
+                return Ok(client);
+            }
+            Err(error) if error.kind() != ErrorKind::Denied => {
+                return Err(error).context(CONNECTING);
+            }
+            _ => config.access = true,
+        }
+        anyhow::ensure!(
+            key.is_some(),
+            "the cluster has access control, so the gateway needs the cluster key to act on behalf \
+             of users: set cluster_key_file, and anonymous_user to admit clients without credentials"
+        );
+        tracing::info!("the cluster has access control, so clients must authenticate");
+    }
+    connect(config, tls, key, |client| client).await.context(CONNECTING)
+}
+
 /// Connects to the name servers, or to those in this host's client configuration. Waits for them:
 /// they may start at the same time.
 async fn connect(
-    namesrv: &str,
+    config: &Config,
     tls: Option<Tls>,
     key: Option<&str>,
     configure: fn(ClientBuilder) -> ClientBuilder,
 ) -> Result<Client> {
-    let namesrv = match namesrv {
+    let namesrv = match config.namesrv.as_str() {
         "" => NameServers::configured()?.map(|found| found.addresses),
         given => Some(given.to_owned()),
     };
     // With no name servers configured, this returns the error that explains how to set them.
     let Some(namesrv) = namesrv else { return Client::from_env().await };
     loop {
-        let mut client = Client::builder(&namesrv).name(GATEWAY_NAME).tls(tls.clone());
+        let client = Client::builder(&namesrv).name(client_name(config)).tls(tls.clone());
+        let mut client = ringmq::gateway::without_env_user(client);
         if let Some(key) = key {
             client = client.credentials(SERVER_USER, key);
         }

@@ -51,5 +51,5 @@ pub mod time;
 pub mod tls;
 pub mod users;
 
-pub use cluster::{GATEWAY_NAME, GatewayBase, GatewaySecrets};
+pub use cluster::{GATEWAY_NAME, GatewayBase, GatewaySecrets, unsafe_gateway_settings};
 pub use config::{AdvertisedAddress, Config, DelayLevels, MqttOrder};

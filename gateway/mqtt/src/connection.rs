@@ -634,9 +634,10 @@ impl MqttConnection {
             }
         };
         if let (Err(error), Some(session_writer)) = (&stored, &self.session_writer)
-            && error.permanence == RejectionPermanence::Temporary
-            && self.session.publish_expects_ack(sequence)
-            && (self.session.must_disconnect_for(error) || self.admitted.is_none())
+            && (self.session.closes_for(sequence, error)
+                || error.permanence == RejectionPermanence::Temporary
+                    && self.session.publish_expects_ack(sequence)
+                    && self.admitted.is_none())
         {
             // The message may be stored when it is sent again, so later ones must not be stored
             // first.

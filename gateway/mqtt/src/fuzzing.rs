@@ -9,8 +9,7 @@ use ringmq_gateway_base::Config;
 
 /// Serves an MQTT client, and converts its messages.
 pub fn read_mqtt(bytes: &[u8], piece_bytes: usize) -> Result<(), String> {
-    // A dropped message would leave no error.
-    let config = Config { mqtt_drop_rejected: false, ..Config::default() };
+    let config = Config::default();
     let mut conversation = StubConnection::new(&config, &[]);
     bytes.chunks(piece_bytes).try_for_each(|piece| conversation.process_input(piece))
 }

@@ -143,6 +143,8 @@ pub(crate) struct MqttSession {
     /// Number of the first message that is being stored.
     first_pending_sequence: u64,
     silently_dropped_count: u64,
+    /// A message has failed that closes the connection as soon as the earlier ones are acknowledged.
+    closes_after_pending: bool,
     /// By packet id, the messages that the client has not acknowledged: their bytes, and their
     /// acknowledgement handle.
     unacknowledged: HashMap<u16, (usize, Option<AckHandle>)>,
@@ -167,6 +169,7 @@ impl MqttSession {
             pending_publish_bytes: 0,
             first_pending_sequence: 0,
             silently_dropped_count: 0,
+            closes_after_pending: false,
             unacknowledged: HashMap::new(),
             unacknowledged_bytes: 0,
             will_delay_s: None,
@@ -380,6 +383,10 @@ impl MqttSession {
             self.disconnect(MqttRejection::new(ReasonCode::Malformed, "a packet id is above 0"));
             return None;
         }
+        // It would get no acknowledgement, and so be stored again after each reconnect.
+        if self.closes_after_pending && publish.packet_id.is_some() {
+            return None;
+        }
         let number = self.first_pending_sequence + self.pending_publishes.len() as u64;
         let bytes = publish.body.len();
         let qos = publish.qos;
@@ -462,12 +469,19 @@ impl MqttSession {
     }
 
     /// Whether the client cannot be told that a message has failed, and will send it again.
-    pub(crate) fn must_disconnect_for(&self, rejection: &MqttRejection) -> bool {
+    fn must_disconnect_for(&self, rejection: &MqttRejection) -> bool {
         rejection.reason == ReasonCode::Busy || !self.codec.is_v5()
     }
 
-    /// A client that was disconnected for this would resend the message for ever, and never get to its later
-    /// ones. MQTT 3.1.1 allows an acknowledgement instead (3.3.5-2).
+    /// Whether this failure of the message with this number closes the connection.
+    pub(crate) fn closes_for(&self, sequence: u64, rejection: &MqttRejection) -> bool {
+        self.publish_expects_ack(sequence)
+            && self.must_disconnect_for(rejection)
+            && !self.acknowledges_despite(rejection)
+    }
+
+    /// MQTT 3.1.1 allows an acknowledgement instead of a disconnect (3.3.5-2), after which the client
+    /// would resend the message, and not get to its later ones.
     fn acknowledges_despite(&self, rejection: &MqttRejection) -> bool {
         rejection.permanence == RejectionPermanence::Permanent
             && self.limits.acks_rejected_publishes
@@ -489,6 +503,7 @@ impl MqttSession {
     /// Records the result of storing a message, and sends the acknowledgements that are now due, in
     /// order.
     pub(crate) fn finish_publish(&mut self, number: u64, stored: Result<(), MqttRejection>) {
+        self.closes_after_pending |= stored.as_ref().is_err_and(|it| self.closes_for(number, it));
         let at = number.checked_sub(self.first_pending_sequence).map(|at| at as usize);
         if let Some(storing) = at.and_then(|at| self.pending_publishes.get_mut(at)) {
             storing.store_result = Some(stored);

@@ -220,15 +220,18 @@ fn clients_learn_that_a_message_is_rejected() {
 }
 
 #[test]
-fn a_client_without_reason_codes_gets_past_a_permanently_rejected_message() {
-    for mqtt_drop_rejected in [true, false] {
+fn a_client_without_reason_codes_gets_no_acknowledgement_for_a_rejected_message_by_default() {
+    let dropping = Config { mqtt_drop_rejected: true, ..Config::default() };
+    for (config, drops) in [(Config::default(), false), (dropping, true)] {
         for (name, qos) in [("$aws/x", Qos::AtLeastOnce), (&*"a/".repeat(40), Qos::ExactlyOnce)] {
-            let config = Config { mqtt_drop_rejected, ..Config::default() };
             let mut pair = SessionFixture::connected(Version::V3_1_1, &config);
+            pair.publish("earlier", Qos::AtLeastOnce, false);
             assert_eq!(pair.publish(name, qos, false), None);
-            assert_eq!(pair.read().len(), usize::from(mqtt_drop_rejected));
-            assert_eq!(pair.session.take_dropped(), u64::from(mqtt_drop_rejected));
-            assert_eq!(pair.session.is_closed(), !mqtt_drop_rejected);
+            assert_eq!(pair.publish("later", Qos::AtLeastOnce, false).is_some(), drops);
+            pair.session.finish_publish(0, Ok(()));
+            assert_eq!(pair.read().len(), 1 + usize::from(drops));
+            assert_eq!(pair.session.take_dropped(), u64::from(drops));
+            assert_eq!(pair.session.is_closed(), !drops);
         }
     }
 }

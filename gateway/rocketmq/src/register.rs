@@ -34,13 +34,18 @@ const OK_RESPONSE: &[u8] = b"OK\n";
 /// Keeps the gateway registered while every client of the name servers belongs to its cluster.
 pub(crate) async fn keep_registered(base: Arc<GatewayBase>, address: SocketAddr) {
     let own = std::env::var("RINGMQ_CLUSTER_NAME").unwrap_or_default();
-    if own.is_empty() || base.config.register_among_clusters {
+    let serves_all = own.is_empty() || base.config.register_among_clusters;
+    // Without access control, the gateway's own client does not have the cluster key.
+    if serves_all && (base.config.access || base.config.cluster_key_file.is_empty()) {
         return keep_registered_through(&base, &base.client, address).await;
     }
     let client = match base.connect_to_all_clusters().await {
         Ok(client) => client,
         Err(error) => return tracing::warn!("the gateway cannot register: {error:#}"),
     };
+    if serves_all {
+        return keep_registered_through(&base, &client, address).await;
+    }
     let (is_alone, mut was_checked) = watch::channel(false);
     let find_other = async {
         loop {

@@ -31,7 +31,8 @@ pub(crate) struct CanaryRelease {
     pub(crate) selection: CanarySelection,
     /// Whether the split names a second topic, to which both groups subscribe.
     pub(crate) second_topic: Option<bool>,
-    pub(crate) is_canary_narrow: bool,
+    /// See [`CanaryRelease::has_stable_filter`].
+    pub(crate) copies_filter: bool,
     pub(crate) has_delayed_messages: bool,
     /// The stable group has no instance from before `start` until after `stop`, or until a return.
     pub(crate) is_stable_down: bool,
@@ -173,7 +174,7 @@ impl CanaryRelease {
         traffic_seed: 0,
         selection: CanarySelection::Match(0),
         second_topic: None,
-        is_canary_narrow: false,
+        copies_filter: false,
         has_delayed_messages: false,
         is_stable_down: false,
         trouble: CanaryTrouble::None,
@@ -219,7 +220,7 @@ impl CanaryRelease {
             traffic_seed: random.below(1 << 32),
             selection,
             second_topic: *random.pick(&[None, None, Some(true), Some(false)]),
-            is_canary_narrow: random.percent(20),
+            copies_filter: random.percent(20),
             has_delayed_messages: random.percent(40),
             is_stable_down: random.percent(15),
             trouble: pick_weighted(random, &troubles),
@@ -275,6 +276,12 @@ impl CanaryRelease {
             CanarySelection::Match(index) => ["--match".to_owned(), CONDITIONS[index].to_owned()],
             CanarySelection::Percent(percent) => ["--percent".to_owned(), percent.to_string()],
         }
+    }
+
+    /// Whether the canary has the stable group's filter, instead of none. With a filter, it starts only
+    /// while the stable group has a consumer.
+    pub(crate) fn has_stable_filter(&self) -> bool {
+        self.copies_filter && !self.is_stable_down
     }
 
     pub(crate) fn message(&self, number: u64) -> CanaryMessage {

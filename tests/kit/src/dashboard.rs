@@ -6,7 +6,7 @@ use crate::process::ServerProcess;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-/// Starts a dashboard that has no user of its own.
+/// Starts a dashboard that has no user for visitors.
 pub fn start_dashboard(cluster: &Cluster, extra_args: &[&str]) -> ServerProcess {
     start_dashboard_with(cluster.anonymous_cli("dashboard"), extra_args)
 }

@@ -222,7 +222,7 @@ fn an_existing_topic_becomes_fixed_without_moving_a_message_group() {
     // A lost broker is replaced by an empty one with its name.
     cluster.broker("b").stop();
     wait_for_offline_brokers(&cluster, 1);
-    let note = cluster.cli("cluster forget b").output().stderr;
+    let note = cluster.cli("cluster forget b --yes").output().stderr;
     assert!(note.contains("still fail (orders, plain, prices)"), "{note}");
     wipe(&cluster.broker("b").directory());
     cluster.broker("b").start();

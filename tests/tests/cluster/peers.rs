@@ -78,7 +78,7 @@ fn doctor_names_a_peer_that_the_name_servers_do_not_know_and_forget_ends_the_wai
     wait_for_function(&cluster, false);
     cluster.wait_for_finding("`ringmq cluster forget b`", true);
     cluster.cli("doctor").exits_with(1);
-    cluster.cli("cluster forget b").succeeds();
+    cluster.cli("cluster forget b --yes").succeeds();
     assert_eq!(read_file(cluster.broker("a"), "peers"), "");
     wait_for_function(&cluster, true);
     cluster.wait_for_finding("not_caught_up", false);

@@ -24,7 +24,7 @@ fn the_clusters_retention_reaches_offline_and_new_brokers_and_yields_to_an_overr
     assert!(set.stderr.contains("a keeps retention = 30d"), "{set:?}");
     b.start();
     wait_for_retention(&cluster, "b", "20d");
-    cluster.cli("config set a retention=default").succeeds();
+    cluster.cli("config set a retention=default --yes").succeeds();
     wait_for_retention(&cluster, "a", "20d");
     assert!(!reports_difference(&cluster));
 
@@ -43,7 +43,9 @@ fn the_clusters_retention_reaches_offline_and_new_brokers_and_yields_to_an_overr
 #[test]
 fn a_new_master_has_the_clusters_retention() {
     let cluster = Cluster::builder().controller().replica_set("a", 2).start();
-    cluster.cli("config set --cluster retention=20d retention_bytes=1GiB").eventually_succeeds();
+    cluster
+        .cli("config set --cluster retention=20d retention_bytes=1GiB --yes")
+        .eventually_succeeds();
     cluster.cli("cluster failover a --yes").eventually_succeeds();
     wait_for_retention(&cluster, "a", "20d");
 }
@@ -56,7 +58,7 @@ fn doctor_reports_a_topic_that_only_some_brokers_compact() {
     cluster.cli("topic rm prices --yes").eventually_succeeds();
     a.stop();
     b.start();
-    cluster.cli("topic alter prices --retention 9d").eventually_succeeds();
+    cluster.cli("topic alter prices --retention 9d --yes").eventually_succeeds();
     b.stop();
     a.start();
     cluster.cli("topic create prices --latest-per-key").eventually_succeeds();

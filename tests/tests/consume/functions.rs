@@ -363,7 +363,7 @@ fn the_commands_test_compare_and_reject_modules() {
         (format!("deploy f {huge}"), "max_function_bytes"),
         (format!("deploy Big {plain}"), "a function name"),
         ("test f --topic orders".to_owned(), "the deployed module is tested"),
-        (format!("deploy f {inverse} --topic orders --arg a --strict"), "with --yes"),
+        (format!("deploy f {inverse} --topic orders --arg a"), "with --yes"),
         ("rm other --yes".to_owned(), "no function other"),
     ] {
         let output = cluster.cli(&format!("function {command}")).output();
@@ -371,7 +371,7 @@ fn the_commands_test_compare_and_reject_modules() {
     }
 
     let deployed =
-        cluster.cli(&format!("function deploy f {inverse} --topic orders --arg a")).json();
+        cluster.cli(&format!("function deploy f {inverse} --topic orders --arg a --yes")).json();
     let compared = &deployed["deployed"]["comparisons"][0];
     let counts = ["messages", "old_matches", "new_matches", "new_faults"].map(|key| &compared[key]);
     assert_eq!(counts, [6, 3, 1, 1]);

@@ -196,7 +196,7 @@ fn no_new_message_is_skipped_in_a_queue_that_has_moved_since_the_power_loss() {
         let create = "topic create ticks --queues 1 --fixed --broker a";
         broker.cluster.cli(create).eventually_succeeds();
         let mut consumer = read_and_lose_offsets_3_to_6(&mut broker);
-        broker.cluster.cli("cluster retire a").eventually_succeeds();
+        broker.cluster.cli("cluster retire a --yes").eventually_succeeds();
         if is_source_gone {
             broker.cluster.broker("a").stop();
         }

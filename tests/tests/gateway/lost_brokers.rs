@@ -69,7 +69,7 @@ fn gateways_recover_when_the_broker_with_their_state_is_forgotten_by_force() {
     let error = refused.stderr;
     assert_ne!(refused.code, Some(0), "{error}");
     assert!(error.contains(MQTT_RETAINED_TOPIC) && error.contains("--force"), "{error}");
-    site.cli("cluster forget a --force").succeeds();
+    site.cli("cluster forget a --force --yes").succeeds();
     assert_recovered(&gateways, device);
 }
 

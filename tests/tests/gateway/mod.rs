@@ -6,6 +6,7 @@ mod amqp_subscriptions;
 mod amqp_teams;
 mod budget;
 mod clients;
+mod cluster_access;
 mod codes;
 mod compacted_topics;
 mod ecosystem;

@@ -170,8 +170,26 @@ fn a_denied_subscription_continues_when_it_is_allowed_again() {
 }
 
 #[test]
-fn a_denied_message_of_mqtt_3_is_counted_and_does_not_block_later_ones() {
-    let (gateway, _cluster) = start_cluster(&[METRICS_FLAG]);
+fn a_rejected_message_of_mqtt_3_closes_the_connection_and_its_cause_is_logged() {
+    let (gateway, _cluster) = start_cluster(&[]);
+    gateway.set_env("RINGMQ_LOG", "info");
+    gateway.stop_and_restart();
+    for (topic, qos) in [("denied", 1), ("denied", 2), ("$aws/x", 1), (&*"dev/".repeat(33), 1)] {
+        let mut dev = MqttTestClient::open(mqtt_address(&gateway), Version::V3_1_1);
+        assert_eq!(dev.handshake_connack_code("lamp", Some(("dev", &password("dev")))), 0);
+        dev.publish("dev/1", b"x");
+        dev.publish_without_waiting(topic, qos, b"x");
+        assert_eq!(dev.wait_for_ack(), None, "{topic}");
+    }
+    eventually("the log names the client and the cause", || {
+        gateway.log().lines().any(|line| line.contains("lamp") && line.contains("denied"))
+    });
+}
+
+#[test]
+fn with_mqtt_drop_rejected_a_denied_message_is_counted_and_does_not_block_later_ones() {
+    let (gateway, cluster) = start_cluster(&[METRICS_FLAG, "--mqtt-drop-rejected"]);
+    cluster.cli("doctor").eventually(|it| it.stdout.contains("mqtt_drop_rejected"));
     let [mut dev, mut root] = ["dev", "root"].map(|user| login(&gateway, Version::V3_1_1, user));
     assert_eq!(root.subscribe("#", 1), 1);
     dev.publish_without_waiting("denied", 0, b"x");

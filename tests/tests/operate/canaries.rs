@@ -304,9 +304,8 @@ fn a_return_includes_what_only_a_restarting_consumer_of_the_stable_group_wants()
     let narrow = start(STABLE, "old");
     let wide = start(STABLE, "old || new");
     create(&cluster).succeeds();
-    let canary = start(CANARY, "old");
-    let warning = cluster.cli("canary start billing").exits_with(0).stderr;
-    assert!(warning.contains("reach neither group"), "{warning}");
+    let canary = start(CANARY, "old || new");
+    cluster.cli("canary start billing").eventually_succeeds();
     canary.close(&cluster);
     wide.close(&cluster);
     send(&cluster, 9..10);
@@ -314,6 +313,37 @@ fn a_return_includes_what_only_a_restarting_consumer_of_the_stable_group_wants()
     assert_eq!(stopped["canary"]["returned_messages"], 1);
     narrow.assert_gets([9]);
     narrow.close(&cluster);
+}
+
+/// promise: canary
+#[test]
+fn a_canary_whose_filter_is_narrower_neither_starts_nor_consumes() {
+    let cluster = Cluster::single().topic("orders", 1).start();
+    let start = |group, tags| {
+        Instance::start_with(&cluster, group, Kind::Push, Filter::tags(tags), |_| Ok(()))
+    };
+    cluster.cli("group create billing").succeeds();
+    create(&cluster).succeeds();
+    let narrow = start(CANARY, "old");
+    let start_canary = cluster.cli("canary start billing --timeout 1s");
+    start_canary.eventually(|it| it.stderr.contains("that of billing is unknown"));
+    let stable = start(STABLE, "old || new");
+    start_canary.eventually(|it| it.stderr.contains("would reach neither group"));
+    narrow.close(&cluster);
+
+    let wide = start(CANARY, "*");
+    cluster.cli("canary start billing").eventually_succeeds();
+    wide.close(&cluster);
+    send(&cluster, 0..10);
+    stable.assert_gets(even(0..10));
+    for consume in ["topic consume orders --group", "group pop --topic orders --ack"] {
+        let command = cluster.cli(&format!("{consume} {CANARY} --tags old"));
+        command.fails_with(1, "would reach neither group");
+    }
+    let canary = start(CANARY, "new || old");
+    canary.assert_gets(odd(0..10));
+    canary.close(&cluster);
+    stable.close(&cluster);
 }
 
 #[test]

@@ -3,7 +3,9 @@
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use crate::access::secured_cluster;
-use ringmq_test_kit::dashboard::{csrf_token, http_request, post, start_dashboard};
+use ringmq_test_kit::dashboard::{
+    csrf_token, http_request, post, start_dashboard, start_dashboard_with,
+};
 use ringmq_test_kit::users::password;
 use ringmq_test_kit::{ServerProcess, eventually};
 
@@ -128,13 +130,32 @@ fn users_sign_in_and_see_and_change_only_what_their_acls_allow() {
 }
 
 #[test]
+fn a_dashboard_does_not_lend_the_user_who_starts_it() {
+    let cluster = secured_cluster(&["a"]);
+    let in_shell = cluster.anonymous_cli("dashboard").env("RINGMQ_USER", "root");
+    let in_shell = in_shell.env("RINGMQ_PASSWORD_FILE", cluster.password_file("root"));
+    for command in [in_shell, cluster.cli("dashboard")] {
+        let dashboard = start_dashboard_with(command, &[]);
+        let (status, head, _) = get_with_cookie(&dashboard, "/topics", "");
+        assert!(status == 303 && head.contains("sign-in"), "{head}");
+        dashboard.wait_for_output("--anonymous-user");
+    }
+}
+
+#[test]
 fn a_dashboard_with_a_user_shows_what_that_user_sees_and_changes_nothing() {
     let cluster = secured_cluster(&["a"]);
     cluster.cli("topic create orders --queues 1").succeeds();
     let file = cluster.password_file("root");
     let dashboard = start_dashboard(
         &cluster,
-        &["--writable", "--idle=1h", "--user=root", "--password-file", file.to_str().unwrap()],
+        &[
+            "--writable",
+            "--idle=1h",
+            "--anonymous-user=root",
+            "--password-file",
+            file.to_str().unwrap(),
+        ],
     );
     wait_for_text_as(&dashboard, "/topics", "", "orders");
     let (_, _, html) = get_with_cookie(&dashboard, "/topics/orders", "");
@@ -153,7 +174,8 @@ fn a_dashboard_reloads_its_password_file() {
     cluster.cli("acl create viewer --allow get --topic *").succeeds();
     let file = cluster.password_file("viewer");
     let path = file.to_str().unwrap();
-    let dashboard = start_dashboard(&cluster, &["--user=viewer", "--password-file", path]);
+    let dashboard =
+        start_dashboard(&cluster, &["--anonymous-user=viewer", "--password-file", path]);
     wait_for_text_as(&dashboard, "/topics", "", "orders");
 
     let new_file = cluster.directory().join("new");

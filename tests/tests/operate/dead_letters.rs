@@ -137,7 +137,7 @@ fn dead_letters_are_retried_once_for_their_group_only_with_a_broker_offline() {
     cluster.cli("cluster drain broker-b --yes").succeeds();
     // Handled letters are not left to consume.
     cluster.cli("cluster status").eventually_prints("drained, 0 messages left");
-    let resent = cluster.cli(&format!("dlq resend shipping {} -o json", ids[0])).output();
+    let resent = cluster.cli(&format!("dlq resend shipping {} -o json --yes", ids[0])).output();
     assert!(resent.stderr.contains("also reach billing again"), "{resent:?}");
     assert!(
         resent.stdout.contains("other_groups") && resent.stdout.contains("billing"),

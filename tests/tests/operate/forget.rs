@@ -1,5 +1,5 @@
-//! `cluster forget` warns of data that may remain on a broker, and prompts for confirmation at a
-//! terminal, as do commands that cut retention or force a new master.
+//! `cluster forget` warns of data that may remain on a broker, and needs a confirmation, as do
+//! commands that cut retention or force a new master.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use super::operator_cli::OperatorCli;
@@ -44,10 +44,11 @@ fn forgetting_a_broker_that_had_topics_warns() {
     assert!(succeeded, "{screen}");
     operator.wait_for_output("cluster status", 0, "");
 
-    // A script needs no --yes, and is warned even with --quiet.
+    // A script needs --yes, and is warned even with --quiet.
     cluster.broker("a").stop();
     operator.wait_for_output("cluster status", 5, "a is offline");
-    let output = operator.run("cluster forget a --quiet");
+    cluster.cli("cluster forget a").fails_with(2, "--yes");
+    let output = operator.run("cluster forget a --quiet --yes");
     assert!(
         output.code == Some(0) && output.stderr.contains("warning: a had 2 topics"),
         "{output:?}"
@@ -64,6 +65,7 @@ fn forcing_a_new_master_needs_confirmation() {
         let (succeeded, screen) = run_in_terminal(&cluster, line, "n");
         assert!(!succeeded && screen.contains("This loses the messages"), "{screen}");
         assert!(screen.contains("nothing was changed"), "{screen}");
+        cluster.cli(line).fails_with(2, "--yes");
     }
     let (succeeded, screen) = run_in_terminal(&cluster, &demote, "y");
     assert!(succeeded && screen.contains("has no master"), "{screen}");
@@ -94,16 +96,35 @@ fn a_cut_of_retention_is_judged_by_the_brokers_actual_setting() {
     cluster.create_topic(TopicSpec::new("t"));
     for (line, prompts) in [
         ("config set broker-a retention=1h", true),
-        ("topic alter t --retention 30m", false),
+        ("topic alter t --retention 59m", true),
         ("topic alter t --retention 24h", false),
         ("topic alter t --retention broker", true),
         ("config set broker-a retention=0s", false),
         ("topic alter t --retention 365d", true),
         ("topic alter t --retention broker", false),
         ("config set broker-a retention=72h", true),
+        ("config set broker-a retention=71h", true),
+        ("config set broker-a deletion_grace=1h", true),
+        ("topic alter t --retention-bytes 1GiB", true),
+        ("topic alter t --retention-bytes 2GiB", false),
+        ("topic alter t --retention-bytes 10", true),
+        ("topic alter t --queues 1 --read-queues 1", true),
     ] {
+        if prompts {
+            cluster.cli(line).fails_with(2, "--yes");
+        }
         let (succeeded, screen) = run_in_terminal(&cluster, line, "y");
         assert!(succeeded, "{line}: {screen}");
         assert_eq!(screen.contains("Continue? [y/N]"), prompts, "{line}: {screen}");
+    }
+}
+
+#[test]
+fn a_retention_needs_a_unit_and_cannot_be_zero() {
+    let cluster = Cluster::single().topic("t", 1).start();
+    for (value, reason) in [("7", "7 needs a unit"), ("3M", "unclear"), ("0", "for ever")] {
+        for command in ["topic create u", "topic alter t --yes"] {
+            cluster.cli(&format!("{command} --retention {value}")).fails_with(2, reason);
+        }
     }
 }

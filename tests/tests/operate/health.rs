@@ -113,7 +113,7 @@ fn a_slave_that_returned_as_the_master_is_not_to_be_forgotten() {
     cluster.wait_until_in_sync(FIRST_SET);
     let first = OperatorCli::new(cluster.namesrv());
     first.wait_for_output(&format!("cluster demote {FIRST_SET}"), 0, "");
-    first.wait_for_output(&format!("cluster promote {FIRST_SET} --number 1 --force"), 0, "");
+    first.wait_for_output(&format!("cluster promote {FIRST_SET} --number 1 --force --yes"), 0, "");
     let stale = cluster.block_on(async {
         let client = ringmq::Client::connect(&both).await.unwrap();
         until("both respond", async || !client.admin().brokers_away().await.unwrap().is_empty())
@@ -249,7 +249,7 @@ fn a_loss_is_reported_until_it_is_confirmed() {
     operator.wait_for_finding("messages_lost", "b");
     broker.stop_and_restart();
     operator.wait_for_output("cluster status", 1, "b: it has a different data directory");
-    operator.wait_for_output("cluster forget b --force", 0, "");
+    operator.wait_for_output("cluster forget b --force --yes", 0, "");
     operator.wait_until_healthy();
 }
 

@@ -442,6 +442,7 @@ fn the_preview_of_a_reset_counts_what_a_group_has_acknowledged_out_of_order() {
             "{to}: {row}"
         );
     }
-    let error = cluster.cli("group reset g --to 20261229 --dry-run").output().stderr;
-    assert!(error.contains("read as an offset"), "{error}");
+    for flag in ["--dry-run", "--yes"] {
+        cluster.cli("group reset g --to 20261229").arg(flag).fails_with(2, "read as an offset");
+    }
 }

@@ -410,7 +410,7 @@ fn leave_last_complete_replica_without_page() -> Cluster {
 fn elect_last_complete_replica(set: &Cluster) {
     set.supervise_until("replica 1 is elected", || {
         let failover =
-            set.cli(&format!("cluster failover {FIRST_SET} --to=1 --accept-loss")).output();
+            set.cli(&format!("cluster failover {FIRST_SET} --to=1 --accept-loss --yes")).output();
         if set.elected_master(FIRST_SET) == Ok(1) { Ok(()) } else { Err(format!("{failover:?}")) }
     });
 }

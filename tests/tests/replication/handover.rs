@@ -172,7 +172,7 @@ fn change_master(cluster: &Cluster, kind: Kind, names_successor: bool) {
             run_when_possible(cluster, "cluster demote a --timeout 60s");
             // The command has promised that a slave has everything.
             old.kill();
-            cluster.cli("cluster promote a --force").succeeds();
+            cluster.cli("cluster promote a --force --yes").succeeds();
         }
         Kind::Signal => assert_eq!(old.terminate(), Some(0)),
     }
@@ -301,8 +301,8 @@ fn a_master_without_a_connected_slave_is_demoted_only_by_force() {
         output.code == Some(1) && output.stderr.contains("no slave is connected"),
         "{output:?}"
     );
-    cluster.cli("cluster demote a --force").succeeds();
-    cluster.cli("cluster promote a --number 0 --force").eventually_succeeds();
+    cluster.cli("cluster demote a --force --yes").succeeds();
+    cluster.cli("cluster promote a --number 0 --force --yes").eventually_succeeds();
     cluster.assert_stored(&sent);
 }
 

@@ -29,6 +29,9 @@ pub struct DashboardArgs {
     /// Allow changes to the cluster, within the permissions of the signed-in user
     #[arg(long)]
     pub writable: bool,
+    /// Show visitors who have not signed in what this user may see; its password is given as for --user
+    #[arg(long, value_name = "NAME")]
+    pub anonymous_user: Option<String>,
     /// Sign users out after this idle time
     #[arg(long, default_value = "30m", value_parser = values::duration, value_name = "TIME")]
     pub idle: Duration,

@@ -29,9 +29,6 @@ pub enum FunctionVerb {
         /// The function.
         #[command(flatten)]
         source: FunctionCodeAndInputArgs,
-        /// In scripts, require --yes if the result changes for a message of --topic
-        #[arg(long, requires = "topic")]
-        strict: bool,
     },
     /// List functions with their calls and faults
     Ls,

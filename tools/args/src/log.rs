@@ -140,7 +140,7 @@ pub struct LogBackupRestoreArgs {
 fn duration_with_unit(text: &str) -> Result<Duration, String> {
     match text.trim().parse::<f64>() {
         Ok(_) => Err("expected a time with its unit, as in 24h or 7d".to_owned()),
-        Err(_) => values::duration(text),
+        Err(_) => ringmq_units::parse_deletion_time(text),
     }
 }
 

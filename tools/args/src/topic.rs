@@ -247,7 +247,7 @@ pub struct TopicProduceArgs {
     /// Skip empty lines, instead of sending empty messages
     #[arg(long, conflicts_with = "count")]
     pub skip_empty: bool,
-    /// Do not warn that an empty message deletes its key from a compacted topic
+    /// Allow empty messages, which delete their key from a compacted topic
     #[arg(short = 'Z', long, alias = "tombstones")]
     pub tombstone: bool,
     /// Write lines that are not stored, and the unread rest of the input, to this new file

@@ -145,11 +145,17 @@ pub fn retention(text: &str) -> Result<Duration, String> {
     if text == "broker" {
         return Ok(Duration::ZERO);
     }
-    let time = duration(text)?;
-    if time.is_zero() {
-        eprintln!("note: 0 does not mean for ever: like `broker`, it means the broker's setting");
+    if text.trim_start().starts_with('-') {
+        // Its error says that no duration is negative.
+        return duration(text);
     }
-    Ok(time)
+    match ringmq_units::parse_deletion_time(text)? {
+        // Brokers count milliseconds, and take 0 for their own setting.
+        time if time.as_millis() == 0 => {
+            Err("0 does not mean for ever: write a time such as 3650d, or `broker`".to_owned())
+        }
+        time => Ok(time),
+    }
 }
 
 /// Parses a number of bytes, as in `64KiB` or `1.5GB`.

@@ -1,6 +1,5 @@
 //! `canary`: creates, starts, stops, lists and removes canary groups.
 
-use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use ringmq::{Admin, Canary, CanarySelector, CanarySpec, ErrorKind, GroupLag};
@@ -72,7 +71,6 @@ pub(super) async fn run(verb: &CanaryVerb, global: &GlobalOptions) -> Result<(),
             show(&args.group, None, &admin, global).await
         }
         CanaryVerb::Start { group } => {
-            warn_of_different_filters(group, &admin).await?;
             warn_of_overlap(admin.start_canary(group).await?);
             show(group, None, &admin, global).await
         }
@@ -127,29 +125,6 @@ fn warn_of_overlap(overlap: Duration) {
             output::age(overlap)
         );
     }
-}
-
-/// What the canary's filter rejects reaches neither group.
-async fn warn_of_different_filters(group: &str, admin: &Admin) -> Result<(), CommandError> {
-    // The start itself says why there is no canary.
-    let Ok(canary) = find(group, admin).await else { return Ok(()) };
-    let clients = admin.clients().await?;
-    let filters_of = |group: &str, topic: &str| -> BTreeSet<String> {
-        let all = clients.iter().flat_map(|client| &client.subscriptions);
-        let own = all.filter(|it| it.group.as_deref() == Some(group) && it.topic == topic);
-        own.map(|it| it.filter.clone()).collect()
-    };
-    let name = &canary.canary_group;
-    for topic in &canary.topics {
-        let (stable, new) = (filters_of(group, topic), filters_of(name, topic));
-        if !new.is_empty() && !new.contains("*") && !stable.is_subset(&new) {
-            eprintln!(
-                "warning: {name} has another filter for {topic} than {group}: \
-                 selected messages that it rejects reach neither group"
-            );
-        }
-    }
-    Ok(())
 }
 
 async fn show(

@@ -111,7 +111,7 @@ pub(super) async fn run(verb: &ClusterVerb, global: &GlobalOptions) -> Result<()
 /// Asks before a master changes without the check that its successor has every message.
 fn confirm_possible_loss(set: &str, global: &GlobalOptions) -> Result<(), CommandError> {
     let effect = format!("loses the messages that the next master of {set} does not have");
-    ringmq_terminal::confirm::confirm_if_interactive(&effect, global.yes)
+    ringmq_terminal::confirm::require_confirmation(&effect, global.yes)
 }
 
 async fn finalize_upgrade(admin: &Admin, global: &GlobalOptions) -> Result<(), CommandError> {

@@ -6,7 +6,6 @@ use futures_util::future::join_all;
 use ringmq::{Admin, BrokerSetting, BrokerStatus};
 use ringmq_args::GlobalOptions;
 use ringmq_inspect::cluster::release_of;
-use ringmq_inspect::risks::SUSPICIOUS_REDUCTION_FACTOR;
 use ringmq_service::settings::BROKER_SYNONYMS;
 use ringmq_terminal::confirm;
 use ringmq_terminal::failure::{CommandError, error_chain};
@@ -140,31 +139,19 @@ async fn show(
     output::list(global.output, "settings", &rows, SHOW_COLUMNS)
 }
 
-/// Parses the value of a retention setting, in which 0 means unlimited.
-fn parse_retention(key: &str, text: &str) -> Option<u128> {
-    match key {
-        "retention" => ringmq_units::parse_duration(text).ok().map(|time| time.as_millis()),
-        "retention_bytes" => ringmq_units::parse_bytes(text).ok().map(u128::from),
-        _ => None,
-    }
-}
-
-/// A reduction of retention that may be a mistake.
-#[derive(Debug, PartialEq, Eq)]
-enum RetentionCut {
-    /// Most stored messages would be deleted.
-    DeletesMostMessages,
-    /// There was no limit, so it is unknown whether any message would be deleted.
-    FromUnlimited,
-}
-
-fn retention_cut(key: &str, before: &str, after: &str) -> Option<RetentionCut> {
-    let factor = u128::from(SUSPICIOUS_REDUCTION_FACTOR);
-    match (parse_retention(key, before)?, parse_retention(key, after)?) {
-        (_, 0) => None,
-        (0, _) => Some(RetentionCut::FromUnlimited),
-        (before, after) => (after < before / factor).then_some(RetentionCut::DeletesMostMessages),
-    }
+/// Whether a setting's new value lets the broker delete something sooner.
+fn is_retention_cut(key: &str, before: &str, after: &str) -> bool {
+    let ms = |text| ringmq_units::parse_duration(text).ok().map(|time| time.as_millis());
+    let zero_is_unlimited = |limit| if limit == 0 { u128::MAX } else { limit };
+    let [before, after] = match key {
+        "retention" => [before, after].map(|text| ms(text).map(zero_is_unlimited)),
+        "retention_bytes" => [before, after].map(|text| {
+            ringmq_units::parse_bytes(text).ok().map(|it| zero_is_unlimited(it.into()))
+        }),
+        "keep_deleted_keys" | "deletion_grace" => [before, after].map(ms),
+        _ => return false,
+    };
+    before.zip(after).is_some_and(|(before, after)| after < before)
 }
 
 /// Asks once for confirmation if these changes cut the retention of a broker.
@@ -173,24 +160,14 @@ fn confirm_retention_cut(
     changes: &[&BrokerSetting],
     yes: bool,
 ) -> Result<(), CommandError> {
-    let mut possible_effect = None;
     for BrokerSetting { key, value, before, .. } in changes {
-        let before = before.as_deref().unwrap_or_default();
-        match retention_cut(key, before, value) {
-            Some(RetentionCut::DeletesMostMessages) => {
-                let effect =
-                    format!("deletes messages of {name}: {key} falls from {before} to {value}");
-                return confirm::require_confirmation(&effect, yes);
-            }
-            Some(RetentionCut::FromUnlimited) => {
-                possible_effect = Some(format!(
-                    "may delete messages of {name}: {key} falls from unlimited to {value}"
-                ));
-            }
-            None => {}
+        if let Some(before) = before.as_ref().filter(|it| is_retention_cut(key, it, value)) {
+            let effect =
+                format!("may delete messages of {name}: {key} changes from {before} to {value}");
+            return confirm::require_confirmation(&effect, yes);
         }
     }
-    possible_effect.map_or(Ok(()), |effect| confirm::confirm_if_interactive(&effect, yes))
+    Ok(())
 }
 
 async fn change_settings(
@@ -277,13 +254,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_retention_of_zero_is_unlimited() {
-        assert_eq!(retention_cut("retention", "72h", "0s"), None);
-        assert_eq!(retention_cut("retention", "0s", "72h"), Some(RetentionCut::FromUnlimited));
-        assert_eq!(
-            retention_cut("retention", "24h", "10m"),
-            Some(RetentionCut::DeletesMostMessages)
-        );
-        assert_eq!(retention_cut("retention", "72h", "24h"), None);
+    fn every_lower_limit_is_a_cut_and_a_retention_of_zero_is_unlimited() {
+        for (key, longer, shorter) in [
+            ("retention", "0s", "72h"),
+            ("retention", "72h", "71h"),
+            ("retention_bytes", "0 B", "1 TiB"),
+            ("retention_bytes", "2 GiB", "1 GiB"),
+            ("keep_deleted_keys", "1d", "1h"),
+            ("deletion_grace", "1d", "0s"),
+        ] {
+            assert!(is_retention_cut(key, longer, shorter), "{key}");
+            assert!(!is_retention_cut(key, shorter, longer), "{key}");
+            assert!(!is_retention_cut(key, shorter, shorter), "{key}");
+        }
+        assert!(!is_retention_cut("idle_timeout", "2m", "1m"));
     }
 }

@@ -231,7 +231,7 @@ async fn resend(
         eprintln!(
             "warning: the messages also reach {affected} again; `ringmq dlq retry` reaches only {group}"
         );
-        confirm::confirm_if_interactive("sends duplicates to other groups", global.yes)?;
+        confirm::require_confirmation("sends duplicates to other groups", global.yes)?;
     }
     let messages = resend_records(client, &dead_letters, global).await?;
     if global.output == OutputFormat::Json {

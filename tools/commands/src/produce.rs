@@ -18,7 +18,7 @@ use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use ringmq::{Admin, Client, Delivery, ErrorKind, MessageId, Producer};
 use ringmq_args::{GlobalOptions, InputFormat, TopicProduceArgs};
-use ringmq_terminal::failure::{CommandError, print_note};
+use ringmq_terminal::failure::CommandError;
 use ringmq_terminal::interrupt::InterruptListener;
 use ringmq_terminal::output::{self, OutputFormat, count};
 use serde::Serialize;
@@ -167,8 +167,8 @@ struct InputSender<'a> {
     parser: InputMessageParser<'a>,
     /// IDs of the first and the last message.
     first_and_last_id: Option<(MessageId, MessageId)>,
-    /// Whether an empty message still calls for a warning about tombstones.
-    warns_of_tombstone: bool,
+    /// Whether an empty message is known to be no tombstone, or an intended one.
+    allows_empty: bool,
     in_flight: FuturesUnordered<InFlightInputMessage>,
     /// Number of bodies read from the input.
     bodies_read: u64,
@@ -206,7 +206,7 @@ impl<'a> InputSender<'a> {
             parser,
             first_and_last_id: None,
             // In JSON, an empty body is explicit.
-            warns_of_tombstone: !args.tombstone && args.input != InputFormat::Json,
+            allows_empty: args.tombstone || args.input == InputFormat::Json,
             in_flight: FuturesUnordered::new(),
             bodies_read: 0,
             stored_count: 0,
@@ -266,7 +266,13 @@ impl<'a> InputSender<'a> {
         }
         let input = Bytes::from(line);
         let line = self.unsent.line_to_keep(&input);
-        let message = match self.parser.parse(input) {
+        let parsed = match self.parser.parse(input) {
+            Ok(message) if message.body().is_empty() && !self.allows_empty => {
+                self.check_is_no_tombstone(unit).await.map(|()| message)
+            }
+            parsed => parsed,
+        };
+        let message = match parsed {
             Ok(message) => message,
             Err(failure) => {
                 self.malformed_line = Some(self.bodies_read);
@@ -275,9 +281,6 @@ impl<'a> InputSender<'a> {
             }
         };
         self.bytes += message.body().len() as u64;
-        if message.body().is_empty() && std::mem::take(&mut self.warns_of_tombstone) {
-            self.warn_if_tombstone(unit).await;
-        }
         match self.producer.enqueue(message).await {
             Ok(delivery) => {
                 let id = delivery.message_id();
@@ -292,20 +295,22 @@ impl<'a> InputSender<'a> {
         }
     }
 
-    /// Warns, even with `--quiet`, if an empty message deletes a key.
-    async fn warn_if_tombstone(&self, unit: &str) {
+    /// Fails if an empty message would delete a key.
+    async fn check_is_no_tombstone(&mut self, unit: &str) -> Result<(), CommandError> {
         let topic = &self.args.topic;
-        // Without a route, the send fails too, and reports why.
-        let Ok(route) = self.admin.route(topic).await else { return };
-        if route.brokers.iter().chain(&route.away).any(|on| on.latest_per_key) {
-            let is_blank_line = unit == "line" && self.args.key_separator.is_none();
-            print_note(&format!(
-                "{unit} {} has an empty body, so it is a tombstone and deletes its key from the \
-                 compacted topic {topic}; {}--tombstone says that this is intended",
-                self.bodies_read,
-                if is_blank_line { "--skip-empty skips empty lines, " } else { "" }
-            ));
+        let route = self.admin.route(topic).await?;
+        self.allows_empty = !route.brokers.iter().chain(&route.away).any(|on| on.latest_per_key);
+        if self.allows_empty {
+            return Ok(());
         }
+        let is_blank_line = unit == "line" && self.args.key_separator.is_none();
+        let skip = if is_blank_line { ", or --skip-empty to skip empty lines" } else { "" };
+        Err(CommandError::new(
+            format!(
+                "its body is empty, so it would delete its key from the compacted topic {topic}"
+            ),
+            format!("add --tombstone if that is intended{skip}"),
+        ))
     }
 
     fn handle_send_error(&mut self, number: u64, line: Bytes, error: ringmq::Error) {

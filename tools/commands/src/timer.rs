@@ -3,6 +3,7 @@
 use ringmq::PendingMessage;
 use ringmq_args::values::format_utc;
 use ringmq_args::{GlobalOptions, TimerListArgs, TimerRecallArgs, TimerVerb};
+use ringmq_terminal::confirm::require_confirmation;
 use ringmq_terminal::failure::{CommandError, CommandExit};
 use ringmq_terminal::output::{self, ListColumn, OutputFormat, bytes, count, epoch_ms};
 use serde::Serialize;
@@ -88,6 +89,8 @@ fn delayed_message_row(message: &PendingMessage) -> DelayedMessageRow {
 
 async fn recall(args: &TimerRecallArgs, global: &GlobalOptions) -> Result<(), CommandError> {
     let admin = connect_admin(global).await?;
+    let effect = format!("deletes {}", count(args.handles.len() as u64, "delayed message"));
+    require_confirmation(&effect, global.yes)?;
     for handle in &args.handles {
         admin.recall(handle).await.map_err(|error| {
             let mut failure = CommandError::from(error);

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use ringmq::{Admin, Flush, Permission, QueueStats, TopicDescription, TopicSpec};
 use ringmq_args::{GlobalOptions, TopicCreateOrAlterArgs, TopicSettingsArgs, TopicVerb};
 use ringmq_inspect::lists::TopicListEntry;
-use ringmq_inspect::risks::retention_cut_warning;
+use ringmq_inspect::risks;
 use ringmq_terminal::confirm;
 use ringmq_terminal::failure::CommandError;
 use ringmq_terminal::output::{
@@ -148,13 +148,16 @@ async fn change_settings(
         ));
     }
     present.retain(|d| requested.is_empty() || requested.contains(&d.broker));
-    // Without a prompt, there is no reason to query the brokers' settings.
-    if let Some(retention) = args.settings.retention
-        && !global.yes
-        && confirm::has_terminal()
-        && let Some(effect) = retention_cut_warning(admin, &present, retention).await
-    {
-        confirm::confirm_if_interactive(&effect, global.yes)?;
+    let TopicSettingsArgs { retention, retention_bytes, read_queues, .. } = args.settings;
+    let mut effects = Vec::new();
+    // With --yes, there is no reason to query the brokers' settings.
+    if let Some(retention) = retention.filter(|_| !global.yes) {
+        effects.extend(risks::retention_cut_warning(admin, &present, retention).await);
+    }
+    effects.extend(retention_bytes.and_then(|it| risks::retention_size_warning(&present, it)));
+    effects.extend(read_queues.and_then(|it| risks::hidden_queues_warning(&present, it)));
+    if !effects.is_empty() {
+        confirm::require_confirmation(&effects.join("; it "), global.yes)?;
     }
     let readable = present.iter().map(|d| d.read_queues).max().unwrap_or(0);
     let spec = with_settings(TopicSpec::new(args.topic.as_str()), &args.settings, readable);

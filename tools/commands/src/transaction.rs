@@ -4,6 +4,7 @@ use ringmq::{Admin, ErrorKind, OpenTransaction, StoredMessageId};
 use ringmq_args::values::format_utc;
 use ringmq_args::{GlobalOptions, TxListArgs, TxResolveArgs, TxVerb};
 use ringmq_inspect::record_json::JsonRecord;
+use ringmq_terminal::confirm::require_confirmation;
 use ringmq_terminal::failure::{CommandError, CommandExit};
 use ringmq_terminal::output::{self, ListColumn, OutputFormat, bytes, count, epoch_ms};
 use serde::Serialize;
@@ -122,6 +123,10 @@ async fn resolve_transactions(
     global: &GlobalOptions,
 ) -> Result<(), CommandError> {
     let admin = connect_admin(global).await?;
+    if !commits {
+        let effect = format!("deletes {}", count(args.ids.len() as u64, "half message"));
+        require_confirmation(&effect, global.yes)?;
+    }
     let mut resolved = 0;
     let mut first_failure = None;
     for id in &args.ids {

@@ -3,7 +3,7 @@
 //! - A cluster without access control serves everybody, and so does the dashboard. It listens on
 //!   loopback only, unless `--insecure` is given.
 //! - A cluster with access control has users: dashboard users sign in as one of them
-//!   (`sessions.rs`). If the dashboard itself was given a user, those who have not signed in see
+//!   (`sessions.rs`). If the dashboard was given `--anonymous-user`, those who have not signed in see
 //!   what that user sees.
 //!
 //! A foreign web page must not use the dashboard through a local browser. The browser would send
@@ -78,6 +78,10 @@ pub(crate) async fn authenticate(
         return Err(AccessRejection::SignInRequired);
     }
     let is_guarded = seen.snapshot.as_ref().is_some_and(|snapshot| snapshot.has_access_control);
+    // The dashboard's client certificate can name a user too.
+    if is_guarded && config.login.is_none() {
+        return Err(AccessRejection::SignInRequired);
+    }
     if !is_guarded && requires_authentication(config) {
         return Err(AccessRejection::Denied(match seen.snapshot {
             Some(_) => PageError::forbidden(

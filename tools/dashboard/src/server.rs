@@ -50,8 +50,7 @@ pub struct DashboardConfig {
     pub cluster_name: Option<String>,
     /// How connections to the cluster are encrypted, if they are.
     pub tls: Option<Tls>,
-    /// The credentials used for anonymous dashboard users. Default: the one that the environment
-    /// names, if any.
+    /// The credentials used for anonymous dashboard users, if any.
     pub login: Option<LoginCredentials>,
     /// Address to listen on. Port 0 picks a free one.
     pub listen: SocketAddr,

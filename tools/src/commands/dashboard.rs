@@ -7,7 +7,7 @@ use ringmq_commands::password;
 use ringmq_commands::{block_on_command, resolve_name_servers, resolve_tls};
 use ringmq_dashboard::text::shell_quote;
 use ringmq_dashboard::{DashboardConfig, LoginCredentials, SearchLimits};
-use ringmq_terminal::failure::CommandError;
+use ringmq_terminal::failure::{CommandError, print_note};
 use ringmq_terminal::interrupt::InterruptListener;
 use ringmq_terminal::{output, program};
 
@@ -29,7 +29,7 @@ pub(super) fn run(args: &DashboardArgs, global: &GlobalOptions) -> Result<(), Co
         cluster_name: global.cluster_name.clone(),
         tls: resolve_tls(global)?,
         listen: SocketAddr::new(args.listen, args.port),
-        login: dashboard_login(global)?,
+        login: anonymous_login(args, global)?,
         insecure: args.insecure,
         certificate: args.https_cert.clone().zip(args.https_key.clone()),
         writable: args.writable,
@@ -62,10 +62,21 @@ pub(super) fn run(args: &DashboardArgs, global: &GlobalOptions) -> Result<(), Co
     })
 }
 
-/// Credentials of the dashboard's own user, who may also be set by `RINGMQ_USER`.
-fn dashboard_login(global: &GlobalOptions) -> Result<Option<LoginCredentials>, CommandError> {
-    let env_user = std::env::var("RINGMQ_USER").ok().filter(|name| !name.is_empty());
-    let global = GlobalOptions { user: global.user.clone().or(env_user), ..global.clone() };
+/// Credentials of the user for visitors. The user of the shell or its context is never lent to them.
+fn anonymous_login(
+    args: &DashboardArgs,
+    global: &GlobalOptions,
+) -> Result<Option<LoginCredentials>, CommandError> {
+    if args.anonymous_user.is_none() {
+        if let Some(user) = global.user.clone().or_else(|| std::env::var("RINGMQ_USER").ok()) {
+            print_note(&format!(
+                "the dashboard does not use the user {user}: visitors sign in, unless you set \
+                 --anonymous-user"
+            ));
+        }
+        return Ok(None);
+    }
+    let global = GlobalOptions { user: args.anonymous_user.clone(), ..global.clone() };
     let login = password::credentials(&global)?;
     let file = password::rereadable_file(&global);
     Ok(login.map(|(name, password)| LoginCredentials { name, password, password_file: file }))

@@ -42,6 +42,10 @@ fn check_this_host(
 /// Runs the command.
 pub(crate) fn run(arguments: CliArgs) -> Result<(), CommandError> {
     let global = contexts::fill_options_from_context(&arguments.noun, arguments.global)?;
+    // Only these write files that hold no messages, and that other users of the host may need.
+    if !matches!(arguments.noun, TopLevelCommand::Generate(_) | TopLevelCommand::Function(_)) {
+        ringmq_service::keep_new_files_private();
+    }
     match arguments.noun {
         #[cfg(target_os = "linux")]
         TopLevelCommand::Dev(args) => dev::run(&args, &global),

@@ -236,7 +236,7 @@ fn brokers_that_disagree_are_a_difference_and_are_aligned() {
         &cluster,
         &[
             "topic create both --retention 2d",
-            "topic alter both --retention 1d --broker b",
+            "topic alter both --retention 1d --broker b --yes",
             "topic create one --queues 2 --broker a",
         ],
     );

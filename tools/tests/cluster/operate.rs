@@ -81,7 +81,7 @@ fn a_changed_setting_applies_at_once_and_survives_a_restart() {
     let stdout = cluster.cli("config set broker-a max_topics=1 --dry-run").succeeds();
     assert!(stdout.contains("100000"), "{stdout}");
     assert_eq!(value("max_topics").0, "100000", "a dry run changes nothing");
-    cluster.cli("config set broker-a max_topics=1 retention=24h").succeeds();
+    cluster.cli("config set broker-a max_topics=1 retention=24h --yes").succeeds();
     cluster.cli("topic create one").succeeds();
     // The new limit holds at once.
     cluster.cli("topic create two").exits_with(1);
@@ -93,11 +93,11 @@ fn a_changed_setting_applies_at_once_and_survives_a_restart() {
     ] {
         cluster.cli("config set broker-a").arg(wrong).fails_with(1, reason);
     }
-    let much_less = cluster.cli("config set broker-a retention=10m");
+    let shorter = cluster.cli("config set broker-a retention=23h");
     // It deletes messages, and nobody can confirm that.
-    much_less.exits_with(2);
+    shorter.exits_with(2);
     assert_eq!(value("retention").0, "1d");
-    much_less.arg("--yes").succeeds();
+    shorter.arg("--yes").succeeds();
     cluster.cli("config show nobody").exits_with(3);
     cluster.cli("config show broker-a x").exits_with(3);
 

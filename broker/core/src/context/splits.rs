@@ -2,9 +2,11 @@
 //!
 //! Invariants (promise: canary):
 //! - a shard that may have missed the start of a canary lets it skip nothing;
-//! - a canary without an offset in a queue begins at the first message, whatever its consumer asks for.
+//! - a canary without an offset in a queue begins at the first message, whatever its consumer asks for;
+//! - a canary's consumer skips nothing that a filter of the stable group, as the shard knows them, may select.
 
 use crate::context::ShardContext;
+use crate::filter::MessageFilter;
 use crate::filter::split::{SplitRule, SplitSide};
 use crate::peer::QueueId;
 use crate::request::{RequestError, RequestResult, request_error};
@@ -55,6 +57,30 @@ impl ShardContext {
     pub(crate) fn canary_start_offset(&self, group: u32, id: QueueId) -> Option<u64> {
         let first = || self.state.queues.get(id).map_or(0, |queue| queue.min_offset);
         (self.split_side(group, id.topic) == Some(SplitSide::Canary)).then(first)
+    }
+
+    /// Rejects a canary's filter that does not cover those of the stable group. What only they select
+    /// would reach neither group.
+    pub(crate) fn check_canary_filter(
+        &self,
+        group: u32,
+        topic: u32,
+        filter: Option<&MessageFilter>,
+    ) -> RequestResult {
+        let Some(split) = self.split_of(group) else { return Ok(()) };
+        let stable = self.state.registry.group_named(&split.stable_group);
+        let is_canary = self.split_side(group, topic) == Some(SplitSide::Canary);
+        let Some(stable) = stable.filter(|_| is_canary) else { return Ok(()) };
+        let own = MessageFilter::selection(filter);
+        if self.state.pops.filters.wider_than((stable.id, topic), &own).next().is_none() {
+            return Ok(());
+        }
+        let text = format!(
+            "the filter of the canary {} may reject messages that {} selects, which would reach \
+             neither group: use the stable group's filter, or a wider one",
+            split.canary_group, split.stable_group
+        );
+        Err(request_error(Status::SubscriptionMismatch, text))
     }
 
     /// Rejects the fetch or pop of a canary whose window may have opened on other brokers.

@@ -7,11 +7,25 @@ use crate::context::ShardContext;
 use crate::fetch::pending::{PendingFetch, PendingFetches};
 use crate::filter::MessageFilter;
 use crate::filter::split::SplitFilter;
+use crate::request::RequestResult;
 use std::collections::BTreeMap;
 
 /// A fetch that has skipped messages of the other group responds after this time, so that its consumer
 /// commits past them, and they do not count as lag for a whole long poll.
 const SKIPPED_WAIT_US: u64 = 1_000_000;
+
+/// Rejects a new fetch of a canary that would skip messages which the stable group wants.
+#[inline]
+pub(super) fn check_canary_filters(cx: &ShardContext, pending: &PendingFetch) -> RequestResult {
+    let group = pending.group;
+    if pending.filters.is_empty() || pending.is_for_canary_return || cx.split_of(group).is_none() {
+        return Ok(());
+    }
+    pending.queues.iter().try_for_each(|cursor| {
+        let index = usize::from(cursor.filter_number).checked_sub(1);
+        cx.check_canary_filter(group, cursor.id.topic, index.and_then(|it| pending.filters.get(it)))
+    })
+}
 
 /// Replaces the filters of a fetch by those for the current splits.
 #[cold]

@@ -6,7 +6,7 @@
 //! Invariants:
 //! - promise: at-least-once. The committed offset does not pass a message that was skipped while a
 //!   wider filter counted, until a reader has got the message or that filter has ended;
-//! - a reader never waits for another filter, and idle filters end when skipped messages reach their limit.
+//! - a reader never waits for another filter. When skipped messages reach their limit, only its commits do.
 
 use crate::context::ShardContext;
 use crate::format::DataFormat;
@@ -31,27 +31,19 @@ impl ShardContext {
         out: &mut Outbox,
     ) {
         // A filter that has long been idle must not seem to run beside these.
-        self.settle_filters(key, false, out);
+        self.settle_filters(key, out);
         let now_ms = self.state.pops.now_ms(self.now);
         self.state.pops.filters.set_subscribed(key, filters, now_ms);
-        self.settle_filters(key, false, out);
+        self.settle_filters(key, out);
     }
 
     /// Ends the filters that no longer count, gives up what was kept for them, and logs the others.
-    /// `is_blocked`: pops wait because of unmatched messages.
-    pub(crate) fn settle_filters(
-        &mut self,
-        key: GroupAndTopic,
-        is_blocked: bool,
-        out: &mut Outbox,
-    ) {
+    pub(crate) fn settle_filters(&mut self, key: GroupAndTopic, out: &mut Outbox) {
         if self.stopping || self.check_can_write_cleanup().is_err() {
             return;
         }
         let now_ms = self.state.pops.now_ms(self.now);
-        let pops = &mut self.state.pops;
-        let is_full = pops.skipped.of_topic(key).any(|(_, it)| it.overflow_from.is_some());
-        if pops.filters.expire(key, now_ms, is_blocked || is_full) {
+        if self.state.pops.filters.expire(key, now_ms) {
             self.report_expired_filter(key, out);
         }
         let mut ops = PopOpWriter::new(key.0, now_ms);

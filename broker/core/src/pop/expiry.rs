@@ -120,7 +120,7 @@ impl PendingPops {
         }
         sweeper.last_sweep_us = now.mono_us;
         for key in Vec::from_iter(cx.state.pops.filters.differing(..)) {
-            cx.settle_filters(key, false, out);
+            cx.settle_filters(key, out);
         }
         let first = sweeper.sweep_from.unwrap_or((0, QueueId { topic: 0, queue: 0 }));
         let mut gone = Vec::new();

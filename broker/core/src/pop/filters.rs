@@ -3,7 +3,7 @@
 //! Invariants:
 //! - promise: at-least-once. While a wider filter counts (`state/group_filters.rs`), a pop leaves
 //!   unmatched messages to the others;
-//! - an idle filter stalls nobody: it ends when the messages that are left reach their limit.
+//! - when the messages that are left reach their limit, pops wait until that filter returns or ends.
 
 use crate::context::ShardContext;
 use crate::filter::MessageFilter;
@@ -31,9 +31,7 @@ impl PendingPops {
             None => _ = self.last_filters.remove(&key),
         }
         if cx.state.pops.filters.differ_for(pop.group) {
-            let is_blocked =
-                pop.queues.iter().any(|it| cx.is_blocked_by_unmatched(pop.group, it.id));
-            cx.settle_filters(key, is_blocked, out);
+            cx.settle_filters(key, out);
         }
     }
 

@@ -122,6 +122,9 @@ impl PendingPops {
             return Err(request_error(Status::BadRequest, text));
         }
         let filter = pop_filter(cx, &request)?;
+        if !request.keep_unwanted() {
+            cx.check_canary_filter(group, topic, filter.as_ref())?;
+        }
         let mut queues = Vec::new();
         let sharing_filter =
             filter.as_ref().filter(|_| request.keep_unwanted()).map(MessageFilter::identity);

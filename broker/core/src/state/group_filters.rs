@@ -165,13 +165,12 @@ impl GroupFilterTable {
         known.idle_after_ms = known.idle_after_ms.max(now_ms + IDLE_AFTER_MS);
     }
 
-    /// Ends the filters that no longer count, or with `all_idle` every idle one. Returns whether one
-    /// filter is left, and lacks something that they selected.
-    pub(crate) fn expire(&mut self, key: GroupAndTopic, now_ms: i64, all_idle: bool) -> bool {
+    /// Ends the filters that no longer count. Returns whether one filter is left, and lacks something
+    /// that they selected.
+    pub(crate) fn expire(&mut self, key: GroupAndTopic, now_ms: i64) -> bool {
         let Some(TopicFilters { uses, .. }) = self.filters.get_mut(&key) else { return false };
-        let kept_ms = if all_idle { 0 } else { KEPT_MS };
         let has_ended = |it: &mut FilterUse| {
-            !it.is_subscribed && now_ms >= it.idle_after_ms.saturating_add(kept_ms)
+            !it.is_subscribed && now_ms >= it.idle_after_ms.saturating_add(KEPT_MS)
         };
         let ended = Vec::from_iter(uses.extract_if(.., has_ended));
         let is_narrowed = matches!(&uses[..], [only] if ended.iter().any(|it| !only.selection.covers(&it.selection)));

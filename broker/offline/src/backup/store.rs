@@ -15,8 +15,6 @@ use object_store::prefix::PrefixStore;
 use object_store::{
     Error, GetOptions, GetResultPayload, ObjectStore, ObjectStoreExt as _, PutPayload,
 };
-use rustix::fs::Mode;
-use rustix::process::umask;
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 
@@ -52,9 +50,6 @@ impl BackupStore {
         limits: RetryLimits,
         reporter: Reporter,
     ) -> Result<BackupStore, OfflineError> {
-        // Like a data directory, a `file://` backup and a restore must be inaccessible to the
-        // host's other users.
-        umask(umask(Mode::RWXO) | Mode::RWXO);
         let (objects, directory, s3): (Arc<dyn ObjectStore>, _, _) = match url.location()? {
             StoreLocation::Directory { directory, prefix } => {
                 let files = LocalFileSystem::new().with_fsync(true);

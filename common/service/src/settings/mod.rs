@@ -14,7 +14,8 @@ mod table;
 mod value;
 
 pub use value::{
-    ByteSize, DefaultFormat, OnOffFormat, RackFormat, SecondsFormat, SettingFormat, SettingValue,
+    ByteSize, DefaultFormat, DeletionTimeFormat, OnOffFormat, RackFormat, SecondsFormat,
+    SettingFormat, SettingValue,
 };
 
 use ringmq_text::DecodedText;

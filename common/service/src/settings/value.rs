@@ -309,6 +309,20 @@ impl SettingFormat<Duration> for SecondsFormat {
     }
 }
 
+/// A duration after which data is deleted, and which therefore needs its unit.
+#[derive(Debug)]
+pub struct DeletionTimeFormat;
+
+impl SettingFormat<Duration> for DeletionTimeFormat {
+    fn parse(text: &str) -> Result<Duration, String> {
+        ringmq_units::parse_deletion_time(text).and_then(|_| Duration::parse(text))
+    }
+
+    fn show(time: &Duration) -> String {
+        time.show()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -47,7 +47,7 @@ ringmq_service::settings! {
     /// PEM file with the private key for cluster_tls_cert
     cluster_tls_key: String as Trimmed = String::new();
     /// Access control: off or on. With on, clients must authenticate, and requests are authorized
-    /// by the ACLs of their user
+    /// by the ACLs of their user. It is always on if the cluster has access control
     access: bool as OnOffFormat = false;
     /// File with the shared secret that the cluster's servers use to authenticate each other;
     /// required with access = on
@@ -216,7 +216,7 @@ ringmq_service::settings! {
     /// Timeout for storing a message from an MQTT or AMQP client
     mqtt_send_timeout: Duration as SecondsFormat = Duration::from_secs(30);
     /// Maximum session expiry interval of a persistent MQTT session
-    mqtt_session_expiry_max: Duration as SecondsFormat = RETENTION;
+    mqtt_session_expiry_max: Duration as settings::DeletionTimeFormat = RETENTION;
     /// Interval at which the gateway sends heartbeats to other gateways and checkpoints its MQTT
     /// sessions; must be the same on all gateways
     mqtt_checkpoint_interval: Duration as SecondsFormat = Duration::from_secs(5);
@@ -227,8 +227,8 @@ ringmq_service::settings! {
     /// Maximum size of a retained MQTT message
     mqtt_retained_bytes_max: usize as Size = 4 << 20;
     /// Acknowledge and drop a message of an MQTT 3.1 or 3.1.1 client that is denied or can never be
-    /// stored; false closes the connection instead
-    mqtt_drop_rejected: bool = true;
+    /// stored, instead of closing the connection
+    mqtt_drop_rejected: bool = false;
     /// Deliver MQTT messages that have the retain flag, but do not retain them
     mqtt_forget_retained: bool = false;
     /// Maximum size of an AMQP frame
@@ -360,13 +360,7 @@ impl settings::ServerSettings for Config {
         let tls = self.tls_required && !self.tls_certificate.is_empty();
         let access_control = self.metrics_token_file.is_some();
         let protection = PortProtection { tls, access_control };
-        let metrics = exposure::metrics_warning(self.http_listen, self.insecure, protection);
-        let lent_key = (!self.access && !self.cluster_key_file.is_empty()).then(|| {
-            "cluster_key_file is set and access is off, so clients need no password and have the \
-             rights of the cluster's servers: set access = on"
-                .to_owned()
-        });
-        lent_key.into_iter().chain(metrics).reduce(|first, second| format!("{first}; {second}"))
+        exposure::metrics_warning(self.http_listen, self.insecure, protection)
     }
 }
 
@@ -425,14 +419,6 @@ mod tests {
             }
             assert!(Config { insecure: true, ..config }.check().is_ok());
         }
-    }
-
-    #[test]
-    fn a_cluster_key_without_access_control_is_warned_of() {
-        let config = Config { cluster_key_file: "key".to_owned(), ..Config::default() };
-        assert!(config.warning().unwrap().contains("set access = on"));
-        assert_eq!(Config { access: true, ..config }.warning(), None);
-        assert_eq!(Config::default().warning(), None);
     }
 
     #[test]

@@ -329,8 +329,8 @@ impl<'a> ReleaseHistory<'a> {
     fn is_wanted(&self, number: u64, message: &MessageHistory) -> bool {
         let is_stable_narrow = self.plan.deployment.unwrap().is_old_narrow[0];
         let may_be_stable = !self.is_selected(number, message) || !self.returns.is_empty();
-        let may_be_rejected = is_stable_narrow && may_be_stable
-            || self.release.is_canary_narrow && self.may_be_selected(number, message);
+        let may_be_rejected =
+            is_stable_narrow && (may_be_stable || self.release.has_stable_filter());
         !(self.release.message(number).is_tagged_new && may_be_rejected)
     }
 

@@ -160,7 +160,10 @@ impl AppScenario<'_> {
 
     fn start_group(&mut self, is_canary: bool) {
         let (deployment, release) = (self.plan.deployment.unwrap(), self.plan.canary.unwrap());
-        let filter = if release.is_canary_narrow { TagFilter::Narrow } else { TagFilter::All };
+        let filter = match release.has_stable_filter() {
+            true => deployment.old_member(0).filter,
+            false => TagFilter::All,
+        };
         for slot in 0..deployment.slots {
             let canary = Member { is_canary, filter, ..deployment.new_member(slot) };
             self.start_member(if is_canary { canary } else { deployment.old_member(slot) }, None);

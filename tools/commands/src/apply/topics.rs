@@ -10,7 +10,7 @@ use std::time::Duration;
 use clap::ValueEnum;
 use ringmq::{Admin, Flush, MessageType, Permission, TopicDescription, TopicRoute, TopicSpec};
 use ringmq_args::{MessageTypeArg, TopicCreateOrAlterArgs, TopicSettingsArgs};
-use ringmq_inspect::risks::{missing_brokers, shorter_retention_warning};
+use ringmq_inspect::risks::{self, missing_brokers};
 use ringmq_service::settings::{ByteSize, SettingValue as _};
 use ringmq_terminal::failure::{CommandError, CommandExit};
 
@@ -268,10 +268,8 @@ fn compare_queues(
             format!("the topic is fixed with {present}; only `ringmq topic grow` adds queues");
         return Err(impossible(table, key, reason));
     }
-    if read_queues.is_some_and(|wanted| copies.iter().any(|(_, on)| wanted < on.read_queues)) {
-        let name = &table.args.topic;
-        change.risks.push(format!("hides the messages in the last queues of {name}"));
-    }
+    let present = descriptions(copies);
+    change.risks.extend(read_queues.and_then(|it| risks::hidden_queues_warning(&present, it)));
     Ok(true)
 }
 
@@ -321,19 +319,16 @@ async fn compare_settings(
             .risks
             .push(format!("changes the type of {}, so its producers may be rejected", on.name));
     }
+    let present = descriptions(copies);
     if let Some(retention) = retention.filter(|_| has_other_time) {
-        let present = Vec::from_iter(copies.iter().map(|(_, on)| (*on).clone()));
-        change.risks.extend(shorter_retention_warning(admin, &present, retention).await);
+        change.risks.extend(risks::retention_cut_warning(admin, &present, retention).await);
     }
-    if let Some(wanted) = retention_bytes {
-        // 0 is the broker's setting, which may be smaller or larger.
-        let may_shrink = |present: u64| present != wanted && !(1..wanted).contains(&present);
-        let shrinking = copies.iter().find(|(_, on)| may_shrink(on.retention_bytes));
-        change.risks.extend(shrinking.map(|(_, on)| {
-            format!("may delete messages of {}: it changes the retention size", on.name)
-        }));
-    }
+    change.risks.extend(retention_bytes.and_then(|it| risks::retention_size_warning(&present, it)));
     change.differences.len() > known_differences
+}
+
+fn descriptions(copies: &Copies<'_, TopicDescription>) -> Vec<TopicDescription> {
+    copies.iter().map(|(_, on)| (*on).clone()).collect()
 }
 
 fn show_permission(permission: Permission) -> String {

@@ -115,11 +115,10 @@ async fn forget_other_directory(
     Ok(())
 }
 
-/// Asks for confirmation at a terminal. Scripts get only the warning: the command never needed
-/// `--yes`, and a restart of the broker undoes it.
+/// Warns even with `--yes`, so that the log of a script has the risk.
 fn warn_and_confirm(risk: &str, effect: &str, global: &GlobalOptions) -> Result<(), CommandError> {
     eprintln!("warning: {risk}");
-    confirm::confirm_if_interactive(effect, global.yes)
+    confirm::require_confirmation(effect, global.yes)
 }
 
 /// Forgets the broker, abandons the gateways' topics on it, and deletes the topics in `topics_to_delete`.

@@ -289,7 +289,6 @@ fn show_and_confirm(
     match options.dry_run {
         _ if rows.is_empty() => print_status(global, "no more queues have to move"),
         true => print_status(global, &format!("the plan {effect}; nothing was changed")),
-        false if plan.fixes.is_empty() => confirm::confirm_if_interactive(&effect, global.yes)?,
         false => confirm::require_confirmation(&effect, global.yes)?,
     }
     Ok(())

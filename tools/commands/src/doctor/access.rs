@@ -1,9 +1,10 @@
 //! Finds who would be rejected if access control were enabled, in clusters that prepare for it:
-//! they have users, but access control is off.
+//! they have users, but access control is off. Also finds gateways with unsafe settings.
 
 use std::collections::BTreeSet;
 
 use ringmq::{Admin, ConnectedClient};
+use ringmq_gateway_base::unsafe_gateway_settings;
 use ringmq_inspect::findings::{Finding, FindingKind, Urgency};
 use ringmq_terminal::output::count;
 
@@ -40,6 +41,34 @@ pub(super) async fn find_gaps(admin: &Admin) -> AccessControlGaps {
             .map(client_label)
             .collect(),
     }
+}
+
+/// One note for each unsafe setting that some gateway has.
+pub(super) async fn unsafe_gateway_findings(admin: &Admin) -> Vec<Finding> {
+    const SETTINGS: [(&str, &str, &str); 2] = [
+        (
+            "anonymous_user",
+            "admits clients without credentials",
+            "give that user only permissions that anyone may have, or remove the setting",
+        ),
+        (
+            "mqtt_drop_rejected",
+            "acknowledges and drops the rejected messages of MQTT 3.1.1 clients",
+            "remove the setting, unless those messages may be lost",
+        ),
+    ];
+    let clients = admin.clients().await.unwrap_or_default();
+    let findings = SETTINGS.into_iter().filter_map(|(setting, effect, advice)| {
+        let has_it = |it: &&ConnectedClient| {
+            it.through.is_none() && unsafe_gateway_settings(&it.name).any(|it| it == setting)
+        };
+        let addresses = clients.iter().filter(has_it).filter_map(|it| it.addresses.first());
+        let hosts = BTreeSet::from_iter(addresses.map(|at| at.ip().to_string()));
+        let found = format!("{setting} {effect}, at {}", first_names(&hosts));
+        let note = Finding::new(FindingKind::Access, Urgency::Note, "gateways", found, advice);
+        (!hosts.is_empty()).then_some(note)
+    });
+    findings.collect()
 }
 
 fn client_label(client: &ConnectedClient) -> String {

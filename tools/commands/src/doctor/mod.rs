@@ -81,12 +81,13 @@ async fn collect_findings(
     check_host: HostCheck,
     global: &GlobalOptions,
 ) -> Result<(Vec<Finding>, usize), CommandError> {
-    let (cluster, name_servers, ordered, survivors, unready) = tokio::join!(
+    let (cluster, name_servers, ordered, survivors, unready, gateways) = tokio::join!(
         snapshot_with_lag_causes(admin),
         name_server_findings(servers, global),
         OrderedTopicSurvey::collect(admin),
         super::trash::missed_deletion_findings(admin),
-        access::find_gaps(admin)
+        access::find_gaps(admin),
+        access::unsafe_gateway_findings(admin)
     );
     let cluster = cluster?;
     let roster = &cluster.health.roster;
@@ -102,6 +103,7 @@ async fn collect_findings(
     findings.extend(topics::ordered_topic_findings(&ordered, is_upgrading));
     findings.extend(survivors);
     findings.extend(unready.findings());
+    findings.extend(gateways);
     findings.extend(host_findings(&cluster, check_host));
     findings.sort_by_key(|finding| finding.urgency);
     Ok((findings, roster.connected.len()))

@@ -35,7 +35,6 @@ struct VersionComparison {
 
 pub(super) async fn run(
     source: &FunctionCodeAndInputArgs,
-    is_strict: bool,
     global: &GlobalOptions,
 ) -> Result<(), CommandError> {
     let name = &source.name;
@@ -65,14 +64,7 @@ pub(super) async fn run(
     let changed: u64 = comparisons.iter().map(|it| it.changed).sum();
     if changed > 0 {
         let effect = format!("changes the result for {}", count(changed, "recent message"));
-        if is_strict {
-            confirm::require_confirmation(&effect, global.yes)?;
-        } else {
-            confirm::confirm_if_interactive(&effect, global.yes)?;
-            if !global.yes {
-                print_note(&format!("this {effect}; with --strict, a script needs --yes for that"));
-            }
-        }
+        confirm::require_confirmation(&effect, global.yes)?;
     }
     let offline = OfflineBrokers::in_cluster(&admin).await?;
     admin.deploy_function(name, &wasm).await?;

@@ -14,7 +14,7 @@ pub(super) async fn run(verb: &FunctionVerb, global: &GlobalOptions) -> Result<(
     match verb {
         FunctionVerb::New { name, language } => template::create(name, *language, global),
         FunctionVerb::Test(args) => test::run(args, global).await,
-        FunctionVerb::Deploy { source, strict } => deploy::run(source, *strict, global).await,
+        FunctionVerb::Deploy { source } => deploy::run(source, global).await,
         FunctionVerb::Ls => list::list_functions(global).await,
         FunctionVerb::Describe { name } => list::describe(name, global).await,
         FunctionVerb::Rm { name, force } => deploy::remove(name, *force, global).await,

@@ -65,14 +65,18 @@ pub(super) async fn reset(
         _ => None,
     };
     let preview = admin.preview_reset(&args.group, args.topic.as_deref(), args.to.to_seek()).await;
-    // A failed preview does not prevent the reset.
-    let mut preview = if args.dry_run { preview? } else { preview.unwrap_or_default() };
+    // A failed preview prevents only a reset that has to be checked against it.
+    let needs_preview = args.dry_run || matches!(args.to, QueuePositionArg::Offset(_));
+    let mut preview = if needs_preview { preview? } else { preview.unwrap_or_default() };
     preview.retain(|reset| queues.as_ref().is_none_or(|queues| queues.contains(&reset.queue)));
     if let QueuePositionArg::Offset(offset) = args.to
         && let Some(end) =
             preview.iter().map(|reset| reset.max_offset).max().filter(|end| offset > *end)
     {
-        print_note(&format!("{offset} is read as an offset, and no queue goes beyond {end}"));
+        return Err(CommandError::usage(
+            format!("{offset} is read as an offset, and no queue goes beyond {end}"),
+            "write a date as in 2026-01-31, or skip all messages with --to last",
+        ));
     }
     let offline = offline_brokers_for(args, admin).await?;
     offline.warn("the group's offsets there are unchanged by this reset");

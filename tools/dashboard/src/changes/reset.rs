@@ -198,6 +198,10 @@ pub(super) async fn reset(
         if queues.is_empty() {
             return Err(invalid_input(format!("{name} reads no queue {broker}/{id} there")));
         }
+        let end = queues.iter().map(|reset| reset.max_offset).max().unwrap_or(0);
+        if matches!(to, ResetTo::Offset(offset) if offset > end) {
+            return Err(invalid_input(format!("The queue {broker}/{id} ends at offset {end}")));
+        }
     }
     let preview = ResetPreview::new(queues);
     if !form.is_some_and(|form| preview.matches_fingerprint(form.get("seen"))) {

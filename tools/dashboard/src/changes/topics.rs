@@ -55,9 +55,14 @@ fn parse_queue_count(form: &SubmittedForm) -> Result<u32> {
 fn parse_retention(form: &SubmittedForm) -> Result<Option<Duration>> {
     match form.get("retention") {
         "" => Ok(None),
-        text => ringmq_units::parse_duration(text)
-            .map(Some)
-            .map_err(|error| invalid_input(format!("{text}: {error}"))),
+        text => match ringmq_units::parse_deletion_time(text) {
+            Ok(time) if time.as_millis() == 0 => Err(invalid_input(
+                "A retention of 0 does not mean for ever: write a time with its unit, as in 3650d",
+            )),
+            parsed => {
+                parsed.map(Some).map_err(|error| invalid_input(format!("Retention: {error}")))
+            }
+        },
     }
 }
 
@@ -175,7 +180,7 @@ pub(super) async fn alter(
         .await
 }
 
-/// The effect of an edited retention time that may be a mistake, unless the user has confirmed it.
+/// The effect of an edited retention time that may be shorter, unless the user has confirmed it.
 async fn unconfirmed_retention_cut(
     admin: &Admin,
     name: &str,

@@ -56,7 +56,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl ClusterPoller {
-    /// Creates a poller that connects as `login`, or as the user from the environment. Uses
+    /// Creates a poller that connects as `login`, or without a user. Uses
     /// `client` if one is already connected.
     pub(crate) fn new(login: Option<LoginCredentials>, client: Option<Client>) -> ClusterPoller {
         ClusterPoller {
@@ -239,12 +239,12 @@ impl ClusterPoller {
     }
 }
 
-/// Connects as `login`, or else as the user from the environment, if any.
+/// Connects as `login`, or else without a user.
 pub(crate) async fn connect(
     config: &DashboardConfig,
     login: Option<&LoginCredentials>,
 ) -> ringmq::Result<Client> {
-    let mut builder = Client::builder(config.namesrv.as_str())
+    let mut builder = ringmq::gateway::without_env_user(Client::builder(config.namesrv.as_str()))
         .tls(config.tls.clone())
         .name(concat!("ringmq-dashboard/", env!("CARGO_PKG_VERSION")))
         .request_timeout(REQUEST_TIMEOUT);

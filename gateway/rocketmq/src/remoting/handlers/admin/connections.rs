@@ -27,7 +27,7 @@ async fn connected_clients(call: &RemotingCall) -> Result<Vec<ConnectedClient>, 
     let mut clients = call.user_client().admin.clients().await?;
     let is_gateway = |client: &ConnectedClient| {
         // Ids begin with the name of the program.
-        id_of(client).strip_prefix(GATEWAY_NAME).is_some_and(|rest| rest.starts_with('@'))
+        id_of(client).strip_prefix(GATEWAY_NAME).is_some_and(|rest| rest.starts_with(['@', '+']))
     };
     clients.retain(|client| !is_gateway(client));
     Ok(clients)
