@@ -71,6 +71,7 @@ fn topic_change(name: &str, id: u32, version: u64, deleted: bool) -> TopicChange
         first_closing_queue: 0,
         latest_per_key: false,
         layout: None,
+        ordering_layout: None,
         send_rate: 0,
         consume_rate: 0,
     };

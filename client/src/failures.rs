@@ -36,7 +36,7 @@ impl SendFailures {
         self.unreported.lock().expect("nothing panics with it locked")
     }
 
-    /// Changes whenever a `Delivery` returns an error.
+    /// Changes whenever the application gets the error of an enqueued message.
     pub(crate) fn delivery_error_count(&self) -> u32 {
         self.delivery_error_count.load(Ordering::Relaxed)
     }

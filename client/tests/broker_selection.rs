@@ -93,6 +93,36 @@ async fn a_message_that_is_sent_again_elsewhere_keeps_its_id() {
 }
 
 #[tokio::test]
+async fn a_message_that_may_be_stored_is_sent_again_to_its_own_queue() {
+    let (fake, client) = start(&["a", "b"], 2).await;
+    let producer = client.producer("p").timeout(TIMEOUT).build().await.unwrap();
+    for broker in ["a", "b"] {
+        while broker_of_next_send(&producer).await != broker {}
+    }
+    let before = fake.stored_count("t");
+    fake.with_broker(0, |broker| broker.latency = TIMEOUT);
+    let delivery = producer.enqueue(message()).await.unwrap();
+    eventually("a stores it", || fake.stored_count("t") > before).await;
+    fake.with_broker(0, |broker| broker.latency = Duration::ZERO);
+    fake.close_connections();
+    let receipt = delivery.await.unwrap();
+    assert_eq!(receipt.broker(), "a");
+    // These servers do not deduplicate.
+    let copies: Vec<_> = fake.with_broker(0, |broker| {
+        let headers = broker
+            .queues
+            .values()
+            .flatten()
+            .map(|it| RecordHeader::read_from_prefix(it).unwrap().0);
+        let copies = headers.filter(|it| it.message_id == receipt.message_id.0);
+        copies
+            .map(|it| (it.queue.get(), it.producer_id.get(), it.producer_sequence.get()))
+            .collect()
+    });
+    assert!(matches!(copies[..], [first, second] if first == second && first.1 != 0), "{copies:?}");
+}
+
+#[tokio::test]
 async fn the_application_may_choose_the_queue() {
     let (_fake, producer) = start_with_producer(&["a", "b"], 3).await;
     let queues = producer.queues("t").await.unwrap();

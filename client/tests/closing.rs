@@ -76,7 +76,7 @@ async fn a_failure_is_reported_once() {
 }
 
 #[tokio::test]
-async fn an_error_stands_for_the_deliveries_that_are_dropped_because_of_it() {
+async fn every_failed_delivery_that_was_dropped_is_reported() {
     let (fake, _, producer) = start_patient_producer().await;
     reject_all(&fake);
     drop(producer.enqueue(message()).await.unwrap());
@@ -88,7 +88,7 @@ async fn an_error_stands_for_the_deliveries_that_are_dropped_because_of_it() {
     drop((failed, pending));
     drop(producer.enqueue(message()).await.unwrap());
     let error = producer.close(TIMEOUT).await.unwrap_err();
-    assert!(error.to_string().contains(" 2 messages failed"), "the first and the last: {error}");
+    assert!(error.to_string().contains(" 4 messages failed"), "{error}");
 }
 
 #[tokio::test]

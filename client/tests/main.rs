@@ -6,6 +6,7 @@ mod closing;
 mod consume;
 mod fake;
 mod firewall;
+mod order;
 mod produce;
 mod runtimes;
 mod support;

@@ -520,7 +520,7 @@ async fn a_delay_follows_the_brokers_clock_and_an_absolute_time_is_unchanged() {
 }
 
 #[tokio::test]
-async fn the_broker_can_recognise_a_delayed_message_that_is_sent_again() {
+async fn the_broker_can_recognise_every_message_that_is_sent_again() {
     let (fake, producer) = start_with_producer(&["a"], 1).await;
     let delayed = message().deliver_after(HOUR);
     producer.send(delayed.clone()).await.unwrap();
@@ -529,5 +529,5 @@ async fn the_broker_can_recognise_a_delayed_message_that_is_sent_again() {
     let bytes = fake.with_broker(0, |broker| broker.queues.values().next().unwrap().concat());
     let records = ringmq_schema::record::records(&bytes);
     let numbered: Vec<_> = records.map(|it| it.unwrap().header.producer_id.get() != 0).collect();
-    assert_eq!(numbered, [true, true, false]);
+    assert_eq!(numbered, [true; 3]);
 }

@@ -84,6 +84,8 @@ pub struct BrokerTopic {
     pub latest_per_key: bool,
     /// The queues of a fixed topic, on all brokers. `version` covers it in the hash.
     pub layout: Option<TopicLayout>,
+    /// The queues over which message groups are hashed. `version` covers it too.
+    pub ordering_layout: Option<TopicLayout>,
     /// The brokers that host the topic's moved queues.
     pub moved_queue_places: QueuePlaces,
 }
@@ -129,6 +131,13 @@ impl TopicRouteSnapshot {
     /// Whether no broker has the topic.
     pub fn is_unknown(&self) -> bool {
         self.brokers.is_empty() && self.offline.is_empty()
+    }
+
+    /// The queues over which message groups are hashed. An offline broker may have those of a topic that
+    /// was deleted since.
+    pub fn ordering_layout(&self) -> Option<&TopicLayout> {
+        let hosts = if self.brokers.is_empty() { &self.offline } else { &self.brokers };
+        hosts.iter().filter_map(|(_, topic)| topic.ordering_layout.as_ref()).max()
     }
 
     /// The layout, if the topic is fixed. One broker is enough to tell, because the others may not

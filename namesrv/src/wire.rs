@@ -92,6 +92,7 @@ fn decode_topic(entry: &TopicRegistration<'_>) -> Result<TopicUpdate, String> {
         let growths = entry.growths().unwrap_or_default();
         TopicLayout::from_bytes(bytes.bytes())?.with_growths_from_bytes(growths.bytes())
     });
+    let ordering = entry.ordering_layout().map(|bytes| TopicLayout::from_bytes(bytes.bytes()));
     let topic = BrokerTopic {
         id: entry.id(),
         version: entry.version(),
@@ -101,6 +102,7 @@ fn decode_topic(entry: &TopicRegistration<'_>) -> Result<TopicUpdate, String> {
         message_type: entry.message_type(),
         latest_per_key: entry.latest_per_key(),
         layout: layout.transpose().map_err(|error| format!("topic {name}: {error}"))?,
+        ordering_layout: ordering.transpose().map_err(|error| format!("topic {name}: {error}"))?,
         moved_queue_places: QueuePlaces::read(entry.places())
             .map_err(|error| format!("topic {name}: {error}"))?,
     };
@@ -114,6 +116,7 @@ pub fn max_encoded_route_bytes(snapshot: &TopicRouteSnapshot) -> usize {
     let layout = snapshot
         .layout()
         .map_or(0, |layout| 32 + layout.encoded_bytes() + layout.encoded_growths_bytes())
+        + snapshot.ordering_layout().map_or(0, |layout| 32 + layout.encoded_bytes())
         + snapshot.moved_queue_places().encoded_bytes();
     64 + snapshot.topic.len() + layout + (snapshot.brokers.len() + snapshot.offline.len()) * 112
 }
@@ -145,6 +148,7 @@ pub fn encode_routes<'a>(
             layout,
             places,
             growths,
+            ordering_layout: snapshot.ordering_layout().map(|it| fbb.create_vector(&it.to_bytes())),
         };
         topics.push(TopicRoute::create(fbb, &args));
     }

@@ -94,6 +94,13 @@ pub const GROUP_NOTE_BYTES_MAX: usize = 16 << 10;
 pub const RETRY_DELAYS_MAX: usize = 64;
 /// After this many failed attempts a message becomes a dead letter (RocketMQ `maxReconsumeTimes`).
 pub const ATTEMPTS_MAX_DEFAULT: u16 = 16;
+
+/// The limit of attempts in a group with this setting. The default does not limit ordered delivery,
+/// because a message group would continue without its dead letter.
+pub fn attempt_limit(max_attempts: u16, is_ordered: bool) -> Option<u16> {
+    (!is_ordered || max_attempts != ATTEMPTS_MAX_DEFAULT).then_some(max_attempts)
+}
+
 /// Longest text of a message's last error, in bytes. A longer one is truncated.
 pub const LAST_ERROR_BYTES_MAX: usize = 1024;
 /// Longest time that a server holds a long poll, ms.

@@ -29,8 +29,7 @@ pub fn has_produce_flag(table: &[u8], flag: VOffsetT) -> bool {
         .is_some_and(|numbers| matches!(numbers.field(flag), Ok(Some([1..=u8::MAX]))))
 }
 
-/// Reads the table of a `Produce` request without its flags, which matter only to a request that
-/// would be rejected.
+/// Reads the table of a `Produce` request without its flags, for which there is [`has_produce_flag`].
 pub fn read_produce(table: &[u8]) -> Result<ProduceArgs<'static>, TableBoundsError> {
     let numbers = FlatBufferTableReader::root(table).ok_or(TableBoundsError)?;
     let u32_of = |field| Ok(numbers.field(field)?.map_or(0, u32::from_le_bytes));
@@ -44,6 +43,7 @@ pub fn read_produce(table: &[u8]) -> Result<ProduceArgs<'static>, TableBoundsErr
         any_type: false,
         fences: None,
         unattended: false,
+        ends_earlier: false,
     })
 }
 

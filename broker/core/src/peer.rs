@@ -96,6 +96,9 @@ pub struct TopicSettings {
     pub latest_per_key: bool,
     /// The queues of a fixed topic on all brokers. `write_queues` is this broker's number there.
     pub layout: Option<TopicLayout>,
+    /// The queues that the topic was created with, on all brokers. Producers hash message groups over
+    /// them, so queues that are added later move none.
+    pub ordering_layout: Option<TopicLayout>,
     /// Set from the topic's first move on. The queue counts then reach up to the last one that is
     /// here.
     pub moves: Option<Arc<TopicMoves>>,
@@ -292,6 +295,9 @@ impl RegistryOp {
             RegistryOp::GroupStart(_) => DataFormat::METADATA,
             RegistryOp::User { user: Some(user), .. } if user.needs_release_0_3() => {
                 DataFormat::USER_LIMITS
+            }
+            RegistryOp::Topic { settings, .. } if settings.ordering_layout.is_some() => {
+                DataFormat::V0_6
             }
             RegistryOp::Topic { settings, .. }
                 if settings.moves().any(QueueMove::is_restore)

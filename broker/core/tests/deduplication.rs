@@ -127,13 +127,27 @@ fn a_batch_has_one_sequence_and_producers_have_a_limit() {
     let two = [&batch(topic, 7, 0, 0)[..], &batch(topic, 7, 1, 0)[..]].concat();
     let sent = shard.produce(topic, 0, &two, 6, Flush::Sync);
     assert_eq!(shard.take_response(sent).unwrap().status, Status::BadRecord);
-    for producer in [7, 8] {
-        send(&mut shard, topic, &batch(topic, producer, 0, 0)).unwrap();
+    // The third producer evicts the first, whose batch is then stored again.
+    for (producer, offset) in [(8, 0), (7, 3), (9, 6), (7, 3), (9, 6), (8, 9)] {
+        shard.now.wall_ms += 1;
+        shard.now.mono_us += 1_000;
+        assert_eq!(send(&mut shard, topic, &batch(topic, producer, 0, 0)).unwrap().0, offset);
     }
-    assert_eq!(send(&mut shard, topic, &batch(topic, 9, 0, 0)), Err(Status::Busy));
-    shard.now.wall_ms += 300_001;
-    shard.now.mono_us += 300_001_000;
-    send(&mut shard, topic, &batch(topic, 9, 0, 0)).unwrap();
+}
+
+#[test]
+fn a_batch_that_its_producer_has_given_up_is_not_stored_late() {
+    let (mut shard, topic) = TestShard::with_topic(config(), "orders", 1);
+    let mut send_number = |number| {
+        let response = shard.call(Opcode::Produce, &batch(topic, 7, number, 0), |fbb| {
+            let args = ProduceArgs { topic, records: 3, ends_earlier: true, ..Default::default() };
+            Produce::create(fbb, &args)
+        });
+        response.status
+    };
+    assert_eq!([0, 2, 2].map(&mut send_number), [Status::Ok; 3]);
+    assert_eq!(send_number(1), Status::OutOfSequence);
+    assert_eq!(shard.read_queue(topic, 0, 0), [0, 1, 2, 6, 7, 8]);
 }
 
 /// Sends a batch with these fences, or only raises them if the batch is empty. Returns the status,
@@ -183,5 +197,6 @@ fn fences_have_limits() {
     assert_eq!(raise(&[]), Status::BadRequest);
     assert_eq!(raise(&vec![(2, 1); FENCES_MAX + 1]), Status::BadRequest);
     assert_eq!(raise(&vec![(2, 1); FENCES_MAX]), Status::Ok);
-    assert_eq!([raise(&[(2, 2)]), raise(&[(4, 1)])], [Status::Ok, Status::Busy]);
+    assert_eq!([raise(&[(2, 2)]), raise(&[(4, 1)])], [Status::Ok; 2]);
+    assert_eq!(raise(&[(2, 1)]), Status::Ok, "it was evicted");
 }

@@ -233,7 +233,7 @@ ringmq_service::settings! {
     /// passed.
     max_timers_recalled: usize = 100_000;
     /// Maximum number of (idempotent producer, queue) combinations that a shard tracks for
-    /// deduplication.
+    /// deduplication. At the limit, it forgets those that have been idle longest.
     max_idempotent_producers: usize = 100_000;
     /// How long the deduplication state of an idempotent producer is kept after its last message.
     idempotence_memory: Duration = Duration::from_secs(3600);

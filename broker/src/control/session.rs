@@ -402,8 +402,13 @@ fn split_into_frames<'a>(
             .layout
             .as_ref()
             .map_or(0, |layout| 32 + layout.encoded_bytes() + layout.encoded_growths_bytes());
-        let size =
-            64 + topic.settings.name.len() + layout + topic.settings.places().encoded_bytes();
+        let ordering =
+            topic.settings.ordering_layout.as_ref().map_or(0, |it| 32 + it.encoded_bytes());
+        let size = 64
+            + topic.settings.name.len()
+            + layout
+            + ordering
+            + topic.settings.places().encoded_bytes();
         if used + size > bytes && index > start {
             frames.push(&topics[start..index]);
             (start, used) = (index, 0);
@@ -434,6 +439,10 @@ fn encode_registrations(
             deleted: change.deleted,
             latest_per_key: settings.latest_per_key,
             layout: settings.layout.as_ref().map(|layout| fbb.create_vector(&layout.to_bytes())),
+            ordering_layout: settings
+                .ordering_layout
+                .as_ref()
+                .map(|it| fbb.create_vector(&it.to_bytes())),
             places: settings.places().write(fbb),
             growths: (settings.layout.as_ref())
                 .and_then(|layout| Some(fbb.create_vector(&layout.growths_to_bytes()?))),

@@ -105,6 +105,7 @@ pub(crate) mod tests {
             first_closing_queue: 0,
             latest_per_key: false,
             layout: None,
+            ordering_layout: None,
             moves: None,
             send_rate: 0,
             consume_rate: 0,

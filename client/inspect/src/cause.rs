@@ -12,6 +12,8 @@ use std::time::{Duration, Instant, SystemTime};
 
 /// Above this share of failed attempts, failures are the cause.
 const FAILED_SHARE: f64 = 0.1;
+/// An ordered message with this many attempts is the cause. Fewer can come from a restart or a rebalance.
+const STUCK_ATTEMPTS_MIN: u16 = 5;
 /// This many queue reassignments within five minutes indicate constant rebalancing.
 const REASSIGNMENT_THRESHOLD: u32 = 5;
 /// A queue that gets this many times its fair share of messages is the cause.
@@ -134,6 +136,7 @@ fn find_cause(evidence: &LagEvidence<'_>) -> LagCause {
         .or_else(|| check_function_missing(evidence))
         .or_else(|| check_rate_limit(evidence))
         .or_else(|| check_buffer_full(evidence))
+        .or_else(|| check_stuck_message_group(evidence))
         .or_else(|| check_stuck_message(evidence))
         .or_else(|| check_failure_rate(evidence))
         .or_else(|| check_function_throttled(evidence))
@@ -322,6 +325,22 @@ fn check_buffer_full(evidence: &LagEvidence<'_>) -> Option<LagCause> {
     let cause = LagCause::new(title, "has reached a consumer's memory limit", detail);
     let message = slowest_queue(evidence).map(|row| (row.queue.clone(), row.committed));
     Some(LagCause { message, ..cause.with_link("See the consumer", members_path(evidence)) })
+}
+
+fn check_stuck_message_group(evidence: &LagEvidence<'_>) -> Option<LagCause> {
+    let row = slowest_queue(evidence).filter(|row| row.ordered_attempts >= STUCK_ATTEMPTS_MIN)?;
+    let Queue { topic, broker, id, .. } = &row.queue;
+    let title =
+        format!("A failing message holds up its message group in queue {broker}/{id} of {topic}");
+    let detail = format!(
+        "The message at offset {} has had {} attempts. Fix the consumer, or let it become a dead letter \
+         with `ringmq group alter {} --max-attempts {STUCK_ATTEMPTS_MIN}`.",
+        row.committed,
+        row.ordered_attempts,
+        text::shell_quote(&evidence.group.name)
+    );
+    let cause = LagCause::new(title, format!("has a stuck message group in {topic}"), detail);
+    Some(LagCause { message: Some((row.queue.clone(), row.committed)), ..cause.mark_has_command() })
 }
 
 fn check_stuck_message(evidence: &LagEvidence<'_>) -> Option<LagCause> {

@@ -1,7 +1,7 @@
 //! Makes topics fixed: pins their queue layout, so that message groups and keys keep their queues.
 //!
 //! Invariants:
-//! - a topic gets the layout over which producers hash at that moment, so no message group moves;
+//! - a topic gets the queues that accept messages at that moment, so no message group moves;
 //! - no broker is sent a layout while a server is known that does not support it: an older slave
 //!   could not read its master's log.
 
@@ -92,21 +92,54 @@ impl Admin {
     /// starting a gateway must not rule out a downgrade of that broker.
     pub(super) async fn pin_new_layout(&self, spec: &TopicSpec, brokers: &[&str]) -> Result<bool> {
         let name = spec.name.as_str();
-        let queues = spec.write_queues;
         if names::is_reserved(name)
             || !self.brokers_without_feature(FEATURE_FIXED_TOPICS).await?.is_empty()
         {
             return Ok(false);
         }
-        let layout =
-            TopicLayout::new(brokers.iter().map(|&broker| (broker.into(), queues)).collect());
-        let layout = layout.map_err(|error| Error::invalid(CREATE, error).on(name))?;
+        let layout = uniform_layout(spec, brokers)?;
         // Whoever may create the topic need not have the permission to alter it.
         match self.send_layout(Opcode::CreateTopic, CREATE, name, &layout, brokers).await {
             // Another client created it at the same moment, and saw other brokers.
             Err(error) if error.kind() == ErrorKind::Exists => Ok(true),
             sent => sent.map(|()| true),
         }
+    }
+
+    /// Makes the present queues the layout of the message groups, in each topic that has no layout.
+    pub(super) async fn pin_ordering_layouts(&self, operation: &'static str) -> Result<()> {
+        for topic in self.topics("").await?.iter().filter(|topic| !names::is_reserved(topic)) {
+            let route = match self.route(topic).await {
+                Ok(route) if route.layout.is_none() && route.ordering_layout.is_none() => route,
+                Err(error) if error.kind() != ErrorKind::NotFound => {
+                    return Err(error.during(operation));
+                }
+                _ => continue,
+            };
+            let layout = current_layout(&route, true).map_err(|error| error.during(operation))?;
+            let brokers: Vec<&str> = route.masters().map(|master| &*master.broker).collect();
+            let change = FanOutRequest {
+                opcode: Opcode::AlterTopic,
+                operation,
+                topic_or_group: topic,
+                spreads_between_brokers: true,
+            };
+            let sent = self.fan_out(change, &brokers, |fbb| {
+                let args = wire::TopicArgs {
+                    name: Some(fbb.create_string(topic)),
+                    ordering_layout: Some(fbb.create_vector(&layout.to_bytes())),
+                    // The counts must be valid, although the request names no setting.
+                    read_queues: 1,
+                    write_queues: 1,
+                    named: Some(0),
+                    ..wire::TopicArgs::default()
+                };
+                let topic = Some(wire::Topic::create(fbb, &args));
+                wire::AlterTopic::create(fbb, &wire::AlterTopicArgs { topic })
+            });
+            sent.await?;
+        }
+        Ok(())
     }
 
     /// Replaces the brokers that a creation names by those to which their queues have moved.
@@ -153,7 +186,14 @@ impl Admin {
     }
 }
 
-/// The layout over which producers hash while the topic is not fixed.
+/// The layout of a new topic on these brokers.
+pub(super) fn uniform_layout(spec: &TopicSpec, brokers: &[&str]) -> Result<TopicLayout> {
+    let brokers = BTreeSet::from_iter(brokers);
+    TopicLayout::new(brokers.into_iter().map(|&it| (it.into(), spec.write_queues)).collect())
+        .map_err(|error| Error::invalid(CREATE, error).on(spec.name.as_str()))
+}
+
+/// The queues that accept messages while the topic is not fixed.
 fn current_layout(route: &TopicRoute, allow_read_only: bool) -> Result<TopicLayout> {
     let topic = &*route.topic;
     // An offline broker's queues may have changed since it last reported them.

@@ -71,7 +71,12 @@ impl Admin {
             for opens in [false, true] {
                 if opens && is_fifo {
                     ends = self.end_offsets(topic, before).await?;
-                    obstacle = before.with_growth(factor, ends.clone()).err();
+                    obstacle =
+                        before.with_growth(factor, ends.clone()).err().map(|it| it.to_string());
+                    if route.message_group_layout().is_some_and(|it| !it.has_same_queues(before)) {
+                        obstacle =
+                            Some("its message groups used only some of its queues".to_owned());
+                    }
                     ends.retain(|_| obstacle.is_none());
                 }
                 let change = FanOutRequest {
@@ -99,7 +104,7 @@ impl Admin {
                 self.wait_until_route_matches(GROW, topic, is_shown).await?;
             }
             let old = "a server is older than 0.5.0, or `ringmq cluster finalize` has not run";
-            let reason = obstacle.map_or_else(|| old.to_owned(), |it| it.to_string());
+            let reason = obstacle.unwrap_or_else(|| old.to_owned());
             Ok((is_fifo && !has_ends.into_inner()).then(|| {
                 format!(
                     "a group that reads {topic} from before this growth may get messages out of \

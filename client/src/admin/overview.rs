@@ -48,6 +48,8 @@ pub struct QueueProgress {
     /// Simple consumers with filters get no new messages, because `max_pop_unwanted` others match none
     /// of them. Like the attempts, a shard reports this with the topic's first queue.
     pub is_blocked: bool,
+    /// Delivery attempts of the message at `committed`, if it holds up its message group. Otherwise 0.
+    pub ordered_attempts: u16,
 }
 
 /// Storage statistics of a topic on one broker.
@@ -133,7 +135,9 @@ impl Admin {
                     let queues = part.queues().into_iter().flatten();
                     let places = read_places(part.places(), &topic)?;
                     let first = found.len();
-                    found.extend(queues.filter_map(|queue| {
+                    let attempts = part.ordered_attempts().into_iter().flatten();
+                    let queues = queues.zip(attempts.chain(std::iter::repeat(0)));
+                    found.extend(queues.filter_map(|(queue, ordered_attempts)| {
                         let place = Queue::from_host_number(
                             &places,
                             &topic,
@@ -141,7 +145,10 @@ impl Admin {
                             u32::MAX,
                             queue.queue(),
                         )?;
-                        Some(read_progress(&group, place, queue))
+                        Some(QueueProgress {
+                            ordered_attempts,
+                            ..read_progress(&group, place, queue)
+                        })
                     }));
                     if let Some(first) = found.get_mut(first) {
                         first.recent_attempts = part.recent_attempts();
@@ -213,6 +220,7 @@ fn read_progress(group: &Arc<str>, queue: Queue, reported: &wire::QueueProgress)
         recent_attempts: 0,
         recent_failures: 0,
         is_blocked: false,
+        ordered_attempts: 0,
     }
 }
 

@@ -122,7 +122,7 @@ impl Admin {
             };
             let stamp = new_change_id();
             self.fan_out(change, &brokers, |fbb| {
-                let topic = Some(encode_topic(fbb, &spec, stamp, false));
+                let topic = Some(encode_topic(fbb, &spec, stamp, false, None));
                 wire::AlterTopic::create(fbb, &wire::AlterTopicArgs { topic })
             })
             .await?;

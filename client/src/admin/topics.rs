@@ -2,7 +2,7 @@
 
 use super::Admin;
 use super::fan_out::{FanOutRequest, new_change_id};
-use super::fixed::{brokers_hosting_queues, restrict_to_layout};
+use super::fixed::{brokers_hosting_queues, restrict_to_layout, uniform_layout};
 use super::types::{QueueStats, TopicDescription};
 use crate::boxed::BoxFuture;
 use crate::connection::{RequestHeader, ResponseFrame, TableBuilder};
@@ -17,6 +17,7 @@ use ringmq_schema::admin as wire;
 use ringmq_schema::compacted::encode_permission;
 use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::WIPOffset;
+use ringmq_schema::layout::TopicLayout;
 use ringmq_schema::names;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement::{fnv1a, mix_bits};
@@ -38,6 +39,9 @@ impl Admin {
     /// servers show it. Succeeds if the topic already exists, unless a setting that `spec` names
     /// has another value. A topic for all brokers also propagates to brokers that are offline, when
     /// they return, and to new ones.
+    ///
+    /// Message groups go to the queues that the topic gets in this call, also after brokers or queues
+    /// are added.
     ///
     /// A new FIFO or compacted topic is [fixed](Admin::fix_topic) if all servers support that. It
     /// has queues only on the brokers that are online and not drained.
@@ -94,10 +98,14 @@ impl Admin {
             if spec.latest_per_key {
                 self.check_compaction_supported(operation, name, &targets).await?;
             }
-            let created = self.send_creation(&spec, &targets, route.as_deref()).await?;
             let is_ordered = spec.message_type == MessageType::Fifo
                 || spec.latest_per_key
                 || only_queue_host.is_some();
+            let ordering = (route.is_none() && !is_ordered && !names::is_reserved(name))
+                .then(|| uniform_layout(&spec, &targets))
+                .transpose()?;
+            let created =
+                self.send_creation(&spec, &targets, route.as_deref(), ordering.as_ref()).await?;
             let is_fixed = is_new && is_ordered && self.pin_new_layout(&spec, &created).await?;
             if is_new && only_queue_host.is_some() && !is_fixed {
                 tracing::warn!(
@@ -122,6 +130,7 @@ impl Admin {
         spec: &TopicSpec,
         brokers: &[&'a str],
         route: Option<&TopicRoute>,
+        ordering_layout: Option<&TopicLayout>,
     ) -> Result<Vec<&'a str>> {
         let propagates = spec.brokers.is_empty();
         let change = FanOutRequest {
@@ -139,7 +148,7 @@ impl Admin {
         for brokers in [having, lacking] {
             let provisional = !created.is_empty();
             let sent = self.fan_out(change, &brokers, |fbb| {
-                let topic = Some(encode_topic(fbb, spec, stamp, provisional));
+                let topic = Some(encode_topic(fbb, spec, stamp, provisional, ordering_layout));
                 wire::CreateTopic::create(fbb, &wire::CreateTopicArgs { topic })
             });
             match sent.await {
@@ -546,6 +555,7 @@ pub(super) fn encode_topic(
     spec: &TopicSpec,
     change: u64,
     provisional: bool,
+    ordering_layout: Option<&TopicLayout>,
 ) -> WIPOffset<wire::Topic<'static>> {
     let name = Some(fbb.create_string(&spec.name));
     let retention = spec.retention.map_or(0, |retention| retention.as_millis());
@@ -570,6 +580,7 @@ pub(super) fn encode_topic(
         change,
         named: Some(spec.explicit_fields.0),
         provisional,
+        ordering_layout: ordering_layout.map(|layout| fbb.create_vector(&layout.to_bytes())),
         ..wire::TopicArgs::default()
     };
     wire::Topic::create(fbb, &args)

@@ -176,7 +176,7 @@ impl ListenerWorker {
         self.finish(batch);
         let bytes_max = feed.limits.budget_bytes / self.reader.settings.concurrency;
         // A suspect's last attempt runs alone, also if it is the first.
-        let is_alone = feed.has_suspects() && self.reader.max_attempts() == 1;
+        let is_alone = feed.has_suspects() && self.reader.max_attempts(false) == 1;
         let records_max = if is_alone { 1 } else { self.settings.records_max };
         let taken = feed.take_batch_of_one_queue(now, records_max, bytes_max);
         let has_taken = taken.len() > 0;
@@ -347,7 +347,10 @@ impl ListenerWorker {
         tracing::warn!(queue = %record.queue(), offset, attempt, error, "a listener failed");
         let is_local = self.reader.settings.local_offsets.is_some();
         let payload = BufferedPayload::Retry(Box::new(record));
-        if (ticket.is_orderly || is_local) && !is_final && attempt < self.reader.max_attempts() {
+        if (ticket.is_orderly || is_local)
+            && !is_final
+            && attempt < self.reader.max_attempts(ticket.is_orderly)
+        {
             let pause =
                 self.settings.backoff.unwrap_or_else(|| self.reader.doubling_pause(attempt));
             return feed.schedule_retry(ticket, payload.next_attempt(), pause);
@@ -385,7 +388,8 @@ impl ListenerWorker {
         let last = if is_local { TraceResult::LeftOut } else { TraceResult::DeadLetter };
         for (delivery, trace) in batch.iter().zip(traces) {
             let Some(trace) = trace else { continue };
-            let is_last = delivery.record.delivery_attempt() >= self.reader.max_attempts();
+            let is_last = delivery.record.delivery_attempt()
+                >= self.reader.max_attempts(delivery.ticket.is_orderly);
             let failure = match interrupt {
                 Some(InterruptReason::Timeout) => Some(TraceResult::TimedOut),
                 Some(InterruptReason::LeaseExpired) => Some(TraceResult::Dropped),

@@ -37,7 +37,7 @@ use crate::types::Queue;
 use ringmq_schema::admin::MessageType;
 use ringmq_schema::consume::{GroupLeave, GroupLeaveArgs, LeaveReason, MemberId};
 use ringmq_schema::error::Status;
-use ringmq_schema::limits::{ATTEMPTS_MAX_DEFAULT, RETRY_DELAYS_MS};
+use ringmq_schema::limits::{ATTEMPTS_MAX_DEFAULT, RETRY_DELAYS_MS, attempt_limit};
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement;
 use std::collections::{HashMap, HashSet};
@@ -241,8 +241,9 @@ impl QueueConsumer {
     }
 
     /// After this many failed attempts, a message of the group becomes a dead letter.
-    pub(super) fn max_attempts(&self) -> u32 {
-        self.max_attempts.load(Ordering::Relaxed)
+    pub(super) fn max_attempts(&self, is_orderly: bool) -> u32 {
+        attempt_limit(self.max_attempts.load(Ordering::Relaxed) as u16, is_orderly)
+            .map_or(u32::MAX, u32::from)
     }
 
     pub(super) fn set_max_attempts(&self, attempts: u16) {

@@ -31,10 +31,11 @@ impl QueueConsumer {
         let feed = &self.buffer;
         let attempt = batch[0].record.delivery_attempt();
         let was_running = batch[0].is_resumed;
-        if was_running && attempt > self.max_attempts() {
+        let max_attempts = self.max_attempts(batch[0].ticket.is_orderly);
+        if was_running && attempt > max_attempts {
             return self.dead_letter_suspect(&batch[0]);
         }
-        let is_alone = was_running || attempt >= self.max_attempts();
+        let is_alone = was_running || attempt >= max_attempts;
         let _alone = match is_alone {
             false => None,
             true => match timeout(ISOLATION_TIMEOUT, self.suspect_calls.alone.lock()).await {

@@ -83,6 +83,12 @@ pub fn without_env_user(mut client: crate::ClientBuilder) -> crate::ClientBuilde
     client
 }
 
+/// For the messages of another protocol, whose rules decide their order: a failed send does not stop its
+/// message group, and a transaction may have a message group.
+pub fn relaying(producer: ProducerBuilder) -> ProducerBuilder {
+    producer.relaying()
+}
+
 /// The topics that this producer creates are fixed, and have this many queues on one broker.
 pub fn ordered_topics(producer: ProducerBuilder, queues: u32) -> ProducerBuilder {
     producer.auto_create_queues(crate::types::AutoCreateQueues::OnOneBroker(queues))

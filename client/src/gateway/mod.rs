@@ -59,6 +59,7 @@ pub use internal::{
     lenient, ordered_topics, ping, placed_by, pull_limited, raise, receive_with_suspects,
     routed_topic_id, shutdown, silent_brokers, stored_record, topic_id, topic_ids, unattended,
 without_env_user,
+relaying,
 };
 #[doc(hidden)]
 pub use internal::{lag_in_topic, most_shards_on_one_broker, without_group_creation};

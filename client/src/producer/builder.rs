@@ -40,6 +40,8 @@ pub(super) struct ProducerSettings {
     pub(super) idempotent: bool,
     pub(super) avoid_slow_brokers: bool,
     pub(super) skips_message_type_check: bool,
+    /// See [`relaying`](crate::gateway::relaying).
+    pub(super) is_relaying: bool,
     pub(super) auto_create_queues: AutoCreateQueues,
 }
 
@@ -68,6 +70,7 @@ impl ProducerBuilder {
             idempotent: false,
             avoid_slow_brokers: false,
             skips_message_type_check: false,
+            is_relaying: false,
             auto_create_queues: AutoCreateQueues::OnEachBroker(
                 ringmq_schema::limits::QUEUES_DEFAULT,
             ),
@@ -99,7 +102,7 @@ impl ProducerBuilder {
         self
     }
 
-    /// How often a failed send is retried, on another broker if there is one. Default: 2. A broker
+    /// How often a failed send is retried. Default: 2. A broker
     /// that cannot be reached, or that rejects messages for a while because it is busy or its disk
     /// is full, does not count as a retry: the producer tries again until the timeout. With 0
     /// retries, such an error is returned at once.
@@ -164,13 +167,14 @@ impl ProducerBuilder {
         self
     }
 
-    /// Stores each message once, even when it must be sent again. Default off. Messages with a
-    /// message group or a chosen queue are always sent this way, because a second copy could be
-    /// stored after later ones. So are delayed messages, because it could not be recalled.
+    /// Never stores a message in two queues. Default: off.
     ///
-    /// A broker recognises batches that arrive again, over restarts too. So a message whose outcome
-    /// is unknown is sent again only to its own queue, until the timeout; then the error is of kind
-    /// [`ErrorKind::Unknown`](crate::ErrorKind::Unknown).
+    /// With either setting, a queue recognises a batch that arrives again, also after a restart or a
+    /// failover. So a message that may be stored is sent again to its own queue. By default, it goes to
+    /// another broker if its own has not responded after half of the timeout, or after 5 s, and can then
+    /// be stored twice. With this option it stays until the timeout, and the error is then of kind
+    /// [`ErrorKind::Unknown`](crate::ErrorKind::Unknown). Delayed messages, and those with a message
+    /// group or a chosen queue, always stay.
     pub fn idempotent(mut self, idempotent: bool) -> ProducerBuilder {
         self.settings.idempotent = idempotent || self.check_back_handler.is_some();
         self
@@ -220,6 +224,12 @@ impl ProducerBuilder {
     /// See [`any_type`](crate::gateway::any_type).
     pub(crate) fn skip_message_type_check(mut self, any_type: bool) -> ProducerBuilder {
         self.settings.skips_message_type_check = any_type;
+        self
+    }
+
+    /// See [`relaying`](crate::gateway::relaying).
+    pub(crate) fn relaying(mut self) -> ProducerBuilder {
+        self.settings.is_relaying = true;
         self
     }
 

@@ -5,8 +5,9 @@
 //! failures use up the producer's retries, because the batch might be stored twice, or rejected
 //! each time.
 //!
-//! No batch waits for a broker that is unresponsive or offline while another broker can take it.
-//! Batches of message groups and of chosen queues have no other broker.
+//! No batch waits for a broker that is unresponsive or offline while another broker can take it,
+//! unless it may be stored there: only its own queue recognises a second copy, so it waits for half of
+//! the timeout. Batches of message groups and of chosen queues have no other broker.
 
 use super::engine::ProducerEngine;
 use super::lane::{LaneClass, ProducerBatch, QueueSendLane};
@@ -24,8 +25,8 @@ use std::time::{Duration, Instant};
 /// If a broker has not responded for this long, or has not accepted a connection, it gets no more
 /// plain messages while others respond.
 pub(super) const SLOW_THRESHOLD: Duration = Duration::from_millis(550);
-/// A plain batch is sent to another broker if it has no response after half of its timeout, or
-/// after this long.
+/// A plain batch that may be stored is sent to another broker after half of its timeout, or after
+/// this long.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl ProducerEngine {
@@ -54,6 +55,9 @@ impl ProducerEngine {
                 state.lanes[lane].is_failing = false;
                 // A second ready task would wake another thread.
                 needs_driver = !batch.is_forwarded || Arc::strong_count(&batch.outcome) == 1;
+                if stored.status != SendStatus::SendOk && !self.settings.accept_weaker {
+                    state.stop_message_groups(lane, &batch, &stored.durability_error());
+                }
                 state.completed.push((batch, Ok(stored)));
             }
             Err(error) => self.handle_failure(state, lane, batch, error, now),
@@ -83,6 +87,10 @@ impl ProducerEngine {
             fence.revoke();
             return state.lanes[lane].sealed.push_front(batch);
         }
+        if error.status() == Some(Status::OutOfSequence) && !batch.maybe_stored {
+            // The broker has rejected the batch until too many later ones had passed it.
+            return state.lanes[lane].push_as_new(batch);
+        }
         let retry = retry_policy(&error);
         state.lanes[lane].is_failing = true;
         batch.total_attempts += 1;
@@ -94,8 +102,10 @@ impl ProducerEngine {
             _ => false,
         };
         batch.counted_attempts += u32::from(!is_transient);
-        let is_movable = state.lanes[lane].class != LaneClass::Ordered && batch.may_switch_queue();
-        let used_up = is_movable && batch.counted_attempts > self.settings.retries;
+        let is_plain = state.lanes[lane].class != LaneClass::Ordered;
+        let is_pinned = !is_plain || batch.may_be_in_its_queue() && self.forbids_copies(&batch);
+        let is_movable = is_plain && self.may_switch_queue(&batch, now);
+        let used_up = !is_pinned && batch.counted_attempts > self.settings.retries;
         if error.kind() == ErrorKind::Unreachable && !used_up && now >= batch.deadline {
             // The result must not depend on whether this attempt or the sweep meets the deadline.
             batch.last_error = Some(error);
@@ -131,13 +141,28 @@ impl ProducerEngine {
             && retry != Retry::Here
             && let Some(other) = state.healthier_lane(lane, now)
         {
-            state.lanes[other].sealed.push_back(batch);
+            state.lanes[other].push_as_new(batch);
             return self.send_sealed_batches(state, other, now, None);
         }
         let at = &mut state.lanes[lane];
         at.sealed.push_front(batch);
         at.backoff_until = Some(now + backoff);
         self.wake_driver.notify_one();
+    }
+
+    /// Whether a plain batch must never be stored in two queues. Nobody would get the handle to recall a
+    /// second copy of a delayed message.
+    fn forbids_copies(&self, batch: &ProducerBatch) -> bool {
+        self.settings.idempotent || batch.delayed
+    }
+
+    /// Whether a plain batch may go to another queue at this time.
+    fn may_switch_queue(&self, batch: &ProducerBatch, now: Instant) -> bool {
+        let timeout = self.settings.timeout;
+        // The deadline leaves out stalls of this process.
+        let waited = timeout.saturating_sub(batch.deadline.saturating_duration_since(now));
+        !batch.may_be_in_its_queue()
+            || !self.forbids_copies(batch) && waited >= (timeout / 2).min(FAILOVER_TIMEOUT)
     }
 
     /// Fails batches whose deadline has passed, and moves those whose queue is gone or whose broker
@@ -179,11 +204,10 @@ impl ProducerEngine {
             if !at.sealed.iter().any(|batch| batch.deadline <= now) {
                 continue;
             }
-            for batch in std::mem::take(&mut state.lanes[lane].sealed) {
-                if batch.deadline > now {
-                    state.lanes[lane].sealed.push_back(batch);
-                    continue;
-                }
+            let (waiting, expired) =
+                std::mem::take(&mut at.sealed).into_iter().partition(|batch| batch.deadline > now);
+            at.sealed = waiting;
+            for batch in expired {
                 let error = deadline_error(&state.lanes[lane]);
                 fail_batch(state, lane, batch, error);
             }
@@ -202,7 +226,7 @@ impl ProducerEngine {
             state.faults.mark_slow_if_overdue(lane.queue.host(), waited, now);
             let half = request.batch.deadline.saturating_duration_since(request.waiting_since) / 2;
             let may_move = lane.class == LaneClass::AnyQueue
-                && request.batch.idempotence_lane.is_none()
+                && !self.forbids_copies(&request.batch)
                 && request.batch.counted_attempts < self.settings.retries;
             if may_move && waited >= half.min(FAILOVER_TIMEOUT) {
                 overdue.push(*id);
@@ -256,9 +280,9 @@ impl ProducerEngine {
         state.lanes[lane].seal();
         let batches = std::mem::take(&mut state.lanes[lane].sealed);
         let (moving, staying): (Vec<_>, Vec<_>) =
-            batches.into_iter().partition(|batch| batch.may_switch_queue());
+            batches.into_iter().partition(|batch| self.may_switch_queue(batch, now));
         state.lanes[lane].sealed.extend(staying);
-        state.lanes[other].sealed.extend(moving);
+        moving.into_iter().for_each(|batch| state.lanes[other].push_as_new(batch));
         self.send_sealed_batches(state, other, now, None);
     }
 }
@@ -344,5 +368,8 @@ pub(super) fn fail_batch(
     }
     // Fences must be revoked before the lane's next batch is sent.
     batch.fences.iter().for_each(|(fence, _)| fence.fail(&error));
-    state.completed.push((batch, Err(error)));
+    let index = state.completed.len();
+    state.stop_message_groups(lane, &batch, &error);
+    // `close` reports the first error, which must be the cause of the others.
+    state.completed.insert(index, (batch, Err(error)));
 }

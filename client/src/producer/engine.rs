@@ -11,6 +11,7 @@
 use super::admission::BACKLOG_BYTES_MIN;
 use super::builder::ProducerSettings;
 use super::lane::{LaneClass, OpenBatchKind, ProducerBatch};
+use super::order::GroupedMessage;
 use super::receipt::{BatchAck, Delivery};
 use super::state::{InFlightBatch, ProducerState};
 use super::window::{SendWindow, WindowPermit};
@@ -59,6 +60,16 @@ pub(super) enum AcceptResult {
     NeedsRoute,
     /// The caller must yield first: earlier messages wait for tasks that have not run.
     NeedsYield,
+}
+
+/// How one attempt of a batch is sent.
+#[derive(Clone, Copy)]
+struct ProduceMode {
+    one_way: bool,
+    /// Its bytes wait until the connection is uncorked.
+    is_corked: bool,
+    /// No earlier batch of its lane will be sent again, so the broker can reject a late copy of one.
+    ends_earlier: bool,
 }
 
 /// The core of a producer: it collects messages in batches, sends and retries them, and delivers
@@ -173,7 +184,9 @@ impl ProducerEngine {
                 (batch.enqueued_count, error)
             }
         };
-        batch.outcome.count_failures(&self.failures, messages, error);
+        if messages > 0 {
+            self.failures.add(messages.into(), error);
+        }
     }
 
     /// Logs failed one-way messages, which have no result that could report them.
@@ -251,6 +264,7 @@ impl ProducerEngine {
         let Some(lane) = self.lane_with_space(state, message, slot, one_way, now)? else {
             return Ok(None);
         };
+        let group_hash = self.check_message_group(state, lane, slot, message)?;
         let stalled =
             self.reserve_if_broker_unresponsive(state, lane, slice::from_ref(message), now)?;
         let flush = self.flush_mode_of(message);
@@ -297,8 +311,13 @@ impl ProducerEngine {
             accept_weaker: self.settings.accept_weaker,
             error_count_at_enqueue: (mode == SendMode::Enqueued)
                 .then(|| self.failures.delivery_error_count()),
+            is_grouped: group_hash.is_some(),
             telemetry_span: SendSpan::default(),
         };
+        if let Some(group_hash) = group_hash {
+            let enqueued_index = (mode == SendMode::Enqueued).then_some(open.record_count);
+            open.grouped.push(GroupedMessage { group_hash, enqueued_index });
+        }
         if open.record_count == 0 {
             open.ledger_sequence = state.ledger.add();
         }
@@ -367,6 +386,10 @@ impl ProducerEngine {
         let now_ms = unix_ms(SystemTime::now());
         let mut deliveries = Vec::with_capacity(messages.len());
         for message in messages {
+            let group_hash = self.check_message_group(state, lane, slot, message)?;
+            if let Some(group_hash) = group_hash {
+                batch.grouped.push(GroupedMessage { group_hash, enqueued_index: None });
+            }
             let (message_id, born_ms) = state.id_and_born_ms(message, now_ms);
             let at = batch.open_records.len() as u64;
             let builder = &mut state.builder;
@@ -383,6 +406,7 @@ impl ProducerEngine {
                 due_ms: message.deliver_ms,
                 accept_weaker: self.settings.accept_weaker,
                 error_count_at_enqueue: None,
+                is_grouped: group_hash.is_some(),
                 telemetry_span: SendSpan::default(),
             });
             batch.record_count += 1;
@@ -450,6 +474,23 @@ impl ProducerEngine {
         state.lane_for(message, one_way, now)
     }
 
+    /// Returns the hash of the message group in which a message keeps its order, or fails if that
+    /// message group is stopped. Delayed messages are ordered by their times.
+    #[inline]
+    fn check_message_group(
+        &self,
+        state: &mut ProducerState,
+        lane: usize,
+        slot: OpenBatchKind,
+        message: &Message,
+    ) -> Result<Option<u64>> {
+        if self.settings.is_relaying || slot == OpenBatchKind::Delayed {
+            return Ok(None);
+        }
+        let Some(hash) = state.group_hash_of(lane, message) else { return Ok(None) };
+        state.stopped_groups.check(lane, hash).map(|()| Some(hash))
+    }
+
     fn flush_mode_of(&self, message: &Message) -> Flush {
         match message.flush {
             Flush::Default => self.settings.flush,
@@ -504,23 +545,22 @@ impl ProducerEngine {
             }
             batch.set_destination(target.topic_id, target.queue.number_on_host());
             // The recall handle must have the delivery time of the copy that may be stored.
-            if batch.has_relative_delays && batch.may_switch_queue() {
+            if batch.has_relative_delays && !batch.may_be_in_its_queue() {
                 batch.set_clock_offset(connection.clock().ahead_ms());
             }
-            // Nobody would get the handle to recall a second copy of a delayed message.
-            // A second copy in an ordered lane could be stored after later messages.
-            let is_idempotent = self.settings.idempotent
-                || at.class == LaneClass::Ordered
-                || (batch.delayed && !one_way);
-            if is_idempotent && batch.idempotence_lane != Some(lane) {
+            if !one_way && batch.idempotence_lane != Some(lane) {
                 let (producer, number) = at.next_producer_id_and_sequence();
                 batch.set_idempotence_sequence(lane, producer, number);
             }
+            let mode = ProduceMode {
+                one_way,
+                is_corked: corked.is_some(),
+                ends_earlier: !one_way && !at.has_unfinished_sequence(),
+            };
             let to = (Arc::clone(&target.queue), target.shard);
             state.batches_sent += 1;
             let id = state.batches_sent;
-            let started =
-                self.send_produce(&connection, &batch, target.shard, id, one_way, corked.is_some());
+            let started = self.send_produce(&connection, &batch, target.shard, id, mode);
             let correlation = match started {
                 Ok(correlation) => correlation,
                 Err(_closed) => {
@@ -596,8 +636,7 @@ impl ProducerEngine {
         batch: &ProducerBatch,
         shard: u16,
         id: u64,
-        one_way: bool,
-        corked: bool,
+        ProduceMode { one_way, is_corked, ends_earlier }: ProduceMode,
     ) -> Result<u64> {
         let (topic, queue) = batch.topic_and_queue_id;
         let timeout = batch.deadline.saturating_duration_since(Instant::now());
@@ -611,6 +650,7 @@ impl ProducerEngine {
             any_type: self.settings.skips_message_type_check,
             fences: None,
             unattended: batch.skips_rate_limit_rejection,
+            ends_earlier,
         };
         let build = |fbb: &mut FlatBufferBuilder<'static>| {
             let fences = batch.fences.iter().map(|(fence, _)| fence.wire);
@@ -625,7 +665,7 @@ impl ProducerEngine {
                 Box::new(move |response| engine.handle_response(id, response));
             callback
         });
-        connection.send_request(request, build, &batch.sealed_records, callback, corked)
+        connection.send_request(request, build, &batch.sealed_records, callback, is_corked)
     }
 }
 

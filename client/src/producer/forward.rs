@@ -90,6 +90,7 @@ pub fn forward(
         due_ms: 0,
         accept_weaker: engine.settings.accept_weaker,
         error_count_at_enqueue: None,
+        is_grouped: false,
         telemetry_span: SendSpan::default(),
     };
     // An open batch has no result, so this only registers the task.

@@ -8,8 +8,10 @@
 //! - messages of an open batch are in the order in which they were accepted, and both open batches
 //!   are sealed together;
 //! - sealed batches are sent in order, and a batch that is retried on the same queue goes first;
+//! - so the batches that have a sequence number of the lane wait before all others;
 //! - an ordered lane has at most one batch in flight, so no batch overtakes one that is retried.
 
+use super::order::GroupedMessage;
 use super::receipt::BatchOutcome;
 use super::select::SendTarget;
 use super::window::WindowSpace;
@@ -98,6 +100,8 @@ pub(super) struct ProducerBatch {
     pub(super) idempotence_lane: Option<usize>,
     /// Fences with the bytes of their records, in order. A batch without records raises them.
     pub(super) fences: Vec<(Arc<Fence>, Range<usize>)>,
+    /// Its messages that keep their order within a message group.
+    pub(super) grouped: Vec<GroupedMessage>,
 }
 
 impl ProducerBatch {
@@ -135,6 +139,7 @@ impl ProducerBatch {
             maybe_stored: false,
             idempotence_lane: None,
             fences: Vec::new(),
+            grouped: Vec::new(),
         })
     }
 
@@ -158,10 +163,10 @@ impl ProducerBatch {
         self.idempotence_lane = Some(lane);
     }
 
-    /// Whether the batch may go to another queue. One that has a sequence number and may be stored
-    /// must not: only its own queue can deduplicate it.
-    pub(super) fn may_switch_queue(&self) -> bool {
-        self.idempotence_lane.is_none() || !self.maybe_stored
+    /// Whether the queue that gave the batch its sequence number may have stored it. No other queue can
+    /// deduplicate it.
+    pub(super) fn may_be_in_its_queue(&self) -> bool {
+        self.idempotence_lane.is_some() && self.maybe_stored
     }
 
     /// Writes this topic id and queue into its records, if they have others.
@@ -247,7 +252,7 @@ pub(super) struct QueueSendLane {
     pub(super) flush_scheduled: bool,
     /// The lane is on the list of those that the driver checks.
     pub(super) is_in_active_list: bool,
-    /// Identifies this lane to the broker if the producer is idempotent.
+    /// Identifies this lane to the broker.
     producer_id: u64,
     /// Sequence number of the next batch.
     next_batch_sequence: u32,
@@ -282,6 +287,17 @@ impl QueueSendLane {
         }
         self.next_batch_sequence += 1;
         (self.producer_id, self.next_batch_sequence - 1)
+    }
+
+    /// Adds a batch that gets a new sequence number when it is sent.
+    pub(super) fn push_as_new(&mut self, mut batch: Box<ProducerBatch>) {
+        batch.idempotence_lane = None;
+        self.sealed.push_back(batch);
+    }
+
+    /// Whether a batch that has a sequence number is in flight, or waits to be sent again.
+    pub(super) fn has_unfinished_sequence(&self) -> bool {
+        self.in_flight > 0 || self.sealed.front().is_some_and(|it| it.idempotence_lane.is_some())
     }
 
     /// Sets where the queue is now.

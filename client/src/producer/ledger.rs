@@ -95,17 +95,17 @@ impl ProducerEngine {
         for unrouted in std::mem::take(&mut state.unrouted).into_values() {
             self.fail_unrouted(state, unrouted, &reason("send"));
         }
-        for mut request in std::mem::take(&mut state.in_flight).into_values() {
-            request.connection.remove_waiter(request.correlation);
-            request.batch.maybe_stored = true;
-            fail_batch(state, request.lane, request.batch, reason("send"));
-        }
         for lane in 0..state.lanes.len() {
             state.lanes[lane].in_flight = 0;
             state.lanes[lane].seal();
             for batch in std::mem::take(&mut state.lanes[lane].sealed) {
                 fail_batch(state, lane, batch, reason("send"));
             }
+        }
+        for mut request in std::mem::take(&mut state.in_flight).into_values() {
+            request.connection.remove_waiter(request.correlation);
+            request.batch.maybe_stored = true;
+            fail_batch(state, request.lane, request.batch, reason("send"));
         }
         self.unlock_and_deliver(guard);
         self.wake_driver.notify_one();

@@ -12,6 +12,7 @@ mod fences;
 pub(crate) mod forward;
 mod lane;
 mod ledger;
+mod order;
 mod receipt;
 mod select;
 mod state;
@@ -128,8 +129,11 @@ impl Producer {
     /// Waits for space in the window, takes the message, and returns a future of its
     /// acknowledgement. A producer with [`fail_fast`](ProducerBuilder::fail_fast) does not wait for
     /// space, but fails at once. Messages that one task enqueues for one queue are stored in this
-    /// order, unless one of them must be sent again. Messages of a message group always keep their
-    /// order.
+    /// order, unless one of them must be sent again.
+    ///
+    /// Messages of a message group always keep their order. If one fails, the later ones fail with
+    /// [`ErrorKind::EarlierSendFailed`], and so do new sends until its [`Delivery`] has returned the
+    /// error. If you have dropped that `Delivery`, only the next send fails.
     ///
     /// Without `fail_fast`, it also waits while the window holds more than 512 KiB plus what
     /// brokers acknowledge in half a second. So a loop runs at the speed of the link, and leaves
@@ -437,8 +441,7 @@ impl Producer {
     ///
     /// Fails if the timeout expires first, or if a message from [`enqueue`](Producer::enqueue) has
     /// failed at any time and its [`Delivery`] has not returned the error. Each failure is reported
-    /// once. An error from a `Delivery` also stands for the deliveries that you hold at that moment
-    /// and drop afterwards, as `delivery.await?` in a loop does.
+    /// once.
     pub async fn close(&self, timeout: Duration) -> Result<()> {
         if let Some(check_backs) = &self.inner.check_backs {
             check_backs.stop();

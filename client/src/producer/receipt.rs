@@ -56,30 +56,31 @@ struct BatchOutcomeState {
     first_waker: Option<Waker>,
     /// Wakers of the other messages, in batch order.
     wakers: Vec<Option<Waker>>,
-    /// Its failed messages were added to [`BatchOutcome::failures`].
-    are_failures_counted: bool,
-    /// Number of its messages whose failure `close` need not report.
-    waived_failure_reports: u32,
+    /// By index in the batch. Those beyond the end are held.
+    deliveries: Vec<DeliveryState>,
+}
+
+/// What the application has done with the [`Delivery`] of an enqueued message of a message group.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum DeliveryState {
+    Held,
+    Dropped,
+    ErrorSeen,
 }
 
 impl BatchOutcome {
-    /// Counts this many failed messages, less those that were waived.
-    pub(super) fn count_failures(&self, failures: &SendFailures, messages: u32, error: &Error) {
-        let mut state = self.state.lock().expect("nothing panics with it locked");
-        state.are_failures_counted = true;
-        if messages > state.waived_failure_reports {
-            failures.add(u64::from(messages - state.waived_failure_reports), error);
-        }
+    pub(super) fn delivery_state(&self, index: u32) -> DeliveryState {
+        let state = self.state.lock().expect("nothing panics with it locked");
+        state.deliveries.get(index as usize).copied().unwrap_or(DeliveryState::Held)
     }
 
-    /// Keeps `close` from reporting the failure of one message, whether it has failed yet or not.
-    #[cold]
-    fn waive_failure_report(&self, failures: &SendFailures) {
-        let mut state = self.state.lock().expect("nothing panics with it locked");
-        state.waived_failure_reports += 1;
-        if state.are_failures_counted {
-            failures.subtract_reported(1);
+    pub(super) fn set_delivery_state(&self, index: u32, new: DeliveryState) {
+        let deliveries = &mut self.state.lock().expect("nothing panics with it locked").deliveries;
+        let index = index as usize;
+        if deliveries.len() <= index {
+            deliveries.resize(index + 1, DeliveryState::Held);
         }
+        deliveries[index] = new;
     }
 
     /// Sets the result of the batch, and wakes all tasks that wait for it.
@@ -142,6 +143,8 @@ pub struct Delivery {
     /// [`SendFailures::delivery_error_count`] at its `enqueue`. `None` for other sends, and once it has
     /// returned its result.
     pub(super) error_count_at_enqueue: Option<u32>,
+    /// Its failure stops its message group.
+    pub(super) is_grouped: bool,
     /// Telemetry of the send, which ends with the future.
     pub(super) telemetry_span: SendSpan,
 }
@@ -205,7 +208,10 @@ impl Future for Delivery {
                 && let Some(failures) = self.outcome.failures.get()
             {
                 failures.count_error_returned();
-                self.outcome.waive_failure_report(failures);
+                failures.subtract_reported(1);
+                if self.is_grouped {
+                    self.outcome.set_delivery_state(self.index, DeliveryState::ErrorSeen);
+                }
             }
         }
         polled
@@ -215,12 +221,16 @@ impl Future for Delivery {
 impl Drop for Delivery {
     #[inline]
     fn drop(&mut self) {
-        // An application that gives up its deliveries at the first error has handled them all.
-        if let Some(before) = self.error_count_at_enqueue
+        if self.is_grouped
+            && let Some(before) = self.error_count_at_enqueue
             && let Some(failures) = self.outcome.failures.get()
-            && failures.delivery_error_count() != before
         {
-            self.outcome.waive_failure_report(failures);
+            // An application that gives up its deliveries at the first error knows that they may have
+            // failed, and can send them again.
+            let has_seen_error = failures.delivery_error_count() != before;
+            let state =
+                if has_seen_error { DeliveryState::ErrorSeen } else { DeliveryState::Dropped };
+            self.outcome.set_delivery_state(self.index, state);
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::route::TopicRoute;
 use crate::types::Queue;
-use ringmq_schema::placement::interleaved_queues;
+use ringmq_schema::placement::{fnv1a, interleaved_queues, mix_bits, queue_of_message_group};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -51,6 +51,41 @@ pub(super) fn writable_targets(route: &TopicRoute) -> Vec<SendTarget> {
         }
     };
     interleaved_queues(counts).map(target).collect()
+}
+
+/// Which of a topic's [`writable_targets`] each message group goes to.
+#[derive(Default)]
+pub(super) struct MessageGroupTargets {
+    /// The target of each queue of the topic's layout. `None`: a command has removed the queue, by
+    /// lowering the queue count, or by draining or forgetting its broker.
+    by_layout_queue: Vec<Option<usize>>,
+    /// These targets share the message groups of removed queues, so no other message group moves.
+    remaining: Vec<usize>,
+}
+
+impl MessageGroupTargets {
+    pub(super) fn new(route: &TopicRoute, targets: &[SendTarget]) -> MessageGroupTargets {
+        let names = targets.iter().map(|target| (&*target.queue.broker, target.queue.id));
+        let indexes: HashMap<(&str, u32), usize> = names.zip(0..).collect();
+        let brokers = route.message_group_layout().map_or(&[][..], |layout| layout.brokers());
+        let index_of = |(at, id): (usize, u32)| indexes.get(&(&*brokers[at].0, id)).copied();
+        let mut by_layout_queue = Vec::from_iter(interleaved_queues(brokers).map(index_of));
+        if by_layout_queue.iter().all(Option::is_none) {
+            by_layout_queue = (0..targets.len()).map(Some).collect();
+        }
+        let remaining = by_layout_queue.iter().flatten().copied().collect();
+        MessageGroupTargets { by_layout_queue, remaining }
+    }
+
+    /// The index of a message group's target. There must be a target.
+    pub(super) fn target_of(&self, group: &str) -> usize {
+        let at = queue_of_message_group(group, self.by_layout_queue.len());
+        self.by_layout_queue[at].unwrap_or_else(|| {
+            // The same hash would reach only some of the remaining queues.
+            let hash = mix_bits(!fnv1a(group.as_bytes()));
+            self.remaining[(hash % self.remaining.len() as u64) as usize]
+        })
+    }
 }
 
 /// What is wrong with a broker, in ascending order of severity.
@@ -221,7 +256,6 @@ mod tests {
     use super::*;
     use crate::route::BrokerRoute;
     use ringmq_schema::layout::TopicLayout;
-    use ringmq_schema::placement::{mix_bits, queue_of_message_group};
 
     fn broker(name: &str) -> BrokerRoute {
         BrokerRoute {
@@ -307,6 +341,36 @@ mod tests {
             assert!(!message_group_changes_queue(seed, true), "seed {seed}");
             assert!(message_group_changes_queue(seed, false), "seed {seed} shows nothing");
         }
+    }
+
+    #[test]
+    fn added_queues_move_no_message_group_and_removed_ones_only_their_own() {
+        let placement = |route: &TopicRoute| {
+            let targets = writable_targets(route);
+            let groups = MessageGroupTargets::new(route, &targets);
+            let queue_of = |group: u32| &targets[groups.target_of(&group.to_string())].queue;
+            Vec::from_iter((0..200).map(queue_of).cloned())
+        };
+        let mut route = TopicRoute::unknown("t".into());
+        route.brokers = ["a", "c"].map(broker).to_vec();
+        let before = placement(&route);
+        route.ordering_layout = TopicLayout::new(route.write_queue_counts()).ok();
+        route.brokers.insert(1, broker("b"));
+        route.brokers[0].write_queues = 7;
+        assert_eq!(placement(&route), before);
+        route.layout = TopicLayout::new(route.write_queue_counts()).ok();
+        assert_eq!(placement(&route), before, "making the topic fixed moves none");
+        route.layout = None;
+        route.brokers.pop();
+        for (old, new) in before.iter().zip(placement(&route)) {
+            assert!(if &*old.broker == "a" {
+                *old == new
+            } else {
+                &*new.broker == "a" && new.id < 3
+            });
+        }
+        route.brokers.remove(0);
+        assert!(placement(&route).iter().all(|queue| &*queue.broker == "b"));
     }
 
     #[test]

@@ -4,8 +4,11 @@
 use super::admission::AdmissionControl;
 use super::lane::{LANE_CLASSES, LaneClass, ProducerBatch, QueueSendLane};
 use super::ledger::UnfinishedSendLedger;
+use super::order::StoppedGroups;
 use super::receipt::BatchAck;
-use super::select::{self, BrokerFault, BrokerFaultTracker, MessageIdGenerator, SendTarget};
+use super::select::{
+    self, BrokerFault, BrokerFaultTracker, MessageGroupTargets, MessageIdGenerator, SendTarget,
+};
 use super::unrouted::UnroutedMessages;
 use crate::client::Client;
 use crate::connection::Connection;
@@ -52,7 +55,8 @@ pub(super) struct ProducerTopic {
     /// Lanes of all queues that the topic ever had.
     every_lane: Vec<usize>,
     /// The key of a message chooses its queue, as a message group does.
-    routes_by_key: bool,
+    pub(super) routes_by_key: bool,
+    message_group_targets: MessageGroupTargets,
     /// The topic guarantees an order for each message group.
     is_fifo: bool,
     /// The priority of a message chooses its queue on a broker.
@@ -89,6 +93,7 @@ pub(super) struct ProducerState {
     pub(super) close_reason: Option<ClosedErrorFactory>,
     pub(super) ledger: UnfinishedSendLedger,
     pub(super) admission: AdmissionControl,
+    pub(super) stopped_groups: StoppedGroups,
     pub(super) unrouted: BTreeMap<Arc<str>, UnroutedMessages>,
     /// Topics of `unrouted` whose route the driver has yet to query.
     pub(super) topics_to_resolve: Vec<(Client, Arc<str>)>,
@@ -140,6 +145,7 @@ impl ProducerState {
             close_reason: None,
             ledger: UnfinishedSendLedger::default(),
             admission: AdmissionControl::default(),
+            stopped_groups: StoppedGroups::default(),
             unrouted: BTreeMap::new(),
             topics_to_resolve: Vec::new(),
             linger_ended: None,
@@ -165,6 +171,7 @@ impl ProducerState {
             lanes_by_target: Vec::new(),
             every_lane: Vec::new(),
             routes_by_key: false,
+            message_group_targets: MessageGroupTargets::default(),
             is_fifo: false,
             has_priorities: false,
             // Producers that start together should not all begin with the same queue.
@@ -173,6 +180,7 @@ impl ProducerState {
             sticky_lane_by_class: [None; LANE_CLASSES],
         });
         known.targets = select::writable_targets(&route);
+        known.message_group_targets = MessageGroupTargets::new(&route, &known.targets);
         known.routes_by_key = route.brokers.iter().chain(&route.away).any(|on| on.latest_per_key);
         let is_of = |kind: MessageType| {
             route.brokers.iter().chain(&route.away).any(|on| on.message_type == kind.0)
@@ -219,7 +227,7 @@ impl ProducerState {
             .as_deref()
             .filter(|_| !topic.is_fifo && !topic.routes_by_key);
         if let Some(group) = placed_by.or(message.group.as_ref().or(key).map(String::as_str)) {
-            let mut at = queue_of_message_group(group, topic.targets.len());
+            let mut at = topic.message_group_targets.target_of(group);
             if topic.has_priorities {
                 at = topic.target_for_priority(at, message.given_priority().unwrap_or(0));
             }

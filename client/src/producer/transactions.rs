@@ -17,6 +17,9 @@ impl Producer {
     /// Stores a half message, which is not delivered until its transaction is committed. The
     /// producer must be built with [`transactional`](crate::ProducerBuilder::transactional).
     ///
+    /// The message can have no delivery time and no message group: it enters its queue at the commit,
+    /// which a check-back can make long after those of later messages.
+    ///
     /// ```no_run
     /// # use ringmq::{Client, Message, Resolution};
     /// # async fn pay() -> Result<(), std::io::Error> { Ok(()) }
@@ -47,6 +50,13 @@ impl Producer {
         }
         if message.deliver_ms != 0 {
             return Err(invalid("a message is either delayed or part of a transaction"));
+        }
+        if message.group.is_some() && !engine.settings.is_relaying {
+            return Err(invalid(
+                "a message of a transaction cannot have a message group: it enters its queue at the \
+                 commit, so later messages could overtake it. Use a key instead, or send it to a FIFO \
+                 topic after your own transaction has committed",
+            ));
         }
         let mut half = message;
         let mut sending = SendSpan::begin(std::slice::from_mut(&mut half));

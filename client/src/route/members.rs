@@ -135,6 +135,7 @@ mod tests {
                     brokers,
                     away: offline,
                     layout: None,
+                    ordering_layout: None,
                 };
                 let report = RouteReport {
                     name_server_index: server.route_table_index,

@@ -35,6 +35,8 @@ pub struct TopicRoute {
     /// until they return.
     pub away: Vec<BrokerRoute>,
     pub(crate) layout: Option<TopicLayout>,
+    /// The queues that the topic was created with, over which message groups are hashed.
+    pub(crate) ordering_layout: Option<TopicLayout>,
     pub(crate) places: QueuePlaces,
 }
 
@@ -76,6 +78,7 @@ impl TopicRoute {
             let growths = route.growths().unwrap_or_default();
             TopicLayout::from_bytes(bytes.bytes())?.with_growths_from_bytes(growths.bytes())
         });
+        let ordering = route.ordering_layout().map(|bytes| TopicLayout::from_bytes(bytes.bytes()));
         let malformed =
             |error| Error::protocol("query route", format!("{error}")).on(route.topic());
         let read = |broker| BrokerRoute::read(&broker, namesrv);
@@ -89,6 +92,7 @@ impl TopicRoute {
             brokers: brokers.filter(has_shards).collect(),
             away: offline.filter(has_shards).collect(),
             layout: layout.transpose().map_err(malformed)?,
+            ordering_layout: ordering.transpose().map_err(malformed)?,
             places: read_places(route.places(), route.topic())?,
         })
     }
@@ -98,6 +102,12 @@ impl TopicRoute {
     /// if the topic is not fixed.
     pub fn layout(&self) -> Option<&[(Arc<str>, u32)]> {
         self.layout.as_ref().map(TopicLayout::brokers)
+    }
+
+    /// The queues over which message groups are hashed, unless those are all that take messages. A growth
+    /// spreads the message groups over the whole fixed layout.
+    pub(crate) fn message_group_layout(&self) -> Option<&TopicLayout> {
+        self.ordering_layout.as_ref().filter(|_| !self.layout.iter().any(TopicLayout::has_growths))
     }
 
     /// Number of queues that the layout gives a broker; 0 if the topic is not fixed.
@@ -113,6 +123,7 @@ impl TopicRoute {
             brokers: Vec::new(),
             away: Vec::new(),
             layout: None,
+            ordering_layout: None,
             places: QueuePlaces::default(),
         }
     }

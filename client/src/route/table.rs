@@ -45,8 +45,9 @@ struct TopicHost {
     /// Name servers that are connected to it, one bit each.
     reporting_name_server_mask: u64,
     state: TopicHostState,
-    /// The layout that came with this id of the topic.
+    /// The layouts that came with this id of the topic.
     layout: Option<TopicLayout>,
+    ordering_layout: Option<TopicLayout>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -130,7 +131,7 @@ impl MergedTopicRoute {
                     let is_contradicted = host.reporting_name_server_mask & !bit != 0;
                     if !is_contradicted || broker.instance >= host.broker.instance {
                         if host.broker.topic_id != broker.topic_id {
-                            host.layout = None;
+                            (host.layout, host.ordering_layout) = (None, None);
                             self.places_by_name_server.clear();
                         }
                         host.broker = broker.clone();
@@ -146,6 +147,7 @@ impl MergedTopicRoute {
                         reporting_name_server_mask: bit,
                         state,
                         layout: None,
+                        ordering_layout: None,
                     });
                 }
             }
@@ -166,6 +168,7 @@ impl MergedTopicRoute {
                         reporting_name_server_mask: 0,
                         state,
                         layout: None,
+                        ordering_layout: None,
                     });
                 }
             }
@@ -183,7 +186,12 @@ impl MergedTopicRoute {
         for host in &mut self.hosts {
             if !is_reported(host) {
                 host.remove_reporter(report.name_server_index, now);
-            } else if let Some(layout) = &report.route.layout
+                continue;
+            }
+            if report.route.ordering_layout.is_some() {
+                host.ordering_layout.clone_from(&report.route.ordering_layout);
+            }
+            if let Some(layout) = &report.route.layout
                 // An older name server omits the growths.
                 && !host.layout.as_ref().is_some_and(|it| it.has_same_queues(layout) && it > layout)
             {
@@ -215,6 +223,8 @@ impl MergedTopicRoute {
         let current =
             |host: &&TopicHost| brokers.is_empty() || host.state != TopicHostState::Offline;
         let layout = self.hosts.iter().filter(current).filter_map(|p| p.layout.clone()).max();
+        let ordering_layout =
+            self.hosts.iter().filter(current).filter_map(|p| p.ordering_layout.clone()).max();
         if layout.is_none() {
             self.places_by_name_server.clear();
         }
@@ -225,13 +235,15 @@ impl MergedTopicRoute {
         if brokers == self.route.brokers
             && away == self.route.away
             && layout == self.route.layout
+            && ordering_layout == self.route.ordering_layout
             && places == self.route.places
         {
             return false;
         }
         let version = self.route.version.max(version);
         let topic = Arc::clone(&self.route.topic);
-        self.route = Arc::new(TopicRoute { topic, version, brokers, away, layout, places });
+        self.route =
+            Arc::new(TopicRoute { topic, version, brokers, away, layout, ordering_layout, places });
         true
     }
 }
@@ -298,6 +310,7 @@ mod tests {
                 brokers,
                 away: offline,
                 layout: None,
+                ordering_layout: None,
             };
             self.0.merge_report(
                 RouteReport { name_server_index: server, route: &route, is_authoritative },

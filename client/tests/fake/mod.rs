@@ -63,6 +63,8 @@ pub struct FakeBroker {
     pub send_status: SendStatus,
     /// Number of records in each produce request received.
     pub produce_batch_sizes: Vec<u32>,
+    /// The flag `ends_earlier` of each produce request.
+    pub produce_ends_earlier: Vec<bool>,
     /// Number of requests to leave a group.
     pub leave_requests: usize,
     pub fetch_filters: Vec<Vec<u32>>,
@@ -154,6 +156,7 @@ impl FakeCluster {
                 send_back_errors: VecDeque::new(),
                 max_attempts: 16,
                 stalls_produce: false,
+                produce_ends_earlier: Vec::new(),
                 latency: Duration::ZERO,
                 send_status: SendStatus::SendOk,
                 produce_batch_sizes: Vec::new(),

@@ -252,6 +252,7 @@ impl FakeServer {
     ) {
         let rejection = self.with_broker(|broker| {
             broker.produce_batch_sizes.push(table.records());
+            broker.produce_ends_earlier.push(table.ends_earlier());
             assert_eq!(
                 shard,
                 placement::shard_of_queue(table.topic(), table.queue(), broker.shards)
@@ -648,6 +649,7 @@ fn route_table(fbb: &mut Fbb, routes: &FakeRoutes) -> WIPOffset<RouteAnswer<'sta
                 brokers,
                 away: offline,
                 layout: None,
+                ordering_layout: None,
                 growths: None,
             },
         ));

@@ -180,7 +180,8 @@ impl<T: TableValue> CompactedTable<T> {
         replaces: ValueReplacementRule<T>,
     ) -> Result<Arc<CompactedTable<T>>> {
         let location = table_locations::find_or_create(&client.admin(), topic).await?;
-        let producer = client.producer(PRODUCER_GROUP).timeout(timeout).idempotent(true);
+        let producer = ringmq::gateway::relaying(client.producer(PRODUCER_GROUP));
+        let producer = producer.timeout(timeout).idempotent(true);
         let table = Arc::new(CompactedTable {
             topic: topic.into(),
             admin: client.admin(),

@@ -6,7 +6,7 @@
 
 use super::{GATEWAY_NAME, GatewayBase};
 use crate::config::Config;
-use ringmq::gateway::{acting_for_mqtt, any_type};
+use ringmq::gateway::{acting_for_mqtt, any_type, relaying};
 use ringmq::{Admin, Client, GroupAccess, Producer, ProducerBuilder, Result};
 use ringmq_access::authorization::require_permission;
 use ringmq_access::{AclResource, Action};
@@ -42,8 +42,9 @@ impl UserClient {
         client: Client,
         config: &Config,
     ) -> Result<Arc<UserClient>> {
-        let producer =
-            client.producer(GATEWAY_NAME).timeout(config.send_timeout).accept_weaker(true);
+        let producer = relaying(client.producer(GATEWAY_NAME))
+            .timeout(config.send_timeout)
+            .accept_weaker(true);
         let any_type_producer = any_type(producer.clone(), true).build().await?;
         let producer = producer.build().await?;
         let admin = client.admin();
@@ -133,7 +134,7 @@ impl UserClient {
 
     /// A producer builder for MQTT or AMQP, whose clients expect an order across a topic.
     pub fn ordered_producer(&self, name: &str, config: &Config) -> ProducerBuilder {
-        ringmq::gateway::ordered_topics(self.client.producer(name), config.created_queues)
+        ringmq::gateway::ordered_topics(relaying(self.client.producer(name)), config.created_queues)
     }
 
     /// The cached handle to read and commit for a group. Names come from clients, so one is evicted

@@ -66,7 +66,7 @@ impl TransactionProducers {
         let checked_group = Arc::clone(&group);
         let weak = Arc::downgrade(rocketmq);
         let producer = user_client.client.producer(&*group).timeout(rocketmq.config.send_timeout);
-        let producer = producer.transactional(move |record| {
+        let producer = ringmq::gateway::relaying(producer).transactional(move |record| {
             let rocketmq = Weak::upgrade(&weak);
             let group = Arc::clone(&checked_group);
             async move {

@@ -30,6 +30,7 @@ fn topic(id: u32, version: u64) -> BrokerTopic {
         message_type: 0,
         latest_per_key: false,
         layout: None,
+        ordering_layout: None,
     }
 }
 

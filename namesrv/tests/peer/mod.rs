@@ -282,6 +282,7 @@ fn encode_topics(
                 deleted: topic.deleted,
                 latest_per_key: false,
                 layout: None,
+                ordering_layout: None,
                 growths: None,
             };
             TopicRegistration::create(fbb, &args)

@@ -1289,6 +1289,7 @@ impl<'a> Topic<'a> {
   pub const VT_NAMED: ::flatbuffers::VOffsetT = 40;
   pub const VT_PROVISIONAL: ::flatbuffers::VOffsetT = 42;
   pub const VT_GROWTHS: ::flatbuffers::VOffsetT = 44;
+  pub const VT_ORDERING_LAYOUT: ::flatbuffers::VOffsetT = 46;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -1304,6 +1305,7 @@ impl<'a> Topic<'a> {
     builder.add_retention_bytes(args.retention_bytes);
     builder.add_retention_ms(args.retention_ms);
     builder.add_version(args.version);
+    if let Some(x) = args.ordering_layout { builder.add_ordering_layout(x); }
     if let Some(x) = args.growths { builder.add_growths(x); }
     if let Some(x) = args.places { builder.add_places(x); }
     if let Some(x) = args.max_consume_rate { builder.add_max_consume_rate(x); }
@@ -1489,6 +1491,15 @@ impl<'a> Topic<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u8>>>(Topic::VT_GROWTHS, None)}
   }
+  /// The queues over which message groups are hashed (see PROTOCOL.md). `CreateTopic` gives it to a new topic.
+  /// `AlterTopic` gives it to a topic that has none, and then changes nothing else.
+  #[inline]
+  pub fn ordering_layout(&self) -> Option<::flatbuffers::Vector<'a, u8>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u8>>>(Topic::VT_ORDERING_LAYOUT, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for Topic<'_> {
@@ -1518,6 +1529,7 @@ impl ::flatbuffers::Verifiable for Topic<'_> {
      .visit_field::<u16>("named", Self::VT_NAMED, false)?
      .visit_field::<bool>("provisional", Self::VT_PROVISIONAL, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("growths", Self::VT_GROWTHS, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("ordering_layout", Self::VT_ORDERING_LAYOUT, false)?
      .finish();
     Ok(())
   }
@@ -1544,6 +1556,7 @@ pub struct TopicArgs<'a> {
     pub named: Option<u16>,
     pub provisional: bool,
     pub growths: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
+    pub ordering_layout: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
 }
 impl<'a> Default for TopicArgs<'a> {
   #[inline]
@@ -1570,6 +1583,7 @@ impl<'a> Default for TopicArgs<'a> {
       named: None,
       provisional: false,
       growths: None,
+      ordering_layout: None,
     }
   }
 }
@@ -1664,6 +1678,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> TopicBuilder<'a, 'b, A> {
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(Topic::VT_GROWTHS, growths);
   }
   #[inline]
+  pub fn add_ordering_layout(&mut self, ordering_layout: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , u8>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(Topic::VT_ORDERING_LAYOUT, ordering_layout);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> TopicBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     TopicBuilder {
@@ -1703,6 +1721,7 @@ impl ::core::fmt::Debug for Topic<'_> {
       ds.field("named", &self.named());
       ds.field("provisional", &self.provisional());
       ds.field("growths", &self.growths());
+      ds.field("ordering_layout", &self.ordering_layout());
       ds.finish()
   }
 }
@@ -8563,6 +8582,7 @@ impl<'a> GroupProgress<'a> {
   pub const VT_RECENT_ATTEMPTS: ::flatbuffers::VOffsetT = 12;
   pub const VT_RECENT_FAILURES: ::flatbuffers::VOffsetT = 14;
   pub const VT_BLOCKED: ::flatbuffers::VOffsetT = 16;
+  pub const VT_ORDERED_ATTEMPTS: ::flatbuffers::VOffsetT = 18;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -8576,6 +8596,7 @@ impl<'a> GroupProgress<'a> {
     let mut builder = GroupProgressBuilder::new(_fbb);
     builder.add_recent_failures(args.recent_failures);
     builder.add_recent_attempts(args.recent_attempts);
+    if let Some(x) = args.ordered_attempts { builder.add_ordered_attempts(x); }
     if let Some(x) = args.places { builder.add_places(x); }
     if let Some(x) = args.queues { builder.add_queues(x); }
     if let Some(x) = args.topic { builder.add_topic(x); }
@@ -8637,6 +8658,14 @@ impl<'a> GroupProgress<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<bool>(GroupProgress::VT_BLOCKED, Some(false)).unwrap()}
   }
+  /// For each of `queues`: the attempts of the message at `committed`, if later ones wait for it.
+  #[inline]
+  pub fn ordered_attempts(&self) -> Option<::flatbuffers::Vector<'a, u16>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u16>>>(GroupProgress::VT_ORDERED_ATTEMPTS, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for GroupProgress<'_> {
@@ -8652,6 +8681,7 @@ impl ::flatbuffers::Verifiable for GroupProgress<'_> {
      .visit_field::<u64>("recent_attempts", Self::VT_RECENT_ATTEMPTS, false)?
      .visit_field::<u64>("recent_failures", Self::VT_RECENT_FAILURES, false)?
      .visit_field::<bool>("blocked", Self::VT_BLOCKED, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u16>>>("ordered_attempts", Self::VT_ORDERED_ATTEMPTS, false)?
      .finish();
     Ok(())
   }
@@ -8664,6 +8694,7 @@ pub struct GroupProgressArgs<'a> {
     pub recent_attempts: u64,
     pub recent_failures: u64,
     pub blocked: bool,
+    pub ordered_attempts: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u16>>>,
 }
 impl<'a> Default for GroupProgressArgs<'a> {
   #[inline]
@@ -8676,6 +8707,7 @@ impl<'a> Default for GroupProgressArgs<'a> {
       recent_attempts: 0,
       recent_failures: 0,
       blocked: false,
+      ordered_attempts: None,
     }
   }
 }
@@ -8714,6 +8746,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> GroupProgressBuilder<'a, 'b, 
     self.fbb_.push_slot::<bool>(GroupProgress::VT_BLOCKED, blocked, false);
   }
   #[inline]
+  pub fn add_ordered_attempts(&mut self, ordered_attempts: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , u16>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(GroupProgress::VT_ORDERED_ATTEMPTS, ordered_attempts);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> GroupProgressBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     GroupProgressBuilder {
@@ -8738,6 +8774,7 @@ impl ::core::fmt::Debug for GroupProgress<'_> {
       ds.field("recent_attempts", &self.recent_attempts());
       ds.field("recent_failures", &self.recent_failures());
       ds.field("blocked", &self.blocked());
+      ds.field("ordered_attempts", &self.ordered_attempts());
       ds.finish()
   }
 }

@@ -345,6 +345,7 @@ impl<'a> Produce<'a> {
   pub const VT_ANY_TYPE: ::flatbuffers::VOffsetT = 16;
   pub const VT_FENCES: ::flatbuffers::VOffsetT = 18;
   pub const VT_UNATTENDED: ::flatbuffers::VOffsetT = 20;
+  pub const VT_ENDS_EARLIER: ::flatbuffers::VOffsetT = 22;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -361,6 +362,7 @@ impl<'a> Produce<'a> {
     builder.add_records(args.records);
     builder.add_queue(args.queue);
     builder.add_topic(args.topic);
+    builder.add_ends_earlier(args.ends_earlier);
     builder.add_unattended(args.unattended);
     builder.add_any_type(args.any_type);
     builder.add_lenient(args.lenient);
@@ -439,6 +441,15 @@ impl<'a> Produce<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<bool>(Produce::VT_UNATTENDED, Some(false)).unwrap()}
   }
+  /// Of an idempotent producer: it has finished or given up all batches with lower sequence numbers. Once this run is
+  /// stored, the queue refuses those with `OutOfSequence`, so that none is stored late.
+  #[inline]
+  pub fn ends_earlier(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(Produce::VT_ENDS_EARLIER, Some(false)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for Produce<'_> {
@@ -456,6 +467,7 @@ impl ::flatbuffers::Verifiable for Produce<'_> {
      .visit_field::<bool>("any_type", Self::VT_ANY_TYPE, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, Fence>>>("fences", Self::VT_FENCES, false)?
      .visit_field::<bool>("unattended", Self::VT_UNATTENDED, false)?
+     .visit_field::<bool>("ends_earlier", Self::VT_ENDS_EARLIER, false)?
      .finish();
     Ok(())
   }
@@ -470,6 +482,7 @@ pub struct ProduceArgs<'a> {
     pub any_type: bool,
     pub fences: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, Fence>>>,
     pub unattended: bool,
+    pub ends_earlier: bool,
 }
 impl<'a> Default for ProduceArgs<'a> {
   #[inline]
@@ -484,6 +497,7 @@ impl<'a> Default for ProduceArgs<'a> {
       any_type: false,
       fences: None,
       unattended: false,
+      ends_earlier: false,
     }
   }
 }
@@ -530,6 +544,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> ProduceBuilder<'a, 'b, A> {
     self.fbb_.push_slot::<bool>(Produce::VT_UNATTENDED, unattended, false);
   }
   #[inline]
+  pub fn add_ends_earlier(&mut self, ends_earlier: bool) {
+    self.fbb_.push_slot::<bool>(Produce::VT_ENDS_EARLIER, ends_earlier, false);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> ProduceBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     ProduceBuilder {
@@ -556,6 +574,7 @@ impl ::core::fmt::Debug for Produce<'_> {
       ds.field("any_type", &self.any_type());
       ds.field("fences", &self.fences());
       ds.field("unattended", &self.unattended());
+      ds.field("ends_earlier", &self.ends_earlier());
       ds.finish()
   }
 }

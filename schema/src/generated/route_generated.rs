@@ -35,6 +35,7 @@ impl<'a> TopicRegistration<'a> {
   pub const VT_LAYOUT: ::flatbuffers::VOffsetT = 22;
   pub const VT_PLACES: ::flatbuffers::VOffsetT = 24;
   pub const VT_GROWTHS: ::flatbuffers::VOffsetT = 26;
+  pub const VT_ORDERING_LAYOUT: ::flatbuffers::VOffsetT = 28;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -47,6 +48,7 @@ impl<'a> TopicRegistration<'a> {
   ) -> ::flatbuffers::WIPOffset<TopicRegistration<'bldr>> {
     let mut builder = TopicRegistrationBuilder::new(_fbb);
     builder.add_version(args.version);
+    if let Some(x) = args.ordering_layout { builder.add_ordering_layout(x); }
     if let Some(x) = args.growths { builder.add_growths(x); }
     if let Some(x) = args.places { builder.add_places(x); }
     if let Some(x) = args.layout { builder.add_layout(x); }
@@ -150,6 +152,14 @@ impl<'a> TopicRegistration<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u8>>>(TopicRegistration::VT_GROWTHS, None)}
   }
+  /// The queues over which message groups are hashed.
+  #[inline]
+  pub fn ordering_layout(&self) -> Option<::flatbuffers::Vector<'a, u8>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u8>>>(TopicRegistration::VT_ORDERING_LAYOUT, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for TopicRegistration<'_> {
@@ -170,6 +180,7 @@ impl ::flatbuffers::Verifiable for TopicRegistration<'_> {
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("layout", Self::VT_LAYOUT, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("places", Self::VT_PLACES, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("growths", Self::VT_GROWTHS, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("ordering_layout", Self::VT_ORDERING_LAYOUT, false)?
      .finish();
     Ok(())
   }
@@ -187,6 +198,7 @@ pub struct TopicRegistrationArgs<'a> {
     pub layout: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
     pub places: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
     pub growths: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
+    pub ordering_layout: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
 }
 impl<'a> Default for TopicRegistrationArgs<'a> {
   #[inline]
@@ -204,6 +216,7 @@ impl<'a> Default for TopicRegistrationArgs<'a> {
       layout: None,
       places: None,
       growths: None,
+      ordering_layout: None,
     }
   }
 }
@@ -262,6 +275,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> TopicRegistrationBuilder<'a, 
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(TopicRegistration::VT_GROWTHS, growths);
   }
   #[inline]
+  pub fn add_ordering_layout(&mut self, ordering_layout: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , u8>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(TopicRegistration::VT_ORDERING_LAYOUT, ordering_layout);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> TopicRegistrationBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     TopicRegistrationBuilder {
@@ -292,6 +309,7 @@ impl ::core::fmt::Debug for TopicRegistration<'_> {
       ds.field("layout", &self.layout());
       ds.field("places", &self.places());
       ds.field("growths", &self.growths());
+      ds.field("ordering_layout", &self.ordering_layout());
       ds.finish()
   }
 }
@@ -1639,6 +1657,7 @@ impl<'a> TopicRoute<'a> {
   pub const VT_LAYOUT: ::flatbuffers::VOffsetT = 12;
   pub const VT_PLACES: ::flatbuffers::VOffsetT = 14;
   pub const VT_GROWTHS: ::flatbuffers::VOffsetT = 16;
+  pub const VT_ORDERING_LAYOUT: ::flatbuffers::VOffsetT = 18;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -1651,6 +1670,7 @@ impl<'a> TopicRoute<'a> {
   ) -> ::flatbuffers::WIPOffset<TopicRoute<'bldr>> {
     let mut builder = TopicRouteBuilder::new(_fbb);
     builder.add_version(args.version);
+    if let Some(x) = args.ordering_layout { builder.add_ordering_layout(x); }
     if let Some(x) = args.growths { builder.add_growths(x); }
     if let Some(x) = args.places { builder.add_places(x); }
     if let Some(x) = args.layout { builder.add_layout(x); }
@@ -1718,6 +1738,14 @@ impl<'a> TopicRoute<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u8>>>(TopicRoute::VT_GROWTHS, None)}
   }
+  /// The queues over which message groups are hashed.
+  #[inline]
+  pub fn ordering_layout(&self) -> Option<::flatbuffers::Vector<'a, u8>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u8>>>(TopicRoute::VT_ORDERING_LAYOUT, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for TopicRoute<'_> {
@@ -1733,6 +1761,7 @@ impl ::flatbuffers::Verifiable for TopicRoute<'_> {
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("layout", Self::VT_LAYOUT, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("places", Self::VT_PLACES, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("growths", Self::VT_GROWTHS, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("ordering_layout", Self::VT_ORDERING_LAYOUT, false)?
      .finish();
     Ok(())
   }
@@ -1745,6 +1774,7 @@ pub struct TopicRouteArgs<'a> {
     pub layout: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
     pub places: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
     pub growths: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
+    pub ordering_layout: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
 }
 impl<'a> Default for TopicRouteArgs<'a> {
   #[inline]
@@ -1757,6 +1787,7 @@ impl<'a> Default for TopicRouteArgs<'a> {
       layout: None,
       places: None,
       growths: None,
+      ordering_layout: None,
     }
   }
 }
@@ -1795,6 +1826,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> TopicRouteBuilder<'a, 'b, A> 
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(TopicRoute::VT_GROWTHS, growths);
   }
   #[inline]
+  pub fn add_ordering_layout(&mut self, ordering_layout: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , u8>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(TopicRoute::VT_ORDERING_LAYOUT, ordering_layout);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> TopicRouteBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     TopicRouteBuilder {
@@ -1820,6 +1855,7 @@ impl ::core::fmt::Debug for TopicRoute<'_> {
       ds.field("layout", &self.layout());
       ds.field("places", &self.places());
       ds.field("growths", &self.growths());
+      ds.field("ordering_layout", &self.ordering_layout());
       ds.finish()
   }
 }

@@ -1,7 +1,7 @@
 //! Compares what producers were promised with what the topics hold and what the groups received.
 //! Plain data: no I/O and no clock.
 //!
-//! Servers and connections fail throughout, so duplicates are excused. A message whose send failed may
+//! Servers and connections fail throughout, so repeated deliveries are excused. A message whose send failed may
 //! be there or not.
 
 use crate::transactions::{LocalOutcome, local_outcome};
@@ -60,10 +60,12 @@ pub struct ObservedMessage {
 pub struct ChaosFindings {
     /// How many acknowledged messages were looked for.
     pub acknowledged: usize,
-    /// Duplicates, and messages that a new master lacks.
+    /// Repeated deliveries, and messages that a new master lacks.
     pub excused: ExcuseCounts,
     /// Acknowledged, and not in the topic.
     pub lost: Vec<(TrafficKind, u64)>,
+    /// In the topic more than once.
+    pub stored_twice: Vec<(TrafficKind, u64)>,
     /// Visible before their delivery time.
     pub early: Vec<(TrafficKind, u64)>,
     /// First seen after a later message of their message group.
@@ -76,9 +78,10 @@ pub struct ChaosFindings {
 
 impl ChaosFindings {
     /// Each list of violating messages, with its name.
-    pub fn findings(&self) -> [(&'static str, &[(TrafficKind, u64)]); 5] {
+    pub fn findings(&self) -> [(&'static str, &[(TrafficKind, u64)]); 6] {
         [
             ("lost", &self.lost),
+            ("stored twice", &self.stored_twice),
             ("early", &self.early),
             ("out of order", &self.out_of_order),
             ("skipped", &self.never_delivered),
@@ -129,6 +132,9 @@ pub fn check_guarantees(
         verdict.acknowledged += expected.len();
         record(&mut verdict.lost, expected - &numbers(stored));
         record(&mut verdict.never_delivered, &(expected & &numbers(stored)) - &numbers(delivered));
+        let mut first_copies = BTreeSet::new();
+        let copies = stored.iter().filter(|it| !first_copies.insert(it.number));
+        record(&mut verdict.stored_twice, numbers(copies));
         record(&mut verdict.early, numbers(seen().filter(|it| it.is_early)));
         if kind == TrafficKind::Ordered {
             record(
@@ -158,15 +164,8 @@ pub fn check_with_excuses(
     let copies = |seen: &[ObservedMessage]| (seen.len() - numbers(seen).len()) as u64;
     for at in 0..expected.len() {
         let lost = at_risk[at].difference(&expected[at]).count();
-        let stored_copies = copies(&stored[at]);
         verdict.excused.add(SafetyException::AsyncFailover, lost as u64);
-        if at == TrafficKind::Ordered as usize {
-            let late = find_late_copies(&stored[at]).map(|number| (TrafficKind::Ordered, number));
-            verdict.out_of_order.extend(late);
-        }
-        verdict.excused.add(SafetyException::SendRetry, stored_copies);
-        let repeats = copies(&delivered[at]).saturating_sub(stored_copies);
-        verdict.excused.add(SafetyException::ConsumerFailure, repeats);
+        verdict.excused.add(SafetyException::ConsumerFailure, copies(&delivered[at]));
     }
     verdict
 }
@@ -181,15 +180,4 @@ pub fn numbers<'a>(observed: impl IntoIterator<Item = &'a ObservedMessage>) -> B
 fn find_out_of_order(expected: &BTreeSet<u64>, observed: &[ObservedMessage]) -> BTreeSet<u64> {
     let late = order::find_out_of_order(observed.iter().map(|it| it.number), MESSAGE_GROUPS);
     late.into_iter().filter(|number| expected.contains(number)).collect()
-}
-
-/// The messages of which a copy is stored after a later message of their message group.
-fn find_late_copies(stored: &[ObservedMessage]) -> impl Iterator<Item = u64> {
-    let is_late_copy = move |at: &usize| {
-        let (number, before) = (stored[*at].number, &stored[..*at]);
-        let mut group =
-            before.iter().rev().filter(|it| it.number % MESSAGE_GROUPS == number % MESSAGE_GROUPS);
-        group.next().is_some_and(|last| last.number > number) && group.any(|it| it.number == number)
-    };
-    (0..stored.len()).filter(is_late_copy).map(|at| stored[at].number)
 }

@@ -137,7 +137,11 @@ fn no_message_group_moves_to_a_new_broker_or_away_from_an_offline_one() {
             until("c has the topic", async || brokers().await == 3).await;
         }
         let producer = producer(&client, WAIT_TIMEOUT).await;
-        assert_ne!(send_to_each_message_group(&producer, "plain", 1).await, plain);
+        assert_eq!(send_to_each_message_group(&producer, "plain", 1).await, plain);
+        until("other messages go to c too", async || {
+            producer.send(Message::new("plain", "")).await.unwrap().broker() == "c"
+        })
+        .await;
         assert_eq!(send_round_to_fixed_topics(&producer, 1).await, before);
         // Applications create their topics at every start.
         let spec = TopicSpec::new("orders").queues(4).message_type(MessageType::Fifo);
@@ -194,6 +198,22 @@ async fn consume_in_order(client: &Client, last: u8) {
     })
     .await;
     consumer.close(WAIT_TIMEOUT).await.unwrap();
+}
+
+#[test]
+fn no_message_group_moves_to_queues_that_are_added_to_a_topic() {
+    let cluster = start_cluster();
+    let before = current_placement(&cluster, "plain");
+    cluster.cli("topic alter plain --queues 7").succeeds();
+    cluster.brokers().for_each(|broker| broker.kill_and_restart());
+    cluster.restart_name_servers();
+    cluster.run(async |client| {
+        let queues = async || client.admin().route("plain").await.map_or(0, |it| it.queues().len());
+        until("both brokers are back", async || queues().await == 14).await;
+    });
+    assert_eq!(current_placement(&cluster, "plain"), before);
+    cluster.cli("topic alter plain --fixed").eventually_succeeds();
+    assert_eq!(current_placement(&cluster, "plain"), before);
 }
 
 #[test]

@@ -145,6 +145,22 @@ fn a_broker_that_was_offline_learns_of_a_retirement() {
 }
 
 #[test]
+fn finalizing_keeps_the_message_groups_of_older_topics_in_their_queues() {
+    let mut cluster = start_cluster(&["a"]);
+    restart_unfinalized(cluster.broker("a"), None);
+    cluster.wait_for_registrations();
+    cluster.cli("topic create t").succeeds();
+    cluster.cli("cluster finalize --yes").succeeds();
+    cluster.add_broker("b", &[]);
+    cluster.run(async |client| {
+        let brokers = async || client.admin().route("t").await.unwrap().brokers.len();
+        ringmq_test_kit::until("b has the topic", async || brokers().await == 2).await;
+        let messages = (0..50).map(|group| Message::new("t", "").group(group.to_string()));
+        assert!(send_messages(&client, messages).await.iter().all(|it| it.broker() == "a"));
+    });
+}
+
+#[test]
 fn an_upgraded_replica_set_keeps_its_format_until_it_is_finalized() {
     let mut cluster = start_cluster(&["a"]);
     restart_unfinalized(cluster.broker("a"), None);

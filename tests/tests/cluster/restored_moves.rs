@@ -15,7 +15,11 @@ use std::time::Duration;
 const TOPIC: &str = "orders";
 
 fn start_with_topic_on_a(flags: &[&str]) -> Cluster {
-    let topic = any_type(2).on_broker("a");
+    start_with(any_type(2), flags)
+}
+
+fn start_with(topic: TopicSpec, flags: &[&str]) -> Cluster {
+    let topic = topic.on_broker("a");
     let cluster =
         Cluster::builder().brokers(&["a", "b"]).broker_flags(flags).topic_with(topic).start();
     cluster.cli("topic alter orders --fixed").eventually_succeeds();
@@ -213,7 +217,8 @@ fn a_target_whose_source_has_no_trash_skips_the_offsets_and_reports_the_loss() {
 
 #[test]
 fn the_trash_is_a_conflict_while_it_has_the_only_copy() {
-    let cluster = start_with_topic_on_a(&[]);
+    // A topic of another type would raise the data format.
+    let cluster = start_with(any_type(2).message_type(MessageType::Fifo), &[]);
     cluster.send_numbered(TOPIC, 500);
     let backup = back_up(&cluster, "b");
     // As 0.4.0 has left it: the target may not record a restore.

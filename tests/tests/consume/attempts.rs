@@ -51,3 +51,20 @@ fn orderly_result_attempts_carry_over_to_the_next_owner() {
     assert_eq!(seen.bodies_and_attempts(), expected);
     cluster.shut_down();
 }
+
+#[test]
+fn by_default_a_failing_message_holds_up_its_message_group_and_is_reported() {
+    let cluster = Cluster::single().topic("orders", 1).start();
+    let seen = DeliveryLog::default();
+    cluster.run(async |client| {
+        send_bodies(&client, "orders", ["never", "b"]).await;
+        let consumer = start_member(&client, Duration::from_millis(1), &seen).await;
+        eventually("more attempts than the default of 16", || seen.records().len() > 20);
+        let describe = cluster.cli(&format!("group describe {GROUP} --late-after 1s"));
+        describe.eventually(|output| output.stderr.contains("holds up its message group"));
+        assert!(seen.records().iter().all(|it| it.body() == b"never"));
+        cluster.cli(&format!("group alter {GROUP} --max-attempts 5")).succeeds();
+        eventually("the one behind", || seen.records().iter().any(|it| it.body() == b"b"));
+        consumer.close(CLOSE_TIMEOUT).await.unwrap();
+    });
+}

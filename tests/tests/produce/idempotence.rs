@@ -12,11 +12,11 @@ use std::time::Duration;
 
 /// promise: ack-is-durable
 #[test]
-fn an_idempotent_producer_leaves_no_duplicates_across_kills() {
+fn a_default_producer_leaves_no_duplicates_across_kills() {
     let kills = ringmq_tests::rounds("RINGMQ_IDEMPOTENT_KILLS", 8, 100);
     let cluster = Cluster::builder().broker("broker-a").topic("orders", 4).start();
     let (client, runtime) = (cluster.client(), cluster.runtime());
-    let producer = client.producer("shop").idempotent(true).timeout(WAIT_TIMEOUT);
+    let producer = client.producer("shop").timeout(WAIT_TIMEOUT);
     let producer = runtime.block_on(producer.build()).unwrap();
     let sent = Arc::new(AtomicU64::new(0));
     let should_stop = Arc::new(AtomicBool::new(false));

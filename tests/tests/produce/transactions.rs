@@ -36,7 +36,7 @@ fn a_message_is_delivered_only_after_its_commit() {
         let message = |body: &str| {
             Message::new("orders", body.to_owned()).tag("paid").key("42").property("region", "eu")
         };
-        let paid = producer.begin(message("paid").group("customer 7")).await.unwrap();
+        let paid = producer.begin(message("paid")).await.unwrap();
         let failed = producer.begin(message("failed")).await.unwrap();
         let unresolved = producer.begin(message("waits")).await.unwrap();
         assert_eq!(stored_bodies(client, "orders").await, [""; 0]);
@@ -58,7 +58,7 @@ fn a_message_is_delivered_only_after_its_commit() {
             (record.body(), record.tag(), record.keys()),
             (&b"paid"[..], Some("paid"), vec!["42"])
         );
-        assert_eq!((record.group(), record.message_id()), (Some("customer 7"), paid.message_id()));
+        assert_eq!(record.message_id(), paid.message_id());
         assert_eq!(record.deliver_at(), None);
         consumer.close(WAIT_TIMEOUT).await.unwrap();
 
@@ -76,6 +76,17 @@ fn a_message_is_delivered_only_after_its_commit() {
         let brokers = client.admin().brokers().await.unwrap();
         let topics = client.admin().topic_figures(&brokers[0]).await.unwrap();
         assert_eq!(topics.iter().find(|stats| stats.topic == "orders").unwrap().pending, 3);
+    });
+}
+
+#[test]
+fn a_transaction_is_refused_a_message_group_whose_order_it_would_not_keep() {
+    with_cluster(cluster_with_topic(MessageType::Transaction), async |_, client| {
+        let producer = transactional_producer(client, Resolution::Commit).await;
+        let error = producer.begin(Message::new("orders", "x").group("ada")).await.unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Invalid);
+        assert!(error.to_string().contains("cannot have a message group"), "{error}");
+        assert!(open_transactions(client).await.is_empty());
     });
 }
 

@@ -153,12 +153,16 @@ fn verdict(
 }
 
 #[test]
-fn the_checker_finds_each_violated_guarantee_and_allows_duplicates() {
+fn the_checker_finds_each_violated_guarantee_and_allows_repeated_deliveries() {
     let all = [0, 3, 6];
     let clean = || ChaosFindings { acknowledged: 3, ..ChaosFindings::default() };
     for kind in TrafficKind::ALL {
         // The sends of 9 and 12 failed, and 2 is in another message group.
-        assert_eq!(verdict(kind, &[0, 3, 0, 6, 12, 9, 2], &[0, 3, 6, 3, 6], None), clean());
+        assert_eq!(verdict(kind, &[0, 3, 6, 12, 9, 2], &[0, 3, 6, 3, 6], None), clean());
+        assert_eq!(
+            verdict(kind, &[0, 3, 3, 6], &all, None),
+            ChaosFindings { stored_twice: vec![(kind, 3)], ..clean() }
+        );
         assert_eq!(
             verdict(kind, &[0, 6], &all, None),
             ChaosFindings { lost: vec![(kind, 3)], ..clean() }

@@ -55,7 +55,8 @@ fn corrupt_newest_message(fixture: &BackupFixture) -> String {
 
 #[test]
 fn the_data_time_advances_for_an_idle_slave_and_stands_while_it_is_cut_off_or_stopped() {
-    let cluster = Cluster::builder().replica_set("a", 2).proxies().topic("orders", 2).start();
+    let cluster = Cluster::builder().replica_set("a", 2).broker_flags(&["--min-in-sync=1"]);
+    let cluster = cluster.proxies().topic("orders", 2).start();
     let [master, slave] = cluster.replicas("a") else { panic!("there are two replicas") };
     let store = FakeS3::start(0);
     let host =

@@ -96,7 +96,7 @@ fn each_topic_has_its_own_retention_time() {
 /// promise: keeps-unread
 #[test]
 fn a_group_that_is_down_for_days_loses_messages_only_to_a_set_retention_and_doctor_says_so() {
-    let cluster = Cluster::single().broker_flags(&["--clock-hold=0"]).build();
+    let cluster = Cluster::single().broker_flags(&["--clock-hold=0s"]).build();
     let broker = cluster.first_broker();
     broker.set_env("LD_PRELOAD", wrong_clock_library(cluster.directory()));
     broker.set_env("CLOCK_ERROR_SECONDS", (-4 * 86_400).to_string());

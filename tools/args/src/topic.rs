@@ -33,9 +33,8 @@ pub enum TopicVerb {
     ///
     /// For a group's dead-letter topic (%DLQ%GROUP), only the retention can change.
     ///
-    /// When the number of queues changes, the next messages of a message group may go to another
-    /// queue and be consumed before earlier ones. A fixed topic gets more queues with
-    /// `topic grow`.
+    /// Added queues get no message groups. The message groups of removed queues go to other queues,
+    /// where new messages can overtake earlier ones. A fixed topic gets more queues with `topic grow`.
     #[command(
         mut_args(super::strip_default_from_help),
         // An existing topic cannot get it.

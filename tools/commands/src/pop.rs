@@ -223,7 +223,13 @@ async fn report_unacknowledged(attempts: &[u32], args: &GroupPopArgs, client: &C
         );
         return;
     };
-    let attempts_max = u32::from(group.settings.max_attempts);
+    let described = client.admin().describe_topic(&args.topic).await.unwrap_or_default();
+    let is_fifo = described.iter().any(|it| it.message_type == ringmq::MessageType::Fifo);
+    let limit = ringmq_schema::limits::attempt_limit(
+        group.settings.max_attempts,
+        is_fifo || group.settings.orderly,
+    );
+    let attempts_max = limit.map_or(u32::MAX, u32::from);
     let last = attempts.iter().filter(|attempt| **attempt >= attempts_max).count() as u64;
     let redelivered = attempts.len() as u64 - last;
     if redelivered > 0 {

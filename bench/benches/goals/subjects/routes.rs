@@ -227,6 +227,7 @@ fn registrations(
                 deleted: false,
                 latest_per_key: false,
                 layout: None,
+                ordering_layout: None,
                 growths: None,
             };
             TopicRegistration::create(fbb, &args)

@@ -30,6 +30,7 @@ struct GroupTopicProgress {
     topic: u32,
     names: (String, String),
     queues: Vec<QueueProgress>,
+    ordered_attempts: Vec<u16>,
     attempts: DeliveryAttemptCounts,
     is_blocked: bool,
 }
@@ -70,9 +71,11 @@ pub(crate) fn list_progress(
     let mut parts: Vec<GroupTopicProgress> = Vec::new();
     for (group, queue) in keys.into_iter().take(QUEUES_MAX) {
         let Some(found) = progress_of(cx, lags, (group, queue)) else { continue };
+        let ordered_attempts = ordered_attempts_at(cx, (group, queue), found.committed());
         match parts.last_mut() {
             Some(part) if (part.group, part.topic) == (group, queue.topic) => {
                 part.queues.push(found);
+                part.ordered_attempts.push(ordered_attempts);
                 part.is_blocked |= cx.is_blocked_by_unmatched(group, queue);
             }
             _ => {
@@ -95,6 +98,7 @@ pub(crate) fn list_progress(
                     names,
                     attempts,
                     queues: vec![found],
+                    ordered_attempts: vec![ordered_attempts],
                     is_blocked: cx.is_blocked_by_unmatched(group, queue),
                 });
             }
@@ -116,6 +120,7 @@ pub(crate) fn list_progress(
                 recent_attempts: part.attempts.total,
                 recent_failures: part.attempts.failed,
                 blocked: part.is_blocked,
+                ordered_attempts: Some(fbb.create_vector(&part.ordered_attempts)),
             };
             groups.push(GroupProgress::create(fbb, &args));
         }
@@ -123,6 +128,13 @@ pub(crate) fn list_progress(
         ListProgressAnswer::create(fbb, &ListProgressAnswerArgs { groups, next: next.as_ref() })
     });
     Ok(())
+}
+
+/// The attempts of a queue's first unfinished message, if it is delivered in order. Otherwise 0.
+fn ordered_attempts_at(cx: &ShardContext, (group, id): GroupQueueKey, offset: u64) -> u16 {
+    let popped = cx.state.pops.get(group, id).and_then(|it| it.message(offset));
+    let popped = popped.filter(|it| it.ordering_key_hash != 0).map_or(0, |it| it.attempt);
+    popped.max(cx.state.offsets.get(group, id).failed_attempts)
 }
 
 /// Returns a group's progress in a queue, or `None` if the queue never had a message.

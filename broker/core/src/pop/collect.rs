@@ -179,7 +179,7 @@ impl PendingPops {
                 if offset >= cx.state.queues.at(collector.queue(queue_index).slot).visible_end {
                     return true;
                 }
-                let is_exhausted = flight.attempt >= cx.max_attempts(group);
+                let is_exhausted = flight.is_out_of_attempts(cx.max_attempts(group));
                 let is_examined = !is_exhausted
                     && (collector.pending.keep_unmatched_filter_id.is_some()
                         || flight.is_unclaimed());
@@ -271,7 +271,7 @@ impl PendingPops {
         let attempt = earlier_attempts.saturating_add(1);
         let is_suspect = flight.attempt > 0
             && collector.pending.isolates_suspects
-            && attempt >= cx.max_attempts(group)
+            && InFlightMessage { attempt, ..flight }.is_out_of_attempts(cx.max_attempts(group))
             && cx.state.pops.get(group, id).and_then(|it| it.note(offset))
                 != Some(DeliveryNote::Failed);
         let flight = InFlightMessage {

@@ -23,7 +23,7 @@ const TOPIC_PENDING_BACKOFF_MS: i64 = 1_000;
 const NO_TOPIC_BACKOFF_MS: i64 = 3_600_000;
 
 impl ShardContext {
-    /// Maximum deliveries of one message to a group. Nothing else decides this.
+    /// The group's setting for the deliveries of one message. Consumers cannot override it.
     pub(crate) fn max_attempts(&self, group: u32) -> u16 {
         let group = self.state.registry.group(group);
         group.map_or(ATTEMPTS_MAX_DEFAULT, |group| group.settings.max_attempts)

@@ -198,7 +198,7 @@ impl PendingPops {
             // An earlier holder may still have the message. A dead letter is moved when it is the
             // first of its lane.
             if flight.invisible_until_ms > collector.now_ms
-                || flight.attempt >= cx.max_attempts(lane.group)
+                || flight.is_out_of_attempts(cx.max_attempts(lane.group))
             {
                 break;
             }

@@ -3,15 +3,17 @@
 use crate::context::ShardContext;
 use crate::context::deferred::PendingProduceAck;
 use crate::peer::QueueId;
-use crate::request::{ReplyTo, RequestError, RequestResult, request_error};
+use crate::request::{ReplyTo, RequestError, request_error};
 use crate::state::sequences::{DuplicateCheck, StoredBatch};
 use ringmq_schema::error::Status;
-use ringmq_schema::record::{self, RecordHeader};
+use ringmq_schema::produce::Produce;
+use ringmq_schema::record::RecordHeader;
+use ringmq_schema::tables::{has_fences, has_produce_flag};
 use ringmq_schema::zerocopy::FromBytes;
 
-/// At `max_idempotent_producers`, producers that have been idle for this long make room. Most are
-/// short-lived processes that have ended, and retries stop long before.
-const CROWDED_MEMORY_MS: u64 = 300_000;
+/// At `max_idempotent_producers`, one in this many entries is evicted, so that the search for the
+/// oldest ones is rare.
+const EVICTED_ONE_IN: usize = 16;
 
 /// The producer id and sequence number of a batch.
 #[derive(Debug, Clone, Copy)]
@@ -21,35 +23,16 @@ pub(super) struct ProducerSequence {
 }
 
 /// Reads the sequence of a validated batch; `None`: its producer is not idempotent.
-#[inline(always)] // Most producers are not idempotent.
-pub(super) fn sequence_of(batch: &[u8]) -> Result<Option<ProducerSequence>, RequestError> {
-    let Ok((header, _)) = RecordHeader::ref_from_prefix(batch) else { return Ok(None) };
-    let producer = header.producer_id.get();
-    if producer == 0 {
-        return Ok(None);
-    }
-    check_uniform_sequence(batch, producer, header.producer_sequence.get()).map(Some)
-}
-
-#[cold]
-fn check_uniform_sequence(
-    batch: &[u8],
-    producer: u64,
-    number: u32,
-) -> Result<ProducerSequence, RequestError> {
-    let is_other = |header: &RecordHeader| {
-        (header.producer_id.get(), header.producer_sequence.get()) != (producer, number)
-    };
-    if let Some(at) = record::records(batch).flatten().position(|found| is_other(found.header)) {
-        let text = format!("record {at} of the batch has another producer id or sequence");
-        return Err(request_error(Status::BadRecord, text));
-    }
-    Ok(ProducerSequence { producer_id: producer, sequence_number: number })
+#[inline(always)]
+pub(super) fn sequence_of(batch: &[u8]) -> Option<ProducerSequence> {
+    let (header, _) = RecordHeader::ref_from_prefix(batch).ok()?;
+    let producer_id = header.producer_id.get();
+    let sequence_number = header.producer_sequence.get();
+    (producer_id != 0).then_some(ProducerSequence { producer_id, sequence_number })
 }
 
 impl ShardContext {
     /// Returns the stored copy of this batch, if there is one. Otherwise checks that it may be stored.
-    #[cold]
     pub(super) fn find_duplicate(
         &mut self,
         queue: QueueId,
@@ -69,29 +52,22 @@ impl ShardContext {
             }
             DuplicateCheck::New => {}
         }
-        self.check_fences(queue, table)?;
-        self.check_producer_limit(queue, producer)?;
+        if has_fences(table) {
+            self.check_fences(queue, table)?;
+        }
+        self.make_space_for_producer(queue, producer);
         Ok(None)
     }
 
-    pub(super) fn check_producer_limit(&mut self, queue: QueueId, producer: u64) -> RequestResult {
+    /// Evicts the producers that have been idle longest if the table is full. Most are processes that
+    /// have ended, and a retry follows its first attempt within seconds.
+    pub(super) fn make_space_for_producer(&mut self, queue: QueueId, producer: u64) {
         let max = self.config.idempotent_producers;
-        if self.state.sequences.len() >= max && !self.state.sequences.contains(queue, producer) {
-            self.forget_producers_idle_for(
-                self.config.idempotence_memory_ms.min(CROWDED_MEMORY_MS),
-            );
-            if self.state.sequences.len() >= max {
-                let text = format!(
-                    "shard {} of broker {} remembers {max} idempotent producers and queues, the most allowed (max_idempotent_producers)",
-                    self.config.shard, self.config.broker
-                );
-                return Err(RequestError {
-                    retry_after_ms: 1000,
-                    ..request_error(Status::Busy, text)
-                });
-            }
+        let sequences = &mut self.state.sequences;
+        if sequences.len() >= max && !sequences.contains(queue, producer) {
+            let kept = max - max.div_ceil(EVICTED_ONE_IN);
+            sequences.evict_oldest(sequences.len() - kept, self.log.clock_ms(self.now));
         }
-        Ok(())
     }
 
     /// Acknowledges a batch whose first copy is stored, or being written.
@@ -131,10 +107,7 @@ impl ShardContext {
 
     /// Forgets producers that have sent nothing for a while.
     pub(crate) fn forget_idle_producers(&mut self) {
-        self.forget_producers_idle_for(self.config.idempotence_memory_ms);
-    }
-
-    fn forget_producers_idle_for(&mut self, memory_ms: u64) {
+        let memory_ms = self.config.idempotence_memory_ms;
         // Uses the log's clock: after a jump of the wall clock, all producers would seem idle.
         let since_ms = self.log.clock_ms(self.now).saturating_sub_unsigned(memory_ms);
         self.state.sequences.expire_idle_producers(since_ms);
@@ -146,6 +119,7 @@ impl ShardContext {
         &mut self,
         queue: QueueId,
         sequence: Option<ProducerSequence>,
+        table: &[u8],
         offset: u64,
         position: u64,
     ) {
@@ -154,6 +128,10 @@ impl ShardContext {
             return;
         };
         let batch = StoredBatch { sequence: number, offset, position };
-        self.state.sequences.add(queue, producer, batch, self.log.clock_ms(self.now));
+        let history = self.state.sequences.add(queue, producer, batch, self.log.clock_ms(self.now));
+        // The log need not have this: a restart or failover ends the connections of the late copies.
+        if has_produce_flag(table, Produce::VT_ENDS_EARLIER) {
+            history.reject_below(number);
+        }
     }
 }

@@ -17,7 +17,6 @@ use ringmq_schema::error::Status;
 use ringmq_schema::limits::FENCES_MAX;
 use ringmq_schema::produce::{Fence, Produce, ProduceAnswer, ProduceAnswerArgs};
 use ringmq_schema::record::RecordKind;
-use ringmq_schema::tables::has_fences;
 
 fn parse_fences(table: &[u8]) -> Result<impl Iterator<Item = &Fence>, RequestError> {
     let fences = parse_table::<Produce<'_>>(table)?.fences().unwrap_or_default();
@@ -34,9 +33,6 @@ impl ShardContext {
     #[cold]
     #[inline(never)]
     pub(super) fn check_fences(&self, queue: QueueId, table: &[u8]) -> RequestResult {
-        if !has_fences(table) {
-            return Ok(());
-        }
         let Some(at) =
             parse_fences(table)?.position(|fence| self.is_fence_epoch_outdated(queue, fence))
         else {
@@ -70,7 +66,7 @@ impl ShardContext {
             if self.is_fence_epoch_outdated(queue, fence) {
                 continue;
             }
-            self.check_producer_limit(queue, fence.sender())?;
+            self.make_space_for_producer(queue, fence.sender());
             let last_ms = self.log.clock_ms(now);
             let sent = ProducerHistory {
                 min_sequence: fence.epoch(),

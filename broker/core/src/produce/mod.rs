@@ -55,6 +55,7 @@ impl ShardContext {
         let mut bytes = 0;
         let mut delays = BatchDelaySummary::default();
         let mut all_flags = 0;
+        let mut first_sequence = None;
         for found in record::records(batch) {
             let found = found.map_err(|e| request_error(Status::BadRecord, e.to_string()))?;
             let header = found.header;
@@ -99,6 +100,10 @@ impl ShardContext {
             // Only the broker counts attempts: otherwise a message could arrive with none left.
             if header.attempts.get() != 0 {
                 return reject("says that it was delivered before");
+            }
+            let sequence = (header.producer_id.get(), header.producer_sequence.get());
+            if *first_sequence.get_or_insert(sequence) != sequence {
+                return reject("has another producer id or sequence");
             }
             delays.count_record(header.deliver_ms.get());
             all_flags |= flags;
@@ -202,7 +207,7 @@ pub(crate) fn produce(
     } else {
         Vec::new()
     };
-    let sequence = sequence_of(frame.records)?;
+    let sequence = sequence_of(frame.records);
     let is_limited = settings.send_rate > 0;
     if let Some(sequence) = sequence
         && let Some(batch) = cx.find_duplicate(id, sequence, frame.table)?
@@ -232,7 +237,7 @@ pub(crate) fn produce(
     if is_delayed || delays.is_half() {
         let (position, end) =
             append_delayed_or_half(cx, timers, transactions, frame.records, durable, &delays, out)?;
-        cx.record_sequence(id, sequence, record::NO_OFFSET, position);
+        cx.record_sequence(id, sequence, frame.table, record::NO_OFFSET, position);
         if delays.is_half() {
             cx.count_messages(records, frame.records.len());
             cx.acknowledge_half(reply_to, position, end);
@@ -262,7 +267,7 @@ pub(crate) fn produce(
     })?;
     assert!(cx.state.queues.at(slot).next == end_offset, "each record has got one offset");
     cx.finish_append(slot, begun, end, durable);
-    cx.record_sequence(id, sequence, base_offset, position);
+    cx.record_sequence(id, sequence, frame.table, base_offset, position);
     if !keys.is_empty() {
         cx.update_compacted_keys(id.topic, position, frame.records, keys);
     }

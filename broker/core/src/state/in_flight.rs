@@ -62,6 +62,12 @@ impl InFlightMessage {
     pub(crate) fn is_unclaimed(&self) -> bool {
         self.invisible_until_ms == i64::MIN && self.ordering_key_hash == 0
     }
+
+    /// Whether its last attempt has begun, in a group with this setting.
+    pub(crate) fn is_out_of_attempts(&self, max_attempts: u16) -> bool {
+        ringmq_schema::limits::attempt_limit(max_attempts, self.ordering_key_hash != 0)
+            .is_some_and(|limit| self.attempt >= limit)
+    }
 }
 
 /// What is known of a message's latest delivery. It is not logged: without it, a message is only
@@ -201,7 +207,7 @@ impl QueuePopState {
     }
 
     fn is_exhausted(&self, message: &InFlightMessage) -> bool {
-        self.attempts_max > 0 && message.attempt >= self.attempts_max
+        self.attempts_max > 0 && message.is_out_of_attempts(self.attempts_max)
     }
 
     /// Whether a message of this lane is in flight.

@@ -26,10 +26,27 @@ pub(crate) struct StoredBatch {
 pub(crate) struct ProducerHistory {
     /// Sorted by sequence number.
     pub(crate) batches: VecDeque<StoredBatch>,
-    /// Batches with lower sequence numbers are no longer remembered.
+    /// Batches with lower sequence numbers are no longer remembered, and are rejected.
     pub(crate) min_sequence: u32,
     /// When the last batch was stored.
     pub(crate) last_ms: i64,
+}
+
+impl ProducerHistory {
+    /// The index of the batch with this sequence number, or where it belongs.
+    fn search(&self, sequence: u32) -> Result<usize, usize> {
+        // Nearly every batch is the newest.
+        if self.batches.back().is_none_or(|last| last.sequence < sequence) {
+            return Err(self.batches.len());
+        }
+        self.batches.binary_search_by_key(&sequence, |batch| batch.sequence)
+    }
+
+    /// Forgets the batches below this sequence number, and lets no other be stored below it.
+    pub(crate) fn reject_below(&mut self, sequence: u32) {
+        self.min_sequence = self.min_sequence.max(sequence);
+        while self.batches.pop_front_if(|batch| batch.sequence < sequence).is_some() {}
+    }
 }
 
 /// Whether an incoming batch is already stored.
@@ -65,7 +82,7 @@ impl ProducerSequences {
         let Some(history) = self.histories.get(&(queue, producer)) else {
             return DuplicateCheck::New;
         };
-        match history.batches.binary_search_by_key(&sequence, |batch| batch.sequence) {
+        match history.search(sequence) {
             Ok(at) => DuplicateCheck::Stored(history.batches[at]),
             Err(_) if sequence < history.min_sequence => DuplicateCheck::TooOld,
             Err(_) => DuplicateCheck::New,
@@ -73,14 +90,17 @@ impl ProducerSequences {
     }
 
     /// Records a stored batch. Replay calls this for each of its records: the first one counts.
-    pub(crate) fn add(&mut self, queue: QueueId, producer: u64, batch: StoredBatch, at_ms: i64) {
+    pub(crate) fn add(
+        &mut self,
+        queue: QueueId,
+        producer: u64,
+        batch: StoredBatch,
+        at_ms: i64,
+    ) -> &mut ProducerHistory {
         let history = self.histories.entry((queue, producer)).or_default();
         history.last_ms = history.last_ms.max(at_ms);
-        if batch.sequence < history.min_sequence {
-            return;
-        }
-        if let Err(at) =
-            history.batches.binary_search_by_key(&batch.sequence, |known| known.sequence)
+        if batch.sequence >= history.min_sequence
+            && let Err(at) = history.search(batch.sequence)
         {
             history.batches.insert(at, batch);
         }
@@ -88,6 +108,7 @@ impl ProducerSequences {
             let oldest = history.batches.pop_front();
             history.min_sequence = oldest.map_or(0, |batch| batch.sequence.saturating_add(1));
         }
+        history
     }
 
     /// Restores a producer's history from a snapshot.
@@ -106,6 +127,21 @@ impl ProducerSequences {
     /// Forgets producers that have sent nothing since this time.
     pub(crate) fn expire_idle_producers(&mut self, ms: i64) {
         self.histories.retain(|_, history| history.last_ms >= ms);
+    }
+
+    /// Forgets this many of the producers that have been idle longest. The cursors of moves have a time
+    /// in the future, and stay.
+    #[cold]
+    pub(crate) fn evict_oldest(&mut self, count: usize, now_ms: i64) {
+        let all = self.histories.iter().map(|(key, history)| (history.last_ms, *key));
+        let mut idle = Vec::from_iter(all.filter(|(last_ms, _)| *last_ms <= now_ms));
+        if count < idle.len() {
+            idle.select_nth_unstable(count);
+            idle.truncate(count);
+        }
+        for (_, key) in idle {
+            self.histories.remove(&key);
+        }
     }
 
     /// The histories of a queue, from this producer on.
@@ -159,6 +195,20 @@ mod tests {
         // Replay may read a batch again.
         table.add(QUEUE, 7, batch(1), 1);
         assert_eq!(table.check_duplicate(QUEUE, 7, 1), DuplicateCheck::TooOld);
+    }
+
+    #[test]
+    fn eviction_takes_the_oldest_producers_and_never_the_cursor_of_a_move() {
+        let mut table = ProducerSequences::default();
+        for (producer, last_ms) in [(1, 30), (2, 10), (3, 1000), (4, 20)] {
+            table.add(QUEUE, producer, batch(1), last_ms);
+        }
+        let left =
+            |table: &ProducerSequences| Vec::from_iter(table.iter_queue(QUEUE, 0).map(|it| it.0));
+        table.evict_oldest(2, 30);
+        assert_eq!(left(&table), [1, 3]);
+        table.evict_oldest(2, 30);
+        assert_eq!(left(&table), [3]);
     }
 
     #[test]

@@ -52,6 +52,10 @@ pub(super) fn write_topic(
         name,
         layout,
         growths: growths.map(|bytes| fbb.create_vector(&bytes)),
+        ordering_layout: settings
+            .ordering_layout
+            .as_ref()
+            .map(|it| fbb.create_vector(&it.to_bytes())),
         places: settings.places().write(fbb),
         id,
         version,
@@ -77,9 +81,11 @@ pub(super) fn read_topic(topic: &admin::Topic<'_>) -> Result<TopicSettings, Requ
     let max = limits::QUEUES_PER_TOPIC_MAX;
     let read_queues = topic.read_queues();
     let write_queues = topic.write_queues();
-    let layout = topic.layout().map(|bytes| TopicLayout::from_bytes(bytes.bytes())).transpose();
-    let layout = layout
-        .map_err(|error| request_error(Status::BadRequest, format!("topic {name}: {error}")))?;
+    let [layout, ordering_layout] = [topic.layout(), topic.ordering_layout()].map(|field| {
+        let layout = field.map(|bytes| TopicLayout::from_bytes(bytes.bytes())).transpose();
+        layout.map_err(|error| request_error(Status::BadRequest, format!("topic {name}: {error}")))
+    });
+    let layout = layout?;
     // A broker outside the layout has no queues.
     let allowed = u32::from(layout.is_none())..=max;
     if !allowed.contains(&read_queues) || !allowed.contains(&write_queues) {
@@ -114,6 +120,7 @@ pub(super) fn read_topic(topic: &admin::Topic<'_>) -> Result<TopicSettings, Requ
         first_closing_queue: closes_from,
         latest_per_key: topic.latest_per_key(),
         layout,
+        ordering_layout: ordering_layout?,
         moves: None,
         send_rate: topic.max_send_rate().unwrap_or(0),
         consume_rate: topic.max_consume_rate().unwrap_or(0),
@@ -184,7 +191,9 @@ impl RegistryCoordinator {
     ) -> RequestResult {
         let request = parse_table::<CreateTopic<'_>>(table)?.topic();
         names::check_new_topic(request.name()).map_err(bad_name_error)?;
-        let settings = read_topic(&request)?;
+        let mut settings = read_topic(&request)?;
+        // Finalizing the upgrade gives it to the topic.
+        settings.ordering_layout.take_if(|_| !cx.may_write_format(DataFormat::V0_6));
         let stamp = request.change();
         let shared = request.shared();
         self.check_can_change(cx)?;
@@ -252,6 +261,9 @@ impl RegistryCoordinator {
         cx.check_no_change_in_progress(&settings.name)?;
         if let Some(layout) = settings.layout {
             return self.set_fixed_layout(cx, reply_to, &settings.name, layout, out);
+        }
+        if let Some(layout) = settings.ordering_layout {
+            return self.set_ordering_layout(cx, reply_to, &settings.name, layout, out);
         }
         let topic = find_topic(cx, &settings.name)?;
         let mut settings = topic.settings.with_request(&request, Status::BadRequest)?;
@@ -341,6 +353,29 @@ impl RegistryCoordinator {
                 );
             }
         }
+        Ok(())
+    }
+
+    /// Gives a topic the layout of its message groups, unless it has one or is fixed.
+    fn set_ordering_layout(
+        &mut self,
+        cx: &mut ShardContext,
+        reply_to: ReplyTo,
+        name: &str,
+        layout: TopicLayout,
+        out: &mut Outbox,
+    ) -> RequestResult {
+        let RegisteredTopic { id, version, origin, settings: current, .. } =
+            find_topic(cx, name)?.clone();
+        if current.ordering_layout.is_some() || current.layout.is_some() {
+            self.check_confirmed_by_all_shards(name)?;
+            cx.respond_with_topic(reply_to, id, version, &current, out);
+            return Ok(());
+        }
+        cx.check_format_writable(DataFormat::V0_6)?;
+        let settings = TopicSettings { ordering_layout: Some(layout), ..current.clone() };
+        check_group_topic_change(&current, &settings)?;
+        self.submit_change(cx, origin, RegistryOp::Topic { id, settings }, Some(reply_to), out);
         Ok(())
     }
 

@@ -10,6 +10,7 @@
 //! - a topic is created here only if it belongs on every broker, or is fixed: outside its layout
 //!   it has no queues, and keeps the name taken while its brokers are offline;
 //! - the layout of a fixed topic is adopted regardless of stamps, and sets the number of queues;
+//! - so is the layout of a topic's message groups. Of two different layouts, the greater one wins;
 //! - so are the places of its queues: for each, the highest generation wins;
 //! - a move that only its target knows is cancelled: the copy would hold back retention there;
 //! - a topic that was created again without knowledge of this one shortens no retention here, and
@@ -266,6 +267,7 @@ impl RegistryCoordinator {
             // Ignore a topic that this release would not create.
             match (read_topic(&topic), QueuePlaces::read(topic.places())) {
                 (Ok(mut settings), Ok(places)) if names::check_topic(&settings.name).is_ok() => {
+                    settings.ordering_layout.take_if(|_| !cx.may_write_format(DataFormat::V0_6));
                     let growths = topic.growths().filter(|_| cx.may_write_format(DataFormat::V0_5));
                     if let Some((layout, growths)) = settings.layout.clone().zip(growths) {
                         let Ok(layout) = layout.with_growths_from_bytes(growths.bytes()) else {
@@ -342,6 +344,8 @@ impl RegistryCoordinator {
         {
             ours.settings.latest_per_key &= theirs.settings.latest_per_key;
         }
+        ours.settings.ordering_layout =
+            ours.settings.ordering_layout.take().max(theirs.settings.ordering_layout.clone());
         let layout = theirs.settings.layout.clone().max(ours.settings.layout.clone());
         if let Some(layout) = layout.filter(|_| names::owning_group(name).is_none()) {
             let known = ours.settings.places();

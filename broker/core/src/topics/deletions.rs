@@ -465,6 +465,7 @@ impl TopicOrGroupDefinition<TopicSettings> {
     ) -> TopicOrGroupDefinition<TopicSettings> {
         let mut next = self.into_survivor(tombstone);
         next.settings.layout = None;
+        next.settings.ordering_layout = None;
         next.settings.moves = None;
         next.settings.write_queues = next.settings.write_queues.max(1);
         next.settings.read_queues = next.settings.read_queues.max(1);

@@ -121,3 +121,16 @@ fn a_deleted_topic_takes_its_popped_messages_with_it() {
     let shard = TestShard::open(config(), shard.files.deep_copy());
     assert_eq!(shard.core.metrics().popped_in_flight, 0);
 }
+
+#[test]
+fn by_default_no_attempt_of_an_ordered_message_is_its_last() {
+    let (mut shard, topic, group) = TestShard::with_topic_and_group(config());
+    produce(&mut shard, topic, 0, 2);
+    make_fifo(&mut shard, "orders");
+    let spec = PopSpec::new(group, topic);
+    for attempt in 1..=20 {
+        assert_eq!(attempts(&spec.pop(&mut shard)), [(0, attempt)]);
+        pass_time(&mut shard, u64::from(spec.invisible_ms) + 1);
+    }
+    assert_eq!(shard.core.metrics().dead_letters, 0);
+}

@@ -12,6 +12,7 @@ fn queue(id: u32, delay: u64) -> GroupQueueRow {
         waiting: 11,
         in_flight: 1,
         committed: 5,
+        ordered_attempts: 0,
         max_offset: 16,
         in_rate: 10.0,
         consume_rate: 10.0,

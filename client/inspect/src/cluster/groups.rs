@@ -43,6 +43,8 @@ pub struct GroupQueueRow {
     pub in_flight: u64,
     /// The group has consumed everything before this offset.
     pub committed: u64,
+    /// Delivery attempts of the message at `committed`, if it holds up its message group.
+    pub ordered_attempts: u16,
     /// Offset that the next stored message will get.
     pub max_offset: u64,
     /// Messages per second that arrive in the queue.
@@ -235,6 +237,7 @@ impl GroupTracker {
                 waiting: report.messages,
                 in_flight: report.in_flight,
                 committed: report.committed,
+                ordered_attempts: report.ordered_attempts,
                 max_offset: report.max_offset,
                 in_rate,
                 consume_rate,

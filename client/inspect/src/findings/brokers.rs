@@ -108,7 +108,7 @@ impl BrokerChecker<'_> {
             self.add_finding(FindingKind::ShardFailed, Critical, &text, advice);
         } else if let Some(reason) = shards.iter().find_map(|shard| shard.refuses.as_ref())
             // `check_min_in_sync` reports missing slaves.
-            && (is_full || self.in_sync_below_minimum().is_none())
+            && !(reason.contains("min_in_sync") && self.in_sync_below_minimum().is_some())
         {
             let advice = match is_full {
                 true => self.disk_full_advice(true),

@@ -35,7 +35,7 @@ pub(super) fn check(plan: &AppPlan, entries: &[JournalEntry], findings: &mut Fin
     }
 }
 
-/// Without failed sends, a message group's stored numbers only rise. Returns all that are stored.
+/// A message group's stored numbers only rise. Returns all that are stored.
 fn check_order_and_copies(
     plan: &AppPlan,
     queues: &[Vec<u64>],
@@ -49,16 +49,19 @@ fn check_order_and_copies(
             let group = plan.message_group(id).filter(|_| plan.is_output_fifo());
             let later = group.and_then(|it| latest.get(&it).copied()).filter(|it| *it > id);
             if let Some(later) = later {
-                let exception =
-                    (!acknowledged.contains(&id)).then_some(SafetyException::FailedSend);
+                // A broker cannot tell that one process has given up a send before another began.
+                let is_abandoned =
+                    !acknowledged.contains(&id) && output_sender(later) != output_sender(id);
+                let exception = is_abandoned.then_some(SafetyException::FailedSend);
                 let detail = format!("output {id} is stored after {later}");
                 findings.report_unless(exception, AppViolationKind::Reordered, detail);
             } else if acknowledged.contains(&id) {
                 latest.extend(group.map(|group| (group, id)));
             }
             if !stored.insert(id) {
-                // Sends to a FIFO topic are deduplicated.
-                let may_repeat = group.is_none() && plan.has_fault(output_sender(id));
+                // Only a retry that has left its broker for another is not deduplicated.
+                let may_repeat =
+                    group.is_none() && plan.brokers > 1 && plan.has_fault(output_sender(id));
                 let exception = may_repeat.then_some(SafetyException::SendRetry);
                 let detail = format!("output {id} is stored twice");
                 findings.report_unless(exception, AppViolationKind::Repeated, detail);

@@ -41,11 +41,7 @@ impl DefaultRetention {
     }
 
     /// The online brokers that may apply the short retention during a step.
-    pub(super) fn short_on(
-        &self,
-        event: &JournaledStep<'_>,
-        knowledge: &BrokerKnowledge,
-    ) -> HistoryBrokers {
+    pub(super) fn short_on(&self, knowledge: &BrokerKnowledge) -> HistoryBrokers {
         let brokers = match self.cluster_step {
             _ if !knowledge.topology.setup.has_short_default_retention => HistoryBrokers::new(),
             Some(step) => {

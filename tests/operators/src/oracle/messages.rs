@@ -290,7 +290,7 @@ impl MessageModel {
             }
         }
         self.default_retention.apply(event);
-        let short = self.default_retention.short_on(event, knowledge);
+        let short = self.default_retention.short_on(knowledge);
         for message in self.sent.values_mut().filter(|it| !it.hosts.is_disjoint(&short)) {
             message.allow_expiry(SafetyException::StaleRetention);
         }

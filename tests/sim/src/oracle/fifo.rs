@@ -45,6 +45,7 @@ impl PopOracle {
         before: &[u64],
         now: EventTime,
     ) -> CheckResult {
+        self.ordered_queues.insert((group, one.queue));
         if self.is_reset(group, one.queue) {
             return Ok(());
         }
@@ -76,6 +77,7 @@ impl PopOracle {
         }
         let lasted = 1 + self.crashes + (now_us - until_us) / INVISIBLE_US_MIN;
         let known = self.attempts.get(key).copied().unwrap_or(0);
-        u64::from(known) + lasted.min(self.pops_without_response) >= u64::from(self.max_attempts)
+        u64::from(known) + lasted.min(self.pops_without_response)
+            >= u64::from(self.attempt_limit(key))
     }
 }

@@ -46,6 +46,8 @@ pub struct PopOracle {
     /// The highest attempt seen for each message. After `max_attempts` it is dead-lettered.
     pub(super) attempts: BTreeMap<GroupMessageKey, u16>,
     pub(super) max_attempts: u16,
+    /// The queues that a group pops in order.
+    pub(super) ordered_queues: BTreeSet<(u32, QueueKey)>,
     /// Pops that reached a shard and whose response was not seen.
     pub(super) pops_without_response: u64,
     pub(super) crashes: u64,
@@ -64,6 +66,16 @@ impl PopOracle {
     /// Creates an oracle for groups that deliver a message at most `max_attempts` times.
     pub fn new(max_attempts: u16) -> PopOracle {
         PopOracle { max_attempts, ..PopOracle::default() }
+    }
+
+    /// The default does not limit ordered delivery.
+    pub(super) fn attempt_limit(&self, (group, queue, _): &GroupMessageKey) -> u16 {
+        let is_default = self.max_attempts == ringmq_schema::limits::ATTEMPTS_MAX_DEFAULT;
+        if is_default && self.ordered_queues.contains(&(*group, *queue)) {
+            u16::MAX
+        } else {
+            self.max_attempts
+        }
     }
 
     /// Checks and records a popped message. `delivered` is the time and event at which the request
@@ -97,9 +109,10 @@ impl PopOracle {
         if self.maybe_acked.get(&key).is_some_and(|nonce| *nonce < one.nonce) {
             self.maybe_acked.remove(&key);
         }
+        let limit = self.attempt_limit(&key);
         let tries = self.attempts.entry(key).or_default();
         *tries = one.attempt.max(*tries);
-        if *tries > self.max_attempts {
+        if *tries > limit {
             return violation(format!("{key:?} is handed out too often: {one:?}"));
         }
         let nonce = one.nonce;
@@ -229,7 +242,7 @@ impl PopOracle {
             return Ok(());
         };
         let is_used_up = !held.may_be_released_uncounted
-            && self.attempts.get(&key).is_some_and(|tries| *tries >= self.max_attempts);
+            && self.attempts.get(&key).is_some_and(|tries| *tries >= self.attempt_limit(&key));
         let is_known = !self.clock_jumped && !self.is_reset(key.0, key.1);
         if is_used_up
             && is_known

@@ -47,6 +47,8 @@ const KEY_RATES: u8 = 3;
 const KEY_MOVES: u8 = 4;
 /// Key of the growths of a fixed topic. It follows the layout.
 const KEY_GROWTHS: u8 = 5;
+/// Key of the layout over which message groups are hashed.
+const KEY_ORDERING_LAYOUT: u8 = 6;
 
 /// Tag of a group with a note: as tag 5, with `u32 bytes` and the note before the name.
 const GROUP_WITH_NOTE: u8 = 11;
@@ -107,7 +109,8 @@ pub(crate) fn write_change(change: &RegistryChange) -> Vec<u8> {
         RegistryOp::Topic { id, settings } => {
             let tag = match settings {
                 _ if settings.has_flow_control() || settings.moves.is_some() => TOPIC_WITH_SETTINGS,
-                TopicSettings { layout: Some(_), .. } => TOPIC_WITH_SETTINGS,
+                TopicSettings { layout: Some(_), .. }
+                | TopicSettings { ordering_layout: Some(_), .. } => TOPIC_WITH_SETTINGS,
                 TopicSettings { latest_per_key: true, .. } => COMPACTED_TOPIC,
                 TopicSettings { first_closing_queue: 0, .. } => TOPIC,
                 _ => CLOSING_TOPIC,
@@ -258,6 +261,7 @@ pub(crate) fn read_change(payload: &[u8]) -> Option<RegistryChange> {
                 first_closing_queue: closes_from,
                 latest_per_key: tag == COMPACTED_TOPIC,
                 layout: None,
+                ordering_layout: None,
                 moves: None,
                 send_rate: 0,
                 consume_rate: 0,
@@ -337,8 +341,9 @@ fn write_extended_settings(settings: &TopicSettings, out: &mut Vec<u8>) {
     let rates = [settings.send_rate, settings.consume_rate].map(u32::to_le_bytes);
     let rates = settings.has_flow_control().then(|| (KEY_RATES, rates.concat()));
     let moves = settings.moves.as_ref().map(|moves| (KEY_MOVES, moves.to_bytes()));
-    let all: Vec<(u8, Vec<u8>)> =
-        compaction.into_iter().chain(layout).chain(growths).chain(rates).chain(moves).collect();
+    let ordering = settings.ordering_layout.as_ref().map(|it| (KEY_ORDERING_LAYOUT, it.to_bytes()));
+    let all = [compaction, layout, growths, rates, moves, ordering];
+    let all = Vec::from_iter(all.into_iter().flatten());
     out.push(all.len() as u8);
     for (key, value) in all {
         out.push(key);
@@ -356,6 +361,9 @@ fn read_extended_settings(reader: &mut ByteReader<'_>, settings: &mut TopicSetti
             (KEY_LAYOUT, value) => settings.layout = Some(TopicLayout::from_bytes(value).ok()?),
             (KEY_GROWTHS, value) => {
                 settings.layout = Some(settings.layout.take()?.with_growths_from_bytes(value).ok()?)
+            }
+            (KEY_ORDERING_LAYOUT, value) => {
+                settings.ordering_layout = Some(TopicLayout::from_bytes(value).ok()?)
             }
             (KEY_MOVES, value) => settings.moves = Some(Arc::new(TopicMoves::from_bytes(value)?)),
             (KEY_RATES, value) if value.len() == 8 => {
@@ -455,6 +463,7 @@ mod tests {
             first_closing_queue: 0,
             latest_per_key: false,
             layout: None,
+            ordering_layout: None,
             moves: None,
             send_rate: 0,
             consume_rate: 0,
