@@ -299,6 +299,9 @@ impl Broker {
             // A full disk must not keep the broker from starting.
             tracing::warn!("{error:#}");
         }
+        if !is_slave && handle.state.all_ready() {
+            (0..shards).for_each(|shard| handle.state.data_dir.restored.settle(shard));
+        }
         handle.state.control.set_ready(handle.state.all_ready());
         // This comes last, because applications that wait for the broker need the CPU more.
         handle.placement.keep_memory_prefaulted(executors, ready_bytes);

@@ -7,6 +7,7 @@
 //! DIR/peers                   names of the other brokers; see `control/peer_store.rs`
 //! DIR/lock                    held locked for the life of the process
 //! DIR/complete                empty; every shard has had a log
+//! DIR/restored                queues must jump; see `data_dir/restored.rs`
 //! DIR/caught-up               up to when each log is complete, for backups; see `caught_up.rs`
 //! DIR/learner.toml            the directory is a learner's; `promoted.toml` after its promotion
 //! DIR/probe                   4 KiB, so that each executor finds out what the device can do
@@ -22,6 +23,7 @@
 
 pub(crate) mod learner;
 pub(crate) mod promotion_report;
+pub(crate) mod restored;
 pub(crate) mod salvage;
 
 use crate::config::BrokerConfig;
@@ -30,6 +32,7 @@ use crate::disk::file_check::{check_same_file, missing_file_error};
 use crate::disk::free_space::FreeSpaceByDisk;
 use crate::shard_dirs::{self, ShardPlacement};
 use anyhow::{Context, bail};
+use restored::RestoredShards;
 use ringmq_core::{DataFormat, DiskError};
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File, OpenOptions};
@@ -78,6 +81,7 @@ pub(crate) struct DataDir {
     format: Mutex<DataFormat>,
     format_max: DataFormat,
     log_ids: Vec<u64>,
+    pub(crate) restored: RestoredShards,
     lock: File,
     _shard_locks: Vec<File>,
 }
@@ -146,6 +150,7 @@ impl DataDir {
         let _shard_locks = places.open(identity.shards)?;
         Ok(DataDir {
             path: path.to_owned(),
+            restored: RestoredShards::read(path, identity.shards)?,
             identity,
             format,
             format_max,
@@ -252,6 +257,7 @@ impl DataDir {
 }
 
 pub(crate) fn lock(path: &Path) -> anyhow::Result<File> {
+    restored::mark_if_never_locked(path)?;
     let name = path.join(LOCK);
     let mut file = OpenOptions::new()
         .create(true)

@@ -194,6 +194,7 @@ pub use record::{Origin, Record};
 pub use registration::{ClientInfo, RegisteredClient};
 pub use replies::Reply;
 pub use ringmq_schema::error::Status;
+pub use ringmq_schema::jumps::OffsetJumps;
 pub use route::{BrokerRoute, TopicRoute};
 #[cfg(feature = "tls")]
 pub use tls::Tls;

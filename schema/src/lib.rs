@@ -30,6 +30,7 @@ pub mod field_ids;
 pub mod fields;
 pub mod frame;
 pub mod growth;
+pub mod jumps;
 pub mod known_logs;
 pub mod layout;
 pub mod limits;

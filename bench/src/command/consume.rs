@@ -35,7 +35,7 @@ pub(super) async fn run(args: &ConsumeArgs) -> anyhow::Result<u8> {
     }
     let session = BenchSession::open(&args.target, false).await?;
     let queues = session.queue_stats().await?;
-    let stored: u64 = queues.iter().map(|q| q.max_offset - q.min_offset).sum();
+    let stored: u64 = queues.iter().map(|q| q.messages()).sum();
     let expected = args.count.unwrap_or(stored).min(stored);
     if expected == 0 {
         bail!("the topic {} is empty", session.topic());

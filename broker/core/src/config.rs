@@ -1,7 +1,9 @@
 //! Settings, limits and metrics of a shard.
 
+mod host_stats;
 mod replication;
 
+pub use host_stats::HostStats;
 pub use replication::{ElectedEpoch, InSyncMember, InSyncSet, ReplicationConfig, ReplicationMode};
 
 use crate::discard::MessagesByDiscardReason;
@@ -70,6 +72,8 @@ pub struct ShardConfig {
     pub format: DataFormat,
     /// The newest format that may be written. Finalizing an upgrade raises it.
     pub format_max: DataFormat,
+    /// The log may have lost its end, as in a restore, so a master lets its queues jump.
+    pub is_restored: bool,
     /// State of the rate limits of topics and groups, which all shards of a broker share.
     pub rates: Arc<MessageRateLimiters>,
     /// Name of the broker.
@@ -313,6 +317,7 @@ impl ShardConfig {
             log_id,
             format: DataFormat::FIRST,
             format_max: DataFormat::NEWEST,
+            is_restored: false,
             rates: Arc::default(),
             broker: "broker-a".to_owned(),
             flush: FlushMode::Sync,
@@ -424,9 +429,6 @@ fn segments_grow_with_the_log() {
     assert_eq!(segment_bytes_at(5 * 4096, 4096, 1 << 40), 4 * 4096);
     assert_eq!(segment_bytes_at(0, 8192, 4096), 4096);
 }
-
-mod host_stats;
-pub use host_stats::HostStats;
 
 /// Metrics of one shard since it was opened; the runtime publishes them.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

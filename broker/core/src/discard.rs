@@ -104,7 +104,7 @@ pub struct DiscardedMessages {
     pub name: String,
     /// Why the data is discarded.
     pub reason: DiscardReason,
-    /// The messages, without queues that have none.
+    /// The messages, without queues that have none. A queue has a further row after each jump.
     pub queues: Vec<DiscardedQueue>,
     /// The committed offsets at that time.
     pub offsets: Vec<DiscardedCommittedOffset>,

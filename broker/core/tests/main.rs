@@ -29,6 +29,7 @@ mod lookups;
 mod min_in_sync;
 mod offline;
 mod offline_peers;
+mod offset_jumps;
 mod pop;
 mod read_ahead;
 mod repairs;

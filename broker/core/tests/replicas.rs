@@ -403,6 +403,7 @@ fn a_partitioned_master_acknowledges_nothing() {
     let slave = InSyncMember { replica_number: 1, disk_id: 901, is_controller_approved: true };
     let elected = ElectedEpoch {
         epoch: 9,
+        loss_epoch: 0,
         in_sync: InSyncSet { version: 1, members: vec![slave] },
         is_alone: false,
     };

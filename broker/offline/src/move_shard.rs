@@ -17,7 +17,7 @@ use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use indicatif::ProgressBar;
-use ringmq_broker::file_names::{IDENTITY, LOCK, shard_name};
+use ringmq_broker::file_names::{IDENTITY, LOCK, RESTORED, shard_name};
 use rustix::fs::{Advice, CWD, FlockOperation, RenameFlags};
 
 use crate::copy::{sync, write_error};
@@ -76,6 +76,11 @@ pub fn move_shard(
 fn lock_data_directory(data_dir: &Path, shard: &Path) -> Result<File, OfflineError> {
     let path = data_dir.join(LOCK);
     let is_new = !path.exists();
+    if is_new {
+        // Without a lock file, a broker would have known that the directory is restored.
+        crate::copy::write_file_durably(RESTORED, b"", data_dir)?;
+        copy_owner(&data_dir.join(RESTORED), &fs::metadata(data_dir)?)?;
+    }
     let file = File::options().create(true).append(true).open(&path);
     let file = file.map_err(|error| read_error(&path, &error))?;
     if is_new {

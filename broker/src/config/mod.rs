@@ -517,6 +517,7 @@ impl BrokerConfig {
             log_id,
             format: ringmq_core::DataFormat::FIRST,
             format_max: ringmq_core::DataFormat::NEWEST,
+            is_restored: false,
             rates: Default::default(),
             broker: self.broker.clone(),
             flush: self.flush,

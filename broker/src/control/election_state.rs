@@ -287,7 +287,10 @@ impl ControlPlaneState {
         let has_lost_lease = views.iter().any(|view| view.is_master && view.is_lease_expired);
         if has_lost_lease {
             let in_sync = InSyncSet { version: 1, members: Vec::new() };
-            let next = RestartRole::Master(ElectedEpoch { epoch, in_sync, is_alone: true }, 0);
+            let next = RestartRole::Master(
+                ElectedEpoch { epoch, loss_epoch: 0, in_sync, is_alone: true },
+                0,
+            );
             lock(&self.elections.next_role).get_or_insert(next);
         }
         has_lost_lease

@@ -7,7 +7,7 @@
 //! - the broker refuses the directory until the last step, and an interrupted run can be repeated.
 
 use super::{
-    DataDir, DataDirIdentity, IDENTITY, lock, parse_identity, parse_log_ids, random_id,
+    DataDir, DataDirIdentity, IDENTITY, lock, parse_identity, parse_log_ids, random_id, restored,
     write_identity,
 };
 use crate::directory::{create_private_dir, replace_file, sync_ancestors, sync_directory};
@@ -154,6 +154,7 @@ impl SalvagePlan {
             replace().with_context(|| format!("cannot replace {}", entry.display()))?;
         }
         sync_ancestors(&self.path.join(IDENTITY))?;
+        restored::mark_shards(&self.path, self.identity.shards, &self.lost_shards)?;
         write_identity(&self.path, &self.identity)?;
         let complete = self.path.join(COMPLETE);
         if !self.lost_shards.is_empty() && complete.exists() {

@@ -134,11 +134,16 @@ fn promote(executor: &Executor, force: bool) -> RoleChangeResult {
     };
     let published = state.control.published_metrics().into_iter().enumerate();
     let mut stats = published.map(|(shard, published)| stats(shard, published.stats));
-    if !force && stats.any(|it| it.is_in_doubt || it.seen_elsewhere_bytes > 0) {
+    let may_be_behind = stats.any(|it| it.is_in_doubt || it.seen_elsewhere_bytes > 0);
+    if may_be_behind && !force {
         let text = "this slave was paused, restarted or behind when it last heard from its master, \
                     and may be missing acknowledged messages: promote another one, or start the \
                     old master again";
         return Err((Status::BadRequest, text.to_owned()));
+    }
+    if may_be_behind {
+        let marked = state.data_dir.restored.mark_for_next_start();
+        marked.map_err(|error| (Status::NotReady, format!("{error:#}")))?;
     }
     state.request_restart_in_role(BrokerRole::Auto);
     Ok(())

@@ -225,7 +225,11 @@ fn run_each_second(executor: &Rc<Executor>) {
             busy_us,
         });
         let stats = shard.metrics();
-        executor.state.caught_up.record(slot.number, &shard.controller_view(), &stats);
+        let view = shard.controller_view();
+        executor.state.caught_up.record(slot.number, &view, &stats);
+        if !view.is_master && view.has_caught_up {
+            executor.state.data_dir.restored.settle(slot.number);
+        }
         log_clock_jump(executor, slot, stats.clock_ahead_ms);
         log_rewound_queues(slot, stats.queues_rewound);
         executor.state.control.publish_stats(slot.number, stats, &latency);

@@ -162,8 +162,7 @@ impl Admin {
                 }
             }
             unhandled.push(after..end);
-            unhandled.retain(|offsets| !offsets.is_empty());
-            Ok(unhandled)
+            Ok(unhandled.into_iter().flat_map(|offsets| stats.jumps.parts(offsets)).collect())
         })
     }
 

@@ -14,6 +14,7 @@ use futures_util::stream::{self, StreamExt};
 use ringmq_schema::admin as wire;
 use ringmq_schema::consume as offsets;
 use ringmq_schema::error::Status;
+use ringmq_schema::jumps::OffsetJumps;
 use ringmq_schema::limits::QUEUES_PER_REQUEST_MAX;
 use ringmq_schema::names;
 use ringmq_schema::placement;
@@ -27,6 +28,7 @@ const CONCURRENT_COUNTS: usize = 8;
 pub(super) struct GroupQueueOffsets {
     pub(super) queue: Queue,
     pub(super) reported: offsets::QueueLag,
+    pub(super) jumps: OffsetJumps,
     /// The group's start offset, if the broker recorded one. It applies until the first commit.
     start_offset: Option<u64>,
     /// Whether the group consumes this queue: members subscribe to its topic, or the group has a
@@ -55,7 +57,7 @@ impl GroupQueueOffsets {
             return 0;
         }
         let open = u64::from(self.reported.in_flight()) + u64::from(self.reported.back());
-        (self.first_undelivered_offset() - self.next_offset()).saturating_sub(open)
+        self.jumps.count(self.next_offset()..self.first_undelivered_offset()).saturating_sub(open)
     }
 
     /// No message from this offset on was delivered.
@@ -199,7 +201,7 @@ impl Admin {
                 while !queues.is_empty() {
                     let count = queues.len().min(QUEUES_PER_REQUEST_MAX);
                     let part: Vec<_> = queues.drain(..count).collect();
-                    for (reported, start) in
+                    for (reported, start, jumps) in
                         self.rpc().query_lag(&broker, shard, on.group_id, &part).await?
                     {
                         // The broker could not handle all queues in one request: query this one
@@ -229,6 +231,7 @@ impl Admin {
                             found.push(GroupQueueOffsets {
                                 queue,
                                 reported,
+                                jumps,
                                 start_offset: start,
                                 is_used_by_group: is_consumed,
                                 filter,
@@ -271,11 +274,11 @@ impl Admin {
         let begin = found.next_offset();
         let delivered_end = found.first_undelivered_offset();
         let undelivered = self.count_matching(&query, delivered_end..max, counting_limits).await;
-        let mut lag = read_lag(found.queue.clone(), reported);
+        let mut lag = read_lag(found.queue.clone(), reported, found.jumps.clone());
         let delivered = if has_popped {
             // Expired and purged messages stay in flight until the broker sweeps them.
             let messages = (u64::from(reported.in_flight()) + u64::from(reported.back()))
-                .min(delivered_end - begin);
+                .min(found.jumps.count(begin..delivered_end));
             let all = Filter::all();
             let first =
                 CountQuery { filter: CountFilter::Filter(&all), split_group_id: 0, ..query };
@@ -308,7 +311,7 @@ impl Admin {
     }
 }
 
-fn read_lag(queue: Queue, reported: &offsets::QueueLag) -> QueueLag {
+fn read_lag(queue: Queue, reported: &offsets::QueueLag, jumps: OffsetJumps) -> QueueLag {
     let owner = reported.owner();
     let id = u128::from(owner.high()) << 64 | u128::from(owner.low());
     QueueLag {
@@ -316,6 +319,7 @@ fn read_lag(queue: Queue, reported: &offsets::QueueLag) -> QueueLag {
         committed: u64::try_from(reported.committed()).ok(),
         min_offset: reported.min_offset(),
         max_offset: reported.max_offset(),
+        jumps,
         messages: 0,
         ready: 0,
         in_flight: 0,

@@ -16,6 +16,7 @@ mod functions;
 mod group_spec;
 mod groups;
 mod growth;
+mod jumps;
 mod lag;
 mod messages;
 pub(crate) mod metrics;

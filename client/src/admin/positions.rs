@@ -3,6 +3,7 @@
 use super::Admin;
 use crate::error::Result;
 use crate::types::{Queue, from_unix_ms};
+use ringmq_schema::jumps::OffsetJumps;
 use ringmq_schema::names;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,12 +23,21 @@ pub struct QueuePosition {
     pub min_offset: u64,
     /// Offset of the next message.
     pub max_offset: u64,
+    /// The offsets that no message has.
+    pub jumps: OffsetJumps,
     /// Time of the last commit; `None` if the group never committed here.
     pub committed_at: Option<SystemTime>,
     /// Whether the group ever committed or popped here.
     pub has_consumed: bool,
     /// Messages after `next_offset` that a group which pops has consumed already.
     pub(super) acked_out_of_order_count: u64,
+}
+
+impl QueuePosition {
+    /// Number of messages from `next_offset` on, whatever the group's filter.
+    pub fn messages_ahead(&self) -> u64 {
+        self.jumps.count(self.next_offset..self.max_offset)
+    }
 }
 
 impl Admin {
@@ -57,6 +67,7 @@ impl Admin {
                 .then(|| from_unix_ms(found.reported.committed_ms())),
             has_consumed: found.reported.committed() >= 0,
             acked_out_of_order_count: found.acked_out_of_order_count(),
+            jumps: found.jumps,
             queue: found.queue,
         };
         let mut all: Vec<QueuePosition> = all.into_iter().map(position).collect();

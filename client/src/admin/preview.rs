@@ -5,6 +5,7 @@ use super::types::ResetTo;
 use crate::error::Result;
 use crate::types::Queue;
 use futures_util::stream::{self, StreamExt as _};
+use ringmq_schema::jumps::OffsetJumps;
 use ringmq_schema::names;
 
 /// Number of queues that are queried concurrently.
@@ -25,22 +26,24 @@ pub struct QueueReset {
     /// A group that pops has consumed `acked_out_of_order_count` of the messages from `from_offset` up to here.
     delivered_offset: u64,
     acked_out_of_order_count: u64,
+    jumps: OffsetJumps,
 }
 
 impl QueueReset {
     /// Number of consumed messages that are redelivered to the group. If it pops and the new offset
     /// is among its messages in flight, this is an upper bound.
     pub fn again(&self) -> u64 {
-        let later = self.delivered_offset.saturating_sub(self.to_offset);
-        self.from_offset.saturating_sub(self.to_offset) + self.acked_out_of_order_count.min(later)
+        let later = self.jumps.count(self.to_offset..self.delivered_offset);
+        self.jumps.count(self.to_offset..self.from_offset)
+            + self.acked_out_of_order_count.min(later)
     }
 
     /// Messages that the group has not consumed, and will not get. It is an upper bound when
     /// [`QueueReset::again`] is one.
     pub fn skipped(&self) -> u64 {
-        let later = self.delivered_offset.saturating_sub(self.to_offset);
+        let later = self.jumps.count(self.to_offset..self.delivered_offset);
         let consumed = self.acked_out_of_order_count.saturating_sub(later);
-        self.to_offset.saturating_sub(self.from_offset).saturating_sub(consumed)
+        self.jumps.count(self.from_offset..self.to_offset).saturating_sub(consumed)
     }
 }
 
@@ -74,6 +77,7 @@ impl Admin {
                 max_offset: max,
                 delivered_offset: position.delivered_offset,
                 acked_out_of_order_count: position.acked_out_of_order_count,
+                jumps: position.jumps,
                 queue: position.queue,
             })
         });

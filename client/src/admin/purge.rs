@@ -92,7 +92,7 @@ impl Admin {
         let results = self.purge_each(ends.collect()).await;
         let purged = results.iter().flatten().sum();
         let Some(error) = results.into_iter().find_map(Result::err) else { return Ok(purged) };
-        let stored: u64 = queues.iter().map(|it| it.max_offset.saturating_sub(it.min_offset)).sum();
+        let stored: u64 = queues.iter().map(QueueStats::messages).sum();
         Err(error.adding(&format!("{purged} of {stored} messages were purged")))
     }
 

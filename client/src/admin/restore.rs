@@ -13,6 +13,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::types::Queue;
 use bytes::Bytes;
 use ringmq_schema::frame::read_large_table;
+use ringmq_schema::jumps::OffsetJumps;
 use ringmq_schema::moves::{self as wire, Cursor, Import, Stage};
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement::{mix_bits, shard_of_queue};
@@ -32,10 +33,19 @@ pub struct RestoredQueue {
     pub host: String,
     /// The offsets of its messages in the source.
     pub offsets: Range<u64>,
+    /// The offsets among them that no message has.
+    pub jumps: OffsetJumps,
     /// Its delayed and half messages in the source.
     pub pending: u64,
     /// How many of all these are missing: corrupt messages, and half messages.
     pub missing: u64,
+}
+
+impl RestoredQueue {
+    /// Number of its messages in the source, with the delayed and half ones.
+    pub fn messages(&self) -> u64 {
+        self.jumps.count(self.offsets.clone()).saturating_add(self.pending)
+    }
 }
 
 /// A restore of one topic.
@@ -82,12 +92,13 @@ impl QueueRestore {
         queue: Queue,
         source: &str,
         offsets: Range<u64>,
+        jumps: OffsetJumps,
         pending: u64,
         fingerprint: u64,
     ) -> QueueRestore {
         let host = source.to_owned();
         QueueRestore {
-            restored: RestoredQueue { queue, host, offsets, pending, missing: 0 },
+            restored: RestoredQueue { queue, host, offsets, jumps, pending, missing: 0 },
             source: source.to_owned(),
             fingerprint,
             trashed_as: None,

@@ -3,6 +3,7 @@
 use super::Admin;
 use super::fan_out::{FanOutRequest, new_change_id};
 use super::fixed::{brokers_hosting_queues, restrict_to_layout, uniform_layout};
+use super::jumps::jumps_of;
 use super::types::{QueueStats, TopicDescription};
 use crate::boxed::BoxFuture;
 use crate::connection::{RequestHeader, ResponseFrame, TableBuilder};
@@ -452,6 +453,7 @@ impl Admin {
                         last_stored_age: (stat.last_store_ms() > 0)
                             .then(|| clock.age(stat.last_store_ms())),
                         bytes: stat.bytes(),
+                        jumps: jumps_of(&table, stat.queue()),
                     })
                 }));
             }

@@ -92,8 +92,9 @@ impl Admin {
                 let number = u64::from(it.topic()) << 32 | u64::from(it.number());
                 let fingerprint = mix_bits(mix_bits(answer.log_id()) ^ number);
                 let offsets = it.first().min(it.end())..it.end();
+                let jumps = it.jumps().into_iter().flatten().map(|it| it.from()..it.to()).collect();
                 let queue =
-                    QueueRestore::new(queue, &on.broker, offsets, it.delayed(), fingerprint);
+                    QueueRestore::new(queue, &on.broker, offsets, jumps, it.delayed(), fingerprint);
                 let trashed_as = Some((it.topic(), it.number()));
                 found.push((it.trashed_ms(), it.topic(), QueueRestore { trashed_as, ..queue }));
             }
@@ -128,8 +129,7 @@ impl Admin {
     /// Frees a broker's trash of the topic, unless that has anything that was not restored.
     async fn free_restored_trash(&self, restore: &TopicRestore, on: &BrokerStatus) -> Result<()> {
         let own = restore.queues.iter().filter(|it| it.source == on.broker).map(|it| &it.restored);
-        let counts = own
-            .map(|it| (it.offsets.end - it.offsets.start + it.pending).saturating_sub(it.missing));
+        let counts = own.map(|it| it.messages().saturating_sub(it.missing));
         let restored = counts.fold(0, u64::saturating_add);
         let mut entries = self.trash(on, Some(&restore.topic)).await?.entries;
         entries.retain(|it| !it.is_group);

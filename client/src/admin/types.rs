@@ -3,6 +3,7 @@
 use super::{Canary, GroupSettings};
 use crate::queues::SeekTo;
 use crate::types::{Flush, MessageType, Permission, Queue};
+use ringmq_schema::jumps::OffsetJumps;
 use std::fmt;
 use std::time::{Duration, SystemTime};
 
@@ -64,6 +65,15 @@ pub struct QueueStats {
     pub last_stored_age: Option<Duration>,
     /// Size of the stored messages.
     pub bytes: u64,
+    /// The offsets that no message has.
+    pub jumps: OffsetJumps,
+}
+
+impl QueueStats {
+    /// Number of stored messages.
+    pub fn messages(&self) -> u64 {
+        self.jumps.count(self.min_offset..self.max_offset)
+    }
 }
 
 /// A consumer group's settings and members.
@@ -200,6 +210,8 @@ pub struct QueueLag {
     pub min_offset: u64,
     /// Offset of the next message.
     pub max_offset: u64,
+    /// The offsets that no message has.
+    pub jumps: OffsetJumps,
     /// Messages that the group's filter selects and the group has not consumed: `ready` and
     /// `in_flight` together. These are the messages from `committed`, or from the first stored one,
     /// up to `max_offset`. For a group that pops, they are those that are not acknowledged. The

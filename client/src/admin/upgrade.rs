@@ -10,9 +10,6 @@ use ringmq_schema::frame::FEATURE_METADATA;
 use ringmq_schema::opcode::Opcode;
 use tokio::time::Instant;
 
-/// The first data format that stores the layout of a topic's message groups.
-const ORDERING_LAYOUT_FORMAT: u32 = 11;
-
 /// Whether a broker runs a release before 0.6.0. It would report its own newest format as final.
 fn is_before_newest_format(version: &str) -> bool {
     let minor = version.strip_prefix("0.").and_then(|rest| rest.split('.').next());
@@ -32,11 +29,9 @@ impl Admin {
             return Err(Error::new(ErrorKind::Unreachable, operation, text).on(&*replica.broker));
         }
         self.check_feature(operation, FEATURE_METADATA).await?;
-        let mut has_ordering_layouts = true;
         for replica in &online {
             // A replica that is listed as online may still not respond.
             let report = self.broker_report(replica).await?;
-            has_ordering_layouts &= report.format_max >= ORDERING_LAYOUT_FORMAT;
             if is_before_newest_format(&report.version) {
                 let text = format!(
                     "this needs RingMQ 0.6.0 on all brokers, and {} runs {}. Nothing was changed",
@@ -63,9 +58,6 @@ impl Admin {
                 return Err(Error::new(ErrorKind::Timeout, operation, text).on(&*replica.broker));
             }
         }
-        if has_ordering_layouts {
-            self.pin_ordering_layouts(operation).await?;
-        }
-        Ok(())
+        self.pin_ordering_layouts(operation).await
     }
 }

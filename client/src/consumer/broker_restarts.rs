@@ -2,7 +2,7 @@
 //!
 //! A position is valid in the incarnation of the broker in which it was determined. Before the
 //! first fetch or commit in another incarnation, the consumer asks the broker where its queues
-//! ended when it started. Messages that were read beyond this end are lost. New messages get their
+//! ended when it started. Messages that were read beyond this end are lost. New messages may get their
 //! offsets, so reading continues at the end. `unflushed` finds what a power loss has truncated.
 
 use super::feed::FetchPosition;

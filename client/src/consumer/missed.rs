@@ -29,8 +29,8 @@ pub enum MissedCause {
     /// They are corrupt on the broker's disk.
     Damaged,
     /// The broker was started with older data, such as a restored backup, and lost everything from
-    /// the first of these offsets on. This consumer had already read them. New messages get the
-    /// same offsets, and are delivered.
+    /// the first of these offsets on. This consumer had already read them. It gets all new
+    /// messages.
     Lost,
     /// This consumer had [read them before the flush](crate::PushConsumerBuilder::read_unflushed),
     /// and the broker lost them with its power. New messages get the same offsets, and are delivered.

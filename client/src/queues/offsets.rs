@@ -9,6 +9,7 @@ use crate::rpc::BrokerRpc;
 use ringmq_schema::consume as wire;
 use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, Vector, WIPOffset};
+use ringmq_schema::jumps::OffsetJumps;
 use ringmq_schema::opcode::Opcode;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
@@ -127,7 +128,7 @@ impl BrokerRpc {
         shard: u16,
         group: u32,
         queues: &[(u32, u32)],
-    ) -> Result<Vec<(wire::QueueLag, Option<u64>)>> {
+    ) -> Result<Vec<(wire::QueueLag, Option<u64>, OffsetJumps)>> {
         let operation = "query lag";
         let request = RequestHeader::new(Opcode::QueryLag, operation).shard(shard);
         let call = self.call_with_queues(broker, request, queues, |fbb, queues| {
@@ -141,7 +142,12 @@ impl BrokerRpc {
         // Older brokers do not report where the group starts.
         let starts = table.starts().into_iter().flatten().chain(std::iter::repeat(-1));
         let queues = table.queues().into_iter().flatten().copied();
-        Ok(queues.zip(starts.map(|start| u64::try_from(start).ok())).collect())
+        let with_jumps = |(lag, start): (wire::QueueLag, i64)| {
+            let all = table.jumps().into_iter().flatten();
+            let own = all.filter(|it| (it.topic(), it.queue()) == (lag.topic(), lag.queue()));
+            (lag, u64::try_from(start).ok(), own.map(|it| it.from()..it.to()).collect())
+        };
+        Ok(queues.zip(starts).map(with_jumps).collect())
     }
 
     /// Searches for offsets by time, in queues of one shard. Each is given as topic id, queue

@@ -37,7 +37,7 @@ impl FakeServer {
         });
         responder.respond(&[], |fbb| {
             let queues = Some(fbb.create_vector(&queues));
-            QueryQueuesAnswer::create(fbb, &QueryQueuesAnswerArgs { queues })
+            QueryQueuesAnswer::create(fbb, &QueryQueuesAnswerArgs { queues, jumps: None })
         });
     }
 

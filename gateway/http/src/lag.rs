@@ -93,5 +93,5 @@ impl LagRequest {
 /// Where the broker has not counted to the end, every message after the committed offset counts.
 fn messages_at_most(queue: &QueueLag) -> u64 {
     let begin = queue.committed.unwrap_or(0).max(queue.min_offset);
-    if queue.at_least { queue.max_offset.saturating_sub(begin) } else { queue.messages }
+    if queue.at_least { queue.jumps.count(begin..queue.max_offset) } else { queue.messages }
 }

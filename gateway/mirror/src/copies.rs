@@ -123,6 +123,7 @@ pub(super) struct ReverseReader<'a> {
     pub(super) min_offset: u64,
     pub(super) end_offset: u64,
     unread: Range<u64>,
+    jumps: ringmq::OffsetJumps,
     page_size: u64,
     page: Vec<Record>,
 }
@@ -143,6 +144,7 @@ impl<'a> ReverseReader<'a> {
             min_offset: min,
             end_offset: end,
             unread: min.max(floor)..end,
+            jumps: admin.offset_jumps(queue, end).await?,
             page_size: 1,
             page: Vec::new(),
         })
@@ -156,7 +158,7 @@ impl<'a> ReverseReader<'a> {
     pub(super) async fn next(&mut self) -> ringmq::Result<Option<Record>> {
         while self.page.is_empty() && !self.unread.is_empty() {
             let end = self.unread.end;
-            let at = end.saturating_sub(self.page_size).max(self.unread.start);
+            let at = self.jumps.start_of_last(self.page_size, self.unread.clone());
             // Usually the last message is the one that is looked for.
             (self.unread.end, self.page_size) = (at, (self.page_size * 4).min(PAGE_MESSAGES));
             self.page = read_range(self.admin, self.queue, at..end).await?;

@@ -623,9 +623,12 @@ impl MqttGateway {
                 }
                 Ok(Some(pulled)) => {
                     let offsets = (pulled.next_offset, pulled.max_offset);
-                    let deleted = pulled.min_offset.saturating_sub(offset);
-                    drops.record(Protocol::Mqtt, DropReason::Deleted, deleted, queue);
-                    (pulled.records, offsets, deleted)
+                    let gone = offset..pulled.min_offset;
+                    if !gone.is_empty() {
+                        let jumps = mqtt.admin.offset_jumps(queue, gone.end).await?;
+                        drops.record(Protocol::Mqtt, DropReason::Deleted, jumps.count(gone), queue);
+                    }
+                    (pulled.records, offsets, pulled.min_offset.saturating_sub(offset))
                 }
             };
         if is_recreated() {

@@ -543,6 +543,198 @@ impl<'a> QueueStat {
 
 }
 
+/// Offsets that a queue has jumped over after a loss of data, from `from` up to, but without, `to`. No message has them.
+// struct QueueJump, aligned to 8
+#[repr(transparent)]
+#[derive(Clone, Copy, PartialEq)]
+pub struct QueueJump(pub [u8; 24]);
+impl Default for QueueJump { 
+  fn default() -> Self { 
+    Self([0; 24])
+  }
+}
+impl ::core::fmt::Debug for QueueJump {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter) -> ::core::fmt::Result {
+    f.debug_struct("QueueJump")
+      .field("queue", &self.queue())
+      .field("reserved", &self.reserved())
+      .field("from", &self.from())
+      .field("to", &self.to())
+      .finish()
+  }
+}
+
+impl ::flatbuffers::SimpleToVerifyInSlice for QueueJump {}
+impl<'a> ::flatbuffers::Follow<'a> for QueueJump {
+  type Inner = &'a QueueJump;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    unsafe { <&'a QueueJump>::follow(buf, loc) }
+  }
+}
+impl<'a> ::flatbuffers::Follow<'a> for &'a QueueJump {
+  type Inner = &'a QueueJump;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    unsafe { ::flatbuffers::follow_cast_ref::<QueueJump>(buf, loc) }
+  }
+}
+impl<'b> ::flatbuffers::Push for QueueJump {
+    type Output = QueueJump;
+    #[inline]
+    unsafe fn push(&self, dst: &mut [u8], _written_len: usize) {
+        let src = unsafe { ::core::slice::from_raw_parts(self as *const QueueJump as *const u8, <Self as ::flatbuffers::Push>::size()) };
+        dst.copy_from_slice(src);
+    }
+    #[inline]
+    fn alignment() -> ::flatbuffers::PushAlignment {
+        ::flatbuffers::PushAlignment::new(8)
+    }
+}
+
+impl<'a> ::flatbuffers::Verifiable for QueueJump {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.in_buffer::<Self>(pos)
+  }
+}
+
+impl<'a> QueueJump {
+  #[allow(clippy::too_many_arguments)]
+  pub fn new(
+    queue: u32,
+    reserved: u32,
+    from: u64,
+    to: u64,
+  ) -> Self {
+    let mut s = Self([0; 24]);
+    s.set_queue(queue);
+    s.set_reserved(reserved);
+    s.set_from(from);
+    s.set_to(to);
+    s
+  }
+
+  pub fn queue(&self) -> u32 {
+    let mut mem = ::core::mem::MaybeUninit::<<u32 as ::flatbuffers::EndianScalar>::Scalar>::uninit();
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    ::flatbuffers::EndianScalar::from_little_endian(unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        self.0[0..].as_ptr(),
+        mem.as_mut_ptr() as *mut u8,
+        ::core::mem::size_of::<<u32 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+      mem.assume_init()
+    })
+  }
+
+  pub fn set_queue(&mut self, x: u32) {
+    let x_le = ::flatbuffers::EndianScalar::to_little_endian(x);
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        &x_le as *const _ as *const u8,
+        self.0[0..].as_mut_ptr(),
+        ::core::mem::size_of::<<u32 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+    }
+  }
+
+  pub fn reserved(&self) -> u32 {
+    let mut mem = ::core::mem::MaybeUninit::<<u32 as ::flatbuffers::EndianScalar>::Scalar>::uninit();
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    ::flatbuffers::EndianScalar::from_little_endian(unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        self.0[4..].as_ptr(),
+        mem.as_mut_ptr() as *mut u8,
+        ::core::mem::size_of::<<u32 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+      mem.assume_init()
+    })
+  }
+
+  pub fn set_reserved(&mut self, x: u32) {
+    let x_le = ::flatbuffers::EndianScalar::to_little_endian(x);
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        &x_le as *const _ as *const u8,
+        self.0[4..].as_mut_ptr(),
+        ::core::mem::size_of::<<u32 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+    }
+  }
+
+  pub fn from(&self) -> u64 {
+    let mut mem = ::core::mem::MaybeUninit::<<u64 as ::flatbuffers::EndianScalar>::Scalar>::uninit();
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    ::flatbuffers::EndianScalar::from_little_endian(unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        self.0[8..].as_ptr(),
+        mem.as_mut_ptr() as *mut u8,
+        ::core::mem::size_of::<<u64 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+      mem.assume_init()
+    })
+  }
+
+  pub fn set_from(&mut self, x: u64) {
+    let x_le = ::flatbuffers::EndianScalar::to_little_endian(x);
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        &x_le as *const _ as *const u8,
+        self.0[8..].as_mut_ptr(),
+        ::core::mem::size_of::<<u64 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+    }
+  }
+
+  pub fn to(&self) -> u64 {
+    let mut mem = ::core::mem::MaybeUninit::<<u64 as ::flatbuffers::EndianScalar>::Scalar>::uninit();
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    ::flatbuffers::EndianScalar::from_little_endian(unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        self.0[16..].as_ptr(),
+        mem.as_mut_ptr() as *mut u8,
+        ::core::mem::size_of::<<u64 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+      mem.assume_init()
+    })
+  }
+
+  pub fn set_to(&mut self, x: u64) {
+    let x_le = ::flatbuffers::EndianScalar::to_little_endian(x);
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        &x_le as *const _ as *const u8,
+        self.0[16..].as_mut_ptr(),
+        ::core::mem::size_of::<<u64 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+    }
+  }
+
+}
+
 // struct MemberQueue, aligned to 4
 #[repr(transparent)]
 #[derive(Clone, Copy, PartialEq)]
@@ -2554,6 +2746,7 @@ impl<'a> ::flatbuffers::Follow<'a> for QueryQueuesAnswer<'a> {
 
 impl<'a> QueryQueuesAnswer<'a> {
   pub const VT_QUEUES: ::flatbuffers::VOffsetT = 4;
+  pub const VT_JUMPS: ::flatbuffers::VOffsetT = 6;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -2565,6 +2758,7 @@ impl<'a> QueryQueuesAnswer<'a> {
     args: &'args QueryQueuesAnswerArgs<'args>
   ) -> ::flatbuffers::WIPOffset<QueryQueuesAnswer<'bldr>> {
     let mut builder = QueryQueuesAnswerBuilder::new(_fbb);
+    if let Some(x) = args.jumps { builder.add_jumps(x); }
     if let Some(x) = args.queues { builder.add_queues(x); }
     builder.finish()
   }
@@ -2577,6 +2771,13 @@ impl<'a> QueryQueuesAnswer<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, QueueStat>>>(QueryQueuesAnswer::VT_QUEUES, None)}
   }
+  #[inline]
+  pub fn jumps(&self) -> Option<::flatbuffers::Vector<'a, QueueJump>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, QueueJump>>>(QueryQueuesAnswer::VT_JUMPS, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for QueryQueuesAnswer<'_> {
@@ -2586,18 +2787,21 @@ impl ::flatbuffers::Verifiable for QueryQueuesAnswer<'_> {
   ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
     v.visit_table(pos)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, QueueStat>>>("queues", Self::VT_QUEUES, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, QueueJump>>>("jumps", Self::VT_JUMPS, false)?
      .finish();
     Ok(())
   }
 }
 pub struct QueryQueuesAnswerArgs<'a> {
     pub queues: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, QueueStat>>>,
+    pub jumps: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, QueueJump>>>,
 }
 impl<'a> Default for QueryQueuesAnswerArgs<'a> {
   #[inline]
   fn default() -> Self {
     QueryQueuesAnswerArgs {
       queues: None,
+      jumps: None,
     }
   }
 }
@@ -2610,6 +2814,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> QueryQueuesAnswerBuilder<'a, 
   #[inline]
   pub fn add_queues(&mut self, queues: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , QueueStat>>) {
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(QueryQueuesAnswer::VT_QUEUES, queues);
+  }
+  #[inline]
+  pub fn add_jumps(&mut self, jumps: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , QueueJump>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(QueryQueuesAnswer::VT_JUMPS, jumps);
   }
   #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> QueryQueuesAnswerBuilder<'a, 'b, A> {
@@ -2630,6 +2838,7 @@ impl ::core::fmt::Debug for QueryQueuesAnswer<'_> {
   fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
     let mut ds = f.debug_struct("QueryQueuesAnswer");
       ds.field("queues", &self.queues());
+      ds.field("jumps", &self.jumps());
       ds.finish()
   }
 }

@@ -5596,6 +5596,7 @@ impl<'a> QueryLagAnswer<'a> {
   pub const VT_UNACKED_FROM: ::flatbuffers::VOffsetT = 8;
   pub const VT_UNACKED_TO: ::flatbuffers::VOffsetT = 10;
   pub const VT_BLOCKED: ::flatbuffers::VOffsetT = 12;
+  pub const VT_JUMPS: ::flatbuffers::VOffsetT = 14;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -5609,6 +5610,7 @@ impl<'a> QueryLagAnswer<'a> {
     let mut builder = QueryLagAnswerBuilder::new(_fbb);
     builder.add_unacked_to(args.unacked_to);
     builder.add_unacked_from(args.unacked_from);
+    if let Some(x) = args.jumps { builder.add_jumps(x); }
     if let Some(x) = args.starts { builder.add_starts(x); }
     if let Some(x) = args.queues { builder.add_queues(x); }
     builder.add_blocked(args.blocked);
@@ -5654,6 +5656,14 @@ impl<'a> QueryLagAnswer<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<bool>(QueryLagAnswer::VT_BLOCKED, Some(false)).unwrap()}
   }
+  /// As in `admin.QueryQueuesAnswer`.
+  #[inline]
+  pub fn jumps(&self) -> Option<::flatbuffers::Vector<'a, OffsetRange>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, OffsetRange>>>(QueryLagAnswer::VT_JUMPS, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for QueryLagAnswer<'_> {
@@ -5667,6 +5677,7 @@ impl ::flatbuffers::Verifiable for QueryLagAnswer<'_> {
      .visit_field::<u64>("unacked_from", Self::VT_UNACKED_FROM, false)?
      .visit_field::<u64>("unacked_to", Self::VT_UNACKED_TO, false)?
      .visit_field::<bool>("blocked", Self::VT_BLOCKED, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, OffsetRange>>>("jumps", Self::VT_JUMPS, false)?
      .finish();
     Ok(())
   }
@@ -5677,6 +5688,7 @@ pub struct QueryLagAnswerArgs<'a> {
     pub unacked_from: u64,
     pub unacked_to: u64,
     pub blocked: bool,
+    pub jumps: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, OffsetRange>>>,
 }
 impl<'a> Default for QueryLagAnswerArgs<'a> {
   #[inline]
@@ -5687,6 +5699,7 @@ impl<'a> Default for QueryLagAnswerArgs<'a> {
       unacked_from: 0,
       unacked_to: 18446744073709551615,
       blocked: false,
+      jumps: None,
     }
   }
 }
@@ -5717,6 +5730,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> QueryLagAnswerBuilder<'a, 'b,
     self.fbb_.push_slot::<bool>(QueryLagAnswer::VT_BLOCKED, blocked, false);
   }
   #[inline]
+  pub fn add_jumps(&mut self, jumps: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , OffsetRange>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(QueryLagAnswer::VT_JUMPS, jumps);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> QueryLagAnswerBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     QueryLagAnswerBuilder {
@@ -5739,6 +5756,7 @@ impl ::core::fmt::Debug for QueryLagAnswer<'_> {
       ds.field("unacked_from", &self.unacked_from());
       ds.field("unacked_to", &self.unacked_to());
       ds.field("blocked", &self.blocked());
+      ds.field("jumps", &self.jumps());
       ds.finish()
   }
 }

@@ -226,10 +226,10 @@ impl ::flatbuffers::SimpleToVerifyInSlice for Stage {}
 #[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
 pub const ENUM_MIN_IMPORT: u8 = 0;
 #[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
-pub const ENUM_MAX_IMPORT: u8 = 6;
+pub const ENUM_MAX_IMPORT: u8 = 7;
 #[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
 #[allow(non_camel_case_types)]
-pub const ENUM_VALUES_IMPORT: [Import; 7] = [
+pub const ENUM_VALUES_IMPORT: [Import; 8] = [
   Import::Probe,
   Import::Copy,
   Import::Bounds,
@@ -237,6 +237,7 @@ pub const ENUM_VALUES_IMPORT: [Import; 7] = [
   Import::Tail,
   Import::Timers,
   Import::End,
+  Import::Jump,
 ];
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -256,9 +257,11 @@ impl Import {
   pub const Timers: Self = Self(5);
   /// Only in `RestoreRun`: the restore is complete, except for `end` delayed and half messages.
   pub const End: Self = Self(6);
+  /// The queue ends at `min`, and jumps to `end`: no message has the offsets between them.
+  pub const Jump: Self = Self(7);
 
   pub const ENUM_MIN: u8 = 0;
-  pub const ENUM_MAX: u8 = 6;
+  pub const ENUM_MAX: u8 = 7;
   pub const ENUM_VALUES: &'static [Self] = &[
     Self::Probe,
     Self::Copy,
@@ -267,6 +270,7 @@ impl Import {
     Self::Tail,
     Self::Timers,
     Self::End,
+    Self::Jump,
   ];
   /// Returns the variant's name or "" if unknown.
   pub fn variant_name(self) -> Option<&'static str> {
@@ -278,6 +282,7 @@ impl Import {
       Self::Tail => Some("Tail"),
       Self::Timers => Some("Timers"),
       Self::End => Some("End"),
+      Self::Jump => Some("Jump"),
       _ => None,
     }
   }
@@ -1670,6 +1675,134 @@ impl<'a> LogRange {
   }
 
   pub fn set_end(&mut self, x: u64) {
+    let x_le = ::flatbuffers::EndianScalar::to_little_endian(x);
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        &x_le as *const _ as *const u8,
+        self.0[8..].as_mut_ptr(),
+        ::core::mem::size_of::<<u64 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+    }
+  }
+
+}
+
+/// As `admin.QueueJump`.
+// struct TrashedJump, aligned to 8
+#[repr(transparent)]
+#[derive(Clone, Copy, PartialEq)]
+pub struct TrashedJump(pub [u8; 16]);
+impl Default for TrashedJump { 
+  fn default() -> Self { 
+    Self([0; 16])
+  }
+}
+impl ::core::fmt::Debug for TrashedJump {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter) -> ::core::fmt::Result {
+    f.debug_struct("TrashedJump")
+      .field("from", &self.from())
+      .field("to", &self.to())
+      .finish()
+  }
+}
+
+impl ::flatbuffers::SimpleToVerifyInSlice for TrashedJump {}
+impl<'a> ::flatbuffers::Follow<'a> for TrashedJump {
+  type Inner = &'a TrashedJump;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    unsafe { <&'a TrashedJump>::follow(buf, loc) }
+  }
+}
+impl<'a> ::flatbuffers::Follow<'a> for &'a TrashedJump {
+  type Inner = &'a TrashedJump;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    unsafe { ::flatbuffers::follow_cast_ref::<TrashedJump>(buf, loc) }
+  }
+}
+impl<'b> ::flatbuffers::Push for TrashedJump {
+    type Output = TrashedJump;
+    #[inline]
+    unsafe fn push(&self, dst: &mut [u8], _written_len: usize) {
+        let src = unsafe { ::core::slice::from_raw_parts(self as *const TrashedJump as *const u8, <Self as ::flatbuffers::Push>::size()) };
+        dst.copy_from_slice(src);
+    }
+    #[inline]
+    fn alignment() -> ::flatbuffers::PushAlignment {
+        ::flatbuffers::PushAlignment::new(8)
+    }
+}
+
+impl<'a> ::flatbuffers::Verifiable for TrashedJump {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.in_buffer::<Self>(pos)
+  }
+}
+
+impl<'a> TrashedJump {
+  #[allow(clippy::too_many_arguments)]
+  pub fn new(
+    from: u64,
+    to: u64,
+  ) -> Self {
+    let mut s = Self([0; 16]);
+    s.set_from(from);
+    s.set_to(to);
+    s
+  }
+
+  pub fn from(&self) -> u64 {
+    let mut mem = ::core::mem::MaybeUninit::<<u64 as ::flatbuffers::EndianScalar>::Scalar>::uninit();
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    ::flatbuffers::EndianScalar::from_little_endian(unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        self.0[0..].as_ptr(),
+        mem.as_mut_ptr() as *mut u8,
+        ::core::mem::size_of::<<u64 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+      mem.assume_init()
+    })
+  }
+
+  pub fn set_from(&mut self, x: u64) {
+    let x_le = ::flatbuffers::EndianScalar::to_little_endian(x);
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        &x_le as *const _ as *const u8,
+        self.0[0..].as_mut_ptr(),
+        ::core::mem::size_of::<<u64 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+    }
+  }
+
+  pub fn to(&self) -> u64 {
+    let mut mem = ::core::mem::MaybeUninit::<<u64 as ::flatbuffers::EndianScalar>::Scalar>::uninit();
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    ::flatbuffers::EndianScalar::from_little_endian(unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        self.0[8..].as_ptr(),
+        mem.as_mut_ptr() as *mut u8,
+        ::core::mem::size_of::<<u64 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+      mem.assume_init()
+    })
+  }
+
+  pub fn set_to(&mut self, x: u64) {
     let x_le = ::flatbuffers::EndianScalar::to_little_endian(x);
     // Safety:
     // Created from a valid Table for this object
@@ -5827,6 +5960,7 @@ impl<'a> TrashedQueue<'a> {
   pub const VT_CUTOFF_MS: ::flatbuffers::VOffsetT = 20;
   pub const VT_RANGES: ::flatbuffers::VOffsetT = 22;
   pub const VT_STATE: ::flatbuffers::VOffsetT = 24;
+  pub const VT_JUMPS: ::flatbuffers::VOffsetT = 26;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -5843,6 +5977,7 @@ impl<'a> TrashedQueue<'a> {
     builder.add_delayed(args.delayed);
     builder.add_end(args.end);
     builder.add_first(args.first);
+    if let Some(x) = args.jumps { builder.add_jumps(x); }
     if let Some(x) = args.state { builder.add_state(x); }
     if let Some(x) = args.ranges { builder.add_ranges(x); }
     builder.add_queue(args.queue);
@@ -5935,6 +6070,13 @@ impl<'a> TrashedQueue<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<ExportStateAnswer>>(TrashedQueue::VT_STATE, None)}
   }
+  #[inline]
+  pub fn jumps(&self) -> Option<::flatbuffers::Vector<'a, TrashedJump>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, TrashedJump>>>(TrashedQueue::VT_JUMPS, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for TrashedQueue<'_> {
@@ -5954,6 +6096,7 @@ impl ::flatbuffers::Verifiable for TrashedQueue<'_> {
      .visit_field::<i64>("cutoff_ms", Self::VT_CUTOFF_MS, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, LogRange>>>("ranges", Self::VT_RANGES, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<ExportStateAnswer>>("state", Self::VT_STATE, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, TrashedJump>>>("jumps", Self::VT_JUMPS, false)?
      .finish();
     Ok(())
   }
@@ -5970,6 +6113,7 @@ pub struct TrashedQueueArgs<'a> {
     pub cutoff_ms: i64,
     pub ranges: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, LogRange>>>,
     pub state: Option<::flatbuffers::WIPOffset<ExportStateAnswer<'a>>>,
+    pub jumps: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, TrashedJump>>>,
 }
 impl<'a> Default for TrashedQueueArgs<'a> {
   #[inline]
@@ -5986,6 +6130,7 @@ impl<'a> Default for TrashedQueueArgs<'a> {
       cutoff_ms: 0,
       ranges: None,
       state: None,
+      jumps: None,
     }
   }
 }
@@ -6040,6 +6185,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> TrashedQueueBuilder<'a, 'b, A
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<ExportStateAnswer>>(TrashedQueue::VT_STATE, state);
   }
   #[inline]
+  pub fn add_jumps(&mut self, jumps: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , TrashedJump>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(TrashedQueue::VT_JUMPS, jumps);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> TrashedQueueBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     TrashedQueueBuilder {
@@ -6069,6 +6218,7 @@ impl ::core::fmt::Debug for TrashedQueue<'_> {
       ds.field("cutoff_ms", &self.cutoff_ms());
       ds.field("ranges", &self.ranges());
       ds.field("state", &self.state());
+      ds.field("jumps", &self.jumps());
       ds.finish()
   }
 }

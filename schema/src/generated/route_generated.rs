@@ -2411,7 +2411,7 @@ impl<'a> QueryClusterAnswer<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<BrokerEntry>>>>(QueryClusterAnswer::VT_AWAY, None)}
   }
-  /// Only for a registered broker, which stores them.
+  /// A master reads them before it registers, and every broker stores them.
   #[inline]
   pub fn logs(&self) -> Option<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<KnownLog<'a>>>> {
     // Safety:

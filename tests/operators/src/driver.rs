@@ -78,6 +78,8 @@ pub struct StepOutcome {
     pub status: StepStatus,
     /// The messages that the step reports. A send adds the broker that stored each, if it is known.
     pub reported_messages: Vec<(MessageNumber, Option<HistoryBroker>)>,
+    /// The offsets that the messages of a send have got.
+    pub receipts: Vec<TrafficReceipt>,
     /// The brokers whose disks were full during the step.
     pub full_disks: BTreeSet<HistoryBroker>,
     /// The replica set whose `async_master` was killed or seemed dead during the step, and may be
@@ -141,6 +143,7 @@ impl From<StepStatus> for StepOutcome {
         StepOutcome {
             status,
             reported_messages: Vec::new(),
+            receipts: Vec::new(),
             full_disks: BTreeSet::new(),
             failed_over: None,
             after_printed_time: BTreeSet::new(),

@@ -13,7 +13,7 @@ use ringmq::{Client, ConsumeFrom, MessageId};
 use ringmq_operators::{
     ClusterDriver, ClusterObservation, ClusterSetup, HistoryBatch, HistoryBroker, HistoryGroup,
     HistoryStep, HistoryTopic, MessageNumber, MetadataObject, ObjectField, StepOutcome, StepStatus,
-    TRAFFIC_TOPIC,
+    TRAFFIC_TOPIC, TrafficReceipt,
 };
 use ringmq_test_kit::wait::WAIT_TIMEOUT;
 use ringmq_tests::modules::filter_wasm;
@@ -46,6 +46,8 @@ pub(crate) struct ProcessDriver {
     reported_messages: Vec<(MessageNumber, Option<HistoryBroker>)>,
     /// The sends of steps since the last loss of a site.
     acknowledgements: Vec<Acknowledgement>,
+    /// See [`StepOutcome::receipts`].
+    receipts: Vec<TrafficReceipt>,
     /// See [`StepOutcome::after_printed_time`].
     after_printed_time: BTreeSet<MessageNumber>,
 }
@@ -84,6 +86,7 @@ impl ClusterDriver for ProcessDriver {
         StepOutcome {
             status: status.unwrap_or_else(|error| StepStatus::Crashed(error.to_string())),
             reported_messages: std::mem::take(&mut self.reported_messages),
+            receipts: std::mem::take(&mut self.receipts),
             after_printed_time: std::mem::take(&mut self.after_printed_time),
             have_moves_ended: self.have_moves_ended(step),
             ..outcome
@@ -102,8 +105,11 @@ impl ClusterDriver for ProcessDriver {
                 );
             }
             if self.background.is_some() {
-                let mut replay =
-                    ApplicationRun { timeout: WAIT_TIMEOUT, sent_or_received: Vec::new() };
+                let mut replay = ApplicationRun {
+                    timeout: WAIT_TIMEOUT,
+                    sent_or_received: Vec::new(),
+                    receipts: Vec::new(),
+                };
                 let group = format!("replay-{}", self.command_count);
                 replay
                     .pull(client, (&group, Some(ConsumeFrom::First)), TRAFFIC_TOPIC, usize::MAX)
@@ -147,6 +153,7 @@ impl ProcessDriver {
             has_deleted_or_restored: false,
             reported_messages: Vec::new(),
             acknowledgements: Vec::new(),
+            receipts: Vec::new(),
             after_printed_time: BTreeSet::new(),
         }
     }
@@ -309,7 +316,8 @@ impl ProcessDriver {
     fn run_application(&mut self, step: &HistoryStep) -> DriverResult<StepStatus> {
         let timeout =
             if self.servers.stopped.is_empty() { HEALTHY_TIMEOUT } else { DEGRADED_TIMEOUT };
-        let mut application = ApplicationRun { timeout, sent_or_received: Vec::new() };
+        let mut application =
+            ApplicationRun { timeout, sent_or_received: Vec::new(), receipts: Vec::new() };
         if let HistoryStep::Send(batch) = step {
             self.topics.insert(batch.topic);
             self.number_by_message_id
@@ -332,6 +340,7 @@ impl ProcessDriver {
         for &(number, host) in &application.sent_or_received {
             self.acknowledgements.extend(host.map(|host| Acknowledgement { number, host, at }));
         }
+        self.receipts.append(&mut application.receipts);
         self.reported_messages.append(&mut application.sent_or_received);
         result
     }

@@ -8,6 +8,7 @@ use ringmq::{
 };
 use ringmq_operators::{
     HistoryBatch, HistoryBroker, HistoryGroup, HistoryTopic, MessageNumber, StepStatus,
+    TrafficReceipt,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant, SystemTime};
@@ -24,6 +25,7 @@ pub(crate) struct ApplicationRun {
     pub(crate) timeout: Duration,
     /// The messages that it has sent or received, even if it fails.
     pub(crate) sent_or_received: Vec<(MessageNumber, Option<HistoryBroker>)>,
+    pub(crate) receipts: Vec<TrafficReceipt>,
 }
 
 /// A message that a broker had acknowledged by a time.
@@ -158,7 +160,11 @@ impl ApplicationRun {
                 Ok(Some((queue, offset))) => {
                     let end = ends.entry(queue.clone()).or_default();
                     *end = offset.checked_add(1).unwrap_or(0).max(*end);
-                    self.sent_or_received.push((number, Some(parse_broker(queue.host()))))
+                    let (host, queue) =
+                        (parse_broker(queue.host()), (parse_broker(&queue.broker), queue.id));
+                    let receipt = TrafficReceipt { number, host, queue, offset };
+                    self.receipts.extend((offset != u64::MAX).then_some(receipt));
+                    self.sent_or_received.push((number, Some(host)))
                 }
                 Ok(None) => result = Err("a message is under-replicated".into()),
                 Err(error) => result = Err(error.into()),

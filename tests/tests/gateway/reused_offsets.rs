@@ -1,16 +1,18 @@
-//! A recreated topic, and a broker that is restored or replaced, reuse offsets. A client's state
+//! A recreated topic reuses offsets, and a restored broker reuses log positions. A client's state
 //! about the old messages must not apply to the new ones.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::clients::{connect_mqtt, produce, stored_records};
 use super::codes::SEND_BACK;
 use super::mqtt_sessions::connect_persistent;
-use super::remoting::{create_topic_and_connect, join_group, pull_first};
+use super::remoting::{create_topic_and_connect, join_group, pull, pull_first};
 use super::remoting_faults::{encode_properties, send};
 use super::{gateway_cluster, new_gateway, one_broker};
 use ringmq::{Message, TopicSpec};
-use ringmq_test_kit::{Cluster, ServerProcess, until_ok};
+use ringmq_test_kit::{Cluster, ServerProcess, TestServer, eventually, until_ok};
+use ringmq_tests::corruption::copy_directory;
 use ringmq_tests::mqtt::{MqttTestClient, Version};
+use ringmq_tests::remoting::decode_messages;
 
 const END_TRANSACTION: i64 = 37;
 
@@ -77,6 +79,72 @@ fn a_resumed_session_gets_everything_of_a_topic_that_is_created_again() {
     recreate_topic(&site);
     publish(&site, "new", 8);
     expect_messages(&mut device, "new", 8);
+}
+
+/// Backs a broker up, calls `lose`, and restores the backup.
+fn restore_to_before(site: &Cluster, broker: &TestServer, lose: impl FnOnce()) {
+    let backup = site.directory().join("backup");
+    site.cli("log copy").arg(broker.directory()).arg(&backup).succeeds();
+    lose();
+    broker.kill();
+    copy_directory(&backup, &broker.directory());
+    broker.start();
+    site.wait_for_registrations();
+}
+
+/// promise: offset-jump
+#[test]
+fn a_session_that_is_offline_during_a_restore_skips_no_new_message() {
+    // The first broker keeps the session, and the restored one has the messages.
+    let mut site = one_broker();
+    let gateway = new_gateway(&site, &[]);
+    let mut device = connect_persistent(&gateway, Version::V5_0, "device", false);
+    site.add_broker("restored", &[]);
+    site.wait_for_registrations();
+    site.cli("topic create mqtt --queues 1 --broker restored --fixed").eventually_succeeds();
+    assert_eq!(device.subscribe("lamp", 1), 1);
+    restore_to_before(&site, site.broker("restored"), || {
+        publish(&site, "lost", 10);
+        expect_messages(&mut device, "lost", 10);
+        device.disconnect();
+        gateway.stop();
+    });
+    publish(&site, "new", 15);
+    let gateway = new_gateway(&site, &[]);
+    expect_messages(&mut connect_persistent(&gateway, Version::V5_0, "device", true), "new", 15);
+}
+
+/// promise: offset-jump
+#[test]
+fn a_remoting_consumer_that_runs_through_a_restore_skips_no_new_message() {
+    let site = gateway_cluster(&[]);
+    let mut broker = create_topic_and_connect(&site, "t", 1);
+    let numbered = |prefix, count| Vec::from_iter((0..count).map(|n| format!("{prefix} {n}")));
+    let send =
+        |bodies: &[String]| produce(&site, bodies.iter().map(|it| Message::new("t", it.clone())));
+    let mut offset = 0;
+    let mut expect = |bodies: &[String]| {
+        let mut received = Vec::new();
+        eventually("the last message arrives", || {
+            join_group(&mut broker, "c", "t");
+            let pulled = pull(&mut broker, "t", 0, offset, 0);
+            if let Some(next) = pulled.fields["nextBeginOffset"].as_str() {
+                offset = next.parse().unwrap();
+                let messages = decode_messages(&pulled.body).into_iter();
+                received.extend(messages.map(|it| String::from_utf8(it.body).unwrap()));
+            }
+            received.last() == bodies.last()
+        });
+        assert_eq!(received, bodies);
+    };
+    send(&numbered("kept", 3));
+    expect(&numbered("kept", 3));
+    restore_to_before(&site, site.first_broker(), || {
+        send(&numbered("lost", 10));
+        expect(&numbered("lost", 10));
+    });
+    send(&numbered("new", 15));
+    expect(&numbered("new", 15));
 }
 
 #[test]

@@ -78,8 +78,8 @@ fn assert_failover_deletes_nothing(set: &Cluster) {
         let has_run =
             async || queue_bounds(&client, CANARY_TOPIC).await.values().all(|(min, _)| *min > 0);
         until("retention runs on both shards", has_run).await;
-        let remaining = queue_bounds(&client, TOPIC).await;
-        let messages: u64 = remaining.values().map(|(min, max)| max - min).sum();
+        let remaining = client.admin().topic_stats(TOPIC).await.unwrap();
+        let messages: u64 = remaining.iter().map(|it| it.messages()).sum();
         assert_eq!(messages, MESSAGES, "{remaining:?}");
     });
 }

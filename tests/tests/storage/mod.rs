@@ -9,6 +9,7 @@ mod host_costs;
 mod kill_nine;
 mod lost_files;
 mod object_store;
+mod offset_jumps;
 mod open_files;
 mod readable_offsets;
 mod released_formats;

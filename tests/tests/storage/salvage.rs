@@ -50,6 +50,9 @@ fn lose_disk_and_salvage(lost_disk: &str, lost_shards: &str) {
     cluster.broker("a").stop();
     let queues = cluster.run(async |client| read_topic(&client, "t").await);
     assert_eq!(queues.values().flatten().count(), 2 * 20 + 2 * 10);
+    // Only the queues of the lost shards have jumped, and they reuse no offset.
+    let jumped = queues.values().flatten().filter(|it| it.offset() >= 20);
+    assert_eq!(jumped.count(), 2 * 10);
     assert_eq!(cluster.cli("group describe g").json()["total"]["lag_messages"], 2 * 17 + 2 * 10);
 }
 

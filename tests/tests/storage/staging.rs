@@ -59,13 +59,14 @@ impl AsyncFlushSender {
         });
     }
 
-    /// Starts a broker, verifies the fetched bodies, and returns the queue's end offset.
+    /// Starts a broker, verifies the fetched bodies, and returns the offset after the last message.
     fn restart_and_count_messages(&self, data: &Path) -> u64 {
         let broker = staging_broker(data).started();
         let mut wire = WireClient::connect(broker.address(), 0).unwrap();
         let fetched = wire.fetch(self.target, 0, 0).unwrap();
         assert!(fetched.bodies.iter().all(|(offset, bytes)| *bytes == numbered_body(*offset)));
-        fetched.high_watermark
+        // A restored queue ends after a jump.
+        fetched.bodies.last().map_or(0, |(offset, _)| offset + 1)
     }
 }
 

@@ -105,7 +105,7 @@ async fn ls(client: &Client, global: &GlobalOptions) -> Result<(), CommandError>
             queues => queues?,
         };
         let stats = || queues.iter().map(|queue| &queue.stats);
-        let stored: u64 = stats().map(|stats| stats.max_offset - stats.min_offset).sum();
+        let stored: u64 = stats().map(|stats| stats.messages()).sum();
         let messages = queues.iter().map(DeadLetters::count).sum();
         let last_ms = stats().filter_map(|stats| stats.last_stored_at).max().map(epoch_ms);
         rows.push(DeadLetterGroupRow { group, messages, handled: stored - messages, last_ms });
@@ -387,7 +387,7 @@ async fn visit_dead_letters(
         queues.iter().map(|dead_letters| (&dead_letters.stats.queue, dead_letters)).collect();
     let stats = || queues.values().map(|dead_letters| &dead_letters.stats);
     let ends: HashMap<Queue, u64> = stats().map(|it| (it.queue.clone(), it.max_offset)).collect();
-    let total = stats().map(|it| it.max_offset - it.min_offset).sum();
+    let total = stats().map(|it| it.messages()).sum();
     let bar = progress_bar(total, "read", global.quiet);
     let mut consumer =
         groupless_consumer(client, &Filter::all(), QueuePositionArg::First, &ends, missed_log)

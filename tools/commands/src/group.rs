@@ -456,7 +456,7 @@ fn total_row(all: &GroupLag) -> LagTotalRow {
 
 /// The row of a queue that the group has not begun to read.
 fn never_consumed_queue_row(stats: QueueStats) -> QueueLagRow {
-    let messages = stats.max_offset - stats.min_offset;
+    let messages = stats.messages();
     QueueLagRow {
         topic: stats.queue.topic.to_string(),
         broker: stats.queue.broker.to_string(),

@@ -21,7 +21,7 @@ pub(super) async fn run(
     global: &GlobalOptions,
 ) -> Result<(), CommandError> {
     let queues = admin.preview_purge(topic).await?;
-    let stored: u64 = queues.iter().map(|queue| queue.max_offset - queue.min_offset).sum();
+    let stored: u64 = queues.iter().map(|queue| queue.messages()).sum();
     let effect = format!(
         "permanently removes {} from the topic {topic}, also those that groups have not consumed",
         count(stored, "message")

@@ -76,7 +76,7 @@ pub(super) fn format_size(bytes: u64, is_estimated: bool) -> String {
 /// Whether a queue's size is an estimate: when a broker deletes some messages of a queue, it
 /// subtracts their average size.
 pub(super) fn is_size_estimated(stats: &QueueStats) -> bool {
-    stats.min_offset > 0 && stats.bytes > 0
+    stats.jumps.count(0..stats.min_offset) > 0 && stats.bytes > 0
 }
 
 impl TopicQueueTable {
@@ -146,7 +146,7 @@ fn queue_row(stats: &QueueStats) -> TopicQueueRow {
         queue: stats.queue.id,
         min_offset: Some(stats.min_offset),
         max_offset: Some(stats.max_offset),
-        messages: Some(stats.max_offset.saturating_sub(stats.min_offset)),
+        messages: Some(stats.messages()),
         bytes: Some(stats.bytes),
         bytes_estimated: is_size_estimated(stats),
         last_stored_ms: stats.last_stored_at.map(epoch_ms),

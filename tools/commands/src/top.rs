@@ -322,14 +322,14 @@ async fn topics_one_by_one(admin: &Admin) -> Result<Vec<TopicLoadRow>, CommandEr
     let responses: Vec<_> = stream::iter(queries).buffered(CONCURRENT_QUERIES).collect().await;
     let mut rows = BTreeMap::new();
     for stats in responses.into_iter().flatten() {
-        let messages = stats.max_offset.saturating_sub(stats.min_offset);
+        let messages = stats.messages();
         add_topic_stats(
             &mut rows,
             &stats.queue.topic,
             stats.queue.host(),
             messages,
             stats.bytes,
-            stats.max_offset,
+            stats.jumps.count(0..stats.max_offset),
         );
     }
     Ok(rows.into_values().collect())

@@ -505,7 +505,7 @@ async fn rm(
     // A fixed topic can be deleted while all brokers with its queues are offline.
     let is_online = admin.route(topic).await?.brokers.iter().any(|on| on.read_queues > 0);
     let queues = if is_online { admin.topic_stats(topic).await? } else { Vec::new() };
-    let messages: u64 = queues.iter().map(|q| q.max_offset.saturating_sub(q.min_offset)).sum();
+    let messages: u64 = queues.iter().map(|q| q.messages()).sum();
     let effect = format!(
         "permanently deletes the topic {topic} with {} in {}",
         output::count(messages, "message"),
@@ -593,7 +593,7 @@ fn queue_stats_row(stats: &QueueStats) -> QueueStatsRow {
         shard: stats.shard,
         min_offset: stats.min_offset,
         max_offset: stats.max_offset,
-        messages: stats.max_offset.saturating_sub(stats.min_offset),
+        messages: stats.messages(),
         bytes: stats.bytes,
         bytes_estimated: queues::is_size_estimated(stats),
         last_stored_ms: stats.last_stored_at.map(epoch_ms),

@@ -38,7 +38,7 @@ pub(super) async fn unstarted_backlog_on_drained(
             let started =
                 groups_on_drained.get(&(&*topic.topic, stats.queue.id)).copied().unwrap_or(0);
             let missing = (readers.len() as u64).saturating_sub(started.max(1));
-            backlog += missing * (stats.max_offset - stats.min_offset);
+            backlog += missing * stats.messages();
         }
     }
     Ok(backlog)

@@ -65,6 +65,8 @@ pub struct ReplicationConfig {
 pub struct ElectedEpoch {
     /// Number of the epoch.
     pub epoch: u32,
+    /// The epoch of a forced election, unless the log has gone on since; 0: none.
+    pub loss_epoch: u32,
     /// The slaves that were in sync at the election.
     pub in_sync: InSyncSet,
     /// An operator lets the master acknowledge alone, until a slave is in sync again.

@@ -21,6 +21,7 @@ use crate::state::trash::PART_ROWS_MAX;
 use ringmq_schema::moves::Stage;
 use ringmq_schema::record::RecordKind;
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 
 /// The origin of a deletion of a topic or group, kept until this shard has applied it.
@@ -129,11 +130,7 @@ impl ShardContext {
                 "a command purges only visible messages"
             );
             if min < before {
-                data.queues.push(DiscardedQueue {
-                    queue,
-                    offsets: min..before,
-                    delayed_and_half_messages: 0,
-                });
+                data.queues.extend(self.state.discarded_rows(id, min..before, 0));
             }
             removals.push(MessageRemoval::Purged { queue: id, before });
         }
@@ -305,14 +302,30 @@ impl ShardState {
         for (id, pending) in pending.into_iter().filter(|(id, _)| is_selected(*id)) {
             let offsets = self.queues.get(id).map_or(0..0, |queue| queue.min_offset..queue.next);
             if pending > 0 || !offsets.is_empty() {
-                data.queues.push(DiscardedQueue {
-                    queue: id.queue,
-                    offsets,
-                    delayed_and_half_messages: pending,
-                });
+                data.queues.extend(self.discarded_rows(id, offsets, pending));
             }
         }
         data
+    }
+
+    /// The rows for these offsets of a queue: one for each part between its jumps. The first has the
+    /// delayed and half messages, and the last ends where `offsets` end.
+    fn discarded_rows(
+        &self,
+        id: QueueId,
+        offsets: Range<u64>,
+        mut pending: u64,
+    ) -> Vec<DiscardedQueue> {
+        let mut parts = Vec::from_iter(self.queues.jumps(id).parts(offsets.clone()));
+        if parts.last().is_none_or(|last| last.end < offsets.end) {
+            parts.push(offsets.end..offsets.end);
+        }
+        let row = |offsets| DiscardedQueue {
+            queue: id.queue,
+            offsets,
+            delayed_and_half_messages: std::mem::take(&mut pending),
+        };
+        parts.into_iter().map(row).collect()
     }
 
     /// The queues that leave this broker by a change, with the most severe of their reasons.

@@ -15,6 +15,7 @@ pub(crate) mod discard;
 mod functions;
 pub(crate) mod index_reads;
 pub(crate) mod indexes;
+mod jumps;
 pub(crate) mod rate_limits;
 pub(crate) mod record_reads;
 pub(crate) mod repairs;

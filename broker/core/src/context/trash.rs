@@ -156,7 +156,8 @@ impl ShardContext {
     pub(crate) fn log_range_to_pin(&self, data: &DiscardedMessages) -> Option<Range<u64>> {
         let ObjectId::Topic(topic) = data.object else { return None };
         // A row without messages stands for the delayed ones that a move has handed over.
-        if data.queues.iter().any(|it| it.delayed_and_half_messages > 0 || it.offsets.is_empty()) {
+        let mut first_rows = data.queues.chunk_by(|a, b| a.queue == b.queue).map(|rows| &rows[0]);
+        if first_rows.any(|it| it.delayed_and_half_messages > 0 || it.offsets.is_empty()) {
             // No table says where the delayed messages of one topic are.
             return Some(self.log.start_position()..self.log.appended());
         }

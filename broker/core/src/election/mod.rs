@@ -245,7 +245,10 @@ impl ElectionParticipant {
             // The previous master's clock may be 5 % slower.
             let lease_us = if acknowledged == 0 { 0 } else { self.lease_us * 21 / 20 };
             let in_sync = InSyncSet { version: 1, members: self.in_sync_members() };
-            let elected = ElectedEpoch { epoch: entry.epoch, in_sync, is_alone: false };
+            // The master of that epoch may have crashed before its queues had jumped.
+            let is_recent = views.iter().any(|view| view.epoch <= entry.loss_epoch);
+            let loss_epoch = if is_recent { entry.loss_epoch } else { 0 };
+            let elected = ElectedEpoch { epoch: entry.epoch, loss_epoch, in_sync, is_alone: false };
             desired.restart_as = Some(RestartRole::Master(elected, acknowledged + lease_us));
         } else if entry.electing_epoch == 0
             && entry.master_incarnation != 0

@@ -318,7 +318,10 @@ fn seek_lowest_requested(
                 candidate.next_log_order_row = Some(entries[0].log_order_row)
             }
             LocateResult::NeedsPages(pages) => _ = needed.insert(pages),
-            LocateResult::LostUntil(_) | LocateResult::Unreadable | LocateResult::NotFound => {
+            LocateResult::LostUntil(_)
+            | LocateResult::JumpedTo(_)
+            | LocateResult::Unreadable
+            | LocateResult::NotFound => {
                 return false;
             }
         }

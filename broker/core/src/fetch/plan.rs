@@ -222,7 +222,8 @@ impl PendingFetches {
             let has_lowest = planner.required.lowest_record.is_some();
             let outcome = planner.locate_next_record(at, cursor, filter);
             if filter.is_some_and(MessageFilter::needs_record) {
-                metrics.sql_filtered_out += cursor.offset - before;
+                let queue = planner.queues.at(cursor.slot);
+                metrics.sql_filtered_out += queue.messages_between(before, cursor.offset);
             }
             if planner.has_failed
                 && !has_lowest
@@ -299,6 +300,10 @@ impl FetchPlanner<'_> {
                 LocateResult::NeedsPages(_) | LocateResult::Unreadable => {
                     cursor.read_failed = true;
                     return NextRecordLocation::Nothing;
+                }
+                LocateResult::JumpedTo(next) => {
+                    cursor.offset = next;
+                    continue;
                 }
                 // `gather_records` reports the loss.
                 LocateResult::LostUntil(_) if self.required.is_empty() => {

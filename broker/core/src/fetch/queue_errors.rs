@@ -5,6 +5,7 @@ use crate::fetch::cursors::FetchQueueCursor;
 use crate::fetch::pending::PendingFetch;
 use crate::fetch::throttle::throttle;
 use crate::peer::{GroupMemberId, QueueId};
+use crate::queue::Queue;
 use ringmq_schema::consume::FetchedQueue;
 use ringmq_schema::error::Status;
 
@@ -85,6 +86,13 @@ pub(super) fn collect_queue_errors(
                 let next = queue.map_or(0, |queue| queue.next);
                 if let Some(queue) = queue {
                     (min, max) = (queue.min_offset, queue.visible_end);
+                    if cursor.offset < min {
+                        cursor.offset = queue.jumps().skip(cursor.offset);
+                        if *group != 0 && cursor.offset < min {
+                            fetched.push(report_expired_part(queue, cursor));
+                            continue;
+                        }
+                    }
                 }
                 if cursor.offset < min || cursor.offset > next && !may_be_behind {
                     Status::OffsetOutOfRange
@@ -110,6 +118,21 @@ pub(super) fn collect_queue_errors(
     if is_limited || pending.throttle.is_some() {
         throttle(cx, pending);
     }
+}
+
+/// Moves a group's consumer over the next of the offsets before the queue's first message: either over
+/// a jump, or over expired messages up to the next jump. So it counts only messages as missed.
+#[cold]
+fn report_expired_part(queue: &Queue, cursor: &mut FetchQueueCursor) -> FetchedQueue {
+    let (from, next) = (cursor.requested_offset, cursor.offset);
+    let expired = queue.jumps().parts(from..queue.min_offset).next();
+    let (status, min) = match expired {
+        Some(expired) if expired.start == from => (Status::OffsetOutOfRange, expired.end),
+        _ => (Status::Ok, queue.min_offset),
+    };
+    cursor.has_error = true;
+    let QueueId { topic, queue: number } = cursor.id;
+    FetchedQueue::new(topic, number, next, queue.visible_end, min, 0, status.code(), 0)
 }
 
 /// Whether the consumer has to go back to the group's offset: after a reset, or because the shard

@@ -142,6 +142,15 @@ pub(crate) fn gather_records(
                     }
                     break;
                 }
+                // The records of one response have no jump between them, which a move relies on.
+                (LocateResult::JumpedTo(_), _) if count > 0 => {
+                    stopped_early = true;
+                    break;
+                }
+                (LocateResult::JumpedTo(next), _) => {
+                    offset = next;
+                    continue;
+                }
                 // The index page that led to this read was evicted meanwhile.
                 (
                     LocateResult::NeedsPages(_) | LocateResult::Unreadable,

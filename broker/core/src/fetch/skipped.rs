@@ -95,7 +95,8 @@ fn add_unsent(
     let limit =
         config.pop_unmatched.min(config.pops_in_flight.saturating_sub(state.pops.skipped.count()));
     let progress = state.pops.get(group, cursor.id);
-    for offset in examined.start..examined.end.min(skipped.overflow_from.unwrap_or(u64::MAX)) {
+    let examined = examined.start..examined.end.min(skipped.overflow_from.unwrap_or(u64::MAX));
+    for offset in state.queues.jumps(cursor.id).parts(examined).flatten() {
         if sent.contains(&(cursor.id, offset)) || progress.is_some_and(|it| it.is_done(offset)) {
             continue;
         }

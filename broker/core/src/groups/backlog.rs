@@ -103,8 +103,8 @@ impl BacklogTracker {
                 .take_while(|(offset, _)| *offset < queue.min_offset)
                 .count();
             let in_flight = flights.len() - expired;
-            let ahead =
-                queue.visible_end.saturating_sub(flights.next_offset().max(queue.min_offset));
+            let ahead = queue
+                .messages_between(flights.next_offset().max(queue.min_offset), queue.visible_end);
             let delivered = flights.claimed_count().min(in_flight);
             (
                 flights.first_unacked_offset().max(queue.min_offset),
@@ -116,7 +116,11 @@ impl BacklogTracker {
             let from = cx.resume_offset(group, id);
             let sent =
                 progress.next_fetch_offset.unwrap_or(from).clamp(from, queue.visible_end.max(from));
-            (from, queue.visible_end.saturating_sub(from), sent - from)
+            (
+                from,
+                queue.messages_between(from, queue.visible_end),
+                queue.messages_between(from, sent),
+            )
         };
         let oldest_ms =
             if messages > 0 { self.store_time_bound(cx, key, queue, committed) } else { 0 };
@@ -154,7 +158,7 @@ impl BacklogTracker {
                 &mut cx.index_pages,
                 &mut cx.index_entry_buffer,
                 slot,
-                offset,
+                cx.state.queues.at(slot).jumps().skip(offset),
                 1,
             ) {
                 LocateResult::Found(_, entries) => {
@@ -164,7 +168,10 @@ impl BacklogTracker {
                 LocateResult::NeedsPages(pages) => {
                     prefetch_pages(cx, IndexPageRange { count: 1, ..pages }, out)
                 }
-                LocateResult::LostUntil(_) | LocateResult::Unreadable | LocateResult::NotFound => {}
+                LocateResult::LostUntil(_)
+                | LocateResult::JumpedTo(_)
+                | LocateResult::Unreadable
+                | LocateResult::NotFound => {}
             }
         }
         time.ms
@@ -180,7 +187,7 @@ impl BacklogTracker {
     ) -> i64 {
         let known =
             self.store_time_bounds.get(&key).filter(|time| time.offset <= from).map(|time| time.ms);
-        let place = match queue.find(from) {
+        let place = match queue.find(queue.jumps().skip(from)) {
             Some(EntryLocation::LostUntil(next)) if known.is_none() => queue.find(next),
             place => place,
         };
@@ -193,7 +200,9 @@ impl BacklogTracker {
                 let latest = cx.state.segment_topics.newest_ms(queue.id.topic, stretch.segment);
                 earliest.into_iter().chain(latest).min().unwrap_or(queue.last_store_ms)
             }
-            Some(EntryLocation::LostUntil(_)) | None => known.unwrap_or(queue.last_store_ms),
+            Some(EntryLocation::LostUntil(_) | EntryLocation::JumpedTo(_)) | None => {
+                known.unwrap_or(queue.last_store_ms)
+            }
         }
     }
 }

@@ -124,7 +124,7 @@ fn count_attempts(cx: &mut ShardContext, commit: CommittedOffset) {
     let counted =
         if advanced == 0 { cx.state.offsets.get(group, queue).failed_attempts } else { 0 };
     let window = cx.attempts.window_mut(group, queue.topic);
-    window.record_commit(advanced, cx.now.mono_us);
+    window.record_commit(cx.state.queues.jumps(queue).count(from..offset), cx.now.mono_us);
     window.record_failures(attempts.saturating_sub(counted).into(), cx.now.mono_us);
 }
 
@@ -316,10 +316,14 @@ pub(crate) fn query_offsets(
         })
         .collect();
     let ends = cx.start_offsets_of(group, queues.iter());
-    let opened = queues.iter().map(|queue| {
+    let read_to = request.read_to().into_iter().flatten().chain(std::iter::repeat(0));
+    let opened = queues.iter().zip(read_to).map(|(queue, read_to)| {
         let id = QueueId { topic: queue.topic(), queue: queue.queue() };
+        // The broker may have restarted again since it lost what the consumer has read.
+        let lost_from = cx.state.queues.jumps(id).around(read_to).map(|jump| jump.start);
+        let end = lost_from.unwrap_or_else(|| cx.state.queues.end_at_open(id));
         // A slave opened its log long ago, and gets whatever consumers have seen at its master.
-        if cx.role.is_slave() { u64::MAX } else { cx.state.queues.end_at_open(id) }
+        if cx.role.is_slave() { u64::MAX } else { end }
     });
     let opened: Vec<u64> = opened.collect();
     // A consumer had messages that the log does not have: the log is an older copy.

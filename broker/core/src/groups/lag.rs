@@ -376,6 +376,7 @@ pub(crate) fn query_lag(
         ids().next().and_then(|id| cx.state.pops.get(group, id)).zip(request.unacked_from());
     let unacked =
         unacked_query.map_or(0..u64::MAX, |(flights, from)| next_unacked_range(flights, from));
+    let jumps = cx.state.queues.jump_ranges(ids());
     cx.respond(reply_to, out, |fbb| {
         let queues = fbb.create_vector(&found);
         let starts = fbb.create_vector(&starts);
@@ -385,6 +386,7 @@ pub(crate) fn query_lag(
             unacked_from: unacked.start,
             unacked_to: unacked.end,
             blocked,
+            jumps: Some(fbb.create_vector(&jumps)),
         };
         QueryLagAnswer::create(fbb, &args)
     });

@@ -260,6 +260,10 @@ fn step_count(cx: &mut ShardContext, count: &mut CountLookup) -> CountStopReason
         let rows;
         let (number, entries) = match queue.find(count.next_offset) {
             None => return CountStopReason::End,
+            Some(EntryLocation::JumpedTo(next)) => {
+                count.next_offset = next.min(end);
+                continue;
+            }
             Some(EntryLocation::LostUntil(next)) => {
                 let lost = (next - count.next_offset).min(left);
                 count.unreadable += lost;

@@ -156,7 +156,7 @@ impl QueueSize {
                 }
                 let (base, entries) = match locate_entries(cx, slot, offset) {
                     LocateResult::Found(base, entries) => (base, entries),
-                    LocateResult::LostUntil(next) => {
+                    LocateResult::LostUntil(next) | LocateResult::JumpedTo(next) => {
                         offset = next;
                         continue;
                     }
@@ -230,7 +230,9 @@ impl MeasuredOffsets {
                     self.bytes += entries.iter().map(|it| u64::from(it.bytes)).sum::<u64>();
                     *work = work.saturating_sub(entries.len());
                 }
-                LocateResult::LostUntil(next) => self.to = next.min(offsets.end),
+                LocateResult::LostUntil(next) | LocateResult::JumpedTo(next) => {
+                    self.to = next.min(offsets.end)
+                }
                 LocateResult::NeedsPages(pages) => {
                     prefetch_pages(cx, pages, out);
                     return StepProgress::Unfinished;

@@ -255,7 +255,7 @@ impl ShardContext {
                 EntryLocation::Memory(segment, _) => segment,
                 EntryLocation::Disk(stretch, _) => stretch.segment,
                 // A repair may restore the message into any segment.
-                EntryLocation::LostUntil(_) => 0,
+                EntryLocation::LostUntil(_) | EntryLocation::JumpedTo(_) => 0,
             })
         });
         let first_needed = first_needed.min().unwrap_or(u32::MAX);

@@ -25,6 +25,8 @@ use ringmq_schema::record::RecordKind;
 const LOG_GROWTH_FACTOR: u64 = 32;
 /// Bytes of a slice: about 30 µs of work, and small beside a write unit.
 const SLICE_BYTES: usize = 16 << 10;
+/// Queues that one step searches for jumps, in about the time of a slice.
+const JUMP_SLOTS_PER_STEP: u32 = 4096;
 
 /// The table that the next snapshot slice covers, and where in it to resume.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
@@ -46,6 +48,9 @@ enum SnapshotCursor {
     StartOffsets(Option<(u32, QueueId)>),
     /// Start times after this group and topic name hash.
     StartTimes(Option<(u32, u64)>),
+    Loss,
+    /// Jumps of queues, from this slot on.
+    Jumps(u32),
     Queues(u32),
     Removals(Option<MessageRemoval>),
     Holes(Option<u64>),
@@ -306,10 +311,16 @@ impl SnapshotWriter {
                     Some(StartOffsetEntry::Topic { group, topic_hash: name, .. }) => {
                         SnapshotCursor::StartTimes(Some((group, name)))
                     }
-                    _ => SnapshotCursor::Queues(0),
+                    _ if cx.state.last_loss.is_some() => SnapshotCursor::Loss,
+                    _ => SnapshotCursor::Jumps(0),
                 };
                 (slice, next)
             }
+            SnapshotCursor::Loss => (
+                SnapshotSlice::loss(cx.state.last_loss.unwrap_or_default()),
+                SnapshotCursor::Jumps(0),
+            ),
+            SnapshotCursor::Jumps(first) => jump_slice(cx, first),
             SnapshotCursor::Queues(first) => queue_slice(cx, first),
             SnapshotCursor::Removals(after) => {
                 let all = cx.state.removals.iter_after(after);
@@ -514,6 +525,20 @@ fn pop_state_slice(
         return (SnapshotSlice::pop_time(cx.state.pops.now_ms(now)), SnapshotCursor::End);
     }
     (SnapshotSlice::pops(ops), SnapshotCursor::End)
+}
+
+/// Jumps come before the first offsets, by which replay estimates the bytes of the expired messages.
+fn jump_slice(cx: &ShardContext, first: u32) -> (SnapshotSlice, SnapshotCursor) {
+    let mut slice = SnapshotSlice::jumps();
+    for slot in first..cx.state.queues.slot_count() {
+        if slice.payload().len() >= SLICE_BYTES || slot - first >= JUMP_SLOTS_PER_STEP {
+            return (slice, SnapshotCursor::Jumps(slot));
+        }
+        let queue = cx.state.queues.at(slot);
+        queue.jumps().iter().for_each(|jump| slice.add_jump(queue.id, &jump));
+    }
+    // A snapshot without jumps takes no step for them.
+    if slice.is_empty() { queue_slice(cx, 0) } else { (slice, SnapshotCursor::Queues(0)) }
 }
 
 fn queue_slice(cx: &ShardContext, first: u32) -> (SnapshotSlice, SnapshotCursor) {

@@ -74,6 +74,18 @@ pub(crate) fn import_moved_records(
             let is_empty = !is_restore && cx.state.queues.get(id).is_none_or(|it| it.next == 0);
             set_queue_offset_bounds(cx, id, if is_empty { end..end } else { min..end }, out);
         }
+        Import::Jump => {
+            let jump = request.min()..request.end();
+            let next = cx.state.queues.get(id).map_or(0, |it| it.next);
+            if jump.start != next || !(next + 1..OFFSET_MAX).contains(&jump.end) {
+                let text = format!("the copy ends at {next}, and cannot jump over {jump:?}");
+                return Err(request_error(Status::BadRequest, text));
+            }
+            cx.check_format_writable(DataFormat::V0_6)?;
+            cursor.set_next(jump.end);
+            cx.log.ensure_unit_space(2 * CURSOR_BYTES, cx.now, out);
+            cx.record_jumps(&[(id, jump)], out);
+        }
         Import::End if is_restore => {
             cursor.set_skipped(cursor.skipped().saturating_add(request.end()));
             cursor.set_position(RESTORED_POSITION);
@@ -116,7 +128,7 @@ pub(crate) fn import_moved_records(
         store_state_items(cx, 0, id, vec![SnapshotItem::Producer(id, request.id(), sent)], out);
     }
     let (min, next) = cx.state.queues.get(id).map_or((0, 0), |it| (it.min_offset, it.next));
-    if matches!(request.kind(), Import::Copy | Import::Bounds) {
+    if matches!(request.kind(), Import::Copy | Import::Bounds | Import::Jump) {
         assert!(cx.state.registry.is_queue_closed_by_move(id), "no client reaches a copy");
         assert_eq!(next, cursor.next(), "a copy has the offsets of its source");
     }
@@ -202,7 +214,7 @@ fn check_restore(
     let has_pending =
         || cx.state.delayed_and_half_counts(id.topic).any(|it| it.0 == id && it.1 > 0);
     let is_unmixed = match request.kind() {
-        Import::Copy | Import::Bounds => has_only_copies,
+        Import::Copy | Import::Bounds | Import::Jump => has_only_copies,
         Import::Probe if request.end() == 0 || cursor.position() == RESTORED_POSITION => true,
         Import::Probe if cursor.step() == 0 => has_only_copies && !has_pending(),
         // Restored delayed messages that fall due are delivered into the closed queue.

@@ -10,6 +10,7 @@ use super::requests::{
 };
 use crate::state::timer_key::TimerKey;
 use ringmq_schema::error::Status;
+use ringmq_schema::jumps::{JUMP_END_MIN, OffsetJumps};
 use ringmq_schema::move_terms::{
     BrokerStorageProfile, MessageVolume, MoveObjection, MoveRisk, objections,
 };
@@ -58,6 +59,8 @@ struct MoveAttempt<'a, L> {
     listed: SourceMoveState,
     /// The next offset to read.
     offset: u64,
+    /// The queue's jumps up to the end that was inspected last.
+    jumps: OffsetJumps,
     report_due_us: u64,
 }
 
@@ -102,7 +105,9 @@ impl<L: MoverTransport> QueueMover<L> {
         // An objection stays in the list of moves while the next attempt runs into it.
         let report_due_us =
             if listed.has_objection { self.link.now_us() + REPORT_INTERVAL_US } else { 0 };
-        let mut attempt = MoveAttempt { mover: self, rpc, topic, listed, offset: 0, report_due_us };
+        let jumps = OffsetJumps::default();
+        let mut attempt =
+            MoveAttempt { mover: self, rpc, topic, listed, offset: 0, jumps, report_due_us };
         let Err(failed) = attempt.run_remaining_stages().await else { return Ok(()) };
         attempt.rpc.deadline_us = None;
         let Some(listed) = attempt.rpc.query_move(topic, id).await? else { return Ok(()) };
@@ -160,6 +165,14 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
         self.rpc.request_next_stage(self.topic, &self.listed.entry, Stage::Done, facts).await
     }
 
+    async fn inspect(&mut self, offset: u64) -> MoveResult<InspectMoveAnswerArgs> {
+        let queue = self.rpc.inspect_move(&self.listed, offset).await?;
+        if queue.next >= JUMP_END_MIN {
+            self.jumps = self.rpc.query_jumps(&self.listed).await?;
+        }
+        Ok(queue)
+    }
+
     async fn profile_of(&self, target: &MoveTargetQueue) -> MoveResult<BrokerStorageProfile> {
         self.rpc.query_profile(&target.broker, target.shards, self.topic).await
     }
@@ -176,7 +189,7 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
         let profile = self.profile_of(target).await?;
         let strict =
             MoveTerms::new(source.in_sync_replicas.unwrap_or(1).max(profile.min_in_sync), 0);
-        let queue = self.rpc.inspect_move(&self.listed, 0).await?;
+        let queue = self.inspect(0).await?;
         // The terms are those of all the topic's moves to this target.
         let volume = MessageVolume {
             bytes: source.topic_bytes(self.topic),
@@ -254,7 +267,7 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
             self.copy_until_nearly_caught_up(&mut target).await?;
             self.copy_state(&mut target, Import::Probe).await?;
         }
-        let queue = self.rpc.inspect_move(&self.listed, 0).await?;
+        let queue = self.inspect(0).await?;
         if is_copied && target.first_offset < queue.min.min(self.offset) {
             // What has expired on the source since it was copied must not count against limits.
             let bounds = queue.min.min(self.offset)..self.offset;
@@ -267,7 +280,7 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
         self.enter_stage(Stage::Releasing, None).await?;
         let until_us = link.now_us().saturating_add(self.listed.release_ms.saturating_mul(1000));
         loop {
-            let queue = self.rpc.inspect_move(&self.listed, 0).await?;
+            let queue = self.inspect(0).await?;
             while is_copied && self.offset < queue.next {
                 self.copy_batch(&mut target, Import::Copy, queue.next).await?;
             }
@@ -281,7 +294,7 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
         let deadline_us = link.now_us().saturating_add(freeze_us);
         self.enter_stage(Stage::Frozen, None).await?;
         self.rpc.deadline_us = Some(deadline_us);
-        let queue = self.rpc.inspect_move(&self.listed, 0).await?;
+        let queue = self.inspect(0).await?;
         if is_copied {
             while self.offset < queue.next {
                 self.copy_batch(&mut target, Import::Copy, queue.next).await?;
@@ -307,10 +320,10 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
     }
 
     /// Checks that the source has the last copied message. A source that was restored, or elected
-    /// although it was behind, reuses offsets for other messages.
-    async fn verify_last_copied(&self, target: &MoveTargetQueue) -> MoveResult<()> {
+    /// although it was behind, has jumped over its offset, or reuses it if it could not jump.
+    async fn verify_last_copied(&mut self, target: &MoveTargetQueue) -> MoveResult<()> {
         let Some(last) = self.offset.checked_sub(1) else { return Ok(()) };
-        if last < self.rpc.inspect_move(&self.listed, 0).await?.next {
+        if last < self.inspect(0).await?.next && self.jumps.around(self.offset).is_none() {
             let ExportedBatch { records: run, .. } =
                 self.rpc.fetch(&self.listed, last..last + 1, target.batch_bytes).await?;
             let found = records(&run).flatten().find(|it| it.header.offset.get() == last);
@@ -341,10 +354,13 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
     ) -> MoveResult<()> {
         let mut before = u64::MAX;
         loop {
-            let queue = self.rpc.inspect_move(&self.listed, 0).await?;
-            let average_bytes = queue.bytes.div_ceil(queue.next.saturating_sub(queue.min).max(1));
-            let left =
-                queue.next.saturating_sub(self.offset.max(queue.min)).saturating_mul(average_bytes);
+            let queue = self.inspect(0).await?;
+            let average_bytes =
+                queue.bytes.div_ceil(self.jumps.count(queue.min..queue.next).max(1));
+            let left = self
+                .jumps
+                .count(self.offset.max(queue.min)..queue.next)
+                .saturating_mul(average_bytes);
             let is_behind = left > std::mem::replace(&mut before, left);
             let reason = if is_behind { "a higher move_rate: the queue grows faster" } else { "" };
             self.report_progress_if_due(left, reason).await?;
@@ -368,6 +384,13 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
         kind: Import,
         end: u64,
     ) -> MoveResult<usize> {
+        self.offset = self.jumps.skip(self.offset);
+        if kind == Import::Copy {
+            self.rpc.import_jumps(target, &self.jumps, 0, self.offset).await?;
+        }
+        if self.offset >= end {
+            return Ok(0);
+        }
         let ExportedBatch { records: run, next, skipped_corrupt_records: lost } =
             self.rpc.fetch(&self.listed, self.offset..end, target.batch_bytes).await?;
         if lost > 0 {
@@ -375,10 +398,13 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
         }
         if records(&run).next().is_some() {
             self.rpc.import(target, kind, &run, 0..0).await?;
-        } else if kind == Import::Copy && lost == 0 && target.cursor.next() > 0 {
-            // Retention has overtaken the copy. What lies before the gap is dropped too, because
-            // the gap can hide tombstones.
-            self.rpc.import(target, Import::Bounds, &[], next..next).await?;
+        } else if kind == Import::Copy && lost == 0 {
+            self.rpc.import_jumps(target, &self.jumps, next, next).await?;
+            if target.cursor.next() > 0 {
+                // Retention has overtaken the copy. What lies before the gap is dropped too, because
+                // the gap can hide tombstones.
+                self.rpc.import(target, Import::Bounds, &[], next..next).await?;
+            }
         }
         self.offset = next;
         Ok(run.len())
@@ -431,7 +457,7 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
         target: &mut MoveTargetQueue,
     ) -> MoveResult<InspectMoveAnswerArgs> {
         loop {
-            let queue = self.rpc.inspect_move(&self.listed, self.offset).await?;
+            let queue = self.inspect(self.offset).await?;
             self.offset = queue.wanted_from;
             while self.offset < queue.wanted_to {
                 let bytes = self.copy_batch(target, Import::Tail, queue.wanted_to).await?;

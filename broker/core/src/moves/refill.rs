@@ -11,6 +11,7 @@ use crate::state::timer_key::TimerKey;
 use crate::topic_moves::QueueMove;
 use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, Vector};
+use ringmq_schema::jumps::OffsetJumps;
 use ringmq_schema::moves::{self as wire, Forwarded, LogRange, ReportMoveArgs, Stage};
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement::HOME_SHARD;
@@ -120,6 +121,13 @@ impl<L: MoverTransport, R: AsyncFnMut(u64, u32) -> MoveResult<Vec<u8>>> TrashedS
         QueueId { topic: self.trashed.topic(), queue: self.trashed.number() }
     }
 
+    /// A source that was restored too has jumped over messages that the queue had at its switch.
+    /// Those are lost.
+    fn jumps(&self, entry: &QueueMove) -> OffsetJumps {
+        let all = self.trashed.jumps().into_iter().flatten().map(|it| it.from()..it.to());
+        all.map(|it| if it.contains(&entry.end) { entry.end..it.end } else { it }).collect()
+    }
+
     /// Imports all of the queue. Returns whether nothing is missing.
     async fn import_queue(
         &mut self,
@@ -134,7 +142,9 @@ impl<L: MoverTransport, R: AsyncFnMut(u64, u32) -> MoveResult<Vec<u8>>> TrashedS
             _ => trashed.first(),
         };
         let end = trashed.end().max(entry.end);
-        let restore = QueueRestore::resume(rpc, target, first.min(end)..end, false).await?;
+        let restore =
+            QueueRestore::resume(rpc, target, first.min(end)..end, self.jumps(entry), false)
+                .await?;
         if restore.is_complete() {
             return Ok(true);
         }
@@ -165,15 +175,21 @@ impl<L: MoverTransport, R: AsyncFnMut(u64, u32) -> MoveResult<Vec<u8>>> TrashedS
         arrival: &QueueArrival,
     ) -> MoveResult<bool> {
         let (rpc, trashed, id) = (self.rpc, self.trashed, self.queue_id());
-        let late = trashed.first().max(entry.end)..trashed.end().max(entry.end);
-        let restore = QueueRestore::resume(rpc, &target, late.clone(), true).await?;
+        let first = trashed.first().max(entry.end);
+        let last = self.jumps(entry).parts(first..trashed.end()).next_back();
+        let late = first..last.map_or(first, |part| part.end);
+        let restore =
+            QueueRestore::resume(rpc, &target, late.clone(), self.jumps(entry), true).await?;
         let before = restore.target.cursor;
         let mut queues = QueueRestores::from([(id, restore)]);
         self.log.import_messages(rpc, &to_ranges(trashed.ranges()), &mut queues).await?;
         let after = queues.get(&id).map_or(before, |it| it.target.cursor);
         if had < Forwarded::Timers {
             let target = RestoreTarget { id: entry.timer_cursor_id(), ..target };
-            queues.insert(id, QueueRestore::resume(rpc, &target, 0..0, true).await?);
+            queues.insert(
+                id,
+                QueueRestore::resume(rpc, &target, 0..0, self.jumps(entry), true).await?,
+            );
             let copied = TimerKey { due_ms: before.due_ms(), position: before.position() };
             self.import_timers_after(copied, &mut queues).await?;
         }

@@ -3,11 +3,13 @@
 use crate::peer::QueueId;
 use crate::state::timer_key::TimerKey;
 use crate::topic_moves::QueueMove;
+use ringmq_schema::admin::{QueryQueues, QueryQueuesAnswer, QueryQueuesArgs};
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::connection::Refusal;
 use ringmq_schema::consume::{Fetch, FetchAnswer, FetchArgs, FetchQueue};
 use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, Follow, Verifiable, WIPOffset};
+use ringmq_schema::jumps::OffsetJumps;
 use ringmq_schema::move_terms::{BrokerStorageProfile, MoveObjection};
 use ringmq_schema::moves::{self as wire, Cursor, Forwarded, Import, MoveTerms, Stage, StateKey};
 use ringmq_schema::opcode::Opcode;
@@ -452,6 +454,38 @@ impl<L: MoverTransport> MoveRpc<'_, L> {
             to.cursor = imported.cursor().copied().unwrap_or_default();
         }
         Ok(())
+    }
+
+    /// Imports the jumps that lie between the end of the copy and `offset`. The source has no message
+    /// between them, and none that counts before `min`.
+    pub(super) async fn import_jumps(
+        &self,
+        to: &mut MoveTargetQueue,
+        jumps: &OffsetJumps,
+        min: u64,
+        offset: u64,
+    ) -> MoveResult<()> {
+        for jump in jumps.iter().filter(|it| it.end <= offset) {
+            if jump.start > to.cursor.next() {
+                self.import(to, Import::Bounds, &[], min.min(jump.start)..jump.start).await?;
+            }
+            if jump.start == to.cursor.next() {
+                self.import(to, Import::Jump, &[], jump).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The offsets that the queue has jumped over on its source.
+    pub(super) async fn query_jumps(&self, listed: &SourceMoveState) -> MoveResult<OffsetJumps> {
+        let args = QueryQueuesArgs { topic: listed.topic };
+        let response = self.call(self.source, listed.shard(), Opcode::QueryQueues, &[], |fbb| {
+            QueryQueues::create(fbb, &args)
+        });
+        let response = response.await?;
+        let all = response.read::<QueryQueuesAnswer<'_>>()?.jumps().into_iter().flatten();
+        let own = all.filter(|it| it.queue() == listed.entry.local_queue_number);
+        Ok(own.map(|it| it.from()..it.to()).collect())
     }
 
     pub(super) async fn inspect_move(

@@ -3,13 +3,15 @@
 //! It keeps no state: a repeated restore continues at the cursors of the targets.
 //!
 //! Invariants:
-//! - each offset that the log no longer has is skipped by `Bounds`, which reports its loss;
+//! - each offset that the log no longer has is skipped by `Bounds`, which reports its loss, unless the
+//!   queue has jumped over it;
 //! - delayed messages come last, because those that fall due take the next offsets.
 
 use super::log_scan::LogScan;
 use super::requests::{MoveResult, MoveRpc, MoveTargetQueue, MoverTransport};
 use crate::peer::QueueId;
 use ringmq_schema::error::Status;
+use ringmq_schema::jumps::OffsetJumps;
 use ringmq_schema::moves::Import;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::places::RESTORED_POSITION;
@@ -43,6 +45,7 @@ pub(super) struct QueueRestore {
     pub(super) target: MoveTargetQueue,
     /// The offsets that the queue is to have.
     offsets: Range<u64>,
+    jumps: OffsetJumps,
     /// The messages get new offsets in a queue that is in use.
     appends: bool,
     /// The next offset, after those in `batch`.
@@ -147,6 +150,7 @@ impl QueueRestore {
         rpc: &MoveRpc<'_, L>,
         target: &RestoreTarget,
         offsets: Range<u64>,
+        jumps: OffsetJumps,
         appends: bool,
     ) -> MoveResult<QueueRestore> {
         let RestoreTarget { broker, shards, queue, id } = target;
@@ -155,7 +159,7 @@ impl QueueRestore {
         rpc.import(&mut target, Import::Probe, &[], 0..u64::from(!appends)).await?;
         let next = target.cursor.next().max(offsets.start);
         let mut restore =
-            QueueRestore { target, offsets, appends, next, batch: Vec::new(), timers: 0 };
+            QueueRestore { target, offsets, jumps, appends, next, batch: Vec::new(), timers: 0 };
         // The messages before the first one have expired, and are not lost.
         restore.skip_to(rpc, next).await?;
         Ok(restore)
@@ -201,7 +205,11 @@ impl QueueRestore {
         offset: u64,
     ) -> MoveResult<()> {
         self.flush(rpc, self.message_import()).await?;
-        if offset > self.target.cursor.next() && !self.appends {
+        if self.appends {
+            return Ok(());
+        }
+        rpc.import_jumps(&mut self.target, &self.jumps, self.offsets.start, offset).await?;
+        if offset > self.target.cursor.next() {
             rpc.import(&mut self.target, Import::Bounds, &[], self.offsets.start..offset).await?;
         }
         Ok(())

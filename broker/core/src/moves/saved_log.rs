@@ -17,6 +17,7 @@ use crate::state::replay::LogReplayer;
 use crate::state::timer_key::TimerKey;
 use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::FlatBufferBuilder;
+use ringmq_schema::jumps::OffsetJumps;
 use ringmq_schema::placement::{HOME_SHARD, mix_bits, shard_of_queue};
 use ringmq_schema::places::{OriginalQueueId, QueueArrival};
 use ringmq_schema::record::{RecordKind, RecordRef, records};
@@ -55,6 +56,8 @@ pub struct SavedQueue {
     pub name: OriginalQueueId,
     /// The offsets of its messages.
     pub offsets: Range<u64>,
+    /// The offsets that it has jumped over.
+    pub jumps: OffsetJumps,
     /// Its pending delayed messages.
     pub delayed: u64,
     /// Its half messages, which no restore brings back.
@@ -136,6 +139,7 @@ impl SavedTopic {
                 queues.push(SavedQueue {
                     name,
                     offsets,
+                    jumps: state.queues.jumps(id).clone(),
                     delayed,
                     half,
                     fingerprint,
@@ -162,7 +166,7 @@ impl SavedTopic {
         for log in &self.logs {
             let own = self.queues.iter().filter(|it| it.shard == log.shard);
             let mut left: BTreeMap<_, _> = own
-                .map(|it| (it.id, (&it.offsets, it.offsets.end - it.offsets.start + it.delayed)))
+                .map(|it| (it.id, (&it.offsets, it.jumps.count(it.offsets.clone()) + it.delayed)))
                 .collect();
             let mut source = log.source();
             let mut scan = source.scan(if left.is_empty() { &[] } else { &log.ranges });
@@ -202,7 +206,8 @@ impl SavedTopic {
                 let Some(target) = target.as_ref().filter(|_| queue.shard == log.shard) else {
                     continue;
                 };
-                let restore = QueueRestore::resume(&rpc, target, queue.offsets.clone(), appends);
+                let (offsets, jumps) = (queue.offsets.clone(), queue.jumps.clone());
+                let restore = QueueRestore::resume(&rpc, target, offsets, jumps, appends);
                 queues.extend(Some((queue.id, restore.await?)).filter(|it| !it.1.is_complete()));
             }
             let mut source = log.source();

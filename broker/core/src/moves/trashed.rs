@@ -12,7 +12,8 @@ use crate::state::offsets::ConsumerProgress;
 use crate::state::records::read_change;
 use crate::state::snapshot::SnapshotSlice;
 use ringmq_schema::error::Status;
-use ringmq_schema::moves::{self as wire, LogRange, Stage};
+use ringmq_schema::jumps::OffsetJumps;
+use ringmq_schema::moves::{self as wire, LogRange, Stage, TrashedJump};
 use std::collections::BTreeMap;
 use std::ops::Range;
 
@@ -20,6 +21,10 @@ use std::ops::Range;
 #[derive(Default)]
 struct TrashedQueue {
     offsets: Option<Range<u64>>,
+    /// The gaps between the rows of one event.
+    jumps: OffsetJumps,
+    /// The event of the last row, and its end.
+    last_row: Option<(u64, u64)>,
     delayed: u64,
     trashed_ms: i64,
     /// Set while this broker still delivers the delayed messages that are due until then.
@@ -51,7 +56,8 @@ pub(crate) fn query_trashed(
         if let (ObjectId::Topic(id), true) = (data.object, is_listed)
             && data.reason != DiscardReason::Lost
         {
-            add_rows(&mut found, data, &entry.pinned_log_range, entry.discarded_ms);
+            let event = entry.key.deletion_or_move_stamp;
+            add_rows(&mut found, data, event, &entry.pinned_log_range, entry.discarded_ms);
             definitions.extend(entry.definition.clone().map(|it| (id, it)));
         }
     }
@@ -65,7 +71,11 @@ pub(crate) fn query_trashed(
     });
     let settings: BTreeMap<_, _> =
         saved.chain(live.map(|it| (it.id, it.settings.clone()))).collect();
-    let rows = found.into_iter().map(|(id, queue)| {
+    let rows = found.into_iter().map(|(id, mut queue)| {
+        // A queue that has moved away still knows all its jumps, also those before its first message.
+        if let Some(known) = cx.state.queues.get(id) {
+            queue.jumps = known.jumps().clone();
+        }
         let name = settings.get(&id.topic).and_then(|it| it.moved_queue_name(id.queue));
         let name = name.unwrap_or_else(|| (cx.config.broker.as_str().into(), id.queue));
         let pinned = queue.pinned.clone().filter(|_| only.is_some()).unwrap_or_default();
@@ -79,7 +89,10 @@ pub(crate) fn query_trashed(
         let mut queues = Vec::with_capacity(rows.len());
         for (id, name, ranges, state, queue) in &rows {
             let offsets = queue.offsets.clone().unwrap_or_default();
+            let jumps =
+                Vec::from_iter(queue.jumps.iter().map(|it| TrashedJump::new(it.start, it.end)));
             let args = wire::TrashedQueueArgs {
+                jumps: Some(fbb.create_vector(&jumps)),
                 topic: id.topic,
                 number: id.queue,
                 broker: Some(fbb.create_string(&name.0)),
@@ -112,7 +125,13 @@ pub(crate) fn query_trashed(
     Ok(())
 }
 
-fn add_rows(found: &mut TrashedQueues, data: &DiscardedMessages, pinned: &Range<u64>, at_ms: i64) {
+fn add_rows(
+    found: &mut TrashedQueues,
+    data: &DiscardedMessages,
+    event: u64,
+    pinned: &Range<u64>,
+    at_ms: i64,
+) {
     let ObjectId::Topic(topic) = data.object else { return };
     let widen = |known: &mut Option<Range<u64>>, more: &Range<u64>| {
         let known = known.get_or_insert(more.clone());
@@ -121,6 +140,11 @@ fn add_rows(found: &mut TrashedQueues, data: &DiscardedMessages, pinned: &Range<
     for row in &data.queues {
         let queue = found.entry(QueueId { topic, queue: row.queue }).or_default();
         widen(&mut queue.offsets, &row.offsets);
+        if let Some((_, end)) =
+            queue.last_row.replace((event, row.offsets.end)).filter(|it| it.0 == event)
+        {
+            queue.jumps.insert(end..row.offsets.start);
+        }
         if !pinned.is_empty() && !row.offsets.is_empty() {
             widen(&mut queue.pinned, pinned);
         }
@@ -157,7 +181,13 @@ fn add_moving_queue(
     let Some(entry) = entry else { return Ok(()) };
     let object = ObjectId::Topic(id.topic);
     let data = cx.state.collect_discarded_data(object, DiscardReason::Moved, |it| it == id);
-    add_rows(found, &data, &cx.log_range_to_pin(&data).unwrap_or_default(), cx.now.wall_ms);
+    add_rows(
+        found,
+        &data,
+        entry.id,
+        &cx.log_range_to_pin(&data).unwrap_or_default(),
+        cx.now.wall_ms,
+    );
     let queue = found.entry(id).or_default();
     let first = queue.offsets.as_ref().map_or(entry.end, |it| it.start.min(entry.end));
     queue.offsets = Some(first..entry.end);

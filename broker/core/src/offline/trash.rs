@@ -92,13 +92,13 @@ impl TrashScan {
         {
             return false;
         }
-        let queue = entry.contents.queues.iter().find(|it| it.queue == header.queue.get());
+        let mut rows = entry.contents.queues.iter().filter(|it| it.queue == header.queue.get());
         let offset = header.offset.get();
         // The queue accepted messages until the conflict was durable. A topic that survives a deletion
         // without a trash still has its later ones.
         let is_open = entry.contents.reason == DiscardReason::Conflict
             && !skips_trash(entry.key.deletion_or_move_stamp);
-        queue.is_some_and(|queue| match RecordKind::from_code(header.prefix.kind) {
+        rows.any(|queue| match RecordKind::from_code(header.prefix.kind) {
             Some(RecordKind::Message) if is_open => offset >= queue.offsets.start,
             Some(RecordKind::Message) => queue.offsets.contains(&offset),
             Some(RecordKind::Timer | RecordKind::Half) if queue.delayed_and_half_messages > 0 => {

@@ -1,8 +1,8 @@
 //! Aggregates the events of a log walk, and classifies the corruption that it finds.
 //!
 //! Invariants:
-//! - queue offsets rise by one from record to record of a queue. A jump is attributed to the
-//!   corruption between the two records; without any, the jump itself counts as corruption;
+//! - queue offsets rise by one from record to record of a queue, unless the log records a jump. Another gap is
+//!   attributed to the corruption between the two records; without any, it counts as corruption itself;
 //! - nothing is classified before the end, because the last unit may have the highest `flushed`.
 
 use crate::hole::{PunchedLogHoles, PunchedSegmentHoles};
@@ -211,14 +211,26 @@ impl LogVerifier {
                 .into_iter()
                 .for_each(|hole| self.holes.insert(hole));
         } else if kind == RecordKind::Snapshot as u8 {
-            let mut queues = Vec::new();
+            let (mut queues, mut jumps) = (Vec::new(), Vec::new());
             // A slice that does not parse is ignored here. Recovery rejects it.
             let _ = snapshot::read_slice(record.payload, |item| match item {
                 SnapshotItem::Hole(hole) => self.holes.insert(hole),
                 SnapshotItem::Queue(queue) => queues.push(queue),
+                SnapshotItem::Jump(id, jump) => jumps.push(((id.topic, id.queue), jump)),
                 _ => {}
             });
+            jumps.into_iter().for_each(|(id, jump)| self.pass_jump(id, jump));
             queues.iter().for_each(|queue| self.skip_to_logged_end(queue, queues.len() == 1));
+        }
+    }
+
+    /// A jump explains a gap only if no message is missing before it.
+    fn pass_jump(&mut self, id: (u32, u32), jump: Range<u64>) {
+        if self.has_log_start() && jump.start == 0 {
+            self.queues.entry(id).or_insert(ExpectedQueueOffset { next: 0, defects_before: 0 });
+        }
+        if let Some(last) = self.queues.get_mut(&id).filter(|last| last.next == jump.start) {
+            last.next = jump.end;
         }
     }
 

@@ -424,7 +424,7 @@ pub(super) fn find_matching(
             metrics.corrupt_reads += 1;
             return RecordLookup::ExpiredOrLost;
         }
-        LocateResult::NotFound => return RecordLookup::ExpiredOrLost,
+        LocateResult::NotFound | LocateResult::JumpedTo(_) => return RecordLookup::ExpiredOrLost,
         LocateResult::Unreadable => {
             collector.pending.queues[queue_index].has_read_failed = true;
             return RecordLookup::NotYetReadable;

@@ -144,9 +144,11 @@ pub(super) fn record_expired_or_lost(
 ) {
     let pop_queue = collector.queue(queue_index);
     // Retention has removed those before `min`; the others are corrupt.
-    let min = cx.state.queues.at(pop_queue.slot).min_offset.clamp(offsets.start, offsets.end);
-    let queue = pop_queue.id.queue;
+    let queue = cx.state.queues.at(pop_queue.slot);
     let missed = &mut collector.pending.missed;
-    missed.add(queue, offsets.start..min, Status::OffsetOutOfRange);
-    missed.add(queue, min..offsets.end, Status::Corrupt);
+    for part in queue.jumps().parts(offsets) {
+        let min = queue.min_offset.clamp(part.start, part.end);
+        missed.add(queue.id.queue, part.start..min, Status::OffsetOutOfRange);
+        missed.add(queue.id.queue, min..part.end, Status::Corrupt);
+    }
 }

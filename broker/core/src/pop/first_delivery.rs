@@ -325,6 +325,10 @@ fn scan_candidates(
                 ahead.stop_reason = ScanStopReason::NeedsRead(RequiredRead::IndexPages(page));
                 break;
             }
+            LocateResult::JumpedTo(next) => {
+                ahead.scanned_end_offset = next;
+                continue;
+            }
             LocateResult::LostUntil(_) if cx.repairs.awaits_missing_rows(cx.now) => break,
             LocateResult::LostUntil(next) => {
                 let end = next.min(limit);

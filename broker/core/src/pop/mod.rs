@@ -404,10 +404,8 @@ fn init_start_offsets(
             (None, START_LAST) => queue.next,
             (None, start) => u64::try_from(start).unwrap_or(queue.next),
         };
-        if committed.is_some() && next < queue.min_offset {
-            let queue = pop_queue.id.queue;
-            let status = Status::OffsetOutOfRange;
-            pending.missed.add(queue, next..cx.state.queues.at(pop_queue.slot).min_offset, status);
+        for expired in queue.jumps().parts(next..queue.min_offset).filter(|_| committed.is_some()) {
+            pending.missed.add(pop_queue.id.queue, expired, Status::OffsetOutOfRange);
         }
         let op = PopOp::StartAt { next: next.clamp(queue.min_offset, queue.next) };
         cx.state.pops.apply(pending.group, pop_queue.id, op);

@@ -59,6 +59,8 @@ pub(crate) enum LocateResult<'a> {
     NeedsPages(IndexPageRange),
     /// Lost to corruption; the next offset that is not lost.
     LostUntil(u64),
+    /// The queue has jumped over the offset; where it continues.
+    JumpedTo(u64),
     /// The segment's index has no entry for the offset.
     Unreadable,
     /// The queue does not have the offset.
@@ -79,6 +81,7 @@ pub(crate) fn locate<'a>(
     match queues.at(slot).find(offset) {
         None => LocateResult::NotFound,
         Some(EntryLocation::LostUntil(next)) => LocateResult::LostUntil(next),
+        Some(EntryLocation::JumpedTo(next)) => LocateResult::JumpedTo(next),
         Some(EntryLocation::Memory(segment, entries)) => match log.segment_by_number(segment) {
             Some(segment) => LocateResult::Found(segment.base, entries),
             None => LocateResult::NotFound,
@@ -106,12 +109,14 @@ pub(crate) fn locate_one_cached<'a>(
             Some(EntryLocation::Memory(segment, _)) => (segment, None),
             Some(EntryLocation::Disk(stretch, _)) => (stretch.segment, Some(stretch.directory_row)),
             Some(EntryLocation::LostUntil(next)) => return LocateResult::LostUntil(next),
+            Some(EntryLocation::JumpedTo(next)) => return LocateResult::JumpedTo(next),
             None => return LocateResult::NotFound,
         };
         let entry = match locate(queues, log, pages, scratch, slot, offset, 1) {
             LocateResult::Found(_, entries) => entries[0],
             LocateResult::NeedsPages(pages) => return LocateResult::NeedsPages(pages),
             LocateResult::LostUntil(next) => return LocateResult::LostUntil(next),
+            LocateResult::JumpedTo(next) => return LocateResult::JumpedTo(next),
             LocateResult::Unreadable => return LocateResult::Unreadable,
             LocateResult::NotFound => return LocateResult::NotFound,
         };

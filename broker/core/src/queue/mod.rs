@@ -6,7 +6,9 @@
 //!
 //! Invariants:
 //! - stretches, then chunks, are sorted by offset and do not overlap; an offset between `min` and
-//!   `next` that none of them has is lost to corruption, and is never used again (promise: fifo);
+//!   `next` that none of them has was jumped over or is lost to corruption, and is never used again
+//!   (promise: fifo);
+//! - all jumps end at or before `next`, and neither `min` nor `visible_end` lies in one;
 //! - `min <= visible <= next`; `visible_end` passes a record only after a flush did, so what a consumer
 //!   saw is durable (promise: prefix).
 
@@ -19,7 +21,9 @@ use crate::discard::DiscardPermit;
 use crate::index::{DirectoryRowSummary, IndexEntry, QueueIndexRows, SegmentIndexRows};
 use crate::peer::QueueId;
 use crate::position::QueueOffset;
+use ringmq_schema::jumps::OffsetJumps;
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::sync::Arc;
 
 /// A request that waits for messages, or for a read of the disk.
@@ -118,6 +122,8 @@ pub(crate) enum EntryLocation<'a> {
     Disk(IndexedOffsetRange, u32),
     /// Lost to corruption; the next offset that is not lost.
     LostUntil(u64),
+    /// The queue has jumped over the offset; where it continues.
+    JumpedTo(u64),
 }
 
 /// The record of a queue that was found last. A fetch of thousands of queues looks up the next
@@ -163,6 +169,8 @@ pub(crate) struct Queue {
     pub(crate) last_store_ms: i64,
     pub(crate) indexed_ranges: VecDeque<IndexedOffsetRange>,
     pub(crate) memory_chunks: VecDeque<EntryChunk>,
+    /// They outlive the messages around them, because consumers may still have offsets in them.
+    jumps: Option<Box<OffsetJumps>>,
 }
 
 // Three cache lines: what every fetch reads, the record found last, and where the records are.
@@ -190,7 +198,27 @@ impl Queue {
             indexed_ranges: VecDeque::new(),
             memory_chunks: VecDeque::new(),
             last_found: None,
+            jumps: None,
         }
+    }
+
+    /// The offsets that the queue has jumped over.
+    pub(crate) fn jumps(&self) -> &OffsetJumps {
+        self.jumps.as_deref().unwrap_or(OffsetJumps::NONE)
+    }
+
+    /// The number of messages from one offset up to another. Expired and corrupt ones count.
+    pub(crate) fn messages_between(&self, from: u64, to: u64) -> u64 {
+        self.jumps.as_ref().map_or(to.saturating_sub(from), |jumps| jumps.count(from..to))
+    }
+
+    /// Adds a jump. The queue may have gone on since, or know the jump already.
+    pub(crate) fn add_jump(&mut self, jump: Range<u64>) {
+        let jumps = self.jumps.get_or_insert_default();
+        jumps.insert(jump.clone());
+        self.next = self.next.max(jump.end);
+        self.min_offset = jumps.skip(self.min_offset);
+        self.visible_end = jumps.skip(self.visible_end);
     }
 
     /// The record found last, if it has this offset and no index was replaced since.
@@ -389,7 +417,7 @@ impl Queue {
                 return Some(EntryLocation::Memory(chunk.segment, from));
             }
             let after = self.memory_chunks.get(next).map_or(self.next, |chunk| chunk.first_offset);
-            return Some(EntryLocation::LostUntil(after));
+            return Some(self.explain_gap(offset..after));
         }
         let next = self.indexed_ranges.partition_point(|stretch| stretch.first_offset <= offset);
         if let Some(stretch) = next.checked_sub(1).and_then(|at| self.indexed_ranges.get(at))
@@ -399,7 +427,16 @@ impl Queue {
         }
         let chunk = self.memory_chunks.front().map_or(self.next, |chunk| chunk.first_offset);
         let after = self.indexed_ranges.get(next).map_or(chunk, |stretch| stretch.first_offset);
-        Some(EntryLocation::LostUntil(after))
+        Some(self.explain_gap(offset..after))
+    }
+
+    /// Why the first of these offsets, which have no entries, is missing.
+    #[cold]
+    fn explain_gap(&self, gap: Range<u64>) -> EntryLocation<'static> {
+        match self.jumps().parts(gap.clone()).next() {
+            Some(lost) if lost.start == gap.start => EntryLocation::LostUntil(lost.end),
+            lost => EntryLocation::JumpedTo(lost.map_or(gap.end, |it| it.start)),
+        }
     }
 
     /// The offset ranges that the queue has, in order: segment, first offset, and the offset after
@@ -419,12 +456,12 @@ impl Queue {
     pub(crate) fn has_gap(&self) -> bool {
         let mut next = self.min_offset;
         for (_, first, end) in self.offset_ranges() {
-            if first > next {
+            if self.messages_between(next, first) > 0 {
                 return true;
             }
             next = next.max(end);
         }
-        next < self.next
+        self.messages_between(next, self.next) > 0
     }
 
     /// The first visible offset in memory whose record was stored at or after `ms`; the high
@@ -505,13 +542,13 @@ impl Queue {
 
     /// Moves `min` forwards, at most to the end. Returns whether it moved.
     pub(crate) fn drop_before(&mut self, offset: u64, permit: &mut DiscardPermit<'_>) -> bool {
-        let min = offset.min(self.next);
+        let min = self.jumps().skip(offset.min(self.next));
         let moved = min > self.min_offset;
         if moved {
-            let gone = u128::from(min - self.min_offset);
-            let all = u128::from(self.next - self.min_offset);
-            self.bytes -= (u128::from(self.bytes) * gone / all) as u64;
-            permit.count_discarded(min - self.min_offset);
+            let gone = self.messages_between(self.min_offset, min);
+            let all = u128::from(self.messages_between(self.min_offset, self.next).max(1));
+            self.bytes -= (u128::from(self.bytes) * u128::from(gone) / all) as u64;
+            permit.count_discarded(gone);
             self.min_offset = min;
         }
         moved

@@ -5,6 +5,8 @@ use crate::hash_map::IntMap;
 use crate::index::DirectoryRowSummary;
 use crate::peer::QueueId;
 use crate::queue::{ConsumerWaiter, IndexedOffsetRange, Queue};
+use ringmq_schema::consume::OffsetRange;
+use ringmq_schema::jumps::OffsetJumps;
 use std::collections::BTreeSet;
 
 /// The queues of a shard, by id and by slot, a dense index that is never reused.
@@ -60,6 +62,21 @@ impl QueueTable {
 
     pub(crate) fn get(&self, id: QueueId) -> Option<&Queue> {
         self.slot(id).map(|slot| self.at(slot))
+    }
+
+    /// The offsets that a queue has jumped over.
+    pub(crate) fn jumps(&self, id: QueueId) -> &OffsetJumps {
+        self.get(id).map_or(OffsetJumps::NONE, Queue::jumps)
+    }
+
+    /// The jumps of these queues, for a response.
+    pub(crate) fn jump_ranges(&self, ids: impl Iterator<Item = QueueId>) -> Vec<OffsetRange> {
+        let of_queue = |id: QueueId| {
+            self.jumps(id)
+                .iter()
+                .map(move |it| OffsetRange::new(id.topic, id.queue, it.start, it.end))
+        };
+        ids.flat_map(of_queue).collect()
     }
 
     /// Number of queues.
@@ -131,7 +148,7 @@ impl QueueTable {
             let queue = self.at_mut(slot);
             let id = queue.id;
             waiting.append(&mut queue.waiters);
-            permit.count_discarded(queue.next - queue.min_offset);
+            permit.count_discarded(queue.messages_between(queue.min_offset, queue.next));
             *queue = Queue::new(id);
             self.by_id.remove(&key(id));
         }

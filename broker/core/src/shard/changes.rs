@@ -34,7 +34,10 @@ impl Shard {
             self.wake_moved_queues(topic, &before, out);
         }
         match &change.change {
-            RegistryOp::Topic { settings, .. } => self.groups.on_topic_changed(&settings.name),
+            RegistryOp::Topic { id, settings } => {
+                self.jump_late_queues(Some(*id), out);
+                self.groups.on_topic_changed(&settings.name);
+            }
             RegistryOp::TopicDeleted { id } => {
                 self.pending_pops.forget_topic(*id);
                 self.groups.on_topic_deleted(*id);
@@ -64,6 +67,14 @@ impl Shard {
         let RegistryOp::Topic { id, settings } = &change.change else { return None };
         let before = self.cx.state.registry.moves(*id).cloned();
         (before.is_some() || settings.moves.is_some()).then_some((*id, before))
+    }
+
+    fn jump_late_queues(&mut self, topic: Option<u32>, out: &mut Outbox) {
+        let appended = self.cx.log.appended();
+        self.cx.jump_late_queues(topic, out);
+        if self.cx.log.appended() != appended {
+            self.cx.log.group_commit(self.cx.now, out);
+        }
     }
 
     /// Wakes the waiters of this shard's queues that a move has closed or opened.
@@ -129,6 +140,7 @@ impl Shard {
         for (topic, before) in moves {
             self.wake_moved_queues(topic, &before, out);
         }
+        self.jump_late_queues(None, out);
         for change in &missing {
             match &change.change {
                 RegistryOp::Topic { settings, .. } => self.groups.on_topic_changed(&settings.name),

@@ -412,6 +412,12 @@ impl Shard {
         for topic in topics.map(|it| it.id).collect::<Vec<_>>() {
             skip_missing_offsets(&mut self.cx, topic, None, out);
         }
+        let appended = self.cx.log.appended();
+        self.cx.jump_at_start_of_epoch(out);
+        if self.cx.log.appended() != appended {
+            // No message gets an offset before the jumps are durable on all in-sync replicas.
+            end = self.cx.log.appended();
+        }
         self.replicas.set_epoch_record_end(LogPosition(end));
         self.cx.deferred.push(end, true, DeferredStep::EpochDurable);
         self.cx.log.group_commit(now, out);

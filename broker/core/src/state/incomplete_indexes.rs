@@ -59,7 +59,8 @@ fn segments_around_offset_gaps(queue: &Queue) -> Vec<(u32, u32)> {
     let mut found = Vec::new();
     let mut last: Option<(u32, u64)> = None;
     for (segment, first, end) in queue.offset_ranges() {
-        if let Some((before, _)) = last.filter(|(_, next)| first > *next) {
+        if let Some((before, _)) = last.filter(|(_, next)| queue.messages_between(*next, first) > 0)
+        {
             found.push((before, segment));
         }
         last = Some((segment, end.max(last.map_or(0, |(_, next)| next))));

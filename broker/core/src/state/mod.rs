@@ -54,7 +54,7 @@ use crate::state::registry::{MetadataRegistry, RegisteredTopic};
 use crate::state::removals::{MessageRemoval, RemovalTable};
 use crate::state::segment_topics::SegmentRetentionTable;
 use crate::state::sequences::{ProducerSequences, StoredBatch};
-use crate::state::snapshot::SnapshotItem;
+use crate::state::snapshot::{LogLoss, SnapshotItem};
 use crate::state::start_offsets::GroupStartOffsets;
 use crate::state::timer_key::TimerKey;
 use crate::state::timer_marks::TimerDeliveryMarks;
@@ -94,6 +94,7 @@ pub(crate) struct ShardState {
     /// Bytes and age of each topic's messages in sealed segments.
     pub(crate) segment_topics: SegmentRetentionTable,
     pub(crate) trash: Trash,
+    pub(crate) last_loss: Option<LogLoss>,
     /// Epoch of the last change of topics or groups.
     last_change_epoch: u32,
     deleted: DeletedSinceSnapshot,
@@ -135,6 +136,7 @@ impl ShardState {
             clock_jumps: ClockJumpHistory::default(),
             segment_topics: SegmentRetentionTable::default(),
             trash: Trash::default(),
+            last_loss: None,
             last_change_epoch: 0,
             deleted: DeletedSinceSnapshot::default(),
         }
@@ -372,6 +374,13 @@ impl ShardState {
                     self.compacted.put(topic, position, newest);
                 }
             }
+            SnapshotItem::Jump(id, jump) => {
+                if !deleted.topics.contains(&id.topic) {
+                    let slot = self.queues.slot_or_new(id);
+                    self.queues.at_mut(slot).add_jump(jump);
+                }
+            }
+            SnapshotItem::Loss(loss) => self.last_loss = Some(loss),
             SnapshotItem::Queue(queue) => {
                 if !deleted.topics.contains(&queue.id.topic) {
                     let slot = self.queues.slot_or_new(queue.id);

@@ -148,7 +148,8 @@ impl RemovalTable {
         let within = self
             .handled_dead_letter_ranges(queue.id, from)
             .take_while(|handled| handled.start < to);
-        to - from - within.map(|it| it.end.min(to) - it.start.max(from)).sum::<u64>()
+        let handled = within.map(|it| queue.messages_between(it.start.max(from), it.end.min(to)));
+        queue.messages_between(from, to) - handled.sum::<u64>()
     }
 
     /// Forgets handled dead letters that have expired.

@@ -159,7 +159,7 @@ impl LogReplayer {
         // Records missing at the beginning of a queue may be lost, not expired.
         for (slot, first) in &self.snapshot_min_offsets {
             let queue = self.state.queues.at_mut(*slot);
-            queue.min_offset = queue.min_offset.min(*first);
+            queue.min_offset = queue.min_offset.min(queue.jumps().skip(*first));
         }
         let replayed = corrupt.iter().filter(|range| range.to > snapshot);
         let max_lost =
@@ -230,6 +230,17 @@ impl LogReplayer {
                 _ => {}
             }
             state.restore(item);
+        })
+        .ok_or(WRITTEN_BY_NEWER_VERSION)
+    }
+
+    /// Explains the gaps between the messages that are read before the snapshot. The snapshot has the
+    /// jumps of the queues that are not known yet.
+    fn replay_jumps_before_snapshot(&mut self, payload: &[u8]) -> Result<(), &'static str> {
+        snapshot::read_slice(payload, |item| {
+            if matches!(&item, SnapshotItem::Jump(id, _) if self.state.queues.get(*id).is_some()) {
+                self.state.restore(item);
+            }
         })
         .ok_or(WRITTEN_BY_NEWER_VERSION)
     }
@@ -363,6 +374,9 @@ impl ReplayVisitor for LogReplayer {
         }
         self.add_row(crate::index::NO_QUEUE, record);
         match kind {
+            RecordKind::Snapshot if !applies_state && snapshot::has_jumps(record.payload) => {
+                self.replay_jumps_before_snapshot(record.payload)
+            }
             _ if !applies_state => Ok(()),
             RecordKind::Snapshot => self.apply_snapshot_slice(record.payload),
             // A record of state that lies before the snapshot's beginning, in the same unit.

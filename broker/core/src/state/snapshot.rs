@@ -28,6 +28,8 @@
 //! 23 Delayed  u32 topic, u32 queue, u32 topic, u32 queue: first and last queue; then each queue
 //!             between them that has delayed messages: (u32 topic, u32 queue, u64 messages)*
 //! 30 Pops     as their record has them; messages in flight may continue in the next slice
+//! 41 Jumps    (u32 topic, u32 queue, u64 from, u64 to)*, before Queues; also outside snapshots
+//! 42 Loss     i64 when the log last went on after a loss of its end, u32 epoch; as Jumps
 //! ```
 //!
 //! [`RecordKind::Snapshot`]: ringmq_schema::record::RecordKind::Snapshot
@@ -47,8 +49,21 @@ use crate::state::sequences::ProducerHistory;
 use crate::state::timer_key::TimerKey;
 use crate::state::transactions::{HalfMessage, ResolvedTransaction, read_half, write_half};
 use crate::state::trash::{TrashEntry, TrashKey};
+use ringmq_schema::places::OFFSET_MAX;
+use std::ops::Range;
 
 const VERSION: u8 = 1;
+const PART_JUMPS: u8 = 41;
+const PART_LOSS: u8 = 42;
+
+/// When a log went on although it may have lost its end.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct LogLoss {
+    /// Ms since epoch.
+    pub(crate) at_ms: i64,
+    /// The epoch that began then.
+    pub(crate) epoch: u32,
+}
 
 /// One decoded item of a snapshot slice.
 #[derive(Debug, Clone, PartialEq)]
@@ -68,6 +83,9 @@ pub(crate) enum SnapshotItem {
         progress: ConsumerProgress,
     },
     Queue(QueueSnapshot),
+    /// Offsets that a queue has jumped over.
+    Jump(QueueId, Range<u64>),
+    Loss(LogLoss),
     End {
         begin: u64,
     },
@@ -139,6 +157,23 @@ impl SnapshotSlice {
 
     pub(crate) fn queues() -> SnapshotSlice {
         SnapshotSlice::new(5)
+    }
+
+    pub(crate) fn jumps() -> SnapshotSlice {
+        SnapshotSlice::new(PART_JUMPS)
+    }
+
+    pub(crate) fn add_jump(&mut self, queue: QueueId, jump: &Range<u64>) {
+        self.add_queue_id(queue);
+        self.0.extend_from_slice(&jump.start.to_le_bytes());
+        self.0.extend_from_slice(&jump.end.to_le_bytes());
+    }
+
+    pub(crate) fn loss(loss: LogLoss) -> SnapshotSlice {
+        let mut slice = SnapshotSlice::new(PART_LOSS);
+        slice.0.extend_from_slice(&loss.at_ms.to_le_bytes());
+        slice.0.extend_from_slice(&loss.epoch.to_le_bytes());
+        slice
     }
 
     pub(crate) fn holes() -> SnapshotSlice {
@@ -388,6 +423,16 @@ pub(crate) fn read_slice(payload: &[u8], mut visit: impl FnMut(SnapshotItem)) ->
             })?;
             visit(SnapshotItem::PopTime(at_ms));
         }
+        PART_JUMPS => {
+            while !reader.0.is_empty() {
+                let (queue, jump) = (read_queue_id(&mut reader)?, reader.u64()?..reader.u64()?);
+                let is_valid = !jump.is_empty() && jump.end < OFFSET_MAX;
+                visit(is_valid.then_some(SnapshotItem::Jump(queue, jump))?);
+            }
+        }
+        PART_LOSS => {
+            visit(SnapshotItem::Loss(LogLoss { at_ms: reader.u64()? as i64, epoch: reader.u32()? }))
+        }
         3..=5 | 8..=10 | 12..=18 | 20 | 22 => {
             while !reader.0.is_empty() {
                 visit(match part {
@@ -428,6 +473,11 @@ pub(crate) fn read_slice(payload: &[u8], mut visit: impl FnMut(SnapshotItem)) ->
         _ => return None,
     }
     reader.0.is_empty().then_some(())
+}
+
+/// Whether a slice has jumps of queues.
+pub(crate) fn has_jumps(payload: &[u8]) -> bool {
+    payload.starts_with(&[VERSION, PART_JUMPS])
 }
 
 fn read_queue_id(reader: &mut ByteReader<'_>) -> Option<QueueId> {

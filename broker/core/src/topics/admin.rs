@@ -15,7 +15,7 @@ use ringmq_access::AclResource;
 use ringmq_schema::admin::{
     self, AlterTopic, CreateTopic, DeleteTopic, DescribeTopic, DrainBroker, ListTopics,
     ListTopicsAnswer, ListTopicsAnswerArgs, QueryQueues, QueryQueuesAnswer, QueryQueuesAnswerArgs,
-    QueueStat, TopicAnswer, TopicAnswerArgs, TopicArgs,
+    QueueJump, QueueStat, TopicAnswer, TopicAnswerArgs, TopicArgs,
 };
 use ringmq_schema::compacted::{decode_permission, encode_permission};
 use ringmq_schema::entries::EntryScope;
@@ -532,9 +532,12 @@ pub(crate) fn query_queues(
             None => QueueStat::new(queue, 0, 0, 0, 0, 0),
         })
         .collect();
+    let ids = stats.iter().map(|it| crate::peer::QueueId { topic, queue: it.queue() });
+    let jumps = cx.state.queues.jump_ranges(ids).into_iter();
+    let jumps = Vec::from_iter(jumps.map(|it| QueueJump::new(it.queue(), 0, it.from(), it.to())));
     cx.respond(reply_to, out, |fbb| {
-        let queues = Some(fbb.create_vector(&stats));
-        QueryQueuesAnswer::create(fbb, &QueryQueuesAnswerArgs { queues })
+        let (queues, jumps) = (Some(fbb.create_vector(&stats)), Some(fbb.create_vector(&jumps)));
+        QueryQueuesAnswer::create(fbb, &QueryQueuesAnswerArgs { queues, jumps })
     });
     Ok(())
 }

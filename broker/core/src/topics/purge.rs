@@ -34,7 +34,7 @@ pub(crate) fn purge_queue(
             format!("queue {} of {} ends at {end}, not at {before}", id.queue, settings.name);
         return Err(request_error(Status::OffsetOutOfRange, text));
     }
-    let args = RemovedAnswerArgs { messages: before.saturating_sub(min) };
+    let args = RemovedAnswerArgs { messages: cx.state.queues.jumps(id).count(min..before) };
     cx.check_can_write_cleanup()?;
     cx.check_format_writable(DataFormat::REMOVALS)?;
     if before == 0 {

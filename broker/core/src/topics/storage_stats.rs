@@ -81,11 +81,12 @@ fn topic_storage_stats(
         if topic.settings.is_queue_closed_by_move(queue.id.queue) {
             continue;
         }
-        stats.messages += queue.visible_end.saturating_sub(queue.min_offset);
-        stats.handled += queue.visible_end.saturating_sub(queue.min_offset)
-            - cx.state.removals.unhandled_dead_letter_count(queue, 0..u64::MAX);
+        let messages = queue.messages_between(queue.min_offset, queue.visible_end);
+        stats.messages += messages;
+        stats.handled +=
+            messages - cx.state.removals.unhandled_dead_letter_count(queue, 0..u64::MAX);
         stats.bytes += queue.bytes;
-        stats.stored += queue.visible_end;
+        stats.stored += queue.messages_between(0, queue.visible_end);
         stats.last_store_ms = stats.last_store_ms.max(queue.last_store_ms);
     }
     stats

@@ -377,7 +377,7 @@ impl TestShard {
             if found.is_empty() {
                 return all;
             }
-            next += found.len() as u64;
+            next = response.first_queue().expect("it has records").next_offset();
             all.extend(found);
         }
     }

@@ -208,8 +208,9 @@ impl GroupTracker {
             }
             let rates =
                 self.queues.entry((Arc::clone(&report.group), report.queue.clone())).or_default();
-            let in_rate = rates.incoming.sample(report.max_offset, now);
-            let consume_rate = rates.consumed.sample(report.max_offset - report.messages, now);
+            let in_rate = rates.incoming.sample_offset(report.max_offset, now);
+            let consume_rate =
+                rates.consumed.sample_offset(report.max_offset - report.messages, now);
             if report.queue.topic.strip_prefix("%RETRY%") == Some(&*report.group) {
                 row.retrying += report.messages + report.delayed;
                 if report.age > Some(lag_threshold) && report.in_flight == 0 && consume_rate == 0.0

@@ -1,5 +1,6 @@
 //! How fast a counter grows, as an average over the last seconds.
 
+use ringmq_schema::jumps::OFFSETS_PER_MS;
 use std::time::Instant;
 
 /// Time constant of the moving average, in seconds.
@@ -28,6 +29,19 @@ impl SmoothedRate {
         }
         self.last = Some((now, total));
         self.per_second.unwrap_or(0.0)
+    }
+
+    /// Like `sample`, for an offset of a queue. A jump of the queue does not count.
+    pub(super) fn sample_offset(&mut self, offset: u64, now: Instant) -> f64 {
+        if let Some((before, previous)) = &mut self.last {
+            // Jumps outrun the clock by `OFFSETS_PER_MS`, and no queue grows half as fast.
+            let elapsed_ms = now.duration_since(*before).as_millis() as u64;
+            let growth_max = elapsed_ms.max(1000).saturating_mul(OFFSETS_PER_MS / 2);
+            if offset.saturating_sub(*previous) > growth_max {
+                *previous = offset;
+            }
+        }
+        self.sample(offset, now)
     }
 
     /// Whether the counter was last sampled at this time.

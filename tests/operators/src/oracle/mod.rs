@@ -11,6 +11,7 @@ mod definitions;
 mod groups;
 mod knowledge;
 mod messages;
+mod offsets;
 mod traffic;
 
 use crate::driver::{ClusterObservation, ClusterSetup, StepOutcome, StepStatus};
@@ -19,6 +20,7 @@ use definitions::ExpectedDefinitions;
 use groups::GroupModel;
 use knowledge::BrokerKnowledge;
 use messages::MessageModel;
+use offsets::OffsetModel;
 use ringmq_test_support::safety::ExcuseCounts;
 use std::collections::BTreeSet;
 use traffic::TrafficModel;
@@ -33,7 +35,7 @@ pub enum HistoryViolationKind {
     Lost,
     /// A message is gone under an exception, and neither a command nor `ringmq doctor` says so.
     Unreported,
-    /// A moved queue has two messages at one offset.
+    /// A queue has given an offset again, after its move or after a loss of data.
     ReusedOffset,
     /// A group has received a message after a later one of its message group.
     Reordered,
@@ -79,6 +81,7 @@ pub(crate) struct HistoryOracle {
     messages: MessageModel,
     groups: GroupModel,
     traffic: TrafficModel,
+    offsets: OffsetModel,
 }
 
 impl HistoryOracle {
@@ -91,6 +94,7 @@ impl HistoryOracle {
         let mut messages = MessageModel::default();
         let mut groups = GroupModel::default();
         let mut traffic = TrafficModel::default();
+        let mut offsets = OffsetModel::default();
         let undone = undone_by_restores(journal);
         for (index, (step, outcome)) in journal.iter().enumerate() {
             // The rejection of a repeated command must excuse no later loss.
@@ -105,8 +109,9 @@ impl HistoryOracle {
             messages.apply(&event, &knowledge, &definitions);
             groups.apply(&event, &knowledge, &messages);
             traffic.apply(&event);
+            offsets.apply(&event);
         }
-        HistoryOracle { knowledge, definitions, messages, groups, traffic }
+        HistoryOracle { knowledge, definitions, messages, groups, traffic, offsets }
     }
 
     /// Compares an observation with the models. With `has_consumed`, all groups have read their
@@ -120,6 +125,7 @@ impl HistoryOracle {
         let mut violations = self.messages.check(observation, &self.definitions, excused);
         violations.extend(self.messages.check_reports(observation, &self.knowledge));
         violations.extend(self.traffic.check(observation, &self.messages, has_consumed));
+        violations.extend(self.offsets.check(&self.knowledge));
         violations.extend(self.groups.check(observation, has_consumed, excused));
         violations.extend(self.definitions.check(observation, &self.knowledge));
         if !observation.unfinished_moves.is_empty() {

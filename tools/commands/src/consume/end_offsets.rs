@@ -138,8 +138,15 @@ impl EndOffsetTracker {
             Err(error) if error.kind() == ErrorKind::Corrupt => return Ok(()),
             pulled => pulled?,
         };
-        if !pulled.records.is_empty() || position < pulled.min_offset {
+        if !pulled.records.is_empty() {
             return Ok(());
+        }
+        // The consumer reports expired messages too.
+        if position < pulled.min_offset {
+            let jumps = self.admin.offset_jumps(&queue, pulled.min_offset).await?;
+            if jumps.count(position..pulled.min_offset) > 0 {
+                return Ok(());
+            }
         }
         if pulled.next_offset > position {
             match consumer.seek(&queue, SeekTo::Offset(pulled.next_offset)).await {

@@ -7,7 +7,7 @@ use std::collections::{BinaryHeap, HashMap, VecDeque};
 use std::time::SystemTime;
 
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
-use ringmq::{Client, ConsumeFrom, MessageId, PullConsumer, Queue, Record};
+use ringmq::{Client, ConsumeFrom, MessageId, OffsetJumps, PullConsumer, Queue, Record};
 use ringmq_args::{GlobalOptions, TopicConsumeArgs};
 use ringmq_terminal::failure::CommandError;
 use ringmq_terminal::output::count;
@@ -30,6 +30,7 @@ struct ReverseQueueReader {
     unread_end_offset: u64,
     /// First offset that is still stored, as far as known.
     min_offset: u64,
+    jumps: OffsetJumps,
     window_size: u64,
     /// Records that were read and not yet merged, in the order of the queue.
     records: VecDeque<Record>,
@@ -44,10 +45,14 @@ pub(super) async fn print(
     args: &TopicConsumeArgs,
     global: &GlobalOptions,
 ) -> Result<(), CommandError> {
+    let admin = client.admin();
+    let mut queues = Vec::new();
+    for (queue, end) in ends {
+        queues.push(ReverseQueueReader::new(queue, *end, admin.offset_jumps(queue, *end).await?));
+    }
     // This consumer only carries the filter for pulls.
     let builder = client.pull_consumer("").from(ConsumeFrom::Last);
     let consumer = assign_queues(builder, &filter_from_args(args), ends).build().await?;
-    let mut queues: Vec<ReverseQueueReader> = ends.iter().map(ReverseQueueReader::new).collect();
     let found = merge_newest(&consumer, &mut queues, max).await;
     consumer.close(CLOSE_TIMEOUT).await?;
     let mut text = Vec::new();
@@ -89,13 +94,14 @@ async fn merge_newest(
 }
 
 impl ReverseQueueReader {
-    fn new((queue, end): (&Queue, &u64)) -> ReverseQueueReader {
+    fn new(queue: &Queue, end: u64, jumps: OffsetJumps) -> ReverseQueueReader {
         let queue = queue.clone();
         let records = VecDeque::new();
         ReverseQueueReader {
             queue,
-            unread_end_offset: *end,
+            unread_end_offset: end,
             min_offset: 0,
+            jumps,
             window_size: WINDOW_FIRST,
             records,
             corrupt_messages: 0,
@@ -112,7 +118,7 @@ impl ReverseQueueReader {
     async fn fill(&mut self, consumer: &PullConsumer, max: u64) -> ringmq::Result<()> {
         while max > 0 && self.records.is_empty() && self.unread_end_offset > self.min_offset {
             let begin =
-                self.unread_end_offset.saturating_sub(self.window_size).max(self.min_offset);
+                self.jumps.start_of_last(self.window_size, self.min_offset..self.unread_end_offset);
             let mut offset = begin;
             while offset < self.unread_end_offset {
                 let next = self.pull_and_next_offset(consumer, offset).await?;

@@ -133,14 +133,14 @@ pub(super) async fn read_newest_from_topic(
 ) -> Result<Vec<SampleMessage>, CommandError> {
     let mut queues = admin.topic_stats(topic).await?;
     // Short queues leave the rest of their share to the longer ones.
-    queues.sort_by_key(|it| it.max_offset.saturating_sub(it.min_offset));
+    queues.sort_by_key(|it| it.messages());
     let mut samples = Vec::new();
     for (index, stats) in queues.iter().enumerate() {
         let share = (max_messages as usize).saturating_sub(samples.len()) / (queues.len() - index);
-        let mut offset = stats.max_offset.saturating_sub(share as u64).max(stats.min_offset);
-        while offset < stats.max_offset {
-            let pulled =
-                admin.pull(&stats.queue, offset, (stats.max_offset - offset) as usize).await?;
+        let mut offset =
+            stats.jumps.start_of_last(share as u64, stats.min_offset..stats.max_offset);
+        while let left @ 1.. = stats.jumps.count(offset..stats.max_offset) {
+            let pulled = admin.pull(&stats.queue, offset, left as usize).await?;
             samples.extend(
                 pulled.records.iter().map(|record| sample_from_record(record, arguments, body_max)),
             );

@@ -192,7 +192,7 @@ pub(super) async fn delete_offsets(
     global: &GlobalOptions,
 ) -> Result<(), CommandError> {
     let positions = admin.positions(group, Some(topic)).await?;
-    let lag = positions.iter().map(|it| it.max_offset.saturating_sub(it.next_offset)).sum();
+    let lag = positions.iter().map(|it| it.messages_ahead()).sum();
     let offsets = format!("the offsets of the group {group} in {topic}");
     let effect = format!("deletes {offsets}, where it lags by {}", output::count(lag, "message"));
     confirm::require_confirmation(&effect, global.yes)?;

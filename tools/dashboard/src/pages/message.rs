@@ -262,7 +262,8 @@ async fn step_from_offsets(admin: &Admin, record: &Record, group: &GroupRow) -> 
         return step("held", format!("{name} is processing it"), detail);
     }
     if offset >= queue.committed {
-        let before = offset - queue.committed;
+        let jumps = admin.offset_jumps(record.queue(), offset).await.ok()?;
+        let before = jumps.count(queue.committed..offset);
         let detail = match before {
             0 => "It is the next one of its queue.".to_owned(),
             _ => format!("{} before it.", text::pluralize(before, "message")),

@@ -71,12 +71,12 @@ async fn restore(
         restore.queues.extend(copy.topic.queues.iter().map(|it| {
             let queue = Queue::new(&*args.topic, it.name.0.clone(), it.name.1);
             let pending = it.delayed + it.half;
-            QueueRestore::new(queue, &copy.broker, it.offsets.clone(), pending, it.fingerprint)
+            let (offsets, jumps) = (it.offsets.clone(), it.jumps.clone());
+            QueueRestore::new(queue, &copy.broker, offsets, jumps, pending, it.fingerprint)
         }));
     }
     if args.append {
-        let saved = restore.queues.iter().map(|it| &it.restored);
-        let messages = saved.map(|it| it.offsets.end - it.offsets.start + it.pending).sum();
+        let messages = restore.queues.iter().map(|it| it.restored.messages()).sum();
         let effect = format!(
             "adds up to {} after the newer ones of {}, even if it has them",
             count(messages, "message"),

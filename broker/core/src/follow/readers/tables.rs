@@ -144,6 +144,7 @@ impl ReadOnlyShard {
                 }
                 SnapshotItem::Registry { .. }
                 | SnapshotItem::Change(_)
+                | SnapshotItem::Jump(..)
                 | SnapshotItem::Trashed(_)
                 | SnapshotItem::TrashFreed(_) => true,
                 SnapshotItem::TimerRecalled(_)

@@ -25,7 +25,7 @@ use ringmq_core::metadata_sync::MasterIncarnationByBroker;
 use ringmq_operators::{
     ClusterDriver, ClusterObservation, ClusterSetup, HistoryBroker, HistoryStep, HistoryVerdict,
     HistoryViolation, HistoryViolationKind, LosingDriver, MessageNumber, OperatorHistory,
-    StepOutcome, StepStatus,
+    StepOutcome, StepStatus, TrafficReceipt,
 };
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -47,6 +47,7 @@ struct OperatorSimulation {
     nodes: Vec<BrokerHost>,
     /// The messages that the current step reports.
     current_step_messages: Vec<(MessageNumber, Option<HistoryBroker>)>,
+    current_step_receipts: Vec<TrafficReceipt>,
     current_step_full_disk: Option<HistoryBroker>,
 }
 
@@ -98,6 +99,7 @@ impl ClusterDriver for OperatorSimulation {
         let status = status.unwrap_or_else(StepStatus::Crashed);
         StepOutcome {
             reported_messages: std::mem::take(&mut self.current_step_messages),
+            receipts: std::mem::take(&mut self.current_step_receipts),
             full_disks: self.current_step_full_disk.take().into_iter().collect(),
             have_moves_ended: self
                 .nodes
@@ -132,6 +134,7 @@ impl OperatorSimulation {
             bug_injector: planted::MetadataBugInjector::new(bug),
             clock: SimClock::new(),
             current_step_messages: Vec::new(),
+            current_step_receipts: Vec::new(),
             current_step_full_disk: None,
         }
     }

@@ -203,6 +203,7 @@ impl BrokerHost {
 
     pub(super) fn restore(&mut self) {
         self.directory = self.backup.take().expect("a restore has a backup");
+        self.directory.config.is_restored = true;
     }
 
     /// Simulates other files taking the disks below their minimum free space, or being removed.
@@ -226,6 +227,8 @@ impl BrokerHost {
     }
 
     pub(super) fn heartbeat(&mut self, listing: &MasterIncarnationByBroker) {
+        // All shards are ready, so their jumps are durable.
+        self.directory.config.is_restored = false;
         self.control_plane.iter_mut().for_each(|it| it.heartbeat(listing, self.clock.mono_us()));
         self.register_topics();
     }

@@ -6,7 +6,9 @@ use super::requests::{StepResult, check_status, fail};
 use super::routes::{RoutedQueue, SimTopicRoute};
 use crate::cluster::broker::encode_request;
 use crate::disk::SimDisk;
-use ringmq_operators::{HistoryBatch, HistoryBroker, HistoryGroup, HistoryTopic, MessageNumber};
+use ringmq_operators::{
+    HistoryBatch, HistoryBroker, HistoryGroup, HistoryTopic, MessageNumber, TrafficReceipt,
+};
 use ringmq_schema::build::{FrameBuilder, MessageSpec, RecordBuilder};
 use ringmq_schema::error::Status;
 use ringmq_schema::limits::SINCE_FIRST_MESSAGE;
@@ -38,7 +40,14 @@ impl OperatorSimulation {
                 return fail("no queue accepts messages");
             }
             let queue = &queues[(number % batch.keys) as usize % queues.len()];
-            self.produce(batch, number, queue)?;
+            let offset = self.produce(batch, number, queue)?;
+            let host = HistoryBroker(queue.shard.broker as u8);
+            if let Some(named) = self.nodes.iter().position(|it| it.name == queue.name.0)
+                && offset != u64::MAX
+            {
+                let queue = (HistoryBroker(named as u8), queue.name.1);
+                self.current_step_receipts.push(TrafficReceipt { number, host, queue, offset });
+            }
             if batch.topic == HistoryTopic::Transaction && !batch.pending {
                 let open = self.open_transactions(queue.shard)?;
                 let Some((_, id)) = open.into_iter().find(|it| it.0 == number) else {
@@ -46,18 +55,18 @@ impl OperatorSimulation {
                 };
                 self.resolve_transaction(queue.shard, id, Outcome::Committed)?;
             }
-            self.current_step_messages
-                .push((number, Some(HistoryBroker(queue.shard.broker as u8))));
+            self.current_step_messages.push((number, Some(host)));
         }
         Ok(())
     }
 
+    /// Returns the offset of the message, or `u64::MAX` if it has none yet.
     fn produce(
         &mut self,
         batch: &HistoryBatch,
         number: MessageNumber,
         to: &RoutedQueue,
-    ) -> StepResult {
+    ) -> StepResult<u64> {
         let now_ms = self.clock.now().wall_ms;
         let key = (number % batch.keys).to_string();
         let delay_ms = if batch.pending { DAY_MS } else { 100 };
@@ -91,7 +100,7 @@ impl OperatorSimulation {
             &run,
             |fbb| produce::Produce::create(fbb, &args),
         );
-        self.call(to.shard, &request).map(drop)
+        Ok(self.call(to.shard, &request)?.parse_table::<produce::ProduceAnswer<'_>>().base_offset())
     }
 
     /// Commits all open transactions, or rolls back every other one.

@@ -158,9 +158,9 @@ impl<T> TopicScan<'_, T> {
         for reader in &readers {
             let Some((range, page)) = reader.search_and_page_ranges() else { continue };
             older.cursor.set_offset(&reader.queue, page.start);
-            older.messages_beyond += page.start - range.start;
+            older.messages_beyond += reader.jumps.count(range.start..page.start);
             newer.cursor.set_offset(&reader.queue, page.end);
-            newer.messages_beyond += range.end - page.end;
+            newer.messages_beyond += reader.jumps.count(page.end..range.end);
         }
         let reached = last_ms.map(from_unix_ms);
         let gaps = gap_warnings(&readers);

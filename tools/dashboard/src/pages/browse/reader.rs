@@ -7,7 +7,7 @@
 
 use super::key_index::KeyIndexWindow;
 use super::{ScanDirection, TopicScan, from_unix_ms, memory_bytes, unix_ms};
-use ringmq::{Queue, Record, SeekTo};
+use ringmq::{OffsetJumps, Queue, Record, SeekTo};
 use std::collections::VecDeque;
 use std::ops::Range;
 
@@ -45,6 +45,7 @@ pub(super) struct QueueScanner<T> {
     pub(super) queue: Queue,
     /// Offsets of the search; `None` until they are located.
     search_range: Option<Range<u64>>,
+    pub(super) jumps: OffsetJumps,
     /// Offsets of the page's start, of its current position, and of the read-ahead's end.
     page_start_offset: u64,
     position: u64,
@@ -76,6 +77,7 @@ impl<T> QueueScanner<T> {
         QueueScanner {
             queue,
             search_range: None,
+            jumps: OffsetJumps::default(),
             page_start_offset: 0,
             position: 0,
             read_ahead_end: 0,
@@ -165,6 +167,7 @@ impl<T> QueueScanner<T> {
         };
         let start = start.clamp(first, end);
         (self.page_start_offset, self.position, self.read_ahead_end) = (start, start, start);
+        self.jumps = admin.offset_jumps(queue, end).await?;
         self.search_range = Some(first..end);
         Ok(())
     }
@@ -235,17 +238,19 @@ impl<T> QueueScanner<T> {
     ) -> ringmq::Result<(Range<u64>, Vec<ScannedMessage<T>>, MessagesAndBytesRead)> {
         let requested = match scan.direction {
             ScanDirection::Newer => {
-                self.read_ahead_end..self.read_ahead_end.saturating_add(self.span).min(range.end)
+                let first = self.jumps.skip(self.read_ahead_end);
+                self.read_ahead_end..first.saturating_add(self.span).min(range.end)
             }
             ScanDirection::Older => {
-                self.read_ahead_end.saturating_sub(self.span).max(range.start)..self.read_ahead_end
+                self.jumps.start_of_last(self.span, range.start..self.read_ahead_end)
+                    ..self.read_ahead_end
             }
         };
         let mut next = requested.start;
         let mut entries = Vec::new();
         let mut bytes = 0;
         while next < requested.end && bytes < 2 * READ_BYTES {
-            let max_messages = (requested.end - next) as usize;
+            let max_messages = self.jumps.count(next..requested.end).max(1) as usize;
             let pulled = match scan.admin.pull(&self.queue, next, max_messages).await {
                 Ok(pulled) => pulled,
                 Err(error) => {

@@ -60,7 +60,8 @@ async fn last_consumed_store_time_ms(call: &RemotingCall, progress: &QueuePositi
     if progress.next_offset <= progress.min_offset {
         return 0;
     }
-    let last = call.user_client().admin.pull(&progress.queue, progress.next_offset - 1, 1).await;
+    let offset = progress.jumps.start_of_last(1, progress.min_offset..progress.next_offset);
+    let last = call.user_client().admin.pull(&progress.queue, offset, 1).await;
     // The statistics are useful even without this timestamp.
     let last = last.ok().and_then(|pulled| pulled.records.into_iter().next());
     last.map_or(0, |record| unix_ms(record.stored_at()))
@@ -76,9 +77,10 @@ async fn consume_stats_json_and_lag(
     let rows = progress.iter().map(async |one| {
         let row = json!({
             "brokerOffset": one.max_offset,
-            "consumerOffset": one.next_offset,
+            // RocketMQ's tools subtract the two, so a group that stands at a jump is shown after it.
+            "consumerOffset": one.jumps.skip(one.next_offset),
             "lastTimestamp": last_consumed_store_time_ms(call, one).await,
-            "pullOffset": one.delivered_offset,
+            "pullOffset": one.jumps.skip(one.delivered_offset),
         });
         (&one.queue, row)
     });
@@ -91,7 +93,7 @@ async fn consume_stats_json_and_lag(
         });
         (&it.queue, row)
     }));
-    let lag = progress.iter().map(|one| one.max_offset.saturating_sub(one.next_offset)).sum();
+    let lag = progress.iter().map(QueuePosition::messages_ahead).sum();
     (format!("{{\"consumeTps\":{rate:.2},\"offsetTable\":{}}}", format_queue_keyed_map(rows)), lag)
 }
 
@@ -166,7 +168,7 @@ pub(super) async fn consume_time_span(call: &RemotingCall) -> HandlerResult {
     for one in group_positions_on_broker(call, group, Some(topic)).await? {
         let last = stats.iter().find(|stats| stats.queue == one.queue);
         let last = last.and_then(|stats| stats.last_stored_at).map_or(-1, unix_ms);
-        let is_behind = one.next_offset < one.max_offset;
+        let is_behind = one.messages_ahead() > 0;
         let next = if is_behind { stored_at(&one.queue, one.next_offset).await? } else { -1 };
         let delay = if next < 0 { 0 } else { (unix_ms(SystemTime::now()) - next).max(0) };
         spans.push(json!({

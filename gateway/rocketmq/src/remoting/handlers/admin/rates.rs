@@ -45,8 +45,7 @@ pub(super) async fn view_broker_stats(call: &RemotingCall) -> HandlerResult {
     };
     if name.ends_with("_SIZE") {
         let queues = queue_stats(call, topic).await?;
-        let messages: u64 =
-            queues.iter().map(|it| it.max_offset.saturating_sub(it.min_offset)).sum();
+        let messages: u64 = queues.iter().map(QueueStats::messages).sum();
         let size = queues.iter().map(|it| it.bytes).sum::<u64>() / messages.max(1);
         rates = rates.map(|CounterRate { increase: sum, tps }| CounterRate {
             increase: sum.saturating_mul(size),
@@ -84,7 +83,7 @@ async fn produce_rates(
         let begins =
             try_join_all(queues.iter().map(|it| admin.find_offset(&it.queue, begin))).await?;
         let sum: u64 =
-            queues.iter().zip(begins).map(|(it, begin)| it.max_offset.saturating_sub(begin)).sum();
+            queues.iter().zip(begins).map(|(it, begin)| it.jumps.count(begin..it.max_offset)).sum();
         *rate = CounterRate { increase: sum, tps: sum as f64 / seconds as f64 };
     }
     Ok(rates)

@@ -1,0 +1,54 @@
+//! promise: offset-jump. When the queues of a shard jump, and that its log stays readable.
+
+use crate::harness::{TestShard, config};
+use ringmq_core::config::{ElectedEpoch, InSyncSet};
+use ringmq_core::{DataFormat, ShardConfig};
+use ringmq_schema::jumps::unused_offset_at;
+
+/// Opens the shard again, a second later.
+fn restart(mut shard: TestShard, config: ShardConfig) -> TestShard {
+    shard.advance(1000);
+    TestShard::open_at(config, shard.files.deep_copy(), shard.now)
+}
+
+fn end_offset(shard: &mut TestShard, topic: u32) -> u64 {
+    shard.fetch_at_once(topic, 0, 0).first_queue().expect("it has messages").high_watermark()
+}
+
+fn elected(epoch: u32, loss_epoch: u32) -> ShardConfig {
+    let mut config = config();
+    let in_sync = InSyncSet { version: 1, members: Vec::new() };
+    config.replication.elected = Some(ElectedEpoch { epoch, loss_epoch, in_sync, is_alone: false });
+    config.replication.epoch_id = epoch.into();
+    config
+}
+
+#[test]
+fn a_forced_election_makes_one_jump() {
+    let (mut shard, topic) = TestShard::with_topic(config(), "t", 1);
+    shard.store_numbered(topic, 0, 0, 5, 100);
+    let mut shard = restart(shard, elected(5, 0));
+    assert_eq!(end_offset(&mut shard, topic), 5);
+    let mut shard = restart(shard, elected(6, 6));
+    let end = unused_offset_at(shard.now.wall_ms);
+    assert_eq!(end_offset(&mut shard, topic), end);
+    assert_eq!(shard.recorded_formats.last(), Some(&DataFormat::V0_6));
+    let mut shard = restart(shard, elected(7, 6));
+    assert_eq!(end_offset(&mut shard, topic), end);
+}
+
+#[test]
+fn a_log_with_jumps_is_read_and_verified_across_segments_and_restarts() {
+    let (mut shard, topic) = TestShard::with_topic(config(), "t", 1);
+    for round in 0..3 {
+        for batch in 0..50 {
+            shard.store_numbered(topic, 0, round * 500 + batch * 10, 10, 2000);
+        }
+        shard = restart(shard, ShardConfig { is_restored: true, ..config() });
+    }
+    let mut shard = restart(shard, config());
+    assert_eq!(shard.read_queue(topic, 0, 0), Vec::from_iter(0..1500));
+    assert_eq!(shard.read_queue(topic, 0, 510), Vec::from_iter(500..1500));
+    assert_eq!(shard.core.metrics().corrupt_reads, 0);
+    assert!(!shard.verify_log_offline().is_corrupt());
+}

@@ -1,0 +1,121 @@
+//! Remembers that logs may have lost their ends, until their queues have jumped over the offsets of
+//! the lost messages.
+//!
+//! The file [`RESTORED`] lists the shards concerned. An empty one stands for all, and can be made on a
+//! full disk.
+//!
+//! Invariants:
+//! - a restored directory has no lock file, and gets the marker durably before it gets one;
+//! - the marker goes only when each of its shards has a durable epoch as a master, or has caught up
+//!   with another master. So a crash can repeat a jump, but not leave one out.
+
+use super::{IDENTITY, LOCK};
+use crate::directory::{replace_file, sync_directory};
+use crate::disk::removal::remove_if_exists;
+use anyhow::Context;
+use std::collections::BTreeSet;
+use std::fs;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+/// Marker file: the logs may be missing their newest messages, and no master has run on them since.
+pub const RESTORED: &str = "restored";
+
+/// The shards of an open directory that its marker names, and that have not settled yet.
+#[derive(Debug)]
+pub(crate) struct RestoredShards {
+    path: PathBuf,
+    shards: Mutex<BTreeSet<u16>>,
+}
+
+/// Marks a directory in which no broker has run since it was copied or promoted.
+pub(super) fn mark_if_never_locked(path: &Path) -> anyhow::Result<()> {
+    if path.join(IDENTITY).exists() && !path.join(LOCK).exists() {
+        replace_file(&path.join(RESTORED), "")?;
+    }
+    Ok(())
+}
+
+/// Marks these shards, beside those that are marked already.
+pub(super) fn mark_shards(path: &Path, count: u16, shards: &[u16]) -> anyhow::Result<()> {
+    let mut all = read_shards(path, count)?;
+    all.extend(shards);
+    if all.is_empty() {
+        return Ok(());
+    }
+    replace_file(&path.join(RESTORED), &String::from_iter(all.iter().map(|it| format!("{it}\n"))))
+}
+
+fn read_shards(path: &Path, count: u16) -> anyhow::Result<BTreeSet<u16>> {
+    let file = path.join(RESTORED);
+    let text = match fs::read(&file) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(BTreeSet::new()),
+        text => text.with_context(|| format!("cannot read {}", file.display()))?,
+    };
+    let number = |line: &str| line.parse().ok().filter(|shard| *shard < count);
+    let listed: Option<BTreeSet<u16>> =
+        String::from_utf8_lossy(&text).lines().map(number).collect();
+    Ok(listed.filter(|it| !it.is_empty()).unwrap_or_else(|| (0..count).collect()))
+}
+
+impl RestoredShards {
+    pub(super) fn read(path: &Path, count: u16) -> anyhow::Result<RestoredShards> {
+        Ok(RestoredShards { path: path.to_owned(), shards: Mutex::new(read_shards(path, count)?) })
+    }
+
+    fn shards(&self) -> MutexGuard<'_, BTreeSet<u16>> {
+        self.shards.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether this shard's log may be missing its newest messages.
+    pub(crate) fn contains(&self, shard: u16) -> bool {
+        self.shards().contains(&shard)
+    }
+
+    /// Marks all shards for the next start. Nothing settles them before it.
+    pub(crate) fn mark_for_next_start(&self) -> anyhow::Result<()> {
+        let mut shards = self.shards();
+        replace_file(&self.path.join(RESTORED), "")?;
+        shards.clear();
+        Ok(())
+    }
+
+    /// Records that a shard needs no further jump. The last one removes the marker.
+    pub(crate) fn settle(&self, shard: u16) {
+        let mut shards = self.shards();
+        if shards.remove(&shard) && shards.is_empty() {
+            let removed = remove_if_exists(&self.path.join(RESTORED)).map_err(anyhow::Error::from);
+            if let Err(error) = removed.and_then(|_| sync_directory(&self.path)) {
+                tracing::warn!("cannot remove {RESTORED}, so queues will jump again: {error:#}");
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::data_dir::{DataDir, DataDirOwner};
+
+    #[test]
+    fn a_copy_stays_marked_through_starts_until_all_its_shards_have_settled() {
+        let dir = tempfile::tempdir().unwrap();
+        let owner = DataDirOwner { cluster: "c", broker: "b", broker_id: 0 };
+        let open = || DataDir::open(dir.path(), owner, 2, None).unwrap();
+        let marked = || {
+            let opened = open();
+            [0, 1].map(|shard| opened.restored.contains(shard))
+        };
+        assert_eq!([marked(), marked()], [[false; 2]; 2]);
+        fs::remove_file(dir.path().join(LOCK)).unwrap();
+        open().restored.settle(0);
+        assert_eq!(marked(), [true; 2]);
+        let opened = open();
+        (0..2).for_each(|shard| opened.restored.settle(shard));
+        drop(opened);
+        assert_eq!(marked(), [false; 2]);
+        mark_shards(dir.path(), 2, &[1]).unwrap();
+        assert_eq!(marked(), [false, true]);
+    }
+}
