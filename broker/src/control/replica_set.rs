@@ -27,9 +27,6 @@ use std::time::{Duration, Instant};
 
 /// How long a starting broker waits for its master or for the name servers.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long any other empty broker waits for them. It is shorter, because a script may start the name
-/// servers only when the broker is ready.
-const OPTIONAL_DISCOVERY_TIMEOUT: Duration = Duration::from_secs(15);
 const RETRY_BACKOFF: Duration = Duration::from_millis(200);
 /// Within this time, a running broker has registered at a name server that has just started.
 const REGISTRATION_GRACE: Duration =
@@ -169,10 +166,10 @@ async fn role_for_empty_data_dir(
     Ok(config.role)
 }
 
-/// Queries the name servers; a `sync_master`, a restored broker, or an empty one that may be a replica
-/// retries until the result is conclusive. With a replaced disk it must not begin a second log only
-/// because it started first, or because restarted name servers have not heard of its slaves yet. They
-/// get `grace` for that. `state` describes the data directory.
+/// Queries the name servers; a broker that may be a replica retries until the result is conclusive,
+/// or fails. With a replaced disk it must not begin a second log only because it started first, or
+/// because restarted name servers have not heard of its slaves yet. They get `grace` for that.
+/// `state` describes the data directory.
 async fn discover_conclusively(
     config: &BrokerConfig,
     dial: &PeerDialer,
@@ -184,11 +181,11 @@ async fn discover_conclusively(
     let is_empty = !DataDir::exists(&config.data_dir);
     // A backup has no lock file, so no broker has run in this directory since it was restored.
     let is_restored = !is_empty && !config.data_dir.join(LOCK).exists();
-    let must_know = has_servers && (config.role == BrokerRole::SyncMaster || is_restored);
-    // A lone broker and its one name server start in either order.
-    let may_be_replica = config.name_servers().len() > 1;
-    let waits = must_know || is_empty && may_be_replica;
-    let timeout = if must_know { DISCOVERY_TIMEOUT } else { OPTIONAL_DISCOVERY_TIMEOUT };
+    // A lone broker and its one name server start in either order. A log may be a disk's snapshot,
+    // which a controller would truncate, and that takes three name servers.
+    let may_be_replica = config.name_servers().len() > if is_empty { 1 } else { 2 };
+    let waits =
+        may_be_replica || has_servers && (config.role == BrokerRole::SyncMaster || is_restored);
     let mut reported = false;
     let mut conclusive_since = None;
     loop {
@@ -205,11 +202,10 @@ async fn discover_conclusively(
             config.broker,
             set.last_error.as_ref().map_or_else(String::new, |error| format!(" ({error})"))
         );
-        if started.elapsed() > timeout && !set.is_conclusive {
-            ensure!(!must_know, "{reason}: start the name servers, or correct `namesrv`");
-            tracing::warn!("{reason}: this broker begins a new log");
-            return Ok(set);
-        }
+        ensure!(
+            set.is_conclusive || started.elapsed() <= DISCOVERY_TIMEOUT,
+            "{reason}: start the name servers, or correct `namesrv`"
+        );
         if !std::mem::replace(&mut reported, true) {
             tracing::info!("waiting: {reason}");
         }

@@ -6,7 +6,7 @@ use super::candidates::{
     assert_stored, numbered_messages, send_until_acked, start_with_messages, wipe,
 };
 use ringmq_test_kit::{Cluster, TestServer, kill_together};
-use ringmq_tests::elected::{replica, resume_with_name_servers};
+use ringmq_tests::elected::replica;
 use ringmq_tests::wire::WireClient;
 use ringmq_tests::{FIRST_SET, corruption, elected_set};
 
@@ -42,11 +42,6 @@ fn an_empty_async_master_that_starts_before_its_name_servers_joins_as_a_slave() 
     kill_together(set.servers());
     wipe([replica(&set, 0)]);
     start_waiting_master(&set, "--role=async_master");
-    // Its wait is short, and ends only after a query. So a slow machine may start the name servers
-    // at its own pace.
-    replica(&set, 0).freeze();
-    resume_with_name_servers(&set, &[]);
-    set.supervise_until("the controller responds", || set.controller_status(FIRST_SET));
     set.servers().for_each(TestServer::spawn_or_thaw);
     assert_ne!(set.wait_until_healed(FIRST_SET), 0);
     assert_stored(&set, 200);
@@ -75,26 +70,12 @@ fn assert_master_waits_and_follows(set: &Cluster, role: &str) -> String {
 }
 
 #[test]
-fn a_restored_async_master_that_started_without_name_servers_steps_down() {
+fn a_master_on_an_old_snapshot_of_its_disk_waits_for_the_controller() {
     let set = restored_replica_set();
-    replica(&set, 0).set_flags(&["--role=async_master"]);
     // A snapshot of the disk has this file, and so cannot be told from a broker without slaves.
     std::fs::write(replica(&set, 0).directory().join("lock"), "").unwrap();
-    replica(&set, 0).spawn_or_thaw();
-    set.supervise_until("it runs", || {
-        WireClient::connect(replica(&set, 0).address(), 0).map_err(|error| error.to_string())
-    });
-    replica(&set, 0).freeze();
-    resume_with_name_servers(&set, &[1, 2]);
-    set.supervise_until("a slave is elected", || {
-        let output =
-            set.cli(&format!("cluster failover {FIRST_SET} --to 1 --accept-loss --yes")).output();
-        if set.elected_master(FIRST_SET)? == 1 { Ok(()) } else { Err(output.stderr) }
-    });
-    assert_stored(&set, 400);
-    replica(&set, 0).spawn_or_thaw();
-    assert_ne!(set.wait_until_healed(FIRST_SET), 0);
-    assert_stored(&set, 400);
+    let log = assert_master_waits_and_follows(&set, "--role=auto");
+    assert!(log.contains("starts as a slave"));
 }
 
 #[test]
