@@ -638,8 +638,8 @@ pub trait StartupRepairReplicas {
 pub enum StartupRepairNeed {
     /// A corrupt range within its log.
     CorruptRange,
-    /// The master's last write, which is torn or corrupt. A torn one is normal after a power
-    /// failure, and no slave has it.
+    /// The last writes of a master that has crashed, which may be torn, corrupt or lost. A torn one
+    /// is normal after a power failure, and no slave has it.
     TornLastWrite,
 }
 

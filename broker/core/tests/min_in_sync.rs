@@ -1,10 +1,11 @@
 //! How many copies a master with the default settings needs.
 
 use crate::harness::{MemoryFiles, START, TestShard, config};
+use crate::repairs::FakeReplicas;
 use crate::replicas::{
     SLAVE_LINK, TestSlave, client_response, master_with, open_master, send_status, slave_config_for,
 };
-use ringmq_core::{Input, Now, ReplicationConfig, ShardConfig};
+use ringmq_core::{CorruptionEvent, Input, Now, ReplicationConfig, ShardConfig};
 use ringmq_schema::admin::ForgetPeerAnswer;
 use ringmq_schema::controller::{ForgetReplica, ForgetReplicaArgs};
 use ringmq_schema::error::Status;
@@ -131,4 +132,23 @@ fn a_master_expects_a_limited_number_of_replicas() {
         master.handle(Input::ConnectionClosed { connection: SLAVE_LINK });
     }
     assert_eq!([last, last - 1].map(|it| forget(&mut master, it.into())), [Ok(false), Ok(true)]);
+}
+
+#[test]
+fn a_crashed_master_waits_for_its_slave_and_takes_back_writes_that_its_disk_has_lost() {
+    let mut master = default_master();
+    let topic = master.create_topic("t", 1);
+    let mut slave = add_slave(&mut master, 1);
+    let crashed = master.files.deep_copy();
+    let sent = send(&mut master, topic);
+    slave.receive_from(&mut master);
+    assert_eq!(send_status(&mut master, sent), Some(SendStatus::SendOk));
+
+    let mut others =
+        FakeReplicas { files: vec![slave.files], offline_rounds: 3, ..FakeReplicas::default() };
+    let replication = ReplicationConfig { epoch_id: 5002, ..ReplicationConfig::default() };
+    let config = ShardConfig { replication, ..config() };
+    TestShard::in_replica_set(config, crashed, &mut others, master.now);
+    let events = others.corruption_events;
+    assert!(matches!(events[..], [CorruptionEvent::Repaired { .. }]), "{events:?}");
 }

@@ -325,7 +325,7 @@ pub(crate) fn other_replicas(
     config: &BrokerConfig,
     dial: &PeerDialer,
 ) -> anyhow::Result<(BTreeSet<String>, bool)> {
-    let DiscoveredReplicaSet { mut replicas, has_controller, .. } =
+    let DiscoveredReplicaSet { repair_sources: mut replicas, has_controller, .. } =
         block_on(discover(config, dial))?;
     replicas.extend(config.master.clone());
     replicas.retain(|address| Some(address) != config.advertise.as_ref());
@@ -351,6 +351,9 @@ pub(super) struct DiscoveredReplicaSet {
     last_error: Option<String>,
     /// Addresses of all replicas.
     pub(super) replicas: BTreeSet<String>,
+    /// Those without an offline master that only the routes list. For a starting master, that is
+    /// itself at an earlier address, or the master that it has replaced.
+    repair_sources: BTreeSet<String>,
 }
 
 /// Returns the master's address, if one is configured or a name server knows one.
@@ -381,6 +384,7 @@ async fn discover(config: &BrokerConfig, dial: &PeerDialer) -> DiscoveredReplica
                 all.servers_reporting_election.extend(known.servers_reporting_election);
                 all.is_conclusive |= known.is_conclusive;
                 all.replicas.extend(known.replicas);
+                all.repair_sources.extend(known.repair_sources);
             }
             Err(error) => {
                 let error = all.last_error.insert(format!("{server}: {error:#}"));
@@ -417,6 +421,9 @@ pub(super) async fn query_name_server(
     for broker in all {
         if broker.broker() == config.broker {
             set.replicas.insert(broker.address().to_owned());
+            if broker.broker_id() != 0 || set.master.as_deref() == Some(broker.address()) {
+                set.repair_sources.insert(broker.address().to_owned());
+            }
         } else if broker.cluster().is_none_or(|it| it.is_empty() || it == config.cluster) {
             set.other_brokers.insert(broker.broker().to_owned());
         }
@@ -433,7 +440,10 @@ pub(super) async fn query_name_server(
         set.servers_reporting_election
             .extend(entry.filter(|entry| entry.electing() > 0).map(|_| server.to_owned()));
         let replicas = entry.and_then(|entry| entry.replicas()).into_iter().flatten();
-        set.replicas.extend(replicas.map(|replica| replica.address().to_owned()));
+        for replica in replicas {
+            set.replicas.insert(replica.address().to_owned());
+            set.repair_sources.insert(replica.address().to_owned());
+        }
     }
     Ok(set)
 }

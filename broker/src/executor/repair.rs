@@ -93,7 +93,7 @@ impl StartupRepairReplicas for RepairSources<'_> {
             StartupRepairNeed::TornLastWrite => (
                 self.has_unreachable
                     && (!config.namesrv.is_empty() || config.namesrv_url.is_some()),
-                "the last write of the log is torn or corrupt",
+                "after a crash, the end of the log may be lost",
             ),
         };
         if !may_help || config.skip_unrepaired && self.started.elapsed() >= config.repair_wait {

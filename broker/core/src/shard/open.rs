@@ -145,7 +145,9 @@ fn replay_and_repair_log(
     if recovered.has_torn_tail
         || resumes_as_master && page.is_in_replica_set() && recovered.is_end_guessed
     {
-        let waits = resumes_as_master && recovered.has_torn_tail;
+        // A disk can also lose its last writes without a trace, and the slaves would truncate them.
+        let has_slaves = page.page.sync_replication && !page.page.expected_replicas.is_empty();
+        let waits = resumes_as_master && (recovered.has_torn_tail || has_slaves);
         repaired_bytes +=
             repair_tail(config, &recovered, &page.page.epochs, waits, files, other_replicas)?;
     }
