@@ -65,6 +65,8 @@ def check_upgrade(chart: Path) -> None:
                 for field in [*immutable, "replicas", "ports"]:
                     assert new[key].get(field) == spec.get(field), (key, field)
         assert variables(pods(objects)["mq-brokers"])["RINGMQ_ADVERTISE"] == "own"
+        hooks = pods(render(chart, {}))["mq-brokers"]["spec"]["containers"][0]["lifecycle"]
+        assert "preStop" not in hooks, "a drain can reorder message groups"
         switches = {"networkPolicy": {"enabled": True}, "serviceMonitor": {"enabled": True}}
         assert len(render(reused, switches, PRODUCTION)) == len(render(chart, switches, PRODUCTION))
 

@@ -183,7 +183,8 @@ def secured(cluster: Cluster, chart: Path) -> None:
 
 def upgrade(cluster: Cluster, chart: Path) -> None:
     """From the released chart, with its values. Its hook leaves each broker drained for the new pod."""
-    values: Object = {"brokers": {"environment": {"RINGMQ_RUNTIME": "portable", "RINGMQ_SHARDS": 1}}}
+    environment = {"RINGMQ_RUNTIME": "portable", "RINGMQ_SHARDS": 1}
+    values: Object = {"brokers": {"drainOnStop": True, "environment": environment}}
     # Its postStart looks up the broker's own name in DNS, and would wait for minutes until it gives up.
     cluster.node.publishes_after_hook = False
     cluster.apply(render(RELEASED, values))

@@ -62,7 +62,7 @@ brokers:
   # Time for a broker to finish its work. After it, Kubernetes kills the broker, which loses nothing.
   stopSeconds: 60
   # Drains a broker while it restarts. That can reorder message groups of topics that are not fixed.
-  drainOnStop: true
+  drainOnStop: false
   seccompProfile: { type: RuntimeDefault }
 
 replicaSets:

@@ -45,7 +45,7 @@ spec:
           # A drain outlasts a restart, so postStart ends the one of preStop. While the file /data/no-hook-drain exists,
           # any drain is an operator's, and stays. Chart 0.1.0 drains its pods and leaves no such file.
           lifecycle:
-            {{- if dig "drainOnStop" true $brokers }}
+            {{- if dig "drainOnStop" false $brokers }}
             preStop:
               exec:
                 command:
