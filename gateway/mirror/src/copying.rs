@@ -350,8 +350,8 @@ impl QueueCopier<'_> {
             )
         });
         let receipts = match self.shared.producer.send_batch(marked.collect::<Vec<_>>()).await {
-            // The batch may still be stored, so only a new run can find out where to continue.
-            Err(error) if error.kind() == ErrorKind::Unknown => {
+            // The batch may or may not stay, so only a new run can find out where to continue.
+            Err(error) if matches!(error.kind(), ErrorKind::Unknown | ErrorKind::StoredWeaker) => {
                 return Err(PermanentError(error.to_string()).into());
             }
             sent => sent?,

@@ -54,7 +54,7 @@ pub(super) async fn run(
         .idempotent(true)
         .timeout(options.max_outage.unwrap_or(SEND_TIMEOUT));
     let producer = ringmq::gateway::relaying(producer);
-    let producer = &ringmq::gateway::any_type(producer, true).accept_weaker(true).build().await?;
+    let producer = &ringmq::gateway::any_type(producer, true).build().await?;
     let standbys = &DelayedCopyRecallHandles::default();
     let copying = CopyContext {
         cx,
