@@ -30,7 +30,15 @@ pub(super) struct SendTarget {
 /// This includes brokers that are offline, so that a message group keeps its queue while a broker
 /// restarts. A fixed topic has the queues of its layout, whatever is known of their brokers.
 pub(super) fn writable_targets(route: &TopicRoute) -> Vec<SendTarget> {
-    let writable = route.write_queue_counts();
+    let mut writable = route.write_queue_counts();
+    if !route.is_read_only() {
+        for (name, queues) in route.ordering_layout.iter().flat_map(|layout| layout.brokers()) {
+            if route.awaited.contains(name) && writable.iter().all(|(known, _)| known != name) {
+                writable.push((Arc::clone(name), *queues));
+            }
+        }
+        writable.sort();
+    }
     let counts = match route.layout() {
         Some(layout) if !route.is_read_only() => layout,
         _ => &writable,
@@ -362,6 +370,9 @@ mod tests {
         assert_eq!(placement(&route), before, "making the topic fixed moves none");
         route.layout = None;
         route.brokers.pop();
+        route.awaited = vec!["c".into()];
+        assert_eq!(placement(&route), before, "they wait for a broker that is expected back");
+        route.awaited.clear();
         for (old, new) in before.iter().zip(placement(&route)) {
             assert!(if &*old.broker == "a" {
                 *old == new

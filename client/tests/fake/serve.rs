@@ -650,6 +650,7 @@ fn route_table(fbb: &mut Fbb, routes: &FakeRoutes) -> WIPOffset<RouteAnswer<'sta
                 away: offline,
                 layout: None,
                 ordering_layout: None,
+                awaited: None,
                 growths: None,
             },
         ));

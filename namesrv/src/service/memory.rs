@@ -4,6 +4,10 @@
 
 use super::NamesrvService;
 use crate::cluster_file::RememberedCluster;
+use crate::route::{LogStanding, TopicRouteSnapshot};
+use std::cell::LazyCell;
+use std::collections::BTreeSet;
+use std::sync::Arc;
 
 impl NamesrvService {
     /// Takes over what was stored before the start.
@@ -25,6 +29,27 @@ impl NamesrvService {
             masters: self.masterless_sets.remembered.clone(),
             users: self.users.to_stored_tables(),
         })
+    }
+
+    /// The brokers in the ordering layouts of these routes that are expected back, although their topics
+    /// are not known here. Producers would otherwise send their message groups to other queues.
+    pub(super) fn awaited_masters(&self, routes: &[Arc<TopicRouteSnapshot>]) -> BTreeSet<Arc<str>> {
+        let placeholders = LazyCell::new(|| {
+            self.masterless_sets.placeholder_masters(&self.table, self.controller.as_deref())
+        });
+        let mut awaited = BTreeSet::new();
+        for layout in routes.iter().filter_map(|route| route.ordering_layout()) {
+            for (name, _) in layout.brokers() {
+                let is_awaited = match self.table.master(name) {
+                    Some(master) => matches!(master.log_standing, LogStanding::Unconfirmed),
+                    None => placeholders.iter().any(|it| it.name.as_str() == &**name),
+                };
+                if is_awaited {
+                    awaited.insert(Arc::clone(name));
+                }
+            }
+        }
+        awaited
     }
 
     /// Forgets a broker that is not connected. Returns whether clients were waiting for it.

@@ -155,7 +155,7 @@ fn no_message_group_moves_to_a_new_broker_or_away_from_an_offline_one() {
     let client = cluster.block_on(cluster.new_client());
     let (on_b, waiting) = cluster.block_on(async {
         let short_timeout = producer(&client, Duration::from_secs(1)).await;
-        for (topic, before) in FIXED_TOPICS.into_iter().zip(&before) {
+        for (topic, before) in FIXED_TOPICS.into_iter().zip(&before).chain([("plain", &plain)]) {
             for (sent, before) in
                 send_to_each_message_group(&short_timeout, topic, 2).await.into_iter().zip(before)
             {
