@@ -95,10 +95,22 @@ pub const RETRY_DELAYS_MAX: usize = 64;
 /// After this many failed attempts a message becomes a dead letter (RocketMQ `maxReconsumeTimes`).
 pub const ATTEMPTS_MAX_DEFAULT: u16 = 16;
 
-/// The limit of attempts in a group with this setting. The default does not limit ordered delivery,
-/// because a message group would continue without its dead letter.
-pub fn attempt_limit(max_attempts: u16, is_ordered: bool) -> Option<u16> {
-    (!is_ordered || max_attempts != ATTEMPTS_MAX_DEFAULT).then_some(max_attempts)
+/// A group's setting for the attempts of a message.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct AttemptLimit {
+    /// `max_attempts`.
+    pub max_attempts: u16,
+    /// Somebody has set `max_attempts` to the value of its default.
+    pub limits_ordered: bool,
+}
+
+impl AttemptLimit {
+    /// The limit for one kind of delivery. Unless it was set, ordered delivery has none, because a
+    /// message group would continue without its dead letter.
+    pub fn for_delivery(self, is_ordered: bool) -> Option<u16> {
+        let is_set = self.limits_ordered || self.max_attempts != ATTEMPTS_MAX_DEFAULT;
+        (is_set || !is_ordered).then_some(self.max_attempts)
+    }
 }
 
 /// Longest text of a message's last error, in bytes. A longer one is truncated.

@@ -150,6 +150,8 @@ pub struct GroupSettings {
     pub consume_enabled: bool,
     /// After this many failed attempts a message goes to the dead letters; at least 1.
     pub max_attempts: u16,
+    /// Somebody has set `max_attempts` to the value of its default, so it limits ordered delivery too.
+    pub limits_ordered: bool,
     /// Backoff before a failed message is delivered again.
     pub retry: RetryBackoff,
     /// Free text that applications store with the group.
@@ -312,6 +314,7 @@ impl RegistryOp {
             RegistryOp::Topic { settings, .. } if settings.has_flow_control() => {
                 DataFormat::FLOW_CONTROL
             }
+            RegistryOp::Group { settings, .. } if settings.limits_ordered => DataFormat::V0_6,
             RegistryOp::Group { settings, .. } if settings.split.is_some() => DataFormat::V0_5,
             RegistryOp::Group { settings, .. } if settings.orderly => DataFormat::STAGING,
             RegistryOp::Group { settings, .. } if settings.consume_rate > 0 => {

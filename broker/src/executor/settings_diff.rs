@@ -102,7 +102,10 @@ fn group_fields(settings: &GroupSettings) -> [(&'static str, String); 6] {
     };
     [
         ("consumption enabled", yes_no(settings.consume_enabled)),
-        ("max attempts", settings.max_attempts.to_string()),
+        (
+            "max attempts",
+            settings.max_attempts.to_string() + if settings.limits_ordered { " (set)" } else { "" },
+        ),
         ("backoff", backoff),
         ("orderly", yes_no(settings.orderly)),
         ("shortest invisible time", format_duration(settings.shortest_invisible_ms.into())),

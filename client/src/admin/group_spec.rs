@@ -3,7 +3,7 @@
 use ringmq_schema::admin as wire;
 use ringmq_schema::field_ids::{FieldSet, group as field};
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
-use ringmq_schema::limits::{ATTEMPTS_MAX_DEFAULT, INVISIBLE_MS_MIN};
+use ringmq_schema::limits::{ATTEMPTS_MAX_DEFAULT, AttemptLimit, INVISIBLE_MS_MIN};
 use std::time::Duration;
 
 /// Settings of a consumer group.
@@ -12,8 +12,11 @@ use std::time::Duration;
 pub struct GroupSettings {
     /// If off, the members receive no messages. They can still commit.
     pub consume_enabled: bool,
-    /// After this many failed attempts, a message becomes a dead letter. Default: 16.
+    /// After this many failed attempts, a message becomes a dead letter. Default: 16, and no limit for
+    /// ordered delivery.
     pub max_attempts: u16,
+    /// Whether `max_attempts` was set to 16, and so limits ordered delivery as any other value does.
+    pub limits_ordered: bool,
     /// Backoff after failed attempts.
     pub retry: RetryPauses,
     /// Application data stored with the group, at most 16 KiB. Brokers do not read it.
@@ -35,6 +38,7 @@ impl Default for GroupSettings {
         GroupSettings {
             consume_enabled: true,
             max_attempts: ATTEMPTS_MAX_DEFAULT,
+            limits_ordered: false,
             retry: RetryPauses::Default,
             note: String::new(),
             shortest_invisible: Duration::from_millis(INVISIBLE_MS_MIN.into()),
@@ -96,7 +100,16 @@ impl GroupSpec {
 
     /// Sets after how many failed attempts a message becomes a dead letter.
     pub fn max_attempts(mut self, attempts: u16) -> GroupSpec {
-        self.mark_explicit(field::MAX_ATTEMPTS).max_attempts = attempts;
+        let settings = self.mark_explicit(field::MAX_ATTEMPTS);
+        settings.max_attempts = attempts;
+        settings.limits_ordered = attempts == ATTEMPTS_MAX_DEFAULT;
+        self
+    }
+
+    /// Returns to the default: 16 attempts, and no limit for ordered delivery.
+    pub fn default_max_attempts(mut self) -> GroupSpec {
+        let settings = self.mark_explicit(field::MAX_ATTEMPTS);
+        (settings.max_attempts, settings.limits_ordered) = (ATTEMPTS_MAX_DEFAULT, false);
         self
     }
 
@@ -166,6 +179,11 @@ impl GroupSpec {
                 given.max_attempts,
                 current.max_attempts,
             ),
+            limits_ordered: named.requested_or_current(
+                field::MAX_ATTEMPTS,
+                given.limits_ordered,
+                current.limits_ordered,
+            ),
             retry: named.requested_or_current(field::RETRY, given.retry, current.retry),
             note: named.requested_or_current(field::NOTE, given.note, current.note),
             shortest_invisible: named.requested_or_current(
@@ -191,6 +209,12 @@ impl<T: Into<String>> From<T> for GroupSpec {
 }
 
 impl GroupSettings {
+    /// After how many failed attempts a message becomes a dead letter. `None`: never.
+    pub fn attempt_limit(&self, is_ordered: bool) -> Option<u16> {
+        AttemptLimit { max_attempts: self.max_attempts, limits_ordered: self.limits_ordered }
+            .for_delivery(is_ordered)
+    }
+
     pub(super) fn read(table: Option<wire::GroupSettings<'_>>) -> GroupSettings {
         let Some(table) = table else { return GroupSettings::default() };
         let delays = table.retry_delays_ms().unwrap_or_default();
@@ -211,6 +235,7 @@ impl GroupSettings {
         GroupSettings {
             consume_enabled,
             max_attempts,
+            limits_ordered: table.limits_ordered(),
             retry,
             note,
             shortest_invisible,
@@ -228,6 +253,7 @@ impl GroupSettings {
         let mut args = wire::GroupSettingsArgs {
             consume_enabled: self.consume_enabled,
             max_attempts: self.max_attempts,
+            limits_ordered: self.limits_ordered,
             shortest_invisible_ms: u32::try_from(self.shortest_invisible.as_millis())
                 .unwrap_or(u32::MAX),
             max_consume_rate: self.max_consume_rate,

@@ -226,7 +226,7 @@ impl QueueConsumer {
             })
             .await?;
         let table = response.read::<wire::GroupHeartbeatAnswer<'_>>("join group")?;
-        self.set_max_attempts(table.max_attempts());
+        self.set_max_attempts(table.max_attempts(), table.limits_ordered());
         self.set_backoff(table.backoff_ms().into_iter().flatten().collect());
         let timeout = timeout.at_broker(table.session_timeout_max_ms(), table.reconnect_ms());
         let owned = table.queues().into_iter().flatten();

@@ -37,7 +37,7 @@ use crate::types::Queue;
 use ringmq_schema::admin::MessageType;
 use ringmq_schema::consume::{GroupLeave, GroupLeaveArgs, LeaveReason, MemberId};
 use ringmq_schema::error::Status;
-use ringmq_schema::limits::{ATTEMPTS_MAX_DEFAULT, RETRY_DELAYS_MS, attempt_limit};
+use ringmq_schema::limits::{ATTEMPTS_MAX_DEFAULT, AttemptLimit, RETRY_DELAYS_MS};
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement;
 use std::collections::{HashMap, HashSet};
@@ -128,6 +128,7 @@ pub(crate) struct QueueConsumer {
     has_failed: AtomicBool,
     /// The group's maximum number of delivery attempts, as a broker last reported.
     max_attempts: AtomicU32,
+    limits_ordered: AtomicBool,
     /// The group's backoff after each failure, ms, likewise. The last one repeats.
     backoff_ms: Mutex<Vec<u64>>,
     /// Sessions of the member, by broker.
@@ -210,6 +211,7 @@ impl QueueConsumer {
             polls: PollTracker::default(),
             topics_assigned_at: OnceLock::new(),
             max_attempts: AtomicU32::new(u32::from(ATTEMPTS_MAX_DEFAULT)),
+            limits_ordered: AtomicBool::new(false),
             sessions: Mutex::default(),
             fetch_wakers: Mutex::default(),
             tasks: Mutex::new(Some(JoinSet::new())),
@@ -242,11 +244,15 @@ impl QueueConsumer {
 
     /// After this many failed attempts, a message of the group becomes a dead letter.
     pub(super) fn max_attempts(&self, is_orderly: bool) -> u32 {
-        attempt_limit(self.max_attempts.load(Ordering::Relaxed) as u16, is_orderly)
+        let max_attempts = self.max_attempts.load(Ordering::Relaxed) as u16;
+        let limits_ordered = self.limits_ordered.load(Ordering::Relaxed);
+        AttemptLimit { max_attempts, limits_ordered }
+            .for_delivery(is_orderly)
             .map_or(u32::MAX, u32::from)
     }
 
-    pub(super) fn set_max_attempts(&self, attempts: u16) {
+    pub(super) fn set_max_attempts(&self, attempts: u16, limits_ordered: bool) {
+        self.limits_ordered.store(limits_ordered, Ordering::Relaxed);
         // Older brokers send 0.
         if attempts > 0 {
             self.max_attempts.store(u32::from(attempts), Ordering::Relaxed);

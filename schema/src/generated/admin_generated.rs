@@ -2871,6 +2871,7 @@ impl<'a> GroupSettings<'a> {
   pub const VT_NAMED: ::flatbuffers::VOffsetT = 22;
   pub const VT_CHANGE: ::flatbuffers::VOffsetT = 24;
   pub const VT_ORDERLY: ::flatbuffers::VOffsetT = 26;
+  pub const VT_LIMITS_ORDERED: ::flatbuffers::VOffsetT = 28;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -2892,6 +2893,7 @@ impl<'a> GroupSettings<'a> {
     if let Some(x) = args.retry_delays_ms { builder.add_retry_delays_ms(x); }
     if let Some(x) = args.named { builder.add_named(x); }
     builder.add_max_attempts(args.max_attempts);
+    builder.add_limits_ordered(args.limits_ordered);
     if let Some(x) = args.orderly { builder.add_orderly(x); }
     builder.add_consume_enabled(args.consume_enabled);
     builder.finish()
@@ -2993,6 +2995,14 @@ impl<'a> GroupSettings<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<bool>(GroupSettings::VT_ORDERLY, None)}
   }
+  /// Part of `max_attempts`: its default value was set explicitly, so it limits ordered delivery like any other.
+  #[inline]
+  pub fn limits_ordered(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(GroupSettings::VT_LIMITS_ORDERED, Some(false)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for GroupSettings<'_> {
@@ -3013,6 +3023,7 @@ impl ::flatbuffers::Verifiable for GroupSettings<'_> {
      .visit_field::<u16>("named", Self::VT_NAMED, false)?
      .visit_field::<u64>("change", Self::VT_CHANGE, false)?
      .visit_field::<bool>("orderly", Self::VT_ORDERLY, false)?
+     .visit_field::<bool>("limits_ordered", Self::VT_LIMITS_ORDERED, false)?
      .finish();
     Ok(())
   }
@@ -3030,6 +3041,7 @@ pub struct GroupSettingsArgs<'a> {
     pub named: Option<u16>,
     pub change: u64,
     pub orderly: Option<bool>,
+    pub limits_ordered: bool,
 }
 impl<'a> Default for GroupSettingsArgs<'a> {
   #[inline]
@@ -3047,6 +3059,7 @@ impl<'a> Default for GroupSettingsArgs<'a> {
       named: None,
       change: 0,
       orderly: None,
+      limits_ordered: false,
     }
   }
 }
@@ -3105,6 +3118,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> GroupSettingsBuilder<'a, 'b, 
     self.fbb_.push_slot_always::<bool>(GroupSettings::VT_ORDERLY, orderly);
   }
   #[inline]
+  pub fn add_limits_ordered(&mut self, limits_ordered: bool) {
+    self.fbb_.push_slot::<bool>(GroupSettings::VT_LIMITS_ORDERED, limits_ordered, false);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> GroupSettingsBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     GroupSettingsBuilder {
@@ -3134,6 +3151,7 @@ impl ::core::fmt::Debug for GroupSettings<'_> {
       ds.field("named", &self.named());
       ds.field("change", &self.change());
       ds.field("orderly", &self.orderly());
+      ds.field("limits_ordered", &self.limits_ordered());
       ds.finish()
   }
 }

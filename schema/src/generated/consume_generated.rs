@@ -7613,6 +7613,7 @@ impl<'a> GroupHeartbeatAnswer<'a> {
   pub const VT_RECONNECT_MS: ::flatbuffers::VOffsetT = 18;
   pub const VT_SESSION_TIMEOUT_MAX_MS: ::flatbuffers::VOffsetT = 20;
   pub const VT_FILTERS_DIFFER: ::flatbuffers::VOffsetT = 22;
+  pub const VT_LIMITS_ORDERED: ::flatbuffers::VOffsetT = 24;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -7632,6 +7633,7 @@ impl<'a> GroupHeartbeatAnswer<'a> {
     if let Some(x) = args.queues { builder.add_queues(x); }
     builder.add_group(args.group);
     builder.add_max_attempts(args.max_attempts);
+    builder.add_limits_ordered(args.limits_ordered);
     builder.add_filters_differ(args.filters_differ);
     builder.add_awaits_revocation(args.awaits_revocation);
     builder.finish()
@@ -7717,6 +7719,14 @@ impl<'a> GroupHeartbeatAnswer<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<bool>(GroupHeartbeatAnswer::VT_FILTERS_DIFFER, Some(false)).unwrap()}
   }
+  /// As in `admin.GroupSettings`.
+  #[inline]
+  pub fn limits_ordered(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(GroupHeartbeatAnswer::VT_LIMITS_ORDERED, Some(false)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for GroupHeartbeatAnswer<'_> {
@@ -7735,6 +7745,7 @@ impl ::flatbuffers::Verifiable for GroupHeartbeatAnswer<'_> {
      .visit_field::<u64>("reconnect_ms", Self::VT_RECONNECT_MS, false)?
      .visit_field::<u64>("session_timeout_max_ms", Self::VT_SESSION_TIMEOUT_MAX_MS, false)?
      .visit_field::<bool>("filters_differ", Self::VT_FILTERS_DIFFER, false)?
+     .visit_field::<bool>("limits_ordered", Self::VT_LIMITS_ORDERED, false)?
      .finish();
     Ok(())
   }
@@ -7750,6 +7761,7 @@ pub struct GroupHeartbeatAnswerArgs<'a> {
     pub reconnect_ms: Option<u64>,
     pub session_timeout_max_ms: Option<u64>,
     pub filters_differ: bool,
+    pub limits_ordered: bool,
 }
 impl<'a> Default for GroupHeartbeatAnswerArgs<'a> {
   #[inline]
@@ -7765,6 +7777,7 @@ impl<'a> Default for GroupHeartbeatAnswerArgs<'a> {
       reconnect_ms: None,
       session_timeout_max_ms: None,
       filters_differ: false,
+      limits_ordered: false,
     }
   }
 }
@@ -7815,6 +7828,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> GroupHeartbeatAnswerBuilder<'
     self.fbb_.push_slot::<bool>(GroupHeartbeatAnswer::VT_FILTERS_DIFFER, filters_differ, false);
   }
   #[inline]
+  pub fn add_limits_ordered(&mut self, limits_ordered: bool) {
+    self.fbb_.push_slot::<bool>(GroupHeartbeatAnswer::VT_LIMITS_ORDERED, limits_ordered, false);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> GroupHeartbeatAnswerBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     GroupHeartbeatAnswerBuilder {
@@ -7842,6 +7859,7 @@ impl ::core::fmt::Debug for GroupHeartbeatAnswer<'_> {
       ds.field("reconnect_ms", &self.reconnect_ms());
       ds.field("session_timeout_max_ms", &self.session_timeout_max_ms());
       ds.field("filters_differ", &self.filters_differ());
+      ds.field("limits_ordered", &self.limits_ordered());
       ds.finish()
   }
 }

@@ -63,7 +63,7 @@ fn by_default_a_failing_message_holds_up_its_message_group_and_is_reported() {
         let describe = cluster.cli(&format!("group describe {GROUP} --late-after 1s"));
         describe.eventually(|output| output.stderr.contains("holds up its message group"));
         assert!(seen.records().iter().all(|it| it.body() == b"never"));
-        cluster.cli(&format!("group alter {GROUP} --max-attempts 5")).succeeds();
+        cluster.cli(&format!("group alter {GROUP} --max-attempts 16")).succeeds();
         eventually("the one behind", || seen.records().iter().any(|it| it.body() == b"b"));
         consumer.close(CLOSE_TIMEOUT).await.unwrap();
     });

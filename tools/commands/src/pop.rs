@@ -225,10 +225,7 @@ async fn report_unacknowledged(attempts: &[u32], args: &GroupPopArgs, client: &C
     };
     let described = client.admin().describe_topic(&args.topic).await.unwrap_or_default();
     let is_fifo = described.iter().any(|it| it.message_type == ringmq::MessageType::Fifo);
-    let limit = ringmq_schema::limits::attempt_limit(
-        group.settings.max_attempts,
-        is_fifo || group.settings.orderly,
-    );
+    let limit = group.settings.attempt_limit(is_fifo || group.settings.orderly);
     let attempts_max = limit.map_or(u32::MAX, u32::from);
     let last = attempts.iter().filter(|attempt| **attempt >= attempts_max).count() as u64;
     let redelivered = attempts.len() as u64 - last;

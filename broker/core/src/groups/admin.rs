@@ -45,6 +45,9 @@ impl RegistryCoordinator {
         cx.check_no_change_in_progress(name)?;
         let settings = read_settings(cx, name, request.settings())?;
         if let Some(group) = cx.state.registry.group_named(name) {
+            // Applications repeat this at every start, and 0.5.0 has not recorded that they set the default.
+            let settings =
+                GroupSettings { limits_ordered: group.settings.limits_ordered, ..settings };
             if request.settings().is_some() && group.settings != settings {
                 let text = format!("group {name} exists with other settings: alter it instead");
                 return Err(request_error(Status::GroupExists, text));

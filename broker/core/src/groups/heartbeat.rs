@@ -416,6 +416,7 @@ impl GroupCoordinator {
             state.subscribers.subscriptions_differ() || cx.state.pops.filters.differ_for(id);
         let settings = cx.state.registry.group(id).map(|group| &group.settings);
         let max_attempts = settings.map_or(0, |settings| settings.max_attempts);
+        let limits_ordered = settings.is_some_and(|settings| settings.limits_ordered);
         let backoff_ms = settings.map(GroupSettings::backoff_schedule_ms).unwrap_or_default();
         let reconnect_ms = Some(cx.config.reconnect_ms);
         let session_timeout_max_ms = Some(cx.config.session_timeout_ms);
@@ -428,6 +429,7 @@ impl GroupCoordinator {
                 queues,
                 members,
                 max_attempts,
+                limits_ordered,
                 awaits_revocation,
                 backoff_ms: Some(fbb.create_vector(&backoff_ms)),
                 reconnect_ms,

@@ -11,8 +11,8 @@ use ringmq_schema::admin;
 use ringmq_schema::field_ids::{FieldSet, group as field};
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
 use ringmq_schema::limits::{
-    ATTEMPTS_MAX_DEFAULT, GROUP_INVISIBLE_MS_MIN, GROUP_NOTE_BYTES_MAX, INVISIBLE_MS_MAX,
-    INVISIBLE_MS_MIN, RETRY_DELAYS_MAX, RETRY_DELAYS_MS,
+    ATTEMPTS_MAX_DEFAULT, AttemptLimit, GROUP_INVISIBLE_MS_MIN, GROUP_NOTE_BYTES_MAX,
+    INVISIBLE_MS_MAX, INVISIBLE_MS_MIN, RETRY_DELAYS_MAX, RETRY_DELAYS_MS,
 };
 
 /// With this factor the backoff does not grow.
@@ -23,6 +23,7 @@ impl Default for GroupSettings {
         GroupSettings {
             consume_enabled: true,
             max_attempts: ATTEMPTS_MAX_DEFAULT,
+            limits_ordered: false,
             retry: RetryBackoff::Default,
             note: String::new(),
             shortest_invisible_ms: INVISIBLE_MS_MIN,
@@ -79,6 +80,7 @@ impl GroupSettings {
         Ok(GroupSettings {
             consume_enabled,
             max_attempts,
+            limits_ordered: table.limits_ordered() && max_attempts == ATTEMPTS_MAX_DEFAULT,
             retry,
             note,
             shortest_invisible_ms,
@@ -108,6 +110,21 @@ impl GroupSettings {
         Ok(updated)
     }
 
+    pub(crate) fn attempt_limit(&self) -> AttemptLimit {
+        AttemptLimit { max_attempts: self.max_attempts, limits_ordered: self.limits_ordered }
+    }
+
+    /// The attempts as records and entries have them. The default's value there means that nothing is
+    /// set, so 0 stands for that value when it is.
+    pub(crate) fn stored_attempts(&self) -> u16 {
+        if self.limits_ordered { 0 } else { self.max_attempts }
+    }
+
+    pub(crate) fn set_stored_attempts(&mut self, stored: u16) {
+        self.limits_ordered = stored == 0;
+        self.max_attempts = if stored == 0 { ATTEMPTS_MAX_DEFAULT } else { stored };
+    }
+
     /// Whether this broker can delay a message for as long as the backoff says.
     pub(crate) fn backoff_fits_max_delay(&self, delay_ms_max: u64) -> bool {
         check_backoff(&self.retry, delay_ms_max).is_ok()
@@ -121,6 +138,7 @@ impl GroupSettings {
         let mut args = admin::GroupSettingsArgs {
             consume_enabled: self.consume_enabled,
             max_attempts: self.max_attempts,
+            limits_ordered: self.limits_ordered,
             shortest_invisible_ms: self.shortest_invisible_ms,
             max_consume_rate: Some(self.consume_rate).filter(|rate| *rate > 0),
             orderly: self.orderly.then_some(true),
@@ -173,7 +191,7 @@ impl MergeableSettings for GroupSettings {
         write_backoff(&self.retry, &mut backoff);
         vec![
             (field::CONSUME_ENABLED, vec![self.consume_enabled.into()]),
-            (field::MAX_ATTEMPTS, self.max_attempts.to_le_bytes().to_vec()),
+            (field::MAX_ATTEMPTS, self.stored_attempts().to_le_bytes().to_vec()),
             (field::RETRY, backoff),
             (field::NOTE, self.note.clone().into_bytes()),
             (field::SHORTEST_INVISIBLE, self.shortest_invisible_ms.to_le_bytes().to_vec()),
@@ -186,7 +204,7 @@ impl MergeableSettings for GroupSettings {
         let mut reader = ByteReader(value);
         match field {
             field::CONSUME_ENABLED => self.consume_enabled = reader.u8()? != 0,
-            field::MAX_ATTEMPTS => self.max_attempts = reader.u16().filter(|it| *it > 0)?,
+            field::MAX_ATTEMPTS => self.set_stored_attempts(reader.u16()?),
             field::RETRY => {
                 let retry = read_backoff(&mut reader);
                 self.retry = retry.filter(|it| check_backoff(it, u64::MAX).is_ok())?;

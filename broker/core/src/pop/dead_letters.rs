@@ -12,7 +12,7 @@ use crate::pop::collector::{PopCollector, apply_op};
 use crate::state::in_flight::InFlightMessage;
 use crate::state::pop_ops::PopOp;
 use ringmq_schema::build::MessageOrigin;
-use ringmq_schema::limits::ATTEMPTS_MAX_DEFAULT;
+use ringmq_schema::limits::{ATTEMPTS_MAX_DEFAULT, AttemptLimit};
 use ringmq_schema::placement::{HOME_SHARD, queue_on_shard};
 use ringmq_schema::record::{self, FLAG_COMPRESSION_MASK, FLAG_FLUSH_MASK, RecordHeader};
 use ringmq_schema::zerocopy::FromBytes;
@@ -24,9 +24,10 @@ const NO_TOPIC_BACKOFF_MS: i64 = 3_600_000;
 
 impl ShardContext {
     /// The group's setting for the deliveries of one message. Consumers cannot override it.
-    pub(crate) fn max_attempts(&self, group: u32) -> u16 {
+    pub(crate) fn max_attempts(&self, group: u32) -> AttemptLimit {
+        let unset = AttemptLimit { max_attempts: ATTEMPTS_MAX_DEFAULT, limits_ordered: false };
         let group = self.state.registry.group(group);
-        group.map_or(ATTEMPTS_MAX_DEFAULT, |group| group.settings.max_attempts)
+        group.map_or(unset, |group| group.settings.attempt_limit())
     }
 }
 

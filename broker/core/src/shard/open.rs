@@ -398,7 +398,7 @@ impl Shard {
         };
         let ShardState { registry, pops, .. } = &mut shard.cx.state;
         for group in registry.groups() {
-            pops.set_attempts_max(group.id, group.settings.max_attempts);
+            pops.set_attempts_max(group.id, group.settings.attempt_limit());
         }
         shard
     }

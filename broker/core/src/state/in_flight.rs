@@ -21,6 +21,7 @@ use crate::state::group_filters::GroupFilterTable;
 use crate::state::offset_maps::{BitmaskOffsetMap, OffsetsByVisibleTime};
 use crate::state::pop_ops::PopOp;
 use crate::state::skipped::SkippedMessageTable;
+use ringmq_schema::limits::AttemptLimit;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
@@ -64,9 +65,8 @@ impl InFlightMessage {
     }
 
     /// Whether its last attempt has begun, in a group with this setting.
-    pub(crate) fn is_out_of_attempts(&self, max_attempts: u16) -> bool {
-        ringmq_schema::limits::attempt_limit(max_attempts, self.ordering_key_hash != 0)
-            .is_some_and(|limit| self.attempt >= limit)
+    pub(crate) fn is_out_of_attempts(&self, setting: AttemptLimit) -> bool {
+        setting.for_delivery(self.ordering_key_hash != 0).is_some_and(|limit| self.attempt >= limit)
     }
 }
 
@@ -92,7 +92,7 @@ pub(crate) struct QueuePopState {
     /// Deliverable messages, by the time at which they become visible.
     by_visible_time: OffsetsByVisibleTime,
     /// The group's maximum deliveries of one message; 0: unknown.
-    attempts_max: u16,
+    attempts_max: AttemptLimit,
     /// The messages in `by_visible_time` that were delivered `attempts_max` times.
     out_of_attempts: BTreeSet<(i64, u64)>,
     offsets_by_ordering_key: BTreeMap<u64, BTreeSet<u64>>,
@@ -198,7 +198,7 @@ impl QueuePopState {
         self.out_of_attempts.first().map(|(until_ms, _)| *until_ms)
     }
 
-    fn set_attempts_max(&mut self, attempts_max: u16) {
+    fn set_attempts_max(&mut self, attempts_max: AttemptLimit) {
         self.attempts_max = attempts_max;
         let is_exhausted =
             |offset: &u64| self.messages.get(offset).is_some_and(|f| self.is_exhausted(f));
@@ -207,7 +207,7 @@ impl QueuePopState {
     }
 
     fn is_exhausted(&self, message: &InFlightMessage) -> bool {
-        self.attempts_max > 0 && message.is_out_of_attempts(self.attempts_max)
+        self.attempts_max.max_attempts > 0 && message.is_out_of_attempts(self.attempts_max)
     }
 
     /// Whether a message of this lane is in flight.
@@ -354,7 +354,7 @@ pub(crate) struct PopTable {
     pub(crate) skipped: SkippedMessageTable,
     /// Each group's maximum deliveries of one message. It comes from the registry, not from pop
     /// records.
-    attempts_max: BTreeMap<u32, u16>,
+    attempts_max: BTreeMap<u32, AttemptLimit>,
     /// For each group and queue, the earliest end of invisible time among messages with no attempts
     /// left.
     dead_letter_schedule: BTreeSet<(i64, (u32, QueueId))>,
@@ -456,7 +456,7 @@ impl PopTable {
             _ => {}
         }
         let state = self.queues.entry((group, queue)).or_insert_with(|| {
-            let attempts_max = self.attempts_max.get(&group).copied().unwrap_or(0);
+            let attempts_max = self.attempts_max.get(&group).copied().unwrap_or_default();
             QueuePopState { attempts_max, ..QueuePopState::default() }
         });
         let exhausted_ms = state.next_exhausted_ms();
@@ -478,7 +478,7 @@ impl PopTable {
     }
 
     /// Sets a group's maximum deliveries of one message.
-    pub(crate) fn set_attempts_max(&mut self, group: u32, attempts_max: u16) {
+    pub(crate) fn set_attempts_max(&mut self, group: u32, attempts_max: AttemptLimit) {
         if self.attempts_max.insert(group, attempts_max) == Some(attempts_max) {
             return;
         }

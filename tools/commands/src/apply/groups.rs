@@ -61,7 +61,9 @@ pub(super) fn plan(table: &Table<GroupSettingsArgs>, state: &ClusterState) -> Op
     compare("consume", consume, |on| on_or_off(on.consume_enabled));
     let rate = max_consume_rate.map(show_limit);
     compare("max_consume_rate", rate, |on| show_limit(on.max_consume_rate.unwrap_or(0)));
-    compare("max_attempts", max_attempts.map(show_limit), |on| show_limit(on.max_attempts));
+    compare("max_attempts", max_attempts.map(show_limit), |on| {
+        on.attempt_limit(true).map_or_else(|| "default".to_owned(), show_limit)
+    });
     let orderly = orderly.map(|it| on_or_off(it == OrderlySwitch::On));
     compare("orderly", orderly, |on| on_or_off(on.orderly));
     let invisible = shortest_invisible.map(|time| time.show());

@@ -8,7 +8,10 @@ use crate::state::in_flight::QueuePopState;
 use crate::state::pop_ops::PopOp;
 use crate::state::pop_ops::PopOpWriter;
 use crate::state::pop_ops::read_pop_ops;
+use ringmq_schema::limits::AttemptLimit;
 use ringmq_schema::placement::mix_bits;
+
+const TWO_ATTEMPTS: AttemptLimit = AttemptLimit { max_attempts: 2, limits_ordered: false };
 
 const QUEUE: QueueId = QueueId { topic: 3, queue: 1 };
 
@@ -55,9 +58,9 @@ fn random_operations_agree_with_a_naive_model() {
         let mut model = NaivePopModel::default();
         let mut logged: Vec<u8> = Vec::new();
         let mut replayed = PopTable::default();
-        state.set_attempts_max(2);
+        state.set_attempts_max(TWO_ATTEMPTS);
         if seed % 3 == 0 {
-            replayed.set_attempts_max(7, 2);
+            replayed.set_attempts_max(7, TWO_ATTEMPTS);
         }
         let mut ops = PopOpWriter::new(7, 0);
         for step in 0..400 {
@@ -134,7 +137,7 @@ fn random_operations_agree_with_a_naive_model() {
                 }
                 assert_eq!(replayed.get(7, QUEUE), Some(&state), "{context}");
                 assert_eq!(replayed.in_flight(), state.len(), "{context}");
-                replayed.set_attempts_max(7, 2);
+                replayed.set_attempts_max(7, TWO_ATTEMPTS);
                 let next = state.next_exhausted_ms().map(|ms| (ms, (7, QUEUE)));
                 assert_eq!(replayed.next_dead_letter_due(|_, _| false), next, "{context}");
             }

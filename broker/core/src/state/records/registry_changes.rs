@@ -379,7 +379,7 @@ fn read_extended_settings(reader: &mut ByteReader<'_>, settings: &mut TopicSetti
 /// Writes `u8 consume_enabled, u16 max_attempts`, then the backoff.
 fn write_group_settings(settings: &GroupSettings, out: &mut Vec<u8>) {
     out.push(u8::from(settings.consume_enabled));
-    out.extend_from_slice(&settings.max_attempts.to_le_bytes());
+    out.extend_from_slice(&settings.stored_attempts().to_le_bytes());
     write_backoff(&settings.retry, out);
 }
 
@@ -406,7 +406,9 @@ fn read_group_settings(reader: &mut ByteReader<'_>) -> Option<GroupSettings> {
     let consume_enabled = reader.u8()? != 0;
     let max_attempts = u16::from_le_bytes(reader.take(2)?.try_into().ok()?);
     let retry = read_backoff(reader)?;
-    Some(GroupSettings { consume_enabled, max_attempts, retry, ..GroupSettings::default() })
+    let mut settings = GroupSettings { consume_enabled, retry, ..GroupSettings::default() };
+    settings.set_stored_attempts(max_attempts);
+    Some(settings)
 }
 
 pub(crate) fn read_backoff(reader: &mut ByteReader<'_>) -> Option<RetryBackoff> {
@@ -479,6 +481,7 @@ mod tests {
             settings: GroupSettings {
                 consume_enabled: false,
                 max_attempts: 3,
+                limits_ordered: false,
                 retry,
                 note: note.to_owned(),
                 shortest_invisible_ms: INVISIBLE_MS_MIN / (1 + note.len() as u32 % 2),

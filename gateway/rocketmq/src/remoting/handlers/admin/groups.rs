@@ -66,10 +66,9 @@ pub(super) async fn delete(call: &RemotingCall) -> HandlerResult {
             return admin.delete_group(group).await;
         }
         // Offsets exist only with their group, so it stays as RocketMQ would create it again.
-        let GroupSettings { consume_enabled, max_attempts, retry, orderly, .. } =
-            GroupSettings::default();
+        let GroupSettings { consume_enabled, retry, orderly, .. } = GroupSettings::default();
         let spec = GroupSpec::new(group).consume_enabled(consume_enabled).orderly(orderly);
-        admin.update_group(spec.max_attempts(max_attempts).retry(retry)).await
+        admin.update_group(spec.default_max_attempts().retry(retry)).await
     };
     match deleting.await {
         Err(error) if error.kind() == ErrorKind::NotFound => {}
