@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use ringmq::{Message, MessageType, TopicSpec};
+use ringmq_test_kit::messages::{send_bodies, stored_bodies};
 use ringmq_test_kit::{Cluster, TestServer, eventually, eventually_ok};
 use std::time::Duration;
 
@@ -109,13 +110,14 @@ fn other_brokers_remember_a_directory_for_name_servers_that_have_lost_their_file
     cluster.wait_for_registrations();
     start_unconfirmed(b);
     wait_for_writable(&cluster, "plain", &["a"]);
-    let plain = cluster.send_numbered("plain", 100);
+    // Message groups would wait for b.
+    cluster.run(async |client| drop(send_bodies(&client, "plain", 0..100).await));
 
     exchange_directory(b);
     b.start();
     wait_for_writable(&cluster, "plain", &["a", "b"]);
     cluster.assert_stored(&before);
-    cluster.assert_stored(&plain);
+    assert_eq!(cluster.run(async |client| stored_bodies(&client, "plain").await.len()), 100);
     cluster.cli("doctor").eventually_succeeds();
 }
 
