@@ -99,7 +99,8 @@ impl ShardContext {
         {
             return 0;
         }
-        queue.min_offset.saturating_sub(offset.max(self.state.removals.purged_before(queue.id)))
+        let from = offset.max(self.state.removals.purged_before(queue.id));
+        queue.messages_between(from, queue.min_offset)
     }
 
     /// The ids of the groups that must finish a topic's messages, and [`DEAD_LETTER_READER`].
@@ -133,10 +134,10 @@ impl ShardContext {
         }
         let from = self.finished_before(reader, queue).unwrap_or(0).max(queue.min_offset);
         match self.state.pops.get(reader, queue.id).filter(|_| from < end) {
-            None => end.saturating_sub(from),
+            None => queue.messages_between(from, end),
             Some(pops) => {
                 let unacked = pops.iter_after(from.checked_sub(1)).take_while(|it| it.0 < end);
-                unacked.count() as u64 + end.saturating_sub(pops.next_offset().max(from))
+                unacked.count() as u64 + queue.messages_between(pops.next_offset().max(from), end)
             }
         }
     }
