@@ -521,6 +521,8 @@ pub struct ShardMetrics {
     pub expired_messages: u64,
     /// Expired messages that a group had not finished, once for each such group.
     pub expired_unread: u64,
+    /// Messages that the default retention took from topics without a group.
+    pub expired_without_group: u64,
     /// Messages that were destroyed.
     pub discarded: MessagesByDiscardReason,
     /// Messages in the trash.

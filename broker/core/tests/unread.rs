@@ -69,9 +69,11 @@ fn unread_messages_outlast_the_default_retention_until_their_group_reads_them_or
     commit(&mut shard, group, topic, 60, 0);
     pass(&mut shard, 0);
     assert!((40..=60).contains(&first_offset(&mut shard, topic)));
+    let left = 100 - first_offset(&mut shard, topic);
     shard.delete_group("billing");
     pass(&mut shard, 0);
     assert_eq!(first_offset(&mut shard, topic), 100);
+    assert_eq!(shard.core.metrics().expired_without_group, left);
     assert_eq!((shard.core.metrics().expired_unread, report(&shard)), (0, None));
 }
 

@@ -429,6 +429,11 @@ pub const METRICS: &[BrokerMetric] = &[
          expired dead letters that were not handled.",
         |p| p.stats.expired_unread,
     ),
+    counter(
+        "ringmq_expired_without_group_messages_total",
+        "Messages that the default retention deleted from topics which no consumer group reads.",
+        |p| p.stats.expired_without_group,
+    ),
     BrokerMetric {
         name: "ringmq_discarded_messages_total",
         kind: MetricKind::Counter,

@@ -70,11 +70,20 @@ impl ShardContext {
         if registry.topic(topic).is_none_or(|it| it.settings.latest_per_key) {
             return;
         }
-        for reader in self.readers_of(topic) {
-            let queues = end_by_slot.iter().map(|(slot, end)| (self.state.queues.at(*slot), *end));
-            // The offsets of a closed queue are on another broker.
-            let open = queues.filter(|(queue, _)| !registry.is_queue_closed_by_move(queue.id));
-            let messages: u64 = open.map(|(it, end)| self.unread_count(reader, it, end)).sum();
+        let queues = end_by_slot.iter().map(|(slot, end)| (self.state.queues.at(*slot), *end));
+        // The offsets of a closed queue are on another broker.
+        let open = queues.filter(|(queue, _)| !registry.is_queue_closed_by_move(queue.id));
+        let open: Vec<(&Queue, u64)> = open.collect();
+        let readers = self.readers_of(topic);
+        if readers.is_empty() && self.keeps_unread(topic) {
+            // Brokers cannot tell whether consumers without a group, such as MQTT clients, have read
+            // these messages. So they are not held, and no alert reports them.
+            let counts = open.iter().map(|(it, end)| it.messages_between(it.min_offset, *end));
+            self.metrics.expired_without_group += counts.sum::<u64>();
+        }
+        for reader in readers {
+            let counts = open.iter().map(|(it, end)| self.unread_count(reader, it, *end));
+            let messages: u64 = counts.sum();
             if messages > 0 {
                 let loss = self.unread_losses.entry((reader, topic)).or_default();
                 *loss =
