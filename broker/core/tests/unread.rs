@@ -4,8 +4,11 @@
 use crate::harness::{TestShard, XorShiftRng, tiny_segments};
 use crate::lag::commit;
 use crate::pop::{PopSpec, ack, receipts};
+use ringmq_access::{User, UserLimits, scram::ScramKeys};
 use ringmq_core::{HostStats, ShardConfig};
+use ringmq_schema::access::{ChangeAccess, ChangeAccessArgs};
 use ringmq_schema::admin::{QueryQueues, QueryQueuesAnswer, QueryQueuesArgs, TopicArgs};
+use ringmq_schema::error::Status;
 use ringmq_schema::opcode::Opcode;
 use std::collections::BTreeSet;
 
@@ -93,6 +96,34 @@ fn a_low_disk_is_announced_and_takes_only_the_oldest_unread_messages() {
     let first = first_offset(&mut shard, topic);
     assert!((21..60).contains(&first), "{first}");
     assert_eq!(report(&shard), Some((None, first - 20)));
+}
+
+#[test]
+fn a_quota_is_announced_at_60_percent_and_takes_the_oldest_unread_messages_at_75() {
+    let (mut shard, topic, _) = with_backlog(config(), TopicArgs::default());
+    pass(&mut shard, 4 * DAY_MS);
+    let held_from = first_offset(&mut shard, topic);
+    // A record takes a few percent more than its body.
+    let stored_bytes = (100 - held_from) * 3_600;
+    let mut use_quota = |percent: u64, creates| {
+        let user = User {
+            is_administrator: true,
+            limits: UserLimits { stored_bytes: stored_bytes * 100 / percent, ..Default::default() },
+            ..User::new("ann", ScramKeys::decoy_for_unknown_user(b"", "ann"))
+        };
+        let response = shard.call(Opcode::ChangeAccess, &[], |fbb| {
+            let user = Some(user.write(fbb, true));
+            ChangeAccess::create(fbb, &ChangeAccessArgs { user, creates, ..Default::default() })
+        });
+        assert_eq!(response.status, Status::Ok);
+        (0..3).for_each(|_| pass(&mut shard, 0));
+        (first_offset(&mut shard, topic), report(&shard))
+    };
+    assert_eq!(use_quota(55, true), (held_from, None));
+    assert_eq!(use_quota(68, false), (held_from, Some((Some(0), 0))));
+    let (first, reported) = use_quota(80, false);
+    assert!((21..80).contains(&first), "{first}");
+    assert_eq!(reported.map(|(_, expired)| expired), Some(first - 20));
 }
 
 #[test]
