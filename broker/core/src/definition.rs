@@ -147,6 +147,7 @@ impl<S: MergeableSettings> TopicOrGroupDefinition<S> {
             created_stamp: self.origin.created_stamp.max(theirs.origin.created_stamp),
             changed_stamp: changed.saturating_add(is_changed.into()),
             is_cluster_wide: self.origin.is_cluster_wide || theirs.origin.is_cluster_wide,
+            is_declared: self.origin.is_declared || theirs.origin.is_declared,
             ..self.origin
         };
         let settings = self.settings.clone();

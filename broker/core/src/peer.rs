@@ -196,6 +196,8 @@ pub struct DefinitionOrigin {
     pub is_cluster_wide: bool,
     /// Some of its settings are for this broker only.
     pub has_local_settings: bool,
+    /// A user created the group ahead of its consumers. Release 0.5.0 ignores this flag.
+    pub is_declared: bool,
 }
 
 /// A change of the registry of topics and groups.

@@ -4534,6 +4534,7 @@ impl<'a> Definition<'a> {
   pub const VT_ENTRIES: ::flatbuffers::VOffsetT = 34;
   pub const VT_INCOMING: ::flatbuffers::VOffsetT = 36;
   pub const VT_CLUSTER_SETTINGS: ::flatbuffers::VOffsetT = 38;
+  pub const VT_DECLARED: ::flatbuffers::VOffsetT = 40;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -4561,6 +4562,7 @@ impl<'a> Definition<'a> {
     if let Some(x) = args.deleted_topic { builder.add_deleted_topic(x); }
     if let Some(x) = args.group { builder.add_group(x); }
     if let Some(x) = args.topic { builder.add_topic(x); }
+    builder.add_declared(args.declared);
     builder.add_own(args.own);
     builder.add_everywhere(args.everywhere);
     builder.finish()
@@ -4707,6 +4709,14 @@ impl<'a> Definition<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u8>>>(Definition::VT_CLUSTER_SETTINGS, None)}
   }
+  /// A user declared the group, at the time in `life`: see `CreateGroup.declares`.
+  #[inline]
+  pub fn declared(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(Definition::VT_DECLARED, Some(false)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for Definition<'_> {
@@ -4733,6 +4743,7 @@ impl ::flatbuffers::Verifiable for Definition<'_> {
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("entries", Self::VT_ENTRIES, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("incoming", Self::VT_INCOMING, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("cluster_settings", Self::VT_CLUSTER_SETTINGS, false)?
+     .visit_field::<bool>("declared", Self::VT_DECLARED, false)?
      .finish();
     Ok(())
   }
@@ -4756,6 +4767,7 @@ pub struct DefinitionArgs<'a> {
     pub entries: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
     pub incoming: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
     pub cluster_settings: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
+    pub declared: bool,
 }
 impl<'a> Default for DefinitionArgs<'a> {
   #[inline]
@@ -4779,6 +4791,7 @@ impl<'a> Default for DefinitionArgs<'a> {
       entries: None,
       incoming: None,
       cluster_settings: None,
+      declared: false,
     }
   }
 }
@@ -4861,6 +4874,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> DefinitionBuilder<'a, 'b, A> 
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(Definition::VT_CLUSTER_SETTINGS, cluster_settings);
   }
   #[inline]
+  pub fn add_declared(&mut self, declared: bool) {
+    self.fbb_.push_slot::<bool>(Definition::VT_DECLARED, declared, false);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> DefinitionBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     DefinitionBuilder {
@@ -4896,6 +4913,7 @@ impl ::core::fmt::Debug for Definition<'_> {
       ds.field("entries", &self.entries());
       ds.field("incoming", &self.incoming());
       ds.field("cluster_settings", &self.cluster_settings());
+      ds.field("declared", &self.declared());
       ds.finish()
   }
 }

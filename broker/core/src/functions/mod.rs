@@ -72,6 +72,7 @@ impl RegistryCoordinator {
             changed_stamp: changed,
             is_cluster_wide: true,
             has_local_settings: false,
+            is_declared: false,
         };
         let change = RegistryOp::Function { name: name.to_owned(), module };
         self.submit_change(cx, origin, change, Some(reply_to), out);

@@ -13,7 +13,7 @@ use crate::request::{
     ReplyTo, RequestError, RequestResult, parse_table, push_response, request_error,
 };
 use crate::state::registry::RegisteredGroup;
-use crate::state::tombstones::{declaration_stamp, stamp_ms};
+use crate::state::tombstones::stamp_ms;
 use crate::topics::admin::write_group;
 use crate::topics::changes::RegistryCoordinator;
 use crate::topics::deletions::DeletionRequest;
@@ -60,11 +60,9 @@ impl RegistryCoordinator {
         cx.check_group_limit(name)?;
         let id = cx.state.registry.next_group_id();
         let mut stamp = request.settings().map_or(0, |table| table.change());
-        if request.declares() {
+        if request.declares() && stamp_ms(stamp) > cx.now.wall_ms {
             // A client's clock that is ahead would make the group skip messages.
-            let now_ms = cx.now.wall_ms;
-            stamp =
-                declaration_stamp(if stamp == 0 { now_ms } else { stamp_ms(stamp).min(now_ms) });
+            stamp = 0;
         }
         let life = cx.new_creation_stamp(true, name, stamp);
         let origin = DefinitionOrigin {
@@ -72,6 +70,7 @@ impl RegistryCoordinator {
             changed_stamp: life,
             is_cluster_wide: true,
             has_local_settings: false,
+            is_declared: request.declares(),
         };
         let change = RegistryOp::Group { id, name: name.to_owned(), settings };
         cx.check_format_writable(change.required_format())?;

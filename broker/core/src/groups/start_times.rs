@@ -16,7 +16,7 @@ use crate::peer::{DefinitionOrigin, GroupSettings, GroupStartTime, PeerMessage, 
 use crate::request::{ReplyTo, RequestResult, parse_table, request_error};
 use crate::state::registry::{MetadataRegistry, RegisteredGroup};
 use crate::state::start_offsets::topic_name_hash;
-use crate::state::tombstones::declared_at_ms;
+use crate::state::tombstones::stamp_ms;
 use crate::topics::changes::RegistryCoordinator;
 use crate::topics::definitions::MergeOutcome;
 use ringmq_schema::admin::{self, DeleteOffsets};
@@ -60,8 +60,8 @@ impl ShardContext {
         let registry = &self.state.registry;
         let age_ms = |at_ms: i64| self.now.wall_ms.saturating_sub(at_ms).max(0) as u64;
         let Some(start) = registry.group_starts().get(group, topic) else {
-            let declared =
-                registry.group(group).and_then(|it| declared_at_ms(it.origin.created_stamp));
+            let origin = registry.group(group).map(|it| it.origin).filter(|it| it.is_declared);
+            let declared = origin.map(|it| stamp_ms(it.created_stamp));
             return declared.map_or(0, |at_ms| age_ms(at_ms) + CLOCK_MARGIN_MS).max(requested_ms);
         };
         // After a deletion of its offsets, the group starts as its consumer says.

@@ -47,6 +47,7 @@ impl RegistryCoordinator {
                     changed_stamp: life,
                     is_cluster_wide: origin.is_cluster_wide,
                     has_local_settings: !origin.is_cluster_wide,
+                    is_declared: false,
                 };
                 (cx.state.registry.next_topic_id(), origin, settings)
             }

@@ -31,21 +31,6 @@ const CLOCK_SKEW_MS_MAX: i64 = 60_000;
 /// Low bits of an incarnation that mark a range tombstone.
 const RANGE_MASK: u64 = (1 << STAMP_BITS) - 1;
 
-/// Low bits of the incarnation of a group that a user has declared. They are in the stamp because
-/// every release stores and relays it.
-const DECLARED_BITS: u64 = 0xDEC1;
-
-/// The incarnation of a group that is declared at this time, ms since epoch.
-pub(crate) fn declaration_stamp(ms: i64) -> u64 {
-    u64::try_from(ms).unwrap_or(0) << STAMP_BITS | DECLARED_BITS
-}
-
-/// When a user declared this incarnation of a group; `None`: its first consumer created it.
-pub(crate) fn declared_at_ms(incarnation: u64) -> Option<i64> {
-    let ms = stamp_ms(incarnation);
-    (incarnation == declaration_stamp(ms)).then_some(ms)
-}
-
 /// The incarnation for a range tombstone: the last one before the millisecond of a command's stamp.
 pub(crate) fn last_incarnation_before(command_stamp: u64) -> u64 {
     (command_stamp & !RANGE_MASK).saturating_sub(1)

@@ -238,6 +238,7 @@ impl RegistryCoordinator {
             changed_stamp: changed,
             is_cluster_wide: shared,
             has_local_settings: !shared,
+            is_declared: false,
         };
         let change = RegistryOp::Topic { id, settings };
         cx.check_format_writable(change.required_format())?;

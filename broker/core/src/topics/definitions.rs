@@ -218,6 +218,7 @@ impl RegistryCoordinator {
             changed_stamp: definition.changed(),
             is_cluster_wide: definition.everywhere(),
             has_local_settings: definition.own(),
+            is_declared: definition.declared(),
         };
         let Some(entries) = FieldEntries::read(definition.entries()) else {
             return MergeOutcome::Unchanged;
@@ -572,8 +573,10 @@ fn write_definition(
         changed_stamp: changed,
         is_cluster_wide: everywhere,
         has_local_settings: own,
+        is_declared: declared,
     } = *origin;
-    let mut args = DefinitionArgs { life, changed, everywhere, own, ..DefinitionArgs::default() };
+    let mut args =
+        DefinitionArgs { life, changed, everywhere, own, declared, ..DefinitionArgs::default() };
     args.entries = entries.fields.write(fbb);
     match change {
         RegistryOp::Topic { id, settings } => {

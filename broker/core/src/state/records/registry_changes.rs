@@ -93,11 +93,12 @@ pub(crate) fn write_change(change: &RegistryChange) -> Vec<u8> {
             changed_stamp: changed,
             is_cluster_wide: everywhere,
             has_local_settings: own,
+            is_declared,
         } = change.origin;
         out.push(TAG_ORIGIN);
         out.extend_from_slice(&life.to_le_bytes());
         out.extend_from_slice(&changed.to_le_bytes());
-        out.push(u8::from(everywhere) | u8::from(own) << 1);
+        out.push(u8::from(everywhere) | u8::from(own) << 1 | u8::from(is_declared) << 2);
     }
     if change.entries.are_persisted {
         let entries = change.entries.fields.to_bytes();
@@ -228,6 +229,7 @@ pub(crate) fn read_change(payload: &[u8]) -> Option<RegistryChange> {
             changed_stamp: changed,
             is_cluster_wide: flags & 1 != 0,
             has_local_settings: flags & 2 != 0,
+            is_declared: flags & 4 != 0,
         };
         tag = reader.u8()?;
     }
@@ -551,6 +553,7 @@ mod tests {
             changed_stamp: 9,
             is_cluster_wide: true,
             has_local_settings: true,
+            is_declared: true,
         };
         let with_both_origins =
             |change: RegistryOp| [(DefinitionOrigin::default(), change.clone()), (known, change)];
