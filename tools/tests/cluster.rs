@@ -359,7 +359,7 @@ fn dead_letters_are_shown_exported_and_resent() {
     assert_eq!(cluster.cli("topic consume %DLQ%g -f %a").succeeds(), "111");
 
     // Only the retention of a dead-letter topic can be changed.
-    cluster.cli("topic alter %DLQ%g --retention 30d").succeeds();
+    cluster.cli("topic alter %DLQ%g --retention 30d --yes").succeeds();
     let kept = cluster.cli("topic describe %DLQ%g").document();
     assert_eq!(kept["topic"][0]["retention_ms"], 30 * 86_400_000_u64);
     cluster.cli("topic alter %DLQ%g --permission read-write").exits_with(1);

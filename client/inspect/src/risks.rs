@@ -1,10 +1,14 @@
 //! What a change would do that its author may not expect. The command line and the dashboard ask
 //! before they make it.
 
+use crate::record_json::DEAD_LETTER_PREFIX;
 use ringmq::{Admin, Record, TopicDescription, TopicRoute};
 use ringmq_units::{DisplayPrecision, format_age};
 use std::collections::{BTreeSet, HashSet};
 use std::time::Duration;
+
+/// The retention time of a broker on which nobody has set one.
+pub const DEFAULT_RETENTION: Duration = Duration::from_secs(72 * 3600);
 
 /// The effect of a new retention size, if it may be lower. Zero means the broker's setting, which may
 /// be smaller or larger.
@@ -48,8 +52,64 @@ pub async fn retention_cut_warning(
                 "deletes messages of {name}: they are kept for {after} instead of {before}"
             ));
         }
+        if retention.is_none()
+            && before == DEFAULT_RETENTION
+            && let Some(effect) =
+                held_messages_warning(admin, Some(broker.as_str()), Some(name.as_str()), after)
+                    .await
+        {
+            return Some(effect);
+        }
     }
     None
+}
+
+/// The effect of a retention time that replaces the default, which keeps unread messages of any age.
+/// `None` stands for all brokers, or all topics.
+pub async fn held_messages_warning(
+    admin: &Admin,
+    broker: Option<&str>,
+    topic: Option<&str>,
+    retention: Duration,
+) -> Option<String> {
+    match topic_with_held_messages(admin, broker, topic, retention).await {
+        Ok(found) => found.map(|name| {
+            format!("may delete unread messages of {name}, which the default retention keeps")
+        }),
+        Err(error) => Some(format!("may delete unread messages, whose age is unknown: {error}")),
+    }
+}
+
+/// A topic without its own retention that has unread messages older than `age`, or unhandled dead
+/// letters. Brokers do not report the age of those.
+async fn topic_with_held_messages(
+    admin: &Admin,
+    broker: Option<&str>,
+    topic: Option<&str>,
+    age: Duration,
+) -> ringmq::Result<Option<String>> {
+    let mut masters = admin.brokers().await?;
+    // Gateways register without shards.
+    masters.retain(|it| it.broker_id == 0 && it.shards > 0);
+    masters.retain(|it| broker.is_none_or(|name| it.broker == name));
+    for master in &masters {
+        let progress = admin.progress(master, None).await?;
+        let topics = admin.topic_figures(master).await?;
+        let old = progress.iter().filter(|it| it.age > Some(age));
+        let old: HashSet<&str> = old.map(|it| &*it.queue.topic).collect();
+        for it in topics {
+            let has_dead_letters =
+                it.topic.starts_with(DEAD_LETTER_PREFIX) && it.messages > it.handled;
+            if topic.is_none_or(|name| it.topic == name)
+                && it.retention.is_none()
+                && !it.latest_per_key
+                && (has_dead_letters || old.contains(it.topic.as_str()))
+            {
+                return Ok(Some(it.topic));
+            }
+        }
+    }
+    Ok(None)
 }
 
 /// A master's retention time, with `Duration::MAX` for unlimited. `None` if it is unknown: not every

@@ -125,6 +125,11 @@ fn a_group_that_is_down_for_days_loses_messages_only_to_a_set_retention_and_doct
         assert_eq!(verify_and_count_retained(&client, "orders").await, sent);
     });
     assert_eq!(broker.metric("ringmq_expired_unread_messages_total"), 0.0);
+    for line in ["topic alter orders --retention 90h", "config set --cluster retention=90h"] {
+        let output =
+            cluster.cli(line).eventually(|it| it.stderr.contains("unread messages of orders"));
+        assert_ne!(output.code, Some(0), "{line}");
+    }
     cluster.cli("topic alter orders --retention 72h --yes").succeeds();
     let lost = format!(
         r#""billing" "this group has lost {sent} unread messages to the retention of orders""#

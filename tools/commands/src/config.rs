@@ -6,11 +6,13 @@ use futures_util::future::join_all;
 use ringmq::{Admin, BrokerSetting, BrokerStatus};
 use ringmq_args::GlobalOptions;
 use ringmq_inspect::cluster::release_of;
+use ringmq_inspect::risks::{DEFAULT_RETENTION, held_messages_warning};
 use ringmq_service::settings::BROKER_SYNONYMS;
 use ringmq_terminal::confirm;
 use ringmq_terminal::failure::{CommandError, error_chain};
 use ringmq_terminal::output::{self, ListColumn};
 use serde::Serialize;
+use std::time::Duration;
 
 use super::cluster::BROKERS_ADVICE;
 use super::{block_on_command, connect_name_servers, resolve_name_servers};
@@ -154,18 +156,34 @@ fn is_retention_cut(key: &str, before: &str, after: &str) -> bool {
     before.zip(after).is_some_and(|(before, after)| after < before)
 }
 
-/// Asks once for confirmation if these changes cut the retention of a broker.
-fn confirm_retention_cut(
-    name: &str,
+/// The retention time that a change sets in place of the default, unless it is unlimited.
+fn replacement_of_default_retention(change: &BrokerSetting) -> Option<Duration> {
+    let before = ringmq_units::parse_duration(change.before.as_deref()?).ok()?;
+    let after = ringmq_units::parse_duration(&change.value).ok()?;
+    let is_set = change.key == "retention" && change.source != "default";
+    (is_set && before == DEFAULT_RETENTION && !after.is_zero()).then_some(after)
+}
+
+/// Asks once for confirmation if these changes cut the retention of a broker; `None`: of all.
+async fn confirm_retention_cut(
+    admin: &Admin,
+    broker: Option<&str>,
     changes: &[&BrokerSetting],
     yes: bool,
 ) -> Result<(), CommandError> {
+    let name = broker.unwrap_or("the cluster");
     for BrokerSetting { key, value, before, .. } in changes {
         if let Some(before) = before.as_ref().filter(|it| is_retention_cut(key, it, value)) {
             let effect =
                 format!("may delete messages of {name}: {key} changes from {before} to {value}");
             return confirm::require_confirmation(&effect, yes);
         }
+    }
+    let limit = changes.iter().copied().find_map(replacement_of_default_retention);
+    if let Some(limit) = limit.filter(|_| !yes)
+        && let Some(effect) = held_messages_warning(admin, broker, None, limit).await
+    {
+        return confirm::require_confirmation(&effect, yes);
     }
     Ok(())
 }
@@ -209,7 +227,7 @@ async fn change_settings(
     }
     if !dry_run {
         let changes: Vec<_> = planned.iter().flat_map(|(_, changed)| changed).collect();
-        confirm_retention_cut(name, &changes, global.yes)?;
+        confirm_retention_cut(admin, Some(name), &changes, global.yes).await?;
     }
     let mut rows = Vec::new();
     for (broker, mut changed) in planned {

@@ -50,11 +50,8 @@ async fn change(
     let mut changes = send_to_all(admin, &brokers, settings, true, advice).await?;
     changes.retain(|(broker, _)| broker.broker_id == 0);
     if !dry_run {
-        confirm_retention_cut(
-            "the cluster",
-            &Vec::from_iter(changes.iter().map(|it| &it.1)),
-            global.yes,
-        )?;
+        let changed = Vec::from_iter(changes.iter().map(|it| &it.1));
+        confirm_retention_cut(admin, None, &changed, global.yes).await?;
         let advice = "repeat the command. A broker that has accepted it passes it on";
         send_to_all(admin, &masters, settings, false, advice).await?;
     }
