@@ -381,6 +381,20 @@ impl Foreign {
     }
 }
 
+/// Starts a group in a topic as its first consumer would, at the first message.
+pub fn start_group<'a>(
+    client: &'a Client,
+    group: &'a str,
+    topic: &'a Arc<str>,
+) -> BoxFuture<'a, Result<()>> {
+    Box::pin(async move {
+        let routes = client.inner.routes();
+        routes.get(topic).await?;
+        let group_starts = GroupStartTracker::new(group, None, client.admin().rpc());
+        group_starts.record_start_on_all_brokers(&routes, std::iter::once(topic)).await
+    })
+}
+
 /// As [`GroupAccess::give_back`], but the attempt counts. Unlike after [`GroupAccess::hide`], later
 /// messages that are released do not overtake this one.
 pub async fn nack(access: &GroupAccess, handle: &ReceiptHandle) -> Result<()> {

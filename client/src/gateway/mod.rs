@@ -33,7 +33,7 @@ pub use crate::admin::{ChangedUsers, SELECT_CLUSTER_OPERATION};
 #[doc(hidden)]
 pub use crate::consumer::foreign::{
     Fetched, Foreign, Holder, PopBacklog, Return, has_moves, nack, pop_backlog, retry_after,
-    stored_topic,
+    start_group, stored_topic,
 };
 #[doc(hidden)]
 pub use crate::fence::Fence;

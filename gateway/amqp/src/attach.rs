@@ -511,6 +511,7 @@ pub(super) fn explain_send_error(
 /// for temporary destinations, because users have no permissions on their topic. These come with a
 /// quota charge.
 pub(super) fn build_message(
+    amqp: &Arc<AmqpState>,
     owner: &ConnectionOwner,
     id: LinkId,
     destination: Option<SendDestination>,
@@ -531,6 +532,9 @@ pub(super) fn build_message(
         SendDestination::Topic(topic) => (Arc::clone(topic), None),
         SendDestination::Temporary(tag) => (TEMPORARY_TOPIC.into(), Some(&**tag)),
     };
+    if tag.is_none() && messages::is_for_jms_queue(&sections) {
+        super::queue_groups::note_send(amqp, owner, &topic);
+    }
     // JMS guarantees the order of the messages of a session.
     let group = format!("{}/{}", owner.container_id, id.channel);
     let user = &*owner.identity.user;

@@ -427,13 +427,14 @@ impl AmqpConnection {
                 None => None,
             };
             let Some(owner) = &self.owner else { return };
-            let (mut message, charge) = match attach::build_message(owner, id, place, &incoming) {
-                Ok(message) => message,
-                Err(error) => {
-                    self.handle_stored(id, incoming, Err(error));
-                    continue;
-                }
-            };
+            let (mut message, charge) =
+                match attach::build_message(&self.amqp, owner, id, place, &incoming) {
+                    Ok(message) => message,
+                    Err(error) => {
+                        self.handle_stored(id, incoming, Err(error));
+                        continue;
+                    }
+                };
             let user_client =
                 if charge.is_some() { &self.amqp.own_client } else { &owner.identity.user_client };
             let user_client = Arc::clone(user_client);

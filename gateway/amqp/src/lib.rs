@@ -16,6 +16,7 @@
 //! | `subscriptions.rs`, `temporary.rs` | named subscriptions; temporary queues and topics |
 //! | `charges.rs` | storage quotas for temporary destinations |
 //! | `sources.rs`, `feeder.rs`, `unsettled.rs`, `outgoing.rs` | delivery to a client, and settlement |
+//! | `queue_groups.rs` | the group of a queue that has had no consumer |
 //! | `expiry.rs` | expired messages that match no selector |
 //! | `coordinator.rs`, `transactions.rs`, `decisions.rs` | transactions, and their commit records |
 //! | `state.rs` | what all connections share |
@@ -47,6 +48,7 @@ mod outgoing;
 mod peer;
 mod performative;
 mod properties;
+mod queue_groups;
 mod sections;
 mod selectors;
 mod service;

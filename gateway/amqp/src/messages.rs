@@ -114,6 +114,11 @@ pub(super) fn due_ms(annotations: &ValueMap, now_ms: u64) -> Option<u64> {
     unsigned_annotation(annotations, DELIVERY_TIME).or_else(delayed).filter(|at| *at > now_ms)
 }
 
+/// Whether a JMS client has sent this message to a queue.
+pub(super) fn is_for_jms_queue(sections: &MessageSections) -> bool {
+    destination_kind(&sections.annotations, DESTINATION) == Some(DESTINATION_KINDS[0])
+}
+
 fn destination_kind(annotations: &ValueMap, name: &str) -> Option<&'static str> {
     let number = unsigned_annotation(annotations, name)?;
     DESTINATION_KINDS.get(usize::try_from(number).ok()?).copied()

@@ -5,6 +5,7 @@ use super::charges::{self, StorageQuotaLedgers};
 use super::decisions::CommitDecisionStore;
 use super::error::{AmqpCondition, AmqpError};
 use super::expiry::ExpirySweptQueues;
+use super::queue_groups::CheckedQueues;
 use super::subscriptions::SubscriberCounts;
 use ringmq_gateway_base::GatewayBase;
 use std::collections::HashSet;
@@ -27,6 +28,7 @@ pub struct AmqpState {
     pub(super) subscriber_counts: Arc<SubscriberCounts>,
     pub(crate) commit_decisions: CommitDecisionStore,
     pub(super) expiry_swept_queues: ExpirySweptQueues,
+    pub(super) checked_queues: CheckedQueues,
     pub(super) quota_ledgers: StorageQuotaLedgers,
     /// Each connection has a receiver, so it shows when all have ended.
     closing: watch::Sender<bool>,
@@ -66,6 +68,7 @@ impl AmqpState {
             subscriber_counts: consumers,
             commit_decisions: decisions,
             expiry_swept_queues: ExpirySweptQueues::default(),
+            checked_queues: CheckedQueues::default(),
             quota_ledgers: StorageQuotaLedgers::default(),
             closing: watch::Sender::new(false),
         }

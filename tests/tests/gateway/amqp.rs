@@ -43,6 +43,29 @@ fn dead_letters(site: &Cluster) -> Vec<String> {
 }
 
 #[test]
+fn the_first_send_to_a_jms_queue_starts_its_group_unless_another_reads_the_topic() {
+    let site = gateway_cluster(&[]);
+    let mut client = connect(&site, "a");
+    client.attach_receiver("read::billing", 0);
+    for (address, kind) in [("news", 1), ("read", 0), ("orders", 0)] {
+        let link = client.attach_sender(address);
+        let pairs = vec![symbol("x-opt-jms-dest"), AmqpValue::Long(kind)];
+        let annotations = AmqpValue::Described(0x72, Box::new(AmqpValue::Map(pairs)));
+        let stored = client.send_with(link, "first", &[annotations], None).unwrap();
+        assert!(has_descriptor(&stored, ACCEPTED), "{stored:?}");
+    }
+    site.run(async |native| {
+        ringmq_test_kit::until("the group lags", async || {
+            let lag = native.admin().lag("orders").await.unwrap_or_default();
+            lag.iter().map(|it| it.messages).sum::<u64>() == 1
+        })
+        .await;
+        let groups = native.admin().groups("").await.unwrap();
+        assert!(!groups.iter().any(|it| it == "news" || it == "read"), "{groups:?}");
+    });
+}
+
+#[test]
 fn a_jms_queue_is_a_topic_for_native_clients() {
     let site = gateway_cluster(&[]);
     let mut client = connect(&site, "a");
