@@ -5,7 +5,15 @@ use crate::record_json::DEAD_LETTER_PREFIX;
 use ringmq::{Admin, Record, TopicDescription, TopicRoute};
 use ringmq_units::{DisplayPrecision, format_age};
 use std::collections::{BTreeSet, HashSet};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
+
+/// A time that is at most this far ahead may be the present by another clock.
+const CLOCK_LEAD_MAX: Duration = Duration::from_secs(60);
+
+/// Whether a reset to this time would skip every message, although it was not asked to go to the end.
+pub fn is_in_future(time: SystemTime) -> bool {
+    time.duration_since(SystemTime::now()).is_ok_and(|ahead| ahead > CLOCK_LEAD_MAX)
+}
 
 /// The retention time of a broker on which nobody has set one.
 pub const DEFAULT_RETENTION: Duration = Duration::from_secs(72 * 3600);

@@ -444,5 +444,6 @@ fn the_preview_of_a_reset_counts_what_a_group_has_acknowledged_out_of_order() {
     }
     for flag in ["--dry-run", "--yes"] {
         cluster.cli("group reset g --to 20261229").arg(flag).fails_with(2, "read as an offset");
+        cluster.cli("group reset g --to 2999-01-01T00:00:00Z").arg(flag).fails_with(2, "future");
     }
 }

@@ -6,6 +6,7 @@ use ringmq::{Admin, Queue, QueueReset};
 use ringmq_args::values::QueuePositionArg;
 use ringmq_args::values::format_utc;
 use ringmq_args::{GlobalOptions, GroupResetArgs};
+use ringmq_inspect::risks::is_in_future;
 use ringmq_inspect::text::shell_quote;
 use ringmq_terminal::confirm;
 use ringmq_terminal::failure::{CommandError, print_note};
@@ -45,6 +46,12 @@ pub(super) async fn reset(
         QueuePositionArg::First => "the first message that is stored".to_owned(),
         QueuePositionArg::Last => "the end, and skips all messages that are stored".to_owned(),
         QueuePositionArg::Ago(ago) => format!("the messages of the last {}", age(ago)),
+        QueuePositionArg::Time(time) if is_in_future(time) => {
+            return Err(CommandError::usage(
+                format!("{} is in the future", format_utc(epoch_ms(time) as i64)),
+                "write the time with its zone, or skip all messages with --to last",
+            ));
+        }
         QueuePositionArg::Time(time) => {
             format!("the messages stored from {} on", format_utc(epoch_ms(time) as i64))
         }

@@ -132,6 +132,9 @@ impl ResetTargetForm {
                     let text = "is not a valid time: write -10m, 14:02 or 2026-01-31T12:00:00Z";
                     invalid_input(format!("{} {text}", self.time))
                 })?;
+                if ringmq_inspect::risks::is_in_future(time) {
+                    return Err(invalid_input(format!("{} is in the future", self.time)));
+                }
                 (ResetTo::Time(time), None)
             }
         })
