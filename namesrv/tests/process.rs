@@ -71,10 +71,12 @@ fn it_says_when_it_is_ready_serves_and_ends_on_sigterm() {
 }
 
 #[test]
-fn without_a_controller_nothing_is_written() {
+fn with_an_empty_data_dir_setting_nothing_is_written() {
     let dir = tempfile::tempdir().unwrap();
     let (server, line) = NamesrvProcess::start(
-        Command::new(BINARY).args(["--listen", "127.0.0.1:0"]).current_dir(dir.path()),
+        Command::new(BINARY)
+            .args(["--listen", "127.0.0.1:0", "--data-dir="])
+            .current_dir(dir.path()),
     );
     assert!(line.starts_with("ready namesrv"), "{line}");
     assert_eq!(server.terminate(), Some(0));
