@@ -1,7 +1,9 @@
 //! Values of settings that only the name server has.
 
 use crate::wire::check_address;
-use ringmq_service::settings::{ByteSize, SecondsFormat, SettingFormat, SettingValue};
+use ringmq_service::settings::{
+    ByteSize, DeletionTimeFormat, SecondsFormat, SettingFormat, SettingValue,
+};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -86,14 +88,12 @@ pub(super) struct ForeverSettingFormat;
 
 impl SettingFormat<Option<Duration>> for ForeverSettingFormat {
     fn parse(text: &str) -> Result<Option<Duration>, String> {
-        (text != "forever").then(|| TimeoutSettingFormat::parse(text)).transpose()
+        // After this time, brokers expire messages by settings that may be outdated.
+        let parse = || DeletionTimeFormat::parse(text).and(TimeoutSettingFormat::parse(text));
+        (text != "forever").then(parse).transpose()
     }
 
     fn show(time: &Option<Duration>) -> String {
         time.as_ref().map_or_else(|| "forever".to_owned(), TimeoutSettingFormat::show)
-    }
-
-    fn ambiguity(text: &str) -> Option<String> {
-        TimeoutSettingFormat::ambiguity(text)
     }
 }
