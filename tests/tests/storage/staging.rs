@@ -63,10 +63,14 @@ impl AsyncFlushSender {
     fn restart_and_count_messages(&self, data: &Path) -> u64 {
         let broker = staging_broker(data).started();
         let mut wire = WireClient::connect(broker.address(), 0).unwrap();
-        let fetched = wire.fetch(self.target, 0, 0).unwrap();
-        assert!(fetched.bodies.iter().all(|(offset, bytes)| *bytes == numbered_body(*offset)));
-        // A restored queue ends after a jump.
-        fetched.bodies.last().map_or(0, |(offset, _)| offset + 1)
+        let mut count = 0;
+        // A restored queue ends after a jump, so its high watermark is no count.
+        loop {
+            let fetched = wire.fetch(self.target, count, 0).unwrap();
+            assert!(fetched.bodies.iter().all(|(offset, bytes)| *bytes == numbered_body(*offset)));
+            let Some((last, _)) = fetched.bodies.last() else { return count };
+            count = last + 1;
+        }
     }
 }
 
