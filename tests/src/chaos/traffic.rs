@@ -42,7 +42,7 @@ struct ReplicationCheckpoints {
     epoch: Option<u32>,
     /// Both slaves had these under the master that acknowledged them.
     replicated: PerTrafficKind<BTreeSet<u64>>,
-    /// There was a new master before that: the exception `async-failover`.
+    /// There was a new master before that: the exception `weak-replication`.
     at_risk: PerTrafficKind<BTreeSet<u64>>,
 }
 

@@ -1,7 +1,7 @@
 //! The exceptions to RingMQ's guarantees that an oracle may accept, and how often each one applied.
 //!
 //! Invariants:
-//! - every exception is a row of `docs/concepts/safety.md` (`xtask/tests/project/safety.rs`);
+//! - every case belongs to a row of `docs/concepts/safety.md` (`xtask/tests/project/safety.rs`);
 //! - an oracle accepts one only for the messages concerned, and while its condition lasts;
 //! - a count is a number of messages that would otherwise have failed the test.
 
@@ -10,19 +10,20 @@ use std::ops::AddAssign;
 
 macro_rules! safety_exceptions {
     ($($variant:ident = $name:literal,)*) => {
-        /// A documented case in which a message is lost, skipped, reordered or repeated.
+        /// A documented case in which a message is lost, skipped, reordered or repeated. A row of the
+        /// manual can have several cases, and an oracle accepts each only under its own condition.
         ///
         /// What the user has asked for sorts last, so `max` prefers it to a weakness of the product.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
         pub enum SafetyException {
-            $(#[doc = concat!("`", $name, "`.")] $variant,)*
+            $(#[doc = concat!("A case of `", $name, "`.")] $variant,)*
         }
 
         impl SafetyException {
             /// Every exception that an oracle accepts.
             pub const ALL: &[SafetyException] = &[$(SafetyException::$variant,)*];
 
-            /// Its name in the manual.
+            /// The name of its row in the manual.
             pub fn name(self) -> &'static str {
                 match self {
                     $(SafetyException::$variant => $name,)*
@@ -33,29 +34,28 @@ macro_rules! safety_exceptions {
 }
 
 safety_exceptions! {
-    PowerLoss = "power-loss",
-    AsyncFailover = "async-failover",
-    UnderReplicated = "under-replicated",
-    DiskLoss = "disk-loss",
-    EmptyDirectory = "empty-directory",
-    Corruption = "corruption",
-    LearnerLag = "learner-lag",
-    Restore = "restore",
-    RestoredMove = "restored-move",
-    MissedDeletion = "missed-deletion",
-    TrashFreed = "trash-freed",
-    StaleRetention = "stale-retention",
-    GroupStart = "group-start",
-    FailedSend = "failed-send",
-    BlockedCall = "blocked-call",
-    Redelivery = "redelivery",
-    SendRetry = "send-retry",
-    ConsumerFailure = "consumer-failure",
-    UnfinishedClose = "unfinished-close",
-    SlowCall = "slow-call",
-    ListenerTimeout = "listener-timeout",
-    UnownedQueues = "unowned-queues",
-    Retention = "retention",
+    PowerLoss = "weak-flush",
+    AsyncFailover = "weak-replication",
+    UnderReplicated = "weak-replication",
+    DiskLoss = "every-copy",
+    Corruption = "every-copy",
+    LearnerLag = "accepted-loss",
+    Restore = "accepted-loss",
+    RestoredMove = "accepted-loss",
+    MissedDeletion = "deletion",
+    TrashFreed = "deletion",
+    StaleRetention = "expiry",
+    GroupStart = "chosen-position",
+    FailedSend = "repeat",
+    BlockedCall = "repeat",
+    Redelivery = "mqtt-jms",
+    SendRetry = "repeat",
+    ConsumerFailure = "repeat",
+    UnfinishedClose = "repeat",
+    SlowCall = "repeat",
+    ListenerTimeout = "repeat",
+    UnownedQueues = "rocketmq-client",
+    Retention = "expiry",
     Deletion = "deletion",
 }
 
@@ -98,7 +98,7 @@ impl fmt::Debug for ExcuseCounts {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let applied = SafetyException::ALL.iter().filter(|it| self.of(**it) > 0);
         let parts: Vec<String> =
-            applied.map(|it| format!("{} {}", it.name(), self.of(*it))).collect();
+            applied.map(|it| format!("{} ({it:?}) {}", it.name(), self.of(*it))).collect();
         if parts.is_empty() { out.write_str("nothing") } else { out.write_str(&parts.join(", ")) }
     }
 }
@@ -114,6 +114,6 @@ mod tests {
         counts.extend([SafetyException::Deletion, SafetyException::PowerLoss]);
         counts.add(SafetyException::Deletion, 2);
         counts += counts;
-        assert_eq!(counts.to_string(), "excused: power-loss 2, deletion 6");
+        assert_eq!(counts.to_string(), "excused: weak-flush (PowerLoss) 2, deletion (Deletion) 6");
     }
 }

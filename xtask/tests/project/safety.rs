@@ -7,15 +7,9 @@ const SAFETY_PAGE: &str = include_str!("../../../docs/concepts/safety.md");
 
 /// The page's exceptions. A fix removes its name here. Add one only for a loss that the product
 /// has and that cannot be fixed, never to make a seed pass.
-const ADMITTED: &str = "retention deletion \
-    power-loss unflushed-read disk-loss corruption empty-directory async-failover under-replicated lost-tail \
-    forced-election learner-lag \
-    restore restored-move restored-master stale-retention missed-deletion trash-freed \
-    rejected-publish \
-    group-start ended-filter stale-function unseen-dead-letter last-attempt dropped-retry \
-    undeliverable reused-offsets old-release \
-    queue-change replay-after-growth failed-send late-retry dead-letter blocked-call redelivery \
-    send-retry consumer-failure unfinished-close slow-call listener-timeout unowned-queues";
+const ADMITTED: &str = "every-copy repeat expiry \
+    deletion accepted-loss weak-flush weak-replication chosen-position filter attempt-limit \
+    rocketmq-client mqtt-jms";
 
 /// The cells of each row that begins with a name.
 fn exception_rows() -> Vec<Vec<&'static str>> {
