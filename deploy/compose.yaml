@@ -30,7 +30,10 @@ services:
   names-1:
     <<: *names
     build: ..
-  names-2: *names
+    volumes: ["names-1:/data"]
+  names-2:
+    <<: *names
+    volumes: ["names-2:/data"]
 
   a-0:
     <<: *broker
@@ -121,4 +124,4 @@ configs:
       providers:
         - { name: RingMQ, type: file, options: { path: /ringmq } }
 
-volumes: { a-0: , a-1: , a-2: , b-0: , b-1: , b-2: , files: }
+volumes: { names-1: , names-2: , a-0: , a-1: , a-2: , b-0: , b-1: , b-2: , files: }

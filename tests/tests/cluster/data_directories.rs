@@ -4,7 +4,7 @@
 
 use ringmq::{Message, MessageType, TopicSpec};
 use ringmq_test_kit::messages::{send_bodies, stored_bodies};
-use ringmq_test_kit::{Cluster, TestServer, eventually, eventually_ok};
+use ringmq_test_kit::{CliCommand, Cluster, TestServer, eventually, eventually_ok};
 use std::time::Duration;
 
 /// Stops a broker, and exchanges its data directory with a spare one, which is missing at first.
@@ -83,7 +83,7 @@ fn a_lone_broker_that_starts_without_its_disk_takes_nothing_although_its_name_se
     cluster.restart_name_servers();
     start_unconfirmed(broker);
     cluster.block_on(async {
-        let client = cluster.new_client().await;
+        let client = cluster.connect().await;
         client.admin().create_topic(TopicSpec::new("orders")).await.unwrap_err();
         let producer = client.producer("p").timeout(Duration::from_secs(1)).build().await.unwrap();
         producer.send(Message::new("orders", "lost")).await.unwrap_err();
@@ -184,7 +184,8 @@ fn a_name_server_that_was_offline_learns_that_a_broker_is_forgotten() {
     wait_until_name_server_has_stored(&cluster, "\"b\":{");
     cluster.broker("b").kill();
     cluster.name_servers()[0].kill();
-    cluster.cli("cluster forget b --yes").eventually_succeeds();
+    let reachable = cluster.name_servers()[1].address().to_string();
+    CliCommand::new("cluster forget b --yes").namesrv(&reachable).eventually_succeeds();
     cluster.name_servers()[0].start();
     eventually("it no longer remembers the broker", || {
         let bytes = std::fs::read(cluster.name_servers()[0].directory().join("cluster")).unwrap();

@@ -99,9 +99,10 @@ fn a_broker_waits_for_one_that_only_a_restarted_name_server_knows() {
 
 #[test]
 fn a_user_that_was_deleted_while_a_broker_was_offline_stays_deleted() {
-    let cluster = Cluster::builder().brokers(&["a", "b"]).administrator().start();
-    let user = UserSpec::new("shop").password("a long enough password");
-    cluster.run(async |client| client.admin().create_user(user).await.unwrap());
+    let mut cluster = Cluster::builder().broker("a").administrator().start();
+    cluster.create_user("shop", &[]);
+    cluster.add_broker("b", &[]);
+    cluster.wait_for_registrations();
     cluster.broker("a").kill();
     cluster.wait_for_registrations();
     cluster.cli("user rm shop --yes").succeeds();
