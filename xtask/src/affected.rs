@@ -25,6 +25,7 @@ const STEPS_BY_PATH_PREFIX: &[(&str, &str)] = &[
     ("CONTRIBUTING.md", "test:live:examples::"),
     ("README.md", "test:live:examples::"),
     ("SECURITY.md", ""),
+    ("CHANGELOG.md", ""),
     ("docs/clients/go.md", "interop"),
     ("docs/clients/http.md", "test:cli:manual::"),
     ("docs/clients/python.md", "interop"),

@@ -9,9 +9,10 @@ use std::process::Command;
 const PROGRAMS: [&str; 4] = ["ringmq", "ringmq-broker", "ringmq-gateway", "ringmq-namesrv"];
 
 /// The manual, and what it links to.
-const DOCUMENTS: [&str; 13] = [
+const DOCUMENTS: [&str; 14] = [
     "LICENSE",
     "README.md",
+    "CHANGELOG.md",
     "SECURITY.md",
     "ARCHITECTURE.md",
     "CONTRIBUTING.md",

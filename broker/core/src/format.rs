@@ -39,7 +39,8 @@ impl DataFormat {
     /// reports of lost messages in the trash, the gaps of commits, the differing filters of pops, and the splits of
     /// canary groups.
     pub const V0_5: DataFormat = DataFormat(10);
-    /// Adds what 0.6.0 stores.
+    /// Adds the queues of each topic's message groups, jumps of offsets, and an explicit limit of 16
+    /// attempts.
     pub const V0_6: DataFormat = DataFormat(11);
     /// The newest format that this version reads.
     pub const NEWEST: DataFormat = DataFormat::V0_6;

@@ -47,7 +47,6 @@ pub struct BrokerReportSummary {
     pub(crate) trashed_deletions: u64,
     /// Messages that the trash reports as lost.
     pub(crate) lost_messages: u64,
-    pub(crate) is_trash_durable: bool,
     /// Moves of queues whose last attempt failed.
     pub(crate) failing_moves: u64,
     /// `None` if the operator has chosen the number of threads.
@@ -134,7 +133,6 @@ impl BrokerReportSummary {
             trashed_conflicts: trashed("conflict"),
             trashed_deletions: trashed("deleted"),
             lost_messages: trashed("lost"),
-            is_trash_durable: report.is_trash_durable,
             failing_moves: sum("ringmq_moves_failing"),
             cpus_and_shard_threads: (setting("cores") == "auto")
                 .then(|| (sum("ringmq_cpus"), sum("ringmq_shard_threads"))),

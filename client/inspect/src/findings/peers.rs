@@ -68,15 +68,12 @@ fn check_upgrade_finalized(health: &ClusterHealth, findings: &mut Vec<Finding>) 
     let open = health.probes.iter().filter(|probe| state(probe) == Some(false));
     let names: BTreeSet<&str> = open.map(|probe| &*probe.status.broker).collect();
     if !names.is_empty() && health.probes.iter().all(|probe| state(probe).is_some()) {
-        let mut reports = health.probes.iter().flat_map(|probe| &probe.report);
-        let (effect, release) = match reports.all(|it| it.is_trash_durable) {
-            true => ("topics and moved queues cannot be restored", "0.4.0"),
-            false => ("a restart empties the trash, and can revert settings", "0.3.0"),
-        };
         let names = Vec::from_iter(names).join(", ");
-        let text = format!("the upgrade of {names} is not finalized: {effect}");
-        let advice =
-            format!("run `ringmq cluster finalize` when you will not roll back to {release}");
+        let text = format!(
+            "the upgrade of {names} is not finalized: a new broker reorders message groups, and a \
+             restore reuses offsets"
+        );
+        let advice = "run `ringmq cluster finalize` when you will not roll back";
         findings.push(Finding::new(FindingKind::NotFinalized, Note, "cluster", text, advice));
     }
 }
