@@ -42,6 +42,9 @@ const REGRESSION_SEEDS: &[(u64, &str)] = &[
     (47534, "a slave took the remains of a hole at its master for a corrupt unit"),
     (346, "a master whose first write failed served messages that its slave did not have"),
 ];
+/// Seeds in which a master ends while a slave has more than its disk, which is rare. The last has
+/// the controller.
+const OVERTAKEN_MASTER_SEEDS: [u64; 3] = [178, 180, 201];
 /// A planted bug must be found within so many seeds.
 const SEEDS_PER_BUG: u64 = 3000;
 /// Bugs that few seeds catch, with a seed to try first. An outdated one only costs time.
@@ -83,7 +86,10 @@ fn sets_of_replicas_lose_nothing() {
         }
         return;
     }
-    let seeds = Vec::from_iter(seed_range(120, 400));
+    let mut seeds = Vec::from_iter(seed_range(120, 400));
+    if seeds.len() >= 120 {
+        seeds.extend(OVERTAKEN_MASTER_SEEDS);
+    }
     let count = seeds.len();
     let (total, failures) =
         run_seeds(&seeds, |seed| run(seed, SeedSettings::of(seed), None, false));
