@@ -6,7 +6,7 @@ use crate::access::{AccessKey, Signer, User, UserSpec};
 use crate::{
     BrokerDefinitions, BrokerReport, BrokerSetting, BrokerStatus, ConnectedClient,
     ControllerStatus, DeadLetters, Filter, FoundMessages, Function, Gone, GroupDescription,
-    GroupSettings, GroupSpec, KeyQuery, LagBounds, MessageRef, MessageTrace, MovePlan,
+    GroupSettings, GroupSpec, KeyQuery, LagBounds, MessageRef, MessageTrace, MovePlan, OffsetJumps,
     OpenTransaction, PendingMessages, Pulled, Queue, QueueLag, QueueMove, QueuePosition,
     QueueProgress, QueueReset, QueueStats, RecallHandle, Record, ResetTo, SeekTo, ShardStatus,
     StoredMessageId, TopicDescription, TopicFigures, TopicRoute, TopicSpec, Trash, TrashEntry,
@@ -86,6 +86,7 @@ waiting! { Admin {
     fn topics_of(self: &Self, broker: &str) -> Result<Vec<TopicDescription>>;
     fn definitions(self: &Self) -> Result<Vec<BrokerDefinitions>>;
     fn topic_stats(self: &Self, topic: &str) -> Result<Vec<QueueStats>>;
+    fn offset_jumps(self: &Self, queue: &Queue, end: u64) -> Result<OffsetJumps>;
 
     fn create_group(self: &Self, group: impl Into<GroupSpec>) -> Result<()>;
     fn ensure_group(self: &Self, group: impl Into<GroupSpec>) -> Result<()>;
