@@ -31,9 +31,20 @@ pub(crate) fn set_free_space(shard: &mut TestShard, disk_free: u64) {
 }
 
 pub(crate) fn first_offset(shard: &mut TestShard, topic: u32) -> u64 {
-    let response = shard
-        .call(Opcode::QueryQueues, &[], |fbb| QueryQueues::create(fbb, &QueryQueuesArgs { topic }));
-    response.read_ok::<QueryQueuesAnswer>().queues().unwrap().get(0).min_offset()
+    let mut query = || {
+        let response = shard.call(Opcode::QueryQueues, &[], |fbb| {
+            QueryQueues::create(fbb, &QueryQueuesArgs { topic })
+        });
+        response.read_ok::<QueryQueuesAnswer>().queues().unwrap().get(0).min_offset()
+    };
+    // A round of retention that was requested runs in the turn of a query, after its response.
+    let mut first = query();
+    loop {
+        match query() {
+            again if again == first => return first,
+            later => first = later,
+        }
+    }
 }
 
 /// Sends messages of which about 15 fill a segment.
