@@ -6,7 +6,9 @@ use super::{
 };
 use crate::harness::{TestShard, config};
 use ringmq_core::{Input, ShardConfig};
+use ringmq_schema::admin::GroupSettingsArgs;
 use ringmq_schema::error::Status;
+use ringmq_schema::opcode::Opcode;
 
 #[test]
 fn after_sixteen_attempts_a_message_becomes_a_dead_letter_that_names_its_origin() {
@@ -54,11 +56,17 @@ fn a_message_is_dead_lettered_when_its_last_invisible_time_ends() {
         let (mut shard, topic, group) = TestShard::with_topic_and_group(config());
         produce(&mut shard, topic, 0, 3);
         make_fifo(&mut shard, "orders");
+        // The default does not limit the attempts of ordered messages.
+        let limit = GroupSettingsArgs { max_attempts: 5, ..Default::default() };
+        assert_eq!(
+            shard.upsert_group(Opcode::AlterGroup, "billing", Some(&limit)).status,
+            Status::Ok
+        );
         let spec = PopSpec::new(group, topic);
-        for attempt in 1..=16u16 {
+        for attempt in 1..=5u16 {
             let popped = spec.pop(&mut shard);
             assert_eq!(attempts(&popped), [(0, attempt)]);
-            if attempt < 16 {
+            if attempt < 5 {
                 change_invisible(&mut shard, group, &receipts(topic, &popped), 0);
             }
         }
