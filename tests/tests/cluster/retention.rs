@@ -30,7 +30,7 @@ fn the_clusters_retention_reaches_offline_and_new_brokers_and_yields_to_an_overr
 
     b.kill();
     std::fs::remove_dir_all(b.directory()).unwrap();
-    b.start();
+    super::data_directories::start_and_confirm(&cluster, "b");
     wait_for_retention(&cluster, "b", "20d");
 
     cluster.cli("config set --cluster retention=default --yes").eventually_succeeds();
