@@ -80,6 +80,8 @@ fn gateways_recover_when_the_broker_with_their_state_returns_with_an_empty_disk(
     site.broker("a").kill();
     std::fs::remove_dir_all(site.broker("a").directory()).unwrap();
     site.broker("a").start();
+    site.broker("a").wait_for_output("by a different data directory");
+    site.cli("cluster forget a --force --yes").eventually_succeeds();
     assert_recovered(&gateways, device);
 }
 
