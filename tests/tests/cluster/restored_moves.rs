@@ -38,9 +38,11 @@ fn await_finding(cluster: &Cluster, broker: &str, kind: &str) {
     });
 }
 
-fn end_offsets(cluster: &Cluster) -> Result<u64, String> {
+/// How many offsets the queues have given to messages, including lost ones.
+fn used_offsets(cluster: &Cluster) -> Result<u64, String> {
     let stats = cluster.block_on(cluster.client().admin().topic_stats(TOPIC));
-    Ok(stats.map_err(|error| error.to_string())?.iter().map(|it| it.max_offset).sum())
+    let stats = stats.map_err(|error| error.to_string())?;
+    Ok(stats.iter().map(|it| it.jumps.count(0..it.max_offset)).sum())
 }
 
 #[test]
@@ -79,7 +81,7 @@ fn a_target_from_during_the_copy_gets_the_rest() {
 
     cluster.assert_stored(&sent);
     cluster.assert_stored(&cluster.send_numbered(TOPIC, 100));
-    assert_eq!(end_offsets(&cluster), Ok(6_100));
+    assert_eq!(used_offsets(&cluster), Ok(6_100));
 }
 
 /// Moves both queues to b, and returns a backup of b from between the switch and the forwarding of 6
@@ -110,7 +112,7 @@ fn move_with_backup_after_the_switch(cluster: &Cluster) -> PathBuf {
         }
     });
     cluster.cli("cluster retire a --yes").succeeds();
-    assert_eq!((pending_count(cluster, TOPIC), end_offsets(cluster)), (6, Ok(102)));
+    assert_eq!((pending_count(cluster, TOPIC), used_offsets(cluster)), (6, Ok(102)));
     backup
 }
 
@@ -127,9 +129,9 @@ fn a_target_from_just_after_the_switch_gets_what_was_forwarded_later() {
     let backup = move_with_backup_after_the_switch(&cluster);
     restore(&cluster, "b", &backup);
 
-    eventually("the committed messages are back", || end_offsets(&cluster) == Ok(102));
+    eventually("the committed messages are back", || used_offsets(&cluster) == Ok(102));
     await_end_of_restores(&cluster);
-    assert_eq!((pending_count(&cluster, TOPIC), end_offsets(&cluster)), (6, Ok(102)));
+    assert_eq!((pending_count(&cluster, TOPIC), used_offsets(&cluster)), (6, Ok(102)));
     assert_eq!(trash(&cluster, "b", "lost"), 0);
     eventually("the trash is a spare copy", || trash(&cluster, "a", "conflict") == 0);
 }
@@ -143,7 +145,7 @@ fn a_target_from_just_after_the_switch_reports_what_the_source_no_longer_has() {
 
     await_finding(&cluster, "b", "messages_lost");
     await_end_of_restores(&cluster);
-    assert_eq!((pending_count(&cluster, TOPIC), end_offsets(&cluster)), (0, Ok(100)));
+    assert_eq!((pending_count(&cluster, TOPIC), used_offsets(&cluster)), (0, Ok(100)));
 }
 
 #[test]
@@ -177,12 +179,12 @@ fn an_append_from_an_empty_directory_leaves_out_the_moved_messages() {
     let meanwhile = cluster.send_numbered(TOPIC, 100);
     exchange_directory(b);
     start_and_confirm(&cluster, "b");
-    eventually("its own directory is back", || end_offsets(&cluster) == Ok(500));
+    eventually("its own directory is back", || used_offsets(&cluster) == Ok(500));
 
     let other = b.directory().with_extension("spare");
     let append = format!("topic restore orders --from {} --append --yes", other.display());
     cluster.cli(&append).eventually_succeeds();
-    assert_eq!(end_offsets(&cluster), Ok(600));
+    assert_eq!(used_offsets(&cluster), Ok(600));
     cluster.assert_stored(&moved);
     cluster.assert_stored(&meanwhile);
 }
@@ -206,11 +208,11 @@ fn a_target_whose_source_has_no_trash_skips_the_offsets_and_reports_the_loss() {
         }
     });
     cluster.send_numbered(TOPIC, 100);
-    assert_eq!(end_offsets(&cluster), Ok(600));
+    assert_eq!(used_offsets(&cluster), Ok(600));
 
     cluster.broker("b").kill_and_restart();
     await_finding(&cluster, "b", "messages_lost");
-    eventually("no offset is used again", || end_offsets(&cluster) == Ok(600));
+    eventually("no offset is used again", || used_offsets(&cluster) == Ok(600));
     cluster.cli("trash rm orders --broker b --yes").eventually_succeeds();
     eventually("the report has ended", || trash(&cluster, "b", "lost") == 0);
 }
@@ -230,12 +232,11 @@ fn the_trash_is_a_conflict_while_it_has_the_only_copy() {
     await_finding(&cluster, "a", "trash_conflict");
     assert_eq!(trash(&cluster, "a", "conflict"), 500);
     let entry = &cluster.cli("trash ls").json()["trash"][0];
-    let kept_ms = entry["expires_ms"].as_u64().unwrap() - entry["trashed_ms"].as_u64().unwrap();
-    assert_eq!(kept_ms, 72 * 3_600_000, "{entry}");
+    assert!(entry["trashed_ms"].is_u64() && entry["expires_ms"].is_null(), "{entry}");
     let refused = cluster.cli("cluster retire a --dry-run").output();
     assert!(refused.stderr.contains("500 messages of orders"), "{refused:?}");
     cluster.send_numbered(TOPIC, 100);
-    assert_eq!(end_offsets(&cluster), Ok(600));
+    assert_eq!(used_offsets(&cluster), Ok(600));
     let identity = cluster.broker("b").directory().join("ringmq.toml");
     assert!(!fs::read_to_string(identity).unwrap().contains("format = 10"));
 }
