@@ -2,6 +2,7 @@
 //! live messages or mixes with them.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
+use super::data_directories::start_and_confirm;
 use super::fixed_topics::assert_refused;
 use ringmq::{Message, MessageType, Queue, TopicSpec};
 use ringmq_test_kit::numbered::NumberedMessages;
@@ -261,14 +262,14 @@ fn messages_of_another_directory_are_appended_once() {
     let (own, other) = (cluster.directory().join("own"), cluster.directory().join("other"));
     broker.stop();
     fs::rename(broker.directory(), &own).unwrap();
-    broker.start();
+    start_and_confirm(&cluster, "a");
     cluster.create_topic(any_type(2));
     let meanwhile = cluster.send_numbered(TOPIC, 100);
     send_delayed(&cluster, TOPIC, 3);
     broker.stop();
     fs::rename(broker.directory(), &other).unwrap();
     fs::rename(&own, broker.directory()).unwrap();
-    broker.start();
+    start_and_confirm(&cluster, "a");
     cluster.assert_stored(&first);
 
     let restore = format!("topic restore orders --from {}", other.display());
