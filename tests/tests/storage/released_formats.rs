@@ -71,6 +71,9 @@
 //! `log-format-10-canary` is from 0.5.0, too. `orders` has the messages 0 to 7, and the odd ones have the lane
 //! `canary`. The canary of `billing` selects these, and was started after 3. That of `audit` was only created.
 //!
+//! `log-format-11-jumps` is from 0.6.0. `orders` has one queue as its ordering layout, and the messages 0 to 5.
+//! The queue has jumped after 2, which a snapshot has, and after 4, which was later.
+//!
 //! Add a sample here whenever a release changes what is stored.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
@@ -459,6 +462,25 @@ fn a_directory_with_canaries_opens_intact() {
             let consumer = consumer.from(ConsumeFrom::First).build().await.unwrap();
             let received = consumer.receive(32, WAIT_TIMEOUT).await.unwrap();
             assert_eq!(received.iter().map(|it| body_text(it)).collect::<String>(), bodies);
+        }
+    });
+}
+
+#[test]
+fn a_directory_with_jumps_and_an_ordering_layout_opens_intact() {
+    assert_sample_opens("log-format-11-jumps", async |client| {
+        assert_eq!(stored_bodies(client, "orders").await, ["0", "1", "2", "3", "4", "5"]);
+        let stats = client.admin().topic_stats("orders").await.unwrap().remove(0);
+        assert_eq!((stats.messages(), stats.jumps.iter().count()), (6, 2));
+        client.admin().alter_topic(TopicSpec::new("orders").queues(4)).await.unwrap();
+        let producer = client.producer("after").build().await.unwrap();
+        until("the producer knows the new queues", async || {
+            producer.queues("orders").await.is_ok_and(|queues| queues.len() == 4)
+        })
+        .await;
+        for group in 0..16 {
+            let sent = producer.send(Message::new("orders", "new").group(group.to_string())).await;
+            assert_eq!(sent.unwrap().queue.id, 0);
         }
     });
 }
