@@ -241,14 +241,11 @@ fn a_loss_is_reported_until_it_is_confirmed() {
     broker.stop();
     std::fs::remove_dir_all(broker.directory()).unwrap();
     broker.start();
-    operator.wait_for_output(
-        "cluster status",
-        1,
-        "b: it came back without the messages of 1 topic",
-    );
-    operator.wait_for_finding("messages_lost", "b");
+    broker.wait_for_output("by a different data directory");
+    operator.wait_for_finding("broker_offline", "b");
     broker.stop_and_restart();
-    operator.wait_for_output("cluster status", 1, "b: it has a different data directory");
+    broker.wait_for_output("by a different data directory");
+    operator.wait_for_output("doctor", 1, "its disk may not be mounted");
     operator.wait_for_output("cluster forget b --force --yes", 0, "");
     operator.wait_until_healthy();
 }
