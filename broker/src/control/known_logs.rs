@@ -97,6 +97,7 @@ fn parse_line(line: &str) -> Option<(&str, KnownLog)> {
     let mut words = line.split(' ');
     let name = words.next()?;
     let mut number = |radix| u64::from_str_radix(words.next()?, radix).ok();
-    let (log, other_log) = (number(16)?, number(16)?);
+    // Early files of format 10 have the bits that a salvage changes.
+    let [log, other_log] = [number(16)?, number(16)?].map(|id| log_of_data_dir(id).unwrap_or(0));
     Some((name, KnownLog { log, other_log, decided_ms: number(10)?, seen_ms: number(10)? }))
 }
