@@ -74,10 +74,12 @@ pub(super) fn send_until_acked(set: &Cluster, messages: Vec<Message>) {
             for message in &messages {
                 deliveries.push(producer.enqueue(message.clone()).await?);
             }
+            // `close` would report the failures of dropped deliveries.
+            let mut result = Ok::<(), ringmq::Error>(());
             for delivery in deliveries {
-                let _ = delivery.await?;
+                result = result.and(delivery.await.map(drop));
             }
-            Ok::<(), ringmq::Error>(())
+            result
         })
         .await;
         producer.close(WAIT_TIMEOUT).await.unwrap();
