@@ -14,7 +14,7 @@ use crate::plan::{
     LISTENER_TIMEOUT_MS, PlantedLoss, SubscriptionRollout,
 };
 use futures_util::FutureExt;
-use ringmq::{Compression, ConsumeFrom, Filter, Message, Result, blocking};
+use ringmq::{Compression, ConsumeFrom, ErrorKind, Filter, Message, Result, blocking};
 use rustix::process::{Signal, getpid, kill_process};
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
@@ -289,6 +289,11 @@ impl AppInstance {
             ExitMode::Drop | ExitMode::Kill => return Ok(()),
         };
         self.record(AppEvent::Closed(closed.map_err(|error| describe_error(&error))));
+        self.await_enqueued_sends().await;
+        Ok(())
+    }
+
+    async fn await_enqueued_sends(&self) {
         let deliveries = std::mem::take(&mut *self.state.enqueued_sends.lock().unwrap());
         for (id, delivery) in deliveries {
             let sent = match delivery {
@@ -299,7 +304,6 @@ impl AppInstance {
                 sent.map_or_else(|error| AppEvent::send_failed(id, &error), |_| AppEvent::Sent(id)),
             );
         }
-        Ok(())
     }
 
     async fn close(
@@ -415,7 +419,12 @@ impl AppInstance {
                 self.record(AppEvent::Sent(id));
             }
             HandlerSendMode::Enqueue | HandlerSendMode::Forget => {
-                let delivery = open!(producer, |it| it.enqueue(message))?;
+                let enqueued = open!(producer, |it| it.enqueue(message));
+                // The message group stays stopped until its failed delivery is awaited.
+                if enqueued.as_ref().is_err_and(|it| it.kind() == ErrorKind::EarlierSendFailed) {
+                    self.await_enqueued_sends().await;
+                }
+                let delivery = enqueued?;
                 self.record(AppEvent::Enqueued(id));
                 if plan.output == HandlerSendMode::Enqueue {
                     self.state.enqueued_sends.lock().unwrap().push((id, delivery));
