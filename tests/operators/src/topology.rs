@@ -17,6 +17,8 @@ pub(crate) struct ClusterTopology {
     pub(crate) decommissioned: HistoryBrokers,
     /// Brokers that may be drained.
     pub(crate) drained: HistoryBrokers,
+    /// Brokers whose names a retirement may have freed. An empty directory then is a new broker.
+    retired: HistoryBrokers,
     pub(crate) backed_up: HistoryBrokers,
     /// Brokers whose directories the last release has created, and for which no finalization has
     /// succeeded.
@@ -65,7 +67,9 @@ impl ClusterTopology {
                 self.stopped.contains(broker) && self.backed_up.contains(broker)
             }
             HistoryStep::RunOnEmptyDirectory { broker, .. } => {
-                self.stopped.contains(broker) && restarts_from_any_log(broker)
+                self.stopped.contains(broker)
+                    && !self.retired.contains(broker)
+                    && restarts_from_any_log(broker)
             }
             HistoryStep::RestoreTopic { from, .. } => {
                 !from.is_empty()
@@ -125,6 +129,7 @@ impl ClusterTopology {
             }
             HistoryStep::Retire { broker, wait, .. } => {
                 self.drained.insert(broker);
+                self.retired.insert(broker);
                 self.just_retired = (wait && is_done).then_some(broker);
             }
             HistoryStep::Drain(broker) => _ = self.drained.insert(broker),
