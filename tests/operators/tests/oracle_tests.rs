@@ -3,8 +3,9 @@
 use ringmq_operators::{
     ClusterDriver, ClusterObservation, ClusterSetup, HistoryBatch, HistoryBroker, HistoryGroup,
     HistoryStep, HistoryTopic, HistoryViolationKind, LearnerFault, MetadataObject, ObjectField,
-    OperatorHistory, StepOutcome, StepStatus, run_history, shrink,
+    OperatorHistory, StepOutcome, StepStatus, TrafficReceipt, run_history, shrink,
 };
+use std::collections::VecDeque;
 
 const A: HistoryBroker = HistoryBroker(0);
 const B: HistoryBroker = HistoryBroker(1);
@@ -35,6 +36,8 @@ struct StubCluster {
     full_disk: Option<HistoryBroker>,
     /// The message was acknowledged after the time that a promotion prints.
     is_after_printed_time: bool,
+    /// The offsets that the sends get, one each.
+    offsets: VecDeque<u64>,
 }
 
 impl ClusterDriver for StubCluster {
@@ -43,7 +46,17 @@ impl ClusterDriver for StubCluster {
             return StepStatus::Failed(String::new()).into();
         }
         let reports = *step == SEND || self.delivers && matches!(step, HistoryStep::Consume { .. });
+        let receipt = match step {
+            HistoryStep::Send(batch) => self.offsets.pop_front().map(|offset| TrafficReceipt {
+                number: batch.numbers.start,
+                host: A,
+                queue: (A, 0),
+                offset,
+            }),
+            _ => None,
+        };
         StepOutcome {
+            receipts: Vec::from_iter(receipt),
             reported_messages: Vec::from_iter(reports.then_some((0, Some(A)))),
             full_disks: self.full_disk.filter(|_| *step == SEND).into_iter().collect(),
             after_printed_time: self.is_after_printed_time.then_some(0).into_iter().collect(),
@@ -155,6 +168,26 @@ fn the_trash_counts_only_after_a_restore() {
     assert_eq!(broken_rules(&restored, trashed()), []);
     assert_eq!(broken_rules(&restored, empty_cluster(0)), [HistoryViolationKind::Lost]);
     assert_eq!(broken_rules(&[SEND], trashed()), [HistoryViolationKind::Lost]);
+}
+
+#[test]
+fn a_restored_broker_must_not_give_the_offset_of_a_lost_message() {
+    let stop = HistoryStep::Stop { broker: A, kill: false };
+    let batch =
+        HistoryBatch { topic: TOPIC, numbers: 1..2, body_bytes: 32, keys: 1, pending: false };
+    let steps = [
+        HistoryStep::Backup(A),
+        SEND,
+        stop,
+        HistoryStep::Restore(A),
+        START,
+        HistoryStep::Send(batch),
+    ];
+    let is_reused = |next_offset| {
+        let cluster = StubCluster { offsets: [0, next_offset].into(), ..empty_cluster(0) };
+        broken_rules(&steps, cluster).contains(&HistoryViolationKind::ReusedOffset)
+    };
+    assert!(is_reused(0) && !is_reused(1));
 }
 
 #[test]
