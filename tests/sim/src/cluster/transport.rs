@@ -23,6 +23,7 @@ pub(super) struct PendingPeerCall {
 pub(super) struct SimTransport {
     pub(super) now_us: Rc<Cell<u64>>,
     pub(super) calls: Rc<RefCell<Vec<PendingPeerCall>>>,
+    pub(super) forgotten_brokers: Rc<RefCell<Vec<String>>>,
 }
 
 impl MoverTransport for SimTransport {
@@ -48,5 +49,9 @@ impl MoverTransport for SimTransport {
 
     fn now_us(&self) -> u64 {
         self.now_us.get()
+    }
+
+    fn is_cluster_member(&self, broker: &str) -> bool {
+        !self.forgotten_brokers.borrow().iter().any(|it| it == broker)
     }
 }

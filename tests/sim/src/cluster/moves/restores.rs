@@ -14,7 +14,7 @@ use ringmq_schema::opcode::Opcode;
 const MOVE_STEPS_MAX: u64 = 200;
 const FAULT_STEPS: u64 = 30;
 
-/// Restores a target while its source stays offline. Returns for how many seconds the queue was
+/// Restores a target whose source is offline and forgotten. Returns for how many seconds the queue was
 /// closed. Afterwards it must accept messages, at new offsets.
 pub fn restore_without_source(seed: u64) -> CheckResult<u64> {
     let mut world = QueueMoveSimulation::new(seed, None)?;
@@ -26,6 +26,7 @@ pub fn restore_without_source(seed: u64) -> CheckResult<u64> {
     world.stop_faults_and_finish_moves(&mut journals)?;
     world.sync_definitions(1, 2)?;
     world.sets[0].crash();
+    world.transport.forgotten_brokers.borrow_mut().push(world.sets[0].name.to_string());
     let master = world.sets[1].master_id();
     world.sets[1].restore(backup, master);
     world.handle_crashes(&mut journals);
