@@ -11,7 +11,7 @@ import ssl
 import subprocess
 from pathlib import Path
 
-from chart import NAMESPACE, PRODUCTION, RELEASED, Object, render
+from chart import NAMESPACE, PRODUCTION, RELEASED, Object, of_kind, render
 from cluster import Cluster
 from mqtt import Traffic
 from pod import DOMAIN, Pod
@@ -187,7 +187,14 @@ def upgrade(cluster: Cluster, chart: Path) -> None:
     values: Object = {"brokers": {"drainOnStop": True, "environment": environment}}
     # Its postStart looks up the broker's own name in DNS, and would wait for minutes until it gives up.
     cluster.node.publishes_after_hook = False
-    cluster.apply(render(RELEASED, values))
+    released = render(RELEASED, values)
+    # These pods run the new programs, whose name server needs a directory.
+    names = of_kind(released, "StatefulSet")["mq-names"]["spec"]["template"]["spec"]
+    names["securityContext"]["fsGroup"] = names["securityContext"]["runAsUser"]
+    names["volumes"] = [{"name": "data", "emptyDir": {}}]
+    names["containers"][0]["volumeMounts"] = [{"name": "data", "mountPath": "/data"}]
+    names["containers"][0]["command"] += ["--data-dir", "/data/names"]
+    cluster.apply(released)
     operator = cluster.client(NAMESPACE, {"NAMESRV_ADDR": "mq-names:9876"})
     brokers = ["mq-brokers-0", "mq-brokers-1"]
     assert not any(is_drained(cluster, operator, broker) for broker in brokers)
