@@ -177,7 +177,7 @@ fn a_broker_that_returns_with_an_empty_directory_is_reported() {
     std::fs::remove_dir_all(cluster.broker("a").directory()).unwrap();
     cluster.broker("a").start();
     cluster.broker("a").wait_for_output("run `ringmq cluster forget a --force --yes`");
-    let status = operator(&cluster, "cluster status").exits_with(1);
+    let status = operator(&cluster, "cluster status").exits_with(5);
     assert!(status.stdout.contains("offline"), "{status:?}");
 }
 
