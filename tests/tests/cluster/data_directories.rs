@@ -111,7 +111,7 @@ fn other_brokers_remember_a_directory_for_name_servers_that_have_lost_their_file
     start_unconfirmed(b);
     wait_for_writable(&cluster, "plain", &["a"]);
     // Message groups would wait for b.
-    cluster.run(async |client| drop(send_bodies(&client, "plain", 0..100).await));
+    drop(cluster.block_on(send_bodies(cluster.client(), "plain", 0..100)));
 
     exchange_directory(b);
     b.start();
