@@ -91,11 +91,13 @@ fn changes_reach_brokers_that_were_offline_frozen_or_are_new() {
 
 #[test]
 fn brokers_that_wait_for_their_name_servers_are_all_found() {
-    let cluster = Cluster::builder().name_servers(2).brokers(&["a", "b", "c"]).build();
+    let cluster = Cluster::builder().name_servers(2).brokers(&["a", "b", "c"]).start();
     // The brokers sync metadata with each other while the second name server tells them of their
     // peers.
     for _ in 0..3 {
-        // At their first start, they all wait for the name servers for a while.
+        // Only a broker that has a log starts without a name server.
+        cluster.brokers().for_each(TestServer::stop);
+        cluster.name_servers().iter().for_each(TestServer::kill);
         std::thread::scope(|scope| cluster.brokers().for_each(|it| _ = scope.spawn(|| it.start())));
         let (status, text) = cluster.broker("a").http_get("/readyz");
         assert!(status == 200 && text.contains("registered at no name server"), "{text}");
@@ -105,8 +107,6 @@ fn brokers_that_wait_for_their_name_servers_are_all_found() {
                 broker.metric("ringmq_namesrv_links") == 2.0
             });
         }
-        cluster.brokers().for_each(TestServer::stop);
-        cluster.name_servers().iter().for_each(TestServer::kill);
     }
 }
 
