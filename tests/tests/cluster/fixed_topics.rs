@@ -151,11 +151,20 @@ fn no_message_group_moves_to_a_new_broker_or_away_from_an_offline_one() {
     });
     cluster.cli("topic alter orders --retention 7d").succeeds();
     cluster.broker("b").kill();
+    // A topic that is not fixed needs name servers that remember the broker.
+    cluster.restart_name_servers();
+    cluster.run(async |client| {
+        let short_timeout = producer(&client, Duration::from_secs(1)).await;
+        let placement = send_to_each_message_group(&short_timeout, "plain", 2).await;
+        for (sent, before) in placement.iter().zip(&plain) {
+            assert!(sent.is_none() || sent == before && is_on(sent.as_ref(), "a"), "{sent:?}");
+        }
+    });
     cluster.restart_name_servers_without_memory();
     let client = cluster.block_on(cluster.new_client());
     let (on_b, waiting) = cluster.block_on(async {
         let short_timeout = producer(&client, Duration::from_secs(1)).await;
-        for (topic, before) in FIXED_TOPICS.into_iter().zip(&before).chain([("plain", &plain)]) {
+        for (topic, before) in FIXED_TOPICS.into_iter().zip(&before) {
             for (sent, before) in
                 send_to_each_message_group(&short_timeout, topic, 2).await.into_iter().zip(before)
             {
