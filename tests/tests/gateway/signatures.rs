@@ -226,11 +226,11 @@ fn an_administrator_manages_users_and_acls_with_the_requests_of_mqadmin() {
     assert_eq!(call(&root, 3003, &name, &Value::Null).code, OK);
     assert!(!cluster.cli("user ls").succeeds().contains("shop"));
 
-    // A gateway without access control would call the brokers with a server's rights, so it must
-    // reject the request.
+    // A gateway that has only the cluster key must not act for a stranger with a server's rights.
     let open = new_gateway(&cluster, &[&cluster_key_flag(&cluster)]);
     let mut tool = RemotingTestClient::connect(open.address());
     let rejected = tool.call(3001, &name, br#"{"password":"first secret"}"#);
-    assert!(rejected.remark.contains("access = off"), "{rejected:?}");
+    assert_eq!(rejected.code, NO_PERMISSION, "{rejected:?}");
+    assert!(!cluster.cli("user ls").succeeds().contains("shop"));
     assert_eq!([gateway.terminate(), open.terminate()], [Some(0); 2]);
 }
