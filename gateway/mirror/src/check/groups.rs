@@ -191,12 +191,19 @@ pub(super) async fn check_offsets(
             .first()
             .filter(|last| last.offset() < target_offset)
             .and_then(OriginMark::from_record);
-        let is_unconsumed = |mark: OriginMark<'_>| {
+        let is_unconsumed = |mark: &OriginMark<'_>| {
             consumed.get(mark.queue).is_some_and(|(it, to)| {
                 mark.offset >= (*it).max(translated) && !to.is_original_lost(target_offset - 1)
             })
         };
-        ahead += u64::from(last.is_some_and(is_unconsumed));
+        if let Some(mark) = last.filter(is_unconsumed) {
+            // The mirror commits before it writes the ledger, and the source's offsets are from the
+            // start of this round. Only a source offset that is read after the target's is conclusive.
+            let mut origins = topic.queues.iter().map(|(origin, _)| origin);
+            let origin = origins.find(|it| copies::queue_name(it) == mark.queue).unwrap_or(from);
+            let current = cx.source_connection(&origin.broker).await?.committed_offsets().await?;
+            ahead += u64::from(mark.offset >= current.get(&group, origin).unwrap_or(0));
+        }
         if translated == source_offset {
             // A message that was sent here, or copied from another queue, can hold the offset back.
             let end =
