@@ -48,10 +48,9 @@ const DEFAULT_SEED: u64 = 2;
 /// The most runs at once, on a machine with as many CPUs.
 const MAX_PARALLEL_RUNS: usize = 5;
 
-/// Serializes the whole forms of these tests, because each one saturates a small machine.
-/// `RINGMQ_GATEWAY_SERIAL` is 1 or 0 to force or prevent that.
-fn serialize_long_tests() -> Option<MutexGuard<'static, ()>> {
-    (rounds("RINGMQ_GATEWAY_SERIAL", 0, 1) > 0).then(ringmq_tests::serialize_tests)
+/// Serializes these tests, because each one saturates a small machine.
+fn serialize_long_tests() -> MutexGuard<'static, ()> {
+    ringmq_tests::serialize_tests()
 }
 
 /// Two replica sets and two gateways, with access control.
