@@ -289,7 +289,7 @@ pub fn verify_traffic(
             });
             let verdict = oracle::check_with_excuses(
                 &expected,
-                &traffic.at_risk(),
+                &traffic.excused(),
                 &stored,
                 &traffic.delivered(),
             );

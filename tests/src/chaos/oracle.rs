@@ -47,12 +47,23 @@ impl TrafficKind {
 pub type PerTrafficKind<T> = [T; 5];
 
 /// A message that was read from its topic, or delivered to its group.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ObservedMessage {
     /// The message's number. Producers count up from 0.
     pub number: u64,
+    /// The broker in the name of its queue.
+    pub broker: String,
     /// It was seen before its delivery time.
     pub is_early: bool,
+}
+
+/// The messages for which the condition of an exception holds.
+#[derive(Debug, Clone, Default)]
+pub struct ExcusedMessages {
+    /// A new master may lack them. Those that are there must reach their groups.
+    pub at_risk: PerTrafficKind<BTreeSet<u64>>,
+    /// Their sends took half of the timeout, after which a producer tries another broker.
+    pub slow_sends: PerTrafficKind<BTreeSet<u64>>,
 }
 
 /// The messages that broke each promise.
@@ -60,7 +71,7 @@ pub struct ObservedMessage {
 pub struct ChaosFindings {
     /// How many acknowledged messages were looked for.
     pub acknowledged: usize,
-    /// Repeated deliveries, and messages that a new master lacks.
+    /// Repeated deliveries, copies on other brokers, and messages that a new master lacks.
     pub excused: ExcuseCounts,
     /// Acknowledged, and not in the topic.
     pub lost: Vec<(TrafficKind, u64)>,
@@ -150,17 +161,25 @@ pub fn check_guarantees(
     verdict
 }
 
-/// Like [`check_guarantees`], and counts what it excuses. The messages in `at_risk` may be missing
-/// from their topics. Those that are there must reach their groups.
+/// Like [`check_guarantees`], and counts what it excuses.
 pub fn check_with_excuses(
     expected: &PerTrafficKind<BTreeSet<u64>>,
-    at_risk: &PerTrafficKind<BTreeSet<u64>>,
+    ExcusedMessages { at_risk, slow_sends }: &ExcusedMessages,
     stored: &PerTrafficKind<Vec<ObservedMessage>>,
     delivered: &PerTrafficKind<Vec<ObservedMessage>>,
 ) -> ChaosFindings {
     let survivors = |at: usize| &at_risk[at] & &numbers(&stored[at]);
     let expected = std::array::from_fn(|at| &expected[at] | &survivors(at));
     let mut verdict = check_guarantees(&expected, stored, delivered);
+    let is_rerouted = |(kind, number): &mut (TrafficKind, u64)| {
+        let mut brokers = BTreeSet::new();
+        let mut copies = stored[*kind as usize].iter().filter(|it| it.number == *number);
+        !matches!(kind, TrafficKind::Ordered | TrafficKind::Delayed)
+            && slow_sends[*kind as usize].contains(number)
+            && copies.all(|it| brokers.insert(&it.broker))
+    };
+    let rerouted = verdict.stored_twice.extract_if(.., is_rerouted).count();
+    verdict.excused.add(SafetyException::SendRetry, rerouted as u64);
     let copies = |seen: &[ObservedMessage]| (seen.len() - numbers(seen).len()) as u64;
     for at in 0..expected.len() {
         let lost = at_risk[at].difference(&expected[at]).count();

@@ -1,7 +1,9 @@
 //! A producer and a consumer group for each [`TrafficKind`], which run through all faults, and the record
 //! of what was acknowledged and delivered.
 
-use super::oracle::{MESSAGE_GROUPS, ObservedMessage, PerTrafficKind, TrafficKind, numbers};
+use super::oracle::{
+    ExcusedMessages, MESSAGE_GROUPS, ObservedMessage, PerTrafficKind, TrafficKind, numbers,
+};
 use crate::FIRST_SET;
 use crate::transactions::{LocalOutcome, local_outcome};
 use ringmq::{
@@ -13,7 +15,7 @@ use ringmq_test_support::settings::SeedSettings;
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use tokio::time::{sleep, timeout};
 
 /// Time between two sends of a producer, and between two pops.
@@ -23,6 +25,8 @@ const BURST: u64 = 4;
 const INVISIBLE_TIME: Duration = Duration::from_secs(1);
 /// A frozen master does not respond, and its successor must be noticed soon.
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_millis(500);
+/// Half of a producer's default timeout.
+const SLOW_SEND: Duration = Duration::from_millis(1_500);
 const DAY_MS: u64 = 86_400_000;
 
 #[derive(Debug, Default)]
@@ -31,6 +35,7 @@ struct TrafficLedger {
     /// 1970.
     acked_due_ms_by_number: PerTrafficKind<BTreeMap<u64, u64>>,
     delivered: PerTrafficKind<Vec<ObservedMessage>>,
+    slow_sends: PerTrafficKind<BTreeSet<u64>>,
     /// Only with an `async_master`, whose acknowledgement does not say that a slave has the message.
     replication: Option<ReplicationCheckpoints>,
     settings: SeedSettings,
@@ -142,12 +147,17 @@ impl ChaosTraffic {
         due
     }
 
-    /// The due messages that a new master may lack.
-    pub(super) fn at_risk(&self) -> PerTrafficKind<BTreeSet<u64>> {
+    /// The due messages that a new master may lack, and the slow sends.
+    pub fn excused(&self) -> ExcusedMessages {
         let due = self.acked_and_due(now_ms());
         let ledger = self.ledger();
-        let Some(known) = &ledger.replication else { return PerTrafficKind::default() };
-        std::array::from_fn(|at| &known.at_risk[at] & &due[at])
+        let at_risk = |known: &ReplicationCheckpoints| {
+            std::array::from_fn(|at| &known.at_risk[at] & &due[at])
+        };
+        ExcusedMessages {
+            at_risk: ledger.replication.as_ref().map(at_risk).unwrap_or_default(),
+            slow_sends: ledger.slow_sends.clone(),
+        }
     }
 
     /// Plants a bug: this plain message counts as acknowledged, and was never sent.
@@ -229,14 +239,19 @@ impl ChaosTraffic {
     async fn produce(self, producer: Producer, kind: TrafficKind) {
         let burst = if kind == TrafficKind::Plain { BURST } else { 1 };
         for first in (0..).step_by(burst as usize) {
+            let started = Instant::now();
             let sends: Vec<_> = (first..first + burst)
                 .map(|number| {
                     (number, tokio::spawn(send_and_get_due_ms(producer.clone(), kind, number)))
                 })
                 .collect();
             for (number, send) in sends {
-                if let Ok(Some(mut due_ms)) = send.await {
-                    let mut ledger = self.ledger();
+                let result = send.await;
+                let mut ledger = self.ledger();
+                if started.elapsed() >= SLOW_SEND {
+                    ledger.slow_sends[kind as usize].insert(number);
+                }
+                if let Ok(Some(mut due_ms)) = result {
                     // Only the last round waits for the default invisible time and check-backs.
                     if ledger.settings.is_default() && is_left_to_timeout(kind, number) {
                         due_ms = now_ms() + DAY_MS / 4;
@@ -314,7 +329,7 @@ pub fn observe_delivery(record: &Record) -> ObservedMessage {
     let (Some(Ok(number)), Some(Ok(due_ms))) = (words.next(), words.next()) else {
         panic!("nobody sent the body {body:?}");
     };
-    ObservedMessage { number, is_early: now_ms() < due_ms }
+    ObservedMessage { number, broker: record.broker().to_owned(), is_early: now_ms() < due_ms }
 }
 
 fn now_ms() -> u64 {

@@ -6,7 +6,7 @@ use ringmq::{Queue, Resolution};
 use ringmq_test_kit::messages::{read_topic, wait_for_topic};
 use ringmq_test_kit::{Cluster, ServerProcess, TestServer, eventually};
 use ringmq_tests::backup::{ACCESS_KEY, BackupCommandRunner};
-use ringmq_tests::chaos::oracle::{ObservedMessage, TrafficKind, check_guarantees};
+use ringmq_tests::chaos::oracle::{TrafficKind, check_with_excuses};
 use ringmq_tests::chaos::{ChaosTraffic, observe_delivery};
 use ringmq_tests::random::SeededRng;
 use ringmq_tests::transactions::{LocalOutcome, local_outcome};
@@ -77,8 +77,11 @@ fn a_cluster_is_restored_from_seaweedfs() {
     });
     let _checker = set.block_on(checker.build()).unwrap();
     let count = set.supervise_until("all messages are back", || {
-        let stored = TrafficKind::ALL.map(|kind| read_without_rerouted_copies(&set, kind));
-        let verdict = check_guarantees(&expected, &stored, &stored);
+        let read = |kind: TrafficKind| {
+            set.pull_topic(kind.topic()).iter().flatten().map(observe_delivery).collect()
+        };
+        let stored = TrafficKind::ALL.map(read);
+        let verdict = check_with_excuses(&expected, &traffic.excused(), &stored, &stored);
         if verdict.is_clean() { Ok(verdict.acknowledged) } else { Err(verdict.describe()) }
     });
     let restored = committed_offsets(&set);
@@ -102,21 +105,6 @@ fn a_cluster_is_restored_from_seaweedfs() {
         timers.len(),
         offsets.len()
     ));
-}
-
-/// A send without a message group goes to the other replica set if the failover outlasts half of its
-/// timeout, and both may store it: the exception `repeat`. A copy in the same replica set is kept.
-fn read_without_rerouted_copies(set: &Cluster, kind: TrafficKind) -> Vec<ObservedMessage> {
-    let mut first_brokers = BTreeMap::new();
-    let mut messages = Vec::new();
-    for record in set.pull_topic(kind.topic()).into_iter().flatten() {
-        let (message, broker) = (observe_delivery(&record), record.broker().to_string());
-        let first = first_brokers.entry(message.number).or_insert_with(|| broker.clone());
-        if *first == broker || kind == TrafficKind::Ordered {
-            messages.push(message);
-        }
-    }
-    messages
 }
 
 /// Kills a backup ten times, with a failover, a queue move and a frozen store in between. Returns

@@ -9,7 +9,8 @@
 use ringmq_test_support::safety::ExcuseCounts;
 use ringmq_test_support::settings::SeedSettings;
 use ringmq_tests::chaos::oracle::{
-    ChaosFindings, ObservedMessage, PerTrafficKind, TrafficKind, check_guarantees,
+    ChaosFindings, ExcusedMessages, ObservedMessage, PerTrafficKind, TrafficKind, check_guarantees,
+    check_with_excuses,
 };
 use ringmq_tests::chaos::plan::{self, ChaosFault, ChaosServer, DirectoryCorruption, FaultMix};
 use ringmq_tests::chaos::{ChaosTraffic, ROUNDS_PER_SEED, run, verify_traffic};
@@ -141,8 +142,11 @@ fn verdict(
     early: Option<u64>,
 ) -> ChaosFindings {
     let seen = |numbers: &[u64]| {
-        let sighting =
-            |number: &u64| ObservedMessage { number: *number, is_early: early == Some(*number) };
+        let sighting = |number: &u64| ObservedMessage {
+            number: *number,
+            broker: "a".to_owned(),
+            is_early: early == Some(*number),
+        };
         let mut all = PerTrafficKind::<Vec<ObservedMessage>>::default();
         all[kind as usize] = numbers.iter().map(sighting).collect();
         all
@@ -186,4 +190,22 @@ fn the_checker_finds_each_violated_guarantee_and_allows_repeated_deliveries() {
         uncommitted.describe(),
         "of 3 acknowledged: 2 uncommitted in transactional (1 to 4)"
     );
+}
+
+#[test]
+fn the_checker_excuses_a_copy_only_on_another_broker_and_after_a_slow_send() {
+    for (kind, brokers, slow, is_clean) in [
+        (TrafficKind::Plain, ["a", "b"], 0, true),
+        (TrafficKind::Plain, ["a", "b"], 1, false),
+        (TrafficKind::Plain, ["a", "a"], 0, false),
+        (TrafficKind::Ordered, ["a", "b"], 0, false),
+    ] {
+        let copy = |at: &str| ObservedMessage { number: 0, broker: at.to_owned(), is_early: false };
+        let mut stored = PerTrafficKind::<Vec<ObservedMessage>>::default();
+        stored[kind as usize] = brokers.map(copy).to_vec();
+        let mut excused = ExcusedMessages::default();
+        excused.slow_sends[kind as usize].insert(slow);
+        let verdict = check_with_excuses(&Default::default(), &excused, &stored, &stored);
+        assert_eq!(verdict.is_clean(), is_clean, "{kind:?} on {brokers:?}");
+    }
 }
