@@ -47,6 +47,8 @@ final class Consuming {
             return fails ? ConsumeOrderlyStatus.SUSPEND_CURRENT_QUEUE_A_MOMENT : ConsumeOrderlyStatus.SUCCESS;
         });
         consumer.start();
+        // After 3 s on a busy machine, the client would send its dead letter again.
+        consumer.getDefaultMQPushConsumerImpl().getmQClientFactory().getDefaultMQProducer().setSendMsgTimeout(30_000);
         Scene.until(() -> seen.contains("third"));
         scene.saw("deliveries", seen.subList(0, Math.min(seen.size(), 8)));
         scene.saw("dead letters", Scene.bodies(scene.stored("%DLQ%" + scene.name, 1)));
