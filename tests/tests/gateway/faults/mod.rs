@@ -24,9 +24,8 @@ use ringmq_test_kit::{Cluster, ClusterBuilder, TestServer, eventually, kill_toge
 use ringmq_test_support::settings::SeedSettings;
 use ringmq_tests::elected::start_healed;
 use ringmq_tests::random::SeededRng;
-use ringmq_tests::{elected_sets, print_uncaptured, rounds};
+use ringmq_tests::{elected_sets, print_uncaptured, rounds, serialize_tests};
 use session::{BROKERS, FaultRunContext, PASSWORD, SimulatedGatewayBug};
-use std::sync::MutexGuard;
 use std::sync::atomic::Ordering::Relaxed;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -47,11 +46,6 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(240);
 const DEFAULT_SEED: u64 = 2;
 /// The most runs at once, on a machine with as many CPUs.
 const MAX_PARALLEL_RUNS: usize = 5;
-
-/// Serializes these tests, because each one saturates a small machine.
-fn serialize_long_tests() -> MutexGuard<'static, ()> {
-    ringmq_tests::serialize_tests()
-}
 
 /// Two replica sets and two gateways, with access control.
 fn cluster_with_gateways(settings: SeedSettings) -> ClusterBuilder {
@@ -259,7 +253,7 @@ fn run_on_cluster(
 /// promise: ack-is-durable, at-least-once, fifo, one-owner
 #[test]
 fn no_fault_of_any_server_costs_a_message_or_a_lock() {
-    let _serial = serialize_long_tests();
+    let _serial = serialize_tests();
     let first = rounds("RINGMQ_GATEWAY_SEED", DEFAULT_SEED, DEFAULT_SEED);
     let seeds: Vec<u64> = (first..first + rounds("RINGMQ_GATEWAY_RUNS", 2, 10)).collect();
     let length = Duration::from_secs(rounds("RINGMQ_GATEWAY_SECONDS", 20, 600));
@@ -307,7 +301,7 @@ fn assert_bug_detected(planted: SimulatedGatewayBug, is_detected: fn(&FaultRunVe
 
 #[test]
 fn the_checker_detects_planted_bugs() {
-    let _serial = serialize_long_tests();
+    let _serial = serialize_tests();
     assert_bug_detected(SimulatedGatewayBug::LocalLocks, |verdict| {
         !verdict.lock_overlaps.is_empty()
     });

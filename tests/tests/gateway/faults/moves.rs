@@ -6,8 +6,7 @@
 
 use super::session::{BROKERS, PASSWORD};
 use super::{
-    RECOVERY_TIMEOUT, cluster_with_gateways, required_messages, run_on_cluster,
-    serialize_long_tests, start_cluster,
+    RECOVERY_TIMEOUT, cluster_with_gateways, required_messages, run_on_cluster, start_cluster,
 };
 use ringmq::{Filter, MoveStage, Queue, TopicSpec};
 use ringmq_schema::frame::{Frame, read_table};
@@ -18,7 +17,7 @@ use ringmq_test_kit::{Cluster, TestServer, kill_together};
 use ringmq_test_support::settings::SeedSettings;
 use ringmq_tests::chaos::{self, ChaosTraffic};
 use ringmq_tests::mqtt::{MqttTestClient, Version};
-use ringmq_tests::{print_uncaptured, rounds};
+use ringmq_tests::{print_uncaptured, rounds, serialize_tests};
 use std::collections::{BTreeMap, VecDeque};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -223,7 +222,7 @@ impl<'a> QueueMoveFaultDriver<'a> {
 
 #[test]
 fn a_cluster_grows_and_shrinks_through_faults_and_loses_nothing() {
-    let _serial = serialize_long_tests();
+    let _serial = serialize_tests();
     let [a, b, spare] = REPLICA_SETS;
     let builder = cluster_with_gateways(SeedSettings::Tuned).proxies();
     let mut cluster = start_cluster(builder.broker_flags(&["--move-release=1s", "--max-moves=16"]));
