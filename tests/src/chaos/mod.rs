@@ -12,7 +12,7 @@ pub mod oracle;
 pub mod plan;
 mod traffic;
 
-use crate::elected::{back_up, replica};
+use crate::elected::{back_up, replica, wait_for_next_master};
 use crate::random::SeededRng;
 use crate::{FIRST_SET, corruption, elected_set};
 use oracle::{ChaosFindings, TrafficKind};
@@ -179,6 +179,11 @@ fn apply_faults(set: &Cluster, round: &ChaosRound, backup: PathBuf, observer: Ch
         eprintln!("[test] failover to replica-{to}: {result:?}");
     };
     for fault in &round.faults {
+        if let ChaosFault::LoseMasterOfSlowSlaves { stall_ms } = *fault {
+            lose_master_of_slow_slaves(set, Duration::from_millis(stall_ms));
+        }
+    }
+    for fault in &round.faults {
         match *fault {
             ChaosFault::Pause(server) => server.find(set).freeze(),
             ChaosFault::FailOver { to, ms_before_other_fault: Some(lead_ms) } => {
@@ -214,6 +219,17 @@ fn apply_faults(set: &Cluster, round: &ChaosRound, backup: PathBuf, observer: Ch
             fail_over(to);
         }
     }
+}
+
+fn lose_master_of_slow_slaves(set: &Cluster, stall: Duration) {
+    let master = set.wait_until_healed(FIRST_SET);
+    let slaves = || (0..3).filter(|it| *it != master).map(|it| replica(set, it));
+    slaves().for_each(TestServer::freeze);
+    sleep(stall);
+    replica(set, master).kill();
+    slaves().for_each(TestServer::spawn_or_thaw);
+    wait_for_next_master(set, master);
+    replica(set, master).spawn_or_thaw();
 }
 
 fn corrupt_replica(replica: &TestServer, corruption: DirectoryCorruption, backup: &Path) {

@@ -78,6 +78,11 @@ pub enum ChaosFault {
     WipeNameServers,
     /// This name server is killed, and gets the directory that it had when its quorum was new.
     RollBackNameServer(ChaosServer),
+    /// Before the other fault, both slaves stall and the master is killed. It returns after the failover.
+    LoseMasterOfSlowSlaves {
+        /// How long the slaves have stalled at the kill.
+        stall_ms: u64,
+    },
     /// An operator requests a failover.
     FailOver {
         /// This replica, or the next if it is the master already.
@@ -105,7 +110,7 @@ pub fn plan_rounds(mix: FaultMix, seed: u64, count: u64) -> Vec<ChaosRound> {
 
 impl ChaosRound {
     fn generate(mix: FaultMix, index: usize, random: &mut SeededRng) -> ChaosRound {
-        let mut kinds = [0, 1, 2, 3, 4, 5];
+        let mut kinds = [0, 1, 2, 3, 4, 5, 6];
         if mix == FaultMix::AnyTwoKinds {
             shuffle(&mut kinds, random);
         }
@@ -124,6 +129,7 @@ impl ChaosRound {
             2 => ChaosFault::Pause(*random.pick(&ChaosServer::ALL)),
             3 => ChaosFault::WipeNameServers,
             4 => ChaosFault::RollBackNameServer(ChaosServer::NAME_SERVERS[victim]),
+            5 => ChaosFault::LoseMasterOfSlowSlaves { stall_ms: random.between(200, 800) },
             _ => {
                 let lead_ms = random.percent(50).then(|| random.below(300));
                 ChaosFault::FailOver { to: victim, ms_before_other_fault: lead_ms }
@@ -169,7 +175,9 @@ impl ChaosRound {
             ChaosFault::Crash(servers) => servers.contains(server),
             ChaosFault::WipeNameServers => ChaosServer::NAME_SERVERS.contains(server),
             ChaosFault::RollBackNameServer(it) => it == server,
-            ChaosFault::Pause(_) | ChaosFault::FailOver { .. } => false,
+            ChaosFault::Pause(_)
+            | ChaosFault::LoseMasterOfSlowSlaves { .. }
+            | ChaosFault::FailOver { .. } => false,
         };
         let is_killed = |server: &ChaosServer| self.faults.iter().any(|fault| kills(fault, server));
         ChaosServer::ALL.into_iter().filter(is_killed).collect()
@@ -225,6 +233,9 @@ impl fmt::Display for ChaosFault {
             ChaosFault::Pause(server) => write!(f, "pause {server}"),
             ChaosFault::WipeNameServers => write!(f, "wipe the name servers"),
             ChaosFault::RollBackNameServer(server) => write!(f, "roll {server} back"),
+            ChaosFault::LoseMasterOfSlowSlaves { stall_ms } => {
+                write!(f, "stall the slaves for {stall_ms} ms and kill the master")
+            }
             ChaosFault::FailOver { to, ms_before_other_fault: None } => {
                 write!(f, "fail over to replica-{to} afterwards")
             }

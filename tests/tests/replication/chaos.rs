@@ -34,7 +34,7 @@ fn run_seeds(test: &str, mix: FaultMix, first: u64, count: u64) {
     let mut rounds_run = 0;
     let mut failed = 0;
     let mut acknowledged = 0;
-    let mut found = [0; 5];
+    let mut found = [0; 6];
     let mut excused = ExcuseCounts::default();
     for (seed, rounds_done) in (first..).zip((0..count).step_by(ROUNDS_PER_SEED as usize)) {
         let count = ROUNDS_PER_SEED.min(count - rounds_done);
@@ -110,7 +110,7 @@ fn one_lost_message_fails_a_round_of_an_async_master_that_stays() {
 #[test]
 fn a_seed_determines_its_rounds_and_every_server_returns() {
     let mut pairs = std::collections::HashSet::new();
-    for seed in 0..100 {
+    for seed in 0..200 {
         let all = plan::plan_rounds(FaultMix::AnyTwoKinds, seed, ROUNDS_PER_SEED);
         assert_eq!(all[..2], plan::plan_rounds(FaultMix::AnyTwoKinds, seed, 2));
         for round in all {
@@ -124,7 +124,7 @@ fn a_seed_determines_its_rounds_and_every_server_returns() {
             }
         }
     }
-    assert_eq!(pairs.len(), 6 * 5, "each kind of fault meets each other kind");
+    assert_eq!(pairs.len(), 7 * 6, "each kind of fault meets each other kind");
     let worst = plan::plan_rounds(FaultMix::CorruptionAndCrash, FIRST_SEED, 1).remove(0);
     assert!(
         matches!(worst.corruption(), Some((_, DirectoryCorruption::RollBack { .. }))),
