@@ -47,13 +47,15 @@ impl QueueConsumer {
     pub(super) fn join_group(self: &Arc<Self>) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             for subscription in &self.settings.subscriptions {
-                match self.routes.get(&subscription.topic).await {
-                    // The brokers create the retry topic when a member subscribes to it.
-                    Err(error)
-                        if error.kind() == ErrorKind::NotFound
-                            && self.is_retry_topic(&subscription.topic) => {}
-                    route => drop(route.map_err(|error| error.during("subscribe"))?),
-                }
+                let topic = &subscription.topic;
+                // The brokers create the retry topic when a member subscribes to it. So its route is
+                // only followed: name servers that have just started cannot yet say that it is new.
+                let route = if self.is_retry_topic(topic) {
+                    self.routes.get_until(topic, Instant::now() + self.rpc.timeout, |_| true).await
+                } else {
+                    self.routes.get(topic).await
+                };
+                route.map_err(|error| error.during("subscribe"))?;
             }
             self.record_group_start_offsets().await?;
             let brokers = self.subscribed_brokers();
