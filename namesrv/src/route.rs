@@ -237,8 +237,6 @@ struct BrokerTopicTable {
     version: u64,
     hash: u64,
     topics: HashMap<Arc<str>, BrokerTopic>,
-    /// Number of topics that the broker had before it started with another data directory.
-    lost_topic_count: u32,
 }
 
 /// Summary of a broker's table.
@@ -250,36 +248,12 @@ pub struct BrokerTableSummary<'a> {
     pub topic_count: usize,
     /// Version of the table.
     pub version: u64,
-    /// Number of topics that the broker had before it started with another data directory.
-    pub lost_topic_count: u32,
 }
 
 impl BrokerTopicTable {
     fn summary(&self) -> BrokerTableSummary<'_> {
-        let BrokerTopicTable { broker, version, topics, lost_topic_count: lost, .. } = self;
-        BrokerTableSummary {
-            broker,
-            topic_count: topics.len(),
-            version: *version,
-            lost_topic_count: *lost,
-        }
-    }
-
-    /// Returns how many topics of `before` were lost, not counting the reserved topics of consumer
-    /// groups.
-    fn count_topics_lost_since(&self, before: &BrokerTopicTable) -> u32 {
-        let ours = &self.broker;
-        let theirs = &before.broker;
-        if ours.incarnation == theirs.incarnation {
-            return before.lost_topic_count;
-        }
-        if ours.data_dir_id == theirs.data_dir_id
-            || ours.data_dir_id == 0
-            || theirs.data_dir_id == 0
-        {
-            return 0;
-        }
-        before.topics.keys().filter(|name| !names::is_reserved(name)).count() as u32
+        let BrokerTopicTable { broker, version, topics, .. } = self;
+        BrokerTableSummary { broker, topic_count: topics.len(), version: *version }
     }
 
     fn apply(&mut self, (name, topic): TopicUpdate) {
@@ -376,13 +350,7 @@ impl RouteTable {
             return Err(RouteError::TooMany { what, limit, key });
         }
         let broker = Arc::new(broker);
-        let table = BrokerTopicTable {
-            broker,
-            version,
-            hash: 0,
-            topics: HashMap::new(),
-            lost_topic_count: 0,
-        };
+        let table = BrokerTopicTable { broker, version, hash: 0, topics: HashMap::new() };
         let staged = PartialRegistration { table, announced_hash };
         self.sessions.entry(session).or_default().partial = Some(staged);
         self.extend_registration(session, topics)
@@ -485,9 +453,6 @@ impl RouteTable {
             self.online_broker(name, 0).filter(|it| it.1.log_standing != standing)?;
         let table = self.sessions.get_mut(&session)?.active_table.as_mut()?;
         Arc::make_mut(&mut table.broker).log_standing = standing;
-        if standing != LogStanding::Unconfirmed {
-            table.lost_topic_count = 0;
-        }
         let (broker, changed) =
             (table.broker.clone(), Vec::from_iter(table.topics.keys().cloned()));
         self.rebuild_snapshots(&changed, &broker);
@@ -612,6 +577,13 @@ impl RouteTable {
         self.offline.values().map(|OfflineBroker { table, since_ms }| (table.summary(), *since_ms))
     }
 
+    /// Returns how many topics an offline master had, without the reserved ones of consumer groups.
+    pub fn offline_user_topic_count(&self, name: &str) -> usize {
+        let offline = self.offline.get(&(name.to_owned(), 0));
+        let topics = offline.into_iter().flat_map(|offline| offline.table.topics.keys());
+        topics.filter(|topic| !names::is_reserved(topic)).count()
+    }
+
     fn check_superseded(&self, session: SessionId) -> Result<(), RouteError> {
         self.superseded_sessions.get(&session).map_or(Ok(()), |error| Err(error.clone()))
     }
@@ -650,7 +622,7 @@ impl RouteTable {
     fn commit_registration(
         &mut self,
         session: SessionId,
-        mut table: BrokerTopicTable,
+        table: BrokerTopicTable,
     ) -> Vec<Arc<str>> {
         let broker = table.broker.clone();
         let identity = (broker.name.clone(), broker.id);
@@ -663,9 +635,6 @@ impl RouteTable {
                 self.sessions.remove(&other).and_then(|registration| registration.active_table);
             let RegisteredBroker { name, id, address, .. } = (*broker).clone();
             self.superseded_sessions.insert(other, RouteError::Superseded { name, id, address });
-        }
-        if let Some(before) = before.as_ref().or(offline.as_ref().map(|offline| &offline.table)) {
-            table.lost_topic_count = table.count_topics_lost_since(before);
         }
         let mut changed = changed_topics(before.as_ref(), &table);
         if let Some(OfflineBroker { table: had, .. }) = offline {

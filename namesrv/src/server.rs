@@ -8,7 +8,7 @@
 //! - `run` owns every task, and ends them all before the thread ends.
 
 use crate::clock::wall_ms;
-use crate::cluster_file::{ClusterFile, RememberedCluster};
+use crate::cluster_file::ClusterFile;
 use crate::config::NamesrvConfig;
 use crate::connection::{NamesrvConnection, reject_connection};
 use crate::controller::{node, store};
@@ -210,7 +210,6 @@ struct RestoredService {
 
 struct LockedClusterFile {
     file: ClusterFile,
-    stored: RememberedCluster,
     /// The controller has its own lock on the directory.
     _lock: Option<std::fs::File>,
 }
@@ -230,8 +229,8 @@ fn restore_service(
     let mut open = || {
         let lock = controller.is_none().then(|| store::lock(directory)).transpose()?;
         let (file, stored) = ClusterFile::open(directory)?;
-        service.restore(stored.clone()).context("reading the stored users")?;
-        anyhow::Ok(LockedClusterFile { file, stored, _lock: lock })
+        service.restore(stored).context("reading the stored users")?;
+        anyhow::Ok(LockedClusterFile { file, _lock: lock })
     };
     let file =
         open().context("each name server needs a `data_dir` of its own that it can write")?;
@@ -240,7 +239,7 @@ fn restore_service(
 
 /// Writes the cluster's file after each change, and a last time when `stopped` ends.
 async fn store_changes(
-    mut locked: LockedClusterFile,
+    locked: LockedClusterFile,
     shared: Arc<NamesrvContext>,
     mut stopped: oneshot::Receiver<()>,
 ) {
@@ -255,17 +254,14 @@ async fn store_changes(
             () = tokio::time::sleep(STORE_BACKOFF), if has_failed => {}
         }
         let newest = shared.lock().service.take_cluster_to_store().or(unwritten.take());
-        let Some(cluster) = newest.filter(|it| *it != locked.stored) else { continue };
+        let Some(cluster) = newest else { continue };
         let (file, content) = (locked.file.clone(), cluster.clone());
         let written = tokio::task::spawn_blocking(move || file.write(&content)).await;
-        match written.map_err(anyhow::Error::from).flatten() {
-            Ok(()) => locked.stored = cluster,
-            Err(error) => {
-                if !has_failed {
-                    tracing::error!("the list of brokers and users is not stored: {error:#}");
-                }
-                unwritten = Some(cluster);
+        if let Err(error) = written.map_err(anyhow::Error::from).flatten() {
+            if !has_failed {
+                tracing::error!("the list of brokers and users is not stored: {error:#}");
             }
+            unwritten = Some(cluster);
         }
     }
 }
@@ -357,4 +353,93 @@ async fn run(
         storing.await?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::service::PeerSession;
+    use crate::users::PeerIdentity;
+    use ringmq_schema::build::FrameBuilder;
+    use ringmq_schema::frame::{self, ANY_SHARD};
+    use ringmq_schema::opcode::Opcode;
+    use ringmq_schema::route::{RegisterBroker, RegisterBrokerArgs};
+
+    fn register(service: &mut NamesrvService) {
+        let mut request = Vec::new();
+        FrameBuilder::new().request(
+            &mut request,
+            Opcode::RegisterBroker,
+            ANY_SHARD,
+            1,
+            &[],
+            |fbb| {
+                let args = RegisterBrokerArgs {
+                    cluster: Some(fbb.create_string("c")),
+                    broker: Some(fbb.create_string("a")),
+                    address: Some(fbb.create_string("127.0.0.1:1")),
+                    shards: 1,
+                    data: 7,
+                    ..RegisterBrokerArgs::default()
+                };
+                RegisterBroker::create(fbb, &args)
+            },
+        );
+        let mut peer = PeerSession {
+            session: 1,
+            hello_done: true,
+            features: 0,
+            cluster_filter: None,
+            identity: PeerIdentity::default(),
+        };
+        let frame = frame::parse(&request, u32::MAX).unwrap().unwrap();
+        service.handle(&mut peer, frame, ClockReading::default(), &mut Vec::new());
+    }
+
+    #[test]
+    fn a_failed_write_is_repeated_and_an_unchanged_registration_is_not_written() {
+        let mut runtime = tokio::runtime::Builder::new_current_thread();
+        let runtime = runtime.max_blocking_threads(1).enable_all().build().unwrap();
+        runtime.block_on(store_after_a_failed_write());
+    }
+
+    async fn store_after_a_failed_write() {
+        let directory = tempfile::tempdir().unwrap();
+        let data_dir = Some(directory.path().to_owned());
+        let config = NamesrvConfig { data_dir, ..NamesrvConfig::default() };
+        let peer_dialer = load_security_files(&config).unwrap().0;
+        let (service, file) = restore_service(&config, &peer_dialer, None).unwrap();
+        let state =
+            NamesrvState { service, wakers: SessionWakers::new(), cluster_changed: Arc::default() };
+        let shared = Arc::new(NamesrvContext {
+            config,
+            state: Mutex::new(state),
+            started: Instant::now(),
+            gateways: Arc::default(),
+            peer_dialer,
+            controller: None,
+        });
+        // A directory in place of the temporary file fails each write.
+        let obstacle = directory.path().join("cluster.new");
+        std::fs::create_dir(&obstacle).unwrap();
+        register(&mut shared.lock().service);
+        shared.lock().wake_subscribers();
+        let (_stop, stopped) = oneshot::channel();
+        let storing = tokio::spawn(store_changes(file.unwrap(), Arc::clone(&shared), stopped));
+        while shared.lock().service.has_unstored_changes() {
+            tokio::task::yield_now().await;
+        }
+        // The runtime has one thread for blocking calls, so this one follows the failed write.
+        tokio::task::spawn_blocking(move || std::fs::remove_dir(obstacle)).await.unwrap().unwrap();
+        let stored = async {
+            while !ClusterFile::open(directory.path()).unwrap().1.masters.contains_key("a") {
+                tokio::time::sleep(STORE_BACKOFF / 10).await;
+            }
+        };
+        tokio::time::timeout(STORE_BACKOFF * 60, stored).await.unwrap();
+        storing.abort();
+
+        register(&mut shared.lock().service);
+        assert!(!shared.lock().service.has_unstored_changes());
+    }
 }

@@ -16,7 +16,8 @@ use crate::controller::node::Controller;
 use crate::controller::requests::is_controller_opcode;
 use crate::liveness::SessionLiveness;
 use crate::route::{
-    BrokerTableSummary, RouteError, RouteTable, RouteTableLimits, SessionId, TopicRouteSnapshot,
+    BrokerTableSummary, LogStanding, RouteError, RouteTable, RouteTableLimits, SessionId,
+    TopicRouteSnapshot,
 };
 use crate::subscribe::RouteSubscriptions;
 use crate::unregistered_sets::UnregisteredMasters;
@@ -146,8 +147,8 @@ pub struct NamesrvService {
     users: UserRegistry,
     /// Knows the elected master of each replica set.
     controller: Option<Arc<Controller>>,
-    /// The cluster's file may be outdated.
-    has_unstored_changes: bool,
+    /// The number of changes that were handed to the writer of the cluster's file.
+    taken_change_count: u64,
     /// Counters for metrics.
     pub counters: NamesrvCounters,
 }
@@ -170,7 +171,7 @@ impl NamesrvService {
             builder: FrameBuilder::new(),
             users: UserRegistry::new(config.access, Authenticator::default()),
             controller: None,
-            has_unstored_changes: false,
+            taken_change_count: 0,
             counters: NamesrvCounters::default(),
             instance,
             first_registration_ms: None,
@@ -273,6 +274,7 @@ impl NamesrvService {
         self.subscriptions.remove(session);
         self.users.remove_session(session);
         self.liveness.remove(session);
+        self.masterless_sets.unconfirmed.remove(&session);
         let changed = self.table.mark_session_offline(session, now.mono_ms);
         self.notify_subscribers(&changed);
     }
@@ -281,6 +283,7 @@ impl NamesrvService {
     pub fn expire_brokers(&mut self, now: ClockReading) {
         let last_seen_ms = now.mono_ms.saturating_sub(self.config.expiry.as_millis() as u64);
         for session in self.liveness.remove_expired(now.mono_ms) {
+            self.masterless_sets.unconfirmed.remove(&session);
             let changed = self.table.mark_session_offline(session, last_seen_ms);
             self.counters.expired_brokers += 1;
             let topics = changed.len();
@@ -297,9 +300,7 @@ impl NamesrvService {
         if let Some(until_ms) = remember_ms.and_then(|ms| now.mono_ms.checked_sub(ms)) {
             let changed = self.table.expire_offline(until_ms);
             self.notify_subscribers(&changed);
-            let remembered = &mut self.masterless_sets.remembered;
-            let expired = remembered.extract_if(.., |name, _| self.table.master(name).is_none());
-            self.has_unstored_changes |= expired.count() > 0;
+            self.masterless_sets.expire(&self.table);
         }
     }
 
@@ -370,8 +371,8 @@ impl NamesrvService {
                     Opcode::BrokerChanges => self.handle_changes(peer.session, frame),
                     _ => self.handle_heartbeat(peer.session, frame, now),
                 }?;
-                self.first_registration_ms.get_or_insert(now.mono_ms);
                 if let Some(name) = self.table.broker(peer.session).map(|it| it.name.clone()) {
+                    self.first_registration_ms.get_or_insert(now.mono_ms);
                     self.review_master_log(&name, now);
                 }
                 self.notify_subscribers(&outcome.changed_topics);
@@ -409,7 +410,6 @@ impl NamesrvService {
             }
             Opcode::ShareUsers => {
                 let request = decode_large_table::<ShareUsers>(frame, opcode)?;
-                self.has_unstored_changes = true;
                 // Revoked sessions get no more routes, and an error on their next request.
                 self.users
                     .merge_and_list_revoked(&request)?
@@ -586,16 +586,22 @@ impl NamesrvService {
             broker,
             topic_count: 0,
             version: 0,
-            lost_topic_count: 0,
         });
         // Unregistered masters have been missing since this name server started.
         let offline = offline.chain(unregistered.map(|registered| (registered, now.mono_ms)));
         let is_shown = |(it, _): &(BrokerTableSummary<'_>, u64)| {
             it.broker.is_in_cluster(peer.cluster_filter.as_deref())
         };
+        let connected = connected.filter(is_shown).map(|(it, idle_ms)| {
+            (it, idle_ms, (it.broker.log_standing == LogStanding::Unconfirmed).then_some(0))
+        });
+        let offline: Vec<_> = offline
+            .filter(is_shown)
+            .map(|(it, idle_ms)| (it, idle_ms, self.topics_lost_by_unconfirmed(it.broker)))
+            .collect();
         self.builder.response(out, code, correlation, 0, |fbb| {
-            let brokers = Some(wire::encode_brokers(fbb, connected.filter(is_shown)));
-            let offline = Some(wire::encode_brokers(fbb, offline.filter(is_shown)));
+            let brokers = Some(wire::encode_brokers(fbb, connected));
+            let offline = Some(wire::encode_brokers(fbb, offline.into_iter()));
             let logs = self.logs.known.write(fbb);
             QueryClusterAnswer::create(
                 fbb,
@@ -627,12 +633,9 @@ impl NamesrvService {
             );
             return reject(Status::BadRequest, message);
         }
-        // A broker with another log may wait for the name, although no master is remembered.
-        let was_taken = id == 0 && self.logs.known.get(name).is_some_and(|known| known.log != 0);
-        if id == 0 {
-            self.logs.decide(name, 0, now);
-        }
-        if !self.forget_offline(name, id) && !was_taken {
+        let was_known =
+            if id == 0 { self.free_name(name, now) } else { self.forget_offline(name, id) };
+        if !was_known {
             return reject(Status::NotFound, format!("no broker {name} (id {id}) is offline"));
         }
         tracing::info!(broker = name, id, "a broker was forgotten on request");

@@ -1,15 +1,15 @@
 //! Replica sets whose topics a name server does not know: it learns topics from masters only.
 //!
-//! A replica set is *unregistered* if the name server remembers it, or the controller or a connected
-//! slave names it, and the route table has no master of it, connected or offline. That is so after a
-//! restart of the name server, until the replica set has a master.
+//! A replica set is *unregistered* if the name server remembers it, or the controller, a connected
+//! slave or an unconfirmed master names it, and the route table has no master of it, connected or
+//! offline. That is so after a restart of the name server, until the replica set has a master.
 //!
 //! Invariant: a replica set whose master left permanently, or that an operator removed, does not
 //! count as unregistered.
 
 use crate::controller::admission::cluster_of;
 use crate::controller::node::Controller;
-use crate::route::{LogStanding, RegisteredBroker, RouteTable};
+use crate::route::{LogStanding, RegisteredBroker, RouteTable, SessionId};
 use ringmq_rules::replica_set::ReplicaSetState;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,12 +25,34 @@ pub(crate) struct RememberedMaster {
 #[derive(Debug, Default)]
 pub(crate) struct UnregisteredMasters {
     /// Every replica set that has had a master here, also before a restart.
-    pub(crate) remembered: BTreeMap<String, RememberedMaster>,
+    remembered: BTreeMap<String, RememberedMaster>,
+    /// How often `remembered` has changed.
+    change_count: u64,
     /// Replica sets that clients must not wait for.
     retired_replica_sets: BTreeSet<String>,
+    /// The masters that run with another log than the known one, and so do not register.
+    pub(crate) unconfirmed: BTreeMap<SessionId, RegisteredBroker>,
 }
 
 impl UnregisteredMasters {
+    /// Starts with what was stored.
+    pub(crate) fn new(remembered: BTreeMap<String, RememberedMaster>) -> UnregisteredMasters {
+        UnregisteredMasters { remembered, ..UnregisteredMasters::default() }
+    }
+
+    pub(crate) fn remembered(&self) -> &BTreeMap<String, RememberedMaster> {
+        &self.remembered
+    }
+
+    pub(crate) fn change_count(&self) -> u64 {
+        self.change_count
+    }
+
+    /// Returns the master that runs under this name with another log.
+    pub(crate) fn unconfirmed_master(&self, name: &str) -> Option<&RegisteredBroker> {
+        self.unconfirmed.values().find(|master| master.name == name)
+    }
+
     /// Returns a placeholder for the master of each unregistered replica set, sorted by name. It
     /// has no shards.
     pub(crate) fn placeholder_masters(
@@ -38,9 +60,26 @@ impl UnregisteredMasters {
         table: &RouteTable,
         controller: Option<&Controller>,
     ) -> Vec<RegisteredBroker> {
-        let mut sets = self.sets_without_master(table, controller);
-        sets.retain(|name, _| !self.retired_replica_sets.contains(name));
-        sets.into_values().collect()
+        let connected = table.brokers().map(|(registered, _)| registered.broker);
+        let running = connected.chain(self.unconfirmed.values()).map(|broker| &broker.name);
+        let mut names: BTreeSet<String> = running.chain(self.remembered.keys()).cloned().collect();
+        if let Some(controller) = controller {
+            controller.with_table(|known| names.extend(known.sets.keys().cloned()));
+        }
+        names.iter().filter_map(|name| self.placeholder_master(name, table, controller)).collect()
+    }
+
+    /// Returns a placeholder for the master of this replica set, if that is unregistered.
+    pub(crate) fn placeholder_master(
+        &self,
+        name: &str,
+        table: &RouteTable,
+        controller: Option<&Controller>,
+    ) -> Option<RegisteredBroker> {
+        if self.retired_replica_sets.contains(name) {
+            return None;
+        }
+        self.missing_master(name, table, controller)
     }
 
     /// Stops waiting for a replica set that has no master in the table. Returns whether it counted
@@ -51,51 +90,61 @@ impl UnregisteredMasters {
         table: &RouteTable,
         controller: Option<&Controller>,
     ) -> bool {
-        let sets = self.sets_without_master(table, controller);
-        self.remembered.remove(name);
+        let was_awaited = self.placeholder_master(name, table, controller).is_some();
+        self.change_count += u64::from(self.remembered.remove(name).is_some());
+        self.unconfirmed.retain(|_, master| master.name != name);
+        let mut retired = std::mem::take(&mut self.retired_replica_sets);
+        retired.insert(name.to_owned());
         // promise: bounded
-        self.retired_replica_sets.retain(|name| sets.contains_key(name));
-        sets.contains_key(name) && self.retired_replica_sets.insert(name.to_owned())
+        retired.retain(|name| self.missing_master(name, table, controller).is_some());
+        self.retired_replica_sets = retired;
+        was_awaited
+    }
+
+    /// Forgets the replica sets that have no master in the table, for `remember_brokers`.
+    pub(crate) fn expire(&mut self, table: &RouteTable) {
+        let expired = self.remembered.extract_if(.., |name, _| table.master(name).is_none());
+        self.change_count += expired.count() as u64;
     }
 
     /// Records that a master has registered. `limit` is the number of replica sets to remember.
     pub(crate) fn mark_registered(&mut self, master: &RegisteredBroker, limit: usize) {
         let RegisteredBroker { name, cluster, address, .. } = master.clone();
         self.retired_replica_sets.remove(&name);
+        let master = RememberedMaster { cluster, address };
         // promise: bounded
-        if self.remembered.len() < limit || self.remembered.contains_key(&name) {
-            self.remembered.insert(name, RememberedMaster { cluster, address });
+        let fits = self.remembered.len() < limit || self.remembered.contains_key(&name);
+        if fits && self.remembered.get(&name) != Some(&master) {
+            self.remembered.insert(name, master);
+            self.change_count += 1;
         }
     }
 
-    fn sets_without_master(
+    /// Like [`UnregisteredMasters::placeholder_master`], also for a retired replica set.
+    fn missing_master(
         &self,
+        name: &str,
         table: &RouteTable,
         controller: Option<&Controller>,
-    ) -> BTreeMap<String, RegisteredBroker> {
-        let mut sets = BTreeMap::new();
-        let mut add = |name: &str, cluster: &str, address: &str| {
-            if table.master(name).is_none() {
-                sets.entry(name.to_owned()).or_insert_with(|| placeholder(name, cluster, address));
-            }
+    ) -> Option<RegisteredBroker> {
+        if table.master(name).is_some() {
+            return None;
+        }
+        let like = |broker: &RegisteredBroker| placeholder(name, &broker.cluster, &broker.address);
+        let by_controller = || {
+            controller?.with_table(|known| {
+                let set = &known.sets.get(name)?.set;
+                Some(placeholder(name, cluster_of(set).unwrap_or_default(), last_address(set)?))
+            })
         };
-        if let Some(controller) = controller {
-            controller.with_table(|known| {
-                for (name, entry) in &known.sets {
-                    if let Some(address) = last_address(&entry.set) {
-                        add(name, cluster_of(&entry.set).unwrap_or_default(), address);
-                    }
-                }
-            });
-        }
-        let connected = table.brokers().map(|(registered, _)| registered.broker);
-        for slave in connected.filter(|broker| broker.id > 0) {
-            add(&slave.name, &slave.cluster, &slave.address);
-        }
-        for (name, master) in &self.remembered {
-            add(name, &master.cluster, &master.address);
-        }
-        sets
+        let by_slave = || {
+            let mut connected = table.brokers().map(|(registered, _)| registered.broker);
+            connected.find(|broker| broker.name == name).map(like)
+        };
+        let by_memory =
+            || self.remembered.get(name).map(|it| placeholder(name, &it.cluster, &it.address));
+        let running = self.unconfirmed_master(name).map(like);
+        running.or_else(by_controller).or_else(by_slave).or_else(by_memory)
     }
 }
 

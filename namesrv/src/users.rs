@@ -119,6 +119,8 @@ pub(crate) struct UserRegistry {
     authenticator: Authenticator,
     /// By name, deleted users included.
     definitions: BTreeMap<String, UserDefinition>,
+    /// How often `definitions` has changed since the start.
+    change_count: u64,
     /// A broker has reported all of its users.
     has_all_users: bool,
     /// Who authenticated on which connection.
@@ -133,6 +135,7 @@ impl UserRegistry {
             is_access_control_on: is_on,
             authenticator: guard,
             definitions,
+            change_count: 0,
             has_all_users: false,
             user_by_session: sessions,
         }
@@ -144,6 +147,10 @@ impl UserRegistry {
 
     fn is_empty(&self) -> bool {
         !self.has_all_users || self.definitions.values().all(|known| known.user.is_none())
+    }
+
+    pub(crate) fn change_count(&self) -> u64 {
+        self.change_count
     }
 
     /// Returns each user as a `UserChange` table. Without access control anybody could have reported
@@ -206,6 +213,9 @@ impl UserRegistry {
             let known = self.definitions.get(name);
             let merged = known.map_or(Some(theirs.clone()), |known| known.merged(name, &theirs));
             let merged = merged.ok_or_else(|| bad_user(user::UserError::Malformed))?;
+            if known == Some(&merged) {
+                continue;
+            }
             if known.is_none() {
                 self.make_space()?;
             }
@@ -215,6 +225,7 @@ impl UserRegistry {
                 revoked.extend(of_user.map(|(session, _)| *session));
             }
             self.definitions.insert(name.to_owned(), merged);
+            self.change_count += 1;
         }
         self.has_all_users |= request.complete();
         Ok(revoked)
@@ -394,5 +405,45 @@ impl UserRegistry {
 
     pub(crate) fn remove_session(&mut self, session: SessionId) {
         self.user_by_session.remove(&session);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ringmq_schema::access::ShareUsersArgs;
+
+    fn report_deletion(users: &mut UserRegistry, name: &str, changed: u64) {
+        let fbb = &mut FlatBufferBuilder::new();
+        let deleted = Some(fbb.create_string(name));
+        let args = UserChangeArgs { user: None, deleted, changed, entries: None };
+        let change = UserChange::create(fbb, &args);
+        let changes = Some(fbb.create_vector(&[change]));
+        let table = ShareUsers::create(fbb, &ShareUsersArgs { users: changes, complete: true });
+        fbb.finish_minimal(table);
+        let request = frame::read_table::<ShareUsers<'_>>(fbb.finished_data()).unwrap();
+        users.merge_and_list_revoked(&request).unwrap();
+    }
+
+    #[test]
+    fn the_oldest_deletion_makes_space_for_another_user() {
+        let mut users = UserRegistry::new(true, Authenticator::default());
+        // The oldest deletion is neither the first by name nor the first that was reported.
+        for number in 0..USERS_MAX {
+            report_deletion(&mut users, &format!("user-{number}"), if number == 7 { 1 } else { 2 });
+        }
+        assert_eq!(users.definitions.len(), USERS_MAX);
+        report_deletion(&mut users, "another", 3);
+        assert_eq!(users.definitions.len(), USERS_MAX);
+        assert!(users.definitions.contains_key("another"));
+        assert!(!users.definitions.contains_key("user-7"));
+    }
+
+    #[test]
+    fn a_change_that_is_reported_again_is_not_stored_again() {
+        let mut users = UserRegistry::new(true, Authenticator::default());
+        report_deletion(&mut users, "ann", 1);
+        report_deletion(&mut users, "ann", 1);
+        assert_eq!(users.change_count(), 1);
     }
 }

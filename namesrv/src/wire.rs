@@ -201,35 +201,30 @@ fn encode_hosts<'a>(
     fbb.create_vector(&list)
 }
 
-/// Builds the list of brokers, each with the time since it was last seen, in ms.
+/// Builds the list of brokers. Each comes with the time since it was last seen, in ms, and if it is
+/// unconfirmed, with the number of topics that it is missing.
 pub fn encode_brokers<'a, 'b>(
     fbb: &mut FlatBufferBuilder<'a>,
-    brokers: impl Iterator<Item = (BrokerTableSummary<'b>, u64)>,
+    brokers: impl Iterator<Item = (BrokerTableSummary<'b>, u64, Option<u32>)>,
 ) -> TableVectorOffset<'a, BrokerEntry<'a>> {
-    let list: Vec<_> = brokers
-        .map(
-            |(
-                BrokerTableSummary { broker, topic_count: topics, version, lost_topic_count: lost },
-                idle_ms,
-            )| {
-                let args = BrokerEntryArgs {
-                    cluster: Some(fbb.create_string(&broker.cluster)),
-                    broker: Some(fbb.create_string(&broker.name)),
-                    broker_id: broker.id,
-                    address: Some(fbb.create_string(&broker.address)),
-                    instance: broker.incarnation,
-                    shards: broker.shards,
-                    topics: topics as u32,
-                    version,
-                    idle_ms,
-                    lost_topics: lost,
-                    features: broker.features,
-                    unconfirmed: broker.log_standing == LogStanding::Unconfirmed,
-                    had_other_log: broker.log_standing == LogStanding::Returned,
-                };
-                BrokerEntry::create(fbb, &args)
-            },
-        )
-        .collect();
+    let mut list = Vec::new();
+    for (BrokerTableSummary { broker, topic_count, version }, idle_ms, lost_topics) in brokers {
+        let args = BrokerEntryArgs {
+            cluster: Some(fbb.create_string(&broker.cluster)),
+            broker: Some(fbb.create_string(&broker.name)),
+            broker_id: broker.id,
+            address: Some(fbb.create_string(&broker.address)),
+            instance: broker.incarnation,
+            shards: broker.shards,
+            topics: topic_count as u32,
+            version,
+            idle_ms,
+            lost_topics: lost_topics.unwrap_or(0),
+            features: broker.features,
+            unconfirmed: lost_topics.is_some(),
+            had_other_log: broker.log_standing == LogStanding::Returned,
+        };
+        list.push(BrokerEntry::create(fbb, &args));
+    }
     fbb.create_vector(&list)
 }

@@ -2,7 +2,7 @@
 #![cfg(target_os = "linux")]
 #![allow(clippy::unwrap_used)] // A test says what went wrong by panicking.
 
-use crate::peer::{NamesrvTestClient, ReceivedFrame, config, start};
+use crate::peer::{NamesrvTestClient, ReceivedFrame, config, start, topic};
 use crate::quorum::broker::{FakeBrokerState, broker_state, register_and_wait};
 use crate::quorum::client::ControllerTestClient;
 use crate::quorum::wait_until;
@@ -67,6 +67,56 @@ fn a_replica_set_without_a_master_is_listed_as_offline_until_it_is_forgotten() {
         UnregisterBroker::create(fbb, &UnregisterBrokerArgs { for_good: true })
     });
     assert_eq!(offline(&mut client), [], "nobody waits for a master that was drained");
+    server.stop().unwrap();
+}
+
+#[test]
+fn a_master_with_another_directory_is_listed_as_unconfirmed_while_it_runs() {
+    let server = start(config());
+    let [mut own, mut empty, mut client] = [(); 3].map(|()| NamesrvTestClient::new(&server));
+    let offline = |client: &mut NamesrvTestClient| -> Vec<(bool, u32)> {
+        let response = client
+            .call(Opcode::QueryCluster, |fbb| QueryCluster::create(fbb, &QueryClusterArgs {}));
+        let listed = frame::read_table::<QueryClusterAnswer>(&response.table).unwrap();
+        assert!(listed.brokers().unwrap().is_empty());
+        listed.away().into_iter().flatten().map(|it| (it.unconfirmed(), it.lost_topics())).collect()
+    };
+    let heartbeat = |peer: &mut NamesrvTestClient, address: &str| {
+        let response = peer.call(Opcode::BrokerHeartbeat, |fbb| {
+            let args = RegisterBrokerArgs {
+                cluster: Some(fbb.create_string("test")),
+                broker: Some(fbb.create_string("s")),
+                address: Some(fbb.create_string(address)),
+                shards: 1,
+                ..Default::default()
+            };
+            let unconfirmed = Some(RegisterBroker::create(fbb, &args));
+            BrokerHeartbeat::create(fbb, &BrokerHeartbeatArgs { unconfirmed, ..Default::default() })
+        });
+        response.status
+    };
+    let leave = |peer: &mut NamesrvTestClient| {
+        peer.call(Opcode::UnregisterBroker, |fbb| {
+            UnregisterBroker::create(fbb, &UnregisterBrokerArgs { for_good: false })
+        })
+    };
+    own.data_dir_id = 7;
+    own.register("s", 1, &[topic("orders", 1), topic("%RETRY%g", 2)]);
+    leave(&mut own);
+    assert_eq!(heartbeat(&mut empty, "no port"), Status::BadRequest);
+    assert_eq!(offline(&mut client), [(false, 0)]);
+    assert_eq!(heartbeat(&mut own, "127.0.0.1:1"), Status::Ok);
+    assert_eq!(offline(&mut client), [(true, 1)]);
+    drop(own);
+    wait_until("it is only offline", || (offline(&mut client) == [(false, 0)]).then_some(()));
+
+    heartbeat(&mut empty, "127.0.0.1:1");
+    client.call(Opcode::ForgetBroker, |fbb| {
+        let broker = Some(fbb.create_string("s"));
+        ForgetBroker::create(fbb, &ForgetBrokerArgs { broker, broker_id: 0, other_logs: false })
+    });
+    heartbeat(&mut empty, "127.0.0.1:1");
+    assert_eq!(offline(&mut client), [], "a heartbeat does not undo `forget`");
     server.stop().unwrap();
 }
 

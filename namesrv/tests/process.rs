@@ -83,6 +83,22 @@ fn with_an_empty_data_dir_setting_nothing_is_written() {
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
 }
 
+#[cfg(unix)]
+#[test]
+fn other_users_of_the_host_cannot_read_the_stored_users() {
+    use std::os::unix::fs::PermissionsExt as _;
+    let dir = tempfile::tempdir().unwrap();
+    let (server, line) = NamesrvProcess::start(
+        Command::new(BINARY).args(["--listen", "127.0.0.1:0"]).current_dir(dir.path()),
+    );
+    assert!(line.starts_with("ready namesrv"), "{line}");
+    for path in ["ringmq-namesrv-data", "ringmq-namesrv-data/cluster"] {
+        let mode = std::fs::metadata(dir.path().join(path)).unwrap().permissions().mode();
+        assert_eq!(mode & 0o007, 0, "{path} has the mode {mode:o}");
+    }
+    assert_eq!(server.terminate(), Some(0));
+}
+
 #[test]
 fn settings_are_printed_and_errors_name_their_cause() {
     let file = tempfile::NamedTempFile::new().unwrap();

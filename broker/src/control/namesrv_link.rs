@@ -4,7 +4,8 @@
 //! - a name server with several names or addresses has one link, because it accepts a broker on one
 //!   connection only;
 //! - name servers are independent: none waits for another, and a master waits only for the first;
-//! - a master whose name is known by another data directory is not registered;
+//! - a master whose name is known by another data directory is not registered, and says so in
+//!   its heartbeats;
 //! - every wait for a name server has a timeout, after which the broker reconnects with backoff;
 //! - without name servers, changes from the executors are dropped here, so that they do not pile
 //!   up.
@@ -451,7 +452,9 @@ impl NamesrvLink<'_> {
                     if last_read.elapsed() >= SILENCE_TIMEOUT {
                         bail!("no response for {SILENCE_TIMEOUT:?}");
                     }
-                    session.heartbeat(&self.links.state().topics, &mut out);
+                    let links = self.links;
+                    let is_unconfirmed = links.shared.is_unconfirmed();
+                    session.heartbeat(&links.config, is_unconfirmed, &links.state().topics, &mut out);
                 }
                 read = stream.read_buf(&mut input) => {
                     if read.context("reading")? == 0 {

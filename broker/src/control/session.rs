@@ -174,8 +174,15 @@ impl NamesrvSession {
         });
     }
 
-    /// Appends a heartbeat, which is due each second.
-    pub(super) fn heartbeat(&mut self, topics: &RegisteredTopics, out: &mut Vec<u8>) {
+    /// Appends a heartbeat, which is due each second. An unconfirmed master names itself in it, so
+    /// that operators learn why it is not registered.
+    pub(super) fn heartbeat(
+        &mut self,
+        config: &ControlPlaneConfig,
+        is_unconfirmed: bool,
+        topics: &RegisteredTopics,
+        out: &mut Vec<u8>,
+    ) {
         self.broker_query_countdown = self.broker_query_countdown.saturating_sub(1);
         match self.registration {
             Some(sent) if sent.next_change_sequence == topics.next_sequence() => {
@@ -183,7 +190,18 @@ impl NamesrvSession {
                 let logs = std::mem::take(&mut self.logs_to_share);
                 self.request(out, Opcode::BrokerHeartbeat, |fbb| {
                     let logs = logs.write(fbb);
-                    BrokerHeartbeat::create(fbb, &BrokerHeartbeatArgs { version, hash, logs })
+                    let args = BrokerHeartbeatArgs { version, hash, logs, unconfirmed: None };
+                    BrokerHeartbeat::create(fbb, &args)
+                });
+            }
+            None if is_unconfirmed && self.is_established() => {
+                let logs = std::mem::take(&mut self.logs_to_share);
+                self.request(out, Opcode::BrokerHeartbeat, |fbb| {
+                    let identity = encode_identity(fbb, config);
+                    let unconfirmed = Some(RegisterBroker::create(fbb, &identity));
+                    let logs = logs.write(fbb);
+                    let args = BrokerHeartbeatArgs { version: 0, hash: 0, logs, unconfirmed };
+                    BrokerHeartbeat::create(fbb, &args)
                 });
             }
             _ if self.is_established() => {
@@ -236,6 +254,10 @@ impl NamesrvSession {
                 let correlation = frame.header.correlation.get();
                 let is_current =
                     self.registration.is_some_and(|sent| correlation >= sent.first_correlation);
+                // The heartbeat of an unconfirmed master does not make the name server list it.
+                if opcode == Opcode::BrokerHeartbeat && !is_current {
+                    return Ok(NamesrvEvent::Nothing);
+                }
                 if response.need_full() && is_current {
                     self.registration = None;
                 }
@@ -308,26 +330,10 @@ impl NamesrvSession {
         // The list has what the name server now knows of this broker's log.
         self.broker_query_countdown = 0;
         self.request(out, Opcode::RegisterBroker, |fbb| {
-            let cluster = Some(fbb.create_string(&config.cluster));
-            let broker = Some(fbb.create_string(&config.broker));
-            let address = Some(fbb.create_string(&config.advertise));
+            let identity = encode_identity(fbb, config);
             let topics = Some(encode_registrations(fbb, first));
-            let broker_id = config.broker_id;
-            let instance = config.incarnation_id;
-            let shards = config.shards;
-            let args = RegisterBrokerArgs {
-                cluster,
-                broker,
-                broker_id,
-                address,
-                instance,
-                shards,
-                version,
-                hash,
-                topics,
-                data: config.data_dir_id,
-                logs: logs.write(fbb),
-            };
+            let logs = logs.write(fbb);
+            let args = RegisterBrokerArgs { version, hash, topics, logs, ..identity };
             RegisterBroker::create(fbb, &args)
         });
         for rest in frames {
@@ -384,6 +390,23 @@ impl NamesrvSession {
     ) {
         self.correlation += 1;
         self.builder.request(out, opcode, ANY_SHARD, self.correlation, &[], build);
+    }
+}
+
+/// Returns the fields of a registration that say who the broker is.
+fn encode_identity(
+    fbb: &mut FlatBufferBuilder<'static>,
+    config: &ControlPlaneConfig,
+) -> RegisterBrokerArgs<'static> {
+    RegisterBrokerArgs {
+        cluster: Some(fbb.create_string(&config.cluster)),
+        broker: Some(fbb.create_string(&config.broker)),
+        broker_id: config.broker_id,
+        address: Some(fbb.create_string(&config.advertise)),
+        instance: config.incarnation_id,
+        shards: config.shards,
+        data: config.data_dir_id,
+        ..RegisterBrokerArgs::default()
     }
 }
 

@@ -84,7 +84,9 @@ impl Admin {
                 for broker in table.away().into_iter().flatten() {
                     // A name server that has seen the broker knows more than one that has only a
                     // placeholder for it.
-                    let order = |b: &BrokerStatus| (b.shards > 0, std::cmp::Reverse(b.idle));
+                    let order = |b: &BrokerStatus| {
+                        (b.shards > 0, b.is_unconfirmed, std::cmp::Reverse(b.idle))
+                    };
                     insert_if_greater(&mut offline, read_broker(&broker), order);
                 }
             }

@@ -27,8 +27,10 @@ pub struct BrokerStatus {
     /// If not 0, the broker returned with another data directory than before, and is missing the
     /// messages of this many topics.
     pub topics_lost: u32,
-    /// This master has another data directory than the cluster knows under its name. Until it is
-    /// [confirmed](crate::Admin::confirm_broker), it gets only writes that no other broker can take.
+    /// This master has another data directory than the cluster knows under its name. It counts as
+    /// [offline](crate::Admin::brokers_away) until its name is [forgotten](crate::Admin::forget_broker).
+    /// One that the controller has elected is online, and gets no writes until it is
+    /// [confirmed](crate::Admin::confirm_broker).
     pub is_unconfirmed: bool,
     /// This master has the known data directory, but has run with another one meanwhile. Messages
     /// that it acknowledged then are only there.

@@ -228,27 +228,6 @@ fn an_offline_broker_is_remembered_until_it_returns_or_expires() {
 }
 
 #[test]
-fn a_broker_with_another_data_directory_has_lost_its_topics() {
-    let mut table = RouteTable::new(0, LIMITS);
-    let topics = [("x", topic(1, 1)), ("%RETRY%g", topic(2, 1))];
-    register_and_list_changed(&mut table, 1, broker("a", 1), &topics);
-    table.mark_session_offline(1, 0);
-    let lost =
-        |table: &RouteTable| table.brokers().map(|(a, _)| a.lost_topic_count).collect::<Vec<_>>();
-    register_and_list_changed(&mut table, 2, broker("a", 2), &topics);
-    assert_eq!(lost(&table), [0]);
-    table.mark_session_offline(2, 0);
-    let empty = |instance| RegisteredBroker { data_dir_id: 8, ..broker("a", instance) };
-    register_and_list_changed(&mut table, 3, empty(3), &[]);
-    assert_eq!(lost(&table), [1]);
-    // The count stays until the broker restarts, whatever happens to its connection.
-    register_and_list_changed(&mut table, 4, empty(3), &[]);
-    assert_eq!(lost(&table), [1]);
-    register_and_list_changed(&mut table, 5, empty(4), &[]);
-    assert_eq!(lost(&table), [0]);
-}
-
-#[test]
 fn a_deleted_topic_is_not_reported_as_offline() {
     let mut table = RouteTable::new(0, LIMITS);
     let x = || ("x", topic(1, 1));

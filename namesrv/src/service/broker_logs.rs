@@ -2,7 +2,8 @@
 //!
 //! A master with another log, as after a start without its disk, is *unconfirmed*: what it stores is
 //! gone when the right disk returns. A broker reads the known logs before it registers, and does not
-//! register with another log. So only one that was told too late, or was elected, is unconfirmed.
+//! register with another log: it only says in its heartbeats that it runs. So a registered master is
+//! unconfirmed only if it was told too late, or was elected.
 //!
 //! Invariants:
 //! - the standing of every connected master follows from the known logs, after each change of either;
@@ -10,7 +11,7 @@
 //! - every registered broker is told of each change, and tells name servers that have missed it.
 
 use super::{ClockReading, NamesrvRequestError, NamesrvService, reject};
-use crate::route::{LogStanding, SessionId};
+use crate::route::{LogStanding, RegisteredBroker, SessionId};
 use ringmq_schema::error::Status;
 use ringmq_schema::known_logs::{KnownLog, KnownLogs, log_of_data_dir};
 use std::collections::BTreeSet;
@@ -19,8 +20,10 @@ use std::collections::BTreeSet;
 #[derive(Debug, Default)]
 pub(super) struct BrokerLogs {
     pub(super) known: KnownLogs,
-    /// Whether `known` has changed during this request.
-    has_changed: bool,
+    /// How often `known` has changed.
+    pub(super) change_count: u64,
+    /// `change_count` when the brokers were last told.
+    announced_change_count: u64,
     /// The brokers that are yet to be told of a change.
     pub(super) untold: BTreeSet<SessionId>,
 }
@@ -28,7 +31,7 @@ pub(super) struct BrokerLogs {
 impl BrokerLogs {
     /// Records that a master with this log is connected.
     fn observe(&mut self, name: &str, log: u64, now: ClockReading) -> LogStanding {
-        self.has_changed |= self.known.observe(name, log, now.wall_ms);
+        self.change_count += u64::from(self.known.observe(name, log, now.wall_ms));
         let Some(known) = self.known.get(name) else { return LogStanding::Known };
         match known {
             _ if known.log != log => LogStanding::Unconfirmed,
@@ -42,8 +45,8 @@ impl BrokerLogs {
         let Some(known) = self.known.get(name) else { return };
         let seen_ms = now.wall_ms.unsigned_abs();
         let decided_ms = seen_ms.max(known.decided_ms.saturating_add(1));
-        self.has_changed |=
-            self.known.merge(name, KnownLog { log, decided_ms, seen_ms, other_log: 0 });
+        let decision = KnownLog { log, decided_ms, seen_ms, other_log: 0 };
+        self.change_count += u64::from(self.known.merge(name, decision));
     }
 }
 
@@ -51,13 +54,13 @@ impl NamesrvService {
     /// Adds what a broker has stored, and updates the standing of the masters that it names.
     pub(super) fn merge_known_logs(&mut self, theirs: &KnownLogs, now: ClockReading) {
         if self.logs.known.merge_all(theirs) {
-            self.logs.has_changed = true;
+            self.logs.change_count += 1;
             for (name, _) in theirs.iter() {
                 self.review_master_log(name, now);
                 let is_free = self.logs.known.get(name).is_some_and(|known| known.log == 0);
                 // It was forgotten while this name server was unreachable.
-                if is_free && self.masterless_sets.remembered.contains_key(name) {
-                    self.forget_offline(name, 0);
+                if is_free && self.masterless_sets.remembered().contains_key(name) {
+                    self.free_name(name, now);
                 }
             }
         }
@@ -65,8 +68,8 @@ impl NamesrvService {
 
     /// Wakes the connections of all brokers if the known logs have changed.
     pub(super) fn announce_changed_logs(&mut self) {
-        if std::mem::take(&mut self.logs.has_changed) {
-            self.has_unstored_changes = true;
+        if self.logs.announced_change_count != self.logs.change_count {
+            self.logs.announced_change_count = self.logs.change_count;
             self.logs.untold = self.table.brokers().map(|(_, session)| session).collect();
             self.sessions_to_wake.extend(&self.logs.untold);
         }
@@ -84,6 +87,30 @@ impl NamesrvService {
             );
         }
         self.notify_subscribers(&changed);
+    }
+
+    /// Records whether the master of this session runs, but does not register because of its log.
+    pub(super) fn review_unregistered_master(
+        &mut self,
+        session: SessionId,
+        master: Option<RegisteredBroker>,
+    ) {
+        // The master may not have learned yet that its name was freed.
+        let is_taken = |it: &RegisteredBroker| {
+            self.logs.known.get(&it.name).is_some_and(|known| known.log != 0)
+        };
+        match master.filter(is_taken) {
+            Some(master) => self.masterless_sets.unconfirmed.insert(session, master),
+            None => self.masterless_sets.unconfirmed.remove(&session),
+        };
+    }
+
+    /// If an unconfirmed master runs in place of this offline broker, returns how many topics it is
+    /// missing, as far as they are known here.
+    pub(super) fn topics_lost_by_unconfirmed(&self, offline: &RegisteredBroker) -> Option<u32> {
+        let is_replaced =
+            offline.id == 0 && self.masterless_sets.unconfirmed_master(&offline.name).is_some();
+        is_replaced.then(|| self.table.offline_user_topic_count(&offline.name) as u32)
     }
 
     /// Makes the log of a connected master the known one, at an operator's request.

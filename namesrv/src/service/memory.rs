@@ -2,10 +2,10 @@
 //!
 //! Invariant: a broker is remembered until it is forgotten or retired, unless `remember_brokers` is set.
 
-use super::NamesrvService;
+use super::{ClockReading, NamesrvService};
 use crate::cluster_file::RememberedCluster;
 use crate::route::{LogStanding, TopicRouteSnapshot};
-use std::cell::LazyCell;
+use crate::unregistered_sets::UnregisteredMasters;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -13,36 +13,43 @@ impl NamesrvService {
     /// Takes over what was stored before the start.
     pub(crate) fn restore(&mut self, cluster: RememberedCluster) -> anyhow::Result<()> {
         self.logs.known = cluster.logs;
-        self.masterless_sets.remembered = cluster.masters;
+        self.masterless_sets = UnregisteredMasters::new(cluster.masters);
         self.users.restore(&cluster.users)
     }
 
     /// Whether [`NamesrvService::take_cluster_to_store`] would return something.
     pub(crate) fn has_unstored_changes(&self) -> bool {
-        self.has_unstored_changes
+        self.taken_change_count != self.change_count()
     }
 
-    /// Returns what is to be stored, if that may have changed since the last call.
+    /// Returns what is to be stored, if that has changed since the last call.
     pub(crate) fn take_cluster_to_store(&mut self) -> Option<RememberedCluster> {
-        std::mem::take(&mut self.has_unstored_changes).then(|| RememberedCluster {
+        if !self.has_unstored_changes() {
+            return None;
+        }
+        self.taken_change_count = self.change_count();
+        Some(RememberedCluster {
             logs: self.logs.known.clone(),
-            masters: self.masterless_sets.remembered.clone(),
+            masters: self.masterless_sets.remembered().clone(),
             users: self.users.to_stored_tables(),
         })
+    }
+
+    /// Grows with each change of what is stored.
+    fn change_count(&self) -> u64 {
+        self.logs.change_count + self.masterless_sets.change_count() + self.users.change_count()
     }
 
     /// The brokers in the ordering layouts of these routes that are expected back, although their topics
     /// are not known here. Producers would otherwise send their message groups to other queues.
     pub(super) fn awaited_masters(&self, routes: &[Arc<TopicRouteSnapshot>]) -> BTreeSet<Arc<str>> {
-        let placeholders = LazyCell::new(|| {
-            self.masterless_sets.placeholder_masters(&self.table, self.controller.as_deref())
-        });
+        let (sets, controller) = (&self.masterless_sets, self.controller.as_deref());
         let mut awaited = BTreeSet::new();
         for layout in routes.iter().filter_map(|route| route.ordering_layout()) {
             for (name, _) in layout.brokers() {
                 let is_awaited = match self.table.master(name) {
                     Some(master) => matches!(master.log_standing, LogStanding::Unconfirmed),
-                    None => placeholders.iter().any(|it| it.name.as_str() == &**name),
+                    None => sets.placeholder_master(name, &self.table, controller).is_some(),
                 };
                 if is_awaited {
                     awaited.insert(Arc::clone(name));
@@ -52,13 +59,23 @@ impl NamesrvService {
         awaited
     }
 
-    /// Forgets a broker that is not connected. Returns whether clients were waiting for it.
+    /// Forgets a master that is not connected, and frees its name for any log. Returns whether
+    /// anything was known of it.
+    pub(super) fn free_name(&mut self, name: &str, now: ClockReading) -> bool {
+        let was_taken = self.logs.known.get(name).is_some_and(|known| known.log != 0);
+        if was_taken {
+            self.logs.decide(name, 0, now);
+        }
+        let was_offline = self.forget_offline(name, 0);
+        let was_awaited =
+            self.masterless_sets.stop_waiting_for(name, &self.table, self.controller.as_deref());
+        was_taken || was_offline || was_awaited
+    }
+
+    /// Removes an offline broker from the routes. Returns whether there was one.
     pub(super) fn forget_offline(&mut self, name: &str, id: u32) -> bool {
-        self.has_unstored_changes = true;
         let changed = self.table.forget_offline_broker(&(name.to_owned(), id));
         self.notify_subscribers(changed.as_deref().unwrap_or_default());
-        let was_unregistered = id == 0
-            && self.masterless_sets.stop_waiting_for(name, &self.table, self.controller.as_deref());
-        changed.is_some() || was_unregistered
+        changed.is_some()
     }
 }

@@ -41,8 +41,8 @@ impl NamesrvService {
             self.table.register(session, broker, table.version(), table.hash(), topics)?;
         if let Some(master) = master {
             self.masterless_sets.mark_registered(&master, self.config.brokers_max);
-            self.has_unstored_changes = true;
         }
+        self.masterless_sets.unconfirmed.remove(&session);
         let changed = outcome.changed_topics.len();
         tracing::info!(session, broker = name, id, topics = count, changed, "registration");
         Ok(outcome)
@@ -54,17 +54,18 @@ impl NamesrvService {
         session: SessionId,
         now: ClockReading,
     ) -> Vec<Arc<str>> {
-        // A master with another log cannot tell what is left in the known one.
-        let has_known_log = |it: &&RegisteredBroker| it.log_standing != LogStanding::Unconfirmed;
-        let master = self.table.broker(session).filter(|it| it.id == 0).filter(has_known_log);
-        if let Some(master) = master.filter(|master| master.log_standing == LogStanding::Known) {
-            self.logs.decide(&master.name, 0, now);
-        }
-        let name = master.map(|master| master.name.clone());
+        let master = self.table.broker(session).filter(|it| it.id == 0);
+        let master = master.map(|it| (it.name.clone(), it.log_standing));
         let changed = self.table.remove_permanently(session);
-        if let Some(name) = name {
-            self.has_unstored_changes = true;
-            self.masterless_sets.stop_waiting_for(&name, &self.table, self.controller.as_deref());
+        match master {
+            Some((name, LogStanding::Known)) => _ = self.free_name(&name, now),
+            // The name stays taken, so that the other log is reported until an operator decides.
+            Some((name, LogStanding::Returned)) => {
+                let controller = self.controller.as_deref();
+                self.masterless_sets.stop_waiting_for(&name, &self.table, controller);
+            }
+            // A master with another log cannot tell what is left in the known one.
+            Some((_, LogStanding::Unconfirmed)) | None => {}
         }
         changed
     }
@@ -141,6 +142,9 @@ impl NamesrvService {
     ) -> Result<RouteUpdateResult, NamesrvRequestError> {
         let table = decode_large_table::<BrokerHeartbeat>(frame, Opcode::BrokerHeartbeat)?;
         self.merge_known_logs(&KnownLogs::read(table.logs()), now);
+        let unconfirmed = table.unconfirmed().map(|it| wire::decode_broker(&it, 0)).transpose();
+        let unconfirmed = unconfirmed.or_else(|reason| reject(Status::BadRequest, reason))?;
+        self.review_unregistered_master(session, unconfirmed);
         // A broker of the wrong cluster may have registered before the replica set's own brokers.
         if let Some(Err(error)) =
             self.table.broker(session).map(|own| self.check_replica_set_cluster(own))

@@ -220,7 +220,10 @@ impl NamesrvTestClient {
 
     pub fn heartbeat(&mut self, version: u64, hash: u64) -> ReceivedFrame {
         self.call(Opcode::BrokerHeartbeat, |fbb| {
-            BrokerHeartbeat::create(fbb, &BrokerHeartbeatArgs { version, hash, logs: None })
+            BrokerHeartbeat::create(
+                fbb,
+                &BrokerHeartbeatArgs { version, hash, ..Default::default() },
+            )
         })
     }
 

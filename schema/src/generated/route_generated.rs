@@ -925,6 +925,7 @@ impl<'a> BrokerHeartbeat<'a> {
   pub const VT_VERSION: ::flatbuffers::VOffsetT = 4;
   pub const VT_HASH: ::flatbuffers::VOffsetT = 6;
   pub const VT_LOGS: ::flatbuffers::VOffsetT = 8;
+  pub const VT_UNCONFIRMED: ::flatbuffers::VOffsetT = 10;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -938,6 +939,7 @@ impl<'a> BrokerHeartbeat<'a> {
     let mut builder = BrokerHeartbeatBuilder::new(_fbb);
     builder.add_hash(args.hash);
     builder.add_version(args.version);
+    if let Some(x) = args.unconfirmed { builder.add_unconfirmed(x); }
     if let Some(x) = args.logs { builder.add_logs(x); }
     builder.finish()
   }
@@ -965,6 +967,14 @@ impl<'a> BrokerHeartbeat<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<KnownLog>>>>(BrokerHeartbeat::VT_LOGS, None)}
   }
+  /// From a master that does not register, because its log is not the known one: who it is, without topics.
+  #[inline]
+  pub fn unconfirmed(&self) -> Option<RegisterBroker<'a>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<RegisterBroker>>(BrokerHeartbeat::VT_UNCONFIRMED, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for BrokerHeartbeat<'_> {
@@ -976,6 +986,7 @@ impl ::flatbuffers::Verifiable for BrokerHeartbeat<'_> {
      .visit_field::<u64>("version", Self::VT_VERSION, false)?
      .visit_field::<u64>("hash", Self::VT_HASH, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<KnownLog>>>>("logs", Self::VT_LOGS, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<RegisterBroker>>("unconfirmed", Self::VT_UNCONFIRMED, false)?
      .finish();
     Ok(())
   }
@@ -984,6 +995,7 @@ pub struct BrokerHeartbeatArgs<'a> {
     pub version: u64,
     pub hash: u64,
     pub logs: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<KnownLog<'a>>>>>,
+    pub unconfirmed: Option<::flatbuffers::WIPOffset<RegisterBroker<'a>>>,
 }
 impl<'a> Default for BrokerHeartbeatArgs<'a> {
   #[inline]
@@ -992,6 +1004,7 @@ impl<'a> Default for BrokerHeartbeatArgs<'a> {
       version: 0,
       hash: 0,
       logs: None,
+      unconfirmed: None,
     }
   }
 }
@@ -1014,6 +1027,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> BrokerHeartbeatBuilder<'a, 'b
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(BrokerHeartbeat::VT_LOGS, logs);
   }
   #[inline]
+  pub fn add_unconfirmed(&mut self, unconfirmed: ::flatbuffers::WIPOffset<RegisterBroker<'b >>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<RegisterBroker>>(BrokerHeartbeat::VT_UNCONFIRMED, unconfirmed);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> BrokerHeartbeatBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     BrokerHeartbeatBuilder {
@@ -1034,6 +1051,7 @@ impl ::core::fmt::Debug for BrokerHeartbeat<'_> {
       ds.field("version", &self.version());
       ds.field("hash", &self.hash());
       ds.field("logs", &self.logs());
+      ds.field("unconfirmed", &self.unconfirmed());
       ds.finish()
   }
 }
@@ -2192,7 +2210,7 @@ impl<'a> BrokerEntry<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u64>(BrokerEntry::VT_IDLE_MS, Some(0)).unwrap()}
   }
-  /// It returned with another data directory than before, and without the messages of so many topics.
+  /// It runs with another data directory than before, and without the messages of so many topics.
   #[inline]
   pub fn lost_topics(&self) -> u32 {
     // Safety:
@@ -2208,7 +2226,7 @@ impl<'a> BrokerEntry<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u64>(BrokerEntry::VT_FEATURES, Some(0)).unwrap()}
   }
-  /// A master whose log is not the known one of its name.
+  /// A master whose log is not the known one of its name. In `away`: such a master runs, but does not register.
   #[inline]
   pub fn unconfirmed(&self) -> bool {
     // Safety:

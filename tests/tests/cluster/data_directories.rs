@@ -88,7 +88,7 @@ fn a_lone_broker_that_starts_without_its_disk_takes_nothing_although_its_name_se
         let producer = client.producer("p").timeout(Duration::from_secs(1)).build().await.unwrap();
         producer.send(Message::new("orders", "lost")).await.unwrap_err();
     });
-    wait_for_doctor(&cluster, "its disk may not be mounted");
+    wait_for_doctor(&cluster, "it has a different data directory than the cluster knows");
 
     exchange_directory(broker);
     broker.start();
@@ -109,6 +109,7 @@ fn other_brokers_remember_a_directory_for_name_servers_that_have_lost_their_file
     cluster.restart_name_servers_without_memory();
     cluster.wait_for_registrations();
     start_unconfirmed(b);
+    wait_for_doctor(&cluster, "it has a different data directory than the cluster knows");
     wait_for_writable(&cluster, "plain", &["a"]);
     // Message groups would wait for b.
     drop(cluster.block_on(send_bodies(cluster.client(), "plain", 0..100)));

@@ -176,9 +176,11 @@ fn a_broker_that_returns_with_an_empty_directory_is_reported() {
     cluster.broker("a").stop();
     std::fs::remove_dir_all(cluster.broker("a").directory()).unwrap();
     cluster.broker("a").start();
-    cluster.broker("a").wait_for_output("run `ringmq cluster forget a --force --yes`");
-    let status = operator(&cluster, "cluster status").exits_with(5);
-    assert!(status.stdout.contains("offline"), "{status:?}");
+    operator(&cluster, "cluster status").eventually_json(|value| {
+        let broker = &value["brokers"][0];
+        broker["topics_lost"] == 1
+            && broker["state"].as_str().is_some_and(|state| state.contains("came back without"))
+    });
 }
 
 #[test]

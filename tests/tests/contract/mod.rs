@@ -25,10 +25,6 @@ use std::panic::resume_unwind;
 use std::path::{Path, PathBuf};
 use std::thread;
 
-/// What releases reported of a broker that started with another data directory. Such a broker does not
-/// register, so it is reported as offline.
-const VALUES_OF_ANOTHER_DIRECTORY: [&str; 2] = ["came back without*", "messages_lost"];
-
 /// The commands that print no JSON, grouped by reason. Scenarios may still run them for their exit
 /// codes.
 const COMMANDS_WITHOUT_JSON: [(&str, &str); 5] = [
@@ -69,11 +65,8 @@ fn every_command_keeps_its_released_json_and_exit_codes() {
         record_contract(&observed);
     }
     for file in list_text_files("samples", "cli-") {
-        let mut released = fs::read_to_string(&file).unwrap();
-        for value in VALUES_OF_ANOTHER_DIRECTORY {
-            released = released.replace(&format!("{value:?}|"), "");
-        }
-        let broken = CliJsonContract::parse(&released).breaking_changes(&observed);
+        let broken =
+            CliJsonContract::parse(&fs::read_to_string(&file).unwrap()).breaking_changes(&observed);
         assert!(broken.is_empty(), "incompatible with {}:\n{}", file.display(), broken.join("\n"));
     }
 }

@@ -241,11 +241,14 @@ fn a_loss_is_reported_until_it_is_confirmed() {
     broker.stop();
     std::fs::remove_dir_all(broker.directory()).unwrap();
     broker.start();
-    broker.wait_for_output("by a different data directory");
-    operator.wait_for_finding("broker_offline", "b");
-    broker.stop_and_restart();
-    broker.wait_for_output("by a different data directory");
-    operator.wait_for_output("doctor", 1, "its disk may not be mounted");
+    let loss = "b: it came back without the messages of 1 topic";
+    operator.wait_for_output("cluster status", 1, loss);
+    operator.wait_for_finding("messages_lost", "b");
+    broker.stop();
+    operator.wait_for_output("cluster status", 5, "b is offline");
+    broker.start();
+    operator.wait_for_output("cluster status", 1, loss);
+    operator.wait_for_output("doctor", 1, "`ringmq cluster forget b --force` confirms this one");
     operator.wait_for_output("cluster forget b --force --yes", 0, "");
     operator.wait_until_healthy();
 }

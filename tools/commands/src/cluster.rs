@@ -448,7 +448,9 @@ fn offline_row(offline: &OfflineBroker) -> BrokerStatusRow {
         last_heartbeat_ms: away_ms,
         ..BrokerRow::default()
     };
+    let topics_lost = offline.unconfirmed().map_or(0, |status| status.topics_lost);
     let state = match offline.offline_for {
+        _ if offline.unconfirmed().is_some() => different_directory_state(topics_lost),
         _ if offline.heartbeats_to_controller => {
             "away: not registered with the name servers".to_owned()
         }
@@ -459,8 +461,18 @@ fn offline_row(offline: &OfflineBroker) -> BrokerStatusRow {
         broker: offline.last_registration.as_ref().map_or_else(only_at_controller, BrokerRow::from),
         state,
         away_ms: Some(away_ms),
-        topics_lost: offline.last_registration.as_ref().map_or(0, |listed| listed.topics_lost),
+        topics_lost,
         ..BrokerStatusRow::default()
+    }
+}
+
+fn different_directory_state(topics_lost: u32) -> String {
+    match topics_lost {
+        0 => "unconfirmed: it has a different data directory".to_owned(),
+        topics => format!(
+            "came back without the messages of {}: it has a different data directory",
+            output::count(topics.into(), "topic")
+        ),
     }
 }
 
@@ -518,12 +530,8 @@ fn status_row(
                     let left: u64 = shards.iter().map(|shard| shard.behind).sum();
                     format!("drained, {} left to consume", output::count(left, "message"))
                 }
-                (0, 0) if broker.topics_lost > 0 => format!(
-                    "came back without the messages of {}: it has a different data directory",
-                    output::count(broker.topics_lost.into(), "topic")
-                ),
-                (0, 0) if broker.is_unconfirmed => {
-                    "unconfirmed: it has a different data directory".to_owned()
+                (0, 0) if broker.topics_lost > 0 || broker.is_unconfirmed => {
+                    different_directory_state(broker.topics_lost)
                 }
                 (0, 0) if broker.had_other_directory => {
                     "has run with a different data directory meanwhile".to_owned()

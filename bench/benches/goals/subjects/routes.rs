@@ -84,7 +84,10 @@ pub fn run(options: &RoutesArgs) -> anyhow::Result<GoalBenchmarkResults> {
 
     // What a broker sends each second when nothing has changed, and for a changed topic.
     let heartbeat = encode_frame(Opcode::BrokerHeartbeat, |fbb| {
-        BrokerHeartbeat::create(fbb, &BrokerHeartbeatArgs { version: 1, hash, logs: None })
+        BrokerHeartbeat::create(
+            fbb,
+            &BrokerHeartbeatArgs { version: 1, hash, ..Default::default() },
+        )
     });
     let changed = {
         let old_hash = topic_route_hash(&names[0], 1, 1, options.queues);
@@ -107,7 +110,7 @@ pub fn run(options: &RoutesArgs) -> anyhow::Result<GoalBenchmarkResults> {
                 let response = broker.call(Opcode::BrokerHeartbeat, |fbb| {
                     BrokerHeartbeat::create(
                         fbb,
-                        &BrokerHeartbeatArgs { version: 1, hash, logs: None },
+                        &BrokerHeartbeatArgs { version: 1, hash, ..Default::default() },
                     )
                 })?;
                 let need_full = frame::read_table::<BrokerAnswer<'_>>(&response)?.need_full();

@@ -50,6 +50,14 @@ pub struct OfflineBroker {
     pub last_registration: Option<BrokerStatus>,
 }
 
+impl OfflineBroker {
+    /// What the name servers know of a master that runs with another data directory than its own,
+    /// and so does not register.
+    pub fn unconfirmed(&self) -> Option<&BrokerStatus> {
+        self.last_registration.as_ref().filter(|status| status.is_unconfirmed)
+    }
+}
+
 impl BrokerRoster {
     /// Queries the name servers. Fails only if none responds, or none serves this client.
     pub fn fetch(admin: &Admin) -> BoxFuture<'_, ringmq::Result<BrokerRoster>> {

@@ -49,6 +49,17 @@ pub(super) fn check_connected_brokers(health: &ClusterHealth, findings: &mut Vec
     check_versions(health, findings);
 }
 
+/// Says that a master has another data directory than its own.
+pub(super) fn different_directory_text(topics_lost: u32) -> String {
+    match topics_lost {
+        0 => "it has a different data directory than the cluster knows".to_owned(),
+        topics => format!(
+            "it came back without the messages of {}: it has a different data directory",
+            pluralize(topics.into(), "topic")
+        ),
+    }
+}
+
 /// Why a slave cannot replicate more, if its disk is full.
 pub fn slave_disk_full_reason(probe: &BrokerProbe) -> Option<String> {
     let report = probe.report.as_ref().ok().filter(|_| probe.status.broker_id > 0)?;
@@ -164,13 +175,7 @@ impl BrokerChecker<'_> {
     fn check_data_directory(&mut self) {
         let status = &self.probe.status;
         let forget = format!("`ringmq cluster forget {} --force`", self.quoted_set_name());
-        let different = match status.topics_lost {
-            0 => "it has a different data directory than the cluster knows".to_owned(),
-            topics => format!(
-                "it came back without the messages of {}: it has a different data directory",
-                pluralize(topics.into(), "topic")
-            ),
-        };
+        let different = different_directory_text(status.topics_lost);
         if status.is_unconfirmed {
             let text = format!("{different}. Until that is confirmed, it gets no messages");
             let advice = format!(

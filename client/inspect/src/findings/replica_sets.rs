@@ -1,6 +1,7 @@
 //! Findings on the controller, on brokers that are offline, and on replica sets without a master.
 
 use super::Urgency::{Critical, Note, Warning};
+use super::brokers::different_directory_text;
 use super::{Finding, FindingKind, age, broker_name};
 use crate::cluster::{BrokerRoster, OfflineBroker};
 use crate::elections::master_fault_and_advice;
@@ -26,7 +27,10 @@ pub(super) fn check_availability(roster: &BrokerRoster, findings: &mut Vec<Findi
     for set in roster.sets_without_master() {
         let is_reported = |finding: &Finding| {
             finding.subject == set
-                && matches!(finding.kind, FindingKind::NoMaster | FindingKind::BrokerOffline)
+                && matches!(
+                    finding.kind,
+                    FindingKind::NoMaster | FindingKind::BrokerOffline | FindingKind::MessagesLost
+                )
         };
         if !findings.iter().any(is_reported) {
             let advice = new_master_advice(set, roster);
@@ -39,7 +43,7 @@ pub(super) fn check_availability(roster: &BrokerRoster, findings: &mut Vec<Findi
             ));
         }
     }
-    if roster.connected.is_empty() {
+    if roster.connected.is_empty() && roster.offline.iter().all(|it| it.unconfirmed().is_none()) {
         let text = "no broker is connected to the name servers";
         let advice = match lacks_quorum(roster) {
             true => NO_QUORUM_ADVICE,
@@ -108,6 +112,9 @@ fn offline_finding(broker: &OfflineBroker, roster: &BrokerRoster) -> Finding {
     let is_master = broker.slave_number.is_none();
     let name = broker_name(set, broker.slave_number);
     let urgency = if is_master { Critical } else { Warning };
+    if let Some(status) = broker.unconfirmed() {
+        return unconfirmed_finding(set, status.topics_lost, roster);
+    }
     if broker.heartbeats_to_controller {
         let text = "it is not registered with the name servers, but sent heartbeats to the \
                     controller a moment ago";
@@ -147,4 +154,22 @@ fn offline_finding(broker: &OfflineBroker, roster: &BrokerRoster) -> Finding {
          start, its log says why: its disk may not be mounted"
     );
     Finding::new(FindingKind::BrokerOffline, urgency, &name, text, advice)
+}
+
+/// The finding for a master that runs with another data directory than its own.
+fn unconfirmed_finding(set: &str, topics_lost: u32, roster: &BrokerRoster) -> Finding {
+    let text = format!("{}, so it serves nothing", different_directory_text(topics_lost));
+    // To forget the name would give up the messages that the slaves have.
+    let has_slaves = roster.slaves(set).next().is_some()
+        || roster.offline.iter().any(|it| it.replica_set == set && it.slave_number.is_some());
+    let otherwise = if has_slaves {
+        format!("stop it and start its slaves; {}", new_master_advice(set, roster))
+    } else {
+        format!("`ringmq cluster forget {} --force` confirms this one", shell_quote(set))
+    };
+    let advice = format!(
+        "its disk may not be mounted: restart it with its own data directory. If that is lost for \
+         good, {otherwise}"
+    );
+    Finding::new(FindingKind::MessagesLost, Critical, set, text, advice)
 }
