@@ -133,6 +133,17 @@ async fn a_group_gets_every_message_once_in_order_per_queue() {
 }
 
 #[tokio::test]
+async fn a_new_group_starts_beside_a_name_server_that_has_just_started() {
+    let (fake, client) = start(&["a"], 1).await;
+    fake.lock().is_namesrv_starting = true;
+    send(&client, 3).await;
+    let seen = ListenerDeliveryLog::default();
+    let consumer = push(&client).listen(seen.accepting()).await.unwrap();
+    eventually("3 messages", || seen.count() == 3).await;
+    consumer.close(TIMEOUT).await.unwrap();
+}
+
+#[tokio::test]
 async fn offsets_are_resumed_and_a_new_group_starts_at_the_tail() {
     let (fake, client) = start(&["a"], 1).await;
     send(&client, 10).await;

@@ -101,6 +101,8 @@ impl FakeBroker {
 pub struct FakeClusterState {
     pub brokers: Vec<FakeBroker>,
     pub is_namesrv_up: bool,
+    /// The name server cannot yet say that a topic does not exist.
+    pub is_namesrv_starting: bool,
 }
 
 /// An in-memory name server and brokers. They stop when the last handle is dropped.
@@ -133,6 +135,7 @@ impl FakeCluster {
             state: Arc::new(Mutex::new(FakeClusterState {
                 brokers: Vec::new(),
                 is_namesrv_up: true,
+                is_namesrv_starting: false,
             })),
             changed: Arc::new(Notify::new()),
             name_server: listener.local_addr().unwrap().to_string(),

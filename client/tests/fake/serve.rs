@@ -206,13 +206,16 @@ impl FakeServer {
     async fn handle_query_route(&self, query: QueryRoute<'_>, responder: FakeResponder) {
         let topics: Vec<String> = query.topics().into_iter().flatten().map(str::to_owned).collect();
         let mut last = routes(&self.state.lock().unwrap(), &topics);
-        responder.respond(&[], |fbb| route_table(fbb, &last));
+        let starting = self.state.lock().unwrap().is_namesrv_starting;
+        responder.respond(&[], |fbb| route_table(fbb, &last, starting));
         while query.subscribe() {
             self.changed.notified().await;
             let now = routes(&self.state.lock().unwrap(), &topics);
             if now != last {
                 last = now;
-                responder.push_one_way_request(Opcode::RouteChanged, |fbb| route_table(fbb, &last));
+                responder.push_one_way_request(Opcode::RouteChanged, |fbb| {
+                    route_table(fbb, &last, false)
+                });
             }
         }
     }
@@ -618,7 +621,11 @@ fn routes(state: &FakeClusterState, topics: &[String]) -> FakeRoutes {
     topics.iter().map(route).collect()
 }
 
-fn route_table(fbb: &mut Fbb, routes: &FakeRoutes) -> WIPOffset<RouteAnswer<'static>> {
+fn route_table(
+    fbb: &mut Fbb,
+    routes: &FakeRoutes,
+    starting: bool,
+) -> WIPOffset<RouteAnswer<'static>> {
     let mut tables = Vec::new();
     for (topic, brokers) in routes {
         let mut entries = Vec::new();
@@ -656,7 +663,7 @@ fn route_table(fbb: &mut Fbb, routes: &FakeRoutes) -> WIPOffset<RouteAnswer<'sta
         ));
     }
     let topics = Some(fbb.create_vector(&tables));
-    RouteAnswer::create(fbb, &RouteAnswerArgs { topics, starting: false })
+    RouteAnswer::create(fbb, &RouteAnswerArgs { topics, starting })
 }
 
 /// Sends the response to one request.
