@@ -54,6 +54,12 @@ impl KnownLogStore {
         known.zip(log_of_data_dir(data_dir_id)).is_some_and(|(known, own)| known != own)
     }
 
+    /// The names of the brokers that were retired or forgotten.
+    pub(super) fn free_names(&self) -> Vec<String> {
+        let logs = lock(&self.logs);
+        logs.iter().filter(|(_, known)| known.log == 0).map(|(name, _)| name.to_owned()).collect()
+    }
+
     /// Stores the directory with which a master has introduced itself. This blocks the thread.
     pub(crate) fn store_introduced(&self, name: &str, data_dir_id: u64) {
         if let Some(log) = log_of_data_dir(data_dir_id) {

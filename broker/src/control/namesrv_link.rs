@@ -271,6 +271,8 @@ impl NamesrvLinks {
         let entry =
             |peer: &ListedBroker| (peer.broker.clone(), peer.is_master.then_some(peer.instance));
         let listing: MasterIncarnationByBroker = all.iter().filter(in_cluster).map(entry).collect();
+        let mut free_names = self.shared.known_logs.free_names();
+        free_names.retain(|name| *name != self.config.broker);
         self.shared.peer_store.with_peers(|peers, _| {
             // A name server that has not restarted drops a broker only when it is retired or forgotten.
             // The file of an earlier release can have brokers of other clusters.
@@ -280,6 +282,8 @@ impl NamesrvLinks {
                 }
             }
             peers.apply_listing(&listing);
+            // This broker may have been offline then, or come from an older backup.
+            peers.merge_removed(free_names.iter().map(String::as_str));
         });
         self.peers.send_if_modified(|known| {
             let has_changed = known.as_ref() != Some(&all);

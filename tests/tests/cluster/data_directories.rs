@@ -163,6 +163,22 @@ fn a_forgotten_name_takes_an_empty_directory() {
 }
 
 #[test]
+fn a_broker_learns_from_the_name_servers_that_its_only_peer_was_forgotten() {
+    let cluster = Cluster::builder().brokers(&["a", "b"]).start();
+    let a = cluster.broker("a");
+    let peers = || std::fs::read_to_string(a.directory().join("peers")).ok();
+    eventually("it has stored its peer", || peers().as_deref() == Some("b\n"));
+    // Its directory is then like that of a backup from before the command.
+    a.stop();
+    cluster.broker("b").stop();
+    eventually_ok("the peer is forgotten", || {
+        cluster.block_on(cluster.client().admin().forget_broker("b")).map_err(|it| it.to_string())
+    });
+    a.start();
+    eventually("it waits for nobody", || peers().as_deref() == Some(""));
+}
+
+#[test]
 fn a_master_that_starts_empty_before_its_slave_begins_no_second_log() {
     let cluster = Cluster::builder().replica_set("a", 2).topic("plain", 1).start();
     let [master, slave] = cluster.replicas("a") else { panic!("there are two replicas") };
