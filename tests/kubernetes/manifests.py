@@ -1,6 +1,7 @@
 """Checks of what the chart renders, for what no running pod shows."""
 
 import json
+import re
 import shutil
 import subprocess
 import tempfile
@@ -49,14 +50,36 @@ def variables(pod: Object) -> dict[str, str]:
     return {variable["name"]: variable.get("value") for variable in listed}
 
 
+def as_upgrade(chart: Path, folder: Path, installed: list[Object]) -> Path:
+    """Copies the chart, with the answer to its `lookup`, for which `helm template` has no cluster."""
+    copy = Path(shutil.copytree(chart, folder))
+    (copy / "installed.json").write_text(json.dumps(of_kind(installed, "StatefulSet")["mq-names"]))
+    names = copy / "templates/_names.tpl"
+    text, count = re.subn(r"lookup .* }}", '.Files.Get "installed.json" | fromJson }}', names.read_text())
+    assert count == 1
+    names.write_text(text)
+    return copy
+
+
+def check_name_server_volumes(chart: Path) -> None:
+    objects = render(chart, {"brokers": {"storageClass": "fast"}})
+    spec = of_kind(objects, "StatefulSet")["mq-names"]["spec"]
+    assert spec["volumeClaimTemplates"][0]["spec"]["storageClassName"] == "fast"
+    assert "volumes" not in spec["template"]["spec"]
+    with tempfile.TemporaryDirectory() as folder:
+        upgraded = as_upgrade(chart, Path(folder) / "chart", objects)
+        assert render(upgraded, {"brokers": {"storageClass": "fast"}}) == objects
+
+
 def check_upgrade(chart: Path) -> None:
     immutable = ["selector", "serviceName", "podManagementPolicy", "volumeClaimTemplates", "clusterIP"]
     with tempfile.TemporaryDirectory() as folder:
+        upgraded = as_upgrade(chart, Path(folder) / "upgraded", render(RELEASED, {}))
         # `helm upgrade --reuse-values` replaces the new chart's defaults with those of the installed one.
-        reused = Path(shutil.copytree(chart, Path(folder) / "chart"))
+        reused = Path(shutil.copytree(upgraded, Path(folder) / "reused"))
         shutil.copy(RELEASED / "values.yaml", reused)
         for values in [{}, RELEASED_VALUES]:
-            objects = render(chart, values)
+            objects = render(upgraded, values)
             assert render(reused, values) == objects
             new = {(found["kind"], found["metadata"]["name"]): found["spec"] for found in objects}
             old = {(found["kind"], found["metadata"]["name"]): found["spec"] for found in render(RELEASED, values)}
@@ -209,6 +232,7 @@ def check_rejections(chart: Path) -> None:
 
 def check(chart: Path) -> None:
     check_upgrade(chart)
+    check_name_server_volumes(chart)
     check_numbers(chart)
     check_hook_time(chart)
     check_dns_cache(chart)

@@ -32,13 +32,17 @@ antiAffinity:
 # podAnnotations.
 nameServers:
   replicas: 2
+  # The volume in which each remembers the brokers and users. With the controller, its values apply instead.
+  storage: 1Gi
+  # Empty: that of the brokers.
+  storageClass: ""
   resources:
     requests: { cpu: 100m, memory: 64Mi }
   # More settings, as environment variables: RINGMQ_NAMESRV_EXPIRY: 20s
   environment: {}
 
 controller:
-  # Runs the controller in the name servers, of which it needs three or five. Each gets a volume.
+  # Runs the controller in the name servers, of which it needs three or five.
   enabled: false
   # The controller number of each name server. Empty: 1, 2, 3. One that has lost its volume needs a new number.
   numbers: []

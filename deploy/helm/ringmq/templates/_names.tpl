@@ -75,3 +75,9 @@ broker-{{ $i }}: {{ add 10921 (mul 4 $i) }}
 {{- define "ringmq.text" -}}
 {{- if kindIs "float64" . }}{{ toJson . | quote }}{{ else if kindIs "invalid" . }}""{{ else }}{{ quote . }}{{ end -}}
 {{- end -}}
+
+{{- /* Not empty if the installed name servers have no volumes, which a StatefulSet cannot gain. */ -}}
+{{- define "ringmq.nameServersLackVolumes" -}}
+{{- $installed := lookup "apps/v1" "StatefulSet" .Release.Namespace (printf "%s-names" .Release.Name) }}
+{{- if and $installed (not $installed.spec.volumeClaimTemplates) (not (.Values.controller).enabled) }}true{{ end }}
+{{- end -}}

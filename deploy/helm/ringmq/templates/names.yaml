@@ -1,9 +1,11 @@
-{{- /* Name servers. Without the controller they do not know each other, and their directories last only as long as their pods.
-A pod does not start without its volume, and each broker keeps the list of the others. */ -}}
+{{- /* Name servers. Without the controller they do not know each other. */ -}}
 {{- $name := printf "%s-names" .Release.Name }}
 {{- $names := .Values.nameServers }}
 {{- $hasController := (.Values.controller).enabled }}
 {{- $isSecured := (.Values.security).enabled }}
+{{- /* A cluster may have no default class. */}}
+{{- $volume := dict "storage" $names.storage "storageClass" ($names.storageClass | default .Values.brokers.storageClass) }}
+{{- $lacksVolumes := include "ringmq.nameServersLackVolumes" . }}
 apiVersion: v1
 kind: Service
 metadata:
@@ -69,17 +71,17 @@ spec:
             {{- if $isSecured }}
             {{- include "ringmq.secretMounts" (list "tls" "cluster-key") | trim | nindent 12 }}
             {{- end }}
-      {{- if or $isSecured (not $hasController) }}
+      {{- if or $isSecured $lacksVolumes }}
       volumes:
-        {{- if not $hasController }}
+        {{- if $lacksVolumes }}
         - { name: data, emptyDir: {} }
         {{- end }}
         {{- if $isSecured }}
         {{- include "ringmq.serverVolumes" . | nindent 8 }}
         {{- end }}
       {{- end }}
-  {{- if $hasController }}
-  volumeClaimTemplates: {{- include "ringmq.claim" .Values.controller | nindent 4 }}
+  {{- if not $lacksVolumes }}
+  volumeClaimTemplates: {{- include "ringmq.claim" ($hasController | default false | ternary .Values.controller $volume) | nindent 4 }}
   {{- end }}
 ---
 {{ include "ringmq.disruptionBudget" (list $name (dict "app" $name)) }}
