@@ -603,9 +603,12 @@ impl NamesrvService {
             let brokers = Some(wire::encode_brokers(fbb, connected));
             let offline = Some(wire::encode_brokers(fbb, offline.into_iter()));
             let logs = self.logs.known.write(fbb);
+            let keys: Vec<_> =
+                self.config.unsafe_keys().map(|key| fbb.create_string(key)).collect();
+            let unsafe_settings = Some(fbb.create_vector(&keys));
             QueryClusterAnswer::create(
                 fbb,
-                &QueryClusterAnswerArgs { brokers, away: offline, logs },
+                &QueryClusterAnswerArgs { brokers, away: offline, logs, unsafe_settings },
             )
         });
         Ok(())

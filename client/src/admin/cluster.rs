@@ -41,6 +41,17 @@ impl Admin {
         Ok(self.online_and_offline_brokers().await?.1)
     }
 
+    /// The keys of the settings with whose values some name server can forget an offline broker by
+    /// itself: `data_dir` if it has none, and `remember_brokers`.
+    pub async fn unsafe_name_server_settings(&self) -> Result<Vec<String>> {
+        let mut keys = BTreeSet::new();
+        for response in self.routes().refresh_addresses().await? {
+            let table = response.read::<QueryClusterAnswer<'_>>("query cluster")?;
+            keys.extend(table.unsafe_settings().into_iter().flatten().map(str::to_owned));
+        }
+        Ok(keys.into_iter().collect())
+    }
+
     /// Fails if several clusters share the name servers, and the client has not
     /// [selected one](crate::ClientBuilder::cluster_name). Changes of topics, queues, groups, users and
     /// functions check this themselves.

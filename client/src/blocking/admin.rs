@@ -25,6 +25,7 @@ pub struct Admin {
 waiting! { Admin {
     fn brokers(self: &Self) -> Result<Vec<BrokerStatus>>;
     fn brokers_away(self: &Self) -> Result<Vec<BrokerStatus>>;
+    fn unsafe_name_server_settings(self: &Self) -> Result<Vec<String>>;
     fn shards(self: &Self, broker: &str) -> Result<Vec<ShardStatus>>;
     fn broker_report(self: &Self, broker: &BrokerStatus) -> Result<BrokerReport>;
     fn change_settings(

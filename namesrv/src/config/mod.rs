@@ -152,6 +152,12 @@ impl ServerSettings for NamesrvConfig {
 }
 
 impl NamesrvConfig {
+    /// The settings with whose values this name server can forget a broker that nobody has given up.
+    pub(crate) fn unsafe_keys(&self) -> impl Iterator<Item = &'static str> {
+        let data_dir = self.data_dir.is_none().then_some("data_dir");
+        data_dir.into_iter().chain(self.remember_brokers.map(|_| "remember_brokers"))
+    }
+
     /// Returns the credentials with which servers authenticate, if there is a cluster key.
     pub(crate) fn credentials(&self) -> anyhow::Result<Option<Credentials>> {
         let key = self.cluster_key_file.as_ref().map(|path| cluster_key::read(path)).transpose();

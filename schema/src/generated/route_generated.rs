@@ -2415,6 +2415,7 @@ impl<'a> QueryClusterAnswer<'a> {
   pub const VT_BROKERS: ::flatbuffers::VOffsetT = 4;
   pub const VT_AWAY: ::flatbuffers::VOffsetT = 6;
   pub const VT_LOGS: ::flatbuffers::VOffsetT = 8;
+  pub const VT_UNSAFE_SETTINGS: ::flatbuffers::VOffsetT = 10;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -2426,6 +2427,7 @@ impl<'a> QueryClusterAnswer<'a> {
     args: &'args QueryClusterAnswerArgs<'args>
   ) -> ::flatbuffers::WIPOffset<QueryClusterAnswer<'bldr>> {
     let mut builder = QueryClusterAnswerBuilder::new(_fbb);
+    if let Some(x) = args.unsafe_settings { builder.add_unsafe_settings(x); }
     if let Some(x) = args.logs { builder.add_logs(x); }
     if let Some(x) = args.away { builder.add_away(x); }
     if let Some(x) = args.brokers { builder.add_brokers(x); }
@@ -2456,6 +2458,14 @@ impl<'a> QueryClusterAnswer<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<KnownLog>>>>(QueryClusterAnswer::VT_LOGS, None)}
   }
+  /// The name server's settings, by key, with whose values it can forget a broker that was not given up.
+  #[inline]
+  pub fn unsafe_settings(&self) -> Option<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<&'a str>>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<&'a str>>>>(QueryClusterAnswer::VT_UNSAFE_SETTINGS, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for QueryClusterAnswer<'_> {
@@ -2467,6 +2477,7 @@ impl ::flatbuffers::Verifiable for QueryClusterAnswer<'_> {
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<BrokerEntry>>>>("brokers", Self::VT_BROKERS, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<BrokerEntry>>>>("away", Self::VT_AWAY, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<KnownLog>>>>("logs", Self::VT_LOGS, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<&'_ str>>>>("unsafe_settings", Self::VT_UNSAFE_SETTINGS, false)?
      .finish();
     Ok(())
   }
@@ -2475,6 +2486,7 @@ pub struct QueryClusterAnswerArgs<'a> {
     pub brokers: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<BrokerEntry<'a>>>>>,
     pub away: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<BrokerEntry<'a>>>>>,
     pub logs: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<KnownLog<'a>>>>>,
+    pub unsafe_settings: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<&'a str>>>>,
 }
 impl<'a> Default for QueryClusterAnswerArgs<'a> {
   #[inline]
@@ -2483,6 +2495,7 @@ impl<'a> Default for QueryClusterAnswerArgs<'a> {
       brokers: None,
       away: None,
       logs: None,
+      unsafe_settings: None,
     }
   }
 }
@@ -2505,6 +2518,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> QueryClusterAnswerBuilder<'a,
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(QueryClusterAnswer::VT_LOGS, logs);
   }
   #[inline]
+  pub fn add_unsafe_settings(&mut self, unsafe_settings: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , ::flatbuffers::ForwardsUOffset<&'b  str>>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(QueryClusterAnswer::VT_UNSAFE_SETTINGS, unsafe_settings);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> QueryClusterAnswerBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     QueryClusterAnswerBuilder {
@@ -2525,6 +2542,7 @@ impl ::core::fmt::Debug for QueryClusterAnswer<'_> {
       ds.field("brokers", &self.brokers());
       ds.field("away", &self.away());
       ds.field("logs", &self.logs());
+      ds.field("unsafe_settings", &self.unsafe_settings());
       ds.finish()
   }
 }

@@ -92,6 +92,8 @@ fn doctor_lists_the_unsafe_settings_that_are_in_force() {
         Vec::from_iter(findings.map(|it| key(it["found"].as_str().unwrap())))
     };
     assert_eq!(listed(&Cluster::builder().replica_set(SET, 2).start()), [""; 0]);
+    let forgetful = Cluster::builder().name_server_flags(&["--data-dir=", "--remember-brokers=1h"]);
+    assert_eq!(listed(&forgetful.replica_set(SET, 2).start()), ["data_dir", "remember_brokers"]);
     for (flags, expected) in [
         (["--role=async_master", "--flush=async"], ["role", "flush"]),
         (["--min-in-sync=1", "--skip-unrepaired=true"], ["min_in_sync", "skip_unrepaired"]),

@@ -81,13 +81,14 @@ async fn collect_findings(
     check_host: HostCheck,
     global: &GlobalOptions,
 ) -> Result<(Vec<Finding>, usize), CommandError> {
-    let (cluster, name_servers, ordered, survivors, unready, gateways) = tokio::join!(
+    let (cluster, name_servers, ordered, survivors, unready, gateways, unsafe_keys) = tokio::join!(
         snapshot_with_lag_causes(admin),
         name_server_findings(servers, global),
         OrderedTopicSurvey::collect(admin),
         super::trash::missed_deletion_findings(admin),
         access::find_gaps(admin),
-        access::unsafe_gateway_findings(admin)
+        access::unsafe_gateway_findings(admin),
+        admin.unsafe_name_server_settings()
     );
     let cluster = cluster?;
     let roster = &cluster.health.roster;
@@ -104,6 +105,10 @@ async fn collect_findings(
     findings.extend(survivors);
     findings.extend(unready.findings());
     findings.extend(gateways);
+    let broker_count = roster.connected.len() + roster.offline.len();
+    let unsafe_keys = unsafe_keys.unwrap_or_default();
+    findings
+        .extend(unsafe_keys.iter().filter_map(|key| unsafe_name_server_note(key, broker_count)));
     findings.extend(host_findings(&cluster, check_host));
     findings.sort_by_key(|finding| finding.urgency);
     Ok((findings, roster.connected.len()))
@@ -140,6 +145,24 @@ async fn name_server_findings(
         Some(Finding::new(FindingKind::NameServer, Urgency::Warning, address, text, advice))
     });
     Ok(join_all(probes).await.into_iter().flatten().collect())
+}
+
+/// The note on a setting that lets a name server forget brokers.
+fn unsafe_name_server_note(key: &str, broker_count: usize) -> Option<Finding> {
+    let text = match key {
+        // The name server of `ringmq dev` has one broker, and no disk but that broker's.
+        "data_dir" if broker_count > 1 => {
+            "data_dir = \"\": after a restart, it does not know which brokers are offline, or have \
+             started without their disks"
+        }
+        "remember_brokers" => {
+            "remember_brokers is not \"forever\": after that time, nobody waits for the messages \
+             and settings of an offline broker"
+        }
+        _ => return None,
+    };
+    let advice = "remove the setting from each name server";
+    Some(Finding::new(FindingKind::UnsafeSetting, Urgency::Note, "name servers", text, advice))
 }
 
 /// What `tune check` finds for the brokers whose data directories are on this host.
