@@ -22,8 +22,14 @@ pub struct HostStats {
 impl HostStats {
     /// A disk is under pressure below this multiple of its minimum free space.
     const PRESSURE_FACTOR: u64 = 2;
+    /// Below this multiple, the losses that the pressure would cause are announced.
+    const WARNING_FACTOR: u64 = 3;
 
     pub(crate) fn is_low_on_disk(&self) -> bool {
         self.disk_free < self.disk_reserve.saturating_mul(HostStats::PRESSURE_FACTOR)
+    }
+
+    pub(crate) fn may_soon_be_low_on_disk(&self) -> bool {
+        self.disk_free < self.disk_reserve.saturating_mul(HostStats::WARNING_FACTOR)
     }
 }

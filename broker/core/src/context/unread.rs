@@ -14,12 +14,8 @@ use crate::settings::RETENTION_DEFAULT_MS;
 use ringmq_schema::names;
 use std::collections::BTreeMap;
 
-/// In place of a group's id: whoever handles the dead letters of a topic. No group has this id.
+/// In place of a group's id: the operator, who handles a topic's dead letters. No group has this id.
 pub(crate) const DEAD_LETTER_READER: u32 = 0;
-/// The end of a hold is announced from this share of a quota on, before it ends at 75 %.
-const QUOTA_WARNING_PERCENT: u64 = 60;
-/// The same for the free space, as a multiple of its minimum. The hold ends at twice the minimum.
-const FREE_SPACE_WARNING_FACTOR: u64 = 3;
 
 /// Unfinished messages that have expired, by the ids of group and topic. It is not in the log.
 pub(crate) type UnreadLosses = BTreeMap<(u32, u32), UnreadLoss>;
@@ -42,15 +38,14 @@ impl ShardContext {
 
     /// Whether a topic must give up unfinished messages, so that sends do not fail.
     pub(crate) fn must_release_unread(&self, topic: u32) -> bool {
-        self.is_any_replica_low_on_disk() || self.is_near_stored_limit(Some(topic))
+        self.is_any_replica_low_on_disk() || self.is_near_stored_limit(topic)
     }
 
     /// Whether [`ShardContext::must_release_unread`] holds, or is not far away.
     pub(crate) fn may_soon_release_unread(&self, topic: u32) -> bool {
-        let host = &self.metrics.host;
-        host.disk_free < host.disk_reserve.saturating_mul(FREE_SPACE_WARNING_FACTOR)
+        self.metrics.host.may_soon_be_low_on_disk()
             || self.is_any_replica_low_on_disk()
-            || self.has_used_stored_limit(Some(topic), QUOTA_WARNING_PERCENT)
+            || self.may_soon_be_near_stored_limit(topic)
     }
 
     /// Whether somebody has yet to finish a message of a topic, in this segment or an earlier one.

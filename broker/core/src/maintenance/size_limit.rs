@@ -156,7 +156,7 @@ impl TopicSizeLimits {
         let mut progress = own.readable.measure(cx, topic, &mut self.work, out);
         let excess = own.readable.bytes().saturating_sub(share);
         // A user who is blocked by its quota sends nothing, so its topics would not grow further.
-        own.is_trimming |= excess > share / EXCESS_DIVISOR || cx.is_near_stored_limit(Some(topic));
+        own.is_trimming |= excess > share / EXCESS_DIVISOR || cx.is_near_stored_limit(topic);
         if own.is_trimming && progress == StepProgress::Finished {
             let bytes = excess.saturating_sub(tolerance)..excess;
             let oldest;

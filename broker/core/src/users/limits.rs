@@ -27,6 +27,8 @@ const IDLE_ROUND_INTERVAL_US: u64 = 10_000_000;
 const TOPICS_PER_STEP: usize = 2_000;
 /// A user is near its limit of stored bytes from this share of it on.
 const NEAR_LIMIT_PERCENT: u64 = 75;
+/// From this share on, the losses that begin at [`NEAR_LIMIT_PERCENT`] are announced.
+const WARNING_PERCENT: u64 = 60;
 
 /// Whether a resource counts against a user's limits, because the user may perform one of these
 /// actions on it. The source networks of ACL rules are ignored.
@@ -172,21 +174,25 @@ impl ShardContext {
         Err(RequestError { retry_after_ms: 1000, ..request_error(Status::Busy, text) })
     }
 
-    /// Whether a user is near its limit of stored bytes: one whom this topic counts against, or any.
-    pub(crate) fn is_near_stored_limit(&self, topic: Option<u32>) -> bool {
+    /// Whether a user whom this topic counts against is near its limit of stored bytes.
+    pub(crate) fn is_near_stored_limit(&self, topic: u32) -> bool {
         self.has_used_stored_limit(topic, NEAR_LIMIT_PERCENT)
     }
 
-    /// As [`ShardContext::is_near_stored_limit`], for any share of the limit.
-    pub(crate) fn has_used_stored_limit(&self, topic: Option<u32>, percent: u64) -> bool {
+    /// Whether [`ShardContext::is_near_stored_limit`] holds, or is not far away.
+    pub(crate) fn may_soon_be_near_stored_limit(&self, topic: u32) -> bool {
+        self.has_used_stored_limit(topic, WARNING_PERCENT)
+    }
+
+    fn has_used_stored_limit(&self, topic: u32, percent: u64) -> bool {
         let registry = &self.state.registry;
-        let topic = topic.and_then(|id| registry.topic(id)).map(|it| it.settings.name.as_str());
+        let Some(topic) = registry.topic(topic) else { return false };
         self.quota_usage.by_user_and_shard.iter().any(|(name, shards)| {
             let user = registry.accounts().get(name).and_then(|it| it.user.as_deref());
             let Some(user) = user.filter(|user| user.limits.stored_bytes > 0) else { return false };
             let bytes: u64 = shards.values().map(|usage| usage.stored_bytes).sum();
             bytes >= user.limits.stored_bytes / 100 * percent
-                && topic.is_none_or(|topic| is_charged_for_topic(user, topic))
+                && is_charged_for_topic(user, &topic.settings.name)
         })
     }
 
