@@ -105,7 +105,7 @@ groups:
         expr: count by (consumer_group, topic) (ringmq_consumer_expiry_seconds or ringmq_consumer_expired_messages) > 0
         labels: {severity: critical}
         annotations:
-          summary: Group {{ $labels.consumer_group }} loses unread messages of {{ $labels.topic }} to retention.
+          summary: Group {{ or $labels.consumer_group "(none yet)" }} loses unread messages of {{ $labels.topic }} to retention.
           manual: docs/runbook.md#ringmqunreadexpire
       - alert: RingmqDeadLetters
         expr: sum(increase(ringmq_dead_letters_total[10m]) unless ringmq_dead_letters_unhandled == 0) > 0

@@ -519,10 +519,8 @@ pub struct ShardMetrics {
     pub segments_retired: u64,
     /// Messages that have expired, so consumers can no longer read them.
     pub expired_messages: u64,
-    /// Expired messages that a group had not finished, once for each such group.
+    /// Expired messages that were not finished, once for each group that they waited for.
     pub expired_unread: u64,
-    /// Messages that the default retention took from topics without a group.
-    pub expired_without_group: u64,
     /// Messages that were destroyed.
     pub discarded: MessagesByDiscardReason,
     /// Messages in the trash.

@@ -574,7 +574,7 @@ fn a_half_message_stored_during_a_clock_jump_deletes_nothing() {
 fn crash_with_a_half_message_after(count: u64) -> bool {
     const DAY_MS: i64 = 86_400_000;
     let config = ShardConfig {
-        retention_ms: 3 * DAY_MS as u64,
+        is_retention_set: true,
         clock_hold_ms: 600_000,
         small_units_in_flight: 1,
         units_in_flight: 1,

@@ -8,7 +8,9 @@ use ringmq_access::{User, UserLimits, scram::ScramKeys};
 use ringmq_core::{HostStats, ShardConfig};
 use ringmq_schema::access::{ChangeAccess, ChangeAccessArgs};
 use ringmq_schema::admin::{QueryQueues, QueryQueuesAnswer, QueryQueuesArgs, TopicArgs};
+use ringmq_schema::consume::{CommitEntry, ResetOffsets, ResetOffsetsArgs};
 use ringmq_schema::error::Status;
+use ringmq_schema::names::TRACE_TOPIC;
 use ringmq_schema::opcode::Opcode;
 use std::collections::BTreeSet;
 
@@ -83,12 +85,115 @@ fn unread_messages_outlast_the_default_retention_until_their_group_reads_them_or
     commit(&mut shard, group, topic, 60, 0);
     pass(&mut shard, 0);
     assert!((40..=60).contains(&first_offset(&mut shard, topic)));
-    let left = 100 - first_offset(&mut shard, topic);
+    let audit = shard.create_group("audit");
+    commit(&mut shard, audit, topic, 100, 0);
+    pass(&mut shard, 0);
     shard.delete_group("billing");
     pass(&mut shard, 0);
     assert_eq!(first_offset(&mut shard, topic), 100);
-    assert_eq!(shard.core.metrics().expired_without_group, left);
     assert_eq!((shard.core.metrics().expired_unread, report(&shard)), (0, None));
+}
+
+/// A shard with 100 messages of a topic that no group reads.
+fn without_group(name: &str, args: TopicArgs<'_>) -> (TestShard, u32) {
+    let mut shard = TestShard::empty(config());
+    let args = TopicArgs { read_queues: 1, write_queues: 1, permission: 6, ..args };
+    let topic = shard.upsert_topic(Opcode::CreateTopic, name, &args).topic().id();
+    fill(&mut shard, topic, 100);
+    pass(&mut shard, 0);
+    (shard, topic)
+}
+
+/// Reads a topic without a group, once an hour.
+fn read_hourly(shard: &mut TestShard, topic: u32, times: u32) {
+    for _ in 0..times {
+        let first = first_offset(shard, topic);
+        shard.read_queue(topic, 0, first);
+        pass(shard, HOUR_MS);
+    }
+}
+
+#[test]
+fn a_topic_keeps_its_messages_for_its_first_group_although_somebody_looks_at_them() {
+    let (mut shard, topic) = without_group("orders", TopicArgs::default());
+    let group = shard.create_group("billing");
+    // A pause of 72 hours begins the count again.
+    for _ in 0..2 {
+        pass(&mut shard, 4 * DAY_MS);
+        read_hourly(&mut shard, topic, 23);
+    }
+    let mut shard = shard.reopen();
+    pass(&mut shard, 30 * DAY_MS);
+    assert_eq!((first_offset(&mut shard, topic), report(&shard)), (0, None));
+    commit(&mut shard, group, topic, 60, 0);
+    pass(&mut shard, 0);
+    assert!((40..=60).contains(&first_offset(&mut shard, topic)));
+    assert_eq!(shard.core.metrics().expired_unread, 0);
+}
+
+#[test]
+fn a_reset_makes_a_topic_wait_for_a_group_that_has_had_no_consumer() {
+    let (mut shard, topic, billing) = with_backlog(config(), TopicArgs::default());
+    let group = shard.create_group("audit");
+    let response = shard.call(Opcode::ResetOffsets, &[], |fbb| {
+        let entries = Some(fbb.create_vector(&[CommitEntry::new(topic, 0, 0, 0, 0, 0)]));
+        ResetOffsets::create(fbb, &ResetOffsetsArgs { group, entries })
+    });
+    assert_eq!(response.status, Status::Ok);
+    commit(&mut shard, billing, topic, 100, 0);
+    pass(&mut shard, 0);
+    pass(&mut shard, 4 * DAY_MS);
+    assert_eq!(first_offset(&mut shard, topic), 0);
+}
+
+#[test]
+fn a_low_disk_is_announced_for_a_topic_without_a_group_and_its_loss_is_counted() {
+    let (mut shard, topic) = without_group("orders", TopicArgs::default());
+    let reported = |shard: &TestShard| {
+        let all = shard.core.unread_expiries();
+        assert!(all.iter().all(|it| (&*it.group, &*it.topic) == ("", "orders")), "{all:?}");
+        all.first().map(|it| (it.time_left_ms.map(|ms| ms / HOUR_MS), it.expired))
+    };
+    set_free_space(&mut shard, 2 * RESERVE);
+    pass(&mut shard, 55 * HOUR_MS);
+    assert_eq!(reported(&shard), Some((Some(16), 0)));
+    pass(&mut shard, DAY_MS);
+    assert_eq!(reported(&shard), Some((Some(0), 0)));
+    set_free_space(&mut shard, 2 * RESERVE - 1);
+    (0..2).for_each(|_| shard.advance(1000));
+    set_free_space(&mut shard, 3 * RESERVE);
+    pass(&mut shard, 0);
+    let first = first_offset(&mut shard, topic);
+    assert!((1..60).contains(&first), "{first}");
+    assert_eq!(reported(&shard), Some((None, first)));
+    assert_eq!(shard.core.metrics().expired_unread, first);
+}
+
+#[test]
+fn regular_readers_without_a_group_end_the_hold_for_as_long_as_they_read() {
+    let (mut shard, topic) = without_group("orders", TopicArgs::default());
+    read_hourly(&mut shard, topic, 24);
+    pass(&mut shard, 50 * HOUR_MS);
+    assert_eq!(first_offset(&mut shard, topic), 100);
+    fill(&mut shard, topic, 50);
+    pass(&mut shard, 0);
+    pass(&mut shard, 30 * DAY_MS);
+    assert_eq!(first_offset(&mut shard, topic), 100, "nobody has read these");
+    assert_eq!((shard.core.metrics().expired_unread, report(&shard)), (0, None));
+}
+
+#[test]
+fn system_topics_and_limits_that_are_set_wait_for_no_first_group_and_raise_no_alert() {
+    for (name, args, expired) in [
+        (TRACE_TOPIC, TopicArgs::default(), 100..=100),
+        ("orders", TopicArgs { retention_ms: DAY_MS, ..TopicArgs::default() }, 100..=100),
+        ("orders", TopicArgs { retention_bytes: 100_000, ..TopicArgs::default() }, 50..=99),
+    ] {
+        let (mut shard, topic) = without_group(name, args);
+        pass(&mut shard, 4 * DAY_MS);
+        assert!(expired.contains(&first_offset(&mut shard, topic)), "{expired:?}");
+        assert_eq!((shard.core.metrics().expired_unread, report(&shard)), (0, None));
+    }
 }
 
 #[test]

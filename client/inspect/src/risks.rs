@@ -2,7 +2,8 @@
 //! before they make it.
 
 use crate::record_json::DEAD_LETTER_PREFIX;
-use ringmq::{Admin, Record, TopicDescription, TopicRoute};
+use ringmq::{Admin, Record, SeekTo, TopicDescription, TopicRoute};
+use ringmq_schema::names;
 use ringmq_units::{DisplayPrecision, format_age};
 use std::collections::{BTreeSet, HashSet};
 use std::time::{Duration, SystemTime};
@@ -89,7 +90,7 @@ pub async fn held_messages_warning(
 }
 
 /// A topic without its own retention that has unread messages older than `age`, or unhandled dead
-/// letters. Brokers do not report the age of those.
+/// letters. Brokers do not report the age of those. In a topic without groups, all are unread.
 async fn topic_with_held_messages(
     admin: &Admin,
     broker: Option<&str>,
@@ -103,21 +104,49 @@ async fn topic_with_held_messages(
     for master in &masters {
         let progress = admin.progress(master, None).await?;
         let topics = admin.topic_figures(master).await?;
-        let old = progress.iter().filter(|it| it.age > Some(age));
-        let old: HashSet<&str> = old.map(|it| &*it.queue.topic).collect();
+        let consumed: HashSet<&str> = progress.iter().map(|it| &*it.queue.topic).collect();
+        let old: HashSet<&str> =
+            progress.iter().filter(|it| it.age > Some(age)).map(|it| &*it.queue.topic).collect();
         for it in topics {
-            let has_dead_letters =
-                it.topic.starts_with(DEAD_LETTER_PREFIX) && it.messages > it.handled;
-            if topic.is_none_or(|name| it.topic == name)
-                && it.retention.is_none()
-                && !it.latest_per_key
-                && (has_dead_letters || old.contains(it.topic.as_str()))
+            let name = it.topic.as_str();
+            if topic.is_some_and(|topic| topic != name)
+                || it.retention.is_some()
+                || it.latest_per_key
+            {
+                continue;
+            }
+            let has_dead_letters = name.starts_with(DEAD_LETTER_PREFIX) && it.messages > it.handled;
+            let awaits_group =
+                it.messages > 0 && !consumed.contains(name) && !names::is_reserved(name);
+            if has_dead_letters
+                || old.contains(name)
+                || awaits_group && has_older_messages(admin, &master.broker, name, age).await?
             {
                 return Ok(Some(it.topic));
             }
         }
     }
     Ok(None)
+}
+
+/// Whether a broker has messages of a topic that are older than `age`.
+async fn has_older_messages(
+    admin: &Admin,
+    broker: &str,
+    topic: &str,
+    age: Duration,
+) -> ringmq::Result<bool> {
+    let time = SystemTime::now().checked_sub(age).filter(|it| *it > SystemTime::UNIX_EPOCH);
+    let Some(time) = time else { return Ok(false) };
+    for stats in admin.topic_stats(topic).await? {
+        if **stats.queue.host() == *broker {
+            let first_younger = admin.find_offset(&stats.queue, SeekTo::Time(time)).await?;
+            if stats.jumps.count(stats.min_offset..first_younger) > 0 {
+                return Ok(true);
+            }
+        }
+    }
+    Ok(false)
 }
 
 /// A master's retention time, with `Duration::MAX` for unlimited. `None` if it is unknown: not every

@@ -417,6 +417,8 @@ fn random_filter(random: &mut SeededRng) -> Option<SimFilter> {
 /// Settings of a shard, most of them so small that limits are reached.
 pub(crate) fn random_shard_config(shards: u16, random: &mut SeededRng) -> ShardConfig {
     let mut config = ShardConfig::new(0, shards, 0);
+    // The hold of unread messages would hide that a shard believes a jump of its clock.
+    config.is_retention_set = true;
     config.flush = *random.pick(&[FlushMode::Sync, FlushMode::Sync, FlushMode::Async]);
     config.small_unit_bytes = *random.pick(&[4 << 10, 8 << 10, 16 << 10]);
     config.small_units_in_flight = random.between(1, 3) as usize;

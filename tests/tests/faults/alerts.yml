@@ -216,6 +216,18 @@ tests:
               summary: "Group billing loses unread messages of orders to retention."
               manual: docs/runbook.md#ringmqunreadexpire
       - {eval_time: 17m, alertname: RingmqUnreadExpire}
+  # The topic has no group.
+  - interval: 30s
+    input_series:
+      - {series: 'ringmq_consumer_expiry_seconds{instance="a",topic="orders"}', values: '300x9'}
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: RingmqUnreadExpire
+        exp_alerts:
+          - exp_labels: {severity: critical, topic: orders}
+            exp_annotations:
+              summary: "Group (none yet) loses unread messages of orders to retention."
+              manual: docs/runbook.md#ringmqunreadexpire
   # The letter is handled after two minutes.
   - interval: 30s
     input_series:

@@ -102,13 +102,16 @@ fn a_group_that_is_down_for_days_loses_messages_only_to_a_set_retention_and_doct
     broker.set_env("CLOCK_ERROR_SECONDS", (-4 * 86_400).to_string());
     cluster.start_all();
     cluster.run(async |client| {
-        for topic in ["orders", "unused"] {
+        for topic in ["orders", "waiting"] {
             create_topic(&client, topic, 1).await;
         }
+        let limited = TopicSpec::new("limited").queues(1).retention(Duration::from_secs(72 * 3600));
+        client.admin().create_topic(limited).await.unwrap();
         let billing = client.simple_consumer("billing").subscribe("orders", Filter::all());
         billing.build().await.unwrap().close(WAIT_TIMEOUT).await.unwrap();
-        fill_topic(&client, "orders", 2).await;
-        fill_topic(&client, "unused", 2).await;
+        for topic in ["orders", "waiting", "limited"] {
+            fill_topic(&client, topic, 2).await;
+        }
     });
     let losses = || {
         let document = cluster.cli("doctor -o json").output().json();
@@ -120,14 +123,20 @@ fn a_group_that_is_down_for_days_loses_messages_only_to_a_set_retention_and_doct
     broker.kill_and_restart();
     let sent = 2 * MESSAGES_PER_MIB as u64;
     cluster.run(async |client| {
-        wait_for_topic(&client, "unused").await;
-        wait_for_expiry(&client, "unused", sent - 1).await;
-        assert_eq!(verify_and_count_retained(&client, "orders").await, sent);
+        wait_for_topic(&client, "limited").await;
+        wait_for_expiry(&client, "limited", sent - 1).await;
+        for topic in ["orders", "waiting"] {
+            assert_eq!(verify_and_count_retained(&client, topic).await, sent);
+        }
     });
     assert_eq!(broker.metric("ringmq_expired_unread_messages_total"), 0.0);
-    for line in ["topic alter orders --retention 90h", "config set --cluster retention=90h"] {
-        let output =
-            cluster.cli(line).eventually(|it| it.stderr.contains("unread messages of orders"));
+    for (line, topic) in [
+        ("topic alter orders --retention 90h", "orders"),
+        ("topic alter waiting --retention 90h", "waiting"),
+        ("config set --cluster retention=90h", "orders"),
+    ] {
+        let warning = format!("unread messages of {topic}");
+        let output = cluster.cli(line).eventually(|it| it.stderr.contains(&warning));
         assert_ne!(output.code, Some(0), "{line}");
     }
     cluster.cli("topic alter orders --retention 72h --yes").succeeds();

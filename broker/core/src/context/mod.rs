@@ -119,6 +119,7 @@ pub(crate) struct ShardContext {
     pub(crate) caller: Option<Caller>,
     pub(crate) quota_usage: QuotaUsageTable,
     pub(crate) unread_losses: unread::UnreadLosses,
+    pub(crate) unowned_reads: unread::UnownedReadsByTopic,
     pub(crate) attempts: AttemptWindowsByGroupTopic,
     /// The topics and groups that are being deleted.
     pub(crate) pending_deletions: BTreeMap<ObjectId, DeletionOrigin>,

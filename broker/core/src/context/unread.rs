@@ -2,11 +2,14 @@
 //!
 //! The groups of a topic are those that have a start in it, on any broker (`groups/start_times.rs`).
 //! A retry topic also has the group that owns it. A dead letter is finished when it is handled.
+//! An application's topic without groups waits for its first one, unless it has regular readers
+//! without a group, such as MQTT clients or broadcasting consumers.
 //!
 //! Invariants:
 //! - promise: keeps-unread. Unless somebody has set a retention time, a message that is not
 //!   finished expires by age only under pressure on the disk or on a quota;
-//! - every unfinished message that expires is counted, unless its topic is compacted.
+//! - every unfinished message that expires is counted, unless its topic is compacted, or has a
+//!   size limit and no group.
 
 use crate::context::ShardContext;
 use crate::queue::Queue;
@@ -14,8 +17,33 @@ use crate::settings::RETENTION_DEFAULT_MS;
 use ringmq_schema::names;
 use std::collections::BTreeMap;
 
-/// In place of a group's id: the operator, who handles a topic's dead letters. No group has this id.
-pub(crate) const DEAD_LETTER_READER: u32 = 0;
+/// In place of a group's id: the operator, who handles a topic's dead letters, or the first group
+/// that a topic waits for. No group has this id.
+pub(crate) const NO_GROUP: u32 = 0;
+/// The reads of a topic count once in this time.
+const READ_INTERVAL_US: u64 = 3600 * 1_000_000;
+/// From this count on, the readers of a topic are regular. People who only look at the messages
+/// stay below it, and must not end their hold.
+const REGULAR_READS_MIN: u32 = 24;
+
+/// The reads of consumers that own no queue, by topic id. They are not in the log, so a restart
+/// prolongs a hold, and never ends one.
+pub(crate) type UnownedReadsByTopic = BTreeMap<u32, UnownedReads>;
+
+/// The reads of one topic, since the last pause of a whole retention time.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct UnownedReads {
+    count: u32,
+    /// When the last one counted, in `Now::mono_us`.
+    last_us: u64,
+}
+
+impl UnownedReads {
+    /// Whether the last read is later than every message that is due to expire.
+    pub(crate) fn is_recent(self, now_us: u64) -> bool {
+        now_us < self.last_us + RETENTION_DEFAULT_MS * 1000
+    }
+}
 
 /// Unfinished messages that have expired, by the ids of group and topic. It is not in the log.
 pub(crate) type UnreadLosses = BTreeMap<(u32, u32), UnreadLoss>;
@@ -29,10 +57,14 @@ pub(crate) struct UnreadLoss {
 }
 
 impl ShardContext {
+    /// Whether nobody has set this broker's retention time.
+    pub(crate) fn has_default_retention(&self) -> bool {
+        !self.config.is_retention_set && self.config.retention_ms == RETENTION_DEFAULT_MS
+    }
+
     /// Whether a topic keeps unfinished messages beyond its retention time.
     pub(crate) fn keeps_unread(&self, topic: u32) -> bool {
-        !self.config.is_retention_set
-            && self.config.retention_ms == RETENTION_DEFAULT_MS
+        self.has_default_retention()
             && self.state.registry.topic(topic).is_some_and(|it| it.settings.retention_ms == 0)
     }
 
@@ -46,6 +78,17 @@ impl ShardContext {
         self.metrics.host.may_soon_be_low_on_disk()
             || self.is_any_replica_low_on_disk()
             || self.may_soon_be_near_stored_limit(topic)
+    }
+
+    /// Notes that a consumer which owns no queue reads a topic.
+    pub(crate) fn note_unowned_read(&mut self, topic: u32) {
+        let now_us = self.now.mono_us;
+        let first = UnownedReads { count: 1, last_us: now_us };
+        let reads = self.unowned_reads.entry(topic).or_insert(first);
+        if now_us >= reads.last_us + READ_INTERVAL_US {
+            let before = if reads.is_recent(now_us) { reads.count } else { 0 };
+            *reads = UnownedReads { count: before.saturating_add(1), last_us: now_us };
+        }
     }
 
     /// Whether somebody has yet to finish a message of a topic, in this segment or an earlier one.
@@ -62,21 +105,17 @@ impl ShardContext {
     /// before an offset.
     pub(super) fn count_unread_expiry(&mut self, topic: u32, end_by_slot: &[(u32, u64)]) {
         let registry = &self.state.registry;
-        if registry.topic(topic).is_none_or(|it| it.settings.latest_per_key) {
+        let Some(settings) = registry.topic(topic).map(|it| &it.settings) else { return };
+        // Without a group, a size limit is reached for ever, and nobody could end its alert.
+        let has_size_limit = settings.retention_bytes > 0 || self.config.retention_bytes > 0;
+        if settings.latest_per_key || has_size_limit && self.awaits_first_group(topic) {
             return;
         }
         let queues = end_by_slot.iter().map(|(slot, end)| (self.state.queues.at(*slot), *end));
         // The offsets of a closed queue are on another broker.
         let open = queues.filter(|(queue, _)| !registry.is_queue_closed_by_move(queue.id));
         let open: Vec<(&Queue, u64)> = open.collect();
-        let readers = self.readers_of(topic);
-        if readers.is_empty() && self.keeps_unread(topic) {
-            // Brokers cannot tell whether consumers without a group, such as MQTT clients, have read
-            // these messages. So they are not held, and no alert reports them.
-            let counts = open.iter().map(|(it, end)| it.messages_between(it.min_offset, *end));
-            self.metrics.expired_without_group += counts.sum::<u64>();
-        }
-        for reader in readers {
+        for reader in self.readers_of(topic) {
             let counts = open.iter().map(|(it, end)| self.unread_count(reader, it, *end));
             let messages: u64 = counts.sum();
             if messages > 0 {
@@ -107,7 +146,7 @@ impl ShardContext {
         queue.messages_between(from, queue.min_offset)
     }
 
-    /// The ids of the groups that must finish a topic's messages, and [`DEAD_LETTER_READER`].
+    /// The ids of the groups that must finish a topic's messages, and [`NO_GROUP`].
     fn readers_of(&self, topic: u32) -> Vec<u32> {
         let registry = &self.state.registry;
         let Some(name) = registry.topic(topic).map(|it| it.settings.name.as_str()) else {
@@ -118,10 +157,31 @@ impl ShardContext {
             starts.filter(|it| it.consume_from_ms.is_some()).map(|it| it.group).collect();
         let owner = match name.strip_prefix(names::RETRY_PREFIX) {
             Some(group) => registry.group_named(group).map(|group| group.id),
-            None => name.starts_with(names::DEAD_LETTER_PREFIX).then_some(DEAD_LETTER_READER),
+            None => self.is_held_for_no_group(topic).then_some(NO_GROUP),
         };
         readers.extend(owner.filter(|owner| !readers.contains(owner)));
         readers
+    }
+
+    /// Whether [`NO_GROUP`] must finish a topic's messages.
+    pub(crate) fn is_held_for_no_group(&self, topic: u32) -> bool {
+        let found = self.state.registry.topic(topic);
+        found.is_some_and(|it| it.settings.name.starts_with(names::DEAD_LETTER_PREFIX))
+            || self.awaits_first_group(topic)
+    }
+
+    /// Whether a topic keeps its messages for a group that has yet to come.
+    fn awaits_first_group(&self, topic: u32) -> bool {
+        let registry = &self.state.registry;
+        let Some(name) = registry.topic(topic).map(|it| it.settings.name.as_str()) else {
+            return false;
+        };
+        let is_regular =
+            |it: &UnownedReads| it.count >= REGULAR_READS_MIN && it.is_recent(self.now.mono_us);
+        self.keeps_unread(topic)
+            && !names::is_reserved(name)
+            && registry.group_starts().iter_topic(name).all(|it| it.consume_from_ms.is_none())
+            && !self.unowned_reads.get(&topic).is_some_and(is_regular)
     }
 
     /// The offset before which a group needs no message of a queue; `None`: it has no offset there.
@@ -133,7 +193,7 @@ impl ShardContext {
 
     /// How many of a queue's messages before `end` a reader has not finished.
     fn unread_count(&self, reader: u32, queue: &Queue, end: u64) -> u64 {
-        if reader == DEAD_LETTER_READER {
+        if reader == NO_GROUP {
             return self.state.removals.unhandled_dead_letter_count(queue, 0..end);
         }
         let from = self.finished_before(reader, queue).unwrap_or(0).max(queue.min_offset);

@@ -42,6 +42,9 @@ pub(super) fn collect_queue_errors(
         if cursor.id.topic != topic.0 {
             let (readable, has_limit) = cx.readable_count_and_is_limited(cursor.id.topic);
             (topic, is_limited) = ((cursor.id.topic, readable), is_limited || has_limit);
+            if cursor.generation == 0 && cursor.slot != u32::MAX && !*moving {
+                cx.note_unowned_read(cursor.id.topic);
+            }
         }
         // A queue that has a slot is known to belong to this shard.
         let is_readable = (cursor.id.queue < topic.1 || *moving) && cursor.slot != u32::MAX;

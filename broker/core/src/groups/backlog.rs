@@ -10,6 +10,7 @@
 
 use crate::context::ShardContext;
 use crate::context::index_reads::prefetch_pages;
+use crate::context::unread::NO_GROUP;
 use crate::interface::Outbox;
 use crate::peer::QueueId;
 use crate::queue::locate::{IndexPageRange, LocateResult, locate};
@@ -175,6 +176,22 @@ impl BacklogTracker {
             }
         }
         time.ms
+    }
+
+    /// Lower bound of the store time of the oldest message of a topic that [`NO_GROUP`] has not
+    /// finished.
+    pub(super) fn oldest_without_group_ms(&self, cx: &ShardContext, topic: u32) -> Option<i64> {
+        let queues = &cx.state.queues;
+        let oldest_ms = |slot: &u32| {
+            let queue = queues.at(*slot);
+            let first = queue.min_offset;
+            let handled = cx.state.removals.handled_dead_letter_ranges(queue.id, first).next();
+            let from = handled.filter(|it| it.start <= first).map_or(first, |it| it.end);
+            let is_waiting = queue.messages_between(from, queue.visible_end) > 0
+                && !cx.state.registry.is_queue_closed_by_move(queue.id);
+            is_waiting.then(|| self.store_time_bound(cx, (NO_GROUP, queue.id), queue, from))
+        };
+        queues.slots_of(topic).iter().filter_map(oldest_ms).min()
     }
 
     /// Lower bound of the store time of the first readable message at or after this offset.

@@ -4,7 +4,7 @@
 //! moved past the expired messages.
 
 use crate::context::ShardContext;
-use crate::context::unread::DEAD_LETTER_READER;
+use crate::context::unread::NO_GROUP;
 use ringmq_schema::names;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ const REPORTED_MAX: usize = 200;
 /// The unread messages that a group loses to the retention of a topic, on one shard.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UnreadExpiry {
-    /// The group.
+    /// The group. Empty: the topic waits for its first one.
     pub group: Arc<str>,
     /// The topic.
     pub topic: Arc<str>,
@@ -47,6 +47,7 @@ pub(super) fn report_expiries(
 ) -> Arc<[UnreadExpiry]> {
     let now_us = cx.now.mono_us;
     cx.unread_losses.retain(|_, loss| now_us < loss.last_us + LOSS_REPORTED_US);
+    cx.unowned_reads.retain(|_, reads| reads.is_recent(now_us));
     let found = round.map(|(pair, totals)| {
         (pair, (time_left_ms(cx, pair.1, totals.oldest_store_ms), totals.expired))
     });
@@ -59,7 +60,7 @@ pub(super) fn report_expiries(
     let named = found.into_iter().filter_map(|((group, topic), (time_left_ms, expired))| {
         let topic = registry.topic(topic)?.settings.name.as_str();
         let group = match group {
-            DEAD_LETTER_READER => names::owning_group(topic)?,
+            NO_GROUP => names::owning_group(topic).unwrap_or_default(),
             _ => &registry.group(group)?.name,
         };
         Some(UnreadExpiry { group: group.into(), topic: topic.into(), time_left_ms, expired })

@@ -11,6 +11,7 @@
 
 use crate::attempts::DeliveryAttemptCounts;
 use crate::context::ShardContext;
+use crate::context::unread::NO_GROUP;
 use crate::groups::backlog::{BacklogTracker, END_OF_TOPIC, GroupQueueKey};
 use crate::groups::expiries::{UnreadExpiry, UnreadTotals, report_expiries};
 use crate::groups::start_offsets::has_consumed;
@@ -231,8 +232,8 @@ impl LagTracker {
         false
     }
 
-    /// Counts unhandled dead letters, topic by topic. Adds to `begun` the groups and topics whose
-    /// start is not recorded.
+    /// Counts unhandled dead letters, topic by topic, and finds the age of what no group reads. Adds
+    /// to `begun` the groups and topics whose start is not recorded.
     fn step_count_dead_letters(
         &mut self,
         cx: &mut ShardContext,
@@ -269,6 +270,12 @@ impl LagTracker {
                     cx.state.removals.unhandled_dead_letter_count(queues.at(*slot), 0..u64::MAX)
                 };
                 dead_letters += queues.slots_of(topic.id).iter().map(unhandled).sum::<u64>();
+            }
+            if cx.is_held_for_no_group(topic.id) {
+                work += queues.slots_of(topic.id).len();
+                if let Some(oldest_ms) = self.backlogs.oldest_without_group_ms(cx, topic.id) {
+                    self.round_totals.entry((NO_GROUP, topic.id)).or_default().add(0, 0, oldest_ms);
+                }
             }
         }
         self.dead_letters = dead_letters;

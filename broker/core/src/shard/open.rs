@@ -391,6 +391,7 @@ impl Shard {
                 caller: None,
                 quota_usage: Default::default(),
                 unread_losses: Default::default(),
+                unowned_reads: Default::default(),
                 attempts: Default::default(),
                 departures: LastDepartureByGroup::default(),
                 config,

@@ -66,7 +66,7 @@ fn jump_clock(shard: &mut TestShard, ms: i64) {
 #[test]
 fn a_wall_clock_jump_deletes_nothing() {
     const DAY_MS: i64 = 86_400_000;
-    let config = ShardConfig { retention_ms: 3 * DAY_MS as u64, ..config() };
+    let config = ShardConfig { is_retention_set: true, ..config() };
     let hold_ms = config.clock_hold_ms;
     let (mut shard, topic) = TestShard::with_topic(config.clone(), "orders", QUEUES);
     fill(&mut shard, topic, 0..1200, 500);
@@ -103,7 +103,7 @@ fn a_wall_clock_jump_deletes_nothing() {
 #[test]
 fn a_message_stored_during_a_clock_jump_deletes_nothing_after_a_restart() {
     const DAY_MS: i64 = 86_400_000;
-    let config = ShardConfig { retention_ms: 3 * DAY_MS as u64, ..config() };
+    let config = ShardConfig { is_retention_set: true, ..config() };
     let hold_ms = config.clock_hold_ms;
     let (mut shard, topic) = TestShard::with_topic(config.clone(), "orders", QUEUES);
     fill(&mut shard, topic, 0..1200, 500);
@@ -120,7 +120,7 @@ fn a_message_stored_during_a_clock_jump_deletes_nothing_after_a_restart() {
 #[test]
 fn messages_stored_while_the_clock_was_behind_get_their_full_retention() {
     const DAY_MS: i64 = 86_400_000;
-    let config = ShardConfig { retention_ms: 3 * DAY_MS as u64, ..config() };
+    let config = ShardConfig { is_retention_set: true, ..config() };
     let hold_ms = config.clock_hold_ms;
     let (mut shard, topic) = TestShard::with_topic(config, "orders", QUEUES);
     fill(&mut shard, topic, 0..1200, 500);
@@ -135,7 +135,7 @@ fn messages_stored_while_the_clock_was_behind_get_their_full_retention() {
 #[test]
 fn messages_stored_while_the_clock_was_behind_survive_a_restart() {
     const DAY_MS: i64 = 86_400_000;
-    let config = ShardConfig { retention_ms: 3 * DAY_MS as u64, ..config() };
+    let config = ShardConfig { is_retention_set: true, ..config() };
     let hold_ms = config.clock_hold_ms;
     let idle =
         |shard: &mut TestShard, ms: u64| (0..ms).step_by(1000).for_each(|_| shard.advance(1000));

@@ -81,17 +81,27 @@ fn check_unread_expiries(cluster: &ClusterSnapshot, findings: &mut Vec<Finding>)
         total.time_left = total.time_left.into_iter().chain(it.time_left).min();
     }
     for ((group, topic), UnreadExpiry { time_left, expired, .. }) in totals {
+        let loser = if group.is_empty() { "its first group" } else { "this group" };
         let (urgency, text) = match time_left.filter(|left| !left.is_zero()) {
             _ if expired > 0 => {
                 let messages = pluralize(expired, "unread message");
-                (Critical, format!("this group has lost {messages} to the retention of {topic}"))
+                (Critical, format!("{loser} has lost {messages} to the retention of {topic}"))
             }
             Some(left) => {
                 let left = rough_duration(left);
-                (Warning, format!("this group loses unread messages of {topic} in {left}"))
+                (Warning, format!("{loser} loses unread messages of {topic} in {left}"))
             }
-            None => (Critical, format!("this group is about to lose unread messages of {topic}")),
+            None => (Critical, format!("{loser} is about to lose unread messages of {topic}")),
         };
+        if group.is_empty() {
+            let advice = format!(
+                "start a consumer group of this topic, or free disk space. If no group will read \
+                 it, run `ringmq topic alter {} --retention 72h`",
+                shell_quote(topic)
+            );
+            findings.push(Finding::new(FindingKind::UnreadExpire, urgency, topic, text, advice));
+            continue;
+        }
         let advice = format!(
             "`ringmq group describe {}` says why it is behind. Lengthen the retention or free disk \
              space, or delete the group if it is abandoned",

@@ -48,7 +48,11 @@ pub(super) fn finding_notes(context: &PageContext<'_>) -> Vec<FindingNote> {
 
 fn finding_note(context: &PageContext<'_>, finding: &Finding) -> FindingNote {
     let root = &context.request.root;
+    let is_group = |name: &str| context.cluster.groups.iter().any(|it| *it.name == *name);
     let link = match finding.kind {
+        FindingKind::UnreadExpire if !is_group(&finding.subject) => {
+            context.link("topics", &finding.subject)
+        }
         FindingKind::UnreadExpire
         | FindingKind::GroupFailing
         | FindingKind::GroupBlocked
