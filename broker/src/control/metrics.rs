@@ -425,14 +425,9 @@ pub const METRICS: &[BrokerMetric] = &[
     ),
     counter(
         "ringmq_expired_unread_messages_total",
-        "Expired messages that a consumer group had not finished, once for each such group, and \
-         expired dead letters that were not handled.",
+        "Expired messages that a consumer group had not finished, once for each such group, those \
+         that waited for a topic's first group, and dead letters that were not handled.",
         |p| p.stats.expired_unread,
-    ),
-    counter(
-        "ringmq_expired_without_group_messages_total",
-        "Messages that the default retention deleted from topics which no consumer group reads.",
-        |p| p.stats.expired_without_group,
     ),
     BrokerMetric {
         name: "ringmq_discarded_messages_total",
