@@ -45,6 +45,8 @@ pub struct BrokerStorageProfile {
     /// Replicas that must have a message before it is acknowledged.
     pub min_in_sync: u32,
     defaults: StoragePolicy,
+    /// The default retention time spares unread messages.
+    keeps_unread: bool,
     topics: BTreeMap<String, TopicStorageProfile>,
     users: BTreeMap<String, UserStorageQuota>,
 }
@@ -143,6 +145,7 @@ impl BrokerStorageProfile {
         self.in_sync_replicas =
             Some(report.in_sync().min(self.in_sync_replicas.unwrap_or(u32::MAX)));
         self.min_in_sync = report.min_in_sync();
+        self.keeps_unread = report.keeps_unread();
         self.defaults = StoragePolicy {
             retention_ms: report.retention_ms(),
             retention_bytes: report.retention_bytes(),
@@ -186,6 +189,11 @@ impl BrokerStorageProfile {
             terms.replicas()
         );
         Some(MoveObjection { reason, required_terms: MoveTerms::new(in_sync, 0) })
+    }
+
+    /// Whether a topic with these settings keeps its unread messages, however old they are.
+    fn holds_unread(&self, own: StoragePolicy) -> bool {
+        own.retention_ms == 0 && (self.keeps_unread || self.defaults.retention_ms == 0)
     }
 
     /// Fills in a topic's unset values with the broker's defaults. Unlimited becomes `u64::MAX`.
@@ -237,13 +245,20 @@ pub fn objections(
     let inherited = TopicStorageProfile { stored_bytes: 0, ..before.copied().unwrap_or_default() };
     let after = target.topics.get(topic).unwrap_or(&inherited);
     let policy = target.effective_policy(after.policy);
-    if let Some(before) = before.map(|it| source.effective_policy(it.policy)) {
+    if let Some(own) = before.map(|it| it.policy) {
+        let before = source.effective_policy(own);
         if before.flush == Flush::Sync && policy.flush != Flush::Sync {
             let text = format!("flushes {topic} asynchronously, and {from} synchronously");
             object(MoveRisk::Flush, target, &text);
         }
         if policy.retention_ms < before.retention_ms {
             let text = format!("has a shorter retention for {topic} than {from}");
+            object(MoveRisk::Retention, target, &text);
+        } else if source.holds_unread(own) && !target.holds_unread(after.policy) {
+            let text = format!(
+                "deletes unread messages of {topic} by their age, and {from} keeps them: give both \
+                 the same retention and release"
+            );
             object(MoveRisk::Retention, target, &text);
         }
     }
@@ -302,6 +317,7 @@ mod tests {
             in_sync_replicas: Some(2),
             min_in_sync: 2,
             defaults: StoragePolicy { retention_ms: 0, retention_bytes: 30, flush: Flush::Sync },
+            keeps_unread: false,
             topics: [(
                 "t".to_owned(),
                 TopicStorageProfile { stored_bytes: 10, ..Default::default() },
@@ -309,6 +325,26 @@ mod tests {
             .into(),
             users: [("u".to_owned(), user)].into(),
         }
+    }
+
+    #[test]
+    fn a_target_must_keep_unread_messages_if_the_source_does() {
+        let broker = |retention_ms, keeps_unread| {
+            let mut broker = BrokerStorageProfile { keeps_unread, ..profile() };
+            broker.defaults.retention_ms = retention_ms;
+            broker
+        };
+        let (default, set, longer) = (broker(72, true), broker(72, false), broker(720, false));
+        let unlimited = broker(0, false);
+        let count = |source: &BrokerStorageProfile, target: &BrokerStorageProfile, terms| {
+            objections(source, target, "t", &BTreeMap::new(), terms).len()
+        };
+        let strict = MoveTerms::new(2, 0);
+        let targets = [&default, &set, &longer, &unlimited];
+        assert_eq!(targets.map(|target| count(&default, target, strict)), [0, 1, 1, 0]);
+        assert_eq!(targets.map(|target| count(&set, target, strict)), [0; 4]);
+        let accepted = strict.relaxed_by(MoveTerms::accepting(MoveRisk::Retention));
+        assert_eq!(count(&default, &set, accepted), 0);
     }
 
     #[test]

@@ -7006,6 +7006,7 @@ impl<'a> QueryProfileAnswer<'a> {
   pub const VT_IS_SYNC_FLUSH: ::flatbuffers::VOffsetT = 12;
   pub const VT_TOPICS: ::flatbuffers::VOffsetT = 14;
   pub const VT_USERS: ::flatbuffers::VOffsetT = 16;
+  pub const VT_KEEPS_UNREAD: ::flatbuffers::VOffsetT = 18;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -7023,6 +7024,7 @@ impl<'a> QueryProfileAnswer<'a> {
     if let Some(x) = args.topics { builder.add_topics(x); }
     builder.add_min_in_sync(args.min_in_sync);
     builder.add_in_sync(args.in_sync);
+    builder.add_keeps_unread(args.keeps_unread);
     builder.add_is_sync_flush(args.is_sync_flush);
     builder.finish()
   }
@@ -7079,6 +7081,14 @@ impl<'a> QueryProfileAnswer<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<ProfiledUser>>>>(QueryProfileAnswer::VT_USERS, None)}
   }
+  /// Nobody has set `retention_ms`, so topics without their own keep unread messages beyond it.
+  #[inline]
+  pub fn keeps_unread(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(QueryProfileAnswer::VT_KEEPS_UNREAD, Some(false)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for QueryProfileAnswer<'_> {
@@ -7094,6 +7104,7 @@ impl ::flatbuffers::Verifiable for QueryProfileAnswer<'_> {
      .visit_field::<bool>("is_sync_flush", Self::VT_IS_SYNC_FLUSH, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<ProfiledTopic>>>>("topics", Self::VT_TOPICS, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<ProfiledUser>>>>("users", Self::VT_USERS, false)?
+     .visit_field::<bool>("keeps_unread", Self::VT_KEEPS_UNREAD, false)?
      .finish();
     Ok(())
   }
@@ -7106,6 +7117,7 @@ pub struct QueryProfileAnswerArgs<'a> {
     pub is_sync_flush: bool,
     pub topics: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<ProfiledTopic<'a>>>>>,
     pub users: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<ProfiledUser<'a>>>>>,
+    pub keeps_unread: bool,
 }
 impl<'a> Default for QueryProfileAnswerArgs<'a> {
   #[inline]
@@ -7118,6 +7130,7 @@ impl<'a> Default for QueryProfileAnswerArgs<'a> {
       is_sync_flush: false,
       topics: None,
       users: None,
+      keeps_unread: false,
     }
   }
 }
@@ -7156,6 +7169,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> QueryProfileAnswerBuilder<'a,
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(QueryProfileAnswer::VT_USERS, users);
   }
   #[inline]
+  pub fn add_keeps_unread(&mut self, keeps_unread: bool) {
+    self.fbb_.push_slot::<bool>(QueryProfileAnswer::VT_KEEPS_UNREAD, keeps_unread, false);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> QueryProfileAnswerBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     QueryProfileAnswerBuilder {
@@ -7180,6 +7197,7 @@ impl ::core::fmt::Debug for QueryProfileAnswer<'_> {
       ds.field("is_sync_flush", &self.is_sync_flush());
       ds.field("topics", &self.topics());
       ds.field("users", &self.users());
+      ds.field("keeps_unread", &self.keeps_unread());
       ds.finish()
   }
 }

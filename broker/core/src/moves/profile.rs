@@ -37,6 +37,7 @@ pub(crate) fn query_profile(
         min_in_sync: replicas.min_in_sync(&cx.config.replication),
         retention_ms: cx.config.retention_ms,
         retention_bytes: cx.config.retention_bytes,
+        keeps_unread: cx.has_default_retention(),
         is_sync_flush: cx.config.flush == FlushMode::Sync,
         ..Default::default()
     };
