@@ -221,22 +221,58 @@ fn the_split_survives_a_snapshot_and_a_change_of_settings_without_it() {
 
 #[test]
 fn a_subscription_filters_what_the_split_gives_its_group() {
+    let odd = [tag_hash("odd")];
+    for sql in [None, Some("TAGS = 'odd'")] {
+        let selector = SplitSelector::Percent(100);
+        let mut release = Release::with(config(), GroupSplit { selector, ..odd_split() });
+        let tags: &[u32] = if sql.is_some() { &[] } else { &odd };
+        // The shard learns the stable group's filter.
+        PopSpec { tags, sql, ..PopSpec::new(release.stable, release.topic) }
+            .pop(&mut release.shard);
+        release.store(0..4);
+        release.switch();
+        release.store(4..8);
+        // The canary comes first: afterwards, the stable group has a wider filter.
+        for (group, expected) in [(release.canary, [5, 7]), (release.stable, [1, 3])] {
+            let filter = sql.map_or(FilterSpec::TagHashes(&odd), FilterSpec::Sql);
+            assert_eq!(release.fetch_all(group, release.topic, &[filter]), expected);
+            // Other filters of the group get what this one leaves, and nothing of the other group.
+            let all = PopSpec { keeps_unmatched: true, ..PopSpec::new(group, release.topic) };
+            assert_eq!(release.pop_all(PopSpec { tags: &odd, ..all }), expected);
+            assert_eq!(release.pop_all(all), expected.map(|number| number - 1));
+        }
+    }
+}
+
+/// promise: canary
+#[test]
+fn a_canary_with_a_filter_skips_nothing_while_the_stable_groups_filter_is_unknown_or_wider() {
+    let odd = [tag_hash("odd")];
     let selector = SplitSelector::Percent(100);
     let mut release = Release::with(config(), GroupSplit { selector, ..odd_split() });
-    release.store(0..4);
+    let (topic, stable, canary) = (release.topic, release.stable, release.canary);
+    let send_narrow = |shard: &mut TestShard| {
+        let mut queue = fetch_from(topic, 0, 0);
+        queue.set_filter(1);
+        let args = FetchArgs { group: canary, wait_ms: 10_000, ..FetchArgs::default() };
+        let fetch = shard.send_fetch(&[queue], &[FilterSpec::TagHashes(&odd)], args);
+        [fetch, PopSpec { tags: &odd, wait_ms: 10_000, ..PopSpec::new(canary, topic) }.send(shard)]
+    };
     release.switch();
-    release.store(4..8);
-    let odd = [tag_hash("odd")];
-    // The canary comes first: afterwards, the stable group has a wider filter.
-    for (group, expected) in [(release.canary, [5, 7]), (release.stable, [1, 3])] {
-        for filter in [FilterSpec::TagHashes(&odd), FilterSpec::Sql("TAGS = 'odd'")] {
-            assert_eq!(release.fetch_all(group, release.topic, &[filter]), expected);
-        }
-        // Other filters of the group get what this one leaves, and nothing of the other group.
-        let all = PopSpec { keeps_unmatched: true, ..PopSpec::new(group, release.topic) };
-        assert_eq!(release.pop_all(PopSpec { tags: &odd, ..all }), expected);
-        assert_eq!(release.pop_all(all), expected.map(|number| number - 1));
+    for sent in send_narrow(&mut release.shard) {
+        assert_refused(release.shard.finish_call(sent), Status::NotReady, "billing is unknown");
     }
+    // The stable group widens its filter while the canary's requests wait.
+    PopSpec { tags: &odd, ..PopSpec::new(stable, topic) }.pop(&mut release.shard);
+    let waiting = send_narrow(&mut release.shard);
+    PopSpec::new(stable, topic).pop(&mut release.shard);
+    assert!(waiting.iter().all(|sent| release.shard.take_response(*sent).is_none()));
+    release.store(0..4);
+    for sent in waiting {
+        let response = release.shard.finish_call(sent);
+        assert_refused(response, Status::SubscriptionMismatch, "neither group");
+    }
+    assert_eq!(release.popped(), [vec![], vec![0, 1, 2, 3]]);
 }
 
 #[test]

@@ -3,13 +3,15 @@
 //! Invariants (promise: canary):
 //! - a shard that may have missed the start of a canary lets it skip nothing;
 //! - a canary without an offset in a queue begins at the first message, whatever its consumer asks for;
-//! - a canary's consumer skips nothing that a filter of the stable group, as the shard knows them, may select.
+//! - a canary's consumer skips nothing that a filter of the stable group may select. While the shard knows
+//!   none of them, a canary with a filter waits.
 
 use crate::context::ShardContext;
 use crate::filter::MessageFilter;
 use crate::filter::split::{SplitRule, SplitSide};
 use crate::peer::QueueId;
 use crate::request::{RequestError, RequestResult, request_error};
+use crate::selection::FilterSelection;
 use ringmq_schema::admin::SplitStage;
 use ringmq_schema::error::Status;
 use ringmq_schema::names;
@@ -59,8 +61,8 @@ impl ShardContext {
         (self.split_side(group, id.topic) == Some(SplitSide::Canary)).then(first)
     }
 
-    /// Rejects a canary's filter that does not cover those of the stable group. What only they select
-    /// would reach neither group.
+    /// Rejects a canary's filter that is not known to cover those of the stable group. What only they
+    /// select would reach neither group.
     pub(crate) fn check_canary_filter(
         &self,
         group: u32,
@@ -72,7 +74,19 @@ impl ShardContext {
         let is_canary = self.split_side(group, topic) == Some(SplitSide::Canary);
         let Some(stable) = stable.filter(|_| is_canary) else { return Ok(()) };
         let own = MessageFilter::selection(filter);
-        if self.state.pops.filters.wider_than((stable.id, topic), &own).next().is_none() {
+        let (filters, key) = (&self.state.pops.filters, (stable.id, topic));
+        // Before its first start, a canary gets nothing that it could skip.
+        if filters.count(key) == 0 && own != FilterSelection::All && !split.bounds_ms.is_empty() {
+            let text = format!(
+                "the canary {} has a filter, and that of {stable} is unknown: start a consumer of \
+                 {stable}",
+                split.canary_group,
+                stable = split.stable_group
+            );
+            let error = request_error(Status::NotReady, text);
+            return Err(RequestError { retry_after_ms: 200, ..error });
+        }
+        if filters.wider_than(key, &own).next().is_none() {
             return Ok(());
         }
         let text = format!(

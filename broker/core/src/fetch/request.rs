@@ -4,7 +4,6 @@ use crate::context::ShardContext;
 use crate::fetch::cursors::FetchQueueCursor;
 use crate::fetch::pending::{PendingFetch, PendingFetches};
 use crate::fetch::resume::save_encoded_queues;
-use crate::fetch::splits::check_canary_filters;
 use crate::fetch::steps::FetchStep;
 use crate::filter::MessageFilter;
 use crate::interface::Outbox;
@@ -67,7 +66,6 @@ impl PendingFetches {
         if !self.try_reuse_last_fetch(cx, &mut pending, &queues) {
             decode_queues(cx, &mut pending, &queues)?;
         }
-        check_canary_filters(cx, &pending)?;
         let fetch_id = self.next_id;
         self.next_id += 1;
         self.serve(cx, fetch_id, pending, FetchStep::Plan, wait_us == 0, out);

@@ -469,8 +469,12 @@ pub(super) fn encode_fetch_response(
         let slices = first_slice.map_or(&[][..], |first| &out.record_slices[first..]);
         record_skipped(cx, pending, fetched, slices);
     }
-    // A slave would not say what is finished, nor keep what is skipped.
-    let may_redirect = pending.was_on_disk && finished.is_empty() && !filters_differ;
+    // A slave would not say what is finished, nor keep what is skipped, nor know the filters that a
+    // canary must cover.
+    let may_redirect = pending.was_on_disk
+        && finished.is_empty()
+        && !filters_differ
+        && cx.split_of(pending.group).is_none();
     let slave = if may_redirect { cx.role.read_replica() } else { 0 };
     let verify_payloads = first_slice.is_none() && cx.repairs.has_replicas;
     let start = out.response_heads.len();

@@ -10,12 +10,14 @@ use crate::fetch::pending::{
 use crate::fetch::queue_errors::collect_queue_errors;
 use crate::fetch::read_slots::DiskReadSlotState;
 use crate::fetch::response::{GatherOutcome, RecordSource, gather_records, send_fetch_response};
-use crate::fetch::splits::bind_split;
+use crate::fetch::splits::{bind_split, check_canary_filters};
 use crate::fetch::steps::{FetchDiskRead, FetchPlan, FetchStep};
 use crate::interface::{DiskError, LogBlock, Outbox};
 use crate::queue::ConsumerWaiter;
 use crate::queue::locate::{IndexPageRange, merge_adjacent};
 use crate::reads::record_slices::ReadBlock;
+use crate::request::ReplyTo;
+use ringmq_schema::opcode::Opcode;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
@@ -50,6 +52,13 @@ impl PendingFetches {
     ) {
         if pending.splits_version != cx.state.registry.splits().version() {
             bind_split(cx, &mut pending);
+        }
+        if let Err(error) = check_canary_filters(cx, &pending) {
+            let (connection, correlation) = (pending.connection, pending.correlation);
+            let reply_to =
+                ReplyTo { connection, correlation, opcode: Opcode::Fetch.code(), one_way: false };
+            cx.reject(reply_to, &error, out);
+            return self.finish(cx, fetch_id, pending);
         }
         loop {
             let outcome = match step {

@@ -1,7 +1,7 @@
 //! Adds the split of a fetch's group to its filters.
 //!
-//! Invariant (promise: canary): a fetch examines a message with the split that the shard has at that
-//! moment, however long the fetch has waited.
+//! Invariant (promise: canary): a fetch examines a message with the split and the stable group's
+//! filters that the shard has at that moment, however long the fetch has waited.
 
 use crate::context::ShardContext;
 use crate::fetch::pending::{PendingFetch, PendingFetches};
@@ -14,14 +14,17 @@ use std::collections::BTreeMap;
 /// commits past them, and they do not count as lag for a whole long poll.
 const SKIPPED_WAIT_US: u64 = 1_000_000;
 
-/// Rejects a new fetch of a canary that would skip messages which the stable group wants.
+/// Rejects a fetch of a canary that would skip messages which the stable group wants.
 #[inline]
 pub(super) fn check_canary_filters(cx: &ShardContext, pending: &PendingFetch) -> RequestResult {
     let group = pending.group;
     if pending.filters.is_empty() || pending.is_for_canary_return || cx.split_of(group).is_none() {
         return Ok(());
     }
-    pending.queues.iter().try_for_each(|cursor| {
+    let alike = pending
+        .queues
+        .chunk_by(|a, b| (a.id.topic, a.filter_number) == (b.id.topic, b.filter_number));
+    alike.map(|cursors| &cursors[0]).try_for_each(|cursor| {
         let index = usize::from(cursor.filter_number).checked_sub(1);
         cx.check_canary_filter(group, cursor.id.topic, index.and_then(|it| pending.filters.get(it)))
     })

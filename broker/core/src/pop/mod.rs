@@ -375,6 +375,9 @@ fn requested_queues(
 fn revalidate_pop(cx: &ShardContext, pending: &PendingPop) -> RequestResult {
     cx.check_group_exists(pending.group)?;
     cx.check_can_write()?;
+    if pending.keep_unmatched_filter_id.is_none() {
+        cx.check_canary_filter(pending.group, pending.topic, pending.filter.as_ref())?;
+    }
     pending.queues.iter().try_for_each(|pop_queue| cx.check_readable(pop_queue.id))
 }
 
