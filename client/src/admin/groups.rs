@@ -384,6 +384,11 @@ impl Admin {
         let retry_topic = names::retry_topic(group);
         let mut topics = self.consumed_topics(group).await?;
         topics.remove(retry_topic.as_str());
+        if let ResetTo::Offset(offset) = to {
+            for topic in &topics {
+                self.check_offset_exists(topic, offset, |_, _| true).await?;
+            }
+        }
         let mut reset = Vec::new();
         for topic in &topics {
             reset.extend(self.reset_offsets(group, topic, to).await?);
@@ -394,8 +399,8 @@ impl Admin {
 
     /// Moves a group's committed offsets in a topic, forwards or backwards. Members that own its
     /// queues continue from there at once, and their commits of earlier deliveries no longer count.
-    /// An offset that cannot be read is replaced by the nearest one that can. Returns the new
-    /// offset of each queue.
+    /// An offset beyond the end of every queue is an error of kind [`ErrorKind::Invalid`]. Otherwise
+    /// each queue gets the nearest offset that it has. Returns the new offset of each queue.
     pub async fn reset_offsets(
         &self,
         group: &str,
@@ -462,6 +467,27 @@ impl Admin {
         }
     }
 
+    /// Fails if an offset is beyond the end of all chosen queues: such a reset would skip every message.
+    async fn check_offset_exists(
+        &self,
+        topic: &str,
+        offset: u64,
+        chosen: impl Fn(&str, u32) -> bool,
+    ) -> Result<()> {
+        let queues = self.topic_stats(topic).await?;
+        let queues = queues.iter().filter(|it| chosen(&it.queue.broker, it.queue.id));
+        match queues.map(|it| it.max_offset).max() {
+            Some(end) if offset > end => {
+                let text = format!(
+                    "offset {offset} is beyond the end, which is {end}: reset to the last message \
+                     to skip all"
+                );
+                Err(Error::invalid("reset offsets", text).on(topic))
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Creates a group on one broker, and returns its id there.
     async fn create_group_on(&self, broker: &str, group: &str) -> Result<u32> {
         let operation = "create group";
@@ -522,6 +548,9 @@ impl Admin {
                             rpc.query_offsets(&master.broker, shard, group_id, &queue_ids).await?;
                         if known.iter().any(|it| is_closed(it.status())) {
                             return Err(closed());
+                        }
+                        if known.iter().any(|it| offset > it.max_offset()) {
+                            self.check_offset_exists(topic, offset, &chosen).await?;
                         }
                         let nearest = |known: &offsets::QueueOffsets| {
                             let min = known.min_offset();

@@ -40,7 +40,7 @@ fn a_reset_of_a_live_group_overrides_earlier_commits() {
         // notices each.
         for (to, expected) in [
             (SeekTo::First, 210),
-            (SeekTo::Offset(u64::MAX), 0),
+            (SeekTo::Last, 0),
             (SeekTo::Offset(95), behind_95),
             (SeekTo::Time(middle), 10),
         ] {
@@ -87,6 +87,8 @@ fn records_polled_before_a_reset_are_not_committed_after_it() {
         assert_eq!(received.len(), 50);
         let started = Instant::now();
         client.admin().reset_offsets("billing", "orders", SeekTo::Offset(7)).await.unwrap();
+        let beyond = client.admin().reset_offsets("billing", "orders", SeekTo::Offset(51)).await;
+        assert_eq!(beyond.unwrap_err().kind(), ErrorKind::Invalid);
         // The commit is fenced, or has nothing left to commit. Either way it has no effect.
         let _ = consumer.commit().await;
         assert_eq!(committed_total(&client, "billing").await, 7);
