@@ -217,6 +217,13 @@ fn groups_have_settings_and_messages_are_resent() {
         (&group["retry_first_ms"], &group["retry_factor_percent"]),
         (&1000.into(), &200.into())
     );
+    cluster.cli("group alter g --max-attempts 0").exits_with(2);
+    cluster.cli("group alter g --max-attempts default").succeeds();
+    let groups = cluster.run(async |client| client.admin().group_settings("g").await.unwrap());
+    assert_eq!(
+        [false, true].map(|is_ordered| groups["g"].attempt_limit(is_ordered)),
+        [Some(16), None]
+    );
     cluster.cli("group alter nobody --consume on").exits_with(3);
 
     assert_eq!(cluster.cli("dlq ls").succeeds(), "GROUP  MESSAGES  LAST\n");

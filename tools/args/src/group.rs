@@ -72,9 +72,9 @@ pub struct GroupSettingsArgs {
     /// Most messages a second that each broker delivers to the group; 0 means no limit [default: 0]
     #[arg(long, value_name = "MESSAGES")]
     pub max_consume_rate: Option<u32>,
-    /// After this many failed attempts, a message becomes a dead letter [default: 16, and no limit for
-    /// ordered delivery]
-    #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
+    /// After this many failed attempts, a message becomes a dead letter; `default` unsets it [default:
+    /// 16, and no limit for ordered delivery]
+    #[arg(long, value_parser = values::max_attempts)]
     pub max_attempts: Option<u16>,
     /// Whether simple consumers and RocketMQ's gRPC consumers get the messages of a queue one at a time
     /// [default: off]

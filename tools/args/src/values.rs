@@ -140,6 +140,15 @@ pub fn format_utc(ms: i64) -> String {
     }
 }
 
+/// Parses a limit of attempts. `default` becomes 0.
+pub fn max_attempts(text: &str) -> Result<u16, String> {
+    if text == "default" {
+        return Ok(0);
+    }
+    let limit = text.parse::<u16>().ok().filter(|limit| *limit > 0);
+    limit.ok_or_else(|| format!("write a number from 1 to {}, or `default`", u16::MAX))
+}
+
 /// Parses a retention time: a duration, or `broker` for the broker's own setting.
 pub fn retention(text: &str) -> Result<Duration, String> {
     if text == "broker" {

@@ -222,7 +222,8 @@ pub(crate) fn spec_from_args(args: &GroupSettingsArgs) -> GroupSpec {
         spec = spec.orderly(orderly == OrderlySwitch::On);
     }
     if let Some(attempts) = args.max_attempts {
-        spec = spec.max_attempts(attempts);
+        spec =
+            if attempts == 0 { spec.default_max_attempts() } else { spec.max_attempts(attempts) };
     }
     if let Some(time) = args.shortest_invisible {
         spec = spec.shortest_invisible(time);

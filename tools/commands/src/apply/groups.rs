@@ -61,8 +61,8 @@ pub(super) fn plan(table: &Table<GroupSettingsArgs>, state: &ClusterState) -> Op
     compare("consume", consume, |on| on_or_off(on.consume_enabled));
     let rate = max_consume_rate.map(show_limit);
     compare("max_consume_rate", rate, |on| show_limit(on.max_consume_rate.unwrap_or(0)));
-    compare("max_attempts", max_attempts.map(show_limit), |on| {
-        on.attempt_limit(true).map_or_else(|| "default".to_owned(), show_limit)
+    compare("max_attempts", max_attempts.map(show_attempts), |on| {
+        show_attempts(on.attempt_limit(true).unwrap_or(0))
     });
     let orderly = orderly.map(|it| on_or_off(it == OrderlySwitch::On));
     compare("orderly", orderly, |on| on_or_off(on.orderly));
@@ -79,6 +79,10 @@ pub(super) fn plan(table: &Table<GroupSettingsArgs>, state: &ClusterState) -> Op
     change.add_missing_brokers(&state.brokers_without(&copies));
     change.steps.push(Step::UpdateGroup(spec));
     change.if_needed()
+}
+
+fn show_attempts(limit: u16) -> String {
+    if limit == 0 { "default".to_owned() } else { limit.to_string() }
 }
 
 fn on_or_off(is_on: bool) -> String {
