@@ -349,13 +349,8 @@ impl QueueCopier<'_> {
                     .encode(),
             )
         });
-        let receipts = match self.shared.producer.send_batch(marked.collect::<Vec<_>>()).await {
-            // The batch may or may not stay, so only a new run can find out where to continue.
-            Err(error) if matches!(error.kind(), ErrorKind::Unknown | ErrorKind::StoredWeaker) => {
-                return Err(PermanentError(error.to_string()).into());
-            }
-            sent => sent?,
-        };
+        let sent = self.shared.producer.send_batch(marked.collect::<Vec<_>>()).await;
+        let receipts = sent.map_err(|error| failed_copy(error.kind(), error.into()))?;
         (self.copied_source_end, self.offset_gap_count) = (after_last, gaps);
         self.shared.progress.update_topic(&self.source_queue.topic, |counts| {
             counts.copied += receipts.len() as u64
@@ -436,4 +431,26 @@ impl QueueCopier<'_> {
 
 fn is_invalid(error: &anyhow::Error) -> bool {
     error.downcast_ref::<ringmq::Error>().is_some_and(|error| error.kind() == ErrorKind::Invalid)
+}
+
+/// The error of a batch that has failed. If the batch may or may not stay, the mirror stops: only a
+/// new run can find out where to continue.
+fn failed_copy(kind: ErrorKind, error: anyhow::Error) -> anyhow::Error {
+    match kind {
+        ErrorKind::Unknown | ErrorKind::StoredWeaker => PermanentError(error.to_string()).into(),
+        _ => error,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::errors::is_permanent;
+
+    #[test]
+    fn an_under_replicated_copy_stops_the_mirror_and_a_rejected_one_does_not() {
+        let stops = |kind| is_permanent(&failed_copy(kind, anyhow::anyhow!("no slave")));
+        assert!(stops(ErrorKind::StoredWeaker) && stops(ErrorKind::Unknown));
+        assert!(!stops(ErrorKind::Busy));
+    }
 }
