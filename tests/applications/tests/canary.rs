@@ -4,7 +4,7 @@
 //! The deployment's old version is the stable group, and its new version the canary.
 //!
 //! Invariants, which keep each plan within what the manual promises:
-//! - all instances of one group have one kind and one filter;
+//! - all instances of one group have one kind and one filter, and only a command tries a narrower one;
 //! - no message is returned to pull consumers, for which the command is refused;
 //! - a canary that cannot finish its messages is stopped with `--return`.
 

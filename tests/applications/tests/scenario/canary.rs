@@ -125,6 +125,7 @@ impl AppScenario<'_> {
         }
         self.wait_at_most(WORK_TIME, |_| false)?;
         self.send_burst();
+        self.pop_with_narrower_filter(release);
         if is_first {
             self.schedule_events(release, true);
         }
@@ -156,6 +157,22 @@ impl AppScenario<'_> {
             self.start_group(false);
         }
         ControlFlow::Continue(())
+    }
+
+    /// Tries a narrower version of a canary whose instances have ended, whether or not the stable group
+    /// runs. Unless brokers refuse it, the messages that it rejects are lost.
+    fn pop_with_narrower_filter(&mut self, release: &CanaryRelease) {
+        let has_ended = matches!(release.trouble, CanaryTrouble::Killed | CanaryTrouble::Closed);
+        let is_narrower = !self.plan.deployment.unwrap().is_old_narrow[0];
+        // No fault ends while this command runs.
+        let is_calm = self.plan.fault == InstanceFault::None;
+        if has_ended && is_narrower && is_calm && !release.abandons_start {
+            let (name, tags) = (&self.name, TagFilter::Narrow.tags());
+            let group = canary_group(name);
+            let line = format!("group pop {group} -t {name} --tags={tags} --wait=100ms");
+            self.run_command(&line);
+            count("narrower canaries", 1);
+        }
     }
 
     fn start_group(&mut self, is_canary: bool) {
