@@ -168,9 +168,13 @@ fn handle_fetch_result(
         }
         Err(error) => {
             reader.buffer.fail_fetch(plan);
-            if matches!(error.kind(), ErrorKind::Invalid | ErrorKind::BadFilter | ErrorKind::Denied)
-                || error.kind() == ErrorKind::SubscriptionMismatch
-            {
+            if matches!(
+                error.kind(),
+                ErrorKind::Invalid
+                    | ErrorKind::BadFilter
+                    | ErrorKind::Denied
+                    | ErrorKind::SubscriptionMismatch
+            ) {
                 tracing::error!(%error, %broker, shard, "the broker permanently refuses a fetch");
                 reader.buffer.set_fetch_error(error);
             } else {
