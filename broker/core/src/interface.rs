@@ -622,6 +622,9 @@ pub trait StartupRepairReplicas {
     fn has_controller(&self) -> bool {
         false
     }
+    /// Names the slaves that may have the master's last writes. Each counts as offline until it is
+    /// found, because name servers forget a slave that has stopped.
+    fn expect_slaves(&mut self, _replica_numbers: Vec<u32>) {}
     /// Reads a range of a replica's log, as [`Action::ReadFromReplica`] does. The error is
     /// human-readable.
     fn read(&mut self, address: &str, position: u64, bytes: u32) -> Result<Vec<u8>, String>;

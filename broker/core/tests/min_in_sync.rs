@@ -140,15 +140,25 @@ fn a_crashed_master_waits_for_its_slave_and_takes_back_writes_that_its_disk_has_
     let topic = master.create_topic("t", 1);
     let mut slave = add_slave(&mut master, 1);
     let crashed = master.files.deep_copy();
-    let sent = send(&mut master, topic);
-    slave.receive_from(&mut master);
-    assert_eq!(send_status(&mut master, sent), Some(SendStatus::SendOk));
+    // The first copy is that of a slave that was behind.
+    let files = Vec::from([(); 2].map(|()| {
+        let sent = send(&mut master, topic);
+        slave.receive_from(&mut master);
+        assert_eq!(send_status(&mut master, sent), Some(SendStatus::SendOk));
+        slave.files.deep_copy()
+    }));
 
-    let mut others =
-        FakeReplicas { files: vec![slave.files], offline_rounds: 3, ..FakeReplicas::default() };
+    let mut others = FakeReplicas {
+        files,
+        offline_rounds: 3,
+        stays_online: Some("0"),
+        ..FakeReplicas::default()
+    };
     let replication = ReplicationConfig { epoch_id: 5002, ..ReplicationConfig::default() };
     let config = ShardConfig { replication, ..config() };
     TestShard::in_replica_set(config, crashed, &mut others, master.now);
     let events = others.corruption_events;
-    assert!(matches!(events[..], [CorruptionEvent::Repaired { .. }]), "{events:?}");
+    let is_repair = |it: &CorruptionEvent| matches!(it, CorruptionEvent::Repaired { .. });
+    assert!(events.len() == 2 && events.iter().all(is_repair), "{events:?}");
+    assert_eq!(others.expected_slaves, [1]);
 }

@@ -79,6 +79,9 @@ fn corrupt(files: &MemoryFiles, kind: RecordKind, number: usize) {
 pub(crate) struct FakeReplicas {
     pub(crate) files: Vec<MemoryFiles>,
     pub(crate) offline_rounds: u32,
+    /// The replica that responds during those rounds too.
+    pub(crate) stays_online: Option<&'static str>,
+    pub(crate) expected_slaves: Vec<u32>,
     /// End of the replicas' logs. They reject reads beyond it.
     pub(crate) log_end: Option<u64>,
     pub(crate) corruption_events: Vec<CorruptionEvent>,
@@ -88,8 +91,11 @@ impl StartupRepairReplicas for FakeReplicas {
     fn addresses(&mut self) -> Vec<String> {
         (0..self.files.len()).map(|number| number.to_string()).collect()
     }
+    fn expect_slaves(&mut self, replica_numbers: Vec<u32>) {
+        self.expected_slaves = replica_numbers;
+    }
     fn read(&mut self, address: &str, position: u64, bytes: u32) -> Result<Vec<u8>, String> {
-        if self.offline_rounds > 0 {
+        if self.offline_rounds > 0 && self.stays_online != Some(address) {
             return Err("it is offline".to_owned());
         }
         if self.log_end.is_some_and(|end| position + u64::from(bytes) > end) {

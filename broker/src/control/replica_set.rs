@@ -138,7 +138,7 @@ async fn role_for_empty_data_dir(
     dial: &PeerDialer,
     advertised: &str,
 ) -> anyhow::Result<BrokerRole> {
-    let DiscoveredReplicaSet { master, has_slaves, has_controller, .. } =
+    let DiscoveredReplicaSet { master, online_slaves, has_controller, .. } =
         discover_conclusively(config, dial, "is empty", REGISTRATION_GRACE).await?;
     let master = master.filter(|master| master != advertised);
     if let Some(master) = &master {
@@ -154,7 +154,7 @@ async fn role_for_empty_data_dir(
         // The controller will elect one of the other replicas.
         return Ok(BrokerRole::Slave);
     }
-    if has_slaves {
+    if !online_slaves.is_empty() {
         bail!(
             "{} is new, and replica set {} has slaves with its messages: promote one first \
              (`ringmq cluster promote {}`), then this broker replicates from it",
@@ -191,8 +191,8 @@ async fn discover_conclusively(
     loop {
         let set = discover(config, dial).await;
         conclusive_since = set.is_conclusive.then(|| conclusive_since.unwrap_or_else(Instant::now));
-        let exists =
-            set.has_controller || set.is_conclusive && (set.master.is_some() || set.has_slaves);
+        let is_running = set.master.is_some() || !set.online_slaves.is_empty();
+        let exists = set.has_controller || set.is_conclusive && is_running;
         let is_new = conclusive_since.is_some_and(|since| since.elapsed() >= grace);
         if exists || is_new || !waits {
             return Ok(set);
@@ -319,17 +319,30 @@ async fn report_empty_disk(
     }
 }
 
-/// Returns the addresses of the other replicas that name servers know, including offline ones, and
-/// whether a controller knows the replica set.
+/// The other replicas that name servers know, including offline ones.
+#[derive(Debug, Default)]
+pub(crate) struct OtherReplicas {
+    pub(crate) addresses: BTreeSet<String>,
+    /// The replica numbers of the slaves.
+    pub(crate) numbers: BTreeSet<u32>,
+    /// A controller knows the replica set.
+    pub(crate) has_controller: bool,
+}
+
+/// Asks the name servers for the replicas that can repair this broker's log.
 pub(crate) fn other_replicas(
     config: &BrokerConfig,
     dial: &PeerDialer,
-) -> anyhow::Result<(BTreeSet<String>, bool)> {
-    let DiscoveredReplicaSet { repair_sources: mut replicas, has_controller, .. } =
-        block_on(discover(config, dial))?;
-    replicas.extend(config.master.clone());
-    replicas.retain(|address| Some(address) != config.advertise.as_ref());
-    Ok((replicas, has_controller))
+) -> anyhow::Result<OtherReplicas> {
+    let DiscoveredReplicaSet {
+        repair_sources: mut addresses,
+        slave_numbers: numbers,
+        has_controller,
+        ..
+    } = block_on(discover(config, dial))?;
+    addresses.extend(config.master.clone());
+    addresses.retain(|address| Some(address) != config.advertise.as_ref());
+    Ok(OtherReplicas { addresses, numbers, has_controller })
 }
 
 /// What the name servers know of the brokers that share this broker's name.
@@ -340,7 +353,10 @@ pub(super) struct DiscoveredReplicaSet {
     pub(super) epoch: u32,
     /// Names of the cluster's other brokers, offline ones included.
     pub(super) other_brokers: BTreeSet<String>,
-    has_slaves: bool,
+    /// The replica numbers of the slaves that are online.
+    online_slaves: BTreeSet<u32>,
+    /// The replica numbers of all slaves.
+    slave_numbers: BTreeSet<u32>,
     /// A controller manages the replica set.
     has_controller: bool,
     /// The name servers that say that the controller is electing a master.
@@ -379,7 +395,8 @@ async fn discover(config: &BrokerConfig, dial: &PeerDialer) -> DiscoveredReplica
         match query_name_server(config, dial, &server).await {
             Ok(known) => {
                 all.master = all.master.or(known.master);
-                all.has_slaves |= known.has_slaves;
+                all.online_slaves.extend(known.online_slaves);
+                all.slave_numbers.extend(known.slave_numbers);
                 all.has_controller |= known.has_controller;
                 all.servers_reporting_election.extend(known.servers_reporting_election);
                 all.is_conclusive |= known.is_conclusive;
@@ -414,13 +431,14 @@ pub(super) async fn query_name_server(
     {
         match broker.broker_id() {
             0 => set.master = Some(broker.address().to_owned()),
-            _ => set.has_slaves = true,
+            id => _ = set.online_slaves.insert(id - 1),
         }
     }
     let all = table.brokers().into_iter().chain(table.away()).flatten();
     for broker in all {
         if broker.broker() == config.broker {
             set.replicas.insert(broker.address().to_owned());
+            set.slave_numbers.extend(broker.broker_id().checked_sub(1));
             if broker.broker_id() != 0 || set.master.as_deref() == Some(broker.address()) {
                 set.repair_sources.insert(broker.address().to_owned());
             }
@@ -442,6 +460,7 @@ pub(super) async fn query_name_server(
         let replicas = entry.and_then(|entry| entry.replicas()).into_iter().flatten();
         for replica in replicas {
             set.replicas.insert(replica.address().to_owned());
+            set.slave_numbers.insert(replica.replica());
             set.repair_sources.insert(replica.address().to_owned());
         }
     }

@@ -6,7 +6,7 @@ use super::executor::Executor;
 use super::master_link::{FRAME_BYTES_MAX, begin_handshake, check_same_replica_set};
 use super::state::BrokerState;
 use crate::config::BrokerRole;
-use crate::control::replica_set::other_replicas;
+use crate::control::replica_set::{OtherReplicas, other_replicas};
 use anyhow::{Context as _, anyhow, bail};
 use ringmq_access::handshake::error_message;
 use ringmq_core::interface::{LogBlock, StartupRepairNeed};
@@ -42,6 +42,9 @@ pub(super) struct RepairSources<'a> {
     started: Instant,
     /// In this round, a replica was offline, or none was known.
     has_unreachable: bool,
+    expected_slaves: Vec<u32>,
+    /// The expected slaves that no name server has listed in this round.
+    unlisted_slaves: Vec<u32>,
     has_waited: bool,
     has_controller: bool,
 }
@@ -53,6 +56,8 @@ impl RepairSources<'_> {
             shard,
             started,
             has_unreachable: false,
+            expected_slaves: Vec::new(),
+            unlisted_slaves: Vec::new(),
             has_waited: false,
             has_controller: false,
         }
@@ -65,9 +70,17 @@ impl StartupRepairReplicas for RepairSources<'_> {
         let dial = &self.state.dial;
         // The query starts its own runtime, which cannot be nested in this thread's.
         let found = std::thread::scope(|scope| scope.spawn(|| other_replicas(config, dial)).join());
-        let (found, has_controller) = found.ok().and_then(Result::ok).unwrap_or_default();
-        (self.has_unreachable, self.has_controller) = (found.is_empty(), has_controller);
-        found.into_iter().collect()
+        let OtherReplicas { addresses, numbers, has_controller } =
+            found.ok().and_then(Result::ok).unwrap_or_default();
+        self.unlisted_slaves =
+            self.expected_slaves.iter().copied().filter(|it| !numbers.contains(it)).collect();
+        self.has_unreachable = addresses.is_empty() || !self.unlisted_slaves.is_empty();
+        self.has_controller = has_controller;
+        addresses.into_iter().collect()
+    }
+
+    fn expect_slaves(&mut self, replica_numbers: Vec<u32>) {
+        self.expected_slaves = replica_numbers;
     }
 
     fn has_controller(&self) -> bool {
@@ -102,6 +115,7 @@ impl StartupRepairReplicas for RepairSources<'_> {
         if !std::mem::replace(&mut self.has_waited, true) {
             tracing::warn!(
                 shard = self.shard,
+                stopped_slaves = ?self.unlisted_slaves,
                 "{what}, and no online replica has it intact. This master \
                  waits: start the other replicas. If none has the range or will return with its \
                  disk, restart this broker with --skip-unrepaired=true, and it serves without the \

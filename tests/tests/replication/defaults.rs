@@ -109,3 +109,19 @@ fn doctor_lists_the_unsafe_settings_that_are_in_force() {
         });
     }
 }
+
+/// promise: repair
+#[test]
+fn a_crashed_master_waits_for_a_stopped_slave_although_another_runs() {
+    let set = Cluster::builder().replica_set(SET, 3).topic(TOPIC, 1).start();
+    let [master, stopped, _] = set.replicas(SET) else { panic!("there are three replicas") };
+    set.wait_until_in_sync(SET);
+    let sent = set.send_numbered(TOPIC, 100);
+    master.kill();
+    stopped.stop();
+    master.spawn();
+    master.wait_for_output("after a crash, the end of the log may be lost");
+    stopped.start();
+    set.wait_until_in_sync(SET);
+    set.assert_stored(&sent);
+}

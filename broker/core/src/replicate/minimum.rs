@@ -128,7 +128,7 @@ impl MasterReplication {
         let expected = &mut self.replica_page.get_mut().expected_replicas;
         expected.retain(|number| *number != UNKNOWN_REPLICA);
         expected.push(new);
-        // In the other modes nothing depends on it, and it is written with the watermark.
+        // In the other modes no acknowledgement depends on it, and it is written with the watermark.
         if cx.config.replication.mode == ReplicationMode::Auto {
             self.store_replica_page(cx, out);
         }

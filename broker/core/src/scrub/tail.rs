@@ -19,8 +19,8 @@ use ringmq_schema::record::UnitHeader;
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
 
-/// Fetches the units of the last epoch that lie after the recovered end. If it `waits_for_offline_slaves`, offline
-/// slaves are waited for until one has helped. Returns how many bytes were written.
+/// Fetches the units of the last epoch that lie after the recovered end. If it `waits_for_offline_slaves`, it
+/// waits for all of them: the one that has helped may have been behind. Returns how many bytes were written.
 pub(crate) fn repair_tail(
     config: &ShardConfig,
     recovered: &RecoveredLog,
@@ -32,6 +32,8 @@ pub(crate) fn repair_tail(
     // A replica may have any other epoch from another master.
     let Some(epoch) = last_epoch(recovered, epochs) else { return Ok(0) };
     let log = ShardLogId { id: config.log_id, shard: u32::from(config.shard) };
+    let mut end = recovered.end;
+    let mut bytes = 0;
     loop {
         let mut tail = TailRepair {
             log,
@@ -39,9 +41,11 @@ pub(crate) fn repair_tail(
             online_replicas: others.addresses(),
             last_source_replica: String::new(),
         };
-        let from = recovered.end;
-        let mut end = recovered.end;
-        let mut bytes = 0;
+        let from = end;
+        if waits_for_offline_slaves {
+            // This finds an offline slave also if the next segment is lost.
+            tail.online_replicas.retain(|it| read_from_replica(others, it, from, BLOCK).is_some());
+        }
         while let Some(segment) = recovered.segments.iter().find(|s| s.base <= end && end < s.end())
             && let Some((unit, is_last)) = tail.assemble_unit(end, segment.end(), files, others)
         {
@@ -49,7 +53,7 @@ pub(crate) fn repair_tail(
             bytes += unit.len() as u64;
             end = if is_last { segment.end() } else { end + unit.len() as u64 };
         }
-        if bytes > 0 {
+        if end > from {
             others.report(CorruptionEvent::Repaired {
                 from,
                 to: end,
@@ -57,10 +61,7 @@ pub(crate) fn repair_tail(
                 needs_replay: false,
             });
         }
-        if bytes > 0
-            || !waits_for_offline_slaves
-            || !others.wait_for_retry(StartupRepairNeed::TornLastWrite)?
-        {
+        if !waits_for_offline_slaves || !others.wait_for_retry(StartupRepairNeed::TornLastWrite)? {
             return Ok(bytes);
         }
     }

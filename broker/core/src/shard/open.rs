@@ -22,7 +22,7 @@ use crate::leave_reason::LastDepartureByGroup;
 use crate::log::epochs::Epoch;
 use crate::log::error::OpenError;
 use crate::log::recovery::{self, RecoveredLog, TornTailPolicy, check_first_block};
-use crate::log::replica_page::{PendingTruncation, ReplicaPageFile};
+use crate::log::replica_page::{PendingTruncation, ReplicaPageFile, UNKNOWN_REPLICA};
 use crate::log::{Log, ResumePoint};
 use crate::lookup::ActiveLookups;
 use crate::maintenance::LogMaintenance;
@@ -146,7 +146,10 @@ fn replay_and_repair_log(
         || resumes_as_master && page.is_in_replica_set() && recovered.is_end_guessed
     {
         // A disk can also lose its last writes without a trace, and the slaves would truncate them.
-        let has_slaves = page.page.sync_replication && !page.page.expected_replicas.is_empty();
+        let expected = &page.page.expected_replicas;
+        let has_slaves = page.page.sync_replication && !expected.is_empty();
+        let numbers = expected.iter().copied().filter(|it| *it != UNKNOWN_REPLICA);
+        other_replicas.expect_slaves(numbers.collect());
         let waits = resumes_as_master && (recovered.has_torn_tail || has_slaves);
         repaired_bytes +=
             repair_tail(config, &recovered, &page.page.epochs, waits, files, other_replicas)?;
