@@ -107,8 +107,10 @@ impl Broker {
             .with_credentials(config.cluster_key_credentials()?);
         let metrics_token = MetricsToken::read(config.metrics_token_file.as_deref())?;
         let replicated = page.as_ref().filter(|page| page.is_in_replica_set());
-        config.role = replica_set::startup_role(&config, &dialer, replicated, &own_address)?;
+        let startup = replica_set::startup_role(&config, &dialer, replicated, &own_address)?;
+        config.role = startup.role;
         let mut term = RoleState::new(configured_role, config.role, page.as_ref());
+        term.is_provisional = startup.is_provisional;
         // A controller that knows only slaves adopts this log.
         term.is_master_without_controller |=
             may_claim_log && replicated.is_none() && DataDir::exists(&config.data_dir);
@@ -215,6 +217,9 @@ impl Broker {
         let advertise = advertised_address(&config, address);
         warn_if_no_name_server(&config);
         config.advertise = Some(advertise.clone());
+        if term.is_provisional {
+            shared.role_review.require(&config);
+        }
         let mut control = ControlPlaneConfig {
             cluster: config.cluster.clone(),
             broker: config.broker.clone(),
@@ -361,6 +366,9 @@ impl BrokerHandle {
         if self.state.control.pending_role().is_some() {
             return true;
         }
+        if let Some(role) = self.state.control.role_review.next_role() {
+            self.state.request_restart_in_role(role);
+        }
         // An elected master learns of its replacement from the controller, because the routes may
         // still name the previous master.
         let is_elected = self.state.role_state.elected.is_some();
@@ -386,7 +394,7 @@ impl BrokerHandle {
         // restart.
         let dialer = self.state.dial.clone();
         let metrics_token = self.metrics_token;
-        term.elected = None;
+        (term.elected, term.is_provisional) = (None, false);
         term.has_had_complete_log |= self.state.control.has_had_complete_log();
         let clock = self.state.clock;
         let mut lead_from_us = 0;

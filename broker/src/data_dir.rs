@@ -257,7 +257,7 @@ impl DataDir {
 }
 
 pub(crate) fn lock(path: &Path) -> anyhow::Result<File> {
-    restored::mark_if_never_locked(path)?;
+    restored::mark_if_restored(path)?;
     let name = path.join(LOCK);
     let mut file = OpenOptions::new()
         .create(true)

@@ -103,6 +103,9 @@ pub(super) async fn run(
         while shared.is_unconfirmed() {
             sleep(UNCONFIRMED_POLL_INTERVAL).await;
         }
+        if !shared.role_review.confirms_role(&config.dial).await {
+            return;
+        }
         let link =
             PeerConnections { config, shared, listed_brokers: listed, idle: RefCell::default() };
         let exchange = MetadataSync::new(&config.broker, link);

@@ -5,7 +5,8 @@ use super::dial::connect;
 use super::peer::ServerConnection;
 use crate::advertise::advertised_address;
 use crate::config::{BrokerConfig, BrokerRole};
-use crate::data_dir::{DataDir, InitialLogIds, LOCK, random_id};
+use crate::data_dir::restored::is_restored;
+use crate::data_dir::{DataDir, InitialLogIds, random_id};
 use anyhow::{Context, bail, ensure};
 use ringmq_access::handshake::ServerHello;
 use ringmq_addresses::Backoff;
@@ -23,6 +24,7 @@ use ringmq_schema::route::{QueryCluster, QueryClusterAnswer, QueryClusterArgs};
 use ringmq_service::tls::PeerDialer;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 /// How long a starting broker waits for its master or for the name servers.
@@ -52,6 +54,64 @@ struct ClusterMismatch {
 #[error("{0}: {MASTER_TOO_OLD}")]
 struct MasterWithoutLearners(String);
 
+/// The role in which a broker starts.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct StartupRole {
+    pub(crate) role: BrokerRole,
+    /// No name server could tell whether this master's log has other replicas.
+    pub(crate) is_provisional: bool,
+}
+
+impl From<BrokerRole> for StartupRole {
+    fn from(role: BrokerRole) -> StartupRole {
+        StartupRole { role, is_provisional: false }
+    }
+}
+
+/// Repeats the choice of a provisional role when the name servers respond. A lone broker starts
+/// before them, but its log may be a disk's snapshot from before the first slave.
+#[derive(Debug, Default)]
+pub(crate) struct RoleReview {
+    provisional: OnceLock<BrokerConfig>,
+    next_role: OnceLock<BrokerRole>,
+}
+
+impl RoleReview {
+    /// Makes the role of the broker with these settings provisional.
+    pub(crate) fn require(&self, config: &BrokerConfig) {
+        self.provisional.get_or_init(|| config.clone());
+    }
+
+    /// The role in which the broker must start again, if it must.
+    pub(crate) fn next_role(&self) -> Option<BrokerRole> {
+        self.next_role.get().copied()
+    }
+
+    /// Waits until the role is decided. Returns whether the broker may go on in it.
+    pub(super) async fn confirms_role(&self, dial: &PeerDialer) -> bool {
+        let Some(config) = self.provisional.get() else { return true };
+        let advertised = config.advertise.as_deref().unwrap_or_default();
+        let started = Instant::now();
+        let set = loop {
+            let set = discover_all_slaves(config, dial, advertised).await;
+            // A replica that restarted name servers only remember may be running as the master.
+            let is_complete = set.replicas.iter().all(|it| it == advertised)
+                || started.elapsed() >= REGISTRATION_GRACE;
+            if set.has_controller || set.is_conclusive && is_complete {
+                break set;
+            }
+            tokio::time::sleep(RETRY_BACKOFF).await;
+        };
+        let role = role_beside(&set, config, dial, advertised).await;
+        // A master compares its log with those of its slaves when it opens it.
+        let starts_again = role == BrokerRole::Slave || !set.online_slaves.is_empty();
+        if starts_again {
+            self.next_role.get_or_init(|| role);
+        }
+        !starts_again
+    }
+}
+
 pub(super) fn block_on<T>(work: impl Future<Output = T>) -> anyhow::Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     Ok(runtime.context("making a runtime for the first requests")?.block_on(work))
@@ -65,22 +125,22 @@ pub(crate) fn startup_role(
     dial: &PeerDialer,
     page: Option<&ReplicaPage>,
     advertised: &str,
-) -> anyhow::Result<BrokerRole> {
+) -> anyhow::Result<StartupRole> {
     if config.role == BrokerRole::Learner {
-        return Ok(BrokerRole::Learner);
+        return Ok(BrokerRole::Learner.into());
     }
     let Some(page) = page else {
         if config.role == BrokerRole::Slave && config.broker_id == 0 {
             bail!("a slave needs its own ID in replica set {}: use --broker-id 1", config.broker);
         }
         return match config.role {
-            BrokerRole::Slave => Ok(BrokerRole::Slave),
+            BrokerRole::Slave => Ok(BrokerRole::Slave.into()),
             _ if DataDir::exists(&config.data_dir) => {
                 block_on(role_for_unreplicated_log(config, dial, advertised))?
             }
             // Replicas start in any order, and two that begin a log can never be merged.
-            _ if config.broker_id != 0 => Ok(BrokerRole::Slave),
-            _ => block_on(role_for_empty_data_dir(config, dial, advertised))?,
+            _ if config.broker_id != 0 => Ok(BrokerRole::Slave.into()),
+            _ => block_on(role_for_empty_data_dir(config, dial, advertised))?.map(Into::into),
         };
     };
     // With a controller, the broker is a slave until it is elected.
@@ -88,7 +148,7 @@ pub(crate) fn startup_role(
         || !page.is_master
         || config.role == BrokerRole::Slave && config.master.is_some()
     {
-        return Ok(BrokerRole::Slave);
+        return Ok(BrokerRole::Slave.into());
     }
     let other = block_on(find_master(config, dial))?.filter(|master| master != advertised);
     if let Some(other) = other {
@@ -96,9 +156,9 @@ pub(crate) fn startup_role(
             "{other} is now the master of replica set {}: this broker becomes its slave",
             config.broker
         );
-        return Ok(BrokerRole::Slave);
+        return Ok(BrokerRole::Slave.into());
     }
-    Ok(role_as_master(config.role, Some(page)))
+    Ok(role_as_master(config.role, Some(page)).into())
 }
 
 /// Returns the role of a broker that has a log and no replica page. It has never had a slave, or it
@@ -108,14 +168,55 @@ async fn role_for_unreplicated_log(
     config: &BrokerConfig,
     dial: &PeerDialer,
     advertised: &str,
-) -> anyhow::Result<BrokerRole> {
-    let set =
+) -> anyhow::Result<StartupRole> {
+    let mut set =
         discover_conclusively(config, dial, "may be a restored backup", Duration::ZERO).await?;
-    let is_slave = match set.master.filter(|master| master != advertised) {
+    // An operator who restores a backup has given up the other replicas.
+    if set.awaits_slave(config, advertised) && !is_restored(&config.data_dir) {
+        set = discover_all_slaves(config, dial, advertised).await;
+    }
+    let role = role_beside(&set, config, dial, advertised).await;
+    Ok(StartupRole { role, is_provisional: role != BrokerRole::Slave && !set.is_conclusive })
+}
+
+/// Queries the name servers until they list no offline slave that a log without a replica page must
+/// be compared with.
+async fn discover_all_slaves(
+    config: &BrokerConfig,
+    dial: &PeerDialer,
+    advertised: &str,
+) -> DiscoveredReplicaSet {
+    let mut reported = false;
+    loop {
+        let set = discover(config, dial).await;
+        if !set.awaits_slave(config, advertised) {
+            return set;
+        }
+        if !std::mem::replace(&mut reported, true) {
+            tracing::warn!(
+                offline_slaves = ?(&set.slave_numbers - &set.online_slaves),
+                "this log has never had a slave, so it may be a snapshot that lacks the messages of \
+                 an offline slave. This master waits: start that slave, or run `ringmq cluster forget \
+                 {} --number N`",
+                config.broker
+            );
+        }
+        tokio::time::sleep(RETRY_BACKOFF).await;
+    }
+}
+
+/// Returns the role of a broker whose log has no replica page, beside these replicas.
+async fn role_beside(
+    set: &DiscoveredReplicaSet,
+    config: &BrokerConfig,
+    dial: &PeerDialer,
+    advertised: &str,
+) -> BrokerRole {
+    let is_slave = match set.master.as_deref().filter(|master| *master != advertised) {
         Some(master) if !set.has_controller => {
             // A new slave may have crashed before it wrote its page.
             config.broker_id != 0
-                || query_log_ids(config, dial, &master)
+                || query_log_ids(config, dial, master)
                     .await
                     .is_ok_and(|(_, is_replicated)| is_replicated)
         }
@@ -128,7 +229,7 @@ async fn role_for_unreplicated_log(
             config.broker
         );
     }
-    Ok(if is_slave { BrokerRole::Slave } else { config.role })
+    if is_slave { BrokerRole::Slave } else { config.role }
 }
 
 /// Returns the role of a broker with an empty directory. If its replica set has messages, it
@@ -179,10 +280,9 @@ async fn discover_conclusively(
     let started = Instant::now();
     let has_servers = !config.name_servers().is_empty() || config.namesrv_endpoint()?.is_some();
     let is_empty = !DataDir::exists(&config.data_dir);
-    // A backup has no lock file, so no broker has run in this directory since it was restored.
-    let is_restored = !is_empty && !config.data_dir.join(LOCK).exists();
-    // A lone broker and its one name server start in either order. A log may be a disk's snapshot,
-    // which a controller would truncate, and that takes three name servers.
+    let is_restored = is_restored(&config.data_dir);
+    // A lone broker and its one name server start in either order. Three name servers may run a
+    // controller, which would replace a provisional master.
     let may_be_replica = config.name_servers().len() > if is_empty { 1 } else { 2 };
     let waits =
         may_be_replica || has_servers && (config.role == BrokerRole::SyncMaster || is_restored);
@@ -370,6 +470,16 @@ pub(super) struct DiscoveredReplicaSet {
     /// Those without an offline master that only the routes list. For a starting master, that is
     /// itself at an earlier address, or the master that it has replaced.
     repair_sources: BTreeSet<String>,
+}
+
+impl DiscoveredReplicaSet {
+    /// Whether a slave is offline, and nobody but this broker would compare their logs.
+    fn awaits_slave(&self, config: &BrokerConfig, advertised: &str) -> bool {
+        !self.has_controller
+            && !config.skip_unrepaired
+            && self.master.as_deref().is_none_or(|master| master == advertised)
+            && !self.slave_numbers.is_subset(&self.online_slaves)
+    }
 }
 
 /// Returns the master's address, if one is configured or a name server knows one.

@@ -8,6 +8,7 @@
 use super::election_state::SharedElectionState;
 use super::known_logs::KnownLogStore;
 use super::peer_store::PeerBrokerStore;
+use super::replica_set::RoleReview;
 use super::users::UserChangeLog;
 use hdrhistogram::Histogram;
 use ringmq_core::moves::QueueMove;
@@ -113,6 +114,7 @@ pub struct ControlPlaneState {
     pub(super) elections: SharedElectionState,
     pub(crate) peer_store: PeerBrokerStore,
     pub(crate) known_logs: KnownLogStore,
+    pub(crate) role_review: RoleReview,
 }
 
 impl ControlPlaneState {
@@ -142,6 +144,7 @@ impl ControlPlaneState {
             elections: SharedElectionState::new(shards),
             peer_store: PeerBrokerStore::new(),
             known_logs: KnownLogStore::default(),
+            role_review: RoleReview::default(),
         }
     }
 

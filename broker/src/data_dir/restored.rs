@@ -29,9 +29,14 @@ pub(crate) struct RestoredShards {
     shards: Mutex<BTreeSet<u16>>,
 }
 
-/// Marks a directory in which no broker has run since it was copied or promoted.
-pub(super) fn mark_if_never_locked(path: &Path) -> anyhow::Result<()> {
-    if path.join(IDENTITY).exists() && !path.join(LOCK).exists() {
+/// Whether no broker has run in this data directory since it was copied or promoted.
+pub(crate) fn is_restored(path: &Path) -> bool {
+    path.join(IDENTITY).exists() && !path.join(LOCK).exists()
+}
+
+/// Marks a directory that [`is_restored`].
+pub(super) fn mark_if_restored(path: &Path) -> anyhow::Result<()> {
+    if is_restored(path) {
         replace_file(&path.join(RESTORED), "")?;
     }
     Ok(())

@@ -64,6 +64,8 @@ pub(crate) struct RoleState {
     /// This process has had the complete log in an earlier role, so its disk is not a restored
     /// backup.
     pub(crate) has_had_complete_log: bool,
+    /// The broker has started as the master before a name server could tell whether it is one.
+    pub(crate) is_provisional: bool,
 }
 
 impl RoleState {
@@ -85,6 +87,7 @@ impl RoleState {
             is_master_without_controller: claims_master,
             elected: None,
             has_had_complete_log: false,
+            is_provisional: false,
         }
     }
 }

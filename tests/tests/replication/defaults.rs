@@ -5,6 +5,7 @@ use super::replicas::{SET, TOPIC};
 use ringmq::{Message, Producer};
 use ringmq_test_kit::messages::{body_number, stored_bodies};
 use ringmq_test_kit::{Cluster, TestServer, eventually, eventually_ok};
+use ringmq_tests::corruption::copy_directory;
 use ringmq_tests::elected::wait_for_next_master;
 use ringmq_tests::elected_set;
 use std::collections::BTreeSet;
@@ -122,6 +123,31 @@ fn a_crashed_master_waits_for_a_stopped_slave_although_another_runs() {
     master.spawn();
     master.wait_for_output("after a crash, the end of the log may be lost");
     stopped.start();
+    set.wait_until_in_sync(SET);
+    set.assert_stored(&sent);
+}
+
+/// promise: repair
+#[test]
+fn a_master_from_a_snapshot_before_its_first_slave_follows_although_it_starts_first() {
+    let mut set = Cluster::builder().broker(SET).topic(TOPIC, 1).start();
+    let snapshot = set.directory().join("snapshot");
+    set.broker(SET).stop();
+    copy_directory(&set.broker(SET).directory(), &snapshot);
+    set.broker(SET).start();
+    set.add_broker(SET, &[]);
+    set.wait_until_in_sync(SET);
+    let sent = set.send_numbered(TOPIC, 100);
+    let old = &set.replicas(SET)[0];
+    old.kill();
+    set.cli(&format!("cluster promote {SET} --number 1 --force --yes")).eventually_succeeds();
+    set.assert_stored(&sent);
+
+    set.name_servers()[0].kill();
+    copy_directory(&snapshot, &old.directory());
+    old.start();
+    set.name_servers()[0].start();
+    old.wait_for_output("starts as a slave");
     set.wait_until_in_sync(SET);
     set.assert_stored(&sent);
 }
