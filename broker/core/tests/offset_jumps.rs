@@ -1,8 +1,10 @@
 //! promise: offset-jump. When the queues of a shard jump, and that its log stays readable.
 
-use crate::harness::{TestShard, config};
+use crate::harness::{TestShard, build_batch, config};
 use ringmq_core::config::{ElectedEpoch, InSyncSet};
-use ringmq_core::{DataFormat, ShardConfig};
+use ringmq_core::interface::MetadataSyncStatus;
+use ringmq_core::{DataFormat, Input, ShardConfig};
+use ringmq_schema::error::Status;
 use ringmq_schema::jumps::unused_offset_at;
 
 /// Opens the shard again, a second later.
@@ -51,4 +53,24 @@ fn a_log_with_jumps_is_read_and_verified_across_segments_and_restarts() {
     assert_eq!(shard.read_queue(topic, 0, 510), Vec::from_iter(500..1500));
     assert_eq!(shard.core.metrics().corrupt_reads, 0);
     assert!(!shard.verify_log_offline().is_corrupt());
+}
+
+#[test]
+fn a_restored_shard_accepts_nothing_until_it_has_caught_up_once() {
+    let (shard, topic) = TestShard::with_topic(config(), "t", 1);
+    let send = |shard: &mut TestShard, caught_up_for_us| {
+        let status = MetadataSyncStatus { caught_up_for_us, ..MetadataSyncStatus::default() };
+        shard.handle(Input::CatchUp(status));
+        shard.try_store(topic, 0, &build_batch(topic, 0, 7, 1, 100), 1).status
+    };
+    let mut shard = restart(shard, ShardConfig { is_restored: true, ..config() });
+    assert_eq!(send(&mut shard, 0), Status::NotReady);
+    let mut shard = restart(shard, config());
+    assert_eq!(send(&mut shard, 0), Status::NotReady);
+    assert_eq!(shard.core.send_rejection_reason(), None);
+    shard.advance(10_000);
+    assert!(shard.core.send_rejection_reason().unwrap().contains("cluster forget"));
+    assert_eq!(send(&mut shard, 1_000_000), Status::Ok);
+    assert_eq!(send(&mut shard, 0), Status::Ok);
+    assert_eq!(send(&mut restart(shard, config()), 0), Status::Ok);
 }

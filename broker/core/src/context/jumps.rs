@@ -3,7 +3,9 @@
 //! Invariants:
 //! - the record of a loss follows the jumps of all known queues, so a crash before it repeats them;
 //! - a queue that this log did not have at the loss jumps when it opens, if its topic is older than
-//!   the loss: the lost part of the log may have had it.
+//!   the loss: the lost part of the log may have had it;
+//! - after a loss, no message is accepted until the shard has caught up with the other brokers once:
+//!   the lost part may have given a queue away.
 
 use crate::context::ShardContext;
 use crate::format::DataFormat;
@@ -34,9 +36,29 @@ impl ShardContext {
         let queues = topics.flat_map(|it| self.queues_that_may_jump(it.id));
         let jumps = queues.map(|(id, end)| (id, end..offset_after_loss(end, at_ms)));
         self.record_jumps(&Vec::from_iter(jumps), out);
-        let loss = LogLoss { at_ms: at_ms.max(known.at_ms), epoch: self.log.epoch() };
+        let epoch = self.log.epoch();
+        self.record_loss(LogLoss { at_ms: at_ms.max(known.at_ms), epoch, awaits_peers: true }, out);
+    }
+
+    fn record_loss(&mut self, loss: LogLoss, out: &mut Outbox) {
         self.state.last_loss = Some(loss);
         self.append_jump_slice(&SnapshotSlice::loss(loss), out);
+    }
+
+    /// Whether the shard may have missed a move in the part of its log that it has lost.
+    pub(crate) fn awaits_peers_after_loss(&self) -> bool {
+        self.state.last_loss.is_some_and(|it| it.awaits_peers) && !self.is_caught_up()
+    }
+
+    /// Records that the shard has caught up since its last loss, if it has just done so.
+    pub(crate) fn end_wait_after_loss(&mut self, out: &mut Outbox) {
+        if let Some(loss) = self.state.last_loss.filter(|it| it.awaits_peers)
+            && self.is_caught_up()
+            && self.check_can_write().is_ok()
+        {
+            self.record_loss(LogLoss { awaits_peers: false, ..loss }, out);
+            self.log.group_commit(self.now, out);
+        }
     }
 
     /// Lets the queues jump that have opened since the last loss, in one topic or in all.

@@ -1,7 +1,8 @@
 //! What a shard serves while its broker starts or stops, and finalizing an upgrade.
 //!
 //! Invariant: during the first metadata sync with the other brokers no message is accepted, because
-//! its topic may have been deleted, or its queue moved.
+//! its topic may have been deleted, or its queue moved. After a loss of the log's end, that lasts until
+//! all of them have responded.
 
 use crate::format::DataFormat;
 use crate::interface::{MetadataSyncStatus, Outbox};
@@ -11,6 +12,11 @@ use crate::shard::Shard;
 use ringmq_schema::admin::FinalizeFormat;
 use ringmq_schema::error::Status;
 use ringmq_schema::opcode::Opcode;
+
+/// A shorter wait for other brokers is not reported as a fault: they may be starting too.
+const WAIT_REPORT_US: u64 = 10_000_000;
+const AWAITS_PEERS: &str = "restored, and may have missed a move of its queues, so it waits for all \
+    other brokers: start them, or run `ringmq cluster forget` for those that will not return";
 
 impl Shard {
     #[cold]
@@ -22,9 +28,22 @@ impl Shard {
     ) {
         let has_started = self.cx.catch_up.is_starting && !progress.is_starting;
         self.cx.apply_metadata_sync_status(progress);
+        if self.cx.epoch_is_durable
+            && !self.cx.stopping
+            && self.replicas.write_obstacle(&self.cx).is_none()
+        {
+            self.cx.end_wait_after_loss(out);
+        }
         if has_started {
             self.step_timers(out);
         }
+    }
+
+    /// Why the shard has been rejecting messages since a loss, if it has.
+    pub(super) fn long_wait_after_loss(&self) -> Option<String> {
+        let cx = &self.cx;
+        let is_long = cx.now.mono_us >= cx.opened_at.mono_us + WAIT_REPORT_US;
+        (is_long && cx.awaits_peers_after_loss()).then(|| format!("the log is {AWAITS_PEERS}"))
     }
 
     /// Rejects a request that cannot be served while the shard is starting or stopping.
@@ -32,7 +51,9 @@ impl Shard {
     #[inline(never)]
     pub(super) fn check_started(&mut self, opcode: Opcode) -> RequestResult {
         let cx = &mut self.cx;
-        cx.catch_up.is_serving = cx.epoch_is_durable && !cx.catch_up.is_starting;
+        let may_await_peers = cx.state.last_loss.is_some_and(|it| it.awaits_peers);
+        cx.catch_up.is_serving =
+            cx.epoch_is_durable && !cx.catch_up.is_starting && !may_await_peers;
         let is_consuming = matches!(
             opcode,
             Opcode::Fetch
@@ -52,6 +73,8 @@ impl Shard {
         } else if cx.catch_up.is_starting && opcode == Opcode::Produce {
             "starting: it waits for a name server to confirm its data directory, and for the topics \
              of the other brokers"
+        } else if opcode == Opcode::Produce && cx.awaits_peers_after_loss() {
+            AWAITS_PEERS
         } else {
             return Ok(());
         };

@@ -128,6 +128,9 @@ impl Shard {
         }
         let obstacle = || self.replicas.write_obstacle(&self.cx).map(str::to_owned);
         let too_few = || Some(self.replicas.check_min_in_sync(&self.cx.config).err()?.message);
-        disk_full_reason(&self.cx, 1).or_else(obstacle).or_else(too_few)
+        disk_full_reason(&self.cx, 1)
+            .or_else(obstacle)
+            .or_else(too_few)
+            .or_else(|| self.long_wait_after_loss())
     }
 }

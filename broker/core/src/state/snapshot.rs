@@ -63,6 +63,8 @@ pub(crate) struct LogLoss {
     pub(crate) at_ms: i64,
     /// The epoch that began then.
     pub(crate) epoch: u32,
+    /// The shard has not caught up with the other brokers since, so it may have missed a move.
+    pub(crate) awaits_peers: bool,
 }
 
 /// One decoded item of a snapshot slice.
@@ -173,6 +175,7 @@ impl SnapshotSlice {
         let mut slice = SnapshotSlice::new(PART_LOSS);
         slice.0.extend_from_slice(&loss.at_ms.to_le_bytes());
         slice.0.extend_from_slice(&loss.epoch.to_le_bytes());
+        slice.0.extend(loss.awaits_peers.then_some(1_u8));
         slice
     }
 
@@ -431,7 +434,8 @@ pub(crate) fn read_slice(payload: &[u8], mut visit: impl FnMut(SnapshotItem)) ->
             }
         }
         PART_LOSS => {
-            visit(SnapshotItem::Loss(LogLoss { at_ms: reader.u64()? as i64, epoch: reader.u32()? }))
+            let (at_ms, epoch) = (reader.u64()? as i64, reader.u32()?);
+            visit(SnapshotItem::Loss(LogLoss { at_ms, epoch, awaits_peers: reader.u8().is_some() }))
         }
         3..=5 | 8..=10 | 12..=18 | 20 | 22 => {
             while !reader.0.is_empty() {
