@@ -8,6 +8,7 @@
 //! DIR/lock                    held locked for the life of the process
 //! DIR/complete                empty; every shard has had a log
 //! DIR/restored                queues must jump; see `data_dir/restored.rs`
+//! DIR/new-log                 empty; the logs began here, and may have replaced others of their name
 //! DIR/caught-up               up to when each log is complete, for backups; see `caught_up.rs`
 //! DIR/learner.toml            the directory is a learner's; `promoted.toml` after its promotion
 //! DIR/probe                   4 KiB, so that each executor finds out what the device can do
@@ -48,6 +49,9 @@ pub const LOCK: &str = "lock";
 /// File with the newest format of the release that created the directory. It is separate, because
 /// earlier releases reject unknown keys in [`IDENTITY`].
 pub const FORMAT_MAX: &str = "format-max";
+/// Marker file: the logs began in this directory, and no name server has shown them to be the first
+/// of their name.
+pub(crate) const NEW_LOG: &str = "new-log";
 /// File with the names of the other brokers.
 pub const PEERS: &str = "peers";
 /// File with the names of brokers that were retired or forgotten.
@@ -101,6 +105,8 @@ pub(crate) struct InitialLogIds {
     pub(crate) ids: Vec<u64>,
     /// Lower than the newest for the slave of a master whose upgrade can still be rolled back.
     pub(crate) format_max: DataFormat,
+    /// They are not the logs of a master.
+    pub(crate) are_new: bool,
 }
 
 impl DataDir {
@@ -316,6 +322,11 @@ fn initialize(
     }
     // Otherwise a power loss could lose the directory's entry, and so the whole directory.
     sync_ancestors(path)?;
+    if logs.are_new {
+        // The next file makes its entry durable.
+        File::create(path.join(NEW_LOG))
+            .with_context(|| format!("cannot write to {}", path.display()))?;
+    }
     replace_file(&path.join(FORMAT_MAX), &format!("{}\n", logs.format_max.0))?;
     let log_ids = logs.ids.iter().map(|id| format!("{id:016x}")).collect();
     let identity = DataDirIdentity {
@@ -409,6 +420,7 @@ pub(crate) fn random_log_ids(shards: u16) -> InitialLogIds {
     InitialLogIds {
         ids: (0..shards).map(|_| random_id()).collect(),
         format_max: DataFormat::NEWEST,
+        are_new: true,
     }
 }
 

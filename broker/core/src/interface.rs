@@ -241,6 +241,9 @@ pub enum Input<'a> {
     /// A master's metadata sync status, each second and after a change. Until the first, it counts
     /// as caught up.
     CatchUp(MetadataSyncStatus),
+    /// For a master: this log began empty under a name that has had another log. It is repeated,
+    /// and comes before the first exchange with other brokers ends.
+    ReplacesLostLog,
     /// New settings. Those that `ShardConfig::apply_live_settings` names apply from here on.
     Settings(Box<ShardConfig>),
     /// For the home shard of a master: change the settings of the replica set.

@@ -74,3 +74,15 @@ fn a_restored_shard_accepts_nothing_until_it_has_caught_up_once() {
     assert_eq!(send(&mut shard, 0), Status::Ok);
     assert_eq!(send(&mut restart(shard, config()), 0), Status::Ok);
 }
+
+#[test]
+fn a_log_that_replaces_a_lost_one_jumps_once() {
+    let (mut shard, topic) = TestShard::with_topic(config(), "t", 1);
+    let first = unused_offset_at(shard.now.wall_ms);
+    for number in 0..2 {
+        shard.handle(Input::ReplacesLostLog);
+        shard.store_numbered(topic, 0, number, 1, 100);
+        shard = restart(shard, config());
+    }
+    assert_eq!(end_offset(&mut shard, topic), first + 2);
+}

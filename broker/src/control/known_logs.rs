@@ -5,9 +5,12 @@
 
 use super::shared::lock;
 use super::wall_ms;
+use crate::data_dir::NEW_LOG;
 use crate::directory::replace_file;
+use crate::disk::removal::remove_if_exists;
 use ringmq_schema::known_logs::{KnownLog, KnownLogs, log_of_data_dir};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, OnceLock};
 
 const FILE: &str = "peers.logs";
@@ -19,6 +22,7 @@ pub(crate) struct KnownLogStore {
     path: OnceLock<PathBuf>,
     /// What the file has, and whether the last write failed. The lock is held during a write.
     stored: Mutex<(KnownLogs, bool)>,
+    replaces_lost_log: AtomicBool,
 }
 
 impl KnownLogStore {
@@ -39,6 +43,24 @@ impl KnownLogStore {
             }
         }
         lock(&self.stored).0 = logs.clone();
+    }
+
+    /// Decides whether a directory that began empty is the first of its name, after a name server has
+    /// accepted it. The marker of any other stays, so that a crash cannot leave out its jumps. This
+    /// blocks the thread.
+    pub(super) fn review_new_log(&self, name: &str) {
+        let Some(marker) = self.path.get().map(|it| it.with_file_name(NEW_LOG)) else { return };
+        let was_freed = lock(&self.logs).get(name).is_some_and(|it| it.decided_ms > 0);
+        if was_freed {
+            self.replaces_lost_log.store(marker.exists(), Ordering::Relaxed);
+        } else if let Err(error) = remove_if_exists(&marker) {
+            tracing::warn!("cannot remove {}: {error}", marker.display());
+        }
+    }
+
+    /// Whether this log began empty under a name that has had another log.
+    pub(crate) fn replaces_lost_log(&self) -> bool {
+        self.replaces_lost_log.load(Ordering::Relaxed)
     }
 
     /// Adds what a name server knows. Returns what that one is missing.

@@ -106,6 +106,9 @@ pub(super) async fn run(
         if !shared.role_review.confirms_role(&config.dial).await {
             return;
         }
+        let (state, name) = (Arc::clone(shared), config.broker.clone());
+        // An error means that the runtime is ending.
+        let _ = tokio::task::spawn_blocking(move || state.known_logs.review_new_log(&name)).await;
         let link =
             PeerConnections { config, shared, listed_brokers: listed, idle: RefCell::default() };
         let exchange = MetadataSync::new(&config.broker, link);

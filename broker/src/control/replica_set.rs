@@ -621,5 +621,5 @@ async fn query_log_ids(
     let report = peer.request(Opcode::QueryBroker, |fbb| QueryBroker::create(fbb, &args)).await?;
     let report = frame::read_table::<QueryBrokerAnswer<'_>>(&report)?;
     let format_max = ringmq_core::DataFormat::reported(report.format_max(), report.finalized());
-    Ok((InitialLogIds { ids, format_max }, is_replicated))
+    Ok((InitialLogIds { ids, format_max, are_new: false }, is_replicated))
 }

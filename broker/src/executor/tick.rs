@@ -44,6 +44,9 @@ pub(crate) async fn run(executor: Rc<Executor>) {
         let has_changed = last_state.replace(state) != Some(state);
         for (at, slot) in executor.slots.iter().enumerate() {
             if has_changed || is_second {
+                if executor.state.control.known_logs.replaces_lost_log() {
+                    executor.drive_shard(at, now, Input::ReplacesLostLog);
+                }
                 executor.drive_shard(at, now, Input::FunctionsConfirmed(is_confirmed));
                 executor.drive_shard(at, now, Input::CatchUp(catch_up));
             }

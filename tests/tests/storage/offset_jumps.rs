@@ -211,6 +211,20 @@ fn a_topic_that_the_backup_does_not_have_jumps_too_and_a_new_one_does_not() {
 }
 
 #[test]
+fn an_empty_replacement_jumps_and_a_new_broker_does_not() {
+    let mut cluster = Cluster::builder().brokers(&["a", "b"]).topic(TOPIC, 1).start();
+    let a = cluster.broker("a");
+    a.stop();
+    std::fs::remove_dir_all(a.directory()).unwrap();
+    cluster.cli("cluster forget a --force --yes").eventually_succeeds();
+    a.start();
+    cluster.add_broker("c", &[]);
+    eventually("only the queue of a has jumped", || {
+        stats(&cluster, TOPIC).iter().map(|it| it.max_offset > 0).eq([true, false, false])
+    });
+}
+
+#[test]
 fn a_directory_that_is_not_finalized_does_not_jump() {
     let (cluster, backup) = backed_up_broker();
     std::fs::write(backup.join("format-max"), "10\n").unwrap();

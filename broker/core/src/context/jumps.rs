@@ -28,9 +28,25 @@ impl ShardContext {
         let elected = self.config.replication.elected.as_ref();
         let is_forced = elected.is_some_and(|it| it.loss_epoch > known.epoch);
         let is_new_loss = self.config.is_restored || is_forced;
-        if !is_new_loss || !self.may_write_format(DataFormat::V0_6) {
-            return self.jump_late_queues(None, out);
+        if is_new_loss && self.may_write_format(DataFormat::V0_6) {
+            self.jump_after_loss(out);
+        } else {
+            self.jump_late_queues(None, out);
         }
+    }
+
+    /// Treats the log that this one has replaced as its lost end, once.
+    pub(crate) fn jump_over_lost_log(&mut self, out: &mut Outbox) {
+        let can_write = self.log.failure().is_none() && !self.stopping;
+        if self.state.last_loss.is_none() && can_write && self.may_write_format(DataFormat::V0_6) {
+            self.jump_after_loss(out);
+            self.catch_up.is_serving = false;
+            self.log.group_commit(self.now, out);
+        }
+    }
+
+    fn jump_after_loss(&mut self, out: &mut Outbox) {
+        let known = self.state.last_loss.unwrap_or_default();
         let at_ms = self.now.wall_ms;
         let topics = self.state.registry.topics();
         let queues = topics.flat_map(|it| self.queues_that_may_jump(it.id));

@@ -245,6 +245,7 @@ impl SlaveShard {
             | Input::MasterIsSending
             | Input::FunctionsConfirmed(_)
             | Input::CatchUp(_)
+            | Input::ReplacesLostLog
             | Input::TurnEnd => {}
             Input::Tick => {
                 self.step(out);

@@ -171,6 +171,7 @@ impl Shard {
             Input::SpareMemory(spare) => self.cx.log.resize_tail_cache(spare, now),
             Input::FunctionsConfirmed(is_confirmed) => self.cx.set_deploys_confirmed(is_confirmed),
             Input::CatchUp(progress) => self.handle_metadata_sync_status(progress, out),
+            Input::ReplacesLostLog => self.cx.jump_over_lost_log(out),
             Input::CanTransfer(can_transfer) => self.cx.can_transfer = can_transfer,
             Input::DurableWritesOnDisk(has) => self.cx.has_durable_writes_on_disk = has,
             Input::Settings(settings) => {
