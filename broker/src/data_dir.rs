@@ -5,7 +5,7 @@
 //! DIR/config-set.toml         settings that were changed while the broker ran; see `config/live.rs`
 //! DIR/format-max              the newest format of the release that made the directory
 //! DIR/peers                   names of the other brokers; see `control/peer_store.rs`
-//! DIR/lock                    held locked for the life of the process
+//! DIR/lock                    held locked for the life of the process; its ID, and the file's birth time
 //! DIR/complete                empty; every shard has had a log
 //! DIR/restored                queues must jump; see `data_dir/restored.rs`
 //! DIR/new-log                 empty; the logs began here, and may have replaced others of their name
@@ -280,13 +280,15 @@ pub(crate) fn lock(path: &Path) -> anyhow::Result<File> {
                 "the data directory {} is in use by another broker (process {}): stop it, or choose \
                  another directory with --data-dir",
                 path.display(),
-                if holder.trim().is_empty() { "unknown" } else { holder.trim() },
+                holder.split_whitespace().next().unwrap_or("unknown"),
             );
         }
         return Err(error).with_context(|| format!("cannot lock {}", name.display()));
     }
     // The process ID is only informational: `flock` is the lock.
-    file.set_len(0).and_then(|()| writeln!(file, "{}", std::process::id())).ok();
+    let born = file.metadata().ok().and_then(|it| restored::birth_time(&it));
+    let text = format!("{}\n{}", std::process::id(), born.unwrap_or_default());
+    file.set_len(0).and_then(|()| file.write_all(text.as_bytes())).ok();
     Ok(file)
 }
 

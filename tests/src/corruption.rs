@@ -6,7 +6,8 @@ use std::io::ErrorKind;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-/// Replaces `to` with a copy of `from`.
+/// Replaces `to` with a copy of `from` that a broker cannot tell from the original, as a snapshot of
+/// the whole disk is.
 pub fn copy_directory(from: &Path, to: &Path) {
     wipe(to);
     fs::create_dir(to).expect("there is space");
@@ -15,6 +16,9 @@ pub fn copy_directory(from: &Path, to: &Path) {
         let target = to.join(entry.file_name());
         if source.is_dir() {
             copy_directory(&source, &target);
+        } else if entry.file_name() == "lock" {
+            // It names its own birth time, which only a real snapshot keeps.
+            fs::write(&target, "").expect("there is space");
         } else if let Err(error) = fs::copy(&source, &target) {
             // The kernel completes a rename that a paused broker had begun.
             assert_eq!(error.kind(), ErrorKind::NotFound, "{}: {error}", source.display());

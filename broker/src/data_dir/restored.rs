@@ -5,7 +5,8 @@
 //! full disk.
 //!
 //! Invariants:
-//! - a restored directory has no lock file, and gets the marker durably before it gets one;
+//! - a restored directory has no lock file, or a copy of one, and gets the marker durably before it
+//!   gets its own. A snapshot of a whole file system looks like a power failure;
 //! - the marker goes only when each of its shards has a durable epoch as a master, or has caught up
 //!   with another master. So a crash can repeat a jump, but not leave one out.
 
@@ -14,10 +15,11 @@ use crate::directory::{replace_file, sync_directory};
 use crate::disk::removal::remove_if_exists;
 use anyhow::Context;
 use std::collections::BTreeSet;
-use std::fs;
+use std::fs::{self, Metadata};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::UNIX_EPOCH;
 
 /// Marker file: the logs may be missing their newest messages, and no master has run on them since.
 pub const RESTORED: &str = "restored";
@@ -31,7 +33,18 @@ pub(crate) struct RestoredShards {
 
 /// Whether no broker has run in this data directory since it was copied or promoted.
 pub(crate) fn is_restored(path: &Path) -> bool {
-    path.join(IDENTITY).exists() && !path.join(LOCK).exists()
+    let lock = path.join(LOCK);
+    let is_copy = || {
+        let text = fs::read_to_string(&lock).ok()?;
+        Some(text.lines().nth(1)? != birth_time(&fs::metadata(&lock).ok()?)?)
+    };
+    path.join(IDENTITY).exists() && (!lock.exists() || is_copy() == Some(true))
+}
+
+/// The second line of the lock file, which no copy of that file can keep true. Not every file system
+/// has birth times.
+pub(super) fn birth_time(lock: &Metadata) -> Option<String> {
+    Some(lock.created().ok()?.duration_since(UNIX_EPOCH).ok()?.as_nanos().to_string())
 }
 
 /// Marks a directory that [`is_restored`].
@@ -122,5 +135,22 @@ mod tests {
         assert_eq!(marked(), [false; 2]);
         mark_shards(dir.path(), 2, &[1]).unwrap();
         assert_eq!(marked(), [false, true]);
+    }
+
+    #[test]
+    fn a_lock_file_that_was_born_later_than_it_says_is_a_copy() {
+        let dir = tempfile::tempdir().unwrap();
+        let owner = DataDirOwner { cluster: "c", broker: "b", broker_id: 0 };
+        drop(DataDir::open(dir.path(), owner, 1, None).unwrap());
+        let lock = dir.path().join(LOCK);
+        let born = birth_time(&fs::metadata(&lock).unwrap());
+        assert_eq!(fs::read_to_string(&lock).unwrap().lines().nth(1), born.as_deref());
+        assert!(!is_restored(dir.path()));
+        // Release 0.5.0 writes only its process ID.
+        for (text, is_copy) in [("7\n", false), ("7\n1\n", born.is_some())] {
+            fs::write(&lock, text).unwrap();
+            let opened = DataDir::open(dir.path(), owner, 1, None).unwrap();
+            assert_eq!(opened.restored.contains(0), is_copy);
+        }
     }
 }
