@@ -82,6 +82,8 @@ fn a_target_from_during_the_copy_gets_the_rest() {
     cluster.assert_stored(&sent);
     cluster.assert_stored(&cluster.send_numbered(TOPIC, 100));
     assert_eq!(used_offsets(&cluster), Ok(6_100));
+    let stats = cluster.block_on(cluster.client().admin().topic_stats(TOPIC)).unwrap();
+    assert!(stats.iter().all(|it| it.jumps.iter().next().is_some()), "{stats:?}");
 }
 
 /// Moves both queues to b, and returns a backup of b from between the switch and the forwarding of 6

@@ -79,7 +79,7 @@ impl ShardContext {
 
     /// Lets the queues jump that have opened since the last loss, in one topic or in all.
     pub(crate) fn jump_late_queues(&mut self, topic: Option<u32>, out: &mut Outbox) {
-        let Some(LogLoss { at_ms, .. }) = self.state.last_loss else { return };
+        let Some(LogLoss { at_ms, epoch, .. }) = self.state.last_loss else { return };
         let unused = unused_offset_at(at_ms);
         let registry = &self.state.registry;
         let topics = match topic {
@@ -88,7 +88,7 @@ impl ShardContext {
         };
         let topics = topics.into_iter().filter(|it| stamp_ms(it.origin.created_stamp) <= at_ms);
         let queues = topics.flat_map(|it| self.queues_that_may_jump(it.id));
-        let late = queues.filter(|(id, end)| *end < unused && !self.has_arrived_in_this_log(*id));
+        let late = queues.filter(|(id, end)| *end < unused && !self.has_arrived_since(*id, epoch));
         let jumps = Vec::from_iter(late.map(|(id, end)| (id, end..unused)));
         if self.may_write_format(DataFormat::V0_6) && self.log.failure().is_none() {
             self.record_jumps(&jumps, out);
@@ -117,13 +117,19 @@ impl ShardContext {
         })
     }
 
-    /// Whether this log has all of the move that has brought a queue here, so that no lost part of
-    /// the log had the queue.
-    fn has_arrived_in_this_log(&self, id: QueueId) -> bool {
+    /// Whether the move that has brought a queue here began in this epoch or later. An earlier one
+    /// may have ended in the lost part of the log.
+    fn has_arrived_since(&self, id: QueueId, epoch: u32) -> bool {
         let moves = self.state.registry.moves(id.topic);
-        moves.and_then(|it| it.arrived_by.get(&id.queue)).is_some_and(|move_id| {
-            self.state.sequences.iter_queue(id, *move_id).next().is_some_and(|it| it.0 == *move_id)
-        })
+        let move_id = moves.and_then(|it| it.arrived_by.get(&id.queue));
+        move_id.and_then(|it| self.first_epoch_of_import(id, *it)).is_some_and(|it| it >= epoch)
+    }
+
+    /// The epoch in which a move or restore first imported into a queue. Its cursor has no sequence
+    /// numbers, and keeps the epoch in place of the lowest one.
+    pub(crate) fn first_epoch_of_import(&self, id: QueueId, move_id: u64) -> Option<u32> {
+        let cursor = self.state.sequences.iter_queue(id, move_id).next();
+        cursor.filter(|it| it.0 == move_id).map(|it| it.1.min_sequence)
     }
 
     /// Lets each queue jump from its end, and logs that.

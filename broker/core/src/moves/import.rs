@@ -120,9 +120,10 @@ pub(crate) fn import_moved_records(
             position: 0,
         };
         let last_ms = cx.log.clock_ms(cx.now).saturating_add(CURSOR_RETENTION_MS);
+        let first_epoch = cx.first_epoch_of_import(id, request.id()).unwrap_or(cx.log.epoch());
         let sent = ProducerHistory {
             batches: (0..).zip(words).map(word).collect(),
-            min_sequence: 0,
+            min_sequence: first_epoch,
             last_ms,
         };
         store_state_items(cx, 0, id, vec![SnapshotItem::Producer(id, request.id(), sent)], out);
