@@ -478,7 +478,10 @@ fn a_request_gets_the_reply_of_a_consumer() {
     let json = request("--timeout 30s -o json", "a pen").succeeds();
     assert!(json.contains("\"body\": \"12 EUR\""), "{json}");
     assert_eq!(responder.wait_for_exit(), Some(0));
-    request("--timeout 300ms", "a pin").fails_with(5, "no consumer replied");
+    // On a busy machine, the timeout can pass before the request is sent.
+    let unanswered = request("--timeout 1s", "a pin");
+    let output = unanswered.eventually(|it| it.stderr.contains("no consumer replied"));
+    assert_eq!(output.code, Some(5), "{output:?}");
     cluster.shut_down();
 }
 

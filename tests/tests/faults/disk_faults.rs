@@ -544,14 +544,16 @@ fn a_hung_transfer_blocks_no_consumer_of_another_disk() {
 
 #[test]
 fn a_hung_segment_creation_stops_its_shard_only() {
-    let host = FaultyDiskHost::new(&[SMALL_SEGMENTS, SHORT_TIMEOUTS].concat());
+    // The good shard has the same timeout, and on a busy machine its operations can take a second.
+    let timeouts = ["--disk-timeout=5s", "--stop-timeout=2s"];
+    let host = FaultyDiskHost::new(&[SMALL_SEGMENTS, timeouts].concat());
     let (broker, load, producers) = host.start_under_load(50);
     let bad = load.queues_on(BAD_SHARD);
     let good = load.queues_on(0);
     let fault = host.disk.hang(OperationFilter::new(DiskOperation::Allocate, NEW_SEGMENT_PREFIX));
     eventually("producers are refused", || bad.iter().all(|queue| producers.has_ended(*queue)));
     let readyz_contains = |text: &str| broker.http_get("/readyz").1.contains(text);
-    eventually("/readyz says why", || readyz_contains("did not respond within 1000 ms"));
+    eventually("/readyz says why", || readyz_contains("did not respond within 5000 ms"));
     load.wait_for_acks_in_queues(&good, 50);
     load.verify(broker.address());
     broker.send_sigterm();
@@ -559,6 +561,8 @@ fn a_hung_segment_creation_stops_its_shard_only() {
     fault.lift();
     broker.kill();
     producers.join();
+    broker.remove_flag("--disk-timeout");
+    broker.remove_flag("--stop-timeout");
     assert_recovers(&host, &load);
 }
 
