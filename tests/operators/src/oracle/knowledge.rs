@@ -34,6 +34,8 @@ pub(super) struct BrokerKnowledge {
     /// Brokers that were restored, and may not know what the others have done since the backup. Each
     /// has the topics whose moves it may have missed.
     restored: BTreeMap<HistoryBroker, BTreeSet<HistoryTopic>>,
+    /// The last release has run, so a backup may be of a directory that is not finalized.
+    has_released_broker: bool,
     /// Brokers that are or were drained, and so may have taken no new topics.
     maybe_without_new_topics: HistoryBrokers,
     /// How long the history has waited with all brokers online, since its last other step.
@@ -65,7 +67,8 @@ impl BrokerKnowledge {
         ));
         self.moving_topics.retain(|_| !self.have_moves_ended);
         match *event.step {
-            HistoryStep::Start { broker, .. } => {
+            HistoryStep::Start { broker, released } => {
+                self.has_released_broker |= released;
                 self.inform(&HistoryBrokers::from([broker]));
                 self.known_to_name_servers.insert(broker);
                 let peers = self.peers_awaited_for_retention.entry(broker).or_default();
@@ -230,8 +233,16 @@ impl BrokerKnowledge {
             .is_some_and(|index| !self.brokers_unaware_of_step(*index).is_empty())
     }
 
-    /// Why an earlier deletion or move may still remove what is written to the topic now.
+    /// Why an earlier deletion or move may still remove what is sent to the topic now. A restored
+    /// broker accepts nothing before it has read the brokers that it knows.
     pub(super) fn risk_of_new_writes(&self, topic: HistoryTopic) -> Option<SafetyException> {
+        let all_wait = !self.has_released_broker
+            && self.restored.keys().all(|it| !self.with_unknown_peers.contains(it));
+        self.risk_of_move(topic).filter(|it| !all_wait || *it != SafetyException::RestoredMove)
+    }
+
+    /// Why an earlier deletion or move may still remove the messages that move now.
+    pub(super) fn risk_of_move(&self, topic: HistoryTopic) -> Option<SafetyException> {
         let has_moved = self.maybe_moved_topics.contains(&topic);
         let is_dropped_entirely = topic == HistoryTopic::Compacted || has_moved || self.has_skew();
         if is_dropped_entirely && self.has_unpropagated_deletion(MetadataObject::Topic(topic)) {

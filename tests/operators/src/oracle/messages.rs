@@ -373,7 +373,7 @@ impl MessageModel {
     }
 
     fn allow_trash_if_conflicting(&mut self, topic: HistoryTopic, knowledge: &BrokerKnowledge) {
-        if let Some(exception) = knowledge.risk_of_new_writes(topic) {
+        if let Some(exception) = knowledge.risk_of_move(topic) {
             let expected = ExpectedPresence::KeptOrTrashed(exception);
             self.in_topic(topic).for_each(|message| message.weaken_expectation(expected));
         }
