@@ -1,7 +1,7 @@
 //! Makes topics fixed: pins their queue layout, so that message groups and keys keep their queues.
 //!
 //! Invariants:
-//! - a topic gets the queues that accept messages at that moment, so no message group moves;
+//! - a topic gets the queues that accept messages or have message groups, so no message group moves;
 //! - no broker is sent a layout while a server is known that does not support it: an older slave
 //!   could not read its master's log.
 
@@ -106,42 +106,6 @@ impl Admin {
         }
     }
 
-    /// Makes the present queues the layout of the message groups, in each topic that has no layout.
-    pub(super) async fn pin_ordering_layouts(&self, operation: &'static str) -> Result<()> {
-        for topic in self.topics("").await?.iter().filter(|topic| !names::is_reserved(topic)) {
-            let route = match self.route(topic).await {
-                Ok(route) if route.layout.is_none() && route.ordering_layout.is_none() => route,
-                Err(error) if error.kind() != ErrorKind::NotFound => {
-                    return Err(error.during(operation));
-                }
-                _ => continue,
-            };
-            let layout = current_layout(&route, true).map_err(|error| error.during(operation))?;
-            let brokers: Vec<&str> = route.masters().map(|master| &*master.broker).collect();
-            let change = FanOutRequest {
-                opcode: Opcode::AlterTopic,
-                operation,
-                topic_or_group: topic,
-                spreads_between_brokers: true,
-            };
-            let sent = self.fan_out(change, &brokers, |fbb| {
-                let args = wire::TopicArgs {
-                    name: Some(fbb.create_string(topic)),
-                    ordering_layout: Some(fbb.create_vector(&layout.to_bytes())),
-                    // The counts must be valid, although the request names no setting.
-                    read_queues: 1,
-                    write_queues: 1,
-                    named: Some(0),
-                    ..wire::TopicArgs::default()
-                };
-                let topic = Some(wire::Topic::create(fbb, &args));
-                wire::AlterTopic::create(fbb, &wire::AlterTopicArgs { topic })
-            });
-            sent.await?;
-        }
-        Ok(())
-    }
-
     /// Replaces the brokers that a creation names by those to which their queues have moved.
     pub(super) async fn resolve_moved_brokers(&self, mut spec: TopicSpec) -> TopicSpec {
         if !spec.brokers.is_empty()
@@ -193,15 +157,18 @@ pub(super) fn uniform_layout(spec: &TopicSpec, brokers: &[&str]) -> Result<Topic
         .map_err(|error| Error::invalid(CREATE, error).on(spec.name.as_str()))
 }
 
-/// The queues that accept messages while the topic is not fixed.
-fn current_layout(route: &TopicRoute, allow_read_only: bool) -> Result<TopicLayout> {
+/// The queues that accept messages while the topic is not fixed, and those of drained brokers that have
+/// message groups.
+pub(super) fn current_layout(route: &TopicRoute, allow_read_only: bool) -> Result<TopicLayout> {
     let topic = &*route.topic;
     // An offline broker's queues may have changed since it last reported them.
-    if let Some(offline) = route.away.iter().find(|broker| broker.broker_id == 0) {
+    let occupied = || route.ordering_layout.iter().flat_map(|layout| layout.occupied_brokers());
+    let offline = route.away.iter().filter(|on| on.broker_id == 0).map(|on| &on.broker);
+    let unknown = occupied().map(|(name, _)| name).filter(|name| route.master(name).is_none());
+    if let Some(offline) = offline.chain(unknown).next() {
         let text = format!(
-            "broker {} has the topic and is offline: start it, or remove it with `ringmq cluster \
-             forget`",
-            offline.broker
+            "broker {offline} has the topic and is offline: start it, or remove it with `ringmq \
+             cluster forget`"
         );
         return Err(Error::new(ErrorKind::Unreachable, FIX, text).on(topic));
     }
@@ -213,6 +180,11 @@ fn current_layout(route: &TopicRoute, allow_read_only: bool) -> Result<TopicLayo
         let text = "no queue accepts messages: the topic is read-only, or its brokers are drained";
         return Err(Error::invalid(FIX, text).on(topic));
     }
+    for on in occupied().filter_map(|(name, _)| route.master(name)) {
+        writable.push((on.broker.clone(), on.write_queues));
+    }
+    writable.sort();
+    writable.dedup();
     TopicLayout::new(writable).map_err(|error| Error::invalid(FIX, error).on(topic))
 }
 

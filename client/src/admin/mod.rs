@@ -22,6 +22,7 @@ mod messages;
 pub(crate) mod metrics;
 mod moves;
 mod offset_deletion;
+mod ordering;
 mod overview;
 mod peers;
 mod positions;

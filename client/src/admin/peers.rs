@@ -18,6 +18,8 @@ impl Admin {
     /// Makes the name servers and the online brokers forget a broker that is offline and will not return,
     /// so that neither clients nor brokers wait for it. If it does return, it registers again with all its
     /// topics.
+    ///
+    /// In topics that are not fixed, its message groups go to the other brokers, and stay there.
     pub async fn forget_broker(&self, broker: &str) -> Result<()> {
         let mut result = self.forget_in_controller_and_routes(broker, -1, 0).await;
         // Restarted name servers do not know it, while brokers still do.
@@ -32,6 +34,11 @@ impl Admin {
                 Err(error) if error.kind() != ErrorKind::Unsupported => return Err(error),
                 _ => {}
             }
+        }
+        if others.iter().any(|other| other.broker_id == 0)
+            && self.vacate_broker("forget broker", broker).await?
+        {
+            return Ok(());
         }
         result
     }
@@ -51,7 +58,8 @@ impl Admin {
 
     /// The last step of a retirement, when the moves of [`Admin::plan_retirement`] have ended. Returns
     /// when the online masters have read the broker's definitions, and will not wait for it once it is
-    /// shut down. [`Admin::undrain`] or a restart of the broker undoes it.
+    /// shut down. [`Admin::undrain`] or a restart of the broker undoes it, except that the broker gets no
+    /// message groups of the topics that it has left.
     pub async fn finish_retirement(&self, broker: &str) -> Result<()> {
         let operation = "finish retirement";
         let masters = self.masters(operation).await?;
@@ -59,6 +67,8 @@ impl Admin {
             let text = "no broker with this name is connected to the name servers";
             return Err(Error::new(ErrorKind::Unreachable, operation, text).on(broker));
         }
+        // The topics that had no messages have not moved.
+        self.vacate_broker(operation, broker).await?;
         // An older broker cannot announce its retirement. Its peers drop it when it unregisters.
         if self.brokers_without_feature(FEATURE_METADATA).await?.contains(broker) {
             return Ok(());

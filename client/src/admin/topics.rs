@@ -107,6 +107,10 @@ impl Admin {
                 .transpose()?;
             let created =
                 self.send_creation(&spec, &targets, route.as_deref(), ordering.as_ref()).await?;
+            let vacated = match ordering.filter(|_| is_new) {
+                Some(layout) => self.vacate_drained_brokers(name, layout, &created).await?,
+                None => None,
+            };
             let is_fixed = is_new && is_ordered && self.pin_new_layout(&spec, &created).await?;
             if is_new && only_queue_host.is_some() && !is_fixed {
                 tracing::warn!(
@@ -118,6 +122,8 @@ impl Admin {
             self.wait_until_route_matches(operation, &spec.name, |route| {
                 created.iter().all(|broker| route.master(broker).is_some())
                     && (route.layout.is_some() || !is_fixed)
+                    // Brokers store no ordering layout before the upgrade is finalized.
+                    && (route.ordering_layout.is_none() || route.ordering_layout >= vacated)
             })
             .await
         })

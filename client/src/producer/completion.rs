@@ -291,13 +291,19 @@ impl ProducerEngine {
 fn deadline_error(lane: &QueueSendLane) -> Error {
     let (kind, text) = match &lane.target {
         None => {
-            (ErrorKind::NotFound, "the topic was deleted, or no longer has this queue".to_owned())
+            let text =
+                "the topic was deleted, or no longer has this queue, or its broker is drained";
+            (ErrorKind::NotFound, text.to_owned())
         }
         Some(_) if lane.is_online() => {
             (ErrorKind::Timeout, "the message could not be sent before the deadline".to_owned())
         }
         Some(target) => {
-            let text = format!("broker {} was offline until the deadline", target.queue.host());
+            let text = format!(
+                "broker {} was offline until the deadline: start it, or run `ringmq cluster forget` \
+                 if it will not return",
+                target.queue.host()
+            );
             (ErrorKind::Timeout, text)
         }
     };

@@ -1,8 +1,9 @@
 //! Choosing the queue of a message, and avoiding brokers that fail.
 
+use crate::error::{Error, ErrorKind, Result};
 use crate::route::TopicRoute;
 use crate::types::Queue;
-use ringmq_schema::placement::{fnv1a, interleaved_queues, mix_bits, queue_of_message_group};
+use ringmq_schema::placement::{fnv1a, interleaved_queues, mix_bits};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -32,8 +33,10 @@ pub(super) struct SendTarget {
 pub(super) fn writable_targets(route: &TopicRoute) -> Vec<SendTarget> {
     let mut writable = route.write_queue_counts();
     if !route.is_read_only() {
-        for (name, queues) in route.ordering_layout.iter().flat_map(|layout| layout.brokers()) {
-            if route.awaited.contains(name) && writable.iter().all(|(known, _)| known != name) {
+        for (name, queues) in route.ordering_layout.iter().flat_map(|it| it.occupied_brokers()) {
+            let mut known = route.brokers.iter().chain(&route.away);
+            // Name servers that have restarted do not know the topics of an offline broker.
+            if !known.any(|on| on.broker_id == 0 && on.broker == *name) {
                 writable.push((Arc::clone(name), *queues));
             }
         }
@@ -64,36 +67,72 @@ pub(super) fn writable_targets(route: &TopicRoute) -> Vec<SendTarget> {
 /// Which of a topic's [`writable_targets`] each message group goes to.
 #[derive(Default)]
 pub(super) struct MessageGroupTargets {
-    /// The target of each queue of the topic's layout. `None`: a command has removed the queue, by
-    /// lowering the queue count, or by draining or forgetting its broker.
-    by_layout_queue: Vec<Option<usize>>,
-    /// These targets share the message groups of removed queues, so no other message group moves.
-    remaining: Vec<usize>,
+    /// The queues of the topic's layout. At least one is not vacated, if there is a target.
+    queues: Vec<LayoutQueue>,
+}
+
+/// What becomes of the message groups that hash to a queue.
+enum LayoutQueue {
+    /// They go to the target with this index.
+    Target(usize),
+    /// Their sends fail, because this queue accepts no messages. Anywhere else they could overtake its
+    /// messages.
+    Closed(Queue),
+    /// They are hashed again, because the queue's broker is forgotten or retired.
+    Vacated,
 }
 
 impl MessageGroupTargets {
     pub(super) fn new(route: &TopicRoute, targets: &[SendTarget]) -> MessageGroupTargets {
+        let layout = route.message_group_layout();
+        let Some(layout) = layout.filter(|it| it.occupied_brokers().next().is_some()) else {
+            let queues = (0..targets.len()).map(LayoutQueue::Target).collect();
+            return MessageGroupTargets { queues };
+        };
         let names = targets.iter().map(|target| (&*target.queue.broker, target.queue.id));
         let indexes: HashMap<(&str, u32), usize> = names.zip(0..).collect();
-        let brokers = route.message_group_layout().map_or(&[][..], |layout| layout.brokers());
-        let index_of = |(at, id): (usize, u32)| indexes.get(&(&*brokers[at].0, id)).copied();
-        let mut by_layout_queue = Vec::from_iter(interleaved_queues(brokers).map(index_of));
-        if by_layout_queue.iter().all(Option::is_none) {
-            by_layout_queue = (0..targets.len()).map(Some).collect();
-        }
-        let remaining = by_layout_queue.iter().flatten().copied().collect();
-        MessageGroupTargets { by_layout_queue, remaining }
+        let brokers = Vec::from_iter(layout.hashed_brokers().cloned());
+        let is_vacated = Vec::from_iter(brokers.iter().map(|(name, _)| layout.is_vacated(name)));
+        let queue = |(at, id): (usize, u32)| match indexes.get(&(&*brokers[at].0, id)) {
+            _ if is_vacated[at] => LayoutQueue::Vacated,
+            Some(index) => LayoutQueue::Target(*index),
+            None => LayoutQueue::Closed(route.queue(&brokers[at].0, id)),
+        };
+        let queues = interleaved_queues(&brokers).map(queue).collect();
+        MessageGroupTargets { queues }
     }
 
     /// The index of a message group's target. There must be a target.
-    pub(super) fn target_of(&self, group: &str) -> usize {
-        let at = queue_of_message_group(group, self.by_layout_queue.len());
-        self.by_layout_queue[at].unwrap_or_else(|| {
-            // The same hash would reach only some of the remaining queues.
-            let hash = mix_bits(!fnv1a(group.as_bytes()));
-            self.remaining[(hash % self.remaining.len() as u64) as usize]
-        })
+    pub(super) fn target_of(&self, route: &TopicRoute, group: &str) -> Result<usize> {
+        let mut hash = fnv1a(group.as_bytes());
+        loop {
+            // A message group always tries the same queues, so it stays when yet another broker is vacated.
+            match &self.queues[(mix_bits(hash) % self.queues.len() as u64) as usize] {
+                LayoutQueue::Target(index) => return Ok(*index),
+                LayoutQueue::Closed(queue) => return Err(closed_queue_error(route, queue)),
+                LayoutQueue::Vacated => hash = hash.wrapping_add(1),
+            }
+        }
     }
+}
+
+#[cold]
+fn closed_queue_error(route: &TopicRoute, queue: &Queue) -> Error {
+    let Queue { topic, broker, id, .. } = queue;
+    let mut known = route.brokers.iter().chain(&route.away);
+    let remedy = if route.layout.is_some() {
+        format!("the topic was fixed without it. Run `ringmq topic grow {topic}`")
+    } else if known.any(|on| on.broker == *broker && on.write_queues <= *id) {
+        let count = route.ordering_layout.as_ref().map_or(0, |it| it.queue_count_on(broker));
+        format!("the queue count was lowered. Run `ringmq topic alter {topic} --queues {count}`")
+    } else {
+        format!(
+            "its broker is drained, or the topic is read-only there. Run `ringmq cluster undrain \
+             {broker}`, or remove the broker with `ringmq cluster retire` or `forget`"
+        )
+    };
+    let text = format!("the queue of the message group accepts no messages: {remedy}");
+    Error::new(ErrorKind::Busy, "send", text).on(queue.to_string())
 }
 
 /// What is wrong with a broker, in ascending order of severity.
@@ -264,6 +303,7 @@ mod tests {
     use super::*;
     use crate::route::BrokerRoute;
     use ringmq_schema::layout::TopicLayout;
+    use ringmq_schema::placement::queue_of_message_group;
 
     fn broker(name: &str) -> BrokerRoute {
         BrokerRoute {
@@ -351,37 +391,75 @@ mod tests {
         }
     }
 
-    #[test]
-    fn added_queues_move_no_message_group_and_removed_ones_only_their_own() {
-        let placement = |route: &TopicRoute| {
-            let targets = writable_targets(route);
-            let groups = MessageGroupTargets::new(route, &targets);
-            let queue_of = |group: u32| &targets[groups.target_of(&group.to_string())].queue;
-            Vec::from_iter((0..200).map(queue_of).cloned())
+    /// The queue of each of 200 message groups, or the error of its sends.
+    fn placement(route: &TopicRoute) -> Vec<Result<Arc<Queue>, String>> {
+        let targets = writable_targets(route);
+        let groups = MessageGroupTargets::new(route, &targets);
+        let queue_of = |group: u32| match groups.target_of(route, &group.to_string()) {
+            Ok(at) => Ok(Arc::clone(&targets[at].queue)),
+            Err(error) => Err(error.to_string()),
         };
+        (0..200).map(queue_of).collect()
+    }
+
+    fn route_with_ordering_layout(brokers: &[&str]) -> TopicRoute {
         let mut route = TopicRoute::unknown("t".into());
-        route.brokers = ["a", "c"].map(broker).to_vec();
-        let before = placement(&route);
+        route.brokers = brokers.iter().copied().map(broker).collect();
         route.ordering_layout = TopicLayout::new(route.write_queue_counts()).ok();
+        route
+    }
+
+    #[test]
+    fn added_queues_and_unknown_brokers_move_no_message_group() {
+        let mut route = route_with_ordering_layout(&["a", "c"]);
+        let before = placement(&route);
+        for (group, queue) in before.iter().enumerate() {
+            let at = queue_of_message_group(&group.to_string(), 6);
+            assert_eq!(
+                *queue,
+                Ok(writable_targets(&route).remove(at).queue),
+                "as without a layout"
+            );
+        }
         route.brokers.insert(1, broker("b"));
         route.brokers[0].write_queues = 7;
         assert_eq!(placement(&route), before);
         route.layout = TopicLayout::new(route.write_queue_counts()).ok();
         assert_eq!(placement(&route), before, "making the topic fixed moves none");
         route.layout = None;
-        route.brokers.pop();
-        route.awaited = vec!["c".into()];
-        assert_eq!(placement(&route), before, "they wait for a broker that is expected back");
-        route.awaited.clear();
-        for (old, new) in before.iter().zip(placement(&route)) {
-            assert!(if &*old.broker == "a" {
-                *old == new
-            } else {
-                &*new.broker == "a" && new.id < 3
-            });
+        route.brokers = vec![broker("b")];
+        assert_eq!(placement(&route), before, "they wait for brokers that no name server knows");
+    }
+
+    #[test]
+    fn sends_to_a_drained_or_removed_queue_fail_with_the_remedy() {
+        let mut route = route_with_ordering_layout(&["a", "b"]);
+        let before = placement(&route);
+        route.brokers[0].write_queues = 1;
+        route.brokers[1].permission = 4;
+        for (old, new) in before.into_iter().zip(placement(&route)) {
+            let old = old.unwrap();
+            match (&*old.broker, old.id) {
+                ("a", 0) => assert_eq!(new, Ok(Arc::clone(&old))),
+                ("a", _) => assert!(new.unwrap_err().contains("topic alter t --queues 3")),
+                _ => assert!(new.unwrap_err().contains("cluster undrain b")),
+            }
         }
-        route.brokers.remove(0);
-        assert!(placement(&route).iter().all(|queue| &*queue.broker == "b"));
+    }
+
+    #[test]
+    fn only_the_message_groups_of_a_vacated_broker_move_and_they_do_not_return() {
+        let mut route = route_with_ordering_layout(&["a", "b", "c"]);
+        for vacated in ["b", "c"] {
+            let before = placement(&route);
+            let layout = route.ordering_layout.take().unwrap();
+            route.ordering_layout = layout.with_vacated(vacated, &[]).ok();
+            for (old, new) in before.into_iter().zip(placement(&route)) {
+                let (old, new) = (old.unwrap(), new.unwrap());
+                assert_eq!(old != new, &*old.broker == vacated);
+            }
+        }
+        assert!(placement(&route).into_iter().all(|queue| &*queue.unwrap().broker == "a"));
     }
 
     #[test]

@@ -227,7 +227,7 @@ impl ProducerState {
             .as_deref()
             .filter(|_| !topic.is_fifo && !topic.routes_by_key);
         if let Some(group) = placed_by.or(message.group.as_ref().or(key).map(String::as_str)) {
-            let mut at = topic.message_group_targets.target_of(group);
+            let mut at = topic.message_group_targets.target_of(&topic.route, group)?;
             if topic.has_priorities {
                 at = topic.target_for_priority(at, message.given_priority().unwrap_or(0));
             }

@@ -136,7 +136,6 @@ mod tests {
                     away: offline,
                     layout: None,
                     ordering_layout: None,
-                    awaited: Vec::new(),
                 };
                 let report = RouteReport {
                     name_server_index: server.route_table_index,

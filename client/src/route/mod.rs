@@ -37,8 +37,6 @@ pub struct TopicRoute {
     pub(crate) layout: Option<TopicLayout>,
     /// The queues that the topic was created with, over which message groups are hashed.
     pub(crate) ordering_layout: Option<TopicLayout>,
-    /// Brokers of `ordering_layout` that are expected back, although the name servers do not know their topics.
-    pub(crate) awaited: Vec<Arc<str>>,
     pub(crate) places: QueuePlaces,
 }
 
@@ -95,7 +93,6 @@ impl TopicRoute {
             away: offline.filter(has_shards).collect(),
             layout: layout.transpose().map_err(malformed)?,
             ordering_layout: ordering.transpose().map_err(malformed)?,
-            awaited: route.awaited().into_iter().flatten().map(Arc::from).collect(),
             places: read_places(route.places(), route.topic())?,
         })
     }
@@ -127,7 +124,6 @@ impl TopicRoute {
             away: Vec::new(),
             layout: None,
             ordering_layout: None,
-            awaited: Vec::new(),
             places: QueuePlaces::default(),
         }
     }

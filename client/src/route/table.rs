@@ -33,8 +33,6 @@ struct MergedTopicRoute {
     hosts: Vec<TopicHost>,
     /// What each name server last reported about moved queues.
     places_by_name_server: BTreeMap<usize, QueuePlaces>,
-    /// As in the last report that had an ordering layout.
-    awaited: Vec<Arc<str>>,
     route: Arc<TopicRoute>,
     /// The topic's key in `MergedRouteTable::topics_by_change_number`.
     last_change_number: u64,
@@ -90,7 +88,6 @@ impl MergedRouteTable {
         let change = self.last_change_number() + 1;
         let topic = self.topics.entry(Arc::clone(name)).or_insert_with(|| MergedTopicRoute {
             hosts: Vec::new(),
-            awaited: Vec::new(),
             places_by_name_server: BTreeMap::new(),
             route: Arc::new(TopicRoute::unknown(Arc::clone(name))),
             last_change_number: change,
@@ -176,9 +173,6 @@ impl MergedTopicRoute {
                 }
             }
         }
-        if report.route.ordering_layout.is_some() {
-            self.awaited.clone_from(&report.route.awaited);
-        }
         if report.route.has_moves() {
             self.places_by_name_server
                 .insert(report.name_server_index, report.route.places.clone());
@@ -242,23 +236,14 @@ impl MergedTopicRoute {
             && away == self.route.away
             && layout == self.route.layout
             && ordering_layout == self.route.ordering_layout
-            && self.awaited == self.route.awaited
             && places == self.route.places
         {
             return false;
         }
         let version = self.route.version.max(version);
         let topic = Arc::clone(&self.route.topic);
-        self.route = Arc::new(TopicRoute {
-            topic,
-            version,
-            brokers,
-            away,
-            layout,
-            ordering_layout,
-            awaited: self.awaited.clone(),
-            places,
-        });
+        self.route =
+            Arc::new(TopicRoute { topic, version, brokers, away, layout, ordering_layout, places });
         true
     }
 }
@@ -325,7 +310,6 @@ mod tests {
                 brokers,
                 away: offline,
                 layout: None,
-                awaited: Vec::new(),
                 ordering_layout: None,
             };
             self.0.merge_report(

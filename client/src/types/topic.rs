@@ -182,7 +182,7 @@ impl TopicSpec {
     }
 
     /// Reduces the topic to this many queues on each broker. The other queues accept no more
-    /// messages from now on. They can be read until their messages have expired.
+    /// messages, so sends of their message groups fail. They can be read until their messages have expired.
     pub fn shrink_to(mut self, queues: u32) -> TopicSpec {
         self.write_queues = queues;
         self.first_closed_queue = queues;

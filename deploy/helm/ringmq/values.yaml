@@ -65,7 +65,7 @@ brokers:
   startSeconds: 900
   # Time for a broker to finish its work. After it, Kubernetes kills the broker, which loses nothing.
   stopSeconds: 60
-  # Drains a broker while it restarts. That can reorder message groups of topics that are not fixed.
+  # Drains a broker while it restarts. Sends of its message groups then fail, unless their topic is fixed.
   drainOnStop: false
   seccompProfile: { type: RuntimeDefault }
 

@@ -22,7 +22,7 @@ pub use driver::{
 pub use history::{OperatorHistory, shrink};
 pub use oracle::{HistoryViolation, HistoryViolationKind};
 pub use planted::LosingDriver;
-pub use runner::{HistoryVerdict, run_history};
+pub use runner::{HistoryVerdict, PROBE_NUMBER_BASE, run_history};
 pub use step::{
     FieldValues, HistoryBatch, HistoryBroker, HistoryGroup, HistoryStep, HistoryTopic,
     LearnerFault, MasterEvent, MessageNumber, MetadataObject, ObjectField, SHORT_RETENTION_S,

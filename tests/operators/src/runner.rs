@@ -19,7 +19,7 @@ const RECHECK_DELAYS_MS: [u64; 8] = [1000, 2000, 3000, 6000, 12_000, 16_000, 20_
 /// The longest delay while no move is in progress.
 const MAX_IDLE_DELAY_MS: u64 = 12_000;
 /// Probe messages are numbered from here on, above the numbers of any history.
-const PROBE_NUMBER_BASE: MessageNumber = 100_000;
+pub const PROBE_NUMBER_BASE: MessageNumber = 100_000;
 /// The backoff between an application's attempts at a step in the healed cluster.
 const BACKOFF_MS: [u64; 2] = [2000, 6000];
 

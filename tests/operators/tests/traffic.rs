@@ -7,8 +7,8 @@ use ringmq::{
     Client, Compression, ConsumeFrom, Filter, Message, Producer, Queue, Resolution, SendStatus,
 };
 use ringmq_operators::{
-    HistoryBatch, HistoryBroker, HistoryGroup, HistoryTopic, MessageNumber, StepStatus,
-    TrafficReceipt,
+    HistoryBatch, HistoryBroker, HistoryGroup, HistoryTopic, MessageNumber, PROBE_NUMBER_BASE,
+    StepStatus, TrafficReceipt,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant, SystemTime};
@@ -80,7 +80,16 @@ async fn send_one(
         }
         transaction.commit().await?
     } else {
-        producer.send(build_message(&batch, number)).await?
+        let mut message = build_message(&batch, number);
+        // The probe must fill one queue, and the history may have removed that of its message group.
+        if number >= PROBE_NUMBER_BASE
+            && batch.keys == 1
+            && matches!(batch.topic, HistoryTopic::Normal | HistoryTopic::Unspecified)
+            && let Some(queue) = producer.queues(&batch.topic.to_string()).await?.pop()
+        {
+            message = message.queue(queue);
+        }
+        producer.send(message).await?
     };
     Ok((receipt.status == SendStatus::SendOk)
         .then(|| (Queue::clone(&receipt.queue), receipt.offset)))

@@ -42,13 +42,31 @@ async fn send_to_each_message_group(
 ) -> QueueByMessageGroup {
     let mut deliveries = Vec::new();
     for group in 0..MESSAGE_GROUPS {
-        deliveries.push(producer.enqueue(message(topic, group, round)).await.unwrap());
+        deliveries.push(producer.enqueue(message(topic, group, round)).await);
     }
     let mut placement = Vec::new();
     for delivery in deliveries {
-        placement.push(delivery.await.ok().map(|receipt| (*receipt.queue).clone()));
+        let receipt = async { delivery?.await }.await;
+        placement.push(receipt.ok().map(|receipt| (*receipt.queue).clone()));
     }
     placement
+}
+
+/// Waits until a send of this message group of `plain` fails, and names this remedy. Until then, it must
+/// stay in its queue.
+async fn wait_for_remedy(client: &Client, before: &[Option<Queue>], group: usize, remedy: &str) {
+    let producer = producer(client, Duration::from_secs(1)).await;
+    until_ok("the error names the remedy", async || {
+        match producer.send(message("plain", group, 1)).await {
+            Ok(receipt) => {
+                assert_eq!(Some(&*receipt.queue), before[group].as_ref());
+                Err("it is stored".to_owned())
+            }
+            Err(error) if error.to_string().contains(remedy) => Ok(()),
+            Err(error) => Err(error.to_string()),
+        }
+    })
+    .await;
 }
 
 async fn send_round_to_fixed_topics(producer: &Producer, round: u8) -> [QueueByMessageGroup; 2] {
@@ -58,11 +76,13 @@ async fn send_round_to_fixed_topics(producer: &Producer, round: u8) -> [QueueByM
     ]
 }
 
-/// The placement for a producer that starts now.
+/// The placement for a producer that starts now. All sends must succeed.
 fn current_placement(cluster: &Cluster, topic: &str) -> QueueByMessageGroup {
-    cluster.run(async |client| {
+    let placement = cluster.run(async |client| {
         send_to_each_message_group(&producer(&client, WAIT_TIMEOUT).await, topic, 0).await
-    })
+    });
+    assert!(placement.iter().all(Option::is_some), "{topic}: {placement:?}");
+    placement
 }
 
 fn is_on(queue: Option<&Queue>, broker: &str) -> bool {
@@ -96,16 +116,16 @@ fn a_drain_and_a_restart_move_no_message_group() {
     let client = cluster.block_on(cluster.new_client());
     let admin = client.admin();
     let running = cluster.block_on(producer(&client, WAIT_TIMEOUT));
-    let before = cluster.block_on(async {
+    let (before, plain) = cluster.block_on(async {
         let before = send_round_to_fixed_topics(&running, 0).await;
         let plain = send_to_each_message_group(&running, "plain", 0).await;
         admin.drain("b").await.unwrap();
-        until("groups of other topics move", async || {
-            send_to_each_message_group(&running, "plain", 1).await != plain
-        })
-        .await;
+        let on_b = plain.iter().position(|queue| is_on(queue.as_ref(), "b")).unwrap();
+        wait_for_remedy(&client, &plain, on_b, "cluster undrain b").await;
+        let on_a = plain.iter().map(|queue| queue.clone().filter(|it| &*it.broker == "a"));
+        assert_eq!(send_to_each_message_group(&running, "plain", 1).await, Vec::from_iter(on_a));
         assert_eq!(send_round_to_fixed_topics(&running, 1).await, before);
-        before
+        (before, plain)
     });
     cluster.broker("b").stop();
     let on_b = before[0].iter().position(|queue| is_on(queue.as_ref(), "b")).unwrap();
@@ -120,6 +140,10 @@ fn a_drain_and_a_restart_move_no_message_group() {
         );
         until_ok("undrain", async || admin.undrain("b").await).await;
         assert_eq!(send_round_to_fixed_topics(&running, 4).await, before);
+        until("b accepts its message groups again", async || {
+            send_to_each_message_group(&running, "plain", 4).await == plain
+        })
+        .await;
         client.shutdown(WAIT_TIMEOUT).await.unwrap();
     });
     cluster.shut_down();
@@ -151,20 +175,11 @@ fn no_message_group_moves_to_a_new_broker_or_away_from_an_offline_one() {
     });
     cluster.cli("topic alter orders --retention 7d").succeeds();
     cluster.broker("b").kill();
-    // A topic that is not fixed needs name servers that remember the broker.
-    cluster.restart_name_servers();
-    cluster.run(async |client| {
-        let short_timeout = producer(&client, Duration::from_secs(1)).await;
-        let placement = send_to_each_message_group(&short_timeout, "plain", 2).await;
-        for (sent, before) in placement.iter().zip(&plain) {
-            assert!(sent.is_none() || sent == before && is_on(sent.as_ref(), "a"), "{sent:?}");
-        }
-    });
     cluster.restart_name_servers_without_memory();
     let client = cluster.block_on(cluster.new_client());
     let (on_b, waiting) = cluster.block_on(async {
         let short_timeout = producer(&client, Duration::from_secs(1)).await;
-        for (topic, before) in FIXED_TOPICS.into_iter().zip(&before) {
+        for (topic, before) in FIXED_TOPICS.into_iter().zip(&before).chain([("plain", &plain)]) {
             for (sent, before) in
                 send_to_each_message_group(&short_timeout, topic, 2).await.into_iter().zip(before)
             {
@@ -187,6 +202,7 @@ fn no_message_group_moves_to_a_new_broker_or_away_from_an_offline_one() {
         let (long_timeout, waiting) = waiting;
         assert_eq!(Some(&*waiting.await.unwrap().queue), before[0][on_b].as_ref());
         assert_eq!(send_round_to_fixed_topics(&long_timeout, 4).await, before);
+        assert_eq!(send_to_each_message_group(&long_timeout, "plain", 4).await, plain);
         consume_in_order(&fresh, 4).await;
         client.shutdown(WAIT_TIMEOUT).await.unwrap();
     });
@@ -210,9 +226,14 @@ async fn consume_in_order(client: &Client, last: u8) {
 }
 
 #[test]
-fn no_message_group_moves_to_queues_that_are_added_to_a_topic() {
+fn no_message_group_moves_when_a_topic_gets_fewer_or_more_queues() {
     let cluster = start_cluster();
     let before = current_placement(&cluster, "plain");
+    cluster.cli("topic alter plain --queues 1").succeeds();
+    let removed = before.iter().flatten().position(|queue| queue.id > 0).unwrap();
+    cluster.run(async |client| {
+        wait_for_remedy(&client, &before, removed, "topic alter plain --queues 4").await
+    });
     cluster.cli("topic alter plain --queues 7").succeeds();
     cluster.brokers().for_each(|broker| broker.kill_and_restart());
     cluster.restart_name_servers();
@@ -223,6 +244,32 @@ fn no_message_group_moves_to_queues_that_are_added_to_a_topic() {
     assert_eq!(current_placement(&cluster, "plain"), before);
     cluster.cli("topic alter plain --fixed").eventually_succeeds();
     assert_eq!(current_placement(&cluster, "plain"), before);
+}
+
+#[test]
+fn only_the_message_groups_of_a_forgotten_or_retired_broker_move_and_they_stay() {
+    let cluster = Cluster::builder().brokers(&["a", "b", "c"]).topic("plain", 2).start();
+    let before = current_placement(&cluster, "plain");
+    cluster.broker("b").kill();
+    wait_for_offline_brokers(&cluster, 1);
+    cluster.cli("cluster forget b --yes").succeeds();
+    let after = current_placement(&cluster, "plain");
+    for (old, new) in before.iter().zip(&after) {
+        assert_eq!(old != new, is_on(old.as_ref(), "b"), "{old:?}, {new:?}");
+    }
+    cluster.broker("b").start();
+    cluster.wait_for_registrations();
+    assert_eq!(current_placement(&cluster, "plain"), after);
+
+    // A retirement moves the queues of `plain` although c is drained, and none of an empty topic.
+    cluster.cli("topic create empty").succeeds();
+    cluster.cli("cluster drain c").succeeds();
+    cluster.cli("topic create later").succeeds();
+    assert!(!current_placement(&cluster, "later").iter().any(|it| is_on(it.as_ref(), "c")));
+    cluster.cli("topic rm later --yes").succeeds();
+    cluster.cli("cluster retire c --yes").eventually_succeeds();
+    assert_eq!(current_placement(&cluster, "plain"), after);
+    assert!(!current_placement(&cluster, "empty").iter().any(|it| is_on(it.as_ref(), "c")));
 }
 
 #[test]

@@ -152,6 +152,10 @@ async fn drain(broker: &str, admin: &Admin, global: &GlobalOptions) -> Result<()
             "{broker} accepts no new messages or topics; `ringmq cluster status` shows how much \
              is left to consume"
         );
+        eprintln!(
+            "in topics that are not fixed, sends of its message groups fail until you undrain, \
+             retire or forget it"
+        );
         let topics = fixed_topics::topics_on(admin, broker).await;
         if !topics.is_empty() {
             let topics = format_names(&topics);

@@ -161,7 +161,15 @@ async fn change_settings(
     }
     let readable = present.iter().map(|d| d.read_queues).max().unwrap_or(0);
     let spec = with_settings(TopicSpec::new(args.topic.as_str()), &args.settings, readable);
-    Ok(admin.update_topic(spec).await?)
+    admin.update_topic(spec).await?;
+    let is_lowered = |queues| present.iter().any(|d| !d.fixed && queues < d.write_queues);
+    if !global.quiet && args.settings.queues.is_some_and(is_lowered) {
+        eprintln!(
+            "warning: if the removed queues have message groups, their sends fail until you raise \
+             --queues again"
+        );
+    }
+    Ok(())
 }
 
 /// Applies the command's settings to `spec`. `read_queues` is the current number of readable

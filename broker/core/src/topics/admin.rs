@@ -357,7 +357,8 @@ impl RegistryCoordinator {
         Ok(())
     }
 
-    /// Gives a topic the layout of its message groups, unless it has one or is fixed.
+    /// Gives a topic the layout of its message groups, unless it has a greater one, or is fixed without one.
+    /// Before the upgrade is finalized, the broker cannot store it, and gets it from the others later.
     fn set_ordering_layout(
         &mut self,
         cx: &mut ShardContext,
@@ -368,12 +369,13 @@ impl RegistryCoordinator {
     ) -> RequestResult {
         let RegisteredTopic { id, version, origin, settings: current, .. } =
             find_topic(cx, name)?.clone();
-        if current.ordering_layout.is_some() || current.layout.is_some() {
+        let known = current.ordering_layout.as_ref();
+        let is_adopted = known.map_or(current.layout.is_none(), |known| layout > *known);
+        if !is_adopted || !cx.may_write_format(DataFormat::V0_6) {
             self.check_confirmed_by_all_shards(name)?;
             cx.respond_with_topic(reply_to, id, version, &current, out);
             return Ok(());
         }
-        cx.check_format_writable(DataFormat::V0_6)?;
         let settings = TopicSettings { ordering_layout: Some(layout), ..current.clone() };
         check_group_topic_change(&current, &settings)?;
         self.submit_change(cx, origin, RegistryOp::Topic { id, settings }, Some(reply_to), out);

@@ -20,7 +20,7 @@ pub(super) async fn drain_or_undrain(
             .effect(
                 format!("{name} stops accepting new messages and topics."),
                 "Consumers read what it has. Producers use the other brokers; without another one they fail. \
-                 You can undo this at any time.",
+                 So do sends of its message groups, unless their topic is fixed. You can undo this at any time.",
             )
             .mark_destructive(),
         false => ChangeFormPage::new(
