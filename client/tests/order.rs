@@ -122,3 +122,17 @@ async fn a_batch_that_was_rejected_until_it_was_too_old_gets_a_new_sequence_numb
     producer.send(message()).await.unwrap();
     assert_eq!(fake.stored_count("t"), 1);
 }
+
+#[tokio::test]
+async fn a_retry_that_is_in_flight_at_the_deadline_keeps_the_rejection_in_its_error() {
+    let (fake, client) = start(&["a"], 1).await;
+    let producer = client.producer("p").topic("t").build().await.unwrap();
+    producer.send(of("ada")).await.unwrap();
+    fake.with_broker(0, |broker| {
+        broker.produce_errors.push_back(Status::Busy);
+        broker.stalls_produce = true;
+    });
+    let error = producer.send(of("ada")).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Unknown, "{error}");
+    assert!(error.to_string().contains("as the test wants"), "{error}");
+}

@@ -359,18 +359,20 @@ pub(super) fn fail_batch(
     let queue = state.lanes[lane].queue.to_string();
     let maybe_stored = batch.maybe_stored && error.kind() != ErrorKind::Unknown;
     let mut error = error.during("send").on(queue);
+    // A rejection names the cause and the remedy, which an error at the deadline does not know.
+    if let Some(last) = batch.last_error.take().filter(|_| error.status().is_none()) {
+        let is_timeout = error.kind() == ErrorKind::Timeout;
+        if is_timeout && last.status().is_some() {
+            error = last.during("send").on(error.target());
+        } else if is_timeout || last.status().is_some() {
+            error.set_message(format!("{}; last error: {last}", error.message()));
+            error = error.caused_by(last);
+        }
+    }
     if maybe_stored {
         let text =
             format!("an attempt may have stored the message, and the last one failed: {error}");
         error = Error::new(ErrorKind::Unknown, "send", text).on(error.target()).caused_by(error);
-    } else if let (ErrorKind::Timeout, Some(last)) = (error.kind(), batch.last_error.take()) {
-        if last.status().is_some() {
-            // The last rejection is more informative than the timeout.
-            error = last.during("send").on(error.target());
-        } else {
-            error.set_message(format!("{}; last: {last}", error.message()));
-            error = error.caused_by(last);
-        }
     }
     // Fences must be revoked before the lane's next batch is sent.
     batch.fences.iter().for_each(|(fence, _)| fence.fail(&error));

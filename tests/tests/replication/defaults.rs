@@ -48,12 +48,8 @@ fn two_replicas_reject_sends_while_one_is_offline_until_it_is_forgotten() {
     let send = |body: &'static str| set.block_on(producer.send(Message::new(TOPIC, body)));
     slave.stop();
     eventually("the alert fires", || master.metric("ringmq_shard_refuses_messages") == 2.0);
-    // A send whose last retry is in flight at its deadline has an unknown outcome instead.
-    let remedy = format!("ringmq cluster forget {SET} --number N");
-    eventually_ok("the error names the remedy", || {
-        let error = send("rejected").unwrap_err().to_string();
-        if error.contains(&remedy) { Ok(()) } else { Err(error) }
-    });
+    let error = send("rejected").unwrap_err().to_string();
+    assert!(error.contains(&format!("ringmq cluster forget {SET} --number N")), "{error}");
     set.wait_for_finding("under_replicated", true);
 
     master.stop_and_restart();
