@@ -4,7 +4,7 @@
 
 use ringmq::{ErrorKind, Message};
 use ringmq_test_kit::messages::{body_number, read_topic};
-use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, eventually};
+use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, eventually, eventually_ok};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -95,4 +95,34 @@ fn the_outcome_of_an_idempotent_send_may_stay_unknown() {
         }
         client.shutdown(WAIT_TIMEOUT).await.unwrap();
     });
+}
+
+#[test]
+fn a_send_that_has_timed_out_is_not_stored_after_later_ones() {
+    let cluster = Cluster::builder().broker("a").proxies().topic("orders", 1).start();
+    let (broker, proxy) = (cluster.broker("a"), cluster.broker("a").proxy());
+    let producer = cluster.block_on(cluster.client().producer("shop").build()).unwrap();
+    let next = AtomicU64::new(0);
+    let send = || {
+        let number = next.fetch_add(1, Ordering::Relaxed);
+        let message = Message::new("orders", number.to_string()).group("ada");
+        cluster.block_on(producer.send(message)).map(|_| number).map_err(|it| it.to_string())
+    };
+    let first = eventually_ok("a message is stored", send);
+
+    // The request stays in its connection, and no other connection can take a retry.
+    proxy.link().hold_open_connections(true);
+    proxy.stall();
+    assert!(send().unwrap_err().contains("may be stored"));
+    proxy.heal();
+    let later = eventually_ok("a new connection is used", send);
+    let rejected = || broker.metric("ringmq_produces_refused_total");
+    let before = rejected();
+    proxy.link().hold_open_connections(false);
+    eventually("the broker rejects the late request", || rejected() > before);
+
+    let stored = cluster.run(async |client| read_topic(&client, "orders").await);
+    let numbers = Vec::from_iter(stored.values().flatten().map(body_number));
+    assert!(numbers.is_sorted() && numbers.last() == Some(&later), "{numbers:?}");
+    assert!(!numbers.contains(&(first + 1)), "{numbers:?}");
 }
