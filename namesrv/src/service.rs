@@ -254,7 +254,6 @@ impl NamesrvService {
         }
         self.counters.pushed_routes += due.len() as u64;
         let routes: Vec<_> = due.iter().map(|topic| self.route(peer, topic)).collect();
-        let awaited = self.awaited_masters(&routes);
         let flags = frame::FLAG_ONE_WAY;
         let shard = frame::ANY_SHARD;
         self.builder.request_without_records(
@@ -264,7 +263,7 @@ impl NamesrvService {
             shard,
             0,
             0,
-            |fbb| wire::encode_routes(fbb, &routes, &awaited, false),
+            |fbb| wire::encode_routes(fbb, &routes, false),
         );
         true
     }
@@ -540,10 +539,8 @@ impl NamesrvService {
             self.first_registration_ms.map(|first_ms| now.mono_ms.saturating_sub(first_ms));
         let starting = since_first.is_none_or(|passed_ms| passed_ms < STARTUP_GRACE_MS)
             || self.may_be_on_unregistered_set(&routes);
-        let awaited = self.awaited_masters(&routes);
-        self.builder.response(out, code, correlation, 0, |fbb| {
-            wire::encode_routes(fbb, &routes, &awaited, starting)
-        });
+        self.builder
+            .response(out, code, correlation, 0, |fbb| wire::encode_routes(fbb, &routes, starting));
         Ok(())
     }
 

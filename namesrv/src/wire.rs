@@ -12,7 +12,7 @@ use ringmq_schema::route::{
     RouteAnswerArgs, TopicRegistration, TopicRoute, TopicRouteArgs,
 };
 use ringmq_schema::{limits, names};
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::sync::Arc;
 
 /// Longest broker name, cluster name and address (a DNS name has at most 253 characters).
@@ -116,8 +116,7 @@ pub fn max_encoded_route_bytes(snapshot: &TopicRouteSnapshot) -> usize {
     let layout = snapshot
         .layout()
         .map_or(0, |layout| 32 + layout.encoded_bytes() + layout.encoded_growths_bytes())
-        // The names of awaited brokers take at most twice the bytes of their entries.
-        + snapshot.ordering_layout().map_or(0, |layout| 48 + 3 * layout.encoded_bytes())
+        + snapshot.ordering_layout().map_or(0, |layout| 32 + layout.encoded_bytes())
         + snapshot.moved_queue_places().encoded_bytes();
     64 + snapshot.topic.len() + layout + (snapshot.brokers.len() + snapshot.offline.len()) * 112
 }
@@ -126,7 +125,6 @@ pub fn max_encoded_route_bytes(snapshot: &TopicRouteSnapshot) -> usize {
 pub fn encode_routes<'a>(
     fbb: &mut FlatBufferBuilder<'a>,
     snapshots: &[Arc<TopicRouteSnapshot>],
-    awaited: &BTreeSet<Arc<str>>,
     starting: bool,
 ) -> WIPOffset<RouteAnswer<'a>> {
     // Clients mostly ask for one topic, which has each of its brokers once.
@@ -142,14 +140,7 @@ pub fn encode_routes<'a>(
         let growths = snapshot.layout().and_then(TopicLayout::growths_to_bytes);
         let growths = growths.map(|bytes| fbb.create_vector(&bytes));
         let places = snapshot.moved_queue_places().write(fbb);
-        let mut names = Vec::new();
-        for (name, _) in snapshot.ordering_layout().into_iter().flat_map(TopicLayout::brokers) {
-            if awaited.contains(name) {
-                names.push(fbb.create_string(name));
-            }
-        }
         let args = TopicRouteArgs {
-            awaited: (!names.is_empty()).then(|| fbb.create_vector(&names)),
             topic,
             version: snapshot.version,
             brokers,

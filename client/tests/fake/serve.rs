@@ -657,7 +657,6 @@ fn route_table(
                 away: offline,
                 layout: None,
                 ordering_layout: None,
-                awaited: None,
                 growths: None,
             },
         ));

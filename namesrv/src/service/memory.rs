@@ -4,10 +4,7 @@
 
 use super::{ClockReading, NamesrvService};
 use crate::cluster_file::RememberedCluster;
-use crate::route::{LogStanding, TopicRouteSnapshot};
 use crate::unregistered_sets::UnregisteredMasters;
-use std::collections::BTreeSet;
-use std::sync::Arc;
 
 impl NamesrvService {
     /// Takes over what was stored before the start.
@@ -38,25 +35,6 @@ impl NamesrvService {
     /// Grows with each change of what is stored.
     fn change_count(&self) -> u64 {
         self.logs.change_count + self.masterless_sets.change_count() + self.users.change_count()
-    }
-
-    /// The brokers in the ordering layouts of these routes that are expected back, although their topics
-    /// are not known here. Producers would otherwise send their message groups to other queues.
-    pub(super) fn awaited_masters(&self, routes: &[Arc<TopicRouteSnapshot>]) -> BTreeSet<Arc<str>> {
-        let (sets, controller) = (&self.masterless_sets, self.controller.as_deref());
-        let mut awaited = BTreeSet::new();
-        for layout in routes.iter().filter_map(|route| route.ordering_layout()) {
-            for (name, _) in layout.brokers() {
-                let is_awaited = match self.table.master(name) {
-                    Some(master) => matches!(master.log_standing, LogStanding::Unconfirmed),
-                    None => sets.placeholder_master(name, &self.table, controller).is_some(),
-                };
-                if is_awaited {
-                    awaited.insert(Arc::clone(name));
-                }
-            }
-        }
-        awaited
     }
 
     /// Forgets a master that is not connected, and frees its name for any log. Returns whether

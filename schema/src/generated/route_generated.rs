@@ -1676,7 +1676,6 @@ impl<'a> TopicRoute<'a> {
   pub const VT_PLACES: ::flatbuffers::VOffsetT = 14;
   pub const VT_GROWTHS: ::flatbuffers::VOffsetT = 16;
   pub const VT_ORDERING_LAYOUT: ::flatbuffers::VOffsetT = 18;
-  pub const VT_AWAITED: ::flatbuffers::VOffsetT = 20;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -1689,7 +1688,6 @@ impl<'a> TopicRoute<'a> {
   ) -> ::flatbuffers::WIPOffset<TopicRoute<'bldr>> {
     let mut builder = TopicRouteBuilder::new(_fbb);
     builder.add_version(args.version);
-    if let Some(x) = args.awaited { builder.add_awaited(x); }
     if let Some(x) = args.ordering_layout { builder.add_ordering_layout(x); }
     if let Some(x) = args.growths { builder.add_growths(x); }
     if let Some(x) = args.places { builder.add_places(x); }
@@ -1766,15 +1764,6 @@ impl<'a> TopicRoute<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u8>>>(TopicRoute::VT_ORDERING_LAYOUT, None)}
   }
-  /// Brokers of `ordering_layout` that are expected back, although their topics are not known: they have been offline
-  /// since the name server started, or run on an unconfirmed directory. Their message groups wait for them.
-  #[inline]
-  pub fn awaited(&self) -> Option<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<&'a str>>> {
-    // Safety:
-    // Created from valid Table for this object
-    // which contains a valid value in this slot
-    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<&'a str>>>>(TopicRoute::VT_AWAITED, None)}
-  }
 }
 
 impl ::flatbuffers::Verifiable for TopicRoute<'_> {
@@ -1791,7 +1780,6 @@ impl ::flatbuffers::Verifiable for TopicRoute<'_> {
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("places", Self::VT_PLACES, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("growths", Self::VT_GROWTHS, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("ordering_layout", Self::VT_ORDERING_LAYOUT, false)?
-     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<&'_ str>>>>("awaited", Self::VT_AWAITED, false)?
      .finish();
     Ok(())
   }
@@ -1805,7 +1793,6 @@ pub struct TopicRouteArgs<'a> {
     pub places: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
     pub growths: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
     pub ordering_layout: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
-    pub awaited: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<&'a str>>>>,
 }
 impl<'a> Default for TopicRouteArgs<'a> {
   #[inline]
@@ -1819,7 +1806,6 @@ impl<'a> Default for TopicRouteArgs<'a> {
       places: None,
       growths: None,
       ordering_layout: None,
-      awaited: None,
     }
   }
 }
@@ -1862,10 +1848,6 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> TopicRouteBuilder<'a, 'b, A> 
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(TopicRoute::VT_ORDERING_LAYOUT, ordering_layout);
   }
   #[inline]
-  pub fn add_awaited(&mut self, awaited: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , ::flatbuffers::ForwardsUOffset<&'b  str>>>) {
-    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(TopicRoute::VT_AWAITED, awaited);
-  }
-  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> TopicRouteBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     TopicRouteBuilder {
@@ -1892,7 +1874,6 @@ impl ::core::fmt::Debug for TopicRoute<'_> {
       ds.field("places", &self.places());
       ds.field("growths", &self.growths());
       ds.field("ordering_layout", &self.ordering_layout());
-      ds.field("awaited", &self.awaited());
       ds.finish()
   }
 }
