@@ -26,8 +26,7 @@ pub struct MovePlan {
     pub moves: Vec<PlannedMove>,
     /// Topics that become [fixed](Admin::fix_topic), which cannot be undone.
     pub fixes: Vec<String>,
-    /// The brokers that are online. Check that none is missing before topics become fixed: without a
-    /// controller, name servers that have restarted do not know of offline brokers.
+    /// The brokers that are online.
     pub brokers: Vec<String>,
     /// Why the plan is rejected. Remove those that you accept.
     pub obstacles: Vec<Obstacle>,
