@@ -24,12 +24,12 @@ impl Admin {
     /// `factor - 1` new queues for every one that it has, and existing consumer groups read them from
     /// their first message. This cannot be undone.
     ///
-    /// Message groups change their queues. So a FIFO topic must be read-only, and its consumer groups
+    /// Message groups change their queues. So the topic must be read-only, and its consumer groups
     /// must have no lag. Compacted and priority topics cannot grow. The topic's brokers must be online,
     /// none of its queues may be moving, and all servers must be of 0.4.0 or later. With access control,
     /// only an administrator may call this.
     ///
-    /// The brokers record where the queues of a FIFO topic end, so that a replay keeps its order. If they
+    /// The brokers record where the queues end, so that a replay keeps its order. If they
     /// cannot, as before [`Admin::finalize_upgrade`], the topic still grows, and a warning is logged.
     ///
     /// After an error, repeat the call only if [`TopicRoute::layout`] has not grown.
@@ -64,12 +64,12 @@ impl Admin {
                 return Err(Error::new(ErrorKind::Unreachable, GROW, text).on(topic));
             }
             self.check_feature(GROW, FEATURE_METADATA).await.map_err(|error| error.on(topic))?;
-            let is_fifo = self.check_fifo_drained(topic, &hosts).await?;
+            self.check_read_only_and_consumed(topic, &hosts).await?;
             let mut ends = Vec::new();
             let mut obstacle = None;
             let has_ends = AtomicBool::new(false);
             for opens in [false, true] {
-                if opens && is_fifo {
+                if opens {
                     ends = self.end_offsets(topic, before).await?;
                     obstacle =
                         before.with_growth(factor, ends.clone()).err().map(|it| it.to_string());
@@ -105,7 +105,7 @@ impl Admin {
             }
             let old = "a server is older than 0.5.0, or `ringmq cluster finalize` has not run";
             let reason = obstacle.unwrap_or_else(|| old.to_owned());
-            Ok((is_fifo && !has_ends.into_inner()).then(|| {
+            Ok((!has_ends.into_inner()).then(|| {
                 format!(
                     "a group that reads {topic} from before this growth may get messages out of \
                      order: {reason}"
@@ -126,18 +126,20 @@ impl Admin {
         Ok(ends)
     }
 
-    /// Fails if a new message of a FIFO topic could overtake one that is not consumed yet. Returns
-    /// whether it is a FIFO topic.
-    async fn check_fifo_drained(&self, topic: &str, hosts: &[&str]) -> Result<bool> {
+    /// Fails if a new message could overtake one that is not consumed yet. A topic of any type can have
+    /// message groups.
+    async fn check_read_only_and_consumed(&self, topic: &str, hosts: &[&str]) -> Result<()> {
         let mut described = self.describe_topic(topic).await?;
         described.retain(|it| hosts.contains(&&*it.broker));
-        if described.iter().all(|it| it.message_type != MessageType::Fifo) {
-            return Ok(false);
-        }
         let reject = |need: &str| {
-            let text = format!("the message groups of a FIFO topic change their queues, so {need}");
+            let text = format!("message groups change their queues, so {need}");
             Err(Error::invalid(GROW, text).on(topic))
         };
+        if described.iter().any(|it| it.latest_per_key || it.message_type == MessageType::Priority)
+        {
+            // The brokers refuse these in any state, and say why.
+            return Ok(());
+        }
         if described.iter().any(|it| it.permission != Permission::Read) {
             return reject("make it read-only first: `ringmq topic alter --permission read`");
         }
@@ -156,7 +158,7 @@ impl Admin {
                 }
             }
         }
-        Ok(true)
+        Ok(())
     }
 }
 

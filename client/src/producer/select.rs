@@ -121,7 +121,7 @@ fn closed_queue_error(route: &TopicRoute, queue: &Queue) -> Error {
     let Queue { topic, broker, id, .. } = queue;
     let mut known = route.brokers.iter().chain(&route.away);
     let remedy = if route.layout.is_some() {
-        format!("the topic was fixed without it. Run `ringmq topic grow {topic}`")
+        "the topic was fixed without it. Run `ringmq topic grow`".to_owned()
     } else if known.any(|on| on.broker == *broker && on.write_queues <= *id) {
         let count = route.ordering_layout.as_ref().map_or(0, |it| it.queue_count_on(broker));
         format!("the queue count was lowered. Run `ringmq topic alter {topic} --queues {count}`")

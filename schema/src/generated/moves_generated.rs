@@ -7273,7 +7273,7 @@ impl<'a> GrowTopic<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<bool>(GrowTopic::VT_OPENS, Some(false)).unwrap()}
   }
-  /// With `opens`, in a FIFO topic: the end offset of each queue of `layout`, sorted by broker and id.
+  /// With `opens`: the end offset of each queue of `layout`, sorted by broker and id.
   #[inline]
   pub fn ends(&self) -> Option<::flatbuffers::Vector<'a, u64>> {
     // Safety:

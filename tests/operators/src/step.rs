@@ -169,7 +169,7 @@ pub enum HistoryStep {
     Purge(HistoryTopic),
     /// `topic alter --fixed`.
     Fix(HistoryTopic),
-    /// `topic grow`.
+    /// `topic grow`. If all brokers run, a topic that is not FIFO is made read-only for it.
     Grow(HistoryTopic),
     /// `topic grow` of [`TRAFFIC_TOPIC`], while it is read-only and its consumer has caught up.
     GrowInOrder,

@@ -197,6 +197,16 @@ impl ProcessDriver {
                 self.background =
                     Some(BackgroundApplication::start(self.servers.namesrv_address())?);
             }
+            // While a broker is stopped, the growth is only tried: altering would outlive a deletion.
+            HistoryStep::Grow(topic)
+                if topic != HistoryTopic::Fifo && self.servers.stopped.is_empty() =>
+            {
+                let alter =
+                    |permission: &str| format!("topic alter {topic} --permission {permission}");
+                let grown = self.run_cli(&alter("read")).and_then(|_| self.run_commands(step));
+                let reopened = self.run_cli(&alter("read-write"));
+                return Ok(to_step_status(reopened.and(grown)));
+            }
             HistoryStep::GrowInOrder => return self.grow_in_order(step),
             HistoryStep::DisturbMaster { broker, slow_slave_ms, event } => {
                 return self.disturb_master(broker, slow_slave_ms, event);

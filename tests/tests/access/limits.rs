@@ -193,6 +193,7 @@ fn a_move_that_would_take_a_user_to_its_limit_is_rejected() {
 fn only_an_administrator_grows_a_topic() {
     let cluster = start_team_cluster(&["a"]);
     cluster.cli("topic alter alpha-orders --fixed").succeeds();
+    cluster.cli("topic alter alpha-orders --permission read").succeeds();
     let denied = cluster.cli_as("alpha", "topic grow alpha-orders --yes").output();
     assert!(denied.code != Some(0) && denied.stderr.contains("administrator"), "{denied:?}");
     cluster.cli("topic grow alpha-orders --yes").succeeds();

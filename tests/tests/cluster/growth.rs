@@ -4,7 +4,7 @@
 use super::queue_moves::{move_to, queue_hosts, start_move_cluster, stored_records};
 use ringmq::{Client, ConsumeFrom, Filter, Message, Queue};
 use ringmq_test_kit::messages::{send_all, send_messages};
-use ringmq_test_kit::{WAIT_TIMEOUT, until};
+use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, until};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -23,6 +23,13 @@ async fn send_to_each_queue(client: &Client, topic: &str, queue_count: usize) ->
     queues
 }
 
+/// Makes `t` read-only for its growth.
+fn grow(cluster: &Cluster, factor: u32) {
+    cluster.cli("topic alter t --permission read").succeeds();
+    cluster.cli(&format!("topic grow t --factor {factor} --yes")).succeeds();
+    cluster.cli("topic alter t --permission read-write").succeeds();
+}
+
 #[test]
 fn a_topic_grows_after_a_retirement_and_its_groups_miss_nothing() {
     let mut cluster = start_move_cluster(&[]);
@@ -38,7 +45,7 @@ fn a_topic_grows_after_a_retirement_and_its_groups_miss_nothing() {
     cluster.broker("a").stop();
     let running = cluster.block_on(join("running"));
     cluster.cli("topic alter t --queues 6").fails_with(1, "topic grow");
-    cluster.cli("topic grow t --factor 3 --yes").succeeds();
+    grow(&cluster, 3);
     cluster.block_on(async {
         let queues = send_to_each_queue(&client, "t", 12).await;
         for mut consumer in [running, join("stopped").await] {
@@ -50,12 +57,14 @@ fn a_topic_grows_after_a_retirement_and_its_groups_miss_nothing() {
                 seen == queues
             })
             .await;
+            consumer.commit().await.unwrap();
+            consumer.close(WAIT_TIMEOUT).await.unwrap();
         }
     });
     cluster.add_broker("c", &[]);
     cluster.wait_for_registrations();
     cluster.cli("cluster rebalance --yes").succeeds();
-    cluster.cli("topic grow t --yes").succeeds();
+    grow(&cluster, 2);
     cluster.run(async |client| {
         let queues = send_to_each_queue(&client, "t", 24).await;
         assert!(queues.iter().any(|it| &**it.host() == "c"));
@@ -78,21 +87,26 @@ fn a_topic_does_not_grow_while_one_of_its_brokers_is_offline() {
 }
 
 #[test]
-fn a_fifo_topic_grows_only_while_it_is_read_only_and_consumed() {
+fn a_topic_of_any_type_grows_only_while_it_is_read_only_and_consumed() {
     let cluster = start_move_cluster(&[]);
-    cluster.cli("topic create f --queues 1 --type fifo").succeeds();
     cluster.cli("group create g").succeeds();
-    cluster.cli("group reset g -t f --to first --yes").succeeds();
-    cluster.cli("topic produce f --count 3 --group customer").succeeds();
-    cluster.cli("topic grow f --yes").fails_with(1, "make it read-only first");
-    cluster.cli("topic alter f --permission read").succeeds();
-    cluster.cli("topic grow f --yes").fails_with(1, "group g must consume");
-    cluster.cli("group reset g -t f --to last --yes").succeeds();
-    cluster.cli("topic grow f --yes").succeeds();
-    cluster.cli("topic alter f --permission read-write").succeeds();
-    cluster.run(async |client| {
-        send_messages(&client, (0..50).map(|n| Message::new("f", "x").group(n.to_string()))).await;
-        let records = stored_records(&client, "f").await;
-        assert_eq!(BTreeSet::from_iter(records.iter().map(|it| it.queue())).len(), 4);
-    });
+    for topic in ["fifo", "normal"] {
+        let cli = |line: &str| cluster.cli(&line.replace("TOPIC", topic));
+        cli("topic create TOPIC --queues 1 --type TOPIC --fixed").succeeds();
+        cli("group reset g -t TOPIC --to first --yes").succeeds();
+        cli("topic produce TOPIC --count 3 --group customer").succeeds();
+        cli("topic grow TOPIC --yes").fails_with(1, "make it read-only first");
+        cli("topic alter TOPIC --permission read").succeeds();
+        cli("topic grow TOPIC --yes").fails_with(1, "group g must consume");
+        cli("group reset g -t TOPIC --to last --yes").succeeds();
+        let printed = cli("topic grow TOPIC --yes").exits_with(0).stderr;
+        assert!(!printed.contains("out of order"), "the growth is recorded: {printed}");
+        cli("topic alter TOPIC --permission read-write").succeeds();
+        cluster.run(async |client| {
+            let messages = (0..50).map(|n| Message::new(topic, "x").group(n.to_string()));
+            send_messages(&client, messages).await;
+            let records = stored_records(&client, topic).await;
+            assert_eq!(BTreeSet::from_iter(records.iter().map(|it| it.queue())).len(), 4);
+        });
+    }
 }

@@ -33,8 +33,8 @@ pub enum TopicVerb {
     ///
     /// For a group's dead-letter topic (%DLQ%GROUP), only the retention can change.
     ///
-    /// Added queues get no message groups. The message groups of removed queues go to other queues,
-    /// where new messages can overtake earlier ones. A fixed topic gets more queues with `topic grow`.
+    /// Added queues get no message groups. Sends of the message groups of removed queues fail,
+    /// until you raise the count again. A fixed topic gets more queues with `topic grow`.
     #[command(
         mut_args(super::strip_default_from_help),
         // An existing topic cannot get it.
@@ -43,7 +43,7 @@ pub enum TopicVerb {
     Alter(TopicCreateOrAlterArgs),
     /// Multiply the queues of a fixed topic
     ///
-    /// Message groups change their queues, so a FIFO topic must be read-only and fully consumed.
+    /// Message groups change their queues, so the topic must be read-only and fully consumed.
     /// Compacted and priority topics cannot grow.
     Grow {
         /// The topic
