@@ -224,7 +224,7 @@ fn apply_faults(set: &Cluster, round: &ChaosRound, backup: PathBuf, observer: Ch
 fn lose_master_of_slow_slaves(set: &Cluster, stall: Duration) {
     let master = set.wait_until_healed(FIRST_SET);
     let slaves = || (0..3).filter(|it| *it != master).map(|it| replica(set, it));
-    slaves().for_each(TestServer::freeze);
+    slaves().for_each(|it| it.freeze());
     sleep(stall);
     replica(set, master).kill();
     slaves().for_each(TestServer::spawn_or_thaw);
