@@ -411,7 +411,7 @@ impl NamesrvService {
                 let request = decode_large_table::<ShareUsers>(frame, opcode)?;
                 // Revoked sessions get no more routes, and an error on their next request.
                 self.users
-                    .merge_and_list_revoked(&request)?
+                    .merge_and_list_revoked(peer.session, &request)?
                     .into_iter()
                     .for_each(|revoked| self.subscriptions.remove(revoked));
                 self.builder.response(out, code, correlation, 0, |fbb| {

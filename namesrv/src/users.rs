@@ -5,6 +5,7 @@
 //! - changes of a user merge as they do on brokers, whichever broker reports them;
 //! - no user is authenticated or authorized before a broker has reported all its users;
 //! - stored users serve only to correct a broker that has missed a change;
+//! - the users of a cluster whose brokers are all forgotten end when another broker takes over;
 //! - once a connection's user is deleted or has another password, its requests are rejected.
 
 use crate::route::SessionId;
@@ -24,7 +25,7 @@ use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
 use ringmq_schema::frame::{self, Frame, FrameHeader};
 use ringmq_schema::opcode::Opcode;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
@@ -93,7 +94,10 @@ impl Default for PeerIdentity {
 pub(crate) type AuthRejection = (Status, String, u32);
 
 fn users_not_ready() -> AuthRejection {
-    (Status::NotReady, "no broker has reported its users yet".to_owned(), RETRY_AFTER_MS)
+    let text = "no broker has reported its users yet: all are starting, are offline, or have a \
+                different data directory. Until then, only --user '$server' can log in, with the \
+                cluster key as its password";
+    (Status::NotReady, text.to_owned(), RETRY_AFTER_MS)
 }
 
 fn bad_user(error: user::UserError) -> AuthRejection {
@@ -123,6 +127,10 @@ pub(crate) struct UserRegistry {
     change_count: u64,
     /// A broker has reported all of its users.
     has_all_users: bool,
+    /// The open connections on which users were reported. Their brokers report only changes.
+    reporters: HashSet<SessionId>,
+    /// The brokers that have reported the users are forgotten.
+    is_orphaned: bool,
     /// Who authenticated on which connection.
     user_by_session: HashMap<SessionId, Arc<str>>,
 }
@@ -137,6 +145,8 @@ impl UserRegistry {
             definitions,
             change_count: 0,
             has_all_users: false,
+            reporters: HashSet::new(),
+            is_orphaned: false,
             user_by_session: sessions,
         }
     }
@@ -183,6 +193,24 @@ impl UserRegistry {
         Ok(())
     }
 
+    /// Records that no master is remembered. The users stay valid until another broker takes over,
+    /// so that the command that has forgotten the last one can finish.
+    pub(crate) fn mark_orphaned(&mut self) {
+        self.is_orphaned = self.reporters.is_empty();
+    }
+
+    /// Drops the users of forgotten brokers, which no command could delete. Returns their sessions.
+    pub(crate) fn drop_orphaned(&mut self) -> Vec<SessionId> {
+        if !std::mem::take(&mut self.is_orphaned) || self.definitions.is_empty() {
+            return Vec::new();
+        }
+        let dropped = std::mem::take(&mut self.definitions);
+        self.has_all_users = false;
+        self.change_count += 1;
+        let sessions = self.user_by_session.iter();
+        sessions.filter(|(_, user)| dropped.contains_key(&***user)).map(|(it, _)| *it).collect()
+    }
+
     /// Makes space for one more user, by dropping the oldest deletion if there are too many.
     fn make_space(&mut self) -> Result<(), AuthRejection> {
         if self.definitions.len() < USERS_MAX {
@@ -204,9 +232,11 @@ impl UserRegistry {
     /// have another password.
     pub(crate) fn merge_and_list_revoked(
         &mut self,
+        reporter: SessionId,
         request: &ShareUsers<'_>,
     ) -> Result<Vec<SessionId>, AuthRejection> {
-        let mut revoked = Vec::new();
+        let mut revoked = self.drop_orphaned();
+        self.reporters.insert(reporter);
         for change in request.users().into_iter().flatten() {
             let Some(name) = name_of(&change) else { continue };
             let theirs = read_definition(name, &change).map_err(bad_user)?;
@@ -405,6 +435,7 @@ impl UserRegistry {
 
     pub(crate) fn remove_session(&mut self, session: SessionId) {
         self.user_by_session.remove(&session);
+        self.reporters.remove(&session);
     }
 }
 
@@ -422,7 +453,7 @@ mod tests {
         let table = ShareUsers::create(fbb, &ShareUsersArgs { users: changes, complete: true });
         fbb.finish_minimal(table);
         let request = frame::read_table::<ShareUsers<'_>>(fbb.finished_data()).unwrap();
-        users.merge_and_list_revoked(&request).unwrap();
+        users.merge_and_list_revoked(1, &request).unwrap();
     }
 
     #[test]
@@ -437,6 +468,21 @@ mod tests {
         assert_eq!(users.definitions.len(), USERS_MAX);
         assert!(users.definitions.contains_key("another"));
         assert!(!users.definitions.contains_key("user-7"));
+    }
+
+    #[test]
+    fn the_users_of_forgotten_brokers_end_with_the_first_report_of_another() {
+        let mut users = UserRegistry::new(true, Authenticator::default());
+        report_deletion(&mut users, "old", 1);
+        users.mark_orphaned();
+        report_deletion(&mut users, "older", 1);
+        assert_eq!(users.definitions.len(), 2, "a connected broker still has them");
+        users.remove_session(1);
+        users.mark_orphaned();
+        assert_eq!(users.definitions.len(), 2);
+        report_deletion(&mut users, "new", 2);
+        report_deletion(&mut users, "newer", 3);
+        assert_eq!(Vec::from_iter(users.definitions.keys()), ["new", "newer"]);
     }
 
     #[test]

@@ -11,6 +11,7 @@ impl NamesrvService {
     pub(crate) fn restore(&mut self, cluster: RememberedCluster) -> anyhow::Result<()> {
         self.logs.known = cluster.logs;
         self.masterless_sets = UnregisteredMasters::new(cluster.masters);
+        self.orphan_users_without_master();
         self.users.restore(&cluster.users)
     }
 
@@ -47,7 +48,14 @@ impl NamesrvService {
         let was_offline = self.forget_offline(name, 0);
         let was_awaited =
             self.masterless_sets.stop_waiting_for(name, &self.table, self.controller.as_deref());
+        self.orphan_users_without_master();
         was_taken || was_offline || was_awaited
+    }
+
+    fn orphan_users_without_master(&mut self) {
+        if self.masterless_sets.remembered().is_empty() {
+            self.users.mark_orphaned();
+        }
     }
 
     /// Removes an offline broker from the routes. Returns whether there was one.

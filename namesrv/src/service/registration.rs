@@ -40,6 +40,7 @@ impl NamesrvService {
         let outcome =
             self.table.register(session, broker, table.version(), table.hash(), topics)?;
         if let Some(master) = master {
+            self.users.drop_orphaned().into_iter().for_each(|it| self.subscriptions.remove(it));
             self.masterless_sets.mark_registered(&master, self.config.brokers_max);
         }
         self.masterless_sets.unconfirmed.remove(&session);
