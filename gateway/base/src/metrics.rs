@@ -288,7 +288,7 @@ impl StatusReporter for GatewayStatusReporter {
         if self.base.is_stopping() {
             return Err("stopping".to_owned());
         }
-        self.readiness.borrow().clone().map(|()| "ready".to_owned())
+        self.readiness.borrow().clone()
     }
 }
 

@@ -31,6 +31,18 @@ fn a_gateway_is_ready_while_a_master_responds() {
 }
 
 #[test]
+fn a_gateway_says_that_it_cannot_use_new_topics_while_a_broker_is_unregistered() {
+    let site = Cluster::builder().brokers(&["a", "b"]).start();
+    let gateway = new_gateway(&site, &[METRICS_FLAG]);
+    site.broker("b").stop();
+    site.name_servers()[0].stop_and_restart();
+    let says = |text| gateway.http_get("/readyz").1.contains(text);
+    eventually("it names the way out", || says("cluster forget b"));
+    site.broker("b").start();
+    eventually("it serves all topics", || says("ready") && !says("only"));
+}
+
+#[test]
 fn a_client_of_a_gateway_is_listed_with_a_name() {
     let site = gateway_cluster(&[]);
     let address = mqtt_address(site.gateway());
