@@ -345,7 +345,10 @@ const STATUS_COLUMNS: &[ListColumn<BrokerStatusRow>] = &[
     ListColumn::text("ADDRESS", |row: &BrokerStatusRow| row.broker.address.clone()),
     ListColumn::text("RACK", |row: &BrokerStatusRow| output::value_or_dash(row.rack.as_ref()))
         .optional(),
-    ListColumn::text("STATE", |row: &BrokerStatusRow| display_state(&row.state)),
+    ListColumn::text("STATE", |row: &BrokerStatusRow| {
+        // Further sentences are remedies, which are too long for a column.
+        display_state(row.state.split(". ").next().unwrap_or_default())
+    }),
     ListColumn::number("SHARDS", |row: &BrokerStatusRow| row.broker.shards.to_string()),
     ListColumn::number("TOPICS", |row: &BrokerStatusRow| row.broker.topics.to_string()),
     ListColumn::number("IN", |row: &BrokerStatusRow| format_counter(row, row.messages_in)),
@@ -420,6 +423,7 @@ fn exit_code_for_finding(kind: FindingKind) -> CommandExit {
         }
         FindingKind::ShardFailed
         | FindingKind::RejectsMessages
+        | FindingKind::UnderReplicated
         | FindingKind::Corruption
         | FindingKind::MessagesLost
         | FindingKind::SlaveFull
