@@ -327,10 +327,12 @@ impl NamesrvLinks {
                 "broker {name} already runs at {address}, with a different data directory: give \
                  this one another name, or make it a slave"
             ),
+            // Its slaves may not have registered yet, so the list cannot choose the advice.
             None => tracing::error!(
                 "the cluster knows broker {name} by a different data directory, so this broker \
-                 serves nothing. Is its disk mounted? Restart it with its own directory. Only if \
-                 that is lost for good, run `ringmq cluster forget {name} --force --yes`"
+                 serves nothing. Is its disk mounted? Restart it with its own directory. If that is \
+                 lost for good, promote a slave, and start this broker as a slave with an empty \
+                 directory. Only if there is no slave, run `ringmq cluster forget {name} --force`"
             ),
         }
     }

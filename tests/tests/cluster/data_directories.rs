@@ -189,8 +189,10 @@ fn a_master_that_starts_empty_before_its_slave_begins_no_second_log() {
     cluster.restart_name_servers();
     start_unconfirmed(master);
 
-    master.stop();
     slave.start();
+    wait_for_doctor(&cluster, "stop it and start its slaves");
+    cluster.cli("cluster forget a --force --yes").fails_with(1, "cluster promote a");
+    master.stop();
     cluster.cli("cluster promote a --number 1 --force --yes").eventually_succeeds();
     cluster.assert_stored(&sent);
 }

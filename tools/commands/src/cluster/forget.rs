@@ -58,6 +58,7 @@ pub(super) async fn forget_replica_set(
     if !delete_topics && admin.brokers().await?.iter().any(is_in_doubt) {
         return forget_other_directory(broker, force, admin, global).await;
     }
+    refuse_second_log(broker, admin).await?;
     let gateway_topics = table_locations::compacted_topics_on(admin, broker).await;
     if !gateway_topics.is_empty() && !force {
         let message = format!("{broker} has the gateways' state: {}", gateway_topics.join(", "));
@@ -93,6 +94,24 @@ pub(super) async fn forget_replica_set(
         }
     }
     Ok(())
+}
+
+/// Fails if a master with another directory waits for the name while a slave runs. That master would
+/// begin a second log at once, and lock out the slave with the messages.
+async fn refuse_second_log(set: &str, admin: &Admin) -> Result<(), CommandError> {
+    let roster = BrokerRoster::fetch(admin).await?;
+    let waits = roster.offline.iter().any(|it| it.replica_set == set && it.unconfirmed().is_some());
+    if !waits || roster.slaves(set).next().is_none() {
+        return Ok(());
+    }
+    let message = format!(
+        "the master of {set} runs with a different data directory, and a slave may have its messages"
+    );
+    let advice = format!(
+        "stop that master, and run `ringmq cluster promote {set}`; to give up the messages, stop \
+         the slaves first"
+    );
+    Err(CommandError::new(message, advice))
 }
 
 /// Confirms the data directory of a running broker that has had two.
