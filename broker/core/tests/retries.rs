@@ -2,7 +2,7 @@
 //! they end. Also settings of groups.
 
 use crate::harness::{HeartbeatSpec, TestResponse, TestShard, build_batch, config};
-use ringmq_core::{Input, ShardConfig};
+use ringmq_core::{DataFormat, Input, ShardConfig};
 use ringmq_schema::admin::{
     self, CreateGroup, CreateGroupArgs, GroupAnswer, GroupSettings, GroupSettingsArgs,
 };
@@ -286,6 +286,23 @@ fn settings_of_a_group_survive_restart_and_snapshot() {
     assert!(shard.stopped);
     let mut shard = TestShard::open(small(), shard.files.deep_copy());
     assert_eq!(settings_of(&mut shard), altered, "from the snapshot");
+}
+
+#[test]
+fn the_default_of_attempts_can_be_named_at_any_time_and_is_stored_once_the_upgrade_is_finalized() {
+    for (format_max, is_stored) in [(DataFormat::V0_5, false), (DataFormat::V0_6, true)] {
+        let mut shard = TestShard::empty(ShardConfig { format_max, ..config() });
+        let explicit = GroupSettingsArgs { limits_ordered: true, ..Default::default() };
+        for opcode in [CREATE, ALTER] {
+            let response = shard.upsert_group(opcode, "billing", Some(&explicit));
+            let settings = response.read_ok::<GroupAnswer>().group().unwrap().settings().unwrap();
+            assert_eq!(settings.limits_ordered(), is_stored);
+        }
+        let listed = shard.call(Opcode::ListGroups, &[], |fbb| {
+            admin::ListGroups::create(fbb, &admin::ListGroupsArgs::default())
+        });
+        assert_eq!(listed.read_ok::<admin::ListGroupsAnswer>().stores_limits_ordered(), is_stored);
+    }
 }
 
 #[test]

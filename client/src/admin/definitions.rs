@@ -23,6 +23,8 @@ pub struct BrokerDefinitions {
     pub topics: BTreeMap<String, TopicDescription>,
     /// Its consumer groups, by name.
     pub groups: BTreeMap<String, GroupSettings>,
+    /// Whether it stores [`GroupSettings::limits_ordered`], which needs a finalized upgrade.
+    pub stores_limits_ordered: bool,
 }
 
 impl Admin {
@@ -37,8 +39,13 @@ impl Admin {
         for master in self.every_master(OPERATION).await? {
             let topics = self.topics_of(&master.broker).await?.into_iter();
             let topics = topics.map(|topic| (topic.name.clone(), topic)).collect();
-            let groups = self.groups_on(&master.broker, "").await?;
-            all.push(BrokerDefinitions { broker: master.broker, topics, groups });
+            let (groups, stores_limits_ordered) = self.groups_on(&master.broker, "").await?;
+            all.push(BrokerDefinitions {
+                broker: master.broker,
+                topics,
+                groups,
+                stores_limits_ordered,
+            });
         }
         Ok(all)
     }

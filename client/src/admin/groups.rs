@@ -68,19 +68,20 @@ impl Admin {
     pub async fn group_settings(&self, prefix: &str) -> Result<BTreeMap<String, GroupSettings>> {
         let mut all = BTreeMap::new();
         for broker in self.masters("list groups").await? {
-            for (name, settings) in self.groups_on(&broker.broker, prefix).await? {
+            for (name, settings) in self.groups_on(&broker.broker, prefix).await?.0 {
                 all.entry(name).or_insert(settings);
             }
         }
         Ok(all)
     }
 
-    /// The settings of the groups with this prefix on one master.
+    /// The settings of the groups with this prefix on one master, and whether it stores
+    /// [`GroupSettings::limits_ordered`].
     pub(super) async fn groups_on(
         &self,
         broker: &str,
         prefix: &str,
-    ) -> Result<BTreeMap<String, GroupSettings>> {
+    ) -> Result<(BTreeMap<String, GroupSettings>, bool)> {
         let operation = "list groups";
         let request = RequestHeader::new(Opcode::ListGroups, operation);
         let response = self.call_broker(broker, request, |fbb| {
@@ -88,9 +89,10 @@ impl Admin {
             wire::ListGroups::create(fbb, &wire::ListGroupsArgs { prefix, with_split: false })
         });
         let response = response.await.map_err(|error| error.on(broker))?;
-        let groups = response.read::<wire::ListGroupsAnswer<'_>>(operation)?.groups();
-        let groups = groups.into_iter().flatten();
-        Ok(groups.map(|it| (it.name().to_owned(), GroupSettings::read(it.settings()))).collect())
+        let table = response.read::<wire::ListGroupsAnswer<'_>>(operation)?;
+        let groups = table.groups().into_iter().flatten();
+        let groups = groups.map(|it| (it.name().to_owned(), GroupSettings::read(it.settings())));
+        Ok((groups.collect(), table.stores_limits_ordered()))
     }
 
     /// Returns a group's settings and members.

@@ -4268,6 +4268,7 @@ impl<'a> ::flatbuffers::Follow<'a> for ListGroupsAnswer<'a> {
 
 impl<'a> ListGroupsAnswer<'a> {
   pub const VT_GROUPS: ::flatbuffers::VOffsetT = 4;
+  pub const VT_STORES_LIMITS_ORDERED: ::flatbuffers::VOffsetT = 6;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -4280,6 +4281,7 @@ impl<'a> ListGroupsAnswer<'a> {
   ) -> ::flatbuffers::WIPOffset<ListGroupsAnswer<'bldr>> {
     let mut builder = ListGroupsAnswerBuilder::new(_fbb);
     if let Some(x) = args.groups { builder.add_groups(x); }
+    builder.add_stores_limits_ordered(args.stores_limits_ordered);
     builder.finish()
   }
 
@@ -4291,6 +4293,14 @@ impl<'a> ListGroupsAnswer<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<Group>>>>(ListGroupsAnswer::VT_GROUPS, None)}
   }
+  /// The broker stores `limits_ordered`. Until its upgrade is finalized, it ignores that field.
+  #[inline]
+  pub fn stores_limits_ordered(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(ListGroupsAnswer::VT_STORES_LIMITS_ORDERED, Some(false)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for ListGroupsAnswer<'_> {
@@ -4300,18 +4310,21 @@ impl ::flatbuffers::Verifiable for ListGroupsAnswer<'_> {
   ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
     v.visit_table(pos)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<Group>>>>("groups", Self::VT_GROUPS, false)?
+     .visit_field::<bool>("stores_limits_ordered", Self::VT_STORES_LIMITS_ORDERED, false)?
      .finish();
     Ok(())
   }
 }
 pub struct ListGroupsAnswerArgs<'a> {
     pub groups: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<Group<'a>>>>>,
+    pub stores_limits_ordered: bool,
 }
 impl<'a> Default for ListGroupsAnswerArgs<'a> {
   #[inline]
   fn default() -> Self {
     ListGroupsAnswerArgs {
       groups: None,
+      stores_limits_ordered: false,
     }
   }
 }
@@ -4324,6 +4337,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> ListGroupsAnswerBuilder<'a, '
   #[inline]
   pub fn add_groups(&mut self, groups: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , ::flatbuffers::ForwardsUOffset<Group<'b >>>>) {
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(ListGroupsAnswer::VT_GROUPS, groups);
+  }
+  #[inline]
+  pub fn add_stores_limits_ordered(&mut self, stores_limits_ordered: bool) {
+    self.fbb_.push_slot::<bool>(ListGroupsAnswer::VT_STORES_LIMITS_ORDERED, stores_limits_ordered, false);
   }
   #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> ListGroupsAnswerBuilder<'a, 'b, A> {
@@ -4344,6 +4361,7 @@ impl ::core::fmt::Debug for ListGroupsAnswer<'_> {
   fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
     let mut ds = f.debug_struct("ListGroupsAnswer");
       ds.field("groups", &self.groups());
+      ds.field("stores_limits_ordered", &self.stores_limits_ordered());
       ds.finish()
   }
 }

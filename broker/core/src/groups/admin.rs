@@ -3,6 +3,7 @@
 use crate::context::ShardContext;
 use crate::context::checks::PERM_READ;
 use crate::definition::DefinitionUpdate;
+use crate::format::DataFormat;
 use crate::groups::heartbeat::GroupCoordinator;
 use crate::groups::settings::explicitly_set_fields;
 use crate::interface::Outbox;
@@ -283,10 +284,13 @@ fn read_settings(
         cx.check_may_be_orderly(name)?;
     }
     let present = cx.state.registry.group_named(name).map(|group| group.settings.clone());
-    present
+    let mut settings = present
         .unwrap_or_default()
         .with_request(table, cx.config.delay_ms_max)
-        .map_err(|reason| request_error(Status::BadRequest, format!("group {name}: {reason}")))
+        .map_err(|reason| request_error(Status::BadRequest, format!("group {name}: {reason}")))?;
+    // A deployment that names the default must keep working until the upgrade is finalized.
+    settings.limits_ordered &= cx.may_write_format(DataFormat::V0_6);
+    Ok(settings)
 }
 
 pub(super) fn find_group<'a>(
@@ -318,10 +322,11 @@ pub(crate) fn list_groups(
     let mut groups: Vec<_> =
         groups.filter(|g| cx.may_list(AclResource::Group(&g.name))).cloned().collect();
     groups.sort_by(|a, b| a.name.cmp(&b.name));
+    let stores_limits_ordered = cx.may_write_format(DataFormat::V0_6);
     cx.respond(reply_to, out, |fbb| {
         let list: Vec<_> = groups.iter().map(|group| write_group(fbb, group)).collect();
         let groups = Some(fbb.create_vector(&list));
-        ListGroupsAnswer::create(fbb, &ListGroupsAnswerArgs { groups })
+        ListGroupsAnswer::create(fbb, &ListGroupsAnswerArgs { groups, stores_limits_ordered })
     });
     Ok(())
 }

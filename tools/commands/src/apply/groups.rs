@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use ringmq::{GroupSettings, RetryPauses};
 use ringmq_args::{ConsumeSwitch, GroupSettingsArgs, OrderlySwitch};
-use ringmq_schema::limits::{GROUP_INVISIBLE_MS_MIN, INVISIBLE_MS_MAX, RETRY_DELAYS_MAX};
+use ringmq_schema::limits::{
+    ATTEMPTS_MAX_DEFAULT, GROUP_INVISIBLE_MS_MIN, INVISIBLE_MS_MAX, RETRY_DELAYS_MAX,
+};
 use ringmq_service::settings::SettingValue as _;
 use ringmq_terminal::failure::CommandError;
 
@@ -61,9 +63,15 @@ pub(super) fn plan(table: &Table<GroupSettingsArgs>, state: &ClusterState) -> Op
     compare("consume", consume, |on| on_or_off(on.consume_enabled));
     let rate = max_consume_rate.map(show_limit);
     compare("max_consume_rate", rate, |on| show_limit(on.max_consume_rate.unwrap_or(0)));
-    compare("max_attempts", max_attempts.map(show_attempts), |on| {
-        show_attempts(on.attempt_limit(true).unwrap_or(0))
-    });
+    let attempts = max_attempts.map(show_attempts);
+    if *max_attempts == Some(ATTEMPTS_MAX_DEFAULT)
+        && !state.brokers.iter().all(|on| on.stores_limits_ordered)
+    {
+        // These brokers cannot tell this value from an unset one.
+        compare("max_attempts", attempts, |on| show_attempts(on.max_attempts));
+    } else {
+        compare("max_attempts", attempts, |on| show_attempts(on.attempt_limit(true).unwrap_or(0)));
+    }
     let orderly = orderly.map(|it| on_or_off(it == OrderlySwitch::On));
     compare("orderly", orderly, |on| on_or_off(on.orderly));
     let invisible = shortest_invisible.map(|time| time.show());
