@@ -114,7 +114,7 @@ pub fn parse_deletion_time(text: &str) -> Result<Duration, String> {
     let (digits, unit) = split_quantity(text.trim()).map_or(("", ""), |it| (it.0.text, it.1));
     match unit {
         "" if !time.is_zero() => {
-            Err(format!("{digits} needs a unit, as in {digits}h or {digits}d"))
+            Err(format!("{digits} needs a unit: {digits}s for seconds, {digits}h or {digits}d"))
         }
         "M" => {
             Err(format!("the unit M is unclear: write {digits}m for minutes, or days as in 90d"))
@@ -249,6 +249,7 @@ mod tests {
         for text in ["7", " 72 ", "1.5", "3M"] {
             assert!(parse_deletion_time(text).unwrap_err().contains("unit"), "{text}");
         }
+        assert!(parse_deletion_time("259200").unwrap_err().contains("259200s for seconds"));
         for text in ["0", "7s", "3m", "1d 12h"] {
             assert_eq!(parse_deletion_time(text), parse_duration(text), "{text}");
         }
