@@ -49,6 +49,8 @@ pub async fn retention_cut_warning(
             Some(_) => None,
             None => broker_retention(admin, broker).await,
         };
+        let keeps_unread = requested.is_none() && inherited.is_some_and(|it| it.keeps_unread);
+        let inherited = inherited.map(|it| it.time);
         let Some((before, after)) = retention.or(inherited).zip(requested.or(inherited)) else {
             return Some(format!(
                 "may delete messages of {name}: the retention of {broker} is unknown"
@@ -57,8 +59,9 @@ pub async fn retention_cut_warning(
         if after < before {
             let after = age(after);
             let before = if before == Duration::MAX { "forever".to_owned() } else { age(before) };
+            let messages = if keeps_unread { "consumed messages" } else { "messages" };
             return Some(format!(
-                "deletes messages of {name}: they are kept for {after} instead of {before}"
+                "deletes {messages} of {name}: they are kept for {after} instead of {before}"
             ));
         }
         if retention.is_none()
@@ -149,15 +152,26 @@ async fn has_older_messages(
     Ok(false)
 }
 
-/// A master's retention time, with `Duration::MAX` for unlimited. `None` if it is unknown: not every
-/// user who may alter a topic may read the broker's settings.
-async fn broker_retention(admin: &Admin, name: &str) -> Option<Duration> {
+/// The retention of a master's topics that have none of their own.
+#[derive(Clone, Copy)]
+struct BrokerRetention {
+    /// `Duration::MAX` for unlimited.
+    time: Duration,
+    keeps_unread: bool,
+}
+
+/// A master's retention. `None` if it is unknown: not every user who may alter a topic may read the
+/// broker's settings.
+async fn broker_retention(admin: &Admin, name: &str) -> Option<BrokerRetention> {
     let brokers = admin.brokers().await.ok()?;
     let master = brokers.iter().find(|it| it.broker == name && it.broker_id == 0)?;
-    let settings = admin.broker_report(master).await.ok()?.settings;
-    let setting = settings.iter().find(|setting| setting.key == "retention")?;
-    let retention = ringmq_units::parse_duration(&setting.value).ok()?;
-    Some(if retention.is_zero() { Duration::MAX } else { retention })
+    let report = admin.broker_report(master).await.ok()?;
+    let setting = report.settings.iter().find(|setting| setting.key == "retention")?;
+    let time = ringmq_units::parse_duration(&setting.value).ok()?;
+    Some(BrokerRetention {
+        time: if time.is_zero() { Duration::MAX } else { time },
+        keeps_unread: setting.source == "default" && report.version != "0.5.0",
+    })
 }
 
 /// The other groups that consume the topics which these dead letters came from.

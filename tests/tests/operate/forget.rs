@@ -94,6 +94,8 @@ fn forgetting_a_replica_needs_confirmation_only_while_there_is_no_master() {
 fn a_cut_of_retention_is_judged_by_the_brokers_actual_setting() {
     let cluster = Cluster::single().start();
     cluster.create_topic(TopicSpec::new("t"));
+    cluster.cli("topic create long --retention 30d").succeeds();
+    cluster.cli("topic alter long --retention broker").fails_with(2, "deletes consumed messages");
     for (line, prompts) in [
         ("config set broker-a retention=1h", true),
         ("topic alter t --retention 59m", true),
