@@ -277,7 +277,7 @@ fn startup_banner(
          \x20 {ringmq} topic create demo\n\
          \x20 {ringmq} topic consume demo --follow\n\
          \x20 seq 1000000 | {ringmq} topic produce demo\n\n\
-         Kill one broker meanwhile. Nothing is lost, and no command fails. It returns by itself:\n\
+         Kill one broker meanwhile. Nothing is lost, {}. It returns by itself:\n\
          \x20 kill -9 {}\n\
          \x20 {ringmq} cluster controller    # shows the master\n\n\
          Ctrl-C stops; messages stay.\n",
@@ -285,6 +285,23 @@ fn startup_banner(
         brokers.collect::<String>(),
         dev::dashboard_line(dashboard) + &dev::http_api_line(gateway),
         data.display(),
+        effect_of_a_kill(processes.len()),
         processes.first().map_or(0, |process| process.child.id()),
     )
+}
+
+/// A send needs two replicas.
+fn effect_of_a_kill(brokers: usize) -> &'static str {
+    if brokers > 2 { "and no command fails" } else { "but sends fail until it is back" }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::effect_of_a_kill;
+
+    #[test]
+    fn only_three_brokers_promise_that_no_command_fails() {
+        let promises = |brokers| effect_of_a_kill(brokers).contains("no command fails");
+        assert_eq!([2, 3].map(promises), [false, true]);
+    }
 }
