@@ -118,8 +118,26 @@ fn a_promoted_slave_needs_two_copies_whatever_its_master_needed() {
         let slave = add_slave(&mut master, 1);
         let mut promoted = restart(1, slave.files, master.now);
         assert_rejects(&mut promoted, topic);
-        assert_eq!([1, 0].map(|it| forget(&mut promoted, it)), [Ok(false), Ok(true)]);
+        assert_eq!([1, 7, 0].map(|it| forget(&mut promoted, it)), [Ok(false), Ok(false), Ok(true)]);
         assert_accepts_alone(&mut promoted, topic);
+    }
+}
+
+#[test]
+fn a_promoted_slave_expects_the_replicas_that_its_master_expects() {
+    for is_one_forgotten in [false, true] {
+        let mut master = default_master();
+        let topic = master.create_topic("t", 1);
+        add_slave(&mut master, 2);
+        master.handle(Input::ConnectionClosed { connection: SLAVE_LINK });
+        let mut slave = add_slave(&mut master, 1);
+        if is_one_forgotten {
+            assert_eq!(forget(&mut master, 2), Ok(true));
+            slave.pass_time(&mut master, 500);
+        }
+        let mut promoted = restart(1, slave.files, master.now);
+        assert_eq!(forget(&mut promoted, 2), Ok(!is_one_forgotten));
+        assert!(assert_rejects(&mut promoted, topic).contains("(N is 0)"));
     }
 }
 

@@ -646,6 +646,7 @@ impl<'a> ReplicateEpochsAnswer<'a> {
   pub const VT_END: ::flatbuffers::VOffsetT = 14;
   pub const VT_IN_SET: ::flatbuffers::VOffsetT = 16;
   pub const VT_LEARNER: ::flatbuffers::VOffsetT = 18;
+  pub const VT_REPLICAS: ::flatbuffers::VOffsetT = 20;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -660,6 +661,7 @@ impl<'a> ReplicateEpochsAnswer<'a> {
     builder.add_end(args.end);
     builder.add_from(args.from);
     builder.add_log_id(args.log_id);
+    if let Some(x) = args.replicas { builder.add_replicas(x); }
     if let Some(x) = args.epochs { builder.add_epochs(x); }
     builder.add_learner(args.learner);
     builder.add_in_set(args.in_set);
@@ -733,6 +735,15 @@ impl<'a> ReplicateEpochsAnswer<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<bool>(ReplicateEpochsAnswer::VT_LEARNER, Some(false)).unwrap()}
   }
+  /// The numbers of the master and of the replicas that it expects. Missing with a controller, which
+  /// has its own list, and before 0.6.0.
+  #[inline]
+  pub fn replicas(&self) -> Option<::flatbuffers::Vector<'a, u32>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u32>>>(ReplicateEpochsAnswer::VT_REPLICAS, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for ReplicateEpochsAnswer<'_> {
@@ -749,6 +760,7 @@ impl ::flatbuffers::Verifiable for ReplicateEpochsAnswer<'_> {
      .visit_field::<u64>("end", Self::VT_END, false)?
      .visit_field::<bool>("in_set", Self::VT_IN_SET, false)?
      .visit_field::<bool>("learner", Self::VT_LEARNER, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u32>>>("replicas", Self::VT_REPLICAS, false)?
      .finish();
     Ok(())
   }
@@ -762,6 +774,7 @@ pub struct ReplicateEpochsAnswerArgs<'a> {
     pub end: u64,
     pub in_set: bool,
     pub learner: bool,
+    pub replicas: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u32>>>,
 }
 impl<'a> Default for ReplicateEpochsAnswerArgs<'a> {
   #[inline]
@@ -775,6 +788,7 @@ impl<'a> Default for ReplicateEpochsAnswerArgs<'a> {
       end: 0,
       in_set: false,
       learner: false,
+      replicas: None,
     }
   }
 }
@@ -817,6 +831,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> ReplicateEpochsAnswerBuilder<
     self.fbb_.push_slot::<bool>(ReplicateEpochsAnswer::VT_LEARNER, learner, false);
   }
   #[inline]
+  pub fn add_replicas(&mut self, replicas: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , u32>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(ReplicateEpochsAnswer::VT_REPLICAS, replicas);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> ReplicateEpochsAnswerBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     ReplicateEpochsAnswerBuilder {
@@ -842,6 +860,7 @@ impl ::core::fmt::Debug for ReplicateEpochsAnswer<'_> {
       ds.field("end", &self.end());
       ds.field("in_set", &self.in_set());
       ds.field("learner", &self.learner());
+      ds.field("replicas", &self.replicas());
       ds.finish()
   }
 }
@@ -1009,6 +1028,7 @@ impl<'a> ReplicateFetchAnswer<'a> {
   pub const VT_FUNCTIONS_FROM: ::flatbuffers::VOffsetT = 24;
   pub const VT_RESIGNS: ::flatbuffers::VOffsetT = 26;
   pub const VT_COMPLETE_UNTIL_MS: ::flatbuffers::VOffsetT = 28;
+  pub const VT_REPLICAS: ::flatbuffers::VOffsetT = 30;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -1030,6 +1050,7 @@ impl<'a> ReplicateFetchAnswer<'a> {
     builder.add_segment_bytes(args.segment_bytes);
     builder.add_segment(args.segment);
     builder.add_position(args.position);
+    if let Some(x) = args.replicas { builder.add_replicas(x); }
     if let Some(x) = args.settings { builder.add_settings(x); }
     builder.add_format(args.format);
     builder.add_resigns(args.resigns);
@@ -1143,6 +1164,14 @@ impl<'a> ReplicateFetchAnswer<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<i64>(ReplicateFetchAnswer::VT_COMPLETE_UNTIL_MS, Some(0)).unwrap()}
   }
+  /// `replicas` of `ReplicateEpochsAnswer`, after each change.
+  #[inline]
+  pub fn replicas(&self) -> Option<::flatbuffers::Vector<'a, u32>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u32>>>(ReplicateFetchAnswer::VT_REPLICAS, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for ReplicateFetchAnswer<'_> {
@@ -1164,6 +1193,7 @@ impl ::flatbuffers::Verifiable for ReplicateFetchAnswer<'_> {
      .visit_field::<u64>("functions_from", Self::VT_FUNCTIONS_FROM, false)?
      .visit_field::<bool>("resigns", Self::VT_RESIGNS, false)?
      .visit_field::<i64>("complete_until_ms", Self::VT_COMPLETE_UNTIL_MS, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u32>>>("replicas", Self::VT_REPLICAS, false)?
      .finish();
     Ok(())
   }
@@ -1182,6 +1212,7 @@ pub struct ReplicateFetchAnswerArgs<'a> {
     pub functions_from: u64,
     pub resigns: bool,
     pub complete_until_ms: i64,
+    pub replicas: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u32>>>,
 }
 impl<'a> Default for ReplicateFetchAnswerArgs<'a> {
   #[inline]
@@ -1200,6 +1231,7 @@ impl<'a> Default for ReplicateFetchAnswerArgs<'a> {
       functions_from: 0,
       resigns: false,
       complete_until_ms: 0,
+      replicas: None,
     }
   }
 }
@@ -1262,6 +1294,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> ReplicateFetchAnswerBuilder<'
     self.fbb_.push_slot::<i64>(ReplicateFetchAnswer::VT_COMPLETE_UNTIL_MS, complete_until_ms, 0);
   }
   #[inline]
+  pub fn add_replicas(&mut self, replicas: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , u32>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(ReplicateFetchAnswer::VT_REPLICAS, replicas);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> ReplicateFetchAnswerBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     ReplicateFetchAnswerBuilder {
@@ -1292,6 +1328,7 @@ impl ::core::fmt::Debug for ReplicateFetchAnswer<'_> {
       ds.field("functions_from", &self.functions_from());
       ds.field("resigns", &self.resigns());
       ds.field("complete_until_ms", &self.complete_until_ms());
+      ds.field("replicas", &self.replicas());
       ds.finish()
   }
 }

@@ -5,12 +5,12 @@ use crate::follow::{MasterLinkState, MasterProgress, SlaveShard};
 use crate::format::DataFormat;
 use crate::interface::{Action, Outbox};
 use crate::log::epochs::EpochHistory;
-use crate::log::replica_page::{PendingTruncation, UNKNOWN_REPLICA};
+use crate::log::replica_page::{PendingTruncation, ROSTER_MAX, UNKNOWN_REPLICA};
 use crate::position::LogPosition;
 use crate::replicate::learners::{LEARNER_REPLICA_NUMBER, MASTER_TOO_OLD};
 use ringmq_schema::connection::Refusal;
 use ringmq_schema::error::Status;
-use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
+use ringmq_schema::flatbuffers::{FlatBufferBuilder, Vector, WIPOffset};
 use ringmq_schema::frame::{self, Frame};
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::replicate::{
@@ -206,6 +206,7 @@ impl SlaveShard {
         if !self.has_caught_up() {
             self.catch_up_to = Some(LogPosition(response.end()));
         }
+        let has_new_replicas = self.expect_replicas(response.replicas());
         let page = &mut self.page.page;
         // What this disk has lost comes from this master, which may have another log there.
         page.watermark = page.watermark.min(end);
@@ -215,6 +216,7 @@ impl SlaveShard {
         page.expected_replicas.extend(is_first_master.then_some(UNKNOWN_REPLICA));
         if page.epochs == epochs
             && !is_first_master
+            && !has_new_replicas
             && page.sync_replication == response.waits()
             && !self.page_in_flight
         {
@@ -225,6 +227,19 @@ impl SlaveShard {
             self.write_replica_page(out);
         }
         Ok(())
+    }
+
+    /// Takes over the replicas that the master names, for a promotion. Returns whether the replica
+    /// page has changed.
+    fn expect_replicas(&mut self, named: Option<Vector<'_, u32>>) -> bool {
+        let Some(named) = named.filter(|_| self.learner.is_none()) else { return false };
+        let own = self.config.replication.replica_number;
+        let others = Vec::from_iter(named.iter().filter(|it| *it != own).take(ROSTER_MAX));
+        let has_changed = !others.is_empty() && others != self.page.page.expected_replicas;
+        if has_changed {
+            self.page.page.expected_replicas = others;
+        }
+        has_changed
     }
 
     /// Records a truncation in the replica page. Once that is durable, the shard reopens and
@@ -249,6 +264,9 @@ impl SlaveShard {
         self.transit.record_response(response.sent_us(), self.now.mono_us);
         if response.resigns() {
             self.lease.record_resignation();
+        }
+        if self.expect_replicas(response.replicas()) {
+            self.write_replica_page(out);
         }
         self.apply_master_metadata(&response, out)?;
         self.readers.set_functions_confirmed_from(LogPosition(response.functions_from()));

@@ -24,7 +24,7 @@ const VERSION: u8 = 1;
 pub(crate) const PAGE_WRITE_INTERVAL_US: u64 = 500_000;
 /// Maximum number of replicas in a page's roster.
 pub const ROSTER_MAX: usize = 16;
-/// Stands for an expected replica whose number is not known: a master does not tell its own.
+/// Stands for an expected replica whose number is not known: a master of 0.5.0 does not tell its own.
 pub(crate) const UNKNOWN_REPLICA: u32 = u32::MAX;
 
 /// A truncation that a replica must finish before it replicates more.

@@ -4,6 +4,7 @@
 //! - promise: two-copies. A master without a `role` needs `min_in_sync` replicas as long as its
 //!   replica page expects another one, and otherwise only itself;
 //! - a slave is expected once it has been in sync, so its initial sync holds up nothing;
+//! - slaves are told of the expected replicas, so a promoted one expects the same;
 //! - only an operator ends that: a replica that is offline stays expected.
 
 use super::MasterReplication;
@@ -119,6 +120,20 @@ impl MasterReplication {
         }
     }
 
+    /// The replicas that a slave must expect if it is promoted, and that slave. A controller tells
+    /// the slaves itself.
+    pub(super) fn replicas_for_slaves(&self, cx: &ShardContext) -> Option<Vec<u32>> {
+        let own = cx.config.replication.replica_number;
+        let expected = self.replica_page.get().expected_replicas.iter().copied();
+        let all = std::iter::once(own).chain(expected.filter(|it| *it != UNKNOWN_REPLICA));
+        self.controller_in_sync_set.is_none().then(|| all.collect())
+    }
+
+    fn announce_expected_replicas(&mut self, cx: &ShardContext) {
+        let replicas = self.replicas_for_slaves(cx);
+        self.slaves.values_mut().for_each(|slave| slave.replicas_to_send.clone_from(&replicas));
+    }
+
     /// Adds the connected in-sync slaves to the expected replicas.
     pub(super) fn expect_in_sync_slaves(&mut self, cx: &ShardContext, out: &mut Outbox) {
         let expected = &self.replica_page.get().expected_replicas;
@@ -128,6 +143,7 @@ impl MasterReplication {
         let expected = &mut self.replica_page.get_mut().expected_replicas;
         expected.retain(|number| *number != UNKNOWN_REPLICA);
         expected.push(new);
+        self.announce_expected_replicas(cx);
         // In the other modes no acknowledgement depends on it, and it is written with the watermark.
         if cx.config.replication.mode == ReplicationMode::Auto {
             self.store_replica_page(cx, out);
@@ -159,6 +175,7 @@ impl MasterReplication {
         expected.retain(|it| !is_other || *it != number && *it != UNKNOWN_REPLICA);
         let was_known = expected.len() < before;
         if was_known {
+            self.announce_expected_replicas(cx);
             self.store_replica_page(cx, out);
         }
         cx.respond(reply_to, out, |fbb| {

@@ -442,7 +442,9 @@ impl MasterReplication {
         let waits = cx.config.replication.mode != ReplicationMode::Async;
         let end = send::replicable_log_end(cx).max(from).0;
         let from = from.0;
+        let replicas = self.replicas_for_slaves(cx);
         cx.respond(reply_to, out, |fbb| {
+            let replicas = replicas.map(|numbers| fbb.create_vector(&numbers));
             let epochs = Some(fbb.create_vector(&epochs));
             let args = ReplicateEpochsAnswerArgs {
                 log_id,
@@ -453,6 +455,7 @@ impl MasterReplication {
                 end,
                 in_set: true,
                 learner,
+                replicas,
             };
             ReplicateEpochsAnswer::create(fbb, &args)
         });

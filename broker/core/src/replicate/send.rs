@@ -94,18 +94,24 @@ impl ConnectedSlave {
             sent_us: cx.now.mono_us,
             format: self.take_format_update(cx),
             settings: None,
+            replicas: None,
             functions_from: cx.functions_confirmed_from.0,
             resigns: cx.stopping,
             complete_until_ms: if self.gets_complete_time { cx.now.wall_ms } else { 0 },
         };
         self.knows_of_resignation = cx.stopping;
         let settings = self.take_settings_update(cx);
+        let replicas = self.replicas_to_send.take();
         let run = chunk.slices.iter().map(|slice| slice.range.len()).sum();
         let head = out.response_heads.len();
         let slices = out.record_slices.len();
         cx.frames.response(&mut out.response_heads, opcode, correlation, run, |fbb| {
             let settings = settings.map(|bytes| fbb.create_vector(&bytes));
-            ReplicateFetchAnswer::create(fbb, &ReplicateFetchAnswerArgs { settings, ..args })
+            let replicas = replicas.map(|numbers| fbb.create_vector(&numbers));
+            ReplicateFetchAnswer::create(
+                fbb,
+                &ReplicateFetchAnswerArgs { settings, replicas, ..args },
+            )
         });
         out.record_slices.extend(chunk.slices);
         let head = head..out.response_heads.len();

@@ -36,6 +36,8 @@ pub(super) struct ConnectedSlave {
     pub(super) settings: Option<(RetentionLimits, u32)>,
     /// Version of the settings that were last sent to the slave.
     pub(super) sent_settings_version: u64,
+    /// The replicas of the set, if they have changed since the slave was told.
+    pub(super) replicas_to_send: Option<Vec<u32>>,
     /// The slave was told that its master is stopping.
     pub(super) knows_of_resignation: bool,
     /// Its responses say up to when the log is complete: it is a learner, and no other broker can be
@@ -78,6 +80,7 @@ impl ConnectedSlave {
             sent_format: DataFormat::FIRST,
             settings: None,
             sent_settings_version: 0,
+            replicas_to_send: None,
             knows_of_resignation: false,
             gets_complete_time: false,
             sync_state: SlaveSyncState::OutOfSync,
