@@ -180,3 +180,13 @@ fn a_crashed_master_waits_for_its_slave_and_takes_back_writes_that_its_disk_has_
     assert!(events.len() == 2 && events.iter().all(is_repair), "{events:?}");
     assert_eq!(others.expected_slaves, [1]);
 }
+
+#[test]
+fn a_new_slave_that_has_all_of_a_stopping_master_can_be_promoted() {
+    let mut master = default_master();
+    let mut slave = add_slave(&mut master, 1);
+    assert!(slave.follower.metrics().is_in_doubt);
+    master.handle(Input::Stop);
+    slave.pass_time(&mut master, 100);
+    assert!(!slave.follower.metrics().is_in_doubt);
+}

@@ -286,8 +286,10 @@ impl SlaveShard {
             self.master_start = Some((end, LogPosition(response.first())));
         }
         self.responses_since_confirmed += 1;
-        // Older responses may have waited in the socket while this slave was paused.
-        if self.is_in_doubt && self.responses_since_confirmed > 2 * self.credits() {
+        // Older responses may have waited in the socket while this slave was paused. A master that
+        // resigns sends no later ones, and from the second on, their delay shows whether they are old.
+        let needed = if response.resigns() { 1 } else { 2 * self.credits() };
+        if self.is_in_doubt && self.responses_since_confirmed > needed {
             self.doubt_ends_at.get_or_insert(end);
         }
         self.ack_durable_to_master(out);
