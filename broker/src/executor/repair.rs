@@ -96,17 +96,23 @@ impl StartupRepairReplicas for RepairSources<'_> {
 
     fn wait_for_retry(&mut self, awaited: StartupRepairNeed) -> Result<bool, DiskError> {
         let config = &self.state.config;
-        let (may_help, what) = match awaited {
+        let (may_help, advice) = match awaited {
             // Only a controller knows all replicas: name servers forget slaves.
             StartupRepairNeed::CorruptRange => (
                 self.has_unreachable || self.state.role_state.elected.is_none(),
-                "the log has a corrupt range",
+                "the log has a corrupt range, and no online replica has it intact. This master \
+                 waits: start the other replicas. If none has the range or will return with its \
+                 disk, restart this broker with --skip-unrepaired=true, and it serves without the \
+                 range after repair_wait",
             ),
             // Without name servers, no slave would ever be found.
             StartupRepairNeed::TornLastWrite => (
                 self.has_unreachable
                     && (!config.namesrv.is_empty() || config.namesrv_url.is_some()),
-                "after a crash, the end of the log may be lost",
+                "after a crash, the end of the log may be lost, and an offline slave may have it. \
+                 This master waits: start its slaves. If one will not return, start this broker \
+                 once with --skip-unrepaired=true: after repair_wait, it serves what the other \
+                 slaves have. Then run `ringmq cluster forget SET --number N`",
             ),
         };
         if !may_help || config.skip_unrepaired && self.started.elapsed() >= config.repair_wait {
@@ -116,10 +122,7 @@ impl StartupRepairReplicas for RepairSources<'_> {
             tracing::warn!(
                 shard = self.shard,
                 stopped_slaves = ?self.unlisted_slaves,
-                "{what}, and no online replica has it intact. This master \
-                 waits: start the other replicas. If none has the range or will return with its \
-                 disk, restart this broker with --skip-unrepaired=true, and it serves without the \
-                 range after repair_wait"
+                "{advice}"
             );
         }
         std::thread::sleep(RETRY_BACKOFF);
