@@ -56,8 +56,9 @@ fn two_replicas_reject_sends_while_one_is_offline_until_it_is_forgotten() {
     set.master(SET);
     set.wait_for_finding("under_replicated", true);
     assert!(send("rejected").is_err());
-    set.cli(&format!("cluster forget {SET} --number 7")).exits_with(3);
-    set.cli(&format!("cluster forget {SET} --number 1")).succeeds();
+    set.cli(&format!("cluster forget {SET} --number 1")).fails_with(2, "a single copy");
+    set.cli(&format!("cluster forget {SET} --number 7 --yes")).exits_with(3);
+    set.cli(&format!("cluster forget {SET} --number 1 --yes")).succeeds();
     let _ = send("accepted").unwrap();
     assert_eq!(set.block_on(stored_bodies(set.client(), TOPIC)), ["accepted"]);
     set.wait_for_finding("under_replicated", false);

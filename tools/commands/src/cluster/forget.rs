@@ -33,16 +33,42 @@ pub(super) async fn forget_replica(
     let roster = BrokerRoster::fetch(admin).await?;
     let is_offline =
         roster.offline.iter().any(|it| it.replica_set == set && it.slave_number == Some(number));
-    if is_offline && roster.master(set).is_none() {
+    let effect = format!("forgets replica {number} of {set}");
+    let master = roster.master(set);
+    if is_offline && master.is_none() {
         let risk =
             format!("{set} has no master, so replica {number} may have the only copy of messages");
-        warn_and_confirm(&risk, &format!("forgets replica {number} of {set}"), global)?;
+        warn_and_confirm(&risk, &effect, global)?;
+    } else if let Some(master) = master
+        && roster.slaves(set).next().is_none()
+        && may_drop_to_one_copy(master, admin).await
+    {
+        let risk = format!(
+            "no slave of {set} is online. When all are forgotten, it acknowledges messages with a \
+             single copy"
+        );
+        warn_and_confirm(&risk, &effect, global)?;
     }
     admin.forget_replica(set, number).await.map_err(with_unknown_broker_advice)?;
     if !global.quiet {
         eprintln!("replica {number} of {set} is forgotten until it connects again");
+        if master.is_none() {
+            eprintln!("a master may still expect it: repeat the command when {set} has one");
+        }
     }
     Ok(())
+}
+
+/// Whether the copies that a master needs depend on the slaves that it expects. One that does not
+/// report its settings may have the defaults.
+async fn may_drop_to_one_copy(master: &BrokerStatus, admin: &Admin) -> bool {
+    let Ok(report) = admin.broker_report(master).await else { return true };
+    !report.settings.iter().any(|it| {
+        matches!(
+            (it.key.as_str(), it.value.as_str()),
+            ("role", "async_master" | "sync_master") | ("min_in_sync", "1")
+        )
+    })
 }
 
 /// Forgets a whole replica set.
