@@ -58,6 +58,11 @@ impl TopicLayout {
         !self.growths.is_empty()
     }
 
+    /// The product of the factors of all recorded growths.
+    pub(crate) fn growth_factor(&self) -> u32 {
+        self.growths.first().map_or(1, |first| self.queue_count() / first.queue_count)
+    }
+
     /// Whether a broker had this number of queues before a recorded growth.
     pub fn has_grown_from(&self, queues: u32) -> bool {
         self.growths.iter().any(|growth| {

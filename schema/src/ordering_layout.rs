@@ -29,6 +29,23 @@ impl TopicLayout {
         self.queue_count_on(&vacancy_entry(broker)) % 2 == 1
     }
 
+    /// This ordering layout, multiplied by the growths of the topic's fixed layout. Each message group
+    /// then goes to a [child](crate::growth) of its queue, whichever other brokers `fixed` has. `None` if it
+    /// would not, because the queue counts differ.
+    pub fn grown_with(&self, fixed: &TopicLayout) -> Option<TopicLayout> {
+        let before = self.hashed_brokers().next()?.1;
+        let after = before.checked_mul(fixed.growth_factor())?;
+        if self.hashed_brokers().any(|(_, count)| *count != before)
+            || self.occupied_brokers().any(|(name, _)| fixed.queue_count_on(name) != after)
+        {
+            return None;
+        }
+        let entries = self.brokers().iter().map(|(name, count)| {
+            (Arc::clone(name), if name.ends_with(VACATED_SUFFIX) { *count } else { after })
+        });
+        TopicLayout::new(entries.collect()).ok()
+    }
+
     /// The layout in which an occupied broker is vacated. If it was the last one, all message groups move
     /// anyway, and `successors` get them.
     pub fn with_vacated(

@@ -73,9 +73,12 @@ impl Admin {
                     ends = self.end_offsets(topic, before).await?;
                     obstacle =
                         before.with_growth(factor, ends.clone()).err().map(|it| it.to_string());
-                    if route.message_group_layout().is_some_and(|it| !it.has_same_queues(before)) {
+                    let ordering = route.message_group_layout().and(route.ordering_layout.as_ref());
+                    if obstacle.is_none()
+                        && ordering.is_some_and(|it| it.grown_with(before).is_none())
+                    {
                         obstacle =
-                            Some("its message groups used only some of its queues".to_owned());
+                            Some("its queue count had changed before it became fixed".to_owned());
                     }
                     ends.retain(|_| obstacle.is_none());
                 }

@@ -463,6 +463,25 @@ mod tests {
     }
 
     #[test]
+    fn a_growth_sends_each_message_group_to_a_child_of_its_queue_after_brokers_have_changed() {
+        let mut route = route_with_ordering_layout(&["a", "b", "c"]);
+        route.ordering_layout = route.ordering_layout.take().unwrap().with_vacated("b", &[]).ok();
+        route.brokers = ["a", "c", "d"].map(broker).to_vec();
+        let mut fixed = TopicLayout::new(route.write_queue_counts()).unwrap();
+        for count in [3, 6] {
+            let before = placement(&route);
+            fixed = fixed.with_growth(2, Vec::new()).unwrap();
+            route.layout = Some(fixed.clone());
+            let after = placement(&route);
+            assert!(after.iter().flatten().any(|queue| queue.id >= count));
+            for (old, new) in before.into_iter().zip(after) {
+                let (old, new) = (old.unwrap(), new.unwrap());
+                assert_eq!((&old.broker, old.id), (&new.broker, new.id % count));
+            }
+        }
+    }
+
+    #[test]
     fn ids_are_version_7_unique_and_sorted() {
         let mut ids = MessageIdGenerator::new();
         ids.counter = 0xf_fff0;

@@ -105,9 +105,13 @@ impl TopicRoute {
     }
 
     /// The queues over which message groups are hashed, unless those are all that take messages. A growth
-    /// spreads the message groups over the whole fixed layout.
-    pub(crate) fn message_group_layout(&self) -> Option<&TopicLayout> {
-        self.ordering_layout.as_ref().filter(|_| !self.layout.iter().any(TopicLayout::has_growths))
+    /// that cannot multiply them spreads the message groups over the whole fixed layout.
+    pub(crate) fn message_group_layout(&self) -> Option<TopicLayout> {
+        let ordering = self.ordering_layout.as_ref()?;
+        match &self.layout {
+            Some(fixed) if fixed.has_growths() => ordering.grown_with(fixed),
+            _ => Some(ordering.clone()),
+        }
     }
 
     /// Number of queues that the layout gives a broker; 0 if the topic is not fixed.

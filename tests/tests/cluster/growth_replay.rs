@@ -1,4 +1,4 @@
-//! promise: growth. A FIFO topic keeps its order for consumers that read it from before it grew.
+//! promise: growth. A topic keeps its order for consumers that read it from before it grew.
 #![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use super::data_directories::restart_unfinalized;
@@ -345,6 +345,28 @@ fn clients_of_the_gateway_replay_in_order() {
             assert!(Instant::now() < deadline, "the child is withheld for ever");
         }
     }
+}
+
+#[test]
+fn a_new_broker_gets_message_groups_by_a_rebalance_and_a_later_growth_keeps_their_order() {
+    let mut cluster = Cluster::builder().broker("a").topic(TOPIC, 2).start();
+    let mut sent = cluster.send_numbered(TOPIC, BATCH);
+    cluster.add_broker("b", &[]);
+    let stats = || cluster.block_on(cluster.client().admin().topic_stats(TOPIC)).unwrap();
+    eventually("b has the topic", || stats().len() == 4);
+    cluster.cli("cluster rebalance --topic t --yes").eventually_succeeds();
+    eventually("b has message groups", || {
+        stats().iter().any(|it| &**it.queue.host() == "b" && it.max_offset > 0)
+    });
+    let printed = grow(&cluster, 8);
+    assert!(!printed.contains("out of order"), "{printed}");
+    sent.numbers.end = cluster.send_numbered(TOPIC, BATCH).numbers.end;
+    cluster.with_client(async |client| {
+        let builder = client.pull_consumer("replay").subscribe(TOPIC, Filter::all());
+        let mut consumer = builder.max_waiting(BUFFER).build().await.unwrap();
+        assert_in_order(&sent, "a new group", poll(&mut consumer, length(&sent)).await);
+        consumer.close(WAIT_TIMEOUT).await.unwrap();
+    });
 }
 
 #[test]

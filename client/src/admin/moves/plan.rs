@@ -125,6 +125,7 @@ impl Admin {
         let all = self.queues_of(&survey, names).await?;
         // Fails if every broker is drained.
         survey.build_balancer(&all, |_| true)?;
+        let all = self.split_by_message_groups(all).await?;
         let mut queues = Vec::new();
         let mut chosen = Vec::new();
         let serving = survey.online_masters.iter().filter(|it| !it.is_drained);
@@ -139,8 +140,8 @@ impl Admin {
             within.iter_mut().for_each(|topic| topic.retain(is_within));
             let mut balancer = survey.build_balancer(&within, is_member)?;
             balancer.even_out();
-            queues.extend(within);
-            chosen.extend(balancer.queues_by_topic);
+            queues.extend(within.chunks(2).map(|parts| parts.concat()));
+            chosen.extend(balancer.queues_by_topic.chunks(2).map(|parts| parts.concat()));
         }
         survey.add_offline_broker_obstacles();
         let plan = survey.build_plan(self, &queues, &chosen).await;
@@ -150,6 +151,27 @@ impl Admin {
             &survey.online_masters,
         )
         .await
+    }
+
+    /// Makes two lists of each topic's queues: those with message groups, and the others. Each is spread by
+    /// itself, because a new broker already has its share of all queues, but no message group.
+    async fn split_by_message_groups(
+        &self,
+        topics: Vec<Vec<QueueStats>>,
+    ) -> Result<Vec<Vec<QueueStats>>> {
+        let mut parts = Vec::new();
+        for queues in topics {
+            let layout = match queues.first() {
+                Some(first) => self.route(&first.queue.topic).await?.message_group_layout(),
+                None => None,
+            };
+            let (with, without): (Vec<_>, Vec<_>) = queues.into_iter().partition(|stats| {
+                let Queue { broker, id, .. } = &stats.queue;
+                layout.iter().all(|it| *id < it.queue_count_on(broker) && !it.is_vacated(broker))
+            });
+            parts.extend([with, without]);
+        }
+        Ok(parts)
     }
 
     /// Plans to move everything off a broker: to these brokers or, without names, to all of its cluster
