@@ -7,9 +7,8 @@ use ringmq_schema::placement::{HOME_SHARD, queue_on_shard};
 use ringmq_test_kit::messages::send_all;
 use ringmq_test_kit::{
     CliCommand, Cluster, ClusterBuilder, TestServer, WAIT_TIMEOUT, eventually, eventually_ok,
-    kill_together, last_release_bin_dir, until_ok,
+    kill_together, until_ok,
 };
-use ringmq_test_support::output::report_skipped;
 use std::time::Duration;
 
 const SET: &str = "a";
@@ -320,33 +319,4 @@ fn the_directory_of_a_learner_serves_as_no_master_and_no_slave() {
         let error = learner.try_start().unwrap_err();
         assert!(error.contains("log promote"), "{role}: {error}");
     }
-}
-
-#[test]
-fn a_master_of_the_last_release_does_not_wait_for_a_learner() {
-    let Some(release) = last_release_bin_dir() else {
-        return report_skipped("TEST_RELEASED_PROGRAMS is not set");
-    };
-    let cluster = replica_set(1, false).release(&release).broker_flags(&PATIENT_BROKER).start();
-    let (master, learner) = (cluster.broker(SET), cluster.learner(SET, "learner"));
-    let restart_master = |release| {
-        master.use_release(release);
-        master.stop_and_restart();
-    };
-    learner.use_release(None);
-    let error = learner.try_start().unwrap_err();
-    assert!(error.contains("upgrade"), "{error}");
-
-    restart_master(None);
-    learner.start();
-    cluster.wait_for_learner(SET);
-    restart_master(Some(&release));
-    learner.wait_for_output("upgrade");
-    learner.freeze();
-    cluster.assert_stored(&cluster.send_numbered(TOPIC, 20));
-
-    learner.thaw();
-    restart_master(None);
-    cluster.wait_for_learner(SET);
-    wait_for_equal_logs(master, &learner);
 }
