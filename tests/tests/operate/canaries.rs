@@ -503,7 +503,7 @@ fn a_team_runs_its_own_canary_and_cannot_name_the_group_of_another() {
 }
 
 #[test]
-fn a_canary_needs_a_finished_upgrade_and_works_with_clients_of_the_last_release() {
+fn a_canary_works_during_an_upgrade_and_with_clients_of_the_last_release() {
     let Some(release) = last_release_bin_dir() else {
         return report_skipped("TEST_RELEASED_PROGRAMS is not set");
     };
@@ -517,10 +517,6 @@ fn a_canary_needs_a_finished_upgrade_and_works_with_clients_of_the_last_release(
     };
     upgrade(&cluster.name_servers()[0]);
     upgrade(cluster.broker("a"));
-    create(&cluster).eventually(|output| output.stderr.contains("a replica of b is older"));
-    upgrade(cluster.broker("b"));
-    create(&cluster).eventually(|output| output.stderr.contains("cluster finalize"));
-    cluster.cli("cluster finalize --yes").eventually_succeeds();
     create(&cluster).eventually_succeeds();
     let canary = Instance::start(&cluster, CANARY, Kind::Push);
     cluster.cli("canary start billing").succeeds();
