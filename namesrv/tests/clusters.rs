@@ -102,6 +102,7 @@ fn a_master_with_another_directory_is_listed_as_unconfirmed_while_it_runs() {
     };
     own.data_dir_id = 7;
     own.register("s", 1, &[topic("orders", 1), topic("%RETRY%g", 2)]);
+    assert!(own.next_push().is_empty(), "the known logs have changed");
     leave(&mut own);
     assert_eq!(heartbeat(&mut empty, "no port"), Status::BadRequest);
     assert_eq!(offline(&mut client), [(false, 0)]);
