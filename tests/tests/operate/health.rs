@@ -308,7 +308,8 @@ fn no_replica_is_in_sync_while_two_claim_to_be_the_master() {
         rival.stop();
         rival.set_flag("--namesrv", controller.address());
     }
-    cluster.brokers().for_each(TestServer::spawn);
+    // One that starts after the controller would find the other, and become its slave.
+    cluster.brokers().for_each(TestServer::start);
     controller.start();
     eventually_ok("both are rivals", || {
         let output =
