@@ -135,7 +135,11 @@ impl ProducerEngine {
         tracing::debug!(%queue, %error, tries = batch.total_attempts, "sending again");
         let backoff =
             error.retry_after().unwrap_or_else(|| BACKOFF.delay_after(batch.total_attempts));
-        batch.last_error = Some(error);
+        // A lost response does not show that the cause of an earlier rejection has ended.
+        let is_lost_response = error.kind() == ErrorKind::Unknown && error.status().is_none();
+        if !is_lost_response || batch.last_error.as_ref().is_none_or(|it| it.status().is_none()) {
+            batch.last_error = Some(error);
+        }
         // Between brokers with the same fault, the batch would only go back and forth.
         if is_movable
             && retry != Retry::Here
