@@ -12,6 +12,7 @@ use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement::shard_of_queue;
 use ringmq_schema::produce::{Flush, Produce, ProduceAnswer, ProduceArgs, SendStatus};
 use ringmq_schema::record;
+use ringmq_test_kit::eventually_ok;
 use std::collections::BTreeMap;
 use std::io::{Error, ErrorKind, Read, Result, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -254,7 +255,8 @@ impl WireClient {
         })
     }
 
-    /// Sends a batch, and waits for the next response.
+    /// Sends a batch, and waits for the next response. Like a real client, it sends again while the
+    /// broker is starting.
     pub fn call_produce(
         &mut self,
         target: QueueTarget,
@@ -262,8 +264,16 @@ impl WireClient {
         records: u32,
         flush: Flush,
     ) -> Result<WireResponse> {
-        self.produce(target, batch, records, flush)?;
-        self.receive()
+        eventually_ok("the broker has started", || {
+            match self.produce(target, batch, records, flush).and_then(|_| self.receive()) {
+                Ok(it)
+                    if it.status == Status::NotReady && it.error_message().contains("starting") =>
+                {
+                    Err(it.error_message())
+                }
+                result => Ok(result),
+            }
+        })
     }
 
     /// A queue, with the shard that has it.

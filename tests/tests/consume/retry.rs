@@ -333,8 +333,7 @@ fn an_undecodable_message_is_dead_lettered_and_the_next_one_is_delivered() {
         rest[..payload.len()].copy_from_slice(&payload);
         header.payload_checksum = crc32fast::hash(&rest[..bytes]).into();
         let stored = rest[..bytes].to_vec();
-        wire.produce(target, &record, 1, Flush::Sync).unwrap();
-        let response = wire.receive().unwrap();
+        let response = wire.call_produce(target, &record, 1, Flush::Sync).unwrap();
         assert_eq!(response.status, ringmq::Status::Ok);
         send_bodies(client, "orders", ["next"]).await;
         let (consumer, seen) = listen(client, |_| Ok(())).await;

@@ -61,8 +61,7 @@ fn send(broker: &ServerProcess, load: &JournaledLoad, queue: u32) -> WireRespons
     let target = load.target(queue);
     let mut wire = WireClient::connect(broker.address(), target.shard).unwrap();
     let records = encode_records(target.topic, queue, &[load.next_body()]);
-    wire.produce(target, &records, 1, Flush::Sync).unwrap();
-    wire.receive().unwrap()
+    wire.call_produce(target, &records, 1, Flush::Sync).unwrap()
 }
 
 /// Asserts that the shard stops writing at the first failure, and loses no acknowledged message.

@@ -129,8 +129,7 @@ fn sends_are_rejected_until_there_is_space_for_a_new_segment() {
     let mut wire = WireClient::connect(broker.address(), target.shard).unwrap();
     eventually("the refusal says why", || {
         let records = encode_records(target.topic, 0, &[load.next_body()]);
-        wire.produce(target, &records, 1, Flush::Sync).unwrap();
-        let response = wire.receive().unwrap();
+        let response = wire.call_produce(target, &records, 1, Flush::Sync).unwrap();
         assert!(matches!(response.status, Status::DiskFull | Status::Ok), "{}", response.status);
         let text = response.error_message();
         let has_reason =

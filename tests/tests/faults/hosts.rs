@@ -137,8 +137,7 @@ fn a_filling_disk_rejects_writes_until_space_is_freed() {
     let records = encode_records(topic, 0, &[b"hello".to_vec()]);
     let send = || {
         let mut wire = WireClient::connect(broker.address(), target.shard).unwrap();
-        wire.produce(target, &records, 1, Flush::Sync).unwrap();
-        wire.receive().unwrap()
+        wire.call_produce(target, &records, 1, Flush::Sync).unwrap()
     };
     assert_eq!(send().status, Status::Ok);
     let ballast = mount.0.join("ballast");

@@ -34,8 +34,7 @@ impl RawProducer {
     }
 
     fn send(&mut self, record: &[u8]) -> WireResponse {
-        self.wire.produce(self.target, record, 1, Flush::Sync).unwrap();
-        self.wire.receive().unwrap()
+        self.wire.call_produce(self.target, record, 1, Flush::Sync).unwrap()
     }
 
     /// Builds a record whose header `change` may alter in ways that the client's builder never

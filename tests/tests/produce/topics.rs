@@ -195,8 +195,8 @@ fn topic_permissions_are_enforced() {
             client.admin().alter_topic(spec().permission(permission)).await.unwrap();
         });
         let records = encode_records(id, 0, &[b"100".to_vec()]);
-        wire.produce(target, &records, 1, produce::Flush::Sync).unwrap();
-        let produce_status = wire.receive().unwrap().status;
+        let produce_status =
+            wire.call_produce(target, &records, 1, produce::Flush::Sync).unwrap().status;
         let fetched =
             wire.fetch_queues(id, target.shard, &[(0, 0)], 0).unwrap().remove(&0).unwrap();
         (produce_status, fetched.status)
@@ -332,8 +332,10 @@ fn a_recreated_topic_has_no_messages_of_its_predecessor() {
             assert_eq!((found.status, found.bodies.len()), (Status::UnknownTopic, 0));
             let records = encode_records(*old, 0, &[b"x".to_vec()]);
             let target = QueueTarget { topic: *old, queue: 0, shard };
-            wire.produce(target, &records, 1, produce::Flush::Sync).unwrap();
-            assert_eq!(wire.receive().unwrap().status, Status::UnknownTopic);
+            assert_eq!(
+                wire.call_produce(target, &records, 1, produce::Flush::Sync).unwrap().status,
+                Status::UnknownTopic
+            );
         }
     }
     cluster.run(async |client| {
