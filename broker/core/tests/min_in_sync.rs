@@ -182,9 +182,13 @@ fn a_crashed_master_waits_for_its_slave_and_takes_back_writes_that_its_disk_has_
 }
 
 #[test]
-fn a_new_slave_that_has_all_of_a_stopping_master_can_be_promoted() {
+fn a_restarted_slave_that_has_all_of_a_stopping_master_can_be_promoted() {
     let mut master = default_master();
-    let mut slave = add_slave(&mut master, 1);
+    let files = add_slave(&mut master, 1).files;
+    master.handle(Input::ConnectionClosed { connection: SLAVE_LINK });
+    let mut slave = TestSlave::open_with(slave_config_for(1), files, master.now);
+    slave.connect(&mut master);
+    slave.pass_time(&mut master, 500);
     assert!(slave.follower.metrics().is_in_doubt);
     master.handle(Input::Stop);
     slave.pass_time(&mut master, 100);
