@@ -249,7 +249,8 @@ fn a_loss_is_reported_until_it_is_confirmed() {
     broker.start();
     operator.wait_for_output("cluster status", 1, loss);
     operator.wait_for_output("doctor", 1, "`ringmq cluster forget b --force` confirms this one");
-    operator.wait_for_output("cluster forget b --force --yes", 0, "");
+    operator.wait_for_output("cluster forget b --yes", 1, "add --force");
+    operator.wait_for_output("cluster forget b --force --yes", 0, "b is confirmed");
     operator.wait_until_healthy();
 }
 

@@ -84,7 +84,7 @@ pub(super) async fn forget_replica_set(
     if !delete_topics && admin.brokers().await?.iter().any(is_in_doubt) {
         return forget_other_directory(broker, force, admin, global).await;
     }
-    refuse_second_log(broker, admin).await?;
+    let is_unconfirmed = check_unconfirmed_master(broker, force, admin).await?;
     let gateway_topics = table_locations::compacted_topics_on(admin, broker).await;
     if !gateway_topics.is_empty() && !force {
         let message = format!("{broker} has the gateways' state: {}", gateway_topics.join(", "));
@@ -94,18 +94,28 @@ pub(super) async fn forget_replica_set(
     }
     let lost =
         if delete_topics { fixed_topics::topics_only_on(admin, broker).await } else { Vec::new() };
-    let risk = describe_data_at_risk(broker, admin).await?;
+    let (risk, effect) = if is_unconfirmed {
+        let effect = format!("confirms the current data directory of {broker}");
+        (Some(other_directory_risk(broker)), effect)
+    } else {
+        let effect = format!("makes clients continue without {broker}");
+        (describe_data_at_risk(broker, admin).await?, effect)
+    };
     if !lost.is_empty() {
         risk.iter().for_each(|risk| eprintln!("warning: {risk}"));
         let topics = format_names(&lost);
         let effect = format!("permanently deletes {topics}, also on {broker} if it returns");
         confirm::require_confirmation(&effect, global.yes)?;
     } else if let Some(risk) = risk {
-        warn_and_confirm(&risk, &format!("makes clients continue without {broker}"), global)?;
+        warn_and_confirm(&risk, &effect, global)?;
     }
     forget_and_clean_up(broker, &gateway_topics, &lost, admin).await?;
     if !global.quiet {
-        eprintln!("{broker} is forgotten until it connects again");
+        if is_unconfirmed {
+            eprintln!("{broker} is confirmed with its current data directory");
+        } else {
+            eprintln!("{broker} is forgotten until it connects again");
+        }
         if !lost.is_empty() {
             eprintln!("deleted {}", format_names(&lost));
         }
@@ -122,13 +132,25 @@ pub(super) async fn forget_replica_set(
     Ok(())
 }
 
-/// Fails if a master with another directory waits for the name while a slave runs. That master would
-/// begin a second log at once, and lock out the slave with the messages.
-async fn refuse_second_log(set: &str, admin: &Admin) -> Result<(), CommandError> {
+/// Returns whether a master with another directory waits for the name. That needs `force`, and fails
+/// while a slave runs: the master would begin a second log, and lock out the slave with the messages.
+async fn check_unconfirmed_master(
+    set: &str,
+    force: bool,
+    admin: &Admin,
+) -> Result<bool, CommandError> {
     let roster = BrokerRoster::fetch(admin).await?;
     let waits = roster.offline.iter().any(|it| it.replica_set == set && it.unconfirmed().is_some());
-    if !waits || roster.slaves(set).next().is_none() {
-        return Ok(());
+    if !waits {
+        return Ok(false);
+    }
+    if roster.slaves(set).next().is_none() {
+        let advice = "restart it with its own directory; add --force if that is lost for good";
+        return if force {
+            Ok(true)
+        } else {
+            Err(CommandError::new(other_directory_risk(set), advice))
+        };
     }
     let message = format!(
         "the master of {set} runs with a different data directory, and a slave may have its messages"
@@ -140,6 +162,10 @@ async fn refuse_second_log(set: &str, admin: &Admin) -> Result<(), CommandError>
     Err(CommandError::new(message, advice))
 }
 
+fn other_directory_risk(broker: &str) -> String {
+    format!("{broker} has had another data directory, whose messages it does not have")
+}
+
 /// Confirms the data directory of a running broker that has had two.
 async fn forget_other_directory(
     broker: &str,
@@ -147,7 +173,7 @@ async fn forget_other_directory(
     admin: &Admin,
     global: &GlobalOptions,
 ) -> Result<(), CommandError> {
-    let risk = format!("{broker} has had another data directory, whose messages it does not have");
+    let risk = other_directory_risk(broker);
     if !force {
         let advice = "add --force if that directory is lost, or you have recovered its messages";
         return Err(CommandError::new(risk, advice));
