@@ -36,7 +36,7 @@ fn check_pending_metadata_sync(
         };
         let text = format!(
             "it has waited {} for {peer}, which may have newer settings: until then it expires nothing, \
-             and filter functions may wait too",
+             and filter functions may wait too. After a restore or another loss, it also rejects sends",
             age(report.peer_wait_time)
         );
         findings.push(Finding::new(

@@ -151,7 +151,8 @@ fn offline_finding(broker: &OfflineBroker, roster: &BrokerRoster) -> Finding {
     };
     let advice = format!(
         "start it again, its messages are still there; {otherwise}. If it runs or refuses to \
-         start, its log says why: its disk may not be mounted"
+         start, its log says why: its disk may not be mounted, or a master that has crashed \
+         waits for all its slaves, including stopped ones"
     );
     Finding::new(FindingKind::BrokerOffline, urgency, &name, text, advice)
 }
