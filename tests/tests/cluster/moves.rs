@@ -91,19 +91,34 @@ async fn brokers_that_swap_addresses_get_none_of_each_others_requests() {
         broker.set_address(address);
         broker.start();
     }
+    // If the outage outlasts the member's session, its queues are revoked and delivered again.
+    let is_transient =
+        |error: &ringmq::Error| error.is_retryable() || error.kind() == ringmq::ErrorKind::Fenced;
     let error = consumer.commit().await.unwrap_err();
-    assert!(error.is_retryable(), "{error}");
+    assert!(is_transient(&error), "{error}");
     let mut sent = 55;
     sent += count_acked_of_four_sends(&producer).await;
 
     name_server.start();
-    retry_transient("commit", async || consumer.commit().await).await;
+    wait_for_brokers(&client, 2).await;
+    until("each broker has the offset of its own queue", async || {
+        if let Err(error) = consumer.commit().await {
+            assert!(is_transient(&error), "{error}");
+            return false;
+        }
+        let committed = committed_offsets(&client, "billing", "orders").await;
+        let [on_a, on_b] =
+            ["broker-a", "broker-b"].map(|it| committed.get(it).copied().flatten().unwrap_or(0));
+        assert!(on_a <= sent - 5 && on_b <= sent - 50, "{committed:?}");
+        let is_complete = on_a >= 50 && on_b >= 5;
+        if !is_complete && let Err(error) = consumer.poll(SHORT_TIMEOUT).await {
+            assert!(is_transient(&error), "{error}");
+        }
+        is_complete
+    })
+    .await;
     let _more =
         retry_transient("send", async || producer.send(Message::new("orders", "more")).await).await;
-    wait_for_brokers(&client, 2).await;
-    let expected =
-        BTreeMap::from([("broker-a".to_owned(), Some(50)), ("broker-b".to_owned(), Some(5))]);
-    assert_eq!(committed_offsets(&client, "billing", "orders").await, expected);
     let end = async |topic: &str| -> u64 {
         queue_bounds(&client, topic).await.values().map(|(_, end)| end).sum()
     };
