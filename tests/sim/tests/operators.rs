@@ -98,6 +98,7 @@ fn seeds_that_have_found_bugs_stay_clean() {
         (2096, "a restored target of a move"),
         (2102, "offsets that a restore has lost count as corruption"),
         (4651, "a topic that grows twice"),
+        (5017, "a slow clock dates messages before a missed deletion, and the disk fills up"),
         (7337, "a pop group on a broker that ran after its deletion"),
         (8209, "a repeated create right after an undrain"),
     ];

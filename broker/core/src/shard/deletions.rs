@@ -58,7 +58,8 @@ impl Shard {
                 let appended = cx.log.appended();
                 for (object, stamp) in cx.objects_of_peer_deletion(deletion_id) {
                     let is_doubtful = skips_trash(stamp)
-                        && has_activity_after(&cx.state, object, erased_until_ms(stamp));
+                        && has_activity_after(&cx.state, object, erased_until_ms(stamp))
+                        || cx.has_served_alone_around(object, stamp);
                     let reason = if is_doubtful { DiscardReason::Conflict } else { reason };
                     cx.pending_deletions.insert(
                         object,
@@ -113,6 +114,17 @@ impl ShardContext {
         found.collect()
     }
 
+    /// Whether a topic got messages shortly before a deletion, in a run in which the broker is out of
+    /// touch with the others. Only the clocks say that they are older, so the trash must keep them.
+    fn has_served_alone_around(&self, object: ObjectId, stamp: u64) -> bool {
+        let opened_ms = self.opened_at.wall_ms;
+        !object.is_group()
+            && !self.catch_up.is_starting
+            && !self.is_caught_up()
+            && opened_ms <= stamp_ms(stamp)
+            && has_activity_after(&self.state, object, erased_until_ms(stamp).max(opened_ms - 1))
+    }
+
     /// Purges the old messages of a topic that survives a deletion. `ends` has two offsets per
     /// queue: the end of what may be erased, and of what is older than the deletion.
     pub(super) fn purge_older_than_deletion(
@@ -137,8 +149,9 @@ impl ShardContext {
             if skips_trash(stamp) {
                 self.purge_queues(topic, &erasable, DiscardReason::Deleted, None, out);
             }
-            let reason =
-                if skips_trash(stamp) { DiscardReason::Conflict } else { DiscardReason::Deleted };
+            let is_doubtful =
+                skips_trash(stamp) || self.has_served_alone_around(ObjectId::Topic(topic), stamp);
+            let reason = if is_doubtful { DiscardReason::Conflict } else { DiscardReason::Deleted };
             self.purge_queues(topic, &older, reason, Some(stamp), out);
         }
         self.report_when_durable(deletion_id, appended, out);
