@@ -25,6 +25,11 @@ pub(crate) struct KnownLogStore {
     replaces_lost_log: AtomicBool,
 }
 
+/// The names of the brokers that were retired or forgotten.
+pub(super) fn free_names(logs: &KnownLogs) -> impl Iterator<Item = String> {
+    logs.iter().filter(|(_, known)| known.log == 0).map(|(name, _)| name.to_owned())
+}
+
 impl KnownLogStore {
     /// Reads the file that is beside that of the peers.
     pub(super) fn open(&self, peers_file: Option<&Path>) {
@@ -76,10 +81,9 @@ impl KnownLogStore {
         known.zip(log_of_data_dir(data_dir_id)).is_some_and(|(known, own)| known != own)
     }
 
-    /// The names of the brokers that were retired or forgotten.
+    /// See [`free_names`].
     pub(super) fn free_names(&self) -> Vec<String> {
-        let logs = lock(&self.logs);
-        logs.iter().filter(|(_, known)| known.log == 0).map(|(name, _)| name.to_owned()).collect()
+        free_names(&lock(&self.logs)).collect()
     }
 
     /// Stores the directory with which a master has introduced itself. This blocks the thread.

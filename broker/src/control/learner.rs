@@ -56,7 +56,10 @@ pub(super) async fn run(
             // A promoted learner waits for the definitions of these brokers, as a restored one does.
             if !set.replicas.is_empty() {
                 let listing = set.other_brokers.into_iter().map(|name| (name, None)).collect();
-                shared.peer_store.peers().apply_listing(&listing);
+                shared.peer_store.with_peers(|peers, _| {
+                    peers.apply_listing(&listing);
+                    peers.merge_removed(set.removed_brokers.iter().map(String::as_str));
+                });
             }
             let (settings, shared) = (Arc::clone(settings), Arc::clone(&shared));
             let store =
@@ -98,6 +101,7 @@ async fn query_all_name_servers(
         }
         all.replicas.extend(known.replicas);
         all.other_brokers.extend(known.other_brokers);
+        all.removed_brokers.extend(known.removed_brokers);
     }
     all
 }

@@ -2,6 +2,7 @@
 //! new slave must replicate.
 
 use super::dial::connect;
+use super::known_logs::free_names;
 use super::peer::ServerConnection;
 use crate::advertise::advertised_address;
 use crate::config::{BrokerConfig, BrokerRole};
@@ -18,6 +19,7 @@ use ringmq_schema::controller::{
     RegisterReplicaArgs, ShardLog,
 };
 use ringmq_schema::frame;
+use ringmq_schema::known_logs::KnownLogs;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::replicate::{ReplicateEpochs, ReplicateEpochsAnswer, ReplicateEpochsArgs};
 use ringmq_schema::route::{QueryCluster, QueryClusterAnswer, QueryClusterArgs};
@@ -453,6 +455,8 @@ pub(super) struct DiscoveredReplicaSet {
     pub(super) epoch: u32,
     /// Names of the cluster's other brokers, offline ones included.
     pub(super) other_brokers: BTreeSet<String>,
+    /// Names of the other brokers that were retired or forgotten.
+    pub(super) removed_brokers: BTreeSet<String>,
     /// The replica numbers of the slaves that are online.
     online_slaves: BTreeSet<u32>,
     /// The replica numbers of all slaves.
@@ -536,6 +540,8 @@ pub(super) async fn query_name_server(
     let response = response.await?;
     let table = frame::read_large_table::<QueryClusterAnswer<'_>>(&response)?;
     let mut set = DiscoveredReplicaSet { is_conclusive: true, ..DiscoveredReplicaSet::default() };
+    let logs = KnownLogs::read(table.logs());
+    set.removed_brokers = free_names(&logs).filter(|name| *name != config.broker).collect();
     let brokers = table.brokers().into_iter().flatten();
     for broker in brokers.filter(|b| b.broker() == config.broker && b.idle_ms() < OFFLINE_AFTER_MS)
     {

@@ -41,7 +41,7 @@ const CLUSTERS_PER_CPU: u64 = 4;
 const SHRINK_ATTEMPTS: usize = 3;
 /// The seeds of the short run: those that have found bugs. A change of the generator needs new
 /// ones.
-const REGRESSION_SEEDS: [u64; 21] = [
+const REGRESSION_SEEDS: [u64; 22] = [
     1,   // An alter on a stale broker reverts a size limit.
     5,   // A repeated create of a priority topic compares the default number of queues.
     6,   // Parallel commands overwrite each other's ACLs.
@@ -55,6 +55,7 @@ const REGRESSION_SEEDS: [u64; 21] = [
     103, // A planned failover loses the last messages.
     119, // After a restore has skipped offsets, the next backup counts as corrupt.
     193, // Name servers restart right after a broker has run on an empty directory.
+    254, // A promoted learner waits for a broker that was retired.
     271, // A retirement loses the position of a group in an empty topic.
     298, // A topic cannot be created again once its first broker is retired.
     309, // A slow slave replaces a healthy master.
