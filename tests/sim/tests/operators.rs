@@ -101,6 +101,7 @@ fn seeds_that_have_found_bugs_stay_clean() {
         (5017, "a slow clock dates messages before a missed deletion, and the disk fills up"),
         (7337, "a pop group on a broker that ran after its deletion"),
         (8209, "a repeated create right after an undrain"),
+        (18821, "a full disk frees a deleted topic that a restore has put into the trash"),
     ];
     for (seed, what) in seeds {
         assert_eq!(run(&generate_history(seed), seed, None).violations, [], "{what}");

@@ -294,6 +294,11 @@ impl MessageModel {
         for message in self.sent.values_mut().filter(|it| !it.hosts.is_disjoint(&short)) {
             message.allow_expiry(SafetyException::StaleRetention);
         }
+        // A restore can bring a deleted message into the trash, and a full disk frees it there.
+        self.allow_trash_loss(SafetyException::Deletion, |it| {
+            it.expected == ExpectedPresence::KeptOrTrashed(SafetyException::Deletion)
+                && !it.hosts.is_disjoint(&event.outcome.full_disks)
+        });
         self.apply_retention(knowledge, definitions);
     }
 
