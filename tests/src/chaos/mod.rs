@@ -12,7 +12,7 @@ pub mod oracle;
 pub mod plan;
 mod traffic;
 
-use crate::elected::{back_up, replica, wait_for_next_master};
+use crate::elected::{back_up, replica};
 use crate::random::SeededRng;
 use crate::{FIRST_SET, corruption, elected_set};
 use oracle::{ChaosFindings, TrafficKind};
@@ -30,6 +30,9 @@ pub const ROUNDS_PER_SEED: u64 = 3;
 
 /// How long to wait for messages in flight after a replica set has already failed to heal.
 const UNHEALED_DELIVERY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long a killed master stays down if no other replica is elected.
+const FAILOVER_PATIENCE: Duration = Duration::from_secs(15);
 
 /// Logs get several segments and snapshots.
 const BROKER_FLAGS: &[&str] =
@@ -228,7 +231,13 @@ fn lose_master_of_slow_slaves(set: &Cluster, stall: Duration) {
     sleep(stall);
     replica(set, master).kill();
     slaves().for_each(TestServer::spawn_or_thaw);
-    wait_for_next_master(set, master);
+    // The controller waits for an `async_master` if it knows no slave to be in sync.
+    let killed = Instant::now();
+    set.supervise_until("another replica is elected", || match set.elected_master(FIRST_SET) {
+        Ok(next) if next != master => Ok(()),
+        _ if killed.elapsed() > FAILOVER_PATIENCE => Ok(()),
+        other => Err(format!("{other:?}")),
+    });
     replica(set, master).spawn_or_thaw();
 }
 
