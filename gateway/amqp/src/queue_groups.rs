@@ -1,5 +1,5 @@
 //! Starts the group of a JMS queue at its first send, so that the queue has a lag, and keeps its
-//! messages whoever else reads the topic later.
+//! messages even if other groups read the topic later.
 //!
 //! Invariants:
 //! - a topic that some group reads gets no other: its consumers may use addresses such as
