@@ -247,6 +247,8 @@ pub struct ShardConfig {
     pub remember_deletions_ms: u64,
     /// How long the trash is kept, and retention waits for offline brokers, ms.
     pub deletion_grace_ms: u64,
+    /// A message that seems at most this much older than a peer's deletion may be newer, ms.
+    pub clock_skew_ms: u64,
     /// Maximum number of members of a group.
     pub members: usize,
     /// Longest session timeout that a member may request, ms. A timeout below 1000 is raised to
@@ -396,6 +398,7 @@ impl ShardConfig {
             groups: 10_000,
             remember_deletions_ms: 30 * 24 * 3_600_000,
             deletion_grace_ms: 24 * 3_600_000,
+            clock_skew_ms: 60_000,
             members: 10_000,
             session_timeout_ms: 300_000,
             reconnect_ms: 2000,

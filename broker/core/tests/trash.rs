@@ -41,6 +41,7 @@ fn config() -> ShardConfig {
         clock_hold_ms: 0,
         retention_ms: RETENTION_MS,
         deletion_grace_ms: GRACE_MS,
+        clock_skew_ms: 0,
         ..crate::harness::config()
     }
 }
@@ -537,7 +538,7 @@ fn a_disk_that_fills_without_warning_empties_the_trash() {
 
 #[test]
 fn the_trash_and_its_list_have_limits() {
-    let mut shard = TestShard::empty(crate::harness::config());
+    let mut shard = TestShard::empty(ShardConfig { clock_skew_ms: 0, ..crate::harness::config() });
     for _ in 0..4_100 {
         let incarnation = (shard.now.wall_ms as u64) << 16;
         let args = TopicArgs { change: incarnation, ..Default::default() };
@@ -676,20 +677,31 @@ fn a_deleted_compacted_topic_keeps_its_later_alters_and_compacts_no_plain_succes
 }
 
 #[test]
-fn a_deletion_without_trash_erases_nothing_that_clock_skew_makes_older() {
-    for (survives, kept) in [(false, 0..4), (true, 2..4)] {
-        let mut shard = open_shard();
+fn messages_that_a_slow_clock_may_have_dated_before_a_deletion_are_a_conflict() {
+    use DiscardReason::{Conflict, Deleted};
+    for (no_trash, survives, idle_ms, reason, kept) in [
+        (false, false, 59_000, Conflict, 0..4),
+        (false, true, 59_000, Conflict, 0..4),
+        (true, false, 59_000, Conflict, 0..4),
+        (true, true, 59_000, Conflict, 2..4),
+        (false, false, 60_000, Deleted, 0..4),
+        (false, true, 60_000, Deleted, 0..4),
+        (true, true, 60_000, Conflict, 0..0),
+    ] {
+        let clock_skew_ms = crate::harness::config().clock_skew_ms;
+        let mut shard = TestShard::empty(ShardConfig { clock_skew_ms, ..config() });
         let topic = create_topic(&mut shard);
         send(&mut shard, topic, 0..2);
         shard.advance(2_000);
         send(&mut shard, topic, 2..4);
-        shard.advance(59_000);
+        shard.advance(idle_ms);
         let mut tombstone = PeerTombstone::for_current_incarnation(&mut shard, "t");
-        tombstone.deletion_stamp |= 0xffff;
+        tombstone.deletion_stamp |= if no_trash { 0xffff } else { 0 };
         send(&mut shard, topic, 4..4 + u64::from(survives));
+        shard = shard.reopen();
         tombstone.deliver_to(&mut shard);
         (0..20).for_each(|_| shard.advance(0));
-        assert_eq!(trashed_count(&shard, DiscardReason::Conflict), kept.end - kept.start);
+        assert_eq!(trashed_count(&shard, reason), kept.end - kept.start);
         assert_eq!(trashed_numbers_in_files(&shard), Vec::from_iter(kept));
     }
 }

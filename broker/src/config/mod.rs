@@ -368,6 +368,9 @@ ringmq_service::settings! {
     remember_deletions: Duration as DeletionTimeFormat = Duration::from_secs(30 * 24 * 3600);
     /// How long the trash keeps messages other than conflicts. It ends early when disk space is low.
     deletion_grace: Duration as DeletionTimeFormat = Duration::from_secs(24 * 3600);
+    /// How far the clocks of brokers may differ. If a broker misses the deletion of a topic, and has
+    /// stored messages this shortly before it, its trash keeps them as a conflict: they may be newer.
+    max_clock_skew: Duration as DeletionTimeFormat = Duration::from_secs(60);
     /// Maximum number of members per consumer group.
     max_members: usize = 10_000;
     /// Maximum number of long-polling fetch requests per shard. The same limit applies separately
@@ -596,6 +599,7 @@ impl BrokerConfig {
             groups: self.max_groups,
             remember_deletions_ms: ms(self.remember_deletions),
             deletion_grace_ms: ms(self.deletion_grace),
+            clock_skew_ms: ms(self.max_clock_skew),
             members: self.max_members,
             session_timeout_ms: ms(self.max_session_timeout),
             reconnect_ms: ms(self.reconnect_time),

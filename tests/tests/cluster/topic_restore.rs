@@ -326,12 +326,12 @@ fn a_topic_returns_whole_from_the_trash_of_a_broker_that_missed_its_deletion() {
     cluster.cli("topic rm orders --yes").eventually_succeeds();
     assert_refused(&cluster, "topic restore orders", "offline");
     cluster.broker("b").start();
-    eventually("it is in the trash", || trash(&cluster, "b", "deleted") == 1_020);
+    eventually("it is in the trash", || trash(&cluster, "b", "conflict") == 1_020);
     // The settings come from the log.
     cluster.broker("b").kill_and_restart();
 
-    let plan = cluster.cli("cluster retire b --dry-run").eventually_succeeds();
-    assert!(plan.contains("deleted") && plan.contains(TOPIC), "{plan}");
+    let plan = cluster.cli("cluster retire b --dry-run --accept-loss").eventually_succeeds();
+    assert!(plan.contains("conflict") && plan.contains(TOPIC), "{plan}");
     cluster.cli("topic restore orders").succeeds();
     cluster.assert_stored(&sent);
     assert_eq!(contents(&cluster), before);
@@ -339,7 +339,7 @@ fn a_topic_returns_whole_from_the_trash_of_a_broker_that_missed_its_deletion() {
     assert_eq!(pending_count(&cluster, TOPIC), 20);
     let described = cluster.block_on(cluster.client().admin().describe_topic(TOPIC)).unwrap();
     assert_eq!(described[0].retention, Some(Duration::from_secs(30 * 86_400)));
-    assert_eq!(trash(&cluster, "b", "deleted"), 0);
+    assert_eq!(trash(&cluster, "b", "conflict"), 0);
     assert_refused(&cluster, "topic restore orders", "no deleted topic");
 }
 

@@ -7,8 +7,13 @@ use ringmq_test_kit::messages::{queue_bounds, read_topic, send_messages};
 use ringmq_test_kit::{Cluster, eventually};
 use std::collections::BTreeSet;
 
+/// The brokers share one clock, so nothing that is older than a deletion is a conflict.
 fn start_cluster() -> Cluster {
-    Cluster::builder().brokers(&["a", "b"]).small_segments().start()
+    Cluster::builder()
+        .brokers(&["a", "b"])
+        .small_segments()
+        .broker_flags(&["--max-clock-skew=0s"])
+        .start()
 }
 
 /// Runs a command once the name server lists exactly the running brokers.

@@ -87,6 +87,8 @@ impl ScenarioFixture {
                 let broker = TestServer::broker(name, &self.dir.path().join(name));
                 broker.set_flag("--namesrv", &self.variables["namesrv"]);
                 broker.set_flags(&[&SMALL_SEGMENTS[..], &SMALL_BROKER].concat());
+                // A release without this setting ignores the variable, but would reject the flag.
+                broker.set_env("RINGMQ_MAX_CLOCK_SKEW", "0s");
                 self.start_server(broker.with_flags(flags));
             }
             ["rocketmq", name] => {

@@ -95,7 +95,7 @@ impl TrashScan {
         let mut rows = entry.contents.queues.iter().filter(|it| it.queue == header.queue.get());
         let offset = header.offset.get();
         // The queue accepted messages until the conflict was durable. A topic that survives a deletion
-        // without a trash still has its later ones.
+        // still has its later ones, and its conflict has the stamp of a deletion without a trash.
         let is_open = entry.contents.reason == DiscardReason::Conflict
             && !skips_trash(entry.key.deletion_or_move_stamp);
         rows.any(|queue| match RecordKind::from_code(header.prefix.kind) {

@@ -1,6 +1,8 @@
 //! Each shard's part in the [deletion](crate::topics::deletions) of a topic or group.
 //!
-//! Invariant: data whose time is not known exactly counts as newer than a tombstone if it may be.
+//! Invariants:
+//! - data whose time is not known exactly counts as newer than a tombstone if it may be;
+//! - clocks differ, so messages that seem only a little older than a tombstone are a conflict.
 
 use crate::context::ShardContext;
 use crate::context::deferred::DeferredStep;
@@ -11,7 +13,7 @@ use crate::lookup::{InternalTimeSearchPurpose, QueueTimeSearch};
 use crate::peer::{PeerMessage, QueueId};
 use crate::shard::Shard;
 use crate::state::ShardState;
-use crate::state::tombstones::{erased_until_ms, skips_trash, stamp_ms};
+use crate::state::tombstones::{deletion_stamp, skips_trash, stamp_ms};
 use crate::state::trash::TrashEntry;
 use ringmq_schema::placement::HOME_SHARD;
 use std::collections::BTreeMap;
@@ -30,10 +32,9 @@ impl Shard {
                     .extend(object.map(|object| (object, DeletionOrigin::UserRequest(user))));
             }
             InterShardDeletionMessage::ErasedByPeer { name, stamp } => {
+                let until_ms = cx.surely_before_ms(stamp);
                 let is_older = |it: &TrashEntry| match it.contents.reason {
-                    DiscardReason::Deleted => {
-                        stamp_ms(it.key.deletion_or_move_stamp) <= erased_until_ms(stamp)
-                    }
+                    DiscardReason::Deleted => stamp_ms(it.key.deletion_or_move_stamp) <= until_ms,
                     reason => reason != DiscardReason::Conflict,
                 };
                 cx.empty_trash(|it| it.belongs_to(false, &name) && is_older(it), None, out);
@@ -57,9 +58,8 @@ impl Shard {
             InterShardDeletionMessage::TrashAll { number: deletion_id, reason } => {
                 let appended = cx.log.appended();
                 for (object, stamp) in cx.objects_of_peer_deletion(deletion_id) {
-                    let is_doubtful = skips_trash(stamp)
-                        && has_activity_after(&cx.state, object, erased_until_ms(stamp))
-                        || cx.has_served_alone_around(object, stamp);
+                    let is_doubtful = !object.is_group()
+                        && has_activity_after(&cx.state, object, cx.surely_before_ms(stamp));
                     let reason = if is_doubtful { DiscardReason::Conflict } else { reason };
                     cx.pending_deletions.insert(
                         object,
@@ -77,7 +77,7 @@ impl Shard {
                 };
                 let queues = &cx.state.queues;
                 let ids = queues.slots_of(topic).iter().map(|slot| queues.at(*slot).id);
-                let limits = [erased_until_ms(stamp), stamp_ms(stamp)];
+                let limits = [cx.surely_before_ms(stamp), stamp_ms(stamp)];
                 let times =
                     ids.flat_map(|id| limits.map(|ms| QueueTimeSearch::new(id, ms + 1))).collect();
                 self.lookups.search_past_end_offsets(
@@ -114,19 +114,13 @@ impl ShardContext {
         found.collect()
     }
 
-    /// Whether a topic got messages shortly before a deletion, in a run in which the broker is out of
-    /// touch with the others. Only the clocks say that they are older, so the trash must keep them.
-    fn has_served_alone_around(&self, object: ObjectId, stamp: u64) -> bool {
-        let opened_ms = self.opened_at.wall_ms;
-        !object.is_group()
-            && !self.catch_up.is_starting
-            && !self.is_caught_up()
-            && opened_ms <= stamp_ms(stamp)
-            && has_activity_after(&self.state, object, erased_until_ms(stamp).max(opened_ms - 1))
+    /// The store time up to which a message is older than a deletion, whatever the clocks say.
+    fn surely_before_ms(&self, stamp: u64) -> i64 {
+        stamp_ms(stamp).saturating_sub_unsigned(self.config.clock_skew_ms)
     }
 
     /// Purges the old messages of a topic that survives a deletion. `ends` has two offsets per
-    /// queue: the end of what may be erased, and of what is older than the deletion.
+    /// queue: the end of what is surely older than the deletion, and of what seems older.
     pub(super) fn purge_older_than_deletion(
         &mut self,
         deletion_id: u64,
@@ -149,10 +143,12 @@ impl ShardContext {
             if skips_trash(stamp) {
                 self.purge_queues(topic, &erasable, DiscardReason::Deleted, None, out);
             }
-            let is_doubtful =
-                skips_trash(stamp) || self.has_served_alone_around(ObjectId::Topic(topic), stamp);
-            let reason = if is_doubtful { DiscardReason::Conflict } else { DiscardReason::Deleted };
-            self.purge_queues(topic, &older, reason, Some(stamp), out);
+            let (reason, event) = match erasable == older {
+                true => (DiscardReason::Deleted, stamp),
+                // This stamp keeps the topic's later messages out of an export of the conflict.
+                false => (DiscardReason::Conflict, deletion_stamp(stamp_ms(stamp), true)),
+            };
+            self.purge_queues(topic, &older, reason, Some(event), out);
         }
         self.report_when_durable(deletion_id, appended, out);
     }

@@ -25,9 +25,6 @@ pub(crate) const STAMP_BITS: u32 = 16;
 /// release stores and relays it.
 const NO_TRASH_MASK: u64 = (1 << STAMP_BITS) - 1;
 
-/// A message that seems this much older than a peer's deletion may be newer, so it is never erased.
-const CLOCK_SKEW_MS_MAX: i64 = 60_000;
-
 /// Low bits of an incarnation that mark a range tombstone.
 const RANGE_MASK: u64 = (1 << STAMP_BITS) - 1;
 
@@ -51,11 +48,6 @@ pub(crate) fn deletion_stamp(wall_ms: i64, no_trash: bool) -> u64 {
 
 pub(crate) fn skips_trash(stamp: u64) -> bool {
     stamp & NO_TRASH_MASK == NO_TRASH_MASK
-}
-
-/// The store time up to which a deletion that skips the trash erases messages, ms since epoch.
-pub(crate) fn erased_until_ms(stamp: u64) -> i64 {
-    stamp_ms(stamp) - CLOCK_SKEW_MS_MAX
 }
 
 /// The time of a stamp, ms since epoch.

@@ -9,8 +9,8 @@ pub(super) fn check_trashed_messages(health: &ClusterHealth, findings: &mut Vec<
     for probe in health.probes.iter().filter(|probe| probe.status.broker_id == 0) {
         let Ok(report) = &probe.report else { continue };
         let conflict = "that may exist nowhere else: its log conflicted with the metadata \
-                        of other brokers, or the host of a moved queue is missing them, as after a \
-                        restore";
+                        of other brokers, they may be newer than the deletion of their topic, or \
+                        the host of a moved queue is missing them, as after a restore";
         let deleted = "of topics that were deleted while it was offline, or after its backup";
         for (kind, urgency, messages, reason) in [
             (FindingKind::TrashConflict, Critical, report.trashed_conflicts, conflict),
