@@ -7,7 +7,9 @@ use crate::pop::{PopSpec, ack, receipts};
 use ringmq_access::{User, UserLimits, scram::ScramKeys};
 use ringmq_core::{HostStats, ShardConfig};
 use ringmq_schema::access::{ChangeAccess, ChangeAccessArgs};
-use ringmq_schema::admin::{QueryQueues, QueryQueuesAnswer, QueryQueuesArgs, TopicArgs};
+use ringmq_schema::admin::{
+    CreateGroup, CreateGroupArgs, QueryQueues, QueryQueuesAnswer, QueryQueuesArgs, TopicArgs,
+};
 use ringmq_schema::consume::{CommitEntry, ResetOffsets, ResetOffsetsArgs};
 use ringmq_schema::error::Status;
 use ringmq_schema::names::TRACE_TOPIC;
@@ -144,6 +146,36 @@ fn a_reset_makes_a_topic_wait_for_a_group_that_has_had_no_consumer() {
     pass(&mut shard, 0);
     pass(&mut shard, 4 * DAY_MS);
     assert_eq!(first_offset(&mut shard, topic), 0);
+}
+
+#[test]
+fn a_declared_group_holds_every_topic_until_it_joins_one_or_is_abandoned_or_space_runs_low() {
+    let ends: [fn(&mut TestShard, u32); 3] = [
+        |shard, group| {
+            let other = shard.create_topic("other", 1);
+            fill(shard, other, 1);
+            commit(shard, group, other, 1, 0);
+        },
+        |shard, _| shard.advance(DAY_MS),
+        |shard, _| set_free_space(shard, 2 * RESERVE),
+    ];
+    for end_hold in ends {
+        let (mut shard, topic, billing) = with_backlog(config(), TopicArgs::default());
+        commit(&mut shard, billing, topic, 100, 0);
+        pass(&mut shard, 2 * DAY_MS);
+        let response = shard.call(Opcode::CreateGroup, &[], |fbb| {
+            let name = Some(fbb.create_string("audit"));
+            CreateGroup::create(fbb, &CreateGroupArgs { name, settings: None, declares: true })
+        });
+        let group = response.group_id();
+        pass(&mut shard, 13 * DAY_MS);
+        let mut shard = shard.reopen();
+        pass(&mut shard, 0);
+        assert_eq!(first_offset(&mut shard, topic), 0);
+        end_hold(&mut shard, group);
+        (0..2).for_each(|_| pass(&mut shard, 0));
+        assert_eq!(first_offset(&mut shard, topic), 100);
+    }
 }
 
 #[test]

@@ -4,6 +4,7 @@
 //! A retry topic also has the group that owns it. A dead letter is finished when it is handled.
 //! An application's topic without groups waits for its first one, unless it has regular readers
 //! without a group, such as MQTT clients or broadcasting consumers.
+//! A declared group without a start may join any topic, so it holds them all, but only for a while.
 //!
 //! Invariants:
 //! - promise: keeps-unread. Unless somebody has set a retention time, a message that is not
@@ -14,12 +15,15 @@
 use crate::context::ShardContext;
 use crate::queue::Queue;
 use crate::settings::RETENTION_DEFAULT_MS;
+use crate::state::tombstones::stamp_ms;
 use ringmq_schema::names;
 use std::collections::BTreeMap;
 
 /// In place of a group's id: the operator, who handles a topic's dead letters, or the first group
 /// that a topic waits for. No group has this id.
 pub(crate) const NO_GROUP: u32 = 0;
+/// How long the default retention waits for the first consumer of a declared group.
+pub(crate) const DECLARED_HOLD_MS: u64 = 14 * 24 * 3600 * 1000;
 /// The reads of a topic count once in this time.
 const READ_INTERVAL_US: u64 = 3600 * 1_000_000;
 /// From this count on, the readers of a topic are regular. People who only look at the messages
@@ -78,6 +82,28 @@ impl ShardContext {
         self.metrics.host.may_soon_be_low_on_disk()
             || self.is_any_replica_low_on_disk()
             || self.may_soon_be_near_stored_limit(topic)
+    }
+
+    /// The longest time for which a declared group has waited for its first topic, up to
+    /// [`DECLARED_HOLD_MS`]. A group that has waited longer counts as abandoned.
+    pub(crate) fn declared_group_wait_ms(&self, wall_ms: i64) -> u64 {
+        let registry = &self.state.registry;
+        let declared = registry.groups().filter(|it| it.origin.is_declared);
+        let waits = declared.map(|it| (it.id, wall_ms - stamp_ms(it.origin.created_stamp)));
+        let waits = waits.map(|(id, ms)| (id, ms.max(0) as u64));
+        let mut waits: BTreeMap<u32, u64> = waits.filter(|it| it.1 < DECLARED_HOLD_MS).collect();
+        if !waits.is_empty() {
+            registry.group_starts().groups().for_each(|group| _ = waits.remove(&group));
+        }
+        waits.into_values().max().unwrap_or(0)
+    }
+
+    /// Whether a topic keeps messages for declared groups. They may never read it, so their hold
+    /// ends before it can cost another group its messages.
+    pub(crate) fn is_held_for_declared_groups(&self, topic: u32) -> bool {
+        let found = self.state.registry.topic(topic);
+        found.is_some_and(|it| !names::is_reserved(&it.settings.name))
+            && !self.may_soon_release_unread(topic)
     }
 
     /// Notes that a consumer which owns no queue reads a topic.

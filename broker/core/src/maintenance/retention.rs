@@ -20,6 +20,7 @@
 use crate::clock::JumpGuardedWallClock;
 use crate::config::ShardMetrics;
 use crate::context::ShardContext;
+use crate::context::unread::DECLARED_HOLD_MS;
 use crate::index::TopicTotalsRow;
 use crate::interface::{Action, Now, Outbox};
 use crate::log::Segment;
@@ -63,6 +64,9 @@ pub(crate) struct RetentionScanner {
     oldest_spared_segment: Option<u32>,
     /// That segment of the last round. This round does not spare it.
     released_segment: Option<u32>,
+    /// [`ShardContext::declared_group_wait_ms`] in this round. The default retention is this much
+    /// longer, so it keeps what it would have kept at the group's declaration.
+    declared_group_wait_ms: u64,
     /// When a segment was last begun only to free expired ones.
     pub(super) rolled_us: Option<u64>,
     /// A snapshot was requested. When it is durable, a new segment begins.
@@ -96,6 +100,7 @@ impl RetentionScanner {
             is_round_requested: false,
             oldest_spared_segment: None,
             released_segment: None,
+            declared_group_wait_ms: DECLARED_HOLD_MS,
             rolled_us: None,
             wants_roll: false,
             pending_compaction: None,
@@ -329,10 +334,16 @@ impl RetentionScanner {
         policy: RetentionPolicy,
     ) -> bool {
         let by_size = RetentionPolicy { retention_ms: 0, ..policy };
-        if !cx.keeps_unread(topic)
-            || cx.next_segment_to_expire(topic, by_size).is_some()
-            || !cx.has_unread_through(topic, segment)
+        if !cx.keeps_unread(topic) || cx.next_segment_to_expire(topic, by_size).is_some() {
+            return false;
+        }
+        let retention_ms = policy.retention_ms + self.declared_group_wait_ms;
+        if cx.next_segment_to_expire(topic, RetentionPolicy { retention_ms, ..policy }).is_none()
+            && cx.is_held_for_declared_groups(topic)
         {
+            return true;
+        }
+        if !cx.has_unread_through(topic, segment) {
             return false;
         }
         if !cx.must_release_unread(topic) {
@@ -476,6 +487,9 @@ impl LogMaintenance {
         let wall_ms = self.retention.clock.trusted_wall_ms(now);
         cx.metrics.clock_ahead_ms = self.retention.clock.wall_ahead_of_trusted_ms();
         cx.metrics.clock_jumped_ms = self.retention.clock.untrusted_forward_jump_ms();
+        if self.retention.last_topic.is_none() {
+            self.retention.declared_group_wait_ms = cx.declared_group_wait_ms(wall_ms);
+        }
         for topic in &topics {
             self.retention.expire_topic(cx, *topic, wall_ms, out);
         }

@@ -36,6 +36,11 @@ impl GroupStartTimes {
         versions.filter_map(|version| self.by_version.get(version).map(Arc::as_ref))
     }
 
+    /// The group of each start.
+    pub(crate) fn groups(&self) -> impl Iterator<Item = u32> {
+        self.by_version.values().map(|start| start.group)
+    }
+
     /// The changes after a version, in order.
     pub(crate) fn changes_since(&self, version: u64) -> impl Iterator<Item = RegistryChange> {
         self.by_version.range(version.saturating_add(1)..).map(|(version, start)| RegistryChange {
