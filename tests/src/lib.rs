@@ -41,13 +41,3 @@ pub fn serialize_tests() -> MutexGuard<'static, ()> {
     static TEST_LOCK: Mutex<()> = Mutex::new(());
     TEST_LOCK.lock().unwrap_or_else(PoisonError::into_inner)
 }
-
-/// The number of rounds for a long test: the value of `variable`, or `full` with `TEST_ROUNDS=all`
-/// (`.ci/run --all`), otherwise `short`.
-pub fn rounds(variable: &str, short: u64, full: u64) -> u64 {
-    match std::env::var(variable) {
-        Ok(text) => text.parse().unwrap_or_else(|_| panic!("{variable}={text} is no number")),
-        Err(_) if std::env::var("TEST_ROUNDS").is_ok_and(|text| text == "all") => full,
-        Err(_) => short,
-    }
-}

@@ -2,6 +2,7 @@
 
 use ringmq_test_kit::TestServer;
 use ringmq_test_kit::users::ADMINISTRATOR;
+use ringmq_test_support::extent::scaled;
 use ringmq_tests::elected::replica;
 use ringmq_tests::elections::{failover_set, run_failovers};
 use ringmq_tests::{print_uncaptured, serialize_tests};
@@ -9,7 +10,7 @@ use ringmq_tests::{print_uncaptured, serialize_tests};
 /// promise: ack-is-durable
 #[test]
 fn a_new_master_is_elected_when_the_master_is_killed_frozen_or_stopped() {
-    let rounds = ringmq_tests::rounds("RINGMQ_ELECTIONS", 4, 200);
+    let rounds = scaled(4);
     let _serial = serialize_tests();
     let cluster = failover_set().controller().start();
     let lose = |round: u64, master| match round % 4 {

@@ -93,9 +93,9 @@ fn sim(seeds: &[String]) -> anyhow::Result<()> {
         let _: u64 = seed.parse().with_context(|| format!("{seed:?} is no seed: give a number"))?;
     }
     for seed in seeds {
-        println!("RINGMQ_SIM_SEED={seed}");
+        println!("TEST_SEEDS={seed}");
         let mut command = simulation();
-        command.env("RINGMQ_SIM_SEED", seed);
+        command.env("TEST_SEEDS", seed);
         run(command)?;
     }
     if seeds.is_empty() { run(simulation()) } else { Ok(()) }

@@ -10,6 +10,7 @@
 use ringmq_rules::replica_set::{
     ControllerCommand, ElectionPromise, InSyncMember, ReplicaRegistration, ReplicaSetState,
 };
+use ringmq_test_support::extent::is_long_run;
 use std::collections::{BTreeSet, HashMap};
 use std::hash::{BuildHasherDefault, Hasher};
 
@@ -565,9 +566,8 @@ fn check_model(broken: DisabledSafetyRule, bounds: SearchBounds) -> Result<usize
 #[test]
 fn no_interleaving_loses_an_acknowledged_message() {
     // All bounds together have 3 million states.
-    let all = std::env::var("TEST_ROUNDS").is_ok_and(|rounds| rounds == "all");
     let further = [(2, 2, 2, 1), (1, 3, 3, 1), (2, 2, 2, 2)];
-    let further = further.into_iter().filter(|_| all);
+    let further = further.into_iter().filter(|_| is_long_run());
     for (messages, epochs, changes, in_flight) in [(1, 2, 2, 2)].into_iter().chain(further) {
         let bounds = SearchBounds { messages, epochs, changes, in_flight, restarts: 0 };
         let states = check_model(DisabledSafetyRule::Nothing, bounds).unwrap_or_else(|trace| {
@@ -599,8 +599,7 @@ fn each_of_the_seven_rules_is_needed() {
 
 #[test]
 fn restarts_and_lost_disks_lose_no_acknowledged_message() {
-    let all = std::env::var("TEST_ROUNDS").is_ok_and(|rounds| rounds == "all");
-    let changes = u64::from(all);
+    let changes = u64::from(is_long_run());
     let bounds =
         |changes| SearchBounds { messages: 1, epochs: 2, changes, in_flight: 1, restarts: 1 };
     let states =

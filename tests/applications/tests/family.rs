@@ -1,9 +1,9 @@
 //! The families of seeds. Each has its own plans, its own regression seeds, and its own number of
-//! seeds in a short and in a whole run.
+//! seeds in a default run.
 
 use crate::plan::{AppKind, AppPlan, SubscriptionRollout};
+use ringmq_test_support::extent::seeds_or;
 use ringmq_test_support::settings::SeedSettings;
-use ringmq_tests::rounds;
 
 /// The families that need no other compiler.
 const DEFAULT_FAMILIES: &str = "pair,group,http,canary";
@@ -12,7 +12,6 @@ struct SeedFamily {
     name: &'static str,
     shape: PlanShape,
     short_run: u64,
-    whole_run: u64,
     /// Seeds that have found bugs. To keep their plans, add new choices after the last draw.
     regression_seeds: &'static [u64],
 }
@@ -30,7 +29,6 @@ const FAMILIES: [SeedFamily; 9] = [
         name: "pair",
         shape: PlanShape::Pair,
         short_run: 80,
-        whole_run: 2000,
         regression_seeds: &[
             1765, 1440, 1347, 905, 836, 602, 486, 291, 288, 274, 255, 222, 193, 189, 165, 128, 125,
             123, 112, 100, 92,
@@ -40,14 +38,12 @@ const FAMILIES: [SeedFamily; 9] = [
         name: "group",
         shape: PlanShape::Deployment(&[]),
         short_run: 30,
-        whole_run: 2000,
         regression_seeds: &[15, 35, 60, 92, 105, 189, 215, 230, 238, 344, 364, 411, 582, 754, 867],
     },
     SeedFamily {
         name: "http",
         shape: PlanShape::Deployment(&[AppKind::Http]),
         short_run: 6,
-        whole_run: 200,
         regression_seeds: &[],
     },
     SeedFamily {
@@ -58,21 +54,18 @@ const FAMILIES: [SeedFamily; 9] = [
             AppKind::JavaOrderly,
         ]),
         short_run: 3,
-        whole_run: 200,
         regression_seeds: &[],
     },
     SeedFamily {
         name: "grpc",
         shape: PlanShape::Deployment(&[AppKind::GrpcPush, AppKind::GrpcPush, AppKind::GrpcSimple]),
         short_run: 3,
-        whole_run: 200,
         regression_seeds: &[46, 193, 285],
     },
     SeedFamily {
         name: "go",
         shape: PlanShape::Deployment(&[AppKind::GoConcurrent]),
         short_run: 6,
-        whole_run: 200,
         regression_seeds: &[71, 150],
     },
     SeedFamily {
@@ -87,14 +80,12 @@ const FAMILIES: [SeedFamily; 9] = [
             (1, AppKind::Http),
         ]),
         short_run: 6,
-        whole_run: 1000,
         regression_seeds: &[],
     },
     SeedFamily {
         name: "canary-java",
         shape: PlanShape::CanaryRelease(&[(1, AppKind::JavaConcurrent)]),
         short_run: 1,
-        whole_run: 50,
         // The first seed whose `stop` waits for the canary.
         regression_seeds: &[3],
     },
@@ -110,7 +101,6 @@ const FAMILIES: [SeedFamily; 9] = [
             (1, AppKind::SimpleReceive),
         ]),
         short_run: 1,
-        whole_run: 50,
         regression_seeds: &[],
     },
 ];
@@ -134,18 +124,9 @@ pub(crate) fn selected_plans() -> Vec<(String, AppPlan)> {
 
 impl SeedFamily {
     fn selected_seeds(&self) -> Vec<u64> {
-        if let Ok(list) = std::env::var("RINGMQ_APP_SEED") {
-            return list.split(',').map(|it| it.parse().expect("a seed is a number")).collect();
-        }
-        let first = rounds("RINGMQ_APP_FIRST", 1, 1);
-        match rounds("RINGMQ_APP_SEEDS", 0, self.whole_run) {
-            0 => {
-                let short = first..first + self.short_run;
-                let others = self.regression_seeds.iter().copied().filter(|it| !short.contains(it));
-                others.chain(short.clone()).collect()
-            }
-            count => (first..first + count).collect(),
-        }
+        let short = 1..=self.short_run;
+        let others = self.regression_seeds.iter().copied().filter(|it| !short.contains(it));
+        seeds_or(others.chain(short.clone()))
     }
 
     /// A regression seed of a pair runs with both settings.

@@ -7,12 +7,8 @@
 //! | variable | |
 //! |---|---|
 //! | `RINGMQ_APP_FAMILY` | these families, separated by commas; default: `pair,group,http,canary` |
-//! | `RINGMQ_APP_FIRST`, `RINGMQ_APP_SEEDS` | the first seed of each family, and how many |
-//! | `RINGMQ_APP_SEED` | only these seeds, separated by commas |
+//! | `TEST_SEEDS` | these seeds of each family |
 //! | `RINGMQ_APP_PLAN` | only this plan, as a failure prints it |
-//! | `RINGMQ_APP_SHRINK` | how many failures are shrunk; default: 1 |
-//! | `RINGMQ_APP_RERUN` | 0: the first run of a plan decides, even if the machine has stalled |
-//! | `RINGMQ_APP_PARALLEL` | how many plans run at once; default: 100 |
 //! | `RINGMQ_APP_LIST` | prints the plans, and runs none |
 //! | `RINGMQ_APP_JOURNALS` | a directory that gets the journal of every run |
 //! | `RINGMQ_APP_LOG` | adds the client's log to the journal, at a level such as `debug` |
@@ -37,7 +33,7 @@ mod search;
 use oracle::AppViolationKind;
 use plan::{AppKind, AppPlan, HandlerSendMode, PlantedLoss};
 use ringmq_test_support::safety::ExcuseCounts;
-use ringmq_tests::{print_uncaptured, rounds};
+use ringmq_tests::print_uncaptured;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use scenario::ScenarioResult;
 use search::PlanVerdict;
@@ -90,8 +86,7 @@ fn generated_applications_are_clean() {
     if !counts.is_empty() {
         print_uncaptured(format!("canary releases: {counts:?}"));
     }
-    for (name, plan, rule) in failures.into_iter().take(rounds("RINGMQ_APP_SHRINK", 1, 1) as usize)
-    {
+    if let Some(&(name, plan, rule)) = failures.first() {
         let shrunk = search::shrink(plan, |plans| search::plans_breaking(rule, plans));
         print_uncaptured(format!("{name}, shrunk for {rule:?}: {}", replay_command(&shrunk)));
     }

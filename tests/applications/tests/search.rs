@@ -8,12 +8,11 @@ use crate::oracle::AppViolationKind;
 use crate::plan::{AppKind, AppPlan, SIMPLIFICATIONS};
 use crate::scenario::{self, ScenarioResult};
 use ringmq_test_support::safety::ExcuseCounts;
-use ringmq_tests::rounds;
 use std::sync::{Condvar, Mutex};
 use std::time::{Duration, Instant};
 
 /// Many plans can run at once, because applications mostly wait.
-const MAX_PARALLEL_PLANS: u64 = 100;
+const MAX_PARALLEL_PLANS: usize = 100;
 /// Each of these can have four JVMs.
 const MAX_PARALLEL_JAVA_PLANS: usize = 16;
 /// Each of these has traffic and a command running all the time.
@@ -79,18 +78,11 @@ pub(crate) fn run_all(
         turn_ended.notify_all();
         result
     };
-    let parallel = rounds("RINGMQ_APP_PARALLEL", MAX_PARALLEL_PLANS, MAX_PARALLEL_PLANS) as usize;
-    let reruns = rounds("RINGMQ_APP_RERUN", 1, 1) > 0;
     std::thread::scope(|scope| {
-        for _ in 0..parallel.min(plans.len()) {
+        for _ in 0..MAX_PARALLEL_PLANS.min(plans.len()) {
             scope.spawn(|| {
                 while let Some(index) = next() {
-                    let verdict = if reruns {
-                        run_until_conclusive(|| run(index))
-                    } else {
-                        Some(run(index).into())
-                    };
-                    match verdict {
+                    match run_until_conclusive(|| run(index)) {
                         Some(verdict) => on_verdict.lock().unwrap()(index, verdict),
                         None => inconclusive.lock().unwrap().push(index),
                     }

@@ -28,10 +28,10 @@ const NOT_GENERATED: [&str; 6] = [
     "canary",
 ];
 
-/// The command lines of the seeds of a full run.
+/// The command lines of the first 500 seeds.
 fn generated_commands() -> BTreeSet<String> {
     let mut lines = BTreeSet::new();
-    for history in (1..=crate::FULL_RUN_SEEDS).map(crate::generate) {
+    for history in (1..=500).map(crate::generate) {
         lines.extend(history.steps.iter().flat_map(|step| step.commands(&history.setup)));
     }
     lines

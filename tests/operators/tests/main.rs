@@ -2,12 +2,8 @@
 //!
 //! | variable | |
 //! |---|---|
-//! | `RINGMQ_OPS_FIRST`, `RINGMQ_OPS_SEEDS` | the first seed, and how many |
-//! | `RINGMQ_OPS_SEED` | only these seeds, separated by commas |
-//! | `RINGMQ_OPS_TRAFFIC` | 1: only the seeds that run under traffic, which end in 3 or 9 |
+//! | `TEST_SEEDS` | these seeds, and no script. A single one is shrunk if it fails, which takes minutes |
 //! | `RINGMQ_OPS_STEPS` | only these steps of each seed, as a shrunk failure prints them |
-//! | `RINGMQ_OPS_SHRINK` | how many failures are shrunk; default: none, since one takes minutes |
-//! | `RINGMQ_OPS_AT_ONCE` | how many clusters run side by side |
 //! | `TEST_RELEASED_PROGRAMS` | a directory with the last release's programs, which every tenth seed mixes in |
 #![allow(clippy::unwrap_used)] // A panic here fails the test.
 
@@ -27,16 +23,17 @@ use ringmq_operators::{
     HistoryVerdict, HistoryViolationKind, LosingDriver, OperatorHistory, StepStatus, run_history,
     shrink,
 };
+use ringmq_test_support::extent::{
+    print_replay, replay_command, replayed_seed, requested_seeds, seeds_or,
+};
 use ringmq_test_support::safety::ExcuseCounts;
-use ringmq_tests::{print_uncaptured, rounds};
+use ringmq_tests::print_uncaptured;
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Mutex;
 
-const TEST_NAME: &str = "generated_histories_are_clean";
-const FULL_RUN_SEEDS: u64 = 500;
 /// A cluster mostly waits. With too many, idle brokers take most of the CPU.
-const CLUSTERS_PER_CPU: u64 = 4;
+const CLUSTERS_PER_CPU: usize = 4;
 /// The seed does not fix the scheduling, so a history can pass by chance.
 const SHRINK_ATTEMPTS: usize = 3;
 /// The seeds of the short run: those that have found bugs. A change of the generator needs new
@@ -68,12 +65,11 @@ const REGRESSION_SEEDS: [u64; 22] = [
 
 #[test]
 fn generated_histories_are_clean() {
-    let seeds = selected_seeds();
+    let seeds = seeds_or(REGRESSION_SEEDS);
     let mut histories: Vec<OperatorHistory> =
         seeds.iter().map(|seed| history_for_seed(*seed)).collect();
     let mut names: Vec<String> = seeds.iter().map(|seed| format!("seed {seed}")).collect();
-    let is_whole =
-        ["RINGMQ_OPS_SEED", "RINGMQ_OPS_SEEDS"].iter().all(|it| std::env::var_os(it).is_none());
+    let is_whole = requested_seeds().is_none();
     for (name, history) in scripted::histories().into_iter().filter(|_| is_whole) {
         names.push(format!("script {name}"));
         histories.push(history);
@@ -85,7 +81,7 @@ fn generated_histories_are_clean() {
         let done = verdict.journal.iter().filter(|(_, outcome)| outcome.status == StepStatus::Done);
         succeeded.extend(done.flat_map(|(step, _)| step.commands(&histories[index].setup)));
         excused += verdict.excused;
-        report_verdict(&names[index], seeds.get(index).copied(), verdict, logs);
+        report_verdict(&names[index], verdict, logs);
         failures.extend(verdict.violations.first().map(|violation| (index, violation.rule)));
     });
     let failed = failures.len();
@@ -95,9 +91,11 @@ fn generated_histories_are_clean() {
         "histories: {} clean, {failed} failed, {mixed} mixed, {defaults} with default settings; {excused}",
         histories.len() - failed
     ));
-    failures.retain(|(index, _)| *index < seeds.len());
-    for (index, rule) in failures.into_iter().take(rounds("RINGMQ_OPS_SHRINK", 0, 0) as usize) {
-        report_shrunk(seeds[index], &histories[index], rule);
+    for (index, rule) in failures.into_iter().filter(|(index, _)| *index < seeds.len()) {
+        print_replay(seeds[index]);
+        if replayed_seed().is_some() {
+            report_shrunk(seeds[index], &histories[index], rule);
+        }
     }
     assert_eq!(failed, 0, "histories have failed");
     if is_whole {
@@ -122,26 +120,9 @@ fn one_lost_message_fails_a_history() {
     assert_eq!(found, [(HistoryViolationKind::Lost, format!("not readable: {lost}"))]);
 }
 
-fn env_list<T: std::str::FromStr>(variable: &str) -> Option<Vec<T>> {
-    let parse =
-        |item: &str| item.parse().unwrap_or_else(|_| panic!("{variable}: {item} is no number"));
-    Some(std::env::var(variable).ok()?.split(',').map(parse).collect())
-}
-
-fn selected_seeds() -> Vec<u64> {
-    let first = rounds("RINGMQ_OPS_FIRST", 1, 1);
-    env_list("RINGMQ_OPS_SEED").unwrap_or_else(|| {
-        match rounds("RINGMQ_OPS_SEEDS", 0, FULL_RUN_SEEDS) {
-            0 => REGRESSION_SEEDS.to_vec(),
-            count => {
-                let wants_all = rounds("RINGMQ_OPS_TRAFFIC", 0, 0) == 0;
-                (first..)
-                    .filter(|it| wants_all || is_traffic_seed(*it))
-                    .take(count as usize)
-                    .collect()
-            }
-        }
-    })
+fn requested_steps() -> Option<Vec<usize>> {
+    let parse = |item: &str| item.parse().expect("RINGMQ_OPS_STEPS is a list of numbers");
+    Some(std::env::var("RINGMQ_OPS_STEPS").ok()?.split(',').map(parse).collect())
 }
 
 fn is_traffic_seed(seed: u64) -> bool {
@@ -172,7 +153,7 @@ fn history_for_seed(seed: u64) -> OperatorHistory {
     } else {
         generate(seed)
     };
-    env_list("RINGMQ_OPS_STEPS").map(|steps| history.subsequence(&steps)).unwrap_or(history)
+    requested_steps().map(|steps| history.subsequence(&steps)).unwrap_or(history)
 }
 
 /// Runs histories in parallel. Passes each history's index, its verdict and the logs of its servers
@@ -185,13 +166,12 @@ fn run_all(
     for name in ["ringmq", "ringmq-broker", "ringmq-namesrv"] {
         servers::program_path(name, false);
     }
-    let default =
-        CLUSTERS_PER_CPU * std::thread::available_parallelism().unwrap().get().min(8) as u64;
+    let clusters = CLUSTERS_PER_CPU * std::thread::available_parallelism().unwrap().get().min(8);
     let waiting = Mutex::new(histories.iter().enumerate());
     let next = || waiting.lock().unwrap().next();
     let on_verdict = Mutex::new(on_verdict);
     std::thread::scope(|scope| {
-        for _ in 0..rounds("RINGMQ_OPS_AT_ONCE", default, default) {
+        for _ in 0..clusters {
             scope.spawn(|| {
                 while let Some((index, history)) = next() {
                     let mut driver = ProcessDriver::new(&history.setup);
@@ -206,7 +186,7 @@ fn run_all(
 
 /// A replay may take another course, so the script and the logs of a failure are kept. With
 /// `TEST_LOG`, all are.
-fn report_verdict(name: &str, seed: Option<u64>, verdict: &HistoryVerdict, logs: &str) {
+fn report_verdict(name: &str, verdict: &HistoryVerdict, logs: &str) {
     let violations = verdict.violations.iter().map(|it| format!("{:?}: {}", it.rule, it.detail));
     let violations = violations.collect::<Vec<_>>().join(" | ").replace('\n', " ");
     let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).join("operators");
@@ -218,9 +198,6 @@ fn report_verdict(name: &str, seed: Option<u64>, verdict: &HistoryVerdict, logs:
     }
     if !violations.is_empty() {
         print_uncaptured(format!("histories: {name}: {violations}\n  script: {}", path.display()));
-        if let Some(replay) = seed.map(replay_command) {
-            print_uncaptured(format!("  replay and shrink: RINGMQ_OPS_SHRINK=1 {replay}"));
-        }
     }
 }
 
@@ -242,7 +219,7 @@ fn report_shrunk(seed: u64, history: &OperatorHistory, rule: HistoryViolationKin
         fails
     });
     let script = scripts.into_iter().find(|it| it.0 == history.subsequence(&kept)).map(|it| it.1);
-    let chosen: Option<Vec<usize>> = env_list("RINGMQ_OPS_STEPS");
+    let chosen = requested_steps();
     let steps = kept.iter().map(|at| chosen.as_ref().map_or(*at, |it| it[*at]).to_string());
     let steps = steps.collect::<Vec<_>>().join(",");
     print_uncaptured(format!(
@@ -250,8 +227,4 @@ fn report_shrunk(seed: u64, history: &OperatorHistory, rule: HistoryViolationKin
         replay_command(seed)
     ));
     print_uncaptured(script.unwrap_or_default());
-}
-
-fn replay_command(seed: u64) -> String {
-    format!("RINGMQ_OPS_SEED={seed} cargo test --workspace --test operators {TEST_NAME}")
 }

@@ -1,17 +1,16 @@
-//! Several brokers that change under traffic. `RINGMQ_SIM_SEEDS` and `RINGMQ_SIM_FIRST` set
-//! which seeds are run, and `RINGMQ_SIM_SEED` replays one.
+//! Several brokers that change under traffic.
 
-use crate::seeds::{env_number, seed_range};
 use ringmq_sim::cluster::{OrderingBug, functions, moves, run};
+use ringmq_test_support::extent::{replay_on_panic, replayed_seed, seeds_or};
 
 /// promise: fifo
 #[test]
 fn drains_and_new_brokers_reorder_no_message_group() {
-    let only = env_number("RINGMQ_SIM_SEED");
-    let seeds = seed_range(100, 100);
-    let count = seeds.end - seeds.start;
+    let only = replayed_seed();
+    let seeds = seeds_or(1..=100);
+    let count = seeds.len() as u64;
     let clean = |seed| run(seed, None).unwrap_or_else(|it| panic!("cluster: seed {seed}: {it}"));
-    let acknowledged: u64 = seeds.map(clean).sum();
+    let acknowledged: u64 = seeds.iter().map(|seed| replay_on_panic(*seed, clean)).sum();
     ringmq_sim::print_uncaptured(format_args!(
         "cluster: {count} seeds, {acknowledged} acknowledged, in order"
     ));
@@ -30,14 +29,14 @@ fn planted_bugs_of_placement_are_caught() {
 /// promise: at-least-once
 #[test]
 fn functions_skip_nothing_through_deploys_faults_and_crashes() {
-    let only = env_number("RINGMQ_SIM_SEED");
-    let seeds = seed_range(30, 30);
-    let first = seeds.start;
-    let count = seeds.end - seeds.start;
+    let only = replayed_seed();
+    let seeds = seeds_or(1..=30);
+    let first = seeds[0];
+    let count = seeds.len() as u64;
     let clean = |seed| {
         functions::run(seed, None).unwrap_or_else(|it| panic!("functions: seed {seed}: {it}"))
     };
-    let all: Vec<_> = seeds.map(clean).collect();
+    let all: Vec<_> = seeds.iter().map(|seed| replay_on_panic(*seed, clean)).collect();
     assert_eq!(all[0], clean(first), "a seed replays, with the same fuel");
     let delivered: u64 = all.iter().map(|it| it.delivered).sum();
     ringmq_sim::print_uncaptured(format_args!("functions: {count} seeds, {delivered} delivered"));
@@ -65,13 +64,13 @@ fn a_restore_leaves_out_a_delayed_message_whose_recall_lies_in_a_hole() {
 
 #[test]
 fn a_moved_queue_is_complete_in_one_place() {
-    let only = env_number("RINGMQ_SIM_SEED");
-    let seeds = seed_range(100, 100);
-    let first = seeds.start;
-    let count = seeds.end - seeds.start;
+    let only = replayed_seed();
+    let seeds = seeds_or(1..=100);
+    let first = seeds[0];
+    let count = seeds.len() as u64;
     let clean =
         |seed| moves::run(seed, None).unwrap_or_else(|it| panic!("moves: seed {seed}: {it}"));
-    let all: Vec<_> = seeds.map(clean).collect();
+    let all: Vec<_> = seeds.iter().map(|seed| replay_on_panic(*seed, clean)).collect();
     assert_eq!(all[0], clean(first), "a seed replays");
     let sum = |counter: fn(&moves::MoveRunSummary) -> u64| all.iter().map(counter).sum::<u64>();
     let moved = sum(|it| it.moves);

@@ -1,7 +1,8 @@
-//! A replica set with a learner in the simulated world. `RINGMQ_SIM_SEED` replays one seed with a trace.
+//! A replica set with a learner in the simulated world.
 
-use crate::seeds::{env_number, run_seeds, seed_range};
+use crate::seeds::run_seeds;
 use ringmq_sim::replicas::{LearnerBug, run_with_learner};
+use ringmq_test_support::extent::{print_replay, replayed_seed, seeds_or};
 use ringmq_test_support::settings::SeedSettings;
 
 /// Seeds that once found a bug.
@@ -11,13 +12,13 @@ const REGRESSION_SEEDS: &[u64] = &[
 
 #[test]
 fn a_learner_changes_nothing_and_its_promotion_has_all_before_the_printed_time() {
-    let trace = env_number("RINGMQ_SIM_SEED").is_some();
-    let regressions = REGRESSION_SEEDS.iter().copied().filter(|_| !trace);
-    let seeds = Vec::from_iter(seed_range(24, 400).chain(regressions));
+    let trace = replayed_seed().is_some();
+    let seeds = seeds_or((1..=24).chain(REGRESSION_SEEDS.iter().copied()));
     let (total, failures) =
         run_seeds(&seeds, |seed| run_with_learner(seed, SeedSettings::of(seed), None, trace));
     for (seed, violation) in &failures {
         println!("learner: seed {seed}: {violation}");
+        print_replay(*seed);
     }
     let count = seeds.len();
     ringmq_sim::print_uncaptured(format_args!(

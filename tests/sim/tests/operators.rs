@@ -1,7 +1,5 @@
-//! Generated histories of operators' commands on simulated brokers. `RINGMQ_SIM_SEED` replays one, and
-//! shrinks it if it fails.
+//! Generated histories of operators' commands on simulated brokers. A replayed seed is shrunk if it fails.
 
-use crate::seeds::{env_number, seed_range};
 use ringmq_operators::{
     ClusterSetup, HistoryBatch, HistoryBroker, HistoryGroup, HistoryStep, HistoryTopic,
     HistoryViolationKind, MAX_BROKERS, MetadataObject, ObjectField, OperatorHistory,
@@ -9,6 +7,7 @@ use ringmq_operators::{
 };
 use ringmq_sim::cluster::operators::{MetadataBug, generate_history, run, run_with_loss};
 use ringmq_sim::print_uncaptured;
+use ringmq_test_support::extent::{print_replay, replayed_seed, seeds_or};
 use ringmq_test_support::safety::ExcuseCounts;
 
 /// Each bug, the rule that it breaks, and the seed at which the search begins. Some take hundreds of
@@ -25,12 +24,12 @@ const MAX_SEEDS_PER_BUG: u64 = 1_000;
 
 #[test]
 fn simulated_histories_are_clean() {
-    let seeds = seed_range(300, 20_000);
+    let seeds = seeds_or(1..=300);
     let mut steps = 0;
     let mut done = 0;
     let mut failed = Vec::new();
     let mut excused = ExcuseCounts::default();
-    for seed in seeds.clone() {
+    for &seed in &seeds {
         let verdict = run(&generate_history(seed), seed, None);
         excused += verdict.excused;
         steps += verdict.journal.len();
@@ -40,8 +39,9 @@ fn simulated_histories_are_clean() {
             "operators: seed {seed}: {:?}: {}",
             violation.rule, violation.detail
         ));
+        print_replay(seed);
         failed.push(seed);
-        if env_number("RINGMQ_SIM_SEED").is_some() {
+        if replayed_seed().is_some() {
             let history = generate_history(seed);
             let kept = shrink(&history, |all| {
                 all.iter().map(|it| run(it, seed, None).breaks(violation.rule)).collect()
@@ -50,13 +50,13 @@ fn simulated_histories_are_clean() {
             print_uncaptured(format_args!("{}{:?}", shrunk.to_shell_script(), shrunk.violations));
         }
     }
-    let count = seeds.end - seeds.start;
+    let count = seeds.len();
     print_uncaptured(format_args!(
         "operators: {count} seeds, {steps} steps, {done} succeeded; {excused}"
     ));
     assert!(failed.is_empty(), "these seeds fail: {failed:?}");
     assert!(count < 100 || done * 10 > steps * 8, "too many steps fail");
-    let journal = || run(&generate_history(seeds.start), seeds.start, None).journal;
+    let journal = || run(&generate_history(seeds[0]), seeds[0], None).journal;
     assert_eq!(journal(), journal(), "a seed replays");
 }
 

@@ -1,11 +1,10 @@
 //! A master and its slaves in the simulated world: many seeds must be clean, and planted bugs must be found.
 //!
-//! `RINGMQ_SIM_SEEDS` and `RINGMQ_SIM_FIRST` set which seeds are run. One is replayed with a trace by
-//! `RINGMQ_SIM_SEED=42 cargo test -p ringmq-sim replicas::sets`, and with a planted bug if
-//! `RINGMQ_SIM_BUG` names it.
+//! A replayed seed is traced, and has the planted bug that `RINGMQ_SIM_BUG` names.
 
-use crate::seeds::{env_number, for_each_parallel, run_seeds, seed_range};
+use crate::seeds::{for_each_parallel, run_seeds};
 use ringmq_sim::replicas::{ReplicationBug, run};
+use ringmq_test_support::extent::{print_replay, replayed_seed, seeds_or};
 use ringmq_test_support::settings::SeedSettings::{self, Tuned};
 use std::sync::Mutex;
 
@@ -73,7 +72,7 @@ fn regression_seeds_stay_clean() {
 
 #[test]
 fn sets_of_replicas_lose_nothing() {
-    if let Some(seed) = env_number("RINGMQ_SIM_SEED") {
+    if let Some(seed) = replayed_seed() {
         let name = std::env::var("RINGMQ_SIM_BUG").ok();
         let bug = ReplicationBug::ALL
             .iter()
@@ -86,7 +85,7 @@ fn sets_of_replicas_lose_nothing() {
         }
         return;
     }
-    let mut seeds = Vec::from_iter(seed_range(120, 400));
+    let mut seeds = seeds_or(1..=120);
     if seeds.len() >= 120 {
         seeds.extend(OVERTAKEN_MASTER_SEEDS);
     }
@@ -95,6 +94,7 @@ fn sets_of_replicas_lose_nothing() {
         run_seeds(&seeds, |seed| run(seed, SeedSettings::of(seed), None, false));
     for (seed, violation) in &failures {
         println!("replicas: seed {seed}: {violation}");
+        print_replay(*seed);
     }
     ringmq_sim::print_uncaptured(format_args!(
         "replicas: {count} seeds, {} failed, {total:?}",

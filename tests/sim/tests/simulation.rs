@@ -1,13 +1,11 @@
 //! The shard core in the simulated world: many seeds must be clean, and planted bugs must be found.
 //!
-//! `RINGMQ_SIM_SEEDS` sets how many seeds are run, `RINGMQ_SIM_FIRST` the first of them,
-//! `RINGMQ_SIM_STEP` the distance between two (10: all have the same scenario, see `sim::plan`);
-//! `RINGMQ_SIM_SEED` replays one with a trace (`cargo xtask sim SEED`), `RINGMQ_SIM_BUG` with that
-//! planted bug.
+//! A replayed seed (`cargo xtask sim SEED`) is traced, and has the planted bug that `RINGMQ_SIM_BUG` names.
 
-use crate::seeds::{env_number, for_each_parallel, run_seeds, seed_range};
+use crate::seeds::{for_each_parallel, run_seeds};
 use ringmq_sim::planted::RuntimeBug;
 use ringmq_sim::{RunSummary, Violation, run};
+use ringmq_test_support::extent::{print_replay, replayed_seed, seeds_or};
 use ringmq_test_support::settings::SeedSettings::{self, Tuned};
 use std::collections::BTreeMap;
 use std::sync::{Mutex, OnceLock};
@@ -47,7 +45,7 @@ fn regression_seeds_stay_clean() {
 
 #[test]
 fn simulation_seeds_are_clean() {
-    if let Some(seed) = env_number("RINGMQ_SIM_SEED") {
+    if let Some(seed) = replayed_seed() {
         // `RINGMQ_SIM_BUG` may name a planted bug.
         let name = std::env::var("RINGMQ_SIM_BUG").ok();
         let is_named = |bug: &&RuntimeBug| name.as_ref() == Some(&format!("{bug:?}"));
@@ -59,15 +57,13 @@ fn simulation_seeds_are_clean() {
         }
         return;
     }
-    let seeds = seed_range(240, 1_200);
-    let step = env_number("RINGMQ_SIM_STEP").unwrap_or(1);
-    let count = seeds.end - seeds.start;
-    let seeds: Vec<u64> = (0..count).map(|n| seeds.start + n * step).collect();
+    let seeds = seeds_or(1..=240);
+    let count = seeds.len() as u64;
     let (total, failures) =
         run_seeds(&seeds, |seed| run(seed, SeedSettings::of(seed), None, false));
     for (count, seed, violation) in group_by_kind(&failures) {
         println!("simulation: seed {seed} and {} like it: {violation}", count - 1);
-        println!("  replay: cargo xtask sim {seed}");
+        print_replay(seed);
     }
     ringmq_sim::print_uncaptured(format_args!(
         "simulation: {} seeds clean, {} crashes ({} power losses), {} acknowledged messages checked, \

@@ -18,6 +18,7 @@ use crate::{FIRST_SET, corruption, elected_set};
 use oracle::{ChaosFindings, TrafficKind};
 use plan::{ChaosFault, ChaosRound, ChaosServer, DirectoryCorruption, FaultMix};
 use ringmq_test_kit::{Cluster, TestServer, WAIT_TIMEOUT, kill_together};
+use ringmq_test_support::extent::{requested_seeds, scaled};
 use ringmq_test_support::settings::SeedSettings;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::{Path, PathBuf};
@@ -68,6 +69,11 @@ pub enum ChaosRoundStage<'a> {
 
 /// A callback that makes additional checks during a run, and panics if one fails.
 pub type ChaosObserver<'a> = &'a mut dyn FnMut(&Cluster, ChaosRoundStage<'_>);
+
+/// How many rounds each seed has: all if the seeds were requested, and otherwise `short`, scaled.
+pub fn rounds_per_seed(short: u64) -> u64 {
+    if requested_seeds().is_some() { ROUNDS_PER_SEED } else { scaled(short).min(ROUNDS_PER_SEED) }
+}
 
 /// Runs the first `rounds` rounds of a seed. With the default settings, the master has no `role`.
 /// One in four of the other seeds chooses `async_master`, and only there may a failover lose messages.

@@ -9,8 +9,8 @@ use ringmq::{
 };
 use ringmq_test_kit::numbered::{NumberedMessages, number_of};
 use ringmq_test_kit::{Cluster, ClusterBuilder, WAIT_TIMEOUT, eventually, until, until_ok};
+use ringmq_test_support::extent::is_long_run;
 use ringmq_tests::remoting::{RemotingTestClient, decode_messages};
-use ringmq_tests::rounds;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -339,7 +339,7 @@ fn clients_of_the_gateway_replay_in_order() {
     assert_in_order(&sent, "pop", numbers);
 
     // This waits for the 30 s after which a group without commits gets the child.
-    for _ in 0..rounds("GROWTH_STALLS", 0, 1) {
+    if is_long_run() {
         let deadline = Instant::now() + 2 * WAIT_TIMEOUT;
         while call(PULL, "no-commits", &first_of("1")).code != 0 {
             assert!(Instant::now() < deadline, "the child is withheld for ever");

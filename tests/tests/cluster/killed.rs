@@ -7,6 +7,7 @@ use ringmq_test_kit::messages::{
     body_number, create_topic, read_topic, wait_for_brokers, wait_for_topic,
 };
 use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, eventually, until_ok};
+use ringmq_test_support::extent::scaled;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -108,7 +109,7 @@ async fn verify_and_count_duplicates(client: &Client, topic: &str, sent: u64) ->
 /// promise: ack-is-durable
 #[test]
 fn a_killed_broker_loses_no_message_and_blocks_no_producer() {
-    let rate = ringmq_tests::rounds("RINGMQ_KILLED_RATE", 1000, 10_000);
+    let rate = scaled(1000).min(10_000);
     let cluster = Cluster::builder().brokers(&["broker-a", "broker-b"]).start();
     let runtime = cluster.runtime();
     let build = async |client: &Client, name: &str, timeout, idempotent| {

@@ -6,13 +6,8 @@
 //! that most of the backlog is on the disk only. Each group must get each message that matches its
 //! filter, and each queue in order.
 //!
-//! The default run has 60 000 messages, small segments and small caches. The full run has as many
-//! messages as the environment says, and is run with segments of 16 MiB and of 256 MiB; it needs
-//! about 1.2 KiB of disk for each message, in `TMPDIR`:
-//!
-//! ```text
-//! RINGMQ_BACKLOG_MESSAGES=10000000 cargo test --release -p ringmq-tests --test live backlog::
-//! ```
+//! The default run has 60 000 messages, small segments and small caches. A scaled run has segments
+//! of 16 MiB and of 256 MiB, and needs about 1.2 KiB in `TMPDIR` for each message.
 #![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use super::support::CLOSE_TIMEOUT;
@@ -20,6 +15,7 @@ use ringmq::{Client, ConsumeFrom, Filter, Message, Producer, PullConsumer, SendR
 use ringmq_test_kit::messages::{read_topic, wait_for_topic};
 use ringmq_test_kit::wait::WaitDeadline;
 use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, eventually};
+use ringmq_test_support::extent::{is_long_run, scaled};
 use std::collections::VecDeque;
 use std::collections::hash_map::RandomState;
 use std::hash::BuildHasher;
@@ -193,17 +189,15 @@ fn run_backlog_test(messages: u64, flags: &[&str]) {
 
 #[test]
 fn groups_far_behind_get_everything_in_order() {
-    match std::env::var("RINGMQ_BACKLOG_MESSAGES") {
-        Ok(messages) => {
-            for segment in ["--segment-bytes=16 MiB", "--segment-bytes=256 MiB"] {
-                run_backlog_test(messages.parse().expect("a number of messages"), &[segment]);
-            }
+    let messages = scaled(60_000);
+    if is_long_run() {
+        for segment in ["--segment-bytes=16 MiB", "--segment-bytes=256 MiB"] {
+            run_backlog_test(messages, &[segment]);
         }
-        Err(_) => {
-            let segment = ["--segment-bytes=2 MiB", "--unit-bytes=256 KiB"];
-            let caches = ["--tail-cache-bytes=3 MiB", "--read-cache-bytes=1 MiB"];
-            run_backlog_test(60_000, &[segment, caches].concat());
-        }
+    } else {
+        let segment = ["--segment-bytes=2 MiB", "--unit-bytes=256 KiB"];
+        let caches = ["--tail-cache-bytes=3 MiB", "--read-cache-bytes=1 MiB"];
+        run_backlog_test(messages, &[segment, caches].concat());
     }
 }
 

@@ -1,7 +1,7 @@
 //! promise: at-least-once, one-owner, fifo. Members come and go every second, and a broker crashes.
 //!
 //! 3 brokers, two groups of 8 members each, one of them orderly and one concurrent, every member a
-//! process. For 20 seconds, or two minutes in a full run (`RINGMQ_CHAOS_SECONDS`), a member of each
+//! process. For 20 seconds, a member of each
 //! group leaves each second, every third of them by kill -9, and another joins; meanwhile a broker
 //! is killed and returns on its data. Afterwards each group has received every acknowledged
 //! message; no two members worked on one queue at the same time; and a message that was delivered
@@ -11,6 +11,7 @@
 use ringmq::{Client, Message};
 use ringmq_test_kit::numbered::check_none_lost;
 use ringmq_test_kit::{Cluster, TestServer, eventually_ok};
+use ringmq_test_support::extent::scaled;
 use ringmq_tests::hand_over::{BrokerOutage, DeliveryOrder, MemberHistory, check_handovers};
 use ringmq_tests::member::{BrokerQueueOffset, ConsumerProcess};
 use std::collections::{BTreeMap, BTreeSet};
@@ -100,7 +101,7 @@ async fn produce(client: Client, sent: AckedBodies, stop: Arc<AtomicBool>) {
 
 #[test]
 fn members_come_and_go_and_a_broker_crashes_and_nothing_is_lost_or_owned_twice() {
-    let seconds = ringmq_tests::rounds("RINGMQ_CHAOS_SECONDS", 20, 120);
+    let seconds = scaled(20);
     let cluster = Cluster::builder().brokers(&BROKERS).topic("orders", QUEUES).build();
     // A cluster may have both runtimes.
     cluster.broker(BROKERS[1]).set_flag("--runtime", "portable");

@@ -8,6 +8,7 @@ use ringmq_test_kit::{
     Cluster, ClusterBuilder, WAIT_TIMEOUT, eventually, eventually_ok, last_release_bin_dir,
     until_ok,
 };
+use ringmq_test_support::extent::is_long_run;
 use ringmq_test_support::output::{print_uncaptured, report_skipped};
 use ringmq_test_support::random::SeededRng;
 use std::collections::BTreeSet;
@@ -131,7 +132,7 @@ fn idle_queues_share_a_connection_and_busy_ones_get_their_own() {
         // Until the broker has seen that the sender is gone, that has as many.
         wait_for_connections(&cluster, |open| open <= 16 + 5) > 16
     });
-    if std::env::var_os("TEST_ROUNDS").is_some_and(|rounds| rounds == "all") {
+    if is_long_run() {
         eventually_within(3 * WAIT_TIMEOUT, "the shards are idle again", || {
             let open = connections(&cluster);
             if open <= 5 { Ok(()) } else { Err(format!("{open} are open")) }

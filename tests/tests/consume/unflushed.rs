@@ -6,6 +6,7 @@ use super::support::accept_all;
 use ringmq::{Client, ConsumeFrom, ErrorKind, Filter, Message, Missed, MissedCause, PullConsumer};
 use ringmq_test_kit::messages::pull_topic;
 use ringmq_test_kit::{Cluster, ClusterBuilder, WAIT_TIMEOUT, eventually, until_ok};
+use ringmq_test_support::extent::{replay_on_panic, seeds_or};
 use ringmq_test_support::random::SeededRng;
 use ringmq_tests::corruption::copy_directory;
 use std::collections::BTreeMap;
@@ -210,34 +211,38 @@ fn no_new_message_is_skipped_in_a_queue_that_has_moved_since_the_power_loss() {
 
 #[test]
 fn after_any_restarts_a_consumer_has_what_the_topic_has() {
-    for seed in 0..ringmq_tests::rounds("RINGMQ_UNFLUSHED_SEEDS", 2, 20) {
-        let mut random = SeededRng::new(seed);
-        let mut broker = LazyBroker::start(4);
-        let mut consumer = SleepyConsumer::start(&broker);
-        broker.flush();
-        for _ in 0..4 {
-            broker.send(random.between(1, 20) * 3);
-            if random.once_in(3) {
-                broker.flush();
-                broker.send(6);
-            }
-            consumer.poll_number(&broker, broker.sent - 2);
-            let restarts = Vec::from_iter((0..random.between(1, 2)).map(|_| random.percent(60)));
-            println!("seed {seed}: {} are sent; power losses: {restarts:?}", broker.sent);
-            for loses_power in &restarts {
-                broker.restart(*loses_power);
-                broker.send(random.below(30) * 3);
-                broker.flush();
-            }
-            consumer.catch_up(&broker);
-            let missed = broker.take_missed();
-            assert_eq!(!missed.is_empty(), restarts[0], "seed {seed}: {missed:?}");
-            // The consumer's check of a restart flushes the log. In the next round, that would
-            // make the copy of the disk older than what a power loss leaves.
-            broker.send(3);
+    for seed in seeds_or(0..2) {
+        replay_on_panic(seed, restart_at_random);
+    }
+}
+
+fn restart_at_random(seed: u64) {
+    let mut random = SeededRng::new(seed);
+    let mut broker = LazyBroker::start(4);
+    let mut consumer = SleepyConsumer::start(&broker);
+    broker.flush();
+    for _ in 0..4 {
+        broker.send(random.between(1, 20) * 3);
+        if random.once_in(3) {
             broker.flush();
-            consumer.catch_up(&broker);
+            broker.send(6);
         }
+        consumer.poll_number(&broker, broker.sent - 2);
+        let restarts = Vec::from_iter((0..random.between(1, 2)).map(|_| random.percent(60)));
+        println!("seed {seed}: {} are sent; power losses: {restarts:?}", broker.sent);
+        for loses_power in &restarts {
+            broker.restart(*loses_power);
+            broker.send(random.below(30) * 3);
+            broker.flush();
+        }
+        consumer.catch_up(&broker);
+        let missed = broker.take_missed();
+        assert_eq!(!missed.is_empty(), restarts[0], "seed {seed}: {missed:?}");
+        // The consumer's check of a restart flushes the log. In the next round, that would
+        // make the copy of the disk older than what a power loss leaves.
+        broker.send(3);
+        broker.flush();
+        consumer.catch_up(&broker);
     }
 }
 

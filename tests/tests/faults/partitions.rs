@@ -4,6 +4,7 @@
 
 use crate::network::{HUB_IP, VirtualNetwork, host_address, run_ip};
 use ringmq_test_kit::{Cluster, all_binaries, run_checked};
+use ringmq_test_support::extent::scaled;
 use ringmq_tests::elected::replica;
 use ringmq_tests::elections::{failover_set, run_failovers};
 use ringmq_tests::faulty::{DiskOperation, FaultyDisk, OperationFilter};
@@ -77,7 +78,7 @@ impl VirtualNetwork {
 /// promise: ack-is-durable
 #[test]
 fn a_partitioned_master_is_replaced_and_nothing_is_lost() {
-    let rounds = ringmq_tests::rounds("RINGMQ_PARTITIONS", 3, 60);
+    let rounds = scaled(3);
     // Build the binaries first: the isolated network cannot reach the package registry.
     all_binaries();
     let network = VirtualNetwork::new("partitions");

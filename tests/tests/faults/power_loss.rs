@@ -7,6 +7,7 @@
 
 use crate::mount::MountGuard;
 use ringmq_test_kit::{TestServer, eventually, run_checked};
+use ringmq_test_support::extent::scaled;
 use ringmq_tests::durability::JournaledLoad;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -46,7 +47,7 @@ impl PowerLossDisk {
 
 #[test]
 fn power_loss_loses_nothing_acknowledged() {
-    let cycles = ringmq_tests::rounds("RINGMQ_POWER_LOSSES", 10, 25);
+    let cycles = scaled(10);
     let dir = tempfile::tempdir().unwrap();
     let disk = PowerLossDisk::create(dir.path());
     let broker = TestServer::broker("broker-a", &disk.mount.0.join("data"));

@@ -1,4 +1,4 @@
-//! promise: live. A log on a small disk at full load, for 12 seconds or an hour (`RINGMQ_SMALL_DISK_SECONDS`).
+//! promise: live. A log on a small disk at full load, for 12 seconds.
 //!
 //! One topic is written as fast as the broker accepts and kept for 3 seconds; another keeps its few
 //! messages; delayed messages wait meanwhile. Expired messages must free their space, so that no
@@ -10,6 +10,7 @@ use crate::mount::MountGuard;
 use ringmq::{Message, MessageType, Producer, TopicSpec};
 use ringmq_test_kit::Cluster;
 use ringmq_test_kit::messages::{body_number, read_topic, wait_for_topic};
+use ringmq_test_support::extent::scaled;
 use std::time::{Duration, Instant};
 
 const RETENTION: Duration = Duration::from_secs(3);
@@ -44,7 +45,7 @@ async fn flood_counting_acks_and_stall(producer: &Producer, end: Instant) -> (u6
 
 #[test]
 fn a_small_disk_accepts_messages_indefinitely() {
-    let seconds = ringmq_tests::rounds("RINGMQ_SMALL_DISK_SECONDS", 12, 3600);
+    let seconds = scaled(12);
     let dir = tempfile::tempdir().unwrap();
     // A retained message pins its write unit, and a few KB of each later segment: in an hour that
     // comes to hundreds of MiB, unless retained messages are rare.

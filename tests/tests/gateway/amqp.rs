@@ -11,10 +11,10 @@ use ringmq_schema::names::AMQP_COMMIT_TOPIC;
 use ringmq_test_kit::messages::{body_text, wait_for_topic};
 use ringmq_test_kit::users::password;
 use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, eventually};
+use ringmq_test_support::extent::scaled;
 use ringmq_tests::amqp::{
     ACCEPTED, AmqpValue, REJECTED, RELEASED, RawAmqpClient, described_list, symbol, text,
 };
-use ringmq_tests::rounds;
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -526,7 +526,7 @@ fn a_transaction_is_atomic_if_its_gateway_is_killed() {
     let site = gateway_cluster(&[]);
     let mut committed = 0;
     let mut consumed = HashSet::new();
-    for round in 0..rounds("AMQP_KILLS", 6, 60) {
+    for round in 0..scaled(6) {
         let mut client = connect(&site, "worker");
         let [left, right, input] =
             ["left", "right", "input"].map(|queue| client.attach_sender(queue));

@@ -7,11 +7,12 @@ use super::clients::{
 };
 use ringmq::Message;
 use ringmq_test_kit::{Cluster, ServerProcess, TestServer};
+use ringmq_test_support::extent::scaled;
 use ringmq_tests::amqp::{ACCEPTED, described_list};
 use ringmq_tests::grpc::send_request;
 use ringmq_tests::http::HttpTestClient;
+use ringmq_tests::print_uncaptured;
 use ringmq_tests::remoting::RemotingTestClient;
-use ringmq_tests::{print_uncaptured, rounds};
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::sync::Barrier;
@@ -53,7 +54,7 @@ fn flood(gateway: &ServerProcess, name: &str, clients: usize, client: &FloodingC
 /// promise: bounded
 #[test]
 fn clients_that_all_send_the_largest_request_are_served_or_told_to_retry() {
-    let clients = rounds("TEST_FLOODING_CLIENTS", 50, 1_000) as usize;
+    let clients = scaled(50).min(1_000) as usize;
     // The long form has the default budget, and the memory that the Helm chart requests.
     let (budget, cap_mib) = if clients < 1_000 { ("32MiB", 192) } else { ("128MiB", 512) };
     let cluster = Cluster::builder().broker("a").topic("t", 1).start();

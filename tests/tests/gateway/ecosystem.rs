@@ -6,8 +6,8 @@ use super::gateway_cluster;
 use super::remoting::{create_topic_and_connect, join_group, pull};
 use ringmq::{Message, MessageType, Resolution, TopicSpec};
 use ringmq_test_kit::{Cluster, TestServer, WAIT_TIMEOUT, eventually};
+use ringmq_test_support::extent::scaled;
 use ringmq_tests::remoting::{RemotingTestClient, decode_messages};
-use ringmq_tests::rounds;
 
 #[test]
 fn a_name_server_with_several_clusters_passes_clients_only_to_the_one_that_asks_for_them() {
@@ -47,7 +47,7 @@ fn a_shard_holds_the_open_transactions_of_a_checkpoint() {
     let spec = TopicSpec::new("t").queues(1).message_type(MessageType::Transaction);
     let cluster = Cluster::builder().broker("a").topic_with(spec).start();
     assert!(cluster.cli("config show a max_open_transactions").succeeds().contains("5000000"));
-    let rounds = rounds("TEST_OPEN_TRANSACTIONS", 2_000, 150_000) / 500;
+    let rounds = scaled(2_000).min(150_000) / 500;
     cluster.with_client(async |client| {
         let producer = client.producer("sink").timeout(WAIT_TIMEOUT);
         let producer =

@@ -10,13 +10,13 @@ use super::{API_FLAG, secured_gateway};
 use crate::access::teams::TEAMS;
 use ringmq_test_kit::ServerProcess;
 use ringmq_test_kit::users::password;
+use ringmq_test_support::extent::{replay_on_panic, seeds_or};
 use ringmq_tests::amqp::{ACCEPTED, AmqpValue, RawAmqpClient, described_list};
 use ringmq_tests::grpc::{GrpcTestClient, receive_request, send_request};
 use ringmq_tests::http::HttpTestClient;
 use ringmq_tests::mqtt::MqttTestClient;
 use ringmq_tests::random::SeededRng;
 use ringmq_tests::remoting::RemotingTestClient;
-use ringmq_tests::rounds;
 use ringmq_tests::signatures::{call_signed, grpc_headers};
 use std::any::Any;
 
@@ -212,43 +212,46 @@ fn shuffled<T>(random: &mut SeededRng, mut items: Vec<T>) -> Vec<T> {
 /// promise: teams
 #[test]
 fn whatever_one_user_does_another_sends_and_receives_with_every_protocol() {
-    for seed in 0..rounds("TEST_NEIGHBOUR_SEEDS", 1, 20) {
-        let mut random = SeededRng::new(seed);
-        let cluster = start_teams_with_keys(&["a"]);
-        // The gateway chooses the names of some groups.
-        TEAMS.iter().for_each(|team| {
-            _ = cluster.cli(&format!("acl create {team} --allow=all --group=*")).succeeds()
-        });
-        cluster.cli("config set a max_connections=110").succeeds();
-        let gateway = secured_gateway(
-            &cluster,
-            &[
-                API_FLAG,
-                "--mqtt-topics=alpha/#=alpha-orders;omega/#=omega-orders",
-                "--buffer-bytes-max=8MiB",
-                "--receivers-max=24",
-                "--user-consumer-connections-max=20",
-                "--http-api-read-timeout=1h",
-            ],
-        );
-        let [alpha, omega] = TEAMS.map(|team| Team::new(&gateway, team));
-        let steps =
-            [true, false].iter().flat_map(|stalls| PROTOCOLS.map(|it| (*stalls, it))).collect();
-        let [sends, polls] = [(); 2].map(|()| shuffled(&mut random, PROTOCOLS.repeat(2)));
-        let mut held = Vec::new();
-        for (number, (stalls, protocol)) in (0..).zip(shuffled(&mut random, steps)) {
-            let (send, poll) = (sends[number as usize], polls[number as usize]);
-            println!("seed {seed}: {protocol:?} stalls: {stalls}; then {send:?} and {poll:?}");
-            if stalls {
-                held.extend((0..5).map(|_| alpha.stall_upload(protocol)));
-            } else {
-                held.push(alpha.take_consumers(protocol, number * CONSUMERS));
-            }
-            omega.send(send);
-            assert!(omega.poll(poll, &format!("omega-{number}"), 0, 30));
-        }
-        cluster.cli("topic describe omega-orders").succeeds();
+    for seed in seeds_or([0]) {
+        replay_on_panic(seed, run_beside_a_greedy_user);
     }
+}
+
+fn run_beside_a_greedy_user(seed: u64) {
+    let mut random = SeededRng::new(seed);
+    let cluster = start_teams_with_keys(&["a"]);
+    // The gateway chooses the names of some groups.
+    TEAMS.iter().for_each(|team| {
+        _ = cluster.cli(&format!("acl create {team} --allow=all --group=*")).succeeds()
+    });
+    cluster.cli("config set a max_connections=110").succeeds();
+    let gateway = secured_gateway(
+        &cluster,
+        &[
+            API_FLAG,
+            "--mqtt-topics=alpha/#=alpha-orders;omega/#=omega-orders",
+            "--buffer-bytes-max=8MiB",
+            "--receivers-max=24",
+            "--user-consumer-connections-max=20",
+            "--http-api-read-timeout=1h",
+        ],
+    );
+    let [alpha, omega] = TEAMS.map(|team| Team::new(&gateway, team));
+    let steps = [true, false].iter().flat_map(|stalls| PROTOCOLS.map(|it| (*stalls, it))).collect();
+    let [sends, polls] = [(); 2].map(|()| shuffled(&mut random, PROTOCOLS.repeat(2)));
+    let mut held = Vec::new();
+    for (number, (stalls, protocol)) in (0..).zip(shuffled(&mut random, steps)) {
+        let (send, poll) = (sends[number as usize], polls[number as usize]);
+        println!("seed {seed}: {protocol:?} stalls: {stalls}; then {send:?} and {poll:?}");
+        if stalls {
+            held.extend((0..5).map(|_| alpha.stall_upload(protocol)));
+        } else {
+            held.push(alpha.take_consumers(protocol, number * CONSUMERS));
+        }
+        omega.send(send);
+        assert!(omega.poll(poll, &format!("omega-{number}"), 0, 30));
+    }
+    cluster.cli("topic describe omega-orders").succeeds();
 }
 
 /// promise: teams

@@ -12,6 +12,7 @@ use ringmq::{Client, Record, TopicSpec};
 use ringmq_test_kit::messages::read_topic;
 use ringmq_test_kit::users::password;
 use ringmq_test_kit::{Cluster, TestServer, eventually};
+use ringmq_test_support::extent::scaled;
 use ringmq_tests::random::SeededRng;
 use ringmq_tests::remoting::{RemotingFrame, RemotingTestClient};
 use ringmq_tests::signatures::{AccessKeyPair, call_signed, with_signature};
@@ -185,7 +186,7 @@ fn set_up_user(cluster: &Cluster, send_timeout: &str) -> (Client, AccessKeyPair,
 
 #[test]
 fn both_paths_give_equal_records_and_responses() {
-    let seeds = ringmq_tests::rounds("TEST_SEND_SEEDS", 400, 5_000);
+    let seeds = scaled(400).min(5_000);
     let cluster = secured_cluster(&["a"]);
     let (root, key, gateway) = set_up_user(&cluster, "30 s");
     let mut broker = connect_remoting(&gateway, "t");
@@ -211,7 +212,7 @@ fn both_paths_give_equal_records_and_responses() {
 /// Only unsigned sends are parsed without building a list of their fields.
 #[test]
 fn both_paths_agree_without_access_control() {
-    let seeds = ringmq_tests::rounds("TEST_SEND_SEEDS", 300, 5_000);
+    let seeds = scaled(300).min(5_000);
     let site = Cluster::builder().broker("a").topic("t", 2).start();
     let gateway = logging_gateway(&site, TRACE_LOG, &["--send-timeout=30 s"]);
     let mut broker = connect_remoting(&gateway, "t");

@@ -6,6 +6,7 @@ mod fields;
 
 use super::reference::{ProtocolEndpoints, ReferenceServer};
 use ringmq_test_kit::{Cluster, eventually};
+use ringmq_test_support::extent::seeds_or;
 use ringmq_test_support::output::report_skipped;
 use ringmq_tests::print_uncaptured;
 use ringmq_tests::remoting::RemotingTestClient;
@@ -79,9 +80,9 @@ fn load_differences() -> Vec<IntendedDifference> {
 
 /// The seeds of the generated scenarios.
 fn seeds() -> Range<u32> {
-    let Ok(range) = std::env::var("COMPARE_SEEDS") else { return 0..300 };
-    let (first, end) = range.split_once("..").expect("COMPARE_SEEDS is a range, such as 17..18");
-    first.parse().unwrap()..end.parse().unwrap()
+    let seeds = seeds_or(0..300);
+    assert!(seeds.windows(2).all(|pair| pair[0] + 1 == pair[1]), "the seeds must be one range");
+    u32::try_from(seeds[0]).unwrap()..u32::try_from(seeds[seeds.len() - 1] + 1).unwrap()
 }
 
 /// Replaces a leading `*` in `listed`, a line of `differences.toml`, with the scenario of `line`.

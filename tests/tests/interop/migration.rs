@@ -8,7 +8,8 @@ use ringmq::MessageType;
 use ringmq_test_kit::certificates::TestCertificates;
 use ringmq_test_kit::messages::queue_bounds;
 use ringmq_test_kit::{Cluster, eventually};
-use ringmq_tests::{print_uncaptured, rounds};
+use ringmq_test_support::extent::scaled;
+use ringmq_tests::print_uncaptured;
 use std::path::PathBuf;
 
 /// Settings of the source brokers: the user of `Traffic.java`, short retries, and POP for the
@@ -40,8 +41,8 @@ fn a_running_cluster_migrates_without_losing_a_message_or_a_consumer_offset() {
 pub(super) fn migrate(release: &str, servers: PathBuf) {
     // Earlier releases ignore the authentication settings.
     let has_users = release >= "5.3";
-    let brokers = rounds("MIGRATION_BROKERS", 1, 2);
-    let kills = rounds("MIGRATION_KILLS", 4, 10);
+    let brokers = scaled(1).min(2);
+    let kills = scaled(4).min(10);
     let dir = tempfile::tempdir().unwrap();
     let tools = build_dir_from_env("INTEROP_TOOLS");
     let tls = TestCertificates::new(&dir.path().join("tls"), &[reference_address()]);

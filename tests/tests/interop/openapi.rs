@@ -1,8 +1,8 @@
 //! schemathesis generates requests from the OpenAPI document that a gateway serves.
 
 use ringmq_test_kit::Cluster;
+use ringmq_test_support::extent::scaled;
 use ringmq_tests::http::HttpTestClient;
-use ringmq_tests::rounds;
 use std::process::Command;
 
 #[test]
@@ -23,7 +23,7 @@ fn the_http_api_does_what_its_openapi_document_says() {
             "run",
             &format!("http://{}/v1/openapi.json", cluster.gateway().ready_line_value("http_api")),
         ])
-        .arg(format!("--max-examples={}", rounds("RINGMQ_OPENAPI_EXAMPLES", 10, 150)))
+        .arg(format!("--max-examples={}", scaled(10).min(150)))
         // No schema can say which SQL expressions and receipt handles are valid.
         .args([
             "--checks=all",

@@ -2,7 +2,7 @@
 
 use super::InteropCluster;
 use super::rocketmq::{RocketMqCluster, StdinDrivenJavaProcess, build_dir_from_env};
-use ringmq_tests::rounds;
+use ringmq_test_support::extent::is_long_run;
 
 /// What `tests/interop/priority` prints with RocketMQ.
 const ROCKETMQ_OUTPUT: &str = "type PRIORITY; queues [0, 3, 4, 1, 4, 2, 0, 3, 1, 2]; normal, delayed, ordered [3, 1, 1]; \
@@ -15,7 +15,7 @@ fn priorities_choose_the_queue_and_the_order_of_pops_as_in_rocketmq() {
     let mut program =
         StdinDrivenJavaProcess::start(&build_dir, rig.cluster.directory(), "Priority");
     assert_eq!(program.call(rig.cluster.namesrv()), ROCKETMQ_OUTPUT);
-    if rounds("PRIORITY_REFERENCE", 0, 1) > 0 {
+    if is_long_run() {
         let mut reference =
             RocketMqCluster::start(build_dir, &rig.cluster.directory().join("reference"), None);
         reference.start_broker("reference", "defaultMessageRequestMode=POP\n");

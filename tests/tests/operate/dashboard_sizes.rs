@@ -1,6 +1,5 @@
 //! Every page of the dashboard stays small, however many topics and groups there are and whatever
-//! their messages contain. `TEST_ROUNDS=all` compares 1 000 of each with 10 000, and `PAGE_TOPICS` sets
-//! the larger number.
+//! their messages contain. `TEST_SCALE=17` compares 1 000 of each with 10 000.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use crate::operate::dashboard::{fetch_page, unescape_html};
@@ -10,7 +9,8 @@ use ringmq::{Client, Message, MessageType, Queue, Record, Resolution, TopicSpec}
 use ringmq_test_kit::dashboard::{get, start_dashboard};
 use ringmq_test_kit::messages::send_all;
 use ringmq_test_kit::{Cluster, ServerProcess, WAIT_TIMEOUT, eventually, eventually_ok};
-use ringmq_tests::{print_uncaptured, rounds};
+use ringmq_test_support::extent::scaled;
+use ringmq_tests::print_uncaptured;
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -205,7 +205,7 @@ fn paging_skips_and_repeats_no_row_when_the_ranking_changes() {
 
 #[test]
 fn no_page_exceeds_500_kb_or_grows_faster_than_the_cluster() {
-    let many = rounds("PAGE_TOPICS", 600, 10_000) as usize;
+    let many = scaled(600).min(10_000) as usize;
     let few = many / 10;
     let cluster =
         Cluster::builder().broker("broker-a").broker_flags(&["--max-groups=100000"]).start();

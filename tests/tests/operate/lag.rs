@@ -14,11 +14,12 @@ use ringmq_test_kit::{
     Cluster, SMALL_SEGMENTS, ServerProcess, WAIT_TIMEOUT, eventually, eventually_ok, until,
     until_ok,
 };
+use ringmq_test_support::extent::{replay_on_panic, scaled, seeds_or};
 use ringmq_test_support::settings::SeedSettings;
 use ringmq_tests::chaos::plan::{ChaosFault, ChaosRound, ChaosServer, FaultMix};
-use ringmq_tests::chaos::{self, ChaosRoundStage, ROUNDS_PER_SEED};
+use ringmq_tests::chaos::{self, ChaosRoundStage};
 use ringmq_tests::elected::{kill_master, replica, start_healed};
-use ringmq_tests::{FIRST_SET, elected_set, print_uncaptured, rounds};
+use ringmq_tests::{FIRST_SET, elected_set, print_uncaptured};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -321,8 +322,8 @@ async fn roll_segments(producer: &Producer) {
 
 #[test]
 fn every_tool_reports_what_random_groups_did() {
-    let count = rounds("LAG_HISTORIES", 9, 102);
-    let steps = rounds("LAG_STEPS", 4, 12);
+    let count = scaled(9).min(102);
+    let steps = scaled(4).min(12);
     let set = start_healed(elected_set());
     let mut journal = ActivityJournal::start(&set, 0..count);
     for step in 0..steps {
@@ -370,9 +371,8 @@ fn assert_doctor_reports_outage(set: &Cluster, round: &ChaosRound) {
 
 #[test]
 fn every_tool_reports_what_pairs_of_faults_did() {
-    let first = rounds("LAG_SEED", 1, 1);
-    let count = rounds("LAG_ROUNDS", 1, 18);
-    for (seed, rounds_done) in (first..).zip((0..count).step_by(ROUNDS_PER_SEED as usize)) {
+    let count = chaos::rounds_per_seed(1);
+    for seed in seeds_or([1]) {
         let mut journal = None;
         let mut observer = |set: &Cluster, stage: ChaosRoundStage<'_>| {
             let journal =
@@ -387,14 +387,12 @@ fn every_tool_reports_what_pairs_of_faults_did() {
                 }
             }
         };
-        let count = ROUNDS_PER_SEED.min(count - rounds_done);
-        let outcome =
-            chaos::run(FaultMix::AnyTwoKinds, seed, SeedSettings::Tuned, count, &mut observer);
-        assert_eq!(outcome.failure, None, "replay with LAG_SEED={seed} LAG_ROUNDS={count}");
+        replay_on_panic(seed, |seed| {
+            let outcome =
+                chaos::run(FaultMix::AnyTwoKinds, seed, SeedSettings::Tuned, count, &mut observer);
+            assert_eq!(outcome.failure, None);
+        });
     }
-    print_uncaptured(format_args!(
-        "lag: every tool agrees with the journal in {count} rounds of faults"
-    ));
 }
 
 #[test]

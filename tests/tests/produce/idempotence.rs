@@ -5,6 +5,7 @@
 use ringmq::{ErrorKind, Message};
 use ringmq_test_kit::messages::{body_number, read_topic};
 use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, eventually, eventually_ok};
+use ringmq_test_support::extent::scaled;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -13,7 +14,7 @@ use std::time::Duration;
 /// promise: ack-is-durable
 #[test]
 fn a_default_producer_leaves_no_duplicates_across_kills() {
-    let kills = ringmq_tests::rounds("RINGMQ_IDEMPOTENT_KILLS", 8, 100);
+    let kills = scaled(8);
     let cluster = Cluster::builder().broker("broker-a").topic("orders", 4).start();
     let (client, runtime) = (cluster.client(), cluster.runtime());
     let producer = client.producer("shop").timeout(WAIT_TIMEOUT);

@@ -9,6 +9,7 @@ use ringmq::{
 };
 use ringmq_test_kit::messages::{body_number, read_topic, stored_bodies};
 use ringmq_test_kit::{Cluster, ClusterBuilder, WAIT_TIMEOUT, eventually, until, until_ok};
+use ringmq_test_support::extent::scaled;
 use ringmq_tests::transactions::{
     LocalOutcome, TransactionJournal, TransactionProducerProcess, local_outcome,
 };
@@ -149,7 +150,7 @@ fn check_backs_reach_any_producer_of_the_group_and_an_operator_resolves_the_rest
 /// promise: prefix, ack-is-durable
 #[test]
 fn killing_brokers_and_producers_changes_no_transaction_outcome() {
-    let kills = ringmq_tests::rounds("RINGMQ_TRANSACTION_KILLS", 25, 500);
+    let kills = scaled(25);
     let flags = [
         "--transaction-timeout=500ms",
         "--transaction-check-interval=500ms",

@@ -1,11 +1,11 @@
 //! Seeded rounds of faults on a replica set of real processes, and tests of the checker that
 //! verifies those rounds.
 //!
-//! `RINGMQ_CHAOS_SEED` is the first seed, and `RINGMQ_CHAOS_ROUNDS` the number of rounds. Each seed
-//! has three. `cargo xtask prove` reads the lines that begin with `chaos:`.
+//! A requested seed has three rounds. `cargo xtask prove` sums the lines that begin with `chaos:`.
 #![cfg(target_os = "linux")]
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
+use ringmq_test_support::extent::{print_replay, replay_on_panic, seeds_or};
 use ringmq_test_support::safety::ExcuseCounts;
 use ringmq_test_support::settings::SeedSettings;
 use ringmq_tests::chaos::oracle::{
@@ -13,9 +13,9 @@ use ringmq_tests::chaos::oracle::{
     check_with_excuses,
 };
 use ringmq_tests::chaos::plan::{self, ChaosFault, ChaosServer, DirectoryCorruption, FaultMix};
-use ringmq_tests::chaos::{ChaosTraffic, ROUNDS_PER_SEED, run, verify_traffic};
+use ringmq_tests::chaos::{ChaosTraffic, ROUNDS_PER_SEED, rounds_per_seed, run, verify_traffic};
 use ringmq_tests::elected::start_healed;
-use ringmq_tests::{elected_set, print_uncaptured, rounds};
+use ringmq_tests::{elected_set, print_uncaptured};
 use std::collections::BTreeSet;
 use std::mem::discriminant;
 use std::time::Duration;
@@ -23,23 +23,23 @@ use std::time::Duration;
 /// This seed's first round has the worst case: a replica is rolled back, all servers crash, and
 /// that replica returns long before the others.
 const FIRST_SEED: u64 = 20;
-/// The first seed of the pairs, which has the default settings.
-const FIRST_PAIRS_SEED: u64 = 21;
+/// Both have the default settings. In the first round of 26, the master of stalled slaves is killed,
+/// which loses messages if it has acknowledged them alone.
+const PAIRS_SEEDS: [u64; 2] = [21, 26];
 
 const ASYNC: &[&str] = &["--role=async_master"];
 
-fn run_seeds(test: &str, mix: FaultMix, first: u64, count: u64) {
-    let first =
-        std::env::var("RINGMQ_CHAOS_SEED").map_or(first, |seed| seed.parse::<u64>().unwrap());
+fn run_seeds(mix: FaultMix, seeds: &[u64], count: u64) {
     let mut rounds_run = 0;
     let mut failed = 0;
     let mut acknowledged = 0;
     let mut found = [0; 6];
     let mut excused = ExcuseCounts::default();
-    for (seed, rounds_done) in (first..).zip((0..count).step_by(ROUNDS_PER_SEED as usize)) {
-        let count = ROUNDS_PER_SEED.min(count - rounds_done);
+    for &seed in seeds {
         eprintln!("[test] seed {seed}");
-        let outcome = run(mix, seed, SeedSettings::of(seed), count, &mut |_, _| {});
+        let outcome = replay_on_panic(seed, |seed| {
+            run(mix, seed, SeedSettings::of(seed), count, &mut |_, _| {})
+        });
         excused += outcome.findings.excused;
         rounds_run += outcome.rounds;
         acknowledged += outcome.findings.acknowledged;
@@ -48,18 +48,16 @@ fn run_seeds(test: &str, mix: FaultMix, first: u64, count: u64) {
         }
         if let Some(failure) = outcome.failure {
             failed += 1;
-            print_uncaptured(format_args!(
-                "chaos: seed {seed}: {failure}\n  replay: RINGMQ_CHAOS_SEED={seed} \
-                 RINGMQ_CHAOS_ROUNDS={count} cargo test --workspace --test live {test}"
-            ));
+            print_uncaptured(format_args!("chaos: seed {seed}: {failure}"));
+            print_replay(seed);
         }
     }
     let names = ChaosFindings::default().findings().map(|(name, _)| name);
     let found: Vec<_> =
         found.iter().zip(names).map(|(sum, name)| format!("{sum} {name}")).collect();
     print_uncaptured(format_args!(
-        "chaos: {rounds_run} rounds, {acknowledged} acknowledged, {}; {failed} seeds failed, of \
-         those from {first} on ({mix:?}); {excused}",
+        "chaos: {rounds_run} rounds, {acknowledged} acknowledged, {}; {failed} seeds failed \
+         ({mix:?}); {excused}",
         found.join(", ")
     ));
     assert_eq!(failed, 0, "seeds that failed");
@@ -68,24 +66,13 @@ fn run_seeds(test: &str, mix: FaultMix, first: u64, count: u64) {
 /// promise: ack-is-durable
 #[test]
 fn one_bad_replica_and_any_crash_lose_nothing() {
-    let count = rounds("RINGMQ_CHAOS_ROUNDS", 2, 200);
-    run_seeds(
-        "one_bad_replica_and_any_crash_lose_nothing",
-        FaultMix::CorruptionAndCrash,
-        FIRST_SEED,
-        count,
-    );
+    run_seeds(FaultMix::CorruptionAndCrash, &seeds_or([FIRST_SEED]), rounds_per_seed(2));
 }
 
 /// promise: ack-is-durable
 #[test]
 fn pairs_of_faults_lose_nothing() {
-    run_seeds(
-        "pairs_of_faults_lose_nothing",
-        FaultMix::AnyTwoKinds,
-        FIRST_PAIRS_SEED,
-        rounds("RINGMQ_CHAOS_ROUNDS", 1, 60),
-    );
+    run_seeds(FaultMix::AnyTwoKinds, &seeds_or(PAIRS_SEEDS), rounds_per_seed(1));
 }
 
 #[test]

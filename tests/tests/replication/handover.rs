@@ -1,6 +1,6 @@
 //! Planned changes of the master lose nothing, in either role and beside slow slaves.
 //!
-//! `TEST_ROUNDS=all` runs 200 handovers of each kind, and `RINGMQ_HANDOVERS` any number. Each test
+//! `TEST_SCALE=50` runs 200 handovers of each kind. Each test
 //! prints the longest pause of a producer beside fast slaves.
 #![cfg(target_os = "linux")]
 #![allow(clippy::unwrap_used)] // A panic fails the test.
@@ -11,8 +11,9 @@ use ringmq_schema::frame::ANY_SHARD;
 use ringmq_schema::opcode::Opcode;
 use ringmq_test_kit::wait::{WAIT_TIMEOUT, eventually, eventually_ok, until_ok};
 use ringmq_test_kit::{Cluster, ClusterBuilder};
+use ringmq_test_support::extent::scaled;
+use ringmq_tests::serialize_tests;
 use ringmq_tests::wire::WireClient;
-use ringmq_tests::{rounds, serialize_tests};
 use std::collections::BTreeSet;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -216,7 +217,7 @@ fn hand_over_in_one_cluster(kind: Kind, role: &str, count: u64) -> Vec<Duration>
 }
 
 fn hand_over_repeatedly(kind: Kind) {
-    let total = rounds("RINGMQ_HANDOVERS", 4, 200);
+    let total = scaled(4);
     let clusters = total.div_ceil(ROUNDS_PER_CLUSTER).next_multiple_of(2);
     // The long forms of all kinds together starve the controllers of a small machine.
     let _serial = (total > ROUNDS_PER_CLUSTER).then(serialize_tests);

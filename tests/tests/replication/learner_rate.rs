@@ -3,18 +3,15 @@
 //! Two brokers take turns under the same open-loop load of `ringmq bench`, and one has a learner. Only the
 //! link runs in the test's process. The short form only shows that the measurement works.
 //!
-//! | variable | with `TEST_ROUNDS=all` | |
-//! |---|---|---|
-//! | `RINGMQ_LEARNER_MIB` | 50 | the rate, in MiB/s |
-//! | `RINGMQ_LEARNER_SECONDS` | 10 | the length of a turn |
-//! | `RINGMQ_LEARNER_ROUNDS` | 5 | the turns of each broker |
-//! | `RINGMQ_LEARNER_DIR` | | a directory for the learner's, on another disk than `TMPDIR` |
+//! With `TEST_SCALE=50`, each broker has five turns of 10 s at 50 MiB/s. `RINGMQ_LEARNER_DIR` is a
+//! directory for the learner's, on another disk than `TMPDIR`.
 #![cfg(target_os = "linux")]
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use ringmq_test_kit::proxy::TcpProxy;
 use ringmq_test_kit::{Cluster, TestRuntime, TestServer};
-use ringmq_tests::{print_uncaptured, rounds};
+use ringmq_test_support::extent::scaled;
+use ringmq_tests::print_uncaptured;
 use serde_json::Value;
 use std::io::Write as _;
 use std::net::{TcpListener, TcpStream};
@@ -89,8 +86,8 @@ fn run_turn(cluster: &Cluster, learner: Option<&TestServer>, mib: u64, seconds: 
 
 #[test]
 fn a_learner_behind_a_long_link_gets_the_whole_load() {
-    let mib = rounds("RINGMQ_LEARNER_MIB", 1, 50);
-    let seconds = rounds("RINGMQ_LEARNER_SECONDS", 1, 10);
+    let mib = scaled(1);
+    let seconds = scaled(1).min(10);
     let mut text = format!("learner: the link carries {:.0} MiB/s", link_capacity(4 * mib));
     let clusters = [(); 2].map(|()| Cluster::builder().broker("a").build());
     for cluster in &clusters {
@@ -105,7 +102,7 @@ fn a_learner_behind_a_long_link_gets_the_whole_load() {
     learner.proxy().delay(ROUND_TRIP);
     learner.start();
     let mut ratios = Vec::new();
-    for round in 0..rounds("RINGMQ_LEARNER_ROUNDS", 1, 5) as usize {
+    for round in 0..scaled(1).min(5) as usize {
         let mut p99_us = [0.0; 2];
         for side in [round % 2, 1 - round % 2] {
             clusters[0].wait_for_learner("a");

@@ -7,6 +7,7 @@ use ringmq_test_kit::numbered::check_none_lost;
 use ringmq_test_kit::{
     Cluster, ClusterBuilder, TestServer, WAIT_TIMEOUT, eventually, eventually_ok,
 };
+use ringmq_test_support::extent::scaled;
 use std::collections::BTreeSet;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
@@ -69,7 +70,7 @@ async fn produce_until_stopped(
 /// promise: ack-is-durable
 #[test]
 fn replicated_messages_survive_the_loss_of_each_master() {
-    let rounds = ringmq_tests::rounds("RINGMQ_PROMOTIONS", 3, 50);
+    let rounds = scaled(3);
     let set = master_and_slave("sync_master").topic(TOPIC, 4).start();
     let should_stop = Arc::new(AtomicBool::new(false));
     let acknowledged = Arc::default();

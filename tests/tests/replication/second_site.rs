@@ -1,6 +1,6 @@
 //! From two sites to a lost site under traffic, and back.
 //!
-//! `TEST_ROUNDS=all` loses 20 sites, and `RINGMQ_LOST_SITES` any number.
+//! `TEST_SCALE=20` loses 20 sites.
 #![cfg(target_os = "linux")]
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
@@ -11,8 +11,9 @@ use ringmq_test_kit::{
     Cluster, ClusterBuilder, TestServer, WAIT_TIMEOUT, eventually, eventually_ok, kill_together,
     until_ok,
 };
+use ringmq_test_support::extent::scaled;
 use ringmq_test_support::safety::{ExcuseCounts, SafetyException};
-use ringmq_tests::{print_uncaptured, rounds};
+use ringmq_tests::print_uncaptured;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -241,7 +242,7 @@ fn a_lost_site_takes_no_message_and_no_offset_from_before_the_printed_time() {
     let mut site = TOPICS.map(topic).into_iter().fold(site(), ClusterBuilder::topic_with).start();
     let journal = Arc::default();
     let mut excused = ExcuseCounts::default();
-    let losses = rounds("RINGMQ_LOST_SITES", 1, 20);
+    let losses = scaled(1);
     for round in 0..losses {
         site = lose_site(site, &journal, round % 2 == 0, &mut excused);
     }

@@ -5,11 +5,12 @@
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq_test_kit::TestServer;
+use ringmq_test_support::extent::scaled;
 use ringmq_tests::durability::{JournaledLoad, wait_for_staging_ring};
 
 #[test]
 fn kill_nine_loses_nothing_acknowledged() {
-    let cycles = ringmq_tests::rounds("RINGMQ_KILLS", 60, 500);
+    let cycles = scaled(60);
     let dir = tempfile::tempdir().unwrap();
     let broker =
         TestServer::broker("broker-a", dir.path()).with_flags(&["--runtime=auto"]).started();

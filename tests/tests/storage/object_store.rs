@@ -11,10 +11,11 @@ use ringmq_test_kit::messages::{
 use ringmq_test_kit::{
     Cluster, CommandOutput, SMALL_SEGMENTS, ServerProcess, TestServer, eventually, eventually_ok,
 };
+use ringmq_test_support::extent::{replay_on_panic, seeds_or};
 use ringmq_tests::backup::BackupCommandRunner;
+use ringmq_tests::corruption;
 use ringmq_tests::fake_s3::FakeS3;
 use ringmq_tests::random::SeededRng;
-use ringmq_tests::{corruption, rounds};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::process::Command;
@@ -120,9 +121,12 @@ pub(super) fn read_restored(data: &Path) -> Vec<String> {
 
 #[test]
 fn every_listed_restore_point_is_complete_however_the_store_fails() {
-    let seeds = 0..rounds("TEST_BACKUP_SEEDS", 2, 48);
-    let findings: Vec<String> = seeds.flat_map(backup_history::run).collect();
-    assert!(findings.is_empty(), "{}", findings.join("\n"));
+    for seed in seeds_or(0..2) {
+        replay_on_panic(seed, |seed| {
+            let findings = backup_history::run(seed);
+            assert!(findings.is_empty(), "{}", findings.join("\n"));
+        });
+    }
 }
 
 #[test]

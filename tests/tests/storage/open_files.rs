@@ -7,7 +7,7 @@ use ringmq_test_kit::messages::wait_for_topic;
 use ringmq_test_kit::{
     Cluster, ClusterBuilder, ServerProcess, TestServer, WAIT_TIMEOUT, eventually, until, until_ok,
 };
-use ringmq_tests::rounds;
+use ringmq_test_support::extent::is_long_run;
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
 
 const SMALL_SEGMENTS: [&str; 5] = [
@@ -72,7 +72,7 @@ async fn read_round(client: &Client, queues: u32, offset: u64) {
 /// The long form has 5 056 segments on 64 shards, and the kernel's default limit of 4 096 files.
 #[test]
 fn a_broker_serves_more_segments_than_it_may_open_files() {
-    let is_long = rounds("TEST_OPEN_FILES_LONG", 0, 1) > 0;
+    let is_long = is_long_run();
     let (shards, files, segments_each) = if is_long { (64_u16, 4096, 79) } else { (6, 200, 36) };
     let cluster = one_broker().broker_flags(&[&format!("--shards={shards}"), "--cores=2"]).build();
     let broker = cluster.first_broker();

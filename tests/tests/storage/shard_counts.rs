@@ -5,7 +5,8 @@
 use ringmq::{Compression, Message, Queue, TopicSpec};
 use ringmq_test_kit::messages::send_all;
 use ringmq_test_kit::{Cluster, ServerProcess, WAIT_TIMEOUT, eventually, eventually_ok};
-use ringmq_tests::{print_uncaptured, rounds};
+use ringmq_test_support::extent::scaled;
+use ringmq_tests::print_uncaptured;
 use std::fs;
 
 const FEW: u64 = 2;
@@ -92,7 +93,7 @@ fn measure(shards: u64) -> Vec<Cost> {
     wait_for_topics(2);
     add("log writes to start and create two topics", metric("ringmq_units_total"), 12);
     let sent = cluster.send_numbered("orders", 1000);
-    let kept = overfill(&cluster, rounds("TEST_SHARD_COUNTS_MIB", 24, 640) << 10);
+    let kept = overfill(&cluster, scaled(24).min(640) << 10);
     add("KiB kept of a topic with a size limit", kept, LIMIT_KIB * 2 / MANY);
     cluster.assert_stored(&sent);
     for (name, is_killed) in [("KiB written after a kill", true), ("after a stop", false)] {
@@ -123,7 +124,7 @@ fn costs_grow_with_the_shards_by_no_more_than_their_allowance() {
 
 #[test]
 fn a_slave_that_becomes_the_master_wipes_nothing() {
-    let shards = rounds("TEST_FAILOVER_SHARDS", 4, MANY);
+    let shards = scaled(4).min(MANY);
     let count = format!("--shards={shards}");
     // Zero-filling would count as written too.
     let flags = [&count, "--first-segment-bytes=16MiB", "--zero-ahead-bytes=0"];

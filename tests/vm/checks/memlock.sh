@@ -4,7 +4,7 @@
 . /checks/common
 
 limits_kib="unlimited 8192 65536"
-if [ "$TEST_ROUNDS" = all ]; then limits_kib="$limits_kib 4096 16384 131072 524288"; fi
+if [ "$TEST_SCALE" -gt 1 ]; then limits_kib="$limits_kib 4096 16384 131072 524288"; fi
 
 # Otherwise each stack and heap is a huge page or not, by the chance of its address.
 echo madvise >/sys/kernel/mm/transparent_hugepage/enabled

@@ -6,6 +6,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
 
 use ringmq_test_kit::{CliCommand, Signal, eventually, run_checked, unshared_address};
+use ringmq_test_support::extent::is_long_run;
 use ringmq_test_support::output::report_skipped;
 
 use crate::support::{
@@ -100,8 +101,8 @@ fn dev_can_be_stopped_while_it_waits_and_gives_up_without_addresses() {
     let dev = command.spawn();
     dev.wait_for_output("waiting for the addresses in mapped");
     stop_cleanly(&dev, Signal::TERM);
-    if !super::is_full_run() {
-        return report_skipped("the wait of 60 s for --advertise-file needs TEST_ROUNDS=all");
+    if !is_long_run() {
+        return report_skipped("the wait of 60 s for --advertise-file needs TEST_SCALE=2");
     }
     command.fails_with(5, "mapped did not get both addresses within 1m 0s");
 }

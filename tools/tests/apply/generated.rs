@@ -2,7 +2,6 @@
 //!
 //! Each object exists twice in one cluster of two brokers, with the same earlier state: `apply` changes
 //! `file-NAME`, and single commands change `single-NAME`. Both must end with the same settings.
-//! `TEST_APPLY_SEED=N` repeats one seed.
 
 use std::fmt::Write as _;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -11,10 +10,11 @@ use std::time::Duration;
 use ringmq::access::{Action, Rule, UserSpec};
 use ringmq::{Admin, Flush, GroupSpec, MessageType, TopicSpec};
 use ringmq_test_kit::{Cluster, eventually_ok};
+use ringmq_test_support::extent::{print_replay, seeds_or};
 use ringmq_test_support::output::print_uncaptured;
 use ringmq_test_support::random::SeededRng;
 
-use super::{apply, is_full_run};
+use super::apply;
 use crate::support::VersionedJson as _;
 
 /// A cluster is replaced after this many seeds, so that its lists stay short.
@@ -395,10 +395,7 @@ fn run_seeds(seeds: &[u64]) -> Vec<Result<usize, u64>> {
 
 #[test]
 fn a_file_does_what_single_commands_do_and_a_second_run_changes_nothing() {
-    let seeds: Vec<u64> = match std::env::var("TEST_APPLY_SEED") {
-        Ok(seed) => vec![seed.parse().unwrap()],
-        Err(_) => (1..=if is_full_run() { 1_000 } else { 12 }).collect(),
-    };
+    let seeds = seeds_or(1..=12);
     let results: Vec<Result<usize, u64>> = std::thread::scope(|scope| {
         let lane = |lane| {
             let batches = seeds.chunks(SEEDS_PER_CLUSTER).skip(lane).step_by(LANES);
@@ -407,7 +404,8 @@ fn a_file_does_what_single_commands_do_and_a_second_run_changes_nothing() {
         Vec::from_iter((0..LANES).map(lane)).into_iter().flat_map(|it| it.join().unwrap()).collect()
     });
     let failed = Vec::from_iter(results.iter().filter_map(|result| result.err()));
-    assert!(failed.is_empty(), "repeat each of {failed:?} with TEST_APPLY_SEED");
+    failed.iter().copied().for_each(print_replay);
+    assert!(failed.is_empty(), "these seeds fail: {failed:?}");
     let changes: usize = results.iter().flatten().sum();
     print_uncaptured(format_args!("apply: {} generated files made {changes} changes", seeds.len()));
     assert!(changes >= seeds.len() / 2 || seeds.len() == 1, "most files should change something");

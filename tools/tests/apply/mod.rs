@@ -13,10 +13,6 @@ use serde_json::{Value, json};
 
 use crate::support::VersionedJson as _;
 
-fn is_full_run() -> bool {
-    std::env::var("TEST_ROUNDS").is_ok_and(|rounds| rounds == "all")
-}
-
 /// Saves a file, and returns the command that applies it.
 fn apply(cluster: &Cluster, content: impl AsRef<[u8]>) -> CliCommand {
     let file = cluster.directory().join("cluster.toml");

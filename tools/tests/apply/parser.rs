@@ -4,6 +4,7 @@ use std::path::Path;
 
 use clap::CommandFactory as _;
 use ringmq_commands::apply::ClusterFile;
+use ringmq_test_support::extent::scaled;
 use ringmq_test_support::random::SeededRng;
 
 const SAMPLE: &str = r#"# Orders, Aufträge, 订单
@@ -166,7 +167,7 @@ fn no_file_causes_a_panic_and_every_error_names_a_line() {
         "99999999999999999999d",
     ];
     let mut accepted = 0;
-    let seeds = if super::is_full_run() { 20_000 } else { 2_000 };
+    let seeds = scaled(2_000).min(20_000);
     for seed in 0..seeds {
         let mut random = SeededRng::new(seed);
         let mut bytes = SAMPLE.as_bytes().to_vec();

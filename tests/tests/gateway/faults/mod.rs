@@ -2,8 +2,7 @@
 //! name servers are killed, stopped, frozen and restarted, while teams with equal client ids produce and
 //! consume.
 //!
-//! `RINGMQ_GATEWAY_SEED` is the first seed, `RINGMQ_GATEWAY_RUNS` the number of runs, and
-//! `RINGMQ_GATEWAY_SECONDS` the length of each. A seed fixes the faults but not the scheduling.
+//! A seed fixes the faults but not the scheduling. `TEST_SCALE` lengthens each run.
 //! `TEST_LOG=warn` shows the packets of the MQTT and AMQP clients.
 #![cfg(target_os = "linux")]
 #![allow(clippy::unwrap_used)] // A panic fails the test.
@@ -21,10 +20,11 @@ use ringmq::access::{AccessKey, Action, Rule, UserSpec};
 use ringmq::{MessageType, TopicSpec};
 use ringmq_test_kit::wait::eventually_within;
 use ringmq_test_kit::{Cluster, ClusterBuilder, TestServer, eventually, kill_together};
+use ringmq_test_support::extent::{is_long_run, print_replay, scaled, seeds_or};
 use ringmq_test_support::settings::SeedSettings;
 use ringmq_tests::elected::start_healed;
 use ringmq_tests::random::SeededRng;
-use ringmq_tests::{elected_sets, print_uncaptured, rounds, serialize_tests};
+use ringmq_tests::{elected_sets, print_uncaptured, serialize_tests};
 use session::{BROKERS, FaultRunContext, PASSWORD, SimulatedGatewayBug};
 use std::sync::atomic::Ordering::Relaxed;
 use std::thread::sleep;
@@ -254,9 +254,8 @@ fn run_on_cluster(
 #[test]
 fn no_fault_of_any_server_costs_a_message_or_a_lock() {
     let _serial = serialize_tests();
-    let first = rounds("RINGMQ_GATEWAY_SEED", DEFAULT_SEED, DEFAULT_SEED);
-    let seeds: Vec<u64> = (first..first + rounds("RINGMQ_GATEWAY_RUNS", 2, 10)).collect();
-    let length = Duration::from_secs(rounds("RINGMQ_GATEWAY_SECONDS", 20, 600));
+    let seeds = seeds_or([DEFAULT_SEED, DEFAULT_SEED + 1]);
+    let length = Duration::from_secs(scaled(20));
     let is_clean = |seed: u64| {
         let mut faults = 0;
         let verdict = run_with_faults(seed, None, RECOVERY_TIMEOUT, |set, random, context| {
@@ -274,7 +273,13 @@ fn no_fault_of_any_server_costs_a_message_or_a_lock() {
     for some in seeds.chunks(cpus.min(MAX_PARALLEL_RUNS)) {
         std::thread::scope(|scope| {
             let runs: Vec<_> = some.iter().map(|seed| scope.spawn(|| is_clean(*seed))).collect();
-            clean += runs.into_iter().filter_map(|run| run.join().ok()).filter(|is| *is).count();
+            for (seed, run) in some.iter().zip(runs) {
+                if run.join().unwrap_or(false) {
+                    clean += 1;
+                } else {
+                    print_replay(*seed);
+                }
+            }
         });
     }
     assert_eq!(clean, seeds.len(), "runs that were clean");
@@ -305,7 +310,7 @@ fn the_checker_detects_planted_bugs() {
     assert_bug_detected(SimulatedGatewayBug::LocalLocks, |verdict| {
         !verdict.lock_overlaps.is_empty()
     });
-    if rounds("RINGMQ_GATEWAY_PLANTED", 1, 3) > 1 {
+    if is_long_run() {
         assert_bug_detected(SimulatedGatewayBug::PortsByDiscovery, |verdict| {
             !verdict.lost.is_empty() || !verdict.out_of_order.is_empty()
         });

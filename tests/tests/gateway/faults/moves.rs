@@ -1,7 +1,7 @@
 //! The cluster grows from one replica set to three and shrinks to one, under the traffic of all protocols
 //! and of Rust clients. In each step of a move, a master is killed or cut off from all other brokers.
 //!
-//! `RINGMQ_MOVE_FAULTS` is the number of faults; 18 are one of each kind in each step. With up to
+//! `TEST_SCALE=6` gives 18 faults, one of each kind in each step. With the default of
 //! three, the cluster only shrinks, from two replica sets to one.
 
 use super::session::{BROKERS, PASSWORD};
@@ -14,10 +14,11 @@ use ringmq_schema::moves::{AcceptMove, Import, ImportRun, Stage};
 use ringmq_schema::opcode::Opcode;
 use ringmq_test_kit::partition::BrokerPartition;
 use ringmq_test_kit::{Cluster, TestServer, kill_together};
+use ringmq_test_support::extent::scaled;
 use ringmq_test_support::settings::SeedSettings;
 use ringmq_tests::chaos::{self, ChaosTraffic};
 use ringmq_tests::mqtt::{MqttTestClient, Version};
-use ringmq_tests::{print_uncaptured, rounds, serialize_tests};
+use ringmq_tests::{print_uncaptured, serialize_tests};
 use std::collections::{BTreeMap, VecDeque};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -228,7 +229,7 @@ fn a_cluster_grows_and_shrinks_through_faults_and_loses_nothing() {
     let mut cluster = start_cluster(builder.broker_flags(&["--move-release=1s", "--max-moves=16"]));
     (0..3).for_each(|_| _ = cluster.define_replica(spare, &[]));
     let kinds = [MoveFault::KillSource, MoveFault::Partition, MoveFault::KillTarget];
-    let count = rounds("RINGMQ_MOVE_FAULTS", 3, 18) as usize;
+    let count = scaled(3).min(18) as usize;
     let faults = (0..count).map(|n| (QueueMoveStep::ALL[n % 6], kinds[(n + n / 6) % 3])).collect();
     let verdict = run_on_cluster(&cluster, 1, None, RECOVERY_TIMEOUT, |set, _, _| {
         let traffic = ChaosTraffic::start(set);
