@@ -45,7 +45,13 @@ pub fn interleaved_queues<N>(brokers: &[(N, u32)]) -> impl Iterator<Item = (usiz
 /// Returns which of `count` [`interleaved_queues`] queues a message group belongs to.
 #[inline]
 pub fn queue_of_message_group(group: &str, count: usize) -> usize {
-    (mix_bits(fnv1a(group.as_bytes())) % count as u64) as usize
+    queue_of_hash(fnv1a(group.as_bytes()), count)
+}
+
+/// [`queue_of_message_group`] for a message group with this [`fnv1a`] hash.
+#[inline]
+pub fn queue_of_hash(hash: u64, count: usize) -> usize {
+    (mix_bits(hash) % count as u64) as usize
 }
 
 /// The owner of a queue that no member may read, because their subscriptions conflict.

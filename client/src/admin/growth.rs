@@ -73,7 +73,7 @@ impl Admin {
                     ends = self.end_offsets(topic, before).await?;
                     obstacle =
                         before.with_growth(factor, ends.clone()).err().map(|it| it.to_string());
-                    let ordering = route.message_group_layout().and(route.ordering_layout.as_ref());
+                    let ordering = route.ordering_layout_in_use();
                     if obstacle.is_none()
                         && ordering.is_some_and(|it| it.grown_with(before).is_none())
                     {

@@ -133,7 +133,7 @@ impl Admin {
 
 /// The ordering layout of a topic, if it has message groups on this broker that can leave it.
 fn layout_to_vacate<'a>(route: &'a TopicRoute, broker: &str) -> Option<&'a TopicLayout> {
-    let layout = route.message_group_layout().and(route.ordering_layout.as_ref())?;
+    let layout = route.ordering_layout_in_use()?;
     let is_occupied = layout.occupied_brokers().any(|(name, _)| **name == *broker);
     (is_occupied && route.layout_queue_count_on(broker) == 0).then_some(layout)
 }

@@ -3,7 +3,7 @@
 use crate::error::{Error, ErrorKind, Result};
 use crate::route::TopicRoute;
 use crate::types::Queue;
-use ringmq_schema::placement::{fnv1a, interleaved_queues, mix_bits};
+use ringmq_schema::placement::{fnv1a, interleaved_queues, queue_of_hash};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -107,7 +107,7 @@ impl MessageGroupTargets {
         let mut hash = fnv1a(group.as_bytes());
         loop {
             // A message group always tries the same queues, so it stays when yet another broker is vacated.
-            match &self.queues[(mix_bits(hash) % self.queues.len() as u64) as usize] {
+            match &self.queues[queue_of_hash(hash, self.queues.len())] {
                 LayoutQueue::Target(index) => return Ok(*index),
                 LayoutQueue::Closed(queue) => return Err(closed_queue_error(route, queue)),
                 LayoutQueue::Vacated => hash = hash.wrapping_add(1),
@@ -303,7 +303,7 @@ mod tests {
     use super::*;
     use crate::route::BrokerRoute;
     use ringmq_schema::layout::TopicLayout;
-    use ringmq_schema::placement::queue_of_message_group;
+    use ringmq_schema::placement::{mix_bits, queue_of_message_group};
 
     fn broker(name: &str) -> BrokerRoute {
         BrokerRoute {

@@ -114,6 +114,13 @@ impl TopicRoute {
         }
     }
 
+    /// The ordering layout before any growth, if [`TopicRoute::message_group_layout`] derives from it.
+    pub(crate) fn ordering_layout_in_use(&self) -> Option<&TopicLayout> {
+        let grown = self.layout.as_ref().filter(|fixed| fixed.has_growths());
+        let ordering = self.ordering_layout.as_ref();
+        ordering.filter(|it| grown.is_none_or(|fixed| it.grown_with(fixed).is_some()))
+    }
+
     /// Number of queues that the layout gives a broker; 0 if the topic is not fixed.
     pub(crate) fn layout_queue_count_on(&self, broker: &str) -> u32 {
         self.layout.as_ref().map_or(0, |layout| layout.queue_count_on(broker))
