@@ -71,9 +71,12 @@ impl TopicLayout {
         })
     }
 
-    /// Whether the ends of the queues of an earlier layout are recorded.
-    pub fn has_ends_of(&self, earlier: &TopicLayout) -> bool {
-        self.growths.iter().any(|it| it.queue_count == earlier.queue_count() && !it.ends.is_empty())
+    /// Whether the last recorded growth has added this queue.
+    pub fn is_from_last_growth(&self, broker: &str, id: u32) -> bool {
+        self.growths.last().is_some_and(|last| {
+            let count = self.queue_count_on(broker);
+            (count / (self.queue_count() / last.queue_count)..count).contains(&id)
+        })
     }
 
     /// The queues with earlier messages of a queue's message groups: for each, its id under the same
@@ -98,7 +101,8 @@ impl TopicLayout {
         })
     }
 
-    fn queue_count(&self) -> u32 {
+    /// The number of queues on all brokers together.
+    pub fn queue_count(&self) -> u32 {
         self.brokers().iter().map(|(_, count)| count).sum()
     }
 

@@ -6,6 +6,7 @@
 use super::Admin;
 use super::fan_out::FanOutRequest;
 use super::fixed::brokers_hosting_queues;
+use super::types::QueueStats;
 use crate::boxed::BoxFuture;
 use crate::error::{Error, ErrorKind, Result};
 use crate::route::TopicRoute;
@@ -15,7 +16,6 @@ use ringmq_schema::layout::TopicLayout;
 use ringmq_schema::moves::{GrowTopic, GrowTopicArgs};
 use ringmq_schema::opcode::Opcode;
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 const GROW: &str = "grow topic";
 
@@ -29,35 +29,61 @@ impl Admin {
     /// none of its queues may be moving, and all servers must be of 0.4.0 or later. With access control,
     /// only an administrator may call this.
     ///
-    /// The brokers record where the queues end, so that a replay keeps its order. If they
-    /// cannot, as before [`Admin::finalize_upgrade`], the topic still grows, and a warning is logged.
+    /// The brokers record where the queues end, so that a replay keeps its order. If they cannot,
+    /// only a topic without messages grows.
     ///
-    /// After an error, repeat the call only if [`TopicRoute::layout`] has not grown.
+    /// The call can be repeated after an error: it is rejected if the queues of the
+    /// last growth have had no message yet. [`Admin::grow_topic_to`] grows such a topic again.
     pub async fn grow_topic(&self, topic: &str, factor: u32) -> Result<()> {
-        if let Some(warning) = self.multiply_queues(topic, factor).await? {
-            tracing::warn!("{warning}");
+        let route = self.route(topic).await.map_err(|error| error.during(GROW))?;
+        if let Some(layout) = route.layout.as_ref().filter(|it| it.has_growths()) {
+            let mut added = self.topic_stats(topic).await?;
+            added.retain(|it| layout.is_from_last_growth(&it.queue.broker, it.queue.id));
+            if !added.is_empty() && added.iter().all(|it| it.max_offset == 0) {
+                let queues = layout.queue_count();
+                let text = format!(
+                    "the topic has already grown to {queues} queues, and the new ones have had no \
+                     message. To grow it again, run `ringmq topic grow {topic} --to {}`",
+                    queues.saturating_mul(factor)
+                );
+                return Err(Error::invalid(GROW, text).on(topic));
+            }
         }
-        Ok(())
+        self.multiply_queues(&route, factor).await
     }
 
-    /// Returns a warning if a replay will not keep the topic's order.
-    pub(crate) fn multiply_queues<'a>(
+    /// Like [`Admin::grow_topic`], but names the number of queues on all brokers together, which must be
+    /// a multiple of the present one. Succeeds if the topic already has that many.
+    pub async fn grow_topic_to(&self, topic: &str, queues: u32) -> Result<()> {
+        let route = self.route(topic).await.map_err(|error| error.during(GROW))?;
+        let present = fixed_layout(&route)?.queue_count();
+        if queues < present || !queues.is_multiple_of(present) {
+            let text = format!("the number of queues must be a multiple of the present {present}");
+            return Err(Error::invalid(GROW, text).on(topic));
+        }
+        if queues == present {
+            Ok(())
+        } else {
+            self.multiply_queues(&route, queues / present).await
+        }
+    }
+
+    fn multiply_queues<'a>(
         &'a self,
-        topic: &'a str,
+        route: &'a TopicRoute,
         factor: u32,
-    ) -> BoxFuture<'a, Result<Option<String>>> {
+    ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
+            let topic = &*route.topic;
             let invalid = |text: &str| Error::invalid(GROW, text).on(topic);
             if factor < 2 {
                 return Err(invalid("the factor must be 2 or more"));
             }
-            let route = self.route(topic).await.map_err(|error| error.during(GROW))?;
-            let text = "the topic is not fixed: use `ringmq topic alter --queues`";
-            let before = route.layout.as_ref().ok_or_else(|| invalid(text))?;
+            let before = fixed_layout(route)?;
             let after = before
                 .with_queues_multiplied(factor)
                 .map_err(|error| invalid(&error.to_string()))?;
-            let hosts = brokers_hosting_queues(&route, None);
+            let hosts = brokers_hosting_queues(route, None);
             let hosts = Vec::from_iter(hosts.iter().map(String::as_str));
             if let Some(offline) = hosts.iter().find(|host| route.master(host).is_none()) {
                 let text = format!("broker {offline} has queues of the topic, and is offline");
@@ -65,23 +91,8 @@ impl Admin {
             }
             self.check_feature(GROW, FEATURE_METADATA).await.map_err(|error| error.on(topic))?;
             self.check_read_only_and_consumed(topic, &hosts).await?;
-            let mut ends = Vec::new();
-            let mut obstacle = None;
-            let has_ends = AtomicBool::new(false);
+            let ends = ends_to_record(route, factor, self.topic_stats(topic).await?)?;
             for opens in [false, true] {
-                if opens {
-                    ends = self.end_offsets(topic, before).await?;
-                    obstacle =
-                        before.with_growth(factor, ends.clone()).err().map(|it| it.to_string());
-                    let ordering = route.ordering_layout_in_use();
-                    if obstacle.is_none()
-                        && ordering.is_some_and(|it| it.grown_with(before).is_none())
-                    {
-                        obstacle =
-                            Some("its queue count had changed before it became fixed".to_owned());
-                    }
-                    ends.retain(|_| obstacle.is_none());
-                }
                 let change = FanOutRequest {
                     opcode: Opcode::GrowTopic,
                     operation: GROW,
@@ -97,36 +108,13 @@ impl Admin {
                 sent.await?;
                 let has_grown = |it: &TopicLayout| it.has_same_queues(&after) || *it > after;
                 let is_shown = |route: &TopicRoute| {
-                    has_ends.store(
-                        route.layout.iter().any(|it| it.has_ends_of(before)),
-                        Ordering::Relaxed,
-                    );
                     has_all_layout_queues(route, &after)
                         && (!opens || route.layout.as_ref().is_some_and(has_grown))
                 };
                 self.wait_until_route_matches(GROW, topic, is_shown).await?;
             }
-            let old = "a server is older than 0.5.0, or `ringmq cluster finalize` has not run";
-            let reason = obstacle.unwrap_or_else(|| old.to_owned());
-            Ok((!has_ends.into_inner()).then(|| {
-                format!(
-                    "a group that reads {topic} from before this growth may get messages out of \
-                     order: {reason}"
-                )
-            }))
+            Ok(())
         })
-    }
-
-    /// The end offsets of the queues of a layout, sorted by broker and id.
-    async fn end_offsets(&self, topic: &str, layout: &TopicLayout) -> Result<Vec<u64>> {
-        let stats = self.topic_stats(topic).await?;
-        let stats = stats.iter().filter(|it| it.queue.id < layout.queue_count_on(&it.queue.broker));
-        let ends = Vec::from_iter(stats.map(|it| it.max_offset));
-        if ends.len() != layout.brokers().iter().map(|(_, count)| *count as usize).sum() {
-            let text = "not all brokers have reported their queues";
-            return Err(Error::new(ErrorKind::Unreachable, GROW, text).on(topic));
-        }
-        Ok(ends)
     }
 
     /// Fails if a new message could overtake one that is not consumed yet. A topic of any type can have
@@ -146,6 +134,14 @@ impl Admin {
         if described.iter().any(|it| it.permission != Permission::Read) {
             return reject("make it read-only first: `ringmq topic alter --permission read`");
         }
+        // Both kinds will be stored in the queue that they were sent to.
+        let delayed = self.pending_messages(Some(topic), 1).await?;
+        if !delayed.messages.is_empty() || delayed.unreadable > 0 {
+            return reject("its delayed messages must be delivered or recalled first");
+        }
+        if self.open_transactions(usize::MAX).await?.iter().any(|it| *it.queue.topic == *topic) {
+            return reject("its open transactions must be committed or rolled back first");
+        }
         let mut masters = self.masters(GROW).await?;
         masters.retain(|it| hosts.contains(&&*it.broker));
         let mut groups = BTreeSet::new();
@@ -163,6 +159,40 @@ impl Admin {
         }
         Ok(())
     }
+}
+
+fn fixed_layout(route: &TopicRoute) -> Result<&TopicLayout> {
+    let text = "the topic is not fixed: use `ringmq topic alter --queues`";
+    route.layout.as_ref().ok_or_else(|| Error::invalid(GROW, text).on(&*route.topic))
+}
+
+/// The end offsets of a topic's queues, sorted by broker and id. If they cannot order a replay, there
+/// must be nothing to replay, and none is recorded.
+fn ends_to_record(route: &TopicRoute, factor: u32, mut stats: Vec<QueueStats>) -> Result<Vec<u64>> {
+    let (topic, layout) = (&*route.topic, fixed_layout(route)?);
+    stats.retain(|it| it.queue.id < layout.queue_count_on(&it.queue.broker));
+    if stats.len() != layout.queue_count() as usize {
+        let text = "not all brokers have reported their queues";
+        return Err(Error::new(ErrorKind::Unreachable, GROW, text).on(topic));
+    }
+    let ends = Vec::from_iter(stats.iter().map(|it| it.max_offset));
+    let obstacle = match layout.with_growth(factor, ends.clone()) {
+        Err(error) => error.to_string(),
+        Ok(_)
+            if route.ordering_layout_in_use().is_some_and(|it| it.grown_with(layout).is_none()) =>
+        {
+            "its queue count had changed before it became fixed".to_owned()
+        }
+        Ok(_) => return Ok(ends),
+    };
+    if stats.iter().all(|it| it.min_offset == it.max_offset) {
+        return Ok(Vec::new());
+    }
+    let text = format!(
+        "a group that replays the stored messages would get them out of order: {obstacle}. Delete \
+         them first with `ringmq topic purge`, or use a new topic. Nothing was changed"
+    );
+    Err(Error::invalid(GROW, text).on(topic))
 }
 
 /// Whether every queue of a layout has been created.

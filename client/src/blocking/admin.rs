@@ -71,6 +71,7 @@ waiting! { Admin {
     fn update_topic(self: &Self, spec: TopicSpec) -> Result<()>;
     fn fix_topic(self: &Self, topic: &str) -> Result<()>;
     fn grow_topic(self: &Self, topic: &str, factor: u32) -> Result<()>;
+    fn grow_topic_to(self: &Self, topic: &str, queues: u32) -> Result<()>;
     fn delete_topic(self: &Self, topic: &str) -> Result<()>;
     fn check_one_cluster(self: &Self) -> Result<()>;
     fn delete_topic_without_trash(self: &Self, topic: &str) -> Result<()>;

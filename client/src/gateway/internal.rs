@@ -228,15 +228,6 @@ pub fn lag_in_topic<'a>(
     Box::pin(admin.lag_in_topic(group, topic, bounds))
 }
 
-/// As [`Admin::grow_topic`](crate::Admin::grow_topic), but returns the warning instead of logging it.
-pub async fn grow_topic(
-    admin: &crate::Admin,
-    topic: &str,
-    factor: u32,
-) -> crate::Result<Option<String>> {
-    admin.multiply_queues(topic, factor).await
-}
-
 /// A route as if no queue had moved, for clients that expect a queue on the broker in its name.
 pub fn by_name(route: &crate::TopicRoute) -> crate::TopicRoute {
     route.without_moves()

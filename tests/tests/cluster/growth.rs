@@ -99,8 +99,11 @@ fn a_topic_of_any_type_grows_only_while_it_is_read_only_and_consumed() {
         cli("topic alter TOPIC --permission read").succeeds();
         cli("topic grow TOPIC --yes").fails_with(1, "group g must consume");
         cli("group reset g -t TOPIC --to last --yes").succeeds();
-        let printed = cli("topic grow TOPIC --yes").exits_with(0).stderr;
-        assert!(!printed.contains("out of order"), "the growth is recorded: {printed}");
+        cli("topic grow TOPIC --yes").succeeds();
+        // Neither form grows the topic again when it is repeated.
+        cli("topic grow TOPIC --yes").fails_with(1, "already grown to 4 queues");
+        cli("topic grow TOPIC --to 4").succeeds();
+        cli("topic grow TOPIC --to 6 --yes").fails_with(1, "a multiple of the present 4");
         cli("topic alter TOPIC --permission read-write").succeeds();
         cluster.run(async |client| {
             let messages = (0..50).map(|n| Message::new(topic, "x").group(n.to_string()));
@@ -109,4 +112,23 @@ fn a_topic_of_any_type_grows_only_while_it_is_read_only_and_consumed() {
             assert_eq!(BTreeSet::from_iter(records.iter().map(|it| it.queue())).len(), 4);
         });
     }
+}
+
+#[test]
+fn a_topic_does_not_grow_while_a_pending_message_or_a_replay_could_be_overtaken() {
+    let cluster = Cluster::builder().broker("a").start();
+    cluster.cli("topic create t --queues 1 --type unspecified").succeeds();
+    cluster.cli("topic alter t --queues 2").succeeds();
+    cluster.cli("topic alter t --fixed").succeeds();
+    cluster.cli("topic produce t --count 3 --group customer").succeeds();
+    let admin = cluster.client().admin();
+    let delayed = || Message::new("t", "x").deliver_after(Duration::from_secs(3600));
+    cluster.run(async |client| send_messages(&client, [delayed()]).await);
+    cluster.cli("topic alter t --permission read").succeeds();
+    cluster.cli("topic grow t --yes").fails_with(1, "its delayed messages");
+    let pending = cluster.block_on(admin.pending_messages(Some("t"), 1)).unwrap();
+    cluster.block_on(admin.recall(&pending.messages[0].handle)).unwrap();
+    cluster.cli("topic grow t --yes").fails_with(1, "changed before it became fixed");
+    cluster.cli("topic purge t --yes").succeeds();
+    cluster.cli("topic grow t --yes").succeeds();
 }

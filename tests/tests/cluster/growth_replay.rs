@@ -1,7 +1,6 @@
 //! promise: growth. A topic keeps its order for consumers that read it from before it grew.
 #![allow(clippy::unwrap_used)] // A panic here fails the test.
 
-use super::data_directories::restart_unfinalized;
 use super::queue_moves::move_queues;
 use ringmq::{
     Client, ConsumeFrom, ErrorKind, Filter, MessageType, PullConsumer, PushConsumer,
@@ -35,10 +34,10 @@ fn two_brokers() -> ClusterBuilder {
     Cluster::builder().brokers(&["a", "b"]).topic_with(topic(1))
 }
 
-/// Doubles the queues as the manual says, and returns what the command has printed.
-fn grow(cluster: &Cluster, queue_count: usize) -> String {
+/// Doubles the queues as the manual says.
+fn grow(cluster: &Cluster, queue_count: usize) {
     cluster.cli("topic alter t --permission read").succeeds();
-    let grown = cluster.cli("topic grow t --yes").exits_with(0);
+    cluster.cli(&format!("topic grow t --to {queue_count} --yes")).succeeds();
     cluster.cli("topic alter t --permission read-write").succeeds();
     cluster.with_client(async |client| {
         let producer = client.producer("shop").build().await.unwrap();
@@ -47,15 +46,13 @@ fn grow(cluster: &Cluster, queue_count: usize) -> String {
         })
         .await;
     });
-    grown.stderr
 }
 
 /// Sends messages before, between and after the growths.
 fn fill_and_grow(cluster: &Cluster, growths: u32) -> NumberedMessages {
     let mut sent = cluster.send_numbered(TOPIC, BATCH);
     for growth in 1..=growths {
-        let printed = grow(cluster, 1 << growth);
-        assert!(!printed.contains("out of order"), "{printed}");
+        grow(cluster, 1 << growth);
         sent.numbers.end = cluster.send_numbered(TOPIC, BATCH).numbers.end;
     }
     cluster.assert_stored(&sent);
@@ -358,8 +355,7 @@ fn a_new_broker_gets_message_groups_by_a_rebalance_and_a_later_growth_keeps_thei
     eventually("b has message groups", || {
         stats().iter().any(|it| &**it.queue.host() == "b" && it.max_offset > 0)
     });
-    let printed = grow(&cluster, 8);
-    assert!(!printed.contains("out of order"), "{printed}");
+    grow(&cluster, 8);
     sent.numbers.end = cluster.send_numbered(TOPIC, BATCH).numbers.end;
     cluster.with_client(async |client| {
         let builder = client.pull_consumer("replay").subscribe(TOPIC, Filter::all());
@@ -388,32 +384,4 @@ fn a_topic_is_created_again_with_a_count_that_it_has_grown_from() {
         assert_eq!(admin.route(TOPIC).await.unwrap().queues().len(), 8);
     });
     cluster.cli("topic alter t --queues 2 --yes").exits_with(1);
-}
-
-#[test]
-fn before_an_upgrade_is_finalized_a_topic_grows_with_a_warning_and_keeps_the_format() {
-    let cluster = Cluster::builder().brokers(&["a", "b"]).start();
-    let unfinalized = cluster.broker("b");
-    restart_unfinalized(unfinalized, Some(9));
-    cluster.wait_until_in_sync("b");
-    let fifo = |name: &str| TopicSpec::new(name).queues(1).message_type(MessageType::Fifo);
-    cluster.create_topic(fifo(TOPIC).on_broker("b"));
-    cluster.send_numbered(TOPIC, BATCH);
-    let printed = grow(&cluster, 2);
-    assert!(printed.contains("out of order") && printed.contains("cluster finalize"), "{printed}");
-
-    // It does not adopt the growth that another broker has recorded.
-    cluster.create_topic(fifo("other").on_broker("a"));
-    cluster.cli("topic alter other --permission read").succeeds();
-    cluster.cli("topic grow other --yes").succeeds();
-    cluster.cli("topic alter other --retention 9d --yes").succeeds();
-    cluster.with_client(async |client| {
-        until("both brokers have the last change", async || {
-            let all = client.admin().describe_topic("other").await.unwrap();
-            all.len() == 2 && all.iter().all(|it| it.retention.is_some())
-        })
-        .await;
-    });
-    let identity = std::fs::read_to_string(unfinalized.directory().join("ringmq.toml")).unwrap();
-    assert!(!identity.starts_with("format = 10"), "{identity}");
 }

@@ -51,6 +51,10 @@ pub enum TopicVerb {
         /// Multiply the number of queues by this
         #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(2..))]
         factor: u32,
+        /// Instead of a factor: the number of queues on all brokers together, a multiple of the
+        /// present one
+        #[arg(long, value_name = "N", conflicts_with = "factor")]
+        to: Option<u32>,
     },
     /// Show which broker has which queues
     Route {

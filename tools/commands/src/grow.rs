@@ -1,7 +1,4 @@
 //! `topic grow`: multiplies the queues of a fixed topic.
-//!
-//! Invariant: the confirmation prompt names both numbers of queues, because each run multiplies
-//! them again.
 
 use ringmq::Admin;
 use ringmq_args::GlobalOptions;
@@ -12,22 +9,24 @@ use ringmq_terminal::output::{self, OutputFormat};
 pub(super) async fn run(
     topic: &str,
     factor: u32,
+    to: Option<u32>,
     admin: &Admin,
     global: &GlobalOptions,
 ) -> Result<(), CommandError> {
     let route = admin.route(topic).await?;
     let before: u64 = route.layout().into_iter().flatten().map(|(_, n)| u64::from(*n)).sum();
-    let queues = before.saturating_mul(factor.into());
+    let queues = to.map_or(before.saturating_mul(factor.into()), u64::from);
     // The client rejects a topic without a layout.
-    if before > 0 {
+    if before > 0 && queues > before {
         let effect = format!(
             "permanently gives {topic} {queues} queues instead of {before}, and sends message \
              groups to other queues"
         );
         confirm::require_confirmation(&effect, global.yes)?;
     }
-    if let Some(warning) = ringmq::gateway::grow_topic(admin, topic, factor).await? {
-        eprintln!("warning: {warning}");
+    match to {
+        Some(queues) => admin.grow_topic_to(topic, queues).await?,
+        None => admin.grow_topic(topic, factor).await?,
     }
     if global.output == OutputFormat::Json {
         return output::json("grown", &serde_json::json!({ "topic": topic, "queues": queues }));

@@ -22,8 +22,8 @@ pub(super) async fn run(verb: &TopicVerb, global: &GlobalOptions) -> Result<(), 
     match verb {
         TopicVerb::Create(args) => create(args, &admin().await?, global).await,
         TopicVerb::Alter(args) => alter(args, &admin().await?, global).await,
-        TopicVerb::Grow { topic, factor } => {
-            grow::run(topic, *factor, &admin().await?, global).await
+        TopicVerb::Grow { topic, factor, to } => {
+            grow::run(topic, *factor, *to, &admin().await?, global).await
         }
         TopicVerb::Ls { prefix, all } => ls(prefix, *all, &admin().await?, global).await,
         TopicVerb::Describe { topic } => describe_with_queues(topic, &admin().await?, global).await,
