@@ -33,6 +33,15 @@ pub fn hidden_queues_warning(present: &[TopicDescription], read_queues: u32) -> 
     Some(format!("hides the messages in the last queues of {name}"))
 }
 
+/// The effect of fewer queues, if message groups are hashed to those that are removed.
+pub fn removed_queues_warning(present: &[TopicDescription], queues: u32) -> Option<String> {
+    let is_affected = |on: &&TopicDescription| {
+        on.message_group_queues.is_some_and(|hashed| queues < hashed.min(on.write_queues))
+    };
+    let name = &present.iter().find(is_affected)?.name;
+    Some(format!("makes the sends of some message groups of {name} fail, until the queues return"))
+}
+
 /// The effect of a new retention time, if it may be shorter. Zero means the broker's setting.
 pub async fn retention_cut_warning(
     admin: &Admin,

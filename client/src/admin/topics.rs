@@ -600,6 +600,8 @@ fn read_topic(topic: &wire::Topic<'_>, broker: &str) -> TopicDescription {
         .ok()
         .filter(|it| it.created_queue_count(broker).is_some());
     let hosted = places.map(|it| it.hosted_queues(&broker.into(), 0).count() as u32);
+    let ordering = topic.ordering_layout().filter(|_| topic.layout().is_none());
+    let ordering = ordering.and_then(|bytes| TopicLayout::from_bytes(bytes.bytes()).ok());
     TopicDescription {
         name: topic.name().to_owned(),
         broker: broker.to_owned(),
@@ -614,6 +616,8 @@ fn read_topic(topic: &wire::Topic<'_>, broker: &str) -> TopicDescription {
         flush: Flush::from_code(topic.flush()),
         latest_per_key: topic.latest_per_key(),
         fixed: topic.layout().is_some(),
+        message_group_queues: ordering
+            .map(|it| if it.is_vacated(broker) { 0 } else { it.queue_count_on(broker) }),
         max_send_rate: topic.max_send_rate(),
         max_consume_rate: topic.max_consume_rate(),
     }

@@ -41,6 +41,9 @@ pub struct TopicDescription {
     pub latest_per_key: bool,
     /// Message groups and keys keep their queues. See [`Admin::fix_topic`](super::Admin::fix_topic).
     pub fixed: bool,
+    /// Number of this broker's queues over which the message groups of a topic that is not fixed are
+    /// hashed. `None`: the topic is fixed, or its message groups follow the queues that accept messages.
+    pub message_group_queues: Option<u32>,
     /// See [`TopicSpec::max_send_rate`](crate::TopicSpec::max_send_rate). `None`: no limit.
     pub max_send_rate: Option<u32>,
     /// See [`TopicSpec::max_consume_rate`](crate::TopicSpec::max_consume_rate). `None`: no limit.

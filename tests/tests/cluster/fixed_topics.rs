@@ -127,6 +127,7 @@ fn a_drain_and_a_restart_move_no_message_group() {
         assert_eq!(send_round_to_fixed_topics(&running, 1).await, before);
         (before, plain)
     });
+    assert_eq!(doctor_findings(&cluster, "its message groups fail in plain"), ["b"]);
     cluster.broker("b").stop();
     let on_b = before[0].iter().position(|queue| is_on(queue.as_ref(), "b")).unwrap();
     wait_for_offline_brokers(&cluster, 1);
@@ -229,7 +230,9 @@ async fn consume_in_order(client: &Client, last: u8) {
 fn no_message_group_moves_when_a_topic_gets_fewer_or_more_queues() {
     let cluster = start_cluster();
     let before = current_placement(&cluster, "plain");
-    cluster.cli("topic alter plain --queues 1").succeeds();
+    cluster.cli("topic alter plain --queues 1").fails_with(2, "message groups of plain fail");
+    cluster.cli("topic alter plain --queues 1 --yes").succeeds();
+    assert_eq!(doctor_findings(&cluster, "queue count was lowered"), ["plain"]);
     let removed = before.iter().flatten().position(|queue| queue.id > 0).unwrap();
     cluster.run(async |client| {
         wait_for_remedy(&client, &before, removed, "topic alter plain --queues 4").await

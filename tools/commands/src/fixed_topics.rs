@@ -21,6 +21,10 @@ pub(crate) struct OrderedTopicSurvey {
     /// resolve conflicting layouts when they sync, so these messages are the only sign of a
     /// conflict.
     pub(crate) brokers_outside_layout: BTreeMap<String, Vec<String>>,
+    /// Brokers, each with the topics that are not fixed and have message groups on it.
+    pub(crate) hashed_topics_by_broker: BTreeMap<String, Vec<String>>,
+    /// Topics whose queue count was lowered, each with the count that its message groups need.
+    pub(crate) needed_queues_by_topic: BTreeMap<String, u32>,
     /// The routes of all fixed topics.
     fixed_topic_routes: Vec<TopicRoute>,
 }
@@ -34,6 +38,13 @@ impl OrderedTopicSurvey {
         let mut survey = OrderedTopicSurvey::default();
         let mut fixed = BTreeSet::new();
         for topic in lists.into_iter().flatten().flatten() {
+            if let Some(hashed @ 1..) = topic.message_group_queues {
+                let on_broker = survey.hashed_topics_by_broker.entry(topic.broker.clone());
+                on_broker.or_default().push(topic.name.clone());
+                if topic.write_queues < hashed {
+                    survey.needed_queues_by_topic.insert(topic.name.clone(), hashed);
+                }
+            }
             if topic.fixed {
                 fixed.insert(topic.name);
             } else if is_fifo_or_compacted(&topic) {

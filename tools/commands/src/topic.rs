@@ -148,13 +148,14 @@ async fn change_settings(
         ));
     }
     present.retain(|d| requested.is_empty() || requested.contains(&d.broker));
-    let TopicSettingsArgs { retention, retention_bytes, read_queues, .. } = args.settings;
+    let TopicSettingsArgs { retention, retention_bytes, queues, read_queues, .. } = args.settings;
     let mut effects = Vec::new();
     // With --yes, there is no reason to query the brokers' settings.
     if let Some(retention) = retention.filter(|_| !global.yes) {
         effects.extend(risks::retention_cut_warning(admin, &present, retention).await);
     }
     effects.extend(retention_bytes.and_then(|it| risks::retention_size_warning(&present, it)));
+    effects.extend(queues.and_then(|it| risks::removed_queues_warning(&present, it)));
     effects.extend(read_queues.and_then(|it| risks::hidden_queues_warning(&present, it)));
     if !effects.is_empty() {
         confirm::require_confirmation(&effects.join("; it "), global.yes)?;
@@ -162,13 +163,6 @@ async fn change_settings(
     let readable = present.iter().map(|d| d.read_queues).max().unwrap_or(0);
     let spec = with_settings(TopicSpec::new(args.topic.as_str()), &args.settings, readable);
     admin.update_topic(spec).await?;
-    let is_lowered = |queues| present.iter().any(|d| !d.fixed && queues < d.write_queues);
-    if !global.quiet && args.settings.queues.is_some_and(is_lowered) {
-        eprintln!(
-            "warning: if the removed queues have message groups, their sends fail until you raise \
-             --queues again"
-        );
-    }
     Ok(())
 }
 

@@ -100,8 +100,7 @@ async fn collect_findings(
     let mut findings = name_servers?;
     findings.extend(rules::check_cluster(&cluster));
     findings.extend(rules::check_idle_capacity(&cluster.health));
-    let is_upgrading = findings.iter().any(|finding| finding.kind == FindingKind::Versions);
-    findings.extend(topics::ordered_topic_findings(&ordered, is_upgrading));
+    findings.extend(topics::ordered_topic_findings(&ordered, &findings));
     findings.extend(survivors);
     findings.extend(unready.findings());
     findings.extend(gateways);

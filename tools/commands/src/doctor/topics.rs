@@ -6,12 +6,33 @@ use ringmq_inspect::text::{format_names, shell_quote};
 
 use super::super::fixed_topics::{self, OrderedTopicSurvey};
 
-/// No topic can be fixed while the cluster `is_upgrading`.
+/// `known` has the findings on brokers.
 pub(super) fn ordered_topic_findings(
     survey: &OrderedTopicSurvey,
-    is_upgrading: bool,
+    known: &[Finding],
 ) -> Vec<Finding> {
+    // No topic can be fixed during an upgrade.
+    let is_upgrading = known.iter().any(|finding| finding.kind == FindingKind::Versions);
     let mut found = Vec::new();
+    // These two are notes, because nobody knows whether a topic's producers use message groups.
+    for (topic, queues) in &survey.needed_queues_by_topic {
+        let text = "its queue count was lowered: sends of the removed queues' message groups fail";
+        let advice = format!("`ringmq topic alter {} --queues {queues}`", shell_quote(topic));
+        found.push(Finding::new(FindingKind::TopicOrder, Note, topic, text, advice));
+    }
+    for (broker, topics) in &survey.hashed_topics_by_broker {
+        if known.iter().any(|it| it.kind == FindingKind::Drained && it.subject == *broker) {
+            let text = format!(
+                "it is drained, so sends of its message groups fail in {}",
+                format_names(topics)
+            );
+            let advice = format!(
+                "`ringmq cluster undrain {0}`, or `ringmq cluster retire {0}`",
+                shell_quote(broker)
+            );
+            found.push(Finding::new(FindingKind::TopicOrder, Note, broker, text, advice));
+        }
+    }
     for (broker, topics) in &survey.topics_by_missing_broker {
         let text = format!(
             "no name server knows this broker, and sends to its queues of fixed topics fail: {}",

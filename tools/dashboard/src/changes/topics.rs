@@ -139,8 +139,7 @@ pub(super) async fn alter(
     )
     .field(
         FormField::text("queues", "Queues on each broker", current.write_queues.to_string()).hint(
-            "If the number changes, messages of a message group may move to another queue and be \
-         consumed out of order",
+            "Added queues get no message groups. Sends of the message groups of removed queues fail",
         ),
     )
     .field(FormField::choice("type", "Messages", current.message_type.to_string(), &MESSAGE_TYPES))
