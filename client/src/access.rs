@@ -306,9 +306,10 @@ impl UserSpec {
     }
 
     /// The password. It does not leave this process: brokers get keys that are derived from it. A
-    /// user who is changed keeps the password if this is left out.
+    /// user who is changed keeps the password if this is left out. A byte order mark at its
+    /// beginning is ignored.
     pub fn password(mut self, password: impl Into<String>) -> UserSpec {
-        self.password = Some(password.into());
+        self.password = Some(password.into().trim_start_matches(BOM).to_owned());
         self
     }
 
@@ -434,19 +435,13 @@ pub(crate) fn credentials_from_env() -> Result<Option<Credentials>> {
             return Err(invalid_variable(USER_VAR, reason));
         }
     };
-    Ok(Some(bom_tolerant_credentials(user.into(), &password)))
+    Ok(Some(login_credentials(user.into(), &password)))
 }
 
-/// A password that begins with a byte order mark is tried with and without it: release 0.2.0 made
-/// the mark of a file a part of a new password, and later ones do not.
-pub(crate) fn bom_tolerant_credentials(user: Arc<str>, password: &str) -> Credentials {
-    // The cluster key also encrypts access keys, so it must be exactly that of the servers.
-    let is_user = *user != *rules::SERVER_USER;
-    let credentials = Credentials::new(user, password);
-    if let Some(unmarked) = password.strip_prefix(BOM).filter(|_| is_user) {
-        credentials.add_next_password(unmarked);
-    }
-    credentials
+/// Ignores the byte order mark that a password has from its file. A cluster key keeps it.
+pub(crate) fn login_credentials(user: Arc<str>, password: &str) -> Credentials {
+    let is_cluster_key = *user == *rules::SERVER_USER;
+    Credentials::new(user, if is_cluster_key { password } else { password.trim_start_matches(BOM) })
 }
 
 fn invalid_variable(name: &str, reason: impl Into<String>) -> Error {
@@ -459,5 +454,17 @@ fn env_var(name: &str) -> Result<Option<String>> {
         Ok(text) => Ok(Some(text).filter(|text| !text.is_empty())),
         Err(VarError::NotPresent) => Ok(None),
         Err(VarError::NotUnicode(_)) => Err(invalid_variable(name, "its value is not text")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_cluster_key_keeps_its_byte_order_mark() {
+        let login = |user: &str| login_credentials(user.into(), "\u{feff}secret");
+        assert_eq!(login("ann"), Credentials::new("ann", "secret"));
+        assert_eq!(login(rules::SERVER_USER), Credentials::for_server("\u{feff}secret"));
     }
 }

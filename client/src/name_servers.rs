@@ -5,10 +5,9 @@
 
 use crate::error::{Error, ErrorKind, Result};
 use ringmq_addresses::{DiscoveryEndpoint, EndpointPoller, is_address, is_url, split};
-use ringmq_text::DecodedText;
 use std::env::{self, VarError};
 use std::fmt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -113,7 +112,7 @@ fn config_path() -> Option<PathBuf> {
 fn read_config_file() -> Result<Option<NameServers>> {
     let Some(path) = config_path() else { return Ok(None) };
     let source = path.display().to_string();
-    let text = match read_toml(&path) {
+    let text = match ringmq_text::read(&path) {
         Ok(text) => text,
         Err(cause) if cause.kind() == std::io::ErrorKind::NotFound => return Ok(None),
         Err(cause) => {
@@ -124,11 +123,6 @@ fn read_config_file() -> Result<Option<NameServers>> {
     let addresses = parse_config(&text)
         .map_err(|reason| Error::new(ErrorKind::Invalid, "read", reason).on(source.as_str()))?;
     Ok(addresses.map(|addresses| NameServers { addresses, source }))
-}
-
-/// Reads a client's file. Its comments may have any encoding.
-fn read_toml(path: &Path) -> std::io::Result<String> {
-    Ok(DecodedText::read(path)?.lossy_if_harmless(|text| text.parse::<toml::Table>().ok())?)
 }
 
 /// Returns the addresses in the text of a client's file, if it has some.
@@ -157,6 +151,7 @@ fn parse_config(text: &str) -> Result<Option<String>, String> {
     if addresses.trim().is_empty() {
         return Err(format!("{CONFIG_KEY} names no server; remove the line, or write host:port"));
     }
+    ringmq_text::check_value(&addresses)?;
     Ok(Some(addresses))
 }
 

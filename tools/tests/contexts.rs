@@ -139,4 +139,6 @@ fn contexts_survive_editors_and_concurrent_changes() {
         fs::write(home.contexts_file(), bytes).unwrap();
         assert_eq!(home.cli("context ls").succeeds(), listed);
     }
+    fs::write(home.contexts_file(), [text.as_bytes(), b"user = 'caf\xe9'"].concat()).unwrap();
+    home.cli("context ls").fails_with(1, "not valid UTF-8");
 }

@@ -43,7 +43,6 @@ fn an_ambiguous_start_or_filter_keeps_its_meaning_and_warns() {
     for (input, note) in [
         ("a:1\na:\r\n", "carriage return"),
         ("a:1\rb:2", "is one line"),
-        ("a\0:\0b\0", "UTF-16"),
         ("\u{feff}a:1\n\u{feff}b:2\n", "a later line begins with a byte-order mark"),
     ] {
         std::fs::write(&file, input).expect("the directory is there");

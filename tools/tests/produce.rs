@@ -196,8 +196,8 @@ fn a_rejected_line_and_all_after_it_are_kept_byte_for_byte() {
         assert!(std::fs::read(file).unwrap() == rejected, "case {number}");
     }
     assert_eq!(cluster.cli("topic consume t").succeeds(), "a\n");
-    let text = cluster.cli("topic produce t").stdin(b"a\0:\0\n\0").exits_with(0).stderr;
-    assert!(text.contains("looks like UTF-16"), "{text}");
+    // This text does not begin with ASCII.
+    cluster.cli("topic produce t").stdin(b"\xfe\xff\x4e\x2d").fails_with(1, "UTF-16");
 }
 
 /// Sends to `t`, and keeps what is not stored in the cluster's file `failed`.

@@ -4,7 +4,6 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::Context as _;
-use ringmq_text::DecodedText;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -27,6 +26,6 @@ pub fn read_json<T: DeserializeOwned>(path: &Path) -> anyhow::Result<T> {
 
 /// Reads the text of a file, which an editor may have saved.
 pub fn read_text(path: &Path) -> anyhow::Result<String> {
-    let text = DecodedText::read(path).and_then(|text| Ok(text.strict()?));
+    let text = fs::read(path).and_then(|bytes| ringmq_text::decode_strict(&bytes));
     text.with_context(|| format!("reading {}", path.display()))
 }

@@ -19,7 +19,6 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use ringmq_text::DecodedText;
 use serde::de::IgnoredAny;
 
 pub use error::InvalidWorkload;
@@ -37,10 +36,9 @@ impl WorkloadFile {
     ) -> Result<(WorkloadFile, BodyFillers), InvalidWorkload> {
         let named =
             |error: &dyn fmt::Display| InvalidWorkload(format!("{}: {error}", path.display()));
-        let text = DecodedText::read(path).map_err(|error| named(&error))?;
-        let text = text.lossy_if_harmless(|text| WorkloadFile::parse(text).ok());
-        let text = text.map_err(|error| named(&error))?;
+        let text = ringmq_text::read(path).map_err(|error| named(&error))?;
         let workload = WorkloadFile::parse(&text).map_err(|error| named(&error))?;
+        ringmq_text::check_value(&workload.name).map_err(|error| named(&error))?;
         check::check_size(&workload, limits).map_err(|error| named(&error))?;
         let fillers = workload.body_fillers(path).map_err(|error| named(&error))?;
         Ok((workload, fillers))

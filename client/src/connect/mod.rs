@@ -3,7 +3,7 @@
 mod registering;
 mod trace_reporter;
 
-use crate::access::{bom_tolerant_credentials, credentials_from_env};
+use crate::access::{credentials_from_env, login_credentials};
 use crate::boxed::BoxFuture;
 use crate::client::{Client, ClientInner};
 use crate::connection::PingInterval;
@@ -96,8 +96,8 @@ impl ClientBuilder {
     }
 
     /// Name and password of the user as which this client connects. Servers get no password: each
-    /// side proves to the other that it knows the user. A password that begins with a byte order
-    /// mark, as a file may, is tried with and without it.
+    /// side proves to the other that it knows the user. A byte order mark at the beginning of
+    /// the password, as a file may have, is ignored.
     ///
     /// Default: `RINGMQ_USER` in the environment, with the password in the file `RINGMQ_PASSWORD_FILE`
     /// or in `RINGMQ_PASSWORD`.
@@ -106,7 +106,7 @@ impl ClientBuilder {
         user: impl Into<Arc<str>>,
         password: impl Into<Arc<str>>,
     ) -> ClientBuilder {
-        self.credentials = Some(bom_tolerant_credentials(user.into(), &password.into()));
+        self.credentials = Some(login_credentials(user.into(), &password.into()));
         self
     }
 

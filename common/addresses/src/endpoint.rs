@@ -10,7 +10,6 @@ use hyper::client::conn::http1;
 use hyper::header::{ACCEPT, CONNECTION, HOST, LOCATION, USER_AGENT};
 use hyper::{Request, Response, StatusCode, Uri};
 use hyper_util::rt::TokioIo;
-use ringmq_text::DecodedText;
 use std::fmt;
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -57,9 +56,8 @@ impl DiscoveryEndpoint {
         let response =
             response.map_err(|_| format!("no complete response within {:?}", self.timeout))??;
         // The response is often a file that somebody edits.
-        let text =
-            DecodedText::decode(&response).map_err(|error| format!("in the response, {error}"))?;
-        parse_addresses(&text.lossy())
+        let text = ringmq_text::decode(&response);
+        parse_addresses(&text.map_err(|error| format!("in the response, {error}"))?)
     }
 
     async fn http_get(&self) -> Result<Vec<u8>, String> {

@@ -1,7 +1,7 @@
 //! The cluster key: a secret by which the servers of a cluster authenticate each other.
 //!
-//! Invariant: a UTF-8 byte order mark is a part of the key, as in release 0.2.0. Without it, an
-//! upgraded server would have another key than its cluster, and could not decrypt access keys.
+//! Invariant: a UTF-8 byte order mark is a part of the key. Without it, a server could not decrypt
+//! the access keys that were stored with this key.
 
 use ringmq_text::{BOM, secret};
 use std::fs::OpenOptions;

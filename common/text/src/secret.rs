@@ -1,11 +1,9 @@
 //! Passwords and keys in files.
 //!
-//! Invariant: a UTF-8 file gives the secret that it gave in release 0.2.0, because stored password
-//! hashes and the other servers of a cluster depend on it. So a UTF-8 [`BOM`] stays its first
-//! character, and callers decide what it means.
+//! Invariant: a UTF-8 file is not changed, so its [`BOM`](crate::BOM) stays the first character. The
+//! BOM is a part of a cluster key, which encrypts stored access keys, and of no other secret.
 
-use crate::decode::{DecodedChars, decode, ends_with_line_feed};
-use crate::{BOM, TextDecodeError};
+use crate::UNKNOWN_ENCODING;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
 use std::path::Path;
@@ -14,20 +12,15 @@ use std::path::Path;
 pub const PASSWORD_BYTES_MAX: u64 = 4096;
 
 /// Decodes a secret. Its line ends stay as they are.
-pub fn decode_exact(bytes: &[u8]) -> Result<String, TextDecodeError> {
-    let DecodedChars { characters, has_utf8_bom } = decode(bytes)?;
-    let mut secret = String::from_iter(has_utf8_bom.then_some(BOM));
-    for character in characters {
-        match character {
-            Some(character) => secret.push(character),
-            None => {
-                return Err(TextDecodeError::UnknownEncodingInLine(
-                    1 + secret.matches('\n').count(),
-                ));
-            }
-        }
-    }
-    Ok(secret)
+pub fn decode_exact(bytes: &[u8]) -> io::Result<String> {
+    let secret = match bytes {
+        // The BOM of UTF-32.
+        [0xff, 0xfe, 0, 0, ..] => None,
+        [0xff, 0xfe, rest @ ..] => String::from_utf16le(rest).ok(),
+        [0xfe, 0xff, rest @ ..] => String::from_utf16be(rest).ok(),
+        _ => String::from_utf8(bytes.to_vec()).ok(),
+    };
+    secret.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, UNKNOWN_ENCODING))
 }
 
 /// Reads the password in the first line of a file.
@@ -40,7 +33,13 @@ pub fn read_password(source: impl BufRead) -> io::Result<String> {
     let mut line = Vec::new();
     for byte in io::Read::bytes(source.take(PASSWORD_BYTES_MAX)) {
         line.push(byte?);
-        if ends_with_line_feed(&line) {
+        // In UTF-16, the byte 10 can also be half of another character.
+        let is_complete = match line[..] {
+            [0xff, 0xfe, ..] => line.len().is_multiple_of(2) && line.ends_with(b"\n\0"),
+            [0xfe, 0xff, ..] => line.len().is_multiple_of(2) && line.ends_with(b"\0\n"),
+            _ => line.ends_with(b"\n"),
+        };
+        if is_complete {
             break;
         }
     }

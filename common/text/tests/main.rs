@@ -2,14 +2,10 @@
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq_test_support::random::SeededRng;
-use ringmq_text::{DecodedText, TextDecodeError, secret};
+use ringmq_text::{check_value, decode, decode_strict, secret};
 
 fn utf16(text: &str, unit: fn(u16) -> [u8; 2]) -> Vec<u8> {
     format!("\u{feff}{text}").encode_utf16().flat_map(unit).collect()
-}
-
-fn strict(bytes: &[u8]) -> Result<String, TextDecodeError> {
-    DecodedText::decode(bytes)?.strict()
 }
 
 #[test]
@@ -26,7 +22,8 @@ fn every_encoding_and_line_end_gives_the_same_text() {
             let marked = format!("\u{feff}{saved}").into_bytes();
             let wide = [utf16(&saved, u16::to_le_bytes), utf16(&saved, u16::to_be_bytes)];
             for bytes in [saved.as_bytes(), &marked, &wide[0], &wide[1]] {
-                assert_eq!(strict(bytes).as_ref(), Ok(&text), "{bytes:?}");
+                assert_eq!(decode(bytes).unwrap(), text, "{bytes:?}");
+                assert_eq!(decode_strict(bytes).unwrap(), text, "{bytes:?}");
             }
             for bytes in [saved.as_bytes(), &wide[0], &wide[1]].into_iter().filter(|_| end != "\r")
             {
@@ -45,34 +42,25 @@ fn any_bytes_are_decoded_or_rejected() {
         let length = random.below(12);
         let bytes: Vec<u8> = (0..length).map(|_| *random.pick(&alphabet)).collect();
         if let Ok(utf8) = str::from_utf8(&bytes) {
-            assert_eq!(secret::decode_exact(&bytes).as_deref(), Ok(utf8));
+            assert_eq!(secret::decode_exact(&bytes).unwrap(), utf8);
         }
-        let Ok(text) = DecodedText::decode(&bytes) else { continue };
-        assert_eq!(text.clone().lossy_if_harmless(str::to_owned), text.clone().strict());
-        assert!(!text.lossy().contains(['\r', '\0']), "{bytes:?}");
+        let Ok(text) = decode(&bytes) else { continue };
+        assert!(!text.contains(['\r', '\0']), "{bytes:?}");
+        assert_eq!(check_value(&text).is_ok(), decode_strict(&bytes).is_ok(), "{bytes:?}");
     }
 }
 
 #[test]
-fn another_encoding_is_rejected_only_where_it_changes_a_value() {
-    let values = |text: &str| -> Vec<String> {
-        text.lines().map(|line| line.split('#').next().unwrap().to_owned()).collect()
-    };
-    let read = |bytes: &[u8]| DecodedText::decode(bytes).unwrap().lossy_if_harmless(values);
-    assert_eq!(read(b"# \xe4\r\na=1 # \xe4\r\n").unwrap(), "# \u{fffd}\na=1 # \u{fffd}\n");
-    assert_eq!(
-        read(b"# \xe4\r\na=1 # \xe4\r\nb=\xe4\nc=\xe4 # \xe4"),
-        Err(TextDecodeError::UnknownEncodingInLine(3))
-    );
-}
-
-#[test]
-fn invalid_text_is_rejected_with_its_line_number() {
-    assert_eq!(strict(b"a\0=\0"), Err(TextDecodeError::NulInLine(1)));
-    assert_eq!(strict(b"a\rb\r\n\xff"), Err(TextDecodeError::UnknownEncodingInLine(3)));
-    assert_eq!(strict(b"\xff\xfe\0\0a\0\0\0"), Err(TextDecodeError::Utf32));
-    assert_eq!(strict(b"\xff\xfea\0\n\0b"), Err(TextDecodeError::UnknownEncodingInLine(2)));
-    assert_eq!(strict("\u{feff}a\n\u{feff}b".as_bytes()).unwrap(), "a\nb");
+fn another_encoding_is_marked_and_a_file_with_nuls_is_rejected() {
+    assert_eq!(decode(b"# \xe4\r\na=1\r\n").unwrap(), "# \u{fffd}\na=1\n");
+    assert_eq!(decode(b"\xff\xfea\0\n\0b").unwrap(), "a\n\u{fffd}");
+    assert_eq!(decode("\u{feff}a\n\u{feff}b".as_bytes()).unwrap(), "a\nb");
+    let utf32 = b"\xff\xfe\0\0a\0\0\0";
+    for (bytes, line) in [(&b"a\0=\0"[..], 1), (b"a\rb\r\n\0", 3), (utf32, 1)] {
+        let error = decode(bytes).unwrap_err().to_string();
+        assert!(error.starts_with(&format!("line {line} has a NUL")), "{error}");
+    }
+    assert!(secret::decode_exact(utf32).is_err());
 }
 
 #[test]

@@ -14,7 +14,7 @@ fn utf16(text: &str) -> Vec<u8> {
 }
 
 #[test]
-fn a_new_password_has_no_byte_order_mark_and_an_old_one_keeps_working() {
+fn a_byte_order_mark_is_no_part_of_a_password() {
     let cluster = secured_cluster(&["a"]);
     let broker = cluster.broker("a");
     let path = cluster.directory().join("saved");
@@ -30,33 +30,31 @@ fn a_new_password_has_no_byte_order_mark_and_an_old_one_keeps_working() {
     let with_bom = "\u{feff}sécret\r\n";
     for (user, saved) in [("wide", utf16("sécret\r\n")), ("marked", with_bom.into())] {
         std::fs::write(&path, saved).unwrap();
-        let notes = create(user).exits_with(0).stderr;
-        assert_eq!(notes.contains("byte order mark"), user == "marked", "{notes}");
+        create(user).succeeds();
         assert_eq!(log_in_when_ready(broker.address(), user, "sécret").1, Status::Ok);
         logs_in(user);
     }
 
-    // Release 0.2.0 kept the byte order mark of the same file in the password.
+    // An application that reads the same file itself.
     cluster.block_on(async {
         let admin = cluster.connect_as("root").await.unwrap().admin();
-        admin.create_user(UserSpec::new("old").password(with_bom.trim_end())).await.unwrap();
+        admin.create_user(UserSpec::new("ann").password(with_bom.trim_end())).await.unwrap();
     });
-    logs_in("old");
+    logs_in("ann");
 
     std::fs::write(&path, "\u{feff}Ann1234567\r\nsecret-of-the-key\r\n").unwrap();
-    cluster.cli("user key create old --from-file").arg(file).succeeds();
-    assert!(cluster.cli("user key ls old -o json").succeeds().contains("\"Ann1234567\""));
+    cluster.cli("user key create ann --from-file").arg(file).succeeds();
+    assert!(cluster.cli("user key ls ann -o json").succeeds().contains("\"Ann1234567\""));
 
-    for (saved, reason) in [(&b"s\xe9cret\n"[..], "not valid UTF-8"), (b"s\0e\0c\0\n\0", "UTF-16")]
-    {
+    for saved in [&b"s\xe9cret\n"[..], b"s\0e\0c\0\n\0", "s\u{fffd}cret\n".as_bytes()] {
         std::fs::write(&path, saved).unwrap();
         let error = create("never").exits_with(1).stderr;
-        assert!(error.contains(reason) && error.contains(file), "{error}");
+        assert!(error.contains("not valid UTF-8") && error.contains(file), "{error}");
     }
 }
 
 #[test]
-fn a_cluster_key_is_the_one_that_earlier_releases_read() {
+fn a_cluster_key_keeps_its_utf_8_byte_order_mark() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("key");
     let key = "0123456789abcdef0123456789abcdef";

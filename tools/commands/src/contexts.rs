@@ -59,16 +59,20 @@ impl ContextsFile {
                           which password_file names";
             CommandError::new(format!("cannot read {}: {reason}", path.display()), advice)
         };
-        let text = match ringmq_service::settings::read_config_file(&path) {
+        let text = match ringmq_text::read(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
             read => read.map_err(|error| read_error(error.to_string()))?,
         };
-        toml::from_str(&text).map_err(|error| {
+        let file: ContextsFile = toml::from_str(&text).map_err(|error| {
             // The error's own text quotes the line, which may have a password.
             let before = text.bytes().take(error.span().map_or(0, |span| span.start));
             let line = before.filter(|byte| *byte == b'\n').count() + 1;
             read_error(format!("line {line}: {}", error.message()))
-        })
+        })?;
+        // Without its comments, which may have any encoding.
+        let values = toml::to_string(&file).map_err(|error| read_error(error.to_string()))?;
+        ringmq_text::check_value(&values).map_err(read_error)?;
+        Ok(file)
     }
 
     /// Keeps other commands from changing the file until the result is dropped. The lock is on its

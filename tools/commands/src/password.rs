@@ -1,6 +1,7 @@
 //! Passwords: from files, from the environment, or typed at a terminal. Never from the command line,
 //! which other users of the host can read.
 
+use std::fmt::Display;
 use std::fs::File;
 use std::io::{self, IsTerminal as _, Read as _};
 use std::path::{Path, PathBuf};
@@ -9,7 +10,6 @@ use ringmq::access::AccessKey;
 use ringmq_args::GlobalOptions;
 use ringmq_terminal::failure::CommandError;
 use ringmq_text::secret::{self, PASSWORD_BYTES_MAX};
-use ringmq_text::{BOM, DecodedText, TextDecodeError};
 
 /// Whether a path names stdin. Opening it again would read a redirected file from its beginning, so
 /// that a password in its first line would also be read as input.
@@ -76,7 +76,7 @@ pub fn read_access_key(file: &Path) -> Result<AccessKey, CommandError> {
         File::open(file).and_then(|file| file.take(PASSWORD_BYTES_MAX).read_to_end(&mut bytes))
     };
     let advice = "the file has the access key in its first line, and the secret in its second";
-    let text = read.and_then(|_| Ok(DecodedText::decode(&bytes)?.strict()?)).map_err(|error| {
+    let text = read.and_then(|_| ringmq_text::decode_strict(&bytes)).map_err(|error| {
         CommandError::new(format!("cannot read {}: {error}", file.display()), advice)
     })?;
     let mut lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
@@ -86,20 +86,12 @@ pub fn read_access_key(file: &Path) -> Result<AccessKey, CommandError> {
     }
 }
 
-/// Reads a new password from a file's first line, without a byte-order mark, which nobody could
+/// Reads a new password from a file's first line, without a byte order mark, which nobody could
 /// type.
 fn read_new_password(file: &Path) -> Result<String, CommandError> {
     let password = read_password(file)?;
-    if password.contains('\0') {
-        return Err(read_error(file, &TextDecodeError::NulInLine(1).into()));
-    }
-    let Some(unmarked) = password.strip_prefix(BOM) else { return Ok(password) };
-    eprintln!(
-        "warning: {} begins with a byte order mark, which is not a part of the password. Clients \
-         of 0.2.0 cannot log in with this file: save it as UTF-8 without the mark",
-        file.display()
-    );
-    Ok(unmarked.to_owned())
+    ringmq_text::check_value(&password).map_err(|reason| read_error(file, &reason))?;
+    Ok(password.trim_start_matches(ringmq_text::BOM).to_owned())
 }
 
 /// The first line of a file, or of stdin for `-`.
@@ -115,7 +107,7 @@ fn read_password(file: &Path) -> Result<String, CommandError> {
     read.map_err(|error| read_error(file, &error))
 }
 
-fn read_error(file: &Path, error: &io::Error) -> CommandError {
+fn read_error(file: &Path, error: &dyn Display) -> CommandError {
     let text = format!("cannot read the password from {}: {error}", file.display());
     CommandError::new(text, "the file has the password in its first line")
 }

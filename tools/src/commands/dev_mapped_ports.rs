@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use ringmq_terminal::failure::{CommandError, CommandExit};
 use ringmq_terminal::output::age;
-use ringmq_text::DecodedText;
 use serde::Deserialize;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::Instant;
@@ -62,7 +61,7 @@ impl MappedAddresses {
     }
 
     fn read(file: &Path) -> Result<MappedAddresses, String> {
-        let text = DecodedText::read(file).map_err(|error| error.to_string())?.lossy();
+        let text = ringmq_text::read(file).map_err(|error| error.to_string())?;
         let read: MappedAddresses = toml::from_str(&text).map_err(|it| it.message().to_owned())?;
         let is_wildcard = |it: &SocketAddr| it.port() == 0 || it.ip().is_unspecified();
         match [read.broker, read.gateway].into_iter().find(is_wildcard) {

@@ -48,6 +48,8 @@ fn every_encoding_and_line_end_gives_the_same_result() {
     for content in [windows.into_bytes(), utf16, latin1_comment] {
         assert_eq!(parse(content).unwrap(), expected);
     }
+    let error = parse(b"[users.u]\npassword_file = 'caf\xe9'").unwrap_err();
+    assert!(error.contains("line 2") && error.contains("not valid UTF-8"), "{error}");
 }
 
 #[test]

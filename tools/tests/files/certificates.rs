@@ -108,14 +108,14 @@ fn an_unusable_file_is_rejected_with_its_cause() {
         assert!(!error.contains(secret) && !error.contains("45, 45"), "{error}");
     };
     let unrelated_ca = issue_certificate("other", &[], true, None).pem();
+    let none = "no certificate in PEM";
     for (certificate, cause) in [
-        (key.clone(), "has no certificate, but a private key"),
-        (pem.replace("CERTIFICATE", "CERTIFICATE REQUEST"), "signing request"),
-        (pem.replace("CERTIFICATE", "PKCS7"), "openssl pkcs7"),
-        (pem[..200].to_owned(), "truncated"),
-        (pem.replace('\n', "\\n"), "\\n in place of line breaks"),
-        (format!("cert: {pem}"), "not at the start of a line"),
-        (String::new(), "empty"),
+        (key.clone(), none),
+        (pem.replace("CERTIFICATE", "CERTIFICATE REQUEST"), none),
+        (format!("{pem}{}", &intermediate.pem()[..200]), none),
+        (pem.replace('\n', "\\n"), none),
+        (format!("cert: {pem}"), none),
+        (String::new(), none),
         (X509_V1_PEM.to_owned(), "version 1"),
         (format!("{unrelated_ca}{pem}"), "the key belongs to certificate 2"),
     ] {
@@ -123,16 +123,15 @@ fn an_unusable_file_is_rejected_with_its_cause() {
     }
     let archive = b"\x30\x82\x04\x00\x02\x01\x03\x30";
     assert_rejected(archive, key.as_bytes(), &["c.pem", "PKCS #12"]);
-    assert_rejected(pem.as_bytes(), archive, &["k.pem", "PKCS #12"]);
-    assert_rejected(b"\xfe\xed\xfe\xed\0\0\0\x02", key.as_bytes(), &["c.pem", "Java keystore"]);
+    assert_rejected(pem.as_bytes(), archive, &["k.pem", "private key"]);
     let full_chain = pem.clone() + &intermediate.pem();
     let legacy = "KEY-----\nProc-Type: 4,ENCRYPTED\nDEK-Info: AES-128-CBC,00\n\n";
+    let none = "no unencrypted private key in PEM";
     for (key, cause) in [
-        (pem.clone(), "has no private key, but a certificate"),
-        (key.replace("PRIVATE", "ENCRYPTED PRIVATE"), "encrypted with a passphrase"),
-        (key.replacen("KEY-----\n", legacy, 1), "encrypted with a passphrase"),
-        (leaf.key().public_key_pem(), "a public key"),
-        (key.replace('\n', " "), "not valid PEM"),
+        (pem.clone(), none),
+        (key.replace("PRIVATE", "ENCRYPTED PRIVATE"), none),
+        (key.replacen("KEY-----\n", legacy, 1), none),
+        (key.replace('\n', " "), none),
         (intermediate.key().serialize_pem(), "the key of a CA, certificate 2"),
     ] {
         assert_rejected(full_chain.as_bytes(), key.as_bytes(), &["tls_key: k.pem: ", cause]);

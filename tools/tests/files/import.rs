@@ -37,7 +37,7 @@ fn no_setting_is_lost_to_an_encoding_or_a_backslash() {
         expected[..1]
     );
     let error = import(b"# \xca\xfd\nbrokerClusterName=\xca\xfd\n", &[]).unwrap_err();
-    assert_contains_all(&error, &["broker.conf: line 2 is not valid UTF-8", "iconv"]);
+    assert_contains_all(&error, &["broker.conf: line 2: brokerClusterName", "not valid UTF-8"]);
 }
 
 /// The expected pairs are those of `java.util.Properties` in Java 17.

@@ -22,7 +22,7 @@ fn servers_read_their_settings_in_every_encoding() {
         }
         assert_contains_all(&print(&[line.as_bytes(), b" # \xe4\n"].concat()).unwrap().0, &[&line]);
         let value = [b"# \xe4\n", key.as_bytes(), b" = \"a # \xe4\"\n"].concat();
-        assert_contains_all(&print(&value).unwrap_err(), &["s.toml", "line 2 is not valid UTF-8"]);
+        assert_contains_all(&print(&value).unwrap_err(), &["s.toml", key, "not valid UTF-8"]);
     }
 }
 
@@ -48,4 +48,6 @@ fn name_servers_are_read_from_files_and_urls_in_every_encoding() {
         std::fs::write(dir.path().join("ringmq/client.toml"), saved).unwrap();
         assert_contains_all(&run_in(dir.path(), &["topic", "ls"]).unwrap().0, &["only-here"]);
     }
+    std::fs::write(dir.path().join("ringmq/client.toml"), b"namesrv = '\xe4:1'").unwrap();
+    assert_contains_all(&run_in(dir.path(), &["topic", "ls"]).unwrap_err(), &["not valid UTF-8"]);
 }

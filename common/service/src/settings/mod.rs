@@ -18,7 +18,6 @@ pub use value::{
     SettingFormat, SettingValue,
 };
 
-use ringmq_text::DecodedText;
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fmt;
@@ -166,11 +165,6 @@ pub enum ConfigError {
     },
 }
 
-/// Reads a file of settings. Its comments may have any encoding.
-pub fn read_config_file(path: &Path) -> std::io::Result<String> {
-    Ok(DecodedText::read(path)?.lossy_if_harmless(|text| text.parse::<toml::Table>().ok())?)
-}
-
 /// Names the value if the reason does not.
 fn value_suffix(value: &str, reason: &str) -> String {
     let quoted = format!("{value:?}");
@@ -210,7 +204,7 @@ impl<C: ServerSettings> SettingLayers<C> {
 
     /// Loads the settings of a file.
     pub fn load_file(&mut self, path: &Path) -> Result<(), ConfigError> {
-        let text = read_config_file(path)
+        let text = ringmq_text::read(path)
             .map_err(|source| ConfigError::Unreadable { path: path.to_owned(), source })?;
         self.load_toml(path, &text)
     }
@@ -248,14 +242,10 @@ impl<C: ServerSettings> SettingLayers<C> {
         &mut self,
         variables: impl Iterator<Item = (T, T)>,
     ) -> Result<(), ConfigError> {
-        let mut invalid = Vec::new();
         let mut names = BTreeMap::new();
         for (name, value) in variables {
             let name = name.into().to_string_lossy().into_owned();
-            let value = value.into().into_string().unwrap_or_else(|bytes| {
-                invalid.push(SettingSource::Environment(name.clone()));
-                bytes.to_string_lossy().into_owned()
-            });
+            let value = value.into().to_string_lossy().into_owned();
             let Some(key) = name.strip_prefix(C::ENV_PREFIX) else {
                 let alias = C::ENV_ALIASES.iter().find(|(alias, _)| *alias == name);
                 if let Some((_, key)) = alias
@@ -286,12 +276,7 @@ impl<C: ServerSettings> SettingLayers<C> {
                 done => done?,
             }
         }
-        self.values.iter().find(|(_, (_, at))| invalid.contains(at)).map_or(Ok(()), |(key, _)| {
-            Err(self.with_source(ConfigError::Rejected {
-                key,
-                reason: "it is not valid UTF-8".to_owned(),
-            }))
-        })
+        Ok(())
     }
 
     /// Loads the settings of the command line, as [`setting_flags`] reads it.
@@ -335,7 +320,8 @@ impl<C: ServerSettings> SettingLayers<C> {
         let mut config = C::default();
         for key in C::KEYS {
             let Some((value, source)) = self.values.get(key.name) else { continue };
-            (key.set)(&mut config, value).map_err(|reason| {
+            let set = ringmq_text::check_value(value).and_then(|()| (key.set)(&mut config, value));
+            set.map_err(|reason| {
                 let at = source.clone();
                 let value = value.clone();
                 ConfigError::Value { at, key: key.name, value, reason }

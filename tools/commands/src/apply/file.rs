@@ -16,7 +16,6 @@ use ringmq_args::{
 };
 use ringmq_schema::names;
 use ringmq_terminal::failure::CommandError;
-use ringmq_text::DecodedText;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
@@ -119,9 +118,7 @@ impl ClusterFile {
 
     /// Checks the content of the file at `path`.
     pub fn parse(path: &Path, bytes: &[u8]) -> Result<ClusterFile, CommandError> {
-        let text = DecodedText::decode(bytes)
-            .and_then(|text| text.lossy_if_harmless(|text| text.parse::<toml::Table>().ok()))
-            .map_err(|error| unreadable(path, &error))?;
+        let text = ringmq_text::decode(bytes).map_err(|error| unreadable(path, &error))?;
         let line_ends = text.match_indices('\n').map(|(at, _)| at).collect();
         let source = SourceText { path, line_ends };
         let root = DeTable::parse(&text).map_err(|error| {

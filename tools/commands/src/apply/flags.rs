@@ -158,6 +158,7 @@ fn text_of(flag: &Arg, value: &DeValue<'_>) -> Result<String, String> {
             return Err(format!("expected a string or an integer, found {}", other.type_str()));
         }
     };
+    ringmq_text::check_value(&text)?;
     // A command prints a note, but nobody reads the notes of a pipeline, and `retention = 72`
     // would keep messages for 72 seconds.
     if flag.get_value_parser().type_id() == TypeId::of::<Duration>()

@@ -47,9 +47,8 @@ pub(super) fn load_module(path: &Path) -> Result<Vec<u8>, CommandError> {
     if bytes.starts_with(b"\0asm") {
         return Ok(bytes);
     }
-    let text = ringmq_text::DecodedText::decode(&bytes).and_then(ringmq_text::DecodedText::strict);
-    let text =
-        text.map_err(|error| unreadable(format!("it is not a binary module, and {error}")))?;
+    let text = ringmq_text::decode_strict(&bytes)
+        .map_err(|error| unreadable(format!("it is not a binary module, and {error}")))?;
     wat::Parser::new()
         .parse_str(Some(&file), text)
         .map_err(|error| unreadable(format!("{:.500}", error.to_string())))

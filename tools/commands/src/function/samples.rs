@@ -96,9 +96,8 @@ pub(super) fn read_file(
             advice,
         )
     };
-    let text =
-        ringmq_text::DecodedText::read(path).map_err(|error| unreadable(error.to_string()))?;
-    let text = text.strict().map_err(|error| unreadable(error.to_string()))?;
+    let text = std::fs::read(path).and_then(|bytes| ringmq_text::decode_strict(&bytes));
+    let text = text.map_err(|error| unreadable(error.to_string()))?;
     let plain = |value: Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
     let mut samples = Vec::new();
     for parsed in serde_json::Deserializer::from_str(&text).into_iter::<SampleJson>() {

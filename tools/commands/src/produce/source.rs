@@ -249,18 +249,12 @@ impl LineInput {
 
     /// Rejects UTF-16, removes the byte-order mark, and reports what is stripped from the text.
     fn inspect_first_line(&mut self, line: &mut Vec<u8>) -> Result<(), CommandError> {
-        if is_utf_16(line) {
+        if matches!(line[..], [0xff, 0xfe, ..] | [0xfe, 0xff, ..]) {
             self.lines.put_back(std::mem::take(line));
             return Err(CommandError::new(
                 "the text is UTF-16, which cannot be cut into lines",
                 "convert it with `iconv -f UTF-16 -t UTF-8 FILE`, or send it whole with `--input whole`",
             ));
-        }
-        if !self.has_warned && resembles_utf_16(line) {
-            eprintln!(
-                "note: the input is sent as it is, but looks like UTF-16; `iconv -f UTF-16LE -t \
-                 UTF-8` converts it (or UTF-16BE)"
-            );
         }
         let mut stripped = Vec::new();
         if line.starts_with(BYTE_ORDER_MARK) {
@@ -343,17 +337,6 @@ fn has_only_crlf(reader: &mut impl io::BufRead) -> io::Result<bool> {
     }
 }
 
-/// Whether the text begins with the byte-order mark of UTF-16 and a character of ASCII.
-fn is_utf_16(text: &[u8]) -> bool {
-    matches!(text, [0xff, 0xfe, 1..=255, 0, ..] | [0xfe, 0xff, 0, 1..=255, ..])
-}
-
-/// Whether every other byte is 0. Without a byte-order mark it may also be binary data.
-fn resembles_utf_16(line: &[u8]) -> bool {
-    let alternates = |pair: &[u8]| (pair[0] == 0) != (pair[1] == 0);
-    line.len() > 1 && line.windows(2).all(alternates)
-}
-
 /// Returns a body that begins with its number, for people to tell messages apart, and is filled
 /// with dots.
 fn generate_body(number: u64, bytes: usize) -> Vec<u8> {
@@ -401,11 +384,5 @@ mod tests {
                 assert!(!is_crlf(text, buffer), "{text:?} by {buffer}");
             }
         }
-    }
-
-    #[test]
-    fn utf_16_is_detected_by_its_byte_order_mark() {
-        assert!(is_utf_16(b"\xff\xfeo\0n\0e\0\n") && is_utf_16(b"\xfe\xff\0o\0n\0e\0"));
-        assert!(!is_utf_16(b"\xff\xfe") && !is_utf_16(b"one") && !is_utf_16(b"\xff\xfeone"));
     }
 }

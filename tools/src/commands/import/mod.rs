@@ -15,7 +15,6 @@ use ringmq_args::GlobalOptions;
 use ringmq_broker::config::{ConfigError, Layers};
 use ringmq_terminal::failure::CommandError;
 use ringmq_terminal::output::{self, OutputFormat, count};
-use ringmq_text::DecodedText;
 use serde::Serialize;
 
 use properties::JavaProperty;
@@ -135,10 +134,9 @@ pub(super) fn run(file: &Path, global: &GlobalOptions) -> Result<(), CommandErro
     let file_error = |reason: &dyn Display, advice| {
         CommandError::new(format!("{}: {reason}", file.display()), advice)
     };
-    let text = DecodedText::read(file)
+    let text = ringmq_text::read(file)
         .map_err(|error| file_error(&error, "name a broker.conf of RocketMQ"))?;
-    let text = text.lossy_if_harmless(|text| convert(text).map(|import| import.settings));
-    let import = convert(&text.map_err(|error| file_error(&error, ""))?).map_err(|line| {
+    let import = convert(&text).map_err(|line| {
         let reason = format!("line {line}: \\u is not followed by four hexadecimal digits");
         file_error(&reason, "in Java properties, write each backslash as \\\\")
     })?;
