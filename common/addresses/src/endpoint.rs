@@ -5,14 +5,14 @@
 //! - its size, its number of addresses and its duration are limited, and an error names the limit.
 
 use crate::{is_address, is_url, split};
-use hyper::body::{Body, Incoming};
+use http_body_util::{BodyExt as _, LengthLimitError, Limited};
+use hyper::body::{Bytes, Incoming};
 use hyper::client::conn::http1;
 use hyper::header::{ACCEPT, CONNECTION, HOST, LOCATION, USER_AGENT};
 use hyper::{Request, Response, StatusCode, Uri};
 use hyper_util::rt::TokioIo;
 use std::fmt;
 use std::net::SocketAddr;
-use std::pin::Pin;
 use std::time::Duration;
 use tokio::net::TcpStream;
 
@@ -60,7 +60,7 @@ impl DiscoveryEndpoint {
         parse_addresses(&text.map_err(|error| format!("in the response, {error}"))?)
     }
 
-    async fn http_get(&self) -> Result<Vec<u8>, String> {
+    async fn http_get(&self) -> Result<Bytes, String> {
         let host = self.url.host().unwrap_or_default();
         let port = self.url.port_u16().unwrap_or(80);
         let found = tokio::net::lookup_host(format!("{host}:{port}")).await;
@@ -132,19 +132,14 @@ fn check_status(response: &Response<Incoming>) -> Result<(), String> {
     Ok(())
 }
 
-async fn read_body(mut body: Incoming) -> Result<Vec<u8>, String> {
-    let mut bytes = Vec::new();
-    while let Some(frame) =
-        std::future::poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await
-    {
-        let frame = frame.map_err(|error| format!("the response is truncated: {error}"))?;
-        let Some(data) = frame.data_ref() else { continue };
-        if bytes.len() + data.len() > RESPONSE_BYTES_MAX {
-            return Err(format!("the response is longer than {RESPONSE_BYTES_MAX} bytes"));
+async fn read_body(body: Incoming) -> Result<Bytes, String> {
+    match Limited::new(body, RESPONSE_BYTES_MAX).collect().await {
+        Ok(collected) => Ok(collected.to_bytes()),
+        Err(error) if error.is::<LengthLimitError>() => {
+            Err(format!("the response is longer than {RESPONSE_BYTES_MAX} bytes"))
         }
-        bytes.extend_from_slice(data);
+        Err(error) => Err(format!("the response is truncated: {error}")),
     }
-    Ok(bytes)
 }
 
 fn parse_addresses(text: &str) -> Result<Vec<String>, String> {
