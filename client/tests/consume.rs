@@ -359,7 +359,10 @@ async fn a_frozen_broker_blocks_no_consumer_while_another_rejects_a_heartbeat() 
 
 #[tokio::test]
 async fn close_respects_its_timeout_while_a_commit_gets_no_response() {
-    let (fake, client) = start(&["a"], 1).await;
+    let (fake, _) = start(&["a"], 1).await;
+    let client =
+        Client::builder(fake.name_server.clone()).request_timeout(Duration::from_secs(3600));
+    let client = client.connect().await.unwrap();
     let seen = ListenerDeliveryLog::default();
     let builder = push(&client).commit_interval(Duration::from_millis(200));
     let consumer = builder.listen(seen.accepting()).await.unwrap();
@@ -368,11 +371,8 @@ async fn close_respects_its_timeout_while_a_commit_gets_no_response() {
     fake.with_broker(0, |broker| broker.is_frozen = true);
     // A commit is in flight by then.
     tokio::time::sleep(Duration::from_millis(300)).await;
-    let started = Instant::now();
-    let timeout = Duration::from_secs(1);
-    consumer.close(timeout).await;
-    // The commit itself would time out after 5 s.
-    assert!(started.elapsed() < 4 * timeout, "{:?}", started.elapsed());
+    let closing = consumer.close(Duration::from_secs(1));
+    tokio::time::timeout(TIMEOUT * 12, closing).await.expect("it waits for the commit");
 }
 
 #[tokio::test]

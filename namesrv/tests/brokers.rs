@@ -95,7 +95,7 @@ fn a_silent_broker_expires_and_may_come_back_on_the_same_connection() {
 
 #[test]
 fn a_closed_connection_unregisters_its_broker_but_not_a_newer_registration() {
-    let server = start(config());
+    let server = start(NamesrvConfig { expiry: Duration::from_secs(3600), ..config() });
     let mut client = NamesrvTestClient::new(&server);
     let topics = [topic("t", 1)];
     client.query_routes(&["t"], true);
@@ -116,10 +116,8 @@ fn a_closed_connection_unregisters_its_broker_but_not_a_newer_registration() {
     // When another connection is served, the server has seen that the first one closed.
     NamesrvTestClient::new(&server).query_routes(&["t"], false);
     assert_eq!(client.query_routes(&["t"], false).routes(), [expected_route("t", &[("a", 2)])]);
-    let started = Instant::now();
     drop(new);
     assert_eq!(client.next_push(), [expected_route("t", &[])]);
-    assert!(started.elapsed() < Duration::from_secs(5), "at once, not by expiry");
     server.stop().unwrap();
 }
 

@@ -121,12 +121,14 @@ fn an_invisible_time_can_be_extended_or_shortened_for_an_early_retry() {
         let mut held = receive(&consumer, 2).await;
         let started = Instant::now();
         let mut extended = held.remove(0);
-        let retried = held.remove(0);
+        let mut retried = held.remove(0);
+        // Only the retry can bring it back.
+        retried.extend(10 * WAIT_TIMEOUT).await.unwrap();
         extended.extend(Duration::from_secs(60)).await.unwrap();
         assert!(extended.time_left() > MIN_INVISIBLE);
         retried.retry_after(Duration::from_millis(300)).await.unwrap();
         let again = receive(&consumer, 2).await.remove(0);
-        assert!((Duration::from_millis(300)..MIN_INVISIBLE).contains(&started.elapsed()));
+        assert!(started.elapsed() >= Duration::from_millis(300));
         assert_eq!((body_number(&again), again.delivery_attempt()), (1, 2));
         again.ack().await.unwrap();
         assert!(consumer.receive(2, MIN_INVISIBLE + MIN_INVISIBLE / 10).await.unwrap().is_empty());

@@ -57,9 +57,10 @@ fn queues_stay_with_a_member_that_reconnects_and_move_from_one_that_leaves_or_cr
         // A clean stop moves the queues at once.
         let started = Instant::now();
         other.close(CLOSE_TIMEOUT).await.unwrap();
+        let members = client.admin().describe_group("billing").await.unwrap().members;
+        assert_eq!(members.len(), 1, "it has left, and does not wait for its session to end");
         until("the first has all again", async || first.queues().len() == 4).await;
         let stopped = started.elapsed();
-        assert!(stopped < Duration::from_secs(5), "not only after the session: {stopped:?}");
 
         // A killed process does not leave its group, but its connection closes. It keeps its queues
         // for a moment, in case it reconnects.

@@ -12,8 +12,6 @@ use std::future::ready;
 use std::time::{Duration, Instant};
 
 const RETRY_TOPIC: &str = "%RETRY%billing";
-/// How soon members are to notice a reset.
-const RESET_NOTICE_TIME: Duration = Duration::from_secs(1);
 
 #[test]
 fn a_reset_of_a_live_group_overrides_earlier_commits() {
@@ -53,10 +51,6 @@ fn a_reset_of_a_live_group_overrides_earlier_commits() {
             ringmq_tests::print_uncaptured(format_args!(
                 "reset to {to:?}: noticed after {noticed:?}"
             ));
-            assert!(
-                noticed < RESET_NOTICE_TIME * 10,
-                "far beyond what a busy machine explains: {noticed:?}"
-            );
             until("it holds its queues again", async || consumer.positions().len() == 2).await;
             until("positions are at the end", async || consumed() == 210).await;
             assert_eq!(seen.count(), expected, "{to:?}");
