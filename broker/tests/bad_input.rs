@@ -169,8 +169,9 @@ fn connections_leave_descriptors_for_the_log_under_a_low_file_limit() {
     let dir = BrokerProcess::temp_dir();
     let stderr = dir.path().join("stderr");
     let broker = BrokerProcess::command(&data_dir(&dir));
-    let mut command = Command::new("prlimit");
-    command.args(["--nofile=100:100", "--"]).arg(broker.get_program()).args(broker.get_args());
+    let mut command = Command::new("/bin/sh");
+    command.args(["-c", r#"ulimit -n 100 && exec "$0" "$@""#]);
+    command.arg(broker.get_program()).args(broker.get_args());
     command.args(["--shards", "1", "--segment-bytes", "1 MiB", "--unit-bytes", "256 KiB"]);
     command.env_clear().envs(broker.get_envs().filter_map(|(key, value)| Some((key, value?))));
     command.stdout(Stdio::piped()).stderr(std::fs::File::create(&stderr).unwrap());

@@ -1,8 +1,7 @@
 //! Brokers on data directories that a test has prepared, and the commands for such directories.
 
-use ringmq_test_kit::{CliCommand, Cluster, ClusterBuilder, run_checked};
+use ringmq_test_kit::{CliCommand, Cluster, ClusterBuilder};
 use std::path::Path;
-use std::process::Command;
 
 /// Starts a cluster whose first broker has this data directory.
 pub(super) fn start_on(builder: ClusterBuilder, data: &Path) -> Cluster {
@@ -21,6 +20,8 @@ pub(super) fn log_command(verb: &str, paths: &[&Path]) -> CliCommand {
 pub(super) fn unpack_sample(sample: &str) -> tempfile::TempDir {
     let dir = tempfile::tempdir().expect("there is space");
     let sample = format!("{}/samples/{sample}.tar.gz", env!("CARGO_MANIFEST_DIR"));
-    run_checked(Command::new("tar").args(["xzf", &sample]).current_dir(&dir));
+    let file = std::fs::File::open(&sample).expect("the sample exists");
+    let mut archive = tar::Archive::new(flate2::read::GzDecoder::new(file));
+    archive.unpack(dir.path()).expect("the sample is an archive");
     dir
 }
