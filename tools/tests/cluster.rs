@@ -5,14 +5,14 @@ mod operate;
 
 use std::io::Write as _;
 use std::net::TcpListener;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::time::Duration;
 
-use ringmq_test_kit::{CliCommand, Cluster, Signal, run_checked, until_ok};
+use ringmq_test_kit::{CliCommand, Cluster, Signal, until_ok};
 
 use crate::support::{
-    VersionedJson as _, banner_value, dev_command, dev_namesrv, finish_with, parse_json,
-    send_signal, spawn_piped, start_cluster, start_dev, stop_cleanly, temp_dir, wait_for_exit,
+    VersionedJson as _, dev_command, dev_namesrv, finish_with, parse_json, send_signal,
+    spawn_piped, start_cluster, start_dev, stop_cleanly, temp_dir, wait_for_exit,
 };
 
 #[test]
@@ -519,28 +519,6 @@ fn windows_text_is_sent_without_bom_and_carriage_returns() {
     std::fs::write(&file, b"\xff\xfeo\0n\0e\0\n\0").expect("there is room");
     produce("plain").fails_with(1, "UTF-16");
     cluster.shut_down();
-}
-
-#[test]
-fn the_commands_that_dev_prints_work_as_printed() {
-    let directory = temp_dir();
-    let dev = start_dev(directory.path(), "");
-    let banner = dev.stdout();
-    assert!(banner.contains("topic produce demo"), "commands to paste: {banner}");
-    assert!(banner.contains("\n  runtime "), "{banner}");
-    // The line is `  broker       ADDRESS (N shards)`.
-    let broker = banner_value(&dev, "broker ").expect("an address");
-    let text =
-        CliCommand::new("topic ls").namesrv(broker.split(' ').next().unwrap()).output().stderr;
-    assert!(text.contains("a name server?"), "{text}");
-    let commands = banner.lines().skip_while(|line| *line != "In another terminal:").skip(1);
-    let commands: Vec<&str> = commands.take_while(|line| !line.is_empty()).collect();
-    assert_eq!(commands.len(), 3, "{banner}");
-    let shell = |command| run_checked(Command::new("sh").args(["-c", command]).current_dir("/"));
-    let printed: Vec<String> = commands.into_iter().map(shell).collect();
-    assert!(printed[0].contains("demo"), "{}", printed[0]);
-    assert_eq!(printed[1..], ["", "hello\n"]);
-    stop_cleanly(&dev, Signal::TERM);
 }
 
 #[test]

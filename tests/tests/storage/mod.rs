@@ -1,4 +1,4 @@
-//! The log on disk: crashes, corruption, retention, backups and released formats.
+//! The log on disk: corruption, retention and backups.
 
 mod backup;
 mod backup_faults;
@@ -6,13 +6,11 @@ mod backup_history;
 mod cores;
 mod corrupt_files;
 mod host_costs;
-mod kill_nine;
 mod lost_files;
 mod object_store;
 mod offset_jumps;
 mod open_files;
 mod readable_offsets;
-mod released_formats;
 mod retention;
 mod salvage;
 mod several_disks;

@@ -1,8 +1,9 @@
-//! The introductory Rust examples behave as documented, both on a fresh cluster and without one.
+//! The README's commands and the introductory Rust examples behave as documented.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use ringmq_test_kit::{
-    Cluster, CommandOutput, ServerProcess, Signal, binary, eventually, example, unshared_address,
+    CliCommand, Cluster, CommandOutput, ServerProcess, Signal, binary, eventually, example,
+    run_checked, unshared_address,
 };
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -64,6 +65,30 @@ fn the_quickstart_of_the_readme_checks_every_message_and_cleans_up() {
     let (code, text) = quickstart(&dir.path().join("missing"));
     assert_eq!(code, Some(1), "{text}");
     assert!(text.contains("choose another directory with --dir"), "{text}");
+}
+
+#[test]
+fn the_commands_that_dev_prints_work_as_printed() {
+    let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let dev = CliCommand::new("dev --namesrv-port 0 --broker-port 0 --http-port 0");
+    let dev = dev.current_dir(directory.path()).spawn();
+    dev.wait_for_output("Ctrl-C stops");
+    let banner = dev.stdout();
+    assert!(banner.contains("topic produce demo"), "commands to paste: {banner}");
+    assert!(banner.contains("\n  runtime "), "{banner}");
+    // The line is `  broker       ADDRESS (N shards)`.
+    let broker = banner.lines().find_map(|line| line.trim().strip_prefix("broker ")).unwrap();
+    let address = broker.split_whitespace().next().unwrap();
+    let text = CliCommand::new("topic ls").namesrv(address).output().stderr;
+    assert!(text.contains("a name server?"), "{text}");
+    let commands = banner.lines().skip_while(|line| *line != "In another terminal:").skip(1);
+    let commands: Vec<&str> = commands.take_while(|line| !line.is_empty()).collect();
+    assert_eq!(commands.len(), 3, "{banner}");
+    let shell = |command| run_checked(Command::new("sh").args(["-c", command]).current_dir("/"));
+    let printed: Vec<String> = commands.into_iter().map(shell).collect();
+    assert!(printed[0].contains("demo"), "{}", printed[0]);
+    assert_eq!(printed[1..], ["", "hello\n"]);
+    assert_eq!(dev.terminate(), Some(0), "a clean stop");
 }
 
 /// Runs an example of `client/examples`, asserts that it succeeds, and returns its stdout lines.
