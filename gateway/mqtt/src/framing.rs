@@ -310,10 +310,9 @@ fn assemble_packet(first: u8, parts: &[&[u8]]) -> Vec<u8> {
 }
 
 #[cfg(test)]
-mod legal_packets;
-
-#[cfg(test)]
 mod tests {
+    mod legal_packets;
+
     use super::*;
     use crate::fuzzing::read_mqtt;
     use ringmq_test_support::random::SmallRng;

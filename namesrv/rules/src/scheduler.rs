@@ -330,6 +330,4 @@ impl ReplicaSetWithLiveness<'_> {
 }
 
 #[cfg(test)]
-mod restarts;
-#[cfg(test)]
 mod tests;

@@ -270,7 +270,7 @@ fn oldest_ms(directory: &[(QueueRangeDirectoryRow, &QueueIndexRows)]) -> i64 {
 
 #[cfg(test)]
 mod tests {
-    use super::super::samples::{SegmentShape, expected_after_read, sample_segment};
+    use super::super::test_segments::{SegmentShape, expected_after_read, sample_segment};
     use super::super::{PAGE_BYTES, check_page, read_rows};
     use super::*;
     use std::sync::Arc;

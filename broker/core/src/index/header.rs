@@ -360,7 +360,7 @@ fn segment_base_in_header(page: &[u8]) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::super::page::IndexPageWriter;
-    use super::super::samples::{BASE, SegmentShape, sample_segment};
+    use super::super::test_segments::{BASE, SegmentShape, sample_segment};
     use super::*;
 
     fn header_page() -> Vec<u8> {

@@ -37,9 +37,9 @@ mod header;
 mod page;
 mod read;
 mod row;
-#[cfg(test)]
-mod samples;
 mod search;
+#[cfg(test)]
+mod test_segments;
 
 pub use cache::{IndexPageCache, PageBody};
 pub use chunked_vec::ChunkedVec;

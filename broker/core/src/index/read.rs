@@ -341,7 +341,7 @@ fn read_hashes(
 
 #[cfg(test)]
 mod tests {
-    use super::super::samples::{SegmentShape, expected_after_read, sample_segment};
+    use super::super::test_segments::{SegmentShape, expected_after_read, sample_segment};
     use super::*;
 
     const SHAPES: [SegmentShape; 6] = [

@@ -412,7 +412,7 @@ fn require_page<P: AsRef<[u8]>>(
 
 #[cfg(test)]
 mod tests {
-    use super::super::samples::{BASE, SegmentShape, sample_segment};
+    use super::super::test_segments::{BASE, SegmentShape, sample_segment};
     use super::super::{ChunkedVec, IndexPageCache, PAGE_BYTES, SegmentIndexRows, read_rows};
     use super::*;
     use ringmq_schema::placement::mix_bits;

@@ -1,22 +1,24 @@
 //! Tests of the actions that the controller's leader takes, and their timing.
 
+mod restarts;
+
 use super::*;
 use crate::liveness::ReplicaHeartbeat;
 use crate::replica_set::{ElectionPromise, ReplicaRegistration};
 
 /// A controller with one replica set: replica 0 is master of epoch 1, and 1 and 2 are in sync. Ids
 /// are 10 + the number, incarnations 1.
-pub(super) struct TestController {
-    pub(super) table: ControllerTable,
-    pub(super) liveness: LivenessTracker,
-    pub(super) scheduler: ElectionScheduler,
-    pub(super) now_ms: u64,
+struct TestController {
+    table: ControllerTable,
+    liveness: LivenessTracker,
+    scheduler: ElectionScheduler,
+    now_ms: u64,
     /// What each replica reports besides its identity.
-    pub(super) heartbeats: [ReplicaHeartbeat; 3],
+    heartbeats: [ReplicaHeartbeat; 3],
 }
 
 impl TestController {
-    pub(super) fn new() -> TestController {
+    fn new() -> TestController {
         let table = ControllerTable::default();
         let liveness = LivenessTracker::new(600, 0);
         let scheduler = ElectionScheduler::new(ElectionPolicy::default());
@@ -53,11 +55,11 @@ impl TestController {
         controller
     }
 
-    pub(super) fn set(&self) -> &ReplicaSetState {
+    fn set(&self) -> &ReplicaSetState {
         &self.table.sets["s"].set
     }
 
-    pub(super) fn apply(&mut self, command: ControllerCommand) {
+    fn apply(&mut self, command: ControllerCommand) {
         if matches!(command, ControllerCommand::FailOver { accept_loss: true, .. }) {
             self.liveness.record_loss_accepted("s", self.now_ms);
         }
@@ -65,7 +67,7 @@ impl TestController {
         self.table.apply(1, &proposal).unwrap();
     }
 
-    pub(super) fn receive_heartbeats(&mut self, numbers: &[ReplicaNumber]) {
+    fn receive_heartbeats(&mut self, numbers: &[ReplicaNumber]) {
         for number in numbers {
             let leads = u32::from(*number == 0);
             let heartbeat = ReplicaHeartbeat {
@@ -87,7 +89,7 @@ impl TestController {
 
     /// Advances time by up to `ms` with heartbeats from these replicas, and returns the first
     /// action that is due.
-    pub(super) fn advance_until_action(
+    fn advance_until_action(
         &mut self,
         ms: u64,
         live_replicas: &[ReplicaNumber],
@@ -103,7 +105,7 @@ impl TestController {
         None
     }
 
-    pub(super) fn call_election(&mut self) {
+    fn call_election(&mut self) {
         let ReplicaSetState { epoch, version, .. } = *self.set();
         self.apply(ControllerCommand::Call {
             epoch,
@@ -115,7 +117,7 @@ impl TestController {
     }
 }
 
-pub(super) fn chosen_replicas(action: Option<LeaderAction>) -> Vec<ReplicaNumber> {
+fn chosen_replicas(action: Option<LeaderAction>) -> Vec<ReplicaNumber> {
     match action {
         Some(LeaderAction::Propose(CommandProposal {
             command: ControllerCommand::Choose { present, .. },

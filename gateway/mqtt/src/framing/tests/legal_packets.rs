@@ -1,7 +1,7 @@
 //! Every legal packet of a client is served, with each property at its least, default and greatest
 //! value. Packets with wrong reserved bits are not.
 
-use super::{assemble_packet, with_varint_length_prefix};
+use crate::framing::{assemble_packet, with_varint_length_prefix};
 use crate::fuzzing::read_mqtt;
 
 /// The encoded values of one property.

@@ -1,6 +1,5 @@
 //! Elections among replicas that restarted, have full disks or have wrong clocks, and handovers.
 
-use super::tests::{TestController, chosen_replicas};
 use super::*;
 use crate::handover::{ask_master_instead, in_sync_change_or_handover};
 use crate::liveness::HANDOVER_SILENCE_MS;
