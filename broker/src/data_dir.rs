@@ -3,7 +3,6 @@
 //! ```text
 //! DIR/ringmq.toml             format, identity, number of shards, identity of each log
 //! DIR/config-set.toml         settings that were changed while the broker ran; see `config/live.rs`
-//! DIR/format-max              the newest format of the release that made the directory
 //! DIR/peers                   names of the other brokers; see `control/peer_store.rs`
 //! DIR/lock                    held locked for the life of the process; its ID, and the file's birth time
 //! DIR/complete                empty; every shard has had a log
@@ -20,7 +19,8 @@
 //! - nothing is read or written before the lock is held;
 //! - `ringmq.toml` appears whole and durable, or not at all; the directory's own name is durable
 //!   before;
-//! - only its format changes, upwards and when the log needs it ([`DataFormat`]).
+//! - only its format changes, upwards: when it is opened, and when an upgrade is finalized
+//!   ([`DataFormat`]).
 
 pub(crate) mod learner;
 pub(crate) mod promotion_report;
@@ -46,9 +46,6 @@ use std::sync::{Mutex, PoisonError};
 pub const IDENTITY: &str = "ringmq.toml";
 /// File that is locked while a broker uses the directory.
 pub const LOCK: &str = "lock";
-/// File with the newest format of the release that created the directory. It is separate, because
-/// earlier releases reject unknown keys in [`IDENTITY`].
-pub const FORMAT_MAX: &str = "format-max";
 /// Marker file: the logs began in this directory, and no name server has shown them to be the first
 /// of their name.
 pub(crate) const NEW_LOG: &str = "new-log";
@@ -65,7 +62,7 @@ pub const TRUNCATED: &str = "truncated";
 pub(crate) struct DataDirIdentity {
     pub(crate) format: u32,
     /// The oldest release that reads this format, for the error message of older ones. Format 1 has
-    /// none, because its releases reject unknown keys.
+    /// none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) oldest_release: Option<String>,
     pub(crate) cluster: String,
@@ -83,7 +80,6 @@ pub(crate) struct DataDir {
     identity: DataDirIdentity,
     /// The current format. The lock is held while it is raised.
     format: Mutex<DataFormat>,
-    format_max: DataFormat,
     log_ids: Vec<u64>,
     pub(crate) restored: RestoredShards,
     lock: File,
@@ -104,14 +100,14 @@ pub(crate) struct InitialLogIds {
     /// The log ID of each shard.
     pub(crate) ids: Vec<u64>,
     /// Lower than the newest for the slave of a master whose upgrade can still be rolled back.
-    pub(crate) format_max: DataFormat,
+    pub(crate) format: DataFormat,
     /// They are not the logs of a master.
     pub(crate) are_new: bool,
 }
 
 impl DataDir {
     /// Opens the directory, or creates it with `shards` shards on one disk. `explicit_shards`, if
-    /// set, must match the directory.
+    /// set, must match the directory. An older format is raised to [`DataFormat::PREVIOUS`].
     pub(crate) fn open(
         path: &Path,
         owner: DataDirOwner<'_>,
@@ -149,21 +145,20 @@ impl DataDir {
         };
         check_identity(&identity, owner, explicit_shards, path)?;
         let log_ids = parse_log_ids(&identity, &file)?;
-        let format = Mutex::new(DataFormat(identity.format).max(DataFormat::FIRST));
-        // Without a readable file the upgrade counts as not finalized, which loses nothing.
-        let text = fs::read_to_string(path.join(FORMAT_MAX)).unwrap_or_default();
-        let format_max = text.trim().parse().map_or(DataFormat::FIRST, DataFormat);
+        let format = Mutex::new(DataFormat(identity.format));
         let _shard_locks = places.open(identity.shards)?;
-        Ok(DataDir {
+        let data_dir = DataDir {
             path: path.to_owned(),
             restored: RestoredShards::read(path, identity.shards)?,
             identity,
             format,
-            format_max,
             log_ids,
             lock,
             _shard_locks,
-        })
+        };
+        // The logs need no conversion, so a crash leaves a directory that is valid in either format.
+        data_dir.raise_format(DataFormat::PREVIOUS)?;
+        Ok(data_dir)
     }
 
     /// Whether `path` is an initialised data directory.
@@ -181,11 +176,6 @@ impl DataDir {
         *self.format.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the newest format that the directory may get before an operator finalizes an upgrade.
-    pub(crate) fn max_format_before_finalize(&self) -> DataFormat {
-        self.format_max.max(self.format()).clamp(DataFormat::UNFINALIZED_MAX, DataFormat::NEWEST)
-    }
-
     /// Records durably that the directory has at least this format.
     pub(crate) fn raise_format(&self, format: DataFormat) -> anyhow::Result<()> {
         let mut current = self.format.lock().unwrap_or_else(PoisonError::into_inner);
@@ -194,7 +184,7 @@ impl DataDir {
             let oldest_release = Some(release.to_owned());
             let identity =
                 DataDirIdentity { format: format.0, oldest_release, ..self.identity.clone() };
-            // A shorter retention must be stored on a full disk too.
+            // A broker must start on a full disk too.
             write_identity(&self.path, &identity)
                 .or_else(|error| overwrite_format(&self.path, format).map_err(|_| error))?;
             *current = format;
@@ -325,15 +315,14 @@ fn initialize(
     // Otherwise a power loss could lose the directory's entry, and so the whole directory.
     sync_ancestors(path)?;
     if logs.are_new {
-        // The next file makes its entry durable.
+        // The identity makes its entry durable.
         File::create(path.join(NEW_LOG))
             .with_context(|| format!("cannot write to {}", path.display()))?;
     }
-    replace_file(&path.join(FORMAT_MAX), &format!("{}\n", logs.format_max.0))?;
     let log_ids = logs.ids.iter().map(|id| format!("{id:016x}")).collect();
     let identity = DataDirIdentity {
-        format: DataFormat::FIRST.0,
-        oldest_release: None,
+        format: logs.format.0,
+        oldest_release: Some(logs.format.oldest_release().to_owned()),
         cluster: owner.cluster.to_owned(),
         broker: owner.broker.to_owned(),
         broker_id: owner.broker_id,
@@ -421,7 +410,7 @@ pub(crate) fn parse_log_ids(identity: &DataDirIdentity, file: &Path) -> anyhow::
 pub(crate) fn random_log_ids(shards: u16) -> InitialLogIds {
     InitialLogIds {
         ids: (0..shards).map(|_| random_id()).collect(),
-        format_max: DataFormat::NEWEST,
+        format: DataFormat::NEWEST,
         are_new: true,
     }
 }
@@ -451,20 +440,26 @@ mod tests {
     }
 
     #[test]
-    fn the_format_only_rises_also_if_no_new_file_can_be_made() {
-        for is_full in [false, true] {
+    fn an_older_format_is_raised_at_the_start_also_if_no_new_file_can_be_made() {
+        for (format, is_full) in (1..=10).flat_map(|format| [(format, false), (format, true)]) {
             let dir = tempfile::tempdir().unwrap();
-            let first = DataDir::open(dir.path(), OWNER, 1, None).unwrap();
+            let created = DataDir::open(dir.path(), OWNER, 1, None).unwrap().identity;
+            assert_eq!(created.format, DataFormat::NEWEST.0);
+            write_identity(dir.path(), &DataDirIdentity { format, ..created }).unwrap();
             if is_full {
                 fs::create_dir(dir.path().join("ringmq.toml.new")).unwrap();
             }
-            first.raise_format(DataFormat::V0_3).unwrap();
-            first.raise_format(DataFormat::FIRST).unwrap();
-            drop(first);
-            assert_eq!(
-                DataDir::open(dir.path(), OWNER, 1, None).unwrap().format(),
-                DataFormat::V0_3
-            );
+            let file = dir.path().join(IDENTITY);
+            let stored = || parse_identity(&fs::read_to_string(&file).unwrap(), &file).unwrap();
+            assert!(DataDir::open(dir.path(), OWNER, 1, Some(2)).is_err());
+            assert_eq!(stored().format, format, "a start that is refused changes nothing");
+
+            let opened = DataDir::open(dir.path(), OWNER, 1, None).unwrap();
+            assert_eq!((opened.format(), stored().format), (DataFormat::PREVIOUS, 10));
+            opened.raise_format(DataFormat::NEWEST).unwrap();
+            drop(opened);
+            let again = DataDir::open(dir.path(), OWNER, 1, None).unwrap();
+            assert_eq!(again.format(), DataFormat::NEWEST);
         }
     }
 
@@ -477,19 +472,6 @@ mod tests {
         assert!(error.contains(&std::process::id().to_string()), "{error}");
         drop(first);
         DataDir::open(dir.path(), OWNER, 1, None).unwrap();
-    }
-
-    #[test]
-    fn a_format_with_two_digits_is_stored_without_free_space() {
-        let dir = tempfile::tempdir().unwrap();
-        drop(DataDir::open(dir.path(), OWNER, 2, None).unwrap());
-        let bytes = || fs::metadata(dir.path().join(IDENTITY)).unwrap().len();
-        let before = bytes();
-        for format in [DataFormat::STAGING, DataFormat::V0_5] {
-            overwrite_format(dir.path(), format).unwrap();
-            assert_eq!(DataDir::open(dir.path(), OWNER, 2, None).unwrap().format(), format);
-        }
-        assert_eq!(bytes(), before);
     }
 
     #[test]

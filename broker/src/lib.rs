@@ -43,7 +43,7 @@ mod sys;
 pub mod file_names {
     pub use crate::config::live::OVERRIDES_FILE;
     pub use crate::data_dir::restored::RESTORED;
-    pub use crate::data_dir::{FORMAT_MAX, IDENTITY, LOCK, PEERS, REMOVED_PEERS, TRUNCATED};
+    pub use crate::data_dir::{IDENTITY, LOCK, PEERS, REMOVED_PEERS, TRUNCATED};
     pub use crate::disk::names::{STAGING_RING, base_of, file_name, index_name};
     pub use crate::shard_dirs::{COMPLETE, INCOMPLETE_RESTORE, shard_dir_name as shard_name};
 }

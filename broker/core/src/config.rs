@@ -68,10 +68,8 @@ pub struct ShardConfig {
     pub shards: u16,
     /// Identity of this shard's log: random, made with the data directory.
     pub log_id: u64,
-    /// Format of the data directory when the shard is opened.
+    /// Format of the data directory. Finalizing an upgrade raises it.
     pub format: DataFormat,
-    /// The newest format that may be written. Finalizing an upgrade raises it.
-    pub format_max: DataFormat,
     /// The log may have lost its end, as in a restore, so a master lets its queues jump.
     pub is_restored: bool,
     /// State of the rate limits of topics and groups, which all shards of a broker share.
@@ -317,8 +315,7 @@ impl ShardConfig {
             shard,
             shards,
             log_id,
-            format: DataFormat::FIRST,
-            format_max: DataFormat::NEWEST,
+            format: DataFormat::NEWEST,
             is_restored: false,
             rates: Arc::default(),
             broker: "broker-a".to_owned(),

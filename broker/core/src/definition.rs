@@ -116,7 +116,7 @@ impl<S: MergeableSettings> TopicOrGroupDefinition<S> {
     }
 
     /// Makes the entries for this broker as new as the last change for all brokers.
-    pub(crate) fn restamp_broker_overrides(&mut self) {
+    fn restamp_broker_overrides(&mut self) {
         let renew =
             |entry: FieldEntry| match entry.scope == EntryScope::Broker && entry.supersedes_older {
                 true => FieldEntry { stamp: entry.stamp.max(self.origin.changed_stamp), ..entry },

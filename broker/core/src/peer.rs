@@ -1,7 +1,6 @@
 //! Messages between the shards of one broker. Plain data: it crosses threads.
 
 use crate::discard::InterShardDeletionMessage;
-use crate::format::DataFormat;
 pub use crate::group_start::GroupStartTime;
 pub use crate::selection::FilterSelection;
 use crate::settings::ReplicaSetSettings;
@@ -290,40 +289,12 @@ impl std::fmt::Debug for FunctionModule {
 }
 
 impl RegistryOp {
-    /// The format that a data directory needs to hold this change. Whatever the last release cannot
-    /// read has an arm here.
-    pub fn required_format(&self) -> DataFormat {
+    /// Whether the previous release cannot read this change.
+    pub(crate) fn needs_newest_format(&self) -> bool {
         match self {
-            RegistryOp::ReplicaSetSettings(settings) => settings.required_format(),
-            RegistryOp::Function { .. } => DataFormat::FUNCTIONS,
-            RegistryOp::GroupStart(_) => DataFormat::METADATA,
-            RegistryOp::User { user: Some(user), .. } if user.needs_release_0_3() => {
-                DataFormat::USER_LIMITS
-            }
-            RegistryOp::Topic { settings, .. } if settings.ordering_layout.is_some() => {
-                DataFormat::V0_6
-            }
-            RegistryOp::Topic { settings, .. }
-                if settings.moves().any(QueueMove::is_restore)
-                    || settings.layout.as_ref().is_some_and(TopicLayout::has_growths) =>
-            {
-                DataFormat::V0_5
-            }
-            RegistryOp::Topic { settings, .. } if settings.moves().any(|it| it.terms.is_some()) => {
-                DataFormat::METADATA
-            }
-            RegistryOp::Topic { settings, .. } if settings.moves.is_some() => DataFormat::MOVES,
-            RegistryOp::Topic { settings, .. } if settings.has_flow_control() => {
-                DataFormat::FLOW_CONTROL
-            }
-            RegistryOp::Group { settings, .. } if settings.limits_ordered => DataFormat::V0_6,
-            RegistryOp::Group { settings, .. } if settings.split.is_some() => DataFormat::V0_5,
-            RegistryOp::Group { settings, .. } if settings.orderly => DataFormat::STAGING,
-            RegistryOp::Group { settings, .. } if settings.consume_rate > 0 => {
-                DataFormat::FLOW_CONTROL
-            }
-            RegistryOp::Topic { settings, .. } if settings.layout.is_some() => DataFormat::V0_3,
-            _ => DataFormat::FIRST,
+            RegistryOp::Topic { settings, .. } => settings.ordering_layout.is_some(),
+            RegistryOp::Group { settings, .. } => settings.limits_ordered,
+            _ => false,
         }
     }
 }
@@ -337,32 +308,15 @@ pub struct RegistryChange {
     pub origin: DefinitionOrigin,
     /// The operation.
     pub change: RegistryOp,
-    /// All entries of the topic, group or user afterwards.
-    pub entries: RegistryFieldEntries,
+    /// All entries of the topic, group or user afterwards. Empty: its origin and settings imply them.
+    pub entries: FieldEntries,
 }
 
 impl RegistryChange {
     /// A change without entries.
     pub fn new(version: u64, origin: DefinitionOrigin, change: RegistryOp) -> RegistryChange {
-        RegistryChange { version, origin, change, entries: RegistryFieldEntries::default() }
+        RegistryChange { version, origin, change, entries: FieldEntries::default() }
     }
-
-    /// The format that a data directory needs to hold this change.
-    pub fn required_format(&self) -> DataFormat {
-        let of_entries =
-            if self.entries.are_persisted { DataFormat::METADATA } else { DataFormat::FIRST };
-        self.change.required_format().max(of_entries)
-    }
-}
-
-/// The entries of a topic, group or user in the registry.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct RegistryFieldEntries {
-    /// Empty: its origin and settings imply them.
-    pub fields: FieldEntries,
-    /// Whether records and snapshots store the entries. In an older format, they last until the
-    /// broker stops.
-    pub are_persisted: bool,
 }
 
 /// All topics and groups, as the home shard has them.

@@ -3,7 +3,6 @@
 //! They are a record of the log, so every replica that may become the master has them. The runtime
 //! knows what their names and texts mean.
 
-use crate::format::DataFormat;
 use ringmq_schema::checksum::crc32;
 use std::collections::BTreeMap;
 
@@ -54,11 +53,6 @@ impl ReplicaSetSettings {
             (None, Some(value)) => _ = self.overrides.insert(name, value),
             (None, None) => _ = self.overrides.remove(&name),
         }
-    }
-
-    /// An older release would ignore the cluster's retention, and delete messages.
-    pub(crate) fn required_format(&self) -> DataFormat {
-        if self.cluster.is_empty() { DataFormat::V0_3 } else { DataFormat::V0_5 }
     }
 
     /// Tells whether two replicas have the same overrides.

@@ -184,12 +184,8 @@ impl TopicMoves {
     }
 
     /// Merges the places that another broker knows. A queue that has less here than they say, as after
-    /// a restore of this broker, is restored if `restore_id` has an id for that.
-    pub(crate) fn merge_places(
-        &mut self,
-        theirs: &QueuePlaces,
-        restore_id: impl Fn(u32) -> Option<u64>,
-    ) {
+    /// a restore of this broker, is restored. `restore_id` gives the id for that.
+    pub(crate) fn merge_places(&mut self, theirs: &QueuePlaces, restore_id: impl Fn(u32) -> u64) {
         let merged = self.places.merged(theirs);
         let before = std::mem::replace(&mut self.places, merged.clone());
         let host = Arc::clone(&self.broker);
@@ -214,17 +210,16 @@ impl TopicMoves {
             let is_behind = forwarded < Some(arrival.forwarded);
             // The id of the move finds its cursor.
             let move_id = copy.map(|it| it.id).or(self.arrived_by.get(&number).copied());
-            let id = restore_id(number).filter(|_| is_behind && (is_new || entry.is_none()));
-            self.list.extend(id.map(|id| {
-                let (id, source) = (move_id.unwrap_or(id), Arc::clone(&arrival.source));
-                Arc::new(QueueMove {
+            if is_behind && (is_new || entry.is_none()) {
+                let id = move_id.unwrap_or_else(|| restore_id(number));
+                self.list.push(Arc::new(QueueMove {
                     stage: Stage::Restoring,
                     round: forwarded.map_or(0, |it| 1 + u32::from(it.0)),
                     end: arrival.end_offset,
                     source_number: arrival.number_on_source,
-                    ..QueueMove::new(id, name.clone(), number, source)
-                })
-            }));
+                    ..QueueMove::new(id, name.clone(), number, Arc::clone(&arrival.source))
+                }));
+            }
             self.set_incomplete(number, was_incomplete || is_behind);
         }
     }

@@ -2,7 +2,7 @@
 
 use crate::harness::{START, TestShard, config, numbered_body};
 use crate::transactions::{run_for, send_half};
-use ringmq_core::{DataFormat, ShardConfig};
+use ringmq_core::ShardConfig;
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
 use ringmq_schema::error::Status;
 use ringmq_schema::limits::FOLLOWING_COMMITS_MAX;
@@ -94,9 +94,8 @@ fn a_delayed_half_message_is_delivered_once_after_its_commit_and_its_time() {
 }
 
 #[test]
-fn a_delayed_half_message_needs_a_valid_time_and_a_finalized_upgrade() {
-    let config = ShardConfig { format_max: DataFormat::UNFINALIZED_MAX, ..config() };
-    let (mut shard, topic) = TestShard::with_topic(config, "orders", 1);
+fn a_delayed_half_message_needs_a_valid_time() {
+    let (mut shard, topic) = TestShard::with_topic(config(), "orders", 1);
     for due in ["soon", "-5", "9000000000000"] {
         assert_eq!(
             send_delayed_half_message(&mut shard, topic, b"x", due),
@@ -104,5 +103,4 @@ fn a_delayed_half_message_needs_a_valid_time_and_a_finalized_upgrade() {
             "{due}"
         );
     }
-    assert!(send_delayed_half_message(&mut shard, topic, b"x", "1").is_err());
 }

@@ -4,7 +4,7 @@ use crate::definitions::sync_definitions;
 use crate::harness::{START, TestShard, XorShiftRng, config};
 use ringmq_access::scram::ScramKeys;
 use ringmq_access::{AclRule, ActionSet, ResourcePattern, User};
-use ringmq_core::{DataFormat, Input, ShardConfig};
+use ringmq_core::{Input, ShardConfig};
 use ringmq_schema::access::{ChangeAccess, ChangeAccessArgs};
 use ringmq_schema::admin::*;
 use ringmq_schema::entries::ENTRIES_BYTES_MAX;
@@ -17,8 +17,8 @@ const CREATE: Opcode = Opcode::CreateTopic;
 const ALTER: Opcode = Opcode::AlterTopic;
 const MONTH: u64 = 30 * 86_400_000;
 
-fn open_home_shard(log_id: u64, format_max: DataFormat) -> TestShard {
-    TestShard::empty(ShardConfig { log_id, format_max, ..config() })
+fn open_home_shard(log_id: u64) -> TestShard {
+    TestShard::empty(ShardConfig { log_id, ..config() })
 }
 
 fn change_stamp(step: u64) -> u64 {
@@ -124,14 +124,9 @@ fn sync_until_converged(brokers: &mut [TestShard]) {
 
 /// Runs commands that reach some of three brokers. Returns the brokers, and the values that were
 /// last set for each.
-fn run_random_field_updates(
-    seed: u64,
-    format: DataFormat,
-    restarts: bool,
-    overrides: bool,
-) -> (Vec<TestShard>, [[u64; 5]; 3]) {
+fn run_random_field_updates(seed: u64) -> (Vec<TestShard>, [[u64; 5]; 3]) {
     let mut random = XorShiftRng(seed);
-    let mut brokers: Vec<_> = (1..=3).map(|number| open_home_shard(number, format)).collect();
+    let mut brokers: Vec<_> = (1..=3).map(open_home_shard).collect();
     assert_eq!(upsert_topic(&mut brokers[0], CREATE, &retention_update(1, 1)), Status::Ok);
     assert_eq!(upsert_group(&mut brokers[0], Opcode::CreateGroup, &Default::default()), Status::Ok);
     sync_until_converged(&mut brokers);
@@ -141,14 +136,14 @@ fn run_random_field_updates(
         let index = random.below(5) as usize;
         let value = 1 + random.below(3) as u32;
         let kind = random.below(10);
-        if kind == 0 && restarts {
+        if kind == 0 {
             // A clean stop writes a snapshot.
             if value == 1 {
                 brokers[at].handle(Input::Stop);
             }
             let stopped = brokers.remove(at);
             brokers.insert(at, stopped.reopen());
-        } else if kind < 3 && index < 3 && overrides {
+        } else if kind < 3 && index < 3 {
             set_field(&mut brokers[at], step, index, value, false);
             expected[at][index] = value.into();
         } else {
@@ -170,36 +165,9 @@ fn run_random_field_updates(
 #[test]
 fn each_field_converges_to_its_last_set_value() {
     for seed in 1..=60 {
-        let (mut brokers, expected) =
-            run_random_field_updates(seed, DataFormat::NEWEST, true, true);
+        let (mut brokers, expected) = run_random_field_updates(seed);
         assert_eq!(Vec::from_iter(brokers.iter_mut().map(field_values)), expected, "seed {seed}");
     }
-}
-
-#[test]
-fn an_older_format_merges_until_a_restart_and_agrees_after_one() {
-    for seed in 1..=60 {
-        let restarts = seed > 10;
-        let (mut brokers, [named, ..]) =
-            run_random_field_updates(seed, DataFormat::MOVES, restarts, false);
-        let expected = if restarts { field_values(&mut brokers[0]) } else { named };
-        for shard in &mut brokers {
-            assert_eq!(field_values(shard), expected, "seed {seed}");
-            assert!(!shard.recorded_formats.contains(&DataFormat::METADATA));
-        }
-    }
-}
-
-#[test]
-fn full_updates_with_one_stamp_agree_on_the_longer_retention() {
-    let mut brokers = [1, 2].map(|number| open_home_shard(number, DataFormat::MOVES));
-    assert_eq!(upsert_topic(&mut brokers[0], CREATE, &full_update(1, 10)), Status::Ok);
-    sync_until_converged(&mut brokers);
-    assert_eq!(upsert_topic(&mut brokers[0], ALTER, &retention_update(2, MONTH)), Status::Ok);
-    brokers.iter_mut().for_each(|shard| set_field(shard, 3, 1, 7, true));
-    let mut brokers = brokers.map(TestShard::reopen);
-    sync_until_converged(&mut brokers);
-    assert_eq!(brokers.each_mut().map(field_values), [[MONTH, 7, 2, 0, 0]; 2]);
 }
 
 #[test]
@@ -207,7 +175,7 @@ fn a_full_update_on_a_stale_broker_keeps_the_longer_retention() {
     // In the second case, the user of the stale broker may have explicitly set the retention that
     // it still has.
     for (created, altered) in [(10, MONTH), (MONTH, 10)] {
-        let mut brokers = [1, 2].map(|number| open_home_shard(number, DataFormat::NEWEST));
+        let mut brokers = [1, 2].map(open_home_shard);
         assert_eq!(upsert_topic(&mut brokers[0], CREATE, &full_update(1, created)), Status::Ok);
         sync_until_converged(&mut brokers);
         assert_eq!(upsert_topic(&mut brokers[0], ALTER, &full_update(2, altered)), Status::Ok);
@@ -220,7 +188,7 @@ fn a_full_update_on_a_stale_broker_keeps_the_longer_retention() {
 
 #[test]
 fn a_full_update_shortens_the_retention_only_with_a_value() {
-    let mut shard = open_home_shard(1, DataFormat::NEWEST);
+    let mut shard = open_home_shard(1);
     assert_eq!(upsert_topic(&mut shard, CREATE, &full_update(1, MONTH)), Status::Ok);
     let with_rate = |step, retention_ms| TopicArgs {
         max_send_rate: Some(step as u32),
@@ -259,7 +227,7 @@ fn a_second_create_that_names_no_retention_keeps_it() {
 
 #[test]
 fn a_request_that_names_an_unknown_field_is_rejected() {
-    let mut shard = open_home_shard(1, DataFormat::NEWEST);
+    let mut shard = open_home_shard(1);
     let named = Some(1 << 15);
     assert_eq!(upsert_topic(&mut shard, CREATE, &full_update(1, 5)), Status::Ok);
     assert_eq!(
@@ -272,7 +240,7 @@ fn a_request_that_names_an_unknown_field_is_rejected() {
 
 #[test]
 fn removed_acl_rules_do_not_add_up_beyond_the_limit() {
-    let mut brokers = [1, 2].map(|number| open_home_shard(number, DataFormat::NEWEST));
+    let mut brokers = [1, 2].map(open_home_shard);
     let mut user = User {
         is_administrator: true,
         ..User::new("ann", ScramKeys::decoy_for_unknown_user(b"", "ann"))

@@ -3,7 +3,7 @@
 
 use crate::harness::{FilterSpec, TestResponse, TestShard, body_numbers, config};
 use crate::pop::{PopSpec, parse_popped};
-use ringmq_core::{DataFormat, FilterFunctionConfig, Input};
+use ringmq_core::{FilterFunctionConfig, Input};
 use ringmq_schema::admin::{Definition, DefinitionArgs, Definitions, DefinitionsArgs};
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
 use ringmq_schema::consume::{FetchArgs, FetchQueue};
@@ -22,9 +22,7 @@ fn open(change: impl FnOnce(&mut FilterFunctionConfig)) -> (TestShard, u32) {
     let mut shard = TestShard::empty(config);
     shard.handle(Input::FunctionsConfirmed(true));
     let topic = shard.create_topic("orders", 1);
-    assert!(shard.recorded_formats.is_empty());
     assert_eq!(deploy(&mut shard, "f", &filter_wasm(false, 0)).status, Status::Ok);
-    assert_eq!(shard.recorded_formats, [DataFormat::FUNCTIONS]);
     (shard, topic)
 }
 

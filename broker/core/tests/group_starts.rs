@@ -3,7 +3,7 @@
 use crate::definitions::sync_definitions;
 use crate::harness::{TestShard, config};
 use crate::pop::{PopSpec, committed_offset, produce};
-use ringmq_core::{DataFormat, ShardConfig};
+use ringmq_core::ShardConfig;
 use ringmq_schema::admin::*;
 use ringmq_schema::consume::{BeginGroup, BeginGroupArgs, BeginTopic, BeginTopicArgs};
 use ringmq_schema::error::Status;
@@ -94,18 +94,14 @@ fn snapshots_keep_a_start_that_only_a_peer_knew() {
 }
 
 #[test]
-fn groups_of_an_upgraded_broker_get_their_starts_when_it_is_finalized() {
-    let upgraded = ShardConfig { format_max: DataFormat::MOVES, ..config() };
-    let (mut shard, topic) = TestShard::with_topic(upgraded, "t", 1);
-    // More groups than can wait for the disk at once.
-    for name in (1..150).map(|n| format!("g{n}")).chain(["g".to_owned()]) {
-        PopSpec::new(shard.create_group(&name), topic).pop(&mut shard);
-    }
-    shard.advance(1000);
+fn groups_get_their_starts_also_if_more_begin_than_can_wait_for_the_disk() {
+    let (mut shard, topic) = TestShard::with_topic(config(), "t", 1);
+    let groups = Vec::from_iter((0..150).map(|n| shard.create_group(&format!("g{n}"))));
+    shard.hold_writes = true;
+    groups.into_iter().for_each(|group| _ = PopSpec::new(group, topic).send(&mut shard));
+    shard.hold_writes = false;
+    shard.finish_writes();
     create_group_with_start(&mut shard, "idle");
-    assert_eq!(group_start_times(&mut shard), []);
-    assert_eq!(delete_offsets(&mut shard), Status::Unsupported);
-    let mut shard = TestShard::open_at(config(), shard.files.deep_copy(), shard.now);
     (0..6).for_each(|_| shard.advance(1000));
     assert_eq!(group_start_times(&mut shard).into_iter().flatten().count(), 151);
     shard.delete_topic("t");

@@ -15,6 +15,7 @@ mod definitions;
 mod field_merge;
 mod filters;
 mod fixed_topics;
+mod formats;
 mod full_disk;
 mod functions;
 mod group_starts;

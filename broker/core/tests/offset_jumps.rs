@@ -3,7 +3,7 @@
 use crate::harness::{TestShard, build_batch, config};
 use ringmq_core::config::{ElectedEpoch, InSyncSet};
 use ringmq_core::interface::MetadataSyncStatus;
-use ringmq_core::{DataFormat, Input, ShardConfig};
+use ringmq_core::{Input, ShardConfig};
 use ringmq_schema::error::Status;
 use ringmq_schema::jumps::unused_offset_at;
 
@@ -34,7 +34,6 @@ fn a_forced_election_makes_one_jump() {
     let mut shard = restart(shard, elected(6, 6));
     let end = unused_offset_at(shard.now.wall_ms);
     assert_eq!(end_offset(&mut shard, topic), end);
-    assert_eq!(shard.recorded_formats.last(), Some(&DataFormat::V0_6));
     let mut shard = restart(shard, elected(7, 6));
     assert_eq!(end_offset(&mut shard, topic), end);
 }

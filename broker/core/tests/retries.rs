@@ -290,8 +290,8 @@ fn settings_of_a_group_survive_restart_and_snapshot() {
 
 #[test]
 fn the_default_of_attempts_can_be_named_at_any_time_and_is_stored_once_the_upgrade_is_finalized() {
-    for (format_max, is_stored) in [(DataFormat::V0_5, false), (DataFormat::V0_6, true)] {
-        let mut shard = TestShard::empty(ShardConfig { format_max, ..config() });
+    for (format, is_stored) in [(DataFormat::PREVIOUS, false), (DataFormat::NEWEST, true)] {
+        let mut shard = TestShard::empty(ShardConfig { format, ..config() });
         let explicit = GroupSettingsArgs { limits_ordered: true, ..Default::default() };
         for opcode in [CREATE, ALTER] {
             let response = shard.upsert_group(opcode, "billing", Some(&explicit));

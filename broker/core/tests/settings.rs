@@ -1,19 +1,16 @@
-//! Settings of a replica set in its log, and the format that their record needs.
+//! Settings of a replica set in its log.
 
 use crate::harness::{MemoryFiles, START, TestShard, config};
 use crate::replicas::{
     SLAVE_LINK, TestSlave, client_response, fill, master_with, open_master, slave_config_for,
 };
 use ringmq_core::settings::{ReplicaSetSettings, RetentionLimits, SettingOverridesRequest};
-use ringmq_core::{DataFormat, Input, OpenError, Outbox, ReplicationConfig, Shard, ShardConfig};
+use ringmq_core::{Input, OpenError, Outbox, ReplicationConfig, Shard, ShardConfig};
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::checksum::crc32;
 use ringmq_schema::error::Status;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::record::{self, HEADER_BYTES, RecordHeader, RecordKind, UNIT_HEADER_BYTES};
-use ringmq_schema::replicate::{
-    ReplicateEpochs, ReplicateEpochsArgs, ReplicateFetch, ReplicateFetchArgs,
-};
 use ringmq_schema::zerocopy::FromBytes as _;
 use ringmq_sim::memory::SimMemory;
 use std::sync::Arc;
@@ -56,32 +53,16 @@ fn attach_slave(
     slave
 }
 
-/// Sends the first replication request as a slave of version 0.2.0 does.
-fn handshake_as_old_slave(master: &mut TestShard) -> Status {
-    let args = ReplicateEpochsArgs { log_id: 77, replica: 1, replica_id: 5, ..Default::default() };
-    master.call(Opcode::ReplicateEpochs, &[], |fbb| ReplicateEpochs::create(fbb, &args)).status
-}
-
 #[test]
 fn a_change_is_acknowledged_once_replicated_and_outlives_its_segment() {
     let short = ShardConfig { retention_ms: 1000, snapshot_bytes: 1 << 18, ..config() };
     let (mut master, topic) =
         TestShard::with_topic(ShardConfig { snapshot_interval_ms: 0, ..short }, "t", 1);
     let mut slave = attach_slave(&mut master, [0; 3], Arc::default());
-    assert!(
-        master.recorded_formats.is_empty() && slave.formats_with_log_end.is_empty(),
-        "0.2.0 still reads both"
-    );
-    let end = master.core.metrics().flushed;
     set_retention(&mut master, "30d");
     assert!(client_response(&mut master, CHANGE_ID).is_none());
     slave.pass_time(&mut master, 300);
     assert_eq!(client_response(&mut master, CHANGE_ID).unwrap().status, Status::Ok);
-    assert_eq!(master.recorded_formats, [DataFormat::V0_3]);
-    assert!(
-        matches!(slave.formats_with_log_end[..], [(DataFormat::V0_3, at)] if at <= end),
-        "before the record"
-    );
 
     for round in 0..8 {
         fill(&mut master, topic, round * 600, 30);
@@ -125,7 +106,7 @@ fn a_master_records_its_retention_only_for_a_slave_that_retains_less() {
         let mut master = master_with(with(0, own), MemoryFiles::default(), START);
         attach_slave(&mut master, own.0, Arc::default());
         attach_slave(&mut master, [99; 3], Arc::default());
-        assert!(master.core.replica_set_settings().is_none() && master.recorded_formats.is_empty());
+        assert!(master.core.replica_set_settings().is_none());
         attach_slave(&mut master, shorter, Arc::default());
         assert_eq!(
             master.core.replica_set_settings().unwrap().retention_by_master,
@@ -156,27 +137,9 @@ fn local_overrides_are_written_to_the_log_when_a_slave_has_different_ones() {
     };
     let mut master = master_with(replication, MemoryFiles::default(), START);
     attach_slave(&mut master, [0; 3], retention_override(0, "30d"));
-    assert!(master.recorded_formats.is_empty(), "a plain upgrade can be rolled back");
+    assert_eq!(master.core.replica_set_settings(), None);
     attach_slave(&mut master, [0; 3], Arc::default());
     assert_eq!(master.core.replica_set_settings(), Some(retention_override(1, "30d")));
-}
-
-#[test]
-fn a_slave_of_an_older_version_blocks_a_change_or_is_rejected() {
-    let mut master = open_master();
-    master.connection = SLAVE_LINK;
-    assert_eq!(handshake_as_old_slave(&mut master), Status::Ok);
-    set_retention(&mut master, "30d");
-    assert_eq!(client_response(&mut master, CHANGE_ID).unwrap().status, Status::Unsupported);
-    assert!(master.recorded_formats.is_empty());
-
-    master.handle(Input::ConnectionClosed { connection: SLAVE_LINK });
-    set_retention(&mut master, "30d");
-    assert_eq!(client_response(&mut master, CHANGE_ID).unwrap().status, Status::Ok);
-    assert_eq!(handshake_as_old_slave(&mut master), Status::VersionMismatch);
-    let args = ReplicateFetchArgs::default();
-    let fetched = master.call(Opcode::ReplicateFetch, &[], |f| ReplicateFetch::create(f, &args));
-    assert!(fetched.status != Status::Ok && fetched.records.is_empty());
 }
 
 /// promise: prefix. The record is the last in the log, where corruption would be truncated.

@@ -2,7 +2,7 @@
 
 use crate::harness::{FilterSpec, TestShard, config, numbered_body};
 use crate::pop::{PopSpec, attempts, committed_offset};
-use ringmq_core::{DataFormat, ShardConfig};
+use ringmq_core::ShardConfig;
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
 use ringmq_schema::consume::{FetchArgs, *};
 use ringmq_schema::error::Status;
@@ -327,13 +327,4 @@ fn a_filter_beyond_the_limit_counts_as_selecting_everything() {
     let mut group = GatewayGroup::new(config(), &["a", "b", "c", "d", "e", "f"]);
     group.send("az");
     assert_eq!(group.consume("a", 0), 1);
-}
-
-#[test]
-fn before_an_upgrade_is_finalized_the_offset_alone_keeps_the_messages() {
-    let old = ShardConfig { format: DataFormat::V0_3, format_max: DataFormat::V0_3, ..config() };
-    let mut group = GatewayGroup::new(old, &["a", "a||b"]);
-    group.send("aba");
-    assert_eq!(group.consume("a", 0), 1);
-    assert_eq!(group.fetch("a||b", 1).1, []);
 }

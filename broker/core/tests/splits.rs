@@ -5,7 +5,7 @@ use crate::harness::{FilterSpec, TestResponse, TestShard, body_numbers, config, 
 use crate::pop::{PopSpec, ack, committed_offset, make_fifo, parse_popped, receipts};
 use crate::replicas::{TestSlave, client_response, open_master};
 use ringmq_core::interface::MetadataSyncStatus;
-use ringmq_core::{DataFormat, Input, ShardConfig};
+use ringmq_core::{Input, ShardConfig};
 use ringmq_schema::admin::{
     AlterGroup, AlterGroupArgs, DeleteGroup, DeleteGroupArgs, GroupAnswer, GroupSettingsArgs,
     MessageType, SplitStage, TopicArgs,
@@ -498,10 +498,8 @@ fn a_split_is_refused_where_it_would_break_order_or_could_not_be_evaluated() {
     ] {
         assert_refused(try_split(&mut shard, &split), Status::BadRequest, text);
     }
-    assert!(shard.recorded_formats.iter().all(|format| *format < DataFormat::V0_5));
 
     assert_eq!(try_split(&mut shard, &odd_split()).status, Status::Ok);
-    assert_eq!(shard.recorded_formats.last(), Some(&DataFormat::V0_5));
     shard.create_group(CANARY);
     for (split, text) in [
         (between(STABLE, "audit"), "has the canary billing-canary already"),
@@ -520,14 +518,6 @@ fn a_split_is_refused_where_it_would_break_order_or_could_not_be_evaluated() {
         assert_refused(altered, Status::BadRequest, "neither can be orderly");
         assert_refused(try_delete(&mut shard, group), Status::BadRequest, "canary rm billing");
     }
-}
-
-#[test]
-fn a_split_needs_the_upgrade_to_be_finalized() {
-    let held = ShardConfig { format_max: DataFormat::STAGING, ..config() };
-    let (mut shard, _, _) = TestShard::with_topic_and_group(held);
-    let refused = try_split(&mut shard, &odd_split());
-    assert_refused(refused, Status::Unsupported, "finalize");
 }
 
 #[test]

@@ -6,8 +6,8 @@ use crate::harness::{
 };
 use crate::replicas::TestSlave;
 use ringmq_core::{
-    DataFormat, DiskError, Input, LogFiles, Outbox, RecoveredRingUnits, ReplicationConfig, Shard,
-    ShardConfig, SlaveShard,
+    DiskError, Input, LogFiles, Outbox, RecoveredRingUnits, ReplicationConfig, Shard, ShardConfig,
+    SlaveShard,
 };
 use ringmq_schema::consume::{
     Fetch, FetchArgs, OffsetAt, SearchOffsets, SearchOffsetsAnswer, SearchOffsetsArgs,
@@ -107,7 +107,6 @@ fn small_config() -> ShardConfig {
 #[test]
 fn staged_units_are_written_together_and_flushed_in_half_the_promised_time() {
     let mut fixture = StagingRingFixture::new(config());
-    assert_eq!(fixture.shard.recorded_formats.last(), Some(&DataFormat::STAGING));
     assert!((0..5).all(|_| fixture.async_send_is_acked_at_once(10)));
     let shard = &mut fixture.shard;
     assert_eq!(shard.writes, []);
@@ -137,10 +136,8 @@ fn a_sync_message_or_a_consumer_drains_the_ring_with_one_durable_write() {
 }
 
 #[test]
-fn an_unfinalized_upgrade_a_sync_master_and_a_size_of_zero_get_no_ring() {
+fn a_sync_master_and_a_size_of_zero_get_no_ring() {
     for config in [
-        ShardConfig { format_max: DataFormat::MOVES, ..config() },
-        ShardConfig { format_max: DataFormat::METADATA, ..config() },
         ShardConfig {
             replication: ReplicationConfig {
                 mode: ringmq_core::ReplicationMode::Sync,
@@ -153,7 +150,6 @@ fn an_unfinalized_upgrade_a_sync_master_and_a_size_of_zero_get_no_ring() {
     ] {
         let mut fixture = StagingRingFixture::new(config);
         assert!(!fixture.send_is_acked_before_write() && fixture.shard.files.3.borrow().is_none());
-        assert!(!fixture.shard.recorded_formats.contains(&DataFormat::STAGING));
     }
 }
 

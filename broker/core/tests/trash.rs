@@ -8,7 +8,7 @@ use crate::start_offsets::MultiShardBroker;
 use ringmq_core::discard::DiscardReason;
 use ringmq_core::interface::MetadataSyncStatus;
 use ringmq_core::offline::{TrashScan, WalkEvent};
-use ringmq_core::{DataFormat, HostStats, Input, ShardConfig};
+use ringmq_core::{HostStats, Input, ShardConfig};
 use ringmq_schema::admin::*;
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
 use ringmq_schema::compacted::encode_permission;
@@ -553,17 +553,6 @@ fn the_trash_and_its_list_have_limits() {
     let pages = [0, 4_000]
         .map(|skip| list_trash(&mut shard, skip, |it| (it.entries().unwrap().len(), it.more())));
     assert_eq!(pages, [(500, true), (96, false)]);
-}
-
-#[test]
-fn before_an_upgrade_is_finalized_the_trash_pins_without_a_record() {
-    let mut shard = open_with_trash(
-        ShardConfig { format_max: DataFormat::MOVES, ..config() },
-        DiscardReason::Deleted,
-    );
-    write_expiring_segments(&mut shard);
-    assert!(has_first_segment(&shard) && !shard.recorded_formats.contains(&DataFormat::METADATA));
-    assert!(trashed_numbers_in_files(&shard).is_empty());
 }
 
 #[test]

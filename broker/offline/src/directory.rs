@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use ringmq_broker::file_names::{
-    COMPLETE, FORMAT_MAX, IDENTITY, INCOMPLETE_RESTORE, LOCK, OVERRIDES_FILE, PEERS, REMOVED_PEERS,
-    base_of, shard_name,
+    COMPLETE, IDENTITY, INCOMPLETE_RESTORE, LOCK, OVERRIDES_FILE, PEERS, REMOVED_PEERS, base_of,
+    shard_name,
 };
 use ringmq_core::offline::LogIdentity;
 use ringmq_core::{RecoveredRingUnits, SegmentFile};
@@ -21,7 +21,7 @@ use crate::segment_reader::{read_staged_units, replayable_units};
 /// The newest known format of a data directory.
 const NEWEST_FORMAT: u32 = ringmq_core::DataFormat::NEWEST.0;
 /// Small files that belong in a backup, if they exist.
-pub(crate) const OPTIONAL_FILES: [&str; 4] = [OVERRIDES_FILE, FORMAT_MAX, PEERS, REMOVED_PEERS];
+pub(crate) const OPTIONAL_FILES: [&str; 3] = [OVERRIDES_FILE, PEERS, REMOVED_PEERS];
 const ADVICE: &str =
     "name the data directory of a broker, which has a ringmq.toml, or one of its shard-NNNN";
 

@@ -11,6 +11,7 @@ use crate::data_dir::{DataDir, InitialLogIds, random_id};
 use anyhow::{Context, bail, ensure};
 use ringmq_access::handshake::ServerHello;
 use ringmq_addresses::Backoff;
+use ringmq_core::DataFormat;
 use ringmq_core::replicate::learners::{LEARNER_REPLICA_NUMBER, MASTER_TOO_OLD};
 use ringmq_core::replicate::page::ReplicaPage;
 use ringmq_schema::admin::{QueryBroker, QueryBrokerAnswer, QueryBrokerArgs};
@@ -610,7 +611,7 @@ async fn query_log_ids(
             let args = ReplicateEpochsArgs {
                 replica: if learner { LEARNER_REPLICA_NUMBER } else { config.broker_id },
                 learner,
-                format: ringmq_core::DataFormat::NEWEST.0,
+                format: DataFormat::NEWEST.0,
                 ..Default::default()
             };
             ReplicateEpochs::create(fbb, &args)
@@ -626,6 +627,6 @@ async fn query_log_ids(
     let args = QueryBrokerArgs::default();
     let report = peer.request(Opcode::QueryBroker, |fbb| QueryBroker::create(fbb, &args)).await?;
     let report = frame::read_table::<QueryBrokerAnswer<'_>>(&report)?;
-    let format_max = ringmq_core::DataFormat::reported(report.format_max(), report.finalized());
-    Ok((InitialLogIds { ids, format_max, are_new: false }, is_replicated))
+    let format = DataFormat(report.format_max()).clamp(DataFormat::PREVIOUS, DataFormat::NEWEST);
+    Ok((InitialLogIds { ids, format, are_new: false }, is_replicated))
 }

@@ -168,11 +168,10 @@ fn open_shards(
         config.rates = Arc::clone(&state.rates);
         state.live_config.fill_shard_config(&mut config);
         config.format = state.data_dir.format();
-        config.format_max = state.data_dir.max_format_before_finalize();
         config.is_restored = state.data_dir.restored.contains(number);
         let loss_epoch = state.role_state.elected.as_ref().map_or(0, |it| it.loss_epoch);
         let has_lost_end = config.is_restored && !state.is_slave() || loss_epoch > 0;
-        if has_lost_end && config.format_max < ringmq_core::DataFormat::V0_6 {
+        if has_lost_end && config.format < ringmq_core::DataFormat::NEWEST {
             tracing::warn!(
                 shard = number,
                 "new messages get the offsets of lost ones, because the upgrade of this data \

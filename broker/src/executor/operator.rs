@@ -132,9 +132,9 @@ fn query_broker(
             metrics: metrics_text.map(|metrics_text| fbb.create_string(&metrics_text)),
             room_bytes: Some(state.disk_spaces.usable_bytes()),
             name_servers: Some(fbb.create_vector(&seen)),
-            finalized: Some(state.data_dir.max_format_before_finalize() >= DataFormat::NEWEST),
+            finalized: Some(state.data_dir.format() >= DataFormat::NEWEST),
             peers: Some(fbb.create_vector(&peers)),
-            format_max: state.data_dir.max_format_before_finalize().0,
+            format_max: state.data_dir.format().0,
         };
         QueryBrokerAnswer::create(fbb, &args)
     });

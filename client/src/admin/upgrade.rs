@@ -10,6 +10,9 @@ use ringmq_schema::frame::FEATURE_METADATA;
 use ringmq_schema::opcode::Opcode;
 use tokio::time::Instant;
 
+/// The format of the data directories of this release.
+const NEWEST_FORMAT: u32 = 11;
+
 /// Whether a broker runs a release before 0.6.0. It would report its own newest format as final.
 fn is_before_newest_format(version: &str) -> bool {
     let minor = version.strip_prefix("0.").and_then(|rest| rest.split('.').next());
@@ -45,7 +48,7 @@ impl Admin {
         for replica in &online {
             let request = RequestHeader::new(Opcode::FinalizeFormat, operation);
             let response = self.call_broker(&replica.broker, request, |fbb| {
-                FinalizeFormat::create(fbb, &FinalizeFormatArgs {})
+                FinalizeFormat::create(fbb, &FinalizeFormatArgs { format: NEWEST_FORMAT })
             });
             response.await.map_err(|error| error.on(&*replica.broker))?;
             let deadline = Instant::now() + self.request_timeout();

@@ -6219,6 +6219,7 @@ impl<'a> ::flatbuffers::Follow<'a> for FinalizeFormat<'a> {
 }
 
 impl<'a> FinalizeFormat<'a> {
+  pub const VT_FORMAT: ::flatbuffers::VOffsetT = 4;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -6227,12 +6228,22 @@ impl<'a> FinalizeFormat<'a> {
   #[allow(unused_mut)]
   pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
     _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
-    _args: &'args FinalizeFormatArgs
+    args: &'args FinalizeFormatArgs
   ) -> ::flatbuffers::WIPOffset<FinalizeFormat<'bldr>> {
     let mut builder = FinalizeFormatBuilder::new(_fbb);
+    builder.add_format(args.format);
     builder.finish()
   }
 
+
+  /// The newest format that the client knows, and has found all brokers to read. 0.5.0 sends none.
+  #[inline]
+  pub fn format(&self) -> u32 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u32>(FinalizeFormat::VT_FORMAT, Some(0)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for FinalizeFormat<'_> {
@@ -6241,16 +6252,19 @@ impl ::flatbuffers::Verifiable for FinalizeFormat<'_> {
     v: &mut ::flatbuffers::Verifier, pos: usize
   ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
     v.visit_table(pos)?
+     .visit_field::<u32>("format", Self::VT_FORMAT, false)?
      .finish();
     Ok(())
   }
 }
 pub struct FinalizeFormatArgs {
+    pub format: u32,
 }
 impl<'a> Default for FinalizeFormatArgs {
   #[inline]
   fn default() -> Self {
     FinalizeFormatArgs {
+      format: 0,
     }
   }
 }
@@ -6260,6 +6274,10 @@ pub struct FinalizeFormatBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
   start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
 }
 impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> FinalizeFormatBuilder<'a, 'b, A> {
+  #[inline]
+  pub fn add_format(&mut self, format: u32) {
+    self.fbb_.push_slot::<u32>(FinalizeFormat::VT_FORMAT, format, 0);
+  }
   #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> FinalizeFormatBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
@@ -6278,6 +6296,7 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> FinalizeFormatBuilder<'a, 'b,
 impl ::core::fmt::Debug for FinalizeFormat<'_> {
   fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
     let mut ds = f.debug_struct("FinalizeFormat");
+      ds.field("format", &self.format());
       ds.finish()
   }
 }
@@ -8417,7 +8436,7 @@ impl<'a> QueryBrokerAnswer<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<SeenNameServer>>>>(QueryBrokerAnswer::VT_NAME_SERVERS, None)}
   }
-  /// Whether its data directory may get the newest format. Absent before 0.4.0.
+  /// Whether its data directory has the newest format of its release.
   #[inline]
   pub fn finalized(&self) -> Option<bool> {
     // Safety:
@@ -8433,7 +8452,7 @@ impl<'a> QueryBrokerAnswer<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<&'a str>>>>(QueryBrokerAnswer::VT_PEERS, None)}
   }
-  /// The newest format that its data directory may get until the next `FinalizeFormat`. 0 before 0.5.0.
+  /// The format that it writes until the next `FinalizeFormat`.
   #[inline]
   pub fn format_max(&self) -> u32 {
     // Safety:

@@ -238,7 +238,7 @@ impl SimulationPlan {
         self.config.async_flush_ms = *random.pick(&[20, 20, 100]);
         self.device_us = *random.pick(&[50, 400, 400]);
         if random.once_in(8) {
-            self.config.format_max = DataFormat::METADATA;
+            self.config.format = DataFormat::PREVIOUS;
         }
         if random.percent(50) {
             self.members = 0;

@@ -31,14 +31,12 @@ fn start_unconfirmed(broker: &TestServer) {
     broker.wait_for_output("by a different data directory, so this broker serves nothing");
 }
 
-/// Restarts a broker as after an upgrade that is not finalized. Older releases wrote no format.
-pub(super) fn restart_unfinalized(broker: &TestServer, format_max: Option<u32>) {
+/// Restarts a broker that has no topics yet as after an upgrade that is not finalized.
+pub(super) fn restart_unfinalized(broker: &TestServer) {
     broker.stop();
-    let file = broker.directory().join("format-max");
-    match format_max {
-        Some(format) => std::fs::write(file, format!("{format}\n")).unwrap(),
-        None => std::fs::remove_file(file).unwrap(),
-    }
+    let file = broker.directory().join("ringmq.toml");
+    let identity = std::fs::read_to_string(&file).unwrap();
+    std::fs::write(file, identity.replace("format = 11", "format = 7")).unwrap();
     broker.start();
 }
 

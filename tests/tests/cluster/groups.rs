@@ -70,9 +70,9 @@ fn stopped_groups_of_an_empty_topic_miss_nothing_after_a_retirement() {
 }
 
 #[test]
-fn after_an_upgrade_a_retirement_needs_the_new_format_and_keeps_older_groups() {
+fn a_retirement_keeps_the_groups_of_an_upgrade_that_is_not_finalized() {
     let mut cluster = start_cluster(&["a"], &[]);
-    restart_unfinalized(cluster.broker("a"), None);
+    restart_unfinalized(cluster.broker("a"));
     cluster.run(async |client| {
         client.admin().create_topic(TopicSpec::new("t")).await.unwrap();
         client.admin().create_topic(TopicSpec::new("used")).await.unwrap();
@@ -82,14 +82,12 @@ fn after_an_upgrade_a_retirement_needs_the_new_format_and_keeps_older_groups() {
     cluster.add_broker("c", &[]);
     cluster.run(async |client| {
         let plan = client.admin().plan_retirement("a", &[]).await.unwrap();
-        assert!(plan.obstacles.is_empty(), "these offsets move with their queues: {plan:?}");
+        assert!(plan.obstacles.is_empty(), "{plan:?}");
     });
     cluster.broker("c").stop();
     cluster.run(async |client| consume(&client, "g", "t", 0).await);
     cluster.broker("c").start();
     cluster.wait_for_registrations();
-    cluster.cli("cluster retire a --yes").fails_with(1, "cluster finalize");
-    cluster.cli("cluster finalize --yes").succeeds();
     cluster.cli("cluster retire a --yes").succeeds();
     cluster.broker("a").stop();
     cluster.run(async |client| {

@@ -148,7 +148,7 @@ fn a_broker_that_was_offline_learns_of_a_retirement() {
 #[test]
 fn finalizing_keeps_the_message_groups_of_older_topics_in_their_queues() {
     let mut cluster = start_cluster(&["a"]);
-    restart_unfinalized(cluster.broker("a"), None);
+    restart_unfinalized(cluster.broker("a"));
     cluster.wait_for_registrations();
     cluster.cli("topic create t").succeeds();
     cluster.cli("cluster finalize --yes").succeeds();
@@ -164,7 +164,7 @@ fn finalizing_keeps_the_message_groups_of_older_topics_in_their_queues() {
 #[test]
 fn an_upgraded_replica_set_keeps_its_format_until_it_is_finalized() {
     let mut cluster = start_cluster(&["a"]);
-    restart_unfinalized(cluster.broker("a"), None);
+    restart_unfinalized(cluster.broker("a"));
     cluster.add_broker("a", &[]);
     let [master, slave] = cluster.replicas("a") else { panic!("there are two replicas") };
     cluster.wait_for_registrations();
@@ -174,11 +174,14 @@ fn an_upgraded_replica_set_keeps_its_format_until_it_is_finalized() {
         cluster.cli(line).succeeds();
     }
     cluster.wait_for_finding("ringmq cluster finalize", true);
-    assert_eq!(read_file(slave, "format-max"), "7\n", "a failover must not finalize");
+    for replica in [slave, master] {
+        let identity = read_file(replica, "ringmq.toml");
+        assert!(identity.starts_with("format = 10\noldest_release = \"0.5.0\""), "{identity}");
+    }
     slave.kill();
     cluster.wait_for_registrations();
     assert_refused(&cluster, "cluster finalize --yes", "offline");
-    assert!(read_file(master, "ringmq.toml").starts_with("format = 1\n"));
+    assert!(read_file(master, "ringmq.toml").starts_with("format = 10\n"));
     slave.start();
     cluster.wait_for_registrations();
     for replica in [slave, master] {

@@ -2,24 +2,19 @@
 //! back from the source's trash, or reports the loss. It never gives the queue's offsets again.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use super::data_directories::{exchange_directory, restart_unfinalized, start_and_confirm};
+use super::data_directories::{exchange_directory, start_and_confirm};
 use super::topic_restore::{
     any_type, back_up, commit_all_but, committed, pending_count, restore, send_delayed, trash,
 };
-use ringmq::{ErrorKind, Message, MessageType, MoveStage, Queue, Resolution, TopicSpec};
+use ringmq::{ErrorKind, Message, MoveStage, Queue, Resolution};
 use ringmq_test_kit::{Cluster, TestServer, eventually, eventually_ok};
-use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
 const TOPIC: &str = "orders";
 
 fn start_with_topic_on_a(flags: &[&str]) -> Cluster {
-    start_with(any_type(2), flags)
-}
-
-fn start_with(topic: TopicSpec, flags: &[&str]) -> Cluster {
-    let topic = topic.on_broker("a");
+    let topic = any_type(2).on_broker("a");
     let cluster =
         Cluster::builder().brokers(&["a", "b"]).broker_flags(flags).topic_with(topic).start();
     cluster.cli("topic alter orders --fixed").eventually_succeeds();
@@ -150,6 +145,12 @@ fn a_target_from_just_after_the_switch_reports_what_the_source_no_longer_has() {
     assert_eq!((pending_count(&cluster, TOPIC), used_offsets(&cluster)), (0, Ok(100)));
 }
 
+/// From its next start on. With a full disk, a target cannot get its queues back.
+fn set_disk_full(broker: &TestServer, is_full: bool) {
+    broker.set_flag("--disk-free-bytes", if is_full { "900TiB" } else { "64MiB" });
+    broker.set_flag("--disk-free-percent", if is_full { 100 } else { 5 });
+}
+
 #[test]
 fn a_target_that_returns_to_its_own_directory_ends_the_conflict() {
     let cluster = start_with_topic_on_a(&[]);
@@ -157,12 +158,11 @@ fn a_target_that_returns_to_its_own_directory_ends_the_conflict() {
     cluster.cli("cluster retire a --yes").succeeds();
     let b = cluster.broker("b");
     exchange_directory(b);
-    // An upgrade that is not finalized fetches nothing, so the queues stay incomplete there.
-    TestServer::broker("b", &b.directory()).started().stop();
-    fs::write(b.directory().join("format-max"), "9\n").unwrap();
+    set_disk_full(b, true);
     start_and_confirm(&cluster, "b");
     eventually("the source's copy is a conflict", || trash(&cluster, "a", "conflict") == 500);
     exchange_directory(b);
+    set_disk_full(b, false);
     start_and_confirm(&cluster, "b");
 
     cluster.assert_stored(&sent);
@@ -221,37 +221,23 @@ fn a_target_whose_source_has_no_trash_skips_the_offsets_and_reports_the_loss() {
 
 #[test]
 fn the_trash_is_a_conflict_while_it_has_the_only_copy() {
-    // A topic of another type would raise the data format.
-    let cluster = start_with(any_type(2).message_type(MessageType::Fifo), &[]);
-    cluster.send_numbered(TOPIC, 500);
+    let cluster = start_with_topic_on_a(&[]);
+    let sent = cluster.send_numbered(TOPIC, 500);
     let backup = back_up(&cluster, "b");
-    // As 0.4.0 has left it: the target may not record a restore.
-    fs::write(backup.join("format-max"), "9\n").unwrap();
     cluster.cli("cluster retire a --yes").succeeds();
+    let b = cluster.broker("b");
+    set_disk_full(b, true);
     restore(&cluster, "b", &backup);
 
-    await_finding(&cluster, "b", "messages_lost");
     await_finding(&cluster, "a", "trash_conflict");
-    assert_eq!(trash(&cluster, "a", "conflict"), 500);
+    eventually("both queues are a conflict", || trash(&cluster, "a", "conflict") == 500);
     let entry = &cluster.cli("trash ls").json()["trash"][0];
     assert!(entry["trashed_ms"].is_u64() && entry["expires_ms"].is_null(), "{entry}");
     let refused = cluster.cli("cluster retire a --dry-run").output();
     assert!(refused.stderr.contains("500 messages of orders"), "{refused:?}");
-    cluster.send_numbered(TOPIC, 100);
-    assert_eq!(used_offsets(&cluster), Ok(600));
-    let identity = cluster.broker("b").directory().join("ringmq.toml");
-    assert!(!fs::read_to_string(identity).unwrap().contains("format = 10"));
-}
 
-#[test]
-fn a_move_says_that_an_unfinalized_source_keeps_no_trash() {
-    let topic = TopicSpec::new(TOPIC).queues(1).message_type(MessageType::Fifo).on_broker("a");
-    let cluster = Cluster::builder().brokers(&["a", "b"]).start();
-    restart_unfinalized(cluster.broker("a"), Some(7));
-    cluster.create_topic(topic);
-    let plan = cluster.cli("cluster retire a --dry-run");
-    let notes = || plan.eventually(|output| output.code == Some(0)).stderr;
-    assert!(notes().contains("a restart frees its copies of moved queues"));
-    cluster.cli("cluster finalize --yes").eventually_succeeds();
-    assert!(!notes().contains("a restart frees"));
+    set_disk_full(b, false);
+    b.stop_and_restart();
+    cluster.assert_stored(&sent);
+    eventually("the trash is a spare copy", || trash(&cluster, "a", "moved") == 500);
 }

@@ -228,10 +228,6 @@ fn handled_dead_letters_stay_handled_after_a_failover() {
     });
     set.cli("dlq retry shipping --all").eventually_succeeds();
     assert_eq!(set.block_on(consume_all(&client)), sorted(&ids[1..]));
-    for replica in set.brokers() {
-        let identity = std::fs::read_to_string(replica.directory().join("ringmq.toml")).unwrap();
-        assert!(identity.contains("format = 11"), "{}", replica.name());
-    }
 }
 
 #[test]

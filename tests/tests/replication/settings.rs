@@ -4,7 +4,7 @@
 use super::replicas::{SET, TOPIC};
 use ringmq::{Client, Message, TopicSpec};
 use ringmq_test_kit::messages::{queue_bounds, send_messages, wait_for_topic};
-use ringmq_test_kit::{CliCommand, Cluster, TestServer, until, until_ok};
+use ringmq_test_kit::{CliCommand, Cluster, until, until_ok};
 use std::fs;
 use std::time::Duration;
 
@@ -45,13 +45,6 @@ async fn setting_value(client: &Client, id: u32, key: &str) -> String {
     report.await.settings.into_iter().find(|setting| setting.key == key).unwrap().value
 }
 
-fn data_dir_requires_release_0_3(replica: &TestServer) -> bool {
-    let identity = fs::read_to_string(replica.directory().join("ringmq.toml")).unwrap();
-    let is_raised = identity.starts_with("format = 2\noldest_release = \"0.3.0\"\n");
-    assert!(is_raised || identity.starts_with("format = 1\ncluster"), "{identity}");
-    is_raised
-}
-
 /// Fills segments on both shards.
 async fn create_and_fill_topic(client: &Client, topic: TopicSpec, name: &str) {
     client.admin().create_topic(topic.queues(2)).await.unwrap();
@@ -88,15 +81,12 @@ fn assert_failover_deletes_nothing(set: &Cluster) {
 fn a_change_reaches_a_replica_that_was_offline_and_got_a_new_disk() {
     let set = start_with_config_files(["retention = \"1s\""; 2], None);
     let slave = &set.replicas(SET)[1];
-    assert!(!set.brokers().any(data_dir_requires_release_0_3), "an upgrade can be rolled back");
     config_set(&set, "max_topics=77").succeeds();
     assert_eq!(set.run(async |client| setting_value(&client, 2, "max_topics").await), "77");
-    assert!(set.brokers().all(data_dir_requires_release_0_3));
 
     slave.stop();
     config_set(&set, "retention=30d").succeeds();
     replace_disk_of_slave(&set);
-    assert!(data_dir_requires_release_0_3(slave));
     assert_failover_deletes_nothing(&set);
 
     // The settings are in the log, so they survive the loss of their file.
@@ -134,7 +124,6 @@ fn a_slave_whose_file_retains_less_deletes_nothing_as_master() {
 fn overrides_from_0_2_0_reach_a_new_disk() {
     let overrides = Some("retention = \"30d\"\n");
     let set = start_with_config_files(["retention = \"1s\""; 2], overrides);
-    assert!(!set.brokers().any(data_dir_requires_release_0_3), "an upgrade can be rolled back");
     set.replicas(SET)[1].stop();
     replace_disk_of_slave(&set);
     assert_failover_deletes_nothing(&set);

@@ -421,7 +421,7 @@ fn a_directory_of_a_newer_version_is_rejected_untouched() {
     let fixture = StoppedBroker::new();
     let identity = fixture.broker().directory().join("ringmq.toml");
     let text = fs::read_to_string(&identity).unwrap();
-    fs::write(&identity, text.replace("format = 1", "format = 99")).unwrap();
+    fs::write(&identity, text.replace("format = 11", "format = 99")).unwrap();
     assert_start_fails(fixture.broker(), &["format 99", "newer version"]);
     fs::write(&identity, &text).unwrap();
     fixture.assert_intact();

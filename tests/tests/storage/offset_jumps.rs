@@ -227,7 +227,6 @@ fn an_empty_replacement_jumps_and_a_new_broker_does_not() {
 #[test]
 fn a_directory_that_is_not_finalized_does_not_jump() {
     let (cluster, backup) = backed_up_broker();
-    std::fs::write(backup.join("format-max"), "10\n").unwrap();
     let identity = std::fs::read_to_string(backup.join("ringmq.toml")).unwrap();
     let older = identity.replace("format = 11", "format = 10");
     std::fs::write(backup.join("ringmq.toml"), older).unwrap();

@@ -148,31 +148,21 @@ fn no_acknowledgement_relies_on_a_ring_or_segment_that_was_moved_away() {
 }
 
 #[test]
-fn an_upgraded_directory_gets_a_ring_when_it_is_finalized() {
-    for format in [7, 8] {
-        let cluster = Cluster::builder().broker("broker-a").broker_flags(&STAGING_FLAGS).build();
-        let broker = cluster.first_broker();
-        let data = &broker.directory();
-        staging_broker(data).started().stop();
-        let identity = || fs::read_to_string(data.join("ringmq.toml")).unwrap();
-        let before = format!("format = {format}");
-        fs::write(data.join("ringmq.toml"), identity().replace("format = 1", &before)).unwrap();
-        fs::write(data.join("format-max"), format.to_string()).unwrap();
-        cluster.start_all();
-        let mut sender = AsyncFlushSender::new(broker);
-        eventually("messages are stored", || {
-            sender.send() == Status::Ok && sender.acknowledged > 2
-        });
-        assert!(identity().starts_with(&before) && !ring_path(data).exists());
-        eventually("the upgrade is finalized", || {
-            cluster.cli("cluster finalize --yes").output().code == Some(0)
-                && identity().starts_with("format = 11")
-        });
-        sender.send_until_only_in_ring(data);
-        broker.stop();
-        assert!(!ring_path(data).exists(), "a clean stop needs none");
-        assert_eq!(sender.restart_and_count_messages(data), sender.acknowledged);
-    }
+fn a_directory_of_a_format_without_a_ring_gets_one_before_the_upgrade_is_finalized() {
+    let cluster = Cluster::builder().broker("broker-a").broker_flags(&STAGING_FLAGS).build();
+    let broker = cluster.first_broker();
+    let data = &broker.directory();
+    staging_broker(data).started().stop();
+    let identity = || fs::read_to_string(data.join("ringmq.toml")).unwrap();
+    fs::write(data.join("ringmq.toml"), identity().replace("format = 11", "format = 7")).unwrap();
+    cluster.start_all();
+    let mut sender = AsyncFlushSender::new(broker);
+    eventually("a message is stored", || sender.send() == Status::Ok);
+    sender.send_until_only_in_ring(data);
+    assert!(identity().starts_with("format = 10"), "{}", identity());
+    broker.stop();
+    assert!(!ring_path(data).exists(), "a clean stop needs none");
+    assert_eq!(sender.restart_and_count_messages(data), sender.acknowledged);
 }
 
 #[test]

@@ -5,9 +5,8 @@
 use crate::config::FlushMode;
 use crate::context::ShardContext;
 use crate::discard::DiscardReason;
-use crate::format::DataFormat;
 use crate::index::IndexEntry;
-use crate::interface::{Action, Now, Outbox};
+use crate::interface::{Now, Outbox};
 use crate::log::RecordPlacement;
 use crate::peer::{QueueId, TopicSettings};
 use crate::queue::{ConsumerWaiter, Queue};
@@ -17,30 +16,19 @@ use ringmq_schema::record::{self, RecordHeader, RecordKind};
 use ringmq_schema::zerocopy::FromBytes;
 
 impl ShardContext {
-    /// Raises the log's data format if the next record needs a newer one.
-    pub(crate) fn raise_format(&mut self, needed: DataFormat, out: &mut Outbox) {
-        if needed > self.format {
-            self.format = needed;
-            out.actions.push(Action::RaiseFormat(needed));
-        }
-    }
-
     /// Opens the staging ring once an ASYNC message or a pop waits for the device. A master that
     /// `awaits_slaves` gains nothing from it, but must replace the ring that it had without them.
     pub(crate) fn open_staging_ring_if_needed(&mut self, awaits_slaves: bool, out: &mut Outbox) {
         if (!awaits_slaves && self.deferred.gains_from_staging() || self.log.has_stale_ring())
             && self.log.may_open_ring(self.now)
             && !self.stopping
-            && self.may_write_format(DataFormat::STAGING)
         {
-            self.raise_format(DataFormat::STAGING, out);
             self.log.open_ring(out);
         }
     }
 
     /// Records that messages were purged or handled. Returns the end of the record.
     pub(crate) fn append_removals(&mut self, removals: &[MessageRemoval], out: &mut Outbox) -> u64 {
-        self.raise_format(DataFormat::REMOVALS, out);
         let mut permit = self.metrics.discarded.permit(DiscardReason::Command);
         removals.iter().for_each(|removal| self.state.apply_removal(*removal, &mut permit));
         self.log.append_state(

@@ -3,7 +3,7 @@
 use crate::context::ShardContext;
 use crate::format::DataFormat;
 use crate::log::preallocate::DiskFullWritePriority;
-use crate::peer::{QueueId, TopicSettings};
+use crate::peer::{QueueId, RegistryOp, TopicSettings};
 use crate::request::{RequestError, RequestResult, request_error};
 use crate::state::registry::RegisteredTopic;
 use ringmq_schema::error::Status;
@@ -56,24 +56,28 @@ impl ShardContext {
         Ok(())
     }
 
-    /// Whether records of this format may be written.
-    pub(crate) fn may_write_format(&self, needed: DataFormat) -> bool {
-        needed <= self.config.format_max.max(self.format)
-            && self.lowest_slave_format.is_none_or(|(reads, _)| reads >= needed)
+    /// Whether records may be written that the previous release cannot read.
+    pub(crate) fn is_finalized(&self) -> bool {
+        self.config.format >= DataFormat::NEWEST
     }
 
-    /// Rejects a change that needs this format, unless [`ShardContext::may_write_format`].
-    pub(crate) fn check_format_writable(&self, needed: DataFormat) -> RequestResult {
-        if self.may_write_format(needed) {
+    /// Rejects a request unless the upgrade is finalized.
+    pub(crate) fn check_finalized(&self) -> RequestResult {
+        if self.is_finalized() {
             return Ok(());
         }
-        self.check_slaves_support(needed)?;
         let text = format!(
             "this needs data format {}, and the upgrade of broker {} is not finalized: run `ringmq \
              cluster finalize`. Nothing was changed there",
-            needed.0, self.config.broker
+            DataFormat::NEWEST.0,
+            self.config.broker
         );
         Err(request_error(Status::Unsupported, text))
+    }
+
+    /// Rejects a change that the format of the data directory cannot hold.
+    pub(crate) fn check_format_holds(&self, change: &RegistryOp) -> RequestResult {
+        if change.needs_newest_format() { self.check_finalized() } else { Ok(()) }
     }
 
     /// Whether the disk of a replica is so full that nothing is kept as a precaution any more.
@@ -82,21 +86,6 @@ impl ShardContext {
             || self.has_slave_under_pressure
             || !self.disk_has_space
             || self.log.segment_failure().is_some()
-    }
-
-    /// Rejects a format that a connected slave cannot read.
-    pub(crate) fn check_slaves_support(&self, needed: DataFormat) -> RequestResult {
-        let Some((_, replica)) = self.lowest_slave_format.filter(|(reads, _)| *reads < needed)
-        else {
-            return Ok(());
-        };
-        let broker = &self.config.broker;
-        let release = needed.oldest_release();
-        let text = format!(
-            "this needs RingMQ {release} on every replica of {broker}, and slave {replica} runs an \
-             older version: upgrade it first. Nothing was changed there"
-        );
-        Err(request_error(Status::Unsupported, text))
     }
 
     /// Rejects a batch of this size if the disk is full or the shard is overloaded.

@@ -8,7 +8,6 @@
 //!   the lost part may have given a queue away.
 
 use crate::context::ShardContext;
-use crate::format::DataFormat;
 use crate::interface::Outbox;
 use crate::peer::QueueId;
 use crate::state::snapshot::{LogLoss, SnapshotSlice};
@@ -28,7 +27,7 @@ impl ShardContext {
         let elected = self.config.replication.elected.as_ref();
         let is_forced = elected.is_some_and(|it| it.loss_epoch > known.epoch);
         let is_new_loss = self.config.is_restored || is_forced;
-        if is_new_loss && self.may_write_format(DataFormat::V0_6) {
+        if is_new_loss && self.is_finalized() {
             self.jump_after_loss(out);
         } else {
             self.jump_late_queues(None, out);
@@ -38,7 +37,7 @@ impl ShardContext {
     /// Treats the log that this one has replaced as its lost end, once.
     pub(crate) fn jump_over_lost_log(&mut self, out: &mut Outbox) {
         let can_write = self.log.failure().is_none() && !self.stopping;
-        if self.state.last_loss.is_none() && can_write && self.may_write_format(DataFormat::V0_6) {
+        if self.state.last_loss.is_none() && can_write && self.is_finalized() {
             self.jump_after_loss(out);
             self.catch_up.is_serving = false;
             self.log.group_commit(self.now, out);
@@ -90,7 +89,7 @@ impl ShardContext {
         let queues = topics.flat_map(|it| self.queues_that_may_jump(it.id));
         let late = queues.filter(|(id, end)| *end < unused && !self.has_arrived_since(*id, epoch));
         let jumps = Vec::from_iter(late.map(|(id, end)| (id, end..unused)));
-        if self.may_write_format(DataFormat::V0_6) && self.log.failure().is_none() {
+        if self.is_finalized() && self.log.failure().is_none() {
             self.record_jumps(&jumps, out);
         }
     }
@@ -148,7 +147,6 @@ impl ShardContext {
     }
 
     fn append_jump_slice(&mut self, slice: &SnapshotSlice, out: &mut Outbox) {
-        self.raise_format(DataFormat::V0_6, out);
         self.log.append_state(RecordKind::Snapshot, slice.payload(), true, self.now, out);
     }
 }

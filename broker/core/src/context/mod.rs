@@ -39,7 +39,6 @@ use crate::context::repairs::RepairWaits;
 use crate::context::role::ReplicationRole;
 use crate::discard::ObjectId;
 use crate::filter::SqlFilterCache;
-use crate::format::DataFormat;
 use crate::index::{IndexEntry, IndexPageCache};
 use crate::interface::Now;
 use crate::leave_reason::LastDepartureByGroup;
@@ -105,11 +104,6 @@ pub(crate) struct ShardContext {
     pub(crate) sync_target: u64,
     pub(crate) unflushed_readers: unflushed::UnflushedReaders,
     pub(crate) stopping: bool,
-    /// The format that the log needs.
-    pub(crate) format: DataFormat,
-    /// For the connected slave that supports the fewest formats: its newest format, and its replica
-    /// number.
-    pub(crate) lowest_slave_format: Option<(DataFormat, u32)>,
     pub(crate) has_slave_under_pressure: bool,
     /// Base of the segment that gets a hole as soon as all in-sync replicas have the hole's record.
     pub(crate) pending_hole_segment: Option<u64>,

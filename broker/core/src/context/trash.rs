@@ -11,7 +11,6 @@ use crate::discard::{
     DiscardEvent, DiscardReason, DiscardedMessages, DiscardedQueue, MessagesByDiscardReason,
     ObjectId,
 };
-use crate::format::DataFormat;
 use crate::interface::{Action, Outbox};
 use crate::peer::{PeerMessage, QueueId};
 use crate::state::snapshot::SnapshotSlice;
@@ -51,9 +50,7 @@ impl ShardContext {
             if self.state.trash.get(key).is_none_or(|known| known.contents != data) {
                 let pinned = self.log_range_to_pin(&data).unwrap_or_default();
                 let at_ms = self.now.wall_ms;
-                let has_definition = part == 0
-                    && reason != DiscardReason::Moved
-                    && self.may_write_format(DataFormat::V0_5);
+                let has_definition = part == 0 && reason != DiscardReason::Moved;
                 let definition = match object {
                     ObjectId::Topic(id) if has_definition => self.state.topic_definition(id),
                     _ => None,
@@ -174,13 +171,8 @@ impl ShardContext {
             .reduce(|all, one| all.start.min(one.start)..all.end.max(one.end))
     }
 
-    fn can_log_trash(&self, entry: &TrashEntry) -> bool {
-        self.may_write_format(entry.required_format()) && self.check_can_write().is_ok()
-    }
-
     fn store_trash_entry(&mut self, mut entry: TrashEntry, out: &mut Outbox) {
-        if self.can_log_trash(&entry) {
-            self.raise_format(entry.required_format(), out);
+        if self.check_can_write().is_ok() {
             let mut slice = SnapshotSlice::trash();
             slice.add_trash(&entry);
             self.log.append_state(RecordKind::Snapshot, slice.payload(), true, self.now, out);
@@ -246,7 +238,7 @@ impl ShardContext {
             self.free_trash_entry(key, "removed from the trash for lack of space", None, out);
         }
         let unlogged = self.state.trash.iter_after(None).filter(|it| !it.is_logged);
-        for entry in unlogged.filter(|it| self.can_log_trash(it)).cloned().collect::<Vec<_>>() {
+        for entry in Vec::from_iter(unlogged.filter(|_| self.check_can_write().is_ok()).cloned()) {
             self.store_trash_entry(entry, out);
         }
         for queue in self.losses_unknown_to_sources() {

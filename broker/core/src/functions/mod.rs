@@ -1,9 +1,8 @@
 //! Requests that deploy, delete and list filter functions. `calls/` runs them.
 //!
-//! Invariant: a module is stored only after it was validated, and only if every slave can read it.
+//! Invariant: a module is stored only after it was validated.
 
 use crate::context::ShardContext;
-use crate::format::DataFormat;
 use crate::interface::Outbox;
 use crate::peer::{DefinitionOrigin, FunctionModule, RegistryChange, RegistryOp};
 use crate::request::{ReplyTo, RequestError, RequestResult, parse_table, request_error};
@@ -32,7 +31,6 @@ impl RegistryCoordinator {
         ringmq_filter::check_function_name(name)
             .map_err(|error| request_error(Status::BadName, error.to_string()))?;
         self.check_can_change_on_full_disk(cx)?;
-        cx.check_format_writable(DataFormat::FUNCTIONS)?;
         let registry = &cx.state.registry;
         let known = registry.functions().last_change(name);
         // After the response, every shard must filter with this version.

@@ -3,7 +3,6 @@
 use crate::context::ShardContext;
 use crate::context::checks::PERM_READ;
 use crate::definition::DefinitionUpdate;
-use crate::format::DataFormat;
 use crate::groups::heartbeat::GroupCoordinator;
 use crate::groups::settings::explicitly_set_fields;
 use crate::interface::Outbox;
@@ -74,7 +73,7 @@ impl RegistryCoordinator {
             is_declared: request.declares(),
         };
         let change = RegistryOp::Group { id, name: name.to_owned(), settings };
-        cx.check_format_writable(change.required_format())?;
+        cx.check_format_holds(&change)?;
         self.submit_change(cx, origin, change, Some(reply_to), out);
         Ok(())
     }
@@ -289,7 +288,7 @@ fn read_settings(
         .with_request(table, cx.config.delay_ms_max)
         .map_err(|reason| request_error(Status::BadRequest, format!("group {name}: {reason}")))?;
     // A deployment that names the default must keep working until the upgrade is finalized.
-    settings.limits_ordered &= cx.may_write_format(DataFormat::V0_6);
+    settings.limits_ordered &= cx.is_finalized();
     Ok(settings)
 }
 
@@ -322,7 +321,7 @@ pub(crate) fn list_groups(
     let mut groups: Vec<_> =
         groups.filter(|g| cx.may_list(AclResource::Group(&g.name))).cloned().collect();
     groups.sort_by(|a, b| a.name.cmp(&b.name));
-    let stores_limits_ordered = cx.may_write_format(DataFormat::V0_6);
+    let stores_limits_ordered = cx.is_finalized();
     cx.respond(reply_to, out, |fbb| {
         let list: Vec<_> = groups.iter().map(|group| write_group(fbb, group)).collect();
         let groups = Some(fbb.create_vector(&list));

@@ -98,7 +98,7 @@ pub(crate) fn commit_offsets(
             commits.push(commit);
         }
         keeps_gaps &=
-            status == Status::Ok && cx.settle_commit((group, queue), offset, gaps, &mut ops, out);
+            status == Status::Ok && cx.settle_commit((group, queue), offset, gaps, &mut ops);
         results.push(CommitResult::new(queue.topic, queue.queue, status.code(), keeps_gaps.into()));
     }
     // Recorded before the offsets, so the response to the commit covers both.

@@ -11,7 +11,6 @@
 //!   them, the dead letter is still unhandled.
 
 use crate::context::ShardContext;
-use crate::format::DataFormat;
 use crate::groups::admin::find_group;
 use crate::groups::retry::{copy_for_retry_or_dlq, retry_or_dlq_queue};
 use crate::interface::Outbox;
@@ -62,7 +61,6 @@ pub(crate) fn retry_dead_letter(
         .unhandled_dead_letter_count(queue_if_offset_in_range(cx, id, to)?, from..to)
         > 0;
     cx.check_can_write()?;
-    cx.check_format_writable(DataFormat::REMOVALS)?;
     let response = |outcome| {
         move |fbb: &mut _| RetryLetterAnswer::create(fbb, &RetryLetterAnswerArgs { outcome })
     };
@@ -133,7 +131,6 @@ pub(crate) fn discard_dead_letters(
         last = to;
     }
     cx.check_can_write()?;
-    cx.check_format_writable(DataFormat::REMOVALS)?;
     let end = cx.append_removals(&removals, out);
     let args = RemovedAnswerArgs { messages };
     cx.respond_at_log_position(end, true, reply_to, |fbb| RemovedAnswer::create(fbb, &args));

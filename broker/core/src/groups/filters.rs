@@ -9,7 +9,6 @@
 //! - a reader never waits for another filter. When skipped messages reach their limit, only its commits do.
 
 use crate::context::ShardContext;
-use crate::format::DataFormat;
 use crate::groups::commit::fence_owner;
 use crate::groups::gaps::CommittedGaps;
 use crate::interface::{Action, Outbox};
@@ -47,13 +46,8 @@ impl ShardContext {
             self.report_expired_filter(key, out);
         }
         let mut ops = PopOpWriter::new(key.0, now_ms);
-        if self.may_write_format(DataFormat::V0_5) {
-            self.state.pops.filters.write_changes(key, &mut ops);
-        }
-        if !ops.is_empty() {
-            self.raise_format(DataFormat::V0_5, out);
-        }
-        let commits = self.release_skipped(key, &mut ops, out);
+        self.state.pops.filters.write_changes(key, &mut ops);
+        let commits = self.release_skipped(key, &mut ops);
         if !ops.is_empty() {
             self.log.append_state(RecordKind::Pop, &ops.finish(), false, self.now, out);
         }
@@ -88,7 +82,6 @@ impl ShardContext {
         &mut self,
         key: GroupAndTopic,
         ops: &mut PopOpWriter,
-        out: &mut Outbox,
     ) -> Vec<CommittedOffset> {
         let is_uniform = self.state.pops.filters.count(key) < 2;
         let mut commits = Vec::new();
@@ -112,7 +105,7 @@ impl ShardContext {
                 && offset > self.resume_offset(group, queue)
                 && self.state.offsets.commit(commit, self.now.wall_ms)
             {
-                self.settle_commit((group, queue), offset, None, ops, out);
+                self.settle_commit((group, queue), offset, None, ops);
                 commits.push(commit);
             }
         }

@@ -8,8 +8,6 @@
 //! - the pop state ends when the committed offset covers it, so a group without gaps logs only offsets.
 
 use crate::context::ShardContext;
-use crate::format::DataFormat;
-use crate::interface::Outbox;
 use crate::peer::QueueId;
 use crate::request::{RequestResult, request_error};
 use crate::state::in_flight::{DeliveryNote, InFlightMessage};
@@ -76,7 +74,6 @@ impl ShardContext {
         offset: u64,
         gaps: Option<CommittedGaps>,
         ops: &mut PopOpWriter,
-        out: &mut Outbox,
     ) -> bool {
         let kept = gaps.filter(|gaps| self.can_store_gaps(group, id, gaps));
         let keeps_gaps = kept.is_some();
@@ -88,7 +85,7 @@ impl ShardContext {
             kept.unwrap_or(CommittedGaps { finished_to: offset, unfinished: Vec::new() });
         let next = state.map_or(offset, |state| state.next_offset());
         let mut changes = Vec::new();
-        if !keeps_gaps && next <= offset && self.may_write_format(DataFormat::V0_5) {
+        if !keeps_gaps && next <= offset {
             changes.push(PopOp::End);
         } else {
             changes.extend(state.is_none().then_some(PopOp::StartAt { next }));
@@ -106,9 +103,6 @@ impl ShardContext {
             }
             changes.extend((next < finished_to).then_some(PopOp::AdvanceTo { next: finished_to }));
         }
-        if keeps_gaps || changes.first() == Some(&PopOp::End) {
-            self.raise_format(DataFormat::V0_5, out);
-        }
         for op in changes {
             self.state.pops.apply(group, id, op);
             ops.add(id, op);
@@ -116,7 +110,7 @@ impl ShardContext {
         keeps_gaps
     }
 
-    /// Whether the format and the limits of messages in flight allow the gaps of a commit.
+    /// Whether the limits of messages in flight allow the gaps of a commit.
     fn can_store_gaps(&self, group: u32, id: QueueId, gaps: &CommittedGaps) -> bool {
         let CommittedGaps { finished_to, unfinished } = gaps;
         let next = self.state.pops.get(group, id).map_or(0, |state| state.next_offset());
@@ -127,7 +121,7 @@ impl ShardContext {
         let is_current =
             self.state.offsets.get(group, id).committed == unfinished.first().map(|it| it.0);
         let is_stored = self.state.queues.get(id).is_some_and(|queue| *finished_to <= queue.next);
-        fits && is_current && is_stored && self.may_write_format(DataFormat::V0_5)
+        fits && is_current && is_stored
     }
 
     /// What the new owner of a queue must know of the consumers before it.

@@ -9,7 +9,6 @@
 //! - only a user's request deletes offsets, never a peer.
 
 use crate::context::ShardContext;
-use crate::format::DataFormat;
 use crate::groups::admin::find_group;
 use crate::interface::Outbox;
 use crate::peer::{DefinitionOrigin, GroupSettings, GroupStartTime, PeerMessage, RegistryOp};
@@ -94,7 +93,6 @@ impl ShardContext {
         let registry = &self.state.registry;
         let known = registry.group_starts().get(group, topic);
         if known.is_none_or(|known| known.consume_from_ms.is_none())
-            && self.may_write_format(DataFormat::METADATA)
             && !self.role.is_slave()
             && let Some(group) = registry.group(group)
         {
@@ -188,9 +186,6 @@ impl RegistryCoordinator {
         if registry.group(start.group).is_none() || known.is_some_and(|it| !start.supersedes(it)) {
             return MergeOutcome::Unchanged;
         }
-        if !cx.may_write_format(DataFormat::METADATA) {
-            return MergeOutcome::Declined;
-        }
         if self.check_can_change(cx).is_err() || registry.staged_starts().count() >= STAGED_MAX {
             return MergeOutcome::Deferred;
         }
@@ -216,7 +211,6 @@ impl RegistryCoordinator {
         let topic = request.topic();
         names::check_topic(topic).map_err(|e| request_error(Status::BadName, e.to_string()))?;
         self.check_can_change_on_full_disk(cx)?;
-        cx.check_format_writable(DataFormat::METADATA)?;
         cx.check_no_change_in_progress(request.group())?;
         let group = find_group(cx, request.group())?;
         let registry = &cx.state.registry;

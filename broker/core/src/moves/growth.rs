@@ -5,13 +5,11 @@
 //! - the layout grows in a second request, when all hosts have created their queues. Until then these
 //!   accept no messages, so an interrupted run leaves only empty queues, which the next one uses;
 //! - under the name of a broker that has taken part in a move, each new queue gets a place: the number
-//!   that its name suggests may be taken;
-//! - the layout records the growth only if the log may have format 10.
+//!   that its name suggests may be taken.
 
 use super::steps::check_moved_queue_limit;
 use crate::context::ShardContext;
 use crate::context::checks::PERM_WRITE;
-use crate::format::DataFormat;
 use crate::interface::Outbox;
 use crate::peer::{RegistryOp, TopicSettings};
 use crate::request::{ReplyTo, RequestError, RequestResult, parse_table, request_error};
@@ -46,11 +44,8 @@ impl RegistryCoordinator {
         // The new layout can arrive from another broker first.
         if !settings.layout.as_ref().is_some_and(|own| own.has_same_queues(&after)) {
             let own = check_growable(&settings, &before)?;
-            let grown = if cx.may_write_format(DataFormat::V0_5) {
-                own.with_growth(request.factor(), request.ends().into_iter().flatten().collect())
-            } else {
-                own.with_queues_multiplied(request.factor())
-            };
+            let ends = request.ends().into_iter().flatten().collect();
+            let grown = own.with_growth(request.factor(), ends);
             settings = with_new_queues(settings, moves, &before, &after)?;
             check_queue_limit(cx, &settings)?;
             if request.opens() {

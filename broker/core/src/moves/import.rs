@@ -10,7 +10,6 @@ use crate::context::ShardContext;
 use crate::context::append::offset_assigner;
 use crate::context::checks::unknown_topic;
 use crate::discard::DiscardPermit;
-use crate::format::DataFormat;
 use crate::interface::{Now, Outbox};
 use crate::peer::{PeerMessage, QueueId, QueueOwnership, TopicSettings};
 use crate::position::QueueOffset;
@@ -81,7 +80,7 @@ pub(crate) fn import_moved_records(
                 let text = format!("the copy ends at {next}, and cannot jump over {jump:?}");
                 return Err(request_error(Status::BadRequest, text));
             }
-            cx.check_format_writable(DataFormat::V0_6)?;
+            cx.check_finalized()?;
             cursor.set_next(jump.end);
             cx.log.ensure_unit_space(2 * CURSOR_BYTES, cx.now, out);
             cx.record_jumps(&[(id, jump)], out);
@@ -95,7 +94,6 @@ pub(crate) fn import_moved_records(
             .for_each(|(group, items)| store_state_items(cx, group, id, items, out)),
         kind @ (Import::Copy | Import::Tail | Import::Timers) => {
             let run = readdress_batch(cx, frame.records, id, kind, &mut cursor)?;
-            cx.raise_format(DataFormat::MOVES, out);
             cx.log.pause_cache_growth(cx.now);
             cx.log.ensure_unit_space(run.len() + CURSOR_BYTES, cx.now, out);
             match kind {
@@ -150,7 +148,6 @@ fn check_import(
         &cx.state.registry.topic(id.topic).ok_or_else(|| unknown_topic(id.topic))?.settings;
     cx.check_queue_shard(id)?;
     cx.check_can_write()?;
-    cx.check_format_writable(DataFormat::MOVES)?;
     let arriving = (request.id(), id.queue, Stage::Incoming);
     let is_incoming =
         settings.moves().any(|it| (it.id, it.local_queue_number, it.stage) == arriving);
@@ -494,7 +491,7 @@ fn store_state_items(
             SnapshotItem::Pop(_, _, PopOp::InFlight { offset: OFFSET_MAX.., .. }) => {}
             // The filters of the target's other queues stay.
             SnapshotItem::Pop(_, _, PopOp::ClearFilters) => {}
-            // The next sweep logs it, if this broker's format allows that.
+            // The next sweep logs it.
             SnapshotItem::Pop(_, _, PopOp::Filter { hash, .. }) => {
                 state.pops.filters.adopt((group, queue.topic), hash, now_ms);
             }

@@ -1,10 +1,7 @@
 //! Lists the moves away from a broker and its restores, with what its mover last reported. Reports are not in the log.
-//! Nor are the terms of moves while the data directory has an older format.
 
 use crate::context::ShardContext;
-use crate::format::DataFormat;
 use crate::interface::Outbox;
-use crate::peer::QueueId;
 use crate::request::{ReplyTo, RequestResult, parse_table};
 use crate::state::registry::{MetadataRegistry, RegisteredTopic};
 use crate::topic_moves::QueueMove;
@@ -19,13 +16,11 @@ const SPEED_WINDOW_MS: u64 = 1_500;
 /// Longest reason that is kept.
 const REASON_CHARS_MAX: usize = 400;
 
-/// The progress and terms of moves that the home shard keeps only in memory.
+/// The progress of moves, which the home shard keeps only in memory.
 #[derive(Debug, Default)]
 pub(crate) struct MoveReports {
     /// Progress by move id.
     by_id: BTreeMap<u64, MoveProgress>,
-    /// Terms by queue, because a restarted copy has another move id.
-    terms: BTreeMap<QueueId, MoveTerms>,
 }
 
 #[derive(Debug)]
@@ -49,29 +44,6 @@ fn is_listed(entry: &QueueMove) -> bool {
 }
 
 impl MoveReports {
-    fn terms_of(&self, topic: u32, entry: &QueueMove) -> Option<MoveTerms> {
-        self.terms.get(&QueueId { topic, queue: entry.local_queue_number }).copied().or(entry.terms)
-    }
-
-    /// A new move does not inherit what was accepted for a cancelled one.
-    pub(super) fn forget_terms(&mut self, topic: u32, entry: &QueueMove) {
-        self.terms.remove(&QueueId { topic, queue: entry.local_queue_number });
-    }
-
-    pub(super) fn relax_terms(
-        &mut self,
-        cx: &ShardContext,
-        topic: u32,
-        entry: &mut QueueMove,
-        given: MoveTerms,
-    ) {
-        let terms = self.terms_of(topic, entry).map_or(given, |known| known.relaxed_by(given));
-        self.terms.insert(QueueId { topic, queue: entry.local_queue_number }, terms);
-        if cx.may_write_format(DataFormat::METADATA) {
-            entry.terms = Some(terms);
-        }
-    }
-
     pub(crate) fn handle_report(
         &mut self,
         cx: &mut ShardContext,
@@ -108,7 +80,6 @@ impl MoveReports {
             last_speed_sample: measured,
         };
         if self.by_id.insert(request.id(), report).is_none() {
-            self.terms.retain(|queue, _| cx.state.registry.topic(queue.topic).is_some());
             let known: BTreeSet<u64> = listed_moves(&cx.state.registry).map(|it| it.id).collect();
             self.by_id.retain(|id, _| known.contains(id));
         }
@@ -179,7 +150,6 @@ impl MoveReports {
     ) -> WIPOffset<wire::MovingTopic<'a>> {
         let mut moves = Vec::new();
         for entry in topic.settings.moves().filter(|it| is_listed(it) && (id == 0 || it.id == id)) {
-            let terms = self.terms_of(topic.id, entry);
             let report = self.by_id.get(&entry.id).map(
                 |MoveProgress {
                      left_bytes,
@@ -189,7 +159,8 @@ impl MoveReports {
                      lost_messages: lost,
                      ..
                  }| {
-                    let needs = needs.filter(|needs| terms.is_none_or(|it| !it.covers(*needs)));
+                    let needs =
+                        needs.filter(|needs| entry.terms.is_none_or(|it| !it.covers(*needs)));
                     let waits_for = Some(fbb.create_string(waits_for));
                     let args = wire::ReportMoveArgs {
                         id,
@@ -203,7 +174,7 @@ impl MoveReports {
                 },
             );
             let speed = self.by_id.get(&entry.id).map_or(0, |it| it.bytes_per_second);
-            let entry = Some(QueueMove { id, terms, ..entry.clone() }.write(fbb));
+            let entry = Some(QueueMove { id, ..entry.clone() }.write(fbb));
             moves.push(wire::ListedMove::create(
                 fbb,
                 &wire::ListedMoveArgs { entry, report, speed },

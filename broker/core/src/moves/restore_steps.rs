@@ -6,7 +6,6 @@
 use super::import::check_restorable_name;
 use super::steps::read_move;
 use crate::context::ShardContext;
-use crate::format::DataFormat;
 use crate::interface::Outbox;
 use crate::peer::{DefinitionOrigin, QueueId, RegistryChange, RegistryOp, TopicSettings};
 use crate::request::{ReplyTo, RequestError, RequestResult, parse_table, request_error};
@@ -67,7 +66,7 @@ impl RegistryCoordinator {
         let settings = settings.with_moves(moves);
         let is_known = live.as_ref().is_some_and(|it| it.settings == settings);
         let change = RegistryOp::Topic { id, settings };
-        cx.check_format_writable(change.required_format())?;
+        cx.check_format_holds(&change)?;
         let is_missing = live.is_none() && request.dry_run();
         let (topic, shards) = (if is_missing { 0 } else { id }, cx.config.shards);
         let answer = |fbb: &mut FlatBufferBuilder<'static>| {
@@ -181,7 +180,6 @@ fn check_may_create(cx: &ShardContext, settings: &TopicSettings) -> RequestResul
         return Err(request_error(Status::NotWritable, text));
     }
     cx.check_can_write()?;
-    cx.check_format_writable(DataFormat::V0_5)?;
     cx.check_topic_fits(settings)
 }
 

@@ -1,8 +1,6 @@
 //! The steps of a move on the home shard. Each is a change of its topic.
 
-use super::list::MoveReports;
 use crate::context::ShardContext;
-use crate::format::DataFormat;
 use crate::interface::Outbox;
 use crate::peer::{DefinitionOrigin, RegistryOp, TopicSettings};
 use crate::request::{
@@ -23,7 +21,6 @@ impl RegistryCoordinator {
     pub(crate) fn begin_moves(
         &mut self,
         cx: &mut ShardContext,
-        reports: &mut MoveReports,
         reply_to: ReplyTo,
         table: &[u8],
         out: &mut Outbox,
@@ -68,7 +65,6 @@ impl RegistryCoordinator {
             let id = cx.new_move_id(number);
             let generation = generation.saturating_add(1);
             let entry = QueueMove { generation, bytes, ..QueueMove::new(id, name, number, peer) };
-            reports.forget_terms(topic.id, &entry);
             moves.list.push(Arc::new(entry));
         }
         if names::has_one_queue_per_shard(request.topic())
@@ -82,7 +78,9 @@ impl RegistryCoordinator {
             let is_selected =
                 |it: &&mut Arc<QueueMove>| it.is_outgoing() && *it.peer_broker == *given.target();
             for entry in moves.list.iter_mut().filter(is_selected) {
-                reports.relax_terms(cx, topic.id, Arc::make_mut(entry), *given.terms());
+                let given = *given.terms();
+                let terms = entry.terms.map_or(given, |known| known.relaxed_by(given));
+                Arc::make_mut(entry).terms = Some(terms);
             }
         }
         self.persist_moves(cx, topic, moves, reply_to, out);
@@ -246,7 +244,6 @@ impl RegistryCoordinator {
     ) -> Result<(RegisteredTopic, TopicMoves), RequestError> {
         self.check_can_change_on_full_disk(cx)?;
         cx.check_no_change_in_progress(name)?;
-        cx.check_format_writable(DataFormat::MOVES)?;
         let topic = find_topic(cx, name)?;
         Ok((topic.clone(), topic.settings.moves_or_new(&cx.config.broker)))
     }
@@ -280,14 +277,12 @@ fn reserve_queue_number(
     }
     let theirs = QueuePlaces::read(request.places())
         .map_err(|e| request_error(Status::BadRequest, e.to_string()))?;
-    moves.merge_places(&theirs, |number| cx.new_restore_id(number));
+    moves.merge_places(&theirs, |number| cx.new_move_id(number));
     moves.places = moves.places.with_created_count(&moves.broker, settings.read_queues, topic.id);
     *moves = moves.clone().normalize();
     let place = moves.places.place(&entry.name.0, entry.name.1);
     if !entry.is_cancellable() && place.host == moves.broker {
-        if moves.record_forwarded(&entry, request.forwarded())
-            && cx.may_write_format(DataFormat::V0_5)
-        {
+        if moves.record_forwarded(&entry, request.forwarded()) {
             moves.arrived_by.insert(place.number_on_host, entry.id);
         }
         return Ok(place.number_on_host);

@@ -11,9 +11,10 @@ use ringmq_schema::placement::HOME_SHARD;
 use ringmq_schema::replicate::ReplicateEpochs;
 
 impl MasterReplication {
-    /// The oldest format that limits any connected slave, with that slave's number.
-    pub(crate) fn slave_with_oldest_format(&self) -> Option<(DataFormat, u32)> {
-        self.slaves.iter().map(|(replica, slave)| (slave.max_format, *replica)).min()
+    /// The number of a connected slave that cannot read the newest format.
+    pub(crate) fn slave_without_newest_format(&self) -> Option<u32> {
+        let mut slaves = self.slaves.iter();
+        slaves.find(|(_, slave)| slave.max_format < DataFormat::NEWEST).map(|(replica, _)| *replica)
     }
 
     pub(crate) fn has_slave_low_on_disk(&self) -> bool {
@@ -30,10 +31,10 @@ impl MasterReplication {
 }
 
 impl ConnectedSlave {
-    /// The format of the log, once after each change; otherwise 0.
+    /// The format of the log, in the first response and once after a change; otherwise 0.
     pub(super) fn take_format_update(&mut self, cx: &ShardContext) -> u32 {
-        let sent = std::mem::replace(&mut self.sent_format, cx.format);
-        if sent == cx.format { 0 } else { cx.format.0 }
+        let format = cx.config.format;
+        if self.sent_format.replace(format) == Some(format) { 0 } else { format.0 }
     }
 
     /// The settings of the replica set, once after each change. A slave that has only a part of the log
@@ -59,7 +60,7 @@ pub(super) fn slave_too_old_error(cx: &ShardContext) -> RequestError {
         "the log of {} was written by a newer version: upgrade this slave to RingMQ {} or later, \
          and keep its data directory",
         cx.config.broker,
-        cx.format.oldest_release()
+        cx.config.format.oldest_release()
     );
     request_error(Status::VersionMismatch, text)
 }

@@ -376,8 +376,8 @@ impl MasterReplication {
     ) -> RequestResult {
         let request = parse_table::<ReplicateEpochs<'_>>(table)?;
         let log_id = cx.config.log_id;
-        let max_format = DataFormat(request.format()).max(DataFormat::FIRST);
-        if max_format < cx.format {
+        let max_format = DataFormat(request.format());
+        if max_format < cx.config.format {
             return Err(slave_too_old_error(cx));
         }
         let learner = request.learner();

@@ -73,7 +73,7 @@ impl ConnectedSlave {
 
     fn send_chunk(&mut self, cx: &mut ShardContext, chunk: ReplicationChunk, out: &mut Outbox) {
         let Some(reply_to) = self.credits.pop_front() else { return };
-        if self.max_format < cx.format {
+        if self.max_format < cx.config.format {
             return cx.reject(reply_to, &slave_too_old_error(cx), out);
         }
         let ReplyTo { connection, correlation, opcode, .. } = reply_to;

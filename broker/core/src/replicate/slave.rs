@@ -31,7 +31,7 @@ pub(super) struct ConnectedSlave {
     /// The slave's disk is nearly full.
     pub(super) is_low_on_disk: bool,
     /// The format that was last sent to the slave.
-    pub(super) sent_format: DataFormat,
+    pub(super) sent_format: Option<DataFormat>,
     /// The slave's own retention settings, and the checksum of its overrides. Unknown before 0.3.0.
     pub(super) settings: Option<(RetentionLimits, u32)>,
     /// Version of the settings that were last sent to the slave.
@@ -75,9 +75,9 @@ impl ConnectedSlave {
             connection: ConnectionId::MAX,
             replica_id: 0,
             address: String::new(),
-            max_format: DataFormat::FIRST,
+            max_format: DataFormat::PREVIOUS,
             is_low_on_disk: false,
-            sent_format: DataFormat::FIRST,
+            sent_format: None,
             settings: None,
             sent_settings_version: 0,
             replicas_to_send: None,

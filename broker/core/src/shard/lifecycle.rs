@@ -5,7 +5,7 @@
 //! all of them have responded.
 
 use crate::format::DataFormat;
-use crate::interface::{MetadataSyncStatus, Outbox};
+use crate::interface::{Action, MetadataSyncStatus, Outbox};
 use crate::peer::PeerMessage;
 use crate::request::{ReplyTo, RequestError, RequestResult, parse_table, request_error};
 use crate::shard::Shard;
@@ -89,16 +89,44 @@ impl Shard {
         table: &[u8],
         out: &mut Outbox,
     ) -> RequestResult {
-        parse_table::<FinalizeFormat<'_>>(table)?;
+        let requested = DataFormat(parse_table::<FinalizeFormat<'_>>(table)?.format());
+        // A client of another release means its own format, and has checked the other brokers for that.
+        if requested > DataFormat::NEWEST
+            || requested < DataFormat::NEWEST && !self.cx.is_finalized()
+        {
+            let text = format!(
+                "broker {} runs another release than this client: upgrade all brokers, and finalize \
+                 with the `ringmq` of their release. Nothing was changed there",
+                self.cx.config.broker
+            );
+            return Err(request_error(Status::Unsupported, text));
+        }
+        self.changes.check_can_change_on_full_disk(&self.cx)?;
+        if let Some(replica) = self.replicas.slave_without_newest_format() {
+            let text = format!(
+                "this needs RingMQ {} on every replica of {}, and slave {replica} runs an older \
+                 version: upgrade it first. Nothing was changed there",
+                DataFormat::NEWEST.oldest_release(),
+                self.cx.config.broker
+            );
+            return Err(request_error(Status::Unsupported, text));
+        }
+        self.raise_format(out);
         let cx = &mut self.cx;
-        self.changes.check_can_change_on_full_disk(cx)?;
-        cx.check_slaves_support(DataFormat::NEWEST)?;
-        cx.raise_format(DataFormat::NEWEST, out);
         for shard in 0..cx.config.shards {
             cx.send_to_shard(shard, PeerMessage::UpgradeFinalized, out);
         }
         cx.respond_ok(reply_to, out);
         Ok(())
+    }
+
+    /// Lets the shard write the newest format. Each shard has it recorded, so that none writes it if
+    /// that fails.
+    pub(super) fn raise_format(&mut self, out: &mut Outbox) {
+        if !self.cx.is_finalized() {
+            self.cx.config.format = DataFormat::NEWEST;
+            out.actions.push(Action::RaiseFormat(DataFormat::NEWEST));
+        }
     }
 }
 

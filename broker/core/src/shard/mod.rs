@@ -560,13 +560,9 @@ impl Shard {
             Opcode::FindAccessKey => {
                 find_user_by_access_key(&mut self.cx, reply_to, frame.table, out)
             }
-            Opcode::BeginMoves => self.changes.begin_moves(
-                &mut self.cx,
-                &mut self.move_reports,
-                reply_to,
-                frame.table,
-                out,
-            ),
+            Opcode::BeginMoves => {
+                self.changes.begin_moves(&mut self.cx, reply_to, frame.table, out)
+            }
             Opcode::CancelMoves => {
                 self.changes.cancel_moves(&mut self.cx, reply_to, frame.table, out)
             }

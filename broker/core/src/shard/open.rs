@@ -386,8 +386,6 @@ impl Shard {
                 sync_target: 0,
                 unflushed_readers: Default::default(),
                 stopping: false,
-                format: config.format,
-                lowest_slave_format: None,
                 has_slave_under_pressure: false,
                 pending_hole_segment: None,
                 role: ReplicationRole::STANDALONE,

@@ -93,10 +93,7 @@ impl Shard {
             PeerMessage::QueueIncomplete(queue) => {
                 self.changes.mark_queue_incomplete(&mut self.cx, queue, out)
             }
-            PeerMessage::UpgradeFinalized => {
-                self.cx.config.format_max = crate::format::DataFormat::NEWEST;
-                self.cx.await_repeated_start_reports();
-            }
+            PeerMessage::UpgradeFinalized => self.raise_format(out),
             PeerMessage::RecoveredOwnership(ownership) => {
                 self.groups.restore_owner(&mut self.cx, &ownership)
             }

@@ -1,12 +1,11 @@
 //! A master's home shard writes the settings of its replica set into the log.
 //!
-//! Their record needs [`DataFormat::V0_3`]. So that an upgrade can be rolled back, it is only written:
+//! The record is written:
 //! - when an operator changes a setting;
 //! - when a failover would change what is in force: a slave or a learner has other overrides than the
 //!   master, or a slave's configuration retains less;
 //! - when the runtime knows newer settings than the log, which was corrupt or only partly replicated.
 
-use crate::format::DataFormat;
 use crate::interface::Outbox;
 use crate::peer::{DefinitionOrigin, RegistryOp};
 use crate::request::{ReplyTo, RequestError, RequestResult, push_frame, request_error};
@@ -32,10 +31,7 @@ impl Shard {
         for (name, value) in change.overrides {
             next.change(name, value, |known| self.cx.change_stamp(0, known));
         }
-        let format = next.required_format();
-        if let Err(rejection) =
-            self.check_can_change_settings().and_then(|()| self.cx.check_format_writable(format))
-        {
+        if let Err(rejection) = self.check_can_change_settings() {
             return self.cx.reject(reply_to, &rejection, out);
         }
         if change.dry_run {
@@ -54,7 +50,6 @@ impl Shard {
 
     /// Copies the status of the slaves into the context.
     pub(super) fn refresh_slave_status(&mut self) {
-        self.cx.lowest_slave_format = self.replicas.slave_with_oldest_format();
         self.cx.repairs.has_replicas = self.replicas.was_ever_replicated();
         let is_replica_missing =
             self.replicas.may_have_offline_replica(&self.cx.config.replication, self.cx.now);
@@ -102,8 +97,7 @@ impl Shard {
                 ..request_error(Status::NotReady, text)
             });
         }
-        self.changes.check_can_change_on_full_disk(cx)?;
-        cx.check_format_writable(DataFormat::V0_3)
+        self.changes.check_can_change_on_full_disk(cx)
     }
 
     fn write_settings(

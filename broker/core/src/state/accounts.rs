@@ -4,8 +4,9 @@
 //! - a deletion is remembered like any other change, so that no other broker brings the user back;
 //! - there are at most [`ACCOUNTS_MAX`] names: the oldest deletions are forgotten first.
 
-use crate::peer::{DefinitionOrigin, RegistryChange, RegistryFieldEntries, RegistryOp};
+use crate::peer::{DefinitionOrigin, RegistryChange, RegistryOp};
 use ringmq_access::{PermissionCache, User, UserDefinition};
+use ringmq_schema::entries::FieldEntries;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
@@ -21,14 +22,14 @@ pub(crate) struct UserAccount {
     pub(crate) origin: DefinitionOrigin,
     /// `None`: the user was deleted.
     pub(crate) user: Option<Arc<User>>,
-    entries: RegistryFieldEntries,
+    entries: FieldEntries,
     /// Cached authorization decisions. Every change of the user resets them.
     acl_cache: PermissionCache,
 }
 
 impl UserAccount {
     pub(crate) fn definition(&self) -> UserDefinition {
-        let entries = self.entries.fields.clone();
+        let entries = self.entries.clone();
         UserDefinition { change_stamp: self.origin.changed_stamp, user: self.user.clone(), entries }
     }
 

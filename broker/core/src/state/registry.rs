@@ -12,8 +12,8 @@ mod repair;
 
 use crate::definition::TopicOrGroupDefinition;
 use crate::peer::{
-    DefinitionOrigin, GroupSettings, GroupStartTime, QueueId, RegistryChange, RegistryFieldEntries,
-    RegistryOp, TopicSettings,
+    DefinitionOrigin, GroupSettings, GroupStartTime, QueueId, RegistryChange, RegistryOp,
+    TopicSettings,
 };
 use crate::settings::ReplicaSetSettings;
 use crate::state::accounts::UserAccounts;
@@ -22,6 +22,7 @@ use crate::state::group_starts::GroupStartTimes;
 use crate::state::splits::GroupSplits;
 use crate::state::tombstones::Tombstones;
 use crate::topic_moves::TopicMoves;
+use ringmq_schema::entries::FieldEntries;
 use ringmq_schema::places::QueuePlaces;
 use ringmq_schema::record::RecordHeader;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -36,7 +37,7 @@ pub(crate) struct RegisteredTopic {
     pub(crate) version: u64,
     pub(crate) origin: DefinitionOrigin,
     pub(crate) settings: TopicSettings,
-    pub(crate) entries: RegistryFieldEntries,
+    pub(crate) entries: FieldEntries,
 }
 
 impl RegisteredTopic {
@@ -55,7 +56,7 @@ impl RegisteredTopic {
         TopicOrGroupDefinition {
             origin: self.origin,
             settings: self.settings.clone(),
-            entries: self.entries.fields.clone(),
+            entries: self.entries.clone(),
         }
     }
 }
@@ -68,7 +69,7 @@ pub(crate) struct RegisteredGroup {
     pub(crate) origin: DefinitionOrigin,
     pub(crate) name: String,
     pub(crate) settings: GroupSettings,
-    pub(crate) entries: RegistryFieldEntries,
+    pub(crate) entries: FieldEntries,
 }
 
 impl RegisteredGroup {
@@ -94,7 +95,7 @@ impl RegisteredGroup {
         TopicOrGroupDefinition {
             origin: self.origin,
             settings: self.settings.clone(),
-            entries: self.entries.fields.clone(),
+            entries: self.entries.clone(),
         }
     }
 }

@@ -20,7 +20,6 @@
 use crate::discard::{
     DiscardReason, DiscardedCommittedOffset, DiscardedMessages, DiscardedQueue, ObjectId,
 };
-use crate::format::DataFormat;
 use crate::reader::ByteReader;
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
@@ -55,7 +54,7 @@ pub struct TrashEntry {
     pub pinned_log_range: Range<u64>,
     /// The record of a deleted topic, by which a restore creates it again. Only part 0 has it.
     pub(crate) definition: Option<Vec<u8>>,
-    /// False while the format or a full disk keeps the entry out of the log.
+    /// False while a full disk keeps the entry out of the log.
     pub(crate) is_logged: bool,
 }
 
@@ -123,14 +122,6 @@ impl TrashKey {
 impl TrashEntry {
     pub(crate) fn belongs_to(&self, is_group: bool, name: &str) -> bool {
         self.contents.object.is_group() == is_group && self.contents.name == name
-    }
-
-    /// The format that a log needs to hold the entry.
-    pub(crate) fn required_format(&self) -> DataFormat {
-        match self.definition.is_some() || self.contents.reason == DiscardReason::Lost {
-            true => DataFormat::V0_5,
-            false => DataFormat::METADATA,
-        }
     }
 
     pub(super) fn write(&self, out: &mut Vec<u8>) {

@@ -3,7 +3,6 @@
 use crate::context::ShardContext;
 use crate::context::checks::unknown_topic;
 use crate::definition::DefinitionUpdate;
-use crate::format::DataFormat;
 use crate::interface::Outbox;
 use crate::peer::{DefinitionOrigin, RegistryOp, TopicSettings};
 use crate::request::{ReplyTo, RequestError, RequestResult, parse_table, request_error};
@@ -193,7 +192,7 @@ impl RegistryCoordinator {
         names::check_new_topic(request.name()).map_err(bad_name_error)?;
         let mut settings = read_topic(&request)?;
         // Finalizing the upgrade gives it to the topic.
-        settings.ordering_layout.take_if(|_| !cx.may_write_format(DataFormat::V0_6));
+        settings.ordering_layout.take_if(|_| !cx.is_finalized());
         let stamp = request.change();
         let shared = request.shared();
         self.check_can_change(cx)?;
@@ -240,9 +239,7 @@ impl RegistryCoordinator {
             has_local_settings: !shared,
             is_declared: false,
         };
-        let change = RegistryOp::Topic { id, settings };
-        cx.check_format_writable(change.required_format())?;
-        self.submit_change(cx, origin, change, Some(reply_to), out);
+        self.submit_change(cx, origin, RegistryOp::Topic { id, settings }, Some(reply_to), out);
         Ok(())
     }
 
@@ -311,11 +308,7 @@ impl RegistryCoordinator {
             scope: if shared { EntryScope::Cluster } else { EntryScope::Broker },
             stamp: cx.command_stamp(stamp, &current),
         };
-        let mut altered = current.with_update(alteration, &cx.config);
-        if !cx.may_write_format(DataFormat::METADATA) {
-            // After a restart, the other brokers take this command for a change of all fields.
-            altered.restamp_broker_overrides();
-        }
+        let altered = current.with_update(alteration, &cx.config);
         self.define_topic(cx, id, altered, Some(reply_to), out)
     }
 
@@ -341,7 +334,6 @@ impl RegistryCoordinator {
                 return Err(request_error(Status::TopicExists, text));
             }
             None => {
-                cx.check_format_writable(DataFormat::V0_3)?;
                 let settings = current.clone().with_layout(layout, &cx.config.broker);
                 check_group_topic_change(&current, &settings)?;
                 check_queue_limit(cx, &settings)?;
@@ -371,7 +363,7 @@ impl RegistryCoordinator {
             find_topic(cx, name)?.clone();
         let known = current.ordering_layout.as_ref();
         let is_adopted = known.map_or(current.layout.is_none(), |known| layout > *known);
-        if !is_adopted || !cx.may_write_format(DataFormat::V0_6) {
+        if !is_adopted || !cx.is_finalized() {
             self.check_confirmed_by_all_shards(name)?;
             cx.respond_with_topic(reply_to, id, version, &current, out);
             return Ok(());

@@ -15,11 +15,10 @@ use crate::context::ShardContext;
 use crate::context::checks::PERM_WRITE;
 use crate::context::deferred::DeferredStep;
 use crate::definition::TopicOrGroupDefinition;
-use crate::format::DataFormat;
 use crate::interface::{Action, Outbox};
 use crate::peer::{
-    DefinitionOrigin, FullRegistry, GroupSettings, PeerMessage, RegistryChange,
-    RegistryFieldEntries, RegistryOp, TopicSettings,
+    DefinitionOrigin, FullRegistry, GroupSettings, PeerMessage, RegistryChange, RegistryOp,
+    TopicSettings,
 };
 use crate::request::{ReplyTo, RequestError, RequestResult, push_frame, request_error};
 use crate::route::{TopicChange, UserChange};
@@ -187,11 +186,11 @@ impl RegistryCoordinator {
             RegistryOp::Group { id, .. } => cx.state.registry.group(*id).map(|it| &it.entries),
             _ => None,
         };
-        let entries = entries.map(|it| it.fields.clone()).unwrap_or_default();
+        let entries = entries.cloned().unwrap_or_default();
         self.submit_with_entries(cx, origin, change, entries, reply_to, out);
     }
 
-    /// Creates or changes a topic, unless a slave could not read its settings.
+    /// Creates or changes a topic, unless the data format cannot hold its settings.
     pub(crate) fn define_topic(
         &mut self,
         cx: &mut ShardContext,
@@ -202,12 +201,12 @@ impl RegistryCoordinator {
     ) -> RequestResult {
         let TopicOrGroupDefinition { origin, settings, entries } = definition;
         let change = RegistryOp::Topic { id, settings };
-        cx.check_format_writable(change.required_format())?;
+        cx.check_format_holds(&change)?;
         self.submit_with_entries(cx, origin, change, entries, reply_to, out);
         Ok(())
     }
 
-    /// Creates or changes a group, unless a slave could not read its settings.
+    /// Creates or changes a group, unless the data format cannot hold its settings.
     pub(crate) fn define_group(
         &mut self,
         cx: &mut ShardContext,
@@ -219,12 +218,12 @@ impl RegistryCoordinator {
     ) -> RequestResult {
         let TopicOrGroupDefinition { origin, settings, entries } = definition;
         let change = RegistryOp::Group { id, name: name.to_owned(), settings };
-        cx.check_format_writable(change.required_format())?;
+        cx.check_format_holds(&change)?;
         self.submit_with_entries(cx, origin, change, entries, reply_to, out);
         Ok(())
     }
 
-    /// Creates, changes or deletes a user, unless a slave could not read the record.
+    /// Creates, changes or deletes a user.
     pub(crate) fn define_user(
         &mut self,
         cx: &mut ShardContext,
@@ -232,7 +231,7 @@ impl RegistryCoordinator {
         definition: UserDefinition,
         reply_to: Option<ReplyTo>,
         out: &mut Outbox,
-    ) -> RequestResult {
+    ) {
         let UserDefinition { change_stamp: changed, user, entries } = definition;
         let origin = DefinitionOrigin {
             changed_stamp: changed,
@@ -240,9 +239,7 @@ impl RegistryCoordinator {
             ..DefinitionOrigin::default()
         };
         let change = RegistryOp::User { name: name.to_owned(), user };
-        cx.check_format_writable(change.required_format())?;
         self.submit_with_entries(cx, origin, change, entries, reply_to, out);
-        Ok(())
     }
 
     fn submit_with_entries(
@@ -260,9 +257,8 @@ impl RegistryCoordinator {
             origin.changed_stamp = origin.changed_stamp.max(entries.max_stamp()).saturating_add(1);
             entries = FieldEntries::default();
         }
-        let are_stored = !entries.is_empty() && cx.may_write_format(DataFormat::METADATA);
         let mut change = cx.state.registry.next_change(origin, change);
-        change.entries = RegistryFieldEntries { fields: entries, are_persisted: are_stored };
+        change.entries = entries;
         let topic = topic_change_for_namesrv(cx, &change);
         let group = match &change.change {
             RegistryOp::Group { name, .. } => Some(name.clone()),
@@ -434,6 +430,10 @@ impl RegistryCoordinator {
         let Some(min_version) = home.min_durable_version() else { return };
         if !home.is_synced && min_version >= home.startup_version {
             home.is_synced = true;
+            if !cx.is_finalized() {
+                // The directory may come from a format that stores no starts of groups.
+                cx.await_repeated_start_reports();
+            }
             self.announce_topics_to_namesrv(cx, out);
             announce_users_to_namesrv(cx, out);
         }
@@ -519,7 +519,7 @@ fn user_change(change: &RegistryChange) -> Option<UserChange> {
         name: name.clone(),
         changed_stamp: change.origin.changed_stamp,
         user: user.clone(),
-        entries: change.entries.fields.clone(),
+        entries: change.entries.clone(),
     })
 }
 
@@ -568,7 +568,6 @@ fn append_change_with_step(
         | RegistryOp::GroupStart(_)
         | RegistryOp::User { .. } => RecordKind::Group,
     };
-    cx.raise_format(change.required_format(), out);
     let end = cx.log.append_state(kind, &state::write_change(&change), true, now, out);
     cx.deferred.push(end, true, when_durable);
     if let RegistryOp::GroupStart(start) = &change.change {

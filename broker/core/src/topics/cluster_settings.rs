@@ -39,10 +39,6 @@ impl RegistryCoordinator {
         if next == *cx.newest_settings() || is_too_long {
             return MergeOutcome::Unchanged;
         }
-        // Retention waits meanwhile, as the broker is not caught up.
-        if cx.check_format_writable(next.required_format()).is_err() {
-            return MergeOutcome::Deferred;
-        }
         next.version = next.version.saturating_add(1);
         let change = RegistryOp::ReplicaSetSettings(Arc::new(next));
         self.submit_change(cx, DefinitionOrigin::default(), change, None, out);

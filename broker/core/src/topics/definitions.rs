@@ -20,7 +20,6 @@
 
 use crate::context::ShardContext;
 use crate::definition::{MergeableSettings, TopicOrGroupDefinition};
-use crate::format::DataFormat;
 use crate::interface::Outbox;
 use crate::peer::{
     DefinitionOrigin, FunctionModule, GroupSettings, RegistryChange, RegistryOp, TopicSettings,
@@ -109,11 +108,6 @@ impl ShardContext {
         parts.into_iter().fold(mix_bits(self.config.log_id), |id, part| mix_bits(id ^ part)).max(1)
     }
 
-    /// The id for the restore of a queue that arrives without its messages, if the log may have one.
-    pub(crate) fn new_restore_id(&self, number: u32) -> Option<u64> {
-        self.may_write_format(DataFormat::V0_5).then(|| self.new_move_id(number))
-    }
-
     /// Returns the creation stamp of a new topic or group, which identifies its incarnation.
     pub(crate) fn new_creation_stamp(
         &mut self,
@@ -144,9 +138,6 @@ impl RegistryCoordinator {
         let found = changes.len();
         let fits = changes.iter().take_while(|change| {
             bytes += state::write_change(change).len();
-            if !change.entries.are_persisted {
-                bytes += change.entries.fields.to_bytes().len();
-            }
             bytes <= PAGE_BYTES_MAX
         });
         // Send at least one: a single definition is never too long.
@@ -268,9 +259,8 @@ impl RegistryCoordinator {
             // Ignore a topic that this release would not create.
             match (read_topic(&topic), QueuePlaces::read(topic.places())) {
                 (Ok(mut settings), Ok(places)) if names::check_topic(&settings.name).is_ok() => {
-                    settings.ordering_layout.take_if(|_| !cx.may_write_format(DataFormat::V0_6));
-                    let growths = topic.growths().filter(|_| cx.may_write_format(DataFormat::V0_5));
-                    if let Some((layout, growths)) = settings.layout.clone().zip(growths) {
+                    settings.ordering_layout.take_if(|_| !cx.is_finalized());
+                    if let Some((layout, growths)) = settings.layout.clone().zip(topic.growths()) {
                         let Ok(layout) = layout.with_growths_from_bytes(growths.bytes()) else {
                             return MergeOutcome::Unchanged;
                         };
@@ -287,9 +277,7 @@ impl RegistryCoordinator {
             let settings = GroupSettings::decode(group.settings(), cx.config.delay_ms_max);
             match settings {
                 Ok(mut settings) if names::check_group(group.name()).is_ok() => {
-                    // Without the split, both groups get every message here.
-                    let split = group.split().filter(|_| cx.may_write_format(DataFormat::V0_5));
-                    let split = split.and_then(|split| GroupSplit::read(split).ok());
+                    let split = group.split().and_then(|split| GroupSplit::read(split).ok());
                     settings.split =
                         split.filter(|it| it.stable_group == group.name()).map(Arc::new);
                     TopicOrGroupDefinition::from_peer(origin, settings, entries)
@@ -426,7 +414,8 @@ impl RegistryCoordinator {
             return MergeOutcome::Unchanged;
         };
         let Some(ours) = cx.state.registry.accounts().get(name).map(|it| it.definition()) else {
-            return MergeOutcome::from_result(self.define_user(cx, name, theirs, None, out));
+            self.define_user(cx, name, theirs, None, out);
+            return MergeOutcome::Changed;
         };
         let Some(mut merged) = ours.merged(name, &theirs) else { return MergeOutcome::Unchanged };
         // Gateways and older servers accept a user only with a higher stamp. An older broker drops
@@ -439,7 +428,8 @@ impl RegistryCoordinator {
         if merged == ours {
             return MergeOutcome::Unchanged;
         }
-        MergeOutcome::from_result(self.define_user(cx, name, merged, None, out))
+        self.define_user(cx, name, merged, None, out);
+        MergeOutcome::Changed
     }
 
     /// Merges a peer's function; the newest change wins. This broker's limits for deploys do not
@@ -468,7 +458,6 @@ impl RegistryCoordinator {
             return MergeOutcome::Unchanged;
         }
         if cx.state.registry.has_staged_function()
-            || cx.check_format_writable(DataFormat::FUNCTIONS).is_err()
             || module.as_ref().is_some_and(|it| cx.check_capacity(it.wasm.len()).is_err())
         {
             return MergeOutcome::Deferred;
@@ -553,7 +542,7 @@ fn with_merged_places(
     theirs: &QueuePlaces,
 ) -> TopicSettings {
     let mut moves = settings.moves_or_new(&cx.config.broker);
-    moves.merge_places(theirs, |number| cx.new_restore_id(number));
+    moves.merge_places(theirs, |number| cx.new_move_id(number));
     // After a restore, only the source of a move may know that this broker was its target.
     let arrived = moves.places.moved().filter(|(_, place)| place.host == moves.broker);
     if let Some(first) = arrived.map(|(_, place)| place.number_on_host).min() {
@@ -577,7 +566,7 @@ fn write_definition(
     } = *origin;
     let mut args =
         DefinitionArgs { life, changed, everywhere, own, declared, ..DefinitionArgs::default() };
-    args.entries = entries.fields.write(fbb);
+    args.entries = entries.write(fbb);
     match change {
         RegistryOp::Topic { id, settings } => {
             args.topic = Some(write_topic(fbb, *id, *version, settings));

@@ -14,7 +14,6 @@
 use crate::context::ShardContext;
 use crate::definition::{MergeableSettings, TopicOrGroupDefinition};
 use crate::discard::{DiscardReason, InterShardDeletionMessage, ObjectId};
-use crate::format::DataFormat;
 use crate::interface::Outbox;
 use crate::peer::{DefinitionOrigin, PeerMessage, RegistryOp, TopicSettings};
 use crate::request::ReplyTo;
@@ -408,8 +407,7 @@ impl PeerBrokerDeletion {
         let survives = can_survive && (self.has_activity_after_deletion || is_altered);
         self.object_survives = Some(survives);
         if survives {
-            let purges = topic.is_some() && cx.may_write_format(DataFormat::REMOVALS);
-            return purges.then_some(InterShardDeletionMessage::TrashOlder { number: deletion_id });
+            return topic.map(|_| InterShardDeletionMessage::TrashOlder { number: deletion_id });
         }
         let reason = if self.has_activity_after_deletion {
             DiscardReason::Conflict

@@ -3,7 +3,6 @@
 
 use crate::context::ShardContext;
 use crate::discard::DiscardReason;
-use crate::format::DataFormat;
 use crate::interface::Outbox;
 use crate::peer::QueueId;
 use crate::request::{ReplyTo, RequestResult, parse_table, request_error};
@@ -36,7 +35,6 @@ pub(crate) fn purge_queue(
     }
     let args = RemovedAnswerArgs { messages: cx.state.queues.jumps(id).count(min..before) };
     cx.check_can_write_cleanup()?;
-    cx.check_format_writable(DataFormat::REMOVALS)?;
     if before == 0 {
         // A dry run: the client only checks that it could purge.
         cx.respond(reply_to, out, |fbb| RemovedAnswer::create(fbb, &args));

@@ -1,7 +1,6 @@
 //! Appends new half messages, and re-appends them before their segment is deleted.
 
 use crate::context::ShardContext;
-use crate::format::DataFormat;
 use crate::interface::Outbox;
 use crate::request::{ReplyTo, RequestError, RequestResult, request_error};
 use crate::state::transactions::HalfMessage;
@@ -25,9 +24,6 @@ impl TransactionCoordinator {
             let mut delays = BatchDelaySummary::default();
             delays.count_record(due_ms);
             delays.validate_and_is_delayed(cx.config.delay_ms_max, cx.read_delay_clock())?;
-            // An older broker would deliver it at its commit.
-            cx.check_format_writable(DataFormat::STAGING)?;
-            cx.raise_format(DataFormat::STAGING, out);
         }
         let now = cx.now;
         // A restart trusts the time of the last record, and retention deletes by it, so a wall

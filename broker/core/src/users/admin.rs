@@ -7,7 +7,6 @@
 //!   that has missed that one.
 
 use crate::context::ShardContext;
-use crate::format::DataFormat;
 use crate::interface::Outbox;
 use crate::request::{ReplyTo, RequestError, RequestResult, parse_table, request_error};
 use crate::state::accounts::{ACCOUNTS_MAX, UserAccount, UserAccounts};
@@ -100,7 +99,8 @@ impl RegistryCoordinator {
             let text = format!("there are {ACCOUNTS_MAX} users, the most allowed");
             return Err(request_error(Status::TooMany, text));
         }
-        self.define_user(cx, name, next, Some(reply_to), out)
+        self.define_user(cx, name, next, Some(reply_to), out);
+        Ok(())
     }
 
     fn change_password(
@@ -123,16 +123,11 @@ impl RegistryCoordinator {
         // The stamp follows from the last one, not from the time. The salt tells apart two passwords that
         // were set at once on different brokers.
         let definition = user_definition(cx, &name);
-        // Where entries are not stored, a restart gives the password the stamp of the whole user.
-        let last = if cx.may_write_format(DataFormat::METADATA) {
-            definition.password_stamp()
-        } else {
-            definition.change_stamp
-        };
-        let stamp = last.saturating_add(1 + u64::from(keys.salt_byte()));
+        let stamp = definition.password_stamp().saturating_add(1 + u64::from(keys.salt_byte()));
         let next =
             apply_edit(&definition, &UserEdit::from_user(User { keys, ..current.clone() }), stamp)?;
-        self.define_user(cx, &name, next, Some(reply_to), out)
+        self.define_user(cx, &name, next, Some(reply_to), out);
+        Ok(())
     }
 }
 

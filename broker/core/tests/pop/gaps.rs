@@ -2,7 +2,7 @@
 
 use super::{PopSpec, ack, attempts, committed_offset, produce, receipts};
 use crate::harness::{TestResponse, TestShard, config, fetch_from};
-use ringmq_core::{DataFormat, Input, ShardConfig};
+use ringmq_core::{Input, ShardConfig};
 use ringmq_schema::consume::{FetchArgs, *};
 use ringmq_schema::error::Status;
 use ringmq_schema::limits::UNFINISHED_MAX;
@@ -114,15 +114,11 @@ fn a_group_whose_gaps_have_closed_logs_only_offsets_again() {
 }
 
 #[test]
-fn only_the_offset_counts_in_an_older_format_or_beyond_the_limit_of_a_queue() {
-    let older =
-        ShardConfig { format: DataFormat::STAGING, format_max: DataFormat::STAGING, ..config() };
-    for config in [older, ShardConfig { pop_unmatched: 2, ..config() }] {
-        let mut queue = GroupQueue::new(config);
-        assert!(!queue.commit(1, &[(1, 0), (4, 0)], 7));
-        assert_eq!(queue.finished(1), []);
-        assert_eq!(queue.pop().len(), 9);
-    }
+fn only_the_offset_counts_beyond_the_limit_of_a_queue() {
+    let mut queue = GroupQueue::new(ShardConfig { pop_unmatched: 2, ..config() });
+    assert!(!queue.commit(1, &[(1, 0), (4, 0)], 7));
+    assert_eq!(queue.finished(1), []);
+    assert_eq!(queue.pop().len(), 9);
 }
 
 #[test]

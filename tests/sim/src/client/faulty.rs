@@ -46,10 +46,6 @@ impl FaultyClient {
             // A root offset inside the table gets further in the verifier.
             *first = [(context.random.below(64) * 4) as u8, 0, 0, 0];
         }
-        if opcode == Opcode::FinalizeFormat.code() {
-            // A valid table would finalize an upgrade that the plan leaves unfinalized.
-            table.clear();
-        }
         let mut run = vec![0; context.random.between_skewed_low(0, 4096) as usize];
         context.random.fill(&mut run);
         let one_way = context.random.once_in(8);

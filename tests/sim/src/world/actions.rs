@@ -124,7 +124,7 @@ impl SingleBrokerSimulation {
             Action::OpenRing { log_id, bytes } => {
                 self.shards[usize::from(shard)].disk.open_ring(log_id, bytes);
                 self.schedule_ring_completion(shard, self.plan.device_us);
-                self.check_format_allows_ring()
+                Ok(())
             }
             Action::Stage(unit) => {
                 let end = unit.position + unit.block.bytes().len() as u64;

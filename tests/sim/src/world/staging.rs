@@ -8,7 +8,7 @@ use crate::memory::SimMemory;
 use crate::oracle::TrackedRequest;
 use crate::protocol::{ParsedResponse, RequestIntent};
 use crate::{CheckResult, violation};
-use ringmq_core::{DataFormat, Outbox, Shard, ShardConfig};
+use ringmq_core::{Outbox, Shard, ShardConfig};
 use ringmq_schema::record::NO_OFFSET;
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -28,13 +28,6 @@ pub(super) struct StagingHistory {
 }
 
 impl SingleBrokerSimulation {
-    pub(super) fn check_format_allows_ring(&self) -> CheckResult {
-        if self.plan.config.format_max < DataFormat::STAGING {
-            return violation("an upgrade that is not finalized gets a ring");
-        }
-        Ok(())
-    }
-
     /// Checks that staging a unit stays within the ring, the flush interval and the disk's recent
     /// throughput.
     pub(super) fn check_staging_limits(&mut self, shard: u16, unit: Range<u64>) -> CheckResult {

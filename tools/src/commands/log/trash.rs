@@ -9,11 +9,10 @@ use std::io::{self, BufWriter, Write as _};
 use ringmq::Queue;
 use ringmq_args::values::format_utc;
 use ringmq_args::{ExportedMessageKind, GlobalOptions, LogTrashArgs};
-use ringmq_core::DataFormat;
 use ringmq_core::offline::TrashEntry;
 use ringmq_offline::ShardTrash;
 use ringmq_offline::directory::LogDirectory;
-use ringmq_terminal::failure::{CommandError, print_note};
+use ringmq_terminal::failure::CommandError;
 use ringmq_terminal::output::{self, ListColumn};
 use serde::Serialize;
 
@@ -52,12 +51,6 @@ const COLUMNS: &[ListColumn<LogTrashRow>] = &[
 
 pub(super) fn run(args: &LogTrashArgs, global: &GlobalOptions) -> Result<(), CommandError> {
     let directory = LogDirectory::find(&args.dir, reporter(global)).map_err(failure)?;
-    if directory.identity.as_ref().is_some_and(|it| it.format < DataFormat::METADATA.0) {
-        print_note(
-            "this directory has stored no trash. If `ringmq trash ls` shows some, run \
-             `ringmq cluster finalize` before the broker restarts, and repeat this command",
-        );
-    }
     let shards = ShardTrash::read_all(&directory, reporter(global)).map_err(failure)?;
     let shown = if let Some(topic) = &args.export {
         let broker = directory.identity.as_ref().map_or("unknown", |identity| &identity.broker);

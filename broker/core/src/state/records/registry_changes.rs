@@ -2,8 +2,8 @@
 
 use super::VERSION;
 use crate::peer::{
-    DefinitionOrigin, FunctionModule, GroupSettings, GroupStartTime, RegistryChange,
-    RegistryFieldEntries, RegistryOp, RetryBackoff, TopicSettings,
+    DefinitionOrigin, FunctionModule, GroupSettings, GroupStartTime, RegistryChange, RegistryOp,
+    RetryBackoff, TopicSettings,
 };
 use crate::reader::ByteReader;
 use crate::settings::ReplicaSetSettings;
@@ -100,8 +100,8 @@ pub(crate) fn write_change(change: &RegistryChange) -> Vec<u8> {
         out.extend_from_slice(&changed.to_le_bytes());
         out.push(u8::from(everywhere) | u8::from(own) << 1 | u8::from(is_declared) << 2);
     }
-    if change.entries.are_persisted {
-        let entries = change.entries.fields.to_bytes();
+    if !change.entries.is_empty() {
+        let entries = change.entries.to_bytes();
         out.push(TAG_ENTRIES);
         out.extend_from_slice(&(entries.len() as u32).to_le_bytes());
         out.extend_from_slice(&entries);
@@ -233,11 +233,10 @@ pub(crate) fn read_change(payload: &[u8]) -> Option<RegistryChange> {
         };
         tag = reader.u8()?;
     }
-    let mut entries = RegistryFieldEntries::default();
+    let mut entries = FieldEntries::default();
     if tag == TAG_ENTRIES {
         let bytes = reader.u32()?;
-        entries.fields = FieldEntries::from_bytes(reader.take(bytes as usize)?)?;
-        entries.are_persisted = true;
+        entries = FieldEntries::from_bytes(reader.take(bytes as usize)?)?;
         tag = reader.u8()?;
     }
     let id = reader.u32()?;
@@ -560,12 +559,6 @@ mod tests {
         for (origin, change) in changes.into_iter().flat_map(with_both_origins) {
             let change = RegistryChange::new(3, origin, change);
             let bytes = write_change(&change);
-            // 0.2.0 knows the tags up to 13.
-            let tag = bytes[if origin == known { 27 } else { 9 }];
-            assert!(
-                tag <= 13 || change.change.required_format() > crate::DataFormat::FIRST,
-                "{change:?}"
-            );
             assert_eq!(read_change(&bytes), Some(change));
             for end in 0..13 {
                 assert_eq!(read_change(&bytes[..end]), None);
