@@ -5,9 +5,9 @@
 //! - a client has at most one such thread, shared with the clients that act for its users;
 //! - no application code runs on it, except `on_missed`, which must not block.
 
-use crate::drop_guard::DropGuard;
 use crate::error::{Error, ErrorKind, Result};
 use futures_util::FutureExt as _;
+use std::mem::DropGuard;
 use std::panic::AssertUnwindSafe;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
@@ -52,7 +52,7 @@ pub(crate) fn spawn_with_shutdown_hook(
     on_runtime_shutdown: impl FnOnce() + Send + 'static,
 ) {
     // Created outside the task, which may be dropped before its first poll.
-    let guard = DropGuard::new(on_runtime_shutdown);
+    let guard = DropGuard::new((), move |()| on_runtime_shutdown());
     // A task that panics may have poisoned the locks that `on_runtime_shutdown` needs.
-    tokio::spawn(AssertUnwindSafe(task).catch_unwind().map(move |_| guard.disarm()));
+    tokio::spawn(AssertUnwindSafe(task).catch_unwind().map(move |_| DropGuard::dismiss(guard)));
 }

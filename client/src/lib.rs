@@ -130,7 +130,6 @@ mod connection;
 mod consumer;
 mod counter_map;
 mod deadline;
-mod drop_guard;
 mod error;
 mod failures;
 mod fence;

@@ -21,6 +21,7 @@ use ringmq_schema::route::RegisterGateway;
 use ringmq_service::tls::certificate_name;
 use ringmq_tls::{MaybeTlsStream, TLS_ONLY};
 use std::io;
+use std::mem::DropGuard;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -58,22 +59,6 @@ pub(crate) struct NamesrvConnection {
     controller_tasks: JoinSet<Vec<u8>>,
 }
 
-/// Removes the session on drop, however its task ends.
-struct SessionGuard {
-    session: SessionId,
-    shared: Arc<NamesrvContext>,
-}
-
-impl Drop for SessionGuard {
-    fn drop(&mut self) {
-        let mut state = self.shared.lock();
-        state.wakers.remove(&self.session);
-        state.service.counters.connections -= 1;
-        state.service.close_session(self.session, self.shared.now());
-        state.wake_subscribers();
-    }
-}
-
 impl NamesrvConnection {
     pub(crate) fn new(
         stream: MaybeTlsStream,
@@ -109,7 +94,15 @@ impl NamesrvConnection {
     }
 
     pub(crate) async fn run(mut self) {
-        let _guard = SessionGuard { session: self.peer.session, shared: self.shared.clone() };
+        let (session, shared) = (self.peer.session, Arc::clone(&self.shared));
+        // Removes the session, however its task ends.
+        let _guard = DropGuard::new((), move |()| {
+            let mut state = shared.lock();
+            state.wakers.remove(&session);
+            state.service.counters.connections -= 1;
+            state.service.close_session(session, shared.now());
+            state.wake_subscribers();
+        });
         set_socket_options(self.stream.socket(), &self.shared.config);
         match self.serve().await {
             Ok(()) => tracing::debug!(from = %self.from, "connection closed"),

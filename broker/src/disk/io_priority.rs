@@ -8,6 +8,7 @@
 //! while their disk has hardly any durable writes.
 
 use crate::sys::blocks_read_by_thread;
+use std::mem::DropGuard;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
@@ -38,26 +39,17 @@ struct PaddedCounter {
     begun: AtomicU32,
 }
 
-/// Counts a durable write as in flight until it is dropped.
-#[derive(Debug)]
-pub(crate) struct DurableWriteGuard<'a>(&'a AtomicU32);
-
 impl DurableWritesInFlight {
     pub(crate) fn new(shards: usize) -> DurableWritesInFlight {
         DurableWritesInFlight { shards: (0..shards).map(|_| PaddedCounter::default()).collect() }
     }
 
-    pub(crate) fn begin(&self, shard: u16) -> DurableWriteGuard<'_> {
+    /// Counts a durable write as in flight until the result is dropped.
+    pub(crate) fn begin(&self, shard: u16) -> impl Drop {
         let PaddedCounter { in_flight, begun } = &self.shards[usize::from(shard)];
         in_flight.fetch_add(1, Ordering::Relaxed);
         begun.fetch_add(1, Ordering::Relaxed);
-        DurableWriteGuard(in_flight)
-    }
-}
-
-impl Drop for DurableWriteGuard<'_> {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
+        DropGuard::new((), move |()| _ = in_flight.fetch_sub(1, Ordering::Relaxed))
     }
 }
 

@@ -19,6 +19,7 @@ use ringmq_schema::error::Status;
 use ringmq_schema::frame::{self, FEATURE_ACCESS, FEATURE_AUTHENTICATE};
 use ringmq_schema::opcode::Opcode;
 use std::io;
+use std::mem::DropGuard;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -125,7 +126,7 @@ impl PipelinedSocket {
             },
         );
         tokio::spawn(Arc::clone(&connection).write_frames());
-        let guard = CloseOnDropGuard(Some(&connection));
+        let guard = connection.close_on_drop();
         let server = connection.exchange_hello(options).await?;
         if let Some(expected) =
             options.expected_broker.as_ref().filter(|expected| **expected != server)
@@ -145,9 +146,15 @@ impl PipelinedSocket {
         if let Some(credentials) = &options.credentials {
             connection.authenticate(credentials).await?;
         }
-        guard.disarm();
+        DropGuard::dismiss(guard);
         tracing::debug!(address = %connection.address, broker = %server.broker, "connected");
         Ok(connection)
+    }
+
+    /// Closes the connection unless the guard is dismissed, so that a cancelled handshake or probe
+    /// leaks none.
+    pub(super) fn close_on_drop(&self) -> DropGuard<(), impl FnOnce(())> {
+        DropGuard::new((), move |()| self.close(Error::closed("connect")))
     }
 
     async fn exchange_hello(&self, options: &ConnectOptions) -> Result<BrokerIdentity> {
@@ -251,23 +258,6 @@ impl PipelinedSocket {
                 AuthStep::Done => return Ok(()),
                 AuthStep::Send(next, text) => (exchange, message) = (next, text),
             }
-        }
-    }
-}
-
-/// Closes a connection unless it is disarmed, so that a cancelled handshake or probe leaks none.
-pub(super) struct CloseOnDropGuard<'a>(pub(super) Option<&'a PipelinedSocket>);
-
-impl CloseOnDropGuard<'_> {
-    fn disarm(mut self) {
-        self.0 = None;
-    }
-}
-
-impl Drop for CloseOnDropGuard<'_> {
-    fn drop(&mut self) {
-        if let Some(connection) = self.0 {
-            connection.close(Error::closed("connect"));
         }
     }
 }

@@ -9,7 +9,6 @@
 //! closed only if the server responds on the new one while the old one stays silent. So a frozen
 //! server gets at most one more connection for each that it has, and no request twice.
 
-use super::handshake::CloseOnDropGuard;
 use super::{ConnectOptions, PipelinedSocket};
 use crate::error::{Error, ErrorKind, Result};
 use ringmq_schema::opcode::Opcode;
@@ -157,7 +156,7 @@ impl PipelinedSocket {
     /// is not enough: a server completes it even when it reads no more requests.
     pub(crate) async fn probe_new_connection(&self, options: &ConnectOptions) -> Result<()> {
         let other = PipelinedSocket::open_any_resolved_address(&self.address, options).await?;
-        let _guard = CloseOnDropGuard(Some(&other));
+        let _guard = other.close_on_drop();
         other.ping(PROBE_TIMEOUT).await
     }
 }

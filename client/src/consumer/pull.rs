@@ -12,7 +12,6 @@ use super::reader::{QueueConsumer, QueueConsumerSettings, RELEASE_TIMEOUT};
 use crate::boxed::BoxFuture;
 use crate::client::Client;
 use crate::deadline;
-use crate::drop_guard::DropGuard;
 use crate::error::{Error, ErrorKind, Result};
 use crate::filter::Filter;
 use crate::pacing::YieldPacer;
@@ -22,6 +21,7 @@ use crate::retry::RetryDeadline;
 use crate::trace::{self, TraceResult};
 use crate::types::Queue;
 use std::collections::HashMap;
+use std::mem::DropGuard;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
@@ -371,7 +371,7 @@ impl PullConsumer {
         let deadline = deadline::after(timeout).into();
         self.reader.polls.begin();
         self.reader.buffer.begin_poll();
-        let _polling = DropGuard::new(|| self.reader.polls.end());
+        let _polling = DropGuard::new((), |()| self.reader.polls.end());
         self.pacer.yield_if_due().await;
         loop {
             if let Some(error) = self.reader.buffer.take_lost_replay_error() {

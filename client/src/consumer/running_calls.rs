@@ -5,6 +5,7 @@
 //! heartbeats before, so a message counts from the first heartbeat that finds it.
 
 use super::queue_buffer::DeliveryTicket;
+use std::mem::DropGuard;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -27,15 +28,6 @@ struct WorkerCurrentCall {
     offset: AtomicU64,
 }
 
-/// Marks a listener call as running until it is dropped.
-pub(super) struct RunningCallGuard<'a>(&'a WorkerCurrentCall);
-
-impl Drop for RunningCallGuard<'_> {
-    fn drop(&mut self) {
-        self.0.mark_call_start_or_end();
-    }
-}
-
 impl WorkerCurrentCall {
     /// Only the worker itself writes its counter, so no atomic increment is needed.
     fn mark_call_start_or_end(&self) {
@@ -53,13 +45,13 @@ impl RunningListenerCalls {
         }
     }
 
-    /// Records that a worker begins a listener call.
-    pub(super) fn begin(&self, worker: usize, ticket: &DeliveryTicket) -> RunningCallGuard<'_> {
+    /// Marks a worker's listener call as running until the result is dropped.
+    pub(super) fn begin(&self, worker: usize, ticket: &DeliveryTicket) -> impl Drop + use<'_> {
         let worker = &self.workers[worker];
         worker.assignment_id.store(ticket.assignment_id, Ordering::Relaxed);
         worker.offset.store(ticket.offset, Ordering::Relaxed);
         worker.mark_call_start_or_end();
-        RunningCallGuard(worker)
+        DropGuard::new((), move |()| worker.mark_call_start_or_end())
     }
 
     /// Returns the longest call among those whose queue `find_queue` finds, with the message's offset.

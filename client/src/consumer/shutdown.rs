@@ -16,10 +16,10 @@ use super::reader::{ConsumerPhase, QueueConsumer};
 use crate::boxed::BoxFuture;
 use crate::closing::{Closeable, drain_deadline};
 use crate::deadline;
-use crate::drop_guard::DropGuard;
 use crate::error::{Error, ErrorKind, Result};
 use ringmq_schema::error::Status;
 use std::collections::BTreeSet;
+use std::mem::DropGuard;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -40,14 +40,14 @@ impl QueueConsumer {
         }
         // Heartbeats must not keep the queues after the application's runtime has ended.
         let reader = Arc::clone(self);
-        let stopping = DropGuard::new(move || reader.close_in_background());
+        let stopping = DropGuard::new((), move |()| reader.close_in_background());
         let reader = Arc::clone(self);
         self.spawn_on(&self.application_runtime, async move {
             let _stopping = stopping;
             reader.follow_moves().await;
         });
         let reader = Arc::clone(self);
-        let cancelled = DropGuard::new(move || {
+        let cancelled = DropGuard::new((), move |()| {
             reader.abort_tasks();
             reader.mark_closed(Err(Error::closed(CLOSE)));
         });
@@ -166,8 +166,9 @@ impl QueueConsumer {
     async fn wait_drained(&self, until: Instant) -> bool {
         let own = listener::current_call_record_count(self);
         self.records_of_closing_calls.fetch_add(own, Ordering::Relaxed);
-        let _counted =
-            DropGuard::new(|| _ = self.records_of_closing_calls.fetch_sub(own, Ordering::Relaxed));
+        let _counted = DropGuard::new((), |()| {
+            self.records_of_closing_calls.fetch_sub(own, Ordering::Relaxed);
+        });
         let is_drained = || {
             let excused =
                 if own > 0 { self.records_of_closing_calls.load(Ordering::Relaxed) } else { 0 };

@@ -30,6 +30,7 @@ use ringmq_schema::route::{
     QueryCluster, QueryClusterAnswer, QueryClusterArgs, QueryRoute, QueryRouteArgs, RouteAnswer,
 };
 use std::collections::HashMap;
+use std::mem::DropGuard;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, watch};
@@ -81,15 +82,6 @@ enum RouteCompleteness {
 impl RouteCompleteness {
     fn merge(self, response: &RouteAnswer<'_>) -> RouteCompleteness {
         if response.starting() { self } else { RouteCompleteness::Complete }
-    }
-}
-
-/// Closes a connection when the task that follows it ends.
-struct ConnectionCloseGuard(Arc<Connection>);
-
-impl Drop for ConnectionCloseGuard {
-    fn drop(&mut self) {
-        self.0.close(Error::closed("follow routes"));
     }
 }
 
@@ -561,17 +553,18 @@ impl RouteCache {
             options.pushes = Some(sender);
             match Connection::open(Arc::clone(&server.address), options).await {
                 Ok(connection) => {
-                    let guard = ConnectionCloseGuard(connection);
-                    server.set_connection(Ok(Arc::clone(&guard.0)));
+                    let _guard =
+                        DropGuard::new((), |()| connection.close(Error::closed("follow routes")));
+                    server.set_connection(Ok(Arc::clone(&connection)));
                     let options = self.pool.connect_options(ANY_SHARD);
                     let reason = tokio::select! {
-                        () = self.apply_pushes(server, &guard.0, pushes) => "the connection ended",
-                        () = server.wait_dns_change(&guard.0, &options) => "its name resolves to another address",
+                        () = self.apply_pushes(server, &connection, pushes) => "the connection ended",
+                        () = server.wait_dns_change(&connection, &options) => "its name resolves to another address",
                     };
                     let ended = Error::new(ErrorKind::Unreachable, "connect", reason);
                     let ended = ended.on(&*server.address);
                     // Requests that wait for a response there are retried.
-                    guard.0.close(ended.clone());
+                    connection.close(ended.clone());
                     server.set_connection(Err(ended));
                     tracing::info!(server = %server.address, "lost a name server: {reason}");
                     (tries, gone) = (0, Some(Instant::now()));

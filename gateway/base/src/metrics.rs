@@ -14,6 +14,7 @@ use prometheus_client::registry::Registry;
 use ringmq_service::http::{self, StatusReporter};
 use std::collections::BTreeMap;
 use std::fmt;
+use std::mem::DropGuard;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
@@ -58,28 +59,20 @@ pub struct GatewayMetrics {
     pub stalls: RuntimeStallMonitor,
 }
 
-/// Counts a connection for as long as it exists.
-pub struct ConnectionGaugeGuard(Arc<GatewayMetrics>, fn(&GatewayMetrics) -> &AtomicU64);
-
-impl Drop for ConnectionGaugeGuard {
-    fn drop(&mut self) {
-        (self.1)(&self.0).fetch_sub(1, Relaxed);
-    }
-}
-
 impl GatewayMetrics {
     pub fn count_http_request(&self, route: &'static str, status: u16) {
         let mut counts = self.http_requests.lock().expect("nothing panics with it locked");
         *counts.entry((route, status)).or_default() += 1;
     }
 
-    /// Counts a connection in one of the gauges.
+    /// Counts a connection in one of the gauges, until the result is dropped.
     pub fn count_connection(
         self: &Arc<Self>,
         gauge: fn(&GatewayMetrics) -> &AtomicU64,
-    ) -> ConnectionGaugeGuard {
+    ) -> impl Drop + use<> {
         gauge(self).fetch_add(1, Relaxed);
-        ConnectionGaugeGuard(Arc::clone(self), gauge)
+        let metrics = Arc::clone(self);
+        DropGuard::new((), move |()| _ = gauge(&metrics).fetch_sub(1, Relaxed))
     }
 }
 

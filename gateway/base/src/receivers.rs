@@ -15,6 +15,7 @@ use ringmq::{
 };
 use ringmq_access::Action;
 use std::collections::HashMap;
+use std::mem::DropGuard;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 use tokio::sync::{OnceCell, watch};
@@ -76,15 +77,6 @@ pub struct SharedConsumer {
     slot: Arc<ConsumerSlot>,
 }
 
-/// Counts a receive call until it completes or is cancelled.
-struct ReceiveCallGuard<'a>(&'a watch::Sender<usize>);
-
-impl Drop for ReceiveCallGuard<'_> {
-    fn drop(&mut self) {
-        self.0.send_modify(|calls| *calls -= 1);
-    }
-}
-
 impl SharedConsumer {
     /// Returns the next messages, or none after `wait`.
     pub async fn receive(&self, max_messages: usize, wait: Duration) -> Result<Vec<Received>> {
@@ -111,7 +103,8 @@ impl SharedConsumer {
         receive: impl Future<Output = Result<Vec<Received>>>,
     ) -> Result<Vec<Received>> {
         self.receives_in_flight.send_modify(|calls| *calls += 1);
-        let _guard = ReceiveCallGuard(&self.receives_in_flight);
+        let _guard =
+            DropGuard::new((), |()| self.receives_in_flight.send_modify(|calls| *calls -= 1));
         match receive.await {
             // The last client of the group has left. The next request creates a new consumer.
             Err(error) if error.kind() == ErrorKind::Closed => Ok(Vec::new()),

@@ -15,6 +15,7 @@ use ringmq_test_support::extent::scaled;
 use ringmq_tests::serialize_tests;
 use ringmq_tests::wire::WireClient;
 use std::collections::BTreeSet;
+use std::mem::DropGuard;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -95,12 +96,6 @@ impl Traffic<'_> {
 
     /// Sends throughout `work`. Returns the longest time between two acknowledgements.
     fn during(&self, work: impl FnOnce()) -> Duration {
-        struct SetOnDrop<'a>(&'a AtomicBool);
-        impl Drop for SetOnDrop<'_> {
-            fn drop(&mut self) {
-                self.0.store(true, Ordering::Relaxed);
-            }
-        }
         let is_over = AtomicBool::new(false);
         std::thread::scope(|scope| {
             let sender = scope.spawn(|| {
@@ -113,7 +108,7 @@ impl Traffic<'_> {
                 }
                 longest
             });
-            let guard = SetOnDrop(&is_over);
+            let guard = DropGuard::new(&is_over, |it| it.store(true, Ordering::Relaxed));
             work();
             drop(guard);
             sender.join().unwrap()

@@ -6,17 +6,9 @@ use super::support::{log_command, start_on};
 use ringmq::{Client, Message, TopicSpec};
 use ringmq_test_kit::messages::{send_all, send_bodies, stored_bodies};
 use ringmq_test_kit::{Cluster, eventually};
+use std::mem::DropGuard;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
-
-/// Stops the load even if an assertion fails, because `thread::scope` waits for it.
-struct StopLoadGuard<'a>(&'a AtomicBool);
-
-impl Drop for StopLoadGuard<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::SeqCst);
-    }
-}
 
 const FLAGS: &[&str] =
     &["--snapshot-bytes=256 KiB", "--snapshot-pause=50ms", "--hole-bytes-min=64 KiB"];
@@ -51,7 +43,8 @@ fn a_log_in_use_is_verified_and_copied_without_false_corruption() {
     let sends_retained = AtomicBool::new(false);
     let should_stop = AtomicBool::new(false);
     let stored = std::thread::scope(|scope| {
-        let _stop = StopLoadGuard(&should_stop);
+        // Stops the load even if an assertion fails, because the scope waits for it.
+        let _stop = DropGuard::new(&should_stop, |it| it.store(true, Ordering::SeqCst));
         scope.spawn(|| {
             cluster.run(async |client| {
                 generate_load(&client, &retained, &sends_retained, &should_stop).await

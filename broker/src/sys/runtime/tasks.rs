@@ -5,6 +5,7 @@ use super::threads::PanicExitGuard;
 use crate::signal::TaskWaiters;
 use glommio::TaskQueueHandle;
 use std::cell::Cell;
+use std::mem::DropGuard;
 use std::rc::Rc;
 
 /// The runtime on which tasks are spawned.
@@ -23,16 +24,6 @@ pub(crate) struct TaskGroup {
     spawner: TaskSpawner,
     running: Cell<usize>,
     waiters: TaskWaiters,
-}
-
-/// Counts a task while it exists.
-struct TaskCountGuard(Rc<TaskGroup>);
-
-impl Drop for TaskCountGuard {
-    fn drop(&mut self) {
-        self.0.running.set(self.0.running.get() - 1);
-        self.0.waiters.wake();
-    }
 }
 
 impl TaskGroup {
@@ -70,7 +61,10 @@ impl TaskGroup {
         task: impl Future<Output = ()> + 'static,
     ) -> impl Future<Output = ()> + 'static {
         self.running.set(self.running.get() + 1);
-        let running = TaskCountGuard(Rc::clone(self));
+        let running = DropGuard::new(Rc::clone(self), |group| {
+            group.running.set(group.running.get() - 1);
+            group.waiters.wake();
+        });
         async move {
             let _running = running;
             task.await;

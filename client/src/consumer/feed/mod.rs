@@ -40,12 +40,12 @@ use super::queue_assignment::{AssignmentId, BrokerShardKey, QueueAssignment};
 use super::queue_buffer::{ConsumePosition, ParentWait, QueueBuffer};
 use super::queue_callbacks::{QueueCallbacks, QueueNotifier};
 use super::unflushed::UnflushedRanges;
-use crate::drop_guard::DropGuard;
 use crate::error::Error;
 use crate::types::Queue;
 use deliveries::DelayedRetry;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, HashMap, HashSet, VecDeque};
+use std::mem::DropGuard;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Instant;
@@ -219,9 +219,9 @@ impl FetchBuffer {
     }
 
     /// Counts a call as overdue until the result is dropped.
-    pub(super) fn count_overdue_call(&self) -> DropGuard<impl FnOnce()> {
+    pub(super) fn count_overdue_call(&self) -> impl Drop {
         self.overdue_calls.fetch_add(1, Ordering::Relaxed);
-        DropGuard::new(|| {
+        DropGuard::new((), move |()| {
             self.overdue_calls.fetch_sub(1, Ordering::Relaxed);
             self.queues_changed.notify_waiters();
         })

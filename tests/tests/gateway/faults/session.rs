@@ -9,6 +9,7 @@ use ringmq_tests::random::SeededRng;
 use ringmq_tests::remoting::{RemotingFrame, RemotingTestClient};
 use serde_json::json;
 use std::collections::BTreeMap;
+use std::mem::DropGuard;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -47,15 +48,6 @@ pub(super) struct FaultRunContext {
     bug_hits: AtomicU64,
 }
 
-/// Stops the clients when it is dropped, including during a panic.
-pub(super) struct StopClientsGuard<'a>(&'a FaultRunContext);
-
-impl Drop for StopClientsGuard<'_> {
-    fn drop(&mut self) {
-        self.0.is_running.store(false, Relaxed);
-    }
-}
-
 impl FaultRunContext {
     pub(super) fn new(set: &Cluster, planted: Option<SimulatedGatewayBug>) -> FaultRunContext {
         FaultRunContext {
@@ -75,8 +67,9 @@ impl FaultRunContext {
         self.ledger.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn stop_guard(&self) -> StopClientsGuard<'_> {
-        StopClientsGuard(self)
+    /// Stops the clients when the result is dropped, including during a panic.
+    pub(super) fn stop_guard(&self) -> impl Drop {
+        DropGuard::new(&self.is_running, |is_running| is_running.store(false, Relaxed))
     }
 
     pub(super) fn faults_ended(&self) -> bool {

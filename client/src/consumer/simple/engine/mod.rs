@@ -44,6 +44,7 @@ use ringmq_schema::opcode::Opcode;
 use ringmq_schema::pop::{Pop, PopAnswer, PopArgs, PopQueue, Receipt};
 use ringmq_schema::record;
 use std::collections::{HashMap, HashSet, VecDeque};
+use std::mem::DropGuard;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
@@ -127,29 +128,13 @@ struct PopEngineState {
     close_result: Option<Result<()>>,
 }
 
-/// Keeps a counter of `receive` calls incremented until it is dropped.
-struct ReceiveCallCountGuard<'a> {
-    engine: &'a PopEngine,
-    count: fn(&mut InFlightPops) -> &mut usize,
-}
-
-impl ReceiveCallCountGuard<'_> {
-    fn new(
-        engine: &PopEngine,
-        count: fn(&mut InFlightPops) -> &mut usize,
-    ) -> ReceiveCallCountGuard<'_> {
-        *count(&mut engine.lock().requests) += 1;
-        ReceiveCallCountGuard { engine, count }
-    }
-}
-
-impl Drop for ReceiveCallCountGuard<'_> {
-    fn drop(&mut self) {
-        *(self.count)(&mut self.engine.lock().requests) -= 1;
-    }
-}
-
 impl PopEngine {
+    /// Keeps a counter of `receive` calls incremented until the result is dropped.
+    fn count_call(&self, count: fn(&mut InFlightPops) -> &mut usize) -> impl Drop {
+        *count(&mut self.lock().requests) += 1;
+        DropGuard::new((), move |()| *count(&mut self.lock().requests) -= 1)
+    }
+
     pub(super) fn new(client: &Client, settings: SimpleConsumerSettings) -> Arc<PopEngine> {
         let pool = client.inner.pool();
         let timeout = client.inner.request_timeout();
@@ -570,7 +555,7 @@ impl PopEngine {
         let wait = crate::deadline::capped(wait);
         let deadline = Instant::now() + wait;
         let mut retry = RetryDeadline::new(wait);
-        let _call = ReceiveCallCountGuard::new(self, |requests| &mut requests.receive_calls);
+        let _call = self.count_call(|requests| &mut requests.receive_calls);
         self.lock().is_suspended = false;
         loop {
             let routes = self.routes.changes();
@@ -662,8 +647,7 @@ impl PopEngine {
         deadline: Instant,
         mut routes: watch::Receiver<u64>,
     ) -> Result<Vec<Received>> {
-        let _waiting =
-            ReceiveCallCountGuard::new(self, |requests| &mut requests.long_polling_receive_calls);
+        let _waiting = self.count_call(|requests| &mut requests.long_polling_receive_calls);
         targets.iter().for_each(|target| self.lock().requests.clear_failure(&target.key()));
         loop {
             let changed = self.changed.notified();
