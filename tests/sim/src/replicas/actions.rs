@@ -42,6 +42,10 @@ impl ReplicaSimulation {
                     outcome = OutboxOutcome::Stopped;
                 }
                 Action::Reopen { reason } => {
+                    // Only corruption on its disk makes a master start again.
+                    if self.brokers[broker].is_master() {
+                        self.record_master_loss(broker);
+                    }
                     self.handle_clean_stop(broker, true);
                     self.trace(|| format!("broker {broker} is to be opened again: {reason}"));
                     outcome = OutboxOutcome::Stopped;
@@ -66,7 +70,7 @@ impl ReplicaSimulation {
             OutboxOutcome::Stopped => {
                 self.trace(|| format!("broker {broker} has ended"));
                 self.brokers[broker].disk.finish_all();
-                self.take_down(broker, CrashKind::Kill)
+                self.end_process(broker, CrashKind::Kill)
             }
         }
     }

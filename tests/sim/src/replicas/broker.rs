@@ -282,8 +282,16 @@ impl ReplicaSimulation {
         }
     }
 
-    /// Takes a broker down, and schedules its restart.
+    /// Crashes a broker, and schedules its restart.
     pub(super) fn take_down(&mut self, broker: usize, kind: CrashKind) -> CheckResult {
+        if self.brokers[broker].is_master() {
+            self.record_master_loss(broker);
+        }
+        self.end_process(broker, kind)
+    }
+
+    /// Ends a broker that has crashed or stopped, and schedules its restart.
+    pub(super) fn end_process(&mut self, broker: usize, kind: CrashKind) -> CheckResult {
         self.brokers[broker].lost_power |= kind == CrashKind::PowerLoss;
         if self.brokers[broker].is_master() {
             self.record_master_end(broker)?;

@@ -103,6 +103,7 @@ impl ReplicaSimulation {
         replica.has_failed_write = true;
         let (_, error) = replica.disk.fail(op_id);
         self.trace(|| format!("a write of broker {broker} fails"));
+        self.record_master_loss(broker);
         self.schedule_within(broker, 500_000, BrokerEvent::Killed);
         self.process_input(broker, Input::Written { write, result: Err(error) })?;
         Ok(true)

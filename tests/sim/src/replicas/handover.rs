@@ -90,8 +90,20 @@ impl ReplicaSimulation {
         self.process_input(broker, Input::Handover(Some(number)))
     }
 
+    /// Whether a broker has just been frozen, or cannot reach a replica or the controller.
+    fn is_cut_off(&self, broker: usize) -> bool {
+        self.now_us < self.brokers[broker].paused_until_us + POLL_INTERVAL_US
+            || (0..=self.brokers.len())
+                .any(|other| other != broker && self.is_partitioned(broker, other))
+            || self.elections.as_ref().is_some_and(|all| all.is_unavailable(self.now_us))
+    }
+
     /// Stops a master whose handover has ended, or lets it resume.
     pub(super) fn poll_handover(&mut self, broker: usize) -> CheckResult {
+        let must_stop = matches!(self.brokers[broker].handover, Some((_, HandoverCause::Signal)));
+        if must_stop && self.is_cut_off(broker) {
+            self.record_master_loss(broker);
+        }
         let replica = &mut self.brokers[broker];
         let now_us = replica.now(self.now_us).mono_us;
         let (Some(core), Some((handover, cause))) = (&replica.core, &mut replica.handover) else {

@@ -5,7 +5,8 @@
 //! - what a master acknowledged with `SendOk` is in the log of every in-sync replica, unless it is an
 //!   `async_master`. There are two, except with the default role before the first slave is in sync;
 //! - everything below the watermark survives when an in-sync slave is promoted;
-//! - a master's successor has all that it acknowledged, unless it died or was cut off;
+//! - a master's successor has all that it acknowledged, unless the master was lost after that:
+//!   it died, its disk failed, or it was cut off. A master that is merely stopped is not lost;
 //! - bit rot on one disk makes no consumer skip an offset;
 //! - a master that restarts still has what it acknowledged. Only a power failure loses ASYNC
 //!   messages.
@@ -62,6 +63,8 @@ pub(super) struct ReplicationOracle {
     consumed_by_offset: BTreeMap<QueueKey, BTreeMap<u64, (u32, u64)>>,
     /// Everything below was on all in-sync replicas when the last master ended.
     pub(super) watermark: u64,
+    /// The number of messages that were sent when the last master was lost; 0 if it was not.
+    sent_before_master_loss: u64,
     /// Everything before this position may be deleted, and so may the `punched_blocks` blocks.
     retired_to: u64,
     punched_blocks: BTreeSet<u64>,
@@ -434,6 +437,13 @@ impl ReplicaSimulation {
         Ok(())
     }
 
+    /// Records that a broker has died or is cut off, if it was the last to serve as master.
+    pub(super) fn record_master_loss(&mut self, broker: usize) {
+        if broker == self.last_master {
+            self.oracle.sent_before_master_loss = self.oracle.sent_count();
+        }
+    }
+
     /// Checks that a new master's log has every message that must survive, and forgets those
     /// legitimately lost.
     pub(super) fn check_new_master_log(&mut self, master: usize) -> CheckResult {
@@ -464,7 +474,8 @@ impl ReplicaSimulation {
                     (lost_power && is_async).then_some(SafetyException::PowerLoss)
                 }
                 _ if self.plan.has_default_settings || !is_failover => None,
-                ReplicationMode::Async => Some(SafetyException::AsyncFailover),
+                ReplicationMode::Async => (u64::from(number) < oracle.sent_before_master_loss)
+                    .then_some(SafetyException::AsyncFailover),
                 _ => (!is_everywhere).then_some(SafetyException::UnderReplicated),
             };
             // A producer with the default settings takes every status but `SendOk` for an error.
@@ -482,6 +493,9 @@ impl ReplicaSimulation {
         for (number, at) in lost {
             self.oracle.acked_by_position.remove(&at);
             self.delayed.forget(number);
+        }
+        if is_another {
+            self.oracle.sent_before_master_loss = 0;
         }
         Ok(())
     }

@@ -35,7 +35,12 @@ impl ReplicaSimulation {
                     "broker {master} answers in epoch {epoch}, and so did another master"
                 ));
             }
-            None if epoch > last => self.record_new_master(master, epoch)?,
+            None if epoch > last => {
+                if elections.controller.unplanned_epoch > last {
+                    self.record_master_loss(self.last_master);
+                }
+                self.record_new_master(master, epoch)?;
+            }
             _ => {}
         }
         Ok(epoch < last)

@@ -70,6 +70,11 @@ impl SimControlPlane {
         &mut self.agents[broker].participant
     }
 
+    /// Whether the name servers have no quorum.
+    pub(super) fn is_unavailable(&self, now_us: u64) -> bool {
+        self.controller.is_unavailable(now_us)
+    }
+
     /// Elections that ended with a master.
     pub(super) fn completed_elections(&self) -> u64 {
         self.controller.table.elections

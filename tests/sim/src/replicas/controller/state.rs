@@ -23,6 +23,10 @@ pub(super) struct SimController {
     changes: u64,
     /// The name servers have no quorum until this time.
     pub(super) unavailable_until_us: u64,
+    /// The last election began while the controller heard from the master.
+    is_election_planned: bool,
+    /// The highest epoch of any other election.
+    pub(super) unplanned_epoch: u32,
 }
 
 impl SimController {
@@ -37,6 +41,8 @@ impl SimController {
             silence_ms,
             changes: 0,
             unavailable_until_us: 0,
+            is_election_planned: false,
+            unplanned_epoch: 0,
         }
     }
 
@@ -123,9 +129,30 @@ impl SimController {
         }
         if changes {
             self.changes += 1;
+            if self.electing_epoch().is_none() {
+                self.is_election_planned = self.hears_master(now_ms);
+            }
             self.table.apply(self.changes, &order)?;
+            if let Some(epoch) = self.electing_epoch().filter(|_| !self.is_election_planned) {
+                self.unplanned_epoch = self.unplanned_epoch.max(epoch);
+            }
         }
         self.entry().ok_or_else(|| unknown_replica_set(SET_NAME))
+    }
+
+    fn electing_epoch(&self) -> Option<u32> {
+        Some(self.replica_set()?.election.as_ref()?.epoch)
+    }
+
+    /// Whether a recent heartbeat says that the elected master is serving.
+    fn hears_master(&self, now_ms: u64) -> bool {
+        let Some(set) = self.replica_set() else { return false };
+        let Some(master) = set.master else { return false };
+        let last = self.liveness.last_heartbeat(SET_NAME, master.number, now_ms);
+        last.is_some_and(|(idle_ms, it)| {
+            idle_ms < self.silence_ms
+                && (it.incarnation, it.master_epoch) == (master.run, set.epoch)
+        })
     }
 
     /// Records a heartbeat, unless its replica is not registered.
