@@ -15,6 +15,7 @@ use std::time::{Duration, Instant, SystemTime};
 use tokio::task::JoinSet;
 
 const OWN_WRITES_WAIT_MAX: Duration = Duration::from_secs(2);
+const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(10);
 const POLL_TIMEOUT: Duration = Duration::from_millis(200);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 const NUMBER_DIGITS: usize = 8;
@@ -95,26 +96,30 @@ async fn send_one(
         .then(|| (Queue::clone(&receipt.queue), receipt.offset)))
 }
 
-/// Clients read their own writes, unless a slave or a slow disk holds up a flush for too long. A
-/// shard waits only once for such a flush, which may have begun before the writes.
+/// Clients read their own writes, unless a slave or a slow disk holds up a flush for too long.
 struct OwnWritesCheck {
     topic: String,
     started: Instant,
-    /// The shards that had nothing to flush at the start, by broker and number.
-    flushed_shards: BTreeSet<(String, u16)>,
 }
 
 impl OwnWritesCheck {
+    /// Waits until the topic's brokers have flushed what they hold. A shard holds reads only once for
+    /// a slow flush, so the time of a flush counts from here.
     async fn before_writes(client: &Client, producer: &Producer, topic: String) -> OwnWritesCheck {
-        let started = Instant::now();
         let queues = producer.queues(&topic).await.unwrap_or_default();
-        let mut flushed_shards = BTreeSet::new();
+        let started = Instant::now();
         for broker in BTreeSet::from_iter(queues.iter().map(Queue::host)) {
-            let shards = client.admin().shards(broker).await.unwrap_or_default();
-            let flushed = shards.into_iter().filter(|it| it.flushed >= it.appended);
-            flushed_shards.extend(flushed.map(|it| (it.broker, it.shard)));
+            let first = client.admin().shards(broker).await.unwrap_or_default();
+            let mut is_flushed = first.iter().all(|it| it.flushed >= it.appended);
+            while !is_flushed && started.elapsed() < OWN_WRITES_WAIT_MAX {
+                // This read makes the shards flush at once.
+                _ = client.admin().topic_stats(&topic).await;
+                tokio::time::sleep(FLUSH_POLL_INTERVAL).await;
+                let shards = client.admin().shards(broker).await.unwrap_or_default();
+                is_flushed = shards.iter().zip(&first).all(|(it, was)| it.flushed >= was.appended);
+            }
         }
-        OwnWritesCheck { topic, started, flushed_shards }
+        OwnWritesCheck { topic, started }
     }
 
     /// Describes a queue that ends before an acknowledged message.
@@ -124,9 +129,7 @@ impl OwnWritesCheck {
             return None;
         }
         for stats in all_stats.iter().filter(|it| ends.get(&it.queue) > Some(&it.max_offset)) {
-            let broker = stats.queue.host();
-            if self.flushed_shards.contains(&(broker.to_string(), stats.shard))
-                && let Ok(shards) = client.admin().shards(broker).await
+            if let Ok(shards) = client.admin().shards(stats.queue.host()).await
                 && shards.iter().all(|it| it.slaves.is_empty())
             {
                 return Some(format!("{stats:?} lacks what was acknowledged: {ends:?}"));
