@@ -260,11 +260,6 @@ impl FailedMessageCopier<'_> {
         let cx = self.cx;
         let group = self.group;
         let foreign = Foreign::new(cx.client.group_access(group), Holder::default());
-        anyhow::ensure!(
-            foreign.has_state_at(queue).await?,
-            "broker {} must be upgraded to 0.3.0",
-            queue.broker
-        );
         let until = |due_ms: u64| Duration::from_millis(due_ms.saturating_sub(now_ms()).max(1));
         let delay = match (failure.kind, original) {
             (FailureKind::PopVisibleAtMs(due_ms), Some(original)) => {

@@ -284,8 +284,7 @@ async fn is_qos2_retransmit_stored(
         };
         loop {
             match mqtt.admin.message(Some(sent.topic()), message).await {
-                // A gateway of 0.2.0 may have rejected a stored message, whose packet id is used
-                // again.
+                // A message that was rejected may be stored, and its packet id be used again.
                 Ok(found) => return Ok((number, found.body() == sent.body())),
                 Err(error) if is_missing(&error) => return Ok((number, false)),
                 // The topic is write-only, and no later connection would learn more.

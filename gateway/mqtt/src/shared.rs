@@ -16,7 +16,7 @@ use super::topic_names;
 use futures_util::future::join_all;
 use ring::digest::{SHA256, digest};
 use ringmq::{
-    Admin, ConnectedClient, ConsumeFrom, Error, ErrorKind, Filter, GroupSpec, Queue, Received,
+    ConnectedClient, ConsumeFrom, Error, ErrorKind, Filter, GroupSpec, Queue, Received,
     SimpleConsumer,
 };
 use ringmq_gateway_base::GATEWAY_NAME;
@@ -163,7 +163,7 @@ pub(crate) async fn subscribe(
     let topics = Vec::from_iter(topics.iter().map(|topic| &**topic));
     let slot = mqtt.acquire_consumer_slot(&identity.user, &topics).await;
     let slot = slot.map_err(|it| MqttRejection::new(ReasonCode::QuotaExceeded, it.to_string()))?;
-    create_group(mqtt, identity, &group, subscription.qos).await?;
+    create_group(identity, &group, subscription.qos).await?;
     let start_offsets =
         join_group(mqtt, &group, &mappings.topics_for_filter(filter), subscription.qos)
             .await
@@ -232,20 +232,12 @@ fn group_spec(group: &str, qos: u8) -> GroupSpec {
 
 /// Creates the group if it is new. The user does that, so that brokers apply its limit on groups.
 async fn create_group(
-    mqtt: &MqttGateway,
     identity: &AuthenticatedClient,
     group: &str,
     qos: u8,
 ) -> Result<(), MqttRejection> {
-    let create = |admin| ringmq::gateway::create_subscription_group(admin, group_spec(group, qos));
-    let mut created = create(&identity.user_client.admin).await;
-    // Brokers of 0.2.0 deny it. They have no limits, and the gateway has checked the ACLs.
-    if created.as_ref().is_err_and(|error| error.status() == Some(Status::Denied))
-        && has_broker_of_0_2_0(&mqtt.admin).await
-    {
-        created = create(&mqtt.admin).await;
-    }
-    match created {
+    let admin = &identity.user_client.admin;
+    match ringmq::gateway::create_subscription_group(admin, group_spec(group, qos)).await {
         Err(error) if error.kind() == ErrorKind::Denied => {
             Err(MqttRejection::new(ReasonCode::NotAuthorized, error.to_string()))
         }
@@ -257,14 +249,6 @@ async fn create_group(
         }
         _ => Ok(()),
     }
-}
-
-async fn has_broker_of_0_2_0(admin: &Admin) -> bool {
-    let brokers = admin.brokers().await.unwrap_or_default();
-    let masters = brokers.iter().filter(|broker| broker.broker_id == 0);
-    let reports = join_all(masters.map(|master| admin.broker_report(master))).await;
-    // That release calls itself 0.1.0.
-    reports.iter().flatten().any(|report| report.version == "0.1.0")
 }
 
 /// Returns the offsets before which a new member gets nothing.

@@ -34,10 +34,7 @@ impl RocketMqGateway {
         offset: u64,
         arrived: Instant,
     ) -> Result<()> {
-        let Some(commits) = self.offset_resets.commit_state_unless_reset(&consumer.group, queue)
-        else {
-            return Ok(());
-        };
+        let commits = self.pending_commits.of_queue(&consumer.group, queue);
         commits.replace_offset_from_pull(None);
         self.send_commit(&commits, consumer, queue, offset, Some(arrived)).await
     }
@@ -49,10 +46,7 @@ impl RocketMqGateway {
         queue: &Queue,
         offset: u64,
     ) {
-        let Some(commits) = self.offset_resets.commit_state_unless_reset(&consumer.group, queue)
-        else {
-            return;
-        };
+        let commits = self.pending_commits.of_queue(&consumer.group, queue);
         if commits.replace_offset_from_pull(Some(offset)).is_some() {
             return;
         }
@@ -76,10 +70,7 @@ impl RocketMqGateway {
         consumer: &GroupConsumer,
         queue: &Queue,
     ) -> Result<()> {
-        let Some(commits) = self.offset_resets.commit_state_unless_reset(&consumer.group, queue)
-        else {
-            return Ok(());
-        };
+        let commits = self.pending_commits.of_queue(&consumer.group, queue);
         let Some(waiting) = commits.replace_offset_from_pull(None) else { return Ok(()) };
         self.send_commit(&commits, consumer, queue, waiting, None).await
     }
@@ -94,39 +85,20 @@ impl RocketMqGateway {
         offset: u64,
         arrived: Option<Instant>,
     ) -> Result<()> {
-        let GroupConsumer { group, access, external_member: foreign } = consumer;
-        let mut last = commits.last_commit.lock().await;
+        let mut last_arrival = commits.last_explicit_arrival.lock().await;
         // The task of a later request was faster.
-        if arrived.is_some() && arrived < last.explicit_commit_arrived_at {
+        if arrived.is_some() && arrived < *last_arrival {
             return Ok(());
         }
-        last.explicit_commit_arrived_at = last.explicit_commit_arrived_at.max(arrived);
-        let expected = last.offset;
-        let committing = async {
-            let has_state = foreign.has_state_at(queue).await?;
-            let current = if has_state { None } else { access.committed(queue).await? };
-            if commits.is_voided_by_reset() {
-                return Ok(None);
-            }
-            if let Some(moved) =
-                current.filter(|current| expected.is_some_and(|expected| expected != *current))
-                && self.clients.has_consumers_in_group(group)
-            {
-                self.offset_resets.record_reset(group, &[(queue.clone(), moved)]);
-                return Ok(None);
-            }
-            if current != Some(offset) {
-                foreign.commit(queue, offset, arrived.is_some()).await?;
-            }
-            // At a broker of 0.2.0, a commit moves no group backwards.
-            Ok(current.max(Some(offset)))
-        };
-        let committed: Result<Option<u64>> = committing.await;
-        last.offset = committed.as_ref().ok().copied().flatten();
-        if committed.as_ref().is_err_and(|error| error.kind() == ErrorKind::Fenced) {
-            self.mark_owned_by_other_member(group, queue);
+        *last_arrival = (*last_arrival).max(arrived);
+        if commits.is_voided_by_reset() {
+            return Ok(());
         }
-        committed.map(drop)
+        let committed = consumer.external_member.commit(queue, offset, arrived.is_some()).await;
+        if committed.as_ref().is_err_and(|error| error.kind() == ErrorKind::Fenced) {
+            self.mark_owned_by_other_member(&consumer.group, queue);
+        }
+        committed
     }
 
     /// The group's committed offset, for a consumer that is about to continue there.
@@ -140,13 +112,10 @@ impl RocketMqGateway {
             Err(error) if error.kind() == ErrorKind::Fenced => {}
             committed => committed?,
         }
-        let Some(commits) = self.offset_resets.commit_state_unless_reset(&consumer.group, queue)
-        else {
-            return consumer.access.committed(queue).await;
-        };
-        let mut last = commits.last_commit.lock().await;
-        last.offset = consumer.access.committed(queue).await?;
-        Ok(last.offset)
+        let commits = self.pending_commits.of_queue(&consumer.group, queue);
+        // This waits for a commit in flight.
+        let _turn = commits.last_explicit_arrival.lock().await;
+        consumer.access.committed(queue).await
     }
 
     /// Records that another group member owns the queue.
@@ -179,10 +148,11 @@ impl RocketMqGateway {
             let mut starting = self.queues_awaiting_start_offset();
             !starting.is_empty() && starting.remove(&(group.to_owned(), queue.clone()))
         };
-        if is_starting
-            && let Some(commits) = self.offset_resets.commit_state_unless_reset(group, queue)
-            && let Err(error) = self.send_commit(&commits, consumer, queue, offset, None).await
-        {
+        if !is_starting {
+            return;
+        }
+        let commits = self.pending_commits.of_queue(group, queue);
+        if let Err(error) = self.send_commit(&commits, consumer, queue, offset, None).await {
             tracing::debug!(%error, "the beginning of a group was not committed");
         }
     }
@@ -200,7 +170,7 @@ impl RocketMqGateway {
 
     /// Forgets queues that nobody here consumes any more.
     pub(crate) fn prune_unused_queues(&self) {
-        self.offset_resets.retain_groups(|group| self.clients.has_consumers_in_group(group));
+        self.pending_commits.retain_groups(|group| self.clients.has_consumers_in_group(group));
         self.fenced_queues().retain(|(group, _)| self.clients.has_consumers_in_group(group));
         self.queues_awaiting_start_offset()
             .retain(|(group, _)| self.clients.has_consumers_in_group(group));

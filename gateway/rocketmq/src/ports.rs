@@ -105,7 +105,7 @@ impl RocketMqGateway {
         }
         let mut found: Vec<_> = online.into_iter().chain(offline).collect();
         found.retain(|broker| broker.broker_id == 0);
-        // Gateways of 0.2.0 store nothing, and assign ports in this order.
+        // Gateways that start together then choose the same ports.
         found.sort_by(|a, b| a.broker.cmp(&b.broker));
         for broker in found {
             self.ensure_port(&broker.broker.as_str().into(), broker.shards, &broker.cluster).await;
@@ -183,11 +183,6 @@ impl RocketMqGateway {
             match kv_config::create(&self.admin, [PORTS_NAMESPACE, &number.to_string(), broker])
                 .await
             {
-                Err(error) if error.kind() == ErrorKind::Invalid => {
-                    tracing::warn!(%error, broker, "the port of a broker can change when the \
-                                                    gateway restarts: upgrade to 0.2.0 or later");
-                    return Ok(number);
-                }
                 Err(error) if error.kind() != ErrorKind::Exists => {
                     return Err(error).context("storing its port number");
                 }

@@ -173,7 +173,6 @@ async fn keep_registered_at(
         if let Err(error) = register(&server, address, connector.as_ref()).await
             && !has_warned
         {
-            // An older name server does not know gateways.
             tracing::warn!(%error, %server, "the name server does not pass clients on to the gateway");
             has_warned = true;
         }
@@ -203,7 +202,7 @@ async fn register(
         .await
         .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))?;
     if response != OK_RESPONSE {
-        return Err(io::Error::new(io::ErrorKind::Unsupported, "it knows no gateways"));
+        return Err(io::Error::other("it has refused the registration"));
     }
     tracing::info!(server, "the name server passes RocketMQ's clients on to the gateway");
     loop {

@@ -5,7 +5,7 @@ use super::group_sync::{self, GroupMembershipViews};
 use super::grpc::PushConsumerLeases;
 use super::ports::{BrokerListener, BrokerPorts};
 use super::remoting::locks::QueueLockTable;
-use super::remoting::resets::OffsetCommitsAndResets;
+use super::remoting::resets::PendingCommits;
 use super::remoting::samples::CounterSamples;
 use super::transactions::TransactionProducers;
 use anyhow::Context;
@@ -24,7 +24,7 @@ pub struct RocketMqGateway {
     pub(super) clients: ClientRegistry,
     pub(super) membership: GroupMembershipViews,
     pub(super) queue_locks: QueueLockTable,
-    pub(super) offset_resets: OffsetCommitsAndResets,
+    pub(super) pending_commits: PendingCommits,
     pub(super) kv_config: KvConfigCache,
     pub(super) rate_samples: CounterSamples,
     pub(super) transactions: TransactionProducers,
@@ -60,7 +60,7 @@ impl RocketMqGateway {
             ),
             membership: GroupMembershipViews::default(),
             queue_locks: QueueLockTable::new(config.lock_time, config.locks_max),
-            offset_resets: OffsetCommitsAndResets::default(),
+            pending_commits: PendingCommits::default(),
             kv_config: KvConfigCache::default(),
             rate_samples: CounterSamples::default(),
             transactions: TransactionProducers::default(),

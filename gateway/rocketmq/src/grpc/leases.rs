@@ -2,8 +2,7 @@
 //!
 //! A push consumer does not say how long it needs. So the gateway keeps renewing the invisible time
 //! of its messages, as long as the client lives and at most for `consume_timeout`. The receipt
-//! stays valid, so the client can acknowledge at any gateway. Only a broker of 0.2.0 gives a new
-//! one, which is then kept here.
+//! stays valid, so the client can acknowledge at any gateway.
 //!
 //! A written response may still be lost. It has arrived when the client sends its next request for
 //! the same queue over the same connection, with another attempt id.

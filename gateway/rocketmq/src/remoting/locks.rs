@@ -1,7 +1,7 @@
 //! Queues that orderly consumers have locked. A lock ends when its client does not renew it in
 //! time.
 //!
-//! This is a cache of what brokers granted. Only for a broker of 0.2.0 it decides by itself.
+//! This is a cache of what brokers granted.
 
 use ringmq::Queue;
 use std::collections::BTreeMap;
@@ -45,19 +45,6 @@ impl QueueLockTable {
         held.insert((group.to_owned(), queue.clone()), (client.to_owned(), Instant::now()));
     }
 
-    /// Locks a queue for a client of a group, or renews its lock. Returns whether the client has
-    /// it.
-    pub(crate) fn lock(&self, group: &str, client: &str, queue: &Queue) -> bool {
-        let mut held = self.held.lock().expect("nothing panics with it locked");
-        let key = (group.to_owned(), queue.clone());
-        let (owner, since) = held.entry(key).or_insert_with(|| (client.to_owned(), Instant::now()));
-        if owner != client && since.elapsed() < self.ttl {
-            return false;
-        }
-        (*owner, *since) = (client.to_owned(), Instant::now());
-        true
-    }
-
     /// Releases a lock, if this client holds it.
     pub(crate) fn unlock(&self, group: &str, client: &str, queue: &Queue) {
         let mut held = self.held.lock().expect("nothing panics with it locked");
@@ -89,12 +76,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lock_is_held_by_one_client_until_it_is_released_or_expires() {
+    fn a_lock_is_remembered_until_it_is_released_or_expires() {
         let locks = QueueLockTable::new(Duration::from_secs(3600), 2);
         let queue = Queue::new("t", "b", 0);
-        assert!(locks.lock("g", "a", &queue) && locks.lock("g", "a", &queue));
-        assert!(!locks.lock("g", "b", &queue));
-        assert!(locks.lock("other", "b", &queue));
+        locks.record_granted("g", "a", &queue);
+        locks.record_granted("other", "b", &queue);
         for (group, fitting) in [("g", 1), ("third", 0)] {
             let mut queues = vec![queue.clone()];
             locks.retain_within_lock_limit(group, &mut queues);
@@ -105,11 +91,12 @@ mod tests {
             (vec![queue.clone()], vec![])
         );
         locks.unlock("g", "b", &queue);
-        assert!(!locks.lock("g", "b", &queue), "only its owner gives it up");
+        assert_eq!(locks.locked_queues("g").len(), 1, "only its owner gives it up");
         locks.unlock("g", "a", &queue);
-        assert!(locks.lock("g", "b", &queue));
+        assert!(locks.locked_queues("g").is_empty());
         let short = QueueLockTable::new(Duration::ZERO, 1);
-        assert!(short.lock("g", "a", &queue) && short.lock("g", "b", &queue));
+        short.record_granted("g", "a", &queue);
+        assert!(short.locked_queues("g").is_empty());
         short.expire();
         assert!(short.held.lock().unwrap().is_empty());
     }

@@ -4,11 +4,10 @@ use super::{HandlerResult, RemotingCall, RemotingError};
 use crate::commits::GroupConsumer;
 use crate::queue;
 use futures_util::future::join_all;
-use ringmq::{ErrorKind, Queue};
+use ringmq::Queue;
 use ringmq_schema::limits::QUEUES_PER_REQUEST_MAX;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use std::collections::HashSet;
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -63,45 +62,14 @@ pub(super) async fn lock(call: &RemotingCall) -> HandlerResult {
     let locks = &call.rocketmq.queue_locks;
     let mut queues: Vec<Queue> = mq_set.iter().map(LockedQueue::queue).collect();
     locks.retain_within_lock_limit(&group, &mut queues);
-    let locked = if queues.is_empty() {
-        HashSet::new()
-    } else if consumer.external_member.has_state_at(&queues[0]).await? {
-        let locked = consumer
-            .external_member
-            .lock(&queues, Some(rocketmq.config.lock_time), call.header.opaque)
-            .await?;
-        locked.iter().for_each(|queue| locks.record_granted(&group, &client_id, queue));
-        locked
-    } else {
-        lock_in_gateway_only(call, &consumer, &client_id, queues).await
-    };
-    locked.iter().for_each(|queue| {
-        call.connection.consumer_state().record_lock(&group, queue, call.header.opaque)
-    });
+    let lease = Some(rocketmq.config.lock_time);
+    let locked = consumer.external_member.lock(&queues, lease, call.header.opaque).await?;
+    for queue in &locked {
+        locks.record_granted(&group, &client_id, queue);
+        call.connection.consumer_state().record_lock(&group, queue, call.header.opaque);
+    }
     mq_set.retain(|it| locked.contains(&it.queue()));
     Ok(json!({ "lockOKMQSet": mq_set }).into())
-}
-
-/// Locks queues of a broker of 0.2.0, for this gateway alone.
-async fn lock_in_gateway_only(
-    call: &RemotingCall,
-    consumer: &GroupConsumer,
-    client: &str,
-    mut queues: Vec<Queue>,
-) -> HashSet<Queue> {
-    let rocketmq = &call.rocketmq;
-    let group = &consumer.group;
-    if rocketmq.membership.has_native_members(group) {
-        let offsets = join_all(queues.iter().map(|queue| consumer.access.committed(queue))).await;
-        let is_owned = |offset: &ringmq::Result<_>| {
-            offset.as_ref().is_err_and(|error| error.kind() == ErrorKind::Fenced)
-        };
-        let mut owned = offsets.iter().map(is_owned);
-        queues.retain(|_| owned.next() == Some(false));
-        // Brokers leave these queues to their consumers until they are unlocked.
-        rocketmq.clients.mark_changed(group);
-    }
-    queues.into_iter().filter(|queue| rocketmq.queue_locks.lock(group, client, queue)).collect()
 }
 
 pub(super) async fn unlock(call: &RemotingCall) -> HandlerResult {
@@ -129,8 +97,6 @@ pub(super) async fn unlock(call: &RemotingCall) -> HandlerResult {
     if rocketmq.membership.has_native_members(&group) {
         rocketmq.clients.mark_changed(&group);
     }
-    if !queues.is_empty() && consumer.external_member.has_state_at(&queues[0]).await? {
-        consumer.external_member.lock(&queues, None, call.header.opaque).await?;
-    }
+    consumer.external_member.lock(&queues, None, call.header.opaque).await?;
     Ok(Default::default())
 }

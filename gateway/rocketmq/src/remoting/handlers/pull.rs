@@ -74,29 +74,18 @@ pub(super) async fn handle_pull(call: &RemotingCall) -> HandlerResult {
     let member = consumer.external_member.clone().skipping_finished(is_push);
     let pulled = loop {
         let left = deadline.saturating_duration_since(Instant::now());
-        let pulling = async {
-            let queue = &queue;
-            let filter = &filter;
-            let max = max.max(1);
-            if is_broadcasting {
-                consumer.access.pull(queue, filter, offset, max, left).await.map(Fetched::Records)
-            } else {
-                member.pull((queue, filter), offset, max, left).await
-            }
-        };
-        let pulled = tokio::select! {
-            biased;
-            moved = rocketmq.offset_resets.wait_for_reset(group, &queue) => {
-                return Ok(pull_response(response::PULL_OFFSET_MOVED, moved, 0..0));
-            }
-            pulled = pulling => pulled,
+        let max = max.max(1);
+        let pulled = if is_broadcasting {
+            consumer.access.pull(&queue, &filter, offset, max, left).await.map(Fetched::Records)
+        } else {
+            member.pull((&queue, &filter), offset, max, left).await
         };
         match pulled {
             // A broadcasting consumer keeps its own offsets, and reads regardless of who owns the
             // queue.
             Ok(Fetched::Reset(_)) if broadcasts() => is_broadcasting = true,
             Ok(Fetched::Reset(moved)) => {
-                rocketmq.offset_resets.void_commits(group, &queue);
+                rocketmq.pending_commits.void_commits(group, &queue);
                 return Ok(pull_response(response::PULL_OFFSET_MOVED, moved, 0..0));
             }
             Err(error) if error.kind() == ErrorKind::Fenced && !is_broadcasting => {

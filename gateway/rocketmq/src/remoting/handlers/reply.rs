@@ -125,8 +125,9 @@ pub(super) async fn forward_reply(call: &RemotingCall) -> HandlerResult {
     let waiting = names::get(header.properties(), names::REPLY_TO);
     let waiting = waiting
         .ok_or_else(|| RemotingError::invalid("the reply does not name a waiting client"))?;
+    // A request without an address came through no gateway, so none waits for its reply.
     let (id, address) =
-        waiting.split_once(ADDRESS_SEPARATOR).map_or((waiting, None), |(id, at)| (id, Some(at)));
+        waiting.split_once(ADDRESS_SEPARATOR).ok_or_else(|| not_waiting(waiting))?;
     let host = std::net::SocketAddr::new(call.connection.gateway_ip, 0);
     let mut fields = HeaderFields::default()
         .with("bornHost", call.connection.peer)
@@ -138,24 +139,19 @@ pub(super) async fn forward_reply(call: &RemotingCall) -> HandlerResult {
             fields = fields.with(long, value);
         }
     }
-    let gone = || {
-        let text = format!(
-            "the client {id} does not wait for this reply: its request has timed out, or it is not connected"
-        );
-        RemotingError::new(response::SYSTEM_ERROR, text)
-    };
-    if let Some(address) = address {
-        let add = |message: Message, (name, value): (&str, &str)| message.property(name, value);
-        let message = fields.iter().fold(Message::new(header.topic()?, call.body.clone()), add);
-        match send_reply(&call.user_client().client, address, message).await {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Err(gone()),
-            sent => sent?,
-        }
-    } else {
-        // The request came through a gateway of 0.2.0.
-        let link = call.rocketmq.clients.remoting_connection(id, None).ok_or_else(gone)?;
-        link.send_one_way(PUSH_REPLY_MESSAGE, fields, &call.body);
+    let add = |message: Message, (name, value): (&str, &str)| message.property(name, value);
+    let message = fields.iter().fold(Message::new(header.topic()?, call.body.clone()), add);
+    match send_reply(&call.user_client().client, address, message).await {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Err(not_waiting(id)),
+        sent => sent?,
     }
     let sent = HeaderFields::default().with("msgId", "0".repeat(32));
     Ok(sent.with("queueId", 0).with("queueOffset", 0).into())
+}
+
+fn not_waiting(client_id: &str) -> RemotingError {
+    let text = format!(
+        "the client {client_id} does not wait for this reply: its request has timed out, or it is not connected"
+    );
+    RemotingError::new(response::SYSTEM_ERROR, text)
 }

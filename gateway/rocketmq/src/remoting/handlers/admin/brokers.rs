@@ -14,7 +14,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 /// For how long messages are counted for a rate.
 const RATE_WINDOW: Duration = Duration::from_millis(500);
-/// What RocketMQ reports for a disk that it cannot measure. Older brokers do not report its size.
+/// What RocketMQ reports for a disk that it cannot measure.
 const UNKNOWN_RATIO: &str = "-1.0";
 
 /// Keys for components that RingMQ does not have: pools of threads, a page cache, a dispatcher, and

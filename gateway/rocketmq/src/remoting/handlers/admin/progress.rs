@@ -243,31 +243,22 @@ pub(super) async fn reset_offsets(call: &RemotingCall) -> HandlerResult {
     .into())
 }
 
-/// Resets a group's offsets in queues of one broker. Brokers tell its consumers; for one of 0.2.0,
-/// the gateway tells those that are connected here.
+/// Resets a group's offsets in queues of one broker. The broker tells its consumers.
 async fn reset_queues(
     call: &RemotingCall,
     group: &str,
     queues: &[Queue],
     to: ResetTo,
 ) -> Result<Vec<(Queue, u64)>, RemotingError> {
-    let reset =
-        call.user_client().admin.reset_queues(group, queues, to).await.map_err(|error| {
-            let is_unknown = error.kind() == ErrorKind::NotFound;
-            let rejection = RemotingError::from(error);
-            if is_unknown {
-                RemotingError { code: response::GROUP_NOT_EXIST, ..rejection }
-            } else {
-                rejection
-            }
-        })?;
-    if let Some(first) =
-        queues.first().filter(|_| call.rocketmq.clients.has_consumers_in_group(group))
-        && !call.consumer(group).external_member.has_state_at(first).await?
-    {
-        call.rocketmq.offset_resets.record_reset(group, &reset);
-    }
-    Ok(reset)
+    call.user_client().admin.reset_queues(group, queues, to).await.map_err(|error| {
+        let is_unknown = error.kind() == ErrorKind::NotFound;
+        let rejection = RemotingError::from(error);
+        if is_unknown {
+            RemotingError { code: response::GROUP_NOT_EXIST, ..rejection }
+        } else {
+            rejection
+        }
+    })
 }
 
 /// Copies the offsets of one group to another.
