@@ -2,7 +2,7 @@
 
 use super::RocketMqGateway;
 use crate::clients::PULL_CONSUMER;
-use crate::remoting::resets::QueueCommitState;
+use crate::remoting::pending_commits::QueueCommitState;
 use ringmq::gateway::Foreign;
 use ringmq::{ErrorKind, GroupAccess, Queue, Result};
 use std::collections::HashSet;

@@ -5,7 +5,7 @@ use super::group_sync::{self, GroupMembershipViews};
 use super::grpc::PushConsumerLeases;
 use super::ports::{BrokerListener, BrokerPorts};
 use super::remoting::locks::QueueLockTable;
-use super::remoting::resets::PendingCommits;
+use super::remoting::pending_commits::PendingCommits;
 use super::remoting::samples::CounterSamples;
 use super::transactions::TransactionProducers;
 use anyhow::Context;
