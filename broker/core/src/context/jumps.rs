@@ -121,14 +121,8 @@ impl ShardContext {
     fn has_arrived_since(&self, id: QueueId, epoch: u32) -> bool {
         let moves = self.state.registry.moves(id.topic);
         let move_id = moves.and_then(|it| it.arrived_by.get(&id.queue));
-        move_id.and_then(|it| self.first_epoch_of_import(id, *it)).is_some_and(|it| it >= epoch)
-    }
-
-    /// The epoch in which a move or restore first imported into a queue. Its cursor has no sequence
-    /// numbers, and keeps the epoch in place of the lowest one.
-    pub(crate) fn first_epoch_of_import(&self, id: QueueId, move_id: u64) -> Option<u32> {
-        let cursor = self.state.sequences.iter_queue(id, move_id).next();
-        cursor.filter(|it| it.0 == move_id).map(|it| it.1.min_sequence)
+        let progress = move_id.and_then(|it| self.state.sequences.import_progress(id, *it));
+        progress.is_some_and(|it| it.first_epoch >= epoch)
     }
 
     /// Lets each queue jump from its end, and logs that.

@@ -1,8 +1,5 @@
 //! Stores what the source of a move or a restore sends, in the usual records.
 //!
-//! The cursor of a move is kept like an idempotent producer of the queue. So it is replicated, in
-//! snapshots, and follows the queue if that moves on before the source has finished.
-//!
 //! Invariant: records and the cursor that counts them are in one write unit, so none is stored twice.
 
 use super::export::SLICE_BYTES;
@@ -15,9 +12,9 @@ use crate::peer::{PeerMessage, QueueId, QueueOwnership, TopicSettings};
 use crate::position::QueueOffset;
 use crate::queue::{Queue, QueueSnapshot};
 use crate::request::{ReplyTo, RequestError, RequestResult, parse_table, request_error};
+use crate::state::import_progress::ImportProgress;
 use crate::state::pop_ops::{PopOp, PopOpWriter};
 use crate::state::records::{self, CommittedOffset, StartOffsetEntry};
-use crate::state::sequences::{ProducerHistory, StoredBatch};
 use crate::state::snapshot::{self, SnapshotItem, SnapshotSlice};
 use crate::timers::TimerScheduler;
 use crate::topic_moves::{QueueMove, TopicMoves};
@@ -111,19 +108,10 @@ pub(crate) fn import_moved_records(
     }
     if request.kind() != Import::Probe {
         cursor.set_step(cursor.step().wrapping_add(1));
-        let (words, _) = cursor.0.as_chunks();
-        let word = |(number, word): (u32, &[u8; 8])| StoredBatch {
-            sequence: number,
-            offset: u64::from_le_bytes(*word),
-            position: 0,
-        };
         let last_ms = cx.log.clock_ms(cx.now).saturating_add(CURSOR_RETENTION_MS);
-        let first_epoch = cx.first_epoch_of_import(id, request.id()).unwrap_or(cx.log.epoch());
-        let sent = ProducerHistory {
-            batches: (0..).zip(words).map(word).collect(),
-            min_sequence: first_epoch,
-            last_ms,
-        };
+        let known = cx.state.sequences.import_progress(id, request.id());
+        let first_epoch = known.map_or(cx.log.epoch(), |it| it.first_epoch);
+        let sent = ImportProgress { cursor, first_epoch }.to_history(last_ms);
         store_state_items(cx, 0, id, vec![SnapshotItem::Producer(id, request.id(), sent)], out);
     }
     let (min, next) = cx.state.queues.get(id).map_or((0, 0), |it| (it.min_offset, it.next));
@@ -152,12 +140,8 @@ fn check_import(
     let is_incoming =
         settings.moves().any(|it| (it.id, it.local_queue_number, it.stage) == arriving);
     let is_open = id.queue < settings.read_queues && !settings.is_queue_closed_by_move(id.queue);
-    let mut cursor = Cursor::default();
-    let sent =
-        cx.state.sequences.iter_queue(id, request.id()).next().filter(|it| it.0 == request.id());
-    for (word, batch) in cursor.0.chunks_mut(8).zip(sent.iter().flat_map(|it| &it.1.batches)) {
-        word.copy_from_slice(&batch.offset.to_le_bytes());
-    }
+    let progress = cx.state.sequences.import_progress(id, request.id());
+    let cursor = progress.map(|it| it.cursor).unwrap_or_default();
     if is_restore {
         return check_restore(cx, id, settings, request, &cursor).map(|()| cursor);
     }

@@ -13,6 +13,7 @@ mod filter_cursors;
 pub(crate) mod functions;
 pub(crate) mod group_filters;
 pub(crate) mod group_starts;
+pub(crate) mod import_progress;
 pub(crate) mod in_flight;
 mod incomplete_indexes;
 mod moved_queues;
