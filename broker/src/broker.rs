@@ -43,7 +43,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime};
 
 /// Nice value of the transfer threads, which send to lagging consumers. When they compete with an
 /// executor for a CPU, they get a fifth of it, as the same work inside the executor does.
@@ -632,9 +632,8 @@ fn warn_if_no_name_server(config: &BrokerConfig) {
 /// Returns an ID for this incarnation of the broker. Later starts have larger IDs, unless the clock
 /// goes back. When name servers disagree about a broker, clients trust the one with the newest ID.
 fn new_instance_id() -> u64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let random = random_id() & ((1 << 20) - 1);
-    ((now.as_millis() as u64) << 20) | random
+    (ringmq_units::epoch_ms(SystemTime::now()) << 20) | random
 }
 
 /// Interval between free space checks, each of which costs microseconds. In a whole second a fast

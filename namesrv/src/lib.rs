@@ -18,7 +18,6 @@
 
 #![forbid(unsafe_code)]
 
-mod clock;
 mod cluster_file;
 pub mod config;
 mod connection;

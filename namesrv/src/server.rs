@@ -7,7 +7,6 @@
 //!   or pushes produces;
 //! - `run` owns every task, and ends them all before the thread ends.
 
-use crate::clock::wall_ms;
 use crate::cluster_file::ClusterFile;
 use crate::config::NamesrvConfig;
 use crate::connection::{NamesrvConnection, reject_connection};
@@ -23,6 +22,7 @@ use ringmq_service::settings::ServerSettings as _;
 use ringmq_service::tls::{PeerDialer, ServerTls, TlsFiles};
 use ringmq_service::{MetricsToken, http};
 use ringmq_tls::MaybeTlsStream;
+use ringmq_units::wall_ms;
 use socket2::{Domain, Socket, Type};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, mpsc};

@@ -1,11 +1,11 @@
 //! State that the connections of a name server share.
 
-use crate::clock::wall_ms;
 use crate::config::NamesrvConfig;
 use crate::controller::node::Controller;
 use crate::gateways::GatewayRegistry;
 use crate::service::{ClockReading, NamesrvService, SessionWakers};
 use ringmq_service::tls::PeerDialer;
+use ringmq_units::wall_ms;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 use tokio::sync::Notify;

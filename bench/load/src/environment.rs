@@ -94,9 +94,7 @@ fn cpus_in_mask(mask: &str) -> u32 {
 
 /// Milliseconds since 1970, UTC.
 pub fn since_epoch_ms() -> u64 {
-    std::time::SystemTime::now()
-        .duration_since(std::time::UNIX_EPOCH)
-        .map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
+    ringmq_units::epoch_ms(std::time::SystemTime::now())
 }
 
 /// Formats milliseconds since 1970 like `2026-01-31 12:00:05Z`.

@@ -1,9 +1,10 @@
 //! How warnings and progress reach the user, and how they write numbers and times.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use indicatif::ProgressBar;
 use jiff::Timestamp;
+pub(crate) use ringmq_units::epoch_ms;
 use ringmq_units::{DisplayPrecision, format_age, format_bytes};
 
 /// Where an operation reports while it runs.
@@ -54,10 +55,6 @@ pub(crate) fn age(duration: Duration) -> String {
 pub(crate) fn format_utc(ms: i64) -> String {
     let at = Timestamp::from_millisecond(ms).ok().filter(|at| *at >= Timestamp::UNIX_EPOCH);
     at.map_or_else(|| "-".to_owned(), |at| format!("{at:.3}"))
-}
-
-pub(crate) fn epoch_ms(at: SystemTime) -> u64 {
-    at.duration_since(UNIX_EPOCH).map_or(0, milliseconds)
 }
 
 pub(crate) fn milliseconds(duration: Duration) -> u64 {

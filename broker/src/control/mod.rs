@@ -33,6 +33,7 @@ mod users;
 pub(crate) use election_state::ControllerDirectives;
 pub use metrics::{BrokerMetric, METRICS, MetricKind};
 pub use readiness_hold::ReadinessHold;
+pub(crate) use ringmq_units::wall_ms;
 pub(crate) use scrape::MetricsExporter;
 pub use shared::{ControlPlaneState, ShardLatencies};
 
@@ -240,11 +241,4 @@ async fn run(
 async fn until_stopped(stopped: &mut watch::Receiver<bool>) {
     // An error means that the sender is gone, which also means stop.
     let _ = stopped.wait_for(|stop| *stop).await;
-}
-
-/// Returns the time of day, in milliseconds since 1970.
-pub(crate) fn wall_ms() -> i64 {
-    let since =
-        std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
-    i64::try_from(since.as_millis()).unwrap_or(i64::MAX)
 }

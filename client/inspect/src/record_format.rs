@@ -1,8 +1,9 @@
 //! Formats of messages: a text like `'%t %q %o %k %v\n'`, or JSON lines.
 
 use ringmq::Record;
+use ringmq_units::epoch_ms;
 
-use crate::record_json::{delivery_attempts, epoch_ms};
+use crate::record_json::delivery_attempts;
 
 /// A parsed format.
 #[derive(Debug, Clone, PartialEq, Eq)]

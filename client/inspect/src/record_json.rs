@@ -1,9 +1,9 @@
 //! The JSON format of messages, shared by the dashboard and the command line.
 
 use ringmq::Record;
+use ringmq_units::epoch_ms;
 use serde::Serialize;
 use std::collections::BTreeMap;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 /// Version of the format of all JSON documents.
 pub const SCHEMA_VERSION: u32 = 1;
@@ -53,11 +53,6 @@ struct JsonOrigin {
     topic: String,
     queue: u32,
     offset: u64,
-}
-
-pub(crate) fn epoch_ms(at: SystemTime) -> u64 {
-    let since = at.duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
 impl<'a> JsonRecord<'a> {

@@ -4,7 +4,7 @@
 use jiff::Timestamp;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use ringmq_units::DisplayPrecision;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
 /// Groups the digits of a count with a narrow space. Offsets and ids stay as they are, because people
 /// copy them.
@@ -95,10 +95,7 @@ pub fn exact_time(at: SystemTime) -> String {
 }
 
 fn format_time(at: SystemTime, today: &str, other: &str) -> String {
-    let stamp = |at: SystemTime| {
-        let ms = at.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
-        Timestamp::from_millisecond(i64::try_from(ms).unwrap_or(i64::MAX)).ok()
-    };
+    let stamp = |at| Timestamp::from_millisecond(ringmq_units::unix_ms(at)).ok();
     let (Some(at), Some(now)) = (stamp(at), stamp(SystemTime::now())) else {
         return "–".to_owned();
     };

@@ -9,7 +9,7 @@ use crate::types::from_unix_ms;
 use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::WIPOffset;
 use ringmq_schema::opcode::Opcode;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::SystemTime;
 
 /// Describes a change request that is sent to several brokers.
 #[derive(Debug, Clone, Copy)]
@@ -24,8 +24,8 @@ pub(super) struct FanOutRequest<'a> {
 
 /// Id of a new change, the same on all brokers: ms since the epoch × 65536, plus a random part.
 pub(super) fn new_change_id() -> u64 {
-    let ms = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis());
-    (ms as u64) << 16 | (uuid::Uuid::new_v4().as_u128() as u64 & 0xffff)
+    let ms = ringmq_units::epoch_ms(SystemTime::now());
+    ms << 16 | (uuid::Uuid::new_v4().as_u128() as u64 & 0xffff)
 }
 
 /// The timestamp in a change id.

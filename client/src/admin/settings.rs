@@ -6,7 +6,8 @@ use crate::error::{Error, Result};
 use crate::types::BrokerStatus;
 use ringmq_schema::admin as wire;
 use ringmq_schema::opcode::Opcode;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use ringmq_units::wall_ms;
+use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 /// How often a broker is polled to see whether a change has reached it.
@@ -72,13 +73,13 @@ impl Admin {
         let operation = "query broker";
         let request = RequestHeader::new(Opcode::QueryBroker, operation);
         let connection = self.connect_to_replica(broker).await?;
-        let started_ms = now_ms();
+        let started_ms = wall_ms();
         let response = connection.call(request, self.request_timeout(), |fbb| {
             let args = wire::QueryBrokerArgs { settings: true, metrics: true };
             wire::QueryBroker::create(fbb, &args)
         });
         let response = response.await.map_err(|error| error.on(&*broker.broker));
-        let ended_ms = now_ms();
+        let ended_ms = wall_ms();
         connection.close(Error::closed(operation));
         let response = response?;
         let table = response.read::<wire::QueryBrokerAnswer<'_>>(operation)?;
@@ -159,9 +160,4 @@ fn read_setting(setting: &wire::Setting<'_>) -> BrokerSetting {
         is_changeable: setting.changeable(),
         before: setting.before().map(str::to_owned),
     }
-}
-
-fn now_ms() -> i64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    i64::try_from(since.as_millis()).unwrap_or(i64::MAX)
 }

@@ -9,7 +9,6 @@ mod queue;
 mod recall_handle;
 mod receipt;
 mod reply_address;
-mod time;
 mod topic;
 
 pub use broker::BrokerStatus;
@@ -19,6 +18,6 @@ pub use queue::Queue;
 pub use recall_handle::RecallHandle;
 pub use receipt::{SendReceipt, SendStatus};
 pub(crate) use reply_address::ReplyAddress;
-pub(crate) use time::{from_unix_ms, unix_ms};
+pub(crate) use ringmq_units::{from_unix_ms, unix_ms};
 pub(crate) use topic::AutoCreateQueues;
 pub use topic::{Flush, MessageType, Permission, TopicSpec};

@@ -4,7 +4,7 @@
 //! those that fit a terminal, and `-o json` the fields of the row type.
 
 use std::io::{self, Write as _};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use clap::ValueEnum;
 use comfy_table::{CellAlignment, ContentArrangement, Table, presets};
@@ -12,6 +12,8 @@ use ringmq_units::{DisplayPrecision, format_age, format_bytes};
 use serde::Serialize;
 
 use crate::failure::CommandError;
+
+pub use ringmq_units::epoch_ms;
 
 /// Version of the format of all JSON documents.
 pub const SCHEMA: u32 = 1;
@@ -163,11 +165,6 @@ pub fn line_or_dash(text: Option<&str>, characters: usize) -> String {
 /// Like [`age`], with `-` for `None`.
 pub fn age_or_dash(duration: Option<Duration>) -> String {
     value_or_dash(duration.map(age))
-}
-
-/// Converts a time to milliseconds since 1970.
-pub fn epoch_ms(at: SystemTime) -> u64 {
-    at.duration_since(UNIX_EPOCH).map_or(0, milliseconds)
 }
 
 /// Prepares text for a terminal: one line without control characters, truncated after this many

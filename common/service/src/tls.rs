@@ -17,7 +17,7 @@ use std::io;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError, RwLock};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 use tokio::net::TcpStream;
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
@@ -304,7 +304,7 @@ fn check_validity_period(path: &Path, parsed: &X509Certificate<'_>) -> Result<()
     let shown = path.display();
     let begins = parsed.validity().not_before.timestamp();
     let expiry = parsed.validity().not_after.timestamp();
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() as i64;
+    let now = ringmq_units::wall_ms() / 1000;
     let until = &parsed.validity().not_after;
     if expiry <= now {
         let text = format!("{shown}: the certificate expired on {until}: renew it");

@@ -3,7 +3,7 @@
 //! The Rust API of this crate is internal to RingMQ and may change in any release.
 //!
 //! All settings of the servers and all flags of the programs are read here, so they take the same
-//! forms. [`format_age`] and [`format_bytes`] write them for people.
+//! forms. [`format_age`] and [`format_bytes`] write them for people. [`unix_ms`] converts times.
 //!
 //! - A size is a number and a unit. `KiB` to `TiB` are powers of 1024, `kB` to `TB` powers of 1000.
 //!   `k`, `M`, `G` and `T` are short for `kB` to `TB`, and `K` for `KiB`. A number without a unit
@@ -14,10 +14,12 @@
 //! - Upper and lower case only matter between units that differ in nothing else.
 
 mod format;
+mod time;
 
 use std::time::Duration;
 
 pub use format::{DisplayPrecision, format_age, format_bytes};
+pub use time::{epoch_ms, from_unix_ms, unix_ms, wall_ms};
 
 const SIZE_UNITS: &[(&str, u128)] = &[
     ("B", 1),

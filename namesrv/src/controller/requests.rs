@@ -6,7 +6,6 @@
 
 use super::admission::{NUMBER_HOLD_MS, check_cluster, check_replica_number_free};
 use super::node::{Controller, ProposalError};
-use crate::clock::wall_ms;
 use crate::config::NamesrvConfig;
 use crate::wire::{check_address, check_label};
 use ringmq_rules::candidates::{ElectionCandidates, ElectionPolicy};
@@ -30,6 +29,7 @@ use ringmq_schema::flatbuffers::{FlatBufferBuilder, Follow, Vector, Verifiable, 
 use ringmq_schema::frame::{self, Frame};
 use ringmq_schema::limits::LONG_POLL_MS_MAX;
 use ringmq_schema::opcode::Opcode;
+use ringmq_units::wall_ms;
 use std::pin::Pin;
 use std::sync::{Arc, MutexGuard};
 use std::time::Duration;

@@ -7,7 +7,7 @@
 use std::fs::File;
 use std::io::{Read as _, Seek as _, SeekFrom, Write as _};
 use std::path::Path;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::SystemTime;
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
@@ -76,7 +76,7 @@ pub(super) async fn run(
         CommandError::new(text, "name another file with --file")
     })?;
     let tar = tar::Builder::new(GzEncoder::new(file, Compression::default()));
-    let modified_s = now.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
+    let modified_s = epoch_ms(now) / 1000;
     let mut archive = BundleArchive { tar, root_dir: directory, files: Vec::new(), modified_s };
     let filled = collect_diagnostics(&mut archive, args, check_host, global).await;
     let done = filled.and_then(|()| {

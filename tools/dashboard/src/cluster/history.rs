@@ -5,7 +5,7 @@ use ringmq::Queue;
 use ringmq_inspect::cluster::{ClusterSnapshot, GroupLagState, GroupRow};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
 const FINE_WINDOW_SECONDS: u64 = 300;
 const COARSE_WINDOW_SECONDS: u64 = 3600;
@@ -80,7 +80,7 @@ impl MetricsHistory {
         delays.truncate(DELAYS_MAX);
         let seconds = |delay: Duration| u32::try_from(delay.as_secs()).unwrap_or(u32::MAX);
         let delays = delays.into_iter().map(|(key, delay)| (key, seconds(delay))).collect();
-        let at = at.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+        let at = ringmq_units::epoch_ms(at) / 1000;
         let point = HistorySample { at, in_rate, out_rate, delays, topics, busy };
         match self
             .coarse
@@ -202,7 +202,7 @@ mod tests {
         let mut history = MetricsHistory::default();
         let key = || (Arc::from("billing"), Queue::new("orders", "broker-a", 5));
         for second in (0..4000).step_by(2) {
-            let at = UNIX_EPOCH + Duration::from_secs(10_000 + second);
+            let at = SystemTime::UNIX_EPOCH + Duration::from_secs(10_000 + second);
             let delay = if second == 3002 { 70 } else { 0 };
             let delays = vec![(key(), Duration::from_secs(delay))];
             let topics = vec![("orders".to_owned(), 3.0)];

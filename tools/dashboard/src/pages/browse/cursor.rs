@@ -3,11 +3,12 @@
 //! Its text is `BEGUN.NEAR`, then `*BROKER*QUEUE.OFFSET.OFFSET…` for each run of consecutive queues
 //! from `QUEUE` on. Numbers are hexadecimal.
 
-use super::{from_unix_ms, unix_ms};
+use super::from_unix_ms;
 use crate::text;
 use jiff::Timestamp;
 use percent_encoding::percent_decode_str;
 use ringmq::Queue;
+use ringmq_units::epoch_ms;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
@@ -29,7 +30,7 @@ pub(crate) struct PageCursor {
 impl PageCursor {
     /// The cursor of a new search.
     pub(crate) fn new() -> PageCursor {
-        let started_ms = unix_ms(SystemTime::now());
+        let started_ms = epoch_ms(SystemTime::now());
         PageCursor {
             search_started_ms: started_ms,
             store_time_hint_ms: None,

@@ -3,8 +3,9 @@
 //! The index returns the newest messages of a period. This module finds a period next to the cursor
 //! for which that response is complete. Outside of it, and if the index fails, queues are read.
 
-use super::{ScanBudget, ScanDirection, TopicScan, from_unix_ms, memory_bytes, unix_ms};
+use super::{ScanBudget, ScanDirection, TopicScan, from_unix_ms, memory_bytes};
 use ringmq::{KeyQuery, Record, SeekTo};
+use ringmq_units::epoch_ms;
 
 /// Messages requested per index query: a few more than a page.
 const RECORDS_PER_QUERY: usize = 64;
@@ -20,7 +21,7 @@ pub(super) struct KeyIndexWindow {
 
 pub(super) async fn find_window<T>(scan: &TopicScan<'_, T>) -> Option<KeyIndexWindow> {
     let time = |bound: Option<SeekTo>| match bound {
-        Some(SeekTo::Time(at)) => Some(unix_ms(at)),
+        Some(SeekTo::Time(at)) => Some(epoch_ms(at)),
         _ => None,
     };
     let near_ms = scan.cursor.store_time_hint_ms();
@@ -31,7 +32,7 @@ pub(super) async fn find_window<T>(scan: &TopicScan<'_, T>) -> Option<KeyIndexWi
             let records = query_index(scan, None, until_ms).await?;
             // More messages may have the time of the oldest one.
             let from_ms =
-                records.get(RECORDS_PER_QUERY - 1).map(|oldest| unix_ms(oldest.stored_at()) + 1);
+                records.get(RECORDS_PER_QUERY - 1).map(|oldest| epoch_ms(oldest.stored_at()) + 1);
             Some(KeyIndexWindow { from_ms, until_ms, records })
         }
     }
@@ -52,7 +53,7 @@ async fn find_window_after<T>(
         let Some(records) = query_index(scan, from_ms, until_ms).await else { break };
         budget.spend(records.len(), records.iter().map(memory_bytes).sum());
         if records.len() >= RECORDS_PER_QUERY {
-            full_ms = Some(unix_ms(records[0].stored_at()) + 1);
+            full_ms = Some(epoch_ms(records[0].stored_at()) + 1);
         } else {
             let is_enough = records.len() >= scan.page_size;
             best = Some(KeyIndexWindow { from_ms, until_ms, records });

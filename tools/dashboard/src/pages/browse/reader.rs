@@ -6,8 +6,9 @@
 //! - `read_ahead` has every message between `position` and `read_ahead_end` that may match.
 
 use super::key_index::KeyIndexWindow;
-use super::{ScanDirection, TopicScan, from_unix_ms, memory_bytes, unix_ms};
+use super::{ScanDirection, TopicScan, from_unix_ms, memory_bytes};
 use ringmq::{OffsetJumps, Queue, Record, SeekTo};
+use ringmq_units::epoch_ms;
 use std::collections::VecDeque;
 use std::ops::Range;
 
@@ -66,7 +67,7 @@ impl<T> ScannedMessage<T> {
         let extracted = scan.filter.matches(record).then(|| (scan.extract)(record));
         ScannedMessage {
             offset: record.offset(),
-            stored_ms: unix_ms(record.stored_at()),
+            stored_ms: epoch_ms(record.stored_at()),
             extracted,
         }
     }
