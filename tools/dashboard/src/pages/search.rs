@@ -4,7 +4,7 @@ use crate::request::PageRequest;
 use jiff::Timestamp;
 use ringmq::{Queue, SeekTo};
 use ringmq_inspect::text::TIMESTAMP_MIN_MS;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 /// The fields of the search form as typed. They are also the URL's query parameters.
 #[derive(Debug, Default, Clone, PartialEq)]
@@ -138,7 +138,8 @@ fn parse_bound(field: &str, text: &str, now: Timestamp) -> Result<Option<SeekTo>
 /// epoch.
 pub(crate) fn parse_time(text: &str, now: Timestamp) -> Option<SystemTime> {
     let system = |at: Timestamp| SystemTime::try_from(at).ok();
-    if let Some(ago) = text.strip_prefix('-').and_then(parse_duration) {
+    // Its unit must be clear: `-10` may mean ten messages, and `-3M` months.
+    if let Some(Ok(ago)) = text.strip_prefix('-').map(ringmq_units::parse_deletion_time) {
         return Some(system(now)?.checked_sub(ago)?.max(UNIX_EPOCH));
     }
     // A time without a date means today.
@@ -146,19 +147,6 @@ pub(crate) fn parse_time(text: &str, now: Timestamp) -> Option<SystemTime> {
     let forms = [text.to_owned(), format!("{day}{text}Z"), format!("{day}{text}:00Z")];
     let at = forms.iter().find_map(|form| form.parse().ok()).and_then(system)?;
     Some(at.max(UNIX_EPOCH))
-}
-
-/// Parses `10m`, `2h` or `90s`.
-fn parse_duration(text: &str) -> Option<Duration> {
-    let unit = text.find(|c: char| !c.is_ascii_digit())?;
-    let seconds = match &text[unit..] {
-        "s" => 1,
-        "m" => 60,
-        "h" => 3600,
-        "d" => 86_400,
-        _ => return None,
-    };
-    text[..unit].parse::<u64>().ok()?.checked_mul(seconds).map(Duration::from_secs)
 }
 
 #[cfg(test)]
@@ -179,6 +167,8 @@ mod tests {
             ("-10m", "from=-10m"),
             ("2026-01-30", "key=2026-01-30"),
             ("-x", "key=-x"),
+            ("-10", "key=-10"),
+            ("-3M", "key=-3M"),
         ] {
             let mut search = SearchForm { q: format!("orders {rest}"), ..SearchForm::default() };
             search.split_query_into_fields(|broker| broker == "broker-a");
@@ -193,6 +183,7 @@ mod tests {
             ("14:02", "2026-01-31T14:02:00Z"),
             ("14:02:31", "2026-01-31T14:02:31Z"),
             ("-10m", "2026-01-31T14:50:00Z"),
+            ("-1h30m", "2026-01-31T13:30:00Z"),
             ("2026-01-30", "2026-01-30T00:00:00Z"),
             ("2026-01-30 01:00", "2026-01-30T01:00:00Z"),
             ("2026-01-30T09:00+08:00", "2026-01-30T01:00:00Z"),
