@@ -116,21 +116,8 @@ pub const TIMESTAMP_MIN_MS: u64 = 1_000_000_000_000;
 
 /// Quotes text for a shell, if it needs that.
 pub fn shell_quote(text: &str) -> String {
-    if text.starts_with('-') { single_quote(text) } else { shell_quote_value(text) }
-}
-
-/// Like [`shell_quote`], for an option's value that may begin with a hyphen, as `--to -10m`.
-pub fn shell_quote_value(text: &str) -> String {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./:@%+=,".contains(c);
-    if !text.is_empty() && text.chars().all(is_plain) {
-        text.to_owned()
-    } else {
-        single_quote(text)
-    }
-}
-
-fn single_quote(text: &str) -> String {
-    format!("'{}'", text.replace('\'', r"'\''"))
+    let quoted = shlex::Quoter::new().allow_nul(true).quote(text);
+    quoted.expect("only a NUL can be refused").into_owned()
 }
 
 #[cfg(test)]
@@ -164,7 +151,10 @@ mod tests {
     fn user_text_is_escaped_for_urls_and_shells() {
         assert_eq!(url_encode("%DLQ%a|b"), "%25DLQ%25a%7Cb");
         assert_eq!(shell_quote("orders"), "orders");
-        assert_eq!(shell_quote("$(rm -r ~)'"), r"'$(rm -r ~)'\'''");
-        assert_eq!(shell_quote("--yes"), "'--yes'");
+        for text in ["$(rm -r ~)'", "%DLQ%a|b", "a\0", ""] {
+            let quoted = shell_quote(text);
+            assert!(quoted.starts_with('\''), "{quoted}");
+            assert_eq!(shlex::split(&quoted).unwrap(), [text]);
+        }
     }
 }

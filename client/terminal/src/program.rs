@@ -33,13 +33,7 @@ fn exe_path_unless_on_path() -> Option<PathBuf> {
 /// Quotes a path for a shell, if it needs quotes.
 fn shell_quote(path: &Path) -> String {
     let text = path.to_string_lossy();
-    let is_plain =
-        |character: char| character.is_alphanumeric() || "/._-+:@%,=".contains(character);
-    if text.chars().all(is_plain) {
-        text.into_owned()
-    } else {
-        format!("'{}'", text.replace('\'', r"'\''"))
-    }
+    shlex::try_quote(&text).expect("a path has no NUL").into_owned()
 }
 
 #[cfg(test)]
@@ -49,6 +43,6 @@ mod tests {
     #[test]
     fn a_path_is_quoted_as_one_shell_word() {
         assert_eq!(shell_quote(Path::new("/opt/ringmq-0.1/ringmq")), "/opt/ringmq-0.1/ringmq");
-        assert_eq!(shell_quote(Path::new("/my disk/it's/ringmq")), r"'/my disk/it'\''s/ringmq'");
+        assert_eq!(shell_quote(Path::new("/my disk/it's/ringmq")), "\"/my disk/it's/ringmq\"");
     }
 }

@@ -166,7 +166,7 @@ impl ResetTargetForm {
             "time" => &self.time,
             other => other,
         };
-        format!("{command} --to {} --dry-run", text::shell_quote_value(to))
+        format!("{command} --to {} --dry-run", text::shell_quote(to))
     }
 }
 
