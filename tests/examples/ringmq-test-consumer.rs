@@ -41,7 +41,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
 async fn note(record: Record, pause: Duration) -> Result<(), Infallible> {
     let queue = record.queue();
     let offset = record.offset();
-    let hex: String = record.body().iter().map(|byte| format!("{byte:02x}")).collect();
+    let hex = data_encoding::HEXLOWER.encode(record.body());
     say(&format!("> {} {} {offset} {} {hex}\n", queue.broker, queue.id, monotonic_now_ns()));
     if !pause.is_zero() {
         tokio::time::sleep(pause).await;

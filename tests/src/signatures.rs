@@ -89,7 +89,7 @@ pub fn grpc_headers((access_key, secret): &AccessKeyPair) -> Vec<(&'static str, 
     let date = "20260101T000000Z";
     let secret = hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, secret.as_bytes());
     let signature = hmac::sign(&secret, date.as_bytes());
-    let hex: String = signature.as_ref().iter().map(|byte| format!("{byte:02X}")).collect();
+    let hex = data_encoding::HEXUPPER.encode(signature.as_ref());
     let authorization = format!("MQv2-HMAC-SHA1 Credential={access_key}, Signature={hex}");
     vec![("authorization", authorization), ("x-mq-date-time", date.into())]
 }

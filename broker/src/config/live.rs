@@ -14,6 +14,7 @@
 use super::overrides::{ConfigWithoutOverrides, EffectiveConfig, LIVE_KEYS, RETENTION_KEYS};
 use super::{BrokerConfig, KEYS, Layers, SettingSource};
 use crate::directory::replace_file;
+use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
 use ringmq_core::ShardConfig;
 use ringmq_core::settings::{CLUSTER_PREFIX, ReplicaSetSettings};
 use ringmq_service::settings::{ConfigError, SettingKey, find_key, nearest_key};
@@ -361,9 +362,7 @@ fn redact_secret(key: &str, value: String) -> String {
 fn read_shared_settings(file: &Path) -> Option<ReplicaSetSettings> {
     let text = fs::read_to_string(file).ok()?;
     let digits = text.lines().find_map(|line| line.strip_prefix(SHARED_LINE_PREFIX))?;
-    let byte = |at: usize| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok();
-    let bytes: Option<Vec<u8>> = (0..digits.len()).step_by(2).map(byte).collect();
-    ReplicaSetSettings::from_bytes(&bytes?)
+    ReplicaSetSettings::from_bytes(&HEXLOWER_PERMISSIVE.decode(digits.as_bytes()).ok()?)
 }
 
 /// Writes the file so that a crash leaves the old one or the new one.
@@ -382,7 +381,7 @@ fn write_overrides(file: &Path, effective: &EffectiveConfig) -> anyhow::Result<(
     if settings.version > 0 {
         text.push_str("# The next line decides. Change it with `ringmq config set` only.\n");
         text.push_str(SHARED_LINE_PREFIX);
-        settings.to_bytes().iter().for_each(|byte| text.push_str(&format!("{byte:02x}")));
+        HEXLOWER.encode_append(&settings.to_bytes(), &mut text);
         text.push('\n');
     }
     replace_file(file, &text)

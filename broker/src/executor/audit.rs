@@ -12,6 +12,7 @@ use super::settings_diff;
 use crate::net::connection::Connection;
 use crate::peer_identity::PendingAuditEntry;
 use anyhow::Context as _;
+use data_encoding::HEXLOWER;
 use ringmq_access::authorization::{AccessRequirement, NoResourceNames, for_each_requirement};
 use ringmq_access::{AclRule, User};
 use ringmq_core::ShardReplica;
@@ -223,7 +224,7 @@ fn describe_change(
         }
         Opcode::ChangeFunction => {
             let wasm = frame::read_table::<ChangeFunction<'_>>(table).ok()?.wasm()?.bytes();
-            let hash = FunctionModule::hash(wasm).map(|byte| format!("{byte:02x}")).concat();
+            let hash = HEXLOWER.encode(&FunctionModule::hash(wasm));
             format!("{} bytes, SHA-256 {hash}", wasm.len())
         }
         Opcode::ChangeRole => {

@@ -8,6 +8,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
+use data_encoding::HEXLOWER_PERMISSIVE;
 use ringmq::Message;
 use ringmq_schema::limits::{KEYS_MAX, PROPERTIES_MAX};
 use serde::de::{Error as _, IgnoredAny, MapAccess, Visitor};
@@ -97,7 +98,7 @@ pub fn read_json(
     check_fields(&line)?;
     let body = match (line.body, line.body_hex) {
         (Some(text), None) => text.into_bytes(),
-        (None, Some(hex)) => decode_hex(&hex).ok_or_else(|| {
+        (None, Some(hex)) => HEXLOWER_PERMISSIVE.decode(hex.as_bytes()).map_err(|_| {
             MessageJsonError::Invalid("body_hex is not pairs of hexadecimal digits".to_owned())
         })?,
         _ => return Err(MessageJsonError::Invalid("it needs either body or body_hex".to_owned())),
@@ -155,10 +156,4 @@ fn check_fields(line: &MessageJsonLine) -> Result<(), MessageJsonError> {
             Err(MessageJsonError::Invalid(format!("the field {shown:?} is unknown")))
         }
     }
-}
-
-fn decode_hex(hex: &str) -> Option<Vec<u8>> {
-    let digit = |byte: Option<&u8>| char::from(*byte?).to_digit(16);
-    let byte = |pair: &[u8]| u8::try_from(digit(pair.first())? * 16 + digit(pair.get(1))?).ok();
-    hex.as_bytes().chunks(2).map(byte).collect()
 }

@@ -1,5 +1,6 @@
 //! The JSON format of messages, shared by the dashboard and the command line.
 
+use data_encoding::HEXLOWER;
 use ringmq::Record;
 use ringmq_units::epoch_ms;
 use serde::Serialize;
@@ -59,9 +60,6 @@ impl<'a> JsonRecord<'a> {
     /// Describes a message.
     pub fn new(record: &'a Record) -> JsonRecord<'a> {
         let body = std::str::from_utf8(record.body()).ok();
-        let digit = |nibble: u8| char::from(b"0123456789abcdef"[usize::from(nibble)]);
-        let hex =
-            || record.body().iter().flat_map(|byte| [digit(byte >> 4), digit(byte & 15)]).collect();
         JsonRecord {
             topic: record.topic(),
             broker: &record.queue().broker,
@@ -84,7 +82,7 @@ impl<'a> JsonRecord<'a> {
             }),
             last_error: record.last_error(),
             body_bytes: record.body().len(),
-            body_hex: body.is_none().then(hex),
+            body_hex: body.is_none().then(|| HEXLOWER.encode(record.body())),
             body,
         }
     }

@@ -7,6 +7,7 @@ use crate::connection::{RequestHeader, ResponseFrame, TableBuilder};
 use crate::error::{Error, ErrorKind, Result};
 use crate::filter::Filter;
 use crate::types::{BrokerStatus, Queue};
+use data_encoding::HEXLOWER;
 use futures_util::future::try_join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use ringmq_schema::frame::FEATURE_FUNCTIONS;
@@ -285,7 +286,7 @@ fn aggregate_stats(
 ) -> Function {
     let mut total = Function {
         name: newest.name().to_owned(),
-        sha256: newest.sha256().iter().map(|byte| format!("{byte:02x}")).collect(),
+        sha256: HEXLOWER.encode(newest.sha256().bytes()),
         bytes: newest.bytes().into(),
         deployed_by: newest.deployed_by().filter(|user| !user.is_empty()).map(str::to_owned),
         deployed_at: time_of_change(newest.changed()),

@@ -5,11 +5,11 @@
 //! - the client accepts a server only if the server proves that it has the user's keys;
 //! - proofs are compared in constant time.
 
+use data_encoding::HEXLOWER;
 use ring::{digest, hmac, pbkdf2, rand};
 use ringmq_schema::access as wire;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
 use std::fmt;
-use std::fmt::Write as _;
 use std::num::NonZeroU32;
 use subtle::ConstantTimeEq as _;
 
@@ -171,7 +171,7 @@ impl ScramServer {
     /// Handles the client-first message. Also returns the server-first message.
     pub fn begin(first: &[u8], keys: ScramKeys) -> Result<(ScramServer, String), ScramError> {
         let (_, nonce, bare) = parse_client_first(first)?;
-        let nonce = format!("{nonce}{}", new_nonce());
+        let nonce = format!("{nonce}{}", random_hex::<SALT_BYTES>());
         let server_first = format!("r={nonce},s={},i={}", base64(&keys.salt), keys.iterations);
         let auth_message = format!("{bare},{server_first}");
         Ok((ScramServer { keys, nonce, auth_message }, server_first))
@@ -221,7 +221,7 @@ pub struct ServerSignature([u8; KEY_BYTES]);
 impl ScramClient {
     /// Starts an authentication. Also returns the client-first message.
     pub fn begin(user: &str) -> (ScramClient, String) {
-        let nonce = new_nonce();
+        let nonce = random_hex::<SALT_BYTES>();
         let bare = format!("n={user},r={nonce}");
         let first = format!("n,,{bare}");
         (ScramClient { nonce, first_bare: bare }, first)
@@ -310,16 +310,14 @@ pub fn random<const BYTES: usize>() -> [u8; BYTES] {
     bytes
 }
 
+/// Returns [`random`] bytes in hexadecimal.
+pub fn random_hex<const BYTES: usize>() -> String {
+    HEXLOWER.encode(&random::<BYTES>())
+}
+
 /// Derives from the cluster key the secret for the salts of unknown users.
 pub(crate) fn decoy_secret(key: &str) -> [u8; 32] {
     hmac_sha256(key.as_bytes(), b"names that nobody has")
-}
-
-fn new_nonce() -> String {
-    random::<SALT_BYTES>().iter().fold(String::new(), |mut text, byte| {
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
 }
 
 fn base64(bytes: &[u8]) -> String {

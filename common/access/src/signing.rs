@@ -9,7 +9,7 @@
 //! - an encrypted secret is of no use with another user or access key;
 //! - no output shows a secret.
 
-use crate::scram::{hmac_sha256, random};
+use crate::scram::{hmac_sha256, random, random_hex};
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::hmac;
 use std::fmt;
@@ -143,8 +143,7 @@ impl SigningKey {
 
 /// Generates a random access key and its secret.
 pub fn new_access_key() -> (String, String) {
-    let text = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
-    (format!("RMQ{}", text(&random::<10>())), text(&random::<20>()))
+    (format!("RMQ{}", random_hex::<10>()), random_hex::<20>())
 }
 
 #[cfg(test)]

@@ -4,8 +4,10 @@ use super::codec;
 use super::value::{AmqpValueExt, Value};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use data_encoding::HEXLOWER_PERMISSIVE;
 use fe2o3_amqp_types::messaging::MessageId;
 use std::borrow::Cow;
+use uuid::Uuid;
 
 /// A value as a string, and the letter of its type; `None` for strings.
 pub(super) fn to_text_and_type_letter(value: &Value) -> (String, Option<char>) {
@@ -96,27 +98,21 @@ pub(super) fn parse_id(text: &str, kind: Option<&str>) -> MessageId {
 /// Parses the JMS notation of a typed ID, such as `ID:AMQP_ULONG:7`. `None` for other strings.
 pub(super) fn parse_jms_id(text: &str) -> Option<MessageId> {
     let (kind, text) = text.strip_prefix("ID:AMQP_")?.split_once(':')?;
-    let byte = |at: usize| u8::from_str_radix(text.get(at..at + 2)?, 16).ok();
     Some(match kind {
         "UUID" => MessageId::Uuid(parse_uuid(text)?.into()),
         "ULONG" => MessageId::Ulong(text.parse().ok()?),
-        "BINARY" => {
-            let bytes: Option<Vec<u8>> = (0..text.len()).step_by(2).map(byte).collect();
-            MessageId::Binary(bytes?.into())
-        }
+        "BINARY" => MessageId::Binary(HEXLOWER_PERMISSIVE.decode(text.as_bytes()).ok()?.into()),
         "STRING" | "NO_PREFIX" => MessageId::String(text.to_owned()),
         _ => return None,
     })
 }
 
 fn format_uuid(bytes: &[u8; 16]) -> String {
-    ringmq::MessageId(*bytes).to_string()
+    Uuid::from_bytes(*bytes).to_string()
 }
 
 fn parse_uuid(text: &str) -> Option<[u8; 16]> {
-    let digits: String = text.chars().filter(|letter| *letter != '-').collect();
-    let number = Some(digits).filter(|digits| digits.len() == 32);
-    u128::from_str_radix(&number?, 16).ok().map(u128::to_be_bytes)
+    Uuid::try_parse(text).ok().map(Uuid::into_bytes)
 }
 
 #[cfg(test)]
@@ -170,5 +166,8 @@ mod tests {
             let (text, kind) = format_id(id.clone());
             assert_eq!(parse_id(&text, kind), id);
         }
+        let jms = |text: &str| parse_jms_id(&format!("ID:AMQP_{text}"));
+        assert_eq!(jms("BINARY:0aFF"), Some(MessageId::Binary(vec![10, 255].into())));
+        assert_eq!([jms("BINARY:+1"), jms("BINARY:123"), jms("UUID:1")], [None, None, None]);
     }
 }

@@ -2,6 +2,7 @@
 
 use super::error::{AmqpCondition, AmqpError};
 use super::value::{AmqpValueExt, Value};
+use data_encoding::HEXLOWER;
 use fe2o3_amqp_types::messaging::{
     DistributionMode, Source, TargetArchetype, TerminusExpiryPolicy,
 };
@@ -178,7 +179,7 @@ fn shorten_name(name: String, max_bytes: usize) -> String {
         return name;
     }
     let hash = digest(&SHA256, name.as_bytes());
-    let hash: String = hash.as_ref()[..16].iter().map(|byte| format!("{byte:02x}")).collect();
+    let hash = HEXLOWER.encode(&hash.as_ref()[..16]);
     format!("{}-{hash}", &name[..max_bytes - hash.len() - 1])
 }
 

@@ -15,6 +15,7 @@ use super::decisions::CommitDecision;
 use super::error::{AmqpCondition, AmqpError};
 use super::outgoing::{GroupReceipt, Settlement, SettlementSender};
 use bytes::Bytes;
+use data_encoding::HEXLOWER;
 use futures_util::future::join_all;
 use ring::rand::{SecureRandom, SystemRandom};
 use ringmq::gateway::{any_type, delayed_half, nack};
@@ -182,7 +183,8 @@ impl AmqpTransaction {
             };
             return Err(AmqpError::new(AmqpCondition::Rollback, text));
         }
-        CommitDecision::new(hex_id(id), self.half_messages_by_sequence.into_values(), &receipts)
+        let id = HEXLOWER.encode(id);
+        CommitDecision::new(id, self.half_messages_by_sequence.into_values(), &receipts)
             .store_and_apply(amqp)
             .await
     }
@@ -231,10 +233,6 @@ async fn release_consumed(amqp: &AmqpState, receipts: Vec<GroupReceipt>) {
     }
 }
 
-fn hex_id(id: &Bytes) -> String {
-    id.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 /// Stores a half message, which consumers do not see before its transaction commits.
 pub(super) async fn store_half_message(
     amqp: Arc<AmqpState>,
@@ -247,7 +245,8 @@ pub(super) async fn store_half_message(
         message = Box::pin(charge.apply(&amqp, message)).await?;
     }
     let after = amqp.config.amqp_transaction_timeout + CHECK_BACK_MARGIN;
-    let message = delayed_half(message).property(ID_PROPERTY, hex_id(&id)).check_after(after);
+    let message =
+        delayed_half(message).property(ID_PROPERTY, HEXLOWER.encode(&id)).check_after(after);
     Ok(transactional_producer(&amqp, &user_client).await?.begin(message).await?)
 }
 

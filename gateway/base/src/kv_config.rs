@@ -9,6 +9,7 @@
 //! Invariant: clients never wait for KV configs. What routes and assignments need is read in the
 //! background.
 
+use data_encoding::HEXLOWER;
 use ring::digest;
 use ringmq::{Admin, ErrorKind, GroupSpec, Result};
 use ringmq_schema::names::KV_CONFIG_PREFIX;
@@ -38,8 +39,7 @@ fn storage_group_name(namespace: &str, key: &str) -> String {
     digest.update(namespace.as_bytes());
     digest.update(key.as_bytes());
     let digest = digest.finish();
-    let digits = digest.as_ref()[..DIGEST_BYTES].iter().map(|byte| format!("{byte:02x}"));
-    KV_CONFIG_PREFIX.to_owned() + &digits.collect::<String>()
+    KV_CONFIG_PREFIX.to_owned() + &HEXLOWER.encode(&digest.as_ref()[..DIGEST_BYTES])
 }
 
 /// The group with an entry as its note.

@@ -13,6 +13,7 @@ use super::messages::MqttDelivery;
 use super::packet::{MqttRejection, MqttSubscription, ReasonCode};
 use super::topic_mapping::TopicMappings;
 use super::topic_names;
+use data_encoding::HEXLOWER;
 use futures_util::future::join_all;
 use ring::digest::{SHA256, digest};
 use ringmq::{
@@ -72,10 +73,7 @@ pub(crate) fn plain_filter(filter: &str) -> &str {
 
 /// The group of a shared subscription.
 pub(crate) fn group_name(name: &str, filter: &str) -> String {
-    let hash = |text: &str| {
-        let digest = digest(&SHA256, text.as_bytes());
-        digest.as_ref().iter().take(8).map(|byte| format!("{byte:02x}")).collect::<String>()
-    };
+    let hash = |text: &str| HEXLOWER.encode(&digest(&SHA256, text.as_bytes()).as_ref()[..8]);
     let readable = format!("MQTT-{name}-{}", hash(filter));
     // Group names have a smaller character set and a length limit.
     match ringmq_schema::names::check_group(&readable) {

@@ -5,6 +5,7 @@
 //! message reaches every group, at its offset, in order per queue, and nothing of another topic does.
 #![allow(clippy::unwrap_used)] // A panic here fails the test.
 
+use data_encoding::HEXLOWER;
 use ringmq::{Client, Message};
 use ringmq_test_kit::{Cluster, TestServer, eventually, eventually_ok};
 use ringmq_tests::member::{BrokerQueueOffset, ConsumerProcess, ListenerCall};
@@ -18,10 +19,6 @@ struct AckedSends {
     body_by_location: Mutex<BTreeMap<BrokerQueueOffset, String>>,
     count: AtomicU64,
     stop: AtomicBool,
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 async fn produce(client: Client, name: u32, sent: Arc<AckedSends>) {
@@ -45,8 +42,8 @@ async fn produce(client: Client, name: u32, sent: Arc<AckedSends>) {
             // After an error the outcome is unknown: the message may or may not be stored.
             let Ok(receipt) = delivery.await else { continue };
             let location = (receipt.queue.broker.to_string(), receipt.queue.id, receipt.offset);
-            let before =
-                sent.body_by_location.lock().unwrap().insert(location, hex(body.as_bytes()));
+            let hex = HEXLOWER.encode(body.as_bytes());
+            let before = sent.body_by_location.lock().unwrap().insert(location, hex);
             assert_eq!(before, None, "an offset was given twice");
             sent.count.fetch_add(1, Ordering::Relaxed);
         }
@@ -163,7 +160,7 @@ fn a_cluster_survives_the_death_of_one_of_each_kind() {
         for (location, body) in &acknowledged {
             assert_eq!(delivered.get(location), Some(body), "{location:?}");
         }
-        let foreign = hex(b"foreign");
+        let foreign = HEXLOWER.encode(b"foreign");
         assert!(
             delivered.values().all(|body| !body.starts_with(&foreign)),
             "a foreign topic's message"

@@ -86,7 +86,7 @@ async fn produce(client: Client, sent: AckedBodies, stop: Arc<AtomicBool>) {
                     let Ok(receipt) = delivery.await else { return };
                     let location =
                         (receipt.queue.broker.to_string(), receipt.queue.id, receipt.offset);
-                    let hex = body.bytes().map(|byte| format!("{byte:02x}")).collect();
+                    let hex = data_encoding::HEXLOWER.encode(body.as_bytes());
                     let before = sent.lock().unwrap().insert(location, hex);
                     assert_eq!(before, None, "an offset was given twice");
                 }));

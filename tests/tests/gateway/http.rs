@@ -78,10 +78,10 @@ fn messages_arrive_unchanged_and_an_export_is_a_batch() {
     );
     let copies = stored_bodies(&site, "copy");
     assert!(copies.len() == 3 && bodies.iter().all(|body| copies.contains(body)));
-    let hex: Vec<_> = binary.iter().map(|byte| format!("{byte:02x}")).collect();
+    let hex = data_encoding::HEXLOWER.encode(&binary);
     let expected = json!({
         "message_id": receipt["message_id"], "tag": "paid", "keys": ["a", "ä"], "group": "g1",
-        "properties": { "region": "e u", "x": "&=" }, "body_hex": hex.concat(), "body": null,
+        "properties": { "region": "e u", "x": "&=" }, "body_hex": hex, "body": null,
     });
     for query in ["max=32&topic=t&tags=paid", "max=32&topic=copy&sql=region='e+u'"] {
         let messages = receive(&mut http, "g", query);

@@ -2,6 +2,7 @@
 
 use std::time::Instant;
 
+use data_encoding::HEXLOWER;
 use ringmq::{Message, Reply};
 use ringmq_args::{GlobalOptions, TopicRequestArgs};
 use ringmq_terminal::failure::CommandError;
@@ -63,7 +64,6 @@ fn print_reply(
 ) -> Result<(), CommandError> {
     let body = std::str::from_utf8(reply.body()).ok();
     if global.output == OutputFormat::Json {
-        let hex = || reply.body().iter().map(|byte| format!("{byte:02x}")).collect();
         let reply = JsonReply {
             topic,
             elapsed_ms,
@@ -71,7 +71,7 @@ fn print_reply(
             properties: reply.properties().into_iter().collect(),
             body_bytes: reply.body().len(),
             body,
-            body_hex: body.is_none().then(hex),
+            body_hex: body.is_none().then(|| HEXLOWER.encode(reply.body())),
         };
         return output::json("reply", &reply);
     }

@@ -216,8 +216,7 @@ pub(crate) fn new_user_spec(args: &UserCreateOrAlterArgs) -> Result<UserSpec, Co
 /// Reads the new password. With `--no-password`, the user gets a random one that nobody knows.
 fn read_or_generate_password(args: &UserCreateOrAlterArgs) -> Result<String, CommandError> {
     if args.no_password {
-        let random = ringmq_access::scram::random::<32>();
-        return Ok(random.iter().map(|byte| format!("{byte:02x}")).collect());
+        return Ok(ringmq_access::scram::random_hex::<32>());
     }
     password::new_password(&args.name, args.new_password_file.as_deref())
 }

@@ -15,6 +15,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
+use data_encoding::HEXLOWER;
 use ringmq_core::hole::{PunchedLogHoles, PunchedSegmentHoles};
 use ringmq_schema::checksum::crc32;
 use serde::{Deserialize, Serialize};
@@ -340,7 +341,7 @@ pub(super) fn sha256(content: &[u8]) -> String {
         digest.update(part);
         std::thread::yield_now();
     }
-    digest.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
+    HEXLOWER.encode(digest.finish().as_ref())
 }
 
 pub(super) fn object_checksum(name: &str) -> &str {

@@ -8,6 +8,7 @@ use super::wire::{
 };
 use crate::codec::compressed::decompress_by_magic;
 use crate::codec::properties as names;
+use data_encoding::HEXUPPER;
 use prost_types::Timestamp;
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use ringmq::Record;
@@ -15,7 +16,6 @@ use ringmq::gateway::lenient;
 use ringmq_gateway_base::time::unix_ms;
 use ringmq_schema::limits::PROPERTIES_MAX;
 use ringmq_schema::names::{DEAD_LETTER_PREFIX, RETRY_PREFIX, SYSTEM_PREFIX};
-use std::fmt::Write;
 use std::net::IpAddr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -208,12 +208,7 @@ pub(super) fn to_proto(record: &Record, topic: Resource) -> Message {
 }
 
 fn sha1(body: &[u8]) -> String {
-    let digest = digest(&SHA1_FOR_LEGACY_USE_ONLY, body);
-    digest.as_ref().iter().fold(String::with_capacity(40), |mut text, byte| {
-        // Writing to a String does not fail.
-        let _ = write!(text, "{byte:02X}");
-        text
-    })
+    HEXUPPER.encode(digest(&SHA1_FOR_LEGACY_USE_ONLY, body).as_ref())
 }
 
 /// Converts a protobuf timestamp, to the millisecond. It may hold any number.

@@ -7,6 +7,7 @@ use super::{leases, receive, routes, send, telemetry};
 use crate::RocketMqGateway;
 use crate::authentication::{ConnectionAuthenticator, RequestAuthError, RequestPrincipal};
 use crate::codec::signature::SignedRequest;
+use data_encoding::HEXLOWER_PERMISSIVE;
 use futures_util::stream::BoxStream;
 use ringmq::GroupAccess;
 use ringmq_gateway_base::users::UserClient;
@@ -122,14 +123,9 @@ fn parse_authorization<'a>(
     // Clients for Go add a region.
     let access_key = part("Credential")?.split('/').next().filter(|key| !key.is_empty())?;
     // Invalid hex is treated as a wrong signature.
-    let signature = unhex(part("Signature").unwrap_or_default()).unwrap_or_default();
+    let signature = part("Signature").unwrap_or_default().as_bytes();
+    let signature = HEXLOWER_PERMISSIVE.decode(signature).unwrap_or_default();
     Some(SignedRequest { access_key, signature, signed_parts: vec![date.as_bytes()] })
-}
-
-fn unhex(text: &str) -> Option<Vec<u8>> {
-    let digit = |byte: u8| char::from(byte).to_digit(16);
-    let byte = |pair: &[u8]| Some((digit(*pair.first()?)? * 16 + digit(*pair.get(1)?)?) as u8);
-    text.as_bytes().chunks(2).map(byte).collect()
 }
 
 /// Parses a timeout as gRPC writes it: a number and the letter of its unit.

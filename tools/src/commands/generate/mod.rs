@@ -23,8 +23,7 @@ pub(super) fn run(verb: &GenerateVerb) -> Result<(), CommandError> {
         GenerateVerb::Certificates(args) => certificates::run(args),
         #[cfg(target_os = "linux")]
         GenerateVerb::ClusterKey { file } => {
-            let random = ringmq_access::scram::random::<32>();
-            let key: String = random.iter().map(|byte| format!("{byte:02x}")).collect();
+            let key = ringmq_access::scram::random_hex::<32>();
             ringmq_service::cluster_key::write(file, &key).map_err(|error| {
                 let text = format!("cannot write {}: {error}", file.display());
                 CommandError::new(text, "name a file that does not exist, in a directory that does")
