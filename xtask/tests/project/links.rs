@@ -58,9 +58,9 @@ fn links_and_headings_are_read_as_github_reads_them() {
                 [![](b.png)](c.md#d \"title\") `[code](no.md)` [web](https://example.org)\n\
                 ```sh\n# comment [x](no.md)\n```\n\
                 ## Re-try_it\n## Re-try_it\n\
-                [label]: e.md\n";
+                [label]: e.md\n[label]\n";
     assert_eq!(anchors(page), ["users--acls-too", "re-try_it", "re-try_it-1"]);
-    let expected = [(1, "a.md"), (2, "b.png"), (2, "c.md#d"), (8, "e.md")];
+    let expected = [(1, "a.md"), (2, "c.md#d"), (2, "b.png"), (9, "e.md")];
     assert_eq!(links(page), expected.map(|(line, target)| (line, target.to_owned())));
 
     let source = format!("see `{MANUAL}a/b.md#c`, {MANUAL}d.md. Not other{MANUAL}e.md or {MANUAL}");
