@@ -22,21 +22,15 @@ fn run_tool(program: &str, package: &str, args: &[&str]) -> String {
 #[test]
 fn systemd_accepts_the_units() {
     let dir = tempfile::tempdir().unwrap();
-    let units = [
-        ("broker", "ringmq-broker"),
-        ("namesrv", "ringmq-namesrv"),
-        ("gateway", "ringmq-gateway"),
-        ("dashboard", "ringmq"),
-        ("backup", "ringmq"),
-    ];
-    for (server, program) in units {
+    for server in ["broker", "namesrv", "gateway", "dashboard", "backup"] {
         let unit = CliCommand::new("generate systemd").arg(server).succeeds();
-        let installed = format!("/usr/bin/{program}");
+        // `cargo install` installs no other program.
+        let installed = "/usr/bin/ringmq";
         assert!(unit.contains(&format!("ExecStart={installed} ")), "{unit}");
         // `systemd-analyze` checks that the executable exists.
-        let built = binary(program).display().to_string();
+        let built = binary("ringmq").display().to_string();
         let file = dir.path().join(format!("ringmq-{server}.service"));
-        std::fs::write(&file, unit.replace(&installed, &built)).unwrap();
+        std::fs::write(&file, unit.replace(installed, &built)).unwrap();
         run_tool("systemd-analyze", "systemd", &["verify", "--man=no", file.to_str().unwrap()]);
     }
 }
