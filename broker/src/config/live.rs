@@ -313,6 +313,11 @@ fn find_live_key(name: &str) -> Result<&'static SettingKey<BrokerConfig>, String
             nearest_key::<BrokerConfig>(&requested).map(|near| format!(": did you mean {near}?"));
         return Err(format!("there is no setting {name:?}{}", near.unwrap_or_default()));
     };
+    if key.name == "shards" {
+        return Err("the number of shards is fixed when a data directory is created. Start a new \
+                    broker with --shards, and move the queues there with `ringmq cluster retire`"
+            .to_owned());
+    }
     if !LIVE_KEYS.contains(&key.name) {
         let all = LIVE_KEYS.join(", ");
         return Err(format!(
@@ -431,6 +436,7 @@ mod tests {
         let (_, live) = live(dir.path(), base_layers);
         for (key, value, reason) in [
             ("port", "1", "retention, retention_bytes"),
+            ("shards", "4", "is fixed when a data directory is created"),
             ("max_topic", "1", "did you mean max_topics?"),
             ("max_groups", "1", "flag --max-groups"),
             ("max_topics", "many", "not a number"),

@@ -165,7 +165,7 @@ fn strip_default_from_help(option: clap::Arg) -> clap::Arg {
 /// What a command is about.
 #[derive(Debug, Subcommand)]
 pub enum TopLevelCommand {
-    /// Run a name server and a broker on this machine, with data in ./ringmq-data
+    /// Run a name server, a broker, a gateway and the dashboard here, with data in ./ringmq-data
     #[cfg(target_os = "linux")]
     Dev(DevClusterArgs),
     /// Send a million durable messages through a temporary cluster, check them, and clean up

@@ -1,4 +1,5 @@
-//! `dev`: a name server and a broker on the default ports, until they are interrupted.
+//! `dev`: a name server, a broker, a gateway and the dashboard on the default ports, until they are
+//! interrupted.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::absolute;
