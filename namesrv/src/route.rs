@@ -572,9 +572,14 @@ impl RouteTable {
         })
     }
 
-    /// Returns the offline brokers by name and id, each with the time at which it went offline.
+    /// Returns the offline brokers by name and id, each with the time at which it went offline. A
+    /// slave whose address is that of its connected master was promoted while it was not connected.
     pub fn offline_brokers(&self) -> impl Iterator<Item = (BrokerTableSummary<'_>, u64)> {
-        self.offline.values().map(|OfflineBroker { table, since_ms }| (table.summary(), *since_ms))
+        let is_promoted = |slave: &RegisteredBroker| {
+            self.online_broker(&slave.name, 0).is_some_and(|(_, it)| it.address == slave.address)
+        };
+        let offline = self.offline.values().filter(move |it| !is_promoted(&it.table.broker));
+        offline.map(|OfflineBroker { table, since_ms }| (table.summary(), *since_ms))
     }
 
     /// Returns how many topics an offline master had, without the reserved ones of consumer groups.

@@ -333,3 +333,15 @@ fn a_broker_at_the_topic_limit_can_change_a_topic() {
     let outcome = table.apply_changes(1, 1, 2, hash(&topics), entries(&topics[..1])).unwrap();
     assert_eq!(sorted(&outcome.changed_topics), ["a"]);
 }
+
+#[test]
+fn a_slave_that_returns_as_the_master_is_not_offline() {
+    let mut table = RouteTable::new(0, LIMITS);
+    let other = RegisteredBroker { id: 3, address: "other:10911".into(), ..broker("a", 2) };
+    for (session, slave) in [(1, RegisteredBroker { id: 2, ..broker("a", 1) }), (2, other)] {
+        register_and_list_changed(&mut table, session, slave, &[]);
+        table.mark_session_offline(session, 0);
+    }
+    register_and_list_changed(&mut table, 3, broker("a", 3), &[]);
+    assert!(table.offline_brokers().map(|(offline, _)| offline.broker.id).eq([3]));
+}
