@@ -168,6 +168,15 @@ impl SlaveShard {
             if is_loss && !self.promises.accepts_data_loss {
                 let set = &self.config.broker;
                 let replica = self.config.replication.replica_number;
+                // Promoting a snapshot would discard all that the replica set has acknowledged since.
+                if is_pageless {
+                    return Err(format!(
+                        "{loss_reason}. This replica may have their last copy, and keeps it. Its log \
+                         has never had a slave, so it may be an old snapshot that lacks the messages \
+                         of the current master. Move its data directory aside, and start it empty. \
+                         `ringmq log dump` reads the old directory"
+                    ));
+                }
                 return Err(format!(
                     "{loss_reason}. This replica may have their last copy, and keeps it unless the \
                      controller says that an operator accepted their loss. To serve them, and \
