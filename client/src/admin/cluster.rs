@@ -75,7 +75,7 @@ impl Admin {
 
     /// Returns the brokers that are connected to at least one name server, and those that are
     /// offline for all.
-    pub(super) fn online_and_offline_brokers(
+    pub(crate) fn online_and_offline_brokers(
         &self,
     ) -> BoxFuture<'_, Result<(Vec<BrokerStatus>, Vec<BrokerStatus>)>> {
         Box::pin(async move {

@@ -285,6 +285,13 @@ pub fn clock_ahead_ms(client: &Client, broker: &str) -> i64 {
     client.inner.pool().any_connected(broker).map_or(0, |connection| connection.clock().ahead_ms())
 }
 
+/// [`Admin::brokers`] and [`Admin::brokers_away`] from one query.
+pub fn online_and_offline_brokers(
+    admin: &Admin,
+) -> BoxFuture<'_, Result<(Vec<crate::BrokerStatus>, Vec<crate::BrokerStatus>)>> {
+    admin.online_and_offline_brokers()
+}
+
 /// Returns when a master has responded. Needs no name server if the client knows its address.
 pub fn ping<'a>(admin: &'a Admin, broker: &'a str, timeout: Duration) -> BoxFuture<'a, Result<()>> {
     Box::pin(async move {

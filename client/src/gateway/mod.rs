@@ -56,9 +56,9 @@ pub use internal::{
     acting_for_mqtt, any_type, begin_last_attempt, binds_by, by_name, changed_users, checks,
     clock_ahead_ms, commit_all, create_subscription_group, delayed_half, drain, end_transaction,
     estimated_bytes, fenced, group_ids, is_owned_by_members, is_suspect, known_queues, lenient,
-    ordered_topics, ping, placed_by, pull_limited, raise, receive_with_suspects, relaying,
-    routed_topic_id, shutdown, silent_brokers, stored_record, topic_id, topic_ids, unattended,
-    without_env_user,
+    online_and_offline_brokers, ordered_topics, ping, placed_by, pull_limited, raise,
+    receive_with_suspects, relaying, routed_topic_id, shutdown, silent_brokers, stored_record,
+    topic_id, topic_ids, unattended, without_env_user,
 };
 #[doc(hidden)]
 pub use internal::{lag_in_topic, most_shards_on_one_broker, without_group_creation};

@@ -31,13 +31,14 @@ pub async fn monitor(admin: Admin, readiness: watch::Sender<Readiness>) {
     let (described, description) = watch::channel(describe(&[]));
     let finding = async {
         loop {
-            if let Some(brokers) = admin.brokers().await.ok().filter(|all| !all.is_empty()) {
+            if let Ok((brokers, offline)) =
+                ringmq::gateway::online_and_offline_brokers(&admin).await
+                && !brokers.is_empty()
+            {
                 let masters = brokers.into_iter().filter(|b| b.broker_id == 0 && b.shards > 0);
                 let names: Vec<String> = masters.map(|master| master.broker).collect();
                 found.send_if_modified(|old| std::mem::replace(old, names) != *old);
-                if let Ok(offline) = admin.brokers_away().await {
-                    described.send_replace(describe(&offline));
-                }
+                described.send_replace(describe(&offline));
             }
             sleep(CHECK_INTERVAL).await;
         }
