@@ -597,8 +597,10 @@ impl NamesrvService {
             .map(|(it, idle_ms)| (it, idle_ms, self.topics_lost_by_unconfirmed(it.broker)))
             .collect();
         self.builder.response(out, code, correlation, 0, |fbb| {
-            let brokers = Some(wire::encode_brokers(fbb, connected));
-            let offline = Some(wire::encode_brokers(fbb, offline.into_iter()));
+            let brokers = Some(wire::encode_brokers(fbb, connected, |_| None));
+            let offline = Some(wire::encode_brokers(fbb, offline.into_iter(), |broker| {
+                self.masterless_sets.wait_of(broker, now.mono_ms)
+            }));
             let logs = self.logs.known.write(fbb);
             let keys: Vec<_> =
                 self.config.unsafe_keys().map(|key| fbb.create_string(key)).collect();

@@ -14,6 +14,9 @@ use ringmq_rules::replica_set::ReplicaSetState;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
+/// A waiting master repeats its report within this time, also if replicas are slow to refuse it.
+const WAIT_REPORT_MS: u64 = 15_000;
+
 /// The master that a replica set has had last.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RememberedMaster {
@@ -32,6 +35,8 @@ pub(crate) struct UnregisteredMasters {
     retired_replica_sets: BTreeSet<String>,
     /// The masters that run with another log than the known one, and so do not register.
     pub(crate) unconfirmed: BTreeMap<SessionId, RegisteredBroker>,
+    /// What the starting masters of remembered replica sets wait for, and when they said so.
+    waits: BTreeMap<String, (String, u64)>,
 }
 
 impl UnregisteredMasters {
@@ -46,6 +51,20 @@ impl UnregisteredMasters {
 
     pub(crate) fn change_count(&self) -> u64 {
         self.change_count
+    }
+
+    /// Records that a starting master waits for another replica.
+    pub(crate) fn note_wait(&mut self, name: &str, reason: &str, now_ms: u64) {
+        self.waits.retain(|_, (_, at_ms)| now_ms < *at_ms + WAIT_REPORT_MS);
+        if self.remembered.contains_key(name) {
+            self.waits.insert(name.to_owned(), (reason.to_owned(), now_ms));
+        }
+    }
+
+    /// What the master that runs in place of this offline broker waits for.
+    pub(crate) fn wait_of(&self, offline: &RegisteredBroker, now_ms: u64) -> Option<&str> {
+        let (reason, at_ms) = self.waits.get(&offline.name)?;
+        (offline.id == 0 && now_ms < at_ms + WAIT_REPORT_MS).then_some(reason.as_str())
     }
 
     /// Returns the master that runs under this name with another log.
@@ -111,6 +130,7 @@ impl UnregisteredMasters {
     pub(crate) fn mark_registered(&mut self, master: &RegisteredBroker, limit: usize) {
         let RegisteredBroker { name, cluster, address, .. } = master.clone();
         self.retired_replica_sets.remove(&name);
+        self.waits.remove(&name);
         let master = RememberedMaster { cluster, address };
         // promise: bounded
         let fits = self.remembered.len() < limit || self.remembered.contains_key(&name);

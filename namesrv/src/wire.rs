@@ -193,10 +193,11 @@ fn encode_hosts<'a>(
 }
 
 /// Builds the list of brokers. Each comes with the time since it was last seen, in ms, and if it is
-/// unconfirmed, with the number of topics that it is missing.
+/// unconfirmed, with the number of topics that it is missing. `wait_of` says what one waits for.
 pub fn encode_brokers<'a, 'b>(
     fbb: &mut FlatBufferBuilder<'a>,
     brokers: impl Iterator<Item = (BrokerTableSummary<'b>, u64, Option<u32>)>,
+    wait_of: impl Fn(&RegisteredBroker) -> Option<&'b str>,
 ) -> TableVectorOffset<'a, BrokerEntry<'a>> {
     let mut list = Vec::new();
     for (BrokerTableSummary { broker, topic_count, version }, idle_ms, lost_topics) in brokers {
@@ -214,6 +215,7 @@ pub fn encode_brokers<'a, 'b>(
             features: broker.features,
             unconfirmed: lost_topics.is_some(),
             had_other_log: broker.log_standing == LogStanding::Returned,
+            waits_for: wait_of(broker).map(|reason| fbb.create_string(reason)),
         };
         list.push(BrokerEntry::create(fbb, &args));
     }

@@ -23,7 +23,10 @@ use ringmq_schema::frame;
 use ringmq_schema::known_logs::KnownLogs;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::replicate::{ReplicateEpochs, ReplicateEpochsAnswer, ReplicateEpochsArgs};
-use ringmq_schema::route::{QueryCluster, QueryClusterAnswer, QueryClusterArgs};
+use ringmq_schema::route::{
+    BrokerHeartbeat, BrokerHeartbeatArgs, QueryCluster, QueryClusterAnswer, QueryClusterArgs,
+    WaitingMaster, WaitingMasterArgs,
+};
 use ringmq_service::tls::PeerDialer;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -33,6 +36,8 @@ use std::time::{Duration, Instant};
 /// How long a starting broker waits for its master or for the name servers.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_BACKOFF: Duration = Duration::from_millis(200);
+/// An offline name server must not delay startup for long.
+const NAME_SERVER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Within this time, a running broker has registered at a name server that has just started.
 const REGISTRATION_GRACE: Duration =
     Backoff::NAME_SERVERS.max.saturating_add(Duration::from_secs(1));
@@ -115,7 +120,7 @@ impl RoleReview {
     }
 }
 
-pub(super) fn block_on<T>(work: impl Future<Output = T>) -> anyhow::Result<T> {
+pub(crate) fn block_on<T>(work: impl Future<Output = T>) -> anyhow::Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     Ok(runtime.context("making a runtime for the first requests")?.block_on(work))
 }
@@ -195,15 +200,17 @@ async fn discover_all_slaves(
         if !set.awaits_slave(config, advertised) {
             return set;
         }
+        let reason = format!(
+            "this log has never had a slave, so it may be a snapshot that lacks the messages of an \
+             offline slave. This master waits: start the slaves {:?}, or run `ringmq cluster forget \
+             {} --number N`",
+            &set.slave_numbers - &set.online_slaves,
+            config.broker
+        );
         if !std::mem::replace(&mut reported, true) {
-            tracing::warn!(
-                offline_slaves = ?(&set.slave_numbers - &set.online_slaves),
-                "this log has never had a slave, so it may be a snapshot that lacks the messages of \
-                 an offline slave. This master waits: start that slave, or run `ringmq cluster forget \
-                 {} --number N`",
-                config.broker
-            );
+            tracing::warn!("{reason}");
         }
+        report_wait(config, dial, &reason).await;
         tokio::time::sleep(RETRY_BACKOFF).await;
     }
 }
@@ -422,6 +429,26 @@ async fn report_empty_disk(
     }
 }
 
+/// Tells the name servers what this starting master waits for. `ringmq doctor` cannot ask it.
+pub(crate) async fn report_wait(config: &BrokerConfig, dial: &PeerDialer, reason: &str) {
+    for server in name_servers(config).await {
+        let report = async {
+            let mut peer = ServerConnection::connect(dial, &server, &config.broker).await?;
+            let request = peer.request(Opcode::BrokerHeartbeat, |fbb| {
+                let broker = Some(fbb.create_string(&config.broker));
+                let reason = Some(fbb.create_string(reason));
+                let waiting =
+                    Some(WaitingMaster::create(fbb, &WaitingMasterArgs { broker, reason }));
+                BrokerHeartbeat::create(fbb, &BrokerHeartbeatArgs { waiting, ..Default::default() })
+            });
+            request.await.map(drop)
+        };
+        if let Ok(Err(error)) = tokio::time::timeout(NAME_SERVER_TIMEOUT, report).await {
+            tracing::debug!("name server {server}: {error:#}");
+        }
+    }
+}
+
 /// The other replicas that name servers know, including offline ones.
 #[derive(Debug, Default)]
 pub(crate) struct OtherReplicas {
@@ -532,9 +559,8 @@ pub(super) async fn query_name_server(
     dial: &PeerDialer,
     server: &str,
 ) -> anyhow::Result<DiscoveredReplicaSet> {
-    // An offline name server must not delay startup for long.
     let probe = connect(dial, server, server);
-    tokio::time::timeout(Duration::from_secs(1), probe).await.context("connecting")??;
+    tokio::time::timeout(NAME_SERVER_TIMEOUT, probe).await.context("connecting")??;
     let mut peer = ServerConnection::connect(dial, server, &config.broker).await?;
     let response =
         peer.request(Opcode::QueryCluster, |fbb| QueryCluster::create(fbb, &QueryClusterArgs {}));

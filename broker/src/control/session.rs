@@ -190,7 +190,7 @@ impl NamesrvSession {
                 let logs = std::mem::take(&mut self.logs_to_share);
                 self.request(out, Opcode::BrokerHeartbeat, |fbb| {
                     let logs = logs.write(fbb);
-                    let args = BrokerHeartbeatArgs { version, hash, logs, unconfirmed: None };
+                    let args = BrokerHeartbeatArgs { version, hash, logs, ..Default::default() };
                     BrokerHeartbeat::create(fbb, &args)
                 });
             }
@@ -200,7 +200,7 @@ impl NamesrvSession {
                     let identity = encode_identity(fbb, config);
                     let unconfirmed = Some(RegisterBroker::create(fbb, &identity));
                     let logs = logs.write(fbb);
-                    let args = BrokerHeartbeatArgs { version: 0, hash: 0, logs, unconfirmed };
+                    let args = BrokerHeartbeatArgs { logs, unconfirmed, ..Default::default() };
                     BrokerHeartbeat::create(fbb, &args)
                 });
             }

@@ -6,7 +6,7 @@ use super::executor::Executor;
 use super::master_link::{FRAME_BYTES_MAX, begin_handshake, check_same_replica_set};
 use super::state::BrokerState;
 use crate::config::BrokerRole;
-use crate::control::replica_set::{OtherReplicas, other_replicas};
+use crate::control::replica_set::{OtherReplicas, block_on, other_replicas, report_wait};
 use anyhow::{Context as _, anyhow, bail};
 use ringmq_access::handshake::error_message;
 use ringmq_core::interface::{LogBlock, StartupRepairNeed};
@@ -96,23 +96,31 @@ impl StartupRepairReplicas for RepairSources<'_> {
 
     fn wait_for_retry(&mut self, awaited: StartupRepairNeed) -> Result<bool, DiskError> {
         let config = &self.state.config;
+        let forget = format!("`ringmq cluster forget {} --number N`", config.broker);
+        let is_elected = self.state.role_state.elected.is_some();
         let (may_help, advice) = match awaited {
             // Only a controller knows all replicas: name servers forget slaves.
             StartupRepairNeed::CorruptRange => (
-                self.has_unreachable || self.state.role_state.elected.is_none(),
-                "the log has a corrupt range, and no online replica has it intact. This master \
-                 waits: start the other replicas. If none has the range or will return with its \
-                 disk, restart this broker with --skip-unrepaired=true, and it serves without the \
-                 range after repair_wait",
+                self.has_unreachable || !is_elected,
+                format!(
+                    "the log has a corrupt range, and no online replica has it intact. This master \
+                     waits: start the other replicas. An empty one counts as offline, because its \
+                     disk may not be mounted; if that disk is lost, run {forget}. If none has the \
+                     range or will return with its disk, restart this broker with \
+                     --skip-unrepaired=true, and it serves without the range after repair_wait"
+                ),
             ),
             // Without name servers, no slave would ever be found.
             StartupRepairNeed::TornLastWrite => (
                 self.has_unreachable
                     && (!config.namesrv.is_empty() || config.namesrv_url.is_some()),
-                "after a crash, the end of the log may be lost, and an offline slave may have it. \
-                 This master waits: start its slaves. If one will not return, start this broker \
-                 once with --skip-unrepaired=true: after repair_wait, it serves what the other \
-                 slaves have. Then run `ringmq cluster forget SET --number N`",
+                format!(
+                    "after a crash, the end of the log may be lost, and an offline slave may have \
+                     it. This master waits: start its slaves {:?}, also stopped ones. If one will \
+                     not return, start this broker once with --skip-unrepaired=true: after \
+                     repair_wait, it serves what the other slaves have. Then run {forget}",
+                    self.expected_slaves
+                ),
             ),
         };
         if !may_help || config.skip_unrepaired && self.started.elapsed() >= config.repair_wait {
@@ -125,6 +133,9 @@ impl StartupRepairReplicas for RepairSources<'_> {
                 "{advice}"
             );
         }
+        let dial = &self.state.dial;
+        let report = || block_on(report_wait(config, dial, &advice));
+        _ = std::thread::scope(|scope| scope.spawn(report).join());
         std::thread::sleep(RETRY_BACKOFF);
         Ok(true)
     }

@@ -96,7 +96,12 @@ impl Admin {
                     // A name server that has seen the broker knows more than one that has only a
                     // placeholder for it.
                     let order = |b: &BrokerStatus| {
-                        (b.shards > 0, b.is_unconfirmed, std::cmp::Reverse(b.idle))
+                        (
+                            b.shards > 0,
+                            b.is_unconfirmed,
+                            b.waits_for.is_some(),
+                            std::cmp::Reverse(b.idle),
+                        )
                     };
                     insert_if_greater(&mut offline, read_broker(&broker), order);
                 }
@@ -403,5 +408,6 @@ fn read_broker(broker: &BrokerEntry<'_>) -> BrokerStatus {
         topics_lost: broker.lost_topics(),
         is_unconfirmed: broker.unconfirmed(),
         had_other_directory: broker.had_other_log(),
+        waits_for: broker.waits_for().map(str::to_owned),
     }
 }

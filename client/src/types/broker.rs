@@ -35,4 +35,7 @@ pub struct BrokerStatus {
     /// This master has the known data directory, but has run with another one meanwhile. Messages
     /// that it acknowledged then are only there.
     pub had_other_directory: bool,
+    /// This offline master runs, but cannot finish its start without another replica: what it waits
+    /// for, and what ends the wait.
+    pub waits_for: Option<String>,
 }

@@ -146,6 +146,9 @@ impl NamesrvService {
         let unconfirmed = table.unconfirmed().map(|it| wire::decode_broker(&it, 0)).transpose();
         let unconfirmed = unconfirmed.or_else(|reason| reject(Status::BadRequest, reason))?;
         self.review_unregistered_master(session, unconfirmed);
+        if let Some(waiting) = table.waiting() {
+            self.masterless_sets.note_wait(waiting.broker(), waiting.reason(), now.mono_ms);
+        }
         // A broker of the wrong cluster may have registered before the replica set's own brokers.
         if let Some(Err(error)) =
             self.table.broker(session).map(|own| self.check_replica_set_cluster(own))

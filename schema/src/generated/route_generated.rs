@@ -905,6 +905,122 @@ impl ::core::fmt::Debug for BrokerChanges<'_> {
       ds.finish()
   }
 }
+pub enum WaitingMasterOffset {}
+#[derive(Copy, Clone, PartialEq)]
+
+pub struct WaitingMaster<'a> {
+  pub _tab: ::flatbuffers::Table<'a>,
+}
+
+impl<'a> ::flatbuffers::Follow<'a> for WaitingMaster<'a> {
+  type Inner = WaitingMaster<'a>;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
+  }
+}
+
+impl<'a> WaitingMaster<'a> {
+  pub const VT_BROKER: ::flatbuffers::VOffsetT = 4;
+  pub const VT_REASON: ::flatbuffers::VOffsetT = 6;
+
+  #[inline]
+  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
+    WaitingMaster { _tab: table }
+  }
+  #[allow(unused_mut)]
+  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
+    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
+    args: &'args WaitingMasterArgs<'args>
+  ) -> ::flatbuffers::WIPOffset<WaitingMaster<'bldr>> {
+    let mut builder = WaitingMasterBuilder::new(_fbb);
+    if let Some(x) = args.reason { builder.add_reason(x); }
+    if let Some(x) = args.broker { builder.add_broker(x); }
+    builder.finish()
+  }
+
+
+  #[inline]
+  pub fn broker(&self) -> &'a str {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(WaitingMaster::VT_BROKER, None).unwrap()}
+  }
+  /// What it waits for, and what ends the wait; for people.
+  #[inline]
+  pub fn reason(&self) -> &'a str {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(WaitingMaster::VT_REASON, None).unwrap()}
+  }
+}
+
+impl ::flatbuffers::Verifiable for WaitingMaster<'_> {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.visit_table(pos)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("broker", Self::VT_BROKER, true)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("reason", Self::VT_REASON, true)?
+     .finish();
+    Ok(())
+  }
+}
+pub struct WaitingMasterArgs<'a> {
+    pub broker: Option<::flatbuffers::WIPOffset<&'a str>>,
+    pub reason: Option<::flatbuffers::WIPOffset<&'a str>>,
+}
+impl<'a> Default for WaitingMasterArgs<'a> {
+  #[inline]
+  fn default() -> Self {
+    WaitingMasterArgs {
+      broker: None, // required field
+      reason: None, // required field
+    }
+  }
+}
+
+pub struct WaitingMasterBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
+}
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> WaitingMasterBuilder<'a, 'b, A> {
+  #[inline]
+  pub fn add_broker(&mut self, broker: ::flatbuffers::WIPOffset<&'b  str>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(WaitingMaster::VT_BROKER, broker);
+  }
+  #[inline]
+  pub fn add_reason(&mut self, reason: ::flatbuffers::WIPOffset<&'b  str>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(WaitingMaster::VT_REASON, reason);
+  }
+  #[inline]
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> WaitingMasterBuilder<'a, 'b, A> {
+    let start = _fbb.start_table();
+    WaitingMasterBuilder {
+      fbb_: _fbb,
+      start_: start,
+    }
+  }
+  #[inline]
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<WaitingMaster<'a>> {
+    let o = self.fbb_.end_table(self.start_);
+    self.fbb_.required(o, WaitingMaster::VT_BROKER,"broker");
+    self.fbb_.required(o, WaitingMaster::VT_REASON,"reason");
+    ::flatbuffers::WIPOffset::new(o.value())
+  }
+}
+
+impl ::core::fmt::Debug for WaitingMaster<'_> {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+    let mut ds = f.debug_struct("WaitingMaster");
+      ds.field("broker", &self.broker());
+      ds.field("reason", &self.reason());
+      ds.finish()
+  }
+}
 pub enum BrokerHeartbeatOffset {}
 #[derive(Copy, Clone, PartialEq)]
 
@@ -926,6 +1042,7 @@ impl<'a> BrokerHeartbeat<'a> {
   pub const VT_HASH: ::flatbuffers::VOffsetT = 6;
   pub const VT_LOGS: ::flatbuffers::VOffsetT = 8;
   pub const VT_UNCONFIRMED: ::flatbuffers::VOffsetT = 10;
+  pub const VT_WAITING: ::flatbuffers::VOffsetT = 12;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -939,6 +1056,7 @@ impl<'a> BrokerHeartbeat<'a> {
     let mut builder = BrokerHeartbeatBuilder::new(_fbb);
     builder.add_hash(args.hash);
     builder.add_version(args.version);
+    if let Some(x) = args.waiting { builder.add_waiting(x); }
     if let Some(x) = args.unconfirmed { builder.add_unconfirmed(x); }
     if let Some(x) = args.logs { builder.add_logs(x); }
     builder.finish()
@@ -975,6 +1093,14 @@ impl<'a> BrokerHeartbeat<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<RegisterBroker>>(BrokerHeartbeat::VT_UNCONFIRMED, None)}
   }
+  /// From a master that cannot finish its start without another replica, and so does not register.
+  #[inline]
+  pub fn waiting(&self) -> Option<WaitingMaster<'a>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<WaitingMaster>>(BrokerHeartbeat::VT_WAITING, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for BrokerHeartbeat<'_> {
@@ -987,6 +1113,7 @@ impl ::flatbuffers::Verifiable for BrokerHeartbeat<'_> {
      .visit_field::<u64>("hash", Self::VT_HASH, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<KnownLog>>>>("logs", Self::VT_LOGS, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<RegisterBroker>>("unconfirmed", Self::VT_UNCONFIRMED, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<WaitingMaster>>("waiting", Self::VT_WAITING, false)?
      .finish();
     Ok(())
   }
@@ -996,6 +1123,7 @@ pub struct BrokerHeartbeatArgs<'a> {
     pub hash: u64,
     pub logs: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<KnownLog<'a>>>>>,
     pub unconfirmed: Option<::flatbuffers::WIPOffset<RegisterBroker<'a>>>,
+    pub waiting: Option<::flatbuffers::WIPOffset<WaitingMaster<'a>>>,
 }
 impl<'a> Default for BrokerHeartbeatArgs<'a> {
   #[inline]
@@ -1005,6 +1133,7 @@ impl<'a> Default for BrokerHeartbeatArgs<'a> {
       hash: 0,
       logs: None,
       unconfirmed: None,
+      waiting: None,
     }
   }
 }
@@ -1031,6 +1160,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> BrokerHeartbeatBuilder<'a, 'b
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<RegisterBroker>>(BrokerHeartbeat::VT_UNCONFIRMED, unconfirmed);
   }
   #[inline]
+  pub fn add_waiting(&mut self, waiting: ::flatbuffers::WIPOffset<WaitingMaster<'b >>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<WaitingMaster>>(BrokerHeartbeat::VT_WAITING, waiting);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> BrokerHeartbeatBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     BrokerHeartbeatBuilder {
@@ -1052,6 +1185,7 @@ impl ::core::fmt::Debug for BrokerHeartbeat<'_> {
       ds.field("hash", &self.hash());
       ds.field("logs", &self.logs());
       ds.field("unconfirmed", &self.unconfirmed());
+      ds.field("waiting", &self.waiting());
       ds.finish()
   }
 }
@@ -2099,6 +2233,7 @@ impl<'a> BrokerEntry<'a> {
   pub const VT_FEATURES: ::flatbuffers::VOffsetT = 24;
   pub const VT_UNCONFIRMED: ::flatbuffers::VOffsetT = 26;
   pub const VT_HAD_OTHER_LOG: ::flatbuffers::VOffsetT = 28;
+  pub const VT_WAITS_FOR: ::flatbuffers::VOffsetT = 30;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -2114,6 +2249,7 @@ impl<'a> BrokerEntry<'a> {
     builder.add_idle_ms(args.idle_ms);
     builder.add_version(args.version);
     builder.add_instance(args.instance);
+    if let Some(x) = args.waits_for { builder.add_waits_for(x); }
     builder.add_lost_topics(args.lost_topics);
     builder.add_topics(args.topics);
     if let Some(x) = args.address { builder.add_address(x); }
@@ -2223,6 +2359,14 @@ impl<'a> BrokerEntry<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<bool>(BrokerEntry::VT_HAD_OTHER_LOG, Some(false)).unwrap()}
   }
+  /// In `away`: see `WaitingMaster.reason`.
+  #[inline]
+  pub fn waits_for(&self) -> Option<&'a str> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(BrokerEntry::VT_WAITS_FOR, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for BrokerEntry<'_> {
@@ -2244,6 +2388,7 @@ impl ::flatbuffers::Verifiable for BrokerEntry<'_> {
      .visit_field::<u64>("features", Self::VT_FEATURES, false)?
      .visit_field::<bool>("unconfirmed", Self::VT_UNCONFIRMED, false)?
      .visit_field::<bool>("had_other_log", Self::VT_HAD_OTHER_LOG, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("waits_for", Self::VT_WAITS_FOR, false)?
      .finish();
     Ok(())
   }
@@ -2262,6 +2407,7 @@ pub struct BrokerEntryArgs<'a> {
     pub features: u64,
     pub unconfirmed: bool,
     pub had_other_log: bool,
+    pub waits_for: Option<::flatbuffers::WIPOffset<&'a str>>,
 }
 impl<'a> Default for BrokerEntryArgs<'a> {
   #[inline]
@@ -2280,6 +2426,7 @@ impl<'a> Default for BrokerEntryArgs<'a> {
       features: 0,
       unconfirmed: false,
       had_other_log: false,
+      waits_for: None,
     }
   }
 }
@@ -2342,6 +2489,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> BrokerEntryBuilder<'a, 'b, A>
     self.fbb_.push_slot::<bool>(BrokerEntry::VT_HAD_OTHER_LOG, had_other_log, false);
   }
   #[inline]
+  pub fn add_waits_for(&mut self, waits_for: ::flatbuffers::WIPOffset<&'b  str>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(BrokerEntry::VT_WAITS_FOR, waits_for);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> BrokerEntryBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     BrokerEntryBuilder {
@@ -2374,6 +2525,7 @@ impl ::core::fmt::Debug for BrokerEntry<'_> {
       ds.field("features", &self.features());
       ds.field("unconfirmed", &self.unconfirmed());
       ds.field("had_other_log", &self.had_other_log());
+      ds.field("waits_for", &self.waits_for());
       ds.finish()
   }
 }

@@ -208,6 +208,7 @@ fn a_master_whose_last_write_is_corrupt_waits_for_its_slave() {
     send_and_replicate(&set, numbered(0..30, 40));
     let master = crash_and_corrupt_master(&set, 29);
     spawn_until_it_waits_for_repair(master);
+    set.cli("doctor -o json").eventually(|output| output.stdout.contains("start its slaves [1]"));
     // A restart does not end the wait.
     master.kill();
     spawn_until_it_waits_for_repair(master);

@@ -115,6 +115,10 @@ fn offline_finding(broker: &OfflineBroker, roster: &BrokerRoster) -> Finding {
     if let Some(status) = broker.unconfirmed() {
         return unconfirmed_finding(set, status.topics_lost, roster);
     }
+    if let Some(reason) = broker.last_registration.as_ref().and_then(|it| it.waits_for.as_ref()) {
+        let text = "it runs, but waits for another replica before it serves";
+        return Finding::new(FindingKind::BrokerOffline, urgency, &name, text, reason);
+    }
     if broker.heartbeats_to_controller {
         let text = "it is not registered with the name servers, but sent heartbeats to the \
                     controller a moment ago";
@@ -151,8 +155,7 @@ fn offline_finding(broker: &OfflineBroker, roster: &BrokerRoster) -> Finding {
     };
     let advice = format!(
         "start it again, its messages are still there; {otherwise}. If it runs or refuses to \
-         start, its log says why: its disk may not be mounted, or a master that has crashed \
-         waits for all its slaves, including stopped ones"
+         start, its log says why: its disk may not be mounted"
     );
     Finding::new(FindingKind::BrokerOffline, urgency, &name, text, advice)
 }
