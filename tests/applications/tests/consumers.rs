@@ -85,9 +85,9 @@ async fn start_push_consumer(
     macro_rules! listen {
         ($client:ident, $handle:ident $(, $wait:tt)?) => {{
             let builder = $client.push_consumer(app.group());
+            let builder = app.choose_start(builder, |it, start| it.from(start));
             let builder = app
                 .subscribe(builder, |it, topic, filter| it.subscribe(topic, filter))
-                .from(app.start_position())
                 .concurrency(plan.concurrency as usize)
                 .max_batch(plan.batch)
                 .memory_budget(plan.budget_bytes);
@@ -127,8 +127,8 @@ async fn run_pull_consumer(
         let builder = app.subscribe(builder, |it, topic, filter| it.subscribe(topic, filter));
         // A send may add a round trip to the work.
         let records = MAX_POLL_WORK_MS / (plan.work_ms + 100);
-        let builder = builder.from(app.start_position()).max_records(records as usize);
-        let builder = builder.memory_budget(plan.budget_bytes);
+        let builder = app.choose_start(builder, |it, start| it.from(start));
+        let builder = builder.max_records(records as usize).memory_budget(plan.budget_bytes);
         match plan.kind {
             AppKind::PullAutoCommit => builder.auto_commit(COMMIT_INTERVAL).build(),
             _ => builder.commit_before_release().build(),
@@ -211,7 +211,7 @@ async fn run_simple_consumer(
     let consumer = open!(client, |it| {
         let builder = it.simple_consumer(app.group());
         let builder = app.subscribe(builder, |it, topic, filter| it.subscribe(topic, filter));
-        let builder = builder.from(app.start_position());
+        let builder = app.choose_start(builder, |it, start| it.from(start));
         let invisible = Duration::from_millis(INVISIBLE_MS);
         if app.plan.has_defaults {
             builder.build()

@@ -164,12 +164,13 @@ impl AppInstance {
         if self.member.is_canary { canary_group(&self.name) } else { self.name.clone() }
     }
 
-    /// A canary must get its messages also if it starts at the last one.
-    pub(crate) fn start_position(&self) -> ConsumeFrom {
-        if self.member.is_canary && self.plan.has_defaults {
-            ConsumeFrom::Last
-        } else {
-            ConsumeFrom::First
+    /// Tells a consumer's builder where a new group starts, unless the plan leaves that to the client.
+    pub(crate) fn choose_start<B>(&self, builder: B, from: impl Fn(B, ConsumeFrom) -> B) -> B {
+        match (self.plan.has_defaults, self.member.is_canary) {
+            (false, _) => from(builder, ConsumeFrom::First),
+            (true, false) => builder,
+            // A canary must get its messages also if it starts at the last one.
+            (true, true) => from(builder, ConsumeFrom::Last),
         }
     }
 

@@ -25,8 +25,8 @@ const MAX_WORK_MS: u64 = 500;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct AppPlan {
-    /// The application sets no timeout or interval, and its group has the default attempts and
-    /// backoff. Otherwise these are short, so that more of them pass in a run.
+    /// The application sets no start, timeout or interval, and its group has the default attempts
+    /// and backoff. Otherwise the times are short, so that more of them pass in a run.
     pub(crate) has_defaults: bool,
     pub(crate) api: AppThreadingModel,
     pub(crate) kind: AppKind,
