@@ -31,6 +31,8 @@ const BROKERS: [&str; 2] = ["a", "b"];
 pub(crate) const INPUT_MARKER: &str = "generated-input";
 
 pub(crate) struct ProxiedCluster {
+    /// The number of brokers at the start, without slaves.
+    brokers: usize,
     producer: Producer,
     namesrv_proxy: TcpProxy,
     /// The gateway's addresses for remoting, gRPC and HTTP, which it keeps when it is restarted.
@@ -78,6 +80,7 @@ impl ProxiedCluster {
             decaying_peak_latency: Duration::ZERO,
         }));
         ProxiedCluster {
+            brokers,
             producer,
             namesrv_proxy,
             gateway_addresses: OnceLock::new(),
@@ -177,9 +180,14 @@ impl ProxiedCluster {
         }
     }
 
-    pub(crate) fn restart_broker(&self) {
-        let replicas = self.servers.replicas(BROKERS[0]).iter();
-        replicas.filter(|it| !it.is_started()).for_each(TestServer::start);
+    /// Kills the slave of the first broker, which has no controller.
+    pub(crate) fn kill_slave(&self) {
+        self.servers.replicas(BROKERS[0])[1].kill();
+    }
+
+    /// Starts the brokers that were killed, or are new.
+    pub(crate) fn start_missing_brokers(&self) {
+        self.servers.brokers().filter(|it| !it.is_started()).for_each(TestServer::start);
     }
 
     /// Creates an application's consumer group, and its input topics. Those of a pair get the
@@ -268,12 +276,14 @@ impl ProxiedCluster {
         }
     }
 
-    pub(crate) fn create_output_topic(&self, name: &str, plan: &AppPlan) -> Vec<Queue> {
+    pub(crate) fn create_output_topic(&self, name: &str, plan: &AppPlan) {
         if plan.output == HandlerSendMode::None {
-            return Vec::new();
+            return;
         }
-        let (topic, is_fifo) = (output_topic(name), plan.is_output_fifo());
-        self.servers.block_on(self.create_topic(&topic, plan.brokers, plan.queues, is_fifo))
+        // A FIFO topic gets no queues on a new broker.
+        let is_fifo = plan.has_output_groups() && plan.fault != InstanceFault::NewBroker;
+        let topic = output_topic(name);
+        self.servers.block_on(self.create_topic(&topic, plan.brokers, plan.queues, is_fifo));
     }
 
     async fn create_topic(
@@ -285,10 +295,14 @@ impl ProxiedCluster {
     ) -> Vec<Queue> {
         let kind = if is_fifo { MessageType::Fifo } else { MessageType::Unspecified };
         let spec = TopicSpec::new(name).queues(queues).message_type(kind);
-        let spec = if brokers == 1 { spec.on_broker(BROKERS[0]) } else { spec };
+        let spec = if brokers < self.brokers { spec.on_broker(BROKERS[0]) } else { spec };
         until_ok(name, async || self.admin().create_topic(spec.clone()).await).await;
-        until_ok(name, async || match self.producer.queues(name).await {
-            Ok(found) if found.len() == brokers * queues as usize => Ok(found),
+        self.wait_for_queues(name, brokers * queues as usize).await
+    }
+
+    async fn wait_for_queues(&self, topic: &str, count: usize) -> Vec<Queue> {
+        until_ok(topic, async || match self.producer.queues(topic).await {
+            Ok(found) if found.len() == count => Ok(found),
             other => Err(format!("{other:?}")),
         })
         .await
@@ -323,8 +337,17 @@ impl ProxiedCluster {
         }))
     }
 
-    /// The numbers of the messages in each queue.
-    pub(crate) fn stored_numbers(&self, queues: &[Queue]) -> Vec<Vec<u64>> {
+    /// The numbers of the messages in each queue of an application's output topic.
+    pub(crate) fn stored_output(&self, name: &str, plan: &AppPlan) -> Vec<Vec<u64>> {
+        if plan.output == HandlerSendMode::None {
+            return Vec::new();
+        }
+        let brokers = match plan.fault {
+            InstanceFault::NewBroker => self.servers.brokers().filter(|it| it.is_started()).count(),
+            _ => plan.brokers,
+        };
+        let (topic, count) = (output_topic(name), brokers * plan.queues as usize);
+        let queues = self.servers.block_on(self.wait_for_queues(&topic, count));
         let read = async |queue: &Queue| {
             let reader = self.servers.client().group_access("test");
             let mut numbers = Vec::new();
@@ -343,10 +366,10 @@ impl ProxiedCluster {
     }
 }
 
-/// Starts all servers but the gateway. For a replica set, one name server is the whole controller.
+/// Starts all servers but the gateway and a new broker. One name server is the whole controller.
 fn start_servers(brokers: usize, fault: InstanceFault) -> Cluster {
     let mut builder = Cluster::builder().name_servers(1).proxies().brokers(&BROKERS[..brokers]);
-    if fault.needs_replica_set() {
+    if fault.needs_controller() {
         // A stall must not cause a failover that the plan does not have.
         let silence = if fault == InstanceFault::Failover { "2s" } else { "1m" };
         builder = builder.controller().name_server_flags(&["--replica-silence", silence]);
@@ -359,6 +382,9 @@ fn start_servers(brokers: usize, fault: InstanceFault) -> Cluster {
         canary::install_clock(&servers);
     }
     servers.start_all();
+    if fault == InstanceFault::NewBroker {
+        servers.define_replica(BROKERS[1], &[]);
+    }
     servers.define_gateway(&["--http-api-port=any"]);
     servers
 }

@@ -50,7 +50,9 @@ pub(crate) async fn run(
             for number in 0..app.plan.messages {
                 // The journal has the error, and the loop goes on.
                 let _ = app.handle(producer, &[number]).await;
-                app.wait_for_stage(InstanceStage::Working).await;
+                if number >= app.plan.calls_before_fault {
+                    app.wait_for_stage(InstanceStage::Working).await;
+                }
             }
             AppConsumer::None
         }

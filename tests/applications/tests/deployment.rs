@@ -224,6 +224,7 @@ impl AppPlan {
             rollout: SubscriptionRollout::None,
             fault: InstanceFault::None,
             fault_ms: 0,
+            calls_before_fault: 0,
             ending: ExitMode::Close,
             ends_at_percent: 100,
             limit_ms: AMPLE_CLOSE_TIMEOUT_MS,

@@ -6,7 +6,7 @@ use ringmq_test_support::extent::seeds_or;
 use ringmq_test_support::settings::SeedSettings;
 
 /// The families that need no other compiler.
-const DEFAULT_FAMILIES: &str = "pair,group,http,canary";
+const DEFAULT_FAMILIES: &str = "pair,sender,group,http,canary";
 
 struct SeedFamily {
     name: &'static str,
@@ -18,20 +18,32 @@ struct SeedFamily {
 
 enum PlanShape {
     Pair,
+    Sender,
     /// With these kinds beside those of the Rust client.
     Deployment(&'static [AppKind]),
     /// With these kinds, each after its weight.
     CanaryRelease(&'static [(usize, AppKind)]),
 }
 
-const FAMILIES: [SeedFamily; 9] = [
+const FAMILIES: [SeedFamily; 10] = [
     SeedFamily {
         name: "pair",
         shape: PlanShape::Pair,
-        short_run: 80,
+        short_run: 74,
         regression_seeds: &[
             1765, 1440, 1347, 905, 836, 602, 486, 291, 288, 274, 255, 222, 193, 189, 165, 128, 125,
             123, 112, 100, 92,
+        ],
+    },
+    SeedFamily {
+        name: "sender",
+        shape: PlanShape::Sender,
+        short_run: 2,
+        regression_seeds: &[
+            11,  // A master without its slave stores the sends that it fails.
+            28,  // A new broker changes the queues of message groups.
+            50,  // A message group continues after a failed send.
+            128, // A retry is stored twice.
         ],
     },
     SeedFamily {
@@ -135,6 +147,7 @@ impl SeedFamily {
         let plan = match self.shape {
             PlanShape::Deployment(guests) => Some(AppPlan::deployment_from_seed(seed, guests)),
             PlanShape::CanaryRelease(kinds) => Some(AppPlan::canary_from_seed(seed, kinds)),
+            PlanShape::Sender => Some(AppPlan::sender_from_seed(seed)),
             PlanShape::Pair if self.regression_seeds.contains(&seed) => None,
             PlanShape::Pair => Some(AppPlan::from_seed(seed)),
         };

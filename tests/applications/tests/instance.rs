@@ -408,7 +408,7 @@ impl AppInstance {
 
     async fn send_output(&self, producer: &EitherProducer, id: u64) -> Result<()> {
         let plan = &self.plan;
-        let group = plan.message_group(id).filter(|_| plan.is_output_fifo());
+        let group = plan.message_group(id).filter(|_| plan.has_output_groups());
         let message = numbered_message(&output_topic(&self.name), id, plan.output_bytes, group);
         match plan.output {
             HandlerSendMode::None => {}

@@ -6,7 +6,7 @@
 //!
 //! | variable | |
 //! |---|---|
-//! | `RINGMQ_APP_FAMILY` | these families, separated by commas; default: `pair,group,http,canary` |
+//! | `RINGMQ_APP_FAMILY` | these families, separated by commas; default: `pair,sender,group,http,canary` |
 //! | `TEST_SEEDS` | these seeds of each family |
 //! | `RINGMQ_APP_PLAN` | only this plan, as a failure prints it |
 //! | `RINGMQ_APP_LIST` | prints the plans, and runs none |

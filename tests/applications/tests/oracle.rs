@@ -27,7 +27,7 @@ pub(crate) use group::outstanding_messages;
 pub(crate) enum AppViolationKind {
     /// A send, `close` or `shutdown` returned `Ok`, but the message is not stored.
     Lost,
-    /// A message is stored although its error or a recall said otherwise.
+    /// A message is stored although its error or a recall said otherwise, or its broker had to reject it.
     Phantom,
     /// A message that nobody has processed is acknowledged, or an offset is committed beyond it.
     Skipped,
@@ -35,7 +35,7 @@ pub(crate) enum AppViolationKind {
     Missing,
     /// `commit` returned `Ok`, but the broker has a lower offset.
     FalseCommit,
-    /// A message was stored or processed before its predecessor.
+    /// A message was stored or processed before its predecessor, without it, or in another queue.
     Reordered,
     /// One instance ran more calls at once than its order or concurrency allows.
     Overlap,

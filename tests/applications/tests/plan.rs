@@ -59,6 +59,9 @@ pub(crate) struct AppPlan {
     pub(crate) rollout: SubscriptionRollout,
     pub(crate) fault: InstanceFault,
     pub(crate) fault_ms: u64,
+    /// In a pair, the fault strikes when the handler has been called more often than this.
+    #[serde(default)]
+    pub(crate) calls_before_fault: u64,
     pub(crate) ending: ExitMode,
     /// The first instance ends when this share of the messages is processed.
     pub(crate) ends_at_percent: u64,
@@ -167,6 +170,14 @@ pub(crate) enum InstanceFault {
     Freeze,
     /// A broker is killed, and started again.
     Restart,
+    /// The connections are closed while a response is in flight. In a deployment, it has a message.
+    LostResponse,
+
+    // These are only in the plans of a lone sender.
+    /// The first broker's only slave is killed, and started again.
+    SlaveOutage,
+    /// A second broker joins the cluster, and stays.
+    NewBroker,
 
     // These are only in deployments.
     /// The gateway is killed, and started again.
@@ -177,8 +188,6 @@ pub(crate) enum InstanceFault {
     Failover,
     /// Open connections deliver only when the fault ends, while new ones work.
     LateConnection,
-    /// The connections are closed while a response with a message is in flight.
-    LostResponse,
 
     /// A broker's wall clock is set, and then set right again. Only in canary releases.
     ClockJump,
@@ -279,14 +288,18 @@ impl AppKind {
 }
 
 impl InstanceFault {
-    pub(crate) fn needs_replica_set(self) -> bool {
+    pub(crate) fn needs_controller(self) -> bool {
         matches!(self, InstanceFault::Handover | InstanceFault::Failover)
+    }
+
+    pub(crate) fn needs_replica_set(self) -> bool {
+        self.needs_controller() || self == InstanceFault::SlaveOutage
     }
 
     /// Such a fault needs a cluster that only plans with the same fault use.
     pub(crate) fn hits_server(self) -> bool {
         matches!(self, InstanceFault::Restart | InstanceFault::GatewayRestart)
-            || self == InstanceFault::ClockJump
+            || matches!(self, InstanceFault::ClockJump | InstanceFault::NewBroker)
             || self.needs_replica_set()
     }
 }
@@ -296,10 +309,34 @@ impl AppPlan {
         AppPlan::with_settings(seed, SeedSettings::of(seed))
     }
 
+    /// A pair without a consumer, whose fault strikes in the middle of its sends and ends before them.
+    /// Among all pairs, that would be too rare.
+    pub(crate) fn sender_from_seed(seed: u64) -> AppPlan {
+        use HandlerSendMode::{Enqueue, Forget, Send};
+        use InstanceFault::{Disconnect, LostResponse, NewBroker, Partition, Restart, SlaveOutage};
+        let random = &mut SeededRng::new(!seed);
+        let faults = [Partition, Disconnect, Restart, LostResponse, SlaveOutage, NewBroker];
+        AppPlan {
+            kind: AppKind::Sender,
+            fault: *random.pick(&faults),
+            fault_ms: *random.pick(&[1000, 5000, 5000]),
+            calls_before_fault: random.between(5, 10),
+            output: *random.pick(&[Send, Send, Enqueue, Forget]),
+            message_groups: *random.pick(&[0, 5]),
+            messages: 50,
+            work_ms: 150,
+            blocks: false,
+            output_bytes: 8,
+            ..AppPlan::from_seed(seed)
+        }
+        .normalized()
+    }
+
     pub(crate) fn with_settings(seed: u64, settings: SeedSettings) -> AppPlan {
         let random = &mut SeededRng::new(seed);
         let mut plan = AppPlan {
             has_defaults: settings.is_default(),
+            calls_before_fault: 0,
             planted: None,
             deployment: None,
             canary: None,
@@ -456,9 +493,12 @@ impl AppPlan {
         if self.ending == ExitMode::Drop && self.output == HandlerSendMode::Enqueue {
             self.output = HandlerSendMode::Forget;
         }
-        if self.fault == InstanceFault::None {
-            self.fault_ms = 0;
+        match self.fault {
+            InstanceFault::None => (self.fault_ms, self.calls_before_fault) = (0, 0),
+            InstanceFault::NewBroker => self.brokers = 1,
+            _ => {}
         }
+        self.calls_before_fault = self.calls_before_fault.min(self.messages / 2);
         // An offline broker cannot know of the new subscription.
         if !self.joins || self.fault == InstanceFault::Restart {
             self.rollout = SubscriptionRollout::None;
@@ -497,8 +537,8 @@ impl AppPlan {
             && (instance == FIRST_INSTANCE || self.fault.hits_server() || self.deployment.is_some())
     }
 
-    /// Whether a sender's messages have message groups, and go to a FIFO topic.
-    pub(crate) fn is_output_fifo(&self) -> bool {
+    /// Whether a sender's messages have message groups.
+    pub(crate) fn has_output_groups(&self) -> bool {
         (self.kind == AppKind::Sender || self.deployment.is_some())
             && self.message_groups > 0
             && self.output != HandlerSendMode::Recall

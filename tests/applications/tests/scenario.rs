@@ -98,7 +98,7 @@ pub(crate) fn run(
     let journal = AppJournal::create(&path);
     let create_input = || cluster.create_group_and_input_topics(&name, &plan);
     let input = cluster.neighbours().join(&name, &journal, create_input);
-    let output = cluster.create_output_topic(&name, &plan);
+    cluster.create_output_topic(&name, &plan);
     let started = Instant::now();
     let mut scenario = AppScenario {
         plan,
@@ -129,7 +129,8 @@ pub(crate) fn run(
     scenario.end_fault();
     scenario.processes.clear();
     cluster.neighbours().leave(&scenario.name);
-    scenario.journal.record(FIRST_INSTANCE, AppEvent::Stored(cluster.stored_numbers(&output)));
+    let output = cluster.stored_output(&scenario.name, &plan);
+    scenario.journal.record(FIRST_INSTANCE, AppEvent::Stored(output));
     let stalls = scenario.journal.events().filter(|event| **event == AppEvent::Stalled).count();
     let (violations, excused) = scenario.check();
     if let Some(kept) = std::env::var_os("RINGMQ_APP_JOURNALS") {
@@ -149,8 +150,9 @@ impl AppScenario<'_> {
         let plan = self.plan;
         let member = Member::plain(plan.kind);
         self.start_instance(plan, member);
-        self.wait_until("the first call", |it| {
-            it.journal.events().any(|it| matches!(it, AppEvent::Began(_)))
+        self.wait_until("the first calls", |it| {
+            let calls = it.journal.events().filter(|it| matches!(it, AppEvent::Began(_)));
+            calls.count() as u64 > plan.calls_before_fault
         })?;
         self.begin_fault();
         self.advance_stage(FIRST_INSTANCE, InstanceStage::Working);
@@ -292,7 +294,7 @@ impl AppScenario<'_> {
         let links = self.processes.iter().map(|it| &it.link);
         let first = || &self.processes[FIRST_INSTANCE];
         match (self.plan.fault, is_on) {
-            (InstanceFault::None, _) => {}
+            (InstanceFault::None, _) | (InstanceFault::NewBroker, false) => {}
             (InstanceFault::Partition, true) => {
                 first().link.set_state(SimulatedLinkState::Partitioned)
             }
@@ -305,9 +307,12 @@ impl AppScenario<'_> {
                 kill_process(Pid::from_child(&first().child), Signal::CONT).unwrap()
             }
             (InstanceFault::Restart | InstanceFault::Failover, true) => self.cluster.kill_broker(),
-            (InstanceFault::Restart | InstanceFault::Failover, false) => {
-                self.cluster.restart_broker()
-            }
+            (InstanceFault::SlaveOutage, true) => self.cluster.kill_slave(),
+            (
+                InstanceFault::Restart | InstanceFault::Failover | InstanceFault::SlaveOutage,
+                false,
+            )
+            | (InstanceFault::NewBroker, true) => self.cluster.start_missing_brokers(),
             (InstanceFault::GatewayRestart, true) => self.cluster.kill_gateway(),
             (InstanceFault::GatewayRestart, false) => self.cluster.restart_gateway(),
             (InstanceFault::Handover, true) => _ = self.run_command("cluster failover a --yes"),
@@ -320,7 +325,9 @@ impl AppScenario<'_> {
                 links.for_each(|it| it.hold_open_connections(is_on))
             }
             (InstanceFault::LostResponse, _) => {
-                links.for_each(|it| it.cut_at_response(is_on.then_some(INPUT_MARKER.as_bytes())))
+                // Every response has a zero byte.
+                let marker = if self.plan.deployment.is_some() { INPUT_MARKER } else { "\0" };
+                links.for_each(|it| it.cut_at_response(is_on.then_some(marker.as_bytes())))
             }
         }
         if self.plan.fault.needs_replica_set() && !is_on {

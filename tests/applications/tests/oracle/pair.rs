@@ -113,9 +113,16 @@ impl<'a> PairOracle<'a> {
                 .report(AppViolationKind::Skipped, format!("message {number} is acknowledged")),
             AppEvent::Acked(number) => history.acked.extend([number]),
             AppEvent::Enqueued(id) => history.enqueued.push(*id),
-            AppEvent::SendFailed { error, .. }
-            | AppEvent::Failed(error)
-            | AppEvent::Closed(Err(error)) => self.on_client_error(instance, error),
+            AppEvent::SendFailed { id, error, .. } => {
+                // Closing reports only the failures that the application has not seen.
+                if !history.has_closed_ok {
+                    history.enqueued.retain(|it| it != id);
+                }
+                self.on_client_error(instance, error)
+            }
+            AppEvent::Failed(error) | AppEvent::Closed(Err(error)) => {
+                self.on_client_error(instance, error)
+            }
             AppEvent::Closing => {
                 // The tasks of an async client end with the runtime of `main`.
                 let is_abrupt =
