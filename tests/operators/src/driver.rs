@@ -12,7 +12,7 @@ pub const MAX_BROKERS: usize = 4;
 /// A cluster that begins with its name servers, and without a broker.
 ///
 /// Its brokers have no `clock_hold`, and segments that grow from 64 KiB to at most 1 MiB. Their
-/// `deletion_grace` outlasts the history.
+/// `deletion_grace` outlasts the history, but not a long weekend.
 pub trait ClusterDriver {
     /// Performs a step.
     fn apply(&mut self, step: &HistoryStep) -> StepOutcome;
@@ -54,6 +54,9 @@ pub struct ClusterSetup {
     pub backup_fault_seed: Option<u64>,
     /// The hosts' clocks differ. The generator never sets this; a driver that skews them does.
     pub clock_skew: bool,
+    /// The consumers stay away for [`LONG_WEEKEND_MS`](crate::LONG_WEEKEND_MS) before they read for the
+    /// last time. Only a driver with its own clock sets this.
+    pub has_long_weekend: bool,
 }
 
 /// How a step ended.

@@ -25,6 +25,6 @@ pub use planted::LosingDriver;
 pub use runner::{HistoryVerdict, PROBE_NUMBER_BASE, run_history};
 pub use step::{
     FieldValues, HistoryBatch, HistoryBroker, HistoryGroup, HistoryStep, HistoryTopic,
-    LearnerFault, MasterEvent, MessageNumber, MetadataObject, ObjectField, SHORT_RETENTION_S,
-    TRAFFIC_MESSAGE_GROUPS, TRAFFIC_NUMBER_BASE, TRAFFIC_TOPIC,
+    LONG_WEEKEND_MS, LearnerFault, MasterEvent, MessageNumber, MetadataObject, ObjectField,
+    SHORT_RETENTION_S, TRAFFIC_MESSAGE_GROUPS, TRAFFIC_NUMBER_BASE, TRAFFIC_TOPIC,
 };

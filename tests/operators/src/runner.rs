@@ -7,7 +7,8 @@ use crate::driver::{ClusterDriver, ClusterSetup, StepOutcome, StepStatus, Traffi
 use crate::history::OperatorHistory;
 use crate::oracle::{HistoryOracle, HistoryViolation, HistoryViolationKind, format_ranges};
 use crate::step::{
-    HistoryBatch, HistoryBroker, HistoryStep, HistoryTopic, MessageNumber, MetadataObject,
+    HistoryBatch, HistoryBroker, HistoryStep, HistoryTopic, LONG_WEEKEND_MS, MessageNumber,
+    MetadataObject,
 };
 use crate::topology::ClusterTopology;
 use ringmq_test_support::safety::ExcuseCounts;
@@ -193,6 +194,9 @@ impl HistoryRunner<'_> {
                     ..probe
                 })
             })?;
+        }
+        if self.setup.has_long_weekend {
+            self.perform(HistoryStep::Wait { ms: LONG_WEEKEND_MS })?;
         }
         self.consume_all()
     }

@@ -5,8 +5,11 @@
 use std::fmt;
 use std::ops::Range;
 
-/// The only retention that expires during a history, in seconds.
+/// The only retention that a history sets and outlasts, in seconds.
 pub const SHORT_RETENTION_S: u64 = 1;
+
+/// A wait that outlasts the default retention, and no longer one that a history sets.
+pub const LONG_WEEKEND_MS: u64 = 80 * 3_600_000;
 
 /// The topic of the application that sends and consumes throughout a history.
 pub const TRAFFIC_TOPIC: HistoryTopic = HistoryTopic::Fifo;

@@ -11,8 +11,9 @@ use super::knowledge::BrokerKnowledge;
 use super::{HistoryViolation, HistoryViolationKind, JournaledStep, violation_for};
 use crate::driver::{ClusterObservation, StepStatus, TrafficReceipt};
 use crate::step::{
-    HistoryBatch, HistoryBroker, HistoryStep, HistoryTopic, MessageNumber, MetadataObject,
-    ObjectField, SHORT_RETENTION_S, TRAFFIC_NUMBER_BASE, TRAFFIC_TOPIC,
+    HistoryBatch, HistoryBroker, HistoryGroup, HistoryStep, HistoryTopic, LONG_WEEKEND_MS,
+    MessageNumber, MetadataObject, ObjectField, SHORT_RETENTION_S, TRAFFIC_NUMBER_BASE,
+    TRAFFIC_TOPIC,
 };
 use crate::topology::HistoryBrokers;
 use ringmq_test_support::safety::{ExcuseCounts, SafetyException};
@@ -48,6 +49,8 @@ pub(super) struct SentMessage {
     /// The message may be in its topic twice.
     pub(super) has_duplicates: bool,
     may_be_dead_letter: bool,
+    /// Some group has received the message.
+    is_received: bool,
     key: u32,
     bytes: u64,
     expected: ExpectedPresence,
@@ -68,6 +71,10 @@ pub(super) struct MessageModel {
     pub(super) sent: BTreeMap<MessageNumber, SentMessage>,
     /// An upper bound of each topic's size.
     max_bytes_by_topic: BTreeMap<HistoryTopic, u64>,
+    /// The topics in which a group has chosen to pass over messages.
+    topics_with_skips: BTreeSet<HistoryTopic>,
+    /// All messages are older than the default retention, so each expires as soon as it is read.
+    is_past_default_retention: bool,
     default_retention: DefaultRetention,
 }
 
@@ -101,6 +108,7 @@ impl SentMessage {
             has_restored_host: false,
             has_duplicates: topic == HistoryTopic::Compacted,
             may_be_dead_letter: false,
+            is_received: false,
             key: 0,
             bytes: 0,
             expected: risk.map_or(ExpectedPresence::Kept, ExpectedPresence::KeptOrTrashed),
@@ -242,9 +250,17 @@ impl MessageModel {
             HistoryStep::Commit => self
                 .reported_by(event)
                 .for_each(|it| it.may_be_delayed_or_half &= !event.has_surely_applied),
-            HistoryStep::Consume { reject: true, .. } => {
-                self.reported_by(event).for_each(|it| it.may_be_dead_letter = true)
+            HistoryStep::Consume { group, topic, reject, .. } => {
+                self.topics_with_skips.extend((group == HistoryGroup::Latest).then_some(topic));
+                for message in self.reported_by(event) {
+                    message.is_received = true;
+                    message.may_be_dead_letter |= reject;
+                }
             }
+            HistoryStep::Reset { topic, to_last: true, .. } => {
+                self.topics_with_skips.insert(topic);
+            }
+            HistoryStep::Wait { ms: LONG_WEEKEND_MS } => self.is_past_default_retention = true,
             HistoryStep::Resend(_) => {
                 self.record_resend(event.message_numbers().collect(), knowledge)
             }
@@ -299,6 +315,9 @@ impl MessageModel {
             it.expected == ExpectedPresence::KeptOrTrashed(SafetyException::Deletion)
                 && !it.hosts.is_disjoint(&event.outcome.full_disks)
         });
+        if self.is_past_default_retention {
+            self.apply_default_retention(definitions);
+        }
         self.apply_retention(knowledge, definitions);
     }
 
@@ -394,6 +413,21 @@ impl MessageModel {
                 && is_affected(message)
             {
                 message.allow_loss(exception);
+            }
+        }
+    }
+
+    /// The default retention ends, and spares what is unread. The trash has no readers, and every
+    /// delayed message falls due.
+    fn apply_default_retention(&mut self, definitions: &ExpectedDefinitions) {
+        self.allow_trash_loss(SafetyException::Retention, |_| true);
+        for message in self.sent.values_mut() {
+            message.is_never_due = false;
+            let topic = message.topic;
+            let fields = definitions.fields_with_known_value(MetadataObject::Topic(topic));
+            let may_be_default = fields.iter().all(|it| it.0 != ObjectField::Retention);
+            if may_be_default && (message.is_received || self.topics_with_skips.contains(&topic)) {
+                message.allow_expiry(SafetyException::Retention);
             }
         }
     }

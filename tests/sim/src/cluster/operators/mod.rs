@@ -24,8 +24,8 @@ use requests::StepResult;
 use ringmq_core::metadata_sync::MasterIncarnationByBroker;
 use ringmq_operators::{
     ClusterDriver, ClusterObservation, ClusterSetup, HistoryBroker, HistoryStep, HistoryVerdict,
-    HistoryViolation, HistoryViolationKind, LosingDriver, MessageNumber, OperatorHistory,
-    StepOutcome, StepStatus, TrafficReceipt,
+    HistoryViolation, HistoryViolationKind, LONG_WEEKEND_MS, LosingDriver, MessageNumber,
+    OperatorHistory, StepOutcome, StepStatus, TrafficReceipt,
 };
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -34,6 +34,8 @@ const TICK_MS: u64 = 20;
 const SKEW_MS_MAX: u64 = 3_000;
 /// A broker that has not registered after this time never will.
 const REGISTRATION_TIMEOUT_MS: u64 = 20_000;
+/// In this time a broker reads its peers, seals its segment, and lets it expire.
+const EXPIRY_MS: u64 = 5_000;
 
 struct OperatorSimulation {
     random: SeededRng,
@@ -51,10 +53,11 @@ struct OperatorSimulation {
     current_step_full_disk: Option<HistoryBroker>,
 }
 
-/// Whether the clocks of a seed differ, and whether its disks are full at times.
-fn draw_host_faults(seed: u64) -> (bool, bool) {
+/// Whether the clocks of a seed differ, whether its disks are full at times, and whether its
+/// consumers stay away for days.
+fn draw_host_faults(seed: u64) -> (bool, bool, bool) {
     let mut random = SeededRng::new(!seed);
-    (random.percent(20), random.percent(15))
+    (random.percent(20), random.percent(15), random.percent(20))
 }
 
 /// Generates the operator history of a seed.
@@ -64,6 +67,7 @@ pub fn generate_history(seed: u64) -> OperatorHistory {
         replica_set: None,
         controller: false,
         clock_skew: draw_host_faults(seed).0,
+        has_long_weekend: draw_host_faults(seed).2,
         ..history.setup
     };
     history
@@ -209,6 +213,10 @@ impl OperatorSimulation {
             HistoryStep::Restore(broker) => self.nodes[at(broker)].restore(),
             HistoryStep::RestartNameServers => {
                 self.nodes.iter_mut().for_each(BrokerHost::lose_name_server)
+            }
+            HistoryStep::Wait { ms: LONG_WEEKEND_MS } => {
+                self.tick(LONG_WEEKEND_MS);
+                self.wait(EXPIRY_MS);
             }
             HistoryStep::Wait { ms } => self.wait(ms),
             HistoryStep::Create { object, ref fields } => self.create(object, fields)?,
