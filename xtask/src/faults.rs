@@ -25,7 +25,8 @@ const REQUIRED_TOOLS: &[(&str, &str)] = &[
     ("mosquitto_sub", "mosquitto-clients"),
 ];
 
-pub(crate) fn run(args: &[String]) -> anyhow::Result<()> {
+/// Fails if this machine cannot run the suite.
+pub(crate) fn check_machine() -> anyhow::Result<()> {
     let mut missing: Vec<_> = REQUIRED_TOOLS
         .iter()
         .filter(|(tool, _)| !is_installed(tool))
@@ -41,6 +42,11 @@ pub(crate) fn run(args: &[String]) -> anyhow::Result<()> {
     if !Path::new("/dev/fuse").exists() {
         bail!("there is no /dev/fuse for the file system that fails on command: modprobe fuse");
     }
+    Ok(())
+}
+
+pub(crate) fn run(args: &[String]) -> anyhow::Result<()> {
+    check_machine()?;
     let mut command = cargo(&[
         "test",
         // With the whole workspace, dependencies keep the features of earlier builds.

@@ -1,9 +1,9 @@
-//! `cargo xtask prove`: fresh seeds of the simulations and of real processes, for a given time.
+//! `cargo xtask prove`: every seeded or repeated suite, with fresh seeds, for a given time.
 //!
-//! The suites are ordinary tests. They run in interleaved batches, and their output is read for
-//! counts and failing seeds. A batch that fails, or that prints no counts, is never taken as clean.
+//! The suites are ordinary tests. They run one at a time, in batches, and each gets the same share
+//! of the time. A batch that fails, or that runs no test, is never taken as clean.
 
-use crate::cargo;
+use crate::{cargo, faults};
 use anyhow::{Context, bail, ensure};
 use std::fmt::Write as _;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -12,299 +12,220 @@ const MINUTES_MAX: u64 = 7 * 24 * 60;
 /// Leaves space for every seed that follows the first.
 const SEED_MAX: u64 = u64::MAX / 2;
 
-/// A test that takes seeds from the environment.
+/// Tests that can run for ever, and the size of one batch of them.
 #[derive(Debug)]
 struct SeededSuite {
     title: &'static str,
     program: &'static str,
-    test: &'static str,
-    /// Prefix of the output lines with counts and failures.
-    output_prefix: &'static str,
-    /// Seeds of one batch.
-    seeds_per_batch: u64,
-    kind: SuiteKind,
+    filter: &'static str,
+    /// 0 if the tests take no seeds, and only repeat their rounds.
+    seeds: u64,
+    scale: u64,
 }
 
-/// Decides which variables give a suite its seeds.
-#[derive(Debug, PartialEq, Eq)]
-enum SuiteKind {
-    Simulation,
-    Chaos,
-    Applications,
-    OperatorHistories,
+const fn suite(
+    title: &'static str,
+    program: &'static str,
+    filter: &'static str,
+    seeds: u64,
+    scale: u64,
+) -> SeededSuite {
+    SeededSuite { title, program, filter, seeds, scale }
 }
 
-const SUITES: [SeededSuite; 9] = [
-    SeededSuite {
-        title: "simulated brokers",
-        program: "sim",
-        test: "simulation_seeds_are_clean",
-        output_prefix: "simulation: ",
-        seeds_per_batch: 200,
-        kind: SuiteKind::Simulation,
-    },
-    SeededSuite {
-        title: "simulated replica sets",
-        program: "sim",
-        test: "sets_of_replicas_lose_nothing",
-        output_prefix: "replicas: ",
-        seeds_per_batch: 100,
-        kind: SuiteKind::Simulation,
-    },
-    SeededSuite {
-        title: "real processes",
-        program: "live",
-        test: "pairs_of_faults_lose_nothing",
-        output_prefix: "chaos: ",
-        seeds_per_batch: 1,
-        kind: SuiteKind::Chaos,
-    },
-    SeededSuite {
-        title: "simulated clusters",
-        program: "sim",
-        test: "drains_and_new_brokers_reorder_no_message_group",
-        output_prefix: "cluster: ",
-        seeds_per_batch: 200,
-        kind: SuiteKind::Simulation,
-    },
-    SeededSuite {
-        title: "simulated functions",
-        program: "sim",
-        test: "functions_skip_nothing_through_deploys_faults_and_crashes",
-        output_prefix: "functions: ",
-        seeds_per_batch: 50,
-        kind: SuiteKind::Simulation,
-    },
-    SeededSuite {
-        title: "simulated moves",
-        program: "sim",
-        test: "a_moved_queue_is_complete_in_one_place",
-        output_prefix: "moves: ",
-        seeds_per_batch: 100,
-        kind: SuiteKind::Simulation,
-    },
-    SeededSuite {
-        title: "generated applications",
-        program: "applications",
-        test: "generated_applications_are_clean",
-        output_prefix: "applications: ",
-        seeds_per_batch: 200,
-        kind: SuiteKind::Applications,
-    },
-    SeededSuite {
-        title: "generated histories",
-        program: "operators",
-        test: "generated_histories_are_clean",
-        output_prefix: "histories: ",
-        seeds_per_batch: 40,
-        kind: SuiteKind::OperatorHistories,
-    },
-    SeededSuite {
-        title: "simulated histories",
-        program: "sim",
-        test: "simulated_histories_are_clean",
-        output_prefix: "operators: ",
-        seeds_per_batch: 500,
-        kind: SuiteKind::Simulation,
-    },
+/// In place of a program: the task that builds the clients for Java and Go, and runs the filter.
+const INTEROP: &str = "interop";
+/// In place of a program: the task that needs root.
+const FAULTS: &str = "faults";
+
+const SUITES: &[SeededSuite] = &[
+    suite("simulated brokers", "sim", "simulation_seeds_are_clean", 200, 1),
+    suite("simulated replica sets", "sim", "sets_of_replicas_lose_nothing", 100, 1),
+    suite("simulated learners", "sim", "a_learner_changes_nothing", 400, 1),
+    suite("simulated clusters", "sim", "drains_and_new_brokers_reorder", 200, 1),
+    suite("simulated functions", "sim", "functions_skip_nothing", 50, 1),
+    suite("simulated moves", "sim", "a_moved_queue_is_complete", 100, 1),
+    suite("simulated histories", "sim", "simulated_histories_are_clean", 500, 1),
+    suite("pairs of faults", "live", "pairs_of_faults_lose_nothing", 1, 1),
+    suite("bad replicas", "live", "one_bad_replica_and_any_crash", 1, 1),
+    suite("generated applications", "applications", "generated_applications_are_clean", 40, 1),
+    suite("generated histories", "operators", "generated_histories_are_clean", 20, 1),
+    suite("gateway faults", "live", "no_fault_of_any_server_costs", 2, 6),
+    suite("backups", "live", "every_listed_restore_point", 4, 1),
+    suite("outages", "live", "random_outages_lose_no", 1, 6),
+    suite("lag under faults", "live", "every_tool_reports_what_pairs", 1, 1),
+    suite("unflushed reads", "live", "after_any_restarts_a_consumer", 10, 1),
+    suite("greedy users", "live", "whatever_one_user_does", 4, 1),
+    suite("applied files", "cli", "a_file_does_what_single_commands_do", 100, 1),
+    suite("handovers", "live", "under_traffic_loses_nothing", 0, 10),
+    suite("second sites", "live", "a_lost_site_takes_no_message", 0, 4),
+    suite("elections", "elections", "a_new_master_is_elected_when", 0, 10),
+    suite("promotions", "live", "replicated_messages_survive_the_loss", 0, 10),
+    suite("kill -9", "smoke", "kill_nine_loses_nothing", 0, 8),
+    suite("idempotence", "live", "a_default_producer_leaves_no_duplicates", 0, 12),
+    suite("transactions", "live", "killing_brokers_and_producers", 0, 10),
+    suite("AMQP transactions", "live", "a_transaction_is_atomic_if_its_gateway", 0, 10),
+    suite("changing members", "live", "members_come_and_go", 0, 6),
+    suite("applications in Java and Go", INTEROP, "applications::", 10, 1),
+    suite("partitions", FAULTS, "a_partitioned_master_is_replaced", 0, 5),
+    suite("power losses", FAULTS, "power_loss_loses_nothing", 0, 3),
+    suite("a small disk", FAULTS, "a_small_disk_accepts", 0, 20),
 ];
 
 #[derive(Debug, PartialEq, Eq)]
 struct ProveOptions {
     minutes: u64,
     seed: Option<u64>,
-}
-
-#[derive(Debug, PartialEq, Eq)]
-struct SeedFailure {
-    description: String,
-    replay_command: String,
+    /// Only the suites whose titles contain this.
+    only: String,
 }
 
 /// The accumulated results of one suite.
 #[derive(Debug, Default)]
 struct SuiteTally {
-    seeds: u64,
-    /// The sums of what the real processes count, by name.
-    counts: Vec<(String, u64)>,
-    failures: Vec<SeedFailure>,
+    batches: u64,
+    /// A command for each failure.
+    replays: Vec<String>,
     spent: Duration,
 }
 
 pub(crate) fn run(args: &[String]) -> anyhow::Result<()> {
     let options = parse_options(args)?;
+    let mut suites = Vec::new();
+    for suite in SUITES.iter().filter(|suite| suite.title.contains(&options.only)) {
+        match suite.check_tools() {
+            Ok(()) => suites.push((suite, SuiteTally::default())),
+            Err(error) => println!("skipped: {}: {error}", suite.title),
+        }
+    }
+    ensure!(!suites.is_empty(), "no suite that can run has {:?} in its title", options.only);
     let mut build = cargo(&["test", "--workspace", "--no-run"]);
-    build.args([
-        "--test",
-        "sim",
-        "--test",
-        "live",
-        "--test",
-        "applications",
-        "--test",
-        "operators",
-    ]);
-    crate::run(build)?;
-    crate::run(cargo(&["build", "--workspace", "--bins", "--examples"]))?;
+    for (suite, _) in suites.iter().filter(|(suite, _)| !suite.is_task()) {
+        build.args(["--test", suite.program]);
+    }
+    if suites.iter().any(|(suite, _)| !suite.is_task()) {
+        crate::run(build)?;
+    }
+    if suites.iter().any(|(suite, _)| suite.program != "sim") {
+        crate::run(cargo(&["build", "--workspace", "--bins", "--examples"]))?;
+    }
     // The first seed is the time in microseconds. No run uses seeds that fast, so no later run
     // repeats one.
     let now = SystemTime::now().duration_since(UNIX_EPOCH).context("reading the clock")?;
     let first = options.seed.unwrap_or(now.as_micros() as u64);
     println!("seeds from {first} on, for {} min", options.minutes);
-    let mut tallies = <[SuiteTally; SUITES.len()]>::default();
     let started = Instant::now();
-    let limit = Duration::from_secs(options.minutes * 60);
-    while started.elapsed() < limit || tallies.iter().any(|tally| tally.seeds == 0) {
-        let next = SUITES.iter().zip(&mut tallies).min_by_key(|(_, tally)| tally.spent);
+    while started.elapsed() < Duration::from_secs(options.minutes * 60) {
+        let next = suites.iter_mut().min_by_key(|(_, tally)| tally.spent);
         let (suite, tally) = next.expect("there are suites");
-        run_batch(suite, first + tally.seeds, tally)?;
+        run_batch(suite, first + tally.batches * suite.seeds, tally)?;
     }
-    print!("\n{}", report(&tallies));
-    let failures: usize = tallies.iter().map(|tally| tally.failures.len()).sum();
+    print!("\n{}", report(&suites));
+    let failures: usize = suites.iter().map(|(_, tally)| tally.replays.len()).sum();
     ensure!(failures == 0, "failures: {failures}");
     Ok(())
 }
 
 fn parse_options(args: &[String]) -> anyhow::Result<ProveOptions> {
-    let mut minutes = None;
-    let mut seed = None;
+    let (mut minutes, mut seed, mut only) = (None, None, None);
     let mut words = args.iter().flat_map(|arg| arg.splitn(2, '='));
     while let Some(flag) = words.next() {
+        let text = words.next().unwrap_or_default();
         let (into, range) = match flag {
             "--minutes" => (&mut minutes, 1..=MINUTES_MAX),
             "--seed" => (&mut seed, 0..=SEED_MAX),
-            _ => bail!("unknown argument {flag:?}: use --minutes N, and optionally --seed N"),
+            "--only" => {
+                ensure!(only.replace(text.to_owned()).is_none(), "{flag} is given twice");
+                continue;
+            }
+            _ => bail!("unknown argument {flag:?}: use --minutes N, --seed N or --only TITLE"),
         };
-        let text = words.next().unwrap_or_default();
         let Some(number) = text.parse().ok().filter(|number| range.contains(number)) else {
             bail!("{flag} takes a number from {} to {}, not {text:?}", range.start(), range.end());
         };
         ensure!(into.replace(number).is_none(), "{flag} is given twice");
     }
-    Ok(ProveOptions { minutes: minutes.context("say for how long, as in --minutes 10")?, seed })
+    let minutes = minutes.context("say for how long, as in --minutes 10")?;
+    Ok(ProveOptions { minutes, seed, only: only.unwrap_or_default() })
 }
 
 fn run_batch(suite: &SeededSuite, first: u64, tally: &mut SuiteTally) -> anyhow::Result<()> {
     let mut command = cargo(&suite.cargo_args());
-    // These would replace the batch with one seed, or change its seeds.
-    command.env_remove("RINGMQ_SIM_SEED").env_remove("RINGMQ_SIM_STEP");
-    command.env_remove("RINGMQ_APP_SEED").env_remove("RINGMQ_APP_PLAN");
-    command.env_remove("RINGMQ_OPS_SEED").env_remove("RINGMQ_OPS_STEPS");
-    let started = Instant::now();
-    let output = command.envs(suite.seed_env_vars(first)).output().context("starting cargo")?;
-    tally.spent += started.elapsed();
-    let text = [&output.stdout, &output.stderr].map(|it| String::from_utf8_lossy(it)).join("\n");
-    let before = tally.failures.len();
-    tally.add_batch(suite, first, output.status.success(), &text);
-    if tally.failures.len() == before {
-        println!("{}: {} seeds", suite.title, tally.seeds);
-        return Ok(());
+    // These would replace what the seeds generate.
+    for name in ["TEST_SEEDS", "RINGMQ_APP_PLAN", "RINGMQ_OPS_STEPS"] {
+        command.env_remove(name);
     }
-    // Real processes may behave differently in a replay, so their logs are kept.
+    let started = Instant::now();
+    let output = command.envs(suite.variables(first)).output().context("starting cargo")?;
+    tally.spent += started.elapsed();
+    tally.batches += 1;
+    let text = [&output.stdout, &output.stderr].map(|it| String::from_utf8_lossy(it)).join("\n");
+    // It has the counts of what was checked, and real processes may behave differently in a replay.
     let folder = crate::target_dir().join("prove");
-    let path = folder.join(format!("{}-{first}.log", suite.test));
-    let written = std::fs::create_dir_all(&folder).and_then(|()| std::fs::write(&path, text));
+    let path =
+        folder.join(format!("{}-{first}-{}.log", suite.title.replace(' ', "-"), tally.batches));
+    let written = std::fs::create_dir_all(&folder).and_then(|()| std::fs::write(&path, &text));
     written.with_context(|| format!("writing {}", path.display()))?;
-    println!("{}: FAILED, with the output in {}", suite.title, path.display());
-    tally.failures[before..].iter().for_each(|it| println!("  replay: {}", it.replay_command));
+    let replays = suite.replays(first, output.status.success(), &text);
+    let result = if replays.is_empty() { "clean" } else { "FAILED" };
+    println!("{}: {result}, with the output in {}", suite.title, path.display());
+    tally.replays.extend(replays);
     Ok(())
 }
 
 impl SeededSuite {
-    fn cargo_args(&self) -> [&'static str; 7] {
-        ["test", "--workspace", "--test", self.program, self.test, "--", "--nocapture"]
+    fn is_task(&self) -> bool {
+        matches!(self.program, INTEROP | FAULTS)
+    }
+
+    fn check_tools(&self) -> anyhow::Result<()> {
+        if self.program == INTEROP {
+            ensure!(["mvn", "go"].into_iter().all(faults::is_installed), "it needs Maven and Go");
+        }
+        if self.program == FAULTS { faults::check_machine() } else { Ok(()) }
+    }
+
+    fn cargo_args(&self) -> Vec<&'static str> {
+        if self.is_task() {
+            return vec!["xtask", self.program, self.filter];
+        }
+        vec!["test", "--workspace", "--test", self.program, self.filter, "--", "--nocapture"]
     }
 
     /// The environment of the batch that begins with the seed `first`.
-    fn seed_env_vars(&self, first: u64) -> [(&'static str, String); 2] {
-        let variables = match self.kind {
-            SuiteKind::Simulation => {
-                [("RINGMQ_SIM_FIRST", first), ("RINGMQ_SIM_SEEDS", self.seeds_per_batch)]
-            }
-            SuiteKind::Chaos => {
-                [("RINGMQ_CHAOS_SEED", first), ("RINGMQ_CHAOS_ROUNDS", 3 * self.seeds_per_batch)]
-            }
-            SuiteKind::Applications => {
-                [("RINGMQ_APP_FIRST", first), ("RINGMQ_APP_SEEDS", self.seeds_per_batch)]
-            }
-            SuiteKind::OperatorHistories => {
-                [("RINGMQ_OPS_FIRST", first), ("RINGMQ_OPS_SEEDS", self.seeds_per_batch)]
-            }
-        };
-        variables.map(|(name, number)| (name, number.to_string()))
+    fn variables(&self, first: u64) -> Vec<(&'static str, String)> {
+        let seeds =
+            (self.seeds > 0).then(|| ("TEST_SEEDS", format!("{first}..{}", first + self.seeds)));
+        seeds.into_iter().chain([("TEST_SCALE", self.scale.to_string())]).collect()
     }
 
-    fn batch_replay_command(&self, first: u64) -> String {
-        let variables = self.seed_env_vars(first).map(|(name, value)| format!("{name}={value}"));
-        format!("{} cargo {}", variables.join(" "), self.cargo_args().join(" "))
-    }
-
-    fn seed_replay_command(&self, seed: u64) -> String {
-        match self.kind {
-            SuiteKind::Simulation => {
-                format!("RINGMQ_SIM_SEED={seed} cargo {}", self.cargo_args().join(" "))
-            }
-            SuiteKind::Chaos => self.batch_replay_command(seed),
-            SuiteKind::OperatorHistories => {
-                format!("RINGMQ_OPS_SEED={seed} cargo {}", self.cargo_args().join(" "))
-            }
-            SuiteKind::Applications => {
-                format!("RINGMQ_APP_SEED={seed} cargo {}", self.cargo_args().join(" "))
-            }
+    /// The commands that replay the failures of a batch: those that it has printed, or else its own.
+    fn replays(&self, first: u64, has_passed: bool, output: &str) -> Vec<String> {
+        if has_passed && output.contains("test result: ok.") && !output.contains("ok. 0 passed") {
+            return Vec::new();
         }
+        let printed = output.lines().filter_map(|line| line.split_once("  replay: "));
+        let mut replays: Vec<String> = printed.map(|(_, command)| command.to_owned()).collect();
+        if replays.is_empty() {
+            let assign = |(name, value): (&str, String)| format!("{name}={value} ");
+            let variables: String = self.variables(first).into_iter().map(assign).collect();
+            replays.push(format!("{variables}cargo {}", self.cargo_args().join(" ")));
+        }
+        replays
     }
 }
 
-impl SuiteTally {
-    /// Parses the output of a batch, and adds its counts and failures.
-    fn add_batch(&mut self, suite: &SeededSuite, first: u64, has_passed: bool, output: &str) {
-        let before = self.failures.len();
-        let mut has_counts = false;
-        self.seeds += suite.seeds_per_batch;
-        // With one thread, the test harness leaves the name of the test at the beginning of a line.
-        for (_, line) in output.lines().filter_map(|line| line.split_once(suite.output_prefix)) {
-            let seed = line.strip_prefix("seed ").and_then(|rest| rest.split([' ', ':']).next());
-            if let Some(seed) = seed.and_then(|seed| seed.parse().ok()) {
-                let what = line.to_owned();
-                let replay = suite.seed_replay_command(seed);
-                self.failures.push(SeedFailure { description: what, replay_command: replay });
-            } else if line.starts_with(|first: char| first.is_ascii_digit()) {
-                has_counts = true;
-                if suite.kind != SuiteKind::Simulation {
-                    self.add_counts(line.split(';').next().unwrap_or(line));
-                }
-            }
-        }
-        if self.failures.len() == before && !(has_passed && has_counts) {
-            let what = format!("the batch from seed {first} on ended without a result");
-            self.failures.push(SeedFailure {
-                description: what,
-                replay_command: suite.batch_replay_command(first),
-            });
-        }
-    }
-
-    /// Adds a list such as `3 rounds, 0 lost`.
-    fn add_counts(&mut self, list: &str) {
-        for (number, name) in list.split(", ").filter_map(|item| item.split_once(' ')) {
-            let Ok(number) = number.parse::<u64>() else { continue };
-            match self.counts.iter_mut().find(|(known, _)| known == name) {
-                Some((_, sum)) => *sum += number,
-                None => self.counts.push((name.to_owned(), number)),
-            }
-        }
-    }
-}
-
-fn report(tallies: &[SuiteTally; SUITES.len()]) -> String {
+fn report(suites: &[(&SeededSuite, SuiteTally)]) -> String {
     let mut text = String::new();
-    for (suite, tally) in SUITES.iter().zip(tallies) {
-        let counts: String = tally.counts.iter().map(|(name, n)| format!(", {n} {name}")).collect();
-        let seeds = tally.seeds;
-        let failures = tally.failures.len();
-        let _ = writeln!(text, "{}: {seeds} seeds{counts}; failures: {failures}", suite.title);
-        for SeedFailure { description: what, replay_command: replay } in &tally.failures {
-            let _ = writeln!(text, "  {what}\n    replay: {replay}");
+    for (SeededSuite { title, seeds, scale, .. }, SuiteTally { batches, replays, .. }) in suites {
+        let done = match (*batches, *seeds) {
+            (0, _) => "not run, for lack of time".to_owned(),
+            (_, 0) => format!("{} times its default rounds", batches * scale),
+            _ => format!("{} seeds", batches * seeds),
+        };
+        let _ = writeln!(text, "{title}: {done}; failures: {}", replays.len());
+        for command in replays {
+            let _ = writeln!(text, "  replay: {command}");
         }
     }
     text
@@ -314,18 +235,19 @@ fn report(tallies: &[SuiteTally; SUITES.len()]) -> String {
 mod tests {
     use super::*;
 
+    const SEEDED: SeededSuite = suite("seeded", "sim", "lose_nothing", 100, 1);
+    const REPEATED: SeededSuite = suite("repeated", FAULTS, "power_loss", 0, 3);
+
     fn parsed(line: &str) -> Result<ProveOptions, String> {
         let args: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
         parse_options(&args).map_err(|error| error.to_string())
     }
 
     #[test]
-    fn prove_takes_minutes_and_a_seed_and_rejects_all_else() {
-        assert_eq!(parsed("--minutes 10"), Ok(ProveOptions { minutes: 10, seed: None }));
-        assert_eq!(
-            parsed("--seed 0 --minutes=10080"),
-            Ok(ProveOptions { minutes: 10080, seed: Some(0) })
-        );
+    fn prove_takes_minutes_a_seed_and_a_title_and_rejects_all_else() {
+        let options = |minutes, seed, only: &str| ProveOptions { minutes, seed, only: only.into() };
+        assert_eq!(parsed("--minutes 10"), Ok(options(10, None, "")));
+        assert_eq!(parsed("--seed 0 --minutes=10080 --only a"), Ok(options(10080, Some(0), "a")));
         for (line, error) in [
             ("", "say for how long"),
             ("--seed 1", "say for how long"),
@@ -343,51 +265,32 @@ mod tests {
     }
 
     #[test]
-    fn prove_reports_counts_and_a_replay_for_each_failure() {
-        let mut tallies = <[SuiteTally; SUITES.len()]>::default();
-        let mut add = |at: usize, first, has_passed, output| {
-            tallies[at].add_batch(&SUITES[at], first, has_passed, output);
-        };
-        add(0, 1, true, "test a ... simulation: 200 seeds clean, 9 crashes (1 power losses)");
-        add(0, 201, false, "simulation: seed 207 and 2 like it: lost\nsimulation: 197 seeds clean");
-        add(1, 1, false, "replicas: seed 5: a gap\nreplicas: 100 seeds, 1 failed, Summary");
-        add(2, 1, true, "[names-1] WARN\nchaos: 3 rounds, 500 acknowledged, 0 lost; Pairs");
-        add(2, 2, false, "chaos: seed 2: round 1\nchaos: 1 rounds, 90 acknowledged, 4 lost; Pairs");
-        add(6, 1, false, "applications: seed 9: Lost\napplications: 199 clean, 1 failed");
-        add(7, 1, false, "histories: seed 3: Lost\nhistories: 39 clean, 1 failed, 4 mixed");
+    fn prove_reports_what_has_run_and_a_replay_for_each_failure() {
+        assert!(SEEDED.replays(1, true, "test result: ok. 1 passed; 0 failed").is_empty());
+        let replays = SEEDED.replays(1, false, "test a ...   replay: one\nlost\n  replay: two");
+        let tally = |batches, replays| SuiteTally { batches, replays, spent: Duration::ZERO };
+        let suites = [
+            (&SEEDED, tally(2, replays)),
+            (&REPEATED, tally(2, Vec::new())),
+            (&REPEATED, tally(0, Vec::new())),
+        ];
         let expected = "\
-simulated brokers: 400 seeds; failures: 1
-  seed 207 and 2 like it: lost
-    replay: RINGMQ_SIM_SEED=207 cargo test --workspace --test sim simulation_seeds_are_clean -- --nocapture
-simulated replica sets: 100 seeds; failures: 1
-  seed 5: a gap
-    replay: RINGMQ_SIM_SEED=5 cargo test --workspace --test sim sets_of_replicas_lose_nothing -- --nocapture
-real processes: 2 seeds, 4 rounds, 590 acknowledged, 4 lost; failures: 1
-  seed 2: round 1
-    replay: RINGMQ_CHAOS_SEED=2 RINGMQ_CHAOS_ROUNDS=3 cargo test --workspace --test live pairs_of_faults_lose_nothing -- --nocapture
-simulated clusters: 0 seeds; failures: 0
-simulated functions: 0 seeds; failures: 0
-simulated moves: 0 seeds; failures: 0
-generated applications: 200 seeds, 199 clean, 1 failed; failures: 1
-  seed 9: Lost
-    replay: RINGMQ_APP_SEED=9 cargo test --workspace --test applications generated_applications_are_clean -- --nocapture
-generated histories: 40 seeds, 39 clean, 1 failed, 4 mixed; failures: 1
-  seed 3: Lost
-    replay: RINGMQ_OPS_SEED=3 cargo test --workspace --test operators generated_histories_are_clean -- --nocapture
-simulated histories: 0 seeds; failures: 0
+seeded: 200 seeds; failures: 2
+  replay: one
+  replay: two
+repeated: 6 times its default rounds; failures: 0
+repeated: not run, for lack of time; failures: 0
 ";
-        assert_eq!(report(&tallies), expected);
+        assert_eq!(report(&suites), expected);
     }
 
     #[test]
     fn prove_fails_a_batch_that_panics_or_runs_no_test() {
-        for (has_passed, output) in [(false, "thread panicked"), (true, "running 0 tests")] {
-            let mut tally = SuiteTally::default();
-            tally.add_batch(&SUITES[1], 7, has_passed, output);
-            let [SeedFailure { replay_command: replay, .. }] = &tally.failures[..] else {
-                panic!("{tally:?}")
-            };
-            assert!(replay.starts_with("RINGMQ_SIM_FIRST=7 RINGMQ_SIM_SEEDS=100 cargo test"));
+        for (has_passed, output) in [(false, "panicked"), (true, "test result: ok. 0 passed")] {
+            let replays = SEEDED.replays(7, has_passed, output);
+            assert!(replays[0].starts_with("TEST_SEEDS=7..107 TEST_SCALE=1 cargo test"));
+            let replays = REPEATED.replays(7, has_passed, output);
+            assert_eq!(replays, ["TEST_SCALE=3 cargo xtask faults power_loss"]);
         }
     }
 }
