@@ -8,29 +8,29 @@ use std::process::Command;
 
 /// Steps that read every file of the repository.
 const ALWAYS_STEPS: &str = "lint test:project";
-const ALL_STEPS: &str = "clippy tests portable faults interop compare vm";
+const ALL_STEPS: &str = "clippy tests scenarios portable faults interop compare vm";
 /// Steps that link the client, or run the program `ringmq`. That leaves out the simulations, and
 /// the tests of the core and of single servers.
 const CLIENT_STEPS: &str = "clippy unit test:client test:memory test:bench test:cli test:live \
-                      test:elections test:applications test:operators faults interop compare";
+                      test:smoke test:elections test:applications test:operators faults interop compare";
 const GATEWAY_STEPS: &str =
-    "clippy unit test:cli test:live test:applications faults interop compare";
+    "clippy unit test:cli test:live test:smoke test:applications faults interop compare";
 const TOOL_STEPS: &str = "clippy unit test:cli test:live test:elections test:applications:manual:: \
-                     test:operators faults interop";
+                     test:smoke test:operators faults interop";
 
 /// Path prefixes and the steps that they affect; the first match wins. Tests run the commands of
 /// some pages of the manual.
 const STEPS_BY_PATH_PREFIX: &[(&str, &str)] = &[
     ("ARCHITECTURE.md", ""),
-    ("CONTRIBUTING.md", "test:live:examples::"),
-    ("README.md", "test:live:examples::"),
+    ("CONTRIBUTING.md", "test:smoke:examples::"),
+    ("README.md", "test:smoke:examples::"),
     ("SECURITY.md", ""),
     ("CHANGELOG.md", ""),
     ("docs/clients/go.md", "interop"),
     ("docs/clients/http.md", "test:cli:manual::"),
     ("docs/clients/python.md", "interop"),
     ("docs/clients/testcontainers.md", "interop"),
-    ("docs/clients/", "test:live:examples:: test:applications:manual:: faults compare"),
+    ("docs/clients/", "test:smoke:examples:: test:applications:manual:: faults compare"),
     ("docs/operating/apply.md", "test:cli:manual::"),
     ("docs/operating/", "faults"),
     ("docs/runbook.md", "unit test:cli:alerts::"),
@@ -59,6 +59,8 @@ const STEPS_BY_PATH_PREFIX: &[(&str, &str)] = &[
     ("tests/tests/elections.rs", "clippy test:elections"),
     ("tests/tests/faults/", "clippy faults"),
     ("tests/tests/interop/", "clippy interop compare"),
+    ("tests/tests/smoke/", "clippy test:smoke portable"),
+    ("tests/tests/storage/support.rs", "clippy test:live test:smoke portable"),
     ("tests/tests/", "clippy test:live portable"),
     ("tools/tests/", "clippy test:cli"),
     ("tools/", TOOL_STEPS),
@@ -98,6 +100,7 @@ fn ci_steps_for_path(path: &str) -> &'static str {
 
 fn step_includes(whole: &str, part: &str) -> bool {
     match whole {
+        // `scenarios` is never affected without it.
         "tests" => part == "unit" || part.starts_with("test:"),
         _ => part.strip_prefix(whole).is_some_and(|filter| filter.starts_with(':')),
     }
@@ -109,7 +112,17 @@ mod tests {
 
     #[test]
     fn an_unknown_path_or_a_manifest_affects_every_step() {
-        let all = ["clippy", "compare", "faults", "interop", "lint", "portable", "tests", "vm"];
+        let all = [
+            "clippy",
+            "compare",
+            "faults",
+            "interop",
+            "lint",
+            "portable",
+            "scenarios",
+            "tests",
+            "vm",
+        ];
         for path in ["new/file", ".ci/run", "broker/core/src/lib.rs", "gateway/mqtt/Cargo.toml"] {
             assert_eq!(affected_ci_steps([path, "README.md", "gateway/src/lib.rs"]), all, "{path}");
         }
@@ -120,8 +133,8 @@ mod tests {
         assert_eq!(affected_ci_steps([]), [""; 0]);
         assert_eq!(affected_ci_steps(["docs/concepts/topics.md"]), ["lint", "test:project"]);
         assert_eq!(
-            affected_ci_steps(["README.md", "tests/tests/consume/pop.rs"]),
-            ["clippy", "lint", "portable", "test:live", "test:project"]
+            affected_ci_steps(["docs/clients/http.md", "tools/tests/log.rs"]),
+            ["clippy", "lint", "test:cli", "test:project"]
         );
     }
 

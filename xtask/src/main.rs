@@ -20,9 +20,9 @@ Usage: cargo xtask <task>
   check            formatting, clippy, documentation and tests
   affected REV     the steps of .ci/run that the changes since a commit can affect
   sim [SEED...]    the simulated world; with seeds, each is replayed with its trace
-  prove --minutes N [--seed FIRST]
-                   fresh seeds of both simulations, and of real processes under pairs of
-                   faults; prints a command that replays each failure
+  prove --minutes N [--seed FIRST] [--only TITLE]
+                   every seeded or repeated suite, with fresh seeds; prints a command that
+                   replays each failure
   codegen          makes the committed code from schema/fbs and gateway/rocketmq/proto again
                    (needs flatc 25.x)
   dev [ARG...]     name server and broker that stay up, data in ./ringmq-data
@@ -80,6 +80,11 @@ fn expect_no_args(args: &[String]) -> anyhow::Result<()> {
 fn check() -> anyhow::Result<()> {
     run(cargo(&["fmt", "--all", "--", "--check"]))?;
     run(cargo(&["clippy", "--workspace", "--all-targets", "--", "-D", "warnings"]))?;
+    // `--all-targets` leaves out the test programs that `cargo test` does not run.
+    let mut scenarios = cargo(&["clippy", "--workspace", "--test", "*", "--features"]);
+    scenarios.arg("ringmq-tests/faults,ringmq-tests/interop,ringmq/opentelemetry");
+    scenarios.args(["--", "-D", "warnings"]);
+    run(scenarios)?;
     let mut doc = cargo(&["doc", "--workspace", "--no-deps"]);
     doc.env("RUSTDOCFLAGS", "-D warnings");
     run(doc)?;

@@ -7,4 +7,5 @@ mod imports;
 mod links;
 mod markdown;
 mod safety;
+mod steps;
 mod translations;
