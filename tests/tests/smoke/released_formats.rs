@@ -1,4 +1,4 @@
-//! promise: ack-is-durable. Data directories written by released brokers open intact.
+//! promise: ack-is-durable. Data directories written by released brokers open intact, and so do their backups.
 //!
 //! `tests/samples` has data directories of brokers that were killed: `log-format-1` from the first
 //! release, and `log-format-1-short-segments` from the first that had short segments, and recorded
@@ -82,12 +82,20 @@ use ringmq::access::{Action, Rule};
 use ringmq::{
     Client, ConsumeFrom, ErrorKind, Filter, Message, MessageType, MoveStage, Queue, TopicSpec,
 };
+use ringmq_schema::admin::{Definitions, QueryDefinitions, QueryDefinitionsArgs};
+use ringmq_schema::error::Status;
+use ringmq_schema::frame::read_table;
+use ringmq_schema::opcode::Opcode;
 use ringmq_test_kit::messages::{
     body_text, read_topic, send_bodies, stored_bodies, wait_for_topic,
 };
-use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, until, until_ok};
+use ringmq_test_kit::{
+    Cluster, ClusterBuilder, TestServer, WAIT_TIMEOUT, eventually, until, until_ok,
+};
 use ringmq_tests::mqtt::{MqttTestClient, Version};
+use ringmq_tests::wire::WireClient;
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::time::Duration;
 
 async fn sorted_orders(client: &Client) -> Vec<String> {
@@ -468,7 +476,8 @@ fn a_directory_with_canaries_opens_intact() {
 
 #[test]
 fn a_directory_with_jumps_and_an_ordering_layout_opens_intact() {
-    assert_sample_opens("log-format-11-jumps", async |client| {
+    let dir = unpack_sample("log-format-11-jumps");
+    assert_directory_opens(&dir.path().join("data"), &async |client: &Client| {
         assert_eq!(stored_bodies(client, "orders").await, ["0", "1", "2", "3", "4", "5"]);
         let stats = client.admin().topic_stats("orders").await.unwrap().remove(0);
         assert_eq!((stats.messages(), stats.jumps.iter().count()), (6, 2));
@@ -485,11 +494,72 @@ fn a_directory_with_jumps_and_an_ordering_layout_opens_intact() {
     });
 }
 
-/// Starts a broker on a sample, and calls `check` when the topic `orders` is known.
+#[test]
+fn an_older_directory_gets_all_of_format_10_when_it_is_first_opened() {
+    // Only in the first has `billing` consumed, and its format has no starts of groups.
+    for (sample, starts) in
+        [("log-format-7-moves", &["billing"][..]), ("log-format-9-staging", &[])]
+    {
+        let dir = unpack_sample(sample);
+        let data = dir.path().join("data");
+        let cluster = start_on(sample_broker(), &data);
+        assert!(read_identity(&data).starts_with("format = 10\noldest_release = \"0.5.0\""));
+        let broker = cluster.first_broker();
+        eventually("its groups have starts", || {
+            groups_with_starts(broker).is_some_and(|it| it == starts)
+        });
+        cluster.cli("config set --cluster retention=36500d --yes").eventually_succeeds();
+        broker.kill_and_restart();
+        cluster.cli("config show sample retention").eventually_prints("36500d");
+        assert!(read_identity(&data).starts_with("format = 10"), "it can be rolled back");
+        cluster.cli("cluster finalize --yes").eventually_succeeds();
+        assert!(read_identity(&data).starts_with("format = 11"));
+    }
+}
+
+/// The groups whose start in `orders` a broker offers to the others, once it responds.
+fn groups_with_starts(broker: &TestServer) -> Option<Vec<String>> {
+    let mut wire = WireClient::connect(broker.address(), 0).ok()?;
+    let response = wire.call(Opcode::QueryDefinitions, 0, &[], |fbb| {
+        QueryDefinitions::create(fbb, &QueryDefinitionsArgs::default())
+    });
+    let response = response.ok().filter(|it| it.status == Status::Ok)?;
+    let all = read_table::<Definitions<'_>>(&response.table).unwrap().definitions()?;
+    let starts = all
+        .iter()
+        .filter_map(|it| it.group_start())
+        .filter(|it| it.topic() == "orders" && it.at_ms().is_some());
+    Some(starts.map(|it| it.group().to_owned()).collect())
+}
+
+fn sample_broker() -> ClusterBuilder {
+    Cluster::builder().broker("sample").broker_flags(&["--shards=1"])
+}
+
+fn read_identity(data: &Path) -> String {
+    std::fs::read_to_string(data.join("ringmq.toml")).unwrap()
+}
+
+/// Checks a sample of a released format, and what a backup of it restores.
 fn assert_sample_opens(sample: &str, check: impl AsyncFn(&Client)) {
     let dir = unpack_sample(sample);
-    let builder = Cluster::builder().broker("sample").broker_flags(&["--shards=1"]);
-    let cluster = start_on(builder, &dir.path().join("data"));
+    let [data, store, restored] = ["data", "store", "restored"].map(|name| dir.path().join(name));
+    let identity = read_identity(&data);
+    std::fs::create_dir(&store).unwrap();
+    let url = format!("file://{}", store.display());
+    log_command("verify", &[&data]).succeeds();
+    log_command("copy", &[&data]).arg(&url).succeeds();
+    log_command("copy", &[]).arg(&url).arg(&restored).succeeds();
+    for data in [data, restored] {
+        assert_eq!(read_identity(&data), identity, "only a broker raises the format");
+        assert_directory_opens(&data, &check);
+        assert!(read_identity(&data).starts_with("format = 10"));
+    }
+}
+
+/// Starts a broker on a directory, and calls `check` when the topic `orders` is known.
+fn assert_directory_opens(data: &Path, check: &impl AsyncFn(&Client)) {
+    let cluster = start_on(sample_broker(), data);
     cluster.run(async |client| {
         wait_for_topic(&client, "orders").await;
         check(&client).await;
