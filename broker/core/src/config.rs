@@ -546,6 +546,8 @@ pub struct ShardMetrics {
     /// Queues in which a consumer or a group was ahead of the log when it was opened: the log is an
     /// older copy, or offsets of another broker were committed here. Each queue counts once.
     pub queues_rewound: u64,
+    /// How long the shard had been open when it found the last of them, ms.
+    pub last_rewound_uptime_ms: u64,
     /// Fetches from an offset that does not exist, or no longer.
     pub out_of_range: u64,
     /// Records that did not match an SQL filter.

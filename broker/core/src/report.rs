@@ -8,6 +8,9 @@ use ringmq_schema::admin::{
 };
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
 
+/// How long queues that have lost their newest messages are reported.
+const REWOUND_REPORTED_MS: u64 = 24 * 3600 * 1000;
+
 /// The metrics and health of one shard.
 #[derive(Debug, Default)]
 pub(crate) struct ShardStatusReport {
@@ -44,6 +47,7 @@ impl ShardStatusReport {
         let learners = (!learners.is_empty()).then(|| fbb.create_vector(&learners));
         // After a complete repair, the messages that consumers could not read are back.
         let is_repaired = metrics.repaired_bytes > 0 && metrics.unrepaired_bytes == 0;
+        let is_recent = self.uptime_ms < metrics.last_rewound_uptime_ms + REWOUND_REPORTED_MS;
         let args = QueryShardAnswerArgs {
             shard: self.shard,
             epoch: metrics.epoch,
@@ -64,7 +68,7 @@ impl ShardStatusReport {
             behind: metrics.backlog,
             refuses,
             log_bytes: metrics.log_bytes,
-            queues_set_back: metrics.queues_rewound,
+            queues_set_back: if is_recent { metrics.queues_rewound } else { 0 },
             follows: metrics.is_slave,
             watermark: metrics.watermark,
             slaves,

@@ -4,8 +4,11 @@ use crate::harness::{TestShard, build_batch, config};
 use ringmq_core::config::{ElectedEpoch, InSyncSet};
 use ringmq_core::interface::MetadataSyncStatus;
 use ringmq_core::{Input, ShardConfig};
+use ringmq_schema::admin::{QueryShard, QueryShardAnswer, QueryShardArgs};
+use ringmq_schema::consume::{QueryOffsets, QueryOffsetsArgs, QueueRef};
 use ringmq_schema::error::Status;
 use ringmq_schema::jumps::unused_offset_at;
+use ringmq_schema::opcode::Opcode;
 
 /// Opens the shard again, a second later.
 fn restart(mut shard: TestShard, config: ShardConfig) -> TestShard {
@@ -84,4 +87,22 @@ fn a_log_that_replaces_a_lost_one_jumps_once() {
         shard = restart(shard, config());
     }
     assert_eq!(end_offset(&mut shard, topic), first + 2);
+}
+
+#[test]
+fn a_loss_that_a_consumer_reveals_is_reported_for_a_day() {
+    const HOUR_MS: u64 = 3_600_000;
+    let (mut shard, topic, group) = TestShard::with_topic_and_group(config());
+    shard.advance(30 * HOUR_MS);
+    shard.call(Opcode::QueryOffsets, &[], |fbb| {
+        let queues = Some(fbb.create_vector(&[QueueRef::new(topic, 0)]));
+        let read_to = Some(fbb.create_vector(&[100_u64]));
+        QueryOffsets::create(fbb, &QueryOffsetsArgs { group, queues, read_to })
+    });
+    for (hours, expected) in [(23, 1), (1, 0)] {
+        shard.advance(hours * HOUR_MS);
+        let response =
+            shard.call(Opcode::QueryShard, &[], |fbb| QueryShard::create(fbb, &QueryShardArgs {}));
+        assert_eq!(response.read::<QueryShardAnswer>().queues_set_back(), expected);
+    }
 }

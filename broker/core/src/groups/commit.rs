@@ -331,6 +331,7 @@ pub(crate) fn query_offsets(
         let id = QueueId { topic: queue.topic(), queue: queue.queue() };
         if queue.status() == 0 && to > *opened && cx.state.queues.mark_truncated(id) {
             cx.metrics.queues_rewound += 1;
+            cx.metrics.last_rewound_uptime_ms = (cx.now.mono_us - cx.opened_at.mono_us) / 1000;
         }
     }
     let takeover = match found[..] {

@@ -158,10 +158,12 @@ impl BrokerChecker<'_> {
             let advice = "`ringmq log verify DIR` on its host names the messages";
             self.add_finding(FindingKind::Corruption, Critical, &text, advice);
         }
-        let advice = "start it with the right data directory, if that exists; otherwise a restart \
-                      ends this report";
-        let set_back: u64 = shards.iter().map(|shard| shard.queues_set_back).sum();
-        let set_back = set_back.max(report.map_or(0, |report| report.queues_set_back));
+        let advice = "start it with the right data directory, if that exists; otherwise this report \
+                      ends after a day";
+        let set_back: u64 = match shards {
+            [] => report.map_or(0, |report| report.queues_set_back),
+            _ => shards.iter().map(|shard| shard.queues_set_back).sum(),
+        };
         // Consumers have read from the other directory, and this one is the right one.
         if set_back > 0 && !probe.status.had_other_directory {
             let queues = pluralize(set_back, "queue");
