@@ -31,6 +31,7 @@ mod min_in_sync;
 mod offline;
 mod offline_peers;
 mod offset_jumps;
+mod ordering_layouts;
 mod pop;
 mod read_ahead;
 mod repairs;

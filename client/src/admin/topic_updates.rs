@@ -5,6 +5,7 @@
 
 use super::Admin;
 use super::fan_out::{FanOutRequest, new_change_id};
+use super::fixed::current_layout;
 use super::topics::{check_queue_counts, encode_topic};
 use super::types::TopicDescription;
 use crate::boxed::BoxFuture;
@@ -121,8 +122,13 @@ impl Admin {
                 spreads_between_brokers: propagates,
             };
             let stamp = new_change_id();
+            // An older client has created the topic, or it has survived a deletion.
+            let lacks_layout = route.layout.is_none()
+                && route.ordering_layout.is_none()
+                && !names::is_reserved(name);
+            let layout = lacks_layout.then(|| current_layout(route, true).ok()).flatten();
             self.fan_out(change, &brokers, |fbb| {
-                let topic = Some(encode_topic(fbb, &spec, stamp, false, None));
+                let topic = Some(encode_topic(fbb, &spec, stamp, false, layout.as_ref()));
                 wire::AlterTopic::create(fbb, &wire::AlterTopicArgs { topic })
             })
             .await?;

@@ -6,6 +6,7 @@ use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt as _};
 use ringmq::{Admin, MessageType, TopicDescription, TopicRoute};
 use ringmq_inspect::risks::missing_brokers;
+use ringmq_schema::names::is_reserved;
 
 /// Number of routes that are queried at a time.
 const CONCURRENT_QUERIES: usize = 16;
@@ -25,6 +26,8 @@ pub(crate) struct OrderedTopicSurvey {
     pub(crate) hashed_topics_by_broker: BTreeMap<String, Vec<String>>,
     /// Topics whose queue count was lowered, each with the count that its message groups need.
     pub(crate) needed_queues_by_topic: BTreeMap<String, u32>,
+    /// Other topics of applications whose message groups follow the queues that accept messages.
+    pub(crate) topics_without_layout: BTreeSet<String>,
     /// The routes of all fixed topics.
     fixed_topic_routes: Vec<TopicRoute>,
 }
@@ -49,8 +52,11 @@ impl OrderedTopicSurvey {
                 fixed.insert(topic.name);
             } else if is_fifo_or_compacted(&topic) {
                 *survey.unfixed_topic_broker_counts.entry(topic.name).or_default() += 1;
+            } else if topic.message_group_queues.is_none() && !is_reserved(&topic.name) {
+                survey.topics_without_layout.insert(topic.name);
             }
         }
+        survey.topics_without_layout.retain(|name| !fixed.contains(name));
         survey.unfixed_topic_broker_counts.retain(|name, _| !fixed.contains(name));
         let queries = fixed.iter().map(async |topic| admin.route(topic).await);
         let routes: Vec<_> = stream::iter(queries).buffered(CONCURRENT_QUERIES).collect().await;

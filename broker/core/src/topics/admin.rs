@@ -260,13 +260,18 @@ impl RegistryCoordinator {
         if let Some(layout) = settings.layout {
             return self.set_fixed_layout(cx, reply_to, &settings.name, layout, out);
         }
-        if let Some(layout) = settings.ordering_layout {
+        let mut ordering_layout = settings.ordering_layout;
+        if let Some(layout) = ordering_layout.take_if(|_| request.named() == Some(0)) {
             return self.set_ordering_layout(cx, reply_to, &settings.name, layout, out);
         }
         let topic = find_topic(cx, &settings.name)?;
         let mut settings = topic.settings.with_request(&request, Status::BadRequest)?;
         if request.named().is_none() {
             settings = topic.settings.with_retention_kept(settings, &cx.config);
+        }
+        // Beside settings, a layout has the queues from before their change.
+        if settings.layout.is_none() && settings.ordering_layout.is_none() && cx.is_finalized() {
+            settings.ordering_layout = ordering_layout;
         }
         check_group_topic_change(&topic.settings, &settings)?;
         let is_fifo = |it: &TopicSettings| it.message_type == admin::MessageType::Fifo.0;

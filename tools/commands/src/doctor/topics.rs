@@ -33,6 +33,14 @@ pub(super) fn ordered_topic_findings(
             found.push(Finding::new(FindingKind::TopicOrder, Note, broker, text, advice));
         }
     }
+    if !survey.topics_without_layout.is_empty() && !is_upgrading {
+        let text = format!(
+            "a new broker would move the message groups of these topics: {}",
+            format_names(&Vec::from_iter(survey.topics_without_layout.iter().cloned()))
+        );
+        let advice = "`ringmq cluster finalize` makes them keep their queues";
+        found.push(Finding::new(FindingKind::TopicOrder, Note, "cluster", text, advice));
+    }
     for (broker, topics) in &survey.topics_by_missing_broker {
         let text = format!(
             "no name server knows this broker, and sends to its queues of fixed topics fail: {}",

@@ -1,0 +1,32 @@
+//! The queues over which the message groups of a topic that is not fixed are hashed.
+
+use crate::harness::{TestShard, config};
+use ringmq_schema::admin::{AlterTopic, AlterTopicArgs, Topic, TopicArgs};
+use ringmq_schema::field_ids::topic as field;
+use ringmq_schema::layout::TopicLayout;
+use ringmq_schema::opcode::Opcode;
+
+#[test]
+fn a_topic_without_a_layout_gets_one_with_the_first_change_of_its_queues() {
+    let (mut shard, _) = TestShard::with_topic(config(), "t", 2);
+    let layout = |queues| TopicLayout::new(vec![("a".into(), queues)]).unwrap().to_bytes();
+    for (before, after) in [(2, 4), (4, 8)] {
+        shard.call(Opcode::AlterTopic, &[], |fbb| {
+            let args = TopicArgs {
+                name: Some(fbb.create_string("t")),
+                ordering_layout: Some(fbb.create_vector(&layout(before))),
+                read_queues: after,
+                write_queues: after,
+                permission: 6,
+                named: Some(field::ALL.with(field::RESIZE, false).0),
+                ..TopicArgs::default()
+            };
+            let topic = Some(Topic::create(fbb, &args));
+            AlterTopic::create(fbb, &AlterTopicArgs { topic })
+        });
+        let response = shard.describe_topic("t");
+        let topic = response.topic();
+        let stored = topic.ordering_layout().map(|it| it.bytes().to_vec());
+        assert_eq!((topic.write_queues(), stored), (after, Some(layout(2))));
+    }
+}
