@@ -40,6 +40,8 @@ const PASSWORD_TEAMS: [&str; 2] = ["red", "blue"];
 const WARM_UP_MESSAGES: usize = 15;
 /// The maximum number of servers that are down at once, except in a total outage.
 const MAX_SERVERS_DOWN: usize = 3;
+/// A master that is down for this long is replaced.
+const FAILOVER_DOWNTIME: Duration = Duration::from_secs(5);
 /// How long recovery may take. A queue lock from before a broker's restart may last for a minute.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(240);
 /// This seed has the default settings, and the next one has not.
@@ -47,18 +49,20 @@ const DEFAULT_SEED: u64 = 2;
 /// The most runs at once, on a machine with as many CPUs.
 const MAX_PARALLEL_RUNS: usize = 5;
 
-/// Two replica sets and two gateways, with access control.
-fn cluster_with_gateways(settings: SeedSettings) -> ClusterBuilder {
-    let builder = if settings.is_default() {
-        // The tuned seeds have the failovers.
-        elected_sets(&BROKERS, 1).master_flags(&["--role=auto"])
-    } else {
-        elected_sets(&BROKERS, 3).gateway_flags(&["--lock-time=6s"]).broker_flags(&[
+/// Two replica sets of these sizes and two gateways, with access control.
+fn cluster_with_gateways(settings: SeedSettings, replicas: [usize; 2]) -> ClusterBuilder {
+    let mut builder = elected_sets(&BROKERS[..1], replicas[0]).replica_set(BROKERS[1], replicas[1]);
+    // A `sync_master` without slaves would reject every send.
+    if settings.is_default() || replicas.contains(&1) {
+        builder = builder.master_flags(&["--role=auto"]);
+    }
+    if !settings.is_default() {
+        builder = builder.gateway_flags(&["--lock-time=6s"]).broker_flags(&[
             "--transaction-timeout=1s",
             "--transaction-check-interval=2s",
             "--max-transaction-checks=1000",
-        ])
-    };
+        ]);
+    }
     builder.access_control().gateway().gateway().gateway_flags(&[
         &format!("--http-api-port={}", http::PORT),
         "--anonymous-user=grpc",
@@ -136,18 +140,21 @@ fn stop_or_kill(server: &TestServer, grace: Duration) {
 }
 
 /// Takes servers down and brings them back, for `length`, or up to twice as long while there was too
-/// little traffic. All are down together in the middle, and then every two minutes. Returns the number
-/// of faults.
+/// little traffic. The first fault is a failover. All are down together in the middle, and then every
+/// two minutes. Returns the number of faults.
 fn inject_faults(
     set: &Cluster,
     random: &mut SeededRng,
     context: &FaultRunContext,
     length: Duration,
 ) -> u64 {
+    let master = set.master(BROKERS[0]);
+    eprintln!("[test] the master {} is killed", master.name());
+    master.kill();
     let started = Instant::now();
     let servers = Vec::from_iter(set.servers());
-    let mut faults = 0;
-    let mut down: Vec<(&TestServer, Instant)> = Vec::new();
+    let mut faults = 1;
+    let mut down = vec![(master, started + FAILOVER_DOWNTIME)];
     let mut total_outage_at = (length / 2).min(Duration::from_secs(60));
     let ms = |random: &mut SeededRng, max_ms| Duration::from_millis(random.between(200, max_ms));
     let lacks_traffic = || {
@@ -193,16 +200,6 @@ fn inject_faults(
 
 /// Runs the traffic during `faults`, and then until it has caught up or `recovery_timeout` has
 /// passed. `faults` returns how many messages of each kind the run needs.
-fn run_with_faults(
-    seed: u64,
-    planted: Option<SimulatedGatewayBug>,
-    recovery_timeout: Duration,
-    faults: impl FnOnce(&Cluster, &mut SeededRng, &FaultRunContext) -> usize,
-) -> FaultRunVerdict {
-    let set = start_cluster(cluster_with_gateways(SeedSettings::of(seed)));
-    run_on_cluster(&set, seed, planted, recovery_timeout, faults)
-}
-
 fn run_on_cluster(
     set: &Cluster,
     seed: u64,
@@ -256,9 +253,12 @@ fn no_fault_of_any_server_costs_a_message_or_a_lock() {
     let _serial = serialize_tests();
     let seeds = seeds_or([DEFAULT_SEED, DEFAULT_SEED + 1]);
     let length = Duration::from_secs(scaled(20));
+    // Two runs with six brokers each would starve the controllers on two CPUs.
+    let replicas = if is_long_run() { [3, 3] } else { [3, 1] };
     let is_clean = |seed: u64| {
+        let set = start_cluster(cluster_with_gateways(SeedSettings::of(seed), replicas));
         let mut faults = 0;
-        let verdict = run_with_faults(seed, None, RECOVERY_TIMEOUT, |set, random, context| {
+        let verdict = run_on_cluster(&set, seed, None, RECOVERY_TIMEOUT, |set, random, context| {
             faults = inject_faults(set, random, context, length);
             required_messages(length)
         });
@@ -287,7 +287,10 @@ fn no_fault_of_any_server_costs_a_message_or_a_lock() {
 
 /// Makes the clients simulate a gateway bug, and asserts that the verdict reports it.
 fn assert_bug_detected(planted: SimulatedGatewayBug, is_detected: fn(&FaultRunVerdict) -> bool) {
-    let verdict = run_with_faults(
+    // No server fails, so slaves would only cost CPU.
+    let cluster = start_cluster(cluster_with_gateways(SeedSettings::Tuned, [1, 1]));
+    let verdict = run_on_cluster(
+        &cluster,
         DEFAULT_SEED + 1,
         Some(planted),
         Duration::from_secs(10),

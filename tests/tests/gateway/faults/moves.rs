@@ -225,7 +225,7 @@ impl<'a> QueueMoveFaultDriver<'a> {
 fn a_cluster_grows_and_shrinks_through_faults_and_loses_nothing() {
     let _serial = serialize_tests();
     let [a, b, spare] = REPLICA_SETS;
-    let builder = cluster_with_gateways(SeedSettings::Tuned).proxies();
+    let builder = cluster_with_gateways(SeedSettings::Tuned, [3, 3]).proxies();
     let mut cluster = start_cluster(builder.broker_flags(&["--move-release=1s", "--max-moves=16"]));
     (0..3).for_each(|_| _ = cluster.define_replica(spare, &[]));
     let kinds = [MoveFault::KillSource, MoveFault::Partition, MoveFault::KillTarget];
