@@ -373,11 +373,8 @@ fn check_stuck_message(evidence: &LagEvidence<'_>) -> Option<LagCause> {
 }
 
 fn check_failure_rate(evidence: &LagEvidence<'_>) -> Option<LagCause> {
-    let (failed, finished) = match evidence.group.recent_attempts {
-        // For older brokers: each attempt ends as finished, and a failed one returns through the retry topic.
-        0 => (evidence.group.failure_rate, evidence.group.consume_rate),
-        attempts => (evidence.group.recent_failures as f64, attempts as f64),
-    };
+    let failed = evidence.group.recent_failures as f64;
+    let finished = evidence.group.recent_attempts as f64;
     let share = if finished > 0.0 { (failed / finished).min(1.0) } else { 0.0 };
     if share <= FAILED_SHARE {
         return None;
@@ -596,10 +593,8 @@ async fn fetch_progress(admin: &Admin, group: &str) -> ringmq::Result<Vec<QueueP
             continue;
         }
         match admin.progress(&broker, Some(group)).await {
-            // Brokers of older versions do not report progress, and not every broker has each
-            // group.
-            Err(error) if [ErrorKind::NotFound, ErrorKind::Unsupported].contains(&error.kind()) => {
-            }
+            // Not every broker has each group.
+            Err(error) if error.kind() == ErrorKind::NotFound => {}
             progress => responses.push((broker, progress?)),
         }
     }

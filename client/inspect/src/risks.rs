@@ -179,7 +179,7 @@ async fn broker_retention(admin: &Admin, name: &str) -> Option<BrokerRetention> 
     let time = ringmq_units::parse_duration(&setting.value).ok()?;
     Some(BrokerRetention {
         time: if time.is_zero() { Duration::MAX } else { time },
-        keeps_unread: setting.source == "default" && report.version != "0.5.0",
+        keeps_unread: ringmq::gateway::keeps_unread(admin, name).await.unwrap_or(false),
     })
 }
 

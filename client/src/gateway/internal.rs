@@ -13,6 +13,8 @@ use crate::{
 };
 use futures_util::future::try_join_all;
 use ringmq_schema::connection::{Ping, PingArgs};
+use ringmq_schema::move_terms::BrokerStorageProfile;
+use ringmq_schema::moves::QueryProfileAnswer;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::record::DUE_PROPERTY;
 use std::collections::{BTreeSet, HashMap};
@@ -278,6 +280,17 @@ pub fn commit_all<'a>(admin: &'a Admin, all: &'a [Transaction]) -> BoxFuture<'a,
     };
     let committing = try_join_all(shards.into_values().map(commit));
     Box::pin(async move { committing.await.map(drop) })
+}
+
+/// Whether a master's default retention spares unread messages.
+pub fn keeps_unread<'a>(admin: &'a Admin, broker: &'a str) -> BoxFuture<'a, Result<bool>> {
+    Box::pin(async move {
+        let operation = "query retention";
+        let request = RequestHeader::new(Opcode::QueryProfile, operation);
+        let build = |fbb: &mut TableBuilder| BrokerStorageProfile::build_query(fbb, &[]);
+        let response = admin.rpc().call(&broker.into(), request, build).await?;
+        Ok(response.read::<QueryProfileAnswer<'_>>(operation)?.keeps_unread())
+    })
 }
 
 /// How far the clock of a broker is ahead of this host's, within 250 ms. 0 without a connection.

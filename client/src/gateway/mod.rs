@@ -61,4 +61,4 @@ pub use internal::{
     topic_id, topic_ids, unattended, without_env_user,
 };
 #[doc(hidden)]
-pub use internal::{lag_in_topic, most_shards_on_one_broker, without_group_creation};
+pub use internal::{keeps_unread, lag_in_topic, most_shards_on_one_broker, without_group_creation};

@@ -19,7 +19,7 @@ pub(super) const TEXT_MAX: usize = 60;
 
 #[derive(Serialize)]
 struct ClientRow {
-    /// The client's id; `null` for an older client.
+    /// The client's id; `null` if it has none.
     client: Option<String>,
     name: String,
     language: Option<String>,

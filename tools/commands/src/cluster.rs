@@ -458,7 +458,7 @@ fn offline_row(offline: &OfflineBroker) -> BrokerStatusRow {
     };
     let topics_lost = offline.unconfirmed().map_or(0, |status| status.topics_lost);
     let state = match offline.offline_for {
-        _ if offline.unconfirmed().is_some() => different_directory_state(topics_lost),
+        _ if offline.unconfirmed().is_some() => findings::different_directory_text(topics_lost),
         _ if offline.heartbeats_to_controller => {
             "away: not registered with the name servers".to_owned()
         }
@@ -471,16 +471,6 @@ fn offline_row(offline: &OfflineBroker) -> BrokerStatusRow {
         away_ms: Some(away_ms),
         topics_lost,
         ..BrokerStatusRow::default()
-    }
-}
-
-fn different_directory_state(topics_lost: u32) -> String {
-    match topics_lost {
-        0 => "unconfirmed: it has a different data directory".to_owned(),
-        topics => format!(
-            "came back without the messages of {}: it has a different data directory",
-            output::count(topics.into(), "topic")
-        ),
     }
 }
 
@@ -511,7 +501,7 @@ fn slave_state(slave: &BrokerProbe, replication: ReplicaSyncState) -> String {
         ReplicaSyncState::Unknown(reason) => format!("unknown: {reason}"),
     };
     match (&slave.report, findings::slave_disk_full_reason(slave)) {
-        (Err(failure), _) if !failure.is_denied_or_unsupported() => failure.reason.clone(),
+        (Err(failure), _) if failure.kind != ErrorKind::Denied => failure.reason.clone(),
         (_, Some(full)) => format!("{state}: {full}"),
         (_, None) => state,
     }
@@ -539,7 +529,7 @@ fn status_row(
                     format!("drained, {} left to consume", output::count(left, "message"))
                 }
                 (0, 0) if broker.topics_lost > 0 || broker.is_unconfirmed => {
-                    different_directory_state(broker.topics_lost)
+                    findings::different_directory_text(broker.topics_lost)
                 }
                 (0, 0) if broker.had_other_directory => {
                     "has run with a different data directory meanwhile".to_owned()

@@ -5,7 +5,6 @@ pub(crate) mod cluster;
 use futures_util::future::join_all;
 use ringmq::{Admin, BrokerSetting, BrokerStatus};
 use ringmq_args::GlobalOptions;
-use ringmq_inspect::cluster::release_of;
 use ringmq_inspect::risks::{DEFAULT_RETENTION, held_messages_warning};
 use ringmq_service::settings::BROKER_SYNONYMS;
 use ringmq_terminal::confirm;
@@ -208,10 +207,6 @@ async fn change_settings(
         let advice = format!("`ringmq config show {name} -o wide` lists the settings");
         CommandError { advice, ..CommandError::from(error) }
     };
-    let has_slaves = brokers.len() > 1
-        || admin.brokers_away().await?.iter().any(|offline| offline.broker == name);
-    let is_replicated =
-        has_slaves && release_of(&admin.broker_report(&brokers[0]).await?) != UNREPLICATED_RELEASE;
     // All replicas change or none: this dry run finds any broker that would reject the change.
     let dry_run_result =
         join_all(brokers.iter().map(|b| admin.change_settings(b, settings, true))).await;
@@ -219,7 +214,7 @@ async fn change_settings(
     for (broker, dry_run_result) in brokers.iter().zip(dry_run_result) {
         match dry_run_result {
             Ok(changed) => planned.push((broker, changed)),
-            Err(error) if is_replicated && broker.broker_id != 0 && error.is_retryable() => {
+            Err(error) if broker.broker_id != 0 && error.is_retryable() => {
                 warn_slave_missed_change(broker, &error);
             }
             Err(error) => return Err(rejected(error)),
@@ -234,9 +229,9 @@ async fn change_settings(
         if !dry_run {
             match admin.change_settings(broker, settings, false).await {
                 // A slave may have replicated the master's change before this request.
-                Ok(_) if is_replicated && broker.broker_id != 0 => {}
+                Ok(_) if broker.broker_id != 0 => {}
                 Ok(done) => changed = done,
-                Err(error) if is_replicated && broker.broker_id != 0 => {
+                Err(error) if broker.broker_id != 0 => {
                     warn_slave_missed_change(broker, &error);
                     continue;
                 }
@@ -246,18 +241,8 @@ async fn change_settings(
         rows.extend(changed.into_iter().map(|setting| BrokerSettingRow::new(broker, setting)));
     }
     output::list(global.output, "settings", &rows, SET_COLUMNS)?;
-    if !dry_run && has_slaves && !is_replicated {
-        eprintln!(
-            "warning: the master of {name} runs {UNREPLICATED_RELEASE}, so only the brokers that are \
-             listed have the change. Repeat the command for a replica that is offline or gets a new \
-             disk, or after the upgrade"
-        );
-    }
     Ok(())
 }
-
-/// The release whose replicas each have their own settings.
-const UNREPLICATED_RELEASE: &str = "0.2.0";
 
 fn warn_slave_missed_change(slave: &BrokerStatus, error: &ringmq::Error) {
     eprintln!(

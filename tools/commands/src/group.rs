@@ -138,7 +138,7 @@ async fn ls(prefix: &str, admin: &Admin, global: &GlobalOptions) -> Result<(), C
     })
     .await?
     .into_iter();
-    // The plain table needs only the names. Older brokers do not provide the statistics.
+    // The plain table needs only the names.
     let known = match global.output {
         OutputFormat::Table => Vec::new(),
         _ => {
@@ -508,7 +508,7 @@ struct GroupMemberRow {
     queues: Vec<OwnedQueueRow>,
     /// The message that the member's listeners have worked on for longest.
     longest_running: Option<RunningMessageRow>,
-    /// `null` if the member's client is not connected, or its broker has an older version.
+    /// `null` if the member's client is not connected.
     client_id: Option<String>,
     language: Option<String>,
     version: Option<String>,
@@ -595,7 +595,7 @@ async fn show_members(
     let offline = OfflineBrokers::in_cluster(admin).await?;
     let description = response.map_err(|failure| offline.not_found_to_unreachable(failure))?;
     offline.warn("members and queues there are not shown");
-    // Older brokers cannot list clients. Their members are shown without client details.
+    // If a broker does not list its clients, the members are shown without client details.
     let clients = admin.clients().await.unwrap_or_default();
     let client_of: HashMap<&str, &ConnectedClient> = clients
         .iter()

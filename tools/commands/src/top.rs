@@ -304,7 +304,7 @@ async fn topic_rows(
                     );
                 }
             }
-            Err(error) if matches!(error.kind(), ErrorKind::Unsupported | ErrorKind::Denied) => {
+            Err(error) if error.kind() == ErrorKind::Denied => {
                 return topics_one_by_one(admin).await;
             }
             // The live view continues if a broker does not respond.
@@ -314,7 +314,7 @@ async fn topic_rows(
     Ok(rows.into_values().collect())
 }
 
-/// For brokers of 0.1.0, and for users who may not list what a broker stores.
+/// For users who may not list what a broker stores.
 async fn topics_one_by_one(admin: &Admin) -> Result<Vec<TopicLoadRow>, CommandError> {
     let topics = admin.topics("").await?.into_iter().take(TOPICS_MAX);
     // A topic may be deleted meanwhile, or its broker may not respond.

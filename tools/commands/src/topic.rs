@@ -273,7 +273,7 @@ async fn ls(
     let internal = |name: &str| name.starts_with('%') || name.starts_with("RMQ_SYS_");
     let names = admin.topics(prefix).await?.into_iter();
     let unregistered = OfflineBrokers::never_registered(admin).await?;
-    // The plain table needs only the names. Older brokers do not provide the statistics.
+    // The plain table needs only the names.
     let known = match global.output {
         OutputFormat::Table => Vec::new(),
         _ => ringmq_inspect::lists::list_groups_and_topics(admin)

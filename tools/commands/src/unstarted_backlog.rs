@@ -2,7 +2,7 @@
 //! started on this one.
 
 use futures_util::future::join_all;
-use ringmq::{Admin, BrokerStatus, ErrorKind, Queue, QueueLag, QueueProgress, QueueStats};
+use ringmq::{Admin, BrokerStatus, Queue, QueueLag, QueueProgress, QueueStats};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -26,10 +26,7 @@ pub(super) async fn unstarted_backlog_on_drained(
             *groups_on_drained.entry((&queue.topic, queue.id)).or_default() += 1;
         }
     }
-    let topics = match admin.topic_figures(drained).await {
-        Err(error) if error.kind() == ErrorKind::Unsupported => return Ok(0),
-        topics => topics?,
-    };
+    let topics = admin.topic_figures(drained).await?;
     let mut backlog = 0;
     for topic in topics.iter().filter(|topic| topic.messages > 0) {
         let Some(readers) = readers.get(&*topic.topic) else { continue };

@@ -161,7 +161,7 @@ pub(super) async fn start_gateway(
         mqtt_port: choose_port(args.mqtt_port, MQTT_PORT),
         mqtt_topics: args.mqtt_topics.clone(),
         amqp_port: choose_port(args.amqp_port, AMQP_PORT),
-        // Scripts for earlier releases give a second cluster its own ports, but do not know this one.
+        // A script that gives a second cluster its own ports need not name this one.
         http_api_port: choose_port(
             args.http_api_port,
             if args.broker_port == BROKER_PORT { HTTP_API_PORT } else { 0 },

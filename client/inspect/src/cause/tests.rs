@@ -120,7 +120,7 @@ fn one_message_holds_up_its_queue() {
 
 #[test]
 fn attempts_fail() {
-    let group = GroupRow { failure_rate: 15.2, ..lagging_group() };
+    let group = GroupRow { recent_failures: 38, recent_attempts: 100, ..lagging_group() };
     let text = diagnosis_text(&LagEvidence {
         last_error: Some("no such card".to_owned()),
         ..evidence_for(&group)

@@ -72,7 +72,7 @@ pub struct GroupRow {
     pub in_rate: f64,
     /// Messages per second that the group consumes.
     pub consume_rate: f64,
-    /// The clients that consume, by ID. Those of old releases have only a name.
+    /// The clients that consume, by ID, or by name if they have none.
     pub consumers: BTreeSet<String>,
     /// Failed messages that wait for another attempt.
     pub retrying: u64,
@@ -82,7 +82,7 @@ pub struct GroupRow {
     pub has_retry_reader: bool,
     /// Failed attempts a second.
     pub failure_rate: f64,
-    /// Number of recent delivery attempts, reported by brokers from 0.4.0 on.
+    /// Number of recent delivery attempts.
     pub recent_attempts: u64,
     /// Number of recent delivery attempts that failed.
     pub recent_failures: u64,

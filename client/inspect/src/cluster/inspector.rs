@@ -11,7 +11,7 @@ use super::roster::BrokerRoster;
 use super::snapshot::{BrokerRow, ClusterSnapshot, ShardRow, TopicRow};
 use super::unread::{GroupTopicPairs, fetch_missing_progress, group_topic_pairs};
 use futures_util::future::{BoxFuture, join_all};
-use ringmq::{Admin, BrokerStatus, ErrorKind, QueueProgress, ShardStatus, TopicFigures};
+use ringmq::{Admin, BrokerStatus, QueueProgress, ShardStatus, TopicFigures};
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
@@ -348,11 +348,7 @@ async fn fetch_groups_and_topics(
     admin: &Admin,
     master: &BrokerStatus,
 ) -> ringmq::Result<GroupsAndTopics> {
-    match tokio::try_join!(admin.progress(master, None), admin.topic_figures(master)) {
-        // Brokers of 0.1.0 do not list groups and topics. A finding names them.
-        Err(error) if error.kind() == ErrorKind::Unsupported => Ok(GroupsAndTopics::default()),
-        lists => lists,
-    }
+    tokio::try_join!(admin.progress(master, None), admin.topic_figures(master))
 }
 
 /// Adds the topics with messages on a master that groups have consumed only on other brokers.

@@ -27,7 +27,7 @@ pub use health::{BrokerProbe, ClusterHealth, ReplicaSyncState};
 pub use inspector::{ClusterInspector, InspectionMode};
 pub use learners::LearnerSummary;
 pub use permissions::ViewPermissions;
-pub use report_summary::{BrokerReportSummary, release_of};
+pub use report_summary::BrokerReportSummary;
 pub use response::{QueryFailure, QueryResult};
 pub use roster::{BrokerRoster, OfflineBroker};
 pub use snapshot::{BrokerRow, ClusterSnapshot, ShardRow, TopicRow};

@@ -61,13 +61,8 @@ pub(crate) struct DurabilitySettings {
     pub(crate) stores_under_replicated: bool,
     pub(crate) has_async_flush: bool,
     pub(crate) skips_unrepaired: bool,
-    /// The broker is of 0.5.0 or older, where a master without a `role` is an `async_master`.
+    /// The broker is of 0.5.0, where a master without a `role` is an `async_master`.
     pub(crate) has_async_default: bool,
-}
-
-/// The release of a broker. Brokers of 0.2.0 call themselves 0.1.0, and those of 0.1.0 give no report.
-pub fn release_of(report: &BrokerReport) -> &str {
-    if report.version == "0.1.0" { "0.2.0" } else { &report.version }
 }
 
 fn unread_expiries(metrics: &MetricsScrape) -> Vec<(String, UnreadExpiry)> {
@@ -109,7 +104,7 @@ impl BrokerReportSummary {
         BrokerReportSummary {
             data_dir: setting("data_dir").to_owned(),
             rack: setting("rack").to_owned(),
-            release: release_of(report).to_owned(),
+            release: report.version.clone(),
             is_upgrade_finalized: report.is_finalized,
             awaited_peers: metrics
                 .samples(PEER_WAIT_METRIC)

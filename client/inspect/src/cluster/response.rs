@@ -22,13 +22,6 @@ impl From<ringmq::Error> for QueryFailure {
     }
 }
 
-impl QueryFailure {
-    /// Whether the server responded, but denied this user or does not support the request.
-    pub fn is_denied_or_unsupported(&self) -> bool {
-        matches!(self.kind, ErrorKind::Denied | ErrorKind::Unsupported)
-    }
-}
-
 /// Waits at most `timeout`. Without one, only the client's timeout for each request applies.
 pub(super) async fn with_timeout<T>(
     timeout: Option<Duration>,

@@ -36,9 +36,8 @@ pub(crate) async fn fetch_missing_progress(
     let mut responses = stream::iter(requests).buffered(IN_FLIGHT_MAX);
     while let Some(response) = responses.next().await {
         match response {
-            // Not every broker has each topic, and those of 0.1.0 do not report progress.
-            Err(error) if [ErrorKind::NotFound, ErrorKind::Unsupported].contains(&error.kind()) => {
-            }
+            // Not every broker has each topic.
+            Err(error) if error.kind() == ErrorKind::NotFound => {}
             response => found.extend(response?),
         }
     }

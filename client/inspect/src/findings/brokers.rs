@@ -14,11 +14,6 @@ use ringmq::ErrorKind;
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
-/// The release whose brokers give no report.
-const RELEASE_WITHOUT_REPORT: &str = "0.1.0";
-/// The release that cannot read a log of format 2.
-const RELEASE_WITH_FORMAT_1_ONLY: &str = "0.2.0";
-
 /// Collects the findings on one broker.
 struct BrokerChecker<'a> {
     health: &'a ClusterHealth,
@@ -49,12 +44,12 @@ pub(super) fn check_connected_brokers(health: &ClusterHealth, findings: &mut Vec
     check_versions(health, findings);
 }
 
-/// Says that a master has another data directory than its own.
-pub(super) fn different_directory_text(topics_lost: u32) -> String {
+/// Says of a master, without a subject, that it has another data directory than its own.
+pub fn different_directory_text(topics_lost: u32) -> String {
     match topics_lost {
-        0 => "it has a different data directory than the cluster knows".to_owned(),
+        0 => "has a different data directory than the cluster knows".to_owned(),
         topics => format!(
-            "it came back without the messages of {}: it has a different data directory",
+            "came back without the messages of {}: it has a different data directory",
             pluralize(topics.into(), "topic")
         ),
     }
@@ -91,11 +86,9 @@ impl BrokerChecker<'_> {
 
     fn check_query_failures(&mut self) {
         let BrokerProbe { status, shards, report } = self.probe;
-        let failure = shards.as_ref().err().or(report.as_ref().err());
-        // `check_versions` reports brokers that do not support a request.
-        let Some(failure) = failure.filter(|it| it.kind != ErrorKind::Unsupported) else { return };
+        let Some(failure) = shards.as_ref().err().or(report.as_ref().err()) else { return };
         let text = format!("does not report its status: {}", failure.reason);
-        if failure.is_denied_or_unsupported() {
+        if failure.kind == ErrorKind::Denied {
             let advice = "ask the administrator of the cluster for this permission";
             self.add_finding(FindingKind::Unknown, Warning, &text, advice);
         } else if shards.is_ok() && status.broker_id == 0 {
@@ -177,7 +170,7 @@ impl BrokerChecker<'_> {
     fn check_data_directory(&mut self) {
         let status = &self.probe.status;
         let forget = format!("`ringmq cluster forget {} --force`", self.quoted_set_name());
-        let different = different_directory_text(status.topics_lost);
+        let different = format!("it {}", different_directory_text(status.topics_lost));
         if status.is_unconfirmed {
             let text = format!("{different}. Until that is confirmed, it gets no messages");
             let advice = format!(
@@ -194,7 +187,7 @@ impl BrokerChecker<'_> {
             );
             self.add_finding(FindingKind::MessagesLost, Critical, text, &advice);
         } else if status.topics_lost > 0 && status.broker_id == 0 {
-            // Name servers of 0.4.0 cannot tell which directory is the right one.
+            // Name servers of 0.5.0 can report a loss without knowing the right directory.
             let advice =
                 "keep both directories, and run it with its own; a restart ends this report";
             self.add_finding(FindingKind::MessagesLost, Warning, &different, advice);
@@ -304,16 +297,7 @@ impl BrokerChecker<'_> {
         let Some(master) = health.master(&probe.status.broker) else { return };
         let behind =
             master.slave_statuses(number).map(|part| part.behind).max().unwrap_or_default();
-        let is_old = |it: &BrokerProbe| {
-            it.report.as_ref().is_ok_and(|it| it.release == RELEASE_WITH_FORMAT_1_ONLY)
-        };
         match health.sync_state(&probe.status.broker, number) {
-            ReplicaSyncState::NotFullyConnected if is_old(probe) && !is_old(master) => {
-                let text = "it does not replicate: it is of 0.2.0, which a master with a log of \
-                            format 2 or higher rejects";
-                let advice = "upgrade it, and keep its data directory";
-                self.add_finding(FindingKind::NotReplicating, Warning, text, advice);
-            }
             ReplicaSyncState::NotFullyConnected => {
                 let text = "it does not replicate: it cannot reach its master, or their logs conflict, or the \
                      master rejects it";
@@ -382,17 +366,9 @@ fn clock_skew_warning(ahead_ms: i64, error_ms: u64) -> Option<String> {
 fn check_versions(health: &ClusterHealth, findings: &mut Vec<Finding>) {
     let mut versions: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for probe in &health.probes {
-        let version = match &probe.report {
-            Ok(report) => report.release.as_str(),
-            Err(failure) if failure.kind == ErrorKind::Unsupported => RELEASE_WITHOUT_REPORT,
-            Err(_) => continue,
-        };
-        versions.entry(version).or_default().push(&probe.status.broker);
-    }
-    if let Some(names) = versions.get(RELEASE_WITHOUT_REPORT) {
-        let text =
-            format!("brokers of {RELEASE_WITHOUT_REPORT} cannot be checked: {}", names.join(", "));
-        findings.push(Finding::new(FindingKind::Versions, Note, "cluster", text, "upgrade them"));
+        if let Ok(report) = &probe.report {
+            versions.entry(&report.release).or_default().push(&probe.status.broker);
+        }
     }
     if versions.len() > 1 {
         let each = versions.iter().map(|(version, on)| format!("{version} on {}", on.join(", ")));

@@ -25,7 +25,7 @@ use ringmq_units::{DisplayPrecision, format_age, format_bytes};
 use serde::Serialize;
 use std::time::Duration;
 
-pub use brokers::slave_disk_full_reason;
+pub use brokers::{different_directory_text, slave_disk_full_reason};
 pub use capacity::check_idle_capacity;
 
 /// How urgent a finding is. The most urgent sorts first.
@@ -104,7 +104,7 @@ pub enum FindingKind {
     ClockJump,
     /// A certificate expires.
     Certificate,
-    /// Brokers are of different or old releases.
+    /// Brokers are of different releases.
     Versions,
     /// An upgrade is not finalized.
     NotFinalized,

@@ -162,7 +162,7 @@ fn offline_finding(broker: &OfflineBroker, roster: &BrokerRoster) -> Finding {
 
 /// The finding for a master that runs with another data directory than its own.
 fn unconfirmed_finding(set: &str, topics_lost: u32, roster: &BrokerRoster) -> Finding {
-    let text = format!("{}, so it serves nothing", different_directory_text(topics_lost));
+    let text = format!("it {}, so it serves nothing", different_directory_text(topics_lost));
     // To forget the name would give up the messages that the slaves have.
     let has_slaves = roster.slaves(set).next().is_some()
         || roster.offline.iter().any(|it| it.replica_set == set && it.slave_number.is_some());

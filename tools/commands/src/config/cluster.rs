@@ -44,9 +44,8 @@ async fn change(
         let advice = "repeat the command when `ringmq cluster status` shows one";
         return Err(CommandError::new("no master is online, so nothing was changed", advice));
     }
-    // A slave of an older release would ignore the setting after a failover.
-    let advice =
-        "nothing was changed. All brokers must run 0.5.0 or later, after `ringmq cluster finalize`";
+    // Slaves are asked too, because one that rejects the setting would ignore it after a failover.
+    let advice = "nothing was changed";
     let mut changes = send_to_all(admin, &brokers, settings, true, advice).await?;
     changes.retain(|(broker, _)| broker.broker_id == 0);
     if !dry_run {
