@@ -168,13 +168,14 @@ impl UserRegistry {
     pub(crate) fn to_stored_tables(&self) -> Vec<Vec<u8>> {
         let fbb = &mut FlatBufferBuilder::new();
         let trusted = self.definitions.iter().filter(|_| self.is_access_control_on);
-        let tables = trusted.map(|(name, UserDefinition { change_stamp, user, entries })| {
+        let tables = trusted.map(|(name, definition)| {
+            let UserDefinition { change_stamp, user, .. } = definition;
             fbb.reset();
             let args = UserChangeArgs {
                 user: user.as_ref().map(|user| user.write(fbb, true)),
                 deleted: user.is_none().then(|| fbb.create_string(name)),
                 changed: *change_stamp,
-                entries: entries.write(fbb),
+                entries: definition.stored_entries().write(fbb),
             };
             let table = UserChange::create(fbb, &args);
             fbb.finish_minimal(table);
@@ -278,7 +279,7 @@ impl UserRegistry {
             if theirs.merged(name, known).is_none_or(|merged| merged == theirs) {
                 continue;
             }
-            let UserDefinition { change_stamp: changed, user, entries } = known;
+            let UserDefinition { change_stamp: changed, user, .. } = known;
             more = fbb.unfinished_data().len() >= NEWER_USERS_BYTES_MAX;
             if more {
                 break;
@@ -287,7 +288,7 @@ impl UserRegistry {
                 deleted_user: user.is_none().then(|| fbb.create_string(name)),
                 user: user.as_ref().map(|user| fbb.create_vector(&user.to_bytes())),
                 changed: *changed,
-                entries: entries.write(fbb),
+                entries: known.stored_entries().write(fbb),
                 ..DefinitionArgs::default()
             };
             newer.push(Definition::create(fbb, &args));

@@ -5,9 +5,10 @@
 //! - an alter writes strong entries, only for the fields that it names. A create writes weak ones;
 //! - of several values of a field, the safest applies, and otherwise the newest;
 //! - a create that names no retention leaves an earlier one alone, and its default counts against a later one;
-//! - a definition without entries is a *whole object*, whose origin and settings imply them. That is what a
-//!   create makes, what older formats store, and what older brokers send;
-//! - `origin.changed` rises whenever the cluster's settings change, because older brokers compare nothing else.
+//! - a definition always has its entries. Records and frames leave them out where the origin and the settings
+//!   imply them, as after a create: that is a *whole object*;
+//! - formats before 8 store altered objects whole too. These do not say which fields were named, so they
+//!   shorten no retention, and do not turn synchronous flush off.
 
 use crate::config::ShardConfig;
 use crate::peer::DefinitionOrigin;
@@ -49,15 +50,26 @@ pub(crate) struct TopicOrGroupDefinition<S> {
 pub(crate) struct DefinitionUpdate<S> {
     /// The settings on this broker afterwards.
     pub(crate) settings: S,
-    /// The fields that the request has.
+    /// The fields that the request names.
     pub(crate) fields: FieldSet,
-    /// The sender does not say which fields its user named.
-    pub(crate) is_whole_object_update: bool,
     pub(crate) scope: EntryScope,
     pub(crate) stamp: u64,
 }
 
 impl<S: MergeableSettings> TopicOrGroupDefinition<S> {
+    /// The definition in a record or a frame.
+    pub(crate) fn from_stored(
+        origin: DefinitionOrigin,
+        settings: S,
+        entries: FieldEntries,
+    ) -> TopicOrGroupDefinition<S> {
+        let mut definition = TopicOrGroupDefinition { origin, settings, entries };
+        if definition.entries.is_empty() {
+            definition.entries = definition.implied_entries();
+        }
+        definition
+    }
+
     /// Validates a definition from another broker. `None`: this release does not understand one of
     /// the entries.
     pub(crate) fn from_peer(
@@ -70,12 +82,12 @@ impl<S: MergeableSettings> TopicOrGroupDefinition<S> {
             let [field] = entry.key[..] else { return None };
             scratch.set(field, &entry.value)?;
         }
-        Some(TopicOrGroupDefinition { origin, settings, entries })
+        Some(TopicOrGroupDefinition::from_stored(origin, settings, entries))
     }
 
-    /// The definition's entries, stored or implied.
-    pub(crate) fn all_entries(&self) -> FieldEntries {
-        if self.entries.is_empty() { self.implied_entries() } else { self.entries.clone() }
+    /// The entries for a record. Every shard keeps the record, and most objects are never altered.
+    pub(crate) fn stored_entries(&self) -> FieldEntries {
+        if self.is_whole_object() { FieldEntries::default() } else { self.entries.clone() }
     }
 
     pub(crate) fn with_update(
@@ -83,19 +95,12 @@ impl<S: MergeableSettings> TopicOrGroupDefinition<S> {
         update: DefinitionUpdate<S>,
         config: &ShardConfig,
     ) -> TopicOrGroupDefinition<S> {
-        let DefinitionUpdate { settings, fields, is_whole_object_update: is_whole, scope, stamp } =
-            update;
-        let before = self.all_entries();
-        let present = self.settings.encoded_fields();
-        let given = settings.encoded_fields().into_iter().filter(|(field, _)| fields.has(*field));
-        let (named, unchanged): (Vec<_>, Vec<_>) =
-            given.partition(|value| !is_whole || !present.contains(value));
-        let named =
-            named.into_iter().map(|(field, value)| strong_entry(field, value, scope, stamp));
-        let entries = before
-            .merged(&named.chain(self.infer_entries(unchanged, scope, stamp, config)).collect());
+        let DefinitionUpdate { settings, fields, scope, stamp } = update;
+        let named = settings.encoded_fields().into_iter().filter(|(field, _)| fields.has(*field));
+        let named = named.map(|(field, value)| strong_entry(field, value, scope, stamp));
+        let entries = self.entries.merged(&named.collect());
         let mut origin = self.origin;
-        if scope == EntryScope::Cluster && entries != before {
+        if scope == EntryScope::Cluster && entries != self.entries {
             origin.changed_stamp = stamp.max(origin.changed_stamp.saturating_add(1));
         }
         TopicOrGroupDefinition { origin, settings, entries }.derive_settings(config)
@@ -110,19 +115,15 @@ impl<S: MergeableSettings> TopicOrGroupDefinition<S> {
         let mut next = self.clone();
         next.origin.is_cluster_wide = true;
         next.origin.changed_stamp = stamp.max(self.origin.changed_stamp);
-        next.entries = self.all_entries().merged(&self.creation_entries(stamp));
-        next.restamp_broker_overrides();
-        next.derive_settings(config)
-    }
-
-    /// Makes the entries for this broker as new as the last change for all brokers.
-    fn restamp_broker_overrides(&mut self) {
+        // The settings for this broker stay in effect.
         let renew =
             |entry: FieldEntry| match entry.scope == EntryScope::Broker && entry.supersedes_older {
-                true => FieldEntry { stamp: entry.stamp.max(self.origin.changed_stamp), ..entry },
+                true => FieldEntry { stamp: entry.stamp.max(next.origin.changed_stamp), ..entry },
                 false => entry,
             };
-        self.entries = self.entries.iter().cloned().map(renew).collect();
+        let entries = self.entries.merged(&self.creation_entries(stamp));
+        next.entries = entries.iter().cloned().map(renew).collect();
+        next.derive_settings(config)
     }
 
     /// Merges the definition of another broker. Merging the same one again changes nothing.
@@ -131,39 +132,40 @@ impl<S: MergeableSettings> TopicOrGroupDefinition<S> {
         theirs: &TopicOrGroupDefinition<S>,
         config: &ShardConfig,
     ) -> TopicOrGroupDefinition<S> {
-        let incoming = self.incoming_entries(theirs, config);
+        let mut incoming = Vec::from_iter(theirs.entries.cluster_scoped().iter().cloned());
+        let their_change = if incoming.is_empty() { 0 } else { theirs.origin.changed_stamp };
+        incoming.extend(self.default_retention_against(theirs));
+        incoming.extend(theirs.default_retention_against(self));
         let fields = self.settings.encoded_fields();
-        let merges = |entry: &&FieldEntry| fields.iter().any(|(field, _)| entry.key == [*field]);
-        let entries: FieldEntries =
-            self.all_entries().iter().chain(incoming.iter()).filter(merges).cloned().collect();
-        let is_taken = !incoming.is_empty() || self.is_older_than(theirs);
-        let changed =
-            self.origin.changed_stamp.max(if is_taken { theirs.origin.changed_stamp } else { 0 });
-        let is_outdated = |side: &TopicOrGroupDefinition<S>| {
-            side.origin.changed_stamp == changed && side.cluster_settings_differ(&entries, config)
-        };
-        let is_changed = is_outdated(self) || is_taken && is_outdated(theirs);
+        // A second creation must shorten no retention, even if one side has no entries that say so.
+        // Release 0.5.0 reads strong entries into its altered whole object, and may send those next.
+        let their_creation = theirs.origin.created_stamp;
+        let is_unstamped = self.origin.created_stamp == 0 && self.origin.changed_stamp == 0;
+        if their_creation > self.origin.created_stamp
+            && their_change > self.origin.changed_stamp
+            && (is_unstamped || their_change != their_creation && theirs.is_whole_object())
+        {
+            let critical = fields.iter().filter(|(field, _)| S::DATA_LOSS_FIELDS.contains(field));
+            incoming.extend(critical.map(|(field, value)| {
+                weak_entry(*field, value.clone(), EntryScope::Cluster, their_change)
+            }));
+        }
+        let merges = |entry: &FieldEntry| fields.iter().any(|(field, _)| entry.key == [*field]);
+        let entries = self.entries.iter().cloned().chain(incoming).filter(merges).collect();
         let origin = DefinitionOrigin {
-            created_stamp: self.origin.created_stamp.max(theirs.origin.created_stamp),
-            changed_stamp: changed.saturating_add(is_changed.into()),
+            created_stamp: self.origin.created_stamp.max(their_creation),
+            changed_stamp: self.origin.changed_stamp.max(their_change),
             is_cluster_wide: self.origin.is_cluster_wide || theirs.origin.is_cluster_wide,
             is_declared: self.origin.is_declared || theirs.origin.is_declared,
             ..self.origin
         };
-        let settings = self.settings.clone();
-        let mut merged =
-            TopicOrGroupDefinition { origin, settings, entries }.derive_settings(config);
-        let was_whole =
-            self.entries.is_empty() && (theirs.entries.is_empty() || origin == self.origin);
-        if was_whole && merged.entries == merged.implied_entries() {
-            merged.entries = FieldEntries::default();
-        }
-        merged
+        TopicOrGroupDefinition { origin, settings: self.settings.clone(), entries }
+            .derive_settings(config)
     }
 
     /// Sets each field that has an entry.
     pub(crate) fn derive_settings(mut self, config: &ShardConfig) -> TopicOrGroupDefinition<S> {
-        self.origin.has_local_settings &= self.entries.is_empty();
+        self.origin.has_local_settings = false;
         for (field, present) in self.settings.encoded_fields() {
             let here = effective_value::<S>(&self.entries, field, EntryScope::Broker, config);
             self.origin.has_local_settings |=
@@ -175,22 +177,28 @@ impl<S: MergeableSettings> TopicOrGroupDefinition<S> {
         self
     }
 
+    fn is_whole_object(&self) -> bool {
+        self.entries == self.implied_entries()
+    }
+
     fn implied_entries(&self) -> FieldEntries {
-        let DefinitionOrigin {
-            created_stamp: life,
-            changed_stamp: changed,
-            has_local_settings: own,
-            ..
-        } = self.origin;
-        if changed == 0 {
+        let DefinitionOrigin { created_stamp, changed_stamp, has_local_settings, .. } = self.origin;
+        if changed_stamp == 0 {
             return FieldEntries::default();
         }
-        if changed == life && !own {
-            return self.creation_entries(changed);
+        if changed_stamp == created_stamp && !has_local_settings {
+            return self.creation_entries(changed_stamp);
         }
-        let scope = if own { EntryScope::Broker } else { EntryScope::Cluster };
-        let values = self.settings.encoded_fields().into_iter();
-        values.map(|(field, value)| strong_entry(field, value, scope, changed)).collect()
+        let implied = |(field, value): (u8, Vec<u8>)| {
+            if has_local_settings {
+                strong_entry(field, value, EntryScope::Broker, changed_stamp)
+            } else if S::DATA_LOSS_FIELDS.contains(&field) {
+                weak_entry(field, value, EntryScope::Cluster, changed_stamp)
+            } else {
+                strong_entry(field, value, EntryScope::Cluster, changed_stamp)
+            }
+        };
+        self.settings.encoded_fields().into_iter().map(implied).collect()
     }
 
     /// The entries of a create. Its user relies on the flush mode even without naming it.
@@ -214,7 +222,7 @@ impl<S: MergeableSettings> TopicOrGroupDefinition<S> {
     /// The entries that keep the default retention of a create against a later create, whose user did
     /// not know the messages that rely on it.
     fn default_retention_against(&self, other: &TopicOrGroupDefinition<S>) -> Vec<FieldEntry> {
-        let (life, others) = (self.origin.created_stamp, other.all_entries().cluster_scoped());
+        let (life, others) = (self.origin.created_stamp, other.entries.cluster_scoped());
         let is_contested = |own: &&FieldEntry| {
             own.stamp == DEFAULT_STAMP
                 && S::RETENTION_FIELDS.iter().any(|field| own.key == [*field])
@@ -222,91 +230,8 @@ impl<S: MergeableSettings> TopicOrGroupDefinition<S> {
                     .iter()
                     .any(|it| it.key == own.key && it.value != own.value && it.stamp >= life)
         };
-        let own = self.all_entries();
-        own.iter().filter(is_contested).map(|it| FieldEntry { stamp: life, ..it.clone() }).collect()
-    }
-
-    /// Whether an older broker would replace this definition by the other.
-    fn is_older_than(&self, theirs: &TopicOrGroupDefinition<S>) -> bool {
-        !theirs.origin.has_local_settings && theirs.origin.changed_stamp > self.origin.changed_stamp
-    }
-
-    /// The entries that the definition of another broker contributes.
-    fn incoming_entries(
-        &self,
-        theirs: &TopicOrGroupDefinition<S>,
-        config: &ShardConfig,
-    ) -> FieldEntries {
-        let DefinitionOrigin { created_stamp: life, changed_stamp: changed, .. } = theirs.origin;
-        let is_exact = !theirs.entries.is_empty() || changed == life;
-        // Two brokers got the same last command, and have forgotten their entries. One may have missed another.
-        let is_tie = self.entries.is_empty()
-            && !self.origin.has_local_settings
-            && changed == self.origin.changed_stamp;
-        let mut incoming = Vec::new();
-        if is_exact || is_tie {
-            incoming.extend(theirs.all_entries().cluster_scoped().iter().cloned());
-            incoming.extend(self.default_retention_against(theirs));
-            incoming.extend(theirs.default_retention_against(self));
-        } else if self.is_older_than(theirs) {
-            incoming = self.infer_entries(
-                theirs.settings.encoded_fields(),
-                EntryScope::Cluster,
-                changed,
-                config,
-            );
-        }
-        // A second creation must shorten no retention, even if one side has no entries that say so.
-        let is_unstamped = self.origin.created_stamp == 0 && self.origin.changed_stamp == 0;
-        if life > self.origin.created_stamp
-            && self.is_older_than(theirs)
-            && (!is_exact || is_unstamped)
-        {
-            let values = self.settings.encoded_fields().into_iter();
-            let critical = values.filter(|(field, _)| S::DATA_LOSS_FIELDS.contains(field));
-            incoming.extend(
-                critical
-                    .map(|(field, value)| weak_entry(field, value, EntryScope::Cluster, changed)),
-            );
-        }
-        incoming.into_iter().collect()
-    }
-
-    /// The entries for the values of a whole object: strong ones where they differ from what this broker knows.
-    /// An unchanged critical value gets a weak one, as the user may have named it while this broker is stale.
-    fn infer_entries(
-        &self,
-        values: Vec<(u8, Vec<u8>)>,
-        scope: EntryScope,
-        stamp: u64,
-        config: &ShardConfig,
-    ) -> Vec<FieldEntry> {
-        let entries = self.all_entries();
-        let present = self.settings.encoded_fields();
-        let mut inferred = Vec::new();
-        for (field, value) in values {
-            let applies_here = present.iter().any(|it| it.0 == field && it.1 == value);
-            let is_known =
-                effective_value::<S>(&entries, field, scope, config).is_some_and(|it| *it == value);
-            if S::DATA_LOSS_FIELDS.contains(&field) && (applies_here || is_known) {
-                inferred.push(weak_entry(field, value, scope, stamp));
-            } else if !is_known {
-                inferred.push(strong_entry(field, value, scope, stamp));
-            }
-        }
-        inferred
-    }
-
-    /// Whether these entries give the cluster other settings than this definition does.
-    fn cluster_settings_differ(&self, entries: &FieldEntries, config: &ShardConfig) -> bool {
-        let own = self.all_entries();
-        self.settings.encoded_fields().iter().any(|(field, value)| {
-            let before = effective_value::<S>(&own, *field, EntryScope::Cluster, config);
-            // A broker's own settings say nothing about those of the cluster.
-            let before = before.or((!self.origin.has_local_settings).then_some(&value[..]));
-            let after = effective_value::<S>(entries, *field, EntryScope::Cluster, config);
-            before.zip(after).is_some_and(|(before, after)| before != after)
-        })
+        let contested = self.entries.iter().filter(is_contested);
+        contested.map(|it| FieldEntry { stamp: life, ..it.clone() }).collect()
     }
 }
 

@@ -92,6 +92,13 @@ pub(crate) fn check_queue_count(count: usize) -> RequestResult {
     Err(request_error(Status::BadRequest, text))
 }
 
+/// Checks that an alter says which fields its user has named. Otherwise it would reset the others.
+pub(crate) fn check_names_fields(named: Option<u16>) -> RequestResult {
+    let text = "the request does not say which settings it changes: its client is older than 0.5.0, \
+                so upgrade it. Nothing was changed";
+    named.map(drop).ok_or_else(|| request_error(Status::Unsupported, text))
+}
+
 /// The error for a request that names no queues.
 pub(crate) fn no_queues_error() -> RequestError {
     request_error(Status::BadRequest, "the request names no queues")

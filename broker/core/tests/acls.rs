@@ -65,7 +65,8 @@ fn random_user(random: &mut XorShiftRng, name: &str) -> User {
 fn change_user(shard: &mut TestShard, user: &User, creates: bool) {
     let response = shard.call(Opcode::ChangeAccess, &[], |fbb| {
         let user = Some(user.write(fbb, true));
-        ChangeAccess::create(fbb, &ChangeAccessArgs { user, creates, ..Default::default() })
+        let named = Some(ringmq_schema::field_ids::user::ALL.0);
+        ChangeAccess::create(fbb, &ChangeAccessArgs { user, creates, named, ..Default::default() })
     });
     assert_eq!(response.status, Status::Ok);
 }

@@ -300,9 +300,10 @@ fn change_user(
             user.write(fbb, true)
         });
         let deleted = administrator.is_none().then(|| fbb.create_string(name));
+        let named = Some(ringmq_schema::field_ids::user::ALL.0);
         ChangeAccess::create(
             fbb,
-            &ChangeAccessArgs { user, deleted, creates, ..Default::default() },
+            &ChangeAccessArgs { user, deleted, creates, named, ..Default::default() },
         )
     });
     response.status

@@ -7,9 +7,9 @@ use ringmq_access::{AclRule, ActionSet, ResourcePattern, User};
 use ringmq_core::{Input, ShardConfig};
 use ringmq_schema::access::{ChangeAccess, ChangeAccessArgs};
 use ringmq_schema::admin::*;
-use ringmq_schema::entries::ENTRIES_BYTES_MAX;
+use ringmq_schema::entries::{ENTRIES_BYTES_MAX, EntryScope, FieldEntries, FieldEntry};
 use ringmq_schema::error::Status;
-use ringmq_schema::field_ids::{group, topic};
+use ringmq_schema::field_ids::{self, group, topic};
 use ringmq_schema::frame::read_table;
 use ringmq_schema::opcode::Opcode;
 
@@ -25,7 +25,7 @@ fn change_stamp(step: u64) -> u64 {
     (START.wall_ms as u64 + step) << 16
 }
 
-/// An older client's request for all brokers: a full topic definition that names no fields.
+/// A request for all brokers, with all settings of a topic.
 fn full_update(step: u64, retention_ms: u64) -> TopicArgs<'static> {
     let args = TopicArgs { read_queues: 2, write_queues: 2, ..TopicArgs::default() };
     TopicArgs { shared: true, change: change_stamp(step), retention_ms, ..args }
@@ -170,35 +170,116 @@ fn each_field_converges_to_its_last_set_value() {
     }
 }
 
+/// Merges topic `t` of another broker, with a send rate of 7. `stamps` are those of its creation and
+/// its last change.
+fn merge_from_peer(
+    shard: &mut TestShard,
+    stamps: [u64; 2],
+    retention_ms: u64,
+    entries: &FieldEntries,
+) {
+    let [life, changed] = stamps;
+    let response = shard.call(Opcode::TakeDefinitions, &[], |fbb| {
+        let name = Some(fbb.create_string("t"));
+        let args = TopicArgs { name, max_send_rate: Some(7), ..full_update(0, retention_ms) };
+        let (topic, entries) = (Some(Topic::create(fbb, &args)), entries.write(fbb));
+        let args = DefinitionArgs {
+            topic,
+            entries,
+            life,
+            changed,
+            everywhere: true,
+            ..Default::default()
+        };
+        let definition = Definition::create(fbb, &args);
+        let definitions = Some(fbb.create_vector(&[definition]));
+        Definitions::create(fbb, &DefinitionsArgs { definitions, ..Default::default() })
+    });
+    assert_eq!(response.read_ok::<TakeDefinitionsAnswer>().changed(), 1);
+}
+
 #[test]
-fn a_full_update_on_a_stale_broker_keeps_the_longer_retention() {
-    // In the second case, the user of the stale broker may have explicitly set the retention that
-    // it still has.
-    for (created, altered) in [(10, MONTH), (MONTH, 10)] {
-        let mut brokers = [1, 2].map(open_home_shard);
-        assert_eq!(upsert_topic(&mut brokers[0], CREATE, &full_update(1, created)), Status::Ok);
-        sync_until_converged(&mut brokers);
-        assert_eq!(upsert_topic(&mut brokers[0], ALTER, &full_update(2, altered)), Status::Ok);
-        let stale = TopicArgs { max_send_rate: Some(7), ..full_update(3, created) };
-        assert_eq!(upsert_topic(&mut brokers[1], ALTER, &stale), Status::Ok);
-        sync_until_converged(&mut brokers);
-        assert_eq!(brokers.each_mut().map(field_values), [[MONTH, 7, 2, 0, 0]; 2]);
+fn an_altered_whole_object_changes_other_settings_and_shortens_no_retention() {
+    // It is newer than the broker's last alter, as new, or older.
+    for step in [4, 3, 2] {
+        for (altered, whole) in [(10, MONTH), (MONTH, 10)] {
+            let mut brokers = [1, 2].map(open_home_shard);
+            assert_eq!(upsert_topic(&mut brokers[0], CREATE, &full_update(1, 5)), Status::Ok);
+            assert_eq!(
+                upsert_topic(&mut brokers[0], ALTER, &retention_update(3, altered)),
+                Status::Ok
+            );
+            merge_from_peer(
+                &mut brokers[1],
+                [1, step].map(change_stamp),
+                whole,
+                &Default::default(),
+            );
+            let mut brokers = brokers.map(TestShard::reopen);
+            assert_eq!(field_values(&mut brokers[1]), [whole, 7, 2, 0, 0]);
+            sync_until_converged(&mut brokers);
+            let retention = if step < 3 { altered } else { MONTH };
+            assert_eq!(brokers.each_mut().map(field_values), [[retention, 7, 2, 0, 0]; 2]);
+        }
     }
 }
 
 #[test]
-fn a_full_update_shortens_the_retention_only_with_a_value() {
+fn a_second_creation_shortens_no_retention_if_one_side_has_no_entries() {
+    let none = FieldEntries::default();
+    let mut unstamped = open_home_shard(1);
+    merge_from_peer(&mut unstamped, [0, 0], MONTH, &none);
+    merge_from_peer(&mut unstamped, [2, 2].map(change_stamp), 10, &none);
+    assert_eq!(field_values(&mut unstamped)[0], MONTH);
+
     let mut shard = open_home_shard(1);
     assert_eq!(upsert_topic(&mut shard, CREATE, &full_update(1, MONTH)), Status::Ok);
-    let with_rate = |step, retention_ms| TopicArgs {
-        max_send_rate: Some(step as u32),
-        ..full_update(step, retention_ms)
+    let stamps = [2, 3].map(change_stamp);
+    merge_from_peer(&mut shard, stamps, 10, &none);
+    // What 0.5.0 sends for the same object after a merge.
+    let strong = FieldEntry {
+        key: vec![topic::RETENTION],
+        scope: EntryScope::Cluster,
+        value: 10_u64.to_le_bytes().to_vec(),
+        stamp: stamps[1],
+        supersedes_older: true,
     };
-    // For a retention that its user has not named, the client fills in 0.
-    for (step, requested, kept) in [(2, 0, MONTH), (3, 10, 10), (4, MONTH, MONTH)] {
-        assert_eq!(upsert_topic(&mut shard, ALTER, &with_rate(step, requested)), Status::Ok);
-        assert_eq!(field_values(&mut shard)[..2], [kept, step]);
+    merge_from_peer(&mut shard, stamps, 10, &FieldEntries::from_iter([strong]));
+    assert_eq!(field_values(&mut shard)[0], MONTH);
+}
+
+#[test]
+fn an_alter_that_names_no_fields_is_refused_with_a_remedy() {
+    let mut shard = open_home_shard(1);
+    let ann = User {
+        is_administrator: true,
+        ..User::new("ann", ScramKeys::decoy_for_unknown_user(b"", "ann"))
+    };
+    let change_user = |shard: &mut TestShard, creates: bool| {
+        shard.call(Opcode::ChangeAccess, &[], |fbb| {
+            let user = Some(ann.write(fbb, true));
+            ChangeAccess::create(fbb, &ChangeAccessArgs { user, creates, ..Default::default() })
+        })
+    };
+    assert_eq!(upsert_topic(&mut shard, CREATE, &full_update(1, MONTH)), Status::Ok);
+    shard.create_group("g");
+    assert_eq!(change_user(&mut shard, true).status, Status::Ok);
+    let before = latest_definitions_version(&mut shard);
+    let of_topic = shard.call(ALTER, &[], |fbb| {
+        let name = Some(fbb.create_string("t"));
+        let topic = Some(Topic::create(fbb, &TopicArgs { name, ..full_update(2, 10) }));
+        AlterTopic::create(fbb, &AlterTopicArgs { topic })
+    });
+    let of_group = shard.call(Opcode::AlterGroup, &[], |fbb| {
+        let name = Some(fbb.create_string("g"));
+        let settings = Some(GroupSettings::create(fbb, &GroupSettingsArgs::default()));
+        AlterGroup::create(fbb, &AlterGroupArgs { name, settings, split: None })
+    });
+    for response in [of_topic, of_group, change_user(&mut shard, false)] {
+        assert_eq!(response.status, Status::Unsupported);
+        assert!(response.error_message().contains("older than 0.5.0, so upgrade it"));
     }
+    assert_eq!(latest_definitions_version(&mut shard), before);
 }
 
 #[test]
@@ -255,7 +336,8 @@ fn removed_acl_rules_do_not_add_up_beyond_the_limit() {
         user.rules = (round * 100..).take(100).map(rule).collect();
         let response = brokers[0].call(Opcode::ChangeAccess, &[], |fbb| {
             let user = Some(user.write(fbb, true));
-            let args = ChangeAccessArgs { user, creates: round == 0, ..Default::default() };
+            let named = Some(field_ids::user::ALL.0);
+            let args = ChangeAccessArgs { user, creates: round == 0, named, ..Default::default() };
             ChangeAccess::create(fbb, &args)
         });
         assert_eq!(response.status, Status::Ok);

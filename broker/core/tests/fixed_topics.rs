@@ -36,9 +36,11 @@ fn upsert_topic(
     args: &TopicArgs<'_>,
     layout: Option<&[u8]>,
 ) -> Status {
+    let Some(layout) = layout else { return shard.upsert_topic(opcode, "t", args).status };
+    // A request with a layout names no fields.
     let response = shard.call(opcode, &[], |fbb| {
         let name = Some(fbb.create_string("t"));
-        let layout = layout.map(|l| fbb.create_vector(l));
+        let layout = Some(fbb.create_vector(layout));
         let topic = Some(Topic::create(fbb, &TopicArgs { name, layout, ..*args }));
         CreateTopic::create(fbb, &CreateTopicArgs { topic })
     });

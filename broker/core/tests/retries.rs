@@ -12,6 +12,7 @@ use ringmq_schema::consume::{
     GroupHeartbeatAnswer, MemberId,
 };
 use ringmq_schema::error::Status;
+use ringmq_schema::field_ids;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::record::{RecordHeader, records};
 use ringmq_schema::retry::{RetryLater, RetryLaterAnswer, RetryLaterArgs};
@@ -55,6 +56,7 @@ fn upsert_group(
             retry_delays_ms,
             max_attempts,
             consume_enabled,
+            named: Some(field_ids::group::ALL.0),
             ..Default::default()
         };
         let settings = Some(GroupSettings::create(fbb, &args));

@@ -116,7 +116,11 @@ impl FilledBroker {
         };
         self.broker.call(0, Opcode::ChangeAccess, |fbb| {
             let user = Some(user.write(fbb, true));
-            ChangeAccess::create(fbb, &ChangeAccessArgs { user, creates, ..Default::default() })
+            let named = Some(ringmq_schema::field_ids::user::ALL.0);
+            ChangeAccess::create(
+                fbb,
+                &ChangeAccessArgs { user, creates, named, ..Default::default() },
+            )
         });
     }
 

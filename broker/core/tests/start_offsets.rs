@@ -13,6 +13,7 @@ use ringmq_schema::consume::{
     GroupLeaveArgs, MemberId, QueryOffsets, QueryOffsetsAnswer, QueryOffsetsArgs, QueueRef,
 };
 use ringmq_schema::error::Status;
+use ringmq_schema::field_ids;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement::{shard_of_group, shard_of_queue};
@@ -136,11 +137,13 @@ impl MultiShardBroker {
     pub(crate) fn upsert_topic(&mut self, name: &str, queues: u32, opcode: Opcode) -> u32 {
         let response = self.call(0, opcode, |fbb| {
             let name = Some(fbb.create_string(name));
-            let read_queues = queues;
-            let write_queues = queues;
-            let permission = 6;
-            let args =
-                TopicArgs { name, read_queues, write_queues, permission, ..TopicArgs::default() };
+            let args = TopicArgs {
+                name,
+                read_queues: queues,
+                write_queues: queues,
+                named: Some(1 << field_ids::topic::RESIZE),
+                ..TopicArgs::default()
+            };
             // Both requests consist of the topic alone.
             let topic = Some(Topic::create(fbb, &args));
             AlterTopic::create(fbb, &AlterTopicArgs { topic })

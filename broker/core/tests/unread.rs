@@ -261,7 +261,11 @@ fn a_quota_is_announced_at_60_percent_and_takes_the_oldest_unread_messages_at_75
         };
         let response = shard.call(Opcode::ChangeAccess, &[], |fbb| {
             let user = Some(user.write(fbb, true));
-            ChangeAccess::create(fbb, &ChangeAccessArgs { user, creates, ..Default::default() })
+            let named = Some(ringmq_schema::field_ids::user::ALL.0);
+            ChangeAccess::create(
+                fbb,
+                &ChangeAccessArgs { user, creates, named, ..Default::default() },
+            )
         });
         assert_eq!(response.status, Status::Ok);
         (0..3).for_each(|_| pass(&mut shard, 0));

@@ -5,7 +5,8 @@
 //! - a removed ACL rule or access key keeps an entry with an empty value;
 //! - a merge never fails on a limit. Beyond [`RULES_MAX`], allow rules are dropped first, so the
 //!   user gains no right by it;
-//! - a user without entries counts as if its last change had created it.
+//! - a definition always has its entries. A record or frame without them has a *whole user*, which counts
+//!   as if its last change had created it.
 
 use crate::edit::UserEdit;
 use crate::rule::{AclRule, ActionSet};
@@ -27,18 +28,36 @@ const DELETED: u8 = 1;
 /// The mergeable state of one user name: the user or its deletion, with per-field entries.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UserDefinition {
-    /// Stamp of the last change. Gateways and older servers keep the user with the highest.
+    /// Stamp of the last change. Gateways keep the user with the highest.
     pub change_stamp: u64,
     /// `None`: the user was deleted.
     pub user: Option<Arc<User>>,
-    /// The per-field entries. Empty: `user` and `change_stamp` imply them.
+    /// The per-field entries.
     pub entries: FieldEntries,
 }
 
 impl UserDefinition {
     /// The definition of a user that is created or deleted as a whole.
-    pub fn without_entries(user: Option<Arc<User>>, changed: u64) -> UserDefinition {
-        UserDefinition { change_stamp: changed, user, entries: FieldEntries::default() }
+    pub fn created_or_deleted(user: Option<Arc<User>>, changed: u64) -> UserDefinition {
+        UserDefinition::from_stored(user, changed, FieldEntries::default())
+    }
+
+    /// The definition in a server's own record.
+    pub fn from_stored(
+        user: Option<Arc<User>>,
+        changed: u64,
+        mut entries: FieldEntries,
+    ) -> UserDefinition {
+        if entries.is_empty() {
+            entries = implied_entries(user.as_deref(), changed);
+        }
+        UserDefinition { change_stamp: changed, user, entries }
+    }
+
+    /// The entries for a record or a frame: none for a whole user.
+    pub fn stored_entries(&self) -> FieldEntries {
+        let is_whole = self.entries == implied_entries(self.user.as_deref(), self.change_stamp);
+        if is_whole { FieldEntries::default() } else { self.entries.clone() }
     }
 
     /// A definition from another server. `None`: this release does not understand its entries.
@@ -49,7 +68,7 @@ impl UserDefinition {
         entries: FieldEntries,
     ) -> Option<UserDefinition> {
         if entries.is_empty() {
-            return Some(UserDefinition::without_entries(user, changed));
+            return Some(UserDefinition::created_or_deleted(user, changed));
         }
         UserDefinition::from_entries(name, changed, entries)
     }
@@ -63,7 +82,6 @@ impl UserDefinition {
     /// The definition after a request with this stamp. `None`: there is no valid user to edit.
     pub fn with_edit(&self, edit: &UserEdit, stamp: u64) -> Option<UserDefinition> {
         let current = self.user.as_deref()?;
-        let before = self.all_entries();
         let mut written = Vec::new();
         for ((key, value), (_, old)) in scalar_fields(&edit.user).zip(scalar_fields(current)) {
             if value != old || edit.explicit_fields.has(key) {
@@ -78,7 +96,7 @@ impl UserDefinition {
             let mut next_position = 0;
             for (key, content) in list {
                 removed.remove(&key);
-                let old = effective_entry(&before, &key).and_then(|it| split_item(&it.value));
+                let old = effective_entry(&self.entries, &key).and_then(|it| split_item(&it.value));
                 let kept =
                     old.filter(|(position, old)| *position >= next_position && **old == content);
                 let position = kept.map_or(next_position.max(stamp), |(position, _)| position);
@@ -90,7 +108,7 @@ impl UserDefinition {
             }
         }
         written.extend(removed.into_iter().map(|key| strong_entry(key, Vec::new(), stamp)));
-        let entries = before.merged(&written.into_iter().collect());
+        let entries = self.entries.merged(&written.into_iter().collect());
         UserDefinition::from_entries(
             &current.name,
             stamp.max(self.change_stamp.saturating_add(1)),
@@ -100,44 +118,12 @@ impl UserDefinition {
 
     /// Merges another server's definition. `None`: the entries define no valid user.
     pub fn merged(&self, name: &str, theirs: &UserDefinition) -> Option<UserDefinition> {
-        if theirs == self {
-            return Some(self.clone());
-        }
-        if theirs.entries.is_empty() {
-            if theirs.change_stamp > self.change_stamp {
-                return Some(theirs.clone());
-            }
-            // An older server echoes the whole user without entries. That must not replace any
-            // entries.
-            let is_tie = self.entries.is_empty() && theirs.change_stamp == self.change_stamp;
-            if theirs.user.is_some() && !is_tie {
-                return Some(self.clone());
-            }
-        }
-        let ours = self.all_entries();
-        let entries = ours.merged(&theirs.all_entries());
-        if entries == ours && theirs.change_stamp <= self.change_stamp {
-            return Some(self.clone());
-        }
-        UserDefinition::from_entries(name, self.change_stamp.max(theirs.change_stamp), entries)
-    }
-
-    fn all_entries(&self) -> FieldEntries {
-        if !self.entries.is_empty() {
-            return self.entries.clone();
-        }
-        let state = if self.user.is_some() { CREATED } else { DELETED };
-        let mut all = vec![strong_entry(ROOT_KEY.to_vec(), vec![state], self.change_stamp)];
-        if let Some(user) = &self.user {
-            all.extend(
-                scalar_fields(user)
-                    .map(|(key, value)| strong_entry(vec![key], value, self.change_stamp)),
-            );
-            for (position, (key, content)) in (0..).zip(list_fields(user).into_iter().flatten()) {
-                all.push(strong_entry(key, encode_item(position, &content), self.change_stamp));
-            }
-        }
-        all.into_iter().collect()
+        let entries = self.entries.merged(&theirs.entries);
+        let changed = self.change_stamp.max(theirs.change_stamp);
+        let has_all =
+            |side: &&UserDefinition| side.change_stamp == changed && side.entries == entries;
+        let newest = [self, theirs].into_iter().find(has_all).cloned();
+        newest.or_else(|| UserDefinition::from_entries(name, changed, entries))
     }
 
     fn from_entries(name: &str, changed: u64, entries: FieldEntries) -> Option<UserDefinition> {
@@ -148,6 +134,18 @@ impl UserDefinition {
         };
         Some(UserDefinition { change_stamp: changed.max(entries.max_stamp()), user, entries })
     }
+}
+
+fn implied_entries(user: Option<&User>, stamp: u64) -> FieldEntries {
+    let state = if user.is_some() { CREATED } else { DELETED };
+    let mut all = vec![strong_entry(ROOT_KEY.to_vec(), vec![state], stamp)];
+    if let Some(user) = user {
+        all.extend(scalar_fields(user).map(|(key, value)| strong_entry(vec![key], value, stamp)));
+        for (position, (key, content)) in (0..).zip(list_fields(user).into_iter().flatten()) {
+            all.push(strong_entry(key, encode_item(position, &content), stamp));
+        }
+    }
+    all.into_iter().collect()
 }
 
 fn derive_user(name: &str, entries: &FieldEntries) -> Option<User> {

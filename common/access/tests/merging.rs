@@ -34,14 +34,14 @@ fn users_end_as_if_one_server_had_got_all_commands() {
         let mut random = SmallRng::splitmix(seed);
         let mut expected = Some(new_user());
         let mut servers =
-            vec![UserDefinition::without_entries(expected.clone().map(Arc::new), 100); 3];
+            vec![UserDefinition::created_or_deleted(expected.clone().map(Arc::new), 100); 3];
         for stamp in (2..25).map(|step| step * 100) {
             let at = random.below(3);
             servers[at] = match (random.below(12), servers[at].user.clone()) {
                 (0..4, _) => servers[at].merged("shop", &servers[random.below(3)]).unwrap(),
                 (4, current) | (_, current @ None) => {
                     expected = current.is_none().then(new_user);
-                    UserDefinition::without_entries(expected.clone().map(Arc::new), stamp)
+                    UserDefinition::created_or_deleted(expected.clone().map(Arc::new), stamp)
                 }
                 (_, Some(current)) => {
                     let mut requested =
@@ -71,7 +71,7 @@ fn users_end_as_if_one_server_had_got_all_commands() {
 
 #[test]
 fn a_merge_beyond_the_limit_keeps_the_rules_that_deny() {
-    let created = UserDefinition::without_entries(Some(Arc::new(new_user())), 100);
+    let created = UserDefinition::created_or_deleted(Some(Arc::new(new_user())), 100);
     let [a, b] = [(RULES_MAX, false, 1_000), (10, true, 2_000)].map(|(count, denies, stamp)| {
         let rules = (0..count).map(|number| rule(number, denies)).collect();
         created.with_edit(&UserEdit::from_user(User { rules, ..new_user() }), stamp).unwrap()
@@ -85,7 +85,7 @@ fn a_merge_beyond_the_limit_keeps_the_rules_that_deny() {
 fn whole_users_with_one_stamp_agree_without_a_promotion() {
     let user = new_user();
     let [a, b] = [true, false].map(|is_administrator| {
-        UserDefinition::without_entries(
+        UserDefinition::created_or_deleted(
             Some(Arc::new(User { is_administrator, ..user.clone() })),
             100,
         )

@@ -10,7 +10,8 @@ use crate::peer::{
     DefinitionOrigin, GroupSettings, PeerMessage, RegistryOp, TopicSettings, encode_member_id,
 };
 use crate::request::{
-    ReplyTo, RequestError, RequestResult, parse_table, push_response, request_error,
+    ReplyTo, RequestError, RequestResult, check_names_fields, parse_table, push_response,
+    request_error,
 };
 use crate::state::registry::RegisteredGroup;
 use crate::state::tombstones::stamp_ms;
@@ -96,10 +97,10 @@ impl RegistryCoordinator {
         let id = group.id;
         let present = group.definition();
         let table = request.settings();
+        check_names_fields(table.and_then(|table| table.named()))?;
         let update = DefinitionUpdate {
             settings: read_settings(cx, name, table)?,
             fields: explicitly_set_fields(table),
-            is_whole_object_update: table.is_none_or(|table| table.named().is_none()),
             scope: EntryScope::Cluster,
             stamp: cx.command_stamp(table.map_or(0, |table| table.change()), &present),
         };

@@ -228,7 +228,7 @@ impl MergeableSettings for GroupSettings {
     }
 }
 
-/// The fields that a request names. An older client names all that it sends.
+/// The fields that a request names. A create without `named` names all that it sends.
 pub(super) fn explicitly_set_fields(table: Option<admin::GroupSettings<'_>>) -> FieldSet {
     let named = table.and_then(|table| table.named()).map_or(field::ALL, FieldSet);
     named

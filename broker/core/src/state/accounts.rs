@@ -29,8 +29,11 @@ pub(crate) struct UserAccount {
 
 impl UserAccount {
     pub(crate) fn definition(&self) -> UserDefinition {
-        let entries = self.entries.clone();
-        UserDefinition { change_stamp: self.origin.changed_stamp, user: self.user.clone(), entries }
+        UserDefinition::from_stored(
+            self.user.clone(),
+            self.origin.changed_stamp,
+            self.entries.clone(),
+        )
     }
 
     /// The user and its cached authorization decisions, unless it was deleted.

@@ -37,6 +37,7 @@ pub(crate) struct RegisteredTopic {
     pub(crate) version: u64,
     pub(crate) origin: DefinitionOrigin,
     pub(crate) settings: TopicSettings,
+    /// As in its record: read them through `definition`.
     pub(crate) entries: FieldEntries,
 }
 
@@ -53,11 +54,11 @@ impl RegisteredTopic {
     }
 
     pub(crate) fn definition(&self) -> TopicOrGroupDefinition<TopicSettings> {
-        TopicOrGroupDefinition {
-            origin: self.origin,
-            settings: self.settings.clone(),
-            entries: self.entries.clone(),
-        }
+        TopicOrGroupDefinition::from_stored(
+            self.origin,
+            self.settings.clone(),
+            self.entries.clone(),
+        )
     }
 }
 
@@ -69,6 +70,7 @@ pub(crate) struct RegisteredGroup {
     pub(crate) origin: DefinitionOrigin,
     pub(crate) name: String,
     pub(crate) settings: GroupSettings,
+    /// As in its record: read them through `definition`.
     pub(crate) entries: FieldEntries,
 }
 
@@ -92,11 +94,11 @@ impl RegisteredGroup {
     }
 
     pub(crate) fn definition(&self) -> TopicOrGroupDefinition<GroupSettings> {
-        TopicOrGroupDefinition {
-            origin: self.origin,
-            settings: self.settings.clone(),
-            entries: self.entries.clone(),
-        }
+        TopicOrGroupDefinition::from_stored(
+            self.origin,
+            self.settings.clone(),
+            self.entries.clone(),
+        )
     }
 }
 

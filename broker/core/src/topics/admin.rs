@@ -5,7 +5,9 @@ use crate::context::checks::unknown_topic;
 use crate::definition::DefinitionUpdate;
 use crate::interface::Outbox;
 use crate::peer::{DefinitionOrigin, RegistryOp, TopicSettings};
-use crate::request::{ReplyTo, RequestError, RequestResult, parse_table, request_error};
+use crate::request::{
+    ReplyTo, RequestError, RequestResult, check_names_fields, parse_table, request_error,
+};
 use crate::state::registry::{RegisteredGroup, RegisteredTopic};
 use crate::topics::changes::RegistryCoordinator;
 use crate::topics::deletions::DeletionRequest;
@@ -202,7 +204,7 @@ impl RegistryCoordinator {
         }
         if let Some(topic) = cx.state.registry.topic_named(&settings.name) {
             let mut settings = topic.settings.with_request(&request, Status::TopicExists)?;
-            // An older client specifies compaction even when it is off.
+            // Without `named`, a create specifies compaction even when it is off.
             settings.latest_per_key &= request.named().is_some() || request.latest_per_key();
             if topic.settings != settings {
                 let text = describe_differences(&topic.settings, &settings);
@@ -264,11 +266,9 @@ impl RegistryCoordinator {
         if let Some(layout) = ordering_layout.take_if(|_| request.named() == Some(0)) {
             return self.set_ordering_layout(cx, reply_to, &settings.name, layout, out);
         }
+        check_names_fields(request.named())?;
         let topic = find_topic(cx, &settings.name)?;
         let mut settings = topic.settings.with_request(&request, Status::BadRequest)?;
-        if request.named().is_none() {
-            settings = topic.settings.with_retention_kept(settings, &cx.config);
-        }
         // Beside settings, a layout has the queues from before their change.
         if settings.layout.is_none() && settings.ordering_layout.is_none() && cx.is_finalized() {
             settings.ordering_layout = ordering_layout;
@@ -309,7 +309,6 @@ impl RegistryCoordinator {
         let alteration = DefinitionUpdate {
             settings,
             fields: merged_fields(&request)?,
-            is_whole_object_update: request.named().is_none(),
             scope: if shared { EntryScope::Cluster } else { EntryScope::Broker },
             stamp: cx.command_stamp(stamp, &current),
         };

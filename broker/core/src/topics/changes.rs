@@ -199,7 +199,8 @@ impl RegistryCoordinator {
         reply_to: Option<ReplyTo>,
         out: &mut Outbox,
     ) -> RequestResult {
-        let TopicOrGroupDefinition { origin, settings, entries } = definition;
+        let entries = definition.stored_entries();
+        let TopicOrGroupDefinition { origin, settings, .. } = definition;
         let change = RegistryOp::Topic { id, settings };
         cx.check_format_holds(&change)?;
         self.submit_with_entries(cx, origin, change, entries, reply_to, out);
@@ -216,7 +217,8 @@ impl RegistryCoordinator {
         reply_to: Option<ReplyTo>,
         out: &mut Outbox,
     ) -> RequestResult {
-        let TopicOrGroupDefinition { origin, settings, entries } = definition;
+        let entries = definition.stored_entries();
+        let TopicOrGroupDefinition { origin, settings, .. } = definition;
         let change = RegistryOp::Group { id, name: name.to_owned(), settings };
         cx.check_format_holds(&change)?;
         self.submit_with_entries(cx, origin, change, entries, reply_to, out);
@@ -232,7 +234,8 @@ impl RegistryCoordinator {
         reply_to: Option<ReplyTo>,
         out: &mut Outbox,
     ) {
-        let UserDefinition { change_stamp: changed, user, entries } = definition;
+        let entries = definition.stored_entries();
+        let UserDefinition { change_stamp: changed, user, .. } = definition;
         let origin = DefinitionOrigin {
             changed_stamp: changed,
             is_cluster_wide: true,
@@ -253,7 +256,7 @@ impl RegistryCoordinator {
     ) {
         let now = cx.now;
         if entries.to_bytes().len() > ENTRIES_BYTES_MAX {
-            // The entries that the whole object implies supersede all of these.
+            // The entries that the whole object implies are newer than all of these.
             origin.changed_stamp = origin.changed_stamp.max(entries.max_stamp()).saturating_add(1);
             entries = FieldEntries::default();
         }

@@ -369,7 +369,8 @@ impl RegistryCoordinator {
         places: &QueuePlaces,
         out: &mut Outbox,
     ) -> MergeOutcome {
-        let has_shared = !theirs.origin.has_local_settings || !theirs.entries.is_empty();
+        let has_shared =
+            !theirs.origin.has_local_settings || !theirs.entries.cluster_scoped().is_empty();
         let belongs_here =
             theirs.settings.layout.is_some() || theirs.origin.is_cluster_wide && has_shared;
         if !belongs_here || names::check_new_topic(&theirs.settings.name).is_err() {
@@ -418,11 +419,10 @@ impl RegistryCoordinator {
             return MergeOutcome::Changed;
         };
         let Some(mut merged) = ours.merged(name, &theirs) else { return MergeOutcome::Unchanged };
-        // Gateways and older servers accept a user only with a higher stamp. An older broker drops
-        // the fields that it does not know, so its user may always differ.
+        // Gateways accept a user only with a higher stamp.
         let is_outdated =
             |it: &UserDefinition| it.change_stamp == merged.change_stamp && it.user != merged.user;
-        if is_outdated(&ours) || !theirs.entries.is_empty() && is_outdated(&theirs) {
+        if is_outdated(&ours) || is_outdated(&theirs) {
             merged.change_stamp = merged.change_stamp.saturating_add(1);
         }
         if merged == ours {

@@ -22,7 +22,6 @@ use crate::state::tombstones::{
 };
 use crate::topics::changes::{CONFIRM_TIMEOUT_US, RegistryCoordinator};
 use crate::topics::definitions::MergeOutcome;
-use ringmq_schema::entries::FieldEntry;
 use ringmq_schema::names;
 use std::collections::BTreeMap;
 
@@ -432,14 +431,7 @@ impl<S: MergeableSettings> TopicOrGroupDefinition<S> {
     /// those of a successor.
     fn into_survivor(self, tombstone: DefinitionOrigin) -> TopicOrGroupDefinition<S> {
         let covered = self.last_covered_stamp(tombstone.changed_stamp);
-        let mut entries = self.all_entries().demoted_by_deletion(covered);
-        if self.entries.is_empty() {
-            // A whole object does not say which fields a later alter named.
-            entries = entries
-                .iter()
-                .map(|it| FieldEntry { supersedes_older: false, ..it.clone() })
-                .collect();
-        }
+        let entries = self.entries.demoted_by_deletion(covered);
         let origin = DefinitionOrigin {
             created_stamp: tombstone.created_stamp.wrapping_add(1),
             changed_stamp: if self.origin.changed_stamp > covered {

@@ -142,25 +142,6 @@ impl TopicSettings {
         Ok(requested)
     }
 
-    /// The settings after an alter by a client before 0.4.0, which sends all of them. It fills in the
-    /// default for a retention that its user has not named, so that shortens nothing.
-    pub(super) fn with_retention_kept(
-        &self,
-        mut requested: TopicSettings,
-        config: &ShardConfig,
-    ) -> TopicSettings {
-        let rank = |field, number: u64| Self::safety_rank(field, &number.to_le_bytes(), config);
-        for (field, present, given) in [
-            (field::RETENTION, self.retention_ms, &mut requested.retention_ms),
-            (field::RETENTION_BYTES, self.retention_bytes, &mut requested.retention_bytes),
-        ] {
-            if *given == 0 && rank(field, 0) < rank(field, present) {
-                *given = present;
-            }
-        }
-        requested
-    }
-
     /// Number of read queues that are not being closed.
     pub(super) fn non_closing_queue_count(&self) -> u32 {
         if self.first_closing_queue > 0 { self.first_closing_queue } else { self.read_queues }
@@ -187,7 +168,7 @@ pub(super) fn merged_fields(request: &admin::Topic<'_>) -> Result<FieldSet, Requ
     Ok(named.with(field::QUEUES, queue_fields.into_iter().any(|field| named.has(field))))
 }
 
-/// The fields that a request specifies. An older client specifies all that it sends.
+/// The fields that a request specifies. A create without `named` specifies all that it sends.
 fn specified_fields(request: &admin::Topic<'_>) -> Result<FieldSet, RequestError> {
     let named = request.named().map_or(field::ALL.with(field::RESIZE, false), FieldSet);
     if !named.is_subset(field::ALL) {

@@ -8,7 +8,9 @@
 
 use crate::context::ShardContext;
 use crate::interface::Outbox;
-use crate::request::{ReplyTo, RequestError, RequestResult, parse_table, request_error};
+use crate::request::{
+    ReplyTo, RequestError, RequestResult, check_names_fields, parse_table, request_error,
+};
 use crate::state::accounts::{ACCOUNTS_MAX, UserAccount, UserAccounts};
 use crate::topics::changes::RegistryCoordinator;
 use ringmq_access::scram::ScramKeys;
@@ -74,9 +76,10 @@ impl RegistryCoordinator {
                 user.access_keys.clear();
                 // Brokers may raise the stamp differently, and this must exceed none of them.
                 user.creation_stamp = client_stamp.min(stamp);
-                UserDefinition::without_entries(Some(Arc::new(user)), stamp)
+                UserDefinition::created_or_deleted(Some(Arc::new(user)), stamp)
             }
             (Some(current), Some(_)) => {
+                check_names_fields(request.named())?;
                 let edit =
                     UserEdit::read(current, &request).map_err(|error| bad_user_error(&error))?;
                 apply_edit(&definition, &edit, stamp)?
@@ -84,7 +87,7 @@ impl RegistryCoordinator {
             (Some(current), None) if request.deleted().is_none() => {
                 apply_edit(&definition, &access_key_edit(current, &request, accounts)?, stamp)?
             }
-            (_, None) => UserDefinition::without_entries(None, stamp),
+            (_, None) => UserDefinition::created_or_deleted(None, stamp),
         };
         let is_administrator = next.user.as_ref().is_some_and(|user| user.is_administrator);
         let is_other_admin = |user: &Arc<User>| user.name != name && user.is_administrator;
@@ -134,7 +137,7 @@ impl RegistryCoordinator {
 /// This broker's definition of a user. An unknown user counts as deleted before all changes.
 fn user_definition(cx: &ShardContext, name: &str) -> UserDefinition {
     let account = cx.state.registry.accounts().get(name);
-    account.map_or_else(|| UserDefinition::without_entries(None, 0), UserAccount::definition)
+    account.map_or_else(|| UserDefinition::created_or_deleted(None, 0), UserAccount::definition)
 }
 
 fn apply_edit(

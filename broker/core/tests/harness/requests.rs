@@ -14,10 +14,14 @@ use ringmq_schema::consume::{
     Subscription, SubscriptionArgs, TagFilter, TagFilterArgs,
 };
 use ringmq_schema::error::Status;
+use ringmq_schema::field_ids;
 use ringmq_schema::flatbuffers::{Follow, Verifiable};
 use ringmq_schema::frame::read_table;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::produce::{Flush, Produce, ProduceArgs};
+
+/// `named` of an alter that sets all fields of a topic, with the read queues as they are given.
+const ALL_TOPIC_FIELDS: u16 = field_ids::topic::ALL.0 & !(1 << field_ids::topic::RESIZE);
 
 impl TestResponse {
     #[track_caller]
@@ -203,7 +207,8 @@ impl TestShard {
     ) -> TestResponse {
         self.call(opcode, &[], |fbb| {
             let name = Some(fbb.create_string(name));
-            let topic = Some(Topic::create(fbb, &TopicArgs { name, ..*args }));
+            let named = args.named.or((opcode == Opcode::AlterTopic).then_some(ALL_TOPIC_FIELDS));
+            let topic = Some(Topic::create(fbb, &TopicArgs { name, named, ..*args }));
             CreateTopic::create(fbb, &CreateTopicArgs { topic })
         })
     }
@@ -224,7 +229,10 @@ impl TestShard {
     ) -> TestResponse {
         self.call(opcode, &[], |fbb| {
             let name = Some(fbb.create_string(name));
-            let settings = settings.map(|args| GroupSettings::create(fbb, args));
+            let settings = settings.map(|args| {
+                let named = args.named.or(Some(field_ids::group::ALL.0));
+                GroupSettings::create(fbb, &GroupSettingsArgs { named, ..*args })
+            });
             CreateGroup::create(fbb, &CreateGroupArgs { name, settings, declares: false })
         })
     }
