@@ -23,6 +23,7 @@ pub mod client;
 pub mod clock;
 pub mod cluster;
 pub mod disk;
+pub mod host;
 pub mod memory;
 pub mod modules;
 pub mod oracle;

@@ -3,9 +3,9 @@
 
 use crate::clock::SimClock;
 use crate::disk::{CrashKind, DeviceProfile, DiskOp, SimDisk, StagingOutcome};
+use crate::host::recovery::SimLogFiles;
 use crate::memory::{SimMemory, concat_blocks, concat_response};
 use crate::random::SeededRng;
-use crate::world::recovery::SimLogFiles;
 use crate::{CheckResult, Violation, violation};
 use ringmq_core::interface::{Action, Input, LogBlock, Outbox};
 use ringmq_core::route::TopicChange;

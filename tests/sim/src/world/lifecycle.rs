@@ -2,10 +2,10 @@
 //! complete.
 
 use super::events::SimEvent;
-use super::recovery::SimLogFiles;
 use super::{SingleBrokerSimulation, trace};
 use crate::client::{SimClient, WorkloadPhase};
 use crate::disk::CrashKind;
+use crate::host::recovery::SimLogFiles;
 use crate::memory::SimMemory;
 use crate::oracle::TrackedRequest;
 use crate::plan::{FaultRatesOneIn, IncarnationPlan, Scenario};

@@ -9,7 +9,6 @@ pub(crate) mod actions;
 mod events;
 mod lifecycle;
 mod maintenance;
-pub(crate) mod recovery;
 mod staging;
 
 use crate::client::admin::SimAdmin;

@@ -2,8 +2,8 @@
 //! in which a mistake would lose a message.
 
 use super::SingleBrokerSimulation;
-use super::recovery::SimLogFiles;
 use crate::disk::SimDisk;
+use crate::host::recovery::SimLogFiles;
 use crate::memory::SimMemory;
 use crate::oracle::TrackedRequest;
 use crate::protocol::{ParsedResponse, RequestIntent};

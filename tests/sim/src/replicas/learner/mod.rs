@@ -8,8 +8,8 @@
 //!
 //! All clocks are exact, so that the printed time means the same for every master. Nothing rots.
 
-mod host;
 mod promotion;
+mod shard;
 
 use super::ReplicaSimulation;
 use super::bit_rot::BitRotInjector;
@@ -19,11 +19,11 @@ use super::events::ReplicaSimEvent;
 use crate::disk::{CrashKind, SimDisk};
 use crate::random::SeededRng;
 use crate::{CheckResult, panic_text, violation};
-use host::{ShardHost, ShardOutput};
 use ringmq_core::interface::Input;
 use ringmq_schema::frame;
 use ringmq_test_support::safety::ExcuseCounts;
 use ringmq_test_support::settings::SeedSettings;
+use shard::{ShardHost, ShardOutput};
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};

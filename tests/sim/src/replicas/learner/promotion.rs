@@ -5,13 +5,13 @@
 //! - all messages and group offsets are there that were acknowledged before the printed time.
 
 use super::LearnerBug;
-use super::host::{ShardHost, ShardOutput};
+use super::shard::{ShardHost, ShardOutput};
 use crate::disk::CrashKind;
+use crate::host::recovery::SimLogFiles;
 use crate::protocol::{FetchTarget, ParsedResponse, QueueKey, SimRequest, parse_response};
 use crate::random::SeededRng;
 use crate::replicas::ReplicaSimulation;
 use crate::replicas::broker::SimReplica;
-use crate::world::recovery::SimLogFiles;
 use crate::{CheckResult, violation};
 use ringmq_core::interface::Input;
 use ringmq_core::offline::{PromotionError, ShardPromotion};

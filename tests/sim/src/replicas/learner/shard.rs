@@ -1,10 +1,10 @@
 //! Runs a shard at the second site: the learner, or a master on a promoted copy of its disk.
 
 use crate::disk::{CrashKind, DiskOp};
+use crate::host::recovery::SimLogFiles;
 use crate::memory::{SimMemory, concat_blocks, concat_response};
 use crate::random::SeededRng;
 use crate::replicas::broker::SimReplica;
-use crate::world::recovery::SimLogFiles;
 use crate::{CheckResult, violation};
 use ringmq_core::interface::{Action, Input, LogBlock, Outbox};
 use ringmq_core::{NoReplicas, ShardMetrics, ShardReplica};

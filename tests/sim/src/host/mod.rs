@@ -1,0 +1,3 @@
+//! The machine that runs a simulated shard.
+
+pub(crate) mod recovery;
