@@ -1,7 +1,8 @@
 //! Deterministic simulation of the shard core: one seed fixes everything that happens.
 //!
 //! - [`plan`]: the parameters that the seed decides up front;
-//! - [`world`]: time, shards and network; executes the shards' actions and delivers their inputs;
+//! - [`host`]: runs a shard on its disk, in every simulation;
+//! - [`world`]: time, shards and network of one broker;
 //! - [`disk`], [`memory`], [`clock`], [`random`]: a shard's simulated environment;
 //! - [`client`]: producers, consumers, admins, faulty clients and the auditor; [`protocol`] encodes
 //!   their requests;

@@ -146,7 +146,7 @@ impl ReplicaSimulation {
             targets.drain(..targets.len().saturating_sub(3));
         }
         let (_, part, unit) = self.bit_rot.random.pick(&targets).clone();
-        let disk = &mut self.brokers[broker].disk;
+        let disk = &mut self.brokers[broker].host.disk;
         let random = &mut self.bit_rot.random;
         if random.percent(75) {
             disk.flip_bit(unit.clone(), random.between(part.start, part.end - 1), random.below(8));
@@ -195,7 +195,7 @@ impl ReplicaSimulation {
                 let (_, part, unit) = target;
                 let at = random.between(part.start, part.end - 1);
                 let bit = random.below(8);
-                self.brokers[broker].disk.flip_bit(unit.clone(), at, bit);
+                self.brokers[broker].host.disk.flip_bit(unit.clone(), at, bit);
                 self.trace(|| format!("{part:?} in {unit:?} rots at broker {broker}"));
             }
         }
@@ -204,9 +204,9 @@ impl ReplicaSimulation {
     /// The parts of a disk that may be corrupted: all replicas have them, and recovery cannot
     /// mistake their loss for a torn tail.
     fn corruption_candidates(&self, broker: usize) -> Vec<CorruptionTarget> {
-        let core = self.brokers[self.master].core.as_ref();
+        let core = self.brokers[self.master].host.core.as_ref();
         let watermark = core.map_or(0, |core| core.metrics().watermark);
-        let disk = &self.brokers[broker].disk;
+        let disk = &self.brokers[broker].host.disk;
         let pages = disk.replica_page().chunks(BLOCK_BYTES).filter_map(ReplicaPage::decode);
         let Some((page, _)) = pages.max_by_key(|(_, counter)| *counter) else { return Vec::new() };
         let units = disk.segments().into_iter().flat_map(|segment| disk.units(segment.base));
@@ -217,7 +217,7 @@ impl ReplicaSimulation {
         let durable = page.durable.0.max(marked.unwrap_or(0));
         let is_everywhere = |at: u64| {
             !self.oracle.is_deleted(at)
-                && self.brokers.iter().all(|broker| unit_at(&broker.disk, at).is_some())
+                && self.brokers.iter().all(|broker| unit_at(&broker.host.disk, at).is_some())
         };
         let starts = units.iter().filter(|unit| unit.range.end <= durable).map(|u| u.range.start);
         let mut starts: Vec<u64> = starts.collect();
@@ -244,7 +244,8 @@ impl ReplicaSimulation {
         }
         let disk = |other: usize| {
             let peer = &self.brokers[other];
-            (peer.core.is_some() && !self.is_partitioned(broker, other)).then(|| peer.disk.clone())
+            (peer.host.core.is_some() && !self.is_partitioned(broker, other))
+                .then(|| peer.host.disk.clone())
         };
         let disks = (0..self.brokers.len()).filter(|other| *other != broker).map(disk).collect();
         RepairSources { disks, ..RepairSources::default() }
@@ -255,7 +256,7 @@ impl ReplicaSimulation {
         let Some((at, bytes)) = self.bit_rot.corrupt_unit else { return false };
         let has_it =
             |disk: &SimDisk| !disk.contains_range(at, bytes) || unit_at(disk, at).is_some();
-        let is_intact = self.brokers.iter().all(|broker| has_it(&broker.disk));
+        let is_intact = self.brokers.iter().all(|broker| has_it(&broker.host.disk));
         if is_intact {
             self.bit_rot.corrupt_unit = None;
             self.oracle.mark_repaired();
@@ -273,9 +274,9 @@ impl ReplicaSimulation {
             return false;
         };
         self.brokers.iter().all(|broker| {
-            let segments = broker.disk.segments();
+            let segments = broker.host.disk.segments();
             let segment = segments.iter().rfind(|segment| segment.base <= at);
-            segment.is_none_or(|segment| broker.disk.index(segment.base).is_some())
+            segment.is_none_or(|segment| broker.host.disk.index(segment.base).is_some())
         })
     }
 
@@ -301,7 +302,8 @@ impl ReplicaSimulation {
         bytes: u32,
     ) -> CheckResult {
         let peer = &self.brokers[source];
-        let has_range = peer.core.is_some() && peer.disk.contains_range(position, u64::from(bytes));
+        let has_range =
+            peer.host.core.is_some() && peer.host.disk.contains_range(position, u64::from(bytes));
         // This bug turns torn tails into corruption, and a repair would hide it.
         let is_unreachable =
             self.is_partitioned(broker, source) || self.planted.is(ReplicationBug::BelievesMaster);
@@ -312,7 +314,7 @@ impl ReplicaSimulation {
             );
         }
         let mut range = vec![0; bytes as usize];
-        peer.disk.read(position, &mut range);
+        peer.host.disk.read(position, &mut range);
         self.process_input(broker, Input::ReplicaResponse { result: Ok(&range) })
     }
 

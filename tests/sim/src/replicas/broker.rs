@@ -6,28 +6,25 @@ use super::handover::HandoverCause;
 use super::planted::ReplicationBug;
 use crate::clock::SimClock;
 use crate::disk::{CrashKind, SimDisk};
-use crate::host::recovery::SimLogFiles;
-use crate::memory::SimMemory;
+use crate::host::SimHost;
 use crate::random::SeededRng;
 use crate::{CheckResult, violation};
 use ringmq_core::ShardReplica;
 use ringmq_core::config::ShardConfig;
 use ringmq_core::election::Handover;
-use ringmq_core::interface::{Input, Now, Outbox};
+use ringmq_core::interface::{Input, Now};
 
 /// A clock's initial monotonic time, µs.
 const CLOCK_START_US: u64 = 1_000_000;
 
 /// A simulated broker with one shard, as a master or a slave.
 pub(super) struct SimReplica {
-    pub(super) core: Option<ShardReplica>,
-    pub(super) disk: SimDisk,
+    pub(super) host: SimHost,
     /// An earlier snapshot of its disk.
     pub(super) disk_snapshot: Option<SimDisk>,
     /// The disk that an operator removed last.
     pub(super) removed_disk: Option<SimDisk>,
     pub(super) config: ShardConfig,
-    pub(super) out: Outbox,
     /// Unique for each start; 0 while the broker is down.
     pub(super) incarnation: u64,
     pub(super) tick_us: Option<u64>,
@@ -50,8 +47,6 @@ pub(super) struct SimReplica {
     pub(super) has_unreported_disk_loss: bool,
     /// Actions left until the broker crashes.
     pub(super) actions_until_crash: Option<u64>,
-    /// A write has failed in this incarnation.
-    pub(super) has_failed_write: bool,
     /// Highest position of a message that it has acknowledged in this incarnation.
     pub(super) max_acked_position: u64,
     clock: SimClock,
@@ -65,12 +60,10 @@ impl SimReplica {
     /// Creates an offline replica with a random clock drift.
     pub(super) fn new(config: ShardConfig, disk: SimDisk, random: &mut SeededRng) -> SimReplica {
         SimReplica {
-            core: None,
-            disk,
+            host: SimHost::new(disk),
             disk_snapshot: None,
             removed_disk: None,
             config,
-            out: Outbox::default(),
             incarnation: 0,
             tick_us: None,
             turn_end_scheduled: false,
@@ -83,7 +76,6 @@ impl SimReplica {
             lost_power: false,
             has_unreported_disk_loss: false,
             actions_until_crash: None,
-            has_failed_write: false,
             max_acked_position: 0,
             clock: SimClock::new(),
             clock_rate_permille: random.between(950, 1050),
@@ -120,7 +112,12 @@ impl SimReplica {
 
     /// Whether the replica is running as a master.
     pub(super) fn is_master(&self) -> bool {
-        matches!(self.core, Some(ShardReplica::Master(_)))
+        self.host.master().is_some()
+    }
+
+    /// Some masters that are about to crash fail their writes first, which their slaves may have.
+    pub(super) fn fails_writes(&self) -> bool {
+        self.is_master() && self.actions_until_crash.is_some() && self.incarnation.is_multiple_of(3)
     }
 }
 
@@ -141,17 +138,9 @@ impl ReplicaSimulation {
         replica.config.replication.epoch_id = epoch_id;
         self.planted.tamper_settings(&mut replica.config.replication);
         let now = replica.now(now_us);
-        let before = is_slave.then(|| replica.disk.clone());
-        let mut files = SimLogFiles::new(&mut replica.disk, calls);
-        let opened = ShardReplica::open(
-            replica.config.clone(),
-            is_slave,
-            Box::new(SimMemory),
-            &mut files,
-            &mut others,
-            now,
-            &mut replica.out,
-        );
+        let before = is_slave.then(|| replica.host.disk.clone());
+        let (opened, mut files) =
+            replica.host.recover(replica.config.clone(), is_slave, &mut others, calls, now);
         let failed = files.crashed || others.awaits_offline_replica;
         let reason = files.index_mismatch.take();
         self.bit_rot.repaired_at_start += others.repaired;
@@ -163,7 +152,7 @@ impl ReplicaSimulation {
             let kind = self.random_crash_kind();
             self.take_down(broker, kind)?;
             let Some(mut before) = before else { return Ok(()) };
-            self.planted.revert_page(broker, [&mut before, &mut self.brokers[broker].disk]);
+            self.planted.revert_page(broker, [&mut before, &mut self.brokers[broker].host.disk]);
             // A power failure may lose more than a truncation, so check only after a kill.
             return match kind {
                 CrashKind::Kill => self.check_interrupted_truncation(broker, &before),
@@ -193,11 +182,11 @@ impl ReplicaSimulation {
         self.brokers[broker].log_end_at_start = stats.flushed;
         let known = &self.brokers[broker].config.replication.replica_set_settings;
         let logged = core.replica_set_settings().filter(|logged| logged.version >= known.version);
-        self.brokers[broker].core = Some(core);
+        self.brokers[broker].host.core = Some(core);
         match before {
             Some(before) => {
                 if self.planted.is(ReplicationBug::RingOutlivesCut) {
-                    self.brokers[broker].disk.copy_ring_from(&before);
+                    self.brokers[broker].host.disk.copy_ring_from(&before);
                 }
                 self.check_slave_start(broker, &before)?;
                 if self.elections.is_some()
@@ -241,11 +230,9 @@ impl ReplicaSimulation {
         let is_tick = matches!(input, Input::Tick);
         let replica = &mut self.brokers[broker];
         let now = replica.now(now_us);
-        let Some(core) = replica.core.as_mut() else { return Ok(()) };
-        core.handle(now, input, &mut replica.out);
-        if let Some(reason) = core.failure().filter(|_| !replica.has_failed_write) {
-            return violation(format!("broker {broker} stopped writing on its own: {reason}"));
-        }
+        replica.host.handle(now, input);
+        replica.host.check_writes_continue()?;
+        let Some(core) = &replica.host.core else { return Ok(()) };
         let stalled = match core {
             ShardReplica::Slave(slave) if is_tick => slave.stalled_requests(),
             _ => Vec::new(),
@@ -272,7 +259,7 @@ impl ReplicaSimulation {
         let jitter_us = *self.random.pick(&[20, 20, 1000]);
         let jitter_us = self.random.below(jitter_us);
         let replica = &mut self.brokers[broker];
-        let Some(core) = &replica.core else { return };
+        let Some(core) = &replica.host.core else { return };
         let wake_us = core.next_wake().map_or(u64::MAX, |own_us| replica.to_simulation_us(own_us));
         let due_us = wake_us.min(now_us + 900_000);
         let at_us = due_us.max(now_us + 1) + jitter_us;
@@ -295,20 +282,20 @@ impl ReplicaSimulation {
         self.brokers[broker].lost_power |= kind == CrashKind::PowerLoss;
         if self.brokers[broker].is_master() {
             self.record_master_end(broker)?;
-            let written = self.brokers[broker].core.as_ref().map_or(0, |it| it.metrics().written);
+            let written =
+                self.brokers[broker].host.core.as_ref().map_or(0, |it| it.metrics().written);
             let mut slaves =
-                self.brokers.iter().filter_map(|it| it.master_link.and(it.core.as_ref()));
+                self.brokers.iter().filter_map(|it| it.master_link.and(it.host.core.as_ref()));
             let is_overtaken = slaves.any(|slave| slave.metrics().flushed > written);
             self.masters_behind_slave[usize::from(self.elections.is_some())] +=
                 u64::from(is_overtaken);
         }
         let replica = &mut self.brokers[broker];
-        self.read_ahead_bytes += replica.core.take().map_or(0, |it| it.metrics().read_ahead_bytes);
+        self.read_ahead_bytes +=
+            replica.host.core.as_ref().map_or(0, |it| it.metrics().read_ahead_bytes);
         replica.handover = None;
-        replica.has_failed_write = false;
         replica.max_acked_position = 0;
-        replica.out = Outbox::default();
-        replica.disk.crash(kind);
+        replica.host.crash(kind);
         (replica.incarnation, replica.tick_us, replica.turn_end_scheduled, replica.master_link) =
             (0, None, false, None);
         (replica.has_served_as_master, replica.actions_until_crash, replica.paused_until_us) =

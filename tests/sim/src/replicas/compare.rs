@@ -145,10 +145,10 @@ pub(super) fn has_stale_valid_units(disk: &SimDisk, base: u64) -> bool {
 impl ReplicaSimulation {
     /// Checks that all in-sync slaves have the log up to the watermark.
     pub(super) fn check_in_sync_slaves(&mut self, master: usize) -> CheckResult {
-        let core = self.brokers[master].core.as_ref();
+        let core = self.brokers[master].host.core.as_ref();
         let watermark = core.map_or(0, |core| core.metrics().watermark);
         for member in self.in_sync_slaves(master) {
-            let intact_to = intact_end(&self.brokers[member].disk, &self.oracle);
+            let intact_to = intact_end(&self.brokers[member].host.disk, &self.oracle);
             if intact_to < watermark {
                 return violation(format!(
                     "member {member} has its log up to {intact_to}, and the watermark of master {master} is {watermark}"
@@ -172,13 +172,13 @@ impl ReplicaSimulation {
             let leader = &self.brokers[master];
             let follower = &self.brokers[member];
             let (Some(ShardReplica::Master(shard)), Some(ShardReplica::Slave(replica))) =
-                (&leader.core, &follower.core)
+                (&leader.host.core, &follower.host.core)
             else {
                 continue;
             };
             let end = shard.metrics().watermark.min(replica.metrics().flushed);
             if let Err(LogDivergence { position: at, .. }) =
-                compare_logs(&leader.disk, &follower.disk, end, &self.oracle)
+                compare_logs(&leader.host.disk, &follower.host.disk, end, &self.oracle)
             {
                 return violation(format!(
                     "the log of member {member} differs from its master's at {at}"
@@ -192,14 +192,14 @@ impl ReplicaSimulation {
     /// that its master also has.
     pub(super) fn check_slave_start(&mut self, slave: usize, before: &SimDisk) -> CheckResult {
         let one = &self.brokers[slave];
-        let flushed = one.core.as_ref().map_or(0, |core| core.metrics().flushed);
-        if one.disk.ring_file().is_some() {
+        let flushed = one.host.core.as_ref().map_or(0, |core| core.metrics().flushed);
+        if one.host.disk.ring_file().is_some() {
             return violation(format!(
                 "slave {slave} keeps a ring, whose units outlive a truncation"
             ));
         }
-        let intact_to = intact_end(&one.disk, &self.oracle);
-        if flushed > intact_to && !one.disk.segments().is_empty() {
+        let intact_to = intact_end(&one.host.disk, &self.oracle);
+        if flushed > intact_to && !one.host.disk.segments().is_empty() {
             return violation(format!(
                 "slave {slave} says that it has {flushed}, and has {intact_to}"
             ));
@@ -210,12 +210,13 @@ impl ReplicaSimulation {
             return Ok(());
         }
         let (Ok(common) | Err(LogDivergence { common_prefix_end: common, .. })) =
-            compare_logs(before, &self.brokers[master].disk, u64::MAX, &self.oracle);
+            compare_logs(before, &self.brokers[master].host.disk, u64::MAX, &self.oracle);
         // What the master has deleted cannot be compared.
-        if self.brokers[master].disk.segments().first().is_some_and(|first| common <= first.base) {
+        let segments = self.brokers[master].host.disk.segments();
+        if segments.first().is_some_and(|first| common <= first.base) {
             return Ok(());
         }
-        let stats = self.brokers[slave].core.as_ref().map(|core| core.metrics());
+        let stats = self.brokers[slave].host.core.as_ref().map(|core| core.metrics());
         // A torn tail is truncated once there is a master, along with intact units after it.
         let stats = stats.filter(|stats| unit_at(before, stats.flushed).is_some());
         match stats.filter(|stats| stats.truncated_bytes > 0 && stats.flushed < common) {
@@ -234,7 +235,7 @@ impl ReplicaSimulation {
         slave: usize,
         before: &SimDisk,
     ) -> CheckResult {
-        let disk = &self.brokers[slave].disk;
+        let disk = &self.brokers[slave].host.disk;
         let pages = before.replica_page().chunks(BLOCK_BYTES).filter_map(ReplicaPage::decode);
         let newest = pages.max_by_key(|(_, counter)| *counter);
         if newest.as_ref().is_some_and(|(page, _)| page.truncation != PendingTruncation::None) {

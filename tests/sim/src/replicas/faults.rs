@@ -5,8 +5,7 @@ use super::events::{BrokerEvent, ReplicaSimEvent};
 use super::handover::HandoverCause;
 use super::planted::ReplicationBug;
 use crate::CheckResult;
-use crate::disk::{DiskOp, SimDisk};
-use ringmq_core::interface::Input;
+use crate::disk::SimDisk;
 
 impl ReplicaSimulation {
     /// Injects one fault, and schedules the next.
@@ -25,7 +24,7 @@ impl ReplicaSimulation {
             return Ok(());
         }
         let broker = self.random.index(self.brokers.len());
-        let is_up = self.brokers[broker].core.is_some();
+        let is_up = self.brokers[broker].host.core.is_some();
         let now_us = self.now_us;
         match self.random.below(11) {
             0 if is_up => {
@@ -49,7 +48,7 @@ impl ReplicaSimulation {
             4 if self.random.percent(20) => {
                 self.trace(|| "all brokers lose power".to_owned());
                 for broker in 0..self.brokers.len() {
-                    if self.brokers[broker].core.is_some() {
+                    if self.brokers[broker].host.core.is_some() {
                         self.take_down(broker, crate::disk::CrashKind::PowerLoss)?;
                     }
                 }
@@ -89,29 +88,9 @@ impl ReplicaSimulation {
         Ok(())
     }
 
-    /// Some masters that are about to crash fail a write first, which their slaves may have.
-    /// Returns whether this operation has failed.
-    pub(super) fn maybe_fail_write(&mut self, broker: usize, op_id: u64) -> CheckResult<bool> {
-        let replica = &mut self.brokers[broker];
-        let DiskOp::Write { write, .. } = *replica.disk.op(op_id) else { return Ok(false) };
-        if !replica.is_master()
-            || replica.actions_until_crash.is_none()
-            || !replica.incarnation.is_multiple_of(3)
-        {
-            return Ok(false);
-        }
-        replica.has_failed_write = true;
-        let (_, error) = replica.disk.fail(op_id);
-        self.trace(|| format!("a write of broker {broker} fails"));
-        self.record_master_loss(broker);
-        self.schedule_within(broker, 500_000, BrokerEvent::Killed);
-        self.process_input(broker, Input::Written { write, result: Err(error) })?;
-        Ok(true)
-    }
-
     /// Restarts a broker that is down, perhaps in another role.
     pub(super) fn restart_broker(&mut self, broker: usize) -> CheckResult {
-        if self.brokers[broker].core.is_some() {
+        if self.brokers[broker].host.core.is_some() {
             return Ok(());
         }
         if self.elections.is_some() {
@@ -129,7 +108,7 @@ impl ReplicaSimulation {
             self.trace(|| format!("broker {next} is promoted instead of {broker}"));
             self.master = next;
             self.promotable.clear();
-            if self.brokers[next].core.is_some() {
+            if self.brokers[next].host.core.is_some() {
                 // The old master may restart before or after its successor.
                 self.schedule_within(next, 1_000, BrokerEvent::Stop);
             }
@@ -155,7 +134,7 @@ impl ReplicaSimulation {
         let replica = &mut self.brokers[broker];
         if self.random.percent(percent) {
             let empty = SimDisk::new(self.plan.device, self.random.fork());
-            replica.removed_disk = Some(std::mem::replace(&mut replica.disk, empty));
+            replica.removed_disk = Some(std::mem::replace(&mut replica.host.disk, empty));
             if !self.planted.is(ReplicationBug::EmptyIsElected) {
                 replica.config.replication.replica_id = self.random.next_u64() | 1;
             }
@@ -166,11 +145,11 @@ impl ReplicaSimulation {
             && let Some(snapshot) = self.brokers[broker].disk_snapshot.take()
         {
             let replica = &mut self.brokers[broker];
-            replica.removed_disk = Some(std::mem::replace(&mut replica.disk, snapshot));
+            replica.removed_disk = Some(std::mem::replace(&mut replica.host.disk, snapshot));
             self.record_disk_loss(broker);
             self.trace(|| format!("broker {broker} has an older copy of its disk"));
         } else if self.random.percent(30) {
-            self.brokers[broker].disk_snapshot = Some(self.brokers[broker].disk.clone());
+            self.brokers[broker].disk_snapshot = Some(self.brokers[broker].host.disk.clone());
         }
     }
 

@@ -106,7 +106,8 @@ impl ReplicaSimulation {
         }
         let replica = &mut self.brokers[broker];
         let now_us = replica.now(self.now_us).mono_us;
-        let (Some(core), Some((handover, cause))) = (&replica.core, &mut replica.handover) else {
+        let (Some(core), Some((handover, cause))) = (&replica.host.core, &mut replica.handover)
+        else {
             return Ok(());
         };
         let cause = *cause;

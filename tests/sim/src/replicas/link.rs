@@ -44,7 +44,7 @@ impl ReplicaSimulation {
         };
         if slave == master
             || self.is_partitioned(slave, master)
-            || self.brokers[master].core.is_none()
+            || self.brokers[master].host.core.is_none()
         {
             self.schedule_within(slave, 200_000, BrokerEvent::ConnectToMaster);
             return Ok(());
@@ -146,10 +146,10 @@ impl ReplicaSimulation {
         }
         // A silent connection loss may take long to detect.
         let delay_us = *self.random.pick(&[1_000, 1_000, 3_000_000]);
-        if self.brokers[master].core.is_some() {
+        if self.brokers[master].host.core.is_some() {
             self.schedule_within(master, delay_us, BrokerEvent::Closed { link });
         }
-        if !by_slave && self.brokers[slave].core.is_some() {
+        if !by_slave && self.brokers[slave].host.core.is_some() {
             let delay_us = *self.random.pick(&[1_000, 1_000, 3_000_000]);
             self.schedule_within(slave, delay_us, BrokerEvent::Closed { link });
         }

@@ -388,8 +388,9 @@ impl ReplicaSimulation {
         if members + 1 < self.brokers.len() {
             return Some(format!("master {} has {members} members", self.master));
         }
-        let end =
-            |broker: &SimReplica| broker.core.as_ref().map_or(0, |core| core.metrics().flushed);
+        let end = |broker: &SimReplica| {
+            broker.host.core.as_ref().map_or(0, |core| core.metrics().flushed)
+        };
         let ends: Vec<u64> = self.brokers.iter().map(end).collect();
         let waiting = self.producers().map(|client| client.awaiting_response.len()).sum::<usize>();
         if self.awaits_scrubber() {
@@ -439,7 +440,7 @@ impl ReplicaSimulation {
                 BrokerEvent::Tick { .. } => Ok(()),
                 BrokerEvent::DiskDone { op } => self.complete_disk_op(broker, op),
                 BrokerEvent::StagingRingDone => {
-                    let input = self.brokers[broker].disk.next_ring_completion();
+                    let input = self.brokers[broker].host.disk.next_ring_completion();
                     input.map_or(Ok(()), |input| self.process_input(broker, input))
                 }
                 BrokerEvent::Request { client } => self.deliver_request(broker, client),

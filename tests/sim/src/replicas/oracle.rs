@@ -219,7 +219,7 @@ impl ReplicaSimulation {
         let now_us = self.now_us;
         let one = &mut self.brokers[master];
         let now = one.now(now_us);
-        let Some(ShardReplica::Master(shard)) = &mut one.core else { return Vec::new() };
+        let Some(ShardReplica::Master(shard)) = &mut one.host.core else { return Vec::new() };
         let mut out = Outbox::default();
         shard.handle(now, Input::Request { connection: u64::MAX, frame }, &mut out);
         let response =
@@ -261,7 +261,7 @@ impl ReplicaSimulation {
                 // The new master must have what the deposed one acknowledges.
                 let leader = &self.brokers[self.master];
                 let has_it = !leader.is_master()
-                    || leader.disk.has_message(at, &message_id_of(number), false);
+                    || leader.host.disk.has_message(at, &message_id_of(number), false);
                 if status == SendStatus::SendOk && !has_it {
                     return violation(format!(
                         "broker {master} acknowledges message {number} at {at}, and broker {} leads by now",
@@ -272,7 +272,7 @@ impl ReplicaSimulation {
                 continue;
             }
             for member in &members {
-                if !self.brokers[*member].disk.has_message(at, &message_id_of(number), true) {
+                if !self.brokers[*member].host.disk.has_message(at, &message_id_of(number), true) {
                     return violation(format!(
                         "message {number} at {at} is acknowledged with SendOk, and member {member} lacks it"
                     ));
@@ -282,13 +282,13 @@ impl ReplicaSimulation {
             let holds = |disk: &SimDisk| disk.has_message(at, &message_id_of(number), sent.is_sync);
             // A slave may lose its disk between its acknowledgement and the master's.
             let has_it =
-                |b: &&SimReplica| holds(&b.disk) || b.removed_disk.as_ref().is_some_and(holds);
+                |b: &&SimReplica| holds(&b.host.disk) || b.removed_disk.as_ref().is_some_and(holds);
             let mut replicas = self.brokers.iter().filter(has_it);
             if is_everywhere && needs_two && replicas.nth(1).is_none() {
                 return violation(format!("message {number} at {at} has one copy, and SendOk"));
             }
             let is_durable = sent.is_sync && status != SendStatus::FlushDiskTimeout;
-            if !self.brokers[master].disk.has_message(at, &message_id_of(number), is_durable) {
+            if !self.brokers[master].host.disk.has_message(at, &message_id_of(number), is_durable) {
                 return violation(format!("message {number} at {at} is acknowledged too early"));
             }
             if let Some((seen, _)) = self
@@ -358,7 +358,7 @@ impl ReplicaSimulation {
                 None => {}
             }
             for broker in replicas {
-                let disk = &self.brokers[*broker].disk;
+                let disk = &self.brokers[*broker].host.disk;
                 if !disk.has_message(at, &message_id_of(number), true)
                     && !self.oracle.may_be_missing(at)
                 {
@@ -422,7 +422,7 @@ impl ReplicaSimulation {
     /// it.
     pub(super) fn record_master_end(&mut self, master: usize) -> CheckResult {
         let one = &self.brokers[master];
-        let watermark = one.core.as_ref().map_or(0, |core| core.metrics().watermark);
+        let watermark = one.host.core.as_ref().map_or(0, |core| core.metrics().watermark);
         if one.has_served_as_master {
             self.promotable = match self.planted.is(ReplicationBug::ShrinksUntold) {
                 true => self.ever_in_sync.iter().copied().collect(),
@@ -455,7 +455,7 @@ impl ReplicaSimulation {
         self.last_master = master;
         self.ever_in_sync.clear();
         let lost_power = std::mem::take(&mut self.brokers[master].lost_power);
-        let disk = &self.brokers[master].disk;
+        let disk = &self.brokers[master].host.disk;
         let oracle = &self.oracle;
         let is_seen =
             |it: &AckedMessage| oracle.consumed_number_and_position(it.queue, it.offset).is_some();

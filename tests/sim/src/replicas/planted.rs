@@ -427,7 +427,7 @@ impl ReplicaSimulation {
         if !self.planted.is(ReplicationBug::SlaveDeniesOffsets) {
             return;
         }
-        let core = self.brokers[slave].core.as_ref();
+        let core = self.brokers[slave].host.core.as_ref();
         let end = core.map_or(0, |core| core.metrics().flushed);
         for &FetchTarget { queue, offset, .. } in targets {
             let before = offset
@@ -506,7 +506,7 @@ impl ReplicaSimulation {
         let now_us = self.now_us;
         let arrived_us = self.brokers[master].now(now_us).mono_us;
         let Some(core) =
-            self.brokers[master].core.as_ref().filter(|_| self.brokers[master].is_master())
+            self.brokers[master].host.core.as_ref().filter(|_| self.brokers[master].is_master())
         else {
             return false;
         };
@@ -520,7 +520,7 @@ impl ReplicaSimulation {
             Some(ReplicationBug::SeenTooEarly) => flushed = flushed.max(core.metrics().flushed),
             Some(ReplicationBug::JoinsTooEarly) => {
                 let began = self.brokers[master].log_end_at_start;
-                let first = unit_at(&self.brokers[master].disk, began);
+                let first = unit_at(&self.brokers[master].host.disk, began);
                 let end = began + first.map_or(0, |unit| unit.len() as u64);
                 (flushed, sent_us) = (flushed.max(end), sent_us.max(sent.1));
             }

@@ -29,7 +29,8 @@ impl ReplicaSimulation {
         if self.random.once_in(SWITCH_ONE_IN) {
             self.clients[client].offsets.clear();
         }
-        let is_slave = |at: &usize| matches!(self.brokers[*at].core, Some(ShardReplica::Slave(_)));
+        let is_slave =
+            |at: &usize| matches!(self.brokers[*at].host.core, Some(ShardReplica::Slave(_)));
         let slaves: Vec<usize> = (0..self.brokers.len()).filter(is_slave).collect();
         let at = self.clients[client].broker;
         let at = match slaves.contains(&at) && !self.random.once_in(SWITCH_ONE_IN) {

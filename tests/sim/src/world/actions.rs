@@ -3,15 +3,14 @@
 use super::events::SimEvent;
 use super::{SingleBrokerSimulation, trace};
 use crate::disk::{DiskOp, StagingOutcome};
-use crate::memory::{concat_blocks, concat_response};
+use crate::host::{DiskResult, HostAction, is_crash_due, split_frames, take_actions};
 use crate::oracle::EventTime;
 use crate::protocol::parse_response;
 use crate::{CheckResult, violation};
-use ringmq_core::interface::{Action, BlockSlice, Input, LogBlock};
+use ringmq_core::interface::{Action, DiskError, Input};
 use ringmq_core::peer::PeerMessage;
 use ringmq_core::route::{BrokerRoute, TopicChange, TopicRoutes};
 use ringmq_schema::frame;
-use std::rc::Rc;
 
 impl SingleBrokerSimulation {
     /// Passes an input to a shard, and executes the resulting actions unless they are batched.
@@ -23,21 +22,17 @@ impl SingleBrokerSimulation {
         let defers_outbox = self.plan.executes_outbox_per_turn
             && matches!(input, Input::Request { .. } | Input::LateRequest { .. });
         let is_tick = matches!(input, Input::Tick);
-        let slot = &mut self.shards[usize::from(shard)];
-        let Some(core) = slot.core.as_mut() else { return Ok(()) };
+        let host = &mut self.shards[usize::from(shard)].host;
         if is_tick && self.incarnation % 2 == 1 {
             // The clock's low bits stand for the varying memory use of other processes.
             let bytes = [0, 64 << 10, 1 << 20, 1 << 20][now.mono_us as usize % 4];
             let spare =
                 ringmq_core::TailCacheAllowance { extra_bytes: bytes, max_cached_age_us: 50_000 };
-            core.handle(now, Input::SpareMemory(spare), &mut slot.out);
+            host.handle(now, Input::SpareMemory(spare));
         }
-        core.handle(now, input, &mut slot.out);
-        if !slot.has_failed_disk_op
-            && let Some(reason) = core.failure()
-        {
-            return violation(format!("shard {shard} stopped writing on its own: {reason}"));
-        }
+        host.handle(now, input);
+        host.check_writes_continue()?;
+        let Some(core) = host.master() else { return Ok(()) };
         // promise: live. Stalled fetches that the shard detected itself are missed wake-ups too.
         if is_tick
             && (core.metrics().stalled_fetches > 0 || !core.describe_lost_wake_ups().is_empty())
@@ -58,7 +53,7 @@ impl SingleBrokerSimulation {
     pub(super) fn schedule_tick(&mut self, shard: u16) {
         let now_us = self.clock.mono_us();
         let slot = &mut self.shards[usize::from(shard)];
-        let Some(core) = &slot.core else { return };
+        let Some(core) = &slot.host.core else { return };
         let wake_us = core.next_wake().unwrap_or(u64::MAX).saturating_sub(self.fake_elapsed_us);
         let due_us = wake_us.min(now_us + 1_000_000);
         // Late by up to a millisecond, as a timer is; never at once, or time would stand still.
@@ -73,129 +68,90 @@ impl SingleBrokerSimulation {
 
     /// Executes a shard's outbox. A crash may come before any action.
     pub(super) fn execute_outbox(&mut self, shard: u16) -> CheckResult {
-        let slot = &mut self.shards[usize::from(shard)];
-        let mut out = std::mem::take(&mut slot.out);
-        for action in out.actions.drain(..) {
-            if let Some(left) = &mut self.incarnation_plan.crash_at_action {
-                if *left == 0 {
-                    trace!(self, "the crash comes before {action:.100?}");
-                    self.crashing = true;
-                    break;
-                }
-                *left -= 1;
+        for action in take_actions(&mut self.shards[usize::from(shard)].host.out) {
+            if is_crash_due(&mut self.incarnation_plan.crash_at_action) {
+                trace!(self, "the crash comes before {action:.100?}");
+                self.crashing = true;
+                break;
             }
-            self.execute_action(shard, action, &out.response_heads, &out.record_slices)?;
+            self.execute_action(shard, action)?;
         }
-        out.clear();
         let slot = &mut self.shards[usize::from(shard)];
-        (slot.out, slot.read_ahead_bytes_sent) = (out, slot.read_ahead_bytes());
+        slot.read_ahead_bytes_sent = slot.read_ahead_bytes();
         Ok(())
     }
 
-    fn execute_action(
-        &mut self,
-        shard: u16,
-        action: Action,
-        heads: &[u8],
-        slices: &[BlockSlice],
-    ) -> CheckResult {
+    fn execute_action(&mut self, shard: u16, action: HostAction) -> CheckResult {
+        let slot = &mut self.shards[usize::from(shard)];
         match action {
-            Action::Write { write, position, block, durable } => {
-                let slot = &mut self.shards[usize::from(shard)];
+            HostAction::Disk(op @ DiskOp::Write { .. }) => {
                 if slot.writes_issued_before_failure > 0 {
                     slot.writes_issued_before_failure -= 1;
                 } else if slot.must_not_write {
                     return violation(format!("shard {shard} writes after a failed write or sync"));
                 }
-                self.start_disk_op(
-                    shard,
-                    DiskOp::Write { write, position, block, durable, writes_completed_before: 0 },
-                )
+                self.start_disk_op(shard, op)?;
             }
-            Action::WriteUnits { write, position, blocks, durable } => {
-                let block = concat_blocks(&blocks);
-                self.execute_action(
-                    shard,
-                    Action::Write { write, position, block, durable },
-                    heads,
-                    slices,
-                )
+            HostAction::Disk(DiskOp::RetireSegment { base }) => self.retire_segment(shard, base)?,
+            HostAction::Disk(DiskOp::PunchHole { position, bytes }) => {
+                self.punch_hole(shard, position, bytes)?
             }
-            Action::OpenRing { log_id, bytes } => {
-                self.shards[usize::from(shard)].disk.open_ring(log_id, bytes);
+            HostAction::Disk(op @ DiskOp::Transfer { .. }) => self.start_transfer(shard, op)?,
+            HostAction::Disk(op)
+                if !matches!(op, DiskOp::WriteReplicaPage { .. } | DiskOp::Repair { .. }) =>
+            {
+                self.start_disk_op(shard, op)?
+            }
+            HostAction::Other(Action::OpenRing { log_id, bytes }) => {
+                slot.host.disk.open_ring(log_id, bytes);
                 self.schedule_ring_completion(shard, self.plan.device_us);
-                Ok(())
             }
-            Action::Stage(unit) => {
+            HostAction::Other(Action::Stage(unit)) => {
                 let end = unit.position + unit.block.bytes().len() as u64;
                 self.check_staging_limits(shard, unit.position..end)?;
                 let outcome = self.pick_staging_outcome();
                 trace!(self, "shard {shard} stages {}: {outcome:?}", unit.position);
                 self.oracle.summary.staged += 1;
                 self.schedule_ring_completion(shard, 3);
-                self.shards[usize::from(shard)].disk.stage(&unit, outcome)
+                self.shards[usize::from(shard)].host.disk.stage(&unit, outcome)?;
             }
-            Action::Sync { sync, from, to } => self
-                .start_disk_op(shard, DiskOp::Sync { sync, from, to, writes_completed_before: 0 }),
-            Action::MakeSegment { base, bytes } => {
-                self.start_disk_op(shard, DiskOp::CreateSegment { base, bytes })
-            }
-            Action::Read { read, position, bytes } => self.start_disk_op(
-                shard,
-                DiskOp::Read { read, position, bytes, data_read_at_start: None },
-            ),
-            Action::WriteIndex { rows } => self.start_disk_op(shard, DiskOp::WriteIndex { rows }),
-            Action::ReadIndex { read, base, at, bytes } => {
-                self.start_disk_op(shard, DiskOp::ReadIndex { read, base, at, bytes })
-            }
-            Action::RetireSegment { base } => self.retire_segment(shard, base),
-            Action::PunchHole { position, bytes } => self.punch_hole(shard, position, bytes),
-            Action::Transfer { connection, head, position, bytes } => {
-                let head = heads[head].to_vec();
-                self.start_transfer(shard, DiskOp::Transfer { connection, head, position, bytes })
-            }
-            Action::Respond { connection, head, slices: slice_range } => {
-                if slice_range.is_empty() {
-                    return self.emit_responses(shard, connection, &heads[head]);
+            HostAction::Respond { connection, bytes, head_bytes } if head_bytes == bytes.len() => {
+                for frame in split_frames(&bytes)? {
+                    self.emit_response(shard, connection, frame)?;
                 }
-                let run = concat_response(&[], &slices[slice_range]);
+            }
+            HostAction::Respond { connection, bytes, head_bytes } => {
                 // Like a transfer, a run that was read ahead is left to the client to verify.
-                let slot = &self.shards[usize::from(shard)];
+                let (head, run) = bytes.split_at(head_bytes);
                 let run_bytes = slot.read_ahead_bytes().saturating_sub(slot.read_ahead_bytes_sent);
                 let may_be_corrupt =
-                    run_bytes >= run.len() as u64 && slot.disk.is_corrupt(0..u64::MAX);
-                self.emit_records(shard, connection, heads[head].to_vec(), run, may_be_corrupt)
+                    run_bytes >= run.len() as u64 && slot.host.disk.is_corrupt(0..u64::MAX);
+                self.emit_records(shard, connection, head, run, may_be_corrupt)?;
             }
-            Action::Peer { to, message } => {
-                self.send_to_peer(shard, to, message);
-                Ok(())
+            HostAction::Other(Action::Peer { to, message }) => {
+                self.send_to_peer(shard, to, message)
             }
-            Action::Topic(change) => self.handle_topic_change(shard, change),
-            Action::WatchRoute { topic } => {
+            HostAction::Other(Action::Topic(change)) => self.handle_topic_change(shard, change)?,
+            HostAction::Other(Action::WatchRoute { topic }) => {
                 self.send_routes(shard, &topic);
                 self.route_watches.insert((shard, topic));
-                Ok(())
             }
-            Action::MemberLeft { .. }
-            | Action::FilterExpired { .. }
-            | Action::Report(_)
-            | Action::User(_) => Ok(()),
-            Action::RaiseFormat(_) | Action::Discarded(_) | Action::Settings(_) => Ok(()),
-            // This broker is not replicated.
-            Action::WritePage { .. }
-            | Action::ToMaster { .. }
-            | Action::DisconnectMaster { .. }
-            | Action::ReadFromReplica { .. }
-            | Action::WriteRepair { .. }
-            | Action::Reopen { .. } => {
-                violation(format!("shard {shard} asks for what only replicas need: {action:.100?}"))
-            }
-            Action::Stopped => {
+            HostAction::Other(Action::Stopped) => {
+                slot.stopped = true;
                 trace!(self, "shard {shard} has stopped");
-                self.shards[usize::from(shard)].stopped = true;
-                Ok(())
             }
+            HostAction::Other(
+                Action::MemberLeft { .. }
+                | Action::FilterExpired { .. }
+                | Action::Report(_)
+                | Action::User(_)
+                | Action::RaiseFormat(_)
+                | Action::Discarded(_)
+                | Action::Settings(_),
+            ) => {}
+            action => return violation(format!("only a replica needs {action:.100?}")),
         }
+        Ok(())
     }
 
     fn pick_staging_outcome(&mut self) -> StagingOutcome {
@@ -230,12 +186,12 @@ impl SingleBrokerSimulation {
             );
             latency_us *= 20;
         }
-        trace!(self, "shard {shard} starts {}, takes {latency_us} µs", describe_op(&op));
+        trace!(self, "shard {shard} starts {op}, takes {latency_us} µs");
         if matches!(op, DiskOp::CreateSegment { .. }) {
             self.oracle.summary.segments += 1;
         }
         let slot = &mut self.shards[usize::from(shard)];
-        let id = slot.disk.start(op)?;
+        let id = slot.host.disk.start(op)?;
         if early {
             slot.ops_reported_early.insert(id);
         }
@@ -272,7 +228,7 @@ impl SingleBrokerSimulation {
     pub(super) fn complete_disk_op(&mut self, shard: u16, id: u64) -> CheckResult {
         let faults = self.incarnation_plan.faults;
         let slot = &mut self.shards[usize::from(shard)];
-        if slot.disk.is_blocked_by_earlier_op(id) {
+        if slot.host.is_op_delayed(id) {
             let at_us = self.clock.mono_us() + self.random.between(1, self.plan.device_us);
             self.events.schedule(
                 at_us,
@@ -280,7 +236,7 @@ impl SingleBrokerSimulation {
             );
             return Ok(());
         }
-        let op = slot.disk.op(id);
+        let op = slot.host.disk.op(id);
         let one_in = match op {
             DiskOp::Write { .. } => faults.write_error,
             DiskOp::Sync { .. } => faults.sync_error,
@@ -298,101 +254,69 @@ impl SingleBrokerSimulation {
         {
             let at = *position + 4096;
             let bytes = block.bytes().len() as u64;
-            if slot.disk.contains_range(at, bytes)
-                && let DiskOp::Write { position, .. } = slot.disk.op(id)
+            if slot.host.disk.contains_range(at, bytes)
+                && let DiskOp::Write { position, .. } = slot.host.disk.op(id)
             {
                 *position = at;
             }
         }
         let early = slot.ops_reported_early.remove(&id);
         let fails = one_in > 0 && self.random.once_in(one_in);
-        if !early && (fails || slot.disk.is_too_full_for(id)) {
-            return self.fail_disk_op(shard, id);
+        let fails = !early && (fails || slot.host.disk.is_too_full_for(id));
+        if !fails && self.planted.skips_op(slot.host.disk.op(id)) {
+            let op = slot.host.disk.finish_without_executing(id);
+            return self.report_disk_op(shard, op, Ok(None));
         }
-        if self.planted.skips_op(slot.disk.op(id)) {
-            let op = slot.disk.finish_without_executing(id);
-            return self.report_disk_op(shard, op, None);
-        }
-        if self.planted.drops_completion(slot.disk.op(id)) {
-            drop(slot.disk.finish_without_executing(id));
+        if !fails && self.planted.drops_completion(slot.host.disk.op(id)) {
+            drop(slot.host.disk.finish_without_executing(id));
             return Ok(());
         }
-        let (op, read) = slot.disk.finish(id);
-        trace!(self, "shard {shard} has done {}", describe_op(&op));
-        if early {
-            return Ok(());
-        }
-        self.report_disk_op(shard, op, read)
-    }
-
-    fn report_disk_op(&mut self, shard: u16, op: DiskOp, read: Option<Vec<u8>>) -> CheckResult {
-        match op {
-            DiskOp::Write { write, .. } => {
-                self.process_input(shard, Input::Written { write, result: Ok(()) })
-            }
-            DiskOp::Sync { sync, .. } => {
-                self.process_input(shard, Input::Synced { sync, result: Ok(()) })
-            }
-            DiskOp::CreateSegment { base, .. } => {
-                self.process_input(shard, Input::SegmentReady { base, result: Ok(()) })
-            }
-            DiskOp::Read { read: id, position, .. } => {
-                let mut bytes = read.expect("reads bring bytes");
-                let slot = &self.shards[usize::from(shard)];
-                self.planted.tamper_read(&slot.disk, position, &mut bytes);
-                self.planted.tamper_rewrite_read(id, &mut bytes);
-                let block = Rc::new(LogBlock::from(bytes));
-                self.process_input(shard, Input::Read { read: id, result: Ok(block) })
-            }
-            other => self.report_maintenance_op(shard, other, read),
-        }
-    }
-
-    fn fail_disk_op(&mut self, shard: u16, id: u64) -> CheckResult {
-        let slot = &mut self.shards[usize::from(shard)];
-        self.oracle.summary.failed_operations += 1;
-        let (op, error) = slot.disk.fail(id);
-        slot.has_failed_disk_op |=
-            matches!(op, DiskOp::Write { .. } | DiskOp::Sync { .. } | DiskOp::CreateSegment { .. });
+        let (op, result) = slot.host.finish_op(id, fails);
         // promise: ack-is-durable. After a failed write or sync nothing is written any more.
-        if !slot.must_not_write {
+        if fails && !slot.must_not_write {
             let is_write = |action: &&Action| {
                 matches!(action, Action::Write { .. } | Action::WriteUnits { .. })
             };
-            slot.writes_issued_before_failure = slot.out.actions.iter().filter(is_write).count();
+            slot.writes_issued_before_failure =
+                slot.host.out.actions.iter().filter(is_write).count();
+            slot.must_not_write = matches!(op, DiskOp::Write { .. } | DiskOp::Sync { .. });
         }
-        slot.must_not_write |= matches!(op, DiskOp::Write { .. } | DiskOp::Sync { .. });
-        trace!(self, "shard {shard} FAILS {}", describe_op(&op));
-        match op {
-            DiskOp::Write { write, .. } => {
-                self.process_input(shard, Input::Written { write, result: Err(error) })
-            }
-            DiskOp::Sync { sync, .. } => {
-                self.process_input(shard, Input::Synced { sync, result: Err(error) })
-            }
-            DiskOp::CreateSegment { base, .. } => {
-                self.process_input(shard, Input::SegmentReady { base, result: Err(error) })
-            }
-            DiskOp::Read { read, .. } => {
-                self.process_input(shard, Input::Read { read, result: Err(error) })
-            }
-            other => self.report_maintenance_failure(shard, other, error),
-        }
+        self.oracle.summary.failed_operations += u64::from(fails);
+        trace!(self, "shard {shard} {} {op}", if fails { "FAILS" } else { "has done" });
+        if early { Ok(()) } else { self.report_disk_op(shard, op, result) }
     }
 
-    /// Handles each response in a buffer. Frames without records may be concatenated.
-    fn emit_responses(&mut self, shard: u16, connection: u64, mut frames: &[u8]) -> CheckResult {
-        while let Ok(Some(header)) = frame::parse_header(frames, u32::MAX) {
-            let Some((one, rest)) = frames.split_at_checked(header.length.get() as usize) else {
-                break;
-            };
-            self.emit_response(shard, connection, one)?;
-            frames = rest;
+    /// Tells the shard of an operation's end, or the client if it is a transfer.
+    fn report_disk_op(&mut self, shard: u16, op: DiskOp, mut result: DiskResult) -> CheckResult {
+        let disk = &self.shards[usize::from(shard)].host.disk;
+        match (&op, &mut result) {
+            (DiskOp::Read { read, position, .. }, Ok(Some(bytes))) => {
+                self.planted.tamper_read(disk, *position, bytes);
+                self.planted.tamper_rewrite_read(*read, bytes);
+            }
+            (DiskOp::ReadIndex { base, at, .. }, Ok(Some(page))) => {
+                self.planted.tamper_index_read(disk, *base, *at, page);
+                let flips = self.incarnation_plan.faults.index_flip;
+                if flips > 0 && self.random.once_in(flips) {
+                    let bit = self.random.index(page.len() * 8);
+                    trace!(self, "shard {shard} gets a wrong bit with page {at} of index {base}");
+                    page[bit / 8] ^= 1 << (bit % 8);
+                }
+            }
+            (DiskOp::ReadIndex { .. }, Ok(None)) => {
+                let reason = "No such file or directory (os error 2)".to_owned();
+                result = Err(DiskError { operation: op.to_string(), reason });
+            }
+            (DiskOp::WriteIndex { rows }, Ok(_)) => self.check_written_index(shard, rows.base)?,
+            (DiskOp::Transfer { connection, head, position, .. }, Ok(Some(run))) => {
+                self.planted.tamper_transfer(disk, *position, run);
+                let has_bit_rot = disk.is_corrupt(*position..*position + run.len() as u64);
+                self.emit_records(shard, *connection, head, run, has_bit_rot)?;
+            }
+            (DiskOp::Transfer { connection, .. }, _) => self.abort_connection(shard, *connection),
+            _ => {}
         }
-        match frames.len() {
-            0 => Ok(()),
-            bytes => violation(format!("shard {shard}: {bytes} bytes of an answer are no frame")),
-        }
+        op.into_completion(result).map_or(Ok(()), |input| self.process_input(shard, input))
     }
 
     pub(super) fn emit_response(
@@ -426,7 +350,7 @@ impl SingleBrokerSimulation {
         self.planted.tamper_response(&pending.intent, &mut response);
         trace!(self, "shard {shard} answers {correlation}: {response:.200?}");
         let when = EventTime { at_us: self.clock.mono_us(), event_number: self.event_number };
-        let disk = &self.shards[usize::from(shard)].disk;
+        let disk = &self.shards[usize::from(shard)].host.disk;
         self.oracle.check_response(&pending, &response, when, disk)?;
         self.record_awaited_by_fetch(&pending, &response);
         let link = self.connections.get_mut(&connection).expect("it was just there");
@@ -493,31 +417,5 @@ impl SingleBrokerSimulation {
         let at_us = self.clock.mono_us() + 2 * self.plan.network_us;
         self.events
             .schedule(at_us, SimEvent::Routes { incarnation: self.incarnation, shard, routes });
-    }
-}
-
-/// Describes a disk operation for the trace, without its data.
-pub(crate) fn describe_op(op: &DiskOp) -> String {
-    match op {
-        DiskOp::Write { write, position, block, durable, .. } => {
-            let how = if *durable { "durable" } else { "plain" };
-            format!("{how} write {write} of {} bytes at {position}", block.bytes().len())
-        }
-        DiskOp::Sync { sync, from, to, .. } => format!("sync {sync} of {from}..{to}"),
-        DiskOp::CreateSegment { base, bytes } => format!("segment {base} of {bytes} bytes"),
-        DiskOp::Read { read, position, bytes, .. } => {
-            format!("read {read} of {bytes} bytes at {position}")
-        }
-        DiskOp::WriteIndex { rows } => format!("index of {}..{}", rows.base, rows.end),
-        DiskOp::ReadIndex { read, base, at, bytes } => {
-            format!("read {read} of {bytes} bytes at {at} of index {base}")
-        }
-        DiskOp::RetireSegment { base } => format!("retirement of segment {base}"),
-        DiskOp::PunchHole { position, bytes } => format!("hole of {bytes} bytes at {position}"),
-        DiskOp::Transfer { connection, position, bytes, .. } => {
-            format!("transfer of {bytes} bytes at {position} to connection {connection}")
-        }
-        DiskOp::Repair { position, .. } => format!("repair at {position}"),
-        DiskOp::WriteReplicaPage { block, .. } => format!("block {block} of the replica page"),
     }
 }

@@ -5,13 +5,11 @@ use super::events::SimEvent;
 use super::{SingleBrokerSimulation, trace};
 use crate::client::{SimClient, WorkloadPhase};
 use crate::disk::CrashKind;
-use crate::host::recovery::SimLogFiles;
-use crate::memory::SimMemory;
 use crate::oracle::TrackedRequest;
 use crate::plan::{FaultRatesOneIn, IncarnationPlan, Scenario};
 use crate::{CheckResult, RunSummary, violation};
-use ringmq_core::Shard;
-use ringmq_core::interface::{Input, Outbox};
+use ringmq_core::NoReplicas;
+use ringmq_core::interface::Input;
 
 /// Time in which all work must complete in the last incarnation.
 const SETTLE_TIMEOUT_US: u64 = 60_000_000;
@@ -154,7 +152,7 @@ impl SingleBrokerSimulation {
             return Ok(());
         }
         for (shard, slot) in (0..).zip(&self.shards) {
-            let pending = slot.core.as_ref().map_or(0, |core| core.metrics().timers_stored);
+            let pending = slot.host.core.as_ref().map_or(0, |core| core.metrics().timers_stored);
             let wall_ms = self.clock.now().wall_ms - (TIMER_SLACK_US / 1000) as i64;
             let max_pending = self.oracle.messages.max_pending_timers(shard, wall_ms)
                 + self.oracle.retries.max_pending_timers(shard, wall_ms);
@@ -204,7 +202,7 @@ impl SingleBrokerSimulation {
         for shard in 0..self.plan.shards {
             let slot = &mut self.shards[usize::from(shard)];
             let has_space =
-                self.planted.reports_space(slot.had_space, slot.disk.has_min_free_space());
+                self.planted.reports_space(slot.had_space, slot.host.disk.has_min_free_space());
             if std::mem::replace(&mut slot.had_space, has_space) != has_space {
                 trace!(self, "shard {shard} disk has room: {has_space}");
                 self.oracle.summary.full += u64::from(!has_space);
@@ -237,13 +235,14 @@ impl SingleBrokerSimulation {
             let mut config = self.plan.config.clone();
             config.shard = number as u16;
             config.log_id = slot.log_id;
-            self.planted.before_restart(&mut slot.disk);
-            let mut files = SimLogFiles::new(&mut slot.disk, calls_until_crash);
-            match Shard::open(config, Box::new(SimMemory), &mut files, now, &mut slot.out) {
-                Ok(core) => slot.core = Some(core),
+            self.planted.before_restart(&mut slot.host.disk);
+            let (opened, files) =
+                slot.host.recover(config, false, &mut NoReplicas, calls_until_crash, now);
+            let core = match opened {
+                Ok(core) => core,
                 Err(_) if files.crashed => return Ok(false),
                 Err(error) => return violation(format!("shard {number} does not open: {error}")),
-            }
+            };
             calls_until_crash = files.calls_left();
             if let Some(error) = &files.index_mismatch {
                 return violation(error.clone());
@@ -252,13 +251,13 @@ impl SingleBrokerSimulation {
             if let Some(topic) = files.omitted_topics.iter().find(served) {
                 return violation(format!("shard {number}: an index leaves out topic {topic}"));
             }
-            if slot.disk.ring_file().is_some() {
+            if slot.host.disk.ring_file().is_some() {
                 return violation(format!("shard {number} keeps the ring of an earlier life"));
             }
             // Recovery wipes only what it finds. Anything that it overlooks could rejoin the log.
-            let end = slot.core.as_ref().map_or(0, |core| core.metrics().flushed);
+            let end = slot.host.core.insert(core).metrics().flushed;
             let in_flight = (self.plan.config.units_in_flight * self.plan.config.unit_bytes) as u64;
-            if let Some(position) = slot.disk.first_durable_header(end..end + in_flight) {
+            if let Some(position) = slot.host.disk.first_durable_header(end..end + in_flight) {
                 return violation(format!(
                     "shard {number} continues at {end}, and keeps a truncated header at {position}"
                 ));
@@ -279,16 +278,12 @@ impl SingleBrokerSimulation {
         self.oracle.record_crash(kind, self.clock.mono_us(), interval_us);
         self.up = false;
         for slot in &mut self.shards {
-            let core = slot.core.take();
-            self.oracle.summary.read_ahead_bytes +=
-                core.map_or(0, |core| core.metrics().read_ahead_bytes);
-            slot.out = Outbox::default();
-            slot.disk.crash(kind);
+            self.oracle.summary.read_ahead_bytes += slot.read_ahead_bytes();
+            slot.host.crash(kind);
             slot.ops_reported_early.clear();
             slot.staging = Default::default();
             slot.turn_end_scheduled = false;
             slot.tick_us = None;
-            slot.has_failed_disk_op = false;
             (slot.must_not_write, slot.writes_issued_before_failure) = (false, 0);
             slot.stopped = false;
             slot.had_space = true;
@@ -330,11 +325,11 @@ impl SingleBrokerSimulation {
             return Some(format!("the auditor: {}", auditor.describe()));
         }
         for (shard, slot) in self.shards.iter().enumerate() {
-            let pending = slot.core.as_ref().map_or(0, |core| core.metrics().timers_stored);
+            let pending = slot.host.core.as_ref().map_or(0, |core| core.metrics().timers_stored);
             if pending > 0 {
                 return Some(format!("{pending} delayed messages wait on shard {shard}"));
             }
-            let open = slot.core.as_ref().map_or(0, |core| core.metrics().transactions_open);
+            let open = slot.host.core.as_ref().map_or(0, |core| core.metrics().transactions_open);
             if open > 0 {
                 return Some(format!("{open} transactions are open on shard {shard}"));
             }

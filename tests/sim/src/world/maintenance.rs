@@ -1,22 +1,20 @@
 //! Executes shards' file actions other than log I/O: indexes, retirement, holes, transfers from
 //! file to socket.
 
+use super::SingleBrokerSimulation;
 use super::events::SimEvent;
-use super::{SingleBrokerSimulation, trace};
 use crate::disk::DiskOp;
 use crate::protocol::{ParsedResponse, RequestIntent, parse_response};
 use crate::{CheckResult, Violation, violation};
-use ringmq_core::interface::{DiskError, Input, LogBlock};
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::{self, FrameHeader};
 use ringmq_schema::record;
 use ringmq_schema::zerocopy::FromBytes;
-use std::rc::Rc;
 
 impl SingleBrokerSimulation {
     pub(super) fn retire_segment(&mut self, shard: u16, base: u64) -> CheckResult {
         self.start_disk_op(shard, DiskOp::RetireSegment { base })?;
-        let files = self.shards[usize::from(shard)].disk.segments();
+        let files = self.shards[usize::from(shard)].host.disk.segments();
         let end = files.iter().find(|file| file.base == base).map(|file| file.base + file.bytes);
         self.oracle.summary.retired += 1;
         self.oracle.messages.record_retired(shard, base..end.expect("the disk has it"));
@@ -55,92 +53,15 @@ impl SingleBrokerSimulation {
         self.start_disk_op(shard, op)
     }
 
-    pub(super) fn report_maintenance_op(
-        &mut self,
-        shard: u16,
-        op: DiskOp,
-        read: Option<Vec<u8>>,
-    ) -> CheckResult {
-        match op {
-            DiskOp::WriteIndex { rows } => {
-                self.oracle.summary.indexes += 1;
-                let base = rows.base;
-                let result = Ok(rows.summary());
-                drop(rows);
-                let disk = &self.shards[usize::from(shard)].disk;
-                if let Some(index) = disk.index(base) {
-                    let omitted = disk.topics_missing_from_index(base, index).map_err(Violation)?;
-                    if let Some(topic) =
-                        omitted.into_iter().find(|topic| self.oracle.topics.must_be_indexed(*topic))
-                    {
-                        return violation(format!("index {base} leaves out topic {topic}"));
-                    }
-                }
-                self.process_input(shard, Input::IndexWritten { base, result })
-            }
-            DiskOp::ReadIndex { read: number, base, at, bytes } => {
-                let Some(mut page) = read else {
-                    let operation = format!("read {bytes} bytes at {at} of index {base}");
-                    let reason = "No such file or directory (os error 2)".to_owned();
-                    let result = Err(DiskError { operation, reason });
-                    return self.process_input(shard, Input::IndexRead { read: number, result });
-                };
-                let slot = &self.shards[usize::from(shard)];
-                self.planted.tamper_index_read(&slot.disk, base, at, &mut page);
-                let flips = self.incarnation_plan.faults.index_flip;
-                if flips > 0 && self.random.once_in(flips) {
-                    let bit = self.random.index(page.len() * 8);
-                    trace!(self, "shard {shard} gets a wrong bit with page {at} of index {base}");
-                    page[bit / 8] ^= 1 << (bit % 8);
-                }
-                let block = Rc::new(LogBlock::from(page));
-                self.process_input(shard, Input::IndexRead { read: number, result: Ok(block) })
-            }
-            DiskOp::PunchHole { position, .. } => {
-                self.process_input(shard, Input::Punched { position, result: Ok(()) })
-            }
-            DiskOp::Transfer { connection, head, position, .. } => {
-                let mut run = read.expect("transfers bring their run");
-                let slot = &self.shards[usize::from(shard)];
-                self.planted.tamper_transfer(&slot.disk, position, &mut run);
-                let has_bit_rot = slot.disk.is_corrupt(position..position + run.len() as u64);
-                self.emit_records(shard, connection, head, run, has_bit_rot)
-            }
-            DiskOp::RetireSegment { .. } | DiskOp::Write { .. } | DiskOp::Sync { .. } => Ok(()),
-            DiskOp::CreateSegment { .. }
-            | DiskOp::Read { .. }
-            | DiskOp::WriteReplicaPage { .. }
-            | DiskOp::Repair { .. } => Ok(()),
-        }
-    }
-
-    pub(super) fn report_maintenance_failure(
-        &mut self,
-        shard: u16,
-        op: DiskOp,
-        error: DiskError,
-    ) -> CheckResult {
-        match op {
-            DiskOp::WriteIndex { rows } => {
-                let base = rows.base;
-                let result = Err(error);
-                self.process_input(shard, Input::IndexWritten { base, result })
-            }
-            DiskOp::ReadIndex { read, .. } => {
-                self.process_input(shard, Input::IndexRead { read, result: Err(error) })
-            }
-            DiskOp::PunchHole { position, .. } => {
-                self.process_input(shard, Input::Punched { position, result: Err(error) })
-            }
-            DiskOp::Transfer { connection, .. } => {
-                self.abort_connection(shard, connection);
-                Ok(())
-            }
-            DiskOp::RetireSegment { .. } | DiskOp::Write { .. } | DiskOp::Sync { .. } => Ok(()),
-            DiskOp::CreateSegment { .. }
-            | DiskOp::Read { .. }
-            | DiskOp::WriteReplicaPage { .. }
-            | DiskOp::Repair { .. } => Ok(()),
+    /// Checks that an index matches its segment, and has the topics that are served.
+    pub(super) fn check_written_index(&mut self, shard: u16, base: u64) -> CheckResult {
+        self.oracle.summary.indexes += 1;
+        let disk = &self.shards[usize::from(shard)].host.disk;
+        let Some(index) = disk.index(base) else { return Ok(()) };
+        let omitted = disk.topics_missing_from_index(base, index).map_err(Violation)?;
+        match omitted.into_iter().find(|topic| self.oracle.topics.must_be_indexed(*topic)) {
+            Some(topic) => violation(format!("index {base} leaves out topic {topic}")),
+            None => Ok(()),
         }
     }
 
@@ -149,16 +70,14 @@ impl SingleBrokerSimulation {
         &mut self,
         shard: u16,
         connection: u64,
-        head: Vec<u8>,
-        mut run: Vec<u8>,
+        head: &[u8],
+        run: &[u8],
         may_be_corrupt: bool,
     ) -> CheckResult {
-        let is_unreadable = may_be_corrupt && record::records(&run).any(has_corrupt_header);
-        let head_bytes = head.len();
-        let mut bytes = head;
-        bytes.append(&mut run);
+        let is_unreadable = may_be_corrupt && record::records(run).any(has_corrupt_header);
+        let bytes = [head, run].concat();
         if is_unreadable || may_be_corrupt && !self.is_consistent_response(&bytes) {
-            self.fail_unreadable_fetch(connection, &bytes[..head_bytes]);
+            self.fail_unreadable_fetch(connection, head);
             return Ok(());
         }
         self.emit_response(shard, connection, &bytes)
@@ -195,7 +114,7 @@ impl SingleBrokerSimulation {
 
     /// Closes a connection after a failed transfer, because a partly sent frame cannot be
     /// withdrawn.
-    fn abort_connection(&mut self, shard: u16, connection: u64) {
+    pub(super) fn abort_connection(&mut self, shard: u16, connection: u64) {
         let Some(link) = self.connections.get(&connection).filter(|link| link.open) else { return };
         let client = link.client;
         self.connection_ids.close(client, shard);
@@ -209,11 +128,11 @@ impl SingleBrokerSimulation {
         let slot = &mut self.shards[usize::from(shard)];
         let faults = self.incarnation_plan.corruption_before_start;
         if random.percent(faults.log_bit_rot_percent) {
-            let units = slot.disk.corruptible_units();
+            let units = slot.host.disk.corruptible_units();
             if !units.is_empty() {
                 let unit = random.pick(&units).range.clone();
                 let at = random.between(unit.start, unit.end - 1);
-                slot.disk.flip_bit(unit.clone(), at, random.below(8));
+                slot.host.disk.flip_bit(unit.clone(), at, random.below(8));
                 self.oracle.summary.rotten += 1;
                 if self.trace {
                     eprintln!("shard {shard}: a bit at {at} of unit {unit:?} is wrong");
@@ -223,6 +142,7 @@ impl SingleBrokerSimulation {
             }
         }
         let corrupted: Vec<u64> = slot
+            .host
             .disk
             .indexed_segment_bases()
             .into_iter()
@@ -230,7 +150,7 @@ impl SingleBrokerSimulation {
             .collect();
         for base in corrupted {
             let fault = *random.pick(&crate::disk::IndexFault::ALL);
-            slot.disk.corrupt_index(base, fault, random);
+            slot.host.disk.corrupt_index(base, fault, random);
             self.oracle.summary.spoiled += 1;
             if self.trace {
                 eprintln!("shard {shard}: the index of {base} is spoiled: {fault:?}");

@@ -5,7 +5,7 @@
 //! `TurnEnd` follows requests; `Tick` comes at `next_wake`, and at least each second. A crash may
 //! come between any two actions.
 
-pub(crate) mod actions;
+mod actions;
 mod events;
 mod lifecycle;
 mod maintenance;
@@ -24,6 +24,7 @@ use crate::client::transaction_producer::SimTransactionProducer;
 use crate::client::{ClientConnections, ClientContext, SimClient, WorkloadPhase};
 use crate::clock::SimClock;
 use crate::disk::SimDisk;
+use crate::host::SimHost;
 use crate::oracle::{EventTime, Oracle, TrackedRequest};
 use crate::plan::{IncarnationPlan, Scenario, SimulationPlan};
 use crate::planted::{RuntimeBug, RuntimeBugInjector};
@@ -31,8 +32,7 @@ use crate::protocol::{ParsedResponse, RequestBuilder, RequestIntent, SimRequest}
 use crate::random::SeededRng;
 use crate::{CheckResult, violation};
 use events::{InterShardQueue, SimEvent, SimEventQueue};
-use ringmq_core::Shard;
-use ringmq_core::interface::{Input, Outbox};
+use ringmq_core::interface::Input;
 use ringmq_core::route::TopicChange;
 use ringmq_schema::frame;
 use ringmq_schema::limits::FRAME_BYTES_MAX;
@@ -46,15 +46,11 @@ const DAY_MS: i64 = 86_400_000;
 const AUDITOR: usize = 0;
 
 struct SimulatedShard {
-    core: Option<Shard>,
     log_id: u64,
-    disk: SimDisk,
-    out: Outbox,
+    host: SimHost,
     turn_end_scheduled: bool,
     tick_us: Option<u64>,
-    /// An operation has failed in this incarnation; `must_not_write`: one after which nothing may be
-    /// written.
-    has_failed_disk_op: bool,
+    /// A write or a sync has failed in this incarnation.
     must_not_write: bool,
     /// Writes in the outbox that the shard had issued before that operation failed.
     writes_issued_before_failure: usize,
@@ -70,7 +66,7 @@ struct SimulatedShard {
 
 impl SimulatedShard {
     fn read_ahead_bytes(&self) -> u64 {
-        self.core.as_ref().map_or(0, |core| core.metrics().read_ahead_bytes)
+        self.host.core.as_ref().map_or(0, |core| core.metrics().read_ahead_bytes)
     }
 }
 
@@ -150,13 +146,10 @@ impl SingleBrokerSimulation {
         let mut slots = Vec::new();
         for _ in 0..plan.shards {
             slots.push(SimulatedShard {
-                core: None,
                 log_id: random.next_u64(),
-                disk: SimDisk::new(plan.device, random.fork()),
-                out: Outbox::default(),
+                host: SimHost::new(SimDisk::new(plan.device, random.fork())),
                 turn_end_scheduled: false,
                 tick_us: None,
-                has_failed_disk_op: false,
                 must_not_write: false,
                 writes_issued_before_failure: 0,
                 read_ahead_bytes_sent: 0,
@@ -276,7 +269,7 @@ impl SingleBrokerSimulation {
                 return self.complete_disk_op(shard, op);
             }
             SimEvent::StagingRingDone { incarnation, shard } if is_current(incarnation) => {
-                let input = self.shards[usize::from(shard)].disk.next_ring_completion();
+                let input = self.shards[usize::from(shard)].host.disk.next_ring_completion();
                 return input.map_or(Ok(()), |input| self.process_input(shard, input));
             }
             SimEvent::WriteReportedEarly { incarnation, shard, write }
@@ -497,7 +490,7 @@ impl SingleBrokerSimulation {
     ) -> CheckResult {
         let Some(pending) = self.pending.remove(&request.correlation) else { return Ok(()) };
         let when = EventTime { at_us: self.clock.mono_us(), event_number: self.event_number };
-        let disk = &self.shards[usize::from(request.shard)].disk;
+        let disk = &self.shards[usize::from(request.shard)].host.disk;
         self.oracle.check_response(&pending, &response, when, disk)?;
         let link = self.connections.get_mut(&connection).expect("its request came on it");
         link.responses.push_back((pending.intent, response));
@@ -511,7 +504,7 @@ impl SingleBrokerSimulation {
     /// Whether to hold back a write: until the auditor knows the recovered state, or while the
     /// shard is congested.
     fn must_hold_back_request(&self, shard: u16, intent: &RequestIntent) -> bool {
-        let Some(core) = &self.shards[usize::from(shard)].core else { return true };
+        let Some(core) = &self.shards[usize::from(shard)].host.core else { return true };
         match intent {
             RequestIntent::Produce { .. }
             | RequestIntent::IdempotentProduce { .. }

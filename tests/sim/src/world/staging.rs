@@ -3,12 +3,11 @@
 
 use super::SingleBrokerSimulation;
 use crate::disk::SimDisk;
-use crate::host::recovery::SimLogFiles;
-use crate::memory::SimMemory;
+use crate::host::SimHost;
 use crate::oracle::TrackedRequest;
 use crate::protocol::{ParsedResponse, RequestIntent};
 use crate::{CheckResult, violation};
-use ringmq_core::{Outbox, Shard, ShardConfig};
+use ringmq_core::{NoReplicas, Shard, ShardConfig};
 use ringmq_schema::record::NO_OFFSET;
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -35,7 +34,7 @@ impl SingleBrokerSimulation {
         let config = &self.plan.config;
         let promised_us = config.async_flush_ms * 1000;
         let slot = &mut self.shards[usize::from(shard)];
-        let Some(stats) = slot.core.as_ref().map(Shard::metrics) else { return Ok(()) };
+        let Some(stats) = slot.host.master().map(Shard::metrics) else { return Ok(()) };
         let StagingHistory {
             staged_ranges_and_us: units, flushed_position_samples: flushed, ..
         } = &mut slot.staging;
@@ -95,11 +94,11 @@ impl SingleBrokerSimulation {
         let slot = &mut self.shards[usize::from(shard)];
         let awaited = slot.staging.position_awaited_by_fetch.take();
         let units = &mut slot.staging.staged_ranges_and_us;
-        let is_idle = slot.disk.is_idle() && !slot.has_failed_disk_op && !self.crashing;
+        let is_idle = slot.host.disk.is_idle() && !slot.host.has_failed_write && !self.crashing;
         if !is_idle || units.is_empty() || !is_tick && awaited.is_none() {
             return Ok(());
         }
-        let flushed = slot.core.as_ref().map_or(u64::MAX, |core| core.metrics().flushed);
+        let flushed = slot.host.core.as_ref().map_or(u64::MAX, |core| core.metrics().flushed);
         units.retain(|(it, _)| it.end > flushed);
         let Some((unit, staged_us)) = units.front() else { return Ok(()) };
         if awaited.is_some_and(|position| position >= flushed) {
@@ -115,20 +114,15 @@ impl SingleBrokerSimulation {
     /// wrong ring neither corrupts nor shortens a log.
     pub(super) fn check_mismatched_ring_harmless(&mut self) -> CheckResult {
         let slot = &self.shards[0];
-        let mut newer = slot.disk.clone();
+        let mut newer = slot.host.disk.clone();
         newer.finish_all();
         let Some(older) = self.earlier_disk_copy.replace(newer.clone()) else { return Ok(()) };
         let config = ShardConfig { log_id: slot.log_id, ..self.plan.config.clone() };
         let now = self.clock.now();
-        let open = |mut disk: SimDisk| {
-            let mut files = SimLogFiles::new(&mut disk, None);
-            match Shard::open(
-                config.clone(),
-                Box::new(SimMemory),
-                &mut files,
-                now,
-                &mut Outbox::default(),
-            ) {
+        let open = |disk: SimDisk| {
+            let mut host = SimHost::new(disk);
+            let opened = host.recover(config.clone(), false, &mut NoReplicas, None, now).0;
+            match opened {
                 Ok(shard) => Ok((shard.corrupt_ranges().len(), shard.metrics().flushed)),
                 Err(error) => violation(format!("a file copy does not open: {error}")),
             }

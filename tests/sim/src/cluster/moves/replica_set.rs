@@ -2,18 +2,17 @@
 //! within the set finish at once, so a request is a call. The set can crash between any two of its
 //! actions.
 
-use super::super::broker::{execute_disk_action, parse_frame};
+use super::super::broker::parse_frame;
 use super::planted::{self, MoveBug};
+use crate::CheckResult;
 use crate::clock::SimClock;
 use crate::disk::{CrashKind, DeviceProfile, SimDisk};
-use crate::host::recovery::SimLogFiles;
-use crate::memory::{SimMemory, concat_response};
+use crate::host::{HostAction, SimHost, is_crash_due, split_frames, take_actions};
 use crate::random::SeededRng;
-use crate::{CheckResult, Violation};
 use ringmq_core::ReplicationMode;
-use ringmq_core::interface::{Action, Input, Outbox};
+use ringmq_core::interface::{Action, Input};
 use ringmq_core::route::TopicChange;
-use ringmq_core::{NoReplicas, ShardConfig, ShardReplica};
+use ringmq_core::{ShardConfig, ShardReplica};
 use ringmq_test_support::settings::SeedSettings;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -23,8 +22,7 @@ const SLAVE_CONNECTION: u64 = 1;
 
 struct ReplicaShardWithDisk {
     config: ShardConfig,
-    disk: SimDisk,
-    core: Option<ShardReplica>,
+    host: SimHost,
 }
 
 enum ReplicaSetEvent {
@@ -85,11 +83,8 @@ impl SimReplicaSet {
             }
             let fua = random.percent(50);
             let device = DeviceProfile::plain(fua);
-            nodes.push(ReplicaShardWithDisk {
-                config,
-                disk: SimDisk::new(device, random.fork()),
-                core: None,
-            });
+            let host = SimHost::new(SimDisk::new(device, random.fork()));
+            nodes.push(ReplicaShardWithDisk { config, host });
         }
         SimReplicaSet {
             name: name.into(),
@@ -110,13 +105,13 @@ impl SimReplicaSet {
     }
 
     pub(super) fn is_online(&self) -> bool {
-        self.nodes[0].core.is_some()
+        self.nodes[0].host.core.is_some()
     }
 
     pub(super) fn is_ready(&self) -> bool {
         self.nodes[..self.shards.into()]
             .iter()
-            .all(|it| it.core.as_ref().is_some_and(ShardReplica::is_ready))
+            .all(|it| it.host.core.as_ref().is_some_and(ShardReplica::is_ready))
     }
 
     pub(super) fn replicas(&self) -> u32 {
@@ -130,13 +125,12 @@ impl SimReplicaSet {
     }
 
     pub(super) fn is_slave_offline(&self) -> bool {
-        self.nodes[self.shards.into()..].iter().any(|it| it.core.is_none())
+        self.nodes[self.shards.into()..].iter().any(|it| it.host.core.is_none())
     }
 
     pub(super) fn stop_slave(&mut self) -> CheckResult {
         for (master, node) in self.nodes[self.shards.into()..].iter_mut().enumerate() {
-            node.core = None;
-            node.disk.crash(CrashKind::Kill);
+            node.host.crash(CrashKind::Kill);
             let closed = Input::ConnectionClosed { connection: SLAVE_CONNECTION };
             self.events.push_back((master, ReplicaSetEvent::Input(closed)));
         }
@@ -146,7 +140,7 @@ impl SimReplicaSet {
     /// Copies the disks of all replicas.
     pub(super) fn back_up(&self) -> BTreeMap<(u64, u16), SimDisk> {
         let copy = |it: &ReplicaShardWithDisk| {
-            ((it.config.replication.replica_id, it.config.shard), it.disk.clone())
+            ((it.config.replication.replica_id, it.config.shard), it.host.disk.clone())
         };
         self.nodes.iter().map(copy).collect()
     }
@@ -156,11 +150,10 @@ impl SimReplicaSet {
         if self.master_id() != master {
             self.nodes.rotate_left(self.shards.into());
         }
-        for ReplicaShardWithDisk { config, disk, core } in &mut self.nodes {
-            *core = None;
-            *disk =
-                backup.remove(&(config.replication.replica_id, config.shard)).expect("it has all");
-            disk.crash(CrashKind::Kill);
+        for ReplicaShardWithDisk { config, host } in &mut self.nodes {
+            let disk = backup.remove(&(config.replication.replica_id, config.shard));
+            *host = SimHost::new(disk.expect("it has all"));
+            host.crash(CrashKind::Kill);
         }
         self.events.clear();
         (self.actions_until_crash, self.crashes) = (None, self.crashes + 1);
@@ -176,7 +169,7 @@ impl SimReplicaSet {
         // A crash in between would leave a slave without its master.
         let crashes_in = self.actions_until_crash.take();
         for at in 0..self.nodes.len() {
-            if self.nodes[at].core.is_none() {
+            if self.nodes[at].host.core.is_none() {
                 self.open_shard(at)?;
             }
         }
@@ -186,24 +179,10 @@ impl SimReplicaSet {
 
     fn open_shard(&mut self, at: usize) -> CheckResult {
         let is_slave = at >= self.shards.into();
-        let mut out = Outbox::default();
-        let ReplicaShardWithDisk { config, disk, core } = &mut self.nodes[at];
+        let ReplicaShardWithDisk { config, host } = &mut self.nodes[at];
         config.replication.epoch_id = self.random.next_u64() | 1;
-        let mut files = SimLogFiles::new(disk, None);
-        let now = self.clock.now();
-        let opened = ShardReplica::open(
-            config.clone(),
-            is_slave,
-            Box::new(SimMemory),
-            &mut files,
-            &mut NoReplicas,
-            now,
-            &mut out,
-        );
-        *core = Some(
-            opened.map_err(|error| Violation(format!("{} does not start: {error}", self.name)))?,
-        );
-        self.execute_actions(at, out)?;
+        host.open(config, is_slave, self.clock.now())?;
+        self.execute_actions(at)?;
         if is_slave {
             self.reconnect_slave(at);
         }
@@ -230,12 +209,11 @@ impl SimReplicaSet {
         let masters = &self.nodes[..self.shards.into()];
         let is_in_sync = self.is_ready()
             && !self.is_slave_offline()
-            && masters.iter().flat_map(|it| &it.core).all(|it| it.metrics().in_sync > 1);
+            && masters.iter().flat_map(|it| &it.host.core).all(|it| it.metrics().in_sync > 1);
         let kind = *self.random.pick(&[CrashKind::Kill, CrashKind::PowerLoss]);
         let kind = if self.never_loses_power_or_master() { CrashKind::Kill } else { kind };
         for node in &mut self.nodes {
-            node.core = None;
-            node.disk.crash(kind);
+            node.host.crash(kind);
         }
         if is_in_sync && self.random.percent(70) {
             self.nodes.rotate_left(self.shards.into());
@@ -268,65 +246,53 @@ impl SimReplicaSet {
 
     fn run_until_idle(&mut self) -> CheckResult {
         while let Some((at, event)) = self.events.pop_front() {
-            let Some(core) = &mut self.nodes[at].core else { continue };
+            let host = &mut self.nodes[at].host;
             let now = self.clock.now();
-            let mut out = Outbox::default();
             match event {
-                ReplicaSetEvent::Input(input) => core.handle(now, input, &mut out),
+                ReplicaSetEvent::Input(input) => host.handle(now, input),
                 ReplicaSetEvent::Request(connection, bytes) => {
-                    core.handle(
-                        now,
-                        Input::Request { connection, frame: parse_frame(&bytes)? },
-                        &mut out,
-                    );
-                    core.handle(now, Input::TurnEnd, &mut out);
+                    host.handle(now, Input::Request { connection, frame: parse_frame(&bytes)? });
+                    host.handle(now, Input::TurnEnd);
                 }
                 ReplicaSetEvent::FromMaster(bytes) => {
-                    core.handle(now, Input::FromMaster { frame: parse_frame(&bytes)? }, &mut out);
-                    core.handle(now, Input::TurnEnd, &mut out);
+                    host.handle(now, Input::FromMaster { frame: parse_frame(&bytes)? });
+                    host.handle(now, Input::TurnEnd);
                 }
             }
-            self.execute_actions(at, out)?;
+            self.execute_actions(at)?;
         }
         Ok(())
     }
 
-    fn execute_actions(&mut self, at: usize, mut out: Outbox) -> CheckResult {
+    fn execute_actions(&mut self, at: usize) -> CheckResult {
         let shards = usize::from(self.shards);
-        for mut action in out.actions.drain(..) {
-            if self.actions_until_crash == Some(0) {
-                self.crash();
-                return Ok(());
-            }
-            self.actions_until_crash = self.actions_until_crash.map(|left| left - 1);
-            if let Action::Write { block, .. } = &mut action
+        for action in &mut self.nodes[at].host.out.actions {
+            if let Action::Write { block, .. } = action
                 && self.bug == Some(MoveBug::ForeignPositions)
             {
                 planted::clear_moved_flags(block);
             }
+        }
+        for action in take_actions(&mut self.nodes[at].host.out) {
+            if is_crash_due(&mut self.actions_until_crash) {
+                self.crash();
+                return Ok(());
+            }
             match action {
-                Action::Respond { connection, head, slices } => {
-                    let bytes =
-                        concat_response(&out.response_heads[head], &out.record_slices[slices]);
+                HostAction::Respond { connection, bytes, .. } => {
                     if connection == SLAVE_CONNECTION {
                         self.events.push_back((at + shards, ReplicaSetEvent::FromMaster(bytes)));
                     } else if connection == self.connection {
                         self.response = Some(bytes);
                     }
                 }
-                Action::ToMaster { head } => {
-                    let mut rest = &out.response_heads[head];
-                    while !rest.is_empty() {
-                        let frame;
-                        (frame, rest) =
-                            rest.split_at(parse_frame(rest)?.header.length.get() as usize);
-                        self.events.push_back((
-                            at - shards,
-                            ReplicaSetEvent::Request(SLAVE_CONNECTION, frame.to_vec()),
-                        ));
+                HostAction::ToMaster(bytes) => {
+                    for frame in split_frames(&bytes)? {
+                        let request = ReplicaSetEvent::Request(SLAVE_CONNECTION, frame.to_vec());
+                        self.events.push_back((at - shards, request));
                     }
                 }
-                Action::Peer { to, message } => {
+                HostAction::Other(Action::Peer { to, message }) => {
                     if self.bug == Some(MoveBug::EqualShardShares)
                         && let Some(message) = planted::fake_full_topic_sizes(&message)
                     {
@@ -341,18 +307,18 @@ impl SimReplicaSet {
                         ReplicaSetEvent::Input(input),
                     ));
                 }
-                Action::DisconnectMaster { .. } => self.reconnect_slave(at),
-                Action::Reopen { .. } => {
+                HostAction::Other(Action::DisconnectMaster { .. }) => self.reconnect_slave(at),
+                HostAction::Other(Action::Reopen { .. }) => {
                     self.events.retain(|(node, _)| *node != at);
-                    self.nodes[at].disk.crash(CrashKind::Kill);
+                    self.nodes[at].host.crash(CrashKind::Kill);
                     return self.open_shard(at);
                 }
-                Action::Topic(change) if at == 0 => {
+                HostAction::Other(Action::Topic(change)) if at == 0 => {
                     _ = self.registered_topics.insert(change.settings.name.clone(), change)
                 }
-                Action::Topic(_) | Action::Report(_) => {}
+                HostAction::Other(Action::Topic(_) | Action::Report(_)) => {}
                 action => {
-                    let done = execute_disk_action(&mut self.nodes[at].disk, action)?;
+                    let done = self.nodes[at].host.execute_at_once(action)?;
                     self.events.extend(done.map(|input| (at, ReplicaSetEvent::Input(input))));
                 }
             }

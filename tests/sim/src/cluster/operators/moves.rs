@@ -136,7 +136,7 @@ impl OperatorSimulation {
         self.await_moves()?;
         let is_emptied = |world: &OperatorSimulation| {
             world.nodes[at].is_online()
-                && world.nodes[at].shards.iter().all(Shard::is_drain_complete)
+                && world.nodes[at].running_shards().all(Shard::is_drain_complete)
         };
         if !self.wait_until(WAIT_TIMEOUT_MS, is_emptied) || !self.queues_to_evacuate(at)?.is_empty()
         {

@@ -1,16 +1,15 @@
 //! A host with one broker. Its disks finish at once, its shards run in random order, and it can
 //! crash between any two of their actions. It restarts as long as `should_run` is set.
 
-use super::super::broker::{execute_disk_action, parse_frame};
+use super::super::broker::parse_frame;
 use super::super::transport::{PendingPeerCall, ResponseSlot};
 use super::control_plane::SimControlPlane;
 use super::planted::{self, MetadataBug};
 use crate::clock::SimClock;
 use crate::disk::{CrashKind, DeviceProfile, SimDisk};
-use crate::host::recovery::SimLogFiles;
-use crate::memory::{SimMemory, concat_response};
+use crate::host::{HostAction, SimHost, is_crash_due, take_actions};
 use crate::random::SeededRng;
-use ringmq_core::interface::{Action, Input, Outbox};
+use ringmq_core::interface::{Action, Input};
 use ringmq_core::metadata_sync::{MasterIncarnationByBroker, add_peer_response};
 use ringmq_core::route::TopicChange;
 use ringmq_core::{Shard, ShardConfig};
@@ -27,9 +26,9 @@ const SECOND_US: u64 = 1_000_000;
 
 pub(super) type TopicsByName = BTreeMap<String, TopicChange>;
 
+/// What a data directory has besides the files of its shards.
 #[derive(Clone)]
-pub(super) struct SimDataDirectory {
-    pub(super) disks: Vec<SimDisk>,
+struct SimDataDirectory {
     config: ShardConfig,
     known_peers: BTreeSet<String>,
     removed_peers: BTreeSet<String>,
@@ -42,8 +41,8 @@ enum HostEvent {
 
 pub(super) struct BrokerHost {
     pub(super) name: Arc<str>,
-    pub(super) directory: SimDataDirectory,
-    backup: Option<SimDataDirectory>,
+    directory: SimDataDirectory,
+    backup: Option<(SimDataDirectory, Vec<SimDisk>)>,
     clock: SimClock,
     random: SeededRng,
     bug: Option<MetadataBug>,
@@ -59,7 +58,7 @@ pub(super) struct BrokerHost {
 
     pub(super) started_us: u64,
     pub(super) control_plane: Option<SimControlPlane>,
-    pub(super) shards: Vec<Shard>,
+    pub(super) shards: Vec<SimHost>,
     pub(super) topics: TopicsByName,
     /// Pending events of each shard.
     events: Vec<VecDeque<HostEvent>>,
@@ -97,11 +96,11 @@ impl BrokerHost {
         };
         let fua = random.percent(50);
         let device = DeviceProfile::plain(fua);
-        let disks = (0..shards).map(|_| SimDisk::new(device, random.fork())).collect();
+        let shards =
+            (0..shards).map(|_| SimHost::new(SimDisk::new(device, random.fork()))).collect();
         BrokerHost {
             name: broker.to_string().into(),
             directory: SimDataDirectory {
-                disks,
                 config,
                 known_peers: BTreeSet::new(),
                 removed_peers: BTreeSet::new(),
@@ -118,7 +117,7 @@ impl BrokerHost {
             is_remembered: false,
             started_us: 0,
             control_plane: None,
-            shards: Vec::new(),
+            shards,
             topics: TopicsByName::new(),
             events: Vec::new(),
             pending_responses: BTreeMap::new(),
@@ -135,8 +134,13 @@ impl BrokerHost {
         self.control_plane.as_ref().is_some_and(|it| it.is_registered)
     }
 
+    /// The shards, if the broker runs.
+    pub(super) fn running_shards(&self) -> impl Iterator<Item = &Shard> {
+        self.shards.iter().filter_map(SimHost::master)
+    }
+
     pub(super) fn is_drained(&self) -> bool {
-        self.shards.iter().any(|it| it.metrics().drained)
+        self.running_shards().any(|it| it.metrics().drained)
     }
 
     fn start(&mut self) {
@@ -145,20 +149,14 @@ impl BrokerHost {
         server.peers().merge_removed(self.directory.removed_peers.iter().map(String::as_str));
         self.control_plane = Some(server);
         self.directory.config.rates = Arc::default();
-        let mut opened = Vec::new();
-        for (shard, disk) in (0..).zip(&mut self.directory.disks) {
+        for (shard, host) in (0..).zip(&mut self.shards) {
             let mut config = ShardConfig { shard, ..self.directory.config.clone() };
             config.replication.epoch_id = self.random.next_u64() | 1;
-            let mut files = SimLogFiles::new(disk, None);
-            let mut out = Outbox::default();
-            let shard =
-                Shard::open(config, Box::new(SimMemory), &mut files, self.clock.now(), &mut out);
-            self.shards.push(shard.expect("the broker starts"));
+            host.open(&config, false, self.clock.now()).expect("the broker starts");
             self.events.push(VecDeque::new());
-            opened.push(out);
         }
         self.notify_sync_status_if_changed();
-        opened.into_iter().enumerate().for_each(|(shard, out)| self.execute_actions(shard, out));
+        (0..self.shards.len()).for_each(|shard| self.execute_actions(shard));
         self.run_until_idle();
         planted::plant_trash_loss_on_restart(self.bug, self);
     }
@@ -177,13 +175,12 @@ impl BrokerHost {
             self.actions_until_crash,
             self.is_disk_full,
         ) = (None, None, None, false);
-        self.shards.clear();
         self.events.clear();
         self.topics.clear();
         for slot in std::mem::take(&mut self.pending_responses).into_values() {
             slot.set(Some(Err(format!("the connection to {} broke", self.name))));
         }
-        self.directory.disks.iter_mut().for_each(|disk| disk.crash(kind));
+        self.shards.iter_mut().for_each(|host| host.crash(kind));
     }
 
     fn store_peers(&mut self) {
@@ -195,14 +192,17 @@ impl BrokerHost {
 
     pub(super) fn back_up(&mut self) {
         self.store_peers();
-        for disk in &mut self.backup.insert(self.directory.clone()).disks {
+        let disks = self.shards.iter().map(|host| host.disk.clone()).collect();
+        for disk in &mut self.backup.insert((self.directory.clone(), disks)).1 {
             disk.crash(CrashKind::Kill);
             disk.sync_all();
         }
     }
 
     pub(super) fn restore(&mut self) {
-        self.directory = self.backup.take().expect("a restore has a backup");
+        let (directory, disks) = self.backup.take().expect("a restore has a backup");
+        self.shards.iter_mut().zip(disks).for_each(|(host, disk)| host.disk = disk);
+        self.directory = directory;
         self.directory.config.is_restored = true;
     }
 
@@ -223,7 +223,7 @@ impl BrokerHost {
 
     pub(super) fn is_heartbeat_due(&self) -> bool {
         self.control_plane.as_ref().is_some_and(|it| it.is_heartbeat_due(self.clock.mono_us()))
-            && self.shards.iter().all(Shard::is_ready)
+            && self.running_shards().all(Shard::is_ready)
     }
 
     pub(super) fn heartbeat(&mut self, listing: &MasterIncarnationByBroker) {
@@ -252,7 +252,8 @@ impl BrokerHost {
             self.start();
         }
         let was_notified = self.notify_sync_status_if_changed();
-        for (shard, events) in self.shards.iter().zip(&mut self.events) {
+        for (shard, events) in self.shards.iter().filter_map(SimHost::master).zip(&mut self.events)
+        {
             if was_notified || shard.next_wake().is_some_and(|us| us <= now_us) {
                 events.push_back(HostEvent::Input(Input::Tick));
             }
@@ -298,58 +299,50 @@ impl BrokerHost {
             let at = self.random.index(self.events.len());
             let shard = &mut self.shards[at];
             let now = self.clock.now();
-            let mut out = Outbox::default();
             match self.events[at].pop_front() {
                 None => continue,
-                Some(HostEvent::Input(input)) => shard.handle(now, input, &mut out),
+                Some(HostEvent::Input(input)) => shard.handle(now, input),
                 Some(HostEvent::Request(connection, bytes)) => {
                     let frame = parse_frame(&bytes).expect("requests are whole");
-                    shard.handle(now, Input::Request { connection, frame }, &mut out);
-                    shard.handle(now, Input::TurnEnd, &mut out);
+                    shard.handle(now, Input::Request { connection, frame });
+                    shard.handle(now, Input::TurnEnd);
                 }
             }
-            self.execute_actions(at, out);
+            self.execute_actions(at);
         }
     }
 
-    fn execute_actions(&mut self, at: usize, mut out: Outbox) {
-        for action in out.actions.drain(..) {
-            if self.actions_until_crash == Some(0) {
+    fn execute_actions(&mut self, at: usize) {
+        for action in take_actions(&mut self.shards[at].out) {
+            if is_crash_due(&mut self.actions_until_crash) {
                 self.crashes += 1;
                 let kind = *self.random.pick(&[CrashKind::Kill, CrashKind::PowerLoss]);
-                self.terminate(kind);
+                return self.terminate(kind);
             }
-            if self.control_plane.is_none() {
-                return;
-            }
-            self.actions_until_crash = self.actions_until_crash.map(|left| left - 1);
             match action {
-                Action::Respond { connection, head, slices } => {
-                    let bytes =
-                        concat_response(&out.response_heads[head], &out.record_slices[slices]);
-                    let slot = self
-                        .pending_responses
-                        .remove(&connection)
-                        .expect("one response to a request");
-                    slot.set(Some(Ok(bytes)));
+                HostAction::Respond { connection, bytes, .. } => {
+                    let slot = self.pending_responses.remove(&connection);
+                    slot.expect("one response to a request").set(Some(Ok(bytes)));
                 }
-                Action::Peer { to, message } => {
+                HostAction::Other(Action::Peer { to, message }) => {
                     let input = Input::Peer { from: at as u16, message };
                     self.events[usize::from(to)].push_back(HostEvent::Input(input));
                 }
-                Action::Topic(change) if at == 0 => {
+                HostAction::Other(Action::Topic(change)) if at == 0 => {
                     match change.deleted {
                         true => self.topics.remove(&change.settings.name),
                         false => self.topics.insert(change.settings.name.clone(), change),
                     };
                     self.register_topics();
                 }
-                Action::RaiseFormat(format) => {
+                HostAction::Other(Action::RaiseFormat(format)) => {
                     self.directory.config.format = self.directory.config.format.max(format);
                 }
-                Action::Topic(_) | Action::User(_) | Action::Discarded(_) | Action::Stopped => {}
+                HostAction::Other(
+                    Action::Topic(_) | Action::User(_) | Action::Discarded(_) | Action::Stopped,
+                ) => {}
                 action => {
-                    let done = execute_disk_action(&mut self.directory.disks[at], action);
+                    let done = self.shards[at].execute_at_once(action);
                     self.events[at]
                         .extend(done.expect("the disk accepts it").map(HostEvent::Input));
                 }

@@ -33,7 +33,7 @@ impl OperatorSimulation {
         // A move that its target rejects waits for the operator.
         seen.unfinished_moves.retain(|it| !it.contains("--force"));
         for at in self.online_masters() {
-            self.nodes[at].directory.disks.iter().try_for_each(verify_log)?;
+            self.nodes[at].shards.iter().try_for_each(|host| verify_log(&host.disk))?;
             let all = [self.topics(at), self.groups(at)?, self.users(at)?, self.functions(at)?];
             for (object, fields) in all.concat() {
                 seen.definitions
@@ -50,7 +50,7 @@ impl OperatorSimulation {
         for ShardAddress { broker: at, shard } in
             BTreeSet::from_iter(self.trash_entries()?.into_iter().map(|it| it.0))
         {
-            let disk = &self.nodes[at].directory.disks[usize::from(shard)];
+            let disk = &self.nodes[at].shards[usize::from(shard)].disk;
             let mut scan = TrashScan::default();
             for_each_record(disk, &mut |record| scan.add_record(record));
             for_each_record(disk, &mut |record| {

@@ -5,7 +5,6 @@ use super::OperatorSimulation;
 use super::requests::{StepResult, check_status, fail};
 use super::routes::{RoutedQueue, SimTopicRoute};
 use crate::cluster::broker::encode_request;
-use crate::disk::SimDisk;
 use ringmq_operators::{
     HistoryBatch, HistoryBroker, HistoryGroup, HistoryTopic, MessageNumber, TrafficReceipt,
 };
@@ -197,7 +196,7 @@ impl OperatorSimulation {
         // A power loss may lose recent commits, which the oracle would report as duplicate
         // messages.
         self.wait(COMMIT_WRITE_DELAY_MS);
-        self.nodes.iter_mut().flat_map(|it| &mut it.directory.disks).for_each(SimDisk::sync_all);
+        self.nodes.iter_mut().flat_map(|it| &mut it.shards).for_each(|it| it.disk.sync_all());
         Ok(())
     }
 

@@ -26,7 +26,7 @@ impl ReplicaSimulation {
         let incarnation = self.brokers[master].incarnation;
         let Some(elections) = &mut self.elections else { return Ok(false) };
         let epoch =
-            self.brokers[master].core.as_ref().map_or(0, |core| core.controller_view().epoch);
+            self.brokers[master].host.core.as_ref().map_or(0, |core| core.controller_view().epoch);
         let masters = &mut elections.leadership.master_incarnation_by_epoch;
         let last = masters.last_key_value().map_or(0, |(epoch, _)| *epoch);
         match masters.insert(epoch, incarnation) {
@@ -62,7 +62,7 @@ impl ReplicaSimulation {
             header.is_some_and(|header| header.opcode() == Some(Opcode::ReplicateFetch));
         let master = self.links.get(&link).map(|link| &self.brokers[link.master]);
         let core =
-            master.filter(|master| master.is_master()).and_then(|master| master.core.as_ref());
+            master.filter(|master| master.is_master()).and_then(|master| master.host.core.as_ref());
         match core
             .map(|core| core.controller_view().epoch)
             .filter(|epoch| acknowledges && epoch < promised)
@@ -111,7 +111,7 @@ impl ReplicaSimulation {
         let now_us = self.now_us;
         let one = &mut self.brokers[old];
         let now = one.now(now_us);
-        let Some(ShardReplica::Master(shard)) = &mut one.core else { return Ok(()) };
+        let Some(ShardReplica::Master(shard)) = &mut one.host.core else { return Ok(()) };
         let mut out = Outbox::default();
         shard.handle(now, Input::Request { connection: u64::MAX, frame }, &mut out);
         let response =

@@ -89,7 +89,8 @@ pub(super) fn replica_page(disk: &SimDisk) -> Option<ReplicaPage> {
 
 /// Identity of the disk that a broker has now.
 fn disk_id(broker: &SimReplica) -> u64 {
-    replica_page(&broker.disk).map_or(broker.config.replication.replica_id, |page| page.replica_id)
+    replica_page(&broker.host.disk)
+        .map_or(broker.config.replication.replica_id, |page| page.replica_id)
 }
 
 impl ReplicaSimulation {
@@ -99,7 +100,7 @@ impl ReplicaSimulation {
         let Some(elections) = &mut self.elections else { return broker != self.master };
         let number = self.random.next_u64() | 1;
         let one = &mut self.brokers[broker];
-        let page = replica_page(&one.disk);
+        let page = replica_page(&one.host.disk);
         let agent = &mut elections.agents[broker];
         let elected = agent.take_won_election();
         let LocalReplica {
@@ -118,7 +119,7 @@ impl ReplicaSimulation {
         let is_known = elections.controller.replica_set().is_some();
         let is_slave = match page {
             // A broker that lost its disk finds the replica set at the name servers.
-            None => broker != 0 || is_known && one.disk.segments().is_empty(),
+            None => broker != 0 || is_known && one.host.disk.segments().is_empty(),
             Some(page) => page.has_controller || !page.is_master,
         };
         let follows = elected.is_none() && (agent.restarts_in_process || is_slave);
@@ -151,7 +152,7 @@ impl ReplicaSimulation {
     /// Schedules an early poll if the shard has a change for the controller.
     pub(super) fn wake_agent_on_change(&mut self, broker: usize) {
         let Some(elections) = &mut self.elections else { return };
-        let Some(core) = &self.brokers[broker].core else { return };
+        let Some(core) = &self.brokers[broker].host.core else { return };
         let agent = &mut elections.agents[broker];
         if std::mem::replace(&mut agent.seen_view_version, core.view_version())
             != core.view_version()
@@ -168,7 +169,7 @@ impl ReplicaSimulation {
         let now_us = self.now_us;
         let Some(elections) = &mut self.elections else { return Ok(()) };
         let clock_ms = self.brokers[broker].now(now_us).wall_ms - SimClock::new().now().wall_ms;
-        let Some(core) = &self.brokers[broker].core else { return Ok(()) };
+        let Some(core) = &self.brokers[broker].host.core else { return Ok(()) };
         let mut views = [core.controller_view()];
         if !views[0].is_open {
             return Ok(());
@@ -239,7 +240,7 @@ impl ReplicaSimulation {
             agent.next_role = None;
         }
         agent.restarts_in_process = reopens || agent.next_role.is_some();
-        let Some(core) = &self.brokers[broker].core else { return };
+        let Some(core) = &self.brokers[broker].host.core else { return };
         let successor = match self.brokers[broker].handover {
             Some((_, HandoverCause::Command(successor))) => successor,
             _ => None,
@@ -338,10 +339,10 @@ impl ReplicaSimulation {
     fn clear_old_disk_flags(&mut self) {
         let Some(elections) = &mut self.elections else { return };
         let leader = &self.brokers[self.master];
-        let Some(leads) = leader.core.as_ref().filter(|_| leader.is_master()) else { return };
+        let Some(leads) = leader.host.core.as_ref().filter(|_| leader.is_master()) else { return };
         let watermark = leads.metrics().watermark;
         for (agent, broker) in elections.agents.iter_mut().zip(&self.brokers) {
-            let has_all = broker.core.as_ref().is_some_and(|core| {
+            let has_all = broker.host.core.as_ref().is_some_and(|core| {
                 let stats = core.metrics();
                 !stats.is_in_doubt && stats.flushed >= watermark
             });

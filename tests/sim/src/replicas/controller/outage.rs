@@ -15,7 +15,7 @@ impl ReplicaSimulation {
     /// Snapshots the disk of a running replica, as an operator might.
     pub(super) fn snapshot_disk(&mut self) {
         let broker = self.random.index(self.brokers.len());
-        let mut copy = self.brokers[broker].disk.clone();
+        let mut copy = self.brokers[broker].host.disk.clone();
         copy.crash(CrashKind::PowerLoss);
         self.brokers[broker].disk_snapshot = Some(copy);
         self.trace(|| format!("the disk of broker {broker} is copied"));
@@ -28,7 +28,7 @@ impl ReplicaSimulation {
         self.trace(|| format!("everything restarts, broker {first} first"));
         let kind = self.random_crash_kind();
         for broker in 0..self.brokers.len() {
-            if self.brokers[broker].core.is_some() {
+            if self.brokers[broker].host.core.is_some() {
                 self.take_down(broker, kind)?;
             }
         }
@@ -75,20 +75,20 @@ impl ReplicaSimulation {
         let count = self.brokers.len();
         let knows_all =
             |disk| replica_page(disk).is_some_and(|page| page.replica_numbers.len() == count);
-        self.brokers.iter().all(|broker| knows_all(&broker.disk))
+        self.brokers.iter().all(|broker| knows_all(&broker.host.disk))
     }
 
     /// Restores a disk from its snapshot, or removes its last segments.
     fn lose_log_tail(&mut self, broker: usize) {
         let shortens = self.random.percent(30);
         let one = &mut self.brokers[broker];
-        let segments = one.disk.segments();
+        let segments = one.host.disk.segments();
         if shortens && segments.len() > 2 {
             // Remove two segments, because the last is often empty.
-            segments.iter().rev().take(2).for_each(|last| one.disk.remove_segment(last.base));
+            segments.iter().rev().take(2).for_each(|last| one.host.disk.remove_segment(last.base));
             self.trace(|| format!("broker {broker} has lost the end of its log"));
         } else if let Some(snapshot) = one.disk_snapshot.take().filter(needs_controller) {
-            one.disk = snapshot;
+            one.host.disk = snapshot;
             self.trace(|| format!("broker {broker} has an older copy of its disk"));
         } else {
             return;

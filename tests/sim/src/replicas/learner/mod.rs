@@ -17,13 +17,14 @@ use super::broker::SimReplica;
 use super::controller::SimControlPlane;
 use super::events::ReplicaSimEvent;
 use crate::disk::{CrashKind, SimDisk};
+use crate::host::HostAction;
 use crate::random::SeededRng;
 use crate::{CheckResult, panic_text, violation};
-use ringmq_core::interface::Input;
+use ringmq_core::interface::{Action, Input};
 use ringmq_schema::frame;
 use ringmq_test_support::safety::ExcuseCounts;
 use ringmq_test_support::settings::SeedSettings;
-use shard::{ShardHost, ShardOutput};
+use shard::SecondSiteShard;
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -94,7 +95,7 @@ struct CalmState {
 
 /// The learner, its link, and what is known of the replica set meanwhile.
 pub(super) struct SimLearner {
-    host: ShardHost,
+    shard: SecondSiteShard,
     random: SeededRng,
     bug: Option<LearnerBug>,
     link: Option<LearnerLink>,
@@ -151,7 +152,7 @@ impl ReplicaSimulation {
         let mut replica = SimReplica::new(config, disk, &mut random);
         self.brokers.iter_mut().chain([&mut replica]).for_each(SimReplica::make_clock_exact);
         self.learner = Some(Box::new(SimLearner {
-            host: ShardHost::new(replica),
+            shard: SecondSiteShard::new(replica),
             bug,
             link: None,
             next_connection: CONNECTIONS.start,
@@ -185,9 +186,10 @@ impl ReplicaSimulation {
     pub(super) fn learner_lag(&mut self) -> Option<String> {
         let quiet_us = self.plan.fault_phase_us + 1_000_000;
         let now_us = self.now_us;
-        let replica = &mut self.learner.as_mut()?.host.replica;
+        let replica = &mut self.learner.as_mut()?.shard.replica;
         let quiet_ms = replica.now(now_us).wall_ms - ((now_us - quiet_us) / 1000) as i64;
-        let checkpoint = super::controller::replica_page(&replica.disk).unwrap_or_default().learner;
+        let checkpoint =
+            super::controller::replica_page(&replica.host.disk).unwrap_or_default().learner;
         (checkpoint.complete_until_ms < quiet_ms)
             .then(|| format!("the learner has {checkpoint:?}, and needs {quiet_ms}"))
     }
@@ -214,8 +216,10 @@ impl ReplicaSimulation {
         if now_us < learner.idle_until_us {
             return Ok(());
         }
-        if learner.host.replica.core.is_none() {
-            let truncated_bytes = learner.host.open(true, now_us)?.truncated_bytes;
+        if learner.shard.replica.host.core.is_none() {
+            learner.shard.open(true, now_us)?;
+            let core = learner.shard.replica.host.core.as_ref();
+            let truncated_bytes = core.map_or(0, |core| core.metrics().truncated_bytes);
             learner.summary.truncations += u64::from(truncated_bytes > 0);
         }
         self.connect_learner()?;
@@ -224,33 +228,33 @@ impl ReplicaSimulation {
             && let Some((_, bytes)) = link.to_learner.pop_front_if(|(at_us, _)| *at_us <= now_us)
         {
             let frame = frame::parse(&bytes, u32::MAX).expect("a frame").expect("a whole one");
-            learner.host.handle(now_us, Input::FromMaster { frame })?;
+            learner.shard.handle(now_us, Input::FromMaster { frame })?;
         }
-        learner.host.handle(now_us, Input::Tick)?;
-        learner.host.complete_disk_ops(now_us, &mut learner.random)?;
+        learner.shard.handle(now_us, Input::Tick)?;
+        learner.shard.complete_disk_ops(now_us, &mut learner.random)?;
         self.route_learners_output()
     }
 
     fn route_learners_output(&mut self) -> CheckResult {
         let now_us = self.now_us;
-        for output in std::mem::take(&mut self.learner().host.outputs) {
+        for output in std::mem::take(&mut self.learner().shard.outputs) {
             let learner = self.learner();
             match output {
-                ShardOutput::ToMaster(frame) => {
+                HostAction::ToMaster(frame) => {
                     let frames = learner.link.iter_mut().map(|link| &mut link.to_master);
                     frames
                         .for_each(|it| it.push_back((now_us + learner.one_way_us, frame.clone())));
                 }
-                ShardOutput::Disconnect(reason) => {
+                HostAction::Other(Action::DisconnectMaster { reason }) => {
                     learner.cut_until_us = learner.cut_until_us.max(now_us + 200_000);
                     self.trace(|| format!("the learner leaves its master: {reason}"));
                     self.close_learners_link()?;
                 }
-                ShardOutput::Reopen => {
-                    learner.host.replica.disk.finish_all();
+                HostAction::Other(Action::Reopen { .. }) => {
+                    learner.shard.replica.host.disk.finish_all();
                     return self.take_learner_down(CrashKind::Kill);
                 }
-                ShardOutput::Response(_) => return violation("nobody has asked the learner"),
+                _ => return violation("nobody has asked the learner"),
             }
         }
         Ok(())
@@ -267,7 +271,7 @@ impl ReplicaSimulation {
         let errs = may_err && learner.random.percent(30);
         let master = if errs { learner.random.index(brokers) } else { current };
         let incarnation = self.brokers[master].incarnation;
-        if self.brokers[master].core.is_none() {
+        if self.brokers[master].host.core.is_none() {
             return Ok(());
         }
         self.trace(|| format!("the learner connects to {master}"));
@@ -276,7 +280,7 @@ impl ReplicaSimulation {
         let connection = learner.next_connection;
         let (to_master, to_learner) = Default::default();
         learner.link = Some(LearnerLink { connection, master, incarnation, to_master, to_learner });
-        learner.host.handle(now_us, Input::MasterConnected)
+        learner.shard.handle(now_us, Input::MasterConnected)
     }
 
     fn deliver_learners_requests(&mut self) -> CheckResult {
@@ -309,8 +313,8 @@ impl ReplicaSimulation {
         let Some(LearnerLink { connection, master, incarnation, .. }) = learner.link.take() else {
             return Ok(());
         };
-        learner.host.outputs.retain(|output| !matches!(output, ShardOutput::ToMaster(_)));
-        learner.host.handle(now_us, Input::MasterDisconnected)?;
+        learner.shard.outputs.retain(|output| !matches!(output, HostAction::ToMaster(_)));
+        learner.shard.handle(now_us, Input::MasterDisconnected)?;
         // The master may never learn of it.
         let is_noticed = learner.random.percent(70);
         let broker = &self.brokers[master];
@@ -322,7 +326,7 @@ impl ReplicaSimulation {
 
     fn take_learner_down(&mut self, kind: CrashKind) -> CheckResult {
         self.trace(|| format!("the learner ends: {kind:?}"));
-        self.learner().host.crash(kind);
+        self.learner().shard.crash(kind);
         self.close_learners_link()
     }
 
@@ -349,7 +353,7 @@ impl ReplicaSimulation {
                 self.take_learner_down(kind)?;
                 let device = self.plan.device;
                 let learner = self.learner();
-                learner.host.replica.disk = SimDisk::new(device, learner.random.fork());
+                learner.shard.replica.host.disk = SimDisk::new(device, learner.random.fork());
             }
             _ => _ = self.promote_copy_of_learner()?,
         }
@@ -359,7 +363,7 @@ impl ReplicaSimulation {
     /// promise: learner-never-waited-for
     fn check_learner_changes_nothing(&mut self) -> CheckResult {
         let now_us = self.now_us;
-        let master = self.brokers[self.master].core.as_ref().map(|core| core.metrics());
+        let master = self.brokers[self.master].host.core.as_ref().map(|core| core.metrics());
         let Some(master) = master.filter(|_| self.has_only_learner_faults()) else { return Ok(()) };
         let state = CalmState {
             broker_starts: self.incarnations,

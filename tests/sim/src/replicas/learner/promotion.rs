@@ -5,8 +5,9 @@
 //! - all messages and group offsets are there that were acknowledged before the printed time.
 
 use super::LearnerBug;
-use super::shard::{ShardHost, ShardOutput};
+use super::shard::SecondSiteShard;
 use crate::disk::CrashKind;
+use crate::host::HostAction;
 use crate::host::recovery::SimLogFiles;
 use crate::protocol::{FetchTarget, ParsedResponse, QueueKey, SimRequest, parse_response};
 use crate::random::SeededRng;
@@ -25,7 +26,7 @@ const STEPS_MAX: u32 = 2_000;
 
 /// A master at the second site, with a time of its own.
 struct PromotedMaster {
-    host: ShardHost,
+    shard: SecondSiteShard,
     random: SeededRng,
     now_us: u64,
 }
@@ -33,21 +34,22 @@ struct PromotedMaster {
 impl PromotedMaster {
     fn step(&mut self) -> CheckResult {
         self.now_us += 1_000;
-        self.host.handle(self.now_us, Input::TurnEnd)?;
-        self.host.handle(self.now_us, Input::Tick)?;
-        self.host.complete_disk_ops(self.now_us, &mut self.random)
+        self.shard.handle(self.now_us, Input::TurnEnd)?;
+        self.shard.handle(self.now_us, Input::Tick)?;
+        self.shard.complete_disk_ops(self.now_us, &mut self.random)
     }
 
     fn call(&mut self, request: &SimRequest) -> CheckResult<ParsedResponse> {
         let mut is_sent = false;
         for _ in 0..STEPS_MAX {
-            if !is_sent && self.host.replica.core.as_ref().is_some_and(|core| core.is_ready()) {
+            if !is_sent && self.shard.replica.host.core.as_ref().is_some_and(|core| core.is_ready())
+            {
                 let frame = frame::parse(&request.bytes, u32::MAX).expect("a frame");
                 let frame = frame.expect("a whole one");
-                self.host.handle(self.now_us, Input::Request { connection: 1, frame })?;
+                self.shard.handle(self.now_us, Input::Request { connection: 1, frame })?;
                 is_sent = true;
             }
-            if let Some(ShardOutput::Response(bytes)) = self.host.outputs.pop() {
+            if let Some(HostAction::Respond { bytes, .. }) = self.shard.outputs.pop() {
                 let frame = frame::parse(&bytes, u32::MAX).expect("a frame").expect("a whole one");
                 return parse_response(&frame, &request.intent);
             }
@@ -66,8 +68,8 @@ impl ReplicaSimulation {
             return Ok(false);
         }
         let mut random = learner.random.fork();
-        let mut config = learner.host.replica.config.clone();
-        let mut disk = learner.host.replica.disk.clone();
+        let mut config = learner.shard.replica.config.clone();
+        let mut disk = learner.shard.replica.host.disk.clone();
         disk.crash(*random.pick(&[CrashKind::Kill, CrashKind::PowerLoss]));
         let plan = match ShardPromotion::plan(&config, &mut SimLogFiles::new(&mut disk, None)) {
             Ok(plan) => plan,
@@ -89,13 +91,15 @@ impl ReplicaSimulation {
         (config.staging_bytes, config.transfer_bytes_min) = (0, 0);
         let mut replica = SimReplica::new(config, disk, &mut random);
         replica.make_clock_exact();
-        let mut master = PromotedMaster { host: ShardHost::new(replica), random, now_us };
+        let mut master = PromotedMaster { shard: SecondSiteShard::new(replica), random, now_us };
         let is_overstated = learner.bug == Some(LearnerBug::OverstatesTime);
         let until_ms = plan.checkpoint.complete_until_ms + if is_overstated { 300 } else { 0 };
         learner.summary.promotions += 1;
         self.trace(|| format!("a copy of the learner is promoted: {plan:?}"));
-        master.host.open(false, now_us)?;
-        if let Some([range, ..]) = master.host.replica.core.as_ref().map(|it| it.corrupt_ranges()) {
+        master.shard.open(false, now_us)?;
+        if let Some([range, ..]) =
+            master.shard.replica.host.core.as_ref().map(|it| it.corrupt_ranges())
+        {
             return violation(format!("the promoted learner has {range:?}, after {plan:?}"));
         }
         self.check_promoted_messages(&mut master, &plan, until_ms)?;
