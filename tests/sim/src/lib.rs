@@ -24,6 +24,7 @@ pub mod client;
 pub mod clock;
 pub mod cluster;
 pub mod disk;
+mod events;
 pub mod host;
 pub mod memory;
 pub mod modules;

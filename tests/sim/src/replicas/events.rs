@@ -1,12 +1,9 @@
-//! The event queue of the replica simulation, ordered by time. Ties are broken at random.
+//! The events of the replica simulation.
 
 use super::handover::HandoverCause;
-use crate::random::SeededRng;
-use std::cmp::Reverse;
-use std::collections::BinaryHeap;
 
 /// An event for one incarnation of a broker. It is dropped if the broker has restarted.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy)]
 #[allow(missing_docs)]
 pub(super) enum BrokerEvent {
     TurnEnd,
@@ -50,7 +47,7 @@ pub(super) enum BrokerEvent {
 }
 
 /// An event of the replica simulation.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy)]
 #[allow(missing_docs)]
 pub(super) enum ReplicaSimEvent {
     Broker {
@@ -81,33 +78,4 @@ pub(super) enum ReplicaSimEvent {
     },
     /// The learner and its link do what is due.
     StepLearner,
-}
-
-/// A priority queue of future events.
-#[derive(Debug)]
-pub(super) struct ReplicaEventQueue {
-    /// Ordered by time, random tie-breaker and insertion number.
-    heap: BinaryHeap<Reverse<(u64, u64, u64, ReplicaSimEvent)>>,
-    count: u64,
-    random: SeededRng,
-}
-
-impl ReplicaEventQueue {
-    /// Creates an empty queue.
-    pub(super) fn new(random: SeededRng) -> ReplicaEventQueue {
-        ReplicaEventQueue { heap: BinaryHeap::new(), count: 0, random }
-    }
-
-    /// Schedules an event for `at_us`.
-    pub(super) fn schedule(&mut self, at_us: u64, event: ReplicaSimEvent) {
-        self.count += 1;
-        self.heap.push(Reverse((at_us, self.random.next_u64(), self.count, event)));
-    }
-
-    /// Removes the next event and its time, unless it is later than `end_us`.
-    pub(super) fn pop_until(&mut self, end_us: u64) -> Option<(u64, ReplicaSimEvent)> {
-        self.heap.peek().filter(|Reverse((at_us, ..))| *at_us <= end_us)?;
-        let Reverse((at_us, .., event)) = self.heap.pop()?;
-        Some((at_us, event))
-    }
 }

@@ -16,7 +16,7 @@ const STOP_TIMEOUT_US: u64 = 30_000_000;
 const COMMAND_TIMEOUT_US: u64 = 5_000_000;
 
 /// Why a master hands over.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum HandoverCause {
     /// It was told to stop, and does so in any case.
     Signal,

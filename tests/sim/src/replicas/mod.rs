@@ -41,6 +41,7 @@ mod pop_consumer;
 mod readers;
 
 use crate::disk::{CrashKind, NewSegmentContent, SimDisk};
+use crate::events::EventQueue;
 use crate::protocol::RequestBuilder;
 use crate::random::SeededRng;
 use crate::{CheckResult, panic_text, violation};
@@ -49,7 +50,7 @@ use broker::SimReplica;
 use clients::ReplicaSetClient;
 use controller::SimControlPlane;
 use delayed::DelayedMessageOracle;
-use events::{BrokerEvent, ReplicaEventQueue, ReplicaSimEvent};
+use events::{BrokerEvent, ReplicaSimEvent};
 use handover::SlowSlave;
 use learner::SimLearner;
 pub use learner::{LearnerBug, LearnerRunSummary, run_with_learner};
@@ -132,7 +133,7 @@ pub struct ReplicaSimulation {
     plan: ReplicaSetPlan,
     random: SeededRng,
     now_us: u64,
-    events: ReplicaEventQueue,
+    events: EventQueue<ReplicaSimEvent>,
     brokers: Vec<SimReplica>,
     /// The current or designated master.
     master: usize,
@@ -242,7 +243,7 @@ impl ReplicaSimulation {
         let brokers = (0..plan.brokers).map(broker).collect();
         ReplicaSimulation {
             now_us: 0,
-            events: ReplicaEventQueue::new(random.fork()),
+            events: EventQueue::new(random.fork()),
             brokers,
             master: 0,
             last_master: 0,

@@ -1,10 +1,7 @@
-//! The event queue of the single-broker simulation, ordered by time. Ties are broken at random.
+//! The events of the single-broker simulation.
 
-use crate::random::SeededRng;
 use ringmq_core::peer::PeerMessage;
 use ringmq_core::route::TopicRoutes;
-use std::cmp::Ordering;
-use std::collections::BinaryHeap;
 
 /// A simulation event. Events for the broker carry its incarnation, and are dropped in any other.
 #[derive(Debug)]
@@ -78,61 +75,3 @@ pub(super) enum SimEvent {
 
 /// Messages between two shards, in their order.
 pub(super) type InterShardQueue = std::collections::VecDeque<PeerMessage>;
-
-#[derive(Debug)]
-struct ScheduledEvent {
-    at_us: u64,
-    tie_breaker: u64,
-    event: SimEvent,
-}
-
-impl PartialEq for ScheduledEvent {
-    fn eq(&self, other: &ScheduledEvent) -> bool {
-        self.cmp(other) == Ordering::Equal
-    }
-}
-
-impl Eq for ScheduledEvent {}
-
-impl PartialOrd for ScheduledEvent {
-    fn partial_cmp(&self, other: &ScheduledEvent) -> Option<Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-impl Ord for ScheduledEvent {
-    // Reversed, because `BinaryHeap` pops its greatest element first.
-    fn cmp(&self, other: &ScheduledEvent) -> Ordering {
-        (other.at_us, other.tie_breaker).cmp(&(self.at_us, self.tie_breaker))
-    }
-}
-
-/// A priority queue of future events.
-#[derive(Debug)]
-pub(super) struct SimEventQueue {
-    heap: BinaryHeap<ScheduledEvent>,
-    random: SeededRng,
-}
-
-impl SimEventQueue {
-    /// Creates an empty queue.
-    pub(super) fn new(random: SeededRng) -> SimEventQueue {
-        SimEventQueue { heap: BinaryHeap::new(), random }
-    }
-
-    /// Schedules an event for `at_us`.
-    pub(super) fn schedule(&mut self, at_us: u64, event: SimEvent) {
-        let tie_breaker = self.random.next_u64();
-        self.heap.push(ScheduledEvent { at_us, tie_breaker, event });
-    }
-
-    /// The time of the next event.
-    pub(super) fn next_us(&self) -> Option<u64> {
-        self.heap.peek().map(|scheduled| scheduled.at_us)
-    }
-
-    /// Removes the next event, and returns it with its time.
-    pub(super) fn pop(&mut self) -> Option<(u64, SimEvent)> {
-        self.heap.pop().map(|scheduled| (scheduled.at_us, scheduled.event))
-    }
-}

@@ -24,6 +24,7 @@ use crate::client::transaction_producer::SimTransactionProducer;
 use crate::client::{ClientConnections, ClientContext, SimClient, WorkloadPhase};
 use crate::clock::SimClock;
 use crate::disk::SimDisk;
+use crate::events::EventQueue;
 use crate::host::SimHost;
 use crate::oracle::{EventTime, Oracle, TrackedRequest};
 use crate::plan::{IncarnationPlan, Scenario, SimulationPlan};
@@ -31,7 +32,7 @@ use crate::planted::{RuntimeBug, RuntimeBugInjector};
 use crate::protocol::{ParsedResponse, RequestBuilder, RequestIntent, SimRequest};
 use crate::random::SeededRng;
 use crate::{CheckResult, violation};
-use events::{InterShardQueue, SimEvent, SimEventQueue};
+use events::{InterShardQueue, SimEvent};
 use ringmq_core::interface::Input;
 use ringmq_core::route::TopicChange;
 use ringmq_schema::frame;
@@ -85,7 +86,7 @@ pub struct SingleBrokerSimulation {
     plan: SimulationPlan,
     random: SeededRng,
     clock: SimClock,
-    events: SimEventQueue,
+    events: EventQueue<SimEvent>,
     /// Number of the broker's incarnation, and its plan.
     incarnation: u32,
     incarnation_plan: IncarnationPlan,
@@ -161,7 +162,7 @@ impl SingleBrokerSimulation {
         }
         SingleBrokerSimulation {
             clock: SimClock::new(),
-            events: SimEventQueue::new(random.fork()),
+            events: EventQueue::new(random.fork()),
             incarnation: 0,
             incarnation_plan: plan.incarnations[0].clone(),
             phase: WorkloadPhase::Active,
@@ -210,14 +211,10 @@ impl SingleBrokerSimulation {
             if self.crashing {
                 return Ok(false);
             }
-            match self.events.next_us() {
-                Some(at_us) if at_us <= end_us => {}
-                _ => {
-                    self.clock.advance_to(end_us.max(self.clock.mono_us()));
-                    return Ok(done(self));
-                }
-            }
-            let (at_us, event) = self.events.pop().expect("it was just there");
+            let Some((at_us, event)) = self.events.pop_until(end_us) else {
+                self.clock.advance_to(end_us.max(self.clock.mono_us()));
+                return Ok(done(self));
+            };
             self.clock.advance_to(at_us.max(self.clock.mono_us()));
             self.event_number += 1;
             self.oracle.summary.events += 1;
