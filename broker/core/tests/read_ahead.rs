@@ -7,6 +7,7 @@ use ringmq_schema::consume::FetchAnswer;
 use ringmq_schema::error::Status;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::retry::{PurgeQueue, PurgeQueueArgs};
+use ringmq_sim::disk::DiskOp;
 
 const BATCHES: u64 = 280;
 const MESSAGES: u64 = BATCHES * BATCH;
@@ -45,10 +46,10 @@ impl CatchUpConsumer {
                 return sent;
             }
             // Only the index is read meanwhile.
-            let is_index = |action: &mut _| matches!(action, ringmq_core::Action::ReadIndex { .. });
-            shard.out.actions.extend(shard.held_reads.extract_if(.., is_index));
+            let is_index = |op: &mut DiskOp| matches!(op, DiskOp::ReadIndex { .. });
+            let index_reads = shard.held_reads.extract_if(.., is_index).collect();
             shard.hold_reads = false;
-            shard.run_actions();
+            shard.resume_ops(index_reads);
             shard.hold_reads = true;
         }
     }
@@ -142,8 +143,8 @@ fn a_run_whose_queue_is_purged_during_its_reads_is_not_sent() {
 fn a_window_that_cannot_be_read_costs_only_the_records_in_the_bad_block() {
     let (mut shard, mut consumer) = backlog(1);
     let sent = consumer.fetch_until_waiting(&mut shard);
-    let last_block = |action: &_| match action {
-        ringmq_core::Action::Read { position, bytes, .. } => {
+    let last_block = |op: &DiskOp| match op {
+        DiskOp::Read { position, bytes, .. } => {
             position + u64::from(*bytes) - 4096..position + u64::from(*bytes)
         }
         _ => 0..0,

@@ -15,7 +15,9 @@ use ringmq_schema::frame;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::produce::{Flush, ProduceAnswer, SendStatus};
 use ringmq_schema::record::UnitHeader;
-use ringmq_sim::memory::{SimMemory, concat_response};
+use ringmq_sim::disk::DiskOp;
+use ringmq_sim::host::{HostAction, take_actions};
+use ringmq_sim::memory::SimMemory;
 
 /// The slave's connection at its master.
 pub(crate) const SLAVE_LINK: u64 = 70;
@@ -92,104 +94,59 @@ impl TestSlave {
     pub(crate) fn handle(&mut self, master: &mut TestShard, input: Input<'_>) {
         self.follower.handle(master.now, input, &mut self.out);
         while !self.out.actions.is_empty() {
-            let mut out = std::mem::take(&mut self.out);
-            for action in out.actions.drain(..) {
-                let completion = match action {
-                    Action::ToMaster { head } => {
-                        if !self.is_partitioned {
-                            let frame =
-                                frame::parse(&out.response_heads[head], u32::MAX).unwrap().unwrap();
-                            let connection = self.connection;
-                            master.handle(Input::Request { connection, frame });
-                            master.handle(Input::TurnEnd);
+            for action in take_actions(&mut self.out) {
+                match action {
+                    HostAction::Disk(op) => {
+                        if let Some(completion) = self.execute_disk_op(op) {
+                            self.follower.handle(master.now, completion, &mut self.out);
                         }
-                        continue;
                     }
-                    Action::Write { write, position, block, durable } => {
-                        assert!(durable, "slaves write durably");
-                        self.files.write(position, block.bytes());
-                        Input::Written { write, result: Ok(()) }
+                    HostAction::Respond { connection, bytes, .. } => {
+                        self.responses.push(parse_response(connection, &bytes))
                     }
-                    Action::MakeSegment { base, .. } if self.disk_full => {
-                        let result = Err(no_space_error("make segment"));
-                        Input::SegmentReady { base, result }
+                    HostAction::ToMaster(_) if self.is_partitioned => {}
+                    HostAction::ToMaster(bytes) => {
+                        let frame = frame::parse(&bytes, u32::MAX).unwrap().unwrap();
+                        master.handle(Input::Request { connection: self.connection, frame });
+                        master.handle(Input::TurnEnd);
                     }
-                    Action::MakeSegment { base, bytes } => {
-                        self.files.0.borrow_mut().insert(base, vec![0; bytes as usize]);
-                        Input::SegmentReady { base, result: Ok(()) }
-                    }
-                    Action::WriteIndex { rows } => {
-                        self.files.write_index(rows.base, &rows.encode()).unwrap();
-                        Input::IndexWritten { base: rows.base, result: Ok(rows.summary()) }
-                    }
-                    Action::WritePage { block, bytes } => {
-                        let result = self.files.write_replica_page(block, &bytes);
-                        Input::PageWritten { result }
-                    }
-                    Action::RetireSegment { base } => {
-                        self.files.remove_segment(base).unwrap();
-                        continue;
-                    }
-                    Action::PunchHole { position, bytes } => {
-                        self.files.write(position, &vec![0; bytes as usize]);
-                        Input::Punched { position, result: Ok(()) }
-                    }
-                    Action::Reopen { .. } => {
-                        self.wants_reopening = true;
-                        continue;
-                    }
-                    Action::ReadFromReplica { address, position, bytes } => {
-                        assert_eq!(address, "", "a slave asks its master");
-                        self.repair_reads.push((position, bytes));
-                        continue;
-                    }
-                    Action::WriteRepair { position, block } => {
-                        self.files.write(position, block.bytes());
-                        Input::RepairWritten { result: Ok(()) }
-                    }
-                    Action::Report(finding) => {
-                        self.corruption_events.push(finding);
-                        continue;
-                    }
-                    Action::RaiseFormat(format) => {
-                        self.formats_with_log_end.push((format, self.follower.metrics().flushed));
-                        continue;
-                    }
-                    Action::Settings(settings) => {
-                        self.settings = Some(settings);
-                        continue;
-                    }
-                    Action::DisconnectMaster { reason } => {
-                        self.errors.push(reason);
-                        continue;
-                    }
-                    Action::Stopped => {
-                        self.stopped = true;
-                        continue;
-                    }
-                    Action::Read { .. } => {
-                        self.reads += 1;
-                        self.files.complete_read(&action)
-                    }
-                    Action::ReadIndex { .. } => self.files.complete_read(&action),
-                    Action::Respond { connection, head, slices } => {
-                        let bytes =
-                            concat_response(&out.response_heads[head], &out.record_slices[slices]);
-                        self.responses.push(parse_response(connection, &bytes));
-                        continue;
-                    }
-                    Action::Transfer { connection, head, position, bytes: length } => {
-                        let records = self.files.read_bytes(position, length);
-                        let bytes = [&out.response_heads[head], &records[..]].concat();
-                        self.responses.push(parse_response(connection, &bytes));
-                        continue;
-                    }
-                    other => unreachable!("a slave does not ask for {other:?}"),
-                };
-                self.follower.handle(master.now, completion, &mut self.out);
+                    HostAction::Other(action) => self.record_action(action),
+                }
             }
         }
         assert_eq!(self.follower.stalled_requests(), [""; 0], "readers wait for nothing");
+    }
+
+    fn execute_disk_op(&mut self, op: DiskOp) -> Option<Input<'static>> {
+        match op {
+            DiskOp::Write { durable: false, .. } | DiskOp::Sync { .. } => {
+                panic!("slaves write durably")
+            }
+            DiskOp::CreateSegment { .. } if self.disk_full => {
+                return op.into_completion(Err(no_space_error("make segment")));
+            }
+            DiskOp::Read { .. } => self.reads += 1,
+            _ => {}
+        }
+        self.files.execute(op, &mut self.responses)
+    }
+
+    fn record_action(&mut self, action: Action) {
+        match action {
+            Action::Reopen { .. } => self.wants_reopening = true,
+            Action::ReadFromReplica { address, position, bytes } => {
+                assert_eq!(address, "", "a slave asks its master");
+                self.repair_reads.push((position, bytes));
+            }
+            Action::Report(finding) => self.corruption_events.push(finding),
+            Action::RaiseFormat(format) => {
+                self.formats_with_log_end.push((format, self.follower.metrics().flushed))
+            }
+            Action::Settings(settings) => self.settings = Some(settings),
+            Action::DisconnectMaster { reason } => self.errors.push(reason),
+            Action::Stopped => self.stopped = true,
+            other => unreachable!("a slave does not ask for {other:?}"),
+        }
     }
 
     /// Delivers the master's responses to the slave, including those to the requests that they

@@ -432,8 +432,7 @@ fn a_transaction_that_ends_while_it_is_read_for_display_is_not_found() {
     assert_eq!(shard.held_reads.len(), 1, "the half message is no longer in memory");
     resolve(&mut shard, transaction, Outcome::RolledBack).unwrap();
     shard.hold_reads = false;
-    shard.out.actions.append(&mut shard.held_reads);
-    shard.run_actions();
+    shard.finish_reads();
     assert_eq!(shard.take_response(sent).map(|response| response.status), Some(Status::NotFound));
 }
 
@@ -469,9 +468,8 @@ fn a_failed_or_stopping_shard_rejects_commits() {
             shard.handle(Input::Stop);
         }
         shard.hold_reads = false;
-        shard.out.actions.append(&mut shard.held_reads);
         let writes = shard.writes.len();
-        shard.run_actions();
+        shard.finish_reads();
         let expected = if fails { Status::ShardFailed } else { Status::NotReady };
         assert_eq!(shard.take_response(sent).map(|response| response.status), Some(expected));
         assert_eq!(shard.writes.len(), writes, "nothing is written any more");

@@ -1,6 +1,8 @@
 //! The files of a shard, in memory.
 
-use ringmq_core::{Action, BLOCK_BYTES, DiskError, Input, LogBlock, LogFiles, SegmentFile};
+use super::{TestResponse, parse_response};
+use ringmq_core::{BLOCK_BYTES, DiskError, Input, LogFiles, SegmentFile};
+use ringmq_sim::disk::DiskOp;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -33,20 +35,39 @@ impl MemoryFiles {
         out
     }
 
-    /// Carries out a read of the log or of an index, and returns its completion.
-    pub fn complete_read(&mut self, action: &Action) -> Input<'static> {
-        match *action {
-            Action::Read { read, position, bytes } => {
-                let block = LogBlock::from(self.read_bytes(position, bytes));
-                Input::Read { read, result: Ok(Rc::new(block)) }
+    /// Carries out an operation, and returns its completion. A transfer adds a response instead.
+    pub fn execute(
+        &mut self,
+        op: DiskOp,
+        responses: &mut Vec<TestResponse>,
+    ) -> Option<Input<'static>> {
+        let mut read = None;
+        match &op {
+            DiskOp::Write { position, block, .. } | DiskOp::Repair { position, block } => {
+                self.write(*position, block.bytes())
             }
-            Action::ReadIndex { read, base, at, bytes } => {
-                let mut block = vec![0; bytes as usize];
-                self.read_index(base, at, &mut block).unwrap();
-                Input::IndexRead { read, result: Ok(Rc::new(LogBlock::from(block))) }
+            DiskOp::Sync { .. } => {}
+            DiskOp::CreateSegment { base, bytes } => {
+                self.0.borrow_mut().insert(*base, vec![0; *bytes as usize]);
             }
-            _ => unreachable!("{action:?} is no read"),
+            DiskOp::Read { position, bytes, .. } => read = Some(self.read_bytes(*position, *bytes)),
+            DiskOp::ReadIndex { base, at, bytes, .. } => {
+                let mut page = vec![0; *bytes as usize];
+                self.read_index(*base, *at, &mut page).unwrap();
+                read = Some(page);
+            }
+            DiskOp::WriteIndex { rows } => self.write_index(rows.base, &rows.encode()).unwrap(),
+            DiskOp::RetireSegment { base } => self.remove_segment(*base).unwrap(),
+            DiskOp::PunchHole { position, bytes } => self.write_zeros(*position, *bytes).unwrap(),
+            DiskOp::WriteReplicaPage { block, bytes } => {
+                self.write_replica_page(*block, bytes).unwrap()
+            }
+            DiskOp::Transfer { connection, head, position, bytes } => {
+                let records = self.read_bytes(*position, *bytes);
+                responses.push(parse_response(*connection, &[&head[..], &records[..]].concat()));
+            }
         }
+        op.into_completion(Ok(read))
     }
 
     pub fn read_at(&self, position: u64, out: &mut [u8]) {

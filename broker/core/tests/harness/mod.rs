@@ -7,22 +7,22 @@ mod requests;
 pub use files::{FailingFiles, MemoryFiles};
 pub use requests::{FilterSpec, HeartbeatSpec, fetch_from};
 
-use ringmq_core::index::SegmentIndexRows;
 use ringmq_core::offline::{self, VerificationReport};
 use ringmq_core::peer::PeerMessage;
 use ringmq_core::{
-    Action, CorruptionEvent, DiskError, Input, LogFiles, MemberLeaveReason, NoReplicas, Now,
-    Outbox, SegmentFile, Shard, ShardConfig, StagingRingLayout, StartupRepairReplicas,
+    Action, CorruptionEvent, DiskError, Input, MemberLeaveReason, NoReplicas, Now, Outbox,
+    SegmentFile, Shard, ShardConfig, StagingRingLayout, StartupRepairReplicas,
 };
 use ringmq_schema::build::{FrameBuilder, MessageSpec, RecordBuilder};
 use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
 use ringmq_schema::frame;
 use ringmq_schema::opcode::Opcode;
-use ringmq_sim::memory::{SimMemory, concat_blocks, concat_response};
+use ringmq_sim::disk::DiskOp;
+use ringmq_sim::host::{HostAction, split_frames, take_actions};
+use ringmq_sim::memory::SimMemory;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
-use std::sync::Arc;
 
 /// Crashes the shard before action number `crash_before_action`. `name` labels each action until then.
 #[derive(Clone, Copy)]
@@ -67,7 +67,7 @@ pub struct TestResponse {
 /// A shard with an in-memory disk, a manual clock, and switches that inject faults.
 pub struct TestShard {
     pub core: Shard,
-    pub out: Outbox,
+    out: Outbox,
     pub files: MemoryFiles,
     pub now: Now,
     /// The connection that requests are sent on.
@@ -109,13 +109,13 @@ pub struct TestShard {
     punched_blocks: BTreeSet<u64>,
     /// Segments are created only by `finish_segments`.
     pub hold_segments: bool,
-    held_segments: Vec<Action>,
+    held_segments: Vec<DiskOp>,
     /// Indexes are written only by `finish_indexes`.
     pub hold_indexes: bool,
-    pub held_indexes: Vec<Arc<SegmentIndexRows>>,
+    pub held_indexes: Vec<DiskOp>,
     /// Reads are carried out by `finish_reads`.
     pub hold_reads: bool,
-    pub held_reads: Vec<Action>,
+    pub held_reads: Vec<DiskOp>,
     /// All reads fail.
     pub failing_reads: bool,
     /// Reads of the log that touch these ranges fail.
@@ -356,7 +356,13 @@ impl TestShard {
 
     pub fn finish_segments(&mut self) {
         self.hold_segments = false;
-        self.out.actions.append(&mut self.held_segments);
+        let segments = std::mem::take(&mut self.held_segments);
+        self.resume_ops(segments);
+    }
+
+    /// Starts operations again that were held back.
+    pub fn resume_ops(&mut self, ops: Vec<DiskOp>) {
+        self.run_round(ops.into_iter().map(HostAction::Disk).collect());
         self.run_actions();
     }
 
@@ -365,175 +371,143 @@ impl TestShard {
         while !self.out.actions.is_empty() {
             rounds += 1;
             assert!(rounds < ROUNDS_MAX, "the shard always has something to do");
-            let mut out = std::mem::take(&mut self.out);
-            let mut next = Vec::new();
-            for action in out.actions.drain(..) {
-                if let Some(crash_point) = self.crash_point {
+            if let Some(crash_point) = self.crash_point {
+                self.out.actions.retain(|action| {
                     self.has_crashed |= self.step_names.len() == crash_point.crash_before_action;
-                    if self.has_crashed {
-                        continue;
+                    if !self.has_crashed {
+                        self.step_names.push((crash_point.label_action)(action));
                     }
-                    self.step_names.push((crash_point.label_action)(&action));
-                }
-                let action = match action {
-                    Action::WriteUnits { write, position, blocks, durable } => {
-                        Action::Write { write, position, block: concat_blocks(&blocks), durable }
-                    }
-                    other => other,
-                };
-                match action {
-                    Action::WriteUnits { .. } => unreachable!("they were joined"),
-                    Action::OpenRing { log_id, bytes } => {
-                        let result = self.staging_us.ok_or_else(read_error).map(|_| {
-                            let layout = self.ring.insert(StagingRingLayout {
-                                log_id,
-                                secret_key: !0 / 7,
-                                bytes,
-                            });
-                            self.files.3.replace(Some(vec![0; layout.file_bytes() as usize]));
-                            self.files.write_ring(0, &layout.header());
-                        });
-                        next.push(Input::RingReady { result });
-                    }
-                    Action::Stage(unit) => {
-                        let placed = self.ring.unwrap().write_unit(&unit, |at, pieces| {
-                            self.staging_us.ok_or_else(read_error)?;
-                            self.files.write_ring(at, &pieces.concat());
-                            Ok(())
-                        });
-                        let end = unit.position + unit.block.bytes().len() as u64;
-                        let result = placed.map(|()| self.staging_us.unwrap());
-                        next.push(Input::Staged { end, result });
-                    }
-                    Action::Write { write, position, block, durable } => {
-                        self.files.write(position, block.bytes());
-                        self.writes.push((position, block.bytes().len(), durable));
-                        if self.hold_writes {
-                            self.held_writes.push(write);
-                        } else {
-                            next.push(Input::Written { write, result: Ok(()) });
-                        }
-                    }
-                    Action::Sync { sync, .. } => {
-                        self.syncs += 1;
-                        next.push(Input::Synced { sync, result: Ok(()) });
-                    }
-                    action @ Action::MakeSegment { .. } if self.hold_segments => {
-                        self.held_segments.push(action);
-                    }
-                    Action::MakeSegment { base, bytes }
-                        if self.disk_full
-                            || self.used_bytes().saturating_add(bytes)
-                                > self.disk_capacity_bytes =>
-                    {
-                        let result = Err(no_space_error("make segment"));
-                        next.push(Input::SegmentReady { base, result });
-                    }
-                    Action::MakeSegment { base, bytes } => {
-                        let file = vec![0; bytes as usize];
-                        self.files.0.borrow_mut().insert(base, file);
-                        next.push(Input::SegmentReady { base, result: Ok(()) });
-                    }
-                    action @ (Action::Read { .. } | Action::ReadIndex { .. })
-                        if self.hold_reads =>
-                    {
-                        self.held_reads.push(action);
-                    }
-                    Action::Read { read, position, bytes } if self.read_fails(position, bytes) => {
-                        next.push(Input::Read { read, result: Err(read_error()) });
-                    }
-                    Action::ReadIndex { read, .. } if self.failing_reads => {
-                        next.push(Input::IndexRead { read, result: Err(read_error()) });
-                    }
-                    Action::Read { .. } => {
-                        self.reads += 1;
-                        next.push(self.files.complete_read(&action));
-                    }
-                    Action::Respond { connection, head, slices } if slices.is_empty() => {
-                        let mut frames = &out.response_heads[head];
-                        while !frames.is_empty() {
-                            let header = frame::parse_header(frames, u32::MAX).unwrap().unwrap();
-                            let (one, rest) = frames.split_at(header.length.get() as usize);
-                            self.responses.push(parse_response(connection, one));
-                            frames = rest;
-                        }
-                    }
-                    Action::Respond { connection, head, slices } => {
-                        let bytes =
-                            concat_response(&out.response_heads[head], &out.record_slices[slices]);
-                        self.responses.push(parse_response(connection, &bytes));
-                    }
-                    Action::Transfer { connection, head, position, bytes: length } => {
-                        self.transfers += 1;
-                        let records = self.files.read_bytes(position, length);
-                        let bytes = [&out.response_heads[head], &records[..]].concat();
-                        self.responses.push(parse_response(connection, &bytes));
-                    }
-                    Action::WriteIndex { rows } if self.hold_indexes => {
-                        self.held_indexes.push(rows);
-                    }
-                    Action::WriteIndex { rows }
-                        if self.used_bytes() >= self.disk_capacity_bytes =>
-                    {
-                        let result = Err(no_space_error("write index"));
-                        next.push(Input::IndexWritten { base: rows.base, result });
-                    }
-                    Action::WriteIndex { rows } => {
-                        let index = rows.encode();
-                        let result = Ok(rows.summary());
-                        self.files.1.borrow_mut().insert(rows.base, index);
-                        next.push(Input::IndexWritten { base: rows.base, result });
-                    }
-                    Action::ReadIndex { bytes, .. } => {
-                        self.index_reads += 1;
-                        self.index_bytes += u64::from(bytes);
-                        next.push(self.files.complete_read(&action));
-                    }
-                    Action::RetireSegment { base } => {
-                        let file = self.files.0.borrow_mut().remove(&base);
-                        let end = base + file.map_or(0, |file| file.len() as u64);
-                        self.punched_blocks.retain(|block| !(base..end).contains(block));
-                        self.files.1.borrow_mut().remove(&base);
-                    }
-                    Action::PunchHole { position, bytes } => {
-                        self.files.write(position, &vec![0; bytes as usize]);
-                        self.punched_blocks.extend((position..position + bytes).step_by(4096));
-                        next.push(Input::Punched { position, result: Ok(()) });
-                    }
-                    Action::Stopped => self.stopped = true,
-                    Action::Peer { to, message } => self.peer_messages.push((to, message)),
-                    Action::FilterExpired { .. } => {}
-                    Action::MemberLeft { reason, .. } => self.leave_reasons.push(reason),
-                    Action::WritePage { block, bytes } => {
-                        let result = self.files.write_replica_page(block, &bytes);
-                        next.push(Input::PageWritten { result });
-                    }
-                    Action::ReadFromReplica { address, position, bytes } => {
-                        self.replica_reads.push((address, position, bytes));
-                    }
-                    Action::WriteRepair { position, block } => {
-                        self.files.write(position, block.bytes());
-                        next.push(Input::RepairWritten { result: Ok(()) });
-                    }
-                    Action::Discarded(event) => self.discards.push(*event),
-                    Action::Report(finding) => self.corruption_events.push(finding),
-                    Action::RaiseFormat(format) => self.recorded_formats.push(format),
-                    Action::Topic(_)
-                    | Action::User(_)
-                    | Action::Settings(_)
-                    | Action::WatchRoute { .. } => {}
-                    Action::Reopen { .. } => self.wants_reopening = true,
-                    other @ (Action::ToMaster { .. } | Action::DisconnectMaster { .. }) => {
-                        unreachable!("a shard that leads does not ask for {other:?}")
-                    }
-                }
+                    !self.has_crashed
+                });
             }
-            out.clear();
-            self.out = out;
-            for input in next {
-                self.core.handle(self.now, input, &mut self.out);
+            let actions = take_actions(&mut self.out);
+            self.run_round(actions);
+        }
+    }
+
+    /// Carries out all of these actions before the shard gets their completions.
+    fn run_round(&mut self, actions: Vec<HostAction>) {
+        let mut completions = Vec::new();
+        for action in actions {
+            match action {
+                HostAction::Disk(op) => completions.extend(self.execute_disk_op(op)),
+                HostAction::Respond { connection, bytes, head_bytes } => {
+                    let has_records = head_bytes < bytes.len();
+                    let frames =
+                        if has_records { vec![&bytes[..]] } else { split_frames(&bytes).unwrap() };
+                    self.responses.extend(frames.iter().map(|it| parse_response(connection, it)));
+                }
+                HostAction::ToMaster(_) => unreachable!("a shard that leads has no master"),
+                HostAction::Other(action) => completions.extend(self.execute_other(action)),
             }
         }
+        for input in completions {
+            self.core.handle(self.now, input, &mut self.out);
+        }
+    }
+
+    /// Holds back, fails or carries out an operation, as the test's switches say.
+    fn execute_disk_op(&mut self, op: DiskOp) -> Option<Input<'static>> {
+        let held = match op {
+            DiskOp::CreateSegment { .. } if self.hold_segments => Some(&mut self.held_segments),
+            DiskOp::WriteIndex { .. } if self.hold_indexes => Some(&mut self.held_indexes),
+            DiskOp::Read { .. } | DiskOp::ReadIndex { .. } if self.hold_reads => {
+                Some(&mut self.held_reads)
+            }
+            _ => None,
+        };
+        if let Some(held) = held {
+            held.push(op);
+            return None;
+        }
+        if let Some(error) = self.injected_error(&op) {
+            return op.into_completion(Err(error));
+        }
+        match &op {
+            DiskOp::Write { position, block, durable, .. } => {
+                self.writes.push((*position, block.bytes().len(), *durable))
+            }
+            DiskOp::Sync { .. } => self.syncs += 1,
+            DiskOp::Read { .. } => self.reads += 1,
+            DiskOp::Transfer { .. } => self.transfers += 1,
+            DiskOp::ReadIndex { bytes, .. } => {
+                self.index_reads += 1;
+                self.index_bytes += u64::from(*bytes);
+            }
+            DiskOp::RetireSegment { base } => {
+                let end = base + self.files.0.borrow().get(base).map_or(0, |it| it.len() as u64);
+                self.punched_blocks.retain(|block| !(*base..end).contains(block));
+            }
+            DiskOp::PunchHole { position, bytes } => {
+                self.punched_blocks.extend((*position..position + bytes).step_by(4096))
+            }
+            _ => {}
+        }
+        match self.files.execute(op, &mut self.responses) {
+            Some(Input::Written { write, .. }) if self.hold_writes => {
+                self.held_writes.push(write);
+                None
+            }
+            completion => completion,
+        }
+    }
+
+    fn injected_error(&self, op: &DiskOp) -> Option<DiskError> {
+        match *op {
+            DiskOp::CreateSegment { bytes, .. } => {
+                let fits = self.used_bytes().saturating_add(bytes) <= self.disk_capacity_bytes;
+                (self.disk_full || !fits).then(|| no_space_error("make segment"))
+            }
+            DiskOp::WriteIndex { .. } if self.used_bytes() >= self.disk_capacity_bytes => {
+                Some(no_space_error("write index"))
+            }
+            DiskOp::Read { position, bytes, .. } => {
+                self.read_fails(position, bytes).then(read_error)
+            }
+            DiskOp::ReadIndex { .. } => self.failing_reads.then(read_error),
+            _ => None,
+        }
+    }
+
+    fn execute_other(&mut self, action: Action) -> Option<Input<'static>> {
+        match action {
+            Action::OpenRing { log_id, bytes } => {
+                let result = self.staging_us.ok_or_else(read_error).map(|_| {
+                    let layout =
+                        self.ring.insert(StagingRingLayout { log_id, secret_key: !0 / 7, bytes });
+                    self.files.3.replace(Some(vec![0; layout.file_bytes() as usize]));
+                    self.files.write_ring(0, &layout.header());
+                });
+                return Some(Input::RingReady { result });
+            }
+            Action::Stage(unit) => {
+                let placed = self.ring.unwrap().write_unit(&unit, |at, pieces| {
+                    self.staging_us.ok_or_else(read_error)?;
+                    self.files.write_ring(at, &pieces.concat());
+                    Ok(())
+                });
+                let end = unit.position + unit.block.bytes().len() as u64;
+                let result = placed.map(|()| self.staging_us.unwrap());
+                return Some(Input::Staged { end, result });
+            }
+            Action::Stopped => self.stopped = true,
+            Action::Peer { to, message } => self.peer_messages.push((to, message)),
+            Action::MemberLeft { reason, .. } => self.leave_reasons.push(reason),
+            Action::ReadFromReplica { address, position, bytes } => {
+                self.replica_reads.push((address, position, bytes));
+            }
+            Action::Discarded(event) => self.discards.push(*event),
+            Action::Report(finding) => self.corruption_events.push(finding),
+            Action::RaiseFormat(format) => self.recorded_formats.push(format),
+            Action::Reopen { .. } => self.wants_reopening = true,
+            Action::Topic(_)
+            | Action::User(_)
+            | Action::Settings(_)
+            | Action::FilterExpired { .. }
+            | Action::WatchRoute { .. } => {}
+            other => unreachable!("a shard that leads does not ask for {other:?}"),
+        }
+        None
     }
 
     /// What the offline tools report about the files.
@@ -550,15 +524,12 @@ impl TestShard {
 
     /// Completes the index writes that `hold_indexes` held back. They fail unless `succeeds`.
     pub fn finish_indexes(&mut self, succeeds: bool) {
-        for rows in std::mem::take(&mut self.held_indexes) {
-            let base = rows.base;
-            let result = if succeeds {
-                self.files.1.borrow_mut().insert(base, rows.encode());
-                Ok(rows.summary())
-            } else {
-                Err(read_error())
+        for op in std::mem::take(&mut self.held_indexes) {
+            let completion = match succeeds {
+                true => self.files.execute(op, &mut self.responses),
+                false => op.into_completion(Err(read_error())),
             };
-            self.handle(Input::IndexWritten { base, result });
+            self.handle(completion.unwrap());
         }
     }
 
@@ -569,14 +540,14 @@ impl TestShard {
             return false;
         }
         self.reads += 1;
-        let completion = self.files.complete_read(&self.held_reads.remove(0));
-        self.handle(completion);
+        let completion = self.files.execute(self.held_reads.remove(0), &mut self.responses);
+        self.handle(completion.unwrap());
         true
     }
 
     pub fn finish_reads(&mut self) {
-        self.out.actions.append(&mut self.held_reads);
-        self.run_actions();
+        let reads = std::mem::take(&mut self.held_reads);
+        self.resume_ops(reads);
     }
 
     pub fn advance(&mut self, ms: u64) {
