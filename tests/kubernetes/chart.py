@@ -12,8 +12,8 @@ Object = dict[str, Any]
 ROOT = Path(__file__).resolve().parents[2]
 CHART = ROOT / "deploy/helm/ringmq"
 PRODUCTION = CHART / "values-production.yaml"
-# The chart of release 0.2.0.
-RELEASED = ROOT / "tests/samples/chart-0.1.0"
+# The chart of the last release, as `helm package` made it.
+RELEASED = ROOT / "tests/samples/chart-0.5.0.tgz"
 RELEASE = "mq"
 NAMESPACE = "messaging"
 

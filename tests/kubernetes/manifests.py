@@ -11,9 +11,9 @@ import yaml
 
 from chart import PRODUCTION, RELEASED, Object, Rejected, of_kind, render, selects
 
-# Every value of the released chart, in forms that it accepted, and a key that it ignored.
+# Values in forms that the released chart accepts, and a key that it ignores.
 RELEASED_VALUES: Object = {
-    "image": "registry.example/ringmq:0.3.0",
+    "image": "registry.example/ringmq:0.6.0",
     "imagePullPolicy": "Always",
     "nameServers": {"replicas": "3", "resources": {"limits": {"memory": "1Gi"}}},
     "brokers": {
@@ -77,10 +77,11 @@ def check_upgrade(chart: Path) -> None:
         upgraded = as_upgrade(chart, Path(folder) / "upgraded", render(RELEASED, {}))
         # `helm upgrade --reuse-values` replaces the new chart's defaults with those of the installed one.
         reused = Path(shutil.copytree(upgraded, Path(folder) / "reused"))
-        shutil.copy(RELEASED / "values.yaml", reused)
+        (reused / "values.yaml").write_bytes(subprocess.check_output(["helm", "show", "values", RELEASED]))
         for values in [{}, RELEASED_VALUES]:
             objects = render(upgraded, values)
-            assert render(reused, values) == objects
+            draining = {**values, "brokers": {**values.get("brokers", {}), "drainOnStop": True}}
+            assert render(reused, values) == render(upgraded, draining), "only that default has changed"
             new = {(found["kind"], found["metadata"]["name"]): found["spec"] for found in objects}
             old = {(found["kind"], found["metadata"]["name"]): found["spec"] for found in render(RELEASED, values)}
             assert new.keys() == old.keys()

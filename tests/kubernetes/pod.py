@@ -42,8 +42,6 @@ class Node:
     network: Network
     secrets: dict[str, dict[str, bytes]]
     failures: list[str]
-    # The kubelet reports a pod's address, and so DNS has it, only when postStart has ended.
-    publishes_after_hook: bool = True
 
 
 def expand(text: str, variables: dict[str, str]) -> str:
@@ -67,7 +65,8 @@ class Pod:
         self.log = node.folder / f"{name}.log"
         self.environment = self.make_environment()
         self.pid = 0
-        self.is_published = not node.publishes_after_hook
+        # The kubelet reports a pod's address, and so DNS has it, only when postStart has ended.
+        self.is_published = False
         self.is_ready = False
         self.has_completed = False
         self.stopping = threading.Event()

@@ -185,12 +185,9 @@ def upgrade(cluster: Cluster, chart: Path) -> None:
     """From the released chart, with its values. Its hook leaves each broker drained for the new pod."""
     environment = {"RINGMQ_RUNTIME": "portable", "RINGMQ_SHARDS": 1}
     values: Object = {"brokers": {"drainOnStop": True, "environment": environment}}
-    # Its postStart looks up the broker's own name in DNS, and would wait for minutes until it gives up.
-    cluster.node.publishes_after_hook = False
     released = render(RELEASED, values)
     # These pods run the new programs, whose name server needs a directory.
     names = of_kind(released, "StatefulSet")["mq-names"]["spec"]["template"]["spec"]
-    names["securityContext"]["fsGroup"] = names["securityContext"]["runAsUser"]
     names["volumes"] = [{"name": "data", "emptyDir": {}}]
     names["containers"][0]["volumeMounts"] = [{"name": "data", "mountPath": "/data"}]
     names["containers"][0]["command"] += ["--data-dir", "/data/names"]
@@ -207,7 +204,6 @@ def upgrade(cluster: Cluster, chart: Path) -> None:
         sent.extend(messages)
 
     send(operator)
-    cluster.node.publishes_after_hook = chart.resolve() != RELEASED
     cluster.apply(render(chart, values))
     for name in cluster.servers():
         cluster.restart(name)

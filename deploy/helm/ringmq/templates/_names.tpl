@@ -1,9 +1,9 @@
 {{- /*
 Names and addresses.
 
-Invariants, which `helm upgrade` from chart 0.1.0 needs:
+Invariants, which `helm upgrade` needs:
 - the objects RELEASE-names and RELEASE-brokers keep their names, selectors and claim templates;
-- with `--reuse-values`, only the values of that chart exist. So templates read every other value as
+- with `--reuse-values`, only the values of the chart that was first installed exist. So templates read later ones as
   `(.Values.section).key`, and repeat its default.
 */ -}}
 

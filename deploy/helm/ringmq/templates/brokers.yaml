@@ -43,7 +43,7 @@ spec:
             {{- $_ := set $variables "RINGMQ_PIN" "false" }}
             {{- include "ringmq.environment" (list $variables $brokers.environment) | trim | nindent 12 }}
           # A drain outlasts a restart, so postStart ends the one of preStop. While the file /data/no-hook-drain exists,
-          # any drain is an operator's, and stays. Chart 0.1.0 drains its pods and leaves no such file.
+          # any drain is an operator's, and stays.
           lifecycle:
             {{- if dig "drainOnStop" false $brokers }}
             preStop:

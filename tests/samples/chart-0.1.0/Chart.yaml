@@ -1,6 +1,0 @@
-apiVersion: v2
-name: ringmq
-description: A message broker with RocketMQ's model
-type: application
-version: 0.1.0
-appVersion: "0.1.0"
