@@ -8,7 +8,8 @@
 //! TEST_PROGRAMS=DIR TEST_RECORD_CONTRACT=1 cargo test --workspace --test live contract
 //! ```
 //!
-//! `DIR` has the programs of that release, whose version names the file.
+//! `DIR` has the programs of that release, whose version names the file. First remove the `+` from the
+//! steps that it passes. The files of releases before the oldest supported one can then be deleted.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
 mod application;
@@ -28,7 +29,7 @@ use std::thread;
 /// The commands that print no JSON, grouped by reason. Scenarios may still run them for their exit
 /// codes.
 const COMMANDS_WITHOUT_JSON: [(&str, &str); 5] = [
-    ("prints prose in 0.3.0", "dev, quickstart"),
+    ("prints prose", "dev, quickstart"),
     ("is a server, and prints a ready line", "namesrv, broker, gateway, dashboard"),
     ("passes its arguments to `ringmq-bench`, which has no `-o`", "bench"),
     (
@@ -61,7 +62,7 @@ fn every_command_keeps_its_released_json_and_exit_codes() {
     uncovered.retain(|command| !observed.has_json(command) && !is_without_json(command));
     assert!(uncovered.is_empty(), "add these to a scenario, or to WITHOUT_JSON: {uncovered:?}");
 
-    if std::env::var_os("TEST_RECORD_CONTRACT").is_some() {
+    if is_recording() {
         record_contract(&observed);
     }
     for file in list_text_files("samples", "cli-") {
@@ -69,6 +70,10 @@ fn every_command_keeps_its_released_json_and_exit_codes() {
             CliJsonContract::parse(&fs::read_to_string(&file).unwrap()).breaking_changes(&observed);
         assert!(broken.is_empty(), "incompatible with {}:\n{}", file.display(), broken.join("\n"));
     }
+}
+
+fn is_recording() -> bool {
+    std::env::var_os("TEST_RECORD_CONTRACT").is_some()
 }
 
 fn is_without_json(command: &str) -> bool {

@@ -2,6 +2,7 @@
 //!
 //! A step that begins with `!` changes the [`ScenarioFixture`]. Any other is a command of `ringmq`,
 //! optionally followed by `=>` and conditions. `[a,b]` makes a step for each alternative.
+//! A step that begins with `+` fails with the last release, so a recording leaves it out.
 //!
 //! | condition | meaning |
 //! |---|---|
@@ -18,7 +19,7 @@
 
 use super::fixture::ScenarioFixture;
 use super::pinned::{CliJsonContract, EXIT_CODE, flatten};
-use super::{is_without_json, split_words};
+use super::{is_recording, is_without_json, split_words};
 use ringmq_test_kit::eventually_ok;
 use serde_json::{Deserializer, Value};
 use std::path::Path;
@@ -29,6 +30,8 @@ pub(super) fn run(file: &Path, commands: &[String]) -> CliJsonContract {
     let name = file.file_name().unwrap().display();
     let text = std::fs::read_to_string(file).unwrap().replace("\n ", " ");
     let lines = text.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
+    let lines = lines.filter(|line| !(line.starts_with('+') && is_recording()));
+    let lines = lines.map(|line| line.trim_start_matches('+'));
     let mut fixture = ScenarioFixture::new();
     let mut observed = CliJsonContract::default();
     for step in lines.flat_map(expand_alternatives) {
