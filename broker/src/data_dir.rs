@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! DIR/ringmq.toml             format, identity, number of shards, identity of each log
-//! DIR/config-set.toml         settings that were changed while the broker ran; see `config/live.rs`
+//! DIR/config-set.toml         a copy of the settings that `config set` has changed; see `config/live.rs`
 //! DIR/peers                   names of the other brokers; see `control/peer_store.rs`
 //! DIR/lock                    held locked for the life of the process; its ID, and the file's birth time
 //! DIR/complete                empty; every shard has had a log

@@ -1,13 +1,13 @@
-//! Settings that can change while the broker runs, and the file that persists the changes.
+//! Settings that can change while the broker runs, and the file with a copy of the changes.
 //!
 //! ```text
 //! DIR/config-set.toml    a settings file with everything that `ringmq config set` changed
 //! ```
 //!
 //! Invariants:
-//! - a change takes effect only once it is persisted: in the file, or in the log of a replica set;
-//! - once a replica set has settings in its log, they replace those of each directory. The file is
-//!   then a copy, for a replica that has only a part of the log;
+//! - a change takes effect only once it is in the log of the replica set;
+//! - the settings in the log replace those of each directory, which older releases may have stored only in
+//!   the file. The file is then a copy, for the next start and for a replica that has only a part of the log;
 //! - flags and environment variables take precedence over the file. So a setting that has one
 //!   cannot be changed here: the next start would revert the change.
 
@@ -47,20 +47,6 @@ pub(crate) struct ConfigChangePlan {
     pub(crate) descriptions: Vec<SettingDescription>,
     /// Each name with its new value; `None` removes the override.
     pub(crate) overrides: Vec<(String, Option<String>)>,
-    before: Arc<EffectiveConfig>,
-    after: EffectiveConfig,
-}
-
-impl ConfigChangePlan {
-    /// Whether it changes a setting of the cluster.
-    pub(crate) fn is_for_cluster(&self) -> bool {
-        self.overrides.iter().any(|(name, _)| name.starts_with(CLUSTER_PREFIX))
-    }
-
-    /// Whether it changes a setting that deletes messages.
-    pub(crate) fn changes_retention(&self) -> bool {
-        self.descriptions.iter().any(|it| RETENTION_KEYS.contains(&it.key))
-    }
 }
 
 /// The broker's current settings, including those changed at run time.
@@ -135,11 +121,6 @@ impl LiveConfig {
         Arc::clone(&self.current().config)
     }
 
-    /// Whether the overrides are those of a replica set, and so change only through its log.
-    pub(crate) fn is_managed_by_replica_set(&self) -> bool {
-        self.current().settings.version > 0
-    }
-
     /// Fills in the retention and the shared settings, which a shard compares with those of other
     /// replicas.
     pub(crate) fn fill_shard_config(&self, shard: &mut ShardConfig) {
@@ -160,15 +141,14 @@ impl LiveConfig {
         KEYS.iter().map(show).collect()
     }
 
-    /// Validates a change of all of these settings. `is_shared`: it is for the replica set.
+    /// Validates a change of all of these settings.
     pub(crate) fn plan_change(
         &self,
         requested: &[(&str, &str)],
-        is_shared: bool,
     ) -> Result<ConfigChangePlan, String> {
         let before = self.current();
         let mut next = ReplicaSetSettings::clone(&before.settings);
-        next.version = next.version.saturating_add(u64::from(is_shared));
+        next.version = next.version.saturating_add(1);
         let mut config = BrokerConfig::clone(&before.config);
         let mut keys = Vec::new();
         let mut overrides = Vec::new();
@@ -218,7 +198,7 @@ impl LiveConfig {
             source: self.base.source(&after, key.name),
             previous_value: Some((key.show)(&before.config)),
         });
-        Ok(ConfigChangePlan { descriptions: shown.collect(), overrides, before, after })
+        Ok(ConfigChangePlan { descriptions: shown.collect(), overrides })
     }
 
     /// Whether the current overrides match `plan`.
@@ -228,37 +208,6 @@ impl LiveConfig {
             Some(key) => now.settings.cluster_value(key) == value.as_deref(),
             None => now.settings.overrides.get(key) == value.as_ref(),
         })
-    }
-
-    /// Changes all of these settings in this directory, or none if one is rejected. With `dry_run`
-    /// it only returns what would change.
-    pub(crate) fn change(
-        &self,
-        requested: &[(&str, &str)],
-        dry_run: bool,
-    ) -> Result<Vec<SettingDescription>, String> {
-        let _writing = lock(&self.write_lock);
-        let plan = self.plan_change(requested, false)?;
-        if dry_run {
-            return Ok(plan.descriptions);
-        }
-        if plan.is_for_cluster() {
-            return Err("a slave gets the cluster's settings from its master".to_owned());
-        }
-        if plan.before.settings.version == 0 {
-            write_overrides(&self.base.overrides_file, &plan.after)
-                .map_err(|error| format!("{error:#}"))?;
-            let mut effective = lock(&self.effective);
-            if Arc::ptr_eq(&effective, &plan.before) {
-                self.replace(&mut effective, plan.after);
-                return Ok(plan.descriptions);
-            }
-        }
-        // The settings of the replica set arrived meanwhile, and will replace the file.
-        match self.is_applied(&plan) {
-            true => Ok(plan.descriptions),
-            false => Err("the replica set has just changed its settings: try again".to_owned()),
-        }
     }
 
     /// Applies the settings of the replica set without waiting for the disk. Returns whether they
@@ -403,6 +352,19 @@ mod tests {
         (config, live)
     }
 
+    /// Makes a change as the home shard does.
+    fn change(live: &LiveConfig, requested: &[(&str, &str)]) -> Vec<SettingDescription> {
+        let plan = live.plan_change(requested).unwrap();
+        let mut next = ReplicaSetSettings::clone(&live.current().settings);
+        next.version += 1;
+        for (name, value) in plan.overrides.clone() {
+            next.change(name, value, |known| known + 1);
+        }
+        assert!(live.adopt_replica_set_settings(Arc::new(next)) && live.is_applied(&plan));
+        live.persist().unwrap();
+        plan.descriptions
+    }
+
     #[test]
     fn a_change_applies_at_once_and_after_a_restart_until_it_is_reverted() {
         let dir = tempfile::tempdir().unwrap();
@@ -411,17 +373,17 @@ mod tests {
         base_layers.put("retention", "48h".to_owned(), file).unwrap();
         let (_, first) = live(dir.path(), base_layers.clone());
         let requested = [("retention", "24 h"), ("max-topics", "7")];
-        let shown = first.change(&requested, true).unwrap();
+        let shown = first.plan_change(&requested).unwrap().descriptions;
         assert_eq!((shown[0].previous_value.as_deref(), &*shown[0].value), (Some("2d"), "1d"));
         assert!(first.version() == 0 && !dir.path().join(OVERRIDES_FILE).exists(), "a dry run");
-        first.change(&requested, false).unwrap();
+        change(&first, &requested);
         assert_eq!((first.version(), first.config().max_topics), (1, 7));
         let (config, second) = live(dir.path(), base_layers.clone());
         assert_eq!((config.retention.as_secs(), config.max_topics), (86_400, 7));
         let all = second.describe();
         let retention = all.iter().find(|shown| shown.key == "retention").unwrap();
-        assert!(retention.source.ends_with(OVERRIDES_FILE), "{retention:?}");
-        let shown = second.change(&[("retention", "default")], false).unwrap();
+        assert!(retention.source.starts_with("config set"), "{retention:?}");
+        let shown = change(&second, &[("retention", "default")]);
         assert_eq!((&*shown[0].value, &*shown[0].source), ("2d", "b.toml"));
         assert_eq!(live(dir.path(), base_layers).0.retention.as_secs(), 2 * 86_400);
     }
@@ -444,7 +406,7 @@ mod tests {
             ("max_topics", "0", "above 0"),
             ("max_connections", "10001", "at most 10000"),
         ] {
-            let error = live.change(&[("retention", "1h"), (key, value)], false).unwrap_err();
+            let error = live.plan_change(&[("retention", "1h"), (key, value)]).unwrap_err();
             assert!(error.contains(reason), "{key}: {error}");
         }
         assert_eq!((live.version(), live.config().retention.as_secs()), (0, 72 * 3600));
@@ -454,7 +416,7 @@ mod tests {
     fn a_synonym_is_stored_under_the_name_that_older_releases_know() {
         let dir = tempfile::tempdir().unwrap();
         let (_, live) = live(dir.path(), Layers::default());
-        live.change(&[("connections-max", "7")], false).unwrap();
+        change(&live, &[("connections-max", "7")]);
         assert_eq!(live.config().max_connections, 7);
         let stored = fs::read_to_string(dir.path().join(OVERRIDES_FILE)).unwrap();
         assert!(stored.contains("max_connections = "), "{stored}");
@@ -477,8 +439,9 @@ mod tests {
         base_layers
             .put("retention_bytes", "1 MiB".to_owned(), SettingSource::File("b.toml".into()))
             .unwrap();
-        let (_, first) = live(dir.path(), base_layers.clone());
-        first.change(&[("max_topics", "7")], false).unwrap();
+        fs::write(dir.path().join(OVERRIDES_FILE), "max_topics = \"7\"\n").unwrap();
+        let (config, first) = live(dir.path(), base_layers.clone());
+        assert_eq!(config.max_topics, 7);
         let overrides = [("retention", "30d"), ("max_groups", "9"), ("of_the_future", "1")];
         let settings = Arc::new(ReplicaSetSettings {
             version: 3,
@@ -502,9 +465,8 @@ mod tests {
             assert_eq!((config.max_topics, config.max_groups), (100_000, 5));
             assert!(shown(&live, "retention_bytes").1.starts_with("replica 1"));
             assert_eq!(shown(&live, "max_groups").1, "flag --max_groups");
-            assert!(live.change(&[("max_topics", "7")], false).is_err(), "only through the log");
             assert_eq!(
-                live.plan_change(&[("retention", "default")], true).unwrap().descriptions[0].value,
+                live.plan_change(&[("retention", "default")]).unwrap().descriptions[0].value,
                 "10s"
             );
         }
@@ -522,7 +484,7 @@ mod tests {
         assert_eq!(super::super::ms(config.retention), ShardConfig::new(0, 1, 1).retention_ms);
         assert!(!is_set(&unset));
         for (value, expected) in [("72h", true), ("default", false)] {
-            unset.change(&[("retention", value)], false).unwrap();
+            change(&unset, &[("retention", value)]);
             assert_eq!(is_set(&unset), expected, "{value}");
         }
         let mut layers = Layers::default();
@@ -544,11 +506,7 @@ mod tests {
             .unwrap();
         let (_, live) = live(dir.path(), layers);
         let change = |key: &str, value| {
-            let plan = live.plan_change(&[(key, value)], true).unwrap();
-            assert!(
-                live.adopt_replica_set_settings(Arc::clone(&plan.after.settings))
-                    && live.is_applied(&plan)
-            );
+            change(&live, &[(key, value)]);
             shown(&live, key.trim_start_matches(CLUSTER_PREFIX)).0
         };
         assert_eq!(change("cluster.retention", "5d"), "5d");
@@ -558,7 +516,7 @@ mod tests {
         assert_eq!(change("cluster.retention", "default"), "9d");
         assert_eq!(change("cluster.retention_bytes", "1 MiB"), "2 MiB", "a flag retains more");
         assert_eq!(change("cluster.retention_bytes", "3 MiB"), "3 MiB");
-        let error = live.plan_change(&[("cluster.max_topics", "7")], true).unwrap_err();
+        let error = live.plan_change(&[("cluster.max_topics", "7")]).unwrap_err();
         assert!(error.contains("retention, retention_bytes, keep_deleted_keys"), "{error}");
         let settings = Arc::clone(&live.current().settings);
         assert_eq!(ReplicaSetSettings::from_bytes(&settings.to_bytes()).as_ref(), Some(&*settings));

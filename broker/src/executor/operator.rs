@@ -10,7 +10,6 @@ use super::state::BrokerState;
 use crate::config::live::{ConfigChangePlan, SettingDescription};
 use crate::config::overrides::LIVE_KEYS;
 use crate::control::{MetricsExporter, wall_ms};
-use crate::disk::recovery::read_replica_page;
 use crate::net::connection::Connection;
 use ringmq_core::metadata_sync::{add_peer_response, is_valid_broker_name};
 use ringmq_core::settings::SettingOverridesRequest;
@@ -198,7 +197,6 @@ fn change_config(
     let request = read_request::<ChangeConfig<'_>>(table)?;
     let requested = request.settings().into_iter().flatten();
     let requested: Vec<_> = requested.map(|setting| (setting.key(), setting.value())).collect();
-    let live = &state.live_config;
     let dry_run = request.dry_run();
     let respond = |settings: &[SettingDescription]| {
         let mut out = Vec::new();
@@ -214,15 +212,9 @@ fn change_config(
         );
         out
     };
-    // A broker that never had a slave leaves its log readable for older releases. But the log takes
-    // the cluster's settings to other brokers, and a retention to each disk that may outlive the first.
-    let plan = live.plan_change(&requested, true)?;
-    let needs_log = live.is_managed_by_replica_set()
-        || read_replica_page(&state.data_dir.shard_path(HOME_SHARD)).is_some()
-        || plan.is_for_cluster()
-        || plan.changes_retention() && !state.config.extra_data_dirs.is_empty();
-    if needs_log && !state.is_slave() {
-        let ConfigChangePlan { descriptions, overrides, .. } = plan;
+    let plan = state.live_config.plan_change(&requested)?;
+    if !state.is_slave() {
+        let ConfigChangePlan { descriptions, overrides } = plan;
         let response = respond(&descriptions);
         let change = SettingOverridesRequest {
             connection,
@@ -233,18 +225,10 @@ fn change_config(
         };
         return Ok(AdminOutcome::ReplicateSettingsFirst(Box::new(change)));
     }
-    if live.is_managed_by_replica_set() {
-        if !dry_run {
-            await_change_from_master(state, &plan)?;
-        }
-        return Ok(AdminOutcome::Response(respond(&plan.descriptions)));
-    }
-    // Change locally, also on a slave whose master has sent no settings: that master may run 0.2.0.
-    let descriptions = live.change(&requested, dry_run)?;
     if !dry_run {
-        state.broadcast_settings();
+        await_change_from_master(state, &plan)?;
     }
-    Ok(AdminOutcome::Response(respond(&descriptions)))
+    Ok(AdminOutcome::Response(respond(&plan.descriptions)))
 }
 
 /// Waits until this slave has the change from its master. Tools send a change to every replica, the

@@ -104,7 +104,7 @@ fn a_changed_setting_applies_at_once_and_survives_a_restart() {
     cluster.first_broker().stop_and_restart();
     cluster.wait_for_registrations();
     let (topics, source) = value("max_topics");
-    assert!(topics == "1" && source.ends_with("config-set.toml"), "{source}");
+    assert!(topics == "1" && source.starts_with("config set"), "{source}");
     let set = cluster.cli("config show broker-a --set").succeeds();
     assert!(set.contains("retention") && !set.contains("idle_timeout"), "{set}");
     cluster.cli("config set broker-a max_topics=default").succeeds();
