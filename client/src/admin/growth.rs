@@ -146,6 +146,10 @@ impl Admin {
         masters.retain(|it| hosts.contains(&&*it.broker));
         let mut groups = BTreeSet::new();
         for master in &masters {
+            if let Some(reason) = self.broker_report(master).await?.format_obstacle(&master.broker)
+            {
+                return Err(Error::new(ErrorKind::Unsupported, GROW, reason).on(topic));
+            }
             let all = self.progress(master, None).await?.into_iter();
             groups.extend(all.filter(|it| *it.queue.topic == *topic).map(|it| it.group));
         }

@@ -15,8 +15,8 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Time allowed per broker for a master to sync all its peers' definitions: it reads one peer each
 /// second, and learns of a new master within five.
 pub(super) const SYNC_TIME_PER_BROKER: Duration = Duration::from_secs(5);
-/// The first format of a data directory that has the trash.
-const TRASH_FORMAT: u32 = 8;
+/// The data format that a broker of this release writes at least. One of 0.5.0 may write an older one.
+const OLDEST_FORMAT: u32 = 10;
 
 /// A broker's own report of its version, clock, settings and metrics.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -38,17 +38,28 @@ pub struct BrokerReport {
     /// False until [`Admin::finalize_upgrade`] if an earlier release created the broker's data
     /// directory. `None`: it runs a release before 0.4.0.
     pub is_finalized: Option<bool>,
-    /// Whether the broker's trash outlasts a restart. It does not until an upgrade from 0.3.0 is
-    /// finalized.
-    pub is_trash_durable: bool,
-    /// The newest format that the data directory may get; 0 before 0.5.0.
-    pub(super) format_max: u32,
+    /// The data format that the broker writes.
+    format: u32,
     /// The peers that the broker would wait for after a restart.
     pub(super) peers: Vec<String>,
     /// Usable free space. Older brokers do not report it.
     pub(super) free_bytes: Option<u64>,
     /// The broker's name servers, with the features of those that it has reached.
     pub(super) name_server_features: Vec<(String, Option<u64>)>,
+}
+
+impl BrokerReport {
+    /// Why the broker can neither move queues nor grow topics safely, if it cannot. It would keep no
+    /// trash, no starts of groups, or no order of a replay.
+    pub(super) fn format_obstacle(&self, broker: &str) -> Option<String> {
+        (self.format < OLDEST_FORMAT).then(|| {
+            format!(
+                "broker {broker} runs {}, and writes the data format of an earlier release: upgrade \
+                 it first",
+                self.version
+            )
+        })
+    }
 }
 
 /// A setting of a broker.
@@ -92,8 +103,7 @@ impl Admin {
             settings: table.settings().into_iter().flatten().map(|s| read_setting(&s)).collect(),
             metrics: table.metrics().unwrap_or_default().to_owned(),
             is_finalized: table.finalized(),
-            is_trash_durable: table.finalized() == Some(true) || table.format_max() >= TRASH_FORMAT,
-            format_max: table.format_max(),
+            format: table.format_max(),
             peers: table.peers().into_iter().flatten().map(str::to_owned).collect(),
             free_bytes: table.room_bytes(),
             name_server_features: name_servers

@@ -49,7 +49,7 @@ pub struct TrashEntry {
     /// When the first of these messages or offsets are freed, unless the disk fills up earlier;
     /// `None`: never.
     pub expires_at: Option<SystemTime>,
-    /// False until an upgrade is finalized: the entry cannot be exported, and a restart frees it.
+    /// False while a full disk keeps the entry out of the log: it cannot be exported, and a restart frees it.
     pub is_durable: bool,
 }
 

@@ -137,9 +137,9 @@ impl Stage {
   pub const Done: Self = Self(6);
   /// On the target, until the queue is given.
   pub const Incoming: Self = Self(7);
-  /// The queue is closed while its host fills it from the trash of `peer`. From format 10 on.
+  /// The queue is closed while its host fills it from the trash of `peer`.
   pub const Restoring: Self = Self(8);
-  /// The queue is closed while a client fills it. From format 10 on.
+  /// The queue is closed while a client fills it.
   pub const Importing: Self = Self(9);
 
   pub const ENUM_MIN: u8 = 0;
@@ -2131,7 +2131,7 @@ impl<'a> Move<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u64>(Move::VT_BYTES, Some(0)).unwrap()}
   }
-  /// Missing if an older client began the move. A log has them from format 8 on.
+  /// Missing if an older client began the move.
   #[inline]
   pub fn terms(&self) -> Option<&'a MoveTerms> {
     // Safety:
@@ -2386,7 +2386,6 @@ impl<'a> TopicMoves<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<Move>>>>(TopicMoves::VT_MOVES, None)}
   }
-  /// Only after an upgrade to format 10 is finalized.
   #[inline]
   pub fn arrived(&self) -> Option<::flatbuffers::Vector<'a, ArrivedMove>> {
     // Safety:

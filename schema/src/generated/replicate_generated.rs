@@ -461,7 +461,7 @@ impl<'a> ReplicateEpochs<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(ReplicateEpochs::VT_ADDRESS, None)}
   }
-  /// The newest format of a data directory that it reads; 0: format 1.
+  /// The newest format of a data directory that it reads.
   #[inline]
   pub fn format(&self) -> u32 {
     // Safety:

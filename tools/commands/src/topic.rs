@@ -515,9 +515,6 @@ async fn rm(
     );
     let offline = OfflineBrokers::with_topic(topic, admin).await?;
     offline.warn("messages there are not counted, and are deleted later");
-    if !no_trash {
-        super::trash::warn_before_missed_deletion(admin, offline.names()).await;
-    }
     let trash = super::trash::confirm_with_trash(topic, effect, admin, global).await?;
     if no_trash {
         admin.delete_topic_without_trash(topic).await?;

@@ -3,7 +3,6 @@
 //! Invariant: a broker that cannot be queried is reported, and never counts as having an empty
 //! trash.
 
-use futures_util::future::join_all;
 use ringmq::{Admin, TrashEntry};
 use ringmq_args::values::format_utc;
 use ringmq_args::{GlobalOptions, TrashVerb};
@@ -81,36 +80,11 @@ async fn list(
     offline.warn("the trash there is not shown");
     if rows.iter().any(|row| !row.durable && row.reason != "lost") {
         print_note(
-            "some entries cannot be exported, and a restart frees them, until \
-             `ringmq cluster finalize` has run",
+            "some entries cannot be exported, and a restart frees them, until their broker has \
+             stored them: free space on its disk",
         );
     }
     Ok(())
-}
-
-/// Says that a command relies on a trash that a restart of these brokers would empty.
-pub(crate) fn warn_of_volatile_trash(brokers: &[String], contents: &str) {
-    if !brokers.is_empty() {
-        print_note(&format!(
-            "the upgrade of {} is not finalized, so a restart frees {contents}: run `ringmq cluster \
-             finalize` first if you rely on the trash",
-            brokers.join(", ")
-        ));
-    }
-}
-
-/// Warns before a deletion that offline brokers will put into their trash, if the online ones show
-/// that the upgrade is not finalized. Not every user may ask that.
-pub(crate) async fn warn_before_missed_deletion(admin: &Admin, offline: &[String]) {
-    if offline.is_empty() {
-        return;
-    }
-    let masters =
-        admin.brokers().await.unwrap_or_default().into_iter().filter(|it| it.broker_id == 0);
-    let reports = join_all(masters.map(async |it| admin.broker_report(&it).await)).await;
-    if reports.iter().flatten().any(|it| !it.is_trash_durable) {
-        warn_of_volatile_trash(offline, "what it puts into its trash when it returns");
-    }
 }
 
 pub(crate) fn entry_row(entry: TrashEntry) -> TrashEntryRow {

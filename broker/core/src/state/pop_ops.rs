@@ -9,9 +9,9 @@
 //! 4 Out    u64 first offset, u32 count, i64 until, u64 nonce, u16 attempt
 //! 5 Lane   u64 offset, i64 until, u64 nonce, u16 attempt, u64 lane: as Out, in a lane
 //! 6 Done   u64 first offset, u32 count
-//! 8 End    the committed offset alone has the group's progress (format 10)
-//! 9 Filter u64 hash, i64 idle after: the group reads the topic with this filter (format 10)
-//! 10 Filters u32 group, u32 topic: the filters that follow replace its known ones (format 10)
+//! 8 End    the committed offset alone has the group's progress
+//! 9 Filter u64 hash, i64 idle after: the group reads the topic with this filter
+//! 10 Filters u32 group, u32 topic: the filters that follow replace its known ones
 //! ```
 
 use crate::peer::QueueId;

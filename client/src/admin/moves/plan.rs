@@ -38,8 +38,6 @@ pub struct MovePlan {
     pub trash: Vec<TrashEntry>,
     /// What its replicas have saved before they truncated their logs. That stays there too.
     pub truncated: Vec<TruncatedFiles>,
-    /// Sources whose trash does not outlast a restart, until [`Admin::finalize_upgrade`].
-    pub sources_without_trash: Vec<String>,
     pub(super) terms: PlanTerms,
     pub(super) retiring_broker: Option<String>,
 }
@@ -85,8 +83,8 @@ pub(super) struct SurveyedBroker {
     pub(super) status: BrokerStatus,
     is_drained: bool,
     has_failed_shard: bool,
-    /// The data directory may have format 8, which stores the trash and the starts of groups.
-    may_write_format_8: bool,
+    /// See `BrokerReport::format_obstacle`.
+    format_obstacle: Option<String>,
     /// Number of replicas including offline ones, and number of in-sync replicas.
     pub(super) total_and_in_sync_replicas: (usize, usize),
     /// Usable free space of the master.
@@ -201,19 +199,6 @@ impl Admin {
                 }
             }
         };
-        let is_finalized = hosts
-            .iter()
-            .all(|it| it.may_write_format_8 || it.status.cluster != source.status.cluster);
-        // Offsets move with their queues. In other topics a group needs its start offset, which
-        // needs format 8.
-        let needs_start = |topic: &str| {
-            let moves = source.topics.get(topic).is_some_and(|it| is_needed(&it));
-            !topic.starts_with(names::RETRY_PREFIX)
-                && (!moves || names::has_one_queue_per_shard(topic))
-        };
-        let progress =
-            if is_finalized { Vec::new() } else { self.progress(&source.status, None).await? };
-        let at_risk = progress.into_iter().find(|it| needs_start(&it.queue.topic));
         let names = source.topics.values().filter(is_needed).map(|it| &*it.name).collect();
         let queues = self.queues_of(&survey, names).await?;
         let is_named = |host: &SurveyedBroker| {
@@ -247,14 +232,6 @@ impl Admin {
         };
         let mut plan =
             plan.with_running_move_obstacles(&survey.running_moves, |it| it.from == broker);
-        if let Some(progress) = at_risk {
-            let reason = format!(
-                "the upgrade is not finalized, so group {} could skip messages of {}: upgrade all \
-                 brokers, and run `ringmq cluster finalize`",
-                progress.group, progress.queue.topic
-            );
-            plan.obstacles.push(Obstacle { reason, can_be_forced: true, is_loss: false });
-        }
         self.add_what_stays(&mut plan, &survey.online_masters[at]).await?;
         self.check_targets_and_set_terms(plan, &survey.online_masters).await
     }
@@ -326,7 +303,11 @@ impl Admin {
                     survey.add_obstacle(format!("client {client} is older than 0.3.0, and would not follow the queues: upgrade it"), true);
                 }
                 let lost = away.iter().filter(|it| it.broker == status.broker).count();
-                survey.online_masters.push(self.survey_broker(status, &online, lost).await?);
+                let mut surveyed = self.survey_broker(status, &online, lost).await?;
+                if let Some(reason) = surveyed.format_obstacle.take() {
+                    survey.add_obstacle(reason, false);
+                }
+                survey.online_masters.push(surveyed);
             }
             survey.add_name_server_obstacles();
             let is_restored = |it: &mut QueueMove| it.stage == super::MoveStage::Restoring;
@@ -390,7 +371,7 @@ impl Admin {
                 1 + slaves.max(in_sync.unwrap_or(0) + offline_replicas),
                 1 + in_sync.unwrap_or(0),
             ),
-            may_write_format_8: report.is_trash_durable,
+            format_obstacle: report.format_obstacle(&status.broker),
             free_bytes: report.free_bytes,
             online_slaves,
             name_server_features: report.name_server_features,
@@ -618,11 +599,6 @@ impl ClusterSurvey {
                 }
                 if !described.fixed && !names::has_one_queue_per_shard(&queue.topic) {
                     plan.fixes.push(described.name.clone());
-                }
-                if !from.may_write_format_8
-                    && !plan.sources_without_trash.iter().any(|it| it == from.name())
-                {
-                    plan.sources_without_trash.push(from.name().to_owned());
                 }
                 let from = from.name().to_owned();
                 let to = to.name().to_owned();

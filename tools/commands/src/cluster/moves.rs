@@ -311,7 +311,6 @@ fn print_what_stays(plan: &MovePlan, global: &GlobalOptions) -> Result<(), Comma
              `ringmq log truncated` lists them"
         ));
     }
-    trash::warn_of_volatile_trash(&plan.sources_without_trash, "its copies of moved queues");
     Ok(())
 }
 
