@@ -226,7 +226,7 @@ pub(crate) fn check_queue_open(settings: &TopicSettings, number: u32) -> Request
 #[cold]
 fn queue_moved_error(settings: &TopicSettings, number: u32) -> RequestError {
     let text = format!(
-        "queue {number} of topic {} is moving, or has moved to another broker; clients follow it from 0.3.0 on",
+        "queue {number} of topic {} is moving, or has moved to another broker",
         settings.name
     );
     RequestError { retry_after_ms: 20, ..request_error(Status::NotReady, text) }

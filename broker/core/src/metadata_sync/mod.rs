@@ -179,8 +179,7 @@ impl<L: MetadataSyncRuntime> MetadataSync<L> {
                 &[],
                 |fbb| QueryDefinitions::create(fbb, &args),
             );
-            // A broker of 0.1.0 shares nothing.
-            let Some(page) = self.call(name, &request).await? else { return Ok(()) };
+            let page = self.call(name, &request).await?;
             let table =
                 frame::read_large_table::<Definitions<'_>>(&page).map_err(|it| it.to_string())?;
             if table.definitions().is_some_and(|list| !list.is_empty()) {
@@ -214,7 +213,7 @@ impl<L: MetadataSyncRuntime> MetadataSync<L> {
             let broker = Some(fbb.create_string(&self.broker));
             PeerName::create(fbb, &PeerNameArgs { broker, data: self.link.data_dir_id() })
         });
-        let Some(table) = self.call(peer, &request).await? else { return Ok(()) };
+        let table = self.call(peer, &request).await?;
         let response =
             frame::read_large_table::<AddPeerAnswer<'_>>(&table).map_err(|it| it.to_string())?;
         self.link.peers().merge_removed(response.removed().into_iter().flatten());
@@ -229,7 +228,7 @@ impl<L: MetadataSyncRuntime> MetadataSync<L> {
         for _ in 0..MERGE_ATTEMPTS_MAX {
             // A request without a response may have changed something.
             let had_changed = std::mem::replace(&mut self.has_changed, true);
-            let table = self.call(&self.broker, &request).await?.ok_or("it is not supported")?;
+            let table = self.call(&self.broker, &request).await?;
             let response = frame::read_table::<TakeDefinitionsAnswer<'_>>(&table)
                 .map_err(|error| error.to_string())?;
             self.has_changed = had_changed || response.changed() > 0;
@@ -247,14 +246,13 @@ impl<L: MetadataSyncRuntime> MetadataSync<L> {
         Ok(unmerged)
     }
 
-    /// Returns the table of the response. `None`: the broker is too old for the request.
-    async fn call(&self, broker: &str, request: &[u8]) -> Result<Option<Vec<u8>>, String> {
+    /// Returns the table of the response.
+    async fn call(&self, broker: &str, request: &[u8]) -> Result<Vec<u8>, String> {
         let bytes = self.link.call(broker, ANY_SHARD, request, REQUEST_TIMEOUT_MS).await?;
         let response =
             frame::parse(&bytes, u32::MAX).ok().flatten().ok_or("a malformed response")?;
         match response.header.status() {
-            Status::Ok => Ok(Some(response.table.to_vec())),
-            Status::UnknownOpcode => Ok(None),
+            Status::Ok => Ok(response.table.to_vec()),
             status => Err(format!("{status}: {}", error_message(&response))),
         }
     }

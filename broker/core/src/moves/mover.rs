@@ -177,7 +177,7 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
         self.rpc.query_profile(&target.broker, target.shards, self.topic).await
     }
 
-    /// A move without terms was planned by an older client, which may have forced it. It accepts what
+    /// A move without terms was stored before format 8, and may have been forced. It accepts what
     /// is true when it first runs.
     async fn resolve_terms(&mut self, target: &MoveTargetQueue) -> MoveResult<MoveTerms> {
         let known = self.listed.entry.terms;

@@ -236,7 +236,6 @@ async fn await_source<L: MoverTransport>(
 ) -> MoveResult<Option<(u16, MoveResponse)>> {
     loop {
         let failed = match query_source(rpc, topic, entry).await {
-            Err(failed) if failed.status == Status::UnknownOpcode => return Ok(None),
             Err(failed) => failed,
             found => {
                 silent.borrow_mut().remove(&entry.peer_broker);

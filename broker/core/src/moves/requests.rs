@@ -281,7 +281,7 @@ impl<L: MoverTransport> MoveRpc<'_, L> {
         sent.await.map(drop)
     }
 
-    /// Queries the first `shards` shards of a broker. The profile of an older broker stays empty.
+    /// Queries the first `shards` shards of a broker.
     pub(super) async fn query_profile(
         &self,
         broker: &str,
@@ -293,12 +293,7 @@ impl<L: MoverTransport> MoveRpc<'_, L> {
             let request = self.call(broker, shard, Opcode::QueryProfile, &[], |fbb| {
                 BrokerStorageProfile::build_query(fbb, &[topic])
             });
-            match request.await {
-                Err(failed) if failed.status == Status::UnknownOpcode => break,
-                response => {
-                    profile.add_report(shard, &response?.read::<wire::QueryProfileAnswer<'_>>()?)
-                }
-            }
+            profile.add_report(shard, &request.await?.read::<wire::QueryProfileAnswer<'_>>()?);
         }
         Ok(profile)
     }

@@ -32,7 +32,7 @@ pub(super) struct ConnectedSlave {
     pub(super) is_low_on_disk: bool,
     /// The format that was last sent to the slave.
     pub(super) sent_format: Option<DataFormat>,
-    /// The slave's own retention settings, and the checksum of its overrides. Unknown before 0.3.0.
+    /// The slave's own retention settings, and the checksum of its overrides.
     pub(super) settings: Option<(RetentionLimits, u32)>,
     /// Version of the settings that were last sent to the slave.
     pub(super) sent_settings_version: u64,

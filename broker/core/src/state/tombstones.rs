@@ -5,8 +5,7 @@
 //! - a tombstone is for one incarnation (`created_stamp`) of a name: a topic or group created later under
 //!   the same name is another incarnation and stays;
 //! - a *range tombstone* also covers all earlier incarnations, which offline brokers may have
-//!   created on their own. Older releases treat it as the tombstone of an incarnation that they do
-//!   not have, and relay it;
+//!   created on their own;
 //! - each tombstone has the unique version of the change that it stands for;
 //! - of several deletions of one incarnation, the latest applies. The first tombstone stays too,
 //!   because peers must read it before any successor;
