@@ -9,9 +9,8 @@ use crate::log::epochs::EpochKey;
 use crate::log::header_matches;
 use crate::log::salvage::intact_records;
 use crate::scrub::scan::ShardLogId;
-use ringmq_schema::record::{self, RecordPrefix, UNIT_HEADER_BYTES, UnitHeader};
+use ringmq_schema::record::{self, RecordPrefix, RecordRef, UNIT_HEADER_BYTES, UnitHeader};
 use ringmq_schema::zerocopy::IntoBytes as _;
-use std::collections::BTreeSet;
 use std::ops::Range;
 
 /// Copies into `own` what only `other` has intact. Both begin at `from`, after a unit of `epoch`. `fits` says
@@ -25,47 +24,73 @@ pub(super) fn merge_copies(
     other: &[u8],
     fits: impl Fn(&UnitHeader, EpochKey) -> bool,
 ) -> Option<(usize, EpochKey)> {
-    let intact: BTreeSet<usize> =
-        intact_records(from, own).map(|found| found.byte_offset).collect();
-    let mut records = intact_records(from, other).peekable();
-    let mut gained = None;
+    assert_eq!(own.len(), other.len(), "both copies are of one range");
+    assert!(own.len().is_multiple_of(BLOCK_BYTES), "a range has whole blocks");
+    let before = own.to_vec();
+    let header_at = |bytes: &[u8], at: usize| {
+        let header = UnitHeader::read(&bytes[at..]).copied();
+        header.filter(|header| header_matches(header, log.id, log.shard, from + at as u64))
+    };
+    let has_diverged = |at: &usize| {
+        let both = header_at(&before, *at).zip(header_at(other, *at));
+        both.is_some_and(|(a, b)| a.as_bytes() != b.as_bytes())
+    };
+    let common_bytes = (0..own.len()).step_by(BLOCK_BYTES).find(has_diverged).unwrap_or(own.len());
+    let intact = Vec::from_iter(intact_records(from, &before).map(|found| range_of(&found)));
+    // Logs that have diverged can have records at overlapping positions.
+    let is_corrupt = |part: &Range<usize>| {
+        let next = intact.get(intact.partition_point(|record| record.end <= part.start));
+        next.is_none_or(|record| record.start >= part.end)
+    };
+    let mut records = intact_records(from, &other[..common_bytes]).peekable();
+    let mut gained: Option<(usize, EpochKey)> = None;
+    let mut take = |own: &mut [u8], part: Range<usize>, epoch: EpochKey| {
+        if is_corrupt(&part) {
+            own[part.clone()].copy_from_slice(&other[part.clone()]);
+            let end = part.end.next_multiple_of(BLOCK_BYTES);
+            gained = Some((gained.map_or(end, |(bytes, _)| bytes.max(end)), epoch));
+        }
+    };
     let mut unit = 0..0;
-    for at in (0..own.len()).step_by(BLOCK_BYTES) {
-        let header_in = |bytes: &[u8]| {
-            let header = UnitHeader::read(&bytes[at..]).copied();
-            header.filter(|header| header_matches(header, log.id, log.shard, from + at as u64))
-        };
-        let mut taken: Vec<Range<usize>> = Vec::new();
-        match (header_in(own), header_in(other)) {
-            (Some(a), Some(b)) if a.as_bytes() != b.as_bytes() => break,
-            (None, Some(header)) if !fits(&header, epoch) => break,
+    for at in (0..common_bytes).step_by(BLOCK_BYTES) {
+        let header_bytes = at..at + UNIT_HEADER_BYTES;
+        match (header_at(own, at), header_at(other, at)) {
+            (None, Some(header)) if !fits(&header, epoch) || !is_corrupt(&header_bytes) => break,
             (None, None) => {}
             (ours @ Some(header), _) | (ours @ None, Some(header)) => {
                 epoch = EpochKey::of(&header);
                 unit = at..at + header.unit_bytes.get() as usize;
-                taken.extend(ours.is_none().then_some(at..at + UNIT_HEADER_BYTES));
+                if ours.is_none() {
+                    take(own, header_bytes, epoch);
+                }
             }
         }
         while let Some(found) = records.next_if(|found| found.byte_offset < at + BLOCK_BYTES) {
-            if found.header.epoch.get() == epoch.number && !intact.contains(&found.byte_offset) {
-                taken.push(found.byte_offset..found.byte_offset + found.bytes.len());
+            if found.header.epoch.get() == epoch.number {
+                take(own, range_of(&found), epoch);
             }
         }
-        for part in taken {
-            own[part.clone()].copy_from_slice(&other[part.clone()]);
-            gained = Some((part.end.next_multiple_of(BLOCK_BYTES), epoch));
-        }
         if unit.end == at + BLOCK_BYTES
-            && restore_padding(&mut own[unit.clone()], &other[unit.clone()])
+            && let Some(offset) = missing_padding(&own[unit.clone()], &other[unit.clone()])
         {
-            gained = Some((unit.end, epoch));
+            let start = unit.start + offset;
+            take(own, start..start + size_of::<RecordPrefix>(), epoch);
         }
     }
+    let changed_bytes = gained.map_or(0, |(bytes, _)| bytes);
+    assert!(changed_bytes <= common_bytes, "nothing is taken from where the logs have diverged");
+    assert!(own[changed_bytes..] == before[changed_bytes..], "the caller writes all changes");
+    let is_unchanged = |record: &Range<usize>| own[record.clone()] == before[record.clone()];
+    assert!(intact.iter().all(is_unchanged), "only what is corrupt is replaced");
     gained
 }
 
-/// Copies the prefix of the padding after a unit's last record, if only `other` has it.
-fn restore_padding(own: &mut [u8], other: &[u8]) -> bool {
+fn range_of(record: &RecordRef<'_>) -> Range<usize> {
+    record.byte_offset..record.byte_offset + record.bytes.len()
+}
+
+/// Where the padding after a unit's last record begins, if only `other` has it.
+fn missing_padding(own: &[u8], other: &[u8]) -> Option<usize> {
     let mut at = UNIT_HEADER_BYTES;
     while at < own.len()
         && let Ok((next, Some(found))) = record::read_at(own, at)
@@ -75,10 +100,5 @@ fn restore_padding(own: &mut [u8], other: &[u8]) -> bool {
     }
     let is_padding =
         |unit: &[u8]| matches!(record::read_at(unit, at), Ok((end, None)) if end == unit.len());
-    let is_taken = !is_padding(own) && is_padding(other);
-    if is_taken {
-        let prefix = at..at + size_of::<RecordPrefix>();
-        own[prefix.clone()].copy_from_slice(&other[prefix]);
-    }
-    is_taken
+    (!is_padding(own) && is_padding(other)).then_some(at)
 }

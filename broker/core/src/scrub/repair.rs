@@ -122,8 +122,12 @@ impl CorruptRangeRepair {
         self.next_request()
     }
 
+    fn next_position(&self) -> u64 {
+        self.corruption.range.from + self.received.len() as u64
+    }
+
     fn next_request(&self) -> RepairAction {
-        let position = self.corruption.range.from + self.received.len() as u64;
+        let position = self.next_position();
         let bytes = self.request_bytes.min(self.corruption.range.to - position) as u32;
         RepairAction::Fetch { position, bytes }
     }
@@ -154,6 +158,12 @@ impl CorruptRangeRepair {
             }
             self.phase = RepairPhase::FetchUnits;
             return self.next_request();
+        }
+        let missing_bytes = self.corruption.range.to - self.next_position();
+        if !(1..=missing_bytes).contains(&(bytes.len() as u64))
+            || !bytes.len().is_multiple_of(BLOCK_BYTES)
+        {
+            return self.try_next_replica("sends other blocks than were requested");
         }
         self.request_bytes = REQUEST_BYTES_MAX.min(2 * self.request_bytes);
         self.received.extend_from_slice(bytes);
@@ -206,8 +216,7 @@ impl CorruptRangeRepair {
         };
         if at > 0 {
             let to = if is_full { to } else { from + at as u64 };
-            self.phase = RepairPhase::Writing { bytes: at, to, epoch };
-            return RepairAction::Write { bytes: at };
+            return self.begin_write(at, to, epoch);
         }
         match is_short {
             true => self.next_request(),
@@ -218,6 +227,16 @@ impl CorruptRangeRepair {
             false if self.corruption.is_confirmed => self.skip_zeros(),
             false => self.skip_hole(),
         }
+    }
+
+    fn begin_write(&mut self, bytes: usize, to: u64, epoch: EpochKey) -> RepairAction {
+        assert!(bytes > 0 && bytes.is_multiple_of(BLOCK_BYTES), "a repair writes whole blocks");
+        assert!(
+            bytes <= self.received.len() && self.next_position() <= self.corruption.range.to,
+            "a repair writes nothing beyond its range"
+        );
+        self.phase = RepairPhase::Writing { bytes, to, epoch };
+        RepairAction::Write { bytes }
     }
 
     /// Whether what the replica sent is corrupt, and not a hole.
@@ -268,9 +287,8 @@ impl CorruptRangeRepair {
                 self.accept_units()
             }
             Some((bytes, epoch)) => {
-                (self.received, self.phase) =
-                    (merged, RepairPhase::Writing { bytes, to: from, epoch });
-                RepairAction::Write { bytes }
+                self.received = merged;
+                self.begin_write(bytes, from, epoch)
             }
             None if self.corruption.is_confirmed => self.try_next_replica(NOT_INTACT),
             None => self.skip_hole(),
@@ -320,7 +338,9 @@ impl CorruptRangeRepair {
 
     /// Continues at `to`: the range before it is now intact, or is a hole.
     pub(super) fn advance(&mut self, to: u64, epoch: EpochKey) -> RepairAction {
-        if to == self.corruption.range.from {
+        let range = &self.corruption.range;
+        assert!((range.from..=range.to).contains(&to), "a repair advances within its range");
+        if to == range.from {
             // Records were gained, but no unit. The next replica may have the others.
             return self.try_next_replica(NOT_INTACT);
         }

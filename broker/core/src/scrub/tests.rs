@@ -1,12 +1,16 @@
 //! Tests which units a repair accepts from another replica.
 
 use super::corruption::TrackedCorruption;
+use super::merge::merge_copies;
 use super::repair::{CorruptRangeRepair, RepairAction};
 use super::scan::ShardLogId;
 use crate::interface::{BLOCK_BYTES, CorruptRange};
 use crate::log::epochs::{self, EpochHistory, EpochKey};
 use crate::position::LogPosition;
-use ringmq_schema::record::{UNIT_HEADER_BYTES, UnitHeader, write_padding};
+use ringmq_schema::checksum::crc32;
+use ringmq_schema::record::{
+    HEADER_BYTES, RecordHeader, RecordKind, UNIT_HEADER_BYTES, UnitHeader, write_padding,
+};
 use ringmq_schema::zerocopy::IntoBytes as _;
 
 const LOG: ShardLogId = ShardLogId { id: 7, shard: 0 };
@@ -99,7 +103,10 @@ fn units_of_other_epochs_positions_and_logs_are_rejected() {
         ("the same number, and another master", unit(2, 4, epoch_key(3, 31), false)),
         ("the same number as the next, and another master", unit(2, 4, epoch_key(5, 51), false)),
         ("another place", unit(3, 4, epoch_key(4, 40), false)),
-        ("longer than the range", unit(2, 5, epoch_key(4, 40), false)),
+        ("more than the range", unit(2, 5, epoch_key(4, 40), false)),
+        ("longer than the range", unit(2, 5, epoch_key(4, 40), false)[..4 * BLOCK_BYTES].to_vec()),
+        ("a part of a block", unit(2, 1, epoch_key(4, 40), false)[..BLOCK_BYTES - 8].to_vec()),
+        ("nothing", Vec::new()),
         ("the end of a segment that goes on", unit(2, 4, epoch_key(4, 40), true)),
         ("another log", foreign),
         ("corruption", torn),
@@ -162,4 +169,29 @@ fn a_range_missing_on_the_master_is_a_hole_and_a_unit_after_it_is_not() {
     );
     let (_, next) = repair_with_response(false, &vec![0; 4 * BLOCK_BYTES]);
     assert_eq!(next, RepairAction::Hole { to: 6 * BLOCK });
+}
+
+#[test]
+fn a_merge_takes_no_record_that_overlaps_an_intact_one() {
+    let epoch = epoch_key(3, 30);
+    let with_record = |at: usize, payload_bytes: usize| {
+        let mut header = RecordHeader::new(RecordKind::Message, payload_bytes);
+        header.position = (2 * BLOCK + at as u64).into();
+        header.epoch = epoch.number.into();
+        header.payload_checksum = crc32(&vec![0; payload_bytes]).into();
+        header.update_checksum();
+        let mut unit = unit(2, 1, epoch, false);
+        unit[UNIT_HEADER_BYTES..].fill(0);
+        unit[at..at + HEADER_BYTES].copy_from_slice(header.as_bytes());
+        unit
+    };
+    for (payload_bytes, is_taken) in [(8, true), (400, false)] {
+        let before = with_record(320, 8);
+        let other = with_record(UNIT_HEADER_BYTES, payload_bytes);
+        let mut own = before.clone();
+        let gained = merge_copies(LOG, 2 * BLOCK, epoch, &mut own, &other, |_, _| true);
+        assert_eq!(gained, is_taken.then_some((BLOCK_BYTES, epoch)));
+        assert_eq!(own[..320] == other[..320], is_taken);
+        assert!(own[320..] == before[320..]);
+    }
 }
