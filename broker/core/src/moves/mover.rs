@@ -133,6 +133,7 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
         if self.listed.entry.is_cancellable() {
             self.hand_over().await?;
         }
+        assert!(!self.listed.entry.is_cancellable(), "only a queue that was given opens elsewhere");
         let mut target = self.rpc.reserve_or_open_on_target(self.topic, &self.listed).await?;
         self.offset = target.cursor.next().max(self.listed.entry.end);
         if self.listed.entry.stage == Stage::Given {
@@ -256,6 +257,7 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
     }
 
     async fn hand_over(&mut self) -> MoveResult<()> {
+        assert_eq!(self.listed.entry.stage, Stage::Copying, "the source serves what is copied");
         let link = &self.mover.link;
         let mut target = self.rpc.reserve_or_open_on_target(self.topic, &self.listed).await?;
         self.resolve_terms(&target).await?;
@@ -309,6 +311,7 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
         self.check_target_meets_terms(&source, &target, uncopied).await?;
         self.rpc.deadline_us = None;
         // promise: one-place
+        assert_eq!(self.listed.entry.stage, Stage::Frozen, "the copy was completed while frozen");
         let handover = StepMoveArgs {
             first: queue.min,
             end: target.cursor.next(),

@@ -14,7 +14,7 @@ use ringmq_schema::error::Status;
 use ringmq_schema::limits::{BROKER_NAME_BYTES_MAX, MOVED_QUEUES_MAX, QUEUES_PER_TOPIC_MAX};
 use ringmq_schema::moves::{self as wire, AcceptMoveAnswer, AcceptMoveAnswerArgs, Stage};
 use ringmq_schema::names;
-use ringmq_schema::places::{OFFSET_MAX, QueueArrival, QueuePlace, QueuePlaces};
+use ringmq_schema::places::{OFFSET_MAX, OriginalQueueId, QueueArrival, QueuePlace, QueuePlaces};
 use std::sync::Arc;
 
 impl RegistryCoordinator {
@@ -256,6 +256,17 @@ impl RegistryCoordinator {
         reply_to: ReplyTo,
         out: &mut Outbox,
     ) {
+        if let Some(before) = &topic.settings.moves {
+            let keeps_generation = |(name, place): (&OriginalQueueId, &QueuePlace)| {
+                moves.places.place(&name.0, name.1).generation >= place.generation
+            };
+            // promise: one-place
+            assert!(before.places.moved().all(keeps_generation), "no queue gets an older place");
+            assert!(
+                moves.next_local_queue_number >= before.next_local_queue_number,
+                "queue numbers only rise"
+            );
+        }
         let change = RegistryOp::Topic { id: topic.id, settings: topic.settings.with_moves(moves) };
         self.submit_change(cx, topic.origin, change, Some(reply_to), out);
     }

@@ -43,10 +43,12 @@ pub(super) fn move_to_dead_letters(
     collector: &mut PopCollector<'_>,
     out: &mut Outbox,
 ) {
+    assert!(flight.invisible_until_ms <= collector.now_ms, "the last attempt has ended");
     let group = collector.pending.group;
     let from = collector.queue(queue_index).id;
     let op = match dead_letter_queue_or_backoff(cx, group, out) {
         Ok(to) => {
+            assert!(cx.check_queue_shard(to).is_ok(), "a dead letter stays on its shard");
             let letter = dead_letter_record(cx, record.bytes(), from, offset, flight.attempt, to);
             // The dead letter and `PopOp::Done` go to the same log, so the message is never consumed
             // without its dead letter.

@@ -72,9 +72,20 @@ impl PendingPops {
     ) {
         let group = collector.pending.group;
         let id = collector.queue(queue_index).id;
-        let start = cx.state.pops.get(group, id).map_or(0, QueuePopState::next_offset);
+        let (start, claimed) = cx
+            .state
+            .pops
+            .get(group, id)
+            .map_or((0, 0), |it| (it.next_offset(), it.claimed_count()));
         let delivered = collector.collected.records.len();
         let next = self.deliver_candidates(cx, queue_index, collector);
+        assert!(next >= start, "no message is new twice");
+        let has_delivered = collector.collected.records.len() > delivered;
+        if has_delivered {
+            // promise: bounded. A lowered limit or a move can leave more in flight.
+            let count = cx.state.pops.get(group, id).map_or(0, QueuePopState::claimed_count);
+            assert!(count <= claimed.max(cx.config.pop_in_flight), "a pop keeps the limit");
+        }
         collector.pending.missed.truncate_at(id.queue, next);
         // At the in-flight limit `next` did not move, and the expired messages are reported later.
         let min = cx.state.queues.at(collector.queue(queue_index).slot).min_offset.min(next);
@@ -86,7 +97,7 @@ impl PendingPops {
         let is_stable =
             collector.pending.split.as_ref().is_some_and(|it| it.side == SplitSide::Stable);
         let unlogged_max = if is_stable { 1 } else { LOG_NEXT_AFTER };
-        if next >= start + unlogged_max || collector.collected.records.len() > delivered {
+        if next - start >= unlogged_max || has_delivered {
             collector.ops.add(id, PopOp::AdvanceTo { next });
         }
     }

@@ -189,6 +189,8 @@ impl PendingPops {
             is_budget_spent: is_cut_short,
             awaits_filter_function: needs_turn,
         } = self.collect(cx, &mut pending, &mut ops, out);
+        assert!(records.len() <= pending.max_records, "a pop gets no more than it asks for");
+        assert!(records.is_empty() || !ops.is_empty(), "a delivery is logged in its own step");
         let has_unflushed = any_unflushed(&pieces);
         // This costs nothing if the open unit is to be durable anyway.
         let durable = has_unflushed && cx.log.open_unit_needs_sync();
