@@ -37,9 +37,8 @@ use ringmq_access::handshake::Credentials;
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::connection::{Ping, PingAnswer, PingArgs};
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, Follow, Verifiable, WIPOffset};
-use ringmq_schema::frame::{
-    self, ANY_SHARD, FEATURE_ACCESS, FLAG_ONE_WAY, FrameHeader, HEADER_BYTES,
-};
+use ringmq_schema::frame::{self, ANY_SHARD, FLAG_ONE_WAY, FrameHeader, HEADER_BYTES};
+use ringmq_schema::hello::{FEATURE_ACCESS, FEATURE_CREATE_TOPICS};
 use ringmq_schema::opcode::Opcode;
 use secured::SharedTlsSession;
 use std::collections::VecDeque;
@@ -235,11 +234,8 @@ impl PipelinedSocket {
     }
 
     fn set_clock(&self, server_ms: i64) {
-        // Older servers send no time. Their clock is taken to be the same as ours.
-        if server_ms > 0 {
-            let clock = ServerClock::from_now_ms(server_ms);
-            *self.server_clock.lock().expect("nothing panics with it locked") = clock;
-        }
+        let clock = ServerClock::from_now_ms(server_ms);
+        *self.server_clock.lock().expect("nothing panics with it locked") = clock;
     }
 
     /// Sends a request and waits up to `timeout` for its response.
@@ -317,7 +313,7 @@ impl PipelinedSocket {
         let RequestHeader { opcode, shard, operation, .. } = request;
         state.frame_head.clear();
         let sender = match acts_for {
-            Some(actor) => self.announce_user_number(state, actor, operation)?,
+            Some(actor) => self.announce_user_number(state, actor),
             None => 0,
         };
         let head = &mut state.frame_head;
@@ -397,38 +393,7 @@ impl PipelinedSocket {
 
     /// Whether the broker wants producers to create topics that no broker has.
     pub(crate) fn auto_creates_topics(&self) -> bool {
-        self.features.load(Ordering::Relaxed) & frame::FEATURE_CREATE_TOPICS != 0
-    }
-
-    /// Whether the broker can filter a retry topic by the topics that its messages came from.
-    pub(crate) fn can_pop_retries(&self) -> bool {
-        self.features.load(Ordering::Relaxed) & frame::FEATURE_POP_RETRIES != 0
-    }
-
-    /// Whether the broker can end pending pop long polls on request.
-    pub(crate) fn can_end_pop_long_polls(&self) -> bool {
-        self.features.load(Ordering::Relaxed) & frame::FEATURE_END_POPS != 0
-    }
-
-    /// Whether the broker can keep non-matching messages for other filters of a consumer group.
-    pub(crate) fn can_keep_unmatched_messages(&self) -> bool {
-        self.features.load(Ordering::Relaxed) & frame::FEATURE_KEEP_UNWANTED != 0
-    }
-
-    /// Whether the broker holds the locks and resets of gateways' consumers.
-    pub(crate) fn supports_gateway_state(&self) -> bool {
-        self.features.load(Ordering::Relaxed) & frame::FEATURE_GATEWAY_STATE != 0
-    }
-
-    /// Whether the broker has compacted topics. They have no feature of their own, and came in the
-    /// same release as this one.
-    pub(crate) fn supports_compacted_topics(&self) -> bool {
-        self.features.load(Ordering::Relaxed) & frame::FEATURE_AUTHENTICATE != 0
-    }
-
-    /// Whether the name server passes on the features of brokers. That came with fixed topics.
-    pub(crate) fn reports_broker_features(&self) -> bool {
-        self.features.load(Ordering::Relaxed) & frame::FEATURE_FIXED_TOPICS != 0
+        self.features.load(Ordering::Relaxed) & FEATURE_CREATE_TOPICS != 0
     }
 
     /// Whether the server has access control enabled.

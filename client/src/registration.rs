@@ -7,11 +7,10 @@
 //! Invariants:
 //! - every client is announced once on each connection that is used for this, and again when it
 //!   changes;
-//! - a change costs the same with any number of clients;
-//! - an older broker that does not support the request gets no further one on that connection.
+//! - a change costs the same with any number of clients.
 
 use crate::connection::{Connection, RequestHeader, TableBuilder};
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, Result};
 use crate::filter::Filter;
 use ringmq_schema::client as wire;
 use ringmq_schema::flatbuffers::WIPOffset;
@@ -354,11 +353,6 @@ impl ClientRegistrations {
                 Ok(false) => None,
                 Err(error) if error.is_retryable() => {
                     Some(error.retry_after().unwrap_or(RETRY_BACKOFF))
-                }
-                Err(error) if error.kind() == ErrorKind::Unsupported => {
-                    drop(announcer);
-                    connection.wait_closed().await;
-                    break;
                 }
                 Err(error) => {
                     tracing::warn!(%error, %broker, "operators do not see all clients");

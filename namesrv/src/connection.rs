@@ -71,7 +71,7 @@ impl NamesrvConnection {
         let peer = PeerSession {
             session,
             hello_done: false,
-            features: 0,
+            may_register: false,
             cluster_filter: None,
             identity: PeerIdentity::new(from.ip()),
         };

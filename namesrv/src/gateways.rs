@@ -38,17 +38,16 @@ const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(7);
 #[derive(Debug)]
 struct RegisteredGateway {
     address: SocketAddr,
-    /// Time of the last heartbeat. Gateways of 0.2.0 without a cluster key send none.
-    last_heartbeat: Mutex<Option<Instant>>,
+    last_heartbeat: Mutex<Instant>,
 }
 
 impl RegisteredGateway {
-    fn last_heartbeat(&self) -> MutexGuard<'_, Option<Instant>> {
+    fn last_heartbeat(&self) -> MutexGuard<'_, Instant> {
         self.last_heartbeat.lock().expect("nothing panics with it locked")
     }
 
     fn is_silent(&self) -> bool {
-        self.last_heartbeat().is_some_and(|at| at.elapsed() > HEARTBEAT_TIMEOUT)
+        self.last_heartbeat().elapsed() > HEARTBEAT_TIMEOUT
     }
 }
 
@@ -195,7 +194,8 @@ pub(crate) struct GatewayRegistration(Arc<GatewayRegistry>, Arc<RegisteredGatewa
 
 impl GatewayRegistration {
     pub(crate) fn new(gateways: &Arc<GatewayRegistry>, address: SocketAddr) -> GatewayRegistration {
-        let gateway = Arc::new(RegisteredGateway { address, last_heartbeat: Mutex::default() });
+        let gateway =
+            Arc::new(RegisteredGateway { address, last_heartbeat: Mutex::new(Instant::now()) });
         gateways.live().push(Arc::clone(&gateway));
         tracing::info!(%address, "RocketMQ's clients are passed on to a gateway");
         GatewayRegistration(Arc::clone(gateways), gateway)
@@ -206,7 +206,7 @@ impl GatewayRegistration {
     }
 
     pub(crate) fn record_heartbeat(&self) {
-        *self.1.last_heartbeat() = Some(Instant::now());
+        *self.1.last_heartbeat() = Instant::now();
     }
 }
 

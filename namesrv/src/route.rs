@@ -40,8 +40,6 @@ pub struct RegisteredBroker {
     pub shards: u16,
     /// Identity of the broker's data directory; 0: unknown.
     pub data_dir_id: u64,
-    /// Feature bits from the broker's `Hello`.
-    pub features: u64,
     /// How a master's log relates to the one that is known under its name.
     pub log_standing: LogStanding,
 }

@@ -388,7 +388,7 @@ mod tests {
         let mut peer = PeerSession {
             session: 1,
             hello_done: true,
-            features: 0,
+            may_register: true,
             cluster_filter: None,
             identity: PeerIdentity::default(),
         };

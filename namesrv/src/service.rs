@@ -33,10 +33,8 @@ use ringmq_schema::connection::{
 };
 use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::{Follow, Verifiable};
-use ringmq_schema::frame::{
-    self, FEATURE_ACCESS, FEATURE_ACT_FOR, FEATURE_AUTHENTICATE, FEATURE_FIXED_TOPICS,
-    FEATURE_MOVES, Frame,
-};
+use ringmq_schema::frame::{self, Frame};
+use ringmq_schema::hello::{self, FEATURE_ACCESS};
 use ringmq_schema::opcode::{Opcode, RequestTarget};
 use ringmq_schema::route::{
     BrokerAnswer, BrokerAnswerArgs, ForgetBroker, QueryClusterAnswer, QueryClusterAnswerArgs,
@@ -123,8 +121,8 @@ pub struct PeerSession {
     pub session: SessionId,
     /// Whether the `Hello` handshake is complete.
     pub hello_done: bool,
-    /// Feature bits from the peer's `Hello`.
-    pub features: u64,
+    /// Whether the peer's `Hello` is new enough for that of a broker.
+    pub may_register: bool,
     /// The only cluster that the peer wants to see.
     pub cluster_filter: Option<String>,
     /// The peer's address and authentication state.
@@ -442,12 +440,10 @@ impl NamesrvService {
         out: &mut Vec<u8>,
     ) -> Result<(), NamesrvRequestError> {
         let hello = decode_table::<Hello>(frame, Opcode::Hello)?;
-        let ours = u16::from(frame::VERSION);
-        if hello.version() < ours {
-            let message = format!(
-                "the client speaks protocol version {} at most, this name server {ours}",
-                hello.version()
-            );
+        if hello.version() < hello::VERSION_MIN {
+            let (min, theirs) = (hello::VERSION_MIN, hello.version());
+            let message =
+                format!("this name server speaks protocol version {min} or later, not {theirs}");
             return reject(Status::VersionMismatch, message);
         }
         if let Some(cluster) = hello.cluster() {
@@ -455,7 +451,7 @@ impl NamesrvService {
                 .or_else(|reason| reject(Status::BadRequest, reason))?;
         }
         peer.cluster_filter = hello.cluster().map(str::to_owned);
-        (peer.hello_done, peer.features) = (true, hello.features());
+        (peer.hello_done, peer.may_register) = (true, hello::may_register(&hello));
         let code = frame.header.opcode.get();
         let correlation = frame.header.correlation.get();
         let name = &self.config.name;
@@ -465,12 +461,8 @@ impl NamesrvService {
         self.builder.response(out, code, correlation, 0, |fbb| {
             let broker = Some(fbb.create_string(name));
             let args = HelloAnswerArgs {
-                version: ours,
-                features: FEATURE_AUTHENTICATE
-                    | FEATURE_ACT_FOR
-                    | FEATURE_FIXED_TOPICS
-                    | FEATURE_MOVES
-                    | checks,
+                version: hello.version().min(hello::VERSION),
+                features: hello::FEATURES | checks,
                 cluster: hello.cluster().map(|name| fbb.create_string(name)),
                 broker,
                 instance,

@@ -186,7 +186,6 @@ fn placeholder(name: &str, cluster: &str, address: &str) -> RegisteredBroker {
         incarnation: 0,
         shards: 0,
         data_dir_id: 0,
-        features: 0,
         log_standing: LogStanding::Known,
     }
 }

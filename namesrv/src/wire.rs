@@ -11,7 +11,7 @@ use ringmq_schema::route::{
     BrokerEntry, BrokerEntryArgs, BrokerRoute, BrokerRouteArgs, RegisterBroker, RouteAnswer,
     RouteAnswerArgs, TopicRegistration, TopicRoute, TopicRouteArgs,
 };
-use ringmq_schema::{limits, names};
+use ringmq_schema::{hello, limits, names};
 use std::collections::HashMap;
 use std::sync::Arc;
 
@@ -21,11 +21,8 @@ pub const LABEL_BYTES_MAX: usize = 260;
 /// replica set.
 pub(crate) const CONTROLLER_REQUESTS_MAX: usize = 64;
 
-/// Reads the broker of a registration. `features` are those of its `Hello`.
-pub fn decode_broker(
-    table: &RegisterBroker<'_>,
-    features: u64,
-) -> Result<RegisteredBroker, String> {
+/// Reads the broker of a registration.
+pub fn decode_broker(table: &RegisterBroker<'_>) -> Result<RegisteredBroker, String> {
     for (what, text) in [("cluster", table.cluster()), ("broker name", table.broker())] {
         check_label(what, text)?;
     }
@@ -41,7 +38,6 @@ pub fn decode_broker(
         incarnation: table.instance(),
         shards: table.shards(),
         data_dir_id: table.data(),
-        features,
         log_standing: LogStanding::Known,
     })
 }
@@ -212,7 +208,7 @@ pub fn encode_brokers<'a, 'b>(
             version,
             idle_ms,
             lost_topics: lost_topics.unwrap_or(0),
-            features: broker.features,
+            features: hello::FEATURES,
             unconfirmed: lost_topics.is_some(),
             had_other_log: broker.log_standing == LogStanding::Returned,
             waits_for: wait_of(broker).map(|reason| fbb.create_string(reason)),

@@ -67,6 +67,26 @@ fn crc(bytes: &[u8]) -> u32 {
 }
 
 #[test]
+fn an_older_broker_cannot_register() {
+    let server = start(config());
+    // The features are those that brokers of 0.4.0 and of 0.5.0 send.
+    let register = |broker, features| {
+        let mut peer = NamesrvTestClient::without_hello(&server);
+        let args = HelloArgs { version: 1, features, ..HelloArgs::default() };
+        assert_eq!(peer.call(Opcode::Hello, |fbb| Hello::create(fbb, &args)).status, Status::Ok);
+        peer.register(broker, 1, &[])
+    };
+    let refused = register("old", 0x7d00);
+    assert_eq!(refused.status, Status::Unsupported);
+    assert_eq!(
+        refused.error_message(),
+        "broker old at 127.0.0.1:10911 is older than 0.5.0: upgrade it to 0.5.0 first"
+    );
+    assert_eq!(register("released", 0x200_7d00).status, Status::Ok);
+    server.stop().unwrap();
+}
+
+#[test]
 fn invalid_requests_are_rejected_and_the_connection_stays_open() {
     let server = start(config());
     let mut peer = NamesrvTestClient::without_hello(&server);

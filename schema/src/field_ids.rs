@@ -12,11 +12,6 @@ impl FieldSet {
         self.0 >> field & 1 != 0
     }
 
-    /// Returns `requested` if the field is in the set, and otherwise `current`.
-    pub fn requested_or_current<T>(self, field: u8, requested: T, current: T) -> T {
-        if self.has(field) { requested } else { current }
-    }
-
     /// Adds a field.
     pub fn add(&mut self, field: u8) {
         self.0 |= 1 << field;

@@ -3,7 +3,7 @@
 //! ```text
 //!  0  u32 magic         "RMQ1"; all numbers are little-endian
 //!  4  u32 length        bytes of the whole frame, including this header
-//!  8  u8  version       of the protocol
+//!  8  u8  version       of this header
 //!  9  u8  flags         RESPONSE, ONE_WAY
 //! 10  u16 opcode        of the request; a response repeats it
 //! 12  u16 shard         that the request is for; 0xFFFF: the one of the connection
@@ -27,45 +27,8 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 /// "RMQ1" read as a little-endian number.
 pub const MAGIC: u32 = u32::from_le_bytes(*b"RMQ1");
-/// Version of the protocol.
+/// Version of the frame header. That of the protocol is in [`crate::hello`].
 pub const VERSION: u8 = 1;
-/// Feature in `HelloAnswer`: the broker wants producers to create topics that no broker has.
-pub const FEATURE_CREATE_TOPICS: u64 = 1;
-/// Feature in `HelloAnswer`: the server checks names and passwords ([`Opcode::Authenticate`]).
-pub const FEATURE_AUTHENTICATE: u64 = 2;
-/// Feature in `HelloAnswer`: access control is on, so only authenticated users are served.
-pub const FEATURE_ACCESS: u64 = 4;
-/// Feature in `HelloAnswer`: servers of the cluster may act for users ([`Opcode::ActFor`]).
-pub const FEATURE_ACT_FOR: u64 = 8;
-/// Feature in `HelloAnswer`: the broker supports `keep_unwanted` of a `Pop`.
-pub const FEATURE_KEEP_UNWANTED: u64 = 16;
-/// Feature in `HelloAnswer`: the broker supports `end_waiting` of a `Pop`.
-pub const FEATURE_END_POPS: u64 = 32;
-/// Feature in `HelloAnswer`, and in a broker's `Hello` to a name server: the server supports fixed
-/// topics.
-pub const FEATURE_FIXED_TOPICS: u64 = 1 << 8;
-/// Feature in `HelloAnswer`: the broker holds the state of gateways' consumers. It supports
-/// [`Opcode::LockQueues`], and `follows_resets`, `rewinds`, `keeps_receipt`, `unplaced`,
-/// `own_limit`, `lenient` and `any_type` in requests.
-pub const FEATURE_GATEWAY_STATE: u64 = 1 << 9;
-/// Feature in `HelloAnswer`, and in a broker's `Hello` to a name server: the broker stores filter
-/// functions.
-pub const FEATURE_FUNCTIONS: u64 = 1 << 10;
-/// Feature in `HelloAnswer`, and in a broker's `Hello` to a name server: the broker supports
-/// `Limits`, ACL rules for MQTT topics, and `own_keys` of a `ChangeAccess`.
-pub const FEATURE_USER_LIMITS: u64 = 1 << 11;
-/// Feature in `HelloAnswer`, and in a broker's `Hello` to a name server: the broker supports rate
-/// limits of topics and groups, and priority topics.
-pub const FEATURE_FLOW_CONTROL: u64 = 1 << 12;
-/// Feature bit: a server can move queues between brokers, or a client can follow moved queues.
-pub const FEATURE_MOVES: u64 = 1 << 13;
-/// Feature in `HelloAnswer`, and in a broker's `Hello` to a name server: the server merges definitions per
-/// field. A broker also keeps a trash, checks the moves that it receives, and grows fixed topics.
-pub const FEATURE_METADATA: u64 = 1 << 14;
-/// Feature in `HelloAnswer`: filters know the topic that a retry came from, so pops can read a retry topic.
-pub const FEATURE_POP_RETRIES: u64 = 1 << 20;
-/// Feature in a broker's `Hello` to a name server: it applies the splits of canary groups.
-pub const FEATURE_SPLITS: u64 = 1 << 25;
 /// Length of the frame header.
 pub const HEADER_BYTES: usize = 32;
 /// The frame is a response.

@@ -6,12 +6,13 @@
 //! nothing else: no I/O, no runtime, no clock. `PROTOCOL.md` beside it describes every byte.
 //!
 //! - [`frame`]: the frame and its only parser;
+//! - [`hello`]: the version of the protocol, and the oldest release that this one works with;
 //! - [`record`]: the header of a stored message, and control records;
 //! - [`opcode`]: the requests, the permission that each needs, and where each is served;
 //! - [`error`]: status codes, and how a client may retry after them;
 //! - [`limits`]: every number a peer must respect;
 //! - [`placement`]: the shard of each queue and group;
-//! - [`compacted`]: the permission bit that makes old releases reject compacted topics;
+//! - [`compacted`]: the permission bit that marks compacted topics;
 //! - [`layout`] and [`growth`]: the queues of a fixed topic, and how it has grown;
 //! - [`places`]: which brokers host moved queues;
 //! - [`entries`], [`field_ids`]: how topics, groups and users merge per field, and the numbers of the fields;
@@ -30,6 +31,7 @@ pub mod field_ids;
 pub mod fields;
 pub mod frame;
 pub mod growth;
+pub mod hello;
 pub mod jumps;
 pub mod known_logs;
 pub mod layout;

@@ -118,7 +118,7 @@ impl WireClient {
         let mut connection = WireClient::connect_without_hello(address)?;
         let response = connection.call(Opcode::Hello, ANY_SHARD, &[], |fbb| {
             let client = Some(fbb.create_string("ringmq-tests"));
-            let version = u16::from(frame::VERSION);
+            let version = ringmq_schema::hello::VERSION;
             Hello::create(fbb, &HelloArgs { version, shard, client, ..HelloArgs::default() })
         })?;
         if response.status != Status::Ok {

@@ -264,7 +264,7 @@ impl ControllerSession {
         let reason =
             rejection.and_then(|rejection| rejection.message()).unwrap_or("no reason given");
         match (status, opcode) {
-            (Status::Unsupported | Status::UnknownOpcode, _) => self.has_no_controller = true,
+            (Status::Unsupported, _) => self.has_no_controller = true,
             (_, Opcode::RegisterReplica) => {
                 let is_unexpected = !matches!(status, Status::NotReady | Status::EpochMismatch);
                 if is_unexpected && self.retry_at.is_none() {

@@ -28,7 +28,7 @@ pub(super) async fn query_all_name_servers(
     }
     let mut queries = JoinSet::new();
     let mut pages = Vec::new();
-    for (address, (name, _)) in shared.name_servers() {
+    for (address, name) in shared.name_servers() {
         queries.spawn(query_one_name_server(config.clone(), Arc::clone(shared), address, name));
     }
     let mut max_wait = Duration::MAX;
@@ -53,8 +53,6 @@ async fn query_one_name_server(
     let mut server =
         ServerConnection::connect_as(&config.dial, &address.to_string(), &name, &config.broker)
             .await?;
-    let is_trusted = server.server().features & frame::FEATURE_AUTHENTICATE != 0;
-    anyhow::ensure!(is_trusted, "{name} does not authenticate");
     let mut last_sent = 0;
     let mut pages = Vec::new();
     while last_sent < lock(&shared.users).last_sequence() {
@@ -74,10 +72,6 @@ async fn query_one_name_server(
 }
 
 fn has_users(page: &[u8]) -> anyhow::Result<bool> {
-    // The response of 0.2.0 has no table.
-    if page.is_empty() {
-        return Ok(false);
-    }
     let newer = frame::read_large_table::<Definitions<'_>>(page)?.definitions();
     Ok(newer.is_some_and(|newer| !newer.is_empty()))
 }
@@ -88,7 +82,7 @@ mod tests {
 
     #[test]
     fn a_malformed_response_is_not_an_empty_one() {
-        assert!(has_users(&[]).is_ok_and(|has| !has));
+        assert!(has_users(&[]).is_err());
         assert!(has_users(&[0xff; 16]).is_err());
     }
 }

@@ -116,7 +116,7 @@ pub(super) async fn keep_links_to_host(
             let target = NamesrvAddress::new(address, found.len() == 1, name.clone());
             let shared = links.shared.clone();
             let link = maintain_link(target, links.clone(), changes.clone(), link_stopped);
-            lock(&shared.name_servers).insert(address, (host_port.clone(), None));
+            lock(&shared.name_servers).insert(address, host_port.clone());
             tasks.spawn(async move {
                 link.await;
                 lock(&shared.name_servers).remove(&address);

@@ -496,9 +496,8 @@ impl NamesrvLink<'_> {
             }
             match session.handle_frame(&frame, out).map_err(NamesrvRejection)? {
                 NamesrvEvent::Nothing => {}
-                NamesrvEvent::HandshakeDone { instance, features } => {
+                NamesrvEvent::HandshakeDone { instance } => {
                     session.logs_to_share = self.links.exchange_known_logs(&KnownLogs::default());
-                    self.links.shared.set_namesrv_features(self.target.address, features);
                     if !self.links.try_claim_namesrv_instance(instance, self.link_id) {
                         *self.is_duplicate = true;
                         bail!("the broker is registered there by another address");

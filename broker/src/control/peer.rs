@@ -51,7 +51,7 @@ impl ServerConnection {
     ) -> anyhow::Result<ServerConnection> {
         let stream = connect(dial, address, server_name).await?;
         let client = format!("ringmq-broker {} {broker}", env!("CARGO_PKG_VERSION"));
-        let hello = ClientHello { client: &client, shard, features: frame::FEATURE_MOVES };
+        let hello = ClientHello { client: &client, shard };
         let record_bytes =
             if shard == frame::ANY_SHARD { 0 } else { limits::FETCH_BYTES_MAX as u32 };
         let frame_bytes_max = FRAME_BYTES_MAX + record_bytes;

@@ -50,7 +50,7 @@ pub(super) enum NamesrvEvent {
     /// The caller has nothing to do.
     Nothing,
     /// The handshake is complete. `instance` differs at each start of the name server.
-    HandshakeDone { instance: u64, features: u64 },
+    HandshakeDone { instance: u64 },
     /// The name server accepted a registration, change or heartbeat, so the connection works.
     Accepted,
     /// Routes of topics.
@@ -69,8 +69,7 @@ pub(super) struct NamesrvSession {
     /// Heartbeats until the name server is queried for the list of brokers.
     broker_query_countdown: u32,
     handshake: Handshake,
-    /// Sequence number of the last user change sent; `None` if the name server does not accept
-    /// users.
+    /// Sequence number of the last user change sent; `None` until the handshake is complete.
     last_sent_user_sequence: Option<u64>,
     /// What the name server is missing. The next registration or heartbeat takes it.
     pub(super) logs_to_share: KnownLogs,
@@ -80,14 +79,7 @@ impl NamesrvSession {
     /// Starts a session, and appends its `Hello` request.
     pub(super) fn begin(config: &ControlPlaneConfig, out: &mut Vec<u8>) -> NamesrvSession {
         let client = format!("ringmq-broker {} {}", env!("CARGO_PKG_VERSION"), config.broker);
-        let features = frame::FEATURE_FIXED_TOPICS
-            | frame::FEATURE_FUNCTIONS
-            | frame::FEATURE_USER_LIMITS
-            | frame::FEATURE_FLOW_CONTROL
-            | frame::FEATURE_MOVES
-            | frame::FEATURE_METADATA
-            | frame::FEATURE_SPLITS;
-        let hello = ClientHello { features, ..ClientHello::new(&client) };
+        let hello = ClientHello::new(&client);
         NamesrvSession {
             builder: FrameBuilder::new(),
             correlation: 0,
@@ -302,13 +294,13 @@ impl NamesrvSession {
     ) -> Result<NamesrvEvent, String> {
         let server =
             self.handshake.handle_response(frame, out).map_err(|error| error.to_string())?;
-        let &ServerHello { incarnation: instance, frame_bytes_max, features, .. } = server;
+        let &ServerHello { incarnation: instance, frame_bytes_max, .. } = server;
         if !self.is_established() {
             return Ok(NamesrvEvent::Nothing);
         }
         self.topic_bytes_per_frame = TOPIC_BYTES.min(frame_bytes_max as usize / 4 * 3);
-        self.last_sent_user_sequence = (features & frame::FEATURE_AUTHENTICATE != 0).then_some(0);
-        Ok(NamesrvEvent::HandshakeDone { instance, features })
+        self.last_sent_user_sequence = Some(0);
+        Ok(NamesrvEvent::HandshakeDone { instance })
     }
 
     fn register(

@@ -71,9 +71,8 @@ struct SharedShardState {
     pending_routes: Mutex<BTreeMap<String, TopicRoutes>>,
 }
 
-/// The addresses of the name servers. Each has the name that it was looked up by, and the features
-/// that it had when it last responded.
-type KnownNameServers = BTreeMap<SocketAddr, (String, Option<u64>)>;
+/// The addresses of the name servers, each with the name that it was looked up by.
+type KnownNameServers = BTreeMap<SocketAddr, String>;
 
 /// State that the executors and the control plane share: metrics, health, routes and elections.
 #[derive(Debug)]
@@ -156,11 +155,7 @@ impl ControlPlaneState {
         }
     }
 
-    pub(super) fn set_namesrv_features(&self, name_server: SocketAddr, features: u64) {
-        lock(&self.name_servers).entry(name_server).and_modify(|(_, seen)| *seen = Some(features));
-    }
-
-    pub(crate) fn name_servers(&self) -> KnownNameServers {
+    pub(super) fn name_servers(&self) -> KnownNameServers {
         lock(&self.name_servers).clone()
     }
 

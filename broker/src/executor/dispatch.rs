@@ -18,11 +18,8 @@ use ringmq_schema::connection::{
     Hello, HelloAnswer, HelloAnswerArgs, Ping, PingAnswer, PingAnswerArgs, RefusalArgs,
 };
 use ringmq_schema::error::Status;
-use ringmq_schema::frame::{
-    self, ANY_SHARD, FEATURE_ACCESS, FEATURE_ACT_FOR, FEATURE_AUTHENTICATE, FEATURE_CREATE_TOPICS,
-    FEATURE_END_POPS, FEATURE_FIXED_TOPICS, FEATURE_FUNCTIONS, FEATURE_GATEWAY_STATE,
-    FEATURE_KEEP_UNWANTED, FEATURE_USER_LIMITS, Frame, FrameError, FrameHeader,
-};
+use ringmq_schema::frame::{self, ANY_SHARD, Frame, FrameError, FrameHeader};
+use ringmq_schema::hello::{self, FEATURE_ACCESS, FEATURE_CREATE_TOPICS};
 use ringmq_schema::limits;
 use ringmq_schema::opcode::{Opcode, Permission, RequestTarget};
 use ringmq_schema::placement::HOME_SHARD;
@@ -307,12 +304,9 @@ fn handle_hello(
             ),
         );
     }
-    if hello.version() < u16::from(frame::VERSION) {
-        let message = format!(
-            "this broker speaks protocol version {}, not {}",
-            frame::VERSION,
-            hello.version()
-        );
+    if hello.version() < hello::VERSION_MIN {
+        let (min, theirs) = (hello::VERSION_MIN, hello.version());
+        let message = format!("this broker speaks protocol version {min} or later, not {theirs}");
         return reject(Status::VersionMismatch, &message);
     }
     let shards = executor.state.shards();
@@ -360,22 +354,14 @@ fn handle_hello(
             Input::Connected { connection, hello: greeting },
         );
     }
-    respond_to_hello(executor, connection, header, shard);
+    respond_to_hello(executor, connection, header, shard, hello.version().min(hello::VERSION));
     FrameOutcome::Continue
 }
 
 fn supported_features(state: &BrokerState) -> u64 {
     let creates = if state.config.auto_create_topics { FEATURE_CREATE_TOPICS } else { 0 };
     let checks = if state.is_access_control_on() { FEATURE_ACCESS } else { 0 };
-    let consumers =
-        FEATURE_KEEP_UNWANTED | FEATURE_END_POPS | FEATURE_GATEWAY_STATE | FEATURE_FUNCTIONS;
-    let users = FEATURE_AUTHENTICATE | FEATURE_ACT_FOR | FEATURE_USER_LIMITS;
-    let topics = FEATURE_FIXED_TOPICS
-        | frame::FEATURE_FLOW_CONTROL
-        | frame::FEATURE_MOVES
-        | frame::FEATURE_METADATA
-        | frame::FEATURE_POP_RETRIES;
-    users | topics | consumers | creates | checks
+    hello::FEATURES | creates | checks
 }
 
 fn respond_to_hello(
@@ -383,6 +369,7 @@ fn respond_to_hello(
     connection: &Rc<Connection>,
     header: &FrameHeader,
     shard: u16,
+    version: u16,
 ) {
     let config = &executor.state.config;
     let mut out = executor.scratch.borrow_mut();
@@ -392,7 +379,7 @@ fn respond_to_hello(
         let cluster = Some(fbb.create_string(&config.cluster));
         let broker = Some(fbb.create_string(&config.broker));
         let args = HelloAnswerArgs {
-            version: u16::from(frame::VERSION),
+            version,
             features: supported_features(&executor.state),
             cluster,
             broker,

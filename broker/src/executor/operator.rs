@@ -16,8 +16,8 @@ use ringmq_core::settings::SettingOverridesRequest;
 use ringmq_core::{ConnectionId, DataFormat};
 use ringmq_schema::admin::{
     ChangeConfig, ChangeConfigAnswer, ChangeConfigAnswerArgs, ForgetPeerAnswer,
-    ForgetPeerAnswerArgs, PeerName, QueryBroker, QueryBrokerAnswer, QueryBrokerAnswerArgs,
-    SeenNameServer, SeenNameServerArgs, Setting, SettingArgs,
+    ForgetPeerAnswerArgs, PeerName, QueryBroker, QueryBrokerAnswer, QueryBrokerAnswerArgs, Setting,
+    SettingArgs,
 };
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::error::Status;
@@ -116,11 +116,6 @@ fn query_broker(
     FrameBuilder::new().response(&mut out, Opcode::QueryBroker.code(), correlation, 0, |fbb| {
         let settings =
             request.settings().then(|| encode_settings(fbb, &state.live_config.describe()));
-        let seen = state.control.name_servers().into_values().map(|(name, features)| {
-            let name = Some(fbb.create_string(&name));
-            SeenNameServer::create(fbb, &SeenNameServerArgs { name, features })
-        });
-        let seen: Vec<_> = seen.collect();
         let peers = state.control.peer_store.stored_names();
         let peers: Vec<_> = peers.iter().map(|name| fbb.create_string(name)).collect();
         let args = QueryBrokerAnswerArgs {
@@ -130,7 +125,6 @@ fn query_broker(
             settings,
             metrics: metrics_text.map(|metrics_text| fbb.create_string(&metrics_text)),
             room_bytes: Some(state.disk_spaces.usable_bytes()),
-            name_servers: Some(fbb.create_vector(&seen)),
             finalized: Some(state.data_dir.format() >= DataFormat::NEWEST),
             peers: Some(fbb.create_vector(&peers)),
             format_max: state.data_dir.format().0,

@@ -52,8 +52,8 @@ pub(super) fn handle_change_role(
     });
 }
 
-/// Begins the handover that the controller has asked for, if any: the disk is full, or a client of
-/// 0.4.0 wants a failover.
+/// Begins the handover that the controller has asked for, if any: the disk is full, or a client
+/// that took this master for silent wants a failover.
 pub(super) fn hand_over_if_requested(executor: &Rc<Executor>) {
     let Some(successor) = executor.state.control.take_requested_handover() else { return };
     let request = HandoverRequest { elects: true, successor, timeout: REQUESTED_HANDOVER_TIMEOUT };

@@ -20,7 +20,6 @@ use crate::types::{BrokerStatus, from_unix_ms};
 use futures_util::future::{join_all, try_join_all};
 use ringmq_schema::admin::{self as wire, SplitStage};
 use ringmq_schema::field_ids::FieldSet;
-use ringmq_schema::frame::FEATURE_SPLITS;
 use ringmq_schema::names;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::split::{GroupSplit, NEVER_MS, SplitSelector, WindowPhase};
@@ -71,7 +70,7 @@ impl Admin {
     /// Creates a canary group, with the settings of its stable group unless it exists. It gets no
     /// messages until [`Admin::start_canary`]. Succeeds if the same canary exists.
     ///
-    /// Like all changes of a canary, this needs every broker to be online and to run 0.5.0, and can be
+    /// Like all changes of a canary, this needs every broker to be online, and can be
     /// repeated after a failure. Orderly groups, FIFO topics and compacted topics are refused.
     ///
     /// ```no_run
@@ -436,7 +435,6 @@ impl SplitSteps<'_> {
             let request = RequestHeader::new(Opcode::AlterGroup, self.operation);
             let response = self.admin.call_broker(&master.broker, request, |fbb| {
                 let name = Some(fbb.create_string(self.group));
-                // An older broker changes no setting that is not named.
                 let settings = Some(GroupSettings::default().write(fbb, FieldSet::default(), 0));
                 let split = Some(split.write(fbb));
                 wire::AlterGroup::create(fbb, &wire::AlterGroupArgs { name, settings, split })
@@ -454,16 +452,9 @@ impl SplitSteps<'_> {
         join_all(steps).await.into_iter().collect()
     }
 
-    /// The masters of all replica sets. Fails if one is offline, or if a replica would ignore a split.
+    /// The masters of all replica sets. Fails if one is offline.
     pub(super) async fn masters(&self) -> Result<Vec<BrokerStatus>> {
-        let masters = self.admin.every_master(self.operation).await?;
-        if let Some(older) = self.admin.brokers_without_feature(FEATURE_SPLITS).await?.first() {
-            let text = format!(
-                "this needs RingMQ 0.5.0 on all brokers, and a replica of {older} is older"
-            );
-            return Err(Error::new(ErrorKind::Unsupported, self.operation, text).on(self.group));
-        }
-        Ok(masters)
+        self.admin.every_master(self.operation).await
     }
 
     /// From the time on the slowest broker's clock to that on the fastest.

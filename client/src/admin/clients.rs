@@ -2,7 +2,7 @@
 //! members.
 //!
 //! Each shard knows a part. The connection id joins the parts of one broker, and the client's id
-//! those of all brokers. Older clients have no id: connections with the same name from the same
+//! those of all brokers. Of clients without an id, connections with the same name from the same
 //! host count as one client.
 
 use super::Admin;
@@ -22,7 +22,7 @@ use std::time::Duration;
 
 const LIST: &str = "list clients";
 /// Prefix of the name with which brokers connect to each other. They are not listed as clients.
-pub(super) const BROKER_NAME_PREFIX: &str = "ringmq-broker ";
+const BROKER_NAME_PREFIX: &str = "ringmq-broker ";
 /// Prefix of the name with which dashboards connect. They only observe, so they are not listed.
 const DASHBOARD_NAME_PREFIX: &str = "ringmq-dashboard/";
 
@@ -30,7 +30,7 @@ const DASHBOARD_NAME_PREFIX: &str = "ringmq-dashboard/";
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ConnectedClient {
-    /// The id that the client chose; `None` for clients of 0.1.0.
+    /// The id that the client chose, if it has one.
     pub id: Option<String>,
     /// Name of the client's application, see [`ClientBuilder::name`](crate::ClientBuilder::name).
     /// For a client of a gateway, its id.
@@ -41,8 +41,7 @@ pub struct ConnectedClient {
     pub version: Option<String>,
     /// The client whose connections this client uses, such as a gateway.
     pub through: Option<String>,
-    /// The user as whom the client connects; `None` if it names none or a wrong password, and from
-    /// brokers of 0.1.0.
+    /// The user as whom the client connects; `None` if it names none or a wrong password.
     pub user: Option<String>,
     /// Source addresses of the client's connections.
     pub addresses: BTreeSet<SocketAddr>,
@@ -117,7 +116,6 @@ type ClientsByKey = BTreeMap<ClientKey, ConnectedClient>;
 impl Admin {
     /// Returns the clients that are connected to the cluster, sorted. Admin-only clients are
     /// included, dashboards are not; this client is included only if it has producers or consumers.
-    /// Brokers of 0.1.0 are left out, unless there are no others.
     ///
     /// Without the right to list the cluster, the list has the clients of this client's user, and those
     /// in groups that the user may see.
@@ -143,20 +141,10 @@ impl Admin {
             futures_util::future::try_join_all(shards).await
         });
         let mut clients = ClientsByKey::new();
-        let responses = futures_util::future::join_all(requests).await;
-        let mut unsupported = None;
-        for (broker, responses) in brokers.iter().zip(responses) {
-            match responses {
-                Ok(shards) => {
-                    let pages: Vec<ResponseFrame> = shards.into_iter().flatten().collect();
-                    merge_pages(&broker.broker, &pages, &mut clients)?;
-                }
-                Err(error) if error.kind() == ErrorKind::Unsupported => unsupported = Some(error),
-                Err(error) => return Err(error),
-            }
-        }
-        if let Some(error) = unsupported.filter(|_| clients.is_empty()) {
-            return Err(error);
+        let responses = futures_util::future::try_join_all(requests).await?;
+        for (broker, shards) in brokers.iter().zip(responses) {
+            let pages: Vec<ResponseFrame> = shards.into_iter().flatten().collect();
+            merge_pages(&broker.broker, &pages, &mut clients)?;
         }
         // Leave out this client if it is connected only for this query.
         let own = ClientKey::Id(self.rpc().pool.registrations.id.to_string());
@@ -171,7 +159,7 @@ impl Admin {
     }
 
     /// Fetches all pages of a shard's client list.
-    pub(super) async fn fetch_client_list_pages(
+    async fn fetch_client_list_pages(
         &self,
         broker: &str,
         shard: u16,

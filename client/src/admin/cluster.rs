@@ -168,39 +168,6 @@ impl Admin {
         })
     }
 
-    /// Brokers without a feature, slaves and offline ones included. An older name
-    /// server reports no features, so all its brokers count.
-    pub(super) async fn brokers_without_feature(&self, feature: u64) -> Result<BTreeSet<String>> {
-        let mut older = BTreeSet::new();
-        for response in self.routes().refresh_addresses().await? {
-            let table = response.read::<QueryClusterAnswer<'_>>("query cluster")?;
-            let all = table.brokers().into_iter().chain(table.away()).flatten();
-            // Nothing is known of a master without shards: it has never registered.
-            let all = all.filter(|broker| broker.shards() > 0);
-            let without = all.filter(|broker| broker.features() & feature == 0);
-            older.extend(without.map(|broker| broker.broker().to_owned()));
-        }
-        Ok(older)
-    }
-
-    /// Fails if a broker lacks a feature.
-    pub(super) async fn check_feature(&self, operation: &'static str, feature: u64) -> Result<()> {
-        let older = Vec::from_iter(self.brokers_without_feature(feature).await?).join(", ");
-        if older.is_empty() {
-            return Ok(());
-        }
-        let server = match self.routes().old_version_name_server() {
-            Some(address) => format!("name server {address}"),
-            None => format!("a replica of {older}"),
-        };
-        let is_newest = feature == ringmq_schema::frame::FEATURE_METADATA;
-        let release = if is_newest { "0.4.0" } else { "0.3.0" };
-        let text = format!(
-            "this needs RingMQ {release} on all brokers and name servers, and {server} is older"
-        );
-        Err(Error::new(ErrorKind::Unsupported, operation, text))
-    }
-
     /// Statistics of a broker's shards.
     pub async fn shards(&self, broker: &str) -> Result<Vec<ShardStatus>> {
         let operation = "query shards";

@@ -169,7 +169,7 @@ impl Admin {
     }
 
     /// Has the master hand over and request the election. Returns false if the controller must
-    /// decide alone: there is no running master, it is of 0.4.0, or the request is invalid.
+    /// decide alone: there is no running master, or the request is invalid.
     async fn hand_over(&self, name: &str, to: Option<u32>) -> Result<bool> {
         let operation = "fail over";
         let deadline = Instant::now() + self.request_timeout();
@@ -201,8 +201,9 @@ impl Admin {
             };
             let Err(error) = result else { return Ok(true) };
             match error.kind() {
-                ErrorKind::Unsupported => return Ok(false),
-                ErrorKind::Invalid | ErrorKind::Denied => return Err(error),
+                ErrorKind::Invalid | ErrorKind::Denied | ErrorKind::Unsupported => {
+                    return Err(error);
+                }
                 _ => failure = Some((set.epoch, error)),
             }
             sleep(POLL_INTERVAL).await;

@@ -3,7 +3,7 @@
 use super::{Admin, QueueStats};
 use crate::boxed::BoxFuture;
 use crate::connection::{RequestHeader, TableBuilder};
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, Result};
 use crate::pool::{ConnectionKey, ConnectionPurpose};
 use crate::queues::QueueLocation;
 use crate::record::Record;
@@ -47,7 +47,7 @@ impl DeadLetters {
 
 impl Admin {
     /// Returns where the dead letters of a group are, on the brokers that are online. Read them with
-    /// [`Admin::pull`]. An error of kind [`ErrorKind::NotFound`] means that it never had any.
+    /// [`Admin::pull`]. An error of kind [`ErrorKind::NotFound`](crate::ErrorKind) means that it never had any.
     pub async fn dead_letters(&self, group: &str) -> Result<Vec<DeadLetters>> {
         let mut all = Vec::new();
         for stats in self.topic_stats(&names::dead_letter_topic(group)).await? {
@@ -62,7 +62,7 @@ impl Admin {
     /// Returns `false`, and redelivers nothing, if it is handled already.
     ///
     /// A group that pops gets the original message. If that has expired, the error has the kind
-    /// [`ErrorKind::Invalid`] and the dead letter stays unhandled.
+    /// [`ErrorKind::Invalid`](crate::ErrorKind) and the dead letter stays unhandled.
     ///
     /// ```no_run
     /// # async fn example(admin: ringmq::Admin) -> ringmq::Result<()> {
@@ -107,9 +107,7 @@ impl Admin {
                 other => Err(Error::protocol(RETRY, format!("the broker responded {other:?}"))),
             }
         };
-        retried
-            .await
-            .map_err(|error| with_upgrade_hint(error).on(dead_letter.message_id().to_string()))
+        retried.await.map_err(|error| error.on(dead_letter.message_id().to_string()))
     }
 
     /// Marks dead letters of a queue as handled, without redelivering them. `offsets` are in
@@ -126,8 +124,7 @@ impl Admin {
                 let args = wire::DiscardLettersArgs { topic, queue: queue.id, letters };
                 wire::DiscardLetters::create(fbb, &args)
             });
-            let response =
-                response.await.map_err(|error| with_upgrade_hint(error).on(queue.to_string()))?;
+            let response = response.await.map_err(|error| error.on(queue.to_string()))?;
             discarded += response.read::<wire::RemovedAnswer<'_>>(DISCARD)?.messages();
         }
         Ok(discarded)
@@ -147,11 +144,7 @@ impl Admin {
                 let request = RequestHeader::new(Opcode::ListHandled, LIST).shard(place.shard);
                 let args = wire::ListHandledArgs { topic, queue: stats.queue.id, after };
                 let build = |fbb: &mut TableBuilder| wire::ListHandled::create(fbb, &args);
-                let response = match self.call_broker(&place.broker, request, build).await {
-                    // A broker of 0.2.0 cannot have handled any.
-                    Err(error) if error.status() == Some(Status::UnknownOpcode) => break,
-                    response => response?,
-                };
+                let response = self.call_broker(&place.broker, request, build).await?;
                 let table = response.read::<wire::ListHandledAnswer<'_>>(LIST)?;
                 for handled in table.letters().into_iter().flatten() {
                     unhandled.push(after..handled.from().min(end));
@@ -290,12 +283,4 @@ impl Admin {
             sent => sent.map(|_| true),
         }
     }
-}
-
-/// Replaces the text of an unknown-opcode error by the advice to upgrade the broker.
-pub(super) fn with_upgrade_hint(mut error: Error) -> Error {
-    if error.kind() == ErrorKind::Unsupported && error.status() == Some(Status::UnknownOpcode) {
-        error.set_message("this needs RingMQ 0.3.0 on the broker: upgrade it first");
-    }
-    error
 }

@@ -80,9 +80,7 @@ impl Admin {
                 let peers = response.read::<wire::QueryBrokerAnswer<'_>>(operation)?.peers();
                 Ok(peers.into_iter().flatten().map(str::to_owned).collect())
             }
-            Err(error) if matches!(error.kind(), ErrorKind::Denied | ErrorKind::Unsupported) => {
-                Ok(Vec::new())
-            }
+            Err(error) if error.kind() == ErrorKind::Denied => Ok(Vec::new()),
             Err(error) => Err(error.on(broker)),
         }
     }

@@ -1,9 +1,7 @@
 //! Makes topics fixed: pins their queue layout, so that message groups and keys keep their queues.
 //!
-//! Invariants:
-//! - a topic gets the queues that accept messages or have message groups, so no message group moves;
-//! - no broker is sent a layout while a server is known that does not support it: an older slave
-//!   could not read its master's log.
+//! Invariant: a topic gets the queues that accept messages or have message groups, so no message group
+//! moves.
 
 use super::Admin;
 use super::fan_out::FanOutRequest;
@@ -13,7 +11,6 @@ use crate::retry::RetryDeadline;
 use crate::route::{TopicRoute, no_master_message};
 use crate::types::TopicSpec;
 use ringmq_schema::admin as wire;
-use ringmq_schema::frame::FEATURE_FIXED_TOPICS;
 use ringmq_schema::layout::{PERMISSION_FIXED, TopicLayout};
 use ringmq_schema::names;
 use ringmq_schema::opcode::Opcode;
@@ -30,7 +27,7 @@ impl Admin {
     ///
     /// This cannot be undone, and only [`Admin::grow_topic`] adds queues. A drained broker still
     /// accepts the topic's messages, and a new broker gets no queues of it. The topic's brokers must
-    /// be online, and all servers must be of 0.3.0 or later.
+    /// be online.
     pub async fn fix_topic(&self, topic: &str) -> Result<()> {
         self.pin_existing_layout(topic, false).await
     }
@@ -60,7 +57,6 @@ impl Admin {
                 return Err(Error::new(ErrorKind::Unreachable, FIX, text).on(topic));
             }
             let layout = current_layout(&route, allow_read_only)?;
-            self.check_feature(FIX, FEATURE_FIXED_TOPICS).await.map_err(|error| error.on(topic))?;
             let brokers: Vec<&str> = route.masters().map(|master| &*master.broker).collect();
             self.send_layout(Opcode::AlterTopic, FIX, topic, &layout, &brokers).await?;
             self.wait_until_route_matches(FIX, topic, |route| route.layout.is_some()).await
@@ -85,16 +81,12 @@ impl Admin {
         }
     }
 
-    /// Pins the layout of a topic that was just created on these brokers, if all servers support
-    /// that. Returns whether it is fixed.
+    /// Pins the layout of a topic that was just created on these brokers. Returns whether it is fixed.
     ///
-    /// System topics stay as they are. Gateways put each on one broker, so its keys never move, and
-    /// starting a gateway must not rule out a downgrade of that broker.
+    /// System topics stay as they are. Gateways put each on one broker, so its keys never move.
     pub(super) async fn pin_new_layout(&self, spec: &TopicSpec, brokers: &[&str]) -> Result<bool> {
         let name = spec.name.as_str();
-        if names::is_reserved(name)
-            || !self.brokers_without_feature(FEATURE_FIXED_TOPICS).await?.is_empty()
-        {
+        if names::is_reserved(name) {
             return Ok(false);
         }
         let layout = uniform_layout(spec, brokers)?;

@@ -10,7 +10,6 @@ use crate::types::{BrokerStatus, Queue};
 use data_encoding::HEXLOWER;
 use futures_util::future::try_join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use ringmq_schema::frame::FEATURE_FUNCTIONS;
 use ringmq_schema::function as wire;
 use ringmq_schema::limits::FUNCTION_BYTES_MAX;
 use ringmq_schema::opcode::Opcode;
@@ -115,10 +114,8 @@ impl Admin {
     /// Returns the module of a filter function. Only for administrators.
     pub async fn function_module(&self, name: &str) -> Result<Vec<u8>> {
         for master in self.masters(LIST).await? {
-            if let Some(response) =
-                self.query_functions(&master.broker, HOME_SHARD, Some(name)).await?
-                && let Some(wasm) = response.read::<wire::ListFunctionsAnswer<'_>>(LIST)?.wasm()
-            {
+            let response = self.query_functions(&master.broker, HOME_SHARD, Some(name)).await?;
+            if let Some(wasm) = response.read::<wire::ListFunctionsAnswer<'_>>(LIST)?.wasm() {
                 return Ok(wasm.bytes().to_vec());
             }
         }
@@ -157,7 +154,7 @@ impl Admin {
             }
             let mut known = BTreeSet::new();
             while let Some(response) = pending.next().await {
-                let Some(response) = response.ok()? else { continue };
+                let response = response.ok()?;
                 let table = response.read::<wire::ListFunctionsAnswer<'_>>(LIST).ok()?;
                 known
                     .extend(table.functions().into_iter().flatten().map(|it| it.name().to_owned()));
@@ -188,9 +185,6 @@ impl Admin {
         Box::pin(async move {
             let checked = ringmq_filter::check_function_name(name);
             checked.map_err(|error| Error::invalid(operation, error).on(name))?;
-            self.check_feature(operation, FEATURE_FUNCTIONS)
-                .await
-                .map_err(|error| error.on(name))?;
             let masters = self.masters(operation).await?;
             let brokers: Vec<&str> = masters.iter().map(|master| &*master.broker).collect();
             let request = FanOutRequest {
@@ -231,22 +225,19 @@ impl Admin {
         })
     }
 
-    /// Lists the functions of one shard. `None`: the broker's release has no functions.
+    /// Lists the functions of one shard.
     async fn query_functions(
         &self,
         broker: &str,
         shard: u16,
         wasm_of: Option<&str>,
-    ) -> Result<Option<ResponseFrame>> {
+    ) -> Result<ResponseFrame> {
         let request = RequestHeader::new(Opcode::ListFunctions, LIST).shard(shard);
         let pending = self.call_broker(broker, request, |fbb| {
             let wasm_of = wasm_of.map(|name| fbb.create_string(name));
             wire::ListFunctions::create(fbb, &wire::ListFunctionsArgs { wasm_of })
         });
-        match pending.await {
-            Err(error) if error.kind() == ErrorKind::Unsupported => Ok(None),
-            response => response.map(Some).map_err(|error| error.on(broker)),
-        }
+        pending.await.map_err(|error| error.on(broker))
     }
 
     fn collect_functions(
@@ -265,12 +256,10 @@ impl Admin {
             let responses = try_join_all(pending).await?;
             let mut shards = Vec::new();
             for (broker, response) in brokers.into_iter().zip(&responses) {
-                let table =
-                    response.as_ref().map(|it| it.read::<wire::ListFunctionsAnswer<'_>>(LIST));
-                shards.push((broker, table.transpose()?));
+                shards.push((broker, response.read::<wire::ListFunctionsAnswer<'_>>(LIST)?));
             }
             let mut all: Vec<_> =
-                shards.iter().filter_map(|(_, table)| (*table)?.functions()).flatten().collect();
+                shards.iter().filter_map(|(_, table)| table.functions()).flatten().collect();
             all.sort_by_key(wire::Function::changed);
             let newest: BTreeMap<_, _> = all.into_iter().map(|it| (it.name(), it)).collect();
             Ok(newest.into_values().map(|newest| aggregate_stats(newest, &shards)).collect())
@@ -282,7 +271,7 @@ impl Admin {
 /// adjacent.
 fn aggregate_stats(
     newest: wire::Function<'_>,
-    shards: &[(&str, Option<wire::ListFunctionsAnswer<'_>>)],
+    shards: &[(&str, wire::ListFunctionsAnswer<'_>)],
 ) -> Function {
     let mut total = Function {
         name: newest.name().to_owned(),
@@ -299,8 +288,7 @@ fn aggregate_stats(
         throttled_on: Vec::new(),
     };
     for &(broker, table) in shards {
-        let mut all =
-            table.filter(|it| !it.disabled()).and_then(|it| it.functions()).into_iter().flatten();
+        let mut all = table.functions().filter(|_| !table.disabled()).into_iter().flatten();
         let here = all.find(|it| it.name() == newest.name());
         let Some(here) = here.filter(|it| it.sha256().bytes() == newest.sha256().bytes()) else {
             total.missing_on.push(broker.to_owned());
@@ -310,7 +298,7 @@ fn aggregate_stats(
         total.matches += here.matches();
         total.faults += here.faults();
         total.fuel += here.fuel();
-        if here.calls() > 0 && table.is_some_and(|it| it.saturated()) {
+        if here.calls() > 0 && table.saturated() {
             total.throttled_on.push(broker.to_owned());
         }
         let fault = here.fault().map(|reason| FunctionFault {

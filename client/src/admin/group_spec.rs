@@ -156,44 +156,10 @@ impl GroupSpec {
         self
     }
 
-    /// Sets whether simple consumers get each queue [in order](GroupSettings::orderly). It needs brokers
-    /// of 0.4.0.
+    /// Sets whether simple consumers get each queue [in order](GroupSettings::orderly).
     pub fn orderly(mut self, orderly: bool) -> GroupSpec {
         self.mark_explicit(field::ORDERLY).orderly = orderly;
         self
-    }
-
-    /// The named settings with the current values of the others, for brokers before 0.4.0, which
-    /// replace all.
-    pub(super) fn merged_with(&self, current: GroupSettings) -> GroupSettings {
-        let given = self.settings.clone().unwrap_or_default();
-        let named = self.explicit_fields;
-        GroupSettings {
-            consume_enabled: named.requested_or_current(
-                field::CONSUME_ENABLED,
-                given.consume_enabled,
-                current.consume_enabled,
-            ),
-            max_attempts: named.requested_or_current(
-                field::MAX_ATTEMPTS,
-                given.max_attempts,
-                current.max_attempts,
-            ),
-            limits_ordered: named.requested_or_current(
-                field::MAX_ATTEMPTS,
-                given.limits_ordered,
-                current.limits_ordered,
-            ),
-            retry: named.requested_or_current(field::RETRY, given.retry, current.retry),
-            note: named.requested_or_current(field::NOTE, given.note, current.note),
-            shortest_invisible: named.requested_or_current(
-                field::SHORTEST_INVISIBLE,
-                given.shortest_invisible,
-                current.shortest_invisible,
-            ),
-            max_consume_rate: given.max_consume_rate,
-            orderly: named.requested_or_current(field::ORDERLY, given.orderly, current.orderly),
-        }
     }
 
     fn mark_explicit(&mut self, field: u8) -> &mut GroupSettings {

@@ -264,9 +264,6 @@ impl Admin {
         let name = name.as_str();
         let settings = settings.as_ref();
         names::check_group(name).map_err(|error| Error::invalid(operation, error).on(name))?;
-        let has_limit = settings.is_some_and(|settings| settings.max_consume_rate > Some(0));
-        self.check_flow_control_supported(operation, name, has_limit).await?;
-        self.check_orderly_supported(operation, name, settings).await?;
         let masters = self.masters(operation).await?;
         let brokers: Vec<_> = masters.iter().map(|m| &*m.broker).collect();
         let opcode = Opcode::CreateGroup;
@@ -311,10 +308,7 @@ impl Admin {
         let spec = group.into();
         let name = spec.name.as_str();
         let found = self.group_on_brokers(operation, name).await?;
-        let settings = spec.merged_with(found[0].settings.clone());
-        self.check_flow_control_supported(operation, name, settings.max_consume_rate > Some(0))
-            .await?;
-        self.check_orderly_supported(operation, name, spec.settings.as_ref()).await?;
+        let settings = spec.settings.clone().unwrap_or_default();
         let opcode = Opcode::AlterGroup;
         let stamp = new_change_id();
         self.fan_out(
@@ -333,20 +327,6 @@ impl Admin {
         )
         .await?;
         Ok(())
-    }
-
-    /// Fails if an older broker would ignore that a group is orderly.
-    async fn check_orderly_supported(
-        &self,
-        operation: &'static str,
-        group: &str,
-        settings: Option<&GroupSettings>,
-    ) -> Result<()> {
-        if settings.is_none_or(|settings| !settings.orderly) {
-            return Ok(());
-        }
-        let checked = self.check_feature(operation, ringmq_schema::frame::FEATURE_METADATA);
-        checked.await.map_err(|error| error.on(group))
     }
 
     /// Deletes a group on every broker, with its offsets and the messages that wait for another

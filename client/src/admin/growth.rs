@@ -11,7 +11,6 @@ use crate::boxed::BoxFuture;
 use crate::error::{Error, ErrorKind, Result};
 use crate::route::TopicRoute;
 use crate::types::{MessageType, Permission};
-use ringmq_schema::frame::FEATURE_METADATA;
 use ringmq_schema::layout::TopicLayout;
 use ringmq_schema::moves::{GrowTopic, GrowTopicArgs};
 use ringmq_schema::opcode::Opcode;
@@ -26,8 +25,7 @@ impl Admin {
     ///
     /// Message groups change their queues. So the topic must be read-only, and its consumer groups
     /// must have no lag. Compacted and priority topics cannot grow. The topic's brokers must be online,
-    /// none of its queues may be moving, and all servers must be of 0.4.0 or later. With access control,
-    /// only an administrator may call this.
+    /// and none of its queues may be moving. With access control, only an administrator may call this.
     ///
     /// The brokers record where the queues end, so that a replay keeps its order. If they cannot,
     /// only a topic without messages grows.
@@ -89,7 +87,6 @@ impl Admin {
                 let text = format!("broker {offline} has queues of the topic, and is offline");
                 return Err(Error::new(ErrorKind::Unreachable, GROW, text).on(topic));
             }
-            self.check_feature(GROW, FEATURE_METADATA).await.map_err(|error| error.on(topic))?;
             self.check_read_only_and_consumed(topic, &hosts).await?;
             let ends = ends_to_record(route, factor, self.topic_stats(topic).await?)?;
             for opens in [false, true] {

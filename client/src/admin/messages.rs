@@ -24,7 +24,7 @@ const DEFAULT_MAX_RECORDS: usize = 32;
 
 /// Query for messages with a key.
 ///
-/// Brokers of 0.2.0 index only the first four keys of a message.
+/// In segments that 0.2.0 indexed, only the first four keys of a message are found.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[must_use]
 pub struct KeyQuery {

@@ -43,12 +43,7 @@ impl Admin {
                 let topic = Some(fbb.create_string(topic));
                 wire::DeleteOffsets::create(fbb, &wire::DeleteOffsetsArgs { group, topic })
             });
-            deleted.await.map_err(|mut error| {
-                if error.status() == Some(Status::UnknownOpcode) {
-                    error.set_message("this needs RingMQ 0.4.0 on the broker: upgrade it first");
-                }
-                error
-            })?;
+            deleted.await?;
             if !self.consumed_topics(group).await?.contains(topic) {
                 // A broker that has stopped meanwhile was left out.
                 return self.check_all_online(topic).await;

@@ -83,8 +83,7 @@ pub struct TopicFigures {
 }
 
 impl Admin {
-    /// Returns the progress of all consumer groups, or of one, in the queues of a broker. Brokers
-    /// of older versions return an error of kind [`ErrorKind::Unsupported`](crate::ErrorKind).
+    /// Returns the progress of all consumer groups, or of one, in the queues of a broker.
     pub async fn progress(
         &self,
         broker: &BrokerStatus,
@@ -95,7 +94,7 @@ impl Admin {
 
     /// Returns a consumer group's progress in the queues of one topic on a broker. Unlike
     /// [`Admin::progress`], it includes them if the group has read the topic, or exists, only on
-    /// other brokers, unless this broker runs 0.2.0.
+    /// other brokers.
     pub async fn progress_in(
         &self,
         broker: &BrokerStatus,
@@ -165,8 +164,7 @@ impl Admin {
         Ok(found)
     }
 
-    /// Returns the storage statistics of all topics on a broker, sorted by name. Brokers of 0.1.0
-    /// return an error of kind [`ErrorKind::Unsupported`](crate::ErrorKind).
+    /// Returns the storage statistics of all topics on a broker, sorted by name.
     pub async fn topic_figures(&self, broker: &BrokerStatus) -> Result<Vec<TopicFigures>> {
         let operation = "list stored messages";
         let name: Arc<str> = broker.broker.as_str().into();

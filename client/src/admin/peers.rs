@@ -10,7 +10,6 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::types::BrokerStatus;
 use futures_util::future::join_all;
 use ringmq_schema::admin as wire;
-use ringmq_schema::frame::FEATURE_METADATA;
 use ringmq_schema::opcode::Opcode;
 use tokio::time::Instant;
 
@@ -29,10 +28,8 @@ impl Admin {
         let mut others = self.brokers().await?;
         others.retain(|other| other.broker != broker);
         for was_known in join_all(others.iter().map(|it| self.forget_peer(it, broker))).await {
-            match was_known {
-                Ok(true) => result = Ok(()),
-                Err(error) if error.kind() != ErrorKind::Unsupported => return Err(error),
-                _ => {}
+            if was_known? {
+                result = Ok(());
             }
         }
         if others.iter().any(|other| other.broker_id == 0)
@@ -69,10 +66,6 @@ impl Admin {
         }
         // The topics that had no messages have not moved.
         self.vacate_broker(operation, broker).await?;
-        // An older broker cannot announce its retirement. Its peers drop it when it unregisters.
-        if self.brokers_without_feature(FEATURE_METADATA).await?.contains(broker) {
-            return Ok(());
-        }
         let args = wire::DrainBrokerArgs { drained: true, retired: true };
         let request = RequestHeader::new(Opcode::DrainBroker, operation);
         self.call_broker(broker, request, |fbb| wire::DrainBroker::create(fbb, &args)).await?;
@@ -87,10 +80,7 @@ impl Admin {
         // Slaves read no other broker, and would wait for this one after a failover.
         for slave in self.brokers().await? {
             if slave.broker_id != 0 && slave.broker != broker {
-                match self.forget_peer(&slave, broker).await {
-                    Err(error) if error.kind() != ErrorKind::Unsupported => return Err(error),
-                    _ => {}
-                }
+                self.forget_peer(&slave, broker).await?;
             }
         }
         Ok(())

@@ -3,7 +3,6 @@
 //! Invariant: the route that shows all of a topic's brokers online also names the queues to purge. With
 //! two routes, a broker that returns in between would keep its messages unnoticed.
 
-use super::dead_letters::with_upgrade_hint;
 use super::{Admin, QueueStats};
 use crate::connection::RequestHeader;
 use crate::error::{Error, ErrorKind, Result};
@@ -35,8 +34,7 @@ impl Admin {
             self.call_broker(&at.place.broker, request, |fbb| wire::PurgeQueue::create(fbb, &args))
                 .await
         });
-        let response =
-            response.await.map_err(|error| with_upgrade_hint(error).on(queue.to_string()))?;
+        let response = response.await.map_err(|error| error.on(queue.to_string()))?;
         Ok(response.read::<wire::RemovedAnswer<'_>>(OPERATION)?.messages())
     }
 

@@ -36,16 +36,14 @@ pub struct BrokerReport {
     /// All metrics, in the Prometheus text format.
     pub metrics: String,
     /// False until [`Admin::finalize_upgrade`] if an earlier release created the broker's data
-    /// directory. `None`: it runs a release before 0.4.0.
+    /// directory.
     pub is_finalized: Option<bool>,
     /// The data format that the broker writes.
     format: u32,
     /// The peers that the broker would wait for after a restart.
     pub(super) peers: Vec<String>,
-    /// Usable free space. Older brokers do not report it.
+    /// Usable free space.
     pub(super) free_bytes: Option<u64>,
-    /// The broker's name servers, with the features of those that it has reached.
-    pub(super) name_server_features: Vec<(String, Option<u64>)>,
 }
 
 impl BrokerReport {
@@ -94,7 +92,6 @@ impl Admin {
         connection.close(Error::closed(operation));
         let response = response?;
         let table = response.read::<wire::QueryBrokerAnswer<'_>>(operation)?;
-        let name_servers = table.name_servers().into_iter().flatten();
         Ok(BrokerReport {
             version: table.version().to_owned(),
             runtime: table.runtime().unwrap_or_default().to_owned(),
@@ -106,9 +103,6 @@ impl Admin {
             format: table.format_max(),
             peers: table.peers().into_iter().flatten().map(str::to_owned).collect(),
             free_bytes: table.room_bytes(),
-            name_server_features: name_servers
-                .map(|it| (it.name().to_owned(), it.features()))
-                .collect(),
         })
     }
 
@@ -131,7 +125,7 @@ impl Admin {
     /// Changes settings of a running broker: all of them, or none if one is rejected. The broker
     /// keeps them over restarts, and the value `default` reverts a change. With `dry_run`, only
     /// reports what would change. In a replica set, send it to the master: its slaves replicate the
-    /// change. Brokers of 0.2.0 each have their own settings.
+    /// change.
     ///
     /// The keys `cluster.retention`, `cluster.retention_bytes` and `cluster.keep_deleted_keys` set the
     /// value for all brokers without an override. A master passes them on to the others.

@@ -1,20 +1,15 @@
 //! Changes of a topic's settings.
-//!
-//! Invariant: brokers before 0.4.0 ignore which fields a request names, so they only get requests
-//! in which the other fields have their current values.
 
 use super::Admin;
 use super::fan_out::{FanOutRequest, new_change_id};
 use super::fixed::current_layout;
 use super::topics::{check_queue_counts, encode_topic};
-use super::types::TopicDescription;
 use crate::boxed::BoxFuture;
 use crate::error::{Error, ErrorKind, Result};
 use crate::route::TopicRoute;
 use crate::types::TopicSpec;
 use ringmq_schema::admin as wire;
 use ringmq_schema::field_ids::topic as field;
-use ringmq_schema::frame::FEATURE_METADATA;
 use ringmq_schema::names;
 use ringmq_schema::opcode::Opcode;
 
@@ -45,10 +40,6 @@ impl Admin {
             let text = format!("broker {missing} {reason}; nothing was changed");
             return Err(Error::new(kind, ALTER, text).on(spec.name));
         }
-        let older = self.brokers_without_feature(FEATURE_METADATA).await?;
-        if route.masters().any(|master| older.contains(&*master.broker)) {
-            return self.update_on_older_brokers(&spec, &route).await;
-        }
         self.send_settings(spec, &route).await
     }
 
@@ -65,29 +56,6 @@ impl Admin {
         names::check_altered_topic(&spec.name)
             .map_err(|error| Error::invalid(ALTER, error).on(spec.name.as_str()))?;
         self.route(&spec.name).await
-    }
-
-    async fn update_on_older_brokers(&self, spec: &TopicSpec, route: &TopicRoute) -> Result<()> {
-        let mut current = self.describe_topic(&spec.name).await?;
-        current.retain(|on| spec.applies_to(&on.broker));
-        let completed: Vec<_> = current.iter().map(|on| spec.merged_with(on, route)).collect();
-        if let [first, others @ ..] = &completed[..]
-            && others.iter().all(|other| other == first)
-        {
-            return self.send_settings(first.clone(), route).await;
-        }
-        // A change for all brokers would give them all the settings of one.
-        for (on, spec) in current.into_iter().zip(completed) {
-            self.send_settings(TopicSpec { brokers: vec![on.broker], ..spec }, route).await?;
-        }
-        let mut offline = route.away.iter().filter(|on| route.master(&on.broker).is_none());
-        let Some(missed) = offline.find(|on| spec.applies_to(&on.broker)) else { return Ok(()) };
-        let text = format!(
-            "done on the online brokers; {} is offline and needs the same command again, because the \
-             topic's settings differ between brokers and some are older than 0.4.0",
-            missed.broker
-        );
-        Err(Error::new(ErrorKind::Unreachable, ALTER, text).on(spec.name.as_str()))
     }
 
     fn send_settings<'a>(
@@ -111,8 +79,6 @@ impl Admin {
             }
             let name = spec.name.as_str();
             check_queue_counts(ALTER, &spec)?;
-            self.check_flow_control_supported(ALTER, name, spec.has_rate_limits_or_priorities())
-                .await?;
             let brokers: Vec<_> = masters.iter().map(|master| &*master.broker).collect();
             let propagates = spec.brokers.is_empty();
             let change = FanOutRequest {
@@ -140,45 +106,6 @@ impl Admin {
 impl TopicSpec {
     fn applies_to(&self, broker: &str) -> bool {
         self.brokers.is_empty() || self.brokers.iter().any(|named| named == broker)
-    }
-
-    /// These settings, with a broker's values for those that are not named.
-    fn merged_with(&self, on: &TopicDescription, route: &TopicRoute) -> TopicSpec {
-        let named = self.explicit_fields;
-        let resizes = named.has(field::RESIZE);
-        // Brokers keep their queues of a fixed topic, so one request serves all, whatever each has.
-        let (read, write) = match route.layout() {
-            Some([(_, queues), ..]) => (*queues, *queues),
-            _ => (on.read_queues, on.write_queues),
-        };
-        let mut spec = TopicSpec {
-            permission: named.requested_or_current(
-                field::PERMISSION,
-                self.permission,
-                on.permission,
-            ),
-            message_type: named.requested_or_current(
-                field::MESSAGE_TYPE,
-                self.message_type,
-                on.message_type,
-            ),
-            retention: named.requested_or_current(field::RETENTION, self.retention, on.retention),
-            retention_bytes: named.requested_or_current(
-                field::RETENTION_BYTES,
-                self.retention_bytes,
-                on.retention_bytes,
-            ),
-            flush: named.requested_or_current(field::FLUSH, self.flush, on.flush),
-            ..self.clone()
-        };
-        if !resizes {
-            spec.read_queues =
-                named.requested_or_current(field::READ_QUEUES, self.read_queues, read);
-            spec.write_queues = named.requested_or_current(field::QUEUES, self.write_queues, write);
-        } else if route.layout.is_none() {
-            spec.first_closed_queue = self.write_queues;
-        }
-        spec
     }
 
     /// Whether a route has the named settings, as far as routes have them.

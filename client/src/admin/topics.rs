@@ -44,7 +44,7 @@ impl Admin {
     /// Message groups go to the queues that the topic gets in this call, also after brokers or queues
     /// are added.
     ///
-    /// A new FIFO or compacted topic is [fixed](Admin::fix_topic) if all servers support that. It
+    /// A new FIFO or compacted topic is [fixed](Admin::fix_topic). It
     /// has queues only on the brokers that are online and not drained.
     pub async fn create_topic(&self, spec: TopicSpec) -> Result<()> {
         self.create_everywhere(spec, None).await
@@ -73,12 +73,6 @@ impl Admin {
             names::check_new_topic(name)
                 .map_err(|error| Error::invalid(operation, error).on(name))?;
             check_queue_counts(operation, &spec)?;
-            self.check_flow_control_supported(
-                operation,
-                name,
-                spec.has_rate_limits_or_priorities(),
-            )
-            .await?;
             let brokers = self.target_masters(operation, &spec).await?;
             let mut targets: Vec<_> = brokers.iter().map(|b| &*b.broker).collect();
             targets.retain(|target| {
@@ -96,9 +90,6 @@ impl Admin {
                 Err(error) if error.kind() == ErrorKind::Denied => (false, None),
                 Err(error) => return Err(error.during(operation)),
             };
-            if spec.latest_per_key {
-                self.check_compaction_supported(operation, name, &targets).await?;
-            }
             let is_ordered = spec.message_type == MessageType::Fifo
                 || spec.latest_per_key
                 || only_queue_host.is_some();
@@ -112,13 +103,6 @@ impl Admin {
                 None => None,
             };
             let is_fixed = is_new && is_ordered && self.pin_new_layout(&spec, &created).await?;
-            if is_new && only_queue_host.is_some() && !is_fixed {
-                tracing::warn!(
-                    topic = name,
-                    "the new topic is not fixed, so its order is not kept when it spreads to other \
-                     brokers: upgrade all servers to 0.3.0, then run `ringmq topic alter --fixed`"
-                );
-            }
             self.wait_until_route_matches(operation, &spec.name, |route| {
                 created.iter().all(|broker| route.master(broker).is_some())
                     && (route.layout.is_some() || !is_fixed)
@@ -165,52 +149,6 @@ impl Admin {
             }
         }
         Ok(created)
-    }
-
-    /// Fails if a change needs rate limits or priorities, and a broker does not support them.
-    pub(super) async fn check_flow_control_supported(
-        &self,
-        operation: &'static str,
-        name: &str,
-        is_needed: bool,
-    ) -> Result<()> {
-        if !is_needed {
-            return Ok(());
-        }
-        let checked = self.check_feature(operation, ringmq_schema::frame::FEATURE_FLOW_CONTROL);
-        checked.await.map_err(|error| error.on(name))
-    }
-
-    /// Fails if one of these brokers would reject a compacted topic that the others create.
-    async fn check_compaction_supported(
-        &self,
-        operation: &'static str,
-        topic: &str,
-        brokers: &[&str],
-    ) -> Result<()> {
-        let rpc = self.rpc();
-        let names: Vec<Arc<str>> = brokers.iter().map(|broker| Arc::from(*broker)).collect();
-        let mut connecting = Vec::new();
-        for name in &names {
-            connecting.push(rpc.control_connection(name));
-        }
-        let mut old = Vec::new();
-        for (name, connection) in
-            brokers.iter().zip(futures_util::future::join_all(connecting).await)
-        {
-            // The request itself reports a broker that is unreachable.
-            if connection.is_ok_and(|connection| !connection.supports_compacted_topics()) {
-                old.push(*name);
-            }
-        }
-        if old.is_empty() {
-            return Ok(());
-        }
-        let text = format!(
-            "compacted topics need RingMQ 0.2.0 or later: upgrade {} first. Nothing was created",
-            old.join(", ")
-        );
-        Err(Error::new(ErrorKind::Unsupported, operation, text).on(topic))
     }
 
     /// Whether every broker allows producers to create topics by sending to them
@@ -291,7 +229,6 @@ impl Admin {
     /// Like [`Admin::delete_topic`], but offline brokers keep none of the deleted messages in their trash,
     /// unless some are less than a minute old: with clock skew, these may be newer than the deletion.
     pub async fn delete_topic_without_trash(&self, topic: &str) -> Result<()> {
-        self.check_feature(DELETE, ringmq_schema::frame::FEATURE_METADATA).await?;
         self.send_deletion(topic, true).await
     }
 

@@ -6,7 +6,6 @@ use crate::connection::RequestHeader;
 use crate::error::Result;
 use crate::types::{BrokerStatus, from_unix_ms};
 use futures_util::future::try_join_all;
-use ringmq_schema::error::Status;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::retry as wire;
 use std::time::SystemTime;
@@ -93,11 +92,7 @@ impl Admin {
                     let name = name.map(|name| fbb.create_string(name));
                     wire::ListTrash::create(fbb, &wire::ListTrashArgs { name, skip: skip as u32 })
                 });
-                let response = match response.await {
-                    // Older brokers have no trash.
-                    Err(error) if error.status() == Some(Status::UnknownOpcode) => break,
-                    response => response?,
-                };
+                let response = response.await?;
                 let page = response.read::<wire::ListTrashAnswer<'_>>(LIST)?;
                 let entries = page.entries().into_iter().flatten();
                 trash.entries.extend(entries.map(|entry| read_entry(broker, shard, &entry)));

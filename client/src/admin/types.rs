@@ -367,7 +367,7 @@ pub struct ShardStatus {
     /// Why the shard rejects messages at the moment, although it can write: a full disk, for
     /// example.
     pub refuses: Option<String>,
-    /// Disk space that the shard's log takes, in bytes; 0 from brokers of 0.1.0.
+    /// Disk space that the shard's log takes, in bytes.
     pub log_bytes: u64,
     /// Number of queues from which consumers had read more messages than the shard had at its
     /// start. If not 0, its data directory is an older backup.
@@ -378,7 +378,7 @@ pub struct ShardStatus {
     pub slaves: Vec<SlaveStatus>,
     /// Learners that are connected to this shard.
     pub learners: Vec<LearnerStatus>,
-    /// Size of the disk with the shard's log, in bytes; 0 from brokers of 0.1.0.
+    /// Size of the disk with the shard's log, in bytes.
     pub disk_bytes: u64,
     /// Free space on this disk.
     pub disk_free_bytes: u64,
@@ -389,7 +389,7 @@ pub struct ShardStatus {
     /// 99th percentile of the latency of durable writes, since the start.
     pub flush_p99: Duration,
     /// CPU time of the thread that runs the shard, since the start. Shards that share a thread report
-    /// the same; 0 from brokers of 0.1.0.
+    /// the same.
     pub busy: Duration,
 }
 

@@ -6,7 +6,6 @@ use super::Admin;
 use crate::connection::RequestHeader;
 use crate::error::{Error, ErrorKind, Result};
 use ringmq_schema::admin::{FinalizeFormat, FinalizeFormatArgs};
-use ringmq_schema::frame::FEATURE_METADATA;
 use ringmq_schema::opcode::Opcode;
 use tokio::time::Instant;
 
@@ -31,7 +30,6 @@ impl Admin {
             let text = "a replica is offline: start it, or forget it. Nothing was changed";
             return Err(Error::new(ErrorKind::Unreachable, operation, text).on(&*replica.broker));
         }
-        self.check_feature(operation, FEATURE_METADATA).await?;
         for replica in &online {
             // A replica that is listed as online may still not respond.
             let report = self.broker_report(replica).await?;

@@ -8,7 +8,6 @@ use crate::connection::{RequestHeader, TableBuilder};
 use crate::error::{Error, ErrorKind, Result};
 use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use ringmq_access::UserEdit;
 use ringmq_access::handshake::Credentials;
 use ringmq_access::scram::ScramKeys;
 use ringmq_access::signing::SecretSealer;
@@ -17,7 +16,6 @@ use ringmq_schema::access as wire;
 use ringmq_schema::admin;
 use ringmq_schema::field_ids::user as field;
 use ringmq_schema::flatbuffers::WIPOffset;
-use ringmq_schema::frame::FEATURE_USER_LIMITS;
 use ringmq_schema::opcode::Opcode;
 use std::time::{Duration, SystemTime};
 
@@ -81,7 +79,6 @@ impl Admin {
     /// Returns the user of this client, with its ACL rules and quotas. Every user may call this.
     pub async fn own_user(&self) -> Result<User> {
         let operation = "describe own user";
-        self.check_feature(operation, FEATURE_USER_LIMITS).await?;
         let found = self.list_users("", true).await?.pop().map(User::from_stored);
         found.ok_or_else(|| Error::protocol(operation, "the response has no user"))
     }
@@ -358,9 +355,8 @@ impl Admin {
     ) -> Result<()> {
         let keys = spec.password.as_deref().map(ScramKeys::new);
         let inner = |rules: &[Rule]| Vec::from_iter(rules.iter().map(|rule| rule.inner().clone()));
-        let mut user = spec.to_stored(keys.clone());
-        let invalid = |error| Error::invalid(operation, error).on(&*spec.name);
-        user.check().map_err(invalid)?;
+        let user = spec.to_stored(keys.clone());
+        user.check().map_err(|error| Error::invalid(operation, error).on(&*spec.name))?;
         let (named, removed, added) = match request {
             UserChangeKind::Update => {
                 (spec.explicit_fields, inner(&spec.removed_rules), inner(&spec.rules))
@@ -369,22 +365,6 @@ impl Admin {
                 (field::ALL, Vec::new(), Vec::new())
             }
         };
-        if request == UserChangeKind::Update {
-            // Brokers before 0.4.0 replace the whole user. Later ones apply only the named fields.
-            let listed = self.list_users(&spec.name, false).await;
-            let listed = listed.map_err(|error| error.during(operation))?;
-            let Some(current) = listed.iter().find(|user| user.name == spec.name) else {
-                let text = "there is no user with this name";
-                return Err(Error::new(ErrorKind::NotFound, operation, text).on(&*spec.name));
-            };
-            user = UserEdit::new(current, &user, named, &removed, &added).map_err(invalid)?.user;
-            user.access_keys.clear();
-        }
-        if user.needs_release_0_3() {
-            self.check_feature(operation, FEATURE_USER_LIMITS)
-                .await
-                .map_err(|error| error.on(&*spec.name))?;
-        }
         if let Some(password) = &spec.password {
             // Brokers close connections that use the old password, perhaps before they respond.
             self.rpc().pool.add_upcoming_password(&spec.name, password);

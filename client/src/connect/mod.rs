@@ -87,7 +87,7 @@ impl ClientBuilder {
     }
 
     /// Uses only the brokers with this `cluster` setting. If several clusters share the name servers,
-    /// [administration](crate::Admin::check_one_cluster) needs it. Name servers must be of 0.4.0 or later.
+    /// [administration](crate::Admin::check_one_cluster) needs it.
     ///
     /// Default: `RINGMQ_CLUSTER_NAME` in the environment, or all brokers.
     pub fn cluster_name(mut self, name: impl Into<String>) -> ClientBuilder {

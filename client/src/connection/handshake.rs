@@ -16,7 +16,7 @@ use ringmq_access::handshake::{self, AuthExchange, AuthStep, Credentials};
 use ringmq_access::scram::ScramError;
 use ringmq_schema::connection::{Hello, HelloAnswer, HelloArgs};
 use ringmq_schema::error::Status;
-use ringmq_schema::frame::{self, FEATURE_ACCESS, FEATURE_AUTHENTICATE};
+use ringmq_schema::hello;
 use ringmq_schema::opcode::Opcode;
 use std::io;
 use std::mem::DropGuard;
@@ -136,13 +136,6 @@ impl PipelinedSocket {
                 Error::new(ErrorKind::Unreachable, "connect", text).on(&*connection.address)
             );
         }
-        if let Some(cluster) = options.cluster.as_ref().filter(|name| **name != server.cluster) {
-            let text =
-                format!("selecting the cluster {cluster} needs name servers of 0.4.0 or later");
-            return Err(
-                Error::new(ErrorKind::Unsupported, "connect", text).on(&*connection.address)
-            );
-        }
         if let Some(credentials) = &options.credentials {
             connection.authenticate(credentials).await?;
         }
@@ -162,8 +155,8 @@ impl PipelinedSocket {
         let response = self
             .begin_call(request, None, &Bytes::new(), |fbb| {
                 let args = HelloArgs {
-                    features: ringmq_schema::frame::FEATURE_MOVES,
-                    version: u16::from(frame::VERSION),
+                    features: hello::FEATURES,
+                    version: hello::VERSION,
                     shard: options.shard,
                     client: Some(fbb.create_string(&options.client_name)),
                     client_id: Some(fbb.create_string(&options.client_id)),
@@ -175,6 +168,14 @@ impl PipelinedSocket {
             .await_response()
             .await?;
         let hello = response.read::<HelloAnswer<'_>>("connect")?;
+        // A name server that does not repeat the cluster would show all clusters.
+        let ignores_cluster = hello.shards() == 0 && hello.cluster() != options.cluster.as_deref();
+        let too_old = hello::too_old_server(&hello)
+            .or_else(|| ignores_cluster.then(|| "the name server".to_owned()));
+        if let Some(server) = too_old {
+            let text = hello::too_old_message(format!("{server} at {}", self.address));
+            return Err(Error::new(ErrorKind::Unsupported, "connect", text).on(&*self.address));
+        }
         self.set_clock(hello.server_ms());
         self.server_incarnation.store(hello.instance(), Ordering::Relaxed);
         self.features.store(hello.features(), Ordering::Relaxed);
@@ -188,13 +189,9 @@ impl PipelinedSocket {
     /// Mutual authentication: the server also proves that it knows the user. A server without
     /// access control accepts the connection even if it rejects the credentials.
     async fn authenticate(&self, credentials: &Credentials) -> Result<()> {
-        let features = self.features.load(Ordering::Relaxed);
-        if features & FEATURE_AUTHENTICATE == 0 {
-            return Ok(());
-        }
         match self.try_each_credential(credentials).await.map_err(|error| error.on(&*self.address))
         {
-            Err(error) if features & FEATURE_ACCESS == 0 && error.status().is_some() => {
+            Err(error) if !self.requires_auth() && error.status().is_some() => {
                 tracing::warn!(%error, "authentication failed: the server allows the connection \
                                         only because access control is off");
                 Ok(())
@@ -227,10 +224,6 @@ impl PipelinedSocket {
         credentials: &Credentials,
         timeout: Duration,
     ) -> Result<bool> {
-        if self.features.load(Ordering::Relaxed) & FEATURE_AUTHENTICATE == 0 {
-            let text = "the server is too old to check passwords: upgrade it to 0.2.0 or later";
-            return Err(Error::new(ErrorKind::Unsupported, "connect", text).on(&*self.address));
-        }
         match tokio::time::timeout(timeout, self.run_scram(credentials)).await {
             Ok(Ok(())) => Ok(true),
             Ok(Err(error)) if error.status() == Some(Status::Unauthenticated) => Ok(false),

@@ -13,18 +13,17 @@ use super::{
     TableBuilder,
 };
 use crate::clock::ServerClock;
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, Result};
 use bytes::Bytes;
 use ringmq_access::handshake::Credentials;
 use ringmq_schema::connection::{ActFor, ActForArgs};
 use ringmq_schema::flatbuffers::WIPOffset;
-use ringmq_schema::frame::{ANY_SHARD, FEATURE_ACCESS, FEATURE_ACT_FOR, FLAG_ONE_WAY};
+use ringmq_schema::frame::{ANY_SHARD, FLAG_ONE_WAY};
 use ringmq_schema::limits::ACTING_USERS_MAX;
 use ringmq_schema::opcode::Opcode;
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// A user on whose behalf requests are sent, and the address of its client.
@@ -156,35 +155,6 @@ impl Connection {
         self.socket.auto_creates_topics()
     }
 
-    /// Whether the broker can filter a retry topic by the topics that its messages came from.
-    pub(crate) fn can_pop_retries(&self) -> bool {
-        self.socket.can_pop_retries()
-    }
-
-    /// Whether the broker can end pending pop long polls on request.
-    pub(crate) fn can_end_pop_long_polls(&self) -> bool {
-        self.socket.can_end_pop_long_polls()
-    }
-
-    /// Whether the broker holds the locks and resets of gateways' consumers.
-    pub(crate) fn supports_gateway_state(&self) -> bool {
-        self.socket.supports_gateway_state()
-    }
-
-    /// Whether the broker can keep non-matching messages for other filters of a consumer group.
-    pub(crate) fn can_keep_unmatched_messages(&self) -> bool {
-        self.socket.can_keep_unmatched_messages()
-    }
-
-    pub(crate) fn supports_compacted_topics(&self) -> bool {
-        self.socket.supports_compacted_topics()
-    }
-
-    /// Whether the name server passes on the features of brokers.
-    pub(crate) fn reports_broker_features(&self) -> bool {
-        self.socket.reports_broker_features()
-    }
-
     /// Whether the server has access control enabled.
     pub(crate) fn requires_auth(&self) -> bool {
         self.socket.requires_auth()
@@ -253,21 +223,12 @@ impl ImpersonatedUserNumbers {
 
 impl PipelinedSocket {
     /// Returns this user's number, and prepends an `ActFor` request if the number is new to the
-    /// server. Returns 0 for a server with neither impersonation nor access control.
+    /// server.
     pub(super) fn announce_user_number(
         &self,
         state: &mut SocketState,
         actor: &Arc<ImpersonatedUser>,
-        operation: &'static str,
-    ) -> Result<u16> {
-        let features = self.features.load(Ordering::Relaxed);
-        if features & FEATURE_ACT_FOR == 0 {
-            if features & FEATURE_ACCESS == 0 {
-                return Ok(0);
-            }
-            let text = "the server is too old to act for users: upgrade it to 0.2.0 or later";
-            return Err(Error::new(ErrorKind::Unsupported, operation, text).on(&*self.address));
-        }
+    ) -> u16 {
         let (number, is_new) = state.user_numbers.lookup_or_assign(actor);
         if is_new {
             let head = &mut state.frame_head;
@@ -286,7 +247,7 @@ impl PipelinedSocket {
                 },
             );
         }
-        Ok(number)
+        number
     }
 }
 

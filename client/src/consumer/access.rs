@@ -96,7 +96,7 @@ impl GroupAccess {
     }
 
     /// Like [`GroupAccess::pull`], but fails with [`ErrorKind::Fenced`](crate::ErrorKind::Fenced) while a
-    /// member owns the queue, also if one gets it during the wait. Brokers of 0.1.0 do not check that.
+    /// member owns the queue, also if one gets it during the wait.
     pub async fn pull_unowned(
         &self,
         queue: &Queue,

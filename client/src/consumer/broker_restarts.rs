@@ -80,15 +80,13 @@ impl BrokerRpc {
             connection.query_offsets(shard, 0, &refs, Some(&read_to), self.timeout).await?;
         let table = response.read::<wire::QueryOffsetsAnswer<'_>>(operation)?;
         let found: Vec<_> = table.queues().into_iter().flatten().collect();
-        if found.len() != queues.len() {
+        let opened: Vec<u64> = table.opened().into_iter().flatten().collect();
+        if found.len() != queues.len() || opened.len() != queues.len() {
             return Err(Error::protocol(operation, "the response names other queues"));
         }
-        let opened: Vec<u64> = table.opened().into_iter().flatten().collect();
-        let ends = queues.iter().zip(found).enumerate().map(|(at, (queue, found))| {
+        let ends = queues.iter().zip(found).zip(opened).map(|((queue, found), opened)| {
             let end = match found.status() {
-                // Older brokers do not report the end offset at their start. Then the queue has
-                // lost messages only if it ends before the position.
-                0 => opened.get(at).copied().unwrap_or(found.max_offset().max(found.min_offset())),
+                0 => opened,
                 // The next fetch is rejected with the reason.
                 _ => u64::MAX,
             };

@@ -69,8 +69,7 @@ impl GroupAccess {
     ///
     /// While there are such consumers, members get only the queues that RocketMQ's
     /// `AllocateMessageQueueAveragely` gives to their ids. The application must call this again
-    /// within 10 s, or its consumers are forgotten. Brokers of 0.1.0 return
-    /// [`ErrorKind::Unsupported`](crate::ErrorKind::Unsupported), and give all queues to members.
+    /// within 10 s, or its consumers are forgotten.
     pub async fn share(
         &self,
         broker: &BrokerStatus,

@@ -1,7 +1,7 @@
 //! A consumer of another system, for which a gateway reads, commits and locks.
 //!
 //! It is not a member of its group. Brokers hold its locks, and notify it of resets, so it can move
-//! between gateways. Brokers of 0.2.0 do neither: see [`Foreign::has_state_at`].
+//! between gateways.
 
 use super::access::{CommittingMember, GroupAccess};
 use super::consume_from::ConsumeFrom;
@@ -87,19 +87,6 @@ impl Foreign {
         Foreign { skips_finished, ..self }
     }
 
-    /// Whether a broker holds locks and resets, and lets commits rewind.
-    pub fn has_state_at<'a>(&'a self, queue: &'a Queue) -> BoxFuture<'a, Result<bool>> {
-        Box::pin(async move {
-            let admin = self.access.client.admin();
-            let broker = &queue.broker;
-            if has_moves(&self.access.client, &queue.topic, broker).await {
-                return Ok(true);
-            }
-            admin.discover_broker(broker).await?;
-            Ok(admin.rpc().control_connection(broker).await?.supports_gateway_state())
-        })
-    }
-
     /// The ID of a queue's topic at its broker, if that is known. A topic that is created again has another.
     pub fn topic_id<'a>(&'a self, queue: &'a Queue) -> BoxFuture<'a, Option<u32>> {
         Box::pin(async move {
@@ -109,8 +96,8 @@ impl Foreign {
     }
 
     /// Starts the group in a queue's topic, unless it has started or committed there. Returns the
-    /// offsets of the queue's messages from before that start, if the broker records it.
-    pub fn begin<'a>(&'a self, queue: &'a Queue) -> BoxFuture<'a, Result<Option<Range<u64>>>> {
+    /// offsets of the queue's messages from before that start.
+    pub fn begin<'a>(&'a self, queue: &'a Queue) -> BoxFuture<'a, Result<Range<u64>>> {
         Box::pin(async move {
             let access = &self.access;
             let rpc = &access.client.admin().rpc();
@@ -121,13 +108,12 @@ impl Foreign {
                 let master = route.master(&at.place.broker).ok_or_else(|| {
                     Error::new(ErrorKind::Unreachable, "begin group", "the broker is offline")
                 })?;
-                let has_begun =
-                    group_starts.record_start_on_broker(master, &queue.topic, group).await?;
+                group_starts.record_start_on_broker(master, &queue.topic, group).await?;
                 let offsets = rpc
                     .group_queue_offsets(&at.place, group, at.topic_id, at.queue.number_on_host())
                     .await?;
                 let start = offsets.end_at_group_start.unwrap_or(0).max(offsets.min);
-                Ok(has_begun.then_some(offsets.min..start))
+                Ok(offsets.min..start)
             });
             first.await.map_err(|error| error.on(queue.to_string()))
         })
@@ -371,7 +357,7 @@ impl Foreign {
     }
 
     /// As [`GroupAccess::hide`], but the consumer's handle stays valid, so that it can acknowledge at any
-    /// gateway. A broker of 0.2.0 returns another handle.
+    /// gateway.
     pub fn renew<'a>(
         &'a self,
         handle: &'a ReceiptHandle,
@@ -419,7 +405,7 @@ pub fn stored_topic(handle: &ReceiptHandle) -> Option<&Arc<str>> {
 /// The backlog of a pop consumer group in a queue.
 #[derive(Debug)]
 pub struct PopBacklog {
-    /// The next consecutive offsets that are not acknowledged. A broker before 0.4.0 names all.
+    /// The next consecutive offsets that are not acknowledged.
     pub unacked: Range<u64>,
     /// See [`QueueProgress::is_blocked`](crate::QueueProgress::is_blocked).
     pub is_blocked: bool,

@@ -68,8 +68,6 @@ struct KnownGroupStarts {
     start_age_by_topic: HashMap<Arc<str>, GroupStartAge>,
     /// Brokers and topics where the group has started, with the group's id there.
     group_id_where_started: HashMap<(BrokerIncarnation, Arc<str>), u32>,
-    /// Older brokers, which do not record start offsets.
-    older_brokers: HashSet<BrokerIncarnation>,
 }
 
 /// A broker's response to `BeginGroup`.
@@ -90,26 +88,17 @@ fn incarnation_of(broker: &BrokerRoute) -> BrokerIncarnation {
 }
 
 impl KnownGroupStarts {
-    /// Returns `Some(true)` if the group has started in a topic on a broker, `Some(false)` if the
-    /// broker is too old to record that, and `None` if the group has yet to start.
-    fn has_started(
-        &mut self,
-        broker: &BrokerRoute,
-        topic: &Arc<str>,
-        group_id: u32,
-    ) -> Option<bool> {
-        let broker = incarnation_of(broker);
-        if self.older_brokers.contains(&broker) {
-            return Some(false);
-        }
-        let begun = self.group_id_where_started.get(&(broker, Arc::clone(topic)))?;
+    /// Whether the group has started in a topic on a broker.
+    fn has_started(&mut self, broker: &BrokerRoute, topic: &Arc<str>, group_id: u32) -> bool {
+        let key = (incarnation_of(broker), Arc::clone(topic));
+        let Some(begun) = self.group_id_where_started.get(&key) else { return false };
         if *begun == group_id {
-            return Some(true);
+            return true;
         }
         // The group was deleted and created again, so it starts again everywhere.
         self.group_id_where_started.retain(|(_, other), _| other != topic);
         self.start_age_by_topic.remove(topic);
-        None
+        false
     }
 
     fn record_response(
@@ -249,29 +238,28 @@ impl GroupStartTracker {
         responsive
     }
 
-    /// Starts the group in a topic on one broker, unless it has started there. Returns whether the
-    /// broker has recorded the start offsets; older brokers do not.
+    /// Starts the group in a topic on one broker, unless it has started there.
     pub(super) async fn record_start_on_broker(
         &self,
         broker: &BrokerRoute,
         topic: &Arc<str>,
         group_id: u32,
-    ) -> Result<bool> {
+    ) -> Result<()> {
         let has_started = || self.lock().has_started(broker, topic, group_id);
-        if let Some(has_started) = has_started() {
-            return Ok(has_started);
+        if has_started() {
+            return Ok(());
         }
         let lock = {
             let mut lock = self.request_locks.lock().expect("nothing panics with it locked");
             Arc::clone(lock.entry(Arc::clone(&broker.broker)).or_default())
         };
         let _guard = lock.lock().await;
-        if let Some(has_started) = has_started() {
-            return Ok(has_started);
+        if has_started() {
+            return Ok(());
         }
         self.begin_group_with_retry(broker, std::slice::from_ref(topic), false, BACKDATE_MARGIN)
             .await?;
-        has_started().ok_or_else(|| {
+        has_started().then_some(()).ok_or_else(|| {
             let text = "the broker does not have the topic at the moment";
             Error::new(ErrorKind::Unreachable, "begin group", text).on(&**topic)
         })
@@ -298,10 +286,6 @@ impl GroupStartTracker {
                 Err(error) => error,
             };
             match error.status() {
-                Some(Status::UnknownOpcode | Status::Unsupported) => {
-                    self.lock().older_brokers.insert(incarnation_of(broker));
-                    return Ok(0);
-                }
                 // The broker is creating the group, or is starting.
                 Some(Status::NotReady | Status::Busy) if Instant::now() < deadline => {
                     tokio::time::sleep(error.retry_after().unwrap_or(RETRY_BACKOFF)).await;

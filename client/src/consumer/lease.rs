@@ -7,7 +7,7 @@
 //!   so a member keeps a revoked queue by asking for more, up to `max_session_timeout`.
 //!
 //! Invariant: a lease expires before each of these (promise: one-owner). Heartbeat responses have the
-//! two settings. Brokers older than 0.5.0 are taken to have the defaults.
+//! two settings.
 
 use std::time::{Duration, Instant};
 

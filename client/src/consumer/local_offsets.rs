@@ -37,7 +37,7 @@ const VERSION: &str = "1";
 const CHECKSUM_TAG: &str = "crc32";
 
 /// In a line with this as the broker name, the offset is the time when the consumer started in the
-/// topic, in ms since the epoch. Older versions take it for a queue that does not exist.
+/// topic, in ms since the epoch.
 const START_TIME_MARKER: &str = "*";
 /// Allowance for the difference between the clocks of a broker and of this host, in ms. Delivering
 /// an extra message is better than skipping one.
@@ -122,7 +122,7 @@ impl LocalOffsetStore {
             Some((_, began_ms)) if of_topic.all(|other| other.broker != queue.broker) => {
                 i64::try_from(*began_ms).unwrap_or(0).saturating_sub(CLOCK_SKEW_MS).max(0)
             }
-            // The queue was added later. Or an older version wrote the file, without the time.
+            // The queue was added later. Or the file does not record the time.
             _ => AT_FIRST,
         }
     }

@@ -32,7 +32,7 @@ pub(super) struct GroupQueueOffsets {
     pub(super) committed: Option<ConsumePosition>,
     /// End of the queue when the group started in its topic; `None` if the queue was empty then.
     pub(super) end_at_group_start: Option<u64>,
-    /// End of the queue when the broker started; `None` from older brokers.
+    /// End of the queue when the broker started.
     pub(super) end_at_broker_start: Option<u64>,
     /// A member owns the queue.
     pub(super) is_owned: bool,

@@ -208,7 +208,7 @@ impl PullConsumerBuilder {
     /// and the new messages with these offsets are delivered. Offsets that you store yourself are
     /// not corrected.
     ///
-    /// SYNC, delayed and transactional messages, replica sets, rate limits and brokers before 0.5.0
+    /// SYNC, delayed and transactional messages, replica sets and rate limits
     /// still wait for the flush. Default: only durable messages are delivered.
     pub fn read_unflushed(mut self) -> PullConsumerBuilder {
         self.reads_unflushed = true;

@@ -253,10 +253,7 @@ impl QueueConsumer {
 
     pub(super) fn set_max_attempts(&self, attempts: u16, limits_ordered: bool) {
         self.limits_ordered.store(limits_ordered, Ordering::Relaxed);
-        // Older brokers send 0.
-        if attempts > 0 {
-            self.max_attempts.store(u32::from(attempts), Ordering::Relaxed);
-        }
+        self.max_attempts.store(u32::from(attempts), Ordering::Relaxed);
     }
 
     pub(super) fn set_backoff(&self, backoff_ms: Vec<u64>) {

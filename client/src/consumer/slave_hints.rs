@@ -21,11 +21,10 @@ impl SlaveReadHints {
         self.0.lock().expect("nothing panics with it locked")
     }
 
-    /// Whether a slave's response has the epoch of the last known master. Older slaves do not
-    /// report their epoch.
+    /// Whether a slave's response has the epoch of the last known master.
     pub(super) fn matches_master_epoch(&self, broker: &Arc<str>, shard: u16, epoch: u32) -> bool {
         let known =
             self.lock().get(&(Arc::clone(broker), shard)).map_or(0, |hint| hint.master_epoch);
-        epoch == 0 || epoch == known
+        epoch == known
     }
 }

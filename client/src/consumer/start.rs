@@ -66,11 +66,10 @@ impl QueueConsumer {
         } else {
             self.settings.from
         };
-        let mut has_start_offsets = false;
-        if uses_start_offsets(from) && *group_id != 0 {
+        let has_start_offsets = uses_start_offsets(from) && *group_id != 0;
+        if has_start_offsets {
             let broker = self.master_of(queue)?;
-            has_start_offsets =
-                self.group_starts.record_start_on_broker(&broker, &queue.topic, *group_id).await?;
+            self.group_starts.record_start_on_broker(&broker, &queue.topic, *group_id).await?;
         }
         let offsets = self
             .background_rpc
@@ -94,14 +93,14 @@ impl QueueConsumer {
             _ if has_start_offsets => offsets.end_at_group_start.unwrap_or(0).max(offsets.min),
             None | Some(ConsumeFrom::First) => offsets.min,
             Some(ConsumeFrom::Last) => match self.topics_assigned_at.get() {
-                Some(began) if *group_id == 0 => {
+                Some(began) => {
                     let since =
                         clock::encode_instant(began.checked_sub(BACKDATE_MARGIN).unwrap_or(*began));
                     self.background_rpc
                         .search_offset(place, *topic_id, queue.number_on_host(), since)
                         .await?
                 }
-                _ => offsets.max,
+                None => offsets.max,
             },
             Some(from @ ConsumeFrom::Time(_)) => {
                 self.background_rpc

@@ -161,7 +161,7 @@ impl ProducerBuilder {
         self
     }
 
-    /// How large bodies are compressed. Default: LZ4, which older consumers read too.
+    /// How large bodies are compressed. Default: LZ4.
     pub fn compression(mut self, compression: Compression) -> ProducerBuilder {
         self.settings.compression = compression;
         self

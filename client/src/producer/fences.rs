@@ -10,7 +10,6 @@ use crate::error::Result;
 use crate::fence::Fence;
 use crate::message::Message;
 use crate::types::Flush;
-use ringmq_schema::error::Status;
 use ringmq_schema::limits::FENCES_MAX;
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -27,11 +26,7 @@ impl Producer {
                 None => self.resolve_topic(message.topic(), &mut deadline).await?,
             }
         };
-        match poll_fn(|context| outcome.poll(index, context, |_| Ok(()))).await {
-            // Brokers of 0.2.0 have no fences, and must keep serving during an upgrade.
-            Err(error) if error.status() == Some(Status::BadRecord) => Ok(()),
-            raised => raised,
-        }
+        poll_fn(|context| outcome.poll(index, context, |_| Ok(()))).await
     }
 }
 

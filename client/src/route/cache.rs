@@ -312,11 +312,6 @@ impl RouteCache {
         Ok(responses.into_iter().map(|(_, response)| response).collect())
     }
 
-    /// The address of a connected name server that is older than 0.3.0.
-    pub(crate) fn old_version_name_server(&self) -> Option<Arc<str>> {
-        self.servers().iter().find(|it| it.runs_old_version()).map(|it| Arc::clone(&it.address))
-    }
-
     /// Sends a request once, to the first name server that can be reached.
     pub(crate) async fn call_first_reachable<T>(
         &self,
@@ -694,13 +689,10 @@ impl RouteCache {
                     continue;
                 }
             };
-            // Older name servers do not list brokers that are offline. They push the same for a
-            // deleted topic and for a broker that restarts.
-            let is_authoritative = is_pushed && table.away().is_some();
             let report = RouteReport {
                 name_server_index: server.route_table_index,
                 route: &route,
-                is_authoritative,
+                is_authoritative: is_pushed,
             };
             let is_changed = known.merge_report(report, Instant::now());
             known.get(&route.topic).into_iter().for_each(|route| self.update_pool_addresses(route));

@@ -68,11 +68,6 @@ impl NameServerLink {
         is_connected && !self.is_slow.load(Ordering::Relaxed)
     }
 
-    /// Whether the name server is connected, and older than 0.3.0.
-    pub(super) fn runs_old_version(&self) -> bool {
-        self.connection.borrow().as_ref().is_some_and(|it| !it.reports_broker_features())
-    }
-
     pub(super) fn set_slow(&self, is_slow: bool) {
         self.is_slow.store(is_slow, Ordering::Relaxed);
     }

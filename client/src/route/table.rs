@@ -4,11 +4,11 @@
 //! - a broker counts as connected while any name server is connected to it, because a broker may
 //!   reach only some of them;
 //! - if two name servers differ, the newer incarnation of the broker wins;
-//! - a broker leaves a route at once only if a name server pushes this as a change, and also lists
-//!   the brokers that are offline. A name server that has just started, or an older one, also omits
-//!   a broker that only restarts. Then the broker stays in the route for [`UNREPORTED_GRACE`];
-//! - a topic stays fixed until it is created anew. A name server that omits the layout is an older
-//!   one, or has only brokers that do not know it yet.
+//! - a broker leaves a route at once only if a name server pushes this as a change. A name server
+//!   that has just started also omits a broker that only restarts. Then the broker stays in the
+//!   route for [`UNREPORTED_GRACE`];
+//! - a topic stays fixed until it is created anew. A name server that omits the layout has only
+//!   brokers that do not know it yet.
 
 use super::{BrokerRoute, TopicRoute};
 use ringmq_schema::layout::TopicLayout;
@@ -192,7 +192,7 @@ impl MergedTopicRoute {
                 host.ordering_layout.clone_from(&report.route.ordering_layout);
             }
             if let Some(layout) = &report.route.layout
-                // An older name server omits the growths.
+                // A name server whose brokers do not know the growths yet omits them.
                 && !host.layout.as_ref().is_some_and(|it| it.has_same_queues(layout) && it > layout)
             {
                 host.layout = Some(layout.clone());
@@ -417,7 +417,7 @@ mod tests {
         };
         assert_eq!(merge(0, 1, &None), (true, None));
         assert_eq!(merge(0, 1, &layout), (true, layout.clone()));
-        assert_eq!(merge(1, 1, &None), (false, layout.clone()), "an older name server");
+        assert_eq!(merge(1, 1, &None), (false, layout.clone()), "a name server that is behind");
         assert_eq!(merge(0, 2, &None), (true, None));
     }
 

@@ -285,11 +285,6 @@ impl TopicSpec {
         self
     }
 
-    pub(crate) fn has_rate_limits_or_priorities(&self) -> bool {
-        self.message_type == MessageType::Priority
-            || self.max_send_rate.max(self.max_consume_rate) > Some(0)
-    }
-
     /// Places the topic only on this broker, and on others that you name like this.
     pub fn on_broker(mut self, broker: impl Into<String>) -> TopicSpec {
         self.brokers.push(broker.into());

@@ -40,6 +40,9 @@ pub struct FakeGroup {
     pub members: BTreeMap<FakeMemberId, FakeGroupMember>,
     pub owners: HashMap<QueueKey, (FakeMemberId, u32)>,
     pub committed: HashMap<QueueKey, u64>,
+    /// For each topic in which the group has started: how long ago, as its first request said.
+    pub start_ages_ms: HashMap<String, i64>,
+    pub start_offsets: HashMap<QueueKey, u64>,
 }
 
 pub struct FakeBroker {

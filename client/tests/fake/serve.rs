@@ -13,7 +13,7 @@ use ringmq_schema::record::{self, RecordHeader};
 use ringmq_schema::retry::*;
 use ringmq_schema::route::*;
 use ringmq_schema::zerocopy::{FromBytes, IntoBytes};
-use ringmq_schema::{admin, placement};
+use ringmq_schema::{admin, hello, placement};
 use std::collections::{BTreeMap, HashSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -98,14 +98,14 @@ impl FakeServer {
         match opcode {
             Opcode::Hello => {
                 let shards = if self.broker_index.is_some() { 2 } else { 0 };
-                let (name, server_ms) = self.broker_index.map_or((String::new(), 0), |at| {
+                let (name, server_ms) = self.broker_index.map_or((String::new(), now_ms()), |at| {
                     let broker = &self.state.lock().unwrap().brokers[at];
                     (broker.name.clone(), broker.clock_ms())
                 });
                 responder.respond(&[], |fbb| {
                     let broker = Some(fbb.create_string(&name));
                     let args = HelloAnswerArgs {
-                        version: 1,
+                        version: hello::VERSION,
                         shards,
                         server_ms,
                         broker,
@@ -121,7 +121,11 @@ impl FakeServer {
                     *count += 1;
                     return;
                 }
-                responder.respond(&[], |fbb| PingAnswer::create(fbb, &PingAnswerArgs::default()));
+                let server_ms =
+                    self.broker_index.map_or_else(now_ms, |_| self.with_broker(|it| it.clock_ms()));
+                responder.respond(&[], |fbb| {
+                    PingAnswer::create(fbb, &PingAnswerArgs { sent_ms: 0, server_ms })
+                });
             }
             Opcode::QueryRoute => {
                 self.handle_query_route(read_table::<QueryRoute>(table).unwrap(), responder).await
@@ -149,6 +153,10 @@ impl FakeServer {
             }
             Opcode::SearchOffsets => {
                 self.handle_search_offsets(read_table::<SearchOffsets>(table).unwrap(), responder)
+            }
+            Opcode::RegisterClients => responder.respond_empty(),
+            Opcode::BeginGroup => {
+                self.handle_begin_group(read_table::<BeginGroup>(table).unwrap(), &responder)
             }
             Opcode::GroupHeartbeat => {
                 self.handle_heartbeat(read_table::<GroupHeartbeat>(table).unwrap(), responder)
@@ -401,7 +409,7 @@ impl FakeServer {
     }
 
     fn handle_query_offsets(&self, table: QueryOffsets<'_>, responder: FakeResponder) {
-        let queues: Vec<QueueOffsets> = self.with_broker(|broker| {
+        let (queues, starts): (Vec<QueueOffsets>, Vec<i64>) = self.with_broker(|broker| {
             // Group id 0 means no group.
             let group = broker.groups.values().find(|group| group.id == table.group());
             let committed = group.map(|group| group.committed.clone()).unwrap_or_default();
@@ -411,14 +419,47 @@ impl FakeServer {
                 let end = broker.queues.get(&key).map_or(0, Vec::len) as u64;
                 let at = committed.get(&key).map_or(-1, |at| *at as i64);
                 let min = broker.min_offsets.get(&key).copied().unwrap_or(0);
-                QueueOffsets::new(key.0, key.1, at, min, end, 0, 0, 0, &MemberId::new(0, 0), 0)
+                let start =
+                    group.and_then(|it| it.start_offsets.get(&key)).map_or(-1, |at| *at as i64);
+                let owner = MemberId::new(0, 0);
+                (QueueOffsets::new(key.0, key.1, at, min, end, 0, 0, 0, &owner, 0), start)
             })
-            .collect()
+            .unzip()
         });
+        // The queues of a fake broker end where they ended at its start.
+        let opened: Vec<u64> =
+            queues.iter().map(|it| it.max_offset().max(it.min_offset())).collect();
         responder.respond(&[], |fbb| {
             let queues = Some(fbb.create_vector(&queues));
-            let args = QueryOffsetsAnswerArgs { queues, ..Default::default() };
+            let starts = Some(fbb.create_vector(&starts));
+            let opened = Some(fbb.create_vector(&opened));
+            let args = QueryOffsetsAnswerArgs { queues, starts, opened, ..Default::default() };
             QueryOffsetsAnswer::create(fbb, &args)
+        });
+    }
+
+    /// Messages have no times here, so a group that is backdated starts at the first one.
+    fn handle_begin_group(&self, table: BeginGroup<'_>, responder: &FakeResponder) {
+        let topics = table.topics().unwrap_or_default();
+        let (group, ages_ms) = self.with_broker(|broker| {
+            for begun in topics.iter().filter(|_| !table.only_ask()) {
+                let Some(&(id, _)) = broker.topics.get(begun.topic()) else { continue };
+                let queues = broker.queues.iter().filter(|(key, _)| key.0 == id);
+                let ends = Vec::from_iter(queues.map(|(key, stored)| (*key, stored.len() as u64)));
+                let group = ensure_group(broker, table.group());
+                group.start_ages_ms.entry(begun.topic().to_owned()).or_insert_with(|| {
+                    group.start_offsets.extend(ends.into_iter().filter(|_| begun.since_ms() == 0));
+                    begun.since_ms().min(u32::MAX.into()) as i64
+                });
+            }
+            let group = broker.groups.get(table.group());
+            let age_ms = |topic: &str| group.and_then(|it| it.start_ages_ms.get(topic).copied());
+            let ages_ms = Vec::from_iter(topics.iter().map(|it| age_ms(it.topic()).unwrap_or(-1)));
+            (group.map_or(0, |it| it.id), ages_ms)
+        });
+        responder.respond(&[], |fbb| {
+            let since_ms = Some(fbb.create_vector(&ages_ms));
+            BeginGroupAnswer::create(fbb, &BeginGroupAnswerArgs { group, since_ms })
         });
     }
 
@@ -506,6 +547,10 @@ impl FakeServer {
         self.changed.notify_waiters();
         responder.respond_empty();
     }
+}
+
+fn now_ms() -> i64 {
+    std::time::UNIX_EPOCH.elapsed().unwrap().as_millis() as i64
 }
 
 fn ensure_group<'a>(broker: &'a mut FakeBroker, name: &str) -> &'a mut FakeGroup {

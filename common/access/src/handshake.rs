@@ -11,6 +11,7 @@ use ringmq_schema::connection as wire;
 use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
 use ringmq_schema::frame::{self, Frame};
+use ringmq_schema::hello;
 use ringmq_schema::opcode::Opcode;
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -181,14 +182,12 @@ pub struct ClientHello<'a> {
     pub client: &'a str,
     /// The shard that is to serve the connection.
     pub shard: u16,
-    /// Supported features, as `frame::FEATURE_*`.
-    pub features: u64,
 }
 
 impl ClientHello<'_> {
-    /// Creates a `Hello` for any shard, without features.
+    /// Creates a `Hello` for any shard.
     pub fn new(client: &str) -> ClientHello<'_> {
-        ClientHello { client, shard: frame::ANY_SHARD, features: 0 }
+        ClientHello { client, shard: frame::ANY_SHARD }
     }
 }
 
@@ -207,14 +206,17 @@ pub struct ServerHello {
     pub incarnation: u64,
     /// Longest frame that the server accepts.
     pub frame_bytes_max: u32,
-    /// Supported features, as `frame::FEATURE_*`.
-    pub features: u64,
+    /// Whether the server serves only authenticated users.
+    pub has_access_control: bool,
 }
 
 impl ServerHello {
     fn read(table: &[u8]) -> Result<ServerHello, HandshakeError> {
         let hello = frame::read_table::<wire::HelloAnswer<'_>>(table)
             .map_err(|error| HandshakeError::Malformed(error.to_string()))?;
+        if let Some(server) = hello::too_old_server(&hello) {
+            return Err(HandshakeError::TooOld(hello::too_old_message(server)));
+        }
         Ok(ServerHello {
             cluster: hello.cluster().unwrap_or_default().to_owned(),
             broker: hello.broker().unwrap_or_default().to_owned(),
@@ -222,7 +224,7 @@ impl ServerHello {
             shards: hello.shards(),
             incarnation: hello.instance(),
             frame_bytes_max: hello.max_frame_bytes(),
-            features: hello.features(),
+            has_access_control: hello.features() & hello::FEATURE_ACCESS != 0,
         })
     }
 }
@@ -234,6 +236,9 @@ pub enum HandshakeError {
     /// The peer rejected the connection.
     #[error("it refused the connection with {0}: {1}")]
     Rejected(Status, String),
+    /// The peer is older than [`hello::OLDEST_RELEASE`].
+    #[error("{0}")]
+    TooOld(String),
     /// The other side does not accept the cluster key.
     #[error("it refused this server with {0}: {1} (cluster_key_file)")]
     Unauthenticated(Status, String),
@@ -248,7 +253,7 @@ pub enum HandshakeError {
     Proof(#[from] ScramError),
 }
 
-/// The state of a handshake between servers: `Hello`, then authentication if both sides use it.
+/// The state of a handshake between servers: `Hello`, then authentication if this side has a key.
 #[derive(Debug)]
 pub struct Handshake {
     credentials: Option<Credentials>,
@@ -270,9 +275,9 @@ impl Handshake {
         credentials: Option<&Credentials>,
         out: &mut Vec<u8>,
     ) -> Handshake {
-        let ClientHello { client, shard, features } = hello;
+        let ClientHello { client, shard } = hello;
         FrameBuilder::new().request(out, Opcode::Hello, shard, CORRELATION, &[], |fbb| {
-            let version = u16::from(frame::VERSION);
+            let (version, features) = (hello::VERSION, hello::FEATURES);
             let client = Some(fbb.create_string(client));
             let args = wire::HelloArgs { version, features, shard, client, ..Default::default() };
             wire::Hello::create(fbb, &args)
@@ -296,8 +301,7 @@ impl Handshake {
         let next = match (awaited, opcode, &self.credentials) {
             (AwaitedResponse::Hello, Some(Opcode::Hello), credentials) if status == Status::Ok => {
                 self.server = ServerHello::read(response.table)?;
-                let checks_passwords = self.server.features & frame::FEATURE_AUTHENTICATE != 0;
-                credentials.as_ref().filter(|_| checks_passwords).map(AuthExchange::begin)
+                credentials.as_ref().map(AuthExchange::begin)
             }
             (
                 AwaitedResponse::Authenticate(exchange),
@@ -309,7 +313,7 @@ impl Handshake {
                         AuthStep::Send(exchange, message) => Some((exchange, message)),
                         AuthStep::Done => None,
                     }
-                } else if self.server.features & frame::FEATURE_ACCESS == 0 {
+                } else if !self.server.has_access_control {
                     // The peer has no cluster key yet, and requires no authentication.
                     None
                 } else {

@@ -14,7 +14,6 @@ fn broker(name: &str, instance: u64) -> RegisteredBroker {
         incarnation: instance,
         shards: 2,
         data_dir_id: 7,
-        features: 0,
         log_standing: LogStanding::Known,
     }
 }

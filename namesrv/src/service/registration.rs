@@ -9,6 +9,7 @@ use crate::route::{LogStanding, RegisteredBroker, RouteUpdateResult, SessionId};
 use crate::wire;
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::Frame;
+use ringmq_schema::hello;
 use ringmq_schema::known_logs::KnownLogs;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::route::{BrokerChanges, BrokerHeartbeat, RegisterBroker};
@@ -24,10 +25,16 @@ impl NamesrvService {
         frame: &Frame<'_>,
         now: ClockReading,
     ) -> Result<RouteUpdateResult, NamesrvRequestError> {
-        let PeerSession { session, features, .. } = *peer;
+        let PeerSession { session, may_register, .. } = *peer;
         let table = decode_large_table::<RegisterBroker>(frame, Opcode::RegisterBroker)?;
-        let broker = wire::decode_broker(&table, features)
-            .or_else(|reason| reject(Status::BadRequest, reason))?;
+        let broker =
+            wire::decode_broker(&table).or_else(|reason| reject(Status::BadRequest, reason))?;
+        if !may_register {
+            let broker = format!("broker {} at {}", broker.name, broker.address);
+            let message = hello::too_old_message(broker);
+            tracing::warn!(session, "a registration is refused: {message}");
+            return reject(Status::Unsupported, message);
+        }
         let topics = wire::decode_topics(table.topics())
             .or_else(|reason| reject(Status::BadRequest, reason))?;
         self.check_replica_set_cluster(&broker)?;
@@ -143,7 +150,7 @@ impl NamesrvService {
     ) -> Result<RouteUpdateResult, NamesrvRequestError> {
         let table = decode_large_table::<BrokerHeartbeat>(frame, Opcode::BrokerHeartbeat)?;
         self.merge_known_logs(&KnownLogs::read(table.logs()), now);
-        let unconfirmed = table.unconfirmed().map(|it| wire::decode_broker(&it, 0)).transpose();
+        let unconfirmed = table.unconfirmed().map(|it| wire::decode_broker(&it)).transpose();
         let unconfirmed = unconfirmed.or_else(|reason| reject(Status::BadRequest, reason))?;
         self.review_unregistered_master(session, unconfirmed);
         if let Some(waiting) = table.waiting() {

@@ -8,6 +8,7 @@ use ringmq_schema::connection::{Hello, HelloArgs, Refusal};
 use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
 use ringmq_schema::frame::{self, ANY_SHARD};
+use ringmq_schema::hello;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement::route_hash;
 use ringmq_schema::route::*;
@@ -108,7 +109,7 @@ impl NamesrvTestClient {
     pub fn new(server: &NameServerHandle) -> NamesrvTestClient {
         let mut peer = NamesrvTestClient::without_hello(server);
         let response = peer.call(Opcode::Hello, |fbb| {
-            Hello::create(fbb, &HelloArgs { version: 1, ..HelloArgs::default() })
+            Hello::create(fbb, &HelloArgs { version: hello::VERSION, ..HelloArgs::default() })
         });
         assert_eq!(response.status, Status::Ok);
         peer

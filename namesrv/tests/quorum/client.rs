@@ -7,6 +7,7 @@ use ringmq_schema::controller::SetEntry;
 use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
 use ringmq_schema::frame::{self, ANY_SHARD};
+use ringmq_schema::hello;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::route::{RegisterBroker, RegisterBrokerArgs};
 use ringmq_tls::{BlockingStream, TlsConnector};
@@ -103,7 +104,7 @@ impl ControllerTestClient {
         let stream = BlockingStream::new(socket.try_clone()?, session)?;
         let mut client = ControllerTestClient { socket, stream, input: Vec::new(), correlation: 0 };
         client.send(Opcode::Hello, |fbb| {
-            Hello::create(fbb, &HelloArgs { version: 1, ..HelloArgs::default() })
+            Hello::create(fbb, &HelloArgs { version: hello::VERSION, ..HelloArgs::default() })
         })?;
         let response = client.receive(RESPONSE_TIMEOUT)?;
         response.map(|_| client).ok_or_else(|| ErrorKind::TimedOut.into())

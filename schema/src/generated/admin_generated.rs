@@ -6676,7 +6676,7 @@ impl<'a> ChangeRole<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<bool>(ChangeRole::VT_ALONE, Some(false)).unwrap()}
   }
-  /// The master hands over, and then has the controller elect its successor. Brokers of 0.4.0 respond `Unsupported`.
+  /// The master hands over, and then has the controller elect its successor.
   #[inline]
   pub fn elects(&self) -> bool {
     // Safety:
@@ -8353,7 +8353,6 @@ impl<'a> QueryBrokerAnswer<'a> {
   pub const VT_SETTINGS: ::flatbuffers::VOffsetT = 10;
   pub const VT_METRICS: ::flatbuffers::VOffsetT = 12;
   pub const VT_ROOM_BYTES: ::flatbuffers::VOffsetT = 14;
-  pub const VT_NAME_SERVERS: ::flatbuffers::VOffsetT = 16;
   pub const VT_FINALIZED: ::flatbuffers::VOffsetT = 18;
   pub const VT_PEERS: ::flatbuffers::VOffsetT = 20;
   pub const VT_FORMAT_MAX: ::flatbuffers::VOffsetT = 22;
@@ -8372,7 +8371,6 @@ impl<'a> QueryBrokerAnswer<'a> {
     builder.add_server_ms(args.server_ms);
     builder.add_format_max(args.format_max);
     if let Some(x) = args.peers { builder.add_peers(x); }
-    if let Some(x) = args.name_servers { builder.add_name_servers(x); }
     if let Some(x) = args.metrics { builder.add_metrics(x); }
     if let Some(x) = args.settings { builder.add_settings(x); }
     if let Some(x) = args.runtime { builder.add_runtime(x); }
@@ -8428,14 +8426,6 @@ impl<'a> QueryBrokerAnswer<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u64>(QueryBrokerAnswer::VT_ROOM_BYTES, None)}
   }
-  /// One for each address of its name servers.
-  #[inline]
-  pub fn name_servers(&self) -> Option<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<SeenNameServer<'a>>>> {
-    // Safety:
-    // Created from valid Table for this object
-    // which contains a valid value in this slot
-    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<SeenNameServer>>>>(QueryBrokerAnswer::VT_NAME_SERVERS, None)}
-  }
   /// Whether its data directory has the newest format of its release.
   #[inline]
   pub fn finalized(&self) -> Option<bool> {
@@ -8474,7 +8464,6 @@ impl ::flatbuffers::Verifiable for QueryBrokerAnswer<'_> {
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<Setting>>>>("settings", Self::VT_SETTINGS, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("metrics", Self::VT_METRICS, false)?
      .visit_field::<u64>("room_bytes", Self::VT_ROOM_BYTES, false)?
-     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<SeenNameServer>>>>("name_servers", Self::VT_NAME_SERVERS, false)?
      .visit_field::<bool>("finalized", Self::VT_FINALIZED, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<&'_ str>>>>("peers", Self::VT_PEERS, false)?
      .visit_field::<u32>("format_max", Self::VT_FORMAT_MAX, false)?
@@ -8489,7 +8478,6 @@ pub struct QueryBrokerAnswerArgs<'a> {
     pub settings: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<Setting<'a>>>>>,
     pub metrics: Option<::flatbuffers::WIPOffset<&'a str>>,
     pub room_bytes: Option<u64>,
-    pub name_servers: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<SeenNameServer<'a>>>>>,
     pub finalized: Option<bool>,
     pub peers: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<&'a str>>>>,
     pub format_max: u32,
@@ -8504,7 +8492,6 @@ impl<'a> Default for QueryBrokerAnswerArgs<'a> {
       settings: None,
       metrics: None,
       room_bytes: None,
-      name_servers: None,
       finalized: None,
       peers: None,
       format_max: 0,
@@ -8540,10 +8527,6 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> QueryBrokerAnswerBuilder<'a, 
   #[inline]
   pub fn add_room_bytes(&mut self, room_bytes: u64) {
     self.fbb_.push_slot_always::<u64>(QueryBrokerAnswer::VT_ROOM_BYTES, room_bytes);
-  }
-  #[inline]
-  pub fn add_name_servers(&mut self, name_servers: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , ::flatbuffers::ForwardsUOffset<SeenNameServer<'b >>>>) {
-    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(QueryBrokerAnswer::VT_NAME_SERVERS, name_servers);
   }
   #[inline]
   pub fn add_finalized(&mut self, finalized: bool) {
@@ -8582,126 +8565,9 @@ impl ::core::fmt::Debug for QueryBrokerAnswer<'_> {
       ds.field("settings", &self.settings());
       ds.field("metrics", &self.metrics());
       ds.field("room_bytes", &self.room_bytes());
-      ds.field("name_servers", &self.name_servers());
       ds.field("finalized", &self.finalized());
       ds.field("peers", &self.peers());
       ds.field("format_max", &self.format_max());
-      ds.finish()
-  }
-}
-pub enum SeenNameServerOffset {}
-#[derive(Copy, Clone, PartialEq)]
-
-pub struct SeenNameServer<'a> {
-  pub _tab: ::flatbuffers::Table<'a>,
-}
-
-impl<'a> ::flatbuffers::Follow<'a> for SeenNameServer<'a> {
-  type Inner = SeenNameServer<'a>;
-  #[inline]
-  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
-    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
-  }
-}
-
-impl<'a> SeenNameServer<'a> {
-  pub const VT_NAME: ::flatbuffers::VOffsetT = 4;
-  pub const VT_FEATURES: ::flatbuffers::VOffsetT = 6;
-
-  #[inline]
-  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
-    SeenNameServer { _tab: table }
-  }
-  #[allow(unused_mut)]
-  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
-    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
-    args: &'args SeenNameServerArgs<'args>
-  ) -> ::flatbuffers::WIPOffset<SeenNameServer<'bldr>> {
-    let mut builder = SeenNameServerBuilder::new(_fbb);
-    if let Some(x) = args.features { builder.add_features(x); }
-    if let Some(x) = args.name { builder.add_name(x); }
-    builder.finish()
-  }
-
-
-  /// `host:port`, as it is set.
-  #[inline]
-  pub fn name(&self) -> &'a str {
-    // Safety:
-    // Created from valid Table for this object
-    // which contains a valid value in this slot
-    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(SeenNameServer::VT_NAME, None).unwrap()}
-  }
-  /// Those of its last `Hello`; none if it has not responded since the broker started.
-  #[inline]
-  pub fn features(&self) -> Option<u64> {
-    // Safety:
-    // Created from valid Table for this object
-    // which contains a valid value in this slot
-    unsafe { self._tab.get::<u64>(SeenNameServer::VT_FEATURES, None)}
-  }
-}
-
-impl ::flatbuffers::Verifiable for SeenNameServer<'_> {
-  #[inline]
-  fn run_verifier(
-    v: &mut ::flatbuffers::Verifier, pos: usize
-  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
-    v.visit_table(pos)?
-     .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("name", Self::VT_NAME, true)?
-     .visit_field::<u64>("features", Self::VT_FEATURES, false)?
-     .finish();
-    Ok(())
-  }
-}
-pub struct SeenNameServerArgs<'a> {
-    pub name: Option<::flatbuffers::WIPOffset<&'a str>>,
-    pub features: Option<u64>,
-}
-impl<'a> Default for SeenNameServerArgs<'a> {
-  #[inline]
-  fn default() -> Self {
-    SeenNameServerArgs {
-      name: None, // required field
-      features: None,
-    }
-  }
-}
-
-pub struct SeenNameServerBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
-  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
-  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
-}
-impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> SeenNameServerBuilder<'a, 'b, A> {
-  #[inline]
-  pub fn add_name(&mut self, name: ::flatbuffers::WIPOffset<&'b  str>) {
-    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(SeenNameServer::VT_NAME, name);
-  }
-  #[inline]
-  pub fn add_features(&mut self, features: u64) {
-    self.fbb_.push_slot_always::<u64>(SeenNameServer::VT_FEATURES, features);
-  }
-  #[inline]
-  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> SeenNameServerBuilder<'a, 'b, A> {
-    let start = _fbb.start_table();
-    SeenNameServerBuilder {
-      fbb_: _fbb,
-      start_: start,
-    }
-  }
-  #[inline]
-  pub fn finish(self) -> ::flatbuffers::WIPOffset<SeenNameServer<'a>> {
-    let o = self.fbb_.end_table(self.start_);
-    self.fbb_.required(o, SeenNameServer::VT_NAME,"name");
-    ::flatbuffers::WIPOffset::new(o.value())
-  }
-}
-
-impl ::core::fmt::Debug for SeenNameServer<'_> {
-  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
-    let mut ds = f.debug_struct("SeenNameServer");
-      ds.field("name", &self.name());
-      ds.field("features", &self.features());
       ds.finish()
   }
 }

@@ -65,7 +65,7 @@ impl<'a> Hello<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u16>(Hello::VT_VERSION, Some(0)).unwrap()}
   }
-  /// Features the client understands, one bit each (see PROTOCOL.md).
+  /// Constant bits, which servers of version 1 test (see PROTOCOL.md).
   #[inline]
   pub fn features(&self) -> u64 {
     // Safety:

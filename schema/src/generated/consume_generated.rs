@@ -4035,7 +4035,7 @@ impl<'a> Fetch<'a> {
     unsafe { self._tab.get::<bool>(Fetch::VT_MOVING, Some(false)).unwrap()}
   }
   /// ASYNC messages may be sent when they are acknowledged, before the flush. Their offsets are at or above
-  /// `high_watermark`, and a power loss can give them to other messages. Replica sets and older brokers ignore it.
+  /// `high_watermark`, and a power loss can give them to other messages. Replica sets ignore it.
   #[inline]
   pub fn unflushed(&self) -> bool {
     // Safety:
@@ -4270,7 +4270,7 @@ impl<'a> FetchAnswer<'a> {
     unsafe { self._tab.get::<u32>(FetchAnswer::VT_SLAVE, Some(0)).unwrap()}
   }
   /// Of the log at this replica. A consumer takes the answer of a slave only if the master that it knows wrote the same
-  /// epoch: its positions in a later one are checked with the next master first. 0: an older broker.
+  /// epoch: its positions in a later one are checked with the next master first.
   #[inline]
   pub fn epoch(&self) -> u32 {
     // Safety:

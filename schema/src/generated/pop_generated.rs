@@ -1207,8 +1207,7 @@ impl<'a> Pop<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u32>(Pop::VT_WAIT_MS, Some(0)).unwrap()}
   }
-  /// What is not wanted stays available for pops of the group with other filters, instead of being done. Servers that
-  /// know this say so (`FEATURE_KEEP_UNWANTED`). With `tags`, hashes alone decide, so use `sql`.
+  /// What is not wanted stays available for pops of the group with other filters, instead of being done. With `tags`, hashes alone decide, so use `sql`.
   #[inline]
   pub fn keep_unwanted(&self) -> bool {
     // Safety:
@@ -1216,8 +1215,7 @@ impl<'a> Pop<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<bool>(Pop::VT_KEEP_UNWANTED, Some(false)).unwrap()}
   }
-  /// The pops that wait on this connection for this group are answered at once. Servers that know this say so
-  /// (`FEATURE_END_POPS`).
+  /// The pops that wait on this connection for this group are answered at once.
   #[inline]
   pub fn end_waiting(&self) -> bool {
     // Safety:
@@ -1226,7 +1224,7 @@ impl<'a> Pop<'a> {
     unsafe { self._tab.get::<bool>(Pop::VT_END_WAITING, Some(false)).unwrap()}
   }
   /// Name of a property. Messages of a queue with the same value go to the connection that got the first of them, in
-  /// order. A broker that does not know this field hands them out to any.
+  /// order.
   #[inline]
   pub fn binds_by(&self) -> Option<&'a str> {
     // Safety:

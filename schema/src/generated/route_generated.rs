@@ -2335,7 +2335,7 @@ impl<'a> BrokerEntry<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u32>(BrokerEntry::VT_LOST_TOPICS, Some(0)).unwrap()}
   }
-  /// Features of its `Hello`.
+  /// The constant features of `Hello`, which clients of version 1 test.
   #[inline]
   pub fn features(&self) -> u64 {
     // Safety:

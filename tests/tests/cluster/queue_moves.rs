@@ -15,7 +15,6 @@ use ringmq_test_kit::proxy::TcpProxy;
 use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, eventually, until};
 use ringmq_tests::corruption::wipe;
 use ringmq_tests::remoting::RemotingTestClient;
-use ringmq_tests::wire::WireClient;
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -444,19 +443,13 @@ fn a_plan_that_cannot_work_changes_nothing() {
     let mut cluster = start_move_cluster(&["--retention=1h", "--disk-free-bytes=900TiB"]);
     cluster.cli("config set b disk_free_percent=100").succeeds();
     add_slave(&mut cluster, "a", &[]);
-    // This client's `Hello` has no features, like that of release 0.2.0.
-    let _older = WireClient::connect(cluster.broker("a").address(), 0).unwrap();
-    let reasons = ["minimum free space", "shorter retention", "fewer replicas", "older than 0.3.0"];
+    let reasons = ["minimum free space", "shorter retention", "fewer replicas"];
     cluster.cli("cluster retire a --yes").eventually(|output| {
         assert_eq!(output.code, Some(1));
         reasons.iter().all(|it| output.stderr.contains(it))
     });
     let forced = cluster.cli("cluster rebalance --topic orders --yes --force").output();
-    assert_eq!(
-        reasons.map(|it| forced.stderr.contains(it)),
-        [true, false, false, false],
-        "{forced:?}"
-    );
+    assert_eq!(reasons.map(|it| forced.stderr.contains(it)), [true, false, false], "{forced:?}");
     assert!(cluster.cli("cluster retire a --to a").output().stderr.contains("no broker can take"));
     cluster.run(async |client| {
         assert!(client.admin().route("orders").await.unwrap().layout().is_none());

@@ -273,7 +273,7 @@ fn report_full_disk(out: &mut Vec<u8>, opcode: u16, correlation: u64) {
 #[test]
 fn a_slave_with_a_full_disk_fails_the_status() {
     // Only root can make a small disk, so the slave advertises a server that reports one.
-    let mock = start_mock_broker(FIRST_SET, 2, report_full_disk);
+    let mock = start_mock_broker(FIRST_SET, 2, ringmq_schema::hello::VERSION, report_full_disk);
     let mut cluster = Cluster::builder().broker(FIRST_SET).start();
     cluster.add_broker(FIRST_SET, &[&format!("--advertise={mock}")]);
     let operator = OperatorCli::new(cluster.namesrv());

@@ -11,14 +11,19 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 /// Writes the response to a request with this opcode and correlation number.
 type MockResponder = fn(&mut Vec<u8>, u16, u64);
 
-/// Starts a broker that advertises no features in its response to `Hello`, and leaves all other
+/// Starts a broker that responds to `Hello` with this version and no features, and leaves all other
 /// requests to `respond`.
-pub(super) fn start_mock_broker(name: &'static str, id: u32, respond: MockResponder) -> SocketAddr {
+pub(super) fn start_mock_broker(
+    name: &'static str,
+    id: u32,
+    version: u16,
+    respond: MockResponder,
+) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     std::thread::spawn(move || {
         for stream in listener.incoming().flatten() {
-            std::thread::spawn(move || serve(stream, name, id, respond));
+            std::thread::spawn(move || serve(stream, name, id, version, respond));
         }
     });
     address
@@ -28,6 +33,7 @@ fn serve(
     mut stream: TcpStream,
     name: &str,
     broker_id: u32,
+    version: u16,
     respond: MockResponder,
 ) -> std::io::Result<()> {
     let mut received = Vec::new();
@@ -41,7 +47,7 @@ fn serve(
                 FrameBuilder::new().response(&mut out, opcode, correlation, 0, |fbb| {
                     let broker = Some(fbb.create_string(name));
                     let cluster = Some(fbb.create_string("default"));
-                    let args = HelloAnswerArgs { version: 1, shards: 2, ..Default::default() };
+                    let args = HelloAnswerArgs { version, shards: 2, ..Default::default() };
                     HelloAnswer::create(
                         fbb,
                         &HelloAnswerArgs { cluster, broker, broker_id, ..args },

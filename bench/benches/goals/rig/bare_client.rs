@@ -49,7 +49,7 @@ impl BareClient {
         };
         connection.call(Opcode::Hello, |fbb| {
             let client = Some(fbb.create_string("ringmq-bench"));
-            let version = u16::from(frame::VERSION);
+            let version = ringmq_schema::hello::VERSION;
             Hello::create(fbb, &HelloArgs { version, shard: 0, client, ..HelloArgs::default() })
         })?;
         Ok(connection)

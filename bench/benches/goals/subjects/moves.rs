@@ -130,9 +130,7 @@ async fn time_move_and_longest_send(
 ) -> anyhow::Result<(Duration, Duration)> {
     let admin = client.admin();
     let started = Instant::now();
-    let mut plan = admin.plan_moves(&[Queue::new(TOPIC, "a", 0)], to).await?;
-    // The bare client names no features, so it counts as an old one.
-    plan.obstacles.retain(|it| !it.can_be_forced);
+    let plan = admin.plan_moves(&[Queue::new(TOPIC, "a", 0)], to).await?;
     admin.begin_moves(&plan).await?;
     let longest = max_send_latency_until(producer, |host, _| host == to).await?;
     Ok((started.elapsed(), longest))

@@ -67,7 +67,7 @@ impl QueueBalancer {
                 else {
                     break;
                 };
-                // The highest numbers leave first: then older clients find no gaps.
+                // The highest numbers leave first, so the numbers that stay have no gaps.
                 let last =
                     self.queues_by_topic[topic].iter().rposition(|it| it.broker_index == from);
                 match last.filter(|_| excess[from] >= 1.0 || excess[to] <= -1.0) {

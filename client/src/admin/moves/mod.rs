@@ -236,11 +236,7 @@ impl Admin {
                     self.call_broker(broker, RequestHeader::new(Opcode::ListMoves, LIST), |fbb| {
                         wire::ListMoves::create(fbb, &args)
                     });
-                let response = match pending.await {
-                    // An older broker has none.
-                    Err(error) if error.kind() == ErrorKind::Unsupported => break,
-                    response => response.map_err(|error| error.on(broker))?,
-                };
+                let response = pending.await.map_err(|error| error.on(broker))?;
                 let page = response.read::<wire::ListMovesAnswer<'_>>(LIST)?;
                 for topic in page.topics().into_iter().flatten() {
                     after = after.max(topic.id());

@@ -9,8 +9,6 @@ use crate::admin::{Admin, QueueStats, TopicDescription, TrashEntry};
 use crate::boxed::BoxFuture;
 use crate::error::{Error, ErrorKind, Result};
 use crate::types::{BrokerStatus, Queue};
-use ringmq_schema::client::ListClientsAnswer;
-use ringmq_schema::frame::FEATURE_MOVES;
 use ringmq_schema::limits::MOVED_QUEUES_MAX;
 use ringmq_schema::names;
 use ringmq_units::{DisplayPrecision, format_bytes};
@@ -90,8 +88,6 @@ pub(super) struct SurveyedBroker {
     /// Usable free space of the master.
     free_bytes: Option<u64>,
     online_slaves: Vec<BrokerStatus>,
-    /// The broker's name servers, with the features of those that it has reached.
-    name_server_features: Vec<(String, Option<u64>)>,
     topics: BTreeMap<String, TopicDescription>,
     /// Topics with messages, also delayed and half ones.
     nonempty_topics: BTreeSet<String>,
@@ -103,7 +99,7 @@ struct ClusterSurvey {
     online_masters: Vec<SurveyedBroker>,
     offline_brokers: Vec<String>,
     running_moves: Vec<QueueMove>,
-    /// Obstacles found so far, such as older servers and clients.
+    /// Obstacles found so far.
     obstacles: BTreeSet<Obstacle>,
 }
 
@@ -286,7 +282,6 @@ impl Admin {
 
     fn survey_cluster(&self) -> BoxFuture<'_, Result<ClusterSurvey>> {
         Box::pin(async move {
-            self.check_feature(PLAN, FEATURE_MOVES).await?;
             let (online, away) = self.brokers_once_master_online(PLAN).await?;
             let mut masters = online.clone();
             masters.retain(is_master);
@@ -299,9 +294,6 @@ impl Admin {
                 obstacles: BTreeSet::new(),
             };
             for status in masters {
-                for client in self.clients_without_move_support(&status).await? {
-                    survey.add_obstacle(format!("client {client} is older than 0.3.0, and would not follow the queues: upgrade it"), true);
-                }
                 let lost = away.iter().filter(|it| it.broker == status.broker).count();
                 let mut surveyed = self.survey_broker(status, &online, lost).await?;
                 if let Some(reason) = surveyed.format_obstacle.take() {
@@ -309,7 +301,6 @@ impl Admin {
                 }
                 survey.online_masters.push(surveyed);
             }
-            survey.add_name_server_obstacles();
             let is_restored = |it: &mut QueueMove| it.stage == super::MoveStage::Restoring;
             let restored =
                 survey.running_moves.extract_if(.., is_restored).map(|it| it.queue.topic);
@@ -319,31 +310,6 @@ impl Admin {
             }
             Ok(survey)
         })
-    }
-
-    async fn clients_without_move_support(
-        &self,
-        broker: &BrokerStatus,
-    ) -> Result<BTreeSet<String>> {
-        let mut older = BTreeSet::new();
-        for shard in 0..broker.shards {
-            for page in self.fetch_client_list_pages(&broker.broker, shard).await? {
-                for one in
-                    page.read::<ListClientsAnswer<'_>>(PLAN)?.connected().into_iter().flatten()
-                {
-                    let name = one.name().unwrap_or_default();
-                    let address = one.address().unwrap_or_default();
-                    if one.registration().is_none()
-                        && one.features() & FEATURE_MOVES == 0
-                        && !name.starts_with(crate::admin::clients::BROKER_NAME_PREFIX)
-                    {
-                        let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-                        older.insert(format!("{name:?} at {host}"));
-                    }
-                }
-            }
-        }
-        Ok(older)
     }
 
     async fn survey_broker(
@@ -374,7 +340,6 @@ impl Admin {
             format_obstacle: report.format_obstacle(&status.broker),
             free_bytes: report.free_bytes,
             online_slaves,
-            name_server_features: report.name_server_features,
             delayed_and_half_per_queue: used
                 .clone()
                 .map(|it| (it.topic, it.pending.div_ceil(it.queues.max(1).into())))
@@ -492,29 +457,6 @@ impl ClusterSurvey {
 
     fn add_obstacle(&mut self, reason: String, can_be_forced: bool) {
         self.obstacles.insert(Obstacle { reason, can_be_forced, is_loss: false });
-    }
-
-    /// An older name server drops the places from routes. Brokers are queried, because they also
-    /// know the name servers that are offline, or that this client was not given.
-    fn add_name_server_obstacles(&mut self) {
-        let mut seen: BTreeMap<String, Vec<u64>> = BTreeMap::new();
-        for (name, features) in self.online_masters.iter().flat_map(|it| &it.name_server_features) {
-            seen.entry(name.clone()).or_default().extend(features);
-        }
-        for (name, features) in seen {
-            if features.is_empty() {
-                let reason = "so its version is unknown: start it, with 0.3.0 or later";
-                self.add_obstacle(
-                    format!("no broker has reached name server {name}, {reason}"),
-                    true,
-                );
-            } else if features.iter().any(|it| it & FEATURE_MOVES == 0) {
-                self.add_obstacle(
-                    format!("name server {name} is older than 0.3.0: upgrade it"),
-                    false,
-                );
-            }
-        }
     }
 
     fn add_offline_broker_obstacles(&mut self) {

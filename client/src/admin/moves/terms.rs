@@ -9,7 +9,7 @@ use super::plan::{MovePlan, Obstacle, PLAN, SurveyedBroker};
 use crate::admin::Admin;
 use crate::boxed::BoxFuture;
 use crate::connection::{RequestHeader, TableBuilder};
-use crate::error::{ErrorKind, Result};
+use crate::error::Result;
 use ringmq_schema::flatbuffers::WIPOffset;
 use ringmq_schema::move_terms::{
     BrokerStorageProfile, MessageVolume, MoveObjection, MoveRisk, PROFILE_TOPICS_MAX, objections,
@@ -155,7 +155,7 @@ impl Admin {
         })
     }
 
-    /// Queries a broker's profile for these topics. That of an older broker stays empty.
+    /// Queries a broker's profile for these topics.
     async fn query_broker_profile(
         &self,
         broker: &str,
@@ -166,15 +166,10 @@ impl Admin {
         for page in topics.chunks(PROFILE_TOPICS_MAX) {
             for shard in 0..shards {
                 let request = RequestHeader::new(Opcode::QueryProfile, PLAN).shard(shard);
-                let response = match self
-                    .call_broker(broker, request, |fbb| {
-                        BrokerStorageProfile::build_query(fbb, page)
-                    })
-                    .await
-                {
-                    Err(error) if error.kind() == ErrorKind::Unsupported => return Ok(profile),
-                    response => response.map_err(|error| error.on(broker))?,
-                };
+                let response = self.call_broker(broker, request, |fbb| {
+                    BrokerStorageProfile::build_query(fbb, page)
+                });
+                let response = response.await.map_err(|error| error.on(broker))?;
                 profile.add_report(shard, &response.read::<wire::QueryProfileAnswer<'_>>(PLAN)?);
             }
         }

@@ -1,7 +1,7 @@
 //! Renews the leases of the assigned queues, and drains queues before they are released.
 //!
 //! An orderly queue has a *gap* while one message group is ahead of another: the position is then
-//! before consumed records. Older brokers and clients know only the position, and would repeat
+//! before consumed records. A next owner that knows only the position would repeat
 //! these. So a draining queue still delivers what lies before the last record that was started.
 
 use super::{FetchBuffer, FetchBufferState};

@@ -117,8 +117,7 @@ impl SimpleConsumerBuilder {
     /// with other filters. By default, they count as consumed by the group. All consumers of a
     /// group should use the same setting. In each queue, a group can leave 10 000 messages
     /// (`max_pop_unwanted` of the broker); then its consumers with filters wait until others have
-    /// taken some. Brokers of 0.1.0 are rejected with an error of kind
-    /// [`ErrorKind::Unsupported`](crate::ErrorKind::Unsupported). Default: `false`.
+    /// taken some. Default: `false`.
     pub fn keep_unwanted(mut self, keep: bool) -> SimpleConsumerBuilder {
         self.keep_unmatched = keep;
         self

@@ -58,7 +58,7 @@ pub(crate) enum SettleAction {
     RenewForMs(u32),
     /// The call has failed, and the next attempt follows after this many ms.
     RetryAfterMs(u32),
-    /// Like `RetryAfterMs`, with the group's backoff. An older broker takes the given time.
+    /// Like `RetryAfterMs`, but the broker puts the group's backoff in place of a time above 0.
     RetryAfterBackoff(u32),
 }
 

@@ -181,7 +181,7 @@ impl Received {
 
     /// Releases the message as if you had never received it: the group gets it again at once, and
     /// this delivery does not count as an attempt. Use it for messages that you did not begin to
-    /// process. Brokers of 0.1.0 count the attempt.
+    /// process.
     pub async fn give_back(self) -> Result<()> {
         let done = self.settle(SettleAction::Release).await.map(drop);
         self.end_trace(&done, TraceResult::RetriedLater);

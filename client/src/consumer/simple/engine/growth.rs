@@ -19,10 +19,6 @@ impl PopEngine {
         max: usize,
         wait: Duration,
     ) -> Result<(Vec<Received>, PopOutcome)> {
-        if target.is_retries && !Box::pin(self.connection(target)).await?.can_pop_retries() {
-            tokio::time::sleep(wait.min(RECHECK_INTERVAL)).await;
-            return Ok((Vec::new(), PopOutcome::Drained));
-        }
         let started = self.start_group(target).await?;
         let (mut received, outcome) = if self.must_order_children(target) {
             Box::pin(self.pop_open_queues(target, started, max, wait)).await?
@@ -61,7 +57,7 @@ impl PopEngine {
         }
         let wait = wait.min(RECHECK_INTERVAL);
         let open = target.queues.iter().filter(|(_, queue)| !withheld.contains(&***queue));
-        let start = self.start_of(target, started);
+        let start = self.start_of(target);
         let open = Vec::from_iter(open.map(|(number, _)| PopQueue::new(*number, 0, start)));
         // A pop that names no queue means all of them.
         if open.is_empty() {

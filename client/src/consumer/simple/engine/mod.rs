@@ -94,8 +94,6 @@ struct GroupStartAtTarget {
     group_id: u32,
     /// The broker incarnation to which this applies.
     broker_incarnation: u64,
-    /// The broker has recorded the group's start offsets in the topic.
-    has_start_offsets: bool,
 }
 
 #[derive(Default)]
@@ -231,12 +229,8 @@ impl PopEngine {
     ) -> Result<ResponseFrame> {
         let keep_unwanted =
             target.is_retries || self.settings.keep_unmatched && !target.filter.is_all();
-        if keep_unwanted && !connection.can_keep_unmatched_messages() {
-            let text = "the broker is too old to keep messages for other filters: upgrade it to 0.2.0 or later";
-            return Err(Error::new(ErrorKind::Unsupported, "receive", text).on(target.name()));
-        }
         let request = RequestHeader::new(Opcode::Pop, "receive").shard(target.shard);
-        let start = self.start_of(target, started);
+        let start = self.start_of(target);
         let own = target.priority.filter(|_| queues.is_empty()).map(|_| {
             target.queues.keys().map(|id| PopQueue::new(*id, 0, start)).collect::<Vec<_>>()
         });

@@ -32,8 +32,7 @@ impl PopEngine {
         ready.into()
     }
 
-    /// Ends the long polls, and waits for the responses to all requests. Polls at older brokers
-    /// stay.
+    /// Ends the long polls, and waits for the responses to all requests.
     async fn finish_requests(&self) {
         loop {
             let targets = self.targets();
@@ -63,8 +62,7 @@ impl PopEngine {
                 state.connections.get(&(Arc::clone(&target.broker), target.connection_shard))?;
             (*state.group_start_by_target.get(&target.key())?, Arc::clone(slot))
         };
-        let connection =
-            slot.try_lock().ok()?.clone().filter(|open| open.can_end_pop_long_polls())?;
+        let connection = slot.try_lock().ok()?.clone()?;
         self.send_pop_on(&connection, target, started, &[], 0, Duration::ZERO).await.ok()?;
         Some(target.key())
     }

@@ -7,7 +7,7 @@ use crate::connection::ResponseFrame;
 use crate::consumer::ConsumeFrom;
 use crate::consumer::group_start::{STRAGGLER_TIMEOUT, uses_start_offsets};
 use crate::error::{Error, ErrorKind, Result};
-use crate::queues::{AT_FIRST, AT_LAST};
+use crate::queues::AT_FIRST;
 use crate::race::join_with_grace;
 use futures_util::future::join_all;
 use ringmq_schema::error::Status;
@@ -129,7 +129,7 @@ impl PopEngine {
         }
         let group_id =
             self.rpc.get_or_create_group_id(&target.broker, &self.settings.group).await?;
-        let has_start_offsets = self.record_start_offsets(target, group_id).await?;
+        self.record_start_offsets(target, group_id).await?;
         let mut queues = Vec::new();
         if let Some(from @ ConsumeFrom::Time(_)) = self.consume_from(target) {
             let at_ms = from.search_timestamp_ms();
@@ -144,21 +144,17 @@ impl PopEngine {
                 }
             }
         }
-        let started = GroupStartAtTarget {
-            group_id,
-            broker_incarnation: target.broker_incarnation,
-            has_start_offsets,
-        };
+        let started =
+            GroupStartAtTarget { group_id, broker_incarnation: target.broker_incarnation };
         self.send_pop(target, started, &queues, 0, Duration::ZERO).await?;
         self.lock().group_start_by_target.insert(target.key(), started);
         Ok(started)
     }
 
-    /// Has the broker record the group's start offsets, if the consumer uses them. Returns
-    /// whether the broker has them.
-    async fn record_start_offsets(&self, target: &PopTarget, group_id: u32) -> Result<bool> {
+    /// Has the broker record the group's start offsets, if the consumer uses them.
+    async fn record_start_offsets(&self, target: &PopTarget, group_id: u32) -> Result<()> {
         if !uses_start_offsets(self.consume_from(target)) {
-            return Ok(false);
+            return Ok(());
         }
         let route = self.routes.cached_if_online(&target.topic);
         match route.as_ref().and_then(|route| route.master(&target.broker)) {
@@ -177,13 +173,9 @@ impl PopEngine {
         if target.is_retries { Some(ConsumeFrom::First) } else { self.settings.from }
     }
 
-    /// Where the group starts in a queue from which it has not popped.
-    pub(super) fn start_of(&self, target: &PopTarget, started: GroupStartAtTarget) -> i64 {
-        match self.consume_from(target) {
-            _ if started.has_start_offsets => AT_GROUP_START,
-            Some(ConsumeFrom::Last) => AT_LAST,
-            // Queues that are added later have no earlier messages.
-            None | Some(ConsumeFrom::First | ConsumeFrom::Time(_)) => AT_FIRST,
-        }
+    /// Where the group starts in a queue from which it has not popped. Without start offsets, that is
+    /// the first message: queues that are added later have no earlier ones.
+    pub(super) fn start_of(&self, target: &PopTarget) -> i64 {
+        if uses_start_offsets(self.consume_from(target)) { AT_GROUP_START } else { AT_FIRST }
     }
 }

@@ -115,7 +115,7 @@ pub(super) async fn query_consumer_offset(call: &RemotingCall) -> HandlerResult 
     let may_skip = from.as_ref().is_some_and(|from| from != FROM_FIRST);
     // Also in a young queue: after a commit there, all other queues would count as new.
     let earlier = if may_skip && !is_retry_queue(&queue) {
-        call.consumer(name).external_member.begin(&queue).await
+        call.consumer(name).external_member.begin(&queue).await.map(Some)
     } else {
         Ok(None)
     };
