@@ -12,6 +12,7 @@
 //!   that no broker has, connected or offline, is not kept.
 
 use ringmq_schema::layout::TopicLayout;
+use ringmq_schema::ordering_layout::OrderingLayout;
 use ringmq_schema::places::QueuePlaces;
 use ringmq_schema::{names, placement};
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
@@ -83,7 +84,7 @@ pub struct BrokerTopic {
     /// The queues of a fixed topic, on all brokers. `version` covers it in the hash.
     pub layout: Option<TopicLayout>,
     /// The queues over which message groups are hashed. `version` covers it too.
-    pub ordering_layout: Option<TopicLayout>,
+    pub ordering_layout: Option<OrderingLayout>,
     /// The brokers that host the topic's moved queues.
     pub moved_queue_places: QueuePlaces,
 }
@@ -133,7 +134,7 @@ impl TopicRouteSnapshot {
 
     /// The queues over which message groups are hashed. An offline broker may have those of a topic that
     /// was deleted since.
-    pub fn ordering_layout(&self) -> Option<&TopicLayout> {
+    pub fn ordering_layout(&self) -> Option<&OrderingLayout> {
         let hosts = if self.brokers.is_empty() { &self.offline } else { &self.brokers };
         hosts.iter().filter_map(|(_, topic)| topic.ordering_layout.as_ref()).max()
     }

@@ -6,6 +6,7 @@ use crate::route::{
 };
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, ForwardsUOffset, Vector, WIPOffset};
 use ringmq_schema::layout::TopicLayout;
+use ringmq_schema::ordering_layout::OrderingLayout;
 use ringmq_schema::places::QueuePlaces;
 use ringmq_schema::route::{
     BrokerEntry, BrokerEntryArgs, BrokerRoute, BrokerRouteArgs, RegisterBroker, RouteAnswer,
@@ -88,7 +89,7 @@ fn decode_topic(entry: &TopicRegistration<'_>) -> Result<TopicUpdate, String> {
         let growths = entry.growths().unwrap_or_default();
         TopicLayout::from_bytes(bytes.bytes())?.with_growths_from_bytes(growths.bytes())
     });
-    let ordering = entry.ordering_layout().map(|bytes| TopicLayout::from_bytes(bytes.bytes()));
+    let ordering = entry.ordering_layout().map(|bytes| OrderingLayout::from_bytes(bytes.bytes()));
     let topic = BrokerTopic {
         id: entry.id(),
         version: entry.version(),

@@ -40,7 +40,7 @@ mod message_table;
 pub mod move_terms;
 pub mod names;
 pub mod opcode;
-mod ordering_layout;
+pub mod ordering_layout;
 pub mod placement;
 pub mod places;
 pub mod priority;

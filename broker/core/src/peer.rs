@@ -9,6 +9,7 @@ use ringmq_access::User;
 use ringmq_schema::consume::MemberId;
 use ringmq_schema::entries::FieldEntries;
 use ringmq_schema::layout::TopicLayout;
+use ringmq_schema::ordering_layout::OrderingLayout;
 use ringmq_schema::places::{OriginalQueueId, QueuePlaces};
 use ringmq_schema::split::GroupSplit;
 use std::sync::Arc;
@@ -97,7 +98,7 @@ pub struct TopicSettings {
     pub layout: Option<TopicLayout>,
     /// The queues that the topic was created with, on all brokers. Producers hash message groups over
     /// them, so queues that are added later move none.
-    pub ordering_layout: Option<TopicLayout>,
+    pub ordering_layout: Option<OrderingLayout>,
     /// Set from the topic's first move on. The queue counts then reach up to the last one that is
     /// here.
     pub moves: Option<Arc<TopicMoves>>,

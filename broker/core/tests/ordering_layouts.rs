@@ -5,11 +5,15 @@ use ringmq_schema::admin::{AlterTopic, AlterTopicArgs, Topic, TopicArgs};
 use ringmq_schema::field_ids::topic as field;
 use ringmq_schema::layout::TopicLayout;
 use ringmq_schema::opcode::Opcode;
+use ringmq_schema::ordering_layout::OrderingLayout;
 
 #[test]
 fn a_topic_without_a_layout_gets_one_with_the_first_change_of_its_queues() {
     let (mut shard, _) = TestShard::with_topic(config(), "t", 2);
-    let layout = |queues| TopicLayout::new(vec![("a".into(), queues)]).unwrap().to_bytes();
+    let layout = |queues| {
+        let queues = TopicLayout::new(vec![("a".into(), queues)]);
+        queues.and_then(OrderingLayout::new).unwrap().to_bytes()
+    };
     for (before, after) in [(2, 4), (4, 8)] {
         shard.call(Opcode::AlterTopic, &[], |fbb| {
             let args = TopicArgs {

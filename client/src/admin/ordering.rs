@@ -10,9 +10,9 @@ use crate::boxed::BoxFuture;
 use crate::error::{Error, ErrorKind, Result};
 use crate::route::TopicRoute;
 use ringmq_schema::admin as wire;
-use ringmq_schema::layout::TopicLayout;
 use ringmq_schema::names;
 use ringmq_schema::opcode::Opcode;
+use ringmq_schema::ordering_layout::OrderingLayout;
 
 impl Admin {
     /// Makes the present queues the layout of the message groups, in each topic that has no layout.
@@ -26,6 +26,8 @@ impl Admin {
                 _ => continue,
             };
             let layout = current_layout(&route, true).map_err(|error| error.during(operation))?;
+            let layout = OrderingLayout::new(layout)
+                .map_err(|error| Error::invalid(operation, error).on(topic.as_str()))?;
             let brokers: Vec<&str> = route.masters().map(|master| &*master.broker).collect();
             self.send_ordering_layout(operation, topic, &layout, &brokers).await?;
         }
@@ -80,9 +82,9 @@ impl Admin {
     pub(super) async fn vacate_drained_brokers(
         &self,
         topic: &str,
-        layout: TopicLayout,
+        layout: OrderingLayout,
         created_on: &[&str],
-    ) -> Result<Option<TopicLayout>> {
+    ) -> Result<Option<OrderingLayout>> {
         let operation = "create topic";
         let mut vacated = layout.clone();
         for (broker, _) in layout.brokers() {
@@ -105,7 +107,7 @@ impl Admin {
         &self,
         operation: &'static str,
         topic: &str,
-        layout: &TopicLayout,
+        layout: &OrderingLayout,
         brokers: &[&str],
     ) -> Result<()> {
         let change = FanOutRequest {
@@ -132,7 +134,7 @@ impl Admin {
 }
 
 /// The ordering layout of a topic, if it has message groups on this broker that can leave it.
-fn layout_to_vacate<'a>(route: &'a TopicRoute, broker: &str) -> Option<&'a TopicLayout> {
+fn layout_to_vacate<'a>(route: &'a TopicRoute, broker: &str) -> Option<&'a OrderingLayout> {
     let layout = route.ordering_layout_in_use()?;
     let is_occupied = layout.occupied_brokers().any(|(name, _)| **name == *broker);
     (is_occupied && route.layout_queue_count_on(broker) == 0).then_some(layout)

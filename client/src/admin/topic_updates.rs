@@ -12,6 +12,7 @@ use ringmq_schema::admin as wire;
 use ringmq_schema::field_ids::topic as field;
 use ringmq_schema::names;
 use ringmq_schema::opcode::Opcode;
+use ringmq_schema::ordering_layout::OrderingLayout;
 
 const ALTER: &str = "alter topic";
 
@@ -93,6 +94,7 @@ impl Admin {
                 && route.ordering_layout.is_none()
                 && !names::is_reserved(name);
             let layout = lacks_layout.then(|| current_layout(route, true).ok()).flatten();
+            let layout = layout.and_then(|queues| OrderingLayout::new(queues).ok());
             self.fan_out(change, &brokers, |fbb| {
                 let topic = Some(encode_topic(fbb, &spec, stamp, false, layout.as_ref()));
                 wire::AlterTopic::create(fbb, &wire::AlterTopicArgs { topic })

@@ -18,9 +18,9 @@ use ringmq_schema::admin as wire;
 use ringmq_schema::compacted::encode_permission;
 use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::WIPOffset;
-use ringmq_schema::layout::TopicLayout;
 use ringmq_schema::names;
 use ringmq_schema::opcode::Opcode;
+use ringmq_schema::ordering_layout::OrderingLayout;
 use ringmq_schema::placement::{fnv1a, mix_bits};
 use ringmq_schema::places::QueuePlaces;
 use ringmq_schema::route::{QueryTopics, QueryTopicsAnswer, QueryTopicsArgs};
@@ -94,7 +94,10 @@ impl Admin {
                 || spec.latest_per_key
                 || only_queue_host.is_some();
             let ordering = (route.is_none() && !is_ordered && !names::is_reserved(name))
-                .then(|| uniform_layout(&spec, &targets))
+                .then(|| {
+                    OrderingLayout::new(uniform_layout(&spec, &targets)?)
+                        .map_err(|error| Error::invalid(operation, error).on(name))
+                })
                 .transpose()?;
             let created =
                 self.send_creation(&spec, &targets, route.as_deref(), ordering.as_ref()).await?;
@@ -121,7 +124,7 @@ impl Admin {
         spec: &TopicSpec,
         brokers: &[&'a str],
         route: Option<&TopicRoute>,
-        ordering_layout: Option<&TopicLayout>,
+        ordering_layout: Option<&OrderingLayout>,
     ) -> Result<Vec<&'a str>> {
         let propagates = spec.brokers.is_empty();
         let change = FanOutRequest {
@@ -500,7 +503,7 @@ pub(super) fn encode_topic(
     spec: &TopicSpec,
     change: u64,
     provisional: bool,
-    ordering_layout: Option<&TopicLayout>,
+    ordering_layout: Option<&OrderingLayout>,
 ) -> WIPOffset<wire::Topic<'static>> {
     let name = Some(fbb.create_string(&spec.name));
     let retention = spec.retention.map_or(0, |retention| retention.as_millis());
@@ -538,7 +541,7 @@ fn read_topic(topic: &wire::Topic<'_>, broker: &str) -> TopicDescription {
         .filter(|it| it.created_queue_count(broker).is_some());
     let hosted = places.map(|it| it.hosted_queues(&broker.into(), 0).count() as u32);
     let ordering = topic.ordering_layout().filter(|_| topic.layout().is_none());
-    let ordering = ordering.and_then(|bytes| TopicLayout::from_bytes(bytes.bytes()).ok());
+    let ordering = ordering.and_then(|bytes| OrderingLayout::from_bytes(bytes.bytes()).ok());
     TopicDescription {
         name: topic.name().to_owned(),
         broker: broker.to_owned(),

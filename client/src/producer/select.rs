@@ -91,14 +91,14 @@ impl MessageGroupTargets {
         };
         let names = targets.iter().map(|target| (&*target.queue.broker, target.queue.id));
         let indexes: HashMap<(&str, u32), usize> = names.zip(0..).collect();
-        let brokers = Vec::from_iter(layout.hashed_brokers().cloned());
+        let brokers = layout.brokers();
         let is_vacated = Vec::from_iter(brokers.iter().map(|(name, _)| layout.is_vacated(name)));
         let queue = |(at, id): (usize, u32)| match indexes.get(&(&*brokers[at].0, id)) {
             _ if is_vacated[at] => LayoutQueue::Vacated,
             Some(index) => LayoutQueue::Target(*index),
             None => LayoutQueue::Closed(route.queue(&brokers[at].0, id)),
         };
-        let queues = interleaved_queues(&brokers).map(queue).collect();
+        let queues = interleaved_queues(brokers).map(queue).collect();
         MessageGroupTargets { queues }
     }
 
@@ -303,6 +303,7 @@ mod tests {
     use super::*;
     use crate::route::BrokerRoute;
     use ringmq_schema::layout::TopicLayout;
+    use ringmq_schema::ordering_layout::OrderingLayout;
     use ringmq_schema::placement::{mix_bits, queue_of_message_group};
 
     fn broker(name: &str) -> BrokerRoute {
@@ -405,7 +406,8 @@ mod tests {
     fn route_with_ordering_layout(brokers: &[&str]) -> TopicRoute {
         let mut route = TopicRoute::unknown("t".into());
         route.brokers = brokers.iter().copied().map(broker).collect();
-        route.ordering_layout = TopicLayout::new(route.write_queue_counts()).ok();
+        route.ordering_layout =
+            TopicLayout::new(route.write_queue_counts()).and_then(OrderingLayout::new).ok();
         route
     }
 

@@ -13,6 +13,7 @@ pub(crate) use unregistered_sets::no_master_message;
 use crate::error::{Error, ErrorKind, Result};
 use ringmq_schema::flatbuffers::Vector;
 use ringmq_schema::layout::TopicLayout;
+use ringmq_schema::ordering_layout::OrderingLayout;
 use ringmq_schema::placement;
 use ringmq_schema::places::QueuePlaces;
 use ringmq_schema::route as wire;
@@ -36,7 +37,7 @@ pub struct TopicRoute {
     pub away: Vec<BrokerRoute>,
     pub(crate) layout: Option<TopicLayout>,
     /// The queues that the topic was created with, over which message groups are hashed.
-    pub(crate) ordering_layout: Option<TopicLayout>,
+    pub(crate) ordering_layout: Option<OrderingLayout>,
     pub(crate) places: QueuePlaces,
 }
 
@@ -78,7 +79,8 @@ impl TopicRoute {
             let growths = route.growths().unwrap_or_default();
             TopicLayout::from_bytes(bytes.bytes())?.with_growths_from_bytes(growths.bytes())
         });
-        let ordering = route.ordering_layout().map(|bytes| TopicLayout::from_bytes(bytes.bytes()));
+        let ordering =
+            route.ordering_layout().map(|bytes| OrderingLayout::from_bytes(bytes.bytes()));
         let malformed =
             |error| Error::protocol("query route", format!("{error}")).on(route.topic());
         let read = |broker| BrokerRoute::read(&broker, namesrv);
@@ -106,7 +108,7 @@ impl TopicRoute {
 
     /// The queues over which message groups are hashed, unless those are all that take messages. A growth
     /// that cannot multiply them spreads the message groups over the whole fixed layout.
-    pub(crate) fn message_group_layout(&self) -> Option<TopicLayout> {
+    pub(crate) fn message_group_layout(&self) -> Option<OrderingLayout> {
         let ordering = self.ordering_layout.as_ref()?;
         match &self.layout {
             Some(fixed) if fixed.has_growths() => ordering.grown_with(fixed),
@@ -115,7 +117,7 @@ impl TopicRoute {
     }
 
     /// The ordering layout before any growth, if [`TopicRoute::message_group_layout`] derives from it.
-    pub(crate) fn ordering_layout_in_use(&self) -> Option<&TopicLayout> {
+    pub(crate) fn ordering_layout_in_use(&self) -> Option<&OrderingLayout> {
         let grown = self.layout.as_ref().filter(|fixed| fixed.has_growths());
         let ordering = self.ordering_layout.as_ref();
         ordering.filter(|it| grown.is_none_or(|fixed| it.grown_with(fixed).is_some()))

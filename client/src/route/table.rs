@@ -12,6 +12,7 @@
 
 use super::{BrokerRoute, TopicRoute};
 use ringmq_schema::layout::TopicLayout;
+use ringmq_schema::ordering_layout::OrderingLayout;
 use ringmq_schema::places::QueuePlaces;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -47,7 +48,7 @@ struct TopicHost {
     state: TopicHostState,
     /// The layouts that came with this id of the topic.
     layout: Option<TopicLayout>,
-    ordering_layout: Option<TopicLayout>,
+    ordering_layout: Option<OrderingLayout>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

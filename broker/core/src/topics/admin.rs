@@ -22,7 +22,8 @@ use ringmq_schema::compacted::{decode_permission, encode_permission};
 use ringmq_schema::entries::EntryScope;
 use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
-use ringmq_schema::layout::{PERMISSION_FIXED, TopicLayout};
+use ringmq_schema::layout::{LayoutError, PERMISSION_FIXED, TopicLayout};
+use ringmq_schema::ordering_layout::OrderingLayout;
 use ringmq_schema::placement::shard_of_queue;
 use ringmq_schema::{limits, names};
 
@@ -82,11 +83,11 @@ pub(super) fn read_topic(topic: &admin::Topic<'_>) -> Result<TopicSettings, Requ
     let max = limits::QUEUES_PER_TOPIC_MAX;
     let read_queues = topic.read_queues();
     let write_queues = topic.write_queues();
-    let [layout, ordering_layout] = [topic.layout(), topic.ordering_layout()].map(|field| {
-        let layout = field.map(|bytes| TopicLayout::from_bytes(bytes.bytes())).transpose();
-        layout.map_err(|error| request_error(Status::BadRequest, format!("topic {name}: {error}")))
-    });
-    let layout = layout?;
+    let invalid =
+        |error: LayoutError| request_error(Status::BadRequest, format!("topic {name}: {error}"));
+    let layout = topic.layout().map(|bytes| TopicLayout::from_bytes(bytes.bytes()));
+    let layout = layout.transpose().map_err(invalid)?;
+    let ordering = topic.ordering_layout().map(|bytes| OrderingLayout::from_bytes(bytes.bytes()));
     // A broker outside the layout has no queues.
     let allowed = u32::from(layout.is_none())..=max;
     if !allowed.contains(&read_queues) || !allowed.contains(&write_queues) {
@@ -121,7 +122,7 @@ pub(super) fn read_topic(topic: &admin::Topic<'_>) -> Result<TopicSettings, Requ
         first_closing_queue: closes_from,
         latest_per_key: topic.latest_per_key(),
         layout,
-        ordering_layout: ordering_layout?,
+        ordering_layout: ordering.transpose().map_err(invalid)?,
         moves: None,
         send_rate: topic.max_send_rate().unwrap_or(0),
         consume_rate: topic.max_consume_rate().unwrap_or(0),
@@ -360,7 +361,7 @@ impl RegistryCoordinator {
         cx: &mut ShardContext,
         reply_to: ReplyTo,
         name: &str,
-        layout: TopicLayout,
+        layout: OrderingLayout,
         out: &mut Outbox,
     ) -> RequestResult {
         let RegisteredTopic { id, version, origin, settings: current, .. } =

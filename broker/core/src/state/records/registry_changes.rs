@@ -12,6 +12,7 @@ use ringmq_access::User;
 use ringmq_schema::entries::FieldEntries;
 use ringmq_schema::layout::TopicLayout;
 use ringmq_schema::limits::INVISIBLE_MS_MIN;
+use ringmq_schema::ordering_layout::OrderingLayout;
 use ringmq_schema::split::GroupSplit;
 use std::sync::Arc;
 
@@ -364,7 +365,7 @@ fn read_extended_settings(reader: &mut ByteReader<'_>, settings: &mut TopicSetti
                 settings.layout = Some(settings.layout.take()?.with_growths_from_bytes(value).ok()?)
             }
             (KEY_ORDERING_LAYOUT, value) => {
-                settings.ordering_layout = Some(TopicLayout::from_bytes(value).ok()?)
+                settings.ordering_layout = Some(OrderingLayout::from_bytes(value).ok()?)
             }
             (KEY_MOVES, value) => settings.moves = Some(Arc::new(TopicMoves::from_bytes(value)?)),
             (KEY_RATES, value) if value.len() == 8 => {
