@@ -5,7 +5,12 @@
 use crate::imports::{ImportGraph, find_cycle, sources, words};
 use std::path::{Path, PathBuf};
 
-const FOLDERS: [&str; 3] = ["client/src/consumer", "broker/core/src/fetch", "broker/core/src/pop"];
+const FOLDERS: [&str; 4] = [
+    "client/src/consumer",
+    "broker/core/src/fetch",
+    "broker/core/src/groups",
+    "broker/core/src/pop",
+];
 
 /// The first segment of each path that begins with `prefix`, in `use` or elsewhere.
 fn names_after<'a>(prefix: &str, code: &'a str) -> Vec<&'a str> {

@@ -10,7 +10,7 @@
 //! - a queue goes from these consumers to a member when every gateway has told them of the change,
 //!   or has timed out, and none of them keeps the queue. So their offsets are committed first.
 
-use crate::groups::members::PendingHeartbeat;
+use crate::groups::long_poll::PendingHeartbeat;
 use crate::groups::subscriptions::TopicSubscription;
 use crate::interface::ConnectionId;
 use crate::peer::{GroupMemberId, QueueId};

@@ -12,7 +12,7 @@
 
 use crate::context::ShardContext;
 use crate::groups::admin::find_group;
-use crate::groups::retry::{copy_for_retry_or_dlq, retry_or_dlq_queue};
+use crate::groups::retry::{copy_for_retry_or_dlq, requeue_for_pop, retry_or_dlq_queue};
 use crate::interface::Outbox;
 use crate::peer::QueueId;
 use crate::produce::check_payloads;
@@ -22,14 +22,12 @@ use crate::request::{
     request_error,
 };
 use crate::state::in_flight::InFlightMessage;
-use crate::state::pop_ops::{PopOp, PopOpWriter};
-use crate::state::records::{CommittedOffset, write_offsets};
 use crate::state::removals::MessageRemoval;
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::Frame;
 use ringmq_schema::limits::QUEUES_PER_REQUEST_MAX;
 use ringmq_schema::names;
-use ringmq_schema::record::{self, RecordKind};
+use ringmq_schema::record;
 use ringmq_schema::retry::{
     DiscardLetters, ListHandled, ListHandledAnswer, ListHandledAnswerArgs, Offsets, RemovedAnswer,
     RemovedAnswerArgs, Retried, RetryLetter, RetryLetterAnswer, RetryLetterAnswerArgs,
@@ -223,54 +221,4 @@ fn redelivery_route(
     } else {
         Err(undeliverable("the group does not consume"))
     }
-}
-
-/// Makes a message available to a group that pops, when and with the attempts that `flight` says.
-pub(super) fn requeue_for_pop(
-    cx: &mut ShardContext,
-    group: u32,
-    id: QueueId,
-    offset: u64,
-    flight: InFlightMessage,
-    out: &mut Outbox,
-) -> RequestResult {
-    let is_readable = |slot: &u32| {
-        let queue = cx.state.queues.at(*slot);
-        (queue.min_offset..queue.visible_end).contains(&offset)
-    };
-    let slot = cx.state.queues.slot(id).filter(is_readable);
-    let (Some(slot), Some(flights)) = (slot, cx.state.pops.get(group, id)) else {
-        return Err(request_error(Status::OffsetOutOfRange, "the original message has expired"));
-    };
-    if offset >= flights.next_offset() && cx.split_side(group, id.topic).is_some() {
-        // promise: canary. The split may make the group skip the message.
-        let text = format!("the group's consumers have not reached offset {offset} yet");
-        return Err(RequestError { retry_after_ms: 200, ..request_error(Status::Busy, text) });
-    }
-    let next_in_flight = flights.iter_after(offset.checked_sub(1)).next();
-    if offset >= flights.next_offset() || next_in_flight.is_some_and(|(at, _)| at == offset) {
-        // The group was reset, and gets it anyway.
-        return Ok(());
-    }
-    let max = cx.config.pop_in_flight;
-    if flights.len() >= max {
-        let text = format!(
-            "{max} messages of the queue are in flight or wait to be redelivered, the most \
-             allowed: the group's consumers must acknowledge some first"
-        );
-        return Err(RequestError { retry_after_ms: 200, ..request_error(Status::Busy, text) });
-    }
-    if cx.state.offsets.get(group, id).committed > Some(offset) {
-        let to = CommittedOffset { group, queue: id, offset, failed_attempts: 0 };
-        cx.state.set_committed(to, cx.now.wall_ms);
-        cx.log.append_state(RecordKind::Offsets, &write_offsets(&[to]), true, cx.now, out);
-    }
-    let op = PopOp::InFlight { offset, message: flight };
-    let mut ops = PopOpWriter::new(group, cx.state.pops.now_ms(cx.now));
-    cx.state.pops.apply(group, id, op);
-    ops.add(id, op);
-    cx.log.append_state(RecordKind::Pop, &ops.finish(), true, cx.now, out);
-    let waiting = std::mem::take(&mut cx.state.queues.at_mut(slot).waiters);
-    cx.wake(waiting);
-    Ok(())
 }

@@ -4,7 +4,7 @@
 use crate::context::ShardContext;
 use crate::groups::client_rebalance::{ClientRebalance, GatewayConsumers};
 use crate::groups::heartbeat::GroupCoordinator;
-use crate::groups::members::PendingHeartbeat;
+use crate::groups::long_poll::PendingHeartbeat;
 use crate::groups::subscriptions::{TopicSubscription, read_subscription};
 use crate::id_base;
 use crate::interface::{ConnectionId, Outbox};

@@ -5,13 +5,14 @@ use crate::context::checks::PERM_READ;
 use crate::groups::assignment::TopicQueuesOnBroker;
 use crate::groups::client_rebalance::ClientRebalance;
 use crate::groups::filter_updates::FilterUpdates;
+use crate::groups::leases::PendingLockRequest;
 use crate::groups::leaving::record_departure;
-use crate::groups::locks::PendingLockRequest;
+use crate::groups::long_poll::PendingHeartbeat;
 use crate::groups::members::{
-    ConsumerGroupState, GroupMemberState, HeartbeatRejection, MemberHeartbeat, PendingHeartbeat,
+    ConsumerGroupState, GroupMemberState, HeartbeatRejection, MemberHeartbeat,
 };
 use crate::groups::start_offsets::PendingGroupStarts;
-use crate::groups::subscriptions::read_subscription;
+use crate::groups::subscriptions::{SUBSCRIPTIONS_MAX, read_subscription};
 use crate::id_base;
 use crate::interface::{Action, Now, Outbox};
 use crate::leave_reason::MemberLeaveReason;
@@ -47,8 +48,6 @@ const WORK_PER_TOPIC: usize = 8;
 const GROUP_TICK_US: u64 = 100_000;
 /// How long a heartbeat waits for its group to be created.
 const AWAIT_GROUP_US: u64 = 3_000_000;
-/// Maximum number of topics that a member subscribes to.
-const SUBSCRIPTIONS_MAX: usize = 1024;
 /// Longest name of a client in a heartbeat.
 const CLIENT_BYTES_MAX: usize = 255;
 /// Maximum bytes of topics and expressions in one subscription.
@@ -527,7 +526,7 @@ impl GroupCoordinator {
     /// Drops a deleted group, and rejects its pending requests.
     pub(crate) fn on_group_deleted(&mut self, cx: &mut ShardContext, id: u32, out: &mut Outbox) {
         let error = request_error(Status::UnknownGroup, "the group was deleted");
-        self.abort_group_starts(cx, Some(id), &error, out);
+        self.pending_starts.abort_group_starts(cx, Some(id), &error, out);
         self.abort_lock_requests(cx, Some(id), &error, out);
         self.filter_updates.forget_group(id);
         let Some(mut state) = self.groups.remove(&id) else { return };
@@ -557,7 +556,7 @@ impl GroupCoordinator {
             return;
         }
         self.last_tick_us = now.mono_us;
-        self.expire_group_starts(cx, out);
+        self.pending_starts.expire_group_starts(cx, out);
         self.tick_gateways(cx, out);
         let mut timed_out = Vec::new();
         self.awaiting_group.retain(|(due, heartbeat)| {
@@ -607,7 +606,7 @@ impl GroupCoordinator {
     pub(crate) fn abort_all(&mut self, cx: &mut ShardContext, out: &mut Outbox) {
         let text = format!("broker {} is stopping", cx.config.broker);
         let error = RequestError { retry_after_ms: 500, ..request_error(Status::NotReady, text) };
-        self.abort_group_starts(cx, None, &error, out);
+        self.pending_starts.abort_group_starts(cx, None, &error, out);
         self.abort_gateway_polls(cx, &error, out);
         self.abort_lock_requests(cx, None, &error, out);
         let mut poll: Vec<PendingHeartbeat> = Vec::new();
@@ -691,15 +690,6 @@ fn reject_heartbeat(
     out: &mut Outbox,
 ) {
     cx.reject(heartbeat_reply_to(poll.connection, poll.correlation), error, out);
-}
-
-/// Checks that a member may subscribe to this many topics.
-pub(super) fn check_subscription_limit(count: usize) -> RequestResult {
-    if count <= SUBSCRIPTIONS_MAX {
-        return Ok(());
-    }
-    let text = format!("{count} topics are named; at most {SUBSCRIPTIONS_MAX} are allowed");
-    Err(request_error(Status::TooMany, text))
 }
 
 fn group_not_ready_error() -> RequestError {

@@ -4,7 +4,18 @@
 //! ownership durable (`members.rs`).
 
 use crate::peer::{GroupMemberId, QueueId};
+use crate::request::ReplyTo;
 use std::collections::BTreeMap;
+
+/// A `LockQueues` request that waits until its ownerships are durable.
+#[derive(Debug)]
+pub(super) struct PendingLockRequest {
+    pub(super) reply_to: ReplyTo,
+    pub(super) holder: GroupMemberId,
+    /// The requested queues for which the holder has a lease.
+    pub(super) queues: Vec<QueueId>,
+    pub(super) due_us: u64,
+}
 
 #[derive(Debug)]
 struct QueueLockLease {

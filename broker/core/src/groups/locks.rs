@@ -8,8 +8,9 @@
 use crate::context::ShardContext;
 use crate::context::checks::{PERM_READ, check_queue_open};
 use crate::groups::heartbeat::GroupCoordinator;
+use crate::groups::leases::PendingLockRequest;
 use crate::interface::Outbox;
-use crate::peer::{GroupMemberId, QueueId, decode_member_id};
+use crate::peer::{QueueId, decode_member_id};
 use crate::request::{
     ReplyTo, RequestError, RequestResult, check_queue_count, no_queues_error, parse_table,
     request_error,
@@ -20,16 +21,6 @@ use ringmq_schema::placement::is_lock_holder;
 
 /// Longest wait for new ownerships. RocketMQ's clients give up after a second.
 const LOCK_WAIT_US: u64 = 700_000;
-
-/// A `LockQueues` request that waits until its ownerships are durable.
-#[derive(Debug)]
-pub(super) struct PendingLockRequest {
-    reply_to: ReplyTo,
-    holder: GroupMemberId,
-    /// The requested queues for which the holder has a lease.
-    queues: Vec<QueueId>,
-    due_us: u64,
-}
 
 impl GroupCoordinator {
     /// Serves `LockQueues`.

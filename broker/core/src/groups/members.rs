@@ -28,6 +28,7 @@ use crate::groups::averagely::assign_averagely;
 use crate::groups::client_rebalance::ClientRebalance;
 use crate::groups::join_window::JoinWindow;
 use crate::groups::leases::QueueLockLeases;
+use crate::groups::long_poll::PendingHeartbeat;
 use crate::groups::subscriptions::{
     MayReadTopicByVariant, MembersBySubscriptions, TopicSubscription, VARIANTS_MAX,
     subscribes_to_retry_topic,
@@ -57,14 +58,6 @@ pub(crate) struct MemberHeartbeat {
     pub(crate) held_queues: BTreeSet<QueueId>,
     pub(crate) connection: ConnectionId,
     pub(crate) correlation: u64,
-}
-
-/// A long poll of a member or a gateway that waits for its response.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct PendingHeartbeat {
-    pub(crate) connection: ConnectionId,
-    pub(crate) correlation: u64,
-    pub(crate) due_us: u64,
 }
 
 #[derive(Debug)]

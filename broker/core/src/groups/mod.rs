@@ -18,6 +18,7 @@ pub(crate) mod lag;
 mod leases;
 pub(crate) mod leaving;
 mod locks;
+mod long_poll;
 pub(crate) mod members;
 pub(crate) mod progress;
 pub(crate) mod retry;

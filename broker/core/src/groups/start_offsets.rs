@@ -13,7 +13,7 @@
 
 use crate::context::ShardContext;
 use crate::context::deferred::{DeferredStep, PendingGroupStartReport};
-use crate::groups::heartbeat::{GroupCoordinator, check_subscription_limit};
+use crate::groups::subscriptions::check_subscription_limit;
 use crate::interface::Outbox;
 use crate::lookup::{ActiveLookups, InternalTimeSearchPurpose, QueueTimeSearch};
 use crate::peer::{PeerMessage, QueueId};
@@ -91,9 +91,7 @@ impl PendingGroupStarts {
     pub(crate) fn next_wake(&self) -> Option<u64> {
         (!self.groups_ready_for_step.is_empty()).then_some(0)
     }
-}
 
-impl GroupCoordinator {
     pub(crate) fn handle_begin_group(
         &mut self,
         cx: &mut ShardContext,
@@ -137,7 +135,7 @@ impl GroupCoordinator {
     ) -> RequestResult {
         let now = cx.now;
         let group = request.group;
-        if let Some(in_flight) = self.pending_starts.in_flight.get_mut(&group) {
+        if let Some(in_flight) = self.in_flight.get_mut(&group) {
             if in_flight.queued.len() >= QUEUED_MAX {
                 let text = "too many members are joining the group at once";
                 return Err(RequestError {
@@ -158,10 +156,10 @@ impl GroupCoordinator {
             return Ok(());
         }
         cx.check_can_write()?;
-        self.pending_starts.last_number += 1;
+        self.last_number += 1;
         let in_flight = InFlightGroupStart {
             request,
-            number: self.pending_starts.last_number,
+            number: self.last_number,
             remaining_topics: remaining,
             current_topics: Vec::new(),
             is_storing_offsets: false,
@@ -170,18 +168,18 @@ impl GroupCoordinator {
             since_us: now.mono_us,
             queued: VecDeque::new(),
         };
-        self.pending_starts.in_flight.insert(group, in_flight);
-        self.pending_starts.groups_ready_for_step.insert(group);
+        self.in_flight.insert(group, in_flight);
+        self.groups_ready_for_step.insert(group);
         Ok(())
     }
 
     /// Takes the next step for groups whose shards have all responded.
     pub(crate) fn step_group_starts(&mut self, cx: &mut ShardContext, out: &mut Outbox) {
-        for group in std::mem::take(&mut self.pending_starts.groups_ready_for_step) {
-            if let Some(mut in_flight) = self.pending_starts.in_flight.remove(&group) {
+        for group in std::mem::take(&mut self.groups_ready_for_step) {
+            if let Some(mut in_flight) = self.in_flight.remove(&group) {
                 match next_request_to_shards(cx, &mut in_flight, out) {
                     Some(message) => {
-                        self.pending_starts.in_flight.insert(group, in_flight);
+                        self.in_flight.insert(group, in_flight);
                         for shard in 0..cx.config.shards {
                             cx.send_to_shard(shard, message.clone(), out);
                         }
@@ -200,7 +198,7 @@ impl GroupCoordinator {
     ) {
         let group = in_flight.request.group;
         if in_flight.has_appended_record && cx.log.failure().is_none() {
-            self.pending_starts.in_flight.insert(group, in_flight);
+            self.in_flight.insert(group, in_flight);
             cx.deferred.push(cx.log.appended(), true, DeferredStep::GroupStarted(group));
             return;
         }
@@ -215,7 +213,7 @@ impl GroupCoordinator {
         group: u32,
         out: &mut Outbox,
     ) {
-        if let Some(in_flight) = self.pending_starts.in_flight.remove(&group) {
+        if let Some(in_flight) = self.in_flight.remove(&group) {
             respond_to_begin_group(cx, &in_flight.request, out);
             self.submit_queued_starts(cx, in_flight.queued, out);
         }
@@ -243,7 +241,7 @@ impl GroupCoordinator {
         group: u32,
         consumed: &[bool],
     ) {
-        let Some(in_flight) = self.pending_starts.in_flight.get_mut(&group) else { return };
+        let Some(in_flight) = self.in_flight.get_mut(&group) else { return };
         if in_flight.number != number || !in_flight.awaited_shards.remove(&from) {
             return;
         }
@@ -251,7 +249,7 @@ impl GroupCoordinator {
             topic.has_consumed |= consumed;
         }
         if in_flight.awaited_shards.is_empty() {
-            self.pending_starts.groups_ready_for_step.insert(group);
+            self.groups_ready_for_step.insert(group);
         }
     }
 
@@ -263,12 +261,8 @@ impl GroupCoordinator {
         };
         let text = "the shards of this broker have not yet confirmed the group's start offsets";
         let error = RequestError { retry_after_ms: 500, ..request_error(Status::NotReady, text) };
-        let expired: Vec<InFlightGroupStart> = self
-            .pending_starts
-            .in_flight
-            .extract_if(.., expired)
-            .map(|(_, expired)| expired)
-            .collect();
+        let expired: Vec<InFlightGroupStart> =
+            self.in_flight.extract_if(.., expired).map(|(_, expired)| expired).collect();
         reject_group_starts(cx, expired, &error, out);
     }
 
@@ -282,7 +276,7 @@ impl GroupCoordinator {
         out: &mut Outbox,
     ) {
         let ends = |id: &u32, _: &mut InFlightGroupStart| group.is_none_or(|group| group == *id);
-        let ended = self.pending_starts.in_flight.extract_if(.., ends).map(|(_, ended)| ended);
+        let ended = self.in_flight.extract_if(.., ends).map(|(_, ended)| ended);
         let ended: Vec<InFlightGroupStart> = ended.collect();
         reject_group_starts(cx, ended, error, out);
     }

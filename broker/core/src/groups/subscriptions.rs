@@ -12,7 +12,7 @@
 
 use crate::context::ShardContext;
 use crate::peer::GroupMemberId;
-use crate::request::{RequestError, request_error};
+use crate::request::{RequestError, RequestResult, request_error};
 use crate::selection::FilterSelection;
 use ringmq_schema::consume::{FilterKind, Subscription};
 use ringmq_schema::error::Status;
@@ -21,6 +21,8 @@ use ringmq_schema::placement::PAUSED_OWNER;
 use ringmq_schema::record::tag_hash;
 use std::collections::{BTreeMap, BTreeSet};
 
+/// Maximum number of topics that a member subscribes to.
+pub(super) const SUBSCRIPTIONS_MAX: usize = 1024;
 /// Maximum number of subscription variants in a group. Each is compared with all others.
 pub(super) const VARIANTS_MAX: usize = 4;
 
@@ -207,6 +209,15 @@ fn find_subscription<'a>(
 ) -> Option<&'a TopicSubscription> {
     let index = variant.partition_point(|it| it.topic.as_str() < topic);
     variant.get(index).filter(|it| it.topic == topic)
+}
+
+/// Checks that a member may subscribe to this many topics.
+pub(super) fn check_subscription_limit(count: usize) -> RequestResult {
+    if count <= SUBSCRIPTIONS_MAX {
+        return Ok(());
+    }
+    let text = format!("{count} topics are named; at most {SUBSCRIPTIONS_MAX} are allowed");
+    Err(request_error(Status::TooMany, text))
 }
 
 /// Decodes and checks a subscription of a request.

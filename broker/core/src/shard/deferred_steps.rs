@@ -44,7 +44,7 @@ impl Shard {
                 }
                 DeferredStep::QueueEndsStored(pending) => self.cx.send_start_report(pending, out),
                 DeferredStep::GroupStarted(group) => {
-                    self.groups.on_group_start_durable(&mut self.cx, group, out)
+                    self.groups.pending_starts.on_group_start_durable(&mut self.cx, group, out)
                 }
                 DeferredStep::TrashDurable(number) => self.cx.report_deletion(number, false, out),
                 DeferredStep::EpochDurable => self.handle_epoch_durable(out),

@@ -474,9 +474,12 @@ impl Shard {
             Opcode::GroupHeartbeat => {
                 self.groups.handle_heartbeat(&mut self.cx, reply_to, frame.table, out)
             }
-            Opcode::BeginGroup => {
-                self.groups.handle_begin_group(&mut self.cx, reply_to, frame.table, out)
-            }
+            Opcode::BeginGroup => self.groups.pending_starts.handle_begin_group(
+                &mut self.cx,
+                reply_to,
+                frame.table,
+                out,
+            ),
             Opcode::ShareGroup => {
                 self.groups.handle_share_group(&mut self.cx, reply_to, frame.table, out)
             }
@@ -690,7 +693,7 @@ impl Shard {
                     }
                 }
             }
-            self.groups.step_group_starts(&mut self.cx, out);
+            self.groups.pending_starts.step_group_starts(&mut self.cx, out);
             self.groups.reconcile_all(&mut self.cx, out);
             if self.cx.messages_to_self.is_empty() {
                 break;

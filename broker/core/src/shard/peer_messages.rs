@@ -85,7 +85,7 @@ impl Shard {
                 group,
                 has_commits_by_topic: consumed,
             } => {
-                self.groups.on_start_report(from, number, group, &consumed);
+                self.groups.pending_starts.on_start_report(from, number, group, &consumed);
             }
             PeerMessage::ConsumedGroupTopics(pairs) => self.lags.add_consumed_topics(&pairs),
             PeerMessage::TopicSizes(sizes) => self.maintenance.update_topic_sizes(from, &sizes),
