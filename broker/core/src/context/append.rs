@@ -96,7 +96,7 @@ impl ShardContext {
             return;
         }
         if !durable && !waiting.iter().all(|waiter| self.unflushed_readers.contains(waiter)) {
-            self.sync_target = end;
+            self.log.request_sync(end);
         }
         let appended = &mut self.appended_pop_slots;
         if waiting.iter().any(|waiter| matches!(waiter, ConsumerWaiter::Pop(_)))

@@ -11,13 +11,15 @@ use crate::discard::{
     DiscardedQueue, ObjectId,
 };
 use crate::interface::{Action, Outbox};
-use crate::peer::{GroupStartTime, QueueId, RegistryChange, RegistryOp};
+use crate::peer::{GroupStartTime, QueueId, RegistryChange, RegistryOp, TopicSettings};
+use crate::request::{RequestError, RequestResult, request_error};
 use crate::state::ShardState;
 use crate::state::records::write_change;
 use crate::state::removals::MessageRemoval;
 use crate::state::snapshot::SnapshotSlice;
 use crate::state::tombstones::skips_trash;
 use crate::state::trash::PART_ROWS_MAX;
+use ringmq_schema::error::Status;
 use ringmq_schema::moves::Stage;
 use ringmq_schema::record::RecordKind;
 use std::collections::BTreeMap;
@@ -230,10 +232,73 @@ impl ShardContext {
         (self.state.collect_discarded_data(object, reason, |_| true), event)
     }
 
-    /// Updates [`ShardContext::restricts_sends`].
+    /// Notes who deletes these objects, until this shard has applied the deletions.
+    pub(crate) fn expect_deletions(
+        &mut self,
+        objects: impl IntoIterator<Item = ObjectId>,
+        origin: &DeletionOrigin,
+    ) {
+        self.pending_deletions.extend(objects.into_iter().map(|object| (object, origin.clone())));
+        self.update_send_restrictions();
+    }
+
+    /// Ends a peer's deletion that has left its objects in place.
+    pub(crate) fn end_peer_deletion(&mut self, deletion_id: u64) {
+        for (object, _) in self.objects_of_peer_deletion(deletion_id) {
+            self.pending_deletions.remove(&object);
+        }
+        self.update_send_restrictions();
+    }
+
+    /// The objects of a peer's deletion, each with its stamp.
+    pub(crate) fn objects_of_peer_deletion(&self, target_id: u64) -> Vec<(ObjectId, u64)> {
+        let found = self.pending_deletions.iter().filter_map(|(object, deleter)| match *deleter {
+            DeletionOrigin::PeerTombstone { number: deletion_id, stamp, .. }
+                if deletion_id == target_id =>
+            {
+                Some((*object, stamp))
+            }
+            _ => None,
+        });
+        found.collect()
+    }
+
+    /// To be called when the broker is drained or undrained, or a deletion is applied.
     pub(crate) fn update_send_restrictions(&mut self) {
         self.restricts_sends =
             self.state.registry.is_drained() || !self.pending_deletions.is_empty();
+    }
+
+    /// Rejects a send while the broker is drained, or a peer's deletion of the topic is applied.
+    #[inline(always)] // Nearly every send tests only the flag.
+    pub(crate) fn check_send_restrictions(
+        &self,
+        topic: u32,
+        settings: &TopicSettings,
+    ) -> RequestResult {
+        if self.restricts_sends { self.check_restricted_send(topic, settings) } else { Ok(()) }
+    }
+
+    #[cold]
+    fn check_restricted_send(&self, topic: u32, settings: &TopicSettings) -> RequestResult {
+        if self.state.registry.is_drained() && !settings.ignores_drain() {
+            let text = format!(
+                "broker {} is being drained and accepts no messages; run `ringmq cluster undrain` to \
+                 resume",
+                self.config.broker
+            );
+            return Err(request_error(Status::NotWritable, text));
+        }
+        if let Some(DeletionOrigin::PeerTombstone { .. }) =
+            self.pending_deletions.get(&ObjectId::Topic(topic))
+        {
+            let text = format!("topic {} was deleted on another broker", settings.name);
+            return Err(RequestError {
+                retry_after_ms: 20,
+                ..request_error(Status::NotReady, text)
+            });
+        }
+        Ok(())
     }
 }
 

@@ -41,7 +41,6 @@ use crate::discard::ObjectId;
 use crate::filter::SqlFilterCache;
 use crate::index::{IndexEntry, IndexPageCache};
 use crate::interface::Now;
-use crate::leave_reason::LastDepartureByGroup;
 use crate::log::Log;
 use crate::peer::{PeerMessage, QueueId};
 use crate::position::LogPosition;
@@ -56,12 +55,14 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
+/// Lower bound for the index cache: the pages that one fetch reads at once must fit, whatever the
+/// setting.
+const INDEX_CACHE_BYTES_MIN: usize = 512 << 10;
+
 /// State shared by all subsystems of a shard: the log, its replayed tables, disk reads and deferred
-/// steps.
+/// steps. The fields are sorted by who may change them.
 pub(crate) struct ShardContext {
-    pub(crate) config: ShardConfig,
-    /// Time of the current step.
-    pub(crate) now: Now,
+    // Any subject changes these.
     pub(crate) log: Log,
     pub(crate) state: ShardState,
     pub(crate) indexes: IndexMaintenance,
@@ -74,56 +75,121 @@ pub(crate) struct ShardContext {
     pub(crate) repairs: RepairWaits,
     /// Recently used filters.
     pub(crate) sql_filter_cache: SqlFilterCache,
-    /// Calls functions, for the filters that share it.
-    pub(crate) function_runner: Rc<RefCell<FunctionRunner>>,
     /// Requests that wait for a turn to call functions, and when the next turn is.
     pub(crate) function_queue: FunctionWaitQueue,
-    pub(crate) function_share: FunctionTimeShare,
-    /// From this position on, the log contains every function deploy. The maximum position while
-    /// that is unknown.
-    pub(crate) functions_confirmed_from: LogPosition,
-    pub(crate) catch_up: catch_up::MetadataCatchUpState,
-    pub(crate) delay_clock: DelayedDeliveryClock,
     /// Steps that wait for the log to reach a position.
     pub(crate) deferred: DeferredSteps,
     /// Fetches and pops to serve again at the end of the step.
     pub(crate) woken_waiters: Vec<ConsumerWaiter>,
     /// Queues that got messages while a pop waited for them.
     pub(crate) appended_pop_slots: Vec<u32>,
-    /// Messages from this shard to itself: a shard that addresses another may address itself too.
-    pub(crate) messages_to_self: VecDeque<PeerMessage>,
+    pub(crate) unflushed_readers: unflushed::UnflushedReaders,
+    pub(crate) attempts: AttemptWindowsByGroupTopic,
     pub(crate) frames: FrameBuilder,
     pub(crate) metrics: ShardMetrics,
+
+    // Only `shard/` changes these, or `follow/` on a slave.
+    pub(crate) config: ShardConfig,
+    /// Time of the current step.
+    pub(crate) now: Now,
     pub(crate) opened_at: Now,
+    pub(crate) role: ReplicationRole,
+    /// The sender of the current request, if the response depends on it: lists show only what the
+    /// user may see, and quotas apply. `None`: unrestricted.
+    pub(crate) caller: Option<Caller>,
+    pub(crate) stopping: bool,
     pub(crate) epoch_is_durable: bool,
     pub(crate) disk_has_space: bool,
     pub(crate) can_transfer: bool,
     /// See [`Input::DurableWritesOnDisk`](crate::Input::DurableWritesOnDisk).
     pub(crate) has_durable_writes_on_disk: bool,
-    /// A consumer waits until the log is durable up to this position.
-    pub(crate) sync_target: u64,
-    pub(crate) unflushed_readers: unflushed::UnflushedReaders,
-    pub(crate) stopping: bool,
     pub(crate) has_slave_under_pressure: bool,
+    /// Calls functions, for the filters that share it.
+    pub(crate) function_runner: Rc<RefCell<FunctionRunner>>,
+    pub(crate) function_share: FunctionTimeShare,
+    /// From this position on, the log contains every function deploy. The maximum position while
+    /// that is unknown.
+    pub(crate) functions_confirmed_from: LogPosition,
+
+    // `shard/`, a drain and the reports of group starts each change their own part of this.
+    pub(crate) catch_up: catch_up::MetadataCatchUpState,
+
+    // Only `timers/` changes this.
+    pub(crate) delay_clock: DelayedDeliveryClock,
+
+    // Only `maintenance/` changes this.
     /// Base of the segment that gets a hole as soon as all in-sync replicas have the hole's record.
     pub(crate) pending_hole_segment: Option<u64>,
-    pub(crate) role: ReplicationRole,
-    /// The sender of the current request, if the response depends on it: lists show only what the
-    /// user may see, and quotas apply. `None`: unrestricted.
-    pub(crate) caller: Option<Caller>,
+
+    // Only `users/` and the reports of other shards change this.
     pub(crate) quota_usage: QuotaUsageTable,
-    pub(crate) unread_losses: unread::UnreadLosses,
-    pub(crate) unowned_reads: unread::UnownedReadsByTopic,
-    pub(crate) attempts: AttemptWindowsByGroupTopic,
+
+    // Only the methods in this folder change these.
+    /// Messages from this shard to itself: a shard that addresses another may address itself too.
+    messages_to_self: VecDeque<PeerMessage>,
     /// The topics and groups that are being deleted.
-    pub(crate) pending_deletions: BTreeMap<ObjectId, DeletionOrigin>,
+    pending_deletions: BTreeMap<ObjectId, DeletionOrigin>,
     /// The broker is drained or a topic is being deleted. Sends test only this flag.
-    pub(crate) restricts_sends: bool,
-    /// The members that most recently left their groups.
-    pub(crate) departures: LastDepartureByGroup,
+    restricts_sends: bool,
+    unread_losses: unread::UnreadLosses,
+    unowned_reads: unread::UnownedReadsByTopic,
 }
 
 impl ShardContext {
+    /// The context of a shard whose log has been replayed.
+    pub(crate) fn new(
+        config: ShardConfig,
+        log: Log,
+        state: ShardState,
+        sealing: SegmentSealer,
+        repairs: RepairWaits,
+        metrics: ShardMetrics,
+        now: Now,
+    ) -> ShardContext {
+        ShardContext {
+            function_runner: Rc::new(RefCell::new(FunctionRunner::new(config.functions))),
+            function_queue: FunctionWaitQueue::default(),
+            function_share: FunctionTimeShare::default(),
+            functions_confirmed_from: LogPosition::MAX,
+            catch_up: Default::default(),
+            now,
+            log,
+            indexes: IndexMaintenance::new(state.holes.iter().map(|hole| hole.base)),
+            pending_deletions: BTreeMap::new(),
+            restricts_sends: state.registry.is_drained(),
+            state,
+            index_pages: IndexPageCache::new(config.index_cache_bytes.max(INDEX_CACHE_BYTES_MIN)),
+            index_entry_buffer: Vec::new(),
+            sealing,
+            reads: ConsumerDiskReads::new(config.read_cache_bytes),
+            repairs,
+            sql_filter_cache: SqlFilterCache::default(),
+            delay_clock: DelayedDeliveryClock::default(),
+            deferred: DeferredSteps::default(),
+            woken_waiters: Vec::new(),
+            appended_pop_slots: Vec::new(),
+            messages_to_self: VecDeque::new(),
+            frames: FrameBuilder::new(),
+            metrics,
+            opened_at: now,
+            epoch_is_durable: false,
+            disk_has_space: true,
+            can_transfer: true,
+            has_durable_writes_on_disk: false,
+            unflushed_readers: Default::default(),
+            stopping: false,
+            has_slave_under_pressure: false,
+            pending_hole_segment: None,
+            role: ReplicationRole::STANDALONE,
+            caller: None,
+            quota_usage: Default::default(),
+            unread_losses: Default::default(),
+            unowned_reads: Default::default(),
+            attempts: Default::default(),
+            config,
+        }
+    }
+
     /// Serves these fetches and pops again at the end of the current step.
     pub(crate) fn wake(&mut self, mut waiting: Vec<ConsumerWaiter>) {
         self.woken_waiters.append(&mut waiting);

@@ -125,7 +125,7 @@ impl ShardContext {
         reply_to: ReplyTo,
         build: impl FnOnce(&mut FlatBufferBuilder<'static>) -> WIPOffset<T>,
     ) {
-        self.sync_target = self.log.appended();
+        self.log.request_sync(self.log.appended());
         self.respond_at_log_position(self.log.appended(), true, reply_to, build);
     }
 
@@ -149,5 +149,13 @@ impl ShardContext {
         } else {
             out.actions.push(Action::Peer { to, message });
         }
+    }
+
+    pub(crate) fn has_messages_to_self(&self) -> bool {
+        !self.messages_to_self.is_empty()
+    }
+
+    pub(crate) fn take_message_to_self(&mut self) -> Option<PeerMessage> {
+        self.messages_to_self.pop_front()
     }
 }

@@ -63,7 +63,7 @@ impl ShardContext {
             return;
         }
         let Some(end) = self.unflushed_readable_end() else {
-            self.sync_target = self.log.appended();
+            self.log.request_sync(self.log.appended());
             return;
         };
         let readers = &mut self.unflushed_readers;

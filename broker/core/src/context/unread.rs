@@ -24,6 +24,8 @@ use std::collections::BTreeMap;
 pub(crate) const NO_GROUP: u32 = 0;
 /// How long the default retention waits for the first consumer of a declared group.
 pub(crate) const DECLARED_HOLD_MS: u64 = 14 * 24 * 3600 * 1000;
+/// How long a loss is reported after its last message has expired.
+const LOSS_REPORTED_US: u64 = 24 * 3600 * 1_000_000;
 /// The reads of a topic count once in this time.
 const READ_INTERVAL_US: u64 = 3600 * 1_000_000;
 /// From this count on, the readers of a topic are regular. People who only look at the messages
@@ -32,11 +34,11 @@ const REGULAR_READS_MIN: u32 = 24;
 
 /// The reads of consumers that own no queue, by topic id. They are not in the log, so a restart
 /// prolongs a hold, and never ends one.
-pub(crate) type UnownedReadsByTopic = BTreeMap<u32, UnownedReads>;
+pub(super) type UnownedReadsByTopic = BTreeMap<u32, UnownedReads>;
 
 /// The reads of one topic, since the last pause of a whole retention time.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct UnownedReads {
+pub(super) struct UnownedReads {
     count: u32,
     /// When the last one counted, in `Now::mono_us`.
     last_us: u64,
@@ -44,23 +46,32 @@ pub(crate) struct UnownedReads {
 
 impl UnownedReads {
     /// Whether the last read is later than every message that is due to expire.
-    pub(crate) fn is_recent(self, now_us: u64) -> bool {
+    fn is_recent(self, now_us: u64) -> bool {
         now_us < self.last_us + RETENTION_DEFAULT_MS * 1000
     }
 }
 
 /// Unfinished messages that have expired, by the ids of group and topic. It is not in the log.
-pub(crate) type UnreadLosses = BTreeMap<(u32, u32), UnreadLoss>;
+pub(super) type UnreadLosses = BTreeMap<(u32, u32), UnreadLoss>;
 
 /// The unfinished messages that one group has lost in one topic.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct UnreadLoss {
-    pub(crate) messages: u64,
+pub(super) struct UnreadLoss {
+    messages: u64,
     /// When the last one expired, in `Now::mono_us`.
-    pub(crate) last_us: u64,
+    last_us: u64,
 }
 
 impl ShardContext {
+    /// The unfinished messages that have expired lately, by the ids of group and topic. Forgets
+    /// older losses, and old reads.
+    pub(crate) fn recent_unread_losses(&mut self) -> impl Iterator<Item = ((u32, u32), u64)> {
+        let now_us = self.now.mono_us;
+        self.unread_losses.retain(|_, loss| now_us < loss.last_us + LOSS_REPORTED_US);
+        self.unowned_reads.retain(|_, reads| reads.is_recent(now_us));
+        self.unread_losses.iter().map(|(pair, loss)| (*pair, loss.messages))
+    }
+
     /// Whether nobody has set this broker's retention time.
     pub(crate) fn has_default_retention(&self) -> bool {
         !self.config.is_retention_set && self.config.retention_ms == RETENTION_DEFAULT_MS

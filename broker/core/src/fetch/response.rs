@@ -109,7 +109,7 @@ pub(crate) fn gather_records(
         if end < queue.next {
             match unflushed_end {
                 Some(position) => end = end_offset_before(queue, log, position),
-                None => cx.sync_target = log.appended(),
+                None => log.request_sync(log.appended()),
             }
         }
         let filter = cursor.filter_number.checked_sub(1).map(|n| &filters[usize::from(n)]);

@@ -389,7 +389,7 @@ pub(crate) fn describe_group(
             .collect();
         let members = Some(fbb.create_vector(&members));
         let group = group.map(|group| write_group(fbb, &group));
-        let departure = cx.departures.get(id);
+        let departure = groups.departures.get(id);
         let args = DescribeGroupAnswerArgs {
             group,
             members,

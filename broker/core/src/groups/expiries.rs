@@ -1,7 +1,7 @@
 //! Reports the groups that are about to lose unread messages to retention, or have lost some.
 //!
-//! Invariant: a loss is reported for [`LOSS_REPORTED_US`], and beyond that until its group has
-//! moved past the expired messages.
+//! Invariant: a loss is reported for a day, and beyond that until its group has moved past
+//! the expired messages.
 
 use crate::context::ShardContext;
 use crate::context::unread::NO_GROUP;
@@ -9,8 +9,6 @@ use ringmq_schema::names;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// How long a loss is reported after its last message has expired.
-const LOSS_REPORTED_US: u64 = 24 * 3600 * 1_000_000;
 /// An expiry is announced in the last quarter of the retention time.
 const WARNING_DIVISOR: u64 = 4;
 /// The expiry of a younger message is not announced, however short the retention is.
@@ -45,16 +43,13 @@ pub(super) fn report_expiries(
     cx: &mut ShardContext,
     round: impl Iterator<Item = ((u32, u32), UnreadTotals)>,
 ) -> Arc<[UnreadExpiry]> {
-    let now_us = cx.now.mono_us;
-    cx.unread_losses.retain(|_, loss| now_us < loss.last_us + LOSS_REPORTED_US);
-    cx.unowned_reads.retain(|_, reads| reads.is_recent(now_us));
     let found = round.map(|(pair, totals)| {
         (pair, (time_left_ms(cx, pair.1, totals.oldest_store_ms), totals.expired))
     });
     let mut found: BTreeMap<_, _> = found.filter(|(_, it)| *it != (None, 0)).collect();
-    for (pair, loss) in &cx.unread_losses {
-        let (_, expired) = found.entry(*pair).or_default();
-        *expired = loss.messages.max(*expired);
+    for (pair, messages) in cx.recent_unread_losses() {
+        let (_, expired) = found.entry(pair).or_default();
+        *expired = messages.max(*expired);
     }
     let registry = &cx.state.registry;
     let named = found.into_iter().filter_map(|((group, topic), (time_left_ms, expired))| {

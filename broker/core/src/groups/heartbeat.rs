@@ -15,7 +15,7 @@ use crate::groups::start_offsets::PendingGroupStarts;
 use crate::groups::subscriptions::{SUBSCRIPTIONS_MAX, read_subscription};
 use crate::id_base;
 use crate::interface::{Action, Now, Outbox};
-use crate::leave_reason::MemberLeaveReason;
+use crate::leave_reason::{LastDepartureByGroup, MemberLeaveReason};
 use crate::peer::{
     GroupMemberId, GroupSettings, PeerMessage, QueueId, QueueOwnership, decode_member_id,
 };
@@ -69,6 +69,8 @@ pub(crate) struct GroupCoordinator {
     pub(super) last_gateway_version: u64,
     /// Pending `LockQueues` requests, by group id.
     pub(super) pending_locks: BTreeMap<u32, Vec<PendingLockRequest>>,
+    /// The members that most recently left their groups.
+    pub(super) departures: LastDepartureByGroup,
     /// Routes of the topics that members subscribe to.
     routes: BTreeMap<String, TopicRoutes>,
     last_tick_us: u64,
@@ -272,6 +274,7 @@ impl GroupCoordinator {
             }
             record_departure(
                 cx,
+                &mut self.departures,
                 id,
                 member,
                 &gone,
@@ -581,7 +584,15 @@ impl GroupCoordinator {
                     cx.send_to_shard(shard, PeerMessage::OwnerVanished(owned), out);
                 }
                 if let Some(gone) = state.remove_member(*member, now.mono_us) {
-                    record_departure(cx, id, *member, &gone, MemberLeaveReason::Lost, out);
+                    record_departure(
+                        cx,
+                        &mut self.departures,
+                        id,
+                        *member,
+                        &gone,
+                        MemberLeaveReason::Lost,
+                        out,
+                    );
                 }
             }
             let has_changed = state.join_window.close_if_due(now.mono_us)

@@ -3,12 +3,13 @@
 use crate::context::ShardContext;
 use crate::groups::members::GroupMemberState;
 use crate::interface::{Action, Outbox};
-use crate::leave_reason::{MemberDeparture, MemberLeaveReason};
+use crate::leave_reason::{LastDepartureByGroup, MemberDeparture, MemberLeaveReason};
 use crate::peer::GroupMemberId;
 
 /// Counts a member that left, remembers it, and has it logged.
 pub(super) fn record_departure(
     cx: &mut ShardContext,
+    departures: &mut LastDepartureByGroup,
     group: u32,
     member: GroupMemberId,
     state: &GroupMemberState,
@@ -19,10 +20,10 @@ pub(super) fn record_departure(
     let departure =
         MemberDeparture { client: state.client.clone(), reason, mono_us: cx.now.mono_us };
     let registry = &cx.state.registry;
-    if cx.departures.count() > registry.groups().count() {
-        cx.departures.retain(|group| registry.group(group).is_some());
+    if departures.count() > registry.groups().count() {
+        departures.retain(|group| registry.group(group).is_some());
     }
-    cx.departures.record(group, departure);
+    departures.record(group, departure);
     let group = cx.state.registry.group(group).map(|group| group.name.clone());
     let group = group.unwrap_or_default();
     let client = state.client.clone();

@@ -105,10 +105,15 @@ impl Log {
         units.flat_map(|unit| unit.touched_queues.iter().map(|(slot, _)| *slot))
     }
 
-    /// Begins a sync if anything needs one: durable records that follow plain ones, a waiting
-    /// consumer (`is_awaited`), a full segment, or the time or bytes after which ASYNC messages
-    /// must be durable.
-    pub(crate) fn sync_if_due(&mut self, is_awaited: bool, now: Now, out: &mut Outbox) {
+    /// Has the log made durable up to `end` without the delay of ASYNC messages.
+    pub(crate) fn request_sync(&mut self, end: u64) {
+        self.sync_target = self.sync_target.max(end);
+    }
+
+    /// Begins a sync if anything needs one: durable records that follow plain ones, a request, a stop, a
+    /// full segment, or the time or bytes after which ASYNC messages must be durable.
+    pub(crate) fn sync_if_due(&mut self, is_stopping: bool, now: Now, out: &mut Outbox) {
+        let is_awaited = is_stopping || self.sync_target > self.flushed();
         if is_awaited {
             self.staging.await_durable(self.progress.next().0, now);
             self.submit(now, out);

@@ -223,6 +223,8 @@ pub(crate) struct Log {
     /// Id of the sync in flight.
     sync: Option<u64>,
     next_sync: u64,
+    /// Somebody waits until the log is durable up to this position.
+    sync_target: u64,
     /// Number of units that are written but not durable.
     unsynced: usize,
     unsynced_bytes: usize,
@@ -314,6 +316,7 @@ impl Log {
             small_in_flight: 0,
             sync: None,
             next_sync: 0,
+            sync_target: 0,
             unsynced: 0,
             unsynced_bytes: 0,
             durable_units: 0,

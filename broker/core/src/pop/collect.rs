@@ -88,7 +88,7 @@ impl PendingPops {
             }
             let queue = cx.state.queues.at(pop_queue.slot);
             if queue.visible_end < queue.next {
-                cx.sync_target = cx.log.appended();
+                cx.log.request_sync(cx.log.appended());
             }
             if !pop_queue.has_read_failed
                 && self.collect_redeliveries(cx, queue_index, &mut collector, out)

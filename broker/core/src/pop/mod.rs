@@ -252,7 +252,7 @@ impl PendingPops {
                 };
                 if has_unflushed {
                     if !durable {
-                        cx.sync_target = end;
+                        cx.log.request_sync(end);
                     }
                     let number = self.next_id();
                     self.responses.insert(number, response);

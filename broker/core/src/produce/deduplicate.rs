@@ -87,7 +87,7 @@ impl ShardContext {
         // its first byte is.
         let end = self.deferred.next_wait_position(batch.position, durable);
         if durable {
-            self.sync_target = self.sync_target.max(end);
+            self.log.request_sync(end);
         }
         if is_half {
             return self.acknowledge_half(reply_to, batch.position, end);

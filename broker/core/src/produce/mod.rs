@@ -14,8 +14,6 @@ use crate::context::ShardContext;
 use crate::context::append::offset_assigner;
 use crate::context::checks::{PERM_WRITE, check_queue_open, unknown_topic};
 use crate::context::deferred::PendingProduceAck;
-use crate::context::discard::DeletionOrigin;
-use crate::discard::ObjectId;
 use crate::interface::Outbox;
 use crate::peer::{QueueId, TopicSettings};
 use crate::produce::deduplicate::sequence_of;
@@ -324,9 +322,7 @@ fn finish_produce(
 fn check_queue_writable(cx: &ShardContext, id: QueueId) -> Result<&TopicSettings, RequestError> {
     let topic = cx.state.registry.topic(id.topic).ok_or_else(|| unknown_topic(id.topic))?;
     let settings = &topic.settings;
-    if cx.restricts_sends {
-        check_send_restrictions(cx, id.topic, settings)?;
-    }
+    cx.check_send_restrictions(id.topic, settings)?;
     if settings.permission & PERM_WRITE == 0 {
         let text =
             format!("topic {} accepts no messages: its permission is read-only", settings.name);
@@ -341,29 +337,6 @@ fn check_queue_writable(cx: &ShardContext, id: QueueId) -> Result<&TopicSettings
         return Err(request_error(Status::UnknownQueue, text));
     }
     Ok(settings)
-}
-
-#[cold]
-fn check_send_restrictions(
-    cx: &ShardContext,
-    topic: u32,
-    settings: &TopicSettings,
-) -> RequestResult {
-    if cx.state.registry.is_drained() && !settings.ignores_drain() {
-        let text = format!(
-            "broker {} is being drained and accepts no messages; run `ringmq cluster undrain` to \
-             resume",
-            cx.config.broker
-        );
-        return Err(request_error(Status::NotWritable, text));
-    }
-    if let Some(DeletionOrigin::PeerTombstone { .. }) =
-        cx.pending_deletions.get(&ObjectId::Topic(topic))
-    {
-        let text = format!("topic {} was deleted on another broker", settings.name);
-        return Err(RequestError { retry_after_ms: 20, ..request_error(Status::NotReady, text) });
-    }
-    Ok(())
 }
 
 #[cold]

@@ -23,7 +23,7 @@ impl MasterReplication {
         if number != self.pause.map(|pause| pause.number) {
             let log_end = LogPosition(cx.log.appended());
             self.pause = number.map(|number| WritePause { number, log_end });
-            cx.sync_target = cx.sync_target.max(log_end.0);
+            cx.log.request_sync(log_end.0);
             self.views_version += 1;
         }
     }

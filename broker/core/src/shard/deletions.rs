@@ -28,8 +28,7 @@ impl Shard {
         match step {
             InterShardDeletionMessage::UserDeleted { is_group, name, object, user } => {
                 cx.empty_trash(|it| it.belongs_to(is_group, &name), user.as_ref(), out);
-                cx.pending_deletions
-                    .extend(object.map(|object| (object, DeletionOrigin::UserRequest(user))));
+                cx.expect_deletions(object, &DeletionOrigin::UserRequest(user));
             }
             InterShardDeletionMessage::ErasedByPeer { name, stamp } => {
                 let until_ms = cx.surely_before_ms(stamp);
@@ -51,8 +50,7 @@ impl Shard {
                     stamp,
                     reason: DiscardReason::Deleted,
                 };
-                cx.pending_deletions
-                    .extend(objects.into_iter().map(|object| (object, deleter.clone())));
+                cx.expect_deletions(objects, &deleter);
                 cx.report_deletion(deletion_id, has_newer, out);
             }
             InterShardDeletionMessage::TrashAll { number: deletion_id, reason } => {
@@ -61,9 +59,9 @@ impl Shard {
                     let is_doubtful = !object.is_group()
                         && has_activity_after(&cx.state, object, cx.surely_before_ms(stamp));
                     let reason = if is_doubtful { DiscardReason::Conflict } else { reason };
-                    cx.pending_deletions.insert(
-                        object,
-                        DeletionOrigin::PeerTombstone { number: deletion_id, stamp, reason },
+                    cx.expect_deletions(
+                        [object],
+                        &DeletionOrigin::PeerTombstone { number: deletion_id, stamp, reason },
                     );
                     cx.trash_deleted_object(object, out);
                 }
@@ -88,32 +86,16 @@ impl Shard {
                 );
             }
             InterShardDeletionMessage::ResumeSends { number: deletion_id } => {
-                for (object, _) in cx.objects_of_peer_deletion(deletion_id) {
-                    cx.pending_deletions.remove(&object);
-                }
+                cx.end_peer_deletion(deletion_id);
             }
             InterShardDeletionMessage::Done { number: deletion_id, has_newer } => {
                 self.changes.handle_deletion_ack(cx, deletion_id, has_newer, out);
             }
         }
-        cx.update_send_restrictions();
     }
 }
 
 impl ShardContext {
-    /// The objects of a peer's deletion, each with its stamp.
-    fn objects_of_peer_deletion(&self, target_id: u64) -> Vec<(ObjectId, u64)> {
-        let found = self.pending_deletions.iter().filter_map(|(object, deleter)| match *deleter {
-            DeletionOrigin::PeerTombstone { number: deletion_id, stamp, .. }
-                if deletion_id == target_id =>
-            {
-                Some((*object, stamp))
-            }
-            _ => None,
-        });
-        found.collect()
-    }
-
     /// The store time up to which a message is older than a deletion, whatever the clocks say.
     fn surely_before_ms(&self, stamp: u64) -> i64 {
         stamp_ms(stamp).saturating_sub_unsigned(self.config.clock_skew_ms)

@@ -241,7 +241,7 @@ impl Shard {
     /// means at once.
     pub fn next_wake(&self) -> Option<u64> {
         let log = self.cx.log.next_wake();
-        let own_messages = (!self.cx.messages_to_self.is_empty()).then_some(0);
+        let own_messages = self.cx.has_messages_to_self().then_some(0);
         let fetches = self.fetches.next_due();
         let groups = self.groups.next_wake();
         let group_starts = self.groups.pending_starts.next_wake();
@@ -695,7 +695,7 @@ impl Shard {
             }
             self.groups.pending_starts.step_group_starts(&mut self.cx, out);
             self.groups.reconcile_all(&mut self.cx, out);
-            if self.cx.messages_to_self.is_empty() {
+            if !self.cx.has_messages_to_self() {
                 break;
             }
         }
@@ -716,8 +716,7 @@ impl Shard {
             self.update_tail_cache_demand();
         }
         self.replicas.step(&mut self.cx, out);
-        let needs_sync = self.cx.sync_target > self.cx.log.flushed() || self.cx.stopping;
-        self.cx.log.sync_if_due(needs_sync, now, out);
+        self.cx.log.sync_if_due(self.cx.stopping, now, out);
         if self.cx.stopping {
             self.finish_stop(out);
         }

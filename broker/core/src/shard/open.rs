@@ -1,24 +1,16 @@
 //! Opening a shard: replays the log, begins an epoch, and sends the other shards what they need.
 
-use crate::calls::runner::FunctionRunner;
-use crate::calls::time_share::FunctionTimeShare;
-use crate::calls::wait_queue::FunctionWaitQueue;
 use crate::clients::ClientRegistry;
 use crate::config::{ReplicationMode, ShardConfig, ShardMetrics};
-use crate::context::deferred::{DeferredStep, DeferredSteps};
-use crate::context::indexes::IndexMaintenance;
+use crate::context::ShardContext;
+use crate::context::deferred::DeferredStep;
 use crate::context::repairs::RepairWaits;
-use crate::context::role::ReplicationRole;
-use crate::context::{DelayedDeliveryClock, ShardContext};
 use crate::fetch::pending::PendingFetches;
-use crate::filter::SqlFilterCache;
 use crate::groups::heartbeat::GroupCoordinator;
 use crate::groups::lag::LagTracker;
-use crate::index::IndexPageCache;
 use crate::interface::{
     BLOCK_BYTES, CorruptRange, LogFiles, Memory, NoReplicas, Now, Outbox, StartupRepairReplicas,
 };
-use crate::leave_reason::LastDepartureByGroup;
 use crate::log::epochs::Epoch;
 use crate::log::error::OpenError;
 use crate::log::recovery::{self, RecoveredLog, TornTailPolicy, check_first_block};
@@ -34,7 +26,6 @@ use crate::moves::list::MoveReports;
 use crate::peer::PeerMessage;
 use crate::pop::pending::PendingPops;
 use crate::position::LogPosition;
-use crate::reads::ConsumerDiskReads;
 use crate::replicate::MasterReplication;
 use crate::replicate::minimum::{has_minimum, reset_expected_replicas};
 use crate::replicate::truncate::finish_truncation;
@@ -50,17 +41,10 @@ use crate::state::{ShardState, records as state};
 use crate::timers::TimerScheduler;
 use crate::topics::changes::{HomeShardRegistrySync, RegistryCoordinator};
 use crate::transactions::TransactionCoordinator;
-use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::limits::QUEUES_PER_REQUEST_MAX;
 use ringmq_schema::placement::{HOME_SHARD, shard_of_group};
 use ringmq_schema::record::RecordKind;
-use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::rc::Rc;
-
-/// Lower bound for the index cache: the pages that one fetch reads at once must fit, whatever the
-/// setting.
-const INDEX_CACHE_BYTES_MIN: usize = 512 << 10;
+use std::collections::BTreeSet;
 
 /// Checks the first block of a segment, before any file of a data directory is opened for use.
 /// Rejects a file of another log or of a newer version.
@@ -351,52 +335,7 @@ impl Shard {
             corrupt_ranges,
             held_reads: Default::default(),
             stopped: false,
-            cx: ShardContext {
-                function_runner: Rc::new(RefCell::new(FunctionRunner::new(config.functions))),
-                function_queue: FunctionWaitQueue::default(),
-                function_share: FunctionTimeShare::default(),
-                functions_confirmed_from: LogPosition::MAX,
-                catch_up: Default::default(),
-                now,
-                log,
-                indexes: IndexMaintenance::new(state.holes.iter().map(|hole| hole.base)),
-                pending_deletions: BTreeMap::new(),
-                restricts_sends: state.registry.is_drained(),
-                state,
-                index_pages: IndexPageCache::new(
-                    config.index_cache_bytes.max(INDEX_CACHE_BYTES_MIN),
-                ),
-                index_entry_buffer: Vec::new(),
-                sealing,
-                reads: ConsumerDiskReads::new(config.read_cache_bytes),
-                repairs,
-                sql_filter_cache: SqlFilterCache::default(),
-                delay_clock: DelayedDeliveryClock::default(),
-                deferred: DeferredSteps::default(),
-                woken_waiters: Vec::new(),
-                appended_pop_slots: Vec::new(),
-                messages_to_self: VecDeque::new(),
-                frames: FrameBuilder::new(),
-                metrics,
-                opened_at: now,
-                epoch_is_durable: false,
-                disk_has_space: true,
-                can_transfer: true,
-                has_durable_writes_on_disk: false,
-                sync_target: 0,
-                unflushed_readers: Default::default(),
-                stopping: false,
-                has_slave_under_pressure: false,
-                pending_hole_segment: None,
-                role: ReplicationRole::STANDALONE,
-                caller: None,
-                quota_usage: Default::default(),
-                unread_losses: Default::default(),
-                unowned_reads: Default::default(),
-                attempts: Default::default(),
-                departures: LastDepartureByGroup::default(),
-                config,
-            },
+            cx: ShardContext::new(config, log, state, sealing, repairs, metrics, now),
         };
         let ShardState { registry, pops, .. } = &mut shard.cx.state;
         for group in registry.groups() {

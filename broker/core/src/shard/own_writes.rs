@@ -82,7 +82,7 @@ impl Shard {
             header: *frame.header,
             table: frame.table.to_vec(),
         };
-        self.cx.sync_target = self.cx.sync_target.max(read.end);
+        self.cx.log.request_sync(read.end);
         self.held_reads.bytes += read.bytes();
         self.held_reads.reads.push_back(read);
         true

@@ -102,7 +102,7 @@ impl Shard {
 
     /// Handles the peer messages that this shard has sent to itself.
     pub(super) fn handle_own_messages(&mut self, out: &mut Outbox) {
-        while let Some(message) = self.cx.messages_to_self.pop_front() {
+        while let Some(message) = self.cx.take_message_to_self() {
             self.handle_peer_message(self.cx.config.shard, message, out);
         }
     }

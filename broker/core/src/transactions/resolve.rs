@@ -216,7 +216,7 @@ fn respond_with_known_outcome(
     resolved: ResolvedTransaction,
 ) {
     let end = cx.log.appended();
-    cx.sync_target = end;
+    cx.log.request_sync(end);
     respond_with_outcome(cx, end, reply_to, resolved, &[]);
 }
 
