@@ -247,6 +247,18 @@ fn groups_have_settings_and_messages_are_resent() {
 #[test]
 fn groups_are_created_altered_and_reset_and_queues_printed() {
     let cluster = start_cluster();
+    check_groups_are_created_and_altered(&cluster);
+    let queue = consume_three_messages_in_order(&cluster);
+    check_a_queue_is_printed_without_a_group(&cluster, &queue);
+    check_a_reset_needs_consent_and_a_dry_run_changes_nothing(&cluster);
+    check_a_reset_delivers_again(&cluster, &queue);
+    let members = cluster.cli("group members billing").document();
+    assert_eq!(members["members"].as_array().map(Vec::len), Some(0));
+    cluster.cli("group rm billing --yes").succeeds();
+    cluster.shut_down();
+}
+
+fn check_groups_are_created_and_altered(cluster: &Cluster) {
     cluster.cli("group create billing --max-attempts 3 --retry-pauses 1s,5s").succeeds();
     cluster.cli("group create billing").succeeds();
     cluster.cli("group create billing --max-attempts 4").exits_with(1);
@@ -255,15 +267,24 @@ fn groups_are_created_altered_and_reset_and_queues_printed() {
     cluster.cli("group alter nobody --consume on").exits_with(3);
     cluster.cli("group create").arg("bad name").exits_with(1);
     assert_eq!(cluster.cli("group ls").succeeds(), "GROUP\nbilling\n");
+}
 
+/// The queue and the body of each message that the group `billing` has not consumed.
+fn consume_as_billing(cluster: &Cluster) -> (Vec<String>, Vec<String>) {
+    let printed = cluster.cli("topic consume t --group billing -f").arg("%q %v\\n").succeeds();
+    printed.lines().map(|line| (line[..1].to_owned(), line[2..].to_owned())).unzip()
+}
+
+/// Returns their queue.
+fn consume_three_messages_in_order(cluster: &Cluster) -> String {
     cluster.cli("topic create t --queues 2").succeeds();
     cluster.cli("topic produce t --group in-order --tag a").stdin("one\ntwo\nthree\n").succeeds();
-    let consume = cluster.cli("topic consume t --group billing -f").arg("%q %v\\n");
-    let all = consume.succeeds();
-    let queue = &all[..1];
-    let bodies = |text: &str| text.lines().map(|line| line[2..].to_owned()).collect::<Vec<_>>();
-    assert_eq!(bodies(&all), ["one", "two", "three"]);
+    let (mut queues, bodies) = consume_as_billing(cluster);
+    assert_eq!(bodies, ["one", "two", "three"]);
+    queues.remove(0)
+}
 
+fn check_a_queue_is_printed_without_a_group(cluster: &Cluster, queue: &str) {
     let print = |more| cluster.cli(&format!("message print --topic t --queue {queue} {more}"));
     assert_eq!(print("-f").arg("%o %v\\n").succeeds(), "0 one\n1 two\n2 three\n");
     assert_eq!(print("--from 1 --count 1 -f %v\\n").succeeds(), "two\n");
@@ -278,9 +299,10 @@ fn groups_are_created_altered_and_reset_and_queues_printed() {
         "GROUP\nbilling\n",
         "who only looks leaves none behind"
     );
+}
 
+fn check_a_reset_needs_consent_and_a_dry_run_changes_nothing(cluster: &Cluster) {
     let reset = |to: &str| cluster.cli(&format!("group reset billing --topic t --to {to}"));
-    let moves = |to: &str| reset(to).arg("--yes").document()["queues"].take();
     // Nobody to ask, no --yes.
     reset("first").exits_with(2);
     let preview = reset("first --dry-run").document();
@@ -294,6 +316,11 @@ fn groups_are_created_altered_and_reset_and_queues_printed() {
     let topics = cluster.cli("topic ls").document();
     assert_eq!(topics["topics"][0]["messages"], 3);
     assert!(cluster.cli("topic ls -o wide").succeeds().contains("SLOWEST GROUP"));
+}
+
+fn check_a_reset_delivers_again(cluster: &Cluster, queue: &str) {
+    let reset = |to: &str| cluster.cli(&format!("group reset billing --topic t --to {to}"));
+    let moves = |to: &str| reset(to).arg("--yes").document()["queues"].take();
     let moved = moves(&format!("1 --queue {queue}"));
     assert_eq!((moved.as_array().map(Vec::len), &moved[0]["offset"]), (Some(1), &1.into()));
     let lag = cluster.cli("group describe billing").document();
@@ -301,16 +328,12 @@ fn groups_are_created_altered_and_reset_and_queues_printed() {
     let behind: u64 = queues.iter().filter_map(|queue| queue["lag_messages"].as_u64()).sum();
     assert_eq!((behind, &queues[0]["lag_is_at_least"]), (2, &false.into()));
     assert!(cluster.cli("group describe billing -o wide").succeeds().contains("COMMITTED AT"));
-    assert_eq!(bodies(&consume.succeeds()), ["two", "three"]);
+    assert_eq!(consume_as_billing(cluster).1, ["two", "three"]);
     assert_eq!(moves("first").as_array().map(Vec::len), Some(2));
-    assert_eq!(bodies(&consume.succeeds()), ["one", "two", "three"]);
+    assert_eq!(consume_as_billing(cluster).1, ["one", "two", "three"]);
     reset("first --queue 9 --yes -o json").exits_with(3);
     reset("first --broker nobody --yes -o json").exits_with(3);
     cluster.cli("group reset nobody --topic t --to 1 --yes").exits_with(3);
-    let members = cluster.cli("group members billing").document();
-    assert_eq!(members["members"].as_array().map(Vec::len), Some(0));
-    cluster.cli("group rm billing --yes").succeeds();
-    cluster.shut_down();
 }
 
 /// Fails every message of a topic in a group until there are this many dead letters.
