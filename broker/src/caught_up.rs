@@ -67,7 +67,7 @@ fn caught_up_ms(view: &ShardReplicationView, metrics: &ShardMetrics, now_ms: i64
     (!metrics.is_in_doubt).then(|| now_ms.saturating_sub_unsigned(metrics.replica_lag_ms))
 }
 
-/// Reads the time of each shard; 0, or no entry, means unknown. Releases up to 0.4.0 write none.
+/// Reads the time of each shard; 0, or no entry, means unknown.
 pub fn read_caught_up_ms(data_dir: &Path) -> Vec<u64> {
     let read = || -> Vec<u64> {
         let file = fs::read(data_dir.join(FILE_NAME)).unwrap_or_default();

@@ -19,8 +19,7 @@ use std::path::{Path, PathBuf};
 
 /// Marker file: every shard has had a log, so an empty shard directory has lost it.
 pub const COMPLETE: &str = "complete";
-/// Folder with the download of a restore. Releases up to 0.4.0 take it for a shard without
-/// `ringmq.toml`, and do not start either.
+/// Folder with the download of a restore.
 pub const INCOMPLETE_RESTORE: &str = "shard-incomplete-restore";
 /// Copy of `ringmq.toml` in each shard directory on an extra disk, in case the data directory is
 /// lost.

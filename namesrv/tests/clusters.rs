@@ -141,8 +141,7 @@ fn the_controller_rejects_a_broker_of_another_cluster_whoever_registers_first() 
     let rejected = register_broker(&mut NamesrvTestClient::new(&server), "test", 0).error_message();
     assert!(rejected.contains("--cluster shop"), "{rejected}");
     assert_eq!(register_broker(&mut NamesrvTestClient::new(&server), "shop", 0).status, Status::Ok);
-    // A broker of 0.2.0 names no cluster.
-    let entry = register_and_wait(&mut client, &replica_in(None, 2)).unwrap();
-    assert_eq!(entry.replicas.into_keys().collect::<Vec<_>>(), [0, 1, 2]);
+    let unnamed = register_and_wait(&mut client, &replica_in(None, 2)).unwrap_err();
+    assert!(unnamed.contains("Denied"), "{unnamed}");
     server.stop().unwrap();
 }

@@ -12,10 +12,6 @@ use std::cmp::Ordering;
 use std::fmt;
 use std::sync::Arc;
 
-/// Bit of the permission in `admin.Topic` that is set together with `layout`. Releases without
-/// fixed topics reject it; they would give the topic queues outside its layout.
-pub const PERMISSION_FIXED: u8 = 8;
-
 /// Bytes of a broker's entry without its name.
 const ENTRY_BYTES: usize = 6;
 
@@ -28,7 +24,7 @@ const ENTRY_BYTES: usize = 6;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TopicLayout {
     brokers: Arc<[(Arc<str>, u32)]>,
-    /// Encoded apart from the brokers, so that older releases can read those.
+    /// Encoded apart from the brokers.
     pub(crate) growths: Arc<[TopicGrowth]>,
 }
 

@@ -12,7 +12,6 @@
 //! - [`error`]: status codes, and how a client may retry after them;
 //! - [`limits`]: every number a peer must respect;
 //! - [`placement`]: the shard of each queue and group;
-//! - [`compacted`]: the permission bit that marks compacted topics;
 //! - [`layout`] and [`growth`]: the queues of a fixed topic, and how it has grown;
 //! - [`places`]: which brokers host moved queues;
 //! - [`entries`], [`field_ids`]: how topics, groups and users merge per field, and the numbers of the fields;
@@ -24,7 +23,6 @@
 
 pub mod build;
 pub mod checksum;
-pub mod compacted;
 pub mod entries;
 pub mod error;
 pub mod field_ids;

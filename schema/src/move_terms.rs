@@ -14,13 +14,12 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Maximum number of topics in one `QueryProfile`.
 pub const PROFILE_TOPICS_MAX: usize = 256;
 
-/// What an operator can accept for a move, with its bit in [`MoveTerms::accepted`].
+/// What an operator can accept for a move, with its bit in [`MoveTerms::accepted`]. Stored terms
+/// can also have the bit 2, which accepts nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MoveRisk {
     /// Corrupt messages are left behind.
     Loss = 1,
-    /// A broker is too old to report its profile.
-    Unchecked = 2,
     /// The target waits for fewer replicas before it acknowledges.
     Replication = 4,
     /// The target acknowledges before it flushes.
@@ -223,14 +222,6 @@ pub fn objections(
             found.push(MoveObjection { reason, required_terms: MoveTerms::accepting(risk) });
         }
     };
-    for old in [source, target].into_iter().filter(|it| it.in_sync_replicas.is_none()) {
-        let text = "is older than 0.4.0, so replicas, flush and retention cannot be compared: \
-                    upgrade it";
-        object(MoveRisk::Unchecked, old, text);
-    }
-    if target.in_sync_replicas.is_none() {
-        return found;
-    }
     let from = &source.broker;
     if target.min_in_sync < source.min_in_sync {
         let text = format!(
@@ -349,9 +340,8 @@ mod tests {
 
     #[test]
     fn accepting_one_risk_accepts_no_other() {
-        let changes: [fn(&mut BrokerStorageProfile); 8] = [
+        let changes: [fn(&mut BrokerStorageProfile); 7] = [
             |it| it.topics.values_mut().for_each(|topic| topic.is_compacted = true),
-            |it| it.in_sync_replicas = None,
             |it| it.in_sync_replicas = Some(1),
             |it| it.min_in_sync = 1,
             |it| it.defaults.flush = Flush::Async,

@@ -77,8 +77,6 @@ pub struct ClientHello<'a> {
     pub client: &'a str,
     /// host:port of the other side.
     pub address: &'a str,
-    /// The protocol features that the client supports.
-    pub features: u64,
 }
 
 /// A write unit for the staging ring: see

@@ -93,7 +93,7 @@ fn list_clients(shard: &mut TestShard, max: u32) -> Vec<String> {
 }
 
 fn connect(shard: &mut TestShard, connection: u64, name: &str) {
-    let greeting = ClientHello { name, client: "", address: "10.0.0.7:4711", features: 0 };
+    let greeting = ClientHello { name, client: "", address: "10.0.0.7:4711" };
     shard.handle(Input::Connected { connection, hello: greeting });
 }
 

@@ -5,7 +5,6 @@ use crate::harness::{TestShard, XorShiftRng, tiny_segments};
 use ringmq_core::ShardConfig;
 use ringmq_schema::admin::TopicArgs;
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
-use ringmq_schema::compacted::encode_permission;
 use ringmq_schema::error::Status;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::record::{FLAG_REAPPENDED, records};
@@ -25,7 +24,6 @@ fn settings(queues: u32) -> TopicArgs<'static> {
     TopicArgs {
         read_queues: queues,
         write_queues: queues,
-        permission: encode_permission(6, true),
         latest_per_key: true,
         ..TopicArgs::default()
     }

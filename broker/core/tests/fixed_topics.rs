@@ -4,9 +4,8 @@ use crate::definitions::sync_definitions;
 use crate::harness::{TestShard, build_batch, config};
 use ringmq_core::ShardConfig;
 use ringmq_schema::admin::*;
-use ringmq_schema::compacted::encode_permission;
 use ringmq_schema::error::Status;
-use ringmq_schema::layout::{LayoutError, PERMISSION_FIXED, TopicLayout};
+use ringmq_schema::layout::{LayoutError, TopicLayout};
 use ringmq_schema::limits::{LAYOUT_BYTES_MAX, MOVED_QUEUES_MAX, QUEUES_PER_TOPIC_MAX};
 use ringmq_schema::move_terms::{BrokerStorageProfile, PROFILE_TOPICS_MAX};
 use ringmq_schema::moves;
@@ -48,7 +47,8 @@ fn upsert_topic(
 }
 
 fn set_fixed_layout(shard: &mut TestShard, layout: &TopicLayout) -> Status {
-    let args = TopicArgs { permission: PERMISSION_FIXED, ..TopicArgs::default() };
+    // Clients of 0.5.0 mark a layout in the permission.
+    let args = TopicArgs { permission: 8, ..TopicArgs::default() };
     upsert_topic(shard, ALTER, &args, Some(&layout.to_bytes()))
 }
 
@@ -76,7 +76,8 @@ fn a_layout_is_read_from_its_record_and_from_a_snapshot() {
     let config = ShardConfig { snapshot_bytes, retention_ms, snapshot_interval_ms: 0, ..config() };
     for latest_per_key in [false, true] {
         let mut shard = TestShard::empty(config.clone());
-        let permission = encode_permission(6, latest_per_key);
+        // Clients of 0.5.0 mark compaction in the permission.
+        let permission = 6 | u8::from(latest_per_key);
         let args = TopicArgs { latest_per_key, permission, ..topic_args_with_queues(2) };
         assert_eq!(upsert_topic(&mut shard, CREATE, &args, None), Status::Ok);
         assert_eq!(set_fixed_layout(&mut shard, &layout), Status::Ok);
@@ -212,15 +213,32 @@ fn multiply_queues(shard: &mut TestShard, factor: u32, opens: bool) -> Status {
 }
 
 /// Begins or cancels a move. `CancelMoves` has the first field of this table.
-fn move_first_queue(shard: &mut TestShard, opcode: Opcode) {
+fn request_move(shard: &mut TestShard, opcode: Opcode, has_terms: bool) -> (Status, String) {
     let response = shard.call(opcode, &[], |fbb| {
         let [topic, broker, peer] = ["t", "a", "b"].map(|name| Some(fbb.create_string(name)));
         let entry =
             moves::Move::create(fbb, &moves::MoveArgs { broker, peer, ..Default::default() });
         let moves = Some(fbb.create_vector(&[entry]));
-        moves::BeginMoves::create(fbb, &moves::BeginMovesArgs { topic, moves, terms: None })
+        let terms = moves::MoveTerms::new(1, 0);
+        let terms = moves::TargetTermsArgs { target: peer, terms: Some(&terms) };
+        let terms = moves::TargetTerms::create(fbb, &terms);
+        let terms = has_terms.then(|| fbb.create_vector(&[terms]));
+        moves::BeginMoves::create(fbb, &moves::BeginMovesArgs { topic, moves, terms })
     });
-    assert_eq!(response.status, Status::Ok);
+    let is_ok = response.status == Status::Ok;
+    (response.status, if is_ok { String::new() } else { response.error_message() })
+}
+
+fn move_first_queue(shard: &mut TestShard, opcode: Opcode) {
+    assert_eq!(request_move(shard, opcode, true), (Status::Ok, String::new()));
+}
+
+#[test]
+fn a_move_without_terms_is_refused_with_a_remedy() {
+    let (mut shard, _) = TestShard::with_topic(config(), "t", 1);
+    let (status, message) = request_move(&mut shard, Opcode::BeginMoves, false);
+    assert_eq!(status, Status::Unsupported);
+    assert!(message.contains("older than 0.5.0: upgrade it"), "{message}");
 }
 
 #[test]
@@ -252,11 +270,7 @@ fn an_interrupted_growth_is_completed_by_repeating_it() {
 #[test]
 fn growth_is_rejected_where_keys_or_limits_forbid_it() {
     for args in [
-        TopicArgs {
-            latest_per_key: true,
-            permission: encode_permission(6, true),
-            ..topic_args_with_queues(2)
-        },
+        TopicArgs { latest_per_key: true, ..topic_args_with_queues(2) },
         TopicArgs { message_type: MessageType::Fifo, ..topic_args_with_queues(2) },
         TopicArgs { message_type: MessageType::Priority, ..topic_args_with_queues(2) },
     ] {

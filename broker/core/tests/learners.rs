@@ -6,7 +6,7 @@ use crate::replicas::{SLAVE_LINK, TestSlave, assert_replicated, fill, master_wit
 use ringmq_core::config::{InSyncMember, InSyncSet};
 use ringmq_core::offline::{PromotionError, ShardPromotion};
 use ringmq_core::replicate::learners::LEARNERS_MAX;
-use ringmq_core::{HostStats, Input, Outbox, ReplicationConfig, ShardConfig};
+use ringmq_core::{HostStats, Input, ReplicationConfig, ShardConfig};
 use ringmq_schema::admin::{ListTopics, ListTopicsArgs};
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::error::Status;
@@ -14,7 +14,6 @@ use ringmq_schema::frame;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::produce::Flush;
 use ringmq_schema::record::{HEADER_BYTES, RecordKind};
-use ringmq_schema::replicate::{ReplicateEpochsAnswer, ReplicateEpochsAnswerArgs};
 
 /// A learner with the number of its master.
 fn open_learner(id: u64, files: MemoryFiles, master: &TestShard) -> TestSlave {
@@ -129,20 +128,6 @@ fn a_master_has_a_limited_number_of_learners() {
         let is_rejected = learner.errors.iter().any(|it| it.contains("at most 4 learners"));
         assert_eq!(is_rejected, id == LEARNERS_MAX as u64, "{:?}", learner.errors);
     }
-}
-
-#[test]
-fn a_learner_leaves_a_master_that_does_not_echo_its_role() {
-    let mut master = open_master();
-    let mut learner = open_learner(1, MemoryFiles::default(), &master);
-    learner.follower.handle(master.now, Input::MasterConnected, &mut Outbox::default());
-    let mut bytes = Vec::new();
-    FrameBuilder::new().response(&mut bytes, Opcode::ReplicateEpochs.code(), 1, 0, |fbb| {
-        ReplicateEpochsAnswer::create(fbb, &ReplicateEpochsAnswerArgs::default())
-    });
-    let frame = frame::parse(&bytes, u32::MAX).unwrap().unwrap();
-    learner.handle(&mut master, Input::FromMaster { frame });
-    assert!(matches!(&learner.errors[..], [it] if it.contains("upgrade")), "{:?}", learner.errors);
 }
 
 #[test]

@@ -11,7 +11,6 @@ use ringmq_core::offline::{TrashScan, WalkEvent};
 use ringmq_core::{HostStats, Input, ShardConfig};
 use ringmq_schema::admin::*;
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
-use ringmq_schema::compacted::encode_permission;
 use ringmq_schema::consume::CommitEntry;
 use ringmq_schema::error::Status;
 use ringmq_schema::layout::TopicLayout;
@@ -362,8 +361,7 @@ fn a_group_survives_only_with_a_newer_pop_also_after_snapshots() {
 #[test]
 fn a_compacted_topic_with_newer_messages_is_a_conflict_that_never_expires() {
     let mut shard = open_shard();
-    let permission = encode_permission(6, true);
-    let args = TopicArgs { latest_per_key: true, permission, ..Default::default() };
+    let args = TopicArgs { latest_per_key: true, ..Default::default() };
     let topic = define_topic(&mut shard, Opcode::CreateTopic, &args);
     let tombstone = PeerTombstone::for_current_incarnation(&mut shard, "t");
     let mut record = Vec::new();
@@ -641,9 +639,10 @@ fn a_deleted_topic_with_moved_queues_keeps_its_later_alters() {
 
 #[test]
 fn a_deleted_compacted_topic_keeps_its_later_alters_and_compacts_no_plain_successor() {
-    let args = |latest_per_key, retention_ms| {
-        let permission = encode_permission(6, latest_per_key);
-        TopicArgs { latest_per_key, permission, retention_ms, ..Default::default() }
+    let args = |latest_per_key, retention_ms| TopicArgs {
+        latest_per_key,
+        retention_ms,
+        ..Default::default()
     };
     for is_compacted in [false, true] {
         let [mut peer, mut stale] = [open_shard(), open_shard()];

@@ -12,7 +12,7 @@ use anyhow::{Context, bail, ensure};
 use ringmq_access::handshake::ServerHello;
 use ringmq_addresses::Backoff;
 use ringmq_core::DataFormat;
-use ringmq_core::replicate::learners::{LEARNER_REPLICA_NUMBER, MASTER_TOO_OLD};
+use ringmq_core::replicate::learners::LEARNER_REPLICA_NUMBER;
 use ringmq_core::replicate::page::ReplicaPage;
 use ringmq_schema::admin::{QueryBroker, QueryBrokerAnswer, QueryBrokerArgs};
 use ringmq_schema::controller::{
@@ -56,11 +56,6 @@ struct ClusterMismatch {
     there: String,
     here: String,
 }
-
-/// The master does not know learners. Not retriable.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}: {MASTER_TOO_OLD}")]
-struct MasterWithoutLearners(String);
 
 /// The role in which a broker starts.
 #[derive(Debug, Clone, Copy)]
@@ -366,8 +361,7 @@ pub(crate) fn wait_for_master_log_ids(
                 Ok(ids) => return Ok(ids),
                 Err(error) => error,
             };
-            let is_final = error.is::<ClusterMismatch>() || error.is::<MasterWithoutLearners>();
-            if started.elapsed() > DISCOVERY_TIMEOUT || is_final {
+            if started.elapsed() > DISCOVERY_TIMEOUT || error.is::<ClusterMismatch>() {
                 let role = if is_learner { "learner" } else { "slave" };
                 return Err(error).with_context(|| {
                     format!(
@@ -644,9 +638,6 @@ async fn query_log_ids(
         });
         let response = response.await?;
         let response = frame::read_table::<ReplicateEpochsAnswer<'_>>(&response)?;
-        if learner && !response.learner() {
-            return Err(anyhow::Error::new(MasterWithoutLearners(address.to_owned())));
-        }
         ids.push(response.log_id());
         is_replicated |= response.in_set();
     }

@@ -345,7 +345,6 @@ fn handle_hello(
             name: name.unwrap_or_default(),
             client: client.unwrap_or_default(),
             address: &connection.peer_address(),
-            features: hello.features(),
         };
         let connection = connection.id;
         executor.drive_shard(

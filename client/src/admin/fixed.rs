@@ -11,7 +11,7 @@ use crate::retry::RetryDeadline;
 use crate::route::{TopicRoute, no_master_message};
 use crate::types::TopicSpec;
 use ringmq_schema::admin as wire;
-use ringmq_schema::layout::{PERMISSION_FIXED, TopicLayout};
+use ringmq_schema::layout::TopicLayout;
 use ringmq_schema::names;
 use ringmq_schema::opcode::Opcode;
 use std::collections::BTreeSet;
@@ -131,7 +131,6 @@ impl Admin {
             let args = wire::TopicArgs {
                 name: Some(fbb.create_string(name)),
                 layout: Some(fbb.create_vector(&layout.to_bytes())),
-                permission: PERMISSION_FIXED,
                 ..wire::TopicArgs::default()
             };
             // `CreateTopic` has the same table.

@@ -89,7 +89,7 @@ impl Admin {
                 spreads_between_brokers: propagates,
             };
             let stamp = new_change_id();
-            // An older client has created the topic, or it has survived a deletion.
+            // A client of 0.5.0 has created the topic, or it has survived a deletion.
             let lacks_layout = route.layout.is_none()
                 && route.ordering_layout.is_none()
                 && !names::is_reserved(name);

@@ -15,7 +15,6 @@ use crate::types::{
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use ringmq_schema::admin as wire;
-use ringmq_schema::compacted::encode_permission;
 use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::WIPOffset;
 use ringmq_schema::names;
@@ -511,7 +510,7 @@ pub(super) fn encode_topic(
         name,
         read_queues: spec.read_queues,
         write_queues: spec.write_queues,
-        permission: encode_permission(spec.permission.code(), spec.latest_per_key),
+        permission: spec.permission.code(),
         message_type: wire::MessageType(spec.message_type.code()),
         retention_ms: u64::try_from(retention).unwrap_or(u64::MAX),
         retention_bytes: spec.retention_bytes,

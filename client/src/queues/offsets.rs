@@ -139,8 +139,7 @@ impl BrokerRpc {
         });
         let response = call.await?;
         let table = response.read::<wire::QueryLagAnswer<'_>>(operation)?;
-        // Older brokers do not report where the group starts.
-        let starts = table.starts().into_iter().flatten().chain(std::iter::repeat(-1));
+        let starts = table.starts().into_iter().flatten();
         let queues = table.queues().into_iter().flatten().copied();
         let with_jumps = |(lag, start): (wire::QueueLag, i64)| {
             let all = table.jumps().into_iter().flatten();

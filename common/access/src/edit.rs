@@ -1,7 +1,6 @@
 //! The changes that a request makes to a user.
 //!
-//! Invariant: fields that the request does not name keep their values, even if they are missing
-//! from the complete user that it carries for older brokers.
+//! Invariant: fields that the request does not name keep their values.
 
 use crate::rule::AclRule;
 use crate::user::{RULES_MAX, User, UserError, read_rule};
@@ -59,25 +58,11 @@ impl UserEdit {
     /// Reads a request that alters this user.
     pub fn read(current: &User, request: &wire::ChangeAccess<'_>) -> Result<UserEdit, UserError> {
         let table = request.user().ok_or(UserError::Malformed)?;
-        let mut requested = User::read(&table, Some(&current.keys))?;
-        if let Some(named) = request.named().map(FieldSet) {
-            if !named.is_subset(field::ALL) {
-                return Err(UserError::Malformed);
-            }
-            let removed = read_rules(&requested.name, request.removed_rules())?;
-            let added = read_rules(&requested.name, request.added_rules())?;
-            return UserEdit::new(current, &requested, named, &removed, &added);
-        }
-        // An older client sends the whole user, without the parts that it does not know.
-        requested.quotas = table.quotas().map_or(current.quotas, |_| requested.quotas);
-        requested.limits = table.limits().map_or(current.limits, |_| requested.limits);
-        if table.mqtt_rules().is_none() {
-            requested.rules.extend(current.rules.iter().filter(|rule| rule.is_for_mqtt()).cloned());
-        }
-        let edit = UserEdit::new(current, &requested, field::ALL, &[], &[])?;
-        // It may be revoking a promotion that this broker has missed.
-        let named = FieldSet::default().with(field::ADMINISTRATOR, !requested.is_administrator);
-        Ok(UserEdit { explicit_fields: named, ..edit })
+        let requested = User::read(&table, Some(&current.keys))?;
+        let named = request.named().map(FieldSet).filter(|named| named.is_subset(field::ALL));
+        let removed = read_rules(&requested.name, request.removed_rules())?;
+        let added = read_rules(&requested.name, request.added_rules())?;
+        UserEdit::new(current, &requested, named.ok_or(UserError::Malformed)?, &removed, &added)
     }
 }
 

@@ -122,11 +122,6 @@ impl User {
         }
     }
 
-    /// Whether the user has limits or rules for MQTT topics, which 0.2.0 does not know.
-    pub fn needs_release_0_3(&self) -> bool {
-        self.limits != UserLimits::default() || self.rules.iter().any(AclRule::is_for_mqtt)
-    }
-
     /// Whether the user may perform this action on this resource from this address.
     pub fn is_allowed(&self, action: Action, resource: AclResource<'_>, from: IpAddr) -> bool {
         self.is_administrator || rule::allows(&self.rules, action, resource, from)

@@ -189,7 +189,7 @@ fn users_round_trip_and_corruption_does_not_panic() {
     let table =
         ringmq_schema::frame::read_table::<ringmq_schema::access::User<'_>>(&bytes).unwrap();
     let kinds: Vec<u8> = table.rules().unwrap().iter().map(|rule| rule.resource().0).collect();
-    assert_eq!(kinds, [1, 2, 0], "0.2.0 knows no other kinds of resources");
+    assert_eq!(kinds, [1, 2, 0], "rules for MQTT topics are stored apart");
     assert!(!format!("{user:?}").contains("salt"), "keys are not shown");
     for _ in 0..20_000 {
         let mut corrupt = bytes.clone();

@@ -87,12 +87,6 @@
 //! - RocketMQ has no `LIKE` and no calculations, and takes only strings in an `IN`.
 //! - There are no comments.
 //!
-//! # Brokers of 0.1.0
-//!
-//! Brokers from before `LIKE` and calculations reject an expression that needs them, with the
-//! position of the first word that they do not know. They accept simple patterns, because `a LIKE
-//! 'x%'` is sent as `a STARTSWITH 'x'`, and numbers in an `IN`, which are sent as comparisons.
-//!
 //! # Limits
 //!
 //! The limits are constants: [`EXPRESSION_BYTES_MAX`], [`DEPTH_MAX`], [`TERMS_MAX`],

@@ -61,7 +61,6 @@ impl LikePattern {
     }
 
     /// If the pattern is a plain substring test: its position (`None`: equality) and its literal.
-    /// Older brokers support these tests, too.
     pub(crate) fn as_substring_test(&self) -> Option<(Option<SubstringPosition>, &str)> {
         match self.0.as_slice() {
             [] => Some((None, "")),

@@ -45,8 +45,8 @@ const BODY_FORMAT: &str = "amqp.body";
 const JMS_TYPE: &str = "amqp.type";
 /// Types of properties that are not strings.
 const PROPERTY_TYPES: &str = "amqp.types";
-/// Precedes the name of a property that is null, so that filters do not find it. Gateways of 0.2.0
-/// stored an empty string with a type instead.
+/// Precedes the name of a property that is null, so that filters do not find it. A stored message can have
+/// an empty string with a type instead.
 const NULL_PREFIX: &str = "amqp.null.";
 /// A user-id that is not UTF-8, in Base64.
 const BINARY_USER: &str = "amqp.user-id";

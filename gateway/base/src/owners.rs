@@ -132,7 +132,7 @@ mod tests {
         };
         assert!(has_ended(30, None) && has_ended(40, Some(test_user_ann(40))));
         assert!(!has_ended(30, Some(test_user_ann(20))), "it was altered");
-        assert!(!has_ended(30, Some(test_user_ann(0))), "an older broker has altered it");
+        assert!(!has_ended(30, Some(test_user_ann(0))), "its creation is not recorded");
         assert!(!has_ended(10, None), "its predecessor was deleted");
     }
 

@@ -179,7 +179,7 @@ async fn grow_to_queue_count(
 }
 
 /// The queues with copies of these source queues, by [`copies::queue_name`]. The ledger lacks them if it was deleted,
-/// or if a mirror of 0.2.0 made the copies. Messages that came after the first assignment are not read.
+/// or if the copies are older than it. Messages that came after the first assignment are not read.
 async fn find_mappings_not_in_ledger(
     cx: &MirrorContext,
     sources: &[Queue],

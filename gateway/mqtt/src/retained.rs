@@ -46,7 +46,7 @@ pub(crate) struct RetainedMessage {
     pub(crate) revision: RetainedRevision,
     /// When it was first stored, by its broker's clock.
     pub(crate) stored_ms: u64,
-    /// The topic that it was published to, which is its record's tag. Gateways of 0.3.0 write none.
+    /// The topic that it was published to, which is its record's tag. `None` if not recorded.
     topic: Option<Box<str>>,
     owner: Option<StorageOwner>,
 }

@@ -98,7 +98,7 @@ pub(crate) fn replaces(known: &Bytes, new: &Bytes) -> bool {
 pub(crate) struct SessionRecord {
     /// The connection that has the session, or had it last: its gateway, and its number there.
     pub(crate) holder: String,
-    /// Rises with each holder. Gateways of 0.2.0 write none, and their records are always accepted.
+    /// Rises with each holder. 0 if not recorded: such a record is always accepted.
     pub(crate) generation: u64,
     /// Rises with each record of the holder.
     pub(crate) sequence: u64,
@@ -110,8 +110,7 @@ pub(crate) struct SessionRecord {
     pub(crate) at_ms: u64,
     /// For how many seconds the session outlives the connection.
     pub(crate) expiry: u32,
-    /// The user's stamp, which distinguishes it from a later user with the same name. Gateways of
-    /// 0.3.0 write none.
+    /// The user's stamp, which distinguishes it from a later user with the same name. `None` if not recorded.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) owner: Option<u64>,
     /// A unique name of the session, from which the ids of its QoS 2 messages derive.

@@ -21,7 +21,7 @@ pub(crate) struct SubscriptionStart {
     pub(crate) since: BTreeMap<String, u64>,
     /// The brokers that reported their end offsets, as `TOPIC/BROKER`.
     asked: BTreeSet<String>,
-    /// The start time for all other brokers, in ms since 1970. Gateways of 0.2.0 write none.
+    /// The start time for all other brokers, in ms since 1970. 0 if not recorded.
     pub(crate) since_ms: u64,
 }
 

@@ -39,16 +39,14 @@ pub(super) fn check_replica_number_free(
     Ok(())
 }
 
-/// Rejects a broker of another cluster. Brokers of 0.2.0 name none.
+/// Rejects a broker of another cluster.
 pub(super) fn check_cluster(
     name: &str,
     set: &ReplicaSetState,
     broker: &ReplicaRegistration,
 ) -> Result<(), String> {
     let broker_cluster = broker.cluster.as_str();
-    match cluster_of(set)
-        .filter(|set_cluster| !broker_cluster.is_empty() && *set_cluster != broker_cluster)
-    {
+    match cluster_of(set).filter(|set_cluster| *set_cluster != broker_cluster) {
         Some(set_cluster) => {
             Err(cluster_mismatch_error(name, set_cluster, &broker.address, broker_cluster))
         }

@@ -951,8 +951,7 @@ impl<'a> User<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<Limits>>(User::VT_LIMITS, None)}
   }
-  /// The rules for MQTT topics. They stand apart because 0.2.0 fails at a list of users that has one in `rules`.
-  /// Absent in changes that keep them.
+  /// The rules for MQTT topics.
   #[inline]
   pub fn mqtt_rules(&self) -> Option<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<Rule<'a>>>> {
     // Safety:
@@ -1212,7 +1211,7 @@ impl<'a> ChangeAccess<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u16>(ChangeAccess::VT_NAMED, None)}
   }
-  /// With `named`: ACL rules to remove, and then to add.
+  /// ACL rules to remove, and then to add.
   #[inline]
   pub fn removed_rules(&self) -> Option<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<Rule<'a>>>> {
     // Safety:

@@ -1556,7 +1556,7 @@ impl<'a> Topic<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u32>(Topic::VT_WRITE_QUEUES, Some(0)).unwrap()}
   }
-  /// 4: read, 2: write, 6: both. And 1 with `latest_per_key`, 8 with `layout`: brokers that do not know them refuse the topic.
+  /// 4: read, 2: write, 6: both. Peers of version 1 add 1 with `latest_per_key` and 8 with `layout`, which mean nothing.
   #[inline]
   pub fn permission(&self) -> u8 {
     // Safety:
@@ -1659,7 +1659,7 @@ impl<'a> Topic<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u8>>>(Topic::VT_PLACES, None)}
   }
-  /// Only in requests: the fields that the user named, as bits (see PROTOCOL.md). Absent: the client does not tell.
+  /// Only in requests: the fields that the user named, as bits (see PROTOCOL.md).
   #[inline]
   pub fn named(&self) -> Option<u16> {
     // Safety:
@@ -4617,7 +4617,7 @@ impl<'a> Definition<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(Definition::VT_DELETED_GROUP, None)}
   }
-  /// Which of those that had the name: the `change` that made it. 0: it was made by a release that did not tell.
+  /// Which of those that had the name: the `change` that made it. 0 if not recorded.
   #[inline]
   pub fn life(&self) -> u64 {
     // Safety:

@@ -855,7 +855,7 @@ impl<'a> Connected<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(Connected::VT_USER, None)}
   }
-  /// Of a connection: the features of its `Hello`.
+  /// Of a connection: the constant features of `Hello`, which clients of version 1 test.
   #[inline]
   pub fn features(&self) -> u64 {
     // Safety:

@@ -841,7 +841,7 @@ impl<'a> RegisterReplica<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u32>>>(RegisterReplica::VT_ROSTER, None)}
   }
-  /// Its cluster. Brokers of 0.2.0 name none.
+  /// Its cluster.
   #[inline]
   pub fn cluster(&self) -> Option<&'a str> {
     // Safety:

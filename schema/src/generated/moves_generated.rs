@@ -1890,7 +1890,7 @@ impl<'a> Places<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, PlacedQueue>>>(Places::VT_QUEUES, None)}
   }
-  /// Releases before 0.5.0 drop them. Without one, the length of a queue is unknown.
+  /// If none is recorded for a queue, its length is unknown.
   #[inline]
   pub fn arrivals(&self) -> Option<::flatbuffers::Vector<'a, Arrival>> {
     // Safety:
@@ -2131,7 +2131,7 @@ impl<'a> Move<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u64>(Move::VT_BYTES, Some(0)).unwrap()}
   }
-  /// Missing if an older client began the move.
+  /// Missing if not recorded.
   #[inline]
   pub fn terms(&self) -> Option<&'a MoveTerms> {
     // Safety:

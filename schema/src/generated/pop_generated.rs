@@ -1207,7 +1207,8 @@ impl<'a> Pop<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u32>(Pop::VT_WAIT_MS, Some(0)).unwrap()}
   }
-  /// What is not wanted stays available for pops of the group with other filters, instead of being done. With `tags`, hashes alone decide, so use `sql`.
+  /// What is not wanted stays available for pops of the group with other filters, instead of being done. With
+  /// `tags`, hashes alone decide, so use `sql`.
   #[inline]
   pub fn keep_unwanted(&self) -> bool {
     // Safety:
@@ -1850,7 +1851,7 @@ impl<'a> ChangeInvisible<'a> {
     unsafe { self._tab.get::<u32>(ChangeInvisible::VT_INVISIBLE_MS, Some(0)).unwrap()}
   }
   /// The messages are given back, and this hand-out counts as no attempt. `invisible_ms` is 0 then, and the answer has
-  /// no new receipts (nonce 0). A broker that does not know this field hands them out again at once, as the next attempt.
+  /// no new receipts (nonce 0).
   #[inline]
   pub fn uncounted(&self) -> bool {
     // Safety:
@@ -1858,7 +1859,7 @@ impl<'a> ChangeInvisible<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<bool>(ChangeInvisible::VT_UNCOUNTED, Some(false)).unwrap()}
   }
-  /// The receipts stay valid. A broker that does not know this field gives new ones.
+  /// The receipts stay valid.
   #[inline]
   pub fn keeps_receipt(&self) -> bool {
     // Safety:

@@ -469,7 +469,7 @@ impl<'a> ReplicateEpochs<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u32>(ReplicateEpochs::VT_FORMAT, Some(0)).unwrap()}
   }
-  /// What its own configuration retains. Missing before 0.3.0.
+  /// What its own configuration retains.
   #[inline]
   pub fn retention(&self) -> Option<&'a Retention> {
     // Safety:
@@ -486,7 +486,7 @@ impl<'a> ReplicateEpochs<'a> {
     unsafe { self._tab.get::<u32>(ReplicateEpochs::VT_OVERRIDES, Some(0)).unwrap()}
   }
   /// It is a learner: the master does not wait for it, and knows it by `replica_id`. `replica` is the
-  /// greatest value, so that a master of 0.4.0 takes it for none of its slaves.
+  /// greatest value.
   #[inline]
   pub fn learner(&self) -> bool {
     // Safety:
@@ -727,7 +727,7 @@ impl<'a> ReplicateEpochsAnswer<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<bool>(ReplicateEpochsAnswer::VT_IN_SET, Some(false)).unwrap()}
   }
-  /// Echoes `learner`. A master of 0.4.0 does not, and would wait for the learner.
+  /// Echoes `learner`, which learners of version 1 test.
   #[inline]
   pub fn learner(&self) -> bool {
     // Safety:
@@ -1082,7 +1082,7 @@ impl<'a> ReplicateFetchAnswer<'a> {
     unsafe { self._tab.get::<u64>(ReplicateFetchAnswer::VT_SEGMENT_BYTES, Some(0)).unwrap()}
   }
   /// No whole unit lies in this many bytes from `position` on: a hole or damage. The run is empty, or
-  /// has all these bytes if some records in them are intact. Slaves of 0.2.0 ignore it.
+  /// has all these bytes if some records in them are intact.
   #[inline]
   pub fn gap_bytes(&self) -> u64 {
     // Safety:

@@ -472,7 +472,7 @@ impl<'a> EndTransaction<'a> {
     unsafe { self._tab.get::<Outcome>(EndTransaction::VT_OUTCOME, Some(Outcome::Open)).unwrap()}
   }
   /// The id of its message, if the sender knows it. A broker that was restored or replaced gives numbers again, and
-  /// refuses to end another transaction with this number. Brokers of 0.2.0 ignore it.
+  /// refuses to end another transaction with this number.
   #[inline]
   pub fn message_id(&self) -> Option<::flatbuffers::Vector<'a, u8>> {
     // Safety:

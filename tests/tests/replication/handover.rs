@@ -246,7 +246,7 @@ fn a_master_that_is_stopped_under_traffic_loses_nothing() {
 }
 
 #[test]
-fn a_failover_that_an_older_client_requests_from_the_controller_loses_nothing() {
+fn a_failover_that_is_requested_from_the_controller_loses_nothing() {
     let cluster = replica_set(3, true).proxies().start();
     let traffic = Traffic::new(&cluster);
     let old = cluster.master("a");

@@ -497,7 +497,7 @@ pub struct QueueMoveOptions {
     /// Return when the brokers have recorded the moves
     #[arg(long)]
     pub no_wait: bool,
-    /// Accept older clients, fewer replicas, weaker flush or less retention
+    /// Accept fewer replicas, weaker flush or less retention
     #[arg(long)]
     pub force: bool,
     /// Leave corrupt messages behind; for `retire`, also the conflicts in the broker's trash

@@ -118,7 +118,7 @@ impl<'a> ConnectionOrClientEntry<'a> {
                 name: encode_string(fbb, &hello.name),
                 client: encode_string(fbb, &hello.client),
                 address: encode_string(fbb, &hello.address),
-                features: hello.features,
+                features: ringmq_schema::hello::FEATURES,
                 checked_groups: encode_strings(fbb, checked_groups),
                 user: encode_string(fbb, &hello.user),
                 registration: None,

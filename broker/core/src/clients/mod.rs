@@ -66,7 +66,6 @@ struct ConnectionHello {
     name: Box<str>,
     client: Box<str>,
     address: Box<str>,
-    features: u64,
     /// Empty if the connection did not authenticate.
     user: Box<str>,
     since_us: u64,
@@ -124,7 +123,6 @@ impl ClientRegistry {
             name: truncate_name(greeting.name).into(),
             client: truncate_name(greeting.client).into(),
             address: greeting.address.into(),
-            features: greeting.features,
             user: Box::default(),
             since_us: now_us,
         };

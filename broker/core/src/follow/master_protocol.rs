@@ -7,7 +7,7 @@ use crate::interface::{Action, Outbox};
 use crate::log::epochs::EpochHistory;
 use crate::log::replica_page::{PendingTruncation, ROSTER_MAX, UNKNOWN_REPLICA};
 use crate::position::LogPosition;
-use crate::replicate::learners::{LEARNER_REPLICA_NUMBER, MASTER_TOO_OLD};
+use crate::replicate::learners::LEARNER_REPLICA_NUMBER;
 use ringmq_schema::connection::Refusal;
 use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, Vector, WIPOffset};
@@ -134,9 +134,6 @@ impl SlaveShard {
         let epochs = EpochHistory::from_wire(response.epochs().iter().flatten().copied());
         self.reject_stale_master(&epochs)?;
         if let Some(learner) = &mut self.learner {
-            if !response.learner() {
-                return Err(MASTER_TOO_OLD.to_owned());
-            }
             learner.forget_pending();
         }
         let from = LogPosition(response.from());

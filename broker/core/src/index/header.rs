@@ -40,7 +40,7 @@ pub struct RowLocation {
     pub row: usize,
 }
 
-/// Whether an index has all records of its segment. Versions before 0.3.0 write 0 and ignore it.
+/// Whether an index has all records of its segment. 0 if not recorded.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum IndexCoverage {
     /// An earlier version built the index, or a slave that got the segment with gaps.

@@ -13,8 +13,8 @@ use crate::topics::changes::RegistryCoordinator;
 use ringmq_schema::error::Status;
 use ringmq_schema::limits::{BROKER_NAME_BYTES_MAX, MOVED_QUEUES_MAX, QUEUES_PER_TOPIC_MAX};
 use ringmq_schema::moves::{self as wire, AcceptMoveAnswer, AcceptMoveAnswerArgs, Stage};
-use ringmq_schema::names;
 use ringmq_schema::places::{OFFSET_MAX, OriginalQueueId, QueueArrival, QueuePlace, QueuePlaces};
+use ringmq_schema::{hello, names};
 use std::sync::Arc;
 
 impl RegistryCoordinator {
@@ -26,6 +26,10 @@ impl RegistryCoordinator {
         out: &mut Outbox,
     ) -> RequestResult {
         let request = parse_table::<wire::BeginMoves<'_>>(table)?;
+        let Some(terms) = request.terms() else {
+            let text = hello::too_old_message("the client, whose move has no terms,");
+            return Err(request_error(Status::Unsupported, text));
+        };
         let (topic, mut moves) = self.changeable_topic_and_moves(cx, request.topic())?;
         let requested = request.moves().ok_or_else(no_queues_error)?;
         let count = topic.settings.read_queues;
@@ -74,7 +78,7 @@ impl RegistryCoordinator {
             return Err(request_error(Status::BadRequest, text));
         }
         check_moved_queue_limit(&moves, 0, request.topic())?;
-        for given in request.terms().into_iter().flatten() {
+        for given in terms {
             let is_selected =
                 |it: &&mut Arc<QueueMove>| it.is_outgoing() && *it.peer_broker == *given.target();
             for entry in moves.list.iter_mut().filter(is_selected) {

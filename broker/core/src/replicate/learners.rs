@@ -16,12 +16,8 @@ use ringmq_schema::error::Status;
 
 /// Maximum number of learners of a master.
 pub const LEARNERS_MAX: usize = 4;
-/// The replica number in a learner's handshake. A master of 0.4.0 takes a learner for a slave, and
-/// must not replace a real one with it.
+/// The replica number in a learner's handshake. No slave has it.
 pub const LEARNER_REPLICA_NUMBER: u32 = u32::MAX;
-/// Why a learner disconnects from a master that does not echo `learner`.
-pub const MASTER_TOO_OLD: &str = "it would wait for this learner as for a slave: upgrade all replicas of \
-                                  the replica set to RingMQ 0.5.0 or later";
 /// Expired segments are kept for a learner above this multiple of the minimum free space. Below twice
 /// the minimum the trash is freed, which a learner must not cause.
 const KEEP_SEGMENTS_FREE_FACTOR: u64 = 3;

@@ -18,11 +18,10 @@ use ringmq_schema::admin::{
     ListTopicsAnswer, ListTopicsAnswerArgs, QueryQueues, QueryQueuesAnswer, QueryQueuesAnswerArgs,
     QueueJump, QueueStat, TopicAnswer, TopicAnswerArgs, TopicArgs,
 };
-use ringmq_schema::compacted::{decode_permission, encode_permission};
 use ringmq_schema::entries::EntryScope;
 use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
-use ringmq_schema::layout::{LayoutError, PERMISSION_FIXED, TopicLayout};
+use ringmq_schema::layout::{LayoutError, TopicLayout};
 use ringmq_schema::ordering_layout::OrderingLayout;
 use ringmq_schema::placement::shard_of_queue;
 use ringmq_schema::{limits, names};
@@ -49,7 +48,6 @@ pub(super) fn write_topic(
     let name = Some(fbb.create_string(&settings.name));
     let layout = settings.layout.as_ref().map(|layout| fbb.create_vector(&layout.to_bytes()));
     let growths = settings.layout.as_ref().and_then(TopicLayout::growths_to_bytes);
-    let fixed = if layout.is_some() { PERMISSION_FIXED } else { 0 };
     let args = TopicArgs {
         name,
         layout,
@@ -63,7 +61,7 @@ pub(super) fn write_topic(
         version,
         read_queues: settings.read_queues,
         write_queues: settings.write_queues,
-        permission: encode_permission(settings.permission, settings.latest_per_key) | fixed,
+        permission: settings.permission,
         message_type: admin::MessageType(settings.message_type),
         retention_ms: settings.retention_ms,
         retention_bytes: settings.retention_bytes,
@@ -105,7 +103,9 @@ pub(super) fn read_topic(topic: &admin::Topic<'_>) -> Result<TopicSettings, Requ
     }
     let message_type = topic.message_type().0;
     let flush = topic.flush();
-    let permission = decode_permission(topic);
+    // Peers of 0.5.0 also mark compacted and fixed topics in the permission.
+    let marks = u8::from(topic.latest_per_key()) | u8::from(topic.layout().is_some()) << 3;
+    let permission = topic.permission() & !marks;
     if message_type > admin::MessageType::ENUM_MAX || permission & !6 != 0 || flush > 2 {
         let text = format!("topic {name}: unknown permission, message type or flush mode");
         return Err(request_error(Status::BadRequest, text));

@@ -5,7 +5,7 @@
 //! data/ROUND-SHA256                    a chunk of a log, or a page of a manifest's JSON
 //! ```
 //!
-//! `DATA_TIME` is left out if it is unknown. 0.4.0 writes none, and ignores it.
+//! `DATA_TIME` is left out if it is unknown.
 //!
 //! Invariants:
 //! - an object never changes, and is verified against its name whenever it is read;

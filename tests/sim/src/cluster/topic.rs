@@ -7,7 +7,7 @@ use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
 use ringmq_schema::frame::{Frame, read_table};
-use ringmq_schema::layout::{PERMISSION_FIXED, TopicLayout};
+use ringmq_schema::layout::TopicLayout;
 use ringmq_schema::opcode::Opcode;
 
 const TOPIC_NAME: &str = "orders";
@@ -53,7 +53,6 @@ pub(super) fn set_fixed_layout(
         let args = TopicArgs {
             name: Some(fbb.create_string(TOPIC_NAME)),
             layout: Some(fbb.create_vector(&layout.to_bytes())),
-            permission: PERMISSION_FIXED,
             ..TopicArgs::default()
         };
         let topic = Some(admin::Topic::create(fbb, &args));

@@ -6,7 +6,6 @@ use super::{
 };
 use ringmq_schema::admin::{self, GroupSettingsArgs, TopicArgs};
 use ringmq_schema::build::{FrameBuilder, MessageSpec, RecordBuilder};
-use ringmq_schema::compacted::encode_permission;
 use ringmq_schema::consume::{self, MemberId};
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
 use ringmq_schema::frame::FLAG_ONE_WAY;
@@ -372,7 +371,6 @@ impl RequestBuilder {
                 name,
                 read_queues: queues,
                 write_queues: queues,
-                permission: encode_permission(6, true),
                 retention_bytes: retention.bytes,
                 retention_ms: retention.ms,
                 latest_per_key: true,

@@ -25,11 +25,10 @@ use clients::QueueClientsAndJournal;
 use replica_set::SimReplicaSet;
 use ringmq_core::moves::{MoveError, QueueMover};
 use ringmq_schema::build::FrameBuilder;
-use ringmq_schema::compacted::encode_permission;
 use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, Follow, Verifiable, WIPOffset};
 use ringmq_schema::frame::read_large_table;
-use ringmq_schema::layout::{PERMISSION_FIXED, TopicLayout};
+use ringmq_schema::layout::TopicLayout;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::places::{QueuePlace, QueuePlaces};
 use ringmq_schema::{admin, moves};
@@ -168,8 +167,6 @@ impl QueueMoveSimulation {
                         name: Some(fbb.create_string(name)),
                         read_queues: queues,
                         write_queues: queues,
-                        permission: encode_permission(6, name == PRICES)
-                            | layout.as_ref().map_or(0, |_| PERMISSION_FIXED),
                         layout: layout.map(|bytes| fbb.create_vector(&bytes)),
                         latest_per_key: name == PRICES,
                         retention_ms: if name == PRICES { 200 } else { 0 },
@@ -281,11 +278,12 @@ impl QueueMoveSimulation {
             );
             let topic = Some(fbb.create_string(journal.topic));
             let moves = Some(fbb.create_vector(&[entry]));
-            let terms = terms.map(|terms| {
+            // Without terms for its target, a move runs like one that was stored without them.
+            let terms = Vec::from_iter(terms.map(|terms| {
                 let args = moves::TargetTermsArgs { target: peer, terms: Some(&terms) };
-                let terms = moves::TargetTerms::create(fbb, &args);
-                fbb.create_vector(&[terms])
-            });
+                moves::TargetTerms::create(fbb, &args)
+            }));
+            let terms = Some(fbb.create_vector(&terms));
             moves::BeginMoves::create(fbb, &moves::BeginMovesArgs { topic, moves, terms })
         });
         sent.map(drop)

@@ -5,7 +5,6 @@ use super::requests::{StepResult, TableBuilder, fail};
 use crate::modules::filter_wasm;
 use ringmq_operators::{FieldValues, HistoryGroup, HistoryTopic, MetadataObject, ObjectField};
 use ringmq_schema::admin::{self, MessageType};
-use ringmq_schema::compacted::encode_permission;
 use ringmq_schema::error::Status;
 use ringmq_schema::field_ids::{self, FieldSet};
 use ringmq_schema::flatbuffers::WIPOffset;
@@ -299,7 +298,7 @@ fn topic_request(
         name: Some(fbb.create_string(&topic.to_string())),
         read_queues: queues,
         write_queues: queues,
-        permission: encode_permission(READ_AND_WRITE, latest_per_key),
+        permission: READ_AND_WRITE,
         message_type: match topic {
             HistoryTopic::Normal | HistoryTopic::Compacted => MessageType::Normal,
             HistoryTopic::Fifo => MessageType::Fifo,

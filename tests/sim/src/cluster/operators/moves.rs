@@ -8,7 +8,7 @@ use super::routes::{RoutedQueue, SimTopicRoute};
 use ringmq_core::Shard;
 use ringmq_operators::HistoryTopic;
 use ringmq_schema::error::Status;
-use ringmq_schema::layout::{PERMISSION_FIXED, TopicLayout};
+use ringmq_schema::layout::TopicLayout;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::{admin, moves};
 
@@ -55,7 +55,6 @@ impl OperatorSimulation {
             let args = admin::TopicArgs {
                 name: Some(fbb.create_string(&topic.to_string())),
                 layout: Some(fbb.create_vector(&layout.to_bytes())),
-                permission: PERMISSION_FIXED,
                 ..Default::default()
             };
             let topic = Some(admin::Topic::create(fbb, &args));
@@ -205,7 +204,15 @@ impl OperatorSimulation {
             let entry = moves::Move::create(fbb, &entry);
             let topic = Some(fbb.create_string(&topic));
             let moves = Some(fbb.create_vector(&[entry]));
-            moves::BeginMoves::create(fbb, &moves::BeginMovesArgs { topic, moves, terms: None })
+            // These terms accept what is true when the move first runs.
+            let terms = moves::MoveTerms::new(u32::MAX, 0);
+            let terms = moves::TargetTermsArgs {
+                target: Some(fbb.create_string(&peer)),
+                terms: Some(&terms),
+            };
+            let terms = moves::TargetTerms::create(fbb, &terms);
+            let terms = Some(fbb.create_vector(&[terms]));
+            moves::BeginMoves::create(fbb, &moves::BeginMovesArgs { topic, moves, terms })
         });
         begun.map(drop)
     }
