@@ -161,7 +161,6 @@ impl PipelinedSocket {
                     client: Some(fbb.create_string(&options.client_name)),
                     client_id: Some(fbb.create_string(&options.client_id)),
                     cluster: options.cluster.as_ref().map(|name| fbb.create_string(name)),
-                    ..HelloArgs::default()
                 };
                 Hello::create(fbb, &args)
             })?

@@ -28,9 +28,6 @@ impl<'a> Hello<'a> {
   pub const VT_FEATURES: ::flatbuffers::VOffsetT = 6;
   pub const VT_SHARD: ::flatbuffers::VOffsetT = 8;
   pub const VT_CLIENT: ::flatbuffers::VOffsetT = 10;
-  pub const VT_USER: ::flatbuffers::VOffsetT = 12;
-  pub const VT_MECHANISM: ::flatbuffers::VOffsetT = 14;
-  pub const VT_PROOF: ::flatbuffers::VOffsetT = 16;
   pub const VT_CLIENT_ID: ::flatbuffers::VOffsetT = 18;
   pub const VT_CLUSTER: ::flatbuffers::VOffsetT = 20;
 
@@ -47,9 +44,6 @@ impl<'a> Hello<'a> {
     builder.add_features(args.features);
     if let Some(x) = args.cluster { builder.add_cluster(x); }
     if let Some(x) = args.client_id { builder.add_client_id(x); }
-    if let Some(x) = args.proof { builder.add_proof(x); }
-    if let Some(x) = args.mechanism { builder.add_mechanism(x); }
-    if let Some(x) = args.user { builder.add_user(x); }
     if let Some(x) = args.client { builder.add_client(x); }
     builder.add_shard(args.shard);
     builder.add_version(args.version);
@@ -89,28 +83,6 @@ impl<'a> Hello<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(Hello::VT_CLIENT, None)}
   }
-  /// Reserved: users are named in `Authenticate`.
-  #[inline]
-  pub fn user(&self) -> Option<&'a str> {
-    // Safety:
-    // Created from valid Table for this object
-    // which contains a valid value in this slot
-    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(Hello::VT_USER, None)}
-  }
-  #[inline]
-  pub fn mechanism(&self) -> Option<&'a str> {
-    // Safety:
-    // Created from valid Table for this object
-    // which contains a valid value in this slot
-    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(Hello::VT_MECHANISM, None)}
-  }
-  #[inline]
-  pub fn proof(&self) -> Option<::flatbuffers::Vector<'a, u8>> {
-    // Safety:
-    // Created from valid Table for this object
-    // which contains a valid value in this slot
-    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u8>>>(Hello::VT_PROOF, None)}
-  }
   /// Id of the client, the same on all of its connections; see `client.Registration`.
   #[inline]
   pub fn client_id(&self) -> Option<&'a str> {
@@ -139,9 +111,6 @@ impl ::flatbuffers::Verifiable for Hello<'_> {
      .visit_field::<u64>("features", Self::VT_FEATURES, false)?
      .visit_field::<u16>("shard", Self::VT_SHARD, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("client", Self::VT_CLIENT, false)?
-     .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("user", Self::VT_USER, false)?
-     .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("mechanism", Self::VT_MECHANISM, false)?
-     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("proof", Self::VT_PROOF, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("client_id", Self::VT_CLIENT_ID, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("cluster", Self::VT_CLUSTER, false)?
      .finish();
@@ -153,9 +122,6 @@ pub struct HelloArgs<'a> {
     pub features: u64,
     pub shard: u16,
     pub client: Option<::flatbuffers::WIPOffset<&'a str>>,
-    pub user: Option<::flatbuffers::WIPOffset<&'a str>>,
-    pub mechanism: Option<::flatbuffers::WIPOffset<&'a str>>,
-    pub proof: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
     pub client_id: Option<::flatbuffers::WIPOffset<&'a str>>,
     pub cluster: Option<::flatbuffers::WIPOffset<&'a str>>,
 }
@@ -167,9 +133,6 @@ impl<'a> Default for HelloArgs<'a> {
       features: 0,
       shard: 65535,
       client: None,
-      user: None,
-      mechanism: None,
-      proof: None,
       client_id: None,
       cluster: None,
     }
@@ -196,18 +159,6 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> HelloBuilder<'a, 'b, A> {
   #[inline]
   pub fn add_client(&mut self, client: ::flatbuffers::WIPOffset<&'b  str>) {
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(Hello::VT_CLIENT, client);
-  }
-  #[inline]
-  pub fn add_user(&mut self, user: ::flatbuffers::WIPOffset<&'b  str>) {
-    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(Hello::VT_USER, user);
-  }
-  #[inline]
-  pub fn add_mechanism(&mut self, mechanism: ::flatbuffers::WIPOffset<&'b  str>) {
-    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(Hello::VT_MECHANISM, mechanism);
-  }
-  #[inline]
-  pub fn add_proof(&mut self, proof: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , u8>>) {
-    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(Hello::VT_PROOF, proof);
   }
   #[inline]
   pub fn add_client_id(&mut self, client_id: ::flatbuffers::WIPOffset<&'b  str>) {
@@ -239,9 +190,6 @@ impl ::core::fmt::Debug for Hello<'_> {
       ds.field("features", &self.features());
       ds.field("shard", &self.shard());
       ds.field("client", &self.client());
-      ds.field("user", &self.user());
-      ds.field("mechanism", &self.mechanism());
-      ds.field("proof", &self.proof());
       ds.field("client_id", &self.client_id());
       ds.field("cluster", &self.cluster());
       ds.finish()
