@@ -13,7 +13,7 @@ pub mod durability;
 pub mod elected;
 pub mod elections;
 pub mod fake_s3;
-#[cfg(all(feature = "faults", target_os = "linux"))]
+#[cfg(target_os = "linux")]
 pub mod faulty;
 pub mod grpc;
 pub mod hand_over;

@@ -51,8 +51,6 @@ pub(crate) fn run(args: &[String]) -> anyhow::Result<()> {
         "test",
         // With the whole workspace, dependencies keep the features of earlier builds.
         "--workspace",
-        "--features",
-        "ringmq-tests/faults",
         "--test",
         "faults",
         "--",

@@ -160,8 +160,6 @@ pub(crate) fn test_command() -> Command {
         "test",
         // With the whole workspace, dependencies keep the features of earlier builds.
         "--workspace",
-        "--features",
-        "ringmq-tests/interop",
         "--test",
         "interop",
         "--",

@@ -81,9 +81,8 @@ fn check() -> anyhow::Result<()> {
     run(cargo(&["fmt", "--all", "--", "--check"]))?;
     run(cargo(&["clippy", "--workspace", "--all-targets", "--", "-D", "warnings"]))?;
     // `--all-targets` leaves out the test programs that `cargo test` does not run.
-    let mut scenarios = cargo(&["clippy", "--workspace", "--test", "*", "--features"]);
-    scenarios.arg("ringmq-tests/faults,ringmq-tests/interop,ringmq/opentelemetry");
-    scenarios.args(["--", "-D", "warnings"]);
+    let mut scenarios = cargo(&["clippy", "--workspace", "--test", "*"]);
+    scenarios.args(["--features", "ringmq/opentelemetry", "--", "-D", "warnings"]);
     run(scenarios)?;
     let mut doc = cargo(&["doc", "--workspace", "--no-deps"]);
     doc.env("RUSTDOCFLAGS", "-D warnings");
