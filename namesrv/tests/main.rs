@@ -9,6 +9,7 @@ mod controller_network;
 mod controller_recovery;
 mod gateways;
 mod peer;
+#[cfg(target_os = "linux")]
 mod process;
 #[cfg(target_os = "linux")]
 mod quorum;

@@ -2,54 +2,32 @@
 
 #![allow(clippy::unwrap_used)] // A test says what went wrong by panicking.
 
-use std::io::{BufRead, BufReader, Read, Write};
+use ringmq_test_kit::{CommandOutput, ServerProcess};
+use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::process::{Child, Command, Stdio};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+use std::process::Command;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_ringmq-namesrv");
 
 fn run(args: &[&str]) -> (i32, String, String) {
-    let output = Command::new(BINARY).args(args).output().unwrap();
-    let text = |bytes: Vec<u8>| String::from_utf8(bytes).unwrap();
-    (output.status.code().unwrap(), text(output.stdout), text(output.stderr))
+    let CommandOutput { code, stdout, stderr } = CommandOutput::capture(Command::new(BINARY).args(args));
+    (code.unwrap(), stdout, stderr)
 }
 
-/// A name server process that is killed on drop, so also if its test fails.
-struct NamesrvProcess(Child);
-
-impl NamesrvProcess {
-    /// Spawns the process, and returns it with its ready line.
-    fn start(command: &mut Command) -> (NamesrvProcess, String) {
-        let mut server =
-            NamesrvProcess(command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap());
-        let mut line = String::new();
-        BufReader::new(server.0.stdout.take().unwrap()).read_line(&mut line).unwrap();
-        (server, line)
-    }
-
-    /// Sends SIGTERM, and returns the exit code.
-    fn terminate(mut self) -> Option<i32> {
-        // The shell's own `kill`: the program of that name is missing from small images.
-        let status = Command::new("sh").args(["-c", &format!("kill {}", self.0.id())]).status();
-        assert!(status.unwrap().success());
-        self.0.wait().unwrap().code()
-    }
-}
-
-impl Drop for NamesrvProcess {
-    fn drop(&mut self) {
-        let _ = self.0.kill().and_then(|()| self.0.wait());
-    }
+/// Starts a name server on a free port, in this directory, and waits for its ready line.
+fn start(directory: &Path, flags: &[&str]) -> ServerProcess {
+    let mut command = Command::new(BINARY);
+    command.args(["--listen", "127.0.0.1:0"]).args(flags).current_dir(directory);
+    ServerProcess::try_run("namesrv", command).unwrap()
 }
 
 #[test]
 fn it_says_when_it_is_ready_serves_and_ends_on_sigterm() {
-    let (server, line) = NamesrvProcess::start(Command::new(BINARY).args([
-        "--listen",
-        "127.0.0.1:0",
-        "--http-listen=127.0.0.1:0",
-        "--data-dir=",
-    ]));
+    let dir = tempfile::tempdir().unwrap();
+    let server = start(dir.path(), &["--http-listen=127.0.0.1:0", "--data-dir="]);
+    let line = server.stdout();
     let mut words = line.split_whitespace();
     assert!(words.by_ref().take(2).eq(["ready", "namesrv"]), "{line}");
     let listen = words.next().and_then(|word| word.strip_prefix("listen=")).unwrap();
@@ -73,25 +51,15 @@ fn it_says_when_it_is_ready_serves_and_ends_on_sigterm() {
 #[test]
 fn with_an_empty_data_dir_setting_nothing_is_written() {
     let dir = tempfile::tempdir().unwrap();
-    let (server, line) = NamesrvProcess::start(
-        Command::new(BINARY)
-            .args(["--listen", "127.0.0.1:0", "--data-dir="])
-            .current_dir(dir.path()),
-    );
-    assert!(line.starts_with("ready namesrv"), "{line}");
+    let server = start(dir.path(), &["--data-dir="]);
     assert_eq!(server.terminate(), Some(0));
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
 }
 
-#[cfg(unix)]
 #[test]
 fn other_users_of_the_host_cannot_read_the_stored_users() {
-    use std::os::unix::fs::PermissionsExt as _;
     let dir = tempfile::tempdir().unwrap();
-    let (server, line) = NamesrvProcess::start(
-        Command::new(BINARY).args(["--listen", "127.0.0.1:0"]).current_dir(dir.path()),
-    );
-    assert!(line.starts_with("ready namesrv"), "{line}");
+    let server = start(dir.path(), &[]);
     for path in ["ringmq-namesrv-data", "ringmq-namesrv-data/cluster"] {
         let mode = std::fs::metadata(dir.path().join(path)).unwrap().permissions().mode();
         assert_eq!(mode & 0o007, 0, "{path} has the mode {mode:o}");
