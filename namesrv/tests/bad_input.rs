@@ -28,7 +28,7 @@ fn bytes_that_are_no_frames_close_the_connection_with_a_reason() {
     let long = FrameHeader::new(64, 0, 0, Status::Ok, 1, 64, 1 << 30);
     let mut version = raw_frame(1, &[], &[]);
     version[8] = 9;
-    let checksum = crc(&version[..28]).to_le_bytes();
+    let checksum = crc32fast::hash(&version[..28]).to_le_bytes();
     version[28..].copy_from_slice(&checksum);
     let mut flipped = raw_frame(1, &[], &[]);
     flipped[12] ^= 1;
@@ -55,15 +55,6 @@ fn bytes_that_are_no_frames_close_the_connection_with_a_reason() {
     }
     NamesrvTestClient::new(&server).query_routes(&["t"], false);
     server.stop().unwrap();
-}
-
-fn crc(bytes: &[u8]) -> u32 {
-    // The checksum of the header as `FrameHeader::new` computes it, here bit by bit.
-    !bytes.iter().fold(!0u32, |crc, byte| {
-        (0..8).fold(crc ^ u32::from(*byte), |crc, _| {
-            if crc & 1 == 1 { (crc >> 1) ^ 0xedb8_8320 } else { crc >> 1 }
-        })
-    })
 }
 
 #[test]

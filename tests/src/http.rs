@@ -1,7 +1,7 @@
 //! A client of the HTTP API on one connection. It shares no code with the gateway.
 #![allow(clippy::missing_panics_doc)] // Test support reports failures by panicking.
 
-use crate::signatures::base64;
+use data_encoding::BASE64;
 use ringmq_test_kit::{ServerProcess, WAIT_TIMEOUT};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -48,7 +48,7 @@ impl HttpTestClient {
 
     /// Sends these credentials with each request.
     pub fn with_credentials(mut self, name: &str, password: &str) -> HttpTestClient {
-        let encoded = base64(format!("{name}:{password}").as_bytes());
+        let encoded = BASE64.encode(format!("{name}:{password}").as_bytes());
         self.headers.insert("Authorization", format!("Basic {encoded}"));
         self
     }

@@ -1,6 +1,7 @@
 //! Requests with the signature of an access key, as RocketMQ's clients make it.
 
 use crate::remoting::{RemotingFrame, RemotingTestClient};
+use data_encoding::BASE64;
 use ring::hmac;
 use std::collections::BTreeMap;
 
@@ -32,22 +33,9 @@ pub fn with_signature<T>(
     fields.insert("AccessKey", access_key);
     let data = [fields.values().copied().collect::<String>().as_bytes(), body].concat();
     let secret = hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, secret.as_bytes());
-    let signature = base64(hmac::sign(&secret, &data).as_ref());
+    let signature = BASE64.encode(hmac::sign(&secret, &data).as_ref());
     fields.insert("Signature", &signature);
     send(&fields.into_iter().collect::<Vec<_>>())
-}
-
-pub(crate) fn base64(bytes: &[u8]) -> String {
-    const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    let group = |bytes: &[u8]| {
-        let number = (0..3)
-            .fold(0, |number, at| number << 8 | usize::from(bytes.get(at).copied().unwrap_or(0)));
-        let digit = |at: usize| {
-            if at > bytes.len() { '=' } else { char::from(DIGITS[number >> (18 - 6 * at) & 63]) }
-        };
-        (0..4).map(digit).collect::<String>()
-    };
-    bytes.chunks(3).map(group).collect()
 }
 
 /// Sends a signed message to queue 0 of a topic.

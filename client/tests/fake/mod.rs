@@ -70,7 +70,6 @@ pub struct FakeBroker {
     pub produce_ends_earlier: Vec<bool>,
     /// Number of requests to leave a group.
     pub leave_requests: usize,
-    pub fetch_filters: Vec<Vec<u32>>,
     /// Number of fetch requests received.
     pub fetches: usize,
     /// Number of fetch requests that did not long-poll.
@@ -103,7 +102,6 @@ impl FakeBroker {
 
 pub struct FakeClusterState {
     pub brokers: Vec<FakeBroker>,
-    pub is_namesrv_up: bool,
     /// The name server cannot yet say that a topic does not exist.
     pub is_namesrv_starting: bool,
 }
@@ -137,7 +135,6 @@ impl FakeCluster {
         let fake = FakeCluster {
             state: Arc::new(Mutex::new(FakeClusterState {
                 brokers: Vec::new(),
-                is_namesrv_up: true,
                 is_namesrv_starting: false,
             })),
             changed: Arc::new(Notify::new()),
@@ -167,7 +164,6 @@ impl FakeCluster {
                 send_status: SendStatus::SendOk,
                 produce_batch_sizes: Vec::new(),
                 leave_requests: 0,
-                fetch_filters: Vec::new(),
                 fetches: 0,
                 short_polls: 0,
                 connections: 0,

@@ -603,7 +603,6 @@ fn read_queues(broker: &mut FakeBroker, table: &Fetch<'_>) -> (Vec<FetchedQueue>
         .flatten()
         .map(|filter| filter.hashes().into_iter().flatten().collect())
         .collect();
-    broker.fetch_filters.extend(filters.iter().cloned());
     let mut fetched = Vec::new();
     let mut payload = Vec::new();
     for requested in table.queues().into_iter().flatten() {
