@@ -170,7 +170,11 @@ pub fn run(
     bug: Option<RuntimeBug>,
     trace: bool,
 ) -> CheckResult<RunSummary> {
-    let run = || world::SingleBrokerSimulation::new(seed, settings, bug, trace).run();
+    run_catching_panics(|| world::SingleBrokerSimulation::new(seed, settings, bug, trace).run())
+}
+
+/// Turns a panic of a shard or a disk into a violation.
+fn run_catching_panics<T>(run: impl FnOnce() -> CheckResult<T>) -> CheckResult<T> {
     catch_unwind(AssertUnwindSafe(run))
         .unwrap_or_else(|panic| violation(format!("panic: {}", panic_text(panic.as_ref()))))
 }

@@ -44,7 +44,7 @@ use crate::disk::{CrashKind, NewSegmentContent, SimDisk};
 use crate::events::EventQueue;
 use crate::protocol::RequestBuilder;
 use crate::random::SeededRng;
-use crate::{CheckResult, panic_text, violation};
+use crate::{CheckResult, run_catching_panics, violation};
 use bit_rot::BitRotInjector;
 use broker::SimReplica;
 use clients::ReplicaSetClient;
@@ -66,7 +66,6 @@ use ringmq_core::settings::RetentionLimits;
 use ringmq_test_support::safety::ExcuseCounts;
 use ringmq_test_support::settings::SeedSettings;
 use std::collections::{BTreeMap, BTreeSet};
-use std::panic::{AssertUnwindSafe, catch_unwind};
 
 /// Event limit, which stops runs that never settle.
 const EVENTS_MAX: u64 = 5_000_000;
@@ -183,9 +182,7 @@ pub fn run(
     bug: Option<ReplicationBug>,
     trace: bool,
 ) -> CheckResult<ReplicaRunSummary> {
-    let run = || ReplicaSimulation::new(seed, settings, bug, trace).run();
-    catch_unwind(AssertUnwindSafe(run))
-        .unwrap_or_else(|panic| violation(format!("panic: {}", panic_text(panic.as_ref()))))
+    run_catching_panics(|| ReplicaSimulation::new(seed, settings, bug, trace).run())
 }
 
 impl ReplicaSimulation {

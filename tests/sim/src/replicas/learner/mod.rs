@@ -19,7 +19,7 @@ use super::events::ReplicaSimEvent;
 use crate::disk::{CrashKind, SimDisk};
 use crate::host::HostAction;
 use crate::random::SeededRng;
-use crate::{CheckResult, panic_text, violation};
+use crate::{CheckResult, run_catching_panics, violation};
 use ringmq_core::interface::{Action, Input};
 use ringmq_schema::frame;
 use ringmq_test_support::safety::ExcuseCounts;
@@ -27,7 +27,6 @@ use ringmq_test_support::settings::SeedSettings;
 use shard::SecondSiteShard;
 use std::collections::VecDeque;
 use std::ops::Range;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 
 const STEP_US: u64 = 4_000;
 /// The learner's connections at its masters, between those of slaves and of clients.
@@ -123,7 +122,7 @@ pub fn run_with_learner(
     bug: Option<LearnerBug>,
     trace: bool,
 ) -> CheckResult<LearnerRunSummary> {
-    let run = || {
+    run_catching_panics(|| {
         let mut world = ReplicaSimulation::new(seed, settings, None, trace);
         world.add_learner(seed.is_multiple_of(3), bug);
         world.run()?;
@@ -131,9 +130,7 @@ pub fn run_with_learner(
             return violation("the learner has caught up, and cannot be promoted");
         }
         Ok(world.learner().summary)
-    };
-    catch_unwind(AssertUnwindSafe(run))
-        .unwrap_or_else(|panic| violation(format!("panic: {}", panic_text(panic.as_ref()))))
+    })
 }
 
 impl ReplicaSimulation {
