@@ -12,7 +12,8 @@ use crate::{CheckResult, violation};
 use ringmq_core::ShardReplica;
 use ringmq_core::config::ShardConfig;
 use ringmq_core::election::Handover;
-use ringmq_core::interface::{Input, Now};
+use ringmq_core::interface::{Input, Now, Outbox};
+use ringmq_schema::frame;
 
 /// A clock's initial monotonic time, µs.
 const CLOCK_START_US: u64 = 1_000_000;
@@ -113,6 +114,16 @@ impl SimReplica {
     /// Whether the replica is running as a master.
     pub(super) fn is_master(&self) -> bool {
         self.host.master().is_some()
+    }
+
+    /// A master's immediate response to a request of an oracle. Its other actions are discarded.
+    pub(super) fn probe(&mut self, now_us: u64, request: &[u8]) -> Option<Vec<u8>> {
+        let frame = frame::parse(request, u32::MAX).expect("a frame").expect("a whole one");
+        let now = self.now(now_us);
+        let Some(ShardReplica::Master(shard)) = &mut self.host.core else { return None };
+        let mut out = Outbox::default();
+        shard.handle(now, Input::Request { connection: u64::MAX, frame }, &mut out);
+        Some(out.response_heads)
     }
 
     /// Some masters that are about to crash fail their writes first, which their slaves may have.

@@ -18,9 +18,9 @@ use super::planted::ReplicationBug;
 use crate::disk::SimDisk;
 use crate::protocol::{FetchTarget, QueueFetchResult, QueueKey};
 use crate::{CheckResult, violation};
+use ringmq_core::ReplicationMode;
 use ringmq_core::hole::PunchedSegmentHoles;
-use ringmq_core::interface::{BLOCK_BYTES, Input, Outbox};
-use ringmq_core::{ReplicationMode, ShardReplica};
+use ringmq_core::interface::BLOCK_BYTES;
 use ringmq_schema::admin::QueryShardAnswer;
 use ringmq_schema::error::Status;
 use ringmq_schema::frame;
@@ -215,15 +215,10 @@ impl ReplicaSimulation {
             return electable;
         }
         let request = self.requests.query_shard(0);
-        let frame = frame::parse(&request.bytes, u32::MAX).expect("a frame").expect("a whole one");
-        let now_us = self.now_us;
-        let one = &mut self.brokers[master];
-        let now = one.now(now_us);
-        let Some(ShardReplica::Master(shard)) = &mut one.host.core else { return Vec::new() };
-        let mut out = Outbox::default();
-        shard.handle(now, Input::Request { connection: u64::MAX, frame }, &mut out);
-        let response =
-            frame::parse(&out.response_heads, u32::MAX).expect("an answer").expect("a whole one");
+        let Some(bytes) = self.brokers[master].probe(self.now_us, &request.bytes) else {
+            return Vec::new();
+        };
+        let response = frame::parse(&bytes, u32::MAX).expect("an answer").expect("a whole one");
         let response =
             frame::read_table::<QueryShardAnswer<'_>>(response.table).expect("it verifies");
         let slaves = response.slaves().into_iter().flatten();

@@ -3,8 +3,7 @@
 
 use super::super::ReplicaSimulation;
 use crate::{CheckResult, violation};
-use ringmq_core::ShardReplica;
-use ringmq_core::interface::{Input, Outbox};
+use ringmq_core::interface::Input;
 use ringmq_schema::error::Status;
 use ringmq_schema::frame;
 use ringmq_schema::opcode::Opcode;
@@ -107,15 +106,10 @@ impl ReplicaSimulation {
         // Tick first, because the actions that follow from the probe are discarded.
         self.process_input(old, Input::Tick)?;
         let request = self.requests.leave_group(0, "nobody", 1);
-        let frame = frame::parse(&request.bytes, u32::MAX).expect("a frame").expect("a whole one");
-        let now_us = self.now_us;
-        let one = &mut self.brokers[old];
-        let now = one.now(now_us);
-        let Some(ShardReplica::Master(shard)) = &mut one.host.core else { return Ok(()) };
-        let mut out = Outbox::default();
-        shard.handle(now, Input::Request { connection: u64::MAX, frame }, &mut out);
-        let response =
-            frame::parse(&out.response_heads, u32::MAX).expect("an answer").expect("a whole one");
+        let Some(bytes) = self.brokers[old].probe(self.now_us, &request.bytes) else {
+            return Ok(());
+        };
+        let response = frame::parse(&bytes, u32::MAX).expect("an answer").expect("a whole one");
         match response.header.status() {
             Status::NotReady => Ok(()),
             status => violation(format!(
