@@ -6,7 +6,7 @@ use crate::disk::{CrashKind, DeviceProfile, SimDisk};
 use crate::host::{HostAction, SimHost, take_actions};
 use crate::random::SeededRng;
 use crate::{CheckResult, Violation, violation};
-use ringmq_core::interface::{Action, Input};
+use ringmq_core::interface::{Action, Input, Now};
 use ringmq_core::route::TopicChange;
 use ringmq_core::{Shard, ShardConfig};
 use ringmq_schema::build::FrameBuilder;
@@ -21,6 +21,32 @@ const TICKS_MAX: u32 = 1000;
 const TICK_US: u64 = 1000;
 /// The connection of [`SingleShardBroker::call`].
 const CALL_CONNECTION: u64 = 1;
+
+/// An input that waits for its shard, and so owns its frame.
+pub(super) enum QueuedInput {
+    Input(Input<'static>),
+    /// A request on this connection.
+    Request(u64, Vec<u8>),
+    FromMaster(Vec<u8>),
+}
+
+impl QueuedInput {
+    /// Passes the input to a shard. A frame has a turn of its own.
+    pub(super) fn deliver(self, host: &mut SimHost, now: Now) -> CheckResult {
+        match self {
+            QueuedInput::Input(input) => host.handle(now, input),
+            QueuedInput::Request(connection, bytes) => {
+                host.handle(now, Input::Request { connection, frame: parse_frame(&bytes)? });
+                host.handle(now, Input::TurnEnd);
+            }
+            QueuedInput::FromMaster(bytes) => {
+                host.handle(now, Input::FromMaster { frame: parse_frame(&bytes)? });
+                host.handle(now, Input::TurnEnd);
+            }
+        }
+        Ok(())
+    }
+}
 
 /// A shard with its disk and clock.
 pub(super) struct SingleShardBroker {

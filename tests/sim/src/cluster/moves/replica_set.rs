@@ -2,7 +2,7 @@
 //! within the set finish at once, so a request is a call. The set can crash between any two of its
 //! actions.
 
-use super::super::broker::parse_frame;
+use super::super::broker::QueuedInput;
 use super::planted::{self, MoveBug};
 use crate::CheckResult;
 use crate::clock::SimClock;
@@ -25,12 +25,6 @@ struct ReplicaShardWithDisk {
     host: SimHost,
 }
 
-enum ReplicaSetEvent {
-    Input(Input<'static>),
-    Request(u64, Vec<u8>),
-    FromMaster(Vec<u8>),
-}
-
 pub(super) struct SimReplicaSet {
     pub(super) name: Arc<str>,
     pub(super) shards: u16,
@@ -38,7 +32,7 @@ pub(super) struct SimReplicaSet {
     nodes: Vec<ReplicaShardWithDisk>,
     clock: SimClock,
     random: SeededRng,
-    events: VecDeque<(usize, ReplicaSetEvent)>,
+    events: VecDeque<(usize, QueuedInput)>,
     connection: u64,
     response: Option<Vec<u8>>,
     /// The topics as last registered with the name server.
@@ -132,7 +126,7 @@ impl SimReplicaSet {
         for (master, node) in self.nodes[self.shards.into()..].iter_mut().enumerate() {
             node.host.crash(CrashKind::Kill);
             let closed = Input::ConnectionClosed { connection: SLAVE_CONNECTION };
-            self.events.push_back((master, ReplicaSetEvent::Input(closed)));
+            self.events.push_back((master, QueuedInput::Input(closed)));
         }
         self.run_until_idle()
     }
@@ -191,17 +185,17 @@ impl SimReplicaSet {
 
     fn reconnect_slave(&mut self, slave: usize) {
         let master = slave - usize::from(self.shards);
-        let is_on_link = |(at, event): &(usize, ReplicaSetEvent)| match event {
-            ReplicaSetEvent::Request(SLAVE_CONNECTION, _) => *at == master,
-            ReplicaSetEvent::FromMaster(_) => *at == slave,
+        let is_on_link = |(at, event): &(usize, QueuedInput)| match event {
+            QueuedInput::Request(SLAVE_CONNECTION, _) => *at == master,
+            QueuedInput::FromMaster(_) => *at == slave,
             _ => false,
         };
         self.events.retain(|it| !is_on_link(it));
         self.events.push_front((
             master,
-            ReplicaSetEvent::Input(Input::ConnectionClosed { connection: SLAVE_CONNECTION }),
+            QueuedInput::Input(Input::ConnectionClosed { connection: SLAVE_CONNECTION }),
         ));
-        self.events.push_back((slave, ReplicaSetEvent::Input(Input::MasterConnected)));
+        self.events.push_back((slave, QueuedInput::Input(Input::MasterConnected)));
     }
 
     /// Crashes all replicas. An in-sync slave may become the next master.
@@ -227,7 +221,7 @@ impl SimReplicaSet {
     pub(super) fn call(&mut self, shard: u16, request: &[u8]) -> CheckResult<Option<Vec<u8>>> {
         (self.connection, self.response) = (self.connection + 1, None);
         self.events
-            .push_back((shard.into(), ReplicaSetEvent::Request(self.connection, request.to_vec())));
+            .push_back((shard.into(), QueuedInput::Request(self.connection, request.to_vec())));
         self.run_until_idle()?;
         for _ in 0..3 {
             if self.response.is_none() {
@@ -239,26 +233,13 @@ impl SimReplicaSet {
 
     pub(super) fn tick(&mut self, now_us: u64) -> CheckResult {
         self.clock.advance_to(now_us);
-        self.events
-            .extend((0..self.nodes.len()).map(|at| (at, ReplicaSetEvent::Input(Input::Tick))));
+        self.events.extend((0..self.nodes.len()).map(|at| (at, QueuedInput::Input(Input::Tick))));
         self.run_until_idle()
     }
 
     fn run_until_idle(&mut self) -> CheckResult {
         while let Some((at, event)) = self.events.pop_front() {
-            let host = &mut self.nodes[at].host;
-            let now = self.clock.now();
-            match event {
-                ReplicaSetEvent::Input(input) => host.handle(now, input),
-                ReplicaSetEvent::Request(connection, bytes) => {
-                    host.handle(now, Input::Request { connection, frame: parse_frame(&bytes)? });
-                    host.handle(now, Input::TurnEnd);
-                }
-                ReplicaSetEvent::FromMaster(bytes) => {
-                    host.handle(now, Input::FromMaster { frame: parse_frame(&bytes)? });
-                    host.handle(now, Input::TurnEnd);
-                }
-            }
+            event.deliver(&mut self.nodes[at].host, self.clock.now())?;
             self.execute_actions(at)?;
         }
         Ok(())
@@ -281,14 +262,14 @@ impl SimReplicaSet {
             match action {
                 HostAction::Respond { connection, bytes, .. } => {
                     if connection == SLAVE_CONNECTION {
-                        self.events.push_back((at + shards, ReplicaSetEvent::FromMaster(bytes)));
+                        self.events.push_back((at + shards, QueuedInput::FromMaster(bytes)));
                     } else if connection == self.connection {
                         self.response = Some(bytes);
                     }
                 }
                 HostAction::ToMaster(bytes) => {
                     for frame in split_frames(&bytes)? {
-                        let request = ReplicaSetEvent::Request(SLAVE_CONNECTION, frame.to_vec());
+                        let request = QueuedInput::Request(SLAVE_CONNECTION, frame.to_vec());
                         self.events.push_back((at - shards, request));
                     }
                 }
@@ -296,16 +277,12 @@ impl SimReplicaSet {
                     if self.bug == Some(MoveBug::EqualShardShares)
                         && let Some(message) = planted::fake_full_topic_sizes(&message)
                     {
-                        self.events.push_back((
-                            at,
-                            ReplicaSetEvent::Input(Input::Peer { from: to, message }),
-                        ));
+                        self.events
+                            .push_back((at, QueuedInput::Input(Input::Peer { from: to, message })));
                     }
                     let input = Input::Peer { from: (at % shards) as u16, message };
-                    self.events.push_back((
-                        at - at % shards + usize::from(to),
-                        ReplicaSetEvent::Input(input),
-                    ));
+                    self.events
+                        .push_back((at - at % shards + usize::from(to), QueuedInput::Input(input)));
                 }
                 HostAction::Other(Action::DisconnectMaster { .. }) => self.reconnect_slave(at),
                 HostAction::Other(Action::Reopen { .. }) => {
@@ -319,7 +296,7 @@ impl SimReplicaSet {
                 HostAction::Other(Action::Topic(_) | Action::Report(_)) => {}
                 action => {
                     let done = self.nodes[at].host.execute_at_once(action)?;
-                    self.events.extend(done.map(|input| (at, ReplicaSetEvent::Input(input))));
+                    self.events.extend(done.map(|input| (at, QueuedInput::Input(input))));
                 }
             }
         }

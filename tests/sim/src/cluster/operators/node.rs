@@ -1,7 +1,7 @@
 //! A host with one broker. Its disks finish at once, its shards run in random order, and it can
 //! crash between any two of their actions. It restarts as long as `should_run` is set.
 
-use super::super::broker::parse_frame;
+use super::super::broker::{QueuedInput, parse_frame};
 use super::super::transport::{PendingPeerCall, ResponseSlot};
 use super::control_plane::SimControlPlane;
 use super::planted::{self, MetadataBug};
@@ -34,11 +34,6 @@ struct SimDataDirectory {
     removed_peers: BTreeSet<String>,
 }
 
-enum HostEvent {
-    Input(Input<'static>),
-    Request(u64, Vec<u8>),
-}
-
 pub(super) struct BrokerHost {
     pub(super) name: Arc<str>,
     directory: SimDataDirectory,
@@ -61,7 +56,7 @@ pub(super) struct BrokerHost {
     pub(super) shards: Vec<SimHost>,
     pub(super) topics: TopicsByName,
     /// Pending events of each shard.
-    events: Vec<VecDeque<HostEvent>>,
+    events: Vec<VecDeque<QueuedInput>>,
     /// Pending responses by connection. Each request has its own connection.
     pending_responses: BTreeMap<u64, ResponseSlot>,
     last_connection: u64,
@@ -255,7 +250,7 @@ impl BrokerHost {
         for (shard, events) in self.shards.iter().filter_map(SimHost::master).zip(&mut self.events)
         {
             if was_notified || shard.next_wake().is_some_and(|us| us <= now_us) {
-                events.push_back(HostEvent::Input(Input::Tick));
+                events.push_back(QueuedInput::Input(Input::Tick));
             }
         }
         self.run_until_idle();
@@ -274,7 +269,7 @@ impl BrokerHost {
     }
 
     fn broadcast(&mut self, input: impl Fn() -> Input<'static>) {
-        self.events.iter_mut().for_each(|events| events.push_back(HostEvent::Input(input())));
+        self.events.iter_mut().for_each(|events| events.push_back(QueuedInput::Input(input())));
     }
 
     pub(super) fn handle_request(&mut self, shard: u16, bytes: Vec<u8>, response: ResponseSlot) {
@@ -290,24 +285,15 @@ impl BrokerHost {
         self.last_connection += 1;
         self.pending_responses.insert(self.last_connection, response);
         let shard = if shard == ANY_SHARD { 0 } else { usize::from(shard) };
-        self.events[shard].push_back(HostEvent::Request(self.last_connection, bytes));
+        self.events[shard].push_back(QueuedInput::Request(self.last_connection, bytes));
         self.run_until_idle();
     }
 
     fn run_until_idle(&mut self) {
         while self.events.iter().any(|events| !events.is_empty()) {
             let at = self.random.index(self.events.len());
-            let shard = &mut self.shards[at];
-            let now = self.clock.now();
-            match self.events[at].pop_front() {
-                None => continue,
-                Some(HostEvent::Input(input)) => shard.handle(now, input),
-                Some(HostEvent::Request(connection, bytes)) => {
-                    let frame = parse_frame(&bytes).expect("requests are whole");
-                    shard.handle(now, Input::Request { connection, frame });
-                    shard.handle(now, Input::TurnEnd);
-                }
-            }
+            let Some(event) = self.events[at].pop_front() else { continue };
+            event.deliver(&mut self.shards[at], self.clock.now()).expect("requests are whole");
             self.execute_actions(at);
         }
     }
@@ -326,7 +312,7 @@ impl BrokerHost {
                 }
                 HostAction::Other(Action::Peer { to, message }) => {
                     let input = Input::Peer { from: at as u16, message };
-                    self.events[usize::from(to)].push_back(HostEvent::Input(input));
+                    self.events[usize::from(to)].push_back(QueuedInput::Input(input));
                 }
                 HostAction::Other(Action::Topic(change)) if at == 0 => {
                     match change.deleted {
@@ -344,7 +330,7 @@ impl BrokerHost {
                 action => {
                     let done = self.shards[at].execute_at_once(action);
                     self.events[at]
-                        .extend(done.expect("the disk accepts it").map(HostEvent::Input));
+                        .extend(done.expect("the disk accepts it").map(QueuedInput::Input));
                 }
             }
         }
