@@ -1,5 +1,9 @@
 //! The CPUs and the memory that this process may use. In a container these are the container's.
 //!
+//! A broker has at most 8 shards by default: a topic with the default queues reaches no more, and
+//! four shards saturate one disk. Each shard costs memory, open files and a log write for each new
+//! topic.
+//!
 //! Invariant: a [`HostResources`] is read once, at start. A limit that cannot be read counts as none.
 
 use ringmq_schema::limits::QUEUES_DEFAULT;

@@ -3,6 +3,8 @@
 //! A broker claims a CPU by binding an abstract socket that is named after it. The kernel gives a name
 //! to one process of a network namespace, and frees it however that process ends.
 //!
+//! Pinned executors poll, so two on one CPU would delay each other while other CPUs are idle.
+//!
 //! Invariants:
 //! - without `pin = true`, no two executors of a host are pinned to the same CPU, and one CPU stays
 //!   spare;

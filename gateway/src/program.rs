@@ -1,4 +1,10 @@
 //! The entry point of a gateway. `ringmq-gateway` and `ringmq gateway` run it.
+//!
+//! All threads share one runtime: a runtime for each core would multiply the connections to
+//! brokers.
+//!
+//! Large allocations go back to the system, because glibc would keep them in a heap for each
+//! thread.
 
 use crate::{Config, RunningGateway};
 use anyhow::Context;

@@ -1,6 +1,6 @@
 //! Rules for the names of topics and groups.
 //!
-//! Names are checked before they reach a table or the disk (`docs/internals/guarantees.md`, "names").
+//! Names are checked before they reach a table or the disk.
 
 use crate::limits::{GROUP_NAME_BYTES_MAX, TOPIC_NAME_BYTES_MAX};
 

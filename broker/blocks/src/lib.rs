@@ -6,7 +6,11 @@
 //! Why: a write of 1 MiB from ordinary pages is 256 pieces of memory. The kernel pins them one by
 //! one and gives them to the disk as 256 segments. Many disks accept fewer at once (virtio without
 //! indirect descriptors: 254 for *all* requests together), so writes wait for each other. From a
-//! huge page it is one segment. `docs/internals/tuning.md` has the measurements.
+//! huge page it is one segment.
+//!
+//! On a virtual machine the first touch of a huge page can take 25 ms, and decides its NUMA node.
+//! So a thread on that node touches memory in advance. Surplus pages are unmapped, because
+//! `MADV_FREE` would leave them in the resident size that operators alert on.
 //!
 //! glommio takes its buffers only from the global allocator, so this is one:
 //!

@@ -109,7 +109,6 @@ const FILTERS: [(&str, MatchPredicate); 6] = [
     ("missing IS NULL", |_| true),
 ];
 
-/// `docs/internals/guarantees.md`, "SQL92".
 #[test]
 fn filters_return_the_same_from_memory_from_disk_and_after_a_restart() {
     const COUNT: u64 = 2000;
@@ -269,7 +268,7 @@ fn error_of(response: &TestResponse) -> (Status, String) {
     (response.status, response.error_message())
 }
 
-/// `docs/internals/guarantees.md`, "SQL92": the error for a bad expression shows the position of
+/// SQL92: the error for a bad expression shows the position of
 /// the fault.
 #[test]
 fn bad_filters_are_rejected() {

@@ -1,5 +1,8 @@
 //! The files of one shard's segments.
 //!
+//! Expired segments are recycled as new ones, because writes to blocks that were written before are
+//! faster, and deleting a file can stall the disk.
+//!
 //! Invariants:
 //! - a file gets its final name only when it has its whole length, durably;
 //! - each file is opened up to three times: with O_DIRECT for plain writes and reads; with O_DIRECT

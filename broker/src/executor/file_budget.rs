@@ -1,5 +1,8 @@
 //! Divides the limit of open files among shards, transfers and connections.
 //!
+//! A shard keeps many indexes open, because a lookup by key reads every index, and opening one
+//! takes longer than reading its page.
+//!
 //! Invariants:
 //! - the parts add up to no more than the limit;
 //! - each part gets its minimum, or the broker does not start;

@@ -1,5 +1,7 @@
 //! An executor's tick loop: ticks of the shards, and periodic checks.
 //!
+//! Ten wake-ups a second already cost 0.25 % of a CPU.
+//!
 //! Invariants:
 //! - a shard gets its tick at the time that it requested, and at least each second;
 //! - flags that other threads set are seen within [`POLL_INTERVAL`]. An idle executor wakes no more often.

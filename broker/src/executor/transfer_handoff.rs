@@ -1,5 +1,8 @@
 //! Hands connections to the transfer threads, which send from file to socket.
 //!
+//! `sendfile` blocks on the disk, so threads call it. Each receives its next range while it sends
+//! the current one, and so does not wait for the executor.
+//!
 //! Invariant: a transfer that times out on the disk is abandoned. Its connections are closed, and
 //! until the transfer returns, the executor itself reads for that shard, with deadlines and proper
 //! error responses.

@@ -3,7 +3,8 @@
 //! A block was last used some 64 MiB of log ago, so it lies in no cache. An ordinary store first
 //! fetches the line that it is about to overwrite, and evicts lines that are still needed.
 //! Non-temporal stores do neither. On CPUs where these are slow, ordinary stores go to lines that
-//! were prefetched ([`prefetch`]). `docs/internals/tuning.md` has the measurements for this module.
+//! were prefetched ([`prefetch`]). The copy waits for memory and the checksum for the CPU, so one
+//! pass does both.
 //!
 //! Invariant: other CPUs and the device see these bytes only after [`end_copies_past_caches`]. This
 //! thread always sees them.

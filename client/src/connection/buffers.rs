@@ -3,6 +3,9 @@
 //! Frames are handed out as slices of the buffer that they were read into. A buffer is reused once
 //! all its slices are dropped, because fresh memory costs page faults.
 //!
+//! After a large response, a whole one is reserved, because the beginning of the next would
+//! otherwise be copied to a larger buffer.
+//!
 //! Invariant: there is always space for the partly read frame, so a large frame is copied at most
 //! once, and then only its first part.
 

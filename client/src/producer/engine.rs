@@ -4,6 +4,9 @@
 //! sending task writes the batch to the socket at once. Otherwise the driver sends it, as soon as
 //! all tasks that are ready to send have done so.
 //!
+//! A batch frees its bodies when they are encoded, so that the next batch reuses memory that is
+//! still in the CPU caches.
+//!
 //! Invariants:
 //! - every accepted message gets exactly one result, and then releases its window space;
 //! - results are delivered with the state unlocked.

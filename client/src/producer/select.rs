@@ -9,8 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// A broker that has not responded for at least this many ms is avoided for this many seconds, and
-/// also after such a slow response if the producer avoids slow brokers
-/// (`docs/internals/guarantees.md`, "queue choice").
+/// also after such a slow response if the producer avoids slow brokers.
 const AVOIDANCE_BY_LATENCY: [(u64, u64); 5] =
     [(15_000, 30), (5000, 10), (3000, 6), (1800, 5), (550, 2)];
 /// A broker that failed is avoided for this long.

@@ -1,6 +1,8 @@
 //! Reads enough of a source queue for one batch. RocketMQ returns few messages for a pull, so several pulls are
 //! in flight, each from the offset at which the one before it is expected to end.
 //!
+//! RocketMQ also needs less CPU for pulls that arrive together.
+//!
 //! Invariant: a response is used only if it begins where the previous one ended.
 
 use super::records::SourceMessage;
@@ -9,7 +11,7 @@ use super::source::SourceConnection;
 use futures_util::future::join_all;
 use ringmq::Queue;
 
-/// Bytes that are gathered for a batch.
+/// Bytes that are gathered for a batch. More would cost memory for each queue, and gain little.
 const GATHERED_BYTES: usize = 256 << 10;
 /// Pulls of one queue that are in flight together.
 const PULLS_IN_FLIGHT: usize = 8;

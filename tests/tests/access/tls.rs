@@ -1,4 +1,4 @@
-//! `docs/internals/guarantees.md`, "TLS": encrypted connections between all processes, and the
+//! TLS: encrypted connections between all processes, and the
 //! error for each misconfiguration.
 #![allow(clippy::unwrap_used)] // A panic here fails the test.
 

@@ -1,4 +1,4 @@
-//! `docs/internals/guarantees.md`, "fixed topic": message groups and keys keep their queues.
+//! Fixed topic: message groups and keys keep their queues.
 #![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use ringmq::{

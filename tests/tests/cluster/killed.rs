@@ -1,4 +1,4 @@
-//! `docs/internals/guarantees.md`, "killed broker": one of two brokers is killed while producers send at a
+//! Killed broker: one of two brokers is killed while producers send at a
 //! fixed rate.
 #![allow(clippy::unwrap_used)] // A panic here fails the test.
 

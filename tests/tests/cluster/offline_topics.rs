@@ -1,4 +1,4 @@
-//! `docs/internals/guarantees.md`, "fixed topic": a topic whose brokers are all offline still exists.
+//! Fixed topic: a topic whose brokers are all offline still exists.
 #![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use super::fixed_topics::doctor_findings;

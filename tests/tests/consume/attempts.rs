@@ -1,4 +1,4 @@
-//! `docs/internals/guarantees.md`, "orderly result": the group counts the attempts of a message, not a
+//! Orderly result: the group counts the attempts of a message, not a
 //! member.
 #![allow(clippy::unwrap_used)] // A panic here fails the test.
 

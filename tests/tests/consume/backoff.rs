@@ -1,4 +1,4 @@
-//! `docs/internals/guarantees.md`, "concurrent result": exponential backoff.
+//! Concurrent result: exponential backoff.
 #![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use super::support::{push_from_first, with_cluster};

@@ -1,4 +1,4 @@
-//! `docs/internals/guarantees.md`, "cancellation": what happens when the future of a call is dropped.
+//! Cancellation: what happens when the future of a call is dropped.
 //!
 //! A call that needs a response is dropped while the broker is frozen, so it cannot have completed.
 #![allow(clippy::unwrap_used)] // A panic here fails the test.

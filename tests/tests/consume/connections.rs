@@ -1,4 +1,4 @@
-//! `docs/internals/guarantees.md`, "connections": consumers do not pay for a broker's idle shards.
+//! Connections: consumers do not pay for a broker's idle shards.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::support::{GROUP, accept_all, push_from_first};

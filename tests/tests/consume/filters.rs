@@ -1,4 +1,4 @@
-//! `docs/internals/guarantees.md`, "tags" and "SQL92": through the public client against real processes, from
+//! Tags and SQL92: through the public client against real processes, from
 //! memory and from disk.
 #![allow(clippy::unwrap_used)] // A panic here fails the test.
 
@@ -140,7 +140,6 @@ async fn check_push(client: &Client, group: &str, filter: Filter, matches: Numbe
     assert_eq!(numbers(), expected, "{group}");
 }
 
-/// `docs/internals/guarantees.md`, "tags".
 #[test]
 fn tags_are_exact() {
     assert_eq!(
@@ -153,7 +152,6 @@ fn tags_are_exact() {
     check_from_memory_and_disk(&filters, 1, |_| {});
 }
 
-/// `docs/internals/guarantees.md`, "SQL92".
 #[test]
 fn sql_selects_exactly() {
     let filters: Vec<(Filter, NumberPredicate)> =
@@ -164,7 +162,6 @@ fn sql_selects_exactly() {
     });
 }
 
-/// `docs/internals/guarantees.md`, "SQL92".
 #[test]
 fn a_bad_expression_is_rejected_with_its_position() {
     let cluster = Cluster::builder().broker("filters").start();

@@ -1,4 +1,4 @@
-//! `docs/internals/guarantees.md`, "id": messages are found by unique id, stored id, key and time, also after
+//! Id: messages are found by unique id, stored id, key and time, also after
 //! `kill -9`.
 //!
 //! 2 brokers with 2 shards each and small segments, so that most lookups hit sealed segments.

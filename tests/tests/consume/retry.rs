@@ -1,4 +1,4 @@
-//! `docs/internals/guarantees.md`, "failed messages": concurrent and orderly listeners, slow ones, and dead
+//! Failed messages: concurrent and orderly listeners, slow ones, and dead
 //! letters.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
@@ -42,7 +42,6 @@ async fn listen(
     (builder.listen(listener).await.unwrap(), seen)
 }
 
-/// `docs/internals/guarantees.md`, "concurrent result".
 #[test]
 fn concurrent_result_a_failed_message_is_retried_with_backoff_and_then_dead_lettered() {
     with_cluster(Cluster::single().topic("orders", 4), async |_, client| {
@@ -129,7 +128,7 @@ fn a_panic_is_a_failure_and_a_message_that_succeeds_at_last_is_no_dead_letter() 
     });
 }
 
-/// `docs/internals/guarantees.md`, "orderly result": the queue retries the message, and the next ones wait.
+/// Orderly result: the queue retries the message, and the next ones wait.
 #[test]
 fn orderly_result_a_failing_message_blocks_its_queue_until_the_attempt_limit() {
     with_cluster(Cluster::single().topic("orders", 1), async |_, client| {
@@ -158,7 +157,7 @@ fn orderly_result_a_failing_message_blocks_its_queue_until_the_attempt_limit() {
     });
 }
 
-/// `docs/internals/guarantees.md`, "orderly result": a message group waits, others of its queue do not.
+/// Orderly result: a message group waits, others of its queue do not.
 #[test]
 fn orderly_result_only_the_message_group_waits() {
     with_cluster(Cluster::single().topic("orders", 1), async |_, client| {
@@ -210,7 +209,7 @@ fn orderly_result_only_the_message_group_waits() {
     });
 }
 
-/// `docs/internals/guarantees.md`, "slow listener": here after 100 ms instead of 15 min.
+/// Slow listener: here after 100 ms instead of 15 min.
 #[test]
 fn a_slow_listener_times_out_and_its_message_is_redelivered() {
     with_cluster(Cluster::single().topic("orders", 1), async |_, client| {
@@ -238,7 +237,7 @@ fn a_slow_listener_times_out_and_its_message_is_redelivered() {
     });
 }
 
-/// `docs/internals/guarantees.md`, "slow listener": one blocked message never blocks another queue.
+/// Slow listener: one blocked message never blocks another queue.
 #[test]
 fn a_stuck_message_blocks_no_other_queue() {
     with_cluster(Cluster::single().topic("orders", 4), async |_, client| {

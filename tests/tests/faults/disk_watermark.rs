@@ -1,4 +1,4 @@
-//! `docs/internals/guarantees.md`, "full disk": below the minimum free space, sends are rejected
+//! Full disk: below the minimum free space, sends are rejected
 //! with a retryable status, and stored messages stay readable. Sends resume when retention or a
 //! deletion has freed space.
 #![allow(clippy::unwrap_used)] // A panic fails the test.

@@ -1,4 +1,4 @@
-//! `docs/internals/guarantees.md`, "JMS": queues and transactions of AMQP clients on real processes. Apache Qpid JMS itself is
+//! JMS: queues and transactions of AMQP clients on real processes. Apache Qpid JMS itself is
 //! tested in `interop.rs`.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 

@@ -1,4 +1,4 @@
-//! `docs/internals/guarantees.md`, "fixed topic": the queues over which RocketMQ's clients hash.
+//! Fixed topic: the queues over which RocketMQ's clients hash.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::AUTO_CREATE;

@@ -1,4 +1,4 @@
-//! `docs/internals/guarantees.md`, "RocketMQ's clients": order, batches, new topics and lite topics with gRPC.
+//! RocketMQ's clients: order, batches, new topics and lite topics with gRPC.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::clients::connect_grpc;

@@ -1,4 +1,4 @@
-//! `docs/internals/guarantees.md`, "MQTT": a broker that the name servers do not know, and one that
+//! MQTT: a broker that the name servers do not know, and one that
 //! is lost with the gateways' state.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 

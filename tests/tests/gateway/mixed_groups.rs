@@ -1,4 +1,4 @@
-//! `docs/internals/guarantees.md`, "RocketMQ's clients": groups that have RocketMQ's clients and RingMQ's own at the same
+//! RocketMQ's clients: groups that have RocketMQ's clients and RingMQ's own at the same
 //! time.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 

@@ -1,4 +1,4 @@
-//! `docs/internals/guarantees.md`, "MQTT": devices and services on real processes.
+//! MQTT: devices and services on real processes.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::clients::{MQTT_VERSIONS, connect_mqtt, disconnect_reason, mqtt_address, produce};

@@ -1,4 +1,4 @@
-//! `docs/internals/guarantees.md`, "MQTT": client ids and wills among several gateways, and what operators do.
+//! MQTT: client ids and wills among several gateways, and what operators do.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::clients::{

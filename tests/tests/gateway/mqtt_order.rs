@@ -1,4 +1,4 @@
-//! `docs/internals/guarantees.md`, "MQTT": the order of a publisher's messages, across MQTT topics.
+//! MQTT: the order of a publisher's messages, across MQTT topics.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::clients::connect_mqtt;

@@ -1,4 +1,4 @@
-//! `docs/internals/guarantees.md`, "MQTT": the broker that stores the messages is offline, while
+//! MQTT: the broker that stores the messages is offline, while
 //! the one that stores the sessions is online.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 

@@ -1,4 +1,4 @@
-//! `docs/internals/guarantees.md`, "MQTT": retained messages, on real processes.
+//! MQTT: retained messages, on real processes.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::clients::{MQTT_VERSIONS, mqtt_address};

@@ -1,4 +1,4 @@
-//! `docs/internals/guarantees.md`, "MQTT": sessions that outlive connections, gateways and brokers.
+//! MQTT: sessions that outlive connections, gateways and brokers.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::clients::{MQTT_VERSIONS, connect_mqtt, mqtt_address, open_mqtt};

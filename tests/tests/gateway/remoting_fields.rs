@@ -1,4 +1,4 @@
-//! `docs/internals/guarantees.md`, "RocketMQ's clients": each field of a remoting request takes
+//! RocketMQ's clients: each field of a remoting request takes
 //! effect, or is rejected.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 

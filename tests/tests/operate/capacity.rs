@@ -1,4 +1,4 @@
-//! `docs/internals/guarantees.md`, "Hosts": work reaches all executors, and operators learn of CPUs
+//! Hosts: work reaches all executors, and operators learn of CPUs
 //! and shards that get none.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 

@@ -1,4 +1,4 @@
-//! `docs/internals/guarantees.md`, "compacted topic": it keeps the latest message of each key.
+//! Compacted topic: it keeps the latest message of each key.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use crate::consume::support::{assert_error, with_cluster};

@@ -1,4 +1,4 @@
-//! `docs/internals/guarantees.md`, "idempotence": a retried send is stored once, across `kill -9`
+//! Idempotence: a retried send is stored once, across `kill -9`
 //! too.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 

@@ -1,4 +1,4 @@
-//! `docs/internals/guarantees.md`, "Message": fields, sizes, ids and timestamps, at their limits
+//! Message: fields, sizes, ids and timestamps, at their limits
 //! and beyond.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 

@@ -1,4 +1,4 @@
-//! `docs/internals/guarantees.md`, "names": invalid names are rejected before they reach the disk.
+//! Names: invalid names are rejected before they reach the disk.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use crate::consume::support::{accept_all, pull_from_first};

@@ -1,4 +1,4 @@
-//! `docs/internals/guarantees.md`, "modes" and "batch": the ways to send a message.
+//! Modes and batch: the ways to send a message.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use crate::consume::support::{assert_error, with_cluster};

@@ -1,4 +1,4 @@
-//! `docs/internals/guarantees.md`, "Requests and replies".
+//! Requests and replies.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use crate::consume::support::{poll_all, with_cluster};

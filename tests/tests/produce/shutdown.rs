@@ -1,4 +1,4 @@
-//! `docs/internals/guarantees.md`, "closing": shutdown of a client whose listeners send messages.
+//! Closing: shutdown of a client whose listeners send messages.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use crate::consume::support::push_from_first;

@@ -1,4 +1,4 @@
-//! `docs/internals/guarantees.md`, "delay": 18 levels or any time up to 40 days, never early,
+//! Delay: 18 levels or any time up to 40 days, never early,
 //! recalled before delivery, across `kill -9` and restarts.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 

@@ -1,4 +1,4 @@
-//! `docs/internals/guarantees.md`, "topic", "queue", "write permission": a topic keeps its settings.
+//! Topic, queue, write permission: a topic keeps its settings.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use crate::consume::support::{assert_error, with_cluster};
@@ -345,7 +345,7 @@ fn a_recreated_topic_has_no_messages_of_its_predecessor() {
     cluster.shut_down();
 }
 
-/// `docs/internals/guarantees.md`, "write permission": revoked on one broker, which producers then
+/// Write permission: revoked on one broker, which producers then
 /// avoid.
 #[test]
 fn a_broker_without_write_permission_is_avoided_and_stays_readable() {

@@ -1,4 +1,4 @@
-//! `docs/internals/guarantees.md`, "trace": what clients report about messages, and that tracing
+//! Trace: what clients report about messages, and that tracing
 //! never loses a message.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 

@@ -1,4 +1,4 @@
-//! `docs/internals/guarantees.md`, "transaction": no message is delivered before its commit, no
+//! Transaction: no message is delivered before its commit, no
 //! acknowledged commit is lost, and brokers check back on unresolved transactions.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 

@@ -1,4 +1,4 @@
-//! `docs/internals/guarantees.md`, "retention": per topic, by time and by bytes, in whole segments.
+//! Retention: per topic, by time and by bytes, in whole segments.
 //! Stored messages stay readable. A consumer below the earliest offset is notified, continues
 //! there, and is counted.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.

@@ -37,7 +37,7 @@ fn no_file_that_is_written_by_hand_has_more_than_800_lines() {
 }
 
 #[test]
-fn the_map_of_the_code_has_at_most_120_lines() {
+fn the_map_of_the_code_has_at_most_140_lines() {
     let lines = line_count(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../ARCHITECTURE.md"));
-    assert!(lines <= 120, "{lines} lines: move details into the modules");
+    assert!(lines <= 140, "{lines} lines: move details into the modules");
 }

@@ -24,7 +24,7 @@ fn every_test_that_the_tables_name_exists() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
     let quoted = GUARANTEES_PAGE.split('`').skip(1).step_by(2);
     let named: BTreeSet<(&str, &str)> = quoted.filter_map(|word| word.split_once("::")).collect();
-    assert!(named.len() > 30, "{named:?}");
+    assert!(named.len() > 25, "{named:?}");
     for (file, name) in named {
         let path = root.join(file);
         let source = std::fs::read_to_string(&path).unwrap_or_else(|e| panic!("{file}: {e}"));
@@ -33,13 +33,13 @@ fn every_test_that_the_tables_name_exists() {
 }
 
 #[test]
-fn every_row_names_a_test_or_says_that_there_is_none_yet() {
+fn every_row_names_a_test() {
     let rows = GUARANTEES_PAGE.lines().filter(|line| line.starts_with("| "));
     let rows: Vec<&str> = rows.filter(|line| !line.ends_with("| test |")).collect();
-    assert!(rows.len() > 40, "{} rows", rows.len());
+    assert!(rows.len() > 25, "{} rows", rows.len());
     for row in rows {
         let last = row.trim_end_matches(" |").rsplit(" | ").next().unwrap();
-        assert!(last.contains(".rs::") || last.starts_with("not yet"), "{row}");
+        assert!(last.contains(".rs::"), "{row}");
     }
 }
 

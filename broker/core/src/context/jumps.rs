@@ -1,4 +1,5 @@
 //! Lets queues jump over the offsets that lost messages may have had (promise: offset-jump).
+//! Messages are therefore counted with `OffsetJumps`, never by subtracting offsets.
 //!
 //! Invariants:
 //! - the record of a loss follows the jumps of all known queues, so a crash before it repeats them;

@@ -1,5 +1,8 @@
 //! Requests for offsets: commit, query, search by time, reset; and how a queue's shard records
 //! owners.
+//!
+//! Invariant: only a queue's shard accepts or rejects its commits, by owner and generation. A group's
+//! shard only proposes who owns each queue.
 
 use crate::context::ShardContext;
 use crate::context::deferred::DeferredStep;

@@ -1,6 +1,9 @@
 //! Which units are copied to the staging ring, so that they can be acknowledged before the device has
 //! them. All others are acknowledged at `written`. `ring_file` has the file's format.
 //!
+//! A sync begins long before the flush deadline (`async_flush_bytes`), because one large sync
+//! stalls all writes for as long as it takes.
+//!
 //! Invariants:
 //! - every unit between `written` and `staged` is in the ring, and its segment exists;
 //! - space in the ring is reused, and the ring is replaced, only below `written`;

@@ -1,5 +1,9 @@
 //! The newest units of the log, kept in memory for consumers at the tail.
 //!
+//! The log bypasses the page cache, so without growth a fresh backlog would come from the disk even
+//! on a host with free memory. Everything that a grown cache held expires, because a few remaining
+//! blocks would keep most of its pages.
+//!
 //! Invariants:
 //! - units lie in the order of their positions;
 //! - a unit is evicted only after the device has written it and, while a reader pins the cache,

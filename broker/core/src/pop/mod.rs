@@ -1,5 +1,4 @@
-//! Long polls that deliver messages one by one, each with a receipt of its own
-//! (`docs/internals/guarantees.md`, "pop").
+//! Long polls that deliver messages one by one, each with a receipt of its own.
 //!
 //! Invariants:
 //! - a message is delivered only after the record of its delivery is written: after kill -9 it is

@@ -1,4 +1,7 @@
 //! Sends write units to a slave: the newest from memory, older ones from the disk.
+//!
+//! A slave gets a write unit as soon as it is closed, so that its durable write overlaps the
+//! master's.
 
 use crate::context::ShardContext;
 use crate::interface::{Action, BLOCK_BYTES, BlockSlice, DiskError, LogBlock, Outbox};

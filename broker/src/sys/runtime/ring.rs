@@ -12,6 +12,10 @@
 //! first waits here, in one system call, and goes to sleep only when nothing has arrived for a
 //! while.
 //!
+//! On a virtual machine a sleeping CPU takes about 50 µs to wake, and a single message pays that
+//! twice. So an executor polls before it waits (`busy_poll_us`), but only briefly if clients may
+//! need its CPU.
+//!
 //! Invariants:
 //! - what the kernel uses is held until it reports the end of the operation, even if nothing waits
 //!   for it any more;

@@ -1,5 +1,8 @@
 //! Hands buffered records to listeners and polls, and records how each delivery ends: consumed,
 //! abandoned, or failed and due again after a backoff.
+//!
+//! A poll takes all its records under one lock, and marks them as consumed under another, instead
+//! of locking for each message.
 
 use super::{FetchBuffer, FetchBufferState};
 use crate::consumer::lanes::{BufferedPayload, BufferedRecord, MessageGroupLaneId};

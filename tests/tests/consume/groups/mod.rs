@@ -1,4 +1,4 @@
-//! The guarantees of `docs/internals/guarantees.md` about consumer groups: start offsets, resets,
+//! Consumer groups: start offsets, resets,
 //! queue assignment, lag, and pull and broadcasting consumers.
 #![allow(clippy::unwrap_used)] // A panic here fails the test.
 
