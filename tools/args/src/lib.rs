@@ -152,6 +152,15 @@ pub struct GlobalOptions {
     pub timeout: Duration,
 }
 
+impl GlobalOptions {
+    /// Tells the user what a command is doing or has done, unless `--quiet` is set.
+    pub fn print_status(&self, text: impl std::fmt::Display) {
+        if !self.quiet {
+            eprintln!("{text}");
+        }
+    }
+}
+
 /// Removes the default from an option's help, for commands that change settings: an option that is
 /// left out keeps the present value.
 fn strip_default_from_help(option: clap::Arg) -> clap::Arg {

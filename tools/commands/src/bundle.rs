@@ -89,12 +89,10 @@ pub(super) async fn run(
         let _ = std::fs::remove_file(&path);
     })?;
     output::list(global.output, "files", &parts, FILE_COLUMNS)?;
-    if !global.quiet {
-        eprintln!(
-            "wrote {}. It has names of topics, groups and hosts, but no messages and no secrets",
-            path.display()
-        );
-    }
+    global.print_status(format_args!(
+        "wrote {}. It has names of topics, groups and hosts, but no messages and no secrets",
+        path.display()
+    ));
     Ok(())
 }
 

@@ -232,8 +232,6 @@ async fn remove(group: &str, admin: &Admin, global: &GlobalOptions) -> Result<()
         let removed = serde_json::json!({ "group": group, "canary_group": name });
         return output::json("removed", &removed);
     }
-    if !global.quiet {
-        eprintln!("removed the canary of {group}, and deleted {name}");
-    }
+    global.print_status(format_args!("removed the canary of {group}, and deleted {name}"));
     Ok(())
 }

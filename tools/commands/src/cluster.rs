@@ -53,9 +53,7 @@ pub(super) async fn run(verb: &ClusterVerb, global: &GlobalOptions) -> Result<()
         ClusterVerb::Finalize => finalize_upgrade(&admin, global).await,
         ClusterVerb::Undrain { broker } => {
             admin.undrain(broker).await.map_err(with_unknown_broker_advice)?;
-            if !global.quiet {
-                eprintln!("{broker} accepts new messages and topics again");
-            }
+            global.print_status(format_args!("{broker} accepts new messages and topics again"));
             Ok(())
         }
         ClusterVerb::Demote { broker, force } => {
@@ -94,9 +92,7 @@ pub(super) async fn run(verb: &ClusterVerb, global: &GlobalOptions) -> Result<()
                 }
                 failure
             })?;
-            if !global.quiet {
-                eprintln!("{broker} has a new master");
-            }
+            global.print_status(format_args!("{broker} has a new master"));
             Ok(())
         }
         ClusterVerb::Forget { broker, number: Some(number), .. } => {
@@ -118,9 +114,7 @@ async fn finalize_upgrade(admin: &Admin, global: &GlobalOptions) -> Result<(), C
     let effect = "makes the data directories of all brokers unreadable for earlier releases";
     ringmq_terminal::confirm::require_confirmation(effect, global.yes)?;
     admin.finalize_upgrade().await?;
-    if !global.quiet {
-        eprintln!("the upgrade is finalized");
-    }
+    global.print_status("the upgrade is finalized");
     Ok(())
 }
 

@@ -174,9 +174,7 @@ pub(crate) async fn with_wait_notice<T>(
     if let Ok(done) = tokio::time::timeout(notice_delay, &mut work).await {
         return done;
     }
-    if !global.quiet {
-        eprintln!("waiting for {}", waited_for());
-    }
+    global.print_status(format_args!("waiting for {}", waited_for()));
     work.await
 }
 

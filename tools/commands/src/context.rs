@@ -70,9 +70,7 @@ pub fn run(verb: &ContextVerb, global: &GlobalOptions) -> Result<(), CommandErro
         }
     };
     all.write()?;
-    if !global.quiet {
-        eprintln!("{summary}");
-    }
+    global.print_status(summary);
     warn_if_overridden(&all);
     Ok(())
 }

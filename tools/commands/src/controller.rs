@@ -297,9 +297,9 @@ pub(super) async fn continue_unreplicated(
     );
     confirm::require_confirmation(&effect, global.yes)?;
     admin.go_on_alone(set).await?;
-    if !global.quiet {
-        eprintln!("the master of {set} accepts messages again; start the name servers soon");
-    }
+    global.print_status(format_args!(
+        "the master of {set} accepts messages again; start the name servers soon"
+    ));
     Ok(())
 }
 

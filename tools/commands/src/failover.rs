@@ -77,9 +77,7 @@ pub(super) async fn run(
         serving.map_err(|reason| CommandError::new(reason, START_ADVICE))
     };
     poll_until_ok(timeout, &timeout_message, check).await?;
-    if !global.quiet {
-        eprintln!("replica {number} is the master of {set}");
-    }
+    global.print_status(format_args!("replica {number} is the master of {set}"));
     Ok(())
 }
 

@@ -204,9 +204,7 @@ async fn alter(
     global: &GlobalOptions,
 ) -> Result<(), CommandError> {
     admin.update_group(spec_from_args(args)).await?;
-    if !global.quiet {
-        eprintln!("changed {}", args.group);
-    }
+    global.print_status(format_args!("changed {}", args.group));
     show_settings(&args.group, admin, global).await
 }
 
@@ -679,8 +677,6 @@ async fn rm(group: &str, admin: &Admin, global: &GlobalOptions) -> Result<(), Co
     );
     confirm::require_confirmation(&effect, global.yes)?;
     admin.delete_group(group).await?;
-    if !global.quiet {
-        eprintln!("deleted {group}");
-    }
+    global.print_status(format_args!("deleted {group}"));
     Ok(())
 }

@@ -31,9 +31,7 @@ pub(super) async fn run(verb: &MessageVerb, global: &GlobalOptions) -> Result<()
             let record = find_by_id(None, id, &admin, global).await?;
             let sent = resend_records(&client, std::slice::from_ref(&record), global).await;
             close_client(&client, CLOSE_TIMEOUT, sent.map(drop)).await?;
-            if !global.quiet {
-                eprintln!("resent {}", record.message_id());
-            }
+            global.print_status(format_args!("resent {}", record.message_id()));
             Ok(())
         }
         MessageVerb::Trace { id } => super::trace::run(id, &admin, global).await,

@@ -32,8 +32,6 @@ pub(super) async fn run(
     if global.output == OutputFormat::Json {
         return output::json("purged", &PurgeSummary { topic, messages });
     }
-    if !global.quiet {
-        eprintln!("purged {} from {topic}", count(messages, "message"));
-    }
+    global.print_status(format_args!("purged {} from {topic}", count(messages, "message")));
     Ok(())
 }

@@ -92,8 +92,6 @@ pub fn print_result(
             "the trash is kept; `ringmq log trash DIR --export TOPIC --kind half` exports half messages",
         ));
     }
-    if !global.quiet {
-        eprintln!("restored {}", args.topic);
-    }
+    global.print_status(format_args!("restored {}", args.topic));
     Ok(())
 }

@@ -104,8 +104,6 @@ async fn recall(args: &TimerRecallArgs, global: &GlobalOptions) -> Result<(), Co
     if global.output == OutputFormat::Json {
         return output::json("recalled", &RecallSummary { recalled });
     }
-    if !global.quiet {
-        eprintln!("recalled {}", count(recalled as u64, "message"));
-    }
+    global.print_status(format_args!("recalled {}", count(recalled as u64, "message")));
     Ok(())
 }

@@ -127,9 +127,7 @@ async fn alter(
     if args.settings.fixed {
         admin.fix_topic(&args.topic).await?;
     }
-    if !global.quiet {
-        eprintln!("changed {}", args.topic);
-    }
+    global.print_status(format_args!("changed {}", args.topic));
     show_settings(&args.topic, admin, global).await
 }
 
@@ -522,9 +520,7 @@ async fn rm(
         admin.delete_topic(topic).await?;
     }
     trash.free(admin).await?;
-    if !global.quiet {
-        eprintln!("deleted {topic}");
-    }
+    global.print_status(format_args!("deleted {topic}"));
     Ok(())
 }
 

@@ -149,9 +149,7 @@ async fn remove(
     if global.output == OutputFormat::Json {
         return output::json("removed", &TrashRemovalSummary { name, messages });
     }
-    if !global.quiet {
-        eprintln!("removed the {subject} from the trash");
-    }
+    global.print_status(format_args!("removed the {subject} from the trash"));
     Ok(())
 }
 

@@ -47,7 +47,7 @@ pub(super) async fn run(verb: &UserVerb, global: &GlobalOptions) -> Result<(), C
             admin
                 .change_password(&password::new_password(&name, new_password_file.as_deref())?)
                 .await?;
-            print_status(global, &format!("changed the password of {name}"));
+            global.print_status(format!("changed the password of {name}"));
             Ok(())
         }
         UserVerb::Create(args) => create(args, &admin, global).await,
@@ -58,7 +58,7 @@ pub(super) async fn run(verb: &UserVerb, global: &GlobalOptions) -> Result<(), C
             let effect = format!("deletes user {name} with {rules}, and ends its connections");
             confirm::require_confirmation(&effect, global.yes)?;
             admin.delete_user(name).await?;
-            print_status(global, &format!("deleted {name}"));
+            global.print_status(format!("deleted {name}"));
             Ok(())
         }
         UserVerb::Key(verb) => run_access_key_command(verb, &admin, global).await,
@@ -86,7 +86,7 @@ async fn run_access_key_command(
             };
             admin.create_access_key(user, &key).await?;
             if from_file.is_some() {
-                print_status(global, &format!("{user} has the access key {}", key.name()));
+                global.print_status(format!("{user} has the access key {}", key.name()));
                 return Ok(());
             }
             const COLUMNS: &[ListColumn<NewAccessKeyRow>] = &[
@@ -108,7 +108,7 @@ async fn run_access_key_command(
             );
             confirm::require_confirmation(&effect, global.yes)?;
             admin.delete_access_key(user, access_key).await?;
-            print_status(global, &format!("deleted {access_key}"));
+            global.print_status(format!("deleted {access_key}"));
             Ok(())
         }
     }
@@ -144,7 +144,7 @@ pub(super) async fn run_acl(verb: &AclVerb, global: &GlobalOptions) -> Result<()
             // removal.
             admin.update_user(UserSpec::new(&*args.user).rule(rule.clone())).await?;
             if user.rules.contains(&rule) {
-                print_status(global, &format!("{} already has this ACL", args.user));
+                global.print_status(format!("{} already has this ACL", args.user));
             } else {
                 user.rules.push(rule);
             }
@@ -165,12 +165,6 @@ pub(super) async fn run_acl(verb: &AclVerb, global: &GlobalOptions) -> Result<()
             admin.update_user(UserSpec::new(name).without_rule(user.rules.remove(index))).await?;
             show_rules(&[user], global)
         }
-    }
-}
-
-fn print_status(global: &GlobalOptions, text: &str) {
-    if !global.quiet {
-        eprintln!("{text}");
     }
 }
 
@@ -197,12 +191,12 @@ async fn create(
     global: &GlobalOptions,
 ) -> Result<(), CommandError> {
     admin.create_user(new_user_spec(args)?).await?;
-    print_status(global, &format!("created {}", args.name));
+    global.print_status(format!("created {}", args.name));
     if args.administrator != Some(YesNo::Yes) {
-        print_status(
-            global,
-            &format!("it has no permissions yet: `ringmq acl create {} --help`", args.name),
-        );
+        global.print_status(format!(
+            "it has no permissions yet: `ringmq acl create {} --help`",
+            args.name
+        ));
     }
     Ok(())
 }
@@ -275,7 +269,7 @@ async fn alter(
         }
         failure
     })?;
-    print_status(global, &format!("changed {}", args.name));
+    global.print_status(format!("changed {}", args.name));
     Ok(())
 }
 

@@ -107,9 +107,7 @@ pub(super) fn run(args: &DevClusterArgs, global: &GlobalOptions) -> Result<(), C
         if printed.is_ok() {
             interrupt.wait().await;
         }
-        if !global.quiet {
-            eprintln!("stopping: the broker finishes its work and makes it durable");
-        }
+        global.print_status("stopping: the broker finishes its work and makes it durable");
         drop(dashboard);
         if let Some(gateway) = gateway
             && let Err(error) = gateway.stop().await

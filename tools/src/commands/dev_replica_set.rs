@@ -215,9 +215,7 @@ pub(super) fn run(
                 () = tokio::time::sleep(POLL_INTERVAL) => processes.iter_mut().for_each(BrokerProcess::restart_if_exited),
             }
         }
-        if !global.quiet {
-            eprintln!("stopping: the brokers finish their work and make it durable");
-        }
+        global.print_status("stopping: the brokers finish their work and make it durable");
         drop(dashboard);
         if let Some(gateway) = gateway
             && let Err(error) = gateway.stop().await

@@ -106,15 +106,13 @@ async fn make_changes(
             ..failure
         })?;
     }
-    if !global.quiet {
-        eprintln!(
-            "the cluster matches {}: {}, {}, {}",
-            file.path.display(),
-            count(file.topics.len() as u64, "topic"),
-            count(file.groups.len() as u64, "group"),
-            count(file.users.len() as u64, "user")
-        );
-    }
+    global.print_status(format_args!(
+        "the cluster matches {}: {}, {}, {}",
+        file.path.display(),
+        count(file.topics.len() as u64, "topic"),
+        count(file.groups.len() as u64, "group"),
+        count(file.users.len() as u64, "user")
+    ));
     Ok(())
 }
 

@@ -180,9 +180,7 @@ async fn forget_other_directory(
     }
     warn_and_confirm(&risk, &format!("confirms the current data directory of {broker}"), global)?;
     admin.confirm_broker(broker).await.map_err(with_unknown_broker_advice)?;
-    if !global.quiet {
-        eprintln!("{broker} is confirmed with its current data directory");
-    }
+    global.print_status(format_args!("{broker} is confirmed with its current data directory"));
     Ok(())
 }
 

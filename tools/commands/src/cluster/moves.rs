@@ -92,7 +92,7 @@ pub(super) async fn rebalance(
     let mut plan = admin.plan_rebalance(&topics).await?;
     show_and_confirm(&mut plan, options, global)?;
     if topics.is_empty() && plan.moves.is_empty() {
-        print_status(global, "only fixed topics count; name others with --topic");
+        global.print_status("only fixed topics count; name others with --topic");
     }
     if options.dry_run {
         return Ok(());
@@ -104,13 +104,12 @@ pub(super) async fn rebalance(
     if options.no_wait || sources.is_empty() {
         return Ok(());
     }
-    print_status(
-        global,
+    global.print_status(
         "the brokers go on if you interrupt this; `ringmq cluster moves --cancel` stops them",
     );
     wait_for_moves(admin, &sources, global).await?;
     check_not_cancelled(admin, &plan).await?;
-    print_status(global, "all queues have moved");
+    global.print_status("all queues have moved");
     Ok(())
 }
 
@@ -130,15 +129,12 @@ pub(super) async fn retire(
     }
     admin.begin_moves(&plan).await?;
     if options.no_wait {
-        print_status(
-            global,
-            &format!(
-                "{broker} is drained; run `ringmq cluster retire {name}` to finish before you stop it"
-            ),
-        );
+        global.print_status(format!(
+            "{broker} is drained; run `ringmq cluster retire {name}` to finish before you stop it"
+        ));
         return Ok(());
     }
-    print_status(global, "the brokers go on if you interrupt this; repeat the command to finish");
+    global.print_status("the brokers go on if you interrupt this; repeat the command to finish");
     loop {
         wait_for_moves(admin, &BTreeSet::from([broker.to_owned()]), global).await?;
         check_not_cancelled(admin, &plan).await?;
@@ -174,7 +170,7 @@ pub(super) async fn retire(
              you may need its trash or its truncated messages"
         ),
     };
-    print_status(global, &text);
+    global.print_status(text);
     Ok(())
 }
 
@@ -208,12 +204,12 @@ pub(super) async fn list_or_cancel_moves(
     let rows: Vec<QueueMoveRow> = moves.iter().map(row).collect();
     match global.output {
         OutputFormat::Json => output::json_with_offline("moves", &rows, &offline, None)?,
-        _ if rows.is_empty() && cancel => print_status(global, "the moves are cancelled"),
-        _ if rows.is_empty() => print_status(global, "no queue is moving"),
+        _ if rows.is_empty() && cancel => global.print_status("the moves are cancelled"),
+        _ if rows.is_empty() => global.print_status("no queue is moving"),
         form => output::list(form, "moves", &rows, MOVE_COLUMNS)?,
     }
     if cancel && !rows.is_empty() {
-        print_status(global, "these queues have reached their new brokers, so their moves go on");
+        global.print_status("these queues have reached their new brokers, so their moves go on");
     }
     if !offline.is_empty() {
         let text = format!(
@@ -239,12 +235,6 @@ fn confirm_incomplete_restores(
     eprintln!("warning: these queues are not restored yet: {}", queues.join(", "));
     let effect = "opens those that are restored from a directory without their missing messages";
     confirm::require_confirmation(effect, global.yes)
-}
-
-fn print_status(global: &GlobalOptions, text: &str) {
-    if !global.quiet {
-        eprintln!("{text}");
-    }
 }
 
 /// Shows a plan, and fails unless it is feasible and confirmed.
@@ -284,11 +274,11 @@ fn show_and_confirm(
         print_brokers(plan, global);
     }
     if !rows.is_empty() {
-        print_status(global, "one-way sends can be lost while a queue switches to its new broker");
+        global.print_status("one-way sends can be lost while a queue switches to its new broker");
     }
     match options.dry_run {
-        _ if rows.is_empty() => print_status(global, "no more queues have to move"),
-        true => print_status(global, &format!("the plan {effect}; nothing was changed")),
+        _ if rows.is_empty() => global.print_status("no more queues have to move"),
+        true => global.print_status(format!("the plan {effect}; nothing was changed")),
         false => confirm::require_confirmation(&effect, global.yes)?,
     }
     Ok(())
@@ -317,7 +307,7 @@ fn print_what_stays(plan: &MovePlan, global: &GlobalOptions) -> Result<(), Comma
 fn print_brokers(plan: &MovePlan, global: &GlobalOptions) {
     let brokers = plan.brokers.join(", ");
     let advice = "if one is missing, start it first, or topics become fixed without its queues";
-    print_status(global, &format!("the cluster has the brokers {brokers}; {advice}"));
+    global.print_status(format!("the cluster has the brokers {brokers}; {advice}"));
 }
 
 fn describe_topics_becoming_fixed(plan: &MovePlan) -> String {
@@ -353,9 +343,7 @@ async fn with_retries<T>(
 ) -> ringmq::Result<T> {
     loop {
         match request().await {
-            Err(error) if error.is_retryable() => {
-                print_status(global, &format!("waiting: {error}"))
-            }
+            Err(error) if error.is_retryable() => global.print_status(format!("waiting: {error}")),
             result => return result,
         }
         tokio::time::sleep(PROGRESS_INTERVAL).await;
@@ -399,7 +387,7 @@ async fn wait_for_moves(
         }
         let line = unknown.unwrap_or_else(|| progress_line(&moves));
         if line != shown && shown_at.elapsed() >= PROGRESS_INTERVAL {
-            print_status(global, &line);
+            global.print_status(&line);
             (shown, shown_at) = (line, Instant::now());
         }
         tokio::time::sleep(POLL_INTERVAL).await;

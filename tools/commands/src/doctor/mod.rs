@@ -50,9 +50,7 @@ pub(super) async fn run(check_host: HostCheck, global: &GlobalOptions) -> Result
         _ => output::print(&format_findings(&findings))?,
     }
     let urgent = findings.iter().filter(|finding| finding.urgency != Urgency::Note).count();
-    if !global.quiet {
-        eprintln!("looked at {}", count(brokers as u64, "broker"));
-    }
+    global.print_status(format_args!("looked at {}", count(brokers as u64, "broker")));
     match urgent {
         0 => Ok(()),
         _ => Err(CommandError::new(

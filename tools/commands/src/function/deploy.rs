@@ -73,9 +73,7 @@ pub(super) async fn run(
         let deployed = json!({ "name": name, "bytes": wasm.len(), "comparisons": comparisons });
         return output::json_with_offline("deployed", &deployed, offline.names(), None);
     }
-    if !global.quiet {
-        eprintln!("deployed {name} ({})", output::bytes(wasm.len() as u64));
-    }
+    global.print_status(format_args!("deployed {name} ({})", output::bytes(wasm.len() as u64)));
     Ok(())
 }
 
@@ -161,8 +159,6 @@ pub(super) async fn remove(
     if global.output == OutputFormat::Json {
         return output::json("deleted", &json!({ "name": name }));
     }
-    if !global.quiet {
-        eprintln!("deleted {name}");
-    }
+    global.print_status(format_args!("deleted {name}"));
     Ok(())
 }

@@ -60,11 +60,9 @@ pub(super) fn create(
     if global.output == OutputFormat::Json {
         return output::json("created", &serde_json::json!({ "name": name, "source": source }));
     }
-    if !global.quiet {
-        eprintln!(
-            "created {source}; next: `ringmq function test {name}`, then `ringmq function deploy {name}`"
-        );
-    }
+    global.print_status(format_args!(
+        "created {source}; next: `ringmq function test {name}`, then `ringmq function deploy {name}`"
+    ));
     Ok(())
 }
 

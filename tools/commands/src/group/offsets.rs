@@ -204,8 +204,6 @@ pub(super) async fn delete_offsets(
     let effect = format!("deletes {offsets}, where it lags by {}", output::count(lag, "message"));
     confirm::require_confirmation(&effect, global.yes)?;
     admin.delete_offsets(group, topic).await?;
-    if !global.quiet {
-        eprintln!("deleted {offsets}");
-    }
+    global.print_status(format_args!("deleted {offsets}"));
     Ok(())
 }

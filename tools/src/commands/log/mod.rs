@@ -77,18 +77,15 @@ fn copy_directory(args: &LogBackupRestoreArgs, global: &GlobalOptions) -> Result
     let segments = copied.iter().flat_map(|shard| &shard.report.segments);
     let total = segments.map(|segment| segment.bytes).sum();
     verify::print_report("copy", from.is_open_by_broker, total, &copied, started_at, global)?;
-    if !global.quiet {
-        eprintln!("a broker can use {} as its data directory", args.to.display());
-    }
+    global
+        .print_status(format_args!("a broker can use {} as its data directory", args.to.display()));
     verify::fail_if_corrupt(&copied)
 }
 
 fn move_shard(args: &MoveShardToDiskArgs, global: &GlobalOptions) -> Result<(), CommandError> {
     let to = ringmq_offline::move_shard(&args.dir, args.shard, &args.to, reporter(global))
         .map_err(failure)?;
-    if !global.quiet {
-        eprintln!("shard {} is in {}", args.shard, to.display());
-    }
+    global.print_status(format_args!("shard {} is in {}", args.shard, to.display()));
     Ok(())
 }
 

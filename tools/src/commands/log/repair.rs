@@ -26,9 +26,7 @@ pub(super) async fn run(
     };
     let RepairOutcome { repaired_bytes, unrepaired } =
         repair_directory(&directory, from, read_log, reporter(global)).await.map_err(failure)?;
-    if !global.quiet {
-        eprintln!("repaired {}", output::bytes(repaired_bytes));
-    }
+    global.print_status(format_args!("repaired {}", output::bytes(repaired_bytes)));
     if unrepaired.is_empty() {
         return Ok(());
     }

@@ -37,12 +37,8 @@ pub(super) fn run(verb: &TuneVerb, global: &GlobalOptions) -> Result<(), Command
         }
         form => output::print(&format_findings(&findings, form == OutputFormat::Wide))?,
     }
-    if !global.quiet {
-        eprintln!(
-            "These are the limits and permissions of this process. For a running broker, run the check where that \
-             runs, as in `docker exec CONTAINER ringmq tune check`."
-        );
-    }
+    global.print_status("These are the limits and permissions of this process. For a running broker, run the check where that \
+             runs, as in `docker exec CONTAINER ringmq tune check`.");
     let count = |state| findings.iter().filter(|finding| finding.state == state).count();
     match count(HostCheckVerdict::Bad) {
         0 => Ok(()),
