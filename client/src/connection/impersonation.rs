@@ -12,17 +12,16 @@ use super::{
     ConnectOptions, PipelinedSocket, RequestHeader, ResponseCallback, ResponseFrame, SocketState,
     TableBuilder,
 };
-use crate::clock::ServerClock;
-use crate::error::{Error, Result};
+use crate::error::Result;
 use bytes::Bytes;
-use ringmq_access::handshake::Credentials;
 use ringmq_schema::connection::{ActFor, ActForArgs};
 use ringmq_schema::flatbuffers::WIPOffset;
 use ringmq_schema::frame::{ANY_SHARD, FLAG_ONE_WAY};
 use ringmq_schema::limits::ACTING_USERS_MAX;
 use ringmq_schema::opcode::Opcode;
 use std::collections::HashMap;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
+use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -91,7 +90,7 @@ impl Connection {
     }
 
     /// Sends a request. `callback` is called with its response, unless this function fails. With
-    /// `corked`, the bytes wait for [`Connection::uncork`].
+    /// `corked`, the bytes wait for [`PipelinedSocket::uncork`].
     pub(crate) fn send_request<T>(
         &self,
         request: RequestHeader,
@@ -109,85 +108,14 @@ impl Connection {
             corked,
         )
     }
+}
 
-    /// Writes the bytes of corked requests.
-    pub(crate) fn uncork(&self) {
-        self.socket.uncork();
-    }
+/// What does not depend on the user is the socket's.
+impl Deref for Connection {
+    type Target = PipelinedSocket;
 
-    /// Number of bytes that wait to be written.
-    pub(crate) fn unwritten_bytes(&self) -> usize {
-        self.socket.unwritten_bytes()
-    }
-
-    /// Range of the unwritten bytes within the stream of all bytes ever queued.
-    pub(crate) fn unwritten_stream_range(&self) -> std::ops::Range<u64> {
-        self.socket.unwritten_stream_range()
-    }
-
-    /// Stops waiting for a response.
-    pub(crate) fn remove_waiter(&self, correlation: u64) {
-        self.socket.remove_waiter(correlation);
-    }
-
-    /// The address that the connection was opened with.
-    pub(crate) fn address(&self) -> Arc<str> {
-        self.socket.address()
-    }
-
-    /// The resolved address.
-    pub(crate) fn peer(&self) -> SocketAddr {
-        self.socket.peer()
-    }
-
-    /// The server's wall clock.
-    pub(crate) fn clock(&self) -> ServerClock {
-        self.socket.clock()
-    }
-
-    /// Identifies the server's incarnation: it changes with each restart.
-    pub(crate) fn server_incarnation(&self) -> u64 {
-        self.socket.server_incarnation()
-    }
-
-    /// Whether the broker wants producers to create topics that no broker has.
-    pub(crate) fn auto_creates_topics(&self) -> bool {
-        self.socket.auto_creates_topics()
-    }
-
-    /// Whether the server has access control enabled.
-    pub(crate) fn requires_auth(&self) -> bool {
-        self.socket.requires_auth()
-    }
-
-    /// Whether requests can no longer be sent.
-    pub(crate) fn is_closed(&self) -> bool {
-        self.socket.is_closed()
-    }
-
-    /// Waits until either side has closed the connection.
-    pub(crate) async fn wait_closed(&self) {
-        self.socket.wait_closed().await;
-    }
-
-    /// Closes the socket for all its handles. All waiting requests fail with this error.
-    pub(crate) fn close(&self, error: Error) {
-        self.socket.close(error);
-    }
-
-    /// Whether the server accepts these credentials. Only for a connection that is not yet
-    /// authenticated.
-    pub(crate) async fn verify_credentials(
-        &self,
-        credentials: &Credentials,
-        timeout: Duration,
-    ) -> Result<bool> {
-        self.socket.verify_credentials(credentials, timeout).await
-    }
-
-    /// Whether the server responds to a ping on a new connection to the same shard.
-    pub(crate) async fn probe_new_connection(&self, options: &ConnectOptions) -> Result<()> {
-        self.socket.probe_new_connection(options).await
+    fn deref(&self) -> &PipelinedSocket {
+        &self.socket
     }
 }
 
