@@ -1,7 +1,6 @@
 //! When each broker was last seen, so that silent ones can be dropped.
 //!
-//! The time is a parameter, in ms since some start, so this needs no clock. The server calls
-//! [`SessionLiveness::remove_expired`] no later than [`SessionLiveness::next_expiry_ms`].
+//! The time is a parameter, in ms since some start, so this needs no clock.
 
 use crate::route::SessionId;
 use std::collections::HashMap;
@@ -36,24 +35,12 @@ impl SessionLiveness {
 
     /// Removes the sessions that were silent for too long, and returns them.
     pub fn remove_expired(&mut self, now_ms: u64) -> Vec<SessionId> {
-        let expiry_ms = self.expiry_ms;
-        let silent = |seen_ms: u64| now_ms.saturating_sub(seen_ms) >= expiry_ms;
-        let mut gone: Vec<_> = self
+        let silent = self
             .last_seen_ms
-            .iter()
-            .filter(|(_, seen_ms)| silent(**seen_ms))
-            .map(|(s, _)| *s)
-            .collect();
+            .extract_if(|_, seen_ms| now_ms.saturating_sub(*seen_ms) >= self.expiry_ms);
+        let mut gone = Vec::from_iter(silent.map(|(session, _)| session));
         gone.sort_unstable();
-        for session in &gone {
-            self.last_seen_ms.remove(session);
-        }
         gone
-    }
-
-    /// Returns when the next session expires, if it stays silent.
-    pub fn next_expiry_ms(&self) -> Option<u64> {
-        self.last_seen_ms.values().min().map(|seen_ms| seen_ms + self.expiry_ms)
     }
 }
 
@@ -64,10 +51,8 @@ mod tests {
     #[test]
     fn only_silent_sessions_expire() {
         let mut liveness = SessionLiveness::new(10_000);
-        assert_eq!(liveness.next_expiry_ms(), None);
         liveness.mark_alive(1, 0);
         liveness.mark_alive(2, 4_000);
-        assert_eq!(liveness.next_expiry_ms(), Some(10_000));
         assert!(liveness.remove_expired(9_999).is_empty());
         liveness.mark_alive(1, 9_999);
         assert_eq!(liveness.remove_expired(14_000), [2]);

@@ -1,7 +1,7 @@
 //! Status codes of responses, and how a client may retry after each.
 //!
 //! The `status` of a frame is one of these. 0 is success. All others come with a `Refusal` table,
-//! which has a human-readable message. Features that are not built yet have their codes already.
+//! which has a human-readable message.
 
 /// How a client may retry a rejected request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -41,9 +41,7 @@ fn every_opcode_is_documented() {
         };
         let code = opcode.code();
         let name = opcode.name();
-        // Requests that are not served yet are listed too, and marked.
-        let later = if opcode.is_served() { "" } else { " *later*" };
-        assert_documented(&format!("\n| {code} | `{name}`{later} | {permission} | {place} |"));
+        assert_documented(&format!("\n| {code} | `{name}` | {permission} | {place} |"));
     }
 }
 

@@ -112,7 +112,7 @@ fn dispatch_frame(
     };
     let request = IncomingRequest { executor, connection, opcode, frame };
     let serve = || {
-        request.check_opcode_and_caller()?;
+        request.check_caller()?;
         if let Some(shard) = request.target_shard_or_serve(own_shard)? {
             let caller = request.check_limits_and_get_caller(bytes.len(), now)?;
             request.forward(shard, caller.as_ref(), RequestArrival { now, waited_us }, bytes);
@@ -135,9 +135,9 @@ struct IncomingRequest<'a> {
 }
 
 impl IncomingRequest<'_> {
-    /// Checks that the opcode is served, and that its sender has authenticated.
+    /// Checks that the sender has authenticated.
     #[inline]
-    fn check_opcode_and_caller(&self) -> Result<(), Rejection> {
+    fn check_caller(&self) -> Result<(), Rejection> {
         let IncomingRequest { executor, connection, opcode, frame: Frame { header, .. } } = *self;
         let is_checked =
             executor.state.is_access_control_on() && opcode.permission() != Permission::Open;
@@ -150,10 +150,6 @@ impl IncomingRequest<'_> {
                     .borrow_mut()
                     .insert(header.correlation.get(), caller);
             }
-        }
-        if !opcode.is_served() {
-            let message = format!("{} is not served by this version", opcode.name());
-            return Err((Status::Unsupported, message, 0));
         }
         if is_checked { executor.identify_by_certificate(connection, opcode) } else { Ok(()) }
     }

@@ -148,11 +148,6 @@ fn requests_before_hello_and_unknown_opcodes_are_rejected() {
     let header = FrameHeader::new(999, 0, ANY_SHARD, Status::Ok, 5, 0, 0);
     connection.stream.write_all(header.as_bytes()).unwrap();
     assert_rejected(&connection.receive().unwrap(), Status::UnknownOpcode, &["999"]);
-    for opcode in Opcode::ALL.iter().filter(|o| !o.is_served()) {
-        let header = FrameHeader::new(opcode.code(), 0, ANY_SHARD, Status::Ok, 5, 0, 0);
-        connection.stream.write_all(header.as_bytes()).unwrap();
-        assert_rejected(&connection.receive().unwrap(), Status::Unsupported, &[opcode.name()]);
-    }
     broker.assert_serving();
 }
 
@@ -161,7 +156,7 @@ fn random_request_tables_are_rejected() {
     let broker = start_broker(&[]);
     let mut connection = broker.connect();
     let mut seed = 1u64;
-    for opcode in Opcode::ALL.iter().filter(|o| o.is_served() && **o != Opcode::Hello) {
+    for opcode in Opcode::ALL.iter().filter(|o| **o != Opcode::Hello) {
         for length in [0usize, 4, 8, 60, 404, 4000] {
             let mut table = vec![0u8; length];
             for byte in &mut table {

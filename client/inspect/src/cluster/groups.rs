@@ -92,8 +92,6 @@ pub struct GroupRow {
     pub last_failed: Option<(Queue, u64)>,
     /// Messages that used up their attempts.
     pub dead_letters: u64,
-    /// When the newest dead letter was stored.
-    pub last_dead_letter: Option<SystemTime>,
     /// Messages that expire soon by their topic's own retention, before the group reads them.
     pub expiry: Option<UnreadExpiry>,
     /// How often queues got another owner in the last five minutes.

@@ -235,7 +235,7 @@ impl ClusterInspector {
         self.groups.mark_unused(&mut groups, is_complete, now);
         for group in &mut groups {
             let dlq = snapshot.dead_letters_by_group.get(&*group.name).copied().unwrap_or_default();
-            (group.dead_letters, group.last_dead_letter) = (dlq.count, dlq.last_at);
+            group.dead_letters = dlq.count;
             add_group_to_topics(&mut snapshot.topics, group);
         }
         snapshot.dead_letters = groups.iter().map(|group| group.dead_letters).sum();
