@@ -1,4 +1,4 @@
-//! Takes the first Rust example of the README and of the client's documentation as they are printed there, so that a
+//! Takes the first Rust example of the manual and of the client's documentation as they are printed there, so that a
 //! test can run them. Only the address of the name server is replaced: the test has one of its own.
 
 use std::path::Path;
@@ -10,7 +10,7 @@ const REPLACEMENT: &str = "std::env::args().nth(1).expect(\"the name server's ad
 fn main() {
     let out = std::env::var_os("OUT_DIR").expect("cargo sets it");
     for (source, prefix, name) in
-        [("../../README.md", "", "readme.rs"), ("../../client/src/lib.rs", "//!", "crate.rs")]
+        [("../../docs/start/first-program.md", "", "readme.rs"), ("../../client/src/lib.rs", "//!", "crate.rs")]
     {
         println!("cargo::rerun-if-changed={source}");
         let code = match std::fs::read_to_string(source) {

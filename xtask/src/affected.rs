@@ -34,7 +34,7 @@ const STEPS_BY_PATH_PREFIX: &[(&str, &str)] = &[
     ("docs/operating/apply.md", "test:cli:manual::"),
     ("docs/operating/", "faults"),
     ("docs/runbook.md", "unit test:cli:alerts::"),
-    ("docs/start/first-program.md", "interop"),
+    ("docs/start/first-program.md", "test:smoke:examples:: interop"),
     ("docs/concepts/", ""),
     ("docs/internals/", ""),
     ("docs/", "test:cli"),

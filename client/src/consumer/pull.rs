@@ -208,8 +208,8 @@ impl PullConsumerBuilder {
     /// and the new messages with these offsets are delivered. Offsets that you store yourself are
     /// not corrected.
     ///
-    /// SYNC, delayed and transactional messages, replica sets and rate limits
-    /// still wait for the flush. Default: only durable messages are delivered.
+    /// [`PushConsumerBuilder::read_unflushed`](crate::PushConsumerBuilder::read_unflushed) lists
+    /// what still waits for the flush. Default: only durable messages are delivered.
     pub fn read_unflushed(mut self) -> PullConsumerBuilder {
         self.reads_unflushed = true;
         self

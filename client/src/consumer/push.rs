@@ -122,7 +122,8 @@ impl PushConsumerBuilder {
         self
     }
 
-    /// Maximum bytes of one queue that wait in the client. Default: 100 MiB.
+    /// Maximum bytes of one queue that wait in the client. Fetching from the queue stops when its
+    /// waiting messages exceed half of this. Default: 100 MiB.
     pub fn max_waiting_bytes(mut self, bytes: usize) -> PushConsumerBuilder {
         self.limits.queue_bytes = bytes.max(1);
         self
@@ -130,7 +131,8 @@ impl PushConsumerBuilder {
 
     /// Maximum bytes of all queues together that are fetched and not consumed, with bodies counted
     /// as decompressed. One response for each queue can exceed it. Concurrent batches share it.
-    /// Default: 128 MiB.
+    /// Once the waiting messages exceed half of it, fetching stops from each queue that holds more
+    /// than an even share of that half. Default: 128 MiB.
     pub fn memory_budget(mut self, bytes: usize) -> PushConsumerBuilder {
         self.limits.budget_bytes = bytes.max(1);
         self
@@ -206,11 +208,16 @@ impl PushConsumerBuilder {
     /// flush. If the broker then loses power, the consumer has seen messages that no longer exist:
     /// `on_missed` gets their offsets with [`MissedCause::Truncated`](crate::MissedCause::Truncated),
     /// and the new messages with these offsets are delivered. Offsets that you store yourself are
-    /// not corrected.
+    /// not corrected. If the broker cannot tell which messages survived, as after a move of their
+    /// queue, `on_missed` gets all that were received unflushed, and the survivors come again.
     ///
-    /// SYNC, delayed and transactional messages, replica sets and rate limits
-    /// still wait for the flush. A broadcasting consumer cannot have this option.
-    /// Default: only durable messages are delivered.
+    /// The consumer still waits for the flush:
+    /// - of SYNC, delayed and transactional messages, and of the messages after one in its shard;
+    /// - on a `sync_master`, on a broker that has or had slaves, and under the controller. Learners
+    ///   do not count as slaves;
+    /// - if the topic or the group has a rate limit for consuming.
+    ///
+    /// A broadcasting consumer cannot have this option. Default: only durable messages are delivered.
     pub fn read_unflushed(mut self) -> PushConsumerBuilder {
         self.reads_unflushed = true;
         self

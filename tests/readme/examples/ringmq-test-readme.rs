@@ -1,3 +1,3 @@
-//! The example of the README, as it is printed there.
+//! The Rust program of `docs/start/first-program.md`, as it is printed there.
 
 include!(concat!(env!("OUT_DIR"), "/readme.rs"));
