@@ -221,7 +221,7 @@ fn check_majority_not_lost(
         gone.len() < 2 || 2 * gone.len() < members.len(),
         "name servers {gone:?} have lost their disks or are not in --peers, and the others are no \
          majority: if they are lost, stop all name servers and start them with empty data \
-         directories (docs/operating/replication.md, \"Rebuild the controller\")"
+         directories (docs/operating/recovery.md, \"Rebuild the controller\")"
     );
     Ok(())
 }

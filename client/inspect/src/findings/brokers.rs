@@ -183,7 +183,7 @@ impl BrokerChecker<'_> {
                         messages that it acknowledged then are only there";
             let advice = format!(
                 "recover them as in \"A broker has started with the wrong directory\" in \
-                 docs/operating/replace.md; {forget} then ends this report"
+                 docs/operating/recovery.md; {forget} then ends this report"
             );
             self.add_finding(FindingKind::MessagesLost, Critical, text, &advice);
         } else if status.topics_lost > 0 && status.broker_id == 0 {
@@ -209,7 +209,7 @@ impl BrokerChecker<'_> {
         );
         let advice = format!(
             "`ringmq log truncated {}` on its host lists them; see \"Recover truncated messages\" in \
-             docs/operating/replication.md",
+             docs/operating/recovery.md",
             shell_quote(data_dir)
         );
         self.add_finding(FindingKind::MessagesTruncated, Note, &text, &advice);

@@ -22,7 +22,7 @@ pub(super) fn check_trashed_messages(health: &ClusterHealth, findings: &mut Vec<
             let text = format!("its trash holds {} {reason}", pluralize(messages, "message"));
             let advice = format!(
                 "`ringmq trash ls` lists them, `ringmq topic restore TOPIC` brings a deleted topic back, \
-                 `ringmq log trash {} --export TOPIC` on its host exports them, and `ringmq trash rm TOPIC` frees them; see docs/operating/trash.md",
+                 `ringmq log trash {} --export TOPIC` on its host exports them, and `ringmq trash rm TOPIC` frees them; see docs/operating/restore.md#the-trash",
                 shell_quote(&report.data_dir)
             );
             findings.push(Finding::new(kind, urgency, &probe.status.broker, text, advice));

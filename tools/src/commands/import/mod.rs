@@ -116,7 +116,7 @@ fn map_key(key: &str) -> KeyMapping {
             "RingMQ has a different storage format: choose an empty directory as data_dir",
         ),
         "aclEnable" | "authenticationEnabled" | "authorizationEnabled" | "tlsEnable" => {
-            Unsupported("see \"Secure\" in docs/operating/operations.md")
+            Unsupported("see docs/operating/security.md")
         }
         "enableControllerMode"
         | "controllerAddr"
@@ -193,7 +193,7 @@ fn invalid_value_error(
 
 fn to_toml(import: &ImportedConfig) -> String {
     let mut text = "# From a broker.conf of RocketMQ. The broker listens on loopback until `listen` is set: see\n\
-                    # \"Secure\" in docs/operating/operations.md.\n"
+                    # docs/operating/security.md.\n"
         .to_owned();
     for note in &import.notes {
         text.push_str(&format!("# Note: {note}.\n"));
