@@ -19,7 +19,7 @@ fn start_cluster(limits: &[&str]) -> (TestServer, Cluster) {
 
 /// Gives `shop` the ACLs that the manual recommends.
 fn grant_recommended_acls(cluster: &Cluster) {
-    for line in include_str!("../../../docs/operating/teams.md").lines() {
+    for line in include_str!("../../../docs/operating/limits.md").lines() {
         if line.starts_with("ringmq acl create shop") {
             let words = line.split_whitespace().skip(1).take_while(|word| *word != "#");
             cluster.cli("").args(words.map(|word| word.trim_matches('\''))).succeeds();

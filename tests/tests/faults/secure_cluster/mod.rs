@@ -26,26 +26,12 @@ fn restrict_to_two_cpus() {
     sched_setaffinity(None, &two).unwrap();
 }
 
-fn with_three_name_servers(block: &str) -> String {
-    let two = ManualSection::read("replication.md", "Set up a replica set")
-        .inline_code("host-1:")
-        .to_owned();
-    replace_required(block, &two, &format!("{two};host-3:9876"))
-}
+/// Runs "Set up a replica set" up to its last step, and returns the commands of that step.
+fn set_up_servers(workstation: &VirtualHost, hosts: &[VirtualHost]) -> String {
+    let [generate, install, namesrv, broker, start, administrator, check, users, verify, failover] =
+        ManualSection::read("deploy.md", "Set up a replica set").code_blocks();
 
-/// Runs steps 1 to 4 of "Set up a replica set", and the steps of "Set up a secure cluster" that
-/// they refer to.
-fn set_up_servers(workstation: &VirtualHost, hosts: &[VirtualHost]) {
-    let replication = ManualSection::read("replication.md", "Set up a replica set");
-    let [namesrv, broker, start, check, _failover] = replication.code_blocks();
-    let [generate, install, _namesrv, _broker, _start, administrator, users, verify] =
-        ManualSection::read("security.md", "Set up a secure cluster").code_blocks();
-
-    workstation.run(&replace_required(
-        &generate,
-        "--host host-1 --host host-2",
-        replication.inline_code("--host"),
-    ));
+    workstation.run(&generate);
     for host in hosts {
         workstation.copy_to(host, "tls/server.pem tls/server.key cluster.key");
         host.run(&install);
@@ -60,8 +46,8 @@ fn set_up_servers(workstation: &VirtualHost, hosts: &[VirtualHost]) {
             scope.spawn(|| host.run(&start));
         }
     });
-    workstation.run(&with_three_name_servers(&administrator));
-    eventually_ok("step 4 shows what the page says", || {
+    workstation.run(&administrator);
+    eventually_ok("step 6 shows what the page says", || {
         let output = workstation.output(&check)?;
         let cells: Vec<_> =
             output.lines().flat_map(|line| line.split("  ")).map(str::trim).collect();
@@ -75,6 +61,7 @@ fn set_up_servers(workstation: &VirtualHost, hosts: &[VirtualHost]) {
     assert!(workstation.run(allowed).lines().any(|line| line == "hello"));
     assert_eq!(workstation.try_run(denied).status.code(), Some(4));
     workstation.run("rm cluster.key tls/server.key");
+    failover
 }
 
 /// Returns the access keys of `shop` and `billing`.
@@ -84,7 +71,6 @@ fn set_up_gateways(
     manual: &ManualSection,
 ) -> [AccessKeyPair; 2] {
     let [file, start, acls] = manual.code_blocks();
-    let file = with_three_name_servers(&file);
     for host in hosts {
         let (path, text) = config_for_host(&file, host.name);
         host.write_file(path, &text);
@@ -111,7 +97,7 @@ fn set_up_gateways(
 fn set_up_dashboard_and_sign_in(workstation: &VirtualHost, host: &VirtualHost) {
     let manual = ManualSection::read("dashboard.md", "Run as a service");
     let [environment, start] = manual.code_blocks();
-    host.write_file(manual.inline_code("/etc/"), &with_three_name_servers(&environment));
+    host.write_file(manual.inline_code("/etc/"), &environment);
     workstation.copy_to(host, "tls/ca.pem");
     host.run(&start);
 
@@ -162,7 +148,7 @@ fn the_manual_leads_from_empty_hosts_to_a_secure_replicated_cluster() {
     let mut hosts = [0, 1, 2]
         .map(|at| VirtualHost::boot(HOSTS[at], dir.path(), &network.hosts[at], &etc_hosts));
 
-    set_up_servers(workstation, &hosts);
+    let failover = set_up_servers(workstation, &hosts);
     let manual = &ManualSection::read("security.md", "Gateways");
     let keys = &set_up_gateways(workstation, &hosts[..2], manual);
     set_up_dashboard_and_sign_in(workstation, &hosts[0]);
@@ -174,8 +160,6 @@ fn the_manual_leads_from_empty_hosts_to_a_secure_replicated_cluster() {
     };
     let (orders, mqtt) = clients(0).send_and_receive("before");
 
-    let [_, _, _, _, failover] =
-        ManualSection::read("replication.md", "Set up a replica set").code_blocks();
     let (before, after) = failover.split_once("# Power off the master's host.\n").unwrap();
     workstation.run(before);
     let lost = wait_for_master_number(workstation);
