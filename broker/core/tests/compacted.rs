@@ -249,7 +249,8 @@ fn only_a_new_topic_can_be_compacted() {
     assert_eq!(alter(&mut shard, "sessions", &TopicArgs { retention_ms: 5, ..plain }), Ok(true));
     let text = alter(&mut shard, "sessions", &settings(3)).unwrap_err();
     assert!(text.contains("number of queues cannot change"), "{text}");
-    // How brokers that do not know the setting see the request: they reject the topic.
-    let unknown = TopicArgs { latest_per_key: false, ..settings(2) };
+    // A client of 0.5.0 marks a compacted topic in its permission too. The mark alone is invalid.
+    create(&mut shard, "marked", &TopicArgs { permission: 7, ..settings(2) }).unwrap();
+    let unknown = TopicArgs { permission: 7, ..plain };
     assert!(create(&mut shard, "other", &unknown).unwrap_err().contains("unknown permission"));
 }

@@ -50,7 +50,7 @@ fn changes_merge_when_brokers_are_offline_in_turn() {
 fn a_change_reaches_all_brokers_although_one_has_its_own_setting() {
     let mut cluster = start_cluster(&["a", "b", "c"]);
     cluster.cli("topic create t --retention 10s").succeeds();
-    cluster.cli("topic alter t --broker a --queues 4 --retention 20s").succeeds();
+    cluster.cli("topic alter t --broker a --queues 4 --retention 20s --yes").succeeds();
     cluster.wait_for_finding("retention_differs", true);
     cluster.broker("c").stop();
     cluster.wait_for_registrations();
