@@ -71,8 +71,10 @@
 //! `log-format-10-canary` is from 0.5.0, too. `orders` has the messages 0 to 7, and the odd ones have the lane
 //! `canary`. The canary of `billing` selects these, and was started after 3. That of `audit` was only created.
 //!
-//! `log-format-11-jumps` is from 0.6.0. `orders` has one queue as its ordering layout, and the messages 0 to 5.
-//! The queue has jumped after 2, which a snapshot has, and after 4, which was later.
+//! `log-format-11-jumps` is from 0.6.0. The ordering layout of `orders` has one queue here, and one on the
+//! retired broker `other`, which is vacated. `orders` has the messages 0 to 5. Two restores have made its
+//! queue jump: after 2, which a snapshot has, and after 4, which was later. The queue of `moved` came from
+//! `other` with the messages `a` to `c`, and a jump before `c`. `billing` has an explicit limit of 16 attempts.
 //!
 //! Add a sample here whenever a release changes what is stored.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
@@ -481,6 +483,13 @@ fn a_directory_with_jumps_and_an_ordering_layout_opens_intact() {
         assert_eq!(stored_bodies(client, "orders").await, ["0", "1", "2", "3", "4", "5"]);
         let stats = client.admin().topic_stats("orders").await.unwrap().remove(0);
         assert_eq!((stats.messages(), stats.jumps.iter().count()), (6, 2));
+        wait_for_topic(client, "moved").await;
+        assert_eq!(stored_bodies(client, "moved").await, ["a", "b", "c"]);
+        let moved = client.admin().topic_stats("moved").await.unwrap().remove(0);
+        assert_eq!((&*moved.queue.broker, &**moved.queue.host()), ("other", "sample"));
+        assert!(moved.messages() == 3 && moved.jumps.iter().next().is_some(), "{moved:?}");
+        let billing = client.admin().describe_group("billing").await.unwrap().settings;
+        assert_eq!((billing.max_attempts, billing.limits_ordered), (16, true));
         client.admin().alter_topic(TopicSpec::new("orders").queues(4)).await.unwrap();
         let producer = client.producer("after").build().await.unwrap();
         until("the producer knows the new queues", async || {
@@ -489,7 +498,8 @@ fn a_directory_with_jumps_and_an_ordering_layout_opens_intact() {
         .await;
         for group in 0..16 {
             let sent = producer.send(Message::new("orders", "new").group(group.to_string())).await;
-            assert_eq!(sent.unwrap().queue.id, 0);
+            let queue = sent.unwrap().queue;
+            assert_eq!((&*queue.broker, queue.id), ("sample", 0));
         }
     });
 }
