@@ -27,7 +27,7 @@ use std::path::{Path, PathBuf};
 pub struct SalvagePlan {
     /// The shards without a log.
     pub lost_shards: Vec<u16>,
-    /// The data directory itself is lost, with the settings that were changed at run time.
+    /// The data directory itself is lost, with any overrides of settings that are not in the log.
     pub is_directory_lost: bool,
     path: PathBuf,
     identity: DataDirIdentity,

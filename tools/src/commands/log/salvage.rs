@@ -12,7 +12,7 @@ pub(super) fn run(args: &SalvageLostDiskArgs, global: &GlobalOptions) -> Result<
     let mut lost: Vec<String> =
         salvage.lost_shards.iter().map(|shard| format!("shard {shard}")).collect();
     if salvage.is_directory_lost {
-        lost.push("the settings that `ringmq config set` changed".to_owned());
+        lost.push("any settings that 0.5.0 stored only in config-set.toml".to_owned());
     }
     let lost = lost.join(", ");
     if !lost.is_empty() && !args.accept_loss {
