@@ -158,6 +158,8 @@ fn a_target_that_returns_to_its_own_directory_ends_the_conflict() {
     cluster.cli("cluster retire a --yes").succeeds();
     let b = cluster.broker("b");
     exchange_directory(b);
+    // On a full disk, a broker cannot create its first segments.
+    TestServer::broker("b", &b.directory()).started().stop();
     set_disk_full(b, true);
     start_and_confirm(&cluster, "b");
     eventually("the source's copy is a conflict", || trash(&cluster, "a", "conflict") == 500);
