@@ -46,7 +46,14 @@ impl ServerProgram for RunningGateway {
         raise_open_file_limit(config.connections_max);
         #[cfg(all(target_os = "linux", target_env = "gnu"))]
         ringmq_blocks::return_large_allocations();
-        crate::start(config).await
+        let gateway = crate::start(config.clone()).await?;
+        if let Some((setting, port)) = unopened_port(&config, &gateway) {
+            _ = RunningGateway::stop(gateway).await;
+            anyhow::bail!(
+                "cannot listen on port {port}: choose another {setting}, or 0 to disable it"
+            );
+        }
+        Ok(gateway)
     }
 
     fn ready_line(&self) -> String {
@@ -80,6 +87,27 @@ impl ServerProgram for RunningGateway {
         );
         stopped.context("some messages may not be stored")
     }
+}
+
+/// A port that the user has chosen, and that the gateway could not open. A default port is only a
+/// warning, because nobody may need its protocol.
+fn unopened_port(config: &Config, gateway: &RunningGateway) -> Option<(&'static str, u16)> {
+    let default = Config::default();
+    let with_tls =
+        |plain: Option<u16>, port| plain.filter(|_| !config.tls_certificate.is_empty()).and(port);
+    let mqtt_tls = with_tls(config.mqtt_port, config.mqtt_tls_port);
+    let amqp_tls = with_tls(config.amqp_port, config.amqp_tls_port);
+    let ports = [
+        ("grpc_port", config.grpc_port, default.grpc_port, gateway.grpc_address()),
+        ("mqtt_port", config.mqtt_port, default.mqtt_port, gateway.mqtt_address()),
+        ("amqp_port", config.amqp_port, default.amqp_port, gateway.amqp_address()),
+        ("http_api_port", config.http_api_port, default.http_api_port, gateway.http_api_address()),
+        ("mqtt_tls_port", mqtt_tls, default.mqtt_tls_port, gateway.mqtt_tls_address()),
+        ("amqp_tls_port", amqp_tls, default.amqp_tls_port, gateway.amqp_tls_address()),
+    ];
+    ports.into_iter().find_map(|(setting, port, default, address)| {
+        port.filter(|_| port != default && address.is_none()).map(|port| (setting, port))
+    })
 }
 
 /// Lets the process open a file for each connection, and some more. Many systems allow 1024 until a process asks.

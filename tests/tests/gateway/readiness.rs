@@ -3,7 +3,7 @@
 
 use super::clients::mqtt_address;
 use super::{METRICS_FLAG, gateway_cluster, new_gateway};
-use ringmq_test_kit::{Cluster, eventually, until};
+use ringmq_test_kit::{Cluster, TestServer, eventually, until};
 use ringmq_tests::mqtt::{MqttTestClient, Version};
 
 #[test]
@@ -53,4 +53,14 @@ fn a_client_of_a_gateway_is_listed_with_a_name() {
         })
         .await;
     });
+}
+
+#[test]
+fn a_gateway_does_not_start_if_a_port_that_was_chosen_is_taken() {
+    let cluster = Cluster::single().start();
+    let gateway = TestServer::gateway(cluster.namesrv());
+    let taken = std::net::TcpListener::bind((gateway.address().ip(), 0)).unwrap();
+    gateway.set_flag("--mqtt-port", taken.local_addr().unwrap().port());
+    let error = gateway.try_start().unwrap_err();
+    assert!(error.contains("choose another mqtt_port"), "{error}");
 }
