@@ -1684,7 +1684,7 @@ impl<'a> Topic<'a> {
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u8>>>(Topic::VT_GROWTHS, None)}
   }
   /// The queues over which message groups are hashed (see PROTOCOL.md). `CreateTopic` gives it to a new topic.
-  /// `AlterTopic` gives it to a topic that has none, and then changes nothing else.
+  /// `AlterTopic` gives it to a topic that has none, along with the settings that the request names.
   #[inline]
   pub fn ordering_layout(&self) -> Option<::flatbuffers::Vector<'a, u8>> {
     // Safety:

@@ -264,7 +264,9 @@ impl RegistryCoordinator {
             return self.set_fixed_layout(cx, reply_to, &settings.name, layout, out);
         }
         let mut ordering_layout = settings.ordering_layout;
-        if let Some(layout) = ordering_layout.take_if(|_| request.named() == Some(0)) {
+        // A request names the rates by having them, so `named` alone can be empty.
+        let fields = merged_fields(&request)?;
+        if let Some(layout) = ordering_layout.take_if(|_| fields.0 == 0) {
             return self.set_ordering_layout(cx, reply_to, &settings.name, layout, out);
         }
         check_names_fields(request.named())?;
@@ -309,7 +311,7 @@ impl RegistryCoordinator {
         let current = topic.definition();
         let alteration = DefinitionUpdate {
             settings,
-            fields: merged_fields(&request)?,
+            fields,
             scope: if shared { EntryScope::Cluster } else { EntryScope::Broker },
             stamp: cx.command_stamp(stamp, &current),
         };
