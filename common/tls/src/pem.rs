@@ -15,8 +15,8 @@ pub(crate) fn parse_certificates(bytes: &[u8]) -> Result<Vec<CertificateDer<'sta
         CertificateDer::pem_slice_iter(pem_text(bytes).as_bytes()).collect();
     all.ok().filter(|all| !all.is_empty()).ok_or_else(|| {
         "it has no certificate in PEM (-----BEGIN CERTIFICATE-----) or DER, or a corrupt one: check \
-         whether certificate and key are swapped, and convert PKCS #12 with `openssl pkcs12 -nokeys \
-         -in FILE`"
+         whether certificate and key are swapped, save UTF-16 as UTF-8, and convert PKCS #12 with \
+         `openssl pkcs12 -nokeys -in FILE`"
             .to_owned()
     })
 }
@@ -28,7 +28,8 @@ pub(crate) fn parse_private_key(bytes: &[u8]) -> Result<PrivateKeyDer<'static>, 
     }
     PrivateKeyDer::from_pem_slice(pem_text(bytes).as_bytes()).map_err(|_| {
         "it has no unencrypted private key in PEM (-----BEGIN PRIVATE KEY-----) or DER: check whether \
-         certificate and key are swapped, and remove a passphrase with `openssl pkey -in FILE`"
+         certificate and key are swapped, save UTF-16 as UTF-8, and remove a passphrase with \
+         `openssl pkey -in FILE`"
             .to_owned()
     })
 }

@@ -124,6 +124,9 @@ fn an_unusable_file_is_rejected_with_its_cause() {
     let archive = b"\x30\x82\x04\x00\x02\x01\x03\x30";
     assert_rejected(archive, key.as_bytes(), &["c.pem", "PKCS #12"]);
     assert_rejected(pem.as_bytes(), archive, &["k.pem", "private key"]);
+    let without_bom = |text: &str| Vec::from_iter(text.encode_utf16().flat_map(u16::to_le_bytes));
+    assert_rejected(&without_bom(&pem), key.as_bytes(), &["c.pem", "UTF-16"]);
+    assert_rejected(pem.as_bytes(), &without_bom(&key), &["k.pem", "UTF-16"]);
     let full_chain = pem.clone() + &intermediate.pem();
     let legacy = "KEY-----\nProc-Type: 4,ENCRYPTED\nDEK-Info: AES-128-CBC,00\n\n";
     let none = "no unencrypted private key in PEM";
