@@ -51,7 +51,7 @@ pub type PerTrafficKind<T> = [T; 5];
 pub struct ObservedMessage {
     /// The message's number. Producers count up from 0.
     pub number: u64,
-    /// The broker in the name of its queue.
+    /// The broker that has stored it. If its queue has moved, that is unknown, and this is the queue.
     pub broker: String,
     /// It was seen before its delivery time.
     pub is_early: bool,

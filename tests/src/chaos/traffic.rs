@@ -329,7 +329,10 @@ pub fn observe_delivery(record: &Record) -> ObservedMessage {
     let (Some(Ok(number)), Some(Ok(due_ms))) = (words.next(), words.next()) else {
         panic!("nobody sent the body {body:?}");
     };
-    ObservedMessage { number, broker: record.broker().to_owned(), is_early: now_ms() < due_ms }
+    let queue = record.queue();
+    let has_moved = *queue.host() != queue.broker;
+    let broker = if has_moved { queue.to_string() } else { record.broker().to_owned() };
+    ObservedMessage { number, broker, is_early: now_ms() < due_ms }
 }
 
 fn now_ms() -> u64 {
