@@ -12,7 +12,8 @@ use std::process::Command;
 const BINARY: &str = env!("CARGO_BIN_EXE_ringmq-namesrv");
 
 fn run(args: &[&str]) -> (i32, String, String) {
-    let CommandOutput { code, stdout, stderr } = CommandOutput::capture(Command::new(BINARY).args(args));
+    let CommandOutput { code, stdout, stderr } =
+        CommandOutput::capture(Command::new(BINARY).args(args));
     (code.unwrap(), stdout, stderr)
 }
 

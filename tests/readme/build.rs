@@ -9,9 +9,10 @@ const REPLACEMENT: &str = "std::env::args().nth(1).expect(\"the name server's ad
 
 fn main() {
     let out = std::env::var_os("OUT_DIR").expect("cargo sets it");
-    for (source, prefix, name) in
-        [("../../docs/start/first-program.md", "", "readme.rs"), ("../../client/src/lib.rs", "//!", "crate.rs")]
-    {
+    for (source, prefix, name) in [
+        ("../../docs/start/first-program.md", "", "readme.rs"),
+        ("../../client/src/lib.rs", "//!", "crate.rs"),
+    ] {
         println!("cargo::rerun-if-changed={source}");
         let code = match std::fs::read_to_string(source) {
             Ok(text) => to_run(&first_example(&text, prefix)),
