@@ -1,6 +1,7 @@
 //! Queries a single broker's version, clock, settings and metrics, and changes its settings.
 
 use super::Admin;
+use super::upgrade::is_before_newest_format;
 use crate::connection::RequestHeader;
 use crate::error::{Error, Result};
 use crate::types::BrokerStatus;
@@ -36,7 +37,7 @@ pub struct BrokerReport {
     /// All metrics, in the Prometheus text format.
     pub metrics: String,
     /// False until [`Admin::finalize_upgrade`] if an earlier release created the broker's data
-    /// directory.
+    /// directory. `None`: the broker still runs an earlier release.
     pub is_finalized: Option<bool>,
     /// The data format that the broker writes.
     format: u32,
@@ -99,7 +100,7 @@ impl Admin {
             took_ms: u64::try_from(ended_ms - started_ms).unwrap_or(0),
             settings: table.settings().into_iter().flatten().map(|s| read_setting(&s)).collect(),
             metrics: table.metrics().unwrap_or_default().to_owned(),
-            is_finalized: table.finalized(),
+            is_finalized: table.finalized().filter(|_| !is_before_newest_format(table.version())),
             format: table.format_max(),
             peers: table.peers().into_iter().flatten().map(str::to_owned).collect(),
             free_bytes: table.room_bytes(),

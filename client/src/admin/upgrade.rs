@@ -13,7 +13,7 @@ use tokio::time::Instant;
 const NEWEST_FORMAT: u32 = 11;
 
 /// Whether a broker runs a release before 0.6.0. It would report its own newest format as final.
-fn is_before_newest_format(version: &str) -> bool {
+pub(super) fn is_before_newest_format(version: &str) -> bool {
     let minor = version.strip_prefix("0.").and_then(|rest| rest.split('.').next());
     minor.and_then(|minor| minor.parse::<u32>().ok()).is_some_and(|minor| minor < 6)
 }

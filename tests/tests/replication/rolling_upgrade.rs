@@ -27,6 +27,8 @@ fn roll(cluster: &Cluster, release: Option<&Path>) {
     cluster.name_servers().iter().for_each(restart);
     let master = cluster.master("a");
     cluster.replicas("a").iter().filter(|it| it.address() != master.address()).for_each(restart);
+    // The slaves or the master run the last release, so it is too early to finalize.
+    cluster.wait_for_finding("not_finalized", false);
     restart(master);
 }
 
