@@ -53,6 +53,8 @@ pub(super) struct SharedElectionState {
     needs_shard_views: AtomicBool,
     /// A controller elects the master.
     has_controller: AtomicBool,
+    /// The last name server to respond has said that it runs no controller.
+    lacks_controller: AtomicBool,
     /// See [`LocalReplica::has_had_complete_log`](ringmq_core::election::LocalReplica::has_had_complete_log).
     has_had_complete_log: AtomicBool,
     /// It is locked before any other part of this state.
@@ -74,6 +76,7 @@ impl SharedElectionState {
         SharedElectionState {
             needs_shard_views: AtomicBool::new(false),
             has_controller: AtomicBool::new(false),
+            lacks_controller: AtomicBool::new(false),
             has_had_complete_log: AtomicBool::new(false),
             participant: Mutex::default(),
             views: (0..shards).map(|_| Mutex::default()).collect(),
@@ -102,6 +105,16 @@ impl ControlPlaneState {
     /// Whether a controller elects the master.
     pub(crate) fn has_controller(&self) -> bool {
         self.elections.has_controller.load(Ordering::Relaxed)
+    }
+
+    /// Whether no controller elects the master. Both this and `has_controller` are false until a
+    /// name server has responded, and while its controller has no leader.
+    pub(super) fn lacks_controller(&self) -> bool {
+        self.elections.lacks_controller.load(Ordering::Relaxed) && !self.has_controller()
+    }
+
+    pub(super) fn set_lacks_controller(&self, lacks: bool) {
+        self.elections.lacks_controller.store(lacks, Ordering::Relaxed);
     }
 
     /// Whether this process has had the complete log in its current role.

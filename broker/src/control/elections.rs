@@ -241,7 +241,10 @@ impl ControllerSession {
         shared: &ControlPlaneState,
     ) -> Option<ReplicaSetEntry> {
         let status = frame.header.status();
-        self.has_register_response |= opcode == Opcode::RegisterReplica;
+        if opcode == Opcode::RegisterReplica {
+            self.has_register_response = true;
+            shared.set_lacks_controller(status == Status::Unsupported);
+        }
         if opcode == Opcode::WatchSet {
             self.is_watching = false;
         }

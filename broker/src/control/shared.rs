@@ -177,10 +177,10 @@ impl ControlPlaneState {
     }
 
     /// Whether another broker has become the master of this replica set. Without replication, a
-    /// rival master is only a name clash.
+    /// rival master is only a name clash. A controller lets the operator choose between rivals.
     pub(crate) fn is_replaced_as_master(&self) -> bool {
         self.has_rival_master()
-            && !self.has_controller()
+            && self.lacks_controller()
             && self.shards.iter().any(|shard| lock(&shard.published).stats.is_replicated)
     }
 

@@ -323,6 +323,8 @@ fn no_replica_is_in_sync_while_two_claim_to_be_the_master() {
     let status = operator.wait_for_output("cluster status", 5, "two brokers claim");
     assert!(!status.contains("in sync"), "{status}");
     operator.wait_for_finding("no_master", FIRST_SET);
+    // The one that registered second would have truncated its messages.
+    assert!(cluster.brokers().all(|it| !it.log().contains("this broker becomes its slave")));
 }
 
 #[test]
