@@ -40,6 +40,9 @@ const REGRESSION_SEEDS: &[(u64, &str)] = &[
     (35920, "the judge missed the intact messages in the remains of a hole"),
     (47534, "a slave took the remains of a hole at its master for a corrupt unit"),
     (346, "a master whose first write failed served messages that its slave did not have"),
+    (1055, "the judge held a handover against a master that was elected again and still started"),
+    (1283, "the same, with a slave that had lost its disk"),
+    (1359, "the same, with a slow slave"),
 ];
 /// Seeds in which a master ends while a slave has more than its disk, which is rare. The last has
 /// the controller.

@@ -181,7 +181,10 @@ impl ReplicaSimulation {
         match elections.controller.execute(command, now_ms) {
             Ok(entry) => {
                 let is_alone = entry.replicas.iter().filter(|it| it.in_sync).count() == 1;
-                if changes && is_alone && self.brokers[broker].has_handed_over {
+                // A later process of the broker may be elected, and remove a slave before it serves.
+                let sender = &self.brokers[broker];
+                let has_restarted = sender.host.core.is_some() && sender.handover.is_none();
+                if changes && is_alone && sender.has_handed_over && !has_restarted {
                     return violation(format!(
                         "broker {broker} has handed over, and removes the last replica that could \
                          succeed it"
