@@ -149,7 +149,8 @@ fn brokers_get_route_updates_as_peers_join_and_leave() {
 
 #[test]
 fn one_of_two_name_servers_is_enough_and_one_that_returns_learns_all() {
-    let first = start_name_server("127.0.0.1:0");
+    // On 127.0.0.1, any outgoing connection could take the port while this server is stopped.
+    let first = start_name_server("127.0.0.2:0");
     let second = start_name_server("127.0.0.1:0");
     let addresses = [first.address(), second.address()];
     let a = ready_shared_state();
