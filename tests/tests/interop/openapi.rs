@@ -18,6 +18,10 @@ fn the_http_api_does_what_its_openapi_document_says() {
     );
     let program =
         std::env::var_os("INTEROP_SCHEMATHESIS").expect("run this by cargo xtask interop");
+    // By default, 413 for a list that is too long does not count as a rejection.
+    let config = "[checks.negative_data_rejection]\n\
+        expected-statuses = [400, 401, 403, 404, 405, 406, 409, 413, 415, 422, 428, 429, \"5xx\"]\n";
+    std::fs::write(cluster.directory().join("schemathesis.toml"), config).unwrap();
     let status = Command::new(program)
         .args([
             "run",
