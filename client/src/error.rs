@@ -45,9 +45,6 @@ pub enum ErrorKind {
     /// The message is stored, but is under-replicated or not flushed. [`Error::receipt`] says
     /// where.
     StoredWeaker,
-    /// The message was not sent, because it could overtake an earlier message of its message group that
-    /// failed. Send the failed messages again, in their order.
-    EarlierSendFailed,
     /// Another member owns the queue now.
     Fenced,
     /// The receipt is outdated: the message was acknowledged or handed out again, or its group was
@@ -70,6 +67,9 @@ pub enum ErrorKind {
     Closed,
     /// The server failed. Its message says how.
     Server,
+    /// The message was not sent, because it could overtake an earlier message of its message group that
+    /// failed. Send the failed messages again, in their order.
+    EarlierSendFailed,
 }
 
 /// An operation that failed.
