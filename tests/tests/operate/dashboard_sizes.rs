@@ -18,6 +18,8 @@ use std::time::{Duration, Instant};
 const PAGE_BYTES_MAX: usize = 500_000;
 /// The path of the broker's metrics. It is not a dashboard page.
 const METRICS_PATH: &str = "/metrics";
+/// The metrics have the lag of at most this many pairs of a group and a topic.
+const LAGS_MAX: usize = 500;
 
 /// A name of the greatest length that a group may have.
 fn longest_name(kind: &str, number: usize) -> String {
@@ -137,6 +139,10 @@ fn measure_page_sizes_and_times(
             }
         }
         Ok(())
+    });
+    eventually("the broker has published the lags", || {
+        let metrics = cluster.first_broker().http_get(METRICS_PATH).1;
+        metrics.matches("rocketmq_consumer_lag_messages{").count() >= count.min(LAGS_MAX)
     });
     let measure_once = |path: &str| {
         let started = Instant::now();
