@@ -6,7 +6,7 @@
 
 use std::process::ExitCode;
 
-/// The log is written from the blocks of this allocator.
+/// Keeps the memory that glommio locks out of huge pages.
 #[global_allocator]
 static ALLOCATOR: ringmq_blocks::BlockAllocator = ringmq_blocks::BlockAllocator;
 

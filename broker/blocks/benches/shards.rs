@@ -5,10 +5,8 @@
 //! the pool locked, so it limits the units of all shards together. The memory is never touched.
 //!
 //! Then two threads contend for each of the primitives from which the other shared parts are built.
-#![allow(unsafe_code)]
 
-use ringmq_blocks::BlockAllocator;
-use std::alloc::{GlobalAlloc as _, Layout};
+use ringmq_blocks::AlignedBuffer;
 use std::collections::VecDeque;
 use std::hint::black_box;
 use std::io::{Read as _, Write as _};
@@ -22,25 +20,19 @@ const ROUNDS: usize = 5;
 
 #[derive(Default)]
 struct SimulatedTailCache {
-    blocks: VecDeque<(*mut u8, Layout)>,
+    blocks: VecDeque<AlignedBuffer>,
     bytes: usize,
 }
 
 impl SimulatedTailCache {
     fn add(&mut self, bytes: usize) {
-        let layout = Layout::from_size_align(bytes, 4096).expect("a power of two");
-        // SAFETY: the layout has a size.
-        let block = unsafe { BlockAllocator.alloc(layout) };
-        assert!(!block.is_null(), "the system refuses more address space");
-        self.blocks.push_back((block, layout));
+        self.blocks.push_back(AlignedBuffer::new(bytes));
         self.bytes += bytes;
     }
 
     fn shrink_to(&mut self, bytes: usize) {
-        while let Some((block, layout)) = self.blocks.pop_front_if(|_| self.bytes > bytes) {
-            // SAFETY: made with this layout, and no longer listed.
-            unsafe { BlockAllocator.dealloc(block, layout) };
-            self.bytes -= layout.size();
+        while let Some(block) = self.blocks.pop_front_if(|_| self.bytes > bytes) {
+            self.bytes -= block.len();
         }
     }
 }

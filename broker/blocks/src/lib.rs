@@ -1,5 +1,4 @@
-//! A global allocator for disk I/O: aligned blocks in huge pages, and everything else from the
-//! system's allocator.
+//! Memory for disk I/O: aligned blocks in huge pages, as [`AlignedBuffer`]s.
 //!
 //! The Rust API of this crate is internal to RingMQ and may change in any release.
 //!
@@ -12,7 +11,8 @@
 //! So a thread on that node touches memory in advance. Surplus pages are unmapped, because
 //! `MADV_FREE` would leave them in the resident size that operators alert on.
 //!
-//! glommio takes its buffers only from the global allocator, so this is one:
+//! glommio takes its buffers only from the global allocator. This one gives huge pages to the
+//! buffers of benchmarks, and [ordinary ones](without_huge_pages) to those that glommio locks:
 //!
 //! ```
 //! #[global_allocator]
@@ -26,15 +26,18 @@
 //!   those;
 //! - a thread that [stays on a NUMA node](allocate_on_node) takes its blocks from that node's pool,
 //!   and a block returns to the pool that it came from;
-//! - everything else comes from the system's allocator, also when no block can be had. The address
-//!   tells where memory comes from;
+//! - the global allocator has a pool of its own, so buffers get only initialized memory;
+//! - memory comes from the system's allocator when no block can be had. The address tells where it
+//!   comes from;
 //! - empty chunks beyond [`SPARE_CHUNKS_MAX`], or beyond what is [kept ready](keep_memory_prefaulted), are
 //!   returned to the system.
 #![allow(unsafe_code)]
 
+mod buffer;
 mod pool;
 mod slabs;
 
+pub use buffer::AlignedBuffer;
 pub use pool::SPARE_CHUNKS_MAX;
 
 use pool::{CHUNK_BYTES, HugePagePool, SLOT_BYTES};
@@ -56,6 +59,8 @@ const NODES_MAX: usize = 16;
 /// The first pool is for threads that may run anywhere, and each other one for a NUMA node. Blocks
 /// come and go once for each write unit, some thousand times a second and core.
 static POOLS: [SharedPool; 1 + NODES_MAX] = [const { SharedPool::new() }; 1 + NODES_MAX];
+/// The pool of [`BlockAllocator`], whose users may leave uninitialized bytes in a block.
+static GLOBAL_ALLOCATOR_POOL: SharedPool = SharedPool::new();
 /// Small blocks are allocated more often, so each of the first threads that use any has its own
 /// arena.
 static ARENAS: [Mutex<SlabArena>; 64] = [const { Mutex::new(SlabArena::new()) }; 64];
@@ -75,8 +80,8 @@ struct SharedPool {
     maintenance_started: Once,
 }
 
-/// A global allocator that serves 4 KiB-aligned blocks from huge pages, and everything else from
-/// the system's allocator.
+/// A global allocator that serves 4 KiB-aligned blocks of at least 32 KiB from huge pages, and
+/// everything else from the system's allocator.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct BlockAllocator;
 
@@ -96,9 +101,9 @@ pub fn return_large_allocations() {
     }
 }
 
-/// Whether an allocation with this layout is served as a block.
+/// Whether the global allocator serves this layout as a block.
 fn is_block(layout: Layout) -> bool {
-    layout.align() == ALIGNMENT
+    layout.align() == ALIGNMENT && layout.size() >= SLOT_BYTES
 }
 
 fn own_pool() -> &'static SharedPool {
@@ -109,10 +114,10 @@ fn pool_index_of(node: usize) -> usize {
     1 + node % NODES_MAX
 }
 
-/// Returns slots to the pool that has them, which is nearly always this thread's.
+/// Returns a block to the pool that has it, which is nearly always this thread's.
 fn free_slots(block: *mut u8, bytes: usize) -> bool {
     let (before, from) = POOLS.split_at(OWN_POOL.get());
-    from.iter().chain(before).any(|pool| pool.change(|pool| pool.deallocate(block, bytes)))
+    from.iter().chain(before).any(|pool| pool.free(block, bytes))
 }
 
 /// Locks the arenas one at a time, this thread's first.
@@ -132,29 +137,14 @@ fn lock_arenas() -> impl Iterator<Item = MutexGuard<'static, SlabArena>> {
 
 fn allocate_block(bytes: usize) -> Option<*mut u8> {
     if bytes < SLOT_BYTES {
-        lock_arenas().next()?.allocate(bytes, || allocate_slots(SLAB_BYTES))
-    } else if bytes <= CHUNK_BYTES {
-        allocate_slots(bytes)
+        lock_arenas().next()?.allocate(bytes, || own_pool().allocate(SLAB_BYTES))
     } else {
-        allocate_multi_chunk_block(bytes.div_ceil(CHUNK_BYTES))
+        own_pool().allocate(bytes)
     }
-}
-
-/// Allocates a block of several chunks. The system's allocator would keep such a block after it is
-/// freed, and a mapping of its own would be fresh memory each time.
-fn allocate_multi_chunk_block(count: usize) -> Option<*mut u8> {
-    let empty = own_pool().change(|pool| pool.take_empty(count));
-    let block = pool::remap_as_adjacent_chunks(&empty, count)?;
-    own_pool().lock().add_used(block, count);
-    Some(block)
 }
 
 /// Frees a block. Returns `false` if the memory came from the system's allocator instead.
 fn free_block(block: *mut u8, bytes: usize) -> bool {
-    if bytes > CHUNK_BYTES {
-        let mut chunks = (0..bytes).step_by(CHUNK_BYTES).map(|at| block.wrapping_add(at));
-        return chunks.all(|chunk| free_slots(chunk, CHUNK_BYTES));
-    }
     if bytes >= SLOT_BYTES {
         return free_slots(block, bytes);
     }
@@ -165,17 +155,13 @@ fn free_block(block: *mut u8, bytes: usize) -> bool {
     lock_arenas().any(|mut arena| arena.deallocate(block, bytes, release_slab))
 }
 
-fn allocate_slots(bytes: usize) -> Option<*mut u8> {
-    own_pool().change(|pool| pool.allocate(bytes))
-}
-
 /// Makes this thread, which must stay on this NUMA node, take its blocks from the node's own pool.
 /// Otherwise it would get blocks that a thread on another node has touched first.
 pub fn allocate_on_node(node: usize) {
     OWN_POOL.set(pool_index_of(node));
 }
 
-/// Puts the blocks that this thread allocates during `work` into ordinary pages.
+/// Puts the blocks that this thread gets from the global allocator during `work` into ordinary pages.
 ///
 /// Why: memory that is registered with io_uring counts as locked with its whole huge page.
 pub fn without_huge_pages<T>(work: impl FnOnce() -> T) -> T {
@@ -253,6 +239,26 @@ impl SharedPool {
         result
     }
 
+    /// Allocates slots of one chunk, or several chunks. The system's allocator would keep a large
+    /// block after it is freed, and a mapping of its own would be fresh memory each time.
+    fn allocate(&self, bytes: usize) -> Option<*mut u8> {
+        if bytes <= CHUNK_BYTES {
+            return self.change(|pool| pool.allocate(bytes));
+        }
+        let count = bytes.div_ceil(CHUNK_BYTES);
+        let empty = self.change(|pool| pool.take_empty(count));
+        let block = pool::remap_as_adjacent_chunks(&empty, count)?;
+        self.lock().add_used(block, count);
+        Some(block)
+    }
+
+    /// Frees a block. Returns `false` if it is not from this pool.
+    fn free(&self, block: *mut u8, bytes: usize) -> bool {
+        let bytes_in_each = bytes.min(CHUNK_BYTES);
+        let mut chunks = (0..bytes).step_by(CHUNK_BYTES).map(|at| block.wrapping_add(at));
+        chunks.all(|chunk| self.change(|pool| pool.deallocate(chunk, bytes_in_each)))
+    }
+
     fn keep_prefaulted(&'static self, bytes: usize, prepare: impl FnOnce() + Send + 'static) {
         {
             let mut pool = self.lock();
@@ -291,23 +297,24 @@ impl SharedPool {
     }
 }
 
-// SAFETY: blocks come from `HugePagePool` and `SlabArena`, which hand out each slot or page to one at a time
-// until it is freed, aligned to `ALIGNMENT` at least and whole; the rest is `System`'s, for which
-// the contract is passed on as it is. Nothing here panics, and their own lists are too little
-// aligned to be blocks, so they never ask for one.
+// SAFETY: blocks come from a `HugePagePool`, which hands out each slot to one at a time until it is
+// freed, aligned to `ALIGNMENT` at least and whole; the rest is `System`'s, for which the contract
+// is passed on as it is. Nothing here panics, and the pool's own lists are too little aligned to be
+// blocks, so it never asks for one.
 unsafe impl GlobalAlloc for BlockAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        if is_block(layout) && AVOIDS_HUGE_PAGES.get() {
+        if layout.align() == ALIGNMENT && AVOIDS_HUGE_PAGES.get() {
             // SAFETY: the caller's promise about `layout`.
             return unsafe { allocate_in_ordinary_pages(layout) };
         }
-        let block = is_block(layout).then(|| allocate_block(layout.size())).flatten();
+        let block =
+            is_block(layout).then(|| GLOBAL_ALLOCATOR_POOL.allocate(layout.size())).flatten();
         // SAFETY: the caller's promise about `layout`.
         block.unwrap_or_else(|| unsafe { System.alloc(layout) })
     }
 
     unsafe fn dealloc(&self, memory: *mut u8, layout: Layout) {
-        if is_block(layout) && free_block(memory, layout.size()) {
+        if is_block(layout) && GLOBAL_ALLOCATOR_POOL.free(memory, layout.size()) {
             return;
         }
         // SAFETY: not from the pool, so `System` made it, with this layout.
@@ -357,87 +364,6 @@ mod tests {
 
     fn layout(bytes: usize) -> Layout {
         Layout::from_size_align(bytes, ALIGNMENT).unwrap()
-    }
-
-    #[test]
-    fn blocks_are_aligned_and_do_not_overlap() {
-        // Sizes come from a linear congruential generator, so that each run is the same.
-        let mut seed = 7u64;
-        let mut held = Vec::new();
-        for step in 0..20_000u64 {
-            seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-            let layout = layout(((seed >> 33) % (5 << 20)) as usize + 1);
-            // SAFETY: the layout has a size.
-            let memory = unsafe { ALLOCATOR.alloc(layout) };
-            assert_eq!(memory as usize % ALIGNMENT, 0);
-            let first = memory.cast::<u64>();
-            let last = memory as usize + layout.size() - 8;
-            if layout.size() >= 16 {
-                // SAFETY: within the memory that came.
-                unsafe {
-                    first.write(step);
-                    (last as *mut u64).write_unaligned(!step);
-                }
-            }
-            held.push((step, memory, layout));
-            if held.len() > 40 {
-                let (step, memory, layout) = held.swap_remove((seed >> 40) as usize % 40);
-                if layout.size() >= 16 {
-                    let last = memory as usize + layout.size() - 8;
-                    // SAFETY: written above.
-                    let found = unsafe {
-                        (memory.cast::<u64>().read(), (last as *const u64).read_unaligned())
-                    };
-                    assert_eq!(found, (step, !step));
-                }
-                // SAFETY: made with this layout.
-                unsafe { ALLOCATOR.dealloc(memory, layout) };
-            }
-        }
-        for (_, memory, layout) in held {
-            // SAFETY: made with this layout.
-            unsafe { ALLOCATOR.dealloc(memory, layout) };
-        }
-    }
-
-    #[test]
-    fn a_small_block_returns_to_the_allocating_threads_arena() {
-        let block = layout(12 << 10);
-        // SAFETY: the layout has a size.
-        let mine = unsafe { ALLOCATOR.alloc(block) } as usize;
-        let others = std::thread::spawn(move || {
-            // SAFETY: each was made with this layout, and nobody uses it any more.
-            unsafe {
-                ALLOCATOR.dealloc(mine as *mut u8, block);
-                let others = ALLOCATOR.alloc(block);
-                ALLOCATOR.dealloc(others, block);
-                others as usize
-            }
-        });
-        assert_ne!(others.join().unwrap(), mine);
-        // SAFETY: as above.
-        unsafe {
-            let again = ALLOCATOR.alloc(block);
-            ALLOCATOR.dealloc(again, block);
-            assert_eq!(again as usize, mine);
-        }
-    }
-
-    #[test]
-    fn a_block_is_reused_only_on_its_node_wherever_it_is_freed() {
-        let block = layout(1 << 20);
-        let allocate_and_free = |node, freeing_node| {
-            allocate_on_node(node);
-            // SAFETY: the layout has a size.
-            let memory = unsafe { ALLOCATOR.alloc(block) };
-            allocate_on_node(freeing_node);
-            // SAFETY: made with this layout.
-            unsafe { ALLOCATOR.dealloc(memory, block) };
-            memory
-        };
-        let first = allocate_and_free(0, 1);
-        assert_ne!(allocate_and_free(1, 1), first);
-        assert_eq!(allocate_and_free(0, 0), first);
     }
 
     #[test]

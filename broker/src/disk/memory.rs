@@ -3,14 +3,14 @@
 //! Invariant: a block is exactly as long as the operation that uses it. Whole buffers are written,
 //! and a buffer that was trimmed cannot grow again.
 
-use glommio::io::DmaBuffer;
+use ringmq_blocks::AlignedBuffer;
 use ringmq_core::{AppendStamp, BLOCK_BYTES, Block, LogBlock, Memory};
 use std::rc::Rc;
 
 /// A block of the log in memory.
-struct DmaBlock(Rc<DmaBuffer>);
+struct DmaBlock(Rc<AlignedBuffer>);
 
-/// Allocates log blocks from the process's allocator, which recycles their memory.
+/// Allocates log blocks from the process's pools, which recycle their memory.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct LogBlockAllocator;
 
@@ -26,19 +26,17 @@ impl Memory for LogBlockAllocator {
 }
 
 /// Returns memory for a block that is to be read.
-pub(crate) fn new_buffer(bytes: usize) -> DmaBuffer {
-    let mut buffer = glommio::allocate_dma_buffer_global(bytes);
-    buffer.trim_to_size(bytes);
-    buffer
+pub(crate) fn new_buffer(bytes: usize) -> AlignedBuffer {
+    AlignedBuffer::new(bytes)
 }
 
 /// Makes a block of a buffer.
-pub(crate) fn block_from(buffer: DmaBuffer) -> LogBlock {
+pub(crate) fn block_from(buffer: AlignedBuffer) -> LogBlock {
     DmaBlock(Rc::new(buffer)).into()
 }
 
 /// Returns a block's buffer for the device.
-pub(crate) fn io_buffer(block: &LogBlock) -> Rc<DmaBuffer> {
+pub(crate) fn io_buffer(block: &LogBlock) -> Rc<AlignedBuffer> {
     crate::sys::end_copies_past_caches();
     let DmaBlock(buffer) = block.downcast_ref().expect("a shard has only the broker's blocks");
     Rc::clone(buffer)
@@ -78,7 +76,7 @@ impl Block for DmaBlock {
 
 impl DmaBlock {
     /// Returns the buffer of a block that nothing else uses.
-    fn unique_buffer(&mut self) -> &mut DmaBuffer {
+    fn unique_buffer(&mut self) -> &mut AlignedBuffer {
         Rc::get_mut(&mut self.0).expect("a block that was handed out is never written to again")
     }
 }

@@ -14,7 +14,7 @@ use super::segment::ShardSegments;
 use super::zero_fill_policy::ZeroFillPolicy;
 use crate::signal::{TaskWaiters, WakeSignal};
 use crate::sys::runtime::IoRuntime;
-use glommio::io::DmaBuffer;
+use ringmq_blocks::AlignedBuffer;
 use ringmq_core::{DiskError, Memory};
 use std::cell::{Cell, RefCell};
 use std::ops::Range;
@@ -147,7 +147,7 @@ impl ZeroFiller {
 
     /// Keeps the zeros ahead of the log until it is stopped.
     pub(crate) async fn run(&self, segments: &ShardSegments, runtime: &IoRuntime) {
-        let mut zeros: Option<Rc<DmaBuffer>> = None;
+        let mut zeros: Option<Rc<AlignedBuffer>> = None;
         while !self.stopped.get() {
             let Some(range) = self.next_range(segments) else {
                 zeros = None;
@@ -173,7 +173,7 @@ impl ZeroFiller {
         &self,
         segments: &ShardSegments,
         runtime: &IoRuntime,
-        zeros: Rc<DmaBuffer>,
+        zeros: Rc<AlignedBuffer>,
         range: Range<u64>,
     ) -> Result<(), DiskError> {
         let operation = || format!("write zeros at {}", range.start);

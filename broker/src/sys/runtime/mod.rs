@@ -15,9 +15,9 @@ pub(crate) use tasks::TaskGroup;
 pub(crate) use threads::PanicExitGuard;
 
 use file::{AsyncSocket, DirectFile};
-use glommio::io::DmaBuffer;
 use glommio::{LocalExecutorBuilder, Placement};
 use ring::UringDriver;
+use ringmq_blocks::AlignedBuffer;
 use rustix::event::PollFlags;
 use std::io;
 use std::pin::Pin;
@@ -96,7 +96,7 @@ impl IoRuntime {
     pub(crate) async fn write(
         &self,
         file: &Rc<DirectFile>,
-        buffer: Rc<DmaBuffer>,
+        buffer: Rc<AlignedBuffer>,
         at: u64,
     ) -> io::Result<usize> {
         match &self.backend {
@@ -109,7 +109,7 @@ impl IoRuntime {
     pub(crate) async fn write_vectored(
         &self,
         file: &Rc<DirectFile>,
-        buffers: Vec<Rc<DmaBuffer>>,
+        buffers: Vec<Rc<AlignedBuffer>>,
         at: u64,
     ) -> io::Result<usize> {
         match &self.backend {
@@ -122,9 +122,9 @@ impl IoRuntime {
     pub(crate) async fn read(
         &self,
         file: &Rc<DirectFile>,
-        buffer: DmaBuffer,
+        buffer: AlignedBuffer,
         at: u64,
-    ) -> io::Result<DmaBuffer> {
+    ) -> io::Result<AlignedBuffer> {
         match &self.backend {
             IoBackend::IoUring(ring) => ring.read(file, buffer, at).await,
             IoBackend::Portable => portable::read(&self.threads, file, buffer, at).await,

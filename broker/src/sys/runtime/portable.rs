@@ -8,7 +8,7 @@
 
 use super::file::{AsyncSocket, DirectFile};
 use super::threads::IoThreadPool;
-use glommio::io::DmaBuffer;
+use ringmq_blocks::AlignedBuffer;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::cell::Cell;
 use std::io;
@@ -111,7 +111,7 @@ async fn await_keeping_alive<T: 'static, H: 'static>(
 pub(super) async fn write(
     threads: &IoThreadPool,
     file: &Rc<DirectFile>,
-    buffer: Rc<DmaBuffer>,
+    buffer: Rc<AlignedBuffer>,
     at: u64,
 ) -> io::Result<usize> {
     let memory = RawBuffer { start: buffer.as_ptr().cast_mut(), bytes: buffer.len() };
@@ -129,10 +129,11 @@ pub(super) async fn write(
 pub(super) async fn write_vectored(
     threads: &IoThreadPool,
     file: &Rc<DirectFile>,
-    buffers: Vec<Rc<DmaBuffer>>,
+    buffers: Vec<Rc<AlignedBuffer>>,
     at: u64,
 ) -> io::Result<usize> {
-    let memory = |it: &Rc<DmaBuffer>| RawBuffer { start: it.as_ptr().cast_mut(), bytes: it.len() };
+    let memory =
+        |it: &Rc<AlignedBuffer>| RawBuffer { start: it.as_ptr().cast_mut(), bytes: it.len() };
     let memories: Vec<RawBuffer> = buffers.iter().map(memory).collect();
     let fd = HeldFd::new(file);
     let call = threads.spawn(move || {
@@ -151,9 +152,9 @@ pub(super) async fn write_vectored(
 pub(super) async fn read(
     threads: &IoThreadPool,
     file: &Rc<DirectFile>,
-    mut buffer: DmaBuffer,
+    mut buffer: AlignedBuffer,
     at: u64,
-) -> io::Result<DmaBuffer> {
+) -> io::Result<AlignedBuffer> {
     let memory = RawBuffer { start: buffer.as_bytes_mut().as_mut_ptr(), bytes: buffer.len() };
     let fd = HeldFd::new(file);
     let call = threads.spawn(move || {

@@ -26,9 +26,10 @@
 use super::file::{AsyncSocket, DirectFile};
 use super::tasks::{TaskGroup, TaskSpawner};
 use crate::signal::{TaskWaiters, WakeSignal};
-use glommio::io::{BufferedFile, DmaBuffer};
+use glommio::io::BufferedFile;
 use glommio::{Shares, TaskQueueHandle};
 use io_uring::{IoUring, opcode, squeue, types};
+use ringmq_blocks::AlignedBuffer;
 use rustix::event::{EventfdFlags, PollFlags, eventfd};
 use slab::Slab;
 use std::cell::{Cell, RefCell};
@@ -65,8 +66,8 @@ const CANCEL_FLAG: u64 = 1 << 63;
 /// Files, sockets and buffers that must stay alive while the kernel uses them.
 #[derive(Debug)]
 enum KeptAliveForKernel {
-    File { _file: Rc<DirectFile>, _buffer: Option<Rc<DmaBuffer>> },
-    Vectored { _file: Rc<DirectFile>, _buffers: Vec<Rc<DmaBuffer>>, _vectors: Vec<libc::iovec> },
+    File { _file: Rc<DirectFile>, _buffer: Option<Rc<AlignedBuffer>> },
+    Vectored { _file: Rc<DirectFile>, _buffers: Vec<Rc<AlignedBuffer>>, _vectors: Vec<libc::iovec> },
     Socket { _socket: Rc<AsyncSocket> },
 }
 
@@ -150,7 +151,7 @@ impl UringDriver {
     pub(crate) async fn write(
         self: &Rc<Self>,
         file: &Rc<DirectFile>,
-        buffer: Rc<DmaBuffer>,
+        buffer: Rc<AlignedBuffer>,
         at: u64,
     ) -> io::Result<usize> {
         let start = buffer.as_ptr();
@@ -164,10 +165,10 @@ impl UringDriver {
     pub(crate) async fn write_vectored(
         self: &Rc<Self>,
         file: &Rc<DirectFile>,
-        buffers: Vec<Rc<DmaBuffer>>,
+        buffers: Vec<Rc<AlignedBuffer>>,
         at: u64,
     ) -> io::Result<usize> {
-        let vector = |buffer: &Rc<DmaBuffer>| libc::iovec {
+        let vector = |buffer: &Rc<AlignedBuffer>| libc::iovec {
             iov_base: buffer.as_ptr().cast_mut().cast(),
             iov_len: buffer.len(),
         };
@@ -187,9 +188,9 @@ impl UringDriver {
     pub(crate) async fn read(
         self: &Rc<Self>,
         file: &Rc<DirectFile>,
-        mut buffer: DmaBuffer,
+        mut buffer: AlignedBuffer,
         at: u64,
-    ) -> io::Result<DmaBuffer> {
+    ) -> io::Result<AlignedBuffer> {
         let start = buffer.as_bytes_mut().as_mut_ptr();
         let bytes = buffer.len() as u32;
         let entry = opcode::Read::new(types::Fd(file.as_fd().as_raw_fd()), start, bytes).offset(at);
@@ -267,7 +268,7 @@ impl UringDriver {
         self: &Rc<Self>,
         entry: squeue::Entry,
         file: &Rc<DirectFile>,
-        buffer: Option<Rc<DmaBuffer>>,
+        buffer: Option<Rc<AlignedBuffer>>,
     ) -> UringOperation {
         self.must_submit_next_pass.set(true);
         self.begin(entry, KeptAliveForKernel::File { _file: Rc::clone(file), _buffer: buffer })
@@ -561,14 +562,8 @@ mod tests {
         });
     }
 
-    fn new_buffer(bytes: usize) -> DmaBuffer {
-        let mut buffer = glommio::allocate_dma_buffer_global(bytes);
-        buffer.trim_to_size(bytes);
-        buffer
-    }
-
-    fn filled_buffer(byte: u8) -> Rc<DmaBuffer> {
-        let mut buffer = new_buffer(BYTES);
+    fn filled_buffer(byte: u8) -> Rc<AlignedBuffer> {
+        let mut buffer = AlignedBuffer::new(BYTES);
         buffer.as_bytes_mut().fill(byte);
         Rc::new(buffer)
     }
@@ -598,12 +593,16 @@ mod tests {
             }
             ring.sync(&file).await.unwrap();
             for number in [0, 200, count - 1] {
-                let read = ring.read(&file, new_buffer(BYTES), (number * BYTES) as u64).await;
+                let read =
+                    ring.read(&file, AlignedBuffer::new(BYTES), (number * BYTES) as u64).await;
                 assert!(read.unwrap().as_bytes().iter().all(|byte| *byte == number as u8));
             }
             let end = ((count - 1) * BYTES) as u64;
-            assert_eq!(ring.read(&file, new_buffer(2 * BYTES), end).await.unwrap().len(), BYTES);
-            let error = ring.read(&file, new_buffer(BYTES), 1).await.unwrap_err();
+            assert_eq!(
+                ring.read(&file, AlignedBuffer::new(2 * BYTES), end).await.unwrap().len(),
+                BYTES
+            );
+            let error = ring.read(&file, AlignedBuffer::new(BYTES), 1).await.unwrap_err();
             assert_eq!(error.raw_os_error(), Some(libc::EINVAL), "not at a block's begin");
         });
     }
@@ -621,7 +620,10 @@ mod tests {
             while Rc::strong_count(&buffer) == 2 {
                 ring.next_pass().await;
             }
-            assert_eq!(ring.read(&file, new_buffer(BYTES), 0).await.unwrap().as_bytes()[0], 7);
+            assert_eq!(
+                ring.read(&file, AlignedBuffer::new(BYTES), 0).await.unwrap().as_bytes()[0],
+                7
+            );
         });
     }
 
