@@ -19,6 +19,11 @@ pub const BLOCK_BYTES: usize = 4096;
 pub trait Block: Any {
     /// The block's content.
     fn bytes(&self) -> &[u8];
+    /// The block's length. Unlike [`Block::bytes`], this never waits for copies that bypass the
+    /// caches.
+    fn byte_count(&self) -> usize {
+        self.bytes().len()
+    }
     /// The block's content, to be filled.
     fn bytes_mut(&mut self) -> &mut [u8];
     /// Copies bytes to `at`. Nothing is expected to read them soon, so pieces copied one after the

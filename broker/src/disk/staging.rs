@@ -92,7 +92,6 @@ impl ShardDisk {
             let operation = format!("stage position {}", unit.position);
             return Err(disk_error(operation, "the ring or the segment is not open"));
         };
-        crate::sys::end_copies_past_caches();
         ring.write_unit(unit)?;
         segment.check_path()?;
         self.staging_ring.replace(Some(ring));

@@ -6,9 +6,10 @@
 //! were prefetched ([`prefetch`]). The copy waits for memory and the checksum for the CPU, so one
 //! pass does both.
 //!
-//! Invariant: other CPUs and the device see these bytes only after [`end_copies_past_caches`]. This
-//! thread always sees them.
+//! Invariant: nothing may access the copied bytes before [`end_copies_past_caches`]. So the copies
+//! are private to this module, and [`DmaBlock`] is the only way to them.
 
+mod block;
 #[cfg(target_arch = "x86_64")]
 mod crc;
 #[cfg(target_arch = "x86_64")]
@@ -17,6 +18,8 @@ mod folded;
 mod header;
 #[cfg(target_arch = "x86_64")]
 mod prefetch;
+
+pub(crate) use block::DmaBlock;
 
 #[cfg(target_arch = "x86_64")]
 use crc::crc32;
@@ -29,7 +32,7 @@ use ringmq_schema::zerocopy::{FromBytes as _, IntoBytes as _};
 /// Copies `from` to `to`, which have the same length, with non-temporal stores where they are
 /// faster.
 #[cfg(target_arch = "x86_64")]
-pub(crate) fn copy_past_caches(to: &mut [u8], from: &[u8]) {
+fn copy_past_caches(to: &mut [u8], from: &[u8]) {
     if *prefetch::IS_FASTER { to.copy_from_slice(from) } else { copy_non_temporal(to, from) }
 }
 
@@ -74,7 +77,7 @@ fn copy_non_temporal(to: &mut [u8], from: &[u8]) {
 /// Copies a record, with `stamp` and the checksum in its header. Returns the CRC-32 of its payload.
 ///
 /// Panics if `record` is not one whole record, or `to` is shorter.
-pub(crate) fn copy_record(to: &mut [u8], record: &[u8], stamp: &AppendStamp) -> u32 {
+fn copy_record(to: &mut [u8], record: &[u8], stamp: &AppendStamp) -> u32 {
     let (to_header, to_payload) =
         to.split_first_chunk_mut::<HEADER_BYTES>().expect("there is room for a header");
     let (from, payload) =
@@ -111,22 +114,22 @@ fn copy_with_crc(to: &mut [u8], from: &[u8], crc_bytes: usize) -> u32 {
     checksum
 }
 
-/// Makes earlier non-temporal copies visible to other CPUs and the device.
+/// Makes the bytes of this thread's earlier non-temporal copies accessible.
 #[cfg(target_arch = "x86_64")]
-pub(crate) fn end_copies_past_caches() {
+fn end_copies_past_caches() {
     // SAFETY: a fence touches no memory; SSE is part of every x86-64.
     unsafe { std::arch::x86_64::_mm_sfence() };
 }
 
 /// On other CPUs this is an ordinary copy.
 #[cfg(not(target_arch = "x86_64"))]
-pub(crate) fn copy_past_caches(to: &mut [u8], from: &[u8]) {
+fn copy_past_caches(to: &mut [u8], from: &[u8]) {
     to.copy_from_slice(from);
 }
 
 /// On other CPUs there is nothing to do.
 #[cfg(not(target_arch = "x86_64"))]
-pub(crate) fn end_copies_past_caches() {}
+fn end_copies_past_caches() {}
 
 #[cfg(test)]
 mod tests {

@@ -7,7 +7,7 @@
 mod copy;
 pub(crate) mod runtime;
 
-pub(crate) use copy::{copy_past_caches, copy_record, end_copies_past_caches};
+pub(crate) use copy::DmaBlock;
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::path::Path;

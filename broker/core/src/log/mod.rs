@@ -558,7 +558,7 @@ impl Log {
     pub(crate) fn ensure_unit_space(&mut self, bytes: usize, now: Now, out: &mut Outbox) {
         if let Some(open) = &mut self.open {
             let used = open.used + bytes;
-            let capacity = open.block.bytes().len();
+            let capacity = open.block.byte_count();
             if used <= capacity {
                 return;
             }

@@ -106,7 +106,7 @@ impl Log {
         let short = self.low_disk_segment_bytes();
         let next = self.progress.next().0;
         // Records that were already placed in the segment stay where they are.
-        let open = self.open.as_ref().map(|open| open.position + open.block.bytes().len() as u64);
+        let open = self.open.as_ref().map(|open| open.position + open.block.byte_count() as u64);
         let used_end = open.unwrap_or(next);
         let has_reserve = self.segments.iter().rev().any(|s| s.is_created && s.base > next);
         let last = self.segments.back().map(|segment| segment.base);
