@@ -3,7 +3,8 @@
 //! Invariants:
 //! - a record, or its header alone, is used only if its key and checksums are right
 //!   (promise: no-trust);
-//! - records that lie close together are read together. After a failure, each is read alone.
+//! - records that lie close together are read together. After a failure, each is read alone;
+//! - only a record that was read can be corrupt.
 
 use crate::interface::BLOCK_BYTES;
 use crate::log::Segment;
@@ -20,9 +21,6 @@ use std::rc::Rc;
 const READ_GAP_BYTES_MAX: u64 = 32 << 10;
 /// At most this many bytes are read at once.
 const READ_BYTES_MAX: u64 = 1 << 20;
-/// A record is given up after this many failed reads. That takes some seconds, and later timers
-/// wait.
-const READ_ATTEMPTS_MAX: u8 = 20;
 
 /// Timer records that are being read from the log, in delivery order.
 #[derive(Debug, Default)]
@@ -51,8 +49,8 @@ pub(crate) enum TimerReadState {
     Loaded(Rc<[u8]>),
     /// The bytes read are not the record that was written.
     Corrupt,
-    /// Every read attempt failed.
-    Failed,
+    /// The last read failed, which says nothing about the record.
+    Unreadable,
 }
 
 /// A range of the log to be read.
@@ -66,17 +64,22 @@ pub(crate) struct TimerReadRange {
 impl TimerRecordRead {
     /// Whether the disk has no intact record.
     pub(super) fn is_corrupt(&self) -> bool {
-        matches!(self.state, TimerReadState::Corrupt | TimerReadState::Failed)
+        matches!(self.state, TimerReadState::Corrupt)
+    }
+
+    /// Whether the last read failed, and no other has begun.
+    pub(super) fn is_unreadable(&self) -> bool {
+        matches!(self.state, TimerReadState::Unreadable)
     }
 }
 
 impl TimerReadBatch {
-    /// Schedules corrupt records to be read again, since they may have been repaired.
-    pub(super) fn reread_corrupt(&mut self) {
-        for staged in self.records.values_mut().filter(|staged| staged.is_corrupt()) {
+    /// Schedules corrupt and unreadable records to be read again, since they may have been repaired
+    /// or the disk may have recovered.
+    pub(super) fn reread_bad_records(&mut self) {
+        for staged in self.records.values_mut().filter(|it| it.is_corrupt() || it.is_unreadable()) {
             staged.state = TimerReadState::Unread;
             self.has_unplanned_reads = true;
-            staged.failed_reads = staged.failed_reads.min(READ_ATTEMPTS_MAX - 1);
         }
     }
 
@@ -163,11 +166,10 @@ impl TimerReadBatch {
         }
     }
 
-    /// Plans what to read now; with `retry`, also what failed before. `segment` returns the segment
-    /// of a record that has to be read from disk.
+    /// Plans what to read now. `segment` returns the segment of a record that has to be read from
+    /// disk.
     pub(crate) fn plan_reads(
         &mut self,
-        retry: bool,
         segment: impl Fn(TimerKey, u32) -> Option<Segment>,
     ) -> Vec<TimerReadRange> {
         self.has_unplanned_reads = false;
@@ -175,7 +177,6 @@ impl TimerReadBatch {
             .records
             .iter()
             .filter(|(_, staged)| matches!(staged.state, TimerReadState::Unread))
-            .filter(|(_, staged)| staged.failed_reads == 0 || retry)
             .map(|(key, staged)| (*key, staged.bytes, staged.failed_reads > 0))
             .collect();
         wanted.sort_unstable_by_key(|(key, ..)| key.position);
@@ -209,25 +210,30 @@ impl TimerReadBatch {
         ranges.into_iter().map(|(_, range, _)| range).collect()
     }
 
-    /// Stores the result of a read. Returns whether a record has to be read again.
+    /// Stores the result of a read. A record is unreadable once it has failed more often than
+    /// `retries`. Returns the most failures of such a record, or 0.
     pub(super) fn complete_read(
         &mut self,
         start: u64,
         keys: &[TimerKey],
         bytes: Option<&[u8]>,
-    ) -> bool {
-        let mut needs_retry = false;
+        retries: u8,
+    ) -> u8 {
+        let mut failures = 0;
         for key in keys {
             let Some(staged) = self.records.get_mut(key) else { continue };
             if !matches!(staged.state, TimerReadState::Reading) {
                 continue;
             }
             let Some(bytes) = bytes else {
-                staged.failed_reads += 1;
-                let is_last = staged.failed_reads >= READ_ATTEMPTS_MAX;
-                staged.state =
-                    if is_last { TimerReadState::Failed } else { TimerReadState::Unread };
-                needs_retry |= !is_last;
+                staged.failed_reads = staged.failed_reads.saturating_add(1);
+                if staged.failed_reads > retries {
+                    staged.state = TimerReadState::Unreadable;
+                    failures = failures.max(staged.failed_reads);
+                } else {
+                    staged.state = TimerReadState::Unread;
+                    self.has_unplanned_reads = true;
+                }
                 continue;
             };
             let from = (key.position - start) as usize;
@@ -237,7 +243,7 @@ impl TimerReadBatch {
                 None => TimerReadState::Corrupt,
             };
         }
-        needs_retry
+        failures
     }
 }
 

@@ -59,10 +59,8 @@ pub(crate) struct TimerScheduler {
     reads: IntMap<u64, PendingTimerRead>,
     /// Id of the last read or job.
     last_id: u64,
-    /// When records that could not be read are tried again.
-    read_retry_us: Option<u64>,
-    /// When records that wait for their repair are read again.
-    reread_after_repair_us: Option<u64>,
+    /// When records that are unreadable, or wait for their repair, are read again.
+    reread_us: Option<u64>,
     wake_us: Option<u64>,
 }
 
@@ -175,8 +173,7 @@ impl TimerScheduler {
         } else {
             self.next_due(cx)
         };
-        self.wake_us =
-            wake.into_iter().chain(self.read_retry_us).chain(self.reread_after_repair_us).min();
+        self.wake_us = wake.into_iter().chain(self.reread_us).min();
         has_relocated
     }
 

@@ -1,4 +1,6 @@
 //! Disk reads for timers: index pages and log records.
+//!
+//! Invariant: delivery and relocation wait for an unreadable record without a time limit.
 
 use crate::context::ShardContext;
 use crate::index::PAGE_BYTES;
@@ -10,8 +12,13 @@ use crate::timers::batch::{TimerReadBatch, TimerReadState, is_valid_timer};
 use crate::timers::sources::MergedSegmentTimers;
 use std::rc::Rc;
 
-/// Backoff before a failed read is retried.
+/// Backoff before a corrupt or unreadable record is read again.
 const RETRY_BACKOFF_US: u64 = 200_000;
+/// The backoff doubles with each failed read of a record, at most this often.
+const BACKOFF_DOUBLINGS_MAX: u8 = 4;
+/// A client waits for a request's reads, so they are retried at once, and only this often. The
+/// client then learns that the record is unreadable.
+const REQUEST_RETRIES_MAX: u8 = 19;
 
 /// What a read is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,9 +63,9 @@ impl TimerRecordBytes {
 /// Whether the record of a staged timer is available.
 pub(crate) enum RecordAvailability {
     Ready(TimerRecordBytes),
-    /// The record cannot be read.
+    /// The record is corrupt, or there is none.
     Lost,
-    /// The record waits for a read, or for its write unit.
+    /// The record waits for a read that succeeds, or for its write unit.
     Pending,
 }
 
@@ -76,17 +83,16 @@ impl TimerScheduler {
         let waits =
             !cx.state.timer_marks.is_recalled(key) && cx.report_corrupt_should_wait(key.position);
         if waits {
-            self.reread_after_repair_us.get_or_insert(cx.now.mono_us + RETRY_BACKOFF_US);
+            self.reread_us.get_or_insert(cx.now.mono_us + RETRY_BACKOFF_US);
         }
         waits
     }
 
-    /// Schedules another read of the timers that wait for repair, once the backoff has passed.
+    /// Schedules another read of the corrupt and unreadable timers, once the backoff has passed.
     pub(super) fn reread_if_due(&mut self, now: Now) {
-        if self.reread_after_repair_us.take_if(|due| *due <= now.mono_us).is_some() {
-            self.read_retry_us = Some(now.mono_us);
-            self.prefetched.reread_corrupt();
-            self.relocation.iter_mut().for_each(|relocation| relocation.batch.reread_corrupt());
+        if self.reread_us.take_if(|due| *due <= now.mono_us).is_some() {
+            self.prefetched.reread_bad_records();
+            self.relocation.iter_mut().for_each(|it| it.batch.reread_bad_records());
         }
     }
 
@@ -140,20 +146,18 @@ impl TimerScheduler {
         purpose: TimerReadPurpose,
         out: &mut Outbox,
     ) {
-        let now = cx.now;
         let log = &cx.log;
-        let retry = purpose != TimerReadPurpose::Delivery
-            || self.read_retry_us.take_if(|due| *due <= now.mono_us).is_some();
         let Some(batch) = self.batch_for(purpose) else { return };
         // The first record may have been in memory when it was staged, and evicted since.
         let first = batch.first().map(|(key, staged)| (key, staged.bytes, &staged.state));
         let is_stuck = first.is_some_and(|(key, bytes, state)| {
             matches!(state, TimerReadState::Unread) && log.tail.slice(key.position, bytes).is_none()
         });
-        if !batch.has_unplanned_reads() && !retry && !is_stuck {
+        // Only delivery comes here too often to examine its whole batch each time.
+        if purpose == TimerReadPurpose::Delivery && !batch.has_unplanned_reads() && !is_stuck {
             return;
         }
-        let ranges = batch.plan_reads(retry, |key, bytes| {
+        let ranges = batch.plan_reads(|key, bytes| {
             // Whatever is no longer in memory has been written, though perhaps not durably.
             let is_on_disk = key.position < log.written();
             let is_in_memory = log.tail.slice(key.position, bytes).is_some();
@@ -197,10 +201,13 @@ impl TimerScheduler {
                 purpose
             }
             Some(PendingTimerRead::Records { purpose, start, keys }) => {
+                let is_request = matches!(purpose, TimerReadPurpose::ClientRequest(_));
+                let retries = if is_request { REQUEST_RETRIES_MAX } else { 0 };
                 let batch = self.batch_for(purpose);
-                let retry = batch.is_some_and(|batch| batch.complete_read(start, &keys, bytes));
-                if retry && purpose == TimerReadPurpose::Delivery {
-                    self.read_retry_us = Some(now.mono_us + RETRY_BACKOFF_US);
+                let failures = batch.map_or(0, |it| it.complete_read(start, &keys, bytes, retries));
+                if failures > 0 && !is_request {
+                    let backoff_us = RETRY_BACKOFF_US << (failures - 1).min(BACKOFF_DOUBLINGS_MAX);
+                    self.reread_us.get_or_insert(now.mono_us + backoff_us);
                 }
                 purpose
             }
@@ -221,8 +228,8 @@ pub(super) fn staged_record(
         TimerReadState::Loaded(bytes) => {
             RecordAvailability::Ready(TimerRecordBytes::Disk(Rc::clone(bytes)))
         }
-        TimerReadState::Corrupt | TimerReadState::Failed => RecordAvailability::Lost,
-        TimerReadState::Unread | TimerReadState::Reading => {
+        TimerReadState::Corrupt => RecordAvailability::Lost,
+        TimerReadState::Unread | TimerReadState::Reading | TimerReadState::Unreadable => {
             match cx.log.tail.slice(key.position, staged.bytes) {
                 Some(slice) => {
                     let bytes = TimerRecordBytes::TailCache(slice);

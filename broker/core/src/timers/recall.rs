@@ -15,7 +15,7 @@ use crate::request::{ReplyTo, RequestError, RequestResult, parse_table, request_
 use crate::state::records as state;
 use crate::state::timer_key::TimerKey;
 use crate::timers::TimerScheduler;
-use crate::timers::batch::{TimerReadBatch, TimerReadState};
+use crate::timers::batch::TimerReadBatch;
 use crate::timers::read::{RecordAvailability, TimerReadPurpose, staged_record};
 use crate::timers::requests::{TimerJobKind, TimerJobProgress, TimerRequestJob};
 use crate::timers::sources::{MergedSegmentTimers, NextTimer, TimerLocation};
@@ -173,6 +173,9 @@ impl TimerScheduler {
             let TimerJobKind::SearchForRecall(search) = &job.kind else {
                 return TimerJobProgress::Done;
             };
+            if let Some((key, _)) = job.batch.first().filter(|(_, it)| it.is_unreadable()) {
+                return TimerJobProgress::Rejected(unreadable_error(key));
+            }
             let is_at_limit = search.scanned_count >= LIST_TIMERS_MAX;
             match job.batch.len() {
                 0 if is_exhausted => return TimerJobProgress::Rejected(not_pending_error()),
@@ -271,12 +274,11 @@ impl TimerScheduler {
         let Some((_, staged)) = job.batch.first() else { return TimerJobProgress::Done };
         let reply_to = job.reply_to;
         let record = match staged_record(cx, key, staged) {
+            RecordAvailability::Pending if staged.is_unreadable() => {
+                return TimerJobProgress::Rejected(unreadable_error(key));
+            }
             RecordAvailability::Pending => return TimerJobProgress::Pending,
             RecordAvailability::Ready(record) => record,
-            RecordAvailability::Lost if matches!(staged.state, TimerReadState::Failed) => {
-                let text = format!("the disk does not return the record at {}", key.position);
-                return TimerJobProgress::Rejected(request_error(Status::ReadFailed, text));
-            }
             RecordAvailability::Lost => return TimerJobProgress::Rejected(not_pending_error()),
         };
         let Ok((header, _)) = RecordHeader::ref_from_prefix(record.as_slice()) else {
@@ -309,6 +311,11 @@ impl TimerScheduler {
         cx.log.group_commit(now, out);
         TimerJobProgress::Done
     }
+}
+
+fn unreadable_error(key: TimerKey) -> RequestError {
+    let text = format!("the disk does not return the record at {}", key.position);
+    request_error(Status::ReadFailed, text)
 }
 
 fn read_batch_for_one_header(key: TimerKey, base: u64) -> TimerReadBatch {

@@ -4,7 +4,6 @@
 //! Invariant: at most [`crate::ShardConfig::lookups`] of them run at once, and each examines a
 //! bounded number of records.
 
-use super::batch::TimerReadState;
 use crate::context::ShardContext;
 use crate::context::checks::unknown_topic;
 use crate::interface::{ConnectionId, Outbox};
@@ -288,8 +287,9 @@ impl TimerScheduler {
             let Some((key, staged)) = job.batch.first() else { return false };
             let is_finished = !cx.state.timer_marks.is_pending(staged.segment_base, key);
             let is_corrupt = staged.is_corrupt();
-            let has_failed = matches!(staged.state, TimerReadState::Failed);
+            let has_failed = staged.is_unreadable();
             let record = match staged_record(cx, key, staged) {
+                RecordAvailability::Pending if has_failed => None,
                 RecordAvailability::Pending => return false,
                 RecordAvailability::Ready(record) => Some(record),
                 RecordAvailability::Lost => None,

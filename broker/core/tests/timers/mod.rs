@@ -3,6 +3,7 @@
 
 mod delivery;
 mod random;
+mod read_errors;
 mod retention;
 
 use crate::harness::{TestShard, body_numbers, numbered_body, tiny_segments};
