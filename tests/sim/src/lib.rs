@@ -173,6 +173,19 @@ pub fn run(
     run_catching_panics(|| world::SingleBrokerSimulation::new(seed, settings, bug, trace).run())
 }
 
+/// Like [`run`], with disks that limp, and in some seeds with ten times the delayed messages and
+/// transactions.
+pub fn run_limping(
+    seed: u64,
+    settings: SeedSettings,
+    bug: Option<RuntimeBug>,
+    trace: bool,
+) -> CheckResult<RunSummary> {
+    run_catching_panics(|| {
+        world::SingleBrokerSimulation::new(seed, settings, bug, trace).with_limping(seed).run()
+    })
+}
+
 /// Turns a panic of a shard or a disk into a violation.
 fn run_catching_panics<T>(run: impl FnOnce() -> CheckResult<T>) -> CheckResult<T> {
     catch_unwind(AssertUnwindSafe(run))

@@ -2,6 +2,7 @@
 
 use crate::client::producer::TAGS;
 use crate::disk::{CrashKind, DeviceProfile, NewSegmentContent};
+use crate::host::limp::{DiskLimp, LIMP_US_MAX};
 use crate::protocol::{RetentionLimits, SimFilter};
 use crate::random::SeededRng;
 use ringmq_core::DataFormat;
@@ -53,6 +54,19 @@ pub struct IncarnationPlan {
     pub corruption_before_start: OfflineCorruption,
     /// Faults injected during this incarnation.
     pub faults: FaultRatesOneIn,
+    /// A fault of all disks that lasts for a part of this incarnation.
+    pub limp: Option<PlannedLimp>,
+}
+
+/// When and how the disks limp.
+#[derive(Debug, Clone, Copy)]
+pub struct PlannedLimp {
+    /// The kind of fault.
+    pub kind: DiskLimp,
+    /// Time from the start of the incarnation to the fault, µs.
+    pub after_us: u64,
+    /// Its duration, µs.
+    pub lasts_us: u64,
 }
 
 /// Corruption applied to the disks while the broker is down.
@@ -150,6 +164,10 @@ pub struct SimulationPlan {
     pub incarnations: Vec<IncarnationPlan>,
     /// The last incarnation ends by `Stop`, and after it nothing at all may be missing.
     pub ends_with_clean_stop: bool,
+    /// The last incarnation begins with this fault, and must complete everything after it.
+    pub last_limp: Option<PlannedLimp>,
+    /// Clients send this many times the usual delayed messages and half messages.
+    pub backlog_factor: u32,
 }
 
 impl SimulationPlan {
@@ -173,6 +191,23 @@ impl SimulationPlan {
             plan.session_ms = DEFAULT_SESSION_MS;
         }
         plan
+    }
+
+    /// Lets the disks limp in some incarnations and in the last, which finds all delayed messages
+    /// due and none in memory.
+    pub(crate) fn add_limping(&mut self, random: &mut SeededRng) {
+        let kind = DiskLimp::generate(random);
+        let lasts_us = random.between(LIMP_US_MAX / 2, LIMP_US_MAX);
+        self.last_limp = Some(PlannedLimp { kind, after_us: 0, lasts_us });
+        self.backlog_factor = *random.pick(&[1, 1, 10]);
+        for incarnation in &mut self.incarnations {
+            let length_us = incarnation.client_step_us * incarnation.steps;
+            incarnation.limp = random.percent(50).then(|| PlannedLimp {
+                kind: DiskLimp::generate(random),
+                after_us: random.below(length_us / 2),
+                lasts_us: random.below(length_us.min(LIMP_US_MAX)),
+            });
+        }
     }
 
     /// Whether the second pop group keeps unmatched messages for its other consumers.
@@ -226,6 +261,8 @@ impl SimulationPlan {
             session_ms: *random.pick(&[1000, 1500, 3000]),
             incarnations: (0..count).map(|_| random_incarnation(hostile, random)).collect(),
             ends_with_clean_stop: random.percent(50),
+            last_limp: None,
+            backlog_factor: 1,
         }
     }
 
@@ -407,6 +444,7 @@ fn fault_free_incarnation(pace_us: u64, steps: u64) -> IncarnationPlan {
         recovery_crash_after_calls: None,
         corruption_before_start: OfflineCorruption::default(),
         faults: FaultRatesOneIn::default(),
+        limp: None,
     }
 }
 
@@ -497,6 +535,7 @@ fn random_incarnation(has_disk_faults: bool, random: &mut SeededRng) -> Incarnat
             log_bit_rot_percent: *random.pick(&[0, 0, 0, 0, 0, 0, 20, 50]),
         },
         faults,
+        limp: None,
     }
 }
 

@@ -126,6 +126,9 @@ pub enum RuntimeBug {
     BatchForgotten,
     /// A batch that arrives again is acknowledged before its first copy is durable.
     RepeatAnsweredEarly,
+    /// After reads have failed for seconds, delayed messages count as corrupt. Only a disk that
+    /// limps shows this bug, so it is not among [`RuntimeBug::ALL`].
+    TimerReadGivenUp,
     /// Like `IndexElsewhere`, but only occasionally.
     IndexSometimesElsewhere,
     /// An index that was reported as written is gone after a restart.
@@ -345,6 +348,13 @@ impl RuntimeBugInjector {
         if is_lost {
             bytes.fill(0);
         }
+    }
+
+    /// The bytes with which a read is given up that has failed for this long.
+    pub fn bytes_of_abandoned_read(&self, op: &DiskOp, failing_for_us: u64) -> Option<Vec<u8>> {
+        let DiskOp::Read { read, bytes, .. } = op else { return None };
+        let gives_up = self.bug == Some(RuntimeBug::TimerReadGivenUp) && failing_for_us > 4_000_000;
+        (gives_up && is_timer_read(*read)).then(|| vec![0; *bytes as usize])
     }
 
     /// May replace an index page with that of another segment.

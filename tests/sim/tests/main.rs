@@ -2,6 +2,7 @@
 
 mod cluster;
 mod learner;
+mod limping;
 mod operators;
 mod replicas;
 mod seeds;

@@ -168,7 +168,10 @@ impl SimProducer {
         } else {
             DeliveryTime::Now
         };
-        self.send_batch(context, queue, count, one_way, request_flush, due);
+        let batches = if is_delayed { context.plan.backlog_factor } else { 1 };
+        for _ in 0..batches {
+            self.send_batch(context, queue, count, one_way, request_flush, due);
+        }
     }
 
     fn send_batch(

@@ -40,7 +40,7 @@ impl SimTransactionProducer {
             return resolve_random_transaction(context, true);
         }
         match context.random.below(12) {
-            0..=5 => begin_transaction(context),
+            0..=5 => (0..context.plan.backlog_factor).for_each(|_| begin_transaction(context)),
             6..=8 => resolve_random_transaction(context, false),
             9 => self.list_open_transactions(context, shard),
             10 if context.random.once_in(8) => {

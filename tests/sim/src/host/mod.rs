@@ -5,16 +5,19 @@
 //! - the host draws no random number, so a seed's run depends only on its simulation and its disks;
 //! - every disk operation that is executed ends in `SimHost::finish_op`, and one that takes time
 //!   asks `SimHost::is_op_delayed` first. So a fault of the disk that these two inject reaches all
-//!   simulations.
+//!   simulations. A fault that lasts for a while needs a clock: a simulation asks `SimHost::limp`.
 
 mod action;
+pub(crate) mod limp;
 pub(crate) mod recovery;
 
 pub use action::{DiskResult, HostAction, split_frames, take_actions};
+pub use limp::DiskLimp;
 
 use crate::disk::{CrashKind, DiskOp, SimDisk, StagingOutcome};
 use crate::memory::SimMemory;
 use crate::{CheckResult, violation};
+use limp::LimpingDisk;
 use recovery::SimLogFiles;
 use ringmq_core::interface::{Action, Input, Now, Outbox};
 use ringmq_core::{NoReplicas, OpenError, Shard, ShardConfig, ShardReplica, StartupRepairReplicas};
@@ -24,6 +27,7 @@ pub(crate) struct SimHost {
     /// `None` while the process is down.
     pub(crate) core: Option<ShardReplica>,
     pub(crate) disk: SimDisk,
+    pub(crate) limp: LimpingDisk,
     /// The actions that have not been executed yet.
     pub(crate) out: Outbox,
     /// A write, a sync or a new segment has failed since the process started.
@@ -33,7 +37,8 @@ pub(crate) struct SimHost {
 impl SimHost {
     /// Creates a host whose process is down.
     pub(crate) fn new(disk: SimDisk) -> SimHost {
-        SimHost { core: None, disk, out: Outbox::default(), has_failed_write: false }
+        let limp = LimpingDisk::default();
+        SimHost { core: None, disk, limp, out: Outbox::default(), has_failed_write: false }
     }
 
     /// The shard, if it runs as a master.

@@ -176,7 +176,9 @@ impl SingleBrokerSimulation {
 
     pub(super) fn start_disk_op(&mut self, shard: u16, mut op: DiskOp) -> CheckResult {
         let early = self.planted.tamper_op_completes_early(&mut op);
-        let mut latency_us = self.pick_latency_us(&op);
+        let usual_us = self.pick_latency_us(&op);
+        let limp = &mut self.shards[usize::from(shard)].host.limp;
+        let mut latency_us = limp.latency_us(&op, self.clock.mono_us(), usual_us);
         if let (true, DiskOp::Write { write, .. }) = (early, &op) {
             let incarnation = self.incarnation;
             let write = *write;
@@ -228,8 +230,10 @@ impl SingleBrokerSimulation {
     pub(super) fn complete_disk_op(&mut self, shard: u16, id: u64) -> CheckResult {
         let faults = self.incarnation_plan.faults;
         let slot = &mut self.shards[usize::from(shard)];
+        let now_us = self.clock.mono_us();
         if slot.host.is_op_delayed(id) {
-            let at_us = self.clock.mono_us() + self.random.between(1, self.plan.device_us);
+            let within_us = slot.host.limp.retry_within_us(now_us, self.plan.device_us);
+            let at_us = now_us + self.random.between(1, within_us);
             self.events.schedule(
                 at_us,
                 SimEvent::DiskDone { incarnation: self.incarnation, shard, op: id },
@@ -237,6 +241,7 @@ impl SingleBrokerSimulation {
             return Ok(());
         }
         let op = slot.host.disk.op(id);
+        let failing_for_us = slot.host.limp.failing_for_us(op, now_us);
         let one_in = match op {
             DiskOp::Write { .. } => faults.write_error,
             DiskOp::Sync { .. } => faults.sync_error,
@@ -261,7 +266,7 @@ impl SingleBrokerSimulation {
             }
         }
         let early = slot.ops_reported_early.remove(&id);
-        let fails = one_in > 0 && self.random.once_in(one_in);
+        let fails = failing_for_us.is_some() || one_in > 0 && self.random.once_in(one_in);
         let fails = !early && (fails || slot.host.disk.is_too_full_for(id));
         if !fails && self.planted.skips_op(slot.host.disk.op(id)) {
             let op = slot.host.disk.finish_without_executing(id);
@@ -283,6 +288,8 @@ impl SingleBrokerSimulation {
         }
         self.oracle.summary.failed_operations += u64::from(fails);
         trace!(self, "shard {shard} {} {op}", if fails { "FAILS" } else { "has done" });
+        let abandoned = failing_for_us.and_then(|us| self.planted.bytes_of_abandoned_read(&op, us));
+        let result = abandoned.map_or(result, |bytes| Ok(Some(bytes)));
         if early { Ok(()) } else { self.report_disk_op(shard, op, result) }
     }
 

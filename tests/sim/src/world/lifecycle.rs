@@ -5,6 +5,7 @@ use super::events::SimEvent;
 use super::{SingleBrokerSimulation, trace};
 use crate::client::{SimClient, WorkloadPhase};
 use crate::disk::CrashKind;
+use crate::host::limp::LimpingDisk;
 use crate::oracle::TrackedRequest;
 use crate::plan::{FaultRatesOneIn, IncarnationPlan, Scenario};
 use crate::{CheckResult, RunSummary, violation};
@@ -55,7 +56,8 @@ impl SingleBrokerSimulation {
             self.clock.jump_wall_clock(left_ms);
             self.oracle.pops.record_offline_clock_jump();
         }
-        self.begin_incarnation(self.fault_free_plan())?;
+        let limp = self.plan.last_limp;
+        self.begin_incarnation(IncarnationPlan { limp, ..self.fault_free_plan() })?;
         self.settle()?;
         self.check_deadlines()?;
         self.oracle.check_all_matching_delivered()?;
@@ -86,6 +88,7 @@ impl SingleBrokerSimulation {
             recovery_crash_after_calls: None,
             corruption_before_start: self.plan.incarnations[0].corruption_before_start,
             faults: FaultRatesOneIn::default(),
+            limp: None,
         }
     }
 
@@ -110,15 +113,23 @@ impl SingleBrokerSimulation {
             sync_error: sync,
             ..
         } = self.incarnation_plan.faults;
-        let is_healthy = slow + make + write + sync == 0;
+        let limp = self.incarnation_plan.limp;
+        for slot in &mut self.shards {
+            slot.host.limp = limp.map_or_else(LimpingDisk::default, |limp| {
+                let from_us = self.clock.mono_us() + limp.after_us;
+                LimpingDisk::new(limp.kind, from_us..from_us + limp.lasts_us)
+            });
+        }
+        let is_healthy = slow + make + write + sync == 0 && limp.is_none();
         let max_latency_us = is_healthy.then_some(RESPONSE_TIMEOUT_US + 10 * self.device_us_max());
         self.oracle.liveness.begin_incarnation(max_latency_us);
-        let is_quiet = self.plan.scenario != Scenario::MixedFaults;
+        let is_quiet = self.plan.scenario != Scenario::MixedFaults && limp.is_none();
         self.oracle
             .pops
             .begin_incarnation(is_quiet.then_some(TIMER_SLACK_US), self.clock.mono_us());
         self.oracle.disk_space.begin_incarnation(
-            (self.plan.scenario == Scenario::SmallDisk).then_some(MAX_DISK_FULL_US),
+            (self.plan.scenario == Scenario::SmallDisk && limp.is_none())
+                .then_some(MAX_DISK_FULL_US),
         );
         self.began_us = self.clock.mono_us();
         self.oracle.groups.record_recovery();
@@ -148,6 +159,7 @@ impl SingleBrokerSimulation {
         let has_run_long_enough = now_us > TIMER_SLACK_US + self.began_us;
         if !matches!(self.plan.scenario, Scenario::TimerBursts | Scenario::IdlePeriods)
             || !has_run_long_enough
+            || self.incarnation_plan.limp.is_some()
         {
             return Ok(());
         }
@@ -272,7 +284,8 @@ impl SingleBrokerSimulation {
         let flushes = faults.write_error == 0
             && faults.sync_error == 0
             && faults.slow_disk_op == 0
-            && faults.create_segment_error == 0;
+            && faults.create_segment_error == 0
+            && self.incarnation_plan.limp.is_none();
         let slack_us = 5_000 + 5 * self.device_us_max();
         let interval_us = flushes.then_some(self.plan.config.async_flush_ms * 1000 + slack_us);
         self.oracle.record_crash(kind, self.clock.mono_us(), interval_us);
@@ -298,12 +311,13 @@ impl SingleBrokerSimulation {
         self.clock.advance_to(self.clock.mono_us() + self.random.below(3_000_000));
     }
 
-    /// Runs without faults until all started work has completed.
+    /// Runs without new faults until all started work has completed.
     fn settle(&mut self) -> CheckResult {
         self.phase = WorkloadPhase::Settling;
         // Each member may still stall twice, for up to four sessions.
         let stalls_us = 8 * self.plan.members as u64 * u64::from(self.plan.session_ms) * 1000;
-        let end_us = self.clock.mono_us() + SETTLE_TIMEOUT_US + stalls_us;
+        let limp_us = self.incarnation_plan.limp.map_or(0, |limp| limp.lasts_us);
+        let end_us = self.clock.mono_us() + limp_us + SETTLE_TIMEOUT_US + stalls_us;
         if self.run_until(end_us, |world| world.unsettled_reason().is_none())? {
             return Ok(());
         }

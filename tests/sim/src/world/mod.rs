@@ -25,7 +25,7 @@ use crate::client::{ClientConnections, ClientContext, SimClient, WorkloadPhase};
 use crate::clock::SimClock;
 use crate::disk::SimDisk;
 use crate::events::EventQueue;
-use crate::host::SimHost;
+use crate::host::{DiskLimp, SimHost};
 use crate::oracle::{EventTime, Oracle, TrackedRequest};
 use crate::plan::{IncarnationPlan, Scenario, SimulationPlan};
 use crate::planted::{RuntimeBug, RuntimeBugInjector};
@@ -189,6 +189,12 @@ impl SingleBrokerSimulation {
             random,
             plan,
         }
+    }
+
+    /// Adds the faults that limp to the plan of this seed.
+    pub(crate) fn with_limping(mut self, seed: u64) -> SingleBrokerSimulation {
+        self.plan.add_limping(&mut DiskLimp::stream(seed));
+        self
     }
 
     fn auditor(&self) -> &RecoveryAuditor {

@@ -1,0 +1,49 @@
+//! Disks that limp in the simulated worlds: when the fault ends, everything that was acknowledged is
+//! delivered.
+
+use crate::seeds::run_seeds;
+use ringmq_sim::planted::RuntimeBug;
+use ringmq_sim::{CheckResult, print_uncaptured, run_limping};
+use ringmq_test_support::extent::{print_replay, replayed_seed, seeds_or};
+use ringmq_test_support::settings::SeedSettings::{self, Tuned};
+use std::fmt::Debug;
+use std::ops::AddAssign;
+
+/// A planted bug must be found within so many seeds.
+const SEEDS_PER_BUG: u64 = 200;
+
+/// `run` takes a seed, its settings, and whether to trace it.
+fn assert_seeds_are_clean<S: Default + AddAssign + Send + Debug>(
+    title: &str,
+    run: impl Fn(u64, SeedSettings, bool) -> CheckResult<S> + Sync,
+) {
+    let seeds = seeds_or(1..=60);
+    let is_traced = replayed_seed().is_some();
+    let (total, failures) = run_seeds(&seeds, |seed| run(seed, SeedSettings::of(seed), is_traced));
+    for (seed, violation) in &failures {
+        println!("{title}: seed {seed}: {violation}");
+        print_replay(*seed);
+    }
+    let (count, failed) = (seeds.len(), failures.len());
+    print_uncaptured(format_args!("{title}: {count} seeds, {failed} failed, {total:?}"));
+    assert!(failures.is_empty(), "{failed} of {count} seeds broke a promise");
+}
+
+#[test]
+fn a_limping_broker_delivers_everything() {
+    assert_seeds_are_clean("limping brokers", |seed, settings, is_traced| {
+        run_limping(seed, settings, None, is_traced)
+    });
+}
+
+#[test]
+fn a_read_that_is_given_up_is_caught() {
+    let bug = RuntimeBug::TimerReadGivenUp;
+    let catches = |seed: u64| {
+        let violation = run_limping(seed, Tuned, Some(bug), false).err()?;
+        run_limping(seed, Tuned, None, false).is_ok().then_some((seed, violation))
+    };
+    let (seed, violation) = (1..=SEEDS_PER_BUG).find_map(catches).expect("a seed finds the bug");
+    let text: String = violation.0.chars().take(150).collect();
+    println!("planted {bug:?}: caught by seed {seed}: {text}");
+}
