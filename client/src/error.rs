@@ -85,6 +85,7 @@ struct ErrorInner {
     message: String,
     status: Option<Status>,
     retry_after: Option<Duration>,
+    throttled_ms: u32,
     receipt: Option<SendReceipt>,
     bounds: Option<(u64, u64)>,
     corrupt: Option<Range<u64>>,
@@ -106,6 +107,7 @@ impl Error {
                 message: message.into(),
                 status: None,
                 retry_after: None,
+                throttled_ms: 0,
                 receipt: None,
                 bounds: None,
                 corrupt: None,
@@ -144,6 +146,7 @@ impl Error {
                 let backoff = Duration::from_millis(u64::from(rejection.retry_after_ms()));
                 error.inner.retry_after = Some(backoff);
             }
+            error.inner.throttled_ms = rejection.throttled_ms();
             error.inner.fence = rejection.fence();
             if rejection.maybe_stored() {
                 error.inner.kind = ErrorKind::Unknown;
@@ -268,6 +271,11 @@ impl Error {
     /// How long to wait before a retry, if the server named a time.
     pub fn retry_after(&self) -> Option<Duration> {
         self.inner.retry_after
+    }
+
+    /// For how long the rate limit or quota that has rejected a batch accepts nothing.
+    pub(crate) fn throttled_for(&self) -> Option<Duration> {
+        (self.inner.throttled_ms > 0).then(|| Duration::from_millis(self.inner.throttled_ms.into()))
     }
 
     /// The receipt of the stored message, for [`ErrorKind::StoredWeaker`].

@@ -13,6 +13,7 @@ use crate::control::wall_ms;
 use crate::net::connection::Connection;
 use crate::net::read_stall::SocketReadPause;
 use ringmq_access::Caller;
+use ringmq_access::quotas::BACKOFF_MS_MAX;
 use ringmq_core::{ClientHello, Input, Now};
 use ringmq_schema::connection::{
     Hello, HelloAnswer, HelloAnswerArgs, Ping, PingAnswer, PingAnswerArgs, RefusalArgs,
@@ -119,8 +120,14 @@ fn dispatch_frame(
         }
         Ok::<(), Rejection>(())
     };
-    if let Err((status, message, retry_after_ms)) = serve() {
-        let args = RefusalArgs { retry_after_ms, ..RefusalArgs::default() };
+    if let Err((status, message, wait_ms)) = serve() {
+        // Before it reaches its shard, only a quota rejects a `Produce` as busy.
+        let is_throttled = opcode == Opcode::Produce && status == Status::Busy;
+        let args = RefusalArgs {
+            retry_after_ms: wait_ms.min(BACKOFF_MS_MAX),
+            throttled_ms: if is_throttled { wait_ms } else { 0 },
+            ..RefusalArgs::default()
+        };
         self::send_error(executor, connection, header, status, &message, &args);
     }
     FrameOutcome::Continue

@@ -73,14 +73,14 @@ impl Executor {
         } else {
             (&usage.bytes_out_limiter, "received", "--max-bytes-out")
         };
-        if let (Some(pause_ms), Some(limit)) = (flow.backoff_ms(now_us), flow.limit()) {
+        if let (Some(throttled_ms), Some(limit)) = (flow.throttled_ms(now_us), flow.limit()) {
             if !header.is_one_way() {
                 self.state.control.over_quota.fetch_add(1, Ordering::Relaxed);
                 let text = format!(
                     "user {user} has {verb} more than its quota of {limit} bytes a second at this \
                      broker (`ringmq user alter {user} {option}`)"
                 );
-                return Err((Status::Busy, text, pause_ms));
+                return Err((Status::Busy, text, throttled_ms));
             }
             // A server's connection has messages of other users, too, so it is not throttled.
             connection.identity.is_throttled.set(header.acting_user() == 0);

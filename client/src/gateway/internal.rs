@@ -86,7 +86,7 @@ pub fn without_env_user(mut client: crate::ClientBuilder) -> crate::ClientBuilde
 }
 
 /// For the messages of another protocol, whose rules decide their order: a failed send does not stop its
-/// message group, and a transaction may have a message group.
+/// message group, a transaction may have a message group, and a rate limit does not extend the timeout.
 pub fn relaying(producer: ProducerBuilder) -> ProducerBuilder {
     producer.relaying()
 }

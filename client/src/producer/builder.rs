@@ -95,8 +95,8 @@ impl ProducerBuilder {
     /// message. Default: 3 s.
     ///
     /// The timeout restarts whenever a message moves up behind earlier ones that its broker is
-    /// receiving or acknowledging, so a slow link delays sends and does not fail them. It is also
-    /// extended while the application blocks the runtime.
+    /// receiving or acknowledging, so a slow link, a rate limit or a quota delays sends and does not
+    /// fail them. It is also extended while the application blocks the runtime.
     pub fn timeout(mut self, timeout: Duration) -> ProducerBuilder {
         self.settings.timeout = crate::deadline::capped(timeout);
         self

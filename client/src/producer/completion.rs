@@ -52,6 +52,7 @@ impl ProducerEngine {
                 state.faults.record_response(queue.host(), latency, now);
                 state.admission.record_ack(batch.space.bytes, latency);
                 state.lanes[lane].first_acked_since_sweep.get_or_insert(id);
+                state.lanes[lane].was_acknowledged = true;
                 state.lanes[lane].is_failing = false;
                 // A second ready task would wake another thread.
                 needs_driver = !batch.is_forwarded || Arc::strong_count(&batch.outcome) == 1;
@@ -92,6 +93,7 @@ impl ProducerEngine {
             return state.lanes[lane].push_as_new(batch);
         }
         let retry = retry_policy(&error);
+        self.record_throttle(state, lane, &error, now);
         state.lanes[lane].is_failing = true;
         batch.total_attempts += 1;
         batch.maybe_stored |= error.kind() == ErrorKind::Unknown;

@@ -1,15 +1,19 @@
 //! Postpones the deadlines of batches for time that is not the broker's fault: a stall of the
-//! driver, or waiting behind earlier data that is getting through.
+//! driver, or waiting behind data that is getting through a link or a rate limit.
 //!
 //! Invariants:
-//! - only earlier data for the same broker counts as progress, so every wait ends, and the batches
-//!   for a dead broker fail within one timeout;
-//! - progress does not count for a batch that has failed before, or waits behind one that has.
+//! - only the producer's own data for the same broker counts as progress, so the batches for a dead
+//!   broker fail within one timeout;
+//! - on a link, only earlier data counts, and not for a batch that has failed before, or waits
+//!   behind one that has;
+//! - a rate limit accepts a whole batch at once, and then nothing for as long as that batch should
+//!   have taken. So after an acknowledgement, the progress lasts for the time that the limit names.
 
 use super::engine::ProducerEngine;
-use super::lane::ProducerBatch;
+use super::lane::{LaneThrottle, ProducerBatch, QueueSendLane};
 use super::state::{InFlightBatch, ProducerState, SocketPollAfterStall};
 use crate::deadline::{self, STALL_CHECKS};
+use crate::error::Error;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
@@ -46,6 +50,36 @@ impl ProducerEngine {
         }
     }
 
+    /// Records whether a rate limit or quota has caused this failure of a lane. A gateway does not
+    /// wait for one, because its clients have timeouts of their own, and send again.
+    pub(super) fn record_throttle(
+        &self,
+        state: &mut ProducerState,
+        lane: usize,
+        error: &Error,
+        now: Instant,
+    ) {
+        let at = &state.lanes[lane];
+        let throttled_for = error.throttled_for().filter(|_| !self.settings.is_relaying);
+        let throttle = throttled_for.map(|throttled_for| {
+            let has_got_through = |other: &QueueSendLane| {
+                other.was_acknowledged && other.queue.host() == at.queue.host()
+            };
+            let has_progressed = match at.throttle {
+                Some(earlier) => earlier.has_progressed,
+                None => state.lanes.iter().any(has_got_through),
+            };
+            let ends_at = now + throttled_for;
+            let excused_until = if has_progressed {
+                Some(ends_at)
+            } else {
+                at.throttle.and_then(|it| it.excused_until)
+            };
+            LaneThrottle { ends_at, excused_until, has_progressed: false }
+        });
+        state.lanes[lane].throttle = throttle;
+    }
+
     /// Restarts the timeout of the batches that have moved up since the last call.
     pub(super) fn extend_on_progress(&self, state: &mut ProducerState, now: Instant) {
         let restart = |batch: &mut ProducerBatch| {
@@ -61,6 +95,18 @@ impl ProducerEngine {
                 let first = first_acknowledged.entry(Arc::clone(lane.queue.host())).or_insert(id);
                 *first = id.min(*first);
                 progressing.push(*index);
+            }
+        }
+        for index in &state.active_lanes {
+            let lane = &mut state.lanes[*index];
+            let Some(throttle) = &mut lane.throttle else { continue };
+            // The rejection can arrive before the acknowledgement of the batch that has caused it.
+            if first_acknowledged.contains_key(lane.queue.host()) {
+                throttle.has_progressed = true;
+                throttle.excused_until = Some(throttle.ends_at.max(now));
+            }
+            if throttle.excused_until >= Some(now) {
+                lane.unsent().for_each(|batch| batch.deadline = now + self.settings.timeout);
             }
         }
         for (id, request) in &mut state.in_flight {

@@ -228,6 +228,17 @@ fn new_producer_id() -> u64 {
     uuid::Uuid::new_v4().as_u128() as u64 | 1
 }
 
+/// A rate limit or quota that has rejected the last failed batch of a lane.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct LaneThrottle {
+    /// When the limit accepts messages again.
+    pub(super) ends_at: Instant,
+    /// Until this time, the limit is busy with this producer's own messages.
+    pub(super) excused_until: Option<Instant>,
+    /// The broker has acknowledged a batch since the rejection.
+    pub(super) has_progressed: bool,
+}
+
 /// The send pipeline for one queue and class of messages: its open and sealed batches, and its
 /// connection.
 pub(super) struct QueueSendLane {
@@ -244,6 +255,9 @@ pub(super) struct QueueSendLane {
     pub(super) in_flight: usize,
     /// Id of the first request that was acknowledged since the deadlines were last checked.
     pub(super) first_acked_since_sweep: Option<u64>,
+    /// One of its batches was acknowledged.
+    pub(super) was_acknowledged: bool,
+    pub(super) throttle: Option<LaneThrottle>,
     /// An attempt has failed since the last acknowledgement.
     pub(super) is_failing: bool,
     /// Nothing is sent before this moment, because an attempt failed.
@@ -270,6 +284,8 @@ impl QueueSendLane {
             sealed: VecDeque::new(),
             in_flight: 0,
             first_acked_since_sweep: None,
+            was_acknowledged: false,
+            throttle: None,
             is_failing: false,
             backoff_until: None,
             flush_scheduled: false,

@@ -327,7 +327,10 @@ impl ProducerState {
         let ProducerState { lanes, active_lanes: watched, .. } = self;
         watched.retain(|lane| {
             lanes[*lane].is_in_active_list = !lanes[*lane].is_idle();
-            lanes[*lane].is_failing &= lanes[*lane].is_in_active_list;
+            if !lanes[*lane].is_in_active_list {
+                lanes[*lane].is_failing = false;
+                lanes[*lane].throttle = None;
+            }
             lanes[*lane].is_in_active_list
         });
         debug_assert!(lanes.iter().all(|lane| lane.is_in_active_list || lane.is_idle()));

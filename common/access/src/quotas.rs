@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 /// The burst that an idle user is allowed, as a duration at the limit's rate.
 const BURST_NS: u64 = 1_000_000_000;
 /// The longest backoff that a client is given. The limit may be raised meanwhile.
-const BACKOFF_MS_MAX: u64 = 5_000;
+pub const BACKOFF_MS_MAX: u32 = 5_000;
 /// With this many tracked users, those whose counters are not in use are evicted.
 const EVICTION_THRESHOLD: usize = 1_000;
 
@@ -66,12 +66,16 @@ impl RateLimiter {
         self.debt_paid_at_ns.load(Relaxed) <= now_us * 1000
     }
 
-    /// Returns how long the next request has to wait, if it does.
-    pub fn backoff_ms(&self, now_us: u64) -> Option<u32> {
+    /// Returns how long the next request has to wait at the current limit, if it does.
+    pub fn throttled_ms(&self, now_us: u64) -> Option<u32> {
         self.limit()?;
         let debt_ns = self.debt_paid_at_ns.load(Relaxed).saturating_sub(now_us * 1000 + BURST_NS);
-        let backoff = debt_ns.div_ceil(1_000_000).min(BACKOFF_MS_MAX);
-        u32::try_from(backoff).ok().filter(|backoff| *backoff > 0)
+        (debt_ns > 0).then(|| u32::try_from(debt_ns.div_ceil(1_000_000)).unwrap_or(u32::MAX))
+    }
+
+    /// Returns when the next request may be tried, if it has to wait.
+    pub fn backoff_ms(&self, now_us: u64) -> Option<u32> {
+        self.throttled_ms(now_us).map(|throttled_ms| throttled_ms.min(BACKOFF_MS_MAX))
     }
 }
 
@@ -167,6 +171,7 @@ mod tests {
         assert_eq!(limiter.backoff_ms(now_us + 500_000), None);
         limiter.consume(1 << 30, now_us);
         assert_eq!(limiter.backoff_ms(now_us), Some(5_000), "clients ask again now and then");
+        assert!(limiter.throttled_ms(now_us) > Some(5_000));
         limiter.set_limit(2_000);
         assert_eq!(limiter.backoff_ms(now_us), None, "a new limit begins anew");
     }

@@ -1105,6 +1105,7 @@ impl<'a> Refusal<'a> {
   pub const VT_MAX_OFFSET: ::flatbuffers::VOffsetT = 12;
   pub const VT_FENCE: ::flatbuffers::VOffsetT = 14;
   pub const VT_MAYBE_STORED: ::flatbuffers::VOffsetT = 16;
+  pub const VT_THROTTLED_MS: ::flatbuffers::VOffsetT = 18;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -1118,6 +1119,7 @@ impl<'a> Refusal<'a> {
     let mut builder = RefusalBuilder::new(_fbb);
     builder.add_max_offset(args.max_offset);
     builder.add_min_offset(args.min_offset);
+    builder.add_throttled_ms(args.throttled_ms);
     builder.add_fence(args.fence);
     builder.add_retry_after_ms(args.retry_after_ms);
     if let Some(x) = args.message { builder.add_message(x); }
@@ -1182,6 +1184,14 @@ impl<'a> Refusal<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<bool>(Refusal::VT_MAYBE_STORED, Some(false)).unwrap()}
   }
+  /// With `Busy` for a `Produce`: a rate limit or quota accepts nothing for this long, ms (0: another cause).
+  #[inline]
+  pub fn throttled_ms(&self) -> u32 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u32>(Refusal::VT_THROTTLED_MS, Some(0)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for Refusal<'_> {
@@ -1197,6 +1207,7 @@ impl ::flatbuffers::Verifiable for Refusal<'_> {
      .visit_field::<u64>("max_offset", Self::VT_MAX_OFFSET, false)?
      .visit_field::<u32>("fence", Self::VT_FENCE, false)?
      .visit_field::<bool>("maybe_stored", Self::VT_MAYBE_STORED, false)?
+     .visit_field::<u32>("throttled_ms", Self::VT_THROTTLED_MS, false)?
      .finish();
     Ok(())
   }
@@ -1209,6 +1220,7 @@ pub struct RefusalArgs<'a> {
     pub max_offset: u64,
     pub fence: u32,
     pub maybe_stored: bool,
+    pub throttled_ms: u32,
 }
 impl<'a> Default for RefusalArgs<'a> {
   #[inline]
@@ -1221,6 +1233,7 @@ impl<'a> Default for RefusalArgs<'a> {
       max_offset: 0,
       fence: 0,
       maybe_stored: false,
+      throttled_ms: 0,
     }
   }
 }
@@ -1259,6 +1272,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> RefusalBuilder<'a, 'b, A> {
     self.fbb_.push_slot::<bool>(Refusal::VT_MAYBE_STORED, maybe_stored, false);
   }
   #[inline]
+  pub fn add_throttled_ms(&mut self, throttled_ms: u32) {
+    self.fbb_.push_slot::<u32>(Refusal::VT_THROTTLED_MS, throttled_ms, 0);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> RefusalBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     RefusalBuilder {
@@ -1283,6 +1300,7 @@ impl ::core::fmt::Debug for Refusal<'_> {
       ds.field("max_offset", &self.max_offset());
       ds.field("fence", &self.fence());
       ds.field("maybe_stored", &self.maybe_stored());
+      ds.field("throttled_ms", &self.throttled_ms());
       ds.finish()
   }
 }

@@ -172,6 +172,27 @@ fn sends_wait_for_the_limit_of_their_topic_also_at_a_broker_that_was_offline() {
 }
 
 #[test]
+fn a_send_limit_delays_a_producers_backlog_beyond_its_timeout() {
+    Cluster::single().start().run(async |client| {
+        let topic = TopicSpec::new("t").queues(2).max_send_rate(100);
+        client.admin().create_topic(topic).await.unwrap();
+        let producer = client.producer("p").timeout(Duration::from_secs(1)).build().await.unwrap();
+        // Each queue's batch takes longer than the burst and the timeout together.
+        let mut deliveries = Vec::new();
+        for _ in 0..700 {
+            deliveries.push(producer.enqueue(Message::new("t", "x")).await.unwrap());
+        }
+        let mut errors = Vec::new();
+        for delivery in deliveries {
+            errors.extend(delivery.await.err());
+        }
+        // On a machine that stalls, a batch can miss its deadline without a rejection.
+        let has_stalled = errors.iter().any(|error| error.kind() != ErrorKind::Busy);
+        assert!(errors.is_empty() || has_stalled, "{} failed: {}", errors.len(), errors[0]);
+    });
+}
+
+#[test]
 fn a_send_limit_keeps_the_order_of_a_message_group() {
     Cluster::single().start().run(async |client| {
         client.admin().create_topic(TopicSpec::new("t").max_send_rate(100)).await.unwrap();

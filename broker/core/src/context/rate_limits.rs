@@ -102,7 +102,9 @@ impl ShardContext {
             );
             self.metrics.sends_throttled += 1;
             let retry_after_ms = (at_us - now_us).min(WAIT_US_MAX).div_ceil(1000) as u32;
-            return Err(RequestError { retry_after_ms, ..request_error(Status::Busy, text) });
+            let throttled_ms = u32::try_from((at_us - now_us).div_ceil(1000)).unwrap_or(u32::MAX);
+            let busy = request_error(Status::Busy, text);
+            return Err(RequestError { retry_after_ms, throttled_ms, ..busy });
         }
         self.config.rates.consume(limit, messages, now_us);
         Ok(())

@@ -78,12 +78,14 @@ impl ShardContext {
             status,
             message,
             retry_after_ms,
+            throttled_ms,
             shard,
             fence_index: fence,
             maybe_stored,
         } = error;
         let details = RefusalArgs {
             retry_after_ms: *retry_after_ms,
+            throttled_ms: *throttled_ms,
             shard: *shard,
             fence: *fence,
             maybe_stored: *maybe_stored,
