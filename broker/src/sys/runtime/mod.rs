@@ -227,8 +227,11 @@ pub(crate) enum RuntimeKind {
 /// So the time is long, and nothing depends on the timer: the ring's poller is always ready to run,
 /// and lets glommio check often enough.
 const PREEMPT_INTERVAL: Duration = Duration::from_secs(2);
-/// Wakes an executor that went to sleep too early nevertheless. Ten wake-ups a second cost nothing.
-const WATCHDOG_INTERVAL: Duration = Duration::from_millis(100);
+/// Wake an executor that went to sleep too early nevertheless. Ten wake-ups a second cost nothing.
+/// A watchdog has no timer while it is itself the task that could run, so there are two, and their
+/// timers rarely expire together.
+const WATCHDOG_INTERVALS: [Duration; 2] =
+    [Duration::from_millis(100), Duration::from_millis(5_050)];
 
 impl RuntimeKind {
     /// Returns the runtime's name in settings and metrics.
@@ -263,13 +266,18 @@ impl RuntimeKind {
                         choice::ring_error("cannot make an executor", &error.into())
                     })?;
                 executor.run(async {
-                    let watchdog = glommio::spawn_local(async {
-                        loop {
-                            glommio::timer::sleep(WATCHDOG_INTERVAL).await;
-                        }
+                    let watchdogs = WATCHDOG_INTERVALS.map(|interval| {
+                        glommio::spawn_local(async move {
+                            loop {
+                                glommio::timer::sleep(interval).await;
+                            }
+                        })
                     });
                     let result = with_ring(busy_poll, threads, work).await;
-                    let _: Option<()> = watchdog.cancel().await;
+                    // glommio leaks a task that has not ended when its executor does.
+                    for watchdog in watchdogs {
+                        let _: Option<()> = watchdog.cancel().await;
+                    }
                     result
                 })
             }
