@@ -69,6 +69,12 @@ pub(super) struct SharedElectionState {
     step_down: Mutex<StepDownProgress>,
     /// Sockets that wake the executors.
     executor_wakers: OnceLock<Vec<UnixStream>>,
+    /// The identity of the disk, which no view tells until the shards are open.
+    replica_id: AtomicU64,
+    /// Reads that the recovery of all shards has completed.
+    recovery_reads: Arc<AtomicU64>,
+    /// A recovery has waited for an offline replica.
+    has_recovery_waited: AtomicBool,
 }
 
 impl SharedElectionState {
@@ -86,6 +92,9 @@ impl SharedElectionState {
             next_role: Mutex::default(),
             step_down: Mutex::default(),
             executor_wakers: OnceLock::new(),
+            replica_id: AtomicU64::new(0),
+            recovery_reads: Arc::default(),
+            has_recovery_waited: AtomicBool::new(false),
         }
     }
 }
@@ -95,6 +104,26 @@ impl ControlPlaneState {
     pub(crate) fn set_wakers(&self, wakers: Vec<UnixStream>) {
         // A broker starts its executors once.
         let _ = self.elections.executor_wakers.set(wakers);
+    }
+
+    /// Returns the counter to which the recovery of a shard on this disk adds its reads.
+    pub(crate) fn begin_recovery(&self, replica_id: u64) -> Arc<AtomicU64> {
+        self.elections.replica_id.store(replica_id, Ordering::Relaxed);
+        Arc::clone(&self.elections.recovery_reads)
+    }
+
+    /// Records that a recovery waits for an offline replica. Each attempt reads the log again, which
+    /// is no progress.
+    pub(crate) fn mark_recovery_waiting(&self) {
+        self.elections.has_recovery_waited.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns the identity of the disk, and the reads that recovery has completed on it, unless it
+    /// has had to wait.
+    pub(super) fn recovery_progress(&self) -> Option<(u64, u64)> {
+        let reads = self.elections.recovery_reads.load(Ordering::Acquire);
+        let has_waited = self.elections.has_recovery_waited.load(Ordering::Relaxed);
+        (!has_waited).then_some((self.elections.replica_id.load(Ordering::Relaxed), reads))
     }
 
     /// This broker's part in elections, which all links to name servers share.

@@ -43,6 +43,8 @@ pub(super) struct ControllerSession {
     /// Number of the newest replica set change seen on this connection.
     seen_change: u64,
     reported_at: Option<Instant>,
+    /// The reads that recovery had completed at the last heartbeat.
+    reported_recovery_reads: u64,
     last_change: Option<(InSyncChange, Instant)>,
     last_promise: Option<(u32, Instant)>,
     last_step_down: Option<(u64, Instant)>,
@@ -68,6 +70,39 @@ impl ControllerSession {
         !self.has_no_controller && !self.has_register_response
     }
 
+    /// Appends a heartbeat of an elected broker whose shards are not open yet, if their recovery
+    /// has read something since the last one. Its successor would need as long, unless the disk
+    /// hangs. The controller still has the registration that this incarnation made as a slave.
+    pub(super) fn append_recovery_heartbeat(
+        &mut self,
+        config: &ControlPlaneConfig,
+        shared: &ControlPlaneState,
+        session: &mut NamesrvSession,
+        out: &mut Vec<u8>,
+    ) {
+        let now = Instant::now();
+        let Some((id, reads)) = shared.recovery_progress() else { return };
+        let is_due = self.reported_at.is_none_or(|at| now >= at + RESEND_INTERVAL);
+        let has_progressed = reads > self.reported_recovery_reads;
+        if config.elected.is_none() || self.has_no_controller || !is_due || !has_progressed {
+            return;
+        }
+        (self.reported_at, self.reported_recovery_reads) = (Some(now), reads);
+        let shards = vec![ShardLog::new(0, 0); usize::from(config.shards)];
+        session.request(out, Opcode::ReportReplica, |fbb| {
+            let args = ReportReplicaArgs {
+                set: Some(fbb.create_string(&config.broker)),
+                replica: config.identity.replica_number,
+                id,
+                run: config.identity.incarnation,
+                shards: Some(fbb.create_vector(&shards)),
+                wall_ms: super::wall_ms(),
+                ..ReportReplicaArgs::default()
+            };
+            ReportReplica::create(fbb, &args)
+        });
+    }
+
     /// Appends all controller requests that are due to `out`.
     pub(super) fn append_due_requests(
         &mut self,
@@ -81,6 +116,10 @@ impl ControllerSession {
         let now = Instant::now();
         if self.has_no_controller || self.retry_at.is_some_and(|retry| now < retry) {
             return;
+        }
+        if std::mem::take(&mut self.reported_recovery_reads) > 0 {
+            // The first heartbeat as the master does not wait for the interval.
+            self.reported_at = None;
         }
         let me = candidate.local_replica();
         let set = &config.broker;
@@ -301,4 +340,40 @@ pub(super) fn is_controller_opcode(opcode: Opcode) -> bool {
             | Opcode::WatchSet
             | Opcode::PromiseEpoch
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ringmq_core::config::{ElectedEpoch, InSyncSet};
+    use std::sync::atomic::Ordering;
+
+    #[test]
+    fn an_elected_broker_sends_heartbeats_only_while_its_recovery_reads() {
+        let in_sync = InSyncSet::default();
+        let elected = Some(ElectedEpoch { epoch: 2, loss_epoch: 0, in_sync, is_alone: false });
+        let config = ControlPlaneConfig { elected, ..ControlPlaneConfig::sample() };
+        let shared = ControlPlaneState::new(config.shards);
+        let mut session = NamesrvSession::begin(&config, &mut Vec::new());
+        let mut controller = ControllerSession::default();
+        let mut next_heartbeat = |config: &ControlPlaneConfig| {
+            let mut out = Vec::new();
+            controller.reported_at = None;
+            controller.append_recovery_heartbeat(config, &shared, &mut session, &mut out);
+            let sent = frame::parse(&out, u32::MAX).unwrap()?;
+            let report = frame::read_table::<ReportReplica<'_>>(sent.table).unwrap();
+            Some((report.id(), report.run(), report.leads()))
+        };
+        let reads = shared.begin_recovery(7);
+        assert_eq!(next_heartbeat(&config), None);
+        for _ in 0..2 {
+            reads.fetch_add(1, Ordering::Release);
+            assert_eq!(next_heartbeat(&ControlPlaneConfig::sample()), None, "it is not elected");
+            assert_eq!(next_heartbeat(&config), Some((7, 1, 0)));
+            assert_eq!(next_heartbeat(&config), None, "the disk hangs");
+        }
+        shared.mark_recovery_waiting();
+        reads.fetch_add(1, Ordering::Release);
+        assert_eq!(next_heartbeat(&config), None, "another replica may not have to wait");
+    }
 }

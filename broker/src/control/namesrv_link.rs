@@ -161,7 +161,10 @@ impl NamesrvLinks {
         session: &mut NamesrvSession,
         out: &mut Vec<u8>,
     ) -> bool {
-        let Some(views) = self.shared.shard_replication_views() else { return true };
+        let Some(views) = self.shared.shard_replication_views() else {
+            controller.append_recovery_heartbeat(&self.config, &self.shared, session, out);
+            return true;
+        };
         let mut candidate = self.shared.participant();
         let desired = candidate.desired_role(&views);
         if desired != DesiredRole::default() {
@@ -445,6 +448,7 @@ impl NamesrvLink<'_> {
         let mut heartbeat = tokio::time::interval(HEARTBEAT_INTERVAL);
         heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut last_read = Instant::now();
+        let is_elected = self.links.config.elected.is_some();
         loop {
             send(&mut stream, &mut out, WRITE_TIMEOUT).await?;
             input.reserve(READ_BYTES);
@@ -452,7 +456,7 @@ impl NamesrvLink<'_> {
                 () = until_stopped(stopped) => {
                     return self.unregister(&mut stream, &mut session, &mut input).await;
                 }
-                _ = report.tick(), if controller.is_active() => {}
+                _ = report.tick(), if is_elected || controller.is_active() => {}
                 changed = changes.changed() => changed.context("the control plane has ended")?,
                 _ = heartbeat.tick() => {
                     if last_read.elapsed() >= SILENCE_TIMEOUT {

@@ -23,6 +23,8 @@ use std::fs::{self, File, OpenOptions};
 use std::io::ErrorKind;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 /// Zeros written at once.
@@ -44,6 +46,7 @@ pub(crate) struct RecoveryFiles {
     to_remove: Vec<PathBuf>,
     open: Option<(SegmentFile, File)>,
     open_index: Option<(u64, File)>,
+    completed_reads: Arc<AtomicU64>,
 }
 
 impl RecoveryFiles {
@@ -81,7 +84,13 @@ impl RecoveryFiles {
             to_remove,
             open: None,
             open_index: None,
+            completed_reads: Arc::default(),
         })
+    }
+
+    /// Adds each successful read to `counter`, by which another thread sees recovery progress.
+    pub(crate) fn count_reads_in(&mut self, counter: Arc<AtomicU64>) {
+        self.completed_reads = counter;
     }
 
     /// Restores the length of truncated segments, and rejects a log with a missing segment.
@@ -312,7 +321,9 @@ impl LogFiles for RecoveryFiles {
             let length = std::num::NonZeroU64::new(out.len() as u64);
             let _ = rustix::fs::fadvise(file, next, length, rustix::fs::Advice::WillNeed);
         }
-        file.read_exact_at(out, at).map_err(|e| disk_error(operation, e))
+        file.read_exact_at(out, at).map_err(|e| disk_error(operation, e))?;
+        self.completed_reads.fetch_add(1, Ordering::Release);
+        Ok(())
     }
 
     fn write_zeros(&mut self, position: u64, bytes: u64) -> Result<(), DiskError> {
@@ -360,7 +371,9 @@ impl LogFiles for RecoveryFiles {
             let (_, file) = self.open_index.as_ref().expect("opened above");
             file.read_exact_at(out, at)
         };
-        read().map_err(|error| disk_error(operation, error))
+        read().map_err(|error| disk_error(operation, error))?;
+        self.completed_reads.fetch_add(1, Ordering::Release);
+        Ok(())
     }
 
     fn write_index(&mut self, base: u64, bytes: &[u8]) -> Result<(), DiskError> {
@@ -450,6 +463,7 @@ mod tests {
         assert_eq!((out[45], out[46]), (1, 0));
         assert!(files.read(8150, &mut out).is_err(), "across two segments");
         assert!(files.read(1 << 20, &mut out).is_err());
+        assert_eq!(files.completed_reads.load(Ordering::Relaxed), 2, "failures are no progress");
         files.sync().unwrap();
     }
 

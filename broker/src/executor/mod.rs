@@ -190,6 +190,7 @@ fn open_shards(
         config.replication.replica_id = state.role_state.replica_id;
         config.replication.elected = state.role_state.elected.clone();
         let mut files = RecoveryFiles::open(dir.clone())?;
+        files.count_reads_in(state.control.begin_recovery(state.role_state.replica_id));
         let limits = DiskLimits {
             zero_ahead_bytes: state.config.zero_ahead_bytes.0,
             zero_ahead_at_start_bytes: ZEROS_AT_START_BYTES / u64::from(state.shards()),

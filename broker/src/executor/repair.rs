@@ -127,6 +127,7 @@ impl StartupRepairReplicas for RepairSources<'_> {
             return Ok(false);
         }
         if !std::mem::replace(&mut self.has_waited, true) {
+            self.state.control.mark_recovery_waiting();
             tracing::warn!(
                 shard = self.shard,
                 stopped_slaves = ?self.unlisted_slaves,

@@ -12,8 +12,9 @@ use std::collections::{BTreeMap, BTreeSet};
 /// together find a name server within it.
 const DISPUTE_WINDOW_MS: u64 = 3_000;
 
-/// An elected broker may send no heartbeats for this long before it becomes master.
-const MASTER_STARTUP_MS: u64 = 5_000;
+/// An elected broker is silent while it stops as a slave and waits for its predecessor's lease, and
+/// between two reads of its recovery, for at most this long. The recovery itself has no limit.
+const RECOVERY_SILENCE_MS: u64 = 5_000;
 
 /// A new master is silent while it waits for a member that it cannot reach, for at most this long.
 const MEMBER_WAIT_MS: u64 = 2_500;
@@ -291,7 +292,7 @@ impl ReplicaSetWithLiveness<'_> {
         let master = self.set.master?;
         let others = || self.set.in_sync.iter().filter(|(number, _)| **number != master.number);
         let opinion = self.liveness.verdict(self.name, master.number, master.run, self.now_ms);
-        // An elected broker first restarts and replays its log. Its incarnation stays the same:
+        // An elected broker first restarts and recovers its log. Its incarnation stays the same:
         // another incarnation has lost the master's disk, and will not become master.
         let last = self.liveness.last_heartbeat(self.name, master.number, self.now_ms);
         let is_starting = |(idle_ms, heartbeat): (u64, &ReplicaHeartbeat)| {
@@ -301,7 +302,7 @@ impl ReplicaSetWithLiveness<'_> {
             is_elected_incarnation
                 && idle_ms
                     < if heartbeat.master_epoch < self.set.epoch {
-                        MASTER_STARTUP_MS
+                        RECOVERY_SILENCE_MS
                     } else {
                         wait_ms
                     }

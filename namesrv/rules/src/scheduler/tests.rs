@@ -163,7 +163,7 @@ fn a_master_that_returns_with_an_empty_disk_is_replaced() {
 }
 
 #[test]
-fn an_elected_master_may_be_silent_while_it_starts() {
+fn an_elected_master_is_replaced_only_when_its_recovery_stalls() {
     let mut controller = TestController::new();
     controller.call_election();
     controller.promise(1, false);
@@ -174,7 +174,10 @@ fn an_elected_master_may_be_silent_while_it_starts() {
         panic!("one is chosen")
     };
     controller.apply(command);
-    assert_eq!(controller.advance_until_action(MASTER_STARTUP_MS - 200, &[2]), None);
+    for _ in 0..10 {
+        controller.receive_heartbeats(&[1]);
+        assert_eq!(controller.advance_until_action(RECOVERY_SILENCE_MS - 200, &[2]), None);
+    }
     assert!(matches!(
         controller.advance_until_action(1_000, &[2]),
         Some(LeaderAction::SuspectMaster(ElectedMaster { number: 1, .. }, _))
