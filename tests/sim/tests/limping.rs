@@ -3,7 +3,7 @@
 
 use crate::seeds::run_seeds;
 use ringmq_sim::planted::RuntimeBug;
-use ringmq_sim::{CheckResult, print_uncaptured, run_limping};
+use ringmq_sim::{CheckResult, print_uncaptured, replicas, run_limping};
 use ringmq_test_support::extent::{print_replay, replayed_seed, seeds_or};
 use ringmq_test_support::settings::SeedSettings::{self, Tuned};
 use std::fmt::Debug;
@@ -34,6 +34,11 @@ fn a_limping_broker_delivers_everything() {
     assert_seeds_are_clean("limping brokers", |seed, settings, is_traced| {
         run_limping(seed, settings, None, is_traced)
     });
+}
+
+#[test]
+fn a_limping_replica_set_delivers_everything() {
+    assert_seeds_are_clean("limping replicas", replicas::run_limping);
 }
 
 #[test]

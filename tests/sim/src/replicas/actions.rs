@@ -149,7 +149,8 @@ impl ReplicaSimulation {
             _ => 3,
         };
         let tail = if self.random.once_in(50) { 10 } else { 1 };
-        let latency_us = self.random.between(1, self.plan.device_us * factor * tail * 2);
+        let usual_us = self.random.between(1, self.plan.device_us * factor * tail * 2);
+        let latency_us = self.brokers[broker].host.limp.latency_us(&op, self.now_us, usual_us);
         self.trace(|| format!("broker {broker} starts {op}, takes {latency_us} µs"));
         let op = self.brokers[broker].host.disk.start(op)?;
         self.schedule_at(broker, self.now_us + latency_us, BrokerEvent::DiskDone { op });
@@ -158,12 +159,20 @@ impl ReplicaSimulation {
 
     /// Completes a disk operation, and reports it to the broker.
     pub(super) fn complete_disk_op(&mut self, broker: usize, id: u64) -> CheckResult {
-        if self.brokers[broker].host.is_op_delayed(id) {
-            self.schedule_within(broker, self.plan.device_us, BrokerEvent::DiskDone { op: id });
+        let host = &self.brokers[broker].host;
+        if host.is_op_delayed(id) {
+            let within_us = host.limp.retry_within_us(self.now_us, self.plan.device_us);
+            self.schedule_within(broker, within_us, BrokerEvent::DiskDone { op: id });
             return Ok(());
         }
         let one = &mut self.brokers[broker];
-        let fails = one.fails_writes() && matches!(one.host.disk.op(id), DiskOp::Write { .. });
+        let fails_writes = one.fails_writes();
+        let fails = match one.host.disk.op(id) {
+            DiskOp::Write { .. } => fails_writes,
+            // A failed transfer ends its connection, and these clients cannot reconnect.
+            DiskOp::Transfer { .. } => false,
+            op => one.host.limp.failing_for_us(op, self.now_us).is_some(),
+        };
         let (op, result) = one.host.finish_op(id, fails);
         let is_master = one.is_master();
         let disk = &mut one.host.disk;

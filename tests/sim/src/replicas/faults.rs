@@ -19,6 +19,7 @@ impl ReplicaSimulation {
         if self.plan.has_only_planned_changes {
             return self.inject_planned_change();
         }
+        self.inject_limp();
         self.inject_bit_rot()?;
         if self.inject_controller_fault()? {
             return Ok(());

@@ -12,6 +12,7 @@
 //! | `faults` | faults, and operators who promote |
 //! | `handover` | planned changes of the master, and slow slaves |
 //! | `bit_rot` | corruption on one disk, which another replica repairs |
+//! | `limp` | disks that are slow, or whose reads fail or hang, in runs of their own |
 //! | `controller` | name servers that elect the master instead, in every other seed |
 //! | `delayed` | delayed messages, in runs with such corruption |
 //! | `learner` | a learner behind a slow link, and its promotions, in runs of their own |
@@ -32,6 +33,7 @@ mod events;
 mod faults;
 mod handover;
 mod learner;
+mod limp;
 mod link;
 mod operator;
 mod oracle;
@@ -54,6 +56,7 @@ use events::{BrokerEvent, ReplicaSimEvent};
 use handover::SlowSlave;
 use learner::SimLearner;
 pub use learner::{LearnerBug, LearnerRunSummary, run_with_learner};
+pub use limp::run_limping;
 use link::SimReplicationLink;
 use operator::SimOperator;
 use oracle::ReplicationOracle;
@@ -150,6 +153,8 @@ pub struct ReplicaSimulation {
     /// Network partitions: until when nothing gets from one broker to another.
     partitioned_until_us: BTreeMap<(usize, usize), u64>,
     slow_slave: Option<SlowSlave>,
+    /// Only in runs whose disks limp.
+    limp_random: Option<SeededRng>,
     handovers: u64,
     clients: Vec<ReplicaSetClient>,
     /// Topic ids by name.
@@ -252,6 +257,7 @@ impl ReplicaSimulation {
             next_link: 0,
             partitioned_until_us: BTreeMap::new(),
             slow_slave: None,
+            limp_random: None,
             handovers: 0,
             clients: (0..plan.producers
                 + 3

@@ -387,6 +387,7 @@ impl ReplicaSimulation {
             Status::ReadFailed | Status::Corrupt if may_fail && is_deleted => fetched.next_offset,
             // The consumer waits for a repair.
             Status::ReadFailed if self.bit_rot.corrupted_units() > 0 => target.offset,
+            Status::ReadFailed if self.has_limping_disks() => target.offset,
             Status::Corrupt => {
                 return violation(format!(
                     "broker {broker} makes a consumer skip what is not lost: {fetched:?}"
