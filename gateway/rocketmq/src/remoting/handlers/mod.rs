@@ -376,7 +376,32 @@ impl RemotingCall {
 
     /// Parses the request body as JSON.
     fn json_body<T: DeserializeOwned>(&self) -> Result<T, RemotingError> {
-        let read = serde_json::from_slice(&self.body);
-        read.map_err(|error| RemotingError::invalid(format!("the body cannot be read: {error}")))
+        read_json_body(&self.body)
+    }
+}
+
+/// Most values in the JSON body of a request. A value of three bytes can take a hundred times as much
+/// memory. A heartbeat has about ten for each subscription.
+const JSON_VALUES_MAX: usize = 1 << 18;
+
+fn read_json_body<T: DeserializeOwned>(body: &[u8]) -> Result<T, RemotingError> {
+    // Each nested value follows one of these. Those within strings are counted too.
+    if body.iter().filter(|byte| matches!(byte, b',' | b'[' | b'{')).count() > JSON_VALUES_MAX {
+        let text = format!("the body has more than {JSON_VALUES_MAX} values: split the request");
+        return Err(RemotingError::invalid(text));
+    }
+    let read = serde_json::from_slice(body);
+    read.map_err(|error| RemotingError::invalid(format!("the body cannot be read: {error}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_values_of_a_json_body_are_limited() {
+        let list = |values: usize| format!("[{}0]", "0,".repeat(values - 1));
+        assert!(read_json_body::<Vec<u8>>(list(JSON_VALUES_MAX).as_bytes()).is_ok());
+        assert!(read_json_body::<Vec<u8>>(list(JSON_VALUES_MAX + 1).as_bytes()).is_err());
     }
 }
