@@ -41,6 +41,8 @@ const FAULTS: &str = "faults";
 const SUITES: &[SeededSuite] = &[
     suite("simulated brokers", "sim", "simulation_seeds_are_clean", 200, 1),
     suite("simulated replica sets", "sim", "sets_of_replicas_lose_nothing", 100, 1),
+    suite("simulated limping brokers", "sim", "a_limping_broker_delivers", 200, 1),
+    suite("simulated limping replica sets", "sim", "a_limping_replica_set_delivers", 100, 1),
     suite("simulated learners", "sim", "a_learner_changes_nothing", 400, 1),
     suite("simulated clusters", "sim", "drains_and_new_brokers_reorder", 200, 1),
     suite("simulated functions", "sim", "functions_skip_nothing", 50, 1),
@@ -48,6 +50,7 @@ const SUITES: &[SeededSuite] = &[
     suite("simulated histories", "sim", "simulated_histories_are_clean", 500, 1),
     suite("pairs of faults", "live", "pairs_of_faults_lose_nothing", 1, 1),
     suite("bad replicas", "live", "one_bad_replica_and_any_crash", 1, 1),
+    suite("limping servers", "live", "a_limping_part_costs_time", 12, 1),
     suite("generated applications", "applications", "generated_applications_are_clean", 40, 1),
     suite("generated histories", "operators", "generated_histories_are_clean", 20, 1),
     suite("gateway faults", "live", "no_fault_of_any_server_costs", 2, 6),

@@ -3,6 +3,8 @@
 use crate::certificates::TestCertificates;
 use crate::cli::CliCommand;
 use crate::cluster::Cluster;
+use crate::proxy::TcpProxy;
+use crate::runtime::TestRuntime;
 use crate::test_server::{SMALL_SEGMENTS, TestServer, unshared_address};
 use ringmq::TopicSpec;
 use std::net::{SocketAddr, TcpListener};
@@ -22,6 +24,7 @@ pub struct ClusterBuilder {
     name_servers: Option<usize>,
     pub(crate) has_controller: bool,
     pub(crate) has_proxies: bool,
+    has_name_server_proxies: bool,
     has_access_control: bool,
     pub(crate) has_administrator: bool,
     cluster_key: Option<String>,
@@ -77,6 +80,13 @@ impl ClusterBuilder {
     /// Clients and slaves reach each broker through a [proxy](TestServer::proxy) of its own.
     pub fn proxies(mut self) -> ClusterBuilder {
         self.has_proxies = true;
+        self
+    }
+
+    /// Clients, brokers and the other name servers reach each name server through a
+    /// [proxy](TestServer::proxy) of its own.
+    pub fn name_server_proxies(mut self) -> ClusterBuilder {
+        self.has_name_server_proxies = true;
         self
     }
 
@@ -182,13 +192,18 @@ impl ClusterBuilder {
         let directory = directory.expect("it is given, or temporary");
         let count =
             self.name_servers.unwrap_or(if self.has_controller { CONTROLLER_MEMBERS } else { 1 });
-        let name_servers =
+        let mut name_servers =
             Vec::from_iter((1..=count).map(|it| TestServer::name_server(&format!("names-{it}"))));
         for server in name_servers.iter().filter(|_| self.is_on_localhost) {
             let free = TcpListener::bind("127.0.0.1:0").and_then(|it| it.local_addr());
             server.set_address(free.expect("loopback has free ports"));
         }
-        let addresses = Vec::from_iter(name_servers.iter().map(TestServer::address));
+        let runtime = OnceLock::new();
+        for server in name_servers.iter_mut().filter(|_| self.has_name_server_proxies) {
+            let runtime = runtime.get_or_init(TestRuntime::new);
+            server.proxy = Some(TcpProxy::start(runtime, server.address()));
+        }
+        let addresses = Vec::from_iter(name_servers.iter().map(TestServer::advertised_address));
         let spare = if self.has_tls { CERTIFIED_SERVERS_MAX } else { 0 };
         let certified_addresses: Vec<SocketAddr> = (0..spare).map(|_| unshared_address()).collect();
         let certificates = self.has_tls.then(|| {
@@ -209,7 +224,7 @@ impl ClusterBuilder {
             certificates,
             certified_addresses,
             next_number: 0.into(),
-            runtime: OnceLock::new(),
+            runtime,
             directory,
             _temporary: temporary,
         };

@@ -202,7 +202,8 @@ impl Cluster {
 
     pub(crate) fn configure_name_servers(&self) {
         let numbered = || (1..).zip(&self.name_servers);
-        let peers = Vec::from_iter(numbered().map(|(id, it)| format!("{id}={}", it.address())));
+        let peers =
+            Vec::from_iter(numbered().map(|(id, it)| format!("{id}={}", it.advertised_address())));
         for (id, server) in numbered() {
             if self.settings.has_controller {
                 server.set_flag("--controller", id);

@@ -188,7 +188,7 @@ impl TestServer {
         self.fixed_address().unwrap_or_else(|| self.process.address())
     }
 
-    /// The address that the name servers list for it.
+    /// The address at which others reach it.
     pub fn advertised_address(&self) -> SocketAddr {
         self.proxy.as_ref().map_or_else(|| self.address(), TcpProxy::address)
     }
@@ -198,7 +198,7 @@ impl TestServer {
         self.flag("--data-dir").expect("the server has a data directory").into()
     }
 
-    /// The proxy in front of a broker, in a cluster with [proxies](crate::ClusterBuilder::proxies), or
+    /// The proxy in front of a server, in a cluster with [proxies](crate::ClusterBuilder::proxies), or
     /// that between a [learner](crate::Cluster::learner_behind_proxy) and its master.
     pub fn proxy(&self) -> &TcpProxy {
         self.proxy.as_ref().expect("the cluster was built with proxies")

@@ -8,6 +8,7 @@
 //! servers, so a replay may need several attempts.
 #![allow(clippy::missing_panics_doc)] // Panicking is how a test says that a promise is broken.
 
+pub mod limping;
 pub mod oracle;
 pub mod plan;
 mod traffic;
@@ -20,6 +21,7 @@ use plan::{ChaosFault, ChaosRound, ChaosServer, DirectoryCorruption, FaultMix};
 use ringmq_test_kit::{Cluster, TestServer, WAIT_TIMEOUT, kill_together};
 use ringmq_test_support::extent::{requested_seeds, scaled};
 use ringmq_test_support::settings::SeedSettings;
+use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::{Path, PathBuf};
 use std::thread::sleep;
@@ -91,16 +93,20 @@ pub fn run(
         run_rounds(settings, is_async, &plan, &mut outcome, observer)
     }));
     if let Err(panic) = result {
-        let text = panic.downcast_ref::<String>().map(String::as_str);
-        let text = text.or(panic.downcast_ref::<&str>().copied()).unwrap_or("a panic");
         let round = outcome.rounds.checked_sub(1).map(|last| (last + 1, &plan[last as usize]));
         let when = round.map_or("at the start".to_owned(), |(n, it)| format!("round {n} ({it})"));
         let found = (!outcome.findings.is_clean()).then(|| outcome.findings.describe() + "; ");
         let found = found.unwrap_or_default();
-        let text = text.replace('\n', " ");
+        let text = panic_text(&*panic);
         outcome.failure = Some(format!("{when}: {found}{text}"));
     }
     outcome
+}
+
+/// The message of a panic, in one line.
+fn panic_text(panic: &(dyn Any + Send)) -> String {
+    let text = panic.downcast_ref::<String>().map(String::as_str);
+    text.or(panic.downcast_ref::<&str>().copied()).unwrap_or("a panic").replace('\n', " ")
 }
 
 fn run_rounds(

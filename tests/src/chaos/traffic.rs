@@ -10,12 +10,13 @@ use ringmq::{
     Client, ConsumeFrom, ErrorKind, Filter, GroupSpec, Message, MessageType, Producer, Record,
     Resolution, ShardStatus, SimpleConsumer, TopicSpec,
 };
-use ringmq_test_kit::{Cluster, is_replicated};
+use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, is_replicated, until_ok};
 use ringmq_test_support::settings::SeedSettings;
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 /// Time between two sends of a producer, and between two pops.
@@ -28,6 +29,8 @@ const CHECKPOINT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Half of a producer's default timeout.
 const SLOW_SEND: Duration = Duration::from_millis(1_500);
 const DAY_MS: u64 = 86_400_000;
+/// The producers of the traffic never count up to this.
+const FIRST_BACKLOG_NUMBER: u64 = 1 << 32;
 
 #[derive(Debug, Default)]
 struct TrafficLedger {
@@ -83,6 +86,32 @@ impl ChaosTraffic {
             let has_more = now.iter().zip(before).all(|(now, before)| *now >= before + 4);
             if has_more { Ok(()) } else { Err(format!("{now:?} after {before:?}")) }
         });
+    }
+
+    /// Sends a backlog of delayed messages at once, and returns those that were acknowledged.
+    pub(super) fn send_delayed(
+        &self,
+        set: &Cluster,
+        count: u64,
+        delay: Duration,
+    ) -> PerTrafficKind<BTreeSet<u64>> {
+        let kind = TrafficKind::Delayed;
+        let due_ms = now_ms() + delay.as_millis() as u64;
+        let acked = set.with_client(async |client| {
+            let build = async || client.producer("backlog").timeout(WAIT_TIMEOUT).build().await;
+            let producer = until_ok("the producer starts", build).await;
+            let mut sends = JoinSet::new();
+            for number in FIRST_BACKLOG_NUMBER..FIRST_BACKLOG_NUMBER + count {
+                let (producer, message) = (producer.clone(), build_message(kind, number, due_ms));
+                sends.spawn(async move { producer.send(message).await.ok().map(|_| number) });
+            }
+            sends.join_all().await
+        });
+        let mut sent = PerTrafficKind::<BTreeSet<u64>>::default();
+        sent[kind as usize].extend(acked.into_iter().flatten());
+        let due = sent[kind as usize].iter().map(|number| (*number, due_ms));
+        self.ledger().acked_due_ms_by_number[kind as usize].extend(due);
+        sent
     }
 
     /// Watches which messages the slaves of an `async_master` get. Only those are expected from now
@@ -301,12 +330,7 @@ async fn send_and_get_due_ms(producer: Producer, kind: TrafficKind, number: u64)
         TrafficKind::Delayed => now_ms() + 200 + number % 8 * 300,
         _ => 0,
     };
-    let message = Message::new(kind.topic(), format!("{number} {due_ms:200}"));
-    let message = match kind {
-        TrafficKind::Ordered => message.group((number % MESSAGE_GROUPS).to_string()),
-        TrafficKind::Delayed => message.deliver_at(UNIX_EPOCH + Duration::from_millis(due_ms)),
-        _ => message,
-    };
+    let message = build_message(kind, number, due_ms);
     if kind != TrafficKind::Transactional {
         return producer.send(message).await.ok().map(|_| due_ms);
     }
@@ -319,6 +343,15 @@ async fn send_and_get_due_ms(producer: Producer, kind: TrafficKind, number: u64)
         LocalOutcome::Fails => drop(transaction.rollback().await),
     }
     (local_outcome(number) == LocalOutcome::Succeeds).then_some(due_ms)
+}
+
+fn build_message(kind: TrafficKind, number: u64, due_ms: u64) -> Message {
+    let message = Message::new(kind.topic(), format!("{number} {due_ms:200}"));
+    match kind {
+        TrafficKind::Ordered => message.group((number % MESSAGE_GROUPS).to_string()),
+        TrafficKind::Delayed => message.deliver_at(UNIX_EPOCH + Duration::from_millis(due_ms)),
+        _ => message,
+    }
 }
 
 /// Notes the number of a received message, and whether it is early. Its body has the number and the

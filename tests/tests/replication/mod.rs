@@ -7,6 +7,7 @@ mod defaults;
 mod handover;
 mod learner;
 mod learner_rate;
+mod limping;
 mod promotion;
 pub(crate) mod replicas;
 mod restored;
