@@ -21,6 +21,9 @@ use value::{
 /// Port of name servers (RocketMQ's).
 pub const PORT_DEFAULT: u16 = 9876;
 
+/// Twice the interval at which the protocol has replicas send heartbeats to the controller.
+const REPLICA_SILENCE_MIN: Duration = Duration::from_millis(400);
+
 ringmq_service::settings! {
     /// Settings of a name server. Each field is a key of the file, `RINGMQ_NAMESRV_NAME` in the
     /// environment, and `--name` as a flag.
@@ -132,6 +135,13 @@ impl ServerSettings for NamesrvConfig {
         if self.controller != 0 && self.data_dir.is_none() {
             let reason = "the controller needs a directory for its Raft log".to_owned();
             return Err(ConfigError::Rejected { key: "data_dir", reason });
+        }
+        if self.controller != 0 && self.replica_silence < REPLICA_SILENCE_MIN {
+            let reason = format!(
+                "at least {} ms, which is twice the interval between a replica's heartbeats",
+                REPLICA_SILENCE_MIN.as_millis()
+            );
+            return Err(ConfigError::Rejected { key: "replica_silence", reason });
         }
         // With TLS and access control, metrics without a token are only worth the warning.
         match self.warning().filter(|_| !(guards.tls && guards.access_control)) {
@@ -258,6 +268,9 @@ mod tests {
         assert!(error_for("peers = \"1=a\"").contains("host:port"));
         assert!(error_for("peers = \"1=a:1,1=b:1\"").contains("twice"));
         assert!(error_for("controller = 1\ndata_dir = \"\"").contains("needs a directory"));
+        let silence = |ms| format!("controller = 1\nreplica_silence = \"{ms} ms\"");
+        assert!(error_for(&silence(399)).contains("at least 400 ms"));
+        load_toml(&silence(400)).unwrap().resolve().unwrap();
         assert!(error_for("listen").contains("not valid TOML"));
     }
 }
