@@ -49,6 +49,22 @@ fn a_master_is_replaced_at_a_round_trip_of_100_ms() {
 }
 
 #[test]
+fn a_follower_that_was_cut_off_deposes_no_leader() {
+    let mut servers = TestQuorum::prepare();
+    let proxies = servers.add_latency(Duration::ZERO);
+    servers.start_all();
+    let leader = servers.wait_for_leader();
+    let follower = leader % 3 + 1;
+    let proxy = &proxies[follower as usize - 1];
+    proxy.stall();
+    wait_until("it has given up on the leader", || {
+        servers.status(follower)?.fault.filter(|fault| fault.contains("has no leader"))
+    });
+    proxy.heal();
+    assert_eq!(servers.wait_for_leader(), leader);
+}
+
+#[test]
 fn a_leader_whose_entries_do_not_arrive_is_not_shown_as_working() {
     let mut servers = TestQuorum::prepare();
     servers.election_timeout = None;

@@ -9,19 +9,19 @@ use super::encoding::messages::{EncodedAppendResponse, EncodedVoteResponse, Peer
 use super::health::ControllerHealth;
 use super::peers::{
     AddressedPeerRequest, MasterLiveness, NodeStatus, PeerNetwork, PeerRequest, SnapshotCopy,
-    encode_response,
+    UNREADABLE_REQUEST, encode_response,
 };
 use super::restore::open_state_machine;
 use super::snapshot_transfer::SnapshotReceiver;
 use super::store::log::LogStore;
 use super::store::machine::{self, ControllerStateMachine, Raft};
 use super::store::{self, LockedDataDir, NodeIdentity};
-use super::types::{NodeId, RaftNode};
+use super::types::{NodeId, RaftNode, Types};
 use crate::config::NamesrvConfig;
 use anyhow::{Context, ensure};
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::ForwardReason;
-use openraft::raft::AppendEntriesRequest;
+use openraft::raft::{AppendEntriesRequest, VoteRequest};
 use openraft::{Config, Instant as _, SnapshotPolicy};
 use ringmq_rules::candidates::ElectionPolicy;
 use ringmq_rules::handover;
@@ -33,6 +33,7 @@ use ringmq_service::tls::PeerDialer;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
@@ -83,6 +84,8 @@ pub struct Controller {
     rejections: Mutex<RejectedRegistrations>,
     /// Held during a membership change, which has several steps.
     pub(super) membership_lock: tokio::sync::Mutex<()>,
+    /// Tells the election timer of a candidate whose log is behind.
+    pub(super) has_denied_stale_candidate: AtomicBool,
     election_timeout: Duration,
 }
 
@@ -199,6 +202,7 @@ impl ControllerSetup {
             health: Mutex::new(ControllerHealth::new(election_timeout)),
             rejections: Mutex::default(),
             membership_lock: tokio::sync::Mutex::new(()),
+            has_denied_stale_candidate: AtomicBool::new(false),
             election_timeout,
         });
         // The receiver waits for this message.
@@ -207,6 +211,7 @@ impl ControllerSetup {
         tokio::select! {
             _ = stopped => {}
             () = controller.clone().maintain_membership() => {}
+            () = controller.clone().campaign() => {}
             () = controller.clone().watch_health() => {}
             () = controller.clone().run_leader_loop(scheduler) => {}
         }
@@ -218,7 +223,7 @@ fn raft_config(election_timeout_ms: u64) -> anyhow::Result<Config> {
     let config = Config {
         cluster_name: "ringmq".to_owned(),
         heartbeat_interval: election_timeout_ms / HEARTBEATS_PER_TIMEOUT,
-        // Each name server waits for a random time between these two.
+        // The longer one is also the leader's lease.
         election_timeout_min: election_timeout_ms / 2,
         election_timeout_max: election_timeout_ms,
         install_snapshot_timeout: election_timeout_ms * u64::from(READ_TIMEOUT_FACTOR),
@@ -229,8 +234,8 @@ fn raft_config(election_timeout_ms: u64) -> anyhow::Result<Config> {
         allow_log_reversion: Some(true),
         // A leader that restarts may be on an old copy of its disk, so it begins as a follower.
         enable_leader_restore: Some(false),
-        // The wire has no such request.
-        enable_pre_vote: Some(false),
+        // `campaign` begins the elections.
+        enable_elect: false,
         ..Config::default()
     };
     config.validate().context("`election_timeout` is too short")
@@ -440,13 +445,15 @@ impl Controller {
         let (leader, silence) = {
             let metrics = self.raft.metrics();
             let metrics = metrics.borrow_watched();
-            (metrics.current_leader?, metrics.last_quorum_acked.map(|at| at.elapsed()))
+            // The leader has only the first, and a follower only the second.
+            let contact = metrics.last_quorum_acked.or(metrics.last_leader_contact);
+            (metrics.current_leader?, contact.map(|at| at.elapsed()))
         };
         let mut voters = self.voters();
-        // The library lets a leader stay in office without a majority.
+        // For the library, a leader stays in office until a majority has begun an election.
         let is_long = |silence| silence > 2 * self.election_timeout;
-        let is_cut_off =
-            leader == self.node_id() && voters.len() > 1 && silence.is_none_or(is_long);
+        let is_alone = leader == self.node_id() && voters.len() <= 1;
+        let is_cut_off = !is_alone && silence.is_none_or(is_long);
         (!is_cut_off).then_some((leader, voters.remove(&leader)?))
     }
 
@@ -463,7 +470,7 @@ impl Controller {
     /// Handles an RPC from another name server, and returns the response as JSON.
     pub async fn handle_peer_call(&self, body: &[u8]) -> Vec<u8> {
         let response = match serde_json::from_slice::<AddressedPeerRequest>(body) {
-            Err(error) => Err(format!("the request cannot be read: {error}")),
+            Err(error) => Err(format!("{UNREADABLE_REQUEST}: {error}")),
             Ok(AddressedPeerRequest { to: Some(to), .. }) if to.0 != self.identity.node => {
                 Err(format!("it is name server {}, not {}", self.identity.node, to.0))
             }
@@ -479,7 +486,7 @@ impl Controller {
         fn ok(response: &impl Serialize) -> Result<String, String> {
             Ok(encode_response(Ok(response)))
         }
-        let malformed = |error: io::Error| format!("the request cannot be read: {error}");
+        let malformed = |error: io::Error| format!("{UNREADABLE_REQUEST}: {error}");
         match request {
             PeerRequest::Append(request) => {
                 let request = AppendEntriesRequest::try_from(request).map_err(malformed)?;
@@ -488,7 +495,16 @@ impl Controller {
                 ok(&result.map(|result| EncodedAppendResponse::new(result, last)))
             }
             PeerRequest::Vote(request) => {
-                let result = self.raft.vote(request.into()).await.map_err(PeerRaftError::from);
+                let request = VoteRequest::<Types>::from(request);
+                let candidate_log = request.last_log_id;
+                let result = self.raft.vote(request).await.map_err(PeerRaftError::from);
+                if result.as_ref().is_ok_and(|response| response.last_log_id > candidate_log) {
+                    self.has_denied_stale_candidate.store(true, Ordering::Relaxed);
+                }
+                ok(&result.map(EncodedVoteResponse::from))
+            }
+            PeerRequest::PreVote(request) => {
+                let result = self.raft.pre_vote(request.into()).await.map_err(PeerRaftError::from);
                 ok(&result.map(EncodedVoteResponse::from))
             }
             PeerRequest::Snapshot(chunk) => {

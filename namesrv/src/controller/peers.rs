@@ -35,12 +35,16 @@ use tokio::runtime::Handle;
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 /// Attempts to send one chunk before the transfer of a snapshot begins again.
 const CHUNK_ATTEMPTS: u32 = 5;
+/// How the response to an unknown or malformed request begins, in all releases.
+pub(super) const UNREADABLE_REQUEST: &str = "the request cannot be read";
 
 /// A request from one name server to another.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum PeerRequest {
     Append(EncodedAppend),
     Vote(EncodedVoteRequest),
+    /// Queries whether the peer would grant this vote.
+    PreVote(EncodedVoteRequest),
     Snapshot(SnapshotChunk),
     /// Forwards a proposed command to the leader.
     Give(CommandProposal),
@@ -256,6 +260,21 @@ impl RaftNetworkV2<Types> for RaftPeer {
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         let response = self.call(PeerRequest::Vote(request.into())).await.map_err(unreachable)?;
         let response: EncodedVoteResponse = response.map_err(|error| Unreachable::new(&error))?;
+        Ok(response.into())
+    }
+
+    async fn pre_vote(
+        &mut self,
+        request: VoteRequest<Types>,
+        _: RPCOption,
+    ) -> Result<VoteResponse<Types>, RPCError<Types>> {
+        let vote = request.vote;
+        let response = self.call::<EncodedVoteResponse>(PeerRequest::PreVote(request.into())).await;
+        // A name server of 0.5.0 knows no pre-vote, so only the vote itself can tell.
+        if response.as_ref().is_err_and(|error| error.to_string().starts_with(UNREADABLE_REQUEST)) {
+            return Ok(VoteResponse::new(vote, None, true));
+        }
+        let response = response.map_err(unreachable)?.map_err(|error| Unreachable::new(&error))?;
         Ok(response.into())
     }
 
