@@ -49,6 +49,8 @@ pub struct ControllerServer {
     pub answers: bool,
     /// Why the name server does not participate, or commits nothing.
     pub fault: Option<String>,
+    /// What hinders the name server: a slow disk, or a link that works only one way.
+    pub warning: Option<String>,
     /// The name server's setting `rack`, if it has one and has responded.
     pub rack: Option<String>,
 }
@@ -118,7 +120,7 @@ impl Admin {
             let address = String::new();
             let answers = false;
             let fault = None;
-            ControllerServer { number, address, answers, fault, rack: None }
+            ControllerServer { number, address, answers, fault, warning: None, rack: None }
         };
         for response in &responses {
             let table = response.read::<QueryControllerAnswer<'_>>(operation)?;
@@ -130,6 +132,7 @@ impl Admin {
             }
             let own = servers.entry(table.node()).or_insert_with_key(|n| unknown(*n));
             (own.answers, own.fault) = (true, table.fault().map(str::to_owned));
+            own.warning = table.warning().map(str::to_owned);
             own.rack = table.rack().filter(|rack| !rack.is_empty()).map(str::to_owned);
             for entry in table.sets().into_iter().flatten() {
                 merge_set_entry(&mut sets, &entry);

@@ -100,7 +100,7 @@ ringmq_service::settings! {
     /// nothing is stored, and a restarted name server cannot tell that a broker has started without its disk
     data_dir: Option<PathBuf> = Some(PathBuf::from("ringmq-namesrv-data"));
     /// A new controller leader is elected after 1.5 to 2 times this long without a heartbeat from
-    /// the present one; increase it for slow disks
+    /// the present one; increase it for slow networks
     election_timeout: Duration as TimeoutSettingFormat = Duration::from_millis(600);
     /// Time without a heartbeat from a master after which the controller starts a failover
     replica_silence: Duration as TimeoutSettingFormat = Duration::from_millis(600);

@@ -32,6 +32,8 @@ struct TimerTick {
     has_leader: bool,
     /// It has denied its vote to a candidate with a shorter log since the previous tick.
     has_denied_stale_candidate: bool,
+    /// The timeout that its disk needs.
+    timeout_min: Duration,
     /// Chooses the wait between a half and a whole timeout.
     random: u8,
 }
@@ -81,7 +83,8 @@ impl ElectionTimer {
         if tick.has_leader {
             (self.silence, self.awaits_lease) = (Duration::ZERO, true);
         }
-        let timeout = self.election_timeout * (1 << self.recent_elections.saturating_sub(1));
+        let doublings = self.recent_elections.saturating_sub(1);
+        let timeout = tick.timeout_min.max(self.election_timeout * 2_u32.pow(doublings));
         let wait = timeout / 2 + timeout / 2 * u32::from(self.jitter) / u32::from(u8::MAX);
         let is_due = self.silence >= wait + self.election_timeout * u32::from(self.awaits_lease);
         if is_due {
@@ -113,6 +116,7 @@ impl Controller {
                 has_denied_stale_candidate: self
                     .has_denied_stale_candidate
                     .swap(false, Ordering::Relaxed),
+                timeout_min: self.adapted_election_timeout(),
                 random: uuid::Uuid::new_v4().as_bytes()[0],
             };
             (ticked_at, known_contact) = (Instant::now(), contact);
@@ -165,6 +169,13 @@ mod tests {
         let mut timer = follower(tick(1));
         assert!(!timer.advance(TimerTick { elapsed: 100 * TIMEOUT, ..tick(1) }));
         assert_eq!(wait_ms(&mut timer, tick(1)), 800);
+    }
+
+    #[test]
+    fn a_slow_disk_lengthens_the_wait() {
+        let slow = TimerTick { timeout_min: Duration::from_millis(1_600), ..tick(1) };
+        let mut timer = follower(slow);
+        assert_eq!([wait_ms(&mut timer, slow), wait_ms(&mut timer, slow)], [1_400, 800]);
     }
 
     #[test]

@@ -4,6 +4,7 @@
 //! others continuously. That shows which of them it cannot reach, and keeps a connection ready for
 //! the next vote.
 
+use super::disk_probe::DiskLatency;
 use super::node::Controller;
 use super::peers::{AddressedPeerRequest, NodeStatus, PeerRequest};
 use super::types::NodeId;
@@ -41,38 +42,41 @@ pub(super) struct ControllerHealth {
     pub(super) raft_stop_error: Option<String>,
     /// Why the name server is not in the quorum yet.
     pub(super) join_error: Option<String>,
+    pub(super) disk: DiskLatency,
     /// Why nothing is committed.
     commit_stall_reason: Option<String>,
     failures: Option<CommitFailureStreak>,
     checked_at: Instant,
-    stall_timeout: Duration,
+    election_timeout: Duration,
 }
 
 impl ControllerHealth {
     pub(super) fn new(election_timeout: Duration) -> ControllerHealth {
         let checked_at = Instant::now();
-        let stall_timeout = election_timeout * STALL_TIMEOUTS;
         ControllerHealth {
             raft_stop_error: None,
             join_error: None,
+            disk: DiskLatency::default(),
             commit_stall_reason: None,
             failures: None,
             checked_at,
-            stall_timeout,
+            election_timeout,
         }
     }
 
     pub(super) fn fault(&self) -> Option<String> {
-        let blocked = (self.checked_at.elapsed() > self.stall_timeout).then(|| {
-            format!(
-                "its controller has been blocked for over {:?}: check its disk",
-                self.stall_timeout
-            )
+        let stall_timeout = self.disk.adapt(self.election_timeout) * STALL_TIMEOUTS;
+        let blocked = (self.checked_at.elapsed() > stall_timeout).then(|| {
+            format!("its controller has been blocked for over {stall_timeout:.1?}: check its disk")
         });
         self.raft_stop_error
             .clone()
             .or(blocked)
             .or_else(|| self.join_error.clone().or(self.commit_stall_reason.clone()))
+    }
+
+    pub(super) fn warning(&self) -> Option<String> {
+        self.disk.warning(self.election_timeout)
     }
 }
 
@@ -114,7 +118,7 @@ impl Controller {
             if is_idle || applied != known || !self.voters().contains_key(&self.node_id()) {
                 (progressed, known) = (Instant::now(), applied);
             }
-            let stall = self.election_timeout() * STALL_TIMEOUTS;
+            let stall = self.adapted_election_timeout() * STALL_TIMEOUTS;
             // Leaders that replace each other commit their empty entries, and perhaps nothing else.
             let fails = self.recent_failures().is_some_and(|all| all.last - all.first > stall);
             self.set_stalled(
@@ -171,7 +175,7 @@ impl Controller {
         let me = self.node_id();
         let voters = self.voters();
         let timeout = self.election_timeout();
-        let mut causes = String::new();
+        let mut causes = self.warning().map(|warning| format!("; {warning}")).unwrap_or_default();
         for (id, node) in &voters {
             // Writing to a String does not fail.
             let _ = match probed.get(id) {

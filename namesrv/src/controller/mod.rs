@@ -4,13 +4,14 @@
 //!
 //! - [`store`]: the Raft log and its snapshot on disk. [`types`]: what the Raft library needs;
 //! - [`node`]: the running controller. `health`: whether it commits. `restore`: a lost snapshot;
-//! - `campaign`: when a name server stands for election;
+//! - `campaign`: when a name server stands for election. `disk_probe`: how slow its disk is;
 //! - `membership`: how name servers form the quorum. `peers`: their RPCs, sent over a `link`;
 //! - `encoding`: the formats of disk and wire. `snapshot_transfer`: snapshots in chunks;
 //! - `requests`: the requests of brokers and operators. `admission`: which brokers may register.
 
 pub(crate) mod admission;
 mod campaign;
+mod disk_probe;
 mod encoding;
 mod health;
 mod link;

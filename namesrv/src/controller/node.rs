@@ -212,6 +212,7 @@ impl ControllerSetup {
             _ = stopped => {}
             () = controller.clone().maintain_membership() => {}
             () = controller.clone().campaign() => {}
+            () = controller.clone().watch_disk(directory.path.clone()) => {}
             () = controller.clone().watch_health() => {}
             () = controller.clone().run_leader_loop(scheduler) => {}
         }
@@ -451,7 +452,7 @@ impl Controller {
         };
         let mut voters = self.voters();
         // For the library, a leader stays in office until a majority has begun an election.
-        let is_long = |silence| silence > 2 * self.election_timeout;
+        let is_long = |silence| silence > 2 * self.adapted_election_timeout();
         let is_alone = leader == self.node_id() && voters.len() <= 1;
         let is_cut_off = !is_alone && silence.is_none_or(is_long);
         (!is_cut_off).then_some((leader, voters.remove(&leader)?))
@@ -465,6 +466,11 @@ impl Controller {
     /// Why this name server does not participate, or commits nothing.
     pub fn fault(&self) -> Option<String> {
         self.health().fault()
+    }
+
+    /// What hinders this name server, although it participates.
+    pub fn warning(&self) -> Option<String> {
+        self.health().warning()
     }
 
     /// Handles an RPC from another name server, and returns the response as JSON.
@@ -560,6 +566,11 @@ impl Controller {
 
     pub(super) fn election_timeout(&self) -> Duration {
         self.election_timeout
+    }
+
+    /// Returns `election_timeout`, or more while the disk is too slow for it.
+    pub(super) fn adapted_election_timeout(&self) -> Duration {
+        self.health().disk.adapt(self.election_timeout)
     }
 
     pub(super) fn raft(&self) -> &Raft {

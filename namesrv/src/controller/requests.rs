@@ -558,6 +558,7 @@ fn encode_status<'a>(
         voters: Some(fbb.create_vector(&voters)),
         sets: Some(fbb.create_vector(&sets)),
         fault: controller.fault().map(|fault| fbb.create_string(&fault)),
+        warning: controller.warning().map(|warning| fbb.create_string(&warning)),
         rejected: Some(fbb.create_vector(&rejected)),
         rack: Some(fbb.create_string(&controller.rack)),
     };

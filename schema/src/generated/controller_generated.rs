@@ -2606,6 +2606,7 @@ impl<'a> QueryControllerAnswer<'a> {
   pub const VT_FAULT: ::flatbuffers::VOffsetT = 12;
   pub const VT_REJECTED: ::flatbuffers::VOffsetT = 14;
   pub const VT_RACK: ::flatbuffers::VOffsetT = 16;
+  pub const VT_WARNING: ::flatbuffers::VOffsetT = 18;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -2619,6 +2620,7 @@ impl<'a> QueryControllerAnswer<'a> {
     let mut builder = QueryControllerAnswerBuilder::new(_fbb);
     builder.add_leader(args.leader);
     builder.add_node(args.node);
+    if let Some(x) = args.warning { builder.add_warning(x); }
     if let Some(x) = args.rack { builder.add_rack(x); }
     if let Some(x) = args.rejected { builder.add_rejected(x); }
     if let Some(x) = args.fault { builder.add_fault(x); }
@@ -2682,6 +2684,14 @@ impl<'a> QueryControllerAnswer<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(QueryControllerAnswer::VT_RACK, None)}
   }
+  /// What hinders this name server, although it takes part: a slow disk, or a link that works one way.
+  #[inline]
+  pub fn warning(&self) -> Option<&'a str> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(QueryControllerAnswer::VT_WARNING, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for QueryControllerAnswer<'_> {
@@ -2697,6 +2707,7 @@ impl ::flatbuffers::Verifiable for QueryControllerAnswer<'_> {
      .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("fault", Self::VT_FAULT, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<&'_ str>>>>("rejected", Self::VT_REJECTED, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("rack", Self::VT_RACK, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("warning", Self::VT_WARNING, false)?
      .finish();
     Ok(())
   }
@@ -2709,6 +2720,7 @@ pub struct QueryControllerAnswerArgs<'a> {
     pub fault: Option<::flatbuffers::WIPOffset<&'a str>>,
     pub rejected: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<&'a str>>>>,
     pub rack: Option<::flatbuffers::WIPOffset<&'a str>>,
+    pub warning: Option<::flatbuffers::WIPOffset<&'a str>>,
 }
 impl<'a> Default for QueryControllerAnswerArgs<'a> {
   #[inline]
@@ -2721,6 +2733,7 @@ impl<'a> Default for QueryControllerAnswerArgs<'a> {
       fault: None,
       rejected: None,
       rack: None,
+      warning: None,
     }
   }
 }
@@ -2759,6 +2772,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> QueryControllerAnswerBuilder<
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(QueryControllerAnswer::VT_RACK, rack);
   }
   #[inline]
+  pub fn add_warning(&mut self, warning: ::flatbuffers::WIPOffset<&'b  str>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(QueryControllerAnswer::VT_WARNING, warning);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> QueryControllerAnswerBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     QueryControllerAnswerBuilder {
@@ -2783,6 +2800,7 @@ impl ::core::fmt::Debug for QueryControllerAnswer<'_> {
       ds.field("fault", &self.fault());
       ds.field("rejected", &self.rejected());
       ds.field("rack", &self.rack());
+      ds.field("warning", &self.warning());
       ds.finish()
   }
 }

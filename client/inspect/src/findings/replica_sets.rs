@@ -62,8 +62,12 @@ fn check_controller(status: &ControllerStatus, findings: &mut Vec<Finding>) {
         findings.push(Finding::new(FindingKind::NoQuorum, Critical, "controller", text, advice));
     }
     for server in &status.servers {
-        let Some(fault) = &server.fault else { continue };
         let name = format!("name server {}", server.number);
+        if let Some(text) = &server.warning {
+            let advice = "repair its disk or its network, before another name server fails";
+            findings.push(Finding::new(FindingKind::NameServer, Warning, &name, text, advice));
+        }
+        let Some(fault) = &server.fault else { continue };
         let advice = "correct this; until then it does not count for the quorum";
         let finding = Finding::new(FindingKind::NameServer, Warning, &name, fault, advice);
         findings

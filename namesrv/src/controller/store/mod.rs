@@ -4,9 +4,10 @@
 //! DIR/identity   number of this name server, and the random number of this disk
 //! DIR/log        votes and entries, appended; written anew when old entries are dropped
 //! DIR/snapshot   the table of sets at one moment
+//! DIR/probe      one byte, whose writes measure the disk
 //! ```
 //!
-//! All three are [`records`]: JSON with a checksum. The log drops entries only after a snapshot that
+//! The first three are [`records`]: JSON with a checksum. The log drops entries only after a snapshot that
 //! has them is durable.
 
 pub mod log;
