@@ -64,6 +64,41 @@ fn a_follower_that_was_cut_off_deposes_no_leader() {
     assert_eq!(servers.wait_for_leader(), leader);
 }
 
+/// Waits until the others follow another leader than `old`, which names the cause.
+fn wait_until_resigned(servers: &TestQuorum, old: u64, cause: &str) {
+    wait_until("another name server leads", || {
+        servers.status(old % 3 + 1).filter(|status| ![0, old].contains(&status.leader))
+    });
+    wait_until("it says why", || servers.status(old)?.warning.filter(|text| text.contains(cause)));
+}
+
+#[test]
+fn a_leader_that_the_other_name_servers_cannot_call_resigns() {
+    let mut servers = TestQuorum::prepare();
+    servers.election_timeout = None;
+    let proxies = servers.add_latency(Duration::ZERO);
+    servers.start_all();
+    let leader = servers.wait_for_leader();
+    proxies[leader as usize - 1].stall();
+    wait_until_resigned(&servers, leader, "cannot be reached by name server");
+    wait_until("the others commit", || {
+        register_and_wait(&mut servers.client(leader % 3 + 1).ok()?, &broker_state(0)).ok()
+    });
+}
+
+#[test]
+fn a_leader_that_no_broker_reaches_resigns() {
+    let mut servers = TestQuorum::prepare();
+    servers.election_timeout = None;
+    servers.start_all();
+    let brokers = start_brokers(&servers, 2);
+    let leader = servers.wait_for_leader();
+    for broker in &brokers {
+        broker.state().unreachable_name_servers.insert(servers.addresses[&leader].clone());
+    }
+    wait_until_resigned(&servers, leader, "no heartbeats");
+}
+
 #[test]
 fn a_leader_whose_entries_do_not_arrive_is_not_shown_as_working() {
     let mut servers = TestQuorum::prepare();

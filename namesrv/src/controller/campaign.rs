@@ -21,6 +21,8 @@ const TICKS_PER_TIMEOUT: u32 = 12;
 const DOUBLINGS_MAX: u32 = 3;
 /// One doubling is undone after this many times `election_timeout` without an election.
 const CALM_TIMEOUTS: u32 = 16;
+/// An isolated name server waits this many times `election_timeout` more, so that another wins.
+const ISOLATED_TIMEOUTS: u32 = 1 << DOUBLINGS_MAX;
 
 /// What a name server knows at one tick of its [`ElectionTimer`].
 #[derive(Debug, Clone, Copy, Default)]
@@ -32,6 +34,8 @@ struct TimerTick {
     has_leader: bool,
     /// It has denied its vote to a candidate with a shorter log since the previous tick.
     has_denied_stale_candidate: bool,
+    /// Other name servers or the replicas cannot reach it.
+    is_isolated: bool,
     /// The timeout that its disk needs.
     timeout_min: Duration,
     /// Chooses the wait between a half and a whole timeout.
@@ -86,7 +90,8 @@ impl ElectionTimer {
         let doublings = self.recent_elections.saturating_sub(1);
         let timeout = tick.timeout_min.max(self.election_timeout * 2_u32.pow(doublings));
         let wait = timeout / 2 + timeout / 2 * u32::from(self.jitter) / u32::from(u8::MAX);
-        let is_due = self.silence >= wait + self.election_timeout * u32::from(self.awaits_lease);
+        let extra = u32::from(self.awaits_lease) + ISOLATED_TIMEOUTS * u32::from(tick.is_isolated);
+        let is_due = self.silence >= wait + self.election_timeout * extra;
         if is_due {
             (self.silence, self.awaits_lease, self.jitter) = (Duration::ZERO, false, tick.random);
         }
@@ -109,6 +114,7 @@ impl Controller {
                 let is_leader = metrics.current_leader == Some(me);
                 (metrics.current_term, is_leader, metrics.last_leader_contact)
             };
+            let is_isolated = self.health().reachability.is_isolated();
             let tick = TimerTick {
                 elapsed: ticked_at.elapsed(),
                 term,
@@ -116,6 +122,7 @@ impl Controller {
                 has_denied_stale_candidate: self
                     .has_denied_stale_candidate
                     .swap(false, Ordering::Relaxed),
+                is_isolated,
                 timeout_min: self.adapted_election_timeout(),
                 random: uuid::Uuid::new_v4().as_bytes()[0],
             };
@@ -176,6 +183,12 @@ mod tests {
         let slow = TimerTick { timeout_min: Duration::from_millis(1_600), ..tick(1) };
         let mut timer = follower(slow);
         assert_eq!([wait_ms(&mut timer, slow), wait_ms(&mut timer, slow)], [1_400, 800]);
+    }
+
+    #[test]
+    fn an_isolated_name_server_stands_last() {
+        let isolated = TimerTick { is_isolated: true, ..tick(1) };
+        assert_eq!(wait_ms(&mut follower(isolated), isolated), 5_700);
     }
 
     #[test]

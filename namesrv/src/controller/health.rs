@@ -7,6 +7,7 @@
 use super::disk_probe::DiskLatency;
 use super::node::Controller;
 use super::peers::{AddressedPeerRequest, NodeStatus, PeerRequest};
+use super::reachability::{ProbeResults, Reachability};
 use super::types::NodeId;
 use openraft::async_runtime::WatchReceiver;
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,9 +33,6 @@ struct CommitFailureStreak {
     last: Instant,
 }
 
-/// By name server: the round-trip time, or why it is unreachable.
-type ProbeResults = BTreeMap<NodeId, Result<Duration, String>>;
-
 /// The faults that keep a name server from participating in the controller.
 #[derive(Debug)]
 pub(super) struct ControllerHealth {
@@ -43,6 +41,7 @@ pub(super) struct ControllerHealth {
     /// Why the name server is not in the quorum yet.
     pub(super) join_error: Option<String>,
     pub(super) disk: DiskLatency,
+    pub(super) reachability: Reachability,
     /// Why nothing is committed.
     commit_stall_reason: Option<String>,
     failures: Option<CommitFailureStreak>,
@@ -51,12 +50,13 @@ pub(super) struct ControllerHealth {
 }
 
 impl ControllerHealth {
-    pub(super) fn new(election_timeout: Duration) -> ControllerHealth {
+    pub(super) fn new(election_timeout: Duration, replica_silence: Duration) -> ControllerHealth {
         let checked_at = Instant::now();
         ControllerHealth {
             raft_stop_error: None,
             join_error: None,
             disk: DiskLatency::default(),
+            reachability: Reachability::new(replica_silence, checked_at),
             commit_stall_reason: None,
             failures: None,
             checked_at,
@@ -76,7 +76,8 @@ impl ControllerHealth {
     }
 
     pub(super) fn warning(&self) -> Option<String> {
-        self.disk.warning(self.election_timeout)
+        let all = [self.disk.warning(self.election_timeout), self.reachability.warning()];
+        all.into_iter().flatten().reduce(|all, next| format!("{all}; {next}"))
     }
 }
 
@@ -94,6 +95,8 @@ impl Controller {
                 probed.insert(id, result);
             }
             let others = self.peer_addresses_and_disk_ids();
+            probed.retain(|id, _| others.contains_key(id));
+            self.resign_if_isolated(&probed);
             self.peers()
                 .retain_links(others.values().map(|(address, _)| address.as_str()).collect());
             for (id, (address, disk)) in others.into_iter().filter(|(id, _)| in_flight.insert(*id))
@@ -106,7 +109,8 @@ impl Controller {
                     };
                     let started = Instant::now();
                     let response = peers.call::<NodeStatus>(&address, &call).await;
-                    (id, response.map(|_| started.elapsed()).map_err(|error| error.to_string()))
+                    let response = response.map(|status| (started.elapsed(), status));
+                    (id, response.map_err(|error| error.to_string()))
                 });
             }
             let (applied, last) = {
@@ -126,6 +130,18 @@ impl Controller {
             );
             sleep(self.election_timeout() / PROBES_PER_TIMEOUT).await;
         }
+    }
+
+    fn resign_if_isolated(&self, probed: &ProbeResults) {
+        let reachability = &mut self.health().reachability;
+        let was_isolated = reachability.is_isolated();
+        reachability.record_round(self.node_id(), probed, Instant::now());
+        if reachability.is_isolated() && !was_isolated {
+            tracing::warn!(
+                "brokers or the other name servers cannot reach this one, so another is to lead"
+            );
+        }
+        self.raft().runtime_config().heartbeat(!reachability.is_resigning());
     }
 
     /// Records that a command reached no majority.
@@ -183,7 +199,7 @@ impl Controller {
                     write!(causes, "; cannot reach {id} at {}: {reason}", node.address)
                 }
                 // A vote has half of the timeout, for a round trip and a write.
-                Some(Ok(took)) if *took > timeout / 3 => write!(
+                Some(Ok((took, _))) if *took > timeout / 3 => write!(
                     causes,
                     "; a round trip to {id} takes {} ms: raise election_timeout to 6 times that",
                     took.as_millis()

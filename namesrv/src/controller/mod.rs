@@ -5,6 +5,7 @@
 //! - [`store`]: the Raft log and its snapshot on disk. [`types`]: what the Raft library needs;
 //! - [`node`]: the running controller. `health`: whether it commits. `restore`: a lost snapshot;
 //! - `campaign`: when a name server stands for election. `disk_probe`: how slow its disk is;
+//! - `reachability`: when a leader that cannot be called resigns;
 //! - `membership`: how name servers form the quorum. `peers`: their RPCs, sent over a `link`;
 //! - `encoding`: the formats of disk and wire. `snapshot_transfer`: snapshots in chunks;
 //! - `requests`: the requests of brokers and operators. `admission`: which brokers may register.
@@ -18,6 +19,7 @@ mod link;
 mod membership;
 pub mod node;
 mod peers;
+mod reachability;
 pub(crate) mod requests;
 mod restore;
 mod snapshot_transfer;

@@ -199,7 +199,7 @@ impl ControllerSetup {
                 majority_after_full_restart: config.elect_by_majority,
             },
             rack: config.rack.clone(),
-            health: Mutex::new(ControllerHealth::new(election_timeout)),
+            health: Mutex::new(ControllerHealth::new(election_timeout, config.replica_silence)),
             rejections: Mutex::default(),
             membership_lock: tokio::sync::Mutex::new(()),
             has_denied_stale_candidate: AtomicBool::new(false),
@@ -293,6 +293,10 @@ impl Controller {
         &self,
         proposal: CommandProposal,
     ) -> io::Result<Result<ReplicaSetEntry, CommandRejection>> {
+        // An entry would renew the lease of this leader, as a heartbeat does.
+        if self.health().reachability.is_resigning() {
+            return Err(io::Error::other("the name servers are changing their leader"));
+        }
         // A command that changes nothing is not written: brokers repeat their requests.
         let decided = self.machine.with_table(|table| {
             let changes = table.dry_run(&proposal)?.is_some();
@@ -386,6 +390,7 @@ impl Controller {
         number: u32,
         heartbeat: ReplicaHeartbeat,
     ) -> Result<Option<HandoverRequest>, CommandRejection> {
+        self.health().reachability.record_heartbeat(Instant::now());
         if !self.is_registered(set, number, heartbeat.data_dir_id, heartbeat.incarnation) {
             let text = format!("replica {number} of {set:?} has not registered since it started");
             return Err(CommandRejection::Unknown(text));
@@ -556,7 +561,11 @@ impl Controller {
 
     pub(super) fn node_status(&self) -> NodeStatus {
         let peers = self.peers.configured().clone();
-        NodeStatus { disk: self.identity.disk, peers, members: self.voters() }
+        let members = self.voters();
+        let health = self.health();
+        let unreached = health.reachability.unreached.clone();
+        let hears_replicas = health.reachability.hears_replicas(Instant::now());
+        NodeStatus { disk: self.identity.disk, peers, members, unreached, hears_replicas }
     }
 
     /// The RPC client for the other name servers.

@@ -85,13 +85,19 @@ pub(super) struct MasterLiveness {
 }
 
 /// Response to [`PeerRequest::Who`].
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct NodeStatus {
     pub(super) disk: u64,
     /// The quorum in the node's `peers` setting.
     pub(super) peers: BTreeMap<NodeId, String>,
     /// The voters in the node's Raft log; empty: it has not joined yet.
     pub(super) members: BTreeMap<NodeId, RaftNode>,
+    /// The name servers that the node's probes do not reach.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) unreached: BTreeSet<NodeId>,
+    /// The node gets heartbeats from a replica.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) hears_replicas: bool,
 }
 
 /// Response to [`PeerRequest::CopySnapshot`].

@@ -32,7 +32,7 @@ use ringmq_schema::opcode::Opcode;
 use ringmq_units::wall_ms;
 use std::pin::Pin;
 use std::sync::{Arc, MutexGuard};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// Maximum number of shards of a broker.
 const SHARDS_MAX: usize = 1_024;
@@ -440,6 +440,7 @@ fn admit_replica(
     set: &str,
     broker: &ReplicaRegistration,
 ) -> Result<(), ControllerRequestError> {
+    controller.health().reachability.record_registration(Instant::now());
     let checked = check_registration(controller, config, set, broker);
     match &checked {
         Ok(()) => controller.rejections().remove(&broker.address),

@@ -46,6 +46,7 @@ pub struct QuorumStatus {
     pub voters: Vec<u64>,
     pub replica_sets: BTreeMap<String, DecodedSetEntry>,
     pub fault: Option<String>,
+    pub warning: Option<String>,
 }
 
 pub struct TestQuorum {
@@ -194,6 +195,7 @@ impl TestQuorum {
                 .map(|s| (s.set().to_owned(), DecodedSetEntry::new(&s)))
                 .collect(),
             fault: response.fault().map(str::to_owned),
+            warning: response.warning().map(str::to_owned),
         })
     }
 

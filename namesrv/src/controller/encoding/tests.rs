@@ -221,7 +221,8 @@ async fn other_responses_and_errors_are_read_and_written_as_released() {
     let opinion = LivenessVerdict::Silent;
     check_response("heard-response", MasterLiveness { opinion, alone: Some(2) });
     let (peers, members) = ([(1, node(1).address)].into(), [(1, node(1))].into());
-    check_response("who-response", NodeStatus { disk: node(1).disk, peers, members });
+    let status = NodeStatus { disk: node(1).disk, peers, members, ..NodeStatus::default() };
+    check_response("who-response", status);
     check_response("join-response", ());
     let table = String::from_utf8(snapshot.snapshot).unwrap();
     check_response("copy-response", SnapshotCopy { meta: (&snapshot.meta).into(), table });
