@@ -100,6 +100,25 @@ fn a_leader_that_no_broker_reaches_resigns() {
 }
 
 #[test]
+fn a_master_is_replaced_by_a_slave_that_only_the_followers_hear() {
+    let servers = TestQuorum::start();
+    let mut brokers = start_brokers(&servers, 2);
+    let epoch = brokers[0].state().master_epoch;
+    let leader = servers.wait_for_leader();
+    brokers[1].state().unreachable_name_servers.insert(servers.addresses[&leader].clone());
+    wait_until("the leader misses the slave", || {
+        (servers.replica_set_entry(leader)?.replicas[&1].2 > 600).then_some(())
+    });
+    brokers.remove(0).kill();
+    // The registrations of a replica that is not in sync keep the leader from resigning.
+    let mut client = servers.client(leader).unwrap();
+    wait_until("the slave leads", || {
+        let _ = register_and_wait(&mut client, &broker_state(2));
+        (brokers[0].state().master_epoch > epoch).then_some(())
+    });
+}
+
+#[test]
 fn a_leader_whose_entries_do_not_arrive_is_not_shown_as_working() {
     let mut servers = TestQuorum::prepare();
     servers.election_timeout = None;

@@ -5,7 +5,7 @@
 //! - [`store`]: the Raft log and its snapshot on disk. [`types`]: what the Raft library needs;
 //! - [`node`]: the running controller. `health`: whether it commits. `restore`: a lost snapshot;
 //! - `campaign`: when a name server stands for election. `disk_probe`: how slow its disk is;
-//! - `reachability`: when a leader that cannot be called resigns;
+//! - `reachability`: when a leader that cannot be called resigns. `unheard_slaves`: whom others hear;
 //! - `membership`: how name servers form the quorum. `peers`: their RPCs, sent over a `link`;
 //! - `encoding`: the formats of disk and wire. `snapshot_transfer`: snapshots in chunks;
 //! - `requests`: the requests of brokers and operators. `admission`: which brokers may register.
@@ -25,3 +25,4 @@ mod restore;
 mod snapshot_transfer;
 pub mod store;
 pub mod types;
+mod unheard_slaves;

@@ -214,6 +214,7 @@ impl ControllerSetup {
             () = controller.clone().campaign() => {}
             () = controller.clone().watch_disk(directory.path.clone()) => {}
             () = controller.clone().watch_health() => {}
+            () = controller.clone().ask_for_unheard_slaves() => {}
             () = controller.clone().run_leader_loop(scheduler) => {}
         }
         controller.raft.shutdown().await.context("stopping the Raft library")
