@@ -11,7 +11,9 @@ use openraft::{EntryPayload, Membership};
 use ringmq_namesrv::controller::store::{self, log::LogStore};
 use ringmq_namesrv::controller::types::{LeaderId, LogEntry, LogId, RaftNode, Vote};
 use ringmq_schema::error::Status;
+use ringmq_test_support::output::report_skipped;
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 
 /// Starts three name servers whose first log entries have been replaced by a snapshot.
 fn start_with_snapshots() -> TestQuorum {
@@ -122,6 +124,65 @@ fn a_follower_on_an_old_copy_of_its_disk_catches_up() {
     let servers = TestQuorum::start();
     let follower = servers.wait_for_leader() % 3 + 1;
     restore_stale_log(servers, follower, &[follower]);
+}
+
+fn copy_files(from: &Path, to: &Path) {
+    std::fs::create_dir_all(to).unwrap();
+    for entry in std::fs::read_dir(from).unwrap().map(Result::unwrap) {
+        std::fs::copy(entry.path(), to.join(entry.file_name())).unwrap();
+    }
+}
+
+/// Kills a name server, and returns a copy of its directory.
+fn back_up(servers: &mut TestQuorum, number: u64) -> tempfile::TempDir {
+    let directory = servers.data_dir(number);
+    wait_until("it has marked its directory", || directory.join("origin").exists().then_some(()));
+    servers.kill(number);
+    let backup = tempfile::tempdir().unwrap();
+    copy_files(&directory, backup.path());
+    backup
+}
+
+fn restore(servers: &TestQuorum, number: u64, backup: &Path) {
+    std::fs::remove_dir_all(servers.data_dir(number)).unwrap();
+    copy_files(backup, &servers.data_dir(number));
+}
+
+#[test]
+fn a_restored_and_a_lagging_name_server_wait_for_the_third() {
+    let mut servers = TestQuorum::start();
+    if std::fs::metadata(servers.data_dir(1)).unwrap().created().is_err() {
+        return report_skipped("the file system has no creation times");
+    }
+    register_replica_on_all(&servers, 0);
+    let backup = back_up(&mut servers, 2);
+    servers.kill(3);
+    servers.start_node(2);
+    // Only 1 and 2 get this entry.
+    wait_until("it is committed", || {
+        register_and_wait(&mut servers.client(1).ok()?, &broker_state(1)).ok()
+    });
+    [1, 2].into_iter().for_each(|number| servers.kill(number));
+    restore(&servers, 2, backup.path());
+    [2, 3].into_iter().for_each(|number| servers.start_node(number));
+    let fault = |number, part: &str| servers.status(number)?.fault.filter(|it| it.contains(part));
+    wait_until("the copy waits", || fault(2, "old copy, so it waits for name server 1"));
+    wait_until("the other one stays without a leader", || fault(3, "has no leader"));
+    servers.start_node(1);
+    register_replica_on_all(&servers, 2);
+    servers.wait_for_leader();
+}
+
+#[test]
+fn name_servers_whose_directories_were_all_moved_elect_a_leader() {
+    let mut servers = TestQuorum::start();
+    register_replica_on_all(&servers, 0);
+    for number in 1..=3 {
+        let backup = back_up(&mut servers, number);
+        restore(&servers, number, backup.path());
+    }
+    servers.start_all();
+    register_replica_on_all(&servers, 1);
 }
 
 /// Writes the directories of 1, 2 and 4 as they are after these steps of replacing 3 by 4.

@@ -128,7 +128,8 @@ impl Controller {
             };
             (ticked_at, known_contact) = (Instant::now(), contact);
             let is_only_voter = !is_leader && self.voters().into_keys().eq([me]);
-            if timer.advance(tick) || is_only_voter {
+            let may_stand = self.health().copy.as_ref().is_none_or(|copy| copy.has_newest_log);
+            if (timer.advance(tick) || is_only_voter) && may_stand {
                 // An error means that the library has stopped, which the leader's loop reports.
                 let _ = self.raft().trigger().elect(true).await;
             }

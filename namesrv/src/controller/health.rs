@@ -4,6 +4,7 @@
 //! others continuously. That shows which of them it cannot reach, and keeps a connection ready for
 //! the next vote.
 
+use super::copied_directory::CopiedDirectory;
 use super::disk_probe::DiskLatency;
 use super::node::Controller;
 use super::peers::{AddressedPeerRequest, NodeStatus, PeerRequest};
@@ -40,6 +41,8 @@ pub(super) struct ControllerHealth {
     pub(super) raft_stop_error: Option<String>,
     /// Why the name server is not in the quorum yet.
     pub(super) join_error: Option<String>,
+    /// The data directory is a copy that has not caught up yet.
+    pub(super) copy: Option<CopiedDirectory>,
     pub(super) disk: DiskLatency,
     pub(super) reachability: Reachability,
     /// Why nothing is committed.
@@ -50,11 +53,16 @@ pub(super) struct ControllerHealth {
 }
 
 impl ControllerHealth {
-    pub(super) fn new(election_timeout: Duration, replica_silence: Duration) -> ControllerHealth {
+    pub(super) fn new(
+        election_timeout: Duration,
+        replica_silence: Duration,
+        copy: Option<CopiedDirectory>,
+    ) -> ControllerHealth {
         let checked_at = Instant::now();
         ControllerHealth {
             raft_stop_error: None,
             join_error: None,
+            copy,
             disk: DiskLatency::default(),
             reachability: Reachability::new(replica_silence, checked_at),
             commit_stall_reason: None,
@@ -72,6 +80,7 @@ impl ControllerHealth {
         self.raft_stop_error
             .clone()
             .or(blocked)
+            .or_else(|| self.copy.as_ref().map(CopiedDirectory::fault))
             .or_else(|| self.join_error.clone().or(self.commit_stall_reason.clone()))
     }
 

@@ -5,7 +5,10 @@
 //! routes are served meanwhile.
 
 use super::admission::RejectedRegistrations;
-use super::encoding::messages::{EncodedAppendResponse, EncodedVoteResponse, PeerRaftError};
+use super::copied_directory::{CopiedDirectory, progress_query};
+use super::encoding::messages::{
+    EncodedAppendResponse, EncodedVoteRequest, EncodedVoteResponse, PeerRaftError,
+};
 use super::health::ControllerHealth;
 use super::peers::{
     AddressedPeerRequest, MasterLiveness, NodeStatus, PeerNetwork, PeerRequest, SnapshotCopy,
@@ -16,7 +19,7 @@ use super::snapshot_transfer::SnapshotReceiver;
 use super::store::log::LogStore;
 use super::store::machine::{self, ControllerStateMachine, Raft};
 use super::store::{self, LockedDataDir, NodeIdentity};
-use super::types::{NodeId, RaftNode, Types};
+use super::types::{NodeId, RaftNode, Types, Vote};
 use crate::config::NamesrvConfig;
 use anyhow::{Context, ensure};
 use openraft::async_runtime::WatchReceiver;
@@ -183,6 +186,7 @@ impl ControllerSetup {
         let peers = PeerNetwork::new(peers, dial, election_timeout * READ_TIMEOUT_FACTOR);
         let machine = open_state_machine(&directory.path, directory.identity, &log, &peers).await?;
         let log = log.purging_after_snapshot(machine.watch_durable_snapshot());
+        let copy = CopiedDirectory::detect(&directory.path);
         let raft = Raft::new(config.controller, raft_config, peers.clone(), log, machine.clone());
         let controller = Arc::new(Controller {
             raft: raft.await.context("starting the Raft library")?,
@@ -199,7 +203,11 @@ impl ControllerSetup {
                 majority_after_full_restart: config.elect_by_majority,
             },
             rack: config.rack.clone(),
-            health: Mutex::new(ControllerHealth::new(election_timeout, config.replica_silence)),
+            health: Mutex::new(ControllerHealth::new(
+                election_timeout,
+                config.replica_silence,
+                copy,
+            )),
             rejections: Mutex::default(),
             membership_lock: tokio::sync::Mutex::new(()),
             has_denied_stale_candidate: AtomicBool::new(false),
@@ -213,6 +221,7 @@ impl ControllerSetup {
             () = controller.clone().maintain_membership() => {}
             () = controller.clone().campaign() => {}
             () = controller.clone().watch_disk(directory.path.clone()) => {}
+            () = controller.clone().guard_against_copies(directory.path.clone()) => {}
             () = controller.clone().watch_health() => {}
             () = controller.clone().ask_for_unheard_slaves() => {}
             () = controller.clone().run_leader_loop(scheduler) => {}
@@ -232,7 +241,8 @@ fn raft_config(election_timeout_ms: u64) -> anyhow::Result<Config> {
         max_payload_entries: ENTRIES_PER_FRAME,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(SNAPSHOT_EVERY),
         max_in_snapshot_log_to_keep: ENTRIES_KEPT,
-        // A follower that was restored from a backup gets the log again.
+        // A follower that was restored from a backup gets the log again. Refusing it would prevent
+        // no loss: that needs a leader which never saw the follower's longer log.
         allow_log_reversion: Some(true),
         // A leader that restarts may be on an old copy of its disk, so it begins as a follower.
         enable_leader_restore: Some(false),
@@ -502,24 +512,29 @@ impl Controller {
         match request {
             PeerRequest::Append(request) => {
                 let request = AppendEntriesRequest::try_from(request).map_err(malformed)?;
+                self.check_leader(request.vote)?;
                 let last = request.last_log_id();
                 let result = self.raft.append_entries(request).await.map_err(PeerRaftError::from);
                 ok(&result.map(|result| EncodedAppendResponse::new(result, last)))
             }
             PeerRequest::Vote(request) => {
-                let request = VoteRequest::<Types>::from(request);
+                let request = self.screen_candidate(request);
                 let candidate_log = request.last_log_id;
                 let result = self.raft.vote(request).await.map_err(PeerRaftError::from);
-                if result.as_ref().is_ok_and(|response| response.last_log_id > candidate_log) {
+                let is_stale = result.as_ref().is_ok_and(|it| it.last_log_id > candidate_log);
+                // A query for this name server's progress has no log.
+                if is_stale && candidate_log.is_some() {
                     self.has_denied_stale_candidate.store(true, Ordering::Relaxed);
                 }
                 ok(&result.map(EncodedVoteResponse::from))
             }
             PeerRequest::PreVote(request) => {
-                let result = self.raft.pre_vote(request.into()).await.map_err(PeerRaftError::from);
+                let request = self.screen_candidate(request);
+                let result = self.raft.pre_vote(request).await.map_err(PeerRaftError::from);
                 ok(&result.map(EncodedVoteResponse::from))
             }
             PeerRequest::Snapshot(chunk) => {
+                self.check_leader(chunk.vote.into())?;
                 ok(&self.snapshot_receiver.receive(&self.raft, chunk).await.map_err(malformed)?)
             }
             PeerRequest::Give(proposal) => {
@@ -535,6 +550,22 @@ impl Controller {
             }
             PeerRequest::CopySnapshot { node, disk } => ok(&self.snapshot_for_member(node, disk)?),
         }
+    }
+
+    /// Fails if this name server is on a copy of its directory, and may have deposed this leader.
+    fn check_leader(&self, vote: Vote) -> Result<(), String> {
+        let health = self.health();
+        let doubts = health.copy.as_ref().filter(|copy| !copy.accepts_vote(vote));
+        doubts.map_or(Ok(()), |copy| Err(copy.fault()))
+    }
+
+    /// Returns the request, or one that is denied if a copy of a directory must not grant it.
+    fn screen_candidate(&self, request: EncodedVoteRequest) -> VoteRequest<Types> {
+        let request = VoteRequest::<Types>::from(request);
+        let is_acceptable = self.health().copy.as_ref().is_none_or(|copy| {
+            copy.accepts_vote(request.vote) && copy.accepts_log(request.last_log_id)
+        });
+        if is_acceptable { request } else { progress_query() }
     }
 
     fn snapshot_for_member(&self, node: NodeId, disk: u64) -> Result<SnapshotCopy, String> {

@@ -5,6 +5,7 @@
 //! DIR/log        votes and entries, appended; written anew when old entries are dropped
 //! DIR/snapshot   the table of sets at one moment
 //! DIR/probe      one byte, whose writes measure the disk
+//! DIR/origin     its own creation time, by which a copy of the directory is noticed
 //! ```
 //!
 //! The first three are [`records`]: JSON with a checksum. The log drops entries only after a snapshot that
