@@ -27,10 +27,22 @@ pub(crate) fn advertised_address(config: &BrokerConfig, address: SocketAddr) -> 
 
 /// Returns one of the machine's addresses, for a broker that listens on a wildcard address.
 fn choose_local_ip(listen: IpAddr) -> IpAddr {
-    let interfaces = if_addrs::get_if_addrs().unwrap_or_else(|error| {
-        tracing::warn!("cannot list the addresses of this machine: {error}");
-        Vec::new()
-    });
+    let loopback = if listen.is_ipv4() {
+        [127, 0, 0, 1].into()
+    } else {
+        IpAddr::from([0, 0, 0, 0, 0, 0, 0, 1])
+    };
+    let interfaces = match if_addrs::get_if_addrs() {
+        Ok(interfaces) => interfaces,
+        Err(error) => {
+            tracing::error!(
+                "cannot list the addresses of this machine, so only local clients can connect to \
+                 the broker: {error}. Set --advertise, or add AF_NETLINK to RestrictAddressFamilies \
+                 in its systemd unit"
+            );
+            return loopback;
+        }
+    };
     let all: Vec<_> = interfaces.into_iter().map(|found| (found.ip(), found.name)).collect();
     let routes = std::fs::read_to_string("/proc/net/route").unwrap_or_default();
     let found = reachable_addresses(listen, &all, default_interface(&routes));
@@ -48,11 +60,6 @@ fn choose_local_ip(listen: IpAddr) -> IpAddr {
             );
         }
     }
-    let loopback = if listen.is_ipv4() {
-        [127, 0, 0, 1].into()
-    } else {
-        IpAddr::from([0, 0, 0, 0, 0, 0, 0, 1])
-    };
     found.first().copied().unwrap_or(loopback)
 }
 

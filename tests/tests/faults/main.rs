@@ -22,3 +22,4 @@ mod secure_cluster;
 mod several_disks;
 mod small_disk;
 mod templates;
+mod units;
