@@ -1,6 +1,6 @@
 """Runs rendered objects as the controllers of Kubernetes do: StatefulSets, Deployments, Jobs and Services.
 
-A rolling update goes on as soon as a pod is ready. It does not wait for `minReadySeconds`.
+A rolling update goes on as soon as a pod is ready.
 """
 
 import functools

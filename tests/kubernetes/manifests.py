@@ -123,6 +123,14 @@ def check_dns_cache(chart: Path) -> None:
             assert templates[name]["spec"]["containers"][0]["readinessProbe"]["initialDelaySeconds"] == seconds, name
 
 
+def check_restart_margins(objects: list[Object]) -> None:
+    """Evictions ignore minReadySeconds, and so do parallel StatefulSets before Kubernetes 1.34."""
+    assert "minReadySeconds" not in json.dumps(objects)
+    for name, seconds in [("mq-names", 10), ("mq-broker-a", 5)]:
+        probe = pods(objects)[name]["spec"]["containers"][0]["readinessProbe"]
+        assert (probe["successThreshold"] - 1) * probe["periodSeconds"] >= seconds, name
+
+
 def check_hook_network(objects: list[Object]) -> None:
     """A network policy admits a pod by its address, which only an init container publishes before postStart."""
     specs = [pod["spec"] for pod in pods(objects).values()]
@@ -243,6 +251,7 @@ def check(chart: Path) -> None:
     objects = render(chart, EVERYTHING, PRODUCTION)
     check_placement(objects)
     check_network(objects)
+    check_restart_margins(objects)
     check_hook_network(objects)
     check_schemas(objects)
     check_compose(Path(__file__).resolve().parents[2] / "deploy/compose.yaml")

@@ -3,6 +3,7 @@
 The container is process 1 of its own PID namespace, in a read-only root, as the pod's user and without capabilities.
 It is stricter than Kubernetes in one way: a failed hook, a failed liveness probe or a server that exits fails the test.
 A probe that has not succeeded yet is tried without its initial delay, and more often than its period says.
+Its first success counts, whatever its `successThreshold`.
 
 Not modelled: images, scheduling, resources, seccomp, NetworkPolicy, and the variables of Services.
 """

@@ -31,8 +31,6 @@ spec:
   # A pod whose node is lost must not keep the others from forming a quorum.
   podManagementPolicy: Parallel
   {{- end }}
-  # Once DNS has the new address of a name server, brokers need this time to find it and register.
-  minReadySeconds: 10
   selector:
     matchLabels: { app: {{ $name }} }
   template:
@@ -65,7 +63,9 @@ spec:
             - { name: namesrv, containerPort: 9876 }
             - { name: http, containerPort: 5557 }
           livenessProbe: { {{ include "ringmq.httpGet" (list . "/healthz") }}, timeoutSeconds: 5 }
-          readinessProbe: { {{ include "ringmq.httpGet" (list . "/readyz") }}, {{ include "ringmq.readinessDelay" . }}, periodSeconds: 2, timeoutSeconds: 2 }
+          # Once DNS has the new address of a name server, brokers need 10 s to find it and register. Evictions would
+          # ignore minReadySeconds.
+          readinessProbe: { {{ include "ringmq.httpGet" (list . "/readyz") }}, {{ include "ringmq.readinessDelay" . }}, periodSeconds: 2, successThreshold: 6, timeoutSeconds: 2 }
           volumeMounts:
             - { name: data, mountPath: /data }
             {{- if $isSecured }}

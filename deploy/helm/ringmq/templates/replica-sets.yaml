@@ -17,8 +17,6 @@ spec:
   replicas: {{ int ($.Values.replicaSets.replicas | default 3) }}
   # After all replicas have stopped, the controller elects a master only when all are back.
   podManagementPolicy: Parallel
-  # After a quick restart, the controller can list a replica as in sync before it has caught up.
-  minReadySeconds: 5
   selector:
     matchLabels: {{ toJson $selector }}
   template:
@@ -64,6 +62,8 @@ spec:
                     tr -d ' \n' | grep -qF "\"address\":\"$RINGMQ_ADVERTISE\",\"in_sync\":true,\"offline\":false"
             {{ include "ringmq.readinessDelay" $ }}
             periodSeconds: 5
+            # After a quick restart, the controller can list a replica as in sync before it has caught up.
+            successThreshold: 2
             timeoutSeconds: 10
           {{- include "ringmq.brokerContainer" $ | nindent 10 }}
         {{- if ($.Values.backup).url }}
