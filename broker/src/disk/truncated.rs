@@ -96,10 +96,18 @@ impl TruncatedMessageSaver<'_> {
         let mut walk = LogWalker::new(Some(log), VerifyLevel::Everything);
         let mut written = Ok(());
         let mut corrupt = None;
+        let mut read_error = None;
         for segment in files.segments()? {
             let base = segment.base.max(from);
             let bytes = (segment.base + segment.bytes).saturating_sub(base);
-            let read = &mut |position, out: &mut [u8]| files.read(position, out).is_ok();
+            // After a failure, zeros end the walk quickly.
+            let read = &mut |position, out: &mut [u8]| {
+                read_error = read_error.take().or_else(|| files.read(position, out).err());
+                if read_error.is_some() {
+                    out.fill(0);
+                }
+                true
+            };
             let walked = walk.walk_segment(SegmentFile { base, bytes }, read, &mut |event| {
                 match event {
                     WalkEvent::Record { position, record, .. } => {
@@ -115,6 +123,9 @@ impl TruncatedMessageSaver<'_> {
             if walked.is_break() {
                 break;
             }
+        }
+        if let Some(error) = read_error {
+            return Err(error.into());
         }
         // Corruption beyond the durable end is a torn write, or what a recycled file had before.
         if let Some(position) = corrupt.filter(|position| *position < walk.flushed()) {
@@ -316,6 +327,15 @@ mod tests {
         replica.files.remove_segment(4 * UNIT).unwrap();
         let saved = replica.save(PendingTruncation::Truncate(2 * UNIT), 0, u64::MAX).unwrap();
         assert_eq!(saved, [vec![2], vec![2, 3, 4, 7]]);
+    }
+
+    #[test]
+    fn messages_that_cannot_be_read_are_not_truncated() {
+        let mut replica = TestReplica::new();
+        fs::write(replica.directory.path().join(file_name(4 * UNIT)), unit(4)).unwrap();
+        let error = replica.save(PendingTruncation::Truncate(0), 0, u64::MAX).unwrap_err();
+        assert!(format!("{error:#}").contains("bytes at position"), "{error:#}");
+        assert_eq!(count_files(&replica.truncated_dir()), 0);
     }
 
     #[test]
