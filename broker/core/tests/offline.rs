@@ -264,3 +264,26 @@ fn forge_unit_headers(bytes: &mut [u8], random: &mut XorShiftRng) {
         block[8..12].copy_from_slice(&checksum.finalize().to_le_bytes());
     }
 }
+
+#[test]
+fn an_unreadable_end_of_the_log_is_not_a_torn_tail() {
+    use ringmq_core::offline::{LogVerifier, LogWalker, VerifyLevel};
+    let disk = sample_log();
+    let last_unit = units(&disk).last().unwrap().0;
+    let mut walk = LogWalker::new(Some(LOG), VerifyLevel::Everything);
+    let mut verifier = LogVerifier::default();
+    for (&base, file) in &disk {
+        let mut read = |position: u64, out: &mut [u8]| {
+            out.copy_from_slice(&file[(position - base) as usize..][..out.len()]);
+            !(position..position + out.len() as u64).contains(&last_unit)
+        };
+        let segment = ringmq_core::SegmentFile { base, bytes: file.len() as u64 };
+        let _ = walk.walk_segment(segment, &mut read, &mut |event| {
+            verifier.handle_event(&event);
+            std::ops::ControlFlow::Continue(())
+        });
+    }
+    let report = verifier.finish(walk.flushed());
+    assert!(report.is_corrupt(), "{:?}", report.losses);
+    assert_eq!(report.losses[0].corruption.from, last_unit);
+}

@@ -64,7 +64,7 @@ fn diff_shard(a: &ShardDirectory, b: &ShardDirectory) -> Result<ShardDiff, Offli
         let segment_b = ReplicaSegment::open(b, *other, other_path)?;
         let log_id = a.log_identity.map(|log| log.id);
         if diff.why.is_none() {
-            compare_segment(log_id, &segment_a, &segment_b, &mut diff);
+            compare_segment(log_id, &segment_a, &segment_b, &mut diff)?;
         }
     }
     Ok(diff)
@@ -73,6 +73,7 @@ fn diff_shard(a: &ShardDirectory, b: &ShardDirectory) -> Result<ShardDiff, Offli
 /// One replica's file of a segment.
 struct ReplicaSegment {
     file: SegmentFile,
+    path: std::path::PathBuf,
     reader: SegmentReader,
 }
 
@@ -84,26 +85,34 @@ impl ReplicaSegment {
     ) -> Result<ReplicaSegment, OfflineError> {
         let open = SegmentReader::open(path, file.base, &shard_dir.staging_ring_units)
             .map_err(|error| read_error(path, &error))?;
-        Ok(ReplicaSegment { file, reader: open })
+        Ok(ReplicaSegment { file, path: path.to_owned(), reader: open })
     }
 
-    /// Reads bytes of the log. Returns `None` if they cannot be read.
-    fn read(&self, position: u64, bytes: usize) -> Option<Vec<u8>> {
+    /// Reads bytes of the log. Returns `None` if the file ends before them.
+    fn read(&self, position: u64, bytes: usize) -> Result<Option<Vec<u8>>, OfflineError> {
         let mut out = vec![0; bytes];
-        self.reader.read(position, &mut out).ok()?;
-        Some(out)
+        match self.reader.read(position, &mut out) {
+            Ok(()) => Ok(Some(out)),
+            Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => Ok(None),
+            Err(error) => Err(read_error(&self.path, &error)),
+        }
     }
 
     /// Reads the write unit that starts at a position.
-    fn read_unit(&self, log_id: Option<u64>, position: u64) -> Option<Vec<u8>> {
+    fn read_unit(
+        &self,
+        log_id: Option<u64>,
+        position: u64,
+    ) -> Result<Option<Vec<u8>>, OfflineError> {
         let block = self.read(position, BLOCK_BYTES)?;
-        let header = UnitHeader::read(&block)?;
+        let Some(header) = block.as_deref().and_then(UnitHeader::read) else { return Ok(None) };
         let length = header.unit_bytes.get() as usize;
         let is_ours = log_id.is_none_or(|id| header.log_id.get() == id);
         let fits = length > 0 && length.is_multiple_of(BLOCK_BYTES);
-        (is_ours && fits && header.position.get() == position)
-            .then(|| self.read(position, length))
-            .flatten()
+        match is_ours && fits && header.position.get() == position {
+            true => self.read(position, length),
+            false => Ok(None),
+        }
     }
 }
 
@@ -113,21 +122,21 @@ fn compare_segment(
     a: &ReplicaSegment,
     b: &ReplicaSegment,
     diff: &mut ShardDiff,
-) {
+) -> Result<(), OfflineError> {
     let end = a.file.base + a.file.bytes.min(b.file.bytes);
     let mut position = a.file.base;
     // Bytes that only one side had since the other's last unit.
     let mut only_first = 0;
     let mut only_second = 0;
     while position < end {
-        let units = (a.read_unit(log_id, position), b.read_unit(log_id, position));
+        let units = (a.read_unit(log_id, position)?, b.read_unit(log_id, position)?);
         let length = match &units {
             (Some(a), Some(b)) => {
                 if a != b {
                     let epoch = |unit: &[u8]| UnitHeader::read(unit).map_or(0, |h| h.epoch.get());
                     diff.differs_at = Some(position);
                     diff.why = Some(format!("epoch {} and epoch {}", epoch(a), epoch(b)));
-                    return;
+                    return Ok(());
                 }
                 diff.compared_bytes += a.len() as u64;
                 a.len()
@@ -148,4 +157,5 @@ fn compare_segment(
         }
         position += length;
     }
+    Ok(())
 }

@@ -284,11 +284,15 @@ fn segment_end(file: SegmentFile) -> u64 {
 }
 
 /// Whether a segment's file begins with a unit of this log and position. A preallocated file does
-/// not.
+/// not. One that cannot be read may.
 fn starts_with_own_unit(path: &Path, base: u64, shard_dir: &ShardDirectory) -> bool {
     let mut block = [0; UNIT_HEADER_BYTES];
     let read = SegmentReader::open(path, base, &shard_dir.staging_ring_units)
         .and_then(|it| it.read(base, &mut block));
+    let is_absent = |kind| matches!(kind, io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof);
+    if read.as_ref().is_err_and(|error| !is_absent(error.kind())) {
+        return true;
+    }
     let header = read.ok().and_then(|()| UnitHeader::read(&block));
     header.is_some_and(|header| {
         header.position.get() == base

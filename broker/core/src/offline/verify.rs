@@ -6,7 +6,7 @@
 //! - nothing is classified before the end, because the last unit may have the highest `flushed`.
 
 use crate::hole::{PunchedLogHoles, PunchedSegmentHoles};
-use crate::offline::walk::{LogCorruption, WalkEvent};
+use crate::offline::walk::{LogCorruption, UNREADABLE, WalkEvent};
 use crate::queue::QueueSnapshot;
 use crate::state::snapshot::{self, SnapshotItem};
 use ringmq_schema::record::{FLAG_MOVED, RecordKind, RecordRef};
@@ -46,7 +46,7 @@ pub enum CorruptionClass {
     /// At or above the durable end: the rest of a write that a crash cut short. The broker
     /// truncates it when it starts.
     TornTail,
-    /// Below the durable end: something that was durable is lost.
+    /// Below the durable end, or unreadable: something that may have been durable is missing.
     Interior,
 }
 
@@ -379,6 +379,8 @@ impl LogVerifier {
         let mut losses = Vec::with_capacity(self.defects.len());
         for mut found in self.defects {
             let limit = match found.kind {
+                // What was not read may show that it was durable.
+                DefectKind::CorruptBytes if found.loss.corruption.reason == UNREADABLE => u64::MAX,
                 DefectKind::CorruptBytes => flushed,
                 DefectKind::NonConsecutiveOffsets => cut.unwrap_or(u64::MAX),
                 DefectKind::SegmentGapOrOverlap => u64::MAX,

@@ -13,6 +13,9 @@ use std::ops::ControlFlow;
 /// Bytes read at once. Sequential reads of this size reach the speed of the disk.
 const WINDOW_BYTES: usize = 4 << 20;
 
+/// The reason of a range in which a read has failed.
+pub(super) const UNREADABLE: &str = "it cannot be read from the disk";
+
 /// Fills a buffer with the bytes from a position on, which lie in one segment. Returns false if
 /// they cannot be read.
 pub type ReadAtFn<'r> = dyn FnMut(u64, &mut [u8]) -> bool + 'r;
@@ -162,7 +165,7 @@ impl LogWalker {
                     let next = end.min(at.saturating_add(BLOCK_BYTES as u64));
                     let stretch = lost.get_or_insert((at, reason, at));
                     if !zeros {
-                        if stretch.2 == stretch.0 {
+                        if stretch.2 == stretch.0 || reason == UNREADABLE {
                             stretch.1 = reason;
                         }
                         stretch.2 = next;
@@ -252,7 +255,7 @@ impl LogWalker {
         let nothing = |reason| UnitProbe::NoUnit { reason, zeros: false };
         let block_bytes = (end - at).min(BLOCK_BYTES as u64);
         let Some(block) = self.read_range(at, block_bytes, end, read) else {
-            return nothing("it cannot be read from the disk");
+            return nothing(UNREADABLE);
         };
         let Some(&header) = UnitHeader::read(block) else {
             let zeros = [0; BLOCK_BYTES].starts_with(block);
@@ -284,7 +287,7 @@ impl LogWalker {
         }
         let check = self.check;
         let Some(unit) = self.read_range(at, bytes, end, read) else {
-            return UnitProbe::Corrupt(header, "the unit cannot be read from the disk");
+            return UnitProbe::Corrupt(header, UNREADABLE);
         };
         match check_unit(unit, check == VerifyLevel::Everything) {
             Ok(_) => UnitProbe::Unit(header),

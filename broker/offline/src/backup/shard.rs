@@ -8,6 +8,7 @@
 //! | retired a segment | forgets it. The end of the log is read later, and names a later snapshot |
 //! | punched holes | records them, and replaces a segment of which little is left |
 //! | a corrupt range | copies its bytes, and replaces the segment after a repair |
+//! | a range that cannot be read | fails, and keeps its earlier restore points |
 
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt as _;
@@ -171,8 +172,9 @@ impl ShardBackupPass<'_, '_> {
     fn first_segment_with_filled_gap(&self) -> Result<Option<u64>, OfflineError> {
         for (segment, _) in &self.shard_dir.segments {
             for gap in self.manifest.ranges_without_chunks(segment_range(*segment)) {
-                let cursor = SegmentCursor::open(self.shard_dir, *segment)?;
-                if cursor.is_some_and(|mut it| it.has_unit(gap)) {
+                if let Some(mut cursor) = SegmentCursor::open(self.shard_dir, *segment)?
+                    && cursor.has_unit(gap)?
+                {
                     return Ok(Some(segment.base));
                 }
             }
@@ -187,8 +189,10 @@ impl ShardBackupPass<'_, '_> {
     fn header_at(&self, position: u64) -> Result<Option<UnitHeader>, OfflineError> {
         let mut segments = self.shard_dir.segments.iter().map(|(segment, _)| *segment);
         let Some(segment) = segments.rfind(|it| it.base <= position) else { return Ok(None) };
-        Ok(SegmentCursor::open(self.shard_dir, segment)?
-            .and_then(|mut it| it.read_header(position)))
+        let Some(mut cursor) = SegmentCursor::open(self.shard_dir, segment)? else {
+            return Ok(None);
+        };
+        cursor.read_header(position)
     }
 
     /// Whether the store is missing a part of a segment, or the segment was repaired or is mostly
@@ -200,8 +204,9 @@ impl ShardBackupPass<'_, '_> {
     ) -> Result<bool, OfflineError> {
         let Some(entry) = self.manifest.segments.get(&segment.base) else { return Ok(true) };
         for (&from, &to) in self.manifest.corrupt.range(segment_range(segment)) {
-            let cursor = SegmentCursor::open(self.shard_dir, segment)?;
-            if cursor.and_then(|mut it| it.find_unit(from..to, |_| true)).is_some() {
+            if let Some(mut cursor) = SegmentCursor::open(self.shard_dir, segment)?
+                && cursor.find_unit(from..to, |_| true)?.is_some()
+            {
                 return Ok(true);
             }
         }
@@ -226,7 +231,7 @@ impl ShardBackupPass<'_, '_> {
         let mut chunk = ChunkBeingFilled::default();
         let mut gap_start = position;
         while position < end {
-            let piece = cursor.read_unit_or_block(position, &mut self.holes);
+            let piece = cursor.read_unit_or_block(position, &mut self.holes)?;
             let epoch = previous.map_or(0, |unit| unit.epoch);
             let header = piece.header.filter(|header| header.epoch.get() >= epoch);
             if let Some(header) = header {
@@ -251,7 +256,7 @@ impl ShardBackupPass<'_, '_> {
                     it.flushed_position.get() > position && it.epoch.get() >= epoch
                 };
                 let mut proof = cursor
-                    .find_unit(position..position.saturating_add(self.lookahead_bytes), is_proof);
+                    .find_unit(position..position.saturating_add(self.lookahead_bytes), is_proof)?;
                 if proof.is_none() {
                     proof = self.find_unit_in_next_segment(end, is_proof)?;
                 }
@@ -288,10 +293,11 @@ impl ShardBackupPass<'_, '_> {
     ) -> Result<Option<UnitHeader>, OfflineError> {
         let next = self.shard_dir.segments.iter().find(|(segment, _)| segment.base == base);
         let Some((next, _)) = next else { return Ok(None) };
-        Ok(SegmentCursor::open(self.shard_dir, *next)?.and_then(|mut cursor| {
-            cursor.read_header(base)?;
-            cursor.find_unit(base..base.saturating_add(self.lookahead_bytes), predicate)
-        }))
+        let Some(mut cursor) = SegmentCursor::open(self.shard_dir, *next)? else { return Ok(None) };
+        if cursor.read_header(base)?.is_none() {
+            return Ok(None);
+        }
+        cursor.find_unit(base..base.saturating_add(self.lookahead_bytes), predicate)
     }
 
     fn upload_chunk(&mut self, chunk: ChunkBeingFilled) -> Result<(), OfflineError> {
