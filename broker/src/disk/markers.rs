@@ -151,6 +151,12 @@ pub(super) fn check_never_replicated(shard_dir: &Path) -> Result<(), DiskError> 
     if !shard_dir.join(REPLICATED).exists() {
         return Ok(());
     }
+    let page = shard_dir.join(REPLICA_PAGE);
+    if let Err(error) = fs::read(&page)
+        && error.kind() != ErrorKind::NotFound
+    {
+        return Err(disk_error(format!("read {}", page.display()), error));
+    }
     let remedy = format!(
         "the replica page is missing or corrupt. Nothing was changed. If another replica has the \
          log, move this data directory aside and start with an empty one. If this may be the last \
@@ -158,7 +164,7 @@ pub(super) fn check_never_replicated(shard_dir: &Path) -> Result<(), DiskError> 
          broker with `--role slave`. Then run `ringmq cluster failover SET --to N --accept-loss`, \
          or, if there is no controller, `ringmq cluster promote SET --number N --force`"
     );
-    Err(disk_error(format!("open {}", shard_dir.join(REPLICA_PAGE).display()), remedy))
+    Err(disk_error(format!("open {}", page.display()), remedy))
 }
 
 #[cfg(test)]
