@@ -199,6 +199,39 @@ fn check_backs_repeat_until_commit_or_rollback() {
     assert_eq!(poll_check_backs(&mut shard, &["shop"]).len(), 2);
 }
 
+#[test]
+fn half_messages_are_read_only_as_fast_as_producers_receive_them() {
+    let (mut shard, topic) =
+        TestShard::with_topic(ShardConfig { scrub_rate: 0, ..config() }, "orders", 1);
+    let sent: Vec<u64> = (0..1_000).map(|number| send_half(&mut shard, topic, number)).collect();
+    shard.store(topic, 0, &record(topic, 1_000, Some("bakery"), 0), 1);
+    shard = shard.reopen();
+    shard.hold_reads = true;
+    run_for(&mut shard, 100_000);
+    assert!((1..=32).contains(&shard.held_reads.len()), "{}", shard.held_reads.len());
+    shard.hold_reads = false;
+    let before = shard.reads;
+    shard.finish_reads();
+    run_for(&mut shard, 29_000);
+    assert!(shard.reads - before < 100, "{} reads without a producer", shard.reads - before);
+    assert_eq!(poll_check_backs(&mut shard, &["bakery"]).len(), 1);
+    let mut checked = std::collections::BTreeSet::new();
+    for _ in 0..100 {
+        checked.extend(poll_check_backs(&mut shard, &["shop"]).iter().map(|check| check.0));
+        run_for(&mut shard, 50);
+    }
+    assert!(checked.into_iter().eq(sent));
+}
+
+#[test]
+fn transactions_behind_a_full_window_are_given_up_in_time() {
+    let config = ShardConfig { transaction_memory_ms: 100_000, ..config() };
+    let (mut shard, topic) = TestShard::with_topic(config, "orders", 1);
+    (0..300).for_each(|number| _ = send_half(&mut shard, topic, number));
+    run_for(&mut shard, 140_000);
+    assert_eq!(shard.core.metrics().transactions_abandoned, 300);
+}
+
 /// A registered client gets check-backs on its connection, without naming its producer groups in
 /// the poll.
 #[test]

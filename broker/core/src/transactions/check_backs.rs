@@ -1,7 +1,7 @@
 //! Check-backs for transactions that are neither committed nor rolled back.
 //!
 //! Producers long-poll the home shard for their groups, and other shards send it the half message.
-//! If no producer is polling, the check-back is kept for the next one.
+//! If no producer is polling, the check-back is kept for the next one. `window` limits their number.
 
 use crate::clients::ClientRegistry;
 use crate::context::ShardContext;
@@ -12,6 +12,7 @@ use crate::request::{ReplyTo, RequestResult, parse_table, request_error};
 use crate::state::records;
 use crate::state::registry::RegisteredTopic;
 use crate::timers::TimerScheduler;
+use crate::transactions::window::CheckBackWindows;
 use crate::transactions::{HalfReadPurpose, TransactionCoordinator, to_message_record};
 use ringmq_schema::build::MessageOrigin;
 use ringmq_schema::error::Status;
@@ -27,8 +28,12 @@ use ringmq_schema::zerocopy::FromBytes;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-/// Maximum number of check-backs started in one step.
-const CHECK_BACKS_PER_STEP: usize = 64;
+/// Maximum number of due transactions examined in one step.
+const DUE_PER_STEP: usize = 64;
+/// Maximum number of half messages loaded in one round.
+const LOADS_PER_ROUND: usize = 32;
+/// A round that reads from disk lasts at least this long, which leaves disk and CPU to consumers.
+const READING_ROUND_US: u64 = 20_000;
 /// Maximum number of check-backs kept until a producer polls. The oldest are dropped first, and
 /// repeated later.
 const PENDING_MAX: usize = 1_000;
@@ -85,6 +90,9 @@ impl CheckBackPoll {
 pub(super) struct CheckBackSchedule {
     /// Due time in `Now::mono_us`, and transaction id.
     due: BTreeSet<(u64, u64)>,
+    windows: CheckBackWindows,
+    /// The next round of loads begins no earlier, in `Now::mono_us`.
+    next_round_us: u64,
     /// Number of check-backs delivered, by transaction id.
     delivered_by_transaction: BTreeMap<u64, u32>,
     /// On the home shard: check-backs that no producer has received yet.
@@ -109,8 +117,15 @@ impl CheckBackSchedule {
         self.due.insert((due_us, transaction_id));
     }
 
-    /// Schedules a retry of a check-back that could not be made.
+    /// Drops a transaction that is resolved or given up.
+    pub(super) fn forget(&mut self, transaction_id: u64) {
+        self.windows.release(transaction_id);
+        self.delivered_by_transaction.remove(&transaction_id);
+    }
+
+    /// Schedules a retry of a check-back that could not be made. Others of its group go first.
     pub(super) fn retry_later(&mut self, transaction_id: u64, now: Now) {
+        self.windows.release(transaction_id);
         self.schedule(transaction_id, now.mono_us + RETRY_BACKOFF_US);
     }
 
@@ -160,42 +175,63 @@ impl TransactionCoordinator {
         // A wall clock that jumps ahead by days must not give up transactions or expire their
         // outcomes.
         let now_ms = cx.log.clock_ms(now);
-        for _ in 0..CHECK_BACKS_PER_STEP {
+        for _ in 0..DUE_PER_STEP {
             let Some((_, transaction_id)) =
                 self.check_backs.due.first().copied().filter(|(due, _)| *due <= now.mono_us)
             else {
                 break;
             };
             self.check_backs.due.pop_first();
-            let is_open = cx
-                .state
-                .transactions
-                .half_message(transaction_id)
-                .is_some_and(|half| !half.is_given_up);
-            if !is_open {
-                self.check_backs.delivered_by_transaction.remove(&transaction_id);
-                continue;
+            match cx.state.transactions.half_message(transaction_id).filter(|it| !it.is_given_up) {
+                None => self.check_backs.forget(transaction_id),
+                Some(_) if transaction_id >= cx.log.flushed() => {
+                    self.check_backs.retry_later(transaction_id, now)
+                }
+                Some(half) => self.check_backs.windows.push(transaction_id, &half.group),
             }
-            if transaction_id >= cx.log.flushed() {
-                self.check_backs.retry_later(transaction_id, now);
-                continue;
-            }
-            let begun_ms =
-                cx.state.transactions.half_message(transaction_id).map_or(0, |half| half.begun_ms);
-            let open_ms = now_ms.saturating_sub(begun_ms).max(0) as u64;
-            let is_exhausted = self.check_backs.delivered_count(transaction_id)
-                >= cx.config.transaction_checks
-                || open_ms >= cx.config.transaction_memory_ms;
-            self.load_half(
-                cx,
-                timers,
-                transaction_id,
-                if is_exhausted { HalfReadPurpose::GiveUp } else { HalfReadPurpose::CheckBack },
-                out,
-            );
+        }
+        if self.next_round_us().is_some_and(|due_us| due_us <= now.mono_us) {
+            self.run_round(cx, timers, now_ms, out);
         }
         let before_ms = now_ms.saturating_sub_unsigned(cx.config.transaction_memory_ms);
         cx.state.transactions.prune_resolved(before_ms, cx.config.transactions_resolved);
+    }
+
+    /// When the next round of loads may begin. `None`: nothing is ready, or the last round still reads.
+    pub(super) fn next_round_us(&self) -> Option<u64> {
+        let is_ready = self.check_backs.windows.has_ready() && !self.is_round_reading();
+        is_ready.then_some(self.check_backs.next_round_us)
+    }
+
+    fn is_round_reading(&self) -> bool {
+        self.reads.values().any(|read| read.purpose.is_scheduled())
+    }
+
+    /// Loads the half messages of ready transactions, to check back or to give up.
+    fn run_round(
+        &mut self,
+        cx: &mut ShardContext,
+        timers: &mut TimerScheduler,
+        now_ms: i64,
+        out: &mut Outbox,
+    ) {
+        for _ in 0..LOADS_PER_ROUND {
+            let Some(transaction_id) = self.check_backs.windows.pop_ready() else { break };
+            let Some(half) = cx.state.transactions.half_message(transaction_id) else {
+                self.check_backs.forget(transaction_id);
+                continue;
+            };
+            let open_ms = now_ms.saturating_sub(half.begun_ms).max(0) as u64;
+            let is_exhausted = self.check_backs.delivered_count(transaction_id)
+                >= cx.config.transaction_checks
+                || open_ms >= cx.config.transaction_memory_ms;
+            let purpose =
+                if is_exhausted { HalfReadPurpose::GiveUp } else { HalfReadPurpose::CheckBack };
+            self.load_half(cx, timers, transaction_id, purpose, out);
+        }
+        if self.is_round_reading() {
+            self.check_backs.next_round_us = cx.now.mono_us + READING_ROUND_US;
+        }
     }
 
     /// Sends empty responses to the long polls that have timed out.
@@ -344,6 +380,7 @@ impl TransactionCoordinator {
         transaction_id: u64,
         checks: u32,
     ) {
+        self.check_backs.windows.release(transaction_id);
         if cx.state.transactions.half_message(transaction_id).is_some() {
             self.check_backs.delivered_by_transaction.insert(transaction_id, checks);
             cx.metrics.transaction_checks += 1;
@@ -404,7 +441,7 @@ impl TransactionCoordinator {
         let payload = records::write_rollback_or_give_up(transaction_id, true);
         cx.log.append_state(RecordKind::TransactionEnd, &payload, true, cx.now, out);
         cx.state.transactions.give_up(transaction_id);
-        self.check_backs.delivered_by_transaction.remove(&transaction_id);
+        self.check_backs.forget(transaction_id);
         cx.metrics.transactions_abandoned += 1;
     }
 }

@@ -17,6 +17,7 @@ pub(crate) mod begin;
 pub(crate) mod check_backs;
 mod list;
 mod resolve;
+mod window;
 
 use crate::context::ShardContext;
 use crate::hash_map::IntMap;
@@ -68,10 +69,18 @@ enum HalfReadPurpose {
     Relocate,
 }
 
+impl HalfReadPurpose {
+    /// Whether the schedule of check-backs needs the half message.
+    fn is_scheduled(&self) -> bool {
+        matches!(self, HalfReadPurpose::CheckBack | HalfReadPurpose::GiveUp)
+    }
+}
+
 impl TransactionCoordinator {
     /// When the next check-back or long-poll timeout is due, in `Now::mono_us`.
     pub(crate) fn next_wake(&self, cx: &ShardContext) -> Option<u64> {
-        let check = self.check_backs.next_due_us().filter(|_| can_step(cx));
+        let check = self.check_backs.next_due_us().into_iter().chain(self.next_round_us()).min();
+        let check = check.filter(|_| can_step(cx));
         check.into_iter().chain(self.check_backs.next_poll_timeout_us()).min()
     }
 

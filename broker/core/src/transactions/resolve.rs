@@ -87,6 +87,9 @@ impl TransactionCoordinator {
         purpose: HalfReadPurpose,
         out: &mut Outbox,
     ) {
+        if purpose.is_scheduled() {
+            return self.check_backs.forget(transaction_id);
+        }
         if let HalfReadPurpose::ReturnToInspector(reply_to) = purpose {
             let error = request_error(Status::NotFound, "no such transaction is open");
             return cx.reject(reply_to, &error, out);
