@@ -8,6 +8,7 @@
 //! - a job that fails reports a failure, whatever the reason. But one that frees space waits for a
 //!   descriptor;
 //! - if a segment cannot be retired, the later ones stay too: a log with a gap does not open.
+//!   All are retried, without a second result.
 
 use super::file_check::check_segments_exist;
 use super::markers;
@@ -15,7 +16,7 @@ use super::names::{disk_error, file_name, index_name, spare_index_paths, spare_s
 use super::open_files::{SHORTAGE_BACKOFF, note_if_shortage};
 use super::recovery::IndexFileWriter;
 use super::removal::{
-    FREE_CHUNK_BYTES, RemovalQueue, free_chunk, ignore_not_found, remove_if_exists,
+    FREE_CHUNK_BYTES, RETRY_BACKOFF, RemovalQueue, free_chunk, ignore_not_found, remove_if_exists,
     rename_for_removal,
 };
 use ringmq_core::index::{IndexSummary, SegmentIndexRows};
@@ -27,7 +28,7 @@ use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::{Duration, Instant};
 
 /// Blocking file work that an executor delegates. `dir` is the directory of its shard.
@@ -115,10 +116,16 @@ pub(crate) fn run(
     let mut paused_until = Instant::now();
     let mut unretired = UnretiredSegments::default();
     loop {
-        let received = if deferred.is_empty() {
+        unretired.retry_if_due(removals);
+        let received = if !deferred.is_empty() {
+            jobs.recv_timeout(paused_until.saturating_duration_since(Instant::now())).ok()
+        } else if unretired.by_shard.is_empty() {
             jobs.recv().ok()
         } else {
-            jobs.recv_timeout(paused_until.saturating_duration_since(Instant::now())).ok()
+            match jobs.recv_timeout(RETRY_BACKOFF) {
+                Err(RecvTimeoutError::Timeout) => continue,
+                received => received.ok(),
+            }
         };
         let job = match received {
             // Indexes come first: producers are rejected when too many wait, and a large hole takes
@@ -166,13 +173,27 @@ pub(crate) fn run(
                 on_result(shard, FileJobResult::Checked(check_segments_exist(&dir, &segments)));
             }
             FileJob::Retire { shard, dir, segment, keep_as_spare } => {
-                let retire = || remove_or_keep_as_spare(&dir, segment, keep_as_spare, removals);
-                match unretired.retire_in_order(shard, dir.join(file_name(segment.base)), retire) {
-                    Err(error) if note_if_shortage(&error) => {
+                let retired = match unretired.by_shard.contains_key(&shard) {
+                    true => None,
+                    false => Some(remove_or_keep_as_spare(&dir, segment, keep_as_spare, removals)),
+                };
+                match retired {
+                    Some(Err(error)) if note_if_shortage(&error) => {
                         retry = Some(FileJob::Retire { shard, dir, segment, keep_as_spare })
                     }
                     retired => {
-                        on_result(shard, retire_result(shard, segment, keep_as_spare, retired))
+                        if let Some(Err(error)) = &retired {
+                            tracing::warn!(shard, "{error}. The broker tries again each second");
+                        }
+                        if !matches!(retired, Some(Ok(_))) {
+                            unretired.by_shard.entry(shard).or_default().push_back((dir, segment));
+                        }
+                        let is_spare = matches!(retired, Some(Ok(true)));
+                        let keep_requested = keep_as_spare;
+                        on_result(
+                            shard,
+                            FileJobResult::Retired { segment, is_spare, keep_requested },
+                        )
                     }
                 }
             }
@@ -188,42 +209,31 @@ pub(crate) fn run(
     }
 }
 
-/// The segment of each shard whose retirement has failed.
+/// The segments that wait because a retirement has failed.
 #[derive(Default)]
-struct UnretiredSegments(BTreeMap<u16, PathBuf>);
-
-impl UnretiredSegments {
-    /// Retires the segment at `path`, unless an earlier one is still there.
-    fn retire_in_order(
-        &mut self,
-        shard: u16,
-        path: PathBuf,
-        retire: impl FnOnce() -> Result<bool, DiskError>,
-    ) -> Result<bool, DiskError> {
-        if let Some(earlier) = self.0.get(&shard).filter(|it| **it != path && it.exists()) {
-            let reason = format!("{} could not be retired before it", earlier.display());
-            return Err(disk_error(format!("retire {}", path.display()), reason));
-        }
-        let retired = retire();
-        match retired {
-            Ok(_) => self.0.remove(&shard),
-            Err(_) => self.0.insert(shard, path),
-        };
-        retired
-    }
+struct UnretiredSegments {
+    /// In the order of the log, each with its directory. No list is empty.
+    by_shard: BTreeMap<u16, VecDeque<(PathBuf, SegmentFile)>>,
+    last_retry: Option<Instant>,
 }
 
-fn retire_result(
-    shard: u16,
-    segment: SegmentFile,
-    keep_requested: bool,
-    retired: Result<bool, DiskError>,
-) -> FileJobResult {
-    let is_spare = retired.unwrap_or_else(|error| {
-        tracing::warn!(shard, "a retired segment stays until the next start: {error}");
-        false
-    });
-    FileJobResult::Retired { segment, is_spare, keep_requested }
+impl UnretiredSegments {
+    fn retry_if_due(&mut self, removals: &RemovalQueue) {
+        if self.by_shard.is_empty()
+            || self.last_retry.is_some_and(|at| at.elapsed() < RETRY_BACKOFF)
+        {
+            return;
+        }
+        self.last_retry = Some(Instant::now());
+        self.by_shard.retain(|_, segments| {
+            while let Some((dir, segment)) = segments.front()
+                && remove_or_keep_as_spare(dir, *segment, false, removals).is_ok()
+            {
+                segments.pop_front();
+            }
+            !segments.is_empty()
+        });
+    }
 }
 
 fn build_index(dir: &Path, rows: &SegmentIndexRows) -> Result<IndexSummary, DiskError> {
@@ -476,6 +486,36 @@ mod tests {
             |segment| FileJob::Retire { shard: 0, dir: dir.clone(), segment, keep_as_spare: false };
         assert_eq!(run_jobs(segments.map(retire).into()).len(), 3);
         assert_eq!(segments.map(|it| dir.join(file_name(it.base)).exists()), [false, true, true]);
+    }
+
+    #[test]
+    fn a_failed_retirement_is_retried_until_it_succeeds() {
+        let dir = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
+        let dir = dir.path().to_owned();
+        let segments = [0, BYTES].map(|base| write_segment(&dir, base));
+        let obstacle = dir.join(index_name(0));
+        fs::create_dir(&obstacle).unwrap();
+        let (jobs, receiver) = channel();
+        let (done, results) = channel();
+        let pool = std::thread::spawn(move || {
+            run(&receiver, &RemovalQueue::new().0, |shard, _| done.send(shard).unwrap());
+        });
+        for segment in segments {
+            let dir = dir.clone();
+            jobs.send(FileJob::Retire { shard: 0, dir, segment, keep_as_spare: false }).unwrap();
+            results.recv().unwrap();
+        }
+        let left = || segments.iter().filter(|it| dir.join(file_name(it.base)).exists()).count();
+        assert_eq!(left(), 2);
+        fs::remove_dir(&obstacle).unwrap();
+        let deadline = Instant::now() + Duration::from_secs(120);
+        while left() > 0 {
+            assert!(Instant::now() < deadline, "they are never retired");
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        jobs.send(FileJob::Stop).unwrap();
+        pool.join().unwrap();
+        assert_eq!(results.try_iter().count(), 0);
     }
 
     #[test]

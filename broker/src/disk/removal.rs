@@ -11,12 +11,15 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::{Duration, Instant};
 
 /// Bytes that are freed at once. A disk that is mounted with `discard` may write nothing meanwhile:
 /// 25 to 50 ms for 200 MB (measured). With this length, a write waits 1 to 2 ms.
 pub(super) const FREE_CHUNK_BYTES: u64 = 8 << 20;
+
+/// Backoff after a file could not be retired or removed.
+pub(super) const RETRY_BACKOFF: Duration = Duration::from_secs(1);
 
 /// The extension of files that are being removed.
 const REMOVAL_EXTENSION: &str = "leaving";
@@ -61,12 +64,25 @@ impl RemovalQueue {
 }
 
 impl RemovalWorker {
-    /// Removes files until [`RemovalQueue::stop`].
+    /// Removes files until [`RemovalQueue::stop`]. Failed removals are retried while it is idle.
     pub(crate) fn run(self) {
-        while let Ok(Some(path)) = self.files.recv() {
-            let removed = rename_for_removal(&path).and_then(|renamed| self.remove(&renamed));
-            if let Err(error) = removed {
-                tracing::warn!("cannot remove {}: {error}", path.display());
+        let remove =
+            |path: &Path| rename_for_removal(path).and_then(|renamed| self.remove(&renamed));
+        let mut failed: Vec<PathBuf> = Vec::new();
+        loop {
+            let received = match failed.is_empty() {
+                true => self.files.recv().map_err(RecvTimeoutError::from),
+                false => self.files.recv_timeout(RETRY_BACKOFF),
+            };
+            match received {
+                Ok(Some(path)) => {
+                    if let Err(error) = remove(&path) {
+                        tracing::warn!("cannot remove {}: {error}. It is retried", path.display());
+                        failed.push(path);
+                    }
+                }
+                Err(RecvTimeoutError::Timeout) => failed.retain(|path| remove(path).is_err()),
+                Ok(None) | Err(RecvTimeoutError::Disconnected) => return,
             }
         }
     }
