@@ -7,22 +7,42 @@
 
 use crate::peer::QueueId;
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 
 /// Number of pending delayed messages in each queue.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub(crate) struct DelayedMessageCounts {
-    /// The count, and when the last message was sent; 0 if restored from a snapshot.
-    count_and_last_sent_ms: BTreeMap<QueueId, (u64, i64)>,
+    by_queue: BTreeMap<QueueId, QueueTimers>,
     total: u64,
     /// Number of delayed messages that belonged to topics that were deleted since the shard was
     /// opened.
     discarded_by_deletion: u64,
 }
 
+/// The pending delayed messages of one queue.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct QueueTimers {
+    count: u64,
+    /// When the last one was sent; 0 if restored from a snapshot.
+    last_sent_ms: i64,
+    /// Bounds of their due times.
+    earliest_due_ms: i64,
+    latest_due_ms: i64,
+}
+
+impl QueueTimers {
+    const NONE: QueueTimers = QueueTimers {
+        count: 0,
+        last_sent_ms: 0,
+        earliest_due_ms: i64::MAX,
+        latest_due_ms: i64::MIN,
+    };
+}
+
 impl DelayedMessageCounts {
     /// Number of pending delayed messages of a queue.
     pub(crate) fn count(&self, queue: QueueId) -> u64 {
-        self.count_and_last_sent_ms.get(&queue).map_or(0, |(count, _)| *count)
+        self.by_queue.get(&queue).map_or(0, |timers| timers.count)
     }
 
     /// Number of pending delayed messages of all queues.
@@ -38,30 +58,55 @@ impl DelayedMessageCounts {
 
     /// When the last delayed message was sent to a topic; `None`: none is pending.
     pub(crate) fn last_sent_ms(&self, topic: u32) -> Option<i64> {
-        let queues = QueueId { topic, queue: 0 }..=QueueId { topic, queue: u32::MAX };
-        self.count_and_last_sent_ms.range(queues).map(|(_, (_, sent_ms))| *sent_ms).max()
+        self.of_topic(topic).map(|timers| timers.last_sent_ms).max()
     }
 
-    /// Counts a new delayed message.
+    /// Number of pending delayed messages of a topic, and a range that has their due times.
+    pub(crate) fn count_and_due_range(&self, topic: u32) -> (u64, RangeInclusive<i64>) {
+        let earliest = self.of_topic(topic).map(|timers| timers.earliest_due_ms).min();
+        let latest = self.of_topic(topic).map(|timers| timers.latest_due_ms).max();
+        let count = self.of_topic(topic).map(|timers| timers.count).sum();
+        (count, earliest.unwrap_or(i64::MIN)..=latest.unwrap_or(i64::MAX))
+    }
+
+    fn of_topic(&self, topic: u32) -> impl Iterator<Item = &QueueTimers> {
+        let queues = QueueId { topic, queue: 0 }..=QueueId { topic, queue: u32::MAX };
+        self.by_queue.range(queues).map(|(_, timers)| timers)
+    }
+
+    /// Counts a new delayed message that may be due at any time.
     pub(crate) fn increment(&mut self, queue: QueueId, sent_ms: i64) {
-        let entry = self.count_and_last_sent_ms.entry(queue).or_default();
-        *entry = (entry.0 + 1, sent_ms);
+        self.increment_due_in(queue, sent_ms, i64::MIN..=i64::MAX);
+    }
+
+    /// Counts a new delayed message whose due time is in this range.
+    pub(crate) fn increment_due_in(
+        &mut self,
+        queue: QueueId,
+        sent_ms: i64,
+        due: RangeInclusive<i64>,
+    ) {
+        let timers = self.by_queue.entry(queue).or_insert(QueueTimers::NONE);
+        timers.count += 1;
+        timers.last_sent_ms = sent_ms;
+        timers.earliest_due_ms = timers.earliest_due_ms.min(*due.start());
+        timers.latest_due_ms = timers.latest_due_ms.max(*due.end());
         self.total += 1;
     }
 
     /// Subtracts a delayed message that was delivered or recalled.
     pub(crate) fn decrement(&mut self, queue: QueueId) {
-        let Some((count, _)) = self.count_and_last_sent_ms.get_mut(&queue) else { return };
+        let Some(QueueTimers { count, .. }) = self.by_queue.get_mut(&queue) else { return };
         *count -= 1;
         self.total -= 1;
         if *count == 0 {
-            self.count_and_last_sent_ms.remove(&queue);
+            self.by_queue.remove(&queue);
         }
     }
 
     /// The counts of all queues from this one on, in order.
     pub(crate) fn iter_from(&self, first: QueueId) -> impl Iterator<Item = (QueueId, u64)> + '_ {
-        self.count_and_last_sent_ms.range(first..).map(|(queue, (count, _))| (*queue, *count))
+        self.by_queue.range(first..).map(|(queue, timers)| (*queue, timers.count))
     }
 
     /// Clears a range of queues, before a snapshot slice restores all their counts.
@@ -72,14 +117,20 @@ impl DelayedMessageCounts {
     /// Restores a queue's count from a snapshot slice.
     pub(crate) fn restore(&mut self, queue: QueueId, count: u64) {
         if count > 0 {
-            let before = self.count_and_last_sent_ms.insert(queue, (count, 0));
-            self.total = self.total + count - before.map_or(0, |(count, _)| count);
+            let timers = QueueTimers {
+                count,
+                last_sent_ms: 0,
+                earliest_due_ms: i64::MIN,
+                latest_due_ms: i64::MAX,
+            };
+            let before = self.by_queue.insert(queue, timers);
+            self.total = self.total + count - before.map_or(0, |timers| timers.count);
         }
     }
 
     /// Drops the count of a moved queue, whose delayed messages another broker delivers.
     pub(crate) fn forget_queue(&mut self, queue: QueueId) {
-        let (count, _) = self.count_and_last_sent_ms.remove(&queue).unwrap_or_default();
+        let count = self.by_queue.remove(&queue).map_or(0, |timers| timers.count);
         self.total -= count;
         self.discarded_by_deletion += count;
     }
@@ -96,7 +147,7 @@ impl DelayedMessageCounts {
 
     fn forget_queues_if(&mut self, is_deleted: impl Fn(QueueId) -> bool) {
         let total = &mut self.total;
-        self.count_and_last_sent_ms.retain(|queue, (count, _)| {
+        self.by_queue.retain(|queue, QueueTimers { count, .. }| {
             let gone = is_deleted(*queue);
             *total -= if gone { *count } else { 0 };
             !gone

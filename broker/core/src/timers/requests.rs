@@ -55,6 +55,10 @@ pub(crate) struct TimerListing {
     /// If set, only topics that this user may see are listed.
     caller: Option<Caller>,
     max_results: usize,
+    /// The topic has this many timers, none of them due later. An index does not name the topics of
+    /// timers, so only this saves a list from reading the headers of all others.
+    topic_count: u64,
+    latest_due_ms: i64,
     found: Vec<PendingTimer>,
     /// Number of timers pulled from `view`.
     pulled: usize,
@@ -152,6 +156,12 @@ impl TimerScheduler {
     ) -> RequestResult {
         let TimerQuery { topic, after, requested_count: requested } = query;
         self.check_job_limit(cx)?;
+        // A move must not depend on counts, which corruption can falsify.
+        let (topic_count, due) = match topic != 0 && export.is_none() {
+            true => cx.state.delayed.count_and_due_range(topic),
+            false => (u64::MAX, i64::MIN..=i64::MAX),
+        };
+        let after = after.max(TimerKey { due_ms: *due.start(), position: 0 });
         let relocating = self.relocation.iter().flat_map(|relocating| relocating.batch.timers());
         let extra =
             self.prefetched.timers().chain(relocating).chain(cx.state.timer_marks.stragglers(None));
@@ -169,6 +179,8 @@ impl TimerScheduler {
             export,
             caller: cx.caller.clone().filter(|_| !cx.may_list(AclResource::AllTopics)),
             max_results: requested.clamp(1, LIST_TIMERS_MAX),
+            topic_count,
+            latest_due_ms: *due.end(),
             found: Vec::new(),
             pulled: 0,
             last_pulled: None,
@@ -230,6 +242,12 @@ impl TimerScheduler {
             let is_full = self.list_read_timers_until_full(cx, job_id);
             let Some(job) = self.jobs.get(&job_id) else { return TimerJobProgress::Done };
             let TimerJobKind::List(list) = &job.kind else { return TimerJobProgress::Done };
+            if list.found.len() as u64 >= list.topic_count
+                || list.last_examined.due_ms > list.latest_due_ms
+            {
+                self.send_list_response(cx, job_id, false, out);
+                return TimerJobProgress::Done;
+            }
             let is_at_limit = is_full || list.pulled >= LIST_TIMERS_MAX;
             // The view has no more timers than fit in a response. The client requests the rest.
             let is_exhausted = !is_at_limit && list.timers_to_scan.head().is_none();

@@ -123,7 +123,8 @@ impl TimerScheduler {
             self.schedule_timer(cx, key, found.header.prefix.length.get());
             let topic = found.header.topic.get();
             let queue = found.header.queue.get();
-            cx.state.delayed.increment(QueueId { topic, queue }, now.wall_ms);
+            let due = key.due_ms..=key.due_ms;
+            cx.state.delayed.increment_due_in(QueueId { topic, queue }, now.wall_ms, due);
         }
         (first, end)
     }
@@ -147,7 +148,7 @@ impl TimerScheduler {
             header.deliver_ms = due_ms.into();
         });
         self.schedule_timer(cx, TimerKey { due_ms, position }, half.len() as u32);
-        cx.state.delayed.increment(queue, now.wall_ms);
+        cx.state.delayed.increment_due_in(queue, now.wall_ms, due_ms..=due_ms);
         end
     }
 

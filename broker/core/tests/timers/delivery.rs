@@ -255,3 +255,24 @@ fn delivery_resumes_at_any_index_page_boundary() {
         assert!(shard.core.metrics().index_reads < 20);
     }
 }
+
+#[test]
+fn listing_a_small_topic_skips_the_delayed_messages_of_others() {
+    let (mut shard, large) = TestShard::with_topic(config(), "large", 1);
+    let [small, empty] = ["small", "empty"].map(|name| shard.create_topic(name, 1));
+    let due = shard.now.wall_ms + 1_000_000;
+    for first in (0..10_000).step_by(20) {
+        let messages: Vec<_> = (first..first + 20).map(|n| (n, due + n as i64)).collect();
+        send_delayed(&mut shard, large, &messages, 100);
+    }
+    send_delayed(&mut shard, small, &[(10_000, due + 5_000)], 100);
+    run_for(&mut shard, 1_000);
+    let mut list = |topic| {
+        let before = shard.core.metrics().read_bytes;
+        let found = list_timers(&mut shard, topic, 1_000).len();
+        (found, shard.core.metrics().read_bytes - before)
+    };
+    let [all, one, none] = [large, small, empty].map(&mut list);
+    assert_eq!([all.0, one.0, none.0], [10_000, 1, 0]);
+    assert!(one.1.max(none.1) < all.1 / 4, "{one:?} and {none:?} of {all:?}");
+}
