@@ -669,6 +669,9 @@ pub struct ShardMetrics {
     pub seen_elsewhere_bytes: u64,
     /// Replication lag as time: for how long the slave has been behind, ms.
     pub replica_lag_ms: u64,
+    /// On a master: the number of a replica whose disk is much slower than the others, and the time
+    /// of its writes in µs.
+    pub slow_replica: Option<(u32, u64)>,
     /// Bytes of the log that were sent to slaves, or copied from the master.
     pub replicated_bytes: u64,
     /// Bytes that this replica truncated because its master does not have them.

@@ -32,6 +32,7 @@ mod offline;
 mod offline_peers;
 mod offset_jumps;
 mod ordering_layouts;
+mod outliers;
 mod pop;
 mod read_ahead;
 mod repairs;

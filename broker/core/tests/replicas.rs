@@ -30,6 +30,8 @@ pub(crate) struct TestSlave {
     pub(crate) is_partitioned: bool,
     /// The disk has no space for new segments.
     disk_full: bool,
+    /// Completions of writes are kept until `finish_writes`.
+    pub(crate) held_writes: Option<Vec<Input<'static>>>,
     pub(crate) wants_reopening: bool,
     pub(crate) errors: Vec<String>,
     stopped: bool,
@@ -77,6 +79,7 @@ impl TestSlave {
             out: Outbox::default(),
             is_partitioned: false,
             disk_full: false,
+            held_writes: None,
             wants_reopening: false,
             errors: Vec::new(),
             stopped: false,
@@ -122,6 +125,11 @@ impl TestSlave {
             DiskOp::Write { durable: false, .. } | DiskOp::Sync { .. } => {
                 panic!("slaves write durably")
             }
+            DiskOp::Write { .. } if self.held_writes.is_some() => {
+                let completion = self.files.execute(op, &mut self.responses);
+                self.held_writes.as_mut().unwrap().extend(completion);
+                return None;
+            }
             DiskOp::CreateSegment { .. } if self.disk_full => {
                 return op.into_completion(Err(no_space_error("make segment")));
             }
@@ -129,6 +137,13 @@ impl TestSlave {
             _ => {}
         }
         self.files.execute(op, &mut self.responses)
+    }
+
+    /// Completes the writes that were held, and holds no more.
+    pub(crate) fn finish_writes(&mut self, master: &mut TestShard) {
+        for completion in self.held_writes.take().into_iter().flatten() {
+            self.handle(master, completion);
+        }
     }
 
     fn record_action(&mut self, action: Action) {

@@ -58,6 +58,7 @@ pub(super) enum MetricSource {
     Latency(fn(&ShardLatencies) -> &Histogram<u64>),
     TimerLateness,
     MembersLeft,
+    SlowReplica,
     ByDiscardReason(fn(&PublishedMetrics, DiscardReason) -> Option<u64>),
     Function(fn(&FilterFunctionStats) -> u64),
     FunctionFaults,
@@ -187,6 +188,13 @@ pub const METRICS: &[BrokerMetric] = &[
          slave, its own; on a learner, the time that a promotion would lose.",
         |p| p.stats.replica_lag_ms / 1000,
     ),
+    BrokerMetric {
+        name: "ringmq_slow_replica_write_seconds",
+        kind: MetricKind::Gauge,
+        help: "On a master: how long a write takes on the `replica` whose disk is much slower than \
+               the others, if there is one.",
+        source: MetricSource::SlowReplica,
+    },
     counter(
         "ringmq_replicated_bytes_total",
         "Log bytes sent to slaves or replicated from the master.",

@@ -105,6 +105,7 @@ impl Collector for BrokerPrometheusCollector {
                     out.encode_counter::<NoLabelSet, _, u64>(&value, None)?;
                 }
                 MetricSource::AwaitedPeers => encode_awaited_peers(&mut out, &self.shared)?,
+                MetricSource::SlowReplica => encode_slow_replicas(&mut out, &shards)?,
                 MetricSource::Certificate => {
                     out.encode_gauge(
                         &self.dial.tls().map_or(0, |tls| tls.certificate_expiry_unix_s()),
@@ -248,6 +249,18 @@ fn encode_awaited_peers(
     Ok(())
 }
 
+fn encode_slow_replicas(
+    out: &mut MetricEncoder<'_>,
+    shards: &[PublishedMetrics],
+) -> Result<(), fmt::Error> {
+    for (shard, published) in shards.iter().enumerate() {
+        let Some((replica, write_us)) = published.stats.slow_replica else { continue };
+        let labels = [("shard", shard as u64), ("replica", u64::from(replica))];
+        out.encode_family(&labels)?.encode_gauge(&(write_us as f64 / 1e6))?;
+    }
+    Ok(())
+}
+
 fn encode_function_faults(
     out: &mut MetricEncoder<'_>,
     shards: &[PublishedMetrics],
@@ -328,6 +341,9 @@ mod tests {
         let offline = BTreeSet::from(["other".to_owned()]);
         *shared.peer_store.peers() =
             ringmq_core::metadata_sync::PeerBrokers::new(&offline, true, 0);
+        let stats =
+            ringmq_core::ShardMetrics { slow_replica: Some((1, 200_000)), ..Default::default() };
+        shared.publish_stats(0, stats, &ShardLatencies::default());
         shared.publish_lags(0, lag(3, 0));
         shared.publish_functions(0, vec![FilterFunctionStats::default()]);
         shared.publish_lags(1, lag(4, i64::MAX));

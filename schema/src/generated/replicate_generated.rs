@@ -884,6 +884,8 @@ impl<'a> ReplicateFetch<'a> {
   pub const VT_FLUSHED: ::flatbuffers::VOffsetT = 4;
   pub const VT_SENT_US: ::flatbuffers::VOffsetT = 6;
   pub const VT_UNDER_PRESSURE: ::flatbuffers::VOffsetT = 8;
+  pub const VT_WRITE_US: ::flatbuffers::VOffsetT = 10;
+  pub const VT_WALL_MS: ::flatbuffers::VOffsetT = 12;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -895,8 +897,10 @@ impl<'a> ReplicateFetch<'a> {
     args: &'args ReplicateFetchArgs
   ) -> ::flatbuffers::WIPOffset<ReplicateFetch<'bldr>> {
     let mut builder = ReplicateFetchBuilder::new(_fbb);
+    builder.add_wall_ms(args.wall_ms);
     builder.add_sent_us(args.sent_us);
     builder.add_flushed(args.flushed);
+    builder.add_write_us(args.write_us);
     builder.add_under_pressure(args.under_pressure);
     builder.finish()
   }
@@ -926,6 +930,22 @@ impl<'a> ReplicateFetch<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<bool>(ReplicateFetch::VT_UNDER_PRESSURE, Some(false)).unwrap()}
   }
+  /// From the arrival of that answer until it was durable, us; 0: not given.
+  #[inline]
+  pub fn write_us(&self) -> u32 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u32>(ReplicateFetch::VT_WRITE_US, Some(0)).unwrap()}
+  }
+  /// Its time of day, ms since 1970; 0: not given.
+  #[inline]
+  pub fn wall_ms(&self) -> i64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<i64>(ReplicateFetch::VT_WALL_MS, Some(0)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for ReplicateFetch<'_> {
@@ -937,6 +957,8 @@ impl ::flatbuffers::Verifiable for ReplicateFetch<'_> {
      .visit_field::<u64>("flushed", Self::VT_FLUSHED, false)?
      .visit_field::<u64>("sent_us", Self::VT_SENT_US, false)?
      .visit_field::<bool>("under_pressure", Self::VT_UNDER_PRESSURE, false)?
+     .visit_field::<u32>("write_us", Self::VT_WRITE_US, false)?
+     .visit_field::<i64>("wall_ms", Self::VT_WALL_MS, false)?
      .finish();
     Ok(())
   }
@@ -945,6 +967,8 @@ pub struct ReplicateFetchArgs {
     pub flushed: u64,
     pub sent_us: u64,
     pub under_pressure: bool,
+    pub write_us: u32,
+    pub wall_ms: i64,
 }
 impl<'a> Default for ReplicateFetchArgs {
   #[inline]
@@ -953,6 +977,8 @@ impl<'a> Default for ReplicateFetchArgs {
       flushed: 0,
       sent_us: 0,
       under_pressure: false,
+      write_us: 0,
+      wall_ms: 0,
     }
   }
 }
@@ -975,6 +1001,14 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> ReplicateFetchBuilder<'a, 'b,
     self.fbb_.push_slot::<bool>(ReplicateFetch::VT_UNDER_PRESSURE, under_pressure, false);
   }
   #[inline]
+  pub fn add_write_us(&mut self, write_us: u32) {
+    self.fbb_.push_slot::<u32>(ReplicateFetch::VT_WRITE_US, write_us, 0);
+  }
+  #[inline]
+  pub fn add_wall_ms(&mut self, wall_ms: i64) {
+    self.fbb_.push_slot::<i64>(ReplicateFetch::VT_WALL_MS, wall_ms, 0);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> ReplicateFetchBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     ReplicateFetchBuilder {
@@ -995,6 +1029,8 @@ impl ::core::fmt::Debug for ReplicateFetch<'_> {
       ds.field("flushed", &self.flushed());
       ds.field("sent_us", &self.sent_us());
       ds.field("under_pressure", &self.under_pressure());
+      ds.field("write_us", &self.write_us());
+      ds.field("wall_ms", &self.wall_ms());
       ds.finish()
   }
 }

@@ -29,6 +29,7 @@ struct ReplicatedWrite {
     next_position: LogPosition,
     /// The master's send time, which the acknowledgement echoes. `None`: that connection is closed.
     master_sent_us: Option<u64>,
+    received_us: u64,
 }
 
 /// The replication responses that are not durable yet, in log order.
@@ -65,6 +66,7 @@ impl ReplicatedWriteQueue {
         block: Option<Rc<LogBlock>>,
         next: LogPosition,
         sent_us: u64,
+        received_us: u64,
     ) {
         let end = self.writes.back().map_or(self.flushed, |last| last.next_position);
         assert!(position == end && next >= end, "a slave writes only where its log ends");
@@ -83,6 +85,7 @@ impl ReplicatedWriteQueue {
             is_corrupt,
             next_position: next,
             master_sent_us: sent_us,
+            received_us,
         };
         self.writes.push_back(write);
     }
@@ -149,11 +152,11 @@ impl ReplicatedWriteQueue {
         }
     }
 
-    /// Removes the oldest response if it is durable. Returns its send time.
-    fn pop_durable_send_time(&mut self) -> Option<Option<u64>> {
+    /// Removes the oldest response if it is durable.
+    fn pop_durable(&mut self) -> Option<ReplicatedWrite> {
         let write = self.writes.pop_front_if(|write| write.is_done)?;
         self.flushed = write.next_position;
-        Some(write.master_sent_us)
+        Some(write)
     }
 }
 
@@ -168,7 +171,13 @@ impl SlaveShard {
         let position = LogPosition(response.position());
         let gap = response.gap_bytes();
         if run.is_empty() && gap == 0 {
-            self.writes.push(self.received_end, None, self.received_end, response.sent_us());
+            self.writes.push(
+                self.received_end,
+                None,
+                self.received_end,
+                response.sent_us(),
+                self.now.mono_us,
+            );
             return Ok(());
         }
         if position != self.received_end {
@@ -202,7 +211,7 @@ impl SlaveShard {
             Rc::new(block)
         });
         self.received_end = next;
-        self.writes.push(position, block.clone(), next, response.sent_us());
+        self.writes.push(position, block.clone(), next, response.sent_us(), self.now.mono_us);
         if gap > 0 && block.is_some() {
             // Readers read it back from the disk, like any other corrupt range.
             self.writes.mark_corrupt();
@@ -320,9 +329,10 @@ impl SlaveShard {
 
     /// Acknowledges each response that is durable with everything before it.
     pub(super) fn ack_durable_to_master(&mut self, out: &mut Outbox) {
-        while let Some(sent_us) = self.writes.pop_durable_send_time() {
+        while let Some(write) = self.writes.pop_durable() {
+            let write_us = self.now.mono_us.saturating_sub(write.received_us);
             // If its connection is closed, it frees a credit on the next one.
-            self.ack_and_request_more(sent_us.unwrap_or(0), out);
+            self.ack_and_request_more(write.master_sent_us.unwrap_or(0), write_us, out);
         }
         if let Some(learner) = &mut self.learner {
             learner.record_flushed(self.writes.flushed(), self.master.watermark, self.now);

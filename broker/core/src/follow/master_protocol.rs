@@ -90,13 +90,19 @@ impl SlaveShard {
         }
     }
 
-    pub(super) fn ack_and_request_more(&mut self, sent_us: u64, out: &mut Outbox) {
+    pub(super) fn ack_and_request_more(&mut self, sent_us: u64, write_us: u64, out: &mut Outbox) {
         if self.link == MasterLinkState::Replicating && !self.stopping {
             let flushed = self.writes.flushed();
             assert!(flushed <= self.received_end, "a slave reports only what is durable");
             self.lease.record_ack(self.now.mono_us);
             let under_pressure = self.metrics.host.is_low_on_disk();
-            let args = ReplicateFetchArgs { flushed: flushed.0, sent_us, under_pressure };
+            let args = ReplicateFetchArgs {
+                flushed: flushed.0,
+                sent_us,
+                under_pressure,
+                write_us: u32::try_from(write_us).unwrap_or(u32::MAX),
+                wall_ms: self.now.wall_ms,
+            };
             self.send_to_master(Opcode::ReplicateFetch, out, |fbb| {
                 ReplicateFetch::create(fbb, &args)
             });
@@ -260,7 +266,7 @@ impl SlaveShard {
         self.link = MasterLinkState::Replicating;
         // What came on an earlier connection may still wait for the disk, and is in memory.
         for _ in self.writes.len()..self.credits() {
-            self.ack_and_request_more(0, out);
+            self.ack_and_request_more(0, 0, out);
         }
     }
 

@@ -105,6 +105,12 @@ impl Log {
         units.flat_map(|unit| unit.touched_queues.iter().map(|(slot, _)| *slot))
     }
 
+    /// The end of the last closed unit, if it is to be durable without delay and is not yet.
+    pub(crate) fn pending_durable_end(&self) -> Option<LogPosition> {
+        let last = self.units.back().filter(|unit| unit.needs_durable_write)?;
+        Some(LogPosition(last.end()))
+    }
+
     /// Has the log made durable up to `end` without the delay of ASYNC messages.
     pub(crate) fn request_sync(&mut self, end: u64) {
         self.sync_target = self.sync_target.max(end);

@@ -14,6 +14,7 @@
 //!   rest, and only then is in sync;
 //! - the master sends nothing unrequested: each request of a slave is a credit for one response;
 //! - with a controller, the master waits for all members that the controller knows ([`members`]);
+//! - a slave whose disk is much slower than the others is left out (`outliers`);
 //! - a learner gets the log as a slave does, and counts for nothing else ([`learners`]).
 
 mod handover;
@@ -22,6 +23,8 @@ mod master_page;
 pub mod members;
 mod metadata;
 pub(crate) mod minimum;
+mod outliers;
+mod pace;
 pub(crate) mod repair_reads;
 mod send;
 mod slave;
@@ -43,6 +46,7 @@ use crate::replicate::handover::WritePause;
 use crate::replicate::master_page::MasterReplicaPageWriter;
 use crate::replicate::members::InSyncTracker;
 use crate::replicate::metadata::slave_too_old_error;
+use crate::replicate::outliers::DiskComparison;
 use crate::replicate::repair_reads::RepairReadsForReplicas;
 use crate::replicate::slave::{ConnectedSlave, SlaveSyncState};
 use crate::replicate::view::{ShardReplicationView, SlaveView};
@@ -80,6 +84,7 @@ pub(crate) struct MasterReplication {
     learners: BTreeMap<u64, ConnectedSlave>,
     /// The in-sync set that the controller sent last, if there is a controller.
     controller_in_sync_set: Option<InSyncTracker>,
+    disks: DiskComparison,
     /// The state of the slaves, for the controller.
     views: Vec<SlaveView>,
     /// Grows when the views change.
@@ -131,6 +136,7 @@ impl MasterReplication {
             slaves: BTreeMap::new(),
             learners: BTreeMap::new(),
             controller_in_sync_set: None,
+            disks: DiskComparison::default(),
             views: Vec::new(),
             views_version: 0,
             grace_until_us: 0,
@@ -269,6 +275,7 @@ impl MasterReplication {
                 .is_some_and(InSyncTracker::is_lease_presumed),
             known_replicas: self.replica_page.get().replica_numbers.clone(),
             is_disk_full: disk_full_reason(cx, 0).is_some(),
+            is_disk_slow: self.should_yield_to_slaves(settings),
             min_in_sync: if self.has_minimum(settings) { settings.min_in_sync } else { 0 },
             ..ShardReplicationView::default()
         }
@@ -540,7 +547,12 @@ impl MasterReplication {
             let text = format!("the slave's log ends at {flushed}, the master's at {end}");
             return Err(request_error(Status::EpochMismatch, text));
         }
+        let has_written = flushed > slave.flushed;
         slave.record_ack(flushed, request.sent_us(), cx.now);
+        if has_written {
+            let write_us = u64::from(request.write_us());
+            self.disks.record_slave_write(slave, request.sent_us(), write_us, cx.now.mono_us);
+        }
         slave.is_low_on_disk = request.under_pressure();
         slave.credits.push_back(reply_to);
         self.update_sync_states(cx);
@@ -551,6 +563,7 @@ impl MasterReplication {
     fn update_sync_states(&mut self, cx: &ShardContext) {
         let settings = &cx.config.replication;
         let watermark = cx.log.progress().watermark();
+        self.leave_out_slow_slaves(cx);
         let mut member_timed_out = false;
         for slave in self.slaves.values_mut() {
             member_timed_out |=
@@ -584,7 +597,9 @@ impl MasterReplication {
             .controller_in_sync_set
             .iter()
             .flat_map(|m| m.stale_members(cx.now, &cx.config.replication));
-        let stale: Vec<u32> = stale.collect();
+        let slow = self.slaves.iter().filter(|(_, slave)| slave.is_left_out);
+        let slow = slow.map(|(replica, _)| *replica).filter(|replica| self.is_in_sync(*replica));
+        let stale: Vec<u32> = stale.chain(slow).collect();
         let in_sync = in_sync.filter(|view| view.is_caught_up && !stale.contains(&view.replica));
         let out_of_sync =
             stale.iter().map(|replica| SlaveView { replica: *replica, id: 0, is_caught_up: false });

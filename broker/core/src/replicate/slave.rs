@@ -1,5 +1,6 @@
 //! What a master knows of one slave, and whether it waits for it.
 
+use super::pace::WritePace;
 use crate::config::ReplicationConfig;
 use crate::format::DataFormat;
 use crate::interface::{ConnectionId, Now};
@@ -11,7 +12,7 @@ use std::collections::VecDeque;
 /// Whether a master waits for a slave.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SlaveSyncState {
-    /// The slave lags too much or has timed out, and the master does not wait for it.
+    /// The slave lags too much, is slow or has timed out, and the master does not wait for it.
     OutOfSync,
     /// The watermark waits until the slave has everything below it.
     Joining,
@@ -44,6 +45,11 @@ pub(super) struct ConnectedSlave {
     /// the master now.
     pub(super) gets_complete_time: bool,
     pub(super) sync_state: SlaveSyncState,
+    pub(super) pace: WritePace,
+    /// Until this time it stays out of sync if it can be spared, because a write was slow.
+    pub(super) joins_from_us: u64,
+    /// Its disk is slow, and enough replicas are in sync without it.
+    pub(super) is_left_out: bool,
     /// Fetch requests that wait for data; each allows one response.
     pub(super) credits: VecDeque<ReplyTo>,
     /// The next position to send.
@@ -84,6 +90,9 @@ impl ConnectedSlave {
             knows_of_resignation: false,
             gets_complete_time: false,
             sync_state: SlaveSyncState::OutOfSync,
+            pace: WritePace::default(),
+            joins_from_us: 0,
+            is_left_out: false,
             credits: VecDeque::new(),
             send_position: cursor,
             is_after_unit: false,
@@ -150,7 +159,7 @@ impl ConnectedSlave {
         let lag_us = settings.slave_lag_ms_max * 1000;
         let keeps_up = self.caught_up_us.is_some() && self.behind_us(now.mono_us) <= lag_us;
         let timed_out = self.has_timed_out(now, settings);
-        if timed_out || !keeps_up {
+        if timed_out || !keeps_up || self.is_left_out {
             let before = std::mem::replace(&mut self.sync_state, SlaveSyncState::OutOfSync);
             return timed_out && before == SlaveSyncState::InSync;
         }

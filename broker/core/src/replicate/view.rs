@@ -9,7 +9,7 @@ pub struct SlaveView {
     /// The slave's replica id.
     pub id: u64,
     /// The slave has caught up, and the master waits for it. Otherwise it is in the in-sync set,
-    /// but offline or lagging.
+    /// but offline, lagging or slow.
     pub is_caught_up: bool,
 }
 
@@ -74,6 +74,8 @@ pub struct ShardReplicationView {
     pub is_master_silent: bool,
     /// The disk has no space for messages.
     pub is_disk_full: bool,
+    /// A master whose disk is much slower than those of its slaves, which could do without it.
+    pub is_disk_slow: bool,
     /// The minimum number of in-sync replicas, if the master has one; otherwise 0.
     pub min_in_sync: u32,
     /// The numbers of all replicas that the controller knew, from the replica page.

@@ -59,6 +59,7 @@ impl Shard {
             min_in_sync: self.replicas.min_in_sync(&self.cx.config.replication),
             replica_lag_bytes: slaves.iter().map(|slave| slave.behind_bytes).max().unwrap_or(0),
             replica_lag_ms: slaves.iter().map(|slave| slave.behind_ms).max().unwrap_or(0),
+            slow_replica: self.replicas.slow_replica(&self.cx),
             drained: self.cx.state.registry.is_drained(),
             backlog: self.unconsumed_messages(),
             dead_letters_unhandled: self.lags.unhandled_dead_letters(),

@@ -34,6 +34,9 @@ pub struct BrokerReportSummary {
     pub(crate) unread_expiries: Vec<(String, UnreadExpiry)>,
     /// Required in-sync replicas, including the broker itself. `None` if it needs no slave.
     pub(crate) min_in_sync: Option<usize>,
+    /// A replica whose disk is slow, as a master sees it: the slave's number, or `None` for the
+    /// master itself, and the time of a write.
+    pub(crate) slow_replica: Option<(Option<u32>, Duration)>,
     pub(crate) durability: DurabilitySettings,
     /// Free bytes on its disk, and the minimum; `None`: not measured yet.
     pub(crate) disk: Option<(u64, u64)>,
@@ -101,6 +104,12 @@ impl BrokerReportSummary {
         };
         let needs_slaves =
             setting("role") == "sync_master" || metrics.max(MIN_IN_SYNC_METRIC) > 1.0;
+        let slow = metrics.samples("ringmq_slow_replica_write_seconds");
+        let slow_replica = slow.max_by(|one, other| one.value.total_cmp(&other.value)).map(|it| {
+            let slave = Some(it.label("replica")).filter(|number| *number != setting("broker_id"));
+            let write_time = Duration::try_from_secs_f64(it.value).unwrap_or_default();
+            (slave.and_then(|number| number.parse().ok()), write_time)
+        });
         BrokerReportSummary {
             data_dir: setting("data_dir").to_owned(),
             rack: setting("rack").to_owned(),
@@ -118,6 +127,7 @@ impl BrokerReportSummary {
             retention: ringmq_units::parse_duration(setting("retention")).ok(),
             unread_expiries: unread_expiries(&metrics),
             min_in_sync: needs_slaves.then_some(durability.min_in_sync),
+            slow_replica,
             durability,
             disk: Some(disk).filter(|disk| *disk != (0, 0)),
             segment_bytes: ringmq_units::parse_bytes(setting("segment_bytes")).unwrap_or(0),

@@ -36,6 +36,7 @@ pub(super) fn check_connected_brokers(health: &ClusterHealth, findings: &mut Vec
             None => check.check_min_in_sync(),
         }
         if let Ok(report) = &probe.report {
+            check.check_slow_replica(report);
             check.check_clock(report);
             check.check_certificate(report);
         }
@@ -325,6 +326,18 @@ impl BrokerChecker<'_> {
             | ReplicaSyncState::NoMaster
             | ReplicaSyncState::Unknown(_) => {}
         }
+    }
+
+    fn check_slow_replica(&mut self, report: &BrokerReportSummary) {
+        let Some((slave, write_time)) = report.slow_replica else { return };
+        let name = broker_name(&self.probe.status.broker, slave);
+        let text = format!(
+            "its disk is much slower than those of the other replicas: a write takes {} ms",
+            write_time.as_millis()
+        );
+        let advice = "run `ringmq tune check` on its host, and look for a failing or throttled \
+                      disk. It slows down sends while it is in sync";
+        self.findings.push(Finding::new(FindingKind::SlowDisk, Warning, &name, text, advice));
     }
 
     fn check_clock(&mut self, report: &BrokerReportSummary) {

@@ -88,6 +88,8 @@ pub enum FindingKind {
     NotReplicating,
     /// A slave is behind.
     SlaveBehind,
+    /// A replica's disk is much slower than those of the others.
+    SlowDisk,
     /// A learner is behind.
     LearnerBehind,
     /// Too few replicas are in sync.

@@ -532,7 +532,7 @@ impl ReplicaSimulation {
         frames.request(&mut tampered, Opcode::ReplicateFetch, 0, correlation, &[], |fbb| {
             ReplicateFetch::create(
                 fbb,
-                &ReplicateFetchArgs { flushed, sent_us, under_pressure: false },
+                &ReplicateFetchArgs { flushed, sent_us, ..Default::default() },
             )
         });
         *bytes = tampered;
