@@ -187,6 +187,7 @@ impl ControllerSession {
                     full: views.iter().any(|view| view.is_disk_full),
                     lacks_master: views.iter().any(|view| view.is_master_silent),
                     hands_over: leads > 0,
+                    slow: views.iter().any(|view| view.is_disk_slow),
                 };
                 ReportReplica::create(fbb, &args)
             });

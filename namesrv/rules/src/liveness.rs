@@ -40,6 +40,8 @@ pub struct ReplicaHeartbeat {
     pub clock_ahead_ms: Option<i64>,
     /// The replica's disk has no space for messages.
     pub is_disk_full: bool,
+    /// Masters only: the disk is much slower than those of the slaves, which could do without it.
+    pub is_disk_slow: bool,
     /// Slaves only: the replica receives nothing from a master.
     pub master_unreachable: bool,
     /// Masters only: the replica hands over when it is asked to.

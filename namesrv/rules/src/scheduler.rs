@@ -1,7 +1,7 @@
 //! Decides when the controller's leader begins and ends elections. No I/O; the time is a parameter.
 
 use crate::candidates::{ElectionCandidates, ElectionPolicy};
-use crate::liveness::{LivenessTracker, LivenessVerdict, ReplicaHeartbeat};
+use crate::liveness::{HANDOVER_SILENCE_MS, LivenessTracker, LivenessVerdict, ReplicaHeartbeat};
 use crate::replica_set::{
     ControllerCommand, ElectedMaster, InSyncMember, ReplicaNumber, ReplicaSetState,
 };
@@ -22,8 +22,13 @@ const MEMBER_WAIT_MS: u64 = 2_500;
 /// High watermarks are recorded at most this often.
 const WATERMARK_INTERVAL_MS: u64 = 1_000;
 
-/// A master is replaced when its disk has been full for this long. Retention may free space sooner.
-const DISK_FULL_GRACE_MS: u64 = 2_000;
+/// A master is replaced when its disk has been full, or its clock wrong, for this long. Retention may
+/// free space sooner.
+const UNFIT_GRACE_MS: u64 = 2_000;
+
+/// A replica set replaces a master for a slow disk at most this often. A disk that the work of a
+/// master has made slow, such as reading a backlog, is as slow at its successor.
+const SLOW_MASTER_INTERVAL_MS: u64 = 300_000;
 
 /// An action that the controller's leader must take for a replica set.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -44,8 +49,10 @@ pub struct ElectionScheduler {
     candidate_since: BTreeMap<String, ((u32, bool), u64)>,
     /// When the leader first saw each newly adopted replica set.
     first_seen_ms_by_new_set: BTreeMap<String, u64>,
-    /// By replica set: since when the master's disk has been full.
-    disk_full_since: BTreeMap<String, u64>,
+    /// By replica set: since when the master's disk has been full, or its clock wrong.
+    unfit_since: BTreeMap<String, u64>,
+    /// By replica set: the last epoch whose master was to be replaced for a slow disk, and when.
+    slow_masters: BTreeMap<String, (u32, u64)>,
     /// When high watermarks were last recorded, for any replica set.
     watermarks_recorded_ms: Option<u64>,
 }
@@ -55,12 +62,12 @@ impl ElectionScheduler {
     pub fn new(policy: ElectionPolicy) -> ElectionScheduler {
         let candidates = BTreeMap::new();
         let adopted = BTreeMap::new();
-        let full = BTreeMap::new();
         ElectionScheduler {
             policy,
             candidate_since: candidates,
             first_seen_ms_by_new_set: adopted,
-            disk_full_since: full,
+            unfit_since: BTreeMap::new(),
+            slow_masters: BTreeMap::new(),
             watermarks_recorded_ms: None,
         }
     }
@@ -101,7 +108,7 @@ impl ElectionScheduler {
                 self.candidate_since.remove(name);
                 due.extend(
                     view.suspect_silent_master()
-                        .or_else(|| self.replace_master_with_full_disk(&view).map(propose)),
+                        .or_else(|| self.replace_unfit_master(&view).map(propose)),
                 );
             }
         }
@@ -122,30 +129,56 @@ impl ElectionScheduler {
         is_over.then_some(ControllerCommand::Settle { epoch: view.set.epoch })
     }
 
-    /// Replaces a master whose disk is full, if a member has space and a good clock.
-    fn replace_master_with_full_disk(
+    /// Replaces a master whose disk is full or slow, or whose clock is wrong, if another member has
+    /// space and a good clock.
+    fn replace_unfit_master(
         &mut self,
         view: &ReplicaSetWithLiveness<'_>,
     ) -> Option<ControllerCommand> {
         let ReplicaSetWithLiveness { name, set, liveness, now_ms } = *view;
+        let skew_ms_max = self.policy.clock_skew_ms_max;
+        let master = set.master?.number;
         let is_full = |n: ReplicaNumber| {
             liveness.last_heartbeat(name, n, now_ms).is_some_and(|(_, b)| b.is_disk_full)
         };
         let is_better = |(number, member): (&ReplicaNumber, &InSyncMember)| {
             let skew_ms = liveness.clock_skew_ms(name, set, *number).unsigned_abs();
             let is_online = view.is_online(*number, member.id);
-            is_online && !is_full(*number) && skew_ms <= self.policy.clock_skew_ms_max
+            *number != master && is_online && !is_full(*number) && skew_ms <= skew_ms_max
         };
-        let master = set.master.map(|master| master.number).filter(|master| is_full(*master));
-        let Some(master) = master.filter(|_| set.in_sync.iter().any(is_better)) else {
-            self.disk_full_since.remove(name);
-            return None;
-        };
-        let since_ms = *self.disk_full_since.entry(name.to_owned()).or_insert(now_ms);
-        if now_ms.saturating_sub(since_ms) < DISK_FULL_GRACE_MS {
-            return None;
+        let has_successor = set.in_sync.iter().any(is_better);
+        // A master that still serves is replaced only by a handover.
+        let serving = liveness.last_heartbeat(name, master, now_ms).filter(|(idle_ms, it)| {
+            let is_online = *idle_ms < self.policy.heartbeat_timeout_ms.min(HANDOVER_SILENCE_MS);
+            is_online && it.can_hand_over && it.master_epoch == set.epoch
+        });
+        let has_wrong_clock = serving.is_some_and(|(_, heartbeat)| {
+            let skew_ms = liveness.clock_skew_ms(name, set, master);
+            // Slaves that share a clock which is ahead would deliver delayed messages early. So
+            // this name server's clock must confirm that the master is behind.
+            let own_skew_ms = heartbeat.clock_ahead_ms.unwrap_or(0);
+            let confirmed_ms = if skew_ms > 0 { skew_ms } else { skew_ms.max(own_skew_ms).min(0) };
+            confirmed_ms.unsigned_abs() > skew_ms_max
+        });
+        if has_successor && (is_full(master) || has_wrong_clock) {
+            let since_ms = *self.unfit_since.entry(name.to_owned()).or_insert(now_ms);
+            if now_ms.saturating_sub(since_ms) < UNFIT_GRACE_MS {
+                return None;
+            }
+            self.unfit_since.remove(name);
+        } else {
+            self.unfit_since.remove(name);
+            // The master has watched its disk for several seconds already.
+            let is_slow = serving.is_some_and(|(_, heartbeat)| heartbeat.is_disk_slow);
+            let is_due = self.slow_masters.get(name).is_none_or(|(epoch, at_ms)| {
+                let is_retry = *epoch == set.epoch;
+                now_ms >= at_ms + if is_retry { UNFIT_GRACE_MS } else { SLOW_MASTER_INTERVAL_MS }
+            });
+            if !(has_successor && is_slow && is_due) {
+                return None;
+            }
+            self.slow_masters.insert(name.to_owned(), (set.epoch, now_ms));
         }
-        self.disk_full_since.remove(name);
         let ReplicaSetState { epoch, version, .. } = *set;
         Some(ControllerCommand::Call {
             epoch,

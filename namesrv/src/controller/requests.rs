@@ -503,6 +503,7 @@ fn decode_heartbeat(table: &ReportReplica<'_>) -> Result<ReplicaHeartbeat, Contr
         members_with_epoch_start: reached,
         clock_ahead_ms,
         is_disk_full: is_full,
+        is_disk_slow: table.slow(),
         master_unreachable,
         can_hand_over: table.hands_over(),
     })

@@ -1025,6 +1025,7 @@ impl<'a> ReportReplica<'a> {
   pub const VT_FULL: ::flatbuffers::VOffsetT = 24;
   pub const VT_LACKS_MASTER: ::flatbuffers::VOffsetT = 26;
   pub const VT_HANDS_OVER: ::flatbuffers::VOffsetT = 28;
+  pub const VT_SLOW: ::flatbuffers::VOffsetT = 30;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -1045,6 +1046,7 @@ impl<'a> ReportReplica<'a> {
     if let Some(x) = args.shards { builder.add_shards(x); }
     builder.add_replica(args.replica);
     if let Some(x) = args.set { builder.add_set(x); }
+    builder.add_slow(args.slow);
     builder.add_hands_over(args.hands_over);
     builder.add_lacks_master(args.lacks_master);
     builder.add_full(args.full);
@@ -1152,6 +1154,14 @@ impl<'a> ReportReplica<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<bool>(ReportReplica::VT_HANDS_OVER, Some(false)).unwrap()}
   }
+  /// Of a master: its disk is much slower than those of its slaves, which could do without it.
+  #[inline]
+  pub fn slow(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(ReportReplica::VT_SLOW, Some(false)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for ReportReplica<'_> {
@@ -1173,6 +1183,7 @@ impl ::flatbuffers::Verifiable for ReportReplica<'_> {
      .visit_field::<bool>("full", Self::VT_FULL, false)?
      .visit_field::<bool>("lacks_master", Self::VT_LACKS_MASTER, false)?
      .visit_field::<bool>("hands_over", Self::VT_HANDS_OVER, false)?
+     .visit_field::<bool>("slow", Self::VT_SLOW, false)?
      .finish();
     Ok(())
   }
@@ -1191,6 +1202,7 @@ pub struct ReportReplicaArgs<'a> {
     pub full: bool,
     pub lacks_master: bool,
     pub hands_over: bool,
+    pub slow: bool,
 }
 impl<'a> Default for ReportReplicaArgs<'a> {
   #[inline]
@@ -1209,6 +1221,7 @@ impl<'a> Default for ReportReplicaArgs<'a> {
       full: false,
       lacks_master: false,
       hands_over: false,
+      slow: false,
     }
   }
 }
@@ -1271,6 +1284,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> ReportReplicaBuilder<'a, 'b, 
     self.fbb_.push_slot::<bool>(ReportReplica::VT_HANDS_OVER, hands_over, false);
   }
   #[inline]
+  pub fn add_slow(&mut self, slow: bool) {
+    self.fbb_.push_slot::<bool>(ReportReplica::VT_SLOW, slow, false);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> ReportReplicaBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     ReportReplicaBuilder {
@@ -1302,6 +1319,7 @@ impl ::core::fmt::Debug for ReportReplica<'_> {
       ds.field("full", &self.full());
       ds.field("lacks_master", &self.lacks_master());
       ds.field("hands_over", &self.hands_over());
+      ds.field("slow", &self.slow());
       ds.finish()
   }
 }

@@ -1,5 +1,6 @@
 //! Tests of the actions that the controller's leader takes, and their timing.
 
+mod outliers;
 mod restarts;
 
 use super::*;

@@ -172,6 +172,7 @@ impl ControllerAgent {
                 },
                 clock_ahead_ms: Some(self.clock_ahead_ms),
                 is_disk_full: view.is_disk_full,
+                is_disk_slow: view.is_disk_slow,
                 master_unreachable: view.is_master_silent,
                 can_hand_over: leads > 0,
             };
