@@ -4,6 +4,7 @@ use crate::shared::NamesrvContext;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
+use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
@@ -57,6 +58,28 @@ impl Collector for NamesrvMetrics {
             let help = "1 if this name server is the controller leader. Without a leader, no \
                         master can be elected.";
             gauge.encode(encoder.encode_descriptor(name, help, None, gauge.metric_type())?)?;
+            // The label tells apart the installations that one Prometheus watches. A name server has
+            // no group before it has joined one.
+            let group = controller.with_table(|table| table.group);
+            let label = [("controller", format!("{group:016x}"))];
+            let group_gauges = [
+                (
+                    "ringmq_controller_has_leader",
+                    "1 if this name server knows a leader that commits. The label controller is the ID of its quorum.",
+                    i64::from(controller.leader_if_committing().is_some()),
+                ),
+                (
+                    "ringmq_controller_voters",
+                    "Name servers that vote in this controller, including offline ones.",
+                    controller.committed_voters().len() as i64,
+                ),
+            ];
+            for (name, help, value) in group_gauges {
+                let mut out = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
+                if group != 0 {
+                    out.encode_family(&label)?.encode_gauge(&value)?;
+                }
+            }
             let counter = ConstCounter::new(controller.with_table(|table| table.elections));
             let name = "ringmq_controller_elections";
             let help = "Master elections since the controller was first started.";

@@ -123,7 +123,13 @@ fn metrics_show_the_leader_and_count_elections() {
         write!(stream, "GET /metrics HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").unwrap();
         let mut text = String::new();
         stream.read_to_string(&mut text).unwrap();
-        let is_leader = text.contains("ringmq_controller_is_leader 1");
+        let is_one = |name: &str| {
+            let start = format!("ringmq_controller_{name}{{controller=");
+            text.lines().any(|line| line.starts_with(&start) && line.ends_with("} 1"))
+        };
+        let is_leader = text.contains("ringmq_controller_is_leader 1")
+            && is_one("has_leader")
+            && is_one("voters");
         (is_leader && text.contains("ringmq_controller_elections_total 0")).then_some(())
     });
     server.stop().unwrap();

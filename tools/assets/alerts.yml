@@ -34,6 +34,27 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot be scraped: it is down or unreachable."
           manual: docs/runbook.md#ringmqsilent
+      # A pod that is deleted or pending is no target, so it has no `up`.
+      - alert: RingmqNoTargets
+        expr: |-
+          group by (job, namespace, service)
+            (last_over_time({__name__=~"ringmq_connections|ringmq_namesrv_connections|ringmq_gateway_connections"}[1d]))
+          unless on (job, namespace, service) up
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: All servers of {{ or $labels.service $labels.job }} have disappeared from the targets of Prometheus.
+          manual: docs/runbook.md#ringmqnotargets
+      - alert: RingmqNameServerMissing
+        expr: |-
+          ringmq_namesrv_links < ringmq_namesrv_configured
+            and on (job, instance) ringmq_ready == 1 unless on (job, instance) ringmq_is_learner == 1
+          or count by (controller) (ringmq_controller_voters) < max by (controller) (ringmq_controller_voters)
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ or $labels.instance \"The controller\" }} misses a name server, and has {{ $value }} left."
+          manual: docs/runbook.md#ringmqnameservermissing
       - alert: RingmqTooFewCopies
         expr: sum by (instance) (increase(ringmq_stored_weaker_total[5m])) > 0
         labels: {severity: critical}
@@ -67,8 +88,9 @@ groups:
         annotations:
           summary: The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}.
           manual: docs/runbook.md#ringmqcertificateexpires
+      # The second part is for a controller that has never formed, and has no ID.
       - alert: RingmqNoElections
-        expr: max(ringmq_controller_is_leader) == 0
+        expr: max by (controller) (ringmq_controller_has_leader) == 0 or on () max(ringmq_controller_is_leader) == 0
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -96,7 +118,7 @@ groups:
           summary: The oldest message of group {{ $labels.consumer_group }} has waited for {{ $value | humanizeDuration }}.
           manual: docs/runbook.md#ringmqgrouplate
       - alert: RingmqGroupFailing
-        expr: (sum by (consumer_group) (ringmq_consumer_recent_failures) > sum by (consumer_group) (ringmq_consumer_recent_attempts) / 2) >= 10
+        expr: (sum by (job, namespace, cluster, consumer_group) (ringmq_consumer_recent_failures) > sum by (job, namespace, cluster, consumer_group) (ringmq_consumer_recent_attempts) / 2) >= 10
         labels: {severity: warning}
         annotations:
           summary: Most delivery attempts of group {{ $labels.consumer_group }} fail.

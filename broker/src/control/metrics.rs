@@ -641,6 +641,11 @@ pub const METRICS: &[BrokerMetric] = &[
         "Name servers that the broker is registered with.",
         ControlPlaneState::namesrv_link_count,
     ),
+    broker_gauge(
+        "ringmq_namesrv_configured",
+        "Name servers that the broker's settings or discovery endpoint list.",
+        |s| s.namesrv_hosts.load(Ordering::Relaxed),
+    ),
     BrokerMetric {
         name: "ringmq_certificate_expiry_seconds",
         kind: MetricKind::Gauge,

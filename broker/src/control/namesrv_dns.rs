@@ -18,6 +18,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -90,6 +91,7 @@ pub(super) async fn keep_links_to_host(
     changes: watch::Receiver<()>,
     mut stopped: watch::Receiver<bool>,
 ) {
+    links.shared.namesrv_hosts.fetch_add(1, Ordering::Relaxed);
     let host_port = &name.host_port;
     let mut addresses = MissedLookupsByAddress::default();
     let mut stop_senders: BTreeMap<SocketAddr, watch::Sender<bool>> = BTreeMap::new();
@@ -142,6 +144,7 @@ pub(super) async fn keep_links_to_host(
             () = until_stopped(&mut stopped) => break,
         }
     }
+    links.shared.namesrv_hosts.fetch_sub(1, Ordering::Relaxed);
     stop_senders.values().for_each(|link| _ = link.send_replace(true));
     while tasks.join_next().await.is_some() {}
 }

@@ -85,6 +85,8 @@ pub struct ControlPlaneState {
     pub(super) name_servers: Mutex<KnownNameServers>,
     connections: AtomicI64,
     namesrv_links: AtomicI64,
+    /// Names of name servers in the settings or from the discovery endpoint, also those that do not resolve.
+    pub(super) namesrv_hosts: AtomicI64,
     /// Free bytes on the fullest disk, and its minimum free space.
     pub(crate) disk_free_and_min_bytes: (AtomicI64, AtomicI64),
     /// Number of files with messages that shards have truncated.
@@ -127,6 +129,7 @@ impl ControlPlaneState {
             name_servers: Mutex::default(),
             connections: AtomicI64::new(0),
             namesrv_links: AtomicI64::new(0),
+            namesrv_hosts: AtomicI64::new(0),
             disk_free_and_min_bytes: Default::default(),
             truncated_files: AtomicI64::new(0),
             cpus: AtomicI64::new(0),

@@ -353,6 +353,7 @@ fn name_servers_have_ipv6_addresses_and_names_with_several_addresses() {
     broker.set_flag("--namesrv", format!("{};{}", ipv6.address(), ipv4.address()));
     broker.start();
     eventually("it is registered at both", || broker.metric("ringmq_namesrv_links") == 2.0);
+    assert_eq!(broker.metric("ringmq_namesrv_configured"), 2.0);
     // On most hosts `localhost` has an IPv4 and an IPv6 address, and one of them does not respond
     // here.
     let named = format!("localhost:{}", ipv4.address().port());

@@ -306,3 +306,77 @@ tests:
               summary: "The backup at b copies a broker that is stopped, cut off or lagging."
               manual: docs/runbook.md#ringmqbackupdataold
       - {eval_time: 15m, alertname: RingmqBackupDataOld}
+  # Two installations. From five to fifteen minutes, one of production's name servers is no target, and the others have no leader.
+  - interval: 30s
+    input_series:
+      - {series: 'ringmq_controller_is_leader{instance="s1"}', values: '1x40'}
+      - {series: 'ringmq_controller_has_leader{instance="s1",controller="5a"}', values: '1x40'}
+      - {series: 'ringmq_controller_voters{instance="s1",controller="5a"}', values: '1x40'}
+      - {series: 'ringmq_controller_is_leader{instance="p1"}', values: '1x9 0x19 1x10'}
+      - {series: 'ringmq_controller_has_leader{instance="p1",controller="b7"}', values: '1x9 0x19 1x10'}
+      - {series: 'ringmq_controller_voters{instance="p1",controller="b7"}', values: '3x40'}
+      - {series: 'ringmq_controller_voters{instance="p2",controller="b7"}', values: '3x40'}
+      - {series: 'ringmq_controller_voters{instance="p3",controller="b7"}', values: '3x9 stale _x19 3x10'}
+      - {series: 'ringmq_consumer_recent_attempts{namespace="staging",consumer_group="billing"}', values: '900x40'}
+      - {series: 'ringmq_consumer_recent_failures{namespace="staging",consumer_group="billing"}', values: '0x40'}
+      - {series: 'ringmq_consumer_recent_attempts{namespace="shop",consumer_group="billing"}', values: '90x40'}
+      - {series: 'ringmq_consumer_recent_failures{namespace="shop",consumer_group="billing"}', values: '90x40'}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: RingmqNoElections}
+      - eval_time: 9m
+        alertname: RingmqNoElections
+        exp_alerts:
+          - exp_labels: {severity: critical, controller: b7}
+            exp_annotations:
+              summary: The controller has no quorum of name servers, so no master can be elected if one fails.
+              manual: docs/runbook.md#ringmqnoelections
+      - {eval_time: 17m, alertname: RingmqNoElections}
+      - {eval_time: 4m, alertname: RingmqNameServerMissing}
+      - eval_time: 9m
+        alertname: RingmqNameServerMissing
+        exp_alerts:
+          - exp_labels: {severity: warning, controller: b7}
+            exp_annotations:
+              summary: The controller misses a name server, and has 2 left.
+              manual: docs/runbook.md#ringmqnameservermissing
+      - {eval_time: 17m, alertname: RingmqNameServerMissing}
+      - eval_time: 4m
+        alertname: RingmqGroupFailing
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: shop, consumer_group: billing}
+            exp_annotations:
+              summary: "Most delivery attempts of group billing fail."
+              manual: docs/runbook.md#ringmqgroupfailing
+  # From five to fifteen minutes, no name server has a pod. The new one has another address. Broker b is still starting.
+  - interval: 30s
+    input_series:
+      - {series: 'ringmq_namesrv_connections{instance="n1",job="ringmq",service="mq-names"}', values: '3x9 stale'}
+      - {series: 'up{instance="n1",job="ringmq",service="mq-names"}', values: '1x9 stale'}
+      - {series: 'up{instance="n2",job="ringmq",service="mq-names"}', values: '_x30 1x10'}
+      - {series: 'ringmq_connections{instance="a",job="ringmq",service="mq-brokers"}', values: '3x40'}
+      - {series: 'up{instance="a",job="ringmq",service="mq-brokers"}', values: '1x40'}
+      - {series: 'ringmq_namesrv_links{instance="a",job="ringmq"}', values: '1x9 0x19 1x10'}
+      - {series: 'ringmq_namesrv_configured{instance="a",job="ringmq"}', values: '1x40'}
+      - {series: 'ringmq_ready{instance="a",job="ringmq"}', values: '1x40'}
+      - {series: 'ringmq_namesrv_links{instance="b",job="ringmq"}', values: '0x40'}
+      - {series: 'ringmq_namesrv_configured{instance="b",job="ringmq"}', values: '1x40'}
+      - {series: 'ringmq_ready{instance="b",job="ringmq"}', values: '0x40'}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: RingmqNoTargets}
+      - eval_time: 12m
+        alertname: RingmqNoTargets
+        exp_alerts:
+          - exp_labels: {severity: critical, job: ringmq, service: mq-names}
+            exp_annotations:
+              summary: All servers of mq-names have disappeared from the targets of Prometheus.
+              manual: docs/runbook.md#ringmqnotargets
+      - {eval_time: 17m, alertname: RingmqNoTargets}
+      - {eval_time: 4m, alertname: RingmqNameServerMissing}
+      - eval_time: 12m
+        alertname: RingmqNameServerMissing
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: a, job: ringmq}
+            exp_annotations:
+              summary: a misses a name server, and has 0 left.
+              manual: docs/runbook.md#ringmqnameservermissing
+      - {eval_time: 17m, alertname: RingmqNameServerMissing}
