@@ -183,11 +183,15 @@ impl ControlPlaneState {
         self.elections.needs_shard_views.store(true, Ordering::Relaxed);
         let mut views: Vec<ShardReplicationView> =
             self.elections.views.iter().map(|view| lock(view).clone()).collect();
-        for (view, since) in views.iter_mut().zip(&self.elections.staging_copy_starts) {
-            view.is_disk_stuck |=
-                lock(since).is_some_and(|since| since.elapsed() > STAGING_COPY_TIMEOUT);
+        for (shard, view) in views.iter_mut().enumerate() {
+            view.is_disk_stuck |= self.is_blocked_in_staging_copy(shard);
         }
         views
+    }
+
+    pub(super) fn is_blocked_in_staging_copy(&self, shard: usize) -> bool {
+        let since = *lock(&self.elections.staging_copy_starts[shard]);
+        since.is_some_and(|since| since.elapsed() > STAGING_COPY_TIMEOUT)
     }
 
     /// Applies the controller's decision.
@@ -356,9 +360,12 @@ mod tests {
             ShardReplicationView { is_open: true, ..ShardReplicationView::default() },
             false,
         );
+        shared.set_ready(true);
         for since in [Some(Instant::now() - 2 * STAGING_COPY_TIMEOUT), None] {
             shared.set_staging_copy_start(0, since);
             assert_eq!(shared.shard_replication_views().unwrap()[0].is_disk_stuck, since.is_some());
+            assert_eq!(shared.unready_reason().is_some(), since.is_some());
+            assert_eq!(shared.rejecting_shards(), [since.is_some()]);
         }
     }
 }

@@ -341,14 +341,19 @@ impl ControlPlaneState {
     /// Returns why the broker is unavailable or rejects messages, if it does.
     pub(crate) fn unready_reason(&self) -> Option<String> {
         self.unavailable_reason().or_else(|| {
-            let mut shards = self.shards.iter().enumerate();
-            shards.find_map(|(number, shard)| {
-                let rejection = lock(&shard.rejection);
-                rejection
-                    .as_ref()
-                    .map(|reason| format!("shard {number} refuses messages: {reason}"))
+            (0..self.shards.len()).find_map(|number| {
+                let reason = self.rejection_reason(number)?;
+                Some(format!("shard {number} refuses messages: {reason}"))
             })
         })
+    }
+
+    /// Why a shard takes no messages. An executor that its disk has blocked cannot say so itself.
+    fn rejection_reason(&self, shard: usize) -> Option<String> {
+        if self.is_blocked_in_staging_copy(shard) {
+            return Some("its disk is not responding".to_owned());
+        }
+        lock(&self.shards[shard].rejection).clone()
     }
 
     /// Corrupt bytes of the log that are not repaired yet.
@@ -391,7 +396,7 @@ impl ControlPlaneState {
     }
 
     pub(crate) fn rejecting_shards(&self) -> Vec<bool> {
-        self.shards.iter().map(|shard| lock(&shard.rejection).is_some()).collect()
+        (0..self.shards.len()).map(|shard| self.rejection_reason(shard).is_some()).collect()
     }
 
     pub(crate) fn failed_shards(&self) -> Vec<bool> {
