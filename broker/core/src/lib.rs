@@ -88,3 +88,4 @@ pub use position::LogPosition;
 pub use replica::ShardReplica;
 pub use ringmq_function::{FunctionFaultKind, FunctionLimits as CallLimits};
 pub use shard::{GroupLag, Shard, UnreadExpiry, check_segment_identity};
+pub use state::standby::StandbyTables;

@@ -12,6 +12,7 @@ use crate::log::error::OpenError;
 use crate::replicate::view::ShardReplicationView;
 use crate::settings::ReplicaSetSettings;
 use crate::shard::{GroupLag, Shard, UnreadExpiry};
+use crate::state::standby::StandbyTables;
 use ringmq_access::{Caller, User};
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::Frame;
@@ -43,6 +44,28 @@ impl ShardReplica {
                 config, memory, files, others, now, out,
             )?)),
         })
+    }
+
+    /// Opens a shard as the master; see [`Shard::open_with_standby`].
+    pub fn promote(
+        config: ShardConfig,
+        standby: StandbyTables,
+        memory: Box<dyn Memory>,
+        files: &mut dyn LogFiles,
+        others: &mut dyn StartupRepairReplicas,
+        now: Now,
+        out: &mut Outbox,
+    ) -> Result<ShardReplica, OpenError> {
+        Shard::open_with_standby(config, Some(standby), memory, files, others, now, out)
+            .map(|shard| ShardReplica::Master(Box::new(shard)))
+    }
+
+    /// See [`SlaveShard::take_standby`].
+    pub fn take_standby(&mut self) -> Option<StandbyTables> {
+        match self {
+            ShardReplica::Master(_) => None,
+            ShardReplica::Slave(follower) => follower.take_standby(),
+        }
     }
 
     /// See [`Shard::handle`].

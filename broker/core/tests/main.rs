@@ -34,6 +34,7 @@ mod offset_jumps;
 mod ordering_layouts;
 mod outliers;
 mod pop;
+mod promotions;
 mod read_ahead;
 mod repairs;
 mod repeated_fetches;

@@ -1,8 +1,8 @@
 //! A shard of a slave: it replicates the log of its master, unit by unit, to the same positions.
 //!
-//! A slave that is promoted opens the same files as a [`Shard`](crate::Shard), which replays them. So
-//! nothing but the log itself has to be the same. Until then readers are served from tables that
-//! follow the log (`readers`).
+//! A slave that is promoted opens the same files as a [`Shard`](crate::Shard), and hands it
+//! [`StandbyTables`] in place of their replay. Until then readers are served from tables that follow
+//! the log (`readers`).
 //!
 //! | part | what it does |
 //! |---|---|
@@ -50,6 +50,7 @@ use crate::log::replica_page::{PAGE_WRITE_INTERVAL_US, PendingTruncation, Replic
 use crate::position::LogPosition;
 use crate::replicate::repair_reads::RepairReadsForReplicas;
 use crate::request::ReplyTo;
+use crate::state::standby::StandbyTables;
 use ringmq_schema::build::FrameBuilder;
 use std::collections::VecDeque;
 
@@ -104,6 +105,8 @@ pub struct SlaveShard {
     /// An incomplete write follows the end of the log. It is truncated once a master has no more
     /// use for it.
     has_torn_tail: bool,
+    /// Nothing followed the end of the log when it was opened, so a promotion need not look there.
+    has_clean_end: bool,
     /// Where the log of the last master ended at the handshake, unless an earlier such end was
     /// reached.
     catch_up_to: Option<LogPosition>,
@@ -435,6 +438,16 @@ impl SlaveShard {
         let awake = (self.link == MasterLinkState::Replicating)
             .then(|| self.last_step_us + self.config.replication.slave_silence_ms_max * 500);
         own.chain(awake).chain(self.readers.next_wake()).min()
+    }
+
+    /// Takes what lets a promotion do without a replay, if the slave has stopped with an intact log.
+    /// The shard must get no input afterwards.
+    pub fn take_standby(&mut self) -> Option<StandbyTables> {
+        let is_settled = self.stopped && self.failed.is_none() && self.is_fully_persisted();
+        if !is_settled || !self.has_clean_end {
+            return None;
+        }
+        self.readers.take_standby(&self.page.page)
     }
 
     /// Whether the shard replicates, or waits for its master.

@@ -40,6 +40,7 @@ impl SlaveShard {
             epoch,
             torn_bytes,
             has_torn_tail,
+            has_clean_end,
             last_hole_record: last_hole,
         } = recover_slave_log(&config, files, &page.page)?;
         let end = LogPosition(end);
@@ -94,6 +95,7 @@ impl SlaveShard {
             learner,
             has_crashed,
             has_torn_tail,
+            has_clean_end,
             catch_up_to: None,
             served_us: now.mono_us,
             disk_has_space: true,

@@ -3,8 +3,8 @@
 //!
 //! The tables follow the log record by record, as replay builds them. They get a record only when
 //! it is below the watermark, so nothing that a reader sees is rolled back by a failover, and no
-//! response needs a check of its own. What only a master needs is not kept: pending timers, open
-//! transactions and the sequence numbers of producers. A promoted slave replays its log.
+//! response needs a check of its own. What only a master needs, such as pending timers, open
+//! transactions and the sequence numbers of producers, is in the standby (`crate::state::standby`).
 //!
 //! The same tables give the rows for the indexes of sealed segments, which a slave writes in any
 //! case. So they cost little while nobody reads. And they know the log, so corruption is found and
@@ -23,6 +23,7 @@ use crate::calls::runner::FilterFunctionStats;
 use crate::config::{ShardConfig, ShardMetrics};
 use crate::context::role::ReplicationRole;
 use crate::format::WRITTEN_BY_NEWER_VERSION;
+use crate::index::IndexCoverage;
 use crate::interface::{
     ConnectionId, CorruptRange, DiskError, LogBlock, LogFiles, Memory, Now, Outbox,
 };
@@ -38,6 +39,7 @@ use crate::request::{ReplyTo, RequestError, RequestResult, request_error};
 use crate::shard::Shard;
 use crate::shard::open::RecoveredShardParts;
 use crate::state::replay::LogReplayer;
+use crate::state::standby::{ReplayWithStandby, StandbyReplay, StandbyTables};
 use crate::timers::TimerScheduler;
 use crate::topics::changes::HomeShardRegistrySync;
 use ringmq_access::{Caller, User};
@@ -57,6 +59,8 @@ const RETRY_AFTER_MS: u32 = 200;
 /// A shard that only serves reads, from the part of the log below the high watermark.
 pub(crate) struct ReadOnlyShard {
     shard: Shard,
+    /// It gets the same records as the tables of `shard`.
+    standby: StandbyReplay,
     /// State records are applied: the log is known from its beginning, or a snapshot has begun.
     applies_state_records: bool,
     /// The tables reflect all state in the log.
@@ -103,26 +107,34 @@ impl ReadOnlyShard {
         until: LogPosition,
         now: Now,
     ) -> Result<ReadOnlyShard, OpenError> {
-        let mut replay = |LogPosition(until)| {
+        let replay_once = |files: &mut dyn LogFiles, until: u64| {
             let mut tables = LogReplayer::new(&config, false, now);
-            let mut replayed = replay_slave_log(&config, files, page, until, &mut tables)?;
+            let mut standby = StandbyReplay::new(&config, now);
+            let mut both = ReplayWithStandby { tables: &mut tables, standby: &mut standby };
+            let replayed = replay_slave_log(&config, files, page, until, &mut both)?;
+            Result::<_, OpenError>::Ok((tables, standby, replayed))
+        };
+        let mut replay = |LogPosition(until)| {
+            let (mut tables, mut standby, mut replayed) = replay_once(files, until)?;
             if tables.remove_incomplete_indexes(
                 &replayed.segments,
                 &replayed.corrupt_ranges,
                 files,
             )? {
-                tables = LogReplayer::new(&config, false, now);
-                replayed = replay_slave_log(&config, files, page, until, &mut tables)?;
+                (tables, standby, replayed) = replay_once(files, until)?;
             }
             let is_complete = is_replay_complete(&replayed, &tables);
-            Result::<_, OpenError>::Ok((tables, replayed, is_complete))
+            Result::<_, OpenError>::Ok((tables, replayed, is_complete, standby))
         };
         let mut read = replay(until)?;
         if !read.2 {
             // The snapshot that tells the state before the last holes is named after them.
             read = replay(LogPosition::MAX)?;
         }
-        let (mut tables, replayed, is_complete) = read;
+        let (mut tables, replayed, is_complete, mut standby) = read;
+        if let Some(begin) = replayed.snapshot {
+            standby.require_snapshot(begin);
+        }
         let ReplayedSlaveLog {
             mut segments,
             end,
@@ -179,6 +191,7 @@ impl ReadOnlyShard {
         shard.scrubber.schedule_scans(&corrupt_ranges);
         Ok(ReadOnlyShard {
             shard,
+            standby,
             applies_state_records: is_complete,
             are_tables_complete: is_complete,
             serves_from,
@@ -234,6 +247,7 @@ impl ReadOnlyShard {
         let from = from.0;
         let to = to.0;
         (self.applies_state_records, self.are_tables_complete) = (false, false);
+        self.standby.discard();
         let cx = &mut self.shard.cx;
         cx.indexes.replicated_gaps_until = to;
         cx.state.clear_except_queues();
@@ -277,7 +291,30 @@ impl ReadOnlyShard {
     /// Returns whether it may be deleted.
     pub(crate) fn try_retire_segment(&mut self, segment: &Segment) -> bool {
         let Shard { cx, maintenance: upkeep, timers, .. } = &mut self.shard;
-        segment.end() <= cx.log.appended() && upkeep.retire_as_slave(cx, timers, segment)
+        let is_retired =
+            segment.end() <= cx.log.appended() && upkeep.retire_as_slave(cx, timers, segment);
+        if is_retired {
+            self.standby.forget_segment(segment.base);
+        }
+        is_retired
+    }
+
+    /// Takes the standby and the rows of the active segment, if both have all records.
+    pub(crate) fn take_standby(&mut self, page: &ReplicaPage) -> Option<StandbyTables> {
+        if self.is_corrupt() || self.invalid_record_reason.is_some() {
+            return None;
+        }
+        let cx = &mut self.shard.cx;
+        let active = cx.log.active_segment();
+        let mut rows = cx.log.take_replicated_rows();
+        let has_gap = rows.base < cx.indexes.replicated_gaps_until;
+        if has_gap || rows.coverage != IndexCoverage::Complete {
+            return None;
+        }
+        for &slot in cx.sealing.queue_slots_in_active(active) {
+            cx.state.queues.at_mut(slot).collect_index_rows(slot, active, &mut rows);
+        }
+        self.standby.take_tables(rows, page)
     }
 
     /// Whether the index of a segment is written.
@@ -289,7 +326,7 @@ impl ReadOnlyShard {
 /// Whether replay recovered the complete state of topics, groups and offsets.
 fn is_replay_complete(replayed: &ReplayedSlaveLog, tables: &LogReplayer) -> bool {
     let from = match replayed.snapshot {
-        Some(begin) if tables.has_snapshot => begin,
+        Some(begin) if tables.complete_snapshot.is_some() => begin,
         None if replayed.segments.front().is_some_and(|first| first.base == 0) => 0,
         _ => return false,
     };

@@ -16,12 +16,14 @@
 //! recycled bytes never join the log (promise: prefix).
 
 mod learner;
+mod promotion;
 mod record_visitor;
 mod ring;
 mod scan;
 mod slave;
 
 pub(crate) use learner::LearnerLog;
+pub(crate) use promotion::replay_known_tail;
 pub(crate) use ring::replay_staging_ring;
 pub(crate) use scan::check_first_block;
 pub(crate) use slave::{RecoveredSlaveLog, ReplayedSlaveLog, recover_slave_log, replay_slave_log};
@@ -95,7 +97,7 @@ pub(crate) trait ReplayVisitor {
 }
 
 /// The segments of a log, which must be contiguous.
-fn list_segments(files: &mut dyn LogFiles) -> Result<VecDeque<Segment>, OpenError> {
+pub(crate) fn list_segments(files: &mut dyn LogFiles) -> Result<VecDeque<Segment>, OpenError> {
     let segments: VecDeque<Segment> = files
         .segments()?
         .into_iter()

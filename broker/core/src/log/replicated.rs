@@ -1,7 +1,7 @@
 //! The log of a slave, as the tables for its readers see it. Units are applied when they are
 //! already durable and below the watermark, so all progress positions are equal.
 
-use crate::index::{IndexCoverage, NO_QUEUE};
+use crate::index::{IndexCoverage, NO_QUEUE, SegmentIndexRows};
 use crate::interface::LogBlock;
 use crate::log::progress::LogProgress;
 use crate::log::{Log, RecordPlacement, Segment, index_record};
@@ -48,6 +48,13 @@ impl Log {
     pub(crate) fn finish_replicated_unit(&mut self, next: LogPosition, epoch: u32) {
         debug_assert!(next >= self.progress.next(), "the log grows");
         (self.progress, self.epoch) = (LogProgress::new(next), epoch);
+    }
+
+    /// Takes the rows of the segment with the last record, for a promotion. No record lies between
+    /// their end and that of the applied units.
+    pub(crate) fn take_replicated_rows(&mut self) -> SegmentIndexRows {
+        let end = self.progress.flushed().0.min(self.rows.base + self.rows.bytes);
+        SegmentIndexRows { end, epoch: self.epoch, ..std::mem::take(&mut self.rows) }
     }
 
     /// Keeps units in memory for readers at the tail.

@@ -20,6 +20,7 @@ mod queued_requests;
 mod read_completion;
 mod settings;
 mod stalled;
+mod table_diff;
 mod tail_readers;
 
 use crate::groups::dead_letters::{

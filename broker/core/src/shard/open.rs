@@ -37,6 +37,7 @@ use crate::shard::Shard;
 use crate::state::records::CommittedOffset;
 use crate::state::replay::LogReplayer;
 use crate::state::sealing::SegmentSealer;
+use crate::state::standby::StandbyTables;
 use crate::state::{ShardState, records as state};
 use crate::timers::TimerScheduler;
 use crate::topics::changes::{HomeShardRegistrySync, RegistryCoordinator};
@@ -96,6 +97,7 @@ fn replay_and_repair_log(
     files: &mut dyn LogFiles,
     other_replicas: &mut dyn StartupRepairReplicas,
     page: &ReplicaPageFile,
+    standby: Option<StandbyTables>,
     now: Now,
 ) -> Result<(LogReplayer, RecoveredLog, u64), OpenError> {
     // Neither a controller nor an operator has compared this log with the others.
@@ -108,7 +110,10 @@ fn replay_and_repair_log(
     } else {
         TornTailPolicy::Truncate
     };
-    let (mut tables, mut recovered) = replay_log(config, files, page, tail, now)?;
+    let (mut tables, mut recovered) = match standby.and_then(|it| it.recover(config, files, now)) {
+        Some(in_place) => in_place,
+        None => replay_log(config, files, page, tail, now)?,
+    };
     // Only the replay that truncates the torn tail sees it and its epochs.
     let torn_bytes = recovered.torn_bytes;
     let epoch = recovered.epoch;
@@ -179,8 +184,23 @@ impl Shard {
         now: Now,
         out: &mut Outbox,
     ) -> Result<Shard, OpenError> {
+        Shard::open_with_standby(config, None, memory, files, other_replicas, now, out)
+    }
+
+    /// Like [`Shard::open_in_replica_set`]. With the tables that a slave has left on these files, the
+    /// log need not be replayed.
+    pub fn open_with_standby(
+        config: ShardConfig,
+        standby: Option<StandbyTables>,
+        memory: Box<dyn Memory>,
+        files: &mut dyn LogFiles,
+        other_replicas: &mut dyn StartupRepairReplicas,
+        now: Now,
+        out: &mut Outbox,
+    ) -> Result<Shard, OpenError> {
         check_config(&config)?;
         let mut page = ReplicaPageFile::open(files, config.log_id, config.replication.replica_id)?;
+        let standby = standby.filter(|standby| standby.matches(&page.page));
         let unreplayed_bytes = recovery::replay_staging_ring(&config, files)?;
         match page.page.truncation {
             PendingTruncation::None => {}
@@ -195,7 +215,7 @@ impl Shard {
         }
         let is_home = config.shard == HOME_SHARD;
         let (tables, recovered, repaired_bytes) =
-            replay_and_repair_log(&config, files, other_replicas, &page, now)?;
+            replay_and_repair_log(&config, files, other_replicas, &page, standby, now)?;
         let RecoveredLog {
             mut segments,
             end,

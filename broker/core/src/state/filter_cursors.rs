@@ -12,7 +12,6 @@
 use crate::state::offset_maps::{OffsetsByVisibleTime, VisibleTimeAndOffset};
 use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Included, Unbounded};
-use std::rc::Rc;
 
 /// Maximum number of a group's filters with a cursor in one queue. Other filters examine their
 /// skipped messages again.
@@ -25,7 +24,7 @@ const FIRST_DELIVERED_KEY: VisibleTimeAndOffset = (i64::MIN + 1, 0);
 #[derive(Debug, Clone)]
 struct PopFilterCursor {
     /// The filter's name.
-    filter: Rc<str>,
+    filter: Box<str>,
     /// The last key examined among unclaimed messages, and among those whose invisible time
     /// expired.
     examined_to: [Option<VisibleTimeAndOffset>; 2],
@@ -60,14 +59,14 @@ impl PopFilterCursor {
 }
 
 impl PopFilterCursors {
-    fn find(&self, filter: &Rc<str>) -> Option<&PopFilterCursor> {
-        self.0.iter().find(|cursor| cursor.filter == *filter)
+    fn find(&self, filter: &str) -> Option<&PopFilterCursor> {
+        self.0.iter().find(|cursor| *cursor.filter == *filter)
     }
 
     /// The messages that a filter has to examine, in the order in which it gets them.
     pub(super) fn unexamined<'a>(
         &'a self,
-        filter: &Rc<str>,
+        filter: &str,
         due: &'a OffsetsByVisibleTime,
         now_ms: i64,
     ) -> Box<dyn Iterator<Item = VisibleTimeAndOffset> + 'a> {
@@ -80,7 +79,7 @@ impl PopFilterCursors {
     /// When there will be a message that a filter has to examine.
     pub(super) fn next_unexamined_visible_ms(
         &self,
-        filter: &Rc<str>,
+        filter: &str,
         due: &OffsetsByVisibleTime,
     ) -> Option<i64> {
         let earliest = match self.find(filter) {
@@ -93,15 +92,15 @@ impl PopFilterCursors {
     /// Records that an available message does not match a filter.
     pub(super) fn mark_skipped(
         &mut self,
-        filter: &Rc<str>,
+        filter: &str,
         key: VisibleTimeAndOffset,
         due: &OffsetsByVisibleTime,
     ) {
-        let at = self.0.iter().position(|cursor| cursor.filter == *filter);
+        let at = self.0.iter().position(|cursor| *cursor.filter == *filter);
         let mut cursor = match at {
             Some(at) => self.0.remove(at),
             None => PopFilterCursor {
-                filter: Rc::clone(filter),
+                filter: filter.into(),
                 examined_to: [None; 2],
                 to_revisit: BTreeSet::new(),
             },

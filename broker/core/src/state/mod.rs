@@ -32,6 +32,7 @@ mod settings;
 pub(crate) mod skipped;
 pub(crate) mod snapshot;
 pub(crate) mod splits;
+pub(crate) mod standby;
 pub(crate) mod start_offsets;
 pub(crate) mod timer_key;
 pub(crate) mod timer_marks;

@@ -154,6 +154,11 @@ impl MetadataRegistry {
         }
     }
 
+    /// Begins a new incarnation of the broker, whose ids are above this one.
+    pub(crate) fn set_id_base(&mut self, id_base: u32) {
+        self.id_base = id_base;
+    }
+
     pub(crate) fn version(&self) -> u64 {
         self.version
     }

@@ -6,6 +6,7 @@
 use crate::config::ShardConfig;
 use crate::discard::DiscardPermit;
 use crate::format::WRITTEN_BY_NEWER_VERSION;
+use crate::hash_map::IntMap;
 use crate::hole::PunchedSegmentHoles;
 use crate::id_base;
 use crate::index::{
@@ -66,13 +67,13 @@ pub(crate) struct LogReplayer {
     /// Delayed messages in segments without an index, by base.
     pub(crate) timer_rows: Vec<(u64, Vec<TimerRow>)>,
     /// Bounds of the segments that were read: base and end.
-    segment_bounds: BTreeMap<u64, u64>,
+    pub(super) segment_bounds: BTreeMap<u64, u64>,
     /// Queue slots with a record after the last corrupt range, and the epoch of their last record.
     last_epochs: BTreeMap<u32, u32>,
     /// Bytes of the slices of the last snapshot.
     pub(crate) snapshot_bytes: u64,
-    /// A snapshot was read to its end.
-    pub(crate) has_snapshot: bool,
+    /// Start of the last snapshot that was read to its end.
+    pub(crate) complete_snapshot: Option<u64>,
     /// The last plausible wall-clock time of a record, ms since epoch.
     pub(crate) last_ms: Option<i64>,
 }
@@ -100,7 +101,7 @@ impl LogReplayer {
             segment_bounds: BTreeMap::new(),
             last_epochs: BTreeMap::new(),
             snapshot_bytes: 0,
-            has_snapshot: false,
+            complete_snapshot: None,
             last_ms: None,
         }
     }
@@ -215,14 +216,14 @@ impl LogReplayer {
             snapshot_min_offsets,
             applies_state_records: has_state,
             snapshot_bytes,
-            has_snapshot,
+            complete_snapshot,
             ..
         } = self;
         *snapshot_bytes += payload.len() as u64;
         snapshot::read_slice(payload, |item| {
             match &item {
                 SnapshotItem::Begin { .. } => (*has_state, *snapshot_bytes) = (true, 0),
-                SnapshotItem::End { .. } => *has_snapshot = true,
+                SnapshotItem::End { begin } => *complete_snapshot = Some(*begin),
                 SnapshotItem::Queue(queue) if !state.is_topic_deleted(queue.id.topic) => {
                     snapshot_min_offsets
                         .insert(state.queues.slot_or_new(queue.id), queue.min_offset);
@@ -243,6 +244,70 @@ impl LogReplayer {
             }
         })
         .ok_or(WRITTEN_BY_NEWER_VERSION)
+    }
+
+    /// Applies a record to all tables, except for where a message lies.
+    fn replay_state(
+        &mut self,
+        kind: RecordKind,
+        record: &RecordRef<'_>,
+        applies_state: bool,
+    ) -> Result<(), &'static str> {
+        let header = record.header;
+        // The time and the positions in a moved message are those of another log.
+        let is_own = header.flags.get() & FLAG_MOVED == 0;
+        if is_own {
+            self.track_plausible_time(kind, header.store_ms.get());
+        }
+        if applies_state {
+            self.state.record_sequence(kind, header);
+        }
+        if kind == RecordKind::Message {
+            if applies_state && is_own && header.flags.get() & FLAG_DELAYED != 0 {
+                let due_ms = header.deliver_ms.get();
+                let position = header.producer_id.get();
+                let topic = header.topic.get();
+                let queue = header.queue.get();
+                self.state.fire_timer(TimerKey { due_ms, position }, QueueId { topic, queue });
+            }
+            if applies_state && is_own && header.flags.get() & FLAG_TRANSACTION != 0 {
+                let topic = header.topic.get();
+                let queue = header.queue.get();
+                let queue = QueueId { topic, queue };
+                let offset = header.offset.get();
+                self.state.commit_transaction(
+                    header.producer_id.get(),
+                    queue,
+                    offset,
+                    header.store_ms.get(),
+                );
+            }
+            if applies_state {
+                self.state.record_compacted_key(header.position.get(), record);
+            }
+            return Ok(());
+        }
+        match kind {
+            RecordKind::Snapshot if !applies_state && snapshot::has_jumps(record.payload) => {
+                self.replay_jumps_before_snapshot(record.payload)
+            }
+            _ if !applies_state => Ok(()),
+            RecordKind::Snapshot => self.apply_snapshot_slice(record.payload),
+            // A record of state that lies before the snapshot's beginning, in the same unit.
+            _ if !self.applies_state_records => Ok(()),
+            kind => {
+                if kind == RecordKind::Hole
+                    && let Some(hole) = PunchedSegmentHoles::decode(record.payload)
+                {
+                    self.unconfirmed_holes.insert(hole.base);
+                }
+                let log = RecordReplayContext {
+                    segment_ends_by_base: &self.segment_bounds,
+                    log_has_corruption: self.is_corrupt,
+                };
+                self.state.apply(kind, record, log)
+            }
+        }
     }
 
     fn replay_message(
@@ -335,65 +400,15 @@ impl ReplayVisitor for LogReplayer {
         record: &RecordRef<'_>,
         applies_state: bool,
     ) -> Result<(), &'static str> {
-        let header = record.header;
-        let Some(kind) = RecordKind::from_code(header.prefix.kind) else {
+        let Some(kind) = RecordKind::from_code(record.header.prefix.kind) else {
             return Err(WRITTEN_BY_NEWER_VERSION);
         };
-        // The time and the positions in a moved message are those of another log.
-        let is_own = header.flags.get() & FLAG_MOVED == 0;
-        if is_own {
-            self.track_plausible_time(kind, header.store_ms.get());
-        }
-        if applies_state {
-            self.state.record_sequence(kind, header);
-        }
         if kind == RecordKind::Message {
-            if applies_state && is_own && header.flags.get() & FLAG_DELAYED != 0 {
-                let due_ms = header.deliver_ms.get();
-                let position = header.producer_id.get();
-                let topic = header.topic.get();
-                let queue = header.queue.get();
-                self.state.fire_timer(TimerKey { due_ms, position }, QueueId { topic, queue });
-            }
-            if applies_state && is_own && header.flags.get() & FLAG_TRANSACTION != 0 {
-                let topic = header.topic.get();
-                let queue = header.queue.get();
-                let queue = QueueId { topic, queue };
-                let offset = header.offset.get();
-                self.state.commit_transaction(
-                    header.producer_id.get(),
-                    queue,
-                    offset,
-                    header.store_ms.get(),
-                );
-            }
-            if applies_state {
-                self.state.record_compacted_key(header.position.get(), record);
-            }
+            self.replay_state(kind, record, applies_state)?;
             return self.replay_message(segment, record);
         }
         self.add_row(crate::index::NO_QUEUE, record);
-        match kind {
-            RecordKind::Snapshot if !applies_state && snapshot::has_jumps(record.payload) => {
-                self.replay_jumps_before_snapshot(record.payload)
-            }
-            _ if !applies_state => Ok(()),
-            RecordKind::Snapshot => self.apply_snapshot_slice(record.payload),
-            // A record of state that lies before the snapshot's beginning, in the same unit.
-            _ if !self.applies_state_records => Ok(()),
-            kind => {
-                if kind == RecordKind::Hole
-                    && let Some(hole) = PunchedSegmentHoles::decode(record.payload)
-                {
-                    self.unconfirmed_holes.insert(hole.base);
-                }
-                let log = RecordReplayContext {
-                    segment_ends_by_base: &self.segment_bounds,
-                    log_has_corruption: self.is_corrupt,
-                };
-                self.state.apply(kind, record, log)
-            }
-        }
+        self.replay_state(kind, record, applies_state)
     }
 
     fn finish_segment(
@@ -551,5 +566,65 @@ impl LogReplayer {
             row.queue = slots.get(row.queue as usize).copied().unwrap_or(crate::index::NO_QUEUE);
         }
         self.rows.queues.clear();
+    }
+}
+
+/// The two halves of a replay that is split: see [`crate::state::standby`].
+impl LogReplayer {
+    /// Applies a record as replay does. Of a message's place, only the end of its queue is kept.
+    pub(super) fn replay_without_location(
+        &mut self,
+        kind: RecordKind,
+        record: &RecordRef<'_>,
+    ) -> Result<(), &'static str> {
+        if kind == RecordKind::Message {
+            // A queue that moves away is purged up to its end, without a record that names it.
+            let header = record.header;
+            let id = QueueId { topic: header.topic.get(), queue: header.queue.get() };
+            let slot = self.state.queues.slot_or_new(id);
+            let queue = self.state.queues.at_mut(slot);
+            queue.next = queue.next.max(header.offset.get().saturating_add(1));
+        }
+        self.replay_state(kind, record, true)
+    }
+
+    /// The next record is the first of the log, so no snapshot is needed.
+    pub(super) fn begin_at_start_of_log(&mut self) {
+        self.applies_state_records = true;
+    }
+
+    /// Takes the rows that a slave has built of the segment which was begun last.
+    pub(super) fn adopt_rows(&mut self, segment: Segment, mut rows: SegmentIndexRows) {
+        // They name the slave's slots, where an index file names its directory rows.
+        let numbers: IntMap<u32, u32> = rows.queues.iter().map(|it| it.slot).zip(0..).collect();
+        for row in rows.log_order.iter_mut() {
+            row.queue = numbers.get(&row.queue).copied().unwrap_or(crate::index::NO_QUEUE);
+        }
+        self.restore_rows(segment, rows);
+        self.has_index = true;
+    }
+
+    /// Takes all that `standby` has replayed. The queues here have their messages already, and get
+    /// the rest in the order in which a snapshot has it.
+    pub(super) fn adopt_tables(&mut self, standby: LogReplayer, now: Now) {
+        let indexed = std::mem::replace(&mut self.state, standby.state);
+        let replayed = std::mem::replace(&mut self.state.queues, indexed.queues);
+        self.state.segment_topics = indexed.segment_topics;
+        self.state.registry.set_id_base(id_base::registry_id_base(now));
+        for slot in (0..replayed.slot_count()).filter(|slot| replayed.is_live(*slot)) {
+            let queue = replayed.at(slot);
+            for jump in queue.jumps().iter() {
+                self.state.restore(SnapshotItem::Jump(queue.id, jump));
+            }
+            self.state.restore(SnapshotItem::Queue(queue.state()));
+        }
+        for removal in self.state.removals.iter_after(None).collect::<Vec<_>>() {
+            self.state.restore(SnapshotItem::Removal(removal));
+        }
+        self.applies_state_records = true;
+        self.unconfirmed_holes = standby.unconfirmed_holes;
+        self.snapshot_bytes = standby.snapshot_bytes;
+        self.complete_snapshot = standby.complete_snapshot;
+        self.last_ms = standby.last_ms;
     }
 }

@@ -53,6 +53,7 @@ use ringmq_schema::places::OFFSET_MAX;
 use std::ops::Range;
 
 const VERSION: u8 = 1;
+const PART_BEGIN: u8 = 1;
 const PART_JUMPS: u8 = 41;
 const PART_LOSS: u8 = 42;
 
@@ -136,7 +137,7 @@ pub(crate) struct SnapshotSlice(Vec<u8>);
 
 impl SnapshotSlice {
     pub(crate) fn begin(previous: u64) -> SnapshotSlice {
-        let mut slice = SnapshotSlice::new(1);
+        let mut slice = SnapshotSlice::new(PART_BEGIN);
         slice.0.extend_from_slice(&previous.to_le_bytes());
         slice
     }
@@ -395,7 +396,7 @@ pub(crate) fn read_slice(payload: &[u8], mut visit: impl FnMut(SnapshotItem)) ->
     }
     let part = reader.u8()?;
     match part {
-        1 => visit(SnapshotItem::Begin { previous: reader.u64()? }),
+        PART_BEGIN => visit(SnapshotItem::Begin { previous: reader.u64()? }),
         2 => visit(SnapshotItem::Registry {
             version: reader.u64()?,
             last_topic: reader.u32()?,
@@ -477,6 +478,11 @@ pub(crate) fn read_slice(payload: &[u8], mut visit: impl FnMut(SnapshotItem)) ->
         _ => return None,
     }
     reader.0.is_empty().then_some(())
+}
+
+/// Whether a snapshot begins with this slice.
+pub(crate) fn is_begin(payload: &[u8]) -> bool {
+    payload.starts_with(&[VERSION, PART_BEGIN])
 }
 
 /// Whether a slice has jumps of queues.

@@ -11,7 +11,7 @@ use ringmq_core::offline::{self, VerificationReport};
 use ringmq_core::peer::PeerMessage;
 use ringmq_core::{
     Action, CorruptionEvent, DiskError, Input, MemberLeaveReason, NoReplicas, Now, Outbox,
-    SegmentFile, Shard, ShardConfig, StagingRingLayout, StartupRepairReplicas,
+    SegmentFile, Shard, ShardConfig, StagingRingLayout, StandbyTables, StartupRepairReplicas,
 };
 use ringmq_schema::build::{FrameBuilder, MessageSpec, RecordBuilder};
 use ringmq_schema::error::Status;
@@ -209,7 +209,7 @@ impl TestShard {
         capacity: u64,
         punched: BTreeSet<u64>,
     ) -> TestShard {
-        let mut shard = TestShard::new(config, files, &mut NoReplicas, now, None);
+        let mut shard = TestShard::new(config, None, files, &mut NoReplicas, now, None);
         (shard.disk_capacity_bytes, shard.punched_blocks) = (capacity, punched);
         shard.run_actions();
         assert!(shard.core.is_ready());
@@ -222,7 +222,7 @@ impl TestShard {
         files: MemoryFiles,
         now: Now,
     ) -> TestShard {
-        let mut shard = TestShard::new(config, files, &mut NoReplicas, now, None);
+        let mut shard = TestShard::new(config, None, files, &mut NoReplicas, now, None);
         shard.run_actions();
         shard
     }
@@ -233,7 +233,8 @@ impl TestShard {
         files: MemoryFiles,
         crash_point: CrashPoint,
     ) -> TestShard {
-        let mut shard = TestShard::new(config, files, &mut NoReplicas, START, Some(crash_point));
+        let mut shard =
+            TestShard::new(config, None, files, &mut NoReplicas, START, Some(crash_point));
         shard.run_actions();
         shard
     }
@@ -245,13 +246,26 @@ impl TestShard {
         others: &mut dyn StartupRepairReplicas,
         now: Now,
     ) -> TestShard {
-        let mut shard = TestShard::new(config, files, others, now, None);
+        let mut shard = TestShard::new(config, None, files, others, now, None);
+        shard.run_actions();
+        shard
+    }
+
+    /// A master on the files of a slave, with the tables that the slave has left.
+    pub fn promoted(
+        config: ShardConfig,
+        standby: Option<StandbyTables>,
+        files: MemoryFiles,
+        now: Now,
+    ) -> TestShard {
+        let mut shard = TestShard::new(config, standby, files, &mut NoReplicas, now, None);
         shard.run_actions();
         shard
     }
 
     fn new(
         config: ShardConfig,
+        standby: Option<StandbyTables>,
         files: MemoryFiles,
         others: &mut dyn StartupRepairReplicas,
         now: Now,
@@ -259,8 +273,9 @@ impl TestShard {
     ) -> TestShard {
         let mut out = Outbox::default();
         let mut log_files = files.clone();
-        let shard = Shard::open_in_replica_set(
+        let shard = Shard::open_with_standby(
             config,
+            standby,
             Box::new(SimMemory),
             &mut log_files,
             others,

@@ -30,12 +30,15 @@ impl ReadOnlyShard {
             .map_or((u64::MAX, 0), |header| (header.position.get(), header.epoch.get()));
         if position == 0 {
             (self.applies_state_records, self.are_tables_complete) = (true, true);
+            self.standby.begin_at_start_of_log();
         }
+        self.standby.add_segment(segment);
         self.shard.cx.log.begin_replicated_unit(segment);
         while at < unit.len()
             && let Ok((after, found)) = record::read_at(unit, at)
         {
             if let Some(found) = found {
+                self.standby.apply(&found);
                 self.apply_record(segment, &found, &mut holes);
             }
             at = after;

@@ -31,6 +31,8 @@ pub(crate) struct RecoveredSlaveLog {
     pub(crate) torn_bytes: u64,
     /// A torn or corrupt write lies at `end`. It must be truncated before the log is written.
     pub(crate) has_torn_tail: bool,
+    /// Nothing that was ever written follows `end`.
+    pub(crate) has_clean_end: bool,
     /// A position just inside the last hole record that was read; 0: there was none.
     pub(crate) last_hole_record: u64,
 }
@@ -106,6 +108,7 @@ pub(crate) fn recover_slave_log(
         epoch,
         torn_bytes,
         has_torn_tail,
+        has_clean_end: truncates,
         last_hole_record: last_hole_record.min(end),
     })
 }
