@@ -23,6 +23,7 @@ use crate::executor::file_budget::FileDemand;
 use crate::executor::mesh::{ExecutorMesh, MeshMessage};
 use crate::executor::state::{
     AccessServices, BackgroundThreads, BrokerParts, BrokerState, HANDOVER_POLL_INTERVAL, RoleState,
+    StandbyByShard,
 };
 use crate::executor::{self, ExecutorParams};
 use crate::machine::{HostResources, available_memory};
@@ -114,13 +115,14 @@ impl Broker {
         // A controller that knows only slaves adopts this log.
         term.is_master_without_controller |=
             may_claim_log && replicated.is_none() && DataDir::exists(&config.data_dir);
-        Broker::start_in_role(config, &live, term, dialer, metrics_token)
+        Broker::start_in_role(config, &live, term, StandbyByShard::new(), dialer, metrics_token)
     }
 
     fn start_in_role(
         mut config: BrokerConfig,
         live: &LiveConfig,
         term: RoleState,
+        standby: StandbyByShard,
         dialer: PeerDialer,
         metrics_token: Option<MetricsToken>,
     ) -> anyhow::Result<BrokerHandle> {
@@ -281,6 +283,7 @@ impl Broker {
             mesh,
             threads,
         }));
+        *state.standby() = standby;
         let wakers = state.mesh.wakers().context("cannot reach the executors")?;
         state.control.set_wakers(wakers);
         let mut handle = BrokerHandle {
@@ -423,6 +426,7 @@ impl BrokerHandle {
             self.hand_over();
         }
         self.shut_down(if is_failover { AWAIT_SUCCESSOR } else { AWAIT_ELECTION })?;
+        let standby = std::mem::take(&mut *self.state.standby());
         drop(self);
         on_stopped();
         let mut config = BrokerConfig::clone(&live.config());
@@ -442,7 +446,7 @@ impl BrokerHandle {
         term.is_master_without_controller = config.role != BrokerRole::Slave;
         let epoch = term.elected.as_ref().map(|elected| elected.epoch);
         tracing::info!(role = config.role.show(), epoch, "starting again");
-        Broker::start_in_role(config, &live, term, dialer, metrics_token)
+        Broker::start_in_role(config, &live, term, standby, dialer, metrics_token)
     }
 
     /// Stops the broker. A master first hands over to its slaves. Then it accepts no more

@@ -210,15 +210,17 @@ fn open_shards(
         let mut out = Outbox::default();
         let now = state.now();
         let others = &mut repair::RepairSources::new(state, number, started);
-        let opened = ShardReplica::open(
-            config,
-            state.is_slave(),
-            Box::new(LogBlockAllocator),
-            &mut files,
-            others,
-            now,
-            &mut out,
-        );
+        let memory = Box::new(LogBlockAllocator);
+        let standby = state.standby().remove(&number).filter(|_| !state.is_slave());
+        let opened = match standby {
+            Some(tables) => {
+                ShardReplica::promote(config, tables, memory, &mut files, others, now, &mut out)
+            }
+            None => {
+                let is_slave = state.is_slave();
+                ShardReplica::open(config, is_slave, memory, &mut files, others, now, &mut out)
+            }
+        };
         let shard =
             opened.with_context(|| format!("shard {number} in {} does not open", dir.display()))?;
         if let Some(settings) = shard.replica_set_settings()
@@ -283,6 +285,8 @@ async fn shut_down(executor: Rc<Executor>) {
                 slot.disk.discard_ring();
             }
             slot.disk.close();
+            let standby = slot.shard.borrow_mut().take_standby();
+            executor.state.standby().extend(standby.map(|tables| (slot.number, tables)));
         }
     } else {
         tracing::warn!(

@@ -18,8 +18,9 @@ use crate::disk::removal::RemovalQueue;
 use crate::net::transfer::TransferPool;
 use ringmq_access::quotas::UsageByUser;
 use ringmq_access::rates::MessageRateLimiters;
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use ringmq_access::CertificateMapping;
@@ -27,11 +28,14 @@ use ringmq_access::authenticator::Authenticator;
 use ringmq_core::config::ElectedEpoch;
 use ringmq_core::election::{Handover, HandoverFailure};
 use ringmq_core::replicate::page::ReplicaPage;
-use ringmq_core::{DiskError, Now};
+use ringmq_core::{DiskError, Now, StandbyTables};
 use ringmq_service::tls::PeerDialer;
 
 /// Interval for checking whether a handover has ended. Producers wait meanwhile.
 pub(crate) const HANDOVER_POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// What the shards of a slave leave to its promotion, by shard.
+pub(crate) type StandbyByShard = BTreeMap<u16, StandbyTables>;
 
 /// Channels to the threads that work for the executors. Results return as mesh messages.
 #[derive(Debug)]
@@ -133,6 +137,7 @@ pub(crate) struct BrokerState {
     executor_has_ticked: Vec<AtomicBool>,
     /// The role in which the broker must restart.
     next_role: Mutex<Option<BrokerRole>>,
+    standby: Mutex<StandbyByShard>,
 }
 
 /// What a [`BrokerState`] is built from at startup.
@@ -182,6 +187,7 @@ impl BrokerState {
             connections: AtomicUsize::new(0),
             executor_has_ticked: (0..parts.executors).map(|_| AtomicBool::new(false)).collect(),
             next_role: Mutex::new(None),
+            standby: Mutex::default(),
         }
     }
 
@@ -226,6 +232,12 @@ impl BrokerState {
 
     pub(crate) fn next_role(&self) -> Option<BrokerRole> {
         *self.next_role.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The shards of a slave add their tables when they have stopped. Those of the master that it
+    /// becomes take them when they open.
+    pub(crate) fn standby(&self) -> MutexGuard<'_, StandbyByShard> {
+        self.standby.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the number of shards.
