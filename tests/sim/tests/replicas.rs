@@ -109,6 +109,7 @@ fn sets_of_replicas_lose_nothing() {
         "no slave was ahead of its master"
     );
     assert!(count < 80 || total.handovers > 0, "no master handed over");
+    assert!(count < 80 || total.promotions_in_place > 0, "every promotion replayed");
     assert!(count < 80 || total.staged_units > 0, "no master used its staging ring");
     assert!(count < 80 || total.read_ahead_bytes > 0, "nothing was read ahead");
 }

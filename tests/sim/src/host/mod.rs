@@ -20,7 +20,9 @@ use crate::{CheckResult, violation};
 use limp::LimpingDisk;
 use recovery::SimLogFiles;
 use ringmq_core::interface::{Action, Input, Now, Outbox};
-use ringmq_core::{NoReplicas, OpenError, Shard, ShardConfig, ShardReplica, StartupRepairReplicas};
+use ringmq_core::{
+    NoReplicas, OpenError, Shard, ShardConfig, ShardReplica, StandbyTables, StartupRepairReplicas,
+};
 
 /// One shard with its disk.
 pub(crate) struct SimHost {
@@ -32,13 +34,22 @@ pub(crate) struct SimHost {
     pub(crate) out: Outbox,
     /// A write, a sync or a new segment has failed since the process started.
     pub(crate) has_failed_write: bool,
+    /// What the slave that ran last has left to a promotion.
+    pub(crate) standby: Option<StandbyTables>,
 }
 
 impl SimHost {
     /// Creates a host whose process is down.
     pub(crate) fn new(disk: SimDisk) -> SimHost {
         let limp = LimpingDisk::default();
-        SimHost { core: None, disk, limp, out: Outbox::default(), has_failed_write: false }
+        SimHost {
+            core: None,
+            disk,
+            limp,
+            out: Outbox::default(),
+            has_failed_write: false,
+            standby: None,
+        }
     }
 
     /// The shard, if it runs as a master.
@@ -70,8 +81,13 @@ impl SimHost {
     ) -> (Result<ShardReplica, OpenError>, SimLogFiles<'_>) {
         let mut files = SimLogFiles::new(&mut self.disk, calls_until_crash);
         let memory = Box::new(SimMemory);
-        let opened =
-            ShardReplica::open(config, is_slave, memory, &mut files, others, now, &mut self.out);
+        let out = &mut self.out;
+        let opened = match self.standby.take().filter(|_| !is_slave) {
+            Some(tables) => {
+                ShardReplica::promote(config, tables, memory, &mut files, others, now, out)
+            }
+            None => ShardReplica::open(config, is_slave, memory, &mut files, others, now, out),
+        };
         (opened, files)
     }
 

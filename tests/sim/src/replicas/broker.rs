@@ -144,6 +144,7 @@ impl ReplicaSimulation {
         let incarnation = self.incarnations;
         let now_us = self.now_us;
         let mut others = self.repair_sources(broker, is_slave);
+        let disk_to_replay = self.prepare_promotion(broker, is_slave, incarnation);
         let replica = &mut self.brokers[broker];
         replica.incarnation = incarnation;
         replica.config.replication.epoch_id = epoch_id;
@@ -175,6 +176,9 @@ impl ReplicaSimulation {
             Ok(core) => core,
             Err(error) => return violation(format!("broker {broker} does not start: {error}")),
         };
+        if let Some(disk) = disk_to_replay {
+            self.check_promotion(broker, &core, disk, now)?;
+        }
         // The planted bug must be detected by its consequences.
         let mut corrupt_ranges = core
             .corrupt_ranges()
@@ -306,6 +310,7 @@ impl ReplicaSimulation {
             replica.host.core.as_ref().map_or(0, |it| it.metrics().read_ahead_bytes);
         replica.handover = None;
         replica.max_acked_position = 0;
+        replica.host.standby = replica.host.core.as_mut().and_then(ShardReplica::take_standby);
         replica.host.crash(kind);
         (replica.incarnation, replica.tick_us, replica.turn_end_scheduled, replica.master_link) =
             (0, None, false, None);

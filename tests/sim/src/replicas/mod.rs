@@ -11,6 +11,7 @@
 //! | `operator` | changes of settings and of a group's offsets, in some runs |
 //! | `faults` | faults, and operators who promote |
 //! | `handover` | planned changes of the master, and slow slaves |
+//! | `promotion` | promotions in place, compared with a replay |
 //! | `bit_rot` | corruption on one disk, which another replica repairs |
 //! | `limp` | disks that are slow, or whose reads fail or hang, in runs of their own |
 //! | `controller` | name servers that elect the master instead, in every other seed |
@@ -40,6 +41,7 @@ mod oracle;
 mod plan;
 mod planted;
 mod pop_consumer;
+mod promotion;
 mod readers;
 
 use crate::disk::{CrashKind, NewSegmentContent, SimDisk};
@@ -107,6 +109,8 @@ pub struct ReplicaRunSummary {
     pub masters_elected: u64,
     /// Handovers that were completed.
     pub handovers: u64,
+    /// Slaves that became masters without a replay.
+    pub promotions_in_place: u64,
 }
 
 impl std::ops::AddAssign for ReplicaRunSummary {
@@ -127,6 +131,7 @@ impl std::ops::AddAssign for ReplicaRunSummary {
         self.runs_with_controller += other.runs_with_controller;
         self.masters_elected += other.masters_elected;
         self.handovers += other.handovers;
+        self.promotions_in_place += other.promotions_in_place;
     }
 }
 
@@ -156,6 +161,7 @@ pub struct ReplicaSimulation {
     /// Only in runs whose disks limp.
     limp_random: Option<SeededRng>,
     handovers: u64,
+    promotions_in_place: u64,
     clients: Vec<ReplicaSetClient>,
     /// Topic ids by name.
     topics: BTreeMap<String, u32>,
@@ -259,6 +265,7 @@ impl ReplicaSimulation {
             slow_slave: None,
             limp_random: None,
             handovers: 0,
+            promotions_in_place: 0,
             clients: (0..plan.producers
                 + 3
                 + usize::from(has_mixed_workload)
@@ -351,6 +358,7 @@ impl ReplicaSimulation {
             runs_with_controller: governed,
             masters_elected: elected,
             handovers: self.handovers,
+            promotions_in_place: self.promotions_in_place,
         })
     }
 

@@ -218,6 +218,10 @@ impl ReplicationBugInjector {
         }
     }
 
+    pub(super) fn has_bug(&self) -> bool {
+        self.bug.is_some()
+    }
+
     pub(super) fn is(&self, bug: ReplicationBug) -> bool {
         self.bug == Some(bug)
     }
