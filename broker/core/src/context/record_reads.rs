@@ -5,6 +5,7 @@ use crate::context::ShardContext;
 use crate::interface::{Action, BLOCK_BYTES, BlockSlice, LogBlock, Outbox};
 use crate::log::Segment;
 use crate::queue::ConsumerWaiter;
+use crate::reads::DiskReadOwner;
 use crate::reads::record_slices::ReadBlock;
 use crate::reads::windows::{PendingWindowRead, READ_AHEAD_PER_READER, ReadRange, WINDOW_BYTES};
 use std::rc::Rc;
@@ -18,6 +19,20 @@ pub(crate) enum RecordAvailability {
     Reading { start: u64, is_record_only: bool },
     /// The record's segment is gone, or the index names a position outside the durable log.
     Missing,
+}
+
+impl ShardContext {
+    /// Notes that a read of the log at this position has failed, which is normal if its segment was
+    /// deleted meanwhile. The scrubber overwrites a bad sector with another replica's bytes.
+    pub(crate) fn note_failed_read(&mut self, owner: DiskReadOwner, position: u64) {
+        if self.log.segment_of(position).is_none() {
+            return;
+        }
+        self.reads.failures.note(owner, self.now.mono_us);
+        if self.repairs.has_replicas {
+            self.reads.report_corrupt(position);
+        }
+    }
 }
 
 /// Finds a record, or begins to read it for a fetch or a pop. `is_single`: only the record is read,

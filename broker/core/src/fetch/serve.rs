@@ -15,6 +15,7 @@ use crate::fetch::steps::{FetchDiskRead, FetchPlan, FetchStep};
 use crate::interface::{DiskError, LogBlock, Outbox};
 use crate::queue::ConsumerWaiter;
 use crate::queue::locate::{IndexPageRange, merge_adjacent};
+use crate::reads::DiskReadOwner;
 use crate::reads::record_slices::ReadBlock;
 use crate::request::ReplyTo;
 use ringmq_schema::opcode::Opcode;
@@ -344,7 +345,7 @@ impl PendingFetches {
             }
             Err(_) => {
                 cx.metrics.failed_reads += 1;
-                cx.reads.report_corrupt(reading.start);
+                cx.note_failed_read(DiskReadOwner::Consumers, reading.start);
                 pending.queues[reading.queue_index].read_failed = true;
                 pending.failed_reads += 1;
                 (FetchStep::Plan, true)

@@ -35,9 +35,9 @@ const READ_GAP_BYTES_MAX: u64 = 64 << 10;
 const STEP_INTERVAL_US: u64 = 2_000;
 /// Backoff after a failed read, or while the log has no space.
 const RETRY_BACKOFF_US: u64 = 1_000_000;
-/// A corrupt message counts as lost after this many tries. Until then another replica may repair
-/// it.
-const READ_ATTEMPTS_MAX: u32 = 60;
+/// A message counts as lost when it was read and found corrupt this often. Until then another
+/// replica may repair it. Failed reads do not count.
+const CORRUPT_READS_MAX: u32 = 60;
 
 /// Re-appends the live messages of compacted topics before their segment expires.
 #[derive(Debug, Default)]
@@ -160,6 +160,7 @@ impl Compactor {
         let Ok(block) = result else {
             // The disk may recover, and until then the segment stays.
             cx.metrics.failed_reads += 1;
+            cx.note_failed_read(DiskReadOwner::Compaction, range.start);
             self.due_us = cx.now.mono_us + RETRY_BACKOFF_US;
             return;
         };
@@ -187,7 +188,7 @@ impl Compactor {
         cx.metrics.corrupt_reads += corrupt.len() as u64;
         for position in corrupt {
             if !cx.report_corrupt_should_wait(*position)
-                && self.corrupt_position_and_tries.1 >= READ_ATTEMPTS_MAX
+                && self.corrupt_position_and_tries.1 >= CORRUPT_READS_MAX
             {
                 cx.state.compacted.remove(topic, *position);
                 cx.metrics.compacted_lost += 1;

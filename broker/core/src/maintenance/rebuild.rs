@@ -242,6 +242,7 @@ impl IndexRebuilder {
             return;
         }
         let Ok(block) = result else {
+            cx.note_failed_read(DiskReadOwner::IndexRebuild, scan.position);
             if !scan.is_shrinking {
                 self.retry_later(&mut cx.indexes, scan.segment.base, now);
             }

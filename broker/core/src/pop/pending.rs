@@ -10,6 +10,7 @@ use crate::pop::bindings::OrderingLaneBindings;
 use crate::pop::missed::ExpiredOrLostRanges;
 use crate::pop::response::PendingPopResponse;
 use crate::queue::ConsumerWaiter;
+use crate::reads::DiskReadOwner;
 use crate::reads::record_slices::ReadBlock;
 use crate::request::ReplyTo;
 use crate::state::in_flight::QueuePopState;
@@ -415,7 +416,7 @@ impl PendingPops {
             (Err(_), _) if !was_isolated => pending.reads_single_record = true,
             (Err(_), Some(at)) => {
                 cx.metrics.failed_reads += 1;
-                cx.reads.report_corrupt(start);
+                cx.note_failed_read(DiskReadOwner::Consumers, start);
                 pending.queues[at].has_read_failed = true;
             }
             (Err(_), None) => {}

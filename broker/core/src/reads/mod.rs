@@ -3,7 +3,9 @@
 //!
 //! Invariants:
 //! - a page or a window is read once for all that wait for it;
-//! - only durable bytes are read.
+//! - only durable bytes are read;
+//! - a read that fails or times out is no evidence of corruption: its owner tries again, or tells
+//!   its client to.
 
 pub(crate) mod record_slices;
 pub(crate) mod windows;
@@ -11,23 +13,11 @@ pub(crate) mod windows;
 use crate::hash_map::IntMap;
 use crate::queue::ConsumerWaiter;
 use crate::queue::locate::IndexPageRange;
+use crate::read_owner::{NUMBER_BITS, ReadFailures};
 use crate::reads::windows::LogWindowCache;
 use std::collections::BTreeMap;
 
-/// The part of the shard that began a read.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum DiskReadOwner {
-    /// Fetches and pops.
-    Consumers,
-    Timers,
-    Lookups,
-    HolePunching,
-    IndexRebuild,
-    Transactions,
-    Replication,
-    Scrubbing,
-    Compaction,
-}
+pub(crate) use crate::read_owner::DiskReadOwner;
 
 /// Identifies a read. The runtime returns the id with the bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,9 +27,6 @@ pub(crate) struct ReadId {
     pub(crate) number: u64,
 }
 
-/// Bits of a read's number. The higher bits identify the owner.
-const NUMBER_BITS: u32 = 60;
-
 impl ReadId {
     pub(crate) fn encode(self) -> u64 {
         debug_assert!(self.number >> NUMBER_BITS == 0);
@@ -48,18 +35,7 @@ impl ReadId {
 
     /// `None`: no read has this code.
     pub(crate) fn decode(code: u64) -> Option<ReadId> {
-        let owner = match code >> NUMBER_BITS {
-            0 => DiskReadOwner::Consumers,
-            1 => DiskReadOwner::Timers,
-            2 => DiskReadOwner::Lookups,
-            3 => DiskReadOwner::HolePunching,
-            4 => DiskReadOwner::IndexRebuild,
-            5 => DiskReadOwner::Transactions,
-            6 => DiskReadOwner::Replication,
-            7 => DiskReadOwner::Scrubbing,
-            8 => DiskReadOwner::Compaction,
-            _ => return None,
-        };
+        let owner = DiskReadOwner::of_read(code)?;
         Some(ReadId { owner, number: code & ((1 << NUMBER_BITS) - 1) })
     }
 }
@@ -73,6 +49,8 @@ pub(crate) struct ConsumerDiskReads {
     last_id: u64,
     /// Positions of corrupt records that consumers hit since the last `take_corrupt_positions`.
     corrupt_positions: Vec<u64>,
+    /// Of all owners.
+    pub(crate) failures: ReadFailures,
 }
 
 /// Maximum positions in [`ConsumerDiskReads::corrupt_positions`].
@@ -99,6 +77,7 @@ impl ConsumerDiskReads {
             read_ids_by_pages: pages_in_flight,
             last_id: 0,
             corrupt_positions: Vec::new(),
+            failures: ReadFailures::default(),
         }
     }
 
@@ -134,13 +113,7 @@ mod tests {
 
     #[test]
     fn a_read_id_round_trips_through_its_code() {
-        use DiskReadOwner::{
-            Compaction, Consumers, HolePunching, IndexRebuild, Lookups, Replication, Scrubbing,
-            Timers, Transactions,
-        };
-        let consumers = [Consumers, Timers, Lookups, Transactions];
-        let others = [HolePunching, IndexRebuild, Replication, Scrubbing, Compaction];
-        for owner in consumers.into_iter().chain(others) {
+        for owner in DiskReadOwner::ALL {
             for number in [0, 1, (1 << NUMBER_BITS) - 1] {
                 let read = ReadId { owner, number };
                 assert_eq!(ReadId::decode(read.encode()), Some(read));

@@ -167,6 +167,7 @@ impl ConnectedSlave {
         self.pending_read_id = None;
         let Some(segment) = cx.log.segment_of(self.send_position.0) else { return };
         let Ok(block) = result else {
+            cx.note_failed_read(DiskReadOwner::Replication, self.send_position.0);
             self.read_retry_us = cx.now.mono_us + READ_BACKOFF_US;
             return;
         };

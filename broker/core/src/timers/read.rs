@@ -201,6 +201,9 @@ impl TimerScheduler {
                 purpose
             }
             Some(PendingTimerRead::Records { purpose, start, keys }) => {
+                if bytes.is_none() {
+                    cx.note_failed_read(DiskReadOwner::Timers, start);
+                }
                 let is_request = matches!(purpose, TimerReadPurpose::ClientRequest(_));
                 let retries = if is_request { REQUEST_RETRIES_MAX } else { 0 };
                 let batch = self.batch_for(purpose);

@@ -190,7 +190,10 @@ impl TransactionCoordinator {
         match record {
             Some(record) => self.process_half(cx, timers, id, purpose, record, out),
             None => {
-                cx.reads.report_corrupt(position);
+                match result {
+                    Ok(_) => cx.reads.report_corrupt(position),
+                    Err(_) => cx.note_failed_read(DiskReadOwner::Transactions, position),
+                }
                 self.handle_read_failure(cx, id, purpose, out);
             }
         }
