@@ -21,7 +21,7 @@
 use crate::interface::Now;
 
 /// The wall clock has jumped if it deviates from the monotonic clock by more than this.
-const JUMP_THRESHOLD_MS: u64 = 1_000;
+pub(crate) const JUMP_THRESHOLD_MS: u64 = 1_000;
 
 /// A wall clock that accepts a forward jump only after the new time has held for a while.
 #[derive(Debug, Clone)]

@@ -142,6 +142,14 @@ impl ShardReplica {
         }
     }
 
+    /// The time from which clients compute delivery times. See [`Shard::wall_ms`].
+    pub fn wall_ms(&self, now: Now) -> i64 {
+        match self {
+            ShardReplica::Master(shard) => shard.wall_ms(now),
+            ShardReplica::Slave(_) => now.wall_ms,
+        }
+    }
+
     /// The shard's settings.
     pub fn config(&self) -> &ShardConfig {
         match self {

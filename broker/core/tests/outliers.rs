@@ -1,11 +1,13 @@
 //! A replica whose disk or clock differs from those of the others.
 
 use crate::harness::{MemoryFiles, START, TestShard};
-use crate::replicas::{SLAVE_LINK, TestSlave, master_with, slave_config_for};
+use crate::replicas::{SLAVE_LINK, TestSlave, master_with, open_master, slave_config_for};
+use crate::timers::send_delayed;
 use ringmq_core::config::{InSyncMember, InSyncSet};
 use ringmq_core::{Input, ReplicationConfig};
 use ringmq_schema::error::Status;
 use ringmq_schema::produce::Flush;
+use ringmq_schema::record::records;
 use std::sync::Arc;
 
 /// The time of a write on a slow disk.
@@ -161,5 +163,39 @@ fn no_replica_is_slow_if_most_are() {
         let mut set = ReplicaSet::new(2);
         set.send_for(6_000, slow);
         assert_eq!((set.slow_replica(), set.caught_up()), (None, vec![1, 2]), "{slow:?}");
+    }
+}
+
+/// promise: never-early
+#[test]
+fn a_clock_jump_of_the_master_alone_leaves_no_trace() {
+    const DAY_MS: i64 = 86_400_000;
+    for jump_ms in [DAY_MS, -DAY_MS] {
+        let mut master = open_master();
+        let topic = master.create_topic("t", 1);
+        let due_ms = master.now.wall_ms + DAY_MS / 2;
+        send_delayed(&mut master, topic, &[(1, due_ms)], 100);
+        let mut slave = TestSlave::connected_to(&mut master);
+        slave.pass_time(&mut master, 300);
+
+        master.now.wall_ms += jump_ms;
+        slave.clock_ahead_ms = -jump_ms;
+        slave.pass_time(&mut master, 15_000);
+        let right_ms = master.now.wall_ms - jump_ms;
+        assert_eq!(master.core.wall_ms(master.now), right_ms);
+        master.produce_numbered(topic, 0, 0, 1, 100, Flush::Sync);
+        master.handle(Input::TurnEnd);
+        master.now.wall_ms -= jump_ms;
+        slave.clock_ahead_ms = 0;
+        slave.pass_time(&mut master, 15_000);
+        let fetched = master.fetch_in_turn(topic, 0, 0);
+        let stored = records(&fetched.records).map(|it| it.unwrap().header.store_ms.get());
+        assert_eq!(Vec::from_iter(stored), [right_ms]);
+        assert_eq!(master.core.metrics().timers_pending, 1);
+
+        // Both clocks are set.
+        master.now.wall_ms += DAY_MS;
+        slave.pass_time(&mut master, 15_000);
+        assert_eq!(master.core.metrics().timers_pending, 0);
     }
 }

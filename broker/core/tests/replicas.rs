@@ -32,6 +32,8 @@ pub(crate) struct TestSlave {
     disk_full: bool,
     /// Completions of writes are kept until `finish_writes`.
     pub(crate) held_writes: Option<Vec<Input<'static>>>,
+    /// How far its wall clock is ahead of the master's.
+    pub(crate) clock_ahead_ms: i64,
     pub(crate) wants_reopening: bool,
     pub(crate) errors: Vec<String>,
     stopped: bool,
@@ -80,6 +82,7 @@ impl TestSlave {
             is_partitioned: false,
             disk_full: false,
             held_writes: None,
+            clock_ahead_ms: 0,
             wants_reopening: false,
             errors: Vec::new(),
             stopped: false,
@@ -95,13 +98,14 @@ impl TestSlave {
 
     /// Handles an input, and carries out the slave's actions until none is left.
     pub(crate) fn handle(&mut self, master: &mut TestShard, input: Input<'_>) {
-        self.follower.handle(master.now, input, &mut self.out);
+        let now = Now { wall_ms: master.now.wall_ms + self.clock_ahead_ms, ..master.now };
+        self.follower.handle(now, input, &mut self.out);
         while !self.out.actions.is_empty() {
             for action in take_actions(&mut self.out) {
                 match action {
                     HostAction::Disk(op) => {
                         if let Some(completion) = self.execute_disk_op(op) {
-                            self.follower.handle(master.now, completion, &mut self.out);
+                            self.follower.handle(now, completion, &mut self.out);
                         }
                     }
                     HostAction::Respond { connection, bytes, .. } => {

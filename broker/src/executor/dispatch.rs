@@ -9,7 +9,6 @@ use super::executor::{Executor, RequestArrival};
 use super::operator;
 use super::role_change::handle_change_role;
 use super::state::BrokerState;
-use crate::control::wall_ms;
 use crate::net::connection::Connection;
 use crate::net::read_stall::SocketReadPause;
 use ringmq_access::Caller;
@@ -393,7 +392,7 @@ fn respond_to_hello(
             max_body_bytes: limits::BODY_BYTES_MAX as u32,
             max_properties: limits::PROPERTIES_MAX as u32,
             max_properties_bytes: limits::PROPERTIES_BYTES_MAX as u32,
-            server_ms: wall_ms(),
+            server_ms: time_for_clients_ms(executor),
         };
         HelloAnswer::create(fbb, &args)
     });
@@ -440,11 +439,18 @@ fn handle_ping(executor: &Rc<Executor>, connection: &Rc<Connection>, frame: Fram
     out.clear();
     let correlation = header.correlation.get();
     executor.frames.borrow_mut().response(&mut out, Opcode::Ping.code(), correlation, 0, |fbb| {
-        let args = PingAnswerArgs { sent_ms: ping.sent_ms(), server_ms: wall_ms() };
+        let args =
+            PingAnswerArgs { sent_ms: ping.sent_ms(), server_ms: time_for_clients_ms(executor) };
         PingAnswer::create(fbb, &args)
     });
     connection.push(&out, &[]);
     executor.schedule_flush(Rc::clone(connection));
+}
+
+/// Clients compute delivery times from it, so it must not include a jump that the shards ignore.
+fn time_for_clients_ms(executor: &Executor) -> i64 {
+    let now = executor.state.now();
+    executor.slots.first().map_or(now.wall_ms, |slot| slot.shard.borrow().wall_ms(now))
 }
 
 pub(super) fn send_error(

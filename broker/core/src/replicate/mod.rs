@@ -17,6 +17,7 @@
 //! - a slave whose disk is much slower than the others is left out (`outliers`);
 //! - a learner gets the log as a slave does, and counts for nothing else ([`learners`]).
 
+mod clock;
 mod handover;
 pub mod learners;
 mod master_page;
@@ -33,6 +34,7 @@ pub mod view;
 
 pub use crate::log::{epochs, replica_page as page};
 
+use crate::clock::wall_minus_mono_ms;
 use crate::config::{InSyncSet, ReplicationConfig, ReplicationMode};
 use crate::context::ShardContext;
 use crate::context::checks::disk_full_reason;
@@ -42,6 +44,7 @@ use crate::interface::{ConnectionId, DiskError, LogBlock, Now, Outbox};
 use crate::log::epochs::{Epoch, EpochHistory};
 use crate::log::replica_page::ReplicaPageFile;
 use crate::position::LogPosition;
+use crate::replicate::clock::WitnessedClock;
 use crate::replicate::handover::WritePause;
 use crate::replicate::master_page::MasterReplicaPageWriter;
 use crate::replicate::members::InSyncTracker;
@@ -85,6 +88,7 @@ pub(crate) struct MasterReplication {
     /// The in-sync set that the controller sent last, if there is a controller.
     controller_in_sync_set: Option<InSyncTracker>,
     disks: DiskComparison,
+    clock: WitnessedClock,
     /// The state of the slaves, for the controller.
     views: Vec<SlaveView>,
     /// Grows when the views change.
@@ -137,6 +141,7 @@ impl MasterReplication {
             learners: BTreeMap::new(),
             controller_in_sync_set: None,
             disks: DiskComparison::default(),
+            clock: WitnessedClock::default(),
             views: Vec::new(),
             views_version: 0,
             grace_until_us: 0,
@@ -553,6 +558,8 @@ impl MasterReplication {
             let write_us = u64::from(request.write_us());
             self.disks.record_slave_write(slave, request.sent_us(), write_us, cx.now.mono_us);
         }
+        let wall_ms = Some(request.wall_ms()).filter(|ms| *ms != 0);
+        slave.wall_offset_ms = wall_ms.map(|wall_ms| wall_minus_mono_ms(Now { wall_ms, ..cx.now }));
         slave.is_low_on_disk = request.under_pressure();
         slave.credits.push_back(reply_to);
         self.update_sync_states(cx);

@@ -45,6 +45,8 @@ pub(super) struct ConnectedSlave {
     /// the master now.
     pub(super) gets_complete_time: bool,
     pub(super) sync_state: SlaveSyncState,
+    /// Its wall clock minus the master's monotonic clock, ms.
+    pub(super) wall_offset_ms: Option<i64>,
     pub(super) pace: WritePace,
     /// Until this time it stays out of sync if it can be spared, because a write was slow.
     pub(super) joins_from_us: u64,
@@ -90,6 +92,7 @@ impl ConnectedSlave {
             knows_of_resignation: false,
             gets_complete_time: false,
             sync_state: SlaveSyncState::OutOfSync,
+            wall_offset_ms: None,
             pace: WritePace::default(),
             joins_from_us: 0,
             is_left_out: false,

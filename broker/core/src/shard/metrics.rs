@@ -4,7 +4,7 @@ use crate::config::{HostStats, ShardMetrics};
 use crate::context::checks::disk_full_reason;
 use crate::groups::expiries::UnreadExpiry;
 use crate::groups::lag::GroupLag;
-use crate::interface::Outbox;
+use crate::interface::{Now, Outbox};
 use crate::replicate::view::ShardReplicationView;
 use crate::report::ShardStatusReport;
 use crate::request::{ReplyTo, RequestResult};
@@ -15,6 +15,11 @@ impl Shard {
     /// Sets the host metrics, which only the runtime knows.
     pub fn set_host_stats(&mut self, host: HostStats) {
         self.cx.metrics.host = host;
+    }
+
+    /// The wall-clock time in which the shard works at `now`, ms since epoch.
+    pub fn wall_ms(&self, now: Now) -> i64 {
+        self.replicas.read_clock(&self.cx.config, now).wall_ms
     }
 
     /// The replication state needed to report to the controller.
@@ -59,6 +64,8 @@ impl Shard {
             min_in_sync: self.replicas.min_in_sync(&self.cx.config.replication),
             replica_lag_bytes: slaves.iter().map(|slave| slave.behind_bytes).max().unwrap_or(0),
             replica_lag_ms: slaves.iter().map(|slave| slave.behind_ms).max().unwrap_or(0),
+            clock_ahead_ms: self.cx.metrics.clock_ahead_ms
+                + self.replicas.ignored_forward_jump_ms(),
             slow_replica: self.replicas.slow_replica(&self.cx),
             drained: self.cx.state.registry.is_drained(),
             backlog: self.unconsumed_messages(),

@@ -109,6 +109,7 @@ impl std::fmt::Debug for Shard {
 impl Shard {
     /// Handles one `input` at `now` and adds the resulting actions to `out`.
     pub fn handle(&mut self, now: Now, input: Input<'_>, out: &mut Outbox) {
+        let now = self.replicas.advance_clock(&self.cx.config, now);
         self.cx.now = now;
         match input {
             Input::Request { connection, frame } => self.handle_request(connection, frame, out),

@@ -1,0 +1,91 @@
+//! A master's wall clock, with the clocks of its slaves as witnesses.
+//!
+//! A time that the log has seen stays there: in delivered messages, in the mark of the timers, and in
+//! the time index. So the whole shard continues in its old time after a jump that only this host's
+//! clock has made, in either direction.
+//!
+//! Invariant: such a jump is ignored until a slave has the new time too, also if the slaves
+//! disconnect meanwhile.
+
+use super::MasterReplication;
+use crate::clock::{JUMP_THRESHOLD_MS, wall_minus_mono_ms};
+use crate::config::ShardConfig;
+use crate::interface::Now;
+
+/// The time in which a master works.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct WitnessedClock {
+    /// That time minus the monotonic clock, ms.
+    offset_ms: Option<i64>,
+    /// How far the wall clock is ahead of that time, ms.
+    ignored_ms: i64,
+}
+
+impl WitnessedClock {
+    /// The clock at `now`. `witnesses` are the slaves' wall clocks minus this monotonic clock, ms.
+    #[inline]
+    fn at(self, now: Now, witnesses: impl Iterator<Item = i64>) -> WitnessedClock {
+        let new_ms = wall_minus_mono_ms(now);
+        let accepted = WitnessedClock { offset_ms: Some(new_ms), ignored_ms: 0 };
+        let before_jump = self.offset_ms.filter(|it| it.abs_diff(new_ms) > JUMP_THRESHOLD_MS);
+        let Some(old_ms) = before_jump else { return accepted };
+        let has_old_time = witnesses.map(|it| it.abs_diff(old_ms) < it.abs_diff(new_ms));
+        match has_old_time.reduce(|all, one| all && one).unwrap_or(self.ignored_ms != 0) {
+            true => WitnessedClock { ignored_ms: new_ms.saturating_sub(old_ms), ..self },
+            false => accepted,
+        }
+    }
+
+    #[inline]
+    fn correct(self, now: Now) -> Now {
+        Now { wall_ms: now.wall_ms.saturating_sub(self.ignored_ms), ..now }
+    }
+}
+
+impl MasterReplication {
+    #[inline]
+    fn clock_at(&self, config: &ShardConfig, now: Now) -> WitnessedClock {
+        match config.delay_hold_ms {
+            0 => WitnessedClock::default(),
+            _ => self.clock.at(now, self.slaves.values().filter_map(|it| it.wall_offset_ms)),
+        }
+    }
+
+    /// Returns the time of a step that begins at `now`.
+    #[inline]
+    pub(crate) fn advance_clock(&mut self, config: &ShardConfig, now: Now) -> Now {
+        self.clock = self.clock_at(config, now);
+        self.clock.correct(now)
+    }
+
+    /// The time that a step at `now` would have.
+    pub(crate) fn read_clock(&self, config: &ShardConfig, now: Now) -> Now {
+        self.clock_at(config, now).correct(now)
+    }
+
+    /// The size of a forward jump that is being ignored, ms.
+    pub(crate) fn ignored_forward_jump_ms(&self) -> u64 {
+        u64::try_from(self.clock.ignored_ms).unwrap_or(0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_jump_is_ignored_until_a_slave_has_made_it_too() {
+        for jump_ms in [5_000, -5_000] {
+            let jumped = Now { mono_us: 0, wall_ms: jump_ms };
+            let after = |clock: WitnessedClock, witnesses: &[i64]| {
+                clock.at(jumped, witnesses.iter().copied())
+            };
+            let clock = WitnessedClock { offset_ms: Some(0), ignored_ms: 0 };
+            assert_eq!(after(clock, &[]).correct(jumped).wall_ms, jump_ms);
+            let clock = after(clock, &[30, -30]);
+            assert_eq!(clock.correct(jumped).wall_ms, 0);
+            assert_eq!(after(clock, &[]).correct(jumped).wall_ms, 0);
+            assert_eq!(after(clock, &[0, jump_ms]).correct(jumped).wall_ms, jump_ms);
+        }
+    }
+}
