@@ -56,6 +56,11 @@ const READY_TIMEOUT: Duration = Duration::from_secs(60);
 const AWAIT_ELECTION: (Succession, Duration) = (Succession::Electing, Duration::from_secs(2));
 const AWAIT_SUCCESSOR: (Succession, Duration) = (Succession::Settled, Duration::from_secs(10));
 
+/// A master has stopped cleanly, but has left its replica set without a successor.
+#[derive(Debug, thiserror::Error)]
+#[error("stopped, but no slave could take over: start this broker again")]
+pub(crate) struct StoppedWithoutHandover;
+
 /// Starts brokers.
 #[derive(Debug)]
 pub struct Broker;
@@ -451,26 +456,28 @@ impl BrokerHandle {
 
     /// Stops the broker. A master first hands over to its slaves. Then it accepts no more
     /// connections and requests, finishes those in flight, makes them durable, notifies the name
-    /// servers, and joins every thread.
+    /// servers, and joins every thread. A failed handover is an error, but does not prevent the stop.
     pub fn stop(mut self) -> anyhow::Result<()> {
-        if !self.state.is_slave() {
-            self.hand_over();
-        }
-        self.shut_down(AWAIT_ELECTION)
+        let has_failed =
+            !self.state.is_slave() && !self.hand_over() && self.state.control.expects_slaves();
+        self.shut_down(AWAIT_ELECTION)?;
+        if has_failed { Err(StoppedWithoutHandover.into()) } else { Ok(()) }
     }
 
-    fn hand_over(&self) {
+    /// Returns whether it succeeded, or was not needed.
+    fn hand_over(&self) -> bool {
         let mut handover = self.state.new_handover(None, self.state.config.stop_timeout);
         self.state.control.begin_handover(&handover, true);
         loop {
             match self.state.poll_handover(&mut handover) {
                 None => std::thread::sleep(HANDOVER_POLL_INTERVAL),
-                Some(Ok(()) | Err(HandoverFailure::NeverReplicated)) => return,
+                Some(Ok(()) | Err(HandoverFailure::NeverReplicated)) => return true,
                 Some(Err(failure)) => {
-                    return tracing::warn!(
+                    tracing::warn!(
                         "stopping without a handover: {failure}. Start this broker again, because \
                          it may have the only copy of acknowledged messages"
                     );
+                    return false;
                 }
             }
         }

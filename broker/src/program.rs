@@ -1,6 +1,7 @@
 //! The broker's main function: settings, signals, and restarts in another role. `ringmq-broker` and
 //! `ringmq broker` run it, and so does `ringmq dev --brokers 3` for each broker.
 
+use crate::broker::StoppedWithoutHandover;
 use crate::config::live::OVERRIDES_FILE;
 use crate::config::{ConfigError, Layers, command};
 use crate::{Broker, BrokerConfig, ShutdownSignals};
@@ -18,6 +19,8 @@ use std::time::Duration;
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(5);
 /// Interval for checking whether the broker must restart in another role.
 const ROLE_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The exit code of a master that has stopped without a successor.
+const EXIT_WITHOUT_HANDOVER: u8 = 3;
 
 /// Runs a broker until it is told to stop. `arguments` begin with the name of the program.
 pub fn main(arguments: Vec<OsString>) -> ExitCode {
@@ -52,7 +55,10 @@ pub fn main(arguments: Vec<OsString>) -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("ringmq-broker: {error:#}");
-            ExitCode::FAILURE
+            match error.is::<StoppedWithoutHandover>() {
+                true => ExitCode::from(EXIT_WITHOUT_HANDOVER),
+                false => ExitCode::FAILURE,
+            }
         }
     }
 }

@@ -255,6 +255,11 @@ impl ControlPlaneState {
         self.participant().poll_handover(handover, &self.latest_views(), now_us)
     }
 
+    /// See [`ShardReplicationView::expects_slaves`].
+    pub(crate) fn expects_slaves(&self) -> bool {
+        self.latest_views().iter().any(|view| view.expects_slaves)
+    }
+
     pub(crate) fn is_handing_over(&self) -> bool {
         lock(&self.elections.directives).handover.is_some()
     }

@@ -255,9 +255,10 @@ impl TestServer {
         code
     }
 
-    /// SIGTERM, after which it must exit with 0.
+    /// SIGTERM, after which it must exit with 0, or with 3 as a master that finds no successor.
     pub fn stop(&self) {
-        assert_eq!(self.terminate(), Some(0), "{} stops", self.name());
+        let code = self.terminate();
+        assert!(matches!(code, Some(0 | 3)), "{} stops with {code:?}", self.name());
     }
 
     /// [`TestServer::kill`] and [`TestServer::start`].

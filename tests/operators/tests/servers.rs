@@ -228,7 +228,8 @@ impl HistoryServers {
         let server = self.replica(replica);
         if kill {
             server.kill();
-        } else if let code @ (None | Some(1..)) = server.terminate() {
+        } else if let code @ (None | Some(1 | 2 | 4..)) = server.terminate() {
+            // 3 is the code of a master that stops after its slaves.
             return Err(format!("{} stops with {code:?}", server.name()).into());
         }
         Ok(())

@@ -302,6 +302,21 @@ fn a_master_without_a_connected_slave_is_demoted_only_by_force() {
     cluster.assert_stored(&sent);
 }
 
+#[test]
+fn a_master_that_stops_without_a_successor_does_not_exit_with_0() {
+    let cluster = replica_set(2, false).start();
+    let sent = cluster.send_numbered(TOPIC, 10);
+    cluster.wait_until_in_sync("a");
+    let master = cluster.master("a");
+    cluster.replicas("a")[1].kill();
+    eventually("the master has noticed", || shard(&cluster).is_some_and(|it| it.slaves.is_empty()));
+    assert_eq!(master.terminate(), Some(3));
+    cluster.replicas("a")[1].spawn();
+    master.spawn();
+    cluster.wait_until_in_sync("a");
+    cluster.assert_stored(&sent);
+}
+
 /// Otherwise the controller takes it for dead, and elects the slave that it waits for.
 #[test]
 fn a_master_that_waits_for_a_slave_keeps_sending_heartbeats() {

@@ -281,6 +281,7 @@ impl MasterReplication {
             known_replicas: self.replica_page.get().replica_numbers.clone(),
             is_disk_full: disk_full_reason(cx, 0).is_some(),
             is_disk_slow: self.should_yield_to_slaves(settings),
+            expects_slaves: !self.replica_page.get().expected_replicas.is_empty(),
             min_in_sync: if self.has_minimum(settings) { settings.min_in_sync } else { 0 },
             ..ShardReplicationView::default()
         }

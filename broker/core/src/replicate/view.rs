@@ -76,6 +76,8 @@ pub struct ShardReplicationView {
     pub is_disk_full: bool,
     /// A master whose disk is much slower than those of its slaves, which could do without it.
     pub is_disk_slow: bool,
+    /// A master that has had an in-sync slave which no operator has forgotten.
+    pub expects_slaves: bool,
     /// The minimum number of in-sync replicas, if the master has one; otherwise 0.
     pub min_in_sync: u32,
     /// The numbers of all replicas that the controller knew, from the replica page.
