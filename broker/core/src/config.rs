@@ -9,6 +9,7 @@ pub use replication::{ElectedEpoch, InSyncMember, InSyncSet, ReplicationConfig, 
 use crate::discard::MessagesByDiscardReason;
 use crate::format::DataFormat;
 use crate::leave_reason::MemberLeaveReason;
+use crate::read_owner::FailingReaders;
 use crate::settings::RETENTION_DEFAULT_MS;
 use ringmq_access::rates::MessageRateLimiters;
 use std::sync::Arc;
@@ -539,6 +540,8 @@ pub struct ShardMetrics {
     pub read_ahead_bytes: u64,
     /// Records that could not be read.
     pub failed_reads: u64,
+    /// The parts of the shard that wait because their reads fail.
+    pub failing_readers: FailingReaders,
     /// Records that were read but are corrupt.
     pub corrupt_reads: u64,
     /// Bytes freed by punching holes.

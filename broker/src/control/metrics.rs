@@ -58,6 +58,7 @@ pub(super) enum MetricSource {
     Latency(fn(&ShardLatencies) -> &Histogram<u64>),
     TimerLateness,
     MembersLeft,
+    FailingReaders,
     SlowReplica,
     ByDiscardReason(fn(&PublishedMetrics, DiscardReason) -> Option<u64>),
     Function(fn(&FilterFunctionStats) -> u64),
@@ -326,6 +327,12 @@ pub const METRICS: &[BrokerMetric] = &[
         "Records requested by consumers that could not be read from disk.",
         |p| p.stats.failed_reads,
     ),
+    BrokerMetric {
+        name: "ringmq_failing_readers",
+        kind: MetricKind::Gauge,
+        help: "Shards on which a disk read of this `reader` has failed or timed out in the last 35 s.",
+        source: MetricSource::FailingReaders,
+    },
     counter(
         "ringmq_queues_set_back_total",
         "Queues that had fewer messages at startup than consumers had read: the data directory was \

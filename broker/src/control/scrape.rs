@@ -11,7 +11,8 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
 use ringmq_core::discard::DiscardReason;
 use ringmq_core::{
-    FilterFunctionStats, FunctionFaultKind, LATENESS_BOUNDS_MS, MemberLeaveReason, UnreadExpiry,
+    DiskReadOwner, FilterFunctionStats, FunctionFaultKind, LATENESS_BOUNDS_MS, MemberLeaveReason,
+    UnreadExpiry,
 };
 use ringmq_service::tls::PeerDialer;
 use std::borrow::Cow;
@@ -137,6 +138,14 @@ impl Collector for BrokerPrometheusCollector {
                     for (it, value) in expiries.iter().filter_map(|it| Some((it, value(it)?))) {
                         let labels = [("consumer_group", &*it.group), ("topic", &*it.topic)];
                         out.encode_family(&labels)?.encode_gauge(&value)?;
+                    }
+                }
+                MetricSource::FailingReaders => {
+                    for owner in DiskReadOwner::ALL {
+                        let failing = shards.iter().map(|shard| shard.stats.failing_readers);
+                        let count = failing.filter(|readers| readers.contains(owner)).count();
+                        let label = [("reader", owner.name())];
+                        encode_sample(out.encode_family(&label)?, metric.kind, count as u64)?;
                     }
                 }
                 MetricSource::MembersLeft => {

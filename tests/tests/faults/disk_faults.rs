@@ -302,6 +302,11 @@ fn an_unreadable_range_affects_only_the_messages_in_it() {
     assert_eq!(&skipped, other_missing, "nothing else is left out");
     assert!(broker.http_get("/readyz").0 == 200 && send(broker, &load, *hit).status == Status::Ok);
     eventually("it is counted", || broker.metric("ringmq_failed_reads_total") > 0.0);
+    eventually("the reader is named", || {
+        read(*hit);
+        let metrics = broker.http_get("/metrics").1;
+        metrics.contains("reader=\"consumers\"} 1")
+    });
     read_fault.lift();
     // Reads recover, and only records that overlap the range were missing.
     for (queue, offsets) in missing {

@@ -97,6 +97,7 @@ impl Shard {
             clients: self.clients.len() as u64,
             inboxes: self.replies.inbox_count() as u64,
             waiting_replies: self.replies.pending_replies() as u64,
+            failing_readers: self.cx.reads.failures.failing_readers(self.cx.now.mono_us),
             ..self.cx.metrics
         };
         self.scrubber.fill_metrics(&mut metrics);

@@ -39,8 +39,10 @@ fn due_messages_wait_for_the_disk() {
     // More than 255 attempts.
     (0..900).for_each(|_| run_for(&mut shard, 1_000));
     assert_eq!(shard.core.metrics().timers_fired, 0);
+    assert!(shard.core.metrics().failing_readers.names().contains(&"timers"));
     shard.failing_reads = false;
     run_for(&mut shard, 40_000);
+    assert!(shard.core.metrics().failing_readers.is_empty());
     assert_all_delivered(&mut shard, topic);
 }
 

@@ -43,6 +43,8 @@ pub struct BrokerReportSummary {
     pub(crate) segment_bytes: u64,
     pub(crate) has_failed: bool,
     pub(crate) unrepaired_bytes: u64,
+    /// The parts of the broker whose disk reads fail.
+    pub(crate) failing_readers: Vec<String>,
     pub(crate) queues_set_back: u64,
     pub(crate) truncated_files: u64,
     /// Messages in the broker's trash, by reason.
@@ -133,6 +135,11 @@ impl BrokerReportSummary {
             segment_bytes: ringmq_units::parse_bytes(setting("segment_bytes")).unwrap_or(0),
             has_failed: sum("ringmq_shard_failed") > 0,
             unrepaired_bytes: sum("ringmq_unrepaired_bytes"),
+            failing_readers: metrics
+                .samples("ringmq_failing_readers")
+                .filter(|it| it.value > 0.0)
+                .map(|it| it.label("reader").to_owned())
+                .collect(),
             queues_set_back: sum("ringmq_queues_set_back_total"),
             truncated_files: sum("ringmq_truncated_files"),
             trashed_conflicts: trashed("conflict"),

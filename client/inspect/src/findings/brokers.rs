@@ -26,6 +26,7 @@ pub(super) fn check_connected_brokers(health: &ClusterHealth, findings: &mut Vec
         let mut check = BrokerChecker { health, probe, findings: &mut *findings };
         check.check_query_failures();
         check.check_writes();
+        check.check_reads();
         check.check_data_loss();
         check.check_data_directory();
         check.check_truncation();
@@ -137,6 +138,19 @@ impl BrokerChecker<'_> {
             );
             self.add_finding(FindingKind::Drained, Note, text, &advice);
         }
+    }
+
+    fn check_reads(&mut self) {
+        let Ok(BrokerReportSummary { failing_readers: readers, .. }) = &self.probe.report else {
+            return;
+        };
+        if readers.is_empty() {
+            return;
+        }
+        let text = format!("disk reads fail or time out, so these wait: {}", readers.join(", "));
+        let advice = "check its disk; the broker retries, and skips nothing. If the disk does not \
+                      recover, see \"A disk that cannot be read\" in docs/operating/disks.md";
+        self.add_finding(FindingKind::ReadsFailing, Warning, &text, advice);
     }
 
     fn check_data_loss(&mut self) {

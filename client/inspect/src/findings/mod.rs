@@ -62,6 +62,8 @@ pub enum FindingKind {
     ShardFailed,
     /// A broker rejects messages.
     RejectsMessages,
+    /// A disk fails reads, and their readers wait.
+    ReadsFailing,
     /// A part of a log is corrupt.
     Corruption,
     /// A broker has fewer messages than it had.
