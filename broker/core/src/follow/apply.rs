@@ -181,6 +181,7 @@ impl SlaveShard {
         };
         let UnappliedUnitsRead { position, durable_end_at_start: until, .. } = read;
         let (Ok(block), Some(segment)) = (result, self.segment_at(position)) else {
+            self.readers.note_failed_read(position);
             self.apply_queue.retry_us = self.now.mono_us + READ_RETRY_US;
             return true;
         };

@@ -33,7 +33,7 @@ use crate::log::recovery::{ReplayedSlaveLog, replay_slave_log};
 use crate::log::replica_page::{ReplicaPage, ReplicaPageFile};
 use crate::log::{ResumePoint, Segment};
 use crate::position::LogPosition;
-use crate::reads::ReadId;
+use crate::reads::{DiskReadOwner, ReadId};
 use crate::replicate::MasterReplication;
 use crate::request::{ReplyTo, RequestError, RequestResult, request_error};
 use crate::shard::Shard;
@@ -265,6 +265,11 @@ impl ReadOnlyShard {
     /// Has the scrubber check this position, which may be corrupt rather than a hole.
     pub(crate) fn suspect_corruption(&mut self, position: LogPosition) {
         self.shard.cx.reads.report_corrupt(position.0);
+    }
+
+    /// The units at this position could not be read to be applied.
+    pub(crate) fn note_failed_read(&mut self, position: LogPosition) {
+        self.shard.cx.note_failed_read(DiskReadOwner::Replication, position.0);
     }
 
     /// A corrupt unit begins at this position. A promotion must read its segment, to find its intact records.
@@ -626,6 +631,7 @@ impl ReadOnlyShard {
             topics: cx.state.registry.topics().len() as u64,
             waiting_fetches: fetches.len() as u64,
             tail_bytes: cx.log.tail.bytes() as u64,
+            failing_readers: cx.reads.failures.failing_readers(cx.now.mono_us),
             ..cx.metrics
         };
         scrubber.fill_metrics(&mut metrics);
