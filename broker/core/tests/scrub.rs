@@ -194,6 +194,42 @@ fn corruption_in_a_sealed_segment_of_either_replica_is_found_and_repaired() {
 }
 
 #[test]
+fn an_unreadable_range_is_not_corrupt_and_a_replica_replaces_it() {
+    for has_slave in [true, false] {
+        let mut pair = ReplicaPair::new();
+        let base = *pair.master.files.0.borrow().keys().nth(1).unwrap();
+        pair.master.unreadable.push(base + 50_000..base + 51_000);
+        if !has_slave {
+            pair.master.handle(Input::ConnectionClosed { connection: SLAVE_LINK });
+        }
+        // A write does not heal this disk, so the time passes only until the first request.
+        for _ in 0..300 {
+            if pair.master.replica_reads.is_empty() {
+                if has_slave {
+                    pair.slave.pass_time(&mut pair.master, 50);
+                } else {
+                    pair.master.advance(50);
+                }
+            }
+        }
+        let metrics = pair.master.core.metrics();
+        assert_eq!(metrics.failing_readers.names(), ["scrubbing"]);
+        assert_eq!(metrics.unrepaired_bytes, 0);
+        assert_eq!(pair.take_corruption_events(), []);
+        assert_eq!(pair.master.replica_reads.is_empty(), !has_slave);
+        pair.master.unreadable.clear();
+        if has_slave {
+            pair.advance(2_000);
+            assert!(pair.master.core.metrics().repaired_bytes > 0);
+        } else {
+            pair.master.advance(2_000);
+            assert!(pair.master.core.metrics().scrubbed_bytes > metrics.scrubbed_bytes);
+        }
+        assert!(read_all(&mut pair.master, pair.topic).into_iter().eq(0..MESSAGES));
+    }
+}
+
+#[test]
 fn a_range_that_is_corrupt_on_every_replica_stays_tracked_and_is_reported_once() {
     let mut pair = ReplicaPair::new();
     pair.master.handle(Input::Roster(&[0, 1]));

@@ -75,6 +75,17 @@ impl RepairWaits {
         if std::mem::replace(&mut self.has_offline_replica, is_offline) == is_offline {
             return;
         }
+        self.restart_deadlines(now);
+    }
+
+    /// Restarts the pending deadlines, because a read for a repair has failed: a copy may be intact.
+    pub(crate) fn extend_after_failed_read(&mut self, now: Now) {
+        if !self.ignores_offline {
+            self.restart_deadlines(now);
+        }
+    }
+
+    fn restart_deadlines(&mut self, now: Now) {
         let deadline = self.new_deadline_us(now);
         let ranges = self.corrupt_range_deadlines.iter_mut().map(|(_, until_us)| until_us);
         let all = ranges

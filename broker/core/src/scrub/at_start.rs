@@ -91,7 +91,11 @@ fn locate_corruption(
         block.resize(bytes as usize, 0);
         match files.read(position, &mut block) {
             Ok(()) => scan.verify(&block, &hole_at),
-            Err(_) => scan.handle_read_error(),
+            Err(_) => {
+                if !scan.shorten_read() {
+                    scan.skip_unreadable_block();
+                }
+            }
         }
     }
     // A master knows all holes.
@@ -144,8 +148,8 @@ fn run_repair(
             }
             RepairAction::ReadLocal { position, bytes } => {
                 let mut own = vec![0; bytes as usize];
-                let read = files.read(position, &mut own);
-                repair.merge_local(read.is_ok().then_some(&own))
+                files.read(position, &mut own)?;
+                repair.merge_local(Some(&own))
             }
             RepairAction::Hole { .. } => repair.try_next_replica(NOT_INTACT),
             RepairAction::Finished(result) => return Ok(result),

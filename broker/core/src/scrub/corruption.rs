@@ -24,6 +24,9 @@ pub(super) struct TrackedCorruption {
     pub(super) next_intact_unit: Option<UnitHeader>,
     /// Recovery built the tables without the records of this range.
     pub(super) needs_replay: bool,
+    /// A read failed in the range, so its bytes may be intact. It is repaired, because a write
+    /// replaces a bad sector, but it is not reported as corrupt.
+    pub(super) is_unreadable: bool,
     is_located: bool,
     is_reported: bool,
     /// A failed repair of this range has been reported.
@@ -46,12 +49,18 @@ impl TrackedCorruption {
             preceding_epoch: epoch,
             next_intact_unit: after,
             needs_replay: false,
+            is_unreadable: false,
             is_located: true,
             is_reported: false,
             is_failure_reported: false,
             repair_due_us: 0,
             backoff_us: 0,
         }
+    }
+
+    /// Whether the range was read, and is neither intact nor a hole.
+    fn is_corrupt(&self) -> bool {
+        self.is_confirmed && !self.is_unreadable
     }
 
     fn overlaps(&self, other: &TrackedCorruption) -> bool {
@@ -93,7 +102,8 @@ impl CorruptionTracker {
                     continue;
                 }
                 corruption.needs_replay |= known.needs_replay;
-                corruption.is_confirmed |= known.is_confirmed && known.is_located;
+                corruption.is_unreadable &= !known.is_corrupt();
+                corruption.is_confirmed |= known.is_corrupt() && known.is_located;
                 corruption.is_reported |= known.is_reported;
                 corruption.is_failure_reported |= known.is_failure_reported;
                 corruption.repair_due_us = corruption.repair_due_us.max(known.repair_due_us);
@@ -104,7 +114,7 @@ impl CorruptionTracker {
         all.sort_by_key(|corruption| corruption.range.from);
         self.0 = all;
         let is_new = |corruption: &&mut TrackedCorruption| {
-            corruption.is_confirmed && !corruption.is_reported
+            corruption.is_corrupt() && !corruption.is_reported
         };
         let findings = self.0.iter_mut().filter(is_new).map(|corruption| {
             corruption.is_reported = true;
@@ -115,7 +125,7 @@ impl CorruptionTracker {
 
     /// Total length of the confirmed corrupt ranges.
     pub(super) fn confirmed_bytes(&self) -> u64 {
-        let certain = self.0.iter().filter(|corruption| corruption.is_confirmed);
+        let certain = self.0.iter().filter(|corruption| corruption.is_corrupt());
         certain.map(|corruption| corruption.range.to - corruption.range.from).sum()
     }
 
@@ -200,7 +210,7 @@ impl CorruptionTracker {
         let max_us = if is_awaited { RETRY_US } else { RETRY_US_MAX };
         corruption.backoff_us = (2 * corruption.backoff_us).clamp(RETRY_US, max_us);
         corruption.repair_due_us = now.mono_us + corruption.backoff_us;
-        let is_new = corruption.is_confirmed
+        let is_new = corruption.is_corrupt()
             && !std::mem::replace(&mut corruption.is_failure_reported, true);
         let CorruptRange { from, to, .. } = corruption.range;
         is_new.then_some(CorruptionEvent::NotRepaired { from, to, reason })

@@ -21,7 +21,8 @@
 //! Invariants:
 //! - a shard does one thing at a time: one read, one request to a replica, or one write;
 //! - corruption stays known until it is repaired, or its segment is deleted;
-//! - nothing intact is overwritten.
+//! - a range that cannot be read is not corrupt. The scan waits for it, unless a replica can replace it;
+//! - nothing is overwritten that was read and is intact.
 
 pub(crate) mod at_start;
 mod corruption;
@@ -57,6 +58,11 @@ const BUSY_WAITS_MAX: u32 = 50;
 const RESCAN_INTERVAL_US: u64 = 60_000_000;
 /// The rescan interval in a replica set, where consumers wait for the repair.
 const REPLICATED_RESCAN_INTERVAL_US: u64 = 2_000_000;
+/// Backoff after a failed read.
+const READ_BACKOFF_US: u64 = 1_000_000;
+/// After this many unreadable blocks in a row, the whole disk may fail. The scan then backs off
+/// after each block, so that a repair does not rewrite whole segments.
+const UNREADABLE_BLOCKS_MAX: u32 = 256;
 
 /// What the scrubber is doing.
 #[derive(Debug, Default)]
@@ -86,6 +92,7 @@ pub(crate) struct Scrubber {
     round_us: u64,
     due_us: u64,
     busy_backoffs: u32,
+    unreadable_in_a_row: u32,
     current_read_id: u64,
     scrubbed_bytes: u64,
     repaired_bytes: u64,
@@ -303,6 +310,7 @@ impl Scrubber {
         cx.rebuild_index_if_incomplete(segment.base);
         scan.found
             .iter()
+            .filter(|corruption| !corruption.is_unreadable)
             .for_each(|corruption| cx.repairs.add_corrupt_range(&corruption.range, cx.now));
         if self.is_urgent && cx.repairs.has_replicas {
             // Readers may have seen bytes that were read before a repair, or were read wrongly
@@ -329,6 +337,9 @@ impl Scrubber {
             && !has_stopped_writing(cx)
         {
             let is_kept = cx.log.segment_of(repair.corruption.range.from).is_some();
+            if is_kept && result.is_err() {
+                note_failed_read(cx);
+            }
             let own = result.ok().filter(|_| is_kept);
             let next = repair.merge_local(own.as_ref().map(|block| block.bytes()));
             return self.continue_repair(next, cx, out);
@@ -342,10 +353,23 @@ impl Scrubber {
         }
         match result {
             Ok(block) => {
+                self.unreadable_in_a_row = 0;
                 self.scrubbed_bytes += block.bytes().len() as u64;
                 scan.verify(block.bytes(), &|position| hole_end_at(cx, &self.holes, position));
             }
-            Err(_) => scan.handle_read_error(),
+            Err(_) => {
+                note_failed_read(cx);
+                if !scan.shorten_read() {
+                    let is_repairable = !repair_sources(cx, replicas).is_empty();
+                    if is_repairable {
+                        scan.skip_unreadable_block();
+                    }
+                    self.unreadable_in_a_row = self.unreadable_in_a_row.saturating_add(1);
+                    if !is_repairable || self.unreadable_in_a_row > UNREADABLE_BLOCKS_MAX {
+                        self.due_us = self.due_us.max(cx.now.mono_us + READ_BACKOFF_US);
+                    }
+                }
+            }
         }
         self.step(cx, replicas, out);
     }
@@ -468,6 +492,11 @@ impl Scrubber {
         }
         self.due_us = self.due_us.min(now.mono_us);
     }
+}
+
+fn note_failed_read(cx: &mut ShardContext) {
+    cx.reads.failures.note(DiskReadOwner::Scrubbing, cx.now.mono_us);
+    cx.repairs.extend_after_failed_read(cx.now);
 }
 
 /// Whether the shard is stopping or has failed.

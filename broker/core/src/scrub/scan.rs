@@ -62,6 +62,7 @@ struct OpenCorruptRange {
     from: u64,
     reason: &'static str,
     belongs_to_this_log: bool,
+    is_unreadable: bool,
 }
 
 /// A scan of one segment for corrupt ranges.
@@ -74,6 +75,8 @@ pub(super) struct SegmentScrub {
     position: u64,
     /// Bytes of the next read.
     next_read_bytes: u64,
+    /// After a failure, the next read covers only one block, or only one unit.
+    is_shortest_read: bool,
     epoch: EpochKey,
     open_range: Option<OpenCorruptRange>,
     pub(super) found: Vec<TrackedCorruption>,
@@ -88,6 +91,7 @@ impl SegmentScrub {
             end: end.min(segment.end()),
             position: segment.base,
             next_read_bytes: READ_BYTES,
+            is_shortest_read: false,
             epoch: EpochKey::default(),
             open_range: None,
             found: Vec::new(),
@@ -107,29 +111,36 @@ impl SegmentScrub {
         Some((self.position, self.next_read_bytes.min(self.end - self.position) as u32))
     }
 
-    /// Handles a failed read. The unreadable blocks are then located one by one.
-    pub(super) fn handle_read_error(&mut self) {
-        if self.next_read_bytes > BLOCK {
-            self.next_read_bytes = BLOCK;
-            return;
+    /// After a failed read, makes the next one as short as possible. Returns false if it already is.
+    pub(super) fn shorten_read(&mut self) -> bool {
+        if self.is_shortest_read {
+            return false;
         }
+        (self.is_shortest_read, self.next_read_bytes) = (true, BLOCK);
+        true
+    }
+
+    /// Continues after a block or unit that cannot be read, and leaves it to a repair.
+    pub(super) fn skip_unreadable_block(&mut self) {
         self.mark_corrupt("the disk does not return it", true);
+        if let Some(range) = &mut self.open_range {
+            range.is_unreadable = true;
+        }
         self.position += BLOCK;
-        self.next_read_bytes = READ_BYTES;
+        (self.is_shortest_read, self.next_read_bytes) = (false, READ_BYTES);
     }
 
     /// Verifies the bytes that were read.
     pub(super) fn verify(&mut self, bytes: &[u8], hole_at: HoleEndFn<'_>) {
         let start = self.position;
-        let was_block = self.next_read_bytes == BLOCK;
+        let was_shortest = std::mem::take(&mut self.is_shortest_read);
         self.next_read_bytes = READ_BYTES;
         while self.position < start + bytes.len() as u64 {
             let rest = &bytes[(self.position - start) as usize..];
             match inspect_unit(self.log, self.position, self.end, self.epoch.number, rest) {
-                // The rest of the unit could not be read before.
-                UnitInspection::NeedsBytes(_) if was_block => {
-                    self.mark_corrupt("the disk does not return all of a write unit", true);
-                    self.position += BLOCK;
+                UnitInspection::NeedsBytes(length) if was_shortest => {
+                    (self.is_shortest_read, self.next_read_bytes) = (true, length);
+                    return;
                 }
                 UnitInspection::NeedsBytes(length) => {
                     self.next_read_bytes = length.max(READ_BYTES);
@@ -165,16 +176,23 @@ impl SegmentScrub {
             from,
             reason,
             belongs_to_this_log: is_ours,
+            is_unreadable: false,
         });
         bad.belongs_to_this_log |= is_ours;
     }
 
     fn close_corrupt_range(&mut self, to: u64, after: Option<UnitHeader>) {
-        if let Some(OpenCorruptRange { from, reason, belongs_to_this_log: is_ours }) =
-            self.open_range.take()
+        if let Some(OpenCorruptRange {
+            from,
+            reason,
+            belongs_to_this_log: is_ours,
+            is_unreadable,
+        }) = self.open_range.take()
         {
             let range = CorruptRange { from, to, reason };
-            self.found.push(TrackedCorruption::located(range, is_ours, self.epoch, after));
+            let mut found = TrackedCorruption::located(range, is_ours, self.epoch, after);
+            found.is_unreadable = is_unreadable;
+            self.found.push(found);
         }
     }
 }
