@@ -89,5 +89,6 @@ pub use position::LogPosition;
 pub use read_owner::{DiskReadOwner, FailingReaders};
 pub use replica::ShardReplica;
 pub use ringmq_function::{FunctionFaultKind, FunctionLimits as CallLimits};
+pub use scrub::REPLICA_MAY_HAVE_RANGE;
 pub use shard::{GroupLag, Shard, UnreadExpiry, check_segment_identity};
 pub use state::standby::StandbyTables;

@@ -355,6 +355,25 @@ fn consumers_wait_for_an_offline_replica_and_skip_only_what_none_has() {
 }
 
 #[test]
+fn consumers_wait_for_a_replica_whose_disk_fails_its_reads() {
+    let mut pair = replicated_pair();
+    let topic = pair.topic;
+    let wait_ms = ReplicationConfig::default().repair_wait_ms;
+    pair.master.handle(Input::Roster(&[0, 1]));
+    corrupt(&pair.master.files, RecordKind::Message, 5);
+    for _ in 0..2 * wait_ms / 1_000 {
+        assert_eq!(fetch(&mut pair.master, topic, 5).0, Status::ReadFailed);
+        (0..20).for_each(|_| pair.slave.pass_time(&mut pair.master, 50));
+        while pair.master.replica_reads.pop().is_some() {
+            let result = Err(ringmq_core::REPLICA_MAY_HAVE_RANGE.to_owned());
+            pair.master.handle(Input::ReplicaResponse { result });
+        }
+    }
+    pair.advance(3_000);
+    assert_eq!(fetch(&mut pair.master, topic, 5).0, Status::Ok);
+}
+
+#[test]
 fn a_replica_of_the_roster_is_waited_for_until_it_is_forgotten() {
     let mut pair = replicated_pair();
     let topic = pair.topic;

@@ -10,7 +10,9 @@ use crate::control::replica_set::{OtherReplicas, block_on, other_replicas, repor
 use anyhow::{Context as _, anyhow, bail};
 use ringmq_access::handshake::error_message;
 use ringmq_core::interface::{LogBlock, StartupRepairNeed};
-use ringmq_core::{CorruptRange, CorruptionEvent, DiskError, Input, StartupRepairReplicas};
+use ringmq_core::{
+    CorruptRange, CorruptionEvent, DiskError, Input, REPLICA_MAY_HAVE_RANGE, StartupRepairReplicas,
+};
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::{self, Frame, HEADER_BYTES};
@@ -29,7 +31,7 @@ const REPLICA_TIMEOUT: Duration = Duration::from_secs(3);
 /// Backoff before a starting master tries offline replicas again.
 const RETRY_BACKOFF: Duration = Duration::from_millis(200);
 
-/// A replica does not have a range, or cannot read it. Not retriable.
+/// A replica does not have a range. Not retriable.
 #[derive(Debug, thiserror::Error)]
 #[error("it rejected the request: {0}")]
 struct LogRangeUnavailable(String);
@@ -180,7 +182,11 @@ impl Executor {
             };
             // The response may take long, and others need the executor's own threads.
             let fetched = executor.runtime.with_own_thread_pool(1).blocking(fetch).await;
-            let result = fetched.as_deref().map_err(|error| format!("{error:#}"));
+            let result =
+                fetched.as_deref().map_err(|error| match error.is::<LogRangeUnavailable>() {
+                    true => format!("{error:#}"),
+                    false => format!("{error:#} ({REPLICA_MAY_HAVE_RANGE})"),
+                });
             executor.pass_completion_to_shard(slot_index, Input::ReplicaResponse { result });
         });
     }
@@ -274,7 +280,7 @@ fn fetch_range(
     let response = receive_frame(&mut stream, &mut buffer)?;
     if response.header.status() != Status::Ok {
         let message = error_message(&response);
-        if matches!(response.header.status(), Status::OffsetOutOfRange | Status::ReadFailed) {
+        if response.header.status() == Status::OffsetOutOfRange {
             return Err(LogRangeUnavailable(message.to_owned()).into());
         }
         bail!("it rejected the request: {message}");

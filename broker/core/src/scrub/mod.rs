@@ -47,6 +47,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::rc::Rc;
 
+/// Part of the error in [`Input::ReplicaResponse`](crate::Input::ReplicaResponse), if the replica
+/// could not read the range or did not respond. Readers then keep waiting for the repair.
+pub const REPLICA_MAY_HAVE_RANGE: &str = "it may have the range";
+
 /// A round takes at least this long, so that a short log is not read all the time.
 const ROUND_MIN_US: u64 = 10_000_000;
 /// Delay before a log without a sealed segment is checked again.
@@ -384,6 +388,9 @@ impl Scrubber {
         if let ScrubActivity::Repair(repair) = &mut self.activity
             && !has_stopped_writing(cx)
         {
+            if result.as_ref().is_err_and(|error| error.contains(REPLICA_MAY_HAVE_RANGE)) {
+                cx.repairs.extend_after_failed_read(cx.now);
+            }
             let next = repair.handle_response(result);
             self.continue_repair(next, cx, out);
         }
