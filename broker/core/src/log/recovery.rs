@@ -126,7 +126,7 @@ pub(crate) fn recover(
     let segments = list_segments(files)?;
     let start = segments.front().map_or(0, |s| s.base);
     let mut scan = UnitScanner::new(config, page.durable.0, page.is_master);
-    let last_index = last_index(config, files, &segments);
+    let last_index = last_index(config, files, &segments)?;
     let indexed_end = last_index.as_ref().map_or(0, |header| header.end);
     let clean = last_index.filter(is_clean_stop_index);
     let stop_snapshot = find_clean_stop_snapshot(&mut scan, files, &segments, clean.as_ref())?;
@@ -210,7 +210,7 @@ pub(crate) fn remove_clean_stop_index(
     files: &mut dyn LogFiles,
     segments: &VecDeque<Segment>,
 ) -> Result<(), OpenError> {
-    if let Some(clean) = last_index(config, files, segments).filter(is_clean_stop_index) {
+    if let Some(clean) = last_index(config, files, segments)?.filter(is_clean_stop_index) {
         files.remove_index(clean.base)?;
     }
     Ok(())
@@ -222,23 +222,26 @@ fn is_clean_stop_index(header: &IndexHeader) -> bool {
     header.end < header.base + header.bytes
 }
 
-/// The header of the last index, if it is valid.
+/// The header of the last index, if it is valid. An unreadable one is an error: it may say where
+/// the log ends, and that of a clean stop must not outlast the next write.
 fn last_index(
     config: &ShardConfig,
     files: &mut dyn LogFiles,
     segments: &VecDeque<Segment>,
-) -> Option<IndexHeader> {
+) -> Result<Option<IndexHeader>, OpenError> {
     let mut page = [0; PAGE_BYTES];
     for segment in segments.iter().rev() {
-        let Ok(Some(bytes)) = files.index_bytes(segment.base) else { continue };
-        if bytes < page.len() as u64 || files.read_index(segment.base, 0, &mut page).is_err() {
-            return None;
+        let Some(bytes) = files.index_bytes(segment.base)? else { continue };
+        if bytes < page.len() as u64 {
+            return Ok(None);
         }
-        let header = IndexHeader::read(&page, segment.base).ok()?;
-        header.check_log_and_shard(config.log_id, config.shard).ok()?;
-        return (header.bytes == segment.bytes).then_some(header);
+        files.read_index(segment.base, 0, &mut page)?;
+        return Ok(IndexHeader::read(&page, segment.base).ok().filter(|header| {
+            header.check_log_and_shard(config.log_id, config.shard).is_ok()
+                && header.bytes == segment.bytes
+        }));
     }
-    None
+    Ok(None)
 }
 
 /// The snapshot that the shard wrote when it stopped.
