@@ -17,6 +17,7 @@ mod markers;
 pub(crate) mod memory;
 pub(crate) mod names;
 pub(crate) mod open_files;
+mod read_queue;
 pub(crate) mod recovery;
 pub(crate) mod removal;
 pub(crate) mod segment;
@@ -31,14 +32,15 @@ use index::IndexFileCache;
 use memory::{block_from, io_buffer, new_buffer, total_bytes};
 use names::{SPARES_MAX, disk_error};
 use open_files::ShardFileLimits;
-use ringmq_core::{DiskError, LogBlock, SegmentFile};
+use read_queue::ReadQueue;
+use ringmq_core::{DiskError, DiskReadOwner, LogBlock, SegmentFile};
 use segment::{SegmentUseGuard, ShardSegments};
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::ops::Deref;
 use std::path::PathBuf;
 use std::rc::Rc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use zero_fill::ZeroFiller;
 
 use crate::signal::TaskWaiters;
@@ -73,9 +75,7 @@ pub(crate) struct ShardDisk {
     staging_ring: RefCell<Option<staging::StagingRing>>,
     limits: DiskLimits,
     runtime: IoRuntime,
-    /// Total weight of the reads in flight.
-    read_weight_in_flight: Cell<usize>,
-    waiting_readers: TaskWaiters,
+    read_queue: ReadQueue,
     /// Segments being retired, in order.
     retiring: RefCell<VecDeque<u64>>,
     retire_waiters: TaskWaiters,
@@ -102,8 +102,7 @@ impl ShardDisk {
             staging_ring: RefCell::default(),
             limits,
             runtime,
-            read_weight_in_flight: Cell::new(0),
-            waiting_readers: TaskWaiters::default(),
+            read_queue: ReadQueue::new(limits.reads_in_flight_max * READ_WEIGHT),
             retiring: RefCell::default(),
             retire_waiters: TaskWaiters::default(),
             pending_spares: Cell::new(0),
@@ -206,33 +205,34 @@ impl ShardDisk {
         Ok(is_recycled)
     }
 
+    /// Runs a read of the log or of an index once the limit on reads in flight allows it. `None`:
+    /// see [`ShardDisk::reject_overdue_reads`].
+    pub(crate) async fn queue_read<T>(
+        &self,
+        owner: DiskReadOwner,
+        is_index: bool,
+        read: impl Future<Output = T>,
+    ) -> Option<T> {
+        let ShardFileLimits { segments, indexes } = self.limits.open_files;
+        let (usual, open_max) = if is_index { (1, indexes) } else { (READ_WEIGHT, segments) };
+        // Each read may need a file of its own, so only about `open_max` are in flight.
+        let weight = usual.max(self.limits.reads_in_flight_max * READ_WEIGHT / open_max);
+        self.read_queue.run(owner, weight, read).await
+    }
+
+    /// Rejects the reads that have been queued for longer than `timeout`.
+    pub(crate) fn reject_overdue_reads(&self, timeout: Duration) {
+        self.read_queue.reject_overdue(Instant::now(), timeout);
+    }
+
     /// Reads a range of one segment.
     pub(crate) async fn read(&self, position: u64, bytes: usize) -> Result<LogBlock, DiskError> {
-        let weight = self.read_weight(READ_WEIGHT, self.limits.open_files.segments);
-        let result = self.with_read_limit(weight, self.read_unthrottled(position, bytes)).await;
+        let result = self.read_segment(position, bytes).await;
         self.segments.close_surplus_files();
         result
     }
 
-    /// The weight of a read. Each may need a file of its own, so only about `open_max` are in flight.
-    fn read_weight(&self, usual: usize, open_max: usize) -> usize {
-        usual.max(self.limits.reads_in_flight_max * READ_WEIGHT / open_max)
-    }
-
-    /// Runs `read` once the limit on reads in flight allows it.
-    async fn with_read_limit<T>(&self, weight: usize, read: impl Future<Output = T>) -> T {
-        let max_weight = self.limits.reads_in_flight_max * READ_WEIGHT;
-        self.waiting_readers
-            .wait_while(|| self.read_weight_in_flight.get() + weight > max_weight)
-            .await;
-        self.read_weight_in_flight.set(self.read_weight_in_flight.get() + weight);
-        let result = read.await;
-        self.read_weight_in_flight.set(self.read_weight_in_flight.get() - weight);
-        self.waiting_readers.wake();
-        result
-    }
-
-    async fn read_unthrottled(&self, position: u64, bytes: usize) -> Result<LogBlock, DiskError> {
+    async fn read_segment(&self, position: u64, bytes: usize) -> Result<LogBlock, DiskError> {
         let operation = || format!("read {bytes} bytes at position {position}");
         let Some(segment) = self.segments.containing(position) else {
             return Err(disk_error(operation(), "no segment has the position"));
@@ -254,8 +254,7 @@ impl ShardDisk {
         at: u64,
         bytes: usize,
     ) -> Result<LogBlock, DiskError> {
-        let weight = self.read_weight(1, self.limits.open_files.indexes);
-        let block = self.with_read_limit(weight, self.indexes.read(base, at, bytes)).await?;
+        let block = self.indexes.read(base, at, bytes).await?;
         match block.bytes().len() {
             found if found == bytes => Ok(block),
             found => {

@@ -8,7 +8,7 @@
 
 use ringmq_core::ConnectionId;
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 /// The executor checks deadlines ten times a second. A longer gap between two checks means that it
@@ -35,6 +35,13 @@ impl DiskOperation {
     fn is_write_or_sync(self) -> bool {
         matches!(self, DiskOperation::Write(_) | DiskOperation::Sync(_))
     }
+
+    fn is_read(self) -> bool {
+        matches!(
+            self,
+            DiskOperation::Read(_) | DiskOperation::IndexRead(_) | DiskOperation::Response(_)
+        )
+    }
 }
 
 /// Tracks one shard's disk operations in flight, to time them out.
@@ -46,6 +53,8 @@ pub(crate) struct DiskOperationTimeouts {
     last_shortage: Cell<Option<Instant>>,
     /// Operations by ticket, and so in the order in which they began.
     in_flight: RefCell<BTreeMap<u64, (Instant, DiskOperation)>>,
+    /// Tickets of the reads that have timed out, and not ended.
+    hanging_reads: RefCell<BTreeSet<u64>>,
 }
 
 impl DiskOperationTimeouts {
@@ -59,7 +68,13 @@ impl DiskOperationTimeouts {
 
     /// Stops tracking an operation. Returns false if it was already reported as timed out.
     pub(crate) fn end(&self, ticket: u64) -> bool {
+        self.hanging_reads.borrow_mut().remove(&ticket);
         self.in_flight.borrow_mut().remove(&ticket).is_some()
+    }
+
+    /// Whether a read has timed out, and the disk still has it.
+    pub(crate) fn has_hanging_read(&self) -> bool {
+        !self.hanging_reads.borrow().is_empty()
     }
 
     /// Whether a write or sync has been in flight for longer than `timeout`.
@@ -85,7 +100,11 @@ impl DiskOperationTimeouts {
         let had_descriptors = self.last_shortage.get().is_none_or(is_old);
         let mut old = in_flight.iter().take_while(|(_, (started, _))| is_old(*started));
         let (&ticket, _) = old.find(|(_, (_, it))| had_descriptors || it.is_write_or_sync())?;
-        in_flight.remove(&ticket).map(|(_, operation)| operation)
+        let (_, operation) = in_flight.remove(&ticket)?;
+        if operation.is_read() {
+            self.hanging_reads.borrow_mut().insert(ticket);
+        }
+        Some(operation)
     }
 }
 
@@ -119,11 +138,14 @@ mod tests {
         let started = Instant::now();
         let at = |ms| started + Duration::from_millis(ms);
         let overdue = |ms| deadlines.pop_overdue(at(ms), Duration::from_millis(100));
-        deadlines.begin(at(0), DiskOperation::Read(1));
+        let read = deadlines.begin(at(0), DiskOperation::Read(1));
         deadlines.begin(at(10), DiskOperation::Write(2));
         deadlines.note_shortage(at(90));
         assert_eq!([150, 190].map(overdue), [Some(DiskOperation::Write(2)), None]);
+        assert!(!deadlines.has_hanging_read());
         assert_eq!(overdue(191), Some(DiskOperation::Read(1)));
+        assert!(deadlines.has_hanging_read());
+        assert!(!deadlines.end(read) && !deadlines.has_hanging_read());
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Executes a shard's disk actions, on this executor's ring or in the blocking pool.
 //!
-//! Invariant: each operation completes with exactly one input, by its deadline at the latest.
+//! Invariant: each operation completes with exactly one input, by its deadline at the latest. That of a
+//! read begins when it goes to the disk. A queued read times out only behind one that hangs.
 
 use super::deadline::DiskOperation;
 use super::executor::{EXECUTOR_SHIFT, Executor};
@@ -11,7 +12,9 @@ use crate::disk::names::disk_error;
 use crate::disk::open_files::{SHORTAGE_BACKOFF, note_if_shortage, retry_in_shortage};
 use crate::disk::recovery::write_replica_page;
 use ringmq_core::index::SegmentIndexRows;
-use ringmq_core::{BLOCK_BYTES, BlockSlice, ConnectionId, DataFormat, DiskError, Input, LogBlock};
+use ringmq_core::{
+    BLOCK_BYTES, BlockSlice, ConnectionId, DataFormat, DiskError, DiskReadOwner, Input, LogBlock,
+};
 use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -157,15 +160,13 @@ impl Executor {
         bytes: u32,
     ) {
         let executor = Rc::clone(self);
-        let ticket =
-            self.slots[slot_index].disk_timeouts.begin(Instant::now(), DiskOperation::Read(read));
         self.tasks.spawn_low_priority(async move {
-            let result = executor.slots[slot_index].disk.read(position, bytes as usize).await;
-            executor.finish_operation(
-                slot_index,
-                ticket,
-                Input::Read { read, result: result.map(Rc::new) },
-            );
+            let reading = executor.slots[slot_index].disk.read(position, bytes as usize);
+            let operation = DiskOperation::Read(read);
+            if let Some(result) = executor.run_read(slot_index, operation, reading).await {
+                let result = result.map(Rc::new);
+                executor.pass_completion_to_shard(slot_index, Input::Read { read, result });
+            }
         });
     }
 
@@ -178,18 +179,40 @@ impl Executor {
         bytes: u32,
     ) {
         let executor = Rc::clone(self);
-        let ticket = self.slots[slot_index]
-            .disk_timeouts
-            .begin(Instant::now(), DiskOperation::IndexRead(read));
         self.tasks.spawn_low_priority(async move {
-            let result =
-                executor.slots[slot_index].disk.read_index(base, from, bytes as usize).await;
-            executor.finish_operation(
-                slot_index,
-                ticket,
-                Input::IndexRead { read, result: result.map(Rc::new) },
-            );
+            let reading = executor.slots[slot_index].disk.read_index(base, from, bytes as usize);
+            let operation = DiskOperation::IndexRead(read);
+            if let Some(result) = executor.run_read(slot_index, operation, reading).await {
+                let result = result.map(Rc::new);
+                executor.pass_completion_to_shard(slot_index, Input::IndexRead { read, result });
+            }
         });
+    }
+
+    /// Runs a read in its turn. `None`: its timeout was already reported.
+    async fn run_read(
+        &self,
+        slot_index: usize,
+        operation: DiskOperation,
+        read: impl Future<Output = Result<LogBlock, DiskError>>,
+    ) -> Option<Result<LogBlock, DiskError>> {
+        let slot = &self.slots[slot_index];
+        let owner = match operation {
+            DiskOperation::Read(code) | DiskOperation::IndexRead(code) => {
+                DiskReadOwner::of_read(code)
+            }
+            _ => None,
+        };
+        let owner = owner.unwrap_or(DiskReadOwner::Consumers);
+        let is_index = matches!(operation, DiskOperation::IndexRead(_));
+        let timed = async {
+            let ticket = slot.disk_timeouts.begin(Instant::now(), operation);
+            let result = read.await;
+            slot.disk_timeouts.end(ticket).then_some(result)
+        };
+        slot.disk.queue_read(owner, is_index, timed).await.unwrap_or_else(|| {
+            Some(Err(disk_error("a read".to_owned(), "the disk does not respond to earlier reads")))
+        })
     }
 
     pub(super) fn write_index(&self, slot_index: usize, rows: Arc<SegmentIndexRows>) {
@@ -377,16 +400,12 @@ impl Executor {
         bytes: u32,
     ) {
         let executor = Rc::clone(self);
-        let ticket = self.slots[slot_index]
-            .disk_timeouts
-            .begin(Instant::now(), DiskOperation::Response(connection));
         self.tasks.spawn_low_priority(async move {
             let slot = &executor.slots[slot_index];
             let (from, length, range) = enclosing_blocks(position, bytes);
-            let read = slot.disk.read(from, length).await;
-            if !slot.disk_timeouts.end(ticket) {
-                return;
-            }
+            let read = slot.disk.read(from, length);
+            let operation = DiskOperation::Response(connection);
+            let Some(read) = executor.run_read(slot_index, operation, read).await else { return };
             match read {
                 Ok(block) => {
                     let block = Rc::new(block);
@@ -422,6 +441,9 @@ impl Executor {
     /// Fails the disk operations that have exceeded `disk_timeout`.
     pub(super) fn fail_overdue_disk_operations(self: &Rc<Self>, slot_index: usize) {
         let timeout = self.state.config.disk_timeout;
+        if self.slots[slot_index].disk_timeouts.has_hanging_read() {
+            self.slots[slot_index].disk.reject_overdue_reads(timeout);
+        }
         while let Some(operation) =
             self.slots[slot_index].disk_timeouts.pop_overdue(Instant::now(), timeout)
         {
