@@ -1,10 +1,11 @@
-//! Reads a topic from the copy of a data directory. The core's recovery reads each shard's files, and
+//! Reads topics from the copy of a data directory. The core's recovery reads each shard's files, and
 //! all that it would write is dropped.
 
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
+use std::rc::Rc;
 
 use ringmq_broker::file_names::index_name;
 use ringmq_core::interface::{DiskError, LogFiles};
@@ -16,17 +17,16 @@ use crate::error::OfflineError;
 use crate::report::Reporter;
 use crate::segment_reader::SegmentReader;
 
-/// A topic as one broker has saved it.
+/// The copy of a broker's data directory.
 pub struct BrokerCopy {
     /// The name of the broker.
     pub broker: String,
-    /// The topic's settings, queues and messages.
-    pub topic: SavedTopic,
+    logs: Rc<[SavedLog]>,
 }
 
 impl BrokerCopy {
-    /// Finds a topic in the copy of a data directory.
-    pub fn read(path: &Path, topic: &str, reporter: Reporter) -> Result<BrokerCopy, OfflineError> {
+    /// Replays the logs in the copy of a data directory.
+    pub fn read(path: &Path, reporter: Reporter) -> Result<BrokerCopy, OfflineError> {
         let directory = LogDirectory::find(path, reporter)?;
         let shown = path.display();
         if directory.is_open_by_broker {
@@ -59,14 +59,18 @@ impl BrokerCopy {
                 )
             })?);
         }
-        let topic = SavedTopic::find(logs, &identity.broker, topic).ok_or_else(|| {
-            let message = format!("the copy of {} has no topic {topic}", identity.broker);
+        Ok(BrokerCopy { broker: identity.broker, logs: logs.into() })
+    }
+
+    /// The settings, queues and messages that the copy has of a topic.
+    pub fn topic(&self, topic: &str) -> Result<SavedTopic, OfflineError> {
+        SavedTopic::find(&self.logs, &self.broker, topic).ok_or_else(|| {
+            let message = format!("the copy of {} has no topic {topic}", self.broker);
             OfflineError::not_found(
                 message,
                 "choose an earlier backup, or an earlier time with --at",
             )
-        })?;
-        Ok(BrokerCopy { broker: identity.broker, topic })
+        })
     }
 }
 

@@ -10,7 +10,7 @@ use super::fan_out::new_change_id;
 use crate::boxed::BoxFuture;
 use crate::connection::{RequestHeader, ResponseFrame};
 use crate::error::{Error, ErrorKind, Result};
-use crate::types::Queue;
+use crate::types::{BrokerStatus, Queue};
 use bytes::Bytes;
 use ringmq_schema::frame::read_large_table;
 use ringmq_schema::jumps::OffsetJumps;
@@ -18,6 +18,7 @@ use ringmq_schema::moves::{self as wire, Cursor, Import, Stage};
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement::{mix_bits, shard_of_queue};
 use ringmq_schema::places::{QueueArrival, RESTORED_POSITION};
+use ringmq_schema::record::FLAG_MOVED;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
@@ -39,9 +40,25 @@ pub struct RestoredQueue {
     pub pending: u64,
     /// How many of all these are missing: corrupt messages, and half messages.
     pub missing: u64,
+    /// No trash or backup had all of the queue. Nobody knows how many messages that has cost, and
+    /// they count as one in `missing`.
+    pub lacks_source: bool,
 }
 
 impl RestoredQueue {
+    /// A queue of which nothing is restored, because it has no source.
+    fn without_source(queue: Queue, host: &str) -> RestoredQueue {
+        RestoredQueue {
+            queue,
+            host: host.to_owned(),
+            offsets: 0..0,
+            jumps: OffsetJumps::default(),
+            pending: 0,
+            missing: 1,
+            lacks_source: true,
+        }
+    }
+
     /// Number of its messages in the source, with the delayed and half ones.
     pub fn messages(&self) -> u64 {
         self.jumps.count(self.offsets.clone()).saturating_add(self.pending)
@@ -53,7 +70,7 @@ impl RestoredQueue {
 pub struct TopicRestore {
     /// The topic's name.
     pub topic: String,
-    /// The topic's settings, by the broker that has saved them.
+    /// The topic's settings, by the broker that they are for.
     pub definitions: BTreeMap<String, Vec<u8>>,
     /// The queues that have anything to restore.
     pub queues: Vec<QueueRestore>,
@@ -97,8 +114,9 @@ impl QueueRestore {
         fingerprint: u64,
     ) -> QueueRestore {
         let host = source.to_owned();
+        let (missing, lacks_source) = (0, false);
         QueueRestore {
-            restored: RestoredQueue { queue, host, offsets, jumps, pending, missing: 0 },
+            restored: RestoredQueue { queue, host, offsets, jumps, pending, missing, lacks_source },
             source: source.to_owned(),
             fingerprint,
             trashed_as: None,
@@ -128,6 +146,68 @@ impl TopicRestore {
     pub fn cursor_id(&self, queue: &QueueRestore) -> u64 {
         let end = mix_bits(queue.restored.offsets.end);
         mix_bits(queue.fingerprint ^ end ^ u64::from(self.appends)).max(1)
+    }
+
+    /// The online brokers that have the topic or would create it, and the offline ones.
+    pub fn accepting_and_offline_brokers<'a>(
+        &'a self,
+        admin: &'a Admin,
+    ) -> BoxFuture<'a, Result<[BTreeSet<String>; 2]>> {
+        Box::pin(async move {
+            admin.check_one_cluster().await.map_err(|error| error.during(RESTORE))?;
+            let (online, offline) = admin.brokers_once_master_online(RESTORE).await?;
+            let user = admin.impersonated_user();
+            let route = admin.routes().query_route_once(user.as_ref(), &self.topic).await?;
+            let mut accepting = BTreeSet::new();
+            for BrokerStatus { broker, broker_id, .. } in online {
+                let has_topic = route.as_ref().is_some_and(|it| it.master(&broker).is_some());
+                if broker_id == 0
+                    && (has_topic || !admin.shards(&broker).await?.iter().any(|it| it.drained))
+                {
+                    accepting.insert(broker);
+                }
+            }
+            let offline = offline.into_iter().filter(|it| it.broker_id == 0).map(|it| it.broker);
+            Ok([accepting, offline.collect()])
+        })
+    }
+
+    /// The results for queues that have no source, each given with its host. Left out are those
+    /// whose host an earlier restore has filled, as from its trash.
+    pub fn unrestored_queues<'a>(
+        &'a self,
+        admin: &'a Admin,
+        queues: Vec<(Queue, String)>,
+    ) -> BoxFuture<'a, Result<Vec<RestoredQueue>>> {
+        Box::pin(async move {
+            let mut left: Vec<RestoredQueue> = queues
+                .into_iter()
+                .map(|(queue, host)| RestoredQueue::without_source(queue, &host))
+                .collect();
+            if left.is_empty() || self.appends {
+                return Ok(left);
+            }
+            let user = admin.impersonated_user();
+            let route = admin.routes().query_route_once(user.as_ref(), &self.topic).await?;
+            let Some(route) = route else { return Ok(left) };
+            for RestoredQueue { queue, host, .. } in &mut left {
+                *host = route.places.place(&queue.broker, queue.id).host.to_string();
+            }
+            let all_stats = admin.queue_stats(&self.topic, &route).await?;
+            for stats in all_stats {
+                let host: &str = stats.queue.host();
+                if stats.messages() == 0 || left.iter().all(|it| it.host != host) {
+                    continue;
+                }
+                // A queue that cannot be read proves nothing.
+                let first = admin.pull(&stats.queue, stats.jumps.skip(stats.min_offset), 1).await;
+                let records = first.map(|it| it.records).unwrap_or_default();
+                if records.iter().any(|it| it.header().flags.get() & FLAG_MOVED != 0) {
+                    left.retain(|it| it.host != host);
+                }
+            }
+            Ok(left)
+        })
     }
 
     /// Checks all queues, creates the topic if it does not exist, and closes those that are not
@@ -184,11 +264,15 @@ impl TopicRestore {
                 });
                 routed.await?;
             }
-            Ok(self.queues.iter().map(|it| it.restored.clone()).collect())
+            let result = |it: &QueueRestore| RestoredQueue {
+                missing: it.restored.missing.saturating_add(it.restored.lacks_source.into()),
+                ..it.restored.clone()
+            };
+            Ok(self.queues.iter().map(result).collect())
         })
     }
 
-    /// A queue returns to the broker that saved it, unless the topic exists and has it elsewhere.
+    /// A queue goes to the host that it names, unless the topic exists and has it elsewhere.
     async fn choose_hosts(&mut self, admin: &Admin) -> Result<()> {
         admin.check_one_cluster().await.map_err(|error| error.during(RESTORE))?;
         let user = admin.impersonated_user();
@@ -214,8 +298,9 @@ impl TopicRestore {
         if let Some(host) =
             self.hosts().iter().find(|host| masters.iter().all(|it| it.broker != **host))
         {
-            let text = "the topic had queues on this broker, which is not online: start it, even with \
-                        an empty data directory";
+            let text = "the topic had queues on this broker, which is not online: start it, or \
+                        run `ringmq cluster forget` if it will not return. A topic that exists \
+                        without the broker must then be deleted first";
             return Err(Error::new(ErrorKind::Unreachable, RESTORE, text).on(host.as_str()));
         }
         if self.appends

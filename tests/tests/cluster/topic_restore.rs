@@ -179,6 +179,78 @@ fn a_topic_with_moved_queues_returns_from_restore_points() {
     cluster.assert_stored(&NumberedMessages { numbers: 0..later.numbers.end, ..sent });
 }
 
+/// Brokers a and b, with a topic that has messages, a group and 20 delayed messages.
+fn start_with_used_topic() -> (Cluster, NumberedMessages, BTreeMap<Queue, u64>) {
+    let cluster = Cluster::builder().brokers(&["a", "b"]).topic_with(any_type(2)).start();
+    let sent = cluster.send_numbered(TOPIC, 400);
+    let offsets = commit_all_but(&cluster, TOPIC, "billing", 10);
+    send_delayed(&cluster, TOPIC, 20);
+    (cluster, sent, offsets)
+}
+
+#[test]
+fn a_queue_that_moved_between_two_backups_returns_from_the_trash_in_a_backup() {
+    let (cluster, sent, offsets) = start_with_used_topic();
+    let before = contents(&cluster);
+    let b = back_up(&cluster, "b");
+    cluster.cli("cluster retire a --yes").eventually_succeeds();
+    let a = back_up(&cluster, "a");
+    cluster.cli("trash rm orders --yes").succeeds();
+    let freed = cluster.directory().join("freed");
+    cluster.cli("log copy").arg(cluster.broker("a").directory()).arg(&freed).succeeds();
+    cluster.cli("topic rm orders --yes").eventually_succeeds();
+
+    let only_b = format!("topic restore orders --from {}", b.display());
+    let with_freed = format!("{only_b} --from {}", freed.display());
+    assert_refused(&cluster, &with_freed, "no complete source for orders/a/");
+    assert!(!cluster.cli("topic ls").succeeds().contains(TOPIC));
+    cluster.cli(&format!("{only_b} --from {}", a.display())).succeeds();
+    assert_eq!(contents(&cluster), before);
+    cluster.assert_stored(&sent);
+    assert_eq!(pending_count(&cluster, TOPIC), 20);
+    let restored = committed(&cluster, TOPIC, "billing");
+    for (queue, offset) in offsets.iter().filter(|it| &*it.0.broker == "a") {
+        assert_eq!(restored.get(queue), Some(offset), "{queue}");
+    }
+}
+
+#[test]
+fn the_queues_of_a_retired_broker_return_on_another() {
+    let (cluster, sent, _) = start_with_used_topic();
+    let before = contents(&cluster);
+    let (a, b) = (back_up(&cluster, "a"), back_up(&cluster, "b"));
+    cluster.cli("cluster retire a --yes").eventually_succeeds();
+    cluster.cli("topic rm orders --yes").eventually_succeeds();
+    cluster.broker("a").stop();
+
+    let restore = format!("topic restore orders --from {} --from {}", a.display(), b.display());
+    // The name servers notice the stop a moment later.
+    cluster.cli(&restore).eventually_succeeds();
+    assert_eq!(contents(&cluster), before);
+    assert_eq!(pending_count(&cluster, TOPIC), 20);
+    let later = cluster.send_numbered(TOPIC, 100);
+    cluster.assert_stored(&sent);
+    cluster.assert_stored(&later);
+}
+
+#[test]
+fn a_broker_without_a_backup_is_left_out_only_on_request() {
+    let (cluster, sent, _) = start_with_used_topic();
+    let (a, b) = (back_up(&cluster, "a"), back_up(&cluster, "b"));
+    cluster.cli("topic rm orders --yes").eventually_succeeds();
+
+    let only_a = format!("topic restore orders --from {}", a.display());
+    assert_refused(&cluster, &only_a, "no backup of b is given");
+    let restored = cluster.cli(&format!("{only_a} --accept-loss")).json();
+    let rows = restored["restored"].as_array().unwrap();
+    let lacking = Vec::from_iter(rows.iter().filter(|it| it["lacks_source"] == true));
+    assert_eq!(lacking.len(), 2, "{restored}");
+    assert!(lacking.iter().all(|it| it["broker"] == "b" && it["missing"] == 1), "{restored}");
+    // The queues of a are back, and need no source.
+    cluster.cli(&format!("topic restore orders --from {}", b.display())).succeeds();
+    cluster.assert_stored(&sent);
+}
+
 #[test]
 fn an_interrupted_restore_keeps_its_queues_closed_and_continues() {
     let cluster = Cluster::builder().broker("a").proxies().topic(TOPIC, 1).start();

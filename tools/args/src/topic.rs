@@ -381,7 +381,7 @@ pub struct TopicRestoreArgs {
     /// Add the messages to those that the topic has, with new offsets, so that groups consume them
     #[arg(long, requires = "from")]
     pub append: bool,
-    /// Leave out corrupt messages, and those of open transactions
+    /// Leave out queues without a source, corrupt messages, and those of open transactions
     #[arg(long)]
     pub accept_loss: bool,
     /// For a URL.

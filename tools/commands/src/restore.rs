@@ -18,6 +18,7 @@ struct RestoredQueueRow {
     end_offset: u64,
     pending: u64,
     missing: u64,
+    lacks_source: bool,
 }
 
 const COLUMNS: &[ListColumn<RestoredQueueRow>] = &[
@@ -28,7 +29,10 @@ const COLUMNS: &[ListColumn<RestoredQueueRow>] = &[
     ListColumn::number("FIRST", |row: &RestoredQueueRow| row.first_offset.to_string()),
     ListColumn::number("END", |row: &RestoredQueueRow| row.end_offset.to_string()),
     ListColumn::number("PENDING", |row: &RestoredQueueRow| row.pending.to_string()),
-    ListColumn::number("MISSING", |row: &RestoredQueueRow| row.missing.to_string()),
+    ListColumn::number("MISSING", |row: &RestoredQueueRow| match row.lacks_source {
+        true => "unknown".to_owned(),
+        false => row.missing.to_string(),
+    }),
 ];
 
 pub(super) async fn run(
@@ -79,6 +83,7 @@ pub fn print_result(
         end_offset: it.offsets.end,
         pending: it.pending,
         missing: it.missing,
+        lacks_source: it.lacks_source,
     };
     output::list(global.output, "restored", &queues.iter().map(row).collect::<Vec<_>>(), COLUMNS)?;
     let missing = queues.iter().map(|it| it.missing).fold(0, u64::saturating_add);

@@ -4,7 +4,8 @@
 //! on the target the `import`. The source's [`QueueMover`] carries the requests between them.
 //!
 //! A restore closes a queue (`restore_steps`), and sends it the same imports (`restorer`). It reads
-//! the log of a broker that has the queue in its trash (`refill`, `trashed`), or a `saved_log`.
+//! the log of a broker that has the queue in its trash (`refill`, `trashed`), or the backups that a
+//! `restore_plan` chooses (`saved_topic`).
 //!
 //! Invariants:
 //! - promise: one-place. Only the source decides, and only while the queue is frozen and the target
@@ -22,14 +23,18 @@ mod mover;
 pub(crate) mod profile;
 mod refill;
 mod requests;
+mod restore_plan;
 mod restore_steps;
 mod restorer;
 mod saved_log;
+mod saved_topic;
 mod steps;
 pub(crate) mod trashed;
 
 pub use crate::topic_moves::QueueMove;
 pub use mover::QueueMover;
 pub use requests::{MoveError, MoverTransport};
+pub use restore_plan::{RestoreBrokers, RestorePlan};
 pub use restorer::RestoreTarget;
-pub use saved_log::{SavedLog, SavedQueue, SavedTopic};
+pub use saved_log::SavedLog;
+pub use saved_topic::{SavedQueue, SavedTopic};

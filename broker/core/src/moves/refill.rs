@@ -4,8 +4,7 @@
 //! forgotten and does not respond. Its shard then skips what is missing, and reports the loss.
 
 use super::requests::{MoveResponse, MoveResult, MoveRpc, MoverTransport, SourceMoveState};
-use super::restorer::{QueueRestore, QueueRestores, RestoreTarget, SourceLog, is_kind};
-use crate::offline::TrashScan;
+use super::restorer::{QueueRestore, QueueRestores, RestoreTarget, SourceLog};
 use crate::peer::QueueId;
 use crate::state::timer_key::TimerKey;
 use crate::topic_moves::QueueMove;
@@ -16,7 +15,7 @@ use ringmq_schema::moves::{self as wire, Forwarded, LogRange, ReportMoveArgs, St
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement::HOME_SHARD;
 use ringmq_schema::places::QueueArrival;
-use ringmq_schema::record::{RecordKind, RecordRef, records};
+use ringmq_schema::record::RecordRef;
 use ringmq_schema::replicate::{ReplicateRead, ReplicateReadArgs};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -208,17 +207,7 @@ impl<L: MoverTransport, R: AsyncFnMut(u64, u32) -> MoveResult<Vec<u8>>> TrashedS
         if self.whole_log.is_empty() || cutoff_ms == i64::MAX {
             return Ok(());
         }
-        // Only the whole log tells which of them were delivered or recalled.
-        let mut pending = TrashScan::default();
-        let mut scan = self.log.scan(&self.whole_log);
-        let is_own = |it: &RecordRef<'_>| {
-            is_kind(it, RecordKind::TimerEnd)
-                || is_kind(it, RecordKind::Snapshot)
-                || it.header.topic.get() == topic
-        };
-        while let Some(run) = self.log.next_records(&mut scan, is_own).await? {
-            records(&run).flatten().for_each(|it| pending.add_record(&it));
-        }
+        let pending = self.log.scan_pending_timers(topic, &self.whole_log).await?;
         let is_wanted = |it: &RecordRef<'_>| {
             let (due_ms, position) = (it.header.deliver_ms.get(), it.header.position.get());
             due_ms > cutoff_ms && TimerKey { due_ms, position } > copied && pending.is_pending(it)

@@ -9,6 +9,7 @@
 
 use super::log_scan::LogScan;
 use super::requests::{MoveResult, MoveRpc, MoveTargetQueue, MoverTransport};
+use crate::offline::TrashScan;
 use crate::peer::QueueId;
 use ringmq_schema::error::Status;
 use ringmq_schema::jumps::OffsetJumps;
@@ -79,6 +80,26 @@ impl<R: AsyncFnMut(u64, u32) -> MoveResult<Vec<u8>>> SourceLog<R> {
     ) -> MoveResult<Option<Vec<u8>>> {
         let Some((position, bytes)) = scan.next_read() else { return Ok(None) };
         Ok(Some(scan.records_of_read(&(self.read)(position, bytes).await?, is_wanted)))
+    }
+
+    /// Finds the pending delayed messages of a topic. Only the whole log tells which of them were
+    /// delivered or recalled.
+    pub(super) async fn scan_pending_timers(
+        &mut self,
+        topic: u32,
+        whole_log: &[Range<u64>],
+    ) -> MoveResult<TrashScan> {
+        let mut pending = TrashScan::default();
+        let mut scan = self.scan(whole_log);
+        let is_own = |it: &RecordRef<'_>| {
+            is_kind(it, RecordKind::TimerEnd)
+                || is_kind(it, RecordKind::Snapshot)
+                || it.header.topic.get() == topic
+        };
+        while let Some(run) = self.next_records(&mut scan, is_own).await? {
+            records(&run).flatten().for_each(|it| pending.add_record(&it));
+        }
+        Ok(pending)
     }
 
     /// Imports the messages in these ranges that the targets do not have yet.

@@ -8,6 +8,7 @@ use crate::discard::{DiscardReason, DiscardedMessages, ObjectId};
 use crate::interface::Outbox;
 use crate::peer::{QueueId, RegistryOp, TopicSettings};
 use crate::request::{ReplyTo, RequestError, RequestResult, parse_table, request_error};
+use crate::state::ShardState;
 use crate::state::offsets::ConsumerProgress;
 use crate::state::records::read_change;
 use crate::state::snapshot::SnapshotSlice;
@@ -34,6 +35,39 @@ struct TrashedQueue {
 }
 
 type TrashedQueues = BTreeMap<QueueId, TrashedQueue>;
+
+/// What the trash of a shard has of a queue that has moved to another broker.
+pub(super) struct MovedQueueInTrash {
+    queue: TrashedQueue,
+    /// Whether it keeps the delayed messages that the move has handed over.
+    pub(super) keeps_timers: bool,
+}
+
+impl MovedQueueInTrash {
+    pub(super) fn find(state: &ShardState, id: QueueId) -> MovedQueueInTrash {
+        let mut found = TrashedQueues::new();
+        let mut keeps_timers = false;
+        for entry in state.trash.iter_after(None) {
+            let data = &entry.contents;
+            let first_row = data.queues.iter().find(|it| it.queue == id.queue);
+            if (data.object, data.reason) == (ObjectId::Topic(id.topic), DiscardReason::Moved) {
+                let event = entry.key.deletion_or_move_stamp;
+                add_rows(&mut found, data, event, &entry.pinned_log_range, entry.discarded_ms);
+                keeps_timers |= first_row.is_some_and(|it| it.offsets.is_empty());
+            }
+        }
+        MovedQueueInTrash { queue: found.remove(&id).unwrap_or_default(), keeps_timers }
+    }
+
+    /// The offset of its first message, if it has any.
+    pub(super) fn first_offset(&self) -> Option<u64> {
+        self.queue.offsets.as_ref().filter(|it| !it.is_empty()).map(|it| it.start)
+    }
+
+    pub(super) fn state_slices(&self, state: &ShardState, id: QueueId) -> Vec<StateSlice> {
+        state_slices(state, id, &self.queue)
+    }
+}
 
 pub(crate) fn query_trashed(
     cx: &mut ShardContext,
@@ -79,7 +113,7 @@ pub(crate) fn query_trashed(
         let name = settings.get(&id.topic).and_then(|it| it.moved_queue_name(id.queue));
         let name = name.unwrap_or_else(|| (cx.config.broker.as_str().into(), id.queue));
         let pinned = queue.pinned.clone().filter(|_| only.is_some()).unwrap_or_default();
-        let state = only.map(|_| state_slices(cx, id, &queue)).unwrap_or_default();
+        let state = only.map(|_| state_slices(&cx.state, id, &queue)).unwrap_or_default();
         (id, name, segment_ranges(cx, pinned), state, queue)
     });
     let rows: Vec<_> = rows.collect();
@@ -201,9 +235,9 @@ fn add_moving_queue(
 }
 
 /// The committed offsets of the groups that still exist.
-fn state_slices(cx: &ShardContext, id: QueueId, queue: &TrashedQueue) -> Vec<StateSlice> {
+fn state_slices(state: &ShardState, id: QueueId, queue: &TrashedQueue) -> Vec<StateSlice> {
     let slices = queue.committed.iter().filter_map(|(name, offset)| {
-        let group = cx.state.registry.group_named(name)?;
+        let group = state.registry.group_named(name)?;
         let progress = ConsumerProgress {
             committed: Some(*offset),
             committed_ms: queue.trashed_ms,

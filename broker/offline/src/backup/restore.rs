@@ -26,8 +26,8 @@ pub struct RestoreOptions {
     /// The restored directory is for this replica, instead of the one that was backed up.
     pub broker_id: Option<u32>,
     /// The backups of other brokers that are restored to the same time. Their points must fit this
-    /// one.
-    pub other_backups: Vec<StoreUrl>,
+    /// one. `None`: no broker will run on the directory, so its moves are not checked.
+    pub other_backups: Option<Vec<StoreUrl>>,
 }
 
 impl BackupReader {
@@ -50,7 +50,8 @@ impl BackupReader {
         if usize::from(identity.shards) != manifest.shards.len() {
             return Err(unknown_format_error(store).into());
         }
-        let mut moves = RestoredMoves::new(self, &options.other_backups)?;
+        let other_backups = options.other_backups.as_deref();
+        let mut moves = RestoredMoves::new(self, other_backups.unwrap_or_default())?;
         let restore = IncompleteRestore::open(to, &manifest)?;
         let downloaded = restore.download(store, identity)?;
         let level = VerifyLevel::Everything;
@@ -58,7 +59,9 @@ impl BackupReader {
             scan::scan_all_shards_with(&downloaded, level, store.reporter, &mut |event| {
                 moves.add_from(event);
             })?;
-        moves.check_targets(store.reporter)?;
+        if other_backups.is_some() {
+            moves.check_targets(store.reporter)?;
+        }
         restore.complete(&text)?;
         Ok((LogDirectory::find(to, store.reporter)?, shards))
     }

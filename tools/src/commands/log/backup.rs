@@ -176,7 +176,7 @@ pub(super) fn restore(
 ) -> Result<(), CommandError> {
     let started_at = Instant::now();
     let backup = choose_point(url, &args.access, args.at, global)?;
-    let other_backups = args.with_backup.iter().map(|url| StoreUrl::new(url)).collect();
+    let other_backups = Some(args.with_backup.iter().map(|url| StoreUrl::new(url)).collect());
     let options = RestoreOptions { broker_id: args.broker_id, other_backups };
     let (restored, shards) = backup.restore(&args.to, &options).map_err(|error| {
         if !global.quiet && args.to.join(INCOMPLETE_RESTORE).exists() {

@@ -2,24 +2,26 @@
 //!
 //! Invariants:
 //! - the copies are only read;
-//! - every message is read and checked once before the cluster is changed.
+//! - every queue has a source, and every message is read and checked once, before the cluster is
+//!   changed.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use ringmq::gateway::{QueueRestore, TopicRestore, send_restore_run};
-use ringmq::{Admin, Queue};
+use ringmq::{Admin, Queue, RestoredQueue};
 use ringmq_args::{GlobalOptions, TopicRestoreArgs};
 use ringmq_commands::restore::{explain, print_result};
 use ringmq_commands::{block_on_command, connect_admin};
-use ringmq_core::moves::{MoverTransport, RestoreTarget};
+use ringmq_core::moves::{MoverTransport, RestoreBrokers, RestorePlan, RestoreTarget, SavedTopic};
 use ringmq_core::peer::QueueId;
 use ringmq_offline::BrokerCopy;
 use ringmq_offline::backup::{DownloadDirectory, StoreUrl};
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::frame;
 use ringmq_schema::opcode::Opcode;
+use ringmq_schema::places::OriginalQueueId;
 use ringmq_terminal::confirm;
 use ringmq_terminal::failure::{CommandError, print_note};
 use ringmq_terminal::output::count;
@@ -47,53 +49,92 @@ pub(crate) fn run(args: TopicRestoreArgs, global: &GlobalOptions) -> Result<(), 
             backup::download(&url, &args.access, args.at, &source, global)?;
             downloads.push(download);
         }
-        let copy = BrokerCopy::read(&source, &args.topic, reporter(global)).map_err(failure)?;
+        let copy = BrokerCopy::read(&source, reporter(global)).map_err(failure)?;
         if copies.iter().any(|it| it.broker == copy.broker) {
             let message = format!("two sources are copies of {}", copy.broker);
             return Err(CommandError::usage(message, "name one replica of each broker"));
         }
         copies.push(copy);
     }
-    block_on_command(restore(&args, &mut copies, global))
+    let backups: Result<Vec<_>, _> = copies.iter().map(|it| it.topic(&args.topic)).collect();
+    let backups = backups.map_err(failure)?;
+    block_on_command(async {
+        let admin = connect_admin(global).await?;
+        let restored = restore_topic(&args, &args.topic, backups, &admin, global).await?;
+        print_result(&args, &restored, global)
+    })
 }
 
-async fn restore(
+async fn restore_topic(
     args: &TopicRestoreArgs,
-    copies: &mut [BrokerCopy],
+    topic: &str,
+    mut backups: Vec<SavedTopic>,
+    admin: &Admin,
     global: &GlobalOptions,
-) -> Result<(), CommandError> {
-    let admin = connect_admin(global).await?;
+) -> Result<Vec<RestoredQueue>, CommandError> {
     let mut restore =
-        TopicRestore { topic: args.topic.clone(), appends: args.append, ..TopicRestore::default() };
-    for copy in &*copies {
-        check_complete(copy, args.accept_loss).await?;
-        restore.definitions.insert(copy.broker.clone(), copy.topic.definition.clone());
-        restore.queues.extend(copy.topic.queues.iter().map(|it| {
-            let queue = Queue::new(&*args.topic, it.name.0.clone(), it.name.1);
-            let pending = it.delayed + it.half;
+        TopicRestore { topic: topic.to_owned(), appends: args.append, ..TopicRestore::default() };
+    let [accepting, offline] = restore.accepting_and_offline_brokers(admin).await?;
+    let plan = RestorePlan::new(&mut backups, &RestoreBrokers { accepting, offline }, args.append);
+    let RestorePlan { definitions, mut gaps, places } = plan.map_err(|reason| {
+        let advice = "nothing was changed; check the backups, and `ringmq cluster status`";
+        CommandError::new(format!("cannot restore {topic}: {reason}"), advice)
+    })?;
+    restore.definitions = definitions;
+    let queue_and_host = |name: &OriginalQueueId| {
+        (Queue::new(topic, name.0.clone(), name.1), places.place(&name.0, name.1).host.to_string())
+    };
+    let mut without_source = gaps.clone();
+    for backup in &mut backups {
+        backup.verify().await.map_err(|error| CommandError::new(error.reason, "check the disk"))?;
+        for it in &backup.queues {
+            let (queue, host) = queue_and_host(&it.name);
             let (offsets, jumps) = (it.offsets.clone(), it.jumps.clone());
-            QueueRestore::new(queue, &copy.broker, offsets, jumps, pending, it.fingerprint)
-        }));
+            let pending = it.delayed + it.half;
+            let mut queue =
+                QueueRestore::new(queue, &backup.broker, offsets, jumps, pending, it.fingerprint);
+            queue.restored.host = host;
+            queue.restored.lacks_source = without_source.remove(&it.name).is_some();
+            restore.queues.push(queue);
+        }
     }
+    let unrestored = without_source.keys().map(queue_and_host).collect();
+    let unrestored = restore.unrestored_queues(admin, unrestored).await?;
+    let still_missing: BTreeSet<OriginalQueueId> =
+        unrestored.iter().map(|it| (it.queue.broker.clone(), it.queue.id)).collect();
+    gaps.retain(|name, _| !without_source.contains_key(name) || still_missing.contains(name));
+    check_complete(topic, &gaps, &backups, args.accept_loss)?;
     if args.append {
         let messages = restore.queues.iter().map(|it| it.restored.messages()).sum();
         let effect = format!(
-            "adds up to {} after the newer ones of {}, even if it has them",
+            "adds up to {} after the newer ones of {topic}, even if it has them",
             count(messages, "message"),
-            args.topic
         );
         confirm::require_confirmation(&effect, global.yes)?;
     }
-    restore.begin(&admin).await.map_err(|error| explain(args, error))?;
+    restore.begin(admin).await.map_err(|error| explain(args, error))?;
     // A broker that starts empty fetches its moved queues again, and its own directory has them too.
-    let saved = copies.iter_mut().flat_map(|it| &mut it.topic.queues).filter(|_| args.append);
+    let saved = backups.iter_mut().flat_map(|it| &mut it.queues).filter(|_| args.append);
     for (saved, queue) in saved.zip(&mut restore.queues) {
         saved.arrival.iter().for_each(|it| queue.leave_out_moved_messages(it));
         saved.offsets = queue.restored.offsets.clone();
     }
-    let link = AdminTransport { admin: &admin, started: Instant::now() };
-    for copy in &*copies {
-        let own = restore.queues.iter().filter(|it| it.source == copy.broker);
+    import(&restore, &backups, admin).await?;
+    let mut restored = restore.finish(admin).await?;
+    restored.extend(unrestored);
+    restored.sort_by(|a, b| a.queue.cmp(&b.queue));
+    Ok(restored)
+}
+
+/// Fills the queues that are not complete yet.
+async fn import(
+    restore: &TopicRestore,
+    backups: &[SavedTopic],
+    admin: &Admin,
+) -> Result<(), CommandError> {
+    let link = AdminTransport { admin, started: Instant::now() };
+    for backup in backups {
+        let own = restore.queues.iter().filter(|it| *it.source == *backup.broker);
         let targets = own.map(|it| {
             (!it.is_complete).then(|| RestoreTarget {
                 broker: it.restored.host.clone(),
@@ -103,7 +144,7 @@ async fn restore(
             })
         });
         let targets: Vec<_> = targets.collect();
-        let deleted = copy.topic.restore(&link, &targets, args.append).await.map_err(|error| {
+        let deleted = backup.restore(&link, &targets, restore.appends).await.map_err(|error| {
             let advice = "repeat the command, which continues; `ringmq cluster moves` shows the \
                           queues that stay closed until then";
             CommandError::new(format!("the restore is incomplete: {}", error.reason), advice)
@@ -112,32 +153,42 @@ async fn restore(
             print_note(&format!("group {group} was deleted, so its offsets are not restored"));
         }
     }
-    let restored = restore.finish(&admin).await?;
-    let hosts = copies.iter().flat_map(|it| &it.topic.other_hosts).filter(|_| !args.append);
-    for host in BTreeSet::from_iter(hosts.filter(|it| !restore.definitions.contains_key(*it))) {
-        print_note(&format!("the topic also had queues on {host}: restore those from its backup"));
-    }
-    print_result(args, &restored, global)
+    Ok(())
 }
 
-/// Fails if a restore from this copy would leave messages out, unless that is accepted.
-async fn check_complete(copy: &BrokerCopy, accepts_loss: bool) -> Result<(), CommandError> {
-    let unreadable = copy.topic.count_unreadable().await;
-    let unreadable =
-        unreadable.map_err(|error| CommandError::new(error.reason, "check the disk"))?;
-    let half = copy.topic.queues.iter().map(|it| it.half).sum();
-    for (messages, what) in [(unreadable, "corrupt or missing message"), (half, "half message")] {
-        let text = format!("the copy of {} has {}", copy.broker, count(messages, what));
-        match messages {
-            0 => {}
-            _ if accepts_loss => print_note(&format!("{text}, which the restore leaves out")),
-            _ => {
-                let advice = "nothing was changed; use another backup, or add --accept-loss";
-                return Err(CommandError::new(format!("{text}, which cannot be restored"), advice));
-            }
+/// Fails if the restore would leave messages out, unless that is accepted.
+fn check_complete(
+    topic: &str,
+    gaps: &BTreeMap<OriginalQueueId, String>,
+    backups: &[SavedTopic],
+    accepts_loss: bool,
+) -> Result<(), CommandError> {
+    let mut losses = Vec::new();
+    for reason in BTreeSet::from_iter(gaps.values()) {
+        let mut names = gaps.iter().filter(|it| it.1 == reason).map(|it| it.0);
+        let Some((broker, id)) = names.next() else { continue };
+        let others = match names.count() as u64 {
+            0 => String::new(),
+            more => format!(" and {}", count(more, "other queue")),
+        };
+        losses.push(format!("no complete source for {topic}/{broker}/{id}{others}: {reason}"));
+    }
+    for SavedTopic { broker, queues, .. } in backups {
+        let unreadable = queues.iter().map(|it| it.unreadable).fold(0, u64::saturating_add);
+        let half = queues.iter().map(|it| it.half).sum();
+        let found = [(unreadable, "corrupt or missing message"), (half, "half message")];
+        for (messages, what) in found.into_iter().filter(|it| it.0 > 0) {
+            let messages = count(messages, what);
+            losses.push(format!("the copy of {broker} has {messages}, which cannot be restored"));
         }
     }
-    Ok(())
+    if losses.is_empty() || accepts_loss {
+        losses.iter().for_each(|it| print_note(it));
+        return Ok(());
+    }
+    let advice = "nothing was changed; give a backup of each broker that had the topic, or ones of \
+                  another time. Restore a trash first, without --from. --accept-loss restores the rest";
+    Err(CommandError::new(losses.join("; "), advice))
 }
 
 impl MoverTransport for AdminTransport<'_> {

@@ -1,0 +1,435 @@
+//! Decides from which backup each queue of a topic is restored, and on which broker.
+//!
+//! The backups can be of different times. Together they give the layout, and each queue's newest place.
+//! A queue comes from the backup of that place, or else from the broker that it has moved there from.
+//!
+//! Invariants:
+//! - a queue that may lack more than what was stored after the backups is among the gaps;
+//! - all hosts get the same layout and places, and none of these names a broker that has left.
+
+use super::saved_topic::{SavedQueue, SavedTopic};
+use crate::peer::{RegistryChange, RegistryOp};
+use crate::state::records::write_change;
+use crate::topic_moves::TopicMoves;
+use ringmq_schema::layout::TopicLayout;
+use ringmq_schema::limits::MOVED_QUEUES_MAX;
+use ringmq_schema::moves::{Forwarded, Stage};
+use ringmq_schema::places::{OriginalQueueId, QueuePlace, QueuePlaces};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// The brokers of the cluster into which a topic is restored.
+#[derive(Debug, Clone, Default)]
+pub struct RestoreBrokers {
+    /// Those that are online, and have the topic or would create it.
+    pub accepting: BTreeSet<String>,
+    /// Those that are offline, and expected back.
+    pub offline: BTreeSet<String>,
+}
+
+/// How one topic is restored from the backups of its brokers.
+#[derive(Debug, Default)]
+pub struct RestorePlan {
+    /// By broker: the topic's record for `RestoreQueues`. Empty if the restore appends.
+    pub definitions: BTreeMap<String, Vec<u8>>,
+    /// The queues that no backup has completely, each with the reason.
+    pub gaps: BTreeMap<OriginalQueueId, String>,
+    /// Where the queues go, unless the topic exists.
+    pub places: QueuePlaces,
+}
+
+/// How many queues were created under each broker's name.
+type QueueCounts = BTreeMap<Arc<str>, u32>;
+/// A queue as one backup has it.
+type QueueCopy<'a> = (&'a SavedTopic, &'a SavedQueue);
+
+impl RestorePlan {
+    /// Makes the plan, and leaves in each backup only the used queues that are restored from it. A
+    /// restore that `appends` concerns only the queues of the brokers whose backups it is given.
+    pub fn new(
+        backups: &mut [SavedTopic],
+        brokers: &RestoreBrokers,
+        appends: bool,
+    ) -> Result<RestorePlan, String> {
+        let places = backups
+            .iter()
+            .fold(QueuePlaces::default(), |all, it| all.merged(&it.settings.places()));
+        let incarnations = BTreeSet::from_iter(backups.iter().map(|it| it.origin.created_stamp));
+        if incarnations.len() > 1 && !places.is_empty() {
+            return Err("the topic was created again between the backups".to_owned());
+        }
+        let mut layout = backups.iter().filter_map(|it| it.settings.layout.clone()).max();
+        let counts = queue_counts(backups, layout.as_ref(), &places, brokers);
+        let mut copies: BTreeMap<&OriginalQueueId, Vec<QueueCopy<'_>>> = BTreeMap::new();
+        for backup in backups.iter() {
+            for queue in &backup.queues {
+                copies.entry(&queue.name).or_default().push((backup, queue));
+            }
+        }
+        let mut gaps = BTreeMap::new();
+        let mut chosen = BTreeSet::new();
+        for name in queue_names(&counts) {
+            let place = places.place(&name.0, name.1);
+            let host = backups.iter().find(|it| it.broker == place.host);
+            let held = copies.get(&name).map_or(&[][..], Vec::as_slice);
+            let (source, gap) = choose_source(&name, &place, host, held, appends);
+            chosen.extend(source.map(|(backup, queue)| (Arc::clone(&backup.broker), queue.number)));
+            gaps.extend(gap.map(|reason| (name, reason)));
+        }
+        for SavedTopic { broker, queues, .. } in backups.iter_mut() {
+            queues.retain(|it| it.is_used() && chosen.contains(&(Arc::clone(broker), it.number)));
+        }
+        let mut plan = RestorePlan { definitions: BTreeMap::new(), gaps, places };
+        if appends {
+            return Ok(plan);
+        }
+        let is_stranded = |it: &SavedTopic| !it.queues.is_empty() && brokers.has_left(&it.broker);
+        if layout.is_none() && backups.iter().any(is_stranded) {
+            // Only the queues of a fixed topic can be on other brokers than their names say.
+            let used = counts.iter().filter(|(_, count)| **count > 0);
+            let used = used.map(|(broker, count)| (Arc::clone(broker), *count)).collect();
+            layout = Some(TopicLayout::new(used).map_err(|error| error.to_string())?);
+        }
+        if layout.is_some() {
+            plan.places = place_queues(backups, &plan.places, &counts, brokers)?;
+        }
+        for host in &brokers.accepting {
+            let definition = definition_for(host, backups, layout.as_ref(), &plan.places);
+            plan.definitions.extend(definition.map(|it| (host.clone(), it)));
+        }
+        Ok(plan)
+    }
+}
+
+impl RestoreBrokers {
+    /// Whether a broker is drained, retired or forgotten.
+    fn has_left(&self, broker: &str) -> bool {
+        !self.accepting.contains(broker) && !self.offline.contains(broker)
+    }
+}
+
+fn queue_names(counts: &QueueCounts) -> impl Iterator<Item = OriginalQueueId> {
+    counts.iter().flat_map(|(broker, count)| (0..*count).map(move |id| (Arc::clone(broker), id)))
+}
+
+/// How many queues a backup has under the name of its own broker.
+fn own_queue_count(backup: &SavedTopic) -> u32 {
+    let created = backup.settings.places().created_queue_count(&backup.broker);
+    created.unwrap_or(backup.settings.read_queues)
+}
+
+fn queue_counts(
+    backups: &[SavedTopic],
+    layout: Option<&TopicLayout>,
+    places: &QueuePlaces,
+    brokers: &RestoreBrokers,
+) -> QueueCounts {
+    let own = backups.iter().map(|it| (Arc::clone(&it.broker), own_queue_count(it)));
+    let laid_out = layout.into_iter().flat_map(|it| it.brokers().iter().cloned());
+    let moved = places.moved().map(|((broker, id), _)| (Arc::clone(broker), id + 1));
+    let mut counts = QueueCounts::new();
+    for (broker, count) in own.chain(laid_out).chain(moved) {
+        let known = counts.entry(broker).or_default();
+        *known = count.max(*known);
+    }
+    if layout.is_some() {
+        return counts;
+    }
+    // No backup lists the brokers of a topic that is not fixed. It had those that it was created on,
+    // and may have been on any other if it belongs on every broker.
+    let created_on = backups.iter().filter_map(|it| it.settings.ordering_layout.as_ref()).max();
+    for (broker, count) in created_on.into_iter().flat_map(|it| it.occupied_brokers()) {
+        counts.entry(Arc::clone(broker)).or_insert(*count);
+    }
+    if let Some(backup) = backups.iter().find(|it| it.origin.is_cluster_wide) {
+        for broker in brokers.accepting.union(&brokers.offline) {
+            counts.entry(broker.as_str().into()).or_insert(backup.settings.write_queues.max(1));
+        }
+    }
+    counts
+}
+
+/// The best copy of a queue, and why it may lack messages. `host` is the backup of its newest place.
+fn choose_source<'a>(
+    name: &OriginalQueueId,
+    place: &QueuePlace,
+    host: Option<&SavedTopic>,
+    copies: &[QueueCopy<'a>],
+    appends: bool,
+) -> (Option<QueueCopy<'a>>, Option<String>) {
+    let copy_at = |broker: &str, number: u32| {
+        copies.iter().copied().find(|it| *it.0.broker == *broker && it.1.number == number)
+    };
+    let previous = place.arrival.as_ref().and_then(|it| copy_at(&it.source, it.number_on_source));
+    let on = &place.host;
+    if let Some(current) = copy_at(on, place.number_on_host) {
+        let is_cut_off = !appends && lacks_forwarded(place, current, previous);
+        let gap = is_cut_off.then(|| format!("the backup of {on} is from the middle of a move"));
+        return (Some(current), gap);
+    }
+    let usable = copies.iter().copied().filter(|it| !appends || it.1.outgoing_stage.is_none());
+    let longest = usable.max_by_key(|it| it.1.offsets.end);
+    match host {
+        None if appends => (longest, None),
+        None => (previous.or(longest), Some(format!("no backup of {on} is given"))),
+        Some(_) if previous.is_some() => (previous, None),
+        Some(host) if copies.is_empty() && is_created_after(name, place, host) => (None, None),
+        Some(_) => (longest, Some(format!("neither the backup of {on} nor a trash has it"))),
+    }
+}
+
+/// Whether a queue was created on a broker after its backup.
+fn is_created_after(name: &OriginalQueueId, place: &QueuePlace, host: &SavedTopic) -> bool {
+    let is_known = match &host.settings.layout {
+        Some(layout) => name.1 < layout.queue_count_on(&name.0),
+        // Only a growth places a queue that has not moved, and that needs a fixed topic.
+        None => place.generation > 0,
+    };
+    let is_own = name.0 == host.broker && name.1 < own_queue_count(host);
+    place.arrival.is_none() && !is_known && !is_own
+}
+
+/// Whether the backup of a queue's host may be older than delayed or committed messages that the
+/// source of its move forwards after the switch.
+fn lacks_forwarded(
+    place: &QueuePlace,
+    (backup, queue): QueueCopy<'_>,
+    previous: Option<QueueCopy<'_>>,
+) -> bool {
+    let (Some(newest), Some(own)) = (&place.arrival, &queue.arrival) else { return false };
+    let is_refilling = backup.settings.moves().any(|it| it.is_restore() && it.name == queue.name);
+    let has_more_to_come = match previous.and_then(|(_, it)| Some((it, it.outgoing_stage?))) {
+        Some((_, Stage::Done)) => false,
+        Some((source, stage)) => {
+            source.half > 0
+                || source.offsets.end > own.end_offset
+                || own.has_timers && stage < Stage::Forwarding
+        }
+        None => own.has_timers && own.forwarded == Forwarded::Nothing,
+    };
+    is_refilling
+        || own.forwarded < newest.forwarded
+        || own.forwarded < Forwarded::All && has_more_to_come
+}
+
+/// The places in the restored topic. The queues of brokers that have left go to the others, as in a
+/// retirement.
+fn place_queues(
+    backups: &[SavedTopic],
+    saved: &QueuePlaces,
+    counts: &QueueCounts,
+    brokers: &RestoreBrokers,
+) -> Result<QueuePlaces, String> {
+    // A broker hosts the queues that are placed on it only if the places have its own count.
+    let with_count = |places: QueuePlaces, broker: &Arc<str>| {
+        if places.created_queue_count(broker).is_some() {
+            return places;
+        }
+        let placed = places.moved().filter(|(_, it)| it.host == *broker);
+        let own = counts.get(broker).copied().unwrap_or(0);
+        let count = placed.map(|(_, it)| it.number_on_host).fold(own, u32::min);
+        let topic_id = backups.iter().find(|it| it.broker == *broker).map_or(0, |it| it.id);
+        places.with_created_count(broker, count, topic_id)
+    };
+    let hosts = saved.moved().map(|(_, it)| &it.host);
+    let mut places = hosts.fold(saved.without_arrivals(), with_count);
+    let mut loads: BTreeMap<Arc<str>, u32> =
+        brokers.accepting.iter().map(|it| (it.as_str().into(), 0)).collect();
+    let mut stranded = Vec::new();
+    for name in queue_names(counts) {
+        let QueuePlace { generation, host, .. } = places.place(&name.0, name.1);
+        // The layout can be from after a growth or a shrinking, and the places from before.
+        let has_no_number =
+            generation == 0 && places.created_queue_count(&host).is_some_and(|it| name.1 >= it);
+        if has_no_number || brokers.has_left(&host) {
+            stranded.push((name, generation.saturating_add(1)));
+        } else if let Some(load) = loads.get_mut(&host) {
+            *load += 1;
+        }
+    }
+    let newly_placed = stranded.iter().filter(|(_, generation)| *generation == 1).count();
+    if newly_placed > 0 && places.moved().count() + newly_placed > MOVED_QUEUES_MAX {
+        return Err(format!("more than {MOVED_QUEUES_MAX} queues would be on other brokers"));
+    }
+    for (name, generation) in stranded {
+        let (host, load) =
+            loads.iter_mut().min_by_key(|(_, load)| **load).ok_or("every broker is drained")?;
+        *load += 1;
+        places = [&name.0, host].into_iter().fold(places, with_count);
+        let placed = places.moved().filter(|(_, it)| it.host == *host);
+        let own = places.created_queue_count(host).unwrap_or(0);
+        let number_on_host = placed.map(|(_, it)| it.number_on_host + 1).fold(own, u32::max);
+        let host = Arc::clone(host);
+        places = places
+            .with_place(&name, &QueuePlace { generation, host, number_on_host, arrival: None });
+    }
+    Ok(places)
+}
+
+/// The topic's record for one broker. It keeps the settings of its own backup.
+fn definition_for(
+    host: &str,
+    backups: &[SavedTopic],
+    layout: Option<&TopicLayout>,
+    places: &QueuePlaces,
+) -> Option<Vec<u8>> {
+    let own = backups.iter().find(|it| *it.broker == *host);
+    let newest = backups.iter().max_by_key(|it| it.origin.changed_stamp);
+    let backup = own.or(newest.filter(|_| layout.is_some()))?;
+    let mut settings = backup.settings.clone();
+    settings.moves = None;
+    if let Some(layout) = layout {
+        (settings.read_queues, settings.first_closing_queue) = (own.map_or(0, own_queue_count), 0);
+        let mut moves = TopicMoves::new(host);
+        moves.places = places.clone();
+        settings = settings.with_layout(layout.clone(), host).with_moves(moves);
+    }
+    let change = RegistryOp::Topic { id: backup.id, settings };
+    Some(write_change(&RegistryChange::new(1, backup.origin, change)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::peer::{DefinitionOrigin, TopicSettings};
+    use crate::state::records::read_change;
+    use ringmq_schema::jumps::OffsetJumps;
+    use ringmq_schema::places::QueueArrival;
+
+    fn queue(origin: &str, number: u32) -> SavedQueue {
+        SavedQueue {
+            name: (origin.into(), 0),
+            offsets: 0..10,
+            jumps: OffsetJumps::default(),
+            delayed: 0,
+            half: 0,
+            unreadable: 0,
+            fingerprint: 0,
+            arrival: None,
+            number,
+            outgoing_stage: None,
+            has_handed_over_timers: false,
+        }
+    }
+
+    /// A backup of a topic with one queue on each of a and b, from before it was fixed.
+    fn early_backup(broker: &str) -> SavedTopic {
+        let settings = TopicSettings {
+            name: "orders".to_owned(),
+            read_queues: 1,
+            write_queues: 1,
+            permission: 6,
+            message_type: 0,
+            retention_ms: 0,
+            retention_bytes: 0,
+            flush: 0,
+            first_closing_queue: 0,
+            latest_per_key: false,
+            layout: None,
+            ordering_layout: None,
+            moves: None,
+            send_rate: 0,
+            consume_rate: 0,
+        };
+        SavedTopic {
+            broker: broker.into(),
+            queues: vec![queue(broker, 0)],
+            id: 1,
+            origin: DefinitionOrigin { is_cluster_wide: true, ..DefinitionOrigin::default() },
+            settings,
+            logs: Vec::new().into(),
+        }
+    }
+
+    /// A backup from after the queue of a has switched to b, with delayed messages.
+    fn late_backup(broker: &str, forwarded: Forwarded) -> SavedTopic {
+        let arrival = QueueArrival {
+            source: "a".into(),
+            number_on_source: 0,
+            first_offset: 0,
+            end_offset: 10,
+            has_timers: true,
+            forwarded,
+            repairs: 0,
+        };
+        let mut backup = early_backup(broker);
+        match broker {
+            "a" => backup.queues[0].outgoing_stage = Some(Stage::Done),
+            _ => backup.queues.push(SavedQueue { arrival: Some(arrival.clone()), ..queue("a", 1) }),
+        }
+        let arrival = Some(arrival);
+        let place = QueuePlace { generation: 1, host: "b".into(), number_on_host: 1, arrival };
+        let mut moves = TopicMoves::new(broker);
+        moves.places =
+            moves.places.with_created_count(&"a".into(), 1, 1).with_place(&("a".into(), 0), &place);
+        let layout = TopicLayout::new(vec![("a".into(), 1), ("b".into(), 1)]).unwrap();
+        backup.settings = backup.settings.with_layout(layout, broker).with_moves(moves);
+        backup
+    }
+
+    fn plan(backups: &mut [SavedTopic], accepting: &[&str]) -> RestorePlan {
+        let accepting = accepting.iter().map(|it| (*it).to_owned()).collect();
+        let brokers = RestoreBrokers { accepting, offline: BTreeSet::new() };
+        RestorePlan::new(backups, &brokers, false).unwrap()
+    }
+
+    /// The backup that the queue of a comes from, and whether it has a gap.
+    fn source_of_a(mut backups: Vec<SavedTopic>) -> (String, bool) {
+        let plan = plan(&mut backups, &["a", "b"]);
+        let name: OriginalQueueId = ("a".into(), 0);
+        let sources = backups.iter().filter(|it| it.queues.iter().any(|queue| queue.name == name));
+        (sources.map(|it| &*it.broker).collect(), plan.gaps.contains_key(&name))
+    }
+
+    #[test]
+    fn a_queue_comes_from_its_newest_place_or_from_the_one_before() {
+        let late = |broker| late_backup(broker, Forwarded::Timers);
+        let freed = || SavedTopic { queues: Vec::new(), ..late("a") };
+        let cases = [
+            (vec![early_backup("a"), early_backup("b")], "a", false),
+            (vec![late("a"), early_backup("b")], "a", false),
+            (vec![early_backup("a"), late("b")], "b", false),
+            (vec![late("a"), late("b")], "b", false),
+            (vec![late("b")], "b", false),
+            (vec![freed(), early_backup("b")], "", true),
+            (vec![early_backup("b")], "", true),
+            (vec![late("a")], "a", true),
+            (vec![late("a"), late_backup("b", Forwarded::Nothing)], "b", true),
+            (vec![late_backup("b", Forwarded::Nothing)], "b", true),
+        ];
+        for (case, (backups, source, has_gap)) in cases.into_iter().enumerate() {
+            assert_eq!(source_of_a(backups), (source.to_owned(), has_gap), "case {case}");
+        }
+    }
+
+    #[test]
+    fn the_queues_of_a_broker_that_has_left_go_to_another() {
+        for a in [early_backup("a"), late_backup("a", Forwarded::Timers)] {
+            let plan = plan(&mut [a, early_backup("b")], &["b"]);
+            assert!(plan.gaps.is_empty(), "{plan:?}");
+            let change = read_change(&plan.definitions["b"]).unwrap().change;
+            let RegistryOp::Topic { settings, .. } = change else { panic!("{change:?}") };
+            let (places, host) = (settings.places(), "b".into());
+            let hosted = Vec::from_iter(places.hosted_queues(&host, settings.read_queues));
+            assert_eq!(hosted, [(0, ("b".into(), 0)), (1, ("a".into(), 0))]);
+            assert_eq!((settings.read_queues, settings.write_queues), (2, 2));
+        }
+    }
+
+    #[test]
+    fn too_many_queues_of_a_broker_that_has_left_are_refused() {
+        let mut a = early_backup("a");
+        a.settings.read_queues = MOVED_QUEUES_MAX as u32 + 1;
+        let accepting = BTreeSet::from(["b".to_owned()]);
+        let brokers = RestoreBrokers { accepting, offline: BTreeSet::new() };
+        let error = RestorePlan::new(&mut [a], &brokers, false).unwrap_err();
+        assert!(error.contains("would be on other brokers"), "{error}");
+    }
+
+    #[test]
+    fn the_places_of_two_incarnations_are_not_mixed() {
+        let mut backups = [late_backup("a", Forwarded::All), early_backup("b")];
+        backups[1].origin.created_stamp += 1;
+        assert!(RestorePlan::new(&mut backups, &RestoreBrokers::default(), true).is_err());
+    }
+}

@@ -1,0 +1,311 @@
+//! What the logs of one broker have of a topic, and the import of its queues into a cluster.
+//!
+//! That is what the broker would serve, and the queues that it has given away and still keeps.
+
+use super::export::{StateSlice, all_state_slices, write_state_slices};
+use super::requests::{MoveError, MoveRpc, MoverTransport};
+use super::restorer::{QueueRestore, QueueRestores, RestoreTarget, is_kind, queue_of};
+use super::saved_log::SavedLog;
+use super::trashed::MovedQueueInTrash;
+use crate::offline::TrashScan;
+use crate::peer::{DefinitionOrigin, QueueId, TopicSettings};
+use ringmq_schema::flatbuffers::FlatBufferBuilder;
+use ringmq_schema::jumps::OffsetJumps;
+use ringmq_schema::moves::Stage;
+use ringmq_schema::placement::{mix_bits, shard_of_queue};
+use ringmq_schema::places::{OriginalQueueId, QueueArrival};
+use ringmq_schema::record::{RecordKind, RecordRef, records};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::rc::Rc;
+use std::sync::Arc;
+
+/// What a broker had of a topic.
+#[derive(Debug)]
+pub struct SavedTopic {
+    /// The name of the broker.
+    pub broker: Arc<str>,
+    /// Its queues. A [plan](super::RestorePlan) leaves those that are restored from here.
+    pub queues: Vec<SavedQueue>,
+    pub(super) id: u32,
+    pub(super) origin: DefinitionOrigin,
+    pub(super) settings: TopicSettings,
+    pub(super) logs: Rc<[SavedLog]>,
+}
+
+/// One queue of a [`SavedTopic`].
+#[derive(Debug, Clone)]
+pub struct SavedQueue {
+    /// The queue's name.
+    pub name: OriginalQueueId,
+    /// The offsets of its messages.
+    pub offsets: Range<u64>,
+    /// The offsets that it has jumped over.
+    pub jumps: OffsetJumps,
+    /// Its pending delayed messages. [`SavedTopic::verify`] counts those that a move has handed over.
+    pub delayed: u64,
+    /// Its half messages, which no restore brings back.
+    pub half: u64,
+    /// Its corrupt and missing messages, as [`SavedTopic::verify`] has counted them.
+    pub unreadable: u64,
+    /// The same in each copy that has the same messages in this queue. Two directories that continue
+    /// one backup share their log's id, so that is not enough.
+    pub fingerprint: u64,
+    /// What it had when it moved to this broker. `None` if it has left.
+    pub arrival: Option<QueueArrival>,
+    /// Its number on this broker.
+    pub(super) number: u32,
+    /// How far its move to another broker has come, from the switch on.
+    pub(super) outgoing_stage: Option<Stage>,
+    pub(super) has_handed_over_timers: bool,
+}
+
+impl SavedQueue {
+    /// Whether it has ever had a message, or may have a pending one.
+    pub(super) fn is_used(&self) -> bool {
+        self.offsets.end > 0 || self.delayed > 0 || self.half > 0 || self.has_handed_over_timers
+    }
+}
+
+impl SavedTopic {
+    /// Finds a topic in the logs of all shards of a broker.
+    pub fn find(logs: &Rc<[SavedLog]>, broker: &str, name: &str) -> Option<SavedTopic> {
+        let topic = logs.first()?.state.registry.topic_named(name)?;
+        let mut saved = SavedTopic {
+            broker: broker.into(),
+            queues: Vec::new(),
+            id: topic.id,
+            origin: topic.origin,
+            settings: topic.settings.clone(),
+            logs: Rc::clone(logs),
+        };
+        let moves = topic.settings.moves_or_new(broker);
+        let mut queues = Vec::new();
+        for (number, name) in moves.places.hosted_queues(&moves.broker, topic.settings.read_queues)
+        {
+            let is_being_filled = moves
+                .move_by_queue(number)
+                .is_some_and(|it| it.is_restore() && it.forwarded_before_restore().is_none());
+            let arrival = moves.places.place(&name.0, name.1).arrival;
+            let queue = saved.read_queue(name, number, None).filter(|_| !is_being_filled);
+            queues.extend(queue.map(|it| SavedQueue { arrival, ..it }));
+        }
+        for (name, place) in moves.places.moved() {
+            if let Some(departure) = place.arrival.as_ref().filter(|it| it.source == moves.broker)
+                && let Some(stage) = moves.outgoing_stage(departure.number_on_source)
+            {
+                let number = departure.number_on_source;
+                let queue = saved.read_queue(name.clone(), number, Some(departure));
+                queues.extend(queue.map(|it| SavedQueue { outgoing_stage: Some(stage), ..it }));
+            }
+        }
+        saved.queues = queues;
+        Some(saved)
+    }
+
+    fn queue_id(&self, number: u32) -> QueueId {
+        QueueId { topic: self.id, queue: number }
+    }
+
+    fn log_of(&self, number: u32) -> &SavedLog {
+        &self.logs[usize::from(shard_of_queue(self.id, number, self.logs.len() as u16))]
+    }
+
+    /// A running broker's shards are copied at different times, so this can differ from the stage
+    /// that the home shard has.
+    fn stage_on_own_shard(&self, number: u32) -> Option<Stage> {
+        self.log_of(number).state.registry.moves(self.id)?.outgoing_stage(number)
+    }
+
+    /// `None`: the queue has left with messages, and the trash does not have them.
+    fn read_queue(
+        &self,
+        name: OriginalQueueId,
+        number: u32,
+        departure: Option<&QueueArrival>,
+    ) -> Option<SavedQueue> {
+        let id = self.queue_id(number);
+        let SavedLog { state, log_id, ranges, .. } = self.log_of(number);
+        let jumps = state.queues.jumps(id).clone();
+        let mut offsets = state.queues.get(id).map_or(0..0, |it| it.min_offset..it.next);
+        let stage = self.stage_on_own_shard(number);
+        let mut has_handed_over_timers = false;
+        if stage >= Some(Stage::Waiting) {
+            let departure = departure?;
+            let trashed = MovedQueueInTrash::find(state, id);
+            has_handed_over_timers = departure.has_timers;
+            if has_handed_over_timers && !trashed.keeps_timers {
+                return None;
+            }
+            if stage == Some(Stage::Done) {
+                let end = offsets.end.max(departure.end_offset);
+                offsets = match trashed.first_offset() {
+                    Some(first) => first..end,
+                    None if jumps.count(departure.first_offset..end) == 0 => end..end,
+                    None => return None,
+                };
+            }
+        }
+        let delayed = state.delayed.count(id);
+        let halves = state.transactions.open_after(None).filter(|(_, it)| it.queue == id);
+        let last_store_ms = state.queues.get(id).map_or(0, |it| it.last_store_ms);
+        // Delayed messages are known by their positions.
+        let has_timers = delayed > 0 || has_handed_over_timers;
+        let log_end = ranges.last().filter(|_| has_timers).map_or(0, |it| it.end);
+        let queue = u64::from(id.topic) << 32 | u64::from(number);
+        let parts = [*log_id, queue, last_store_ms as u64, log_end];
+        Some(SavedQueue {
+            name,
+            offsets,
+            jumps,
+            delayed,
+            half: halves.count() as u64,
+            unreadable: 0,
+            fingerprint: parts.into_iter().fold(0, |all, part| mix_bits(all ^ part)),
+            arrival: None,
+            number,
+            outgoing_stage: None,
+            has_handed_over_timers,
+        })
+    }
+
+    /// The queues of one shard, each with its index in [`Self::queues`].
+    fn queues_in(&self, log: &SavedLog) -> BTreeMap<QueueId, usize> {
+        let all = self.queues.iter().enumerate();
+        let own = all.filter(|(_, it)| self.log_of(it.number).shard == log.shard);
+        own.map(|(at, it)| (self.queue_id(it.number), at)).collect()
+    }
+
+    /// Finds the delayed messages that moves have handed over, if the shard has any.
+    async fn scan_handed_over_timers(&self, log: &SavedLog) -> Result<TrashScan, MoveError> {
+        let is_needed =
+            self.queues_in(log).into_values().any(|at| self.queues[at].has_handed_over_timers);
+        let ranges: &[Range<u64>] = if is_needed { &log.ranges } else { &[] };
+        log.source().scan_pending_timers(self.id, ranges).await
+    }
+
+    /// Reads all queues, and counts their corrupt and missing messages.
+    pub async fn verify(&mut self) -> Result<(), MoveError> {
+        let logs = Rc::clone(&self.logs);
+        for log in logs.iter() {
+            let own = self.queues_in(log);
+            let handed_over = self.scan_handed_over_timers(log).await?;
+            let mut found: BTreeMap<usize, FoundRecords> = BTreeMap::new();
+            let mut source = log.source();
+            let mut scan = source.scan(if own.is_empty() { &[] } else { &log.ranges });
+            let is_own = |it: &RecordRef<'_>| {
+                (is_kind(it, RecordKind::Message) || is_kind(it, RecordKind::Timer))
+                    && own.contains_key(&queue_of(it))
+            };
+            while let Some(run) = source.next_records(&mut scan, is_own).await? {
+                for record in records(&run).flatten() {
+                    let at = own[&queue_of(&record)];
+                    let queue = &self.queues[at];
+                    let scanned = queue.has_handed_over_timers.then_some(&handed_over);
+                    if is_kind(&record, RecordKind::Message)
+                        || log.is_pending_timer(&record, scanned)
+                    {
+                        found.entry(at).or_default().add(queue, &record);
+                    }
+                }
+            }
+            for at in own.values() {
+                found.remove(at).unwrap_or_default().apply_to(&mut self.queues[*at]);
+            }
+        }
+        Ok(())
+    }
+
+    /// Imports the queues that have a target; `targets` has an item for each of [`Self::queues`]. They
+    /// must be closed for the restore, unless it `appends`. Returns the groups that were left out
+    /// because they have been deleted.
+    pub async fn restore<L: MoverTransport>(
+        &self,
+        link: &L,
+        targets: &[Option<RestoreTarget>],
+        appends: bool,
+    ) -> Result<BTreeSet<String>, MoveError> {
+        let rpc = MoveRpc { link, source: "", deadline_us: None };
+        let mut deleted_groups = BTreeSet::new();
+        for log in self.logs.iter() {
+            let own = self.queues_in(log);
+            let saved = |id: &QueueId| &self.queues[own[id]];
+            let mut queues = QueueRestores::new();
+            for (id, at) in &own {
+                let Some(Some(target)) = targets.get(*at) else { continue };
+                let (offsets, jumps) = (saved(id).offsets.clone(), saved(id).jumps.clone());
+                let restore = QueueRestore::resume(&rpc, target, offsets, jumps, appends);
+                queues.extend(Some((*id, restore.await?)).filter(|it| !it.1.is_complete()));
+            }
+            let mut source = log.source();
+            source.import_messages(&rpc, &log.ranges, &mut queues).await?;
+            for (id, queue) in queues.iter_mut().filter(|_| !appends) {
+                for slice in self.state_slices(log, *id) {
+                    let group = slice.0.as_ref().map(|(name, _)| name.clone());
+                    if group.as_ref().is_none_or(|it| !deleted_groups.contains(it))
+                        && !queue.import_state(&rpc, &page_of(slice)).await?
+                    {
+                        deleted_groups.extend(group);
+                    }
+                }
+            }
+            if queues.keys().any(|id| saved(id).delayed > 0) {
+                let handed_over = self.scan_handed_over_timers(log).await?;
+                let is_pending = |it: &RecordRef<'_>| {
+                    let queue = saved(&queue_of(it));
+                    log.is_pending_timer(it, queue.has_handed_over_timers.then_some(&handed_over))
+                };
+                source.import_timers(&rpc, &log.ranges, &mut queues, is_pending).await?;
+            }
+            for (id, queue) in queues.iter_mut().filter(|_| !appends) {
+                let missing = saved(id).half + saved(id).delayed.saturating_sub(queue.timers);
+                queue.complete(&rpc, missing).await?;
+            }
+        }
+        Ok(deleted_groups)
+    }
+
+    /// The state of a queue on its own shard, and then what the others know of the groups' starts.
+    fn state_slices(&self, own: &SavedLog, id: QueueId) -> Vec<StateSlice> {
+        if self.stage_on_own_shard(id.queue) == Some(Stage::Done) {
+            return MovedQueueInTrash::find(&own.state, id).state_slices(&own.state, id);
+        }
+        let others = self.logs.iter().filter(|it| it.shard != own.shard);
+        let slices = [own].into_iter().chain(others).flat_map(|SavedLog { state, .. }| {
+            all_state_slices(state, id, &self.settings.name, state.pops.logged_ms())
+        });
+        slices.collect()
+    }
+}
+
+/// The intact records of one queue.
+#[derive(Default)]
+struct FoundRecords {
+    messages: u64,
+    timers: u64,
+}
+
+impl FoundRecords {
+    /// Counts a message, or a pending delayed one.
+    fn add(&mut self, queue: &SavedQueue, record: &RecordRef<'_>) {
+        if is_kind(record, RecordKind::Timer) {
+            self.timers += 1;
+        } else if queue.offsets.contains(&record.header.offset.get()) {
+            self.messages += 1;
+        }
+    }
+
+    fn apply_to(self, queue: &mut SavedQueue) {
+        let messages = queue.jumps.count(queue.offsets.clone()).saturating_sub(self.messages);
+        let timers = queue.delayed.saturating_sub(self.timers);
+        queue.unreadable = messages.saturating_add(timers);
+        queue.delayed = self.timers + timers;
+    }
+}
+
+fn page_of(slice: StateSlice) -> Vec<u8> {
+    let mut fbb = FlatBufferBuilder::new();
+    let page = write_state_slices(&mut fbb, &[slice], None);
+    fbb.finish_minimal(page);
+    fbb.finished_data().to_vec()
+}
