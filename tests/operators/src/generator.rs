@@ -4,6 +4,7 @@
 //! Testing", Groce et al., 2012). The generator assumes that every command succeeds.
 
 mod second_site;
+mod topic_restore;
 mod under_traffic;
 
 use crate::driver::{ClusterSetup, MAX_BROKERS, StepStatus};

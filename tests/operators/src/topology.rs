@@ -73,7 +73,8 @@ impl ClusterTopology {
             }
             HistoryStep::RestoreTopic { from, .. } => {
                 !from.is_empty()
-                    && from.iter().all(|it| self.backed_up.contains(it) && self.online.contains(it))
+                    && !self.online.is_empty()
+                    && from.iter().all(|it| self.backed_up.contains(it))
             }
             HistoryStep::MoveShard(broker) => self.stopped.contains(broker),
             HistoryStep::Salvage { broker, .. } => {

@@ -38,7 +38,7 @@ const CLUSTERS_PER_CPU: usize = 4;
 const SHRINK_ATTEMPTS: usize = 3;
 /// The seeds of the short run: those that have found bugs. A change of the generator needs new
 /// ones.
-const REGRESSION_SEEDS: [u64; 22] = [
+const REGRESSION_SEEDS: [u64; 23] = [
     1,   // An alter on a stale broker reverts a size limit.
     5,   // A repeated create of a priority topic compares the default number of queues.
     6,   // Parallel commands overwrite each other's ACLs.
@@ -47,6 +47,7 @@ const REGRESSION_SEEDS: [u64; 22] = [
     19,  // The restored target of a move gives its offsets again.
     56,  // A salvage of the home shard forgets a deletion.
     58,  // A missed deletion removes newer messages of a topic that has moved.
+    88,  // A topic is restored without the queues that moved between two backups.
     89,  // A replay after a growth reorders a message group.
     99,  // A new broker has a shorter retention, and nothing says so.
     103, // A planned failover loses the last messages.
@@ -133,9 +134,15 @@ fn has_learners(seed: u64) -> bool {
     seed % 20 == 14
 }
 
+fn restores_topic(seed: u64) -> bool {
+    seed % 20 == 8
+}
+
 fn generate(seed: u64) -> OperatorHistory {
     if has_learners(seed) {
         OperatorHistory::with_learners_from_seed(seed)
+    } else if restores_topic(seed) {
+        OperatorHistory::with_topic_restore_from_seed(seed)
     } else if is_traffic_seed(seed) {
         OperatorHistory::under_traffic_from_seed(seed)
     } else {

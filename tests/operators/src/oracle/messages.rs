@@ -58,6 +58,9 @@ pub(super) struct SentMessage {
     backups: HistoryBrokers,
     /// The brokers whose backups have the message if they had it. It may have been on another one.
     backups_if_host: HistoryBrokers,
+    /// The receiver, if its backup is younger than the message. That backup has the message, or says
+    /// where it has moved, so a restore of the topic from it brings the message back or fails.
+    saved_by_receiver: Option<HistoryBroker>,
     /// More than a segment follows the message in its queue.
     is_in_sealed_segment: bool,
     /// The broker that has acknowledged the message, while it has the disk of that time.
@@ -114,6 +117,7 @@ impl SentMessage {
             expected: risk.map_or(ExpectedPresence::Kept, ExpectedPresence::KeptOrTrashed),
             backups: HistoryBrokers::new(),
             backups_if_host: HistoryBrokers::new(),
+            saved_by_receiver: None,
             is_in_sealed_segment: false,
             intact_receiver: receiver,
             stray_under: None,
@@ -138,11 +142,19 @@ impl SentMessage {
     fn allow_expiry(&mut self, exception: SafetyException) {
         self.allow_loss(exception);
         self.backups.clear();
+        self.saved_by_receiver = None;
     }
 
     fn back_up(&mut self, broker: HistoryBroker) {
         self.backups.remove(&broker);
         self.backups_if_host.remove(&broker);
+        // A restore may prefer this backup, in which the message can be deleted.
+        if self.expected != ExpectedPresence::Kept || self.saved_by_receiver == Some(broker) {
+            self.saved_by_receiver = None;
+        }
+        if self.expected == ExpectedPresence::Kept && self.intact_receiver == Some(broker) {
+            self.saved_by_receiver = Some(broker);
+        }
         if self.expected == ExpectedPresence::Kept && self.hosts.contains(&broker) {
             let backups =
                 if self.hosts.len() == 1 { &mut self.backups } else { &mut self.backups_if_host };
@@ -207,7 +219,9 @@ impl MessageModel {
             HistoryStep::RestoreTopic { topic, ref from } => {
                 let is_done = event.outcome.status == StepStatus::Done;
                 for message in self.in_topic(topic) {
-                    let is_saved = from.iter().any(|it| message.backups.contains(it));
+                    let is_saved = from.iter().any(|it| {
+                        message.backups.contains(it) || message.saved_by_receiver == Some(*it)
+                    });
                     message.expected = message.expected.min(if is_done && is_saved {
                         ExpectedPresence::Kept
                     } else {
