@@ -87,12 +87,8 @@ async fn refill<L: MoverTransport>(
             ReplicateRead::create(fbb, &args)
         });
         match request.await {
-            // The segment was deleted since, or its disk fails. What it had counts as lost.
-            Err(failed)
-                if matches!(failed.status, Status::OffsetOutOfRange | Status::ReadFailed) =>
-            {
-                Ok(vec![0; bytes as usize])
-            }
+            // The segment was deleted since. After a read error, the restore is tried again.
+            Err(failed) if failed.status == Status::OffsetOutOfRange => Ok(vec![0; bytes as usize]),
             response => Ok(response?.records),
         }
     };
