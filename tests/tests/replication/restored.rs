@@ -66,6 +66,10 @@ fn assert_master_waits_and_follows(set: &Cluster, role: &str) -> String {
     set.servers().for_each(TestServer::spawn_or_thaw);
     assert_ne!(set.wait_until_healed(FIRST_SET), 0);
     assert_stored(set, 400);
+    // The master has all of the backup, so the replica has nothing to save.
+    let saved = std::fs::read_dir(replica(set, 0).directory().join("truncated"));
+    let saved = Vec::from_iter(saved.into_iter().flatten().map(|it| it.unwrap().path()));
+    assert!(saved.is_empty(), "{saved:?}");
     replica(set, 0).log()
 }
 

@@ -189,6 +189,13 @@ impl SlaveShard {
                      {replica} --force`"
                 ));
             }
+            // A backup has no epochs, so it is replicated from the start. What the master has of it is
+            // not lost, and only messages above the watermark are saved and reported.
+            let common = shared.min(end);
+            let epoch = epochs.at(LogPosition(common.0.saturating_sub(1))).map(|it| it.key());
+            if is_pageless && epoch.is_some() && epoch == self.recovered_epoch {
+                self.page.page.watermark = self.page.page.watermark.max(common);
+            }
             self.schedule_truncation(
                 if response.anew() {
                     PendingTruncation::Resync(from.0)

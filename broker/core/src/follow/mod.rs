@@ -46,6 +46,7 @@ use crate::follow::transit::TransitDelay;
 use crate::hole::PunchedSegmentHoles;
 use crate::interface::{Action, DiskError, Input, Now, Outbox};
 use crate::log::Segment;
+use crate::log::epochs::EpochKey;
 use crate::log::replica_page::{PAGE_WRITE_INTERVAL_US, PendingTruncation, ReplicaPageFile};
 use crate::position::LogPosition;
 use crate::replicate::repair_reads::RepairReadsForReplicas;
@@ -125,6 +126,8 @@ pub struct SlaveShard {
     received_end: LogPosition,
     /// Epoch of the last unit before `received_end`.
     epoch: u32,
+    /// The epoch of the last unit at the start, by which a log without a page is recognised.
+    recovered_epoch: Option<EpochKey>,
     writes: ReplicatedWriteQueue,
     apply_queue: ApplyQueue,
     /// The tables from which reads are served. They also write the indexes.

@@ -3,6 +3,7 @@
 use crate::config::ShardConfig;
 use crate::format::WRITTEN_BY_NEWER_VERSION;
 use crate::interface::{BLOCK_BYTES, CorruptRange, DiskError, LogFiles};
+use crate::log::epochs::EpochKey;
 use crate::log::error::OpenError;
 use crate::log::recovery::ReplayVisitor;
 use crate::log::salvage::{SalvageCursor, SalvageStep, intact_records};
@@ -77,6 +78,8 @@ pub(crate) struct UnitScanner {
     log_id: u64,
     shard: u32,
     pub(crate) epoch: u32,
+    /// The epoch of the last valid unit, with its id.
+    pub(crate) last_epoch_key: EpochKey,
     pub(crate) records: u64,
     /// This much can have been in flight. After a truncation point, it may hold records whose unit
     /// has no header.
@@ -95,6 +98,7 @@ impl UnitScanner {
             log_id: config.log_id,
             shard: u32::from(config.shard),
             epoch: 0,
+            last_epoch_key: EpochKey::default(),
             records: 0,
             in_flight_bytes_max: (config.units_in_flight * config.unit_bytes) as u64,
             known_durable: durable,
@@ -121,7 +125,7 @@ impl UnitScanner {
         let Some(header) = UnitHeader::read(unit) else {
             return Ok(ScannedUnit::Invalid("no write unit begins here"));
         };
-        let epoch = header.epoch.get();
+        let epoch = EpochKey::of(header);
         // The whole unit is checked before any record of it is replayed.
         let seal = match check_unit(unit, true) {
             Ok(seal) => seal,
@@ -147,7 +151,7 @@ impl UnitScanner {
             }
             at = next;
         }
-        self.epoch = epoch;
+        (self.epoch, self.last_epoch_key) = (epoch.number, epoch);
         Ok(ScannedUnit::Valid { bytes, is_last_in_segment: seal })
     }
 

@@ -12,6 +12,7 @@ use super::{find_referenced_snapshot, list_segments, scan::ScannedUnit, scan::Un
 use crate::config::ShardConfig;
 use crate::interface::{CorruptRange, LogFiles};
 use crate::log::Segment;
+use crate::log::epochs::EpochKey;
 use crate::log::error::OpenError;
 use crate::log::recovery::ReplayVisitor;
 use crate::log::recovery::record_visitor::RecordVisitor;
@@ -28,6 +29,8 @@ pub(crate) struct RecoveredSlaveLog {
     pub(crate) end: u64,
     /// Epoch of the last unit.
     pub(crate) epoch: u32,
+    /// The same with its id, if that unit is intact.
+    pub(crate) epoch_key: Option<EpochKey>,
     pub(crate) torn_bytes: u64,
     /// A torn or corrupt write lies at `end`. It must be truncated before the log is written.
     pub(crate) has_torn_tail: bool,
@@ -106,6 +109,7 @@ pub(crate) fn recover_slave_log(
         segments,
         end,
         epoch,
+        epoch_key: (!ends_without_unit).then_some(scan.last_epoch_key),
         torn_bytes,
         has_torn_tail,
         has_clean_end: truncates,
