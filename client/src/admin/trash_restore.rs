@@ -20,6 +20,8 @@ impl Admin {
     /// Brings a deleted topic back from the trash of all brokers, or of one: its settings, its messages
     /// with their offsets, its delayed messages, and the offsets of its groups. Returns when the
     /// queues are open, and frees the trash if nothing is missing. It needs an administrator.
+    /// The queues of brokers whose trash does not have the topic are among the results, with
+    /// [`RestoredQueue::lacks_source`].
     ///
     /// Fails with [`ErrorKind::Exists`], and changes nothing, if the topic exists and one of these
     /// queues has ever had a message. After any other error, it can be repeated.
@@ -60,12 +62,35 @@ impl Admin {
             for host in BTreeSet::from_iter(restore.queues.iter().map(|it| &it.restored.host)) {
                 self.await_restores(host, topic).await?;
             }
-            let restored = restore.finish(self).await?;
+            let mut restored = restore.finish(self).await?;
             for master in &masters {
                 self.free_restored_trash(&restore, master).await?;
             }
+            let others = self.queues_of_other_hosts(&restore).await?;
+            restored.extend(restore.unrestored_queues(self, others).await?);
             Ok(restored)
         })
+    }
+
+    /// The queues that the restored topic has on brokers without a trash of it, each with its host.
+    async fn queues_of_other_hosts(&self, restore: &TopicRestore) -> Result<Vec<(Queue, String)>> {
+        let route = self.route(&restore.topic).await.map_err(|error| error.during(RESTORE))?;
+        let counts = match (&route.layout, &route.ordering_layout) {
+            (Some(layout), _) => layout.brokers().to_vec(),
+            (None, Some(created_on)) => created_on.occupied_brokers().cloned().collect(),
+            (None, None) => Vec::new(),
+        };
+        let filled = BTreeSet::from_iter(restore.queues.iter().map(|it| &*it.restored.host));
+        let mut others = Vec::new();
+        for (broker, count) in &counts {
+            for id in 0..*count {
+                let host = route.places.place(broker, id).host;
+                if !filled.contains(&*host) {
+                    others.push((route.queue(broker, id), host.to_string()));
+                }
+            }
+        }
+        Ok(others)
     }
 
     /// Adds the queues of the topic of this name that a broker has trashed last.

@@ -446,7 +446,8 @@ fn a_conflict_stops_a_retirement_until_it_is_restored_or_accepted() {
         is_named && output.stdout.contains("conflict")
     });
     cluster.cli("cluster retire b --dry-run --accept-loss").succeeds();
-    cluster.cli("topic restore orders").succeeds();
+    // The queue of a was deleted for good.
+    assert_refused(&cluster, "topic restore orders", "without the messages that it had on a");
     let pulled = cluster.block_on(cluster.client().admin().pull(&queue, 0, 9)).unwrap();
     assert_eq!(pulled.records[0].body(), b"7");
     let described = cluster.block_on(cluster.client().admin().describe_topic(TOPIC)).unwrap();

@@ -7,6 +7,7 @@ use ringmq_inspect::text::shell_quote;
 use ringmq_terminal::failure::CommandError;
 use ringmq_terminal::output::{self, ListColumn, count};
 use serde::Serialize;
+use std::collections::BTreeSet;
 
 #[derive(Serialize)]
 struct RestoredQueueRow {
@@ -86,6 +87,14 @@ pub fn print_result(
         lacks_source: it.lacks_source,
     };
     output::list(global.output, "restored", &queues.iter().map(row).collect::<Vec<_>>(), COLUMNS)?;
+    let hosts = BTreeSet::from_iter(queues.iter().filter(|it| it.lacks_source).map(|it| &*it.host));
+    if !hosts.is_empty() && !args.accept_loss {
+        let hosts = Vec::from_iter(hosts).join(", ");
+        return Err(CommandError::new(
+            format!("{} is restored without the messages that it had on {hosts}", args.topic),
+            "restore those from a backup with --from, before producers start",
+        ));
+    }
     let missing = queues.iter().map(|it| it.missing).fold(0, u64::saturating_add);
     if missing > 0 && !args.accept_loss {
         return Err(CommandError::new(
