@@ -145,6 +145,42 @@ fn a_target_from_just_after_the_switch_reports_what_the_source_no_longer_has() {
     assert_eq!((pending_count(&cluster, TOPIC), used_offsets(&cluster)), (0, Ok(100)));
 }
 
+/// Otherwise neither the trash of b nor a backup of c would have the delayed message.
+#[test]
+fn a_queue_moves_on_only_when_it_has_the_delayed_messages_of_its_previous_move() {
+    let cluster = Cluster::builder().brokers(&["a", "b", "c"]);
+    let cluster = cluster.broker_flags(&["--move-timer-lead=48h"]);
+    let cluster = cluster.topic_with(any_type(1).on_broker("a")).start();
+    cluster.cli("topic alter orders --fixed").eventually_succeeds();
+    send_delayed(&cluster, TOPIC, 1);
+    let queues = [Queue::new(TOPIC, "a", 0)];
+    let plan = |to: &str| {
+        eventually_ok("the move is planned", || {
+            let plan = cluster.block_on(cluster.client().admin().plan_moves(&queues, to));
+            plan.map_err(|error| error.to_string())
+        })
+    };
+    let moves_of = |broker: &str| {
+        cluster.block_on(cluster.client().admin().moves_of(broker)).unwrap_or_default()
+    };
+    // A plan leaves out a moving queue, unless its source is offline.
+    let (first, mut second) = (plan("b"), plan("c"));
+    second.moves[0].from = "b".to_owned();
+    cluster.block_on(cluster.client().admin().begin_moves(&first)).unwrap();
+    eventually("the queue has switched", || {
+        moves_of("a").iter().any(|it| it.stage == MoveStage::Forwarding)
+    });
+    eventually_ok("b begins the next move", || {
+        let begun = cluster.block_on(cluster.client().admin().begin_moves(&second));
+        begun.map_err(|error| error.to_string())
+    });
+    eventually("it waits", || {
+        let reasons = moves_of("b").into_iter().filter_map(|it| it.waits_for);
+        reasons.collect::<String>().contains("previous move")
+    });
+    assert!(moves_of("b").iter().all(|it| it.stage != MoveStage::Forwarding));
+}
+
 /// From its next start on. With a full disk, a target cannot get its queues back.
 fn set_disk_full(broker: &TestServer, is_full: bool) {
     broker.set_flag("--disk-free-bytes", if is_full { "900TiB" } else { "64MiB" });

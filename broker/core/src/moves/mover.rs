@@ -264,6 +264,7 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
         // Retries and dead letters have no order. All of them are forwarded as new messages.
         let is_copied = !names::has_one_queue_per_shard(self.topic);
         if is_copied {
+            self.await_previous_move().await?;
             self.offset = target.cursor.next();
             self.verify_last_copied(&target).await?;
             self.copy_until_nearly_caught_up(&mut target).await?;
@@ -320,6 +321,27 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
             ..Default::default()
         };
         self.enter_stage(Stage::Given, Some(handover)).await
+    }
+
+    /// Waits until the queue has all delayed messages of the move that has brought it here. They would
+    /// go straight to the next host, which gets only this broker's trash back if it is restored.
+    async fn await_previous_move(&mut self) -> MoveResult<()> {
+        let (broker, id) = &self.listed.entry.name;
+        let arrival = self.listed.places.place(broker, *id).arrival;
+        let Some(arrival) = arrival.filter(|it| it.has_timers && it.forwarded < Forwarded::All)
+        else {
+            return Ok(());
+        };
+        let awaited = "the delayed messages of its previous move";
+        while self.mover.link.is_cluster_member(&arrival.source) {
+            let asked = self.rpc.is_still_forwarding(self.topic, &arrival).await;
+            if !asked.map_err(|it| move_error(it.status, format!("{awaited}: {}", it.reason)))? {
+                break;
+            }
+            self.report_progress_if_due(self.listed.left_bytes, awaited).await?;
+            self.mover.link.sleep(TAIL_POLL_MS).await;
+        }
+        Ok(())
     }
 
     /// Checks that the source has the last copied message. A source that was restored, or elected

@@ -14,7 +14,7 @@ use ringmq_schema::move_terms::{BrokerStorageProfile, MoveObjection};
 use ringmq_schema::moves::{self as wire, Cursor, Forwarded, Import, MoveTerms, Stage, StateKey};
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement::{HOME_SHARD, shard_of_queue};
-use ringmq_schema::places::QueuePlaces;
+use ringmq_schema::places::{QueueArrival, QueuePlaces};
 use ringmq_schema::timer::ListTimersAnswer;
 use ringmq_schema::{frame, names};
 use std::ops::Range;
@@ -267,6 +267,27 @@ impl<L: MoverTransport> MoveRpc<'_, L> {
             })
         };
         Ok(read())
+    }
+
+    /// Whether the source of the move by which a queue has arrived still has steps of it left.
+    pub(super) async fn is_still_forwarding(
+        &self,
+        topic: &str,
+        arrival: &QueueArrival,
+    ) -> MoveResult<bool> {
+        let response = self.call(&arrival.source, HOME_SHARD, Opcode::ListMoves, &[], |fbb| {
+            let topic = Some(fbb.create_string(topic));
+            wire::ListMoves::create(fbb, &wire::ListMovesArgs { after: 0, topic, id: 0 })
+        });
+        let response = response.await?;
+        let all = response.read::<wire::ListMovesAnswer<'_>>()?;
+        let listed = all.topics().into_iter().flatten().filter_map(|it| it.moves()).flatten();
+        let is_forwarding = |it: QueueMove| {
+            it.local_queue_number == arrival.number_on_source
+                && it.is_outgoing()
+                && !it.is_cancellable()
+        };
+        Ok(listed.filter_map(|it| QueueMove::read(&it.entry())).any(is_forwarding))
     }
 
     pub(super) async fn report_progress(
