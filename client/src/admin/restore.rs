@@ -16,7 +16,7 @@ use ringmq_schema::frame::read_large_table;
 use ringmq_schema::jumps::OffsetJumps;
 use ringmq_schema::moves::{self as wire, Cursor, Import, Stage};
 use ringmq_schema::opcode::Opcode;
-use ringmq_schema::placement::{mix_bits, shard_of_queue};
+use ringmq_schema::placement::{fnv1a, mix_bits, shard_of_queue};
 use ringmq_schema::places::{QueueArrival, RESTORED_POSITION};
 use ringmq_schema::record::FLAG_MOVED;
 use std::collections::{BTreeMap, BTreeSet};
@@ -83,6 +83,9 @@ pub struct TopicRestore {
 pub struct QueueRestore {
     /// The queue, as the caller will report it.
     pub restored: RestoredQueue,
+    /// The queue that gets its messages. It is another one if they are appended to a topic that does
+    /// not have their own.
+    pub target: Queue,
     /// The broker that has saved it.
     pub source: String,
     /// The same in each repetition of the restore.
@@ -116,6 +119,7 @@ impl QueueRestore {
         let host = source.to_owned();
         let (missing, lacks_source) = (0, false);
         QueueRestore {
+            target: queue.clone(),
             restored: RestoredQueue { queue, host, offsets, jumps, pending, missing, lacks_source },
             source: source.to_owned(),
             fingerprint,
@@ -277,21 +281,23 @@ impl TopicRestore {
         admin.check_one_cluster().await.map_err(|error| error.during(RESTORE))?;
         let user = admin.impersonated_user();
         let route = admin.routes().query_route_once(user.as_ref(), &self.topic).await?;
+        let live =
+            route.as_ref().filter(|_| self.appends).map(|it| it.queues()).unwrap_or_default();
         let mut sources = BTreeMap::new();
-        for QueueRestore {
-            restored: RestoredQueue { queue, host, .. },
-            source,
-            live_arrival,
-            ..
-        } in &mut self.queues
-        {
+        for QueueRestore { restored, target, source, live_arrival, .. } in &mut self.queues {
+            let queue = &restored.queue;
             if let Some(other) = sources.insert(queue.clone(), source.clone()) {
                 let text = format!("both {other} and {source} have saved it: choose one of them");
                 return Err(Error::invalid(RESTORE, text).on(queue.to_string()));
             }
+            if live.binary_search(queue).is_err()
+                && let Some(substitute) = substitute_for(queue, &live)
+            {
+                *target = substitute.clone();
+            }
             if let Some(route) = &route {
-                let place = route.places.place(&queue.broker, queue.id);
-                (*host, *live_arrival) = (place.host.to_string(), place.arrival);
+                let place = route.places.place(&target.broker, target.id);
+                (restored.host, *live_arrival) = (place.host.to_string(), place.arrival);
             }
         }
         let masters = admin.masters(RESTORE).await?;
@@ -349,8 +355,8 @@ impl TopicRestore {
                     let (source_topic, source_number) = queue.trashed_as.unwrap_or_default();
                     let args = wire::MoveArgs {
                         id: self.cursor_id(queue),
-                        broker: Some(fbb.create_string(&queue.restored.queue.broker)),
-                        queue: queue.restored.queue.id,
+                        broker: Some(fbb.create_string(&queue.target.broker)),
+                        queue: queue.target.id,
                         peer: Some(fbb.create_string(&queue.source)),
                         stage,
                         source_topic,
@@ -409,6 +415,15 @@ impl TopicRestore {
         }
         Ok(())
     }
+}
+
+/// The queue that stands in for one that a topic does not have, the same in each repetition. It has
+/// the same number if possible, which can be a priority.
+fn substitute_for<'a>(queue: &Queue, live: &'a [Queue]) -> Option<&'a Queue> {
+    let has_number = live.iter().any(|it| it.id == queue.id);
+    let candidates = Vec::from_iter(live.iter().filter(|it| !has_number || it.id == queue.id));
+    let hash = fnv1a(queue.broker.as_bytes()).wrapping_add(u64::from(queue.id));
+    candidates.get(hash.checked_rem(candidates.len() as u64)? as usize).copied()
 }
 
 /// Sends the table and the records of a `RestoreRun` once, and returns the table of its response.

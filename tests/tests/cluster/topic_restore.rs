@@ -357,6 +357,43 @@ fn messages_of_another_directory_are_appended_once() {
 }
 
 #[test]
+fn only_the_end_that_a_log_has_lost_is_appended() {
+    let cluster = Cluster::builder().broker("a").topic_with(any_type(2)).start();
+    let broker = cluster.broker("a");
+    let first = cluster.send_numbered(TOPIC, 200);
+    send_delayed(&cluster, TOPIC, 3);
+    let backup = back_up(&cluster, "a");
+    let lost = cluster.send_numbered(TOPIC, 100);
+    send_delayed(&cluster, TOPIC, 2);
+    broker.stop();
+    let old = cluster.directory().join("old");
+    fs::rename(broker.directory(), &old).unwrap();
+    fs::rename(backup, broker.directory()).unwrap();
+    broker.start();
+    cluster.assert_stored(&first);
+
+    let append = format!("topic restore orders --from {} --append --yes", old.display());
+    for _ in 0..2 {
+        cluster.cli(&append).eventually_succeeds();
+        cluster.assert_stored(&NumberedMessages { numbers: 0..lost.numbers.end, ..first.clone() });
+        assert_eq!(pending_count(&cluster, TOPIC), 5);
+    }
+}
+
+#[test]
+fn the_messages_of_queues_that_a_topic_does_not_have_are_appended_to_others() {
+    let cluster = Cluster::builder().brokers(&["a", "b"]);
+    let cluster = cluster.topic_with(any_type(3).on_broker("a")).start();
+    let sent = cluster.send_numbered(TOPIC, 200);
+    let backup = back_up(&cluster, "a");
+    cluster.cli("topic rm orders --yes").eventually_succeeds();
+    cluster.cli("topic create orders --type unspecified --queues 1 --broker b").succeeds();
+
+    cluster.cli("topic restore orders --append --yes --from").arg(&backup).succeeds();
+    assert_eq!(contents(&cluster).len(), sent.numbers.count());
+}
+
+#[test]
 fn two_directories_that_continue_one_log_are_both_appended() {
     let cluster = Cluster::builder().broker("a").topic(TOPIC, 1).start();
     let broker = cluster.broker("a");

@@ -37,4 +37,4 @@ pub use requests::{MoveError, MoverTransport};
 pub use restore_plan::{RestoreBrokers, RestorePlan};
 pub use restorer::RestoreTarget;
 pub use saved_log::SavedLog;
-pub use saved_topic::{SavedQueue, SavedTopic};
+pub use saved_topic::{LiveQueue, SavedQueue, SavedTopic};

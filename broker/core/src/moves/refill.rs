@@ -144,7 +144,7 @@ impl<L: MoverTransport, R: AsyncFnMut(u64, u32) -> MoveResult<Vec<u8>>> TrashedS
             return Ok(true);
         }
         let mut queues = QueueRestores::from([(self.queue_id(), restore)]);
-        self.log.import_messages(rpc, &to_ranges(trashed.ranges()), &mut queues).await?;
+        self.log.import_messages(rpc, &to_ranges(trashed.ranges()), &mut queues, |_| true).await?;
         for slice in trashed.state().and_then(|it| it.slices()).into_iter().flatten() {
             for queue in queues.values_mut() {
                 queue.import_state(rpc, &page_of(&slice)).await?;
@@ -177,7 +177,7 @@ impl<L: MoverTransport, R: AsyncFnMut(u64, u32) -> MoveResult<Vec<u8>>> TrashedS
             QueueRestore::resume(rpc, &target, late.clone(), self.jumps(entry), true).await?;
         let before = restore.target.cursor;
         let mut queues = QueueRestores::from([(id, restore)]);
-        self.log.import_messages(rpc, &to_ranges(trashed.ranges()), &mut queues).await?;
+        self.log.import_messages(rpc, &to_ranges(trashed.ranges()), &mut queues, |_| true).await?;
         let after = queues.get(&id).map_or(before, |it| it.target.cursor);
         if had < Forwarded::Timers {
             let target = RestoreTarget { id: entry.timer_cursor_id(), ..target };

@@ -291,6 +291,7 @@ fn definition_for(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::moves::saved_topic::LiveQueue;
     use crate::peer::{DefinitionOrigin, TopicSettings};
     use crate::state::records::read_change;
     use ringmq_schema::jumps::OffsetJumps;
@@ -306,6 +307,7 @@ mod tests {
             unreadable: 0,
             fingerprint: 0,
             arrival: None,
+            live: LiveQueue::default(),
             number,
             outgoing_stage: None,
             has_handed_over_timers: false,

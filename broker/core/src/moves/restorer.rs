@@ -102,17 +102,19 @@ impl<R: AsyncFnMut(u64, u32) -> MoveResult<Vec<u8>>> SourceLog<R> {
         Ok(pending)
     }
 
-    /// Imports the messages in these ranges that the targets do not have yet.
+    /// Imports the messages in these ranges that the targets do not have yet. Only an append can leave
+    /// out those that are not `is_new` without a loss.
     pub(super) async fn import_messages<L: MoverTransport>(
         &mut self,
         rpc: &MoveRpc<'_, L>,
         ranges: &[Range<u64>],
         queues: &mut QueueRestores,
+        is_new: impl Fn(&RecordRef<'_>) -> bool,
     ) -> MoveResult<()> {
         let mut scan = self.scan(ranges);
         while queues.values().any(|it| it.next < it.offsets.end) {
             let is_wanted = |it: &RecordRef<'_>| {
-                is_kind(it, RecordKind::Message) && queues.contains_key(&queue_of(it))
+                is_kind(it, RecordKind::Message) && queues.contains_key(&queue_of(it)) && is_new(it)
             };
             let Some(run) = self.next_records(&mut scan, is_wanted).await? else { break };
             for record in records(&run).flatten() {

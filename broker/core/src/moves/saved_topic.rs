@@ -53,6 +53,8 @@ pub struct SavedQueue {
     pub fingerprint: u64,
     /// What it had when it moved to this broker. `None` if it has left.
     pub arrival: Option<QueueArrival>,
+    /// What an append leaves out.
+    pub live: LiveQueue,
     /// Its number on this broker.
     pub(super) number: u32,
     /// How far its move to another broker has come, from the switch on.
@@ -60,10 +62,31 @@ pub struct SavedQueue {
     pub(super) has_handed_over_timers: bool,
 }
 
+/// What the queue of a running cluster has of a [`SavedQueue`] that is appended to it.
+#[derive(Debug, Clone, Default)]
+pub struct LiveQueue {
+    /// Its last message before it lost the end of its log: the offset, the ID and the store time. If
+    /// the saved queue has the same one, both are the same up to there.
+    pub last_before_loss: Option<(u64, [u8; 16], i64)>,
+    /// The IDs and due times of its delayed messages, pending or delivered.
+    pub timers: BTreeSet<([u8; 16], i64)>,
+}
+
+impl LiveQueue {
+    fn has_timer(&self, record: &RecordRef<'_>) -> bool {
+        self.timers.contains(&(record.header.message_id, record.header.deliver_ms.get()))
+    }
+}
+
 impl SavedQueue {
+    /// Whether it may have pending delayed messages.
+    pub fn may_have_timers(&self) -> bool {
+        self.delayed > 0 || self.has_handed_over_timers
+    }
+
     /// Whether it has ever had a message, or may have a pending one.
     pub(super) fn is_used(&self) -> bool {
-        self.offsets.end > 0 || self.delayed > 0 || self.half > 0 || self.has_handed_over_timers
+        self.offsets.end > 0 || self.half > 0 || self.may_have_timers()
     }
 }
 
@@ -163,6 +186,7 @@ impl SavedTopic {
             unreadable: 0,
             fingerprint: parts.into_iter().fold(0, |all, part| mix_bits(all ^ part)),
             arrival: None,
+            live: LiveQueue::default(),
             number,
             outgoing_stage: None,
             has_handed_over_timers,
@@ -184,7 +208,8 @@ impl SavedTopic {
         log.source().scan_pending_timers(self.id, ranges).await
     }
 
-    /// Reads all queues, and counts their corrupt and missing messages.
+    /// Reads all queues, leaves out what their [`LiveQueue`]s have, and counts the corrupt and missing
+    /// messages among the rest.
     pub async fn verify(&mut self) -> Result<(), MoveError> {
         let logs = Rc::clone(&self.logs);
         for log in logs.iter() {
@@ -238,7 +263,8 @@ impl SavedTopic {
                 queues.extend(Some((*id, restore.await?)).filter(|it| !it.1.is_complete()));
             }
             let mut source = log.source();
-            source.import_messages(&rpc, &log.ranges, &mut queues).await?;
+            let is_new = |it: &RecordRef<'_>| !saved(&queue_of(it)).live.has_timer(it);
+            source.import_messages(&rpc, &log.ranges, &mut queues, is_new).await?;
             for (id, queue) in queues.iter_mut().filter(|_| !appends) {
                 for slice in self.state_slices(log, *id) {
                     let group = slice.0.as_ref().map(|(name, _)| name.clone());
@@ -254,6 +280,7 @@ impl SavedTopic {
                 let is_pending = |it: &RecordRef<'_>| {
                     let queue = saved(&queue_of(it));
                     log.is_pending_timer(it, queue.has_handed_over_timers.then_some(&handed_over))
+                        && is_new(it)
                 };
                 source.import_timers(&rpc, &log.ranges, &mut queues, is_pending).await?;
             }
@@ -283,23 +310,36 @@ impl SavedTopic {
 struct FoundRecords {
     messages: u64,
     timers: u64,
+    /// The delayed messages among them that the live queue does not have.
+    new_timers: u64,
+    /// The offset up to which the live queue is the same.
+    shared_end: Option<u64>,
 }
 
 impl FoundRecords {
-    /// Counts a message, or a pending delayed one.
+    /// Counts a message, or a pending delayed one. Messages come in the order of their offsets.
     fn add(&mut self, queue: &SavedQueue, record: &RecordRef<'_>) {
+        let header = record.header;
+        let offset = header.offset.get();
         if is_kind(record, RecordKind::Timer) {
             self.timers += 1;
-        } else if queue.offsets.contains(&record.header.offset.get()) {
+            self.new_timers += u64::from(!queue.live.has_timer(record));
+        } else if queue.offsets.contains(&offset) {
             self.messages += 1;
+            if queue.live.last_before_loss
+                == Some((offset, header.message_id, header.store_ms.get()))
+            {
+                (self.shared_end, self.messages) = (Some(offset + 1), 0);
+            }
         }
     }
 
     fn apply_to(self, queue: &mut SavedQueue) {
+        queue.offsets.start = self.shared_end.unwrap_or(queue.offsets.start);
         let messages = queue.jumps.count(queue.offsets.clone()).saturating_sub(self.messages);
         let timers = queue.delayed.saturating_sub(self.timers);
         queue.unreadable = messages.saturating_add(timers);
-        queue.delayed = self.timers + timers;
+        queue.delayed = self.new_timers + timers;
     }
 }
 

@@ -8,6 +8,7 @@ mod backup;
 mod diff;
 mod dump;
 mod inspect;
+mod live_queue;
 mod promote;
 mod repair;
 mod salvage;

@@ -26,6 +26,7 @@ use ringmq_terminal::confirm;
 use ringmq_terminal::failure::{CommandError, print_note};
 use ringmq_terminal::output::count;
 
+use super::live_queue::read_live_queues;
 use super::{backup, failure, reporter};
 
 /// Carries the core's imports over the client's connections.
@@ -85,8 +86,7 @@ async fn restore_topic(
         (Queue::new(topic, name.0.clone(), name.1), places.place(&name.0, name.1).host.to_string())
     };
     let mut without_source = gaps.clone();
-    for backup in &mut backups {
-        backup.verify().await.map_err(|error| CommandError::new(error.reason, "check the disk"))?;
+    for backup in &backups {
         for it in &backup.queues {
             let (queue, host) = queue_and_host(&it.name);
             let (offsets, jumps) = (it.offsets.clone(), it.jumps.clone());
@@ -98,6 +98,10 @@ async fn restore_topic(
             restore.queues.push(queue);
         }
     }
+    if args.append && !restore.queues.is_empty() {
+        leave_out_live_messages(&mut restore, &mut backups, admin).await?;
+    }
+    verify(&mut restore, &mut backups).await?;
     let unrestored = without_source.keys().map(queue_and_host).collect();
     let unrestored = restore.unrestored_queues(admin, unrestored).await?;
     let still_missing: BTreeSet<OriginalQueueId> =
@@ -111,19 +115,46 @@ async fn restore_topic(
             count(messages, "message"),
         );
         confirm::require_confirmation(&effect, global.yes)?;
-    }
-    restore.begin(admin).await.map_err(|error| explain(args, error))?;
-    // A broker that starts empty fetches its moved queues again, and its own directory has them too.
-    let saved = backups.iter_mut().flat_map(|it| &mut it.queues).filter(|_| args.append);
-    for (saved, queue) in saved.zip(&mut restore.queues) {
-        saved.arrival.iter().for_each(|it| queue.leave_out_moved_messages(it));
-        saved.offsets = queue.restored.offsets.clone();
+    } else {
+        restore.begin(admin).await.map_err(|error| explain(args, error))?;
     }
     import(&restore, &backups, admin).await?;
     let mut restored = restore.finish(admin).await?;
     restored.extend(unrestored);
     restored.sort_by(|a, b| a.queue.cmp(&b.queue));
     Ok(restored)
+}
+
+/// Finds the queues to which an append goes, and what they have already. It changes nothing.
+async fn leave_out_live_messages(
+    restore: &mut TopicRestore,
+    backups: &mut [SavedTopic],
+    admin: &Admin,
+) -> Result<(), CommandError> {
+    restore.begin(admin).await?;
+    let mut saved = Vec::from_iter(backups.iter_mut().flat_map(|it| &mut it.queues));
+    // A broker that starts empty fetches its moved queues again, and its own directory has them too.
+    for (saved, queue) in saved.iter_mut().zip(&mut restore.queues) {
+        saved.arrival.iter().for_each(|it| queue.leave_out_moved_messages(it));
+        saved.offsets = queue.restored.offsets.clone();
+    }
+    Ok(read_live_queues(admin, restore, saved).await?)
+}
+
+/// Reads the saved queues, and notes what will be restored of each.
+async fn verify(
+    restore: &mut TopicRestore,
+    backups: &mut [SavedTopic],
+) -> Result<(), CommandError> {
+    for backup in backups.iter_mut() {
+        backup.verify().await.map_err(|error| CommandError::new(error.reason, "check the disk"))?;
+    }
+    for (saved, queue) in backups.iter().flat_map(|it| &it.queues).zip(&mut restore.queues) {
+        queue.restored.offsets = saved.offsets.clone();
+        queue.restored.pending = saved.delayed + saved.half;
+        queue.restored.missing = saved.unreadable.saturating_add(saved.half);
+    }
+    Ok(())
 }
 
 /// Fills the queues that are not complete yet.
