@@ -11,6 +11,7 @@ use ringmq_broker::file_names::index_name;
 use ringmq_core::interface::{DiskError, LogFiles};
 use ringmq_core::moves::{SavedLog, SavedTopic};
 use ringmq_core::{SegmentFile, ShardConfig};
+use ringmq_schema::names::check_application_topic;
 
 use crate::directory::{LogDirectory, ShardDirectory};
 use crate::error::OfflineError;
@@ -60,6 +61,12 @@ impl BrokerCopy {
             })?);
         }
         Ok(BrokerCopy { broker: identity.broker, logs: logs.into() })
+    }
+
+    /// The names of its topics, without those of retries, dead letters and servers.
+    pub fn application_topics(&self) -> Vec<String> {
+        let all = self.logs.first().into_iter().flat_map(SavedLog::topic_names);
+        all.filter(|it| check_application_topic(it).is_ok()).map(str::to_owned).collect()
     }
 
     /// The settings, queues and messages that the copy has of a topic.

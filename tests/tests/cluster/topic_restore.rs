@@ -372,8 +372,8 @@ fn only_the_end_that_a_log_has_lost_is_appended() {
     broker.start();
     cluster.assert_stored(&first);
 
-    let append = format!("topic restore orders --from {} --append --yes", old.display());
-    for _ in 0..2 {
+    for topics in ["--all-topics", TOPIC] {
+        let append = format!("topic restore {topics} --from {} --append --yes", old.display());
         cluster.cli(&append).eventually_succeeds();
         cluster.assert_stored(&NumberedMessages { numbers: 0..lost.numbers.end, ..first.clone() });
         assert_eq!(pending_count(&cluster, TOPIC), 5);

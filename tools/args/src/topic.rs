@@ -365,7 +365,11 @@ pub struct TopicConsumeArgs {
 #[derive(Debug, Args)]
 pub struct TopicRestoreArgs {
     /// The topic
-    pub topic: String,
+    #[arg(required_unless_present = "all_topics")]
+    pub topic: Option<String>,
+    /// With --append: all topics that the backups have
+    #[arg(long, requires = "append", conflicts_with = "topic")]
+    pub all_topics: bool,
     /// Instead of the trash: a copy of a broker's data directory, or the URL of its backup; once for each broker
     #[arg(long, value_name = "DIR|URL")]
     pub from: Vec<PathBuf>,

@@ -44,22 +44,23 @@ pub(super) async fn run(
     if !args.from.is_empty() {
         return Err(CommandError::usage("--from needs Linux", "run it on a broker's host"));
     }
-    let restored = admin.restore_topic_from_trash(&args.topic, args.broker.as_deref()).await;
-    print_result(args, &restored.map_err(|error| explain(args, error))?, global)
+    let topic = args.topic.as_deref().unwrap_or_default();
+    let restored = admin.restore_topic_from_trash(topic, args.broker.as_deref()).await;
+    print_result(args, topic, &restored.map_err(|error| explain(args, topic, error))?, global)
 }
 
 /// Adds advice to an error of a restore.
-pub fn explain(args: &TopicRestoreArgs, error: ringmq::Error) -> CommandError {
+pub fn explain(args: &TopicRestoreArgs, topic: &str, error: ringmq::Error) -> CommandError {
     let advice = match error.kind() {
         ErrorKind::Exists if args.from.is_empty() => format!(
             "nothing was restored; `ringmq log trash DIR --export {}` on the broker's host exports \
              the messages",
-            shell_quote(&args.topic)
+            shell_quote(topic)
         ),
         ErrorKind::Exists => format!(
             "nothing was restored; add the saved messages to the topic with --append, or, if you \
              do not need the messages that it has, delete it first with `ringmq topic rm {}`",
-            shell_quote(&args.topic)
+            shell_quote(topic)
         ),
         ErrorKind::NotFound if args.from.is_empty() => {
             "`ringmq trash ls` lists the trash, and --from names a backup".to_owned()
@@ -72,6 +73,7 @@ pub fn explain(args: &TopicRestoreArgs, error: ringmq::Error) -> CommandError {
 /// Prints the restored queues. Fails if messages are missing, unless that was accepted.
 pub fn print_result(
     args: &TopicRestoreArgs,
+    topic: &str,
     queues: &[RestoredQueue],
     global: &GlobalOptions,
 ) -> Result<(), CommandError> {
@@ -91,21 +93,17 @@ pub fn print_result(
     if !hosts.is_empty() && !args.accept_loss {
         let hosts = Vec::from_iter(hosts).join(", ");
         return Err(CommandError::new(
-            format!("{} is restored without the messages that it had on {hosts}", args.topic),
+            format!("{topic} is restored without the messages that it had on {hosts}"),
             "restore those from a backup with --from, before producers start",
         ));
     }
     let missing = queues.iter().map(|it| it.missing).fold(0, u64::saturating_add);
     if missing > 0 && !args.accept_loss {
         return Err(CommandError::new(
-            format!(
-                "{} is restored without {}",
-                args.topic,
-                count(missing, "corrupt or half message")
-            ),
+            format!("{topic} is restored without {}", count(missing, "corrupt or half message")),
             "the trash is kept; `ringmq log trash DIR --export TOPIC --kind half` exports half messages",
         ));
     }
-    global.print_status(format_args!("restored {}", args.topic));
+    global.print_status(format_args!("restored {topic}"));
     Ok(())
 }

@@ -52,6 +52,11 @@ impl SavedLog {
         })
     }
 
+    /// The names of the topics that the log has.
+    pub fn topic_names(&self) -> impl Iterator<Item = &str> {
+        self.state.registry.topics().map(|it| it.settings.name.as_str())
+    }
+
     pub(super) fn source(&self) -> SourceLog<impl AsyncFnMut(u64, u32) -> MoveResult<Vec<u8>>> {
         let read = async |position, bytes: u32| {
             let mut found = vec![0; bytes as usize];

@@ -1,4 +1,4 @@
-//! `topic restore --from`: restores one topic from copies of data directories, or from restore points.
+//! `topic restore --from`: restores topics from copies of data directories, or from restore points.
 //!
 //! Invariants:
 //! - the copies are only read;
@@ -39,12 +39,13 @@ pub(crate) fn run(args: TopicRestoreArgs, global: &GlobalOptions) -> Result<(), 
     if args.at.is_some() && args.from.iter().all(|it| StoreUrl::from_argument(it).is_none()) {
         return Err(CommandError::usage("--at needs a URL", "a directory has one state"));
     }
+    let subject = args.topic.as_deref().unwrap_or("all topics");
     let mut downloads = Vec::new();
     let mut copies: Vec<BrokerCopy> = Vec::new();
     for mut source in args.from.clone() {
         if let Some(url) = StoreUrl::from_argument(&source) {
             let parent = args.download_dir.as_deref().unwrap_or(Path::new("."));
-            let download = DownloadDirectory::open(parent, &url, &args.topic, reporter(global))
+            let download = DownloadDirectory::open(parent, &url, subject, reporter(global))
                 .map_err(failure)?;
             source = download.data_dir();
             backup::download(&url, &args.access, args.at, &source, global)?;
@@ -57,13 +58,47 @@ pub(crate) fn run(args: TopicRestoreArgs, global: &GlobalOptions) -> Result<(), 
         }
         copies.push(copy);
     }
-    let backups: Result<Vec<_>, _> = copies.iter().map(|it| it.topic(&args.topic)).collect();
+    let Some(topic) = args.topic.as_deref() else {
+        return block_on_command(append_all_topics(&args, &copies, global));
+    };
+    let backups: Result<Vec<_>, _> = copies.iter().map(|it| it.topic(topic)).collect();
     let backups = backups.map_err(failure)?;
     block_on_command(async {
         let admin = connect_admin(global).await?;
-        let restored = restore_topic(&args, &args.topic, backups, &admin, global).await?;
-        print_result(&args, &restored, global)
+        let restored = restore_topic(&args, topic, backups, &admin, global).await?;
+        print_result(&args, topic, &restored, global)
     })
+}
+
+/// A topic that is refused does not hold up the others.
+async fn append_all_topics(
+    args: &TopicRestoreArgs,
+    copies: &[BrokerCopy],
+    global: &GlobalOptions,
+) -> Result<(), CommandError> {
+    let admin = connect_admin(global).await?;
+    let topics = BTreeSet::from_iter(copies.iter().flat_map(BrokerCopy::application_topics));
+    let all = count(topics.len() as u64, "topic");
+    let effect = format!("adds the saved messages of {all} after the newer ones");
+    confirm::require_confirmation(&effect, global.yes)?;
+    let (mut restored, mut failed) = (Vec::new(), Vec::new());
+    for topic in &topics {
+        let backups = copies.iter().filter_map(|it| it.topic(topic).ok()).collect();
+        match restore_topic(args, topic, backups, &admin, global).await {
+            Ok(queues) => restored.extend(queues),
+            Err(error) => {
+                error.print(global.quiet);
+                failed.push(topic.as_str());
+            }
+        }
+    }
+    let done = count((topics.len() - failed.len()) as u64, "topic");
+    print_result(args, &done, &restored, global)?;
+    if failed.is_empty() {
+        return Ok(());
+    }
+    let message = format!("not completely appended: {}", failed.join(", "));
+    Err(CommandError::new(message, "a repetition skips what has been appended"))
 }
 
 async fn restore_topic(
@@ -108,15 +143,15 @@ async fn restore_topic(
         unrestored.iter().map(|it| (it.queue.broker.clone(), it.queue.id)).collect();
     gaps.retain(|name, _| !without_source.contains_key(name) || still_missing.contains(name));
     check_complete(topic, &gaps, &backups, args.accept_loss)?;
-    if args.append {
+    if !args.append {
+        restore.begin(admin).await.map_err(|error| explain(args, topic, error))?;
+    } else if !args.all_topics {
         let messages = restore.queues.iter().map(|it| it.restored.messages()).sum();
         let effect = format!(
             "adds up to {} after the newer ones of {topic}, even if it has them",
             count(messages, "message"),
         );
         confirm::require_confirmation(&effect, global.yes)?;
-    } else {
-        restore.begin(admin).await.map_err(|error| explain(args, error))?;
     }
     import(&restore, &backups, admin).await?;
     let mut restored = restore.finish(admin).await?;
