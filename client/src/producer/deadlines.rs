@@ -99,6 +99,10 @@ impl ProducerEngine {
         }
         for index in &state.active_lanes {
             let lane = &mut state.lanes[*index];
+            // Such a lane makes no attempt, so no failure would end its wait for the limit.
+            if !lane.is_online() || lane.connecting_since.is_some() {
+                lane.throttle = None;
+            }
             let Some(throttle) = &mut lane.throttle else { continue };
             // The rejection can arrive before the acknowledgement of the batch that has caused it.
             if first_acknowledged.contains_key(lane.queue.host()) {

@@ -193,6 +193,29 @@ fn a_send_limit_delays_a_producers_backlog_beyond_its_timeout() {
 }
 
 #[test]
+fn a_send_that_waits_for_a_limit_fails_when_its_broker_stops() {
+    let cluster = Cluster::builder().broker("a");
+    let cluster = cluster.topic_with(TopicSpec::new("t").queues(1).max_send_rate(1)).start();
+    let (producer, delivery) = cluster.with_client(async |client| {
+        let producer = client.producer("p").timeout(Duration::from_secs(5)).build().await.unwrap();
+        // The limit then accepts nothing for far longer than this test waits.
+        let batch = Vec::from_iter((0..1_000).map(|_| Message::new("t", "x")));
+        _ = producer.send_batch(batch).await.unwrap();
+        let delivery = producer.enqueue(Message::new("t", "late")).await.unwrap();
+        (producer, delivery)
+    });
+    let broker = cluster.broker("a");
+    eventually("the send is rejected", || broker.metric("ringmq_throttled_sends_total") > 0.0);
+    broker.stop();
+    let ended = cluster.block_on(async move {
+        let ended = tokio::time::timeout(WAIT_TIMEOUT, delivery).await;
+        drop(producer);
+        ended
+    });
+    assert!(ended.expect("the send ends").is_err());
+}
+
+#[test]
 fn a_send_limit_keeps_the_order_of_a_message_group() {
     Cluster::single().start().run(async |client| {
         client.admin().create_topic(TopicSpec::new("t").max_send_rate(100)).await.unwrap();
