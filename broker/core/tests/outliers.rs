@@ -129,8 +129,8 @@ fn a_slow_slave_is_in_sync_whenever_the_minimum_needs_it() {
     assert_eq!((set.caught_up(), set.leaving()), (vec![1], vec![2]));
 }
 
-#[test]
-fn a_slave_does_not_join_while_its_writes_are_slow() {
+/// Returns a replica set whose slave 1 has returned, and has made one slow write.
+fn after_slow_return() -> ReplicaSet {
     let mut set = ReplicaSet::new(2);
     set.slaves[0].is_partitioned = true;
     set.master.handle(Input::ConnectionClosed { connection: set.slaves[0].connection });
@@ -143,8 +143,28 @@ fn a_slave_does_not_join_while_its_writes_are_slow() {
     set.slaves[1].receive_from(&mut set.master);
     set.slaves[0].finish_writes(&mut set.master);
     assert_eq!(set.caught_up(), [2]);
+    set
+}
+
+#[test]
+fn a_slave_does_not_join_while_its_writes_are_slow() {
+    let mut set = after_slow_return();
     set.send_for(3_000, &[]);
     assert_eq!(set.caught_up(), [1, 2]);
+
+    let mut set = after_slow_return();
+    assert_eq!(set.send_for(6_000, &[1]), 30, "no send waits for it");
+    assert_eq!(set.caught_up(), [2]);
+}
+
+#[test]
+fn a_slave_with_an_occasional_slow_write_joins() {
+    let mut set = after_slow_return();
+    for _ in 0..4 {
+        set.send_for(1_400, &[]);
+        set.send_for(SLOW_WRITE_MS, &[1]);
+    }
+    assert_eq!((set.slow_replica(), set.caught_up()), (None, vec![1, 2]));
 }
 
 #[test]

@@ -17,8 +17,8 @@ use crate::config::ReplicationConfig;
 use crate::context::ShardContext;
 use crate::position::LogPosition;
 
-/// A slave that is out of sync joins no sooner than this after a slow write. A former master that
-/// was replaced for its disk would otherwise slow down its successor.
+/// A slave whose first write is slow joins no sooner than this, so that a whole window has judged it.
+/// A former master that was replaced for its disk would otherwise slow down its successor.
 const JOIN_DELAY_US: u64 = 2 * WINDOW_US;
 
 /// The master's part of the comparison. Each slave has its own [`WritePace`].
@@ -47,9 +47,8 @@ impl DiskComparison {
             return;
         }
         slave.pace.record_write(write_us, now_us.saturating_sub(sent_us));
-        if is_slow_write(write_us, self.typical_us) {
-            slave.joins_from_us = now_us + JOIN_DELAY_US;
-        }
+        let delay_us = if is_slow_write(write_us, self.typical_us) { JOIN_DELAY_US } else { 0 };
+        slave.joins_from_us.get_or_insert(now_us + delay_us);
     }
 
     fn time_own_write(&mut self, cx: &ShardContext) {
@@ -80,8 +79,9 @@ impl MasterReplication {
             let is_member = members.is_approved(*replica);
             let is_counted = is_member && slave.sync_state == SlaveSyncState::InSync;
             let is_joining = !is_member && slave.sync_state == SlaveSyncState::OutOfSync;
-            let is_slow = slave.pace.slow_write_us(now_us).is_some()
-                || is_joining && now_us < slave.joins_from_us;
+            let is_suspect = slave.pace.was_last_window_slow()
+                || slave.joins_from_us.is_some_and(|from_us| now_us < from_us);
+            let is_slow = slave.pace.slow_write_us(now_us).is_some() || is_joining && is_suspect;
             let others = 1 + in_sync - u32::from(is_counted);
             slave.is_left_out = is_slow && others >= replicas_to_keep(settings);
             in_sync -= u32::from(slave.is_left_out && is_counted);

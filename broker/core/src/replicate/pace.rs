@@ -70,6 +70,10 @@ impl WritePace {
         self.probation_end_us = Some(now_us + (PROBATION_US << self.doublings));
     }
 
+    pub(super) fn was_last_window_slow(&self) -> bool {
+        self.slow_windows > 0
+    }
+
     /// Whether the latest windows were slow.
     pub(super) fn is_still_slow(&self) -> bool {
         self.slow_windows >= SLOW_WINDOWS

@@ -48,8 +48,9 @@ pub(super) struct ConnectedSlave {
     /// Its wall clock minus the master's monotonic clock, ms.
     pub(super) wall_offset_ms: Option<i64>,
     pub(super) pace: WritePace,
-    /// Until this time it stays out of sync if it can be spared, because a write was slow.
-    pub(super) joins_from_us: u64,
+    /// Until this time it stays out of sync if it can be spared, because its first write was slow.
+    /// `None`: no write has been timed yet.
+    pub(super) joins_from_us: Option<u64>,
     /// Its disk is slow, and enough replicas are in sync without it.
     pub(super) is_left_out: bool,
     /// Fetch requests that wait for data; each allows one response.
@@ -94,7 +95,7 @@ impl ConnectedSlave {
             sync_state: SlaveSyncState::OutOfSync,
             wall_offset_ms: None,
             pace: WritePace::default(),
-            joins_from_us: 0,
+            joins_from_us: None,
             is_left_out: false,
             credits: VecDeque::new(),
             send_position: cursor,
