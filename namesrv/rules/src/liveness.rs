@@ -104,13 +104,23 @@ impl LivenessTracker {
         &mut self,
         set: &str,
         number: ReplicaNumber,
-        heartbeat: ReplicaHeartbeat,
+        mut heartbeat: ReplicaHeartbeat,
         now_ms: u64,
     ) {
         if !heartbeat.watermarks.is_empty() {
             self.record_watermarks(set, &heartbeat);
         }
-        self.heartbeats.insert((set.to_owned(), number), (now_ms, heartbeat));
+        let key = (set.to_owned(), number);
+        // An elected broker reports empty logs until it has recovered them. No log shrinks within
+        // one incarnation.
+        if heartbeat.log_end_by_shard.iter().all(|end| *end == 0)
+            && let Some((_, last)) = self.heartbeats.get(&key)
+            && last.data_dir_id == heartbeat.data_dir_id
+            && last.incarnation == heartbeat.incarnation
+        {
+            heartbeat.log_end_by_shard.clone_from(&last.log_end_by_shard);
+        }
+        self.heartbeats.insert(key, (now_ms, heartbeat));
     }
 
     fn record_watermarks(&mut self, set: &str, heartbeat: &ReplicaHeartbeat) {
@@ -282,6 +292,26 @@ mod tests {
         assert!(liveness.is_online("s", 0, 1, 1_100) && !liveness.is_online("s", 0, 2, 1_100));
         liveness.mark_alive("s", 0, 2, 1_700);
         assert!(liveness.is_online("s", 0, 2, 1_800));
+    }
+
+    #[test]
+    fn the_heartbeats_of_a_recovery_keep_the_known_log_ends() {
+        let mut liveness = LivenessTracker::new(600, 0);
+        let mut ends_after = |incarnation: u64, ends: [u64; 2]| {
+            let heartbeat = ReplicaHeartbeat {
+                data_dir_id: 1,
+                incarnation,
+                log_end_by_shard: ends.to_vec(),
+                ..ReplicaHeartbeat::default()
+            };
+            liveness.record_heartbeat("s", 0, heartbeat, 1);
+            liveness.last_heartbeat("s", 0, 1).unwrap().1.log_end_by_shard.clone()
+        };
+        assert_eq!(ends_after(7, [40, 50]), [40, 50]);
+        assert_eq!(ends_after(7, [0, 0]), [40, 50]);
+        assert_eq!(ends_after(7, [0, 0]), [40, 50]);
+        assert_eq!(ends_after(7, [60, 50]), [60, 50]);
+        assert_eq!(ends_after(8, [0, 0]), [0, 0], "another incarnation may have truncated its log");
     }
 
     #[test]
