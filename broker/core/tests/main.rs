@@ -61,3 +61,4 @@ mod transactions;
 mod trash;
 mod unmatched;
 mod unread;
+mod unreadable_index;

@@ -235,7 +235,13 @@ fn last_index(
         if bytes < page.len() as u64 {
             return Ok(None);
         }
-        files.read_index(segment.base, 0, &mut page)?;
+        if let Err(mut error) = files.read_index(segment.base, 0, &mut page) {
+            error.reason.push_str(
+                ". Check the disk. If this index stays unreadable, delete it: the broker rebuilds \
+                 it from its segment",
+            );
+            return Err(error.into());
+        }
         return Ok(IndexHeader::read(&page, segment.base).ok().filter(|header| {
             header.check_log_and_shard(config.log_id, config.shard).is_ok()
                 && header.bytes == segment.bytes
