@@ -381,6 +381,28 @@ fn only_the_end_that_a_log_has_lost_is_appended() {
 }
 
 #[test]
+fn delayed_messages_with_one_id_are_appended_if_the_queue_lacks_one_of_them() {
+    let cluster = Cluster::builder().broker("a").topic_with(any_type(1)).start();
+    let due = std::time::SystemTime::now() + Duration::from_secs(86_400);
+    cluster.with_client(async |client| {
+        let producer = client.producer("delays").timeout(WAIT_TIMEOUT).build().await.unwrap();
+        for body in ["first", "second"] {
+            let message = Message::new(TOPIC, body).id("shared").deliver_at(due);
+            _ = producer.send(message).await.unwrap();
+        }
+        producer.close(WAIT_TIMEOUT).await.unwrap();
+    });
+    let backup = back_up(&cluster, "a");
+    let pending = cluster.block_on(cluster.client().admin().pending_messages(Some(TOPIC), 1));
+    let handle = pending.unwrap().messages.remove(0).handle;
+    cluster.block_on(cluster.client().admin().recall(&handle)).unwrap();
+    assert_eq!(pending_count(&cluster, TOPIC), 1);
+
+    cluster.cli("topic restore orders --append --yes --from").arg(&backup).succeeds();
+    assert_eq!(pending_count(&cluster, TOPIC), 3);
+}
+
+#[test]
 fn the_messages_of_queues_that_a_topic_does_not_have_are_appended_to_others() {
     let cluster = Cluster::builder().brokers(&["a", "b"]);
     let cluster = cluster.topic_with(any_type(3).on_broker("a")).start();

@@ -68,13 +68,26 @@ pub struct LiveQueue {
     /// Its last message before it lost the end of its log: the offset, the ID and the store time. If
     /// the saved queue has the same one, both are the same up to there.
     pub last_before_loss: Option<(u64, [u8; 16], i64)>,
+    /// It can serve every message from this offset up to that one.
+    pub intact_from: u64,
     /// The IDs and due times of its delayed messages, pending or delivered.
-    pub timers: BTreeSet<([u8; 16], i64)>,
+    pub timers: BTreeSet<TimerIdentity>,
+    /// The offsets at which it has the saved messages, as [`SavedTopic::verify`] has found them.
+    shared: Range<u64>,
+}
+
+/// The ID and the due time of a delayed message.
+type TimerIdentity = ([u8; 16], i64);
+
+fn timer_identity(record: &RecordRef<'_>) -> TimerIdentity {
+    (record.header.message_id, record.header.deliver_ms.get())
 }
 
 impl LiveQueue {
-    fn has_timer(&self, record: &RecordRef<'_>) -> bool {
-        self.timers.contains(&(record.header.message_id, record.header.deliver_ms.get()))
+    fn has(&self, record: &RecordRef<'_>) -> bool {
+        self.timers.contains(&timer_identity(record))
+            || is_kind(record, RecordKind::Message)
+                && self.shared.contains(&record.header.offset.get())
     }
 }
 
@@ -263,7 +276,7 @@ impl SavedTopic {
                 queues.extend(Some((*id, restore.await?)).filter(|it| !it.1.is_complete()));
             }
             let mut source = log.source();
-            let is_new = |it: &RecordRef<'_>| !saved(&queue_of(it)).live.has_timer(it);
+            let is_new = |it: &RecordRef<'_>| !saved(&queue_of(it)).live.has(it);
             source.import_messages(&rpc, &log.ranges, &mut queues, is_new).await?;
             for (id, queue) in queues.iter_mut().filter(|_| !appends) {
                 for slice in self.state_slices(log, *id) {
@@ -310,10 +323,11 @@ impl SavedTopic {
 struct FoundRecords {
     messages: u64,
     timers: u64,
-    /// The delayed messages among them that the live queue does not have.
-    new_timers: u64,
-    /// The offset up to which the live queue is the same.
-    shared_end: Option<u64>,
+    /// For each delayed message of the live queue, how many saved ones look the same, and whether
+    /// the last of them is pending.
+    alike: BTreeMap<TimerIdentity, (u64, bool)>,
+    /// The offset up to which the live queue is the same, and the messages before it.
+    shared_end: Option<(u64, u64)>,
 }
 
 impl FoundRecords {
@@ -321,25 +335,41 @@ impl FoundRecords {
     fn add(&mut self, queue: &SavedQueue, record: &RecordRef<'_>) {
         let header = record.header;
         let offset = header.offset.get();
-        if is_kind(record, RecordKind::Timer) {
+        let is_timer = is_kind(record, RecordKind::Timer);
+        if queue.live.timers.contains(&timer_identity(record)) {
+            let alike = self.alike.entry(timer_identity(record)).or_default();
+            *alike = (alike.0 + 1, is_timer);
+        }
+        if is_timer {
             self.timers += 1;
-            self.new_timers += u64::from(!queue.live.has_timer(record));
         } else if queue.offsets.contains(&offset) {
             self.messages += 1;
-            if queue.live.last_before_loss
-                == Some((offset, header.message_id, header.store_ms.get()))
-            {
-                (self.shared_end, self.messages) = (Some(offset + 1), 0);
+            let identity = (offset, header.message_id, header.store_ms.get());
+            if queue.live.last_before_loss == Some(identity) {
+                self.shared_end = Some((offset + 1, self.messages));
             }
         }
     }
 
-    fn apply_to(self, queue: &mut SavedQueue) {
-        queue.offsets.start = self.shared_end.unwrap_or(queue.offsets.start);
+    fn apply_to(mut self, queue: &mut SavedQueue) {
+        if let Some((end, messages_before)) = self.shared_end {
+            let start = queue.live.intact_from.max(queue.offsets.start);
+            queue.live.shared = start..end;
+            // The cursor of an earlier append has passed messages that the live queue had then.
+            queue.fingerprint = mix_bits(queue.fingerprint ^ mix_bits(start.wrapping_add(1)));
+            if start == queue.offsets.start {
+                queue.offsets.start = end;
+                self.messages -= messages_before;
+            }
+        }
+        // Of several that look the same, nothing tells which ones the live queue has.
+        self.alike.retain(|_, (count, _)| *count == 1);
+        queue.live.timers.retain(|it| self.alike.contains_key(it));
+        let left_out = self.alike.values().filter(|(_, is_pending)| *is_pending).count() as u64;
         let messages = queue.jumps.count(queue.offsets.clone()).saturating_sub(self.messages);
         let timers = queue.delayed.saturating_sub(self.timers);
         queue.unreadable = messages.saturating_add(timers);
-        queue.delayed = self.new_timers + timers;
+        queue.delayed = self.timers - left_out + timers;
     }
 }
 
@@ -348,4 +378,38 @@ fn page_of(slice: StateSlice) -> Vec<u8> {
     let page = write_state_slices(&mut fbb, &[slice], None);
     fbb.finish_minimal(page);
     fbb.finished_data().to_vec()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Ten messages, of which the first six are from before the live queue's loss.
+    fn verified(intact_from: u64) -> SavedQueue {
+        let mut queue = SavedQueue {
+            name: ("a".into(), 0),
+            offsets: 0..10,
+            jumps: OffsetJumps::default(),
+            delayed: 0,
+            half: 0,
+            unreadable: 0,
+            fingerprint: 0,
+            arrival: None,
+            live: LiveQueue { intact_from, ..LiveQueue::default() },
+            number: 0,
+            outgoing_stage: None,
+            has_handed_over_timers: false,
+        };
+        let shared_end = Some((6, 6));
+        FoundRecords { messages: 10, shared_end, ..FoundRecords::default() }.apply_to(&mut queue);
+        queue
+    }
+
+    #[test]
+    fn an_append_keeps_the_messages_that_have_expired_in_the_live_queue() {
+        let (whole, expired) = (verified(0), verified(2));
+        assert_ne!(whole.fingerprint, expired.fingerprint);
+        assert_eq!((whole.offsets, whole.unreadable), (6..10, 0));
+        assert_eq!((expired.offsets, expired.live.shared, expired.unreadable), (0..10, 2..6, 0));
+    }
 }

@@ -2,8 +2,11 @@
 //!
 //! A queue that has lost the end of its log has jumped from there, so its jump says where it diverges
 //! from a directory that has that end. Delayed messages have no offsets, and are known by their IDs.
+//!
+//! Invariant: a message counts as live only if the queue has just served it.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use ringmq::gateway::TopicRestore;
@@ -13,7 +16,8 @@ use ringmq_core::moves::{LiveQueue, SavedQueue};
 /// Messages of one pull.
 const PULL_MESSAGES: usize = 1_000;
 
-/// Sets [`SavedQueue::live`] of the saved queues, which are in the order of those of `restore`.
+/// Sets [`SavedQueue::live`] of the saved queues, which are in the order of those of `restore`. Each
+/// begins where that one does, if the live queue has the messages before.
 pub(super) async fn read_live_queues(
     admin: &Admin,
     restore: &TopicRestore,
@@ -38,9 +42,16 @@ pub(super) async fn read_live_queues(
         let mut live = pending.get(&queue.target).cloned().unwrap_or_default();
         if let Ok(at) = all_stats.binary_search_by(|it| it.queue.cmp(&queue.target)) {
             let stats = &all_stats[at];
+            let moved = saved.offsets.start..queue.restored.offsets.start;
+            if serves_all(admin, stats, saved, moved).await? {
+                saved.offsets.start = queue.restored.offsets.start;
+            }
             let lost_from = start_of_loss(stats, saved);
-            let before = stats.jumps.parts(stats.min_offset..lost_from.unwrap_or(0)).next_back();
-            if let Some(before) = before {
+            live.intact_from = stats.min_offset.max(saved.offsets.start);
+            let before = stats.jumps.parts(live.intact_from..lost_from.unwrap_or(0)).next_back();
+            if let Some(before) = before
+                && serves_all(admin, stats, saved, live.intact_from..before.end).await?
+            {
                 let (records, _) = pull(admin, stats, before.end - 1, 1).await?;
                 live.last_before_loss = records
                     .first()
@@ -60,6 +71,26 @@ pub(super) async fn read_live_queues(
 fn start_of_loss(live: &QueueStats, saved: &SavedQueue) -> Option<u64> {
     let jump = live.jumps.iter().find(|jump| saved.jumps.iter().all(|it| it != *jump))?;
     (jump.start <= saved.offsets.end).then_some(jump.start)
+}
+
+/// Whether the live queue serves as many messages at these offsets as the saved one has.
+async fn serves_all(
+    admin: &Admin,
+    stats: &QueueStats,
+    saved: &SavedQueue,
+    offsets: Range<u64>,
+) -> ringmq::Result<bool> {
+    let mut served = 0;
+    let mut offset = stats.jumps.skip(offsets.start);
+    while offset < offsets.end {
+        let (records, next) = pull(admin, stats, offset, PULL_MESSAGES).await?;
+        served += records.iter().filter(|it| offsets.contains(&it.offset())).count() as u64;
+        if next <= offset {
+            break;
+        }
+        offset = stats.jumps.skip(next);
+    }
+    Ok(served == saved.jumps.count(offsets))
 }
 
 async fn add_delivered_timers(

@@ -167,11 +167,10 @@ async fn leave_out_live_messages(
     admin: &Admin,
 ) -> Result<(), CommandError> {
     restore.begin(admin).await?;
-    let mut saved = Vec::from_iter(backups.iter_mut().flat_map(|it| &mut it.queues));
+    let saved = Vec::from_iter(backups.iter_mut().flat_map(|it| &mut it.queues));
     // A broker that starts empty fetches its moved queues again, and its own directory has them too.
-    for (saved, queue) in saved.iter_mut().zip(&mut restore.queues) {
+    for (saved, queue) in saved.iter().zip(&mut restore.queues) {
         saved.arrival.iter().for_each(|it| queue.leave_out_moved_messages(it));
-        saved.offsets = queue.restored.offsets.clone();
     }
     Ok(read_live_queues(admin, restore, saved).await?)
 }
@@ -185,6 +184,7 @@ async fn verify(
         backup.verify().await.map_err(|error| CommandError::new(error.reason, "check the disk"))?;
     }
     for (saved, queue) in backups.iter().flat_map(|it| &it.queues).zip(&mut restore.queues) {
+        queue.fingerprint = saved.fingerprint;
         queue.restored.offsets = saved.offsets.clone();
         queue.restored.pending = saved.delayed + saved.half;
         queue.restored.missing = saved.unreadable.saturating_add(saved.half);
