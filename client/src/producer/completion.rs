@@ -52,7 +52,7 @@ impl ProducerEngine {
                 state.faults.record_response(queue.host(), latency, now);
                 state.admission.record_ack(batch.space.bytes, latency);
                 state.lanes[lane].first_acked_since_sweep.get_or_insert(id);
-                state.lanes[lane].was_acknowledged = true;
+                state.lanes[lane].last_acknowledged_at = Some(now);
                 state.lanes[lane].is_failing = false;
                 // A second ready task would wake another thread.
                 needs_driver = !batch.is_forwarded || Arc::strong_count(&batch.outcome) == 1;

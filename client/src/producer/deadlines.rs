@@ -7,7 +7,8 @@
 //! - on a link, only earlier data counts, and not for a batch that has failed before, or waits
 //!   behind one that has;
 //! - a rate limit accepts a whole batch at once, and then nothing for as long as that batch should
-//!   have taken. So after an acknowledgement, the progress lasts for the time that the limit names.
+//!   have taken. So after a recent acknowledgement for the same topic, the progress lasts for the time
+//!   that the limit names.
 
 use super::engine::ProducerEngine;
 use super::lane::{LaneThrottle, ProducerBatch, QueueSendLane};
@@ -62,8 +63,9 @@ impl ProducerEngine {
         let at = &state.lanes[lane];
         let throttled_for = error.throttled_for().filter(|_| !self.settings.is_relaying);
         let throttle = throttled_for.map(|throttled_for| {
+            let is_recent = |acked: Instant| now <= acked + self.settings.timeout;
             let has_got_through = |other: &QueueSendLane| {
-                other.was_acknowledged && other.queue.host() == at.queue.host()
+                other.last_acknowledged_at.is_some_and(is_recent) && other.shares_limit_with(at)
             };
             let has_progressed = match at.throttle {
                 Some(earlier) => earlier.has_progressed,
@@ -98,6 +100,12 @@ impl ProducerEngine {
             }
         }
         for index in &state.active_lanes {
+            if state.lanes[*index].throttle.is_none() {
+                continue;
+            }
+            let has_got_through = progressing
+                .iter()
+                .any(|acked: &usize| state.lanes[*acked].shares_limit_with(&state.lanes[*index]));
             let lane = &mut state.lanes[*index];
             // Such a lane makes no attempt, so no failure would end its wait for the limit.
             if !lane.is_online() || lane.connecting_since.is_some() {
@@ -105,7 +113,7 @@ impl ProducerEngine {
             }
             let Some(throttle) = &mut lane.throttle else { continue };
             // The rejection can arrive before the acknowledgement of the batch that has caused it.
-            if first_acknowledged.contains_key(lane.queue.host()) {
+            if has_got_through {
                 throttle.has_progressed = true;
                 throttle.excused_until = Some(throttle.ends_at.max(now));
             }

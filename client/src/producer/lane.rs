@@ -235,7 +235,7 @@ pub(super) struct LaneThrottle {
     pub(super) ends_at: Instant,
     /// Until this time, the limit is busy with this producer's own messages.
     pub(super) excused_until: Option<Instant>,
-    /// The broker has acknowledged a batch since the rejection.
+    /// The broker has acknowledged a batch of the topic since the rejection.
     pub(super) has_progressed: bool,
 }
 
@@ -255,8 +255,7 @@ pub(super) struct QueueSendLane {
     pub(super) in_flight: usize,
     /// Id of the first request that was acknowledged since the deadlines were last checked.
     pub(super) first_acked_since_sweep: Option<u64>,
-    /// One of its batches was acknowledged.
-    pub(super) was_acknowledged: bool,
+    pub(super) last_acknowledged_at: Option<Instant>,
     pub(super) throttle: Option<LaneThrottle>,
     /// An attempt has failed since the last acknowledgement.
     pub(super) is_failing: bool,
@@ -284,7 +283,7 @@ impl QueueSendLane {
             sealed: VecDeque::new(),
             in_flight: 0,
             first_acked_since_sweep: None,
-            was_acknowledged: false,
+            last_acknowledged_at: None,
             throttle: None,
             is_failing: false,
             backoff_until: None,
@@ -332,6 +331,11 @@ impl QueueSendLane {
     /// Whether its broker is connected to a name server.
     pub(super) fn is_online(&self) -> bool {
         self.target.as_ref().is_some_and(|target| target.is_online)
+    }
+
+    /// Whether both lanes send one topic to one broker, so that the same rate limit applies.
+    pub(super) fn shares_limit_with(&self, other: &QueueSendLane) -> bool {
+        self.queue.topic == other.queue.topic && self.queue.host() == other.queue.host()
     }
 
     pub(super) fn is_backing_off(&self, now: Instant) -> bool {

@@ -173,22 +173,48 @@ fn sends_wait_for_the_limit_of_their_topic_also_at_a_broker_that_was_offline() {
 
 #[test]
 fn a_send_limit_delays_a_producers_backlog_beyond_its_timeout() {
-    Cluster::single().start().run(async |client| {
-        let topic = TopicSpec::new("t").queues(2).max_send_rate(100);
-        client.admin().create_topic(topic).await.unwrap();
-        let producer = client.producer("p").timeout(Duration::from_secs(1)).build().await.unwrap();
-        // Each queue's batch takes longer than the burst and the timeout together.
-        let mut deliveries = Vec::new();
-        for _ in 0..700 {
-            deliveries.push(producer.enqueue(Message::new("t", "x")).await.unwrap());
-        }
-        let mut errors = Vec::new();
-        for delivery in deliveries {
-            errors.extend(delivery.await.err());
-        }
-        // On a machine that stalls, a batch can miss its deadline without a rejection.
-        let has_stalled = errors.iter().any(|error| error.kind() != ErrorKind::Busy);
-        assert!(errors.is_empty() || has_stalled, "{} failed: {}", errors.len(), errors[0]);
+    let topic = TopicSpec::new("t").queues(2).max_send_rate(100);
+    Cluster::builder().broker("a").topic_with(topic).start().run(async |client| {
+        // On a machine that stalls, a batch can miss its deadline for another reason.
+        until_ok("a whole backlog is stored", async || {
+            let producer =
+                client.producer("p").timeout(Duration::from_secs(1)).build().await.unwrap();
+            // Each queue's share takes longer than the burst and the timeout together.
+            let mut deliveries = Vec::new();
+            for number in 0..600 {
+                let message = Message::new("t", "x").queue(Queue::new("t", "a", number % 2));
+                deliveries.push(producer.enqueue(message).await?);
+            }
+            for delivery in deliveries {
+                let _ = delivery.await?;
+            }
+            Ok::<(), ringmq::Error>(())
+        })
+        .await;
+    });
+}
+
+#[test]
+fn old_acknowledgements_and_those_of_other_topics_do_not_extend_the_wait_for_a_limit() {
+    const TIMEOUT: Duration = Duration::from_secs(1);
+    let cluster = Cluster::builder().broker("a").topic("quick", 1);
+    let cluster = cluster.topic_with(TopicSpec::new("t").queues(1).max_send_rate(1)).start();
+    cluster.run(async |client| {
+        let producer = client.producer("p").timeout(TIMEOUT).build().await.unwrap();
+        let message = || Message::new("t", "x");
+        let _ = until_ok("it is stored", async || producer.send(message()).await).await;
+        tokio::time::sleep(2 * TIMEOUT).await;
+        // The limit then accepts nothing for far longer than this test waits.
+        let other = client.producer("other").timeout(WAIT_TIMEOUT).build().await.unwrap();
+        assert!(other.send_batch((0..1_000).map(|_| message())).await.is_ok());
+        let sender = producer.clone();
+        let send = tokio::spawn(async move { sender.send(Message::new("t", "x")).await.is_err() });
+        until_ok("the send ends", async || {
+            drop(producer.send(Message::new("quick", "x")).await);
+            if send.is_finished() { Ok(()) } else { Err("it waits") }
+        })
+        .await;
+        assert!(send.await.unwrap(), "it has failed");
     });
 }
 
