@@ -109,17 +109,23 @@ fn a_failover_to_a_corrupt_replica_loses_no_delayed_message_and_no_topic() {
     }
     flip_bit_in_logs(&set.replicas(SET)[1], &padded_body(7, 40));
     flip_bit_in_logs(&set.replicas(SET)[1], TOPIC);
+    let assert_nothing_lost = || {
+        set.wait_until_in_sync(SET);
+        set.run(async |client| {
+            until_ok("all messages are delivered", async || {
+                let mut found = stored_numbers(&client).await;
+                found.sort_unstable();
+                if found.iter().copied().eq(0..200) { Ok(()) } else { Err(format!("{found:?}")) }
+            })
+            .await;
+            assert_no_corruption(&client).await;
+        });
+    };
     swap_roles(&set, false);
-    set.wait_until_in_sync(SET);
-    set.run(async |client| {
-        until_ok("all messages are delivered", async || {
-            let mut found = stored_numbers(&client).await;
-            found.sort_unstable();
-            if found.iter().copied().eq(0..200) { Ok(()) } else { Err(format!("{found:?}")) }
-        })
-        .await;
-        assert_no_corruption(&client).await;
-    });
+    assert_nothing_lost();
+    // A promotion in place has the topic in memory. Only a replay reads its record, and repairs it.
+    set.replicas(SET)[1].kill_and_restart();
+    assert_nothing_lost();
     stop_with_equal_logs(set);
 }
 
