@@ -7,6 +7,7 @@
 //! - `campaign`: when a name server stands for election. `disk_probe`: how slow its disk is;
 //! - `reachability`: when a leader that cannot be called resigns. `unheard_slaves`: whom others hear;
 //! - `copied_directory`: a name server that starts on a copy of its data directory;
+//! - `duplicates`: equal proposals take turns;
 //! - `membership`: how name servers form the quorum. `peers`: their RPCs, sent over a `link`;
 //! - `encoding`: the formats of disk and wire. `snapshot_transfer`: snapshots in chunks;
 //! - `requests`: the requests of brokers and operators. `admission`: which brokers may register.
@@ -15,6 +16,7 @@ pub(crate) mod admission;
 mod campaign;
 mod copied_directory;
 mod disk_probe;
+mod duplicates;
 mod encoding;
 mod health;
 mod link;

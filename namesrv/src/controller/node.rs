@@ -6,6 +6,7 @@
 
 use super::admission::RejectedRegistrations;
 use super::copied_directory::{CopiedDirectory, progress_query};
+use super::duplicates::ProposalTurns;
 use super::encoding::messages::{
     EncodedAppendResponse, EncodedVoteRequest, EncodedVoteResponse, PeerRaftError,
 };
@@ -85,6 +86,9 @@ pub struct Controller {
     pub(super) rack: String,
     health: Mutex<ControllerHealth>,
     rejections: Mutex<RejectedRegistrations>,
+    /// The proposals that this name server passes to the leader, and those that it writes as one.
+    forwarded: ProposalTurns,
+    written: ProposalTurns,
     /// Held during a membership change, which has several steps.
     pub(super) membership_lock: tokio::sync::Mutex<()>,
     /// Tells the election timer of a candidate whose log is behind.
@@ -209,6 +213,8 @@ impl ControllerSetup {
                 copy,
             )),
             rejections: Mutex::default(),
+            forwarded: ProposalTurns::default(),
+            written: ProposalTurns::default(),
             membership_lock: tokio::sync::Mutex::new(()),
             has_denied_stale_candidate: AtomicBool::new(false),
             election_timeout,
@@ -261,6 +267,9 @@ impl Controller {
     ) -> Result<ReplicaSetEntry, ProposalError> {
         let mut reason = NO_MAJORITY.to_owned();
         let deadline = tokio::time::Instant::now() + PROPOSE_TIMEOUT;
+        let Ok(_turn) = timeout_at(deadline, self.forwarded.wait(&proposal)).await else {
+            return Err(ProposalError::NoMajority(self.fault().unwrap_or(reason)));
+        };
         loop {
             // Commands name the state that they change, so a retry is safe.
             match timeout_at(deadline, self.send_to_leader(&proposal)).await {
@@ -304,6 +313,7 @@ impl Controller {
         &self,
         proposal: CommandProposal,
     ) -> io::Result<Result<ReplicaSetEntry, CommandRejection>> {
+        let _turn = self.written.wait(&proposal).await;
         // An entry would renew the lease of this leader, as a heartbeat does.
         if self.health().reachability.is_resigning() {
             return Err(io::Error::other("the name servers are changing their leader"));
