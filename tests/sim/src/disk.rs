@@ -375,7 +375,7 @@ impl SimDisk {
             }
             _ => {}
         }
-        let operation = format!("simulated {op:.60?}");
+        let operation = "a simulated operation".to_owned();
         (op, DiskError { operation, reason: reason.to_owned() })
     }
 
