@@ -8,6 +8,7 @@ use ringmq_schema::frame::{ANY_SHARD, FrameHeader};
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::route::{QueryCluster, QueryClusterArgs};
 use ringmq_schema::zerocopy::IntoBytes;
+use ringmq_test_support::WAIT_TIMEOUT;
 use std::io::Write;
 use std::net::Shutdown;
 use std::process::{Command, Stdio};
@@ -128,8 +129,9 @@ fn handshake_and_frame_timeouts_close_stalled_connections() {
 #[test]
 fn a_half_closed_client_that_reads_no_responses_is_disconnected() {
     let dir = BrokerProcess::temp_dir();
-    let broker =
-        BrokerProcess::start(&data_dir(&dir), &["--shards", "1", "--max-connections", "1"]);
+    // The send timeout must not be what ends the connection.
+    let flags = ["--shards", "1", "--max-connections", "1", "--send-timeout", "300s"];
+    let broker = BrokerProcess::start(&data_dir(&dir), &flags);
     let mut stuck = RawConnection::connect(&broker.address, 0);
     let topic = stuck.create_topic("orders", 1);
     let body = vec![7; 60 << 10];
@@ -146,7 +148,7 @@ fn a_half_closed_client_that_reads_no_responses_is_disconnected() {
     while RawConnection::connect_without_hello(&broker.address).hello(0).status()
         == Status::TooManyConnections
     {
-        assert!(started.elapsed() < Duration::from_secs(20), "the connection is still there");
+        assert!(started.elapsed() < WAIT_TIMEOUT, "the connection is still there");
         std::thread::sleep(Duration::from_millis(20));
     }
 }

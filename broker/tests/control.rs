@@ -7,12 +7,11 @@ use ringmq_core::election::LocalReplica;
 use ringmq_core::peer::TopicSettings;
 use ringmq_core::route::{TopicChange, TopicRoutes};
 use ringmq_namesrv::{NameServer, NameServerHandle, NamesrvConfig};
+use ringmq_test_support::WAIT_TIMEOUT;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-
-const TIMEOUT: Duration = Duration::from_secs(10);
 
 fn start_name_server(listen: &str) -> NameServerHandle {
     let listen = listen.parse().unwrap();
@@ -85,7 +84,7 @@ fn wait_for_routes(
     what: &str,
     predicate: impl Fn(&TopicRoutes) -> bool,
 ) {
-    let deadline = Instant::now() + TIMEOUT;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     let mut last = None;
     while Instant::now() < deadline {
         for routes in shared.take_routes(shard) {
@@ -105,7 +104,7 @@ fn broker_names(routes: &TopicRoutes) -> Vec<&str> {
 
 fn http_get(address: SocketAddr, path: &str) -> (u16, String) {
     let mut stream = TcpStream::connect(address).unwrap();
-    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+    stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     write!(stream, "GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").unwrap();
     let mut text = String::new();
     stream.read_to_string(&mut text).unwrap();
@@ -219,7 +218,7 @@ fn unreachable_name_servers_do_not_block_shutdown() {
     assert_eq!(&magic, b"RMQ1");
     // `stop` fails if the control plane exceeds its shutdown timeout.
     control.stop().unwrap();
-    greeted.set_read_timeout(Some(TIMEOUT)).unwrap();
+    greeted.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     greeted.read_to_end(&mut Vec::new()).expect("the connection is closed");
     assert!(shared.take_routes(0).is_empty());
 }

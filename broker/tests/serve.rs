@@ -2,6 +2,7 @@
 
 use crate::wire::{BrokerProcess, RawConnection, data_dir};
 use ringmq_schema::placement::shard_of_queue;
+use ringmq_test_support::WAIT_TIMEOUT;
 use std::io::Read;
 use std::time::{Duration, Instant};
 
@@ -136,7 +137,7 @@ fn assert_requests_are_forwarded(pin: &str) {
     }
     // Without messages the executors go to sleep: a fifth of a second passes with almost no CPU
     // time.
-    let deadline = Instant::now() + Duration::from_secs(20);
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         let before = broker.cpu_ticks();
         std::thread::sleep(Duration::from_millis(200));

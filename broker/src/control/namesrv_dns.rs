@@ -153,6 +153,7 @@ pub(super) async fn keep_links_to_host(
 mod tests {
     use super::*;
     use ringmq_namesrv::{NameServer, NamesrvConfig};
+    use ringmq_test_support::WAIT_TIMEOUT;
     use std::sync::Mutex;
     use std::time::Duration;
 
@@ -178,7 +179,7 @@ mod tests {
                 tokio::time::sleep(Duration::from_millis(2)).await;
             }
         };
-        let waited = tokio::time::timeout(Duration::from_secs(10), waiting).await;
+        let waited = tokio::time::timeout(WAIT_TIMEOUT, waiting).await;
         assert!(waited.is_ok(), "{} links, not {count}", links.shared.namesrv_link_count());
     }
 

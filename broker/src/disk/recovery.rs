@@ -443,6 +443,7 @@ impl LogFiles for RecoveryFiles {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use ringmq_test_support::WAIT_TIMEOUT;
 
     #[test]
     fn segments_are_listed_read_and_wiped_and_leftovers_are_removed() {
@@ -518,7 +519,7 @@ mod tests {
         });
         assert!(opened.recv_timeout(Duration::from_millis(100)).is_err(), "it waits");
         drop(held);
-        opened.recv_timeout(Duration::from_secs(5)).unwrap();
+        opened.recv_timeout(WAIT_TIMEOUT).unwrap();
         recovery.join().unwrap();
     }
 }

@@ -537,6 +537,7 @@ mod tests {
     use crate::net::transfer::TransferPool;
     use crate::sys::runtime::IoRuntime;
     use crate::sys::runtime::tests::on_runtime;
+    use ringmq_test_support::WAIT_TIMEOUT;
     use std::io::{Read, Write};
     use std::net::{TcpListener, TcpStream};
     use std::os::unix::fs::FileExt;
@@ -612,7 +613,7 @@ mod tests {
     async fn wait_until(runtime: &IoRuntime, condition: impl Fn() -> bool) {
         let started = Instant::now();
         while !condition() {
-            assert!(started.elapsed() < Duration::from_secs(20), "it never came");
+            assert!(started.elapsed() < WAIT_TIMEOUT, "it never came");
             runtime.sleep(Duration::from_micros(200)).await;
         }
     }

@@ -386,6 +386,7 @@ impl ActiveTransfer {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use ringmq_test_support::WAIT_TIMEOUT;
     use std::net::{TcpListener, TcpStream};
     use std::sync::mpsc::{Receiver, channel};
     use std::thread::JoinHandle;
@@ -443,7 +444,7 @@ mod tests {
             let bytes = (end - at).min(TRANSFER_JOB_BYTES_MAX);
             transfers.submit(0, job(7, &socket, at as u64, bytes), None);
             let done = loop {
-                let done = returned.recv_timeout(Duration::from_secs(20)).unwrap();
+                let done = returned.recv_timeout(WAIT_TIMEOUT).unwrap();
                 if done.id == 7 {
                     break done;
                 }
@@ -504,7 +505,7 @@ mod tests {
             }
             let (mut more, mut has_gap) = (0, false);
             for number in numbers {
-                let done = returned.recv_timeout(Duration::from_secs(20)).unwrap();
+                let done = returned.recv_timeout(WAIT_TIMEOUT).unwrap();
                 let status = done.result.unwrap();
                 assert_eq!(done.id, number as u64);
                 if has_gap {
@@ -573,7 +574,7 @@ mod tests {
                 TransferJob { offset: at, ..new_job(0, socket, file, 1 << 20) },
                 None,
             );
-            let done = returned.recv_timeout(Duration::from_secs(20)).unwrap();
+            let done = returned.recv_timeout(WAIT_TIMEOUT).unwrap();
             done.result.map_err(|error| error.kind())
         };
         let (socket, client) = socket_pair();

@@ -17,6 +17,7 @@ use ringmq_schema::frame::{self, ANY_SHARD, Frame, HEADER_BYTES};
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::produce::{Produce, ProduceAnswer, ProduceArgs};
 use ringmq_schema::record;
+use ringmq_test_support::WAIT_TIMEOUT;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
@@ -59,7 +60,7 @@ impl RawConnection {
     pub fn connect_without_hello(address: &str) -> RawConnection {
         let stream = TcpStream::connect(address).unwrap();
         stream.set_nodelay(true).unwrap();
-        stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
+        stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         RawConnection { stream, frames: FrameBuilder::new(), next_correlation: 1 }
     }
 
@@ -120,6 +121,8 @@ impl RawConnection {
     /// Whether the broker closes the connection.
     pub fn is_closed(&mut self) -> bool {
         use std::io::ErrorKind::{TimedOut, WouldBlock};
+        // Shorter than the default `frame_timeout`, which closes any connection within a frame.
+        self.stream.set_read_timeout(Some(Duration::from_secs(25))).unwrap();
         let read = self.stream.read_exact(&mut [0; HEADER_BYTES]);
         read.is_err_and(|error| !matches!(error.kind(), TimedOut | WouldBlock))
     }

@@ -5,8 +5,7 @@
 use std::fmt::Display;
 use std::time::{Duration, Instant};
 
-/// How long a condition may take before a test gives up: long, because machines are noisy.
-pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+pub use ringmq_test_support::WAIT_TIMEOUT;
 
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(20);
