@@ -7,14 +7,13 @@ use crate::support::{enqueue_all, message, start};
 use futures_util::FutureExt as _;
 use ringmq::{Client, ErrorKind, Message, Producer, Status};
 use ringmq_schema::produce::SendStatus;
+use ringmq_test_kit::WAIT_TIMEOUT;
 use std::pin::pin;
 use std::time::Duration;
 
-const TIMEOUT: Duration = Duration::from_secs(30);
-
 async fn start_patient_producer() -> (FakeCluster, Client, Producer) {
     let (fake, client) = start(&["a"], 1).await;
-    let producer = client.producer("p").timeout(TIMEOUT).build().await.unwrap();
+    let producer = client.producer("p").timeout(WAIT_TIMEOUT).build().await.unwrap();
     (fake, client, producer)
 }
 
@@ -31,7 +30,7 @@ async fn shutdown_reports_messages_that_time_out_while_it_waits() {
     for _ in 0..1000 {
         producer.enqueue(message()).await.unwrap();
     }
-    let error = client.shutdown(TIMEOUT).await.unwrap_err();
+    let error = client.shutdown(WAIT_TIMEOUT).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Timeout, "{error}");
     assert!(error.to_string().contains("1000 messages failed"), "{error}");
 }
@@ -39,12 +38,12 @@ async fn shutdown_reports_messages_that_time_out_while_it_waits() {
 #[tokio::test]
 async fn a_gateway_stops_cleanly_after_failures_whose_senders_have_gone() {
     let (fake, client, _) = start_patient_producer().await;
-    let producer = client.producer("gateway").timeout(TIMEOUT).build().await.unwrap();
+    let producer = client.producer("gateway").timeout(WAIT_TIMEOUT).build().await.unwrap();
     reject_all(&fake);
     assert!(producer.enqueue(message()).await.unwrap().await.is_err());
     producer.enqueue(message()).await.unwrap();
     producer.flush().await;
-    ringmq::gateway::shutdown(&client, TIMEOUT).await.unwrap();
+    ringmq::gateway::shutdown(&client, WAIT_TIMEOUT).await.unwrap();
 }
 
 #[tokio::test]
@@ -55,7 +54,7 @@ async fn shutdown_reports_earlier_failures_of_a_dropped_producer() {
     producer.flush().await;
     drop(producer);
     client.admin().route("t").await.unwrap();
-    assert_eq!(client.shutdown(TIMEOUT).await.unwrap_err().status(), Some(Status::Denied));
+    assert_eq!(client.shutdown(WAIT_TIMEOUT).await.unwrap_err().status(), Some(Status::Denied));
 }
 
 #[tokio::test]
@@ -70,9 +69,9 @@ async fn a_failure_is_reported_once() {
         delivery.await.unwrap_err();
     }
     producer.flush().await;
-    let error = producer.close(TIMEOUT).await.unwrap_err();
+    let error = producer.close(WAIT_TIMEOUT).await.unwrap_err();
     assert!(error.to_string().contains(" 3 messages failed"), "{error}");
-    client.shutdown(TIMEOUT).await.unwrap();
+    client.shutdown(WAIT_TIMEOUT).await.unwrap();
 }
 
 #[tokio::test]
@@ -87,7 +86,7 @@ async fn every_failed_delivery_that_was_dropped_is_reported() {
     first.await.unwrap_err();
     drop((failed, pending));
     drop(producer.enqueue(message()).await.unwrap());
-    let error = producer.close(TIMEOUT).await.unwrap_err();
+    let error = producer.close(WAIT_TIMEOUT).await.unwrap_err();
     assert!(error.to_string().contains(" 4 messages failed"), "{error}");
 }
 
@@ -96,14 +95,14 @@ async fn close_reports_a_message_that_is_not_flushed() {
     let (fake, _, producer) = start_patient_producer().await;
     fake.with_broker(0, |broker| broker.send_status = SendStatus::FlushDiskTimeout);
     producer.enqueue(message()).await.unwrap();
-    assert_eq!(producer.close(TIMEOUT).await.unwrap_err().kind(), ErrorKind::StoredWeaker);
+    assert_eq!(producer.close(WAIT_TIMEOUT).await.unwrap_err().kind(), ErrorKind::StoredWeaker);
 }
 
 #[tokio::test]
 async fn close_reports_a_one_way_message_that_it_cannot_send() {
     let (_fake, _, producer) = start_patient_producer().await;
     producer.send_oneway(Message::new("nowhere", "x")).unwrap();
-    producer.close(TIMEOUT).await.unwrap_err();
+    producer.close(WAIT_TIMEOUT).await.unwrap_err();
     assert_eq!(producer.in_flight(), (0, 0));
 }
 
@@ -134,20 +133,20 @@ async fn flush_neither_blocks_later_messages_nor_waits_for_them() {
     assert!(flush.as_mut().now_or_never().is_none());
     producer.send_oneway(to("b")).unwrap();
     producer.enqueue(to("b")).await.unwrap();
-    tokio::time::timeout(TIMEOUT, flush).await.unwrap();
+    tokio::time::timeout(WAIT_TIMEOUT, flush).await.unwrap();
     earlier.now_or_never().unwrap().unwrap();
 }
 
 #[tokio::test]
 async fn flush_ends_the_linger_time_and_no_message_lingers_until_its_deadline() {
     let (fake, client, _) = start_patient_producer().await;
-    let lingering = client.producer("p").linger(100 * TIMEOUT);
+    let lingering = client.producer("p").linger(100 * WAIT_TIMEOUT);
     lingering.clone().build().await.unwrap().send(message()).await.unwrap();
     let producer = lingering.linger(Duration::MAX).timeout(Duration::MAX).build().await.unwrap();
     producer.enqueue(message()).await.unwrap();
     fake.create_topic("new", 1);
     producer.send_oneway(Message::new("new", "x").group("g")).unwrap();
-    tokio::time::timeout(TIMEOUT, producer.flush()).await.unwrap();
+    tokio::time::timeout(WAIT_TIMEOUT, producer.flush()).await.unwrap();
     assert_eq!((fake.stored_count("t"), fake.stored_count("new")), (2, 1));
     client.shutdown(Duration::MAX).await.unwrap();
 }

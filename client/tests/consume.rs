@@ -9,14 +9,13 @@ use ringmq::{
     Client, ConsumeFrom, Filter, Message, Missed, MissedCause, PushConsumerBuilder, Queue, Record,
     SeekTo, Status,
 };
+use ringmq_test_kit::WAIT_TIMEOUT;
 use std::collections::HashMap;
 use std::future::{Ready, ready};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::sync::{AcquireError, Semaphore};
-
-const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The messages that a listener received: queue, offset and delivery attempt.
 #[derive(Clone, Default)]
@@ -119,7 +118,7 @@ async fn a_group_gets_every_message_once_in_order_per_queue() {
         *at += 1;
     }
     assert_eq!(consumer.queues().len(), 8);
-    consumer.close(TIMEOUT).await.unwrap();
+    consumer.close(WAIT_TIMEOUT).await.unwrap();
     for broker in 0..2 {
         fake.with_broker(broker, |broker| {
             assert_eq!(broker.leave_requests, 1);
@@ -140,7 +139,7 @@ async fn a_new_group_starts_beside_a_name_server_that_has_just_started() {
     let seen = ListenerDeliveryLog::default();
     let consumer = push(&client).listen(seen.accepting()).await.unwrap();
     eventually("3 messages", || seen.count() == 3).await;
-    consumer.close(TIMEOUT).await.unwrap();
+    consumer.close(WAIT_TIMEOUT).await.unwrap();
 }
 
 #[tokio::test]
@@ -158,7 +157,7 @@ async fn offsets_are_resumed_and_a_new_group_starts_at_the_tail() {
         eventually("3 messages", || seen.count() == 3).await;
         let offsets: Vec<u64> = seen.all().iter().map(|(_, offset, _)| *offset).collect();
         assert_eq!(offsets.iter().min(), Some(&(10 + round * 3)));
-        consumer.close(TIMEOUT).await.unwrap();
+        consumer.close(WAIT_TIMEOUT).await.unwrap();
     }
 }
 
@@ -194,7 +193,7 @@ async fn a_failed_message_goes_to_the_retry_topic_and_is_committed_past_only_the
     let (queue, offset, attempt) = &all[10];
     assert_eq!((&*queue.topic, *offset, *attempt), ("%RETRY%g", 0, 2));
     assert_eq!(all.iter().filter(|s| s.1 == 3).count(), 1, "the others came once");
-    client.shutdown(TIMEOUT).await.unwrap();
+    client.shutdown(WAIT_TIMEOUT).await.unwrap();
 }
 
 #[tokio::test]
@@ -216,7 +215,7 @@ async fn orderly_listeners_wait_for_a_failed_message() {
     eventually("all", || seen.all().iter().any(|s| s.1 == 5)).await;
     let order: Vec<(u64, u32)> = seen.all().iter().map(|s| (s.1, s.2)).collect();
     assert_eq!(order, [(0, 1), (1, 1), (2, 1), (2, 2), (3, 1), (4, 1), (4, 2), (4, 3), (5, 1)]);
-    consumer.close(TIMEOUT).await.unwrap();
+    consumer.close(WAIT_TIMEOUT).await.unwrap();
 }
 
 #[tokio::test]
@@ -232,7 +231,7 @@ async fn queues_move_to_a_member_that_joins_and_back_when_it_leaves() {
     eventually("half", || first.queues().len() == 2 && second.queues().len() == 2).await;
     send(&client, 400).await;
     eventually("800", || first_seen.count() + second_seen.count() == 800).await;
-    second.close(TIMEOUT).await.unwrap();
+    second.close(WAIT_TIMEOUT).await.unwrap();
     eventually("all again", || first.queues().len() == 4).await;
     send(&client, 400).await;
     eventually("1200", || first_seen.count() + second_seen.count() == 1200).await;
@@ -269,7 +268,7 @@ async fn a_fenced_queue_is_dropped_and_nothing_of_it_committed() {
     gate.open();
     eventually("the queue dropped", || consumer.queues().is_empty()).await;
     assert_eq!(committed_offset(&fake), Some(2));
-    consumer.close(TIMEOUT).await.unwrap();
+    consumer.close(WAIT_TIMEOUT).await.unwrap();
     assert_eq!(committed_offset(&fake), Some(2));
 }
 
@@ -301,7 +300,7 @@ async fn tag_filters_are_exact() {
         .unwrap();
     eventually("past all", || consumer.positions().first().is_some_and(|p| p.1 == 7)).await;
     assert_eq!(*bodies.lock().unwrap(), ["paid", "paid", "plumless"]);
-    consumer.close(TIMEOUT).await.unwrap();
+    consumer.close(WAIT_TIMEOUT).await.unwrap();
 }
 
 #[tokio::test]
@@ -315,7 +314,7 @@ async fn concurrent_listeners_run_in_parallel_up_to_the_limit() {
     gate.open();
     eventually("all", || consumer.positions()[0].1 == 64).await;
     assert_eq!(gate.peak(), 8);
-    consumer.close(TIMEOUT).await.unwrap();
+    consumer.close(WAIT_TIMEOUT).await.unwrap();
 }
 
 #[tokio::test]
@@ -328,7 +327,7 @@ async fn a_consumer_survives_broken_connections() {
         eventually("a round", || seen.count() == 100 * round).await;
         fake.close_connections();
     }
-    consumer.close(TIMEOUT).await.unwrap();
+    consumer.close(WAIT_TIMEOUT).await.unwrap();
 }
 
 #[tokio::test]
@@ -341,7 +340,7 @@ async fn a_long_poll_on_a_connection_that_a_firewall_dropped_is_retried() {
     fake.blackhole_connections();
     send(&fake.client().await, 1).await;
     eventually("the second", || seen.count() == 2).await;
-    consumer.close(TIMEOUT).await.unwrap();
+    consumer.close(WAIT_TIMEOUT).await.unwrap();
 }
 
 #[tokio::test]
@@ -354,7 +353,7 @@ async fn a_frozen_broker_blocks_no_consumer_while_another_rejects_a_heartbeat() 
     let client = Client::builder(fake.name_server.clone()).request_timeout(hour);
     let client = client.connect_timeout(hour).connect().await.unwrap();
     let listening = push(&client).listen(async |_| Ok::<(), std::convert::Infallible>(()));
-    tokio::time::timeout(TIMEOUT * 12, listening).await.expect("it waits for a").unwrap();
+    tokio::time::timeout(WAIT_TIMEOUT, listening).await.expect("it waits for a").unwrap();
 }
 
 #[tokio::test]
@@ -372,7 +371,7 @@ async fn close_respects_its_timeout_while_a_commit_gets_no_response() {
     // A commit is in flight by then.
     tokio::time::sleep(Duration::from_millis(300)).await;
     let closing = consumer.close(Duration::from_secs(1));
-    tokio::time::timeout(TIMEOUT * 12, closing).await.expect("it waits for the commit");
+    tokio::time::timeout(WAIT_TIMEOUT, closing).await.expect("it waits for the commit");
 }
 
 #[tokio::test]
@@ -382,27 +381,27 @@ async fn polls_seek_commit_and_pause() {
     let queue = Queue::new("t", "a", 0);
     let builder = client.pull_consumer("audit").from(ConsumeFrom::First).max_records(8);
     let mut pull = builder.clone().assign(queue.clone(), Filter::all()).build().await.unwrap();
-    let first = pull.poll(TIMEOUT).await.unwrap();
+    let first = pull.poll(WAIT_TIMEOUT).await.unwrap();
     assert_eq!(first.iter().map(Record::offset).collect::<Vec<_>>(), (0..8).collect::<Vec<_>>());
     assert_eq!(pull.positions(), [(queue.clone(), 8)]);
     pull.commit().await.unwrap();
     pull.seek(&queue, SeekTo::Offset(15)).await.unwrap();
-    assert_eq!(pull.poll(TIMEOUT).await.unwrap()[0].offset(), 15);
+    assert_eq!(pull.poll(WAIT_TIMEOUT).await.unwrap()[0].offset(), 15);
     pull.seek(&queue, SeekTo::First).await.unwrap();
-    assert_eq!(pull.poll(TIMEOUT).await.unwrap()[0].offset(), 0);
+    assert_eq!(pull.poll(WAIT_TIMEOUT).await.unwrap()[0].offset(), 0);
     pull.seek(&queue, SeekTo::Last).await.unwrap();
     assert!(pull.poll(Duration::from_millis(20)).await.unwrap().is_empty());
     pull.pause(&queue);
     send(&client, 1).await;
     assert!(pull.poll(Duration::from_millis(20)).await.unwrap().is_empty());
     pull.resume(&queue);
-    assert_eq!(pull.poll(TIMEOUT).await.unwrap()[0].offset(), 20);
+    assert_eq!(pull.poll(WAIT_TIMEOUT).await.unwrap()[0].offset(), 20);
     let nowhere = Queue::new("t", "a", 7);
     assert!(pull.seek(&nowhere, SeekTo::First).await.is_err());
-    pull.close(TIMEOUT).await.unwrap();
+    pull.close(WAIT_TIMEOUT).await.unwrap();
     // The next consumer starts at the explicit commit; closing committed nothing.
     let mut again = builder.subscribe("t", Filter::all()).build().await.unwrap();
-    assert_eq!(again.poll(TIMEOUT).await.unwrap()[0].offset(), 8);
+    assert_eq!(again.poll(WAIT_TIMEOUT).await.unwrap()[0].offset(), 8);
 }
 
 #[tokio::test]
@@ -425,7 +424,7 @@ async fn a_minute_ago_is_calculated_by_each_brokers_own_clock() {
             "{expected}: {searched}"
         );
     }
-    pull.close(TIMEOUT).await.unwrap();
+    pull.close(WAIT_TIMEOUT).await.unwrap();
 }
 
 #[tokio::test]
@@ -438,12 +437,12 @@ async fn a_poll_that_is_dropped_loses_nothing() {
         send(&client, 4).await;
         while offsets.len() < (n + 1) * 2 {
             let timeout = Duration::from_micros(50 * (n as u64 % 7));
-            let polled = tokio::time::timeout(timeout, pull.poll(TIMEOUT)).await;
+            let polled = tokio::time::timeout(timeout, pull.poll(WAIT_TIMEOUT)).await;
             offsets.extend(polled.into_iter().flatten().flatten().map(|r| r.offset()));
         }
     }
     while offsets.len() < 200 {
-        offsets.extend(pull.poll(TIMEOUT).await.unwrap().iter().map(Record::offset));
+        offsets.extend(pull.poll(WAIT_TIMEOUT).await.unwrap().iter().map(Record::offset));
     }
     assert_eq!(offsets, (0..200).collect::<Vec<_>>());
 }
@@ -474,7 +473,7 @@ async fn an_orderly_listener_gets_one_message_at_a_time_even_across_an_offset_re
     assert_eq!(gate.peak(), 1);
     let offsets: Vec<u64> = seen.all().iter().map(|(_, offset, _)| *offset).collect();
     assert_eq!(offsets, [0, 0, 1, 2, 3, 4]);
-    consumer.close(TIMEOUT).await.unwrap();
+    consumer.close(WAIT_TIMEOUT).await.unwrap();
 }
 
 #[tokio::test]
@@ -488,14 +487,14 @@ async fn a_paused_queue_stays_paused_when_it_leaves_and_returns() {
     queues.iter().for_each(|queue| first.pause(queue));
     let second = member().build().await.unwrap();
     eventually("one each", || first.positions().len() == 1 && second.positions().len() == 1).await;
-    second.close(TIMEOUT).await.unwrap();
+    second.close(WAIT_TIMEOUT).await.unwrap();
     eventually("both again", || first.positions().len() == 2).await;
     send(&client, 40).await;
     assert!(first.poll(Duration::from_millis(50)).await.unwrap().is_empty());
     queues.iter().for_each(|queue| first.resume(queue));
     let mut got = 0;
     while got < 40 {
-        got += first.poll(TIMEOUT).await.unwrap().len();
+        got += first.poll(WAIT_TIMEOUT).await.unwrap().len();
     }
 }
 
@@ -536,11 +535,11 @@ async fn a_pull_consumer_learns_once_of_each_missed_range() {
     let mut pull = pull.build().await.unwrap();
     let mut got = Vec::new();
     while got.last() != Some(&99) {
-        got.extend(pull.poll(TIMEOUT).await.unwrap().iter().map(Record::offset));
+        got.extend(pull.poll(WAIT_TIMEOUT).await.unwrap().iter().map(Record::offset));
     }
     assert_eq!(got, (20..40).chain(70..100).collect::<Vec<_>>());
     assert_eq!(*losses.lock().unwrap(), EXPECTED_LOSSES);
-    pull.close(TIMEOUT).await.unwrap();
+    pull.close(WAIT_TIMEOUT).await.unwrap();
 }
 
 #[tokio::test]
@@ -553,5 +552,5 @@ async fn a_push_consumer_learns_once_of_each_missed_range() {
     let consumer = builder.listen(seen.accepting()).await.unwrap();
     eventually("what is there", || seen.count() == 50).await;
     assert_eq!(*losses.lock().unwrap(), EXPECTED_LOSSES);
-    consumer.close(TIMEOUT).await.unwrap();
+    consumer.close(WAIT_TIMEOUT).await.unwrap();
 }

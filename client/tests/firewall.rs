@@ -4,9 +4,9 @@
 
 use crate::fake::{FakeCluster, eventually};
 use ringmq::{Client, Message, Producer};
-use ringmq_test_kit::TestRuntime;
 use ringmq_test_kit::link::SimulatedNetworkLink;
 use ringmq_test_kit::proxy::TcpProxy;
+use ringmq_test_kit::{TestRuntime, WAIT_TIMEOUT};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
@@ -64,6 +64,8 @@ async fn a_cancelled_probe_closes_its_connection() {
         fake.with_broker(0, |broker| broker.ignored_pings > Some(before))
     })
     .await;
-    client.shutdown(Duration::from_secs(5)).await.unwrap();
-    eventually("all connections are closed", || !link.open_connections().contains(&true)).await;
+    client.shutdown(WAIT_TIMEOUT).await.unwrap();
+    let closed = eventually("all are closed", || !link.open_connections().contains(&true));
+    // A probe that is left running ends by itself after 15 s.
+    tokio::time::timeout(Duration::from_secs(10), closed).await.expect("the probe is cancelled");
 }

@@ -6,9 +6,8 @@ use crate::fake::FakeCluster;
 use crate::support::{enqueue_all, message, start};
 use ringmq::{Delivery, ErrorKind, Message, Producer, Status};
 use ringmq_schema::produce::SendStatus;
+use ringmq_test_kit::WAIT_TIMEOUT;
 use std::time::Duration;
-
-const TIMEOUT: Duration = Duration::from_secs(30);
 
 fn of(group: &str) -> Message {
     message().group(group)
@@ -17,7 +16,10 @@ fn of(group: &str) -> Message {
 /// One queue, and a producer that sends each message as a batch of its own.
 async fn start_producer() -> (FakeCluster, Producer) {
     let (fake, client) = start(&["a"], 1).await;
-    (fake, client.producer("p").topic("t").timeout(TIMEOUT).batch_bytes(1).build().await.unwrap())
+    (
+        fake,
+        client.producer("p").topic("t").timeout(WAIT_TIMEOUT).batch_bytes(1).build().await.unwrap(),
+    )
 }
 
 /// Enqueues a message of each of these message groups, of which the broker rejects the first.
@@ -58,7 +60,7 @@ async fn a_message_group_stops_until_its_first_failure_is_seen() {
     assert_eq!(producer.send(of("ben")).await.unwrap().offset, 1);
     assert_eq!(first.await.unwrap_err().kind(), ErrorKind::Denied);
     assert_eq!(producer.send(of("ada")).await.unwrap().offset, 2);
-    producer.close(TIMEOUT).await.unwrap();
+    producer.close(WAIT_TIMEOUT).await.unwrap();
 }
 
 #[tokio::test]
@@ -67,7 +69,7 @@ async fn the_next_send_reports_the_failure_of_a_dropped_delivery() {
     drop(enqueue_after_failure(&fake, &producer, ["ada", "ada"]).await);
     assert_stopped(&producer, "ada").await;
     assert_eq!(producer.send(of("ada")).await.unwrap().offset, 0);
-    let error = producer.close(TIMEOUT).await.unwrap_err();
+    let error = producer.close(WAIT_TIMEOUT).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Denied);
     assert!(error.to_string().contains("2 messages failed"), "{error}");
 }

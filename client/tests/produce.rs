@@ -6,6 +6,7 @@ use crate::fake::{FakeCluster, eventually};
 use crate::support::{enqueue_all, message, start, start_with_producer, wait_for_receipts};
 use ringmq::{Compression, Error, ErrorKind, Message, Queue, SendStatus, Status};
 use ringmq_schema::produce as wire;
+use ringmq_test_kit::WAIT_TIMEOUT;
 use std::collections::HashMap;
 use std::future::{Future, poll_fn};
 use std::task::Poll;
@@ -182,7 +183,7 @@ async fn sends_fail_if_their_topic_is_deleted_while_they_wait_for_a_connection()
 #[tokio::test]
 async fn a_connection_that_a_firewall_dropped_is_replaced() {
     let (fake, client) = start(&["a"], 1).await;
-    let producer = client.producer("p").timeout(Duration::from_secs(10)).build().await.unwrap();
+    let producer = client.producer("p").timeout(WAIT_TIMEOUT).build().await.unwrap();
     producer.send(message()).await.unwrap();
     fake.blackhole_connections();
     producer.send(Message::new("t", "y")).await.unwrap();
@@ -208,7 +209,7 @@ async fn a_dead_connection_is_found_while_nothing_is_sent() {
 #[tokio::test]
 async fn a_frozen_broker_keeps_its_connections_and_gets_no_message_twice() {
     let (fake, client) = start(&["a"], 1).await;
-    let producer = client.producer("p").timeout(Duration::from_secs(20)).build().await.unwrap();
+    let producer = client.producer("p").timeout(WAIT_TIMEOUT).build().await.unwrap();
     producer.send(message()).await.unwrap();
     let before = fake.with_broker(0, |broker| {
         broker.is_frozen = true;
@@ -236,7 +237,7 @@ async fn sends_wait_for_an_offline_broker() {
     let error = short_timeout.send(message()).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Timeout, "{error}");
     assert!(error.to_string().contains("broker a was offline"), "{error}");
-    let patient = client.producer("p").timeout(Duration::from_secs(30)).build().await.unwrap();
+    let patient = client.producer("p").timeout(WAIT_TIMEOUT).build().await.unwrap();
     let waiting = patient.enqueue(message()).await.unwrap();
     fake.with_broker(0, |broker| (broker.alive, broker.is_frozen) = (true, false));
     waiting.await.unwrap();
@@ -360,10 +361,9 @@ async fn one_way_messages_and_chosen_queues_arrive() {
 #[tokio::test]
 async fn shutdown_drains_and_then_rejects_sends() {
     let (fake, client) = start(&["a"], 4).await;
-    let linger = Duration::from_secs(60);
-    let producer = client.producer("p").linger(linger).build().await.unwrap();
+    let producer = client.producer("p").timeout(2 * HOUR).linger(HOUR).build().await.unwrap();
     let deliveries = enqueue_all(&producer, (0..50).map(|_| message())).await;
-    client.shutdown(Duration::from_secs(5)).await.unwrap();
+    client.shutdown(WAIT_TIMEOUT).await.unwrap();
     wait_for_receipts(deliveries).await;
     assert_eq!(fake.stored_count("t"), 50);
     let late: Error = producer.send(message()).await.unwrap_err();
@@ -393,7 +393,7 @@ async fn no_name_server_is_a_clear_error() {
 #[tokio::test]
 async fn a_transient_error_is_retried_until_the_timeout() {
     let (fake, client) = start(&["a", "b"], 1).await;
-    let patient = client.producer("p").timeout(Duration::from_secs(30)).build().await.unwrap();
+    let patient = client.producer("p").timeout(WAIT_TIMEOUT).build().await.unwrap();
     // Every broker rejects more requests than a send has retries.
     for broker in 0..2 {
         fake.with_broker(broker, |broker| broker.produce_errors.extend([Status::DiskFull; 5]));
@@ -491,7 +491,7 @@ async fn one_way_messages_outlive_the_producer_that_took_them() {
     for _ in 0..100 {
         producer.send_oneway(Message::new("u", vec![b'x'; 100_000])).unwrap();
     }
-    client.shutdown(Duration::from_secs(20)).await.unwrap();
+    client.shutdown(WAIT_TIMEOUT).await.unwrap();
     eventually("everything that was taken", || fake.stored_count("u") == 100).await;
 }
 

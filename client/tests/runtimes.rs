@@ -5,10 +5,10 @@
 use crate::fake::{FakeCluster, eventually};
 use crate::support::message;
 use ringmq::{ErrorKind, Message};
+use ringmq_test_kit::WAIT_TIMEOUT;
 use std::time::Duration;
 use tokio::runtime::{Builder, Runtime};
 
-const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 const SEND_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Starts a fake cluster on its own runtime, which the application cannot block.
@@ -22,7 +22,7 @@ fn start_servers() -> (Runtime, FakeCluster) {
 /// Runs an application on a single thread, and then ends its runtime.
 fn run_application<T>(application: impl Future<Output = T>) -> T {
     let runtime = Builder::new_current_thread().enable_all().build().unwrap();
-    runtime.block_on(async { tokio::time::timeout(TEST_TIMEOUT, application).await.unwrap() })
+    runtime.block_on(async { tokio::time::timeout(WAIT_TIMEOUT, application).await.unwrap() })
 }
 
 #[test]
@@ -36,7 +36,7 @@ fn messages_are_sent_while_a_loop_blocks_between_them() {
             std::thread::sleep(Duration::from_millis(50));
         }
         assert!(fake.stored_count("t") >= 20);
-        producer.close(TEST_TIMEOUT).await.unwrap();
+        producer.close(WAIT_TIMEOUT).await.unwrap();
     });
 }
 
@@ -127,7 +127,7 @@ fn a_client_outlives_other_runtimes_that_used_it() {
 fn a_runtime_shutdown_resends_no_message() {
     let (servers, fake) = start_servers();
     let client = servers.block_on(fake.client());
-    let producer = servers.block_on(client.producer("p").timeout(TEST_TIMEOUT).build()).unwrap();
+    let producer = servers.block_on(client.producer("p").timeout(WAIT_TIMEOUT).build()).unwrap();
     let delivery = run_application(async {
         // Opens the connection in this runtime.
         client.producer("first").build().await?.send(message()).await?;
@@ -168,7 +168,7 @@ async fn the_blocking_client_works_in_spawn_blocking() {
 fn dropping_a_blocking_client_flushes_although_a_checker_holds_it() {
     let (_servers, fake) = start_servers();
     fake.with_broker(0, |broker| broker.latency = Duration::from_millis(100));
-    let client = ringmq::blocking::Client::builder(&fake.name_server).drop_timeout(TEST_TIMEOUT);
+    let client = ringmq::blocking::Client::builder(&fake.name_server).drop_timeout(WAIT_TIMEOUT);
     let client = client.connect().unwrap();
     let producer = client.producer("p").transactional(move |_| {
         client.admin();

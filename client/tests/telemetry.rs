@@ -11,6 +11,7 @@ use opentelemetry::{Context, global};
 use opentelemetry_sdk::propagation::TraceContextPropagator;
 use opentelemetry_sdk::trace::{InMemorySpanExporter, SdkTracerProvider, SpanData};
 use ringmq::{ConsumeFrom, Filter, Message};
+use ringmq_test_kit::WAIT_TIMEOUT;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 #[tokio::test]
@@ -62,5 +63,5 @@ async fn a_listener_continues_the_trace_of_its_message() {
     }
     let failed = processed.iter().filter(|span| span.status == Status::error("no stock"));
     assert_eq!(failed.count(), 1);
-    consumer.close(std::time::Duration::from_secs(5)).await;
+    consumer.close(WAIT_TIMEOUT).await;
 }

@@ -9,6 +9,7 @@ use ringmq_schema::error::Status;
 use ringmq_schema::frame::{self, FrameHeader, HEADER_BYTES};
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::zerocopy::IntoBytes;
+use ringmq_test_kit::WAIT_TIMEOUT;
 use std::io::Write;
 use std::time::Duration;
 
@@ -213,7 +214,7 @@ fn a_subscriber_that_does_not_drain_is_closed_and_others_go_on() {
                 },
             );
         }
-        stalled.stream.set_write_timeout(Some(Duration::from_secs(5))).unwrap();
+        stalled.stream.set_write_timeout(Some(WAIT_TIMEOUT)).unwrap();
         if stalled.stream.write_all(&out).is_err() {
             break;
         }

@@ -5,12 +5,11 @@
 //! consumed. Leaves the group when its standard input ends.
 
 use ringmq::{Client, ConsumeFrom, Filter, Record};
+use ringmq_test_kit::WAIT_TIMEOUT;
 use ringmq_tests::member::monotonic_now_ns;
 use std::convert::Infallible;
 use std::io::{Read, Write};
 use std::time::Duration;
-
-const CLOSING: Duration = Duration::from_secs(10);
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let args: Vec<String> = std::env::args().collect();
@@ -32,8 +31,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             other => return Err(format!("{other} is neither orderly nor concurrent").into()),
         };
         tokio::task::spawn_blocking(|| std::io::stdin().read_to_end(&mut Vec::new())).await??;
-        consumer.close(CLOSING).await?;
-        client.shutdown(CLOSING).await?;
+        consumer.close(WAIT_TIMEOUT).await?;
+        client.shutdown(WAIT_TIMEOUT).await?;
         Ok(())
     })
 }

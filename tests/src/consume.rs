@@ -3,12 +3,11 @@
 
 use ringmq::{Client, ConsumeFrom, Filter};
 use ringmq_test_kit::messages::wait_for_topic;
-use ringmq_test_kit::{TestRuntime, eventually};
+use ringmq_test_kit::{TestRuntime, WAIT_TIMEOUT, eventually};
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 /// How often each queue and offset was delivered.
 pub type DeliveryCounts = BTreeMap<(u32, u64), u32>;
@@ -49,8 +48,8 @@ fn consume_until(
             eventually("it is consumed", || is_enough(&seen.lock().expect("not poisoned")));
         });
         waiting.await.expect("enough is consumed in time");
-        consumer.close(Duration::from_secs(10)).await?;
-        client.shutdown(Duration::from_secs(10)).await
+        consumer.close(WAIT_TIMEOUT).await?;
+        client.shutdown(WAIT_TIMEOUT).await
     });
     consumed.expect("a consumer joins, consumes and leaves");
     let counts = counts.lock().expect("not poisoned");

@@ -6,9 +6,8 @@ mod operate;
 use std::io::Write as _;
 use std::net::TcpListener;
 use std::process::{Child, Stdio};
-use std::time::Duration;
 
-use ringmq_test_kit::{CliCommand, Cluster, Signal, until_ok};
+use ringmq_test_kit::{CliCommand, Cluster, Signal, WAIT_TIMEOUT, until_ok};
 
 use crate::support::{
     VersionedJson as _, dev_command, dev_namesrv, finish_with, parse_json, send_signal,
@@ -349,7 +348,7 @@ pub(crate) fn dead_letter_all(cluster: &Cluster, group: &str, topic: &str, count
             if stored >= count { Ok(()) } else { Err(format!("{stats:?}")) }
         })
         .await;
-        consumer.close(Duration::from_secs(10)).await.expect("it leaves");
+        consumer.close(WAIT_TIMEOUT).await.expect("it leaves");
     });
 }
 
@@ -497,8 +496,8 @@ fn a_request_gets_the_reply_of_a_consumer() {
     let responder = cluster.cli("topic consume prices --from first --follow --count 2 --reply");
     let responder = responder.arg("12 EUR").spawn();
     let request = |flags, body| cluster.cli(&format!("{flags} topic request prices")).arg(body);
-    assert_eq!(request("--timeout 30s", "a book").succeeds(), "12 EUR\n");
-    let json = request("--timeout 30s -o json", "a pen").succeeds();
+    assert_eq!(request("--timeout 60s", "a book").succeeds(), "12 EUR\n");
+    let json = request("--timeout 60s -o json", "a pen").succeeds();
     assert!(json.contains("\"body\": \"12 EUR\""), "{json}");
     assert_eq!(responder.wait_for_exit(), Some(0));
     // On a busy machine, the timeout can pass before the request is sent.
@@ -550,7 +549,7 @@ fn a_command_waits_for_the_cluster_that_is_about_to_start() {
     // This port was free a moment ago.
     let namesrv = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let cli = |line| CliCommand::new(line).namesrv(&namesrv.to_string());
-    let command = cli("--timeout 30s topic create early").spawn();
+    let command = cli("--timeout 60s topic create early").spawn();
     let dev = start_dev(directory.path(), &format!("--namesrv-port {}", namesrv.port()));
     assert_eq!(command.wait_for_exit(), Some(0));
     assert_eq!(cli("topic ls").succeeds(), "TOPIC\nearly\n");

@@ -12,6 +12,7 @@ mod serve;
 
 use ringmq_schema::error::Status;
 use ringmq_schema::produce::SendStatus;
+use ringmq_test_kit::WAIT_TIMEOUT;
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -267,12 +268,12 @@ impl FakeCluster {
     }
 }
 
-/// Waits until a condition holds; panics with `what` after 10 s.
+/// Waits until a condition holds; panics with `what` after [`WAIT_TIMEOUT`].
 pub async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
     let waiting = async {
         while !holds() {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     };
-    assert!(tokio::time::timeout(Duration::from_secs(10), waiting).await.is_ok(), "never: {what}");
+    assert!(tokio::time::timeout(WAIT_TIMEOUT, waiting).await.is_ok(), "never: {what}");
 }

@@ -10,13 +10,12 @@ use ringmq_schema::frame::{self, ANY_SHARD};
 use ringmq_schema::hello;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::route::{RegisterBroker, RegisterBrokerArgs};
+use ringmq_test_kit::WAIT_TIMEOUT;
 use ringmq_tls::{BlockingStream, TlsConnector};
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
-
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An owned copy of a `SetEntry` from the wire.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -106,7 +105,7 @@ impl ControllerTestClient {
         client.send(Opcode::Hello, |fbb| {
             Hello::create(fbb, &HelloArgs { version: hello::VERSION, ..HelloArgs::default() })
         })?;
-        let response = client.receive(RESPONSE_TIMEOUT)?;
+        let response = client.receive(WAIT_TIMEOUT)?;
         response.map(|_| client).ok_or_else(|| ErrorKind::TimedOut.into())
     }
 
@@ -157,7 +156,7 @@ impl ControllerTestClient {
         build: impl FnOnce(&mut Fbb) -> WIPOffset<T>,
     ) -> (Status, Vec<u8>) {
         let sent = self.send(opcode, build).unwrap();
-        let (_, correlation, status, table) = self.receive(RESPONSE_TIMEOUT).unwrap().unwrap();
+        let (_, correlation, status, table) = self.receive(WAIT_TIMEOUT).unwrap().unwrap();
         assert_eq!(correlation, sent);
         (status, table)
     }

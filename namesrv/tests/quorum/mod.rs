@@ -24,7 +24,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
-pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+pub use ringmq_test_kit::WAIT_TIMEOUT;
 
 /// Polls until `poll` returns `Some`, and panics on timeout.
 #[track_caller]

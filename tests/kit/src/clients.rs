@@ -10,12 +10,6 @@ use crate::wait::{WAIT_TIMEOUT, eventually_ok, until_ok};
 use ringmq::{Client, ClientBuilder, Record, TopicSpec};
 use std::pin::Pin;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
-
-/// How long a client may take to shut down.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// A login derives a key, which takes seconds in a debug build on a busy machine.
-pub const LOGIN_TIMEOUT: Duration = Duration::from_secs(20);
 
 type ClientTask<'a> = Box<dyn FnOnce(Client) -> Pin<Box<dyn Future<Output = ()> + 'a>> + 'a>;
 
@@ -41,9 +35,10 @@ impl Cluster {
         let tls = self.certificates.as_ref().map(|it| it.client_tls());
         let builder = Client::builder(self.namesrv()).tls(tls);
         match &self.cluster_key {
+            // A login derives a key, which takes seconds in a debug build on a busy machine.
             Some(key) => builder
                 .credentials(ringmq_access::SERVER_USER, &**key)
-                .connect_timeout(LOGIN_TIMEOUT),
+                .connect_timeout(WAIT_TIMEOUT),
             None => builder,
         }
     }
@@ -88,7 +83,7 @@ impl Cluster {
         self.block_on(async {
             let client = self.new_client().await;
             work(client.clone()).await;
-            client.shutdown(CLOSE_TIMEOUT).await.expect("everything is closed");
+            client.shutdown(WAIT_TIMEOUT).await.expect("everything is closed");
         });
     }
 
@@ -107,7 +102,7 @@ impl Cluster {
         self.block_beside(async || {
             let client = self.connect().await;
             work(&client).await;
-            client.shutdown(CLOSE_TIMEOUT).await.expect("everything is closed");
+            client.shutdown(WAIT_TIMEOUT).await.expect("everything is closed");
         });
     }
 

@@ -39,7 +39,6 @@ pub mod wait;
 
 pub use builder::ClusterBuilder;
 pub use cli::{CliCommand, CommandOutput, run_checked};
-pub use clients::LOGIN_TIMEOUT;
 pub use cluster::Cluster;
 pub use process::{ServerProcess, sum_of_metric};
 pub use programs::{all_binaries, binary, example, last_release_bin_dir};

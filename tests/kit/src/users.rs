@@ -1,8 +1,8 @@
 //! The users of a cluster with access control. Each password follows from the user's name.
 
 use crate::cli::CliCommand;
-use crate::clients::LOGIN_TIMEOUT;
 use crate::cluster::Cluster;
+use crate::wait::WAIT_TIMEOUT;
 use ringmq::{Client, ClientBuilder};
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
@@ -56,11 +56,11 @@ impl Cluster {
 
     /// The settings of a client that authenticates as this user.
     pub fn client_builder_as(&self, user: &str) -> ClientBuilder {
-        self.client_builder().credentials(user, password(user)).connect_timeout(LOGIN_TIMEOUT)
+        self.client_builder().credentials(user, password(user)).connect_timeout(WAIT_TIMEOUT)
     }
 
     /// Connects a client that authenticates as this user.
     pub async fn connect_as(&self, user: &str) -> ringmq::Result<Client> {
-        self.client_builder_as(user).request_timeout(LOGIN_TIMEOUT).connect().await
+        self.client_builder_as(user).request_timeout(WAIT_TIMEOUT).connect().await
     }
 }

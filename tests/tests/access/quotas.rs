@@ -6,7 +6,7 @@ use super::users::{log_in_when_ready, wait_for_user};
 use ringmq::{Compression, ConsumeFrom, ErrorKind, Filter, Message, PullConsumer};
 use ringmq_schema::error::Status;
 use ringmq_test_kit::users::password;
-use ringmq_test_kit::{Cluster, LOGIN_TIMEOUT, eventually};
+use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, eventually};
 use ringmq_tests::wire::WireClient;
 use serde_json::Value;
 use std::time::Duration;
@@ -39,7 +39,7 @@ async fn read_all(cluster: &Cluster, user: &str) -> PullConsumer {
     let mut received = Vec::new();
     while received.len() < MESSAGES {
         received
-            .extend(consumer.poll(LOGIN_TIMEOUT).await.unwrap().iter().map(|m| m.body().to_vec()));
+            .extend(consumer.poll(WAIT_TIMEOUT).await.unwrap().iter().map(|m| m.body().to_vec()));
     }
     received.sort_by_key(|body| body[0]);
     assert!(received == (0..MESSAGES).map(body).collect::<Vec<_>>(), "each message once");
@@ -60,7 +60,7 @@ fn over_its_limit_of_bytes_a_user_waits_and_loses_nothing() {
     assert_eq!(shown["rules"][0]["resource"], "topic", "{shown}");
     cluster.block_on(async {
         let shop = wait_for_user(&cluster, "shop").await;
-        let producer = shop.producer("shop").timeout(LOGIN_TIMEOUT).compression(Compression::None);
+        let producer = shop.producer("shop").timeout(WAIT_TIMEOUT).compression(Compression::None);
         let producer = producer.build().await.unwrap();
         for number in 0..MESSAGES {
             let _ = producer.send(Message::new("t", body(number))).await.unwrap();

@@ -7,14 +7,14 @@ use ringmq_test_kit::certificates::{TestCertificates, assert_denied, connect};
 use ringmq_test_kit::messages::{
     create_topic, read_topic, send_all, send_bodies, wait_for_brokers,
 };
-use ringmq_test_kit::{CliCommand, Cluster, TestRuntime, TestServer, eventually, until};
+use ringmq_test_kit::{
+    CliCommand, Cluster, TestRuntime, TestServer, WAIT_TIMEOUT, eventually, until,
+};
 use ringmq_tests::random::SmallRng;
 use ringmq_tls::BlockingStream;
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
-
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 fn block_on<T>(work: impl Future<Output = T>) -> T {
     TestRuntime::new().block_on(work)
@@ -124,7 +124,7 @@ fn a_whole_cluster_speaks_only_tls() {
         sent.push(vec![255; 3 << 20]);
         send_all(&producer, sent.iter().map(|body| Message::new("orders", body.clone()))).await;
         assert!(sorted_bodies(&client, "orders").await == sent);
-        client.shutdown(CLOSE_TIMEOUT).await.unwrap();
+        client.shutdown(WAIT_TIMEOUT).await.unwrap();
     });
     // A topic created on one broker reaches the others over inter-broker connections.
     cli("topic describe orders").eventually_succeeds();
@@ -260,7 +260,7 @@ fn half_a_handshake_and_hostile_bytes_disturb_nobody() {
         send_bodies(&client, "orders", ["still here"]).await;
     });
     for mut half in waiting {
-        half.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+        half.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         assert!(half.read_to_end(&mut Vec::new()).is_ok(), "it is closed when its time is over");
     }
     broker.stop();

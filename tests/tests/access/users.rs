@@ -12,7 +12,7 @@ use ringmq_schema::opcode::Opcode;
 use ringmq_test_kit::users::{PASSWORD_MARKER, password};
 use ringmq_test_kit::wait::WaitDeadline;
 use ringmq_test_kit::{
-    CliCommand, Cluster, CommandOutput, LOGIN_TIMEOUT, TestServer, eventually, eventually_ok,
+    CliCommand, Cluster, CommandOutput, TestServer, WAIT_TIMEOUT, eventually, eventually_ok,
     until_ok,
 };
 use ringmq_tests::wire::WireClient;
@@ -70,7 +70,7 @@ fn each_user_does_what_its_acl_rules_allow_on_all_brokers() {
 
     cluster.block_on(async {
         let shop = wait_for_user(&cluster, "shop").await;
-        let producer = shop.producer("shop").timeout(LOGIN_TIMEOUT).build().await.unwrap();
+        let producer = shop.producer("shop").timeout(WAIT_TIMEOUT).build().await.unwrap();
         for number in 0..4 {
             let order = Message::new("orders-eu", number.to_string());
             let _ = producer.send(order).await.unwrap();
@@ -102,12 +102,12 @@ fn each_user_does_what_its_acl_rules_allow_on_all_brokers() {
         let mut consumer = subscribed.build().await.unwrap();
         let mut received = 0;
         while received < 4 {
-            received += consumer.poll(LOGIN_TIMEOUT).await.unwrap().len();
+            received += consumer.poll(WAIT_TIMEOUT).await.unwrap().len();
         }
         consumer.commit().await.unwrap();
         let other = billing.simple_consumer("other").subscribe("orders-eu", ringmq::Filter::all());
         let rejected = match other.build().await {
-            Ok(consumer) => consumer.receive(1, LOGIN_TIMEOUT).await.unwrap_err(),
+            Ok(consumer) => consumer.receive(1, WAIT_TIMEOUT).await.unwrap_err(),
             Err(error) => error,
         };
         assert_eq!(rejected.kind(), ErrorKind::Denied, "{rejected}");
@@ -250,15 +250,15 @@ fn a_cluster_moves_to_access_control_while_clients_run() {
         plain.admin().create_topic(ringmq::TopicSpec::new("t")).await.unwrap();
         for (user, password) in [("ann", "1234"), ("ann", "4321"), ("bob", "1")] {
             let client = cluster.client_builder().credentials(user, password);
-            let client = client.connect_timeout(LOGIN_TIMEOUT).connect().await.unwrap();
-            let producer = client.producer("p").timeout(LOGIN_TIMEOUT).build().await.unwrap();
+            let client = client.connect_timeout(WAIT_TIMEOUT).connect().await.unwrap();
+            let producer = client.producer("p").timeout(WAIT_TIMEOUT).build().await.unwrap();
             let _ = producer.send(Message::new("t", "x")).await.unwrap();
         }
     });
     // Before access control is turned on, `doctor` shows which clients would be rejected.
     let keep = cluster.block_on(async {
         let client = cluster.client_builder().name("old-shop").connect().await;
-        let producer = client.unwrap().producer("p").timeout(LOGIN_TIMEOUT).build().await.unwrap();
+        let producer = client.unwrap().producer("p").timeout(WAIT_TIMEOUT).build().await.unwrap();
         let _ = producer.send(Message::new("t", "x")).await.unwrap();
         producer
     });
@@ -295,7 +295,7 @@ fn a_user_who_changes_its_own_password_gets_a_success_response() {
         let client = cluster
             .client_builder_as("root")
             .credentials("root", &*before)
-            .request_timeout(LOGIN_TIMEOUT);
+            .request_timeout(WAIT_TIMEOUT);
         before = format!("{PASSWORD_MARKER}-{number}");
         let spec = ringmq::access::UserSpec::new("root").administrator(true).password(&*before);
         cluster.block_on(async {
@@ -322,11 +322,11 @@ fn a_server_acts_for_users_with_their_rights_only() {
         let outside_subnet = gateway.acting_for("shop", "192.0.2.1".parse().unwrap());
         let billing = gateway.acting_for("billing", "192.0.2.1".parse().unwrap());
         let send = async |client: &Client, topic: &str| {
-            let producer = client.producer("p").timeout(LOGIN_TIMEOUT).build().await?;
+            let producer = client.producer("p").timeout(WAIT_TIMEOUT).build().await?;
             producer.send(Message::new(topic, "x")).await.map(drop)
         };
         // Name servers and brokers learn of a new ACL rule with a short delay.
-        let deadline = WaitDeadline::after(LOGIN_TIMEOUT, "users and ACLs are known");
+        let deadline = WaitDeadline::after(WAIT_TIMEOUT, "users and ACLs are known");
         while let Err(error) = send(&in_subnet, "orders").await {
             deadline.back_off(&error).await;
         }
@@ -362,7 +362,7 @@ fn a_server_acts_for_users_with_their_rights_only() {
         let root = cluster.connect_as("root").await.unwrap();
         let rejected = send(&root.acting_for("shop", "10.1.2.3".parse().unwrap()), "orders").await;
         assert_eq!(rejected.unwrap_err().kind(), ErrorKind::Denied);
-        gateway.shutdown(LOGIN_TIMEOUT).await.unwrap();
+        gateway.shutdown(WAIT_TIMEOUT).await.unwrap();
     });
     cluster.cli("cluster drain a").succeeds();
     let audit = audit_log(&cluster);

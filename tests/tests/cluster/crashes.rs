@@ -7,7 +7,7 @@
 
 use data_encoding::HEXLOWER;
 use ringmq::{Client, Message};
-use ringmq_test_kit::{Cluster, TestServer, eventually, eventually_ok};
+use ringmq_test_kit::{Cluster, TestServer, WAIT_TIMEOUT, eventually, eventually_ok};
 use ringmq_tests::member::{BrokerQueueOffset, ConsumerProcess, ListenerCall};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -50,7 +50,7 @@ async fn produce(client: Client, name: u32, sent: Arc<AckedSends>) {
         let stray = Message::new("foreign", format!("foreign {name} {number}"));
         let _ = producer.send(stray).await;
     }
-    producer.close(Duration::from_secs(30)).await.unwrap();
+    producer.close(WAIT_TIMEOUT).await.unwrap();
 }
 
 fn wait_for_more_acks(sent: &AckedSends, messages: u64) {
@@ -174,6 +174,6 @@ fn a_cluster_survives_the_death_of_one_of_each_kind() {
         acknowledged.len(),
         queues.len()
     ));
-    runtime.block_on(client.shutdown(Duration::from_secs(10))).unwrap();
+    runtime.block_on(client.shutdown(WAIT_TIMEOUT)).unwrap();
     cluster.brokers().chain(&cluster.name_servers()[1..]).for_each(TestServer::stop);
 }

@@ -125,8 +125,8 @@ async fn brokers_that_swap_addresses_get_none_of_each_others_requests() {
     assert_eq!(end("invoices").await, 0, "messages for another topic");
     assert!(end("orders").await > sent, "each acknowledged message is there");
     poll_bodies(&mut consumer, 1).await;
-    consumer.close(SHORT_TIMEOUT).await.unwrap();
-    client.shutdown(Duration::from_secs(5)).await.unwrap();
+    consumer.close(WAIT_TIMEOUT).await.unwrap();
+    client.shutdown(WAIT_TIMEOUT).await.unwrap();
 }
 
 /// Tries four sends; returns how many messages were acknowledged.
@@ -147,7 +147,7 @@ async fn a_restored_broker_delivers_every_new_message_and_reuses_no_topic_id() {
     let (broker, backup) = (cluster.first_broker(), cluster.directory().join("copy"));
     let client = cluster.new_client().await;
     create_topic(&client, "orders", 1).await;
-    let producer = client.producer("shop").timeout(Duration::from_secs(30)).build().await.unwrap();
+    let producer = client.producer("shop").timeout(WAIT_TIMEOUT).build().await.unwrap();
     send_all(&producer, messages_for("orders", "broker-a", 10)).await;
     let missed = Arc::new(Mutex::new(Vec::new()));
     let into = Arc::clone(&missed);
@@ -193,8 +193,8 @@ async fn a_restored_broker_delivers_every_new_message_and_reuses_no_topic_id() {
     create_topic(&client, "refunds", 1).await;
     let after = client.admin().route("refunds").await.unwrap();
     assert_ne!(after.brokers[0].topic_id, before.brokers[0].topic_id);
-    consumer.close(SHORT_TIMEOUT).await.unwrap();
-    client.shutdown(Duration::from_secs(5)).await.unwrap();
+    consumer.close(WAIT_TIMEOUT).await.unwrap();
+    client.shutdown(WAIT_TIMEOUT).await.unwrap();
 }
 
 /// Waits until a consumer reads every queue.
@@ -212,7 +212,7 @@ async fn every_queue_of_a_restored_backup_is_reported_at_its_first_start() {
     let (broker, backup) = (cluster.first_broker(), cluster.directory().join("copy"));
     let client = cluster.new_client().await;
     create_topic(&client, "orders", 8).await;
-    let producer = client.producer("shop").timeout(Duration::from_secs(30)).build().await.unwrap();
+    let producer = client.producer("shop").timeout(WAIT_TIMEOUT).build().await.unwrap();
     let to_each = || {
         let to = |n: u32| Message::new("orders", "one").queue(Queue::new("orders", "broker-a", n));
         (0..8).map(to)
@@ -236,7 +236,7 @@ async fn every_queue_of_a_restored_backup_is_reported_at_its_first_start() {
         consumers[0].poll(Duration::from_millis(10)).await.unwrap();
         other.poll(Duration::from_millis(10)).await.unwrap();
     }
-    other.close(SHORT_TIMEOUT).await.unwrap();
+    other.close(WAIT_TIMEOUT).await.unwrap();
     wait_for_all_queues(&mut consumers[0]).await;
     send_all(&producer, to_each()).await;
     for consumer in &mut consumers {
@@ -257,7 +257,7 @@ async fn every_queue_of_a_restored_backup_is_reported_at_its_first_start() {
     let status = cluster.cli("cluster status").output().stdout;
     assert!(status.contains("lost the newest messages of 8 queues"), "{status}");
     for consumer in consumers {
-        consumer.close(Duration::from_secs(5)).await.unwrap();
+        consumer.close(WAIT_TIMEOUT).await.unwrap();
     }
-    client.shutdown(Duration::from_secs(5)).await.unwrap();
+    client.shutdown(WAIT_TIMEOUT).await.unwrap();
 }

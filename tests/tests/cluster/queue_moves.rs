@@ -263,15 +263,14 @@ fn a_dead_letter_of_a_group_that_pops_is_retried_at_the_new_place() {
         send_orders(&client, 0..1).await;
         let popper = client.simple_consumer("pops").subscribe("orders", Filter::all());
         let popper = popper.from(ConsumeFrom::First).build().await.unwrap();
-        let timeout = Duration::from_secs(30);
-        let first = popper.receive(1, timeout).await.unwrap().remove(0);
+        let first = popper.receive(1, WAIT_TIMEOUT).await.unwrap().remove(0);
         first.retry_after(Duration::ZERO).await.unwrap();
         until("it is dead", async || {
             admin.dead_letters("pops").await.is_ok_and(|all| all.iter().any(|it| it.count() == 1))
         })
         .await;
         // The consumer is long-polling on the old broker when the queue moves.
-        let (again, ()) = tokio::join!(popper.receive(1, timeout), async {
+        let (again, ()) = tokio::join!(popper.receive(1, WAIT_TIMEOUT), async {
             move_to(&client, "b").await;
             let dead_letter = &stored_records(&client, "%DLQ%pops").await[0];
             assert!(admin.retry_dead_letter(dead_letter).await.unwrap());

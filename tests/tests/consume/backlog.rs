@@ -161,8 +161,7 @@ fn run_backlog_test(messages: u64, flags: &[&str]) {
     for part in parts.windows(2) {
         cluster.block_on(async {
             wait_for_topic(client, "orders").await;
-            let timeout = Duration::from_secs(30);
-            let producer = client.producer("backlog").timeout(timeout).build().await.unwrap();
+            let producer = client.producer("backlog").timeout(WAIT_TIMEOUT).build().await.unwrap();
             send(&producer, part[0]..part[1], &mut by_offset, &sent).await;
             producer.close(CLOSE_TIMEOUT).await.unwrap();
         });

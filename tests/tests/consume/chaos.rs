@@ -10,7 +10,7 @@
 
 use ringmq::{Client, Message};
 use ringmq_test_kit::numbered::check_none_lost;
-use ringmq_test_kit::{Cluster, TestServer, eventually_ok};
+use ringmq_test_kit::{Cluster, TestServer, WAIT_TIMEOUT, eventually_ok};
 use ringmq_test_support::extent::scaled;
 use ringmq_tests::hand_over::{BrokerOutage, DeliveryOrder, MemberHistory, check_handovers};
 use ringmq_tests::member::{BrokerQueueOffset, ConsumerProcess};
@@ -96,7 +96,7 @@ async fn produce(client: Client, sent: AckedBodies, stop: Arc<AtomicBool>) {
     for one in in_flight {
         one.await.unwrap();
     }
-    producer.close(Duration::from_secs(30)).await.unwrap();
+    producer.close(WAIT_TIMEOUT).await.unwrap();
 }
 
 #[test]
@@ -161,7 +161,7 @@ fn members_come_and_go_and_a_broker_crashes_and_nothing_is_lost_or_owned_twice()
             redeliveries.excused(),
         ));
     }
-    runtime.block_on(client.shutdown(Duration::from_secs(10))).unwrap();
+    runtime.block_on(client.shutdown(WAIT_TIMEOUT)).unwrap();
     cluster.brokers().chain(cluster.name_servers()).for_each(TestServer::stop);
 }
 

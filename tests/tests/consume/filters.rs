@@ -18,7 +18,6 @@ const MESSAGES: u64 = 6_000;
 const REGIONS: [&str; 3] = ["eu", "us", "asia"];
 /// `plumless` and `buckeroo` have the same CRC-32.
 const TAGS: [&str; 4] = ["paid", "plumless", "buckeroo", "refunded"];
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 type NumberPredicate = fn(u64) -> bool;
 
@@ -90,7 +89,7 @@ async fn check_pull(client: &Client, filter: Filter, matches: NumberPredicate) {
     }
     // One more poll must return nothing.
     collect(consumer.poll(Duration::from_millis(50)).await.unwrap());
-    consumer.close(CLOSE_TIMEOUT).await.unwrap();
+    consumer.close(WAIT_TIMEOUT).await.unwrap();
     assert_eq!(seen, expected, "{filter}");
 }
 
@@ -136,7 +135,7 @@ async fn check_push(client: &Client, group: &str, filter: Filter, matches: Numbe
     let builder = client.push_consumer(group).from(ConsumeFrom::First).subscribe("orders", filter);
     let consumer = builder.listen(seen.accepting()).await.unwrap();
     until("all come", async || numbers().len() >= expected.len()).await;
-    consumer.close(CLOSE_TIMEOUT).await.unwrap();
+    consumer.close(WAIT_TIMEOUT).await.unwrap();
     assert_eq!(numbers(), expected, "{group}");
 }
 
@@ -226,7 +225,7 @@ fn too_many_tags_are_rejected_on_every_path() {
         let mut assigned = assigned.build().await.unwrap();
         let polled = assigned.poll(WAIT_TIMEOUT).await.err().unwrap();
         let pulled = assigned.pull(&queue, 0, 1).await.err().unwrap();
-        assigned.close(CLOSE_TIMEOUT).await.unwrap();
+        assigned.close(WAIT_TIMEOUT).await.unwrap();
         for error in [push, pull, simple, polled, pulled] {
             assert_eq!(error.kind(), ErrorKind::Invalid);
             assert!(error.to_string().contains(words), "{error}");

@@ -7,10 +7,10 @@
 use super::support::{assign_all, poll_all};
 use ringmq::{Client, ErrorKind, Filter, KeyQuery, Message, MessageId, Queue, Record, SeekTo};
 use ringmq_test_kit::messages::{queue_bounds, send_messages};
-use ringmq_test_kit::{Cluster, TestServer, eventually};
+use ringmq_test_kit::{Cluster, TestServer, WAIT_TIMEOUT, eventually};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 const MESSAGES: u64 = 8_000;
 /// The number of distinct keys that several messages share.
@@ -43,7 +43,7 @@ impl LookupFixture {
         send_messages(&client, (0..MESSAGES).map(message)).await;
         let mut consumer = assign_all(&client, &TOPICS, Filter::all()).await;
         let records = poll_all(&mut consumer, MESSAGES as usize).await;
-        consumer.close(Duration::from_secs(5)).await.unwrap();
+        consumer.close(WAIT_TIMEOUT).await.unwrap();
         LookupFixture { client, records }
     }
 
@@ -121,7 +121,7 @@ impl LookupFixture {
                 assert_eq!(positions[queue], expected, "{queue} {time:?}");
             }
         }
-        consumer.close(Duration::from_secs(5)).await.unwrap();
+        consumer.close(WAIT_TIMEOUT).await.unwrap();
     }
 }
 

@@ -13,7 +13,6 @@ use std::time::{Duration, Instant};
 
 const MIN_INVISIBLE: Duration = Duration::from_secs(10);
 const NO_WAIT: Duration = Duration::ZERO;
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 async fn consumer(client: &Client, group: &str) -> SimpleConsumer {
     pop_from_first(client, group, "orders").invisible_for(MIN_INVISIBLE).build().await.unwrap()
@@ -171,9 +170,9 @@ fn prefetched_messages_lose_no_attempt_when_their_consumer_closes() {
             first.give_back().await.unwrap();
             if round % 2 == 0 {
                 drop(messages);
-                consumer.close(CLOSE_TIMEOUT).await.unwrap();
+                consumer.close(WAIT_TIMEOUT).await.unwrap();
             } else {
-                consumer.close(CLOSE_TIMEOUT).await.unwrap();
+                consumer.close(WAIT_TIMEOUT).await.unwrap();
                 drop(messages);
             }
         }
@@ -301,7 +300,7 @@ fn a_stream_receives_only_new_messages_that_match_its_filter() {
         };
         let ((), seen) = futures_util::future::join(sending, receiving).await;
         assert_eq!(seen, (100..300).filter(|n| n % 2 == 0).collect());
-        consumer.close(CLOSE_TIMEOUT).await.unwrap();
+        consumer.close(WAIT_TIMEOUT).await.unwrap();
         assert!(messages.try_next().await.unwrap().is_none(), "it ends with its consumer");
     });
 }
@@ -430,14 +429,14 @@ fn a_consumer_that_closes_or_goes_idle_releases_the_messages_of_its_pending_poll
                 first.rest().await;
                 resting.push(first);
             } else {
-                first.close(CLOSE_TIMEOUT).await.unwrap();
+                first.close(WAIT_TIMEOUT).await.unwrap();
             }
             let _ = sent.await.unwrap();
             let next = consumer(client, "g").await;
             let message = receive(&next, 32).await.remove(0);
             assert_eq!((u64::from(body_number(&message)), message.delivery_attempt()), (round, 1));
             message.ack().await.unwrap();
-            next.close(CLOSE_TIMEOUT).await.unwrap();
+            next.close(WAIT_TIMEOUT).await.unwrap();
         }
     });
 }

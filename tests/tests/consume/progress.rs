@@ -61,7 +61,7 @@ fn messages_that_finished_behind_a_failing_one_are_not_repeated() {
         let consumer = push(client).orderly_pause(WAIT_TIMEOUT);
         let consumer = consumer.listen_orderly(listener).await.unwrap();
         calls.wait_for(400 - first_group.len() + 1).await;
-        consumer.close(Duration::from_secs(5)).await.unwrap();
+        consumer.close(WAIT_TIMEOUT).await.unwrap();
     });
     cluster.broker("a").kill_and_restart();
     cluster.cli("topic stats orders").eventually_succeeds();

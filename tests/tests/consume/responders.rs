@@ -4,7 +4,6 @@
 use super::support::{push_from_first, with_cluster};
 use ringmq::{ConsumeFrom, Filter, GroupSpec, Message, Record};
 use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, until, until_ok};
-use std::time::Duration;
 
 #[test]
 fn a_request_whose_requester_has_gone_becomes_a_dead_letter_without_a_retry() {
@@ -33,7 +32,7 @@ fn a_request_whose_requester_has_gone_becomes_a_dead_letter_without_a_retry() {
         });
         let shop = shop.await.unwrap();
         until("it is consumed", async || shop.positions().iter().any(|(_, at)| *at == 1)).await;
-        shop.close(Duration::from_secs(10)).await.unwrap();
+        shop.close(WAIT_TIMEOUT).await.unwrap();
         let queues = until_ok("a dead letter", async || admin.topic_stats("%DLQ%shop").await).await;
         assert_eq!(queues.iter().map(|queue| queue.max_offset).sum::<u64>(), 1);
     });

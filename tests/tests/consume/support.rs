@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::sync::{AcquireError, Semaphore};
 
-pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const CLOSE_TIMEOUT: Duration = WAIT_TIMEOUT;
 pub(crate) const GROUP: &str = "billing";
 /// The dead-letter topic of [`GROUP`].
 pub(crate) const DLQ_TOPIC: &str = "%DLQ%billing";

@@ -8,7 +8,7 @@ use ringmq::{Message, TopicSpec};
 use ringmq_schema::error::Status;
 use ringmq_schema::produce::Flush;
 use ringmq_test_kit::wait::WaitDeadline;
-use ringmq_test_kit::{Cluster, TestServer, eventually, until_ok};
+use ringmq_test_kit::{Cluster, TestServer, WAIT_TIMEOUT, eventually, until_ok};
 use ringmq_tests::consume::consume;
 use ringmq_tests::durability::{JournaledLoad, ProducerThreads};
 use ringmq_tests::wire::{QueueTarget, WireClient, encode_records};
@@ -167,7 +167,7 @@ fn deletions_free_space_on_a_small_disk_with_default_settings() {
         for round in 0..3 {
             let topic = format!("topic-{round}");
             client.admin().create_topic(TopicSpec::new(&*topic)).await.unwrap();
-            let deadline = WaitDeadline::after(Duration::from_secs(30), "there is space");
+            let deadline = WaitDeadline::after(WAIT_TIMEOUT, "there is space");
             // The previous topic's space is freed, but not on all shards at the same moment.
             for accepted in 0..42 {
                 while let Err(error) = producer.send_batch(batch(&topic)).await {

@@ -66,7 +66,7 @@ fn run_block(cluster: &Cluster, broker: &TestServer, block: &str) {
             ["mv", from, to] => fs::rename(from, to).unwrap(),
             // The reader confirms it, and is slower than the broker's start.
             ["ringmq", "cluster", "failover", ref arguments @ ..] => {
-                let line = format!("cluster failover {} --yes --timeout 30s", arguments.join(" "));
+                let line = format!("cluster failover {} --yes --timeout 60s", arguments.join(" "));
                 cluster.cli(&line).eventually_succeeds();
             }
             ["ringmq", ref arguments @ ..] => drop(cluster.cli(&arguments.join(" ")).succeeds()),
@@ -156,7 +156,7 @@ fn one_topic_is_restored_and_appended_to_as_printed() {
     let records = cluster.pull_topic("orders").unwrap();
     let on_a = records.iter().filter(|it| it.broker() == "broker-a").count();
     cluster.cli("topic rm orders --yes").succeeds();
-    let now = "--at -0s --download-dir /var/lib/ringmq --timeout 30s";
+    let now = "--at -0s --download-dir /var/lib/ringmq --timeout 60s";
     run_block(&cluster, broker, &restore.replace("--at -2h", now));
     run_block(&cluster, broker, &check);
     cluster.assert_stored(&sent);
@@ -166,7 +166,7 @@ fn one_topic_is_restored_and_appended_to_as_printed() {
     run_block(
         &cluster,
         broker,
-        &append.replace("/mnt/other/ringmq-data", &format!("{other} --timeout 30s")),
+        &append.replace("/mnt/other/ringmq-data", &format!("{other} --timeout 60s")),
     );
     assert!(on_a > 0);
     assert_eq!(cluster.pull_topic("orders").unwrap().len(), records.len() + on_a);

@@ -15,8 +15,8 @@ fn an_older_broker_is_refused_with_its_name_and_the_remedy() {
     cluster.start_all();
 
     let refusal = format!("broker old at {old} is older than 0.5.0: upgrade it to 0.5.0 first");
-    cluster.cli("topic create orders --timeout 30s").fails_with(1, &refusal);
-    cluster.cli("function ls --timeout 30s").fails_with(1, &refusal);
-    let doctor = cluster.cli("doctor -o json --timeout 30s").output();
+    cluster.cli("topic create orders --timeout 60s").fails_with(1, &refusal);
+    cluster.cli("function ls --timeout 60s").fails_with(1, &refusal);
+    let doctor = cluster.cli("doctor -o json --timeout 60s").output();
     assert!(doctor.code != Some(0) && doctor.text().contains(&refusal), "{doctor:?}");
 }

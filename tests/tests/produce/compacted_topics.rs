@@ -4,9 +4,8 @@
 use crate::consume::support::{assert_error, with_cluster};
 use ringmq::{Client, ErrorKind, Message, Producer, TopicSpec};
 use ringmq_test_kit::messages::{body_text, create_topic, read_topic, send_all};
-use ringmq_test_kit::{Cluster, eventually, until_ok};
+use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, eventually, until_ok};
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 const KEYS: usize = 400;
 
@@ -109,6 +108,6 @@ fn a_message_without_a_key_is_rejected() {
             "has no key",
         );
         let _ = producer.send(Message::new("prices", "5").key("tea")).await.unwrap();
-        producer.close(Duration::from_secs(10)).await.unwrap();
+        producer.close(WAIT_TIMEOUT).await.unwrap();
     });
 }

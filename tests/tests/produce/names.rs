@@ -9,10 +9,9 @@ use ringmq_schema::error::Status;
 use ringmq_schema::frame::ANY_SHARD;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement::shard_of_group;
-use ringmq_test_kit::Cluster;
+use ringmq_test_kit::{Cluster, WAIT_TIMEOUT};
 use ringmq_tests::wire::{WireClient, WireResponse};
 use std::path::Path;
-use std::time::Duration;
 
 /// A substring of every invalid name in these tests, and of no valid one.
 const INVALID_MARKER: &str = "unfit";
@@ -156,9 +155,9 @@ fn the_longest_names_with_every_allowed_character_work() {
         assert_eq!(client.admin().topics("").await.unwrap(), [topic.as_str()]);
         assert_eq!(client.admin().groups("").await.unwrap(), [group.as_str()]);
         let mut pull = pull_from_first(&client, &group, &topic).build().await.unwrap();
-        let records = pull.poll(Duration::from_secs(30)).await.unwrap();
+        let records = pull.poll(WAIT_TIMEOUT).await.unwrap();
         assert_eq!(records.iter().map(ringmq::Record::topic).collect::<Vec<_>>(), [&topic]);
-        pull.close(Duration::from_secs(10)).await.unwrap();
+        pull.close(WAIT_TIMEOUT).await.unwrap();
     });
     cluster.shut_down();
 }

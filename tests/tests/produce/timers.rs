@@ -8,7 +8,7 @@ use ringmq::{
     TopicSpec,
 };
 use ringmq_test_kit::messages::{body_text, send_all, send_messages, wait_for_topic};
-use ringmq_test_kit::{Cluster, ClusterBuilder, eventually};
+use ringmq_test_kit::{Cluster, ClusterBuilder, WAIT_TIMEOUT, eventually};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -37,7 +37,7 @@ async fn consume_messages(client: &Client, count: usize) -> BTreeMap<String, Rec
             assert!(found.insert(body, record).is_none(), "one came twice");
         }
     }
-    consumer.close(Duration::from_secs(5)).await.unwrap();
+    consumer.close(WAIT_TIMEOUT).await.unwrap();
     found
 }
 

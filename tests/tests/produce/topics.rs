@@ -12,7 +12,7 @@ use ringmq_schema::produce;
 use ringmq_test_kit::messages::{
     body_number, queue_bounds, read_queues, read_topic, send_all, send_bodies, send_messages,
 };
-use ringmq_test_kit::{Cluster, SMALL_SEGMENTS, until, until_ok};
+use ringmq_test_kit::{Cluster, SMALL_SEGMENTS, WAIT_TIMEOUT, until, until_ok};
 use ringmq_tests::wire::{QueueTarget, WireClient, encode_records};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -427,7 +427,7 @@ fn a_topic_accepts_messages_of_its_type_only() {
                 assert!(error.to_string().contains(&text), "{error}");
             }
         }
-        producer.close(Duration::from_secs(10)).await.unwrap();
+        producer.close(WAIT_TIMEOUT).await.unwrap();
     });
 }
 

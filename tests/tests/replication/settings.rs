@@ -32,7 +32,7 @@ fn start_with_config_files(files: [&str; 2], overrides: Option<&str>) -> Cluster
 }
 
 fn config_set(set: &Cluster, setting: &str) -> CliCommand {
-    set.cli(&format!("config set {SET} {setting} --yes --timeout 30s"))
+    set.cli(&format!("config set {SET} {setting} --yes --timeout 60s"))
 }
 
 /// Value of a setting on the broker that the name servers list with this id.

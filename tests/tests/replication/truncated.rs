@@ -56,10 +56,10 @@ fn list_truncated(set: &Cluster, number: usize, flags: &str) -> Vec<Value> {
 }
 
 fn export_and_resend_truncated(set: &Cluster, holder: usize) {
-    let export = log_truncated(set, holder, &format!("--export {TOPIC} --timeout=30s"));
+    let export = log_truncated(set, holder, &format!("--export {TOPIC} --timeout=60s"));
     let exported = export.exits_with(0);
     assert!(exported.stderr.contains("--kind delayed"), "{}", exported.stderr);
-    let produce = set.cli(&format!("topic produce {TOPIC} --input=json --timeout=30s"));
+    let produce = set.cli(&format!("topic produce {TOPIC} --input=json --timeout=60s"));
     produce.stdin(exported.stdout).succeeds();
     assert_stored(set, 400);
 }

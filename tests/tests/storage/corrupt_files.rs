@@ -12,7 +12,7 @@ use ringmq_schema::error::Status;
 use ringmq_schema::produce::Flush;
 use ringmq_schema::record::{RecordKind, RecordPrefix};
 use ringmq_test_kit::messages::{create_topic, read_queues, read_topic, send_all, send_bodies};
-use ringmq_test_kit::{Cluster, SMALL_SEGMENTS, TestServer, eventually};
+use ringmq_test_kit::{Cluster, SMALL_SEGMENTS, TestServer, WAIT_TIMEOUT, eventually};
 use ringmq_tests::consume::consume;
 use ringmq_tests::corruption::{flip_bit_in, truncate};
 use ringmq_tests::durability::{JournaledLoad, QueueScan};
@@ -24,7 +24,6 @@ use std::fs::{self, OpenOptions};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 const QUEUES: u32 = 4;
 
@@ -220,7 +219,7 @@ fn assert_client_skips_and_logs(fixture: &StoppedBroker, ends: &[(u32, u64)], of
             let queue = |id| ringmq::Queue::new("orders", "broker-a", id);
             let read = read_queues(&client, ends.iter().map(|&(id, end)| (queue(id), end))).await;
             assert!(read[&corrupt_queue].iter().all(|record| record.offset() != offset));
-            client.shutdown(Duration::from_secs(10)).await.unwrap();
+            client.shutdown(WAIT_TIMEOUT).await.unwrap();
         });
     });
     let log = String::from_utf8(lines.0.lock().unwrap().clone()).unwrap();

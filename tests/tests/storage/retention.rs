@@ -234,14 +234,14 @@ fn a_consumer_below_the_earliest_offset_is_notified_and_resumes_there() {
         // A group commits an offset near the start, and goes offline.
         let lagging = || client.pull_consumer("late").from(ConsumeFrom::First).max_records(10);
         let mut consumer = lagging().subscribe("orders", Filter::all()).build().await.unwrap();
-        let read = consumer.poll(Duration::from_secs(30)).await.unwrap();
+        let read = consumer.poll(WAIT_TIMEOUT).await.unwrap();
         assert_eq!(read[0].offset(), 0);
         consumer.commit().await.unwrap();
-        consumer.close(Duration::from_secs(10)).await.unwrap();
+        consumer.close(WAIT_TIMEOUT).await.unwrap();
         fill_topic(&client, "orders", 6).await;
         wait_for_expiry(&client, "orders", 20).await;
         let mut consumer = lagging().subscribe("orders", Filter::all()).build().await.unwrap();
-        let read = consumer.poll(Duration::from_secs(30)).await.unwrap();
+        let read = consumer.poll(WAIT_TIMEOUT).await.unwrap();
         let queue = Queue::new("orders", "broker-a", 0);
         let (earliest, end) = queue_bounds(&client, "orders").await[&queue];
         // No retained message is skipped.
@@ -249,10 +249,10 @@ fn a_consumer_below_the_earliest_offset_is_notified_and_resumes_there() {
         assert!(first > 20 && first <= earliest, "{first} comes, {earliest}..{end} are there");
         consumer.seek(&queue, SeekTo::Offset(1)).await.unwrap();
         // The seek discards prefetched messages. The earliest offset may have advanced since.
-        let second = consumer.poll(Duration::from_secs(30)).await.unwrap()[0].offset();
+        let second = consumer.poll(WAIT_TIMEOUT).await.unwrap()[0].offset();
         let (earliest, _) = queue_bounds(&client, "orders").await[&queue];
         assert!(second <= earliest, "{second} comes, the earliest is {earliest}");
-        consumer.close(Duration::from_secs(10)).await.unwrap();
+        consumer.close(WAIT_TIMEOUT).await.unwrap();
         (first, second)
     });
     assert!(second >= first);

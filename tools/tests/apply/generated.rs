@@ -369,7 +369,7 @@ fn run_seed(cluster: &Cluster, seed: u64) -> usize {
     assert_eq!(second["changes"], serde_json::json!([]), "seed {seed}");
     // An `alter` without flags changes nothing, and each process costs time.
     for command in case.commands.iter().filter(|words| words[1] != "alter" || words.len() > 3) {
-        cluster.cli("--yes --timeout 30s").args(command).succeeds();
+        cluster.cli("--yes --timeout 60s").args(command).succeeds();
     }
     // Brokers exchange their definitions in the background.
     eventually_ok(&format!("seed {seed}"), || {

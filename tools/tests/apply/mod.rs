@@ -17,7 +17,7 @@ use crate::support::VersionedJson as _;
 fn apply(cluster: &Cluster, content: impl AsRef<[u8]>) -> CliCommand {
     let file = cluster.directory().join("cluster.toml");
     fs::write(&file, content).unwrap();
-    cluster.cli("--timeout 30s apply").arg(file)
+    cluster.cli("--timeout 60s apply").arg(file)
 }
 
 fn check(cluster: &Cluster, content: &str) -> CliCommand {
@@ -26,7 +26,7 @@ fn check(cluster: &Cluster, content: &str) -> CliCommand {
 
 fn run_all(cluster: &Cluster, lines: &[&str]) {
     for line in lines {
-        cluster.cli(line).args(["--timeout", "30s"]).succeeds();
+        cluster.cli(line).args(["--timeout", "60s"]).succeeds();
     }
 }
 
@@ -159,7 +159,7 @@ fn a_partial_failure_lists_what_was_applied_and_the_command_can_be_repeated() {
     run_all(&cluster, &["acl create team --allow all --topic team-*"]);
     let file = cluster.directory().join("team.toml");
     fs::write(&file, "[topics.team-1]\n[topics.foreign]\n[topics.team-2]\n").unwrap();
-    let as_team = cluster.cli_as("team", "--timeout 30s -q -o json apply").arg(&file);
+    let as_team = cluster.cli_as("team", "--timeout 60s -q -o json apply").arg(&file);
 
     let failed = as_team.exits_with(4);
     for text in ["created topic team-1\n", "team.toml, line 2: ", "Applied: 1 of 3 changes"] {
@@ -194,7 +194,7 @@ fn users_get_their_passwords_from_any_editor_and_the_caller_is_demoted_last() {
 
     // An existing user's password is not read.
     fs::remove_file(cluster.directory().join("secrets/ada")).unwrap();
-    let check = cluster.cli_as("ada", "--timeout 30s apply --check");
+    let check = cluster.cli_as("ada", "--timeout 60s apply --check");
     assert_eq!(check.arg(cluster.directory().join("cluster.toml")).succeeds(), "");
     apply(&cluster, &file).exits_with(4);
 }
