@@ -165,8 +165,10 @@ impl TimerScheduler {
         match self.are_mostly_of_deleted_topics(cx, &relocation) {
             Some(false) => {
                 let forgotten = cx.state.delayed.discarded();
-                self.declined_relocations.0.insert(relocation.segment.base, forgotten);
-                self.attach_index(cx, relocation.segment.number);
+                let base = relocation.segment.base;
+                self.declined_relocations.0.insert(base, forgotten);
+                let finished = cx.state.timer_marks.finished_through(base);
+                self.sources.rewind(base, finished, relocation.batch.timers());
                 false
             }
             is_orphaned => {
@@ -259,7 +261,7 @@ impl TimerScheduler {
         {
             let Some(timer) = self.sources.pull_from(segment.base) else { break };
             let is_finished = timer.key <= cx.state.timer_marks.finished_through(segment.base);
-            if !is_finished && !self.prefetched.contains(timer.key) {
+            if !is_finished && !self.prefetched.contains(timer.key) && !batch.contains(timer.key) {
                 batch.add(timer);
             }
         }

@@ -106,6 +106,23 @@ impl MergedSegmentTimers {
         self.refresh_head(base);
     }
 
+    /// Takes back timers that were pulled from a segment and are still pending. This needs no read
+    /// and no index: until the timers are known again, later ones of other segments wait.
+    pub(super) fn rewind(
+        &mut self,
+        base: u64,
+        finished: TimerKey,
+        pulled: impl Iterator<Item = (TimerKey, u32)>,
+    ) {
+        let Some(source) = self.segments.get_mut(&base) else { return };
+        if let Some(memory) = &mut source.in_memory_timers {
+            memory.extend(pulled.filter(|(key, _)| *key > finished));
+        }
+        source.cursor = source.cursor.as_ref().map(|cursor| cursor.fork(finished));
+        self.segments_needing_index_read.insert(base);
+        self.refresh_head(base);
+    }
+
     /// Stops reading a segment's index until there is a new one.
     pub(super) fn invalidate_index(&mut self, base: u64) {
         if let Some(cursor) = self.segments.get_mut(&base).and_then(|source| source.cursor.as_mut())

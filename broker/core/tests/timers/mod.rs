@@ -5,6 +5,7 @@ mod delivery;
 mod random;
 mod read_errors;
 mod retention;
+mod sampling;
 
 use crate::harness::{TestShard, body_numbers, numbered_body, tiny_segments};
 use ringmq_core::{Input, ShardConfig};
