@@ -204,7 +204,7 @@ impl ShardContext {
     /// Reports the record at this position as corrupt, so that it is scrubbed at once. Returns
     /// whether its reader should wait for the repair.
     pub(crate) fn report_corrupt_should_wait(&mut self, position: u64) -> bool {
-        self.reads.report_corrupt(position);
+        self.reads.request_scrub(position);
         self.repairs.should_wait(position, self.now)
     }
 

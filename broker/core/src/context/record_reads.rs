@@ -30,7 +30,7 @@ impl ShardContext {
         }
         self.reads.failures.note(owner, self.now.mono_us);
         if self.repairs.has_replicas {
-            self.reads.report_corrupt(position);
+            self.reads.request_scrub(position);
         }
     }
 }

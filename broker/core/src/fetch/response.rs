@@ -250,7 +250,7 @@ pub(crate) fn gather_records(
         let is_lost = lost > 0 || awaits_repair;
         cx.metrics.corrupt_reads += lost;
         if let Some(at) = corrupt_at {
-            cx.reads.report_corrupt(at);
+            cx.reads.request_scrub(at);
         }
         has_loss |= is_lost;
         let skipped = if filter.is_some_and(MessageFilter::needs_record) { skipped } else { 0 };

@@ -264,7 +264,7 @@ impl ReadOnlyShard {
 
     /// Has the scrubber check this position, which may be corrupt rather than a hole.
     pub(crate) fn suspect_corruption(&mut self, position: LogPosition) {
-        self.shard.cx.reads.report_corrupt(position.0);
+        self.shard.cx.reads.request_scrub(position.0);
     }
 
     /// The units at this position could not be read to be applied.

@@ -392,7 +392,7 @@ fn salvage_records(
     let has_hole = scan.punched_bytes > 0;
     scan.rows.set_coverage(if has_hole { IndexCoverage::Unknown } else { IndexCoverage::Partial });
     if !has_hole && cx.repairs.has_replicas {
-        cx.reads.report_corrupt(scan.position);
+        cx.reads.request_scrub(scan.position);
         cx.repairs.mark_rows_missing(scan.position, cx.now);
     }
     let start = scan.position;

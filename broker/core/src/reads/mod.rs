@@ -47,14 +47,14 @@ pub(crate) struct ConsumerDiskReads {
     pub(crate) index_reads_by_id: IntMap<u64, PendingIndexRead>,
     pub(crate) read_ids_by_pages: BTreeMap<IndexPageRange, u64>,
     last_id: u64,
-    /// Positions of corrupt records that consumers hit since the last `take_corrupt_positions`.
-    corrupt_positions: Vec<u64>,
+    /// Positions that readers found corrupt or unreadable since the last `take_scrub_requests`.
+    scrub_requests: Vec<u64>,
     /// Of all owners.
     pub(crate) failures: ReadFailures,
 }
 
-/// Maximum positions in [`ConsumerDiskReads::corrupt_positions`].
-const CORRUPT_POSITIONS_MAX: usize = 64;
+/// Maximum positions in [`ConsumerDiskReads::scrub_requests`].
+const SCRUB_REQUESTS_MAX: usize = 64;
 
 /// An index read in flight, and the requests that wait for it.
 #[derive(Debug)]
@@ -76,24 +76,24 @@ impl ConsumerDiskReads {
             index_reads_by_id: pages,
             read_ids_by_pages: pages_in_flight,
             last_id: 0,
-            corrupt_positions: Vec::new(),
+            scrub_requests: Vec::new(),
             failures: ReadFailures::default(),
         }
     }
 
-    /// The record at this position was read for a consumer, and is corrupt or cannot be read.
-    pub(crate) fn report_corrupt(&mut self, position: u64) {
-        if self.corrupt_positions.len() < CORRUPT_POSITIONS_MAX {
-            self.corrupt_positions.push(position);
+    /// Has the scrubber scan the segment of this position, and repair what is corrupt or unreadable.
+    pub(crate) fn request_scrub(&mut self, position: u64) {
+        if self.scrub_requests.len() < SCRUB_REQUESTS_MAX {
+            self.scrub_requests.push(position);
         }
     }
 
-    pub(crate) fn has_corrupt(&self) -> bool {
-        !self.corrupt_positions.is_empty()
+    pub(crate) fn has_scrub_requests(&self) -> bool {
+        !self.scrub_requests.is_empty()
     }
 
-    pub(crate) fn take_corrupt_positions(&mut self) -> Vec<u64> {
-        std::mem::take(&mut self.corrupt_positions)
+    pub(crate) fn take_scrub_requests(&mut self) -> Vec<u64> {
+        std::mem::take(&mut self.scrub_requests)
     }
 
     /// The waiters of all reads in flight. One that waits for two reads is listed twice.

@@ -124,7 +124,7 @@ impl Scrubber {
         } else {
             RESCAN_INTERVAL_US
         };
-        for position in cx.reads.take_corrupt_positions() {
+        for position in cx.reads.take_scrub_requests() {
             let Some(Segment { base, .. }) = cx.log.segment_of(position) else { continue };
             let is_known = self.corruptions.contains(position)
                 || self.is_urgent
@@ -145,7 +145,7 @@ impl Scrubber {
         if has_stopped_writing(cx) || cx.role.is_slave() && !cx.role.has_master() {
             return None;
         }
-        if cx.reads.has_corrupt() {
+        if cx.reads.has_scrub_requests() {
             return Some(0);
         }
         let repair = self.corruptions.next_due();

@@ -191,7 +191,7 @@ impl TransactionCoordinator {
             Some(record) => self.process_half(cx, timers, id, purpose, record, out),
             None => {
                 match result {
-                    Ok(_) => cx.reads.report_corrupt(position),
+                    Ok(_) => cx.reads.request_scrub(position),
                     Err(_) => cx.note_failed_read(DiskReadOwner::Transactions, position),
                 }
                 self.handle_read_failure(cx, id, purpose, out);
