@@ -222,11 +222,28 @@ fn an_unreadable_range_is_not_corrupt_and_a_replica_replaces_it() {
             pair.advance(2_000);
             assert!(pair.master.core.metrics().repaired_bytes > 0);
         } else {
-            pair.master.advance(2_000);
+            // Until the next round.
+            (0..12).for_each(|_| pair.master.advance(1_000));
             assert!(pair.master.core.metrics().scrubbed_bytes > metrics.scrubbed_bytes);
         }
         assert!(read_all(&mut pair.master, pair.topic).into_iter().eq(0..MESSAGES));
     }
+}
+
+#[test]
+fn corruption_after_a_bad_sector_is_found_without_a_replica() {
+    let ReplicaPair { mut master, .. } = ReplicaPair::new();
+    master.handle(Input::ConnectionClosed { connection: SLAVE_LINK });
+    master.unreadable.push(50_000..51_000);
+    let base = corrupt_segment(&master.files, 1, 50_000..51_000);
+    for _ in 0..2_000 {
+        if master.corruption_events.is_empty() {
+            master.advance(50);
+        }
+    }
+    let events = &master.corruption_events;
+    let is_found = matches!(&events[..], [CorruptionEvent::Detected(range)] if range.from >= base);
+    assert!(is_found, "{events:?}");
 }
 
 #[test]

@@ -21,7 +21,8 @@
 //! Invariants:
 //! - a shard does one thing at a time: one read, one request to a replica, or one write;
 //! - corruption stays known until it is repaired, or its segment is deleted;
-//! - a range that cannot be read is not corrupt. The scan waits for it, unless a replica can replace it;
+//! - a range that cannot be read is not corrupt. The scan goes on after it, and it stays known until
+//!   a replica replaces it or a later scan reads it;
 //! - nothing is overwritten that was read and is intact.
 
 pub(crate) mod at_start;
@@ -364,10 +365,8 @@ impl Scrubber {
             Err(_) => {
                 note_failed_read(cx);
                 if !scan.shorten_read() {
+                    scan.skip_unreadable_block();
                     let is_repairable = !repair_sources(cx, replicas).is_empty();
-                    if is_repairable {
-                        scan.skip_unreadable_block();
-                    }
                     self.unreadable_in_a_row = self.unreadable_in_a_row.saturating_add(1);
                     if !is_repairable || self.unreadable_in_a_row > UNREADABLE_BLOCKS_MAX {
                         self.due_us = self.due_us.max(cx.now.mono_us + READ_BACKOFF_US);
