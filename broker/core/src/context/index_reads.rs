@@ -5,7 +5,7 @@ use crate::index::PAGE_BYTES;
 use crate::interface::{DiskError, LogBlock, Outbox};
 use crate::queue::ConsumerWaiter;
 use crate::queue::locate::IndexPageRange;
-use crate::reads::PendingIndexRead;
+use crate::reads::{DiskReadOwner, PendingIndexRead};
 use std::rc::Rc;
 
 /// Pages are read ahead only while fewer reads of indexes than this are in flight.
@@ -99,7 +99,7 @@ pub(crate) fn complete_page_read(
         }
     }
     if !is_cached {
-        cx.schedule_index_rebuild(base);
+        cx.note_bad_index_read(DiskReadOwner::Consumers, base, result.is_err());
     }
     Some(IndexPageReadOutcome { segment_base: base, waiters, has_failed: !is_cached })
 }

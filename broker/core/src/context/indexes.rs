@@ -4,8 +4,14 @@
 use crate::context::ShardContext;
 use crate::interface::{Action, Outbox};
 use crate::log::Segment;
-use crate::reads::ReadId;
-use std::collections::BTreeSet;
+use crate::reads::{DiskReadOwner, ReadId};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// An index is rebuilt if its reads still fail this long after the first failure. A rebuild reads
+/// the whole segment and takes the index out of use, which a short fault is not worth.
+const UNREADABLE_GRACE_US: u64 = 5_000_000;
+/// A failure this long after the first one begins another fault.
+const UNREADABLE_MEMORY_US: u64 = 600_000_000;
 
 /// Tracks which segment indexes must be rebuilt, shrunk or replaced. Their contents are in
 /// [`crate::index`].
@@ -16,6 +22,8 @@ pub(crate) struct IndexMaintenance {
     generation: u64,
     /// Bases of segments whose index is to be rebuilt.
     segments_to_rebuild: BTreeSet<u64>,
+    /// When a read of an index first failed, in `Now::mono_us`, by the base of its segment.
+    unreadable_since_us: BTreeMap<u64, u64>,
     /// Bases of segments that were repaired, whose index may be missing records.
     segments_missing_rows: BTreeSet<u64>,
     /// A slave got its log with gaps up to here. They are holes, or corrupt at its master.
@@ -50,6 +58,7 @@ impl IndexMaintenance {
     /// The index of this segment is being replaced: hold back reads of it.
     pub(crate) fn begin_replacing(&mut self, base: u64) {
         self.segment_being_replaced = Some(base);
+        self.unreadable_since_us.remove(&base);
     }
 
     /// Ends a replacement, whether or not the new index could be written.
@@ -95,6 +104,7 @@ impl IndexMaintenance {
     /// Forgets a segment that was deleted.
     pub(crate) fn remove_segment(&mut self, base: u64) {
         self.segments_to_rebuild.remove(&base);
+        self.unreadable_since_us.remove(&base);
         self.segments_missing_rows.remove(&base);
         self.shrinkable_segments.remove(&base);
     }
@@ -110,12 +120,29 @@ impl IndexMaintenance {
 }
 
 impl ShardContext {
-    /// Schedules a rebuild of a sealed segment's index that is unreadable or corrupt.
-    pub(crate) fn schedule_index_rebuild(&mut self, base: u64) {
-        let is_sealed = self.log.sealed_segments().any(|segment| segment.base == base);
-        if is_sealed {
-            self.indexes.segments_to_rebuild.insert(base);
+    /// Handles a read of an index that gave no valid page: it `has_failed`, or the page is corrupt.
+    /// An index that is corrupt, or stays unreadable, is rebuilt.
+    pub(crate) fn note_bad_index_read(
+        &mut self,
+        owner: DiskReadOwner,
+        base: u64,
+        has_failed: bool,
+    ) {
+        if !self.log.sealed_segments().any(|segment| segment.base == base) {
+            return;
         }
+        if has_failed {
+            let now_us = self.now.mono_us;
+            self.reads.failures.note(owner, now_us);
+            let since_us = self.indexes.unreadable_since_us.entry(base).or_insert(now_us);
+            if now_us > *since_us + UNREADABLE_MEMORY_US {
+                *since_us = now_us;
+            }
+            if now_us < *since_us + UNREADABLE_GRACE_US {
+                return;
+            }
+        }
+        self.indexes.mark_for_rebuild(base);
     }
 
     /// Whether recovery would find all records of a segment: by its index, or by reading it because

@@ -10,6 +10,7 @@ use crate::lookup::{ActiveLookups, LookupJob, LookupRead, LookupReadTarget};
 use crate::peer::QueueId;
 use crate::pop::pending::PendingPops;
 use crate::queue::locate::IndexPageRange;
+use crate::reads::DiskReadOwner;
 use crate::request::{ReplyTo, RequestError, RequestResult, parse_table, request_error};
 use ringmq_schema::consume::{CountMessages, CountMessagesAnswer, CountMessagesAnswerArgs};
 use ringmq_schema::error::Status;
@@ -116,7 +117,11 @@ impl ActiveLookups {
                     // The segment expired meanwhile, and the queue has nothing there any more.
                     count.retry_read();
                 } else if !count.complete_index_read(name, changes, bytes) {
-                    cx.schedule_index_rebuild(name.segment_base);
+                    cx.note_bad_index_read(
+                        DiskReadOwner::Lookups,
+                        name.segment_base,
+                        result.is_err(),
+                    );
                 }
             }
         }
@@ -147,7 +152,7 @@ pub(super) fn respond_to_count(cx: &mut ShardContext, count: &CountLookup, out: 
 
 pub(super) fn reject_count(cx: &mut ShardContext, count: &CountLookup, out: &mut Outbox) {
     let text = format!(
-        "the index of the segment with offset {} of queue {} is corrupt and is being rebuilt",
+        "the index of the segment with offset {} of queue {} is unreadable or being rebuilt",
         count.next_offset, count.id.queue
     );
     let error = RequestError { retry_after_ms: 1000, ..request_error(Status::ReadFailed, text) };

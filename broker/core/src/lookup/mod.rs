@@ -255,7 +255,7 @@ impl ActiveLookups {
         if let Some(LoadedIndexPage { page_range: name, payload: None }) = &loaded
             && !is_stale
         {
-            cx.schedule_index_rebuild(name.segment_base);
+            cx.note_bad_index_read(DiskReadOwner::Lookups, name.segment_base, result.is_err());
         }
         let Some(mut job) = self.in_flight.remove(&lookup) else { return };
         match (&mut job, target, loaded) {

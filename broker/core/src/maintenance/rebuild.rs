@@ -1,5 +1,5 @@
-//! Rebuilds the index of a sealed segment when a page of it is corrupt, or when most of its rows
-//! are of records in holes.
+//! Rebuilds the index of a sealed segment when a page of it is corrupt or stays unreadable, or when
+//! most of its rows are of records in holes.
 //!
 //! The segment is read from its beginning, a part per step. Its records become rows, and the new
 //! index replaces the old one. While a corrupt index is rebuilt, requests that need it fail with

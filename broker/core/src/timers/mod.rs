@@ -61,6 +61,8 @@ pub(crate) struct TimerScheduler {
     last_id: u64,
     /// When records that are unreadable, or wait for their repair, are read again.
     reread_us: Option<u64>,
+    /// The index pages that are read again then, with the bases of their segments.
+    unreadable_pages: Vec<(u64, u32)>,
     wake_us: Option<u64>,
 }
 

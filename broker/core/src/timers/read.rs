@@ -16,6 +16,8 @@ use std::rc::Rc;
 const RETRY_BACKOFF_US: u64 = 200_000;
 /// The backoff doubles with each failed read of a record, at most this often.
 const BACKOFF_DOUBLINGS_MAX: u8 = 4;
+/// Backoff before an unreadable index page is read again. Each segment may have one.
+const PAGE_BACKOFF_US: u64 = 1_000_000;
 /// A client waits for a request's reads, so they are retried at once, and only this often. The
 /// client then learns that the record is unreadable.
 const REQUEST_RETRIES_MAX: u8 = 19;
@@ -88,11 +90,14 @@ impl TimerScheduler {
         waits
     }
 
-    /// Schedules another read of the corrupt and unreadable timers, once the backoff has passed.
+    /// Schedules another read of the corrupt and unreadable timers and pages, after the backoff.
     pub(super) fn reread_if_due(&mut self, now: Now) {
         if self.reread_us.take_if(|due| *due <= now.mono_us).is_some() {
             self.prefetched.reread_bad_records();
             self.relocation.iter_mut().for_each(|it| it.batch.reread_bad_records());
+            for (base, page) in self.unreadable_pages.drain(..) {
+                self.sources.discard_stale_page(base, page);
+            }
         }
     }
 
@@ -186,17 +191,24 @@ impl TimerScheduler {
     ) -> bool {
         let now = cx.now;
         let bytes = result.as_ref().ok().map(|block| block.bytes());
+        let is_request = |purpose| matches!(purpose, TimerReadPurpose::ClientRequest(_));
         let purpose = match self.reads.remove(&read) {
             None => return false,
             Some(PendingTimerRead::Page { purpose, base, page, index_version }) => {
                 let is_stale = index_version != cx.indexes.generation();
+                let is_retried = !is_stale && bytes.is_none() && !is_request(purpose);
+                if is_retried {
+                    self.unreadable_pages.push((base, page));
+                    self.reread_us.get_or_insert(now.mono_us + PAGE_BACKOFF_US);
+                }
                 let is_valid = match self.sources_for(purpose) {
+                    Some(_) if is_retried => false,
                     Some(sources) if is_stale => sources.discard_stale_page(base, page),
                     Some(sources) => sources.accept_page(base, page, bytes),
                     None => true,
                 };
                 if !is_valid {
-                    cx.schedule_index_rebuild(base);
+                    cx.note_bad_index_read(DiskReadOwner::Timers, base, bytes.is_none());
                 }
                 purpose
             }
@@ -204,11 +216,10 @@ impl TimerScheduler {
                 if bytes.is_none() {
                     cx.note_failed_read(DiskReadOwner::Timers, start);
                 }
-                let is_request = matches!(purpose, TimerReadPurpose::ClientRequest(_));
-                let retries = if is_request { REQUEST_RETRIES_MAX } else { 0 };
+                let retries = if is_request(purpose) { REQUEST_RETRIES_MAX } else { 0 };
                 let batch = self.batch_for(purpose);
                 let failures = batch.map_or(0, |it| it.complete_read(start, &keys, bytes, retries));
-                if failures > 0 && !is_request {
+                if failures > 0 && !is_request(purpose) {
                     let backoff_us = RETRY_BACKOFF_US << (failures - 1).min(BACKOFF_DOUBLINGS_MAX);
                     self.reread_us.get_or_insert(now.mono_us + backoff_us);
                 }

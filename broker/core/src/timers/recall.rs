@@ -213,7 +213,7 @@ impl TimerScheduler {
             }
         }
         if search.timers_to_scan.awaits_index_rebuild() {
-            let text = "the index of a segment is corrupt and is being rebuilt";
+            let text = "the index of a segment is unreadable or being rebuilt";
             let rejection = request_error(Status::ReadFailed, text);
             return Err(RequestError { retry_after_ms: 1000, ..rejection });
         }

@@ -290,7 +290,7 @@ impl TimerScheduler {
             }
         }
         list.timers_to_scan.awaits_index_rebuild().then(|| {
-            let text = "the index of a segment is corrupt and is being rebuilt";
+            let text = "the index of a segment is unreadable or being rebuilt";
             TimerJobProgress::Rejected(RequestError {
                 retry_after_ms: 1000,
                 ..request_error(Status::ReadFailed, text)

@@ -47,6 +47,24 @@ fn due_messages_wait_for_the_disk() {
 }
 
 #[test]
+fn an_index_is_rebuilt_only_if_it_stays_unreadable() {
+    for (seconds, is_rebuilt) in [(2, false), (10, true)] {
+        let (mut shard, topic) = TestShard::with_topic(config(), "orders", 1);
+        let filler = shard.create_topic("filler", 1);
+        let due_ms = shard.now.wall_ms + 1_000;
+        shard.failing_reads = true;
+        // The timers of each sealed segment read its index.
+        send_to_disk(&mut shard, topic, filler, due_ms);
+        (0..seconds).for_each(|_| run_for(&mut shard, 1_000));
+        assert!(shard.core.metrics().failing_readers.names().contains(&"timers"));
+        shard.failing_reads = false;
+        (0..20).for_each(|_| run_for(&mut shard, 1_000));
+        assert_eq!(shard.core.metrics().indexes_rebuilt > 0, is_rebuilt);
+        assert_all_delivered(&mut shard, topic);
+    }
+}
+
+#[test]
 fn a_segment_stays_until_its_delayed_messages_can_be_copied() {
     let config = ShardConfig { hole_bytes_min: 8 << 10, ..config() };
     let (mut shard, topic) = TestShard::with_topic(config, "orders", 1);
