@@ -156,8 +156,10 @@ impl TimerScheduler {
     ) -> RequestResult {
         let TimerQuery { topic, after, requested_count: requested } = query;
         self.check_job_limit(cx)?;
-        // A move must not depend on counts, which corruption can falsify.
-        let (topic_count, due) = match topic != 0 && export.is_none() {
+        // Corruption can falsify the counts. A list uses them only if they cover all timers, and a
+        // move never does.
+        let are_all_counted = cx.state.delayed.total() >= self.pending_count(&cx.state.timer_marks);
+        let (topic_count, due) = match topic != 0 && export.is_none() && are_all_counted {
             true => cx.state.delayed.count_and_due_range(topic),
             false => (u64::MAX, i64::MIN..=i64::MAX),
         };

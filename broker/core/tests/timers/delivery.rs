@@ -276,3 +276,21 @@ fn listing_a_small_topic_skips_the_delayed_messages_of_others() {
     assert_eq!([all.0, one.0, none.0], [10_000, 1, 0]);
     assert!(one.1.max(none.1) < all.1 / 4, "{one:?} and {none:?} of {all:?}");
 }
+
+#[test]
+fn a_message_that_replay_did_not_count_is_listed() {
+    let (mut shard, topic) = TestShard::with_topic(config(), "orders", 1);
+    let due = shard.now.wall_ms + 1_000_000;
+    let position = send_delayed(&mut shard, topic, &[(0, due)], 100)[0];
+    while shard.files.1.borrow().is_empty() {
+        shard.produce_numbered(topic, 0, 1 << 40, 1, 2_000, Flush::Sync);
+        shard.handle(Input::TurnEnd);
+    }
+    // The index has the message, and its record is corrupt only during the start.
+    let intact = shard.files.read_bytes(position, 64);
+    shard.files.write(position, &[0x5a; 64]);
+    let mut shard = reopen(shard, config(), false);
+    shard.files.write(position, &intact);
+    assert_eq!(shard.core.metrics().timers_pending, 0);
+    assert_eq!(list_timers(&mut shard, topic, 10).len(), 1);
+}
