@@ -60,8 +60,9 @@ pub const FLAG_COMPRESSION_ZSTD: u16 = 0b1000;
 /// Half message of a transaction. On a message or `Timer`: its transaction was committed, and
 /// `producer_id` is the original position of its half message.
 pub const FLAG_TRANSACTION: u16 = 0b1_0000;
-/// The broker delivered the message after a delay. `producer_id` is the position of its `Timer`
-/// record. On a half message: it has [`DUE_PROPERTY`].
+/// The broker delivered the message after a delay. `producer_id` is the
+/// [first position](RecordHeader::first_timer_position) of its `Timer` record, as it is on the copy
+/// of a `Timer` with this flag. On a half message: it has [`DUE_PROPERTY`].
 pub const FLAG_DELAYED: u16 = 0b10_0000;
 /// The delivery time of a half message, ms since epoch. Its header has the time of the check-back.
 pub const DUE_PROPERTY: &str = "RMQ_SYS_DUE";
@@ -221,6 +222,15 @@ impl RecordHeader {
     /// Computes the CRC-32 of the header without the checksum itself.
     pub fn computed_checksum(&self) -> u32 {
         crc32_of_header::<HEADER_BYTES>(self.as_bytes())
+    }
+
+    /// Where a `Timer` was first stored. Timers with one due time are delivered in this order. A
+    /// copy without [`FLAG_DELAYED`], from a data format below 11, counts as a new timer.
+    pub fn first_timer_position(&self) -> u64 {
+        let first = self.producer_id.get();
+        let is_kept =
+            self.flags.get() & FLAG_DELAYED != 0 && (1..self.offset.get()).contains(&first);
+        if is_kept { first } else { self.position.get() }
     }
 
     /// Sets the header checksum, after all other fields are set.

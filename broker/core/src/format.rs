@@ -16,8 +16,8 @@ pub struct DataFormat(pub u32);
 impl DataFormat {
     /// The newest format that the previous release reads, and the oldest that is written.
     pub const PREVIOUS: DataFormat = DataFormat(10);
-    /// Adds the queues of each topic's message groups, jumps of offsets, and an explicit limit of 16
-    /// attempts.
+    /// Adds the queues of each topic's message groups, jumps of offsets, an explicit limit of 16
+    /// attempts, and the first position of a copied delayed message.
     pub const NEWEST: DataFormat = DataFormat(11);
 
     /// The oldest release that reads all that this version writes in this format.

@@ -7,7 +7,7 @@
 use crate::index::header::{IndexHeader, SectionExtent};
 use crate::index::page::IndexPageWriter;
 use crate::index::row::{
-    HashRow, IndexRow, IndexSection, QueueRangeDirectoryRow, TimerRow, TopicTotalsRow,
+    HashRow, IndexRow, IndexSection, QueueRangeDirectoryRow, TimerRow, TopicTotalsRow, WideTimerRow,
 };
 use crate::index::{
     ChunkedVec, DirectoryRowSummary, IndexLayout, IndexSummary, LogOrderRow, NO_QUEUE,
@@ -44,6 +44,8 @@ impl SegmentIndexRows {
         ];
         let mut timers = self.timers.clone();
         timers.sort_unstable();
+        let wide_timers =
+            if self.has_timer_copies() { std::mem::take(&mut timers) } else { Vec::new() };
         let ids = sorted_hash_rows(&self.id_hashes);
         let keys = sorted_hash_rows(&self.key_hashes);
         let filter = |rows: &[HashRow]| bloom::build(rows.iter().map(|row| row.hash));
@@ -53,6 +55,7 @@ impl SegmentIndexRows {
             entries,
             order,
             write_section(&mut out, timers.into_iter()),
+            write_section(&mut out, wide_timers.into_iter().map(WideTimerRow)),
             write_section(&mut out, ids.iter().copied()),
             write_section(&mut out, keys.iter().copied()),
             write_section(&mut out, first_hash_of_each_page(&ids)),
@@ -94,11 +97,16 @@ impl SegmentIndexRows {
             directory_rows: row_count_u32(directory.len()),
             timers_first_page: order + pages_of(self.log_order.len(), IndexSection::Order),
             timer_rows: row_count_u32(self.timers.len()),
+            has_wide_timers: self.has_timer_copies(),
             newest_due_ms: self.newest_due_ms(),
             newest_timer_store_ms: self.newest_timer_store_ms,
             oldest_ms: oldest_ms(&directory),
         };
         IndexSummary { stretches: stretches.collect(), topics, layout: pages }
+    }
+
+    fn has_timer_copies(&self) -> bool {
+        self.timers.iter().any(|row| row.copy_of != TimerRow::NO_COPY)
     }
 
     fn newest_due_ms(&self) -> i64 {
@@ -190,7 +198,7 @@ impl SegmentIndexRows {
         let hashes = self.id_hashes.len() + self.key_hashes.len();
         let rows = self.log_order.len() * (LogOrderRow::BYTES + super::IndexEntry::BYTES)
             + hashes * (HashRow::BYTES + 2)
-            + self.timers.len() * TimerRow::BYTES
+            + self.timers.len() * WideTimerRow::BYTES
             + self.queues.len() * (QueueRangeDirectoryRow::BYTES + TopicTotalsRow::BYTES);
         rows + rows / 64 + PAGE_BYTES * IndexSection::ALL.len()
     }

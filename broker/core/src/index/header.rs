@@ -5,8 +5,9 @@
 //! | 0 | "RMQI", format version u32, log id u64, base u64 |
 //! | 24 | segment's bytes u64, end u64, snapshot u64, epoch u32, shard u16, 0 u16 |
 //! | 56 | oldest and newest store time i64, i64; records, messages, pages, coverage u32 each |
-//! | 88 | for each of eleven sections: first page u32, rows u32 |
+//! | 88 | for each section but the wide timers: first page u32, rows u32 |
 //! | 176 | latest due time and newest store time of a delayed message i64, i64 |
+//! | 192 | rows of the wide timers u32; 0 in data formats below 11 |
 //!
 //! Invariants:
 //! - if a header is accepted, every row of every section has exactly one page in the file;
@@ -21,6 +22,11 @@ use crate::index::{IndexError, PAGE_BODY_BYTES, PAGE_BYTES};
 pub const MAGIC: [u8; 4] = *b"RMQI";
 /// Version of the format.
 pub const VERSION: u32 = 3;
+
+/// The sections whose extents the header lists.
+fn listed_sections() -> impl Iterator<Item = IndexSection> {
+    IndexSection::ALL.into_iter().filter(|section| *section != IndexSection::WideTimers)
+}
 
 /// The first page and the row count of a section of an index file.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -202,6 +208,12 @@ impl IndexHeader {
         })
     }
 
+    /// The section that has the delayed messages.
+    pub(super) fn timer_section(&self) -> IndexSection {
+        let is_wide = self.extent(IndexSection::WideTimers).rows > 0;
+        if is_wide { IndexSection::WideTimers } else { IndexSection::Timers }
+    }
+
     /// What a shard keeps of the header in memory.
     pub fn layout(&self) -> super::IndexLayout {
         let first = |section| self.extent(section).first_page;
@@ -209,7 +221,7 @@ impl IndexHeader {
         let order = first(IndexSection::Order);
         let stretches = self.extent(IndexSection::Directory).rows;
         let SectionExtent { first_page: timers, rows: timer_rows } =
-            self.extent(IndexSection::Timers);
+            self.extent(self.timer_section());
         super::IndexLayout {
             entries_first_page: entries,
             order_first_page: order,
@@ -217,6 +229,7 @@ impl IndexHeader {
             directory_rows: stretches,
             timers_first_page: timers,
             timer_rows,
+            has_wide_timers: self.timer_section() == IndexSection::WideTimers,
             newest_due_ms: self.newest_due_ms,
             newest_timer_store_ms: self.newest_timer_store_ms,
             oldest_ms: self.oldest_ms,
@@ -265,12 +278,13 @@ impl IndexHeader {
         for field in [self.records, self.messages, self.pages, self.coverage as u32] {
             out.extend_from_slice(&field.to_le_bytes());
         }
-        for extent in self.sections {
+        for extent in listed_sections().map(|section| self.extent(section)) {
             out.extend_from_slice(&extent.first_page.to_le_bytes());
             out.extend_from_slice(&extent.rows.to_le_bytes());
         }
         out.extend_from_slice(&self.newest_due_ms.to_le_bytes());
         out.extend_from_slice(&self.newest_timer_store_ms.to_le_bytes());
+        out.extend_from_slice(&self.extent(IndexSection::WideTimers).rows.to_le_bytes());
         out
     }
 
@@ -285,9 +299,15 @@ impl IndexHeader {
         let [records, messages, pages, coverage] =
             [fields.u32()?, fields.u32()?, fields.u32()?, fields.u32()?];
         let mut sections = [SectionExtent::default(); IndexSection::ALL.len()];
-        for extent in &mut sections {
-            *extent = SectionExtent { first_page: fields.u32()?, rows: fields.u32()? };
+        for section in listed_sections() {
+            sections[section as usize] =
+                SectionExtent { first_page: fields.u32()?, rows: fields.u32()? };
         }
+        let [newest_due_ms, newest_timer_store_ms] = [fields.i64()?, fields.i64()?];
+        let rows = fields.u32()?;
+        let wide_pages = rows.div_ceil(IndexSection::WideTimers.rows_per_page());
+        let first_page = sections[IndexSection::Ids as usize].first_page.saturating_sub(wide_pages);
+        sections[IndexSection::WideTimers as usize] = SectionExtent { first_page, rows };
         Some(IndexHeader {
             log_id,
             shard,
@@ -302,8 +322,8 @@ impl IndexHeader {
             messages,
             pages,
             sections,
-            newest_due_ms: fields.i64()?,
-            newest_timer_store_ms: fields.i64()?,
+            newest_due_ms,
+            newest_timer_store_ms,
             coverage: match coverage {
                 1 => IndexCoverage::Complete,
                 2 => IndexCoverage::Partial,
@@ -333,7 +353,10 @@ impl IndexHeader {
         {
             return corrupt("the numbers of rows and records differ");
         }
-        if count(IndexSection::Timers) > self.records {
+        if count(IndexSection::Timers) > 0 && count(IndexSection::WideTimers) > 0 {
+            return corrupt("two sections have delayed messages");
+        }
+        if count(self.timer_section()) > self.records {
             return corrupt("more delayed messages than there are records");
         }
         for (table, fences, filter) in [
@@ -415,7 +438,7 @@ mod tests {
 
     #[test]
     fn an_inconsistent_header_is_corrupt() {
-        for at in [24, 32, 56, 72, 76, 80, 88, 92, 108, 116, 124, 148, 164, 172] {
+        for at in [24, 32, 56, 72, 76, 80, 88, 92, 108, 116, 124, 148, 164, 172, 192] {
             let read = read_patched(at, &[0xff; 4], BASE);
             // A longer segment or an earlier oldest message would also be valid.
             let harmless = [24, 56].contains(&at);

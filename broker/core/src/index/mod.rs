@@ -14,6 +14,7 @@
 //! | entries | place, row in `order`, length, tag hash, latest time | directory, offset |
 //! | order | one record: place, bytes, number in the directory or none | place |
 //! | timers | one delayed message: due time, place, bytes | due time, place |
+//! | wide timers | instead of `timers` if the segment has copies: the same, and the first position | due time, first position |
 //! | ids | CRC-32 of the message id, place | both |
 //! | keys | CRC-32 of a key, place | both |
 //! | fences | first hash of each page of `ids`, then of `keys` | |
@@ -49,7 +50,7 @@ pub use page::check_page;
 pub use read::{IndexDirectoryReader, read_rows, read_topics, verify};
 pub use row::{
     FieldReader, HashRow, IndexRow, IndexSection, QueueRangeDirectoryRow, TimerRow, TopicTotalsRow,
-    decode_row, decode_rows,
+    WideTimerRow, decode_row, decode_rows,
 };
 pub use search::{
     HashLookup, HashLookupStep, HashTableKind, RecordStartSearch, StoreTimeSearch, TimeSearchStep,
@@ -151,10 +152,12 @@ pub struct IndexLayout {
     pub record_count: u32,
     /// Rows of the directory, which begins on page 1.
     pub directory_rows: u32,
-    /// First page of [`IndexSection::Timers`].
+    /// First page of the [`IndexLayout::timer_section`].
     pub timers_first_page: u32,
-    /// Rows of [`IndexSection::Timers`].
+    /// Rows of that section.
     pub timer_rows: u32,
+    /// The delayed messages are in [`IndexSection::WideTimers`].
+    pub has_wide_timers: bool,
     /// Latest due time of a delayed message; 0: there are none.
     pub newest_due_ms: i64,
     /// Newest store time of a delayed message; 0: there are none.
@@ -176,7 +179,20 @@ impl IndexLayout {
 
     /// The page and row of the timer row with this number.
     pub fn locate_timer_row(&self, number: u32) -> RowLocation {
-        locate_row(self.timers_first_page, IndexSection::Timers, number)
+        locate_row(self.timers_first_page, self.timer_section(), number)
+    }
+
+    /// The section that has the delayed messages.
+    pub fn timer_section(&self) -> IndexSection {
+        if self.has_wide_timers { IndexSection::WideTimers } else { IndexSection::Timers }
+    }
+
+    /// Decodes row `number` of a page of that section.
+    pub fn decode_timer_row(&self, body: &[u8], number: usize) -> Option<TimerRow> {
+        if self.has_wide_timers {
+            return decode_row::<WideTimerRow>(body, number).map(|row| row.0);
+        }
+        decode_row(body, number)
     }
 }
 

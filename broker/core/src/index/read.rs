@@ -9,7 +9,7 @@
 use crate::index::header::IndexHeader;
 use crate::index::page::check_page;
 use crate::index::row::{
-    HashRow, IndexRow, IndexSection, QueueRangeDirectoryRow, TimerRow, TopicTotalsRow,
+    HashRow, IndexRow, IndexSection, QueueRangeDirectoryRow, TimerRow, TopicTotalsRow, WideTimerRow,
 };
 use crate::index::{
     ChunkedVec, IndexEntry, IndexError, LogOrderRow, NO_QUEUE, PAGE_BYTES, PLACE_BYTES,
@@ -300,8 +300,12 @@ fn read_timers(
     file: &[u8],
     order: &[LogOrderRow],
 ) -> Result<Vec<TimerRow>, IndexError> {
-    let all: Vec<TimerRow> = read_section(header, IndexSection::Timers, file);
-    let invalid = |number, what| Err(corruption_error(header, IndexSection::Timers, number, what));
+    // At most one of the two sections has rows.
+    let mut all: Vec<TimerRow> = read_section(header, IndexSection::Timers, file);
+    let wide: Vec<WideTimerRow> = read_section(header, IndexSection::WideTimers, file);
+    all.extend(wide.into_iter().map(|row| row.0));
+    let invalid =
+        |number, what| Err(corruption_error(header, header.timer_section(), number, what));
     for (number, row) in all.iter().enumerate() {
         if number > 0 && all[number - 1] >= *row {
             return invalid(number, "the delayed messages are not sorted");

@@ -3,7 +3,7 @@
 //! Invariant: if the bytes do not hold a whole row, the result is `None`, and never a panic
 //! (promise: no-trust).
 
-use crate::index::{IndexEntry, LogOrderRow, PAGE_BODY_BYTES};
+use crate::index::{IndexEntry, LogOrderRow, PAGE_BODY_BYTES, PLACE_BYTES};
 use crate::peer::QueueId;
 use ringmq_schema::zerocopy::IntoBytes;
 
@@ -20,6 +20,8 @@ pub enum IndexSection {
     Order,
     /// A [`TimerRow`] for each delayed message.
     Timers,
+    /// Replaces `Timers` if one of the delayed messages is a copy: a [`WideTimerRow`] for each.
+    WideTimers,
     /// [`HashRow`] of message ids.
     Ids,
     /// [`HashRow`] of keys.
@@ -36,12 +38,13 @@ pub enum IndexSection {
 
 impl IndexSection {
     /// All sections, in order.
-    pub const ALL: [IndexSection; 11] = [
+    pub const ALL: [IndexSection; 12] = [
         IndexSection::Directory,
         IndexSection::Topics,
         IndexSection::Entries,
         IndexSection::Order,
         IndexSection::Timers,
+        IndexSection::WideTimers,
         IndexSection::Ids,
         IndexSection::Keys,
         IndexSection::IdFences,
@@ -58,6 +61,7 @@ impl IndexSection {
             IndexSection::Entries => IndexEntry::BYTES,
             IndexSection::Order => LogOrderRow::BYTES,
             IndexSection::Timers => TimerRow::BYTES,
+            IndexSection::WideTimers => WideTimerRow::BYTES,
             IndexSection::Ids | IndexSection::Keys => HashRow::BYTES,
             IndexSection::IdFences | IndexSection::KeyFences => u32::BYTES,
             IndexSection::IdFilter | IndexSection::KeyFilter => PAGE_BODY_BYTES,
@@ -108,11 +112,33 @@ pub struct TopicTotalsRow {
 pub struct TimerRow {
     /// When it is due, ms since epoch.
     pub due_ms: i64,
+    /// The first position of a copy, or [`TimerRow::NO_COPY`]. It lies in an earlier segment, so
+    /// copies come before the other rows of their due time.
+    pub copy_of: u64,
     /// Distance of the record from the segment's base, in steps of 8 bytes.
     pub place_in_segment: u32,
     /// Length of its record.
     pub bytes: u32,
 }
+
+impl TimerRow {
+    /// `copy_of` of a record that lies at its first position.
+    pub const NO_COPY: u64 = u64::MAX;
+
+    /// The position of the record, in the segment at `base`.
+    pub fn position(&self, base: u64) -> u64 {
+        base + u64::from(self.place_in_segment) * PLACE_BYTES
+    }
+
+    /// The position at which the delayed message was first stored.
+    pub fn first_position(&self, base: u64) -> u64 {
+        self.copy_of.min(self.position(base))
+    }
+}
+
+/// A [`TimerRow`] that is stored with its `copy_of`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct WideTimerRow(pub TimerRow);
 
 /// A hash, and the place of a message that has it. Rows are sorted in this order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -272,9 +298,24 @@ impl IndexRow for TimerRow {
     fn decode(fields: &mut FieldReader<'_>) -> Option<TimerRow> {
         Some(TimerRow {
             due_ms: fields.i64()?,
+            copy_of: TimerRow::NO_COPY,
             place_in_segment: fields.u32()?,
             bytes: fields.u32()?,
         })
+    }
+}
+
+impl IndexRow for WideTimerRow {
+    const BYTES: usize = TimerRow::BYTES + 8;
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        self.0.encode(out);
+        out.extend_from_slice(&self.0.copy_of.to_le_bytes());
+    }
+
+    fn decode(fields: &mut FieldReader<'_>) -> Option<WideTimerRow> {
+        let row = TimerRow::decode(fields)?;
+        Some(WideTimerRow(TimerRow { copy_of: fields.u64()?, ..row }))
     }
 }
 

@@ -8,8 +8,8 @@
 //! it ends whatever the pages contain (promise: no-trust).
 
 use crate::index::header::{IndexHeader, SectionExtent};
-use crate::index::row::{HashRow, IndexRow, IndexSection, TimerRow, decode_row};
-use crate::index::{IndexEntry, IndexLayout, LogOrderRow, PAGE_BODY_BYTES, PLACE_BYTES, bloom};
+use crate::index::row::{HashRow, IndexRow, IndexSection, TimerRow, WideTimerRow, decode_row};
+use crate::index::{IndexEntry, IndexLayout, LogOrderRow, PAGE_BODY_BYTES, bloom};
 
 /// The table in which a hash is looked up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -310,25 +310,31 @@ impl StoreTimeSearch {
 pub struct TimerSearch {
     base: u64,
     after_due_ms_and_position: (i64, u64),
+    has_wide_timers: bool,
     bisect: PagedBinarySearch,
 }
 
 impl TimerSearch {
-    /// Searches after the message with this due time and position.
+    /// Searches after the message with this due time and first position.
     pub fn new(
         base: u64,
         pages: &IndexLayout,
         after_due_ms: i64,
         after_position: u64,
     ) -> TimerSearch {
-        let per_page = IndexSection::Timers.rows_per_page();
+        let per_page = pages.timer_section().rows_per_page();
         let bisect = PagedBinarySearch {
             first_page: pages.timers_first_page,
             per_page,
             low: 0,
             high: pages.timer_rows,
         };
-        TimerSearch { base, after_due_ms_and_position: (after_due_ms, after_position), bisect }
+        TimerSearch {
+            base,
+            after_due_ms_and_position: (after_due_ms, after_position),
+            has_wide_timers: pages.has_wide_timers,
+            bisect,
+        }
     }
 
     /// Continues as far as it can with the pages that `pages` returns. The result is the number of
@@ -339,9 +345,13 @@ impl TimerSearch {
     ) -> TimeSearchStep {
         let base = self.base;
         let after = self.after_due_ms_and_position;
-        let key =
-            |row: TimerRow| (row.due_ms, base + u64::from(row.place_in_segment) * PLACE_BYTES);
-        match self.bisect.run(&mut pages, |row: TimerRow| key(row) <= after) {
+        let is_below = |row: TimerRow| (row.due_ms, row.first_position(base)) <= after;
+        let found = if self.has_wide_timers {
+            self.bisect.run(&mut pages, |row: WideTimerRow| is_below(row.0))
+        } else {
+            self.bisect.run(&mut pages, is_below)
+        };
+        match found {
             Ok(row) => TimeSearchStep::Done(row),
             Err(PageUnavailable::NotCached(page)) => TimeSearchStep::NeedsPage(page),
             Err(PageUnavailable::Corrupt(page)) => TimeSearchStep::Corrupt(page),

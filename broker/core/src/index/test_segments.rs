@@ -41,7 +41,12 @@ pub(crate) fn sample_segment(seed: u64, shape: SegmentShape) -> SegmentIndexRows
         rows.log_order.push(LogOrderRow { place_in_segment: place, bytes, queue: slot });
         if queue == NO_QUEUE && random(2) == 0 {
             let due_ms = 2_000_000 + i64::from(random(50));
-            rows.timers.push(TimerRow { due_ms, place_in_segment: place, bytes });
+            rows.timers.push(TimerRow {
+                due_ms,
+                copy_of: TimerRow::NO_COPY,
+                place_in_segment: place,
+                bytes,
+            });
             rows.newest_timer_store_ms = 1_000_000;
         }
         if queue != NO_QUEUE {

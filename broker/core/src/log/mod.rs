@@ -157,8 +157,10 @@ pub(crate) fn index_record(
             None => index_many_keys(rows, place, header, record),
         }
     } else if header.prefix.kind == RecordKind::Timer as u8 {
+        let first = header.first_timer_position();
         rows.timers.push(TimerRow {
             due_ms: header.deliver_ms.get(),
+            copy_of: if first == header.position.get() { TimerRow::NO_COPY } else { first },
             place_in_segment: place,
             bytes,
         });

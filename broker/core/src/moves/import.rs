@@ -279,7 +279,7 @@ fn readdress_batch(
         }
         if kind == RecordKind::Timer {
             cursor.set_due_ms(header.deliver_ms.get());
-            cursor.set_position(header.position.get());
+            cursor.set_position(header.first_timer_position());
             header.producer_id = 0.into();
         } else if (cursor.next()..OFFSET_MAX).contains(&offset) {
             skip_offsets(cursor, offset);

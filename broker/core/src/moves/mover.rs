@@ -508,10 +508,9 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
         if queue.delayed == 0 {
             return self.enter_stage(Stage::Forwarding, None).await;
         }
-        let copied =
-            TimerKey { due_ms: target.cursor.due_ms(), position: target.cursor.position() };
+        let copied = TimerKey::new(target.cursor.due_ms(), target.cursor.position());
         let due_ms = self.listed.entry.cutoff_ms.saturating_add(1);
-        let mut next = Some(copied.max(TimerKey { due_ms, position: 0 }));
+        let mut next = Some(copied.max(TimerKey::new(due_ms, 0)));
         while let Some(after) = next {
             let page = self.rpc.export_timers(&self.listed, after, target.batch_bytes).await?;
             if page.skipped_corrupt_records > 0 {
@@ -545,8 +544,8 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
             bytes = target.batch_bytes;
             if let Some(Ok(first)) = records(&run).next() {
                 // Only this timer is read again, until it is delivered.
-                let position = first.header.position.get().saturating_sub(1);
-                next = Some(TimerKey { due_ms: first.header.deliver_ms.get(), position });
+                let position = first.header.first_timer_position().saturating_sub(1);
+                next = Some(TimerKey::new(first.header.deliver_ms.get(), position));
                 bytes = 1;
                 self.report_progress_if_due(
                     0,

@@ -185,7 +185,7 @@ impl<L: MoverTransport, R: AsyncFnMut(u64, u32) -> MoveResult<Vec<u8>>> TrashedS
                 id,
                 QueueRestore::resume(rpc, &target, 0..0, self.jumps(entry), true).await?,
             );
-            let copied = TimerKey { due_ms: before.due_ms(), position: before.position() };
+            let copied = TimerKey::new(before.due_ms(), before.position());
             self.import_timers_after(copied, &mut queues).await?;
         }
         let has_late = late.is_empty() || after.next() >= late.end;
@@ -205,8 +205,8 @@ impl<L: MoverTransport, R: AsyncFnMut(u64, u32) -> MoveResult<Vec<u8>>> TrashedS
         }
         let pending = self.log.scan_pending_timers(topic, &self.whole_log).await?;
         let is_wanted = |it: &RecordRef<'_>| {
-            let (due_ms, position) = (it.header.deliver_ms.get(), it.header.position.get());
-            due_ms > cutoff_ms && TimerKey { due_ms, position } > copied && pending.is_pending(it)
+            let key = TimerKey::of_record(it.header);
+            key.due_ms > cutoff_ms && key > copied && pending.is_pending(it)
         };
         self.log.import_timers(self.rpc, &self.whole_log, queues, is_wanted).await
     }

@@ -593,7 +593,7 @@ impl<L: MoverTransport> MoveRpc<'_, L> {
         after: TimerKey,
         max_bytes: u32,
     ) -> MoveResult<ExportedBatch<Option<TimerKey>>> {
-        let TimerKey { due_ms: after_due_ms, position: after_position } = after;
+        let (after_due_ms, after_position) = (after.due_ms, after.first_position);
         let topic = listed.topic;
         let number = listed.entry.local_queue_number;
         let args =
@@ -603,9 +603,7 @@ impl<L: MoverTransport> MoveRpc<'_, L> {
         });
         let response = response.await?;
         let page = response.read::<ListTimersAnswer<'_>>()?;
-        let next = page
-            .more()
-            .then(|| TimerKey { due_ms: page.next_due_ms(), position: page.next_position() });
+        let next = page.more().then(|| TimerKey::new(page.next_due_ms(), page.next_position()));
         let lost = page.unreadable().into();
         Ok(ExportedBatch { records: response.records, next, skipped_corrupt_records: lost })
     }

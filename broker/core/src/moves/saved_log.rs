@@ -73,9 +73,8 @@ impl SavedLog {
         record: &RecordRef<'_>,
         scan: Option<&TrashScan>,
     ) -> bool {
-        let position = record.header.position.get();
-        let key = TimerKey { due_ms: record.header.deliver_ms.get(), position };
-        let segments = self.ranges.partition_point(|it| it.start <= position);
+        let key = TimerKey::of_record(record.header);
+        let segments = self.ranges.partition_point(|it| it.start <= key.position);
         let base = self.ranges[..segments].last().map_or(0, |it| it.start);
         let is_pending = match scan {
             Some(scan) => scan.is_pending(record),

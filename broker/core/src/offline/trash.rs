@@ -31,15 +31,15 @@ impl TrashScan {
                 None
             }
             Some(kind @ (RecordKind::Timer | RecordKind::Half)) => {
-                self.delayed_and_half_positions
-                    .insert(identifying_position(record), header.position.get());
+                let own = identifying_position(record);
+                self.delayed_and_half_positions.insert(own, header.position.get());
                 let committed = (flags & FLAG_TRANSACTION != 0).then(|| header.producer_id.get());
                 committed
                     .or(header.offset.get().checked_sub(1))
-                    .filter(|_| kind == RecordKind::Timer)
+                    .filter(|ended| kind == RecordKind::Timer && *ended != own)
             }
             Some(RecordKind::TimerEnd) => {
-                read_timer_recall(record.payload).map(|(key, _)| key.position)
+                read_timer_recall(record.payload).map(|(key, _)| key.first_position)
             }
             Some(RecordKind::TransactionEnd) => read_rollback_or_give_up(record.payload)
                 .and_then(|(first, is_given_up)| (!is_given_up).then_some(first)),
@@ -66,7 +66,7 @@ impl TrashScan {
             }
             // The record of the recall may lie in a hole.
             SnapshotItem::TimerRecalled(key) => {
-                self.delayed_and_half_positions.remove(&key.position);
+                self.delayed_and_half_positions.remove(&key.first_position);
             }
             SnapshotItem::TrashFreed(key) => _ = self.entries.remove(&key),
             _ => {}
@@ -109,10 +109,11 @@ impl TrashScan {
     }
 }
 
-/// The position that identifies a pending message. A half message that is appended again keeps its
-/// first position; a delayed one does not.
+/// The position that identifies a pending message. It is the first position of its record.
 fn identifying_position(record: &RecordRef<'_>) -> u64 {
     let header = record.header;
-    let first = header.offset.get().checked_sub(1);
-    first.filter(|_| header.prefix.kind == RecordKind::Half as u8).unwrap_or(header.position.get())
+    if header.prefix.kind == RecordKind::Half as u8 {
+        return header.offset.get().checked_sub(1).unwrap_or(header.position.get());
+    }
+    header.first_timer_position()
 }

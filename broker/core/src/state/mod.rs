@@ -291,11 +291,12 @@ impl ShardState {
 
     /// Applies the record of a delayed message that was stored, or copied to the end of the log.
     fn apply_timer(&mut self, header: &RecordHeader, log: RecordReplayContext<'_>) {
-        let due_ms = header.deliver_ms.get();
+        let key = TimerKey::of_record(header);
         if let Some(position) = header.offset.get().checked_sub(1) {
             let within = log.segment_ends_by_base.range(..=position).next_back();
             let base = within.filter(|(_, end)| position < **end).map(|(base, _)| *base);
-            self.timer_marks.mark_relocated(base, TimerKey { due_ms, position });
+            let first_position = key.first_position.min(position);
+            self.timer_marks.mark_relocated(base, TimerKey { first_position, position, ..key });
         } else {
             let queue = QueueId { topic: header.topic.get(), queue: header.queue.get() };
             self.delayed.increment(queue, header.store_ms.get());
@@ -308,7 +309,6 @@ impl ShardState {
                 );
             }
         }
-        let key = TimerKey { due_ms, position: header.position.get() };
         self.timer_marks.register_if_straggler(key, header.prefix.length.get());
     }
 

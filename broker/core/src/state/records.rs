@@ -156,11 +156,10 @@ pub(crate) fn read_owner(payload: &[u8]) -> Option<QueueOwnership> {
     })
 }
 
-/// Encodes the payload of a `TimerEnd` record: `i64 due, u64 position, u32 topic, u32 queue`.
-pub(crate) fn write_timer_recall(due_ms: i64, position: u64, queue: QueueId) -> Vec<u8> {
+/// Encodes the payload of a `TimerEnd` record: the timer's key, then `u32 topic, u32 queue`.
+pub(crate) fn write_timer_recall(key: TimerKey, queue: QueueId) -> Vec<u8> {
     let mut out = vec![VERSION];
-    out.extend_from_slice(&due_ms.to_le_bytes());
-    out.extend_from_slice(&position.to_le_bytes());
+    key.write(&mut out);
     out.extend_from_slice(&queue.topic.to_le_bytes());
     out.extend_from_slice(&queue.queue.to_le_bytes());
     out
@@ -170,7 +169,7 @@ pub(crate) fn write_timer_recall(due_ms: i64, position: u64, queue: QueueId) -> 
 pub(crate) fn read_timer_recall(payload: &[u8]) -> Option<(TimerKey, QueueId)> {
     let mut reader = ByteReader(payload);
     reader.check_version()?;
-    let key = TimerKey { due_ms: reader.u64()? as i64, position: reader.u64()? };
+    let key = TimerKey::read(&mut reader)?;
     // Older releases did not write the queue.
     if reader.0.is_empty() {
         return Some((key, QueueId { topic: 0, queue: 0 }));
@@ -297,8 +296,10 @@ mod tests {
         let bytes = write_owner(&owner);
         assert_eq!(read_owner(&bytes), Some(owner));
         assert_eq!(read_owner(&bytes[..bytes.len() - 1]), None);
-        let bytes = write_timer_recall(-5, 4104, queue);
-        let key = TimerKey { due_ms: -5, position: 4104 };
+        let key = TimerKey::new(-5, 4104);
+        let copy = TimerKey { position: 8200, ..key };
+        assert_eq!(read_timer_recall(&write_timer_recall(copy, queue)), Some((copy, queue)));
+        let bytes = write_timer_recall(key, queue);
         assert_eq!(read_timer_recall(&bytes), Some((key, queue)));
         assert_eq!(read_timer_recall(&bytes[..bytes.len() - 1]), None);
         assert_eq!(read_timer_recall(&bytes[..17]), Some((key, QueueId { topic: 0, queue: 0 })));

@@ -268,7 +268,7 @@ impl LogReplayer {
                 let position = header.producer_id.get();
                 let topic = header.topic.get();
                 let queue = header.queue.get();
-                self.state.fire_timer(TimerKey { due_ms, position }, QueueId { topic, queue });
+                self.state.fire_timer(TimerKey::new(due_ms, position), QueueId { topic, queue });
             }
             if applies_state && is_own && header.flags.get() & FLAG_TRANSACTION != 0 {
                 let topic = header.topic.get();

@@ -22,9 +22,9 @@
 //! 16 Removals purges and handled dead letters, each as its record has it; after Queues
 //! 17 Trash    entries of the trash; also outside snapshots, when they are made
 //! 18 Freed    the key of an entry that leaves the trash; only outside snapshots
-//! 20 Recalled (i64 due, u64 position)*, before Fired
+//! 20 Recalled (key)*, before Fired; see `TimerKey::write`
 //! 21 Fired    i64 due, u64 position, then (u64 segment, i64 due, u64 position)*
-//! 22 Behind   (i64 due, u64 position, u32 bytes)*, after Fired
+//! 22 Behind   (key, u32 bytes)*, after Fired
 //! 23 Delayed  u32 topic, u32 queue, u32 topic, u32 queue: first and last queue; then each queue
 //!             between them that has delayed messages: (u32 topic, u32 queue, u64 messages)*
 //! 30 Pops     as their record has them; messages in flight may continue in the next slice
@@ -360,8 +360,7 @@ impl SnapshotSlice {
     }
 
     pub(crate) fn add_timer(&mut self, key: TimerKey) {
-        self.0.extend_from_slice(&key.due_ms.to_le_bytes());
-        self.0.extend_from_slice(&key.position.to_le_bytes());
+        key.write(&mut self.0);
     }
 
     pub(crate) fn add_straggler(&mut self, key: TimerKey, bytes: u32) {
@@ -406,9 +405,9 @@ pub(crate) fn read_slice(payload: &[u8], mut visit: impl FnMut(SnapshotItem)) ->
         11 => visit(SnapshotItem::ClockJumps(ClockJump::decode_all(&mut reader)?)),
         6 => visit(SnapshotItem::End { begin: reader.u64()? }),
         21 => {
-            visit(SnapshotItem::TimersFiredThrough(read_timer_key(&mut reader)?));
+            visit(SnapshotItem::TimersFiredThrough(TimerKey::read(&mut reader)?));
             while !reader.0.is_empty() {
-                visit(SnapshotItem::TimersRelocated(reader.u64()?, read_timer_key(&mut reader)?));
+                visit(SnapshotItem::TimersRelocated(reader.u64()?, TimerKey::read(&mut reader)?));
             }
         }
         23 => {
@@ -469,8 +468,8 @@ pub(crate) fn read_slice(payload: &[u8], mut visit: impl FnMut(SnapshotItem)) ->
                     16 => SnapshotItem::Removal(MessageRemoval::read(&mut reader)?),
                     17 => SnapshotItem::Trashed(TrashEntry::read(&mut reader)?),
                     18 => SnapshotItem::TrashFreed(TrashKey::read(&mut reader)?),
-                    20 => SnapshotItem::TimerRecalled(read_timer_key(&mut reader)?),
-                    22 => SnapshotItem::Straggler(read_timer_key(&mut reader)?, reader.u32()?),
+                    20 => SnapshotItem::TimerRecalled(TimerKey::read(&mut reader)?),
+                    22 => SnapshotItem::Straggler(TimerKey::read(&mut reader)?, reader.u32()?),
                     _ => read_queue(&mut reader)?,
                 });
             }
@@ -492,10 +491,6 @@ pub(crate) fn has_jumps(payload: &[u8]) -> bool {
 
 fn read_queue_id(reader: &mut ByteReader<'_>) -> Option<QueueId> {
     Some(QueueId { topic: reader.u32()?, queue: reader.u32()? })
-}
-
-fn read_timer_key(reader: &mut ByteReader<'_>) -> Option<TimerKey> {
-    Some(TimerKey { due_ms: reader.u64()? as i64, position: reader.u64()? })
 }
 
 fn read_compacted_key(reader: &mut ByteReader<'_>) -> Option<SnapshotItem> {
@@ -612,8 +607,8 @@ mod tests {
         );
         let registry = SnapshotItem::Registry { version: 1, last_topic: 2, last_group: 3 };
         assert_eq!(decode_items(&SnapshotSlice::registry(1, 2, 3)), Some(vec![registry]));
-        let first = TimerKey { due_ms: -7, position: 8 };
-        let second = TimerKey { due_ms: 9, position: 16 };
+        let first = TimerKey { position: 4104, ..TimerKey::new(-7, 8) };
+        let second = TimerKey::new(9, 16);
         let mut recalled = SnapshotSlice::recalled_timers();
         let mut stragglers = SnapshotSlice::straggler_timers();
         for key in [first, second] {

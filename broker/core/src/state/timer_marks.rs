@@ -6,6 +6,7 @@
 //!   `stragglers`;
 //! - `stragglers` holds the pending timers that were set below the mark, because the clock had been
 //!   set back or because they were already due;
+//! - a mark is the key of an original, which covers its copies;
 //! - all of this follows from the log alone. Functions set state instead of changing it, so replay
 //!   from the beginning of a snapshot gives the same result, whatever the snapshot said already.
 
@@ -63,7 +64,7 @@ impl TimerDeliveryMarks {
 
     /// Whether a pending timer below the delivery mark is due at this time.
     pub(crate) fn has_straggler_at(&self, due_ms: i64) -> bool {
-        let at = |position| TimerKey { due_ms, position };
+        let at = |position| TimerKey::new(due_ms, position);
         self.pending_below_mark.range(at(0)..=at(u64::MAX)).next().is_some()
     }
 
@@ -101,10 +102,11 @@ impl TimerDeliveryMarks {
         is_straggler
     }
 
-    /// Marks a timer as delivered.
+    /// Marks a timer as delivered. A delivered message names only the original of a copy.
     pub(crate) fn fire(&mut self, key: TimerKey) {
-        if self.pending_below_mark.remove(&key).is_none() {
-            self.fired_through = self.fired_through.max(key);
+        let with_copies = TimerKey { position: u64::MAX, ..key }..=key.original();
+        if self.pending_below_mark.extract_if(with_copies, |_, _| true).count() == 0 {
+            self.fired_through = self.fired_through.max(key.original());
             self.prune_passed_recalls();
         }
     }
@@ -141,6 +143,7 @@ impl TimerDeliveryMarks {
         if self.pending_below_mark.remove(&key).is_none()
             && let Some(base) = base
         {
+            let key = key.original();
             let relocated = self.last_relocated_by_segment.entry(base).or_insert(key);
             *relocated = (*relocated).max(key);
         }
@@ -191,7 +194,7 @@ mod tests {
     use super::*;
 
     fn key(due_ms: i64, position: u64) -> TimerKey {
-        TimerKey { due_ms, position }
+        TimerKey::new(due_ms, position)
     }
 
     #[test]
@@ -231,6 +234,18 @@ mod tests {
         assert!(marks.is_pending(0, key(60, 16)) && !marks.is_pending(0, key(50, 24)));
         marks.mark_relocated(Some(0), key(60, 16));
         assert!(!marks.is_pending(0, key(60, 16)) && marks.relocated().next().is_none());
+    }
+
+    #[test]
+    fn the_delivery_of_an_original_finishes_its_copy() {
+        let mut marks = TimerDeliveryMarks::default();
+        let copy = |due_ms, first| TimerKey { position: 4104, ..key(due_ms, first) };
+        assert!(copy(100, 8) < key(100, 16));
+        marks.fire(key(100, 8));
+        assert!(!marks.is_pending(4096, copy(100, 8)) && marks.is_pending(0, key(100, 16)));
+        assert!(marks.register_if_straggler(copy(60, 24), 200));
+        marks.fire(key(60, 24));
+        assert_eq!((marks.last_fired(), marks.straggler_count()), (key(100, 8), 0));
     }
 
     #[test]

@@ -252,8 +252,7 @@ pub(super) fn is_valid_timer(key: TimerKey, bytes: &[u8]) -> bool {
     let Ok((header, _)) = RecordHeader::ref_from_prefix(bytes) else { return false };
     let header_matches = header.prefix.magic == record::MAGIC
         && header.prefix.kind == RecordKind::Timer as u8
-        && header.position.get() == key.position
-        && header.deliver_ms.get() == key.due_ms
+        && TimerKey::of_record(header) == key
         && header.header_checksum.get() == header.computed_checksum();
     if bytes.len() == HEADER_BYTES && header.prefix.length.get() as usize > HEADER_BYTES {
         return header_matches;

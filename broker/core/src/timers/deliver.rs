@@ -154,7 +154,7 @@ fn append_timer_as_message(
         cx.log.append(record, durable, touched, now, out, move |header, segment, put| {
             header.prefix.kind = RecordKind::Message as u8;
             header.flags = (header.flags.get() & !FLAG_TRANSACTION | FLAG_DELAYED).into();
-            header.producer_id = key.position.into();
+            header.producer_id = key.first_position.into();
             enter(header, segment, put);
         });
     cx.finish_append(slot, begun, end, durable);

@@ -6,10 +6,7 @@
 //! - timers that are not known yet come after `lower_bound_key`, so nothing is delivered ahead of a page that
 //!   is still missing.
 
-use crate::index::{
-    IndexLayout, IndexSection, PLACE_BYTES, TimeSearchStep, TimerRow, TimerSearch, check_page,
-    decode_row,
-};
+use crate::index::{IndexLayout, TimeSearchStep, TimerSearch, check_page};
 use crate::state::timer_key::TimerKey;
 
 /// The next page is read when this many rows of the current one are left.
@@ -58,8 +55,12 @@ pub(crate) enum NextSegmentTimer {
 impl TimerIndexCursor {
     /// A cursor over the timers after a key in a segment's index.
     pub(crate) fn new(base: u64, pages: IndexLayout, after: TimerKey) -> TimerIndexCursor {
-        let state =
-            TimerCursorState::Seeking(TimerSearch::new(base, &pages, after.due_ms, after.position));
+        let state = TimerCursorState::Seeking(TimerSearch::new(
+            base,
+            &pages,
+            after.due_ms,
+            after.first_position,
+        ));
         TimerIndexCursor {
             segment_base: base,
             index_layout: pages,
@@ -109,15 +110,12 @@ impl TimerIndexCursor {
         }
         let spot = self.index_layout.locate_timer_row(number);
         let page = self.page.as_ref().filter(|page| page.number == spot.page);
-        match page.and_then(|page| decode_row::<TimerRow>(&page.payload, spot.row)) {
-            Some(row) => NextSegmentTimer::Known(self.key(&row), row.bytes),
+        match page.and_then(|page| self.index_layout.decode_timer_row(&page.payload, spot.row)) {
+            Some(row) => {
+                NextSegmentTimer::Known(TimerKey::of_row(self.segment_base, &row), row.bytes)
+            }
             None => NextSegmentTimer::UnknownButAfter(self.lower_bound_key),
         }
-    }
-
-    fn key(&self, row: &TimerRow) -> TimerKey {
-        let position = self.segment_base + u64::from(row.place_in_segment) * PLACE_BYTES;
-        TimerKey { due_ms: row.due_ms, position }
     }
 
     /// Advances past the next timer, which must be known.
@@ -162,7 +160,7 @@ impl TimerIndexCursor {
         if self.page.as_ref().is_none_or(|page| page.number != spot.page) {
             return Some(spot.page);
         }
-        let per_page = IndexSection::Timers.rows_per_page();
+        let per_page = self.index_layout.timer_section().rows_per_page();
         let is_near = spot.row as u32 + PREFETCH_ROWS >= per_page;
         let next = spot.page + 1;
         let last = self.index_layout.locate_timer_row(self.index_layout.timer_rows - 1).page;
@@ -211,17 +209,21 @@ impl TimerIndexCursor {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::index::IndexHeader;
     use crate::index::LogOrderRow;
     use crate::index::NO_QUEUE;
     use crate::index::PAGE_BYTES;
-    use crate::index::SegmentIndexRows;
+    use crate::index::{IndexSection, SegmentIndexRows, TimerRow, verify};
 
     const BASE: u64 = 1 << 20;
 
     /// The index of a segment with this many timers, all due at the same time, and their keys.
-    fn build_index(timers: u32) -> (Vec<u8>, IndexLayout, Vec<TimerKey>) {
-        let row = |n: u32| TimerRow { due_ms: 5_000, place_in_segment: 100 + n * 16, bytes: 128 };
+    /// With `has_copies`, every other one is a copy, and the copies lie in reverse order.
+    fn build_index(timers: u32, has_copies: bool) -> (Vec<u8>, IndexLayout, Vec<TimerKey>) {
+        let row = |n: u32| {
+            let is_copy = has_copies && n.is_multiple_of(2);
+            let copy_of = if is_copy { u64::from(timers - n) * 8 } else { TimerRow::NO_COPY };
+            TimerRow { due_ms: 5_000, copy_of, place_in_segment: 100 + n * 16, bytes: 128 }
+        };
         let records = (0..timers).map(row);
         let records = records.map(|TimerRow { place_in_segment: place, bytes, .. }| LogOrderRow {
             place_in_segment: place,
@@ -237,20 +239,24 @@ mod tests {
             newest_timer_store_ms: 1,
             ..SegmentIndexRows::default()
         };
-        let key = |n| TimerKey {
-            due_ms: 5_000,
-            position: BASE + u64::from(row(n).place_in_segment) * PLACE_BYTES,
-        };
+        let mut keys: Vec<_> = (0..timers).map(|n| TimerKey::of_row(BASE, &row(n))).collect();
+        keys.sort_unstable();
         let file = rows.encode();
-        let pages = IndexHeader::from_file(&file).unwrap().layout();
-        (file, pages, (0..timers).map(key).collect())
+        let pages = verify(&file).unwrap().layout();
+        assert_eq!(pages, rows.summary().layout);
+        (file, pages, keys)
     }
 
     #[test]
     fn a_cursor_starts_at_any_row_and_reads_each_page_once() {
-        let per_page = IndexSection::Timers.rows_per_page();
+        read_from_any_row(IndexSection::Timers);
+        read_from_any_row(IndexSection::WideTimers);
+    }
+
+    fn read_from_any_row(section: IndexSection) {
+        let per_page = section.rows_per_page();
         for timers in [1, per_page, per_page + 1, 2 * per_page, 5 * per_page + 7] {
-            let (file, pages, keys) = build_index(timers);
+            let (file, pages, keys) = build_index(timers, section == IndexSection::WideTimers);
             let last = timers as usize - 1;
             let ends = (0..=last).step_by(per_page as usize).flat_map(|n| [n, n + 1, n + 2]);
             let before = ends.chain([last + 1]).filter(|n| *n <= last + 1);

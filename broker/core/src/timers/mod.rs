@@ -6,7 +6,7 @@
 //!
 //! Invariants:
 //! - a message is appended only when the wall clock has reached its time (promise: never-early);
-//! - messages are appended in the order of (due time, position), whichever read ends first;
+//! - messages are appended in the order of (due time, first position), whichever read ends first;
 //! - a segment is deleted only when none of its timers is pending, and that is durable;
 //! - rows are in memory only for segments without an index. Pages and records in memory are bounded
 //!   by constants.
@@ -25,7 +25,7 @@ pub(crate) mod sources;
 
 use crate::context::ShardContext;
 use crate::hash_map::IntMap;
-use crate::index::{IndexLayout, PLACE_BYTES, TimerRow};
+use crate::index::{IndexLayout, TimerRow};
 use crate::interface::{Now, Outbox};
 use crate::log::Segment;
 use crate::state::timer_key::TimerKey;
@@ -78,8 +78,7 @@ impl TimerScheduler {
         for (base, rows) in rows {
             let finished = marks.finished_through(base);
             for row in rows {
-                let position = base + u64::from(row.place_in_segment) * PLACE_BYTES;
-                let key = TimerKey { due_ms: row.due_ms, position };
+                let key = TimerKey::of_row(base, &row);
                 if key > finished {
                     sources.insert(base, key, row.bytes);
                 }

@@ -1,7 +1,7 @@
 //! Recalls a delayed message.
 //!
-//! Its handle says where its record was. If the message was copied since, it is searched for among
-//! the later timers that are due at the same time: the copy has the same time and id.
+//! Its handle has its first position. If the message was copied since, it is searched for from there
+//! on among the timers that are due at the same time: the copy has the same time and id.
 //!
 //! Invariant: a timer is recalled only after its record was compared, and the response is sent only
 //! when the recall is durable.
@@ -88,7 +88,7 @@ impl TimerScheduler {
         }
         cx.check_can_write()?;
         self.check_job_limit(cx)?;
-        let key = TimerKey { due_ms: request.due_ms(), position };
+        let key = TimerKey::new(request.due_ms(), position);
         if position >= cx.log.staged() || !position.is_multiple_of(8) {
             return Err(not_pending_error());
         }
@@ -139,7 +139,8 @@ impl TimerScheduler {
         let relocating = self.relocation.iter().flat_map(|relocating| relocating.batch.timers());
         let extra = self.prefetched.timers().chain(relocating).chain(marks.stragglers(None));
         let max = LIST_TIMERS_MAX + marks.recalled_count();
-        let view = self.sources.fork_after(key, max, |base| marks.finished_through(base), extra);
+        let after = TimerKey::new(due_ms, key.first_position.saturating_sub(1));
+        let view = self.sources.fork_after(after, max, |base| marks.finished_through(base), extra);
         Ok(Box::new(RelocatedRecallSearch {
             target,
             due_ms,
@@ -300,7 +301,7 @@ impl TimerScheduler {
                 ..request_error(Status::NotReady, text)
             });
         }
-        let payload = state::write_timer_recall(key.due_ms, key.position, id);
+        let payload = state::write_timer_recall(key, id);
         let end = cx.log.append_state(RecordKind::TimerEnd, &payload, true, now, out);
         cx.state.recall_timer(key, id);
         self.sources.record_finished(target.base, end);

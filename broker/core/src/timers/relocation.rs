@@ -3,6 +3,8 @@
 //! Invariants:
 //! - a copy names the position of the record that it replaces, and replay counts that record as
 //!   finished;
+//! - a copy keeps the timer's first position, and with it its place among the timers with the same
+//!   due time. The previous release cannot read that, so it begins with a finalized upgrade;
 //! - timers below the delivery mark are copied first, then the others in the order in which they
 //!   are due, so that one key records the progress;
 //! - a segment is emptied only if that frees more than it costs, or if it is the first one and old.
@@ -22,7 +24,7 @@ use crate::timers::read::{RecordAvailability, TimerReadPurpose, staged_record};
 use crate::timers::sources::{NextTimer, TimerLocation};
 use crate::timers::{PREFETCH_MS, TimerScheduler};
 use ringmq_schema::moves::Stage;
-use ringmq_schema::record::RecordHeader;
+use ringmq_schema::record::{FLAG_DELAYED, RecordHeader};
 use ringmq_schema::zerocopy::FromBytes;
 use std::collections::BTreeMap;
 
@@ -290,13 +292,19 @@ impl TimerScheduler {
         if !cx.state.registry.should_deliver_timer(header) {
             return;
         }
+        let keeps_order = cx.is_finalized() || key.is_copy();
         let (position, end) = cx.log.append(record, true, None, now, out, |header, _, _| {
             patch_timer_header(header, key.position + 1, now);
+            if keeps_order {
+                header.flags = (header.flags.get() | FLAG_DELAYED).into();
+                header.producer_id = key.first_position.into();
+            }
         });
         self.sources.record_finished(base, end);
         self.relocated_end = end;
         cx.metrics.timers_moved += 1;
-        self.schedule_timer(cx, TimerKey { due_ms: key.due_ms, position }, bytes);
+        let first_position = if keeps_order { key.first_position } else { position };
+        self.schedule_timer(cx, TimerKey { first_position, position, ..key }, bytes);
     }
 }
 

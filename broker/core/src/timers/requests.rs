@@ -117,7 +117,7 @@ impl TimerScheduler {
         if request.topic() != 0 && cx.state.registry.topic(request.topic()).is_none() {
             return Err(unknown_topic(request.topic()));
         }
-        let after = TimerKey { due_ms: request.after_due_ms(), position: request.after_position() };
+        let after = TimerKey::new(request.after_due_ms(), request.after_position());
         let query =
             TimerQuery { topic: request.topic(), after, requested_count: request.max() as usize };
         self.begin_list(cx, reply_to, query, None, out)
@@ -134,7 +134,7 @@ impl TimerScheduler {
         if self.is_relocating() || self.relocated_end > cx.log.watermark() {
             return Err(request_error(Status::NotReady, "delayed messages are being rewritten"));
         }
-        let after = TimerKey { due_ms: request.after_due_ms(), position: request.after_position() };
+        let after = TimerKey::new(request.after_due_ms(), request.after_position());
         let bytes_left = (request.max_bytes() as usize).min(BATCH_BYTES_MAX);
         let export = TimerExportForMove {
             queue: request.number(),
@@ -163,7 +163,7 @@ impl TimerScheduler {
             true => cx.state.delayed.count_and_due_range(topic),
             false => (u64::MAX, i64::MIN..=i64::MAX),
         };
-        let after = after.max(TimerKey { due_ms: *due.start(), position: 0 });
+        let after = after.max(TimerKey::new(*due.start(), 0));
         let relocating = self.relocation.iter().flat_map(|relocating| relocating.batch.timers());
         let extra =
             self.prefetched.timers().chain(relocating).chain(cx.state.timer_marks.stragglers(None));
@@ -402,7 +402,7 @@ impl TimerScheduler {
                 brokers,
                 more,
                 next_due_ms: list.last_examined.due_ms,
-                next_position: list.last_examined.position,
+                next_position: list.last_examined.first_position,
                 unreadable: list.unreadable,
                 pending,
             };
@@ -437,7 +437,7 @@ fn to_pending_timer(key: TimerKey, header: &RecordHeader) -> PendingTimer {
     let id = u128::from_be_bytes(header.message_id);
     PendingTimer::new(
         key.due_ms,
-        key.position,
+        key.first_position,
         (id >> 64) as u64,
         id as u64,
         header.store_ms.get(),

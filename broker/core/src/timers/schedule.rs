@@ -119,7 +119,7 @@ impl TimerScheduler {
         });
         for found in record::records(batch).flatten() {
             let position = first + found.byte_offset as u64;
-            let key = TimerKey { due_ms: found.header.deliver_ms.get(), position };
+            let key = TimerKey::new(found.header.deliver_ms.get(), position);
             self.schedule_timer(cx, key, found.header.prefix.length.get());
             let topic = found.header.topic.get();
             let queue = found.header.queue.get();
@@ -147,7 +147,7 @@ impl TimerScheduler {
             header.producer_id = transaction_id.into();
             header.deliver_ms = due_ms.into();
         });
-        self.schedule_timer(cx, TimerKey { due_ms, position }, half.len() as u32);
+        self.schedule_timer(cx, TimerKey::new(due_ms, position), half.len() as u32);
         cx.state.delayed.increment_due_in(queue, now.wall_ms, due_ms..=due_ms);
         end
     }

@@ -176,7 +176,7 @@ fn timers_fired_before_first_copy(pins_segments: bool) -> Option<usize> {
         }
     }
     assert!(shard.files.0.borrow().len() > 100);
-    let mut expected: Vec<u64> = model.values().copied().collect();
+    let expected: Vec<u64> = model.values().copied().collect();
     let listed: Vec<u64> = list_timers(&mut shard, 0, 700).iter().map(|t| t.id_low() - 1).collect();
     assert_eq!(listed, expected);
     // The result is the same with and without indexes.
@@ -207,13 +207,9 @@ fn timers_fired_before_first_copy(pins_segments: bool) -> Option<usize> {
             arrived.push(number);
         }
     }
-    // A copied timer is delivered after the other timers with the same due time.
     let count = before_copies.unwrap_or(expected.len());
     assert!(count > 1_000, "only {count} arrived before the first copy");
-    assert!(expected[..count] == arrived[..count], "in the order of time and position");
-    arrived.sort_unstable();
-    expected.sort_unstable();
-    assert!(arrived == expected);
+    assert!(arrived == expected, "in the order of time and position");
     assert_eq!(shard.core.metrics().timers_pending, 0);
     before_copies
 }

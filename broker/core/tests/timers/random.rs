@@ -23,6 +23,7 @@ struct TimerFuzzer {
     /// Due time and log position of each undelivered message, by message number.
     due_ms_and_position_by_number: BTreeMap<u64, (i64, u64)>,
     delivered_numbers: BTreeSet<u64>,
+    last_delivered_number_by_due_ms: BTreeMap<i64, u64>,
     next_number: u64,
 }
 
@@ -44,6 +45,7 @@ impl TimerFuzzer {
             last_fetch_wall_ms: fetched_ms,
             due_ms_and_position_by_number: pending,
             delivered_numbers: arrived,
+            last_delivered_number_by_due_ms: BTreeMap::new(),
             next_number: 0,
         }
     }
@@ -88,6 +90,9 @@ impl TimerFuzzer {
         for _ in 0..count {
             let max_delay_ms = if self.random_below(4) == 0 { 60_000 } else { 4_000 };
             let due = now + 1 + self.random_below(max_delay_ms) as i64;
+            // Many messages share a due time.
+            let step_ms = max_delay_ms as i64 / 4;
+            let due = if due % 2 == 0 { (due / step_ms + 1) * step_ms } else { due };
             messages.push((self.next_number, due));
             self.next_number += 1;
         }
@@ -186,6 +191,9 @@ impl TimerFuzzer {
             // promise: never-early
             assert!(stored >= due, "{number} arrived early");
             assert!(self.delivered_numbers.insert(number), "{number} arrived twice");
+            // promise: fifo
+            let last = self.last_delivered_number_by_due_ms.insert(due, number);
+            assert!(last < Some(number), "{number} arrived after {last:?}");
             let known = self
                 .due_ms_and_position_by_number
                 .remove(&number)

@@ -7,11 +7,11 @@ use ringmq_schema::error::Status;
 use ringmq_schema::produce::Flush;
 
 /// Sends 40 delayed messages, each before enough messages of `filler` to evict it from memory.
-/// They are due 1 ms apart, from `due_ms` on. Returns their log positions.
+/// All are due at `due_ms`. Returns their log positions.
 fn send_to_disk(shard: &mut TestShard, topic: u32, filler: u32, due_ms: i64) -> Vec<u64> {
     let mut positions = Vec::new();
     for number in 0..40 {
-        positions.extend(send_delayed(shard, topic, &[(number, due_ms + number as i64)], 100));
+        positions.extend(send_delayed(shard, topic, &[(number, due_ms)], 100));
         for _ in 0..10 {
             shard.produce_numbered(filler, 0, 1 << 40, 1, 2_000, Flush::Sync);
             shard.handle(Input::TurnEnd);

@@ -2,7 +2,7 @@
 
 use super::{config, fetch, list_timers, recall, reopen, run_for, send_delayed};
 use crate::harness::{TestShard, build_batch};
-use ringmq_core::{Input, ShardConfig};
+use ringmq_core::{DataFormat, Input, ShardConfig};
 use ringmq_schema::error::Status;
 use ringmq_schema::placement::mix_bits;
 use ringmq_schema::produce::Flush;
@@ -40,12 +40,11 @@ fn pending_messages_are_copied_before_their_segment_is_deleted() {
     let ids: BTreeSet<u64> = listed.iter().map(|timer| timer.id_low() - 1).collect();
     assert!(ids.iter().eq(pending.keys()));
     let moved = listed.iter().find(|timer| timer.id_low() - 1 == number).unwrap();
-    assert!(moved.position() > position, "it has moved");
-    // The message can be recalled once, by its old or its new handle.
+    assert_eq!(moved.position(), position, "a copy keeps its handle");
+    // The message can be recalled once.
     assert_eq!(recall(&mut shard, topic, number + 1, due, position), Status::NotFound, "another");
     assert_eq!(recall(&mut shard, topic, number, due, position), Status::Ok);
     assert_eq!(recall(&mut shard, topic, number, due, position), Status::NotFound);
-    assert_eq!(recall(&mut shard, topic, number, due, moved.position()), Status::NotFound);
     pending.remove(&number);
     let (number, due, _) = handles[1];
     let moved = listed.iter().find(|timer| timer.id_low() - 1 == number).unwrap();
@@ -64,6 +63,45 @@ fn pending_messages_are_copied_before_their_segment_is_deleted() {
         }
     }
     assert_eq!(arrived, pending);
+}
+
+/// promise: fifo. Sends, recalls and restarts come between the copies, and copies are copied again.
+/// Until the upgrade is finalized, a copy is one that the previous release reads.
+#[test]
+fn copied_messages_with_one_due_time_arrive_in_the_order_in_which_they_were_sent() {
+    for format in [DataFormat::NEWEST, DataFormat::PREVIOUS] {
+        let config = || ShardConfig { retention_ms: 2_000, format, ..config() };
+        let (mut shard, topic) = TestShard::with_topic(config(), "orders", 1);
+        let filler = shard.create_topic("filler", 1);
+        let due = shard.now.wall_ms + 60_000;
+        let mut pending = BTreeMap::new();
+        for n in 0..400_u64 {
+            shard.store_numbered(filler, 0, n, 1, 2000);
+            if n % 10 == 0 {
+                pending.insert(n, send_delayed(&mut shard, topic, &[(n, due)], 100)[0]);
+            }
+            run_for(&mut shard, 50);
+            if n % 90 == 80 {
+                let (number, position) = pending.pop_first().unwrap();
+                assert_eq!(recall(&mut shard, topic, number, due, position), Status::Ok);
+                shard = reopen(shard, config(), n % 180 == 80);
+            }
+        }
+        let listed = list_timers(&mut shard, topic, 7);
+        let has_first_positions =
+            listed.iter().map(|it| it.position()).eq(pending.values().copied());
+        assert_eq!(has_first_positions, format == DataFormat::NEWEST);
+        let remaining_ms = due + 100 - shard.now.wall_ms;
+        run_for(&mut shard, remaining_ms as u64);
+        shard = reopen(shard, config(), false);
+        run_for(&mut shard, 100);
+        let mut arrived: Vec<u64> =
+            fetch(&mut shard, topic, &mut 0).iter().map(|it| it.0).collect();
+        if format == DataFormat::PREVIOUS {
+            arrived.sort_unstable();
+        }
+        assert!(arrived.iter().eq(pending.keys()), "{format:?}: {arrived:?}");
+    }
 }
 
 /// Many messages are due at the same time. A recall finds the right one among them, and above a
