@@ -19,12 +19,14 @@ pub(super) struct LogScan {
     ranges: VecDeque<Range<u64>>,
     /// The beginning of a unit that the next read continues.
     unparsed: Vec<u8>,
+    /// The units that the last read has completed.
+    pub(super) last_units: Range<u64>,
 }
 
 impl LogScan {
     pub(super) fn new(log_id: u64, shard: u16, ranges: &[Range<u64>]) -> LogScan {
         let ranges = ranges.iter().filter(|it| !it.is_empty()).cloned().collect();
-        LogScan { log_id, shard, ranges, unparsed: Vec::new() }
+        LogScan { log_id, shard, ranges, unparsed: Vec::new(), last_units: 0..0 }
     }
 
     /// The position and the length of the next read. `None`: the pass has ended.
@@ -44,6 +46,7 @@ impl LogScan {
         let mut run = Vec::new();
         let Some(range) = self.ranges.front_mut() else { return run };
         self.unparsed.extend_from_slice(bytes);
+        let start = range.start;
         let mut rest = &self.unparsed[..];
         while rest.len() >= BLOCK_BYTES {
             let position = range.start;
@@ -68,6 +71,7 @@ impl LogScan {
             rest = later;
         }
         let left = rest.len();
+        self.last_units = start..range.start;
         self.unparsed.drain(..self.unparsed.len() - left);
         if bytes.is_empty() || range.start + left as u64 >= range.end {
             self.ranges.pop_front();

@@ -5,7 +5,9 @@
 //! Invariants:
 //! - each offset that the log no longer has is skipped by `Bounds`, which reports its loss, unless the
 //!   queue has jumped over it;
-//! - delayed messages come last, because those that fall due take the next offsets.
+//! - delayed messages come last, because those that fall due take the next offsets;
+//! - delayed messages are imported in the order of their first positions, which keeps the order of
+//!   those with one due time.
 
 use super::log_scan::LogScan;
 use super::requests::{MoveResult, MoveRpc, MoveTargetQueue, MoverTransport};
@@ -17,8 +19,11 @@ use ringmq_schema::moves::Import;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::places::RESTORED_POSITION;
 use ringmq_schema::record::{RecordKind, RecordRef, records};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
+
+/// Delayed messages are put in order in portions of about this many bytes.
+const SORTED_TIMER_BYTES: usize = 16 << 20;
 
 /// The queue of a running cluster that a restore fills.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -54,6 +59,16 @@ pub(super) struct QueueRestore {
     batch: Vec<u8>,
     /// The pending delayed messages that were found, with those of an earlier attempt.
     pub(super) timers: u64,
+}
+
+/// Where a delayed message that is to be imported lies.
+struct FoundTimer {
+    queue: QueueId,
+    first_position: u64,
+    position: u64,
+    bytes: usize,
+    /// A part of the log that has the record, and can be scanned alone.
+    units: Range<u64>,
 }
 
 /// The restores of one shard's queues, by their ids in its log.
@@ -143,26 +158,72 @@ impl<R: AsyncFnMut(u64, u32) -> MoveResult<Vec<u8>>> SourceLog<R> {
         queues: &mut QueueRestores,
         is_pending: impl Fn(&RecordRef<'_>) -> bool,
     ) -> MoveResult<()> {
-        let mut scan = self.scan(ranges);
-        loop {
-            let is_wanted = |it: &RecordRef<'_>| {
-                is_kind(it, RecordKind::Timer)
-                    && queues.contains_key(&queue_of(it))
-                    && is_pending(it)
-            };
-            let Some(run) = self.next_records(&mut scan, is_wanted).await? else { break };
+        let is_wanted = |it: &RecordRef<'_>| {
+            is_kind(it, RecordKind::Timer) && queues.contains_key(&queue_of(it)) && is_pending(it)
+        };
+        let mut found = self.find_timers(ranges, is_wanted).await?;
+        found.retain(|timer| {
+            let Some(queue) = queues.get_mut(&timer.queue) else { return false };
+            let is_imported = timer.first_position <= queue.target.cursor.position();
+            queue.timers += u64::from(is_imported);
+            !is_imported
+        });
+        while !found.is_empty() {
+            let run = self.take_timers(&mut found).await?;
             for record in records(&run).flatten() {
                 let Some(queue) = queues.get_mut(&queue_of(&record)) else { continue };
                 queue.timers += 1;
-                if record.header.position.get() > queue.target.cursor.position() {
-                    queue.add(rpc, Import::Timers, record.bytes).await?;
-                }
+                queue.add(rpc, Import::Timers, record.bytes).await?;
             }
         }
         for queue in queues.values_mut() {
             queue.flush(rpc, Import::Timers).await?;
         }
         Ok(())
+    }
+
+    /// Finds the selected delayed messages, in the order of their first positions.
+    async fn find_timers(
+        &mut self,
+        ranges: &[Range<u64>],
+        is_wanted: impl Fn(&RecordRef<'_>) -> bool,
+    ) -> MoveResult<VecDeque<FoundTimer>> {
+        let mut found = Vec::new();
+        let mut scan = self.scan(ranges);
+        while let Some(run) = self.next_records(&mut scan, &is_wanted).await? {
+            found.extend(records(&run).flatten().map(|record| FoundTimer {
+                queue: queue_of(&record),
+                first_position: record.header.first_timer_position(),
+                position: record.header.position.get(),
+                bytes: record.bytes.len(),
+                units: scan.last_units.clone(),
+            }));
+        }
+        found.sort_unstable_by_key(|it| it.first_position);
+        Ok(found.into())
+    }
+
+    /// Removes the first of these delayed messages, and returns their records in the same order.
+    async fn take_timers(&mut self, found: &mut VecDeque<FoundTimer>) -> MoveResult<Vec<u8>> {
+        let (mut positions, mut ranges, mut bytes) = (BTreeSet::new(), Vec::new(), 0);
+        while bytes < SORTED_TIMER_BYTES
+            && let Some(timer) = found.pop_front()
+        {
+            positions.insert(timer.position);
+            ranges.push(timer.units);
+            bytes += timer.bytes;
+        }
+        ranges.sort_unstable_by_key(|it| it.start);
+        ranges.dedup();
+        let mut scan = self.scan(&ranges);
+        let is_wanted = |it: &RecordRef<'_>| positions.contains(&it.header.position.get());
+        let mut all = Vec::with_capacity(bytes);
+        while let Some(run) = self.next_records(&mut scan, is_wanted).await? {
+            all.extend_from_slice(&run);
+        }
+        let mut sorted: Vec<_> = records(&all).flatten().collect();
+        sorted.sort_unstable_by_key(|it| it.header.first_timer_position());
+        Ok(sorted.iter().map(|it| it.bytes).collect::<Vec<_>>().concat())
     }
 }
 
@@ -260,5 +321,59 @@ impl QueueRestore {
             batch if batch.is_empty() => Ok(()),
             batch => rpc.import(&mut self.target, kind, &batch, 0..0).await,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::interface::BLOCK_BYTES;
+    use crate::moves::requests::MoveError;
+    use ringmq_schema::checksum::crc32;
+    use ringmq_schema::record::{FLAG_DELAYED, RecordHeader, UNIT_HEADER_BYTES, UnitHeader};
+    use ringmq_schema::zerocopy::IntoBytes;
+    use std::task::{Context, Poll, Waker};
+
+    const LOG_ID: u64 = 7;
+
+    /// Appends a unit with one delayed message. Returns the first position of that message.
+    fn append_timer(log: &mut Vec<u8>, copy_of: Option<u64>) -> u64 {
+        let start = log.len();
+        let unit = UnitHeader::new(BLOCK_BYTES as u32, start as u64, 1, 0, 0, LOG_ID, 0, 0);
+        let mut header = RecordHeader::new(RecordKind::Timer, 8);
+        header.payload_checksum = crc32(&[0; 8]).into();
+        header.position = ((start + UNIT_HEADER_BYTES) as u64).into();
+        if let Some(first) = copy_of {
+            header.flags = FLAG_DELAYED.into();
+            (header.offset, header.producer_id) = ((first + 1).into(), first.into());
+        }
+        header.update_checksum();
+        log.extend_from_slice(unit.as_bytes());
+        log.extend_from_slice(header.as_bytes());
+        log.resize(start + BLOCK_BYTES, 0);
+        copy_of.unwrap_or(header.position.get())
+    }
+
+    #[test]
+    fn a_copied_delayed_message_is_restored_before_those_that_were_sent_later() {
+        let mut log = Vec::new();
+        let sent = [(); 3].map(|()| append_timer(&mut log, None));
+        append_timer(&mut log, Some(sent[1]));
+        append_timer(&mut log, Some(sent[0]));
+        // The first two units are deleted, and each other one is a segment.
+        let block = BLOCK_BYTES as u64;
+        let ranges: Vec<_> = (2..5).map(|unit| unit * block..(unit + 1) * block).collect();
+        let read = async |position: u64, bytes: u32| {
+            Ok::<_, MoveError>(log[position as usize..][..bytes as usize].to_vec())
+        };
+        let mut source = SourceLog { log_id: LOG_ID, shard: 0, read };
+        let restore = std::pin::pin!(async {
+            let mut found = source.find_timers(&ranges, |_| true).await.unwrap();
+            source.take_timers(&mut found).await.unwrap()
+        });
+        let Poll::Ready(run) = restore.poll(&mut Context::from_waker(Waker::noop())) else {
+            panic!("no read waits");
+        };
+        assert!(records(&run).flatten().map(|it| it.header.first_timer_position()).eq(sent));
     }
 }
