@@ -192,7 +192,8 @@ pub(crate) fn produce(
         }
         checked => checked?,
     };
-    let is_delayed = delays.validate_and_is_delayed(cx.config.delay_ms_max, delay_now)?;
+    let is_delayed = delays.validate_and_is_delayed(cx.config.delay_ms_max, delay_now)?
+        || timers.would_overtake(cx, &delays);
     if let Err(error) = check_message_type(settings, &delays, frame.records)
         && (settings.latest_per_key || !has(Produce::VT_ANY_TYPE))
     {

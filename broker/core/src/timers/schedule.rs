@@ -7,6 +7,7 @@ use crate::request::{RequestError, RequestResult, request_error};
 use crate::state::timer_key::TimerKey;
 use crate::timers::TimerScheduler;
 use crate::timers::deliver::patch_timer_header;
+use crate::timers::sources::NextTimer;
 use ringmq_schema::error::Status;
 use ringmq_schema::record;
 
@@ -80,7 +81,7 @@ impl BatchDelaySummary {
             );
             return Err(request_error(Status::BadRecord, text));
         }
-        // A batch that is due goes to its queue at once.
+        // A batch that is due need not wait.
         Ok(self.latest_ms > now.wall_ms)
     }
 }
@@ -104,6 +105,20 @@ impl ShardContext {
 }
 
 impl TimerScheduler {
+    /// Whether a batch that is due would overtake a pending timer by going to its queue at once.
+    #[inline]
+    pub(crate) fn would_overtake(&self, cx: &ShardContext, delays: &BatchDelaySummary) -> bool {
+        delays.delayed > 0 && self.next_key(cx).is_some_and(|key| key.due_ms <= delays.latest_ms)
+    }
+
+    /// A lower bound of the keys of all pending timers.
+    fn next_key(&self, cx: &ShardContext) -> Option<TimerKey> {
+        let relocating = self.relocation.as_ref().and_then(|it| it.batch.keys().next());
+        let straggler = cx.state.timer_marks.stragglers(None).next().map(|(key, _)| key);
+        let head = self.sources.head().map(NextTimer::key);
+        [self.prefetched.keys().next(), relocating, straggler, head].into_iter().flatten().min()
+    }
+
     /// Appends a batch of delayed messages. Returns the position of the first and the end of the
     /// last.
     pub(crate) fn append_timers(

@@ -96,12 +96,30 @@ fn a_batch_is_delayed_as_a_whole_or_not_at_all_and_not_for_too_long() {
         assert!(error.message().unwrap().contains(text), "{:?}", error.message());
     }
     send_delayed(&mut shard, topic, &[(1, now + 40 * day), (2, 5)], 100);
+    run_for(&mut shard, 1);
     // A message that is already due is an ordinary message.
     let run = delayed_batch(topic, &[(3, now), (4, 1)], 100);
     let response = shard.try_store(topic, 0, &run, 2);
     let table = response.read::<ProduceAnswer>();
     assert!(table.base_offset() < 2);
     assert_eq!(shard.core.metrics().timers_pending, 1);
+}
+
+/// promise: fifo
+#[test]
+fn a_message_that_is_due_on_arrival_follows_those_that_wait_for_the_same_time() {
+    let (mut shard, topic) = TestShard::with_topic(config(), "orders", 1);
+    let due = shard.now.wall_ms + 50;
+    // More than one step delivers.
+    for first in (0..1_000).step_by(50) {
+        let batch: Vec<_> = (first..first + 50).map(|number| (number, due)).collect();
+        send_delayed(&mut shard, topic, &batch, 10);
+    }
+    shard.now.wall_ms = due;
+    shard.now.mono_us += 50_000;
+    shard.store(topic, 0, &delayed_batch(topic, &[(1_000, due)], 10), 1);
+    run_for(&mut shard, 1_000);
+    assert!(fetch(&mut shard, topic, &mut 0).iter().map(|it| it.0).eq(0..=1_000));
 }
 
 #[test]
