@@ -25,7 +25,8 @@ const TIMER_PAGE_ROWS: u32 = 255;
 pub enum DeliveryTime {
     /// At once.
     Now,
-    /// Each message after its own random delay of up to this many ms.
+    /// Each message after its own random delay of up to this many ms. About half of them are rounded
+    /// up to a few delivery times.
     RandomDelayUpToMs(u64),
     /// All at this time, ms.
     AtWallMs(i64),
@@ -253,7 +254,11 @@ pub fn build_batch(
             }
             DeliveryTime::Now | DeliveryTime::OnCommitByProducerGroup(_) => 0,
             DeliveryTime::RandomDelayUpToMs(max_ms) => {
-                context.wall_ms + context.random.between_skewed_low(1, max_ms) as i64
+                let due_ms = context.wall_ms + context.random.between_skewed_low(1, max_ms) as i64;
+                let step_ms = max_ms as i64 / 5;
+                let shared_ms = (due_ms / step_ms + 1) * step_ms;
+                let is_shared = born_ms % 2 == 0 && shared_ms <= context.wall_ms + max_ms as i64;
+                if is_shared { shared_ms } else { due_ms }
             }
             DeliveryTime::AtWallMs(due_ms) => due_ms,
         };

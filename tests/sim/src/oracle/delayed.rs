@@ -2,7 +2,9 @@
 //!
 //! - promise never-early: none is seen before the wall clock has reached its time;
 //! - an acknowledged message is eventually delivered once, unless it was recalled;
-//! - a recalled message is not delivered.
+//! - a recalled message is not delivered;
+//! - promise fifo: messages of one connection, queue and delivery time keep their order. That
+//!   includes the messages of a message group.
 //!
 //! Corruption may destroy the record of a delivery, so that a message is delivered again, or never.
 
@@ -10,6 +12,7 @@ use super::messages::{MessageHistory, MessageJournal, MessageState};
 use crate::disk::CrashKind;
 use crate::protocol::{RecallTarget, ReceivedRecord};
 use crate::{CheckResult, violation};
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 /// Maximum messages searched for one that can be recalled.
@@ -119,6 +122,26 @@ impl MessageJournal {
         }
         if message.recalled && !message.may_be_lost {
             return violation(format!("message {index} was taken back, and came: {message:?}"));
+        }
+        Ok(())
+    }
+
+    /// Checks the order of a shard's messages that share a delivery time.
+    pub(super) fn check_order_within_delivery_time(&self, shard: u16) -> CheckResult {
+        let mut last = BTreeMap::new();
+        for (message, index) in self.messages.iter().zip(0_u32..) {
+            let sent = &message.sent;
+            let is_ordered = sent.shard == shard
+                && sent.deliver_ms != 0
+                && !(sent.is_half || message.may_be_resent || message.may_be_lost);
+            let Some(offset) = message.offset.filter(|_| is_ordered) else { continue };
+            let before =
+                last.insert((sent.connection, sent.queue, sent.deliver_ms), (index, offset));
+            if let Some((other, at)) = before.filter(|(_, at)| *at > offset) {
+                return violation(format!(
+                    "delayed message {index} at {offset} overtook message {other} at {at}: {message:?}"
+                ));
+            }
         }
         Ok(())
     }

@@ -85,6 +85,8 @@ pub struct Oracle {
     unchecked_crash_by_shard: Vec<Option<CrashKind>>,
     /// Messages sent before the last crash.
     sent_before_crash: u32,
+    /// Only the newest data format keeps the order of delayed messages that are copied.
+    is_finalized: bool,
 }
 
 impl Oracle {
@@ -104,6 +106,7 @@ impl Oracle {
             summary: RunSummary::default(),
             unchecked_crash_by_shard: vec![None; usize::from(plan.shards)],
             sent_before_crash: 0,
+            is_finalized: plan.config.format == ringmq_core::DataFormat::NEWEST,
         }
     }
 
@@ -722,6 +725,9 @@ impl Oracle {
         shard: u16,
         ends: &BTreeMap<QueueKey, u64>,
     ) -> CheckResult {
+        if self.is_finalized {
+            self.messages.check_order_within_delivery_time(shard)?;
+        }
         self.messages.check_after_full_read(shard, self.sent_before_crash, ends)
     }
 }
