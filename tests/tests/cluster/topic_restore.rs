@@ -215,6 +215,20 @@ fn a_queue_that_moved_between_two_backups_returns_from_the_trash_in_a_backup() {
 }
 
 #[test]
+fn the_backup_of_a_target_is_enough_after_a_move_with_delayed_messages() {
+    let cluster = Cluster::builder().brokers(&["a", "b"]);
+    let cluster = cluster.topic_with(any_type(1).on_broker("a")).start();
+    cluster.cli("topic alter orders --fixed").eventually_succeeds();
+    send_delayed(&cluster, TOPIC, 3);
+    cluster.cli("cluster retire a --yes").eventually_succeeds();
+    let b = back_up(&cluster, "b");
+    cluster.cli("topic rm orders --yes").eventually_succeeds();
+
+    cluster.cli(&format!("topic restore orders --from {}", b.display())).succeeds();
+    assert_eq!(pending_count(&cluster, TOPIC), 3);
+}
+
+#[test]
 fn the_queues_of_a_retired_broker_return_on_another() {
     let (cluster, sent, _) = start_with_used_topic();
     let before = contents(&cluster);

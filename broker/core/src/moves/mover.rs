@@ -155,6 +155,8 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
             let terms = self.resolve_terms(&target).await?;
             fail_on_objections(self.profile_of(&target).await?.replica_objection(terms))?;
         }
+        let (broker, id) = &self.listed.entry.name;
+        let arrival = self.listed.places.place(broker, *id).arrival;
         let mut facts = None;
         if target.cursor.next() > self.listed.entry.end
             && !names::has_one_queue_per_shard(self.topic)
@@ -162,6 +164,8 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
             let all = Forwarded::All;
             facts =
                 Some(self.rpc.confirm_forwarded(self.topic, &self.listed, &mut target, all).await?);
+        } else if arrival.is_some_and(|it| it.has_timers) {
+            self.rpc.confirm_end(self.topic, &self.listed, &target).await?;
         }
         self.rpc.request_next_stage(self.topic, &self.listed.entry, Stage::Done, facts).await
     }

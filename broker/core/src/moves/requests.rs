@@ -408,6 +408,18 @@ impl<L: MoverTransport> MoveRpc<'_, L> {
         Ok(wire::StepMoveArgs { forwarded, ..Default::default() })
     }
 
+    /// Lets the target record that nothing more will be forwarded. A backup of it without that record
+    /// may lack delayed messages.
+    pub(super) async fn confirm_end(
+        &self,
+        topic: &str,
+        listed: &SourceMoveState,
+        target: &MoveTargetQueue,
+    ) -> MoveResult<()> {
+        let entry = QueueMove { stage: Stage::Done, ..listed.entry.clone() };
+        self.accept_move(&target.broker, topic, listed, &entry, Forwarded::Nothing).await.map(drop)
+    }
+
     async fn accept_move(
         &self,
         broker: &str,

@@ -70,9 +70,8 @@ impl RestorePlan {
         let mut chosen = BTreeSet::new();
         for name in queue_names(&counts) {
             let place = places.place(&name.0, name.1);
-            let host = backups.iter().find(|it| it.broker == place.host);
             let held = copies.get(&name).map_or(&[][..], Vec::as_slice);
-            let (source, gap) = choose_source(&name, &place, host, held, appends);
+            let (source, gap) = choose_source(&name, &place, backups, held, appends);
             chosen.extend(source.map(|(backup, queue)| (Arc::clone(&backup.broker), queue.number)));
             gaps.extend(gap.map(|reason| (name, reason)));
         }
@@ -149,11 +148,11 @@ fn queue_counts(
     counts
 }
 
-/// The best copy of a queue, and why it may lack messages. `host` is the backup of its newest place.
+/// The best copy of a queue, and why it may lack messages.
 fn choose_source<'a>(
     name: &OriginalQueueId,
     place: &QueuePlace,
-    host: Option<&SavedTopic>,
+    backups: &[SavedTopic],
     copies: &[QueueCopy<'a>],
     appends: bool,
 ) -> (Option<QueueCopy<'a>>, Option<String>) {
@@ -163,13 +162,21 @@ fn choose_source<'a>(
     let previous = place.arrival.as_ref().and_then(|it| copy_at(&it.source, it.number_on_source));
     let on = &place.host;
     if let Some(current) = copy_at(on, place.number_on_host) {
-        let is_cut_off = !appends && lacks_forwarded(place, current, previous);
-        let gap = is_cut_off.then(|| format!("the backup of {on} is from the middle of a move"));
+        let mut all_moves = backups.iter().filter_map(|it| it.settings.moves.as_deref());
+        let has_ended = all_moves.any(|it| it.has_move_ended(place));
+        let is_cut_off = !appends && lacks_forwarded(place, current, previous, has_ended);
+        let gap = place.arrival.as_ref().filter(|_| is_cut_off).map(|it| {
+            format!(
+                "the backup of {on} may be from the middle of a move, and lack the delayed or \
+                 committed messages that {} forwarded later",
+                it.source
+            )
+        });
         return (Some(current), gap);
     }
     let usable = copies.iter().copied().filter(|it| !appends || it.1.outgoing_stage.is_none());
     let longest = usable.max_by_key(|it| it.1.offsets.end);
-    match host {
+    match backups.iter().find(|it| it.broker == *on) {
         None if appends => (longest, None),
         None => (previous.or(longest), Some(format!("no backup of {on} is given"))),
         Some(_) if previous.is_some() => (previous, None),
@@ -190,22 +197,24 @@ fn is_created_after(name: &OriginalQueueId, place: &QueuePlace, host: &SavedTopi
 }
 
 /// Whether the backup of a queue's host may be older than delayed or committed messages that the
-/// source of its move forwards after the switch.
+/// source of its move forwards after the switch. `has_ended`: a backup shows the end of that move.
 fn lacks_forwarded(
     place: &QueuePlace,
     (backup, queue): QueueCopy<'_>,
     previous: Option<QueueCopy<'_>>,
+    has_ended: bool,
 ) -> bool {
     let (Some(newest), Some(own)) = (&place.arrival, &queue.arrival) else { return false };
     let is_refilling = backup.settings.moves().any(|it| it.is_restore() && it.name == queue.name);
     let has_more_to_come = match previous.and_then(|(_, it)| Some((it, it.outgoing_stage?))) {
-        Some((_, Stage::Done)) => false,
+        _ if has_ended => false,
         Some((source, stage)) => {
             source.half > 0
                 || source.offsets.end > own.end_offset
                 || own.has_timers && stage < Stage::Forwarding
         }
-        None => own.has_timers && own.forwarded == Forwarded::Nothing,
+        // The source keeps the delayed messages that are due soon, also after it has copied the others.
+        None => own.has_timers,
     };
     is_refilling
         || own.forwarded < newest.forwarded
@@ -294,6 +303,7 @@ mod tests {
     use crate::moves::saved_topic::LiveQueue;
     use crate::peer::{DefinitionOrigin, TopicSettings};
     use crate::state::records::read_change;
+    use crate::topic_moves::QueueMove;
     use ringmq_schema::jumps::OffsetJumps;
     use ringmq_schema::places::QueueArrival;
 
@@ -369,6 +379,18 @@ mod tests {
         backup
     }
 
+    /// A late backup of b, whose source has last told it of this stage.
+    fn target_backup(stage: Stage) -> SavedTopic {
+        let mut backup = late_backup("b", Forwarded::Timers);
+        let mut moves = backup.settings.moves_or_new("b");
+        let entry = QueueMove { stage, ..QueueMove::new(7, ("a".into(), 0), 0, "b".into()) };
+        moves.record_arrival(1, &entry);
+        let stored = TopicMoves::from_bytes(&moves.to_bytes()).unwrap();
+        assert_eq!(stored, moves);
+        backup.settings = backup.settings.with_moves(stored);
+        backup
+    }
+
     fn plan(backups: &mut [SavedTopic], accepting: &[&str]) -> RestorePlan {
         let accepting = accepting.iter().map(|it| (*it).to_owned()).collect();
         let brokers = RestoreBrokers { accepting, offline: BTreeSet::new() };
@@ -390,9 +412,13 @@ mod tests {
         let cases = [
             (vec![early_backup("a"), early_backup("b")], "a", false),
             (vec![late("a"), early_backup("b")], "a", false),
-            (vec![early_backup("a"), late("b")], "b", false),
+            (vec![early_backup("a"), target_backup(Stage::Done)], "b", false),
+            (vec![early_backup("a"), target_backup(Stage::Given)], "b", true),
             (vec![late("a"), late("b")], "b", false),
-            (vec![late("b")], "b", false),
+            (vec![freed(), late("b")], "b", false),
+            (vec![target_backup(Stage::Done)], "b", false),
+            (vec![target_backup(Stage::Given)], "b", true),
+            (vec![late("b")], "b", true),
             (vec![freed(), early_backup("b")], "", true),
             (vec![early_backup("b")], "", true),
             (vec![late("a")], "a", true),

@@ -298,7 +298,7 @@ fn reserve_queue_number(
     let place = moves.places.place(&entry.name.0, entry.name.1);
     if !entry.is_cancellable() && place.host == moves.broker {
         if moves.record_forwarded(&entry, request.forwarded()) {
-            moves.arrived_by.insert(place.number_on_host, entry.id);
+            moves.record_arrival(place.number_on_host, &entry);
         }
         return Ok(place.number_on_host);
     }
