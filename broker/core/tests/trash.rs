@@ -2,7 +2,7 @@
 //! for a limited time.
 
 use crate::definitions::sync_definitions;
-use crate::harness::{MemoryFiles, TestShard, walk_segments};
+use crate::harness::{MemoryFiles, START, TestShard, walk_segments};
 use crate::pop::PopSpec;
 use crate::start_offsets::MultiShardBroker;
 use ringmq_core::discard::DiscardReason;
@@ -125,21 +125,24 @@ fn delete_on_peer(shard: &mut TestShard, name: &str) {
 
 /// Delivers a peer's definition that places the queue of this incarnation of topic `t` on broker b.
 fn move_to_peer(shard: &mut TestShard, incarnation: u64) {
-    let layout = TopicLayout::new(vec![("a".into(), 1)]).unwrap().to_bytes();
-    let place = QueuePlace { generation: 1, host: "b".into(), number_on_host: 0, arrival: None };
-    let places = QueuePlaces::default().with_created_count(&"a".into(), 1, 1).with_created_count(
-        &"b".into(),
-        0,
-        1,
-    );
-    let places = places.with_place(&("a".into(), 0), &place);
+    move_queue_to_peer(shard, incarnation, 1, 0);
+}
+
+/// The same for one queue of a topic with `count` queues.
+fn move_queue_to_peer(shard: &mut TestShard, incarnation: u64, count: u32, queue: u32) {
+    let layout = TopicLayout::new(vec![("a".into(), count)]).unwrap().to_bytes();
+    let place =
+        QueuePlace { generation: 1, host: "b".into(), number_on_host: queue, arrival: None };
+    let places = QueuePlaces::default().with_created_count(&"a".into(), count, 1);
+    let places = places.with_created_count(&"b".into(), 0, 1);
+    let places = places.with_place(&("a".into(), queue), &place);
     shard.call(Opcode::TakeDefinitions, &[], |fbb| {
         let args = TopicArgs {
             name: Some(fbb.create_string("t")),
             layout: Some(fbb.create_vector(&layout)),
             places: places.write(fbb),
-            read_queues: 1,
-            write_queues: 1,
+            read_queues: count,
+            write_queues: count,
             ..Default::default()
         };
         let topic = Some(Topic::create(fbb, &args));
@@ -414,6 +417,30 @@ fn a_crash_at_any_step_of_a_deletion_loses_nothing() {
                 assert_eq!(broker.shards[1].read_queue(topic, remote_queue, 0), [0]);
             }
         }
+    }
+}
+
+#[test]
+fn a_shard_with_a_slow_disk_lists_a_departing_queue_once() {
+    let mut broker = MultiShardBroker::open(
+        &ShardConfig { broker: "a".to_owned(), ..crate::start_offsets::config() },
+        &[MemoryFiles::default(), MemoryFiles::default()],
+        START,
+    );
+    let topic = broker.upsert_topic("t", 2, Opcode::CreateTopic);
+    let remote_queue = u32::from(shard_of_queue(topic, 0, 2) == 0);
+    (0..2).for_each(|queue| broker.send(topic, queue, 3));
+    let incarnation = incarnation_of(&mut broker.shards[0], "t").unwrap();
+    broker.shards[1].hold_writes = true;
+    for queue in [remote_queue, 1 - remote_queue] {
+        move_queue_to_peer(&mut broker.shards[0], incarnation, 2, queue);
+        broker.advance(10);
+    }
+    broker.shards[1].hold_writes = false;
+    broker.shards[1].finish_writes();
+    broker.advance(10);
+    for shard in &broker.shards {
+        assert_eq!(trashed_count(shard, DiscardReason::Conflict), 3);
     }
 }
 

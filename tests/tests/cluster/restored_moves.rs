@@ -15,10 +15,8 @@ const TOPIC: &str = "orders";
 
 fn start_with_topic_on_a(flags: &[&str]) -> Cluster {
     let topic = any_type(2).on_broker("a");
-    // If two moves end together, a shard that lags behind the home shard can list its queue twice in
-    // its trash, and these tests count the messages there.
-    let cluster = Cluster::builder().brokers(&["a", "b"]).broker_flags(&["--shards=1"]);
-    let cluster = cluster.broker_flags(flags).topic_with(topic).start();
+    let cluster =
+        Cluster::builder().brokers(&["a", "b"]).broker_flags(flags).topic_with(topic).start();
     cluster.cli("topic alter orders --fixed").eventually_succeeds();
     eventually("b knows the topic", || {
         let topics = cluster.block_on(cluster.client().admin().topics_of("b"));
@@ -197,7 +195,7 @@ fn a_target_that_returns_to_its_own_directory_ends_the_conflict() {
     let b = cluster.broker("b");
     exchange_directory(b);
     // On a full disk, a broker cannot create its first segments.
-    TestServer::broker("b", &b.directory()).with_flags(&["--shards=1"]).started().stop();
+    TestServer::broker("b", &b.directory()).started().stop();
     set_disk_full(b, true);
     start_and_confirm(&cluster, "b");
     eventually("the source's copy is a conflict", || trash(&cluster, "a", "conflict") == 500);

@@ -175,7 +175,7 @@ impl ShardContext {
     fn queues_handing_over_timers(&self, change: &RegistryChange) -> Option<DiscardedMessages> {
         let RegistryOp::Topic { id: topic, settings } = &change.change else { return None };
         let moves = settings.moves.as_ref()?;
-        let before = self.state.registry.moves(*topic).map(Arc::as_ref);
+        let before = self.state.registry.moves_before(*topic, change.version);
         let numbers = moves.queues_reaching(Stage::Waiting, before);
         let mut data =
             self.state.empty_discarded_data(ObjectId::Topic(*topic), DiscardReason::Moved);
@@ -405,7 +405,7 @@ impl ShardState {
             ));
         }
         let RegistryOp::Topic { id: topic, settings } = &change.change else { return None };
-        let before = self.registry.moves(*topic).map(Arc::as_ref);
+        let before = self.registry.moves_before(*topic, change.version);
         let numbers = settings.moves.as_ref()?.queues_reaching(Stage::Done, before);
         if numbers.is_empty() {
             return None;

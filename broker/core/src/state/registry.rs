@@ -371,6 +371,17 @@ impl MetadataRegistry {
         self.topic(topic)?.settings.moves.as_ref()
     }
 
+    /// The moves of a topic as the change with this version finds them. The changes before it need not
+    /// be durable yet.
+    pub(crate) fn moves_before(&self, topic: u32, version: u64) -> Option<&TopicMoves> {
+        let mut earlier = self.not_yet_durable.iter().rev().filter(|it| it.version < version);
+        let staged = earlier.find_map(|it| match &it.change {
+            RegistryOp::Topic { id, settings } if *id == topic => Some(settings),
+            _ => None,
+        });
+        staged.or_else(|| self.topic(topic).map(|it| &it.settings))?.moves.as_deref()
+    }
+
     /// See [`TopicSettings::is_queue_closed_by_move`].
     pub(crate) fn is_queue_closed_by_move(&self, id: QueueId) -> bool {
         self.moves(id.topic).is_some_and(|moves| moves.is_closed(id.queue))
