@@ -175,7 +175,7 @@ async fn role_for_unreplicated_log(
     let mut set =
         discover_conclusively(config, dial, "may be a restored backup", Duration::ZERO).await?;
     // An operator who restores a backup has given up the other replicas.
-    if set.awaits_slave(config, advertised) && !is_restored(&config.data_dir) {
+    if set.awaits_slave(config, advertised) && !is_restored(&config.data_dir)? {
         set = discover_all_slaves(config, dial, advertised).await;
     }
     let role = role_beside(&set, config, dial, advertised).await;
@@ -285,7 +285,7 @@ async fn discover_conclusively(
     let started = Instant::now();
     let has_servers = !config.name_servers().is_empty() || config.namesrv_endpoint()?.is_some();
     let is_empty = !DataDir::exists(&config.data_dir);
-    let is_restored = is_restored(&config.data_dir);
+    let is_restored = !is_empty && is_restored(&config.data_dir)?;
     // A lone broker and its one name server start in either order. Three name servers may run a
     // controller, which would replace a provisional master.
     let may_be_replica = config.name_servers().len() > if is_empty { 1 } else { 2 };

@@ -31,14 +31,22 @@ pub(crate) struct RestoredShards {
     shards: Mutex<BTreeSet<u16>>,
 }
 
-/// Whether no broker has run in this data directory since it was copied or promoted.
-pub(crate) fn is_restored(path: &Path) -> bool {
-    let lock = path.join(LOCK);
-    let is_copy = || {
-        let text = fs::read_to_string(&lock).ok()?;
-        Some(text.lines().nth(1)? != birth_time(&fs::metadata(&lock).ok()?)?)
+/// Whether no broker has run in this data directory since it was copied or promoted. Fails if its files
+/// cannot be read: a start would replace the lock file's evidence, and reuse the offsets of lost messages.
+pub(crate) fn is_restored(path: &Path) -> anyhow::Result<bool> {
+    let (identity, lock) = (path.join(IDENTITY), path.join(LOCK));
+    if !identity.try_exists().with_context(|| format!("cannot read {}", identity.display()))? {
+        return Ok(false);
+    }
+    let (bytes, metadata) = match fs::read(&lock).and_then(|it| Ok((it, fs::metadata(&lock)?))) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(true),
+        read => read.with_context(|| {
+            format!("cannot read {}, which tells whether the directory is a copy", lock.display())
+        })?,
     };
-    path.join(IDENTITY).exists() && (!lock.exists() || is_copy() == Some(true))
+    let text = String::from_utf8_lossy(&bytes);
+    let times = text.lines().nth(1).zip(birth_time(&metadata));
+    Ok(times.is_some_and(|(noted, actual)| noted != actual))
 }
 
 /// The second line of the lock file, which no copy of that file can keep true. Not every file system
@@ -49,7 +57,7 @@ pub(super) fn birth_time(lock: &Metadata) -> Option<String> {
 
 /// Marks a directory that [`is_restored`].
 pub(super) fn mark_if_restored(path: &Path) -> anyhow::Result<()> {
-    if is_restored(path) {
+    if is_restored(path)? {
         replace_file(&path.join(RESTORED), "")?;
     }
     Ok(())
@@ -138,6 +146,16 @@ mod tests {
     }
 
     #[test]
+    fn an_unreadable_lock_file_does_not_pass_for_an_original() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join(IDENTITY), "").unwrap();
+        // Unlike permissions, this also fails the reads of root.
+        fs::create_dir(dir.path().join(LOCK)).unwrap();
+        let error = mark_if_restored(dir.path()).unwrap_err().to_string();
+        assert!(error.contains("whether the directory is a copy"), "{error}");
+    }
+
+    #[test]
     fn a_lock_file_that_was_born_later_than_it_says_is_a_copy() {
         let dir = tempfile::tempdir().unwrap();
         let owner = DataDirOwner { cluster: "c", broker: "b", broker_id: 0 };
@@ -145,7 +163,7 @@ mod tests {
         let lock = dir.path().join(LOCK);
         let born = birth_time(&fs::metadata(&lock).unwrap());
         assert_eq!(fs::read_to_string(&lock).unwrap().lines().nth(1), born.as_deref());
-        assert!(!is_restored(dir.path()));
+        assert!(!is_restored(dir.path()).unwrap());
         // Release 0.5.0 writes only its process ID.
         for (text, is_copy) in [("7\n", false), ("7\n1\n", born.is_some())] {
             fs::write(&lock, text).unwrap();
