@@ -350,6 +350,7 @@ mod tests {
             origin: DefinitionOrigin { is_cluster_wide: true, ..DefinitionOrigin::default() },
             settings,
             logs: Vec::new().into(),
+            handed_over_timers: BTreeMap::new(),
         }
     }
 

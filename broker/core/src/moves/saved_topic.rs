@@ -31,6 +31,8 @@ pub struct SavedTopic {
     pub(super) origin: DefinitionOrigin,
     pub(super) settings: TopicSettings,
     pub(super) logs: Rc<[SavedLog]>,
+    /// By shard: the delayed messages that moves have handed over, as [`Self::verify`] has found them.
+    pub(super) handed_over_timers: BTreeMap<u16, TrashScan>,
 }
 
 /// One queue of a [`SavedTopic`].
@@ -114,6 +116,7 @@ impl SavedTopic {
             origin: topic.origin,
             settings: topic.settings.clone(),
             logs: Rc::clone(logs),
+            handed_over_timers: BTreeMap::new(),
         };
         let moves = topic.settings.moves_or_new(broker);
         let mut queues = Vec::new();
@@ -213,12 +216,10 @@ impl SavedTopic {
         own.map(|(at, it)| (self.queue_id(it.number), at)).collect()
     }
 
-    /// Finds the delayed messages that moves have handed over, if the shard has any.
-    async fn scan_handed_over_timers(&self, log: &SavedLog) -> Result<TrashScan, MoveError> {
-        let is_needed =
-            self.queues_in(log).into_values().any(|at| self.queues[at].has_handed_over_timers);
-        let ranges: &[Range<u64>] = if is_needed { &log.ranges } else { &[] };
-        log.source().scan_pending_timers(self.id, ranges).await
+    fn is_pending_timer(&self, queue: &SavedQueue, record: &RecordRef<'_>) -> bool {
+        let log = self.log_of(queue.number);
+        let scan = queue.has_handed_over_timers.then(|| &self.handed_over_timers[&log.shard]);
+        log.is_pending_timer(record, scan)
     }
 
     /// Reads all queues, leaves out what their [`LiveQueue`]s have, and counts the corrupt and missing
@@ -227,9 +228,12 @@ impl SavedTopic {
         let logs = Rc::clone(&self.logs);
         for log in logs.iter() {
             let own = self.queues_in(log);
-            let handed_over = self.scan_handed_over_timers(log).await?;
-            let mut found: BTreeMap<usize, FoundRecords> = BTreeMap::new();
             let mut source = log.source();
+            if own.values().any(|at| self.queues[*at].has_handed_over_timers) {
+                let pending = source.scan_pending_timers(self.id, &log.ranges).await?;
+                self.handed_over_timers.insert(log.shard, pending);
+            }
+            let mut found: BTreeMap<usize, FoundRecords> = BTreeMap::new();
             let mut scan = source.scan(if own.is_empty() { &[] } else { &log.ranges });
             let is_own = |it: &RecordRef<'_>| {
                 (is_kind(it, RecordKind::Message) || is_kind(it, RecordKind::Timer))
@@ -239,9 +243,8 @@ impl SavedTopic {
                 for record in records(&run).flatten() {
                     let at = own[&queue_of(&record)];
                     let queue = &self.queues[at];
-                    let scanned = queue.has_handed_over_timers.then_some(&handed_over);
                     if is_kind(&record, RecordKind::Message)
-                        || log.is_pending_timer(&record, scanned)
+                        || self.is_pending_timer(queue, &record)
                     {
                         found.entry(at).or_default().add(queue, &record);
                     }
@@ -256,7 +259,7 @@ impl SavedTopic {
 
     /// Imports the queues that have a target; `targets` has an item for each of [`Self::queues`]. They
     /// must be closed for the restore, unless it `appends`. Returns the groups that were left out
-    /// because they have been deleted.
+    /// because they have been deleted. [`Self::verify`] must come first.
     pub async fn restore<L: MoverTransport>(
         &self,
         link: &L,
@@ -289,11 +292,8 @@ impl SavedTopic {
                 }
             }
             if queues.keys().any(|id| saved(id).delayed > 0) {
-                let handed_over = self.scan_handed_over_timers(log).await?;
                 let is_pending = |it: &RecordRef<'_>| {
-                    let queue = saved(&queue_of(it));
-                    log.is_pending_timer(it, queue.has_handed_over_timers.then_some(&handed_over))
-                        && is_new(it)
+                    self.is_pending_timer(saved(&queue_of(it)), it) && is_new(it)
                 };
                 source.import_timers(&rpc, &log.ranges, &mut queues, is_pending).await?;
             }
