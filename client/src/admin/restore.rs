@@ -54,9 +54,14 @@ impl RestoredQueue {
             offsets: 0..0,
             jumps: OffsetJumps::default(),
             pending: 0,
-            missing: 1,
+            missing: 0,
             lacks_source: true,
         }
+    }
+
+    /// The queue as a result. A caller that looks only at `missing` must notice a lacking source too.
+    fn into_result(self) -> RestoredQueue {
+        RestoredQueue { missing: self.missing.saturating_add(self.lacks_source.into()), ..self }
     }
 
     /// Number of its messages in the source, with the delayed and half ones.
@@ -186,7 +191,7 @@ impl TopicRestore {
         Box::pin(async move {
             let mut left: Vec<RestoredQueue> = queues
                 .into_iter()
-                .map(|(queue, host)| RestoredQueue::without_source(queue, &host))
+                .map(|(queue, host)| RestoredQueue::without_source(queue, &host).into_result())
                 .collect();
             if left.is_empty() || self.appends {
                 return Ok(left);
@@ -268,11 +273,7 @@ impl TopicRestore {
                 });
                 routed.await?;
             }
-            let result = |it: &QueueRestore| RestoredQueue {
-                missing: it.restored.missing.saturating_add(it.restored.lacks_source.into()),
-                ..it.restored.clone()
-            };
-            Ok(self.queues.iter().map(result).collect())
+            Ok(self.queues.iter().map(|it| it.restored.clone().into_result()).collect())
         })
     }
 
