@@ -58,21 +58,11 @@ fn ready_shared_state() -> Arc<ControlPlaneState> {
 
 fn topic_change(name: &str, id: u32, version: u64, deleted: bool) -> TopicChange {
     let settings = TopicSettings {
-        moves: None,
         name: name.to_owned(),
         read_queues: 8,
         write_queues: 8,
         permission: 6,
-        message_type: 0,
-        retention_ms: 0,
-        retention_bytes: 0,
-        flush: 0,
-        first_closing_queue: 0,
-        latest_per_key: false,
-        layout: None,
-        ordering_layout: None,
-        send_rate: 0,
-        consume_rate: 0,
+        ..TopicSettings::default()
     };
     TopicChange { id, version, settings, deleted }
 }

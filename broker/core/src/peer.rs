@@ -72,7 +72,7 @@ pub struct QueueOwnership {
 }
 
 /// A topic as the registry keeps it.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TopicSettings {
     /// The topic name.
     pub name: String,

@@ -300,28 +300,13 @@ fn definition_for(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::moves::saved_topic::LiveQueue;
     use crate::peer::{DefinitionOrigin, TopicSettings};
     use crate::state::records::read_change;
     use crate::topic_moves::QueueMove;
-    use ringmq_schema::jumps::OffsetJumps;
     use ringmq_schema::places::QueueArrival;
 
     fn queue(origin: &str, number: u32) -> SavedQueue {
-        SavedQueue {
-            name: (origin.into(), 0),
-            offsets: 0..10,
-            jumps: OffsetJumps::default(),
-            delayed: 0,
-            half: 0,
-            unreadable: 0,
-            fingerprint: 0,
-            arrival: None,
-            live: LiveQueue::default(),
-            number,
-            outgoing_stage: None,
-            has_handed_over_timers: false,
-        }
+        SavedQueue { name: (origin.into(), 0), offsets: 0..10, number, ..SavedQueue::default() }
     }
 
     /// A backup of a topic with one queue on each of a and b, from before it was fixed.
@@ -331,17 +316,7 @@ mod tests {
             read_queues: 1,
             write_queues: 1,
             permission: 6,
-            message_type: 0,
-            retention_ms: 0,
-            retention_bytes: 0,
-            flush: 0,
-            first_closing_queue: 0,
-            latest_per_key: false,
-            layout: None,
-            ordering_layout: None,
-            moves: None,
-            send_rate: 0,
-            consume_rate: 0,
+            ..TopicSettings::default()
         };
         SavedTopic {
             broker: broker.into(),

@@ -37,6 +37,7 @@ pub struct SavedTopic {
 
 /// One queue of a [`SavedTopic`].
 #[derive(Debug, Clone)]
+#[cfg_attr(test, derive(Default))]
 pub struct SavedQueue {
     /// The queue's name.
     pub name: OriginalQueueId,
@@ -389,16 +390,8 @@ mod tests {
         let mut queue = SavedQueue {
             name: ("a".into(), 0),
             offsets: 0..10,
-            jumps: OffsetJumps::default(),
-            delayed: 0,
-            half: 0,
-            unreadable: 0,
-            fingerprint: 0,
-            arrival: None,
             live: LiveQueue { intact_from, ..LiveQueue::default() },
-            number: 0,
-            outgoing_stage: None,
-            has_handed_over_timers: false,
+            ..SavedQueue::default()
         };
         let shared_end = Some((6, 6));
         FoundRecords { messages: 10, shared_end, ..FoundRecords::default() }.apply_to(&mut queue);

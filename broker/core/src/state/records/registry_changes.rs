@@ -464,13 +464,7 @@ mod tests {
             retention_ms: 5,
             retention_bytes: 6,
             flush: 1,
-            first_closing_queue: 0,
-            latest_per_key: false,
-            layout: None,
-            ordering_layout: None,
-            moves: None,
-            send_rate: 0,
-            consume_rate: 0,
+            ..TopicSettings::default()
         }
     }
 

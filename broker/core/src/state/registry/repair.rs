@@ -121,17 +121,8 @@ mod tests {
             read_queues: 1,
             write_queues: 1,
             permission: 6,
-            message_type: 0,
             retention_ms: version,
-            retention_bytes: 0,
-            flush: 0,
-            first_closing_queue: 0,
-            latest_per_key: false,
-            layout: None,
-            ordering_layout: None,
-            moves: None,
-            send_rate: 0,
-            consume_rate: 0,
+            ..TopicSettings::default()
         };
         let origin = DefinitionOrigin::default();
         RegistryChange::new(version, origin, RegistryOp::Topic { id, settings })
