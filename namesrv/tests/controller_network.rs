@@ -48,6 +48,20 @@ fn a_master_is_replaced_at_a_round_trip_of_100_ms() {
     brokers[0].wait_until_master_after(epoch);
 }
 
+/// The round trip is longer than the default lease, election timer and read timeout.
+#[test]
+fn a_master_is_replaced_after_the_round_trip_has_risen_to_1500_ms() {
+    let mut servers = TestQuorum::prepare();
+    servers.election_timeout = None;
+    let proxies = servers.add_latency(Duration::ZERO);
+    servers.start_all();
+    let mut brokers = start_brokers(&servers, 2);
+    let epoch = brokers[0].state().master_epoch;
+    proxies.iter().for_each(|proxy| proxy.delay(Duration::from_millis(1_500)));
+    brokers.remove(0).kill();
+    brokers[0].wait_until_master_after(epoch);
+}
+
 #[test]
 fn a_follower_that_was_cut_off_deposes_no_leader() {
     let mut servers = TestQuorum::prepare();

@@ -36,7 +36,7 @@ struct TimerTick {
     has_denied_stale_candidate: bool,
     /// Other name servers or the replicas cannot reach it.
     is_isolated: bool,
-    /// The timeout that its disk needs.
+    /// The timeout that its disk and its network need.
     timeout_min: Duration,
     /// Chooses the wait between a half and a whole timeout.
     random: u8,

@@ -19,8 +19,8 @@ const RECENT_PROBES: usize = 4;
 const HANG_TIME: Duration = Duration::from_secs(10);
 /// A voter waits for two writes of the winner, and the shortest wait is half of the timeout.
 const WRITES_PER_TIMEOUT: u32 = 4;
-/// A slow disk lengthens `election_timeout` to at most this many times its value.
-const TIMEOUT_FACTOR_MAX: u32 = 16;
+/// A slow disk or network lengthens `election_timeout` to at most this many times its value.
+pub(super) const TIMEOUT_FACTOR_MAX: u32 = 16;
 
 /// The results of the recent probes.
 #[derive(Debug, Default)]

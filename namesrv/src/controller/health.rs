@@ -9,6 +9,7 @@ use super::disk_probe::DiskLatency;
 use super::node::Controller;
 use super::peers::{AddressedPeerRequest, NodeStatus, PeerRequest};
 use super::reachability::{ProbeResults, Reachability};
+use super::round_trips::RoundTrips;
 use super::types::NodeId;
 use openraft::async_runtime::WatchReceiver;
 use std::collections::{BTreeMap, BTreeSet};
@@ -44,6 +45,7 @@ pub(super) struct ControllerHealth {
     /// The data directory is a copy that has not caught up yet.
     pub(super) copy: Option<CopiedDirectory>,
     pub(super) disk: DiskLatency,
+    pub(super) round_trips: RoundTrips,
     pub(super) reachability: Reachability,
     /// Why nothing is committed.
     commit_stall_reason: Option<String>,
@@ -64,6 +66,7 @@ impl ControllerHealth {
             join_error: None,
             copy,
             disk: DiskLatency::default(),
+            round_trips: RoundTrips::default(),
             reachability: Reachability::new(replica_silence, checked_at),
             commit_stall_reason: None,
             failures: None,
@@ -72,8 +75,13 @@ impl ControllerHealth {
         }
     }
 
+    /// Returns `election_timeout`, or more while the disk or the network is too slow for it.
+    pub(super) fn adapted_election_timeout(&self) -> Duration {
+        self.disk.adapt(self.election_timeout).max(self.round_trips.adapt(self.election_timeout))
+    }
+
     pub(super) fn fault(&self) -> Option<String> {
-        let stall_timeout = self.disk.adapt(self.election_timeout) * STALL_TIMEOUTS;
+        let stall_timeout = self.adapted_election_timeout() * STALL_TIMEOUTS;
         let blocked = (self.checked_at.elapsed() > stall_timeout).then(|| {
             format!("its controller has been blocked for over {stall_timeout:.1?}: check its disk")
         });
@@ -102,9 +110,12 @@ impl Controller {
             while let Some(Ok((id, result))) = probes.try_join_next() {
                 in_flight.remove(&id);
                 probed.insert(id, result);
+                let took = probed[&id].as_ref().ok().map(|(took, _)| *took);
+                self.health().round_trips.record(id, took);
             }
             let others = self.peer_addresses_and_disk_ids();
             probed.retain(|id, _| others.contains_key(id));
+            self.health().round_trips.set_peers(others.keys().copied());
             self.resign_if_isolated(&probed);
             self.peers()
                 .retain_links(others.values().map(|(address, _)| address.as_str()).collect());
@@ -199,7 +210,7 @@ impl Controller {
     fn stall_reason(&self, probed: &ProbeResults) -> String {
         let me = self.node_id();
         let voters = self.voters();
-        let timeout = self.election_timeout();
+        let timeout = self.adapted_election_timeout();
         let mut causes = self.warning().map(|warning| format!("; {warning}")).unwrap_or_default();
         for (id, node) in &voters {
             // Writing to a String does not fail.

@@ -7,7 +7,8 @@
 //! - every request ends, with its response or with an error. The Raft library relies on that, and
 //!   has no timeout of its own for appends and votes;
 //! - no more requests are in flight than the other side accepts, and forwarded ones never take the
-//!   slots of votes and heartbeats.
+//!   slots of votes and heartbeats;
+//! - a slow peer lengthens the read timeout, because a new connection would be no faster.
 
 use crate::wire::CONTROLLER_REQUESTS_MAX;
 use ringmq_access::handshake::ClientHello;
@@ -29,14 +30,20 @@ use tokio::time::{Instant, sleep_until};
 
 /// Requests in flight that are reserved for [`PeerLink::send`].
 const RESERVED_SLOTS: usize = 16;
-/// Timeout for the handshake and for one write, as a multiple of the read timeout.
+/// Timeout for each step of connecting and for one write, as a multiple of the read timeout.
 const HANDSHAKE_TIMEOUT_FACTOR: u32 = 4;
 /// Timeout for one response while others arrive, as a multiple of the read timeout.
 const RESPONSE_TIMEOUT_FACTOR: u32 = 30;
+/// The read timeout is at least this many times a recent wait for the peer.
+const WAITS_PER_TIMEOUT: u32 = 3;
+/// A slow peer lengthens the read timeout to at most this many times its value.
+const SLOW_PEER_FACTOR_MAX: u32 = 8;
+/// Each quick response shortens a lengthened read timeout by one part in this many.
+const RECOVERY_PARTS: u32 = 16;
 
 /// The body of a response that is still to come. Waiting for it may be cancelled and resumed.
 #[derive(Debug)]
-pub(super) struct PendingPeerResponse(oneshot::Receiver<io::Result<Vec<u8>>>);
+pub(super) struct PendingPeerResponse(pub(super) oneshot::Receiver<io::Result<Vec<u8>>>);
 
 impl PendingPeerResponse {
     /// Waits for the response. It must not be called again once it has returned.
@@ -69,8 +76,8 @@ pub(super) struct PeerLink {
 }
 
 impl PeerLink {
-    /// Creates the link. It replaces a connection that receives nothing for `read_timeout` while a
-    /// request is in flight.
+    /// Creates the link. It replaces a connection that receives nothing for `read_timeout`, or
+    /// longer if the peer has been slow, while a request is in flight.
     pub(super) fn new(
         runtime: &Handle,
         dial: &PeerDialer,
@@ -80,9 +87,15 @@ impl PeerLink {
         let (requests, queue) = mpsc::unbounded_channel();
         let dial = dial.clone();
         let address = address.to_owned();
-        runtime.spawn(
-            PeerLinkTask { dial, address, read_timeout, queue, in_flight: BTreeMap::new() }.run(),
-        );
+        let task = PeerLinkTask {
+            dial,
+            address,
+            read_timeout,
+            adapted_read_timeout: read_timeout,
+            queue,
+            in_flight: BTreeMap::new(),
+        };
+        runtime.spawn(task.run());
         let permits = |count| Arc::new(Semaphore::new(count));
         PeerLink {
             requests,
@@ -117,6 +130,8 @@ struct PeerLinkTask {
     dial: PeerDialer,
     address: String,
     read_timeout: Duration,
+    /// `read_timeout`, or more while the peer is slow.
+    adapted_read_timeout: Duration,
     queue: mpsc::UnboundedReceiver<QueuedPeerRequest>,
     /// Requests with their send time, by correlation id, so the oldest is first.
     in_flight: BTreeMap<u64, (Instant, QueuedPeerRequest)>,
@@ -141,25 +156,34 @@ impl PeerLinkTask {
         }
     }
 
-    async fn connect(&self) -> io::Result<PeerConnection> {
+    async fn connect(&mut self) -> io::Result<PeerConnection> {
+        let step_timeout = self.read_timeout * HANDSHAKE_TIMEOUT_FACTOR;
         let mut socket = Err(io::Error::other("its name has no address"));
         for at in lookup_host(&self.address).await? {
-            socket = with_timeout(self.read_timeout, TcpStream::connect(at)).await;
+            socket = with_timeout(step_timeout, TcpStream::connect(at)).await;
             if socket.is_ok() {
                 break;
             }
         }
         let socket = socket?;
         socket.set_nodelay(true)?;
-        let handshake_timeout = self.read_timeout * HANDSHAKE_TIMEOUT_FACTOR;
-        let handshake = async {
-            let stream = self.dial.tls_handshake_if_enabled(&self.address, socket).await?;
-            let hello = ClientHello::new("ringmq-namesrv");
-            let key = self.dial.credentials();
-            PeerConnection::open(stream, hello, key, FETCH_BYTES_MAX as u32, handshake_timeout)
-                .await
-        };
-        with_timeout(handshake_timeout, handshake).await
+        let started = Instant::now();
+        let tls = self.dial.tls_handshake_if_enabled(&self.address, socket);
+        let stream = with_timeout(step_timeout, tls).await?;
+        let hello = ClientHello::new("ringmq-namesrv");
+        let key = self.dial.credentials();
+        let connection =
+            PeerConnection::open(stream, hello, key, FETCH_BYTES_MAX as u32, step_timeout).await?;
+        self.record_wait(started.elapsed());
+        Ok(connection)
+    }
+
+    /// Adapts the read timeout to a wait for the peer: at once if it was long, otherwise slowly.
+    fn record_wait(&mut self, waited: Duration) {
+        let shortened = self.adapted_read_timeout - self.adapted_read_timeout / RECOVERY_PARTS;
+        let needed = shortened.max(waited * WAITS_PER_TIMEOUT);
+        self.adapted_read_timeout =
+            needed.clamp(self.read_timeout, self.read_timeout * SLOW_PEER_FACTOR_MAX);
     }
 
     /// Sends requests and reads responses. Returns `Ok` when the last handle of the link is
@@ -181,7 +205,7 @@ impl PeerLinkTask {
                     .await?;
             }
             let due = self.in_flight.first_key_value().map(|(_, (sent, _))| {
-                (last_read.max(*sent) + self.read_timeout)
+                (last_read.max(*sent) + self.adapted_read_timeout)
                     .min(*sent + self.read_timeout * RESPONSE_TIMEOUT_FACTOR)
             });
             tokio::select! {
@@ -194,7 +218,9 @@ impl PeerLinkTask {
                     self.dispatch_responses(&mut connection)?;
                 }
                 () = sleep_until(due.unwrap_or(last_read)), if due.is_some() => {
-                    return Err(timed_out(self.read_timeout));
+                    let waited = self.adapted_read_timeout;
+                    self.record_wait(waited);
+                    return Err(timed_out(waited));
                 }
                 request = self.queue.recv() => {
                     let Some(request) = request else { return Ok(()) };
@@ -207,7 +233,8 @@ impl PeerLinkTask {
     fn dispatch_responses(&mut self, connection: &mut PeerConnection) -> io::Result<()> {
         while let Some(PeerResponse { correlation, table }) = connection.take_response()? {
             match self.in_flight.remove(&correlation) {
-                Some((_, request)) => {
+                Some((sent, request)) => {
+                    self.record_wait(sent.elapsed());
                     request.complete(table.and_then(|table| decode_response(&table)))
                 }
                 // An error that is for no request says why the connection ends.

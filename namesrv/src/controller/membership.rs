@@ -24,7 +24,7 @@ use tokio::time::{sleep, timeout};
 
 /// Interval between membership checks and attempts to join.
 const JOIN_INTERVAL: Duration = Duration::from_millis(200);
-/// Timeout for querying the status of one peer.
+/// Timeout for querying the status of one peer, on a quick network.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Longest wait until a new name server has the log.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -84,7 +84,8 @@ impl Controller {
         let mut missing = Vec::new();
         for (id, address) in own.peers.iter().filter(|(id, _)| **id != me) {
             let call = AddressedPeerRequest { to: None, ask: PeerRequest::Who };
-            match timeout(STATUS_TIMEOUT, self.peers().call::<NodeStatus>(address, &call)).await {
+            let wait = self.plus_round_trips(STATUS_TIMEOUT);
+            match timeout(wait, self.peers().call::<NodeStatus>(address, &call)).await {
                 Ok(Ok(other)) => drop(found.insert(*id, other)),
                 Ok(Err(error)) => missing.push(format!("{id} at {address} ({error})")),
                 Err(_) => missing.push(format!("{id} at {address}")),

@@ -6,6 +6,7 @@
 
 use super::admission::RejectedRegistrations;
 use super::copied_directory::{CopiedDirectory, progress_query};
+use super::disk_probe::TIMEOUT_FACTOR_MAX;
 use super::duplicates::ProposalTurns;
 use super::encoding::messages::{
     EncodedAppendResponse, EncodedVoteRequest, EncodedVoteResponse, PeerRaftError,
@@ -50,16 +51,18 @@ const HEARTBEATS_PER_TIMEOUT: u64 = 6;
 const SNAPSHOT_EVERY: u64 = 1_000;
 const ENTRIES_KEPT: u64 = 100;
 /// A silent connection with a request in flight is replaced after this many times
-/// `election_timeout`. The same time is allowed for a chunk of a snapshot.
+/// `election_timeout`, unless the peer is known to be slow.
 const READ_TIMEOUT_FACTOR: u32 = 2;
 /// Maximum number of log entries in one frame.
 const ENTRIES_PER_FRAME: u64 = 64;
 /// How often the leader checks for due actions.
 const TICK_INTERVAL: Duration = Duration::from_millis(50);
-/// Timeout for a proposed command to be applied.
+/// Timeout for a proposed command to be applied, on a quick network.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for another name server's liveness verdict, unless a vote may take longer.
 const VERDICT_TIMEOUT: Duration = Duration::from_millis(300);
+/// A forwarded command takes two round trips, and may wait for one that is being replicated.
+const ROUND_TRIPS_PER_REQUEST: u32 = 3;
 const NO_MAJORITY: &str = "no majority of the name servers is reachable";
 
 /// Why a command was not applied, or may not have been.
@@ -240,10 +243,11 @@ fn raft_config(election_timeout_ms: u64) -> anyhow::Result<Config> {
     let config = Config {
         cluster_name: "ringmq".to_owned(),
         heartbeat_interval: election_timeout_ms / HEARTBEATS_PER_TIMEOUT,
-        // The longer one is also the leader's lease.
+        // The longer one is also the leader's lease, which `heartbeat` extends on a slow network.
         election_timeout_min: election_timeout_ms / 2,
         election_timeout_max: election_timeout_ms,
-        install_snapshot_timeout: election_timeout_ms * u64::from(READ_TIMEOUT_FACTOR),
+        // This is for one chunk. The link notices a dead peer sooner.
+        install_snapshot_timeout: election_timeout_ms * u64::from(TIMEOUT_FACTOR_MAX),
         max_payload_entries: ENTRIES_PER_FRAME,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(SNAPSHOT_EVERY),
         max_in_snapshot_log_to_keep: ENTRIES_KEPT,
@@ -266,8 +270,9 @@ impl Controller {
         proposal: CommandProposal,
     ) -> Result<ReplicaSetEntry, ProposalError> {
         let mut reason = NO_MAJORITY.to_owned();
-        let deadline = tokio::time::Instant::now() + PROPOSE_TIMEOUT;
-        let Ok(_turn) = timeout_at(deadline, self.forwarded.wait(&proposal)).await else {
+        let deadline = tokio::time::Instant::now() + self.plus_round_trips(PROPOSE_TIMEOUT);
+        // Copies that waited longer would use up the requests of their broker's connection.
+        let Ok(_turn) = timeout(PROPOSE_TIMEOUT, self.forwarded.wait(&proposal)).await else {
             return Err(ProposalError::NoMajority(self.fault().unwrap_or(reason)));
         };
         loop {
@@ -548,7 +553,8 @@ impl Controller {
                 ok(&self.snapshot_receiver.receive(&self.raft, chunk).await.map_err(malformed)?)
             }
             PeerRequest::Give(proposal) => {
-                let result = timeout(PROPOSE_TIMEOUT, self.commit_as_leader(proposal)).await;
+                let wait = self.plus_round_trips(PROPOSE_TIMEOUT);
+                let result = timeout(wait, self.commit_as_leader(proposal)).await;
                 let result = result.map_err(|_| "no majority responded in time".to_owned())?;
                 ok(&result.map_err(|error| error.to_string())?)
             }
@@ -619,9 +625,15 @@ impl Controller {
         self.election_timeout
     }
 
-    /// Returns `election_timeout`, or more while the disk is too slow for it.
+    /// Returns `election_timeout`, or more while the disk or the network is too slow for it.
     pub(super) fn adapted_election_timeout(&self) -> Duration {
-        self.health().disk.adapt(self.election_timeout)
+        self.health().adapted_election_timeout()
+    }
+
+    /// Lengthens the timeout that a request to other name servers has on a quick network.
+    pub(super) fn plus_round_trips(&self, timeout: Duration) -> Duration {
+        let needed = self.health().round_trips.to_majority() * ROUND_TRIPS_PER_REQUEST;
+        timeout + needed.min(self.election_timeout * TIMEOUT_FACTOR_MAX)
     }
 
     pub(super) fn raft(&self) -> &Raft {
@@ -689,7 +701,8 @@ impl Controller {
         };
         let text = format!("{proposal:?}");
         let is_routine = matches!(&proposal.command, ControllerCommand::Reached { numbers, .. } if numbers.is_empty());
-        match timeout(PROPOSE_TIMEOUT, self.commit_as_leader(proposal)).await {
+        let wait = self.plus_round_trips(PROPOSE_TIMEOUT);
+        match timeout(wait, self.commit_as_leader(proposal)).await {
             Ok(Ok(Ok(_))) if is_routine => {}
             Ok(Ok(Ok(entry))) => {
                 let epoch = entry.set.epoch;
@@ -717,7 +730,7 @@ impl Controller {
             let ask = PeerRequest::Heard { set: proposal.set.clone(), master };
             let call = AddressedPeerRequest { to: Some((id, node.disk)), ask };
             let peers = self.peers.clone();
-            let wait = VERDICT_TIMEOUT.max(self.election_timeout / 2);
+            let wait = self.plus_round_trips(VERDICT_TIMEOUT.max(self.election_timeout / 2));
             queries.spawn(async move {
                 timeout(wait, peers.call::<MasterLiveness>(&node.address, &call)).await
             });

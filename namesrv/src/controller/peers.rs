@@ -9,6 +9,7 @@ use super::encoding::messages::{
     EncodedAppend, EncodedAppendResponse, EncodedVoteRequest, EncodedVoteResponse, PeerRaftError,
     SnapshotChunk, SnapshotChunkResponse,
 };
+use super::heartbeat::Heartbeats;
 use super::link::PeerLink;
 use super::snapshot_transfer::chunk_at;
 use super::types::{NodeId, RaftNode, RaftSnapshot, Types, Vote};
@@ -118,8 +119,8 @@ pub(super) struct PeerNetwork {
 }
 
 impl PeerNetwork {
-    /// Connections run on the caller's runtime, and are replaced after `read_timeout` without a
-    /// response.
+    /// Connections run on the caller's runtime, and are replaced after at least `read_timeout`
+    /// without a response.
     pub(super) fn new(
         configured: BTreeMap<NodeId, String>,
         dial: PeerDialer,
@@ -189,7 +190,12 @@ impl RaftNetworkFactory<Types> for PeerNetwork {
 
     async fn new_client(&mut self, target: NodeId, node: &RaftNode) -> RaftPeer {
         let link = self.link(&self.resolve_address(target, node).address);
-        RaftPeer { target, disk_id: node.disk, link }
+        RaftPeer { target, disk_id: node.disk, link, heartbeats: None }
+    }
+
+    async fn new_heartbeat_client(&mut self, target: NodeId, node: &RaftNode) -> RaftPeer {
+        let peer = self.new_client(target, node).await;
+        RaftPeer { heartbeats: Some(Heartbeats::default()), ..peer }
     }
 }
 
@@ -202,6 +208,8 @@ pub(super) struct RaftPeer {
     target: NodeId,
     disk_id: u64,
     link: PeerLink,
+    /// Only in the client for heartbeats. All results of the others come from the peer.
+    heartbeats: Option<Heartbeats>,
 }
 
 fn unreachable(error: io::Error) -> Unreachable<Types> {
@@ -251,10 +259,18 @@ impl RaftNetworkV2<Types> for RaftPeer {
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<Types>,
-        _: RPCOption,
+        option: RPCOption,
     ) -> Result<AppendResult<Types>, RPCError<Types>> {
         let (previous, last) = (request.prev_log_id, request.last_log_id());
-        let response = self.call(PeerRequest::Append(request.into())).await.map_err(unreachable)?;
+        let ask = PeerRequest::Append(request.into());
+        if let Some(heartbeats) = self.heartbeats.as_mut().filter(|_| previous == last) {
+            let call = AddressedPeerRequest { to: Some((self.target, self.disk_id)), ask };
+            let link = &self.link;
+            let send = || link.send(serde_json::to_vec(&call)?);
+            let result = heartbeats.exchange(previous, option.hard_ttl(), send).await;
+            return Ok(result.map_err(unreachable)?);
+        }
+        let response = self.call(ask).await.map_err(unreachable)?;
         let response: EncodedAppendResponse = response.map_err(|error| Unreachable::new(&error))?;
         Ok(response.into_result(previous, last).map_err(unreachable)?)
     }

@@ -13,7 +13,7 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-/// The interval between queries, and their timeout. Replica sets may be offline for long.
+/// The interval between queries, and their least timeout. Replica sets may be offline for long.
 const QUERY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An in-sync slave of a replica set that is silent here.
@@ -35,6 +35,7 @@ impl Controller {
                 continue;
             }
             let slaves = self.unheard_slaves();
+            let wait = self.plus_round_trips(QUERY_INTERVAL);
             let mut queries = JoinSet::new();
             for (id, node) in self.voters().into_iter().filter(|(id, _)| *id != me) {
                 for slave in &slaves {
@@ -44,7 +45,7 @@ impl Controller {
                     let slave = slave.clone();
                     queries.spawn(async move {
                         let response = peers.call::<MasterLiveness>(&address, &call);
-                        let response = timeout(QUERY_INTERVAL, response).await.ok()?.ok()?;
+                        let response = timeout(wait, response).await.ok()?.ok()?;
                         (response.opinion == LivenessVerdict::Alive).then_some(slave)
                     });
                 }
