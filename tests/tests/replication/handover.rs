@@ -247,9 +247,7 @@ fn a_master_that_is_stopped_under_traffic_loses_nothing() {
 
 #[test]
 fn a_failover_that_is_requested_from_the_controller_loses_nothing() {
-    // A leader commits only while a round trip is shorter than this timeout, also on a busy machine.
-    let cluster = replica_set(3, true).name_server_flags(&["--election-timeout=5s"]);
-    let cluster = cluster.proxies().start();
+    let cluster = replica_set(3, true).proxies().start();
     let traffic = Traffic::new(&cluster);
     let old = cluster.master("a");
     let burst = traffic.leave_slaves_behind();
