@@ -28,10 +28,13 @@ pub enum ShardReplica {
 }
 
 impl ShardReplica {
-    /// Opens a shard; see [`Shard::open_in_replica_set`] and [`SlaveShard::open`].
+    /// Opens a shard; see [`Shard::open_in_replica_set`] and [`SlaveShard::open`]. Only a master
+    /// uses `standby`.
+    #[expect(clippy::too_many_arguments, reason = "the arguments of both roles")]
     pub fn open(
         config: ShardConfig,
         is_slave: bool,
+        standby: Option<StandbyTables>,
         memory: Box<dyn Memory>,
         files: &mut dyn LogFiles,
         others: &mut dyn StartupRepairReplicas,
@@ -41,23 +44,9 @@ impl ShardReplica {
         Ok(match is_slave {
             true => ShardReplica::Slave(Box::new(SlaveShard::open(config, memory, files, now)?)),
             false => ShardReplica::Master(Box::new(Shard::open_in_replica_set(
-                config, memory, files, others, now, out,
+                config, standby, memory, files, others, now, out,
             )?)),
         })
-    }
-
-    /// Opens a shard as the master; see [`Shard::open_with_standby`].
-    pub fn promote(
-        config: ShardConfig,
-        standby: StandbyTables,
-        memory: Box<dyn Memory>,
-        files: &mut dyn LogFiles,
-        others: &mut dyn StartupRepairReplicas,
-        now: Now,
-        out: &mut Outbox,
-    ) -> Result<ShardReplica, OpenError> {
-        Shard::open_with_standby(config, Some(standby), memory, files, others, now, out)
-            .map(|shard| ShardReplica::Master(Box::new(shard)))
     }
 
     /// See [`SlaveShard::take_standby`].

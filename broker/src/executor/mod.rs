@@ -211,16 +211,10 @@ fn open_shards(
         let now = state.now();
         let others = &mut repair::RepairSources::new(state, number, started);
         let memory = Box::new(LogBlockAllocator);
-        let standby = state.standby().remove(&number).filter(|_| !state.is_slave());
-        let opened = match standby {
-            Some(tables) => {
-                ShardReplica::promote(config, tables, memory, &mut files, others, now, &mut out)
-            }
-            None => {
-                let is_slave = state.is_slave();
-                ShardReplica::open(config, is_slave, memory, &mut files, others, now, &mut out)
-            }
-        };
+        let (is_slave, standby) = (state.is_slave(), state.standby().remove(&number));
+        let opened = ShardReplica::open(
+            config, is_slave, standby, memory, &mut files, others, now, &mut out,
+        );
         let shard =
             opened.with_context(|| format!("shard {number} in {} does not open", dir.display()))?;
         if let Some(settings) = shard.replica_set_settings()

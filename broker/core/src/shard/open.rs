@@ -171,25 +171,13 @@ impl Shard {
         now: Now,
         out: &mut Outbox,
     ) -> Result<Shard, OpenError> {
-        Shard::open_in_replica_set(config, memory, files, &mut NoReplicas, now, out)
+        Shard::open_in_replica_set(config, None, memory, files, &mut NoReplicas, now, out)
     }
 
     /// Like [`Shard::open`], for a master that has other replicas. Corruption that recovery finds
     /// is repaired from them first. That may take long, and `now` is the time before it.
+    /// With the tables that a slave has left on these files, the log need not be replayed.
     pub fn open_in_replica_set(
-        config: ShardConfig,
-        memory: Box<dyn Memory>,
-        files: &mut dyn LogFiles,
-        other_replicas: &mut dyn StartupRepairReplicas,
-        now: Now,
-        out: &mut Outbox,
-    ) -> Result<Shard, OpenError> {
-        Shard::open_with_standby(config, None, memory, files, other_replicas, now, out)
-    }
-
-    /// Like [`Shard::open_in_replica_set`]. With the tables that a slave has left on these files, the
-    /// log need not be replayed.
-    pub fn open_with_standby(
         config: ShardConfig,
         standby: Option<StandbyTables>,
         memory: Box<dyn Memory>,

@@ -273,7 +273,7 @@ impl TestShard {
     ) -> TestShard {
         let mut out = Outbox::default();
         let mut log_files = files.clone();
-        let shard = Shard::open_with_standby(
+        let shard = Shard::open_in_replica_set(
             config,
             standby,
             Box::new(SimMemory),

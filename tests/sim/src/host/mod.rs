@@ -82,12 +82,9 @@ impl SimHost {
         let mut files = SimLogFiles::new(&mut self.disk, calls_until_crash);
         let memory = Box::new(SimMemory);
         let out = &mut self.out;
-        let opened = match self.standby.take().filter(|_| !is_slave) {
-            Some(tables) => {
-                ShardReplica::promote(config, tables, memory, &mut files, others, now, out)
-            }
-            None => ShardReplica::open(config, is_slave, memory, &mut files, others, now, out),
-        };
+        let standby = self.standby.take();
+        let opened =
+            ShardReplica::open(config, is_slave, standby, memory, &mut files, others, now, out);
         (opened, files)
     }
 
