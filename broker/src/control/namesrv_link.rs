@@ -448,7 +448,8 @@ impl NamesrvLink<'_> {
         let mut heartbeat = tokio::time::interval(HEARTBEAT_INTERVAL);
         heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut last_read = Instant::now();
-        let is_elected = self.links.config.elected.is_some();
+        // An elected broker sends heartbeats before it can register.
+        let mut is_recovering = self.links.config.elected.is_some();
         loop {
             send(&mut stream, &mut out, WRITE_TIMEOUT).await?;
             input.reserve(READ_BYTES);
@@ -456,7 +457,7 @@ impl NamesrvLink<'_> {
                 () = until_stopped(stopped) => {
                     return self.unregister(&mut stream, &mut session, &mut input).await;
                 }
-                _ = report.tick(), if is_elected || controller.is_active() => {}
+                _ = report.tick(), if is_recovering || controller.is_active() => {}
                 changed = changes.changed() => changed.context("the control plane has ended")?,
                 _ = heartbeat.tick() => {
                     if last_read.elapsed() >= SILENCE_TIMEOUT {
@@ -474,6 +475,7 @@ impl NamesrvLink<'_> {
                     self.handle_responses(&mut session, &mut controller, &mut input, &mut out)?;
                 }
             }
+            is_recovering = is_recovering && self.links.shared.shard_replication_views().is_none();
             let is_listed = !session.is_established()
                 || self.links.drive_election(&mut controller, &mut session, &mut out);
             self.links.update_session(&mut session, is_listed, &mut out);
