@@ -500,7 +500,8 @@ pub enum Action {
     /// Log that corruption was found, repaired or not repairable.
     Report(CorruptionEvent),
     /// Open the shard again: it has to truncate its log first, to begin a new one, or to replay a
-    /// range that was repaired.
+    /// range that was repaired. [`SlaveShard::truncate_in_place`](crate::SlaveShard::truncate_in_place)
+    /// may make that unnecessary.
     Reopen {
         /// A human-readable reason.
         reason: String,

@@ -75,7 +75,7 @@ pub use config::{
     FilterFunctionConfig, FlushMode, HostStats, LATENESS_BOUNDS_MS, ReplicationConfig,
     ReplicationMode, ShardConfig, ShardMetrics,
 };
-pub use follow::SlaveShard;
+pub use follow::{DivergedTail, SlaveShard};
 pub use format::DataFormat;
 pub use interface::{
     Action, AppendStamp, BLOCK_BYTES, Block, BlockSlice, ClientHello, ConnectionId, CorruptRange,

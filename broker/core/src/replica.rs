@@ -1,6 +1,6 @@
 //! A shard in one of its two roles. A role lasts until the shard is opened again.
 //!
-//! A broker whose role changes, or that has to truncate its log, restarts within its process.
+//! A broker whose role changes, or that has to truncate what its tables have, restarts within its process.
 //! Consumers see nothing above the high watermark, which every replica that may become master has.
 //! A slave serves readers from tables that get each record once it is below that watermark.
 

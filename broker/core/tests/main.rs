@@ -59,6 +59,7 @@ mod timers;
 mod torn_tails;
 mod transactions;
 mod trash;
+mod truncations;
 mod unmatched;
 mod unread;
 mod unreadable_index;

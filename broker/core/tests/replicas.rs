@@ -197,6 +197,14 @@ impl TestSlave {
         }
     }
 
+    /// Truncates the log without reopening the shard, if that is possible.
+    pub(crate) fn truncate_in_place(&mut self, master: &mut TestShard) -> bool {
+        let truncated = self.follower.truncate_in_place(&mut self.files, master.now, &mut self.out);
+        self.handle(master, Input::Tick);
+        self.receive_from(master);
+        truncated.unwrap()
+    }
+
     /// Opens the shard again, as the runtime does when the log has to be truncated.
     fn reopen(self, master: &mut TestShard) -> TestSlave {
         master.handle(Input::ConnectionClosed { connection: SLAVE_LINK });
@@ -424,6 +432,7 @@ fn a_slave_truncates_what_its_master_does_not_have() {
     let before = slave.follower.metrics().flushed;
     slave.connect(&mut new);
     assert!(slave.wants_reopening, "{:?}", slave.errors);
+    assert!(!slave.truncate_in_place(&mut new), "its tables have the records");
     let mut slave = slave.reopen(&mut new);
     assert!(
         slave.follower.metrics().flushed < before && slave.follower.metrics().truncated_bytes > 0

@@ -203,7 +203,7 @@ pub const METRICS: &[BrokerMetric] = &[
     ),
     counter(
         "ringmq_cut_bytes_total",
-        "Log bytes truncated at startup because the master does not have them.",
+        "Log bytes truncated because the master does not have them.",
         |p| p.stats.truncated_bytes,
     ),
     counter(

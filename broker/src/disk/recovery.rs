@@ -1,7 +1,7 @@
 //! Access to the log's files during recovery, with plain blocking calls on the shard's own thread.
 //!
 //! Invariants:
-//! - nothing else has the files open. The kernel drops what this leaves in the page cache when
+//! - nothing else writes to the files. The kernel drops what this leaves in the page cache when
 //!   O_DIRECT writes follow;
 //! - a file gets its name only when it is complete. What a crash leaves incomplete ends with `.new`
 //!   and is removed at the next start. Only the marker of the first segment ([`start_marker_position`]) stays.
@@ -77,15 +77,20 @@ impl RecoveryFiles {
         for segment in &segments {
             wait_for_old_process_writes(&shard_dir.join(file_name(segment.base)))?;
         }
-        Ok(RecoveryFiles {
+        Ok(RecoveryFiles { spares, to_remove, ..RecoveryFiles::of_segments(shard_dir, segments) })
+    }
+
+    /// Reads and wipes these segments of a running shard, which must not write to them meanwhile.
+    pub(crate) fn of_segments(shard_dir: PathBuf, segments: Vec<SegmentFile>) -> RecoveryFiles {
+        RecoveryFiles {
             dir: shard_dir,
             segments,
-            spares,
-            to_remove,
+            spares: Vec::new(),
+            to_remove: Vec::new(),
             open: None,
             open_index: None,
             completed_reads: Arc::default(),
-        })
+        }
     }
 
     /// Adds each successful read to `counter`, by which another thread sees recovery progress.

@@ -308,6 +308,7 @@ impl Executor {
         let slot = &self.slots[slot_index];
         let mut out = slot.outbox.take();
         let Outbox { actions, response_heads: heads, record_slices: slices } = &mut out;
+        let mut reopen_reason = None;
         for action in actions.drain(..) {
             match action {
                 Action::Write { write, position, block, durable } => {
@@ -380,7 +381,7 @@ impl Executor {
                     self.repair_range(slot_index, position, block)
                 }
                 Action::Report(finding) => repair::log_corruption_event(slot.number, finding),
-                Action::Reopen { reason: why } => self.request_restart(slot.number, &why),
+                Action::Reopen { reason } => reopen_reason = Some(reason),
                 Action::Stopped => {
                     slot.master_link.close();
                     if !slot.has_stopped.replace(true) {
@@ -391,6 +392,10 @@ impl Executor {
         }
         out.clear();
         slot.outbox.replace(out);
+        if let Some(reason) = reopen_reason {
+            self.truncate_or_restart(slot, &reason, &mut slot.outbox.borrow_mut());
+            self.execute_actions(slot_index);
+        }
     }
 
     /// Sends whole frames, or the head of a frame with the slices that follow it.

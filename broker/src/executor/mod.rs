@@ -34,6 +34,7 @@ pub(crate) mod state;
 pub(crate) mod tick;
 mod transfer_handoff;
 pub(crate) mod transfer_tracker;
+mod truncation;
 
 use crate::data_dir::random_id;
 use crate::disk::memory::LogBlockAllocator;

@@ -282,6 +282,14 @@ impl SimDisk {
         Ok(())
     }
 
+    /// Lets this incarnation write the log from `position` on again, because it has truncated it.
+    pub(crate) fn release_write_ranges_from(&mut self, position: u64) {
+        self.written_ranges.retain(|from, end| {
+            *end = position.min(*end);
+            *from < position
+        });
+    }
+
     fn check_new_segment(&self, base: u64, bytes: u64) -> CheckResult {
         let creating = self.in_flight.values().filter_map(|op| match op {
             DiskOp::CreateSegment { base, bytes } => Some(base + bytes),

@@ -109,7 +109,7 @@ impl ReplicatedWriteQueue {
         gaps.for_each(|gap| gap.is_done = true);
     }
 
-    /// Sets the start position of a log that has no segment yet.
+    /// Sets where a log continues that has no segment yet, or was truncated.
     pub(super) fn begin_at(&mut self, position: LogPosition) {
         // Without a segment, only heartbeats can wait here.
         self.writes

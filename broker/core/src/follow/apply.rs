@@ -73,6 +73,14 @@ impl ApplyQueue {
         }
     }
 
+    /// Forgets the units from this position on. Those before it are read from the disk.
+    pub(super) fn truncate(&mut self, end: LogPosition) {
+        self.drop_below(LogPosition::MAX);
+        if let Some(read) = &mut self.read {
+            read.durable_end_at_start = read.durable_end_at_start.min(end);
+        }
+    }
+
     /// Drops runs that end at this position or before it.
     fn drop_below(&mut self, position: LogPosition) {
         while let Some(run) = self.runs.pop_front_if(|run| run.next_position <= position) {

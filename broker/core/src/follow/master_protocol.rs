@@ -85,6 +85,7 @@ impl SlaveShard {
     }
 
     pub(super) fn on_disconnected(&mut self) {
+        self.may_truncate_in_place = false;
         if self.link != MasterLinkState::Truncating {
             self.link = MasterLinkState::Disconnected;
         }
@@ -261,10 +262,11 @@ impl SlaveShard {
         has_changed
     }
 
-    /// Records a truncation in the replica page. Once that is durable, the shard reopens and
-    /// carries it out.
+    /// Records a truncation in the replica page. Once that is durable, it is carried out in place, or
+    /// when the shard is reopened.
     pub(super) fn schedule_truncation(&mut self, task: PendingTruncation, out: &mut Outbox) {
         (self.page.page.truncation, self.link) = (task, MasterLinkState::Truncating);
+        self.may_truncate_in_place = true;
         self.truncate_learner_checkpoint(task);
         self.write_replica_page(out);
     }

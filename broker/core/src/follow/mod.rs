@@ -8,6 +8,7 @@
 //! |---|---|
 //! | `open` | finds the end of the log, or truncates it first |
 //! | `master_protocol` | queries the master, and decides where to continue |
+//! | `truncate` | truncates a short tail without reopening |
 //! | `metadata` | applies the format of the log and the settings of the replica set |
 //! | `append` | verifies units and hands them to the device |
 //! | `apply` | applies units to the tables, once all replicas have them |
@@ -35,6 +36,9 @@ mod promise;
 mod readers;
 mod serve;
 mod transit;
+mod truncate;
+
+pub use truncate::DivergedTail;
 
 use crate::config::{HostStats, ShardConfig, ShardMetrics};
 use crate::follow::append::ReplicatedWriteQueue;
@@ -72,7 +76,7 @@ enum MasterLinkState {
     StoringEpochs,
     /// The master sends the log.
     Replicating,
-    /// The log must be truncated, and the shard reopened, before anything else.
+    /// The log must be truncated before anything else.
     Truncating,
 }
 
@@ -108,6 +112,8 @@ pub struct SlaveShard {
     has_torn_tail: bool,
     /// Nothing followed the end of the log when it was opened, so a promotion need not look there.
     has_clean_end: bool,
+    /// Since the truncation was scheduled, the connection has lasted and no input was dropped.
+    may_truncate_in_place: bool,
     /// Where the log of the last master ended at the handshake, unless an earlier such end was
     /// reached.
     catch_up_to: Option<LogPosition>,
@@ -213,7 +219,10 @@ impl SlaveShard {
                 self.on_read_complete(read, result, out);
             }
             Input::ReplicaResponse { .. } | Input::RepairWritten { .. }
-                if self.link == MasterLinkState::Truncating => {}
+                if self.link == MasterLinkState::Truncating =>
+            {
+                self.may_truncate_in_place = false;
+            }
             Input::ReplicaResponse { result } => self.readers.on_repair_response(result, out),
             Input::RepairWritten { result } => self.readers.on_repair_written(result, out),
             Input::ConnectionClosed { connection } => self.readers.close_connection(connection),

@@ -97,6 +97,7 @@ impl SlaveShard {
             has_crashed,
             has_torn_tail,
             has_clean_end,
+            may_truncate_in_place: false,
             catch_up_to: None,
             served_us: now.mono_us,
             disk_has_space: true,

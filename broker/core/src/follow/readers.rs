@@ -233,6 +233,15 @@ impl ReadOnlyShard {
         LogPosition(self.shard.cx.log.appended())
     }
 
+    /// Whether the tables are intact, end in this epoch, and depend on nothing from `position` on.
+    pub(crate) fn has_nothing_from(&self, position: LogPosition, epoch: u32) -> bool {
+        self.applied_end() <= position
+            && self.shard.cx.log.epoch() == epoch
+            && self.are_gaps_known_holes()
+            && self.reload == ReloadAfterRepair::NotNeeded
+            && !self.is_corrupt()
+    }
+
     /// The log continues at `next`: it begins there, or has a hole before it.
     pub(crate) fn skip_to(&mut self, segment: Option<Segment>, next: LogPosition) {
         let log = &mut self.shard.cx.log;

@@ -25,6 +25,7 @@ impl ReplicaSimulation {
     pub(super) fn execute_outbox(&mut self, broker: usize) -> CheckResult {
         let mut outcome = OutboxOutcome::Running;
         let mut settings = None;
+        let mut has_truncated = false;
         for action in take_actions(&mut self.brokers[broker].host.out) {
             if is_crash_due(&mut self.brokers[broker].actions_until_crash) {
                 outcome = OutboxOutcome::Crashed;
@@ -36,6 +37,10 @@ impl ReplicaSimulation {
                     outcome = OutboxOutcome::Stopped;
                 }
                 HostAction::Other(Action::Reopen { reason }) => {
+                    if self.truncate_in_place(broker)? {
+                        has_truncated = true;
+                        continue;
+                    }
                     // Only corruption on its disk makes a master start again.
                     if self.brokers[broker].is_master() {
                         self.record_master_loss(broker);
@@ -50,7 +55,8 @@ impl ReplicaSimulation {
         }
         match outcome {
             OutboxOutcome::Running => {
-                settings.map_or(Ok(()), |new| self.apply_settings(broker, new))
+                settings.map_or(Ok(()), |new| self.apply_settings(broker, new))?;
+                if has_truncated { self.execute_outbox(broker) } else { Ok(()) }
             }
             OutboxOutcome::Crashed => {
                 let kind = self.random_crash_kind();

@@ -7,6 +7,7 @@ use super::planted::ReplicationBug;
 use crate::clock::SimClock;
 use crate::disk::{CrashKind, SimDisk};
 use crate::host::SimHost;
+use crate::host::recovery::SimLogFiles;
 use crate::random::SeededRng;
 use crate::{CheckResult, violation};
 use ringmq_core::ShardReplica;
@@ -204,12 +205,8 @@ impl ReplicaSimulation {
                     self.brokers[broker].host.disk.copy_ring_from(&before);
                 }
                 self.check_slave_start(broker, &before)?;
-                if self.elections.is_some()
-                    && stats.truncated_bytes > 0
-                    && self.last_master == broker
-                {
-                    // Another master was elected, and this broker now has that master's log.
-                    self.last_master = self.brokers.len();
+                if stats.truncated_bytes > 0 {
+                    self.record_truncation(broker);
                 }
                 self.schedule_within(broker, 1_000, BrokerEvent::ConnectToMaster);
             }
@@ -222,6 +219,37 @@ impl ReplicaSimulation {
         logged.map_or(Ok(()), |settings| self.apply_settings(broker, settings))?;
         self.schedule_tick(broker);
         Ok(())
+    }
+
+    /// Lets a slave that asks to be reopened truncate its log in place. Returns whether it did.
+    pub(super) fn truncate_in_place(&mut self, broker: usize) -> CheckResult<bool> {
+        // Planted bugs change the replica page, which only a start reads.
+        if self.planted.has_bug() {
+            return Ok(false);
+        }
+        let replica = &mut self.brokers[broker];
+        let now = replica.now(self.now_us);
+        let SimHost { core: Some(ShardReplica::Slave(slave)), disk, out, .. } = &mut replica.host
+        else {
+            return Ok(false);
+        };
+        let before = disk.clone();
+        if slave.truncate_in_place(&mut SimLogFiles::new(disk, None), now, out) != Ok(true) {
+            return Ok(false);
+        }
+        let end = slave.metrics().flushed;
+        disk.release_write_ranges_from(end);
+        self.trace(|| format!("broker {broker} truncates its log to {end}"));
+        self.check_slave_start(broker, &before)?;
+        self.record_truncation(broker);
+        Ok(true)
+    }
+
+    fn record_truncation(&mut self, broker: usize) {
+        if self.elections.is_some() && self.last_master == broker {
+            // Another master was elected, and this broker now has that master's log.
+            self.last_master = self.brokers.len();
+        }
     }
 
     /// Schedules an event for the broker's current incarnation at a random time within `us`.
