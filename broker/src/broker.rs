@@ -592,6 +592,8 @@ impl BrokerHandle {
     }
 
     fn shut_down(&mut self, (awaited, timeout): (Succession, Duration)) -> anyhow::Result<()> {
+        // The election may begin while the executors stop, and then asks for the role of a slave.
+        let steps_down = self.control.is_some() && self.state.control.pending_role().is_none();
         self.state.control.set_ready(false);
         self.state.stop();
         let mut result = Ok(());
@@ -600,7 +602,7 @@ impl BrokerHandle {
                 executor.join().unwrap_or_else(|_| Err(anyhow::anyhow!("an executor panicked")));
             result = result.and(joined);
         }
-        if self.control.is_some() && self.state.control.pending_role().is_none() {
+        if steps_down {
             self.state.control.step_down(awaited, timeout);
         }
         self.state.threads.blocking_pool.stop();

@@ -117,6 +117,16 @@ fn a_slave_that_lacks_an_index_replays_its_log() {
 }
 
 #[test]
+fn a_master_that_stops_resigns_before_it_has_written_its_index() {
+    let (mut master, _, mut slave) = replicated_history(1);
+    master.hold_indexes = true;
+    master.handle(Input::Stop);
+    assert!(!master.core.replica_view().has_resigned, "its slave is missing the last snapshot");
+    slave.pass_time(&mut master, 200);
+    assert!(master.core.replica_view().has_resigned && !master.stopped);
+}
+
+#[test]
 fn one_more_message_is_a_difference_of_the_tables() {
     let (mut shard, topic) = TestShard::with_topic(config(0), "t", 1);
     let (other, _) = TestShard::with_topic(config(0), "t", 1);

@@ -212,8 +212,11 @@ impl ControllerSession {
             });
         }
         let change = candidate.entry().revision;
-        let has_stopped =
-            shared.is_stepping_down() && candidate.succession() == Succession::Possible;
+        // The election need not wait while this master writes its indexes and drops its tables.
+        let has_resigned =
+            views.iter().all(|view| view.has_resigned) && shared.pending_role().is_none();
+        let has_stopped = (has_resigned || shared.is_stepping_down())
+            && candidate.succession() == Succession::Possible;
         if (has_stopped || candidate.wants_failover(views))
             && is_new_or_resend_due(&self.last_step_down, &change, now)
         {

@@ -99,6 +99,8 @@ pub(crate) struct MasterReplication {
     repair_reads: RepairReadsForReplicas,
     pause: Option<WritePause>,
     stopping_since_us: Option<u64>,
+    /// See [`ShardReplicationView::has_resigned`].
+    has_resigned: bool,
     /// Whether the master had its lease at the last step.
     had_lease: bool,
 }
@@ -149,6 +151,7 @@ impl MasterReplication {
             repair_reads: RepairReadsForReplicas::default(),
             pause: None,
             stopping_since_us: None,
+            has_resigned: false,
             had_lease: true,
         }
     }
@@ -273,6 +276,7 @@ impl MasterReplication {
                 .map_or(0, |m| m.version),
             slaves: self.views.clone(),
             handover: self.handover_view(cx),
+            has_resigned: self.has_resigned,
             is_lease_expired: !self.has_lease(settings, cx.now),
             is_lease_presumed: self
                 .controller_in_sync_set
@@ -708,7 +712,9 @@ impl MasterReplication {
         let is_missing = cx.log.progress().watermark() < cx.log.progress().flushed();
         let since = *self.stopping_since_us.get_or_insert(cx.now.mono_us);
         let has_lease = self.has_lease(&cx.config.replication, cx.now);
-        (is_missing && has_lease || self.replica_page.is_writing())
-            && cx.now.mono_us < since + STOP_TIMEOUT_US
+        let delays = (is_missing && has_lease || self.replica_page.is_writing())
+            && cx.now.mono_us < since + STOP_TIMEOUT_US;
+        self.has_resigned |= !delays;
+        delays
     }
 }

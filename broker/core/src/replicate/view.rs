@@ -68,6 +68,8 @@ pub struct ShardReplicationView {
     pub slaves: Vec<SlaveView>,
     /// A master that rejects writes, because it hands over.
     pub handover: Option<HandoverView>,
+    /// A master that stops, and has no more to send to its slaves.
+    pub has_resigned: bool,
     /// A slave that has had everything that its master had when they connected.
     pub has_caught_up: bool,
     /// A slave that has received nothing from a master for two heartbeat intervals.
