@@ -167,8 +167,8 @@ impl Broker {
         let data_dir = DataDir::open_with(&config.data_dir, extra, owner, logs, config.shards)?;
         let shards = data_dir.shards();
         // All shard directories are checked before the first shard is opened, because opening one
-        // may write.
-        for shard in 0..shards {
+        // may write. The check reads each segment, and a slave that is promoted in place has made it.
+        for shard in (0..shards).filter(|shard| is_slave || !standby.contains_key(shard)) {
             let shard_config = config.to_shard_config(shard, shards, data_dir.log_id(shard));
             check_shard_dir(&shard_config, &data_dir.shard_path(shard))?;
         }

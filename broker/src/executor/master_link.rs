@@ -21,9 +21,13 @@ use std::cell::{Cell, RefCell};
 use std::io::{self, ErrorKind, IoSlice};
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::rc::Rc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 const RECONNECT_BACKOFF: Duration = Duration::from_millis(200);
+/// The backoff while a master is new: it is still starting, and then its sends wait for this slave.
+const NEW_MASTER_BACKOFF: Duration = Duration::from_millis(25);
+/// A master counts as new for this long, which covers the lease of its predecessor.
+const NEW_MASTER_PERIOD: Duration = Duration::from_secs(2);
 /// A master that acknowledges nothing for this long is considered dead.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Bytes received at once.
@@ -110,9 +114,14 @@ impl Executor {
     /// Keeps a shard of a slave connected to the master until the broker stops.
     pub(crate) async fn follow_master(self: Rc<Self>, slot_index: usize) {
         let slot = &self.slots[slot_index];
+        let (mut master, mut known_since) = (None, Instant::now());
         while !self.has_finished() && !self.state.is_stopping() {
-            let result = match self.state.master_address() {
-                Some(address) => self.replicate_from(slot_index, &address).await,
+            let address = self.state.master_address();
+            if address != master {
+                (master, known_since) = (address, Instant::now());
+            }
+            let result = match &master {
+                Some(address) => self.replicate_from(slot_index, address).await,
                 None => Err("no name server knows one, and `master` is not set".to_owned()),
             };
             slot.master_link.socket.replace(None);
@@ -124,7 +133,16 @@ impl Executor {
             {
                 slot.master_link.log_failure(slot.number, reason);
             }
-            self.runtime.sleep(RECONNECT_BACKOFF).await;
+            let is_new = known_since.elapsed() < NEW_MASTER_PERIOD;
+            let backoff = if is_new { NEW_MASTER_BACKOFF } else { RECONNECT_BACKOFF };
+            let failed_at = Instant::now();
+            // A promotion waits for this task to end.
+            while !self.state.is_stopping() {
+                self.runtime.sleep(NEW_MASTER_BACKOFF).await;
+                if failed_at.elapsed() >= backoff || self.state.master_address() != master {
+                    break;
+                }
+            }
         }
     }
 
