@@ -31,14 +31,14 @@ use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, MissedTickBehavior, timeout};
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval for checking whether a request to the controller is due.
 const CONTROLLER_TICK: Duration = Duration::from_millis(50);
-/// Timeout for a write to a name server.
+/// Timeout for a name server to take [`WRITE_BYTES`]. A registration can have megabytes.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for a name server to confirm the unregistration.
 const UNREGISTER_TIMEOUT: Duration = Duration::from_millis(500);
@@ -48,6 +48,7 @@ const ATTEMPTS_BEFORE_WARNING: u32 = 5;
 /// Longest frame that is accepted: the longest response that a server sends, and its table.
 const FRAME_BYTES_MAX: u32 = (limits::FETCH_BYTES_MAX + limits::TABLE_BYTES_MAX) as u32;
 const READ_BYTES: usize = 16 << 10;
+const WRITE_BYTES: usize = 16 << 10;
 
 /// The topics to register, and what the name servers have reported.
 #[derive(Debug, Default)]
@@ -451,7 +452,10 @@ impl NamesrvLink<'_> {
         // An elected broker sends heartbeats before it can register.
         let mut is_recovering = self.links.config.elected.is_some();
         loop {
+            let began_sending = Instant::now();
             send(&mut stream, &mut out, WRITE_TIMEOUT).await?;
+            // Nothing is read meanwhile, so that time is not the name server's silence.
+            last_read += began_sending.elapsed();
             input.reserve(READ_BYTES);
             tokio::select! {
                 () = until_stopped(stopped) => {
@@ -568,21 +572,45 @@ impl NamesrvLink<'_> {
 }
 
 async fn send(
-    stream: &mut MaybeTlsStream,
+    stream: &mut (impl AsyncWrite + Unpin),
     out: &mut Vec<u8>,
     write_timeout: Duration,
 ) -> anyhow::Result<()> {
-    if !out.is_empty() {
+    for part in out.chunks(WRITE_BYTES) {
         let written = async {
-            stream.write_all(out).await?;
+            stream.write_all(part).await?;
             stream.flush().await
         };
         timeout(write_timeout, written)
             .await
             .with_context(|| format!("it has not read any data for {write_timeout:?}"))?
             .context("writing")?;
-        out.clear();
-        out.shrink_to(READ_BYTES);
     }
+    out.clear();
+    out.shrink_to(READ_BYTES);
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_registration_may_take_long_while_the_name_server_reads() {
+        const PARTS: usize = 10;
+        const LIMIT: Duration = Duration::from_millis(40);
+        let (mut stream, mut server) = tokio::io::duplex(WRITE_BYTES);
+        let read_slowly = async {
+            for _ in 1..PARTS {
+                tokio::time::sleep(LIMIT / 4).await;
+                server.read_exact(&mut vec![0; WRITE_BYTES]).await.unwrap();
+            }
+        };
+        let mut registration = vec![0; PARTS * WRITE_BYTES];
+        let sent = async { send(&mut stream, &mut registration, LIMIT).await.unwrap() };
+        // After a pause of this process, the reader must go first.
+        tokio::join!(biased; read_slowly, sent);
+        let error = send(&mut stream, &mut vec![0], LIMIT).await.unwrap_err();
+        assert!(error.to_string().contains("has not read any data"), "{error}");
+    }
 }
