@@ -168,6 +168,8 @@ pub struct SimulationPlan {
     pub last_limp: Option<PlannedLimp>,
     /// Clients send this many times the usual delayed messages and half messages.
     pub backlog_factor: u32,
+    /// Some delayed messages stay pending while all others of their segments are delivered.
+    pub has_long_delays: bool,
 }
 
 impl SimulationPlan {
@@ -208,6 +210,7 @@ impl SimulationPlan {
                 lasts_us: random.below(length_us.min(LIMP_US_MAX)),
             });
         }
+        self.has_long_delays = random.percent(50);
     }
 
     /// Whether the second pop group keeps unmatched messages for its other consumers.
@@ -263,6 +266,7 @@ impl SimulationPlan {
             ends_with_clean_stop: random.percent(50),
             last_limp: None,
             backlog_factor: 1,
+            has_long_delays: false,
         }
     }
 

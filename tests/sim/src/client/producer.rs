@@ -15,6 +15,8 @@ pub const TAGS: [&str; 4] = ["", "paid", "refunded", "open"];
 
 /// Maximum delivery delay. It spans several broker restarts.
 const DELAY_MS_MAX: u64 = 5_000;
+/// Maximum delay of messages that stay pending until the end of a run.
+const LONG_DELAY_MS_MAX: u64 = 600_000;
 /// Backoff after a `DiskFull` error.
 const DISK_FULL_BACKOFF_US: u64 = 500_000;
 /// Rows in a page of delayed messages: bursts of this size end where a page does.
@@ -139,7 +141,7 @@ impl SimProducer {
                         count = 1;
                         let is_delayed = context.random.percent(30);
                         due = if is_delayed {
-                            DeliveryTime::RandomDelayUpToMs(600_000)
+                            DeliveryTime::RandomDelayUpToMs(LONG_DELAY_MS_MAX)
                         } else {
                             DeliveryTime::Now
                         };
@@ -184,6 +186,10 @@ impl SimProducer {
         request_flush: u8,
         due: DeliveryTime,
     ) {
+        let is_long = context.plan.has_long_delays
+            && !matches!(due, DeliveryTime::Now)
+            && context.random.once_in(8);
+        let due = if is_long { DeliveryTime::RandomDelayUpToMs(LONG_DELAY_MS_MAX) } else { due };
         let first = context.oracle.messages.count();
         let run = build_batch(context, queue, count, self.max_body_bytes, request_flush, due);
         let count = context.oracle.messages.count() - first;
