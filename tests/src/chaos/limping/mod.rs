@@ -23,6 +23,7 @@ use plan::{LimpingFault, LimpingPlan, ReplicaRole};
 use ringmq::{Message, Resolution};
 use ringmq_test_kit::numbered::NumberedMessages;
 use ringmq_test_kit::{Cluster, TestServer, WAIT_TIMEOUT, kill_together, until_ok};
+use ringmq_test_support::extent::scaled;
 use ringmq_test_support::settings::SeedSettings;
 use serde_json::Value;
 use std::collections::BTreeSet;
@@ -149,7 +150,7 @@ impl LimpingHistory {
         cluster.start_all();
         let backlog = cluster.send_numbered(BACKLOG_TOPIC, BACKLOG_MESSAGES);
         if plan.open_transactions > 0 {
-            abandon_transactions(&cluster, plan.open_transactions);
+            abandon_transactions(&cluster, scaled(plan.open_transactions));
         }
         let traffic = ChaosTraffic::start(&cluster);
         traffic.wait_for_more_acks(&cluster);
