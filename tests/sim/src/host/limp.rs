@@ -10,7 +10,7 @@ use std::ops::Range;
 pub(crate) const LIMP_US_MAX: u64 = 10_000_000;
 /// A slow disk needs this many times as long for each operation.
 const SLOWDOWN: u64 = 100;
-/// How often an operation that waits for another is tried during a fault. At the pace of a healthy
+/// How often a request or an operation that must wait is tried during a fault. At the pace of a healthy
 /// disk, the attempts would use up a run's events.
 const RETRY_US: u64 = 10_000;
 
@@ -75,7 +75,7 @@ impl LimpingDisk {
         (limp == DiskLimp::ReadsFail && is_read(op)).then(|| now_us - during_us.start)
     }
 
-    /// Within which time to try a delayed operation again.
+    /// Within which time to try a delayed request or operation again.
     pub(crate) fn retry_within_us(&self, now_us: u64, usual_us: u64) -> u64 {
         self.fault_at(now_us).map_or(usual_us, |_| RETRY_US)
     }

@@ -440,7 +440,8 @@ impl SingleBrokerSimulation {
             let now_us = self.clock.mono_us();
             let link = self.connections.get_mut(&connection).expect("it was just there");
             link.held_since_us.get_or_insert(now_us);
-            let at_us = self.clock.mono_us() + self.random.between(20, 400);
+            let limp = &self.shards[usize::from(link.shard)].host.limp;
+            let at_us = now_us + self.random.between(20, limp.retry_within_us(now_us, 400));
             self.events
                 .schedule(at_us, SimEvent::Request { incarnation: self.incarnation, connection });
             return Ok(());
