@@ -12,8 +12,9 @@ use std::sync::{Mutex, OnceLock};
 
 /// A planted bug must be found within so many seeds.
 const SEEDS_PER_BUG: u64 = 60;
-/// Few incarnations have a clock jump of days, and fewer have messages that it would expire.
-const SEEDS_FOR_CLOCK_JUMP_BUG: u64 = 300;
+/// Few seeds have a clock jump that would expire messages, or leave a transaction to its check-backs.
+const RARE_BUGS: [RuntimeBug; 2] = [RuntimeBug::LeapBelieved, RuntimeBug::CheckBackLost];
+const SEEDS_PER_RARE_BUG: u64 = 300;
 const SEEDS_PER_HARMLESS_BUG: usize = 30;
 
 /// On a full disk a hole is punched before the index of its segment can be written.
@@ -123,8 +124,8 @@ fn planted_bugs_are_caught() {
     for_each_parallel(RuntimeBug::ALL, |bug| {
         let catches = |seed: u64| Some((seed, run(seed, Tuned, Some(*bug), false).err()?));
         let mut caught = clean.iter().find_map(|(seed, _)| catches(*seed));
-        if caught.is_none() && *bug == RuntimeBug::LeapBelieved {
-            let mut more = SEEDS_PER_BUG + 1..=SEEDS_FOR_CLOCK_JUMP_BUG;
+        if caught.is_none() && RARE_BUGS.contains(bug) {
+            let mut more = SEEDS_PER_BUG + 1..=SEEDS_PER_RARE_BUG;
             caught = more
                 .find_map(|seed| catches(seed).filter(|_| run(seed, Tuned, None, false).is_ok()));
         }
