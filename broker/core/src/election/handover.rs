@@ -89,8 +89,10 @@ impl Handover {
         let is_futile =
             matches!(failure, HandoverFailure::NeverReplicated | HandoverFailure::NotConnected(_))
                 && shards.iter().all(|shard| shard.is_replicated);
-        let give_up_us = self.deadline_us.min(self.progressed_us + HANDOVER_STALL_US);
-        (is_futile || now_us >= give_up_us).then_some(Err(failure))
+        // A slow controller shows no progress before it decides.
+        let has_stalled = now_us >= self.progressed_us + HANDOVER_STALL_US
+            && failure != HandoverFailure::ControllerUndecided;
+        (is_futile || has_stalled || now_us >= self.deadline_us).then_some(Err(failure))
     }
 
     fn check(
@@ -205,14 +207,24 @@ mod tests {
     }
 
     #[test]
-    fn the_master_waits_while_the_in_sync_set_changes() {
+    fn the_master_waits_for_the_controller_until_its_timeout() {
         let complete = [shard(&[(1, 0)], &[1], true)];
+        let mut handover = Handover::new(7, None, TIMEOUT_US, 0);
+        let electable = InSyncSet { version: 1, members: Vec::new() };
+        let mut poll = |now_us| handover.poll(&complete, Some(&electable), now_us);
+        assert_eq!((poll(0), poll(TIMEOUT_US - 1)), (None, None));
+        assert_eq!(poll(TIMEOUT_US), Some(Err(HandoverFailure::ControllerUndecided)));
+    }
+
+    #[test]
+    fn the_master_waits_while_the_in_sync_set_changes() {
+        let complete = [shard(&[(1, 0)], &[], true)];
         let mut handover = Handover::new(7, None, TIMEOUT_US, 0);
         let mut poll = |version, now_us| {
             handover.poll(&complete, Some(&InSyncSet { version, members: Vec::new() }), now_us)
         };
         assert_eq!((poll(1, 0), poll(2, HANDOVER_STALL_US)), (None, None));
-        assert_eq!(poll(2, 2 * HANDOVER_STALL_US), Some(Err(HandoverFailure::ControllerUndecided)));
+        assert_eq!(poll(2, 2 * HANDOVER_STALL_US), Some(Err(HandoverFailure::InSyncSetUnchanged)));
     }
 
     #[test]
