@@ -18,9 +18,9 @@ use ringmq_schema::places::{OriginalQueueId, QueueArrival, QueuePlace, QueuePlac
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// No move has this id. An `ArrivedMove` with it says that the move in the next one has ended. Release
-/// 0.5.0 keeps only the last one of a queue, so it can read that.
-const ENDED_MOVE_ID: u64 = 0;
+/// No move has this id. An `ArrivedMove` with it says that the move in the next one has not ended.
+/// Release 0.5.0 keeps only the last one of a queue, so it can read that.
+const UNFINISHED_MOVE_ID: u64 = 0;
 
 /// The move of one queue from or to this broker. `Move` in `moves.fbs` explains the fields.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -51,8 +51,8 @@ pub struct TopicMoves {
     pub(crate) list: Vec<Arc<QueueMove>>,
     /// By queue number, the id of the move that brought the queue here. It finds the move's cursor.
     pub(crate) arrived_by: BTreeMap<u32, u64>,
-    /// The queues among these whose source has said that it has nothing more to forward.
-    ended_arrivals: BTreeSet<u32>,
+    /// The queues among these whose source may still forward delayed messages.
+    unfinished_arrivals: BTreeSet<u32>,
     /// Queue numbers that are closed to clients; derived from the other fields.
     closed_queue_numbers: BTreeSet<u32>,
 }
@@ -159,7 +159,7 @@ impl TopicMoves {
             next_local_queue_number: 0,
             list,
             arrived_by: BTreeMap::new(),
-            ended_arrivals: BTreeSet::new(),
+            unfinished_arrivals: BTreeSet::new(),
             closed_queue_numbers: closed,
         }
     }
@@ -177,7 +177,7 @@ impl TopicMoves {
             }
         });
         self.arrived_by.retain(|number, _| places.original_queue_id(broker, 0, *number).is_some());
-        self.ended_arrivals.retain(|number| self.arrived_by.contains_key(number));
+        self.unfinished_arrivals.retain(|number| self.arrived_by.contains_key(number));
         let hosted = places.hosted_queues(broker, 0).last().map_or(0, |(number, _)| number + 1);
         self.next_local_queue_number = self
             .next_local_queue_number
@@ -249,18 +249,24 @@ impl TopicMoves {
     /// Records the move that has brought a queue here; `entry` is that of the source.
     pub(crate) fn record_arrival(&mut self, number: u32, entry: &QueueMove) {
         self.arrived_by.insert(number, entry.id);
-        if entry.stage == Stage::Done {
-            self.ended_arrivals.insert(number);
+        let arrival = self.places.place(&entry.name.0, entry.name.1).arrival;
+        if entry.stage != Stage::Done && arrival.is_some_and(|it| it.has_timers) {
+            self.unfinished_arrivals.insert(number);
         } else {
-            self.ended_arrivals.remove(&number);
+            self.unfinished_arrivals.remove(&number);
         }
     }
 
-    /// Whether this broker, as its source or its target, knows that the move to a place has ended.
-    pub(crate) fn has_move_ended(&self, place: &QueuePlace) -> bool {
+    /// Whether the queue with this number has moved here, and its source may still forward delayed
+    /// messages. Release 0.5.0 does not record that.
+    pub(crate) fn awaits_forwarded_timers(&self, number: u32) -> bool {
+        self.unfinished_arrivals.contains(&number)
+    }
+
+    /// Whether this broker is the source of the move to a place, and has ended it.
+    pub(crate) fn has_ended_move_to(&self, place: &QueuePlace) -> bool {
         let mut own_departure = place.arrival.iter().filter(|it| it.source == self.broker);
         own_departure.any(|it| self.outgoing_stage(it.number_on_source) == Some(Stage::Done))
-            || place.host == self.broker && self.ended_arrivals.contains(&place.number_on_host)
     }
 
     /// What the queue with this number had when it moved here.
@@ -386,8 +392,8 @@ impl TopicMoves {
         let moves: Vec<_> = self.list.iter().map(|it| it.write(&mut fbb)).collect();
         let mut arrived = Vec::new();
         for (number, id) in &self.arrived_by {
-            if self.ended_arrivals.contains(number) {
-                arrived.push(wire::ArrivedMove::new(ENDED_MOVE_ID, *number));
+            if self.unfinished_arrivals.contains(number) {
+                arrived.push(wire::ArrivedMove::new(UNFINISHED_MOVE_ID, *number));
             }
             arrived.push(wire::ArrivedMove::new(*id, *number));
         }
@@ -411,8 +417,11 @@ impl TopicMoves {
             places: QueuePlaces::read(table.places()).ok()?,
             next_local_queue_number: table.next_number().min(QUEUES_PER_TOPIC_MAX),
             list: list.collect::<Option<_>>()?,
-            arrived_by: arrived().filter(|it| it.1 != ENDED_MOVE_ID).collect(),
-            ended_arrivals: arrived().filter(|it| it.1 == ENDED_MOVE_ID).map(|it| it.0).collect(),
+            arrived_by: arrived().filter(|it| it.1 != UNFINISHED_MOVE_ID).collect(),
+            unfinished_arrivals: arrived()
+                .filter(|it| it.1 == UNFINISHED_MOVE_ID)
+                .map(|it| it.0)
+                .collect(),
             ..TopicMoves::new(table.broker())
         };
         Some(read.normalize())

@@ -408,8 +408,8 @@ impl<L: MoverTransport> MoveRpc<'_, L> {
         Ok(wire::StepMoveArgs { forwarded, ..Default::default() })
     }
 
-    /// Lets the target record that nothing more will be forwarded. A backup of it without that record
-    /// may lack delayed messages.
+    /// Lets the target record that nothing more will be forwarded. An earlier backup of it may
+    /// lack delayed messages.
     pub(super) async fn confirm_end(
         &self,
         topic: &str,

@@ -163,7 +163,7 @@ fn choose_source<'a>(
     let on = &place.host;
     if let Some(current) = copy_at(on, place.number_on_host) {
         let mut all_moves = backups.iter().filter_map(|it| it.settings.moves.as_deref());
-        let has_ended = all_moves.any(|it| it.has_move_ended(place));
+        let has_ended = all_moves.any(|it| it.has_ended_move_to(place));
         let is_cut_off = !appends && lacks_forwarded(place, current, previous, has_ended);
         let gap = place.arrival.as_ref().filter(|_| is_cut_off).map(|it| {
             format!(
@@ -197,7 +197,7 @@ fn is_created_after(name: &OriginalQueueId, place: &QueuePlace, host: &SavedTopi
 }
 
 /// Whether the backup of a queue's host may be older than delayed or committed messages that the
-/// source of its move forwards after the switch. `has_ended`: a backup shows the end of that move.
+/// source of its move forwards after the switch. `has_ended`: the source's backup shows that move's end.
 fn lacks_forwarded(
     place: &QueuePlace,
     (backup, queue): QueueCopy<'_>,
@@ -214,7 +214,11 @@ fn lacks_forwarded(
                 || own.has_timers && stage < Stage::Forwarding
         }
         // The source keeps the delayed messages that are due soon, also after it has copied the others.
-        None => own.has_timers,
+        None => {
+            let mut moves = backup.settings.moves.iter();
+            own.has_timers && own.forwarded == Forwarded::Nothing
+                || moves.any(|it| it.awaits_forwarded_timers(queue.number))
+        }
     };
     is_refilling
         || own.forwarded < newest.forwarded
@@ -394,7 +398,7 @@ mod tests {
             (vec![freed(), late("b")], "b", false),
             (vec![target_backup(Stage::Done)], "b", false),
             (vec![target_backup(Stage::Given)], "b", true),
-            (vec![late("b")], "b", true),
+            (vec![late("b")], "b", false),
             (vec![freed(), early_backup("b")], "", true),
             (vec![early_backup("b")], "", true),
             (vec![late("a")], "a", true),
