@@ -172,7 +172,8 @@ fn choose_source<'a>(
                 it.source
             )
         });
-        return (Some(current), gap);
+        let fuller = previous.filter(|it| is_cut_off && has_more_than_target(it.1, current.1));
+        return (fuller.or(Some(current)), gap);
     }
     let usable = copies.iter().copied().filter(|it| !appends || it.1.outgoing_stage.is_none());
     let longest = usable.max_by_key(|it| it.1.offsets.end);
@@ -183,6 +184,14 @@ fn choose_source<'a>(
         Some(host) if copies.is_empty() && is_created_after(name, place, host) => (None, None),
         Some(_) => (longest, Some(format!("neither the backup of {on} nor a trash has it"))),
     }
+}
+
+/// Whether the source of a move has every message of the target's queue, and more pending ones.
+fn has_more_than_target(source: &SavedQueue, target: &SavedQueue) -> bool {
+    let has_new = target.arrival.as_ref().is_none_or(|it| target.offsets.end > it.end_offset);
+    !has_new
+        && source.offsets.end >= target.offsets.end
+        && source.delayed + source.half > target.delayed + target.half
 }
 
 /// Whether a queue was created on a broker after its backup.
@@ -407,6 +416,17 @@ mod tests {
         ];
         for (case, (backups, source, has_gap)) in cases.into_iter().enumerate() {
             assert_eq!(source_of_a(backups), (source.to_owned(), has_gap), "case {case}");
+        }
+    }
+
+    #[test]
+    fn in_the_middle_of_a_move_the_source_is_used_unless_the_target_has_new_messages() {
+        for (target_end, chosen) in [(10, "a"), (11, "b")] {
+            let mut source = early_backup("a");
+            source.queues[0].delayed = 3;
+            let mut target = target_backup(Stage::Waiting);
+            target.queues[1].offsets.end = target_end;
+            assert_eq!(source_of_a(vec![source, target]), (chosen.to_owned(), true));
         }
     }
 
