@@ -42,9 +42,8 @@ impl DiskComparison {
         write_us: u64,
         now_us: u64,
     ) {
-        // A slave that catches up has larger writes than the others.
         if slave.caught_up_us != Some(sent_us) {
-            return;
+            return slave.pace.record_catch_up_write(write_us, self.typical_us, now_us);
         }
         slave.pace.record_write(write_us, now_us.saturating_sub(sent_us));
         let delay_us = if is_slow_write(write_us, self.typical_us) { JOIN_DELAY_US } else { 0 };

@@ -1,7 +1,7 @@
 //! Decides whether one replica's disk is much slower than those of the others.
 //!
-//! Invariant: a replica is slow only by comparison, and only after several windows in a row. A
-//! stall, or a machine on which everything is slow, makes no replica slow.
+//! Invariant: a replica is slow only by comparison, and only after several windows or writes in a
+//! row. A stall, or a machine on which everything is slow, makes no replica slow.
 
 /// Writes are compared in windows of this length.
 pub(super) const WINDOW_US: u64 = 1_000_000;
@@ -13,6 +13,10 @@ const SLOW_FACTOR: u64 = 5;
 const SLOW_WINDOW_US: u64 = 300_000;
 /// A replica is slow after this many slow windows in a row.
 const SLOW_WINDOWS: u32 = 3;
+/// A slave that catches up has larger writes than the others. A faster one than this is never slow.
+const SLOW_CATCH_UP_WRITE_US: u64 = 150_000;
+/// Such a slave is slow after this many slow writes in a row, of which a window may have none.
+const SLOW_CATCH_UP_WRITES: u32 = 5;
 /// A replica counts as slow for this long after its last slow window.
 const PROBATION_US: u64 = 10_000_000;
 /// The probation doubles with each relapse, at most this often.
@@ -33,6 +37,7 @@ pub(super) struct WritePace {
     disk_us: u64,
     awaited_us: u64,
     slow_windows: u32,
+    slow_catch_up_writes: u32,
     /// The mean write time of the last slow window.
     slow_write_us: u64,
     probation_end_us: Option<u64>,
@@ -45,6 +50,22 @@ impl WritePace {
         self.writes += 1;
         self.disk_us = self.disk_us.saturating_add(disk_us);
         self.awaited_us = self.awaited_us.saturating_add(awaited_us);
+    }
+
+    /// Judges a write of a slave that catches up. The writes of the others take `others_us`.
+    pub(super) fn record_catch_up_write(
+        &mut self,
+        disk_us: u64,
+        others_us: Option<u64>,
+        now_us: u64,
+    ) {
+        let is_slow = disk_us >= SLOW_CATCH_UP_WRITE_US && is_slow_write(disk_us, others_us);
+        self.slow_catch_up_writes =
+            if is_slow { self.slow_catch_up_writes.saturating_add(1) } else { 0 };
+        if self.slow_catch_up_writes >= SLOW_CATCH_UP_WRITES {
+            self.slow_write_us = disk_us;
+            self.probation_end_us = self.probation_end_us.max(Some(now_us + PROBATION_US));
+        }
     }
 
     /// How long the master has waited for a write of this window, on average.
@@ -109,6 +130,22 @@ mod tests {
         assert!(!is_slow_after(&[slow, slow, (0, 0), slow, slow], Some(0)), "it does not last");
         assert!(!is_slow_after(&[(10, SLOW_WRITE_US - 1); 3], Some(0)), "it is fast enough");
         assert!(!is_slow_after(&[(1, SLOW_WINDOW_US - 1); 3], Some(0)), "it is mostly idle");
+    }
+
+    #[test]
+    fn a_slave_that_is_too_slow_to_catch_up_is_slow() {
+        let is_slow_after = |writes_us: &[u64]| {
+            let mut pace = WritePace::default();
+            for write_us in writes_us {
+                pace.record_catch_up_write(*write_us, Some(1_000), 0);
+                pace.close_window(Some(1_000), 0);
+            }
+            pace.slow_write_us(0).is_some()
+        };
+        let slow = [SLOW_CATCH_UP_WRITE_US; SLOW_CATCH_UP_WRITES as usize];
+        assert!(is_slow_after(&slow));
+        assert!(!is_slow_after(&[&slow[1..], &[0], &slow[1..]].concat()), "it does not last");
+        assert!(!is_slow_after(&slow.map(|it| it - 1)), "its writes are large");
     }
 
     #[test]
