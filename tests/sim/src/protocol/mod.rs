@@ -10,7 +10,7 @@ pub mod transactions;
 
 pub use filter::{MessageAttributes, SimFilter};
 pub use request::{HeartbeatParams, RequestBuilder, RetentionLimits, SendBackParams};
-pub use response::parse_response;
+pub use response::{parse_response, send_status};
 use ringmq_schema::error::Status;
 
 /// The time with which a search asks for the end of a queue.

@@ -8,6 +8,7 @@ use crate::{CheckResult, violation};
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::Frame;
 use ringmq_schema::opcode::Opcode;
+use ringmq_schema::produce::SendStatus;
 use ringmq_schema::{admin, consume, pop, produce, record};
 use std::collections::BTreeMap;
 
@@ -22,6 +23,12 @@ macro_rules! table {
 }
 
 pub(super) use table;
+
+/// The status of the response to a send.
+pub fn send_status(frame: &Frame<'_>) -> SendStatus {
+    let response = ringmq_schema::frame::read_table::<produce::ProduceAnswer<'_>>(frame.table);
+    response.map_or(SendStatus::SlaveNotAvailable, |response| response.status())
+}
 
 /// Parses the response to a request with `intent`.
 pub fn parse_response(frame: &Frame<'_>, intent: &RequestIntent) -> CheckResult<ParsedResponse> {

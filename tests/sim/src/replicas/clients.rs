@@ -5,13 +5,13 @@ use super::ReplicaSimulation;
 use super::events::{BrokerEvent, ReplicaSimEvent};
 use crate::protocol::{
     FetchTarget, ParsedResponse, QueueKey, RequestIntent, RetentionLimits, SimRequest,
-    parse_response,
+    parse_response, send_status,
 };
 use crate::{CheckResult, violation};
 use ringmq_core::interface::Input;
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
-use ringmq_schema::frame::{self, Frame};
-use ringmq_schema::produce::{Flush, ProduceAnswer, SendStatus};
+use ringmq_schema::frame;
+use ringmq_schema::produce::Flush;
 use std::collections::{BTreeMap, VecDeque};
 
 /// Indexes in the client list; the producers follow.
@@ -272,9 +272,4 @@ impl ReplicaSimulation {
             _ => Ok(()),
         }
     }
-}
-
-fn send_status(frame: &Frame<'_>) -> SendStatus {
-    let response = frame::read_table::<ProduceAnswer<'_>>(frame.table);
-    response.map_or(SendStatus::SlaveNotAvailable, |response| response.status())
 }

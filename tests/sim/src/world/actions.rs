@@ -5,12 +5,14 @@ use super::{SingleBrokerSimulation, trace};
 use crate::disk::{DiskOp, StagingOutcome};
 use crate::host::{DiskResult, HostAction, is_crash_due, split_frames, take_actions};
 use crate::oracle::EventTime;
-use crate::protocol::parse_response;
+use crate::protocol::{ParsedResponse, parse_response, send_status};
 use crate::{CheckResult, violation};
 use ringmq_core::interface::{Action, DiskError, Input};
 use ringmq_core::peer::PeerMessage;
 use ringmq_core::route::{BrokerRoute, TopicChange, TopicRoutes};
+use ringmq_schema::error::Status;
 use ringmq_schema::frame;
+use ringmq_schema::produce::SendStatus;
 
 impl SingleBrokerSimulation {
     /// Passes an input to a shard, and executes the resulting actions unless they are batched.
@@ -354,6 +356,14 @@ impl SingleBrokerSimulation {
             return violation(format!("an answer nobody waits for: {header:?}"));
         };
         let mut response = parse_response(&frame, &pending.intent)?;
+        // For a producer, this status is a failure. Only a disk that limps may cause it.
+        if matches!(response, ParsedResponse::Produced { .. })
+            && self.incarnation_plan.limp.is_some()
+            && send_status(&frame) == SendStatus::FlushDiskTimeout
+        {
+            let (status, message) = (Status::FlushDiskTimeout, "not flushed in time".to_owned());
+            response = ParsedResponse::Rejected { status, message, maybe_stored: true };
+        }
         self.planted.tamper_response(&pending.intent, &mut response);
         trace!(self, "shard {shard} answers {correlation}: {response:.200?}");
         let when = EventTime { at_us: self.clock.mono_us(), event_number: self.event_number };
