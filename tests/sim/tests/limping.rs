@@ -17,9 +17,10 @@ const FIRST_SEED_FOR_BUG: u64 = 15;
 /// `run` takes a seed, its settings, and whether to trace it.
 fn assert_seeds_are_clean<S: Default + AddAssign + Send + Debug>(
     title: &str,
+    failed_before: &[u64],
     run: impl Fn(u64, SeedSettings, bool) -> CheckResult<S> + Sync,
 ) {
-    let seeds = seeds_or(1..=12);
+    let seeds = seeds_or((1..=12).chain(failed_before.iter().copied()));
     let is_traced = replayed_seed().is_some();
     let (total, failures) = run_seeds(&seeds, |seed| run(seed, SeedSettings::of(seed), is_traced));
     for (seed, violation) in &failures {
@@ -33,14 +34,14 @@ fn assert_seeds_are_clean<S: Default + AddAssign + Send + Debug>(
 
 #[test]
 fn a_limping_broker_delivers_everything() {
-    assert_seeds_are_clean("limping brokers", |seed, settings, is_traced| {
+    assert_seeds_are_clean("limping brokers", &[193], |seed, settings, is_traced| {
         run_limping(seed, settings, None, is_traced)
     });
 }
 
 #[test]
 fn a_limping_replica_set_delivers_everything() {
-    assert_seeds_are_clean("limping replicas", replicas::run_limping);
+    assert_seeds_are_clean("limping replicas", &[665, 1127], replicas::run_limping);
 }
 
 #[test]

@@ -41,7 +41,7 @@ pub(super) struct SimReplica {
     pub(super) has_served_as_master: bool,
     /// The handover for which it rejects writes.
     pub(super) handover: Option<(Handover, HandoverCause)>,
-    /// It has completed a handover since it last began to serve as a master.
+    /// It has completed its last handover, and has not served as a master since.
     pub(super) has_handed_over: bool,
     /// Whether the power failed since it last served.
     pub(super) lost_power: bool,

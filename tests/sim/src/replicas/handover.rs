@@ -85,6 +85,7 @@ impl ReplicaSimulation {
         }
         let now_us = replica.now(self.now_us).mono_us;
         replica.handover = Some((Handover::new(number, successor, timeout_us, now_us), cause));
+        replica.has_handed_over = false;
         self.trace(|| format!("broker {broker} hands over: {cause:?}"));
         self.schedule_within(broker, POLL_INTERVAL_US, BrokerEvent::PollHandover);
         self.process_input(broker, Input::Handover(Some(number)))

@@ -451,7 +451,11 @@ impl ReplicaSimulation {
         self.last_master = master;
         self.ever_in_sync.clear();
         let lost_power = std::mem::take(&mut self.brokers[master].lost_power);
-        let disk = &self.brokers[master].host.disk;
+        let SimReplica { host, log_end_at_start, .. } = &self.brokers[master];
+        // A sector of a torn write may lie beyond the end of the log.
+        let has_message = |at: u64, number: u32| {
+            at < *log_end_at_start && host.disk.has_message(at, &message_id_of(number), true)
+        };
         let oracle = &self.oracle;
         let is_seen =
             |it: &AckedMessage| oracle.consumed_number_and_position(it.queue, it.offset).is_some();
@@ -459,7 +463,7 @@ impl ReplicaSimulation {
         let plain = plain.map(|(at, it)| (it.number, *at, it.is_on_all_in_sync, is_seen(it)));
         let mut lost = Vec::new();
         for (number, at, is_everywhere, is_seen) in plain.chain(self.delayed.acknowledged()) {
-            if oracle.may_be_missing(at) || disk.has_message(at, &message_id_of(number), true) {
+            if oracle.may_be_missing(at) || has_message(at, number) {
                 continue;
             }
             let is_sent_ok = !oracle.failed_sends.contains(&number);
