@@ -15,7 +15,10 @@ use std::time::{Duration, Instant};
 
 fn start_name_server(listen: &str) -> NameServerHandle {
     let listen = listen.parse().unwrap();
-    NameServer::start(NamesrvConfig { listen, data_dir: None, ..NamesrvConfig::default() }).unwrap()
+    // No test waits for an expiry, and a busy machine must not cause one.
+    let config =
+        NamesrvConfig { listen, data_dir: None, expiry: WAIT_TIMEOUT, ..Default::default() };
+    NameServer::start(config).unwrap()
 }
 
 fn config(broker: &str, name_servers: &[SocketAddr]) -> ControlPlaneConfig {

@@ -213,7 +213,8 @@ fn unregistering_takes_effect_at_once() {
 fn twenty_thousand_topics_in_frames_of_their_own() {
     const TOPICS: u32 = 20_000;
     const CHUNK: usize = 5_000;
-    let server = start(config());
+    // On a busy machine, the last frame can take longer than the default.
+    let server = start(NamesrvConfig { expiry: Duration::from_secs(3600), ..config() });
     let mut broker = NamesrvTestClient::new(&server);
     let mut client = NamesrvTestClient::new(&server);
     let topics: Vec<_> = (1..=TOPICS).map(|id| topic(&format!("topic-{id:06}"), id)).collect();
