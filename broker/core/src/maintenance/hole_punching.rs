@@ -393,9 +393,15 @@ impl HolePuncher {
             self.topic_count_at_last_scan.remove(&scan.segment.base);
             return;
         }
-        let (Ok(block), Some(pages)) = (result, scan.segment.index) else { return };
+        let Ok(block) = result else {
+            // The next round tries again. An index that stays unreadable is rebuilt.
+            self.topic_count_at_last_scan.remove(&scan.segment.base);
+            self.round_budget = 0;
+            return cx.note_bad_index_read(DiskReadOwner::HolePunching, scan.segment.base, true);
+        };
+        let Some(pages) = scan.segment.index else { return };
         for page in block.bytes().as_chunks::<PAGE_BYTES>().0 {
-            // If its index cannot be read, the segment stays as it is.
+            // If its index is corrupt, the segment stays as it is.
             let Some(payload) = check_page(scan.segment.base, scan.next_page, page) else { return };
             let rows_on_page = |rows: u32, first: u32, section: IndexSection| {
                 let before = (scan.next_page - first) * section.rows_per_page();
