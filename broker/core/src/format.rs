@@ -17,7 +17,8 @@ impl DataFormat {
     /// The newest format that the previous release reads, and the oldest that is written.
     pub const PREVIOUS: DataFormat = DataFormat(10);
     /// Adds the queues of each topic's message groups, jumps of offsets, an explicit limit of 16
-    /// attempts, and the first position of a copied delayed message.
+    /// attempts, the first position of a copied delayed message, and the bounds of each queue's due
+    /// times.
     pub const NEWEST: DataFormat = DataFormat(11);
 
     /// The oldest release that reads all that this version writes in this format.

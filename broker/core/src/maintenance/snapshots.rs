@@ -462,14 +462,16 @@ impl SnapshotWriter {
 
 /// The number of delayed messages of each queue in a range. Replay continues to count from there.
 fn delayed_counts_slice(cx: &ShardContext, first: QueueId) -> (SnapshotSlice, SnapshotCursor) {
-    const ENTRY_BYTES: usize = 16;
+    const ENTRY_BYTES: usize = 32;
     let max = SLICE_BYTES / ENTRY_BYTES;
     let counts: Vec<_> = cx.state.delayed.iter_from(first).take(max).collect();
     let is_full = counts.len() == max;
     let end = QueueId { topic: u32::MAX, queue: u32::MAX };
     let last = counts.last().map_or(end, |(queue, _)| if is_full { *queue } else { end });
-    let mut slice = SnapshotSlice::delayed_counts(first, last);
-    counts.iter().for_each(|(queue, count)| slice.add_delayed(*queue, *count));
+    let mut slice = SnapshotSlice::delayed_counts(first, last, cx.is_finalized());
+    for (queue, count) in &counts {
+        slice.add_delayed(*queue, *count, cx.state.delayed.due_range(*queue));
+    }
     let next = QueueId { queue: last.queue.saturating_add(1), ..last };
     let following = SnapshotCursor::Filters((0, 0));
     if counts.is_empty() && first == (QueueId { topic: 0, queue: 0 }) {

@@ -9,6 +9,9 @@ use crate::peer::QueueId;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
+/// The bounds of due times that are unknown.
+pub(crate) const ANY_DUE_MS: RangeInclusive<i64> = i64::MIN..=i64::MAX;
+
 /// Number of pending delayed messages in each queue.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub(crate) struct DelayedMessageCounts {
@@ -69,28 +72,23 @@ impl DelayedMessageCounts {
         (count, earliest.unwrap_or(i64::MIN)..=latest.unwrap_or(i64::MAX))
     }
 
+    /// A range that has the due times of a queue's pending delayed messages.
+    pub(crate) fn due_range(&self, queue: QueueId) -> RangeInclusive<i64> {
+        self.by_queue.get(&queue).map_or(ANY_DUE_MS, |it| it.earliest_due_ms..=it.latest_due_ms)
+    }
+
     fn of_topic(&self, topic: u32) -> impl Iterator<Item = &QueueTimers> {
         let queues = QueueId { topic, queue: 0 }..=QueueId { topic, queue: u32::MAX };
         self.by_queue.range(queues).map(|(_, timers)| timers)
     }
 
-    /// Counts a new delayed message that may be due at any time.
-    pub(crate) fn increment(&mut self, queue: QueueId, sent_ms: i64) {
-        self.increment_due_in(queue, sent_ms, i64::MIN..=i64::MAX);
-    }
-
-    /// Counts a new delayed message whose due time is in this range.
-    pub(crate) fn increment_due_in(
-        &mut self,
-        queue: QueueId,
-        sent_ms: i64,
-        due: RangeInclusive<i64>,
-    ) {
+    /// Counts a new delayed message.
+    pub(crate) fn increment(&mut self, queue: QueueId, sent_ms: i64, due_ms: i64) {
         let timers = self.by_queue.entry(queue).or_insert(QueueTimers::NONE);
         timers.count += 1;
         timers.last_sent_ms = sent_ms;
-        timers.earliest_due_ms = timers.earliest_due_ms.min(*due.start());
-        timers.latest_due_ms = timers.latest_due_ms.max(*due.end());
+        timers.earliest_due_ms = timers.earliest_due_ms.min(due_ms);
+        timers.latest_due_ms = timers.latest_due_ms.max(due_ms);
         self.total += 1;
     }
 
@@ -115,13 +113,13 @@ impl DelayedMessageCounts {
     }
 
     /// Restores a queue's count from a snapshot slice.
-    pub(crate) fn restore(&mut self, queue: QueueId, count: u64) {
+    pub(crate) fn restore(&mut self, queue: QueueId, count: u64, due: RangeInclusive<i64>) {
         if count > 0 {
             let timers = QueueTimers {
                 count,
                 last_sent_ms: 0,
-                earliest_due_ms: i64::MIN,
-                latest_due_ms: i64::MAX,
+                earliest_due_ms: *due.start(),
+                latest_due_ms: *due.end(),
             };
             let before = self.by_queue.insert(queue, timers);
             self.total = self.total + count - before.map_or(0, |timers| timers.count);
@@ -169,11 +167,11 @@ mod tests {
         let queue = |topic, queue| QueueId { topic, queue };
         let mut delayed = DelayedMessageCounts::default();
         for id in [queue(1, 0), queue(1, 0), queue(2, 5), queue(3, 0)] {
-            delayed.increment(id, 0);
+            delayed.increment(id, 0, 0);
         }
         delayed.decrement(queue(9, 9));
         delayed.clear_range(queue(1, 1), queue(2, u32::MAX));
-        delayed.restore(queue(2, 7), 4);
+        delayed.restore(queue(2, 7), 4, ANY_DUE_MS);
         let all: Vec<_> = delayed.iter_from(queue(0, 0)).collect();
         assert_eq!(all, [(queue(1, 0), 2), (queue(2, 7), 4), (queue(3, 0), 1)]);
         delayed.decrement(queue(3, 0));

@@ -299,7 +299,7 @@ impl ShardState {
             self.timer_marks.mark_relocated(base, TimerKey { first_position, position, ..key });
         } else {
             let queue = QueueId { topic: header.topic.get(), queue: header.queue.get() };
-            self.delayed.increment(queue, header.store_ms.get());
+            self.delayed.increment(queue, header.store_ms.get(), key.due_ms);
             if header.flags.get() & FLAG_TRANSACTION != 0 {
                 self.commit_transaction(
                     header.producer_id.get(),
@@ -326,7 +326,9 @@ impl ShardState {
             }
             SnapshotItem::Straggler(key, bytes) => self.timer_marks.restore_straggler(key, bytes),
             SnapshotItem::DelayedRange(first, last) => self.delayed.clear_range(first, last),
-            SnapshotItem::DelayedCount(queue, count) => self.delayed.restore(queue, count),
+            SnapshotItem::DelayedCount(queue, count, due) => {
+                self.delayed.restore(queue, count, due)
+            }
             SnapshotItem::Registry { version, last_topic, last_group } => {
                 self.registry.restore_header(version, last_topic, last_group);
             }

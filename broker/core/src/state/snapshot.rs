@@ -27,6 +27,7 @@
 //! 22 Behind   (key, u32 bytes)*, after Fired
 //! 23 Delayed  u32 topic, u32 queue, u32 topic, u32 queue: first and last queue; then each queue
 //!             between them that has delayed messages: (u32 topic, u32 queue, u64 messages)*
+//! 24 Delayed  as 23, each queue followed by i64 earliest due, i64 latest due; from format 11 on
 //! 30 Pops     as their record has them; messages in flight may continue in the next slice
 //! 41 Jumps    (u32 topic, u32 queue, u64 from, u64 to)*, before Queues; also outside snapshots
 //! 42 Loss     i64 when the log last went on after a loss of its end, u32 epoch; as Jumps
@@ -40,6 +41,7 @@ use crate::peer::{QueueId, RegistryChange};
 use crate::queue::QueueSnapshot;
 use crate::reader::ByteReader;
 use crate::state::compacted::LatestRecordOfKey;
+use crate::state::delayed::ANY_DUE_MS;
 use crate::state::offsets::ConsumerProgress;
 use crate::state::pop_ops::{self, PopOp, PopOpWriter};
 use crate::state::records as state;
@@ -50,10 +52,11 @@ use crate::state::timer_key::TimerKey;
 use crate::state::transactions::{HalfMessage, ResolvedTransaction, read_half, write_half};
 use crate::state::trash::{TrashEntry, TrashKey};
 use ringmq_schema::places::OFFSET_MAX;
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 
 const VERSION: u8 = 1;
 const PART_BEGIN: u8 = 1;
+const PART_DELAYED_WITH_DUE: u8 = 24;
 const PART_JUMPS: u8 = 41;
 const PART_LOSS: u8 = 42;
 
@@ -105,8 +108,8 @@ pub(crate) enum SnapshotItem {
     Straggler(TimerKey, u32),
     /// The queues from the first to the last have no delayed messages except those that follow.
     DelayedRange(QueueId, QueueId),
-    /// The number of pending delayed messages of a queue.
-    DelayedCount(QueueId, u64),
+    /// The number of pending delayed messages of a queue, and the bounds of their due times.
+    DelayedCount(QueueId, u64, RangeInclusive<i64>),
     /// Where and when a group started.
     StartOffset(StartOffsetEntry),
     /// A purge, or handled dead letters.
@@ -292,8 +295,8 @@ impl SnapshotSlice {
         SnapshotSlice::new(22)
     }
 
-    pub(crate) fn delayed_counts(first: QueueId, last: QueueId) -> SnapshotSlice {
-        let mut slice = SnapshotSlice::new(23);
+    pub(crate) fn delayed_counts(first: QueueId, last: QueueId, with_due: bool) -> SnapshotSlice {
+        let mut slice = SnapshotSlice::new(if with_due { PART_DELAYED_WITH_DUE } else { 23 });
         slice.add_queue_id(first);
         slice.add_queue_id(last);
         slice
@@ -368,9 +371,13 @@ impl SnapshotSlice {
         self.0.extend_from_slice(&bytes.to_le_bytes());
     }
 
-    pub(crate) fn add_delayed(&mut self, queue: QueueId, count: u64) {
+    pub(crate) fn add_delayed(&mut self, queue: QueueId, count: u64, due: RangeInclusive<i64>) {
         self.add_queue_id(queue);
         self.0.extend_from_slice(&count.to_le_bytes());
+        if self.0[1] == PART_DELAYED_WITH_DUE {
+            self.0.extend_from_slice(&due.start().to_le_bytes());
+            self.0.extend_from_slice(&due.end().to_le_bytes());
+        }
     }
 
     fn add_queue_id(&mut self, queue: QueueId) {
@@ -410,13 +417,18 @@ pub(crate) fn read_slice(payload: &[u8], mut visit: impl FnMut(SnapshotItem)) ->
                 visit(SnapshotItem::TimersRelocated(reader.u64()?, TimerKey::read(&mut reader)?));
             }
         }
-        23 => {
+        23 | PART_DELAYED_WITH_DUE => {
             visit(SnapshotItem::DelayedRange(
                 read_queue_id(&mut reader)?,
                 read_queue_id(&mut reader)?,
             ));
             while !reader.0.is_empty() {
-                visit(SnapshotItem::DelayedCount(read_queue_id(&mut reader)?, reader.u64()?));
+                let (queue, count) = (read_queue_id(&mut reader)?, reader.u64()?);
+                let due = match part {
+                    PART_DELAYED_WITH_DUE => (reader.u64()? as i64)..=(reader.u64()? as i64),
+                    _ => ANY_DUE_MS,
+                };
+                visit(SnapshotItem::DelayedCount(queue, count, due));
             }
         }
         30 => {
@@ -629,13 +641,15 @@ mod tests {
                 SnapshotItem::TimersRelocated(4096, first)
             ])
         );
-        let mut delayed = SnapshotSlice::delayed_counts(queue, QueueId { topic: 9, queue: 0 });
-        delayed.add_delayed(queue, 12);
-        let range = SnapshotItem::DelayedRange(queue, QueueId { topic: 9, queue: 0 });
-        assert_eq!(
-            decode_items(&delayed),
-            Some(vec![range, SnapshotItem::DelayedCount(queue, 12)])
-        );
+        let last = QueueId { topic: 9, queue: 0 };
+        let [_, delayed] = [(false, ANY_DUE_MS), (true, 5..=8)].map(|(with_due, due)| {
+            let mut delayed = SnapshotSlice::delayed_counts(queue, last, with_due);
+            delayed.add_delayed(queue, 12, 5..=8);
+            let range = SnapshotItem::DelayedRange(queue, last);
+            let count = SnapshotItem::DelayedCount(queue, 12, due);
+            assert_eq!(decode_items(&delayed), Some(vec![range, count]));
+            delayed
+        });
         let mut compacted = SnapshotSlice::compacted_keys();
         let newest = LatestRecordOfKey { key: [9; 16], bytes: 200 };
         compacted.add_compacted_key(7, 4104, &newest);

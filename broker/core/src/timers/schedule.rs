@@ -138,8 +138,7 @@ impl TimerScheduler {
             self.schedule_timer(cx, key, found.header.prefix.length.get());
             let topic = found.header.topic.get();
             let queue = found.header.queue.get();
-            let due = key.due_ms..=key.due_ms;
-            cx.state.delayed.increment_due_in(QueueId { topic, queue }, now.wall_ms, due);
+            cx.state.delayed.increment(QueueId { topic, queue }, now.wall_ms, key.due_ms);
         }
         (first, end)
     }
@@ -163,7 +162,7 @@ impl TimerScheduler {
             header.deliver_ms = due_ms.into();
         });
         self.schedule_timer(cx, TimerKey::new(due_ms, position), half.len() as u32);
-        cx.state.delayed.increment_due_in(queue, now.wall_ms, due_ms..=due_ms);
+        cx.state.delayed.increment(queue, now.wall_ms, due_ms);
         end
     }
 

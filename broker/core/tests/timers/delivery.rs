@@ -281,14 +281,22 @@ fn listing_a_small_topic_skips_the_delayed_messages_of_others() {
     }
     send_delayed(&mut shard, small, &[(10_000, due + 5_000)], 100);
     run_for(&mut shard, 1_000);
-    let mut list = |topic| {
-        let before = shard.core.metrics().read_bytes;
-        let found = list_timers(&mut shard, topic, 1_000).len();
-        (found, shard.core.metrics().read_bytes - before)
+    let check = |shard: &mut TestShard| {
+        let [all, one, none] = [large, small, empty].map(|topic| {
+            let before = shard.core.metrics().read_bytes;
+            let found = list_timers(shard, topic, 1_000).len();
+            (found, shard.core.metrics().read_bytes - before)
+        });
+        assert_eq!([all.0, one.0, none.0], [10_000, 1, 0]);
+        assert!(one.1.max(none.1) < all.1 / 4, "{one:?} and {none:?} of {all:?}");
     };
-    let [all, one, none] = [large, small, empty].map(&mut list);
-    assert_eq!([all.0, one.0, none.0], [10_000, 1, 0]);
-    assert!(one.1.max(none.1) < all.1 / 4, "{one:?} and {none:?} of {all:?}");
+    check(&mut shard);
+    // A crash replays the message, and a stop writes a snapshot after it.
+    for clean in [false, true] {
+        shard = reopen(shard, config(), clean);
+        run_for(&mut shard, 1_000);
+        check(&mut shard);
+    }
 }
 
 #[test]

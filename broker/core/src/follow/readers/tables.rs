@@ -70,7 +70,7 @@ impl ReadOnlyShard {
             RecordKind::Epoch | RecordKind::Half | RecordKind::TransactionEnd => {}
             _ if !self.applies_state_records => {}
             RecordKind::Timer if header.offset.get() == 0 => {
-                cx.state.delayed.increment(queue, header.store_ms.get());
+                cx.state.delayed.increment(queue, header.store_ms.get(), header.deliver_ms.get());
             }
             RecordKind::Timer => {}
             RecordKind::TimerEnd => {
