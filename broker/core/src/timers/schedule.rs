@@ -97,7 +97,7 @@ impl ShardContext {
             return Ok(());
         }
         let text = format!(
-            "the clock of broker {} was set back, and {max} delayed messages, which is the limit, are due before the last one that was delivered",
+            "the clock of broker {} was set back, and {max} delayed messages, which is the limit (max_timers_behind), are due before the last one that was delivered",
             self.config.broker
         );
         Err(RequestError { retry_after_ms: 1000, ..request_error(Status::Busy, text) })

@@ -3,7 +3,9 @@
 use super::{config, delayed_batch, fetch, list_timers, recall, reopen, run_for, send_delayed};
 use crate::harness::TestShard;
 use ringmq_core::{Input, ShardConfig};
+use ringmq_schema::consume::{OffsetAt, SearchOffsets, SearchOffsetsAnswer, SearchOffsetsArgs};
 use ringmq_schema::error::Status;
+use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement::mix_bits;
 use ringmq_schema::produce::{Flush, ProduceAnswer};
 use ringmq_schema::timer::PendingTimer;
@@ -36,6 +38,49 @@ fn a_clock_jump_delivers_nothing_early_and_delays_nothing_for_long() {
     assert_eq!(fetch(&mut shard, topic, &mut next), []);
     idle(&mut shard, 3);
     assert_eq!(numbers(fetch(&mut shard, topic, &mut next)), [2]);
+}
+
+/// The wrong time stays in the mark of the timers, and in the time index.
+#[test]
+fn nothing_is_lost_or_early_once_a_wrong_clock_is_corrected() {
+    const DAY_MS: i64 = 86_400_000;
+    let config = || ShardConfig { delay_hold_ms: 10_000, timers_behind: 2, ..config() };
+    let (mut shard, topic) = TestShard::with_topic(config(), "orders", 1);
+    let mut next = 0;
+    let mut arrived = |shard: &mut TestShard| {
+        Vec::from_iter(fetch(shard, topic, &mut next).iter().map(|it| it.0))
+    };
+    let due = shard.now.wall_ms + DAY_MS / 2;
+    send_delayed(&mut shard, topic, &[(0, due)], 100);
+    for jump_ms in [DAY_MS, -DAY_MS] {
+        shard.now.wall_ms += jump_ms;
+        (0..15).for_each(|_| run_for(&mut shard, 1_000));
+    }
+    assert_eq!(arrived(&mut shard), [0], "no slave has contradicted the clock");
+
+    let due = shard.now.wall_ms + 2_000;
+    send_delayed(&mut shard, topic, &[(1, due), (2, due)], 100);
+    let third = delayed_batch(topic, &[(3, due + 1_000)], 100);
+    let rejected = shard.try_store(topic, 0, &third, 1);
+    assert_eq!(rejected.status, Status::Busy);
+    assert!(rejected.error_message().contains("max_timers_behind"));
+    shard = reopen(shard, config(), false);
+    run_for(&mut shard, 1_999);
+    assert!(arrived(&mut shard).is_empty());
+    run_for(&mut shard, 500);
+    assert_eq!(arrived(&mut shard), [1, 2]);
+    shard.store(topic, 0, &third, 1);
+    run_for(&mut shard, 1_000);
+    assert_eq!(arrived(&mut shard), [3]);
+
+    let queues = [OffsetAt::new(topic, 0, due)];
+    let response = shard.call(Opcode::SearchOffsets, &[], |fbb| {
+        let queues = Some(fbb.create_vector(&queues));
+        SearchOffsets::create(fbb, &SearchOffsetsArgs { queues })
+    });
+    let found = response.read_ok::<SearchOffsetsAnswer>().queues().unwrap().get(0);
+    assert_eq!(Status::from_code(found.status()), Status::Ok);
+    assert!(found.offset() <= 1, "a search by time may begin early, but skips nothing");
 }
 
 #[test]
