@@ -18,12 +18,15 @@ mod dispatch;
 #[expect(clippy::module_inception, reason = "the type that the folder is about")]
 pub(crate) mod executor;
 pub(crate) mod file_budget;
+#[cfg(test)]
+mod fixture;
 mod inbox;
 pub mod log_bench;
 mod master_link;
 pub(crate) mod mesh;
 mod operator;
 mod quotas;
+mod reads;
 mod repair;
 mod role_change;
 mod serve;

@@ -13,7 +13,7 @@
 //! Executors, the servers on tokio and the client each use a session with their own sockets. In a
 //! broker, `net/connection.rs` chooses between plain and encrypted bytes, and nothing above it
 //! knows. A connection that moves to another executor takes its session along. Responses that would
-//! be sent from file to socket are read into memory instead (`executor/device.rs`).
+//! be sent from file to socket are read into memory instead (`executor/reads.rs`).
 
 #![forbid(unsafe_code)]
 
