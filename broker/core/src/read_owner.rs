@@ -64,7 +64,7 @@ impl DiskReadOwner {
     }
 }
 
-/// The owners whose reads have recently failed or timed out.
+/// The owners whose reads hang, or have recently failed or timed out.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct FailingReaders([bool; DiskReadOwner::ALL.len()]);
 
@@ -72,6 +72,11 @@ impl FailingReaders {
     /// Whether reads of this owner fail.
     pub fn contains(&self, owner: DiskReadOwner) -> bool {
         self.0[owner as usize]
+    }
+
+    /// Adds an owner.
+    pub fn insert(&mut self, owner: DiskReadOwner) {
+        self.0[owner as usize] = true;
     }
 
     /// Whether no reads fail.

@@ -330,7 +330,7 @@ pub const METRICS: &[BrokerMetric] = &[
     BrokerMetric {
         name: "ringmq_failing_readers",
         kind: MetricKind::Gauge,
-        help: "Shards on which a disk read of this `reader` has failed or timed out in the last 35 s.",
+        help: "Shards on which a disk read of this `reader` has hung for 5 s, or has failed in the last 35 s.",
         source: MetricSource::FailingReaders,
     },
     counter(

@@ -6,7 +6,7 @@
 //! - memory and file of an operation are held until it ends, however late that is;
 //! - a pause of the process or its host does not count against the disk, nor does waiting for a descriptor.
 
-use ringmq_core::ConnectionId;
+use ringmq_core::{ConnectionId, DiskReadOwner};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -14,6 +14,8 @@ use std::time::{Duration, Instant};
 /// The executor checks deadlines ten times a second. A longer gap between two checks means that it
 /// was paused.
 const CHECK_GAP_MAX: Duration = Duration::from_millis(500);
+/// The owner of a read that takes longer than this is reported, although the read may still succeed.
+const STALLED_READ: Duration = Duration::from_secs(5);
 
 /// A disk operation, with the shard's ID for it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,11 +38,15 @@ impl DiskOperation {
         matches!(self, DiskOperation::Write(_) | DiskOperation::Sync(_))
     }
 
-    fn is_read(self) -> bool {
-        matches!(
-            self,
-            DiskOperation::Read(_) | DiskOperation::IndexRead(_) | DiskOperation::Response(_)
-        )
+    /// Who waits for this operation, if it is a read.
+    pub(super) fn read_owner(self) -> Option<DiskReadOwner> {
+        match self {
+            DiskOperation::Read(code) | DiskOperation::IndexRead(code) => {
+                Some(DiskReadOwner::of_read(code).unwrap_or(DiskReadOwner::Consumers))
+            }
+            DiskOperation::Response(_) => Some(DiskReadOwner::Consumers),
+            _ => None,
+        }
     }
 }
 
@@ -84,6 +90,13 @@ impl DiskOperationTimeouts {
         old.any(|(_, operation)| operation.is_write_or_sync())
     }
 
+    /// The owners of the reads that have been in flight for longer than [`STALLED_READ`].
+    pub(super) fn stalled_readers(&self, now: Instant) -> Vec<DiskReadOwner> {
+        let in_flight = self.in_flight.borrow();
+        let old = in_flight.values().take_while(|(started, _)| now - *started > STALLED_READ);
+        old.filter_map(|(_, operation)| operation.read_owner()).collect()
+    }
+
     /// Restarts the deadlines of the operations that may have waited for a descriptor.
     pub(crate) fn note_shortage(&self, now: Instant) {
         self.last_shortage.set(Some(now));
@@ -101,7 +114,7 @@ impl DiskOperationTimeouts {
         let mut old = in_flight.iter().take_while(|(_, (started, _))| is_old(*started));
         let (&ticket, _) = old.find(|(_, (_, it))| had_descriptors || it.is_write_or_sync())?;
         let (_, operation) = in_flight.remove(&ticket)?;
-        if operation.is_read() {
+        if operation.read_owner().is_some() {
             self.hanging_reads.borrow_mut().insert(ticket);
         }
         Some(operation)
@@ -130,6 +143,18 @@ mod tests {
         assert_eq!(deadlines.pop_overdue(at(201), timeout), Some(DiskOperation::Write(7)));
         assert_eq!(deadlines.pop_overdue(at(201), timeout), None);
         assert!(!deadlines.end(slow) && deadlines.end(later) && !deadlines.end(later));
+    }
+
+    #[test]
+    fn the_owner_of_a_stalled_read_is_known_before_its_deadline() {
+        let deadlines = DiskOperationTimeouts::default();
+        let started = Instant::now();
+        deadlines.begin(started, DiskOperation::Write(1));
+        let read = deadlines.begin(started, DiskOperation::Read(2));
+        assert!(deadlines.stalled_readers(started + STALLED_READ).is_empty());
+        let later = started + 2 * STALLED_READ;
+        assert_eq!(deadlines.stalled_readers(later), [DiskReadOwner::Consumers]);
+        assert!(deadlines.end(read) && deadlines.stalled_readers(later).is_empty());
     }
 
     #[test]

@@ -7,9 +7,7 @@ use super::deadline::DiskOperation;
 use super::executor::{EXECUTOR_SHIFT, Executor};
 use super::mesh::MeshMessage;
 use crate::disk::names::disk_error;
-use ringmq_core::{
-    BLOCK_BYTES, BlockSlice, ConnectionId, DiskError, DiskReadOwner, Input, LogBlock,
-};
+use ringmq_core::{BLOCK_BYTES, BlockSlice, ConnectionId, DiskError, Input, LogBlock};
 use std::ops::Range;
 use std::rc::Rc;
 use std::time::Instant;
@@ -60,13 +58,7 @@ impl Executor {
         read: impl Future<Output = Result<LogBlock, DiskError>>,
     ) -> Option<Result<LogBlock, DiskError>> {
         let slot = &self.slots[slot_index];
-        let owner = match operation {
-            DiskOperation::Read(code) | DiskOperation::IndexRead(code) => {
-                DiskReadOwner::of_read(code)
-            }
-            _ => None,
-        };
-        let owner = owner.unwrap_or(DiskReadOwner::Consumers);
+        let owner = operation.read_owner().expect("the operation is a read");
         let is_index = matches!(operation, DiskOperation::IndexRead(_));
         let timed = async {
             let ticket = slot.disk_timeouts.begin(Instant::now(), operation);

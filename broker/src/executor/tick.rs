@@ -13,7 +13,7 @@ use hdrhistogram::Histogram;
 use ringmq_core::{HostStats, Input, Now};
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// Interval for polling flags that other threads set. Ten wake-ups a second cost a quarter of a
 /// percent of an executor.
@@ -229,7 +229,10 @@ fn run_each_second(executor: &Rc<Executor>) {
             flush_p99_us: p99_us(&latency.flush),
             busy_us,
         });
-        let stats = shard.metrics();
+        let mut stats = shard.metrics();
+        for owner in slot.disk_timeouts.stalled_readers(Instant::now()) {
+            stats.failing_readers.insert(owner);
+        }
         let view = shard.controller_view();
         executor.state.caught_up.record(slot.number, &view, &stats);
         if !view.is_master && view.has_caught_up {

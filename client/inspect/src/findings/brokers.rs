@@ -147,7 +147,7 @@ impl BrokerChecker<'_> {
         if readers.is_empty() {
             return;
         }
-        let text = format!("disk reads fail or time out, so these wait: {}", readers.join(", "));
+        let text = format!("disk reads fail or hang, so these wait: {}", readers.join(", "));
         let advice = "check its disk; the broker retries, and skips nothing. If the disk does not \
                       recover, see \"A disk that cannot be read\" in docs/operating/disks.md";
         self.add_finding(FindingKind::ReadsFailing, Warning, &text, advice);

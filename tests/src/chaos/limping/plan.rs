@@ -116,7 +116,7 @@ impl LimpingFault {
     }
 
     /// The findings of which `ringmq doctor` must have one: each a kind, and a part of its text.
-    /// A disk that responds within `disk_timeout`, and that nothing is compared with, has none.
+    /// A disk that responds within about 5 s, and that nothing is compared with, has none.
     pub(super) fn findings(self) -> &'static [(&'static str, &'static str)] {
         match self {
             Self::ReadsFail | Self::ReadsHang { times_out: true } => &[("reads_failing", "")],
