@@ -13,7 +13,7 @@
 
 use super::peer::ServerConnection;
 use super::shared::lock;
-use super::{ControlPlaneConfig, ControlPlaneState, missed_users, until_stopped};
+use super::{ControlPlaneConfig, ControlPlaneState, missed_users, ordering_layouts, until_stopped};
 use anyhow::Context;
 use ringmq_core::metadata_sync::{MetadataSync, MetadataSyncRuntime, PeerBrokers};
 use ringmq_core::moves::MoverTransport;
@@ -294,5 +294,14 @@ impl MetadataSyncRuntime for PeerConnections<'_> {
     fn data_dir_id(&self) -> u64 {
         // The name servers refuse a second broker with this name, so it stores no message.
         if self.shared.has_rival_master() { 0 } else { self.config.data_dir_id }
+    }
+
+    async fn pin_ordering_layouts(
+        &self,
+        peer: &str,
+        page: Definitions<'_>,
+    ) -> Result<bool, String> {
+        let pinned = ordering_layouts::pin_missing(self.config, self.shared, self, peer, page);
+        pinned.await.map_err(|error| format!("{error:#}"))
     }
 }

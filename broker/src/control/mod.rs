@@ -19,6 +19,7 @@ mod moves;
 mod namesrv_dns;
 mod namesrv_endpoint;
 mod namesrv_link;
+mod ordering_layouts;
 mod peer;
 mod peer_store;
 mod readiness_hold;

@@ -5,10 +5,15 @@ use super::data_directories::restart_unfinalized;
 use super::fixed_topics::assert_refused;
 use ringmq::access::UserSpec;
 use ringmq::{Message, Queue};
+use ringmq_schema::admin::{CreateTopic, CreateTopicArgs, Topic, TopicArgs};
+use ringmq_schema::error::Status;
+use ringmq_schema::frame::ANY_SHARD;
+use ringmq_schema::opcode::Opcode;
 use ringmq_test_kit::messages::{queue_bounds, send_all, send_messages};
 use ringmq_test_kit::{Cluster, TestServer, eventually, until};
 use ringmq_tests::modules::filter_wasm;
 use ringmq_tests::remoting::RemotingTestClient;
+use ringmq_tests::wire::WireClient;
 use std::fs;
 
 const SMALL_BROKER_FLAGS: [&str; 4] =
@@ -159,6 +164,44 @@ fn finalizing_keeps_the_message_groups_of_older_topics_in_their_queues() {
         let messages = (0..50).map(|group| Message::new("t", "").group(group.to_string()));
         assert!(send_messages(&client, messages).await.iter().all(|it| it.broker() == "a"));
     });
+}
+
+#[test]
+fn a_new_broker_moves_no_message_group_of_a_topic_that_was_created_without_a_layout() {
+    let mut cluster = start_cluster(&["a", "b"]);
+    for broker in ["a", "b"] {
+        let mut connection = WireClient::connect(cluster.broker(broker).address(), 0).unwrap();
+        // The second broker refuses while it is adopting the topic from the first.
+        eventually("the topic is created as by a client of 0.5.0", || {
+            let response = connection.call(Opcode::CreateTopic, ANY_SHARD, &[], |fbb| {
+                let args = TopicArgs {
+                    name: Some(fbb.create_string("t")),
+                    read_queues: 2,
+                    write_queues: 2,
+                    shared: true,
+                    change: 1 << 16,
+                    ..TopicArgs::default()
+                };
+                let topic = Some(Topic::create(fbb, &args));
+                CreateTopic::create(fbb, &CreateTopicArgs { topic })
+            });
+            response.unwrap().status == Status::Ok
+        });
+    }
+    let queues_of_message_groups = |cluster: &Cluster, brokers: usize| {
+        cluster.run(async |client| {
+            until("all brokers have the topic", async || {
+                client.admin().route("t").await.is_ok_and(|route| route.brokers.len() == brokers)
+            })
+            .await;
+            let messages = (0..50).map(|group| Message::new("t", "").group(group.to_string()));
+            let sent = send_messages(&client, messages).await;
+            Vec::from_iter(sent.into_iter().map(|it| it.queue))
+        })
+    };
+    let before = queues_of_message_groups(&cluster, 2);
+    cluster.add_broker("c", &[]);
+    assert_eq!(queues_of_message_groups(&cluster, 3), before);
 }
 
 #[test]

@@ -47,6 +47,16 @@ pub trait MetadataSyncRuntime: MoverTransport {
     fn data_dir_id(&self) -> u64 {
         0
     }
+
+    /// Makes the peer store an ordering layout for the topics of this page that have none, and that this
+    /// broker is about to adopt. Returns whether it stored any.
+    fn pin_ordering_layouts(
+        &self,
+        _peer: &str,
+        _page: Definitions<'_>,
+    ) -> impl Future<Output = Result<bool, String>> {
+        std::future::ready(Ok(false))
+    }
 }
 
 /// The frame that responds to `AddPeer`.
@@ -182,6 +192,12 @@ impl<L: MetadataSyncRuntime> MetadataSync<L> {
             let page = self.call(name, &request).await?;
             let table =
                 frame::read_large_table::<Definitions<'_>>(&page).map_err(|it| it.to_string())?;
+            // A broker that is caught up takes part in creations, and one may still be in flight.
+            let now_us = self.link.now_us();
+            let is_caught_up = self.link.peers().is_caught_up(now_us);
+            if !is_caught_up && self.link.pin_ordering_layouts(name, table).await? {
+                continue;
+            }
             if table.definitions().is_some_and(|list| !list.is_empty()) {
                 let unmerged =
                     self.merge(&page).await.map_err(|it| format!("merging them: {it}"))?;

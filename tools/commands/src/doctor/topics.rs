@@ -35,7 +35,7 @@ pub(super) fn ordered_topic_findings(
     }
     if !survey.topics_without_layout.is_empty() && !is_upgrading {
         let text = format!(
-            "a new broker would move the message groups of these topics: {}",
+            "a drain would move the message groups of these topics: {}",
             format_names(&Vec::from_iter(survey.topics_without_layout.iter().cloned()))
         );
         let advice = "`ringmq cluster finalize` makes them keep their queues";
