@@ -19,8 +19,6 @@ const RECENT_PROBES: usize = 4;
 const HANG_TIME: Duration = Duration::from_secs(10);
 /// A voter waits for two writes of the winner, and the shortest wait is half of the timeout.
 const WRITES_PER_TIMEOUT: u32 = 4;
-/// A slow disk or network lengthens `election_timeout` to at most this many times its value.
-pub(super) const TIMEOUT_FACTOR_MAX: u32 = 16;
 
 /// The results of the recent probes.
 #[derive(Debug, Default)]
@@ -44,9 +42,8 @@ impl DiskLatency {
     }
 
     /// Returns the timeout that an election needs with this disk.
-    pub(super) fn adapt(&self, election_timeout: Duration) -> Duration {
-        let needed = self.write_time() * WRITES_PER_TIMEOUT;
-        needed.clamp(election_timeout, election_timeout * TIMEOUT_FACTOR_MAX)
+    pub(super) fn needed_timeout(&self) -> Duration {
+        self.write_time() * WRITES_PER_TIMEOUT
     }
 
     /// What is wrong with the disk.
@@ -104,15 +101,15 @@ mod tests {
     fn a_disk_that_stays_slow_is_named_and_lengthens_the_timeout() {
         let disk = after_probes(&[1, 400, 900, 400, 500]);
         assert!(disk.warning(TIMEOUT).unwrap().contains("its disk takes 400 ms"));
-        assert_eq!(disk.adapt(TIMEOUT), Duration::from_millis(1_600));
-        assert_eq!(after_probes(&[60_000; 4]).adapt(TIMEOUT), TIMEOUT * TIMEOUT_FACTOR_MAX);
+        assert_eq!(disk.needed_timeout(), Duration::from_millis(1_600));
     }
 
     #[test]
     fn a_disk_that_stalls_or_has_recovered_is_not_slow() {
         for times_ms in [&[5_000, 5_000, 5_000][..], &[400, 400, 400, 400, 1]] {
             let disk = after_probes(times_ms);
-            assert_eq!((disk.warning(TIMEOUT), disk.adapt(TIMEOUT)), (None, TIMEOUT));
+            assert_eq!(disk.warning(TIMEOUT), None);
+            assert!(disk.needed_timeout() < TIMEOUT);
         }
     }
 

@@ -23,6 +23,8 @@ use tokio::time::sleep;
 const PROBES_PER_TIMEOUT: u32 = 2;
 /// No progress for this many times `election_timeout` is reported. An election takes up to two.
 const STALL_TIMEOUTS: u32 = 4;
+/// A slow disk or network lengthens `election_timeout` to at most this many times its value.
+pub(super) const TIMEOUT_FACTOR_MAX: u32 = 16;
 
 /// Commands that failed are forgotten after this time. A broker that repeats one fails sooner.
 const FAILURE_TTL: Duration = Duration::from_secs(3);
@@ -77,7 +79,8 @@ impl ControllerHealth {
 
     /// Returns `election_timeout`, or more while the disk or the network is too slow for it.
     pub(super) fn adapted_election_timeout(&self) -> Duration {
-        self.disk.adapt(self.election_timeout).max(self.round_trips.adapt(self.election_timeout))
+        let needed = self.disk.needed_timeout().max(self.round_trips.needed_timeout());
+        needed.clamp(self.election_timeout, self.election_timeout * TIMEOUT_FACTOR_MAX)
     }
 
     pub(super) fn fault(&self) -> Option<String> {

@@ -6,12 +6,11 @@
 
 use super::admission::RejectedRegistrations;
 use super::copied_directory::{CopiedDirectory, progress_query};
-use super::disk_probe::TIMEOUT_FACTOR_MAX;
 use super::duplicates::ProposalTurns;
 use super::encoding::messages::{
     EncodedAppendResponse, EncodedVoteRequest, EncodedVoteResponse, PeerRaftError,
 };
-use super::health::ControllerHealth;
+use super::health::{ControllerHealth, TIMEOUT_FACTOR_MAX};
 use super::peers::{
     AddressedPeerRequest, MasterLiveness, NodeStatus, PeerNetwork, PeerRequest, SnapshotCopy,
     UNREADABLE_REQUEST, encode_response,

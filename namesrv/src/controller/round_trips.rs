@@ -5,7 +5,6 @@
 //! Invariant: neither a slow or offline minority nor one slow probe among quick ones lengthens it,
 //! so on a quick network a dead leader is replaced as soon as `election_timeout` says.
 
-use super::disk_probe::TIMEOUT_FACTOR_MAX;
 use super::types::NodeId;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -50,26 +49,27 @@ impl RoundTrips {
     }
 
     /// Returns the timeout that an election needs with these round trips.
-    pub(super) fn adapt(&self, election_timeout: Duration) -> Duration {
-        let needed = self.to_majority() * ROUND_TRIPS_PER_TIMEOUT;
-        needed.clamp(election_timeout, election_timeout * TIMEOUT_FACTOR_MAX)
+    pub(super) fn needed_timeout(&self) -> Duration {
+        self.to_majority() * ROUND_TRIPS_PER_TIMEOUT
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use super::super::health::ControllerHealth;
     use super::*;
 
     /// Returns the adapted default timeout after these probes of each name server; 0: one failed.
     fn timeout_ms(probes_ms: &[&[u64]]) -> u128 {
-        let mut round_trips = RoundTrips::default();
+        let mut health = ControllerHealth::new(Duration::from_millis(600), Duration::ZERO, None);
+        let round_trips = &mut health.round_trips;
         for (id, times_ms) in (2..).zip(probes_ms) {
             for ms in *times_ms {
                 round_trips.record(id, (*ms > 0).then(|| Duration::from_millis(*ms)));
             }
         }
         round_trips.set_peers((2..).take(probes_ms.len()));
-        round_trips.adapt(Duration::from_millis(600)).as_millis()
+        health.adapted_election_timeout().as_millis()
     }
 
     #[test]
