@@ -159,7 +159,7 @@ fn offline_finding(broker: &OfflineBroker, roster: &BrokerRoster) -> Finding {
     };
     let advice = format!(
         "start it again, its messages are still there; {otherwise}. If it runs or refuses to \
-         start, its log says why: its disk may not be mounted"
+         start, its log says why: it may still be recovering, or its disk may not be mounted"
     );
     Finding::new(FindingKind::BrokerOffline, urgency, &name, text, advice)
 }
