@@ -19,7 +19,7 @@ use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement::shard_of_queue;
 use ringmq_schema::places::{QueuePlace, QueuePlaces};
 use ringmq_schema::produce::Flush;
-use ringmq_schema::record::RecordRef;
+use ringmq_schema::record::{FLAG_DELAYED, RecordRef};
 use ringmq_schema::retry::{EmptyTrash, EmptyTrashArgs, ListTrash, ListTrashAnswer, ListTrashArgs};
 use std::ops::Range;
 
@@ -283,6 +283,32 @@ fn a_topic_survives_a_tombstone_with_a_newer_alter_delayed_message_or_half_messa
             );
         }
     }
+}
+
+#[test]
+fn a_delayed_message_whose_delivery_lies_in_a_hole_is_not_in_the_trash() {
+    let mut shard = open_shard();
+    let short = TopicArgs { retention_ms: 1_000, ..Default::default() };
+    let topic = define_topic(&mut shard, Opcode::CreateTopic, &short);
+    let kept = shard.create_topic("kept", 1);
+    let start = shard.now.wall_ms;
+    let timers = [(1, 1_500), (2, 2_500), (3, 3_500), (4, 20_000)].map(|it| (it.0, start + it.1));
+    crate::timers::send_delayed(&mut shard, topic, &timers, 100);
+    send(&mut shard, kept, 0..12);
+    write_expiring_segments(&mut shard);
+    let mut deliveries = 0;
+    walk_records(&shard, &mut |it| {
+        deliveries += u32::from(it.header.flags.get() & FLAG_DELAYED != 0)
+    });
+    assert_eq!(shard.core.metrics().timers_fired, 3);
+    assert!(deliveries < 3, "a delivery is punched");
+    delete_on_peer(&mut shard, "t");
+    assert_eq!(trashed_numbers_in_files(&shard), [4]);
+    // The shard's mark passes over the pending one.
+    crate::timers::send_delayed(&mut shard, kept, &[(5, start + 21_000)], 100);
+    write_expiring_segments(&mut shard);
+    assert_eq!(shard.core.metrics().timers_fired, 4);
+    assert_eq!(trashed_numbers_in_files(&shard), [4]);
 }
 
 #[test]

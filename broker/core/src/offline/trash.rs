@@ -3,9 +3,13 @@
 use crate::discard::{DiscardReason, ObjectId};
 use crate::state::records::{read_rollback_or_give_up, read_timer_recall};
 use crate::state::snapshot::{self, SnapshotItem};
+use crate::state::timer_key::TimerKey;
+use crate::state::timer_marks::TimerDeliveryMarks;
 use crate::state::tombstones::skips_trash;
 use crate::state::trash::{TrashEntry, TrashKey};
-use ringmq_schema::record::{FLAG_DELAYED, FLAG_MOVED, FLAG_TRANSACTION, RecordKind, RecordRef};
+use ringmq_schema::record::{
+    FLAG_DELAYED, FLAG_MOVED, FLAG_TRANSACTION, RecordHeader, RecordKind, RecordRef,
+};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Rebuilds a shard's trash from all records of its log, in order.
@@ -17,6 +21,10 @@ pub struct TrashScan {
     /// Positions of delayed and half messages that are still pending, by the position that
     /// identifies them.
     delayed_and_half_positions: BTreeMap<u64, u64>,
+    /// The delivery marks of the snapshot that is being read.
+    marks: TimerDeliveryMarks,
+    /// By the position of its end: where each snapshot begins, and its delivery marks.
+    marks_by_snapshot_end: BTreeMap<u64, (u64, TimerDeliveryMarks)>,
 }
 
 impl TrashScan {
@@ -27,7 +35,8 @@ impl TrashScan {
         let ended = match RecordKind::from_code(header.prefix.kind) {
             Some(RecordKind::Snapshot) => {
                 // A slice that does not parse is ignored here. Recovery rejects it.
-                let _ = snapshot::read_slice(record.payload, |item| self.apply_snapshot_item(item));
+                let apply = |item| self.apply_snapshot_item(item, header.position.get());
+                let _ = snapshot::read_slice(record.payload, apply);
                 None
             }
             Some(kind @ (RecordKind::Timer | RecordKind::Half)) => {
@@ -53,13 +62,20 @@ impl TrashScan {
         }
     }
 
-    fn apply_snapshot_item(&mut self, item: SnapshotItem) {
+    fn apply_snapshot_item(&mut self, item: SnapshotItem, position: u64) {
         match item {
-            SnapshotItem::Begin { .. } => self.written_since_snapshot.clear(),
-            // The record that freed an entry may lie in a hole.
-            SnapshotItem::End { .. } => {
-                self.entries.retain(|key, _| self.written_since_snapshot.contains(key))
+            SnapshotItem::Begin { .. } => {
+                self.written_since_snapshot.clear();
+                self.marks = TimerDeliveryMarks::default();
             }
+            SnapshotItem::End { begin } => {
+                // The record that freed an entry may lie in a hole.
+                self.entries.retain(|key, _| self.written_since_snapshot.contains(key));
+                let marks = std::mem::take(&mut self.marks);
+                self.marks_by_snapshot_end.insert(position, (begin, marks));
+            }
+            SnapshotItem::TimersFiredThrough(key) => self.marks.restore_fired(key),
+            SnapshotItem::Straggler(key, bytes) => self.marks.restore_straggler(key, bytes),
             SnapshotItem::Trashed(entry) => {
                 self.written_since_snapshot.insert(entry.key);
                 self.entries.insert(entry.key, entry);
@@ -82,6 +98,31 @@ impl TrashScan {
     pub(crate) fn is_pending(&self, record: &RecordRef<'_>) -> bool {
         self.delayed_and_half_positions.get(&identifying_position(record))
             == Some(&record.header.position.get())
+            && !self.is_finished_before_trash(record.header)
+    }
+
+    /// Whether the last snapshot before a timer went to the trash shows it as finished. The record
+    /// of a delivery may lie in a hole, but no hole is punched in that snapshot or after it. Later
+    /// marks prove nothing, because they pass over the timers in the trash.
+    fn is_finished_before_trash(&self, header: &RecordHeader) -> bool {
+        if header.prefix.kind != RecordKind::Timer as u8 {
+            return false;
+        }
+        let object = ObjectId::Topic(header.topic.get());
+        let first = TrashKey { object, deletion_or_move_stamp: 0, part: 0 };
+        let keeps_timers = |entry: &&TrashEntry| {
+            let row = entry.contents.queues.iter().find(|it| it.queue == header.queue.get());
+            entry.contents.reason != DiscardReason::Lost
+                && row.is_some_and(|it| it.delayed_and_half_messages > 0 || it.offsets.is_empty())
+        };
+        let own =
+            self.entries.range(first..).map(|it| it.1).take_while(|it| it.key.object == object);
+        // Such an entry pins the whole log up to the end that it had at that time.
+        let trashed_at = own.filter(keeps_timers).map(|it| it.pinned_log_range.end).min();
+        let snapshot = trashed_at.and_then(|at| self.marks_by_snapshot_end.range(..at).next_back());
+        snapshot.is_some_and(|(_, (begin, marks))| {
+            header.position.get() < *begin && !marks.is_pending(0, TimerKey::of_record(header))
+        })
     }
 
     /// Whether a record is one of the messages of an entry.
