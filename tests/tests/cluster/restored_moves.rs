@@ -134,6 +134,20 @@ fn a_target_from_just_after_the_switch_gets_what_was_forwarded_later() {
 }
 
 #[test]
+fn a_topic_from_just_after_the_switch_gets_the_rest_from_the_backup_of_the_source() {
+    let cluster = start_with_topic_on_a(&["--move-timer-lead=1s"]);
+    let b = move_with_backup_after_the_switch(&cluster);
+    let a = back_up(&cluster, "a");
+    cluster.cli("topic rm orders --yes").eventually_succeeds();
+
+    let sources = format!("--from {} --from {}", a.display(), b.display());
+    for _ in 0..2 {
+        cluster.cli(&format!("topic restore orders {sources} --accept-loss")).succeeds();
+        assert_eq!((pending_count(&cluster, TOPIC), used_offsets(&cluster)), (6, Ok(102)));
+    }
+}
+
+#[test]
 fn a_target_from_just_after_the_switch_reports_what_the_source_no_longer_has() {
     let cluster = start_with_topic_on_a(&["--move-timer-lead=1s"]);
     let backup = move_with_backup_after_the_switch(&cluster);

@@ -2,6 +2,7 @@
 //!
 //! The backups can be of different times. Together they give the layout, and each queue's newest place.
 //! A queue comes from the backup of that place, or else from the broker that it has moved there from.
+//! If the former is from the middle of the move, the latter adds what it had not forwarded yet.
 //!
 //! Invariants:
 //! - a queue that may lack more than what was stored after the backups is among the gaps;
@@ -16,6 +17,8 @@ use ringmq_schema::limits::MOVED_QUEUES_MAX;
 use ringmq_schema::moves::{Forwarded, Stage};
 use ringmq_schema::places::{OriginalQueueId, QueuePlace, QueuePlaces};
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::rc::Rc;
 use std::sync::Arc;
 
 /// The brokers of the cluster into which a topic is restored.
@@ -36,6 +39,9 @@ pub struct RestorePlan {
     pub gaps: BTreeMap<OriginalQueueId, String>,
     /// Where the queues go, unless the topic exists.
     pub places: QueuePlaces,
+    /// What the sources of moves have, and the chosen backups of their targets may lack. It is
+    /// appended to those queues, after [`SavedTopic::leave_out_forwarded`].
+    pub remainders: Vec<SavedTopic>,
 }
 
 /// How many queues were created under each broker's name.
@@ -68,17 +74,27 @@ impl RestorePlan {
         }
         let mut gaps = BTreeMap::new();
         let mut chosen = BTreeSet::new();
+        let mut remainders: Vec<SavedTopic> = Vec::new();
         for name in queue_names(&counts) {
             let place = places.place(&name.0, name.1);
             let held = copies.get(&name).map_or(&[][..], Vec::as_slice);
-            let (source, gap) = choose_source(&name, &place, backups, held, appends);
+            let (mut source, gap) = choose_source(&name, &place, backups, held, appends);
+            if let (Some((_, target)), Some(_)) = (source, &gap)
+                && let Some((previous, end)) = unforwarded_copy(&place, target, held)
+            {
+                if has_all_of_target(previous.1, target, end) {
+                    source = Some(previous);
+                } else {
+                    add_remainder(&mut remainders, previous, end);
+                }
+            }
             chosen.extend(source.map(|(backup, queue)| (Arc::clone(&backup.broker), queue.number)));
             gaps.extend(gap.map(|reason| (name, reason)));
         }
         for SavedTopic { broker, queues, .. } in backups.iter_mut() {
             queues.retain(|it| it.is_used() && chosen.contains(&(Arc::clone(broker), it.number)));
         }
-        let mut plan = RestorePlan { definitions: BTreeMap::new(), gaps, places };
+        let mut plan = RestorePlan { definitions: BTreeMap::new(), gaps, places, remainders };
         if appends {
             return Ok(plan);
         }
@@ -172,8 +188,7 @@ fn choose_source<'a>(
                 it.source
             )
         });
-        let fuller = previous.filter(|it| is_cut_off && has_more_than_target(it.1, current.1));
-        return (fuller.or(Some(current)), gap);
+        return (Some(current), gap);
     }
     let usable = copies.iter().copied().filter(|it| !appends || it.1.outgoing_stage.is_none());
     let longest = usable.max_by_key(|it| it.1.offsets.end);
@@ -186,12 +201,50 @@ fn choose_source<'a>(
     }
 }
 
-/// Whether the source of a move has every message of the target's queue, and more pending ones.
-fn has_more_than_target(source: &SavedQueue, target: &SavedQueue) -> bool {
-    let has_new = target.arrival.as_ref().is_none_or(|it| target.offsets.end > it.end_offset);
-    !has_new
-        && source.offsets.end >= target.offsets.end
-        && source.delayed + source.half > target.delayed + target.half
+/// The source's copy of the queue that `target` has got by its last move, if that copy has anything
+/// to forward. Also returns the end offset at the switch.
+fn unforwarded_copy<'a>(
+    place: &QueuePlace,
+    target: &SavedQueue,
+    copies: &[QueueCopy<'a>],
+) -> Option<(QueueCopy<'a>, u64)> {
+    let arrival = target.arrival.as_ref()?;
+    let is_last_move = place.arrival.as_ref().is_some_and(|it| it.is_same_move(arrival));
+    let source = copies.iter().copied().find(|(backup, queue)| {
+        backup.broker == arrival.source && queue.number == arrival.number_on_source
+    })?;
+    let has_more = source.1.may_have_timers() || source.1.offsets.end > arrival.end_offset;
+    (is_last_move && has_more).then_some((source, arrival.end_offset))
+}
+
+/// Whether the source of a move has every message of the target's queue. It then also keeps the
+/// order of the delayed ones.
+fn has_all_of_target(source: &SavedQueue, target: &SavedQueue, switch_end: u64) -> bool {
+    target.offsets.end <= switch_end.min(source.offsets.end) && target.delayed + target.half == 0
+}
+
+/// Adds a queue's delayed messages, and those that its source has stored after the switch.
+fn add_remainder(
+    remainders: &mut Vec<SavedTopic>,
+    (backup, queue): QueueCopy<'_>,
+    switch_end: u64,
+) {
+    let Range { start, end } = queue.offsets;
+    // In a compacted topic, an appended message would replace a newer value.
+    let first = if backup.settings.latest_per_key { end } else { switch_end.max(start).min(end) };
+    let queue = SavedQueue { offsets: first..end, ..queue.clone() };
+    match remainders.iter_mut().find(|it| it.broker == backup.broker) {
+        Some(known) => known.queues.push(queue),
+        None => remainders.push(SavedTopic {
+            broker: Arc::clone(&backup.broker),
+            queues: vec![queue],
+            id: backup.id,
+            origin: backup.origin,
+            settings: backup.settings.clone(),
+            logs: Rc::clone(&backup.logs),
+            handed_over_timers: BTreeMap::new(),
+        }),
+    }
 }
 
 /// Whether a queue was created on a broker after its backup.
@@ -420,13 +473,21 @@ mod tests {
     }
 
     #[test]
-    fn in_the_middle_of_a_move_the_source_is_used_unless_the_target_has_new_messages() {
-        for (target_end, chosen) in [(10, "a"), (11, "b")] {
-            let mut source = early_backup("a");
-            source.queues[0].delayed = 3;
-            let mut target = target_backup(Stage::Waiting);
-            target.queues[1].offsets.end = target_end;
-            assert_eq!(source_of_a(vec![source, target]), (chosen.to_owned(), true));
+    fn in_the_middle_of_a_move_the_delayed_messages_of_the_source_are_restored() {
+        for (target_end, target_delayed, chosen) in [(10, 0, "a"), (11, 0, "b"), (10, 1, "b")] {
+            let backups = || {
+                let mut source = early_backup("a");
+                source.queues[0].delayed = 3;
+                let mut target = target_backup(Stage::Waiting);
+                target.queues[1].offsets.end = target_end;
+                target.queues[1].delayed = target_delayed;
+                vec![source, target]
+            };
+            assert_eq!(source_of_a(backups()), (chosen.to_owned(), true));
+            let remainders = plan(&mut backups(), &["a", "b"]).remainders;
+            let added = remainders.iter().flat_map(|it| &it.queues);
+            let added = Vec::from_iter(added.map(|it| (it.offsets.is_empty(), it.delayed)));
+            assert_eq!(added, Vec::from_iter((chosen == "b").then_some((true, 3))));
         }
     }
 

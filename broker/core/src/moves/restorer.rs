@@ -38,6 +38,13 @@ pub struct RestoreTarget {
     pub id: u64,
 }
 
+impl RestoreTarget {
+    /// The same queue with the second cursor that a closed queue accepts, for another source.
+    pub fn with_second_cursor(self) -> RestoreTarget {
+        RestoreTarget { id: !self.id, ..self }
+    }
+}
+
 /// The log of one shard, as the source of a restore.
 pub(super) struct SourceLog<R> {
     pub(super) log_id: u64,

@@ -14,7 +14,7 @@ use ringmq_schema::jumps::OffsetJumps;
 use ringmq_schema::moves::Stage;
 use ringmq_schema::placement::{mix_bits, shard_of_queue};
 use ringmq_schema::places::{OriginalQueueId, QueueArrival};
-use ringmq_schema::record::{RecordKind, RecordRef, records};
+use ringmq_schema::record::{FLAG_MOVED, RecordKind, RecordRef, records};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::rc::Rc;
@@ -221,6 +221,37 @@ impl SavedTopic {
         let log = self.log_of(queue.number);
         let scan = queue.has_handed_over_timers.then(|| &self.handed_over_timers[&log.shard]);
         log.is_pending_timer(record, scan)
+    }
+
+    /// Leaves out of this [remainder](super::RestorePlan::remainders) what the backup of the moves'
+    /// target has got, whether that is pending there, delivered or recalled.
+    pub async fn leave_out_forwarded(&mut self, target: &SavedTopic) -> Result<(), MoveError> {
+        for log in target.logs.iter() {
+            // By the target's id of a queue: its index here, and its end at the switch.
+            let mut shared: BTreeMap<QueueId, (usize, u64)> = BTreeMap::new();
+            for (id, at) in target.queues_in(log) {
+                let SavedQueue { name, arrival, .. } = &target.queues[at];
+                let own = self.queues.iter().position(|it| it.name == *name);
+                let end = arrival.as_ref().map(|it| it.end_offset);
+                shared.extend(own.zip(end).map(|it| (id, it)));
+            }
+            let is_forwarded = |it: &RecordRef<'_>| {
+                let Some((_, end)) = shared.get(&queue_of(it)) else { return false };
+                let header = it.header;
+                let is_late = header.flags.get() & FLAG_MOVED != 0 && header.offset.get() >= *end;
+                is_kind(it, RecordKind::Timer)
+                    || is_kind(it, RecordKind::Message) && (is_late || header.deliver_ms.get() != 0)
+            };
+            let mut source = log.source();
+            let mut scan = source.scan(if shared.is_empty() { &[] } else { &log.ranges });
+            while let Some(run) = source.next_records(&mut scan, is_forwarded).await? {
+                for record in records(&run).flatten() {
+                    let (at, _) = shared[&queue_of(&record)];
+                    self.queues[at].live.timers.insert(timer_identity(&record));
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Reads all queues, leaves out what their [`LiveQueue`]s have, and counts the corrupt and missing

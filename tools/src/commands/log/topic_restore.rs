@@ -14,7 +14,9 @@ use ringmq::{Admin, Queue, RestoredQueue};
 use ringmq_args::{GlobalOptions, TopicRestoreArgs};
 use ringmq_commands::restore::{explain, print_result};
 use ringmq_commands::{block_on_command, connect_admin};
-use ringmq_core::moves::{MoverTransport, RestoreBrokers, RestorePlan, RestoreTarget, SavedTopic};
+use ringmq_core::moves::{
+    MoveError, MoverTransport, RestoreBrokers, RestorePlan, RestoreTarget, SavedTopic,
+};
 use ringmq_core::peer::QueueId;
 use ringmq_offline::BrokerCopy;
 use ringmq_offline::backup::{DownloadDirectory, StoreUrl};
@@ -112,7 +114,7 @@ async fn restore_topic(
         TopicRestore { topic: topic.to_owned(), appends: args.append, ..TopicRestore::default() };
     let [accepting, offline] = restore.accepting_and_offline_brokers(admin).await?;
     let plan = RestorePlan::new(&mut backups, &RestoreBrokers { accepting, offline }, args.append);
-    let RestorePlan { definitions, mut gaps, places } = plan.map_err(|reason| {
+    let RestorePlan { definitions, mut gaps, places, mut remainders } = plan.map_err(|reason| {
         let advice = "nothing was changed; check the backups, and `ringmq cluster status`";
         CommandError::new(format!("cannot restore {topic}: {reason}"), advice)
     })?;
@@ -136,7 +138,7 @@ async fn restore_topic(
     if args.append && !restore.queues.is_empty() {
         leave_out_live_messages(&mut restore, &mut backups, admin).await?;
     }
-    verify(&mut restore, &mut backups).await?;
+    verify(&mut restore, &mut backups, &mut remainders).await?;
     let unrestored = without_source.keys().map(queue_and_host).collect();
     let unrestored = restore.unrestored_queues(admin, unrestored).await?;
     let still_missing: BTreeSet<OriginalQueueId> =
@@ -153,7 +155,7 @@ async fn restore_topic(
         );
         confirm::require_confirmation(&effect, global.yes)?;
     }
-    import(&restore, &backups, admin).await?;
+    import(&restore, &backups, &remainders, admin).await?;
     let mut restored = restore.finish(admin).await?;
     restored.extend(unrestored);
     restored.sort_by(|a, b| a.queue.cmp(&b.queue));
@@ -179,14 +181,22 @@ async fn leave_out_live_messages(
 async fn verify(
     restore: &mut TopicRestore,
     backups: &mut [SavedTopic],
+    remainders: &mut [SavedTopic],
 ) -> Result<(), CommandError> {
-    for backup in backups.iter_mut() {
-        backup.verify().await.map_err(|error| CommandError::new(error.reason, "check the disk"))?;
+    let unreadable = |error: MoveError| CommandError::new(error.reason, "check the disk");
+    for remainder in remainders.iter_mut() {
+        for backup in backups.iter() {
+            remainder.leave_out_forwarded(backup).await.map_err(unreadable)?;
+        }
+    }
+    for backup in backups.iter_mut().chain(remainders.iter_mut()) {
+        backup.verify().await.map_err(unreadable)?;
     }
     for (saved, queue) in backups.iter().flat_map(|it| &it.queues).zip(&mut restore.queues) {
         queue.fingerprint = saved.fingerprint;
         queue.restored.offsets = saved.offsets.clone();
-        queue.restored.pending = saved.delayed + saved.half;
+        let added = remainders.iter().flat_map(|it| &it.queues).find(|it| it.name == saved.name);
+        queue.restored.pending = saved.delayed + saved.half + added.map_or(0, |it| it.delayed);
         queue.restored.missing = saved.unreadable.saturating_add(saved.half);
     }
     Ok(())
@@ -196,28 +206,37 @@ async fn verify(
 async fn import(
     restore: &TopicRestore,
     backups: &[SavedTopic],
+    remainders: &[SavedTopic],
     admin: &Admin,
 ) -> Result<(), CommandError> {
     let link = AdminTransport { admin, started: Instant::now() };
+    let target_of = |it: &QueueRestore| RestoreTarget {
+        broker: it.restored.host.clone(),
+        shards: it.shards,
+        queue: QueueId { topic: it.topic_id, queue: it.number },
+        id: restore.cursor_id(it),
+    };
+    let incomplete = |error: MoveError| {
+        let advice = "repeat the command, which continues; `ringmq cluster moves` shows the \
+                      queues that stay closed until then";
+        CommandError::new(format!("the restore is incomplete: {}", error.reason), advice)
+    };
     for backup in backups {
         let own = restore.queues.iter().filter(|it| *it.source == *backup.broker);
-        let targets = own.map(|it| {
-            (!it.is_complete).then(|| RestoreTarget {
-                broker: it.restored.host.clone(),
-                shards: it.shards,
-                queue: QueueId { topic: it.topic_id, queue: it.number },
-                id: restore.cursor_id(it),
-            })
-        });
-        let targets: Vec<_> = targets.collect();
-        let deleted = backup.restore(&link, &targets, restore.appends).await.map_err(|error| {
-            let advice = "repeat the command, which continues; `ringmq cluster moves` shows the \
-                          queues that stay closed until then";
-            CommandError::new(format!("the restore is incomplete: {}", error.reason), advice)
-        })?;
+        let targets = Vec::from_iter(own.map(|it| (!it.is_complete).then(|| target_of(it))));
+        let deleted = backup.restore(&link, &targets, restore.appends).await.map_err(incomplete)?;
         for group in deleted {
             print_note(&format!("group {group} was deleted, so its offsets are not restored"));
         }
+    }
+    // A queue can be complete without its remainder, so only the second cursor knows what is left.
+    for remainder in remainders {
+        let targets = Vec::from_iter(remainder.queues.iter().map(|saved| {
+            let queue = Queue::new(restore.topic.as_str(), saved.name.0.clone(), saved.name.1);
+            let found = restore.queues.iter().find(|it| it.restored.queue == queue);
+            found.map(|it| target_of(it).with_second_cursor())
+        }));
+        remainder.restore(&link, &targets, true).await.map_err(incomplete)?;
     }
     Ok(())
 }
