@@ -278,7 +278,9 @@ fn lacks_forwarded(
         // The source keeps the delayed messages that are due soon, also after it has copied the others.
         None => {
             let mut moves = backup.settings.moves.iter();
-            own.has_timers && own.forwarded == Forwarded::Nothing
+            // Without delayed messages, nothing shows that the source's transactions have ended.
+            !own.has_timers && previous.is_some_and(|(_, source)| source.half > 0)
+                || own.has_timers && own.forwarded == Forwarded::Nothing
                 || moves.any(|it| it.awaits_forwarded_timers(queue.number))
         }
     };
@@ -488,6 +490,22 @@ mod tests {
             let added = remainders.iter().flat_map(|it| &it.queues);
             let added = Vec::from_iter(added.map(|it| (it.offsets.is_empty(), it.delayed)));
             assert_eq!(added, Vec::from_iter((chosen == "b").then_some((true, 3))));
+        }
+    }
+
+    #[test]
+    fn the_open_transactions_of_a_move_without_delayed_messages_are_a_gap() {
+        let cases = [
+            (1, Forwarded::Nothing, true),
+            (0, Forwarded::Nothing, false),
+            (1, Forwarded::All, false),
+        ];
+        for (half, forwarded, has_gap) in cases {
+            let mut source = early_backup("a");
+            source.queues[0].half = half;
+            let mut target = late_backup("b", forwarded);
+            target.queues[1].arrival.as_mut().unwrap().has_timers = false;
+            assert_eq!(source_of_a(vec![source, target]), ("b".to_owned(), has_gap));
         }
     }
 
