@@ -178,9 +178,7 @@ fn choose_source<'a>(
     let previous = place.arrival.as_ref().and_then(|it| copy_at(&it.source, it.number_on_source));
     let on = &place.host;
     if let Some(current) = copy_at(on, place.number_on_host) {
-        let mut all_moves = backups.iter().filter_map(|it| it.settings.moves.as_deref());
-        let has_ended = all_moves.any(|it| it.has_ended_move_to(place));
-        let is_cut_off = !appends && lacks_forwarded(place, current, previous, has_ended);
+        let is_cut_off = !appends && lacks_forwarded(place, backups, current, previous);
         let gap = place.arrival.as_ref().filter(|_| is_cut_off).map(|it| {
             format!(
                 "the backup of {on} may be from the middle of a move, and lack the delayed or \
@@ -259,24 +257,27 @@ fn is_created_after(name: &OriginalQueueId, place: &QueuePlace, host: &SavedTopi
 }
 
 /// Whether the backup of a queue's host may be older than delayed or committed messages that the
-/// source of its move forwards after the switch. `has_ended`: the source's backup shows that move's end.
+/// source of its move forwards after the switch.
 fn lacks_forwarded(
     place: &QueuePlace,
+    backups: &[SavedTopic],
     (backup, queue): QueueCopy<'_>,
     previous: Option<QueueCopy<'_>>,
-    has_ended: bool,
 ) -> bool {
     let (Some(newest), Some(own)) = (&place.arrival, &queue.arrival) else { return false };
     let is_refilling = backup.settings.moves().any(|it| it.is_restore() && it.name == queue.name);
-    let has_more_to_come = match previous.and_then(|(_, it)| Some((it, it.outgoing_stage?))) {
-        _ if has_ended => false,
-        Some((source, stage)) => {
+    let source_backup = backups.iter().find(|it| it.broker == newest.source);
+    let source_moves = source_backup.and_then(|it| it.settings.moves.as_deref());
+    let stage = source_moves.and_then(|it| it.outgoing_stage(newest.number_on_source));
+    let has_more_to_come = match (stage, previous) {
+        (Some(Stage::Done), _) => false,
+        (Some(stage), Some((_, source))) => {
             source.half > 0
                 || source.offsets.end > own.end_offset
                 || own.has_timers && stage < Stage::Forwarding
         }
         // The source keeps the delayed messages that are due soon, also after it has copied the others.
-        None => {
+        _ => {
             let mut moves = backup.settings.moves.iter();
             // Without delayed messages, nothing shows that the source's transactions have ended.
             !own.has_timers && previous.is_some_and(|(_, source)| source.half > 0)
