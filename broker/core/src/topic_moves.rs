@@ -18,7 +18,7 @@ use ringmq_schema::places::{OriginalQueueId, QueueArrival, QueuePlace, QueuePlac
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// No move has this id. An `ArrivedMove` with it says that the move in the next one has not ended.
+/// No move has this id. A stored arrival with it says that the move in the next one has not ended.
 /// Release 0.5.0 keeps only the last one of a queue, so it can read that.
 const UNFINISHED_MOVE_ID: u64 = 0;
 
@@ -41,6 +41,15 @@ pub struct QueueMove {
     pub source_number: u32,
 }
 
+/// The move that has brought a queue here.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct ArrivedMove {
+    /// It finds the move's cursor.
+    pub(crate) id: u64,
+    /// The source may still forward delayed messages.
+    is_unfinished: bool,
+}
+
 /// The places of a topic's queues, and the moves in which this broker takes part.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TopicMoves {
@@ -49,10 +58,8 @@ pub struct TopicMoves {
     /// The local queue number that the next incoming queue gets.
     pub(crate) next_local_queue_number: u32,
     pub(crate) list: Vec<Arc<QueueMove>>,
-    /// By queue number, the id of the move that brought the queue here. It finds the move's cursor.
-    pub(crate) arrived_by: BTreeMap<u32, u64>,
-    /// The queues among these whose source may still forward delayed messages.
-    unfinished_arrivals: BTreeSet<u32>,
+    /// By queue number.
+    pub(crate) arrived_by: BTreeMap<u32, ArrivedMove>,
     /// Queue numbers that are closed to clients; derived from the other fields.
     closed_queue_numbers: BTreeSet<u32>,
 }
@@ -159,7 +166,6 @@ impl TopicMoves {
             next_local_queue_number: 0,
             list,
             arrived_by: BTreeMap::new(),
-            unfinished_arrivals: BTreeSet::new(),
             closed_queue_numbers: closed,
         }
     }
@@ -177,7 +183,6 @@ impl TopicMoves {
             }
         });
         self.arrived_by.retain(|number, _| places.original_queue_id(broker, 0, *number).is_some());
-        self.unfinished_arrivals.retain(|number| self.arrived_by.contains_key(number));
         let hosted = places.hosted_queues(broker, 0).last().map_or(0, |(number, _)| number + 1);
         self.next_local_queue_number = self
             .next_local_queue_number
@@ -217,7 +222,7 @@ impl TopicMoves {
             };
             let is_behind = forwarded < Some(arrival.forwarded);
             // The id of the move finds its cursor.
-            let move_id = copy.map(|it| it.id).or(self.arrived_by.get(&number).copied());
+            let move_id = copy.map(|it| it.id).or(self.arrived_by.get(&number).map(|it| it.id));
             if is_behind && (is_new || entry.is_none()) {
                 let id = move_id.unwrap_or_else(|| restore_id(number));
                 self.list.push(Arc::new(QueueMove {
@@ -248,19 +253,15 @@ impl TopicMoves {
 
     /// Records the move that has brought a queue here; `entry` is that of the source.
     pub(crate) fn record_arrival(&mut self, number: u32, entry: &QueueMove) {
-        self.arrived_by.insert(number, entry.id);
         let arrival = self.places.place(&entry.name.0, entry.name.1).arrival;
-        if entry.stage != Stage::Done && arrival.is_some_and(|it| it.has_timers) {
-            self.unfinished_arrivals.insert(number);
-        } else {
-            self.unfinished_arrivals.remove(&number);
-        }
+        let is_unfinished = entry.stage != Stage::Done && arrival.is_some_and(|it| it.has_timers);
+        self.arrived_by.insert(number, ArrivedMove { id: entry.id, is_unfinished });
     }
 
     /// Whether the queue with this number has moved here, and its source may still forward delayed
     /// messages. Release 0.5.0 does not record that.
     pub(crate) fn awaits_forwarded_timers(&self, number: u32) -> bool {
-        self.unfinished_arrivals.contains(&number)
+        self.arrived_by.get(&number).is_some_and(|it| it.is_unfinished)
     }
 
     /// Whether this broker is the source of the move to a place, and has ended it.
@@ -391,11 +392,11 @@ impl TopicMoves {
         let mut fbb = FlatBufferBuilder::new();
         let moves: Vec<_> = self.list.iter().map(|it| it.write(&mut fbb)).collect();
         let mut arrived = Vec::new();
-        for (number, id) in &self.arrived_by {
-            if self.unfinished_arrivals.contains(number) {
+        for (number, arrival) in &self.arrived_by {
+            if arrival.is_unfinished {
                 arrived.push(wire::ArrivedMove::new(UNFINISHED_MOVE_ID, *number));
             }
-            arrived.push(wire::ArrivedMove::new(*id, *number));
+            arrived.push(wire::ArrivedMove::new(arrival.id, *number));
         }
         let args = wire::TopicMovesArgs {
             arrived: (!arrived.is_empty()).then(|| fbb.create_vector(&arrived)),
@@ -412,16 +413,21 @@ impl TopicMoves {
     pub(crate) fn from_bytes(bytes: &[u8]) -> Option<TopicMoves> {
         let table = read_large_table::<wire::TopicMoves<'_>>(bytes).ok()?;
         let list = table.moves()?.iter().map(|it| QueueMove::read(&it).map(Arc::new));
-        let arrived = || table.arrived().into_iter().flatten().map(|it| (it.number(), it.id()));
+        let mut arrived_by = BTreeMap::new();
+        let mut unfinished_number = None;
+        for row in table.arrived().into_iter().flatten() {
+            if row.id() == UNFINISHED_MOVE_ID {
+                unfinished_number = Some(row.number());
+            } else {
+                let is_unfinished = unfinished_number == Some(row.number());
+                arrived_by.insert(row.number(), ArrivedMove { id: row.id(), is_unfinished });
+            }
+        }
         let read = TopicMoves {
             places: QueuePlaces::read(table.places()).ok()?,
             next_local_queue_number: table.next_number().min(QUEUES_PER_TOPIC_MAX),
             list: list.collect::<Option<_>>()?,
-            arrived_by: arrived().filter(|it| it.1 != UNFINISHED_MOVE_ID).collect(),
-            unfinished_arrivals: arrived()
-                .filter(|it| it.1 == UNFINISHED_MOVE_ID)
-                .map(|it| it.0)
-                .collect(),
+            arrived_by,
             ..TopicMoves::new(table.broker())
         };
         Some(read.normalize())

@@ -121,8 +121,8 @@ impl ShardContext {
     /// may have ended in the lost part of the log.
     fn has_arrived_since(&self, id: QueueId, epoch: u32) -> bool {
         let moves = self.state.registry.moves(id.topic);
-        let move_id = moves.and_then(|it| it.arrived_by.get(&id.queue));
-        let progress = move_id.and_then(|it| self.state.sequences.import_progress(id, *it));
+        let arrived = moves.and_then(|it| it.arrived_by.get(&id.queue));
+        let progress = arrived.and_then(|it| self.state.sequences.import_progress(id, it.id));
         progress.is_some_and(|it| it.first_epoch >= epoch)
     }
 
