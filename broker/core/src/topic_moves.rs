@@ -264,12 +264,6 @@ impl TopicMoves {
         self.arrived_by.get(&number).is_some_and(|it| it.is_unfinished)
     }
 
-    /// Whether this broker is the source of the move to a place, and has ended it.
-    pub(crate) fn has_ended_move_to(&self, place: &QueuePlace) -> bool {
-        let mut own_departure = place.arrival.iter().filter(|it| it.source == self.broker);
-        own_departure.any(|it| self.outgoing_stage(it.number_on_source) == Some(Stage::Done))
-    }
-
     /// What the queue with this number had when it moved here.
     pub(crate) fn arrival_of(&self, number: u32) -> Option<QueueArrival> {
         let (broker, id) = self.hosted_queue_name(number)?;
