@@ -1,6 +1,5 @@
 //! A minimal AMQP 1.0 client that works on raw frames. It shares no code with the gateway, so that
 //! a bug cannot hide in both.
-#![allow(clippy::missing_panics_doc)] // Panicking is how a test says that a promise is broken.
 
 use ringmq_test_kit::WAIT_TIMEOUT;
 use std::collections::VecDeque;

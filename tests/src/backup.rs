@@ -1,5 +1,4 @@
 //! Runs `ringmq log` against an S3 endpoint of the test.
-#![allow(clippy::missing_panics_doc)] // Panicking is how a test says that a promise is broken.
 
 use ringmq_test_kit::{CommandOutput, binary, run_checked};
 use std::net::SocketAddr;

@@ -1,5 +1,5 @@
 //! Debian's chromium, driven by its chromedriver.
-#![allow(clippy::unwrap_used, clippy::missing_panics_doc)] // A failure here is the test's.
+#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq_test_kit::eventually;
 use serde_json::{Value, json};

@@ -1,5 +1,4 @@
 //! A group's consumer, through the public client.
-#![allow(clippy::missing_panics_doc)] // Test support reports failures by panicking.
 
 use ringmq::{Client, ConsumeFrom, Filter};
 use ringmq_test_kit::messages::wait_for_topic;

@@ -1,5 +1,4 @@
 //! What a bad disk, or an operator with a backup, does to the data directory of a stopped broker.
-#![allow(clippy::missing_panics_doc)] // Test support reports failures by panicking.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::ErrorKind;

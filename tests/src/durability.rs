@@ -3,7 +3,6 @@
 //! Every message is numbered; it is acknowledged with its offset, or its outcome is unknown. After a restart
 //! everything acknowledged must be at its offset with its bytes; what was unknown may be there; nothing
 //! else may, offsets have no gap, and what was read once is there for ever.
-#![allow(clippy::missing_panics_doc)] // Test support reports failures by panicking.
 
 use crate::wire::{
     QueueFetchResult, QueueTarget, WireClient, base_offset, encode_records, is_flush_timeout,

@@ -1,5 +1,4 @@
 //! A replica set whose master the controller elects, and what tests do with its servers.
-#![allow(clippy::missing_panics_doc)] // Test support reports failures by panicking.
 
 use crate::corruption;
 use ringmq_test_kit::{Cluster, ClusterBuilder, TestServer};

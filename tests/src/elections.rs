@@ -1,6 +1,5 @@
 //! Load on a replica set whose master is lost repeatedly, in ways that the caller chooses, and the
 //! check that no acknowledged message is lost.
-#![allow(clippy::missing_panics_doc)] // Test support reports failures by panicking.
 
 use crate::FIRST_SET;
 use ringmq::{ClientBuilder, Message, Producer};

@@ -1,5 +1,5 @@
 //! The four requests of S3 that a backup makes, served from memory, with seeded failures.
-#![allow(clippy::unwrap_used, clippy::missing_panics_doc)] // A failure here is the test's.
+#![allow(clippy::unwrap_used)] // A failure here is the test's.
 #![allow(missing_docs)] // The other fields say it with their names.
 
 use crate::random::SeededRng;

@@ -1,6 +1,5 @@
 //! A minimal client of RocketMQ's gRPC protocol that sends and receives raw protobuf fields. It
 //! shares no code with the gateway, so that a mistake cannot hide in both.
-#![allow(clippy::missing_panics_doc)] // Test support reports failures by panicking.
 
 use hyper::body::{Body, Bytes, Frame, Incoming};
 use hyper::client::conn::http2::{SendRequest, handshake};

@@ -1,5 +1,4 @@
 //! A client of the HTTP API on one connection. It shares no code with the gateway.
-#![allow(clippy::missing_panics_doc)] // Test support reports failures by panicking.
 
 use data_encoding::BASE64;
 use ringmq_test_kit::{ServerProcess, WAIT_TIMEOUT};

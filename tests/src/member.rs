@@ -1,5 +1,4 @@
 //! Members of a consumer group as processes, and what each of them did when.
-#![allow(clippy::missing_panics_doc)] // Test support reports failures by panicking.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, ChildStdin, Command, Stdio};

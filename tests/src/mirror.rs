@@ -1,5 +1,4 @@
 //! Reads the report of `ringmq mirror check`, and writes what a source of the mirror stores.
-#![allow(clippy::missing_panics_doc)] // Test support reports failures by panicking.
 
 use ringmq_test_kit::CliCommand;
 use serde_json::Value;

@@ -1,6 +1,5 @@
 //! A minimal MQTT client that sends and receives single packets. It encodes them with the crate
 //! `mqtt-protocol-core`, as the gateway does; `cargo xtask interop` runs third-party clients.
-#![allow(clippy::missing_panics_doc)] // Test support reports failures by panicking.
 
 use mqtt_protocol_core::mqtt::common::Cursor;
 use mqtt_protocol_core::mqtt::connection::Event;

@@ -1,6 +1,5 @@
 //! A minimal client of RocketMQ's remoting protocol that sends and receives single frames. It
 //! shares no code with the gateway, so that a mistake cannot hide in both.
-#![allow(clippy::missing_panics_doc)] // Test support reports failures by panicking.
 
 use ringmq_test_kit::WAIT_TIMEOUT;
 use ringmq_test_kit::certificates::TestCertificates;

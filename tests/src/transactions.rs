@@ -1,5 +1,4 @@
 //! Transactional producers as processes, and which of their requests were acknowledged.
-#![allow(clippy::missing_panics_doc)] // Test support reports failures by panicking.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader};

@@ -1,5 +1,4 @@
 //! TLS for the clients that speak only plain text: a loopback port that encrypts what it forwards.
-#![allow(clippy::missing_panics_doc)] // Test support reports failures by panicking.
 
 use ringmq_test_kit::TestRuntime;
 use ringmq_tls::TlsConnector;

@@ -15,7 +15,6 @@
 //! cluster.cli("topic stats orders").eventually_succeeds();
 //! cluster.assert_stored(&sent);
 //! ```
-#![allow(clippy::missing_panics_doc)] // Test support reports failures by panicking.
 
 mod builder;
 pub mod certificates;

@@ -6,7 +6,6 @@
 //!
 //! The seed fixes the faults, their order and the pauses. It cannot fix how the kernel schedules the
 //! servers, so a replay may need several attempts.
-#![allow(clippy::missing_panics_doc)] // Panicking is how a test says that a promise is broken.
 
 pub mod limping;
 pub mod oracle;

@@ -1,5 +1,4 @@
 //! What the audit log records about changed settings and functions.
-#![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use super::{audit_log, audited_cluster};
 use ringmq_test_kit::{eventually, eventually_ok};

@@ -1,6 +1,5 @@
 //! Users and servers that authenticate with their certificates, without passwords and without a
 //! cluster key, and those that have both.
-#![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use super::tls::{with_client_certificate, with_tls};
 use ringmq::{Client, ErrorKind, Message, Tls};

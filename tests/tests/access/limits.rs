@@ -1,5 +1,4 @@
 //! Limits of a user on topics, groups, stored bytes and delayed messages.
-#![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use super::teams::{log_in, start_team_cluster, team_user};
 use ringmq::{Client, Compression, ErrorKind, Filter, GroupSpec, Message, Queue, TopicSpec};

@@ -1,5 +1,4 @@
 //! `metrics_token_file` of broker, name server and gateway.
-#![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use ringmq_test_kit::certificates::TestCertificates;
 use ringmq_test_kit::{Cluster, CommandOutput, ServerProcess, TestServer, binary, eventually};

@@ -1,5 +1,4 @@
 //! Quotas of users: connections, and bytes per second in both directions.
-#![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use super::secured_cluster;
 use super::users::{log_in_when_ready, wait_for_user};

@@ -1,5 +1,4 @@
 //! Passwords and cluster keys in files with a byte order mark, CRLF or UTF-16.
-#![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use super::secured_cluster;
 use super::users::log_in_when_ready;

@@ -1,5 +1,4 @@
 //! Two teams on one cluster: each sees its own resources, and learns no name of the other.
-#![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use super::secured_cluster;
 use super::users::{accepts_login, log_in_when_ready};

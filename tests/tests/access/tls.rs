@@ -1,6 +1,5 @@
 //! TLS: encrypted connections between all processes, and the
 //! error for each misconfiguration.
-#![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use ringmq::{Client, Compression, Message, Tls, TopicSpec};
 use ringmq_test_kit::certificates::{TestCertificates, assert_denied, connect};

@@ -1,5 +1,4 @@
 //! Users, passwords and ACL rules, on real processes with access control.
-#![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use super::{audit_log, audited_cluster, secured_cluster};
 use ringmq::{Client, ConsumeFrom, ErrorKind, Message};

@@ -1,5 +1,4 @@
 //! promise: no-trust. The broker responds to any bad input with a clear error, and keeps serving.
-#![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use ringmq_schema::admin::{CreateTopic, CreateTopicArgs, Topic, TopicArgs};
 use ringmq_schema::build::{FrameBuilder, MessageSpec, RecordBuilder};

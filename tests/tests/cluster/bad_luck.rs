@@ -4,7 +4,6 @@
 //! drawn from a seed. Every call ends. Afterwards a group has received every
 //! acknowledged message, in its own topic; messages of a message group are on one queue in the
 //! order in which they were sent; and all brokers have the same topics.
-#![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use ringmq::{Client, ConsumeFrom, Filter, Message, MessageType, TopicSpec};
 use ringmq_test_kit::messages::{body_text, wait_for_topic};

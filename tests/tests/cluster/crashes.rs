@@ -3,7 +3,6 @@
 //! 2 name servers, 2 brokers with 2 shards each, 3 producers, 4 push consumers in one group and 2 in another. A
 //! consumer, a name server and a broker are killed; the broker comes back on its data. Every acknowledged
 //! message reaches every group, at its offset, in order per queue, and nothing of another topic does.
-#![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use data_encoding::HEXLOWER;
 use ringmq::{Client, Message};

@@ -1,6 +1,5 @@
 //! A broker's name is known by its log: with another data directory, the broker serves nothing.
 #![cfg(target_os = "linux")]
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use ringmq::{Message, MessageType, TopicSpec};
 use ringmq_test_kit::messages::{send_bodies, stored_bodies};

@@ -1,5 +1,4 @@
 //! A command changes and compares only the settings that it names.
-#![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use super::retention::reports_difference;
 use ringmq::{ErrorKind, GroupSpec, TopicSpec};

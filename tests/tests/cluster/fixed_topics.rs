@@ -1,5 +1,4 @@
 //! Fixed topic: message groups and keys keep their queues.
-#![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use ringmq::{
     Client, ConsumeFrom, ErrorKind, Filter, Message, MessageType, Producer, Queue, TopicSpec,

@@ -1,6 +1,5 @@
 //! One of three brokers is frozen: it accepts connections, but never responds. Clients that start
 //! then work with the others.
-#![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use super::fixed_topics::wait_for_offline_brokers;
 use futures_util::future::{join_all, try_join_all};

@@ -1,5 +1,4 @@
 //! Consumer groups are cluster-wide: even brokers that a group has never read from know its topics.
-#![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use super::data_directories::restart_unfinalized;
 use super::queue_moves::move_queues;

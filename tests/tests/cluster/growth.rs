@@ -1,5 +1,4 @@
 //! Fixed topics get more queues.
-#![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use super::queue_moves::{move_to, queue_hosts, start_move_cluster, stored_records};
 use ringmq::{Client, ConsumeFrom, Filter, Message, Queue};

@@ -1,5 +1,4 @@
 //! promise: growth. A topic keeps its order for consumers that read it from before it grew.
-#![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use super::queue_moves::move_queues;
 use ringmq::{

@@ -1,6 +1,5 @@
 //! Killed broker: one of two brokers is killed while producers send at a
 //! fixed rate.
-#![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use ringmq::{Client, ErrorKind, Message, Producer, Queue, SendReceipt};
 use ringmq_test_kit::messages::{

@@ -1,5 +1,4 @@
 //! A move loses no message and weakens no guarantee, unless the operator has accepted that.
-#![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use super::queue_moves::{
     add_slave, begin_move, move_to, queue_hosts, send_orders, start_move_cluster, stored_records,

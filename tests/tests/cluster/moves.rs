@@ -1,6 +1,5 @@
 //! Brokers that come back at another address, or with other data: no message and no commit reaches the wrong broker
 //! or the wrong topic, and consumers continue.
-#![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use ringmq::{
     Client, ConsumeFrom, Filter, Message, MissedCause, Producer, PullConsumer, Queue, TopicSpec,

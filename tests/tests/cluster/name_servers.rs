@@ -1,5 +1,4 @@
 //! Where clients and brokers find their name servers, and how they follow the changes.
-#![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use ringmq::{Client, ErrorKind, Message};
 use ringmq_test_kit::messages::{create_topic, send_bodies, stored_bodies, wait_for_brokers};

@@ -1,6 +1,5 @@
 //! New brokers and those that were offline catch up on the topics and groups of the others.
 //! Operators see which brokers are offline.
-#![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use super::fixed_topics::assert_refused;
 use ringmq_test_kit::{CliCommand, Cluster, TestServer, eventually};

@@ -1,5 +1,4 @@
 //! Fixed topic: a topic whose brokers are all offline still exists.
-#![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use super::fixed_topics::doctor_findings;
 use ringmq::gateway::ordered_topics;

@@ -1,6 +1,5 @@
 //! Each kind of outage against each kind of client call: every call returns during the outage,
 //! or succeeds if the outage ends within its timeout.
-#![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use ringmq::{
     Client, ConsumeFrom, Error, Filter, Message, Producer, PullConsumer, Received, SimpleConsumer,

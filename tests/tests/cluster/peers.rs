@@ -1,5 +1,4 @@
 //! Which peers a broker waits for and synchronizes with, and the finalization of an upgrade.
-#![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use super::data_directories::restart_unfinalized;
 use super::fixed_topics::assert_refused;

@@ -1,5 +1,4 @@
 //! Queues that move between brokers, as Rust clients and the command line see it.
-#![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use super::topic_restore::any_type;
 use crate::operate::dashboard::fetch_page;

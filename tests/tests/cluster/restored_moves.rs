@@ -1,6 +1,5 @@
 //! promise: moved-offsets. The target of a move that is restored from an older backup gets the queue
 //! back from the source's trash, or reports the loss. It never gives the queue's offsets again.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use super::data_directories::{exchange_directory, start_and_confirm};
 use super::topic_restore::{

@@ -1,5 +1,4 @@
 //! promise: cluster-retention. A retention that is set for the cluster applies on every broker.
-#![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use ringmq_test_kit::Cluster;
 

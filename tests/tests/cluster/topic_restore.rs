@@ -1,6 +1,5 @@
 //! promise: topic-restore. `ringmq topic restore` brings one topic back whole, and never overwrites
 //! live messages or mixes with them.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use super::data_directories::start_and_confirm;
 use super::fixed_topics::assert_refused;

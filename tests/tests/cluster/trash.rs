@@ -1,5 +1,4 @@
 //! Brokers that missed a deletion or were restored lose nothing silently.
-#![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use super::topic_restore::{back_up, restore};
 use ringmq::{Message, Queue};

@@ -1,6 +1,5 @@
 //! Orderly result: the group counts the attempts of a message, not a
 //! member.
-#![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use super::support::{CLOSE_TIMEOUT, DeliveryLog, GROUP, push_from_first};
 use ringmq::{Client, GroupSpec, PushConsumer};

@@ -8,7 +8,6 @@
 //!
 //! The default run has 60 000 messages, small segments and small caches. A scaled run has segments
 //! of 16 MiB and of 256 MiB, and needs about 1.2 KiB in `TMPDIR` for each message.
-#![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use super::support::CLOSE_TIMEOUT;
 use ringmq::{Client, ConsumeFrom, Filter, Message, Producer, PullConsumer, SendReceipt};

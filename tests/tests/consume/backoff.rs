@@ -1,5 +1,4 @@
 //! Concurrent result: exponential backoff.
-#![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use super::support::{push_from_first, with_cluster};
 use ringmq::{ErrorKind, GroupSpec, RetryPauses, TopicSpec};

@@ -1,7 +1,6 @@
 //! Cancellation: what happens when the future of a call is dropped.
 //!
 //! A call that needs a response is dropped while the broker is frozen, so it cannot have completed.
-#![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use super::support::{
     GROUP, accept_all, pop_from_first, pull_from_first, push_from_first, with_cluster,

@@ -6,7 +6,6 @@
 //! is killed and returns on its data. Afterwards each group has received every acknowledged
 //! message; no two members worked on one queue at the same time; and a message that was delivered
 //! twice was with a member or a broker that failed.
-#![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use ringmq::{Client, Message};
 use ringmq_test_kit::numbered::check_none_lost;

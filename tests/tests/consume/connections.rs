@@ -1,5 +1,4 @@
 //! Connections: consumers do not pay for a broker's idle shards.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::support::{GROUP, accept_all, push_from_first};
 use ringmq::{Client, Compression, Filter, GroupSpec, Message, PushConsumer, Record};

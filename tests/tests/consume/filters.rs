@@ -1,6 +1,5 @@
 //! Tags and SQL92: through the public client against real processes, from
 //! memory and from disk.
-#![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use super::support::{DeliveryLog, accept_all, assign_all};
 use ringmq::{Client, ConsumeFrom, ErrorKind, Filter, Message, Queue, Record};

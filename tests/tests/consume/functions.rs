@@ -1,5 +1,4 @@
 //! Filter functions with real processes: every kind of consumer, offline brokers, failovers, the commands.
-#![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use super::support::{DeliveryLog, assert_error};
 use ringmq::{

@@ -1,5 +1,4 @@
 //! What an application can choose about its calls, commits and queues.
-#![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use super::progress::{SHORT_WAIT, one_queue, push, simple};
 use super::support::{DeliveryLog, GROUP, dead_letters, pull_from_first, wait_for_no_lag};

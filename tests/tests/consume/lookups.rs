@@ -2,7 +2,6 @@
 //! `kill -9`.
 //!
 //! 2 brokers with 2 shards each and small segments, so that most lookups hit sealed segments.
-#![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use super::support::{assign_all, poll_all};
 use ringmq::{Client, ErrorKind, Filter, KeyQuery, Message, MessageId, Queue, Record, SeekTo};

@@ -1,5 +1,4 @@
 //! Pop: through the public client and real processes.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::support::{pop_from_first, with_cluster};
 use ringmq::{

@@ -1,5 +1,4 @@
 //! Priority topics, with simple consumers.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::support::pop_from_first;
 use ringmq::{Client, ErrorKind, Message, MessageType, SimpleConsumer, TopicSpec};

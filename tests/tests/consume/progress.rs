@@ -1,5 +1,4 @@
 //! A group has one record of its progress, whichever kinds of consumer it uses.
-#![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use super::support::{
     DeliveryLog, GROUP, dead_letters, pop_from_first, push_from_first, wait_for_no_lag,

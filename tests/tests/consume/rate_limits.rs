@@ -1,5 +1,4 @@
 //! Rate limits of groups and topics. A slow machine only delivers less, so each test bounds a count from above.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::support::pop_from_first;
 use ringmq::{

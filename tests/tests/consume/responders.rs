@@ -1,5 +1,4 @@
 //! Listeners that reply to requests.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::support::{push_from_first, with_cluster};
 use ringmq::{ConsumeFrom, Filter, GroupSpec, Message, Record};

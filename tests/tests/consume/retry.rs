@@ -1,6 +1,5 @@
 //! Failed messages: concurrent and orderly listeners, slow ones, and dead
 //! letters.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::support::{
     CLOSE_TIMEOUT, DLQ_TOPIC, DeliveryLog, GROUP, dead_letters, push_from_first, wait_for_no_lag,

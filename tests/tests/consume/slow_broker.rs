@@ -1,5 +1,4 @@
 //! A consumer that joins a group with another filter waits until a slow broker knows its own.
-#![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use super::support::GROUP;
 use ringmq::{Client, ConsumeFrom, Filter};

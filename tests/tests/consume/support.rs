@@ -1,5 +1,4 @@
 //! What the tests of consumers and producers share, beside the test kit.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use ringmq::{
     Client, ConsumeFrom, ErrorKind, Filter, PullConsumer, PullConsumerBuilder, PushConsumerBuilder,

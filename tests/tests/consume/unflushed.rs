@@ -1,6 +1,5 @@
 //! promise: unflushed. A consumer that reads before the flush is told what a power loss has truncated,
 //! and skips no new message.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use super::support::accept_all;
 use ringmq::{Client, ConsumeFrom, ErrorKind, Filter, Message, Missed, MissedCause, PullConsumer};

@@ -10,7 +10,6 @@
 //!
 //! `DIR` has the programs of that release, whose version names the file. First remove the `+` from the
 //! steps that it passes. The files of releases before the oldest supported one can then be deleted.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 mod application;
 mod fixture;

@@ -1,5 +1,4 @@
 //! Tests the Prometheus alert rules with `promtool`.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use ringmq_test_kit::{CliCommand, Cluster, CommandOutput, eventually_ok, run_checked};
 use std::process::Command;

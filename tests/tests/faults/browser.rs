@@ -1,7 +1,6 @@
 //! The dashboard in a real browser: Debian's chromium, driven by its chromedriver. All pages open by
 //! clicks, in both themes and on a phone, without an error in the console and without scrolling
 //! sideways.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use futures_util::StreamExt as _;
 use ringmq::{Client, ConsumeFrom, ErrorKind, Filter, Message, MessageType, Resolution, TopicSpec};

@@ -1,5 +1,4 @@
 //! The broker under cgroup limits on CPU and memory, as in a container.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use ringmq_test_kit::TestServer;
 use std::collections::BTreeSet;

@@ -4,7 +4,6 @@
 //! Whatever fails, each acknowledged message survives a restart at its offset and no other.
 //! Messages rejected for lack of space are not stored. Other shards, queues and ranges keep
 //! working.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use crate::mount::MountGuard;
 use ringmq_schema::error::{Retry, Status};

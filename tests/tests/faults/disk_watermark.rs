@@ -1,7 +1,6 @@
 //! Full disk: below the minimum free space, sends are rejected
 //! with a retryable status, and stored messages stay readable. Sends resume when retention or a
 //! deletion has freed space.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use crate::mount::MountGuard;
 use ringmq::{Message, TopicSpec};

@@ -1,7 +1,6 @@
 //! Runs the Dockerfile's last stage in a chroot, so the test needs neither Docker nor a registry.
 //! The base image is a directory with a shell and the libraries that every Debian has. This
 //! workspace's binaries stand in for the build stage.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use ringmq_test_kit::{binary, eventually_ok, example, run_checked};
 use std::collections::BTreeSet;

@@ -1,5 +1,4 @@
 //! The broker on restricted or unusual hosts: io_uring denied, no O_DIRECT, a disk that fills up.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use crate::mount::MountGuard;
 use ringmq_schema::error::Status;

@@ -1,5 +1,4 @@
 //! The Helm chart, with its pods run as processes. `tests/kubernetes` has the runner and the scenarios.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use ringmq_test_kit::{all_binaries, run_checked};
 use std::process::Command;

@@ -1,6 +1,5 @@
 //! Two replica sets back up to SeaweedFS, lose every data directory, and are restored as
 //! `docs/operating/restore.md` says.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use ringmq::{Queue, Resolution};
 use ringmq_test_kit::messages::{read_topic, wait_for_topic};

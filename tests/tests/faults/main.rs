@@ -1,5 +1,6 @@
 //! Fault injection on real disks and networks: `cargo xtask faults`.
 #![cfg(target_os = "linux")]
+#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 mod alerts;
 mod browser;

@@ -1,6 +1,5 @@
 //! Runs the commands that copy a data directory and upgrade a broker, as the manual prints them. They run
 //! in their own network namespace, where the default ports are free.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use crate::secure_cluster::pages::ManualSection;
 use ringmq_test_kit::all_binaries;

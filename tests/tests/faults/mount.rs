@@ -1,5 +1,4 @@
 //! File systems that a test mounts.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use ringmq_test_kit::run_checked;
 use std::fs::File;

@@ -1,5 +1,4 @@
 //! Virtual hosts with non-loopback addresses, on an isolated bridge.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use ringmq_test_kit::run_checked;
 use std::net::IpAddr;

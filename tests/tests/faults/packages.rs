@@ -1,5 +1,4 @@
 //! Tests the files in `deploy/` for systemd, Debian, Compose and Kubernetes.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use ringmq_test_kit::{CliCommand, all_binaries, binary, run_checked};
 use std::path::{Path, PathBuf};

@@ -1,6 +1,5 @@
 //! A master that others cannot reach, or whose disk hangs, is replaced, and nothing that was
 //! acknowledged is lost.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use crate::network::{HUB_IP, VirtualNetwork, host_address, run_ip};
 use ringmq_test_kit::{Cluster, all_binaries, run_checked};

@@ -3,7 +3,6 @@
 //! The file system on a loop-mounted image is shut down under load (`xfs_io -x -c shutdown`: whatever was not
 //! synced is gone, extents and sizes included), mounted again, and the broker started on what is left. What was
 //! acknowledged SYNC before the power went must be there, and so must what was acknowledged ASYNC and flushed since.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use crate::mount::MountGuard;
 use ringmq_test_kit::{TestServer, eventually, run_checked};

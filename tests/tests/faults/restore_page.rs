@@ -1,7 +1,6 @@
 //! Follows the procedures of `docs/operating/restore.md`. Their commands run as printed, with the
 //! test's paths, and with a directory in place of the bucket. The kit stands in for systemd.
 //! `lost_site.rs` has a real S3 server.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use crate::secure_cluster::pages::ManualSection;
 use ringmq_test_kit::numbered::NumberedMessages;

@@ -1,5 +1,4 @@
 //! A broker on two real disks, and shard moves between them that are killed midway.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use crate::mount::MountGuard;
 use ringmq::TopicSpec;

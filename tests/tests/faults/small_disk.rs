@@ -4,7 +4,6 @@
 //! messages; delayed messages wait meanwhile. Expired messages must free their space, so that no
 //! producer is rejected for much longer than retention takes. Afterwards every kept message is
 //! there, and each delayed one was delivered once.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use crate::mount::MountGuard;
 use ringmq::{Message, MessageType, Producer, TopicSpec};

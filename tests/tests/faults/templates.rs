@@ -1,5 +1,4 @@
 //! The templates of `ringmq function new`, with their real compilers and the commands of the manual.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use ringmq_test_kit::{Cluster, all_binaries, run_checked};
 use serde_json::json;

@@ -1,6 +1,5 @@
 //! Each server works under the restrictions of its systemd unit: address families, system calls,
 //! capabilities and a read-only file system. The test applies them itself, so it needs no running systemd.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use crate::network::{HUB_IP, VirtualNetwork};
 use ringmq_test_kit::dashboard::get;

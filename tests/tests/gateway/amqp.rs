@@ -1,6 +1,5 @@
 //! JMS: queues and transactions of AMQP clients on real processes. Apache Qpid JMS itself is
 //! tested in `interop.rs`.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::clients::{connect_amqp, produce, stored_records};
 use super::{gateway_cluster, secured_gateway, two_gateways};

@@ -1,5 +1,4 @@
 //! JMS queues: order after a rollback, browsers, expired messages, and transactions on any topic.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::amqp::{connect, drain_queue, has_descriptor, selector_filter};
 use super::{METRICS_FLAG, gateway_cluster};

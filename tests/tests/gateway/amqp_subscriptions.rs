@@ -1,5 +1,4 @@
 //! A durable subscription of JMS keeps its backlog, unless its own client changes or deletes it.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::clients::{connect_amqp, produce};
 use super::two_gateways;

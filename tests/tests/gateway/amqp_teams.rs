@@ -1,5 +1,4 @@
 //! The limits and ACLs of a team apply to its JMS clients.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::amqp::{TO, assert_error_contains, is_accepted, send_fields};
 use super::clients::connect_mqtt_as;

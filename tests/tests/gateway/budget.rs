@@ -1,5 +1,4 @@
 //! Many large requests at once, at a gateway whose memory is capped.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::API_FLAG;
 use super::clients::{

@@ -1,5 +1,4 @@
 //! Connections to a gateway and requests that the tests of several protocols share.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use crate::access::teams::{TEAMS, log_in, start_team_cluster};
 use ringmq::access::AccessKey;

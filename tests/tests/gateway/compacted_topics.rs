@@ -1,6 +1,5 @@
 //! Compacted topics, in which gateways share state that must outlive them. Runs the gateway's code
 //! against a real broker.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use bytes::Bytes;
 use ringmq::Client;

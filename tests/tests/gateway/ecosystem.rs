@@ -1,5 +1,4 @@
 //! What RocketMQ's frameworks and shared name servers need, with the requests that they send.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::clients::remoting_send_fields;
 use super::gateway_cluster;

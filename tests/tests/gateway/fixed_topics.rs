@@ -1,5 +1,4 @@
 //! Fixed topic: the queues over which RocketMQ's clients hash.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::AUTO_CREATE;
 use super::clients::{connect_grpc, remoting_send_fields};

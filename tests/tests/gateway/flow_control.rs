@@ -1,5 +1,4 @@
 //! Rate limits and priorities with each protocol.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::clients::{
     connect_amqp, connect_grpc, connect_mqtt, connect_remoting, remoting_send_fields,

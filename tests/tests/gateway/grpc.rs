@@ -1,5 +1,4 @@
 //! RocketMQ's clients: the gateway as gRPC clients see it.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::clients::{access_key, connect_grpc, connect_remoting, create_access_key, produce};
 use super::codes::GRPC_OK;

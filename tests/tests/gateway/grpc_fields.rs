@@ -1,5 +1,4 @@
 //! RocketMQ's clients: order, batches, new topics and lite topics with gRPC.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::clients::connect_grpc;
 use super::codes::GRPC_OK;

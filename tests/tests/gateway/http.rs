@@ -1,5 +1,4 @@
 //! Tests of the gateway's HTTP API.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::clients::stored_records;
 use super::{

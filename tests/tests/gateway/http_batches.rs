@@ -1,5 +1,4 @@
 //! Batches of the HTTP API, for clients that act on the status alone.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::http::{LONG_TIMEOUT, expect_ok, expect_problem, start_cluster, stored_bodies};
 use super::{API_FLAG, new_gateway};

@@ -1,5 +1,4 @@
 //! What surrounds a request to the HTTP API: codings, headers, methods and its connection.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::METRICS_FLAG;
 use super::clients::{connect_amqp, connect_grpc, connect_mqtt, connect_remoting};

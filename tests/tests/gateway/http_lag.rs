@@ -1,5 +1,4 @@
 //! The lag route, as an autoscaler uses it.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::API_FLAG;
 use super::http::{LONG_TIMEOUT, expect_ok, expect_problem};

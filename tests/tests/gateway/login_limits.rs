@@ -1,5 +1,4 @@
 //! The settings that limit logins at a gateway: wrong passwords, and handshakes that stall.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::clients::mqtt_login;
 use super::{gateway_cluster, secured_gateway};

@@ -1,6 +1,5 @@
 //! MQTT: a broker that the name servers do not know, and one that
 //! is lost with the gateways' state.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::clients::{connect_mqtt, open_mqtt};
 use super::mqtt_sessions::connect_persistent;

@@ -1,6 +1,5 @@
 //! RocketMQ's clients: groups that have RocketMQ's clients and RingMQ's own at the same
 //! time.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::codes::{COMMIT, CONSUMER_LIST, HEART_BEAT, PULL, QUERY_OFFSET};
 use ringmq::{Client, ConsumeFrom, Filter, Message, PullConsumer};

@@ -1,7 +1,6 @@
 //! RocketMQ's exporter and dashboard. No registry has them, so these tests send what they were seen
 //! to send, in the same order and to the same ports, and read the responses as they do: without
 //! validation.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::clients::produce;
 use ringmq::{Message, Queue};

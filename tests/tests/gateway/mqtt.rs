@@ -1,5 +1,4 @@
 //! MQTT: devices and services on real processes.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::clients::{MQTT_VERSIONS, connect_mqtt, disconnect_reason, mqtt_address, produce};
 use super::{METRICS_FLAG, gateway_cluster, new_gateway, secured_gateway};

@@ -1,5 +1,4 @@
 //! ACL rules for MQTT topics: devices that share a topic cannot read or write each other's messages.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::clients::{connect_mqtt_as, mqtt_address};
 use super::secured_gateway;

@@ -1,6 +1,5 @@
 //! Which messages the gateway drops for MQTT clients and which it does not, and non-standard
 //! clients.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::clients::{mqtt_address, produce};
 use super::{METRICS_FLAG, gateway_cluster, logging_gateway, two_gateways};

@@ -1,5 +1,4 @@
 //! A client continues at another gateway while its own is frozen or killed.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::clients::mqtt_address;
 use super::{new_gateway, one_broker};

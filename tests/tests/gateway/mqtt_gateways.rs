@@ -1,5 +1,4 @@
 //! MQTT: client ids and wills among several gateways, and what operators do.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::clients::{
     connect_amqp, connect_mqtt, disconnect_reason, mqtt_address, open_mqtt, stored_records,

@@ -1,5 +1,4 @@
 //! MQTT: the order of a publisher's messages, across MQTT topics.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::clients::connect_mqtt;
 use super::{AUTO_CREATE, two_gateways};

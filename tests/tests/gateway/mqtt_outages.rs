@@ -1,6 +1,5 @@
 //! MQTT: the broker that stores the messages is offline, while
 //! the one that stores the sessions is online.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::clients::{connect_mqtt, mqtt_address};
 use super::mqtt_sessions::connect_persistent;

@@ -1,6 +1,5 @@
 //! Sessions, wills and retained messages count against their user, and are deleted with the user or
 //! the topic.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::clients::{connect_mqtt, mqtt_address, open_mqtt, stored_records};
 use super::mqtt_drops::dropped_count;

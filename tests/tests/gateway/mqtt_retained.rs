@@ -1,5 +1,4 @@
 //! MQTT: retained messages, on real processes.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::clients::{MQTT_VERSIONS, mqtt_address};
 use super::{new_gateway, two_gateways};

@@ -1,5 +1,4 @@
 //! MQTT: sessions that outlive connections, gateways and brokers.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::clients::{MQTT_VERSIONS, connect_mqtt, mqtt_address, open_mqtt};
 use super::{METRICS_FLAG, new_gateway, one_broker, two_gateways};

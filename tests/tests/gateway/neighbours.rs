@@ -1,5 +1,4 @@
 //! Two teams at one gateway, of which one is at its limits.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::budget::amqp_data_section;
 use super::clients::{

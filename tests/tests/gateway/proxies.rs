@@ -1,5 +1,4 @@
 //! Gateways behind a reverse proxy or a load balancer.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::clients::{access_key, open_mqtt, start_teams_with_keys};
 use super::{API_FLAG, secured_gateway};

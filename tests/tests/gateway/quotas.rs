@@ -1,5 +1,4 @@
 //! Per-user quotas at a gateway, and the effect of one user's wrong passwords on others.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::clients::mqtt_login;
 use super::{API_FLAG, METRICS_FLAG, secured_gateway};

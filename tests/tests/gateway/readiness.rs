@@ -1,5 +1,4 @@
 //! What a gateway reports to load balancers and operators about itself and its clients.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::clients::mqtt_address;
 use super::{METRICS_FLAG, gateway_cluster, new_gateway};

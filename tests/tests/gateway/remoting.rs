@@ -1,5 +1,4 @@
 //! RocketMQ's clients: the gateway as remoting clients see it.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::clients::{connect_remoting, produce, stored_records};
 use super::codes::{

@@ -1,5 +1,4 @@
 //! RocketMQ's clients on their failure paths: restarts, repeated ids, large messages.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::clients::{connect_remoting, produce, remoting_send_fields, stored_records};
 use super::codes::{

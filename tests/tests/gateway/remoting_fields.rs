@@ -1,6 +1,5 @@
 //! RocketMQ's clients: each field of a remoting request takes
 //! effect, or is rejected.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::codes::{COMMIT, HEART_BEAT, POP, PULL, QUERY, QUERY_OFFSET, SEND_V1};
 use super::gateway_cluster;

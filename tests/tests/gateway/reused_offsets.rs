@@ -1,6 +1,5 @@
 //! A recreated topic reuses offsets, and a restored broker reuses log positions. A client's state
 //! about the old messages must not apply to the new ones.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::clients::{connect_mqtt, produce, stored_records};
 use super::codes::SEND_BACK;

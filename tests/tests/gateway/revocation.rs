@@ -1,5 +1,4 @@
 //! Tests every protocol with every way of revoking access while the connection is open.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::clients::{
     access_key, connect_grpc, connect_mqtt_as, connect_remoting, create_access_key, mqtt_login,

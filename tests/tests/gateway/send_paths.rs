@@ -1,5 +1,4 @@
 //! Remoting sends on the fast path and on the general one: records, responses, order and limits.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::clients::{access_key, connect_remoting, create_access_key};
 use super::codes::{MESSAGE_ILLEGAL, NO_PERMISSION, SEND, SEND_V1, SYSTEM_BUSY};

@@ -1,6 +1,5 @@
 //! RocketMQ's clients on a cluster with access control: the access key with which they sign
 //! identifies them, and the name server relays them to a gateway that has the cluster key.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::codes::{HEART_BEAT, NO_PERMISSION, ROUTE, SEND};
 use super::{cluster_key_flag, new_gateway, secured_gateway};

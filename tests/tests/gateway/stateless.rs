@@ -1,6 +1,5 @@
 //! A gateway holds only caches: state that RocketMQ's clients create at one gateway is valid at
 //! another, and after restarts.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::clients::{connect_remoting, stored_records};
 use super::codes::{COMMIT, LOCK, MESSAGE_ILLEGAL, QUERY_OFFSET};

@@ -1,5 +1,4 @@
 //! Isolation between teams, as RocketMQ's clients and tools see it.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::clients::{access_key, connect_remoting, start_teams_with_keys};
 use super::codes::{NO_PERMISSION, ROUTE};

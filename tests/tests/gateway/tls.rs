@@ -1,6 +1,5 @@
 //! A gateway that requires TLS, reloads its certificate, and authenticates users by client
 //! certificate.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::{API_FLAG, METRICS_FLAG, secured_gateway};
 use crate::access::secured_cluster;

@@ -1,6 +1,5 @@
 //! Settings that RocketMQ's tools make at a gateway: KV config, the order config of topics, and the
 //! request mode of groups.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::codes::{PUT_KV_CONFIG, ROUTE};
 use super::new_gateway;

@@ -1,5 +1,4 @@
 //! `ringmq canary`: its commands, its refusals, and what operators see of a canary.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use super::dashboard::wait_for_text;
 use ringmq::{Filter, GroupSpec, ListenerError, Message, PushConsumer, Record, SimpleConsumer};

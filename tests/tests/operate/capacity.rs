@@ -1,6 +1,5 @@
 //! Hosts: work reaches all executors, and operators learn of CPUs
 //! and shards that get none.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use ringmq_test_kit::{Cluster, eventually_ok, until_ok};
 

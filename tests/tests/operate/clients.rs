@@ -1,5 +1,4 @@
 //! The list of connected clients, as an operator sees it.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq::{Admin, Client, ClientInfo, ConnectedClient, ConsumeFrom, Filter, Message, TopicSpec};
 use ringmq_schema::frame::ANY_SHARD;

@@ -1,5 +1,4 @@
 //! Containers: the seccomp profiles that they run with, and the one in `deploy/`.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq_test_kit::{TestServer, binary, example, run_checked};
 use serde_json::Value;

@@ -1,6 +1,5 @@
 //! The dashboard over HTTP: it names the lagging group, the cause and the message, escapes users'
 //! text, and shows commands that work.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq::{ConsumeFrom, Filter, Message, TopicSpec};
 use ringmq_test_kit::dashboard::{get, http_request, start_dashboard};

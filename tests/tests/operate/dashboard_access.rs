@@ -1,6 +1,5 @@
 //! The dashboard of a cluster with access control: dashboard users sign in as cluster users, and
 //! see and change only what their ACLs allow.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use crate::access::secured_cluster;
 use ringmq_test_kit::dashboard::{

@@ -1,6 +1,5 @@
 //! Changes through the dashboard: each previews its effect, needs a CSRF token, and is absent from
 //! a read-only dashboard.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use crate::operate::dashboard::{XSS_PAYLOAD, fetch_page, run_footer_command, wait_for_text};
 use ringmq::{ConsumeFrom, Filter, GroupSpec, Message, MessageType, Resolution, TopicSpec};

@@ -1,6 +1,5 @@
 //! The dashboard's message browser over HTTP: paging shows every match of a search exactly once,
 //! and it names what it could not read.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use crate::operate::dashboard::{fetch_page, run_footer_command, unescape_html, wait_for_text};
 use ringmq::{Client, Compression, Message, Queue, Record, TopicSpec};

@@ -1,6 +1,5 @@
 //! Every page of the dashboard stays small, however many topics and groups there are and whatever
 //! their messages contain. `TEST_SCALE=17` compares 1 000 of each with 10 000.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use crate::operate::dashboard::{fetch_page, unescape_html};
 use futures_util::{StreamExt as _, stream};

@@ -1,6 +1,5 @@
 //! `dlq retry` redelivers a dead letter once, to its group only, and `dlq rm` discards it. Both
 //! survive crashes and failovers.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq::{Client, ConsumeFrom, DeadLetters, Filter, GroupSpec, Message, Record};
 use ringmq_schema::placement::shard_of_queue;

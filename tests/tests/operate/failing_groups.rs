@@ -1,5 +1,4 @@
 //! An operator sees applications that fail or hang, and why.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use super::dashboard::fetch_page;
 use super::operator_cli::OperatorCli;

@@ -1,6 +1,5 @@
 //! `cluster forget` warns of data that may remain on a broker, and needs a confirmation, as do
 //! commands that cut retention or force a new master.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use super::operator_cli::OperatorCli;
 use crate::replication::replicas::{SET, master_and_slave};

@@ -1,5 +1,4 @@
 //! `doctor`, `cluster status` and the dashboard agree on the health of brokers and replica sets.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use super::dashboard::{fetch_page, unescape_html, wait_for_text};
 use super::mock_broker::start_mock_broker;

@@ -1,6 +1,5 @@
 //! Compares the lag that the tools report with a journal of random consumer group activity, under
 //! segment rolls, killed masters, and the seeded faults of `ringmq_tests::chaos`.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use super::dashboard::fetch_page;
 use super::operator_cli::OperatorCli;

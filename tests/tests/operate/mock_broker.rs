@@ -1,5 +1,4 @@
 //! A server that a real broker can advertise in its place, to seem older or broken.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::connection::{HelloAnswer, HelloAnswerArgs};

@@ -1,5 +1,4 @@
 //! What an operator sees of a broker that cannot do its work.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq::Message;
 use ringmq_test_kit::messages::send_bodies;

@@ -1,5 +1,4 @@
 //! An operator's commands and dashboard. Commands give up soon, because servers may be frozen.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq_test_kit::dashboard::start_dashboard_with;
 use ringmq_test_kit::{CliCommand, CommandOutput, ServerProcess, eventually_ok};

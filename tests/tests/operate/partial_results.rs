@@ -1,6 +1,5 @@
 //! With one of two brokers frozen or offline, no tool shows that broker's data as zero or as
 //! missing.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use super::dashboard::wait_for_text;
 use super::operator_cli::OperatorCli;

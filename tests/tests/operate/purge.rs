@@ -1,6 +1,5 @@
 //! `topic purge` removes a topic's messages permanently, frees their segments, and touches nothing
 //! else.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq::{Client, ConsumeFrom, ErrorKind, Filter, KeyQuery, Message, MessageType, TopicSpec};
 use ringmq_test_kit::messages::{

@@ -1,5 +1,4 @@
 //! Racks: commands show the labels, and `doctor` names what would not survive the loss of a rack.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use ringmq_test_kit::{Cluster, TestServer, eventually_ok};
 

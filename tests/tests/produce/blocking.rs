@@ -1,5 +1,4 @@
 //! The blocking client API.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use crate::consume::support::CLOSE_TIMEOUT;
 use ringmq::blocking::Client;

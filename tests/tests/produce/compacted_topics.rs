@@ -1,5 +1,4 @@
 //! Compacted topic: it keeps the latest message of each key.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use crate::consume::support::{assert_error, with_cluster};
 use ringmq::{Client, ErrorKind, Message, Producer, TopicSpec};

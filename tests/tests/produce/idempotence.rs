@@ -1,6 +1,5 @@
 //! Idempotence: a retried send is stored once, across `kill -9`
 //! too.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq::{ErrorKind, Message};
 use ringmq_test_kit::messages::{body_number, read_topic};

@@ -1,6 +1,5 @@
 //! Message: fields, sizes, ids and timestamps, at their limits
 //! and beyond.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use crate::consume::support::{poll_all, pull_from_first, with_cluster};
 use ringmq::{Compression, ErrorKind, Message, MessageId, MessageRef, MissedCause};

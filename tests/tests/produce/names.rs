@@ -1,5 +1,4 @@
 //! Names: invalid names are rejected before they reach the disk.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use crate::consume::support::{accept_all, pull_from_first};
 use ringmq::{ErrorKind, Filter, Message, TopicSpec};

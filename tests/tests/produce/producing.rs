@@ -1,5 +1,4 @@
 //! Modes and batch: the ways to send a message.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use crate::consume::support::{assert_error, with_cluster};
 use ringmq::{Compression, ErrorKind, Message};

@@ -1,5 +1,4 @@
 //! Requests and replies.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use crate::consume::support::{poll_all, with_cluster};
 use ringmq::{Client, ConsumeFrom, ErrorKind, Filter, GroupSpec, Message, PullConsumer, Record};

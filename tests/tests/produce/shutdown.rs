@@ -1,5 +1,4 @@
 //! Closing: shutdown of a client whose listeners send messages.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use crate::consume::support::push_from_first;
 use ringmq::{ConsumeFrom, Filter, Message};

@@ -1,5 +1,4 @@
 //! Producers behind a link that is slow, or loses acknowledgements.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq::{Client, Compression, Message, MessageType, TopicSpec};
 use ringmq_test_kit::link::{SimulatedLinkState, SimulatedNetworkLink};

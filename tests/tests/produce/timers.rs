@@ -1,6 +1,5 @@
 //! Delay: 18 levels or any time up to 40 days, never early,
 //! recalled before delivery, across `kill -9` and restarts.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use crate::consume::support::{assert_error, assign_all, with_cluster};
 use ringmq::{

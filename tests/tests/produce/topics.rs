@@ -1,5 +1,4 @@
 //! Topic, queue, write permission: a topic keeps its settings.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use crate::consume::support::{assert_error, with_cluster};
 use futures_util::future::join_all;

@@ -1,6 +1,5 @@
 //! Trace: what clients report about messages, and that tracing
 //! never loses a message.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use crate::consume::support::{
     poll_all, pop_from_first, pull_from_first, push_from_first, with_cluster,

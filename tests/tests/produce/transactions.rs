@@ -1,6 +1,5 @@
 //! Transaction: no message is delivered before its commit, no
 //! acknowledged commit is lost, and brokers check back on unresolved transactions.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use crate::consume::support::{poll_all, with_cluster};
 use ringmq::{

@@ -1,7 +1,6 @@
 //! Master election: a replica that is stale, partitioned, out of disk space or whose clock is ahead
 //! does not become or stay master while a better one exists.
 #![cfg(target_os = "linux")]
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq::{ErrorKind, Message, MessageType, TopicSpec};
 use ringmq_test_kit::{

@@ -3,7 +3,6 @@
 //!
 //! A requested seed has three rounds. `cargo xtask prove` sums the lines that begin with `chaos:`.
 #![cfg(target_os = "linux")]
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq_test_support::extent::{print_replay, replay_on_panic, seeds_or};
 use ringmq_test_support::safety::ExcuseCounts;

@@ -1,5 +1,4 @@
 //! promise: repair. One flipped bit on one replica loses no message.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use super::replicas::{
     SET, TOPIC, assert_no_corruption, master_and_slave, stop_with_equal_logs, stored_numbers,

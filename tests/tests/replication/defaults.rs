@@ -1,5 +1,4 @@
 //! Replica sets whose master has no `role`.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use super::replicas::{SET, TOPIC};
 use ringmq::{Message, Producer};

@@ -3,7 +3,6 @@
 //! `TEST_SCALE=50` runs 200 handovers of each kind. Each test
 //! prints the longest pause of a producer beside fast slaves.
 #![cfg(target_os = "linux")]
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use ringmq::{Compression, Delivery, Message, Producer, ShardStatus};
 use ringmq_schema::controller::{FailOver, FailOverArgs};

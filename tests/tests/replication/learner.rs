@@ -1,6 +1,5 @@
 //! A learner replicates, and is nothing else to its cluster. Its promotion is refused unless it is safe.
 #![cfg(target_os = "linux")]
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use ringmq::{Compression, Message, Queue, SendStatus};
 use ringmq_schema::placement::{HOME_SHARD, queue_on_shard};

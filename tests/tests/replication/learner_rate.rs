@@ -6,7 +6,6 @@
 //! With `TEST_SCALE=50`, each broker has five turns of 10 s at 50 MiB/s. `RINGMQ_LEARNER_DIR` is a
 //! directory for the learner's, on another disk than `TMPDIR`.
 #![cfg(target_os = "linux")]
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use ringmq_test_kit::proxy::TcpProxy;
 use ringmq_test_kit::{Cluster, TestRuntime, TestServer};

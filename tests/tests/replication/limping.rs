@@ -1,6 +1,5 @@
 //! Seeded histories of real processes in which a disk, a link or a clock limps for a while.
 #![cfg(target_os = "linux")]
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq_test_support::extent::{print_replay, requested_seeds, seeds_or};
 use ringmq_tests::chaos::limping::plan::{LimpingFault, LimpingPlan, ReplicaRole};

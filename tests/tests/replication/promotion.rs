@@ -1,6 +1,5 @@
 //! Pending state survives the promotion of a slave: offsets, popped and delayed messages, and open
 //! transactions.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use super::replicas::{SET, TOPIC, master_and_slave};
 use ringmq::{

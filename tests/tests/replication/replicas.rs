@@ -1,5 +1,4 @@
 //! A replica set of two brokers: acknowledged messages survive the loss of the master.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq::{Client, Compression, Message};
 use ringmq_test_kit::messages::{body_number, read_topic};

@@ -1,6 +1,5 @@
 //! Replicas that start from a backup or empty, and so without a replica page, in a replica set with the controller.
 #![cfg(target_os = "linux")]
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use super::candidates::{
     assert_stored, numbered_messages, send_until_acked, start_with_messages, wipe,

@@ -1,6 +1,5 @@
 //! A rolling upgrade from the last release, its rollback and a second upgrade, under FIFO traffic.
 //! `TEST_RELEASED_PROGRAMS` names that release's programs.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq::{MessageType, TopicSpec};
 use ringmq_test_kit::numbered::NumberedMessages;

@@ -2,7 +2,6 @@
 //!
 //! `TEST_SCALE=20` loses 20 sites.
 #![cfg(target_os = "linux")]
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use ringmq::{Client, ConsumeFrom, Filter, Flush, Message, Queue, Record, TopicSpec};
 use ringmq_test_kit::messages::body_number;

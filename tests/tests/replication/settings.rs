@@ -1,5 +1,4 @@
 //! Dynamic settings and retention belong to a replica set: a failover deletes nothing.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use super::replicas::{SET, TOPIC};
 use ringmq::{Client, Message, TopicSpec};

@@ -1,5 +1,4 @@
 //! Consumers that read from a slave, because the master is offline or redirects them there.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use super::replicas::{SET, TOPIC, master_and_slave, stop_with_equal_logs};
 use ringmq::{Client, Compression, ConsumeFrom, Filter, Message, PullConsumer};

@@ -1,7 +1,6 @@
 //! Messages acknowledged just before a crash are above the watermark in the replica page. A replica
 //! saves them before it truncates them, and `ringmq log truncated` recovers them.
 #![cfg(target_os = "linux")]
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use super::candidates::{
     TOPIC, assert_stored, create_topic, numbered_messages, send_until_acked, start_with_messages,

@@ -1,6 +1,5 @@
 //! A simple consumer whose long poll waits at a master that hangs.
 #![cfg(target_os = "linux")]
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq::{ConsumeFrom, Filter, Message};
 use ringmq_test_kit::WAIT_TIMEOUT;

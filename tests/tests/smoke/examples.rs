@@ -1,5 +1,4 @@
 //! The README's commands and the introductory Rust examples behave as documented.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use ringmq_test_kit::{
     CliCommand, Cluster, CommandOutput, ServerProcess, Signal, binary, eventually, example,

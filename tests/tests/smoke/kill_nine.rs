@@ -2,7 +2,6 @@
 //!
 //! SYNC and ASYNC messages are mixed: both survive the death of the process. Restarts alternate
 //! between the two runtimes, which read and write the same files.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq_test_kit::TestServer;
 use ringmq_test_support::extent::scaled;

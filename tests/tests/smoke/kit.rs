@@ -1,5 +1,4 @@
 //! The test kit does what tests rely on.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use ringmq_test_kit::numbered::{NumberFindings, NumberedMessages, number_of};
 use ringmq_test_kit::proxy::TcpProxy;

@@ -77,7 +77,6 @@
 //! `other` with the messages `a` to `c`, and a jump before `c`. `billing` has an explicit limit of 16 attempts.
 //!
 //! Add a sample here whenever a release changes what is stored.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use super::support::{log_command, start_on, unpack_sample};
 use ringmq::access::{Action, Rule};

@@ -1,6 +1,5 @@
 //! `ringmq log` beside a broker that writes, punches holes and retires segments: it reports no
 //! false corruption, and a copy opens as the data directory of another broker.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use super::support::{log_command, start_on};
 use ringmq::{Client, Message, TopicSpec};

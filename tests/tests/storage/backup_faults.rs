@@ -1,6 +1,5 @@
 //! A backup says how old its data is and keeps a whole point, and a restore outlasts its store's
 //! faults.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use super::object_store::{
     BACKUP_COMMAND, BackupFixture, URL, assert_says, read_restored, send_filler,

@@ -2,7 +2,6 @@
 //!
 //! The oracle knows what the user sent, what the commands printed, and which kind of fault was on.
 //! It reads no object.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use super::backup_faults::{DAY_SECONDS, now_ms};
 use super::object_store::{BackupFixture, URL, read_restored};

@@ -1,6 +1,5 @@
 //! promise: ack-is-durable, prefix, fifo. The number of cores changes between restarts, while the
 //! shards stay the same.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq_test_kit::{TestServer, eventually};
 use ringmq_tests::durability::JournaledLoad;

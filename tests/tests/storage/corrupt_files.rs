@@ -4,7 +4,6 @@
 //! Covers bit flips in a sealed segment and in a topic's record; truncated, corrupt and missing
 //! indexes; and segments that are truncated, from another log, or of a newer format.
 #![cfg(target_os = "linux")]
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use super::support::log_command;
 use ringmq::{Message, TopicSpec};

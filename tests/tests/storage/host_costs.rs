@@ -1,6 +1,5 @@
 //! What a broker asks of the kernel, where a mistake loses nothing and only costs.
 #![cfg(target_os = "linux")]
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq_test_kit::TestServer;
 use ringmq_test_support::output::report_skipped;

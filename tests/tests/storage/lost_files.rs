@@ -1,7 +1,6 @@
 //! promise: ack-is-durable. Nothing is acknowledged that a restart would not find: the data
 //! directory, or a file in it, is removed,
 //! moved or replaced under a running broker.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq_schema::error::Status;
 use ringmq_test_kit::{TestServer, eventually};

@@ -1,5 +1,4 @@
 //! Incremental backups to an object store that fails, and restores from it.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use super::backup_faults::backup_metric;
 use super::backup_history;

@@ -1,6 +1,5 @@
 //! promise: offset-jump. A restored broker gives no offset that a lost message may have had, and
 //! nothing takes the offsets that its queues jump over for messages.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use super::support::log_command;
 use ringmq::{ConsumeFrom, Filter, MissedCause, QueueStats, TopicSpec};

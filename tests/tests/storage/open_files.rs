@@ -1,6 +1,5 @@
 //! A broker divides its limit of open files among its shards, and survives running out of them.
 #![cfg(target_os = "linux")]
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq::{Client, Compression, Message, Producer, Queue, TopicSpec};
 use ringmq_test_kit::messages::wait_for_topic;

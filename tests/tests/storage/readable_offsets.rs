@@ -1,5 +1,4 @@
 //! The range of readable offsets that an error reports for a queue.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq::{Client, Compression, ErrorKind, Message, Queue};
 use ringmq_test_kit::messages::{create_topic, send_all, wait_for_topic};

@@ -1,7 +1,6 @@
 //! Retention: per topic, by time and by bytes, in whole segments.
 //! Stored messages stay readable. A consumer below the earliest offset is notified, continues
 //! there, and is counted.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq::{Client, ConsumeFrom, Filter, Message, Queue, SeekTo, TopicSpec};
 use ringmq_schema::error::Status;

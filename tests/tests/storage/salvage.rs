@@ -1,6 +1,5 @@
 //! A broker without replicas loses one of two disks. After `log salvage`, the other disk's shards
 //! serve again, and their queues can be moved.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use super::support::log_command;
 use ringmq::{Message, Queue};

@@ -1,5 +1,4 @@
 //! promise: ack-is-durable. A broker with its shards in two directories. `faults/several_disks.rs` has real disks.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use super::support::log_command;
 use ringmq::{ErrorKind, Message, Queue, TopicSpec};

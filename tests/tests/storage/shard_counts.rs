@@ -1,6 +1,5 @@
 //! What ordinary work costs with 2 and with 64 shards, in counts and bytes.
 #![cfg(target_os = "linux")]
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq::{Compression, Message, Queue, TopicSpec};
 use ringmq_test_kit::messages::send_all;

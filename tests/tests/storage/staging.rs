@@ -1,6 +1,5 @@
 //! promise: ack-is-durable. Messages that are only in the staging ring survive a kill, a backup and
 //! a move.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use super::support::log_command;
 use ringmq::{Message, TopicSpec};

@@ -1,6 +1,5 @@
 //! Consumer groups: start offsets, resets,
 //! queue assignment, lag, and pull and broadcasting consumers.
-#![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 mod assignment;
 mod batches;

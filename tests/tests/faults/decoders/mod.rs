@@ -3,7 +3,6 @@
 //! Valgrind counts them in a second process of this program, which decodes every shape of input in
 //! two sizes. Building the input is not counted. Each shape states the expected result of decoding,
 //! so that a mistake in its bytes cannot make it cheap.
-#![allow(clippy::unwrap_used, clippy::expect_used)] // A panic fails the test.
 
 mod amqp;
 mod mqtt;

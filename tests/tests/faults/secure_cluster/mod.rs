@@ -1,7 +1,6 @@
 //! Follows the manual from three empty hosts and a workstation to a secured replica set with
 //! gateways and a dashboard. Commands, files and ports are read from its pages, and changed only
 //! where their text says so.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 mod clients;
 mod host;

@@ -5,7 +5,6 @@
 //! A seed fixes the faults but not the scheduling. `TEST_SCALE` lengthens each run.
 //! `TEST_LOG=warn` shows the packets of the MQTT and AMQP clients.
 #![cfg(target_os = "linux")]
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 mod amqp;
 mod checker;

@@ -1,6 +1,5 @@
 //! `ringmq mirror` and its check, with a mock of RocketMQ or a gateway as the source. `tests/interop` has
 //! real sources.
-#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 mod source;
 
