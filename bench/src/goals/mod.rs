@@ -58,6 +58,27 @@ pub struct Measurement {
 }
 
 impl Measurement {
+    /// Sets the baseline that the value is divided by.
+    pub fn against(&mut self, name: &str, baseline: f64) -> &mut Measurement {
+        (self.compared_with, self.against) = (name.to_owned(), Some(baseline));
+        self
+    }
+
+    /// Sets the bound on the ratio, or on a value without a baseline.
+    pub fn set_goal(&mut self, goal: GoalBound) {
+        self.goal = goal;
+    }
+
+    /// Sets a lower bound.
+    pub fn at_least(&mut self, bound: f64) {
+        self.goal = GoalBound::AtLeast(bound);
+    }
+
+    /// Sets an upper bound.
+    pub fn at_most(&mut self, bound: f64) {
+        self.goal = GoalBound::AtMost(bound);
+    }
+
     /// The ratio to the baseline, or the value itself without one.
     pub(crate) fn ratio_or_value(&self) -> f64 {
         if !self.ratios.is_empty() {
@@ -105,24 +126,6 @@ impl Measurement {
     }
 }
 
-/// A measured value, and the baseline that it is divided by.
-#[derive(Debug, Clone, Copy)]
-pub struct RatioTerms {
-    /// The numerator.
-    pub value: f64,
-    /// The denominator, in the same unit.
-    pub baseline: f64,
-}
-
-/// The results of two interleaved sides, one for each round.
-#[derive(Debug, Clone, Copy)]
-pub struct PairedRounds<'a> {
-    /// The side that is judged.
-    pub measured: &'a [f64],
-    /// The baseline.
-    pub baseline: &'a [f64],
-}
-
 /// Everything that was measured of one subject.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct GoalBenchmarkResults {
@@ -140,68 +143,54 @@ impl GoalBenchmarkResults {
         GoalBenchmarkResults { subject: subject.to_owned(), rows: Vec::new(), notes: Vec::new() }
     }
 
-    /// Adds a value and its baseline.
-    pub fn add_ratio(
+    /// Adds a value, which has no baseline and no goal until the caller sets them.
+    pub fn add(&mut self, what: impl Into<String>, unit: &str, value: f64) -> &mut Measurement {
+        self.rows.push(Measurement {
+            what: what.into(),
+            figure: value,
+            against: None,
+            compared_with: String::new(),
+            unit: unit.to_owned(),
+            goal: GoalBound::Shown,
+            ratios: Vec::new(),
+        });
+        self.rows.last_mut().expect("it was added")
+    }
+
+    /// Adds the median of our rounds, against the median of the baseline's.
+    pub fn add_medians(
         &mut self,
         what: impl Into<String>,
         unit: &str,
-        RatioTerms { value, baseline }: RatioTerms,
+        ours: &[f64],
         compared_with: &str,
-        goal: GoalBound,
-    ) {
-        let unit = unit.to_owned();
-        let compared_with = compared_with.to_owned();
-        let what = what.into();
-        let against = Some(baseline);
-        self.rows.push(Measurement {
-            what,
-            figure: value,
-            against,
-            compared_with,
-            unit,
-            goal,
-            ratios: Vec::new(),
-        });
+        theirs: &[f64],
+    ) -> &mut Measurement {
+        self.add(what, unit, median(ours)).against(compared_with, median(theirs))
     }
 
-    /// Adds a ratio from the rounds of both sides. The median of their ratios is judged, so a drift
-    /// of the machine cancels out.
+    /// Adds a ratio from the rounds of two interleaved sides. The median of their ratios is judged,
+    /// so a drift of the machine cancels out.
     pub fn add_paired(
         &mut self,
         what: impl Into<String>,
         unit: &str,
-        PairedRounds { measured: ours, baseline: theirs }: PairedRounds<'_>,
+        ours: &[f64],
         compared_with: &str,
-        goal: GoalBound,
-    ) {
+        theirs: &[f64],
+    ) -> &mut Measurement {
         assert_eq!(ours.len(), theirs.len(), "both sides have a turn in each round");
-        self.add_ratio(
-            what,
-            unit,
-            RatioTerms { value: median(ours), baseline: median(theirs) },
-            compared_with,
-            goal,
-        );
-        let row = self.rows.last_mut().expect("it was added");
+        let row = self.add_medians(what, unit, ours, compared_with, theirs);
         row.ratios = ours.iter().zip(theirs).map(|(ours, theirs)| ours / theirs).collect();
         // A short round can take less than one tick of CPU time, and JSON has no infinity.
         row.ratios.retain(|ratio| ratio.is_finite());
+        row
     }
 
-    /// Adds a value without a baseline.
-    pub fn add_value(&mut self, what: impl Into<String>, unit: &str, value: f64, goal: GoalBound) {
-        let what = what.into();
-        let unit = unit.to_owned();
-        let compared_with = String::new();
-        self.rows.push(Measurement {
-            what,
-            figure: value,
-            against: None,
-            compared_with,
-            unit,
-            goal,
-            ratios: Vec::new(),
-        });
+    /// Adds a note with the values of all rounds.
+    pub fn add_rounds(&mut self, what: &str, values: &[f64]) {
+        let all: Vec<String> = values.iter().map(|value| format_number(*value)).collect();
+        self.add_note(format!("{what}, round by round: {}", all.join(", ")));
     }
 
     /// Adds a line to the notes.
@@ -249,12 +238,6 @@ pub fn median(values: &[f64]) -> f64 {
     }
 }
 
-/// A note with the values of all rounds.
-pub fn rounds_note(what: &str, values: &[f64]) -> String {
-    let all: Vec<String> = values.iter().map(|value| format_number(*value)).collect();
-    format!("{what}, round by round: {}", all.join(", "))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -262,22 +245,10 @@ mod tests {
     #[test]
     fn ratios_and_values_are_evaluated_and_serialized() {
         let mut results = GoalBenchmarkResults::new("write");
-        results.add_ratio(
-            "append",
-            "GB/s",
-            RatioTerms { value: 1.5, baseline: 2.0 },
-            "the raw disk",
-            GoalBound::AtLeast(0.9),
-        );
-        results.add_value("memory", "MiB", 249.4, GoalBound::AtMost(256.0));
-        results.add_ratio(
-            "client",
-            "GB/s",
-            RatioTerms { value: 1.0, baseline: 2.0 },
-            "the raw disk",
-            GoalBound::Shown,
-        );
-        results.add_note(rounds_note("append", &[1.0, 2.0]));
+        results.add("append", "GB/s", 1.5).against("the raw disk", 2.0).at_least(0.9);
+        results.add("memory", "MiB", 249.4).at_most(256.0);
+        results.add("client", "GB/s", 1.0).against("the raw disk", 2.0);
+        results.add_rounds("append", &[1.0, 2.0]);
         let [append, memory, client] = &results.rows[..] else { panic!("three rows") };
         assert_eq!(append.goal_text().as_deref(), Some("at least 0.9 times the raw disk"));
         assert_eq!(append.baseline_text(), "2.00 GB/s: the raw disk");

@@ -13,7 +13,7 @@ use rcgen::{
 };
 use ringmq::access::{Action, Rule, UserSpec};
 use ringmq::{Client, Compression, ConsumeFrom, Filter, Message, Producer, Tls, TopicSpec};
-use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, PairedRounds, median};
+use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, median};
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
@@ -103,14 +103,10 @@ pub fn run(env: &BenchEnv, options: &AccessBenchArgs) -> anyhow::Result<GoalBenc
                 (true, "us/message") => GoalBound::AtMost(1.1),
                 _ => GoalBound::Shown,
             };
-            let both = PairedRounds { measured: &values[at][..], baseline: &all[0][at][..] };
-            results.add_paired(
-                format!("{what}, with {side}"),
-                unit,
-                both,
-                "a plain connection",
-                goal,
-            );
+            let what = format!("{what}, with {side}");
+            results
+                .add_paired(what, unit, &values[at], "a plain connection", &all[0][at])
+                .set_goal(goal);
         }
     }
     Ok(results)

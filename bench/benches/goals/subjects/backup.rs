@@ -8,7 +8,7 @@ use crate::rig::requests::PrebuiltBatch;
 use crate::rig::server;
 use crate::rig::traffic::fill_queues;
 use anyhow::{Context as _, ensure};
-use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, RatioTerms, median, rounds_note};
+use ringmq_bench::goals::{GoalBenchmarkResults, median};
 use ringmq_load::record::LatencyHistogram;
 use ringmq_schema::produce::Flush;
 use rustix::process::{Pid, Signal, kill_process};
@@ -84,28 +84,16 @@ pub fn run(env: &BenchEnv, options: &BackupBenchArgs) -> anyhow::Result<GoalBenc
             ms_per_mib.push(ms * f64::from(1 << 20) / (log_bytes - before));
             before = log_bytes;
         }
-        results.add_note(rounds_note("ms for each new MiB", &ms_per_mib));
+        results.add_rounds("ms for each new MiB", &ms_per_mib);
         times.push(median(&ms_per_mib));
         peaks.push(memory_mib(&backup.0.id().to_string(), "VmHWM")?);
     }
-    results.add_value("uploaded for each new byte of log", "bytes", worst, GoalBound::AtMost(1.2));
+    results.add("uploaded for each new byte of log", "bytes", worst).at_most(1.2);
     for (what, unit, both) in [("time of a round", "ms/MiB", times), ("peak memory", "MiB", peaks)]
     {
-        results.add_ratio(
-            what,
-            unit,
-            RatioTerms { value: both[1], baseline: both[0] },
-            "a tenth of the log",
-            GoalBound::AtMost(GROWTH_MAX),
-        );
+        results.add(what, unit, both[1]).against("a tenth of the log", both[0]).at_most(GROWTH_MAX);
     }
-    let [without, with] = sides.map(|side| side.percentile_ns(99.0) as f64 / 1e3);
-    results.add_ratio(
-        "p99 of durable sends",
-        "us",
-        RatioTerms { value: with, baseline: without },
-        "no backup",
-        GoalBound::AtMost(1.5),
-    );
+    let [without, with] = sides.map(|side| side.percentile_us(99.0));
+    results.add("p99 of durable sends", "us", with).against("no backup", without).at_most(1.5);
     Ok(results)
 }

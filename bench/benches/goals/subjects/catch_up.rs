@@ -17,7 +17,7 @@ use crate::rig::server::{self, ServerProcess};
 use crate::rig::traffic::{BareTopicReader, FetchTotals, fill_queues};
 use anyhow::{Context as _, bail};
 use ringmq::{Client, ConsumeFrom, Filter};
-use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, PairedRounds, median, rounds_note};
+use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, median};
 use ringmq_schema::produce::Flush;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -118,32 +118,21 @@ fn measure_with_queues(
     let name =
         |side: &str| format!("{side}, {queues} {}", if queues == 1 { "queue" } else { "queues" });
     let mut against_stream = |side: &str, rates: &[f64], goal| {
-        results.add_paired(
-            name(side),
-            "GB/s",
-            PairedRounds { measured: rates, baseline: &streamed },
-            "sendfile",
-            goal,
-        );
+        results.add_paired(name(side), "GB/s", rates, "sendfile", &streamed).set_goal(goal);
     };
     against_stream("bare client", &counted, GoalBound::AtLeast(0.6));
     against_stream("bare answers", &served, GoalBound::Shown);
     if !options.no_client {
         against_stream("client crate", &client, GoalBound::Shown);
     }
-    results.add_value(
-        name("sent by transfer"),
-        "of the bytes",
-        median(&transferred),
-        GoalBound::Shown,
-    );
-    results.add_value(name("read ahead"), "of the bytes", median(&read_ahead), GoalBound::Shown);
-    results.add_value(name("broker CPU"), "s/GB", median(&cpu), GoalBound::Shown);
-    results.add_note(rounds_note(&name("sendfile GB/s"), &streamed));
-    results.add_note(rounds_note(&name("bare answers GB/s"), &served));
-    results.add_note(rounds_note(&name("bare client GB/s"), &counted));
+    results.add(name("sent by transfer"), "of the bytes", median(&transferred));
+    results.add(name("read ahead"), "of the bytes", median(&read_ahead));
+    results.add(name("broker CPU"), "s/GB", median(&cpu));
+    results.add_rounds(&name("sendfile GB/s"), &streamed);
+    results.add_rounds(&name("bare answers GB/s"), &served);
+    results.add_rounds(&name("bare client GB/s"), &counted);
     if !options.no_client {
-        results.add_note(rounds_note(&name("client crate GB/s"), &client));
+        results.add_rounds(&name("client crate GB/s"), &client);
     }
     Ok(())
 }

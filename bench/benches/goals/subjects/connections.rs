@@ -9,9 +9,7 @@ use crate::rig::pipelined::PipelinedConnection;
 use crate::rig::requests::PrebuiltBatch;
 use crate::rig::testbed::{BrokerTestbed, current_thread_runtime};
 use futures_util::future::try_join_all;
-use ringmq_bench::goals::{
-    GoalBenchmarkResults, GoalBound, PairedRounds, RatioTerms, median, rounds_note,
-};
+use ringmq_bench::goals::GoalBenchmarkResults;
 use ringmq_load::record::LatencyHistogram;
 use ringmq_schema::produce::Flush;
 use std::net::SocketAddr;
@@ -81,37 +79,25 @@ pub fn run(env: &BenchEnv, options: &ConnectionsBenchArgs) -> anyhow::Result<Goa
     let many = options.connections;
     for (name, percent) in [("p50", 50.0), ("p99", 99.0), ("p99.9", 99.9)] {
         let us = |side: usize| {
-            Vec::from_iter(
-                latencies[side].iter().map(|round| round.percentile_ns(percent) as f64 / 1e3),
-            )
+            Vec::from_iter(latencies[side].iter().map(|round| round.percentile_us(percent)))
         };
         let what = format!("{name} at {} messages/s, {many} connections", options.rate);
-        results.add_paired(
-            what,
-            "us",
-            PairedRounds { measured: &us(1), baseline: &us(0) },
-            BASELINE,
-            GoalBound::Shown,
-        );
+        results.add_paired(what, "us", &us(1), BASELINE, &us(0));
     }
     let what = format!("rate when {} messages/s are due, {many} connections", options.rate);
-    let pair = RatioTerms { value: median(&achieved[1]), baseline: median(&achieved[0]) };
-    results.add_ratio(what, "messages/s", pair, BASELINE, GoalBound::AtLeast(0.9));
+    results.add_medians(what, "messages/s", &achieved[1], BASELINE, &achieved[0]).at_least(0.9);
     let what = format!("full speed, {many} connections");
-    let pair = RatioTerms { value: median(&full[1]), baseline: median(&full[0]) };
-    results.add_ratio(&what, "messages/s", pair, BASELINE, GoalBound::AtLeast(0.9));
-    let pair = RatioTerms { value: median(&bare[1]), baseline: median(&bare[0]) };
-    results.add_ratio(
+    results.add_medians(&what, "messages/s", &full[1], BASELINE, &full[0]).at_least(0.9);
+    results.add_medians(
         format!("{what} of a bare server"),
         "messages/s",
-        pair,
+        &bare[1],
         BASELINE,
-        GoalBound::Shown,
+        &bare[0],
     );
-    let pair = RatioTerms { value: median(&full[1]), baseline: median(&bare[1]) };
-    results.add_ratio(&what, "messages/s", pair, "a bare server", GoalBound::Shown);
-    results.add_note(rounds_note("full speed, one connection", &full[0]));
-    results.add_note(rounds_note(&what, &full[1]));
+    results.add_medians(&what, "messages/s", &full[1], "a bare server", &bare[1]);
+    results.add_rounds("full speed, one connection", &full[0]);
+    results.add_rounds(&what, &full[1]);
     Ok(results)
 }
 

@@ -12,7 +12,7 @@ use crate::rig::cpus::BUSY_POLL;
 use crate::rig::requests::PrebuiltBatch;
 use crate::rig::testbed::BrokerTestbed;
 use crate::rig::traffic::{fill_queues, read_all};
-use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, PairedRounds};
+use ringmq_bench::goals::GoalBenchmarkResults;
 use ringmq_schema::produce::Flush;
 use std::time::Duration;
 
@@ -125,13 +125,7 @@ pub fn run(env: &BenchEnv, options: &CpuBenchArgs) -> anyhow::Result<GoalBenchma
                 };
                 let what = format!("{name}, {what}{how}");
                 let with = "the bare server and sender";
-                results.add_paired(
-                    what,
-                    "us/message",
-                    PairedRounds { measured: &samples(0), baseline: &samples(1) },
-                    with,
-                    GoalBound::Shown,
-                );
+                results.add_paired(what, "us/message", &samples(0), with, &samples(1));
             }
         }
     }

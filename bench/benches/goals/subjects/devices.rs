@@ -11,7 +11,7 @@ use crate::rig::server::{self, ServerProcess};
 use crate::rig::testbed::{BrokerTestbed, current_thread_runtime};
 use anyhow::ensure;
 use futures_util::future::try_join_all;
-use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, median, rounds_note};
+use ringmq_bench::goals::{GoalBenchmarkResults, median};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -90,14 +90,14 @@ pub fn run(env: &BenchEnv, options: &DevicesBenchArgs) -> anyhow::Result<GoalBen
         4 * options.body,
         options.publishers
     );
-    results.add_value(&what, "messages/s", median(&rates), GoalBound::AtLeast(50_000.0));
-    results.add_value("CPU of the gateway", "us/message", median(&costs), GoalBound::Shown);
+    results.add(&what, "messages/s", median(&rates)).at_least(50_000.0);
+    results.add("CPU of the gateway", "us/message", median(&costs));
     drop(gateway);
     let gateway = server::start_gateway_with(namesrv, &flags)?;
     let kib = runtime.block_on(measure_kib_per_idle_device(&gateway, silent_count))?;
     let what = format!("memory for each of {silent_count} silent devices");
-    results.add_value(what, "KiB", kib, GoalBound::Shown);
-    results.add_note(rounds_note("messages/s", &rates));
+    results.add(what, "KiB", kib);
+    results.add_rounds("messages/s", &rates);
     Ok(results)
 }
 

@@ -8,7 +8,7 @@ use crate::rig::allocator;
 use crate::rig::requests::{PrebuiltBatch, body, create_topic_frame};
 use crate::rig::shard::InProcessShard;
 use anyhow::{Context as _, ensure};
-use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, median, rounds_note};
+use ringmq_bench::goals::{GoalBenchmarkResults, median};
 use ringmq_core::ShardConfig;
 use ringmq_filter::{FilterExpression, MessageProperties, evaluate};
 use ringmq_schema::build::{FrameBuilder, MessageSpec, RecordBuilder};
@@ -164,10 +164,10 @@ pub fn run(options: &FilterBenchArgs) -> anyhow::Result<GoalBenchmarkResults> {
         alone.push(count as f64 / begun.elapsed().as_secs_f64());
     }
     for ((what, _), rates) in sides.iter().zip(&rates) {
-        results.add_value(*what, "messages/s", median(rates), GoalBound::Shown);
-        results.add_note(rounds_note(what, rates));
+        results.add(*what, "messages/s", median(rates));
+        results.add_rounds(what, rates);
     }
-    results.add_value("the expression alone", "evaluations/s", median(&alone), GoalBound::Shown);
+    results.add("the expression alone", "evaluations/s", median(&alone));
     results.add_note(format!(
         "{count} messages of {} bytes, 4 properties; {expression}",
         options.body

@@ -12,7 +12,7 @@ use crate::rig::testbed::current_thread_runtime;
 use anyhow::{Context as _, ensure};
 use futures_util::stream::{self, FuturesUnordered};
 use futures_util::{StreamExt as _, TryStreamExt as _};
-use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, RatioTerms, median, rounds_note};
+use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -121,25 +121,26 @@ async fn measure_reconnects(
         }
     }
     let cpu = |devices| format!("CPU per device, {devices} reconnect");
-    let pair =
-        RatioTerms { value: measured[1][0].cpu_us_mean(), baseline: measured[0][0].cpu_us_mean() };
-    results.add_ratio(cpu(many), "us", pair, &format!("that with {few}"), GoalBound::AtMost(1.5));
+    results
+        .add(cpu(many), "us", measured[1][0].cpu_us_mean())
+        .against(&format!("that with {few}"), measured[0][0].cpu_us_mean())
+        .at_most(1.5);
     for (devices, both @ [ours, theirs]) in sizes.into_iter().zip(&measured) {
-        let pair = RatioTerms { value: ours.cpu_us_mean(), baseline: theirs.cpu_us_mean() };
-        results.add_ratio(cpu(devices), "us", pair, "mosquitto", GoalBound::Shown);
+        results
+            .add(cpu(devices), "us", ours.cpu_us_mean())
+            .against("mosquitto", theirs.cpu_us_mean());
         let what = format!("until {devices} devices have their messages");
-        let pair = RatioTerms {
-            value: median(&ours.seconds_by_round),
-            baseline: median(&theirs.seconds_by_round),
-        };
-        results.add_ratio(what, "s", pair, "mosquitto", GoalBound::Shown);
+        results.add_medians(
+            what,
+            "s",
+            &ours.seconds_by_round,
+            "mosquitto",
+            &theirs.seconds_by_round,
+        );
         for (name, result) in SERVERS.into_iter().zip(both) {
             let label = format!("{name}, {devices} devices");
-            results.add_note(rounds_note(
-                &format!("{label}, us of CPU each"),
-                &result.cpu_us_per_device,
-            ));
-            results.add_note(rounds_note(&format!("{label}, seconds"), &result.seconds_by_round));
+            results.add_rounds(&format!("{label}, us of CPU each"), &result.cpu_us_per_device);
+            results.add_rounds(&format!("{label}, seconds"), &result.seconds_by_round);
             if result.connect_retries > 0 {
                 results.add_note(format!(
                     "{label}: {} connections were tried again",
@@ -272,10 +273,9 @@ async fn measure_retained(
             }
         }
         let what = format!("{count} retained publishes, {in_flight} in flight");
-        let pair = RatioTerms { value: median(&ms[0]), baseline: median(&ms[1]) };
-        results.add_ratio(&what, "ms", pair, "mosquitto", goal);
+        results.add_medians(&what, "ms", &ms[0], "mosquitto", &ms[1]).set_goal(goal);
         for (name, ms) in SERVERS.into_iter().zip(&ms) {
-            results.add_note(rounds_note(&format!("{name}, {what}, ms"), ms));
+            results.add_rounds(&format!("{name}, {what}, ms"), ms);
         }
     }
     Ok(())

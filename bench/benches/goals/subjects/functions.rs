@@ -10,7 +10,7 @@ use crate::rig::requests::PrebuiltBatch;
 use crate::rig::testbed::{BrokerTestbed, current_thread_runtime};
 use anyhow::{Context as _, anyhow, ensure};
 use ringmq::{Admin, Client, ConsumeFrom, Filter, Message, TopicSpec};
-use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, RatioTerms, median, rounds_note};
+use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, median};
 use ringmq_load::record::LatencyHistogram;
 use ringmq_schema::produce::Flush;
 use std::convert::Infallible;
@@ -125,19 +125,9 @@ async fn measure_filter_rates(
         }
     }
     for ((what, _, goal), [per_core, real]) in sides.iter().zip(&samples) {
-        results.add_value(
-            format!("{what}, per core"),
-            "messages/s",
-            median(per_core),
-            GoalBound::AtLeast(*goal),
-        );
-        results.add_value(
-            format!("{what}, within function_share"),
-            "messages/s",
-            median(real),
-            GoalBound::Shown,
-        );
-        results.add_note(rounds_note(what, per_core));
+        results.add(format!("{what}, per core"), "messages/s", median(per_core)).at_least(*goal);
+        results.add(format!("{what}, within function_share"), "messages/s", median(real));
+        results.add_rounds(what, per_core);
     }
     for function in admin.functions().await?.iter().filter(|it| it.calls > 0) {
         ensure!(function.faults == 0 && function.matches * 10 == function.calls, "{function:?}");
@@ -202,15 +192,9 @@ async fn time_sends_beside_endless_loops(
     for (name, percent, goal) in
         [("p50", 50.0, GoalBound::Shown), ("p99", 99.0, GoalBound::AtMost(1.5))]
     {
-        let us = |side: usize| latencies[side].percentile_ns(percent) as f64 / 1e3;
+        let us = |side: usize| latencies[side].percentile_us(percent);
         let what = format!("{name} of durable sends beside {} endless loops", options.consumers);
-        results.add_ratio(
-            what,
-            "us",
-            RatioTerms { value: us(0), baseline: us(1) },
-            "no consumers",
-            goal,
-        );
+        results.add(what, "us", us(0)).against("no consumers", us(1)).set_goal(goal);
     }
     let faults: u64 = client.admin().functions().await?.iter().map(|it| it.faults).sum();
     ensure!(faults > 0, "no loop ran");

@@ -9,7 +9,7 @@ use http_body_util::{BodyExt as _, Full};
 use hyper::Request;
 use hyper::client::conn::{http1, http2};
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, PairedRounds, rounds_note};
+use ringmq_bench::goals::GoalBenchmarkResults;
 use std::net::SocketAddr;
 use std::time::Instant;
 use tokio::net::TcpStream;
@@ -68,22 +68,10 @@ pub fn run(env: &BenchEnv, options: &HttpBenchArgs) -> anyhow::Result<GoalBenchm
     }
     let mut results = GoalBenchmarkResults::new("http");
     let what = format!("durable sends, {} connections", options.connections);
-    results.add_paired(
-        what,
-        "messages/s",
-        PairedRounds { measured: &rates[0], baseline: &rates[1] },
-        "gRPC",
-        GoalBound::AtLeast(1.0),
-    );
-    results.add_paired(
-        "CPU of the gateway",
-        "us/message",
-        PairedRounds { measured: &cpu_us[0], baseline: &cpu_us[1] },
-        "gRPC",
-        GoalBound::Shown,
-    );
-    results.add_note(rounds_note("HTTP", &rates[0]));
-    results.add_note(rounds_note("gRPC", &rates[1]));
+    results.add_paired(what, "messages/s", &rates[0], "gRPC", &rates[1]).at_least(1.0);
+    results.add_paired("CPU of the gateway", "us/message", &cpu_us[0], "gRPC", &cpu_us[1]);
+    results.add_rounds("HTTP", &rates[0]);
+    results.add_rounds("gRPC", &rates[1]);
     Ok(results)
 }
 

@@ -3,7 +3,7 @@
 use crate::rig::bench_env::BenchEnv;
 use crate::rig::server;
 use anyhow::Context as _;
-use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, median, rounds_note};
+use ringmq_bench::goals::{GoalBenchmarkResults, median};
 use std::time::Duration;
 
 /// Time for the broker to finish its startup work.
@@ -47,16 +47,11 @@ pub fn run(env: &BenchEnv, options: &IdleBenchArgs) -> anyhow::Result<GoalBenchm
     std::thread::sleep(Duration::from_secs(options.seconds));
     let used = (broker.cpu_seconds()? - before) / options.seconds as f64 * 100.0;
     // Wake-ups by timers alone take 0.8 to 1 % on virtual machines.
-    results.add_value("CPU", "% of a core", used, GoalBound::AtMost(1.5));
-    results.add_value("resident", "MiB", broker.resident_mib()?, GoalBound::AtMost(64.0));
-    results.add_value("ready, new directory", "ms", median(&fresh), GoalBound::AtMost(100.0));
-    results.add_value(
-        "ready, existing directory",
-        "ms",
-        median(&restarted),
-        GoalBound::AtMost(100.0),
-    );
-    results.add_note(rounds_note("ready, new directory, ms", &fresh));
-    results.add_note(rounds_note("ready, existing directory, ms", &restarted));
+    results.add("CPU", "% of a core", used).at_most(1.5);
+    results.add("resident", "MiB", broker.resident_mib()?).at_most(64.0);
+    results.add("ready, new directory", "ms", median(&fresh)).at_most(100.0);
+    results.add("ready, existing directory", "ms", median(&restarted)).at_most(100.0);
+    results.add_rounds("ready, new directory, ms", &fresh);
+    results.add_rounds("ready, existing directory, ms", &restarted);
     Ok(results)
 }

@@ -16,7 +16,7 @@ use crate::rig::requests::PrebuiltBatch;
 use crate::rig::testbed::{BrokerTestbed, current_thread_runtime};
 use crate::rig::traffic::{BareTopicReader, FetchTotals, fill_queues};
 use anyhow::Context as _;
-use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, RatioTerms, rounds_note};
+use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound};
 use ringmq_load::limits::connect_sink;
 use ringmq_load::record::LatencyHistogram;
 use ringmq_schema::produce::Flush;
@@ -144,17 +144,19 @@ pub fn run(env: &BenchEnv, options: &LoadBenchArgs) -> anyhow::Result<GoalBenchm
         }
     }
     server.join()?;
-    let at =
-        |scenario: usize, percent| measured[scenario].latencies.percentile_ns(percent) as f64 / 1e3;
+    let at = |scenario: usize, percent| measured[scenario].latencies.percentile_us(percent);
     // If a server never catches up, latencies only say how long the load lasted.
     let kept_up = |scenario: usize| at(scenario, 50.0) < OVERLOAD_P50_US;
     for (scenario, name) in SCENARIOS.into_iter().enumerate() {
-        let pair = RatioTerms { value: at(scenario, 99.9), baseline: at(scenario, 50.0) };
-        results.add_ratio(format!("p99.9, {name}"), "us", pair, "its p50", GoalBound::Shown);
+        results
+            .add(format!("p99.9, {name}"), "us", at(scenario, 99.9))
+            .against("its p50", at(scenario, 50.0));
     }
     let goal = if kept_up(1) { GoalBound::AtMost(1.0) } else { GoalBound::Shown };
-    let tails = RatioTerms { value: at(1, 99.9), baseline: at(2, 99.9) };
-    results.add_ratio(format!("p99.9, {}", SCENARIOS[1]), "us", tails, "the bare server's", goal);
+    results
+        .add(format!("p99.9, {}", SCENARIOS[1]), "us", at(1, 99.9))
+        .against("the bare server's", at(2, 99.9))
+        .set_goal(goal);
     for (scenario, name) in
         SCENARIOS.into_iter().enumerate().filter(|(scenario, _)| !kept_up(*scenario))
     {
@@ -163,28 +165,18 @@ pub fn run(env: &BenchEnv, options: &LoadBenchArgs) -> anyhow::Result<GoalBenchm
             "{name}: the load was not kept up, p50 is {p50_seconds:.1} s; tails are not judged"
         ));
     }
-    results.add_value(
-        "load",
-        "messages/s",
-        (rate * u64::from(options.batch)) as f64,
-        GoalBound::Shown,
-    );
-    results.add_value("segments", "MiB", (segment / MIB) as f64, GoalBound::Shown);
+    results.add("load", "messages/s", (rate * u64::from(options.batch)) as f64);
+    results.add("segments", "MiB", (segment / MIB) as f64);
     for (name, measured) in SCENARIOS.into_iter().zip(&measured) {
-        results.add_note(rounds_note(
-            &format!("longest, {name}, ms"),
-            &measured.max_latency_ms_by_round,
-        ));
+        results.add_rounds(&format!("longest, {name}, ms"), &measured.max_latency_ms_by_round);
     }
     for (name, measured) in SCENARIOS
         .into_iter()
         .zip(&measured)
         .filter(|(_, measured)| !measured.consumer_gb_per_second.is_empty())
     {
-        results.add_note(rounds_note(
-            &format!("read meanwhile, {name}, GB/s"),
-            &measured.consumer_gb_per_second,
-        ));
+        results
+            .add_rounds(&format!("read meanwhile, {name}, GB/s"), &measured.consumer_gb_per_second);
     }
     Ok(results)
 }

@@ -65,7 +65,7 @@ pub fn run(env: &BenchEnv, options: &LookupArgs) -> anyhow::Result<GoalBenchmark
             };
             for (percent, title) in [(50.0, "p50"), (99.0, "p99")] {
                 let ms = latencies.percentile_ns(percent) as f64 / 1e6;
-                results.add_value(format!("{what}, {name}, {title}"), "ms", ms, goal(percent));
+                results.add(format!("{what}, {name}, {title}"), "ms", ms).set_goal(goal(percent));
             }
         }
         broker.stop()?;

@@ -5,7 +5,7 @@ use crate::rig::process::memory_mib;
 use crate::rig::requests::{PrebuiltBatch, create_topic_frame};
 use crate::rig::shard::InProcessShard;
 use anyhow::{Context as _, ensure};
-use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound};
+use ringmq_bench::goals::GoalBenchmarkResults;
 use ringmq_core::ShardConfig;
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::opcode::Opcode;
@@ -77,37 +77,19 @@ pub fn run(options: &MemoryArgs) -> anyhow::Result<GoalBenchmarkResults> {
     let tail = metrics.tail_bytes as f64 / MIB;
     let allocated_max = allocated_max.max(shard.index_stats.allocated_mib_max) - allocated_empty;
     let allocated = allocated_mib() - allocated_empty;
-    results.add_value(
-        "peak without the tail cache, resident",
-        "MiB",
-        peak - tail,
-        GoalBound::AtMost(256.0),
-    );
-    results.add_value(
-        "peak without the tail cache, allocated",
-        "MiB",
-        allocated_max - tail,
-        GoalBound::AtMost(256.0),
-    );
-    results.add_value("at the end, resident", "MiB", resident - tail, GoalBound::Shown);
-    results.add_value("at the end, allocated", "MiB", allocated - tail, GoalBound::Shown);
-    results.add_value("tail cache", "MiB", tail, GoalBound::Shown);
+    results.add("peak without the tail cache, resident", "MiB", peak - tail).at_most(256.0);
+    results
+        .add("peak without the tail cache, allocated", "MiB", allocated_max - tail)
+        .at_most(256.0);
+    results.add("at the end, resident", "MiB", resident - tail);
+    results.add("at the end, allocated", "MiB", allocated - tail);
+    results.add("tail cache", "MiB", tail);
     let messages = metrics.messages_in as f64;
-    results.add_value("log", "GiB", metrics.appended as f64 / MIB / 1024.0, GoalBound::Shown);
-    results.add_value(
-        "CPU",
-        "us/message",
-        elapsed.as_secs_f64() * 1e6 / messages,
-        GoalBound::Shown,
-    );
-    results.add_value(
-        "indexes",
-        "bytes/message",
-        shard.index_stats.bytes as f64 / messages,
-        GoalBound::Shown,
-    );
+    results.add("log", "GiB", metrics.appended as f64 / MIB / 1024.0);
+    results.add("CPU", "us/message", elapsed.as_secs_f64() * 1e6 / messages);
+    results.add("indexes", "bytes/message", shard.index_stats.bytes as f64 / messages);
     let largest = shard.index_stats.largest_bytes as f64 / MIB;
-    results.add_value("largest index", "MiB", largest, GoalBound::Shown);
+    results.add("largest index", "MiB", largest);
     let share = shard.index_stats.encode_time.as_secs_f64() / elapsed.as_secs_f64();
     results.add_note(format!(
         "{} messages in {} queues, {} segments indexed, {} snapshots; encoding indexes took {:.0} % of the time",

@@ -6,7 +6,7 @@ use crate::rig::process::{ChildGuard, memory_mib};
 use crate::rig::rocketmq::{JavaClientTestbed, build_java_client};
 use crate::rig::server;
 use anyhow::ensure;
-use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, RatioTerms, median, rounds_note};
+use ringmq_bench::goals::GoalBenchmarkResults;
 use std::io::Read as _;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -52,15 +52,14 @@ pub fn run(env: &BenchEnv, options: &MirrorArgs) -> anyhow::Result<GoalBenchmark
             rates[side].extend((round > 0).then_some(rate));
         }
     }
-    results.add_note(rounds_note("the mirror", &rates[0]));
-    results.add_note(rounds_note("RocketMQ's push consumer", &rates[1]));
-    let both = RatioTerms { value: median(&rates[0]), baseline: median(&rates[1]) };
-    results.add_ratio(
+    results.add_rounds("the mirror", &rates[0]);
+    results.add_rounds("RocketMQ's push consumer", &rates[1]);
+    results.add_medians(
         "a backlog of 1 KiB messages",
         "messages/s",
-        both,
+        &rates[0],
         "RocketMQ's push consumer",
-        GoalBound::Shown,
+        &rates[1],
     );
     let mut peaks = Vec::new();
     for count in [options.many, options.many / 10] {
@@ -69,13 +68,10 @@ pub fn run(env: &BenchEnv, options: &MirrorArgs) -> anyhow::Result<GoalBenchmark
         peaks.push(measure_mirror_rate_and_memory(&clusters, &topic, count)?.1);
     }
     let what = format!("peak memory with {} messages", options.many);
-    results.add_ratio(
-        what,
-        "MiB",
-        RatioTerms { value: peaks[0], baseline: peaks[1] },
-        "a tenth of them",
-        GoalBound::AtMost(MEMORY_GROWTH_MAX),
-    );
+    results
+        .add(what, "MiB", peaks[0])
+        .against("a tenth of them", peaks[1])
+        .at_most(MEMORY_GROWTH_MAX);
     Ok(results)
 }
 

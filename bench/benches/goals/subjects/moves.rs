@@ -10,7 +10,7 @@ use crate::rig::testbed::{BrokerTestbed, current_thread_runtime};
 use crate::rig::traffic::fill_queues;
 use anyhow::{anyhow, ensure};
 use ringmq::{Client, Message, Producer, Queue};
-use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, RatioTerms, median, rounds_note};
+use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, median};
 use ringmq_load::record::LatencyHistogram;
 use ringmq_schema::produce::Flush;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -89,36 +89,21 @@ pub fn run(env: &BenchEnv, options: &MovesArgs) -> anyhow::Result<GoalBenchmarkR
         })?;
     }
     let mut results = GoalBenchmarkResults::new("moves");
-    let rate = RatioTerms { value: median(&rates), baseline: options.rate as f64 };
-    results.add_ratio(
-        "from the plan to the switch",
-        "MiB/s",
-        rate,
-        "the rate limit",
-        GoalBound::AtLeast(0.8),
-    );
+    results
+        .add("from the plan to the switch", "MiB/s", median(&rates))
+        .against("the rate limit", options.rate as f64)
+        .at_least(0.8);
     let longest = pauses.iter().copied().fold(0.0, f64::max);
-    results.add_value(
-        "longest send to the queue that moves",
-        "ms",
-        longest,
-        GoalBound::AtMost(1000.0),
-    );
+    results.add("longest send to the queue that moves", "ms", longest).at_most(1000.0);
     for (role, sides) in ["source", "target"].into_iter().zip(&latencies) {
         for (percent, goal) in [(50.0, GoalBound::Shown), (99.0, GoalBound::AtMost(2.0))] {
-            let us = |side: usize| sides[side].percentile_ns(percent) as f64 / 1e3;
+            let us = |side: usize| sides[side].percentile_us(percent);
             let what = format!("p{percent} of another topic on the {role}");
-            results.add_ratio(
-                what,
-                "us",
-                RatioTerms { value: us(0), baseline: us(1) },
-                "no move",
-                goal,
-            );
+            results.add(what, "us", us(0)).against("no move", us(1)).set_goal(goal);
         }
     }
-    results.add_note(rounds_note("MiB/s", &rates));
-    results.add_note(rounds_note("longest send, ms", &pauses));
+    results.add_rounds("MiB/s", &rates);
+    results.add_rounds("longest send, ms", &pauses);
     Ok(results)
 }
 

@@ -6,7 +6,7 @@ use crate::rig::bench_env::BenchEnv;
 use crate::rig::requests::PrebuiltBatch;
 use crate::rig::testbed::BrokerTestbed;
 use anyhow::anyhow;
-use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, RatioTerms};
+use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound};
 use ringmq_load::record::LatencyHistogram;
 use ringmq_schema::produce::Flush;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -64,15 +64,9 @@ pub fn run(env: &BenchEnv, options: &NoisyNeighborArgs) -> anyhow::Result<GoalBe
         ("p99", 99.0, GoalBound::AtMost(2.0)),
         ("p99.9", 99.9, GoalBound::Shown),
     ] {
-        let us = |side: usize| latencies[side].percentile_ns(percent) as f64 / 1e3;
+        let us = |side: usize| latencies[side].percentile_us(percent);
         let what = format!("{name} beside a noisy client");
-        results.add_ratio(
-            what,
-            "us",
-            RatioTerms { value: us(0), baseline: us(1) },
-            "the noise on another broker",
-            goal,
-        );
+        results.add(what, "us", us(0)).against("the noise on another broker", us(1)).set_goal(goal);
     }
     Ok(results)
 }

@@ -9,7 +9,7 @@ use crate::rig::requests::PrebuiltBatch;
 use crate::rig::testbed::{BrokerTestbed, closed_loop_args, current_thread_runtime};
 use anyhow::ensure;
 use ringmq_bench::args::FlushMode;
-use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, RatioTerms, rounds_note};
+use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound};
 use ringmq_load::check::DeliveryChecker;
 use ringmq_load::generator::LoadGenerator;
 use ringmq_load::limits::{CpuPlacement, DurableWriteProbe, RoundTripProbe};
@@ -63,7 +63,7 @@ pub fn run(env: &BenchEnv, options: &OneInFlightArgs) -> anyhow::Result<GoalBenc
     let one_by_one = |wire: &mut BareClient, into: &mut LatencyHistogram| {
         let latencies = wire.measure_serial_sends(&message, Flush::Sync, slice)?;
         into.merge(&latencies);
-        anyhow::Ok(latencies.percentile_ns(50.0) as f64 / 1e3)
+        anyhow::Ok(latencies.percentile_us(50.0))
     };
     let load = closed_loop_args(1, 1, options.body, FlushMode::Sync);
     let (session, producers) = runtime.block_on(async {
@@ -97,34 +97,30 @@ pub fn run(env: &BenchEnv, options: &OneInFlightArgs) -> anyhow::Result<GoalBenc
     let trip = trips.finish()?;
     let produced = run.send_recorder();
     let client = &produced.response_times;
-    let us =
-        |latencies: &LatencyHistogram, percentile| latencies.percentile_ns(percentile) as f64 / 1e3;
-    let sum = us(&raw, 50.0) + us(&trip, 50.0);
+    let sum = raw.percentile_us(50.0) + trip.percentile_us(50.0);
     let limit = GoalBound::AtMost(1.25);
     for (side, latencies, goal) in [
         ("bare client", &bare, limit),
         ("client crate", client, limit),
         ("bare client of a bare server", &floor, GoalBound::Shown),
     ] {
-        let p50 = RatioTerms { value: us(latencies, 50.0), baseline: sum };
-        let tail = RatioTerms { value: us(latencies, 99.9), baseline: us(&raw, 99.9) };
         let both = "a raw durable write and a round trip";
-        results.add_ratio(format!("p50, {side}"), "us", p50, both, goal);
-        results.add_ratio(
-            format!("p99.9, {side}"),
-            "us",
-            tail,
-            "a raw durable write",
-            GoalBound::Shown,
-        );
+        results
+            .add(format!("p50, {side}"), "us", latencies.percentile_us(50.0))
+            .against(both, sum)
+            .set_goal(goal);
+        results
+            .add(format!("p99.9, {side}"), "us", latencies.percentile_us(99.9))
+            .against("a raw durable write", raw.percentile_us(99.9));
     }
     for (side, latencies) in [("bare client", &bare), ("client crate", client)] {
-        let p50 = RatioTerms { value: us(latencies, 50.0), baseline: us(&floor, 50.0) };
-        results.add_ratio(format!("p50, {side}"), "us", p50, "a bare server", GoalBound::Shown);
+        results
+            .add(format!("p50, {side}"), "us", latencies.percentile_us(50.0))
+            .against("a bare server", floor.percentile_us(50.0));
     }
-    results.add_value("raw 4 KiB O_DSYNC write, p50", "us", us(&raw, 50.0), GoalBound::Shown);
-    results.add_value("loopback round trip, p50", "us", us(&trip, 50.0), GoalBound::Shown);
-    results.add_note(rounds_note("p50, bare client, us", &medians));
-    results.add_note(rounds_note("p50, bare server, us", &floors));
+    results.add("raw 4 KiB O_DSYNC write, p50", "us", raw.percentile_us(50.0));
+    results.add("loopback round trip, p50", "us", trip.percentile_us(50.0));
+    results.add_rounds("p50, bare client, us", &medians);
+    results.add_rounds("p50, bare server, us", &floors);
     Ok(results)
 }

@@ -5,7 +5,7 @@ use crate::rig::bench_env::BenchEnv;
 use crate::rig::requests::PrebuiltBatch;
 use crate::rig::server;
 use crate::rig::traffic::fill_queues;
-use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, median, rounds_note};
+use ringmq_bench::goals::{GoalBenchmarkResults, median};
 use ringmq_schema::produce::Flush;
 use std::time::Instant;
 
@@ -44,9 +44,9 @@ pub fn run(env: &BenchEnv, options: &LogPaddingBenchArgs) -> anyhow::Result<Goal
         shares.push((after[0] - before[0]) / (after[1] - before[1]));
     }
     let what = format!("{} single messages in flight", options.in_flight);
-    results.add_value(what, "of the log", median(&shares), GoalBound::AtMost(0.25));
-    results.add_value("acknowledged", "messages/s", median(&rates), GoalBound::Shown);
-    results.add_note(rounds_note("padding", &shares));
+    results.add(what, "of the log", median(&shares)).at_most(0.25);
+    results.add("acknowledged", "messages/s", median(&rates));
+    results.add_rounds("padding", &shares);
     broker.stop()?;
     Ok(results)
 }

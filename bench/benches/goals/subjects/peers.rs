@@ -12,13 +12,13 @@ use crate::rig::raw_disk::{self, FileBlockState, RawDiskWriter, WritePattern};
 use crate::rig::requests::PrebuiltBatch;
 use anyhow::{Context as _, anyhow};
 use clap::value_parser;
+use ringmq_bench::goals::GoalBenchmarkResults;
 use ringmq_bench::goals::peers::durability::{self, DiskFlushCounter};
 use ringmq_bench::goals::peers::protocol::{
     BODY_BYTES, CALLERS, GeneratorRequest, GeneratorResponse,
 };
 use ringmq_bench::goals::peers::{LATENCY, SUBJECT, THROUGHPUT};
 use ringmq_bench::goals::scoreboard::ENTRIES;
-use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, PairedRounds, rounds_note};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -456,14 +456,14 @@ impl DurabilitySetupRun<'_> {
     ) {
         for (what, workload, metric) in self.selected_scoreboard_rows() {
             let ours = samples.values(0, workload, metric);
-            results.add_note(rounds_note(what, &ours));
+            results.add_rounds(what, &ours);
             if metric == ScoreboardMetric::MegabytesPerSecond {
                 results.add_paired(
                     what,
                     "MB/s",
-                    PairedRounds { measured: &ours, baseline: &samples.raw_disk_mb_per_second },
+                    &ours,
                     "the raw disk",
-                    GoalBound::Shown,
+                    &samples.raw_disk_mb_per_second,
                 );
                 continue;
             }
@@ -471,17 +471,11 @@ impl DurabilitySetupRun<'_> {
             for (at, side) in sides.iter().enumerate().skip(1) {
                 if side.peer.is_none() {
                     let earlier = samples.values(at, workload, metric);
-                    results.add_note(rounds_note(&format!("{what}, {}", side.name), &earlier));
+                    results.add_rounds(&format!("{what}, {}", side.name), &earlier);
                     continue;
                 }
                 let theirs = samples.values(at, workload.equivalent_for_other_brokers(), metric);
-                results.add_paired(
-                    what,
-                    unit,
-                    PairedRounds { measured: &ours, baseline: &theirs },
-                    &side.name,
-                    GoalBound::Shown,
-                );
+                results.add_paired(what, unit, &ours, &side.name, &theirs);
             }
         }
     }

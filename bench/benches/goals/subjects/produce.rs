@@ -15,7 +15,7 @@ use crate::rig::testbed::{
 };
 use anyhow::ensure;
 use ringmq_bench::args::{FlushMode, TargetArgs};
-use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, RatioTerms, median, rounds_note};
+use ringmq_bench::goals::GoalBenchmarkResults;
 use ringmq_load::check::DeliveryChecker;
 use ringmq_load::generator::LoadGenerator;
 use ringmq_load::run::LoadRun;
@@ -127,20 +127,18 @@ pub fn run(env: &BenchEnv, options: &ProduceArgs) -> anyhow::Result<GoalBenchmar
         server.join()?;
     }
     for (mode, (name, ..)) in MODES.into_iter().enumerate() {
-        let values = RatioTerms { value: median(&bare[mode]), baseline: median(&floor[mode]) };
         let what = format!("{name}, bare client");
-        results.add_ratio(what, "GB/s", values, "a bare server", GoalBound::AtLeast(0.8));
-        results.add_note(rounds_note(&format!("{name}, bare server, GB/s"), &floor[mode]));
+        results.add_medians(what, "GB/s", &bare[mode], "a bare server", &floor[mode]).at_least(0.8);
+        results.add_rounds(&format!("{name}, bare server, GB/s"), &floor[mode]);
     }
     for (side, values) in [("bare client", &bare), ("client crate", &client)] {
         for (mode, (name, ..)) in MODES.into_iter().enumerate() {
             let what = format!("{name}, {side}");
-            let medians = RatioTerms { value: median(&values[mode]), baseline: median(&streams) };
-            results.add_ratio(&what, "GB/s", medians, "one stream", GoalBound::Shown);
-            results.add_note(rounds_note(&format!("{what}, GB/s"), &values[mode]));
+            results.add_medians(&what, "GB/s", &values[mode], "one stream", &streams);
+            results.add_rounds(&format!("{what}, GB/s"), &values[mode]);
         }
     }
-    results.add_note(rounds_note("one stream, GB/s", &streams));
+    results.add_rounds("one stream, GB/s", &streams);
     Ok(results)
 }
 

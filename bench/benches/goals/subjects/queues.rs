@@ -6,7 +6,7 @@ use crate::rig::page_cache;
 use crate::rig::requests::PrebuiltBatch;
 use crate::rig::server;
 use crate::rig::traffic::{fill_queues, read_all};
-use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, RatioTerms, median, rounds_note};
+use ringmq_bench::goals::GoalBenchmarkResults;
 use ringmq_schema::produce::Flush;
 use std::time::{Duration, Instant};
 
@@ -78,10 +78,9 @@ pub fn run(env: &BenchEnv, options: &ManyQueuesBenchArgs) -> anyhow::Result<Goal
     }
     for (what, [one, many]) in [("appending to", &append), ("fetching from", &fetch)] {
         let what = format!("{what} {} queues", options.queues);
-        let medians = RatioTerms { value: median(many), baseline: median(one) };
-        results.add_ratio(&what, "messages/s", medians, "one queue", GoalBound::AtLeast(0.9));
-        results.add_note(rounds_note(&format!("{what}, one queue"), one));
-        results.add_note(rounds_note(&what, many));
+        results.add_medians(&what, "messages/s", many, "one queue", one).at_least(0.9);
+        results.add_rounds(&format!("{what}, one queue"), one);
+        results.add_rounds(&what, many);
     }
     broker.stop()?;
     Ok(results)

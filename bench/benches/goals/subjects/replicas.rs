@@ -5,7 +5,7 @@ use crate::rig::bench_env::BenchEnv;
 use crate::rig::requests::PrebuiltBatch;
 use crate::rig::testbed::BrokerTestbed;
 use crate::rig::traffic::fill_queues;
-use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, PairedRounds};
+use ringmq_bench::goals::GoalBenchmarkResults;
 use ringmq_schema::produce::Flush;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -69,13 +69,7 @@ pub fn run(env: &BenchEnv, options: &ReplicasArgs) -> anyhow::Result<GoalBenchma
     }
     let [set, single] = &all;
     for ((what, unit), (set, single)) in METRICS.into_iter().zip(set.iter().zip(single)) {
-        results.add_paired(
-            what,
-            unit,
-            PairedRounds { measured: set, baseline: single },
-            "a single broker",
-            GoalBound::Shown,
-        );
+        results.add_paired(what, unit, set, "a single broker", single);
     }
     Ok(results)
 }
@@ -102,8 +96,8 @@ fn measure(
     let seconds = started.elapsed().as_secs_f64();
     let messages = (batches * u64::from(options.batch)) as f64;
     Ok([
-        times.percentile_ns(50.0) as f64 / 1e3,
-        times.percentile_ns(99.9) as f64 / 1e3,
+        times.percentile_us(50.0),
+        times.percentile_us(99.9),
         (batches * bytes) as f64 / 1e6 / seconds,
         (used()? - before) * 1e6 / messages,
     ])

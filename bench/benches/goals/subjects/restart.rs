@@ -7,7 +7,7 @@ use crate::rig::page_cache;
 use crate::rig::requests::PrebuiltBatch;
 use crate::rig::server::{self, ServerProcess};
 use crate::rig::traffic::{fill_queues, read_all};
-use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, median, rounds_note};
+use ringmq_bench::goals::{GoalBenchmarkResults, median};
 use ringmq_schema::produce::Flush;
 use std::time::Instant;
 
@@ -44,7 +44,7 @@ pub fn run(env: &BenchEnv, options: &RestartArgs) -> anyhow::Result<GoalBenchmar
     let started = Instant::now();
     fill_queues(&mut wire, &batches, (options.mib << 20) / batch_bytes, IN_FLIGHT, Flush::Default)?;
     let rate = (options.mib << 20) as f64 / started.elapsed().as_secs_f64();
-    results.add_value("filled over the wire", "MB/s", rate / 1e6, GoalBound::Shown);
+    results.add("filled over the wire", "MB/s", rate / 1e6);
 
     let mut killed = Vec::new();
     let mut stopped = Vec::new();
@@ -72,13 +72,13 @@ pub fn run(env: &BenchEnv, options: &RestartArgs) -> anyhow::Result<GoalBenchmar
     broker.stop()?;
     let gib = options.mib as f64 / 1024.0;
     let what = format!("ready after kill -9, {gib:.1} GiB of log");
-    results.add_value(&what, "ms", median(&killed), GoalBound::AtMost(2000.0));
-    results.add_note(rounds_note(&what, &killed));
+    results.add(&what, "ms", median(&killed)).at_most(2000.0);
+    results.add_rounds(&what, &killed);
     let what = format!("ready after a clean stop, {gib:.1} GiB of log");
-    results.add_value(&what, "ms", median(&stopped), GoalBound::AtMost(200.0));
-    results.add_note(rounds_note(&what, &stopped));
-    results.add_note(rounds_note("records replayed after kill -9", &replayed));
-    results.add_note(rounds_note("ms to stop", &stopping));
+    results.add(&what, "ms", median(&stopped)).at_most(200.0);
+    results.add_rounds(&what, &stopped);
+    results.add_rounds("records replayed after kill -9", &replayed);
+    results.add_rounds("ms to stop", &stopping);
     Ok(results)
 }
 

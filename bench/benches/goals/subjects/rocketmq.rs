@@ -6,9 +6,7 @@ use crate::rig::bench_env::BenchEnv;
 use crate::rig::rocketmq::{JavaClientTestbed, build_java_client};
 use anyhow::Context as _;
 use ringmq::{Client, Compression, Flush, Message};
-use ringmq_bench::goals::{
-    GoalBenchmarkResults, GoalBound, PairedRounds, RatioTerms, median, rounds_note,
-};
+use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, median};
 use ringmq_load::limits::{CpuPlacement, RoundTripProbe};
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -110,24 +108,13 @@ pub fn run(env: &BenchEnv, options: &RocketMqArgs) -> anyhow::Result<GoalBenchma
         for (at, (unit, goal)) in goals.into_iter().enumerate() {
             let what =
                 if at == 0 { workload.name.to_owned() } else { format!("CPU, {}", workload.name) };
-            results.add_note(rounds_note(&what, &ours[at]));
-            results.add_note(rounds_note(&format!("{what}, RocketMQ"), &theirs[at]));
-            results.add_paired(
-                what,
-                unit,
-                PairedRounds { measured: &ours[at], baseline: &theirs[at] },
-                "RocketMQ",
-                goal,
-            );
+            results.add_rounds(&what, &ours[at]);
+            results.add_rounds(&format!("{what}, RocketMQ"), &theirs[at]);
+            results.add_paired(what, unit, &ours[at], "RocketMQ", &theirs[at]).set_goal(goal);
         }
     }
     let what = "CPU of the gateway, batches";
-    results.add_value(
-        what,
-        "us/message",
-        median(&gateway_cpu_us),
-        GoalBound::AtMost(GATEWAY_CPU_MAX_US),
-    );
+    results.add(what, "us/message", median(&gateway_cpu_us)).at_most(GATEWAY_CPU_MAX_US);
     measure_gateway_overhead(&sides[0], options, &mut results)?;
     Ok(results)
 }
@@ -140,7 +127,7 @@ fn measure_gateway_overhead(
 ) -> anyhow::Result<()> {
     let mut trips = RoundTripProbe::start(CpuPlacement::OnTwoCpus)?;
     trips.measure(Duration::from_secs(1))?;
-    let trip = trips.finish()?.percentile_ns(50.0) as f64 / 1000.0;
+    let trip = trips.finish()?.percentile_us(50.0);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let (direct, through) = runtime.block_on(async {
         let client = Client::connect(&side.namesrv()?).await?;
@@ -159,16 +146,10 @@ fn measure_gateway_overhead(
         }
         anyhow::Ok((median(&direct), median(&through)))
     })?;
-    results.add_value("loopback round trip, p50", "us", trip, GoalBound::Shown);
-    let both = RatioTerms { value: through, baseline: direct };
-    results.add_ratio("one message, p50", "us", both, "the client crate", GoalBound::Shown);
+    results.add("loopback round trip, p50", "us", trip);
+    results.add("one message, p50", "us", through).against("the client crate", direct);
     let added = (through - direct) / trip;
-    results.add_value(
-        "added by the gateway",
-        "round trips",
-        added,
-        GoalBound::AtMost(ADDED_ROUND_TRIPS_MAX),
-    );
+    results.add("added by the gateway", "round trips", added).at_most(ADDED_ROUND_TRIPS_MAX);
     Ok(())
 }
 

@@ -7,7 +7,7 @@ use crate::rig::cpus::{CpuRole, pin_to};
 use crate::rig::open_loop::{IdleStrategy, open_loop};
 use crate::rig::server;
 use anyhow::{Context as _, ensure};
-use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, RatioTerms, median, rounds_note};
+use ringmq_bench::goals::{GoalBenchmarkResults, median};
 use ringmq_load::record::LatencyHistogram;
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, ForwardsUOffset, Vector, WIPOffset};
@@ -75,12 +75,7 @@ pub fn run(options: &RoutesArgs) -> anyhow::Result<GoalBenchmarkResults> {
         brokers.push(broker);
     }
     let slowest = registering.iter().copied().fold(0.0, f64::max) / 1e3;
-    results.add_value(
-        "a broker registers all its topics, slowest",
-        "s",
-        slowest,
-        GoalBound::AtMost(1.0),
-    );
+    results.add("a broker registers all its topics, slowest", "s", slowest).at_most(1.0);
 
     // What a broker sends each second when nothing has changed, and for a changed topic.
     let heartbeat = encode_frame(Opcode::BrokerHeartbeat, |fbb| {
@@ -99,8 +94,8 @@ pub fn run(options: &RoutesArgs) -> anyhow::Result<GoalBenchmarkResults> {
             BrokerChanges::create(fbb, &args)
         })
     };
-    results.add_value("heartbeat", "bytes", heartbeat.len() as f64, GoalBound::AtMost(256.0));
-    results.add_value("one changed topic", "bytes", changed.len() as f64, GoalBound::AtMost(512.0));
+    results.add("heartbeat", "bytes", heartbeat.len() as f64).at_most(256.0);
+    results.add("one changed topic", "bytes", changed.len() as f64).at_most(512.0);
 
     // Brokers send heartbeats while clients query.
     let (stop, stopped) = mpsc::channel::<()>();
@@ -153,13 +148,13 @@ pub fn run(options: &RoutesArgs) -> anyhow::Result<GoalBenchmarkResults> {
     for _ in 0..options.seconds {
         let (measured, _) =
             open_loop(&echo_streams, options.rate, second, IdleStrategy::Spin, &mut frame)?;
-        echo_tails.push(measured.percentile_ns(99.0) as f64 / 1e3);
+        echo_tails.push(measured.percentile_us(99.0));
         echoed.merge(&measured);
         let before = namesrv.cpu_seconds()?;
         let (measured, rate) =
             open_loop(&query_streams, options.rate, second, IdleStrategy::Spin, &mut frame)?;
         used += namesrv.cpu_seconds()? - before;
-        tails.push(measured.percentile_ns(99.0) as f64 / 1e3);
+        tails.push(measured.percentile_us(99.0));
         rates.push(rate);
         latencies.merge(&measured);
     }
@@ -167,35 +162,24 @@ pub fn run(options: &RoutesArgs) -> anyhow::Result<GoalBenchmarkResults> {
     echo.join()?;
     drop(stop);
     heartbeats.join().ok().context("a broker panicked")??;
-    let us =
-        |latencies: &LatencyHistogram, percentile| latencies.percentile_ns(percentile) as f64 / 1e3;
     let label = format!("route query at {}/s", options.rate);
     let p99 = median(&tails);
-    results.add_value(
-        format!("{label}, p99, median of the seconds"),
-        "us",
-        p99,
-        GoalBound::AtMost(1000.0),
-    );
+    results.add(format!("{label}, p99, median of the seconds"), "us", p99).at_most(1000.0);
     for (name, percent) in [("p50", 50.0), ("p99", 99.0), ("p99.9", 99.9)] {
-        let values = RatioTerms { value: us(&latencies, percent), baseline: us(&echoed, percent) };
-        results.add_ratio(format!("{label}, {name}"), "us", values, "an echo", GoalBound::Shown);
+        results
+            .add(format!("{label}, {name}"), "us", latencies.percentile_us(percent))
+            .against("an echo", echoed.percentile_us(percent));
     }
     let min_rate = options.rate as f64 * 0.95;
-    results.add_value(
-        "route queries answered",
-        "1/s",
-        median(&rates),
-        GoalBound::AtLeast(min_rate),
-    );
-    results.add_note(rounds_note(&format!("{label}, p99, us"), &tails));
-    results.add_note(rounds_note("echo, p99, us", &echo_tails));
+    results.add("route queries answered", "1/s", median(&rates)).at_least(min_rate);
+    results.add_rounds(&format!("{label}, p99, us"), &tails);
+    results.add_rounds("echo, p99, us", &echo_tails);
     let queries = (options.rate * options.seconds) as f64;
-    results.add_value("CPU of a route query", "us", used * 1e6 / queries, GoalBound::Shown);
+    results.add("CPU of a route query", "us", used * 1e6 / queries);
     let mib = namesrv.resident_mib()?;
-    results.add_value("resident", "MiB", mib, GoalBound::AtMost(200.0));
+    results.add("resident", "MiB", mib).at_most(200.0);
     results.add_note(format!("resident before the brokers came: {before_mib:.1} MiB"));
-    results.add_note(rounds_note("a broker registers, ms", &registering));
+    results.add_rounds("a broker registers, ms", &registering);
     Ok(results)
 }
 

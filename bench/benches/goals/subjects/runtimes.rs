@@ -5,7 +5,7 @@ use crate::rig::page_cache;
 use crate::rig::requests::PrebuiltBatch;
 use crate::rig::testbed::BrokerTestbed;
 use crate::rig::traffic::{fill_queues, read_all};
-use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, RatioTerms, median, rounds_note};
+use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound};
 use ringmq_schema::produce::Flush;
 use std::time::{Duration, Instant};
 
@@ -72,19 +72,12 @@ pub fn run(
     for ((what, unit, goal), (portable_values, ring_values)) in
         METRICS.into_iter().zip(portable.iter().zip(ring))
     {
-        results.add_ratio(
-            what,
-            unit,
-            RatioTerms { value: median(portable_values), baseline: median(ring_values) },
-            "io_uring",
-            goal,
-        );
+        results.add_medians(what, unit, portable_values, "io_uring", ring_values).set_goal(goal);
         let ratios: Vec<f64> =
             portable_values.iter().zip(ring_values).map(|(a, b)| a / b).collect();
-        results.add_note(rounds_note(&format!("{what}, ratio"), &ratios));
+        results.add_rounds(&format!("{what}, ratio"), &ratios);
     }
-    let values = RatioTerms { value: idle[0], baseline: idle[1] };
-    results.add_ratio("CPU without work", "% of a core", values, "io_uring", GoalBound::Shown);
+    results.add("CPU without work", "% of a core", idle[0]).against("io_uring", idle[1]);
     Ok(results)
 }
 
@@ -102,8 +95,7 @@ fn measure(
     let durable = wire.measure_serial_sends(&message, Flush::Sync, slice)?;
     let cpu_us = (bed.broker.cpu_seconds()? - before) * 1e6 / durable.count() as f64;
     let in_memory = wire.measure_serial_sends(&message, Flush::Async, slice / 2)?;
-    let [p50_us, async_us] =
-        [durable, in_memory].map(|times| times.percentile_ns(50.0) as f64 / 1e3);
+    let [p50_us, async_us] = [durable, in_memory].map(|times| times.percentile_us(50.0));
 
     let mut fill_topic = |name: String, mib: u64| {
         let topic = wire.create_topic(&name, 1)?;

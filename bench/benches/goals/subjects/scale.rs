@@ -10,7 +10,7 @@ use crate::rig::testbed::{BrokerTestbed, current_thread_runtime};
 use anyhow::ensure;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use ringmq::{Client, TopicSpec};
-use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, RatioTerms};
+use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound};
 use serde_json::json;
 use std::net::SocketAddr;
 
@@ -136,21 +136,13 @@ pub fn run(
                 }
             }
             let what = format!("CPU of {what}, with {many} {kind}");
-            results.add_ratio(
-                what,
-                "us",
-                RatioTerms { value: us[0], baseline: us[1] },
-                &format!("that with {few}"),
-                CPU_GROWTH_GOAL,
-            );
+            results
+                .add(what, "us", us[0])
+                .against(&format!("that with {few}"), us[1])
+                .set_goal(CPU_GROWTH_GOAL);
         }
         let stall = sides[0].gateway.metric("ringmq_gateway_longest_stall_microseconds")?;
-        results.add_value(
-            format!("longest stall, with {many} {kind}"),
-            "us",
-            stall,
-            GoalBound::AtMost(10_000.0),
-        );
+        results.add(format!("longest stall, with {many} {kind}"), "us", stall).at_most(10_000.0);
     }
     Ok(results)
 }

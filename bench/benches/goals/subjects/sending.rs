@@ -9,7 +9,7 @@ use futures_util::stream::FuturesUnordered;
 use ringmq::{
     Client, Compression, Delivery, Message, MessageType, Producer, Resolution, TopicSpec,
 };
-use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, RatioTerms, median, rounds_note};
+use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -100,14 +100,12 @@ pub fn run(env: &BenchEnv, options: &SendModesBenchArgs) -> anyhow::Result<GoalB
         ),
         ("transactions", SendMode::Transactions, SendMode::Sends, "single sends", GoalBound::Shown),
     ] {
-        let medians = RatioTerms {
-            value: median(&rates[mode as usize]),
-            baseline: median(&rates[other as usize]),
-        };
-        results.add_ratio(what, "messages/s", medians, against, goal);
+        results
+            .add_medians(what, "messages/s", &rates[mode as usize], against, &rates[other as usize])
+            .set_goal(goal);
     }
     for mode in SEND_MODES {
-        results.add_note(rounds_note(&format!("{mode:?}, messages/s"), &rates[mode as usize]));
+        results.add_rounds(&format!("{mode:?}, messages/s"), &rates[mode as usize]);
     }
     Ok(results)
 }

@@ -17,7 +17,7 @@ use crate::rig::requests::PrebuiltBatch;
 use crate::rig::testbed::{BrokerTestbed, RECYCLE_AFTER_BYTES, current_thread_runtime};
 use anyhow::Context as _;
 use futures_util::future::try_join_all;
-use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, RatioTerms, median, rounds_note};
+use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound};
 use ringmq_schema::produce::Flush;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -112,13 +112,12 @@ pub fn run(env: &BenchEnv, options: &SingleSendsBenchArgs) -> anyhow::Result<Goa
         (&floor, "a bare server", GoalBound::AtLeast(0.8)),
         (&disk_rates, "the raw disk", GoalBound::Shown),
     ] {
-        let medians = RatioTerms { value: median(&stored), baseline: median(rates) };
-        results.add_ratio(&what, "messages/s", medians, with, goal);
+        results.add_medians(&what, "messages/s", &stored, with, rates).set_goal(goal);
     }
-    results.add_note(rounds_note("bare server", &floor));
-    results.add_note(rounds_note("raw disk", &disk_rates));
-    results.add_note(rounds_note("stored", &stored));
-    results.add_note(rounds_note("echoed", &echoed));
+    results.add_rounds("bare server", &floor);
+    results.add_rounds("raw disk", &disk_rates);
+    results.add_rounds("stored", &stored);
+    results.add_rounds("echoed", &echoed);
     Ok(results)
 }
 

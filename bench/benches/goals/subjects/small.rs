@@ -8,7 +8,7 @@ use crate::rig::cpus::BUSY_POLL;
 use crate::rig::requests::PrebuiltBatch;
 use crate::rig::testbed::BrokerTestbed;
 use crate::rig::traffic::{fill_queues, read_all};
-use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, RatioTerms, median, rounds_note};
+use ringmq_bench::goals::{GoalBenchmarkResults, median};
 use ringmq_schema::produce::Flush;
 use std::time::Instant;
 
@@ -92,18 +92,16 @@ pub fn run(env: &BenchEnv, options: &SmallMessagesArgs) -> anyhow::Result<GoalBe
         bare_in.push(rate(bare_filling));
         bare_out.push(rate(bare_reading));
     }
-    results.add_value("in, ASYNC", "M messages/s", median(&produce_rates), GoalBound::Shown);
-    results.add_value("out", "M messages/s", median(&consume_rates), GoalBound::AtLeast(8.0));
-    let medians = RatioTerms { value: median(&produce_rates), baseline: median(&bare_in) };
-    results.add_ratio("in, ASYNC", "M messages/s", medians, "a bare server", GoalBound::Shown);
-    let medians = RatioTerms { value: median(&consume_rates), baseline: median(&bare_out) };
-    results.add_ratio("out", "M messages/s", medians, "a bare sender", GoalBound::Shown);
+    results.add("in, ASYNC", "M messages/s", median(&produce_rates));
+    results.add("out", "M messages/s", median(&consume_rates)).at_least(8.0);
+    results.add_medians("in, ASYNC", "M messages/s", &produce_rates, "a bare server", &bare_in);
+    results.add_medians("out", "M messages/s", &consume_rates, "a bare sender", &bare_out);
     drop((floor_wire, sender_wire));
     server.join()?;
     sender.join()?;
-    results.add_note(rounds_note("in, bare server", &bare_in));
-    results.add_note(rounds_note("out, bare sender", &bare_out));
-    results.add_note(rounds_note("in", &produce_rates));
-    results.add_note(rounds_note("out", &consume_rates));
+    results.add_rounds("in, bare server", &bare_in);
+    results.add_rounds("out, bare sender", &bare_out);
+    results.add_rounds("in", &produce_rates);
+    results.add_rounds("out", &consume_rates);
     Ok(results)
 }

@@ -13,7 +13,7 @@ use crate::rig::raw_disk::{self, FileBlockState};
 use crate::rig::requests::PrebuiltBatch;
 use crate::rig::testbed::BrokerTestbed;
 use anyhow::anyhow;
-use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound};
+use ringmq_bench::goals::GoalBenchmarkResults;
 use ringmq_load::record::LatencyHistogram;
 use ringmq_schema::produce::Flush;
 use std::fs::File;
@@ -94,9 +94,9 @@ impl StallRecorder {
         };
         let on_grid = (0..QUOTA_PERIOD_MS).map(shifted).max().unwrap_or(0);
         let mut show = |name, unit, value| {
-            results.add_value(format!("{what}, {name}"), unit, value, GoalBound::Shown)
+            results.add(format!("{what}, {name}"), unit, value);
         };
-        show("p99.9", "us", self.latencies.percentile_ns(99.9) as f64 / 1e3);
+        show("p99.9", "us", self.latencies.percentile_us(99.9));
         show("stalls", "1/s", ends.len() as f64 / self.elapsed.as_secs_f64());
         show("stalls on a grid of 100 ms", "1/s", on_grid as f64 / self.elapsed.as_secs_f64());
     }

@@ -11,7 +11,7 @@ use crate::rig::testbed::{BrokerTestbed, current_thread_runtime};
 use crate::rig::traffic::{fill_queues, read_all};
 use anyhow::{Context as _, bail};
 use ringmq::{Client, ConsumeFrom, Filter, SeekTo};
-use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, RatioTerms, median, rounds_note};
+use ringmq_bench::goals::GoalBenchmarkResults;
 use ringmq_schema::produce::Flush;
 use std::time::{Duration, Instant};
 
@@ -81,16 +81,14 @@ pub fn run(env: &BenchEnv, options: &TailReadBenchArgs) -> anyhow::Result<GoalBe
         client.push(runtime.block_on(client_crate_bytes_per_second(&bed, records, options))? / 1e9);
     }
     for (side, rates) in [("bare client", &bare), ("client crate", &client)] {
-        let medians = RatioTerms { value: median(rates), baseline: median(&streams) };
-        results.add_ratio(side, "GB/s", medians, "one stream", GoalBound::Shown);
-        results.add_note(rounds_note(&format!("{side}, GB/s"), rates));
+        results.add_medians(side, "GB/s", rates, "one stream", &streams);
+        results.add_rounds(&format!("{side}, GB/s"), rates);
     }
-    let rates = RatioTerms { value: median(&bare), baseline: median(&floor) };
-    results.add_ratio("bare client", "GB/s", rates, "a bare sender", GoalBound::AtLeast(0.8));
+    results.add_medians("bare client", "GB/s", &bare, "a bare sender", &floor).at_least(0.8);
     drop(sides);
     sender.join()?;
-    results.add_note(rounds_note("bare sender, GB/s", &floor));
-    results.add_note(rounds_note("one stream, GB/s", &streams));
+    results.add_rounds("bare sender, GB/s", &floor);
+    results.add_rounds("one stream, GB/s", &streams);
     Ok(results)
 }
 

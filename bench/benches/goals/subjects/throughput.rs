@@ -6,7 +6,7 @@ use crate::rig::consumer::{
 };
 use crate::rig::testbed::{BrokerTestbed, closed_loop_args, current_thread_runtime};
 use ringmq_bench::args::FlushMode;
-use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, PairedRounds};
+use ringmq_bench::goals::GoalBenchmarkResults;
 use ringmq_load::check::DeliveryChecker;
 use ringmq_load::generator::LoadGenerator;
 use ringmq_load::run::LoadRun;
@@ -77,12 +77,6 @@ async fn measure(
         drop(producers);
         session.close().await?;
     }
-    results.add_paired(
-        "pop",
-        "messages/s",
-        PairedRounds { measured: &popped, baseline: &pushed },
-        "push",
-        GoalBound::Shown,
-    );
+    results.add_paired("pop", "messages/s", &popped, "push", &pushed);
     Ok(results)
 }

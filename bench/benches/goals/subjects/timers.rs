@@ -8,7 +8,7 @@ use crate::rig::requests::{PrebuiltBatch, body};
 use crate::rig::server;
 use anyhow::{Context as _, bail, ensure};
 use hdrhistogram::Histogram;
-use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound};
+use ringmq_bench::goals::GoalBenchmarkResults;
 use ringmq_load::environment::since_epoch_ms;
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
 use ringmq_schema::consume::{FetchAnswer, FetchQueue};
@@ -59,32 +59,27 @@ pub fn run(env: &BenchEnv, options: &TimersArgs) -> anyhow::Result<GoalBenchmark
         wire.produce(&batch, Flush::Default)
     })?;
     let filled = started.elapsed();
-    results.add_value(
-        "stored",
-        "k msg/s",
-        count as f64 / 1e3 / filled.as_secs_f64(),
-        GoalBound::Shown,
-    );
+    results.add("stored", "k msg/s", count as f64 / 1e3 / filled.as_secs_f64());
     if filled > Duration::from_secs(options.lead) {
         bail!("storing took {filled:?}, longer than --lead: the first messages were due before");
     }
     let pending = broker.metric_after_refresh("ringmq_timers_pending")?;
-    results.add_value("pending", "k", pending / 1e3, GoalBound::Shown);
+    results.add("pending", "k", pending / 1e3);
     let full = broker.resident_mib()?;
     let what = "memory with all pending, over an empty broker";
-    results.add_value(what, "MiB", full - empty, GoalBound::Shown);
+    results.add(what, "MiB", full - empty);
 
     let cpu = broker.cpu_seconds()?;
     let end_ms = first_ms + options.spread as i64 * 1000 + 2000;
     std::thread::sleep(Duration::from_millis((end_ms - now_ms()).max(0) as u64));
     let cpu = (broker.cpu_seconds()? - cpu) / options.spread as f64;
-    results.add_value("CPU while they are delivered", "% of a core", cpu * 100.0, GoalBound::Shown);
+    results.add("CPU while they are delivered", "% of a core", cpu * 100.0);
     let lateness = measure_delivery_lateness_ms(&mut wire, topic, count)?;
     let at = |quantile: f64| lateness.value_at_quantile(quantile) as f64;
-    results.add_value("lateness, p50", "ms", at(0.5), GoalBound::Shown);
-    results.add_value("lateness, p99", "ms", at(0.99), GoalBound::AtMost(100.0));
-    results.add_value("lateness, p99.9", "ms", at(0.999), GoalBound::Shown);
-    results.add_value("lateness, max", "ms", lateness.max() as f64, GoalBound::Shown);
+    results.add("lateness, p50", "ms", at(0.5));
+    results.add("lateness, p99", "ms", at(0.99)).at_most(100.0);
+    results.add("lateness, p99.9", "ms", at(0.999));
+    results.add("lateness, max", "ms", lateness.max() as f64);
     let rate = count as f64 / options.spread as f64;
     results.add_note(format!("{count} messages due over {} s, {rate:.0} a second", options.spread));
     broker.stop()?;

@@ -11,7 +11,7 @@ use crate::rig::bench_env::BenchEnv;
 use crate::rig::raw_disk::{self, FileBlockState, RawDiskWriter, WritePattern};
 use crate::rig::requests::{PrebuiltBatch, create_topic_frame};
 use anyhow::ensure;
-use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, RatioTerms, median, rounds_note};
+use ringmq_bench::goals::GoalBenchmarkResults;
 use ringmq_broker::config::ByteSize;
 use ringmq_broker::log_bench::{self, BenchShard};
 use ringmq_broker::{BrokerConfig, FlushMode};
@@ -64,15 +64,9 @@ pub fn run(env: &BenchEnv, options: &LogWriteBenchArgs) -> anyhow::Result<GoalBe
             }
             let (log, disk) = log_and_raw_disk_gb_per_second(env, options, blocks, flush)?;
             let what = format!("{flush_name}, {blocks_name} blocks");
-            results.add_ratio(
-                &what,
-                "GB/s",
-                RatioTerms { value: median(&log), baseline: median(&disk) },
-                "the raw disk",
-                GoalBound::AtLeast(0.9),
-            );
-            results.add_note(rounds_note(&format!("{what}, GB/s"), &log));
-            results.add_note(rounds_note(&format!("{what}, raw, GB/s"), &disk));
+            results.add_medians(&what, "GB/s", &log, "the raw disk", &disk).at_least(0.9);
+            results.add_rounds(&format!("{what}, GB/s"), &log);
+            results.add_rounds(&format!("{what}, raw, GB/s"), &disk);
         }
     }
     Ok(results)

@@ -90,20 +90,24 @@ impl LatencyHistogram {
         self.histogram.value_at_percentile(percentile)
     }
 
+    /// The value at `percentile`, in µs.
+    pub fn percentile_us(&self, percentile: f64) -> f64 {
+        self.percentile_ns(percentile) as f64 / 1_000.0
+    }
+
     /// The mean and percentiles for `run.json`.
     pub fn summary(&self) -> LatencySummary {
-        let us = |percentile: f64| self.percentile_ns(percentile) as f64 / 1_000.0;
         LatencySummary {
             samples: self.count(),
             // More digits of a mean are meaningless, and readers of JSON may round them
             // differently.
             mean_us: self.histogram.mean().round() / 1_000.0,
-            p50_us: us(50.0),
-            p90_us: us(90.0),
-            p99_us: us(99.0),
-            p99_9_us: us(99.9),
-            p99_99_us: us(99.99),
-            max_us: us(100.0),
+            p50_us: self.percentile_us(50.0),
+            p90_us: self.percentile_us(90.0),
+            p99_us: self.percentile_us(99.0),
+            p99_9_us: self.percentile_us(99.9),
+            p99_99_us: self.percentile_us(99.99),
+            max_us: self.percentile_us(100.0),
         }
     }
 }

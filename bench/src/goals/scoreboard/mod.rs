@@ -165,7 +165,7 @@ impl Scoreboard {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::goals::{GoalBenchmarkResults, PairedRounds};
+    use crate::goals::GoalBenchmarkResults;
     use ringmq_load::environment::HostEnvironment;
 
     /// Results for the first and the third row.
@@ -173,21 +173,9 @@ mod tests {
         let mut results = GoalBenchmarkResults::new("peers");
         let ours = [100.0, 200.0, 400.0];
         for (peer, theirs) in [("Kafka", [400.0, 400.0, 400.0]), ("NATS", [50.0, 150.0, 40.0])] {
-            results.add_paired(
-                ENTRIES[0].result_name,
-                LATENCY,
-                PairedRounds { measured: &ours, baseline: &theirs },
-                peer,
-                GoalBound::Shown,
-            );
+            results.add_paired(ENTRIES[0].result_name, LATENCY, &ours, peer, &theirs);
         }
-        results.add_paired(
-            ENTRIES[2].result_name,
-            THROUGHPUT,
-            PairedRounds { measured: &[900.0], baseline: &[100.0] },
-            "NATS",
-            GoalBound::Shown,
-        );
+        results.add_paired(ENTRIES[2].result_name, THROUGHPUT, &[900.0], "NATS", &[100.0]);
         let environment = HostEnvironment::read(Path::new("."));
         SavedRun {
             command: String::new(),
