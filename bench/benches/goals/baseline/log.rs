@@ -39,6 +39,7 @@ pub type PendingAcks = Vec<(Rc<ResponseWriter>, u64)>;
 const INDEX_CAPACITY: usize = 1 << 20;
 const RECORD_HEADER_BYTES: usize = 128;
 
+#[derive(Default)]
 pub struct BaselineLog {
     /// Offset, length and hashed id of each record.
     index: Vec<(u64, u32, u32)>,
@@ -57,22 +58,8 @@ pub struct BaselineLog {
 impl BaselineLog {
     /// A log that wraps around at `end`.
     pub fn new(end: u64) -> BaselineLog {
-        let pending_acks = Vec::new();
-        let spare = Vec::new();
-        let blocked = Vec::new();
         let index = Vec::with_capacity(INDEX_CAPACITY);
-        BaselineLog {
-            index,
-            next_offset: 0,
-            block: None,
-            block_filled_bytes: 0,
-            pending_acks,
-            spare_buffers: spare,
-            writes_in_flight: 0,
-            space_waiters: blocked,
-            file_position: 0,
-            wrap_position: end,
-        }
+        BaselineLog { index, wrap_position: end, ..BaselineLog::default() }
     }
 
     /// Verifies each record's checksum, assigns its offset and indexes it. The fields are those of
@@ -81,12 +68,9 @@ impl BaselineLog {
         let mut rest = batch;
         while !rest.is_empty() {
             let field = |at: usize| rest.get(at..at + 4)?.try_into().ok().map(u32::from_le_bytes);
-            let length = field(0);
-            let checksum = field(12);
-            let payload = field(16);
-            let length = length.context("length")?;
-            let checksum = checksum.context("sum")?;
-            let payload = payload.context("payload")?;
+            let length = field(0).context("length")?;
+            let checksum = field(12).context("sum")?;
+            let payload = field(16).context("payload")?;
             let (record, next) = rest.split_at_mut_checked(length as usize).context("a record")?;
             let payload = record.get(RECORD_HEADER_BYTES..RECORD_HEADER_BYTES + payload as usize);
             anyhow::ensure!(crc32fast::hash(payload.context("a payload")?) == checksum, "corrupt");

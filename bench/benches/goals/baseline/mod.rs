@@ -6,3 +6,4 @@ pub mod sender;
 pub mod sendfile;
 pub mod server;
 pub mod stream;
+pub mod thread;

@@ -6,8 +6,8 @@
 //! It sends from as much memory as the broker does: a stream out of the CPU's cache is faster than
 //! any log can be sent.
 
+use super::thread::BaselineServer;
 use crate::rig::cpus::{CpuRole, pin_to};
-use crate::rig::process::thread_cpu_seconds;
 use crate::rig::requests::PrebuiltBatch;
 use anyhow::{Context as _, ensure};
 use ringmq_schema::build::FrameBuilder;
@@ -18,17 +18,8 @@ use ringmq_schema::zerocopy::FromBytes as _;
 use rustix::io::Errno;
 use rustix::net::{RecvFlags, SendFlags, recv, send};
 use std::io::{BufReader, Error, Read, Result, Write};
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
-use std::sync::mpsc;
-use std::thread::JoinHandle;
+use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::time::{Duration, Instant};
-
-/// A minimal server that serves fetches from memory, on one connection.
-pub struct BaselineFetchServer {
-    pub address: SocketAddr,
-    thread_id: rustix::thread::Pid,
-    thread: JoinHandle<anyhow::Result<()>>,
-}
 
 /// Identical batches, contiguous in memory.
 struct StoredBatches {
@@ -37,38 +28,23 @@ struct StoredBatches {
     batch_records: u64,
 }
 
-impl BaselineFetchServer {
-    /// Starts the server with `batches` copies of a batch in memory.
-    pub fn start(
-        batch: &PrebuiltBatch,
-        batches: u64,
-        busy_poll: Duration,
-    ) -> anyhow::Result<BaselineFetchServer> {
-        let stored = StoredBatches {
-            bytes: batch.bytes.repeat(batches as usize),
-            batch_bytes: batch.bytes.len(),
-            batch_records: u64::from(batch.records),
-        };
+/// Starts a server for one connection, with `batches` copies of a batch in memory.
+pub fn start_fetch_server(
+    batch: &PrebuiltBatch,
+    batches: u64,
+    busy_poll: Duration,
+) -> anyhow::Result<BaselineServer> {
+    let stored = StoredBatches {
+        bytes: batch.bytes.repeat(batches as usize),
+        batch_bytes: batch.bytes.len(),
+        batch_records: u64::from(batch.records),
+    };
+    BaselineServer::spawn("sender", None, move |listening| {
+        pin_to(CpuRole::Broker)?;
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
-        let address = listener.local_addr()?;
-        let (started, id) = mpsc::channel();
-        let thread = std::thread::Builder::new().name("sender".to_owned()).spawn(move || {
-            started.send(rustix::thread::gettid())?;
-            pin_to(CpuRole::Broker)?;
-            serve(&listener, &stored, busy_poll)
-        })?;
-        Ok(BaselineFetchServer { address, thread_id: id.recv()?, thread })
-    }
-
-    /// CPU seconds that the server's thread has used.
-    pub fn cpu_seconds(&self) -> anyhow::Result<f64> {
-        thread_cpu_seconds(self.thread_id)
-    }
-
-    /// Waits until its connection is closed.
-    pub fn join(self) -> anyhow::Result<()> {
-        self.thread.join().ok().context("the sender panicked")?
-    }
+        listening.send(listener.local_addr()?)?;
+        serve(&listener, &stored, busy_poll)
+    })
 }
 
 /// A stream that is polled for a while before its thread sleeps.

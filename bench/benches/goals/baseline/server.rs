@@ -10,101 +10,69 @@
 //! which is the usual way. The broker has its own ring, so it can be faster.
 
 use super::log::{BLOCK_BYTES, BaselineLog, ResponseWriter, send_acks};
+use super::thread::{BaselineServer, serve_connections};
+use crate::rig::bench_env::BenchEnv;
 use crate::rig::cpus::{BUSY_POLL, executor_on_broker_cpu};
-use crate::rig::process::thread_cpu_seconds;
 use crate::rig::raw_disk::{self, FileBlockState, SYNC_INTERVAL};
 use crate::rig::testbed::RETENTION_BYTES;
 use anyhow::{Context as _, anyhow};
 use futures_util::io::AsyncReadExt as _;
 use glommio::io::DmaFile;
-use glommio::net::{TcpListener, TcpStream};
+use glommio::net::TcpStream;
 use ringmq_schema::frame::{FrameHeader, HEADER_BYTES, padded_len};
 use ringmq_schema::zerocopy::FromBytes as _;
 use std::cell::RefCell;
 use std::future::poll_fn;
-use std::net::SocketAddr;
 use std::rc::Rc;
-use std::sync::mpsc;
 use std::task::{Poll, Waker};
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 /// Maximum size of one read, as in the broker.
 const READ_BYTES: usize = 256 << 10;
 
-/// A running baseline server that appends produced batches to one file.
-pub struct BaselineProduceServer {
-    pub address: SocketAddr,
-    thread_id: rustix::thread::Pid,
-    thread: JoinHandle<anyhow::Result<()>>,
-    _dir: tempfile::TempDir,
-}
-
-/// Settings of the file that the bare server writes.
+/// Settings of the bare server and its file.
 #[derive(Debug, Clone, Copy)]
 pub struct BareLogConfig {
     /// Length of the file. At its end the server wraps around.
     pub file_bytes: u64,
     pub block_state: FileBlockState,
     pub durable: bool,
+    /// How long the server polls before it sleeps.
+    pub busy_poll: Duration,
 }
 
 impl BareLogConfig {
     /// A file that was never written, as long as the log of a testbed's broker.
     pub fn fresh(durable: bool) -> BareLogConfig {
-        BareLogConfig { file_bytes: RETENTION_BYTES, block_state: FileBlockState::Fresh, durable }
+        let block_state = FileBlockState::Fresh;
+        BareLogConfig { file_bytes: RETENTION_BYTES, block_state, durable, busy_poll: BUSY_POLL }
     }
 }
 
-impl BaselineProduceServer {
-    /// Starts the server with its file in `dir`. It accepts this many connections.
-    pub fn start(
-        dir: tempfile::TempDir,
-        connections: usize,
-        store: BareLogConfig,
-    ) -> anyhow::Result<BaselineProduceServer> {
-        BaselineProduceServer::with_busy_poll(dir, connections, store, BUSY_POLL)
-    }
-
-    /// Starts a server that polls for `busy_poll` before it sleeps.
-    pub fn with_busy_poll(
-        dir: tempfile::TempDir,
-        connections: usize,
-        store: BareLogConfig,
-        busy_poll: Duration,
-    ) -> anyhow::Result<BaselineProduceServer> {
-        let path = dir.path().join("bare");
-        raw_disk::create_file(&path, store.file_bytes, store.block_state)?;
-        let (listening, address) = mpsc::channel();
-        let (started, id) = mpsc::channel();
-        let thread = std::thread::Builder::new().name("bare".to_owned()).spawn(move || {
-            started.send(rustix::thread::gettid())?;
-            executor_on_broker_cpu(busy_poll)?.run(async move {
-                let file = Rc::new(raw_disk::open(&path, store.durable).await?);
-                let log = Rc::new(RefCell::new(BaselineLog::new(store.file_bytes)));
-                let syncing = (!store.durable)
-                    .then(|| glommio::spawn_local(sync_periodically(Rc::clone(&file))));
-                let ended = serve(connections, &listening, &file, &log).await;
-                if let Some(syncing) = syncing {
-                    syncing.cancel().await;
-                }
-                file.close_rc().await.map_err(|error| anyhow!("closing the file: {error}"))?;
-                ended
-            })
-        })?;
-        let address = address.recv().context("the bare server did not start")?;
-        Ok(BaselineProduceServer { address, thread_id: id.recv()?, thread, _dir: dir })
-    }
-
-    /// CPU seconds that the server's thread has used.
-    pub fn cpu_seconds(&self) -> anyhow::Result<f64> {
-        thread_cpu_seconds(self.thread_id)
-    }
-
-    /// Waits until all its connections are closed.
-    pub fn join(self) -> anyhow::Result<()> {
-        self.thread.join().ok().context("the bare server panicked")?
-    }
+/// Starts the server with its file on the measured disk. It accepts this many connections.
+pub fn start_produce_server(
+    env: &BenchEnv,
+    connections: usize,
+    store: BareLogConfig,
+) -> anyhow::Result<BaselineServer> {
+    let dir = env.temp_dir()?;
+    let path = dir.path().join("bare");
+    raw_disk::create_file(&path, store.file_bytes, store.block_state)?;
+    BaselineServer::spawn("bare", Some(dir), move |listening| {
+        executor_on_broker_cpu(store.busy_poll)?.run(async move {
+            let file = Rc::new(raw_disk::open(&path, store.durable).await?);
+            let log = Rc::new(RefCell::new(BaselineLog::new(store.file_bytes)));
+            let syncing =
+                (!store.durable).then(|| glommio::spawn_local(sync_periodically(Rc::clone(&file))));
+            let serve = |stream| serve_connection(stream, Rc::clone(&file), Rc::clone(&log));
+            let ended = serve_connections(connections, listening, serve).await;
+            if let Some(syncing) = syncing {
+                syncing.cancel().await;
+            }
+            file.close_rc().await.map_err(|error| anyhow!("closing the file: {error}"))?;
+            ended
+        })
+    })
 }
 
 /// Syncs the file as often as the broker does for ASYNC messages. Otherwise the next sync on this
@@ -133,27 +101,6 @@ fn submit_writes(file: &Rc<DmaFile>, log: &Rc<RefCell<BaselineLog>>) {
         })
         .detach();
     }
-}
-
-async fn serve(
-    connections: usize,
-    listening: &mpsc::Sender<SocketAddr>,
-    file: &Rc<DmaFile>,
-    log: &Rc<RefCell<BaselineLog>>,
-) -> anyhow::Result<()> {
-    let failed = |error| anyhow!("the bare server: {error}");
-    let listener = TcpListener::bind("127.0.0.1:0").map_err(failed)?;
-    listening.send(listener.local_addr().map_err(failed)?)?;
-    let mut tasks = Vec::new();
-    for _ in 0..connections {
-        let stream = listener.accept().await.map_err(failed)?;
-        stream.set_nodelay(true).map_err(failed)?;
-        tasks.push(glommio::spawn_local(serve_connection(stream, Rc::clone(file), Rc::clone(log))));
-    }
-    for task in tasks {
-        task.await?;
-    }
-    Ok(())
 }
 
 /// Appends a connection's batches to the log until it is closed.

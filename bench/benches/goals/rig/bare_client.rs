@@ -37,10 +37,8 @@ pub struct BareClient {
 
 impl BareClient {
     pub fn connect(address: SocketAddr) -> anyhow::Result<BareClient> {
-        let stream = TcpStream::connect(address)?;
-        stream.set_nodelay(true)?;
         let mut connection = BareClient {
-            stream,
+            stream: connect_without_delay(address)?,
             buffer: vec![0; CHUNK_BYTES],
             unread: 0..0,
             frames: FrameBuilder::new(),
@@ -53,6 +51,11 @@ impl BareClient {
             Hello::create(fbb, &HelloArgs { version, shard: 0, client, ..HelloArgs::default() })
         })?;
         Ok(connection)
+    }
+
+    /// The sockets of this many connections, after their handshakes.
+    pub fn open_streams(address: SocketAddr, count: usize) -> anyhow::Result<Vec<TcpStream>> {
+        (0..count).map(|_| Ok(BareClient::connect(address)?.stream)).collect()
     }
 
     /// Creates a topic and returns its id.
@@ -200,4 +203,11 @@ impl BareClient {
         }
         Ok(())
     }
+}
+
+/// Opens a socket with `TCP_NODELAY`.
+pub fn connect_without_delay(address: SocketAddr) -> anyhow::Result<TcpStream> {
+    let stream = TcpStream::connect(address)?;
+    stream.set_nodelay(true)?;
+    Ok(stream)
 }

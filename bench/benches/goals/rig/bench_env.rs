@@ -1,4 +1,4 @@
-//! The disk that is measured.
+//! The disk that is measured, and the turns that the sides take on it.
 
 use anyhow::Context as _;
 use clap::Args;
@@ -25,5 +25,25 @@ impl BenchEnv {
     pub fn sync_disk(&self) -> anyhow::Result<()> {
         let dir = File::open(&self.dir).context("opening the folder that is measured")?;
         rustix::fs::syncfs(dir).context("syncing the disk")
+    }
+
+    /// Calls `measure(side, round)` for each side in turn. Another side begins each round, and an
+    /// additional first round warms up. Returns the values of the rounds, by side and metric.
+    pub fn interleave<const SIDES: usize, const METRICS: usize>(
+        &self,
+        rounds: usize,
+        mut measure: impl FnMut(usize, usize) -> anyhow::Result<[f64; METRICS]>,
+    ) -> anyhow::Result<[[Vec<f64>; METRICS]; SIDES]> {
+        let mut all = [const { [const { Vec::<f64>::new() }; METRICS] }; SIDES];
+        for round in 0..=rounds {
+            for side in (0..SIDES).map(|turn| (round + turn) % SIDES) {
+                self.sync_disk()?;
+                let values = measure(side, round)?;
+                if round > 0 {
+                    all[side].iter_mut().zip(values).for_each(|(all, value)| all.push(value));
+                }
+            }
+        }
+        Ok(all)
     }
 }

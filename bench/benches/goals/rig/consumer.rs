@@ -2,7 +2,7 @@
 //! acknowledgements.
 
 use anyhow::{Context as _, ensure};
-use ringmq::{Client, ConsumeFrom, Filter, PushConsumer, Received, SimpleConsumer};
+use ringmq::{Client, ConsumeFrom, Filter, PullConsumer, PushConsumer, Received, SimpleConsumer};
 use ringmq_load::receive::{PushSettings, start_push_consumer, wait_for_acked_messages};
 use ringmq_load::run::LoadRun;
 use ringmq_load::session::BenchSession;
@@ -43,15 +43,9 @@ impl BenchConsumer {
         let from = ConsumeFrom::First;
         let loops = match mode {
             ConsumeMode::Push => {
-                let concurrency = 64;
-                let waiting = 10_000;
-                let settings = PushSettings {
-                    group,
-                    topic,
-                    from,
-                    concurrency,
-                    max_buffered_per_queue: waiting,
-                };
+                let (concurrency, max_buffered_per_queue) = (64, 10_000);
+                let settings =
+                    PushSettings { group, topic, from, concurrency, max_buffered_per_queue };
                 let consumer = start_push_consumer(session.client(0), run, &settings, 0).await?;
                 return Ok(BenchConsumer::Push(consumer));
             }
@@ -123,4 +117,15 @@ pub async fn wait_until_all_received(run: &LoadRun) -> anyhow::Result<()> {
     let lost = run.acked_but_not_received();
     ensure!(lost == 0, "{lost} messages did not come");
     Ok(())
+}
+
+/// Polls until `count` messages have come, and returns their number, which may be higher.
+pub async fn poll_at_least(consumer: &mut PullConsumer, count: u64) -> anyhow::Result<u64> {
+    let mut received = 0;
+    while received < count {
+        let polled = consumer.poll(Duration::from_secs(10)).await?;
+        ensure!(!polled.is_empty(), "{received} of {count} messages came, then none");
+        received += polled.len() as u64;
+    }
+    Ok(received)
 }

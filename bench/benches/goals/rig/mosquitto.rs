@@ -35,8 +35,7 @@ impl MqttServerUnderTest {
         let flags = ["--auto-create-topics=true", "--pin=false"].map(str::to_owned);
         let testbed = Box::new(BrokerTestbed::start(env, &flags)?);
         unpin()?;
-        let gateway =
-            server::start_gateway_with(testbed.namesrv.address("listen")?, gateway_flags)?;
+        let gateway = server::start_gateway(testbed.namesrv.address("listen")?, gateway_flags)?;
         Ok(MqttServerUnderTest {
             address: gateway.address("mqtt")?,
             processes: MqttServerProcesses::Ringmq { gateway, testbed },

@@ -1,6 +1,6 @@
 //! Pipelined connections on one thread, which keep frames in flight and count the responses.
 
-use super::bare_client::BareClient;
+use super::bare_client::{BareClient, connect_without_delay};
 use anyhow::{Context as _, bail};
 use ringmq_load::limits::CHUNK_BYTES;
 use ringmq_schema::frame::{FrameHeader, HEADER_BYTES};
@@ -74,8 +74,7 @@ impl PipelinedConnection {
 
     /// Connects to an echo server, without a handshake.
     pub fn connect_to_echo(address: SocketAddr) -> anyhow::Result<PipelinedConnection> {
-        let stream = TcpStream::connect(address)?;
-        stream.set_nodelay(true)?;
+        let stream = connect_without_delay(address)?;
         PipelinedConnection::from_stream(stream)
     }
 

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 const START_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A child process that is killed on drop.
+#[derive(Debug)]
 pub struct ChildGuard(pub Child);
 
 impl ChildGuard {

@@ -1,12 +1,13 @@
 //! The raw disk: sequential O_DIRECT writes by io_uring, as the broker's log.
 
+use super::cpus::executor_on_broker_cpu;
 use anyhow::{Context as _, anyhow};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use glommio::io::{DmaBuffer, DmaFile, OpenOptions};
 use std::collections::VecDeque;
 use std::fs::File;
 use std::io::Write as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
@@ -72,6 +73,25 @@ async fn prime_glommio_device_probe(beside: &Path) -> anyhow::Result<()> {
     let file = opened.map_err(|error| anyhow!("opening the probe file: {error}"))?;
     file.close().await.map_err(|error| anyhow!("closing the probe file: {error}"))?;
     Ok(std::fs::remove_file(&path)?)
+}
+
+/// Writes `bytes` to a file that [`create_file`] created, on the broker's CPU. Returns bytes per
+/// second.
+pub fn measure_on_broker_cpu(
+    path: PathBuf,
+    bytes: u64,
+    pattern: WritePattern,
+    busy_poll: Duration,
+) -> anyhow::Result<f64> {
+    // An executor pins its thread.
+    let writing = std::thread::spawn(move || {
+        executor_on_broker_cpu(busy_poll)?.run(async {
+            let mut writer = RawDiskWriter::open(&path, pattern).await?;
+            let rate = writer.measure_write_bytes_per_second(bytes).await?;
+            writer.close().await.map(|()| rate)
+        })
+    });
+    writing.join().ok().context("writing to the raw disk panicked")?
 }
 
 /// Writes a file sequentially, wrapping around at its end.

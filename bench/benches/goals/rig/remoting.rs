@@ -1,5 +1,6 @@
 //! A bare client of RocketMQ's remoting protocol, with one request in flight.
 
+use super::bare_client::connect_without_delay;
 use anyhow::{Context as _, ensure};
 use serde_json::{Value, json};
 use std::io::{Read as _, Write as _};
@@ -12,8 +13,7 @@ pub struct BareRemotingClient(TcpStream);
 
 impl BareRemotingClient {
     pub fn connect(address: SocketAddr) -> anyhow::Result<BareRemotingClient> {
-        let stream = TcpStream::connect(address)?;
-        stream.set_nodelay(true)?;
+        let stream = connect_without_delay(address)?;
         Ok(BareRemotingClient(stream))
     }
 

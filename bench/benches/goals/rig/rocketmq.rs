@@ -63,12 +63,12 @@ impl JavaClientTestbed {
     /// A broker, a name server, and a gateway.
     pub fn ringmq(env: &BenchEnv, class_path: &str) -> anyhow::Result<JavaClientTestbed> {
         let dir = env.temp_dir()?;
-        let namesrv = server::start_namesrv()?;
+        let namesrv = server::start_namesrv(&[])?;
         let mut options = server::BrokerLaunchOptions::new(&dir.path().join("data"));
         options.namesrv = Some(namesrv.address("listen")?);
         options.flags.push("--auto-create-topics=true".to_owned());
         let broker = options.start()?;
-        let gateway = server::start_gateway(namesrv.address("listen")?)?;
+        let gateway = server::start_gateway(namesrv.address("listen")?, &[])?;
         let route_address = gateway.address("listen")?;
         JavaClientTestbed::new(
             dir,
@@ -91,8 +91,8 @@ impl JavaClientTestbed {
 
     fn new(
         dir: tempfile::TempDir,
-        servers: Vec<ServerProcess>,
-        programs: Vec<ChildGuard>,
+        ringmq_servers: Vec<ServerProcess>,
+        rocketmq_servers: Vec<ChildGuard>,
         route_address: SocketAddr,
         class_path: &str,
     ) -> anyhow::Result<JavaClientTestbed> {
@@ -102,13 +102,7 @@ impl JavaClientTestbed {
         let commands = client.stdin.take().context("piped")?;
         let responses = BufReader::new(client.stdout.take().context("piped")?);
         let client = (ChildGuard(client), commands, responses);
-        Ok(JavaClientTestbed {
-            ringmq_servers: servers,
-            rocketmq_servers: programs,
-            route_address,
-            client,
-            _dir: dir,
-        })
+        Ok(JavaClientTestbed { ringmq_servers, rocketmq_servers, route_address, client, _dir: dir })
     }
 
     /// The address at which RocketMQ's clients query routes.

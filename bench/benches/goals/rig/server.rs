@@ -1,11 +1,12 @@
 //! A server as a process of its own, on free ports. It is killed when it is dropped.
 
-use super::process::{process_cpu_seconds, resident_mib};
+use super::bare_client::BareClient;
+use super::process::{ChildGuard, process_cpu_seconds, resident_mib};
 use anyhow::{Context as _, bail};
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
@@ -88,13 +89,8 @@ pub fn build_and_locate_binary(name: &str) -> anyhow::Result<PathBuf> {
     Ok(BIN_DIR.get().context("set above")?.join(name))
 }
 
-/// Starts a name server.
-pub fn start_namesrv() -> anyhow::Result<ServerProcess> {
-    start_namesrv_with(&[])
-}
-
 /// Starts a name server with additional flags.
-pub fn start_namesrv_with(flags: &[String]) -> anyhow::Result<ServerProcess> {
+pub fn start_namesrv(flags: &[String]) -> anyhow::Result<ServerProcess> {
     let args = ["--listen=127.0.0.1:0", "--name=bench", "--http-listen=off"];
     let mut args = args.map(str::to_owned).to_vec();
     if !flags.iter().any(|flag| flag.starts_with("--data-dir")) {
@@ -103,13 +99,8 @@ pub fn start_namesrv_with(flags: &[String]) -> anyhow::Result<ServerProcess> {
     ServerProcess::start("ringmq-namesrv", &[&args[..], flags].concat())
 }
 
-/// Starts a gateway.
-pub fn start_gateway(namesrv: SocketAddr) -> anyhow::Result<ServerProcess> {
-    start_gateway_with(namesrv, &[])
-}
-
 /// Starts a gateway with additional flags.
-pub fn start_gateway_with(namesrv: SocketAddr, flags: &[String]) -> anyhow::Result<ServerProcess> {
+pub fn start_gateway(namesrv: SocketAddr, flags: &[String]) -> anyhow::Result<ServerProcess> {
     let ports = ["--listen=127.0.0.1:0", "--broker-port=0", "--grpc-port=any", "--mqtt-port=any"];
     let mut args = ports.map(str::to_owned).to_vec();
     args.extend(["--amqp-port=any".to_owned(), format!("--namesrv={namesrv}")]);
@@ -120,7 +111,7 @@ pub fn start_gateway_with(namesrv: SocketAddr, flags: &[String]) -> anyhow::Resu
 /// A running server.
 #[derive(Debug)]
 pub struct ServerProcess {
-    child: Child,
+    child: ChildGuard,
     ready_line: String,
     pub time_to_ready: Duration,
 }
@@ -156,8 +147,11 @@ impl ServerProcess {
                 bail!("{name} ended before it was ready: {}", child.wait()?);
             }
         }
-        let started_in = begun.elapsed();
-        Ok(ServerProcess { child, ready_line: ready, time_to_ready: started_in })
+        Ok(ServerProcess {
+            child: ChildGuard(child),
+            ready_line: ready,
+            time_to_ready: begun.elapsed(),
+        })
     }
 
     /// The value of `key=value` in the ready line.
@@ -168,6 +162,11 @@ impl ServerProcess {
             .with_context(|| format!("no {key} in {}", self.ready_line))?
             .parse()
             .context("an address")
+    }
+
+    /// A connection of the bare client.
+    pub fn connect(&self) -> anyhow::Result<BareClient> {
+        BareClient::connect(self.address("listen")?)
     }
 
     /// The sum of a metric over its labels.
@@ -192,37 +191,30 @@ impl ServerProcess {
 
     /// CPU seconds that the server has used, all threads.
     pub fn cpu_seconds(&self) -> anyhow::Result<f64> {
-        process_cpu_seconds(self.child.id())
+        process_cpu_seconds(self.child.0.id())
     }
 
     /// The server's resident set size, in MiB.
     pub fn resident_mib(&self) -> anyhow::Result<f64> {
-        resident_mib(self.child.id())
+        resident_mib(self.child.0.id())
     }
 
     /// `kill -9`.
     pub fn kill(mut self) -> anyhow::Result<()> {
-        self.child.kill()?;
-        self.child.wait()?;
+        self.child.0.kill()?;
+        self.child.0.wait()?;
         Ok(())
     }
 
     /// Sends SIGTERM, and returns how long the server took to exit.
     pub fn stop(mut self) -> anyhow::Result<Duration> {
         let begun = Instant::now();
-        let pid = rustix::process::Pid::from_child(&self.child);
+        let pid = rustix::process::Pid::from_child(&self.child.0);
         rustix::process::kill_process(pid, rustix::process::Signal::TERM)?;
-        let status = self.child.wait()?;
+        let status = self.child.0.wait()?;
         if !status.success() {
             bail!("the server ended with {status}");
         }
         Ok(begun.elapsed())
-    }
-}
-
-impl Drop for ServerProcess {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }

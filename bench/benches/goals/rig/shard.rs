@@ -127,12 +127,12 @@ impl InProcessShard {
         let now = Now { mono_us: 1, wall_ms: STARTED_AT_MS };
         let shard = Shard::open(config, Box::new(HeapMemory), &mut EmptyDisk, now, &mut out)?;
         let begun = Instant::now();
-        let indexes = IndexEncodingStats::default();
+        let index_stats = IndexEncodingStats::default();
         let mut this = InProcessShard {
             shard,
             out,
             begun,
-            index_stats: indexes,
+            index_stats,
             response: None,
             awaits_response: false,
         };

@@ -44,7 +44,7 @@ impl BrokerTestbed {
         // set.
         unpin()?;
         let dir = env.temp_dir()?;
-        let namesrv = server::start_namesrv_with(namesrv_flags)?;
+        let namesrv = server::start_namesrv(namesrv_flags)?;
         let mut options = server::BrokerLaunchOptions::new(&dir.path().join("data"));
         options.namesrv = Some(namesrv.address("listen")?);
         if !flags.iter().any(|flag| flag.starts_with("--pin=")) {
@@ -64,7 +64,7 @@ impl BrokerTestbed {
 
     /// A connection of the bare client.
     pub fn connect(&self) -> anyhow::Result<BareClient> {
-        BareClient::connect(self.broker.address("listen")?)
+        self.broker.connect()
     }
 
     /// The target of a session of the client crate.

@@ -2,11 +2,12 @@
 
 use super::bare_client::BareClient;
 use super::requests::PrebuiltBatch;
-use anyhow::bail;
+use anyhow::{Context as _, bail};
 use ringmq_schema::consume::{FetchAnswer, FetchQueue};
 use ringmq_schema::error::Status;
 use ringmq_schema::frame;
 use ringmq_schema::produce::Flush;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 /// Sends `count` batches, cycling through `batches` with `window` in flight, and waits for all
@@ -20,6 +21,26 @@ pub fn fill_queues(
 ) -> anyhow::Result<()> {
     let batch = |number: u64| &batches[(number % batches.len() as u64) as usize];
     client.send_pipelined(count, window, |client, number| client.produce(batch(number), flush))
+}
+
+/// Repeats `step` on another thread until `work` has ended.
+pub fn repeat_during<T>(
+    mut step: impl FnMut() -> anyhow::Result<()> + Send,
+    work: impl FnOnce() -> anyhow::Result<T>,
+) -> anyhow::Result<T> {
+    let is_done = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        let repeating = scope.spawn(|| {
+            while !is_done.load(Ordering::Relaxed) {
+                step()?;
+            }
+            anyhow::Ok(())
+        });
+        let result = work();
+        is_done.store(true, Ordering::Relaxed);
+        repeating.join().ok().context("the other client panicked")??;
+        result
+    })
 }
 
 /// What a reader has received.

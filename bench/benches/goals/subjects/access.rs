@@ -83,19 +83,9 @@ pub fn run(env: &BenchEnv, options: &AccessBenchArgs) -> anyhow::Result<GoalBenc
         runtime.block_on(AccessControlTestbed::new(testbed, dir.path(), access, tls, options))
     };
     let sides = CONFIGURATIONS.into_iter().map(start).collect::<anyhow::Result<Vec<_>>>()?;
-    let mut all = [const { [const { Vec::new() }; METRICS.len()] }; CONFIGURATIONS.len()];
-    // The first round warms up.
-    for round in 0..=options.rounds {
-        let mut order = [0, 1, 2, 3];
-        order.rotate_left(round % CONFIGURATIONS.len());
-        for at in order {
-            env.sync_disk()?;
-            let values = runtime.block_on(sides[at].measure(round, options))?;
-            if round > 0 {
-                all[at].iter_mut().zip(values).for_each(|(all, value)| all.push(value));
-            }
-        }
-    }
+    let all: [_; CONFIGURATIONS.len()] = env.interleave(options.rounds, |side, round| {
+        runtime.block_on(sides[side].measure(round, options))
+    })?;
     for (at, (what, unit)) in METRICS.into_iter().enumerate() {
         for ((side, access, tls), values) in CONFIGURATIONS.into_iter().zip(&all).skip(1) {
             let goal = match (access && !tls, unit) {

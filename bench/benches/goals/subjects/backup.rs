@@ -1,7 +1,6 @@
 //! `ringmq log copy --every` beside single durable sends, with a short log and a ten times longer
 //! one. Intervals without a backup are interleaved: its process is stopped during them.
 
-use crate::rig::bare_client::BareClient;
 use crate::rig::bench_env::BenchEnv;
 use crate::rig::process::{ChildGuard, memory_mib};
 use crate::rig::requests::PrebuiltBatch;
@@ -42,7 +41,7 @@ pub fn run(env: &BenchEnv, options: &BackupBenchArgs) -> anyhow::Result<GoalBenc
     let store = tempfile::tempdir_in(options.store.as_deref().unwrap_or(dir.path()))?;
     let data = dir.path().join("data");
     let broker = server::BrokerLaunchOptions::new(&data).start()?;
-    let connect = || BareClient::connect(broker.address("listen")?);
+    let connect = || broker.connect();
     let topic = connect()?.create_topic("bench", 1)?;
     let batches = [PrebuiltBatch::new(topic, 0, 100, 1024)];
     let message = PrebuiltBatch::new(topic, 0, 1, 1024);

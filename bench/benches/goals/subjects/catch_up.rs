@@ -11,9 +11,11 @@
 use crate::baseline::sendfile::{SegmentFiles, SendfileFetchBaseline, SendfileStreamBaseline};
 use crate::rig::bare_client::BareClient;
 use crate::rig::bench_env::BenchEnv;
+use crate::rig::consumer::poll_at_least;
 use crate::rig::page_cache;
 use crate::rig::requests::PrebuiltBatch;
 use crate::rig::server::{self, ServerProcess};
+use crate::rig::testbed::current_thread_runtime;
 use crate::rig::traffic::{BareTopicReader, FetchTotals, fill_queues};
 use anyhow::{Context as _, bail};
 use ringmq::{Client, ConsumeFrom, Filter};
@@ -74,12 +76,12 @@ fn measure_with_queues(
 ) -> anyhow::Result<()> {
     let dir = env.temp_dir()?;
     let data = dir.path().join("data");
-    let namesrv = server::start_namesrv()?;
+    let namesrv = server::start_namesrv(&[])?;
     let mut launch = server::BrokerLaunchOptions::new(&data);
     launch.namesrv = Some(namesrv.address("listen")?);
     launch.flags.clone_from(&options.broker);
     let broker = launch.start()?;
-    let mut wire = BareClient::connect(broker.address("listen")?)?;
+    let mut wire = broker.connect()?;
     let topic = wire.create_topic(TOPIC, queues)?;
     let records = fill_topic(&mut wire, options, topic, queues)?;
     let log_bytes = broker.metric_after_refresh("ringmq_log_flushed_position")? as u64;
@@ -184,7 +186,7 @@ fn measure_interleaved(
     let max_bytes = options.fetch_kib << 10;
     let mut stream = SendfileStreamBaseline::start(&log)?;
     let mut baseline = SendfileFetchBaseline::start(&log, u64::from(max_bytes))?;
-    let mut wire = BareClient::connect(broker.address("listen")?)?;
+    let mut wire = broker.connect()?;
     let mut reader = BareTopicReader::new(topic, queues);
     let mut took = [Duration::ZERO; 3];
     let mut bytes = [0; 3];
@@ -226,7 +228,7 @@ fn client_crate_bytes_per_second(
     records: u64,
     log_bytes: u64,
 ) -> anyhow::Result<f64> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let runtime = current_thread_runtime()?;
     runtime.block_on(async {
         let client = Client::builder(namesrv.to_string()).name("bench").connect().await?;
         let mut builder = client.pull_consumer("bench-catch-up");
@@ -246,14 +248,7 @@ fn client_crate_bytes_per_second(
             consumer.seek(&queue, ringmq::SeekTo::Offset(0)).await?;
         }
         let begun = Instant::now();
-        let mut received = 0;
-        while received < records {
-            let polled = consumer.poll(TIMEOUT).await?;
-            if polled.is_empty() {
-                bail!("{received} of {records} messages came, then none");
-            }
-            received += polled.len() as u64;
-        }
+        poll_at_least(&mut consumer, records).await?;
         let took = begun.elapsed();
         consumer.close(TIMEOUT).await?;
         client.shutdown(TIMEOUT).await?;

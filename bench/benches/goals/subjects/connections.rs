@@ -1,7 +1,7 @@
 //! A thousand connections of producers against one connection, with the same total load; and the
 //! same with a bare server.
 
-use crate::baseline::server::{BareLogConfig, BaselineProduceServer};
+use crate::baseline::server::{BareLogConfig, start_produce_server};
 use crate::rig::bare_client::BareClient;
 use crate::rig::bench_env::BenchEnv;
 use crate::rig::open_loop::{IdleStrategy, open_loop};
@@ -53,7 +53,7 @@ pub fn run(env: &BenchEnv, options: &ConnectionsBenchArgs) -> anyhow::Result<Goa
     let address = testbed.broker.address("listen")?;
     let store = BareLogConfig::fresh(true);
     let served = options.rounds * (1 + options.connections);
-    let server = BaselineProduceServer::start(env.temp_dir()?, served, store)?;
+    let server = start_produce_server(env, served, store)?;
     let runtime = current_thread_runtime()?;
     let mut latencies: [Vec<LatencyHistogram>; 2] = Default::default();
     let mut achieved = [const { Vec::new() }; 2];
@@ -108,8 +108,7 @@ fn measure_fixed_rate(
     connections: usize,
     options: &ConnectionsBenchArgs,
 ) -> anyhow::Result<(LatencyHistogram, f64)> {
-    let streams = (0..connections).map(|_| Ok(BareClient::connect(address)?.stream));
-    let streams = streams.collect::<anyhow::Result<Vec<_>>>()?;
+    let streams = BareClient::open_streams(address, connections)?;
     let message = PrebuiltBatch::new(topic, 0, 1, options.body);
     let frame = move |number| message.produce_frame(Flush::Sync, number);
     open_loop(

@@ -4,8 +4,9 @@
 //! waits for the disk. The goal is for a broker with default settings. That broker and one without
 //! busy polling are each compared with a bare server and a bare sender that poll as long.
 
-use crate::baseline::sender::BaselineFetchServer;
-use crate::baseline::server::{BareLogConfig, BaselineProduceServer};
+use crate::baseline::sender::start_fetch_server;
+use crate::baseline::server::{BareLogConfig, start_produce_server};
+use crate::baseline::thread::BaselineServer;
 use crate::rig::bare_client::BareClient;
 use crate::rig::bench_env::BenchEnv;
 use crate::rig::cpus::BUSY_POLL;
@@ -58,26 +59,18 @@ pub fn run(env: &BenchEnv, options: &CpuBenchArgs) -> anyhow::Result<GoalBenchma
     let records = count * u64::from(options.batch);
     let read = |client: &mut BareClient, topic| read_all(client, topic, 1, records, 4 << 20);
     let sleeping = [options.broker.as_slice(), &["--busy-poll-us=0".to_owned()]].concat();
-    let testbeds = [&options.broker, &sleeping].map(|flags| BrokerTestbed::start(env, flags));
-    let [polling, sleeping] = testbeds;
-    let polling = polling?;
-    let sleeping = sleeping?;
+    let polling = BrokerTestbed::start(env, &options.broker)?;
+    let sleeping = BrokerTestbed::start(env, &sleeping)?;
     let mut brokers = [(&polling, polling.connect()?), (&sleeping, sleeping.connect()?)];
-    let [polling, sleeping] = [BUSY_POLL, Duration::ZERO]
-        .map(|busy_poll| BaselineFetchServer::start(&batch(0), count, busy_poll));
-    let senders = [polling?, sleeping?];
-    let mut sender_clients =
-        [BareClient::connect(senders[0].address)?, BareClient::connect(senders[1].address)?];
+    let sender = |busy_poll| start_fetch_server(&batch(0), count, busy_poll);
+    let senders = [sender(BUSY_POLL)?, sender(Duration::ZERO)?];
+    let mut sender_clients = [senders[0].connect()?, senders[1].connect()?];
     for (name, flush) in [("SYNC", Flush::Sync), ("ASYNC", Flush::Async)] {
-        let durable = flush == Flush::Sync;
-        let store = BareLogConfig::fresh(durable);
-        let server =
-            |busy_poll| BaselineProduceServer::with_busy_poll(env.temp_dir()?, 1, store, busy_poll);
-        let [polling, sleeping] = [BUSY_POLL, Duration::ZERO].map(server);
-        let polling = polling?;
-        let sleeping = sleeping?;
-        let connect = |server: &BaselineProduceServer| BareClient::connect(server.address);
-        let mut servers = [(&polling, connect(&polling)?), (&sleeping, connect(&sleeping)?)];
+        let store = BareLogConfig::fresh(flush == Flush::Sync);
+        let server = |busy_poll| start_produce_server(env, 1, BareLogConfig { busy_poll, ..store });
+        let polling = server(BUSY_POLL)?;
+        let sleeping = server(Duration::ZERO)?;
+        let mut servers = [(&polling, polling.connect()?), (&sleeping, sleeping.connect()?)];
         let mut used = [CpuSeconds::default(); 2];
         let mut baseline = [CpuSeconds::default(); 2];
         let mut rounds = Vec::new();
@@ -130,6 +123,6 @@ pub fn run(env: &BenchEnv, options: &CpuBenchArgs) -> anyhow::Result<GoalBenchma
         }
     }
     drop(sender_clients);
-    senders.into_iter().try_for_each(BaselineFetchServer::join)?;
+    senders.into_iter().try_for_each(BaselineServer::join)?;
     Ok(results)
 }

@@ -57,7 +57,7 @@ pub fn run(env: &BenchEnv, options: &DevicesBenchArgs) -> anyhow::Result<GoalBen
     let namesrv = testbed.namesrv.address("listen")?;
     // The gateway inherits this thread's current CPU, which is not the broker's.
     let flags = [format!("--connections-max={files}"), "--created-queues=8".to_owned()];
-    let gateway = server::start_gateway_with(namesrv, &flags)?;
+    let gateway = server::start_gateway(namesrv, &flags)?;
     pin_to(CpuRole::Broker)?;
     let address = gateway.address("mqtt")?;
     let runtime = current_thread_runtime()?;
@@ -93,7 +93,7 @@ pub fn run(env: &BenchEnv, options: &DevicesBenchArgs) -> anyhow::Result<GoalBen
     results.add(&what, "messages/s", median(&rates)).at_least(50_000.0);
     results.add("CPU of the gateway", "us/message", median(&costs));
     drop(gateway);
-    let gateway = server::start_gateway_with(namesrv, &flags)?;
+    let gateway = server::start_gateway(namesrv, &flags)?;
     let kib = runtime.block_on(measure_kib_per_idle_device(&gateway, silent_count))?;
     let what = format!("memory for each of {silent_count} silent devices");
     results.add(what, "KiB", kib);

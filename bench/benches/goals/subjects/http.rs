@@ -32,46 +32,37 @@ pub struct HttpBenchArgs {
 
 pub fn run(env: &BenchEnv, options: &HttpBenchArgs) -> anyhow::Result<GoalBenchmarkResults> {
     let dir = env.temp_dir()?;
-    let namesrv = server::start_namesrv()?;
+    let namesrv = server::start_namesrv(&[])?;
     let mut broker = server::BrokerLaunchOptions::new(&dir.path().join("data"));
     broker.namesrv = Some(namesrv.address("listen")?);
     broker.flags.extend(["--flush=sync", "--auto-create-topics=true"].map(str::to_owned));
     let _broker = broker.start()?;
-    let gateway = server::start_gateway_with(
-        namesrv.address("listen")?,
-        &["--http-api-port=any".to_owned()],
-    )?;
+    let gateway =
+        server::start_gateway(namesrv.address("listen")?, &["--http-api-port=any".to_owned()])?;
     let addresses = [gateway.address("http_api")?, gateway.address("grpc")?];
     let runtime = testbed::current_thread_runtime()?;
     // The first send waits for the broker, and creates the topic.
     runtime.block_on(send_by_http(addresses[0], 1))?;
     let total = (options.connections * options.messages) as f64;
-    let mut rates = [Vec::new(), Vec::new()];
-    let mut cpu_us = [Vec::new(), Vec::new()];
-    // The first round warms up.
-    for round in 0..=options.rounds {
-        for side in [round % 2, 1 - round % 2] {
-            env.sync_disk()?;
-            let cpu_before = gateway.cpu_seconds()?;
-            let begun = Instant::now();
-            runtime.block_on(try_join_all((0..options.connections).map(|_| async move {
-                match side {
-                    0 => send_by_http(addresses[side], options.messages).await,
-                    _ => send_by_grpc(addresses[side], options.messages).await,
-                }
-            })))?;
-            if round > 0 {
-                rates[side].push(total / begun.elapsed().as_secs_f64());
-                cpu_us[side].push((gateway.cpu_seconds()? - cpu_before) * 1e6 / total);
+    let sides: [_; 2] = env.interleave(options.rounds, |side, _| {
+        let cpu_before = gateway.cpu_seconds()?;
+        let begun = Instant::now();
+        runtime.block_on(try_join_all((0..options.connections).map(|_| async move {
+            match side {
+                0 => send_by_http(addresses[side], options.messages).await,
+                _ => send_by_grpc(addresses[side], options.messages).await,
             }
-        }
-    }
+        })))?;
+        let rate = total / begun.elapsed().as_secs_f64();
+        Ok([rate, (gateway.cpu_seconds()? - cpu_before) * 1e6 / total])
+    })?;
+    let [[http, http_cpu_us], [grpc, grpc_cpu_us]] = sides;
     let mut results = GoalBenchmarkResults::new("http");
     let what = format!("durable sends, {} connections", options.connections);
-    results.add_paired(what, "messages/s", &rates[0], "gRPC", &rates[1]).at_least(1.0);
-    results.add_paired("CPU of the gateway", "us/message", &cpu_us[0], "gRPC", &cpu_us[1]);
-    results.add_rounds("HTTP", &rates[0]);
-    results.add_rounds("gRPC", &rates[1]);
+    results.add_paired(what, "messages/s", &http, "gRPC", &grpc).at_least(1.0);
+    results.add_paired("CPU of the gateway", "us/message", &http_cpu_us, "gRPC", &grpc_cpu_us);
+    results.add_rounds("HTTP", &http);
+    results.add_rounds("gRPC", &grpc);
     Ok(results)
 }
 

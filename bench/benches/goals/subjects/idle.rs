@@ -25,7 +25,7 @@ pub struct IdleBenchArgs {
 pub fn run(env: &BenchEnv, options: &IdleBenchArgs) -> anyhow::Result<GoalBenchmarkResults> {
     let mut results = GoalBenchmarkResults::new("idle");
     let dir = env.temp_dir()?;
-    let namesrv = server::start_namesrv()?;
+    let namesrv = server::start_namesrv(&[])?;
     let mut fresh = Vec::new();
     let mut restarted = Vec::new();
     let mut last = None;

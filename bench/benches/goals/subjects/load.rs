@@ -5,7 +5,7 @@
 //! that is written each second.
 
 use crate::baseline::sendfile::send_files;
-use crate::baseline::server::{BareLogConfig, BaselineProduceServer};
+use crate::baseline::server::{BareLogConfig, start_produce_server};
 use crate::rig::bare_client::BareClient;
 use crate::rig::bench_env::BenchEnv;
 use crate::rig::cpus::unpin;
@@ -108,7 +108,7 @@ pub fn run(env: &BenchEnv, options: &LoadBenchArgs) -> anyhow::Result<GoalBenchm
         BacklogTestbed::start(env, options, &flags)?;
     let address = reader.address;
     let store = BareLogConfig::fresh(true);
-    let server = BaselineProduceServer::start(env.temp_dir()?, 2 * (options.rounds + 1), store)?;
+    let server = start_produce_server(env, 2 * (options.rounds + 1), store)?;
     let indexes = env.temp_dir()?;
     let index_bytes = rate * u64::from(options.batch) * INDEX_BYTES_PER_RECORD;
 

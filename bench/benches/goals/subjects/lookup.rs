@@ -43,11 +43,11 @@ pub fn run(env: &BenchEnv, options: &LookupArgs) -> anyhow::Result<GoalBenchmark
     let mut results = GoalBenchmarkResults::new("lookup");
     let folder = env.temp_dir()?;
     let data = folder.path().join("data");
-    let namesrv = server::start_namesrv()?;
+    let namesrv = server::start_namesrv(&[])?;
     let mut start = server::BrokerLaunchOptions::new(&data);
     start.namesrv = Some(namesrv.address("listen")?);
     let broker = start.start()?;
-    let mut wire = BareClient::connect(broker.address("listen")?)?;
+    let mut wire = broker.connect()?;
     let messages = fill_keyed(&mut wire, options)?;
     drop(wire);
     broker.stop()?;

@@ -31,7 +31,7 @@ pub fn run(env: &BenchEnv, options: &MirrorArgs) -> anyhow::Result<GoalBenchmark
     let mut results = GoalBenchmarkResults::new("mirror");
     let folder = env.temp_dir()?;
     let mut source = JavaClientTestbed::rocketmq(env, &build_java_client()?)?;
-    let namesrv = server::start_namesrv()?;
+    let namesrv = server::start_namesrv(&[])?;
     let mut settings = server::BrokerLaunchOptions::new(&folder.path().join("data"));
     settings.namesrv = Some(namesrv.address("listen")?);
     let _broker = settings.start()?;

@@ -7,13 +7,12 @@ use crate::rig::cpus::unpin;
 use crate::rig::requests::PrebuiltBatch;
 use crate::rig::server;
 use crate::rig::testbed::{BrokerTestbed, current_thread_runtime};
-use crate::rig::traffic::fill_queues;
-use anyhow::{anyhow, ensure};
+use crate::rig::traffic::{fill_queues, repeat_during};
+use anyhow::ensure;
 use ringmq::{Client, Message, Producer, Queue};
 use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, median};
 use ringmq_load::record::LatencyHistogram;
 use ringmq_schema::produce::Flush;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 const TOPIC: &str = "moving";
@@ -149,21 +148,9 @@ fn measure_latency_during<T>(
     latencies: &mut LatencyHistogram,
     work: impl FnOnce() -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
-    let is_done = AtomicBool::new(false);
-    std::thread::scope(|scope| {
-        let sender = scope.spawn(|| {
-            while !is_done.load(Ordering::Relaxed) {
-                latencies.merge(&wire.measure_serial_sends(
-                    message,
-                    Flush::Sync,
-                    5 * SEND_INTERVAL,
-                )?);
-            }
-            anyhow::Ok(())
-        });
-        let result = work();
-        is_done.store(true, Ordering::Relaxed);
-        sender.join().map_err(|_| anyhow!("the sender panicked"))??;
-        result
-    })
+    let send = || {
+        latencies.merge(&wire.measure_serial_sends(message, Flush::Sync, 5 * SEND_INTERVAL)?);
+        anyhow::Ok(())
+    };
+    repeat_during(send, work)
 }

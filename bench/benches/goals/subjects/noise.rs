@@ -1,15 +1,13 @@
 //! One durable message in flight beside a noisy client, which sends batches at full speed to
 //! another topic. The same load on another broker of the host is the baseline.
 
-use crate::rig::bare_client::BareClient;
 use crate::rig::bench_env::BenchEnv;
 use crate::rig::requests::PrebuiltBatch;
 use crate::rig::testbed::BrokerTestbed;
-use anyhow::anyhow;
+use crate::rig::traffic::{fill_queues, repeat_during};
 use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound};
 use ringmq_load::record::LatencyHistogram;
 use ringmq_schema::produce::Flush;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 #[derive(Debug, clap::Args)]
@@ -46,6 +44,7 @@ pub fn run(env: &BenchEnv, options: &NoisyNeighborArgs) -> anyhow::Result<GoalBe
         let topic = wire.create_topic("noisy", 1)?;
         noisy.push((wire, PrebuiltBatch::new(topic, 0, options.batch, options.body)));
     }
+    let slice = Duration::from_millis(options.slice_ms);
     let mut latencies: [LatencyHistogram; 2] = Default::default();
     // The first round only warms up.
     for round in 0..=options.rounds {
@@ -53,7 +52,11 @@ pub fn run(env: &BenchEnv, options: &NoisyNeighborArgs) -> anyhow::Result<GoalBe
         for side in if round % 2 == 0 { [0, 1] } else { [1, 0] } {
             env.sync_disk()?;
             let (wire, batch) = &mut noisy[side];
-            let measured = measure_with_noise(wire, batch, &mut quiet, &message, options)?;
+            let (batches, count) = (std::slice::from_ref(&*batch), 2 * options.in_flight);
+            let measured = repeat_during(
+                || fill_queues(wire, batches, count, options.in_flight, Flush::Default),
+                || quiet.measure_serial_sends(&message, Flush::Sync, slice),
+            )?;
             if round > 0 {
                 latencies[side].merge(&measured);
             }
@@ -69,34 +72,4 @@ pub fn run(env: &BenchEnv, options: &NoisyNeighborArgs) -> anyhow::Result<GoalBe
         results.add(what, "us", us(0)).against("the noise on another broker", us(1)).set_goal(goal);
     }
     Ok(results)
-}
-
-/// Sends single messages while the noisy client sends, and returns how long each took.
-fn measure_with_noise(
-    noisy: &mut BareClient,
-    batch: &PrebuiltBatch,
-    quiet: &mut BareClient,
-    message: &PrebuiltBatch,
-    options: &NoisyNeighborArgs,
-) -> anyhow::Result<LatencyHistogram> {
-    let is_done = AtomicBool::new(false);
-    std::thread::scope(|scope| {
-        let noise = scope.spawn(|| {
-            while !is_done.load(Ordering::Relaxed) {
-                let count = 2 * options.in_flight;
-                noisy.send_pipelined(count, options.in_flight, |wire, _| {
-                    wire.produce(batch, Flush::Default)
-                })?;
-            }
-            anyhow::Ok(())
-        });
-        let measured = quiet.measure_serial_sends(
-            message,
-            Flush::Sync,
-            Duration::from_millis(options.slice_ms),
-        );
-        is_done.store(true, Ordering::Relaxed);
-        noise.join().map_err(|_| anyhow!("the noisy client panicked"))??;
-        measured
-    })
 }

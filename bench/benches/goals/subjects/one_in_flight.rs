@@ -1,6 +1,6 @@
 //! One durable message in flight, against a raw durable write and a round trip.
 
-use crate::baseline::server::{BareLogConfig, BaselineProduceServer};
+use crate::baseline::server::{BareLogConfig, start_produce_server};
 use crate::rig::bare_client::BareClient;
 use crate::rig::bench_env::BenchEnv;
 use crate::rig::cpus::{CpuRole, pin_to};
@@ -54,10 +54,10 @@ pub fn run(env: &BenchEnv, options: &OneInFlightArgs) -> anyhow::Result<GoalBenc
     let store = BareLogConfig {
         file_bytes: 256 << 20,
         block_state: FileBlockState::Recycled,
-        durable: true,
+        ..BareLogConfig::fresh(true)
     };
-    let server = BaselineProduceServer::start(env.temp_dir()?, 1, store)?;
-    let mut floor_wire = BareClient::connect(server.address)?;
+    let server = start_produce_server(env, 1, store)?;
+    let mut floor_wire = server.connect()?;
     let mut bare = LatencyHistogram::default();
     let mut floor = LatencyHistogram::default();
     let one_by_one = |wire: &mut BareClient, into: &mut LatencyHistogram| {

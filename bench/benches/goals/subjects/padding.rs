@@ -1,6 +1,5 @@
 //! The share of padding in the log while single durable messages are in flight.
 
-use crate::rig::bare_client::BareClient;
 use crate::rig::bench_env::BenchEnv;
 use crate::rig::requests::PrebuiltBatch;
 use crate::rig::server;
@@ -28,7 +27,7 @@ pub fn run(env: &BenchEnv, options: &LogPaddingBenchArgs) -> anyhow::Result<Goal
     let mut results = GoalBenchmarkResults::new("padding");
     let folder = env.temp_dir()?;
     let broker = server::BrokerLaunchOptions::new(&folder.path().join("data")).start()?;
-    let mut wire = BareClient::connect(broker.address("listen")?)?;
+    let mut wire = broker.connect()?;
     let topic = wire.create_topic("bench", 1)?;
     let message = [PrebuiltBatch::new(topic, 0, 1, options.body)];
     let names = ["ringmq_padding_bytes_total", "ringmq_unit_bytes_total"];

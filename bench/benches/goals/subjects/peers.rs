@@ -4,13 +4,12 @@
 //! interleaved within each workload, and another one begins in each round.
 
 use crate::rig::bench_env::BenchEnv;
-use crate::rig::cpus::executor_on_broker_cpu;
 use crate::rig::peers::{
     BrokerUnderTest, ComparedBroker, DurabilitySetup, InstalledComparedBroker,
 };
-use crate::rig::raw_disk::{self, FileBlockState, RawDiskWriter, WritePattern};
+use crate::rig::raw_disk::{self, FileBlockState, WritePattern};
 use crate::rig::requests::PrebuiltBatch;
-use anyhow::{Context as _, anyhow};
+use anyhow::Context as _;
 use clap::value_parser;
 use ringmq_bench::goals::GoalBenchmarkResults;
 use ringmq_bench::goals::peers::durability::{self, DiskFlushCounter};
@@ -496,14 +495,6 @@ fn raw_disk_bytes_per_second(env: &BenchEnv) -> anyhow::Result<f64> {
     let path = folder.path().join("raw");
     raw_disk::create_file(&path, RAW_BYTES, FileBlockState::Fresh)?;
     env.sync_disk()?;
-    // An executor pins its thread.
-    let writing = std::thread::spawn(move || {
-        executor_on_broker_cpu(Duration::ZERO)?.run(async {
-            let plan = WritePattern { write_bytes: 1 << 20, queue_depth: 8, durable: false };
-            let mut writer = RawDiskWriter::open(&path, plan).await?;
-            let rate = writer.measure_write_bytes_per_second(RAW_BYTES).await?;
-            writer.close().await.map(|()| rate)
-        })
-    });
-    writing.join().map_err(|_| anyhow!("writing to the raw disk panicked"))?
+    let pattern = WritePattern { write_bytes: 1 << 20, queue_depth: 8, durable: false };
+    raw_disk::measure_on_broker_cpu(path, RAW_BYTES, pattern, Duration::ZERO)
 }

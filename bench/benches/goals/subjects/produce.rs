@@ -4,7 +4,7 @@
 //! Before anything is measured, both logs are filled once. From then on they overwrite recycled
 //! blocks, like a broker that has run for longer than its retention.
 
-use crate::baseline::server::{BareLogConfig, BaselineProduceServer};
+use crate::baseline::server::{BareLogConfig, start_produce_server};
 use crate::baseline::stream::loopback_bytes_per_second;
 use crate::rig::bare_client::BareClient;
 use crate::rig::bench_env::BenchEnv;
@@ -68,14 +68,9 @@ pub fn run(env: &BenchEnv, options: &ProduceArgs) -> anyhow::Result<GoalBenchmar
     let topic = wire.create_topic("bare", options.queues)?;
     let batches = PrebuiltBatch::for_queues(topic, options.queues, options.batch, options.body);
     // Fresh blocks, as the broker's log has at first.
-    let servers = [false, true].map(|durable| {
-        let store = BareLogConfig::fresh(durable);
-        BaselineProduceServer::start(env.temp_dir()?, 1, store)
-    });
-    let [one, other] = servers;
-    let servers = [one?, other?];
-    let mut wires =
-        [BareClient::connect(servers[0].address)?, BareClient::connect(servers[1].address)?];
+    let server = |durable| start_produce_server(env, 1, BareLogConfig::fresh(durable));
+    let servers = [server(false)?, server(true)?];
+    let mut wires = [servers[0].connect()?, servers[1].connect()?];
     let is_selected = |side| options.only.as_deref().is_none_or(|only| only == side);
     prefill_log(&mut wire, &batches, options)?;
     if is_selected("floor") {

@@ -1,6 +1,5 @@
 //! Appending to many queues and fetching from them, against one queue of the same broker.
 
-use crate::rig::bare_client::BareClient;
 use crate::rig::bench_env::BenchEnv;
 use crate::rig::page_cache;
 use crate::rig::requests::PrebuiltBatch;
@@ -44,7 +43,7 @@ pub fn run(env: &BenchEnv, options: &ManyQueuesBenchArgs) -> anyhow::Result<Goal
     let mut fetch = [const { Vec::new() }; 2];
     let folder = env.temp_dir()?;
     let broker = server::BrokerLaunchOptions::new(&folder.path().join("data")).start()?;
-    let mut wire = BareClient::connect(broker.address("listen")?)?;
+    let mut wire = broker.connect()?;
     for round in 0..options.rounds {
         let mut topics = Vec::new();
         for (side, queues) in sides.into_iter().enumerate() {

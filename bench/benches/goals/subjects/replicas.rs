@@ -54,19 +54,8 @@ pub fn run(env: &BenchEnv, options: &ReplicasArgs) -> anyhow::Result<GoalBenchma
     let slave = BrokerTestbed::start(other.as_ref().unwrap_or(env), &flags(&slave))?;
     while master.broker.metric_after_refresh("ringmq_in_sync_replicas")? < 2.0 {}
     let sides = [vec![&master, &slave], vec![&single]];
-    let mut all = [const { [const { Vec::new() }; METRICS.len()] }; 2];
-    // The first round warms up.
-    for round in 0..=options.rounds {
-        let mut order = [0, 1];
-        order.rotate_left(round % 2);
-        for at in order {
-            env.sync_disk()?;
-            let values = measure(&sides[at], round, options)?;
-            if round > 0 {
-                all[at].iter_mut().zip(values).for_each(|(all, value)| all.push(value));
-            }
-        }
-    }
+    let all: [_; 2] =
+        env.interleave(options.rounds, |side, round| measure(&sides[side], round, options))?;
     let [set, single] = &all;
     for ((what, unit), (set, single)) in METRICS.into_iter().zip(set.iter().zip(single)) {
         results.add_paired(what, unit, set, "a single broker", single);

@@ -1,7 +1,6 @@
 //! From start to ready with a full log that is not in memory: after `kill -9`, and after a clean
 //! stop.
 
-use crate::rig::bare_client::BareClient;
 use crate::rig::bench_env::BenchEnv;
 use crate::rig::page_cache;
 use crate::rig::requests::PrebuiltBatch;
@@ -37,7 +36,7 @@ pub fn run(env: &BenchEnv, options: &RestartArgs) -> anyhow::Result<GoalBenchmar
     let data = folder.path().join("data");
     let start = || server::BrokerLaunchOptions::new(&data).start();
     let mut broker = start()?;
-    let mut wire = BareClient::connect(broker.address("listen")?)?;
+    let mut wire = broker.connect()?;
     let topic = wire.create_topic("bench", options.queues)?;
     let batches = PrebuiltBatch::for_queues(topic, options.queues, options.batch, options.body);
     let batch_bytes = batches[0].bytes.len() as u64;
@@ -54,7 +53,7 @@ pub fn run(env: &BenchEnv, options: &RestartArgs) -> anyhow::Result<GoalBenchmar
         // Append the maximum that can follow a snapshot, so that each round replays as much as the
         // first.
         if round > 0 {
-            let mut wire = BareClient::connect(broker.address("listen")?)?;
+            let mut wire = broker.connect()?;
             fill_queues(&mut wire, &batches, (768 << 20) / batch_bytes, IN_FLIGHT, Flush::Default)?;
         }
         broker.kill()?;
@@ -84,7 +83,7 @@ pub fn run(env: &BenchEnv, options: &RestartArgs) -> anyhow::Result<GoalBenchmar
 
 /// Checks that the first messages can be read.
 fn check_readable(broker: &ServerProcess, topic: u32, options: &RestartArgs) -> anyhow::Result<()> {
-    let mut wire = BareClient::connect(broker.address("listen")?)?;
+    let mut wire = broker.connect()?;
     read_all(&mut wire, topic, options.queues, u64::from(options.batch), 64 << 10)?;
     Ok(())
 }

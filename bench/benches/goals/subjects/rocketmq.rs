@@ -2,8 +2,10 @@
 //! all servers share the CPUs. Also measures the latency that the gateway adds, against the client
 //! crate.
 
+use crate::rig::bare_client::connect_without_delay;
 use crate::rig::bench_env::BenchEnv;
 use crate::rig::rocketmq::{JavaClientTestbed, build_java_client};
+use crate::rig::testbed::current_thread_runtime;
 use anyhow::Context as _;
 use ringmq::{Client, Compression, Flush, Message};
 use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, median};
@@ -34,30 +36,20 @@ pub struct RocketMqArgs {
     singles: usize,
 }
 
-/// A workload of the Java client.
-struct JavaWorkload {
-    name: &'static str,
-    /// Arguments of `Load.java`: operation, message count, concurrent threads or requests, and
-    /// durability.
-    load_java_args: (&'static str, u64, u32, &'static str),
-}
+/// Arguments of `Load.java`: operation, message count, concurrent threads or requests, and
+/// durability.
+type LoadJavaArgs = (&'static str, u64, u32, &'static str);
 
-const fn java_workload(
-    name: &'static str,
-    command: (&'static str, u64, u32, &'static str),
-) -> JavaWorkload {
-    JavaWorkload { name, load_java_args: command }
-}
-
-const WORKLOADS: [JavaWorkload; 8] = [
-    java_workload("one durable message in flight", ("sync", 2000, 1, "durable")),
-    java_workload("one message in flight", ("sync", 5000, 1, "written")),
-    java_workload("32 threads, durable", ("sync", 20_000, 32, "durable")),
-    java_workload("32 threads", ("sync", 30_000, 32, "written")),
-    java_workload("256 in flight", ("async", 40_000, 256, "written")),
-    java_workload("batches, durable", ("batch", 200_000, 8, "durable")),
-    java_workload("batches", ("batch", 200_000, 8, "written")),
-    java_workload("push consumer", ("push", 200_000, 1, "written")),
+/// The workloads of the Java client, with their names.
+const WORKLOADS: [(&str, LoadJavaArgs); 8] = [
+    ("one durable message in flight", ("sync", 2000, 1, "durable")),
+    ("one message in flight", ("sync", 5000, 1, "written")),
+    ("32 threads, durable", ("sync", 20_000, 32, "durable")),
+    ("32 threads", ("sync", 30_000, 32, "written")),
+    ("256 in flight", ("async", 40_000, 256, "written")),
+    ("batches, durable", ("batch", 200_000, 8, "durable")),
+    ("batches", ("batch", 200_000, 8, "written")),
+    ("push consumer", ("push", 200_000, 1, "written")),
 ];
 
 pub fn run(env: &BenchEnv, options: &RocketMqArgs) -> anyhow::Result<GoalBenchmarkResults> {
@@ -70,16 +62,14 @@ pub fn run(env: &BenchEnv, options: &RocketMqArgs) -> anyhow::Result<GoalBenchma
     let mut gateway_cpu_us = Vec::new();
     // The first round warms up.
     for round in 0..=options.rounds {
-        for (workload, samples) in WORKLOADS.iter().zip(&mut all) {
-            let (command, count, parallel, mode) = workload.load_java_args;
+        for ((name, args), samples) in WORKLOADS.into_iter().zip(&mut all) {
+            let (command, count, parallel, mode) = args;
             let count = (count * options.share / 100).max(BATCH) / BATCH * BATCH;
             // A consumer reads what was just sent in batches.
             let sent =
                 if command == "push" { "batch-written" } else { &format!("{command}-{mode}") };
             let command = format!("{command} {sent}-{round} {count} {parallel} {mode}");
-            let mut side_order = [0, 1];
-            side_order.rotate_left(round % 2);
-            for at in side_order {
+            for at in [round % 2, 1 - round % 2] {
                 env.sync_disk()?;
                 let before = sides[at].cpu_seconds()?;
                 let rate = sides[at].measure_message_rate(&command)?;
@@ -91,14 +81,14 @@ pub fn run(env: &BenchEnv, options: &RocketMqArgs) -> anyhow::Result<GoalBenchma
                 let cpu_us = |seconds: f64| seconds * 1e6 / count as f64;
                 samples[at][0].push(rate);
                 samples[at][1].push(cpu_us(used.iter().sum()));
-                if at == 0 && workload.name == "batches" {
+                if at == 0 && name == "batches" {
                     gateway_cpu_us.extend(used.last().copied().map(cpu_us));
                 }
             }
         }
     }
-    for (workload, [ours, theirs]) in WORKLOADS.iter().zip(&all) {
-        let cpu_goal = match workload.load_java_args {
+    for ((name, args), [ours, theirs]) in WORKLOADS.into_iter().zip(&all) {
+        let cpu_goal = match args {
             ("push", ..) => GoalBound::AtMost(0.5),
             // The scoreboard has their targets.
             ("sync", _, _, "written") => GoalBound::Shown,
@@ -106,8 +96,7 @@ pub fn run(env: &BenchEnv, options: &RocketMqArgs) -> anyhow::Result<GoalBenchma
         };
         let goals = [("messages/s", GoalBound::AtLeast(1.0)), ("us/message", cpu_goal)];
         for (at, (unit, goal)) in goals.into_iter().enumerate() {
-            let what =
-                if at == 0 { workload.name.to_owned() } else { format!("CPU, {}", workload.name) };
+            let what = if at == 0 { name.to_owned() } else { format!("CPU, {name}") };
             results.add_rounds(&what, &ours[at]);
             results.add_rounds(&format!("{what}, RocketMQ"), &theirs[at]);
             results.add_paired(what, unit, &ours[at], "RocketMQ", &theirs[at]).set_goal(goal);
@@ -128,7 +117,7 @@ fn measure_gateway_overhead(
     let mut trips = RoundTripProbe::start(CpuPlacement::OnTwoCpus)?;
     trips.measure(Duration::from_secs(1))?;
     let trip = trips.finish()?.percentile_us(50.0);
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let runtime = current_thread_runtime()?;
     let (direct, through) = runtime.block_on(async {
         let client = Client::connect(&side.namesrv()?).await?;
         let producer = client.producer("added").compression(Compression::None).build().await?;
@@ -177,8 +166,7 @@ impl RepeatingRemotingSender {
         frame.extend((header.len() as u32).to_be_bytes());
         frame.extend(header.as_bytes());
         frame.resize(frame.len() + BODY, b'x');
-        let stream = TcpStream::connect(address)?;
-        stream.set_nodelay(true)?;
+        let stream = connect_without_delay(address)?;
         Ok(RepeatingRemotingSender { stream, frame, response: Vec::new() })
     }
 

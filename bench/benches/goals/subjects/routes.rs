@@ -1,8 +1,8 @@
 //! A name server of 100 000 topics: brokers register, send heartbeats and changes, clients query
 //! routes.
 
-use crate::baseline::echo::EchoServer;
-use crate::rig::bare_client::BareClient;
+use crate::baseline::echo::start_echo_server;
+use crate::rig::bare_client::{BareClient, connect_without_delay};
 use crate::rig::cpus::{CpuRole, pin_to};
 use crate::rig::open_loop::{IdleStrategy, open_loop};
 use crate::rig::server;
@@ -19,7 +19,6 @@ use ringmq_schema::route::{
     QueryRoute, QueryRouteArgs, RegisterBroker, RegisterBrokerArgs, TopicRegistration,
     TopicRegistrationArgs,
 };
-use std::net::{SocketAddr, TcpStream};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
@@ -56,7 +55,7 @@ pub fn run(options: &RoutesArgs) -> anyhow::Result<GoalBenchmarkResults> {
     let mut results = GoalBenchmarkResults::new("routes");
     // A process inherits the CPU of the thread that starts it.
     pin_to(CpuRole::Broker)?;
-    let namesrv = server::start_namesrv()?;
+    let namesrv = server::start_namesrv(&[])?;
     pin_to(CpuRole::Client)?;
     let address = namesrv.address("listen")?;
     let names: Vec<String> =
@@ -78,12 +77,11 @@ pub fn run(options: &RoutesArgs) -> anyhow::Result<GoalBenchmarkResults> {
     results.add("a broker registers all its topics, slowest", "s", slowest).at_most(1.0);
 
     // What a broker sends each second when nothing has changed, and for a changed topic.
-    let heartbeat = encode_frame(Opcode::BrokerHeartbeat, |fbb| {
-        BrokerHeartbeat::create(
-            fbb,
-            &BrokerHeartbeatArgs { version: 1, hash, ..Default::default() },
-        )
-    });
+    let heartbeat_table = move |fbb: &mut Fbb| {
+        let args = BrokerHeartbeatArgs { version: 1, hash, ..Default::default() };
+        BrokerHeartbeat::create(fbb, &args)
+    };
+    let heartbeat = encode_frame(Opcode::BrokerHeartbeat, heartbeat_table);
     let changed = {
         let old_hash = topic_route_hash(&names[0], 1, 1, options.queues);
         let new_hash = topic_route_hash(&names[0], 1, 2, options.queues);
@@ -102,12 +100,7 @@ pub fn run(options: &RoutesArgs) -> anyhow::Result<GoalBenchmarkResults> {
     let heartbeats = std::thread::spawn(move || -> anyhow::Result<()> {
         loop {
             for broker in &mut brokers {
-                let response = broker.call(Opcode::BrokerHeartbeat, |fbb| {
-                    BrokerHeartbeat::create(
-                        fbb,
-                        &BrokerHeartbeatArgs { version: 1, hash, ..Default::default() },
-                    )
-                })?;
+                let response = broker.call(Opcode::BrokerHeartbeat, heartbeat_table)?;
                 let need_full = frame::read_table::<BrokerAnswer<'_>>(&response)?.need_full();
                 ensure!(!need_full, "the name server's table differs");
             }
@@ -117,13 +110,9 @@ pub fn run(options: &RoutesArgs) -> anyhow::Result<GoalBenchmarkResults> {
             }
         }
     });
-    let echo = EchoServer::start(options.connections)?;
-    let query_streams = open_connections(address, options.connections)?;
-    let echo_streams = (0..options.connections).map(|_| {
-        let stream = TcpStream::connect(echo.address)?;
-        stream.set_nodelay(true)?;
-        Ok(stream)
-    });
+    let echo = start_echo_server(options.connections)?;
+    let query_streams = BareClient::open_streams(address, options.connections)?;
+    let echo_streams = (0..options.connections).map(|_| connect_without_delay(echo.address));
     let echo_streams = echo_streams.collect::<anyhow::Result<Vec<_>>>()?;
     let mut frames = FrameBuilder::new();
     let mut frame = move |number: u64| {
@@ -183,10 +172,6 @@ pub fn run(options: &RoutesArgs) -> anyhow::Result<GoalBenchmarkResults> {
     Ok(results)
 }
 
-fn open_connections(address: SocketAddr, connections: usize) -> anyhow::Result<Vec<TcpStream>> {
-    (0..connections).map(|_| Ok(BareClient::connect(address)?.stream)).collect()
-}
-
 fn topic_route_hash(name: &str, id: u32, version: u64, queues: u32) -> u64 {
     route_hash(name, id, version, queues, queues, PERMISSION, 0)
 }
@@ -203,19 +188,13 @@ fn registrations(
         .map(|(id, name)| {
             let name = Some(fbb.create_string(name));
             let args = TopicRegistrationArgs {
-                places: None,
                 name,
                 id,
                 version,
                 read_queues: queues,
                 write_queues: queues,
                 permission: PERMISSION,
-                message_type: 0,
-                deleted: false,
-                latest_per_key: false,
-                layout: None,
-                ordering_layout: None,
-                growths: None,
+                ..Default::default()
             };
             TopicRegistration::create(fbb, &args)
         })
@@ -239,15 +218,13 @@ fn register_broker(
                 let args = RegisterBrokerArgs {
                     cluster: Some(fbb.create_string("bench")),
                     broker: Some(fbb.create_string(&format!("broker-{number}"))),
-                    broker_id: 0,
                     address: Some(fbb.create_string(&format!("127.0.0.1:{}", 20_000 + number))),
                     instance: number as u64 + 1,
                     shards: 8,
                     version: 1,
                     hash,
                     topics: Some(registrations(fbb, names, first_id, 1, options.queues)),
-                    data: 0,
-                    logs: None,
+                    ..Default::default()
                 };
                 RegisterBroker::create(fbb, &args)
             })?

@@ -53,20 +53,8 @@ pub fn run(
     let mut results = GoalBenchmarkResults::new("runtimes");
     let start = |runtime: &str| BrokerTestbed::start(env, &[format!("--runtime={runtime}")]);
     let beds = [start("portable")?, start("io_uring")?];
-    // The value of each round, by side and metric.
-    let mut sides = [const { [const { Vec::new() }; METRICS.len()] }; 2];
-    // The first round warms up.
-    for round in 0..=options.rounds {
-        let mut order = [0, 1];
-        order.rotate_left(round % 2);
-        for at in order {
-            env.sync_disk()?;
-            let values = measure(&beds[at], round, options)?;
-            if round > 0 {
-                sides[at].iter_mut().zip(values).for_each(|(all, value)| all.push(value));
-            }
-        }
-    }
+    let sides: [_; 2] =
+        env.interleave(options.rounds, |side, round| measure(&beds[side], round, options))?;
     let idle = idle_cpu_percent(&beds, options.idle_seconds)?;
     let [portable, ring] = &sides;
     for ((what, unit, goal), (portable_values, ring_values)) in

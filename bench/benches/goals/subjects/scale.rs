@@ -54,7 +54,7 @@ type GatewayOperation = fn(&mut GatewayUnderLoad) -> anyhow::Result<()>;
 impl GatewayUnderLoad {
     fn start(namesrv: SocketAddr, files: usize) -> anyhow::Result<GatewayUnderLoad> {
         let flags = [format!("--connections-max={files}"), "--http-listen=127.0.0.1:0".to_owned()];
-        let gateway = server::start_gateway_with(namesrv, &flags)?;
+        let gateway = server::start_gateway(namesrv, &flags)?;
         let broker =
             BareRemotingClient::connect(gateway.address("listen")?)?.broker_address("t0")?;
         let producer = BareRemotingClient::connect(broker)?;

@@ -6,20 +6,18 @@
 //! writes, is measured too: where it reaches less than half of the echo's rate, no broker can meet
 //! the goal.
 
-use crate::baseline::echo::EchoServer;
+use crate::baseline::echo::start_echo_server;
 use crate::baseline::log::{BLOCK_BYTES, WRITES_IN_FLIGHT};
-use crate::baseline::server::{BareLogConfig, BaselineProduceServer};
+use crate::baseline::server::{BareLogConfig, start_produce_server};
 use crate::rig::bench_env::BenchEnv;
-use crate::rig::cpus::{BUSY_POLL, executor_on_broker_cpu};
+use crate::rig::cpus::BUSY_POLL;
 use crate::rig::pipelined::PipelinedConnection;
-use crate::rig::raw_disk::{self, FileBlockState, RawDiskWriter, WritePattern};
+use crate::rig::raw_disk::{self, FileBlockState, WritePattern};
 use crate::rig::requests::PrebuiltBatch;
 use crate::rig::testbed::{BrokerTestbed, RECYCLE_AFTER_BYTES, current_thread_runtime};
-use anyhow::Context as _;
 use futures_util::future::try_join_all;
 use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound};
 use ringmq_schema::produce::Flush;
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 #[derive(Debug, clap::Args)]
@@ -46,16 +44,19 @@ pub struct SingleSendsBenchArgs {
 
 /// Each measurement of the disk writes this much, over the same blocks.
 const DISK_BYTES: u64 = 512 << 20;
+/// Durable writes with the log's max write size and queue depth.
+const DISK_WRITES: WritePattern =
+    WritePattern { write_bytes: BLOCK_BYTES, queue_depth: WRITES_IN_FLIGHT, durable: true };
 
 pub fn run(env: &BenchEnv, options: &SingleSendsBenchArgs) -> anyhow::Result<GoalBenchmarkResults> {
     let mut results = GoalBenchmarkResults::new("singles");
     let bed = BrokerTestbed::start(env, &options.broker)?;
     let topic = bed.connect()?.create_topic("bare", options.connections as u32)?;
-    let echo = EchoServer::start(options.connections)?;
+    let echo = start_echo_server(options.connections)?;
     let runtime = current_thread_runtime()?;
     let _guard = runtime.enter();
     let store = BareLogConfig::fresh(true);
-    let server = BaselineProduceServer::start(env.temp_dir()?, options.connections, store)?;
+    let server = start_produce_server(env, options.connections, store)?;
     let folder = env.temp_dir()?;
     let disk = folder.path().join("raw");
     raw_disk::create_file(&disk, DISK_BYTES, FileBlockState::Recycled)?;
@@ -101,7 +102,9 @@ pub fn run(env: &BenchEnv, options: &SingleSendsBenchArgs) -> anyhow::Result<Goa
             rates.push(runtime.block_on(measure_responses_per_second(lanes, options))?);
         }
         env.sync_disk()?;
-        disk_rates.push(raw_disk_bytes_per_second(&disk)? / record_bytes as f64);
+        let rate =
+            raw_disk::measure_on_broker_cpu(disk.clone(), DISK_BYTES, DISK_WRITES, BUSY_POLL)?;
+        disk_rates.push(rate / record_bytes as f64);
     }
     drop((echoes, floors));
     echo.join()?;
@@ -132,24 +135,4 @@ async fn measure_responses_per_second(
         lanes.iter_mut().map(|(lane, frames, bytes)| lane.closed_loop(frames, *bytes, until));
     let responses: u64 = try_join_all(loops).await?.into_iter().sum();
     Ok(responses as f64 / started.elapsed().as_secs_f64())
-}
-
-/// Bytes per second of durable writes to the raw disk, with the log's max write size and queue
-/// depth.
-fn raw_disk_bytes_per_second(path: &Path) -> anyhow::Result<f64> {
-    let path = path.to_owned();
-    let writes = std::thread::spawn(move || {
-        executor_on_broker_cpu(BUSY_POLL)?.run(async move {
-            let plan = WritePattern {
-                write_bytes: BLOCK_BYTES,
-                queue_depth: WRITES_IN_FLIGHT,
-                durable: true,
-            };
-            let mut writer = RawDiskWriter::open(&path, plan).await?;
-            let rate = writer.measure_write_bytes_per_second(DISK_BYTES).await;
-            writer.close().await?;
-            rate
-        })
-    });
-    writes.join().ok().context("writing to the raw disk panicked")?
 }

@@ -1,7 +1,7 @@
 //! Messages of 64 bytes in batches of 1000: producing them, and consuming them from memory.
 
-use crate::baseline::sender::BaselineFetchServer;
-use crate::baseline::server::{BareLogConfig, BaselineProduceServer};
+use crate::baseline::sender::start_fetch_server;
+use crate::baseline::server::{BareLogConfig, start_produce_server};
 use crate::rig::bare_client::BareClient;
 use crate::rig::bench_env::BenchEnv;
 use crate::rig::cpus::BUSY_POLL;
@@ -39,15 +39,15 @@ pub fn run(env: &BenchEnv, options: &SmallMessagesArgs) -> anyhow::Result<GoalBe
     let bed = BrokerTestbed::start(env, &options.broker)?;
     let mut wire = bed.connect()?;
     let store = BareLogConfig::fresh(false);
-    let server = BaselineProduceServer::start(env.temp_dir()?, 1, store)?;
-    let mut floor_wire = BareClient::connect(server.address)?;
+    let server = start_produce_server(env, 1, store)?;
+    let mut floor_wire = server.connect()?;
     let batch = |topic| PrebuiltBatch::new(topic, 0, options.batch, options.body);
     let durable = wire.create_topic("durable", 1)?;
     let last = [batch(durable)];
     let count = (options.mib << 20) / batch(0).bytes.len() as u64;
     let records = count * u64::from(options.batch);
-    let sender = BaselineFetchServer::start(&batch(0), count, BUSY_POLL)?;
-    let mut sender_wire = BareClient::connect(sender.address)?;
+    let sender = start_fetch_server(&batch(0), count, BUSY_POLL)?;
+    let mut sender_wire = sender.connect()?;
     let mut produce_rates = Vec::new();
     let mut consume_rates = Vec::new();
     let mut bare_in = Vec::new();

@@ -1,15 +1,15 @@
 //! One consumer of messages in memory, against one stream over the loopback, and against a minimal
 //! server that sends the same messages.
 
-use crate::baseline::sender::BaselineFetchServer;
+use crate::baseline::sender::start_fetch_server;
 use crate::baseline::stream::loopback_bytes_per_second;
-use crate::rig::bare_client::BareClient;
 use crate::rig::bench_env::BenchEnv;
+use crate::rig::consumer::poll_at_least;
 use crate::rig::cpus::{BUSY_POLL, CpuRole};
 use crate::rig::requests::PrebuiltBatch;
 use crate::rig::testbed::{BrokerTestbed, current_thread_runtime};
 use crate::rig::traffic::{fill_queues, read_all};
-use anyhow::{Context as _, bail};
+use anyhow::Context as _;
 use ringmq::{Client, ConsumeFrom, Filter, SeekTo};
 use ringmq_bench::goals::GoalBenchmarkResults;
 use ringmq_schema::produce::Flush;
@@ -54,8 +54,8 @@ pub fn run(env: &BenchEnv, options: &TailReadBenchArgs) -> anyhow::Result<GoalBe
     let records = count * 100;
     fill_queues(&mut wire, &batches, count, 64, Flush::Sync)?;
     let runtime = current_thread_runtime()?;
-    let sender = BaselineFetchServer::start(&batches[0], count, BUSY_POLL)?;
-    let floor_wire = BareClient::connect(sender.address)?;
+    let sender = start_fetch_server(&batches[0], count, BUSY_POLL)?;
+    let floor_wire = sender.connect()?;
     let bytes = (u64::from(options.times) * records) as f64 * options.body as f64;
     let mut sides = [(wire, options.queues), (floor_wire, 1)];
     let mut streams = Vec::new();
@@ -114,15 +114,7 @@ async fn client_crate_bytes_per_second(
         for (queue, _) in consumer.positions() {
             consumer.seek(&queue, SeekTo::Offset(0)).await?;
         }
-        let mut received = 0;
-        while received < enough {
-            let polled = consumer.poll(TIMEOUT).await?;
-            if polled.is_empty() {
-                bail!("{received} of {records} messages came, then none");
-            }
-            received += polled.len() as u64;
-        }
-        bodies += received;
+        bodies += poll_at_least(&mut consumer, enough).await?;
     }
     let rate = (bodies * options.body as u64) as f64 / started.elapsed().as_secs_f64();
     consumer.close(TIMEOUT).await?;

@@ -46,7 +46,7 @@ pub fn run(env: &BenchEnv, options: &TimersArgs) -> anyhow::Result<GoalBenchmark
     let mut results = GoalBenchmarkResults::new("timers");
     let folder = env.temp_dir()?;
     let broker = server::BrokerLaunchOptions::new(&folder.path().join("data")).start()?;
-    let mut wire = BareClient::connect(broker.address("listen")?)?;
+    let mut wire = broker.connect()?;
     let topic = wire.create_topic("bench", 1)?;
     let count = options.thousands * 1000;
     let empty = broker.resident_mib()?;

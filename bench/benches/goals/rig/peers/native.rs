@@ -29,7 +29,7 @@ impl RingmqDriver {
         release: Option<&Path>,
         setup: DurabilitySetup,
     ) -> anyhow::Result<RingmqDriver> {
-        let namesrv = server::start_namesrv()?;
+        let namesrv = server::start_namesrv(&[])?;
         let address = namesrv.address("listen")?;
         let mut servers: Vec<ServerProcess> = Vec::new();
         for id in 0..setup.replicas() {
