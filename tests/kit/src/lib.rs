@@ -18,12 +18,14 @@
 
 mod builder;
 pub mod certificates;
+mod checks;
 mod cli;
 mod clients;
 mod cluster;
 pub mod dashboard;
 pub mod learners;
 pub mod link;
+mod lists;
 pub mod messages;
 pub mod numbered;
 pub mod partition;
@@ -37,8 +39,10 @@ pub mod users;
 pub mod wait;
 
 pub use builder::ClusterBuilder;
+pub use checks::{assert_contains, assert_error, assert_error_kind};
 pub use cli::{CliCommand, CommandOutput, run_checked};
 pub use cluster::Cluster;
+pub use lists::{files_below, files_in, sorted};
 pub use process::{ServerProcess, sum_of_metric};
 pub use programs::{all_binaries, binary, example, last_release_bin_dir};
 pub use replica_sets::{is_replicated, kill_together};

@@ -2,8 +2,8 @@
 
 use crate::wait::{WAIT_TIMEOUT, WaitDeadline};
 use ringmq::{
-    Admin, Client, ConsumeFrom, Filter, Message, Producer, Queue, QueueStats, Record, SendReceipt,
-    TopicSpec,
+    Admin, Client, ConsumeFrom, Filter, Message, Producer, PullConsumer, PullConsumerBuilder,
+    PushConsumerBuilder, Queue, QueueStats, Record, SendReceipt, SimpleConsumerBuilder, TopicSpec,
 };
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -103,6 +103,39 @@ pub async fn send_all(
         receipts.push(delivery.await.expect("it is stored"));
     }
     receipts
+}
+
+/// Sends these messages, and waits for each acknowledgement before the next send.
+pub async fn send_each(producer: &Producer, messages: impl IntoIterator<Item = Message>) {
+    for message in messages {
+        let _ = producer.send(message).await.expect("it is stored");
+    }
+}
+
+/// A push consumer of a whole topic, whose group starts at the first message.
+pub fn push_from_first(client: &Client, group: &str, topic: &str) -> PushConsumerBuilder {
+    client.push_consumer(group).subscribe(topic, Filter::all()).from(ConsumeFrom::First)
+}
+
+/// A pull consumer of a whole topic, whose group starts at the first message.
+pub fn pull_from_first(client: &Client, group: &str, topic: &str) -> PullConsumerBuilder {
+    client.pull_consumer(group).subscribe(topic, Filter::all()).from(ConsumeFrom::First)
+}
+
+/// A simple consumer of a whole topic, whose group starts at the first message.
+pub fn pop_from_first(client: &Client, group: &str, topic: &str) -> SimpleConsumerBuilder {
+    client.simple_consumer(group).subscribe(topic, Filter::all()).from(ConsumeFrom::First)
+}
+
+/// Polls until `count` records have arrived.
+pub async fn poll_all(consumer: &mut PullConsumer, count: usize) -> Vec<Record> {
+    let mut all = Vec::new();
+    let started = Instant::now();
+    while all.len() < count {
+        all.extend(consumer.poll(Duration::from_millis(100)).await.expect("it goes on"));
+        assert!(started.elapsed() < WAIT_TIMEOUT, "{} of {count} came", all.len());
+    }
+    all
 }
 
 /// The min and max offset of each queue of a topic. The max offset is the next to be assigned.

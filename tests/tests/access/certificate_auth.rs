@@ -4,7 +4,8 @@
 use super::tls::{with_client_certificate, with_tls};
 use ringmq::{Client, ErrorKind, Message, Tls};
 use ringmq_test_kit::certificates::TestCertificates;
-use ringmq_test_kit::{CliCommand, TestRuntime, TestServer, until_ok};
+use ringmq_test_kit::messages::send_each;
+use ringmq_test_kit::{CliCommand, TestRuntime, TestServer, assert_error, until_ok};
 use std::path::Path;
 
 /// Generates a client certificate for this name, signed by a new CA.
@@ -55,12 +56,9 @@ fn certificates_authenticate_users_and_the_servers_of_the_cluster() {
         let connect = async || Client::builder(&*namesrv).tls(tls.clone()).connect().await;
         let client = until_ok("the user is known", connect).await;
         let producer = client.producer("shop").build().await.unwrap();
-        for number in 0..4 {
-            let _ = producer.send(Message::new("orders", number.to_string())).await.unwrap();
-        }
-        let error = client.admin().delete_topic("orders").await.unwrap_err();
-        assert_eq!(error.kind(), ErrorKind::Denied, "{error}");
-        assert!(error.to_string().contains("user shop may not delete"), "{error}");
+        send_each(&producer, (0..4).map(|number| Message::new("orders", number.to_string()))).await;
+        let result = client.admin().delete_topic("orders").await;
+        assert_error(result, ErrorKind::Denied, "user shop may not delete");
     });
 }
 

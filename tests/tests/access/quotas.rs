@@ -2,10 +2,11 @@
 
 use super::secured_cluster;
 use super::users::{log_in_when_ready, wait_for_user};
-use ringmq::{Compression, ConsumeFrom, ErrorKind, Filter, Message, PullConsumer};
+use ringmq::{Compression, ErrorKind, Message, PullConsumer};
 use ringmq_schema::error::Status;
+use ringmq_test_kit::messages::{pull_from_first, send_each};
 use ringmq_test_kit::users::password;
-use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, eventually};
+use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, assert_contains, assert_error, eventually};
 use ringmq_tests::wire::WireClient;
 use serde_json::Value;
 use std::time::Duration;
@@ -33,8 +34,7 @@ fn body(number: usize) -> Vec<u8> {
 /// Reads all messages of the topic as this user. One-way messages may have another order.
 async fn read_all(cluster: &Cluster, user: &str) -> PullConsumer {
     let client = cluster.connect_as(user).await.unwrap();
-    let consumer = client.pull_consumer("readers").subscribe("t", Filter::all());
-    let mut consumer = consumer.from(ConsumeFrom::First).build().await.unwrap();
+    let mut consumer = pull_from_first(&client, "readers", "t").build().await.unwrap();
     let mut received = Vec::new();
     while received.len() < MESSAGES {
         received
@@ -61,9 +61,7 @@ fn over_its_limit_of_bytes_a_user_waits_and_loses_nothing() {
         let shop = wait_for_user(&cluster, "shop").await;
         let producer = shop.producer("shop").timeout(WAIT_TIMEOUT).compression(Compression::None);
         let producer = producer.build().await.unwrap();
-        for number in 0..MESSAGES {
-            let _ = producer.send(Message::new("t", body(number))).await.unwrap();
-        }
+        send_each(&producer, (0..MESSAGES).map(|number| Message::new("t", body(number)))).await;
         let rejections = broker.metric(REJECTIONS_METRIC);
         assert!(rejections > 0.0, "four seconds of messages were not sent at once");
         let _consumer = read_all(&cluster, "shop").await;
@@ -105,18 +103,13 @@ fn an_excess_connection_is_rejected_with_the_limit_and_how_to_raise_it() {
     let mut third = WireClient::connect(broker.address(), 0).unwrap();
     let (status, reason) = third.authenticate("shop", &password("shop")).unwrap();
     assert_eq!(status, Status::TooManyConnections);
-    assert!(
-        reason.contains("has 2 connections") && reason.contains("--max-connections 4"),
-        "{reason}"
-    );
+    assert_contains(reason, &["has 2 connections", "--max-connections 4"]);
     assert!(broker.metric(REJECTIONS_METRIC) >= 1.0);
     cluster.block_on(async {
         wait_for_user(&cluster, "shop").await;
         let shop = cluster.client_builder_as("shop").request_timeout(Duration::from_secs(2));
         let shop = shop.connect().await.unwrap();
-        let error = shop.admin().describe_topic("t").await.unwrap_err();
-        assert_eq!(error.kind(), ErrorKind::Busy, "{error}");
-        assert!(error.to_string().contains("--max-connections"), "{error}");
+        assert_error(shop.admin().describe_topic("t").await, ErrorKind::Busy, "--max-connections");
     });
     drop(first);
     eventually("there is room for another one", || connect().1 == Status::Ok);

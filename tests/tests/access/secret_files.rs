@@ -5,7 +5,7 @@ use super::users::log_in_when_ready;
 use ringmq::access::UserSpec;
 use ringmq_access::SERVER_USER;
 use ringmq_schema::error::Status;
-use ringmq_test_kit::{CommandOutput, TestServer, eventually};
+use ringmq_test_kit::{CommandOutput, TestServer, assert_contains, eventually};
 use std::os::unix::fs::PermissionsExt as _;
 
 fn utf16(text: &str) -> Vec<u8> {
@@ -47,8 +47,7 @@ fn a_byte_order_mark_is_no_part_of_a_password() {
 
     for saved in [&b"s\xe9cret\n"[..], b"s\0e\0c\0\n\0", "s\u{fffd}cret\n".as_bytes()] {
         std::fs::write(&path, saved).unwrap();
-        let error = create("never").exits_with(1).stderr;
-        assert!(error.contains("not valid UTF-8") && error.contains(file), "{error}");
+        assert_contains(create("never").exits_with(1).stderr, &["not valid UTF-8", file]);
     }
 }
 

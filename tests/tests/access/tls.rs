@@ -7,7 +7,8 @@ use ringmq_test_kit::messages::{
     create_topic, read_topic, send_all, send_bodies, wait_for_brokers,
 };
 use ringmq_test_kit::{
-    CliCommand, Cluster, TestRuntime, TestServer, WAIT_TIMEOUT, eventually, until,
+    CliCommand, Cluster, TestRuntime, TestServer, WAIT_TIMEOUT, assert_contains, eventually,
+    sorted, until,
 };
 use ringmq_tests::random::SmallRng;
 use ringmq_tls::BlockingStream;
@@ -40,9 +41,7 @@ pub(super) fn with_client_certificate(command: CliCommand, own: &TestCertificate
 /// Reads all bodies of a topic, and sorts them.
 async fn sorted_bodies(client: &Client, topic: &str) -> Vec<Vec<u8>> {
     let read = read_topic(client, topic).await;
-    let mut all: Vec<_> = read.into_values().flatten().map(|r| r.body().to_vec()).collect();
-    all.sort();
-    all
+    sorted(read.into_values().flatten().map(|r| r.body().to_vec()))
 }
 
 pub(crate) fn parse_metric(text: &str, name: &str) -> f64 {
@@ -169,8 +168,7 @@ fn each_mistake_has_an_error_that_says_what_to_do() {
         ("--tls-key", other.path("server.key"), "is not the key of the certificate"),
     ] {
         broker.set_flag(flag, file.display());
-        let error = broker.try_start().unwrap_err();
-        assert!(error.contains(words), "{error}");
+        assert_contains(broker.try_start().unwrap_err(), &[words]);
     }
 }
 

@@ -11,8 +11,8 @@ use ringmq_schema::opcode::Opcode;
 use ringmq_test_kit::users::{PASSWORD_MARKER, password};
 use ringmq_test_kit::wait::WaitDeadline;
 use ringmq_test_kit::{
-    CliCommand, Cluster, CommandOutput, TestServer, WAIT_TIMEOUT, eventually, eventually_ok,
-    until_ok,
+    CliCommand, Cluster, CommandOutput, TestServer, WAIT_TIMEOUT, assert_error_kind, eventually,
+    eventually_ok, until_ok,
 };
 use ringmq_tests::wire::WireClient;
 use std::net::SocketAddr;
@@ -79,8 +79,7 @@ fn each_user_does_what_its_acl_rules_allow_on_all_brokers() {
         let advice = "`ringmq acl create shop --allow publish --topic invoices`";
         assert!(rejected.to_string().contains(advice), "{rejected}");
         assert_eq!(shop.admin().topics("").await.unwrap(), ["orders-eu"]);
-        let rejected = shop.admin().delete_topic("orders-eu").await.unwrap_err();
-        assert_eq!(rejected.kind(), ErrorKind::Denied, "{rejected}");
+        assert_error_kind(shop.admin().delete_topic("orders-eu").await, ErrorKind::Denied);
 
         cluster.cli("acl create shop --deny publish --topic orders-eu").succeeds();
         let rejected = until_ok("the ACL applies", async || {
@@ -333,8 +332,7 @@ fn a_server_acts_for_users_with_their_rights_only() {
         for (client, topic) in
             [(&in_subnet, "secrets"), (&outside_subnet, "orders"), (&billing, "orders")]
         {
-            let rejected = send(client, topic).await.unwrap_err();
-            assert_eq!(rejected.kind(), ErrorKind::Denied, "{rejected}");
+            assert_error_kind(send(client, topic).await, ErrorKind::Denied);
         }
         // Lists, changes and requests to name servers have the user's permissions, too.
         while billing.admin().topics("").await.unwrap_or_default() != ["secrets"] {

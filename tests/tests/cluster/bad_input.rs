@@ -15,7 +15,7 @@ use ringmq_schema::placement::shard_of_queue;
 use ringmq_schema::produce::Flush;
 use ringmq_schema::record::{RecordHeader, RecordKind, record_bytes};
 use ringmq_schema::zerocopy::IntoBytes;
-use ringmq_test_kit::{TestServer, eventually};
+use ringmq_test_kit::{TestServer, assert_contains, eventually};
 use ringmq_tests::wire::{QueueTarget, WireClient, WireResponse, encode_records};
 use std::io::{ErrorKind, Read, Write};
 use std::time::Duration;
@@ -71,9 +71,7 @@ fn is_closed(connection: &mut WireClient) -> bool {
 fn assert_rejected(response: &WireResponse, status: Status, words: &[&str]) {
     let text = response.error_message();
     assert_eq!(response.status, status, "{text}");
-    for word in words {
-        assert!(text.contains(word), "{text:?} does not say {word:?}");
-    }
+    assert_contains(text, words);
 }
 
 fn heartbeat(connection: &mut WireClient, shard: u16, group: &str, member: u64) -> WireResponse {
@@ -228,8 +226,7 @@ fn invalid_names_and_messages_are_rejected() {
     let broker = start_broker(&[]);
     let mut connection = broker.connect();
     for (name, word) in [("a b", "' '"), ("", "empty"), ("%DLQ%x", "reserved"), ("a/../b", "'/'")] {
-        let error = connection.create_topic(name, 1).unwrap_err().to_string();
-        assert!(error.contains("BadName") && error.contains(word), "{error}");
+        assert_contains(connection.create_topic(name, 1).unwrap_err(), &["BadName", word]);
     }
     let long = "x".repeat(limits::TOPIC_NAME_BYTES_MAX + 1);
     assert!(connection.create_topic(&long, 1).unwrap_err().to_string().contains("127"));
@@ -348,8 +345,7 @@ fn a_broker_does_not_start_with_a_bad_directory_port_or_flag() {
         (directory.path(), &["--listen=0.0.0.0"], "insecure"),
     ] {
         let second = TestServer::broker("broker-b", data_dir).with_flags(flags);
-        let error = second.try_start().unwrap_err();
-        assert!(error.contains(reason), "{error}");
+        assert_contains(second.try_start().unwrap_err(), &[reason]);
     }
     first.assert_serving();
 }
@@ -386,11 +382,9 @@ fn topics_queues_members_and_fetches_beyond_their_limits_are_rejected() {
     let mut connection = broker.connect();
     let topic = connection.create_topic("one", 4).unwrap();
     connection.create_topic("two", 4).unwrap();
-    let error = connection.create_topic("wide", 4).unwrap_err().to_string();
-    assert!(error.contains("TooMany") && error.contains("at most 10"), "{error}");
+    assert_contains(connection.create_topic("wide", 4).unwrap_err(), &["TooMany", "at most 10"]);
     connection.create_topic("three", 1).unwrap();
-    let error = connection.create_topic("four", 1).unwrap_err().to_string();
-    assert!(error.contains("TooMany") && error.contains("3 topics"), "{error}");
+    assert_contains(connection.create_topic("four", 1).unwrap_err(), &["TooMany", "3 topics"]);
 
     let group_shard = ringmq_schema::placement::shard_of_group("g", connection.shards);
     let mut join = |member| heartbeat(&mut connection, group_shard, "g", member);

@@ -1,9 +1,8 @@
 //! Fixed topic: message groups and keys keep their queues.
 
-use ringmq::{
-    Client, ConsumeFrom, ErrorKind, Filter, Message, MessageType, Producer, Queue, TopicSpec,
-};
-use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, eventually, until, until_ok};
+use ringmq::{Client, ErrorKind, Message, MessageType, Producer, Queue, TopicSpec};
+use ringmq_test_kit::messages::pull_from_first;
+use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, assert_contains, eventually, until, until_ok};
 use ringmq_tests::corruption::wipe;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -211,8 +210,7 @@ fn no_message_group_moves_to_a_new_broker_or_away_from_an_offline_one() {
 
 /// Consumes `orders` as a group until each message group is at round `last`.
 async fn consume_in_order(client: &Client, last: u8) {
-    let consumer = client.pull_consumer("g").subscribe("orders", Filter::all());
-    let mut consumer = consumer.from(ConsumeFrom::First).build().await.unwrap();
+    let mut consumer = pull_from_first(client, "g", "orders").build().await.unwrap();
     let mut rounds: BTreeMap<String, u8> = BTreeMap::new();
     until("all messages are consumed", async || {
         for record in consumer.poll(Duration::from_millis(50)).await.unwrap() {
@@ -286,8 +284,7 @@ fn an_existing_topic_becomes_fixed_without_moving_a_message_group() {
     assert_refused(&cluster, "topic alter plain --fixed", "broker b has the topic and is offline");
     cluster.broker("b").start();
     cluster.wait_for_registrations();
-    let shown = cluster.cli("topic alter plain --fixed").succeeds();
-    assert!(shown.contains("4 fixed") && shown.contains("6 fixed"), "{shown}");
+    assert_contains(cluster.cli("topic alter plain --fixed").succeeds(), &["4 fixed", "6 fixed"]);
     assert_eq!(doctor_findings(&cluster, "is not fixed"), [""; 0]);
     assert_refused(&cluster, "topic alter plain --queues 8", "cannot change: 4 on a, 6 on b");
     cluster.cli("topic create single --broker a").succeeds();

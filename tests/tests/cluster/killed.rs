@@ -5,7 +5,7 @@ use ringmq::{Client, ErrorKind, Message, Producer, Queue, SendReceipt};
 use ringmq_test_kit::messages::{
     body_number, create_topic, read_topic, wait_for_brokers, wait_for_topic,
 };
-use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, eventually, until_ok};
+use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, assert_error_kind, eventually, until_ok};
 use ringmq_test_support::extent::scaled;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -166,8 +166,7 @@ fn a_killed_broker_loses_no_message_and_blocks_no_producer() {
         });
     }
     for delivery in in_flight {
-        let error = runtime.block_on(delivery).unwrap_err();
-        assert_eq!(error.kind(), ErrorKind::Unknown, "{error}");
+        assert_error_kind(runtime.block_on(delivery), ErrorKind::Unknown);
     }
     let slowest = to_plain.slowest(|stored| stored.sent_at > killed_at);
     cluster.broker("broker-a").start();

@@ -5,7 +5,7 @@ use ringmq::{
     Client, ConsumeFrom, Filter, Message, MissedCause, Producer, PullConsumer, Queue, TopicSpec,
 };
 use ringmq_test_kit::messages::{
-    body_text, create_topic, queue_bounds, send_all, wait_for_brokers, wait_for_topic,
+    body_text, create_topic, poll_all, queue_bounds, send_all, wait_for_brokers, wait_for_topic,
 };
 use ringmq_test_kit::{Cluster, TestServer, WAIT_TIMEOUT, eventually, until, until_ok};
 use ringmq_tests::corruption::{copy_directory, move_directory};
@@ -26,13 +26,7 @@ async fn start_consumer(client: &Client, group: &str, topic: &str) -> PullConsum
 
 /// Polls until `count` messages have arrived, and returns their bodies.
 async fn poll_bodies(consumer: &mut PullConsumer, count: usize) -> Vec<String> {
-    let mut bodies = Vec::new();
-    until(&format!("{count} messages come"), async || {
-        bodies.extend(consumer.poll(SHORT_TIMEOUT).await.unwrap().iter().map(body_text));
-        bodies.len() >= count
-    })
-    .await;
-    bodies
+    poll_all(consumer, count).await.iter().map(body_text).collect()
 }
 
 /// Retries until the call succeeds, as an application would. Every error must be retryable.

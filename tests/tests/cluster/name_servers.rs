@@ -3,8 +3,8 @@
 use ringmq::{Client, ErrorKind, Message};
 use ringmq_test_kit::messages::{create_topic, send_bodies, stored_bodies, wait_for_brokers};
 use ringmq_test_kit::{
-    Cluster, CommandOutput, ServerProcess, TestRuntime, TestServer, WAIT_TIMEOUT, binary,
-    eventually, unshared_address, until,
+    Cluster, CommandOutput, ServerProcess, TestRuntime, TestServer, WAIT_TIMEOUT, assert_contains,
+    binary, eventually, unshared_address, until,
 };
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Write};
@@ -199,8 +199,7 @@ fn a_web_server_that_is_not_ready_is_waited_for_within_the_timeout() {
     let short_timeout = Client::builder(web.url()).connect_timeout(Duration::from_millis(500));
     let error = runtime.block_on(short_timeout.connect()).err().unwrap();
     assert_eq!(error.kind(), ErrorKind::Unreachable);
-    let text = error.to_string();
-    assert!(text.contains(&web.url()) && text.contains("503"), "{text}");
+    assert_contains(error, &[&web.url(), "503"]);
     runtime.block_on(async {
         let ready = async {
             let requests = || web.requests.load(Ordering::Relaxed);

@@ -4,7 +4,7 @@ use super::fixed_topics::doctor_findings;
 use ringmq::gateway::ordered_topics;
 use ringmq::{Client, ErrorKind, Filter, Message, Queue, TopicSpec};
 use ringmq_test_kit::messages::stored_bodies;
-use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, eventually, until};
+use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, assert_error_kind, eventually, until};
 use std::time::Duration;
 
 /// A topic that an operator creates, and one that a send creates as for MQTT and AMQP clients.
@@ -67,8 +67,7 @@ fn an_offline_topic_is_not_created_again() {
                 results.iter().map(|r| r.as_ref().map_err(ringmq::Error::kind)).collect();
             assert_eq!(kinds[..4], [Err(ErrorKind::Unreachable); 4], "{results:?}");
             assert_eq!(kinds[4..], [Err(ErrorKind::Timeout); 2], "sends wait: {results:?}");
-            let elsewhere = admin.create_topic(spec.on_broker("b")).await.unwrap_err();
-            assert_eq!(elsewhere.kind(), ErrorKind::Exists, "{elsewhere}");
+            assert_error_kind(admin.create_topic(spec.on_broker("b")).await, ErrorKind::Exists);
         }
     });
     assert_eq!(doctor_findings(&cluster, "fixed topics fail: created, implicit"), ["a"]);

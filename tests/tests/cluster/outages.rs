@@ -5,6 +5,7 @@ use ringmq::{
     Client, ConsumeFrom, Error, Filter, Message, Producer, PullConsumer, Received, SimpleConsumer,
     TopicSpec,
 };
+use ringmq_test_kit::messages::send_each;
 use ringmq_test_kit::{Cluster, TestServer, unshared_address};
 use std::time::{Duration, Instant};
 
@@ -150,9 +151,7 @@ async fn check_calls_during(outage: OutageKind) {
     let cluster = tokio::task::spawn_blocking(|| builder.start()).await.unwrap();
     let client = connect(&cluster, LONG_TIMEOUT).await.unwrap();
     let producer = client.producer("first").timeout(LONG_TIMEOUT).build().await.unwrap();
-    for _ in 0..3 {
-        let _ = producer.send(Message::new("t", "first")).await.unwrap();
-    }
+    send_each(&producer, (0..3).map(|_| Message::new("t", "first"))).await;
     let hasty = connect(&cluster, SHORT_TIMEOUT).await.unwrap();
     let hasty = OutageApplication::new(hasty, "hasty", SHORT_TIMEOUT).await;
     let patient = OutageApplication::new(client, "patient", LONG_TIMEOUT).await;

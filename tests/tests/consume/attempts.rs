@@ -1,9 +1,9 @@
 //! Orderly result: the group counts the attempts of a message, not a
 //! member.
 
-use super::support::{CLOSE_TIMEOUT, DeliveryLog, GROUP, push_from_first};
+use super::support::{CLOSE_TIMEOUT, DeliveryLog, GROUP};
 use ringmq::{Client, GroupSpec, PushConsumer};
-use ringmq_test_kit::messages::{send_bodies, wait_for_topic};
+use ringmq_test_kit::messages::{push_from_first, send_bodies, wait_for_topic};
 use ringmq_test_kit::{Cluster, eventually};
 use std::future::ready;
 use std::time::Duration;

@@ -1,8 +1,8 @@
 //! Concurrent result: exponential backoff.
 
-use super::support::{push_from_first, with_cluster};
+use super::support::with_cluster;
 use ringmq::{ErrorKind, GroupSpec, RetryPauses, TopicSpec};
-use ringmq_test_kit::messages::send_bodies;
+use ringmq_test_kit::messages::{push_from_first, send_bodies};
 use ringmq_test_kit::{Cluster, WAIT_TIMEOUT};
 use std::future::ready;
 use std::time::{Duration, Instant};

@@ -2,15 +2,15 @@
 //!
 //! A call that needs a response is dropped while the broker is frozen, so it cannot have completed.
 
-use super::support::{
-    GROUP, accept_all, pop_from_first, pull_from_first, push_from_first, with_cluster,
-};
+use super::support::{GROUP, accept_all, with_cluster};
 use futures_util::FutureExt;
 use ringmq::{
     Client, GroupSpec, Message, MessageType, Producer, PullConsumer, PullConsumerBuilder, Received,
     Resolution, SimpleConsumer, TopicSpec,
 };
-use ringmq_test_kit::messages::{committed_total, stored_bodies};
+use ringmq_test_kit::messages::{
+    committed_total, pop_from_first, pull_from_first, push_from_first, stored_bodies,
+};
 use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, until};
 use std::pin::pin;
 use std::time::Duration;

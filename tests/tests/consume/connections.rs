@@ -1,7 +1,8 @@
 //! Connections: consumers do not pay for a broker's idle shards.
 
-use super::support::{GROUP, accept_all, push_from_first};
+use super::support::{GROUP, accept_all};
 use ringmq::{Client, Compression, Filter, GroupSpec, Message, PushConsumer, Record};
+use ringmq_test_kit::messages::push_from_first;
 use ringmq_test_kit::wait::eventually_within;
 use ringmq_test_kit::{
     Cluster, ClusterBuilder, WAIT_TIMEOUT, eventually, eventually_ok, last_release_bin_dir,

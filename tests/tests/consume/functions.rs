@@ -1,11 +1,11 @@
 //! Filter functions with real processes: every kind of consumer, offline brokers, failovers, the commands.
 
-use super::support::{DeliveryLog, assert_error};
+use super::support::DeliveryLog;
 use ringmq::{
     Client, Compression, ConsumeFrom, ErrorKind, Filter, GroupLag, Message, PullConsumer, Queue,
 };
 use ringmq_test_kit::messages::{create_topic, send_all, send_bodies};
-use ringmq_test_kit::{Cluster, eventually, until, until_ok};
+use ringmq_test_kit::{Cluster, assert_contains, assert_error, eventually, until, until_ok};
 use ringmq_tests::modules::{filter_wasm, filter_wat};
 use ringmq_tests::{FIRST_SET, elected_set};
 use std::sync::{Arc, Mutex};
@@ -157,8 +157,7 @@ fn offline_and_new_brokers_get_the_newest_version_and_one_rejection_stops_a_depl
     cluster.run(async |client| {
         let admin = client.admin();
         let rejected = admin.deploy_function("f", &filter_wasm(false, 2000)).await;
-        let error = rejected.unwrap_err().to_string();
-        assert!(error.contains("broker-c") && error.contains("max_function_bytes"), "{error}");
+        assert_contains(rejected.unwrap_err(), &["broker-c", "max_function_bytes"]);
         until("all agree", async || {
             let functions = admin.functions().await.unwrap();
             functions.len() == 1 && functions[0].missing_on.is_empty()

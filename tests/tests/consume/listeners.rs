@@ -1,14 +1,14 @@
 //! What an application can choose about its calls, commits and queues.
 
 use super::progress::{SHORT_WAIT, one_queue, push, simple};
-use super::support::{DeliveryLog, GROUP, dead_letters, pull_from_first, wait_for_no_lag};
+use super::support::{DeliveryLog, GROUP, dead_letters, wait_for_no_lag};
 use ringmq::{
     ConsumeFrom, ErrorKind, Filter, GroupSpec, ListenerError, Message, MessageType, Queue,
     TopicSpec,
 };
-use ringmq_test_kit::messages::{body_text, send_messages};
+use ringmq_test_kit::messages::{body_text, pull_from_first, send_messages};
 use ringmq_test_kit::numbered::number_of;
-use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, until};
+use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, assert_contains, until};
 use std::future::ready;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -194,8 +194,7 @@ fn a_shutdown_from_a_listener_fails() {
             async move { sender.send(client.shutdown(WAIT_TIMEOUT).await) }
         });
         let _member = member.await.unwrap();
-        let error = results.recv().await.unwrap().unwrap_err();
-        assert!(error.to_string().contains("delivered again"), "{error}");
+        assert_contains(results.recv().await.unwrap().unwrap_err(), &["delivered again"]);
     });
 }
 

@@ -3,10 +3,10 @@
 //!
 //! 2 brokers with 2 shards each and small segments, so that most lookups hit sealed segments.
 
-use super::support::{assign_all, poll_all};
+use super::support::assign_all;
 use ringmq::{Client, ErrorKind, Filter, KeyQuery, Message, MessageId, Queue, Record, SeekTo};
-use ringmq_test_kit::messages::{queue_bounds, send_messages};
-use ringmq_test_kit::{Cluster, TestServer, WAIT_TIMEOUT, eventually};
+use ringmq_test_kit::messages::{poll_all, queue_bounds, send_messages};
+use ringmq_test_kit::{Cluster, TestServer, WAIT_TIMEOUT, eventually, files_below, sorted};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
@@ -53,8 +53,7 @@ impl LookupFixture {
         assert_eq!(found.unreadable, 0);
         let times: Vec<SystemTime> = found.records.iter().map(Record::stored_at).collect();
         assert!(times.is_sorted_by(|a, b| a >= b), "the newest first");
-        let mut numbers: Vec<u64> = found.records.iter().map(message_number).collect();
-        numbers.sort_unstable();
+        let numbers: Vec<u64> = sorted(found.records.iter().map(message_number));
         let has = |r: &&Record| r.topic() == topic && r.keys().contains(&key);
         let mut expected: Vec<&Record> = self.records.iter().filter(has).collect();
         assert!(!expected.is_empty() || key == "nothing");
@@ -64,8 +63,7 @@ impl LookupFixture {
             let last = expected[max - 1].stored_at();
             assert!(times.iter().all(|time| *time >= last), "the newest of all shards");
         } else {
-            let mut expected: Vec<u64> = expected.into_iter().map(message_number).collect();
-            expected.sort_unstable();
+            let expected: Vec<u64> = sorted(expected.into_iter().map(message_number));
             assert_eq!(numbers, expected, "{topic} {key}");
         }
     }
@@ -125,20 +123,8 @@ impl LookupFixture {
 }
 
 fn index_files(directory: &Path) -> Vec<PathBuf> {
-    let mut found = Vec::new();
-    let mut directories = vec![directory.to_owned()];
-    while let Some(directory) = directories.pop() {
-        for entry in std::fs::read_dir(directory).unwrap() {
-            let path = entry.unwrap().path();
-            if path.is_dir() {
-                directories.push(path);
-            } else if path.extension().is_some_and(|extension| extension == "index") {
-                found.push(path);
-            }
-        }
-    }
-    found.sort();
-    found
+    let files = files_below(directory).into_iter();
+    files.filter(|path| path.extension() == Some("index".as_ref())).collect()
 }
 
 #[test]

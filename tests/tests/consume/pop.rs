@@ -1,12 +1,14 @@
 //! Pop: through the public client and real processes.
 
-use super::support::{pop_from_first, with_cluster};
+use super::support::with_cluster;
 use ringmq::{
     Client, ConsumeFrom, ErrorKind, Filter, GroupSpec, Message, MessageType, ReceiptHandle,
     Received, SimpleConsumer, TopicSpec,
 };
-use ringmq_test_kit::messages::{lag_total, read_topic, send_bodies, send_messages};
-use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, until};
+use ringmq_test_kit::messages::{
+    lag_total, pop_from_first, read_topic, send_bodies, send_messages,
+};
+use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, assert_error_kind, sorted, until};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
@@ -52,8 +54,7 @@ fn several_members_share_one_queue_and_each_message_goes_to_one_of_them() {
         let seen = futures_util::future::join_all(working).await;
         let busy = seen.iter().filter(|numbers| !numbers.is_empty()).count();
         assert!(busy > 1, "one did all the work");
-        let mut all: Vec<u32> = seen.into_iter().flatten().collect();
-        all.sort_unstable();
+        let all: Vec<u32> = sorted(seen.into_iter().flatten());
         assert_eq!(all, (0..1000).collect::<Vec<u32>>(), "each once");
         assert_eq!(lag_total(client, "billing").await, 0);
         // Pop creates no extra topic.
@@ -369,8 +370,7 @@ fn a_group_can_allow_a_shorter_invisible_time() {
         assert_eq!(lost.delivery_attempt(), 3);
         lost.ack().await.unwrap();
         let spec = GroupSpec::new("other").shortest_invisible(Duration::from_millis(999));
-        let error = client.admin().create_group(spec).await.unwrap_err();
-        assert_eq!(error.kind(), ErrorKind::Invalid, "{error}");
+        assert_error_kind(client.admin().create_group(spec).await, ErrorKind::Invalid);
         let error = invisible_time_error(client, short).await;
         assert_eq!(error, Some(ErrorKind::Invalid), "by default");
     });

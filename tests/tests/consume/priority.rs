@@ -1,8 +1,7 @@
 //! Priority topics, with simple consumers.
 
-use super::support::pop_from_first;
 use ringmq::{Client, ErrorKind, Message, MessageType, SimpleConsumer, TopicSpec};
-use ringmq_test_kit::messages::{send_all, send_messages};
+use ringmq_test_kit::messages::{pop_from_first, send_all, send_messages};
 use ringmq_test_kit::{Cluster, WAIT_TIMEOUT};
 use std::time::Duration;
 

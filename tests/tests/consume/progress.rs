@@ -1,12 +1,11 @@
 //! A group has one record of its progress, whichever kinds of consumer it uses.
 
-use super::support::{
-    DeliveryLog, GROUP, dead_letters, pop_from_first, push_from_first, wait_for_no_lag,
-};
+use super::support::{DeliveryLog, GROUP, dead_letters, wait_for_no_lag};
 use ringmq::{
     Client, ConsumeFrom, Filter, GroupSpec, Message, MessageType, PushConsumer,
     PushConsumerBuilder, Record, SimpleConsumer, SimpleConsumerBuilder, TopicSpec,
 };
+use ringmq_test_kit::messages::{pop_from_first, push_from_first};
 use ringmq_test_kit::numbered::{MESSAGE_GROUPS, number_of};
 use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, until};
 use std::future::ready;

@@ -1,10 +1,9 @@
 //! Rate limits of groups and topics. A slow machine only delivers less, so each test bounds a count from above.
 
-use super::support::pop_from_first;
 use ringmq::{
     Client, ConsumeFrom, ErrorKind, Filter, GroupSpec, Message, PullConsumer, Queue, TopicSpec,
 };
-use ringmq_test_kit::messages::send_all;
+use ringmq_test_kit::messages::{pop_from_first, send_all};
 use ringmq_test_kit::wait::WaitDeadline;
 use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, eventually, until_ok};
 use std::collections::BTreeMap;

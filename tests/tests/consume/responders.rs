@@ -1,7 +1,8 @@
 //! Listeners that reply to requests.
 
-use super::support::{push_from_first, with_cluster};
+use super::support::with_cluster;
 use ringmq::{ConsumeFrom, Filter, GroupSpec, Message, Record};
+use ringmq_test_kit::messages::push_from_first;
 use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, until, until_ok};
 
 #[test]

@@ -2,8 +2,7 @@
 //! letters.
 
 use super::support::{
-    CLOSE_TIMEOUT, DLQ_TOPIC, DeliveryLog, GROUP, dead_letters, push_from_first, wait_for_no_lag,
-    with_cluster,
+    CLOSE_TIMEOUT, DLQ_TOPIC, DeliveryLog, GROUP, dead_letters, wait_for_no_lag, with_cluster,
 };
 use ringmq::{Client, GroupSpec, Message, Permission, PushConsumer, Queue, Record, TopicSpec};
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
@@ -11,8 +10,8 @@ use ringmq_schema::placement::shard_of_queue;
 use ringmq_schema::produce::Flush;
 use ringmq_schema::record::RecordHeader;
 use ringmq_schema::zerocopy::FromBytes;
-use ringmq_test_kit::messages::{lag_total, send_bodies, send_messages};
-use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, eventually, until_ok};
+use ringmq_test_kit::messages::{lag_total, push_from_first, send_bodies, send_messages};
+use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, assert_contains, eventually, until_ok};
 use ringmq_tests::wire::{QueueTarget, WireClient};
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::ready;
@@ -230,8 +229,7 @@ fn a_slow_listener_times_out_and_its_message_is_redelivered() {
         let (again, at) = &seen.with_times()[1];
         assert_eq!((again.delivery_attempt(), again.topic()), (2, "orders"));
         assert!(*at - seen.with_times()[0].1 >= Duration::from_millis(100));
-        let reason = again.last_error().unwrap();
-        assert!(reason.contains("took longer than 100ms"), "{reason}");
+        assert_contains(again.last_error().unwrap(), &["took longer than 100ms"]);
         consumer.close(CLOSE_TIMEOUT).await.unwrap();
     });
 }

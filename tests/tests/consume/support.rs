@@ -1,11 +1,10 @@
 //! What the tests of consumers and producers share, beside the test kit.
 
-use ringmq::{
-    Client, ConsumeFrom, ErrorKind, Filter, PullConsumer, PullConsumerBuilder, PushConsumerBuilder,
-    Record, SimpleConsumerBuilder,
-};
+use ringmq::{Client, ConsumeFrom, Filter, PullConsumer, Record};
 use ringmq_test_kit::messages::{body_number, body_text, read_topic};
-use ringmq_test_kit::{BoxedFuture, Cluster, ClusterBuilder, WAIT_TIMEOUT, until, until_ok};
+use ringmq_test_kit::{
+    BoxedFuture, Cluster, ClusterBuilder, WAIT_TIMEOUT, sorted, until, until_ok,
+};
 use std::convert::Infallible;
 use std::future::{Ready, ready};
 use std::sync::{Arc, Mutex};
@@ -24,18 +23,6 @@ pub(crate) fn with_cluster(builder: ClusterBuilder, test: impl AsyncFnOnce(&Clus
     cluster.shut_down();
 }
 
-pub(crate) fn push_from_first(client: &Client, group: &str, topic: &str) -> PushConsumerBuilder {
-    client.push_consumer(group).subscribe(topic, Filter::all()).from(ConsumeFrom::First)
-}
-
-pub(crate) fn pull_from_first(client: &Client, group: &str, topic: &str) -> PullConsumerBuilder {
-    client.pull_consumer(group).subscribe(topic, Filter::all()).from(ConsumeFrom::First)
-}
-
-pub(crate) fn pop_from_first(client: &Client, group: &str, topic: &str) -> SimpleConsumerBuilder {
-    client.simple_consumer(group).subscribe(topic, Filter::all()).from(ConsumeFrom::First)
-}
-
 /// A pull consumer that is assigned each queue of these topics, from its first message on.
 pub(crate) async fn assign_all(client: &Client, topics: &[&str], filter: Filter) -> PullConsumer {
     let mut builder = client.pull_consumer("audit").from(ConsumeFrom::First);
@@ -45,17 +32,6 @@ pub(crate) async fn assign_all(client: &Client, topics: &[&str], filter: Filter)
         }
     }
     builder.build().await.unwrap()
-}
-
-/// Polls until `count` records have arrived.
-pub(crate) async fn poll_all(consumer: &mut PullConsumer, count: usize) -> Vec<Record> {
-    let mut all = Vec::new();
-    let started = Instant::now();
-    while all.len() < count {
-        all.extend(consumer.poll(Duration::from_millis(100)).await.unwrap());
-        assert!(started.elapsed() < WAIT_TIMEOUT, "{} of {count} came", all.len());
-    }
-    all
 }
 
 /// A listener that always succeeds.
@@ -139,11 +115,6 @@ impl DeliveryLog {
     }
 }
 
-fn sorted<T: Ord>(mut items: Vec<T>) -> Vec<T> {
-    items.sort_unstable();
-    items
-}
-
 /// Waits for exactly `count` dead letters of [`GROUP`], and returns them.
 pub(crate) async fn dead_letters(client: &Client, count: usize) -> Vec<Record> {
     until_ok("dead letters come", async || {
@@ -165,12 +136,4 @@ pub(crate) async fn wait_for_no_lag(client: &Client) {
         if is_consumed { Ok(()) } else { Err(format!("{lag:?}")) }
     })
     .await;
-}
-
-/// Asserts an error of this kind whose message has this text.
-#[track_caller]
-pub(crate) fn assert_error<T>(result: ringmq::Result<T>, kind: ErrorKind, text: &str) {
-    let Err(error) = result else { panic!("it succeeds, instead of failing with {kind:?}") };
-    assert_eq!(error.kind(), kind, "{error}");
-    assert!(error.to_string().contains(text), "{error} does not say {text:?}");
 }

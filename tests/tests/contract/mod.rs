@@ -18,7 +18,7 @@ mod rocketmq;
 mod scenario;
 
 use pinned::CliJsonContract;
-use ringmq_test_kit::CliCommand;
+use ringmq_test_kit::{CliCommand, files_in};
 use std::fs::{self, File};
 use std::io::Write;
 use std::panic::resume_unwind;
@@ -118,12 +118,8 @@ fn package_path(path: &str) -> PathBuf {
 }
 
 fn list_text_files(dir: &str, prefix: &str) -> Vec<PathBuf> {
-    let entries = fs::read_dir(package_path(dir)).unwrap();
-    let mut files: Vec<PathBuf> = entries.map(|entry| entry.unwrap().path()).collect();
-    files.retain(|file| {
-        let name = file.file_name().unwrap().to_string_lossy();
-        name.starts_with(prefix) && name.ends_with(".txt")
-    });
+    let mut files = files_in(package_path(dir), ".txt");
+    files.retain(|file| file.file_name().unwrap().to_string_lossy().starts_with(prefix));
     assert!(!files.is_empty(), "{dir} has no {prefix}*.txt");
     files
 }

@@ -1,6 +1,6 @@
 //! Tests the files in `deploy/` for systemd, Debian, Compose and Kubernetes.
 
-use ringmq_test_kit::{CliCommand, all_binaries, binary, run_checked};
+use ringmq_test_kit::{CliCommand, all_binaries, binary, files_in, run_checked};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -55,8 +55,7 @@ fn the_debian_package_installs_and_leaves_nothing() {
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let mut build = Command::new(deploy_path("debian/build"));
     run_checked(build.arg(all_binaries()).current_dir(&dir).env("DEB_COMPRESSION", "none"));
-    let mut files = std::fs::read_dir(dir.path()).unwrap().map(|file| file.unwrap().path());
-    let package = files.find(|file| file.extension().is_some_and(|end| end == "deb")).unwrap();
+    let package = files_in(dir.path(), ".deb").remove(0);
     let root = dir.path().join("root");
     std::fs::create_dir(&root).unwrap();
     let root = root.to_str().unwrap();

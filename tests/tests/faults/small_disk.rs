@@ -7,8 +7,8 @@
 
 use crate::mount::MountGuard;
 use ringmq::{Message, MessageType, Producer, TopicSpec};
-use ringmq_test_kit::Cluster;
 use ringmq_test_kit::messages::{body_number, read_topic, wait_for_topic};
+use ringmq_test_kit::{Cluster, sorted};
 use ringmq_test_support::extent::scaled;
 use std::time::{Duration, Instant};
 
@@ -94,8 +94,7 @@ fn a_small_disk_accepts_messages_indefinitely() {
             assert!(Instant::now() < due, "delayed messages do not come");
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        let mut later = bodies("later").await;
-        later.sort_unstable();
+        let later = sorted(bodies("later").await);
         assert_eq!(later, all);
         ringmq_tests::print_uncaptured(format_args!(
             "small disk: {accepted} messages in {seconds} s, {retained} kept, none taken for at most {longest:?}"

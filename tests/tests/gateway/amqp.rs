@@ -7,7 +7,7 @@ use crate::access::secured_cluster;
 use ringmq::{ConsumeFrom, Filter, Message};
 use ringmq_gateway_base::compacted::CompactedTable;
 use ringmq_schema::names::AMQP_COMMIT_TOPIC;
-use ringmq_test_kit::messages::{body_text, wait_for_topic};
+use ringmq_test_kit::messages::{body_text, pop_from_first, wait_for_topic};
 use ringmq_test_kit::users::password;
 use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, eventually};
 use ringmq_test_support::extent::scaled;
@@ -579,8 +579,7 @@ fn a_message_that_a_committed_transaction_consumed_reaches_no_other_consumer() {
     // Simulates a gateway that recorded a commit and died, while the broker was offline until the
     // message became visible again.
     site.run(async |native| {
-        let consumer = native.simple_consumer("input").subscribe("input", Filter::all());
-        let consumer = consumer.from(ConsumeFrom::First).build().await.unwrap();
+        let consumer = pop_from_first(&native, "input", "input").build().await.unwrap();
         let message = consumer.receive(1, WAIT_TIMEOUT).await.unwrap().remove(0);
         let decision =
             format!(r#"{{"id":"1","messages":[],"receipts":[["input","{}"]]}}"#, message.handle());

@@ -3,7 +3,7 @@
 use crate::access::teams::{TEAMS, log_in, start_team_cluster};
 use ringmq::access::AccessKey;
 use ringmq::{Client, Message, Record};
-use ringmq_test_kit::messages::{read_topic, wait_for_topic};
+use ringmq_test_kit::messages::{read_topic, send_each, wait_for_topic};
 use ringmq_test_kit::users::password;
 use ringmq_test_kit::{Cluster, ServerProcess};
 use ringmq_tests::amqp::RawAmqpClient;
@@ -21,9 +21,7 @@ pub(super) fn produce(cluster: &Cluster, messages: impl IntoIterator<Item = Mess
     let messages = Vec::from_iter(messages);
     cluster.run(async |client| {
         let producer = client.producer("p").build().await.unwrap();
-        for message in messages {
-            let _ = producer.send(message).await.unwrap();
-        }
+        send_each(&producer, messages).await;
     });
 }
 

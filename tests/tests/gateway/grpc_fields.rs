@@ -6,7 +6,7 @@ use super::gateway_cluster;
 use super::remoting::{connect, create_topic_and_connect};
 use super::remoting_fields::{put_group, send};
 use ringmq::{MessageType, TopicSpec};
-use ringmq_test_kit::eventually;
+use ringmq_test_kit::{assert_contains, eventually};
 use ringmq_tests::grpc::{GrpcTestClient, ProtoMessage, send_request_with};
 use serde_json::json;
 
@@ -144,8 +144,7 @@ fn a_tag_or_key_of_16_kib_is_rejected_with_the_limit() {
             client.call_unary("SendMessage", &request)
         };
         assert_eq!(send(16_000).status_code(), GRPC_OK);
-        let error = send(16 << 10).status_message();
-        assert!(error.contains("16384"), "{error}");
+        assert_contains(send(16 << 10).status_message(), &["16384"]);
     }
 }
 
@@ -153,9 +152,7 @@ fn a_tag_or_key_of_16_kib_is_rejected_with_the_limit() {
 fn clients_of_lite_topics_are_rejected() {
     let site = gateway_cluster(&[]);
     let client = &mut connect_grpc(site.gateway(), "client");
-    let error = send_batch(client, LITE, &["x"]).status_message();
-    assert!(error.contains("lite topics"), "{error}");
+    assert_contains(send_batch(client, LITE, &["x"]).status_message(), &["lite topics"]);
     assert_eq!(consumer_settings(client, LITE_PUSH_CONSUMER), Err("3".to_owned()));
-    let error = client.query_route("t").status_message();
-    assert!(error.contains("lite topics"), "{error}");
+    assert_contains(client.query_route("t").status_message(), &["lite topics"]);
 }

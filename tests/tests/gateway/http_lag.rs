@@ -2,7 +2,7 @@
 
 use super::API_FLAG;
 use super::http::{LONG_TIMEOUT, expect_ok, expect_problem};
-use ringmq::{ConsumeFrom, Filter};
+use ringmq_test_kit::messages::pop_from_first;
 use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, eventually_ok};
 use ringmq_tests::http::HttpTestClient;
 use serde_json::{Value, json};
@@ -32,8 +32,7 @@ fn a_group_scales_to_zero_and_back_and_an_offline_broker_gives_no_smaller_number
     cluster.send_numbered("t", 5);
     wait_for(json!([5, 0]));
     let consumer = cluster.with_client(async |client| {
-        let consumer = client.simple_consumer("g").subscribe("t", Filter::all());
-        let consumer = consumer.from(ConsumeFrom::First).build().await.unwrap();
+        let consumer = pop_from_first(client, "g", "t").build().await.unwrap();
         for _ in 0..5 {
             consumer.receive(1, WAIT_TIMEOUT).await.unwrap().remove(0).ack().await.unwrap();
         }

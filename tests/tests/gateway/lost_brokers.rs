@@ -6,7 +6,7 @@ use super::mqtt_sessions::connect_persistent;
 use super::{new_gateway, two_brokers};
 use ringmq::{ErrorKind, Queue, TopicSpec};
 use ringmq_schema::names::{KV_CONFIG_PREFIX, MQTT_RETAINED_TOPIC, MQTT_SESSION_TOPIC};
-use ringmq_test_kit::{Cluster, TestServer, eventually, until};
+use ringmq_test_kit::{Cluster, TestServer, assert_contains, eventually, until};
 use ringmq_tests::mqtt::packet::Packet;
 use ringmq_tests::mqtt::{MqttTestClient, Version};
 
@@ -60,8 +60,7 @@ fn assert_recovered(gateways: &[TestServer; 2], mut device: MqttTestClient) {
 fn gateways_recover_when_the_broker_with_their_state_is_forgotten_by_force() {
     let site = two_brokers();
     let (gateways, device) = start_gateways_and_device(&site);
-    let warning = site.cli("cluster drain a").exits_with(0).stderr;
-    assert!(warning.contains(MQTT_SESSION_TOPIC), "{warning}");
+    assert_contains(site.cli("cluster drain a").exits_with(0).stderr, &[MQTT_SESSION_TOPIC]);
     site.broker("a").stop();
     site.wait_for_registrations();
     let refused = site.cli("cluster forget a").output();

@@ -1,7 +1,7 @@
 //! A gateway whose ports clients reach under other numbers.
 
 use ringmq::TopicSpec;
-use ringmq_test_kit::Cluster;
+use ringmq_test_kit::{Cluster, assert_contains};
 use ringmq_tests::remoting::RemotingTestClient;
 
 #[test]
@@ -10,8 +10,7 @@ fn remoting_clients_are_told_the_advertised_ports() {
     let cluster = Cluster::builder().brokers(&["a", "b"]).topic_with(on("a")).topic_with(on("b"));
     let mut cluster = cluster.start();
     let gateway = cluster.define_gateway(&["--advertise=127.0.0.1:40000"]);
-    let refusal = gateway.try_start().unwrap_err();
-    assert!(refusal.contains("broker_port, which must not be 0"), "{refusal}");
+    assert_contains(gateway.try_start().unwrap_err(), &["broker_port, which must not be 0"]);
 
     // The gateway has a loopback address of its own, so these ports are free.
     gateway.set_flag("--broker-port", 10921);

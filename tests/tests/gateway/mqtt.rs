@@ -4,8 +4,9 @@ use super::clients::{MQTT_VERSIONS, connect_mqtt, disconnect_reason, mqtt_addres
 use super::{METRICS_FLAG, gateway_cluster, new_gateway, secured_gateway};
 use crate::access::secured_cluster;
 use ringmq::{Client, ConsumeFrom, Filter, Message, Record, TopicSpec};
+use ringmq_test_kit::messages::poll_all;
 use ringmq_test_kit::users::password;
-use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, eventually};
+use ringmq_test_kit::{Cluster, eventually};
 use ringmq_tests::mqtt::packet::{Packet, Qos, UserProperty, v3_1_1};
 use ringmq_tests::mqtt::{MqttTestClient, ReceivedPublish, Version};
 use std::collections::BTreeSet;
@@ -28,13 +29,7 @@ fn connect(site: &Cluster, version: Version, client: &str) -> MqttTestClient {
 async fn read_records(client: &Client, topic: &str, filter: Filter, count: usize) -> Vec<Record> {
     let consumer = client.pull_consumer("service").from(ConsumeFrom::First);
     let mut consumer = consumer.subscribe(topic, filter).build().await.unwrap();
-    let mut records = Vec::new();
-    while records.len() < count {
-        let polled = consumer.poll(WAIT_TIMEOUT).await.unwrap();
-        assert!(!polled.is_empty(), "{} of {count} came", records.len());
-        records.extend(polled);
-    }
-    records
+    poll_all(&mut consumer, count).await
 }
 
 #[test]

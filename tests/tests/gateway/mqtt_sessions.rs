@@ -2,7 +2,7 @@
 
 use super::clients::{MQTT_VERSIONS, connect_mqtt, mqtt_address, open_mqtt};
 use super::{METRICS_FLAG, new_gateway, one_broker, two_gateways};
-use ringmq_test_kit::{ServerProcess, TestServer, eventually, until};
+use ringmq_test_kit::{ServerProcess, TestServer, eventually, sorted, until};
 use ringmq_tests::mqtt::packet::{Packet, ReceiveMaximum, v5_0};
 use ringmq_tests::mqtt::{MqttTestClient, Version};
 use std::io::{Read as _, Write as _};
@@ -108,8 +108,7 @@ fn a_new_subscription_gets_nothing_of_what_its_session_has_missed() {
     drop(device);
     (0..40).for_each(|number| service.publish(&format!("lamp/b/{number}"), b"new"));
     let mut device = connect_persistent(&gateways[1], Version::V5_0, "device", true);
-    let mut got = receive_bodies(&mut device, 80);
-    got.sort();
+    let got = sorted(receive_bodies(&mut device, 80));
     assert_eq!(got, [["missed"; 40], ["new"; 40]].concat());
     site.shut_down();
 }

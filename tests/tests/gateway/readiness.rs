@@ -2,7 +2,7 @@
 
 use super::clients::mqtt_address;
 use super::{METRICS_FLAG, gateway_cluster, new_gateway};
-use ringmq_test_kit::{Cluster, TestServer, eventually, until};
+use ringmq_test_kit::{Cluster, TestServer, assert_contains, eventually, until};
 use ringmq_tests::mqtt::{MqttTestClient, Version};
 
 #[test]
@@ -60,6 +60,5 @@ fn a_gateway_does_not_start_if_a_port_that_was_chosen_is_taken() {
     let gateway = TestServer::gateway(cluster.namesrv());
     let taken = std::net::TcpListener::bind((gateway.address().ip(), 0)).unwrap();
     gateway.set_flag("--mqtt-port", taken.local_addr().unwrap().port());
-    let error = gateway.try_start().unwrap_err();
-    assert!(error.contains("choose another mqtt_port"), "{error}");
+    assert_contains(gateway.try_start().unwrap_err(), &["choose another mqtt_port"]);
 }

@@ -6,7 +6,7 @@ use super::new_gateway;
 use super::remoting::join_group;
 use ringmq::{ErrorKind, GroupSpec};
 use ringmq_test_kit::messages::wait_for_topic;
-use ringmq_test_kit::{Cluster, eventually};
+use ringmq_test_kit::{Cluster, assert_error, eventually};
 use ringmq_tests::remoting::RemotingTestClient;
 use serde_json::{Value, json};
 
@@ -94,9 +94,7 @@ fn what_tools_set_outlives_restarts_and_is_the_same_at_all_gateways() {
         let admin = client.admin();
         assert_eq!(admin.groups("").await.unwrap(), ["g"], "pairs are no groups");
         let long = GroupSpec::new("noted").note("x".repeat((16 << 10) + 1));
-        let error = admin.create_group(long).await.unwrap_err();
-        assert_eq!(error.kind(), ErrorKind::Invalid);
-        assert!(error.to_string().contains("16384 are allowed"), "{error}");
+        assert_error(admin.create_group(long).await, ErrorKind::Invalid, "16384 are allowed");
     });
     let third = new_gateway(&site, &[]);
     let mut namesrv = RemotingTestClient::connect(third.address());

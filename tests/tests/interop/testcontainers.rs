@@ -3,7 +3,7 @@
 
 use super::rocketmq::{StdinDrivenJavaProcess, build_dir_from_env};
 use ringmq_test_kit::proxy::TcpProxy;
-use ringmq_test_kit::{CliCommand, TestRuntime, run_checked, unshared_address};
+use ringmq_test_kit::{CliCommand, TestRuntime, assert_contains, run_checked, unshared_address};
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
@@ -54,7 +54,6 @@ fn the_container_class_serves_remoting_and_native_clients_behind_mapped_ports() 
     assert_eq!(route["address"], mapped(10911).to_string());
     assert_eq!(route["write_queues"], 2, "the topic is that of the file");
     cli("topic produce orders").stdin("a pen\n").succeeds();
-    let stored = cli("topic consume orders").succeeds();
-    assert!(stored.contains("a book\n") && stored.contains("a pen\n"), "{stored}");
+    assert_contains(cli("topic consume orders").succeeds(), &["a book\n", "a pen\n"]);
     assert_eq!(dev.terminate(), Some(0));
 }

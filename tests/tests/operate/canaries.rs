@@ -13,7 +13,7 @@ use ringmq_test_kit::dashboard::start_dashboard;
 use ringmq_test_kit::messages::{body_number, lag_total, send_messages};
 use ringmq_test_kit::{
     CliCommand, Cluster, TestServer, WAIT_TIMEOUT, eventually, eventually_ok, last_release_bin_dir,
-    until,
+    sorted, until,
 };
 use ringmq_test_support::output::report_skipped;
 use ringmq_tests::wire::WireClient;
@@ -527,9 +527,7 @@ fn a_canary_works_during_an_upgrade_and_with_clients_of_the_last_release() {
         let output = command.output().unwrap();
         assert!(output.status.success(), "{output:?}");
         let lines = String::from_utf8(output.stdout).unwrap();
-        let mut numbers = Vec::from_iter(lines.lines().filter_map(|it| it.parse::<u64>().ok()));
-        numbers.sort_unstable();
-        numbers
+        sorted(lines.lines().filter_map(|it| it.parse::<u64>().ok()))
     };
     old("group alter billing --max-attempts 3");
     send(&cluster, 0..10);

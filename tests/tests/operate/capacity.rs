@@ -1,7 +1,7 @@
 //! Hosts: work reaches all executors, and operators learn of CPUs
 //! and shards that get none.
 
-use ringmq_test_kit::{Cluster, eventually_ok, until_ok};
+use ringmq_test_kit::{Cluster, assert_contains, eventually_ok, until_ok};
 
 #[test]
 fn topic_create_and_doctor_name_the_shards_that_a_topic_leaves_idle() {
@@ -9,8 +9,7 @@ fn topic_create_and_doctor_name_the_shards_that_a_topic_leaves_idle() {
     let create = |line: &str| {
         cluster.cli(&format!("topic create {line} --timeout 60s")).exits_with(0).stderr
     };
-    let hint = create("orders");
-    assert!(hint.contains("8 queues use 8 of the 10 shards of a"), "{hint}");
+    assert_contains(create("orders"), &["8 queues use 8 of the 10 shards of a"]);
     assert_eq!(create("chosen --queues 2"), "created chosen\n");
 
     let doctor = || cluster.cli("doctor -o json --timeout 60s").output().stdout;

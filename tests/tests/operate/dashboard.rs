@@ -3,7 +3,9 @@
 
 use ringmq::{ConsumeFrom, Filter, Message, TopicSpec};
 use ringmq_test_kit::dashboard::{get, http_request, start_dashboard};
-use ringmq_test_kit::{Cluster, CommandOutput, ServerProcess, WAIT_TIMEOUT, eventually};
+use ringmq_test_kit::{
+    Cluster, CommandOutput, ServerProcess, WAIT_TIMEOUT, assert_contains, eventually,
+};
 use std::convert::Infallible;
 use std::process::Command;
 use std::sync::Arc;
@@ -47,8 +49,7 @@ pub(crate) fn run_footer_command(html: &str) -> String {
 fn the_home_page_names_the_stuck_group_and_its_message() {
     let cluster = Cluster::single().start();
     let dashboard = start_dashboard(&cluster, &["--late-after=500ms", "--base-path=/mq"]);
-    let first = wait_for_text(&dashboard, "/", "No topics yet");
-    assert!(first.contains("topic create demo"), "{first}");
+    assert_contains(wait_for_text(&dashboard, "/", "No topics yet"), &["topic create demo"]);
     cluster.run(async |client| {
         let admin = client.admin();
         admin.create_topic(TopicSpec::new("orders").queues(1)).await.unwrap();
@@ -89,10 +90,7 @@ fn the_home_page_names_the_stuck_group_and_its_message() {
             assert_eq!(status, 303, "{head}");
             let location = head.lines().find_map(|line| line.strip_prefix("location: .")).unwrap();
             let html = fetch_page(&dashboard, location);
-            assert!(
-                html.contains("<h1>stuck</h1>") && html.contains("billing is processing it"),
-                "{html}"
-            );
+            assert_contains(html, &["<h1>stuck</h1>", "billing is processing it"]);
         });
         release.notify_waiters();
         consumer.close(WAIT_TIMEOUT).await.unwrap();
@@ -184,8 +182,7 @@ fn every_page_responds_and_escapes_user_text() {
     assert!(status == 303 && head.contains("location: ./\r\n"), "{head}");
     cluster.shut_down();
     // While the cluster is offline, pages show the last known stats.
-    let html = wait_for_text(&dashboard, "/topics", "Not live since");
-    assert!(html.contains("orders"), "{html}");
+    assert_contains(wait_for_text(&dashboard, "/topics", "Not live since"), &["orders"]);
 }
 
 #[test]

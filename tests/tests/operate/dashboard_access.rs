@@ -6,7 +6,7 @@ use ringmq_test_kit::dashboard::{
     csrf_token, http_request, post, start_dashboard, start_dashboard_with,
 };
 use ringmq_test_kit::users::password;
-use ringmq_test_kit::{ServerProcess, eventually};
+use ringmq_test_kit::{ServerProcess, assert_contains, eventually};
 
 pub(crate) fn get_with_cookie(
     dashboard: &ServerProcess,
@@ -78,10 +78,7 @@ fn users_sign_in_and_see_and_change_only_what_their_acls_allow() {
     let values = [("token", &*csrf_token(&form)), ("consume", "off")];
     let (status, _, html) = post(&dashboard, "/groups/billing/consuming", &bob, &values);
     assert!(status == 403 && html.contains("You may not change billing"), "{html}");
-    assert!(
-        html.contains("<code>ringmq acl create bob --allow alter --group billing</code>"),
-        "{html}"
-    );
+    assert_contains(&html, &["<code>ringmq acl create bob --allow alter --group billing</code>"]);
 
     // An administrator changes ACL rules and passwords. Pages never show a password.
     let root = sign_in(&dashboard, "root");

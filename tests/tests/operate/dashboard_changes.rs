@@ -4,6 +4,7 @@
 use crate::operate::dashboard::{XSS_PAYLOAD, fetch_page, run_footer_command, wait_for_text};
 use ringmq::{ConsumeFrom, Filter, GroupSpec, Message, MessageType, Resolution, TopicSpec};
 use ringmq_test_kit::dashboard::{csrf_token, get, http_request, post, start_dashboard};
+use ringmq_test_kit::messages::send_each;
 use ringmq_test_kit::{Cluster, ServerProcess, WAIT_TIMEOUT, eventually};
 use ringmq_tests::corruption;
 use serde_json::Value;
@@ -124,9 +125,7 @@ fn dead_letters_are_exported_and_resent_with_a_result_for_each() {
         admin.create_topic(TopicSpec::new("orders").queues(1)).await.unwrap();
         admin.create_group(GroupSpec::new("billing").max_attempts(1)).await.unwrap();
         let producer = client.producer("shop").build().await.unwrap();
-        for key in ["one", "two"] {
-            let _ = producer.send(Message::new("orders", "x").key(key)).await.unwrap();
-        }
+        send_each(&producer, ["one", "two"].map(|key| Message::new("orders", "x").key(key))).await;
         let consumer = client.push_consumer("billing").from(ConsumeFrom::First);
         let consumer = consumer.subscribe("orders", Filter::all());
         let consumer = consumer.listen(|_| async { Err::<(), _>(XSS_PAYLOAD) }).await.unwrap();

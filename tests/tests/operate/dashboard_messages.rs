@@ -5,7 +5,9 @@ use crate::operate::dashboard::{fetch_page, run_footer_command, unescape_html, w
 use ringmq::{Client, Compression, Message, Queue, Record, TopicSpec};
 use ringmq_test_kit::dashboard::{get, start_dashboard};
 use ringmq_test_kit::messages::{pull_topic, send_all, wait_for_topic};
-use ringmq_test_kit::{Cluster, ServerProcess, eventually, run_checked, until};
+use ringmq_test_kit::{
+    Cluster, ServerProcess, assert_contains, eventually, run_checked, sorted, until,
+};
 use ringmq_tests::corruption::{flip_bit, shard_files_with_used_len};
 use ringmq_tests::random::SeededRng;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -37,9 +39,7 @@ fn follow_links(dashboard: &ServerProcess, path: &str, text: &str) -> (Vec<Vec<u
 }
 
 fn sorted_bodies(pages: &[Vec<usize>]) -> Vec<usize> {
-    let mut all = pages.concat();
-    all.sort_unstable();
-    all
+    sorted(pages.concat())
 }
 
 fn body_number(record: &Record) -> usize {
@@ -232,10 +232,7 @@ fn a_corrupt_message_is_named_and_those_around_it_are_shown() {
     let dashboard = start_dashboard(&cluster, &[]);
     for (search, expected) in [("orders", [4, 3, 1, 0]), ("orders&from=first", [0, 1, 3, 4])] {
         let html = fetch_page(&dashboard, &format!("/messages?q={search}"));
-        assert!(
-            html.contains("Queue broker-a/0 has corrupt messages between offsets 2 and 2"),
-            "{html}"
-        );
+        assert_contains(&html, &["Queue broker-a/0 has corrupt messages between offsets 2 and 2"]);
         assert_eq!(message_bodies(&html), expected);
     }
     cluster.shut_down();

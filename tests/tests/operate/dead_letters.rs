@@ -4,7 +4,7 @@
 use ringmq::{Client, ConsumeFrom, DeadLetters, Filter, GroupSpec, Message, Record};
 use ringmq_schema::placement::shard_of_queue;
 use ringmq_test_kit::messages::{
-    create_topic, lag_total, queue_bounds, send_messages, wait_for_topic,
+    create_topic, lag_total, pop_from_first, queue_bounds, send_messages, wait_for_topic,
 };
 use ringmq_test_kit::{Cluster, TestServer, WAIT_TIMEOUT, eventually, until, until_ok};
 use ringmq_tests::elected::{kill_master, start_healed};
@@ -39,8 +39,7 @@ async fn dead_letter_via_push_consumer(client: &Client, count: u64) {
 }
 
 async fn dead_letter_via_simple_consumer(client: &Client, count: u64) {
-    let consumer = client.simple_consumer("shipping").subscribe("orders", Filter::all());
-    let consumer = consumer.from(ConsumeFrom::First).build().await.unwrap();
+    let consumer = pop_from_first(client, "shipping", "orders").build().await.unwrap();
     until("all are dead", async || {
         for message in consumer.receive(32, POLL_TIMEOUT).await.unwrap() {
             message.retry_after(Duration::ZERO).await.unwrap();

@@ -10,7 +10,7 @@ use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::controller::{RegisterReplica, RegisterReplicaArgs, ShardLog};
 use ringmq_schema::frame;
 use ringmq_schema::opcode::Opcode;
-use ringmq_test_kit::messages::{create_topic, send_bodies};
+use ringmq_test_kit::messages::{create_topic, pull_from_first, send_bodies, send_each};
 use ringmq_test_kit::{
     Cluster, TestServer, WAIT_TIMEOUT, binary, eventually, eventually_ok, kill_together,
     run_checked, until,
@@ -29,9 +29,7 @@ use tokio::sync::Semaphore;
 fn send_messages(cluster: &Cluster, topic: &str, count: usize) {
     cluster.run(async |client| {
         let producer = client.producer("p").build().await.unwrap();
-        for _ in 0..count {
-            let _ = producer.send(Message::new(topic, "body")).await.unwrap();
-        }
+        send_each(&producer, (0..count).map(|_| Message::new(topic, "body"))).await;
     });
 }
 
@@ -438,8 +436,7 @@ fn an_offline_slave_is_not_blamed_for_a_groups_lag() {
     replica(&cluster, 1).kill();
     operator.wait_for_output("cluster status", 5, "(slave 1) is offline");
     cluster.run(async |client| {
-        let idle = client.pull_consumer("g").subscribe("orders", Filter::all());
-        let idle = idle.from(ConsumeFrom::First).build().await.unwrap();
+        let idle = pull_from_first(&client, "g", "orders").build().await.unwrap();
         tokio::task::block_in_place(|| {
             eventually("the lag has a cause", || {
                 let out = operator.run("group describe g --late-after 1ms -o json").stdout;

@@ -2,7 +2,7 @@
 
 use ringmq::Message;
 use ringmq_test_kit::messages::send_bodies;
-use ringmq_test_kit::{Cluster, TestServer, WAIT_TIMEOUT, eventually, until};
+use ringmq_test_kit::{Cluster, TestServer, WAIT_TIMEOUT, assert_contains, eventually, until};
 use std::os::unix::net::UnixDatagram;
 
 #[test]
@@ -12,18 +12,14 @@ fn a_full_disk_is_seen_in_status_readiness_and_metrics() {
     cluster.run(async |client| send_bodies(&client, "orders", ["one"]).await);
     eventually("the metrics appear", || broker.metric("ringmq_log_bytes") > 0.0);
     assert_eq!(broker.http_get("/readyz").0, 200);
-    let text = status.succeeds();
-    assert!(text.contains(" ok "), "{text}");
+    assert_contains(status.succeeds(), &[" ok "]);
     // No disk has this much free space.
     let usual_minimum = broker.flag("--disk-free-bytes").unwrap();
     broker.set_flags(&["--disk-free-bytes=1000 TiB", "--disk-free-percent=100"]);
     broker.stop_and_restart();
     eventually("it is not ready", || broker.http_get("/readyz").0 == 503);
     let (_, reason) = broker.http_get("/readyz");
-    assert!(
-        reason.contains("refuses messages") && reason.contains("minimum free space"),
-        "{reason}"
-    );
+    assert_contains(reason, &["refuses messages", "minimum free space"]);
     assert_eq!(broker.http_get("/healthz").0, 200, "a restart makes no room");
     let metric = |name| broker.metric(name);
     assert!(metric("ringmq_disk_free_bytes") < metric("ringmq_disk_watermark_bytes"));

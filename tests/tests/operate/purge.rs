@@ -1,9 +1,9 @@
 //! `topic purge` removes a topic's messages permanently, frees their segments, and touches nothing
 //! else.
 
-use ringmq::{Client, ConsumeFrom, ErrorKind, Filter, KeyQuery, Message, MessageType, TopicSpec};
+use ringmq::{Client, ErrorKind, KeyQuery, Message, MessageType, TopicSpec};
 use ringmq_test_kit::messages::{
-    create_topic, queue_bounds, send_all, stored_bodies, wait_for_topic,
+    create_topic, pop_from_first, queue_bounds, send_all, stored_bodies, wait_for_topic,
 };
 use ringmq_test_kit::{Cluster, TestServer, WAIT_TIMEOUT, eventually, until, until_ok};
 use ringmq_tests::elected::{kill_master, replica, start_healed};
@@ -32,8 +32,7 @@ fn purged_messages_are_gone_for_every_reader_and_after_restarts() {
         let due = SystemTime::now() + Duration::from_secs(3600);
         let producer = client.producer("shop").build().await.unwrap();
         drop(producer.send(Message::new("orders", "later").deliver_at(due)).await.unwrap());
-        let workers = client.simple_consumer("workers").subscribe("orders", Filter::all());
-        let workers = workers.from(ConsumeFrom::First).build().await.unwrap();
+        let workers = pop_from_first(&client, "workers", "orders").build().await.unwrap();
         until("it has some", async || !workers.receive(3, WAIT_TIMEOUT).await.unwrap().is_empty())
             .await;
         workers.close(WAIT_TIMEOUT).await.unwrap();

@@ -5,7 +5,7 @@ use ringmq::blocking::Client;
 use ringmq::{
     ConsumeFrom, ErrorKind, Filter, GroupSpec, Message, MessageType, Resolution, TopicSpec,
 };
-use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, eventually};
+use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, assert_error_kind, eventually};
 use std::sync::{Mutex, mpsc};
 use std::time::Duration;
 
@@ -30,8 +30,7 @@ fn the_blocking_client_does_what_the_async_one_does() {
     assert_eq!((receipt.offset, delivery.wait().unwrap().offset), (0, 1));
     producer.send_oneway(Message::new("t", "2")).unwrap();
     producer.flush().unwrap();
-    let unknown = producer.send(Message::new("unknown", "")).unwrap_err();
-    assert_eq!(unknown.kind(), ErrorKind::NotFound, "{unknown}");
+    assert_error_kind(producer.send(Message::new("unknown", "")), ErrorKind::NotFound);
 
     // A simple consumer acknowledges each message.
     let consumer = client.simple_consumer("pop").subscribe("t", Filter::all());
@@ -65,14 +64,12 @@ fn the_blocking_client_does_what_the_async_one_does() {
     let other = client.clone();
     let sender = producer.clone();
     cluster.run(async |_| {
-        let rejected = sender.send(Message::new("t", "3")).unwrap_err();
-        assert_eq!(rejected.kind(), ErrorKind::Invalid, "{rejected}");
+        assert_error_kind(sender.send(Message::new("t", "3")), ErrorKind::Invalid);
         drop((other, sender));
     });
 
     client.shutdown(CLOSE_TIMEOUT).unwrap();
-    let closed = producer.send(Message::new("t", "3")).unwrap_err();
-    assert_eq!(closed.kind(), ErrorKind::Closed, "{closed}");
+    assert_error_kind(producer.send(Message::new("t", "3")), ErrorKind::Closed);
     cluster.shut_down();
 }
 

@@ -1,9 +1,9 @@
 //! Compacted topic: it keeps the latest message of each key.
 
-use crate::consume::support::{assert_error, with_cluster};
+use crate::consume::support::with_cluster;
 use ringmq::{Client, ErrorKind, Message, Producer, TopicSpec};
 use ringmq_test_kit::messages::{body_text, create_topic, read_topic, send_all};
-use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, eventually, until_ok};
+use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, assert_error, eventually, until_ok};
 use std::collections::BTreeMap;
 
 const KEYS: usize = 400;

@@ -3,7 +3,7 @@
 
 use ringmq::{ErrorKind, Message};
 use ringmq_test_kit::messages::{body_number, read_topic};
-use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, eventually, eventually_ok};
+use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, assert_error_kind, eventually, eventually_ok};
 use ringmq_test_support::extent::scaled;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -85,8 +85,7 @@ fn the_outcome_of_an_idempotent_send_may_stay_unknown() {
         frozen.freeze();
         let queue = queues.iter().find(|queue| &*queue.broker == "broker-a").unwrap();
         let message = Message::new("orders", "lost").queue(queue.clone());
-        let error = producer.send(message).await.unwrap_err();
-        assert_eq!(error.kind(), ErrorKind::Unknown, "{error}");
+        assert_error_kind(producer.send(message).await, ErrorKind::Unknown);
         frozen.kill();
         // New messages go to the other broker.
         for _ in 0..20 {

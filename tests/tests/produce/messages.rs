@@ -1,7 +1,7 @@
 //! Message: fields, sizes, ids and timestamps, at their limits
 //! and beyond.
 
-use crate::consume::support::{poll_all, pull_from_first, with_cluster};
+use crate::consume::support::with_cluster;
 use ringmq::{Compression, ErrorKind, Message, MessageId, MessageRef, MissedCause};
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
 use ringmq_schema::error::{Retry, Status};
@@ -12,8 +12,8 @@ use ringmq_schema::placement::shard_of_queue;
 use ringmq_schema::produce::Flush;
 use ringmq_schema::record::{FLAG_COMPRESSION_LZ4, RecordHeader, RecordKind, record_bytes};
 use ringmq_schema::zerocopy::IntoBytes;
-use ringmq_test_kit::messages::{read_topic, send_all, send_messages};
-use ringmq_test_kit::{Cluster, eventually};
+use ringmq_test_kit::messages::{poll_all, pull_from_first, read_topic, send_all, send_messages};
+use ringmq_test_kit::{Cluster, assert_contains, eventually};
 use ringmq_tests::wire::{QueueTarget, WireClient, WireResponse};
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
@@ -121,8 +121,7 @@ fn properties_are_accepted_up_to_their_count_and_size_limits() {
         for message in [many(PROPERTIES_MAX + 1), long(PROPERTIES_BYTES_MAX + 2)] {
             let error = producer.send(message).await.unwrap_err();
             assert_eq!(error.kind(), ErrorKind::Invalid, "{error}");
-            let text = error.to_string();
-            assert!(text.contains("128") && text.contains("32767"), "{text}");
+            assert_contains(error, &["128", "32767"]);
         }
         let records = &read_topic(&client, "orders").await[&0];
         assert_eq!(records[0].properties().len(), PROPERTIES_MAX);

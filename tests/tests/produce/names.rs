@@ -1,6 +1,6 @@
 //! Names: invalid names are rejected before they reach the disk.
 
-use crate::consume::support::{accept_all, pull_from_first};
+use crate::consume::support::accept_all;
 use ringmq::{ErrorKind, Filter, Message, TopicSpec};
 use ringmq_schema::admin::{CreateGroup, CreateGroupArgs};
 use ringmq_schema::consume::{GroupHeartbeat, GroupHeartbeatArgs, MemberId};
@@ -8,7 +8,8 @@ use ringmq_schema::error::Status;
 use ringmq_schema::frame::ANY_SHARD;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement::shard_of_group;
-use ringmq_test_kit::{Cluster, WAIT_TIMEOUT};
+use ringmq_test_kit::messages::pull_from_first;
+use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, assert_contains, files_below};
 use ringmq_tests::wire::{WireClient, WireResponse};
 use std::path::Path;
 
@@ -51,15 +52,8 @@ fn join_group(wire: &mut WireClient, name: &str) -> WireResponse {
 
 /// Whether any file under a directory contains these bytes.
 fn any_file_contains(dir: &Path, needle: &[u8]) -> bool {
-    std::fs::read_dir(dir).unwrap().any(|entry| {
-        let path = entry.unwrap().path();
-        match path.is_dir() {
-            true => any_file_contains(&path, needle),
-            false => {
-                std::fs::read(&path).unwrap().windows(needle.len()).any(|bytes| bytes == needle)
-            }
-        }
-    })
+    let mut contents = files_below(dir).into_iter().map(|path| std::fs::read(path).unwrap());
+    contents.any(|bytes| bytes.windows(needle.len()).any(|it| it == needle))
 }
 
 #[test]
@@ -71,8 +65,7 @@ fn invalid_names_are_rejected_by_client_and_broker_before_they_reach_disk() {
         |length: usize| format!("{INVALID_MARKER}{}", "x".repeat(length - INVALID_MARKER.len()));
     names.push((name_of_length(128), "127"));
     for (name, error_text) in &names {
-        let error = wire.create_topic(name, 1).unwrap_err().to_string();
-        assert!(error.contains("BadName") && error.contains(error_text), "{error}");
+        assert_contains(wire.create_topic(name, 1).unwrap_err(), &["BadName", error_text]);
     }
     names.last_mut().unwrap().0 = name_of_length(121);
     names.last_mut().unwrap().1 = "120";

@@ -1,9 +1,9 @@
 //! Modes and batch: the ways to send a message.
 
-use crate::consume::support::{assert_error, with_cluster};
+use crate::consume::support::with_cluster;
 use ringmq::{Compression, ErrorKind, Message};
 use ringmq_test_kit::messages::{queue_bounds, read_topic};
-use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, until};
+use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, assert_error, sorted, until};
 use std::sync::mpsc;
 use std::time::Duration;
 
@@ -23,8 +23,7 @@ fn a_send_is_awaited_or_has_a_callback_or_is_oneway() {
         }
         producer.flush().await;
         drop(callback);
-        let mut calls: Vec<_> = calls.iter().collect();
-        calls.sort_unstable();
+        let calls = sorted(calls.iter());
         assert!(calls.into_iter().eq((1..100).map(|number| (number, number))));
         producer.send_oneway(Message::new("orders", "100")).unwrap();
         until("it is stored", async || {

@@ -1,8 +1,8 @@
 //! Requests and replies.
 
-use crate::consume::support::{poll_all, with_cluster};
+use crate::consume::support::with_cluster;
 use ringmq::{Client, ConsumeFrom, ErrorKind, Filter, GroupSpec, Message, PullConsumer, Record};
-use ringmq_test_kit::messages::create_topic;
+use ringmq_test_kit::messages::{create_topic, poll_all};
 use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, eventually, eventually_ok, until_ok};
 use std::time::Duration;
 

@@ -1,8 +1,7 @@
 //! Closing: shutdown of a client whose listeners send messages.
 
-use crate::consume::support::push_from_first;
 use ringmq::{ConsumeFrom, Filter, Message};
-use ringmq_test_kit::messages::{committed_total, read_topic, send_bodies};
+use ringmq_test_kit::messages::{committed_total, push_from_first, read_topic, send_bodies};
 use ringmq_test_kit::{Cluster, WAIT_TIMEOUT};
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,13 +1,15 @@
 //! Delay: 18 levels or any time up to 40 days, never early,
 //! recalled before delivery, across `kill -9` and restarts.
 
-use crate::consume::support::{assert_error, assign_all, with_cluster};
+use crate::consume::support::{assign_all, with_cluster};
 use ringmq::{
     Client, ErrorKind, Filter, Message, MessageType, Producer, RecallHandle, Record, SendReceipt,
     TopicSpec,
 };
 use ringmq_test_kit::messages::{body_text, send_all, send_messages, wait_for_topic};
-use ringmq_test_kit::{Cluster, ClusterBuilder, WAIT_TIMEOUT, eventually};
+use ringmq_test_kit::{
+    Cluster, ClusterBuilder, WAIT_TIMEOUT, assert_error, assert_error_kind, eventually,
+};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -67,8 +69,7 @@ fn a_delayed_message_arrives_not_before_its_time() {
             if ms == 0 { message } else { message.deliver_after(Duration::from_millis(ms)) }
         });
         send_all(&producer, mixed.clone()).await;
-        let error = producer.send_batch(mixed).await.unwrap_err();
-        assert_eq!(error.kind(), ErrorKind::Invalid);
+        assert_error_kind(producer.send_batch(mixed).await, ErrorKind::Invalid);
 
         let found = consume_messages(client, 45).await;
         assert!(found["plain"].deliver_at().is_none());
@@ -111,8 +112,7 @@ fn a_delayed_message_can_be_recalled_before_its_delivery() {
         let handles = Vec::from_iter(receipts.iter().map(|it| it.recall_handle().unwrap()));
         for handle in handles.iter().step_by(4) {
             producer.recall(handle).await.unwrap();
-            let second_recall = producer.recall(handle).await.unwrap_err();
-            assert_eq!(second_recall.kind(), ErrorKind::NotFound);
+            assert_error_kind(producer.recall(handle).await, ErrorKind::NotFound);
         }
         handles
     });
@@ -128,8 +128,7 @@ fn a_delayed_message_can_be_recalled_before_its_delivery() {
         let found = consume_messages(&client, 10).await;
         for (n, handle) in handles.iter().enumerate() {
             assert_eq!(found.contains_key(&n.to_string()), n % 4 > 1, "{n}");
-            let late = admin.recall(handle).await.unwrap_err();
-            assert_eq!(late.kind(), ErrorKind::NotFound);
+            assert_error_kind(admin.recall(handle).await, ErrorKind::NotFound);
         }
         // Recalled messages are no longer pending.
         assert_eq!(admin.pending_messages(None, 10).await.unwrap().total, 0);

@@ -1,6 +1,6 @@
 //! Topic, queue, write permission: a topic keeps its settings.
 
-use crate::consume::support::{assert_error, with_cluster};
+use crate::consume::support::with_cluster;
 use futures_util::future::join_all;
 use ringmq::{
     Client, ErrorKind, Filter, Flush, GroupSpec, Message, MessageType, Permission, Queue, TopicSpec,
@@ -11,7 +11,10 @@ use ringmq_schema::produce;
 use ringmq_test_kit::messages::{
     body_number, queue_bounds, read_queues, read_topic, send_all, send_bodies, send_messages,
 };
-use ringmq_test_kit::{Cluster, SMALL_SEGMENTS, WAIT_TIMEOUT, until, until_ok};
+use ringmq_test_kit::{
+    Cluster, SMALL_SEGMENTS, WAIT_TIMEOUT, assert_contains, assert_error, assert_error_kind, until,
+    until_ok,
+};
 use ringmq_tests::wire::{QueueTarget, WireClient, encode_records};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -77,8 +80,7 @@ fn a_topic_keeps_its_settings_also_after_a_kill() {
             // ones.
             client.admin().create_topic(spec(n)).await.unwrap();
             let other = spec(n).retention_bytes(77);
-            let error = client.admin().create_topic(other).await.unwrap_err();
-            assert_eq!(error.kind(), ErrorKind::Exists, "{error}");
+            assert_error_kind(client.admin().create_topic(other).await, ErrorKind::Exists);
         }
         check(client).await;
     });
@@ -91,8 +93,7 @@ fn a_topic_keeps_its_settings_also_after_a_kill() {
 fn sending_does_not_create_an_unknown_topic_by_default() {
     with_cluster(Cluster::single(), async |_, client| {
         let producer = client.producer("sender").build().await.unwrap();
-        let error = producer.send(Message::new("nowhere", "x")).await.unwrap_err();
-        assert_eq!(error.kind(), ErrorKind::NotFound, "{error}");
+        assert_error_kind(producer.send(Message::new("nowhere", "x")).await, ErrorKind::NotFound);
         assert!(client.admin().topics("").await.unwrap().is_empty());
     });
 }
@@ -164,8 +165,7 @@ fn a_running_producer_does_not_recreate_a_deleted_topic() {
         let admin = operator.admin();
         admin.delete_topic("orders").await.unwrap();
         for _ in 0..3 {
-            let error = send().await.unwrap_err();
-            assert_eq!(error.kind(), ErrorKind::NotFound, "{error}");
+            assert_error_kind(send().await, ErrorKind::NotFound);
         }
         assert!(admin.topics("").await.unwrap().is_empty(), "it stays deleted");
         admin.create_topic(TopicSpec::new("orders").queues(1)).await.unwrap();
@@ -234,8 +234,7 @@ fn a_topic_shrinks_and_grows_and_loses_nothing() {
         assert!(receipts.iter().all(|receipt| receipt.queue.id < 2));
         assert_eq!(all_numbers(&read_numbers(&client, "orders").await), (0..800).collect());
         // Read queues are lowered last.
-        let error = admin.alter_topic(spec(1, 2)).await.unwrap_err();
-        assert!(error.to_string().contains("lowered last"), "{error}");
+        assert_contains(admin.alter_topic(spec(1, 2)).await.unwrap_err(), &["lowered last"]);
         admin.alter_topic(spec(2, 2)).await.unwrap();
         assert_eq!(read_numbers(&client, "orders").await.len(), 2);
     });

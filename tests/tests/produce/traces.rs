@@ -1,15 +1,16 @@
 //! Trace: what clients report about messages, and that tracing
 //! never loses a message.
 
-use crate::consume::support::{
-    poll_all, pop_from_first, pull_from_first, push_from_first, with_cluster,
-};
+use crate::consume::support::with_cluster;
 use ringmq::{
     Client, ErrorKind, GroupSpec, Message, MessageTrace, Permission, Record, TopicSpec, TraceResult,
 };
 use ringmq_schema::checksum::crc32;
-use ringmq_test_kit::messages::{read_topic, stored_bodies, wait_for_topic};
-use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, until_ok};
+use ringmq_test_kit::messages::{
+    poll_all, pop_from_first, pull_from_first, push_from_first, read_topic, send_each,
+    stored_bodies, wait_for_topic,
+};
+use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, sorted, until_ok};
 use std::time::Duration;
 
 const TRACE_TOPIC: &str = "RMQ_SYS_TRACE_TOPIC";
@@ -51,9 +52,8 @@ fn a_trace_has_the_send_and_every_delivery() {
 
         // Messages in the trace topic that are not valid reports are ignored.
         let other = Message::new(TRACE_TOPIC, "?").key(receipt.message_id.to_string());
-        for other in [other.clone(), other.tag("consumed").property("attempt", "-1")] {
-            let _ = producer.send(other).await.unwrap();
-        }
+        let messages = [other.clone(), other.tag("consumed").property("attempt", "-1")];
+        send_each(&producer, messages).await;
 
         let trace = wait_for_trace(client, receipt.message_id, 4).await;
         assert_eq!(trace.reports.len(), 4, "{:?}", trace.reports);
@@ -131,9 +131,8 @@ fn producers_and_consumers_trace_the_same_messages() {
         assert_eq!(traced.dropped_trace_reports(), 0);
 
         let ids = receipts.iter().map(|receipt| receipt.message_id);
-        let mut expected: Vec<String> =
-            ids.filter(|id| crc32(&id.0) < 1 << 30).map(|id| id.to_string()).collect();
-        expected.sort_unstable();
+        let expected: Vec<String> =
+            sorted(ids.filter(|id| crc32(&id.0) < 1 << 30).map(|id| id.to_string()));
         assert!((40..200).contains(&expected.len()), "{} of 400", expected.len());
         // Reports are visible once they are durable.
         until_ok("all reports come", async || {

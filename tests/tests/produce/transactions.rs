@@ -1,12 +1,12 @@
 //! Transaction: no message is delivered before its commit, no
 //! acknowledged commit is lost, and brokers check back on unresolved transactions.
 
-use crate::consume::support::{poll_all, with_cluster};
+use crate::consume::support::with_cluster;
 use ringmq::{
     Client, ConsumeFrom, ErrorKind, Filter, Message, MessageType, OpenTransaction, Producer, Queue,
     Resolution, TopicSpec,
 };
-use ringmq_test_kit::messages::{body_number, read_topic, stored_bodies};
+use ringmq_test_kit::messages::{body_number, poll_all, read_topic, stored_bodies};
 use ringmq_test_kit::{Cluster, ClusterBuilder, WAIT_TIMEOUT, eventually, until, until_ok};
 use ringmq_test_support::extent::scaled;
 use ringmq_tests::transactions::{

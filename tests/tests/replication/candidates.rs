@@ -4,7 +4,8 @@
 
 use ringmq::{ErrorKind, Message, MessageType, TopicSpec};
 use ringmq_test_kit::{
-    Cluster, ClusterBuilder, TestServer, WAIT_TIMEOUT, kill_together, run_checked, until_ok,
+    Cluster, ClusterBuilder, TestServer, WAIT_TIMEOUT, assert_contains, kill_together, run_checked,
+    until_ok,
 };
 use ringmq_tests::elected::{
     back_up, kill_master, replica, resume_with_name_servers, wait_for_next_master,
@@ -459,15 +460,13 @@ fn a_new_master_names_the_source_of_its_role_and_warns_if_it_ends_synchronous_re
     };
 
     for (number, source) in [(1, "the replica set"), (2, "default")] {
-        let role = role_after_failover_to(number);
-        assert!(role.contains(" auto ") && role.contains(source), "{role}");
+        assert_contains(role_after_failover_to(number), &[" auto ", source]);
         assert!(!replica(&set, number as usize).log().contains(WARNING));
     }
 
     replica(&set, 1).set_flags(&["--role=async_master"]);
     replica(&set, 1).stop_and_restart();
-    let own = role_after_failover_to(1);
-    assert!(own.contains(" async_master ") && own.contains("--role"), "{own}");
+    assert_contains(role_after_failover_to(1), &[" async_master ", "--role"]);
     assert!(replica(&set, 1).log().contains(WARNING));
     assert!(
         role_after_failover_to(2).contains(" auto "),

@@ -3,9 +3,11 @@
 use super::replicas::{
     SET, TOPIC, assert_no_corruption, master_and_slave, stop_with_equal_logs, stored_numbers,
 };
-use ringmq::{Compression, ConsumeFrom, Filter, Message, MessageType, TopicSpec};
-use ringmq_test_kit::messages::{body_number, send_all, wait_for_topic};
-use ringmq_test_kit::{CliCommand, Cluster, TestServer, WAIT_TIMEOUT, eventually, until_ok};
+use ringmq::{Compression, Message, MessageType, TopicSpec};
+use ringmq_test_kit::messages::{body_number, pop_from_first, send_all, wait_for_topic};
+use ringmq_test_kit::{
+    CliCommand, Cluster, TestServer, WAIT_TIMEOUT, eventually, files_in, sorted, until_ok,
+};
 use ringmq_tests::consume::consume;
 use ringmq_tests::corruption;
 use std::ops::Range;
@@ -21,10 +23,7 @@ fn padded_body(number: u64, bytes: usize) -> String {
 fn flip_bit_in_logs(broker: &TestServer, text: &str) {
     let mut flipped = 0;
     for shard in ["shard-0000", "shard-0001"] {
-        let entries = std::fs::read_dir(broker.directory().join(shard)).unwrap();
-        let mut paths: Vec<_> = entries.map(|entry| entry.unwrap().path()).collect();
-        paths.retain(|path| path.extension().is_some_and(|extension| extension == "log"));
-        paths.sort();
+        let paths = files_in(broker.directory().join(shard), ".log");
         let found = paths.iter().find_map(|path| {
             let log = String::from_utf8(
                 std::fs::read(path).unwrap().iter().map(|byte| byte & 0x7f).collect(),
@@ -112,8 +111,7 @@ fn a_failover_to_a_corrupt_replica_loses_no_delayed_message_and_no_topic() {
         set.wait_until_in_sync(SET);
         set.run(async |client| {
             until_ok("all messages are delivered", async || {
-                let mut found = stored_numbers(&client).await;
-                found.sort_unstable();
+                let found = sorted(stored_numbers(&client).await);
                 if found.iter().copied().eq(0..200) { Ok(()) } else { Err(format!("{found:?}")) }
             })
             .await;
@@ -268,8 +266,7 @@ fn consumers_get_the_messages_that_are_corrupt_on_the_master() {
     flip_bit_in_logs(master, &padded_body(303, BYTES));
     set.run(async |client| {
         wait_for_topic(&client, TOPIC).await;
-        let consumer = client.simple_consumer("pops").subscribe(TOPIC, Filter::all());
-        let consumer = consumer.from(ConsumeFrom::First).build().await.unwrap();
+        let consumer = pop_from_first(&client, "pops", TOPIC).build().await.unwrap();
         let mut popped = Vec::new();
         while popped.last().is_none_or(|last| *last < 400) {
             let received = consumer.receive(32, WAIT_TIMEOUT).await.unwrap();

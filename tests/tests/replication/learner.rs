@@ -5,8 +5,8 @@ use ringmq::{Compression, Message, Queue, SendStatus};
 use ringmq_schema::placement::{HOME_SHARD, queue_on_shard};
 use ringmq_test_kit::messages::send_all;
 use ringmq_test_kit::{
-    CliCommand, Cluster, ClusterBuilder, TestServer, WAIT_TIMEOUT, eventually, eventually_ok,
-    kill_together, until_ok,
+    CliCommand, Cluster, ClusterBuilder, TestServer, WAIT_TIMEOUT, assert_contains, eventually,
+    eventually_ok, kill_together, until_ok,
 };
 use std::time::Duration;
 
@@ -132,8 +132,7 @@ fn no_route_leads_to_a_learner_and_no_command_elects_it() {
             }
         };
         assert_unknown();
-        let status = cluster.cli("cluster status").eventually_prints("learner");
-        assert!(status.contains(&address), "{status}");
+        assert_contains(cluster.cli("cluster status").eventually_prints("learner"), &[&address]);
         assert_sends(&cluster, 10, SendStatus::SendOk);
         cluster.wait_until_in_sync(SET);
         cluster.wait_for_learner(SET);
@@ -203,8 +202,7 @@ fn a_learner_is_promoted_only_when_it_has_stopped_and_its_master_is_gone() {
     learner.stop();
     cluster.broker(SET).kill();
     learner.promote();
-    let error = learner.try_start().unwrap_err();
-    assert!(error.contains("give the learner an empty directory"), "{error}");
+    assert_contains(learner.try_start().unwrap_err(), &["give the learner an empty directory"]);
 }
 
 #[test]
@@ -297,8 +295,7 @@ fn the_directory_of_a_master_or_a_slave_is_neither_a_learners_nor_promoted() {
     for broker in cluster.brokers() {
         let role = broker.flag("--role").unwrap_or("auto".to_owned());
         broker.set_flag("--role", "learner");
-        let error = broker.try_start().unwrap_err();
-        assert!(error.contains("give the learner an empty directory"), "{error}");
+        assert_contains(broker.try_start().unwrap_err(), &["give the learner an empty directory"]);
         broker
             .promote_command()
             .arg("--accept-loss")

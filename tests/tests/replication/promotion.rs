@@ -2,27 +2,20 @@
 //! transactions.
 
 use super::replicas::{SET, TOPIC, master_and_slave};
-use ringmq::{
-    Client, ConsumeFrom, Filter, Message, MessageType, PullConsumer, Resolution, TopicSpec,
-};
-use ringmq_test_kit::messages::body_text;
-use ringmq_test_kit::{WAIT_TIMEOUT, until_ok};
+use ringmq::{Client, Message, MessageType, PullConsumer, Resolution, TopicSpec};
+use ringmq_test_kit::WAIT_TIMEOUT;
+use ringmq_test_kit::messages::{body_text, poll_all, pop_from_first, pull_from_first};
 use std::time::Duration;
 
 const MESSAGES: usize = 10;
 
 async fn join_group(client: &Client) -> PullConsumer {
-    let consumer = client.pull_consumer("reads").subscribe(TOPIC, Filter::all());
-    consumer.from(ConsumeFrom::First).max_records(4).build().await.unwrap()
+    pull_from_first(client, "reads", TOPIC).max_records(4).build().await.unwrap()
 }
 
 /// Polls until messages arrive, and returns their bodies.
 async fn poll_bodies(consumer: &mut PullConsumer) -> Vec<String> {
-    until_ok("messages arrive", async || {
-        let records = consumer.poll(Duration::from_millis(500)).await.unwrap();
-        if records.is_empty() { Err("none") } else { Ok(records.iter().map(body_text).collect()) }
-    })
-    .await
+    poll_all(consumer, 1).await.iter().map(body_text).collect()
 }
 
 #[test]
@@ -44,8 +37,7 @@ fn pending_state_carries_over_to_the_next_master() {
         let mut seen = poll_bodies(&mut consumer).await;
         consumer.commit().await.unwrap();
         consumer.close(WAIT_TIMEOUT).await.unwrap();
-        let pop_consumer = client.simple_consumer("pops").subscribe(TOPIC, Filter::all());
-        let pop_consumer = pop_consumer.from(ConsumeFrom::First).build().await.unwrap();
+        let pop_consumer = pop_from_first(&client, "pops", TOPIC).build().await.unwrap();
         let mut popped = pop_consumer.receive(2, WAIT_TIMEOUT).await.unwrap();
         let transaction = producer.begin(Message::new(TOPIC, "paid")).await.unwrap();
         let delayed = Message::new(TOPIC, "late").deliver_after(Duration::from_secs(3));

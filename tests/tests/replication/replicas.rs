@@ -4,7 +4,8 @@ use ringmq::{Client, Compression, Message};
 use ringmq_test_kit::messages::{body_number, read_topic};
 use ringmq_test_kit::numbered::check_none_lost;
 use ringmq_test_kit::{
-    Cluster, ClusterBuilder, TestServer, WAIT_TIMEOUT, eventually, eventually_ok,
+    Cluster, ClusterBuilder, TestServer, WAIT_TIMEOUT, assert_contains, eventually, eventually_ok,
+    files_in,
 };
 use ringmq_test_support::extent::scaled;
 use std::collections::BTreeSet;
@@ -148,11 +149,7 @@ fn corrupt_first_segment(data_dir: &Path) {
     let first = |shard: &str| data_dir.join(shard).join(format!("{:020}.log", 0));
     let segment = ["shard-0000", "shard-0001"].map(first).into_iter().find(|path| {
         // The shard with the messages has more than one segment.
-        let files = std::fs::read_dir(path.parent().unwrap()).unwrap().flatten();
-        files
-            .filter(|file| file.path().extension().is_some_and(|extension| extension == "log"))
-            .count()
-            > 2
+        files_in(path.parent().unwrap(), ".log").len() > 2
     });
     let file = std::fs::File::options().write(true).open(segment.unwrap()).unwrap();
     file.write_all_at(&[7; 30_000], 300_000).unwrap();
@@ -166,11 +163,9 @@ fn a_corrupt_log_is_repaired_from_the_other_broker() {
     master.stop();
     corrupt_first_segment(&master.directory());
     let verify = set.cli("log verify").arg(master.directory());
-    let text = verify.exits_with(1).text();
-    assert!(text.contains("corrupt range"), "{text}");
+    assert_contains(verify.exits_with(1).text(), &["corrupt range"]);
     let repair = set.cli(&format!("log repair --from {}", slave.address()));
-    let text = repair.arg(master.directory()).exits_with(0).text();
-    assert!(text.contains("repaired"), "{text}");
+    assert_contains(repair.arg(master.directory()).exits_with(0).text(), &["repaired"]);
     verify.succeeds();
     master.start();
     set.wait_until_in_sync(SET);

@@ -2,7 +2,7 @@
 
 use super::replicas::{SET, TOPIC, master_and_slave, stop_with_equal_logs};
 use ringmq::{Client, Compression, ConsumeFrom, Filter, Message, PullConsumer};
-use ringmq_test_kit::messages::body_number;
+use ringmq_test_kit::messages::{body_number, pull_from_first};
 use ringmq_test_kit::{WAIT_TIMEOUT, eventually, until, until_ok};
 use ringmq_tests::modules::filter_wasm;
 use std::collections::BTreeSet;
@@ -35,8 +35,7 @@ async fn poll_until_count(consumer: &mut PullConsumer, found: &mut BTreeSet<u64>
 }
 
 async fn join_group(client: &Client) -> PullConsumer {
-    let consumer = client.pull_consumer("g").subscribe(TOPIC, Filter::all());
-    let consumer = consumer.from(ConsumeFrom::First).max_waiting(20).max_records(20);
+    let consumer = pull_from_first(client, "g", TOPIC).max_waiting(20).max_records(20);
     consumer.build().await.unwrap()
 }
 

@@ -88,10 +88,12 @@ use ringmq_schema::error::Status;
 use ringmq_schema::frame::read_table;
 use ringmq_schema::opcode::Opcode;
 use ringmq_test_kit::messages::{
-    body_text, read_topic, send_bodies, stored_bodies, wait_for_topic,
+    body_text, pop_from_first, pull_from_first, read_topic, send_bodies, stored_bodies,
+    wait_for_topic,
 };
 use ringmq_test_kit::{
-    Cluster, ClusterBuilder, TestServer, WAIT_TIMEOUT, eventually, until, until_ok,
+    Cluster, ClusterBuilder, TestServer, WAIT_TIMEOUT, assert_contains, eventually, sorted, until,
+    until_ok,
 };
 use ringmq_tests::mqtt::{MqttTestClient, Version};
 use ringmq_tests::wire::WireClient;
@@ -100,9 +102,7 @@ use std::path::Path;
 use std::time::Duration;
 
 async fn sorted_orders(client: &Client) -> Vec<String> {
-    let mut bodies = stored_bodies(client, "orders").await;
-    bodies.sort_unstable();
-    bodies
+    sorted(stored_bodies(client, "orders").await)
 }
 
 async fn check_format_1_sample(client: &Client) {
@@ -112,8 +112,7 @@ async fn check_format_1_sample(client: &Client) {
     assert!(!client.admin().topics("").await.unwrap().contains(&"gone".to_owned()));
 
     let orders = read_topic(client, "orders").await;
-    let mut lines: Vec<String> = orders.values().flatten().map(body_text).collect();
-    lines.sort_unstable();
+    let lines: Vec<String> = sorted(orders.values().flatten().map(body_text));
     let padding = ".".repeat(3900);
     let sent: Vec<String> = (0..500).map(|number| format!("order {number:03} {padding}")).collect();
     assert!(lines == sent, "{} of 500 orders are as they were sent", lines.len());
@@ -121,8 +120,7 @@ async fn check_format_1_sample(client: &Client) {
     assert_eq!((order.tag(), order.keys()), (Some("paid"), vec!["customer-7"]));
     assert_eq!(order.property("region"), Some("north"));
 
-    let billing = client.pull_consumer("billing").subscribe("orders", Filter::all());
-    let mut billing = billing.from(ConsumeFrom::First).build().await.unwrap();
+    let mut billing = pull_from_first(client, "billing", "orders").build().await.unwrap();
     let mut rest = Vec::new();
     until("400 orders come", async || {
         rest.extend(billing.poll(Duration::from_millis(100)).await.unwrap());
@@ -137,8 +135,7 @@ async fn check_format_1_sample(client: &Client) {
     assert_eq!(committed, 100, "where it had committed: {first_offsets:?}");
     billing.close(WAIT_TIMEOUT).await.unwrap();
 
-    let workers = client.simple_consumer("workers").subscribe("pieces", Filter::all());
-    let workers = workers.from(ConsumeFrom::First).build().await.unwrap();
+    let workers = pop_from_first(client, "workers", "pieces").build().await.unwrap();
     let mut pieces = 0;
     let mut redelivered = 0;
     until("20 pieces come", async || {
@@ -188,8 +185,7 @@ fn a_directory_with_transactions_opens_intact() {
 fn a_replica_set_with_users_a_compacted_topic_and_a_clock_jump_opens_intact() {
     let dir = unpack_sample("log-format-1-replica-set");
     let segment = dir.path().join("replica-1/shard-0000/00000000000000000000.log");
-    let records = log_command("dump", &[&segment]).succeeds();
-    assert!(records.contains(" leap "), "{records}");
+    assert_contains(log_command("dump", &[&segment]).succeeds(), &[" leap "]);
     let builder = Cluster::builder().access_control().replica_set("sample", 2);
     let builder = builder.name_server_flags(&["--controller=1"]).broker_flags(&["--shards=1"]);
     let mut cluster = builder.master_flags(&["--role=sync_master"]).build();

@@ -5,7 +5,9 @@ use super::object_store::{
     BACKUP_COMMAND, BackupFixture, URL, assert_says, read_restored, send_filler,
 };
 use ringmq_test_kit::messages::create_topic;
-use ringmq_test_kit::{Cluster, CommandOutput, ServerProcess, TestServer, eventually, run_checked};
+use ringmq_test_kit::{
+    Cluster, CommandOutput, ServerProcess, TestServer, eventually, files_in, run_checked,
+};
 use ringmq_tests::backup::BackupCommandRunner;
 use ringmq_tests::fake_s3::{FakeS3, StoreFaults, StoreOutage};
 use std::io::Write as _;
@@ -193,8 +195,7 @@ fn an_interrupted_restore_starts_no_broker_and_continues_when_it_is_repeated() {
     std::fs::remove_file(new.join("notes")).unwrap();
 
     // A power loss can take any part of the download, and the backup can go on meanwhile.
-    let files = std::fs::read_dir(new.join("shard-incomplete-restore")).unwrap();
-    let files = Vec::from_iter(files.map(|it| it.unwrap().path()));
+    let files = files_in(new.join("shard-incomplete-restore"), "");
     let longest = files.iter().max_by_key(|it| it.metadata().unwrap().len());
     ringmq_tests::corruption::flip_bit(longest.unwrap(), 8 * 5000);
     fixture.send(0);

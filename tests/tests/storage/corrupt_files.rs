@@ -11,7 +11,9 @@ use ringmq_schema::error::Status;
 use ringmq_schema::produce::Flush;
 use ringmq_schema::record::{RecordKind, RecordPrefix};
 use ringmq_test_kit::messages::{create_topic, read_queues, read_topic, send_all, send_bodies};
-use ringmq_test_kit::{Cluster, SMALL_SEGMENTS, TestServer, WAIT_TIMEOUT, eventually};
+use ringmq_test_kit::{
+    Cluster, SMALL_SEGMENTS, TestServer, WAIT_TIMEOUT, eventually, files_below, files_in,
+};
 use ringmq_tests::consume::consume;
 use ringmq_tests::corruption::{flip_bit_in, truncate};
 use ringmq_tests::durability::{JournaledLoad, QueueScan};
@@ -69,12 +71,7 @@ impl StoppedBroker {
 
     /// A shard's files with this suffix, in log order.
     fn files(&self, shard: u16, suffix: &str) -> Vec<PathBuf> {
-        let shard_dir = self.broker().directory().join(format!("shard-{shard:04}"));
-        let entries = fs::read_dir(shard_dir).unwrap().map(|entry| entry.unwrap().path());
-        let has_suffix = |path: &PathBuf| path.to_string_lossy().ends_with(suffix);
-        let mut files: Vec<_> = entries.filter(has_suffix).collect();
-        files.sort();
-        files
+        files_in(self.broker().directory().join(format!("shard-{shard:04}")), suffix)
     }
 
     /// Runs `ringmq log verify`. Returns its exit code, and the queue and offset of each message
@@ -383,17 +380,10 @@ fn corrupt_truncated_or_missing_indexes_are_rebuilt() {
 
 /// Every file with its content.
 fn read_all_files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-    let mut all = BTreeMap::new();
-    for entry in fs::read_dir(dir).unwrap() {
-        let path = entry.unwrap().path();
-        match path.is_dir() {
-            true => all.extend(read_all_files(&path)),
-            // These two files are written at each start, and hold no log data.
-            false if path.ends_with("lock") || path.ends_with("probe") => {}
-            false => drop(all.insert(path.clone(), fs::read(&path).unwrap())),
-        }
-    }
-    all
+    let mut files = files_below(dir);
+    // These two files are written at each start, and hold no log data.
+    files.retain(|path| !path.ends_with("lock") && !path.ends_with("probe"));
+    files.into_iter().map(|path| (path.clone(), fs::read(path).unwrap())).collect()
 }
 
 /// Asserts that the broker fails to start with an error that contains `words`, and changes no file.

@@ -2,8 +2,10 @@
 
 use super::support::log_command;
 use ringmq::{ErrorKind, Message, Queue, TopicSpec};
-use ringmq_test_kit::messages::{create_topic, read_topic};
-use ringmq_test_kit::{CliCommand, Cluster, SMALL_SEGMENTS, TestServer, eventually, run_checked};
+use ringmq_test_kit::messages::{create_topic, read_topic, send_each};
+use ringmq_test_kit::{
+    CliCommand, Cluster, SMALL_SEGMENTS, TestServer, assert_contains, eventually, run_checked,
+};
 use ringmq_tests::durability::JournaledLoad;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -57,15 +59,12 @@ fn a_lost_disk_stops_only_its_shards_and_is_not_mistaken_for_an_empty_one() {
     load.wait_for_acks_in_queues(&load.queues_on(0), 200);
     cluster.run(async |client| {
         let producer = client.producer("payers").build().await.unwrap();
-        for _ in 0..20 {
-            let _ = producer.send(Message::new("payments", "one")).await.unwrap();
-        }
+        send_each(&producer, (0..20).map(|_| Message::new("payments", "one"))).await;
     });
     broker.stop();
     producers.join();
     let data = broker.directory();
-    let text = startup_error(&data, &extra);
-    assert!(text.contains("shard 1 is in") && text.contains("Mount its disk"), "{text}");
+    assert_contains(startup_error(&data, &extra), &["shard 1 is in", "Mount its disk"]);
     assert_eq!(fs::read_dir(&extra).unwrap().count(), 0);
     let backup = cluster.directory().join("backup");
     let output = log_command("copy", &[&data, &backup]).output();
@@ -180,8 +179,7 @@ fn a_backup_has_all_shards_and_a_copy_with_links_does_not_start_beside_the_origi
     let [backup, copy] = ["backup", "copy"].map(|name| cluster.directory().join(name));
     log_command("copy", &[&data, &backup]).succeeds();
     run_checked(Command::new("cp").arg("-a").args([&data, &copy]));
-    let text = startup_error(&copy, &extra);
-    assert!(text.contains("shard-0001 is in use by another broker"), "{text}");
+    assert_contains(startup_error(&copy, &extra), &["shard-0001 is in use by another broker"]);
     broker.stop();
     broker.set_flag("--data-dir", backup.display());
     broker.start();

@@ -2,9 +2,11 @@
 
 use super::leases::{create_filled_topic, push_builder};
 use super::{let_time_pass, numbered_bodies};
-use crate::consume::support::{CLOSE_TIMEOUT, poll_all, with_cluster};
+use crate::consume::support::{CLOSE_TIMEOUT, with_cluster};
 use ringmq::{Client, Compression, ConsumeFrom, Filter, GroupSpec, Message, Record};
-use ringmq_test_kit::messages::{committed_total, queue_bounds, send_all, wait_for_topic};
+use ringmq_test_kit::messages::{
+    committed_total, poll_all, queue_bounds, send_all, wait_for_topic,
+};
 use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, until};
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::ready;

@@ -1,11 +1,9 @@
 //! Broadcasting consumers: every member gets every message, and stores its offsets in a local file.
 
 use super::numbered_bodies;
-use crate::consume::support::{
-    CLOSE_TIMEOUT, DeliveryLog, accept_all, push_from_first, with_cluster,
-};
+use crate::consume::support::{CLOSE_TIMEOUT, DeliveryLog, accept_all, with_cluster};
 use ringmq::{Client, ConsumeFrom, ErrorKind, Filter, GroupSpec, PushConsumer};
-use ringmq_test_kit::messages::send_bodies;
+use ringmq_test_kit::messages::{push_from_first, send_bodies};
 use ringmq_test_kit::{Cluster, until};
 use std::future::ready;
 use std::path::Path;

@@ -2,11 +2,11 @@
 
 use super::leases::{create_filled_topic, push_builder};
 use super::{let_time_pass, numbered_bodies, start_polling_member};
-use crate::consume::support::{
-    CLOSE_TIMEOUT, DeliveryLog, poll_all, pop_from_first, pull_from_first, with_cluster,
-};
+use crate::consume::support::{CLOSE_TIMEOUT, DeliveryLog, with_cluster};
 use ringmq::{Client, ConsumeFrom, ErrorKind, Filter, Message, PullConsumer, PushConsumer, SeekTo};
-use ringmq_test_kit::messages::{committed_total, create_topic, send_all};
+use ringmq_test_kit::messages::{
+    committed_total, create_topic, poll_all, pop_from_first, pull_from_first, send_all,
+};
 use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, eventually, until};
 use std::convert::Infallible;
 use std::sync::Arc;

@@ -1,10 +1,10 @@
 //! Consumer lag: how far a group is behind.
 
-use crate::consume::support::{CLOSE_TIMEOUT, poll_all, with_cluster};
+use crate::consume::support::{CLOSE_TIMEOUT, with_cluster};
 use ringmq::{
     Client, ConsumeFrom, Filter, GroupLag, GroupSpec, LagBounds, Message, MessageType, TopicSpec,
 };
-use ringmq_test_kit::messages::{send_all, send_messages};
+use ringmq_test_kit::messages::{poll_all, send_all, send_messages};
 use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, eventually_ok, until, until_ok};
 use std::time::Duration;
 

@@ -2,15 +2,13 @@
 //! runs.
 
 use super::{let_time_pass, numbered_bodies, start_polling_member};
-use crate::consume::support::{
-    CLOSE_TIMEOUT, DeliveryLog, accept_all, poll_all, pop_from_first, pull_from_first,
-    push_from_first, with_cluster,
-};
+use crate::consume::support::{CLOSE_TIMEOUT, DeliveryLog, accept_all, with_cluster};
 use ringmq::{
     Client, ConsumeFrom, ErrorKind, Filter, Message, PushConsumerBuilder, Queue, Record, SeekTo,
 };
 use ringmq_test_kit::messages::{
-    committed_total, create_topic, queue_bounds, send_all, send_bodies,
+    committed_total, create_topic, poll_all, pop_from_first, pull_from_first, push_from_first,
+    queue_bounds, send_all, send_bodies,
 };
 use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, eventually, until};
 use std::convert::Infallible;

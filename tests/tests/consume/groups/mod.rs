@@ -14,8 +14,9 @@ mod rollout;
 mod start;
 mod start_at_last;
 
-use crate::consume::support::{DeliveryLog, pull_from_first, push_from_first};
+use crate::consume::support::DeliveryLog;
 use ringmq::{Client, PullConsumer, PushConsumer};
+use ringmq_test_kit::messages::{pull_from_first, push_from_first};
 use std::future::pending;
 use std::time::Duration;
 

@@ -1,9 +1,11 @@
 //! Pull consumers: seek, pause, commit, prefetch limits, and cancelled polls.
 
 use super::{let_time_pass, numbered_bodies, start_polling_member};
-use crate::consume::support::{CLOSE_TIMEOUT, poll_all, pull_from_first, with_cluster};
+use crate::consume::support::{CLOSE_TIMEOUT, with_cluster};
 use ringmq::{Filter, Queue, Record, SeekTo};
-use ringmq_test_kit::messages::{committed_total, queue_bounds, send_bodies};
+use ringmq_test_kit::messages::{
+    committed_total, poll_all, pull_from_first, queue_bounds, send_bodies,
+};
 use ringmq_test_kit::{Cluster, WAIT_TIMEOUT, until};
 use std::collections::BTreeMap;
 use std::future::pending;

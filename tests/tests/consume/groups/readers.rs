@@ -1,9 +1,9 @@
 //! Killed members, consumers without a group, and new groups at the tail.
 
 use super::numbered_bodies;
-use crate::consume::support::{CLOSE_TIMEOUT, poll_all, with_cluster};
+use crate::consume::support::{CLOSE_TIMEOUT, with_cluster};
 use ringmq::{ConsumeFrom, ErrorKind, Filter, Message};
-use ringmq_test_kit::messages::{send_all, send_bodies};
+use ringmq_test_kit::messages::{poll_all, send_all, send_bodies};
 use ringmq_test_kit::{Cluster, until};
 use ringmq_tests::member::ConsumerProcess;
 

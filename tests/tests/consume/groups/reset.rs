@@ -2,11 +2,11 @@
 
 use super::lag::wait_for_lag_totals;
 use super::{numbered_bodies, start_polling_member, start_recording_member};
-use crate::consume::support::{
-    CLOSE_TIMEOUT, DeliveryLog, poll_all, push_from_first, with_cluster,
-};
+use crate::consume::support::{CLOSE_TIMEOUT, DeliveryLog, with_cluster};
 use ringmq::{ErrorKind, Filter, GroupSpec, Queue, SeekTo};
-use ringmq_test_kit::messages::{committed_total, queue_bounds, send_bodies};
+use ringmq_test_kit::messages::{
+    committed_total, poll_all, push_from_first, queue_bounds, send_bodies,
+};
 use ringmq_test_kit::{Cluster, until};
 use std::future::ready;
 use std::time::{Duration, Instant};
