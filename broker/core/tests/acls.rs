@@ -11,7 +11,6 @@ use ringmq_access::{
 use ringmq_schema::access::{ChangeAccess, ChangeAccessArgs};
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::consume::{Fetch, FetchArgs};
-use ringmq_schema::error::Status;
 use ringmq_schema::frame::{self, Frame};
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::produce::{Produce, ProduceArgs};
@@ -62,13 +61,12 @@ fn random_user(random: &mut XorShiftRng, name: &str) -> User {
     }
 }
 
-fn change_user(shard: &mut TestShard, user: &User, creates: bool) {
-    let response = shard.call(Opcode::ChangeAccess, &[], |fbb| {
+pub(crate) fn change_user(shard: &mut TestShard, user: &User, creates: bool) {
+    shard.call_ok(Opcode::ChangeAccess, |fbb| {
         let user = Some(user.write(fbb, true));
         let named = Some(ringmq_schema::field_ids::user::ALL.0);
         ChangeAccess::create(fbb, &ChangeAccessArgs { user, creates, named, ..Default::default() })
     });
-    assert_eq!(response.status, Status::Ok);
 }
 
 #[test]

@@ -156,9 +156,7 @@ fn stop_makes_everything_durable_and_an_idle_shard_writes_nothing() {
     shard.advance(500);
     shard.advance(500);
     let writes = shard.writes.len();
-    for _ in 0..10 {
-        shard.advance(1000);
-    }
+    shard.advance_in_steps(10, 1000);
     assert_eq!(shard.writes.len(), writes);
     shard.produce_numbered(topic, 0, 2, 1, 10, Flush::Async);
     shard.handle(Input::TurnEnd);
@@ -228,7 +226,7 @@ fn messages_wait_while_too_many_segments_have_no_index() {
     assert_eq!(produce(&mut shard), Status::Busy);
     shard.hold_indexes = false;
     shard.finish_indexes(true);
-    (0..10).for_each(|_| shard.advance(1));
+    shard.advance_in_steps(10, 1);
     assert_eq!(produce(&mut shard), Status::Ok);
 }
 

@@ -106,12 +106,11 @@ fn join_group(shard: &mut TestShard, member_id: u64) {
 }
 
 fn leave_group(shard: &mut TestShard, member_id: u64, reason: LeaveReason) {
-    let response = shard.call(Opcode::GroupLeave, &[], |fbb| {
+    shard.call_ok(Opcode::GroupLeave, |fbb| {
         let group = Some(fbb.create_string("billing"));
         let member = MemberId::new(0, member_id);
         GroupLeave::create(fbb, &GroupLeaveArgs { group, member: Some(&member), reason })
     });
-    assert_eq!(response.status, Status::Ok);
 }
 
 #[test]
@@ -124,10 +123,7 @@ fn clients_are_listed_until_they_leave_or_their_connection_closes() {
     shard.connection = 11;
     assert_eq!(register_clients(&mut shard, &["a"], "one", &[]).status, Status::Ok);
     shard.connection = 9;
-    assert_eq!(
-        register_clients(&mut shard, &["b"], "two", &["a", "never there"]).status,
-        Status::Ok
-    );
+    register_clients(&mut shard, &["b"], "two", &["a", "never there"]).assert_ok();
     let gateway = "9 gateway 10.0.0.7:4711";
     let shop = "10 shop 10.0.0.7:4711";
     for max in [1, 2, 1000] {

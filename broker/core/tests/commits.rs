@@ -1,9 +1,9 @@
 //! Commits of several transactions at once, and of delayed half messages.
 
-use crate::harness::{START, TestShard, config, numbered_body};
+use crate::harness::{START, TestShard, config, encode, numbered_body};
 use crate::transactions::{run_for, send_half};
 use ringmq_core::ShardConfig;
-use ringmq_schema::build::{MessageSpec, RecordBuilder};
+use ringmq_schema::build::MessageSpec;
 use ringmq_schema::error::Status;
 use ringmq_schema::limits::FOLLOWING_COMMITS_MAX;
 use ringmq_schema::opcode::Opcode;
@@ -46,9 +46,7 @@ fn send_delayed_half_message(
         properties: &properties,
         ..Default::default()
     };
-    let mut run = Vec::new();
-    RecordBuilder::new().append(&mut run, topic, 0, &spec).unwrap();
-    let response = shard.try_store(topic, 0, &run, 1);
+    let response = shard.try_store(topic, 0, &encode(topic, 0, &spec), 1);
     if response.status != Status::Ok {
         return Err(response.status);
     }

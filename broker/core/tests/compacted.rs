@@ -1,10 +1,10 @@
 //! Compacted topics, which keep the newest message of each key: a reader from the first offset gets
 //! every key.
 
-use crate::harness::{TestShard, XorShiftRng, tiny_segments};
+use crate::harness::{TestShard, XorShiftRng, encode, tiny_segments, topic_args};
 use ringmq_core::ShardConfig;
 use ringmq_schema::admin::TopicArgs;
-use ringmq_schema::build::{MessageSpec, RecordBuilder};
+use ringmq_schema::build::MessageSpec;
 use ringmq_schema::error::Status;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::record::{FLAG_REAPPENDED, records};
@@ -21,12 +21,7 @@ fn config() -> ShardConfig {
 
 /// Settings of a compacted topic.
 fn settings(queues: u32) -> TopicArgs<'static> {
-    TopicArgs {
-        read_queues: queues,
-        write_queues: queues,
-        latest_per_key: true,
-        ..TopicArgs::default()
-    }
+    TopicArgs { latest_per_key: true, ..topic_args(queues) }
 }
 
 fn create(shard: &mut TestShard, name: &str, settings: &TopicArgs<'_>) -> Result<u32, String> {
@@ -52,11 +47,8 @@ fn produce_keyed(
     keys: &[&str],
     body: &[u8],
 ) -> Result<(), (Status, String)> {
-    let mut builder = RecordBuilder::new();
-    let mut run = Vec::new();
     let spec = MessageSpec { body, keys, ..MessageSpec::default() };
-    builder.append(&mut run, topic, 0, &spec).unwrap();
-    let response = shard.try_store(topic, 0, &run, 1);
+    let response = shard.try_store(topic, 0, &encode(topic, 0, &spec), 1);
     if response.status == Status::Ok {
         Ok(())
     } else {
@@ -105,9 +97,7 @@ fn latest_values(shard: &mut TestShard, topic: u32) -> BTreeMap<String, Vec<u8>>
 }
 
 fn pass_time(shard: &mut TestShard, ms: u64) {
-    for _ in 0..ms.div_ceil(1_000) {
-        shard.advance(1_000);
-    }
+    shard.advance_in_steps(ms.div_ceil(1_000), 1_000);
 }
 
 /// Fills segments with messages that expire.

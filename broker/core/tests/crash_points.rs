@@ -4,10 +4,10 @@
 //! The disk of these tests works at once and keeps everything. Disks that lose power are part of
 //! the simulated world. These tests show that no step relies on a later one.
 
-use crate::harness::{CrashPoint, body_numbers, tiny_segments};
+use crate::harness::{CrashPoint, body_numbers, encode, tiny_segments};
 use crate::harness::{MemoryFiles, TestShard};
 use ringmq_core::{Action, Input, Now, Outbox, Shard, ShardConfig};
-use ringmq_schema::build::{MessageSpec, RecordBuilder};
+use ringmq_schema::build::MessageSpec;
 use ringmq_schema::error::Status;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::produce::{Flush, ProduceAnswer};
@@ -158,12 +158,10 @@ fn send_delayed(shard: &mut TestShard, topic: u32, journal: &mut AckJournal, del
     let number = FIRST_DELAYED_NUMBER + journal.next_number;
     let deliver_ms = shard.now.wall_ms + delay_ms;
     journal.next_number += 1;
-    let mut run = Vec::new();
     let message_id = u128::from(number).to_be_bytes();
     let body = number.to_le_bytes();
     let spec = MessageSpec { body: &body, deliver_ms, message_id, ..MessageSpec::default() };
-    RecordBuilder::new().append(&mut run, topic, 0, &spec).expect("fits");
-    let sent = shard.produce(topic, 0, &run, 1, Flush::Sync);
+    let sent = shard.produce(topic, 0, &encode(topic, 0, &spec), 1, Flush::Sync);
     shard.handle(Input::TurnEnd);
     let Some(response) = shard.take_response(sent).filter(|response| response.status == Status::Ok)
     else {

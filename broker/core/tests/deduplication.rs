@@ -80,9 +80,7 @@ fn delayed_batches_are_stored_once_too() {
     assert_eq!(send(&mut shard, topic, &run), Ok(location));
     shard = shard.reopen();
     assert_eq!(send(&mut shard, topic, &run), Ok(location));
-    shard.now.wall_ms += 1_000;
-    shard.now.mono_us += 1_000_000;
-    shard.handle(Input::Tick);
+    shard.advance(1_000);
     assert_eq!(shard.read_queue(topic, 0, 0), [0, 1, 2]);
     shard = shard.reopen();
     assert_eq!(send(&mut shard, topic, &run), Ok(location));

@@ -1,6 +1,6 @@
 //! Brokers end up with the same topics and groups, and none causes another to lose anything.
 
-use crate::harness::{TestShard, config};
+use crate::harness::{TestShard, config, topic_args};
 use ringmq_core::{Input, ShardConfig};
 use ringmq_schema::access::{
     ChangeAccess, ChangeAccessArgs, ListUsers, ListUsersAnswer, ListUsersArgs, User,
@@ -11,36 +11,21 @@ use ringmq_schema::opcode::Opcode;
 use ringmq_schema::produce::Flush;
 
 /// A broker's home shard. It stamps its changes with `number`.
-fn open_home_shard(number: u64) -> TestShard {
+pub(crate) fn open_home_shard(number: u64) -> TestShard {
     TestShard::empty(ShardConfig { log_id: number, ..config() })
 }
 
-struct TestTopicSpec<'a> {
-    name: &'a str,
-    retention_ms: u64,
-    is_cluster_wide: bool,
-    flush: Flush,
+/// A topic on all brokers.
+fn shared(retention_ms: u64) -> TopicArgs<'static> {
+    TopicArgs { retention_ms, shared: true, flush: Flush::Default.0, ..topic_args(2) }
 }
 
-fn topic_spec(name: &str) -> TestTopicSpec<'_> {
-    TestTopicSpec { name, retention_ms: 0, is_cluster_wide: true, flush: Flush::Default }
+fn create(shard: &mut TestShard, name: &str, args: &TopicArgs<'_>) -> u32 {
+    shard.upsert_topic(Opcode::CreateTopic, name, args).topic().id()
 }
 
-/// Creates or alters a topic. Returns its id.
-fn upsert_topic(shard: &mut TestShard, opcode: Opcode, spec: &TestTopicSpec<'_>) -> u32 {
-    let args = TopicArgs {
-        read_queues: 2,
-        write_queues: 2,
-        retention_ms: spec.retention_ms,
-        shared: spec.is_cluster_wide,
-        flush: spec.flush.0,
-        ..TopicArgs::default()
-    };
-    shard.upsert_topic(opcode, spec.name, &args).topic().id()
-}
-
-fn create(shard: &mut TestShard, topic: &TestTopicSpec<'_>) -> u32 {
-    upsert_topic(shard, Opcode::CreateTopic, topic)
+fn alter(shard: &mut TestShard, name: &str, args: &TopicArgs<'_>) {
+    shard.upsert_topic(Opcode::AlterTopic, name, args).assert_ok();
 }
 
 #[test]
@@ -50,15 +35,14 @@ fn queues_that_a_topic_no_longer_has_are_read_until_they_are_empty() {
     shard.store_numbered(topic, 3, 0, 3, 10);
     let args =
         TopicArgs { read_queues: 4, write_queues: 1, closes_from: 1, ..TopicArgs::default() };
-    let response = shard.upsert_topic(Opcode::AlterTopic, "orders", &args);
-    assert_eq!(response.status, Status::Ok);
+    shard.upsert_topic(Opcode::AlterTopic, "orders", &args).assert_ok();
     let read_queues = |shard: &mut TestShard| {
         let response = shard.describe_topic("orders");
         response.topic().read_queues()
     };
-    (0..5).for_each(|_| shard.advance(1_000));
+    shard.advance_in_steps(5, 1_000);
     let mut shard = shard.reopen();
-    (0..5).for_each(|_| shard.advance(1_000));
+    shard.advance_in_steps(5, 1_000);
     assert_eq!(read_queues(&mut shard), 4, "a consumer may still need the messages there");
     // Messages in the active segment do not expire.
     for n in 0..30 {
@@ -129,7 +113,7 @@ fn a_broker_that_was_offline_catches_up_on_changes() {
     let mut a = open_home_shard(1);
     let mut b = open_home_shard(2);
     for name in ["kept", "altered", "deleted"] {
-        create(&mut a, &topic_spec(name));
+        create(&mut a, name, &shared(0));
     }
     for name in ["kept", "deleted"] {
         create_group(&mut a, name, Some(3));
@@ -139,12 +123,8 @@ fn a_broker_that_was_offline_catches_up_on_changes() {
     assert_eq!(groups(&mut b), [("deleted".to_owned(), 3), ("kept".to_owned(), 3)]);
     // From here on `b` is offline.
     a.delete_topic("deleted");
-    upsert_topic(
-        &mut a,
-        Opcode::AlterTopic,
-        &TestTopicSpec { retention_ms: 77, ..topic_spec("altered") },
-    );
-    create(&mut a, &topic_spec("new"));
+    alter(&mut a, "altered", &shared(77));
+    create(&mut a, "new", &shared(0));
     a.delete_group("deleted");
     create_group(&mut a, "new", Some(2));
     let mut b = b.reopen();
@@ -167,7 +147,7 @@ fn a_broker_that_was_offline_catches_up_on_changes() {
 fn syncing_with_an_empty_broker_loses_nothing() {
     let mut a = open_home_shard(1);
     let mut empty = open_home_shard(2);
-    let topic = create(&mut a, &topic_spec("orders"));
+    let topic = create(&mut a, "orders", &shared(0));
     create_group(&mut a, "billing", Some(5));
     a.store_numbered(topic, 0, 0, 3, 10);
     sync_definitions(&mut empty, &mut a);
@@ -182,11 +162,11 @@ fn a_topic_that_was_deleted_and_created_again_is_a_new_one() {
     let mut a = open_home_shard(1);
     let mut b = open_home_shard(2);
     let mut c = open_home_shard(3);
-    let old = create(&mut a, &topic_spec("orders"));
+    let old = create(&mut a, "orders", &shared(0));
     sync_definitions(&mut a, &mut b);
     sync_definitions(&mut a, &mut c);
     a.delete_topic("orders");
-    let new = create(&mut a, &topic_spec("orders"));
+    let new = create(&mut a, "orders", &shared(0));
     assert_ne!(old, new);
     // A broker that has the old topic can neither restore it nor cause the new one to be deleted.
     sync_definitions(&mut b, &mut a);
@@ -205,25 +185,17 @@ fn a_topic_that_was_deleted_and_created_again_is_a_new_one() {
 fn topics_and_settings_for_one_broker_stay_there() {
     let mut a = open_home_shard(1);
     let mut b = open_home_shard(2);
-    let own = |name, retention_ms| TestTopicSpec {
-        retention_ms,
-        is_cluster_wide: false,
-        ..topic_spec(name)
-    };
-    create(&mut a, &own("here", 0));
-    create(&mut a, &topic_spec("both"));
+    let own = |retention_ms| TopicArgs { shared: false, ..shared(retention_ms) };
+    create(&mut a, "here", &own(0));
+    create(&mut a, "both", &shared(0));
     sync_definitions(&mut a, &mut b);
     assert_eq!(topic_names(&mut b), ["both"]);
-    upsert_topic(&mut a, Opcode::AlterTopic, &own("both", 5));
+    alter(&mut a, "both", &own(5));
     sync_definitions(&mut a, &mut b);
     assert_eq!(topics(&mut b)[0].2, 0);
     // A later change on all brokers applies there too.
     b.advance(1);
-    upsert_topic(
-        &mut b,
-        Opcode::AlterTopic,
-        &TestTopicSpec { retention_ms: 9, ..topic_spec("both") },
-    );
+    alter(&mut b, "both", &shared(9));
     sync_definitions(&mut b, &mut a);
     let both = topics(&mut a).into_iter().find(|(name, ..)| name == "both");
     assert_eq!(both.unwrap().2, 9);
@@ -241,20 +213,16 @@ fn a_topic_that_is_created_twice_keeps_the_longer_retention_until_it_is_altered(
     {
         let open = |log_id| ShardConfig { log_id, retention_ms: MONTH / 10, ..config() };
         let [mut a, mut b] = [1, 2].map(|number| TestShard::empty(open(number)));
-        create(&mut a, &TestTopicSpec { retention_ms: first, ..topic_spec("t") });
+        create(&mut a, "t", &shared(first));
         b.advance(1_000);
-        create(&mut b, &TestTopicSpec { retention_ms: second, ..topic_spec("t") });
+        create(&mut b, "t", &shared(second));
         for _ in 0..2 {
             sync_definitions(&mut a, &mut b);
             sync_definitions(&mut b, &mut a);
             assert_eq!(topics(&mut a)[0].2, kept);
         }
         assert_eq!(topics(&mut b)[0].2, kept);
-        upsert_topic(
-            &mut b,
-            Opcode::AlterTopic,
-            &TestTopicSpec { retention_ms: 9, ..topic_spec("t") },
-        );
+        alter(&mut b, "t", &shared(9));
         sync_definitions(&mut b, &mut a);
         assert_eq!(topics(&mut a)[0].2, 9);
     }
@@ -270,9 +238,9 @@ fn a_topic_that_is_created_twice_keeps_its_synchronous_flush() {
     {
         let mut a = open_home_shard(1);
         let mut b = open_home_shard(2);
-        create(&mut a, &TestTopicSpec { flush: first, ..topic_spec("t") });
+        create(&mut a, "t", &TopicArgs { flush: first.0, ..shared(0) });
         b.advance(1_000);
-        create(&mut b, &TestTopicSpec { flush: second, ..topic_spec("t") });
+        create(&mut b, "t", &TopicArgs { flush: second.0, ..shared(0) });
         sync_definitions(&mut b, &mut a);
         sync_definitions(&mut a, &mut b);
         for shard in [&mut a, &mut b] {

@@ -1,7 +1,8 @@
 //! Topics, groups and users merge per field.
 
-use crate::definitions::sync_definitions;
-use crate::harness::{START, TestShard, XorShiftRng, config};
+use crate::acls::change_user;
+use crate::definitions::{open_home_shard, sync_definitions};
+use crate::harness::{START, TestShard, XorShiftRng, config, topic_args};
 use ringmq_access::scram::ScramKeys;
 use ringmq_access::{AclRule, ActionSet, ResourcePattern, User};
 use ringmq_core::{Input, ShardConfig};
@@ -9,7 +10,7 @@ use ringmq_schema::access::{ChangeAccess, ChangeAccessArgs};
 use ringmq_schema::admin::*;
 use ringmq_schema::entries::{ENTRIES_BYTES_MAX, EntryScope, FieldEntries, FieldEntry};
 use ringmq_schema::error::Status;
-use ringmq_schema::field_ids::{self, group, topic};
+use ringmq_schema::field_ids::{group, topic};
 use ringmq_schema::frame::read_table;
 use ringmq_schema::opcode::Opcode;
 
@@ -17,18 +18,13 @@ const CREATE: Opcode = Opcode::CreateTopic;
 const ALTER: Opcode = Opcode::AlterTopic;
 const MONTH: u64 = 30 * 86_400_000;
 
-fn open_home_shard(log_id: u64) -> TestShard {
-    TestShard::empty(ShardConfig { log_id, ..config() })
-}
-
 fn change_stamp(step: u64) -> u64 {
     (START.wall_ms as u64 + step) << 16
 }
 
 /// A request for all brokers, with all settings of a topic.
 fn full_update(step: u64, retention_ms: u64) -> TopicArgs<'static> {
-    let args = TopicArgs { read_queues: 2, write_queues: 2, ..TopicArgs::default() };
-    TopicArgs { shared: true, change: change_stamp(step), retention_ms, ..args }
+    TopicArgs { shared: true, change: change_stamp(step), retention_ms, ..topic_args(2) }
 }
 
 fn retention_update(step: u64, retention_ms: u64) -> TopicArgs<'static> {
@@ -255,7 +251,7 @@ fn an_alter_that_names_no_fields_is_refused_with_a_remedy() {
         is_administrator: true,
         ..User::new("ann", ScramKeys::decoy_for_unknown_user(b"", "ann"))
     };
-    let change_user = |shard: &mut TestShard, creates: bool| {
+    let change_unnamed = |shard: &mut TestShard, creates: bool| {
         shard.call(Opcode::ChangeAccess, &[], |fbb| {
             let user = Some(ann.write(fbb, true));
             ChangeAccess::create(fbb, &ChangeAccessArgs { user, creates, ..Default::default() })
@@ -263,7 +259,7 @@ fn an_alter_that_names_no_fields_is_refused_with_a_remedy() {
     };
     assert_eq!(upsert_topic(&mut shard, CREATE, &full_update(1, MONTH)), Status::Ok);
     shard.create_group("g");
-    assert_eq!(change_user(&mut shard, true).status, Status::Ok);
+    assert_eq!(change_unnamed(&mut shard, true).status, Status::Ok);
     let before = latest_definitions_version(&mut shard);
     let of_topic = shard.call(ALTER, &[], |fbb| {
         let name = Some(fbb.create_string("t"));
@@ -275,7 +271,7 @@ fn an_alter_that_names_no_fields_is_refused_with_a_remedy() {
         let settings = Some(GroupSettings::create(fbb, &GroupSettingsArgs::default()));
         AlterGroup::create(fbb, &AlterGroupArgs { name, settings, split: None })
     });
-    for response in [of_topic, of_group, change_user(&mut shard, false)] {
+    for response in [of_topic, of_group, change_unnamed(&mut shard, false)] {
         assert_eq!(response.status, Status::Unsupported);
         assert!(response.error_message().contains("older than 0.5.0, so upgrade it"));
     }
@@ -334,13 +330,7 @@ fn removed_acl_rules_do_not_add_up_beyond_the_limit() {
     };
     for round in 0..8 {
         user.rules = (round * 100..).take(100).map(rule).collect();
-        let response = brokers[0].call(Opcode::ChangeAccess, &[], |fbb| {
-            let user = Some(user.write(fbb, true));
-            let named = Some(field_ids::user::ALL.0);
-            let args = ChangeAccessArgs { user, creates: round == 0, named, ..Default::default() };
-            ChangeAccess::create(fbb, &args)
-        });
-        assert_eq!(response.status, Status::Ok);
+        change_user(&mut brokers[0], &user, round == 0);
         sync_until_converged(&mut brokers);
         brokers[1].handle(Input::Stop);
         brokers = brokers.map(TestShard::reopen);

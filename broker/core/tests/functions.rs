@@ -97,11 +97,11 @@ fn endless_loops_keep_to_their_share_and_others_are_served() {
     );
     let other = send_fetch(&mut shard, topic, 1, "f('a')");
     // Each turn takes 1 ms: until the next tick.
-    (0..5).for_each(|_| shard.advance(1));
+    shard.advance_in_steps(5, 1);
     assert!(shard.take_response(other).is_some(), "the next party has the second turn");
     (5..400).for_each(|_| shard.advance(1));
     assert_eq!((call_count(&shard), shard.core.metrics().function_busy_us), (101, 100_000));
-    (0..2).for_each(|_| shard.advance(1000));
+    shard.advance_in_steps(2, 1000);
     assert!(
         loops.iter().all(|sent| shard.take_response(*sent).is_some()),
         "none waits until it times out"

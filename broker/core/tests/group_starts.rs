@@ -32,14 +32,13 @@ fn create_group_with_start(shard: &mut TestShard, name: &str) -> u32 {
 
 fn begin_group(shard: &mut TestShard, name: &str, since_ms: u64) -> u32 {
     let id = shard.create_group(name);
-    let response = shard.call(Opcode::BeginGroup, &[], |fbb| {
+    shard.call_ok(Opcode::BeginGroup, |fbb| {
         let topic = Some(fbb.create_string("t"));
         let topic = BeginTopic::create(fbb, &BeginTopicArgs { topic, since_ms });
         let topics = Some(fbb.create_vector(&[topic]));
         let group = Some(fbb.create_string(name));
         BeginGroup::create(fbb, &BeginGroupArgs { group, topics, only_ask: false })
     });
-    assert_eq!(response.status, Status::Ok);
     id
 }
 
@@ -102,11 +101,11 @@ fn groups_get_their_starts_also_if_more_begin_than_can_wait_for_the_disk() {
     shard.hold_writes = false;
     shard.finish_writes();
     create_group_with_start(&mut shard, "idle");
-    (0..6).for_each(|_| shard.advance(1000));
+    shard.advance_in_steps(6, 1000);
     assert_eq!(group_start_times(&mut shard).into_iter().flatten().count(), 151);
     shard.delete_topic("t");
     shard.create_topic("t", 1);
-    (0..4).for_each(|_| shard.advance(1000));
+    shard.advance_in_steps(4, 1000);
     assert_eq!(group_start_times(&mut shard), []);
 }
 
@@ -128,7 +127,7 @@ fn a_peer_deletes_no_offsets_and_revives_no_deleted_start() {
         let id = shard.create_group("g");
         assert_eq!(committed_offset(shard, id, topic), expected);
     }
-    (0..3).for_each(|_| b.advance(1000));
+    b.advance_in_steps(3, 1000);
     sync_definitions(&mut b, &mut a);
     assert!(group_start_times(&mut a)[0].is_some(), "the group still consumes the topic on b");
 
@@ -165,13 +164,12 @@ fn a_declared_group_starts_at_its_declaration_on_every_broker_until_its_offsets_
         produce(&mut b, on_b, 0, 3);
         [&mut a, &mut b].into_iter().for_each(|shard| shard.advance(5000));
         let change = (a.now.wall_ms as u64 + ahead_ms) << 16;
-        let response = a.call(Opcode::CreateGroup, &[], |fbb| {
+        a.call_ok(Opcode::CreateGroup, |fbb| {
             let name = Some(fbb.create_string("g"));
             let args = GroupSettingsArgs { change, ..Default::default() };
             let settings = Some(GroupSettings::create(fbb, &args));
             CreateGroup::create(fbb, &CreateGroupArgs { name, settings, declares })
         });
-        assert_eq!(response.status, Status::Ok);
         sync_definitions(&mut a, &mut b);
         produce(&mut b, on_b, 3, 4);
         b.advance(60_000);

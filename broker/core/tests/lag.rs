@@ -1,13 +1,13 @@
 //! The lag of groups: counts by filter, messages in flight, and delayed messages.
 
-use crate::harness::{HeartbeatSpec, TestShard, small_segments};
+use crate::harness::{FilterSpec, HeartbeatSpec, TestShard, small_segments};
 use crate::pop::PopSpec;
 use ringmq_core::{Input, ShardConfig};
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
 use ringmq_schema::consume::{
     CommitEntry, CommitOffsetsAnswer, CountMessages, CountMessagesAnswer, CountMessagesArgs,
     FetchArgs, FetchQueue, GroupHeartbeatAnswer, MemberId, QueryLag, QueryLagAnswer, QueryLagArgs,
-    QueueLag, QueueRef, ResetOffsets, ResetOffsetsArgs, TagFilter, TagFilterArgs,
+    QueueLag, QueueRef, ResetOffsets, ResetOffsetsArgs,
 };
 use ringmq_schema::error::Status;
 use ringmq_schema::opcode::Opcode;
@@ -102,20 +102,14 @@ fn count_messages(
     let end = range.end;
     loop {
         let sent = shard.send(Opcode::CountMessages, &[], |fbb| {
-            let hashes = match by {
+            let filter = match by {
                 CountFilter::Tags(tags) => {
                     let hashes: Vec<u32> = tags.iter().map(|tag| tag_hash(tag)).collect();
-                    Some(fbb.create_vector(&hashes))
+                    Some(FilterSpec::TagHashes(&hashes).write(fbb))
                 }
-                _ => None,
+                CountFilter::Sql(text) => Some(FilterSpec::Sql(text).write(fbb)),
+                CountFilter::All | CountFilter::Group(_) => None,
             };
-            let sql = match by {
-                CountFilter::Sql(text) => Some(fbb.create_string(text)),
-                _ => None,
-            };
-            let is_filtered = hashes.is_some() || sql.is_some();
-            let filter =
-                is_filtered.then(|| TagFilter::create(fbb, &TagFilterArgs { hashes, sql }));
             let popped_by = if let CountFilter::Group(group) = by { group } else { 0 };
             let args =
                 CountMessagesArgs { topic, queue: 0, begin, end, filter, popped_by, group: 0 };
@@ -216,8 +210,7 @@ fn a_slow_disk_delays_a_count_and_does_not_stop_it() {
     fill(&mut shard, topic, 1000);
     shard.hold_reads = true;
     let sent = shard.send(Opcode::CountMessages, &[], |fbb| {
-        let sql = Some(fbb.create_string("n >= 0"));
-        let filter = Some(TagFilter::create(fbb, &TagFilterArgs { hashes: None, sql }));
+        let filter = Some(FilterSpec::Sql("n >= 0").write(fbb));
         CountMessages::create(fbb, &CountMessagesArgs { topic, filter, ..Default::default() })
     });
     let response = advance_until(&mut shard, |shard| {
@@ -248,8 +241,7 @@ fn unreadable_messages_are_counted_separately() {
     assert_eq!(count_messages(&mut shard, topic, 0..u64::MAX, all).0, 4000);
     shard.failing_reads = true;
     let sent = shard.send(Opcode::CountMessages, &[], |fbb| {
-        let hashes = Some(fbb.create_vector(&[1u32]));
-        let filter = Some(TagFilter::create(fbb, &TagFilterArgs { hashes, sql: None }));
+        let filter = Some(FilterSpec::TagHashes(&[1]).write(fbb));
         CountMessages::create(fbb, &CountMessagesArgs { topic, filter, ..Default::default() })
     });
     let response = advance_until(&mut shard, |shard| shard.take_response(sent));
@@ -289,11 +281,10 @@ fn messages_that_the_owner_fetched_are_in_flight() {
     fetch(&mut shard, group, topic, 30, generation, 5);
     assert_eq!(query_lag(&mut shard, group, topic).fetched(), 35);
     // A reset fences the owner, so messages that it fetched no longer count.
-    let response = shard.call(Opcode::ResetOffsets, &[], |fbb| {
+    shard.call_ok(Opcode::ResetOffsets, |fbb| {
         let entries = Some(fbb.create_vector(&[CommitEntry::new(topic, 0, 5, 0, 0, 0)]));
         ResetOffsets::create(fbb, &ResetOffsetsArgs { group, entries })
     });
-    assert_eq!(response.status, Status::Ok);
     let response = query_lag(&mut shard, group, topic);
     assert_eq!((response.committed(), response.fetched()), (5, -1));
 }
@@ -330,12 +321,10 @@ fn the_age_of_a_message_in_a_sealed_segment_is_not_that_of_the_segment() {
     });
     commit(&mut shard, group, topic, 1, generation);
     shard = reopen(shard, true);
-    for _ in 0..10 {
-        shard.advance(500);
-    }
+    shard.advance_in_steps(10, 500);
     assert_eq!(shard.core.group_lags()[0].oldest_store_ms, sent_ms);
     let reads = shard.core.metrics().index_reads;
-    (0..10).for_each(|_| shard.advance(5000));
+    shard.advance_in_steps(10, 5000);
     assert_eq!(shard.core.metrics().index_reads, reads);
 }
 
@@ -348,8 +337,7 @@ fn popped_messages_are_in_flight_until_they_are_visible_again() {
     let pop = |shard: &mut TestShard, tag: &str, max: u32| {
         let tags = &[tag_hash(tag)];
         let sent = PopSpec { tags, max, ..PopSpec::new(group, topic) }.send(shard);
-        let response = shard.finish_call(sent);
-        assert_eq!(response.status, Status::Ok);
+        shard.finish_call(sent).assert_ok();
     };
     pop(&mut shard, "t1", 0);
     pop(&mut shard, "t1", 3);
@@ -393,8 +381,7 @@ fn delayed_messages_are_counted_per_queue() {
     };
     assert_eq!(waiting(&mut shard), (12, 3));
     let args = RecallArgs { topic, position, due_ms: hour, id_low: 1, ..Default::default() };
-    let response = shard.call(Opcode::Recall, &[], |fbb| Recall::create(fbb, &args));
-    assert_eq!(response.status, Status::Ok);
+    shard.call_ok(Opcode::Recall, |fbb| Recall::create(fbb, &args));
     for clean in [false, true, false] {
         assert_eq!(waiting(&mut shard), (11, 3));
         shard = reopen(shard, clean);

@@ -1,14 +1,14 @@
 //! Lists of all groups and topics: complete over several pages, with the same values as single
 //! requests.
 
-use crate::harness::TestShard;
+use crate::harness::{TestShard, encode};
 use crate::pop::PopSpec;
 use ringmq_core::ShardConfig;
 use ringmq_schema::admin::{
     ListProgress, ListProgressAnswer, ListProgressArgs, ListStored, ListStoredAnswer,
     ListStoredArgs, ProgressPlace, QueueProgress,
 };
-use ringmq_schema::build::{MessageSpec, RecordBuilder};
+use ringmq_schema::build::MessageSpec;
 use ringmq_schema::consume::CommitEntry;
 use ringmq_schema::error::Status;
 use ringmq_schema::opcode::Opcode;
@@ -52,18 +52,14 @@ fn groups_and_topics_are_listed_in_pages() {
     let one = shard.create_topic("one", 1);
     let billing = shard.create_group("billing");
     let audit = shard.create_group("audit");
-    let mut builder = RecordBuilder::new();
     let targets = (0..QUEUES).map(|queue| (many, queue)).chain([(one, 0); 3]);
     for (number, (topic, queue)) in targets.enumerate() {
         let message_id = (number as u128 + 1).to_be_bytes();
         let spec = MessageSpec { body: b"a body", message_id, ..MessageSpec::default() };
-        let mut run = Vec::new();
-        builder.append(&mut run, topic, queue, &spec).unwrap();
-        shard.store(topic, queue, &run, 1);
+        shard.store(topic, queue, &encode(topic, queue, &spec), 1);
     }
     let commit = |shard: &mut TestShard, group: u32, entries: &[CommitEntry]| {
-        let response = shard.commit(group, None, entries);
-        assert_eq!(response.status, Status::Ok);
+        shard.commit(group, None, entries).assert_ok();
     };
     let consumed: Vec<_> = (0..QUEUES)
         .map(|queue| CommitEntry::new(many, queue, u64::from(queue % 2), 0, 0, 0))
@@ -71,8 +67,7 @@ fn groups_and_topics_are_listed_in_pages() {
     commit(&mut shard, billing, &consumed);
     commit(&mut shard, billing, &[CommitEntry::new(one, 0, 1, 0, 0, 0)]);
     let sent = PopSpec { max: 1, ..PopSpec::new(audit, one) }.send(&mut shard);
-    let popped = shard.finish_call(sent);
-    assert_eq!(popped.status, Status::Ok);
+    shard.finish_call(sent).assert_ok();
     shard.advance(5000);
 
     let (found, pages) = list_progress(&mut shard, None);

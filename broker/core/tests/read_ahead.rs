@@ -130,8 +130,7 @@ fn a_run_whose_queue_is_purged_during_its_reads_is_not_sent() {
     let (mut shard, mut consumer) = backlog(1);
     let sent = consumer.fetch_until_waiting(&mut shard);
     let args = PurgeQueueArgs { topic: consumer.topic, queue: 0, before: MESSAGES };
-    let purged = shard.call(Opcode::PurgeQueue, &[], |fbb| PurgeQueue::create(fbb, &args));
-    assert_eq!(purged.status, Status::Ok);
+    shard.call_ok(Opcode::PurgeQueue, |fbb| PurgeQueue::create(fbb, &args));
     shard.finish_reads();
     let response = shard.take_response(sent).unwrap();
     let table = response.read::<FetchAnswer>();

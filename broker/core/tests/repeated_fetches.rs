@@ -1,7 +1,7 @@
 //! Consumers of many queues repeat their fetches: the shard continues where their last response
 //! ended, and delivers each message once and in order, whatever happens meanwhile.
 
-use crate::harness::{TestShard, XorShiftRng, body_numbers, build_batch, fetch_from};
+use crate::harness::{TestShard, XorShiftRng, body_numbers, build_batch, fetch_from, topic_args};
 use ringmq_core::{Input, ShardConfig};
 use ringmq_schema::admin::TopicArgs;
 use ringmq_schema::consume::{FetchAnswer, FetchQueue};
@@ -70,18 +70,14 @@ impl CheckingConsumer {
     }
 
     /// Sends a fetch, unless one is still pending. It waits for messages only if `wait_ms` is set.
-    fn send_fetch(&mut self, shard: &mut TestShard, wait_ms: u32) {
-        if self.pending_fetch_id.is_some() {
-            return;
+    /// Checks the response if it has arrived, and returns the queues that have an error.
+    fn fetch(&mut self, shard: &mut TestShard, wait_ms: u32) -> Vec<((u32, u32), Status)> {
+        if self.pending_fetch_id.is_none() {
+            let entries = |((topic, queue), next): &_| fetch_from(*topic, *queue, *next);
+            let entries: Vec<FetchQueue> = self.next_offset_by_queue.iter().map(entries).collect();
+            shard.connection = self.connection;
+            self.pending_fetch_id = Some(shard.fetch(&entries, wait_ms));
         }
-        let entries = |((topic, queue), next): &_| fetch_from(*topic, *queue, *next);
-        let entries: Vec<FetchQueue> = self.next_offset_by_queue.iter().map(entries).collect();
-        shard.connection = self.connection;
-        self.pending_fetch_id = Some(shard.fetch(&entries, wait_ms));
-    }
-
-    /// Checks the response if it has arrived. Returns the queues that have an error.
-    fn verify_and_list_queue_errors(&mut self, shard: &mut TestShard) -> Vec<((u32, u32), Status)> {
         let Some(response) = self.pending_fetch_id.and_then(|pending| shard.take_response(pending))
         else {
             return Vec::new();
@@ -178,8 +174,7 @@ fn each_message_arrives_once_and_in_order_whatever_happens_between_fetches() {
                 _ => {
                     let consumer = &mut consumers[random.below(5) as usize];
                     for _ in 0..random.below(12) {
-                        consumer.send_fetch(&mut fixture.shard, 1000);
-                        consumer.verify_and_list_queue_errors(&mut fixture.shard);
+                        consumer.fetch(&mut fixture.shard, 1000);
                     }
                 }
             }
@@ -193,8 +188,7 @@ fn each_message_arrives_once_and_in_order_whatever_happens_between_fetches() {
         for consumer in &mut consumers {
             let mut rounds = 0;
             while !consumer.has_all(&fixture.sent_count_by_queue) {
-                consumer.send_fetch(&mut fixture.shard, 0);
-                consumer.verify_and_list_queue_errors(&mut fixture.shard);
+                consumer.fetch(&mut fixture.shard, 0);
                 fixture.shard.advance(1);
                 rounds += 1;
                 assert!(rounds < 30_000, "seed {seed}: a queue is starved");
@@ -221,8 +215,7 @@ fn many_queues_are_read_with_few_reads_of_indexes() {
     let mut consumer = CheckingConsumer::new(1, (0..100).map(|queue| (topic, queue)));
     let before = fixture.shard.index_reads;
     for _ in 0..30 {
-        consumer.send_fetch(&mut fixture.shard, 0);
-        consumer.verify_and_list_queue_errors(&mut fixture.shard);
+        consumer.fetch(&mut fixture.shard, 0);
     }
     let read: u64 = consumer.next_offset_by_queue.iter().map(|(_, next)| next).sum();
     assert!(fixture.shard.transfers == 30 && read > 1500, "{} runs", fixture.shard.transfers);
@@ -249,8 +242,7 @@ fn a_queue_that_continues_after_records_of_others_is_not_skipped() {
     (0..40).for_each(|_| fixture.produce(other, 0, 100, 400));
     let mut consumer = CheckingConsumer::new(1, (0..100).map(|queue| (orders, queue)));
     while !consumer.has_all(&fixture.sent_count_by_queue) {
-        consumer.send_fetch(&mut fixture.shard, 0);
-        consumer.verify_and_list_queue_errors(&mut fixture.shard);
+        consumer.fetch(&mut fixture.shard, 0);
     }
     assert!(fixture.shard.transfers >= 200, "{} runs", fixture.shard.transfers);
 }
@@ -262,16 +254,14 @@ fn a_faulty_queue_is_reported_while_others_continue() {
     let queues = (0..100).map(|queue| (topic, queue));
     let mut consumer = CheckingConsumer::new(1, queues.chain([(gone, 0)]));
     for _ in 0..5 {
-        consumer.send_fetch(&mut fixture.shard, 0);
-        assert!(consumer.verify_and_list_queue_errors(&mut fixture.shard).is_empty());
+        assert!(consumer.fetch(&mut fixture.shard, 0).is_empty());
     }
     fixture.shard.connection = 7;
     fixture.shard.delete_topic("gone");
     let mut faults = Vec::new();
     for _ in 0..30 {
         fixture.shard.advance(10);
-        consumer.send_fetch(&mut fixture.shard, 0);
-        faults.extend(consumer.verify_and_list_queue_errors(&mut fixture.shard));
+        faults.extend(consumer.fetch(&mut fixture.shard, 0));
     }
     assert_eq!(faults.first(), Some(&((gone, 0), Status::UnknownTopic)));
     assert!(faults.len() < 30, "the others were read as well");
@@ -280,28 +270,20 @@ fn a_faulty_queue_is_reported_while_others_continue() {
 #[test]
 fn a_topic_that_may_not_be_read_any_more_returns_nothing() {
     let write_only = |shard: &mut TestShard| {
-        let args = TopicArgs {
-            read_queues: 100,
-            write_queues: 100,
-            permission: 2,
-            ..TopicArgs::default()
-        };
-        let response = shard.upsert_topic(Opcode::AlterTopic, "orders", &args);
-        assert_eq!(response.status, Status::Ok);
+        let args = TopicArgs { permission: 2, ..topic_args(100) };
+        shard.upsert_topic(Opcode::AlterTopic, "orders", &args).assert_ok();
     };
     let delete: fn(&mut TestShard) = |shard| shard.delete_topic("orders");
     for change in [write_only, delete] {
         let (mut fixture, topic) = with_backlog(5);
         let mut consumer = CheckingConsumer::new(1, (0..100).map(|queue| (topic, queue)));
         for _ in 0..3 {
-            consumer.send_fetch(&mut fixture.shard, 0);
-            assert!(consumer.verify_and_list_queue_errors(&mut fixture.shard).is_empty());
+            assert!(consumer.fetch(&mut fixture.shard, 0).is_empty());
         }
         let before = consumer.next_offset_by_queue.clone();
         fixture.shard.connection = 7;
         change(&mut fixture.shard);
-        consumer.send_fetch(&mut fixture.shard, 0);
-        assert_eq!(consumer.verify_and_list_queue_errors(&mut fixture.shard).len(), 100);
+        assert_eq!(consumer.fetch(&mut fixture.shard, 0).len(), 100);
         assert_eq!(consumer.next_offset_by_queue, before);
     }
 }
@@ -315,8 +297,7 @@ fn new_messages_arrive_beside_a_long_backlog() {
     (0..50).for_each(|queue| fixture.produce(live, queue, 1, 10));
     let mut responses = 0;
     while consumer.next_offset_by_queue.iter().all(|((id, _), next)| *id == topic || *next == 0) {
-        consumer.send_fetch(&mut fixture.shard, 0);
-        consumer.verify_and_list_queue_errors(&mut fixture.shard);
+        consumer.fetch(&mut fixture.shard, 0);
         responses += 1;
         assert!(responses < 30, "a third of the queues has something in memory");
     }
@@ -330,8 +311,7 @@ fn the_fetches_that_wait_on_a_queue_are_limited() {
     let (mut fixture, topic) = with_backlog(1);
     let mut consumer = CheckingConsumer::new(1, (0..100).map(|queue| (topic, queue)));
     while !consumer.has_all(&fixture.sent_count_by_queue) {
-        consumer.send_fetch(&mut fixture.shard, 0);
-        consumer.verify_and_list_queue_errors(&mut fixture.shard);
+        consumer.fetch(&mut fixture.shard, 0);
     }
     let end = fetch_from(topic, 5, 20);
     for connection in 0..1024 {
@@ -343,7 +323,6 @@ fn the_fetches_that_wait_on_a_queue_are_limited() {
     let sent = fixture.shard.fetch(&[end], 10_000);
     assert_eq!(fixture.shard.take_response(sent).unwrap().status, Status::Busy);
     let responses = consumer.responses;
-    consumer.send_fetch(&mut fixture.shard, 10_000);
-    consumer.verify_and_list_queue_errors(&mut fixture.shard);
+    consumer.fetch(&mut fixture.shard, 10_000);
     assert_eq!(consumer.responses, responses + 1, "the fetch must not wait");
 }

@@ -1,12 +1,12 @@
 //! Messages that are sent back for a retry: who may do that, when they are redelivered, and where
 //! they end. Also settings of groups.
 
-use crate::harness::{HeartbeatSpec, TestResponse, TestShard, build_batch, config};
+use crate::harness::{HeartbeatSpec, TestResponse, TestShard, build_batch, config, encode};
 use ringmq_core::{DataFormat, Input, ShardConfig};
 use ringmq_schema::admin::{
     self, CreateGroup, CreateGroupArgs, GroupAnswer, GroupSettings, GroupSettingsArgs,
 };
-use ringmq_schema::build::{MessageOrigin, MessageSpec, RecordBuilder};
+use ringmq_schema::build::{MessageOrigin, MessageSpec};
 use ringmq_schema::consume::{
     CommitEntry, CommitOffsetsAnswer, FetchAnswer, FetchArgs, FetchQueue, FetchedQueue,
     GroupHeartbeatAnswer, MemberId,
@@ -89,7 +89,6 @@ fn join_group(shard: &mut TestShard, topics: &[&str]) -> (u32, Vec<(u32, u32)>) 
 
 /// A message as a consumer sends it back.
 fn retry_record(topic: u32) -> Vec<u8> {
-    let mut run = Vec::new();
     let spec = MessageSpec {
         body: b"hello",
         tag: Some("paid"),
@@ -99,8 +98,7 @@ fn retry_record(topic: u32) -> Vec<u8> {
         last_error: Some("no connection to the bank"),
         ..MessageSpec::default()
     };
-    RecordBuilder::new().append(&mut run, topic, 0, &spec).unwrap();
-    run
+    encode(topic, 0, &spec)
 }
 
 impl RetryFixture {
@@ -341,9 +339,6 @@ fn describe(shard: &mut TestShard, name: &str) -> admin::TopicArgs<'static> {
     let response = shard.describe_topic(name);
     let topic = response.topic();
     admin::TopicArgs {
-        name: None,
-        id: 0,
-        version: 0,
         read_queues: topic.read_queues(),
         write_queues: topic.write_queues(),
         permission: topic.permission(),
@@ -361,18 +356,7 @@ fn only_the_retention_of_a_groups_own_topics_can_be_changed() {
     fixture.send_back_expecting_ok(&fixture.send_back_args(1));
     fixture.send_back_expecting_ok(&fixture.send_back_args(2));
     let alter = |shard: &mut TestShard, topic: &str, args: admin::TopicArgs<'_>| {
-        let response = shard.upsert_topic(Opcode::AlterTopic, topic, &args);
-        response.status
-    };
-    let delete = |shard: &mut TestShard, topic: &str| {
-        let response = shard.call(Opcode::DeleteTopic, &[], |fbb| {
-            let name = Some(fbb.create_string(topic));
-            admin::DeleteTopic::create(
-                fbb,
-                &admin::DeleteTopicArgs { name, no_trash: false, change: 0 },
-            )
-        });
-        response.status
+        shard.upsert_topic(Opcode::AlterTopic, topic, &args).status
     };
     for name in ["%DLQ%billing", "%RETRY%billing"] {
         let shard = &mut fixture.shard;
@@ -386,7 +370,7 @@ fn only_the_retention_of_a_groups_own_topics_can_be_changed() {
         assert_eq!(alter(shard, "RMQ_SYS_t", Default::default()), Status::BadName);
     }
     // Deleting the topic deletes its dead letters.
-    assert_eq!(delete(&mut fixture.shard, "%DLQ%billing"), Status::Ok);
+    fixture.shard.delete_topic("%DLQ%billing");
 }
 
 #[test]

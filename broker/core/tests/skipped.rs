@@ -235,7 +235,7 @@ fn a_commit_that_arrives_after_the_unlock_finishes_nothing_that_was_skipped() {
     group.fetch("a", 0);
     for release in [false, true] {
         let queue = QueueRef::new(group.topic, 0);
-        let response = group.shard.call(Opcode::LockQueues, &[], |fbb| {
+        group.shard.call_ok(Opcode::LockQueues, |fbb| {
             let holder = lock_holder_id(1);
             let args = LockQueuesArgs {
                 group: Some(fbb.create_string("g")),
@@ -247,7 +247,6 @@ fn a_commit_that_arrives_after_the_unlock_finishes_nothing_that_was_skipped() {
             };
             LockQueues::create(fbb, &args)
         });
-        assert_eq!(response.status, Status::Ok);
         group.run(&["a", "a||b"], 5);
     }
     assert_eq!(group.commit(3), 1);

@@ -1,14 +1,15 @@
 //! The split of a group: which messages go to its canary, and which steps a shard takes.
 
 use crate::definitions::sync_definitions;
-use crate::harness::{FilterSpec, TestResponse, TestShard, body_numbers, config, fetch_from};
+use crate::harness::{
+    FilterSpec, TestResponse, TestShard, body_numbers, config, encode, fetch_from, topic_args,
+};
 use crate::pop::{PopSpec, ack, committed_offset, make_fifo, parse_popped, receipts};
 use crate::replicas::{TestSlave, client_response, open_master};
 use ringmq_core::interface::MetadataSyncStatus;
 use ringmq_core::{Input, ShardConfig};
 use ringmq_schema::admin::{
-    AlterGroup, AlterGroupArgs, DeleteGroup, DeleteGroupArgs, GroupAnswer, GroupSettingsArgs,
-    MessageType, SplitStage, TopicArgs,
+    AlterGroup, AlterGroupArgs, GroupAnswer, GroupSettingsArgs, MessageType, SplitStage, TopicArgs,
 };
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
 use ringmq_schema::consume::{
@@ -54,13 +55,6 @@ fn try_split(shard: &mut TestShard, split: &GroupSplit) -> TestResponse {
 fn assert_refused(response: TestResponse, status: Status, text: &str) {
     assert_eq!(response.status, status);
     assert!(response.error_message().contains(text), "{}", response.error_message());
-}
-
-fn try_delete(shard: &mut TestShard, group: &str) -> TestResponse {
-    shard.call(Opcode::DeleteGroup, &[], |fbb| {
-        let name = Some(fbb.create_string(group));
-        DeleteGroup::create(fbb, &DeleteGroupArgs { name, change: 0 })
-    })
 }
 
 /// A shard with a stable group and its canary.
@@ -159,7 +153,7 @@ impl Release {
             let sent =
                 self.shard.send(Opcode::CountMessages, &[], |it| CountMessages::create(it, &args));
             // Counts are paced.
-            (0..10).for_each(|_| self.shard.advance(10));
+            self.shard.advance_in_steps(10, 10);
             let response = self.shard.finish_call(sent);
             let counted = response.read_ok::<CountMessagesAnswer>();
             assert!(counted.complete());
@@ -374,7 +368,6 @@ fn a_fetch_that_has_skipped_messages_says_so_before_its_wait_ends() {
 #[test]
 fn a_clock_that_is_set_back_loses_no_message_and_a_delayed_one_counts_when_it_is_due() {
     let mut release = Release::new();
-    let mut run = Vec::new();
     let spec = MessageSpec {
         body: &101u64.to_le_bytes(),
         tag: Some("odd"),
@@ -382,10 +375,9 @@ fn a_clock_that_is_set_back_loses_no_message_and_a_delayed_one_counts_when_it_is
         message_id: [1; 16],
         ..MessageSpec::default()
     };
-    RecordBuilder::new().append(&mut run, release.topic, 0, &spec).unwrap();
-    release.shard.store(release.topic, 0, &run, 1);
+    release.shard.store(release.topic, 0, &encode(release.topic, 0, &spec), 1);
     release.switch();
-    (0..30).for_each(|_| release.shard.advance(100));
+    release.shard.advance_in_steps(30, 100);
     assert_eq!(release.fetched(), [vec![], vec![101]]);
     for (first, jump_ms) in [(0, -60_000), (4, 120_000), (8, -59_000)] {
         release.shard.now.wall_ms += jump_ms;
@@ -509,14 +501,13 @@ fn a_split_is_refused_where_it_would_break_order_or_could_not_be_evaluated() {
     ] {
         assert_refused(try_split(&mut shard, &split), Status::BadRequest, text);
     }
-    let message_type = MessageType::Fifo;
-    let fifo = TopicArgs { read_queues: 1, write_queues: 1, message_type, ..Default::default() };
+    let fifo = TopicArgs { message_type: MessageType::Fifo, ..topic_args(1) };
     let altered = shard.upsert_topic(Opcode::AlterTopic, "orders", &fifo);
     assert_refused(altered, Status::BadRequest, "cannot be a FIFO topic");
     for group in [STABLE, CANARY] {
         let altered = shard.upsert_group(Opcode::AlterGroup, group, Some(&orderly));
         assert_refused(altered, Status::BadRequest, "neither can be orderly");
-        assert_refused(try_delete(&mut shard, group), Status::BadRequest, "canary rm billing");
+        assert_refused(shard.try_delete_group(group), Status::BadRequest, "canary rm billing");
     }
 }
 
@@ -528,7 +519,7 @@ fn a_removed_split_gives_the_stable_group_what_it_has_not_passed_and_frees_the_n
     assert_eq!(release.popped(), [[0, 2], [1, 3]]);
     release.switch();
     release.advance_stage(SplitStage::Removing);
-    assert_eq!(try_delete(&mut release.shard, STABLE).status, Status::BadRequest);
+    assert_eq!(release.shard.try_delete_group(STABLE).status, Status::BadRequest);
     release.shard.delete_group(CANARY);
     release.advance_stage(SplitStage::Removed);
     let mut release = release.reopen();
@@ -536,8 +527,5 @@ fn a_removed_split_gives_the_stable_group_what_it_has_not_passed_and_frees_the_n
     assert_eq!(release.pop_all(PopSpec::new(stable, topic)), [0; 0]);
     assert_eq!(release.fetch_all(stable, topic, &[]), [0, 1, 2, 3]);
     assert_eq!(try_split(&mut release.shard, &odd_split()).status, Status::NotReady);
-    assert_eq!(
-        try_split(&mut release.shard, &GroupSplit { id: 2, ..odd_split() }).status,
-        Status::Ok
-    );
+    try_split(&mut release.shard, &GroupSplit { id: 2, ..odd_split() }).assert_ok();
 }

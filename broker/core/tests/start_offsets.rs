@@ -1,7 +1,7 @@
 //! Start offsets of groups that consume from the last message. They are decided once per topic, on
 //! all shards, and are durable.
 
-use crate::harness::{MemoryFiles, START, TestResponse, TestShard, build_batch};
+use crate::harness::{MemoryFiles, START, TestResponse, TestShard, build_batch, topic_args};
 use ringmq_core::{Input, Now, ShardConfig};
 use ringmq_schema::admin::{
     AlterTopic, AlterTopicArgs, CreateGroup, CreateGroupArgs, DeleteTopic, DeleteTopicArgs, Topic,
@@ -137,13 +137,8 @@ impl MultiShardBroker {
     pub(crate) fn upsert_topic(&mut self, name: &str, queues: u32, opcode: Opcode) -> u32 {
         let response = self.call(0, opcode, |fbb| {
             let name = Some(fbb.create_string(name));
-            let args = TopicArgs {
-                name,
-                read_queues: queues,
-                write_queues: queues,
-                named: Some(1 << field_ids::topic::RESIZE),
-                ..TopicArgs::default()
-            };
+            let named = Some(1 << field_ids::topic::RESIZE);
+            let args = TopicArgs { name, named, ..topic_args(queues) };
             // Both requests consist of the topic alone.
             let topic = Some(Topic::create(fbb, &args));
             AlterTopic::create(fbb, &AlterTopicArgs { topic })

@@ -2,12 +2,12 @@
 //! lost or changed.
 
 use crate::harness::{
-    MemoryFiles, TestResponse, TestShard, XorShiftRng, body_numbers, fetch_from, numbered_body,
-    tiny_segments,
+    MemoryFiles, TestResponse, TestShard, XorShiftRng, body_numbers, encode, fetch_from,
+    numbered_body, tiny_segments,
 };
 use ringmq_core::{DiskError, FlushMode, Input, ShardConfig};
 use ringmq_schema::admin::TopicArgs;
-use ringmq_schema::build::{MessageSpec, RecordBuilder};
+use ringmq_schema::build::MessageSpec;
 use ringmq_schema::client::{RegisterClients, RegisterClientsArgs, Registration, RegistrationArgs};
 use ringmq_schema::connection::Refusal;
 use ringmq_schema::error::Status;
@@ -28,8 +28,6 @@ fn config() -> ShardConfig {
 
 /// Encodes one message. With a producer group in `producer_group`, it is a half message.
 fn record(topic: u32, number: u64, transaction_group: Option<&str>, check_ms: i64) -> Vec<u8> {
-    let mut builder = RecordBuilder::new();
-    let mut out = Vec::new();
     let body = numbered_body(number, 100);
     let message_id = u128::from(number + 1).to_be_bytes();
     let spec = MessageSpec {
@@ -39,8 +37,7 @@ fn record(topic: u32, number: u64, transaction_group: Option<&str>, check_ms: i6
         deliver_ms: check_ms,
         ..Default::default()
     };
-    builder.append(&mut out, topic, 0, &spec).unwrap();
-    out
+    encode(topic, 0, &spec)
 }
 
 /// Sends a half message of the producer group `shop`. Returns the transaction ID.
@@ -108,9 +105,7 @@ pub(crate) fn run_for(shard: &mut TestShard, ms: u64) {
     while shard.now.mono_us < end {
         let wake = shard.core.next_wake().unwrap_or(end).max(shard.now.mono_us + 1000);
         let step_ms = (wake.min(end) - shard.now.mono_us).div_ceil(1000);
-        shard.now.mono_us += step_ms * 1000;
-        shard.now.wall_ms += step_ms as i64;
-        shard.handle(Input::Tick);
+        shard.advance(step_ms);
     }
 }
 
@@ -247,7 +242,7 @@ fn registered_clients_get_the_check_backs_of_their_producer_groups() {
         table.clients().into_iter().flatten().map(str::to_owned).collect::<Vec<_>>()
     };
     let register = |shard: &mut TestShard, client: &str, group: &str| {
-        let response = shard.call(Opcode::RegisterClients, &[], |fbb| {
+        shard.call_ok(Opcode::RegisterClients, |fbb| {
             let client = Some(fbb.create_string(client));
             let group = fbb.create_string(group);
             let producer_groups = Some(fbb.create_vector(&[group]));
@@ -256,7 +251,6 @@ fn registered_clients_get_the_check_backs_of_their_producer_groups() {
             let clients = Some(fbb.create_vector(&[client]));
             RegisterClients::create(fbb, &RegisterClientsArgs { clients, gone: None })
         });
-        assert_eq!(response.status, Status::Ok);
     };
     let waiting = wait(&mut shard);
     run_for(&mut shard, 6_100);
@@ -517,14 +511,12 @@ fn a_half_message_is_acknowledged_only_when_durable_in_every_flush_mode() {
     let (mut shard, topic) =
         TestShard::with_topic(ShardConfig { flush: FlushMode::Async, ..config() }, "orders", 1);
     let half = |number: u64| {
-        let mut run = Vec::new();
         let body = number.to_le_bytes();
         let half_of = Some("shop");
         let flush = Flush::Async.0;
         let spec =
             MessageSpec { body: &body, producer_group: half_of, flush, ..Default::default() };
-        RecordBuilder::new().append(&mut run, topic, 0, &spec).unwrap();
-        run
+        encode(topic, 0, &spec)
     };
     for (number, flush) in (0..).zip([Flush::Default, Flush::Async, Flush::Sync]) {
         let sent = shard.produce(topic, 0, &half(number), 1, flush);
@@ -677,16 +669,13 @@ fn a_commit_or_rollback_with_the_wrong_message_id_has_no_effect() {
 fn a_surplus_queue_stays_open_for_its_open_transaction() {
     let (mut shard, topic) = TestShard::with_topic(config(), "orders", 2);
     let body = numbered_body(7, 100);
-    let mut run = Vec::new();
     let spec = MessageSpec { body: &body, producer_group: Some("shop"), ..Default::default() };
-    RecordBuilder::new().append(&mut run, topic, 1, &spec).unwrap();
-    shard.produce(topic, 1, &run, 1, Flush::Sync);
+    shard.produce(topic, 1, &encode(topic, 1, &spec), 1, Flush::Sync);
     shard.handle(Input::TurnEnd);
     let args =
         TopicArgs { read_queues: 2, write_queues: 1, closes_from: 1, ..TopicArgs::default() };
-    let altered = shard.upsert_topic(Opcode::AlterTopic, "orders", &args);
-    assert_eq!(altered.status, Status::Ok);
-    (0..5).for_each(|_| shard.advance(1_000));
+    shard.upsert_topic(Opcode::AlterTopic, "orders", &args).assert_ok();
+    shard.advance_in_steps(5, 1_000);
     let (open, _) = list_open(&mut shard, 10)[0];
     assert_eq!(resolve(&mut shard, open, Outcome::Committed), Ok((Outcome::Committed, 0)));
     let fetched = shard.fetch(&[fetch_from(topic, 1, 0)], 0);

@@ -4,7 +4,8 @@
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq_core::{
-    Action, Block, Input, LogBlock, LogFiles, Memory, Now, Outbox, SegmentFile, Shard, ShardConfig,
+    Action, Block, DiskError, Input, LogBlock, LogFiles, Memory, Now, Outbox, SegmentFile, Shard,
+    ShardConfig,
 };
 use ringmq_schema::admin::{CreateTopic, CreateTopicArgs, Topic, TopicArgs};
 use ringmq_schema::build::{FrameBuilder, MessageSpec, RecordBuilder};
@@ -59,48 +60,43 @@ impl Memory for BlockPool {
 pub struct NoFiles;
 
 impl LogFiles for NoFiles {
-    fn segments(&mut self) -> Result<Vec<SegmentFile>, ringmq_core::DiskError> {
+    fn segments(&mut self) -> Result<Vec<SegmentFile>, DiskError> {
         Ok(Vec::new())
     }
-    fn read(&mut self, _: u64, _: &mut [u8]) -> Result<(), ringmq_core::DiskError> {
+    fn read(&mut self, _: u64, _: &mut [u8]) -> Result<(), DiskError> {
         unreachable!("there are no segments")
     }
-    fn write_zeros(&mut self, _: u64, _: u64) -> Result<(), ringmq_core::DiskError> {
+    fn write_zeros(&mut self, _: u64, _: u64) -> Result<(), DiskError> {
         Ok(())
     }
-    fn write_repair(&mut self, _: u64, _: &[u8]) -> Result<(), ringmq_core::DiskError> {
+    fn write_repair(&mut self, _: u64, _: &[u8]) -> Result<(), DiskError> {
         Ok(())
     }
-    fn index_bytes(&mut self, _base: u64) -> Result<Option<u64>, ringmq_core::DiskError> {
+    fn index_bytes(&mut self, _base: u64) -> Result<Option<u64>, DiskError> {
         Ok(None)
     }
 
-    fn read_index(
-        &mut self,
-        _base: u64,
-        _at: u64,
-        _out: &mut [u8],
-    ) -> Result<(), ringmq_core::DiskError> {
+    fn read_index(&mut self, _base: u64, _at: u64, _out: &mut [u8]) -> Result<(), DiskError> {
         Ok(())
     }
 
-    fn write_index(&mut self, _base: u64, _bytes: &[u8]) -> Result<(), ringmq_core::DiskError> {
+    fn write_index(&mut self, _base: u64, _bytes: &[u8]) -> Result<(), DiskError> {
         Ok(())
     }
-    fn remove_index(&mut self, _base: u64) -> Result<(), ringmq_core::DiskError> {
+    fn remove_index(&mut self, _base: u64) -> Result<(), DiskError> {
         Ok(())
     }
-    fn remove_segment(&mut self, _: u64) -> Result<(), ringmq_core::DiskError> {
+    fn remove_segment(&mut self, _: u64) -> Result<(), DiskError> {
         Ok(())
     }
-    fn replica_page(&mut self) -> Result<Vec<u8>, ringmq_core::DiskError> {
+    fn replica_page(&mut self) -> Result<Vec<u8>, DiskError> {
         Ok(Vec::new())
     }
-    fn write_replica_page(&mut self, _: u64, _: &[u8]) -> Result<(), ringmq_core::DiskError> {
+    fn write_replica_page(&mut self, _: u64, _: &[u8]) -> Result<(), DiskError> {
         Ok(())
     }
 
-    fn sync(&mut self) -> Result<(), ringmq_core::DiskError> {
+    fn sync(&mut self) -> Result<(), DiskError> {
         Ok(())
     }
 }

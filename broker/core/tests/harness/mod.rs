@@ -5,7 +5,7 @@ mod files;
 mod requests;
 
 pub use files::{FailingFiles, MemoryFiles};
-pub use requests::{FilterSpec, HeartbeatSpec, fetch_from};
+pub use requests::{FilterSpec, HeartbeatSpec, fetch_from, topic_args};
 
 use ringmq_core::offline::{self, VerificationReport};
 use ringmq_core::peer::PeerMessage;
@@ -222,9 +222,7 @@ impl TestShard {
         files: MemoryFiles,
         now: Now,
     ) -> TestShard {
-        let mut shard = TestShard::new(config, None, files, &mut NoReplicas, now, None);
-        shard.run_actions();
-        shard
+        TestShard::new(config, None, files, &mut NoReplicas, now, None).started()
     }
 
     /// A shard that stops at some step, perhaps before it is ready.
@@ -233,10 +231,7 @@ impl TestShard {
         files: MemoryFiles,
         crash_point: CrashPoint,
     ) -> TestShard {
-        let mut shard =
-            TestShard::new(config, None, files, &mut NoReplicas, START, Some(crash_point));
-        shard.run_actions();
-        shard
+        TestShard::new(config, None, files, &mut NoReplicas, START, Some(crash_point)).started()
     }
 
     /// A master that can read from other replicas while it starts.
@@ -246,9 +241,7 @@ impl TestShard {
         others: &mut dyn StartupRepairReplicas,
         now: Now,
     ) -> TestShard {
-        let mut shard = TestShard::new(config, None, files, others, now, None);
-        shard.run_actions();
-        shard
+        TestShard::new(config, None, files, others, now, None).started()
     }
 
     /// A master on the files of a slave, with the tables that the slave has left.
@@ -258,9 +251,12 @@ impl TestShard {
         files: MemoryFiles,
         now: Now,
     ) -> TestShard {
-        let mut shard = TestShard::new(config, standby, files, &mut NoReplicas, now, None);
-        shard.run_actions();
-        shard
+        TestShard::new(config, standby, files, &mut NoReplicas, now, None).started()
+    }
+
+    fn started(mut self) -> TestShard {
+        self.run_actions();
+        self
     }
 
     fn new(
@@ -571,6 +567,11 @@ impl TestShard {
         self.handle(Input::Tick);
     }
 
+    /// Advances time by `steps` ticks that are `ms` apart.
+    pub fn advance_in_steps(&mut self, steps: u64, ms: u64) {
+        (0..steps).for_each(|_| self.advance(ms));
+    }
+
     /// Sends a request, but does not end the turn.
     pub fn send<T>(
         &mut self,
@@ -601,6 +602,16 @@ impl TestShard {
     ) -> TestResponse {
         let correlation = self.send(opcode, run, build);
         self.finish_call(correlation)
+    }
+
+    /// Calls a request that must succeed.
+    #[track_caller]
+    pub fn call_ok<T>(
+        &mut self,
+        opcode: Opcode,
+        build: impl FnOnce(&mut FlatBufferBuilder<'static>) -> WIPOffset<T>,
+    ) {
+        self.call(opcode, &[], build).assert_ok();
     }
 
     /// Ends the turn, and takes the response to a request that takes no time.
@@ -693,6 +704,13 @@ pub fn build_batch(topic: u32, queue: u32, first: u64, count: u64, bytes: usize)
         builder.append(&mut out, topic, queue, &spec).expect("fits");
     }
     out
+}
+
+/// A batch of one message.
+pub fn encode(topic: u32, queue: u32, spec: &MessageSpec<'_>) -> Vec<u8> {
+    let mut run = Vec::new();
+    RecordBuilder::new().append(&mut run, topic, queue, spec).expect("fits");
+    run
 }
 
 /// The numbers in the bodies of a batch.

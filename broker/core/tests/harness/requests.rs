@@ -15,7 +15,7 @@ use ringmq_schema::consume::{
 };
 use ringmq_schema::error::Status;
 use ringmq_schema::field_ids;
-use ringmq_schema::flatbuffers::{Follow, Verifiable};
+use ringmq_schema::flatbuffers::{FlatBufferBuilder, Follow, Verifiable, WIPOffset};
 use ringmq_schema::frame::read_table;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::produce::{Flush, Produce, ProduceArgs};
@@ -32,8 +32,13 @@ impl TestResponse {
     /// Asserts that the request has succeeded, and reads the table.
     #[track_caller]
     pub fn read_ok<'a, T: Follow<'a> + Verifiable + 'a>(&'a self) -> T::Inner {
-        assert_eq!(self.status, Status::Ok, "{:?}", String::from_utf8_lossy(&self.table));
+        self.assert_ok();
         self.read::<T>()
+    }
+
+    #[track_caller]
+    pub fn assert_ok(&self) {
+        assert_eq!(self.status, Status::Ok, "{:?}", String::from_utf8_lossy(&self.table));
     }
 
     pub fn error_message(&self) -> String {
@@ -61,11 +66,26 @@ pub fn fetch_from(topic: u32, queue: u32, offset: u64) -> FetchQueue {
     FetchQueue::new(topic, queue, offset, 0, 0, 0)
 }
 
+/// A topic with this many read and write queues.
+pub fn topic_args(queues: u32) -> TopicArgs<'static> {
+    TopicArgs { read_queues: queues, write_queues: queues, ..TopicArgs::default() }
+}
+
 /// A filter of a fetch.
 #[derive(Clone, Copy)]
 pub enum FilterSpec<'a> {
     TagHashes(&'a [u32]),
     Sql(&'a str),
+}
+
+impl FilterSpec<'_> {
+    pub fn write(self, fbb: &mut FlatBufferBuilder<'static>) -> WIPOffset<TagFilter<'static>> {
+        let (hashes, sql) = match self {
+            FilterSpec::TagHashes(hashes) => (Some(fbb.create_vector(hashes)), None),
+            FilterSpec::Sql(text) => (None, Some(fbb.create_string(text))),
+        };
+        TagFilter::create(fbb, &TagFilterArgs { hashes, sql })
+    }
 }
 
 /// A heartbeat of a group's member.
@@ -175,14 +195,7 @@ impl TestShard {
     ) -> Option<u32> {
         let sent = self.send(Opcode::CreateTopic, &[], |fbb| {
             let name = Some(fbb.create_string(name));
-            let args = TopicArgs {
-                name,
-                read_queues: queues,
-                write_queues: queues,
-                permission: 6,
-                retention_ms,
-                ..TopicArgs::default()
-            };
+            let args = TopicArgs { name, permission: 6, retention_ms, ..topic_args(queues) };
             let topic = Some(Topic::create(fbb, &args));
             CreateTopic::create(fbb, &CreateTopicArgs { topic })
         });
@@ -191,11 +204,10 @@ impl TestShard {
     }
 
     pub fn delete_topic(&mut self, name: &str) {
-        let response = self.call(Opcode::DeleteTopic, &[], |fbb| {
+        self.call_ok(Opcode::DeleteTopic, |fbb| {
             let name = Some(fbb.create_string(name));
             DeleteTopic::create(fbb, &DeleteTopicArgs { name, no_trash: false, change: 0 })
         });
-        assert_eq!(response.status, Status::Ok);
     }
 
     /// Creates or alters a topic. Both requests consist of the topic alone.
@@ -242,11 +254,14 @@ impl TestShard {
     }
 
     pub fn delete_group(&mut self, name: &str) {
-        let response = self.call(Opcode::DeleteGroup, &[], |fbb| {
+        self.try_delete_group(name).assert_ok();
+    }
+
+    pub fn try_delete_group(&mut self, name: &str) -> TestResponse {
+        self.call(Opcode::DeleteGroup, &[], |fbb| {
             let name = Some(fbb.create_string(name));
             DeleteGroup::create(fbb, &DeleteGroupArgs { name, change: 0 })
-        });
-        assert_eq!(response.status, Status::Ok);
+        })
     }
 
     pub fn commit(
@@ -332,13 +347,7 @@ impl TestShard {
         args: FetchArgs<'_>,
     ) -> u64 {
         self.send(Opcode::Fetch, &[], |fbb| {
-            let filters = Vec::from_iter(filters.iter().map(|filter| {
-                let (hashes, sql) = match *filter {
-                    FilterSpec::TagHashes(hashes) => (Some(fbb.create_vector(hashes)), None),
-                    FilterSpec::Sql(text) => (None, Some(fbb.create_string(text))),
-                };
-                TagFilter::create(fbb, &TagFilterArgs { hashes, sql })
-            }));
+            let filters = Vec::from_iter(filters.iter().map(|filter| filter.write(fbb)));
             let filters = (!filters.is_empty()).then(|| fbb.create_vector(&filters));
             let queues = Some(fbb.create_vector(queues));
             Fetch::create(fbb, &FetchArgs { queues, filters, ..args })

@@ -1,8 +1,8 @@
 //! One shard with two topics, and the messages that were sent to it.
 
-use crate::harness::{self, TestResponse, TestShard, numbered_body};
+use crate::harness::{self, TestResponse, TestShard, encode, numbered_body};
 use ringmq_core::{DiskError, Input, ShardConfig};
-use ringmq_schema::build::{MessageSpec, RecordBuilder};
+use ringmq_schema::build::MessageSpec;
 use ringmq_schema::consume::{
     FindMessages, FindMessagesAnswer, FindMessagesArgs, GetMessage, GetMessageAnswer,
     GetMessageArgs, MessageId, OffsetAt, SearchOffsets, SearchOffsetsAnswer, SearchOffsetsArgs,
@@ -68,9 +68,7 @@ impl LookupFixture {
         let body = numbered_body(number, 1500);
         let spec =
             MessageSpec { body: &body, keys, message_id: id(number), ..MessageSpec::default() };
-        let mut run = Vec::new();
-        RecordBuilder::new().append(&mut run, topic, queue, &spec).unwrap();
-        self.shard.store(topic, queue, &run, 1);
+        self.shard.store(topic, queue, &encode(topic, queue, &spec), 1);
         let mine = |sent: &&SentMessage| (sent.topic, sent.queue) == (topic, queue);
         self.sent.push(SentMessage {
             topic,

@@ -60,9 +60,7 @@ fn what_is_sealed_and_not_indexed_yet_is_found() {
     fixture.check_all();
     fixture.shard.hold_indexes = false;
     fixture.shard.advance(10_000);
-    for _ in 0..10 {
-        fixture.shard.advance(1);
-    }
+    fixture.shard.advance_in_steps(10, 1);
     assert!(fixture.index_bases().len() > 2);
     fixture.check_all();
 }

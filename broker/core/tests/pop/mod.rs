@@ -9,7 +9,7 @@ mod suspects;
 mod unacknowledged;
 mod waiting;
 
-use crate::harness::{TestResponse, TestShard, body_numbers};
+use crate::harness::{TestResponse, TestShard, body_numbers, topic_args};
 use ringmq_schema::admin::{MessageType, TopicArgs};
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
 use ringmq_schema::consume::{QueryOffsets, QueryOffsetsAnswer, QueryOffsetsArgs, QueueRef};
@@ -26,13 +26,7 @@ const FROM_LAST: i64 = -2;
 
 /// Makes the topic one of type FIFO.
 pub(crate) fn make_fifo(shard: &mut TestShard, name: &str) {
-    let args = TopicArgs {
-        read_queues: 1,
-        write_queues: 1,
-        permission: 6,
-        message_type: MessageType::Fifo,
-        ..TopicArgs::default()
-    };
+    let args = TopicArgs { permission: 6, message_type: MessageType::Fifo, ..topic_args(1) };
     assert_eq!(shard.upsert_topic(Opcode::AlterTopic, name, &args).status, Status::Ok);
 }
 

@@ -28,11 +28,10 @@ fn a_group_begins_at_the_requested_start_and_follows_a_reset() {
     let tail = spec.pop(&mut shard);
     assert_eq!(attempts(&tail), [(3, 1)]);
     assert_eq!(PopSpec::new(early, topic).pop(&mut shard).len(), 4);
-    let response = shard.call(Opcode::ResetOffsets, &[], |fbb| {
+    shard.call_ok(Opcode::ResetOffsets, |fbb| {
         let entries = Some(fbb.create_vector(&[CommitEntry::new(topic, 0, 2, 0, 0, 0)]));
         ResetOffsets::create(fbb, &ResetOffsetsArgs { group: late, entries })
     });
-    assert_eq!(response.status, Status::Ok);
     assert_eq!(ack(&mut shard, late, &receipts(topic, &tail)), [Status::BadReceipt]);
     assert_eq!(attempts(&spec.pop(&mut shard)), [(2, 1), (3, 1)]);
 }
@@ -46,8 +45,7 @@ fn a_group_does_not_pop_again_what_a_member_committed() {
     assert_eq!(attempts(&popped), [(0, 1), (1, 1)]);
     assert_eq!(ack(&mut shard, group, &receipts(topic, &popped[..1])), [Status::Ok]);
     let commit = |shard: &mut TestShard, offset| {
-        let response = shard.commit(group, None, &[CommitEntry::new(topic, 0, offset, 0, 0, 0)]);
-        assert_eq!(response.status, Status::Ok);
+        shard.commit(group, None, &[CommitEntry::new(topic, 0, offset, 0, 0, 0)]).assert_ok();
     };
     commit(&mut shard, 7);
     commit(&mut shard, 5);
@@ -199,9 +197,7 @@ fn messages_that_expired_before_a_pop_are_reported_once() {
     for n in 0..300 {
         produce(&mut shard, topic, 1 + n * 50, 50);
     }
-    for _ in 0..10 {
-        shard.advance(1000);
-    }
+    shard.advance_in_steps(10, 1000);
     produce(&mut shard, topic, 15_001, 1);
     let mut missed = Vec::new();
     let mut got = Vec::new();

@@ -58,10 +58,7 @@ fn a_message_is_dead_lettered_when_its_last_invisible_time_ends() {
         make_fifo(&mut shard, "orders");
         // The default does not limit the attempts of ordered messages.
         let limit = GroupSettingsArgs { max_attempts: 5, ..Default::default() };
-        assert_eq!(
-            shard.upsert_group(Opcode::AlterGroup, "billing", Some(&limit)).status,
-            Status::Ok
-        );
+        shard.upsert_group(Opcode::AlterGroup, "billing", Some(&limit)).assert_ok();
         let spec = PopSpec::new(group, topic);
         for attempt in 1..=5u16 {
             let popped = spec.pop(&mut shard);
