@@ -20,7 +20,7 @@ use crate::random::SeededRng;
 use crate::{FIRST_SET, elected_set};
 use host::LimpingHost;
 use plan::{LimpingFault, LimpingPlan, ReplicaRole};
-use ringmq::{Message, Resolution};
+use ringmq::{Message, MessageType, Resolution, TopicSpec};
 use ringmq_test_kit::numbered::NumberedMessages;
 use ringmq_test_kit::{Cluster, TestServer, WAIT_TIMEOUT, kill_together, until_ok};
 use ringmq_test_support::extent::scaled;
@@ -86,7 +86,8 @@ fn build_cluster(plan: LimpingPlan, settings: SeedSettings) -> (Cluster, Vec<Lim
     };
     builder = builder.broker_flags(BROKER_FLAGS);
     builder = builder.broker_flags(if settings.is_default() { &[] } else { TUNED_BROKER_FLAGS });
-    builder = builder.topic(BACKLOG_TOPIC, 2).topic(ABANDONED, 2).topic(FILLER_TOPIC, 2);
+    let abandoned = TopicSpec::new(ABANDONED).queues(2).message_type(MessageType::Transaction);
+    builder = builder.topic(BACKLOG_TOPIC, 2).topic_with(abandoned).topic(FILLER_TOPIC, 2);
     builder = match fault {
         LimpingFault::UnreachableNameServer { .. } => builder.name_server_proxies(),
         LimpingFault::UnreachableReplica(_) => builder.proxies(),
@@ -119,8 +120,8 @@ fn abandon_transactions(cluster: &Cluster, count: u64) {
             let producer = producer.clone();
             senders.spawn(async move {
                 for _ in 0..count / TRANSACTIONS_IN_FLIGHT {
-                    // One transaction fewer makes no difference.
-                    drop(producer.begin(Message::new(ABANDONED, "open")).await);
+                    let begun = producer.begin(Message::new(ABANDONED, "open")).await;
+                    drop(begun.expect("a transaction begins"));
                 }
             });
         }
