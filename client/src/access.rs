@@ -39,12 +39,10 @@ pub struct Rule(rules::AclRule);
 impl Rule {
     /// An ACL rule that allows these actions on the cluster, unless another resource is set.
     pub fn allow(actions: impl IntoIterator<Item = Action>) -> Rule {
-        let subject = rules::ResourcePattern::Cluster;
-        let actions = actions.into_iter().collect();
         Rule(rules::AclRule {
             denies: false,
-            resource_pattern: subject,
-            actions,
+            resource_pattern: rules::ResourcePattern::Cluster,
+            actions: actions.into_iter().collect(),
             sources: Vec::new(),
         })
     }

@@ -220,9 +220,8 @@ impl ConnectionPool {
 
     /// Starts the background thread if necessary. Its pool sends requests for the same user.
     pub(crate) fn background_context(&self) -> Result<BackgroundContext> {
-        let shared = Arc::clone(&self.shared);
         let pool = ConnectionPool {
-            shared,
+            shared: Arc::clone(&self.shared),
             impersonated_user: self.impersonated_user.clone(),
             is_background: true,
         };

@@ -65,14 +65,11 @@ fn register_replica_at(
         let set = fbb.create_string("broker-a");
         let address = fbb.create_string(broker);
         let shards = Some(fbb.create_vector(&[ShardLog::new(4_096, master_epoch)]));
-        let set = Some(set);
-        let address = Some(address);
-        let id = 5 + u64::from(replica);
         let args = RegisterReplicaArgs {
-            set,
-            address,
+            set: Some(set),
+            address: Some(address),
             shards,
-            id,
+            id: 5 + u64::from(replica),
             run: incarnation,
             leads: master_epoch,
             replica,

@@ -177,10 +177,9 @@ fn parse_commands(page: &str) -> Vec<DocumentedCommand> {
         }
         for (line, text) in lines.by_ref().take_while(|(_, text)| text.trim() != "```") {
             if let Some(command) = text.trim_start().strip_prefix("$ ") {
-                let command = command.to_owned();
                 steps.push(DocumentedCommand {
                     line,
-                    command,
+                    command: command.to_owned(),
                     expected_output: String::new(),
                     may_be_retried: repeats,
                 });

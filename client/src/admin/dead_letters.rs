@@ -183,11 +183,10 @@ impl Admin {
             });
             built.map_err(|error| Error::invalid(RETRY, error))?;
             let run = Bytes::from(run);
-            let offset = dead_letter.offset();
             let args = wire::RetryLetterArgs {
                 topic,
                 queue: queue.id,
-                offset,
+                offset: dead_letter.offset(),
                 original: original_topic_id,
                 to_retries: to_retry_topic,
             };

@@ -193,19 +193,14 @@ impl GroupSettings {
                 longest: Duration::from_millis(table.retry_longest_ms()),
             },
         };
-        let consume_enabled = table.consume_enabled();
-        let max_attempts = table.max_attempts();
-        let note = table.note().unwrap_or_default().to_owned();
-        let shortest_invisible = Duration::from_millis(table.shortest_invisible_ms().into());
-        let max_consume_rate = table.max_consume_rate();
         GroupSettings {
-            consume_enabled,
-            max_attempts,
+            consume_enabled: table.consume_enabled(),
+            max_attempts: table.max_attempts(),
             limits_ordered: table.limits_ordered(),
             retry,
-            note,
-            shortest_invisible,
-            max_consume_rate,
+            note: table.note().unwrap_or_default().to_owned(),
+            shortest_invisible: Duration::from_millis(table.shortest_invisible_ms().into()),
+            max_consume_rate: table.max_consume_rate(),
             orderly: table.orderly().unwrap_or(false),
         }
     }

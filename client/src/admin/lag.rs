@@ -226,17 +226,15 @@ impl Admin {
                             reported.queue(),
                         );
                         if let Some(queue) = queue.filter(|_| reported.status() == 0) {
-                            let filter = subscribed.clone().unwrap_or_else(Filter::all);
-                            let group_id = on.group_id;
                             found.push(GroupQueueOffsets {
                                 queue,
                                 reported,
                                 jumps,
                                 start_offset: start,
                                 is_used_by_group: is_consumed,
-                                filter,
+                                filter: subscribed.clone().unwrap_or_else(Filter::all),
                                 shard,
-                                group_id,
+                                group_id: on.group_id,
                                 is_split: on.split.is_some() && **topic != *retry_topic,
                             });
                         }

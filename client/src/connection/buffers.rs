@@ -37,9 +37,8 @@ pub(super) struct ReceiveBuffers {
 
 impl ReceiveBuffers {
     pub(super) fn new() -> ReceiveBuffers {
-        let current = BytesMut::with_capacity(BUFFER_UNIT_BYTES);
         ReceiveBuffers {
-            current,
+            current: BytesMut::with_capacity(BUFFER_UNIT_BYTES),
             pooled: VecDeque::new(),
             expected_frame_bytes: 0,
             recent_max_bytes: 0,

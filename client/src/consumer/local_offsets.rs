@@ -233,14 +233,12 @@ fn open(path: PathBuf, group: String) -> Result<LocalOffsetStore> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => OffsetsByQueue::new(),
         Err(error) => return Err(failed("the offsets cannot be read", error)),
     };
-    let offsets = Mutex::new(offsets);
-    let writing = Mutex::new(Some(lock));
     Ok(LocalOffsetStore {
         path,
         group,
-        offsets,
+        offsets: Mutex::new(offsets),
         start_lock: tokio::sync::Mutex::default(),
-        lock_file: writing,
+        lock_file: Mutex::new(Some(lock)),
     })
 }
 

@@ -244,7 +244,6 @@ pub(super) async fn send_back_to_broker(
     };
     built.map_err(|error| Error::invalid(SEND_BACK, error))?;
     let records = Bytes::from(records);
-    let attempts = u16::try_from(attempts).unwrap_or(u16::MAX);
     let delay_ms = delay.map_or(0, |delay| u64::try_from(delay.as_millis()).unwrap_or(u64::MAX));
     let unplaced = matches!(content, SendBackContent::Copy { .. });
     let args = RetryLaterArgs {
@@ -252,7 +251,7 @@ pub(super) async fn send_back_to_broker(
         topic,
         queue: queue.number_on_host(),
         offset,
-        attempts,
+        attempts: u16::try_from(attempts).unwrap_or(u16::MAX),
         delay_ms,
         unplaced,
         ..*args

@@ -132,10 +132,9 @@ impl QueueConsumer {
             return self.close_in_background();
         }
         self.buffer.begin_draining_all_queues();
-        let until = deadline::after(DROP_TIMEOUT);
         let closing = ConsumerPhase::Closing {
             drain_until: drain_deadline(DROP_TIMEOUT),
-            until,
+            until: deadline::after(DROP_TIMEOUT),
             is_provisional: true,
         };
         self.advance_phase(|phase| matches!(phase, ConsumerPhase::Running).then_some(closing));

@@ -322,11 +322,9 @@ pub fn acting_for_mqtt(
     user: &str,
     address: std::net::IpAddr,
 ) -> crate::Client {
-    let user = user.into();
-    let address = address.to_canonical();
     client.with_impersonated_user(crate::connection::ImpersonatedUser {
-        user,
-        address,
+        user: user.into(),
+        address: address.to_canonical(),
         is_mqtt: true,
     })
 }

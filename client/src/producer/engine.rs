@@ -579,15 +579,13 @@ impl ProducerEngine {
                 corked.push(Arc::clone(&connection));
             }
             if one_way {
-                let queue = Arc::clone(&target.queue);
-                let status = SendStatus::SendOk;
                 let stored = BatchAck {
-                    queue,
+                    queue: Arc::clone(&target.queue),
                     base_offset: 0,
                     position: 0,
                     shard: None,
                     broker_clock_ahead_ms: 0,
-                    status,
+                    status: SendStatus::SendOk,
                 };
                 state.completed.push((batch, Ok(stored)));
                 continue;

@@ -73,14 +73,13 @@ impl<'a> PullRequest<'a> {
         offset: u64,
         max: usize,
     ) -> PullRequest<'a> {
-        let wait = Duration::ZERO;
         PullRequest {
             queue,
             filter,
             offset,
             max_records: max,
             group_id: 0,
-            wait,
+            wait: Duration::ZERO,
             requires_unowned_queue: false,
             lock_holder: None,
             skips_finished: false,

@@ -94,14 +94,12 @@ impl RouteCache {
         let servers = servers.into_iter().enumerate();
         let servers =
             servers.map(|(number, at)| Arc::new(NameServerLink::new(at, number))).collect();
-        let servers = watch::Sender::new(servers);
-        let epoch = watch::Sender::new(1);
         RouteCache {
-            name_servers: servers,
+            name_servers: watch::Sender::new(servers),
             pool,
             timeout,
             table: Mutex::default(),
-            route_change_counter: epoch,
+            route_change_counter: watch::Sender::new(1),
         }
     }
 

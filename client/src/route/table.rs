@@ -141,12 +141,10 @@ impl MergedTopicRoute {
                     host.state = TopicHostState::Connected;
                 }
                 None => {
-                    let broker = broker.clone();
-                    let state = TopicHostState::Connected;
                     self.hosts.push(TopicHost {
-                        broker,
+                        broker: broker.clone(),
                         reporting_name_server_mask: bit,
-                        state,
+                        state: TopicHostState::Connected,
                         layout: None,
                         ordering_layout: None,
                     });
@@ -162,12 +160,10 @@ impl MergedTopicRoute {
                     }
                 }
                 None => {
-                    let broker = broker.clone();
-                    let state = TopicHostState::Offline;
                     self.hosts.push(TopicHost {
-                        broker,
+                        broker: broker.clone(),
                         reporting_name_server_mask: 0,
-                        state,
+                        state: TopicHostState::Offline,
                         layout: None,
                         ordering_layout: None,
                     });

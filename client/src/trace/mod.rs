@@ -73,10 +73,9 @@ impl MessageTracer {
         let (reports, waiting) = mpsc::channel(QUEUED_REPORTS_MAX);
         let sending = reporter(waiting, Arc::clone(&counts));
         let open = Mutex::new(Some(RunningReporter { reports, sending: tokio::spawn(sending) }));
-        let client = display_name(name);
         Ok(Some(Arc::new(MessageTracer {
             sample_threshold: threshold,
-            client,
+            client: display_name(name),
             counts,
             reporter: open,
         })))

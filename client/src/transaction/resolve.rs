@@ -45,11 +45,10 @@ pub(crate) struct ResolvedTransaction {
 
 impl TransactionLocation {
     pub(crate) fn from_number(broker: &Arc<str>, shards: u16, number: u64) -> TransactionLocation {
-        let at = StoredId::from_number(number, shards);
         TransactionLocation {
             broker: Arc::clone(broker),
             broker_shard_count: shards,
-            half_message_id: at,
+            half_message_id: StoredId::from_number(number, shards),
             message_id: None,
         }
     }

@@ -147,10 +147,9 @@ impl FakeCluster {
         fake.listen(listener, None);
         for name in names {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-            let address = listener.local_addr().unwrap().to_string();
             fake.lock().brokers.push(FakeBroker {
                 name: (*name).to_owned(),
-                address,
+                address: listener.local_addr().unwrap().to_string(),
                 shards: 2,
                 alive: true,
                 topics: BTreeMap::new(),

@@ -97,9 +97,8 @@ impl Authenticator {
         // All servers with the same key give an unknown name the same salt.
         let salt = b"ringmq cluster key".to_vec();
         let server = key.map(|key| ScramKeys::with_salt(key, salt));
-        let secret = key.map_or_else(scram::random, scram::decoy_secret);
         Authenticator {
-            decoy_salt_secret: secret,
+            decoy_salt_secret: key.map_or_else(scram::random, scram::decoy_secret),
             server_keys: server,
             sealer: key.map(SecretSealer::new),
             failures_by_address: Mutex::default(),

@@ -284,11 +284,9 @@ fn denied_error(
     advice: String,
     from: IpAddr,
 ) -> AccessError {
-    let user = user.name.as_str().into();
-    let action = action.name();
     AccessError::Denied {
-        user,
-        action,
+        user: user.name.as_str().into(),
+        action: action.name(),
         resource: resource.into(),
         advice: advice.into(),
         address: from,

@@ -47,11 +47,9 @@ impl PartialEq for Credentials {
 impl Credentials {
     /// Creates the credentials of a user.
     pub fn new(user: impl Into<Arc<str>>, password: impl Into<Arc<str>>) -> Credentials {
-        let user = user.into();
-        let password = password.into();
         Credentials {
-            user,
-            password,
+            user: user.into(),
+            password: password.into(),
             cached_hash: Arc::default(),
             password_candidates: Arc::default(),
         }

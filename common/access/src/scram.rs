@@ -82,11 +82,10 @@ impl ScramKeys {
     /// Derives the keys of a password with a known salt.
     pub fn with_salt(password: &str, salt: Vec<u8>) -> ScramKeys {
         let salted = SaltedPassword::new(password, &salt, ITERATIONS).0;
-        let stored = sha256(&hmac_sha256(&salted, b"Client Key"));
         ScramKeys {
             salt,
             iterations: ITERATIONS,
-            stored_key: stored,
+            stored_key: sha256(&hmac_sha256(&salted, b"Client Key")),
             server_key: hmac_sha256(&salted, b"Server Key"),
         }
     }

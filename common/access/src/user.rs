@@ -286,10 +286,9 @@ impl User {
             stored_bytes: limits.stored_bytes(),
             delayed_messages: limits.delayed(),
         });
-        let name = name.to_owned();
         let created = user.created();
         let user = User {
-            name,
+            name: name.to_owned(),
             keys,
             is_administrator,
             rules,

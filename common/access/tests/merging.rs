@@ -13,11 +13,10 @@ fn new_user() -> User {
 }
 
 fn rule(number: usize, denies: bool) -> AclRule {
-    let subject = ResourcePattern::Topic(format!("t{number}"), number == 1);
     let sources = ["10.0.0.0/8", "::1"].iter().take(number % 3).map(|it| it.parse().unwrap());
     AclRule {
         denies,
-        resource_pattern: subject,
+        resource_pattern: ResourcePattern::Topic(format!("t{number}"), number == 1),
         actions: ActionSet::ALL,
         sources: sources.collect(),
     }

@@ -99,20 +99,15 @@ fn a_hundred_thousand_policies_agree_with_the_model() {
                 false => rule,
             })
             .collect();
-        let name = "ann".to_owned();
-        let is_administrator = false;
-        let quotas = UserQuotas::default();
         let rules_built: Vec<_> = rules.iter().map(to_acl_rule).collect();
-        let keys = keys.clone();
-        let access_keys = Vec::new();
         let user = User {
-            name,
-            keys,
-            is_administrator,
+            name: "ann".to_owned(),
+            keys: keys.clone(),
+            is_administrator: false,
             rules: rules_built,
-            quotas,
+            quotas: UserQuotas::default(),
             limits: Default::default(),
-            access_keys,
+            access_keys: Vec::new(),
             creation_stamp: 0,
         };
         for _ in 0..4 {

@@ -24,10 +24,9 @@ pub(crate) fn parse(text: &str) -> ParseResult<(ConditionNode, Vec<String>)> {
         let kind = ErrorKind::TooLong { bytes: text.len() };
         return Err(Error::new(kind, EXPRESSION_BYTES_MAX, text));
     }
-    let token = Token { kind: TokenKind::End, byte_offset: 0 };
     let mut parser = FilterParser {
         text,
-        lookahead: token,
+        lookahead: Token { kind: TokenKind::End, byte_offset: 0 },
         lookahead_end: 0,
         depth: 0,
         term_count: 0,

@@ -27,17 +27,14 @@ fn function(fields: &str, filter: &str) -> WasmFunction {
 }
 
 fn input(body: InputBody<'_>, value: &str) -> Result<FunctionInput, FunctionFaultKind> {
-    let tag = Some("t");
-    let keys = ["k"];
-    let properties = [("p", value)];
     let message = InputMessage {
         born_ms: 5,
         store_ms: 6,
         attempts: 7,
-        tag,
-        keys,
+        tag: Some("t"),
+        keys: ["k"],
         message_group: None,
-        properties,
+        properties: [("p", value)],
         body,
     };
     let mut input = FunctionInput::default();

@@ -66,13 +66,11 @@ impl TlsSession {
 
     fn with_phase(mut inner: Connection, phase: TlsPhase) -> TlsSession {
         inner.set_buffer_limit(Some(UNSENT_BYTES_MAX));
-        let rest = BytesMut::new();
-        let plain = Vec::new();
         TlsSession {
             inner,
             phase,
-            pending_ciphertext: rest,
-            unsent_plaintext: plain,
+            pending_ciphertext: BytesMut::new(),
+            unsent_plaintext: Vec::new(),
             unsent_encrypted_bytes: 0,
             peer_has_closed: false,
         }

@@ -429,10 +429,9 @@ async fn open_consumer(
             let consumer = pop_consumer_builder(owner, &topic, group, filter, ConsumeFrom::Last)
                 .build()
                 .await?;
-            let unsettled = unsettled_for_group(amqp, owner, &topic, group);
             Ok(ConsumerParts {
                 message_source: MessageSource::Pop(consumer),
-                unsettled,
+                unsettled: unsettled_for_group(amqp, owner, &topic, group),
                 subscription: Some(subscription),
             })
         }

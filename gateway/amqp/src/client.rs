@@ -326,14 +326,12 @@ impl AmqpConnection {
                     self.client_list_entry =
                         amqp.client_listing.add(&open.container_id, &identity, "amqp", "1.0");
                 }
-                let container = open.container_id.into();
-                let temporaries = Arc::default();
                 let sender = format!("{}/{}", identity.user, self.peer_identity.address).into();
                 self.owner = Some(ConnectionOwner {
                     identity,
-                    container_id: container,
+                    container_id: open.container_id.into(),
                     user_and_address: sender,
-                    temporaries,
+                    temporaries: Arc::default(),
                 });
                 self.protocol_machine
                     .complete_open(claimed.map(|claim| self.client_id_reservation = claim));

@@ -107,13 +107,11 @@ impl MessageSource {
                 consumer.seek(queue, SeekTo::Offset(*begin)).await?;
             }
         }
-        let ready = VecDeque::new();
-        let temporary = Some(temporary);
         Ok(MessageSource::ReadWithoutGroup(Box::new(GrouplessTopicReader {
             consumer,
-            ready,
+            ready: VecDeque::new(),
             released,
-            temporary,
+            temporary: Some(temporary),
             is_browser,
             end_offsets_at_attach: ends,
         })))

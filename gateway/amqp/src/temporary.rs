@@ -42,10 +42,9 @@ impl TemporaryDestination {
         let no_random =
             |_| AmqpError::new(AmqpCondition::Internal, "the host has no random numbers");
         filled.map_err(no_random)?;
-        let address = format!("{TEMPORARY_TOPIC}/{:032x}", u128::from_be_bytes(random));
         let start_offsets = end_offsets(amqp).await?;
         Ok(Arc::new(TemporaryDestination {
-            address,
+            address: format!("{TEMPORARY_TOPIC}/{:032x}", u128::from_be_bytes(random)),
             kind,
             start_offsets,
             held_or_consumed_messages: Mutex::default(),

@@ -24,9 +24,8 @@ const NULL: Value = Value::Null;
 
 impl AmqpTestClient {
     fn new(config: &Config) -> AmqpTestClient {
-        let peer = ConnectionMachine::new(ConnectionLimits::from_config(config));
         AmqpTestClient {
-            protocol_machine: peer,
+            protocol_machine: ConnectionMachine::new(ConnectionLimits::from_config(config)),
             input: BytesMut::new(),
             pending_stores: Vec::new(),
             leaves_stores_pending: false,

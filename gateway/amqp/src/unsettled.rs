@@ -89,12 +89,11 @@ pub(super) struct UnsettledMessages {
 impl UnsettledMessages {
     pub(super) fn new(target: ReleaseTarget, max_count: usize) -> Arc<UnsettledMessages> {
         let max_count = max_count.clamp(1, u32::MAX as usize / 8);
-        let permits = Arc::new(Semaphore::new(max_count));
         let (settled, pending_releases, release_lock, releases, declined) = Default::default();
         Arc::new(UnsettledMessages {
             target,
             max_count: max_count as u32,
-            permits,
+            permits: Arc::new(Semaphore::new(max_count)),
             settled,
             pending_releases,
             release_lock,

@@ -72,12 +72,10 @@ struct PolledBroker {
 impl AccountCache {
     pub fn new(cluster_key: Option<&str>) -> AccountCache {
         let (users, refresh_requested, usages) = Default::default();
-        let sealer = cluster_key.map(SecretSealer::new);
-        let synced_at = watch::Sender::new(None);
         AccountCache {
             users,
-            sealer,
-            synced_at,
+            sealer: cluster_key.map(SecretSealer::new),
+            synced_at: watch::Sender::new(None),
             refresh_requested,
             user_or_topic_deleted: watch::Sender::new(()),
             usages,

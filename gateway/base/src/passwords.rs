@@ -72,12 +72,11 @@ impl PasswordVerifier {
         let key = hmac::Key::generate(hmac::HMAC_SHA256, &rand::SystemRandom::new());
         let key = key.map_err(|_| anyhow::anyhow!("the host has no random numbers"))?;
         let cpus = std::thread::available_parallelism().map_or(1, usize::from);
-        let hashing = Semaphore::new(cpus.div_ceil(2));
         Ok(PasswordVerifier {
             cache_hmac_key: key,
             verified: Mutex::default(),
             failures: Mutex::default(),
-            hashing_permits: hashing,
+            hashing_permits: Semaphore::new(cpus.div_ceil(2)),
         })
     }
 

@@ -286,12 +286,11 @@ mod tests {
         ];
         let mut topics = BTreeMap::from(names.map(|name| (name.to_owned(), config(6))));
         topics.insert("closed".to_owned(), config(2));
-        let metadata = Rc::new(BrokerMetadata { topics, ..BrokerMetadata::default() });
         let broker = SourceBroker {
             name: "b".into(),
             cluster: "C".into(),
             master_address: Err(String::new()),
-            metadata,
+            metadata: Rc::new(BrokerMetadata { topics, ..BrokerMetadata::default() }),
         };
         let cluster = SourceCluster { brokers: [("b".to_owned(), broker)].into() };
         assert_eq!(cluster.chosen_topics(&[]), ["MY_REPLY_TOPIC", "closed", "ns%t"].into());

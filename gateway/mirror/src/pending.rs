@@ -259,11 +259,9 @@ impl PendingMessages {
             self.delayed.remove(&due(id));
             self.recalled.insert(due(id));
         } else if !self.recalled.contains(&due(&original.id())) {
-            let internal_queue = internal_queue.clone();
-            let offset = original.offset;
             let mut new = DelayedEntry {
-                internal_queue,
-                offset,
+                internal_queue: internal_queue.clone(),
+                offset: original.offset,
                 destination_queue_id: queue,
                 needs_no_copy: false,
                 body_checksums: BTreeSet::new(),

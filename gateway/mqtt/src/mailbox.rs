@@ -303,15 +303,13 @@ impl ClientMailbox {
         }
         // A resumed session gets all retained messages again, unless it has acknowledged all.
         let qos = subscription.qos.min(delivery.qos).min(if inner.is_persistent { 1 } else { 2 });
-        let subscription_ids = subscription.number.into_iter().collect();
-        let done = Some(done);
         inner.push(QueuedDelivery {
             delivery,
             qos,
-            subscription_ids,
+            subscription_ids: subscription.number.into_iter().collect(),
             retain: true,
             is_duplicate: false,
-            ack_handle: done,
+            ack_handle: Some(done),
         });
         self.wakeup.notify_one();
     }
@@ -673,15 +671,13 @@ impl MailboxState {
         if self.retained_replays > 0 && delivery.retain {
             self.superseded_topics.insert(delivery.mqtt_topic.clone());
         }
-        let delivery = Arc::clone(delivery);
-        let done = None;
         self.send_queue.push_back(QueuedDelivery {
-            delivery,
+            delivery: Arc::clone(delivery),
             qos,
             subscription_ids,
             retain,
             is_duplicate,
-            ack_handle: done,
+            ack_handle: None,
         });
         self.queued_bytes = bytes;
         EnqueueOutcome::Queued

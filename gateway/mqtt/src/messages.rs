@@ -180,22 +180,17 @@ impl MqttDelivery {
         body: &[u8],
         publisher: Option<String>,
     ) -> MqttDelivery {
-        let body = body.into();
-        let properties = PublishProperties::default();
-        let expires_ms = None;
-        let qos = 1;
-        let retain = false;
         MqttDelivery {
             queue,
             offset,
             stored_ms: 0,
             mqtt_topic: name,
-            body,
-            qos,
-            retain,
-            properties,
+            body: body.into(),
+            qos: 1,
+            retain: false,
+            properties: PublishProperties::default(),
             publisher_client_id: publisher,
-            expires_ms,
+            expires_ms: None,
         }
     }
 

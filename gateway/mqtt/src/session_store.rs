@@ -521,12 +521,11 @@ async fn resume_session(
     if is_present {
         mqtt.metrics.mqtt_sessions_resumed.fetch_add(1, Relaxed);
     }
-    let packet_ids = ResumedPacketIds { awaiting_pubrel: incoming, pubrels_to_resend: releasing };
     Ok(OpenSession {
         writer: Some(Arc::clone(writer)),
         session_present: is_present,
         expiry_s: expiry,
-        packet_ids,
+        packet_ids: ResumedPacketIds { awaiting_pubrel: incoming, pubrels_to_resend: releasing },
         guard: None,
     })
 }

@@ -332,15 +332,13 @@ async fn feed_mailbox(
                 drop(permit);
             });
             let qos = subscription.qos.min(delivery.qos).min(1);
-            let numbers = subscription.number.into_iter().collect();
-            let done = Some(AckHandle::Feeder(done));
             mailbox.push_shared_delivery(QueuedDelivery {
                 delivery,
                 qos,
-                subscription_ids: numbers,
+                subscription_ids: subscription.number.into_iter().collect(),
                 retain: false,
                 is_duplicate: false,
-                ack_handle: done,
+                ack_handle: Some(AckHandle::Feeder(done)),
             });
         }
         // What the filter leaves out counts as consumed: all clients of the group have the same filter.

@@ -107,19 +107,15 @@ fn outgoing<'a>(
     qos: u8,
     properties: &'a PublishProperties,
 ) -> OutboundPublish<'a> {
-    let id = None;
-    let is_repeat = false;
-    let numbers = &[7][..];
-    let retain = false;
     OutboundPublish {
         mqtt_topic: "a",
         body,
         qos,
-        fixed_packet_id: id,
-        is_duplicate: is_repeat,
+        fixed_packet_id: None,
+        is_duplicate: false,
         properties,
-        subscription_ids: numbers,
-        retain,
+        subscription_ids: &[7],
+        retain: false,
     }
 }
 

@@ -68,10 +68,9 @@ impl TopicMappings {
                 return Err(format!("{pattern} maps to two topics"));
             }
             let literal = pattern.split('/').take_while(|level| topic_names::is_exact(level));
-            let prefix = literal.collect::<Vec<_>>().join("/");
             mappings.push(TopicMapping {
                 pattern: pattern.to_owned(),
-                prefix,
+                prefix: literal.collect::<Vec<_>>().join("/"),
                 topic: topic.into(),
             });
         }

@@ -90,16 +90,14 @@ impl MqttCodec {
         // Clients of version 3.1.1 do not know the limit for messages, and version 5 is told later.
         let mut connection = Connection::with_options(Version::Undetermined, options);
         connection.set_auto_ping_response(true);
-        let out = BytesMut::new();
-        let keep_alive = None;
         MqttCodec {
             framer,
             connection,
-            out,
+            out: BytesMut::new(),
             is_closed: false,
             sends_reason_strings: true,
             receive_max,
-            keep_alive,
+            keep_alive: None,
         }
     }
 

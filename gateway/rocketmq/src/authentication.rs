@@ -37,12 +37,11 @@ pub(crate) struct RequestPrincipal {
 impl RequestPrincipal {
     /// The gateway itself.
     pub(crate) fn gateway(base: &GatewayBase) -> RequestPrincipal {
-        let address = Ipv4Addr::LOCALHOST.into();
         RequestPrincipal {
             user_client: Arc::clone(&base.own_client),
             user: None,
             access_key: None,
-            address,
+            address: Ipv4Addr::LOCALHOST.into(),
         }
     }
 

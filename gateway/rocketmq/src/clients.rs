@@ -285,11 +285,9 @@ impl ClientRegistry {
         known
             .connections
             .retain(|other| !other.channel.is_closed() && !other.channel.is_same(channel));
-        let channel = channel.clone();
-        let sender = sender.clone();
         known.connections.push(ClientConnection {
-            channel,
-            sender,
+            channel: channel.clone(),
+            sender: sender.clone(),
             last_seen: Instant::now(),
             heartbeat,
         });

@@ -249,14 +249,12 @@ impl FetchBuffer {
         held.in_process -= 1;
         if held.will_deliver(offset) {
             state.last_assignment_id += 1;
-            let due = crate::deadline::after(backoff);
-            let record = BufferedRecord::new(offset, bytes, payload);
             state.delayed_retries.push(Reverse(DelayedRetry {
-                due,
+                due: crate::deadline::after(backoff),
                 sequence: state.last_assignment_id,
                 id,
                 lane,
-                record,
+                record: BufferedRecord::new(offset, bytes, payload),
             }));
             self.mark_ready_by_id(state, id);
         }

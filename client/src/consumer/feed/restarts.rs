@@ -49,13 +49,11 @@ impl FetchBuffer {
             .filter(|(_, held)| &*held.assignment.place.broker == broker);
         let read_to = |(id, held): (&AssignmentId, &QueueBuffer)| {
             let QueueAssignment { queue, place, topic_id, .. } = &held.assignment;
-            let place = place.clone();
-            let queue = queue.number_on_host();
             FetchPosition {
                 id: *id,
-                place,
+                place: place.clone(),
                 topic_id: *topic_id,
-                queue,
+                queue: queue.number_on_host(),
                 offset: held.next_fetch_offset,
             }
         };

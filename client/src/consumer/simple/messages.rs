@@ -58,9 +58,8 @@ impl PrefetchEstimator {
 
 impl Messages {
     pub(super) fn new(consumer: SimpleConsumer) -> Messages {
-        let window = consumer.shared.engine.settings.invisible_time / PREFETCH_DIVISOR;
         let demand = PrefetchEstimator {
-            window,
+            window: consumer.shared.engine.settings.invisible_time / PREFETCH_DIVISOR,
             window_start: Instant::now(),
             taken_in_window: 0,
             taken_in_previous_window: 0,

@@ -83,20 +83,15 @@ struct SimpleConsumerSettings {
 
 impl SimpleConsumerBuilder {
     pub(crate) fn new(client: Client, group: String) -> SimpleConsumerBuilder {
-        let from = None;
-        let invisible = Duration::from_secs(30);
-        let subscriptions = Vec::new();
-        let on_missed = MissedListener::default();
-        let keep_unmatched = false;
         SimpleConsumerBuilder {
             client,
             group,
-            subscriptions,
-            from,
-            invisible_time: invisible,
-            keep_unmatched,
+            subscriptions: Vec::new(),
+            from: None,
+            invisible_time: Duration::from_secs(30),
+            keep_unmatched: false,
             sticky_property: None,
-            on_missed,
+            on_missed: MissedListener::default(),
         }
     }
 

@@ -114,12 +114,11 @@ impl StoredWill {
 
     pub(super) fn into_publish(self) -> PublishPacket {
         let StoredWill { name, qos, retain, body, properties, .. } = self;
-        let body = STANDARD.decode(body).unwrap_or_default().into();
         PublishPacket {
             mqtt_topic: name,
             qos,
             retain,
-            body,
+            body: STANDARD.decode(body).unwrap_or_default().into(),
             properties,
             ..PublishPacket::default()
         }
@@ -212,13 +211,11 @@ mod tests {
     use super::*;
 
     fn entry(holder: &str, due_ms: Option<u64>, settled: Option<&str>) -> Option<ConnectionRecord> {
-        let will = Some(Box::default());
-        let settled = settled.map(str::to_owned);
         Some(ConnectionRecord {
             holder: holder.to_owned(),
-            will,
+            will: Some(Box::default()),
             due_ms,
-            settled,
+            settled: settled.map(str::to_owned),
             ..ConnectionRecord::default()
         })
     }
@@ -275,10 +272,9 @@ mod tests {
         let newer = record("b/1", 11);
         for log in [[&older, &newer], [&newer, &older]] {
             let statuses = [&older, &newer].map(|own| {
-                let since_ms = own.since_ms;
                 let mut view = ClaimView {
                     is_admitted_before_write: true,
-                    connected_at_ms: since_ms,
+                    connected_at_ms: own.since_ms,
                     ..ClaimView::default()
                 };
                 (0..)
@@ -302,13 +298,11 @@ mod tests {
     fn a_will_round_trips_through_its_record() {
         let properties =
             PublishProperties { correlation: Some(vec![0, 255]), ..PublishProperties::default() };
-        let name = "gone/7".to_owned();
-        let body = Bytes::from_static(&[0, 159, 146]);
         let sent = PublishPacket {
-            mqtt_topic: name,
+            mqtt_topic: "gone/7".to_owned(),
             qos: 2,
             retain: true,
-            body,
+            body: Bytes::from_static(&[0, 159, 146]),
             properties,
             ..PublishPacket::default()
         };

@@ -94,12 +94,11 @@ impl RemotingHeader {
 
     /// The header of a request to a client.
     pub fn request(code: i32, opaque: i32, fields: HeaderFields) -> RemotingHeader {
-        let language = "JAVA".into();
         RemotingHeader {
             code,
             opaque,
             version: VERSION,
-            language,
+            language: "JAVA".into(),
             fields,
             ..RemotingHeader::default()
         }

@@ -44,14 +44,12 @@ impl<B> BudgetedBody<B> {
         share: BudgetShare,
         permit: &RequestPermitSlot,
     ) -> BudgetedBody<B> {
-        let budget = Arc::clone(budget);
-        let permit = Arc::clone(permit);
         BudgetedBody {
             body,
-            budget,
+            budget: Arc::clone(budget),
             max_bytes,
             share,
-            permit,
+            permit: Arc::clone(permit),
             chunk_awaiting_permit: None,
             has_begun: false,
         }

@@ -451,13 +451,12 @@ impl<'a> RequestTasks<'a> {
         budget: &'a Arc<Semaphore>,
     ) -> Self {
         let requests_max = rocketmq.config.requests_max.clamp(1, Semaphore::MAX_PERMITS);
-        let one_way = Arc::new(Semaphore::new(requests_max));
         let (polls, commit_order, send_order, short_sends) = Default::default();
         RequestTasks {
             rocketmq,
             connection: link,
             request_byte_budget: budget,
-            one_way_permits: one_way,
+            one_way_permits: Arc::new(Semaphore::new(requests_max)),
             long_polls: polls,
             commit_order,
             send_order,

@@ -65,11 +65,9 @@ const MOVE_COLUMNS: &[ListColumn<QueueMoveRow>] = &[
 
 impl PlannedMoveRow {
     fn new(queue: &Queue, from: &str, to: &str, bytes: u64) -> PlannedMoveRow {
-        let topic = queue.topic.to_string();
-        let broker = queue.broker.to_string();
         PlannedMoveRow {
-            topic,
-            broker,
+            topic: queue.topic.to_string(),
+            broker: queue.broker.to_string(),
             queue: queue.id,
             from: from.to_owned(),
             to: to.to_owned(),

@@ -44,23 +44,17 @@ impl EndOffsetTracker {
         timeout: Duration,
         ends: impl IntoIterator<Item = (Queue, u64)>,
     ) -> EndOffsetTracker {
-        let remaining = ends.into_iter().collect();
         let now = Instant::now();
-        let positions = BTreeMap::new();
-        let owned_by_others = BTreeSet::new();
-        let last_progress = now;
-        let last_response = now;
-        let first_member_query = None;
         EndOffsetTracker {
             admin,
             group,
             timeout,
-            unreached_end_offsets: remaining,
-            owned_by_others,
-            positions,
-            last_progress,
-            last_response,
-            first_member_query,
+            unreached_end_offsets: ends.into_iter().collect(),
+            owned_by_others: BTreeSet::new(),
+            positions: BTreeMap::new(),
+            last_progress: now,
+            last_response: now,
+            first_member_query: None,
         }
     }
 

@@ -95,15 +95,13 @@ async fn merge_newest(
 
 impl ReverseQueueReader {
     fn new(queue: &Queue, end: u64, jumps: OffsetJumps) -> ReverseQueueReader {
-        let queue = queue.clone();
-        let records = VecDeque::new();
         ReverseQueueReader {
-            queue,
+            queue: queue.clone(),
             unread_end_offset: end,
             min_offset: 0,
             jumps,
             window_size: WINDOW_FIRST,
-            records,
+            records: VecDeque::new(),
             corrupt_messages: 0,
         }
     }

@@ -146,9 +146,8 @@ impl ClusterPoller {
                 Ok(snapshot) => {
                     let at = snapshot.at.unwrap_or_else(SystemTime::now);
                     lock(&self.history).push(at, extract_metrics(&snapshot));
-                    let snapshot = Some(Arc::new(snapshot));
                     self.last.send_replace(ClusterPollResult {
-                        snapshot,
+                        snapshot: Some(Arc::new(snapshot)),
                         ..ClusterPollResult::default()
                     });
                 }

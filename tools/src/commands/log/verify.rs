@@ -139,11 +139,10 @@ pub(super) fn print_report(
     let shards: Vec<VerifyShardRow> = scans.iter().map(shard_row).collect();
     let corrupt_ranges: Vec<CorruptRangeRow> = scans.iter().flat_map(corrupt_range_rows).collect();
     if global.output == OutputFormat::Json {
-        let elapsed_ms = milliseconds(elapsed);
         let document = VerifyDocument {
             in_use,
             read_bytes,
-            elapsed_ms,
+            elapsed_ms: milliseconds(elapsed),
             shards: &shards,
             damages: &corrupt_ranges,
         };

@@ -301,9 +301,8 @@ impl RemotingCall {
             .find_broker_port(broker)
             .await?
             .ok_or_else(|| RemotingError::offline(broker))?;
-        let host = SocketAddr::new(self.connection.gateway_ip, broker_port.port);
         Ok(StoringBroker {
-            host,
+            host: SocketAddr::new(self.connection.gateway_ip, broker_port.port),
             shard_count: broker_port.shard_count,
             cluster: broker_port.cluster,
         })

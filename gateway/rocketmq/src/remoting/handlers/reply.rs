@@ -71,9 +71,8 @@ impl AwaitedReply {
         let running = call.connection.admit_request(config.requests_max)?;
         let slot = ReplySlot::open(&call.user_client().client, queue, config.send_timeout).await?;
         let reply_to = format!("{id}{ADDRESS_SEPARATOR}{}", slot.address());
-        let properties = names::with_value(header.properties(), names::REPLY_TO, &reply_to);
         Ok(AwaitedReply {
-            request_properties: properties,
+            request_properties: names::with_value(header.properties(), names::REPLY_TO, &reply_to),
             reply_slot: slot,
             requester_client_id: id.to_owned(),
             ttl,

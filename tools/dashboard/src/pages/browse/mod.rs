@@ -157,15 +157,13 @@ impl<T> TopicScan<'_, T> {
             newer.cursor.set_offset(&reader.queue, page.end);
             newer.messages_beyond += reader.jumps.count(page.end..range.end);
         }
-        let reached = last_ms.map(from_unix_ms);
-        let gaps = gap_warnings(&readers);
         Ok(ScannedPage {
             messages,
             older,
             newer,
             is_budget_exhausted: is_cut_short,
-            last_examined_store_time: reached,
-            gaps,
+            last_examined_store_time: last_ms.map(from_unix_ms),
+            gaps: gap_warnings(&readers),
         })
     }
 
