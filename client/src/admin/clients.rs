@@ -8,7 +8,7 @@
 use super::Admin;
 use super::groups::{filter_text, format_member_id};
 use crate::connection::{RequestHeader, ResponseFrame};
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::Result;
 use crate::route::read_places;
 use crate::types::{BrokerStatus, Queue};
 use ringmq_schema::client as wire;
@@ -125,13 +125,7 @@ impl Admin {
 
     /// Like [`Admin::clients`], for the clients of one broker.
     pub async fn clients_of(&self, broker: &str) -> Result<Vec<ConnectedClient>> {
-        let mut brokers = self.masters(LIST).await?;
-        brokers.retain(|known| known.broker == broker);
-        if brokers.is_empty() {
-            let text = "no broker with this name is connected to the name servers";
-            return Err(Error::new(ErrorKind::NotFound, LIST, text).on(broker));
-        }
-        self.collect_clients(brokers).await
+        self.collect_clients(vec![self.online_master(LIST, broker).await?]).await
     }
 
     async fn collect_clients(&self, brokers: Vec<BrokerStatus>) -> Result<Vec<ConnectedClient>> {

@@ -129,14 +129,20 @@ impl Admin {
         operation: &'static str,
     ) -> BoxFuture<'_, Result<Vec<BrokerStatus>>> {
         Box::pin(async move {
-            Ok(self
-                .brokers_once_master_online(operation)
-                .await?
-                .0
-                .into_iter()
-                .filter(is_master)
-                .collect())
+            let (online, _) = self.brokers_once_master_online(operation).await?;
+            Ok(online.into_iter().filter(is_master).collect())
         })
+    }
+
+    /// The master with this name. Fails with [`ErrorKind::NotFound`] unless it is online.
+    pub(super) async fn online_master(
+        &self,
+        operation: &'static str,
+        broker: &str,
+    ) -> Result<BrokerStatus> {
+        let found = self.masters(operation).await?.into_iter().find(|it| it.broker == broker);
+        let text = "no broker with this name is connected to the name servers";
+        found.ok_or_else(|| Error::new(ErrorKind::NotFound, operation, text).on(broker))
     }
 
     /// Polls [`Admin::online_and_offline_brokers`] until a master is online.
@@ -244,11 +250,7 @@ impl Admin {
         self.forget_at_name_servers(broker, 0, true).await
     }
 
-    pub(super) async fn forget_route(&self, broker: &str, broker_id: u32) -> Result<()> {
-        self.forget_at_name_servers(broker, broker_id, false).await
-    }
-
-    async fn forget_at_name_servers(
+    pub(super) async fn forget_at_name_servers(
         &self,
         broker: &str,
         broker_id: u32,
@@ -284,11 +286,7 @@ impl Admin {
         broker: &str,
         drained: bool,
     ) -> Result<()> {
-        let brokers = self.masters(operation).await?;
-        let Some(found) = brokers.iter().find(|known| known.broker == broker) else {
-            let text = "no broker with this name is connected to the name servers";
-            return Err(Error::new(ErrorKind::NotFound, operation, text).on(broker));
-        };
+        let found = self.online_master(operation, broker).await?;
         let request = RequestHeader::new(Opcode::DrainBroker, operation);
         let response = self.call_broker(&found.broker, request, |fbb| {
             wire::DrainBroker::create(fbb, &wire::DrainBrokerArgs { drained, retired: false })

@@ -272,7 +272,7 @@ impl Admin {
         if by_controller.as_ref().is_err_and(|error| !is_unknown(error)) {
             return by_controller;
         }
-        match self.forget_route(set, broker_id).await {
+        match self.forget_at_name_servers(set, broker_id, false).await {
             Err(error) if by_controller.is_ok() && is_unknown(&error) => Ok(()),
             result => result,
         }

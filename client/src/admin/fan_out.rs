@@ -14,12 +14,23 @@ use std::time::SystemTime;
 /// Describes a change request that is sent to several brokers.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct FanOutRequest<'a> {
-    pub(super) opcode: Opcode,
-    pub(super) operation: &'static str,
+    opcode: Opcode,
+    operation: &'static str,
     /// Name of the topic or group that changes.
-    pub(super) topic_or_group: &'a str,
+    name: &'a str,
     /// Brokers that are not reached get the change from the others later.
-    pub(super) spreads_between_brokers: bool,
+    propagates: bool,
+}
+
+impl<'a> FanOutRequest<'a> {
+    /// A change that propagates between the brokers.
+    pub(super) fn new(opcode: Opcode, operation: &'static str, name: &'a str) -> FanOutRequest<'a> {
+        FanOutRequest { opcode, operation, name, propagates: true }
+    }
+
+    pub(super) fn propagates(self, propagates: bool) -> FanOutRequest<'a> {
+        FanOutRequest { propagates, ..self }
+    }
 }
 
 /// Id of a new change, the same on all brokers: ms since the epoch × 65536, plus a random part.
@@ -41,12 +52,7 @@ impl Admin {
         brokers: &[&'a str],
         build: impl Fn(&mut TableBuilder) -> WIPOffset<T> + Sync,
     ) -> Result<Vec<&'a str>> {
-        let FanOutRequest {
-            opcode,
-            operation,
-            topic_or_group: name,
-            spreads_between_brokers: propagates,
-        } = change;
+        let FanOutRequest { opcode, operation, name, propagates } = change;
         let requests = brokers
             .iter()
             .map(|broker| self.call_broker(broker, RequestHeader::new(opcode, operation), &build));

@@ -121,12 +121,7 @@ impl Admin {
         layout: &TopicLayout,
         brokers: &[&str],
     ) -> Result<()> {
-        let change = FanOutRequest {
-            opcode,
-            operation,
-            topic_or_group: name,
-            spreads_between_brokers: true,
-        };
+        let change = FanOutRequest::new(opcode, operation, name);
         let sent = self.fan_out(change, brokers, |fbb| {
             let args = wire::TopicArgs {
                 name: Some(fbb.create_string(name)),

@@ -187,12 +187,7 @@ impl Admin {
             checked.map_err(|error| Error::invalid(operation, error).on(name))?;
             let masters = self.masters(operation).await?;
             let brokers: Vec<&str> = masters.iter().map(|master| &*master.broker).collect();
-            let request = FanOutRequest {
-                opcode: Opcode::ChangeFunction,
-                operation,
-                topic_or_group: name,
-                spreads_between_brokers: true,
-            };
+            let request = FanOutRequest::new(Opcode::ChangeFunction, operation, name);
             let change = new_change_id();
             let deletes = wasm.is_none();
             let build = |dry_run| {

@@ -266,22 +266,13 @@ impl Admin {
         names::check_group(name).map_err(|error| Error::invalid(operation, error).on(name))?;
         let masters = self.masters(operation).await?;
         let brokers: Vec<_> = masters.iter().map(|m| &*m.broker).collect();
-        let opcode = Opcode::CreateGroup;
         let stamp = new_change_id();
-        self.fan_out(
-            FanOutRequest {
-                opcode,
-                operation,
-                topic_or_group: name,
-                spreads_between_brokers: true,
-            },
-            &brokers,
-            |fbb| {
-                let name = Some(fbb.create_string(name));
-                let settings = settings.map(|settings| settings.write(fbb, named, stamp));
-                wire::CreateGroup::create(fbb, &wire::CreateGroupArgs { name, settings, declares })
-            },
-        )
+        let request = FanOutRequest::new(Opcode::CreateGroup, operation, name);
+        self.fan_out(request, &brokers, |fbb| {
+            let name = Some(fbb.create_string(name));
+            let settings = settings.map(|settings| settings.write(fbb, named, stamp));
+            wire::CreateGroup::create(fbb, &wire::CreateGroupArgs { name, settings, declares })
+        })
         .await?;
         Ok(())
     }
@@ -309,22 +300,13 @@ impl Admin {
         let name = spec.name.as_str();
         let found = self.group_on_brokers(operation, name).await?;
         let settings = spec.settings.clone().unwrap_or_default();
-        let opcode = Opcode::AlterGroup;
         let stamp = new_change_id();
-        self.fan_out(
-            FanOutRequest {
-                opcode,
-                operation,
-                topic_or_group: name,
-                spreads_between_brokers: true,
-            },
-            &broker_names(&found),
-            |fbb| {
-                let name = Some(fbb.create_string(name));
-                let settings = Some(settings.write(fbb, spec.explicit_fields, stamp));
-                wire::AlterGroup::create(fbb, &wire::AlterGroupArgs { name, settings, split: None })
-            },
-        )
+        let request = FanOutRequest::new(Opcode::AlterGroup, operation, name);
+        self.fan_out(request, &broker_names(&found), |fbb| {
+            let name = Some(fbb.create_string(name));
+            let settings = Some(settings.write(fbb, spec.explicit_fields, stamp));
+            wire::AlterGroup::create(fbb, &wire::AlterGroupArgs { name, settings, split: None })
+        })
         .await?;
         Ok(())
     }
@@ -334,22 +316,12 @@ impl Admin {
     pub async fn delete_group(&self, group: &str) -> Result<()> {
         let operation = "delete group";
         let found = self.group_on_brokers(operation, group).await?;
-        let opcode = Opcode::DeleteGroup;
-        let name = group;
         let change = new_change_id();
-        self.fan_out(
-            FanOutRequest {
-                opcode,
-                operation,
-                topic_or_group: name,
-                spreads_between_brokers: true,
-            },
-            &broker_names(&found),
-            |fbb| {
-                let name = Some(fbb.create_string(group));
-                wire::DeleteGroup::create(fbb, &wire::DeleteGroupArgs { name, change })
-            },
-        )
+        let request = FanOutRequest::new(Opcode::DeleteGroup, operation, group);
+        self.fan_out(request, &broker_names(&found), |fbb| {
+            let name = Some(fbb.create_string(group));
+            wire::DeleteGroup::create(fbb, &wire::DeleteGroupArgs { name, change })
+        })
         .await?;
         Ok(())
     }

@@ -90,12 +90,7 @@ impl Admin {
             self.check_read_only_and_consumed(topic, &hosts).await?;
             let ends = ends_to_record(route, factor, self.topic_stats(topic).await?)?;
             for opens in [false, true] {
-                let change = FanOutRequest {
-                    opcode: Opcode::GrowTopic,
-                    operation: GROW,
-                    topic_or_group: topic,
-                    spreads_between_brokers: opens,
-                };
+                let change = FanOutRequest::new(Opcode::GrowTopic, GROW, topic).propagates(opens);
                 let sent = self.fan_out(change, &hosts, |fbb| {
                     let topic = Some(fbb.create_string(topic));
                     let layout = Some(fbb.create_vector(&before.to_bytes()));

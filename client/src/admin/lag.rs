@@ -195,7 +195,6 @@ impl Admin {
                     by_shard.entry(shard).or_default().push((topic.id(), queue));
                 }
             }
-            let broker = Arc::<str>::from(on.broker.broker.as_str());
             let mut found = Vec::new();
             for (shard, mut queues) in by_shard {
                 while !queues.is_empty() {

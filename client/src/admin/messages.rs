@@ -346,9 +346,7 @@ impl Admin {
             before = check_cursor_decreases(before, table.next())?;
         }
     }
-}
 
-impl Admin {
     /// Returns at most `max` messages of a queue from `offset` on, without waiting. No group is
     /// affected.
     pub async fn pull(&self, queue: &Queue, offset: u64, max: usize) -> Result<Pulled> {

@@ -32,12 +32,8 @@ impl Admin {
             self.check_unsubscribed(group, topic).await?;
             let found = self.group_on_brokers(OPERATION, group).await?;
             let brokers: Vec<&str> = found.iter().map(|on| &*on.broker.broker).collect();
-            let change = FanOutRequest {
-                opcode: Opcode::DeleteOffsets,
-                operation: OPERATION,
-                topic_or_group: group,
-                spreads_between_brokers: false,
-            };
+            let change =
+                FanOutRequest::new(Opcode::DeleteOffsets, OPERATION, group).propagates(false);
             let deleted = self.fan_out(change, &brokers, |fbb| {
                 let group = Some(fbb.create_string(group));
                 let topic = Some(fbb.create_string(topic));

@@ -110,12 +110,7 @@ impl Admin {
         layout: &OrderingLayout,
         brokers: &[&str],
     ) -> Result<()> {
-        let change = FanOutRequest {
-            opcode: Opcode::AlterTopic,
-            operation,
-            topic_or_group: topic,
-            spreads_between_brokers: true,
-        };
+        let change = FanOutRequest::new(Opcode::AlterTopic, operation, topic);
         let sent = self.fan_out(change, brokers, |fbb| {
             let args = wire::TopicArgs {
                 name: Some(fbb.create_string(topic)),

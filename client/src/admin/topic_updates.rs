@@ -81,13 +81,8 @@ impl Admin {
             let name = spec.name.as_str();
             check_queue_counts(ALTER, &spec)?;
             let brokers: Vec<_> = masters.iter().map(|master| &*master.broker).collect();
-            let propagates = spec.brokers.is_empty();
-            let change = FanOutRequest {
-                opcode: Opcode::AlterTopic,
-                operation: ALTER,
-                topic_or_group: name,
-                spreads_between_brokers: propagates,
-            };
+            let change = FanOutRequest::new(Opcode::AlterTopic, ALTER, name)
+                .propagates(spec.brokers.is_empty());
             let stamp = new_change_id();
             // A client of 0.5.0 has created the topic, or it has survived a deletion.
             let lacks_layout = route.layout.is_none()

@@ -1,6 +1,7 @@
 //! Creates, deletes, lists and describes topics.
 
 use super::Admin;
+use super::cluster::is_master;
 use super::fan_out::{FanOutRequest, new_change_id};
 use super::fixed::{brokers_hosting_queues, restrict_to_layout, uniform_layout};
 use super::jumps::jumps_of;
@@ -126,12 +127,8 @@ impl Admin {
         ordering_layout: Option<&OrderingLayout>,
     ) -> Result<Vec<&'a str>> {
         let propagates = spec.brokers.is_empty();
-        let change = FanOutRequest {
-            opcode: Opcode::CreateTopic,
-            operation: "create topic",
-            topic_or_group: spec.name.as_str(),
-            spreads_between_brokers: propagates,
-        };
+        let change = FanOutRequest::new(Opcode::CreateTopic, "create topic", spec.name.as_str())
+            .propagates(propagates);
         let stamp = new_change_id();
         let (having, lacking): (Vec<&str>, Vec<&str>) = brokers
             .iter()
@@ -238,23 +235,12 @@ impl Admin {
         let operation = DELETE;
         let route = self.route(topic).await.map_err(|error| error.during(operation))?;
         let targets: Vec<_> = route.masters().map(|m| &*m.broker).collect();
-        let opcode = Opcode::DeleteTopic;
-        let name = topic;
-        let propagates = true;
         let change = new_change_id();
-        self.fan_out(
-            FanOutRequest {
-                opcode,
-                operation,
-                topic_or_group: name,
-                spreads_between_brokers: propagates,
-            },
-            &targets,
-            |fbb| {
-                let name = Some(fbb.create_string(topic));
-                wire::DeleteTopic::create(fbb, &wire::DeleteTopicArgs { name, no_trash, change })
-            },
-        )
+        let request = FanOutRequest::new(Opcode::DeleteTopic, operation, topic);
+        self.fan_out(request, &targets, |fbb| {
+            let name = Some(fbb.create_string(topic));
+            wire::DeleteTopic::create(fbb, &wire::DeleteTopicArgs { name, no_trash, change })
+        })
         .await?;
         self.wait_until_route_matches(operation, topic, |route| route.brokers.is_empty()).await
     }
@@ -266,11 +252,7 @@ impl Admin {
         let operation = "list topics";
         let (connected, offline) =
             self.online_and_offline_brokers().await.map_err(|e| e.during(operation))?;
-        if !connected
-            .iter()
-            .chain(&offline)
-            .any(|broker| broker.broker_id == 0 && broker.shards > 0)
-        {
+        if !connected.iter().chain(&offline).any(is_master) {
             self.masters(operation).await?;
         }
         let request = RequestHeader::new(Opcode::QueryTopics, operation);
@@ -313,10 +295,7 @@ impl Admin {
     /// Returns the settings of all topics on one broker, sorted by name.
     pub async fn topics_of(&self, broker: &str) -> Result<Vec<TopicDescription>> {
         let operation = "list topics";
-        if !self.masters(operation).await?.iter().any(|master| master.broker == broker) {
-            let text = "no broker with this name is connected to the name servers";
-            return Err(Error::new(ErrorKind::NotFound, operation, text).on(broker));
-        }
+        self.online_master(operation, broker).await?;
         let response = self.list_topics(operation, broker, "");
         let response = response.await.map_err(|error| error.on(broker))?;
         let table = response.read::<wire::ListTopicsAnswer<'_>>(operation)?;

@@ -132,19 +132,16 @@ impl Admin {
     }
 
     async fn locate_transaction(&self, id: &StoredMessageId) -> Result<TransactionLocation> {
-        let brokers = self.masters("find a transaction").await?;
+        let operation = "find a transaction";
+        let brokers = self.masters(operation).await?;
         let Some(broker) = brokers.iter().find(|broker| *broker.broker == *id.broker) else {
             let text = format!("the name servers know no broker {}", id.broker);
-            return Err(
-                Error::new(ErrorKind::NotFound, "find a transaction", text).on(id.to_string())
-            );
+            return Err(Error::new(ErrorKind::NotFound, operation, text).on(id.to_string()));
         };
         let at = StoredId { shard: id.shard, position: id.position };
         if id.position == 0 || id.shard >= broker.shards {
             let text = "no transaction can have this id";
-            return Err(
-                Error::new(ErrorKind::NotFound, "find a transaction", text).on(id.to_string())
-            );
+            return Err(Error::new(ErrorKind::NotFound, operation, text).on(id.to_string()));
         }
         Ok(TransactionLocation {
             broker: Arc::clone(&id.broker),

@@ -403,12 +403,7 @@ impl Admin {
         // The first user goes to one broker only: once it has propagated, the others require
         // authentication.
         let (targets, others) = names.split_at(if is_known { names.len() } else { 1 });
-        let change = FanOutRequest {
-            opcode: Opcode::ChangeAccess,
-            operation,
-            topic_or_group: name,
-            spreads_between_brokers: true,
-        };
+        let change = FanOutRequest::new(Opcode::ChangeAccess, operation, name);
         self.fan_out(change, targets, build).await?;
         // Until they have the user, the others would reject the next command. The user exists
         // whether or not this ends in time.
