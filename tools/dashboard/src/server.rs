@@ -341,8 +341,8 @@ async fn handle_post(
 ) -> pages::Result<PageResponse> {
     let form = SubmittedForm::read(body).await?;
     viewer.check_csrf_token(&form)?;
-    let context = pages::build_page_context(app, request, viewer).await?;
-    let response = changes::submit_form(&context, &form).await;
+    let context = pages::build_page_context(app, request, viewer, Some(&form)).await?;
+    let response = changes::route_change(&context).await;
     // Poll whatever the outcome, so that the next page shows the current state.
     viewer.poller.poll_now();
     response

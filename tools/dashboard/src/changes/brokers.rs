@@ -1,14 +1,12 @@
 //! Pages that drain a broker and return it to service.
 
 use super::{Breadcrumb, ChangeFormPage};
-use crate::form::SubmittedForm;
 use crate::pages::{PageContext, PageError, PageResponse, Result};
 
 pub(super) async fn drain_or_undrain(
     context: &PageContext<'_>,
     name: &str,
     drains: bool,
-    form: Option<&SubmittedForm>,
 ) -> Result<PageResponse> {
     if !context.cluster.brokers.iter().any(|broker| broker.name == name) {
         let title = format!("There is no broker {name}");
@@ -33,7 +31,7 @@ pub(super) async fn drain_or_undrain(
         .effect(format!("{name} accepts new messages and topics again."), ""),
     };
     change
-        .show_or_apply(form, |_| async move {
+        .show_or_apply(context.form, |_| async move {
             let admin = context.admin()?;
             if drains {
                 admin.drain(name).await?

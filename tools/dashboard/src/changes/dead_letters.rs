@@ -2,7 +2,6 @@
 
 use super::messages::resend_records;
 use super::{Breadcrumb, ChangeFormPage, invalid_input};
-use crate::form::SubmittedForm;
 use crate::pages::{PageContext, PageResponse, Result, listed, records};
 use crate::table::{HtmlCell, HtmlTable};
 use crate::text;
@@ -18,12 +17,9 @@ const CONCURRENT_REQUESTS: usize = 16;
 /// The result for a dead letter that was retried or discarded earlier.
 const SKIPPED: &str = "had been handled";
 
-pub(super) async fn retry(
-    context: &PageContext<'_>,
-    form: Option<&SubmittedForm>,
-) -> Result<PageResponse> {
+pub(super) async fn retry(context: &PageContext<'_>) -> Result<PageResponse> {
     let dead_letters = selected_dead_letters(context).await?;
-    if form.is_none() {
+    if context.form.is_none() {
         let detail = "No other group gets them. Each has all its attempts again.";
         return confirmation_page(
             context,
@@ -42,12 +38,9 @@ pub(super) async fn retry(
     results_page(context, &dead_letters, results, "retried")
 }
 
-pub(super) async fn discard(
-    context: &PageContext<'_>,
-    form: Option<&SubmittedForm>,
-) -> Result<PageResponse> {
+pub(super) async fn discard(context: &PageContext<'_>) -> Result<PageResponse> {
     let dead_letters = selected_dead_letters(context).await?;
-    if form.is_none() {
+    if context.form.is_none() {
         let detail =
             "The group never gets them. They stay in its dead-letter topic until they expire.";
         let page = confirmation_page(
@@ -115,15 +108,12 @@ async fn selected_dead_letters(context: &PageContext<'_>) -> Result<Vec<Record>>
     Ok(dead_letters)
 }
 
-pub(super) async fn resend(
-    context: &PageContext<'_>,
-    form: Option<&SubmittedForm>,
-) -> Result<PageResponse> {
+pub(super) async fn resend(context: &PageContext<'_>) -> Result<PageResponse> {
     let group = context.request.param("group");
     let parent = parent_path(context);
     let dead_letters = selected_dead_letters(context).await?;
     let messages = text::pluralize(dead_letters.len() as u64, "message");
-    if form.is_some() {
+    if context.form.is_some() {
         return resend_and_report(context, &dead_letters).await;
     }
     let topics: BTreeSet<String> = dead_letters

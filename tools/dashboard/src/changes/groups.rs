@@ -1,7 +1,6 @@
 //! Switches consuming on and off, and deletes groups.
 
 use super::{Breadcrumb, ChangeFormPage, check_typed_name};
-use crate::form::SubmittedForm;
 use crate::pages::{PageContext, PageResponse, Result};
 use crate::text;
 use ringmq::GroupSpec;
@@ -14,7 +13,6 @@ pub(super) fn group_path(name: &str) -> String {
 pub(super) async fn toggle_consumption(
     context: &PageContext<'_>,
     name: &str,
-    form: Option<&SubmittedForm>,
 ) -> Result<PageResponse> {
     let admin = context.admin()?;
     let described = admin.describe_group(name).await?;
@@ -42,7 +40,7 @@ pub(super) async fn toggle_consumption(
     let change = if is_on { change.mark_destructive() } else { change };
     change
         .hidden("consume", if is_on { "off" } else { "on" })
-        .show_or_apply(form, |form| async move {
+        .show_or_apply(context.form, |form| async move {
             // Uses the form's value instead of toggling: somebody else may have changed the
             // group since the page was shown.
             let is_enabled = form.untrimmed("consume") == "on";
@@ -52,11 +50,7 @@ pub(super) async fn toggle_consumption(
         .await
 }
 
-pub(super) async fn delete(
-    context: &PageContext<'_>,
-    name: &str,
-    form: Option<&SubmittedForm>,
-) -> Result<PageResponse> {
+pub(super) async fn delete(context: &PageContext<'_>, name: &str) -> Result<PageResponse> {
     let admin = context.admin()?;
     let described = admin.describe_group(name).await?;
     let known = context.cluster.group(name);
@@ -83,7 +77,7 @@ pub(super) async fn delete(
     )
     .require_typed_name(name);
     change
-        .show_or_apply(form, |form| async move {
+        .show_or_apply(context.form, |form| async move {
             check_typed_name(form, name)?;
             admin.delete_group(name).await?;
             Ok(format!("{}groups", context.request.root))

@@ -1,7 +1,6 @@
 //! Pages that send a test message and resend a stored one.
 
 use super::{Breadcrumb, ChangeFormPage, FormField, invalid_input};
-use crate::form::SubmittedForm;
 use crate::pages::{PageContext, PageResponse, Result, records};
 use crate::text;
 use ringmq::{Client, Message, MessageRef, MessageType, Record, SendReceipt};
@@ -24,7 +23,6 @@ async fn topic_message_type(client: &Client, topic: &str) -> ringmq::Result<Mess
 pub(super) async fn send_test_message(
     context: &PageContext<'_>,
     name: &str,
-    form: Option<&SubmittedForm>,
 ) -> Result<PageResponse> {
     let client = context.client()?;
     let kind = topic_message_type(&client, name).await?;
@@ -50,7 +48,7 @@ pub(super) async fn send_test_message(
             .field(FormField::text("delay", "Deliver after", "").hint("As in 10m. Empty: now"));
     }
     change
-        .show_or_apply(form, |form| async move {
+        .show_or_apply(context.form, |form| async move {
             // Browsers submit a text area with CRLF line endings.
             let mut message = Message::new(name, form.untrimmed("body").replace("\r\n", "\n"));
             if !form.get("key").is_empty() {
@@ -80,10 +78,7 @@ pub(super) async fn send_test_message(
         .await
 }
 
-pub(super) async fn resend(
-    context: &PageContext<'_>,
-    form: Option<&SubmittedForm>,
-) -> Result<PageResponse> {
+pub(super) async fn resend(context: &PageContext<'_>) -> Result<PageResponse> {
     let client = context.client()?;
     let id: MessageRef = context.request.param("id").parse()?;
     let record = client.admin().message(None, id).await?;
@@ -110,7 +105,7 @@ pub(super) async fn resend(
     )
     .effect(format!("{topic} gets this message once more, under the same id."), detail)
     .mark_destructive();
-    if form.is_none() {
+    if context.form.is_none() {
         return change.show();
     }
     let receipt =

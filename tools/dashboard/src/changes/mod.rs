@@ -26,23 +26,8 @@ use axum::http::StatusCode;
 
 pub(crate) use undo::ResetUndoStore;
 
-/// Returns the confirmation page of a change.
-pub(crate) async fn show_form(context: &PageContext<'_>) -> Result<PageResponse> {
-    route_change(context, None).await
-}
-
-/// Applies the change of a submitted form.
-pub(crate) async fn submit_form(
-    context: &PageContext<'_>,
-    form: &SubmittedForm,
-) -> Result<PageResponse> {
-    route_change(context, Some(form)).await
-}
-
-async fn route_change(
-    context: &PageContext<'_>,
-    form: Option<&SubmittedForm>,
-) -> Result<PageResponse> {
+/// Returns the confirmation page of a change, or applies the change if its form was submitted.
+pub(crate) async fn route_change(context: &PageContext<'_>) -> Result<PageResponse> {
     let path: Vec<&str> = context.request.path.iter().map(String::as_str).collect();
     let is_change = matches!(
         path.as_slice(),
@@ -73,29 +58,29 @@ async fn route_change(
         });
     }
     match path.as_slice() {
-        ["new-topic"] => topics::create(context, form).await,
-        ["topics", name, "settings"] => topics::alter(context, name, form).await,
-        ["topics", name, "delete"] => topics::delete(context, name, form).await,
-        ["topics", name, "send"] => messages::send_test_message(context, name, form).await,
-        ["message", "resend"] => messages::resend(context, form).await,
-        ["dead-letters", "resend"] => dead_letters::resend(context, form).await,
-        ["dead-letters", "retry"] => dead_letters::retry(context, form).await,
-        ["dead-letters", "discard"] => dead_letters::discard(context, form).await,
-        ["delayed", "recall"] => pending::recall_delayed_message(context, form).await,
-        ["transactions", "open"] => match form {
+        ["new-topic"] => topics::create(context).await,
+        ["topics", name, "settings"] => topics::alter(context, name).await,
+        ["topics", name, "delete"] => topics::delete(context, name).await,
+        ["topics", name, "send"] => messages::send_test_message(context, name).await,
+        ["message", "resend"] => messages::resend(context).await,
+        ["dead-letters", "resend"] => dead_letters::resend(context).await,
+        ["dead-letters", "retry"] => dead_letters::retry(context).await,
+        ["dead-letters", "discard"] => dead_letters::discard(context).await,
+        ["delayed", "recall"] => pending::recall_delayed_message(context).await,
+        ["transactions", "open"] => match context.form {
             Some(form) => pending::resolve_transaction(context, form).await,
             None => Err(page_not_found()),
         },
-        ["groups", name, "reset"] => reset::reset(context, name, form).await,
-        ["groups", name, "undo"] => undo::undo_reset(context, name, form).await,
-        ["groups", name, "consuming"] => groups::toggle_consumption(context, name, form).await,
-        ["groups", name, "delete"] => groups::delete(context, name, form).await,
-        ["brokers", name, "drain"] => brokers::drain_or_undrain(context, name, true, form).await,
-        ["brokers", name, "undrain"] => brokers::drain_or_undrain(context, name, false, form).await,
-        ["new-user"] => users::create(context, form).await,
-        ["access", name] => users::edit_acls(context, name, form).await,
-        ["access", name, "password"] => users::set_password(context, name, form).await,
-        ["access", name, "delete"] => users::delete(context, name, form).await,
+        ["groups", name, "reset"] => reset::reset(context, name).await,
+        ["groups", name, "undo"] => undo::undo_reset(context, name).await,
+        ["groups", name, "consuming"] => groups::toggle_consumption(context, name).await,
+        ["groups", name, "delete"] => groups::delete(context, name).await,
+        ["brokers", name, "drain"] => brokers::drain_or_undrain(context, name, true).await,
+        ["brokers", name, "undrain"] => brokers::drain_or_undrain(context, name, false).await,
+        ["new-user"] => users::create(context).await,
+        ["access", name] => users::edit_acls(context, name).await,
+        ["access", name, "password"] => users::set_password(context, name).await,
+        ["access", name, "delete"] => users::delete(context, name).await,
         _ => Err(page_not_found()),
     }
 }

@@ -6,10 +6,7 @@ use crate::pages::{PageContext, PageError, PageResponse, Result, transaction};
 use crate::text;
 use ringmq::{ErrorKind, RecallHandle};
 
-pub(super) async fn recall_delayed_message(
-    context: &PageContext<'_>,
-    form: Option<&SubmittedForm>,
-) -> Result<PageResponse> {
+pub(super) async fn recall_delayed_message(context: &PageContext<'_>) -> Result<PageResponse> {
     let handle: RecallHandle = context.request.param("handle").parse()?;
     let topic = &handle.queue().topic;
     let due = text::time(handle.deliver_at());
@@ -22,7 +19,7 @@ pub(super) async fn recall_delayed_message(
             )
             .mark_destructive();
     change
-        .show_or_apply(form, |_| async move {
+        .show_or_apply(context.form, |_| async move {
             match context.admin()?.recall(&handle).await {
                 Ok(()) => Ok(format!("{}delayed", context.request.root)),
                 Err(error) if error.kind() == ErrorKind::NotFound => Err(PageError::not_found(

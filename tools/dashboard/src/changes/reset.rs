@@ -3,7 +3,6 @@
 
 use super::groups::group_path;
 use super::invalid_input;
-use crate::form::SubmittedForm;
 use crate::pages::{
     PageContext, PageLayout, PageResponse, Pager, Result, messages, page_response, render,
 };
@@ -170,18 +169,14 @@ impl ResetTargetForm {
     }
 }
 
-pub(super) async fn reset(
-    context: &PageContext<'_>,
-    name: &str,
-    form: Option<&SubmittedForm>,
-) -> Result<PageResponse> {
+pub(super) async fn reset(context: &PageContext<'_>, name: &str) -> Result<PageResponse> {
     let admin = context.admin()?;
     // A group that nobody used yet has no topics.
     admin.describe_group(name).await?;
     let known = context.cluster.group(name);
     let topics: Vec<String> =
         known.map(|group| group.topics.keys().cloned().collect()).unwrap_or_default();
-    let get = |key: &str| match form {
+    let get = |key: &str| match context.form {
         Some(form) => form.get(key).to_owned(),
         None => context.request.param(key).to_owned(),
     };
@@ -207,13 +202,14 @@ pub(super) async fn reset(
         }
     }
     let preview = ResetPreview::new(queues);
-    if !form.is_some_and(|form| preview.matches_fingerprint(form.get("seen"))) {
+    if !context.form.is_some_and(|form| preview.matches_fingerprint(form.get("seen"))) {
         if let ResetTo::Time(time) = to {
             // Pins a relative time, so that the confirmation resets to the previewed time.
             choice.absolute_time = Timestamp::try_from(time).ok().map(|at| format!("{at:.3}"));
         }
         let title = "Reset offsets".to_owned();
-        return show_preview(context, name, title, Some(choice), preview, form.is_some()).await;
+        return show_preview(context, name, title, Some(choice), preview, context.form.is_some())
+            .await;
     }
     let before = preview.queues.iter().map(|reset| (reset.queue.clone(), reset.from_offset));
     let before: Vec<(Queue, u64)> = before.collect();

@@ -66,10 +66,7 @@ fn parse_retention(form: &SubmittedForm) -> Result<Option<Duration>> {
     }
 }
 
-pub(super) async fn create(
-    context: &PageContext<'_>,
-    form: Option<&SubmittedForm>,
-) -> Result<PageResponse> {
+pub(super) async fn create(context: &PageContext<'_>) -> Result<PageResponse> {
     let change = ChangeFormPage::new(
         context,
         "Create a topic",
@@ -85,7 +82,7 @@ pub(super) async fn create(
             .hint("As in 72h. Empty: the broker's setting"),
     );
     change
-        .show_or_apply(form, |form| async move {
+        .show_or_apply(context.form, |form| async move {
             let name = form.get("topic");
             let mut spec = TopicSpec::new(name)
                 .queues(parse_queue_count(form)?)
@@ -121,11 +118,7 @@ async fn uniform_settings(admin: &Admin, name: &str) -> Result<TopicDescription>
     }
 }
 
-pub(super) async fn alter(
-    context: &PageContext<'_>,
-    name: &str,
-    form: Option<&SubmittedForm>,
-) -> Result<PageResponse> {
+pub(super) async fn alter(context: &PageContext<'_>, name: &str) -> Result<PageResponse> {
     let admin = context.admin()?;
     let current = uniform_settings(&admin, name).await?;
     let parent = format!("topics/{}", text::url_encode(name));
@@ -159,12 +152,12 @@ pub(super) async fn alter(
     );
     // The page may be older than somebody else's change, so only edited fields are sent.
     let mut shown: Vec<String> =
-        form.iter().flat_map(|form| form.all("shown")).map(str::to_owned).collect();
+        context.form.iter().flat_map(|form| form.all("shown")).map(str::to_owned).collect();
     if shown.is_empty() {
         shown.extend(change.fields.iter().map(|field| format!("{}={}", field.name, field.value)));
     }
     let change = shown.iter().fold(change, |change, pair| change.hidden("shown", pair));
-    if let Some(form) = form
+    if let Some(form) = context.form
         && let Some(effect) = unconfirmed_retention_cut(&admin, name, form, &shown).await?
     {
         let reason =
@@ -172,7 +165,7 @@ pub(super) async fn alter(
         return Ok(change.hidden("confirmed", form.get("retention")).reject(form, &reason));
     }
     change
-        .show_or_apply(form, |form| async move {
+        .show_or_apply(context.form, |form| async move {
             admin.update_topic(edited_settings(name, form, &shown)?).await?;
             Ok(context.link("topics", name))
         })
@@ -216,11 +209,7 @@ fn edited_settings(name: &str, form: &SubmittedForm, shown: &[String]) -> Result
     Ok(spec)
 }
 
-pub(super) async fn delete(
-    context: &PageContext<'_>,
-    name: &str,
-    form: Option<&SubmittedForm>,
-) -> Result<PageResponse> {
+pub(super) async fn delete(context: &PageContext<'_>, name: &str) -> Result<PageResponse> {
     let admin = context.admin()?;
     admin.describe_topic(name).await?;
     let topic = context.cluster.topic(name).cloned().unwrap_or_default();
@@ -256,7 +245,7 @@ pub(super) async fn delete(
     )
     .require_typed_name(name);
     change
-        .show_or_apply(form, |form| async move {
+        .show_or_apply(context.form, |form| async move {
             check_typed_name(form, name)?;
             admin.delete_topic(name).await?;
             trash.free(&admin).await?;

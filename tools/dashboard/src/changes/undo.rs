@@ -1,7 +1,6 @@
 //! Undoes an offset reset. The dashboard keeps the group's previous offsets in memory for a day.
 
 use super::reset::{self, ResetPreview};
-use crate::form::SubmittedForm;
 use crate::pages::{PageContext, PageError, PageResponse, Result};
 use crate::text;
 use futures_util::stream::{self, StreamExt as _};
@@ -58,11 +57,7 @@ impl ResetUndoStore {
     }
 }
 
-pub(super) async fn undo_reset(
-    context: &PageContext<'_>,
-    name: &str,
-    form: Option<&SubmittedForm>,
-) -> Result<PageResponse> {
+pub(super) async fn undo_reset(context: &PageContext<'_>, name: &str) -> Result<PageResponse> {
     let Some(undo) = context.app.undos.last_reset(name) else {
         return Err(PageError::not_found(
             format!("No reset of {name} can be undone"),
@@ -79,10 +74,12 @@ pub(super) async fn undo_reset(
         to.is_some()
     });
     let preview = ResetPreview::new(queues);
-    let is_confirmed = form.is_some_and(|form| preview.matches_fingerprint(form.get("seen")));
+    let is_confirmed =
+        context.form.is_some_and(|form| preview.matches_fingerprint(form.get("seen")));
     if !is_confirmed {
         let title = format!("Undo the reset of {}", text::time(undo.at));
-        return reset::show_preview(context, name, title, None, preview, form.is_some()).await;
+        return reset::show_preview(context, name, title, None, preview, context.form.is_some())
+            .await;
     }
     let resets = preview.queues.clone().into_iter().map(async |reset| {
         let queue = std::slice::from_ref(&reset.queue);

@@ -42,10 +42,7 @@ fn new_password(form: &SubmittedForm) -> Result<&str> {
     }
 }
 
-pub(super) async fn create(
-    context: &PageContext<'_>,
-    form: Option<&SubmittedForm>,
-) -> Result<PageResponse> {
+pub(super) async fn create(context: &PageContext<'_>) -> Result<PageResponse> {
     let crumb = Breadcrumb::new("access", "Access");
     let change = ChangeFormPage::new(context, "Create a user", crumb, "user ls", "Create the user")
         .field(FormField::text("user", "Name", ""))
@@ -58,7 +55,7 @@ pub(super) async fn create(
             &[("no", "only what its ACLs allow"), ("yes", "everything")],
         ));
     change
-        .show_or_apply(form, |form| async move {
+        .show_or_apply(context.form, |form| async move {
             let name = form.get("user");
             let spec = UserSpec::new(name)
                 .password(new_password(form)?)
@@ -69,11 +66,7 @@ pub(super) async fn create(
         .await
 }
 
-pub(super) async fn set_password(
-    context: &PageContext<'_>,
-    name: &str,
-    form: Option<&SubmittedForm>,
-) -> Result<PageResponse> {
+pub(super) async fn set_password(context: &PageContext<'_>, name: &str) -> Result<PageResponse> {
     let admin = context.admin()?;
     let user = find_user(&admin, name).await?;
     let crumb =
@@ -84,18 +77,14 @@ pub(super) async fn set_password(
             .field(FormField::password("again", "Repeat the password"))
             .effect(format!("All connections of {name} end within a second."), "");
     change
-        .show_or_apply(form, |form| async move {
+        .show_or_apply(context.form, |form| async move {
             admin.update_user(UserSpec::new(user.name).password(new_password(form)?)).await?;
             Ok(context.link("access", name))
         })
         .await
 }
 
-pub(super) async fn delete(
-    context: &PageContext<'_>,
-    name: &str,
-    form: Option<&SubmittedForm>,
-) -> Result<PageResponse> {
+pub(super) async fn delete(context: &PageContext<'_>, name: &str) -> Result<PageResponse> {
     let admin = context.admin()?;
     let user = find_user(&admin, name).await?;
     let crumb =
@@ -111,7 +100,7 @@ pub(super) async fn delete(
         )
         .require_typed_name(name);
     change
-        .show_or_apply(form, |form| async move {
+        .show_or_apply(context.form, |form| async move {
             check_typed_name(form, name)?;
             admin.delete_user(name).await?;
             Ok(format!("{}access", context.request.root))
@@ -120,14 +109,10 @@ pub(super) async fn delete(
 }
 
 /// Shows a user's ACL rules with a form for a new one, or applies the submitted change.
-pub(super) async fn edit_acls(
-    context: &PageContext<'_>,
-    name: &str,
-    form: Option<&SubmittedForm>,
-) -> Result<PageResponse> {
+pub(super) async fn edit_acls(context: &PageContext<'_>, name: &str) -> Result<PageResponse> {
     let admin = context.admin()?;
     let user = find_user(&admin, name).await?;
-    let Some(form) = form else { return page_response(&acl_page(context, &user, "")) };
+    let Some(form) = context.form else { return page_response(&acl_page(context, &user, "")) };
     let altered = match update_from_form(&user, form) {
         Ok(spec) => admin.update_user(spec).await.map_err(PageError::from),
         Err(error) => Err(error),

@@ -28,6 +28,7 @@ use crate::assets::VERSION;
 use crate::cause::LagCause;
 use crate::changes;
 use crate::cluster::{ClusterPollResult, ClusterSnapshot, ViewPermissions};
+use crate::form::SubmittedForm;
 use crate::request::{PageRequest, THEME_COOKIE, Theme};
 use crate::rich_text::RichText;
 use crate::server::DashboardState;
@@ -171,6 +172,8 @@ pub(crate) struct PageContext<'a> {
     pub(crate) app: &'a DashboardState,
     pub(crate) request: &'a PageRequest,
     pub(crate) viewer: &'a DashboardUser,
+    /// The submitted form, if the request makes a change.
+    pub(crate) form: Option<&'a SubmittedForm>,
     pub(crate) cluster: Arc<ClusterSnapshot>,
     polled: ClusterPollResult,
 }
@@ -318,10 +321,11 @@ pub(crate) async fn build_page_context<'a>(
     app: &'a DashboardState,
     request: &'a PageRequest,
     viewer: &'a DashboardUser,
+    form: Option<&'a SubmittedForm>,
 ) -> Result<PageContext<'a>> {
     let polled = viewer.poller.last_result().await;
     let Some(cluster) = polled.snapshot.clone() else { return Err(unreachable_error(&polled)) };
-    Ok(PageContext { app, request, viewer, cluster, polled })
+    Ok(PageContext { app, request, viewer, form, cluster, polled })
 }
 
 /// Returns the page for a path.
@@ -334,7 +338,7 @@ pub(crate) async fn route_page(
     if path == ["theme"] {
         return Ok(set_theme(request));
     }
-    let context = build_page_context(app, request, viewer).await?;
+    let context = build_page_context(app, request, viewer, None).await?;
     match path.as_slice() {
         [""] => overview::show(&context),
         ["groups"] => groups::show(&context),
@@ -356,7 +360,7 @@ pub(crate) async fn route_page(
         ["access"] => access::show(&context).await,
         ["access", name] if !viewer.may_change => access::show_user(&context, name).await,
         ["find"] => find::show(&context).await,
-        _ => changes::show_form(&context).await,
+        _ => changes::route_change(&context).await,
     }
 }
 
