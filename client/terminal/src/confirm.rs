@@ -2,7 +2,7 @@
 
 use std::io::{self, BufRead as _, IsTerminal as _, Write as _};
 
-use crate::failure::{CommandError, CommandExit};
+use crate::failure::CommandError;
 
 /// Succeeds with `--yes`, or when the user confirms `effect` at a terminal.
 pub fn require_confirmation(effect: &str, yes: bool) -> Result<(), CommandError> {
@@ -21,10 +21,6 @@ pub fn require_confirmation(effect: &str, yes: bool) -> Result<(), CommandError>
     io::stdin().lock().read_line(&mut answer)?;
     match answer.trim() {
         "y" | "Y" | "yes" => Ok(()),
-        _ => Err(CommandError {
-            exit: CommandExit::Failed,
-            message: "nothing was changed".to_owned(),
-            advice: String::new(),
-        }),
+        _ => Err(CommandError::new("nothing was changed", "")),
     }
 }

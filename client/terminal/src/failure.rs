@@ -57,6 +57,11 @@ impl CommandError {
         CommandError { exit: CommandExit::NotFound, ..CommandError::new(message, advice) }
     }
 
+    /// A server that does not respond, or not in time.
+    pub fn unreachable(message: impl Into<String>, advice: impl Into<String>) -> CommandError {
+        CommandError { exit: CommandExit::Unreachable, ..CommandError::new(message, advice) }
+    }
+
     /// A failure of the servers that `dev` and `quickstart` start. Their errors name the remedy.
     pub fn from_server_error(error: &anyhow::Error) -> CommandError {
         CommandError::new(format!("{error:#}"), String::new())
@@ -217,11 +222,7 @@ impl From<io::Error> for CommandError {
     fn from(error: io::Error) -> CommandError {
         if error.kind() == io::ErrorKind::BrokenPipe {
             // The reader closed the pipe, as in `ringmq ... | head`.
-            return CommandError {
-                exit: CommandExit::OutputClosed,
-                message: String::new(),
-                advice: String::new(),
-            };
+            return CommandError { exit: CommandExit::OutputClosed, ..CommandError::new("", "") };
         }
         CommandError::new(
             error.to_string(),

@@ -63,10 +63,10 @@ pub(super) async fn run(verb: &ClusterVerb, global: &GlobalOptions) -> Result<()
             let demoted =
                 if *force { admin.force_demote(broker).await } else { admin.demote(broker).await };
             demoted.map_err(with_unknown_broker_advice)?;
-            if !global.quiet {
-                let name = shell_quote(broker);
-                eprintln!("{broker} has no master: `ringmq cluster promote {name}` makes one");
-            }
+            let name = shell_quote(broker);
+            global.print_status(format_args!(
+                "{broker} has no master: `ringmq cluster promote {name}` makes one"
+            ));
             Ok(())
         }
         ClusterVerb::Isr { set, alone } => {
@@ -394,11 +394,10 @@ async fn show_status(admin: &Admin, global: &GlobalOptions) -> Result<(), Comman
     controller.map_or(Ok(()), super::controller::check_quorum)?;
     if rows.is_empty() {
         let namesrv = resolve_name_servers(global)?.label;
-        return Err(CommandError {
-            exit: CommandExit::Unreachable,
-            message: format!("no broker is registered with the name server {namesrv}"),
-            advice: "start a broker with --namesrv, or `ringmq dev`, which runs both".to_owned(),
-        });
+        return Err(CommandError::unreachable(
+            format!("no broker is registered with the name server {namesrv}"),
+            "start a broker with --namesrv, or `ringmq dev`, which runs both",
+        ));
     }
     let findings = findings::check_brokers(&health);
     let mut failures = health.probes.iter().filter_map(|probe| probe.shards.as_ref().err());

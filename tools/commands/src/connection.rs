@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use ringmq::{Admin, Client, ErrorKind, NameServers, Tls};
 use ringmq_args::GlobalOptions;
-use ringmq_terminal::failure::{CommandError, CommandExit};
+use ringmq_terminal::failure::CommandError;
 use ringmq_terminal::output::age;
 use tokio::time::Instant;
 
@@ -201,15 +201,10 @@ fn connect_failure(error: ringmq::Error, servers: &NameServerTarget) -> CommandE
 }
 
 fn timeout_failure(servers: &NameServerTarget, global: &GlobalOptions) -> CommandError {
-    CommandError {
-        exit: CommandExit::Unreachable,
-        message: format!(
-            "no name server responds at {} within {}",
-            servers.label,
-            age(global.timeout)
-        ),
-        advice: START_ADVICE.to_owned(),
-    }
+    CommandError::unreachable(
+        format!("no name server responds at {} within {}", servers.label, age(global.timeout)),
+        START_ADVICE,
+    )
 }
 
 /// Connects for administration.

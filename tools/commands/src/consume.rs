@@ -177,11 +177,9 @@ impl MessagePrinter<'_> {
     fn warn_filtered_consumed(&self) {
         let is_filtered = self.args.sql.is_some() || self.args.tags != "*";
         let Some(group) = self.args.group.as_ref().filter(|_| is_filtered) else { return };
-        if !self.global.quiet {
-            eprintln!(
-                "messages that do not match the filter count as consumed for the group {group}"
-            );
-        }
+        self.global.print_status(format_args!(
+            "messages that do not match the filter count as consumed for the group {group}"
+        ));
     }
 
     /// Whether more messages may be printed.
@@ -266,9 +264,7 @@ impl MessagePrinter<'_> {
         let Some(text) = &self.args.reply else { return };
         let replies = requests.iter().map(|request| request.reply(text.clone()));
         for error in join_all(replies).await.into_iter().filter_map(Result::err) {
-            if !self.global.quiet {
-                eprintln!("{error}");
-            }
+            self.global.print_status(error);
         }
     }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 use super::resolve_name_servers;
 use ringmq_args::GlobalOptions;
 use ringmq_terminal::confirm;
-use ringmq_terminal::failure::{CommandError, CommandExit};
+use ringmq_terminal::failure::CommandError;
 use ringmq_terminal::output::{self, ListColumn, OutputFormat, age_or_dash, bytes, milliseconds};
 
 #[derive(Serialize)]
@@ -238,10 +238,7 @@ pub(super) async fn show(admin: &Admin, global: &GlobalOptions) -> Result<(), Co
     check_quorum(&status)?;
     let found = status.sets.iter().find_map(|set| Some((&set.name, master_fault_and_advice(set)?)));
     found.map_or(Ok(()), |(name, (fault, advice))| {
-        Err(CommandError {
-            exit: CommandExit::Unreachable,
-            ..CommandError::new(format!("{name}: {fault}"), advice)
-        })
+        Err(CommandError::unreachable(format!("{name}: {fault}"), advice))
     })
 }
 
@@ -264,7 +261,7 @@ pub(super) fn check_quorum(status: &ControllerStatus) -> Result<(), CommandError
         advice = "`ringmq cluster controller` shows the cause in the state of each name server; \
                   running brokers keep working meanwhile";
     }
-    Err(CommandError { exit: CommandExit::Unreachable, ..CommandError::new(message, advice) })
+    Err(CommandError::unreachable(message, advice))
 }
 
 /// `cluster isr`: lists the replicas of one replica set.
@@ -277,10 +274,7 @@ pub(super) async fn show_isr(
     let Some(found) = status.sets.iter().find(|known| known.name == set) else {
         let message = format!("the controller has no replica set {set:?}");
         let advice = "`ringmq cluster controller` lists them";
-        return Err(CommandError {
-            exit: CommandExit::NotFound,
-            ..CommandError::new(message, advice)
-        });
+        return Err(CommandError::not_found(message, advice));
     };
     let lines: Vec<ReplicaTableRow> = ReplicaSetRow::from(found).into_table_rows().collect();
     output::list(global.output, "replicas", &lines, REPLICA_COLUMNS)

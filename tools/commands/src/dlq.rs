@@ -111,11 +111,7 @@ async fn ls(client: &Client, global: &GlobalOptions) -> Result<(), CommandError>
         rows.push(DeadLetterGroupRow { group, messages, handled: stored - messages, last_ms });
     }
     let offline = OfflineBrokers::in_cluster(&admin).await?;
-    if global.output == OutputFormat::Json {
-        output::json_with_offline("groups", &rows, offline.names(), None)?;
-    } else {
-        output::list(global.output, "groups", &rows, GROUP_COLUMNS)?;
-    }
+    offline.list(global.output, "groups", &rows, GROUP_COLUMNS)?;
     offline.warn("dead letters there are not counted");
     Ok(())
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use ringmq::{Admin, BrokerSetStatus, ErrorKind, ReplicaStatus, ShardStatus};
 use ringmq_args::GlobalOptions;
-use ringmq_terminal::failure::{CommandError, CommandExit, error_chain};
+use ringmq_terminal::failure::{CommandError, error_chain};
 use ringmq_terminal::output::age;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -95,10 +95,8 @@ async fn poll_until_ok<T>(
         sleep(POLL_INTERVAL).await;
         last = timeout_at(deadline, check()).await.unwrap_or(last);
     }
-    last.map_err(|CommandError { message, advice, .. }| CommandError {
-        exit: CommandExit::Unreachable,
-        message: format!("{timeout_message}: {message}"),
-        advice,
+    last.map_err(|CommandError { message, advice, .. }| {
+        CommandError::unreachable(format!("{timeout_message}: {message}"), advice)
     })
 }
 

@@ -188,12 +188,10 @@ async fn create(
         }
         failure
     })?;
-    if !global.quiet {
-        if existed {
-            eprintln!("{} exists already, with these settings", args.group);
-        } else {
-            eprintln!("created {}", args.group);
-        }
+    if existed {
+        global.print_status(format_args!("{} exists already, with these settings", args.group));
+    } else {
+        global.print_status(format_args!("created {}", args.group));
     }
     show_settings(&args.group, admin, global).await
 }

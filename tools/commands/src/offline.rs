@@ -9,7 +9,8 @@ use ringmq::{Admin, ErrorKind};
 use ringmq_args::GlobalOptions;
 use ringmq_inspect::risks;
 use ringmq_terminal::failure::{CommandError, CommandExit};
-use ringmq_terminal::output::age;
+use ringmq_terminal::output::{self, ListColumn, OutputFormat, age};
+use serde::Serialize;
 use tokio::time::Instant;
 
 use super::with_wait_notice;
@@ -80,6 +81,20 @@ impl OfflineBrokers {
         &self.0
     }
 
+    /// Prints a listing, as [`output::list`] does. JSON also names these brokers.
+    pub(super) fn list<T: Serialize>(
+        &self,
+        format: OutputFormat,
+        key: &'static str,
+        rows: &[T],
+        columns: &[ListColumn<T>],
+    ) -> Result<(), CommandError> {
+        match format {
+            OutputFormat::Json => output::json_with_offline(key, &rows, &self.0, None),
+            _ => output::list(format, key, rows, columns),
+        }
+    }
+
     /// Warns on stderr of what the output is missing, as in "messages there are not shown".
     pub(super) fn warn(&self, missing: &str) {
         if !self.0.is_empty() {
@@ -92,13 +107,10 @@ impl OfflineBrokers {
         if self.0.is_empty() || failure.exit != CommandExit::NotFound {
             return failure;
         }
-        CommandError {
-            exit: CommandExit::Unreachable,
-            message: format!("{}; but {}, and may have it", failure.message, self.describe()),
-            advice:
-                "repeat the command when all brokers are back; `ringmq cluster status` shows them"
-                    .to_owned(),
-        }
+        CommandError::unreachable(
+            format!("{}; but {}, and may have it", failure.message, self.describe()),
+            "repeat the command when all brokers are back; `ringmq cluster status` shows them",
+        )
     }
 
     fn describe(&self) -> String {

@@ -124,21 +124,19 @@ fn print_summary(
     if global.output == OutputFormat::Json {
         return output::json("produced", summary);
     }
-    if !global.quiet {
-        let rate = summary.messages as f64 / elapsed.as_secs_f64().max(1e-9);
-        let id = match &summary.last_message_id {
-            Some(id) if summary.messages == 1 => format!("; ID {id}"),
-            Some(id) => format!("; last ID {id}"),
-            None => String::new(),
-        };
-        eprintln!(
-            "sent {} ({}) to {} in {:.2} s, {rate:.0}/s{id}",
-            count(summary.messages, "message"),
-            output::bytes(summary.bytes),
-            summary.topic,
-            elapsed.as_secs_f64()
-        );
-    }
+    let rate = summary.messages as f64 / elapsed.as_secs_f64().max(1e-9);
+    let id = match &summary.last_message_id {
+        Some(id) if summary.messages == 1 => format!("; ID {id}"),
+        Some(id) => format!("; last ID {id}"),
+        None => String::new(),
+    };
+    global.print_status(format_args!(
+        "sent {} ({}) to {} in {:.2} s, {rate:.0}/s{id}",
+        count(summary.messages, "message"),
+        output::bytes(summary.bytes),
+        summary.topic,
+        elapsed.as_secs_f64()
+    ));
     Ok(())
 }
 

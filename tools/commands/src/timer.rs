@@ -61,11 +61,7 @@ async fn list(args: &TimerListArgs, global: &GlobalOptions) -> Result<(), Comman
         Some(topic) => OfflineBrokers::with_topic(topic, &admin).await?,
         None => OfflineBrokers::in_cluster(&admin).await?,
     };
-    if global.output == OutputFormat::Json {
-        output::json_with_offline("timers", &rows, offline.names(), None)?;
-    } else {
-        output::list(global.output, "timers", &rows, COLUMNS)?;
-    }
+    offline.list(global.output, "timers", &rows, COLUMNS)?;
     offline.warn("delayed messages there are not shown");
     if !global.quiet && global.output != OutputFormat::Json {
         eprintln!("{} of {}", rows.len(), count(found.total, "pending message"));

@@ -571,11 +571,7 @@ async fn show_stats(
     queues.sort_by(|a, b| a.queue.cmp(&b.queue));
     let rows: Vec<QueueStatsRow> = queues.iter().map(queue_stats_row).collect();
     let offline = OfflineBrokers::with_topic(topic, admin).await?;
-    if global.output == OutputFormat::Json {
-        output::json_with_offline("queues", &rows, offline.names(), None)?;
-    } else {
-        output::list(global.output, "queues", &rows, STATS_COLUMNS)?;
-    }
+    offline.list(global.output, "queues", &rows, STATS_COLUMNS)?;
     offline.warn(&format!("queues of {topic} there are not shown"));
     Ok(())
 }

@@ -67,11 +67,7 @@ async fn list(args: &TxListArgs, global: &GlobalOptions) -> Result<(), CommandEr
             .map(transaction_row)
             .collect();
     let offline = OfflineBrokers::in_cluster(&admin).await?;
-    if global.output == OutputFormat::Json {
-        output::json_with_offline("transactions", &rows, offline.names(), None)?;
-    } else {
-        output::list(global.output, "transactions", &rows, COLUMNS)?;
-    }
+    offline.list(global.output, "transactions", &rows, COLUMNS)?;
     offline.warn("transactions there are not shown");
     if rows.len() == max && !global.quiet {
         eprintln!("these are the oldest {max}; there may be more (--max)");

@@ -72,11 +72,7 @@ async fn list(
     }
     rows.sort_by(|a, b| (&a.name, &a.broker).cmp(&(&b.name, &b.broker)));
     let offline = OfflineBrokers::in_cluster(admin).await?;
-    if global.output == OutputFormat::Json {
-        output::json_with_offline("trash", &rows, offline.names(), None)?;
-    } else {
-        output::list(global.output, "trash", &rows, COLUMNS)?;
-    }
+    offline.list(global.output, "trash", &rows, COLUMNS)?;
     offline.warn("the trash there is not shown");
     if rows.iter().any(|row| !row.durable && row.reason != "lost") {
         print_note(

@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use ringmq_terminal::failure::{CommandError, CommandExit};
+use ringmq_terminal::failure::CommandError;
 use ringmq_terminal::output::age;
 use serde::Deserialize;
 use tokio::net::{TcpListener, TcpStream};
@@ -44,13 +44,10 @@ impl MappedAddresses {
             };
             if Instant::now() >= deadline {
                 let (file, timeout) = (file.display(), age(FILE_TIMEOUT));
-                return Err(CommandError {
-                    exit: CommandExit::Unreachable,
-                    message: format!(
-                        "{file} did not get both addresses within {timeout}: {reason}"
-                    ),
-                    advice: "write the lines broker = \"IP:PORT\" and gateway = \"IP:PORT\"".into(),
-                });
+                return Err(CommandError::unreachable(
+                    format!("{file} did not get both addresses within {timeout}: {reason}"),
+                    "write the lines broker = \"IP:PORT\" and gateway = \"IP:PORT\"",
+                ));
             }
             if reason != last_reason && !quiet {
                 eprintln!("waiting for the addresses in {}: {reason}", file.display());

@@ -58,10 +58,10 @@ pub(crate) fn run(arguments: CliArgs) -> Result<(), CommandError> {
         #[cfg(target_os = "linux")]
         TopLevelCommand::Quickstart(args) => {
             ringmq_quickstart::run(&args, global.quiet)?;
-            if !global.quiet {
-                let ringmq = ringmq_terminal::program::relative_command();
-                eprintln!("\nNext: `{ringmq} dev` runs a cluster until you stop it.");
-            }
+            let ringmq = ringmq_terminal::program::relative_command();
+            global.print_status(format_args!(
+                "\nNext: `{ringmq} dev` runs a cluster until you stop it."
+            ));
             Ok(())
         }
         #[cfg(target_os = "linux")]

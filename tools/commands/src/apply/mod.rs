@@ -96,9 +96,7 @@ async fn make_changes(
         if let Err(failure) = changes[index].make(admin).await {
             return Err(partial_failure(failure, changes, index, global));
         }
-        if !global.quiet {
-            eprintln!("{}", changes[index].summary());
-        }
+        global.print_status(changes[index].summary());
     }
     if !changes.is_empty() && !changes.iter().any(|change| change.demotes_caller) {
         wait_until_cluster_matches(file, admin).await.map_err(|failure| CommandError {

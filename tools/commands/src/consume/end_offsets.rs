@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use ringmq::{Admin, Error, ErrorKind, PullConsumer, Queue, SeekTo};
-use ringmq_terminal::failure::{CommandError, CommandExit};
+use ringmq_terminal::failure::CommandError;
 use ringmq_terminal::output::{age, count};
 
 /// A group gives a dead member's queues to others after its session timeout, 10 s by default. So
@@ -182,12 +182,10 @@ impl EndOffsetTracker {
                 count((self.unreached_end_offsets.len() - QUEUES_SHOWN_MAX) as u64, "queue")
             ));
         }
-        CommandError {
-            exit: CommandExit::Unreachable,
-            message: format!("after {}: {reason}; {}", count(printed, "message"), left.join(", ")),
-            advice: "`ringmq cluster status` shows which brokers are reachable; a longer \
-                     --timeout waits longer"
-                .to_owned(),
-        }
+        CommandError::unreachable(
+            format!("after {}: {reason}; {}", count(printed, "message"), left.join(", ")),
+            "`ringmq cluster status` shows which brokers are reachable; a longer \
+             --timeout waits longer",
+        )
     }
 }

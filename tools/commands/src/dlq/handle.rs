@@ -12,7 +12,7 @@ use ringmq::{Admin, Client, DeadLetters, ErrorKind, Queue, Record};
 use ringmq_args::{DlqSelectionArgs, GlobalOptions};
 use ringmq_inspect::text::shell_quote;
 use ringmq_terminal::confirm;
-use ringmq_terminal::failure::{CommandError, CommandExit};
+use ringmq_terminal::failure::CommandError;
 use ringmq_terminal::output::{self, OutputFormat, count};
 use serde::Serialize;
 
@@ -187,13 +187,12 @@ impl RetryOrDiscardSummary<'_> {
         if global.output == OutputFormat::Json {
             return output::json(verb, self);
         }
-        if !global.quiet {
-            let skipped = match self.already_handled {
-                0 => String::new(),
-                handled => format!("; skipped {handled} that had been handled"),
-            };
-            eprintln!("{verb} {}{skipped}", count(self.messages, "dead letter"));
-        }
+        let skipped = match self.already_handled {
+            0 => String::new(),
+            handled => format!("; skipped {handled} that had been handled"),
+        };
+        global
+            .print_status(format_args!("{verb} {}{skipped}", count(self.messages, "dead letter")));
         Ok(())
     }
 
@@ -213,11 +212,10 @@ impl RetryOrDiscardSummary<'_> {
         }
         match offline_brokers.map(OfflineBrokers::names) {
             None | Some([]) => Ok(()),
-            Some(names) => Err(CommandError {
-                exit: CommandExit::Unreachable,
-                message: format!("dead letters on offline brokers are left: {}", names.join(", ")),
-                advice: "repeat the command when all brokers are back".to_owned(),
-            }),
+            Some(names) => Err(CommandError::unreachable(
+                format!("dead letters on offline brokers are left: {}", names.join(", ")),
+                "repeat the command when all brokers are back",
+            )),
         }
     }
 }

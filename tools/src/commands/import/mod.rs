@@ -158,11 +158,12 @@ pub(super) fn run(file: &Path, global: &GlobalOptions) -> Result<(), CommandErro
     for note in &import.notes {
         eprintln!("note: {note}");
     }
-    if !global.quiet {
-        let imported = import.settings.len() as u64;
-        let skipped = import.left_out.len();
-        eprintln!("{}, {skipped} without an equivalent", count(imported, "setting"));
-    }
+    let imported = import.settings.len() as u64;
+    let skipped = import.left_out.len();
+    global.print_status(format_args!(
+        "{}, {skipped} without an equivalent",
+        count(imported, "setting")
+    ));
     Ok(())
 }
 
