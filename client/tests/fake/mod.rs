@@ -46,6 +46,7 @@ pub struct FakeGroup {
     pub start_offsets: HashMap<QueueKey, u64>,
 }
 
+#[derive(Default)]
 pub struct FakeBroker {
     pub name: String,
     pub address: String,
@@ -152,28 +153,9 @@ impl FakeCluster {
                 address: listener.local_addr().unwrap().to_string(),
                 shards: 2,
                 alive: true,
-                topics: BTreeMap::new(),
-                queues: HashMap::new(),
-                groups: BTreeMap::new(),
-                produce_errors: VecDeque::new(),
-                send_back_errors: VecDeque::new(),
                 max_attempts: 16,
-                stalls_produce: false,
-                produce_ends_earlier: Vec::new(),
-                latency: Duration::ZERO,
                 send_status: SendStatus::SendOk,
-                produce_batch_sizes: Vec::new(),
-                leave_requests: 0,
-                fetches: 0,
-                short_polls: 0,
-                connections: 0,
-                is_frozen: false,
-                ignored_pings: None,
-                min_offsets: HashMap::new(),
-                corrupt: HashMap::new(),
-                heartbeat_errors: VecDeque::new(),
-                clock_ahead_ms: 0,
-                offset_lookup_timestamps_ms: Vec::new(),
+                ..FakeBroker::default()
             });
             let index = fake.lock().brokers.len() - 1;
             fake.listen(listener, Some(index));

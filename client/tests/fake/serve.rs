@@ -694,14 +694,11 @@ fn route_table(
         tables.push(TopicRoute::create(
             fbb,
             &TopicRouteArgs {
-                places: None,
                 topic,
                 version: 1,
                 brokers,
                 away: offline,
-                layout: None,
-                ordering_layout: None,
-                growths: None,
+                ..TopicRouteArgs::default()
             },
         ));
     }

@@ -105,6 +105,7 @@ impl PayloadParts {
 }
 
 /// The state of a link on which the client receives.
+#[derive(Default)]
 pub(super) struct OutboundLink {
     /// The delivery count, including drained credit. `limit` is the count up to which the client
     /// has granted credit.
@@ -155,17 +156,8 @@ impl OutboundLink {
 
 impl AmqpLink {
     pub(super) fn new(id: LinkId, attach: &AttachRequest) -> AmqpLink {
-        let outlet = || OutboundLink {
-            delivery_count: 0,
-            credit_limit: 0,
-            credit_used_by_drains: 0,
-            flow_frame_count: 0,
-            drain: false,
-            drained_limit: 0,
-            is_presettled: attach.is_presettled,
-            waiting: VecDeque::new(),
-            partial_id_and_bytes_sent: None,
-        };
+        let outlet =
+            || OutboundLink { is_presettled: attach.is_presettled, ..OutboundLink::default() };
         let inlet = || InboundLink {
             delivery_count: attach.initial_delivery_count,
             ..InboundLink::default()

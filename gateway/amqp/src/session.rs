@@ -30,6 +30,7 @@ struct UnsettledDelivery {
 }
 
 /// The links, transfer windows and unsettled deliveries of one session.
+#[derive(Default)]
 pub(super) struct AmqpSession {
     channel: u16,
     next_incoming: u32,
@@ -53,13 +54,8 @@ impl AmqpSession {
             channel,
             next_incoming: begin.next_outgoing_id,
             incoming_window: INCOMING_WINDOW,
-            next_outgoing: 0,
             outgoing_window: begin.incoming_window,
-            next_delivery: 0,
-            links: BTreeMap::new(),
-            unsettled: BTreeMap::new(),
-            last_sending_link_handle: 0,
-            is_ending: false,
+            ..AmqpSession::default()
         };
         let handles = shared.limits.links_max.saturating_sub(1) as u32;
         let response = Begin {

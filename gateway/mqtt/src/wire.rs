@@ -565,12 +565,10 @@ fn read_connect_v3(connect: &v3_1_1::Connect, is_3_1: bool) -> ConnectPacket {
         session_expiry_s: if connect.clean_session() { 0 } else { u32::MAX },
         is_v5: false,
         version: if is_3_1 { "3.1" } else { "3.1.1" },
-        receive_max: None,
         user: connect.user_name().map(str::to_owned),
         password: connect.password().map(Bytes::copy_from_slice),
-        auth_method: None,
         will,
-        will_delay_s: 0,
+        ..ConnectPacket::default()
     }
 }
 

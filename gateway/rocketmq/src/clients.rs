@@ -131,6 +131,7 @@ struct ClientConnection {
 }
 
 /// All connections with the same client id.
+#[derive(Default)]
 struct ClientEntry {
     connections: Vec<ClientConnection>,
     /// The union of the connections' heartbeats.
@@ -266,12 +267,9 @@ impl ClientRegistry {
             ));
         }
         let known = table.by_id.entry(id.to_owned()).or_insert_with(|| ClientEntry {
-            connections: Vec::new(),
-            heartbeat: ClientHeartbeat::default(),
-            channel_keys: BTreeSet::new(),
             language: language.to_lowercase(),
             version,
-            broker_registration: None,
+            ..ClientEntry::default()
         });
         if let ClientChannel::Grpc(_) = channel {
             // Settings name only the topics that a producer knew when it started.

@@ -233,7 +233,7 @@ pub(crate) fn spec_from_args(args: &GroupSettingsArgs) -> GroupSpec {
     spec
 }
 
-#[derive(Serialize)]
+#[derive(Default, Serialize)]
 struct GroupSettingsRow {
     group: String,
     consume_enabled: bool,
@@ -291,12 +291,9 @@ async fn show_settings(
         consume_enabled,
         max_attempts,
         shortest_invisible_ms: milliseconds(shortest_invisible),
-        retry_pauses_ms: Vec::new(),
-        retry_first_ms: None,
-        retry_factor_percent: None,
-        retry_longest_ms: None,
         max_consume_rate,
         orderly,
+        ..GroupSettingsRow::default()
     };
     match retry {
         RetryPauses::List(pauses) => {
@@ -312,7 +309,7 @@ async fn show_settings(
     output::list(global.output, "group", &[row], SETTINGS_COLUMNS)
 }
 
-#[derive(Serialize)]
+#[derive(Default, Serialize)]
 struct QueueLagRow {
     topic: String,
     broker: String,
@@ -458,19 +455,11 @@ fn never_consumed_queue_row(stats: QueueStats) -> QueueLagRow {
         topic: stats.queue.topic.to_string(),
         broker: stats.queue.broker.to_string(),
         queue: stats.queue.id,
-        committed_offset: None,
         min_offset: stats.min_offset,
         max_offset: stats.max_offset,
         lag_messages: messages,
         ready_messages: messages,
-        in_flight_messages: 0,
-        delayed_messages: 0,
-        unreadable_messages: 0,
-        lag_is_at_least: false,
-        filter: None,
-        lag_ms: None,
-        committed_ms: None,
-        owner: None,
+        ..QueueLagRow::default()
     }
 }
 

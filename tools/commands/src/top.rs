@@ -39,7 +39,7 @@ struct ShardTrafficCounters {
     bytes_out: u64,
 }
 
-#[derive(Debug, Clone, Serialize)]
+#[derive(Debug, Clone, Default, Serialize)]
 struct TopicLoadRow {
     topic: String,
     messages_in_per_s: f64,
@@ -62,7 +62,7 @@ struct GroupLoadRow {
     committed: Option<u64>,
 }
 
-#[derive(Debug, Clone, Serialize)]
+#[derive(Debug, Clone, Default, Serialize)]
 struct ShardLoadRow {
     broker: String,
     shard: u16,
@@ -270,16 +270,13 @@ fn shard_rows(broker: &ReportedBroker) -> Vec<ShardLoadRow> {
     let row = |shard| ShardLoadRow {
         broker: broker.status.broker.clone(),
         shard,
-        messages_in_per_s: 0.0,
-        messages_out_per_s: 0.0,
-        bytes_in_per_s: 0.0,
-        bytes_out_per_s: 0.0,
         counters: ShardTrafficCounters {
             messages_in: counter("rocketmq_messages_in_total", shard),
             messages_out: counter("rocketmq_messages_out_total", shard),
             bytes_in: counter("rocketmq_throughput_in_total", shard),
             bytes_out: counter("rocketmq_throughput_out_total", shard),
         },
+        ..ShardLoadRow::default()
     };
     numbers.map(row).collect()
 }
@@ -343,13 +340,9 @@ fn add_topic_stats(
     bytes: u64,
     end: u64,
 ) {
-    let row = rows.entry(topic.to_owned()).or_insert_with(|| TopicLoadRow {
-        topic: topic.to_owned(),
-        messages_in_per_s: 0.0,
-        messages: 0,
-        bytes: 0,
-        ends: BTreeMap::new(),
-    });
+    let row = rows
+        .entry(topic.to_owned())
+        .or_insert_with(|| TopicLoadRow { topic: topic.to_owned(), ..TopicLoadRow::default() });
     row.messages += messages;
     row.bytes += bytes;
     *row.ends.entry(broker.to_owned()).or_default() += end;

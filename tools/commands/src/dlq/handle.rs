@@ -23,7 +23,7 @@ use super::{locate_dead_letters, progress_bar, select_dead_letters};
 /// Number of dead letters that are read, and then retried, at a time.
 const RETRY_BATCH: usize = 32;
 
-#[derive(Serialize)]
+#[derive(Default, Serialize)]
 struct RetryOrDiscardSummary<'a> {
     group: &'a str,
     messages: u64,
@@ -116,14 +116,7 @@ pub(super) async fn rm(
 
 impl RetryOrDiscardSummary<'_> {
     fn new(args: &DlqSelectionArgs) -> RetryOrDiscardSummary<'_> {
-        let group = &args.group;
-        RetryOrDiscardSummary {
-            group,
-            messages: 0,
-            already_handled: 0,
-            failed: 0,
-            first_failure: None,
-        }
+        RetryOrDiscardSummary { group: &args.group, ..RetryOrDiscardSummary::default() }
     }
 
     async fn retry_range(
